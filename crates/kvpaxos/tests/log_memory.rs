@@ -84,7 +84,7 @@ const NAME: &str = "s8_5_03_memory_stays_near_the_size_of_the_data";
 /// Runs the test once more in a process of its own, whose allocator gives large pieces back at
 /// once instead of keeping them for later: what is resident there is what is in use.
 #[test]
-fn s8_5_03_memory_stays_near_the_size_of_the_data() {
+fn memory_stays_near_the_size_of_the_data() {
     if std::env::var_os(MEASURED).is_some() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         return runtime.expect("a runtime").block_on(measure());

@@ -33,7 +33,7 @@ fn nameless(key: &Bytes, value: &Bytes) -> (Option<u64>, u64) {
 }
 
 #[test]
-fn s8_5_14_records_of_past_clients_cost_little_memory() {
+fn records_of_past_clients_cost_little_memory() {
     let (key, value) = (Bytes::from_static(b"k"), Bytes::from(vec![7; 1000]));
     let (grown, larger) = nameless(&key, &value);
     assert!(grown.is_none_or(|bytes| bytes <= 10 * NAMELESS), "{grown:?} bytes for the nameless");

@@ -119,7 +119,7 @@ mod tests {
 
     /// The matrix of the design, row by row, in its order: IS, IX, S, SIX, U, X.
     #[test]
-    fn s8_10_13_the_whole_matrix() {
+    fn the_whole_matrix() {
         use Mode::{IS, IX, S, SIX, U, X};
         let order = [IS, IX, S, SIX, U, X];
         let rows = ["yyyyyn", "yynnnn", "ynynyn", "ynnnnn", "ynynnn", "nnnnnn"];

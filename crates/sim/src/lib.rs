@@ -50,10 +50,22 @@ pub mod register;
 
 pub mod golden;
 
+pub mod runner;
+
+mod driver;
+
+mod explore;
+
+mod scripts;
+
 #[cfg(test)]
 mod tests;
 
+pub use driver::Driver;
+pub use explore::{Model, explore};
 pub use register::Scenario;
+pub use runner::{in_own_process, is_replay, is_soak, is_tracing, seeds};
+pub use scripts::run_scripts;
 pub use shrink::shrink;
 pub use stage::Stage;
 pub use weather::{Climate, Fault, Plan};

@@ -56,7 +56,7 @@ fn watched(
 }
 
 #[test]
-fn s8_4_10_a_bounded_log_and_a_restart_from_a_snapshot() {
+fn a_bounded_log_and_a_restart_from_a_snapshot() {
     let name = "s8_4_10_a_bounded_log_and_a_restart_from_a_snapshot";
     let figure = |all: &[u64]| format!("log: at most {} bytes", all.last().unwrap_or(&0));
     play(name, 0..100, figure, |seed| {
@@ -89,7 +89,7 @@ fn futile() -> Action {
 }
 
 #[test]
-fn s8_4_11_large_commands_are_let_go() {
+fn large_commands_are_let_go() {
     let name = "s8_4_11_large_commands_are_let_go";
     let figure =
         |all: &[u64]| format!("log between them: at most {} kB", all.last().unwrap_or(&0) / 1000);
@@ -126,7 +126,7 @@ fn s8_4_11_large_commands_are_let_go() {
 }
 
 #[test]
-fn s8_5_13_lagging_server_catches_up_by_image() {
+fn lagging_server_catches_up_by_image() {
     let name = "s8_5_13_lagging_server_catches_up_by_image";
     const LIMIT: u64 = 1000;
     play(name, 0..100, at_most_ms("level after healing"), |seed| {
@@ -166,7 +166,7 @@ fn s8_5_13_lagging_server_catches_up_by_image() {
 
 /// Every other seed with a snapshot every few dozen of them.
 #[test]
-fn s8_5_12_a_thousand_puts_one_after_another() {
+fn a_thousand_puts_one_after_another() {
     let name = "s8_5_12_a_thousand_puts_one_after_another";
     let figure = |all: &[u64]| {
         format!("each on average at most {} virtual us", all.last().copied().unwrap_or_default())

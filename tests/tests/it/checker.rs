@@ -37,7 +37,7 @@ fn of_a_day(seed: u64) -> Vec<Operation> {
 /// A hundred keys, each with clients at the same time: one puzzle of all of them would never end,
 /// and a lie in one is found whatever the others hold.
 #[test]
-fn h_06_keys_are_judged_one_by_one() {
+fn keys_are_judged_one_by_one() {
     let mut history = Vec::new();
     for key in 0..100u64 {
         let name = format!("k{key}");
@@ -63,7 +63,7 @@ fn h_06_keys_are_judged_one_by_one() {
 
 /// What was never answered may happen at any time after its call, or never, but only once.
 #[test]
-fn h_06_unanswered_operations_stay_open() {
+fn unanswered_operations_stay_open() {
     let lost = op(1, 1, 10, scene::append("k", "x"));
     let look = |id: u64, call: u64, seen: Option<&str>| {
         let answer = Answer::Value(seen.map(|seen| seen.as_bytes().to_vec()));
@@ -106,7 +106,7 @@ fn exponential(size: u64, seed: u64) -> Vec<Operation> {
 }
 
 #[test]
-fn h_06_a_hard_deadline_is_kept_and_is_no_violation() {
+fn a_hard_deadline_is_kept_and_is_no_violation() {
     let limit = Duration::from_millis(200);
     let (mut unknown, mut slowest) = (0, Duration::ZERO);
     for seed in 0..5 {
@@ -145,7 +145,7 @@ fn data(page: &str) -> serde_json::Value {
 }
 
 #[test]
-fn h_06_the_picture_stands_alone_and_points_at_the_contradiction() {
+fn the_picture_stands_alone_and_points_at_the_contradiction() {
     let marks = vec![
         Mark { mark: "killed replica 2".into(), at: 40, until: None, kind: MarkKind::Kill },
         Mark { mark: "</script><b>".into(), at: 50, until: Some(60), kind: MarkKind::Cut },
@@ -185,7 +185,7 @@ fn h_06_the_picture_stands_alone_and_points_at_the_contradiction() {
 
 /// Marks are lines of their own; who does not write them loses nothing.
 #[test]
-fn h_06_marks_survive_the_trip_and_judge_nothing() {
+fn marks_survive_the_trip_and_judge_nothing() {
     let operations = of_a_day(3);
     assert!(operations.len() > 50);
     let marks = vec![

@@ -12,7 +12,7 @@ use synod_tests::{
 };
 
 #[test]
-fn s8_9_01_data_is_there_after_all_lost_power() {
+fn data_is_there_after_all_lost_power() {
     let name = "s8_9_01_data_is_there_after_all_lost_power";
     play(name, 0..100, at_most_ms("the first answer after power is back"), |seed| {
         let mut scene = Scene::calm(3, seed);
@@ -33,7 +33,7 @@ fn s8_9_01_data_is_there_after_all_lost_power() {
 }
 
 #[test]
-fn s8_9_02_each_in_turn_misses_writes_and_comes_back() {
+fn each_in_turn_misses_writes_and_comes_back() {
     let name = "s8_9_02_each_in_turn_misses_writes_and_comes_back";
     play(name, 0..100, at_most_ms("level again after"), |seed| {
         let mut plan = Plan::calm(seed, Duration::from_secs(3600));
@@ -67,7 +67,7 @@ fn s8_9_02_each_in_turn_misses_writes_and_comes_back() {
 /// Each promise, vote and refusal is compared with the speaker's disk as it leaves (S9), and each
 /// ballot with the life that used it first (S4), while nodes lose power at every kind of moment.
 #[test]
-fn s8_9_09_no_promise_is_lost_and_no_ballot_used_twice() {
+fn no_promise_is_lost_and_no_ballot_used_twice() {
     let name = "s8_9_09_no_promise_is_lost_and_no_ballot_used_twice";
     let figure = |all: &[u64]| format!("{} power cuts", all.iter().sum::<u64>());
     play(name, 0..150, figure, |seed| {
@@ -83,7 +83,7 @@ fn s8_9_09_no_promise_is_lost_and_no_ballot_used_twice() {
 /// All of five, then the leader, then two followers lose power, round after round, and now and
 /// then a leader dies before anybody heard what it wrote.
 #[test]
-fn s8_9_10_restarts_of_all_of_the_leader_and_of_followers() {
+fn restarts_of_all_of_the_leader_and_of_followers() {
     let name = "s8_9_10_restarts_of_all_of_the_leader_and_of_followers";
     let figure = |all: &[u64]| format!("{} power cuts", all.iter().sum::<u64>());
     play(name, 0..100, figure, |seed| {

@@ -47,7 +47,7 @@ fn demand_tokens(scene: &mut Scene, reader: usize, wanted: usize) -> Result<(), 
 }
 
 #[test]
-fn h_07_messages_get_lost() {
+fn messages_get_lost() {
     play("h_07_messages_get_lost", "messages lost", |seed| {
         let mut scene = Scene::lossy(3, seed, 200);
         let clients = scene.clients(5, &[1, 2, 3]);
@@ -59,7 +59,7 @@ fn h_07_messages_get_lost() {
 }
 
 #[test]
-fn h_07_the_nodes_are_in_three_groups() {
+fn the_nodes_are_in_three_groups() {
     let what = "messages swallowed between three groups";
     play("h_07_the_nodes_are_in_three_groups", what, |seed| {
         let mut scene = Scene::calm(5, seed);
@@ -87,7 +87,7 @@ fn h_07_the_nodes_are_in_three_groups() {
 }
 
 #[test]
-fn h_07_the_leader_is_deaf() {
+fn the_leader_is_deaf() {
     play("h_07_the_leader_is_deaf", "messages not heard", |seed| {
         let mut scene = Scene::calm(3, seed);
         let client = scene.client(&[1, 2, 3]);
@@ -105,7 +105,7 @@ fn h_07_the_leader_is_deaf() {
 }
 
 #[test]
-fn h_07_a_path_takes_four_seconds() {
+fn a_path_takes_four_seconds() {
     play("h_07_a_path_takes_four_seconds", "messages on a path of 4-5 s", |seed| {
         let mut scene = Scene::calm(3, seed);
         let (slow, other) = (scene.client(&[1, 2, 3]), scene.client(&[1, 2, 3]));
@@ -131,7 +131,7 @@ fn h_07_a_path_takes_four_seconds() {
 }
 
 #[test]
-fn h_07_nodes_are_killed_and_go_on_from_their_disks() {
+fn nodes_are_killed_and_go_on_from_their_disks() {
     let name = "h_07_nodes_are_killed_and_go_on_from_their_disks";
     play(name, "power cuts", |seed| {
         let mut scene = Scene::calm(3, seed);
@@ -154,7 +154,7 @@ fn h_07_nodes_are_killed_and_go_on_from_their_disks() {
 }
 
 #[test]
-fn h_07_a_node_without_its_disk_refuses_to_start() {
+fn a_node_without_its_disk_refuses_to_start() {
     let name = "h_07_a_node_without_its_disk_refuses_to_start";
     play(name, "starts refused", |seed| {
         let mut scene = Scene::calm(3, seed);
@@ -187,7 +187,7 @@ fn h_07_a_node_without_its_disk_refuses_to_start() {
 }
 
 #[test]
-fn h_07_a_power_cut_tears_what_is_being_written() {
+fn a_power_cut_tears_what_is_being_written() {
     play("h_07_a_power_cut_tears_what_is_being_written", "torn writes", |seed| {
         let mut plan = Plan::calm(seed, Duration::from_secs(3600));
         plan.climate.sync = (Duration::from_millis(5), Duration::from_millis(20));
@@ -217,7 +217,7 @@ fn h_07_a_power_cut_tears_what_is_being_written() {
 
 /// The leader becomes ten times slower, its clock included, and later as quick as before.
 #[test]
-fn h_07_a_node_is_ten_times_slower() {
+fn a_node_is_ten_times_slower() {
     play("h_07_a_node_is_ten_times_slower", "events that waited their turn", |seed| {
         let mut scene = Scene::calm(3, seed);
         let clients = scene.clients(6, &[1, 2, 3]);
@@ -237,7 +237,7 @@ fn h_07_a_node_is_ten_times_slower() {
 
 /// Crash images of the real log on a simulated disk: every write torn at every sector.
 #[test]
-fn h_07_the_log_survives_torn_writes() {
+fn the_log_survives_torn_writes() {
     let report = wal::suite::hunt_crash_images(2).expect("no crash image loses anything");
     let figure = format!("{} crash images of {} workloads", report.images, report.workloads);
     sim::Scenario { seeds: 1, figure, ..sim::Scenario::default() }

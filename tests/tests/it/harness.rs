@@ -57,7 +57,7 @@ fn scenarios() -> Vec<String> {
 /// Each scenario runs twice more, in two processes: their stories must be the same bytes. Beside
 /// that, every scenario plays its first seed twice whenever it runs.
 #[test]
-fn h_01_every_scenario_is_the_same_bytes_in_another_process() {
+fn every_scenario_is_the_same_bytes_in_another_process() {
     let folder = Folder::new("h01");
     let (mut compared, mut bytes) = (0, 0);
     for scenario in scenarios() {
@@ -92,7 +92,7 @@ fn h_01_every_scenario_is_the_same_bytes_in_another_process() {
 
 /// A day is made to fail, and the command that is printed is run.
 #[test]
-fn h_01_the_printed_command_replays_the_failure() {
+fn the_printed_command_replays_the_failure() {
     let first = Command::new(env!("CARGO_BIN_EXE_weather"))
         .args(["sim", "--scenario", "three", "--seeds", "11..12"])
         .env(day::CANARY, "11")
@@ -117,7 +117,7 @@ fn h_01_the_printed_command_replays_the_failure() {
 
 /// A soak over kinds of days and scenarios with a script, with one seed that must fail in each.
 #[test]
-fn h_02_a_soak_counts_every_seed_and_keeps_the_story_of_a_failed_one() {
+fn a_soak_counts_every_seed_and_keeps_the_story_of_a_failed_one() {
     let folder = Folder::new("h02");
     let it = std::env::current_exe().expect("we are a program");
     let soak = |canary: Option<&str>| {
@@ -153,7 +153,7 @@ fn h_02_a_soak_counts_every_seed_and_keeps_the_story_of_a_failed_one() {
 
 /// A scenario with a script that fails prints a command, too; it plays the same seed again.
 #[test]
-fn h_01_a_scripted_scenario_is_replayed_by_its_printed_command() {
+fn a_scripted_scenario_is_replayed_by_its_printed_command() {
     let name = "s8_5_09_a_server_that_switches_sides_carries_the_truth";
     let it = std::env::current_exe().expect("we are a program");
     let mut failing = Command::new(&it);
@@ -184,7 +184,7 @@ fn h_01_a_scripted_scenario_is_replayed_by_its_printed_command() {
 /// Twins: some lives have a second core beside them that is told the same. Each record and
 /// word is compared, now and then the whole state, and the twin hears a harmless request twice.
 #[test]
-fn h_05_twins_told_the_same_do_the_same() {
+fn twins_told_the_same_do_the_same() {
     let mut rare = Rare::default();
     let mut events = 0;
     for seed in 0..100 {
@@ -201,7 +201,7 @@ fn h_05_twins_told_the_same_do_the_same() {
 
 /// What is cloned is equal, and what is restored from an image makes the same image again.
 #[test]
-fn h_05_a_copy_equals_the_original() {
+fn a_copy_equals_the_original() {
     let mut copies = 0;
     for seed in 0..10 {
         let mut scene = Scene::calm(3, seed);
@@ -231,7 +231,7 @@ fn h_05_a_copy_equals_the_original() {
 /// No iteration of an unordered map reaches replicated state: the lint forbids the types, and two
 /// processes, whose hash maps would be seeded differently, make the same image.
 #[test]
-fn h_05_no_hash_order_reaches_replicated_state() {
+fn no_hash_order_reaches_replicated_state() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
     let lint = std::fs::read_to_string(root.join("clippy.toml")).expect("the lint's settings");
     for forbidden in ["std::collections::HashMap", "std::collections::HashSet"] {
@@ -251,7 +251,7 @@ fn h_05_no_hash_order_reaches_replicated_state() {
 
 /// A command that comes again right after itself changes nothing.
 #[test]
-fn h_05_a_command_that_comes_twice_happens_once() {
+fn a_command_that_comes_twice_happens_once() {
     for seed in 0..10 {
         let (once, twice) = (digest::told(seed, false), digest::told(seed, true));
         assert!(once.machine() == twice.machine(), "seed {seed}");
@@ -265,7 +265,7 @@ fn h_05_a_command_that_comes_twice_happens_once() {
 /// A majority is dead for ever: whoever waits without a limit of his own is stopped, and told
 /// where everybody stands.
 #[test]
-fn h_08_a_stuck_scenario_ends_and_says_who_waits() {
+fn a_stuck_scenario_ends_and_says_who_waits() {
     let mut scene = Scene::calm(3, 8);
     let client = scene.client(&[1, 2, 3]);
     scene.ask(client, put("a", "1")).expect("all is well");
@@ -291,7 +291,7 @@ fn h_08_a_stuck_scenario_ends_and_says_who_waits() {
 /// Every planted bug that the code asks for has a hunter, and the other way round; every layer has
 /// some. That each is caught is shown by `cargo xtask bugs`, which adds its figure to this record.
 #[test]
-fn h_11_planted_bugs_of_every_layer_are_hunted() {
+fn planted_bugs_of_every_layer_are_hunted() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
     let mut planted = BTreeMap::<String, String>::new();
     let mut folders: Vec<PathBuf> = vec![root.join("crates")];

@@ -10,7 +10,7 @@ use synod_tests::{
 };
 
 #[test]
-fn s8_5_01_what_is_written_at_one_is_seen_at_all() {
+fn what_is_written_at_one_is_seen_at_all() {
     let name = "s8_5_01_what_is_written_at_one_is_seen_at_all";
     play(name, 0..100, at_most_ms("everything"), |seed| {
         let mut scene = Scene::calm(3, seed);
@@ -57,7 +57,7 @@ fn rounds(seed: u64, loss: u64) -> Result<(Done, u64), Trouble> {
 }
 
 #[test]
-fn s8_5_02_fifteen_clients_agree_after_each_round() {
+fn fifteen_clients_agree_after_each_round() {
     let name = "s8_5_02_fifteen_clients_agree_after_each_round";
     play(name, 0..120, at_most_ms("twenty rounds, a third of them at 20 % loss"), |seed| {
         rounds(seed, [0, 0, 200][(seed % 3) as usize])
@@ -65,7 +65,7 @@ fn s8_5_02_fifteen_clients_agree_after_each_round() {
 }
 
 #[test]
-fn s8_5_05_lossy_links_repeat_and_lose_nothing() {
+fn lossy_links_repeat_and_lose_nothing() {
     let name = "s8_5_05_lossy_links_repeat_and_lose_nothing";
     play(name, 0..100, at_most_ms("everything"), |seed| {
         let mut scene = Scene::lossy(3, seed, 150);
@@ -105,7 +105,7 @@ fn s8_5_05_lossy_links_repeat_and_lose_nothing() {
 }
 
 #[test]
-fn s8_5_06_twenty_five_clients_append_to_one_key() {
+fn twenty_five_clients_append_to_one_key() {
     let name = "s8_5_06_twenty_five_clients_append_to_one_key";
     play(name, 0..200, at_most_ms("125 appends, half of the seeds at 20 % loss"), |seed| {
         let mut scene = Scene::lossy(3, seed, 200 * (seed % 2));
@@ -124,7 +124,7 @@ fn s8_5_06_twenty_five_clients_append_to_one_key() {
 }
 
 #[test]
-fn s8_5_15_an_append_costs_the_log_its_argument_only() {
+fn an_append_costs_the_log_its_argument_only() {
     let name = "s8_5_15_an_append_costs_the_log_its_argument_only";
     let figure = |all: &[u64]| format!("at most {} bytes", all.last().copied().unwrap_or_default());
     // A handful of seeds: each moves a megabyte a hundred times through the machine.

@@ -7,7 +7,7 @@ use sim::Fault;
 use synod_tests::scene::{Scene, append, at_most_ms, get, ms, play, put};
 
 #[test]
-fn s8_5_04_a_minority_waits_and_then_speaks_the_truth() {
+fn a_minority_waits_and_then_speaks_the_truth() {
     let name = "s8_5_04_a_minority_waits_and_then_speaks_the_truth";
     play(name, 0..100, at_most_ms("the put of the minority after healing"), |seed| {
         let mut scene = Scene::calm(5, seed);
@@ -42,7 +42,7 @@ fn s8_5_04_a_minority_waits_and_then_speaks_the_truth() {
 }
 
 #[test]
-fn s8_5_07_a_majority_goes_on_without_those_that_were_busy() {
+fn a_majority_goes_on_without_those_that_were_busy() {
     let name = "s8_5_07_a_majority_goes_on_without_those_that_were_busy";
     play(name, 0..100, at_most_ms("the majority's first answer"), |seed| {
         let mut scene = Scene::calm(5, seed);
@@ -75,7 +75,7 @@ fn s8_5_07_a_majority_goes_on_without_those_that_were_busy() {
 }
 
 #[test]
-fn s8_5_08_many_partitions_end_in_one_story() {
+fn many_partitions_end_in_one_story() {
     let name = "s8_5_08_many_partitions_end_in_one_story";
     play(name, 0..100, at_most_ms("all done after the last healing"), |seed| {
         let mut scene = Scene::lossy(5, seed, 150);
@@ -108,7 +108,7 @@ fn s8_5_08_many_partitions_end_in_one_story() {
 }
 
 #[test]
-fn s8_5_09_a_server_that_switches_sides_carries_the_truth() {
+fn a_server_that_switches_sides_carries_the_truth() {
     let name = "s8_5_09_a_server_that_switches_sides_carries_the_truth";
     play(name, 0..100, at_most_ms("read on the other side after"), |seed| {
         let mut scene = Scene::calm(5, seed);
@@ -130,7 +130,7 @@ fn s8_5_09_a_server_that_switches_sides_carries_the_truth() {
 }
 
 #[test]
-fn s8_5_16_a_server_in_the_minority_never_answers_a_get() {
+fn a_server_in_the_minority_never_answers_a_get() {
     let name = "s8_5_16_a_server_in_the_minority_never_answers_a_get";
     play(name, 0..100, at_most_ms("the get's answer after healing"), |seed| {
         let mut scene = Scene::calm(5, seed);

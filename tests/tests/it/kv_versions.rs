@@ -131,7 +131,7 @@ fn end(scene: Scene, acknowledged: u64) -> Result<Done, Trouble> {
 /// A hundred puts of one client, each over the version that the one before it left. Nobody else
 /// writes, so a put that was done twice would leave a version too many.
 #[test]
-fn s8_5_17_versioned_puts_may_be_repeated() {
+fn versioned_puts_may_be_repeated() {
     let figure = |all: &[u64]| format!("{} answers of maybe", all.iter().sum::<u64>());
     play("s8_5_17_versioned_puts_may_be_repeated", 0..100, figure, |seed| {
         let mut scene = Scene::lossy(3, seed, 50);
@@ -174,7 +174,7 @@ fn s8_5_17_versioned_puts_may_be_repeated() {
 /// Ten clients race for one key; whoever is refused goes on from the version it was told. Each
 /// success raises the version by one; every other seed loses messages, and then some cannot know.
 #[test]
-fn s8_5_17_racing_clients_and_the_final_version() {
+fn racing_clients_and_the_final_version() {
     let name = "s8_5_17_racing_clients_and_the_final_version";
     let figure = |all: &[u64]| format!("{} puts were done", all.iter().sum::<u64>());
     play(name, 0..100, figure, |seed| {
@@ -217,7 +217,7 @@ fn s8_5_17_racing_clients_and_the_final_version() {
 
 /// What each answer means, first and repeated.
 #[test]
-fn s8_5_17_maybe_is_said_only_after_a_repetition() {
+fn maybe_is_said_only_after_a_repetition() {
     let other = Response::Differs(Some(Version(9)));
     assert_eq!(verdict(&other, false), Err(PutError::Version(Version(9))));
     assert_eq!(verdict(&other, true), Err(PutError::Maybe(Some(Version(9)))));

@@ -20,7 +20,7 @@ fn longest_wait(scene: &Scene) -> Duration {
 /// Five seconds of calm, one in which two of five are cut off, the leader often among them, and
 /// five of calm: clients that may ask anybody hardly notice.
 #[test]
-fn s8_5_10_one_partition_costs_no_client_a_long_wait() {
+fn one_partition_costs_no_client_a_long_wait() {
     let name = "s8_5_10_one_partition_costs_no_client_a_long_wait";
     play(name, 0..100, at_most_ms("the longest wait"), |seed| {
         let mut scene = Scene::calm(5, seed);
@@ -65,7 +65,7 @@ fn s8_5_10_one_partition_costs_no_client_a_long_wait() {
 /// Messages are lost, doubled and overtaken, the servers fall apart in other ways every second,
 /// logs are shortened all the while, and after each of three rounds everybody loses power at once.
 #[test]
-fn s8_5_11_one_story_under_everything_at_once() {
+fn one_story_under_everything_at_once() {
     let name = "s8_5_11_one_story_under_everything_at_once";
     play(name, 0..100, at_most_ms("all done after the last healing"), |seed| {
         let mut rng = Rng::new(seed).fork(0x8511);

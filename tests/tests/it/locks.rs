@@ -8,7 +8,7 @@ const LIVES: u64 = 200;
 /// The durable half of 8.10-14: whatever was granted before the service died is held when it comes
 /// back, and every later token is larger.
 #[test]
-fn s8_10_14_tokens_never_repeat_over_two_hundred_lives_of_kills() {
+fn tokens_never_repeat_over_two_hundred_lives_of_kills() {
     for seed in 0..LIVES {
         if let Err(what) = locks::life(seed) {
             panic!("seed {seed}: {what}");

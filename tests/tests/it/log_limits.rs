@@ -58,7 +58,7 @@ fn restart_all(scene: &mut Scene, client: usize) -> Result<(), Trouble> {
 }
 
 #[test]
-fn s8_9_03_the_disk_is_bounded_by_what_is_stored() {
+fn the_disk_is_bounded_by_what_is_stored() {
     let name = "s8_9_03_the_disk_is_bounded_by_what_is_stored";
     play(name, 0..20, most_bytes("live log of three replicas, of puts of 1,000 bytes"), |seed| {
         let mut scene = tight(2000, 0, seed);
@@ -88,7 +88,7 @@ fn s8_9_03_the_disk_is_bounded_by_what_is_stored() {
 }
 
 #[test]
-fn s8_9_03_appends_cost_what_they_add() {
+fn appends_cost_what_they_add() {
     let name = "s8_9_03_appends_cost_what_they_add";
     play(name, 0..20, most_bytes("live log of three replicas, of 100 and more appends"), |seed| {
         let mut scene = tight(2000, 0, seed);
@@ -113,7 +113,7 @@ fn s8_9_03_appends_cost_what_they_add() {
 }
 
 #[test]
-fn s8_9_06_an_append_that_races_a_kill_happens_once() {
+fn an_append_that_races_a_kill_happens_once() {
     let name = "s8_9_06_an_append_that_races_a_kill_happens_once";
     let words = |figures: &[u64]| {
         let kills: u64 = figures.iter().sum();
@@ -215,11 +215,11 @@ fn snapshots_keep_the_log_short(name: &str, loss: u64) {
 }
 
 #[test]
-fn s8_9_11_a_snapshot_every_ten_entries_keeps_the_log_short() {
+fn a_snapshot_every_ten_entries_keeps_the_log_short() {
     snapshots_keep_the_log_short("s8_9_11_a_snapshot_every_ten_entries_keeps_the_log_short", 0);
 }
 
 #[test]
-fn s8_9_11_a_lossy_network_makes_the_log_no_longer() {
+fn a_lossy_network_makes_the_log_no_longer() {
     snapshots_keep_the_log_short("s8_9_11_a_lossy_network_makes_the_log_no_longer", 100);
 }

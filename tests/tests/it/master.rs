@@ -34,7 +34,7 @@ fn at(town: &mut Town, num: u64) -> Result<Answer, Trouble> {
 }
 
 #[test]
-fn s8_6_03_history_stays_what_it_was_with_any_replica_down() {
+fn history_stays_what_it_was_with_any_replica_down() {
     let name = "s8_6_03_history_stays_what_it_was_with_any_replica_down";
     play(name, 0..100, at_most_ms("everything"), |seed| {
         let mut town = Town::town(0, 3, seed, 0);
@@ -63,7 +63,7 @@ fn s8_6_03_history_stays_what_it_was_with_any_replica_down() {
 }
 
 #[test]
-fn s8_6_04_nobody_answers_with_an_old_configuration() {
+fn nobody_answers_with_an_old_configuration() {
     let name = "s8_6_04_nobody_answers_with_an_old_configuration";
     play(name, 0..100, at_most_ms("everything"), |seed| {
         let mut town = Town::town(0, 3, seed, 0);
@@ -94,7 +94,7 @@ fn s8_6_04_nobody_answers_with_an_old_configuration() {
 }
 
 #[test]
-fn s8_6_07_ten_and_twenty_at_once_with_one_replica_deaf() {
+fn ten_and_twenty_at_once_with_one_replica_deaf() {
     let name = "s8_6_07_ten_and_twenty_at_once_with_one_replica_deaf";
     play(name, 0..100, at_most_ms("everybody, half of the seeds at 10 % loss"), |seed| {
         let mut town = Town::town(0, 3, seed, 100 * (seed % 2));
@@ -118,7 +118,7 @@ fn s8_6_07_ten_and_twenty_at_once_with_one_replica_deaf() {
 }
 
 #[test]
-fn s8_6_10_ten_join_three_and_let_two_leave_at_once() {
+fn ten_join_three_and_let_two_leave_at_once() {
     let name = "s8_6_10_ten_join_three_and_let_two_leave_at_once";
     play(name, 0..100, at_most_ms("everybody"), |seed| {
         let mut town = Town::town(0, 3, seed, 0);
@@ -138,7 +138,7 @@ fn s8_6_10_ten_join_three_and_let_two_leave_at_once() {
 }
 
 #[test]
-fn s8_6_11_every_replica_makes_the_same_configurations() {
+fn every_replica_makes_the_same_configurations() {
     let name = "s8_6_11_every_replica_makes_the_same_configurations";
     play(name, 0..100, at_most_ms("forty changes and four leaders lost"), |seed| {
         let mut shape = Shape::plain(0, 3, 100);
@@ -183,19 +183,19 @@ fn again_and_again(seed: u64, loss: u64) -> Result<(Done, u64), Trouble> {
 }
 
 #[test]
-fn s8_6_12_a_group_that_left_comes_again_and_again() {
+fn a_group_that_left_comes_again_and_again() {
     let name = "s8_6_12_a_group_that_left_comes_again_and_again";
     play(name, 0..100, at_most_ms("a hundred times"), |seed| again_and_again(seed, 0));
 }
 
 #[test]
-fn s8_6_13_each_call_makes_one_configuration() {
+fn each_call_makes_one_configuration() {
     let name = "s8_6_13_each_call_makes_one_configuration";
     play(name, 0..100, at_most_ms("200 calls at 20 % loss"), |seed| again_and_again(seed, 200));
 }
 
 #[test]
-fn s8_6_14_ten_thousand_commands_leave_a_short_log() {
+fn ten_thousand_commands_leave_a_short_log() {
     let name = "s8_6_14_ten_thousand_commands_leave_a_short_log";
     let figure = |all: &[u64]| format!("at most {} records kept", all.last().copied().unwrap_or(0));
     play(name, 0..1, figure, |seed| {
@@ -218,7 +218,7 @@ fn s8_6_14_ten_thousand_commands_leave_a_short_log() {
 }
 
 #[test]
-fn s8_6_15_whoever_was_drained_can_be_killed_at_once() {
+fn whoever_was_drained_can_be_killed_at_once() {
     let name = "s8_6_15_whoever_was_drained_can_be_killed_at_once";
     play(name, 0..100, at_most_ms("the longest drain"), |seed| {
         let mut town = Town::town(3, 3, seed, 20 * (seed % 3));
@@ -238,7 +238,7 @@ fn s8_6_15_whoever_was_drained_can_be_killed_at_once() {
 }
 
 #[test]
-fn s8_6_16_a_move_goes_on_whichever_replica_dies() {
+fn a_move_goes_on_whichever_replica_dies() {
     let name = "s8_6_16_a_move_goes_on_whichever_replica_dies";
     play(name, 0..100, at_most_ms("the move"), |seed| {
         let mut town = Town::town(2, 3, seed, 0);
@@ -258,7 +258,7 @@ fn s8_6_16_a_move_goes_on_whichever_replica_dies() {
 }
 
 #[test]
-fn s8_6_17_of_several_who_change_the_same_configuration_one_succeeds() {
+fn of_several_who_change_the_same_configuration_one_succeeds() {
     let name = "s8_6_17_of_several_who_change_the_same_configuration_one_succeeds";
     play(name, 0..100, at_most_ms("twenty rounds, half of the seeds at 10 % loss"), |seed| {
         let mut town = Town::town(3, 3, seed, 100 * (seed % 2));
@@ -291,7 +291,7 @@ fn s8_6_17_of_several_who_change_the_same_configuration_one_succeeds() {
 /// Somebody is cut off while he changes something. The next one sees to the end of it, or does it himself;
 /// and who returns with what he knew changes nothing.
 #[test]
-fn s8_6_17_who_returns_with_an_old_configuration_is_refused() {
+fn who_returns_with_an_old_configuration_is_refused() {
     let name = "s8_6_17_who_returns_with_an_old_configuration_is_refused";
     play(name, 0..100, at_most_ms("five times, half of the seeds with clients"), |seed| {
         let mut town = Town::town(3, 3, seed, 0);
@@ -335,7 +335,7 @@ fn s8_6_17_who_returns_with_an_old_configuration_is_refused() {
 }
 
 #[test]
-fn s8_6_18_a_change_waits_for_a_group_and_goes_on_when_it_is_back() {
+fn a_change_waits_for_a_group_and_goes_on_when_it_is_back() {
     let name = "s8_6_18_a_change_waits_for_a_group_and_goes_on_when_it_is_back";
     play(name, 0..100, at_most_ms("complete after the return"), |seed| {
         let mut town = Town::town(2, 3, seed, 0);
@@ -357,7 +357,7 @@ fn s8_6_18_a_change_waits_for_a_group_and_goes_on_when_it_is_back() {
 }
 
 #[test]
-fn s8_6_20_what_everybody_has_passed_can_be_forgotten() {
+fn what_everybody_has_passed_can_be_forgotten() {
     let name = "s8_6_20_what_everybody_has_passed_can_be_forgotten";
     let figure = |all: &[u64]| format!("{} bytes less", all.first().copied().unwrap_or(0));
     play(name, 0..100, figure, |seed| {

@@ -17,7 +17,7 @@ fn calm(seed: u64) -> Plan {
 }
 
 #[test]
-fn s8_2_01_one_server_serves() {
+fn one_server_serves() {
     let name = "s8_2_01_one_server_serves";
     play(name, 0..100, at_most_ms("a primary"), |seed| {
         let mut scene = Scene::calm(1, seed);
@@ -41,7 +41,7 @@ fn s8_2_01_one_server_serves() {
 }
 
 #[test]
-fn s8_2_02_a_second_server_becomes_backup_while_the_first_serves() {
+fn a_second_server_becomes_backup_while_the_first_serves() {
     let name = "s8_2_02_a_second_server_becomes_backup_while_the_first_serves";
     play(name, 0..100, at_most_ms("from its start until it has everything"), |seed| {
         let mut plan = calm(seed);
@@ -88,7 +88,7 @@ fn s8_2_02_a_second_server_becomes_backup_while_the_first_serves() {
 }
 
 #[test]
-fn s8_2_03_the_view_service_is_hardly_asked() {
+fn the_view_service_is_hardly_asked() {
     let name = "s8_2_03_the_view_service_is_hardly_asked";
     let figure = |all: &[u64]| {
         let most = all.last().copied().unwrap_or_default() as f64 / 1000.0;
@@ -129,7 +129,7 @@ fn s8_2_03_the_view_service_is_hardly_asked() {
 }
 
 #[test]
-fn s8_2_05_nobody_answers_when_the_last_data_is_gone() {
+fn nobody_answers_when_the_last_data_is_gone() {
     let name = "s8_2_05_nobody_answers_when_the_last_data_is_gone";
     let figure = |all: &[u64]| format!("{} gets asked in vain", all.iter().sum::<u64>());
     play(name, 0..120, figure, |seed| {
@@ -194,7 +194,7 @@ fn s8_2_05_nobody_answers_when_the_last_data_is_gone() {
 }
 
 #[test]
-fn s8_2_18_an_append_travels_and_not_the_value() {
+fn an_append_travels_and_not_the_value() {
     let name = "s8_2_18_an_append_travels_and_not_the_value";
     let figure = |all: &[u64]| format!("at most {} bytes", all.last().copied().unwrap_or_default());
     // A handful of seeds: a megabyte is looked at after every event.
@@ -217,7 +217,7 @@ fn s8_2_18_an_append_travels_and_not_the_value() {
 }
 
 #[test]
-fn s8_2_19_memory_comes_back() {
+fn memory_comes_back() {
     let name = "s8_2_19_memory_comes_back";
     let figure = |all: &[u64]| format!("at most {} bytes", all.last().copied().unwrap_or_default());
     // A handful of seeds: many megabytes are compared after every event.
@@ -250,7 +250,7 @@ fn s8_2_19_memory_comes_back() {
 }
 
 #[test]
-fn s8_2_24_nobody_waits_on_a_quiet_day() {
+fn nobody_waits_on_a_quiet_day() {
     let name = "s8_2_24_nobody_waits_on_a_quiet_day";
     play(name, 0..100, at_most_ms("the longest wait"), |seed| {
         let mut scene = Scene::calm(3, seed);

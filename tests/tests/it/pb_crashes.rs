@@ -82,7 +82,7 @@ fn crashes(
 }
 
 #[test]
-fn s8_2_13_repeated_crashes_lose_nothing() {
+fn repeated_crashes_lose_nothing() {
     let name = "s8_2_13_repeated_crashes_lose_nothing";
     play(name, 0..100, at_most_ms("the longest wait"), |seed| {
         let mut scene = servers(3, seed, false)?;
@@ -119,7 +119,7 @@ fn s8_2_13_repeated_crashes_lose_nothing() {
 }
 
 #[test]
-fn s8_2_14_repeated_crashes_on_lossy_links_lose_nothing() {
+fn repeated_crashes_on_lossy_links_lose_nothing() {
     let name = "s8_2_14_repeated_crashes_on_lossy_links_lose_nothing";
     play(name, 0..100, at_most_ms("the longest wait"), |seed| {
         let mut scene = servers(3, seed, true)?;
@@ -218,13 +218,13 @@ fn waits(all: &[u64]) -> String {
 }
 
 #[test]
-fn s8_2_15_servers_are_replaced_by_new_ones_each_second() {
+fn servers_are_replaced_by_new_ones_each_second() {
     let name = "s8_2_15_servers_are_replaced_by_new_ones_each_second";
     play(name, 0..100, waits, |seed| replacements(seed, 0));
 }
 
 #[test]
-fn s8_2_15_servers_are_replaced_each_second_on_lossy_links() {
+fn servers_are_replaced_each_second_on_lossy_links() {
     let name = "s8_2_15_servers_are_replaced_each_second_on_lossy_links";
     play(name, 0..100, waits, |seed| replacements(seed, 200));
 }
@@ -232,7 +232,7 @@ fn s8_2_15_servers_are_replaced_each_second_on_lossy_links() {
 /// Servers with disks, and everybody, the view service too, loses power at once, again and again:
 /// whatever was acknowledged is there, and the pair goes on by itself.
 #[test]
-fn s8_2_13_disks_bring_everything_back() {
+fn disks_bring_everything_back() {
     let name = "s8_2_13_disks_bring_everything_back";
     play(name, 0..100, at_most_ms("served again after everybody was back"), |seed| {
         let mut rng = Rng::new(seed).fork(0x8225);

@@ -18,7 +18,7 @@ fn calm(seed: u64) -> Plan {
 }
 
 #[test]
-fn s8_2_04_the_backup_takes_over_with_everything() {
+fn the_backup_takes_over_with_everything() {
     let name = "s8_2_04_the_backup_takes_over_with_everything";
     play(name, 0..100, at_most_ms("from the power cut to the next acknowledged put"), |seed| {
         let mut scene = Scene::one_and_two(Shape::plain(2), calm(seed))?;
@@ -46,7 +46,7 @@ fn s8_2_04_the_backup_takes_over_with_everything() {
 }
 
 #[test]
-fn s8_2_06_a_put_right_after_a_death_returns_and_stays() {
+fn a_put_right_after_a_death_returns_and_stays() {
     let name = "s8_2_06_a_put_right_after_a_death_returns_and_stays";
     play(name, 0..100, at_most_ms("a put right after a death"), |seed| {
         let mut scene = Scene::one_and_two(Shape::plain(3), calm(seed))?;
@@ -83,7 +83,7 @@ fn lose_the_service(scene: &mut Scene, seed: u64) {
 }
 
 #[test]
-fn s8_2_07_an_old_primary_serves_no_old_value() {
+fn an_old_primary_serves_no_old_value() {
     let name = "s8_2_07_an_old_primary_serves_no_old_value";
     play(name, 0..100, at_most_ms("the get that came late"), |seed| {
         let mut scene = Scene::one_and_two(Shape::plain(2), calm(seed))?;
@@ -118,7 +118,7 @@ fn s8_2_07_an_old_primary_serves_no_old_value() {
 }
 
 #[test]
-fn s8_2_08_an_old_primary_whose_backup_is_gone_serves_nothing() {
+fn an_old_primary_whose_backup_is_gone_serves_nothing() {
     let name = "s8_2_08_an_old_primary_whose_backup_is_gone_serves_nothing";
     play(name, 0..100, at_most_ms("the get that came late"), |seed| {
         let mut scene = Scene::with(Shape::plain(3), calm(seed), &[2, 3]);
@@ -159,7 +159,7 @@ fn s8_2_08_an_old_primary_whose_backup_is_gone_serves_nothing() {
 /// Everybody works at a primary that becomes ten times slower, its clock as well: it is given up,
 /// and what it still says to those who stay with it is an error or true.
 #[test]
-fn s8_2_23_a_slow_primary_is_fenced_and_serves_nothing_old() {
+fn a_slow_primary_is_fenced_and_serves_nothing_old() {
     let name = "s8_2_23_a_slow_primary_is_fenced_and_serves_nothing_old";
     play(name, 0..100, at_most_ms("until the successor's first put"), |seed| {
         let mut rng = Rng::new(seed).fork(0x8223);

@@ -20,7 +20,7 @@ fn calm(seed: u64) -> Plan {
 }
 
 #[test]
-fn s8_2_16_only_the_primary_answers_and_a_stale_one_finds_out() {
+fn only_the_primary_answers_and_a_stale_one_finds_out() {
     let name = "s8_2_16_only_the_primary_answers_and_a_stale_one_finds_out";
     play(name, 0..100, at_most_ms("the stale primary's refusal"), |seed| {
         let mut scene = Scene::one_and_two(Shape::plain(3), calm(seed))?;
@@ -72,7 +72,7 @@ fn done(scene: &mut Scene, node: u16, request: Request) -> Result<Done, Trouble>
 /// The first answer is lost. With even seeds the primary dies, and the same request comes to its
 /// backup; with odd ones the backup dies first and another gets the state, then the primary dies.
 #[test]
-fn s8_2_17_the_table_of_requests_follows_the_data() {
+fn the_table_of_requests_follows_the_data() {
     let name = "s8_2_17_the_table_of_requests_follows_the_data";
     play(name, 0..100, at_most_ms("the lost answer, at the successor"), |seed| {
         let mut scene = Scene::one_and_two(Shape::plain(3), calm(seed))?;
@@ -126,7 +126,7 @@ fn s8_2_17_the_table_of_requests_follows_the_data() {
 
 /// The same result for a request that is repeated at the successor, not only the same effect.
 #[test]
-fn s8_2_17_a_repeated_request_has_its_first_result() {
+fn a_repeated_request_has_its_first_result() {
     let name = "s8_2_17_a_repeated_request_has_its_first_result";
     play(name, 0..100, at_most_ms("the successor's answer"), |seed| {
         let mut scene = Scene::one_and_two(Shape::plain(3), calm(seed))?;

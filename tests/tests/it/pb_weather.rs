@@ -65,7 +65,7 @@ fn fail_over(scene: &mut Scene, client: usize, keys: &[&str]) -> Result<Duration
 }
 
 #[test]
-fn s8_2_09_the_backup_has_what_was_last_read() {
+fn the_backup_has_what_was_last_read() {
     let name = "s8_2_09_the_backup_has_what_was_last_read";
     play(name, 0..100, at_most_ms("both keys read at the successor"), |seed| {
         let mut scene = servers(2, seed, seed % 2 == 1)?;
@@ -121,7 +121,7 @@ pub fn in_order(
 }
 
 #[test]
-fn s8_2_10_appends_are_there_once_and_in_order() {
+fn appends_are_there_once_and_in_order() {
     let name = "s8_2_10_appends_are_there_once_and_in_order";
     play(name, 0..100, at_most_ms("the value read at the successor"), |seed| {
         let mut scene = servers(2, seed, seed % 2 == 1)?;
@@ -140,7 +140,7 @@ fn s8_2_10_appends_are_there_once_and_in_order() {
 }
 
 #[test]
-fn s8_2_11_lossy_servers_append_exactly_once() {
+fn lossy_servers_append_exactly_once() {
     let name = "s8_2_11_lossy_servers_append_exactly_once";
     play(name, 0..120, at_most_ms("a hundred appends"), |seed| {
         // Everything is lossy, or what concerns the backup only, or the primary only.
@@ -167,7 +167,7 @@ fn s8_2_11_lossy_servers_append_exactly_once() {
 }
 
 #[test]
-fn s8_2_12_replicas_are_equal_after_lossy_appends() {
+fn replicas_are_equal_after_lossy_appends() {
     let name = "s8_2_12_replicas_are_equal_after_lossy_appends";
     play(name, 0..100, at_most_ms("the value read at the successor"), |seed| {
         let mut scene = servers(2, seed, true)?;

@@ -12,7 +12,7 @@ use synod_tests::{
 };
 
 #[test]
-fn s8_4_01_an_answer_means_decided_and_applied() {
+fn an_answer_means_decided_and_applied() {
     play(
         "s8_4_01_an_answer_means_decided_and_applied",
         0..100,
@@ -43,7 +43,7 @@ fn s8_4_01_an_answer_means_decided_and_applied() {
 }
 
 #[test]
-fn s8_4_02_fifty_at_once_are_applied_once_each() {
+fn fifty_at_once_are_applied_once_each() {
     play("s8_4_02_fifty_at_once_are_applied_once_each", 0..100, at_most_ms("all fifty"), |seed| {
         let mut scene = Scene::calm(3, seed);
         scene.leader_of(&[1, 2, 3])?;
@@ -66,7 +66,7 @@ fn s8_4_02_fifty_at_once_are_applied_once_each() {
 /// The subject of every day demands it after every event: positions come gapless, and equal
 /// positions have equal fingerprints on all replicas and in all their lives.
 #[test]
-fn s8_4_03_each_slot_is_applied_once_in_order_everywhere() {
+fn each_slot_is_applied_once_in_order_everywhere() {
     let name = "s8_4_03_each_slot_is_applied_once_in_order_everywhere";
     let figure = |all: &[u64]| format!("{} crashes among them", all.iter().sum::<u64>());
     play(name, 10_000..10_100, figure, |seed| {
@@ -84,7 +84,7 @@ fn raw_append(client: u64, request: u64, token: &str) -> Bytes {
 }
 
 #[test]
-fn s8_4_04_identity_is_the_number_and_not_the_contents() {
+fn identity_is_the_number_and_not_the_contents() {
     let name = "s8_4_04_identity_is_the_number_and_not_the_contents";
     let figure = |all: &[u64]| format!("answered from memory {} times", all.iter().sum::<u64>());
     play(name, 0..100, figure, |seed| {

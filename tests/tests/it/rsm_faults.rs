@@ -16,7 +16,7 @@ fn others(node: u16) -> [u16; 2] {
 }
 
 #[test]
-fn s8_4_05_a_leader_that_is_cut_off_agrees_again() {
+fn a_leader_that_is_cut_off_agrees_again() {
     let name = "s8_4_05_a_leader_that_is_cut_off_agrees_again";
     play(name, 0..100, at_most_ms("level after healing"), |seed| {
         let mut scene = Scene::calm(3, seed);
@@ -46,7 +46,7 @@ fn s8_4_05_a_leader_that_is_cut_off_agrees_again() {
 }
 
 #[test]
-fn s8_4_06_a_hundred_at_an_isolated_replica_wait_and_then_return() {
+fn a_hundred_at_an_isolated_replica_wait_and_then_return() {
     let name = "s8_4_06_a_hundred_at_an_isolated_replica_wait_and_then_return";
     play(name, 0..100, at_most_ms("all returned after healing"), |seed| {
         let mut scene = Scene::calm(3, seed);
@@ -74,7 +74,7 @@ fn s8_4_06_a_hundred_at_an_isolated_replica_wait_and_then_return() {
 /// Messages get lost and the leader dies in the middle of a burst, so slots stay open before ones
 /// that were voted for. That nothing is applied past a hole is demanded after every event.
 #[test]
-fn s8_4_07_a_hole_is_finished_or_closed() {
+fn a_hole_is_finished_or_closed() {
     let figure = |all: &[u64]| format!("{} holes closed with no-ops", all.iter().sum::<u64>());
     play("s8_4_07_a_hole_is_finished_or_closed", 0..300, figure, |seed| {
         let mut plan = Plan::calm(seed, Duration::from_secs(3600));
@@ -108,7 +108,7 @@ fn closed(kv: &Kv) -> Result<u64, String> {
 }
 
 #[test]
-fn s8_4_09_restarts_lose_nothing_and_confuse_nothing() {
+fn restarts_lose_nothing_and_confuse_nothing() {
     let name = "s8_4_09_restarts_lose_nothing_and_confuse_nothing";
     play(name, 0..100, at_most_ms("a whole restart until the next answer"), |seed| {
         let mut scene = Scene::calm(3, seed);

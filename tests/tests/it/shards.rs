@@ -16,7 +16,7 @@ use synod_tests::{
 };
 
 #[test]
-fn s8_7_01_groups_come_and_go_and_a_hundred_keys_are_exact() {
+fn groups_come_and_go_and_a_hundred_keys_are_exact() {
     let name = "s8_7_01_groups_come_and_go_and_a_hundred_keys_are_exact";
     play(name, 0..100, at_most_ms("everything"), |seed| {
         let mut town = Town::town(3, 3, seed, 0);
@@ -58,7 +58,7 @@ fn answered_by(town: &mut Town, clients: &[usize], alive: &[u32]) -> Result<(), 
 }
 
 #[test]
-fn s8_7_02_a_dead_group_takes_its_own_keys_along_and_no_others() {
+fn a_dead_group_takes_its_own_keys_along_and_no_others() {
     let name = "s8_7_02_a_dead_group_takes_its_own_keys_along_and_no_others";
     play(name, 0..100, at_most_ms("all answered after the restart"), |seed| {
         let mut town = Town::town(2, 3, seed, 0);
@@ -75,7 +75,7 @@ fn s8_7_02_a_dead_group_takes_its_own_keys_along_and_no_others() {
 }
 
 #[test]
-fn s8_7_03_a_shard_that_moved_does_not_need_its_old_group() {
+fn a_shard_that_moved_does_not_need_its_old_group() {
     let name = "s8_7_03_a_shard_that_moved_does_not_need_its_old_group";
     play(name, 0..100, at_most_ms("all answered after the restart"), |seed| {
         let mut town = Town::town(2, 3, seed, 0);
@@ -100,7 +100,7 @@ fn s8_7_03_a_shard_that_moved_does_not_need_its_old_group() {
 }
 
 #[test]
-fn s8_7_04_everybody_limps_and_leavers_are_killed_at_once() {
+fn everybody_limps_and_leavers_are_killed_at_once() {
     let name = "s8_7_04_everybody_limps_and_leavers_are_killed_at_once";
     play(name, 0..100, at_most_ms("the longest drain"), |seed| {
         let mut town = Town::town(3, 3, seed, 0);
@@ -156,14 +156,14 @@ fn any_move(town: &mut Town, rng: &mut Rng) -> Result<(), Trouble> {
 }
 
 #[test]
-fn s8_7_05_eleven_clients_and_random_moves() {
+fn eleven_clients_and_random_moves() {
     let name = "s8_7_05_eleven_clients_and_random_moves";
     let figure = at_most_ms("the longest round, half of the seeds at 10 % loss");
     play(name, 0..100, figure, |seed| rounds((seed, 100 * (seed % 2)), (11, 3), any_move));
 }
 
 #[test]
-fn s8_7_06_a_hundred_clients_and_five_waves() {
+fn a_hundred_clients_and_five_waves() {
     let name = "s8_7_06_a_hundred_clients_and_five_waves";
     play(name, 0..100, at_most_ms("the longest round"), |seed| {
         let mut wave = 0;
@@ -177,7 +177,7 @@ fn s8_7_06_a_hundred_clients_and_five_waves() {
 }
 
 #[test]
-fn s8_7_06_eleven_groups_come_and_whoever_is_there_goes() {
+fn eleven_groups_come_and_whoever_is_there_goes() {
     let name = "s8_7_06_eleven_groups_come_and_whoever_is_there_goes";
     play(name, 0..40, at_most_ms("everything at 10 % loss"), |seed| {
         let mut town = Town::town(12, 1, seed, 100);
@@ -206,7 +206,7 @@ fn s8_7_06_eleven_groups_come_and_whoever_is_there_goes() {
 }
 
 #[test]
-fn s8_7_07_one_hot_key_moves_a_thousand_times() {
+fn one_hot_key_moves_a_thousand_times() {
     let name = "s8_7_07_one_hot_key_moves_a_thousand_times";
     play(name, 0..1, at_most_ms("a thousand moves at 15 % loss"), |seed| {
         let mut town = Town::market(3, seed, 150)?;
@@ -235,7 +235,7 @@ fn s8_7_07_one_hot_key_moves_a_thousand_times() {
 }
 
 #[test]
-fn s8_7_07_three_shared_keys_while_groups_leave_and_come() {
+fn three_shared_keys_while_groups_leave_and_come() {
     let name = "s8_7_07_three_shared_keys_while_groups_leave_and_come";
     play(name, 0..100, at_most_ms("everything"), |seed| {
         let mut town = Town::town(3, 3, seed, 0);
@@ -287,7 +287,7 @@ fn five(loss: u64) -> Shape {
 }
 
 #[test]
-fn s8_7_08_fifty_seconds_of_constant_movement() {
+fn fifty_seconds_of_constant_movement() {
     let name = "s8_7_08_fifty_seconds_of_constant_movement";
     play(name, 0..10, at_most_ms("the longest wait, half of the seeds at 20 % loss"), |seed| {
         let mut shape = five(200 * (seed % 2));
@@ -304,7 +304,7 @@ fn s8_7_08_fifty_seconds_of_constant_movement() {
 }
 
 #[test]
-fn s8_7_09_fifty_seconds_with_another_replica_dead_every_two() {
+fn fifty_seconds_with_another_replica_dead_every_two() {
     let name = "s8_7_09_fifty_seconds_with_another_replica_dead_every_two";
     play(name, 0..6, at_most_ms("the longest wait"), |seed| {
         let mut shape = five(0);

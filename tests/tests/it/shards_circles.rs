@@ -69,7 +69,7 @@ fn go_round(town: &mut Town) -> Result<(), Trouble> {
 /// In one configuration each group gives a shard and gets one: nobody may wait until he has got his before
 /// he gives.
 #[test]
-fn s8_7_22_shards_go_round_in_a_circle() {
+fn shards_go_round_in_a_circle() {
     let name = "s8_7_22_shards_go_round_in_a_circle";
     play(name, 0..100, at_most_ms("four circles at 20 % loss"), |seed| {
         let mut town = Town::market(3, seed, 200)?;
@@ -87,7 +87,7 @@ fn s8_7_22_shards_go_round_in_a_circle() {
 
 /// The same with three changes, one behind the other, of which each waits for the one before.
 #[test]
-fn s8_7_22_three_changes_at_once_end_as_ordered() {
+fn three_changes_at_once_end_as_ordered() {
     let name = "s8_7_22_three_changes_at_once_end_as_ordered";
     play(name, 0..30, at_most_ms("six times at 20 % loss"), |seed| {
         let mut town = Town::town(3, 3, seed, 200);
@@ -118,7 +118,7 @@ fn s8_7_22_three_changes_at_once_end_as_ordered() {
 /// `shardkv::suite::moves` searches small worlds in every order, with a group that stands for its log. Here
 /// groups have one replica or three, and the order is random.
 #[test]
-fn s8_7_23_four_clients_and_groups_of_one_and_of_three() {
+fn four_clients_and_groups_of_one_and_of_three() {
     let name = "s8_7_23_four_clients_and_groups_of_one_and_of_three";
     let figure = |all: &[u64]| {
         let least = all.first().copied().unwrap_or_default();

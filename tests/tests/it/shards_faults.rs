@@ -16,7 +16,7 @@ use synod_tests::{
 };
 
 #[test]
-fn s8_7_10_replicas_that_missed_configurations_catch_up() {
+fn replicas_that_missed_configurations_catch_up() {
     let name = "s8_7_10_replicas_that_missed_configurations_catch_up";
     play(name, 0..80, at_most_ms("everything"), |seed| {
         let mut town = Town::town(3, 3, seed, 0);
@@ -49,7 +49,7 @@ fn s8_7_10_replicas_that_missed_configurations_catch_up() {
 }
 
 #[test]
-fn s8_7_11_every_group_is_stopped_and_comes_back() {
+fn every_group_is_stopped_and_comes_back() {
     let name = "s8_7_11_every_group_is_stopped_and_comes_back";
     play(name, 0..100, at_most_ms("everything"), |seed| {
         let mut shape = Shape::plain(3, 3, 10);
@@ -111,7 +111,7 @@ fn acknowledged(all: &[u64]) -> String {
 }
 
 #[test]
-fn s8_7_12_clients_do_anything_while_groups_come_and_go() {
+fn clients_do_anything_while_groups_come_and_go() {
     let name = "s8_7_12_clients_do_anything_while_groups_come_and_go";
     play(name, 0..70, acknowledged, |seed| {
         chaos(seed, if seed % 4 < 2 { 10 } else { 1 }, Duration::from_secs(6), 3)
@@ -137,7 +137,7 @@ fn sum(kept: &[(NodeId, u64, u64)]) -> u64 {
 }
 
 #[test]
-fn s8_7_13_what_was_given_away_is_gone_from_every_disk() {
+fn what_was_given_away_is_gone_from_every_disk() {
     let name = "s8_7_13_what_was_given_away_is_gone_from_every_disk";
     let figure = |all: &[u64]| format!("at most {} bytes", all.last().copied().unwrap_or_default());
     play(name, 0..40, figure, |seed| {
@@ -210,19 +210,19 @@ fn served(seed: u64, moved: bool) -> Result<(Done, u64), Trouble> {
 }
 
 #[test]
-fn s8_7_14_whoever_stays_is_served_although_another_is_dead_for_ever() {
+fn whoever_stays_is_served_although_another_is_dead_for_ever() {
     let name = "s8_7_14_whoever_stays_is_served_although_another_is_dead_for_ever";
     play(name, 0..100, at_most_ms("all of them"), |seed| served(seed, false));
 }
 
 #[test]
-fn s8_7_15_what_has_arrived_is_served_although_the_rest_is_stuck() {
+fn what_has_arrived_is_served_although_the_rest_is_stuck() {
     let name = "s8_7_15_what_has_arrived_is_served_although_the_rest_is_stuck";
     play(name, 0..100, at_most_ms("all of them"), |seed| served(seed, true));
 }
 
 #[test]
-fn s8_7_16_who_does_not_move_is_served_all_the_while() {
+fn who_does_not_move_is_served_all_the_while() {
     let name = "s8_7_16_who_does_not_move_is_served_all_the_while";
     let figure =
         |all: &[u64]| format!("at least {} in 4 s", all.first().copied().unwrap_or_default());
@@ -274,7 +274,7 @@ fn s8_7_16_who_does_not_move_is_served_all_the_while() {
 }
 
 #[test]
-fn s8_7_17_two_of_five_groups_are_dead_and_the_others_answer() {
+fn two_of_five_groups_are_dead_and_the_others_answer() {
     let name = "s8_7_17_two_of_five_groups_are_dead_and_the_others_answer";
     play(name, 0..100, at_most_ms("all keys of the living"), |seed| {
         let mut town = Town::town(5, 3, seed, 0);
@@ -305,7 +305,7 @@ fn s8_7_17_two_of_five_groups_are_dead_and_the_others_answer() {
 }
 
 #[test]
-fn s8_7_18_eight_groups_for_twenty_seconds() {
+fn eight_groups_for_twenty_seconds() {
     let name = "s8_7_18_eight_groups_for_twenty_seconds";
     play(name, 0..30, acknowledged, |seed| {
         chaos(seed, if seed % 4 < 2 { 1 } else { 10 }, Duration::from_secs(20), 8)
@@ -351,7 +351,7 @@ fn throughput(seed: u64, groups: u32) -> Result<(Done, u64), Trouble> {
 }
 
 #[test]
-fn s8_7_24_three_groups_do_more_than_one() {
+fn three_groups_do_more_than_one() {
     let name = "s8_7_24_three_groups_do_more_than_one";
     let figure = |all: &[u64]| {
         let least = all.first().copied().unwrap_or_default();
@@ -367,7 +367,7 @@ fn s8_7_24_three_groups_do_more_than_one() {
 }
 
 #[test]
-fn s8_7_25_ten_minutes_of_moves_leave_short_logs() {
+fn ten_minutes_of_moves_leave_short_logs() {
     let name = "s8_7_25_ten_minutes_of_moves_leave_short_logs";
     let figure = |all: &[u64]| format!("at most {} bytes", all.last().copied().unwrap_or_default());
     play(name, 0..1, figure, |seed| {
@@ -392,7 +392,7 @@ fn s8_7_25_ten_minutes_of_moves_leave_short_logs() {
 }
 
 #[test]
-fn s8_7_21_storms_and_moves_leave_each_shard_with_one_owner() {
+fn storms_and_moves_leave_each_shard_with_one_owner() {
     let name = "s8_7_21_storms_and_moves_leave_each_shard_with_one_owner";
     play(name, 0..40, acknowledged, |seed| {
         let mut shape = Shape::of_seed(seed);

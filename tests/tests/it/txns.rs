@@ -21,7 +21,7 @@ pub(crate) fn some(all: &[&str]) -> Vec<Value> {
 }
 
 #[test]
-fn s8_8_01_all_kinds_of_commands_over_one_group_and_two() {
+fn all_kinds_of_commands_over_one_group_and_two() {
     let name = "s8_8_01_all_kinds_of_commands_over_one_group_and_two";
     play(name, 0..20, at_most_ms("eleven commands"), |seed| {
         let mut town = Town::market(1 + (seed % 2) as u32, seed, 0)?;
@@ -44,7 +44,7 @@ fn s8_8_01_all_kinds_of_commands_over_one_group_and_two() {
 }
 
 #[test]
-fn s8_8_02_groups_that_cannot_reach_each_other_commit_nothing_together() {
+fn groups_that_cannot_reach_each_other_commit_nothing_together() {
     let name = "s8_8_02_groups_that_cannot_reach_each_other_commit_nothing_together";
     // The client that reaches both could commit: so the coordinator lives on a node of one of them.
     play(name, 0..20, at_most_ms("from the healing to the end"), |seed| {
@@ -75,7 +75,7 @@ fn s8_8_02_groups_that_cannot_reach_each_other_commit_nothing_together() {
 }
 
 #[test]
-fn s8_8_03_what_is_written_together_is_read_together() {
+fn what_is_written_together_is_read_together() {
     let name = "s8_8_03_what_is_written_together_is_read_together";
     play(name, 0..20, at_most_ms("a hundred writes and a hundred reads"), |seed| {
         let mut town = Town::market(3, seed, 0)?;
@@ -106,7 +106,7 @@ fn s8_8_03_what_is_written_together_is_read_together() {
 }
 
 #[test]
-fn s8_8_06_a_swap_moves_what_is_there_and_what_is_not() {
+fn a_swap_moves_what_is_there_and_what_is_not() {
     let name = "s8_8_06_a_swap_moves_what_is_there_and_what_is_not";
     play(name, 0..20, at_most_ms("five swaps"), |seed| {
         let mut town = Town::market(2, seed, 0)?;
@@ -137,7 +137,7 @@ fn s8_8_06_a_swap_moves_what_is_there_and_what_is_not() {
 /// nobody waits for ever, and everybody gets on. All groups are asked at once, so the order in which
 /// somebody gets his keys is the order in which his words arrive, and differs each time.
 #[test]
-fn s8_8_07_four_keys_in_any_order_and_everybody_has_his_turn() {
+fn four_keys_in_any_order_and_everybody_has_his_turn() {
     let name = "s8_8_07_four_keys_in_any_order_and_everybody_has_his_turn";
     play(name, 0..20, at_most_ms("until everybody has committed once"), |seed| {
         let mut town = Town::market(3, seed, 0)?;
@@ -168,7 +168,7 @@ fn s8_8_07_four_keys_in_any_order_and_everybody_has_his_turn() {
 }
 
 #[test]
-fn s8_8_10_a_transaction_that_is_tried_again_happens_once() {
+fn a_transaction_that_is_tried_again_happens_once() {
     let name = "s8_8_10_a_transaction_that_is_tried_again_happens_once";
     play(name, 0..30, at_most_ms("the longest transaction"), |seed| {
         let mut town = Town::market(2, seed, 200)?;
@@ -215,7 +215,7 @@ fn applied(town: &Town) -> Vec<u64> {
 /// Looking at several groups costs no entry in any log. It does cost messages, more than an entry would:
 /// each leader asks twice whether it still leads.
 #[test]
-fn s8_8_15_one_group_needs_one_entry_and_looking_needs_none() {
+fn one_group_needs_one_entry_and_looking_needs_none() {
     let name = "s8_8_15_one_group_needs_one_entry_and_looking_needs_none";
     let figure = |entries: &[u64]| {
         let most = entries.last().copied().unwrap_or_default();
@@ -263,7 +263,7 @@ fn s8_8_15_one_group_needs_one_entry_and_looking_needs_none() {
 }
 
 #[test]
-fn s8_8_17_who_comes_second_sees_the_swap_of_the_first() {
+fn who_comes_second_sees_the_swap_of_the_first() {
     let name = "s8_8_17_who_comes_second_sees_the_swap_of_the_first";
     play(name, 0..30, at_most_ms("until the second saw it"), |seed| {
         let mut town = Town::market(3, seed, 0)?;

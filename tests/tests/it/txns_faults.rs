@@ -56,7 +56,7 @@ fn cut_short(
 }
 
 #[test]
-fn s8_8_11_the_coordinator_dies_at_every_step() {
+fn the_coordinator_dies_at_every_step() {
     let name = "s8_8_11_the_coordinator_dies_at_every_step";
     play(name, 0..120, at_most_ms("until the keys are free again"), |seed| {
         cut_short(seed, Duration::from_micros(20 * seed), |town, trader| {
@@ -74,7 +74,7 @@ fn s8_8_11_the_coordinator_dies_at_every_step() {
 }
 
 #[test]
-fn s8_8_12_the_leader_of_a_participant_dies_at_every_step() {
+fn the_leader_of_a_participant_dies_at_every_step() {
     let name = "s8_8_12_the_leader_of_a_participant_dies_at_every_step";
     play(name, 0..120, at_most_ms("until the keys can be read"), |seed| {
         cut_short(seed, Duration::from_micros(20 * seed), |town, _| {
@@ -100,7 +100,7 @@ fn at_once(town: &mut Town, so: impl Fn(&Town) -> bool) -> Result<(), Trouble> {
 }
 
 #[test]
-fn s8_8_13_whoever_reads_later_finds_what_was_decided() {
+fn whoever_reads_later_finds_what_was_decided() {
     let name = "s8_8_13_whoever_reads_later_finds_what_was_decided";
     let [done, undone] = [const { AtomicU64::new(0) }; 2];
     play(name, 0..40, at_most_ms("until a reader had it"), |seed| {
@@ -143,7 +143,7 @@ fn s8_8_13_whoever_reads_later_finds_what_was_decided() {
 
 /// What a prepared transaction keeps is read off the log after a restart, before anybody new gets in.
 #[test]
-fn s8_10_12_what_is_prepared_is_kept_across_a_restart() {
+fn what_is_prepared_is_kept_across_a_restart() {
     let name = "s8_10_12_what_is_prepared_is_kept_across_a_restart";
     play(name, 0..40, at_most_ms("until the key was free again"), |seed| {
         let mut town = Town::market(2, seed, 0)?;

@@ -74,20 +74,20 @@ fn busy(seed: u64, loss: u64, moves: bool) -> Result<(Done, u64), Trouble> {
 }
 
 #[test]
-fn s8_8_04_random_keys_for_fifty_seconds_and_nobody_waits_long() {
+fn random_keys_for_fifty_seconds_and_nobody_waits_long() {
     let name = "s8_8_04_random_keys_for_fifty_seconds_and_nobody_waits_long";
     play(name, 0..6, at_most_ms("the longest wait"), |seed| busy(seed, 200 * (seed % 2), false));
 }
 
 #[test]
-fn s8_8_05_the_same_while_shards_move() {
+fn the_same_while_shards_move() {
     let name = "s8_8_05_the_same_while_shards_move";
     play(name, 0..6, at_most_ms("the longest wait"), |seed| busy(seed, 200, true));
 }
 
 /// The design has migration that does not wait: what is prepared moves with its shard.
 #[test]
-fn s8_8_08_a_shard_moves_while_a_transaction_is_prepared_on_it() {
+fn a_shard_moves_while_a_transaction_is_prepared_on_it() {
     let name = "s8_8_08_a_shard_moves_while_a_transaction_is_prepared_on_it";
     let [moved, played] = [const { AtomicU64::new(0) }; 2];
     play(name, 0..20, at_most_ms("the longest move"), |seed| {
@@ -168,7 +168,7 @@ fn anything(seed: u64) -> Result<(Done, u64), Trouble> {
 }
 
 #[test]
-fn s8_8_17_whatever_happens_in_whatever_order_nothing_is_done_by_half() {
+fn whatever_happens_in_whatever_order_nothing_is_done_by_half() {
     let name = "s8_8_17_whatever_happens_in_whatever_order_nothing_is_done_by_half";
     let figure = |all: &[u64]| {
         let sum: u64 = all.iter().sum();
@@ -180,7 +180,7 @@ fn s8_8_17_whatever_happens_in_whatever_order_nothing_is_done_by_half() {
 /// The design has whoever is in the way of another wait by age instead of being refused at once. So of
 /// those who want the same, all but the few who would wait for each other get it at the first try.
 #[test]
-fn s8_10_11_a_prepare_that_conflicts_waits_for_its_turn() {
+fn a_prepare_that_conflicts_waits_for_its_turn() {
     let name = "s8_10_11_a_prepare_that_conflicts_waits_for_its_turn";
     play(name, 0..40, at_most_ms("until the last of eight had his turn"), |seed| {
         let mut town = Town::market(2, seed, 0)?;
@@ -288,7 +288,7 @@ impl Visitor {
 }
 
 #[test]
-fn s8_10_05_a_lock_made_of_conditions_has_one_holder() {
+fn a_lock_made_of_conditions_has_one_holder() {
     let name = "s8_10_05_a_lock_made_of_conditions_has_one_holder";
     play(
         name,

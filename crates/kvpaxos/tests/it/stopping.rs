@@ -28,7 +28,7 @@ fn register() -> Submit {
 }
 
 #[tokio::test]
-async fn timing_s8_4_08_shutdown_answers_everybody_who_waits() {
+async fn timing_shutdown_answers_everybody_who_waits() {
     let mut servers = three(None).await;
     servers.client(1).put(b("k"), b("v")).await.expect("put");
     let leader = servers.leader().await;
@@ -74,7 +74,7 @@ async fn timing_s8_4_08_shutdown_answers_everybody_who_waits() {
 }
 
 #[tokio::test]
-async fn timing_s8_4_16_stopping_ends_everything() {
+async fn timing_stopping_ends_everything() {
     let before = tasks();
     let home = Some(TempDir::new().expect("a directory"));
     let network = Arc::new(net::Memory::new());

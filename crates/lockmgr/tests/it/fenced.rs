@@ -36,7 +36,7 @@ const LEASE: Duration = Duration::from_millis(1_000);
 /// The table counts by the server's clock alone. A client whose clock runs ten times too slowly
 /// believes in a lease that ended long ago, and the resource does not.
 #[test]
-fn s8_10_14_a_clock_ten_times_off_never_gets_two_tokens_accepted_out_of_order() {
+fn a_clock_ten_times_off_never_gets_two_tokens_accepted_out_of_order() {
     let mut resource = Resource::default();
     for seed in 0..50 {
         one_day(seed, &mut resource);

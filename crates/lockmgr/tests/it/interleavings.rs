@@ -325,7 +325,7 @@ fn exhaust(rule: Rule, what: &str, choices: &[Vec<Want>], requests: usize) -> us
 }
 
 #[test]
-fn s8_10_15_every_order_of_events_under_each_policy() {
+fn every_order_of_events_under_each_policy() {
     use Mode::{S, X};
     let writers: Vec<_> = NAMES.iter().map(|name| wants(&[(name, X)])).collect();
     let both: Vec<_> =

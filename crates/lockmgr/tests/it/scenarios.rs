@@ -41,13 +41,13 @@ fn checks(name: &str, wanted: &[&str], figure: &str) {
 }
 
 #[test]
-fn s8_10_01_the_truth_table_of_lock_and_unlock() {
+fn the_truth_table_of_lock_and_unlock() {
     let wanted = ["two names are locked and unlocked"];
     checks("s8_10_01_the_truth_table_of_lock_and_unlock", &wanted, "two names, two owners");
 }
 
 #[test]
-fn s8_10_06_sharing_blocking_upgrades_and_release() {
+fn sharing_blocking_upgrades_and_release() {
     let wanted = [
         "readers share, writers do not",
         "readers behind a writer come together",
@@ -60,14 +60,14 @@ fn s8_10_06_sharing_blocking_upgrades_and_release() {
 }
 
 #[test]
-fn s8_10_09_a_lock_after_an_unlock_aborts() {
+fn a_lock_after_an_unlock_aborts() {
     let wanted = ["a transaction takes, then gives"];
     let figure = "everything is free at once, and it hears why until it leaves";
     checks("s8_10_09_a_lock_after_an_unlock_aborts", &wanted, figure);
 }
 
 #[test]
-fn s8_10_10_an_aborted_waiter_gets_nothing_and_the_next_one_does() {
+fn an_aborted_waiter_gets_nothing_and_the_next_one_does() {
     let wanted = ["taken back, and never granted", "nobody overtakes"];
     let name = "s8_10_10_an_aborted_waiter_gets_nothing_and_the_next_one_does";
     checks(name, &wanted, "also a reader behind a writer that gave up");
@@ -76,7 +76,7 @@ fn s8_10_10_an_aborted_waiter_gets_nothing_and_the_next_one_does() {
 const WITHOUT_TIMEOUTS: [Rule; 4] = [Rule::WoundWait, Rule::WaitDie, Rule::NoWait, Rule::Detect];
 
 #[test]
-fn s8_10_07_deadlocks_of_all_kinds_end_without_timeouts() {
+fn deadlocks_of_all_kinds_end_without_timeouts() {
     let kinds = [
         ("read-write", vec![("x", S), ("y", X)], vec![("y", S), ("x", X)]),
         ("write-write", vec![("x", X), ("y", X)], vec![("y", X), ("x", X)]),
@@ -99,14 +99,14 @@ fn s8_10_07_deadlocks_of_all_kinds_end_without_timeouts() {
 }
 
 #[test]
-fn s8_10_07_each_policy_can_be_chosen() {
+fn each_policy_can_be_chosen() {
     let figure = RULES.map(|rule| rule.to_string()).join(", ");
     checks("s8_10_07_each_policy_can_be_chosen", &["a circle ends, by each policy"], &figure);
 }
 
 /// A hundred owners, each with a name of its own; fifty want the name of another.
 #[test]
-fn s8_10_07_a_graph_of_a_hundred_nodes_and_fifty_edges_is_exact() {
+fn a_graph_of_a_hundred_nodes_and_fifty_edges_is_exact() {
     let mut events = 0;
     for seed in 0..20 {
         let mut rng = Rng::new(seed);
@@ -158,7 +158,7 @@ fn s8_10_07_a_graph_of_a_hundred_nodes_and_fifty_edges_is_exact() {
 
 /// Whoever joins the circle last, and however long it is.
 #[test]
-fn s8_10_07_the_youngest_of_a_circle_is_its_victim() {
+fn the_youngest_of_a_circle_is_its_victim() {
     let mut events = 0;
     for length in 2..=8 {
         for last in 0..length {
@@ -187,7 +187,7 @@ fn s8_10_07_the_youngest_of_a_circle_is_its_victim() {
 }
 
 #[test]
-fn s8_10_08_ten_transactions_with_ten_locks_each_in_the_same_order() {
+fn ten_transactions_with_ten_locks_each_in_the_same_order() {
     const NAMES: [&str; 10] = ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9"];
     let program = NAMES.map(|name| (name, X)).to_vec();
     let (mut figures, mut events) = (Vec::new(), 0);
@@ -207,7 +207,7 @@ fn s8_10_08_ten_transactions_with_ten_locks_each_in_the_same_order() {
 /// of arrival a writer waits only for those that were there before it: whoever had the name or
 /// stood in the queue. So it has the name when the last of these is gone.
 #[test]
-fn s8_10_10_a_writer_under_a_stream_of_readers() {
+fn a_writer_under_a_stream_of_readers() {
     let (mut scene, [writer]) = scene(Rule::Detect);
     let readers: Vec<_> = (0..100).map(|_| scene.session()).collect();
     let before = 10;
@@ -236,7 +236,7 @@ fn s8_10_10_a_writer_under_a_stream_of_readers() {
 /// Young transactions come for ever. With queues by age an old one waits only for those that are
 /// older and for the pinned, which are decided in bounded time: not for one of the stream.
 #[test]
-fn s8_10_10_an_old_transaction_under_a_stream_of_young_ones() {
+fn an_old_transaction_under_a_stream_of_young_ones() {
     let mut home = Memory::new(Table::volatile(Rule::WoundWait));
     let mut number = 0;
     let mut ask = |home: &mut Memory, client: u64, birth: u64| {
@@ -277,7 +277,7 @@ fn s8_10_10_an_old_transaction_under_a_stream_of_young_ones() {
 /// One owner alone, anywhere in a tree of names, in any order: it never waits. Two that escalate
 /// wait for each other, and only one of them is a victim.
 #[test]
-fn s8_10_13_escalation_never_waits_for_itself() {
+fn escalation_never_waits_for_itself() {
     let tree = |rng: &mut Rng| -> Vec<Name> {
         let group = rng.below(2);
         let shard = format!("{group}/{}", rng.below(2));

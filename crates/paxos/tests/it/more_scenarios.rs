@@ -15,7 +15,7 @@ use crate::{
 
 /// Real time, so the figure is a percentile and the bound generous for what it measures.
 #[test]
-fn timing_s8_3_20_start_returns_at_once() {
+fn timing_start_returns_at_once() {
     let members = (1..=5).map(NodeId).collect();
     let config = Config::explicit(NodeId(1), members);
     let core = Paxos::recover(config, 1, Slot(0), []).expect("sound knobs");
@@ -90,7 +90,7 @@ fn jumpy() -> Group {
 }
 
 #[test]
-fn s8_3_22_figure_8() {
+fn figure_8() {
     let name = "s8_3_22_figure_8";
     let mut record = Scenario::default();
     let mut takeovers = 0;
@@ -112,7 +112,7 @@ fn s8_3_22_figure_8() {
 }
 
 #[test]
-fn s8_3_29_group_of_one() {
+fn group_of_one() {
     let name = "s8_3_29_group_of_one";
     let mut trial = Trial::with(name, 0, Group::new(1, Mode::Append), Climate::calm());
     trial.run(100);
@@ -135,7 +135,7 @@ fn s8_3_29_group_of_one() {
 
 /// S2 and S4 on bad days with restarts; the judge knows each ballot's life.
 #[test]
-fn s8_3_30_only_what_was_proposed_and_no_ballot_twice() {
+fn only_what_was_proposed_and_no_ballot_twice() {
     let name = "s8_3_30_only_what_was_proposed_and_no_ballot_twice";
     let mut record = Scenario::default();
     let (mut crashes, mut elections) = (0, 0);

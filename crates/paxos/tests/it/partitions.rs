@@ -9,7 +9,7 @@ use crate::{
 };
 
 #[test]
-fn s8_3_16_partition_decides_nothing() {
+fn partition_decides_nothing() {
     play("s8_3_16_partition_decides_nothing", 5, |trial| {
         let before = trial.rng.below(700);
         trial.run(before);
@@ -22,7 +22,7 @@ fn s8_3_16_partition_decides_nothing() {
 }
 
 #[test]
-fn s8_3_17_majority_decides_and_rivals_learn() {
+fn majority_decides_and_rivals_learn() {
     play("s8_3_17_majority_decides_and_rivals_learn", 5, |trial| {
         trial.split(&[&[1, 3], &[2, 4], &[5]]);
         trial.start(2, 1, "111");
@@ -58,7 +58,7 @@ fn switching(trial: &mut Trial, rounds: u64, everybody: bool) {
 }
 
 #[test]
-fn s8_3_18_one_peer_switches_sides() {
+fn one_peer_switches_sides() {
     let name = "s8_3_18_one_peer_switches_sides";
     let mut record = Scenario::default();
     for seed in seeds(100) {

@@ -173,7 +173,7 @@ pub fn lossy() -> Climate {
 }
 
 #[test]
-fn s8_3_01_single_proposer() {
+fn single_proposer() {
     play("s8_3_01_single_proposer", 3, |trial| {
         trial.start(1, 0, "hello");
         trial.demand_value(0, 3, "hello");
@@ -182,7 +182,7 @@ fn s8_3_01_single_proposer() {
 }
 
 #[test]
-fn s8_3_02_many_proposers_one_value() {
+fn many_proposers_one_value() {
     play("s8_3_02_many_proposers_one_value", 3, |trial| {
         (1..=3).for_each(|node| trial.start(node, 1, "77"));
         trial.demand_value(1, 3, "77");
@@ -191,7 +191,7 @@ fn s8_3_02_many_proposers_one_value() {
 }
 
 #[test]
-fn s8_3_03_many_proposers_different_values() {
+fn many_proposers_different_values() {
     play("s8_3_03_many_proposers_different_values", 3, |trial| {
         (1..=3).for_each(|node| trial.start(node, 2, &format!("{}", 99 + node)));
         let value = trial.learn(2, 3, 10_000);
@@ -200,7 +200,7 @@ fn s8_3_03_many_proposers_different_values() {
 }
 
 #[test]
-fn s8_3_04_out_of_order() {
+fn out_of_order() {
     play("s8_3_04_out_of_order", 3, |trial| {
         trial.start(1, 7, "700");
         trial.start(1, 6, "600");
@@ -220,7 +220,7 @@ fn s8_3_04_out_of_order() {
 }
 
 #[test]
-fn s8_3_05_deaf_peers_learn_by_their_own_proposals() {
+fn deaf_peers_learn_by_their_own_proposals() {
     play("s8_3_05_deaf_peers_learn_by_their_own_proposals", 5, |trial| {
         trial.start(2, 0, "goodbye");
         trial.demand_value(0, 5, "goodbye");
@@ -242,7 +242,7 @@ fn s8_3_05_deaf_peers_learn_by_their_own_proposals() {
 }
 
 #[test]
-fn s8_3_06_late_peer_learns_the_old_value() {
+fn late_peer_learns_the_old_value() {
     play("s8_3_06_late_peer_learns_the_old_value", 5, |trial| {
         trial.fault(&Fault::Crash(NodeId(1)));
         trial.fault(&Fault::Crash(NodeId(5)));
@@ -256,7 +256,7 @@ fn s8_3_06_late_peer_learns_the_old_value() {
 }
 
 #[test]
-fn s8_3_07_forgetting_needs_everybody() {
+fn forgetting_needs_everybody() {
     play("s8_3_07_forgetting_needs_everybody", 6, |trial| {
         for slot in [0, 1, 2, 6, 7] {
             trial.start((slot % 6) as u16 + 1, slot, &format!("v{slot}"));
@@ -286,7 +286,7 @@ fn s8_3_07_forgetting_needs_everybody() {
 }
 
 #[test]
-fn s8_3_10_forgetting_frees_memory() {
+fn forgetting_frees_memory() {
     let name = "s8_3_10_forgetting_frees_memory";
     let mut record = Scenario::default();
     for seed in seeds(10) {
@@ -315,7 +315,7 @@ fn s8_3_10_forgetting_frees_memory() {
 }
 
 #[test]
-fn s8_3_11_max_outlives_forgetting() {
+fn max_outlives_forgetting() {
     play("s8_3_11_max_outlives_forgetting", 3, |trial| {
         (0..=10).for_each(|slot| trial.start(1, slot, "v"));
         (0..=10).for_each(|slot| drop(trial.learn(slot, 3, 10_000)));
@@ -342,7 +342,7 @@ fn many(trial: &mut Trial, slots: u64, window: u64) {
 }
 
 #[test]
-fn s8_3_15_many_instances() {
+fn many_instances() {
     let name = "s8_3_15_many_instances";
     let mut record = Scenario::default();
     for seed in seeds(100) {

@@ -325,7 +325,7 @@ fn first_of_two() -> World {
 }
 
 #[test]
-fn s8_5_18_search_decides_through_overlapping_majorities() {
+fn search_decides_through_overlapping_majorities() {
     // Without timers: in every order of messages the majority decides.
     let first = search(first_of_two, deliveries, |world| world.slot(FIRST).is_some());
     assert!(first.whole && first.lost == 0 && first.goals > 0, "{first:?}");

@@ -29,7 +29,7 @@ fn patient(network: Arc<dyn Network>, addr: &Addr) -> Peers<PbWire, Request> {
 }
 
 #[tokio::test]
-async fn timing_s8_2_04_the_backup_takes_over() {
+async fn timing_the_backup_takes_over() {
     const ROUNDS: usize = 5;
     let mut took = Vec::new();
     let mut acknowledged = 0;
@@ -63,7 +63,7 @@ async fn timing_s8_2_04_the_backup_takes_over() {
 }
 
 #[tokio::test]
-async fn s8_2_07_a_get_delayed_to_the_old_primary_is_not_stale() {
+async fn a_get_delayed_to_the_old_primary_is_not_stale() {
     let mut shells = Shells::pair(Arc::new(Tcp)).await;
     let ledger = Ledger::new();
     let mut one = ledger.witness(shells.client(1));
@@ -117,7 +117,7 @@ async fn s8_2_07_a_get_delayed_to_the_old_primary_is_not_stale() {
 }
 
 #[tokio::test]
-async fn s8_2_25_saturating_clients_starve_no_ping() {
+async fn saturating_clients_starve_no_ping() {
     const CLIENTS: u64 = 10;
     const TIME: Duration = Duration::from_secs(10);
     let mut shells = Shells::pair(Arc::new(Tcp)).await;

@@ -76,7 +76,7 @@ fn two_forwards() -> World {
 
 /// Acceptance 8.2-20: the second forward arrives first, or is the only one that arrives.
 #[test]
-fn s8_2_20_forwards_in_the_reverse_order() {
+fn forwards_in_the_reverse_order() {
     let name = "s8_2_20_forwards_in_the_reverse_order";
     let left = Budget { asks: 2, passes: 1, silences: 1, ..NEVER };
     let any_order = Search::new(
@@ -109,7 +109,7 @@ fn s8_2_20_forwards_in_the_reverse_order() {
 /// Acceptance 8.2-21: what a primary committed alone reaches the backup that joins later, and is
 /// not lost with the primary, however soon that is cut off.
 #[test]
-fn s8_2_21_the_backup_alone_has_both_appends() {
+fn the_backup_alone_has_both_appends() {
     let name = "s8_2_21_the_backup_alone_has_both_appends";
     let mut world = World::new(1, &[&[Append('a')], &[Append('b'), Get]]).alone();
     world.ask(0, 0, 0);
@@ -134,7 +134,7 @@ fn s8_2_21_the_backup_alone_has_both_appends() {
 
 /// Acceptance 8.2-22, the first part.
 #[test]
-fn s8_2_22_one_client_and_one_server() {
+fn one_client_and_one_server() {
     let name = "s8_2_22_one_client_and_one_server";
     let program: &[_] = &[Open, Append('a'), Append('b'), Get];
     let world = World::new(1, &[program]).calm(World::is_acknowledged);
@@ -150,7 +150,7 @@ fn saw_ab(world: &World) -> bool {
 
 /// Acceptance 8.2-22, the second part: with no view change, with one, and with any number.
 #[test]
-fn s8_2_22_one_client_and_three_servers() {
+fn one_client_and_three_servers() {
     let name = "s8_2_22_one_client_and_three_servers";
     let start = |program, left| from(World::new(3, &[program]).paired(), TIDY, left);
     let long: &[_] = &[Append('a'), Append('b'), Get];
@@ -196,7 +196,7 @@ fn s8_2_22_one_client_and_three_servers() {
 
 /// Acceptance 8.2-22, the last part: anything at all, on long ways chosen at random.
 #[test]
-fn s8_2_22_two_clients_and_three_servers_at_random() {
+fn two_clients_and_three_servers_at_random() {
     let name = "s8_2_22_two_clients_and_three_servers_at_random";
     let seed = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
     println!("seed {seed}; replay: SEED={seed} cargo test -p pbservice --test search {name}");

@@ -6,7 +6,7 @@ use super::{Town, b, done, exec, id, recorded, value};
 use crate::{Body, Command, ConfigNum, Gid, Op, Out, Response, ShardId, Version, image::Cursor};
 
 #[test]
-fn s8_7_19_a_request_is_known_again_where_its_shard_is_now() {
+fn a_request_is_known_again_where_its_shard_is_now() {
     let mut town = Town::new(1, &[1, 2]);
     let append = || Body::one(b("0k"), Op::Append(b("x")));
     let written = |version| done(&[Out::Written(Version(version))]);
@@ -32,7 +32,7 @@ fn s8_7_19_a_request_is_known_again_where_its_shard_is_now() {
 }
 
 #[test]
-fn s8_7_20_what_comes_late_or_again_changes_nothing() {
+fn what_comes_late_or_again_changes_nothing() {
     let mut town = Town::new(2, &[1, 2]);
     exec(town.group(1), id(1, 1), Body::one(b("0k"), Op::Append(b("x"))));
     let old = town.master.newest().clone();

@@ -18,27 +18,27 @@ fn exhausted(name: &str, setting: Setting<'_>, depth: usize, least: usize) {
 }
 
 #[test]
-fn s8_7_23_one_client_and_one_group() {
+fn one_client_and_one_group() {
     let setting = Setting { groups: 1, shards: 1, clients: 1, requests: 3, changes: &[] };
     exhausted("s8_7_23_one_client_and_one_group", setting, 6, 4);
 }
 
 #[test]
-fn s8_7_23_one_client_while_a_group_comes_and_another_goes() {
+fn one_client_while_a_group_comes_and_another_goes() {
     let changes = [joining(&[2]), Change::Leave([Gid(1)].into())];
     let setting = Setting { groups: 2, shards: 1, clients: 1, requests: 2, changes: &changes };
     exhausted("s8_7_23_one_client_while_a_group_comes_and_another_goes", setting, 20, 1000);
 }
 
 #[test]
-fn s8_7_23_two_clients_while_a_shard_moves() {
+fn two_clients_while_a_shard_moves() {
     let changes = [joining(&[2]), Change::Move(ShardId(0), Gid(2))];
     let setting = Setting { groups: 2, shards: 2, clients: 2, requests: 1, changes: &changes };
     exhausted("s8_7_23_two_clients_while_a_shard_moves", setting, 19, 1000);
 }
 
 #[test]
-fn s8_7_23_a_thousand_steps_at_random() {
+fn a_thousand_steps_at_random() {
     let name = "s8_7_23_a_thousand_steps_at_random";
     let changes = [
         joining(&[2]),

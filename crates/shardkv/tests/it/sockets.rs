@@ -28,7 +28,7 @@ async fn step(town: &Town, step: &str) {
 }
 
 #[tokio::test]
-async fn s8_7_01_groups_come_and_go_over_sockets() {
+async fn groups_come_and_go_over_sockets() {
     let town = Town::on(Arc::new(Tcp), &[&[1, 2], &[3]]).await;
     let client = town.client(1);
     let keys: Vec<Bytes> = (0..100).map(|number| b(&format!("key/{number}"))).collect();
@@ -91,7 +91,7 @@ async fn anything(
 }
 
 #[tokio::test]
-async fn s8_7_12_ten_clients_do_anything_over_sockets() {
+async fn ten_clients_do_anything_over_sockets() {
     let mut town = Town::on(Arc::new(Tcp), &[&[1, 2], &[3]]).await;
     town.join(1).await;
     let history = Arc::new(Mutex::new(Vec::new()));

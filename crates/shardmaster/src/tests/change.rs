@@ -12,7 +12,7 @@ use crate::{
 };
 
 #[test]
-fn s8_6_02_what_cannot_be_is_refused_and_makes_no_configuration() {
+fn what_cannot_be_is_refused_and_makes_no_configuration() {
     let mut master = Master::new(Scheme::Tagged, 10);
     changed(&mut master, joining(&[1, 2]));
     refused(&mut master, joining(&[2]), Refusal::Present(Gid(2)));

@@ -32,7 +32,7 @@ fn moved(before: &ShardMap, after: &ShardMap) -> Vec<(Gid, Gid)> {
 }
 
 #[test]
-fn s8_6_01_groups_come_and_go_and_shards_are_even() {
+fn groups_come_and_go_and_shards_are_even() {
     let mut master = Master::new(Scheme::Tagged, 10);
     assert!(gids(master.newest()).is_empty());
     assert!(master.newest().places.iter().all(|place| !place.gid.is_some()));
@@ -54,7 +54,7 @@ fn s8_6_01_groups_come_and_go_and_shards_are_even() {
 }
 
 #[test]
-fn s8_6_05_a_move_moves_one_shard_and_the_next_join_evens_out() {
+fn a_move_moves_one_shard_and_the_next_join_evens_out() {
     let mut master = Master::new(Scheme::Tagged, 16);
     changed(&mut master, joining(&[1, 2]));
     for number in 0..32 {
@@ -79,7 +79,7 @@ fn s8_6_05_a_move_moves_one_shard_and_the_next_join_evens_out() {
 }
 
 #[test]
-fn s8_6_06_the_newcomer_gets_its_share_and_the_leaver_gives_his() {
+fn the_newcomer_gets_its_share_and_the_leaver_gives_his() {
     for shards in [10, 16, 100] {
         let mut master = Master::new(Scheme::Tagged, shards);
         let mut before = changed(&mut master, joining(&[1]));
@@ -107,7 +107,7 @@ fn s8_6_06_the_newcomer_gets_its_share_and_the_leaver_gives_his() {
 }
 
 #[test]
-fn s8_6_08_beyond_one_group_a_shard_nobody_else_is_disturbed() {
+fn beyond_one_group_a_shard_nobody_else_is_disturbed() {
     let mut master = Master::new(Scheme::Tagged, 10);
     let ten = changed(&mut master, joining(&(1..=10).collect::<Vec<_>>()));
     for gid in 11..=15 {
@@ -124,7 +124,7 @@ fn s8_6_08_beyond_one_group_a_shard_nobody_else_is_disturbed() {
 }
 
 #[test]
-fn s8_6_09_more_groups_than_shards_and_none_at_all() {
+fn more_groups_than_shards_and_none_at_all() {
     for (groups, shards) in [(15, 10), (20, 10), (20, 16)] {
         let mut master = Master::new(Scheme::Tagged, shards);
         for gid in 1..=groups {
@@ -145,7 +145,7 @@ fn s8_6_09_more_groups_than_shards_and_none_at_all() {
 }
 
 #[test]
-fn s8_6_10_several_groups_come_and_go_at_once() {
+fn several_groups_come_and_go_at_once() {
     let mut master = Master::new(Scheme::Tagged, 24);
     let first = changed(&mut master, joining(&[1, 2, 3]));
     assert_eq!(spread(&first), (8, 8));
@@ -180,7 +180,7 @@ fn any(rng: &mut Rng) -> Change {
 }
 
 #[test]
-fn s8_6_11_the_same_commands_make_the_same_configurations() {
+fn the_same_commands_make_the_same_configurations() {
     for seed in 0..20 {
         let mut rng = Rng::new(seed);
         let changes: Vec<Change> = (0..500).map(|_| any(&mut rng)).collect();
@@ -201,7 +201,7 @@ fn s8_6_11_the_same_commands_make_the_same_configurations() {
 }
 
 #[test]
-fn s8_6_19_what_was_told_is_not_changed_by_whoever_heard_it() {
+fn what_was_told_is_not_changed_by_whoever_heard_it() {
     let mut master = Master::new(Scheme::Tagged, 10);
     let mut heard = changed(&mut master, joining(&[1, 2]));
     let kept = heard.clone();

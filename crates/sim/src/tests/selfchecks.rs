@@ -135,7 +135,7 @@ fn found(fails: Fails) -> (usize, String) {
 }
 
 #[test]
-fn h_05_a_core_that_is_not_determined_is_found() {
+fn a_core_that_is_not_determined_is_found() {
     assert_eq!(found(Fails::Not).0, 0, "a sound core is left alone");
     let (times, what) = found(Fails::Leaks);
     assert!(times >= 15 && what.contains("H-05 determinism"), "{times}: {what}");
@@ -145,7 +145,7 @@ fn h_05_a_core_that_is_not_determined_is_found() {
 }
 
 #[test]
-fn h_05_a_repeated_request_that_does_something_is_found() {
+fn a_repeated_request_that_does_something_is_found() {
     let (times, what) = found(Fails::Counts);
     assert!(times >= 10 && what.contains("H-05 repeated"), "{times}: {what}");
     let figure = format!("{times} of 20 seeds find a request that counts twice");
@@ -154,7 +154,7 @@ fn h_05_a_repeated_request_that_does_something_is_found() {
 }
 
 #[test]
-fn h_08_a_world_that_never_rests_is_stopped_with_everybodys_state() {
+fn a_world_that_never_rests_is_stopped_with_everybodys_state() {
     let mut world = world(1, Fails::Not, true);
     let trouble = world.run(Duration::MAX).expect_err("it never rests");
     assert!(trouble.at.since(Time::ZERO) <= WATCHDOG + Duration::from_secs(3), "{}", trouble.at);
@@ -168,7 +168,7 @@ fn h_08_a_world_that_never_rests_is_stopped_with_everybodys_state() {
 
 /// A hundred requests in one instant are a crowd; a million without any time passing are a loop.
 #[test]
-fn h_08_a_world_whose_time_stands_still_is_stopped() {
+fn a_world_whose_time_stands_still_is_stopped() {
     struct Loop(Adding);
     impl Subject for Loop {
         type Core = Adder;

@@ -90,7 +90,7 @@ fn the_demo_of_shards_passes_with_processes() {
 /// Ten accounts in four groups, eight clients that transfer money and one that adds it up, while processes
 /// are killed and shards move; a minute of it.
 #[test]
-fn s8_8_16_a_bank_under_kills_and_moves() {
+fn a_bank_under_kills_and_moves() {
     let seconds = if std::env::var_os("SYNOD_QUICK").is_some() { "10" } else { "60" };
     let flags = ["chaos", "--store", "shard", "--seconds", seconds, "--seed", "3", "-o", "json"];
     let verdict = passed(&flags);

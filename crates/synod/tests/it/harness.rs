@@ -33,7 +33,7 @@ fn processes_of(folder: &Path) -> Vec<String> {
 }
 
 #[test]
-fn h_07_real_processes_are_killed_and_nothing_is_lost() {
+fn real_processes_are_killed_and_nothing_is_lost() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut store = store(dir.path());
     let mut expected = String::new();
@@ -54,7 +54,7 @@ fn h_07_real_processes_are_killed_and_nothing_is_lost() {
 }
 
 #[test]
-fn h_07_a_node_whose_disk_was_wiped_refuses_to_run() {
+fn a_node_whose_disk_was_wiped_refuses_to_run() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut store = store(dir.path());
     told(&store, &["put", "k", "v"]);
@@ -86,7 +86,7 @@ fn stderr_line(output: &std::process::Output) -> String {
 
 /// Chaos and the demo leave neither a process nor a file behind, unless somebody asked for files.
 #[test]
-fn h_09_chaos_leaves_no_process_and_no_file() {
+fn chaos_leaves_no_process_and_no_file() {
     let temp = tempfile::tempdir().expect("a directory");
     let chaos = |seconds: &str| {
         let mut chaos = Command::new(SYNOD);
@@ -126,7 +126,7 @@ fn held() -> (usize, BTreeSet<String>) {
 /// Replicas in this process: once they are stopped, no task, thread, socket or open file of theirs
 /// is left, and their directories are not in use any more.
 #[test]
-fn h_09_stopped_replicas_leave_no_thread_socket_or_file() {
+fn stopped_replicas_leave_no_thread_socket_or_file() {
     let name = "h_09_stopped_replicas_leave_no_thread_socket_or_file";
     if std::env::var_os(ALONE).is_none() {
         // Other tests would count as well: a process of its own.
@@ -187,7 +187,7 @@ fn h_09_stopped_replicas_leave_no_thread_socket_or_file() {
 
 /// Two of three replicas are dead for ever, and somebody waits without a limit of his own.
 #[test]
-fn h_08_a_stuck_trial_ends_and_says_who_waits() {
+fn a_stuck_trial_ends_and_says_who_waits() {
     let dir = tempfile::tempdir().expect("a directory");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let local = tokio::task::LocalSet::new();
@@ -223,7 +223,7 @@ fn h_08_a_stuck_trial_ends_and_says_who_waits() {
 
 /// A demo's history, drawn: what was done to the replicas is on the page.
 #[test]
-fn h_06_a_history_with_marks_is_drawn() {
+fn a_history_with_marks_is_drawn() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("history.jsonl");
     let page = dir.path().join("history.html");

@@ -87,7 +87,7 @@ async fn client(addr: String, seed: u64, until: Instant, seen: Rc<RefCell<Seen>>
 /// is given twice or behind a larger one, who speaks keeps its lock, and who fell silent keeps it
 /// for its whole lease.
 #[test]
-fn s8_10_14_a_lock_server_is_killed_under_64_clients() {
+fn a_lock_server_is_killed_under_64_clients() {
     const CLIENTS: u64 = 64;
     const KILLS: u64 = 6;
     let name = "s8_10_14_a_lock_server_is_killed_under_64_clients";

@@ -17,7 +17,7 @@ use crate::tool::{
 };
 
 #[test]
-fn s8_9_01_all_nodes_are_killed_and_nothing_is_lost() {
+fn all_nodes_are_killed_and_nothing_is_lost() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut store = store(dir.path());
     for part in ["a", "b", "c"] {
@@ -39,7 +39,7 @@ fn s8_9_01_all_nodes_are_killed_and_nothing_is_lost() {
 }
 
 #[test]
-fn s8_9_02_each_node_in_turn_misses_writes_and_catches_up() {
+fn each_node_in_turn_misses_writes_and_catches_up() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut store = store(dir.path());
     let mut expected = String::new();
@@ -61,7 +61,7 @@ fn s8_9_02_each_node_in_turn_misses_writes_and_catches_up() {
 }
 
 #[test]
-fn s8_9_17_two_processes_cannot_open_one_directory() {
+fn two_processes_cannot_open_one_directory() {
     let dir = tempfile::tempdir().expect("a directory");
     let store = store(dir.path());
     told(&store, &["put", "k", "v"]);

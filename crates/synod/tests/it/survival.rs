@@ -22,7 +22,7 @@ fn registered(name: &str, acknowledged: u64, figure: &str) {
 }
 
 #[test]
-fn s8_2_04_a_killed_primary_is_replaced_and_comes_back_as_a_volunteer() {
+fn a_killed_primary_is_replaced_and_comes_back_as_a_volunteer() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut group = pair(dir.path(), false);
     told(&group, &["append", "k", "a"]);

@@ -103,7 +103,9 @@ impl<E: Engine> Server<E> {
 /// Whether the replica behind this door leads; `None` if it is gone.
 async fn leads<E: Engine>(door: &Door<E>) -> Option<bool> {
     match door.request(None, Asked::Inspect).await {
-        Ok(Replied::Status(status)) => Some(status.replica.agreement.leader == Some(status.replica.me)),
+        Ok(Replied::Status(status)) => {
+            Some(status.replica.agreement.leader == Some(status.replica.me))
+        }
         _ => None,
     }
 }

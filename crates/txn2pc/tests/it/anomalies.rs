@@ -78,7 +78,7 @@ async fn seen_in_between(one: &Client, two: &Client) {
 }
 
 #[tokio::test]
-async fn s8_8_14_no_anomaly_gets_through() {
+async fn no_anomaly_gets_through() {
     let town = Town::with(Arc::new(Memory::new()), &[&[1, 2]], Arc::new(Resolving)).await;
     town.join(1).await;
     town.join(2).await;

@@ -30,7 +30,7 @@ fn attempt(stage: &mut Stage, seq: u64, body: Body) -> (Vec<Parcel>, Outcome) {
 }
 
 #[test]
-fn s8_8_09_what_is_late_from_one_attempt_does_nothing_to_the_next() {
+fn what_is_late_from_one_attempt_does_nothing_to_the_next() {
     let mut late = 0;
     for between in 0..8 {
         let mut stage = Stage::new(4, &[1, 2]);
@@ -67,7 +67,7 @@ fn s8_8_09_what_is_late_from_one_attempt_does_nothing_to_the_next() {
 
 /// Whoever lets go of an attempt that nobody knows, or knew and forgot, changes nothing.
 #[test]
-fn s8_10_11_letting_go_of_an_unknown_attempt_is_harmless() {
+fn letting_go_of_an_unknown_attempt_is_harmless() {
     let mut stage = Stage::new(4, &[1, 2]);
     let ops = ["0a", "1b"].map(|key| (Bytes::from(key), Op::Put(Bytes::from("here"))));
     attempt(&mut stage, 5, Body { conds: Vec::new(), ops: ops.into() });

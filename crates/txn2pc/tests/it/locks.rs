@@ -208,7 +208,7 @@ async fn held(session: &Session) -> Vec<Name> {
 /// The leader dies with locks that are held, given back, and waited for: all of it survives. Then one that
 /// follows dies, and the others go on.
 #[tokio::test]
-async fn s8_10_02_every_lock_survives_whoever_dies() {
+async fn every_lock_survives_whoever_dies() {
     let mut hall = Hall::open().await;
     let (one, other) = (hall.session(1).await, Arc::new(hall.session(2).await));
     for name in ["held", "given back", "waited for"] {
@@ -240,7 +240,7 @@ async fn s8_10_02_every_lock_survives_whoever_dies() {
 
 /// Two clients with ten locks of their own each, and one that both want, while the leader dies.
 #[tokio::test]
-async fn s8_10_04_private_locks_end_as_they_should_and_a_shared_one_has_one_holder() {
+async fn private_locks_end_as_they_should_and_a_shared_one_has_one_holder() {
     let mut hall = Hall::open().await;
     let mut clients = tokio::task::JoinSet::new();
     for who in 0..2_u64 {
@@ -287,7 +287,7 @@ async fn s8_10_04_private_locks_end_as_they_should_and_a_shared_one_has_one_hold
 /// The one who leads dies just before it answers, whatever it was asked. Asked again, another
 /// one says the same; and a release that comes again takes nothing from whoever holds it then.
 #[test]
-fn s8_10_03_who_hears_nothing_asks_again_and_hears_the_same() {
+fn who_hears_nothing_asks_again_and_hears_the_same() {
     let session = |number| Owner::session(number);
     let ticket = |owner, request| lockmgr::Ticket { owner, request: lockmgr::RequestNo(request) };
     let acquire = |owner, request| {
@@ -337,7 +337,7 @@ fn s8_10_03_who_hears_nothing_asks_again_and_hears_the_same() {
 /// Ten clients, one lock, and a leader that dies in the middle: never two of them inside, each
 /// at least once. What they write carries the token of the lock, and a late one is refused.
 #[tokio::test]
-async fn s8_10_05_never_two_holders_and_a_late_one_writes_nothing() {
+async fn never_two_holders_and_a_late_one_writes_nothing() {
     let mut hall = Hall::open().await;
     let town = Town::with(Arc::new(Memory::new()), &[&[1]], Arc::new(Resolving)).await;
     town.join(1).await;

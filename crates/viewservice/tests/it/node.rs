@@ -125,7 +125,7 @@ fn nodes(status: &Status) -> (u64, u16, u16, bool) {
 }
 
 #[tokio::test]
-async fn s8_1_16_every_connection_is_counted_and_a_killed_service_answers_no_one() {
+async fn every_connection_is_counted_and_a_killed_service_answers_no_one() {
     let network: Arc<dyn Network> = Arc::new(Tcp);
     let service = open(Arc::clone(&network), &Addr::any(), Storage::memory()).await;
     let (addr, counters) = (service.addr.clone(), Arc::clone(&service.counters));

@@ -7,7 +7,7 @@ use viewservice::{Ping, Role, Stuck};
 use crate::scene::Scene;
 
 #[test]
-fn s8_1_01_before_any_ping_there_is_no_primary() {
+fn before_any_ping_there_is_no_primary() {
     let mut scene = Scene::new();
     assert_eq!(scene.seen(), (0, 0, 0));
     scene.pass(10_000);
@@ -19,7 +19,7 @@ fn s8_1_01_before_any_ping_there_is_no_primary() {
 }
 
 #[test]
-fn s8_1_02_the_first_ping_makes_a_primary() {
+fn the_first_ping_makes_a_primary() {
     let mut scene = Scene::new();
     scene.fresh(1);
     assert_eq!(scene.seen(), (1, 1, 0));
@@ -27,7 +27,7 @@ fn s8_1_02_the_first_ping_makes_a_primary() {
 }
 
 #[test]
-fn s8_1_03_an_acknowledged_view_gets_a_backup() {
+fn an_acknowledged_view_gets_a_backup() {
     let mut scene = Scene::new();
     scene.fresh(1);
     scene.ping(1, 1);
@@ -38,7 +38,7 @@ fn s8_1_03_an_acknowledged_view_gets_a_backup() {
 }
 
 #[test]
-fn s8_1_04_nobody_joins_before_the_acknowledgement_and_then_at_once() {
+fn nobody_joins_before_the_acknowledgement_and_then_at_once() {
     let mut scene = Scene::new();
     scene.fresh(1);
     scene.fresh(2);
@@ -73,7 +73,7 @@ fn takes_over_after(phase: u64) -> u64 {
 }
 
 #[test]
-fn s8_1_05_fail_over_happens_in_time_not_early_and_counts_one() {
+fn fail_over_happens_in_time_not_early_and_counts_one() {
     let all: Vec<u64> = (0..100).map(takes_over_after).collect();
     let (first, last) = (all.iter().min().copied(), all.iter().max().copied());
     assert!(first > Some(500), "five intervals are not over: {first:?}");
@@ -86,7 +86,7 @@ fn s8_1_05_fail_over_happens_in_time_not_early_and_counts_one() {
 }
 
 #[test]
-fn s8_1_06_the_old_primary_comes_back_as_backup() {
+fn the_old_primary_comes_back_as_backup() {
     for with_its_stale_number in [false, true] {
         let mut scene = Scene::pair();
         scene.intervals(6, &[(2, 2)]);
@@ -105,7 +105,7 @@ fn s8_1_06_the_old_primary_comes_back_as_backup() {
 }
 
 #[test]
-fn s8_1_07_with_an_idle_server_primary_and_backup_are_replaced_in_one_step() {
+fn with_an_idle_server_primary_and_backup_are_replaced_in_one_step() {
     let mut scene = Scene::pair();
     scene.fresh(3);
     scene.intervals(6, &[(3, 0), (2, 2)]);
@@ -115,7 +115,7 @@ fn s8_1_07_with_an_idle_server_primary_and_backup_are_replaced_in_one_step() {
 }
 
 #[test]
-fn s8_1_08_a_primary_that_restarted_is_replaced_although_it_never_missed_a_ping() {
+fn a_primary_that_restarted_is_replaced_although_it_never_missed_a_ping() {
     let mut scene = Scene::pair();
     scene.intervals(3, &[(1, 2), (2, 2)]);
     assert_eq!(scene.fresh(1).number.0, 3, "in the answer to its first ping");
@@ -126,7 +126,7 @@ fn s8_1_08_a_primary_that_restarted_is_replaced_although_it_never_missed_a_ping(
 }
 
 #[test]
-fn s8_1_09_a_backup_that_restarted_gets_a_new_view() {
+fn a_backup_that_restarted_gets_a_new_view() {
     let mut scene = Scene::pair();
     let first = scene.life(2);
     scene.fresh(2);
@@ -140,7 +140,7 @@ fn s8_1_09_a_backup_that_restarted_gets_a_new_view() {
 }
 
 #[test]
-fn s8_1_10_a_silent_backup_is_dropped_or_replaced() {
+fn a_silent_backup_is_dropped_or_replaced() {
     let mut scene = Scene::pair();
     scene.intervals(6, &[(1, 2)]);
     assert_eq!(scene.seen(), (3, 1, 0));
@@ -152,7 +152,7 @@ fn s8_1_10_a_silent_backup_is_dropped_or_replaced() {
 }
 
 #[test]
-fn s8_1_11_an_unacknowledged_view_never_changes() {
+fn an_unacknowledged_view_never_changes() {
     // The backup of view 2 has not everything: its primary adopted the view, and fell silent.
     let mut scene = Scene::new();
     scene.fresh(1);
@@ -176,7 +176,7 @@ fn s8_1_11_an_unacknowledged_view_never_changes() {
 }
 
 #[test]
-fn s8_1_12_a_fresh_server_never_becomes_primary() {
+fn a_fresh_server_never_becomes_primary() {
     // Both members die after acknowledging; then the new primary dies before acknowledging.
     for promoted in [false, true] {
         let mut scene = Scene::pair();
@@ -207,7 +207,7 @@ fn s8_1_12_a_fresh_server_never_becomes_primary() {
 }
 
 #[test]
-fn s8_1_13_a_server_that_died_is_not_made_backup() {
+fn a_server_that_died_is_not_made_backup() {
     let mut scene = Scene::pair();
     // It pings once while it is not needed, and dies.
     scene.fresh(3);
@@ -218,7 +218,7 @@ fn s8_1_13_a_server_that_died_is_not_made_backup() {
 }
 
 #[test]
-fn s8_1_14_no_view_equals_the_one_before() {
+fn no_view_equals_the_one_before() {
     let mut scene = Scene::pair();
     scene.fresh(3);
     // Noisy: everybody pings, some stale, some with other wishes, for ten seconds.

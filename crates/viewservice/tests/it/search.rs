@@ -140,7 +140,7 @@ fn all_is_well(name: &str, worlds: &[(&str, Town)]) {
 }
 
 #[test]
-fn s8_1_17_every_order_of_events_from_the_beginning() {
+fn every_order_of_events_from_the_beginning() {
     let lag = Habits { lag: true, ..Habits::default() };
     let worlds = [
         ("from the beginning", Town::empty(Habits::default())),
@@ -150,7 +150,7 @@ fn s8_1_17_every_order_of_events_from_the_beginning() {
 }
 
 #[test]
-fn s8_1_17_every_order_of_events_from_a_pair() {
+fn every_order_of_events_from_a_pair() {
     let lag = Habits { lag: true, ..Habits::default() };
     let name = "s8_1_17_every_order_of_events_from_a_pair";
     all_is_well(name, &[("from a pair, the disk lagging", pair(lag))]);

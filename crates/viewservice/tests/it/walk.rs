@@ -11,7 +11,7 @@ const STEPS: u32 = 1_000;
 const SEEDS: u64 = 1_000;
 
 #[test]
-fn s8_1_15_a_thousand_random_steps_keep_every_rule() {
+fn a_thousand_random_steps_keep_every_rule() {
     let one: Option<u64> = std::env::var("SYNOD_WALK").ok().and_then(|seed| seed.parse().ok());
     let seeds = one.map_or(0..SEEDS, |seed| seed..seed + 1);
     let (mut all, mut stuck) = (Walked::default(), 0);

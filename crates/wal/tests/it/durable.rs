@@ -68,7 +68,7 @@ fn a_held_memory_log_reports_when_told() {
 }
 
 #[test]
-fn s8_9_13_every_small_workload_survives_every_crash() {
+fn every_small_workload_survives_every_crash() {
     let _recorded = crate::Recorded::begin("s8_9_13_every_small_workload_survives_every_crash");
     let started = Instant::now();
     let report = suite::hunt_crash_images(24).unwrap_or_else(|why| panic!("{why}"));
@@ -77,7 +77,7 @@ fn s8_9_13_every_small_workload_survives_every_crash() {
 }
 
 #[test]
-fn s8_9_15_sixty_four_concurrent_appends_share_a_handful_of_syncs() {
+fn sixty_four_concurrent_appends_share_a_handful_of_syncs() {
     let _recorded =
         crate::Recorded::begin("s8_9_15_sixty_four_concurrent_appends_share_a_handful_of_syncs");
     let dir = tempfile::tempdir().expect("a directory");
@@ -153,7 +153,7 @@ impl DiskFile for GatedFile {
 
 /// However the threads are scheduled: what comes while a sync is under way needs one more.
 #[test]
-fn s8_9_15_what_waits_for_a_sync_shares_the_next_one() {
+fn what_waits_for_a_sync_shares_the_next_one() {
     let _recorded = crate::Recorded::begin("s8_9_15_what_waits_for_a_sync_shares_the_next_one");
     let (disk, gate) = (SimDisk::new(), Arc::new((Mutex::new(true), Condvar::new())));
     drop(open_sim(&disk, Config::small()));
@@ -183,7 +183,7 @@ fn s8_9_15_what_waits_for_a_sync_shares_the_next_one() {
 }
 
 #[test]
-fn s8_9_15_a_hundred_megabytes_are_recovered_in_time() {
+fn a_hundred_megabytes_are_recovered_in_time() {
     let _recorded = crate::Recorded::begin("s8_9_15_a_hundred_megabytes_are_recovered_in_time");
     let dir = tempfile::tempdir().expect("a directory");
     let config = Config::default();

@@ -41,7 +41,7 @@ fn last_record(disk: &SimDisk) -> (String, u64, u64) {
 }
 
 #[test]
-fn s8_9_12_a_last_write_cut_at_every_byte_is_a_torn_tail() {
+fn a_last_write_cut_at_every_byte_is_a_torn_tail() {
     let _recorded = crate::Recorded::begin("s8_9_12_a_last_write_cut_at_every_byte_is_a_torn_tail");
     let (whole, records) = five_batches();
     let (name, start, end) = last_record(&whole);
@@ -58,7 +58,7 @@ fn s8_9_12_a_last_write_cut_at_every_byte_is_a_torn_tail() {
 }
 
 #[test]
-fn s8_9_12_any_byte_flipped_in_the_tail_ends_the_log_before_it() {
+fn any_byte_flipped_in_the_tail_ends_the_log_before_it() {
     let _recorded =
         crate::Recorded::begin("s8_9_12_any_byte_flipped_in_the_tail_ends_the_log_before_it");
     let (whole, records) = five_batches();
@@ -76,7 +76,7 @@ fn s8_9_12_any_byte_flipped_in_the_tail_ends_the_log_before_it() {
 }
 
 #[test]
-fn s8_9_12_a_byte_flipped_in_the_middle_is_corruption_with_an_address() {
+fn a_byte_flipped_in_the_middle_is_corruption_with_an_address() {
     let _recorded = crate::Recorded::begin(
         "s8_9_12_a_byte_flipped_in_the_middle_is_corruption_with_an_address",
     );
@@ -94,14 +94,14 @@ fn s8_9_12_a_byte_flipped_in_the_middle_is_corruption_with_an_address() {
 }
 
 #[test]
-fn s8_9_12_every_rotten_byte_is_noticed() {
+fn every_rotten_byte_is_noticed() {
     let _recorded = crate::Recorded::begin("s8_9_12_every_rotten_byte_is_noticed");
     let report = suite::hunt_rot().unwrap_or_else(|why| panic!("{why}"));
     println!("{report:?}");
 }
 
 #[test]
-fn s8_9_14_a_failed_sync_is_never_believed() {
+fn a_failed_sync_is_never_believed() {
     let _recorded = crate::Recorded::begin("s8_9_14_a_failed_sync_is_never_believed");
     let report = suite::hunt_fsync_failure().unwrap_or_else(|why| panic!("{why}"));
     println!("{report:?}");
@@ -109,7 +109,7 @@ fn s8_9_14_a_failed_sync_is_never_believed() {
 
 /// The error sweep: call n of a workload fails, for every n until it finishes untouched.
 #[test]
-fn s8_9_14_every_disk_call_that_fails_closes_the_log() {
+fn every_disk_call_that_fails_closes_the_log() {
     let _recorded = crate::Recorded::begin("s8_9_14_every_disk_call_that_fails_closes_the_log");
     let mut images = 0;
     for trouble in [Trouble::Eio, Trouble::Enospc, Trouble::Short] {
@@ -164,7 +164,7 @@ fn busy(disk: &SimDisk) -> (u64, u64) {
 }
 
 #[test]
-fn s8_9_14_a_full_disk_says_so_and_loses_nothing() {
+fn a_full_disk_says_so_and_loses_nothing() {
     let _recorded = crate::Recorded::begin("s8_9_14_a_full_disk_says_so_and_loses_nothing");
     let disk = SimDisk::new();
     let (wal, _) = open_sim(&disk, inline());

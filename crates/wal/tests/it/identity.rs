@@ -20,7 +20,7 @@ fn refused(dir: &std::path::Path) -> OpenError {
 }
 
 #[test]
-fn s8_9_17_two_owners_cannot_open_one_directory() {
+fn two_owners_cannot_open_one_directory() {
     let _recorded = crate::Recorded::begin("s8_9_17_two_owners_cannot_open_one_directory");
     let dir = tempfile::tempdir().expect("a directory");
     let (wal, _) = open_dir(dir.path(), Config::small());
@@ -31,7 +31,7 @@ fn s8_9_17_two_owners_cannot_open_one_directory() {
 }
 
 #[test]
-fn s8_9_17_empty_absent_and_half_created_directories_are_refused() {
+fn empty_absent_and_half_created_directories_are_refused() {
     let _recorded =
         crate::Recorded::begin("s8_9_17_empty_absent_and_half_created_directories_are_refused");
     let dir = tempfile::tempdir().expect("a directory");
@@ -53,7 +53,7 @@ fn s8_9_17_empty_absent_and_half_created_directories_are_refused() {
 }
 
 #[test]
-fn s8_9_17_a_foreign_or_damaged_identity_is_refused() {
+fn a_foreign_or_damaged_identity_is_refused() {
     let _recorded = crate::Recorded::begin("s8_9_17_a_foreign_or_damaged_identity_is_refused");
     let dir = tempfile::tempdir().expect("a directory");
     init_dir(dir.path(), CLUSTER, NodeId(2), &Config::small()).expect("an empty directory");
@@ -80,7 +80,7 @@ fn s8_9_17_a_foreign_or_damaged_identity_is_refused() {
 }
 
 #[test]
-fn s8_9_17_a_segment_of_another_node_or_format_is_refused() {
+fn a_segment_of_another_node_or_format_is_refused() {
     let _recorded =
         crate::Recorded::begin("s8_9_17_a_segment_of_another_node_or_format_is_refused");
     let [ours, theirs] = [0, 1].map(|_| tempfile::tempdir().expect("a directory"));
@@ -97,7 +97,7 @@ fn s8_9_17_a_segment_of_another_node_or_format_is_refused() {
 }
 
 #[test]
-fn s8_9_17_the_incarnation_rises_at_every_open_and_survives_a_crash() {
+fn the_incarnation_rises_at_every_open_and_survives_a_crash() {
     let _recorded =
         crate::Recorded::begin("s8_9_17_the_incarnation_rises_at_every_open_and_survives_a_crash");
     let disk = SimDisk::new();

@@ -53,7 +53,7 @@ fn a_damaged_newest_gives_way_to_the_one_before_and_is_reported() {
 }
 
 #[test]
-fn s8_9_13_a_crash_at_any_point_leaves_the_old_or_the_new_snapshot() {
+fn a_crash_at_any_point_leaves_the_old_or_the_new_snapshot() {
     let _recorded =
         crate::Recorded::begin("s8_9_13_a_crash_at_any_point_leaves_the_old_or_the_new_snapshot");
     let disk = SimDisk::new();
@@ -75,7 +75,7 @@ fn s8_9_13_a_crash_at_any_point_leaves_the_old_or_the_new_snapshot() {
 }
 
 #[test]
-fn s8_9_14_a_snapshot_that_cannot_be_written_leaves_the_old_one() {
+fn a_snapshot_that_cannot_be_written_leaves_the_old_one() {
     let _recorded =
         crate::Recorded::begin("s8_9_14_a_snapshot_that_cannot_be_written_leaves_the_old_one");
     for after in 0..8 {

@@ -31,7 +31,7 @@ fn segments(disk: &SimDisk) -> Vec<String> {
 }
 
 #[test]
-fn s8_9_12_rot_in_a_finished_segment_is_corruption() {
+fn rot_in_a_finished_segment_is_corruption() {
     let _recorded = crate::Recorded::begin("s8_9_12_rot_in_a_finished_segment_is_corruption");
     let whole = several_segments();
     let names = segments(&whole);
@@ -52,7 +52,7 @@ fn s8_9_12_rot_in_a_finished_segment_is_corruption() {
 }
 
 #[test]
-fn s8_9_12_a_missing_segment_is_corruption_not_a_short_log() {
+fn a_missing_segment_is_corruption_not_a_short_log() {
     let _recorded =
         crate::Recorded::begin("s8_9_12_a_missing_segment_is_corruption_not_a_short_log");
     let whole = several_segments();
@@ -67,7 +67,7 @@ fn s8_9_12_a_missing_segment_is_corruption_not_a_short_log() {
 
 /// Sectors copied to where they do not belong, within and between files.
 #[test]
-fn s8_9_12_a_misdirected_sector_is_noticed() {
+fn a_misdirected_sector_is_noticed() {
     let _recorded = crate::Recorded::begin("s8_9_12_a_misdirected_sector_is_noticed");
     let whole = several_segments();
     let names = segments(&whole);
@@ -101,7 +101,7 @@ fn s8_9_12_a_misdirected_sector_is_noticed() {
 }
 
 #[test]
-fn s8_9_12_a_file_cut_short_anywhere_never_yields_a_stranger() {
+fn a_file_cut_short_anywhere_never_yields_a_stranger() {
     let _recorded =
         crate::Recorded::begin("s8_9_12_a_file_cut_short_anywhere_never_yields_a_stranger");
     let dir = tempfile::tempdir().expect("a directory");

@@ -15,7 +15,7 @@ use super::{inline, open_sim, try_open_sim};
 const IMAGES: u64 = 500_000;
 
 #[test]
-fn s8_9_12_half_a_million_damaged_logs_are_whole_torn_or_refused() {
+fn half_a_million_damaged_logs_are_whole_torn_or_refused() {
     let name = "s8_9_12_half_a_million_damaged_logs_are_whole_torn_or_refused";
     let (seed, began) = (1, Instant::now());
     let swept = suite::hunt_corruption(seed, IMAGES).unwrap_or_else(|why| panic!("{why}"));
@@ -128,7 +128,7 @@ fn recovered_right(disk: &SimDisk, told: &Told, case: &str) {
 
 /// The n-th call of each kind fails in each way, for every n until the workload ends untouched.
 #[test]
-fn s8_9_14_each_kind_of_call_that_fails_in_each_way_loses_nothing() {
+fn each_kind_of_call_that_fails_in_each_way_loses_nothing() {
     let name = "s8_9_14_each_kind_of_call_that_fails_in_each_way_loses_nothing";
     let (mut cases, mut failed, mut acknowledged) = (0u64, 0u64, 0u64);
     for call in CALLS {

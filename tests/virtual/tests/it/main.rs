@@ -41,7 +41,7 @@ fn all(seeds: &Range<u64>, surroundings: Surroundings) -> BTreeMap<u64, Run> {
 }
 
 #[test]
-fn h_01_same_seed_same_hash_in_two_processes() {
+fn same_seed_same_hash_in_two_processes() {
     let seeds = seeds();
     let idle = all(&seeds, Surroundings::Plain);
     let loaded = {
@@ -90,7 +90,7 @@ fn h_01_same_seed_same_hash_in_two_processes() {
 }
 
 #[test]
-fn h_01_a_leak_of_the_real_machine_changes_the_hash() {
+fn a_leak_of_the_real_machine_changes_the_hash() {
     let name = "h_01_a_leak_of_the_real_machine_changes_the_hash";
     let seed = 1;
     let mut scenario = Scenario { seeds: 1, ..Scenario::default() };

@@ -1,0 +1,151 @@
+//! Runs a test with many seeds, with a planted bug, or in a process of its own.
+//!
+//! Tests are ordinary `#[test]` functions. `cargo xtask soak` and `cargo xtask replay` steer them
+//! through three environment variables.
+
+use std::{
+    env,
+    ops::Range,
+    panic::{self, AssertUnwindSafe},
+    process::Command,
+    thread,
+};
+
+use protocol::planted;
+
+/// The number of the soak round. Each round has seeds of its own.
+const SOAK: &str = "SYNOD_SOAK";
+/// The only seed to run.
+const SEED: &str = "SYNOD_SEED";
+/// Set if simulations print every event.
+const TRACE: &str = "SYNOD_TRACE";
+/// Set in the process that [`in_own_process`] starts.
+const CHILD: &str = "SYNOD_TEST_CHILD";
+
+/// How many times more seeds a soak round runs than `cargo test`.
+const SOAK_FACTOR: u64 = 20;
+
+fn number(variable: &str) -> Option<u64> {
+    let text = env::var(variable).ok()?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{variable} must be a number, not {text:?}")))
+}
+
+/// Whether this is a soak round, in which searches go deeper and rare states are demanded.
+#[must_use]
+pub fn is_soak() -> bool {
+    number(SOAK).is_some()
+}
+
+/// Whether a single seed is replayed. Assertions over all seeds do not apply then.
+#[must_use]
+pub fn is_replay() -> bool {
+    number(SEED).is_some()
+}
+
+/// Whether simulations print every event.
+#[must_use]
+pub fn is_tracing() -> bool {
+    env::var_os(TRACE).is_some()
+}
+
+/// The path of the running test, after which the test harness names its thread.
+fn test_name() -> String {
+    thread::current().name().expect("called from the test's own thread").to_owned()
+}
+
+fn seed_range(count: u64) -> Range<u64> {
+    match (number(SEED), number(SOAK)) {
+        (Some(seed), _) => seed..seed + 1,
+        (None, Some(round)) => round * count * SOAK_FACTOR..(round + 1) * count * SOAK_FACTOR,
+        (None, None) => 0..count,
+    }
+}
+
+/// Calls `run` with `count` seeds, or twenty times as many in a soak round, and returns its results.
+///
+/// # Panics
+///
+/// If `run` panics. The message has the command that replays the seed. A soak round goes on to its
+/// last seed and names every one that failed.
+pub fn seeds<T>(count: u64, mut run: impl FnMut(u64) -> T) -> Vec<T> {
+    let (mut results, mut failures) = (Vec::new(), Vec::new());
+    for seed in seed_range(count) {
+        match panic::catch_unwind(AssertUnwindSafe(|| run(seed))) {
+            Ok(result) => results.push(result),
+            Err(_) => {
+                failures.push(format!("replay: cargo xtask replay {} --seed {seed}", test_name()));
+                if !is_soak() {
+                    break;
+                }
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    results
+}
+
+/// Runs one test of this program in a new process, with `variable` set to `value`. Returns
+/// whether it passed, and what it printed.
+///
+/// # Panics
+///
+/// If there is no such test.
+#[must_use]
+pub fn run_test(test: &str, variable: &str, value: &str) -> (bool, String) {
+    let mut command = Command::new(env::current_exe().expect("the path of the test program"));
+    command.args([test, "--exact", "--nocapture"]).env(variable, value);
+    if variable == planted::VARIABLE {
+        // The everyday seeds must suffice, and a bug must never write a golden file.
+        command.env_remove(SOAK).env_remove(SEED).env_remove("UPDATE_GOLDENFILES");
+    }
+    let output = command.output().expect("the test program starts");
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(printed.contains("running 1 test\n"), "there is no test {test}:\n{printed}");
+    (output.status.success(), printed)
+}
+
+/// Runs `test` in a process without other tests, so that it can count memory, threads or sockets.
+///
+/// # Panics
+///
+/// If `test` panics.
+pub fn in_own_process(test: impl FnOnce()) {
+    if env::var_os(CHILD).is_some() {
+        return test();
+    }
+    let (passed, printed) = run_test(&test_name(), CHILD, "1");
+    assert!(passed, "{printed}");
+}
+
+/// Asserts that `test` fails while the planted bug `bug` is active, and prints how it failed.
+///
+/// # Panics
+///
+/// If the test passes.
+pub fn assert_caught(bug: &str, test: &str) {
+    let bug = bug.replace('_', "-");
+    let (passed, printed) = run_test(test, planted::VARIABLE, &bug);
+    assert!(!passed, "{test} does not catch the planted bug {bug}");
+    let reason = printed.lines().skip_while(|line| !line.contains("panicked at")).nth(1);
+    let seed = printed.lines().find_map(|line| Some(&line[line.find(" --seed ")?..]));
+    println!("caught {bug}: {test}{}: {:.120}", seed.unwrap_or(""), reason.unwrap_or(""));
+}
+
+/// Declares which test catches which planted bugs: `"module::test" => [bug_name, ...], ...`.
+///
+/// Each bug becomes a test `planted_bugs::bug_name`, which runs the named test of the same program
+/// with the bug `bug-name` active and demands that it fails.
+#[macro_export]
+macro_rules! planted_bugs {
+    ($($test:literal => [$($bug:ident),+ $(,)?]),+ $(,)?) => {
+        #[cfg(debug_assertions)]
+        mod planted_bugs {
+            $($(
+                #[test]
+                fn $bug() {
+                    $crate::runner::assert_caught(stringify!($bug), $test);
+                }
+            )+)+
+        }
+    };
+}
