@@ -79,9 +79,6 @@ pub mod client;
 
 pub mod suite;
 
-#[cfg(test)]
-mod tests;
-
 pub use clerk::Clerk;
 pub use client::{Client, Connections, Error};
 pub use command::{Answer, Command, Question, Response};

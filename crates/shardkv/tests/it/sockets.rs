@@ -11,7 +11,6 @@ use histcheck::{Action, Answer, Operation, Verdict};
 use net::Tcp;
 use protocol::{NodeId, Rng};
 use shardkv::{Client, Gid};
-use sim::Scenario;
 use tokio::{task::JoinSet, time::Instant};
 
 use crate::town::{Town, b};
@@ -49,8 +48,6 @@ async fn groups_come_and_go_over_sockets() {
         }
     }
     town.close().await;
-    let (name, figure) = ("s8_7_01_groups_come_and_go_over_sockets", "8 steps".to_owned());
-    Scenario { seeds: 1, events: 8, acknowledged: 1600, figure }.write(name);
 }
 
 /// Anything on a few keys, again and again, and what came of it.
@@ -114,8 +111,4 @@ async fn ten_clients_do_anything_over_sockets() {
     let report = histcheck::check(&history, Duration::from_secs(30));
     assert_eq!(report.verdict, Verdict::Ok);
     assert!(!report.is_vacuous(), "{} operations", history.len());
-    let (name, acknowledged) =
-        ("s8_7_12_ten_clients_do_anything_over_sockets", history.len() as u64);
-    let figure = "six changes, a replica down during each".to_owned();
-    Scenario { seeds: 1, events: 6, acknowledged, figure }.write(name);
 }

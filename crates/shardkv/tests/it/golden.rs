@@ -10,8 +10,8 @@ use serde::{Serialize, de::DeserializeOwned};
 use shardmaster::Expired;
 use sim::golden::Golden;
 
-use super::{Town, b, duties, exec, id, members};
-use crate::{
+use crate::fixture::{Town, b, duties, exec, id, members};
+use shardkv::{
     Answer, Body, Command, Cond, ConfigNum, Failure, Gid, Group, Op, Out, Question, Response, Seen,
     ShardId, Version,
     command::{Arriving, Away, Duties, Overview, Pending, Settle},

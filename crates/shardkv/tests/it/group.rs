@@ -6,8 +6,8 @@ use lockmgr::Birth;
 use paxosrsm::{ClientId, RequestNo, StateMachine};
 use shardmaster::Expired;
 
-use super::{Town, b, body, done, duties, exec, id, value};
-use crate::{
+use crate::fixture::{Town, b, body, done, duties, exec, id, value};
+use shardkv::{
     Answer, Body, Command, Cond, ConfigNum, Failure, Gid, Group, MAX_OPERATIONS, MAX_PARTICIPANTS,
     Op, Out, Question, Response, Seen, ShardId, TxnId, Version,
     command::{Away, Settle},

@@ -7,15 +7,15 @@ use paxosrsm::{ClientId, RequestNo, StateMachine};
 use protocol::Rng;
 use shardmaster::{Change, Expired};
 
-use super::{Town, b, body, done, duties, exec, id, value};
-use crate::{
+use crate::fixture::{Town, b, body, done, duties, exec, id, value};
+use shardkv::{
     Answer, Body, Command, ConfigNum, Gid, Group, Op, Out, Question, Response, ShardId, TxnId,
     Version,
     command::{Arriving, Away, Settle},
     image::{Cursor, Item, PIECE, Piece},
     plan::Write,
     session::Told,
-    shard::{Intent, Shard},
+    shard::Intent,
 };
 
 /// Three clients that write at random, wherever the shard is served.
@@ -90,13 +90,6 @@ fn install_some(town: &mut Town, fetched: &[(Arriving, Piece)], rng: &mut Rng, s
     }
 }
 
-/// What moves with a shard: as [`Shard::content`] has it, without printing megabytes.
-fn moving(shard: &Shard) -> Shard {
-    let mut moving = shard.clone();
-    (moving.changes, moving.tidied) = (None, 0);
-    moving
-}
-
 /// A shard goes from the first group to the second while it is written. Several copy it, and none
 /// knows of the others: pieces are fetched twice, come late or never, and the old owner may stop at
 /// any time. With `snapshots` everybody lives on from an image now and then.
@@ -131,7 +124,7 @@ fn wander(seed: u64, snapshots: bool) -> Town {
     }
     assert!(town.group(2).serving(b"0").is_some(), "seed {seed}: it never came");
     let (old, new) = town.both(Gid(2), &fetched[0].0);
-    assert!(moving(old) == moving(new), "seed {seed}: the copy is not what was copied");
+    assert!(old.content() == new.content(), "seed {seed}: the copy is not what was copied");
     let before = town.group(2).clone();
     for (arriving, piece) in &fetched {
         assert_eq!(town.install(Gid(2), arriving, piece), Response::Refused, "seed {seed}");

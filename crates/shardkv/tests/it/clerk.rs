@@ -8,8 +8,8 @@ use paxosrsm::{ClientId, Coded, Refused, RequestNo, clerk::Heard};
 use protocol::NodeId;
 use shardmaster::{Scheme, ShardId};
 
-use super::{Town, b, body, id, members};
-use crate::{
+use crate::fixture::{Town, b, body, id, members};
+use shardkv::{
     Answer, Body, Clerk, Command, ConfigNum, Gid, Op, Out, Question, Response, Seen, ShardMap,
     TxnId, Version,
     clerk::{Done, Parcel, Step, Try, Why},

@@ -2,8 +2,8 @@
 
 use paxosrsm::StateMachine;
 
-use super::{Town, b, done, exec, id, recorded, value};
-use crate::{Body, Command, ConfigNum, Gid, Op, Out, Response, ShardId, Version, image::Cursor};
+use crate::fixture::{Town, b, done, exec, id, value};
+use shardkv::{Body, Command, ConfigNum, Gid, Op, Out, Response, ShardId, Version, image::Cursor};
 
 #[test]
 fn a_request_is_known_again_where_its_shard_is_now() {
@@ -24,11 +24,6 @@ fn a_request_is_known_again_where_its_shard_is_now() {
     }
     assert_eq!(exec(town.group(2), id(1, 3), append()), written(3));
     assert_eq!(value(town.group(2), "0k"), Some(b("xxx")));
-    recorded(
-        "s8_7_19_a_request_is_known_again_where_its_shard_is_now",
-        (1, 16),
-        "three appends after three moves and ten repeated requests",
-    );
 }
 
 #[test]
@@ -65,9 +60,4 @@ fn what_comes_late_or_again_changes_nothing() {
         assert_eq!(town.groups, before);
     }
     assert_eq!(value(town.group(2), "0k"), Some(b("x")));
-    recorded(
-        "s8_7_20_what_comes_late_or_again_changes_nothing",
-        (1, 8),
-        "every word of a move said twice",
-    );
 }

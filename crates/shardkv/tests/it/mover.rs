@@ -7,8 +7,8 @@ use paxosrsm::{Coded, StateMachine};
 use protocol::Time;
 use shardmaster::{Expired, Joined, Report};
 
-use super::{Town, b, done, exec, id, members, value};
-use crate::{
+use crate::fixture::{Town, b, done, exec, id, members, value};
+use shardkv::{
     Answer, Body, Command, ConfigNum, Gid, Op, Out, Question, Response, ShardId, ShardMap, Version,
     command::{Arriving, Duties},
     image::{Cursor, Item, Piece},

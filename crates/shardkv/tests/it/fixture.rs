@@ -7,7 +7,7 @@ use paxosrsm::{ClientId, RequestNo, StateMachine};
 use protocol::NodeId;
 use shardmaster::{Change, Master, Members, Scheme};
 
-use crate::{
+use shardkv::{
     Answer, Body, Command, Gid, Group, Op, Out, Question, Response, ShardId, TxnId,
     command::{Arriving, Duties},
     image::{Cursor, Piece},
@@ -15,57 +15,44 @@ use crate::{
     shard::Shard,
 };
 
-mod clerk;
-mod golden;
-mod group;
-mod mover;
-mod moves;
-mod scenarios;
-
-/// What a scenario of the acceptance list did: so many seeds, so many commands.
-fn recorded(name: &str, (seeds, events): (u64, u64), figure: &str) {
-    let figure = figure.to_owned();
-    sim::Scenario { seeds, events, acknowledged: 0, figure }.write(name);
-}
-
-fn b(text: &str) -> Bytes {
+pub fn b(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-fn id(client: u64, seq: u64) -> TxnId {
+pub fn id(client: u64, seq: u64) -> TxnId {
     TxnId { client: ClientId(client), seq: RequestNo(seq) }
 }
 
 /// Three replicas: 11, 12 and 13 for the first group.
-fn members(gid: u32) -> Members {
+pub fn members(gid: u32) -> Members {
     let first = u16::try_from(gid).expect("a few groups") * 10;
     (1..=3).map(|number| (NodeId(first + number), format!("host-{gid}:{number}"))).collect()
 }
 
 /// These operations, without a condition.
-fn body(ops: &[(&str, Op)]) -> Body {
+pub fn body(ops: &[(&str, Op)]) -> Body {
     let ops = ops.iter().map(|(key, op)| (b(key), op.clone())).collect();
     Body { conds: Vec::new(), ops }
 }
 
 /// A request of a client that may still ask about all its requests.
-fn exec(group: &mut Group, id: TxnId, body: Body) -> Response {
+pub fn exec(group: &mut Group, id: TxnId, body: Body) -> Response {
     group.apply(Command::Exec { id, floor: RequestNo(1), body })
 }
 
-fn done(outs: &[Out]) -> Response {
+pub fn done(outs: &[Out]) -> Response {
     Response::Told(Told::Done(outs.to_vec()))
 }
 
 /// What a key has, as whoever reads it is told.
-fn value(group: &Group, key: &str) -> Option<Bytes> {
+pub fn value(group: &Group, key: &str) -> Option<Bytes> {
     match group.query(Question::Read(vec![b(key)])) {
         Answer::Read(mut seen) => seen.pop().and_then(|seen| seen.value),
         other => panic!("{key} cannot be read: {other:?}"),
     }
 }
 
-fn duties(group: &Group) -> Duties {
+pub fn duties(group: &Group) -> Duties {
     match group.query(Question::Duties) {
         Answer::Duties(duties) => *duties,
         other => panic!("it was asked for its duties, and said {other:?}"),
@@ -74,14 +61,14 @@ fn duties(group: &Group) -> Duties {
 
 /// A shardmaster and its groups. A key belongs to the shard that its first digit names, if there
 /// are so many.
-struct Town {
-    master: Master,
-    groups: BTreeMap<Gid, Group>,
+pub struct Town {
+    pub master: Master,
+    pub groups: BTreeMap<Gid, Group>,
 }
 
 impl Town {
     /// These groups came with the first configuration, and took the shards in turn.
-    fn new(shards: u16, gids: &[u32]) -> Self {
+    pub fn new(shards: u16, gids: &[u32]) -> Self {
         let groups = gids.iter().map(|gid| (Gid(*gid), Group::new(Gid(*gid)))).collect();
         let mut town = Self { master: Master::new(Scheme::FirstByte, shards), groups };
         let joining = gids.iter().map(|gid| (Gid(*gid), members(*gid))).collect();
@@ -90,28 +77,28 @@ impl Town {
         town
     }
 
-    fn group(&mut self, gid: u32) -> &mut Group {
+    pub fn group(&mut self, gid: u32) -> &mut Group {
         self.groups.get_mut(&Gid(gid)).expect("it is there")
     }
 
     /// Makes the next configuration. No group has heard of it yet.
-    fn change(&mut self, change: Change) {
+    pub fn change(&mut self, change: Change) {
         let told = self.master.apply(shardmaster::Command::Change { change, only: None });
         assert!(matches!(told, shardmaster::Response::Changed(_)), "{told:?}");
     }
 
     /// A group comes, for the first time or again.
-    fn join(&mut self, gid: u32) {
+    pub fn join(&mut self, gid: u32) {
         self.groups.entry(Gid(gid)).or_insert_with(|| Group::new(Gid(gid)));
         self.change(Change::Join(BTreeMap::from([(Gid(gid), members(gid))])));
     }
 
-    fn give(&mut self, shard: u16, to: u32) {
+    pub fn give(&mut self, shard: u16, to: u32) {
         self.change(Change::Move(ShardId(shard), Gid(to)));
     }
 
     /// A group goes on to its next configuration. Whether there is one, and it may.
-    fn follow(&mut self, gid: Gid) -> bool {
+    pub fn follow(&mut self, gid: Gid) -> bool {
         let group = self.groups.get_mut(&gid).expect("it is there");
         let Duties { config: has, edition, free, .. } = duties(group);
         let news = self.master.query(shardmaster::Question::News { gid, has, edition });
@@ -123,7 +110,7 @@ impl Town {
 
     /// The next piece of the first shard that is on its way to a group, if its old owner has heard
     /// of that. Whoever asks goes by what the group says, like a mover that was just born.
-    fn fetch(&self, to: Gid) -> Option<(Arriving, Piece)> {
+    pub fn fetch(&self, to: Gid) -> Option<(Arriving, Piece)> {
         let duties = duties(&self.groups[&to]);
         let arriving = duties.arriving.into_iter().next()?;
         let Arriving { shard, at, cursor, .. } = arriving;
@@ -135,7 +122,7 @@ impl Town {
         }
     }
 
-    fn install(&mut self, to: Gid, arriving: &Arriving, piece: &Piece) -> Response {
+    pub fn install(&mut self, to: Gid, arriving: &Arriving, piece: &Piece) -> Response {
         let Arriving { shard, at, cursor, .. } = *arriving;
         let piece = piece.clone();
         self.group(to.0).apply(Command::Install { shard, at, from: cursor, piece })
@@ -143,7 +130,7 @@ impl Town {
 
     /// Carries a piece to a group, if there is one. The old owner stops when there is no more, and
     /// in the end the copy is what was copied.
-    fn bring(&mut self, to: Gid) -> bool {
+    pub fn bring(&mut self, to: Gid) -> bool {
         let Some((arriving, piece)) = self.fetch(to) else { return false };
         assert_eq!(self.install(to, &arriving, &piece), Response::Noted);
         let Arriving { shard, at, from, .. } = arriving;
@@ -159,7 +146,7 @@ impl Town {
     }
 
     /// A shard as its old owner gave it away, and as the new one has it.
-    fn both(&self, to: Gid, arriving: &Arriving) -> (&Shard, &Shard) {
+    pub fn both(&self, to: Gid, arriving: &Arriving) -> (&Shard, &Shard) {
         let key = (arriving.shard, arriving.at);
         let mut left = self.groups[&arriving.from].left();
         let (.., old) = left.find(|(shard, at, _)| (*shard, *at) == key).expect("it was given");
@@ -169,7 +156,7 @@ impl Town {
     }
 
     /// Everybody goes on until there is nothing to do.
-    fn settle(&mut self) {
+    pub fn settle(&mut self) {
         let gids: Vec<Gid> = self.groups.keys().copied().collect();
         let mut busy = true;
         while busy {
