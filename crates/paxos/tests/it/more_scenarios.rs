@@ -90,7 +90,7 @@ fn jumpy() -> Group {
 }
 
 #[test]
-fn figure_8() {
+fn figure_8_holds() {
     let name = "s8_3_22_figure_8";
     let mut record = Scenario::default();
     let mut takeovers = 0;
