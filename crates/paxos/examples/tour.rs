@@ -38,7 +38,7 @@ fn propose(stage: &mut Stage<Paxos>, node: NodeId, text: &'static str) {
     stage.wake_due();
 }
 
-fn main() {
+pub(crate) fn main() {
     let (n1, n2, n3) = (NodeId(1), NodeId(2), NodeId(3));
     let mut stage = Stage::new(hidden);
     [n1, n2, n3].into_iter().for_each(|node| enter(&mut stage, node, 1));

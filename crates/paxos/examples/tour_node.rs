@@ -34,7 +34,7 @@ async fn wait(node: &Node, asked: Request, so: fn(&Told) -> bool) -> Result<Told
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), Box<dyn Error>> {
+pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let network: Arc<dyn Network> = Arc::new(Tcp);
     let members: Vec<NodeId> = (1..=3).map(NodeId).collect();
     let (mut addrs, mut held) = (BTreeMap::new(), Vec::new());

@@ -41,23 +41,3 @@ fn read_u32(bytes: &[u8], at: &mut usize) -> Option<u32> {
     *at += 4;
     Some(u32::from_le_bytes(field.try_into().ok()?))
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_was_packed_comes_out() {
-        let commands = [Bytes::from_static(b"a"), Bytes::new(), Bytes::from_static(b"ccc")];
-        assert_eq!(unpack(&pack(commands.iter())).unwrap(), commands);
-    }
-
-    #[test]
-    fn bytes_that_are_no_batch_are_refused() {
-        let whole = pack([Bytes::from_static(b"abc")].iter());
-        for cut in 0..whole.len() {
-            assert_eq!(unpack(&whole.slice(..cut)), None, "cut at {cut}");
-        }
-        assert_eq!(unpack(&Bytes::from_static(&[255; 8])), None);
-    }
-}

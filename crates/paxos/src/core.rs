@@ -18,9 +18,6 @@ mod reads;
 mod shelf;
 mod traffic;
 
-#[cfg(test)]
-mod tests;
-
 use protocol::{Caller, Core, Effects, Event, Lsn, NodeId, Time};
 
 pub use leader::{Candidate, Leader};

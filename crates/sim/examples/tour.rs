@@ -66,7 +66,7 @@ impl Subject for Counting {
     }
 }
 
-fn main() {
+pub(crate) fn main() {
     let nodes = [1, 2, 3].map(NodeId);
     for (seed, sloppy) in [(14, false), (14, false), (20, false), (14, true)] {
         let plan = Plan::storm(seed, &nodes, Duration::from_secs(1));

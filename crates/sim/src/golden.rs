@@ -142,23 +142,3 @@ macro_rules! variants {
         (name as fn(&$type) -> &'static str, &[$($name),+][..])
     }};
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn zeros_in_a_row_are_counted() {
-        assert_eq!(hex(&[0, 1, 0xFF]), "0001ff");
-        assert_eq!(hex(&[&[7][..], &[0; 20], &[8]].concat()), "07 00*20 08");
-        assert_eq!(hex(&[0; 16]), "00*16");
-    }
-
-    #[test]
-    #[should_panic(expected = "no golden bytes")]
-    fn a_variant_without_bytes_is_noticed() {
-        let variants = crate::variants!(Option<u8>: "some" => Some(_), "none" => None);
-        let mut golden = Golden::new("", "never");
-        golden.hold_all(&[Some(1)], variants, |it| it.iter().copied().collect(), |b| Some(b[0]));
-    }
-}

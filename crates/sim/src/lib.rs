@@ -58,9 +58,6 @@ mod explore;
 
 mod scripts;
 
-#[cfg(test)]
-mod tests;
-
 pub use driver::Driver;
 pub use explore::{Model, explore};
 pub use register::Scenario;

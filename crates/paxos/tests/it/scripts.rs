@@ -1,6 +1,6 @@
 //! Golden scripts: a few nodes on a stage, and nothing happens unless the script says so.
 
-use std::{collections::BTreeMap, error::Error, fmt::Write as _, fs, path::Path, time::Duration};
+use std::{collections::BTreeMap, error::Error, fmt::Write as _, time::Duration};
 
 use bytes::Bytes;
 use goldenscript::{Command, Context, Runner};
@@ -291,40 +291,9 @@ fn number(args: &mut goldenscript::ArgumentConsumer<'_>) -> Result<u64, Box<dyn 
     Ok(args.next_pos().ok_or("a number is missing")?.parse()?)
 }
 
-fn scripts() -> Vec<std::path::PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
-    let entries = fs::read_dir(folder).expect("the folder of scripts");
-    let mut paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
-    paths.retain(|path| path.extension().is_some_and(|extension| extension == "txt"));
-    paths.sort();
-    paths
-}
-
-/// Plays every script and compares what happens with what is written there.
 #[test]
-fn every_script_plays_as_written() {
-    for path in scripts() {
-        println!("{}", path.display());
-        goldenscript::run(&mut Play::new(), &path).expect("it can be read and played");
-    }
-}
-
-/// The first line is the moral; a script that does not fit a page teaches nobody.
-#[test]
-fn every_script_has_a_moral_and_fits_a_page() {
-    for path in scripts() {
-        let text = fs::read_to_string(&path).expect("a script");
-        let moral =
-            text.lines().next().is_some_and(|line| line.starts_with("# ") && line.len() > 20);
-        assert!(moral, "{}: the first line must say what it teaches", path.display());
-        assert!(text.lines().count() < 80, "{} is too long", path.display());
-    }
-}
-
-/// Nothing is silently ignored, and every reason can be seen at work.
-#[test]
-fn every_reason_to_ignore_occurs_in_a_script() {
-    let all: String = scripts().iter().map(|p| fs::read_to_string(p).expect("a script")).collect();
+fn scripts_play_as_written_and_show_every_reason_to_ignore() {
+    let all = sim::run_scripts("tests/scripts", Play::new);
     for why in Ignored::ALL {
         assert!(all.contains(&format!("Ignored({why:?})")), "no script shows {why:?}");
     }

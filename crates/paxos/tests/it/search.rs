@@ -1,11 +1,12 @@
-//! Acceptance 8.5-18: every order of events in a small world, on the shipped core.
+//! Every order of events in a small world, on the shipped core.
 //!
 //! A world is never copied: a state is the list of choices that led to it, and is built again
 //! from the beginning. Two states count as one if votes, roles, messages on their way, answers,
 //! the time left on every timer, and how often each went off are the same.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    cell::Cell,
+    collections::BTreeMap,
     hash::{DefaultHasher, Hash, Hasher},
 };
 
@@ -14,8 +15,8 @@ use paxos::{Config, Output, Paxos, Reply, Request, Slot, Told, core::Role};
 use protocol::{CallId, Desk, Lsn, NodeId, Time, Word};
 
 const NODES: usize = 3;
-/// States looked at in one search, at most.
-const MOST: usize = 12_000;
+/// States that one search checks.
+const MAX_STATES: usize = 12_000;
 
 enum What {
     Request(Request),
@@ -251,65 +252,65 @@ fn leads(world: &World, at: usize) -> bool {
     matches!(world.desks[at].core().role(), Role::Leader(_))
 }
 
-/// What a search came to.
-#[derive(Debug, Default)]
-struct Searched {
-    states: usize,
-    /// Every state that so few choices lead to was looked at.
-    depth: usize,
-    /// States in which the goal is reached, and the choices to the nearest.
-    goals: usize,
-    nearest: Option<Vec<Choice>>,
-    /// States without the goal in which nothing can happen any more.
-    lost: usize,
-    /// Whether every state was seen.
-    whole: bool,
+/// Where a search begins, what may happen, and where it ends.
+struct Search<'a> {
+    root: &'a dyn Fn() -> World,
+    choices: fn(&World) -> Vec<Choice>,
+    goal: fn(&World) -> bool,
+    /// How many more states may be checked before the search stops going deeper.
+    budget: Cell<usize>,
 }
 
-/// Looks at every state that can be reached from `root`, nearest first, up to [`MOST`]. Beyond a
-/// goal nothing is looked at.
-fn search(
-    root: impl Fn() -> World,
-    choices: impl Fn(&World) -> Vec<Choice>,
-    goal: impl Fn(&World) -> bool,
-) -> Searched {
-    let mut searched = Searched { whole: true, ..Searched::default() };
-    let mut seen = BTreeSet::from([root().key()]);
-    let mut waiting = VecDeque::from([Vec::<Choice>::new()]);
-    while let Some(path) = waiting.pop_front() {
-        let again = || {
-            let mut world = root();
-            path.iter().for_each(|choice| world.choose(*choice));
-            world
-        };
-        let world = again();
-        searched.states += 1;
-        if searched.whole {
-            searched.depth = path.len();
-        }
-        if let Err(what) = world.check() {
-            panic!("{what}, after {path:?}");
-        }
-        if goal(&world) {
-            searched.goals += 1;
-            searched.nearest.get_or_insert(path);
-            continue;
-        }
-        let next = choices(&world);
-        searched.lost += usize::from(next.is_empty());
-        if seen.len() >= MOST {
-            searched.whole = false;
-            continue;
-        }
-        for choice in next {
-            let mut child = again();
-            child.choose(choice);
-            if seen.insert(child.key()) {
-                waiting.push_back(path.iter().copied().chain([choice]).collect());
-            }
-        }
+struct State<'a> {
+    search: &'a Search<'a>,
+    path: Vec<Choice>,
+    world: World,
+}
+
+impl sim::Model for State<'_> {
+    type Action = Choice;
+
+    fn actions(&self) -> Vec<Choice> {
+        let is_over = self.search.budget.get() == 0 || (self.search.goal)(&self.world);
+        if is_over { Vec::new() } else { (self.search.choices)(&self.world) }
     }
-    searched
+
+    fn after(&self, choice: &Choice) -> Self {
+        let path = [self.path.as_slice(), &[*choice]].concat();
+        Self { search: self.search, world: follow((self.search.root)(), &path), path }
+    }
+
+    fn key(&self) -> impl Hash {
+        self.world.key()
+    }
+}
+
+fn follow(mut world: World, path: &[Choice]) -> World {
+    path.iter().for_each(|choice| world.choose(*choice));
+    world
+}
+
+/// Checks the states nearest to `root`; none may be a dead end short of the goal. Returns a
+/// shortest path to the goal, and whether every state was checked.
+fn search(
+    root: &dyn Fn() -> World,
+    choices: fn(&World) -> Vec<Choice>,
+    goal: fn(&World) -> bool,
+) -> (Vec<Choice>, bool) {
+    let search = Search { root, choices, goal, budget: Cell::new(MAX_STATES) };
+    let start = State { search: &search, path: Vec::new(), world: root() };
+    let mut nearest = None;
+    let searched = sim::explore(start, usize::MAX, |State { world, path, .. }| {
+        search.budget.update(|left| left.saturating_sub(1));
+        if goal(world) {
+            nearest.get_or_insert_with(|| path.clone());
+        } else if choices(world).is_empty() {
+            return Err("a dead end".into());
+        }
+        world.check()
+    });
+    let states = searched.expect("every invariant holds");
+    (nearest.expect("the goal is reached"), states < MAX_STATES)
 }
 
 fn deliveries(world: &World) -> Vec<Choice> {
@@ -327,22 +328,13 @@ fn first_of_two() -> World {
 #[test]
 fn search_decides_through_overlapping_majorities() {
     // Without timers: in every order of messages the majority decides.
-    let first = search(first_of_two, deliveries, |world| world.slot(FIRST).is_some());
-    assert!(first.whole && first.lost == 0 && first.goals > 0, "{first:?}");
+    let (path, is_whole) = search(&first_of_two, deliveries, |world| world.slot(FIRST).is_some());
+    assert!(is_whole);
     // The second follows it at the same leader, whatever of the first is still on its way.
-    let way = first.nearest.clone().expect("a goal");
-    let after_first = || {
-        let mut world = first_of_two();
-        way.iter().for_each(|choice| world.choose(*choice));
-        world
-    };
-    let same = || {
-        let mut world = after_first();
-        world.choose(Choice::Ask(0));
-        world
-    };
-    let second = search(same, deliveries, |world| world.slot(SECOND).is_some());
-    assert!(second.whole && second.lost == 0 && second.goals > 0, "{second:?}");
+    let after_first = || follow(first_of_two(), &path);
+    let same = || follow(after_first(), &[Choice::Ask(0)]);
+    let (_, is_whole) = search(&same, deliveries, |world| world.slot(SECOND).is_some());
+    assert!(is_whole);
     // With timers: the leader is cut off, and the other two must find out, choose a leader and
     // keep what only one of them has voted for.
     let other = || {
@@ -351,14 +343,7 @@ fn search_decides_through_overlapping_majorities() {
         world
     };
     let one_timer = |world: &World| [deliveries(world), vec![Choice::Wake(1)]].concat();
-    let third = search(other, one_timer, |world| leads(world, 1));
-    assert!(third.goals > 0, "nobody won in {} states: {third:?}", third.states);
-    let way = third.nearest.clone().expect("a goal");
-    let new_leader = || {
-        let mut world = other();
-        way.iter().for_each(|choice| world.choose(*choice));
-        world
-    };
+    let (path, _) = search(&other, one_timer, |world| leads(world, 1));
     let timers = |world: &World| {
         let mut choices = deliveries(world);
         choices.extend((1..NODES).map(Choice::Wake));
@@ -366,14 +351,5 @@ fn search_decides_through_overlapping_majorities() {
         choices.extend((1..NODES).filter(may_ask).map(Choice::Ask));
         choices
     };
-    let fourth = search(new_leader, timers, |world| world.slot(SECOND).is_some());
-    assert!(fourth.goals > 0, "nobody decided in {} states: {fourth:?}", fourth.states);
-    let states = first.states + second.states + third.states + fourth.states;
-    let depth = third.depth.min(fourth.depth);
-    let figure = format!(
-        "{states} states, every one to depth {depth}; {} times the goal",
-        third.goals + fourth.goals
-    );
-    sim::Scenario { seeds: 1, events: states as u64, acknowledged: 2, figure }
-        .write("s8_5_18_search_decides_through_overlapping_majorities");
+    search(&|| follow(other(), &path), timers, |world| world.slot(SECOND).is_some());
 }

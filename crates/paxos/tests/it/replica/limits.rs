@@ -1,7 +1,7 @@
 //! Every bound at one less, exactly, and one more.
 
 use super::*;
-use crate::{
+use paxos::{
     ConfigError, Refusal,
     config::{MAX_MEMBERS, MAX_VALUE},
 };
@@ -117,8 +117,8 @@ fn knobs_that_cannot_work_are_refused() {
     config.linger = Duration::ZERO;
     let mut node = Node::recovered(config, Vec::new());
     let chosen = Watermark { low: Slot(0), upto: Slot(1), runs: Vec::new() };
-    let beat = crate::Heartbeat { ballot: ballot(1, N2), chosen, check: 0, done: Vec::new() };
+    let beat = paxos::Heartbeat { ballot: ballot(1, N2), chosen, check: 0, done: Vec::new() };
     node.ask(Some(N2), Request::Heartbeat(beat));
     node.wake(Duration::ZERO);
-    assert!(node.sent.iter().any(|(_, _, asked)| matches!(asked, Request::Fetch(_))));
+    assert!(node.driver.sent.iter().any(|(_, _, asked)| matches!(asked, Request::Fetch(_))));
 }

@@ -1,10 +1,10 @@
 //! Nobody waits for ever, and nobody asks without pause.
 
 use super::*;
-use crate::{Fetch, Fetched, Forward, Heartbeat, Outcome, Why};
+use paxos::{Fetch, Fetched, Forward, Heartbeat, Outcome, Why};
 
 fn fetches(node: &Node) -> usize {
-    node.sent.iter().filter(|(_, _, asked)| matches!(asked, Request::Fetch(_))).count()
+    node.driver.sent.iter().filter(|(_, _, asked)| matches!(asked, Request::Fetch(_))).count()
 }
 
 /// A page that brings nothing new is not asked for again at once, however full it is.
@@ -23,9 +23,9 @@ fn a_fruitless_fetch_is_not_repeated_at_once() {
         snapshot: None,
     };
     for _ in 0..50 {
-        let (to, call, asked) = node.sent.last().cloned().expect("it asked");
+        let (to, call, asked) = node.driver.sent.last().cloned().expect("it asked");
         if matches!(asked, Request::Fetch(Fetch { .. })) {
-            node.desk.reply(node.now, to, call, page.clone().into());
+            node.driver.desk.reply(node.driver.now, to, call, page.clone().into());
             node.drain();
         }
         node.wake(Duration::ZERO);
@@ -43,7 +43,7 @@ fn a_pending_start_does_not_hurry_the_own_campaign() {
         node.wake(Duration::from_millis(10));
     }
     let gave_up = |o: &Output| matches!(o, Output::Role { why: Why::GaveUp, .. });
-    assert!(!node.outputs.iter().any(gave_up), "it gave up before a slow disk could answer");
+    assert!(!node.driver.outputs.iter().any(gave_up), "it gave up before a slow disk could answer");
 }
 
 /// What everybody is done with is not waited for any more: not by peers, not by the leader.
@@ -59,7 +59,7 @@ fn whoever_waits_for_a_forgotten_slot_is_told() {
     node.wake(Duration::from_millis(100));
     let done = vec![(N1, Slot(9)), (N2, Slot(9)), (N3, Slot(9))];
     let (check, settled) = (0, Slot(0));
-    let beat = crate::Beat { ballot: at, check, settled, disk_healthy: true, done };
+    let beat = paxos::Beat { ballot: at, check, settled, disk_healthy: true, done };
     node.reply(N2, |r| matches!(r, Request::Heartbeat(_)), beat);
     assert_eq!(node.answer_to(asker), Some(Outcome::Forgotten(Slot(9)).into()));
     assert_eq!(node.core().status().undecided, 0, "nothing is left open below the floor");

@@ -5,34 +5,23 @@ use std::collections::BTreeMap;
 use protocol::Rng;
 
 use super::*;
-use crate::{
+use paxos::{
     Slots,
-    core::{Members, Votes},
+    batch::{pack, unpack},
 };
 
 /// Any two quorums share a node, and a quorum is as small as that allows.
 #[test]
-fn any_two_quorums_meet() {
-    for count in 1..=9_u16 {
-        let members = Members::new((1..=count).map(NodeId).collect());
-        let quorums: Vec<u16> = (0_u16..1 << count)
-            .filter(|set| {
-                let mut votes = Votes::default();
-                for node in (1..=count).filter(|node| set & (1 << (node - 1)) != 0) {
-                    votes.presume(&members, NodeId(node));
-                }
-                assert_eq!(votes.count() as u32, set.count_ones());
-                members.quorum(votes)
-            })
-            .collect();
-        let naive = |set: &u16| 2 * set.count_ones() > u32::from(count);
-        assert!((0_u16..1 << count).filter(naive).eq(quorums.iter().copied()));
-        let smallest: Vec<u16> = quorums
-            .iter()
-            .copied()
-            .filter(|set| set.count_ones() as usize == members.majority())
-            .collect();
-        assert!(smallest.iter().all(|a| smallest.iter().all(|b| a & b != 0)));
+fn candidate_leads_with_exactly_a_majority_of_promises() {
+    for count in 2..=9_u16 {
+        let config = Config::new(N1, (1..=count).map(NodeId).collect());
+        let mut node = Node::recovered(config, Vec::new());
+        let ballot = node.campaign();
+        for (promises, peer) in (2..).zip((2..=count).rev()) {
+            let promise = Promise { ballot, settled: Slot(0), accepted: Vec::new(), more: None };
+            node.reply(NodeId(peer), |r| matches!(r, Request::Prepare(_)), promise);
+            assert_eq!(node.core().leads(), 2 * promises > count, "{promises} of {count}");
+        }
     }
 }
 
@@ -52,7 +41,7 @@ fn ballots_are_ordered_by_round_then_node() {
 /// Rows with a tree behind them do what a tree alone would.
 #[test]
 fn slots_do_what_a_map_does() {
-    for seed in 0..200 {
+    sim::seeds(200, |seed| {
         let mut rng = Rng::new(seed);
         let (mut slots, mut naive, mut base) = (Slots::default(), BTreeMap::new(), 0);
         for step in 0..300 {
@@ -75,9 +64,9 @@ fn slots_do_what_a_map_does() {
                 6 => {
                     let from = base.saturating_sub(5) + rng.below(reach);
                     let all = naive.range(from..).map(|(slot, thing)| (Slot(*slot), thing));
-                    assert!(slots.iter_from(Slot(from)).eq(all), "seed {seed} step {step}");
+                    assert!(slots.iter_from(Slot(from)).eq(all), "step {step}");
                 }
-                _ => assert_eq!(slots.get(Slot(at)), naive.get(&at), "seed {seed} step {step}"),
+                _ => assert_eq!(slots.get(Slot(at)), naive.get(&at), "step {step}"),
             }
             assert_eq!(slots.base(), Slot(base));
             assert_eq!(slots.last(), naive.last_key_value().map(|(slot, _)| Slot(*slot)));
@@ -89,5 +78,20 @@ fn slots_do_what_a_map_does() {
             again.insert(Slot(slot), thing);
         }
         assert_eq!(slots, again, "equal whatever they have been through");
+    });
+}
+
+#[test]
+fn what_was_packed_comes_out() {
+    let commands = [Bytes::from_static(b"a"), Bytes::new(), Bytes::from_static(b"ccc")];
+    assert_eq!(unpack(&pack(commands.iter())).unwrap(), commands);
+}
+
+#[test]
+fn bytes_that_are_no_batch_are_refused() {
+    let whole = pack([Bytes::from_static(b"abc")].iter());
+    for cut in 0..whole.len() {
+        assert_eq!(unpack(&whole.slice(..cut)), None, "cut at {cut}");
     }
+    assert_eq!(unpack(&Bytes::from_static(&[255; 8])), None);
 }

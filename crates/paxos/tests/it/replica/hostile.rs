@@ -1,7 +1,7 @@
 //! Bytes from a socket may say anything: no panic, no endless loop, no promise in another's name.
 
 use super::*;
-use crate::{Beat, Fetched, Forward, Heartbeat, Ignored, Outcome};
+use paxos::{Beat, Fetched, Forward, Heartbeat, Ignored, Outcome};
 
 const ENDS: [u64; 6] = [0, 1, 1 << 48, 1 << 62, u64::MAX - 1, u64::MAX];
 
@@ -21,7 +21,7 @@ fn requests(number: u64) -> Vec<Request> {
         Request::Accept(Accept { ballot: at, slot, value: value("x"), chosen: chosen.clone() }),
         Request::Accept(Accept { ballot: at, slot, value: huge, chosen: chosen.clone() }),
         Request::Heartbeat(Heartbeat { ballot: at, chosen, check: number, done }),
-        Request::Fetch(crate::Fetch { from: slot }),
+        Request::Fetch(paxos::Fetch { from: slot }),
         Request::Forward(Forward { slot, value: value("x") }),
     ]
 }
@@ -34,7 +34,7 @@ fn replies(number: u64) -> Vec<Reply> {
     vec![
         Promise { ballot: at, settled, accepted: accepted.clone(), more: None }.into(),
         Promise { ballot: at, settled: Slot(0), accepted, more: Some(slot) }.into(),
-        crate::Accepted { ballot: at, slot, settled }.into(),
+        paxos::Accepted { ballot: at, slot, settled }.into(),
         Beat { ballot: at, check: number, settled, disk_healthy: false, done }.into(),
         Nack { promised: Ballot::NONE, settled, chosen: Some((slot, value("x"))) }.into(),
         Nack { promised: at, settled, chosen: None }.into(),
@@ -59,8 +59,8 @@ fn numbers_from_the_ends_of_their_types_do_no_harm() {
                     node.ask(Some(N2), request);
                 }
                 for reply in replies(number) {
-                    let call = node.sent.last().map_or(CallId(1), |(_, call, _)| *call);
-                    node.desk.reply(node.now, N2, call, reply);
+                    let call = node.driver.sent.last().map_or(CallId(1), |(_, call, _)| *call);
+                    node.driver.desk.reply(node.driver.now, N2, call, reply);
                     node.drain();
                 }
                 for _ in 0..20 {
@@ -91,12 +91,12 @@ fn nobody_speaks_in_anothers_name() {
 fn pages_that_lead_nowhere_are_not_followed() {
     let mut node = Node::new(Mode::Append);
     let ballot = node.campaign();
-    let asked = node.sent.len();
+    let asked = node.driver.sent.len();
     for more in [Slot(0), Slot(7)] {
         let page = Promise { ballot, settled: Slot(0), accepted: Vec::new(), more: Some(more) };
         node.reply(N2, |r| matches!(r, Request::Prepare(_)), page.clone());
     }
-    assert!(node.sent.len() <= asked + 1, "an empty page was followed for ever");
+    assert!(node.driver.sent.len() <= asked + 1, "an empty page was followed for ever");
     let promise = Promise { ballot, settled: Slot(0), accepted: Vec::new(), more: None };
     node.reply(N3, |r| matches!(r, Request::Prepare(_)), promise);
     assert!(node.core().leads());
@@ -120,15 +120,18 @@ fn a_desert_is_not_filled() {
 fn a_repeated_page_is_followed_once() {
     let mut node = Node::new(Mode::Explicit);
     let ballot = node.campaign();
-    let call =
-        node.sent.iter().rfind(|(to, _, asked)| *to == N2 && matches!(asked, Request::Prepare(_)));
-    let (call, asked) = (call.expect("it was asked").1, node.sent.len());
+    let call = node
+        .driver
+        .sent
+        .iter()
+        .rfind(|(to, _, asked)| *to == N2 && matches!(asked, Request::Prepare(_)));
+    let (call, asked) = (call.expect("it was asked").1, node.driver.sent.len());
     let accepted = vec![report(3, super::ballot(1, N3), "x")];
     let page = Promise { ballot, settled: Slot(0), accepted, more: Some(Slot(4)) };
     for _ in 0..3 {
-        node.desk.reply(node.now, N2, call, page.clone().into());
+        node.driver.desk.reply(node.driver.now, N2, call, page.clone().into());
         node.drain();
     }
-    assert_eq!(node.sent.len(), asked + 1, "one next page was asked for");
+    assert_eq!(node.driver.sent.len(), asked + 1, "one next page was asked for");
     assert_eq!(node.ignored(), [Ignored::Duplicate; 2]);
 }

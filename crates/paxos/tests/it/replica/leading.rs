@@ -1,7 +1,7 @@
 //! What a new leader is bound to, and what it may claim.
 
 use super::*;
-use crate::{Accepted, Forward, Outcome};
+use paxos::{Accepted, Forward, Outcome};
 
 /// P2c: a value started here must not overtake the one that an earlier quorum may have chosen.
 /// Both ways in are tried, before the leader has come round to proposing what it is bound to.

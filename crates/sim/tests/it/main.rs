@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use protocol::{Caller, Core, Effects, Event, Free, Lsn, NodeId, Time, Word};
 
-use crate::{Fault, Io, Plan, Subject, View, World, shrink, world::Record};
+use sim::{Fault, Io, Plan, Subject, View, World, shrink, world::Record};
 
 /// Counts up when asked, and tells everybody; `hasty` ones answer before they have saved.
 struct Counter {
@@ -136,7 +136,7 @@ fn world(seed: u64, hasty: bool) -> World<Counting> {
 
 #[test]
 fn the_same_seed_gives_the_same_day() {
-    for seed in 0..20 {
+    sim::seeds(20, |seed| {
         let days: Vec<(u64, u64)> = (0..2)
             .map(|_| {
                 let mut world = world(seed, false);
@@ -145,7 +145,7 @@ fn the_same_seed_gives_the_same_day() {
             })
             .collect();
         assert_eq!(days[0], days[1], "seed {seed}");
-    }
+    });
 }
 
 #[test]
@@ -180,4 +180,31 @@ fn a_life_that_begins_within_a_pause_begins_with_its_wake() {
     World::new(subject, &nodes, plan)
         .run(Duration::from_secs(5))
         .expect("a sound counter survives");
+}
+
+#[path = "../../examples/tour.rs"]
+mod tour;
+
+#[test]
+fn tour_runs() {
+    tour::main();
+}
+
+#[test]
+#[should_panic(expected = "no golden bytes")]
+fn variant_without_golden_bytes_is_noticed() {
+    let variants = sim::variants!(Option<u8>: "some" => Some(_), "none" => None);
+    sim::golden::Golden::new("", "never").hold_messages(&[Some(1)], variants);
+}
+
+#[test]
+#[should_panic(expected = "cargo xtask replay failing_seed_is_named --seed ")]
+fn failing_seed_is_named() {
+    sim::seeds(5, |seed| assert_ne!(seed % 5, 3));
+}
+
+#[test]
+#[should_panic(expected = "does not catch the planted bug no-such-bug")]
+fn bug_that_no_test_catches_is_noticed() {
+    sim::runner::assert_caught("no_such_bug", "tour_runs");
 }

@@ -8,7 +8,7 @@ use std::{
 use protocol::{Core, Effects, Event, Lsn, NodeId, Time, Word};
 
 use super::Told;
-use crate::{Fault, Io, Plan, Subject, View, WATCHDOG, World, world::Record};
+use sim::{Fault, Io, Plan, Subject, View, WATCHDOG, World, world::Record};
 
 /// What the cores of these tests must not look at: it differs from core to core.
 static BORN: AtomicU64 = AtomicU64::new(0);
@@ -139,18 +139,12 @@ fn a_core_that_is_not_determined_is_found() {
     assert_eq!(found(Fails::Not).0, 0, "a sound core is left alone");
     let (times, what) = found(Fails::Leaks);
     assert!(times >= 15 && what.contains("H-05 determinism"), "{times}: {what}");
-    let figure = format!("{times} of 20 seeds find a core that leaks");
-    crate::Scenario { seeds: 40, figure, ..crate::Scenario::default() }
-        .write("h_05_a_core_that_is_not_determined_is_found");
 }
 
 #[test]
 fn a_repeated_request_that_does_something_is_found() {
     let (times, what) = found(Fails::Counts);
     assert!(times >= 10 && what.contains("H-05 repeated"), "{times}: {what}");
-    let figure = format!("{times} of 20 seeds find a request that counts twice");
-    crate::Scenario { seeds: 20, figure, ..crate::Scenario::default() }
-        .write("h_05_a_repeated_request_that_does_something_is_found");
 }
 
 #[test]
@@ -161,9 +155,6 @@ fn a_world_that_never_rests_is_stopped_with_everybodys_state() {
     for wanted in ["never came to rest", "an adder at", "records durable", "somebody for the end"] {
         assert!(trouble.what.contains(wanted), "{wanted} is not in:\n{}", trouble.what);
     }
-    let figure = format!("stopped at {}", trouble.at);
-    crate::Scenario { seeds: 1, events: world.events, figure, ..crate::Scenario::default() }
-        .write("h_08_a_world_that_never_rests_is_stopped_with_everybodys_state");
 }
 
 /// A hundred requests in one instant are a crowd; a million without any time passing are a loop.
@@ -194,6 +185,4 @@ fn a_world_whose_time_stands_still_is_stopped() {
     let mut world = World::new(Loop(adding), &[NodeId(1)], Plan::calm(1, Duration::from_secs(1)));
     let trouble = world.run(WATCHDOG).expect_err("time stands still");
     assert!(trouble.what.starts_with("time stands still"), "{}", trouble.what);
-    crate::Scenario { seeds: 1, events: world.events, ..crate::Scenario::default() }
-        .write("h_08_a_world_whose_time_stands_still_is_stopped");
 }

@@ -1,7 +1,7 @@
 //! The acceptor's and the leader's rules, by their names in the paper.
 
 use super::*;
-use crate::{Accepted, Ignored};
+use paxos::{Accepted, Ignored};
 
 /// PMS 2.2, P1a: an acceptor accepts a proposal unless it has promised a higher ballot.
 #[test]
@@ -23,9 +23,9 @@ fn p1a_accepts_at_the_promise_and_above_but_not_below() {
 fn p1b_promises_rise_and_repeat_but_never_fall() {
     let mut node = Node::new(Mode::Append);
     promised(node.ask(Some(N2), prepare(ballot(5, N2))));
-    let records = node.records.len();
+    let records = node.driver.records.len();
     promised(node.ask(Some(N2), prepare(ballot(5, N2))));
-    assert_eq!(node.records.len(), records, "a repeated promise writes nothing");
+    assert_eq!(node.driver.records.len(), records, "a repeated promise writes nothing");
     assert_eq!(refused(node.ask(Some(N3), prepare(ballot(4, N3)))).promised, ballot(5, N2));
     promised(node.ask(Some(N3), prepare(ballot(5, N3))));
 }
@@ -86,7 +86,7 @@ fn a_majority_of_votes_chooses() {
     }
     assert_eq!(node.core().ledger().chosen(Slot(0)), None, "one vote of three, heard twice");
     assert_eq!(node.ignored(), [Ignored::Duplicate]);
-    node.sync();
+    node.driver.sync();
     assert!(node.core().ledger().chosen(Slot(0)).is_some(), "its own vote is durable now");
 }
 
@@ -99,7 +99,7 @@ fn pms2_3_a_watermark_is_believed_of_its_own_ballot_only() {
         node.ask(Some(voted.node), accept(voted, 0, "v"));
         let chosen = Watermark { low: Slot(0), upto: Slot(1), runs: Vec::new() };
         let (check, done) = (0, Vec::new());
-        let beat = crate::Heartbeat { ballot: ballot(2, N2), chosen, check, done };
+        let beat = paxos::Heartbeat { ballot: ballot(2, N2), chosen, check, done };
         node.ask(Some(N2), Request::Heartbeat(beat));
         assert_eq!(node.core().ledger().chosen(Slot(0)).is_some(), believed);
     }
@@ -111,7 +111,7 @@ fn the_next_life_keeps_promises_and_votes() {
     let mut node = Node::new(Mode::Append);
     node.ask(Some(N2), accept(ballot(3, N2), 1, "v"));
     promised(node.ask(Some(N3), prepare(ballot(7, N3))));
-    let mut node = Node::recovered(config(Mode::Append), node.records);
+    let mut node = Node::recovered(config(Mode::Append), node.driver.records);
     assert_eq!(node.core().ledger().promised(), ballot(7, N3));
     let promise = promised(node.ask(Some(N3), prepare(ballot(8, N3))));
     assert_eq!(promise.accepted, [report(1, ballot(3, N2), "v")]);

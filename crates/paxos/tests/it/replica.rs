@@ -7,16 +7,16 @@ mod limits;
 mod rules;
 mod waiting;
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use protocol::{CallId, Desk, Lsn, NodeId, Time, Word};
+use protocol::{CallId, Desk, Lsn, NodeId};
 
-use super::Paxos;
-use crate::{
-    Accept, Ballot, Config, Mode, Nack, Output, Prepare, Promise, Pulse, Record, Reply, Report,
-    Request, Slot, Told, Value, Watermark,
+use paxos::{
+    Accept, Ballot, Config, Mode, Nack, Output, Paxos, Prepare, Promise, Pulse, Record, Reply,
+    Report, Request, Slot, Told, Value, Watermark,
 };
+use sim::Driver;
 
 const N1: NodeId = NodeId(1);
 const N2: NodeId = NodeId(2);
@@ -45,12 +45,8 @@ fn prepare(ballot: Ballot) -> Request {
 
 /// Node 1 of three, everything it said, and what its disk holds.
 struct Node {
-    desk: Desk<Paxos>,
-    now: Time,
-    records: Vec<(Lsn, Record)>,
-    sent: Vec<(NodeId, CallId, Request)>,
-    answers: Vec<(u64, Reply)>,
-    outputs: Vec<Output>,
+    driver: Driver<Paxos>,
+    /// The number of the latest request.
     tickets: u64,
     /// Whether what it saves is durable at once.
     quick: bool,
@@ -61,73 +57,40 @@ impl Node {
         Self::recovered(config(mode), Vec::new())
     }
 
-    fn recovered(config: Config, records: Vec<(Lsn, Record)>) -> Self {
-        let saved = records.last().map_or(Lsn(0), |(lsn, _)| *lsn);
-        let core = Paxos::recover(config, 7, Slot(0), records.clone()).expect("sound knobs");
-        let mut node = Self {
-            desk: Desk::new(N1, core, saved),
-            now: Time(0),
-            records,
-            sent: Vec::new(),
-            answers: Vec::new(),
-            outputs: Vec::new(),
-            tickets: 0,
-            quick: true,
-        };
+    fn recovered(config: Config, records: Vec<Record>) -> Self {
+        let saved = Lsn(records.len() as u64);
+        let core = Paxos::recover(config, 7, Slot(0), (1..).map(Lsn).zip(records));
+        let driver = Driver::new(Desk::new(N1, core.expect("a valid configuration"), saved));
+        let mut node = Self { driver, tickets: 0, quick: true };
         node.wake(Duration::ZERO);
         node
     }
 
     fn core(&self) -> &Paxos {
-        self.desk.core()
+        self.driver.desk.core()
     }
 
     fn drain(&mut self) {
-        loop {
-            let saved = self.desk.saved().0;
-            let new: Vec<Record> = self.desk.records().collect();
-            let first = saved - new.len() as u64 + 1;
-            let numbered = new.into_iter().enumerate().map(|(i, r)| (Lsn(first + i as u64), r));
-            self.records.extend(numbered);
-            if self.quick && self.desk.durable_up_to().0 < saved {
-                self.desk.durable(self.now, Lsn(saved));
-                continue;
-            }
-            match self.desk.next_word() {
-                Some(Word::Send { to, call, request }) => self.sent.push((to, call, request)),
-                Some(Word::Answer { ticket, reply }) => self.answers.push((ticket, reply)),
-                Some(Word::Output(output)) => self.outputs.push(output),
-                Some(Word::Forget(keep)) => self.records.retain(|(lsn, _)| *lsn >= keep),
-                None => return,
-            }
-        }
-    }
-
-    fn sync(&mut self) {
-        let saved = self.desk.saved();
-        self.desk.durable(self.now, saved);
-        self.drain();
+        if self.quick { self.driver.sync() } else { self.driver.collect() }
     }
 
     fn wake(&mut self, after: Duration) {
-        self.now = self.now.plus(after);
-        if self.desk.deadline().is_some_and(|at| at <= self.now) {
-            self.desk.wake(self.now);
+        self.driver.now = self.driver.now.plus(after);
+        if self.driver.desk.deadline().is_some_and(|at| at <= self.driver.now) {
+            self.driver.desk.wake(self.driver.now);
         }
         self.drain();
     }
 
     /// Somebody asks; what was answered at once, if anything.
     fn ask(&mut self, from: Option<NodeId>, request: Request) -> Option<Reply> {
-        self.tickets += 1;
-        let ticket = self.tickets;
-        self.desk.request(self.now, ticket, from, request);
+        self.tickets = self.driver.submit(from, request);
         self.drain();
-        self.answer_to(ticket)
+        self.answer_to(self.tickets)
     }
 
     fn answer_to(&self, ticket: u64) -> Option<Reply> {
-        self.answers.iter().find(|(to, _)| *to == ticket).map(|(_, reply)| reply.clone())
+        self.driver.replies.iter().find(|(to, _)| *to == ticket).map(|(_, reply)| reply.clone())
     }
 
     fn told(&mut self, request: Request) -> Option<Told> {
@@ -139,17 +102,18 @@ impl Node {
 
     /// `from` answers the latest call made to it that `which` says yes to.
     fn reply(&mut self, from: NodeId, which: fn(&Request) -> bool, reply: impl Into<Reply>) {
-        let call = self.sent.iter().rev().find(|(to, _, asked)| *to == from && which(asked));
+        let call = self.driver.sent.iter().rev().find(|(to, _, asked)| *to == from && which(asked));
         let call = call.expect("it was asked").1;
-        self.desk.reply(self.now, from, call, reply.into());
+        self.driver.desk.reply(self.driver.now, from, call, reply.into());
         self.drain();
     }
 
     /// The latest call to `to` that `which` says yes to comes to nothing.
     fn fail(&mut self, to: NodeId, which: fn(&Request) -> bool) {
-        let call = self.sent.iter().rev().find(|(node, _, asked)| *node == to && which(asked));
+        let call =
+            self.driver.sent.iter().rev().find(|(node, _, asked)| *node == to && which(asked));
         let call = call.expect("it was asked").1;
-        self.desk.failed(self.now, to, call);
+        self.driver.desk.failed(self.driver.now, to, call);
         self.drain();
     }
 
@@ -157,7 +121,8 @@ impl Node {
     fn campaign(&mut self) -> Ballot {
         self.wake(Duration::from_millis(800));
         let pulse = Pulse { ballot: Ballot::NONE, content: None, settled: Slot(0) };
-        for peer in [N2, N3] {
+        let peers: BTreeSet<NodeId> = self.driver.sent.iter().map(|(to, ..)| *to).collect();
+        for peer in peers {
             self.reply(peer, |r| matches!(r, Request::Probe(_)), pulse.clone());
         }
         self.core().role().ballot().expect("it campaigns")
@@ -175,7 +140,7 @@ impl Node {
 
     /// What it asked node 2 to accept, in order.
     fn proposals(&self) -> Vec<(Slot, Value)> {
-        let to_n2 = self.sent.iter().filter(|(to, _, _)| *to == N2);
+        let to_n2 = self.driver.sent.iter().filter(|(to, _, _)| *to == N2);
         to_n2
             .filter_map(|(_, _, request)| match request {
                 Request::Accept(accept) => Some((accept.slot, accept.value.clone())),
@@ -184,8 +149,8 @@ impl Node {
             .collect()
     }
 
-    fn ignored(&self) -> Vec<crate::Ignored> {
-        let ignored = self.outputs.iter().filter_map(|output| match output {
+    fn ignored(&self) -> Vec<paxos::Ignored> {
+        let ignored = self.driver.outputs.iter().filter_map(|output| match output {
             Output::Ignored(why) => Some(*why),
             _ => None,
         });
