@@ -37,7 +37,7 @@ fn act(stage: &mut Stage<ViewService>, what: &str) {
     println!("-- {what} --\n{}", stage.printed());
 }
 
-fn main() {
+pub(crate) fn main() {
     let mut stage = Stage::new(|_| false);
     enter(&mut stage);
 

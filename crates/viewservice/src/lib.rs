@@ -53,7 +53,7 @@
 //!
 //! [`view`], [`message`], [`record`]; then [`core`](mod@core): `safety`, which is all there is to
 //! understand, and `roll`, which only judges who lives; [`pinger`] is the other end. Around them
-//! [`server`] and [`client`]; [`suite`] is the proof.
+//! [`server`] and [`client`].
 
 pub mod view;
 
@@ -68,8 +68,6 @@ pub mod pinger;
 pub mod server;
 
 pub mod client;
-
-pub mod suite;
 
 pub use client::{ViewClient, ViewWire};
 pub use core::{Safety, ViewService};

@@ -143,11 +143,7 @@ fn a_backup_that_is_out_of_reach_of_its_primary_is_left_alone_for_a_while() {
 #[test]
 fn a_primary_that_comes_back_with_its_disk_goes_on() {
     // Before it acknowledged anything: nobody else could have.
-    let mut scene = Scene::new();
-    scene.fresh(1);
-    scene.ping(1, 1);
-    scene.fresh(2);
-    scene.ping(1, 1);
+    let mut scene = Scene::unacknowledged_pair();
     scene.ping(2, 2);
     assert_eq!(scene.seen(), (2, 1, 2));
     let told = scene.heir(1);
@@ -230,11 +226,7 @@ fn a_backup_that_comes_back_with_its_disk_takes_over() {
     again(&mut scene, heir);
     assert_eq!(scene.seen(), (3, 2, 0));
     // Not from a view that was not acknowledged.
-    let mut scene = Scene::new();
-    scene.fresh(1);
-    scene.ping(1, 1);
-    scene.fresh(2);
-    scene.ping(1, 1);
+    let mut scene = Scene::unacknowledged_pair();
     scene.adopt(1, 2);
     let heir = scene.life(2).incarnation;
     scene.heir(2);

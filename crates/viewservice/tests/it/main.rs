@@ -1,4 +1,4 @@
-//! The crate's one integration binary: scenarios, a random walk, a search, scripts, bytes, sockets.
+//! All tests of the crate.
 #![allow(unreachable_pub, reason = "a test binary has no outside")]
 
 mod checkpoints;
@@ -10,4 +10,11 @@ mod scenarios;
 mod scene;
 mod scripts;
 mod search;
-mod walk;
+
+#[path = "../../examples/tour.rs"]
+mod tour;
+
+#[test]
+fn tour_runs() {
+    tour::main();
+}

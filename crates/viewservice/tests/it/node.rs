@@ -4,7 +4,6 @@ use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use net::{Addr, CallError, Calls, Hello, Memory, Network, Peers, PeersConfig, Tcp};
 use protocol::{CallId, NodeId, Time};
-use sim::Scenario;
 use tokio::time::{Instant, sleep, timeout};
 use viewservice::{
     Home, Incarnation, Join, Member, News, Ping, Pinger, Reply, Request, SERVICE_NODE, Server,
@@ -150,12 +149,10 @@ async fn every_connection_is_counted_and_a_killed_service_answers_no_one() {
     service.stop().await.expect("its log is in memory");
     let join = Request::Join(Join { node: NodeId(1) });
     // The first call may find out that the connection is gone; from then on there is none.
-    let asked = Instant::now();
     let first_error = first.peers.call(SERVICE_NODE, join.clone()).await.expect_err("nobody");
     let second_error = first.peers.call(SERVICE_NODE, join).await.expect_err("nobody");
     assert!(!matches!(first_error, CallError::Late), "{first_error}");
     assert!(matches!(second_error, CallError::Down(_)), "{second_error}");
-    let took = asked.elapsed();
     drop((first, second, client));
     let begun = Instant::now();
     while tasks.num_alive_tasks() > 0 && begun.elapsed() < PATIENCE {
@@ -163,12 +160,6 @@ async fn every_connection_is_counted_and_a_killed_service_answers_no_one() {
     }
     assert_eq!(tasks.num_alive_tasks(), 0, "of {before} tasks none is left");
     assert_eq!(counters.snapshot()["open"], 0);
-    let figure = format!(
-        "8 connections counted; killed: two calls failed within {} ms, no task of {before} left",
-        took.as_millis() + 1
-    );
-    Scenario { seeds: 1, events: 8, acknowledged: 2, figure }
-        .write("s8_1_16_every_connection_is_counted_and_a_killed_service_answers_no_one");
 }
 
 /// Killed without a word and opened again in its directory, behind the same address: the view, its

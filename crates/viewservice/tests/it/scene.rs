@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use protocol::{Desk, Lsn, NodeId, Time, Word};
-use sim::Scenario;
+use protocol::{Desk, Lsn, NodeId, Time};
+use sim::Driver;
 use viewservice::{
     Incarnation, Join, Joined, Member, PING_INTERVAL, Ping, Record, Refused, Reply, Request,
     SERVICE_NODE, Server, Status, View, ViewNum, ViewService,
@@ -11,15 +11,11 @@ use viewservice::{
 
 /// A service whose disk is quick, and what is told to it.
 pub struct Scene {
-    desk: Desk<ViewService>,
+    driver: Driver<ViewService>,
     disk: Vec<(Lsn, Record)>,
     pub now: Time,
     /// The life each server is in.
     lives: BTreeMap<u16, Incarnation>,
-    /// Requests made.
-    pub asked: u64,
-    /// Views put out, in order.
-    pub views: Vec<View>,
 }
 
 pub fn node(number: u16) -> NodeId {
@@ -29,25 +25,23 @@ pub fn node(number: u16) -> NodeId {
 impl Scene {
     pub fn new() -> Self {
         Self {
-            desk: Self::recover(&[]),
+            driver: Self::recover(&[]),
             disk: Vec::new(),
             now: Time::ZERO,
             lives: BTreeMap::new(),
-            asked: 0,
-            views: Vec::new(),
         }
     }
 
-    fn recover(disk: &[(Lsn, Record)]) -> Desk<ViewService> {
+    fn recover(disk: &[(Lsn, Record)]) -> Driver<ViewService> {
         let core = ViewService::recover(disk.to_vec()).expect("its own records");
         let mut desk = Desk::new(SERVICE_NODE, core, disk.last().map_or(Lsn(0), |(lsn, _)| *lsn));
         desk.wake(Time::ZERO);
-        desk
+        Driver::new(desk)
     }
 
     /// The service dies and comes back with its disk. Its clock begins anew.
     pub fn restart_service(&mut self) {
-        self.desk = Self::recover(&self.disk);
+        self.driver = Self::recover(&self.disk);
         self.now = Time::ZERO;
     }
 
@@ -57,30 +51,17 @@ impl Scene {
     }
 
     pub fn core(&self) -> &ViewService {
-        self.desk.core()
+        self.driver.core()
     }
 
     /// Asks, as the server `peer` proved to be or as a bystander.
     pub fn ask(&mut self, peer: Option<NodeId>, request: Request) -> Reply {
-        self.asked += 1;
-        self.desk.request(self.now, self.asked, peer, request);
-        let records: Vec<Record> = self.desk.records().collect();
-        for record in records {
-            let lsn = Lsn(self.disk.last().map_or(0, |(lsn, _)| lsn.0) + 1);
-            self.disk.push((lsn, record));
-        }
-        let saved = self.desk.saved();
-        self.desk.durable(self.now, saved);
-        let mut answer = None;
-        while let Some(word) = self.desk.next_word() {
-            match word {
-                Word::Answer { ticket, reply } if ticket == self.asked => answer = Some(reply),
-                Word::Output(view) => self.views.push(view),
-                Word::Forget(keep) => self.disk.retain(|(lsn, _)| *lsn >= keep),
-                other => panic!("the service says something unasked: {other:?}"),
-            }
-        }
-        answer.expect("every request is answered")
+        self.driver.now = self.now;
+        let next = self.driver.desk.saved().0 + 1;
+        let reply = self.driver.call(peer, request).expect("every request is answered");
+        self.disk.extend((next..).map(Lsn).zip(self.driver.records.drain(..)));
+        self.disk.retain(|(lsn, _)| *lsn >= self.driver.keep_from);
+        reply
     }
 
     pub fn try_join(&mut self, number: u16) -> Result<Incarnation, Refused> {
@@ -182,22 +163,22 @@ impl Scene {
         (view.number.0, number(view.primary), number(view.backup))
     }
 
-    /// View 2 with server 1 as primary and server 2 as backup, acknowledged.
-    pub fn pair() -> Self {
+    /// View 2 with server 1 as primary and server 2 as backup.
+    pub fn unacknowledged_pair() -> Self {
         let mut scene = Self::new();
         scene.fresh(1);
         scene.ping(1, 1);
         scene.fresh(2);
         scene.ping(1, 1);
+        scene
+    }
+
+    /// The same, acknowledged.
+    pub fn pair() -> Self {
+        let mut scene = Self::unacknowledged_pair();
         scene.ping(1, 2);
         scene.ping(2, 2);
         assert_eq!(scene.seen(), (2, 1, 2));
         scene
-    }
-
-    /// Writes down what this scenario did.
-    pub fn end(self, name: &str, figure: &str) {
-        let (events, acknowledged) = (self.asked, self.views.len() as u64);
-        Scenario { seeds: 1, events, acknowledged, figure: figure.to_owned() }.write(name);
     }
 }

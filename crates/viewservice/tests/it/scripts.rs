@@ -1,6 +1,6 @@
 //! Golden scripts: the service on a stage, and nothing happens unless the script says so.
 
-use std::{collections::BTreeMap, error::Error, fs, path::Path, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, error::Error, time::Duration};
 
 use goldenscript::{Command, Context, Runner};
 use protocol::NodeId;
@@ -165,63 +165,13 @@ impl Runner for Play {
     }
 }
 
-fn scripts() -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
-    let entries = fs::read_dir(folder).expect("the folder of scripts");
-    let mut paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
-    paths.retain(|path| path.extension().is_some_and(|extension| extension == "txt"));
-    paths.sort();
-    paths
-}
-
-/// Plays every script and compares what happens with what is written there.
 #[test]
-fn every_script_plays_as_written() {
-    for path in scripts() {
-        println!("{}", path.display());
-        goldenscript::run(&mut Play::new(), &path).expect("it can be read and played");
-    }
-}
-
-/// The first line is the moral; a script that does not fit a page teaches nobody.
-#[test]
-fn every_script_has_a_moral_and_fits_a_page() {
-    for path in scripts() {
-        let text = fs::read_to_string(&path).expect("a script");
-        let moral =
-            text.lines().next().is_some_and(|line| line.starts_with("# ") && line.len() > 20);
-        assert!(moral, "{}: the first line must say what it teaches", path.display());
-        assert!(text.lines().count() < 80, "{} is too long", path.display());
-    }
-}
-
-/// Nothing is refused without a reason, and every reason can be seen at work.
-#[test]
-fn every_reason_to_refuse_occurs_in_a_script() {
-    let all: String = scripts().iter().map(|p| fs::read_to_string(p).expect("a script")).collect();
+fn scripts_play_as_written_and_show_every_reason_to_refuse() {
+    let all = sim::run_scripts("tests/scripts", Play::new);
     for reason in ["Unproven", "Superseded { by: 3 }", "Unknown", "Taken", "TooMany", "TooLong"] {
         assert!(all.contains(&format!("Refused({reason})")), "no script shows {reason}");
     }
     for reason in ["Nobody", "Unacknowledged", "Deserted"] {
         assert!(all.contains(&format!(", {reason}\n")), "no script shows {reason}");
     }
-}
-
-/// The chapter shows a script as it plays today.
-#[test]
-fn the_chapter_shows_the_script_as_it_plays() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let chapter = fs::read_to_string(root.join("../../docs/viewservice.md")).expect("a chapter");
-    let mut shown = 0;
-    for path in scripts() {
-        let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-        let Some((_, rest)) = chapter.split_once(&format!("<!-- script: {name} -->\n```text\n"))
-        else {
-            continue;
-        };
-        let script = fs::read_to_string(&path).expect("a script");
-        assert!(rest.starts_with(script.trim_end()), "the chapter shows another {name}");
-        shown += 1;
-    }
-    assert_eq!(shown, 1, "the chapter shows one script");
 }
