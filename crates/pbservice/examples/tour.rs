@@ -25,7 +25,7 @@ async fn serve(network: Arc<dyn Network>, view: Addr, me: NodeId) -> Result<Node
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), Box<dyn Error>> {
+pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let network: Arc<dyn Network> = Arc::new(Memory::new());
     let views = server::Service::open(server::Home {
         network: Arc::clone(&network),

@@ -7,15 +7,7 @@ use protocol::NodeId;
 /// Items of one forward.
 pub const BATCH_ITEMS: usize = 1_024;
 /// Bytes of the items of one forward; one item more may stand in it.
-pub const BATCH_BYTES: usize = 1 << 20;
-/// Bytes of a forward, and of a piece of the state in it, to begin with and at least. As long as
-/// full ones arrive [quickly](QUICK) the next may be twice as large, up to [`BATCH_BYTES`]; one
-/// that was [slow](SLOW) is followed by one half as large.
-pub const LEAST_BYTES: usize = 16 << 10;
-/// A forward that is answered within this time was quick.
-pub const QUICK: Duration = Duration::from_millis(125);
-/// A forward that is not answered within this time was slow. Far below [`BACKUP_PATIENCE`].
-pub const SLOW: Duration = Duration::from_millis(500);
+pub const BATCH_BYTES: usize = 128 << 10;
 /// Bytes a second of the slowest link over which a backup is given the state.
 pub const SLOWEST: usize = 64 << 10;
 /// Items that wait for the backup, sent or not.
@@ -35,11 +27,10 @@ pub const FORWARD_PAUSE: Duration = Duration::from_millis(10);
 pub const BACKUP_PATIENCE: Duration = Duration::from_secs(1);
 
 /// How long so many bytes may be on their way: as long as until the backup counts as lost, and what
-/// a single large item takes beyond that.
+/// they take on the slowest link.
 #[must_use]
 pub fn patience(bytes: usize) -> Duration {
-    let beyond = bytes.saturating_sub(LEAST_BYTES) as u64;
-    BACKUP_PATIENCE + Duration::from_millis(beyond * 1_000 / SLOWEST as u64)
+    BACKUP_PATIENCE + Duration::from_millis(bytes as u64 * 1_000 / SLOWEST as u64)
 }
 
 /// Bytes of a log from which on the state is written down again; twice the state if that is more.

@@ -11,14 +11,11 @@ mod keeping;
 
 mod primary;
 
-mod stream;
+pub(crate) mod stream;
 
 mod timing;
 
 mod views;
-
-#[cfg(test)]
-mod tests;
 
 use protocol::{CallId, Caller, Core, Effects, Event, Fork, Time, Worlds};
 use viewservice::{Member, News, Pinger, View};

@@ -60,7 +60,7 @@
 //!
 //! # Reading order
 //!
-//! [`change`], [`item`], `print`, [`sessions`], [`state`], [`message`], [`config`], [`core`](mod@core),
+//! [`change`], [`item`], [`sessions`], [`state`], [`message`], [`config`], [`core`](mod@core),
 //! [`clerk`]; then the shell: [`storage`], [`server`], [`client`].
 //!
 //! [`durable`]: Config::durable
@@ -68,8 +68,6 @@
 pub mod change;
 
 pub mod item;
-
-mod print;
 
 pub mod sessions;
 
@@ -90,7 +88,11 @@ pub mod server;
 pub mod client;
 
 #[cfg(test)]
-mod tests;
+extern crate self as pbservice;
+
+#[cfg(test)]
+#[path = "../tests/it/main.rs"]
+mod it;
 
 pub use change::{Change, Done, MAX_KEY, MAX_VALUE, RequestNo, SessionId};
 pub use clerk::Clerk;

@@ -5,7 +5,6 @@ use std::{collections::BTreeMap, ops::Bound};
 use crate::{
     change::{Done, RequestNo, SessionId},
     item::Row,
-    print,
 };
 
 /// The most sessions that are remembered. One more, and the least recently used is forgotten.
@@ -39,8 +38,6 @@ pub struct Sessions {
     by_use: BTreeMap<u64, SessionId>,
     opened: u64,
     uses: u64,
-    /// Of all rows, added up.
-    print: u64,
 }
 
 impl Session {
@@ -74,11 +71,6 @@ impl Sessions {
         (self.opened, self.uses)
     }
 
-    /// The fingerprint of all rows, in whatever order they came.
-    pub(crate) fn print(&self) -> u64 {
-        self.print
-    }
-
     /// What this request is.
     #[must_use]
     pub fn admit(&self, session: SessionId, number: RequestNo) -> Admission {
@@ -107,7 +99,7 @@ impl Sessions {
         if let Some(session) = evict
             && let Some(it) = self.rows.remove(&session)
         {
-            self.gone(session, it);
+            self.by_use.remove(&it.used);
         }
         self.opened += 1;
         let session = SessionId(self.opened);
@@ -134,16 +126,9 @@ impl Sessions {
     pub(crate) fn insert(&mut self, row: Row) {
         let Row { session, number, done, used } = row;
         if let Some(old) = self.rows.insert(session, Session { number, done, used }) {
-            self.gone(session, old);
+            self.by_use.remove(&old.used);
         }
         self.by_use.insert(used, session);
-        self.print = self.print.wrapping_add(print::of_row(&row));
-    }
-
-    /// A row was taken out of the table.
-    fn gone(&mut self, session: SessionId, old: Session) {
-        self.by_use.remove(&old.used);
-        self.print = self.print.wrapping_sub(print::of_row(&old.row(session)));
     }
 
     /// Up to `most` rows from `from` on, and where the next one is.

@@ -1,14 +1,17 @@
 //! The map, the table of sessions, and how much of both is here.
 
-use std::{collections::BTreeMap, ops::Bound};
+use std::{
+    collections::BTreeMap,
+    hash::{DefaultHasher, Hash, Hasher},
+    ops::Bound,
+};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use protocol::planted;
 
 use crate::{
     change::{Change, Done, MAX_VALUE, RequestNo, SessionId},
     item::{Item, OVERHEAD, PAIR, PIECE, PIECE_ROWS},
-    print::{self, Value},
     sessions::{Admission, Sessions},
 };
 
@@ -93,13 +96,11 @@ pub enum Outcome {
 /// The state of a server, or the part of it that has arrived.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct State {
-    values: BTreeMap<Bytes, Value>,
+    values: BTreeMap<Bytes, Bytes>,
     sessions: Sessions,
     covered: Covered,
     /// Of keys and values.
     bytes: usize,
-    /// Of all keys and their values, added up.
-    print: u64,
 }
 
 impl State {
@@ -111,7 +112,6 @@ impl State {
             sessions: Sessions::default(),
             covered: Covered::nothing(),
             bytes: 0,
-            print: 0,
         }
     }
 
@@ -142,12 +142,12 @@ impl State {
     /// The value of `key`.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<&Bytes> {
-        self.values.get(key).map(|value| &value.bytes)
+        self.values.get(key)
     }
 
     /// Every key and its value, in order.
     pub fn iter(&self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
-        self.values.iter().map(|(key, value)| (key, &value.bytes))
+        self.values.iter()
     }
 
     /// How many keys it has.
@@ -180,18 +180,13 @@ impl State {
         &self.sessions
     }
 
-    /// A fingerprint of everything that is here, counters and sessions included: equal states have
-    /// equal ones, and others differ but for an accident in 2^64 (nobody is to rely on it who has to
-    /// do with forgers). Kept up to date with each change, so that asking costs nothing.
+    /// A hash of the keys, values and sessions, comparable between servers of the same build.
+    /// It reads the whole state, so it is meant for tests.
     #[must_use]
     pub fn digest(&self) -> u64 {
-        let (opened, uses) = self.sessions.counters();
-        let (part, upto) = match &self.covered {
-            Covered::Keys(upto) => (0, print::of_bytes(upto)),
-            Covered::Sessions(upto) => (1, upto.0),
-            Covered::Whole => (2, 0),
-        };
-        print::of_words(&[self.print, self.sessions.print(), opened, uses, part, upto])
+        let mut hasher = DefaultHasher::new();
+        self.hash(&mut hasher);
+        hasher.finish()
     }
 
     /// What this request is, beside what was done before it.
@@ -294,25 +289,17 @@ impl State {
             if bytes >= most {
                 return (pairs, Some(key.clone()));
             }
-            bytes += key.len() + value.bytes.len() + PAIR;
-            pairs.push((key.clone(), value.bytes.clone()));
+            bytes += key.len() + value.len() + PAIR;
+            pairs.push((key.clone(), value.clone()));
         }
         (pairs, None)
     }
 
     fn set(&mut self, key: &Bytes, bytes: &Bytes) {
-        let value = Value::new(key, bytes.clone());
         self.bytes += key.len() + bytes.len();
-        self.print = self.print.wrapping_add(value.print());
-        if let Some(old) = self.values.insert(key.clone(), value) {
-            self.gone(key, &old);
+        if let Some(old) = self.values.insert(key.clone(), bytes.clone()) {
+            self.bytes -= key.len() + old.len();
         }
-    }
-
-    /// A value was taken out of the map.
-    fn gone(&mut self, key: &Bytes, old: &Value) {
-        self.bytes -= key.len() + old.bytes.len();
-        self.print = self.print.wrapping_sub(old.print());
     }
 
     fn change(&mut self, change: &Change) -> Done {
@@ -324,7 +311,7 @@ impl State {
             Change::Append(key, tail) => self.append(key, tail),
             Change::Delete(key) => match self.values.remove(key) {
                 Some(old) => {
-                    self.gone(key, &old);
+                    self.bytes -= key.len() + old.len();
                     Done::Deleted(true)
                 }
                 None => Done::Deleted(false),
@@ -337,13 +324,14 @@ impl State {
             self.set(key, tail);
             return Done::Written;
         };
-        if value.bytes.len() + tail.len() > MAX_VALUE {
+        if value.len() + tail.len() > MAX_VALUE {
             return Done::TooLarge;
         }
-        let before = value.print();
-        value.append(tail);
+        // In place, unless a reply still refers to the old bytes.
+        let mut grown = BytesMut::from(std::mem::take(value));
+        grown.extend_from_slice(tail);
+        *value = grown.freeze();
         self.bytes += tail.len();
-        self.print = self.print.wrapping_sub(before).wrapping_add(value.print());
         Done::Written
     }
 }

@@ -7,14 +7,14 @@ use protocol::{Log, Lsn, NodeId, codec};
 use wal::{ClusterId, Identity, OpenError, RealDisk, StreamId};
 pub use wal::{Config as LogConfig, Disk, Wal};
 
-use crate::{config::BATCH_BYTES, message::Record};
+use crate::message::Record;
 
 /// The stream of a server that has a log to itself.
 const STREAM: StreamId = StreamId(0);
 
 /// Largest record on disk, in bytes: the items of one forward, the last of which may be a piece
 /// that ends with a value of its own.
-pub const MAX_RECORD: u64 = 4 * BATCH_BYTES as u64;
+pub const MAX_RECORD: u64 = 4 << 20;
 
 /// How records look in the log: a version byte, then the record.
 const VERSION: u8 = 1;

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     config::{FORWARD_PAUSE, WAITING, WAITING_BYTES},
-    item::{Item, OVERHEAD, PIECE, PIECE_ROWS, Seq},
+    item::{Item, Seq},
     message::{Answer, Duty, Forwarded, Ignored, NotNow, Rebuff, Refused, Reply, Request},
     sessions::Admission,
     state::{Covered, Outcome},
@@ -249,7 +249,6 @@ impl Pb {
         if !primary.stream.ended(call) {
             return ignore(Ignored::LateAnswer, fx);
         }
-        primary.stream.learn(now, true);
         match answer {
             Ok(Forwarded { view, upto }) if view == self.view.number => {
                 if primary.stream.acknowledge(now, upto) == Told::Nonsense {
@@ -293,9 +292,7 @@ impl Pb {
         if !primary.stream.takes_piece() {
             return;
         }
-        let room = primary.stream.room();
-        let (bytes, rows) = (room.min(PIECE), PIECE_ROWS.min(room / OVERHEAD));
-        let (piece, covered) = self.state.piece_of(covered, bytes, rows);
+        let (piece, covered) = self.state.piece(covered);
         if covered == Covered::Whole && primary.stream.has_piece() {
             // From the last piece on everybody waits for the backup: not before it has shown that
             // it takes what comes. Or each try to reach one that is cut off would cost its clients

@@ -54,7 +54,7 @@ impl Pb {
         let Some((first, items)) = primary.stream.batch() else { return };
         let forward = Forward { view: self.view.number, from, first, items };
         let call = fx.send_free(backup.member.node, forward);
-        primary.stream.called(now, call);
+        primary.stream.called(call);
     }
 
     /// A call came to nothing.
@@ -64,7 +64,6 @@ impl Pb {
         } else if let Part::Primary(primary) = &mut self.part
             && primary.stream.ended(call)
         {
-            primary.stream.learn(now, false);
             primary.stream.pause = now.plus(FORWARD_PAUSE);
         }
     }

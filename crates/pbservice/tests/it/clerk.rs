@@ -9,7 +9,7 @@ use pbservice::{
 use protocol::NodeId;
 use viewservice::{Incarnation, Member, Server, View, ViewNum};
 
-use crate::shell::b;
+use super::shell::b;
 
 fn server(node: u16) -> Server {
     let member = Member { node: NodeId(node), incarnation: Incarnation(u64::from(node)) };

@@ -15,7 +15,7 @@ use tokio::{task::JoinSet, time::Instant};
 use viewservice::{SERVICE_NODE, View, server as views};
 use wal::{ClusterId, RealDisk, SimDisk};
 
-use crate::{
+use super::{
     ledger::{Ledger, Witness},
     shell::{CLUSTER, Shells, b, until},
 };
@@ -100,10 +100,6 @@ async fn works(mut witness: Witness, number: u64, end: Instant) {
 
 /// A pair at work loses power; its clients wait, and go on when it is back.
 async fn loses_power(seed: u64) -> u64 {
-    println!(
-        "seed {seed}; replay: SEED={seed} cargo test -p pbservice --test it \
-         a_pair_that_loses_power"
-    );
     let mut rng = Rng::new(seed);
     let mut pair = Pair::new(Arc::new(Memory::new())).await;
     let ledger = Ledger::new();
@@ -137,15 +133,16 @@ async fn loses_power(seed: u64) -> u64 {
     before
 }
 
-#[tokio::test]
-async fn a_pair_that_loses_power_together_has_lost_nothing_acknowledged() {
-    let seeds = match std::env::var("SEED").ok().and_then(|seed| seed.parse().ok()) {
-        Some(seed) => seed..seed + 1,
-        None => 0..16,
-    };
-    let runs = join_all(seeds.map(loses_power)).await;
-    let acknowledged: u64 = runs.into_iter().sum();
-    assert!(acknowledged > 100, "there was something to lose: {acknowledged}");
+#[test]
+fn a_pair_that_loses_power_together_has_lost_nothing_acknowledged() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.expect("a runtime");
+    sim::seeds(1, |seed| {
+        // Sixteen runs at once, because each mostly waits.
+        let runs = runtime.block_on(join_all((16 * seed..16 * (seed + 1)).map(loses_power)));
+        let acknowledged: u64 = runs.into_iter().sum();
+        assert!(acknowledged > 100, "there was something to lose: {acknowledged}");
+    });
 }
 
 fn directory(home: &Path, me: u16) -> Arc<dyn Disk> {

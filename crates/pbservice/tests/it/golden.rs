@@ -11,7 +11,7 @@ use protocol::{NodeId, codec};
 use sim::golden::Golden;
 use viewservice::{Incarnation, Member, Server, View, ViewNum};
 
-use crate::shell::b;
+use super::shell::b;
 
 fn file(name: &str) -> Golden {
     Golden::new(env!("CARGO_MANIFEST_DIR"), &format!("tests/golden/{name}.txt"))
@@ -187,7 +187,7 @@ fn golden_bytes_of_every_message() {
         "too large" => Reply::Client(Err(Refused::TooLarge)),
         "expired" => Reply::Client(Err(Refused::Expired)),
         "late" => Reply::Client(Err(Refused::Late)),
-        "status" => Reply::Status(_),
+        "status reply" => Reply::Status(_),
         "fingerprint" => Reply::Digest(_),
         "forwarded" => Reply::Forwarded(Ok(_)),
         "stale" => Reply::Forwarded(Err(Rebuff::Stale { .. })),

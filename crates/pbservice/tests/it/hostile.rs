@@ -21,7 +21,7 @@ use protocol::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use viewservice::{Incarnation, Member, ViewNum};
 
-use crate::shell::{CLUSTER, Shells, b, until};
+use super::shell::{CLUSTER, Shells, b, until};
 
 /// A pair, and a client that must go on undisturbed.
 struct Scene {

@@ -1,14 +1,23 @@
-//! The crate's one integration binary: servers in their shells, on the memory network, on real
-//! sockets and on disks.
+//! All tests of the crate.
 #![allow(unreachable_pub, reason = "a test binary has no outside")]
 
 mod clerk;
-mod digest;
 mod disks;
 mod golden;
 mod hostile;
 mod ledger;
+mod parts;
+mod replica;
+mod search;
 mod served;
 mod shell;
 mod sockets;
 mod stopping;
+
+#[path = "../../examples/tour.rs"]
+mod tour;
+
+#[test]
+fn tour_runs() {
+    tour::main().expect("the example succeeds");
+}

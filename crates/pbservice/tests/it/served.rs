@@ -8,7 +8,7 @@ use pbservice::{Client, Duty, Error, MAX_KEY, MAX_VALUE};
 use protocol::Rng;
 use tokio::time::Instant;
 
-use crate::{
+use super::{
     ledger::{Ledger, Witness},
     shell::{Shells, VIEW, b, until},
 };

@@ -13,9 +13,8 @@ use pbservice::{
     server::{PbWire, SERVICE},
 };
 use protocol::NodeId;
-use sim::Scenario;
 
-use crate::{
+use super::{
     ledger::Ledger,
     shell::{CLUSTER, Shells, VIEW, b, until},
 };
@@ -30,16 +29,14 @@ fn patient(network: Arc<dyn Network>, addr: &Addr) -> Peers<PbWire, Request> {
 
 #[tokio::test]
 async fn timing_the_backup_takes_over() {
-    const ROUNDS: usize = 5;
+    let rounds = if sim::is_soak() { 5 } else { 3 };
     let mut took = Vec::new();
-    let mut acknowledged = 0;
-    for _ in 0..ROUNDS {
+    for _ in 0..rounds {
         let mut shells = Shells::pair(Arc::new(Tcp)).await;
         let mut client = shells.client(1);
         for number in 0..20 {
             client.put(b(&format!("k{number}")), b("v")).await.expect("put");
             client.append(b("log"), b(&format!("{number};"))).await.expect("append");
-            acknowledged += 2;
         }
         shells.kill(1);
         let began = Instant::now();
@@ -55,11 +52,8 @@ async fn timing_the_backup_takes_over() {
         shells.stop_all().await;
     }
     took.sort_unstable();
-    let median = took[ROUNDS / 2];
+    let median = took[rounds / 2];
     assert!(median < Duration::from_millis(1000), "ten intervals; it took {median:?}");
-    let figure = format!("the backup is primary after {} ms, in the median", median.as_millis());
-    let scenario = Scenario { seeds: ROUNDS as u64, events: 0, acknowledged, figure };
-    scenario.write("timing_s8_2_04_the_backup_takes_over");
 }
 
 #[tokio::test]
@@ -110,20 +104,17 @@ async fn a_get_delayed_to_the_old_primary_is_not_stale() {
     until("the old primary waits to be needed", async || shells.status(1).await.view.number.0 > 2)
         .await;
     ledger.judge();
-    let figure = format!("the late get was refused after {} ms", took.as_millis());
-    Scenario { seeds: 1, events: 0, acknowledged: ledger.answered().0, figure }
-        .write("s8_2_07_a_get_delayed_to_the_old_primary_is_not_stale");
     shells.stop_all().await;
 }
 
 #[tokio::test]
 async fn saturating_clients_starve_no_ping() {
     const CLIENTS: u64 = 10;
-    const TIME: Duration = Duration::from_secs(10);
+    let time = Duration::from_secs(if sim::is_soak() { 10 } else { 2 });
     let mut shells = Shells::pair(Arc::new(Tcp)).await;
     let before = shells.views().await.view;
     let ledger = Ledger::new();
-    let end = tokio::time::Instant::now() + TIME;
+    let end = tokio::time::Instant::now() + time;
     let connections = shells.connections("clients");
     let clients: Vec<_> = (0..CLIENTS)
         .map(|number| {
@@ -150,15 +141,8 @@ async fn saturating_clients_starve_no_ping() {
         client.await.expect("no panic");
     }
     assert_eq!(shells.views().await.view, before, "nobody was taken for dead");
-    let (acknowledged, longest) = ledger.answered();
+    let (acknowledged, _) = ledger.answered();
     assert!(acknowledged > 10 * CLIENTS, "{acknowledged}");
     ledger.judge();
-    let figure = format!(
-        "{CLIENTS} clients without a pause for {} s, the longest wait {} ms, no view change",
-        TIME.as_secs(),
-        longest.as_millis()
-    );
-    Scenario { seeds: 1, events: 0, acknowledged, figure }
-        .write("s8_2_25_saturating_clients_starve_no_ping");
     shells.stop_all().await;
 }

@@ -8,7 +8,7 @@ use protocol::NodeId;
 use tokio::runtime::Handle;
 use viewservice::Role;
 
-use crate::shell::{CLUSTER, Shells, b, label, until};
+use super::shell::{CLUSTER, Shells, b, label, until};
 
 fn tasks() -> usize {
     Handle::current().metrics().num_alive_tasks()

@@ -115,9 +115,9 @@ fn a_backup_that_is_dropped_has_nothing_any_more() {
     assert_eq!(backup.core().duty(), Duty::Idle);
     assert!(!backup.core().state().is_whole());
     // Should it be told to lead all the same, it does not.
-    backup.outputs.clear();
+    backup.driver.outputs.clear();
     backup.told(view(4, &[life(2)]));
-    assert!(backup.outputs.contains(&Output::Hollow(ViewNum(4))));
+    assert!(backup.driver.outputs.contains(&Output::Hollow(ViewNum(4))));
     assert_eq!(backup.hears(get("k")), Err(Refused::NotPrimary(ViewNum(4))));
     assert!(!backup.ping().installed, "it acknowledges nothing");
 }

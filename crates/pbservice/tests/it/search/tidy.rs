@@ -3,7 +3,7 @@
 use pbservice::{Duty, Reply, Request, message::Forward};
 use protocol::NodeId;
 
-use crate::{
+use super::{
     actors::{Call, Flight, What, Who},
     canon::digest,
     world::World,
@@ -39,7 +39,7 @@ impl World {
             .map(|it| if it.up { (it.node, Some(it.digest())) } else { (it.node, None) })
             .collect();
         let wrongs = (self.hollow, self.forgotten);
-        let clients = (&self.clients, &self.history, wrongs, self.cut, &self.left, self.steps);
+        let clients = (&self.clients, &self.history, wrongs, self.cut, &self.left);
         self.digest = digest(&(names, service, processes, clients));
     }
 

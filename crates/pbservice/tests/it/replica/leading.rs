@@ -17,9 +17,9 @@ fn the_first_primary_begins_with_nothing_and_any_other_with_what_it_has() {
     assert!(first.ping().installed);
     // A view later, somebody has data, and it is not this one.
     let mut empty = Trial::new(life(3));
-    empty.outputs.clear();
+    empty.driver.outputs.clear();
     empty.told(view(2, &[life(3)]));
-    assert!(empty.outputs.contains(&Output::Hollow(ViewNum(2))));
+    assert!(empty.driver.outputs.contains(&Output::Hollow(ViewNum(2))));
     assert_eq!(empty.hears(get("k")), Err(Refused::NotPrimary(ViewNum(2))));
     assert!(!empty.ping().installed);
 }
@@ -155,7 +155,7 @@ fn an_answer_about_another_view_or_of_another_kind_says_nothing() {
     let server = primary.core().status();
     let status = Reply::Status(Box::new(NodeStatus { server, log: None, connections: 0 }));
     for wrong in [Reply::Client(Ok(Answer::Done(Done::Written))), status] {
-        primary.desk.reply(primary.now, NodeId(2), call, wrong);
+        primary.driver.desk.reply(primary.driver.now, NodeId(2), call, wrong);
         primary.settle();
         assert_eq!(primary.ignored(), [Ignored::LateAnswer]);
     }
@@ -208,13 +208,13 @@ fn whoever_is_succeeded_says_that_it_must_end() {
     let mut idle = Trial::new(life(3));
     let (call, _) = *idle.pings.last().expect("it pings");
     let refused = viewservice::Refused::Superseded { by: Incarnation(9) };
-    idle.outputs.clear();
+    idle.driver.outputs.clear();
     idle.service_says(call, viewservice::Reply::Pong(Err(refused)));
     let winner = Member { incarnation: Incarnation(9), ..life(3) };
-    assert!(idle.outputs.contains(&Output::Superseded(winner)));
+    assert!(idle.driver.outputs.contains(&Output::Superseded(winner)));
     let other = viewservice::Refused::TooMany;
     idle.service_says(call, viewservice::Reply::Pong(Err(other)));
-    assert!(idle.outputs.contains(&Output::Unwelcome(other)));
+    assert!(idle.driver.outputs.contains(&Output::Unwelcome(other)));
 }
 
 /// What was cut off half-way goes on where it was, with what has happened since.
@@ -241,7 +241,7 @@ fn a_transfer_goes_on_where_it_was_cut() {
             let upto = taken.expect("it is the backup");
             primary.backup_says(call, Ok(Forwarded { view: ViewNum(2), upto }));
         } else {
-            primary.desk.failed(primary.now, NodeId(2), call);
+            primary.driver.desk.failed(primary.driver.now, NodeId(2), call);
             primary.pass(FORWARD_PAUSE);
         }
     }

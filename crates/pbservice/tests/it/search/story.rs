@@ -3,9 +3,8 @@
 use protocol::NodeId;
 use viewservice::{PING_INTERVAL, View};
 
-use crate::{
+use super::{
     actors::{Process, Who},
-    model::Action,
     world::World,
 };
 
@@ -112,71 +111,15 @@ impl World {
 
     /// The whole in a line.
     pub(crate) fn state_of_things(&self) -> String {
-        let servers = self.processes.iter().enumerate().map(|(at, it)| {
+        let servers = self.processes.iter().map(|it| {
             let core = it.core();
             let up = if it.up { "" } else { ", down" };
             let value = core.state().get(b"k").map_or(&b"-"[..], |value| value);
             let value = String::from_utf8_lossy(value);
-            format!(
-                "; {}: {:?} of {} has {value}{up}",
-                self.who(Who::Process(at)),
-                core.duty(),
-                core.view()
-            )
+            format!("; {}: {:?} of {} has {value}{up}", it.node, core.duty(), core.view())
         });
         let acknowledged = if self.is_acknowledged() { ", acknowledged" } else { "" };
         let servers: String = servers.collect();
         format!("{}{acknowledged}{servers}", self.view())
-    }
-
-    fn who(&self, who: Who) -> String {
-        match who {
-            Who::Service => "the view service".into(),
-            Who::Server(node) => node.to_string(),
-            Who::Process(at) => format!("{} (process {at})", self.processes[at].node),
-            Who::Client(at) => format!("client {at}"),
-        }
-    }
-
-    /// What is about to happen, in words.
-    pub(crate) fn describe(&self, action: Action) -> String {
-        let process = |at| self.who(Who::Process(at));
-        match action {
-            Action::Ask(client, at) => {
-                let client = &self.clients[client];
-                format!("{:?} arrives at {}", client.program[client.at], process(at))
-            }
-            Action::AskLate(client, at) => {
-                let client = &self.clients[client];
-                format!("late, {:?} arrives at {}", client.program[client.at - 1], process(at))
-            }
-            Action::Deliver(flight, at) | Action::Repeat(flight, at) => {
-                let flight = &self.flights[flight];
-                let to = if matches!(flight.to, Who::Server(_)) {
-                    process(at)
-                } else {
-                    self.who(flight.to)
-                };
-                let again = if matches!(action, Action::Repeat(..)) {
-                    " (not for the last time)"
-                } else {
-                    ""
-                };
-                format!("{} -> {to}: {:?}{again}", self.who(flight.from), flight.what)
-            }
-            Action::Fail(at) => format!("{} gives its forward up", process(at)),
-            Action::Pause(at) => format!("{} has paused", process(at)),
-            Action::Pass(at) => format!("a ping interval passes at {}", process(at)),
-            Action::Impatience(at) => format!("{} has lost patience", process(at)),
-            Action::HearOnly(these) => {
-                let these = (0..self.processes.len()).filter(|at| these & 1 << at != 0);
-                let these: Vec<String> = these.map(process).collect();
-                format!("the view service hears only {}", these.join(", "))
-            }
-            Action::Restart(at) => format!("{} ends, and another life begins", process(at)),
-            Action::Twin(at) => format!("another life of {} begins beside it", process(at)),
-            Action::RestartService => "the view service ends and begins again".into(),
-            Action::Cut => format!("{:?} is cut off", self.primary()),
-        }
     }
 }

@@ -1,16 +1,8 @@
 //! Chance, for long walks.
 
 use protocol::Rng;
-use stateright::Chooser;
 
-use crate::{
-    model::{Action, Search},
-    world::World,
-};
-
-/// Chooses what happens next.
-#[derive(Clone)]
-pub(crate) struct Dice;
+use super::{model::Action, world::World};
 
 /// How one walk goes: what happens often in it, what hardly ever, and which words are slow.
 pub(crate) struct Mood {
@@ -23,22 +15,6 @@ pub(crate) struct Mood {
 const KINDS: usize = 8;
 /// One in so many words is slow.
 const SLOW: u64 = 4;
-
-impl Chooser<Search> for Dice {
-    type State = Mood;
-
-    fn new_state(&self, seed: u64) -> Mood {
-        Mood::new(seed)
-    }
-
-    fn choose_initial_state(&self, _: &mut Mood, _: &[World]) -> usize {
-        0
-    }
-
-    fn choose_action(&self, mood: &mut Mood, world: &World, actions: &[Action]) -> usize {
-        mood.choose(world, actions)
-    }
-}
 
 impl Mood {
     pub(crate) fn new(seed: u64) -> Self {

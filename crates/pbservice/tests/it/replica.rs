@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use protocol::{CallId, Desk, Lsn, NodeId, Time, Word};
+use sim::Driver;
 use viewservice::{Incarnation, Joined, Member, Ping, Pong, SERVICE_NODE, Server, View, ViewNum};
 
+use super::shell::b;
 use crate::{
     Answer, Change, Config, Output, Pb, Rebuff, Record, Refused, Reply, Request, RequestNo, Seq,
     SessionId,
@@ -19,10 +21,6 @@ mod keeping;
 mod leading;
 mod requests;
 mod stream;
-
-fn b(text: &str) -> Bytes {
-    Bytes::copy_from_slice(text.as_bytes())
-}
 
 /// The life of server `node` that these tests are about, unless they say otherwise.
 fn life(node: u16) -> Member {
@@ -57,17 +55,13 @@ fn get(key: &str) -> Request {
 /// A server, and everything it says. Its disk is quick.
 struct Trial {
     config: Config,
-    desk: Desk<Pb>,
-    now: Time,
+    driver: Driver<Pb>,
     me: Member,
     /// Every record, and what is to be kept from which count of durable ones on.
     disk: Vec<(Lsn, Record)>,
     forgets: Vec<(Lsn, Lsn)>,
     pings: Vec<(CallId, viewservice::Request)>,
     forwards: Vec<(NodeId, CallId, Forward)>,
-    answers: Vec<(u64, Reply)>,
-    outputs: Vec<Output>,
-    tickets: u64,
 }
 
 impl Trial {
@@ -77,16 +71,12 @@ impl Trial {
         let core = Pb::recover(config.clone(), disk.clone());
         let mut trial = Self {
             config,
-            desk: Desk::new(me.node, core, saved),
-            now: Time::ZERO,
+            driver: Driver::new(Desk::new(me.node, core, saved)),
             me,
             disk,
             forgets: Vec::new(),
             pings: Vec::new(),
             forwards: Vec::new(),
-            answers: Vec::new(),
-            outputs: Vec::new(),
-            tickets: 0,
         };
         trial.settle();
         trial
@@ -117,7 +107,7 @@ impl Trial {
     }
 
     fn service_says(&mut self, call: CallId, reply: viewservice::Reply) {
-        self.desk.reply(self.now, SERVICE_NODE, call, Reply::View(reply));
+        self.driver.desk.reply(self.driver.now, SERVICE_NODE, call, Reply::View(reply));
         self.settle();
     }
 
@@ -130,21 +120,20 @@ impl Trial {
     }
 
     fn pass(&mut self, by: Duration) {
-        self.now = self.now.plus(by);
+        self.driver.now = self.driver.now.plus(by);
         self.settle();
     }
 
     /// A client asks.
     fn ask(&mut self, request: Request) -> u64 {
-        self.tickets += 1;
-        self.desk.request(self.now, self.tickets, None, request);
+        let number = self.driver.submit(None, request);
         self.settle();
-        self.tickets
+        number
     }
 
     /// What was answered to this, if anything was.
     fn answer(&self, ticket: u64) -> Option<Result<Answer, Refused>> {
-        let mine = self.answers.iter().find(|(it, _)| *it == ticket);
+        let mine = self.driver.replies.iter().find(|(it, _)| *it == ticket);
         mine.map(|(_, reply)| match reply {
             Reply::Client(answer) => answer.clone(),
             other => panic!("{other:?}"),
@@ -159,17 +148,14 @@ impl Trial {
 
     /// Somebody forwards. Who proved to be whom?
     fn forwarded_by(&mut self, peer: Option<NodeId>, forward: Forward) -> Result<Seq, Rebuff> {
-        self.tickets += 1;
         let view = forward.view;
-        self.desk.request(self.now, self.tickets, peer, Request::Forward(forward));
+        let number = self.driver.submit(peer, Request::Forward(forward));
         self.settle();
-        match self.answers.pop() {
-            Some((ticket, Reply::Forwarded(answer))) if ticket == self.tickets => {
-                answer.map(|it| {
-                    assert_eq!(it.view, view);
-                    it.upto
-                })
-            }
+        match self.driver.replies.pop() {
+            Some((ticket, Reply::Forwarded(answer))) if ticket == number => answer.map(|it| {
+                assert_eq!(it.view, view);
+                it.upto
+            }),
             other => panic!("{other:?}"),
         }
     }
@@ -189,7 +175,7 @@ impl Trial {
 
     /// The backup says this to a forward.
     fn backup_says(&mut self, call: CallId, answer: Result<Forwarded, Rebuff>) {
-        self.desk.reply(self.now, NodeId(2), call, Reply::Forwarded(answer));
+        self.driver.desk.reply(self.driver.now, NodeId(2), call, Reply::Forwarded(answer));
         self.settle();
     }
 
@@ -204,7 +190,7 @@ impl Trial {
 
     /// What was ignored since the last look.
     fn ignored(&mut self) -> Vec<Ignored> {
-        let all = std::mem::take(&mut self.outputs).into_iter();
+        let all = std::mem::take(&mut self.driver.outputs).into_iter();
         all.filter_map(|it| match it {
             Output::Ignored(why) => Some(why),
             _ => None,
@@ -212,38 +198,30 @@ impl Trial {
         .collect()
     }
 
-    /// Everything it has to say, and everything it does by itself at this instant.
+    /// Lets it do everything that is due, and sorts what it saved and sent.
     fn settle(&mut self) {
         loop {
-            let mut lsn = self.disk.last().map_or(Lsn(0), |(lsn, _)| *lsn);
-            for record in self.desk.records() {
-                lsn.0 += 1;
-                self.disk.push((lsn, record));
-            }
-            self.desk.durable(self.now, lsn);
-            while let Some(word) = self.desk.next_word() {
-                match word {
-                    Word::Send { to, call, request: Request::Forward(it) } => {
-                        self.forwards.push((to, call, it));
-                    }
-                    Word::Send { call, request: Request::View(it), .. } => {
-                        self.pings.push((call, it));
-                    }
-                    Word::Send { request, .. } => panic!("nobody asks {request:?}"),
-                    Word::Answer { ticket, reply } => self.answers.push((ticket, reply)),
-                    Word::Output(output) => self.outputs.push(output),
-                    Word::Forget(keep) => self.forgets.push((lsn, keep)),
+            self.driver.sync();
+            let next = self.disk.last().map_or(1, |(lsn, _)| lsn.0 + 1);
+            self.disk.extend((next..).map(Lsn).zip(self.driver.records.drain(..)));
+            let keep = std::mem::replace(&mut self.driver.keep_from, Lsn(0));
+            self.forgets.extend((keep > Lsn(0)).then_some((self.driver.desk.saved(), keep)));
+            for (to, call, request) in self.driver.sent.drain(..) {
+                match request {
+                    Request::Forward(it) => self.forwards.push((to, call, it)),
+                    Request::View(it) => self.pings.push((call, it)),
+                    other => panic!("a server does not send {other:?}"),
                 }
             }
-            if self.desk.deadline().is_none_or(|at| at > self.now) {
+            if self.driver.desk.deadline().is_none_or(|at| at > self.driver.now) {
                 return;
             }
-            self.desk.wake(self.now);
+            self.driver.desk.wake(self.driver.now);
         }
     }
 
     fn core(&self) -> &Pb {
-        self.desk.core()
+        self.driver.desk.core()
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use pbservice::{Config, Pb, Reply, Request, config::FORWARD_PAUSE};
 use protocol::{CallId, Desk, Lsn, NodeId, Time};
 
-use crate::{
+use super::{
     canon::{Canon, digest},
     history::{Op, Ret},
 };

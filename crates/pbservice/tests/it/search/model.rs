@@ -1,19 +1,11 @@
 //! A world, handed to the checker: what may happen next, and what must hold.
 
-use std::{
-    fmt,
-    sync::atomic::{AtomicUsize, Ordering},
-    time::Instant,
-};
+use std::hash::Hash;
 
 use pbservice::Duty::{Backup, Fenced, Idle};
-use stateright::{Checker, Expectation, HasDiscoveries, Model, Path, Property};
+use sim::Model;
 
-use crate::{
-    actors::Who,
-    dice::{Dice, Mood},
-    world::World,
-};
+use super::{actors::Who, dice::Mood, world::World};
 
 /// No limit.
 pub(crate) const ALWAYS: u8 = u8::MAX;
@@ -77,22 +69,15 @@ pub(crate) enum Action {
     Cut,
 }
 
-/// A search: where it begins, and what should be found.
+/// A world, and the last view that the search follows.
+#[derive(Clone)]
 pub(crate) struct Search {
-    start: World,
-    goals: Vec<Goal>,
-    /// The view changes so often.
-    changes: u64,
-    /// States looked at.
-    looked_at: AtomicUsize,
+    pub(crate) world: World,
+    last_view: u64,
 }
 
 /// What should be possible, and when it has come about.
 pub(crate) type Goal = (&'static str, fn(&World) -> bool);
-
-const EXPLAINED: &str = "every answer can be explained";
-const REMEMBERED: &str = "no client is forgotten";
-const WHOLE: &str = "nobody leads without the state";
 
 /// Nothing goes wrong; and if it may, one server at a time falls silent.
 pub(crate) const NEVER: Budget = Budget {
@@ -110,17 +95,13 @@ pub(crate) const NEVER: Budget = Budget {
 };
 
 impl Model for Search {
-    type State = World;
     type Action = Action;
 
-    fn init_states(&self) -> Vec<World> {
-        vec![self.start.clone()]
-    }
-
-    fn actions(&self, world: &World, actions: &mut Vec<Action>) {
+    fn actions(&self) -> Vec<Action> {
+        let (world, mut actions) = (&self.world, Vec::new());
         // Nobody is left who could be told anything wrong.
-        if world.is_done() {
-            return;
+        if world.is_done() || world.view().number.0 > self.last_view {
+            return actions;
         }
         let up = |at: &usize| world.processes[*at].up;
         let all: Vec<usize> = (0..world.processes.len()).filter(up).collect();
@@ -178,10 +159,11 @@ impl Model for Search {
         let mut may = |allowed: bool, action| allowed.then(|| actions.push(action));
         may(left.service_restarts > 0, Action::RestartService);
         may(left.cuts > 0, Action::Cut);
+        actions
     }
 
-    fn next_state(&self, before: &World, action: Action) -> Option<World> {
-        let mut world = before.clone();
+    fn after(&self, &action: &Action) -> Self {
+        let mut world = self.world.clone();
         let left = &mut world.left;
         let allowed = match action {
             Action::Repeat(..) | Action::AskLate(..) => spend(&mut left.repeats),
@@ -230,150 +212,51 @@ impl Model for Search {
             Action::RestartService => world.restart_service(),
             Action::Cut => world.cut = world.primary(),
         }
-        world.steps = world.steps.map(|steps| steps + 1);
         world.tidy();
-        (world.digest != before.digest).then_some(world)
+        Self { world, last_view: self.last_view }
     }
 
-    fn within_boundary(&self, world: &World) -> bool {
-        world.view().number.0 - self.start.view().number.0 <= self.changes
+    fn key(&self) -> impl Hash {
+        self.world.digest
     }
-
-    fn properties(&self) -> Vec<Property<Self>> {
-        let reached: [fn(&Self, &World) -> bool; 4] =
-            [reached::<0>, reached::<1>, reached::<2>, reached::<3>];
-        let goals = self.goals.iter().zip(reached);
-        let goals = goals.map(|((name, _), reached)| Property::sometimes(name, reached));
-        [
-            Property::always(EXPLAINED, |search: &Self, world: &World| {
-                search.looked_at.fetch_add(1, Ordering::Relaxed);
-                world.history.explained
-            }),
-            Property::always(REMEMBERED, |_, world: &World| !world.forgotten),
-            Property::always(WHOLE, |_, world: &World| !world.hollow),
-        ]
-        .into_iter()
-        .chain(goals)
-        .collect()
-    }
-}
-
-fn reached<const GOAL: usize>(search: &Search, world: &World) -> bool {
-    (search.goals[GOAL].1)(world)
-}
-
-/// How a search went.
-pub(crate) struct Found {
-    /// States looked at; on walks, some of them more than once.
-    pub(crate) states: usize,
-    /// Steps, over all states.
-    pub(crate) steps: usize,
-    /// The longest way from the beginning to a state, at the shortest.
-    pub(crate) depth: usize,
-    /// Which of those that can be reached.
-    pub(crate) which: &'static str,
 }
 
 impl Search {
-    pub(crate) fn new(start: World, goals: &[Goal]) -> Self {
-        let changes = u64::MAX;
-        Self { start, goals: goals.to_vec(), changes, looked_at: AtomicUsize::new(0) }
+    /// Follows at most `changes` view changes from `world`.
+    pub(crate) fn new(world: World, changes: u64) -> Self {
+        Self { last_view: world.view().number.0.saturating_add(changes), world }
     }
 
-    /// Leaves out worlds in which the view has changed more often than this.
-    pub(crate) fn changes(self, changes: u64) -> Self {
-        Self { changes, ..self }
-    }
-
-    /// Looks at every state that can be reached in at most `depth` steps, or at every state there
-    /// is.
-    pub(crate) fn exhaust(self, name: &str, depth: Option<usize>) -> Found {
-        let began = Instant::now();
-        let checker = self.checker().finish_when(HasDiscoveries::AnyFailures);
-        let checker = match depth {
-            // The checker counts the states of a path, and does not look at the last one.
-            Some(depth) => checker.target_max_depth(depth + 2),
-            None => checker,
+    pub(crate) fn check(&self) -> Result<(), String> {
+        let broken = match &self.world {
+            world if !world.history.is_linearizable() => "the history is not linearizable",
+            world if world.forgotten => "a client's session was lost",
+            world if world.hollow => "a server without the state became primary",
+            _ => return Ok(()),
         };
-        let checker = checker.spawn_bfs().join();
-        let found = Found {
-            states: checker.model().looked_at.load(Ordering::Relaxed),
-            steps: checker.state_count(),
-            depth: depth.unwrap_or(checker.max_depth() - 1),
-            which: if depth.is_some() { "all to that depth" } else { "all there are" },
-        };
-        println!("{name}: {found} in {:.1} s", began.elapsed().as_secs_f64());
-        judge(&checker);
-        found
+        Err(format!("{broken}: {}", self.world.state_of_things()))
     }
 
-    /// Goes so many steps at random.
-    pub(crate) fn stumble(&self, seed: u64, steps: usize) -> World {
-        let mut world = self.start.clone();
+    /// Checks every state within `depth` steps. Each goal must hold in one of them.
+    pub(crate) fn exhaust(self, depth: usize, goals: &[Goal]) {
+        let mut missing = goals.to_vec();
+        let searched = sim::explore(self, depth, |state| {
+            missing.retain(|(_, is_reached)| !is_reached(&state.world));
+            state.check()
+        });
+        println!("{} states", searched.expect("every invariant holds"));
+        assert!(missing.is_empty(), "never reached: {missing:?}");
+    }
+
+    /// Takes up to `steps` random steps, and checks each state.
+    pub(crate) fn walk(mut self, seed: u64, steps: usize) -> Self {
         let mut mood = Mood::new(seed);
-        let mut actions = Vec::new();
         for _ in 0..steps {
-            actions.clear();
-            self.actions(&world, &mut actions);
-            let Some(action) = actions.get(mood.choose(&world, &actions)) else {
-                break;
-            };
-            world = self.next_state(&world, *action).unwrap_or(world);
+            let actions = self.actions();
+            let Some(action) = actions.get(mood.choose(&self.world, &actions)) else { break };
+            self = self.after(action);
+            self.check().expect("every invariant holds");
         }
-        world
-    }
-
-    /// Walks at random, at most `depth` steps at a time, until so many states were looked at.
-    pub(crate) fn wander(self, name: &str, seed: u64, depth: usize, states: usize) -> Found {
-        let began = Instant::now();
-        let checker = self
-            .checker()
-            .finish_when(HasDiscoveries::AnyFailures)
-            .target_max_depth(depth)
-            .target_state_count(states)
-            .spawn_simulation(seed, Dice)
-            .join();
-        let found = Found {
-            states: checker.model().looked_at.load(Ordering::Relaxed),
-            steps: checker.state_count(),
-            depth: checker.max_depth(),
-            which: "on walks of at most that depth",
-        };
-        println!("{name}: seed {seed}: {found} in {:.1} s", began.elapsed().as_secs_f64());
-        judge(&checker);
-        found
-    }
-}
-
-impl fmt::Display for Found {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { states, steps, depth, which } = self;
-        write!(f, "{states} states, {which}; {steps} steps, depth {depth}")
-    }
-}
-
-/// Demands what must hold and what should be found, and tells the story if something is amiss.
-fn judge(checker: &impl Checker<Search>) {
-    for property in checker.model().properties() {
-        let found = checker.discovery(property.name);
-        match (property.expectation, found) {
-            (Expectation::Sometimes, None) => panic!("never found: {}", property.name),
-            (Expectation::Always, Some(path)) => {
-                tell(path);
-                panic!("not so: {}", property.name);
-            }
-            _ => {}
-        }
-    }
-}
-
-/// Prints what happened, step by step.
-fn tell(path: Path<World, Action>) {
-    for (world, action) in path.into_vec() {
-        if let Some(action) = action {
-            println!("  {}", world.describe(action));
-        } else {
-            println!("  in the end: {}", world.state_of_things());
-        }
+        self
     }
 }

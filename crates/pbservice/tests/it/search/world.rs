@@ -5,11 +5,7 @@
 //! not rest on it. A client does not look for the primary; any server may be asked at any time,
 //! again and again, under the same number.
 
-use std::{
-    hash::{Hash, Hasher},
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pbservice::{
@@ -20,7 +16,7 @@ use pbservice::{
 use protocol::{CallId, Desk, Lsn, NodeId, Time, Word};
 use viewservice::{PING_INTERVAL, SERVICE_NODE, ViewService};
 
-use crate::{
+use super::{
     actors::{Client, Flight, Process, What, Who, Without},
     canon::Canon,
     history::{History, Op, Ret},
@@ -60,23 +56,9 @@ pub(crate) struct World {
     pub(crate) cut: Option<NodeId>,
     /// What is left out, for a search to come to an end.
     pub(crate) without: Without,
-    /// Steps so far, if they are counted. Then no two states on one way count as one.
-    pub(crate) steps: Option<u64>,
     /// What else may still go wrong.
     pub(crate) left: Budget,
     pub(crate) digest: u64,
-}
-
-impl PartialEq for World {
-    fn eq(&self, other: &Self) -> bool {
-        self.digest == other.digest
-    }
-}
-
-impl Hash for World {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        self.digest.hash(state);
-    }
 }
 
 impl World {
@@ -96,12 +78,11 @@ impl World {
             processes: Vec::new(),
             flights: Vec::new(),
             clients: programs.iter().enumerate().map(client).collect(),
-            history: History::default(),
+            history: History::new(),
             hollow: false,
             forgotten: false,
             cut: None,
             without: Without::default(),
-            steps: None,
             left: Budget::default(),
             digest: 0,
         };

@@ -1,13 +1,10 @@
 //! The queue for the backup: how much leaves at once, and which answers make sense.
 
-use super::{
-    super::stream::{Stream, Told},
-    *,
-};
+use super::*;
 use crate::config::{
-    BACKUP_PATIENCE, BATCH_BYTES, BATCH_ITEMS, LEAST_BYTES, QUEUE_ITEMS, QUEUE_PIECES, QUICK, SLOW,
-    SLOWEST, patience,
+    BACKUP_PATIENCE, BATCH_BYTES, BATCH_ITEMS, QUEUE_ITEMS, QUEUE_PIECES, SLOWEST, patience,
 };
+use crate::core::stream::{Stream, Told};
 
 fn item(bytes: usize) -> Item {
     let change = Change::Put(Bytes::new(), Bytes::from(vec![0; bytes]));
@@ -20,45 +17,6 @@ fn queue(items: impl IntoIterator<Item = Item>) -> Stream {
         stream.push(Time::ZERO, item);
     }
     stream
-}
-
-/// One forward leaves and is answered, or not, after so long.
-fn took(stream: &mut Stream, took: Duration, answered: bool) {
-    stream.batch();
-    stream.called(Time::ZERO, CallId(0));
-    assert!(stream.ended(CallId(0)));
-    stream.learn(Time::ZERO.plus(took), answered);
-}
-
-/// Its link has shown that it is quick.
-fn roomy(mut stream: Stream) -> Stream {
-    for _ in 0..10 {
-        took(&mut stream, QUICK, true);
-    }
-    stream
-}
-
-#[test]
-fn a_forward_carries_what_its_link_can_carry_soon() {
-    let mut stream = queue((0..8).map(|_| item(BATCH_BYTES)));
-    assert_eq!(stream.room(), LEAST_BYTES);
-    took(&mut stream, QUICK, true);
-    assert_eq!(stream.room(), 2 * LEAST_BYTES, "full, and quick");
-    for (after, answered) in [(QUICK, false), (QUICK * 2, true), (SLOW, true), (SLOW, false)] {
-        took(&mut stream, after, answered);
-        assert_eq!(stream.room(), 2 * LEAST_BYTES, "{after:?}, {answered}");
-    }
-    let slow = SLOW + Duration::from_millis(1);
-    for answered in [true, false] {
-        took(&mut stream, slow, answered);
-        assert_eq!(stream.room(), LEAST_BYTES, "and never less");
-    }
-    let mut stream = roomy(stream);
-    assert_eq!(stream.room(), BATCH_BYTES, "and never more");
-    took(&mut stream, slow, false);
-    assert_eq!(stream.room(), BATCH_BYTES / 2);
-    let idle = roomy(queue([item(100)]));
-    assert_eq!(idle.room(), LEAST_BYTES, "what was not full says nothing of larger ones");
 }
 
 /// A link of 64 KiB a second, and quicker ones: the state arrives, whatever its values are like,
@@ -74,23 +32,19 @@ fn a_state_reaches_its_backup_over_a_slow_link() {
                 assert!(trial.hears(wants(number, put)).is_ok());
             }
             trial.told(view(2, &[life(1), life(2)]));
-            let (mut largest, began) = (0, trial.now);
             while !trial.core().installed() {
                 let (call, forward) = trial.forward();
                 let bytes: usize = forward.items.iter().map(Item::bytes).sum();
                 let travel = Duration::from_millis(10 + (bytes * 1_000 / rate) as u64);
                 assert!(travel < patience(bytes), "{bytes} bytes are given up at {rate} a second");
-                let arrival = trial.now.plus(travel);
-                while trial.now < arrival {
-                    trial.pass(arrival.since(trial.now).min(Duration::from_millis(100)));
+                let arrival = trial.driver.now.plus(travel);
+                while trial.driver.now < arrival {
+                    trial.pass(arrival.since(trial.driver.now).min(Duration::from_millis(100)));
                     assert!(!trial.ping().lost_backup, "{rate} bytes a second, values of {size}");
                 }
-                largest = largest.max(bytes);
                 let upto = Seq(forward.first.0 + forward.items.len() as u64 - 1);
                 trial.backup_says(call, Ok(Forwarded { view: forward.view, upto }));
             }
-            let took = trial.now.since(began);
-            println!("{rate} bytes a second, values of {size}: {took:?}, up to {largest} at once");
         }
     }
 }
@@ -102,7 +56,7 @@ fn a_forward_has_so_many_items() {
         (BATCH_ITEMS, BATCH_ITEMS),
         (BATCH_ITEMS + 1, BATCH_ITEMS),
     ] {
-        let mut stream = roomy(queue((0..queued).map(|_| Item::Probe)));
+        let mut stream = queue((0..queued).map(|_| Item::Probe));
         let (first, items) = stream.batch().expect("there is something");
         assert_eq!((first, items.len()), (Seq(1), sent));
         assert_eq!(stream.has_unsent(), queued > sent);
@@ -111,9 +65,9 @@ fn a_forward_has_so_many_items() {
 
 #[test]
 fn the_next_forward_goes_on_where_the_last_one_ended() {
-    let mut stream = roomy(queue((0..BATCH_ITEMS + 5).map(|_| Item::Probe)));
+    let mut stream = queue((0..BATCH_ITEMS + 5).map(|_| Item::Probe));
     stream.batch();
-    stream.called(Time::ZERO, CallId(1));
+    stream.called(CallId(1));
     assert!(!stream.is_free(Time::ZERO) && stream.ended(CallId(1)) && stream.is_free(Time::ZERO));
     assert_eq!(stream.acknowledge(Time::ZERO, Seq(BATCH_ITEMS as u64)), Told::Fine);
     let (first, items) = stream.batch().expect("there is more");
@@ -123,7 +77,7 @@ fn the_next_forward_goes_on_where_the_last_one_ended() {
 
 #[test]
 fn a_forward_has_so_many_bytes_and_one_item() {
-    let half = LEAST_BYTES / 2;
+    let half = BATCH_BYTES / 2;
     let mut stream = queue([item(half), item(half), item(1 << 20), item(1)]);
     let (_, items) = stream.batch().expect("there is something");
     // Two halves with what they cost beside their bytes are more than a forward may have before
@@ -155,7 +109,7 @@ fn an_answer_makes_sense_or_none() {
 fn only_the_call_under_way_ends() {
     let mut stream = queue([Item::Probe]);
     stream.batch();
-    stream.called(Time::ZERO, CallId(7));
+    stream.called(CallId(7));
     stream.push(Time::ZERO, Item::Probe);
     for other in [0, 6, 8] {
         assert!(!stream.ended(CallId(other)) && stream.is_calling());

@@ -122,7 +122,7 @@ fn a_get_behind_a_forward_that_failed_waits_for_the_next() {
     let mut paired = paired();
     paired.ask(wants(1, put("k", "v")));
     let (call, first) = paired.forward();
-    paired.desk.failed(paired.now, NodeId(2), call);
+    paired.driver.desk.failed(paired.driver.now, NodeId(2), call);
     let read = paired.ask(get("k"));
     assert!(paired.forwards.is_empty(), "a moment's pause");
     paired.pass(crate::config::FORWARD_PAUSE);
@@ -209,9 +209,9 @@ fn a_pair_that_stands_still_takes_no_more_bytes_than_its_queue() {
 #[test]
 fn whose_disk_is_ill_lets_nobody_in() {
     let mut alone = alone();
-    alone.desk.disk_healthy(alone.now, false);
+    alone.driver.desk.disk_healthy(alone.driver.now, false);
     assert_eq!(alone.hears(get("k")), Err(Refused::Busy));
-    alone.desk.disk_healthy(alone.now, true);
+    alone.driver.desk.disk_healthy(alone.driver.now, true);
     assert_eq!(alone.hears(get("k")), Ok(Answer::Value(None)));
 }
 
@@ -220,6 +220,6 @@ fn a_question_for_the_view_service_is_misplaced() {
     let mut alone = alone();
     alone.ignored();
     let ticket = alone.ask(Request::View(viewservice::Request::Get));
-    assert!(alone.answers.iter().all(|(it, _)| *it != ticket));
+    assert!(alone.driver.replies.iter().all(|(it, _)| *it != ticket));
     assert_eq!(alone.ignored(), [Ignored::Misplaced]);
 }

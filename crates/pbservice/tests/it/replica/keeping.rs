@@ -5,11 +5,7 @@ use std::collections::BTreeMap;
 use protocol::Rng;
 
 use super::*;
-use crate::{
-    change::Done,
-    state::State,
-    tests::{replay, seeds},
-};
+use crate::{change::Done, state::State};
 
 /// A log that is written down again after so many bytes.
 const SMALL: usize = 64 << 10;
@@ -47,13 +43,13 @@ fn kept(trial: &Trial, upto: Lsn) -> Vec<(Lsn, Record)> {
 
 /// From the records up to any place comes the state that was true at that place, whether or not
 /// what may be forgotten is still there.
-fn every_prefix_is_a_past(trial: &Trial, ledger: &Ledger, which: &str) {
+fn every_prefix_is_a_past(trial: &Trial, ledger: &Ledger) {
     for (at, (upto, _)) in trial.disk.iter().enumerate() {
         let short = kept(trial, *upto);
         for records in [&short, &trial.disk[..=at]] {
             let again = Pb::recover(trial.config.clone(), records.iter().cloned());
             let right = again.state() == ledger.state_at(*upto);
-            assert!(right, "{which}: {} records up to {}", records.len(), upto.0);
+            assert!(right, "{} records up to {}", records.len(), upto.0);
         }
     }
 }
@@ -97,21 +93,20 @@ fn works(seed: u64, operations: u64) -> (Trial, Ledger, BTreeMap<Lsn, u64>) {
 #[test]
 fn every_prefix_of_a_primarys_log_is_the_state_of_that_time() {
     let (mut forgotten, mut places) = (0, 0);
-    for seed in seeds(6) {
+    sim::seeds(6, |seed| {
         let (trial, ledger, told) = works(seed, 250);
-        let which = replay(seed, "every_prefix_of_a_primarys_log");
-        every_prefix_is_a_past(&trial, &ledger, &which);
+        every_prefix_is_a_past(&trial, &ledger);
         // Whatever was answered is there, and the next life knows that it was done.
         for (upto, number) in told {
             let again = Trial::durable(life(1), SMALL, kept(&trial, upto));
             let admission = again.core().state().admit(SessionId(1), RequestNo(number));
-            assert!(matches!(admission, crate::sessions::Admission::Repeat(_)), "{which}");
+            assert!(matches!(admission, crate::sessions::Admission::Repeat(_)));
         }
         (forgotten, places) = (forgotten + trial.forgets.len(), places + inside(&trial));
         let pieces = trial.disk.iter().filter(|(_, it)| is_piece(it)).count();
-        assert!(pieces > 3 * trial.forgets.len(), "{which}: {pieces} pieces");
-    }
-    assert!(places > 60, "{places} places inside {forgotten} checkpoints");
+        assert!(pieces > 3 * trial.forgets.len(), "{pieces} pieces");
+    });
+    assert!(places > 60 || sim::is_replay(), "{places} places inside {forgotten} checkpoints");
 }
 
 #[test]
@@ -135,8 +130,7 @@ fn a_log_is_written_down_again_before_it_is_long() {
 /// The backup of view 2 receives a state in pieces, and operations between them.
 #[test]
 fn every_prefix_of_a_backups_log_is_the_part_that_it_had() {
-    for seed in seeds(4) {
-        let which = replay(seed, "every_prefix_of_a_backups_log");
+    sim::seeds(4, |seed| {
         let (mut primary, ..) = works(seed, 120);
         primary.told(view(2, &[life(1), life(2)]));
         let mut backup = Trial::durable(life(2), SMALL, Vec::new());
@@ -152,9 +146,9 @@ fn every_prefix_of_a_backups_log_is_the_part_that_it_had() {
                 primary.backup_says(call, Ok(Forwarded { view: ViewNum(2), upto }));
             }
         }
-        assert!(backup.core().state().is_whole() && primary.core().installed(), "{which}");
-        every_prefix_is_a_past(&backup, &ledger, &which);
-    }
+        assert!(backup.core().state().is_whole() && primary.core().installed());
+        every_prefix_is_a_past(&backup, &ledger);
+    });
 }
 
 /// Who has everything says whose life it carries on; who has a part says nothing.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use protocol::Rng;
 
-use super::{b, replay, seeds, wants};
+use super::{b, wants};
 use crate::{
     change::{Change, Done, MAX_VALUE, SessionId},
     item::{Item, PIECE},
@@ -31,7 +31,6 @@ fn chance(rng: &mut Rng, state: &State) -> Item {
 
 /// A walk with tiny pieces over a state that goes on changing, at random places.
 fn travel(seed: u64) -> usize {
-    let which = replay(seed, "operations_between_the_pieces");
     let mut rng = Rng::new(seed);
     let mut source = State::fresh();
     for _ in 0..rng.below(60) {
@@ -44,26 +43,26 @@ fn travel(seed: u64) -> usize {
     target.apply(&source.begin());
     let (mut covered, mut pieces) = (Covered::nothing(), 0);
     while covered != Covered::Whole {
-        assert!(!target.is_whole());
+        assert!(!target.is_whole() && target.digest() != source.digest());
         for _ in 0..rng.below(4) {
             let item = chance(&mut rng, &source);
             let (here, there) = (source.apply(&item), target.apply(&item));
             let known = there == here || there == Outcome::Nothing;
-            assert!(known, "{which}: {item:?} came to {here:?} and {there:?}");
+            assert!(known, "{item:?} came to {here:?} and {there:?}");
         }
         let (piece, next) = source.piece_of(&covered, bytes, rows);
         assert!(piece.fits());
         target.apply(&piece);
         (covered, pieces) = (next, pieces + 1);
-        assert_eq!(target.covered(), &covered, "{which}");
+        assert_eq!(target.covered(), &covered);
     }
-    assert_eq!(target, source, "{which}");
+    assert_eq!(target, source);
     for _ in 0..10 {
         let item = chance(&mut rng, &source);
-        assert_eq!(source.apply(&item), target.apply(&item), "{which}");
+        assert_eq!(source.apply(&item), target.apply(&item));
     }
-    assert_eq!(target, source, "{which}");
-    assert_eq!(target.digest(), source.digest(), "{which}");
+    assert_eq!(target, source);
+    assert_eq!(target.digest(), source.digest());
     pieces
 }
 
@@ -82,8 +81,8 @@ fn half_of_something(rng: &mut Rng) -> State {
 
 #[test]
 fn operations_between_the_pieces_reach_the_other_side_once() {
-    let pieces: usize = seeds(2_000).map(travel).sum();
-    assert!(pieces > 10_000 || std::env::var("SEED").is_ok(), "only {pieces} pieces");
+    let pieces: usize = sim::seeds(2_000, travel).iter().sum();
+    assert!(pieces > 10_000 || sim::is_replay(), "only {pieces} pieces");
 }
 
 #[test]

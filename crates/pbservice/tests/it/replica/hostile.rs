@@ -10,7 +10,6 @@ use crate::{
     config::{BATCH_BYTES, BATCH_ITEMS},
     item::{PIECE, PIECE_ROWS, Row},
     state::Covered,
-    tests::{replay, seeds},
 };
 
 fn sized(bytes: usize) -> Bytes {
@@ -221,9 +220,8 @@ fn one_bad_item_spoils_the_whole_forward() {
 /// Any forward at all: it may be taken or refused, and the server goes on.
 #[test]
 fn nonsense_from_a_primary_ends_nobody() {
-    for seed in seeds(300) {
+    sim::seeds(300, |seed| {
         let mut rng = Rng::new(seed);
-        let which = replay(seed, "nonsense_from_a_primary_ends_nobody");
         let mut backup = Trial::new(life(2));
         backup.told(view(2, &[life(1), life(2)]));
         for _ in 0..40 {
@@ -233,14 +231,14 @@ fn nonsense_from_a_primary_ends_nobody() {
             let items = (0..rng.below(5)).map(|_| nonsense(&mut rng)).collect();
             match backup.takes(first, items) {
                 Ok(_) => {}
-                Err(Rebuff::Malformed) => assert_eq!(backup.core().state(), &covered, "{which}"),
-                Err(other) => panic!("{which}: {other:?}"),
+                Err(Rebuff::Malformed) => assert_eq!(backup.core().state(), &covered),
+                Err(other) => panic!("{other:?}"),
             }
         }
         // Its own primary can still give it the state, in a new view.
         backup.told(view(3, &[life(1), life(2)]));
-        assert_eq!(backup.core().state().covered(), &Covered::nothing(), "{which}");
-    }
+        assert_eq!(backup.core().state().covered(), &Covered::nothing());
+    });
 }
 
 fn nonsense(rng: &mut Rng) -> Item {
