@@ -4,6 +4,7 @@
 
 mod bench;
 mod command;
+mod programs;
 mod test_all;
 mod tidy;
 
@@ -36,11 +37,26 @@ enum Command {
         name: Option<String>,
     },
     /// Search for failures with many more seeds and deeper searches than `test-all`.
-    Soak(Arguments),
-    /// Run one simulation again: `replay NAME --seed N [--trace]`.
-    Replay(Arguments),
-    /// Activate each deliberate bug and demand that a test fails.
-    Bugs(Arguments),
+    Soak {
+        /// Start no new round after this many hours; 0 runs one round.
+        #[arg(long, default_value_t = 4)]
+        hours: u64,
+        /// Only these crates, by the name of their folder.
+        crates: Vec<String>,
+    },
+    /// Run one test with one seed.
+    Replay {
+        /// The full name of the test.
+        test: String,
+        /// The seed that failed.
+        #[arg(long)]
+        seed: u64,
+        /// Print every simulated event.
+        #[arg(long)]
+        trace: bool,
+    },
+    /// Activate each planted bug and show which test catches it.
+    Bugs,
     /// Run servers and clients in virtual time: `--seeds A..B`, or `--seed N --trace`.
     Virtual(Arguments),
     /// Measure, most of it beside other systems. `bench --help` lists the topics.
@@ -78,13 +94,6 @@ impl Workspace {
         run.args(["run", "--quiet", "--profile", "dist", "--package", "synod", "--", command]);
         shown(run.args(arguments))
     }
-
-    /// Runs a command of the simulation tests' own program.
-    fn simulation(&self, command: &str, arguments: &[String]) -> Result<bool> {
-        let mut test = cargo(&self.root);
-        test.args(["test", "--quiet", "--package", "synod-tests", "--test", "it", "--", command]);
-        shown(test.args(arguments))
-    }
 }
 
 fn main() -> ExitCode {
@@ -106,13 +115,9 @@ fn run(command: Command) -> Result<bool> {
         Command::Tidy => tidy::run(&workspace),
         Command::Fix => fix(&workspace),
         Command::Golden { name } => golden(&workspace, name),
-        Command::Soak(given) => {
-            let mut searches = cargo(&workspace.root);
-            searches.args(["test", "--workspace", "--tests"]).env("SYNOD_SOAK", "1");
-            Ok(shown(&mut searches)? & workspace.simulation("soak", &given.arguments)?)
-        }
-        Command::Replay(given) => workspace.simulation("replay", &given.arguments),
-        Command::Bugs(given) => workspace.simulation("hunt", &given.arguments),
+        Command::Soak { hours, crates } => programs::soak(&workspace, hours, &crates),
+        Command::Replay { test, seed, trace } => programs::replay(&workspace, &test, seed, trace),
+        Command::Bugs => programs::bugs(&workspace),
         Command::Virtual(given) => {
             let mut run = cargo(&workspace.root);
             run.args(["run", "--quiet", "--package", "synod-virtual", "--"]);

@@ -1,25 +1,25 @@
 //! `cargo xtask test-all`: builds everything once, then runs checks and test programs side by side.
 
 use std::{
-    fs,
-    path::{Path, PathBuf},
-    process::{Command, Stdio},
+    fs::{self, File},
+    path::Path,
+    process::Command,
     sync::{Mutex, MutexGuard, PoisonError},
     thread,
     time::{Duration, Instant, SystemTime},
 };
 
-use anyhow::{Context, Result, bail};
-use serde_json::Value;
+use anyhow::Result;
 
 use crate::{
     Workspace,
     command::{Ended, cargo, limited},
+    programs::{self, HUNTS, Program, TIMING},
     tidy,
 };
 
-/// The longest a step or a test program may run before it is stopped.
-const LIMIT: Duration = Duration::from_secs(40 * 60);
+/// The longest a step may run before it is stopped.
+const LIMIT: Duration = Duration::from_secs(20 * 60);
 
 /// How many lines of a failed program's output are shown. The reason is at the end.
 const SHOWN_LINES: usize = 200;
@@ -28,216 +28,153 @@ const SHOWN_LINES: usize = 200;
 const WAITING: (&str, &str) = ("synod", "8");
 
 /// The programs that take longest, which therefore start first.
-const LONGEST: [&str; 3] = ["synod", "synod-tests", "synod-virtual"];
+const LONGEST: [&str; 2] = ["synod", "tests"];
 
-/// Tests whose names contain this measure real time. They run alone, after all others.
-const TIMING: &str = "timing_";
+/// The checks that cargo runs, with its arguments.
+const CHECKS: [(&str, &str); 5] = [
+    ("fmt", "fmt --all --check"),
+    ("clippy", "clippy --quiet --workspace --all-targets -- -D warnings"),
+    ("paxos-core", "check --quiet --package paxos --no-default-features"),
+    ("rustdoc", "doc --quiet --workspace --no-deps"),
+    ("doctests", "test --quiet --workspace --doc"),
+];
 
-/// One program with tests.
-#[derive(Debug)]
-struct Program {
-    package: String,
-    path: PathBuf,
-    /// The package's folder, in which cargo would run it.
-    folder: PathBuf,
-    /// A file that is written whenever all its tests passed.
-    passed: PathBuf,
-}
+/// A name, and the command that must succeed.
+type Step<'a> = (&'a str, Command);
 
 /// What happened so far.
 #[derive(Debug, Default)]
-struct Progress {
-    left: Vec<String>,
+struct Progress<'a> {
+    left: Vec<&'a str>,
     passed: u64,
     failed: u64,
-    failures: Vec<String>,
+    failures: Vec<&'a str>,
 }
 
 /// Runs everything to the end. The result is false if anything failed.
 pub(crate) fn run(workspace: &Workspace, fresh: bool) -> Result<bool> {
     let begun = Instant::now();
-    let progress = Mutex::new(Progress::default());
-    step(&progress, "formatting", || check(workspace, &["fmt", "--all", "--check"]));
-    step(&progress, "tidy", || tidy::run(workspace));
-    let mut programs = Vec::new();
-    step(&progress, "build of all tests", || {
-        programs = build(workspace)?;
-        Ok(true)
-    });
-    let unchanged = |program: &Program| !fresh && program.is_unchanged().unwrap_or(false);
-    let (skipped, programs): (Vec<_>, Vec<_>) = programs.into_iter().partition(unchanged);
-    for program in skipped {
-        println!("ok       (unchanged since it passed)  {}", program.package);
-    }
-    lock(&progress).left = programs.iter().map(|program| program.package.clone()).collect();
-    let queue = Mutex::new(programs.iter());
-    thread::scope(|scope| {
-        let cores = thread::available_parallelism().map_or(2, usize::from);
-        for _ in 0..cores {
-            scope.spawn(|| {
-                loop {
-                    let Some(program) = lock(&queue).next() else { break };
-                    tests(&progress, program, &["--skip", TIMING]);
-                }
-            });
-        }
-        // Beside the tests, because some of them only wait.
-        checks(workspace, &progress);
-    });
+    println!("building the tests; then they run beside the checks, and timing tests run last");
+    let mut programs = programs::build(workspace)?;
+    let built = SystemTime::now();
+    println!("ok     {:>6.1} s  build", begun.elapsed().as_secs_f64());
+    programs.sort_by_key(|program| !LONGEST.contains(&&*program.name));
+
+    // A program's stamp has the time of the last run in which all its tests passed.
+    let stamps = workspace.target.join("test-all");
+    fs::create_dir_all(&stamps)?;
+    let stamp = |program: &Program| stamps.join(program.path.file_name().unwrap_or_default());
+    let (mut tests, mut timing, mut hunts) = (Vec::new(), Vec::new(), 0);
     for program in &programs {
-        if program.has_timing_tests() {
-            tests(&progress, program, &[TIMING, "--test-threads=1"]);
+        hunts += program.count(&[HUNTS])?;
+        if !fresh && is_unchanged(workspace, program, &stamp(program)).unwrap_or(false) {
+            println!("ok               {}: unchanged since it passed", program.name);
+            continue;
+        }
+        File::create(stamp(program))?.set_modified(SystemTime::UNIX_EPOCH)?;
+        tests.push(test(program, ["--skip", TIMING]));
+        if program.count(&[TIMING])? > 0 {
+            timing.push(test(program, [TIMING, "--test-threads=1"]));
         }
     }
-    let progress = progress.into_inner().unwrap_or_else(PoisonError::into_inner);
-    for program in programs.iter().filter(|p| !progress.failures.contains(&p.package)) {
-        fs::write(&program.passed, "")?;
+    let mut progress = run_steps(workspace, tests, timing);
+    if !tidy::run(workspace)? {
+        progress.note("tidy", Duration::ZERO, 0, 1);
     }
-    for failure in &progress.failures {
-        println!("failed: {failure}");
+    for program in programs.iter().filter(|program| !progress.failures.contains(&&*program.name)) {
+        File::create(stamp(program))?.set_modified(built)?;
+    }
+    if progress.failures.is_empty() {
+        println!("all {hunts} hunts caught their planted bug");
+    } else {
+        println!("failed: {}", progress.failures.join(", "));
     }
     println!("took {} s", begun.elapsed().as_secs());
     println!("{} passed, {} failed", progress.passed, progress.failed);
     Ok(progress.failed == 0)
 }
 
-/// What clippy and rustdoc say, and the examples in the documentation.
-fn checks(workspace: &Workspace, progress: &Mutex<Progress>) {
-    let clippy = ["clippy", "--quiet", "--workspace", "--all-targets", "--", "-D", "warnings"];
-    step(progress, "clippy", || check(workspace, &clippy));
-    let core = ["check", "--quiet", "--package", "paxos", "--no-default-features"];
-    step(progress, "paxos without its network", || check(workspace, &core));
-    let doc = ["doc", "--quiet", "--workspace", "--no-deps"];
-    step(progress, "documentation", || check(workspace, &doc));
-    let examples = ["test", "--quiet", "--workspace", "--doc"];
-    step(progress, "examples in the documentation", || check(workspace, &examples));
+fn test<'a>(program: &'a Program, filter: [&str; 2]) -> Step<'a> {
+    let mut command = program.command();
+    command
+        .args(filter)
+        .envs((program.name == WAITING.0).then_some(("RUST_TEST_THREADS", WAITING.1)));
+    // A variable left over from a replay would narrow what the verdict covers.
+    command.env_remove("SYNOD_SEED").env_remove("UPDATE_GOLDENFILES");
+    (&program.name, command)
 }
 
-/// Runs one step and notes how it ended.
-fn step(progress: &Mutex<Progress>, name: &str, step: impl FnOnce() -> Result<bool>) {
-    let begun = Instant::now();
-    let passed = step().unwrap_or_else(|error| {
-        eprintln!("{error:#}");
-        false
+/// Runs `tests` beside the checks, then `timing` one by one.
+fn run_steps<'a>(
+    workspace: &Workspace,
+    tests: Vec<Step<'a>>,
+    timing: Vec<Step<'a>>,
+) -> Progress<'a> {
+    let checks = CHECKS.map(|(name, arguments)| {
+        let mut command = cargo(&workspace.root);
+        command.args(arguments.split(' ')).env("RUSTDOCFLAGS", "-D warnings");
+        (name, command)
     });
-    lock(progress).note(name, begun.elapsed(), u64::from(passed), u64::from(!passed));
-}
-
-/// Runs cargo; its output is shown only if it fails.
-fn check(workspace: &Workspace, arguments: &[&str]) -> Result<bool> {
-    let mut command = cargo(&workspace.root);
-    let ended = limited(command.args(arguments).env("RUSTDOCFLAGS", "-D warnings"), LIMIT)?;
-    show_if_failed(&ended);
-    Ok(ended.succeeded())
-}
-
-/// Runs tests of one program and adds up its `test result:` lines.
-fn tests(progress: &Mutex<Progress>, program: &Program, arguments: &[&str]) {
-    let ended = match limited(program.command().args(arguments), LIMIT) {
-        Ok(ended) => ended,
+    let left = tests.iter().chain(&checks).chain(&timing).map(|(name, _)| *name).collect();
+    let progress = Mutex::new(Progress { left, ..Progress::default() });
+    let run = |(name, mut command): Step<'a>| match limited(&mut command, LIMIT) {
+        Ok(ended) => {
+            show_if_failed(&ended);
+            let (passed, failed) = count(&ended.stdout);
+            lock(&progress).note(name, ended.took, passed, failed.max((!ended.succeeded()).into()));
+        }
         Err(error) => {
             eprintln!("{error:#}");
-            return lock(progress).note(&program.package, Duration::ZERO, 0, 1);
+            lock(&progress).note(name, Duration::ZERO, 0, 1);
         }
     };
-    show_if_failed(&ended);
-    let (passed, mut failed) = count(&ended.stdout);
-    if !ended.succeeded() {
-        failed = failed.max(1);
-    }
-    lock(progress).note(&program.package, ended.took, passed, failed);
+    let queue = Mutex::new(tests.into_iter());
+    let work = || std::iter::from_fn(|| lock(&queue).next()).for_each(run);
+    // Each program uses all cores by itself. The others fill the time in which its tests wait.
+    thread::scope(|scope| {
+        scope.spawn(work);
+        scope.spawn(work);
+        checks.into_iter().for_each(run);
+        work();
+    });
+    timing.into_iter().for_each(run);
+    progress.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Builds all test programs. Cargo's own progress goes to standard error.
-fn build(workspace: &Workspace) -> Result<Vec<Program>> {
-    let mut build = cargo(&workspace.root);
-    build.args(["test", "--workspace", "--tests", "--no-run"]);
-    build.args(["--message-format", "json-render-diagnostics"]).stderr(Stdio::inherit());
-    let output = build.output().context("cannot run cargo")?;
-    if !output.status.success() {
-        bail!("the tests could not be built");
-    }
-    let results = workspace.target.join("test-all");
-    fs::create_dir_all(&results)?;
-    let messages = String::from_utf8(output.stdout)?;
-    let messages = messages.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    let tests = messages.filter(|message| message["profile"]["test"] == true);
-    let mut programs: Vec<Program> = tests
-        .filter_map(|message| {
-            let path = PathBuf::from(message["executable"].as_str()?);
-            let folder = Path::new(message["manifest_path"].as_str()?).parent()?.to_owned();
-            let package = message["package_id"].as_str()?.rsplit(['/', '#']).find_map(|part| {
-                let name = part.split('@').next()?;
-                (!name.starts_with(|c: char| c.is_ascii_digit())).then(|| name.to_owned())
-            })?;
-            let passed = results.join(path.file_name()?);
-            Some(Program { package, path, folder, passed })
-        })
-        .collect();
-    let rank = |program: &Program| {
-        LONGEST.iter().position(|name| *name == program.package).unwrap_or(LONGEST.len())
-    };
-    programs.sort_by_key(rank);
-    Ok(programs)
+/// Whether the program, its package and the pages that tests read are older than `stamp`.
+fn is_unchanged(workspace: &Workspace, program: &Program, stamp: &Path) -> Result<bool> {
+    let pages =
+        newest(&workspace.root.join("README.md"))?.max(newest(&workspace.root.join("docs"))?);
+    Ok(newest(&program.path)?.max(newest(&program.folder)?).max(pages) < newest(stamp)?)
 }
 
-impl Program {
-    fn command(&self) -> Command {
-        let mut command = Command::new(&self.path);
-        command.current_dir(&self.folder).env("CARGO_MANIFEST_DIR", &self.folder);
-        if self.package == WAITING.0 {
-            command.env("RUST_TEST_THREADS", WAITING.1);
+/// When this file, or anything in this folder, was last changed.
+fn newest(path: &Path) -> Result<SystemTime> {
+    let mut changed = fs::metadata(path)?.modified()?;
+    if path.is_dir() {
+        for entry in fs::read_dir(path)? {
+            changed = changed.max(newest(&entry?.path())?);
         }
-        command
     }
-
-    fn has_timing_tests(&self) -> bool {
-        let listed = limited(self.command().args(["--list", TIMING]), LIMIT);
-        listed.is_ok_and(|listed| listed.stdout.contains(TIMING))
-    }
-
-    /// Whether neither the program nor a file of its package changed since all its tests passed.
-    fn is_unchanged(&self) -> Result<bool> {
-        let passed = fs::metadata(&self.passed)?.modified()?;
-        Ok(fs::metadata(&self.path)?.modified()? < passed && newest(&self.folder)? < passed)
-    }
+    Ok(changed)
 }
 
-/// When a file in this folder was last changed.
-fn newest(folder: &Path) -> Result<SystemTime> {
-    let mut newest = SystemTime::UNIX_EPOCH;
-    for entry in fs::read_dir(folder)? {
-        let entry = entry?;
-        let is_folder = entry.file_type()?.is_dir();
-        newest = newest.max(if is_folder {
-            self::newest(&entry.path())?
-        } else {
-            entry.metadata()?.modified()?
-        });
-    }
-    Ok(newest)
-}
-
-impl Progress {
-    fn note(&mut self, name: &str, took: Duration, passed: u64, failed: u64) {
-        let verdict = if failed == 0 { "ok    " } else { "FAILED" };
-        if let Some(at) = self.left.iter().position(|left| left == name) {
+impl<'a> Progress<'a> {
+    fn note(&mut self, name: &'a str, took: Duration, passed: u64, failed: u64) {
+        if let Some(at) = self.left.iter().position(|left| *left == name) {
             self.left.remove(at);
         }
-        let left = if self.left.is_empty() {
-            String::new()
-        } else {
-            format!("   (left: {})", self.left.join(", "))
-        };
+        let verdict = if failed == 0 { "ok    " } else { "FAILED" };
+        let step = if passed == 0 { name.into() } else { format!("{name}: {passed} passed") };
+        let next = self.left[..self.left.len().min(4)].join(" ");
         println!(
-            "{verdict} {:>6.1} s  {name}: {passed} passed, {failed} failed{left}",
-            took.as_secs_f64()
+            "{verdict} {:>6.1} s  {step:<26}{:>2} left  {next}",
+            took.as_secs_f64(),
+            self.left.len()
         );
         self.passed += passed;
         self.failed += failed;
-        if failed > 0 {
-            self.failures.push(name.to_owned());
-        }
+        self.failures.extend((failed > 0).then_some(name));
     }
 }
 

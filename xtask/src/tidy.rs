@@ -28,7 +28,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
     let mut git = Command::new("git");
     git.current_dir(&workspace.root);
     git.args(["ls-files", "--cached", "--others", "--exclude-standard"]);
-    let mut findings = Vec::new();
+    let (mut findings, mut files) = (Vec::new(), Vec::new());
     for path in stdout(&mut git)?.lines() {
         // Deleted files are listed until the deletion is committed; binary files are no text.
         let Ok(text) = fs::read_to_string(workspace.root.join(path)) else { continue };
@@ -41,13 +41,65 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
         if path.ends_with(".md") {
             findings.extend(broken_links(&workspace.root, path, &text));
         }
+        files.push((path.to_owned(), text));
     }
+    findings.extend(unhunted_bugs(&files));
+    findings.extend(stale_scripts(&files));
+    findings.extend(unreachable_tests(&files));
     let mut ask = cargo(&workspace.root);
     let metadata = stdout(ask.args(["metadata", "--format-version", "1", "--no-deps"]))?;
     let page = fs::read_to_string(workspace.root.join(ARCHITECTURE)).context(ARCHITECTURE)?;
     findings.extend(undeclared_dependencies(&page, &serde_json::from_str(&metadata)?));
     findings.iter().for_each(|finding| println!("{finding}"));
     Ok(findings.is_empty())
+}
+
+/// The path and the text of each file.
+type Files = [(String, String)];
+
+/// The text behind each `marker` in the files whose path ends with `suffix`, each with its path.
+fn behind<'a>(files: &'a Files, suffix: &str, marker: &str) -> Vec<(&'a str, &'a str)> {
+    let files =
+        files.iter().filter(|(path, _)| path.ends_with(suffix) && !path.starts_with("xtask"));
+    files
+        .flat_map(|(path, text)| text.split(marker).skip(1).map(|rest| (path.as_str(), rest)))
+        .collect()
+}
+
+/// Planted bugs that no `sim::planted_bugs!` lists.
+fn unhunted_bugs(files: &Files) -> Vec<String> {
+    let lists = behind(files, ".rs", "sim::planted_bugs!");
+    let lists = lists.iter().filter_map(|(_, rest)| rest.split(['}', ')']).next());
+    let hunted: Vec<&str> = lists.flat_map(|list| list.split(['[', ']', ',', ' ', '\n'])).collect();
+    let unhunted = |(path, rest): (&str, &str)| {
+        let bug = rest.split('"').next()?;
+        (!hunted.contains(&&*bug.replace('-', "_"))).then(|| format!("{path}: no test hunts {bug}"))
+    };
+    behind(files, ".rs", "planted::is(\"").into_iter().filter_map(unhunted).collect()
+}
+
+/// Blocks marked `<!-- script: NAME -->` that differ from the golden script of that name.
+fn stale_scripts(files: &Files) -> Vec<String> {
+    let stale = |(page, rest): (&str, &str)| {
+        let (name, rest) = rest.split_once(" -->\n```text\n")?;
+        let shown = rest.split("```").next()?.trim_end();
+        let mut scripts = files.iter().filter(|(path, _)| path.ends_with(&format!("/{name}.txt")));
+        (!scripts.any(|(_, script)| script.contains(shown)))
+            .then(|| format!("{page}: {name}.txt has changed"))
+    };
+    behind(files, ".md", "<!-- script: ").into_iter().filter_map(stale).collect()
+}
+
+/// Unit tests in crates that build none.
+fn unreachable_tests(files: &Files) -> Vec<String> {
+    let manifests = behind(files, "Cargo.toml", "\ntest = false");
+    let sources: Vec<_> =
+        manifests.iter().map(|(path, _)| path.replace("Cargo.toml", "src")).collect();
+    let tests = behind(files, ".rs", "#[cfg(test)]").into_iter();
+    let unreachable = tests.filter(|(path, _)| sources.iter().any(|src| path.starts_with(src)));
+    unreachable
+        .map(|(path, _)| format!("{path}: unit tests never run here; move them to tests/it"))
+        .collect()
 }
 
 /// Whether a text names an absolute path below `folder`. Addresses on the web do not count.
@@ -106,7 +158,7 @@ fn allowed<'a>(page: &'a str, name: &str) -> Option<Vec<&'a str>> {
 mod tests {
     use serde_json::json;
 
-    use super::{names_path, undeclared_dependencies};
+    use super::*;
 
     const TABLE: &str = "| crate | may depend on |\n|---|---|\n| `a`, `b` | nothing of ours |\n\
                          | `c` | `a` |\n| `d` | all |\n";
@@ -127,6 +179,22 @@ mod tests {
         assert!(found(fine.to_vec()).is_empty());
         assert_eq!(found([fine.to_vec(), vec![package("b", "a", None)]].concat()).len(), 1);
         assert_eq!(found(vec![package("new", "serde", None)]).len(), 1);
+    }
+
+    #[test]
+    fn unhunted_bugs_stale_scripts_and_unreachable_tests_are_found() {
+        let files = [
+            ("a/Cargo.toml", "[lib]\ntest = false"),
+            ("a/src/lib.rs", "planted::is(\"x-y\") planted::is(\"x\") #[cfg(test)]"),
+            ("a/tests/it.rs", "sim::planted_bugs! { \"t\" => [x_y] } #[cfg(test)]"),
+            ("a/s.txt", "new\n"),
+            ("new.md", "<!-- script: s -->\n```text\nnew\n```"),
+            ("old.md", "<!-- script: s -->\n```text\nold\n```"),
+        ];
+        let files = files.map(|(path, text)| (path.to_owned(), text.to_owned()));
+        assert_eq!(unhunted_bugs(&files), ["a/src/lib.rs: no test hunts x"]);
+        assert_eq!(stale_scripts(&files), ["old.md: s.txt has changed"]);
+        assert_eq!(unreachable_tests(&files).len(), 1);
     }
 
     #[test]

@@ -1,0 +1,138 @@
+//! The test programs of the workspace, and the commands that run them with other seeds or bugs.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+    time::{Duration, Instant, SystemTime},
+};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+use crate::{
+    Workspace,
+    command::{cargo, limited, shown, stdout},
+};
+
+/// Tests whose names contain this measure real time. They run alone, after all others.
+pub(crate) const TIMING: &str = "timing_";
+
+/// The module of the tests that hunt planted bugs; see `sim::planted_bugs`.
+pub(crate) const HUNTS: &str = "planted_bugs::";
+
+/// The longest that one program may run in a soak round or a hunt.
+const LIMIT: Duration = Duration::from_secs(4 * 60 * 60);
+
+/// The test program of one package.
+#[derive(Debug)]
+pub(crate) struct Program {
+    /// The name of the package's folder.
+    pub(crate) name: String,
+    pub(crate) path: PathBuf,
+    pub(crate) folder: PathBuf,
+}
+
+impl Program {
+    /// The command that runs it as cargo would.
+    pub(crate) fn command(&self) -> Command {
+        let mut command = Command::new(&self.path);
+        command.current_dir(&self.folder).env("CARGO_MANIFEST_DIR", &self.folder);
+        command
+    }
+
+    /// How many of its tests these arguments select.
+    pub(crate) fn count(&self, filter: &[&str]) -> Result<usize> {
+        Ok(stdout(self.command().arg("--list").args(filter))?.matches(": test\n").count())
+    }
+}
+
+/// Builds all test programs. Cargo's progress goes to standard error.
+pub(crate) fn build(workspace: &Workspace) -> Result<Vec<Program>> {
+    let mut build = cargo(&workspace.root);
+    build.args(["test", "--workspace", "--tests", "--no-run"]);
+    build.args(["--message-format", "json-render-diagnostics"]).stderr(Stdio::inherit());
+    let messages = stdout(&mut build).context("the tests could not be built")?;
+    let messages = messages.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let tests = messages.filter(|message| message["profile"]["test"] == true);
+    let program = |message: Value| {
+        let path = PathBuf::from(message["executable"].as_str()?);
+        let folder = Path::new(message["manifest_path"].as_str()?).parent()?.to_owned();
+        Some(Program { name: folder.file_name()?.to_str()?.to_owned(), path, folder })
+    };
+    Ok(tests.filter_map(program).collect())
+}
+
+/// Runs rounds of all tests until `hours` have passed, and keeps the output of each failure.
+pub(crate) fn soak(workspace: &Workspace, hours: u64, only: &[String]) -> Result<bool> {
+    let mut programs = build(workspace)?;
+    programs.retain(|program| only.is_empty() || only.contains(&program.name));
+    ensure!(!programs.is_empty(), "no crate is called {}; name its folder", only.join(" or "));
+    let kept = workspace.target.join("soak");
+    fs::create_dir_all(&kept)?;
+    let (begun, mut failures) = (Instant::now(), 0);
+    // The round decides the seeds, so that each soak has new ones.
+    for round in SystemTime::UNIX_EPOCH.elapsed()?.as_secs() / 60.. {
+        for program in &programs {
+            let mut failed = String::new();
+            for filter in [["--skip", TIMING], [TIMING, "--test-threads=1"]] {
+                let mut command = program.command();
+                command.arg("--include-ignored").args(filter).env("SYNOD_SOAK", round.to_string());
+                let ended = limited(&mut command, LIMIT)?;
+                failed.extend((!ended.succeeded()).then(|| ended.said()));
+            }
+            let verdict = if failed.is_empty() { "ok    " } else { "FAILED" };
+            println!(
+                "{verdict} {:>6} s  round {round}  {}",
+                begun.elapsed().as_secs(),
+                program.name
+            );
+            if !failed.is_empty() {
+                failures += 1;
+                let log = kept.join(format!("{}-{round}.log", program.name));
+                fs::write(&log, &failed)?;
+                print_lines(&failed, "replay: ");
+                println!("the output is kept in {}", log.display());
+            }
+        }
+        if begun.elapsed().as_secs() / 3600 >= hours {
+            break;
+        }
+    }
+    println!("{failures} failed");
+    Ok(failures == 0)
+}
+
+/// Runs one test with one seed.
+pub(crate) fn replay(workspace: &Workspace, test: &str, seed: u64, trace: bool) -> Result<bool> {
+    let (filter, mut results) = ([test, "--exact", "--include-ignored"], Vec::new());
+    for program in build(workspace)? {
+        if program.count(&filter)? > 0 {
+            let mut command = program.command();
+            command.args(filter).arg("--nocapture").env("SYNOD_SEED", seed.to_string());
+            results.push(shown(command.envs(trace.then_some(("SYNOD_TRACE", "1"))))?);
+        }
+    }
+    ensure!(!results.is_empty(), "there is no test {test}; give the name that the failure printed");
+    Ok(!results.contains(&false))
+}
+
+/// Runs the hunts alone, and prints how each bug was caught.
+pub(crate) fn bugs(workspace: &Workspace) -> Result<bool> {
+    let (mut caught, mut hunts) = (0, 0);
+    for program in build(workspace)? {
+        let ended = limited(program.command().args([HUNTS, "--show-output"]), LIMIT)?;
+        hunts += program.count(&[HUNTS])?;
+        caught += print_lines(&ended.stdout, "caught ");
+        if !ended.succeeded() {
+            eprintln!("{}", ended.said());
+        }
+    }
+    println!("{caught} of {hunts} hunts caught their planted bug");
+    Ok(caught == hunts)
+}
+
+/// Prints the lines that begin with `prefix`, and counts them.
+fn print_lines(text: &str, prefix: &str) -> usize {
+    text.lines().filter(|line| line.starts_with(prefix)).inspect(|line| println!("{line}")).count()
+}
