@@ -10,10 +10,6 @@ use std::{
 };
 
 use sim::Trouble;
-use txn2pc::{
-    AckAt,
-    suite::{Limits, Other},
-};
 
 use crate::{
     day::{self, Done},
@@ -29,12 +25,6 @@ pub enum Hunter {
     Pair,
     /// A sharded store in the weather.
     Shards,
-    /// Every schedule of one transaction over two shards.
-    Votes,
-    /// The same with the shipped coordinator and resolver.
-    Schedules,
-    /// The same with a server that drives it as well.
-    TwoDrivers,
     /// A sharded store in the weather, with transactions.
     Trade,
     /// A table of locks beside the naive one.
@@ -52,7 +42,7 @@ pub enum Hunter {
 }
 
 /// Every planted bug and who should catch it.
-pub const BUGS: [(&str, Hunter); 57] = [
+pub const BUGS: [(&str, Hunter); 48] = [
     ("promise-not-saved", Hunter::Store),
     ("speak-before-sync", Hunter::Store),
     ("counts-own-vote-unsaved", Hunter::Store),
@@ -84,16 +74,7 @@ pub const BUGS: [(&str, Hunter); 57] = [
     ("serves-before-all-is-there", Hunter::Shards),
     ("skips-a-configuration", Hunter::Shards),
     ("retries-elsewhere-under-a-new-number", Hunter::Shards),
-    ("no-vote-not-recorded", Hunter::Votes),
-    ("fence-leaves-no-mark", Hunter::Votes),
-    ("floor-lets-late-prepares-in", Hunter::Votes),
-    ("tells-not-done-without-a-fence", Hunter::Votes),
-    ("expiry-drops-finished-records", Hunter::Votes),
-    ("forgets-before-expiry", Hunter::Votes),
     ("commits-before-the-last-vote", Hunter::Trade),
-    ("takes-absent-for-no", Hunter::Schedules),
-    ("aborts-alone-after-a-yes", Hunter::Schedules),
-    ("takes-forgotten-for-no", Hunter::TwoDrivers),
     ("is-over-before-it-is-settled", Hunter::Trade),
     ("reads-without-a-second-look", Hunter::Trade),
     ("lets-go-of-what-it-read", Hunter::Trade),
@@ -111,9 +92,6 @@ pub const BUGS: [(&str, Hunter); 57] = [
     ("stale-records-of-recycled-segment", Hunter::StaleRecords),
     ("no-directory-sync", Hunter::CrashImages),
 ];
-
-/// States of a transaction, many more than there are.
-const VOTES: usize = 5_000_000;
 
 /// Commands in the life of a table of locks.
 const COMMANDS: usize = 600;
@@ -134,13 +112,6 @@ pub fn hunt(hunter: Hunter, limit: Duration) -> Option<Caught> {
         Hunter::Store => days("the store in the weather", day::run, limit),
         Hunter::Pair => days("the pair in the weather", pb::day::run, limit),
         Hunter::Shards => days("the sharded store in the weather", shard::day::run, limit),
-        Hunter::Votes => {
-            once("every schedule of a transaction", || shardkv::suite::votes(VOTES).map(drop))
-        }
-        Hunter::Schedules => schedules("every schedule of a coordinator", 1, (Other::Resolver, 1)),
-        Hunter::TwoDrivers => {
-            schedules("every schedule of two coordinators", 0, (Other::Server, 1))
-        }
         Hunter::Trade => days("transactions in the weather", shard::day::trade, limit),
         Hunter::LockTable => lives("a lock table beside the naive one", limit, |seed| {
             lockmgr::suite::random(seed, COMMANDS).map(drop).map_err(|_| String::new())
@@ -188,12 +159,6 @@ fn once(who: &str, hunt: impl FnOnce() -> Result<(), String>) -> Option<Caught> 
         Err(panic) => day::words(&*panic),
     };
     Some(Caught { by: format!("{who}: {what}"), seeds: 1 })
-}
-
-/// Every schedule of one transaction, with so many losses and others.
-fn schedules(who: &str, losses: u32, others: (Other, u32)) -> Option<Caught> {
-    let limits = Limits { losses, deaths: 0, others };
-    once(who, || txn2pc::suite::schedules(AckAt::Votes, limits, VOTES).map(drop))
 }
 
 /// The name of an invariant without what is different from day to day.

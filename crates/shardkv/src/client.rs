@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use kvpaxos::{Expect, MAX_KEY, MAX_VALUE, Version};
-use net::{Addr, Network, Peers};
+use net::{Addr, Network};
 use paxosrsm::{ClientId, clerk, front};
 use protocol::{Gid, NodeId};
 use shardmaster::ShardMap;
@@ -96,16 +96,6 @@ impl Connections {
         &self.master
     }
 
-    /// Connections of their own to the same nodes, for another service that they have.
-    #[must_use]
-    pub fn beside<W: Send + Sync + 'static, Q: 'static>(
-        &self,
-        service: &str,
-        patience: fn(&Q) -> Duration,
-    ) -> Peers<W, Q> {
-        self.groups.beside(service, patience)
-    }
-
     /// The replicas of a group that may not be on any map yet.
     #[must_use]
     pub fn at(&self, gid: Gid, addrs: BTreeMap<NodeId, Addr>) -> front::Connections<Group> {
@@ -172,12 +162,6 @@ impl Client {
             renewed: Mutex::new(Instant::now()),
         };
         Self { shared: Arc::new(shared), budget: Duration::from_secs(5) }
-    }
-
-    /// The connections that it uses.
-    #[must_use]
-    pub fn connections(&self) -> &Connections {
-        &self.shared.connections
     }
 
     /// The map that it goes by, if it has needed one.

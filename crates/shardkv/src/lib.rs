@@ -46,8 +46,7 @@
 //! # Reading order
 //!
 //! [`noun`], [`command`], [`shard`], [`session`], [`votes`], [`plan`], [`core`](mod@core), [`image`],
-//! [`admission`], [`mover`], [`clerk`]; then the shell: [`service`], [`server`], [`client`]. [`suite`] is for whoever
-//! changes the rules of votes.
+//! [`admission`], [`mover`], [`clerk`]; then the shell: [`service`], [`server`], [`client`].
 
 pub mod noun;
 
@@ -76,8 +75,6 @@ pub mod service;
 pub mod server;
 
 pub mod client;
-
-pub mod suite;
 
 pub use clerk::Clerk;
 pub use client::{Client, Connections, Error};

@@ -84,11 +84,8 @@ impl<E: Engine> Node<E> {
         for (gid, ready) in ready {
             members.insert(gid, host.start(ready)?);
         }
-        let serving = host.serve(|server, doors: &Doors<E>| {
-            let server = front::mount::<E, Group>(server, doors, log);
-            let connections = Connections::of_node(others.clone(), master.clone());
-            resolver.mount(server, connections, seed ^ 0x405)
-        });
+        let serving =
+            host.serve(|server, doors: &Doors<E>| front::mount::<E, Group>(server, doors, log));
         let mut beside = Vec::with_capacity(2 * members.len());
         for (gid, member) in &mut members {
             let seed = seed ^ u64::from(gid.0);

@@ -21,7 +21,7 @@ use shardmaster::{Change, Master, Members, Scheme, Server};
 use txn2pc::{Body, Client, Op, Resolving, Txn};
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
+pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let network: Arc<dyn Network> = Arc::new(Memory::new());
     let address = |node: u16| BTreeMap::from([(NodeId(node), Addr::from(format!("node {node}")))]);
     let neighbours = |node: u16| {

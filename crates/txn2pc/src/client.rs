@@ -1,37 +1,37 @@
 //! The client: transactions that are tried until they are done or the time is up.
-
-mod asking;
-mod hosted;
+//!
+//! The large futures are boxed, so that their code is generated here and not in each calling crate.
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::BTreeSet,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use bytes::Bytes;
-use futures_util::{StreamExt, stream::FuturesUnordered};
+use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use protocol::Rng;
 use shardkv::{
-    Birth, Body, Connections, Failure, MAX_OPERATIONS, MAX_PARTICIPANTS, Op, Out, ShardId,
-    ShardMap, TxnId,
+    Answer, Birth, Body, Connections, Failure, MAX_OPERATIONS, MAX_PARTICIPANTS, Op, Out, Question,
+    Seen, ShardId, ShardMap, TxnId,
+    clerk::{Parcel, Said},
 };
 use tokio::{
     sync::{oneshot, watch},
     time::{Instant, sleep, sleep_until, timeout_at},
 };
 
-use crate::{AckAt, Coordinator, Driven, Outcome, Receipt, server::carry};
-use hosted::Hosts;
+use crate::{
+    AckAt, Coordinator, Driven, Look, Outcome, Receipt, Resolver, Ruling, Snapshot, server::carry,
+};
 
 /// A transaction has at most so many bytes, over all groups.
 pub const MAX_BYTES: usize = 2 << 20;
 /// How long after its time is up a transaction may take to be stopped.
 const STOPPING: Duration = Duration::from_secs(1);
 /// How long to wait before the next attempt, at first and at most.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(64));
-/// Transactions whose client has only a receipt, and that the shards remember for it, at most.
-const MAX_OWED: usize = 64;
+pub(crate) const BACKOFF: (Duration, Duration) =
+    (Duration::from_millis(1), Duration::from_millis(64));
 /// How long [`Client::quiet`] waits at most.
 const QUIET: Duration = Duration::from_secs(5);
 
@@ -80,26 +80,23 @@ pub struct Client {
     pub budget: Duration,
     /// When it is acknowledged.
     pub ack_at: AckAt,
-    /// Whether a server beside the data is asked to coordinate. That costs a client next door one more
-    /// way, and saves others many: one that is far away, or one that cannot reach every group. If no
-    /// server does it, the client does it himself.
-    pub hosted: bool,
 }
 
 struct Shared {
     rng: Mutex<Rng>,
     /// How many transactions are being brought to their end.
     busy: watch::Sender<usize>,
-    /// Transactions of which nobody knows how they ended, who may ask; and whether each is over. Their
-    /// numbers stay open.
-    owed: Mutex<VecDeque<(TxnId, bool)>>,
     /// The latest birth that was given.
     latest: Mutex<u64>,
-    hosts: Hosts,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Starts a task. All tasks have one type, so that tokio's task code is generated once.
+pub(crate) fn spawn(task: BoxFuture<'static, ()>) {
+    tokio::spawn(task);
 }
 
 impl Client {
@@ -115,12 +112,10 @@ impl Client {
         let shared = Shared {
             rng: Mutex::new(Rng::new(seed ^ 0x7C0)),
             busy: watch::Sender::new(0),
-            owed: Mutex::default(),
             latest: Mutex::default(),
-            hosts: Hosts::new(store.connections()),
         };
         let budget = store.budget;
-        Self { store, shared: Arc::new(shared), budget, ack_at: AckAt::default(), hosted: false }
+        Self { store, shared: Arc::new(shared), budget, ack_at: AckAt::default() }
     }
 
     /// For single operations, by the same client.
@@ -150,27 +145,34 @@ impl Client {
     }
 
     /// The same for one that was born earlier.
-    async fn txn_of(&self, birth: Birth, body: Body) -> Result<Vec<Out>, Error> {
-        let deadline = Instant::now() + self.budget;
-        let mut pause = BACKOFF.0;
-        loop {
-            match self.attempt(body.clone(), birth, deadline, None).await {
-                Err(Error::Aborted(Failure::Conflict(_) | Failure::Stopped)) => {
-                    if Instant::now() + pause >= deadline {
-                        return Err(Error::Contended);
+    fn txn_of(&self, birth: Birth, body: Body) -> BoxFuture<'_, Result<Vec<Out>, Error>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + self.budget;
+            let mut pause = BACKOFF.0;
+            loop {
+                match self.attempt(body.clone(), birth, deadline, None).await {
+                    Err(Error::Aborted(Failure::Conflict(_) | Failure::Stopped)) => {
+                        self.back_off(&mut pause, deadline).await?;
                     }
-                    self.rest(&mut pause).await;
+                    ended => return ended,
                 }
-                ended => return ended,
             }
-        }
+        })
     }
 
-    /// A pause of random length, longer each time.
-    pub(crate) async fn rest(&self, pause: &mut Duration) {
+    /// Waits for a random time that grows with each call. Fails if `deadline` leaves no room for it.
+    pub(crate) async fn back_off(
+        &self,
+        pause: &mut Duration,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        if Instant::now() + *pause >= deadline {
+            return Err(Error::Contended);
+        }
         let length = lock(&self.shared.rng).between(Duration::ZERO, *pause);
         *pause = (*pause * 2).min(BACKOFF.1);
         sleep(length).await;
+        Ok(())
     }
 
     /// One attempt, under its own number or this one.
@@ -179,14 +181,13 @@ impl Client {
         body: Body,
         birth: Birth,
         deadline: Instant,
-        id: Option<TxnId>,
+        mut id: Option<TxnId>,
     ) -> Result<Vec<Out>, Error> {
         let sizes = body.conds.len() + body.ops.len();
         if !(1..=MAX_OPERATIONS).contains(&sizes) || size(&body) > MAX_BYTES {
             id.into_iter().for_each(|id| self.store.close(id));
             return Err(Error::TooLarge);
         }
-        let mut id = id;
         loop {
             let named = match id.take() {
                 Some(id) if !self.store.is_stale() => id,
@@ -205,16 +206,7 @@ impl Client {
             let receipt = Receipt { id: named, participants };
             let (tell, told) = oneshot::channel();
             self.shared.busy.send_modify(|busy| *busy += 1);
-            let driven = self.clone();
-            tokio::spawn(async move {
-                if driven.hosted {
-                    driven.leave_to_hosts(coordinator, deadline, tell).await;
-                } else {
-                    let tell = |outcome| drop(tell.send(outcome));
-                    driven.drive(coordinator, deadline, tell).await;
-                }
-                driven.settled(named);
-            });
+            spawn(Box::pin(self.clone().drive(coordinator, deadline, tell)));
             return match timeout_at(deadline + STOPPING, told).await {
                 Ok(Ok(Outcome::Committed(outs))) => Ok(outs),
                 Ok(Ok(Outcome::Aborted(Failure::TooLarge))) => Err(Error::TooLarge),
@@ -227,10 +219,7 @@ impl Client {
                     self.store.rename(named.client).await?;
                     continue;
                 }
-                _ => {
-                    self.owe(named);
-                    Err(Error::Unknown(receipt))
-                }
+                _ => Err(Error::Unknown(receipt)),
             };
         }
     }
@@ -252,33 +241,28 @@ impl Client {
         Ok(count <= MAX_OPERATIONS && shards.len() <= MAX_PARTICIPANTS)
     }
 
-    pub(crate) async fn shard_of(&self, key: &[u8]) -> Result<ShardId, Error> {
-        Ok(self.map().await?.shard_of(key))
-    }
-
     /// Brings a transaction to its end, whoever still waits for it.
-    pub(crate) async fn drive(
-        &self,
+    async fn drive(
+        self,
         mut coordinator: Coordinator,
         deadline: Instant,
-        tell: impl FnOnce(Outcome),
+        tell: oneshot::Sender<Outcome>,
     ) {
         let (id, store) = (coordinator.id(), &self.store);
         let sort = |shards: &[ShardId]| store.sorted(shards);
         let mut under_way = FuturesUnordered::new();
-        let (mut hurried, mut tell) = (false, Some(tell));
+        let (mut hurried, mut in_time, mut tell) = (false, false, Some(tell));
         let mut errands = coordinator.begin(&sort);
         loop {
-            for errand in errands {
-                under_way.push(carry(store, errand));
-            }
+            under_way.extend(errands.into_iter().map(|errand| carry(store, errand)));
             if let Some(outcome) = coordinator.outcome()
                 && let Some(tell) = tell.take()
             {
-                tell(outcome.clone());
+                let _ = tell.send(outcome.clone());
+                in_time = Instant::now() < deadline + STOPPING;
             }
             if coordinator.is_over() {
-                return;
+                break;
             }
             errands = tokio::select! {
                 Some((no, heard)) = under_way.next() => coordinator.heard(no, heard, &sort),
@@ -286,35 +270,18 @@ impl Client {
                     hurried = true;
                     // As long as this is not over, nothing is forgotten that was done later under the
                     // same name, and there is only so much room for that.
-                    let (store, client) = (store.clone(), id.client);
-                    tokio::spawn(async move { store.rename(client).await });
+                    let store = store.clone();
+                    spawn(Box::pin(async move { drop(store.rename(id.client).await) }));
                     coordinator.hurry(&sort)
                 }
             };
         }
-    }
-
-    /// Every shard has settled a transaction.
-    fn settled(&self, id: TxnId) {
-        let mut owed = lock(&self.shared.owed);
-        match owed.iter_mut().find(|(owed, _)| *owed == id) {
-            Some((_, over)) => *over = true,
-            None => self.store.close(id),
+        // A caller that got `Unknown` may ask later. Its number stays open, so that the shards keep
+        // the outcome until the client's old name expires.
+        if in_time {
+            store.close(id);
         }
-        drop(owed);
         self.shared.busy.send_modify(|busy| *busy -= 1);
-    }
-
-    /// Its client may ask how it ended, and the shards must know. A number is closed only when it is over
-    /// everywhere: one that has forgotten it must not be asked by one that has not heard.
-    fn owe(&self, id: TxnId) {
-        let mut owed = lock(&self.shared.owed);
-        owed.push_back((id, false));
-        if owed.len() > MAX_OWED
-            && let Some((oldest, true)) = owed.pop_front()
-        {
-            self.store.close(oldest);
-        }
     }
 
     /// Waits until everything that was begun is over in every shard, or for five seconds: whoever ends
@@ -324,10 +291,125 @@ impl Client {
         // If a group cannot be reached, the others see to what is left.
         let _ = tokio::time::timeout(QUIET, busy.wait_for(|busy| *busy == 0)).await;
     }
+
+    /// The values of these keys, in their order, all as of one moment during the call, wherever they are.
+    /// While others write them it is looked at like a transaction; if they are in too many shards for
+    /// one, it is looked at again and again.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub fn get_many(&self, keys: Vec<Bytes>) -> BoxFuture<'_, Result<Vec<Seen>, Error>> {
+        Box::pin(async move {
+            if keys.is_empty() {
+                return Ok(Vec::new());
+            }
+            if keys.len() > MAX_OPERATIONS {
+                return Err(Error::TooLarge);
+            }
+            let (birth, deadline) = (self.birth(), Instant::now() + self.budget);
+            let (mut pause, wide) = (BACKOFF.0, !self.takes(keys.iter()).await?);
+            let mut looked = self.look(Snapshot::new(keys.clone(), &self.map().await?)).await;
+            while wide && looked == Look::Restless {
+                self.back_off(&mut pause, deadline).await?;
+                looked = self.look(Snapshot::new(keys.clone(), &self.map().await?)).await;
+            }
+            match looked {
+                Look::Seen(seen) => Ok(seen),
+                Look::TooMuch => Err(Error::Store(shardkv::Error::TooMuch)),
+                Look::Nothing => Err(Error::Store(shardkv::Error::Unreachable(String::new()))),
+                Look::Restless => {
+                    let ops = keys.into_iter().map(|key| (key, Op::Get)).collect();
+                    let outs = self.txn_of(birth, Body { conds: Vec::new(), ops }).await?;
+                    let seen = outs.into_iter().filter_map(|out| match out {
+                        Out::Seen(seen) => Some(seen),
+                        _ => None,
+                    });
+                    Ok(seen.collect())
+                }
+            }
+        })
+    }
+
+    pub(crate) async fn look(&self, mut snapshot: Snapshot) -> Look {
+        self.go(&mut snapshot).await;
+        snapshot.look().cloned().unwrap_or(Look::Nothing)
+    }
+
+    /// Goes for everything that somebody wants, until there is nothing left.
+    async fn go(&self, driven: &mut (dyn Driven + Send)) {
+        let sort = |shards: &[ShardId]| self.store.sorted(shards);
+        let mut under_way = FuturesUnordered::new();
+        let mut errands = driven.begin(&sort);
+        while !driven.is_over() {
+            under_way.extend(errands.into_iter().map(|errand| carry(&self.store, errand)));
+            let Some((no, heard)) = under_way.next().await else { return };
+            errands = driven.heard(no, heard, &sort);
+        }
+    }
+
+    /// How a transaction ended, if it has. `None`: no shard knows it: it was never prepared, and may
+    /// still be, or everybody has forgotten it.
+    ///
+    /// # Errors
+    ///
+    /// If a group cannot be reached.
+    pub async fn status(&self, receipt: &Receipt) -> Result<Option<Ruling>, Error> {
+        self.ask(receipt, false).await
+    }
+
+    /// The same, and it is brought to its end: where it is not prepared, it never will be.
+    ///
+    /// # Errors
+    ///
+    /// If a group cannot be reached.
+    pub async fn resolve(&self, receipt: &Receipt) -> Result<Option<Ruling>, Error> {
+        self.ask(receipt, true).await
+    }
+
+    fn ask<'a>(
+        &'a self,
+        receipt: &'a Receipt,
+        fence: bool,
+    ) -> BoxFuture<'a, Result<Option<Ruling>, Error>> {
+        Box::pin(async move {
+            // Whoever says himself which shards have a say in it may err.
+            let said = Some(&receipt.participants).filter(|said| !said.is_empty()).cloned();
+            let participants = match self.find(receipt.id).await {
+                Ok(found) => found.or(said),
+                Err(error) => Some(said.ok_or(error)?),
+            };
+            let Some(participants) = participants else { return Ok(None) };
+            let shards = self.map().await?.places.len();
+            if participants.iter().any(|shard| usize::from(shard.0) >= shards) {
+                return Ok(None);
+            }
+            let mut resolver = Resolver::new(receipt.id, participants, fence);
+            let patience = tokio::time::timeout(self.budget, self.go(&mut resolver));
+            let _ = patience.await; // It may know already, and not have told everybody.
+            Ok(Some(resolver.ruling().unwrap_or(Ruling::Open)))
+        })
+    }
+
+    /// The shards of a transaction, if any group knows it.
+    async fn find(&self, id: TxnId) -> Result<Option<Vec<ShardId>>, Error> {
+        let groups = self.store.newest_map().await?.groups.into_keys();
+        let ask = |gid| self.store.bring(Parcel::AskGroup(gid, Question::Find(id)));
+        let mut asked: FuturesUnordered<_> = groups.map(ask).collect();
+        let mut silent = None;
+        while let Some(said) = asked.next().await {
+            match said {
+                Ok(Said::Answer(Answer::Found(Some(shards)))) => return Ok(Some(shards)),
+                Ok(_) => {}
+                Err(error) => silent = Some(error),
+            }
+        }
+        silent.map_or(Ok(None), |error| Err(error.into()))
+    }
 }
 
 /// What a transaction says, in bytes.
-pub(crate) fn size(body: &Body) -> usize {
+fn size(body: &Body) -> usize {
     let ops = body.ops.iter().map(|(key, op)| match op {
         Op::Put(value) | Op::Append(value) => key.len() + value.len(),
         _ => key.len(),

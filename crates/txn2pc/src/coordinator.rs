@@ -17,7 +17,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use protocol::planted;
 use shardkv::{
-    Birth, Body, Command, Failure, Out, RequestNo, Response, ShardId, ShardMap, TxnId,
+    Birth, Body, Command, Failure, Out, Response, ShardId, ShardMap, TxnId,
     clerk::{Parcel, Said},
     session::Told,
     votes::Vote,
@@ -26,38 +26,20 @@ use shardkv::{
 use crate::{
     AckAt, Errand, ErrandNo, Heard, Outcome, Resolver, Ruling,
     noun::{Driven, Open, Sort},
-    service::Order,
-    settling::Settling,
 };
 
 #[derive(Clone, Debug)]
 enum Purpose {
     Exec,
     Prepare(Vec<ShardId>),
-    Settle(Vec<ShardId>),
     /// Which resolver's, and what it calls the errand.
     Resolve(u32, ErrandNo),
-}
-
-/// How far it is.
-#[derive(Clone, Debug)]
-enum Stage {
-    /// It asks.
-    Asking,
-    /// Somebody did not answer, or could not: the votes are looked at one by one.
-    Resolving(Box<Resolver>),
-    /// It tells everybody what was decided.
-    Settling(Settling),
-    /// There is nothing left to do.
-    Over,
 }
 
 /// See the module.
 #[derive(Clone, Debug)]
 pub struct Coordinator {
     id: TxnId,
-    /// Its client will not ask about anything below.
-    floor: RequestNo,
     birth: Birth,
     ack_at: AckAt,
     body: Body,
@@ -69,18 +51,15 @@ pub struct Coordinator {
     open: Open<Purpose>,
     /// Resolvers so far: a late answer to one is none to the next.
     resolvers: u32,
-    stage: Stage,
+    /// Distributes the decision. If a vote is missing, it first finds the decision out.
+    resolver: Option<Resolver>,
     outcome: Option<Outcome>,
     /// Some group does not take its part.
     too_large: bool,
     /// Some shard says that the client is gone for ever.
     nameless: bool,
-    /// Somebody else may have begun it, or ended it.
-    shared: bool,
     /// Some shard has forgotten what its operations were told.
     forgotten: bool,
-    /// Whether the outcome may be told.
-    told: bool,
 }
 
 impl Coordinator {
@@ -94,7 +73,6 @@ impl Coordinator {
         participants.dedup();
         Self {
             id,
-            floor: id.seq,
             birth,
             ack_at,
             body,
@@ -103,35 +81,12 @@ impl Coordinator {
             votes: BTreeMap::new(),
             open: Open::default(),
             resolvers: 0,
-            stage: Stage::Asking,
+            resolver: None,
             outcome: None,
             too_large: false,
             nameless: false,
-            shared: false,
             forgotten: false,
-            told: false,
         }
-    }
-
-    /// The same for somebody else's client.
-    #[must_use]
-    pub fn of_order(order: Order, map: &ShardMap) -> Self {
-        let Order { id, floor, birth, body, ack_at, shared } = order;
-        Self { floor, shared, ..Self::new(id, birth, body, map, ack_at) }
-    }
-
-    /// The same transaction as an order for somebody else, whose client may still ask about requests from
-    /// `floor` on.
-    #[must_use]
-    pub fn order(&self, floor: RequestNo) -> Order {
-        let Self { id, birth, ack_at, shared, .. } = *self;
-        Order { id, floor, birth, body: self.body.clone(), ack_at, shared }
-    }
-
-    /// From now on somebody else may be at it as well: that its client is gone for ever does not mean any
-    /// more that nothing was done.
-    pub fn share(&mut self) {
-        self.shared = true;
     }
 
     /// Which transaction.
@@ -149,25 +104,18 @@ impl Coordinator {
     /// How it ended, once its client may be told.
     #[must_use]
     pub fn outcome(&self) -> Option<&Outcome> {
-        self.outcome.as_ref().filter(|_| self.told)
-    }
-
-    /// Begins. If one group has all of it, that one does it at once.
-    pub fn begin(&mut self, sort: Sort<'_>) -> Vec<Errand> {
-        if sort(&self.participants).len() > 1 {
-            return self.prepare(&self.participants.clone(), sort);
-        }
-        let (id, floor, body) = (self.id, self.floor, self.body.clone());
-        let parcel = Parcel::Tell(self.participants.clone(), Command::Exec { id, floor, body });
-        vec![self.open.go(Purpose::Exec, Duration::ZERO, parcel)]
+        self.outcome
+            .as_ref()
+            .filter(|_| !self.resolver.as_ref().is_some_and(Resolver::is_home_pending))
     }
 
     /// It has taken too long: where it is not prepared yet, it never will be.
     pub fn hurry(&mut self, sort: Sort<'_>) -> Vec<Errand> {
-        match self.stage {
-            Stage::Asking => self.resolve(sort),
-            _ => Vec::new(),
-        }
+        if self.is_voting() { self.resolve(sort) } else { Vec::new() }
+    }
+
+    fn is_voting(&self) -> bool {
+        self.resolver.is_none() && self.outcome.is_none()
     }
 
     /// What of it is in these shards.
@@ -187,7 +135,7 @@ impl Coordinator {
         for part in sort(shards) {
             let command = Command::Prepare {
                 id: self.id,
-                floor: self.floor,
+                floor: self.id.seq,
                 body: self.part(&part),
                 participants: self.participants.clone(),
                 birth: self.birth,
@@ -198,32 +146,17 @@ impl Coordinator {
         errands
     }
 
-    fn end(&mut self, outcome: Outcome) {
-        self.outcome = Some(outcome);
-        self.told = true;
-        self.stage = Stage::Over;
-    }
-
     fn executed(&mut self, heard: Heard, sort: Sort<'_>) -> Vec<Errand> {
-        match heard {
-            Heard::Said(Said::Response(Response::Told(Told::Done(outs)))) => {
-                self.end(Outcome::Committed(outs));
-            }
-            // One of its shards has said no to somebody else, and the others may not have heard.
-            Heard::Said(Said::Response(Response::Told(Told::Failed(failure)))) if self.shared => {
-                self.outcome = Some(Outcome::Aborted(failure));
-                return self.settle(false, sort);
-            }
-            Heard::Said(Said::Response(Response::Told(Told::Failed(failure)))) => {
-                self.end(Outcome::Aborted(failure));
-            }
-            Heard::Said(Said::Response(Response::Expired)) if !self.shared => {
-                self.end(Outcome::Nameless);
-            }
+        self.outcome = Some(match heard {
+            Heard::Said(Said::Response(Response::Told(told))) => match told {
+                Told::Done(outs) => Outcome::Committed(outs),
+                Told::Failed(failure) => Outcome::Aborted(failure),
+            },
+            Heard::Said(Said::Response(Response::Expired)) => Outcome::Nameless,
             // It may have been done before its shards went different ways: then they remember it.
             Heard::Spread => return self.prepare(&self.participants.clone(), sort),
             _ => return self.resolve(sort),
-        }
+        });
         Vec::new()
     }
 
@@ -240,14 +173,10 @@ impl Coordinator {
         for (shard, vote) in votes {
             match vote {
                 Vote::Yes(outs) | Vote::Done(outs) => drop(self.votes.insert(shard, outs)),
-                Vote::No(failure) => {
-                    self.outcome = Some(Outcome::Aborted(failure));
-                    return self.settle(false, sort);
-                }
+                Vote::No(failure) => return self.decide(Outcome::Aborted(failure), sort),
                 Vote::Elsewhere => moved.push(shard),
-                Vote::Over if planted::is("takes-forgotten-for-no") => {
-                    self.outcome = Some(Outcome::Aborted(Failure::Stopped));
-                    return self.settle(false, sort);
+                Vote::Expired if planted::is("takes-forgotten-for-no") => {
+                    return self.decide(Outcome::Aborted(Failure::Stopped), sort);
                 }
                 Vote::Expired => (lost, self.nameless) = (true, true),
                 Vote::Over => lost = true,
@@ -262,8 +191,7 @@ impl Coordinator {
         }
         let all = self.votes.len() == self.participants.len();
         if all || planted::is("commits-before-the-last-vote") {
-            self.outcome = Some(Outcome::Committed(self.outs()));
-            return self.settle(true, sort);
+            return self.decide(Outcome::Committed(self.outs()), sort);
         }
         Vec::new()
     }
@@ -277,60 +205,29 @@ impl Coordinator {
         places.iter().filter_map(next).collect()
     }
 
-    /// All shards have voted yes, or one has said no.
-    fn settle(&mut self, done: bool, sort: Sort<'_>) -> Vec<Errand> {
-        let mut settling = Settling::new(self.id, done, &self.participants);
-        // That nothing happened is written down already.
-        self.told = !done || self.ack_at == AckAt::Votes;
-        let open = (&mut self.open, Purpose::Settle as fn(Vec<ShardId>) -> Purpose);
-        let errands = match self.participants.first() {
-            Some(home) if done && self.ack_at == AckAt::HomeSettled => {
-                settling.tell(&[*home], Duration::ZERO, open, sort)
-            }
-            _ => settling.begin(open, sort),
-        };
-        self.stage = Stage::Settling(settling);
-        errands
-    }
-
-    fn settled(&mut self, shards: Vec<ShardId>, heard: Heard, sort: Sort<'_>) -> Vec<Errand> {
-        let Stage::Settling(settling) = &mut self.stage else { return Vec::new() };
-        let wrap = Purpose::Settle as fn(Vec<ShardId>) -> Purpose;
-        let mut errands = settling.heard(shards, heard, (&mut self.open, wrap), sort);
-        if !self.told && settling.is_home_settled() && self.ack_at == AckAt::HomeSettled {
-            self.told = true;
-            errands.extend(settling.begin((&mut self.open, wrap), sort));
-        }
-        if settling.is_over() {
-            self.told = true;
-            self.stage = Stage::Over;
-        }
-        errands
+    /// All shards have voted yes, or one has voted no.
+    fn decide(&mut self, outcome: Outcome, sort: Sort<'_>) -> Vec<Errand> {
+        let done = matches!(outcome, Outcome::Committed(_));
+        self.outcome = Some(outcome);
+        // An abort is in a log already.
+        let home_first = done && self.ack_at == AckAt::HomeSettled;
+        self.start(Resolver::decided(self.id, self.participants.clone(), done, home_first), sort)
     }
 
     /// Somebody did not answer. Everybody is asked what he knows, and who knows nothing will never
     /// prepare it.
     fn resolve(&mut self, sort: Sort<'_>) -> Vec<Errand> {
-        if !matches!(self.stage, Stage::Asking) {
-            return Vec::new();
-        }
-        let mut resolver = Resolver::new(self.id, self.participants.clone(), true);
-        let errands = resolver.begin(sort);
-        self.resolvers += 1;
-        self.stage = Stage::Resolving(Box::new(resolver));
-        self.pass_on(errands)
+        self.start(Resolver::new(self.id, self.participants.clone(), true), sort)
     }
 
-    /// A resolver's errands are this one's.
-    fn pass_on(&mut self, errands: Vec<Errand>) -> Vec<Errand> {
-        let ours = errands.into_iter().map(|Errand { no, after, parcel }| {
-            self.open.go(Purpose::Resolve(self.resolvers, no), after, parcel)
-        });
-        ours.collect()
+    fn start(&mut self, resolver: Resolver, sort: Sort<'_>) -> Vec<Errand> {
+        self.resolvers += 1;
+        let errands = self.resolver.insert(resolver).begin(sort);
+        self.open.nest(errands, |no| Purpose::Resolve(self.resolvers, no))
     }
 
     fn resolved(&mut self, no: ErrandNo, heard: Heard, sort: Sort<'_>) -> Vec<Errand> {
-        let Stage::Resolving(resolver) = &mut self.stage else { return Vec::new() };
+        let Some(resolver) = &mut self.resolver else { return Vec::new() };
         let errands = resolver.heard(no, heard, sort);
         let (ruling, over) = (resolver.ruling(), resolver.is_over());
         if self.outcome.is_none() {
@@ -338,6 +235,7 @@ impl Coordinator {
                 Some(Ruling::Done) if self.votes.len() == self.participants.len() => {
                     Some(Outcome::Committed(self.outs()))
                 }
+                Some(Ruling::Done) if over && self.forgotten => Some(Outcome::Forgotten),
                 Some(Ruling::NotDone) if self.nameless => Some(Outcome::Nameless),
                 Some(Ruling::NotDone) if self.too_large => {
                     Some(Outcome::Aborted(Failure::TooLarge))
@@ -346,56 +244,51 @@ impl Coordinator {
                 Some(Ruling::Forgotten) => Some(Outcome::Forgotten),
                 _ => None,
             };
-            self.told = self.outcome.is_some();
         }
-        let errands = self.pass_on(errands);
         if !over {
-            return errands;
+            return self.open.nest(errands, |no| Purpose::Resolve(self.resolvers, no));
         }
+        self.resolver = None;
         match ruling {
+            _ if self.outcome.is_some() => Vec::new(),
             // It is committed, and what some operations were told got lost: the shards know it still.
-            Some(Ruling::Done) if self.outcome.is_none() && self.forgotten => {
-                self.end(Outcome::Forgotten);
-                errands
-            }
-            Some(Ruling::Done) if self.outcome.is_none() => {
-                self.stage = Stage::Asking;
-                let missing = |shard: &&ShardId| !self.votes.contains_key(shard);
-                let missing: Vec<_> = self.participants.iter().filter(missing).copied().collect();
+            Some(Ruling::Done) => {
+                let mut missing = self.participants.clone();
+                missing.retain(|shard| !self.votes.contains_key(shard));
                 self.prepare(&missing, sort)
             }
-            // Somebody still does not answer. It goes on for as long as anybody drives it.
-            Some(Ruling::Open) | None => {
-                self.stage = Stage::Asking;
-                self.resolve(sort)
-            }
-            _ => {
-                self.stage = Stage::Over;
-                errands
-            }
+            // A participant still does not answer.
+            _ => self.resolve(sort),
         }
     }
 }
 
 impl Driven for Coordinator {
+    /// Begins. If one group has all of it, that one does it at once.
+    fn begin(&mut self, sort: Sort<'_>) -> Vec<Errand> {
+        if sort(&self.participants).len() > 1 {
+            return self.prepare(&self.participants.clone(), sort);
+        }
+        let (id, floor, body) = (self.id, self.id.seq, self.body.clone());
+        let parcel = Parcel::Tell(self.participants.clone(), Command::Exec { id, floor, body });
+        vec![self.open.go(Purpose::Exec, Duration::ZERO, parcel)]
+    }
+
     fn heard(&mut self, no: ErrandNo, heard: Heard, sort: Sort<'_>) -> Vec<Errand> {
-        self.too_large |= heard == Heard::TooLarge;
+        self.too_large |= matches!(heard, Heard::TooLarge);
         match self.open.take(no) {
             Some(Purpose::Resolve(which, no)) if which == self.resolvers => {
                 self.resolved(no, heard, sort)
             }
-            Some(Purpose::Settle(shards)) => self.settled(shards, heard, sort),
+            Some(Purpose::Exec) if self.is_voting() => self.executed(heard, sort),
+            Some(Purpose::Prepare(shards)) if self.is_voting() => self.voted(shards, heard, sort),
             // What comes after the decision changes nothing.
-            Some(Purpose::Resolve(..)) => Vec::new(),
-            Some(_) if !matches!(self.stage, Stage::Asking) => Vec::new(),
-            Some(Purpose::Exec) => self.executed(heard, sort),
-            Some(Purpose::Prepare(shards)) => self.voted(shards, heard, sort),
-            None => Vec::new(),
+            _ => Vec::new(),
         }
     }
 
     fn is_over(&self) -> bool {
-        let early = self.told && planted::is("is-over-before-it-is-settled");
-        early || matches!(self.stage, Stage::Over)
+        let settled = self.resolver.is_none() || planted::is("is-over-before-it-is-settled");
+        settled && self.outcome().is_some()
     }
 }

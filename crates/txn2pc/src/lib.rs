@@ -47,7 +47,7 @@
 //! # Reading order
 //!
 //! [`noun`], [`coordinator`], [`resolver`], [`snapshot`], [`warden`]; then the shell:
-//! [`service`], [`server`], [`client`], and [`session`] for transactions that go step by step. [`suite`] is the proof. [`locks`]
+//! [`server`], [`client`], and [`session`] for transactions that go step by step. [`locks`]
 //! stands beside all that: the table of locks in a replicated log, a lock service that survives its leader.
 
 pub mod noun;
@@ -56,23 +56,17 @@ pub mod coordinator;
 
 pub mod resolver;
 
-mod settling;
-
 pub mod snapshot;
 
 pub mod warden;
 
 pub mod locks;
 
-pub mod service;
-
 pub mod server;
 
 pub mod client;
 
 pub mod session;
-
-pub mod suite;
 
 pub use client::{Client, Error};
 pub use coordinator::Coordinator;

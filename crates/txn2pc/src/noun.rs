@@ -2,14 +2,13 @@
 
 use std::{fmt, str::FromStr, time::Duration};
 
-use serde::{Deserialize, Serialize};
 use shardkv::{
     ClientId, Failure, Out, RequestNo, ShardId, TxnId,
     clerk::{Parcel, Said},
 };
 
 /// How a transaction ended.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// All of it happened at one moment. What its operations were told, in their order.
     Committed(Vec<Out>),
@@ -23,7 +22,7 @@ pub enum Outcome {
 
 /// When a client is told that its transaction over several groups is committed. It is so from the
 /// last vote on, whatever is chosen here.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AckAt {
     /// As soon as every shard has voted yes: after one round of consensus (Gray and Lamport,
     /// *Consensus on Transaction Commit*, 2004, section 4).
@@ -32,13 +31,11 @@ pub enum AckAt {
     /// When the first of its shards has written down that it is committed: two rounds, as in
     /// two-phase commit with a logged decision (Gray, *Notes on Data Base Operating Systems*, 1978).
     HomeSettled,
-    /// When every shard has done what was decided: whoever reads next waits for nothing.
-    AllSettled,
 }
 
 /// Under which name to ask how a transaction ended: `17.4@3,77` is the fourth request of client 17, and
 /// touches the shards 3 and 77. Without shards those who know it are looked for.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receipt {
     /// Which.
     pub id: TxnId,
@@ -82,7 +79,7 @@ impl FromStr for Receipt {
 }
 
 /// What is known of a transaction by whoever asks the shards.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ruling {
     /// It is committed.
     Done,
@@ -95,7 +92,7 @@ pub enum Ruling {
 }
 
 /// Names an errand until it is heard of.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ErrandNo(pub u64);
 
 /// Something to be brought to whoever has its shards.
@@ -127,6 +124,9 @@ pub type Sort<'a> = &'a dyn Fn(&[ShardId]) -> Vec<Vec<ShardId>>;
 
 /// Whoever sends errands, and hears what came of them. It keeps no time: pauses are in the errands.
 pub trait Driven {
+    /// Returns the first requests to send.
+    fn begin(&mut self, sort: Sort<'_>) -> Vec<Errand>;
+
     /// An errand has come to its end. What to go for next.
     fn heard(&mut self, no: ErrandNo, heard: Heard, sort: Sort<'_>) -> Vec<Errand>;
 
@@ -159,8 +159,13 @@ impl<P> Open<P> {
         self.purposes.remove(&no)
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.purposes.is_empty()
+    /// Renumbers the requests of a nested driver. `purpose` keeps each one's original number.
+    pub(crate) fn nest(
+        &mut self,
+        errands: Vec<Errand>,
+        purpose: impl Fn(ErrandNo) -> P,
+    ) -> Vec<Errand> {
+        errands.into_iter().map(|it| self.go(purpose(it.no), it.after, it.parcel)).collect()
     }
 
     pub(crate) fn any(&self, wanted: impl Fn(&P) -> bool) -> bool {

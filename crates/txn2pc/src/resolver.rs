@@ -27,8 +27,10 @@ use shardkv::{
 use crate::{
     Errand, ErrandNo, Heard, Ruling,
     noun::{Driven, Open, Sort},
-    settling::{PAUSE, Settling},
 };
+
+/// The pause before a request that had no effect is sent again.
+const PAUSE: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Debug)]
 enum Purpose {
@@ -52,7 +54,8 @@ pub struct Resolver {
     /// Its client is gone for ever, and nobody needs to remember it.
     forget: bool,
     ruling: Option<Ruling>,
-    settling: Option<Settling>,
+    /// Only the first participant is sent the decision until it has logged it.
+    is_home_pending: bool,
     open: Open<Purpose>,
 }
 
@@ -69,7 +72,7 @@ impl Resolver {
             asked_again: false,
             forget: false,
             ruling: None,
-            settling: None,
+            is_home_pending: false,
             open: Open::default(),
         }
     }
@@ -78,9 +81,18 @@ impl Resolver {
     /// is gone for ever.
     #[must_use]
     pub fn farewell(settle: Settle) -> Self {
-        let ruling = if settle.done { Ruling::Done } else { Ruling::NotDone };
-        let new = Self::new(settle.id, settle.participants, false);
-        Self { ruling: Some(ruling), forget: true, ..new }
+        Self { forget: true, ..Self::decided(settle.id, settle.participants, settle.done, false) }
+    }
+
+    /// Creates a resolver that only distributes a known decision. With `home_first`, the first
+    /// participant logs it before the others receive it.
+    pub(crate) fn decided(id: TxnId, shards: Vec<ShardId>, done: bool, home_first: bool) -> Self {
+        let ruling = Some(if done { Ruling::Done } else { Ruling::NotDone });
+        Self { ruling, is_home_pending: home_first, ..Self::new(id, shards, false) }
+    }
+
+    pub(crate) fn is_home_pending(&self) -> bool {
+        self.is_home_pending
     }
 
     /// What it has found out, if it has.
@@ -90,17 +102,8 @@ impl Resolver {
     }
 
     /// Whether its client is gone for ever, and everybody is to forget it.
-    #[must_use]
-    pub fn is_farewell(&self) -> bool {
+    pub(crate) fn is_farewell(&self) -> bool {
         self.forget
-    }
-
-    /// Begins.
-    pub fn begin(&mut self, sort: Sort<'_>) -> Vec<Errand> {
-        match self.ruling {
-            Some(ruling) => self.rule(ruling, sort),
-            None => self.look(&self.participants.clone()),
-        }
     }
 
     fn look(&mut self, shards: &[ShardId]) -> Vec<Errand> {
@@ -186,22 +189,44 @@ impl Resolver {
 
     fn rule(&mut self, ruling: Ruling, sort: Sort<'_>) -> Vec<Errand> {
         self.ruling = Some(ruling);
-        let done = match ruling {
-            Ruling::Done => true,
-            Ruling::NotDone => false,
-            Ruling::Open | Ruling::Forgotten => return Vec::new(),
-        };
-        let mut settling = Settling::new(self.id, done, &self.participants);
-        let errands = settling.begin((&mut self.open, Purpose::Settle), sort);
-        self.settling = Some(settling);
-        errands
+        if matches!(ruling, Ruling::Open | Ruling::Forgotten) {
+            return Vec::new();
+        }
+        let mut shards = self.participants.clone();
+        if self.is_home_pending {
+            shards.truncate(1);
+        }
+        self.settle(&shards, Duration::ZERO, sort)
     }
 
-    fn settled(&mut self, shards: Vec<ShardId>, heard: Heard, sort: Sort<'_>) -> Vec<Errand> {
-        let Some(settling) = &mut self.settling else { return Vec::new() };
-        let errands = settling.heard(shards, heard, (&mut self.open, Purpose::Settle), sort);
-        if !settling.is_over() || !self.forget {
-            return errands;
+    /// Sends the decision to `shards`, in one request for each group.
+    fn settle(&mut self, shards: &[ShardId], after: Duration, sort: Sort<'_>) -> Vec<Errand> {
+        let (id, done) = (self.id, self.ruling == Some(Ruling::Done));
+        let send = |part: Vec<ShardId>| {
+            let one = |&shard| Settle { id, shard, done, participants: self.participants.clone() };
+            let command = Command::Settle(part.iter().map(one).collect());
+            self.open.go(Purpose::Settle(part.clone()), after, Parcel::Tell(part, command))
+        };
+        sort(shards).into_iter().map(send).collect()
+    }
+
+    /// Sends the decision again to each of `shards` that has not confirmed it.
+    fn settled(&mut self, mut shards: Vec<ShardId>, heard: Heard, sort: Sort<'_>) -> Vec<Errand> {
+        use Standing::{Done, Expired, NotDone, Over};
+        let after = if matches!(heard, Heard::Spread) { Duration::ZERO } else { PAUSE };
+        if let Heard::Said(Said::Response(Response::Standing(all))) = heard {
+            let mut all = all.into_iter();
+            shards.retain(|_| !matches!(all.next(), Some(Done | NotDone | Expired | Over)));
+        }
+        if !shards.is_empty() {
+            return self.settle(&shards, after, sort);
+        }
+        if std::mem::take(&mut self.is_home_pending) {
+            let others = self.participants[1..].to_vec();
+            return self.settle(&others, Duration::ZERO, sort);
+        }
+        if !self.forget || !self.is_over() {
+            return Vec::new();
         }
         // Whoever has not heard that the client is gone keeps it, and somebody will come again.
         let forget = |part: Vec<ShardId>| {
@@ -213,6 +238,13 @@ impl Resolver {
 }
 
 impl Driven for Resolver {
+    fn begin(&mut self, sort: Sort<'_>) -> Vec<Errand> {
+        match self.ruling {
+            Some(ruling) => self.rule(ruling, sort),
+            None => self.look(&self.participants.clone()),
+        }
+    }
+
     fn heard(&mut self, no: ErrandNo, heard: Heard, sort: Sort<'_>) -> Vec<Errand> {
         match self.open.take(no) {
             Some(Purpose::Look(shard)) => self.looked(shard, heard, sort),
@@ -222,7 +254,6 @@ impl Driven for Resolver {
     }
 
     fn is_over(&self) -> bool {
-        let settled = self.settling.as_ref().is_none_or(Settling::is_over);
-        self.ruling.is_some() && settled && !self.open.any(|it| matches!(it, Purpose::Forget))
+        self.ruling.is_some() && !self.open.any(|it| !matches!(it, Purpose::Look(_)))
     }
 }

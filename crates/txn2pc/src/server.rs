@@ -1,33 +1,24 @@
-//! The shells of what lives on the nodes of a store: beside each replica of a group a warden, and on each
-//! node somebody who coordinates for clients. They ask groups as a node.
-
-mod hosting;
+//! Runs a [`Warden`] beside each replica of a group.
 
 use std::time::Duration;
 
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use net::Server;
 use protocol::Time;
-use shardkv::{Connections, IntentResolver, server::Post};
+use shardkv::{IntentResolver, server::Post};
 use tokio::time::{Instant, sleep_until};
 
-use crate::{Client, Driven, Errand, ErrandNo, Heard, Warden};
+use crate::{Errand, ErrandNo, Heard, Warden};
 
 /// How long an errand may take. Whoever is stuck is named again.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Sees to transactions that are stuck, and coordinates for clients who want that. Hand it to every node
-/// that hosts groups.
+/// Sees to transactions that are stuck. Hand it to every node that hosts groups.
 #[derive(Clone, Copy, Debug)]
 pub struct Resolving;
 
 impl IntentResolver for Resolving {
     fn run(&self, post: Post) -> BoxFuture<'static, ()> {
         Box::pin(watch(post))
-    }
-
-    fn mount(&self, server: Server, connections: Connections, seed: u64) -> Server {
-        hosting::mount(server, Client::new(connections, seed))
     }
 }
 
@@ -50,9 +41,7 @@ async fn watch(mut post: Post) {
                 warden.wake(now(), post.leads())
             }
         };
-        for errand in errands {
-            under_way.push(carry(&store, errand));
-        }
+        under_way.extend(errands.into_iter().map(|errand| carry(&store, errand)));
     }
 }
 
@@ -62,14 +51,11 @@ pub(crate) async fn carry(store: &shardkv::Client, errand: Errand) -> (ErrandNo,
     if !after.is_zero() {
         tokio::time::sleep(after).await;
     }
-    (no, brought(store.bring(parcel).await))
-}
-
-fn brought(said: Result<shardkv::clerk::Said, shardkv::Error>) -> Heard {
-    match said {
+    let heard = match store.bring(parcel).await {
         Ok(said) => Heard::Said(said),
         Err(shardkv::Error::Spread) => Heard::Spread,
         Err(shardkv::Error::TooLarge) => Heard::TooLarge,
         Err(_) => Heard::Nothing,
-    }
+    };
+    (no, heard)
 }

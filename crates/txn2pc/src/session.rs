@@ -5,11 +5,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use lockmgr::Token;
 use shardkv::{
     Answer, Birth, Body, Cond, Failure, Op, Out, Question, Seen, ShardId, TxnId, Version,
@@ -18,7 +18,10 @@ use shardkv::{
 };
 use tokio::time::Instant;
 
-use crate::{Client, Error, Look, Snapshot};
+use crate::{
+    Client, Error, Look, Snapshot,
+    client::{BACKOFF, lock, spawn},
+};
 
 /// Attempts after which what is read is kept from others as well.
 const OPTIMISM: u32 = 2;
@@ -93,7 +96,7 @@ impl Client {
         Working: Future<Output = Result<T, Error>>,
     {
         let (birth, deadline) = (self.birth(), Instant::now() + self.budget);
-        let (mut tries, mut pause) = (0, Duration::from_millis(1));
+        let (mut tries, mut pause) = (0, BACKOFF.0);
         loop {
             let txn = self.begin_as(birth, Some(deadline), tries >= OPTIMISM);
             let worked = work(Txn(Arc::clone(&txn.0.0))).await;
@@ -109,20 +112,14 @@ impl Client {
                     Err(Error::Aborted(_)) => Err(TOO_LATE),
                     Err(unknown) => return Err(unknown),
                 },
-                Err(error) => {
-                    txn.abort();
-                    return Err(error);
-                }
+                Err(error) => return Err(error),
             };
             match ended {
                 Err(Error::Aborted(
                     Failure::Conflict(_) | Failure::Stopped | Failure::Condition(..),
                 )) => {
-                    if Instant::now() + pause >= deadline {
-                        return Err(Error::Contended);
-                    }
                     tries += 1;
-                    self.rest(&mut pause).await;
+                    self.back_off(&mut pause, deadline).await?;
                 }
                 ended => return ended,
             }
@@ -165,29 +162,31 @@ impl Txn {
     }
 
     /// What this transaction has seen of `key`: the same every time.
-    async fn once(&self, key: &Bytes, take: bool) -> Result<Seen, Error> {
-        let known = {
-            let work = self.work();
-            work.seen.get(key).filter(|_| !take || work.kept.contains(key)).cloned()
-        };
-        if let Some(seen) = known {
-            return Ok(seen);
-        }
-        let fresh = if take { self.take(key).await? } else { self.look(key).await? };
-        let mut work = self.work();
-        let seen = work.seen.entry(key.clone()).or_insert_with(|| fresh.clone()).clone();
-        // Where there is nothing, the version tells of other keys as well.
-        let same =
-            seen.value == fresh.value && (seen.value.is_none() || seen.version == fresh.version);
-        if take && !same {
-            // It has read this before, and cannot be committed any more.
-            work.stale = true;
-            return Err(TOO_LATE);
-        }
-        if take {
-            work.kept.insert(key.clone());
-        }
-        Ok(seen)
+    fn once<'a>(&'a self, key: &'a Bytes, take: bool) -> BoxFuture<'a, Result<Seen, Error>> {
+        Box::pin(async move {
+            let known = {
+                let work = self.work();
+                work.seen.get(key).filter(|_| !take || work.kept.contains(key)).cloned()
+            };
+            if let Some(seen) = known {
+                return Ok(seen);
+            }
+            let fresh = if take { self.take(key).await? } else { self.look(key).await? };
+            let mut work = self.work();
+            let seen = work.seen.entry(key.clone()).or_insert_with(|| fresh.clone()).clone();
+            // Where there is nothing, the version tells of other keys as well.
+            let same = seen.value == fresh.value
+                && (seen.value.is_none() || seen.version == fresh.version);
+            if take && !same {
+                // It has read this before, and cannot be committed any more.
+                work.stale = true;
+                return Err(TOO_LATE);
+            }
+            if take {
+                work.kept.insert(key.clone());
+            }
+            Ok(seen)
+        })
     }
 
     async fn read(&self, key: Bytes, take: bool) -> Result<Option<Bytes>, Error> {
@@ -212,11 +211,11 @@ impl Txn {
     }
 
     fn work(&self) -> MutexGuard<'_, Work> {
-        self.0.work.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.work)
     }
 
     async fn look(&self, key: &Bytes) -> Result<Seen, Error> {
-        let shard = self.0.client.shard_of(key).await?;
+        let shard = self.0.client.map().await?.shard_of(key);
         let parcel = Parcel::Ask(vec![shard], Question::Read(vec![key.clone()]));
         self.0.ask(parcel).await
     }
@@ -224,7 +223,7 @@ impl Txn {
     /// Reads a key, and keeps others from writing it for a while.
     async fn take(&self, key: &Bytes) -> Result<Seen, Error> {
         let client = &self.0.client;
-        let shard = client.shard_of(key).await?;
+        let shard = client.map().await?.shard_of(key);
         let known = self.work().id;
         let opened = match known {
             Some(id) => id,
@@ -284,14 +283,9 @@ impl Txn {
 impl OpenTxn {
     /// Gives up what it was about to do. Whether all that it has read was so at one moment.
     async fn look_back(self) -> Result<(), Error> {
-        let work = self.end()?;
+        let work = self.0.0.end();
         self.0.0.let_go(work.id, work.taken);
         self.0.0.confirm(work.seen).await
-    }
-
-    fn end(&self) -> Result<Work, Error> {
-        let work = std::mem::replace(&mut *self.work(), Work { over: true, ..Work::default() });
-        if work.over { Err(TOO_LATE) } else { Ok(work) }
     }
 
     /// Makes everything happen at one moment, if all that was read is still the same. What each write
@@ -300,34 +294,36 @@ impl OpenTxn {
     /// # Errors
     ///
     /// [`Error::Aborted`] if it is not; see [`Error`].
-    pub async fn commit(self) -> Result<Vec<Out>, Error> {
-        let Work { id, taken, seen, exact, ops, cancelled, .. } = self.end()?;
-        let session = &self.0.0;
-        let ops = if cancelled { Vec::new() } else { ops };
-        // Whoever was too late a few times has his turn among those who write.
-        let queues = session.careful && seen.len() > 1 && session.client.takes(seen.keys()).await?;
-        if ops.is_empty() && !queues {
-            session.let_go(id, taken);
-            return session.confirm(seen).await.map(|()| Vec::new());
-        }
-        // Where there is nothing, the version tells of other keys as well.
-        let same = |(key, seen): (Bytes, Seen)| match seen.value {
-            None if !exact.contains(&key) => (key, Cond::Absent),
-            _ => (key, Cond::Version(seen.version)),
-        };
-        let body = Body { conds: seen.into_iter().map(same).collect(), ops };
-        let deadline = session.deadline.unwrap_or_else(|| Instant::now() + session.client.budget);
-        let ended = session.client.attempt(body, session.birth, deadline, id).await;
-        if ended == Err(Error::TooLarge) {
-            session.let_go(id, taken); // No shard has heard of its end.
-        }
-        ended
+    pub fn commit(self) -> BoxFuture<'static, Result<Vec<Out>, Error>> {
+        Box::pin(async move {
+            let Work { id, taken, seen, exact, ops, cancelled, .. } = self.0.0.end();
+            let session = &self.0.0;
+            let ops = if cancelled { Vec::new() } else { ops };
+            // Whoever was too late a few times has his turn among those who write.
+            let queues =
+                session.careful && seen.len() > 1 && session.client.takes(seen.keys()).await?;
+            if ops.is_empty() && !queues {
+                session.let_go(id, taken);
+                return session.confirm(seen).await.map(|()| Vec::new());
+            }
+            // Where there is nothing, the version tells of other keys as well.
+            let same = |(key, seen): (Bytes, Seen)| match seen.value {
+                None if !exact.contains(&key) => (key, Cond::Absent),
+                _ => (key, Cond::Version(seen.version)),
+            };
+            let body = Body { conds: seen.into_iter().map(same).collect(), ops };
+            let deadline =
+                session.deadline.unwrap_or_else(|| Instant::now() + session.client.budget);
+            let ended = session.client.attempt(body, session.birth, deadline, id).await;
+            if ended == Err(Error::TooLarge) {
+                session.let_go(id, taken); // No shard has heard of its end.
+            }
+            ended
+        })
     }
 
     /// Writes nothing, and lets go of everything.
-    pub fn abort(self) {
-        self.0.0.give_up();
-    }
+    pub fn abort(self) {}
 }
 
 impl Session {
@@ -339,44 +335,46 @@ impl Session {
     }
 
     /// Whether everything that was read was so at one moment.
-    async fn confirm(&self, seen: BTreeMap<Bytes, Seen>) -> Result<(), Error> {
-        if seen.len() < 2 {
-            return Ok(());
-        }
-        let map = self.client.map().await?;
-        match self.client.look(Snapshot::confirm(seen, &map)).await {
-            Look::Seen(_) => Ok(()),
-            Look::Restless => Err(TOO_LATE),
-            _ => Err(Error::Store(shardkv::Error::Unreachable(String::new()))),
-        }
+    fn confirm(&self, seen: BTreeMap<Bytes, Seen>) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            if seen.len() < 2 {
+                return Ok(());
+            }
+            let map = self.client.map().await?;
+            match self.client.look(Snapshot::confirm(seen, &map)).await {
+                Look::Seen(_) => Ok(()),
+                Look::Restless => Err(TOO_LATE),
+                _ => Err(Error::Store(shardkv::Error::Unreachable(String::new()))),
+            }
+        })
     }
 
-    fn give_up(&self) {
-        let mut work = self.work.lock().unwrap_or_else(PoisonError::into_inner);
-        let work = std::mem::replace(&mut *work, Work { over: true, ..Work::default() });
-        self.let_go(work.id, work.taken);
+    /// Takes the work done so far. A [`Txn`] that outlives this call takes no more locks.
+    fn end(&self) -> Work {
+        std::mem::replace(&mut *lock(&self.work), Work { over: true, ..Work::default() })
     }
 
     /// Others may write what it had taken.
     fn let_go(&self, id: Option<TxnId>, taken: BTreeSet<ShardId>) {
         let Some(id) = id else { return };
         let (client, birth) = (self.client.clone(), self.birth);
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else {
+        if tokio::runtime::Handle::try_current().is_err() {
             return client.store.close(id); // What was taken is free again after a while.
-        };
-        runtime.spawn(async move {
+        }
+        spawn(Box::pin(async move {
             for shard in taken {
                 // Where it is not heard, what was taken is free again after a while.
                 let parcel = Parcel::Ask(vec![shard], Question::Take(id, birth, Vec::new()));
                 let _ = client.store.bring(parcel).await;
             }
             client.store.close(id);
-        });
+        }));
     }
 }
 
-impl Drop for Session {
+impl Drop for OpenTxn {
     fn drop(&mut self) {
-        self.give_up();
+        let work = self.0.0.end();
+        self.0.0.let_go(work.id, work.taken);
     }
 }

@@ -28,13 +28,6 @@ use crate::{
 /// So often keys may change between the rounds before it gives up.
 const ROUNDS: u32 = 2;
 
-/// What an errand is about: keys by their places.
-#[derive(Clone, Debug)]
-enum Purpose {
-    Read(u32, Vec<usize>),
-    Same(u32, Vec<usize>),
-}
-
 /// How it ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Look {
@@ -49,17 +42,16 @@ pub enum Look {
 }
 
 /// See the module.
-#[derive(Clone, Debug)]
+#[derive(Debug, Default)]
 pub struct Snapshot {
     keys: Vec<Bytes>,
     places: Vec<ShardId>,
     found: BTreeMap<usize, Seen>,
     round: u32,
-    /// Groups that have not said yet whether anything has changed.
-    waits: usize,
-    /// Whether one has said so in this round.
+    /// Whether a key has changed in this round.
     changed: bool,
-    open: Open<Purpose>,
+    /// The round of each request, and the indexes of its keys.
+    open: Open<(u32, Vec<usize>)>,
     look: Option<Look>,
     /// What it began with must be confirmed; new values are of no use.
     only_once: bool,
@@ -72,19 +64,7 @@ impl Snapshot {
     #[must_use]
     pub fn new(keys: Vec<Bytes>, map: &ShardMap) -> Self {
         let places = keys.iter().map(|key| map.shard_of(key)).collect();
-        let found = BTreeMap::new();
-        Self {
-            keys,
-            places,
-            found,
-            round: 0,
-            waits: 0,
-            changed: false,
-            open: Open::default(),
-            look: None,
-            only_once: false,
-            apart: false,
-        }
+        Self { keys, places, ..Self::default() }
     }
 
     /// A look at keys that were read one after the other: whether all of that was so at one moment.
@@ -101,128 +81,85 @@ impl Snapshot {
         self.look.as_ref()
     }
 
-    /// Begins, or begins again.
-    pub fn begin(&mut self, sort: Sort<'_>) -> Vec<Errand> {
-        self.round += 1;
-        if self.only_once && self.round == 1 {
-            return self.compare(sort);
-        }
-        if self.round > ROUNDS || self.only_once {
-            return self.end(Look::Restless);
-        }
-        self.found.clear();
-        let round = self.round;
-        let read = |(part, places): (Vec<ShardId>, Vec<usize>)| {
-            let keys = places.iter().map(|at| self.keys[*at].clone()).collect();
-            let parcel = Parcel::Ask(part, Question::Read(keys));
-            self.open.go(Purpose::Read(round, places), Duration::ZERO, parcel)
-        };
-        let parts = parts(&self.places, self.apart, sort);
-        parts.into_iter().map(read).collect()
-    }
-
-    /// Something that was to be together is not.
-    fn spread(&mut self, sort: Sort<'_>) -> Vec<Errand> {
-        self.apart = true;
-        self.begin(sort)
-    }
-
     fn end(&mut self, look: Look) -> Vec<Errand> {
         self.look = Some(look);
         Vec::new()
     }
 
-    fn read(&mut self, places: Vec<usize>, heard: Heard, sort: Sort<'_>) -> Vec<Errand> {
-        match heard {
-            Heard::Said(Said::Answer(Answer::Read(seen))) => {
-                let alone = places.len() == self.keys.len();
-                self.found.extend(places.into_iter().zip(seen));
-                if self.found.len() < self.keys.len() {
-                    return Vec::new();
-                }
-                if alone || planted::is("reads-without-a-second-look") {
-                    return self.end_with_what_was_found();
-                }
-                self.compare(sort)
-            }
-            Heard::Said(Said::Answer(Answer::TooMuch)) => self.end(Look::TooMuch),
-            Heard::Spread => self.spread(sort),
-            _ => self.end(Look::Nothing),
-        }
+    /// Whether every key was read, so that the requests only validate.
+    fn is_validating(&self) -> bool {
+        self.found.len() == self.keys.len()
     }
 
-    fn end_with_what_was_found(&mut self) -> Vec<Errand> {
-        let found = std::mem::take(&mut self.found);
-        self.end(Look::Seen(found.into_values().collect()))
-    }
-
-    fn compare(&mut self, sort: Sort<'_>) -> Vec<Errand> {
-        let (round, parts) = (self.round, parts(&self.places, self.apart, sort));
-        (self.waits, self.changed) = (parts.len(), false);
-        let same = |(part, places): (Vec<ShardId>, Vec<usize>)| {
-            let seen = places.iter().map(|at| {
-                let seen = &self.found[at];
-                (self.keys[*at].clone(), seen.value.is_some(), seen.version)
-            });
-            let parcel = Parcel::Ask(part, Question::Same(seen.collect()));
-            self.open.go(Purpose::Same(round, places), Duration::ZERO, parcel)
-        };
-        parts.into_iter().map(same).collect()
-    }
-
-    fn compared(&mut self, places: Vec<usize>, heard: Heard, sort: Sort<'_>) -> Vec<Errand> {
-        match heard {
-            Heard::Said(Said::Answer(Answer::Same)) => {}
-            Heard::Said(Said::Answer(Answer::Read(seen))) => {
-                self.found.extend(places.into_iter().zip(seen));
-                self.changed = true;
-            }
-            // What has changed is too large to be shown with the rest.
-            Heard::Said(Said::Answer(Answer::TooMuch)) => return self.begin(sort),
-            Heard::Spread => return self.spread(sort),
-            _ => return self.end(Look::Nothing),
-        }
-        self.waits -= 1;
-        if self.waits > 0 {
-            return Vec::new();
-        }
-        if !self.changed {
-            return self.end_with_what_was_found();
-        }
-        self.round += 1;
-        if self.round > ROUNDS || self.only_once {
+    /// Asks each group for its keys, or whether they are unchanged.
+    fn ask(&mut self, sort: Sort<'_>) -> Vec<Errand> {
+        if self.round > if self.only_once { 1 } else { ROUNDS } {
             return self.end(Look::Restless);
         }
-        self.compare(sort)
+        self.changed = false;
+        let mut shards = self.places.clone();
+        shards.sort();
+        shards.dedup();
+        let parts =
+            if self.apart { shards.iter().map(|it| vec![*it]).collect() } else { sort(&shards) };
+        let ask = |part: Vec<ShardId>| {
+            let mine = |at: &usize| part.binary_search(&self.places[*at]).is_ok();
+            let places: Vec<usize> = (0..self.keys.len()).filter(mine).collect();
+            let key = |at: &usize| self.keys[*at].clone();
+            let seen = |at| (key(at), self.found[at].value.is_some(), self.found[at].version);
+            let question = if self.is_validating() {
+                Question::Same(places.iter().map(seen).collect())
+            } else {
+                Question::Read(places.iter().map(key).collect())
+            };
+            self.open.go((self.round, places), Duration::ZERO, Parcel::Ask(part, question))
+        };
+        parts.into_iter().map(ask).collect()
     }
-}
 
-/// The places of keys, by the group that has them, and its shards; or by shards.
-fn parts(places: &[ShardId], apart: bool, sort: Sort<'_>) -> Vec<(Vec<ShardId>, Vec<usize>)> {
-    let mut shards = places.to_vec();
-    shards.sort();
-    shards.dedup();
-    let of = |part: Vec<ShardId>| {
-        let mine = |at: &usize| part.binary_search(&places[*at]).is_ok();
-        let mine = (0..places.len()).filter(mine).collect();
-        (part, mine)
-    };
-    let sorted =
-        if apart { shards.into_iter().map(|it| vec![it]).collect() } else { sort(&shards) };
-    sorted.into_iter().map(of).collect()
+    fn read_again(&mut self, sort: Sort<'_>) -> Vec<Errand> {
+        self.found.clear();
+        self.begin(sort)
+    }
 }
 
 impl Driven for Snapshot {
+    /// Begins the next round.
+    fn begin(&mut self, sort: Sort<'_>) -> Vec<Errand> {
+        self.round += 1;
+        self.ask(sort)
+    }
+
     fn heard(&mut self, no: ErrandNo, heard: Heard, sort: Sort<'_>) -> Vec<Errand> {
-        match self.open.take(no) {
-            _ if self.look.is_some() => Vec::new(),
-            Some(Purpose::Read(round, places)) if round == self.round => {
-                self.read(places, heard, sort)
+        let current = self.open.take(no).filter(|it| it.0 == self.round && !self.is_over());
+        let Some((round, places)) = current else { return Vec::new() };
+        let (validating, one_group) = (self.is_validating(), places.len() == self.keys.len());
+        match heard {
+            Heard::Said(Said::Answer(Answer::Same)) if validating => {}
+            Heard::Said(Said::Answer(Answer::Read(seen))) if seen.len() == places.len() => {
+                self.found.extend(places.into_iter().zip(seen));
+                self.changed |= validating;
             }
-            Some(Purpose::Same(round, places)) if round == self.round => {
-                self.compared(places, heard, sort)
+            // What has changed is too large to be shown with the rest.
+            Heard::Said(Said::Answer(Answer::TooMuch)) if validating => {
+                return self.read_again(sort);
             }
-            _ => Vec::new(),
+            Heard::Said(Said::Answer(Answer::TooMuch)) => return self.end(Look::TooMuch),
+            Heard::Spread => {
+                self.apart = true;
+                return self.read_again(sort);
+            }
+            _ => return self.end(Look::Nothing),
+        }
+        if self.open.any(|it| it.0 == round) {
+            Vec::new()
+        } else if self.changed {
+            self.begin(sort)
+        } else if validating || one_group || planted::is("reads-without-a-second-look") {
+            let found = std::mem::take(&mut self.found);
+            self.end(Look::Seen(found.into_values().collect()))
+        } else {
+            self.ask(sort)
         }
     }
 

@@ -5,10 +5,7 @@
 //! for each a [`Resolver`] finds out how it ends. Now and then it also looks for what is remembered of
 //! clients that are gone for ever.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use protocol::Time;
 use shardkv::{
@@ -27,7 +24,7 @@ pub const MAX_CASES: usize = 256;
 /// How often it looks for what is remembered of clients that are gone.
 pub const ROUND: Duration = Duration::from_secs(2);
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 enum Purpose {
     /// Which case, counted, and what its resolver calls the errand.
     Case(TxnId, u64, ErrandNo),
@@ -35,7 +32,7 @@ enum Purpose {
 }
 
 /// See the module.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Warden {
     gid: Gid,
     /// By how many came before it: a late answer to one is none to the next.
@@ -70,12 +67,6 @@ impl Warden {
         self.look_at
     }
 
-    /// Transactions that it sees to.
-    #[must_use]
-    pub fn busy_with(&self) -> BTreeSet<TxnId> {
-        self.cases.keys().copied().collect()
-    }
-
     /// A transaction is stuck.
     pub fn stuck(&mut self, stuck: Stuck, sort: Sort<'_>) -> Vec<Errand> {
         let Stuck { id, participants, fence } = stuck;
@@ -102,15 +93,7 @@ impl Warden {
         let errands = resolver.begin(sort);
         self.taken += 1;
         self.cases.insert(id, (self.taken, resolver));
-        self.pass_on((id, self.taken), errands)
-    }
-
-    /// A resolver's errands are this one's.
-    fn pass_on(&mut self, (id, which): (TxnId, u64), errands: Vec<Errand>) -> Vec<Errand> {
-        let ours = errands.into_iter().map(|Errand { no, after, parcel }| {
-            self.open.go(Purpose::Case(id, which, no), after, parcel)
-        });
-        ours.collect()
+        self.open.nest(errands, |no| Purpose::Case(id, self.taken, no))
     }
 
     fn case(
@@ -124,7 +107,7 @@ impl Warden {
         let Some((_, resolver)) = case else { return Vec::new() };
         // A group that is away is no reason to have no time for others: it hears the ruling when somebody
         // there comes upon it.
-        let silent = heard == Heard::Nothing;
+        let silent = matches!(heard, Heard::Nothing);
         let errands = resolver.heard(no, heard, sort);
         let (over, ruled) = (resolver.is_over(), resolver.ruling().is_some());
         if over || silent && ruled && !resolver.is_farewell() {
@@ -135,12 +118,11 @@ impl Warden {
             }
             return Vec::new();
         }
-        self.pass_on((id, which), errands)
+        self.open.nest(errands, |no| Purpose::Case(id, which, no))
     }
-}
 
-impl Driven for Warden {
-    fn heard(&mut self, no: ErrandNo, heard: Heard, sort: Sort<'_>) -> Vec<Errand> {
+    /// Handles the result of a request, and returns the next requests to send.
+    pub fn heard(&mut self, no: ErrandNo, heard: Heard, sort: Sort<'_>) -> Vec<Errand> {
         match (self.open.take(no), heard) {
             (Some(Purpose::Case(id, which, no)), heard) => self.case((id, which), no, heard, sort),
             (Some(Purpose::Leftovers), Heard::Said(Said::Answer(Answer::Leftovers(all)))) => {
@@ -155,9 +137,5 @@ impl Driven for Warden {
             }
             _ => Vec::new(),
         }
-    }
-
-    fn is_over(&self) -> bool {
-        self.open.is_empty()
     }
 }

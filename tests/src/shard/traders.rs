@@ -204,7 +204,7 @@ impl Traders {
             (None, None) => self.choose(last),
         };
         let (agent, birth) = (self.traders[number].agent, Birth(now.0 / 1000));
-        let ack_at = [AckAt::Votes, AckAt::Votes, AckAt::HomeSettled, AckAt::AllSettled]
+        let ack_at = [AckAt::Votes, AckAt::Votes, AckAt::HomeSettled, AckAt::HomeSettled]
             [self.rng.below(4) as usize];
         let keys =
             |steps: &[Step]| steps.iter().map(|step| Bytes::copy_from_slice(&step.key)).collect();

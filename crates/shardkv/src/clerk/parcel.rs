@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use paxosrsm::{Coded, RequestNo};
+use paxosrsm::Coded;
 use shardmaster::{Gid, ShardId};
 
-use super::{Clerk, Done, Job, Step, Why, Wish, ways::floor_of};
+use super::{Clerk, Done, Job, Step, Why, Wish};
 use crate::{Answer, Command, Question, Response, TxnId};
 
 /// Something about a transaction, for the one group that has all these shards. Whoever writes it counts
@@ -52,12 +52,6 @@ impl Clerk {
     /// Nobody will ever ask about this number again, and it is over in every shard.
     pub fn close(&mut self, id: TxnId) {
         self.open.remove(&id);
-    }
-
-    /// The first number that may still be asked about, under the name of this one.
-    #[must_use]
-    pub fn floor_of(&self, id: TxnId) -> RequestNo {
-        floor_of(&self.open, id)
     }
 
     /// These shards, sorted by the group that has them now.

@@ -21,18 +21,6 @@ impl Clerk {
         detour.copied().unwrap_or_else(|| map.owner(shard))
     }
 
-    /// Every replica of the groups that have these shards; first those that lead, as far as is known.
-    #[must_use]
-    pub fn nodes_of(&self, shards: &[ShardId]) -> Vec<(Gid, NodeId)> {
-        let Some(map) = &self.map else { return Vec::new() };
-        let groups: BTreeSet<Gid> = shards.iter().map(|shard| self.owner(map, *shard)).collect();
-        let members = |gid: &Gid| map.members(*gid).into_iter().flat_map(|members| members.keys());
-        let nodes = groups.iter().flat_map(|gid| members(gid).map(|node| (*gid, *node)));
-        let mut nodes: Vec<_> = nodes.collect();
-        nodes.sort_by_key(|(gid, node)| self.leaders.get(gid) != Some(node));
-        nodes
-    }
-
     pub(super) fn shards_of(&self, wish: &Wish) -> BTreeSet<ShardId> {
         let Some(map) = &self.map else { return BTreeSet::new() };
         match wish {

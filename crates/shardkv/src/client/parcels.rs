@@ -3,14 +3,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use net::Addr;
-use protocol::NodeId;
 use shardmaster::ShardId;
 use tokio::time::{Instant, sleep};
 
 use super::{Client, Done, Error, PAUSE};
 use crate::{
-    ClientId, RequestNo, TxnId,
+    ClientId, TxnId,
     clerk::{Parcel, Said},
 };
 
@@ -79,23 +77,6 @@ impl Client {
     #[must_use]
     pub fn sorted(&self, shards: &[ShardId]) -> Vec<Vec<ShardId>> {
         self.shared.clerk().sorted(shards)
-    }
-
-    /// The first number that may still be asked about, under the name of this one.
-    #[must_use]
-    pub fn floor_of(&self, id: TxnId) -> RequestNo {
-        self.shared.clerk().floor_of(id)
-    }
-
-    /// Every node that has a replica of one of these shards, and where it is; first those that lead, as far
-    /// as is known.
-    #[must_use]
-    pub fn nodes_of(&self, shards: &[ShardId]) -> Vec<(NodeId, Addr)> {
-        let clerk = self.shared.clerk();
-        let Some(map) = clerk.map() else { return Vec::new() };
-        let address = |node: NodeId, gid| map.members(gid)?.get(&node).map(|at| Addr::from(&**at));
-        let nodes = clerk.nodes_of(shards).into_iter();
-        nodes.filter_map(|(gid, node)| Some((node, address(node, gid)?))).collect()
     }
 
     /// The client was taken for dead under this name and needs another one.

@@ -7,7 +7,6 @@ use std::sync::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use net::Server;
 use paxosrsm::Coded;
 use protocol::{Gid, NodeId};
 use tokio::sync::mpsc;
@@ -19,12 +18,6 @@ use crate::{Connections, admission::Stuck};
 pub trait IntentResolver: Send + Sync + 'static {
     /// Does so beside one replica, for as long as that lives. Dropped when it stops.
     fn run(&self, post: Post) -> BoxFuture<'static, ()>;
-
-    /// Adds what clients may ask of it to the services of a node. It reaches the store as a node does.
-    fn mount(&self, server: Server, connections: Connections, seed: u64) -> Server {
-        let _ = (connections, seed);
-        server
-    }
 }
 
 /// Nobody: what is stuck stays so until its client comes back.

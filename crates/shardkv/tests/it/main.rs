@@ -25,8 +25,8 @@ mod served;
 
 mod sockets;
 
+mod stage;
+
 mod suites;
 
 mod town;
-
-mod votes;

@@ -10,9 +10,10 @@ use shardkv::{
     Answer, Body, Command, Group, Op, Out, Question, Response, Seen, TxnId,
     mover::{Errand, ErrandNo, Heard, Mover},
     session::Told,
-    suite::joining,
 };
 use shardmaster::{Change, Master, Scheme, ShardId};
+
+use crate::stage::joining;
 
 type Failure = Box<dyn Error>;
 

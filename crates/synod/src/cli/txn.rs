@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand, builder::FalseyValueParser};
+use clap::{Args, Subcommand};
 
 use super::Servers;
 
@@ -13,9 +13,6 @@ pub struct Txn {
     /// What to do.
     #[command(subcommand)]
     pub what: TxnWhat,
-    /// Have a server coordinate: for a client that is far away, or cannot reach every group.
-    #[arg(long, env = "SYNOD_HOSTED", global = true, value_parser = FalseyValueParser::new())]
-    pub hosted: bool,
 }
 
 /// What can be done with transactions.
@@ -54,7 +51,6 @@ Examples:
   synod txn run 'add account/ada -5 0' 'add account/bob 5'
   synod txn run 'if lock absent' 'put lock mine' 'get queue'
   synod txn run --file move.txn -o json
-  synod txn run --hosted 'add stock/tea -1 0' 'append orders \"tea;\"'
   synod txn run <<END
   if greeting is hello
   then

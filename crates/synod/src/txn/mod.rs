@@ -32,31 +32,28 @@ pub async fn run(flags: &cli::Txn, format: Format) -> Result<(), Failure> {
     match &flags.what {
         TxnWhat::Run(run) => {
             let script = Script::parse(&text(run)?)?;
-            let client = client(&run.servers, flags.hosted)?;
+            let client = client(&run.servers)?;
             let done = perform(&client, &script, format).await;
             // Nobody should wait for what this process has left behind.
             client.quiet().await;
             done
         }
         TxnWhat::Status(about) => {
-            let ruling = client(&about.servers, flags.hosted)?.status(&about.name).await?;
+            let ruling = client(&about.servers)?.status(&about.name).await?;
             told(&about.name, ruling, format)
         }
         TxnWhat::Resolve(about) => {
-            let ruling = client(&about.servers, flags.hosted)?.resolve(&about.name).await?;
+            let ruling = client(&about.servers)?.resolve(&about.name).await?;
             told(&about.name, ruling, format)
         }
-        TxnWhat::Pending(servers) => pending(&client(servers, false)?, format).await,
+        TxnWhat::Pending(servers) => pending(&client(servers)?, format).await,
     }
 }
 
-fn client(servers: &Servers, hosted: bool) -> Result<Client, Failure> {
+fn client(servers: &Servers) -> Result<Client, Failure> {
     let site = Site::of(StoreKind::Shard, servers)?;
     match site.client(servers.budget()) {
-        store::Client::Shard(mut client) => {
-            client.hosted = hosted;
-            Ok(client)
-        }
+        store::Client::Shard(client) => Ok(client),
         _ => unreachable!("a sharded site has such a client"),
     }
 }

@@ -134,10 +134,6 @@ fn several_things_happen_at_one_moment_or_none() {
     assert_eq!(code(&town.ask(&["txn", "status", "99.1"])), 3);
     refused(&town.ask(&["txn", "status", "nonsense"]), 2, "names no transaction");
     assert_eq!(code(&town.ask(&["txn", "pending"])), 0);
-    // The same with a server that coordinates, and what nobody has ever heard of.
-    let hosted = town.ask(&["txn", "run", "--hosted", "add ada 1", "add bob -1", "get bob"]);
-    assert_eq!(stdout(&hosted), "ada\t71\nbob\t129\nbob\t129", "{}", stderr(&hosted));
-    assert_eq!(code(&txn(&["add ada -1", "add bob 1"])), 0);
     assert_eq!(code(&town.ask(&["txn", "resolve", "99.1@0,1"])), 4, "it never will be");
     assert_eq!(code(&txn(&["token door 7", "put inside me"])), 0);
     refused(&txn(&["token door 6", "put inside late"]), 4, "door");

@@ -1,13 +1,9 @@
-//! Acceptance 8.8-14: what a store that only looks serializable lets through (Martin Kleppmann's
+//! What a store that only looks serializable lets through (Martin Kleppmann's
 //! *Hermitage* names the cases). Two transactions go step by step, in the order in which it would show.
 
-use std::sync::Arc;
+use txn2pc::{Body, Client, Error, Failure, Op, OpenTxn, Txn};
 
-use net::Memory;
-use sim::Scenario;
-use txn2pc::{Body, Client, Error, Failure, Op, Resolving, Txn};
-
-use crate::town::{Town, b};
+use crate::{served::town, town::b};
 
 /// Whether a commit was refused because of the other one.
 fn lost(ended: Result<Vec<txn2pc::Out>, Error>) -> bool {
@@ -35,10 +31,15 @@ async fn fresh(client: &Client) {
     client.run(set).await.expect("two keys");
 }
 
+/// Resets the keys and begins a transaction for each client.
+async fn begin(one: &Client, two: &Client) -> (OpenTxn, OpenTxn) {
+    fresh(one).await;
+    (one.begin(), two.begin())
+}
+
 /// Whoever reads for update keeps others from being faster.
 async fn first_come_first_served(one: &Client, two: &Client) {
-    fresh(one).await;
-    let (a, b_) = (one.begin(), two.begin());
+    let (a, b_) = begin(one, two).await;
     a.get_for_update("x").await.expect("it can be read");
     let late = tokio::spawn(async move {
         let seen = b_.get_for_update("x").await.expect("it can be read");
@@ -53,8 +54,7 @@ async fn first_come_first_served(one: &Client, two: &Client) {
 
 /// Read skew with a write in place of the second read: what it overwrites is newer than what it has seen.
 async fn skewed_by_a_write(one: &Client, two: &Client) {
-    fresh(one).await;
-    let (a, b_) = (one.begin(), two.begin());
+    let (a, b_) = begin(one, two).await;
     assert_eq!(value(&a, "x").await, "10");
     ["x", "k"].into_iter().for_each(|key| b_.put(key, "20"));
     assert!(!lost(b_.commit().await));
@@ -66,8 +66,7 @@ async fn skewed_by_a_write(one: &Client, two: &Client) {
 
 /// G2 with somebody who only looks: he sees one of two writers, and that settles who was first.
 async fn seen_in_between(one: &Client, two: &Client) {
-    fresh(one).await;
-    let (a, b_) = (one.begin(), two.begin());
+    let (a, b_) = begin(one, two).await;
     assert_eq!((value(&a, "x").await, value(&a, "k").await), ("10".into(), "10".into()));
     b_.put("k", "20");
     assert!(!lost(b_.commit().await));
@@ -79,16 +78,13 @@ async fn seen_in_between(one: &Client, two: &Client) {
 
 #[tokio::test]
 async fn no_anomaly_gets_through() {
-    let town = Town::with(Arc::new(Memory::new()), &[&[1, 2]], Arc::new(Resolving)).await;
-    town.join(1).await;
-    town.join(2).await;
+    let town = town().await;
     let (one, two) = (Client::new(town.connections(1), 1), Client::new(town.connections(2), 2));
     let map = one.store().newest_map().await.expect("a map");
     assert_ne!(map.owner(map.shard_of(&b("x"))), map.owner(map.shard_of(&b("k"))));
 
     // P4, lost update: both read x and write what follows from it.
-    fresh(&one).await;
-    let (a, b_) = (one.begin(), two.begin());
+    let (a, b_) = begin(&one, &two).await;
     assert_eq!((value(&a, "x").await, value(&b_, "x").await), ("10".into(), "10".into()));
     a.put("x", "11");
     b_.put("x", "11");
@@ -96,8 +92,7 @@ async fn no_anomaly_gets_through() {
     assert_eq!(ended, [false, true], "lost update");
 
     // G-single, read skew: one reads x, the other changes both, one reads k.
-    fresh(&one).await;
-    let (a, b_) = (one.begin(), two.begin());
+    let (a, b_) = begin(&one, &two).await;
     assert_eq!(value(&a, "x").await, "10");
     b_.put("x", "12");
     b_.put("k", "18");
@@ -108,8 +103,7 @@ async fn no_anomaly_gets_through() {
     assert!(lost(a.commit().await), "read skew, although it only looked");
 
     // G-single with a dependent write: the same, and it writes because of what it saw.
-    fresh(&one).await;
-    let (a, b_) = (one.begin(), two.begin());
+    let (a, b_) = begin(&one, &two).await;
     assert_eq!(value(&a, "x").await, "10");
     b_.put("x", "12");
     assert!(!lost(b_.commit().await));
@@ -117,8 +111,7 @@ async fn no_anomaly_gets_through() {
     assert!(lost(a.commit().await), "read skew with a write");
 
     // PMP, a predicate in disguise: one sees that z is not there, the other makes it.
-    fresh(&one).await;
-    let (a, b_) = (one.begin(), two.begin());
+    let (a, b_) = begin(&one, &two).await;
     assert_eq!(value(&a, "z").await, "");
     b_.put("z", "now");
     assert!(!lost(b_.commit().await));
@@ -137,8 +130,7 @@ async fn no_anomaly_gets_through() {
     assert!(!lost(a.commit().await), "it is not there");
 
     // G2-item, write skew: each reads both and writes one.
-    fresh(&one).await;
-    let (a, b_) = (one.begin(), two.begin());
+    let (a, b_) = begin(&one, &two).await;
     for txn in [&a, &b_] {
         assert_eq!((value(txn, "x").await, value(txn, "k").await), ("10".into(), "10".into()));
     }
@@ -150,9 +142,5 @@ async fn no_anomaly_gets_through() {
     skewed_by_a_write(&one, &two).await;
     seen_in_between(&one, &two).await;
     first_come_first_served(&one, &two).await;
-
-    let figure = "seven anomalies, none let through".to_owned();
-    let name = "s8_8_14_no_anomaly_gets_through";
-    Scenario { seeds: 1, events: 7, acknowledged: 0, figure }.write(name);
     town.close().await;
 }

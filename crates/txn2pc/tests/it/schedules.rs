@@ -1,46 +1,342 @@
-//! Every schedule of one transaction over two groups, on the shipped code.
+//! Searches every schedule of one transaction over two groups, with the shipped coordinator,
+//! resolver and groups.
+//!
+//! In every search, requests arrive in any order, and each command that was ever sent may arrive
+//! again at any time. In every state the coordinator may stop: a resolver must then finish the
+//! transaction alone. [`Limits`] adds further events.
 
+use std::{collections::BTreeMap, fmt::Debug, hash::Hash, rc::Rc};
+
+use paxosrsm::{
+    Coded, StateMachine,
+    machine::{fingerprint, write},
+};
+use shardkv::{Answer, Command, Group, Question, clerk::Parcel, votes::Standing};
+use sim::{Model, explore};
 use txn2pc::{
-    AckAt,
-    suite::{Limits, Other, schedules},
+    AckAt, Birth, Body, Cond, Coordinator, Driven, Errand, Heard, Op, Outcome, Resolver, Ruling,
+    ShardId, TxnId,
 };
 
-/// How many states there are within these limits; nothing goes wrong in any.
-fn search(ack_at: AckAt, losses: u32, deaths: u32, others: (Other, u32)) -> usize {
-    let limits = Limits { losses, deaths, others };
-    let explored = schedules(ack_at, limits, 3_000_000);
-    let explored = explored.unwrap_or_else(|story| panic!("{story}"));
-    println!("{ack_at:?}, {limits:?}: {explored:?}");
-    explored.states
+use crate::{
+    direct::{deliver, each, expire, id, shards_of, value},
+    stage::Stage,
+    town::b,
+};
+
+const ID: TxnId = id(1, 1);
+/// One key in each group. A group's index is the number of its only shard.
+const KEYS: [&str; 2] = ["0", "1"];
+/// The key whose absence makes the second group vote no.
+const GUARD: &str = "1 guard";
+
+/// What may still happen.
+#[derive(Clone, Copy, Debug, Default, Hash)]
+struct Limits {
+    /// Lost messages.
+    losses: u8,
+    /// Restarts of a group, each of which loses all requests to it.
+    crashes: u8,
+    /// Resolvers that run step by step beside the coordinator, one after the other.
+    resolvers: u8,
+    /// The second group votes no until another client writes [`GUARD`].
+    refusal: bool,
+    /// Each group may learn that the client has expired.
+    expiry: bool,
 }
 
-const ALL: [AckAt; 3] = [AckAt::Votes, AckAt::HomeSettled, AckAt::AllSettled];
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Sender {
+    Coordinator,
+    Resolver,
+}
+
+#[derive(Clone, Debug)]
+enum Action {
+    /// The sender's pending request with this index is answered.
+    Answer(Sender, usize),
+    /// It times out. Together with `Arrive`, only its reply is lost.
+    Lose(Sender, usize),
+    /// A copy of a command arrives, and the reply is dropped.
+    Arrive(Rc<Parcel>),
+    Crash(usize),
+    Expire(usize),
+    StartResolver(Rc<Resolver>),
+    /// A resolver runs to its end in one step.
+    Resolve(Rc<Resolver>),
+}
+
+/// A coordinator or resolver that has not finished. States share it until it changes.
+struct Active<D> {
+    driver: D,
+    pending: Vec<Errand>,
+    hash: u64,
+}
+
+#[derive(Clone, Default)]
+struct World {
+    groups: Vec<Rc<Group>>,
+    coordinator: Option<Rc<Active<Coordinator>>>,
+    resolver: Option<Rc<Active<Resolver>>>,
+    /// Every command that was sent, by its hash.
+    sent: BTreeMap<u64, Rc<Parcel>>,
+    limits: Limits,
+    /// Whether the client, a resolver or a shard ever took the transaction as committed.
+    committed: bool,
+    /// The same for aborted.
+    aborted: bool,
+    /// Whether a coordinator or resolver has finished it.
+    finished: bool,
+}
+
+fn sort(shards: &[ShardId]) -> Vec<Vec<ShardId>> {
+    shards.iter().map(|shard| vec![*shard]).collect()
+}
+
+fn group_of(parcel: &Parcel) -> usize {
+    shards_of(parcel)[0].0.into()
+}
+
+impl World {
+    fn new(ack_at: AckAt, limits: Limits) -> Self {
+        let Stage { master, groups } = Stage::new(2, &[1, 2]);
+        let groups = groups.into_values().map(Rc::new).collect();
+        let mut world = Self { groups, limits, ..Self::default() };
+        let mut body = each(&KEYS, Op::Append(b("x")));
+        if limits.refusal {
+            body.conds.push((b(GUARD), Cond::Exists));
+            world.send_exec(1, id(2, 1), each(&[GUARD], Op::Put(b(""))));
+        }
+        let mut coordinator = Coordinator::new(ID, Birth(1), body, master.newest(), ack_at);
+        let pending = coordinator.begin(&sort);
+        world.coordinator = world.activate(coordinator, pending);
+        world
+    }
+
+    fn send(&mut self, parcel: &Parcel) {
+        if let Parcel::Tell(_, command) = parcel {
+            let hash = fingerprint(0, &command.to_bytes());
+            self.sent.entry(hash).or_insert_with(|| Rc::new(parcel.clone()));
+        }
+    }
+
+    fn send_exec(&mut self, shard: u16, id: TxnId, body: Body) {
+        self.send(&Parcel::Tell(vec![ShardId(shard)], Command::Exec { id, floor: id.seq, body }));
+    }
+
+    fn activate<D: Driven + Debug>(
+        &mut self,
+        driver: D,
+        pending: Vec<Errand>,
+    ) -> Option<Rc<Active<D>>> {
+        pending.iter().for_each(|errand| self.send(&errand.parcel));
+        let hash = fingerprint(0, format!("{driver:?}").as_bytes());
+        (!driver.is_over()).then(|| Rc::new(Active { driver, pending, hash }))
+    }
+
+    fn deliver(&mut self, parcel: Parcel) -> Heard {
+        let shard = shards_of(&parcel)[0];
+        let group = Rc::make_mut(&mut self.groups[group_of(&parcel)]);
+        let heard = deliver(group, parcel);
+        let standing = group.query(Question::Inspect(ID, shard));
+        self.committed |= standing == Answer::Standing(Standing::Done);
+        self.aborted |= standing == Answer::Standing(Standing::NotDone);
+        heard
+    }
+
+    fn pending(&self, sender: Sender) -> &[Errand] {
+        match sender {
+            Sender::Coordinator => self.coordinator.as_ref().map_or(&[], |it| &it.pending),
+            Sender::Resolver => self.resolver.as_ref().map_or(&[], |it| &it.pending),
+        }
+    }
+
+    /// Ends a pending request with its reply, or with a timeout.
+    fn complete(&mut self, sender: Sender, at: usize, answered: bool) {
+        let mut pending = self.pending(sender).to_vec();
+        let Errand { no, parcel, .. } = pending.remove(at);
+        let heard = if answered { self.deliver(parcel) } else { Heard::Nothing };
+        if sender == Sender::Resolver {
+            let mut resolver = self.resolver.take().expect("it is active").driver.clone();
+            pending.extend(resolver.heard(no, heard, &sort));
+            self.note_ruling(&resolver);
+            self.resolver = self.activate(resolver, pending);
+            return;
+        }
+        let mut coordinator = self.coordinator.take().expect("it is active").driver.clone();
+        pending.extend(coordinator.heard(no, heard, &sort));
+        let outcome = coordinator.outcome();
+        self.committed |= matches!(outcome, Some(Outcome::Committed(_)));
+        self.aborted |= matches!(outcome, Some(Outcome::Aborted(_) | Outcome::Nameless));
+        if coordinator.is_over() {
+            // The client's next requests raise its floor, so that the shards forget this one.
+            for (shard, key) in (0..).zip(KEYS) {
+                self.send_exec(shard, id(1, 2), each(&[key], Op::Get));
+            }
+            self.finished = true;
+        }
+        self.coordinator = self.activate(coordinator, pending);
+    }
+
+    fn note_ruling(&mut self, resolver: &Resolver) {
+        self.committed |= resolver.ruling() == Some(Ruling::Done);
+        self.aborted |= resolver.ruling() == Some(Ruling::NotDone);
+    }
+
+    fn resolve(&mut self, mut resolver: Resolver) {
+        let mut pending = resolver.begin(&sort);
+        for _ in 0..100 {
+            let Some(Errand { no, parcel, .. }) = pending.pop() else { break };
+            if matches!(parcel, Parcel::Tell(_, Command::Forget(_))) {
+                self.send(&parcel); // Each group forgets at a time of its own.
+            } else {
+                pending.extend(resolver.heard(no, self.deliver(parcel), &sort));
+            }
+        }
+        assert!(pending.is_empty(), "the resolver does not end: {resolver:?}");
+        self.note_ruling(&resolver);
+        self.finished = true;
+    }
+
+    fn crash(&mut self, group: usize) {
+        let image = Rc::make_mut(&mut self.groups[group]).freeze().write();
+        self.groups[group] = Rc::new(Group::restore(&image.into()).expect("its own snapshot"));
+        for sender in [Sender::Coordinator, Sender::Resolver] {
+            for at in (0..self.pending(sender).len()).rev() {
+                if self.pending(sender).get(at).is_some_and(|it| group_of(&it.parcel) == group) {
+                    self.complete(sender, at, false);
+                }
+            }
+        }
+    }
+
+    fn check(&self) -> Result<(), String> {
+        if self.committed && self.aborted {
+            return Err("the transaction is both committed and aborted".into());
+        }
+        for (group, key) in self.groups.iter().zip(KEYS) {
+            let times = value(group, key).map_or(0, |value| value.len());
+            let expected = usize::from(self.committed);
+            if times > expected || self.finished && times < expected {
+                return Err(format!("key {key} was written {times} times instead of {expected}"));
+            }
+            if self.finished && !group.prepared().is_empty() {
+                return Err(format!("key {key} is locked after the transaction has finished"));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Model for World {
+    type Action = Action;
+
+    fn actions(&self) -> Vec<Action> {
+        let Limits { losses, crashes, resolvers, expiry, .. } = self.limits;
+        let mut actions: Vec<_> = self.sent.values().cloned().map(Action::Arrive).collect();
+        for sender in [Sender::Coordinator, Sender::Resolver] {
+            for at in 0..self.pending(sender).len() {
+                actions.push(Action::Answer(sender, at));
+                actions.extend((losses > 0).then_some(Action::Lose(sender, at)));
+            }
+        }
+        let mut candidates = vec![Resolver::new(ID, vec![ShardId(0), ShardId(1)], true)];
+        for (at, group) in self.groups.iter().enumerate() {
+            actions.extend((crashes > 0).then_some(Action::Crash(at)));
+            actions.extend(expiry.then_some(Action::Expire(at)));
+            if let Answer::Leftovers(all) = group.query(Question::Leftovers) {
+                candidates.extend(all.into_iter().map(Resolver::farewell));
+            }
+        }
+        for resolver in candidates.into_iter().map(Rc::new) {
+            if resolvers > 0 && self.resolver.is_none() {
+                actions.push(Action::StartResolver(Rc::clone(&resolver)));
+            }
+            actions.push(Action::Resolve(resolver));
+        }
+        actions
+    }
+
+    fn after(&self, action: &Action) -> Self {
+        let mut next = self.clone();
+        match action {
+            Action::Answer(sender, at) => next.complete(*sender, *at, true),
+            Action::Lose(sender, at) => {
+                next.limits.losses -= 1;
+                next.complete(*sender, *at, false);
+            }
+            Action::Arrive(parcel) => drop(next.deliver(Parcel::clone(parcel))),
+            Action::Crash(group) => {
+                next.limits.crashes -= 1;
+                next.crash(*group);
+            }
+            Action::Expire(group) => expire(Rc::make_mut(&mut next.groups[*group]), ID.client),
+            Action::StartResolver(resolver) => {
+                next.limits.resolvers -= 1;
+                let mut resolver = Resolver::clone(resolver);
+                let pending = resolver.begin(&sort);
+                next.resolver = next.activate(resolver, pending);
+            }
+            Action::Resolve(resolver) => next.resolve(Resolver::clone(resolver)),
+        }
+        next
+    }
+
+    fn key(&self) -> impl Hash {
+        let mut groups = Vec::new();
+        self.groups.iter().for_each(|group| write(&**group, &mut groups));
+        let coordinator = self.coordinator.as_ref().map(|it| it.hash);
+        let resolver = self.resolver.as_ref().map(|it| it.hash);
+        let sent: Vec<_> = self.sent.keys().collect();
+        let flags = [self.committed, self.aborted, self.finished];
+        (groups, coordinator, resolver, sent, self.limits, flags)
+    }
+}
+
+/// Searches all schedules within `limits`. Some must commit, and some must abort.
+fn search(ack_at: AckAt, limits: Limits) {
+    let (mut commits, mut aborts) = (false, false);
+    let states = explore(World::new(ack_at, limits), usize::MAX, |world| {
+        commits |= world.coordinator.is_none() && world.committed;
+        aborts |= world.coordinator.is_none() && world.aborted;
+        world.check()
+    });
+    let states = states.unwrap_or_else(|path| panic!("{path}"));
+    println!("{ack_at:?}, {limits:?}: {states} states");
+    assert!(commits && aborts);
+}
 
 #[test]
-fn the_coordinator_dies_at_every_step() {
-    for ack_at in ALL {
-        assert!(search(ack_at, 0, 0, (Other::Resolver, 1)) > 1000);
-        assert!(search(ack_at, 1, 0, (Other::Resolver, 0)) > 300);
+fn resolver_races_with_the_coordinator() {
+    for ack_at in [AckAt::Votes, AckAt::HomeSettled] {
+        search(ack_at, Limits { resolvers: 1, ..Limits::default() });
     }
 }
 
 #[test]
-fn a_participant_dies_at_every_step() {
-    for ack_at in ALL {
-        assert!(search(ack_at, 0, 2, (Other::Resolver, 0)) > 300);
+fn message_is_lost_or_participant_crashes_at_every_step() {
+    for ack_at in [AckAt::Votes, AckAt::HomeSettled] {
+        search(ack_at, Limits { losses: 1, ..Limits::default() });
+        search(ack_at, Limits { crashes: 1 + u8::from(sim::is_soak()), ..Limits::default() });
     }
-    assert!(search(AckAt::Votes, 0, 1, (Other::Resolver, 1)) > 3000);
 }
 
 #[test]
-fn one_message_gets_lost_while_somebody_resolves_it() {
-    assert!(search(AckAt::Votes, 1, 0, (Other::Resolver, 1)) > 10_000);
+fn participant_votes_no_and_the_client_moves_on() {
+    let resolvers = sim::is_soak().into();
+    search(AckAt::Votes, Limits { refusal: true, resolvers, ..Limits::default() });
 }
 
 #[test]
-fn a_server_drives_the_same_transaction_and_comes_late() {
-    for ack_at in ALL {
-        assert!(search(ack_at, 0, 0, (Other::Server, 1)) > 500);
-    }
-    assert!(search(AckAt::Votes, 1, 0, (Other::Server, 1)) > 5_000);
+fn client_expires_and_is_forgotten() {
+    let resolvers = sim::is_soak().into();
+    search(AckAt::Votes, Limits { expiry: true, resolvers, ..Limits::default() });
+}
+
+#[test]
+#[ignore = "runs in soak"]
+fn faults_during_resolution_and_expiry() {
+    search(AckAt::Votes, Limits { losses: 1, resolvers: 1, ..Limits::default() });
+    search(AckAt::Votes, Limits { crashes: 1, resolvers: 1, ..Limits::default() });
+    search(AckAt::Votes, Limits { losses: 1, expiry: true, ..Limits::default() });
 }

@@ -1,16 +1,22 @@
 //! Golden scripts: transactions over two groups, one message at a time.
 
-use std::{collections::BTreeMap, error::Error, fs, path::Path};
+use std::{collections::BTreeMap, error::Error};
 
 use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Command as Line, Runner};
+use paxosrsm::StateMachine;
 use shardkv::{
-    Answer, Birth, Body, ClientId, Command, Gid, Op, RequestNo, Response, ShardId, TxnId,
+    Answer, Birth, Body, Command, Gid, Op, Response, ShardId, TxnId,
     clerk::{Parcel, Said},
     votes::Vote,
 };
-use shardmaster::{Change, Expired};
-use txn2pc::{AckAt, Coordinator, Driven, Errand, Heard, Outcome, Resolver, suite::Stage};
+use shardmaster::Change;
+use txn2pc::{AckAt, Coordinator, Driven, Errand, Heard, Outcome, Resolver};
+
+use crate::{
+    direct::{expire, id, shards_of},
+    stage::Stage,
+};
 
 type Failure = Box<dyn Error>;
 
@@ -30,12 +36,10 @@ struct Play {
 /// What is asked, in a word or two.
 fn asked(parcel: &Parcel) -> &'static str {
     match parcel {
-        Parcel::Tell(_, Command::Exec { .. }) => "do it",
         Parcel::Tell(_, Command::Prepare { .. }) => "prepare",
         Parcel::Tell(_, Command::Settle(all)) if all.iter().all(|one| one.done) => "committed",
         Parcel::Tell(_, Command::Settle(_)) => "aborted",
         Parcel::Tell(_, Command::Fence { .. }) => "never prepare it",
-        Parcel::Tell(_, Command::Forget(_)) => "forget it",
         Parcel::Ask(..) => "what do you know?",
         _ => "?",
     }
@@ -44,7 +48,6 @@ fn asked(parcel: &Parcel) -> &'static str {
 fn answered(heard: &Heard) -> String {
     let vote = |(shard, vote): &(ShardId, Vote)| match vote {
         Vote::Yes(_) => format!("{shard} votes yes"),
-        Vote::Done(_) => format!("{shard} has done it"),
         Vote::No(why) => format!("{shard} votes no: {why}"),
         other => format!("{shard} says {other:?}"),
     };
@@ -54,8 +57,6 @@ fn answered(heard: &Heard) -> String {
         }
         Heard::Said(Said::Response(Response::Standing(all))) => format!("{all:?}"),
         Heard::Said(Said::Answer(Answer::Standing(standing))) => format!("{standing:?}"),
-        Heard::Said(Said::Response(other)) => format!("{other:?}"),
-        Heard::Spread => "these shards are with different groups now".into(),
         other => format!("{other:?}"),
     }
 }
@@ -74,14 +75,13 @@ impl Play {
     /// `begin t1 take 0a 5 give 1b 5`
     fn begin(&mut self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<(), Failure> {
         let number = self.txns.len() as u64 + 1;
-        let id = TxnId { client: ClientId(number), seq: RequestNo(1) };
+        let id = id(number, 1);
         let mut ops = Vec::new();
         while let Some(verb) = args.next_pos() {
             let verb = verb.to_owned();
             let key = Bytes::from(args.next_pos().ok_or("a key")?.to_owned());
             let mut value = || args.next_pos().map(str::to_owned).ok_or("a value");
             ops.push(match verb.as_str() {
-                "get" => (key, Op::Get),
                 "put" => (key, Op::Put(Bytes::from(value()?))),
                 "give" => (key, Op::Add { delta: value()?.parse()?, min: 0, max: 1000 }),
                 "take" => {
@@ -92,7 +92,7 @@ impl Play {
             });
         }
         let body = Body { conds: Vec::new(), ops };
-        let map = self.stage.map().clone();
+        let map = self.stage.master.newest().clone();
         let mut client = Coordinator::new(id, Birth(number), body, &map, AckAt::Votes);
         let errands = client.begin(&|shards| self.stage.sorted(shards));
         let (shards, first) = (client.participants().to_vec(), errands[0].parcel.clone());
@@ -101,21 +101,17 @@ impl Play {
         Ok(())
     }
 
-    /// The next message of somebody arrives, or gets lost. Whether there was one.
-    fn next(&mut self, name: &str, lost: bool) -> Result<bool, Failure> {
+    /// Delivers the next request of `name`. Returns whether there was one.
+    fn next(&mut self, name: &str) -> Result<bool, Failure> {
         let (actor, errands) = self.actors.get_mut(name).ok_or("nobody of that name")?;
         if errands.is_empty() {
             return Ok(false);
         }
         let Errand { no, parcel, .. } = errands.remove(0);
-        let shards = match &parcel {
-            Parcel::Tell(shards, _) | Parcel::Ask(shards, _) => shards.clone(),
-            Parcel::AskGroup(..) => Vec::new(),
-        };
-        let owner = self.stage.map().owner(shards[0]);
+        let owner = self.stage.master.newest().owner(shards_of(&parcel)[0]);
         let about = format!("{name} to {owner}: {}", asked(&parcel));
-        let heard = if lost { Heard::Nothing } else { self.stage.bring(parcel) };
-        let said = if lost { "gets lost".into() } else { answered(&heard) };
+        let heard = self.stage.bring(parcel);
+        let said = answered(&heard);
         let sort = |shards: &[ShardId]| self.stage.sorted(shards);
         let mut news = None;
         let more = match actor {
@@ -136,19 +132,6 @@ impl Play {
         news.into_iter().for_each(|news| self.say(&news));
         Ok(true)
     }
-
-    /// The client of a transaction was silent for too long, and everybody hears of it.
-    fn expire(&mut self, name: &str) -> Result<(), Failure> {
-        let (id, ..) = self.txns.get(name).ok_or("no such transaction")?;
-        let below = ClientId(id.client.0 + 1);
-        self.stage.tell_all(&Command::Expire(Expired {
-            edition: below.0,
-            below,
-            except: Vec::new(),
-        }));
-        (0..4).for_each(|shard| self.stage.tell_all(&Command::Tidy(ShardId(shard))));
-        Ok(())
-    }
 }
 
 impl Runner for Play {
@@ -163,11 +146,10 @@ impl Runner for Play {
             "send" => {
                 let times: usize = args.next_pos().map_or(Ok(1), str::parse)?;
                 for _ in 0..times {
-                    self.next(&name, false)?;
+                    self.next(&name)?;
                 }
             }
-            "lose" => drop(self.next(&name, true)?),
-            "run" => while self.next(&name, false)? {},
+            "run" => while self.next(&name)? {},
             "die" => drop(self.actors.remove(&name)),
             "resolve" => {
                 let txn = args.next_pos().ok_or("which transaction?")?;
@@ -182,21 +164,24 @@ impl Runner for Play {
                 let heard = self.stage.bring(first);
                 self.say(&format!("{about}: {}", answered(&heard)));
             }
-            "expire" => self.expire(&name)?,
+            "expire" => {
+                let client = self.txns[&name].0.client;
+                self.stage.groups.values_mut().for_each(|group| expire(group, client));
+            }
             "forget" => {
                 let (id, shards, _) = self.txns.get(&name).ok_or("no such transaction")?.clone();
-                let all = shards.into_iter().map(|shard| (id, shard)).collect();
-                self.stage.tell_all(&Command::Forget(all));
+                let forget = Command::Forget(shards.into_iter().map(|shard| (id, shard)).collect());
+                self.stage.groups.values_mut().for_each(|group| drop(group.apply(forget.clone())));
             }
             "move" => {
                 let gid = args.next_pos().ok_or("to whom?")?.parse()?;
                 self.stage.change(Change::Move(ShardId(name.parse()?), Gid(gid)));
+                self.stage.migrate();
             }
             "read" => {
-                let key: &'static str = Box::leak(name.into_boxed_str());
-                let value = self.stage.value(key);
+                let value = self.stage.value(&name);
                 let text = value.map(|value| String::from_utf8_lossy(&value).into_owned());
-                self.say(&format!("{key} is {}", text.unwrap_or_else(|| "not there".into())));
+                self.say(&format!("{name} is {}", text.unwrap_or_else(|| "not there".into())));
             }
             other => return Err(format!("unknown command {other}").into()),
         }
@@ -207,27 +192,5 @@ impl Runner for Play {
 
 #[test]
 fn every_script_plays_as_written() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
-    let entries = fs::read_dir(folder).expect("the folder of scripts");
-    let mut paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
-    paths.sort();
-    assert!(paths.len() >= 5);
-    for path in paths {
-        println!("{}", path.display());
-        goldenscript::run(&mut Play::new(), &path).expect("it can be read and played");
-    }
-}
-
-/// The chapter shows what happens today.
-#[test]
-fn the_chapter_shows_the_scripts_as_they_play() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let chapter = fs::read_to_string(root.join("../../docs/txn2pc.md")).expect("a chapter");
-    for name in ["commit", "abort", "coordinator_dies", "shard_moves"] {
-        let mark = format!("<!-- script: {name} -->\n```text\n");
-        let (_, rest) = chapter.split_once(&mark).unwrap_or_else(|| panic!("{name} is not shown"));
-        let play = fs::read_to_string(root.join(format!("tests/scripts/{name}.txt")));
-        let play = play.expect("a script");
-        assert!(rest.starts_with(play.trim_end()), "the chapter shows another {name}");
-    }
+    sim::run_scripts("tests/scripts", Play::new);
 }

@@ -5,12 +5,12 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use net::Memory;
 use shardkv::{Birth, Command, ShardId, clerk::Parcel};
-use tokio::time::Instant;
+use tokio::{sync::Barrier, time::Instant};
 use txn2pc::{AckAt, Body, Client, Cond, Error, Failure, Op, Out, Receipt, Resolving, Ruling};
 
 use crate::town::{Town, b};
 
-async fn town() -> Town {
+pub async fn town() -> Town {
     let town = Town::with(Arc::new(Memory::new()), &[&[1, 2], &[3]], Arc::new(Resolving)).await;
     town.join(1).await;
     town.join(2).await;
@@ -44,7 +44,7 @@ async fn money_is_neither_made_nor_lost_while_a_group_comes() {
     let mut tellers = tokio::task::JoinSet::new();
     for teller in 0..6_u64 {
         let mut client = Client::new(town.connections(10 + teller), 10 + teller);
-        client.ack_at = [AckAt::Votes, AckAt::HomeSettled, AckAt::AllSettled][teller as usize % 3];
+        client.ack_at = [AckAt::Votes, AckAt::HomeSettled][teller as usize % 2];
         tellers.spawn(async move {
             for round in 0..40 {
                 let (from, to) = ((teller + round) % 10, (teller * 3 + round * 7) % 10);
@@ -78,10 +78,7 @@ async fn nobody_overwrites_what_he_has_not_seen() {
                 let counted = client.run(|txn| async move {
                     let seen = number(txn.get("counter").await?);
                     let mirror = number(txn.get("mirror").await?);
-                    assert_eq!(
-                        txn.get("counter").await?.map(|it| number(Some(it))).unwrap_or(0),
-                        seen
-                    );
+                    assert_eq!(number(txn.get("counter").await?), seen);
                     txn.put("counter", (seen + 1).to_string());
                     txn.put("mirror", (mirror - 1).to_string());
                     assert_eq!(number(txn.get("counter").await?), seen + 1);
@@ -92,9 +89,7 @@ async fn nobody_overwrites_what_he_has_not_seen() {
             client.quiet().await;
         });
     }
-    while let Some(teller) = tellers.join_next().await {
-        teller.expect("no panic");
-    }
+    tellers.join_all().await;
     let client = Client::new(town.connections(99), 99);
     let seen = client.get_many(vec![b("counter"), b("mirror")]).await.expect("both");
     let seen: Vec<i64> = seen.into_iter().map(|seen| number(seen.value)).collect();
@@ -224,5 +219,59 @@ async fn timing_who_writes_nothing_after_all_keeps_nobody_waiting() {
     assert_eq!(poor.await, Ok(Some(b("free"))));
     let seen = two.store().get(b("first")).await.expect("get").expect("it is there");
     assert_eq!(seen.0, b("free"));
+    town.close().await;
+}
+
+/// Each of two transactions locks one key, and then wants the other's key in another group.
+#[tokio::test]
+async fn transactions_that_wait_for_each_other_both_commit() {
+    let town = town().await;
+    let client = Client::new(town.connections(1), 1);
+    let map = client.store().newest_map().await.expect("a map");
+    assert_ne!(map.owner(map.shard_of(b"x")), map.owner(map.shard_of(b"k")));
+    let barrier = Barrier::new(2);
+    let increment = |first: &'static str, second: &'static str| {
+        let mut barrier = Some(&barrier);
+        client.run(move |txn| {
+            let first_attempt = barrier.take();
+            async move {
+                txn.put(first, (number(txn.get_for_update(first).await?) + 1).to_string());
+                if let Some(barrier) = first_attempt {
+                    barrier.wait().await;
+                }
+                txn.put(second, (number(txn.get_for_update(second).await?) + 1).to_string());
+                Ok(())
+            }
+        })
+    };
+    for _ in 0..4 {
+        assert_eq!(tokio::join!(increment("x", "k"), increment("k", "x")), (Ok(()), Ok(())));
+    }
+    let seen = client.get_many(vec![b("x"), b("k")]).await.expect("both");
+    assert!(seen.iter().all(|seen| seen.value == Some(b("8"))), "{seen:?}");
+    town.close().await;
+}
+
+#[tokio::test]
+async fn unknown_outcome_can_be_queried_after_later_transactions() {
+    let mut town = town().await;
+    let client = Client::new(town.connections(1), 1);
+    client.txn(transfer(0, 1, 0)).await.expect("it has a map and a name");
+    let mut impatient = client.clone();
+    impatient.budget = Duration::ZERO;
+    let majority = [11, 12].map(protocol::NodeId);
+    for node in majority {
+        town.stop(node).await;
+    }
+    let ended = impatient.txn(Body::one(account(0), Op::Put(b("1")))).await;
+    let Err(Error::Unknown(receipt)) = ended else { panic!("{ended:?}") };
+    for node in majority {
+        town.start(node).await;
+    }
+    client.resolve(&receipt).await.expect("the groups are back");
+    client.quiet().await;
+    client.txn(transfer(0, 1, 0)).await.expect("nothing is locked");
+    let ruling = if total(&client).await == 1 { Ruling::Done } else { Ruling::NotDone };
+    assert_eq!(client.status(&receipt).await, Ok(Some(ruling)));
     town.close().await;
 }
