@@ -1,7 +1,7 @@
 //! A store of any kind, as its clients meet it: sharded, replicated by Paxos, or a primary and a
 //! backup.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kvpaxos::{Cursor, Entry, Expect, Show, Version};
@@ -14,9 +14,6 @@ use crate::{
     failure::{Exit, Failure},
     settings::Addresses,
 };
-
-/// Bytes that a pair takes in a command besides its key and its value, at most.
-const FRAME: usize = 16;
 
 /// A store and where it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -264,25 +261,26 @@ impl Client {
         })
     }
 
-    /// Sets every key to its value, not necessarily at one moment.
+    /// Sets every key to its value, not atomically. The pairs must fit into one command.
     ///
     /// # Errors
     ///
     /// If some may not have been set.
     pub async fn put_all(&mut self, pairs: Vec<(Bytes, Bytes)>) -> Result<(), Failure> {
-        let mut pairs = pairs.into_iter().peekable();
-        while pairs.peek().is_some() {
-            // As many as one call holds; a large value may be alone.
-            let (mut some, mut size) = (Vec::new(), 0);
-            while let Some((key, value)) = pairs.next_if(|(key, value)| {
-                some.is_empty() || size + key.len() + value.len() + FRAME <= kvpaxos::MAX_VALUE
-            }) {
-                size += key.len() + value.len() + FRAME;
-                some.push((key, value));
-            }
-            match self {
-                Self::Shard(client) => client.store().put_all(some).await?,
-                _ => drop(self.put_many(some).await?),
+        let Self::Shard(client) = self else { return self.put_many(pairs).await.map(drop) };
+        let map = match client.store().map() {
+            Some(map) => map,
+            None => client.store().newest_map().await?,
+        };
+        // A transaction within one group needs no two-phase commit. An outdated map only costs time.
+        let mut groups: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
+        for pair in pairs {
+            let shard = map.shard_of(&pair.0);
+            groups.entry(map.owner(shard)).or_default().entry(shard).or_default().push(pair);
+        }
+        for shards in groups.into_values() {
+            for part in Vec::from_iter(shards.into_values()).chunks(shardkv::MAX_PARTICIPANTS) {
+                self.put_many(part.concat()).await?;
             }
         }
         Ok(())

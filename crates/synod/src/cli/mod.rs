@@ -129,7 +129,7 @@ pub enum Verb {
     /// The same verbs at a prompt, with history and completion, or from a script.
     #[command(after_help = store::SHELL)]
     Shell(On<Shell>),
-    /// Load a file of millions of lines, and go on where it stopped.
+    /// Load keys and values from a file.
     #[command(after_help = store::LOAD)]
     Load(On<Load>),
     /// How the nodes are doing.

@@ -216,32 +216,19 @@ pub struct Load {
     /// What its lines are.
     #[arg(long, env = "SYNOD_FORMAT", default_value = "tsv")]
     pub format: Shape,
-    /// Clients at work beside each other.
+    /// The number of concurrent clients.
     #[arg(long, short, env = "SYNOD_CLIENTS", default_value_t = 8)]
-    pub clients: usize,
-    /// Lines in one write, all of which happen or none.
-    #[arg(long, env = "SYNOD_BATCH", default_value_t = 256)]
-    pub batch: usize,
-    /// Where to keep how far it has come; by default beside the file, as FILE.synod-load.
-    #[arg(long, env = "SYNOD_RESUME", value_name = "STATEFILE")]
-    pub resume: Option<PathBuf>,
-    /// Begin with the first line, whatever was loaded before.
-    #[arg(long, env = "SYNOD_RESTART", value_parser = FalseyValueParser::new())]
-    pub restart: bool,
-    /// Say how far it has come although standard error is no terminal.
-    #[arg(long, env = "SYNOD_PROGRESS", value_parser = FalseyValueParser::new())]
-    pub progress: bool,
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=64))]
+    pub clients: u8,
 }
 
 pub(super) const LOAD: &str = "\
 Examples:
-  synod load pairs.tsv
   synod load dump.jsonl --format json --clients 16
-  zcat pairs.tsv.gz | synod load - --resume pairs.state
+  zcat pairs.tsv.gz | synod load -
 
-If it stops half-way (Ctrl-C, a power cut, exit code 5), the same command goes on from there. Of
-several lines about one key, the last wins. When all is loaded, what was kept for going on is
-removed.";
+The last line for a key wins. If the load stops, repeat it: that is harmless as long as no other
+client writes these keys.";
 
 /// `synod shell`
 #[derive(Args, Clone, Debug)]

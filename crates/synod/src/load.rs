@@ -1,0 +1,149 @@
+//! `synod load`: writes the lines of a file to a store, with several clients.
+//!
+//! A hash of the key chooses the client, and each client writes its batches in order, so the last
+//! line for a key wins. Every line is a put: after a failure the whole load can be repeated.
+
+use std::{
+    fs::File,
+    io::{BufRead, BufReader, Read},
+    mem,
+    path::Path,
+    time::Instant,
+};
+
+use bytes::Bytes;
+use kvpaxos::{MAX_KEY, MAX_VALUE};
+use serde_json::{Value, json};
+use tokio::{sync::mpsc, task::JoinSet};
+
+use crate::{
+    cli::{self, Format, Servers, Shape, StoreKind},
+    failure::{Exit, Failure},
+    print,
+    store::{self, Client, Site},
+};
+
+/// The most lines in a batch.
+const BATCH_LINES: usize = 256;
+/// The most bytes of keys and values in a batch of several lines.
+const BATCH_BYTES: usize = 256 << 10;
+/// The most batches that wait for one client.
+const QUEUED_BATCHES: usize = 2;
+/// The longest line: the largest key and value as JSON, with every byte escaped.
+const LINE_BYTES: usize = 6 * (MAX_KEY + MAX_VALUE) + 1024;
+
+type Batch = Vec<(Bytes, Bytes)>;
+
+/// Loads the file.
+pub async fn run(
+    flags: &cli::Load,
+    servers: &Servers,
+    (kind, format): (StoreKind, Format),
+) -> Result<(), Failure> {
+    if kind == StoreKind::Pb {
+        return Err(store::lacks("load"));
+    }
+    let (start, seed) = (Instant::now(), u64::from(std::process::id()) << 16);
+    let connections = Site::of(kind, servers)?.connections(seed);
+    let (mut writers, mut queues) = (JoinSet::new(), Vec::new());
+    for number in 0..flags.clients {
+        let (queue, batches) = mpsc::channel(QUEUED_BATCHES);
+        let client = Client::new(&connections, seed + u64::from(number), servers.budget());
+        writers.spawn(write(client, batches));
+        queues.push(queue);
+    }
+    let (file, shape) = (flags.file.clone(), flags.format);
+    let reader = std::thread::Builder::new().spawn(move || read(&file, shape, &queues))?;
+    let mut lines = 0;
+    while let Some(written) = writers.join_next().await {
+        lines += written.expect("a writer does not panic").map_err(|failure| {
+            let why = format!("a batch failed ({failure}); others may be applied: repeat the load");
+            Failure::new(Exit::Unknown, why)
+        })?;
+    }
+    // The writers end only after the reader has dropped their queues.
+    reader.join().expect("the reader does not panic").map_err(|Failure { exit, why }| {
+        Failure::new(exit, format!("{}: {why}; {lines} lines are loaded", flags.file.display()))
+    })?;
+    let seconds = start.elapsed().as_secs_f64();
+    match format {
+        Format::Json => print::json(&json!({"loaded": lines, "seconds": seconds})),
+        _ => print::line(format!("loaded {lines} lines in {seconds:.1} s")),
+    }
+}
+
+/// Writes batches until the queue is closed, and returns the number of lines.
+async fn write(mut client: Client, mut batches: mpsc::Receiver<Batch>) -> Result<usize, Failure> {
+    let mut lines = 0;
+    while let Some(batch) = batches.recv().await {
+        lines += batch.len();
+        client.put_all(batch).await?;
+    }
+    client.farewell().await;
+    Ok(lines)
+}
+
+/// Distributes the lines of `file` over the queues, up to the first invalid line.
+fn read(file: &Path, shape: Shape, queues: &[mpsc::Sender<Batch>]) -> Result<(), Failure> {
+    let input: Box<dyn Read> = match file == Path::new("-") {
+        true => Box::new(std::io::stdin()),
+        false => Box::new(File::open(file)?),
+    };
+    let mut input = BufReader::with_capacity(BATCH_BYTES, input);
+    let mut pending = vec![(Batch::new(), 0); queues.len()];
+    let send = |client: usize, batch: Batch| match batch.is_empty() {
+        true => Ok(()),
+        false => queues[client].blocking_send(batch).map_err(|_| Failure::told(Exit::Unknown)),
+    };
+    let mut number = 0_u64;
+    let result = loop {
+        number += 1;
+        let mut line = Vec::new();
+        input.by_ref().take(LINE_BYTES as u64 + 1).read_until(b'\n', &mut line)?;
+        let (key, value) = match &line[..] {
+            b"" => break Ok(()),
+            b"\n" => continue,
+            _ => match parse(line, shape) {
+                Ok(pair) => pair,
+                Err(bad) => break Err(Failure::new(bad.exit, format!("line {number}: {bad}"))),
+            },
+        };
+        let (client, size) =
+            (crc32c::crc32c(&key) as usize % queues.len(), key.len() + value.len());
+        let (batch, bytes) = &mut pending[client];
+        if batch.len() == BATCH_LINES || *bytes + size > BATCH_BYTES {
+            send(client, mem::take(batch))?;
+            *bytes = 0;
+        }
+        *bytes += size;
+        batch.push((key, value));
+    };
+    pending.into_iter().enumerate().try_for_each(|(client, (batch, _))| send(client, batch))?;
+    result
+}
+
+fn parse(mut line: Vec<u8>, shape: Shape) -> Result<(Bytes, Bytes), Failure> {
+    let check = |what: &str, bytes: &[u8], limit: usize| match bytes.len() <= limit {
+        true => Ok(()),
+        false => Err(Failure::new(Exit::Refused, format!("the {what} exceeds {limit} bytes"))),
+    };
+    check("line", &line, LINE_BYTES)?;
+    line.pop_if(|last| *last == b'\n');
+    let line = Bytes::from(line);
+    let pair = match shape {
+        Shape::Tsv => {
+            let tab = line.iter().position(|byte| *byte == b'\t');
+            let pair = tab.map(|tab| (line.slice(..tab), line.slice(tab + 1..)));
+            pair.ok_or("there is no tab between key and value (JSON needs --format json)")
+        }
+        Shape::Json => {
+            let object: Value = serde_json::from_slice(&line).unwrap_or_default();
+            let field = |name: &str| histcheck::unspell(object.get(name)?).map(Bytes::from);
+            field("key").zip(field("value")).ok_or("expected an object with a key and a value")
+        }
+    };
+    let (key, value) = pair.map_err(|why| Failure::new(Exit::Usage, why))?;
+    check("key", &key, MAX_KEY)?;
+    check("value", &value, MAX_VALUE)?;
+    Ok((key, value))
+}
