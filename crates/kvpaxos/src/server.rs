@@ -24,7 +24,7 @@ pub async fn open<E: Engine>(
 ) -> Result<Group<E>, OpenError> {
     let log = storage.wal.clone();
     let fresh = Sessions::new(Store::default());
-    Group::open(engine, config, storage, neighbours, fresh, |server, doors| {
+    paxosrsm::server::open(engine, config, storage, neighbours, fresh, |server, doors| {
         front::mount::<E, Store>(server, doors, log)
     })
     .await

@@ -9,7 +9,6 @@ use net::{Addr, Memory, Network};
 use paxosrsm::{
     Config,
     engine::{MultiPaxos, Neighbours},
-    server::Group,
     storage::{LogConfig, Storage},
 };
 use protocol::NodeId;
@@ -32,7 +31,8 @@ fn resident() -> Option<u64> {
     line.trim().strip_suffix(" kB")?.trim().parse::<u64>().ok().map(|kib| kib * 1024)
 }
 
-type Running = (BTreeMap<NodeId, Group<MultiPaxos>>, BTreeMap<NodeId, Addr>);
+type Running =
+    (BTreeMap<NodeId, net::Running<Option<Arc<paxosrsm::storage::Wal>>>>, BTreeMap<NodeId, Addr>);
 
 /// Three servers with logs in files, which are shortened after every megabyte of commands.
 async fn start(network: &Arc<dyn Network>, home: &TempDir) -> Running {
@@ -58,8 +58,9 @@ async fn start(network: &Arc<dyn Network>, home: &TempDir) -> Running {
         };
         let config = Config { me, snapshot_bytes: 1 << 20 };
         let engine = MultiPaxos { trailing: 0, ..MultiPaxos::new(me, members.clone()) };
+        let wal = storage.wal.clone();
         let group = server::open(engine, config, storage, neighbours).await;
-        running.insert(me, group.unwrap_or_else(|error| panic!("{me}: {error}")));
+        running.insert(me, group.unwrap_or_else(|error| panic!("{me}: {error}")).with(wal));
     }
     (running, addrs)
 }
@@ -122,7 +123,7 @@ async fn measure() {
     }
     let bound = tokio::time::Instant::now() + Duration::from_secs(20);
     let live = || {
-        let logs = running.values().filter_map(|group| group.wal.as_ref());
+        let logs = running.values().filter_map(|group| group.door.as_ref());
         logs.map(|wal| wal.stats().live_bytes()).max().unwrap_or_default()
     };
     // Snapshots may still be under way, and then their images are in memory.

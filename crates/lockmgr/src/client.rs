@@ -13,20 +13,16 @@ use std::{
     time::Duration,
 };
 
-use net::{
-    Addr, CallError, Calls, Line, Network, Peers, PeersConfig, RpcError, Wire, hello::Hello,
-};
+use net::{Addr, CallError, Calls, Network, Peers, PeersConfig, hello::Hello};
 use protocol::NodeId;
-use tarpc::context::Context;
 use tokio::time::Instant;
 
 use crate::{
-    Grant, Name, Refusal, View,
+    Name, Refusal, View,
     clerk::Heard,
     core::LINGER,
     message::{Answer, Refused, Reply, Request},
     server::{BOUNDS, SERVICE, SERVICE_NODE},
-    service::LocksClient,
     table::LockView,
 };
 pub use session::Session;
@@ -43,40 +39,6 @@ pub fn patience(request: &Request) -> Duration {
     match request {
         Request::Acquire(_) => LINGER + TRY,
         _ => TRY,
-    }
-}
-
-/// A lock service, from the caller's side.
-pub struct LockWire(LocksClient);
-
-impl Wire<Request, Reply> for LockWire {
-    fn open(line: Line) -> Self {
-        Self(LocksClient::new(line.config(), line.transport()).spawn())
-    }
-
-    async fn call(&self, context: Context, request: Request) -> Result<Reply, RpcError> {
-        let waited = |granted: Option<Vec<Grant>>, or| granted.map_or(or, Answer::Granted);
-        Ok(match request {
-            Request::Open(terms) => self.0.open(context, terms).await?.map(Answer::Opened),
-            Request::Acquire(acquire) => {
-                let granted = self.0.acquire(context, acquire).await?;
-                granted.map(|granted| waited(granted, Answer::Waiting))
-            }
-            Request::Release(release) => {
-                self.0.release(context, release).await?.map(|()| Answer::Done)
-            }
-            Request::Cancel(ticket) => {
-                let granted = self.0.cancel(context, ticket).await?;
-                granted.map(|granted| waited(granted, Answer::Done))
-            }
-            Request::Renew(owner) => self.0.renew(context, owner).await?.map(Answer::Renewed),
-            Request::Close(owner) => self.0.close(context, owner).await?.map(|()| Answer::Done),
-            Request::Look(name) => self.0.look(context, name).await?.map(Answer::Lock),
-            Request::View(after) => {
-                self.0.view(context, after).await?.map(|view| Answer::View(Box::new(view)))
-            }
-            Request::Tell(_) => unreachable!("only the service's own process says this"),
-        })
     }
 }
 
@@ -98,9 +60,9 @@ pub enum Error {
 #[derive(Clone)]
 pub struct Connections {
     /// For who waits for locks, which may be many and for long.
-    queue: Peers<LockWire, Request>,
+    queue: Peers<Request, Reply>,
     /// For everything else: who waits must not keep a sign of life from its way, nor a release.
-    pulse: Peers<LockWire, Request>,
+    pulse: Peers<Request, Reply>,
     /// Whom one can ask, and which of them is asked.
     replicas: Arc<[NodeId]>,
     asked: Arc<AtomicUsize>,

@@ -70,7 +70,6 @@ pub mod noun;
 pub mod policy;
 pub mod record;
 pub mod server;
-pub mod service;
 pub mod suite;
 pub mod table;
 

@@ -14,7 +14,7 @@ use crate::{
 pub const MAX_TOLD: usize = 64;
 
 /// Everything the service can be asked.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     /// A session, please. Asked again, it is another one. It must have a lease: nobody else would
     /// ever end a session whose client is gone.
@@ -34,11 +34,12 @@ pub enum Request {
     /// What is behind this name, or from the first one on?
     View(Option<Name>),
     /// Any command at all, from the own process only: no call on the wire means it.
+    #[serde(skip)]
     Tell(Command),
 }
 
 /// What is answered if nothing was in the way.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
     /// To an open: the session.
     Opened(Owner),
@@ -55,6 +56,7 @@ pub enum Answer {
     /// To a view.
     View(Box<View>),
     /// To a command.
+    #[serde(skip)]
     Told(command::Reply),
 }
 

@@ -5,50 +5,18 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use net::{
-    Addr, Bounds, Calls, Hello, Line, Memory, Mount, Network, Peers, PeersConfig, RpcError, Server,
-    Weather, Wire,
+    Addr, Bounds, Calls, Hello, Memory, Mount, Network, Peers, PeersConfig, Server, Weather,
 };
 use protocol::NodeId;
-use tarpc::{context::Context, server::Serve};
-
-/// What is said on the wire.
-#[tarpc::service]
-trait Greeter {
-    async fn greet(name: String) -> String;
-}
-
-/// What answers it. `peer` is what the connection proved.
-#[derive(Clone)]
-struct Handlers {
-    peer: Option<NodeId>,
-}
-
-impl Greeter for Handlers {
-    async fn greet(self, _: Context, name: String) -> String {
-        let from = self.peer.map_or("a client".into(), |node| node.to_string());
-        format!("hello {name}, I hear you from {from}")
-    }
-}
-
-/// How a core's requests become calls: one line each. Here a request is just a name.
-impl Wire<String, String> for GreeterClient {
-    fn open(line: Line) -> Self {
-        Self::new(line.config(), line.transport()).spawn()
-    }
-
-    async fn call(&self, context: Context, name: String) -> Result<String, RpcError> {
-        self.greet(context, name).await
-    }
-}
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> std::io::Result<()> {
+pub(crate) async fn main() -> std::io::Result<()> {
     let (weather, memory) = (Weather::new(), Arc::new(Memory::new()));
     let (n1, n2) = (NodeId(1), NodeId(2));
 
-    let mount = Mount::tarpc(Bounds::PEER, |hello| {
-        let greeter = Handlers { peer: hello.node }.serve();
-        move |context, request| greeter.clone().serve(context, request)
+    let mount = Mount::calls(Bounds::PEER, |peer, name: String| async move {
+        let from = peer.map_or("a client".into(), |node| node.to_string());
+        Ok(format!("hello {name}, I hear you from {from}"))
     });
     let door = weather.over(memory.clone(), "n1").listen(&Addr::any()).await?;
     let addrs = BTreeMap::from([(n1, door.addr())]);
@@ -61,7 +29,7 @@ async fn main() -> std::io::Result<()> {
         patience: |_: &String| Duration::from_millis(300),
         seed: 1,
     };
-    let peers = Peers::<GreeterClient, _>::new(Arc::new(weather.over(memory, "n2")), config);
+    let peers = Peers::<String, String>::new(Arc::new(weather.over(memory, "n2")), config);
 
     println!("fine:   {:?}", peers.call(n1, "world".into()).await);
     weather.isolate("n1");

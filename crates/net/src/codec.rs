@@ -5,25 +5,27 @@
 //! in: tarpc adds a request's time left to the clock *while it decodes*, which panics for a time
 //! no clock can hold. So requests are decoded into a mirror of its types that holds the time left
 //! as a duration, cut to [`MAX_DEADLINE`], and only then become tarpc's.
+//!
+//! tarpc carries every service's messages as [`Outgoing`] and [`Incoming`], which hide their type.
+//! So tarpc and the transport are compiled once, here, and a service adds only its serde code.
 
 use std::{
+    any::Any,
     io,
-    marker::PhantomData,
     panic::{AssertUnwindSafe, catch_unwind},
     time::{Duration, Instant},
 };
 
 use bytes::{Buf, BufMut, BytesMut};
+use protocol::codec::{self, Malformed};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use tarpc::{ClientMessage, Request, Response, ServerError, trace};
+use tarpc::{ClientMessage, Request, RequestName, Response, ServerError, trace};
 use tokio_util::codec::{Decoder, Encoder};
 
 use crate::{
     limits::{MAX_DEADLINE, READ_BUFFER, WRITE_BOUNDARY},
     rpc::context_until,
 };
-
-pub mod frames;
 
 /// Bytes of a frame's length.
 const HEAD: usize = 4;
@@ -47,7 +49,7 @@ pub enum FrameError {
     Truncated,
     /// A frame's bytes mean nothing.
     #[error(transparent)]
-    Malformed(#[from] protocol::codec::Malformed),
+    Malformed(#[from] Malformed),
     /// A decoder panicked over a frame's bytes.
     #[error("a decoder panicked")]
     Panicked,
@@ -56,88 +58,169 @@ pub enum FrameError {
     Slow,
 }
 
-/// A server's end: requests in, answers out.
-#[derive(Debug)]
-pub struct ServerCodec<Q, R> {
-    frames: Frames,
-    types: PhantomData<fn(R) -> Q>,
+/// A serializable value of any type.
+trait Encode: Send {
+    fn encode(&self, limit: u64, into: &mut Vec<u8>) -> Result<(), Malformed>;
 }
 
-impl<Q, R> ServerCodec<Q, R> {
+impl<T: Serialize + Send> Encode for T {
+    fn encode(&self, limit: u64, into: &mut Vec<u8>) -> Result<(), Malformed> {
+        codec::encode_into(self, limit, into)
+    }
+}
+
+/// A request or reply to send. It is serialized when its frame is written.
+pub struct Outgoing(Box<dyn Encode>);
+
+impl Outgoing {
+    /// Hides the type of `message`.
+    pub fn new(message: impl Serialize + Send + 'static) -> Self {
+        Self(Box::new(message))
+    }
+}
+
+impl RequestName for Outgoing {
+    fn name(&self) -> &str {
+        "call"
+    }
+}
+
+/// A received request or reply, already deserialized.
+#[derive(Debug)]
+pub struct Incoming(Box<dyn Any + Send>);
+
+/// [`Incoming::decode`] for the type that a connection receives.
+pub type Decode = fn(&[u8]) -> Result<Incoming, Malformed>;
+
+impl Incoming {
+    /// Deserializes a `T`.
+    ///
+    /// # Errors
+    ///
+    /// If the bytes are not exactly one `T`.
+    pub fn decode<T: DeserializeOwned + Send + 'static>(bytes: &[u8]) -> Result<Self, Malformed> {
+        Ok(Self(Box::new(codec::decode::<T>(bytes, bytes.len() as u64)?)))
+    }
+
+    pub(crate) fn downcast<T: 'static>(self) -> T {
+        *self.0.downcast().expect("the connection decodes this type")
+    }
+}
+
+impl RequestName for Incoming {
+    fn name(&self) -> &str {
+        "call"
+    }
+}
+
+/// A server's end: requests in, answers out.
+pub struct ServerCodec(Frames, Decode);
+
+impl ServerCodec {
     /// A codec for frames of at most `limit` bytes.
     #[must_use]
-    pub fn new(limit: usize) -> Self {
-        Self { frames: Frames::new(limit), types: PhantomData }
+    pub fn new(limit: usize, decode: Decode) -> Self {
+        Self(Frames::new(limit), decode)
     }
 }
 
-impl<Q: DeserializeOwned, R> Decoder for ServerCodec<Q, R> {
-    type Item = ClientMessage<Q>;
+impl Decoder for ServerCodec {
+    type Item = ClientMessage<Incoming>;
     type Error = FrameError;
 
-    fn decode(&mut self, from: &mut BytesMut) -> Result<Option<ClientMessage<Q>>, FrameError> {
-        Ok(self.frames.take::<Incoming<Q>>(from)?.map(Incoming::into_tarpc))
+    fn decode(&mut self, from: &mut BytesMut) -> Result<Option<Self::Item>, FrameError> {
+        self.0.take(from, |mut frame| match codec::decode_prefix(&mut frame)? {
+            Header::Request { time_left, trace_context, id } => {
+                let mut context = context_until(Instant::now() + time_left.min(MAX_DEADLINE));
+                context.trace_context = trace_context;
+                Ok(ClientMessage::Request(Request { context, id, message: self.1(frame)? }))
+            }
+            Header::Cancel { trace_context, request_id } => {
+                codec::decode::<()>(frame, 0)?;
+                Ok(ClientMessage::Cancel { trace_context, request_id })
+            }
+        })
     }
 
-    fn decode_eof(&mut self, from: &mut BytesMut) -> Result<Option<ClientMessage<Q>>, FrameError> {
-        let frame = self.decode(from)?;
-        end_of_frames(frame, from)
+    fn decode_eof(&mut self, from: &mut BytesMut) -> Result<Option<Self::Item>, FrameError> {
+        match self.decode(from)? {
+            None if !from.is_empty() => Err(FrameError::Truncated),
+            frame => Ok(frame),
+        }
     }
 }
 
-impl<Q, R: Serialize> Encoder<Response<R>> for ServerCodec<Q, R> {
+impl Encoder<Response<Outgoing>> for ServerCodec {
     type Error = FrameError;
 
     /// An answer too big for a frame becomes an error of its call: tarpc would end the whole
     /// connection, and with it every other call on it.
-    fn encode(&mut self, answer: Response<R>, into: &mut BytesMut) -> Result<(), FrameError> {
-        let Err(error) = self.frames.put(&answer, into) else { return Ok(()) };
-        let detail = format!("the answer does not fit a frame: {error}");
-        let message = Err(ServerError::new(io::ErrorKind::InvalidData, detail));
-        self.frames.put(&Response::<()> { request_id: answer.request_id, message }, into)
+    fn encode(
+        &mut self,
+        answer: Response<Outgoing>,
+        into: &mut BytesMut,
+    ) -> Result<(), FrameError> {
+        let header = |message| Response { request_id: answer.request_id, message };
+        let written = answer.message.and_then(|reply| {
+            self.0.put(&header(Ok(())), &*reply.0, into).map_err(|error| {
+                let detail = format!("the answer does not fit a frame: {error}");
+                ServerError::new(io::ErrorKind::InvalidData, detail)
+            })
+        });
+        written.or_else(|error| self.0.put(&header(Err(error)), &(), into))
     }
 }
 
 /// A client's end: requests out, answers in.
-#[derive(Debug)]
-pub struct ClientCodec<Q, R> {
-    frames: Frames,
-    types: PhantomData<fn(Q) -> R>,
-}
+pub struct ClientCodec(Frames, Decode);
 
-impl<Q, R> ClientCodec<Q, R> {
+impl ClientCodec {
     /// A codec for frames of at most `limit` bytes.
     #[must_use]
-    pub fn new(limit: usize) -> Self {
-        Self { frames: Frames::new(limit), types: PhantomData }
+    pub fn new(limit: usize, decode: Decode) -> Self {
+        Self(Frames::new(limit), decode)
     }
 }
 
-impl<Q, R: DeserializeOwned> Decoder for ClientCodec<Q, R> {
-    type Item = Response<R>;
+impl Decoder for ClientCodec {
+    type Item = Response<Incoming>;
     type Error = FrameError;
 
-    fn decode(&mut self, from: &mut BytesMut) -> Result<Option<Response<R>>, FrameError> {
-        self.frames.take(from)
-    }
-
-    fn decode_eof(&mut self, from: &mut BytesMut) -> Result<Option<Response<R>>, FrameError> {
-        let frame = self.decode(from)?;
-        end_of_frames(frame, from)
+    fn decode(&mut self, from: &mut BytesMut) -> Result<Option<Self::Item>, FrameError> {
+        self.0.take(from, |mut frame| {
+            let Response { request_id, message } = codec::decode_prefix(&mut frame)?;
+            let message = match message {
+                Ok(()) => Ok(self.1(frame)?),
+                Err(error) => Err(error),
+            };
+            Ok(Response { request_id, message })
+        })
     }
 }
 
-impl<Q: Serialize, R> Encoder<ClientMessage<Q>> for ClientCodec<Q, R> {
+impl Encoder<ClientMessage<Outgoing>> for ClientCodec {
     type Error = FrameError;
 
     /// A request too big for a frame is an error; tarpc fails that call and goes on.
-    fn encode(&mut self, message: ClientMessage<Q>, into: &mut BytesMut) -> Result<(), FrameError> {
-        self.frames.put(&message, into)
+    fn encode(
+        &mut self,
+        sent: ClientMessage<Outgoing>,
+        into: &mut BytesMut,
+    ) -> Result<(), FrameError> {
+        match sent {
+            ClientMessage::Request(Request { context, id, message }) => {
+                let header = ClientMessage::Request(Request { context, id, message: () });
+                self.0.put(&header, &*message.0, into)
+            }
+            ClientMessage::Cancel { trace_context, request_id } => {
+                self.0.put(&ClientMessage::<()>::Cancel { trace_context, request_id }, &(), into)
+            }
+            _ => Err(FrameError::Io(io::ErrorKind::Unsupported.into())),
+        }
     }
 }
 
 /// Frames of any content.
-#[derive(Debug)]
 struct Frames {
     limit: usize,
     /// Encoded here first, since a length is written before what it measures. Kept from frame to
@@ -151,9 +234,15 @@ impl Frames {
     }
 
     /// Adds a frame to `into`; adds nothing on error.
-    fn put<T: Serialize>(&mut self, value: &T, into: &mut BytesMut) -> Result<(), FrameError> {
+    fn put(
+        &mut self,
+        header: &dyn Encode,
+        body: &dyn Encode,
+        into: &mut BytesMut,
+    ) -> Result<(), FrameError> {
         self.scratch.clear();
-        protocol::codec::encode_into(value, self.limit as u64, &mut self.scratch)?;
+        header.encode(self.limit as u64, &mut self.scratch)?;
+        body.encode((self.limit - self.scratch.len()) as u64, &mut self.scratch)?;
         let needed = HEAD + self.scratch.len();
         into.reserve(needed); // Which also shows how much there was all along.
         if into.is_empty() && into.capacity() > 4 * WRITE_BOUNDARY.max(needed) {
@@ -169,7 +258,11 @@ impl Frames {
     }
 
     /// Takes the first frame out of `from`, if all of it is there.
-    fn take<T: DeserializeOwned>(&mut self, from: &mut BytesMut) -> Result<Option<T>, FrameError> {
+    fn take<T>(
+        &self,
+        from: &mut BytesMut,
+        decode: impl FnOnce(&[u8]) -> Result<T, Malformed>,
+    ) -> Result<Option<T>, FrameError> {
         let Some(head) = from.first_chunk::<HEAD>() else { return Ok(None) };
         let length = u32::from_be_bytes(*head) as usize;
         if length > self.limit {
@@ -181,8 +274,7 @@ impl Frames {
             from.reserve((whole - from.len()).min(from.len().max(READ_BUFFER)));
             return Ok(None);
         };
-        let limit = self.limit as u64;
-        let value = catch_unwind(AssertUnwindSafe(|| protocol::codec::decode(frame, limit)))
+        let value = catch_unwind(AssertUnwindSafe(|| decode(frame)))
             .map_err(|_| FrameError::Panicked)??;
         from.advance(whole);
         if from.is_empty() && from.capacity() > 2 * READ_BUFFER {
@@ -192,50 +284,9 @@ impl Frames {
     }
 }
 
-fn end_of_frames<T>(frame: Option<T>, rest: &BytesMut) -> Result<Option<T>, FrameError> {
-    match frame {
-        None if !rest.is_empty() => Err(FrameError::Truncated),
-        frame => Ok(frame),
-    }
-}
-
-/// The mirror of tarpc's [`ClientMessage`], field by field.
+/// The fields of tarpc's [`ClientMessage`] that precede the request itself.
 #[derive(Deserialize)]
-enum Incoming<Q> {
-    Request(IncomingRequest<Q>),
+enum Header {
+    Request { time_left: Duration, trace_context: trace::Context, id: u64 },
     Cancel { trace_context: trace::Context, request_id: u64 },
 }
-
-/// The mirror of tarpc's [`Request`].
-#[derive(Deserialize)]
-struct IncomingRequest<Q> {
-    context: IncomingContext,
-    id: u64,
-    message: Q,
-}
-
-/// The mirror of tarpc's request context.
-#[derive(Deserialize)]
-struct IncomingContext {
-    time_left: Duration,
-    trace_context: trace::Context,
-}
-
-impl<Q> Incoming<Q> {
-    fn into_tarpc(self) -> ClientMessage<Q> {
-        match self {
-            Self::Request(IncomingRequest { context, id, message }) => {
-                let deadline = Instant::now() + context.time_left.min(MAX_DEADLINE);
-                let mut clamped = context_until(deadline);
-                clamped.trace_context = context.trace_context;
-                ClientMessage::Request(Request { context: clamped, id, message })
-            }
-            Self::Cancel { trace_context, request_id } => {
-                ClientMessage::Cancel { trace_context, request_id }
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests;

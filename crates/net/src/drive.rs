@@ -6,15 +6,20 @@
 
 use std::{
     io,
+    ops::ControlFlow,
     pin::Pin,
     task::{Context, Poll, ready},
 };
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use protocol::{CallId, Core, Desk, Log, Lsn, NodeId, Time, Word};
+use protocol::{CallId, Core, Desk, Log, Lsn, NodeId, Time, Word, record};
+use serde::Serialize;
 use tokio::time::{Instant, Sleep};
 
-use crate::{CallError, Post, inbox::Letter, limits::TURN, overdue::Overdue, tickets::Tickets};
+use crate::{
+    CallError, Post, inbox::Letter, limits::TURN, pending_replies::PendingReplies,
+    sync_monitor::SyncMonitor,
+};
 
 /// A buffer for records longer than this is given back after use, in bytes.
 const KEEP_RECORD: usize = 256 << 10;
@@ -34,11 +39,7 @@ pub trait Calls<Q, R>: Send + 'static {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Alone;
 
-impl<Q, R> Calls<Q, R> for Alone
-where
-    Q: Send + 'static,
-    R: Send + 'static,
-{
+impl<Q, R: Send> Calls<Q, R> for Alone {
     fn call(
         &self,
         _to: NodeId,
@@ -46,33 +47,6 @@ where
     ) -> impl Future<Output = Result<R, CallError>> + Send + use<Q, R> {
         std::future::ready(Err(CallError::Down(None)))
     }
-}
-
-/// A log that forgets: everything is durable at once. For cores whose records need not outlive
-/// their process, such as a client's.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Forgetful {
-    appended: Lsn,
-    reported: Lsn,
-}
-
-impl Log for Forgetful {
-    fn append(&mut self, _record: &[u8]) {
-        self.appended.0 += 1;
-    }
-
-    fn push(&mut self) {}
-
-    fn poll_durable(&mut self, _cx: &mut Context<'_>) -> Poll<io::Result<Lsn>> {
-        if self.reported == self.appended {
-            // Only `append` can change that, and the driver asks again after it.
-            return Poll::Pending;
-        }
-        self.reported = self.appended;
-        Poll::Ready(Ok(self.appended))
-    }
-
-    fn forget(&mut self, _keep: Lsn) {}
 }
 
 /// Everything one core needs to live.
@@ -85,8 +59,6 @@ pub struct Life<C: Core, L, W, S> {
     pub saved: Lsn,
     /// Where its records go.
     pub log: L,
-    /// How a record is written, behind what is in the buffer.
-    pub encode: fn(&C::Record, &mut Vec<u8>),
     /// How the others are reached.
     pub calls: W,
     /// Where its requests come from.
@@ -95,63 +67,53 @@ pub struct Life<C: Core, L, W, S> {
     pub output: S,
 }
 
-/// Drives a core until its [`Post`] is told to stop or the last [`Inbox`](crate::Inbox) is
+/// Drives a core until the last [`Inbox`](crate::Inbox) is
 /// dropped. Aborting the task is as good: a turn has no await in it. In each case the desk is
 /// dropped; what it held back was never said, so the core must be recovered, not continued.
 ///
-/// A panic of the core is not caught here. Servers wrap this in
-/// [`abort_on_panic`](crate::abort_on_panic).
+/// A panic of the core is not caught here. Servers run this among their [`Tasks`](crate::Tasks).
 ///
 /// # Errors
 ///
 /// If the log failed. The core is ahead of the disk then, and the process must end.
 pub async fn drive<C, L, W, S>(life: Life<C, L, W, S>) -> io::Result<()>
 where
-    C: Core,
+    C: Core<Record: Serialize>,
     L: Log,
     W: Calls<C::Request, C::Reply>,
     S: FnMut(C::Output),
 {
-    let Life { me, core, saved, log, encode, calls, post, output } = life;
+    let Life { me, core, saved, log, calls, post, output } = life;
     let mut calling = FuturesUnordered::new();
     let mut driver = Driver {
         desk: Desk::new(me, core, saved),
         log,
-        encode,
         post,
         output,
-        tickets: Tickets::new(),
+        pending: PendingReplies::new(),
         clock: Clock::new(),
-        overdue: Overdue::new(),
+        syncs: SyncMonitor::default(),
         letters: Vec::with_capacity(TURN),
         record: Vec::new(),
     };
     driver.desk.wake(Time::ZERO);
-    let mut now = Time::ZERO;
     loop {
-        driver.save(now);
+        driver.save();
         while let Some(word) = driver.desk.next_word() {
             match word {
                 Word::Send { to, call, request } => {
                     let answer = calls.call(to, request);
                     calling.push(async move { (to, call, answer.await) });
                 }
-                Word::Answer { ticket, reply } => driver.tickets.redeem(ticket, reply),
+                Word::Answer { ticket, reply } => driver.pending.reply(ticket, reply),
                 Word::Output(output) => (driver.output)(output),
                 Word::Forget(keep) => driver.log.forget(keep),
             }
         }
-        match std::future::poll_fn(|cx| driver.poll(cx, &mut calling)).await? {
-            Heard::Something(at) => now = at,
-            Heard::End => return Ok(()),
+        if std::future::poll_fn(|cx| driver.poll(cx, &mut calling)).await?.is_break() {
+            return Ok(());
         }
     }
-}
-
-/// What a wait ended with.
-enum Heard {
-    Something(Time),
-    End,
 }
 
 /// A call on its way.
@@ -160,31 +122,29 @@ type Answered<R> = (NodeId, CallId, Result<R, CallError>);
 struct Driver<C: Core, L, S> {
     desk: Desk<C>,
     log: L,
-    encode: fn(&C::Record, &mut Vec<u8>),
     post: Post<C::Request, C::Reply>,
     output: S,
-    tickets: Tickets<C::Reply>,
+    pending: PendingReplies<C::Reply>,
     clock: Clock,
-    overdue: Overdue,
+    syncs: SyncMonitor,
     /// Empty between turns; kept for its room.
     letters: Vec<Letter<C::Request, C::Reply>>,
     /// One encoded record; kept for its room.
     record: Vec<u8>,
 }
 
-impl<C: Core, L: Log, S> Driver<C, L, S> {
+impl<C: Core<Record: Serialize>, L: Log, S> Driver<C, L, S> {
     /// Hands the records of this turn to the log.
-    fn save(&mut self, now: Time) {
+    fn save(&mut self) {
         let mut any = false;
         for record in self.desk.records() {
             self.record.clear();
-            (self.encode)(&record, &mut self.record);
+            record::encode(&record, &mut self.record);
             self.log.append(&self.record);
             any = true;
         }
         if any {
             self.log.push();
-            self.overdue.appended(now, self.desk.saved());
         }
         if self.record.capacity() > KEEP_RECORD {
             self.record = Vec::new();
@@ -196,20 +156,15 @@ impl<C: Core, L: Log, S> Driver<C, L, S> {
         &mut self,
         cx: &mut Context<'_>,
         calling: &mut FuturesUnordered<F>,
-    ) -> Poll<io::Result<Heard>>
+    ) -> Poll<io::Result<ControlFlow<()>>>
     where
         F: Future<Output = Answered<C::Reply>>,
     {
-        if self.post.stopped.poll(cx).is_ready() {
-            return Poll::Ready(Ok(Heard::End));
-        }
         loop {
             let now = self.clock.now();
             let mut any = false;
             while let Poll::Ready(durable) = self.log.poll_durable(cx) {
-                let durable = durable?;
-                self.overdue.durable(durable);
-                self.desk.durable(now, durable);
+                self.desk.durable(now, durable?);
                 any = true;
             }
             while let Poll::Ready(Some((peer, call, result))) = calling.poll_next_unpin(cx) {
@@ -223,15 +178,17 @@ impl<C: Core, L: Log, S> Driver<C, L, S> {
                 any = true;
             }
             match self.post.letters.poll_recv_many(cx, &mut self.letters, TURN) {
-                Poll::Ready(0) => return Poll::Ready(Ok(Heard::End)),
+                Poll::Ready(0) => return Poll::Ready(Ok(ControlFlow::Break(()))),
                 Poll::Ready(_) => any = true,
                 Poll::Pending => {}
             }
             for Letter { peer, request, answer } in self.letters.drain(..) {
-                let ticket = self.tickets.issue(answer);
+                let ticket = self.pending.insert(answer);
                 self.desk.request(now, ticket, peer, request);
             }
-            if let Some(healthy) = self.overdue.news(now) {
+            if let Some(healthy) =
+                self.syncs.update(now, self.desk.saved(), self.desk.durable_up_to())
+            {
                 self.desk.disk_healthy(now, healthy);
                 any = true;
             }
@@ -240,10 +197,10 @@ impl<C: Core, L: Log, S> Driver<C, L, S> {
                 any = true;
             }
             if any {
-                return Poll::Ready(Ok(Heard::Something(now)));
+                return Poll::Ready(Ok(ControlFlow::Continue(())));
             }
             // Nothing at all. The clock may still say that there is something by now.
-            let alarm = self.desk.deadline().into_iter().chain(self.overdue.alarm()).min();
+            let alarm = self.desk.deadline().into_iter().chain(self.syncs.deadline()).min();
             ready!(self.clock.poll(cx, alarm));
         }
     }

@@ -1,11 +1,7 @@
 //! The bounded door of one core: whoever wants something puts a letter in and waits for a one-shot.
 
-use std::fmt;
-
 use protocol::NodeId;
 use tokio::sync::{mpsc, oneshot};
-
-use crate::{Ask, Stop, Stopped};
 
 /// One request, and who waits for its answer.
 pub(crate) struct Letter<Q, R> {
@@ -29,8 +25,6 @@ pub struct Inbox<Q, R> {
 /// The core's side of an [`Inbox`], for [`drive`](crate::drive()).
 pub struct Post<Q, R> {
     pub(crate) letters: mpsc::Receiver<Letter<Q, R>>,
-    pub(crate) stopped: Stopped,
-    stop: Stop,
 }
 
 /// An inbox with `room` for so many waiting requests, usually
@@ -38,16 +32,7 @@ pub struct Post<Q, R> {
 #[must_use]
 pub fn inbox<Q, R>(room: usize) -> (Inbox<Q, R>, Post<Q, R>) {
     let (sender, letters) = mpsc::channel(room);
-    let (stop, stopped) = Stop::new();
-    (Inbox { letters: sender }, Post { letters, stopped, stop })
-}
-
-impl<Q, R> Post<Q, R> {
-    /// A handle that ends the driver of this core.
-    #[must_use]
-    pub fn stopper(&self) -> Stop {
-        self.stop.clone()
-    }
+    (Inbox { letters: sender }, Post { letters })
 }
 
 impl<Q, R> Inbox<Q, R> {
@@ -71,30 +56,8 @@ impl<Q, R> Inbox<Q, R> {
         let _ = self.letters.send(letter).await;
     }
 
-    /// The same from a thread that is not part of the runtime, such as one that applies commands.
-    ///
-    /// # Panics
-    ///
-    /// If called within the runtime.
-    pub fn tell_blocking(&self, request: Q) {
-        let letter = Letter { peer: None, request, answer: None };
-        let _ = self.letters.blocking_send(letter);
-    }
-
-    /// The same from the core's own output sink, which must not wait for a door that only its own
-    /// task empties.
-    ///
-    /// # Errors
-    ///
-    /// Gives the request back if there is no room or no core.
-    pub fn try_tell(&self, request: Q) -> Result<(), Q> {
-        let letter = Letter { peer: None, request, answer: None };
-        self.letters.try_send(letter).map_err(|error| error.into_inner().request)
-    }
-}
-
-impl<Q: Send + 'static, R: Send + 'static> Ask<Q, R> for Inbox<Q, R> {
-    async fn ask(&self, peer: Option<NodeId>, request: Q) -> R {
+    /// Like [`request`](Self::request), but never returns if the core has stopped.
+    pub async fn ask(&self, peer: Option<NodeId>, request: Q) -> R {
         match self.request(peer, request).await {
             Ok(reply) => reply,
             // Nothing true can be said; the caller's deadline tells him.
@@ -106,11 +69,5 @@ impl<Q: Send + 'static, R: Send + 'static> Ask<Q, R> for Inbox<Q, R> {
 impl<Q, R> Clone for Inbox<Q, R> {
     fn clone(&self) -> Self {
         Self { letters: self.letters.clone() }
-    }
-}
-
-impl<Q, R> fmt::Debug for Inbox<Q, R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Inbox({} of {} free)", self.letters.capacity(), self.letters.max_capacity())
     }
 }

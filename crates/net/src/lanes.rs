@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use protocol::NodeId;
+use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{CallError, Calls, Hello, Mount, Network, Peers, PeersConfig, Remote, Server};
+use crate::{CallError, Calls, Hello, Mount, Network, Peers, PeersConfig, Server};
 
 /// Which of two connections a request takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,13 +18,10 @@ pub enum Lane {
 
 /// Two ways to the same peers.
 #[derive(Clone)]
-pub struct Lanes<P, Q> {
-    /// For [`Lane::Control`].
-    pub control: P,
-    /// For [`Lane::Bulk`].
-    pub bulk: P,
-    /// Which one a request takes.
-    pub choose: fn(&Q) -> Lane,
+pub struct Lanes<Q, R> {
+    control: Peers<Q, R>,
+    bulk: Peers<Q, R>,
+    choose: fn(&Q) -> Lane,
 }
 
 /// The name of the service behind [`Lane::Control`].
@@ -31,7 +29,7 @@ fn control(service: &str) -> String {
     format!("{service}-control")
 }
 
-impl<Q: Send + 'static, R: Send + 'static> Lanes<Peers<Remote<Q, R>, Q>, Q> {
+impl<Q, R: DeserializeOwned + Send + 'static> Lanes<Q, R> {
     /// Two connections to each peer of a service that is mounted with [`Server::lanes`].
     pub fn new(network: &Arc<dyn Network>, config: PeersConfig<Q>, choose: fn(&Q) -> Lane) -> Self {
         let PeersConfig { hello, addrs, bounds, patience, seed } = config;
@@ -53,17 +51,12 @@ impl Server {
     }
 }
 
-impl<P, Q, R> Calls<Q, R> for Lanes<P, Q>
-where
-    P: Calls<Q, R>,
-    Q: Send + 'static,
-    R: Send + 'static,
-{
+impl<Q: Serialize + Send + 'static, R: 'static> Calls<Q, R> for Lanes<Q, R> {
     fn call(
         &self,
         to: NodeId,
         request: Q,
-    ) -> impl Future<Output = Result<R, CallError>> + Send + use<P, Q, R> {
+    ) -> impl Future<Output = Result<R, CallError>> + Send + use<Q, R> {
         match (self.choose)(&request) {
             Lane::Control => self.control.call(to, request),
             Lane::Bulk => self.bulk.call(to, request),

@@ -2,7 +2,7 @@
 //!
 //! # What it promises
 //!
-//! Whoever has a [`Core`](protocol::Core), a [`Log`](protocol::Log) and a tarpc service gets a
+//! A [`Core`](protocol::Core) with serializable messages and a [`Log`](protocol::Log) make a
 //! node: requests reach the core one at a time and in batches, its words leave when its disk allows
 //! it, calls to other nodes are made, given up and made again, and every one of them ends in a
 //! reply or in a failure by its deadline. No bytes from outside can panic a node, make it hold more
@@ -21,7 +21,7 @@
 //! ```text
 //!             another node                                this node
 //!   ┌──────────────────────────────┐        ┌────────────────────────────────────┐
-//!   │ drive ─ Calls ─ Peers ─ Wire │        │ Server ─ Mount ─ handler ─ Inbox   │
+//!   │ drive ─ Calls ─ Peers ─ Pool │        │ Server ─ Mount ─ handler ─ Inbox   │
 //!   │                      │       │        │    ▲                         │     │
 //!   │              tarpc client    │        │ tarpc server              drive    │
 //!   │                   codec      │        │  codec                   ┌───┴───┐ │
@@ -95,9 +95,9 @@ pub mod inbox;
 
 mod peer;
 
-mod tickets;
+mod pending_replies;
 
-mod overdue;
+mod sync_monitor;
 
 pub mod drive;
 
@@ -105,7 +105,7 @@ pub mod running;
 
 pub use codec::FrameError;
 pub use counters::Counters;
-pub use drive::{Alone, Calls, Forgetful, Life, drive};
+pub use drive::{Alone, Calls, Life, drive};
 pub use faulty::Faulty;
 pub use hello::{Hello, Refusal};
 pub use inbox::{Gone, Inbox, Post, inbox};
@@ -114,9 +114,9 @@ pub use memory::Memory;
 pub use mount::{Bounds, Mount};
 pub use network::{Addr, ByteStream, Connection, Listener, Network};
 pub use peer::PeerStatus;
-pub use peers::{Peers, PeersConfig};
-pub use rpc::{Ask, CallError, HangUp, Line, Remote, RpcError, Wire, Wrapped, context_until};
-pub use running::{Running, Stop, Stopped, abort_on_panic};
+pub use peers::{Peers, PeersConfig, Pool};
+pub use rpc::{CallError, context_until};
+pub use running::{Running, Tasks};
 pub use serve::Server;
 pub use tcp::Tcp;
 pub use weather::Weather;

@@ -7,28 +7,27 @@ use std::{
 };
 
 use futures_util::{
-    Sink, Stream, StreamExt,
+    Sink, Stream, StreamExt, TryFutureExt,
     future::BoxFuture,
     stream::{FusedStream, FuturesUnordered},
 };
 use protocol::NodeId;
 use serde::{Serialize, de::DeserializeOwned};
 use tarpc::{
-    ChannelError, ClientMessage, RequestName, Response, ServerError, context,
+    ChannelError, ClientMessage, Response, ServerError,
     server::{self, BaseChannel, Channel},
 };
 use tokio::time::{Instant, Sleep};
 use tokio_util::codec::Framed;
 
 use crate::{
-    Ask, Connection,
-    codec::{FrameError, ServerCodec},
+    Connection, Inbox,
+    codec::{Decode, FrameError, Incoming, Outgoing, ServerCodec},
     hello::{Hello, Refusal},
     limits::{
         CLIENT_FRAME, CLIENT_IN_FLIGHT, FRAME_TIME, PEER_FRAME, PEER_IN_FLIGHT, READ_BUFFER,
         WRITE_BOUNDARY,
     },
-    rpc::Message,
 };
 
 /// What one connection of a service may ask for.
@@ -49,29 +48,20 @@ impl Bounds {
     pub const PEER: Self = Self { frame: PEER_FRAME, in_flight: PEER_IN_FLIGHT };
 }
 
-type ServeFn =
-    dyn Fn(Hello, Connection) -> BoxFuture<'static, Result<(), FrameError>> + Send + Sync;
+type Handled = BoxFuture<'static, Result<Outgoing, ServerError>>;
+type HandlerFn = dyn Fn(Option<NodeId>, Incoming) -> Handled + Send + Sync;
 type AdmitFn = dyn Fn(&Hello) -> Result<(), Refusal> + Send + Sync;
 
 /// One service of a [`Server`](crate::Server): whom it admits and how it serves a connection.
 #[derive(Clone)]
 pub struct Mount {
-    serve: Arc<ServeFn>,
+    bounds: Bounds,
+    decode: Decode,
+    handler: Arc<HandlerFn>,
     admit: Arc<AdmitFn>,
 }
 
 impl Mount {
-    /// A service that treats a greeted connection as it likes.
-    pub fn raw<F>(serve: F) -> Self
-    where
-        F: Fn(Hello, Connection) -> BoxFuture<'static, Result<(), FrameError>>
-            + Send
-            + Sync
-            + 'static,
-    {
-        Self { serve: Arc::new(serve), admit: Arc::new(|_| Ok(())) }
-    }
-
     /// A service whose requests are `Q` and whose replies are `R`. `answer` is told which node
     /// asks, if the connection proved one.
     pub fn calls<Q, R, F, H>(bounds: Bounds, answer: H) -> Self
@@ -79,16 +69,16 @@ impl Mount {
         Q: DeserializeOwned + Send + 'static,
         R: Serialize + Send + 'static,
         F: Future<Output = Result<R, ServerError>> + Send + 'static,
-        H: Fn(Option<NodeId>, Q) -> F + Clone + Send + Sync + 'static,
+        H: Fn(Option<NodeId>, Q) -> F + Send + Sync + 'static,
     {
-        Self::tarpc(bounds, move |hello| {
-            let (answer, peer) = (answer.clone(), hello.node);
-            move |_, Message(request)| answer(peer, request)
-        })
+        let handler = Arc::new(move |peer, request: Incoming| -> Handled {
+            Box::pin(answer(peer, request.downcast()).map_ok(Outgoing::new))
+        });
+        Self { bounds, decode: Incoming::decode::<Q>, handler, admit: Arc::new(|_| Ok(())) }
     }
 
     /// A service whose requests go to the core behind `door` as they are.
-    pub fn inbox<Q, R>(bounds: Bounds, door: impl Ask<Q, R>) -> Self
+    pub fn inbox<Q, R>(bounds: Bounds, door: Inbox<Q, R>) -> Self
     where
         Q: DeserializeOwned + Send + 'static,
         R: Serialize + Send + 'static,
@@ -96,29 +86,6 @@ impl Mount {
         Self::calls(bounds, move |peer, request| {
             let door = door.clone();
             async move { Ok(door.ask(peer, request).await) }
-        })
-    }
-
-    /// A tarpc service. `handlers` is called once for each connection, with what the connection
-    /// proved, and returns what answers its requests:
-    ///
-    /// ```text
-    /// Mount::tarpc(Bounds::PEER, move |hello| {
-    ///     let service = Handlers { inbox: inbox.clone(), peer: hello.node }.serve();
-    ///     move |context, request| service.clone().serve(context, request)
-    /// })
-    /// ```
-    pub fn tarpc<Q, R, H, F, M>(bounds: Bounds, handlers: M) -> Self
-    where
-        Q: DeserializeOwned + RequestName + Send + 'static,
-        R: Serialize + Send + 'static,
-        H: Fn(context::Context, Q) -> F + Send + Sync + 'static,
-        F: Future<Output = Result<R, ServerError>> + Send + 'static,
-        M: Fn(&Hello) -> H + Send + Sync + 'static,
-    {
-        Self::raw(move |hello, stream| {
-            let handler = handlers(&hello);
-            Box::pin(answer_requests(bounds, stream, handler))
         })
     }
 
@@ -145,33 +112,21 @@ impl Mount {
     pub(crate) fn admits(&self, hello: &Hello) -> Result<(), Refusal> {
         (self.admit)(hello)
     }
-
-    pub(crate) fn serve(
-        &self,
-        hello: Hello,
-        stream: Connection,
-    ) -> BoxFuture<'static, Result<(), FrameError>> {
-        (self.serve)(hello, stream)
-    }
 }
 
 /// Answers the requests of one connection until it ends. Handlers live inside this future, not in
 /// tasks of their own: who drops it, drops them, and a handler that panics takes the connection
 /// with it, so that its caller hears at once instead of at his deadline.
-async fn answer_requests<Q, R, H, F>(
-    bounds: Bounds,
+pub(crate) async fn answer_requests(
+    mount: Mount,
+    peer: Option<NodeId>,
     stream: Connection,
-    handler: H,
-) -> Result<(), FrameError>
-where
-    Q: DeserializeOwned + RequestName + Send + 'static,
-    R: Serialize + Send + 'static,
-    H: Fn(context::Context, Q) -> F,
-    F: Future<Output = Result<R, ServerError>>,
-{
+) -> Result<(), FrameError> {
+    let Mount { bounds, decode, handler, .. } = mount;
+    let handler = |_, request| handler(peer, request);
     // An answer must never wait for room: its handler would keep a finished request in flight.
     let config = server::Config { pending_response_buffer: bounds.in_flight };
-    let channel = BaseChannel::new(config, ServerTransport::<Q, R>::new(stream, bounds.frame));
+    let channel = BaseChannel::new(config, ServerTransport::new(stream, bounds.frame, decode));
     let mut requests = pin!(channel.max_concurrent_requests(bounds.in_flight).requests());
     let mut running = FuturesUnordered::new();
     std::future::poll_fn(|cx| {
@@ -213,17 +168,18 @@ fn closed_by(error: ChannelError<FrameError>) -> Result<(), FrameError> {
 }
 
 /// A server's end of a connection, with a limit on the time a frame may take to arrive.
-struct ServerTransport<Q, R> {
-    framed: Framed<Connection, ServerCodec<Q, R>>,
+struct ServerTransport {
+    framed: Framed<Connection, ServerCodec>,
     /// When the unfinished frame in the buffer was first seen.
     begun: Option<Instant>,
     /// Set lazily and never reset early: a busy connection ends most of its reads inside a frame.
     alarm: Option<Pin<Box<Sleep>>>,
 }
 
-impl<Q, R> ServerTransport<Q, R> {
-    fn new(stream: Connection, limit: usize) -> Self {
-        let mut framed = Framed::with_capacity(stream, ServerCodec::new(limit), READ_BUFFER);
+impl ServerTransport {
+    fn new(stream: Connection, limit: usize, decode: Decode) -> Self {
+        let mut framed =
+            Framed::with_capacity(stream, ServerCodec::new(limit, decode), READ_BUFFER);
         framed.set_backpressure_boundary(WRITE_BOUNDARY);
         Self { framed, begun: None, alarm: None }
     }
@@ -249,8 +205,8 @@ impl<Q, R> ServerTransport<Q, R> {
     }
 }
 
-impl<Q: DeserializeOwned, R> Stream for ServerTransport<Q, R> {
-    type Item = Result<ClientMessage<Q>, FrameError>;
+impl Stream for ServerTransport {
+    type Item = Result<ClientMessage<Incoming>, FrameError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         match self.framed.poll_next_unpin(cx) {
@@ -263,14 +219,14 @@ impl<Q: DeserializeOwned, R> Stream for ServerTransport<Q, R> {
     }
 }
 
-impl<Q, R: Serialize> Sink<Response<R>> for ServerTransport<Q, R> {
+impl Sink<Response<Outgoing>> for ServerTransport {
     type Error = FrameError;
 
     fn poll_ready(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
         Pin::new(&mut self.framed).poll_ready(cx)
     }
 
-    fn start_send(mut self: Pin<&mut Self>, answer: Response<R>) -> Result<(), FrameError> {
+    fn start_send(mut self: Pin<&mut Self>, answer: Response<Outgoing>) -> Result<(), FrameError> {
         Pin::new(&mut self.framed).start_send(answer)
     }
 

@@ -3,12 +3,15 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicU32};
 
 use protocol::Rng;
+use tarpc::client;
 use tokio::{sync::oneshot, task::AbortHandle, time::Instant};
+use tokio_util::{codec::Framed, task::AbortOnDropHandle};
 
 use crate::{
-    Addr, HangUp,
+    Addr, Bounds, Connection,
+    codec::{ClientCodec, Decode, Incoming, Outgoing},
     hello::{HelloError, Refusal},
-    limits::{FIRST_PAUSE, LAST_PAUSE, PROVEN},
+    limits::{FIRST_PAUSE, LAST_PAUSE, PROVEN, READ_BUFFER, WRITE_BOUNDARY},
 };
 
 /// How one peer is doing, for people to look at.
@@ -27,36 +30,51 @@ pub enum PeerStatus {
     Up,
 }
 
-pub(crate) struct Peer<W> {
+pub(crate) struct Peer {
     pub(crate) addr: Addr,
-    pub(crate) state: State<W>,
+    pub(crate) state: State,
     pub(crate) failures: u32,
     pub(crate) why: Option<HelloError>,
 }
 
-pub(crate) enum State<W> {
+pub(crate) enum State {
     Down { until: Instant },
-    Dialing { task: AbortHandle, waiting: Vec<oneshot::Sender<Arc<Link<W>>>> },
-    Up(Arc<Link<W>>),
+    Dialing { task: AbortHandle, waiting: Vec<oneshot::Sender<Arc<Link>>> },
+    Up(Arc<Link>),
 }
 
 /// One good connection.
-pub(crate) struct Link<W> {
-    pub(crate) wire: W,
+pub(crate) struct Link {
+    pub(crate) client: client::Channel<Outgoing, Incoming>,
     pub(crate) since: Instant,
     /// Calls in a row that ran out of time.
     pub(crate) late: AtomicU32,
-    /// Taken out, and thereby dropped, to end it.
-    pub(crate) hang_up: Mutex<Option<HangUp>>,
+    /// The task that owns the connection.
+    dispatch: AbortOnDropHandle<()>,
 }
 
-impl<W> Link<W> {
-    pub(crate) fn ended(&self) -> bool {
-        lock(&self.hang_up).as_ref().is_none_or(HangUp::ended)
+impl Link {
+    /// Starts tarpc's client on a connection whose handshake is done.
+    pub(crate) fn new(stream: Connection, bounds: Bounds, decode: Decode) -> Self {
+        let mut config = client::Config::default();
+        config.max_in_flight_requests = bounds.in_flight;
+        config.pending_request_buffer = bounds.in_flight;
+        let codec = ClientCodec::new(bounds.frame, decode);
+        let mut framed = Framed::with_capacity(stream, codec, READ_BUFFER);
+        framed.set_backpressure_boundary(WRITE_BOUNDARY);
+        let client::NewClient { client, dispatch } = client::new(config, framed);
+        // Each call reports the connection's error itself.
+        let dispatch = AbortOnDropHandle::new(tokio::spawn(async { drop(dispatch.await) }));
+        Self { client, since: Instant::now(), late: AtomicU32::new(0), dispatch }
     }
 
+    pub(crate) fn ended(&self) -> bool {
+        self.dispatch.is_finished()
+    }
+
+    /// Closes the connection at once. tarpc alone would wait for ever on a peer that reads nothing.
     pub(crate) fn end(&self) {
-        lock(&self.hang_up).take();
+        self.dispatch.abort();
     }
 }
 
@@ -65,13 +83,13 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl<W> Peer<W> {
+impl Peer {
     pub(crate) fn new(addr: Addr) -> Self {
         let state = State::Down { until: Instant::now() };
         Self { addr, state, failures: 0, why: None }
     }
 
-    pub(crate) fn up(&mut self, link: Arc<Link<W>>) {
+    pub(crate) fn up(&mut self, link: Arc<Link>) {
         if let State::Dialing { waiting, .. } = &mut self.state {
             for tell in waiting.drain(..) {
                 // Some may have run out of time while they waited.
@@ -84,7 +102,7 @@ impl<W> Peer<W> {
 
     /// A connection ended. One that hardly lived counts as a failed attempt, or a server that
     /// hangs up on everybody would be dialled without pause.
-    pub(crate) fn lost(&mut self, link: &Link<W>, rng: &mut Rng) {
+    pub(crate) fn lost(&mut self, link: &Link, rng: &mut Rng) {
         if link.since.elapsed() >= PROVEN {
             self.failures = 0;
             self.state = State::Down { until: Instant::now() };

@@ -13,23 +13,24 @@
 
 use std::{
     collections::BTreeMap,
-    panic::AssertUnwindSafe,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicU32, Ordering::Relaxed},
-    },
+    marker::PhantomData,
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
-use futures_util::FutureExt;
+use futures_util::{TryFutureExt, future::BoxFuture};
 use protocol::{NodeId, Rng};
+use serde::{Serialize, de::DeserializeOwned};
+use tarpc::client::RpcError;
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout, timeout_at},
 };
 
 use crate::{
-    Addr, Bounds, CallError, Calls, Line, Network, PeerStatus, RpcError, Wire, context_until,
+    Addr, Bounds, CallError, Calls, Network, PeerStatus,
+    codec::{Decode, Incoming, Outgoing},
+    context_until,
     hello::{self, Hello, HelloError, Refusal},
     limits::{DIAL_TIME, LATE_CALLS},
     peer::{Link, Peer, State, lock},
@@ -39,7 +40,7 @@ use crate::{
 pub struct PeersConfig<Q> {
     /// What we say first on each connection; names the service.
     pub hello: Hello,
-    /// Who is where. More can be added later with [`Peers::set`].
+    /// Who is where. More can be added later with [`Pool::set`].
     pub addrs: BTreeMap<NodeId, Addr>,
     /// Limits of a connection. Those of the service's own mount.
     pub bounds: Bounds,
@@ -51,63 +52,83 @@ pub struct PeersConfig<Q> {
 
 /// Connections to the other nodes for one service. Cheap to clone; when the last clone is dropped,
 /// every connection ends.
-pub struct Peers<W, Q> {
-    shared: Arc<Shared<W, Q>>,
-    /// Calls on their way hold `shared` too, but only those who may make calls hold this.
-    _owner: Arc<Owner<W, Q>>,
+pub struct Peers<Q, R> {
+    pool: Arc<Pool>,
+    patience: fn(&Q) -> Duration,
+    reply: PhantomData<fn() -> R>,
 }
 
-struct Shared<W, Q> {
+/// The part of [`Peers`] that does not depend on the message types. Dropping it closes every
+/// connection, also those with calls in flight.
+pub struct Pool {
+    shared: Arc<Shared>,
+}
+
+struct Shared {
     network: Arc<dyn Network>,
     hello: Hello,
     bounds: Bounds,
-    patience: fn(&Q) -> Duration,
-    book: Mutex<Book<W>>,
+    decode: Decode,
+    book: Mutex<Book>,
 }
 
-struct Book<W> {
-    peers: BTreeMap<NodeId, Peer<W>>,
+struct Book {
+    peers: BTreeMap<NodeId, Peer>,
     rng: Rng,
     closed: bool,
 }
 
 /// Which way a call goes.
-enum Route<W> {
-    Up(Arc<Link<W>>),
-    Wait(oneshot::Receiver<Arc<Link<W>>>),
+enum Route {
+    Up(Arc<Link>),
+    Wait(oneshot::Receiver<Arc<Link>>),
     Down(Option<Refusal>),
 }
 
-impl<W: Send + Sync + 'static, Q: 'static> Peers<W, Q> {
-    /// Nobody is called before there is something to say.
+impl<Q, R: DeserializeOwned + Send + 'static> Peers<Q, R> {
+    /// Creates the set of peers. Each connection is opened by its first call.
     pub fn new(network: Arc<dyn Network>, config: PeersConfig<Q>) -> Self {
         let PeersConfig { hello, addrs, bounds, patience, seed } = config;
+        let book = Mutex::new(Book::new(addrs, seed));
+        let decode = Incoming::decode::<R>;
+        let shared = Arc::new(Shared { network, hello, bounds, decode, book });
+        Self { pool: Arc::new(Pool { shared }), patience, reply: PhantomData }
+    }
+}
+
+impl Book {
+    fn new(addrs: BTreeMap<NodeId, Addr>, seed: u64) -> Self {
         let peers = addrs.into_iter().map(|(node, addr)| (node, Peer::new(addr))).collect();
-        let book = Mutex::new(Book { peers, rng: Rng::new(seed), closed: false });
-        let shared = Arc::new(Shared { network, hello, bounds, patience, book });
-        Self { _owner: Arc::new(Owner(Arc::clone(&shared))), shared }
+        Self { peers, rng: Rng::new(seed), closed: false }
     }
+}
 
-    /// Connections of their own to the same nodes, for another service.
-    pub fn beside<W2, Q2>(
+impl<Q, R> Clone for Peers<Q, R> {
+    fn clone(&self) -> Self {
+        Self { pool: Arc::clone(&self.pool), ..*self }
+    }
+}
+
+impl<Q, R> std::ops::Deref for Peers<Q, R> {
+    type Target = Pool;
+
+    fn deref(&self) -> &Pool {
+        &self.pool
+    }
+}
+
+impl<Q: Serialize + Send + 'static, R: 'static> Calls<Q, R> for Peers<Q, R> {
+    fn call(
         &self,
-        service: &str,
-        bounds: Bounds,
-        patience: fn(&Q2) -> Duration,
-    ) -> Peers<W2, Q2>
-    where
-        W2: Send + Sync + 'static,
-        Q2: 'static,
-    {
-        let Shared { network, hello, book, .. } = &*self.shared;
-        let hello = Hello { service: service.to_owned(), ..hello.clone() };
-        let mut book = lock(book);
-        let addrs = book.peers.iter().map(|(node, peer)| (*node, peer.addr.clone())).collect();
-        let seed = book.rng.next_u64();
-        drop(book);
-        Peers::new(Arc::clone(network), PeersConfig { hello, addrs, bounds, patience, seed })
+        to: NodeId,
+        request: Q,
+    ) -> impl Future<Output = Result<R, CallError>> + Send + use<Q, R> {
+        let patience = (self.patience)(&request);
+        self.pool.send(to, Outgoing::new(request), patience).map_ok(Incoming::downcast)
     }
+}
 
+impl Pool {
     /// From now on `node` is at `addr`. A connection to another address is given up.
     pub fn set(&self, node: NodeId, addr: Addr) {
         let mut book = lock(&self.shared.book);
@@ -134,31 +155,24 @@ impl<W: Send + Sync + 'static, Q: 'static> Peers<W, Q> {
 
     /// Ends every connection and every attempt. Later calls fail.
     pub fn close(&self) {
-        self.shared.close();
+        let mut book = lock(&self.shared.book);
+        book.closed = true;
+        for (_, peer) in std::mem::take(&mut book.peers) {
+            peer.end();
+        }
     }
-}
 
-impl<W, Q> Clone for Peers<W, Q> {
-    fn clone(&self) -> Self {
-        Self { shared: Arc::clone(&self.shared), _owner: Arc::clone(&self._owner) }
-    }
-}
-
-impl<W, Q, R> Calls<Q, R> for Peers<W, Q>
-where
-    W: Wire<Q, R>,
-    Q: Send + 'static,
-    R: Send + 'static,
-{
-    fn call(
+    /// Boxed, since each calling crate would otherwise compile the future again.
+    fn send(
         &self,
         to: NodeId,
-        request: Q,
-    ) -> impl Future<Output = Result<R, CallError>> + Send + use<W, Q, R> {
-        let deadline = Instant::now() + (self.shared.patience)(&request);
+        request: Outgoing,
+        patience: Duration,
+    ) -> BoxFuture<'static, Result<Incoming, CallError>> {
+        let deadline = Instant::now() + patience;
         let shared = Arc::clone(&self.shared);
-        let route = shared.route::<R>(to);
-        async move {
+        let route = shared.route(to);
+        Box::pin(async move {
             let link = match route {
                 Route::Up(link) => link,
                 Route::Wait(greeted) => match timeout_at(deadline, greeted).await {
@@ -170,42 +184,41 @@ where
             };
             // tarpc watches the deadline of what it has sent, but not of what still waits for room
             // behind a peer that reads nothing.
-            let call = link.wire.call(context_until(deadline.into_std()), request);
-            let result = timeout_at(deadline, AssertUnwindSafe(call).catch_unwind()).await;
+            let call = link.client.call(context_until(deadline.into_std()), request);
+            let result =
+                timeout_at(deadline, call).await.unwrap_or(Err(RpcError::DeadlineExceeded));
             shared.outcome(to, &link, result)
-        }
+        })
     }
 }
 
-impl<W, Q> Shared<W, Q> {
+impl Shared {
     fn refusal(&self, node: NodeId) -> Option<Refusal> {
         lock(&self.book).peers.get(&node).and_then(Peer::refusal)
     }
 
     /// What became of a call, and what that says about the connection.
-    fn outcome<R>(
+    fn outcome(
         &self,
         to: NodeId,
-        link: &Arc<Link<W>>,
-        result: Result<std::thread::Result<Result<R, RpcError>>, tokio::time::error::Elapsed>,
-    ) -> Result<R, CallError> {
+        link: &Arc<Link>,
+        result: Result<Incoming, RpcError>,
+    ) -> Result<Incoming, CallError> {
         let error = match result {
-            Ok(Ok(Ok(reply))) => {
+            Ok(reply) => {
                 if link.late.load(Relaxed) != 0 {
                     link.late.store(0, Relaxed);
                 }
                 return Ok(reply);
             }
-            // The generated client panics over an answer of another kind than its question.
-            Ok(Err(_)) => CallError::WrongKind,
-            Ok(Ok(Err(RpcError::Send(_)))) => CallError::TooBig,
-            Ok(Ok(Err(RpcError::Server(error)))) => CallError::Failed(error.detail),
-            Ok(Ok(Err(RpcError::Shutdown | RpcError::Channel(_)))) => CallError::Lost,
-            Ok(Ok(Err(RpcError::DeadlineExceeded))) | Err(_) => CallError::Late,
+            Err(RpcError::Send(_)) => CallError::TooBig,
+            Err(RpcError::Server(error)) => CallError::Failed(error.detail),
+            Err(RpcError::Shutdown | RpcError::Channel(_)) => CallError::Lost,
+            Err(RpcError::DeadlineExceeded) => CallError::Late,
         };
         let give_up = match error {
             CallError::Late => link.late.fetch_add(1, Relaxed) + 1 >= LATE_CALLS,
-            CallError::Lost | CallError::WrongKind => true,
+            CallError::Lost => true,
             _ => false,
         };
         if give_up {
@@ -215,7 +228,7 @@ impl<W, Q> Shared<W, Q> {
     }
 
     /// `link` is of no use any more; others may have noticed before.
-    fn lost(&self, node: NodeId, link: &Arc<Link<W>>) {
+    fn lost(&self, node: NodeId, link: &Arc<Link>) {
         link.end();
         let mut book = lock(&self.book);
         let Book { peers, rng, .. } = &mut *book;
@@ -225,20 +238,7 @@ impl<W, Q> Shared<W, Q> {
         }
     }
 
-    fn close(&self) {
-        let mut book = lock(&self.book);
-        book.closed = true;
-        for (_, peer) in std::mem::take(&mut book.peers) {
-            peer.end();
-        }
-    }
-}
-
-impl<W: Send + Sync + 'static, Q: 'static> Shared<W, Q> {
-    fn route<R: 'static>(self: &Arc<Self>, to: NodeId) -> Route<W>
-    where
-        W: Wire<Q, R>,
-    {
+    fn route(self: &Arc<Self>, to: NodeId) -> Route {
         let mut book = lock(&self.book);
         let Book { peers, rng, closed } = &mut *book;
         let Some(peer) = peers.get_mut(&to).filter(|_| !*closed) else { return Route::Down(None) };
@@ -253,7 +253,7 @@ impl<W: Send + Sync + 'static, Q: 'static> Shared<W, Q> {
         }
         let hopeful = peer.failures == 0;
         if matches!(&peer.state, State::Down { until } if *until <= Instant::now()) {
-            let dial = Arc::clone(self).dial::<R>(to, peer.addr.clone());
+            let dial = Arc::clone(self).dial(to, peer.addr.clone());
             let task = tokio::spawn(dial).abort_handle();
             peer.state = State::Dialing { task, waiting: Vec::new() };
         }
@@ -268,10 +268,7 @@ impl<W: Send + Sync + 'static, Q: 'static> Shared<W, Q> {
     }
 
     /// One attempt to reach `node`.
-    async fn dial<R>(self: Arc<Self>, node: NodeId, addr: Addr)
-    where
-        W: Wire<Q, R>,
-    {
+    async fn dial(self: Arc<Self>, node: NodeId, addr: Addr) {
         let greeted = timeout(DIAL_TIME, async {
             let mut stream = self.network.connect(&addr).await?;
             let answered = hello::greet(&mut stream, &self.hello).await?;
@@ -285,15 +282,7 @@ impl<W: Send + Sync + 'static, Q: 'static> Shared<W, Q> {
         let Book { peers, rng, .. } = &mut *book;
         let Some(peer) = peers.get_mut(&node).filter(|peer| peer.addr == addr) else { return };
         match greeted {
-            Ok(stream) => {
-                let (line, hang_up) = Line::new(stream, self.bounds);
-                peer.up(Arc::new(Link {
-                    wire: W::open(line),
-                    since: Instant::now(),
-                    late: AtomicU32::new(0),
-                    hang_up: Mutex::new(Some(hang_up)),
-                }));
-            }
+            Ok(stream) => peer.up(Arc::new(Link::new(stream, self.bounds, self.decode))),
             Err(error) => {
                 tracing::debug!(%node, %addr, %error, "cannot reach");
                 peer.failed(error, rng);
@@ -302,11 +291,8 @@ impl<W: Send + Sync + 'static, Q: 'static> Shared<W, Q> {
     }
 }
 
-/// Ends everything when the last one who may make calls is gone.
-struct Owner<W, Q>(Arc<Shared<W, Q>>);
-
-impl<W, Q> Drop for Owner<W, Q> {
+impl Drop for Pool {
     fn drop(&mut self) {
-        self.0.close();
+        self.close();
     }
 }

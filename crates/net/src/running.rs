@@ -1,125 +1,106 @@
-//! Something that runs until it is told to stop, and leaves nothing behind.
+//! The lifecycle of every server: its tasks run together, fail together and stop together.
 
-use std::{
-    panic::AssertUnwindSafe,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    task::{Context, Poll},
-};
+use std::{io, panic::AssertUnwindSafe, sync::Arc};
 
-use futures_util::{FutureExt, task::AtomicWaker};
-use tokio::task::{JoinError, JoinHandle};
+use futures_util::{FutureExt, future::BoxFuture};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
+use crate::{Addr, Counters};
+
+/// A running node. Dropping it aborts its tasks; [`stop`](Self::stop) also waits for them.
+pub struct Running<D = ()> {
+    /// Local access to the node, usually the [`Inbox`](crate::Inbox) of its core.
+    pub door: D,
+    /// The address it listens on.
+    pub addr: Addr,
+    /// Statistics of its connections.
+    pub counters: Arc<Counters>,
+    /// Its listener, drivers and background work.
+    pub tasks: Tasks,
+}
+
+impl Running {
+    pub(crate) fn new(addr: Addr, counters: Arc<Counters>) -> Self {
+        Self { door: (), addr, counters, tasks: Tasks::default() }
+    }
+}
+
+impl<D> Running<D> {
+    /// Replaces [`door`](Self::door). `with(())` gives all kinds of node the same type.
+    pub fn with<T>(self, door: T) -> Running<T> {
+        Running { door, addr: self.addr, counters: self.counters, tasks: self.tasks }
+    }
+
+    /// Waits until the node ends by itself, as after a failure of its log, and returns the error.
+    /// Everything acknowledged is safe. The future may be dropped without losing the error.
+    pub fn ended(&mut self) -> BoxFuture<'_, io::Result<()>> {
+        self.tasks.join()
+    }
+
+    /// Stops the node and waits until its tasks, sockets and files are released. Returns the error
+    /// of a failed task, unless [`ended`](Self::ended) has returned it.
+    pub fn stop(self) -> BoxFuture<'static, io::Result<()>> {
+        self.tasks.stop()
+    }
+}
+
+/// The tasks of one node. An error in one stops all; a panic in one aborts the process, because the
+/// node's state is then unknown.
 #[derive(Default)]
-struct Shared {
-    told: AtomicBool,
-    waker: AtomicWaker,
+pub struct Tasks {
+    pub(crate) stop: CancellationToken,
+    set: JoinSet<io::Result<()>>,
 }
 
-/// Tells one task to stop. Cheap to clone; dropping it tells nothing.
-#[derive(Clone)]
-pub struct Stop(Arc<Shared>);
-
-impl Stop {
-    /// A handle and the ear of the task it stops.
-    #[must_use]
-    pub fn new() -> (Self, Stopped) {
-        let shared = Arc::new(Shared::default());
-        (Self(Arc::clone(&shared)), Stopped(shared))
+impl Tasks {
+    /// Runs `work` until it ends or the node stops.
+    pub fn spawn(&mut self, work: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_fallible(Box::pin(work.map(Ok)));
     }
 
-    /// Tells the task to stop; it does so between two of its turns.
-    pub fn stop(&self) {
-        self.0.told.store(true, Ordering::Release);
-        self.0.waker.wake();
-    }
-}
-
-/// The ear that hears a [`Stop`]. Only one task listens.
-pub struct Stopped(Arc<Shared>);
-
-impl Stopped {
-    /// Whether it is time to stop; if not, the task is woken when it is.
-    pub fn poll(&self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.0.told.load(Ordering::Acquire) {
-            return Poll::Ready(());
-        }
-        self.0.waker.register(cx.waker());
-        // Told in between: the waker above may have been registered too late.
-        if self.0.told.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }
+    /// Like [`spawn`](Self::spawn), for work whose error stops the node.
+    pub fn spawn_fallible(&mut self, work: BoxFuture<'static, io::Result<()>>) {
+        let stop = self.stop.clone();
+        self.spawn_to_end(Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => Ok(()),
+                result = work => result,
+            }
+        }));
     }
 
-    /// Waits until it is time to stop.
-    pub async fn wait(&self) {
-        std::future::poll_fn(|cx| self.poll(cx)).await;
-    }
-}
-
-/// A running task. Dropping the handle ends the task at its next await; [`stop`](Self::stop) lets
-/// it finish its turn and waits until it is gone.
-pub struct Running<T> {
-    stop: Stop,
-    task: JoinHandle<T>,
-}
-
-impl<T: Send + 'static> Running<T> {
-    /// Runs `future`, which ends when it hears `stop`, on the current runtime.
-    pub fn spawn(stop: Stop, future: impl Future<Output = T> + Send + 'static) -> Self {
-        Self { stop, task: tokio::spawn(future) }
-    }
-}
-
-impl<T> Running<T> {
-    /// A handle that tells this task to stop, for others to keep.
-    #[must_use]
-    pub fn stopper(&self) -> Stop {
-        self.stop.clone()
+    /// Runs `work` without cancelling it at a stop. It must end once the other tasks have ended.
+    pub fn spawn_to_end(&mut self, work: BoxFuture<'static, io::Result<()>>) {
+        let stop = self.stop.clone();
+        self.set.spawn(async move {
+            let Ok(result) = AssertUnwindSafe(work).catch_unwind().await else {
+                eprintln!("a task panicked; the process ends, since the node's state is unknown");
+                std::process::abort();
+            };
+            result.inspect_err(|_| stop.cancel())
+        });
     }
 
-    /// Tells the task to stop and waits until it is gone, with everything it had spawned.
-    ///
-    /// # Errors
-    ///
-    /// If it panicked.
-    pub async fn stop(mut self) -> Result<T, JoinError> {
-        self.stop.stop();
-        (&mut self.task).await
+    /// Waits for the next error, or for the end of all tasks.
+    fn join(&mut self) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async {
+            while let Some(result) = self.set.join_next().await {
+                result??;
+            }
+            Ok(())
+        })
     }
 
-    /// Waits until the task ends by itself.
-    ///
-    /// # Errors
-    ///
-    /// If it panicked.
-    pub async fn ended(&mut self) -> Result<T, JoinError> {
-        (&mut self.task).await
-    }
-}
-
-impl<T> Drop for Running<T> {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
-}
-
-/// Runs `future`, and ends the whole process if it panics.
-///
-/// A core, a log or a state machine that panicked is in a state nobody has thought about; a node
-/// that went on with it would be the one thing worse than a node that is gone. Servers wrap the
-/// tasks that drive such things in this; tests leave it out and see the panic.
-pub async fn abort_on_panic<T>(what: &str, future: impl Future<Output = T>) -> T {
-    match AssertUnwindSafe(future).catch_unwind().await {
-        Ok(value) => value,
-        Err(panic) => {
-            let why = panic
-                .downcast_ref::<&str>()
-                .map(|text| (*text).to_owned())
-                .or_else(|| panic.downcast_ref::<String>().cloned())
-                .unwrap_or_else(|| "no message".to_owned());
-            eprintln!("{what} panicked ({why}); the process ends, since its state is unknown");
-            std::process::abort();
-        }
+    fn stop(mut self) -> BoxFuture<'static, io::Result<()>> {
+        Box::pin(async move {
+            self.stop.cancel();
+            let mut result = Ok(());
+            while !self.set.is_empty() {
+                result = result.and(self.join().await);
+            }
+            result
+        })
     }
 }

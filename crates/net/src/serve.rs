@@ -3,10 +3,7 @@
 use std::{
     collections::BTreeMap,
     io,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
@@ -14,9 +11,10 @@ use protocol::NodeId;
 use tokio::{task::JoinSet, time::timeout};
 
 use crate::{
-    Connection, Counters, Listener, Mount, Running, Stop,
+    Connection, Counters, Listener, Mount, Running,
     hello::{self, Hello, HelloError, Refusal},
     limits::{CONNECTIONS, FIRST_ACCEPT_PAUSE, HELLO_TIME, LAST_ACCEPT_PAUSE, REFUSING},
+    mount::answer_requests,
 };
 
 /// Services by name, behind one or more listeners.
@@ -63,31 +61,23 @@ impl Server {
 
     /// Serves whoever comes to `listener` until stopped. Everything it starts ends with it.
     #[must_use]
-    pub fn start(self, mut listener: Box<dyn Listener>) -> Running<()> {
-        let (stop, stopped) = Stop::new();
-        let server = Arc::new(Shared { server: self, greeted: AtomicUsize::new(0) });
-        Running::spawn(stop, async move {
-            let mut tasks = JoinSet::new();
-            {
-                let stopped = std::pin::pin!(stopped.wait());
-                let serving = std::pin::pin!(accept_all(&server, &mut *listener, &mut tasks));
-                futures_util::future::select(stopped, serving).await;
-            }
+    pub fn start(self, mut listener: Box<dyn Listener>) -> Running {
+        let mut running = Running::new(listener.addr(), self.counters());
+        let stop = running.tasks.stop.clone();
+        running.tasks.spawn_to_end(Box::pin(async move {
+            let (server, mut tasks) = (Arc::new(self), JoinSet::new());
+            stop.run_until_cancelled(accept_all(&server, &mut *listener, &mut tasks)).await;
             // New callers are refused from here on; those inside are told by the closing socket.
             drop(listener);
             tasks.shutdown().await;
-        })
+            Ok(())
+        }));
+        running
     }
 }
 
-struct Shared {
-    server: Server,
-    /// Connections that hold a place.
-    greeted: AtomicUsize,
-}
-
-async fn accept_all(shared: &Arc<Shared>, listener: &mut dyn Listener, tasks: &mut JoinSet<()>) {
-    let counters = &shared.server.counters;
+async fn accept_all(server: &Arc<Server>, listener: &mut dyn Listener, tasks: &mut JoinSet<()>) {
+    let counters = &server.counters;
     let mut pause = FIRST_ACCEPT_PAUSE;
     loop {
         let accepted = tokio::select! {
@@ -103,8 +93,8 @@ async fn accept_all(shared: &Arc<Shared>, listener: &mut dyn Listener, tasks: &m
             Ok(stream) => {
                 pause = FIRST_ACCEPT_PAUSE;
                 Counters::add(&counters.accepted);
-                if tasks.len() < shared.server.limit + REFUSING {
-                    tasks.spawn(connection(Arc::clone(shared), stream));
+                if tasks.len() < server.limit + REFUSING {
+                    tasks.spawn(connection(Arc::clone(server), stream));
                 } else {
                     Counters::add(&counters.dropped);
                 }
@@ -133,40 +123,28 @@ async fn after_failure(error: &io::Error, pause: Duration) -> Duration {
     (pause * 2).min(LAST_ACCEPT_PAUSE)
 }
 
-/// A place among the connections of a server; given back however the connection ends.
-struct Place<'a> {
-    shared: &'a Shared,
-    granted: bool,
-}
+/// Counts a connection as open until it is dropped.
+struct OpenGuard<'a>(&'a Counters);
 
-impl<'a> Place<'a> {
-    fn take(shared: &'a Shared) -> Self {
-        shared.server.counters.open.fetch_add(1, Relaxed);
-        let granted = shared.greeted.fetch_add(1, Relaxed) < shared.server.limit;
-        Self { shared, granted }
-    }
-}
-
-impl Drop for Place<'_> {
+impl Drop for OpenGuard<'_> {
     fn drop(&mut self) {
-        self.shared.greeted.fetch_sub(1, Relaxed);
-        self.shared.server.counters.open.fetch_sub(1, Relaxed);
+        self.0.open.fetch_sub(1, Relaxed);
     }
 }
 
-async fn connection(shared: Arc<Shared>, mut stream: Connection) {
-    let place = Place::take(&shared);
-    let counters = &shared.server.counters;
-    let greeting = greeting(&shared.server, place.granted, &mut stream);
+async fn connection(server: Arc<Server>, mut stream: Connection) {
+    let counters = &server.counters;
+    let granted = counters.open.fetch_add(1, Relaxed) < server.limit as u64;
+    let _open = OpenGuard(counters);
+    let greeting = greeting(&server, granted, &mut stream);
     let (hello, mount) = match timeout(HELLO_TIME, greeting).await {
         Ok(Ok(greeted)) => greeted,
         Ok(Err(error)) => return counters.greeting(&error),
         Err(_) => return Counters::add(&counters.slow_hello),
     };
-    let who = hello.clone();
-    let outcome = mount.serve(hello, stream).await;
+    let outcome = answer_requests(mount, hello.node, stream).await;
     if let Err(error) = &outcome {
-        tracing::debug!(node = ?who.node, service = who.service, %error, "connection closed");
+        tracing::debug!(node = ?hello.node, service = hello.service, %error, "connection closed");
     }
     counters.served(outcome.as_ref());
 }

@@ -11,12 +11,12 @@ use bytes::Bytes;
 use net::{Addr, Network, Tcp};
 use paxos::server::{Home, Node};
 use paxos::{Config, Fate, Output, Reply, Request, Slot, Told};
-use protocol::{Lsn, NodeId};
-use wal::MemoryLog;
+use protocol::NodeId;
+use wal::Storage;
 
 /// Asks a node, as its own process does.
 async fn ask(node: &Node, request: Request) -> Result<Told, Box<dyn Error>> {
-    match node.inbox.request(None, request).await? {
+    match node.door.request(None, request).await? {
         Reply::Told(told) => Ok(told),
         other => Err(format!("{other:?} is no answer to the own process").into()),
     }
@@ -50,13 +50,13 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
             network: Arc::clone(&network),
             cluster: 1,
             addrs: addrs.clone(),
-            log: MemoryLog::new(),
-            kept: (Lsn(1), Vec::new()),
-            seed: u64::from(me.0),
+            storage: Storage::memory(u64::from(me.0)),
         };
         let output = |_: Output| (); // decisions, in order, for a layer above
-        nodes
-            .push(Node::open(Config::explicit(*me, members.clone()), home, Slot(0), output).await?);
+        nodes.push(
+            paxos::server::open(Config::explicit(*me, members.clone()), home, Slot(0), output)
+                .await?,
+        );
     }
     let slot = Slot(4);
     for (node, value) in nodes.iter().zip(["red", "green", "blue"]) {

@@ -4,12 +4,12 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use net::{Addr, Lane, Network};
 use paxos::{Paxos, Slot};
-use protocol::{Lsn, NodeId, codec};
+use protocol::{Lsn, NodeId};
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     agreement::{Agreement, Index},
-    solo::{Line, Solo},
+    solo::Solo,
 };
 
 /// Multi-Paxos among many, as an engine: its knobs.
@@ -24,7 +24,7 @@ pub trait Engine: Send + 'static {
     type Agreement: Agreement<
             Request: Serialize + DeserializeOwned + Send + 'static,
             Reply: Serialize + DeserializeOwned + Send + 'static,
-            Record: Send + 'static,
+            Record: Serialize + DeserializeOwned + Send + 'static,
         > + Send
         + 'static;
 
@@ -41,16 +41,6 @@ pub trait Engine: Send + 'static {
     ) -> Result<Self::Agreement, String>
     where
         Self: Sized;
-
-    /// How a record is written.
-    fn encode() -> fn(&<Self::Agreement as protocol::Core>::Record, &mut Vec<u8>);
-
-    /// The record that these bytes mean.
-    ///
-    /// # Errors
-    ///
-    /// One sentence.
-    fn decode(bytes: &[u8]) -> Result<<Self::Agreement as protocol::Core>::Record, String>;
 
     /// Which of the two connections to a peer a request takes.
     fn lane(_request: &<Self::Agreement as protocol::Core>::Request) -> Lane {
@@ -94,14 +84,6 @@ impl Engine for paxos::Config {
         Ok(paxos)
     }
 
-    fn encode() -> fn(&paxos::Record, &mut Vec<u8>) {
-        paxos::server::encode_record
-    }
-
-    fn decode(bytes: &[u8]) -> Result<paxos::Record, String> {
-        paxos::server::decode_record(bytes).map_err(|error| error.to_string())
-    }
-
     fn lane(request: &paxos::Request) -> Lane {
         paxos::server::lane(request)
     }
@@ -115,23 +97,10 @@ impl Engine for paxos::Config {
 #[derive(Clone, Copy, Debug)]
 pub struct Single(pub NodeId);
 
-/// Largest record of a group of one, in bytes.
-const MAX_LINE: u64 = 4 << 20;
-
 impl Engine for Single {
     type Agreement = Solo;
 
     fn recover(&self, _seed: u64, applied: Index, records: Past<Self>) -> Result<Solo, String> {
         Solo::recover(self.0, applied, records)
-    }
-
-    fn encode() -> fn(&Line, &mut Vec<u8>) {
-        |line, into| {
-            codec::encode_into(line, MAX_LINE, into).expect("a command is within its limit");
-        }
-    }
-
-    fn decode(bytes: &[u8]) -> Result<Line, String> {
-        codec::decode(bytes, MAX_LINE).map_err(|error| error.to_string())
     }
 }

@@ -80,7 +80,7 @@ pub mod clerk;
 
 pub mod engine;
 
-pub mod storage;
+pub use wal::storage;
 
 mod librarian;
 

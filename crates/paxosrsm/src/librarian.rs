@@ -1,15 +1,12 @@
 //! Writing and reading snapshots, beside the replica: disks are slow, and it never waits for one.
 
-use std::sync::{
-    Arc,
-    mpsc::{Receiver, SyncSender, sync_channel},
-};
+use std::{io, sync::Arc};
 
 use bytes::Bytes;
-use futures_util::{FutureExt, future::BoxFuture};
-use net::{Inbox, abort_on_panic};
+use futures_util::future::BoxFuture;
+use net::Inbox;
 use tokio::sync::mpsc;
-use wal::{Snapshots, StreamId};
+use wal::{Snapshots, StreamId, storage::Aside};
 
 use crate::{
     agreement::Index,
@@ -20,112 +17,54 @@ use crate::{
 /// What can be installed can be written.
 const _: () = assert!(MAX_IMAGE == wal::snapshots::MAX_SNAPSHOT);
 
-/// Where snapshots are written and read.
-#[derive(Clone, Default)]
-pub enum Aside {
-    /// On a thread of their own.
-    #[default]
-    Thread,
-    /// On a task of the runtime, one job after the other: the disk answers at once, and the job
-    /// counts as done when what this returns is. For simulations, which have a clock of their own
-    /// that no thread keeps to.
-    Task(Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>),
-}
-
 /// Jobs waiting to be done, at most. A replica has one snapshot being written and at most
 /// sixteen pieces being read, so this is never full.
 const ROOM: usize = 64;
 
-/// What there is to do.
-type Job = Output;
-
-/// Comes true (as an error: nothing is ever said) when the last job is done and the disk was let
-/// go of.
-pub(crate) type Gone = tokio::sync::oneshot::Receiver<std::convert::Infallible>;
-
-/// The way to the one who does the jobs. When it is dropped he finishes what he has and ends.
-pub(crate) struct Librarian {
-    jobs: Jobs,
-}
-
-enum Jobs {
-    Thread(SyncSender<Job>),
-    Task(mpsc::Sender<Job>),
-}
+/// The job queue of the snapshot worker. Once it is dropped, the worker finishes its jobs and ends.
+pub(crate) struct Librarian(mpsc::Sender<Output>);
 
 impl Librarian {
-    /// Somebody who works on `snapshots` and reports to `inbox`.
-    pub(crate) fn start<Q, R>(
+    /// Returns the queue and the worker, which reports each finished job to `inbox`.
+    pub(crate) fn new<Q: Send + 'static, R: Send + 'static>(
         stream: StreamId,
         snapshots: Arc<Snapshots>,
         aside: Aside,
         inbox: Inbox<Request<Q>, R>,
-    ) -> std::io::Result<(Self, Gone)>
-    where
-        Q: Send + 'static,
-        R: Send + 'static,
-    {
-        let (here, gone) = tokio::sync::oneshot::channel();
-        let jobs = match aside {
-            Aside::Thread => {
-                let (jobs, work) = sync_channel(ROOM);
-                std::thread::Builder::new().name("snapshots".to_owned()).spawn(move || {
-                    // It never waits, so it is ready at once.
-                    let _ = abort_on_panic("the keeper of snapshots", async {
-                        work_through(stream, &snapshots, &work, &inbox);
-                    })
-                    .now_or_never();
-                    // The directory may be opened again as soon as `here` is gone.
-                    drop(snapshots);
-                    drop(here);
-                })?;
-                Jobs::Thread(jobs)
-            }
-            Aside::Task(settled) => {
-                let (jobs, mut work) = mpsc::channel(ROOM);
-                tokio::spawn(abort_on_panic("the keeper of snapshots", async move {
-                    while let Some(job) = work.recv().await {
-                        if let Some(report) = perform(stream, &snapshots, job) {
-                            settled().await;
-                            inbox.tell(report).await;
-                        }
+    ) -> (Self, BoxFuture<'static, io::Result<()>>) {
+        let (queue, mut jobs) = mpsc::channel(ROOM);
+        let worker = async move {
+            while let Some(job) = jobs.recv().await {
+                let snapshots = Arc::clone(&snapshots);
+                let work = move || perform(stream, &snapshots, job);
+                let report = match &aside {
+                    Aside::Thread => tokio::task::spawn_blocking(work).await?,
+                    Aside::Task(settled) => {
+                        let report = work();
+                        settled().await;
+                        report
                     }
-                    drop(snapshots);
-                    drop(here);
-                }));
-                Jobs::Task(jobs)
+                };
+                if let Some(report) = report {
+                    inbox.tell(report).await;
+                }
             }
+            Ok(())
         };
-        Ok((Self { jobs }, gone))
+        (Self(queue), Box::pin(worker))
     }
 
     /// Hands on a job, if the output is one.
     pub(crate) fn give(&self, output: Output) {
         if matches!(output, Output::Save { .. } | Output::Load { .. }) {
             // Full or gone: the job is lost as if the disk had failed, and is asked for again.
-            match &self.jobs {
-                Jobs::Thread(jobs) => drop(jobs.try_send(output)),
-                Jobs::Task(jobs) => drop(jobs.try_send(output)),
-            }
-        }
-    }
-}
-
-fn work_through<Q, R>(
-    stream: StreamId,
-    snapshots: &Snapshots,
-    work: &Receiver<Job>,
-    inbox: &Inbox<Request<Q>, R>,
-) {
-    while let Ok(job) = work.recv() {
-        if let Some(report) = perform(stream, snapshots, job) {
-            inbox.tell_blocking(report);
+            drop(self.0.try_send(output));
         }
     }
 }
 
 /// Does one job; what to report, if there was one.
-fn perform<Q>(stream: StreamId, snapshots: &Snapshots, job: Job) -> Option<Request<Q>> {
+fn perform<Q>(stream: StreamId, snapshots: &Snapshots, job: Output) -> Option<Request<Q>> {
     match job {
         Output::Save { upto, image } => {
             let written = save(stream, snapshots, upto, &image.write());

@@ -1,23 +1,29 @@
 //! The one way to open a group: recover the machine and its agreement, mount what peers ask,
 //! drive the replica. Layers above name neither the engine's crate nor the log's.
 
-mod host;
+use std::{collections::BTreeMap, time::Duration};
 
-use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
-
-use net::{Addr, CallError, Calls, Counters, Inbox, Lane, Lanes, Peers, Remote, Server};
-use protocol::{Core, Gid, NodeId};
+use bytes::Bytes;
+use net::{
+    Addr, Bounds, CallError, Calls, Hello, Inbox, Lane, Lanes, Life, Mount, PeersConfig, Running,
+    Server, drive, inbox, limits,
+};
+use protocol::{Core, Gid, NodeId, record};
+use tokio::sync::mpsc;
+pub use wal::OpenError;
+use wal::{Snapshots, Storage, StreamId};
 
 use crate::{
     agreement::Refused,
-    core::Config,
+    core::{Config, Replica, Restored},
     engine::{Engine, Neighbours},
+    librarian::Librarian,
     machine::StateMachine,
-    message::{Done, Reply, Request},
-    storage::Storage,
+    message::{Done, Output, Reply, Request},
 };
 
-pub use host::{Host, Member, Ready, Serving};
+/// Notices of one replica that may wait to be received.
+const NOTICES: usize = 256;
 
 /// Under this name replicas talk.
 pub const SERVICE: &str = "replica";
@@ -48,7 +54,7 @@ pub fn done<R>(reply: Reply<R>) -> Result<Done, Refused> {
 /// What one node asks another: of which group, and what.
 pub type Call<E> = (Gid, Request<Asked<E>>);
 /// Connections to the other nodes, for all groups of this one.
-type Trunk<E> = Lanes<Peers<Remote<Call<E>, Reply<Answered<E>>>, Call<E>>, Call<E>>;
+type Trunk<E> = Lanes<Call<E>, Reply<Answered<E>>>;
 
 /// How other replicas of a group are reached.
 struct Ways<E: Engine> {
@@ -83,91 +89,109 @@ fn patience<E: Engine>((_, request): &Call<E>) -> Duration {
     }
 }
 
-/// Why a group could not be opened.
-#[derive(Debug, thiserror::Error)]
-pub enum OpenError {
-    /// What was kept of its past cannot be read or does not fit together.
-    #[error("{0}")]
-    Past(String),
-    /// Snapshots cannot be read.
-    #[error("the snapshots cannot be read: {0}")]
-    Snapshots(io::Error),
-    /// Its address cannot be listened on.
-    #[error("cannot listen on {addr}: {why}")]
-    Listen {
-        /// Where.
-        addr: Addr,
-        /// Why not.
-        why: io::Error,
-    },
-    /// The thread for snapshots could not be started.
-    #[error("cannot start a thread: {0}")]
-    Thread(io::Error),
-}
+/// A running node with one replica.
+pub type Group<E> = Running<Door<E>>;
 
-/// A snapshot whose bytes are as they were written and still mean nothing here.
-fn foreign() -> OpenError {
-    OpenError::Past(
-        "the newest snapshot was written by another version of this program, or is of another \
-         machine: run the version that wrote it"
-            .to_owned(),
-    )
-}
-
-/// The one replica of a node that hosts no other.
-pub struct Group<E: Engine> {
-    /// The way in.
+/// One of the running replicas of a node.
+pub struct Member<E: Engine> {
+    /// Its group.
+    pub group: Gid,
+    /// Its inbox.
     pub door: Door<E>,
-    /// Where it listens.
-    pub addr: Addr,
-    /// What happened to its connections.
-    pub counters: Arc<Counters>,
-    /// The log of the node, to look at.
-    pub wal: Option<Arc<wal::Wal>>,
-    member: Member<E>,
-    serving: Serving,
+    /// What its usher wants to be handled outside the replica.
+    pub notices: mpsc::Receiver<Bytes>,
 }
 
-impl<E: Engine> Group<E> {
-    /// Opens this node's replica. `fresh` is the machine before anything was applied to it;
-    /// `mounts` adds the services that clients use.
-    ///
-    /// # Errors
-    ///
-    /// If its past cannot be read, or its address cannot be listened on.
-    pub async fn open<M: StateMachine + Send + 'static>(
-        engine: E,
-        config: Config,
-        storage: Storage,
-        neighbours: Neighbours,
-        fresh: M,
-        mounts: impl FnOnce(Server, &Doors<E>) -> Server,
-    ) -> Result<Self, OpenError> {
-        let ready = Ready::recover(&engine, config, storage, fresh)?;
-        let mut host = Host::new(neighbours).await?;
-        let member = host.start(ready)?;
-        let serving = host.serve(mounts);
-        let (door, wal) = (member.door.clone(), member.wal.clone());
-        let (addr, counters) = (serving.addr.clone(), Arc::clone(&serving.counters));
-        Ok(Self { door, addr, counters, wal, member, serving })
+/// Recovers and starts a node with one replica. `fresh` is the state machine before any command;
+/// `mounts` adds the services for clients.
+///
+/// # Errors
+///
+/// If the replica cannot be recovered, or the address is not available.
+pub async fn open<E: Engine, M: StateMachine + Send + 'static>(
+    engine: E,
+    config: Config,
+    storage: Storage,
+    neighbours: Neighbours,
+    fresh: M,
+    mounts: impl FnOnce(Server, &Doors<E>) -> Server,
+) -> Result<Group<E>, OpenError> {
+    let groups = vec![(engine, storage, fresh)];
+    let (node, mut members) = open_all(groups, config, neighbours, mounts).await?;
+    Ok(node.with(members.remove(0).door))
+}
+
+/// Like [`open`], for replicas of several groups. They share the listener and the connections.
+///
+/// # Errors
+///
+/// If a replica cannot be recovered, or the address is not available. No replica has run then.
+pub async fn open_all<E: Engine, M: StateMachine + Send + 'static>(
+    groups: Vec<(E, Storage, M)>,
+    config: Config,
+    neighbours: Neighbours,
+    mounts: impl FnOnce(Server, &Doors<E>) -> Server,
+) -> Result<(Running, Vec<Member<E>>), OpenError> {
+    let Neighbours { network, cluster, me, addrs, seed } = neighbours;
+    let at = addrs.get(&me).cloned().unwrap_or_else(Addr::any);
+    let nodes: Vec<NodeId> = addrs.keys().copied().collect();
+    let hello = Hello { cluster, node: Some(me), service: SERVICE.to_owned() };
+    let peers = PeersConfig { hello, addrs, bounds: Bounds::PEER, patience: patience::<E>, seed };
+    let trunk: Trunk<E> = Lanes::new(&network, peers, lane::<E>);
+
+    let (mut members, mut tasks) = (Vec::new(), Vec::new());
+    for (engine, Storage { group, log, kept, snapshots, aside, seed, .. }, fresh) in groups {
+        let stream = StreamId(group.0);
+        let restored = restore(&snapshots, stream, fresh)?;
+        let (past, saved) = record::replay(kept, |past| past.collect())?;
+        let agreement =
+            engine.recover(seed, restored.applied, past).map_err(OpenError::Recovery)?;
+        let core = Replica::new(config.clone(), agreement, restored);
+        let (door, post) = inbox(limits::INBOX);
+        let (librarian, worker) = Librarian::new(stream, snapshots, aside, door.clone());
+        let (notice, notices) = mpsc::channel(NOTICES);
+        let output = move |output: Output| match output {
+            // The usher repeats a notice that is lost.
+            Output::Notice(what) => drop(notice.try_send(what)),
+            output => librarian.give(output),
+        };
+        let calls = Ways::<E> { group, trunk: trunk.clone() };
+        tasks.push((Box::pin(drive(Life { me, core, saved, log, calls, post, output })), worker));
+        members.push(Member { group, door, notices });
     }
 
-    /// See [`Member::ended`].
-    ///
-    /// # Errors
-    ///
-    /// What the disk said.
-    pub async fn ended(&mut self) -> io::Result<()> {
-        self.member.ended().await
+    let listener = network.listen(&at).await.map_err(OpenError::listen(&at))?;
+    let doors: Doors<E> = members.iter().map(|it| (it.group, it.door.clone())).collect();
+    let for_peers = for_peers::<E>(doors.clone()).members(nodes);
+    let server = Server::new(cluster, me).lanes(SERVICE, for_peers);
+    let mut node = mounts(server, &doors).start(listener);
+    for (driver, worker) in tasks {
+        node.tasks.spawn_fallible(driver);
+        // The directory is in use until a snapshot that is being written is complete.
+        node.tasks.spawn_to_end(worker);
     }
+    Ok((node, members))
+}
 
-    /// Stops the server, then the replica.
-    ///
-    /// # Errors
-    ///
-    /// If its log failed.
-    pub async fn stop(self) -> io::Result<()> {
-        self.serving.stop().await;
-        self.member.stop().await
+/// The state machine in the newest intact snapshot, or `fresh` if there is none.
+fn restore<M: StateMachine>(
+    snapshots: &Snapshots,
+    stream: StreamId,
+    fresh: M,
+) -> Result<Restored<M>, OpenError> {
+    let newest = snapshots.newest(stream).map_err(OpenError::Snapshots)?;
+    for damaged in &newest.damaged {
+        tracing::error!(%damaged, "a snapshot is damaged; an older one is used");
     }
+    let Some((_, image)) = newest.found else { return Ok(Restored::fresh(fresh)) };
+    let why = "the newest snapshot was written by another version of this program, or is of \
+               another machine: run the version that wrote it";
+    Restored::open(&Bytes::from(image)).ok_or_else(|| OpenError::Recovery(why.to_owned()))
+}
+
+fn for_peers<E: Engine>(doors: Doors<E>) -> Mount {
+    Mount::calls(Bounds::PEER, move |peer, (group, request): Call<E>| {
+        let door = doors.get(&group).cloned();
+        async move { Ok(door.ok_or_else(net::rpc::no_such_group)?.ask(peer, request).await) }
+    })
 }

@@ -21,18 +21,18 @@ async fn serve(network: Arc<dyn Network>, view: Addr, me: NodeId) -> Result<Node
     let storage = Storage::memory(u64::from(me.0));
     let home = Home { network, cluster: CLUSTER, addr: Addr::any(), view, storage };
     // No address of its own to tell the others: that on which it listens will do.
-    Ok(Node::open(Config::new(me, ""), home).await?)
+    Ok(pbservice::server::open(Config::new(me, ""), home).await?)
 }
 
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let network: Arc<dyn Network> = Arc::new(Memory::new());
-    let views = server::Service::open(server::Home {
+    let views = server::open(server::Home {
         network: Arc::clone(&network),
         cluster: CLUSTER,
         me: SERVICE_NODE,
         addr: Addr::any(),
-        storage: server::Storage::memory(),
+        storage: Storage::memory(0),
     })
     .await?;
     let mut servers = BTreeMap::new();

@@ -12,13 +12,13 @@ use futures_util::future::{Either, select};
 use net::{Addr, Bounds, CallError, Calls, Network, Peers, PeersConfig, hello::Hello};
 use protocol::NodeId;
 use tokio::time::Instant;
-use viewservice::{SERVICE_NODE, Server, View, ViewNum, client::ViewWire};
+use viewservice::{SERVICE_NODE, Server, View, ViewNum};
 
 use crate::{
     change::{Change, Done, MAX_KEY, MAX_VALUE},
     clerk::{Ask, Clerk, GLANCE, Heard, Next, Try},
     message::{Answer, Digest, NodeStatus, Refused, Reply, Request},
-    server::{Book, PbWire, SERVICE},
+    server::{Book, SERVICE},
 };
 
 /// How long one try may take, at a server or at the view service: a server that hangs costs its
@@ -29,8 +29,8 @@ const TRY: Duration = Duration::from_millis(500);
 /// wanted. Where servers are is taken from the views.
 #[derive(Clone)]
 pub struct Connections {
-    service: Peers<ViewWire, viewservice::Request>,
-    servers: Peers<PbWire, Request>,
+    service: Peers<viewservice::Request, viewservice::Reply>,
+    servers: Peers<Request, Reply>,
     known: Arc<Mutex<Known>>,
 }
 

@@ -61,7 +61,7 @@
 //! # Reading order
 //!
 //! [`change`], [`item`], [`sessions`], [`state`], [`message`], [`config`], [`core`](mod@core),
-//! [`clerk`]; then the shell: [`storage`], [`server`], [`client`].
+//! [`clerk`]; then the shell: [`server`], [`client`].
 //!
 //! [`durable`]: Config::durable
 
@@ -81,8 +81,6 @@ pub mod core;
 
 pub mod clerk;
 
-pub mod storage;
-
 pub mod server;
 
 pub mod client;
@@ -101,6 +99,6 @@ pub use config::Config;
 pub use core::Pb;
 pub use item::{Item, Seq};
 pub use message::{Answer, Digest, Duty, Output, Rebuff, Record, Refused, Reply, Request, Status};
-pub use server::{Ended, Home, Node, OpenError};
+pub use server::{Home, Node, Superseded};
 pub use state::State;
-pub use storage::Storage;
+pub use wal::{OpenError, Storage};

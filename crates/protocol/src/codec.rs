@@ -58,6 +58,15 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8], limit: u64) -> Result<T, Malfor
     options(limit).deserialize(bytes).map_err(|e| malformed::<T>(&e))
 }
 
+/// Decodes one value from the front of `bytes`, and leaves the rest there.
+///
+/// # Errors
+///
+/// If the bytes do not begin with such a value.
+pub fn decode_prefix<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, Malformed> {
+    options(bytes.len() as u64).deserialize_from(bytes).map_err(|e| malformed::<T>(&e))
+}
+
 fn malformed<T>(error: &bincode::Error) -> Malformed {
     Malformed { what: std::any::type_name::<T>(), why: error.to_string() }
 }

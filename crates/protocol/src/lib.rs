@@ -44,7 +44,8 @@
 //!
 //! # Reading order
 //!
-//! [`node`], [`machine`], [`effects`], [`desk`], [`log`], then [`rng`], [`codec`], [`fork`] and [`planted`].
+//! [`node`], [`machine`], [`effects`], [`desk`], [`log`], then [`rng`], [`codec`], [`record`],
+//! [`fork`] and [`planted`].
 
 #![deny(clippy::disallowed_methods)]
 
@@ -61,6 +62,8 @@ pub mod log;
 pub mod rng;
 
 pub mod codec;
+
+pub mod record;
 
 pub mod fork;
 

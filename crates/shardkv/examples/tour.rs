@@ -15,11 +15,8 @@ use paxosrsm::{
     storage::Storage,
 };
 use protocol::{Gid, NodeId};
-use shardkv::{
-    Client, Connections,
-    server::{Home, Node},
-};
-use shardmaster::{Master, Members, Scheme, Server};
+use shardkv::{Client, Connections, server::Home};
+use shardmaster::{Master, Members, Scheme};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -32,7 +29,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let alone = |node: u16| MultiPaxos::new(NodeId(node), vec![NodeId(node)]);
     let config = Config::new(NodeId(1));
     let fresh = Master::new(Scheme::Tagged, 8);
-    let master = Server::open(alone(1), config, Storage::memory(1), neighbours(1), fresh).await?;
+    let master =
+        shardmaster::server::open(alone(1), config, Storage::memory(1), neighbours(1), fresh)
+            .await?;
     let connections = Connections::new(Arc::clone(&network), 1, address(1), 1);
     let mut nodes = BTreeMap::new();
     for gid in [1_u16, 2] {
@@ -44,7 +43,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             snapshot_bytes: 1 << 20,
             resolver: Arc::new(shardkv::NoResolver),
         };
-        nodes.insert(gid, Node::open(home, vec![(alone(10 * gid), storage)]).await?);
+        nodes.insert(gid, shardkv::server::open(home, vec![(alone(10 * gid), storage)]).await?);
     }
     let mut people = shardmaster::Client::new(connections.master().clone(), 1);
     let members = |gid: u16| Members::from([(NodeId(10 * gid), format!("node {}", 10 * gid))]);

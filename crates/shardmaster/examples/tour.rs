@@ -14,7 +14,7 @@ use paxosrsm::{
     storage::Storage,
 };
 use protocol::{Gid, NodeId};
-use shardmaster::{Client, Connections, Master, Members, Scheme, Server, ShardId, core::shares};
+use shardmaster::{Client, Connections, Master, Members, Scheme, ShardId, core::shares};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -33,7 +33,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let (network, addrs, seed) = (Arc::clone(&network), addrs.clone(), u64::from(me.0));
         let neighbours = Neighbours { network, cluster: 1, me, addrs, seed };
         let (storage, fresh) = (Storage::memory(seed), Master::new(Scheme::Tagged, 12));
-        let server = Server::open(engine, Config::new(me), storage, neighbours, fresh).await?;
+        let server =
+            shardmaster::server::open(engine, Config::new(me), storage, neighbours, fresh).await?;
         servers.insert(me, server);
     }
     let mut master = Client::new(Connections::new(network, 1, addrs, 1), 1);

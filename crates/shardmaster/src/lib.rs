@@ -88,4 +88,4 @@ pub use noun::{
 pub use partition::{Partitioner, Scheme};
 pub use protocol::Gid;
 pub use roster::Expired;
-pub use server::{Server, TICK};
+pub use server::TICK;

@@ -83,7 +83,10 @@ impl From<wal::OpenError> for Failure {
     fn from(error: wal::OpenError) -> Self {
         use wal::OpenError as E;
         let exit = match &error {
-            E::DamagedIdentity { .. } | E::Corrupt { .. } => Exit::Storage,
+            E::DamagedIdentity { .. } | E::Corrupt { .. } | E::Snapshots(_) => Exit::Storage,
+            E::Record(_) | E::Recovery(_) => return unreadable(&error),
+            E::Listen { addr, why } => return cannot_listen(addr, why),
+            E::Config(_) => Exit::Usage,
             E::Io { source, .. } if no_room(source.kind()) => Exit::Storage,
             _ => Exit::Environment,
         };
@@ -97,52 +100,6 @@ fn no_room(kind: std::io::ErrorKind) -> bool {
     matches!(kind, K::StorageFull | K::QuotaExceeded | K::FileTooLarge)
 }
 
-impl From<paxosrsm::server::OpenError> for Failure {
-    fn from(error: paxosrsm::server::OpenError) -> Self {
-        use paxosrsm::server::OpenError as E;
-        match &error {
-            E::Past(_) => unreadable(&error),
-            E::Snapshots(_) => Self::new(Exit::Storage, error),
-            E::Listen { addr, why } => cannot_listen(addr, why),
-            E::Thread(_) => Self::new(Exit::Environment, error),
-        }
-    }
-}
-
-impl From<viewservice::server::OpenError> for Failure {
-    fn from(error: viewservice::server::OpenError) -> Self {
-        use viewservice::server::OpenError as E;
-        match &error {
-            E::Record(_) | E::Past(_) => unreadable(&error),
-            E::Listen { addr, why } => cannot_listen(addr, why),
-        }
-    }
-}
-
-impl From<pbservice::OpenError> for Failure {
-    fn from(error: pbservice::OpenError) -> Self {
-        use pbservice::OpenError as E;
-        match &error {
-            E::Record(_) => unreadable(&error),
-            E::Name(_) | E::TooLong(_) => Self::new(Exit::Usage, error),
-            E::Listen { addr, why } => cannot_listen(addr, why),
-        }
-    }
-}
-
-impl From<lockmgr::server::OpenError> for Failure {
-    fn from(error: lockmgr::server::OpenError) -> Self {
-        use lockmgr::{core::Past, server::OpenError as E};
-        match &error {
-            E::Past(Past::Rule { log, .. }) => {
-                Self::new(Exit::Environment, format!("{error}: --policy {log}, or another --data"))
-            }
-            E::Record(_) | E::Past(_) => unreadable(&error),
-            E::Listen { addr, why } => cannot_listen(addr, why),
-        }
-    }
-}
-
 /// A log that is whole and makes no sense to whoever opened it.
 fn unreadable(error: &dyn std::error::Error) -> Failure {
     let why = format!(
@@ -151,7 +108,7 @@ fn unreadable(error: &dyn std::error::Error) -> Failure {
     Failure::new(Exit::Storage, why)
 }
 
-fn cannot_listen(addr: &net::Addr, why: &std::io::Error) -> Failure {
+fn cannot_listen(addr: &str, why: &std::io::Error) -> Failure {
     Failure::new(
         Exit::Environment,
         format!("cannot listen on {addr} ({why}): stop what uses it, or name another address"),

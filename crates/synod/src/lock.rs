@@ -70,7 +70,7 @@ impl cli::LockServe {
         let addr = self.listen.clone().ok_or_else(nowhere)?.0;
         let cluster = self.cluster;
         let config = Config { rule: self.policy, ..Config::default() };
-        Ok(Service::open(config, Home { network, cluster, addr, storage }).await?)
+        Ok(lockmgr::server::open(config, Home { network, cluster, addr, storage }).await?)
     }
 }
 
@@ -82,9 +82,9 @@ async fn serve(flags: &cli::LockServe, format: Format) -> Result<(), Failure> {
         flags.init()?;
     }
     let mut service = flags.open(Arc::new(Tcp)).await?;
-    eprintln!("the lock service serves on {}; who yields: {}", service.addr, service.rule);
+    eprintln!("the lock service serves on {}; who yields: {}", service.addr, service.door);
     if format == Format::Json {
-        let (addr, policy) = (service.addr.to_string(), service.rule.to_string());
+        let (addr, policy) = (service.addr.to_string(), service.door.to_string());
         let serving =
             json!({"event": "serving", "node": SERVICE_NODE.0, "addr": addr, "policy": policy});
         // It serves on when nobody reads what it says.

@@ -4,7 +4,8 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use net::{Addr, Network, Tcp};
 use pbservice::{
-    Config, Connections, Duty, Ended, Home, Node, Reply, Request, Storage, message::NodeStatus,
+    Config, Connections, Duty, Home, Node, Reply, Request, Storage, Superseded,
+    message::NodeStatus, server::Door,
 };
 use protocol::NodeId;
 use serde_json::{Value, json};
@@ -125,7 +126,7 @@ impl PbSettings {
         let addr = self.advertise.as_ref().map_or(String::new(), |addr| addr.as_str().to_owned());
         let config = Config::new(self.id, addr);
         let (cluster, addr, view) = (self.cluster, self.listen.clone(), self.view.clone());
-        Ok(Node::open(config, Home { network, cluster, addr, view, storage }).await?)
+        Ok(pbservice::server::open(config, Home { network, cluster, addr, view, storage }).await?)
     }
 }
 
@@ -142,7 +143,8 @@ async fn serve(flags: &cli::PbServe, format: Format) -> Result<(), Failure> {
     if flags.bootstrap {
         settings.init()?;
     }
-    let node = settings.open(Arc::new(Tcp)).await?;
+    let mut node = settings.open(Arc::new(Tcp)).await?;
+    let door = node.door.clone();
     let (id, addr) = (settings.id.0, node.addr.to_string());
     let kept = settings.data.as_ref().map(|data| format!("in {}", data.display()));
     let kept = kept.unwrap_or_else(|| "in memory only".to_owned());
@@ -153,8 +155,8 @@ async fn serve(flags: &cli::PbServe, format: Format) -> Result<(), Failure> {
     }
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     tokio::select! {
-        ended = node.ended() => Err(last_words(&settings, &ended)),
-        never = narrate(&settings, &node) => match never {},
+        Err(ended) = node.ended() => Err(last_words(&settings, &ended)),
+        never = narrate(&settings, &door) => match never {},
         _ = terminate.recv() => stop(node).await,
         _ = tokio::signal::ctrl_c() => stop(node).await,
     }
@@ -166,32 +168,32 @@ async fn stop(node: Node) -> Result<(), Failure> {
 
 /// Why a server ended by itself, in one sentence.
 #[must_use]
-pub fn last_words(settings: &PbSettings, ended: &Ended) -> Failure {
+pub fn last_words(settings: &PbSettings, ended: &std::io::Error) -> Failure {
     let id = settings.id.0;
-    match ended {
-        Ended::Superseded(by) => Failure::new(
+    match ended.get_ref().and_then(|error| error.downcast_ref()) {
+        Some(Superseded(by)) => Failure::new(
             Exit::Environment,
             format!(
                 "server {id} ends: a later server under the same number, incarnation {}, has taken its place; give each running server a number of its own",
                 by.incarnation
             ),
         ),
-        Ended::Log(error) => {
+        None => {
             let data = settings.data.clone().unwrap_or_default();
-            Failure::log(&data, "server", "nothing acknowledged is lost", error)
+            Failure::log(&data, "server", "nothing acknowledged is lost", ended)
         }
     }
 }
 
 /// Says on standard error what changes for this server, for ever.
-async fn narrate(settings: &PbSettings, node: &Node) -> std::convert::Infallible {
+async fn narrate(settings: &PbSettings, door: &Door) -> std::convert::Infallible {
     let network: Arc<dyn Network> = Arc::new(Tcp);
     let connections = Connections::new(network, settings.cluster, settings.view.clone(), 1);
     let (mut said, mut waits) = (None, None);
     let born = tokio::time::Instant::now();
     loop {
         tokio::time::sleep(NARRATION).await;
-        let Ok(Reply::Status(status)) = node.door.request(None, Request::Status).await else {
+        let Ok(Reply::Status(status)) = door.request(None, Request::Status).await else {
             // It is about to end, and others say why.
             return std::future::pending().await;
         };

@@ -84,25 +84,31 @@ impl Writer {
             Value::Data(bytes) => batch::unpack(bytes).is_some(),
         };
         match self {
-            Self::Replica => match paxos::server::decode_record(payload) {
+            Self::Replica => match protocol::record::decode(payload) {
                 Ok(
                     paxos::Record::Accepted { value, .. } | paxos::Record::Learned { value, .. },
                 ) => makes_sense(&value),
                 other => other.is_ok(),
             },
-            Self::Server => pbservice::storage::decode(payload).is_ok(),
-            Self::Views => viewservice::record::decode(payload).is_ok(),
-            Self::Locks => lockmgr::record::decode(payload).is_ok(),
+            Self::Server => protocol::record::decode::<pbservice::Record>(payload).is_ok(),
+            Self::Views => protocol::record::decode::<viewservice::Record>(payload).is_ok(),
+            Self::Locks => protocol::record::decode::<lockmgr::record::Record>(payload).is_ok(),
         }
     }
 
     /// What a record of this writer says.
     pub(crate) fn read(self, payload: &[u8]) -> Said {
         let said = match self {
-            Self::Replica => paxos::server::decode_record(payload).map(|it| of_replica(&it)).ok(),
-            Self::Server => pbservice::storage::decode(payload).map(|it| of_server(&it)).ok(),
-            Self::Views => viewservice::record::decode(payload).map(|it| of_views(&it)).ok(),
-            Self::Locks => lockmgr::record::decode(payload).map(|it| of_locks(&it)).ok(),
+            Self::Replica => protocol::record::decode(payload).map(|it| of_replica(&it)).ok(),
+            Self::Server => {
+                protocol::record::decode::<pbservice::Record>(payload).map(|it| of_server(&it)).ok()
+            }
+            Self::Views => protocol::record::decode::<viewservice::Record>(payload)
+                .map(|it| of_views(&it))
+                .ok(),
+            Self::Locks => protocol::record::decode::<lockmgr::record::Record>(payload)
+                .map(|it| of_locks(&it))
+                .ok(),
         };
         said.unwrap_or_else(|| {
             let text = format!("{} bytes that are not understood", payload.len());

@@ -7,8 +7,8 @@ use net::{Addr, Network, Tcp};
 use paxosrsm::{core::Config, engine::Neighbours, storage::Storage};
 use protocol::{Gid, NodeId};
 use serde_json::json;
-use shardkv::server::{Home, Node};
-use shardmaster::{Master, SHARDS, Scheme, Server};
+use shardkv::server::Home;
+use shardmaster::{Master, SHARDS, Scheme};
 
 use crate::{
     cli::{self, Format},
@@ -92,7 +92,7 @@ impl MasterSettings {
     /// # Errors
     ///
     /// If its directory or its address cannot be used.
-    pub async fn open(&self, network: Arc<dyn Network>) -> Result<Server<paxos::Config>, Failure> {
+    pub async fn open(&self, network: Arc<dyn Network>) -> Result<net::Running, Failure> {
         let engine = engine(self.id, &self.peers)?;
         let storage = Storage::open(&self.data, self.cluster, self.id, wal::Config::default())?;
         company::keep(&self.data, "shardmaster", &self.peers)?;
@@ -104,7 +104,8 @@ impl MasterSettings {
             seed: storage.seed,
         };
         let fresh = Master::new(Scheme::default(), SHARDS);
-        Ok(Server::open(engine, Config::new(self.id), storage, neighbours, fresh).await?)
+        Ok(shardmaster::server::open(engine, Config::new(self.id), storage, neighbours, fresh)
+            .await?)
     }
 }
 
@@ -132,7 +133,7 @@ impl ShardSettings {
     /// # Errors
     ///
     /// If its directory or its address cannot be used.
-    pub async fn open(&self, network: Arc<dyn Network>) -> Result<Node<paxos::Config>, Failure> {
+    pub async fn open(&self, network: Arc<dyn Network>) -> Result<net::Running, Failure> {
         let engine = engine(self.id, &self.peers)?;
         let log = wal::Config::default();
         let storages = Storage::open_shared(&self.data, self.cluster, self.id, log, &self.groups)?;
@@ -150,7 +151,8 @@ impl ShardSettings {
         let snapshot_bytes = self.snapshot_bytes.unwrap_or(SNAPSHOT_BYTES);
         let groups = storages.into_iter().map(|storage| (engine.clone(), storage)).collect();
         let resolver = Arc::new(txn2pc::Resolving);
-        Ok(Node::open(Home { neighbours, master, snapshot_bytes, resolver }, groups).await?)
+        Ok(shardkv::server::open(Home { neighbours, master, snapshot_bytes, resolver }, groups)
+            .await?)
     }
 }
 
@@ -174,7 +176,7 @@ pub async fn master(flags: &cli::Master, format: Format) -> Result<(), Failure> 
         settings.init()?;
     }
     let mut server = settings.open(Arc::new(Tcp)).await?;
-    announce("shardmaster", settings.id, server.addr(), format);
+    announce("shardmaster", settings.id, &server.addr, format);
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     let ended = tokio::select! {
         ended = server.ended() => ended,
@@ -196,7 +198,7 @@ pub async fn shard(flags: &cli::Shard, format: Format) -> Result<(), Failure> {
         settings.init()?;
     }
     let mut node = settings.open(Arc::new(Tcp)).await?;
-    announce("node", settings.id, node.addr(), format);
+    announce("node", settings.id, &node.addr, format);
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     let ended = tokio::select! {
         ended = node.ended() => ended,

@@ -347,7 +347,7 @@ fn restore(flags: &Restore, format: Format) -> Result<(), Failure> {
     let record =
         Record::Checkpoint { promised: Ballot::NONE, floor, settled: floor, snapshot: Some(floor) };
     let mut bytes = Vec::new();
-    paxos::server::encode_record(&record, &mut bytes);
+    protocol::record::encode(&record, &mut bytes);
     let (id, config) = (NodeId(flags.id), wal::Config::default());
     let whose = ClusterId(u128::from(cluster));
     portable.restore(&flags.data, whose, id, config, &bytes).map_err(refused)?;

@@ -71,7 +71,7 @@ impl ViewSettings {
         let storage = Storage::open(&self.data, self.cluster, SERVICE_NODE, config)?;
         let (cluster, addr) = (self.cluster, self.listen.clone());
         let home = Home { network, cluster, me: SERVICE_NODE, addr, storage };
-        Ok(Service::open(home).await?)
+        Ok(viewservice::server::open(home).await?)
     }
 }
 

@@ -13,11 +13,8 @@ use paxosrsm::{
     storage::Storage,
 };
 use protocol::{Gid, NodeId};
-use shardkv::{
-    Connections,
-    server::{Home, Node},
-};
-use shardmaster::{Change, Master, Members, Scheme, Server};
+use shardkv::{Connections, server::Home};
+use shardmaster::{Change, Master, Members, Scheme};
 use txn2pc::{Body, Client, Op, Resolving, Txn};
 
 #[tokio::main(flavor = "current_thread")]
@@ -31,7 +28,8 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let alone = |node: u16| MultiPaxos::new(NodeId(node), vec![NodeId(node)]);
     let fresh = Master::new(Scheme::Tagged, 8);
     let (config, storage) = (Config::new(NodeId(1)), Storage::memory(1));
-    let _master = Server::open(alone(1), config, storage, neighbours(1), fresh).await?;
+    let _master =
+        shardmaster::server::open(alone(1), config, storage, neighbours(1), fresh).await?;
     let connections = Connections::new(Arc::clone(&network), 1, address(1), 1);
     let (mut nodes, mut groups) = (Vec::new(), BTreeMap::new());
     for gid in [1_u16, 2] {
@@ -39,7 +37,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let (neighbours, master) = (neighbours(10 * gid), connections.master().clone());
         let resolver = Arc::new(Resolving);
         let home = Home { neighbours, master, snapshot_bytes: 1 << 20, resolver };
-        nodes.push(Node::open(home, vec![(alone(10 * gid), storage)]).await?);
+        nodes.push(shardkv::server::open(home, vec![(alone(10 * gid), storage)]).await?);
         let members = Members::from([(NodeId(10 * gid), format!("node {}", 10 * gid))]);
         groups.insert(Gid(u32::from(gid)), members);
     }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use net::{Addr, CallError, Calls, Network, Peers, PeersConfig, Remote, hello::Hello};
+use net::{Addr, CallError, Calls, Network, Peers, PeersConfig, hello::Hello};
 use protocol::NodeId;
 
 use crate::{
@@ -10,9 +10,6 @@ use crate::{
     server::{BOUNDS, SERVICE},
     view::{SERVICE_NODE, View},
 };
-
-/// A view service, from the caller's side.
-pub type ViewWire = Remote<Request, Reply>;
 
 /// How long an answer is waited for. A sign of life is soon followed by the next: three that are
 /// late in a row end the connection, and a new one is tried before the server is taken for dead.
@@ -33,7 +30,7 @@ pub fn calls(
     node: Option<NodeId>,
     addr: Addr,
     seed: u64,
-) -> Peers<ViewWire, Request> {
+) -> Peers<Request, Reply> {
     let hello = Hello { cluster, node, service: SERVICE.to_owned() };
     let addrs = BTreeMap::from([(SERVICE_NODE, addr)]);
     Peers::new(network, PeersConfig { hello, addrs, bounds: BOUNDS, patience, seed })
@@ -42,7 +39,7 @@ pub fn calls(
 /// Somebody who only looks. Cheap to clone; looking never changes a view.
 #[derive(Clone)]
 pub struct ViewClient {
-    peers: Peers<ViewWire, Request>,
+    peers: Peers<Request, Reply>,
 }
 
 impl ViewClient {

@@ -69,7 +69,7 @@ pub mod server;
 
 pub mod client;
 
-pub use client::{ViewClient, ViewWire};
+pub use client::ViewClient;
 pub use core::{Safety, ViewService};
 pub use message::{
     Join, Joined, MAX_SERVERS, Ping, Pong, Refused, Reply, Request, ServerStatus, Status, Stuck,

@@ -3,7 +3,7 @@
 
 use std::io;
 
-/// Why a directory did not open. Nothing was acknowledged and nothing was destroyed.
+/// Why a directory, or the server on it, did not open. Nothing was acknowledged and nothing was destroyed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Nothing is there: a first start, or a lost disk, and only a person can know which.
@@ -91,8 +91,30 @@ pub enum OpenError {
         damage: Damage,
     },
     /// A knob is out of its range.
-    #[error("the log's configuration is wrong: {0}")]
+    #[error("the configuration is wrong: {0}")]
     Config(String),
+    /// The log has records of a group that this node was not told to host.
+    #[error(
+        "the directory also holds {0}, which is not named: name it too, or its other members wait for this node in vain"
+    )]
+    UnlistedGroup(protocol::Gid),
+    /// A record is intact, but another service or version wrote it.
+    #[error("the log holds a record that cannot be read: {0}")]
+    Record(#[from] protocol::record::RecordError),
+    /// The records and the snapshot are intact, but the server cannot recover from them.
+    #[error("{0}")]
+    Recovery(String),
+    /// The disk failed while the snapshots were read.
+    #[error("the snapshots cannot be read: {0}")]
+    Snapshots(io::Error),
+    /// The server's address is in use or is not one of this machine.
+    #[error("cannot listen on {addr}: {why}")]
+    Listen {
+        /// The address.
+        addr: String,
+        /// The network's error.
+        why: io::Error,
+    },
     /// The disk refused. The kind of the source is kept.
     #[error("cannot {what} in {dir}: {source}")]
     Io {
@@ -131,6 +153,11 @@ impl std::fmt::Display for Damage {
 }
 
 impl OpenError {
+    /// Converts the error of listening on `addr`.
+    pub fn listen(addr: &impl ToString) -> impl FnOnce(io::Error) -> Self {
+        |why| Self::Listen { addr: addr.to_string(), why }
+    }
+
     pub(crate) fn io(dir: &str, what: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         let (dir, what) = (dir.to_owned(), what.into());
         move |source| Self::Io { dir, what, source }

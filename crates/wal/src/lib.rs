@@ -60,7 +60,7 @@
 //! # Reading order
 //!
 //! [`disk`] and [`simdisk`], then [`format`](mod@format), `scan`, `recover`, `writer`, `shelf`, [`log`];
-//! beside them [`mod@survey`], [`identity`], [`snapshots`], [`portable`], [`memory`], and the proofs in [`suite`].
+//! beside them [`mod@survey`], [`identity`], [`snapshots`], [`portable`], [`memory`], [`storage`], and the proofs in [`suite`].
 
 pub mod error;
 
@@ -94,6 +94,8 @@ pub mod portable;
 
 pub mod memory;
 
+pub mod storage;
+
 pub mod suite;
 
 #[cfg(test)]
@@ -110,4 +112,5 @@ pub use portable::{Portable, PortableError};
 pub use simdisk::SimDisk;
 pub use snapshots::{Snapshot, Snapshots};
 pub use stats::Stats;
+pub use storage::Storage;
 pub use survey::{Report, Verdict, survey, survey_dir, verify, verify_dir};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use histcheck::Action;
-use paxosrsm::engine::{Engine, MultiPaxos};
+use paxosrsm::engine::MultiPaxos;
 use protocol::NodeId;
 use sim::{Plan, Trouble};
 use synod_tests::{
@@ -14,7 +14,7 @@ use synod_tests::{
 
 /// Payload bytes of the records that `node` still needs: what `wal` counts as live.
 fn live(scene: &Scene, node: u16) -> u64 {
-    let encode = MultiPaxos::encode();
+    let encode = protocol::record::encode;
     let mut bytes = Vec::new();
     for (_, record) in scene.world.view().durable(NodeId(node)) {
         encode(record, &mut bytes);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvpaxos::{Command, Error, Expect, MAX_KEY, MAX_VALUE, Question, Store, Version};
-use net::{Bounds, CallError, Calls, Hello, Peers, PeersConfig, Remote};
+use net::{Bounds, CallError, Calls, Hello, Peers, PeersConfig};
 use paxosrsm::{
     ClientId, Coded, Refused, RequestNo,
     engine::MultiPaxos,
@@ -18,7 +18,7 @@ use tempfile::TempDir;
 use crate::group::{CLUSTER, Servers, b, three};
 
 /// A connection without the checks of a client.
-fn raw(servers: &Servers<MultiPaxos>) -> Peers<Remote<FrontCall, FrontReply>, FrontCall> {
+fn raw(servers: &Servers<MultiPaxos>) -> Peers<FrontCall, FrontReply> {
     let hello = Hello { cluster: CLUSTER, node: None, service: Store::SERVICE.to_owned() };
     let patience = |_: &FrontCall| std::time::Duration::from_secs(2);
     let addrs = servers.addrs.clone();
@@ -27,7 +27,7 @@ fn raw(servers: &Servers<MultiPaxos>) -> Peers<Remote<FrontCall, FrontReply>, Fr
 }
 
 async fn submit(
-    peers: &Peers<Remote<FrontCall, FrontReply>, FrontCall>,
+    peers: &Peers<FrontCall, FrontReply>,
     to: NodeId,
     bytes: Bytes,
 ) -> Result<(), Refused> {

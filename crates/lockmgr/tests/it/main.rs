@@ -1,7 +1,6 @@
 //! What the table of locks promises, tried.
 #![allow(unreachable_pub, reason = "a test binary has no outside")]
 
-mod calls;
 mod circles;
 mod clerk;
 mod desk;

@@ -27,7 +27,7 @@ async fn open(dir: &Path, addr: &Addr) -> Service {
         }
     };
     let home = Home { network: Arc::new(Tcp), cluster: CLUSTER, addr: addr.clone(), storage };
-    Service::open(Config::default(), home).await.expect("it opens")
+    lockmgr::server::open(Config::default(), home).await.expect("it opens")
 }
 
 async fn session(addr: &Addr, lease: Duration) -> Session {
@@ -89,7 +89,7 @@ async fn what_is_dropped_takes_nothing_and_a_loss_is_told() {
     let storage = Storage::memory();
     let addr = Addr::from("127.0.0.1:0");
     let home = Home { network: Arc::new(Tcp), cluster: CLUSTER, addr, storage };
-    let service = Service::open(Config::default(), home).await.expect("it opens");
+    let service = lockmgr::server::open(Config::default(), home).await.expect("it opens");
     let addr = service.addr.clone();
     let [holder, other] =
         [session(&addr, PATIENCE).await, session(&addr, Duration::from_secs(3)).await];

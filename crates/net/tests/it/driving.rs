@@ -1,28 +1,25 @@
 //! What the driver does with a core: nothing leaves before the disk has it, and everything that is
 //! there is taken in at once.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, future::join_all};
-use net::{Addr, Alone, Gone, Lane, Lanes, Memory, Network, Server, Weather, inbox};
+use net::{Alone, Gone, Life, Memory, Weather, drive, inbox};
 use protocol::NodeId;
 use tokio::time::Instant;
 
 use crate::{
-    keeper::{self, Node, Reply, Request},
-    toy::{self, CLUSTER, until},
+    keeper::{HandLog, Keeper, N1, N2, Node, Reply, Request, pair},
+    toy::{Counted, until},
 };
 
-const N1: NodeId = NodeId(1);
-const N2: NodeId = NodeId(2);
-
-fn alone() -> Node {
-    Node::start(N1, Alone)
+async fn alone() -> Node {
+    Node::start(&Memory::new(), N1, Alone).await
 }
 
 #[tokio::test]
 async fn an_answer_waits_for_the_disk() {
-    let node = alone();
+    let node = alone().await;
     let mut saving = Box::pin(node.door.request(None, Request::Save(7)));
     assert!((&mut saving).now_or_never().is_none());
     until("the record is pushed", || node.log.pushes() == [1]).await;
@@ -39,7 +36,7 @@ async fn an_answer_waits_for_the_disk() {
 
 #[tokio::test]
 async fn what_came_together_is_saved_together() {
-    let node = alone();
+    let node = alone().await;
     let saves = (1..=100).map(|n| node.door.request(None, Request::Save(n)));
     let sync = async {
         until("all are appended", || node.log.records().len() == 100).await;
@@ -53,7 +50,7 @@ async fn what_came_together_is_saved_together() {
 
 #[tokio::test]
 async fn a_deadline_already_past_means_after_the_inbox_is_empty() {
-    let node = alone();
+    let node = alone().await;
     until("the first event of its life", || node.said() == ["born"]).await;
     let batch = (1..=100).map(|n| node.door.request(None, Request::Batch(n)));
     let sync = async {
@@ -67,7 +64,7 @@ async fn a_deadline_already_past_means_after_the_inbox_is_empty() {
 
 #[tokio::test(start_paused = true)]
 async fn the_timer_goes_off_when_it_should() {
-    let node = alone();
+    let node = alone().await;
     let begun = Instant::now();
     // Put off, brought forward, and put off again: the last word counts.
     for millis in [50, 500, 20, 300] {
@@ -82,7 +79,7 @@ async fn the_timer_goes_off_when_it_should() {
 
 #[tokio::test(start_paused = true)]
 async fn an_ill_disk_is_noticed_and_so_is_its_recovery() {
-    let node = alone();
+    let node = alone().await;
     node.door.tell(Request::Save(1)).await;
     tokio::time::sleep(Duration::from_millis(499)).await;
     assert_eq!(node.said(), ["born"]);
@@ -95,7 +92,7 @@ async fn an_ill_disk_is_noticed_and_so_is_its_recovery() {
 
 #[tokio::test]
 async fn a_log_that_fails_ends_the_driver() {
-    let mut node = alone();
+    let mut node = alone().await;
     let saving = node.door.request(None, Request::Save(1));
     let fail = async {
         until("the record is pushed", || !node.log.pushes().is_empty()).await;
@@ -103,72 +100,69 @@ async fn a_log_that_fails_ends_the_driver() {
     };
     let (answer, ()) = tokio::join!(saving, fail);
     assert_eq!(answer, Err(Gone), "nothing was promised");
-    let error = node.running.ended().await.unwrap().unwrap_err();
+    let error = node.running.ended().await.unwrap_err();
     assert_eq!(error.to_string(), "the disk is gone");
+    node.running.ended().await.expect("the listener ends without being stopped");
 }
 
 #[tokio::test]
-async fn late_answers_find_nobody() {
-    let node = alone();
-    for n in 0..50 {
-        let leaving = node.door.request(None, Request::Save(n));
-        assert!(leaving.now_or_never().is_none());
+async fn callers_that_gave_up_do_not_disturb_those_that_wait() {
+    let node = alone().await;
+    let mut waiting = Vec::new();
+    for n in 0..3000 {
+        let mut call = Box::pin(node.door.request(None, Request::Save(n)));
+        assert!((&mut call).now_or_never().is_none());
+        waiting.extend((n % 3 == 0).then_some((n, call)));
+        tokio::task::yield_now().await;
     }
-    until("all were asked", || node.log.records().len() == 50).await;
-    let staying = node.door.request(None, Request::Save(50));
-    let sync = async {
-        until("it was asked too", || node.log.records().len() == 51).await;
-        node.log.sync();
-    };
-    let (answer, ()) = tokio::join!(staying, sync);
-    assert_eq!(answer, Ok(Reply::Saved(50)));
+    until("all were asked", || node.log.records().len() == 3000).await;
+    node.log.sync();
+    for (n, call) in waiting {
+        assert_eq!(call.await, Ok(Reply::Saved(n)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_disk_is_ill_for_as_long_as_its_syncs_are_slow() {
+    let node = alone().await;
+    for (sync_ms, outputs) in [(200, 1), (700, 2), (200, 3)] {
+        for _ in 0..5 {
+            // The next record is always appended before the sync of the last one is reported.
+            node.door.tell(Request::Save(1)).await;
+            node.log.sync();
+            tokio::time::sleep(Duration::from_millis(sync_ms)).await;
+        }
+        assert_eq!(node.said(), ["born", "ill", "well"][..outputs]);
+    }
 }
 
 #[tokio::test]
-async fn the_inbox_is_bounded_and_gives_back_what_it_cannot_take() {
-    let (door, post) = inbox::<Request, Reply>(2);
-    door.try_tell(Request::Last).unwrap();
-    door.try_tell(Request::Last).unwrap();
-    assert!(matches!(door.try_tell(Request::Save(3)), Err(Request::Save(3))));
-    assert!(door.tell(Request::Save(3)).now_or_never().is_none(), "it waits for room");
-    let node = Node::start_on(N1, Alone, door, post);
-    node.door.tell(Request::Save(4)).await;
-    until("only what was let in", || node.log.records() == [4]).await;
-}
-
-#[tokio::test]
-async fn a_driver_ends_with_its_last_inbox_and_when_told() {
-    let Node { door, mut running, .. } = alone();
+async fn the_inbox_is_bounded_and_the_driver_ends_with_it() {
+    let (door, post) = inbox(2);
+    let taken = [1, 2, 3].map(|n| door.tell(Request::Save(n)).now_or_never().is_some());
+    assert_eq!(taken, [true, true, false]);
     drop(door);
-    running.ended().await.unwrap().unwrap();
+    let (core, log, saved) = (Keeper::default(), HandLog::default(), protocol::Lsn(0));
+    let life = Life { me: N1, core, saved, log: log.clone(), calls: Alone, post, output: drop };
+    drive(life).await.unwrap();
+    assert_eq!(log.records(), [1, 2]);
+}
 
-    let node = alone();
+#[tokio::test]
+async fn a_stopped_node_releases_its_callers() {
+    let node = alone().await;
     let muted = node.door.request(None, Request::Mute);
     let door = node.door.clone();
     let (answer, ended) = tokio::join!(muted, node.running.stop());
-    ended.unwrap().unwrap();
+    ended.unwrap();
     assert_eq!(answer, Err(Gone));
     assert_eq!(door.request(None, Request::Last).await, Err(Gone));
-}
-
-async fn pair(network: Arc<dyn Network>, back: Arc<dyn Network>) -> (Node, Node, toy::Served) {
-    let two = Node::start(N2, Alone);
-    let server = Server::new(CLUSTER, N2).mount("keep", keeper::mount(&two.door));
-    let served = toy::serve_with(&*back, &Addr::any(), server).await;
-    let addrs = BTreeMap::from([(N2, served.addr.clone())]);
-    let control = keeper::peers(Arc::clone(&network), N1, addrs.clone());
-    let bulk = keeper::peers(network, N1, addrs);
-    let choose = |request: &Request| match request {
-        Request::Last => Lane::Control,
-        _ => Lane::Bulk,
-    };
-    (Node::start(N1, Lanes { control, bulk, choose }), two, served)
 }
 
 #[tokio::test]
 async fn a_core_hears_from_another_what_that_ones_disk_holds() {
     let memory = Arc::new(Memory::new());
-    let (one, two, served) = pair(memory.clone(), memory).await;
+    let (one, two) = pair(memory.clone(), &*memory).await;
     let saving = two.door.request(None, Request::Save(9));
     let relayed = one.door.request(None, Request::LastOf(N2));
     let sync = async {
@@ -177,7 +171,7 @@ async fn a_core_hears_from_another_what_that_ones_disk_holds() {
     };
     let (_, heard, ()) = tokio::join!(saving, relayed, sync);
     assert_eq!(heard, Ok(Reply::Last(9)));
-    assert_eq!(served.count("accepted"), 1, "the bulk lane was never needed");
+    assert_eq!(two.running.count("accepted"), 1, "the bulk lane was never needed");
 }
 
 #[tokio::test(start_paused = true)]
@@ -185,7 +179,7 @@ async fn a_call_to_a_dead_or_cut_off_peer_fails() {
     let (weather, memory) = (Weather::new(), Arc::new(Memory::new()));
     let networks = [weather.over(memory.clone(), "n1"), weather.over(memory, "n2")].map(Arc::new);
     let [near, far] = networks;
-    let (one, two, served) = pair(near, far).await;
+    let (one, two) = pair(near, &*far).await;
     let ask = || one.door.request(None, Request::LastOf(N2));
     assert_eq!(ask().await, Ok(Reply::Last(0)));
     assert_eq!(
@@ -199,7 +193,6 @@ async fn a_call_to_a_dead_or_cut_off_peer_fails() {
     weather.rejoin("n2");
     assert_eq!(ask().await, Ok(Reply::Last(0)));
 
-    served.running.stop().await.unwrap();
+    two.running.stop().await.unwrap();
     assert_eq!(ask().await, Ok(Reply::Unreachable));
-    drop(two);
 }

@@ -1,11 +1,15 @@
 //! The bytes that nodes of two versions must both understand.
 
 use net::{
-    codec::frames::{answer_frame, answer_of, cancel_frame, request_frame, request_of},
+    codec::Outgoing,
     hello::{Hello, HelloError, Refusal, answer, greet, hear},
 };
 use protocol::NodeId;
 use sim::golden::Golden;
+use tarpc::{ClientMessage, Response, trace};
+use tokio_util::codec::{Decoder, Encoder};
+
+use crate::codec::{self, request, server};
 
 #[tokio::test]
 async fn golden_bytes_of_greetings_and_frames() {
@@ -46,13 +50,19 @@ async fn golden_bytes_of_greetings_and_frames() {
         golden.hold(name(&refusal), &bytes);
     }
     golden.about("a call, length first: variant, time left, trace, number, message");
-    let call = request_frame(300, "hi".to_owned()).expect("small");
-    assert_eq!(request_of(&call).expect("sound"), Some((300, "hi".to_owned())));
-    golden.hold("request", &call);
-    golden.hold("cancel", &cancel_frame(300).expect("small"));
-    let reply = answer_frame(300, "ho".to_owned()).expect("small");
-    assert_eq!(answer_of(&reply).expect("sound"), Some((300, "ho".to_owned())));
-    golden.hold("answer", &reply);
+    let mut bytes = bytes::BytesMut::new();
+    codec::client().encode(request("hi"), &mut bytes).unwrap();
+    golden.hold("request", &bytes.split());
+    let trace_context = trace::Context::default();
+    codec::client()
+        .encode(ClientMessage::Cancel { trace_context, request_id: 300 }, &mut bytes)
+        .unwrap();
+    golden.hold("cancel", &bytes);
+    let cancel = server().decode(&mut bytes).unwrap();
+    assert!(matches!(cancel, Some(ClientMessage::Cancel { request_id: 300, .. })));
+    let reply = Response { request_id: 300, message: Ok(Outgoing::new("ho")) };
+    server().encode(reply, &mut bytes).unwrap();
+    golden.hold("answer", &bytes);
     golden.end();
 }
 

@@ -3,17 +3,16 @@
 use std::{sync::Arc, time::Duration};
 
 use net::{
-    Addr, Bounds, CallError, Connection, Hello, Memory, Mount, Network, PeerStatus, Refusal,
-    Server,
+    Addr, Bounds, CallError, Connection, Hello, Memory, Network, PeerStatus, Refusal, Server,
     hello::{self, HelloError},
     limits::HELLO_TIME,
 };
 use protocol::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::toy::{self, CLUSTER, Request, SERVER, Served};
+use crate::toy::{self, CLUSTER, Counted, Request, SERVER};
 
-async fn served(network: &Memory) -> Served {
+async fn served(network: &Memory) -> net::Running {
     let server = Server::new(CLUSTER, SERVER)
         .mount("toy", toy::mount(Bounds::CLIENT))
         .mount("members", toy::mount(Bounds::PEER).members([NodeId(1), NodeId(3)]))
@@ -21,7 +20,11 @@ async fn served(network: &Memory) -> Served {
     toy::serve_with(network, &Addr::any(), server).await
 }
 
-async fn greet(network: &Memory, served: &Served, hello: &Hello) -> Result<NodeId, HelloError> {
+async fn greet(
+    network: &Memory,
+    served: &net::Running,
+    hello: &Hello,
+) -> Result<NodeId, HelloError> {
     let mut stream = network.connect(&served.addr).await.unwrap();
     hello::greet(&mut stream, hello).await
 }
@@ -166,24 +169,4 @@ async fn somebody_else_at_a_peers_address_is_not_that_peer() {
     .await;
     let peers = toy::peers(network, &served.addr);
     assert!(matches!(toy::ask(&peers, Request::WhoAmI).await, Err(CallError::Down(None))));
-}
-
-#[tokio::test]
-async fn a_raw_service_gets_the_stream_as_it_is() {
-    let network = Memory::new();
-    let shout = Mount::raw(|hello, mut stream| {
-        Box::pin(async move {
-            stream.write_all(hello.service.as_bytes()).await?;
-            Ok(())
-        })
-    });
-    let server = Server::new(CLUSTER, SERVER).mount("shout", shout);
-    let served = toy::serve_with(&network, &Addr::any(), server).await;
-    let mut stream = network.connect(&served.addr).await.unwrap();
-    let hello = Hello { service: "shout".into(), ..toy::hello() };
-    hello::greet(&mut stream, &hello).await.unwrap();
-    let mut heard = String::new();
-    stream.read_to_string(&mut heard).await.unwrap();
-    assert_eq!(heard, "shout");
-    served.counts("closed", 1).await;
 }

@@ -2,7 +2,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use net::{
     Addr, Bounds, CallError, Connection, Memory, Network, Server, Tcp, context_until, hello,
     limits::{FRAME_TIME, MAX_DEADLINE},
@@ -13,11 +12,11 @@ use tokio::{
     time::Instant,
 };
 
-use crate::toy::{self, CLUSTER, Reply, Request, SERVER, Served, ToyPeers};
+use crate::toy::{self, CLUSTER, Counted, Reply, Request, SERVER, ToyPeers};
 
 struct Scene {
     network: Arc<Memory>,
-    served: Served,
+    served: net::Running,
     /// Calls beside the attack, all the time.
     bystander: ToyPeers,
 }
@@ -54,7 +53,7 @@ impl Scene {
 impl Drop for Scene {
     fn drop(&mut self) {
         if !std::thread::panicking() {
-            assert_eq!(toy::panics(&self.served), 0, "no bytes may make a task panic");
+            assert_eq!(self.served.count("panics"), 0, "no bytes may make a task panic");
         }
     }
 }
@@ -66,7 +65,7 @@ fn framed(payload: &[u8]) -> Vec<u8> {
 }
 
 /// An honest request's frame.
-fn request(message: toy::ToyRequest) -> Vec<u8> {
+fn request(message: Request) -> Vec<u8> {
     let context = context_until(std::time::Instant::now() + Duration::from_secs(5));
     let call = ClientMessage::Request(Call { context, id: 1, message });
     framed(&protocol::codec::encode(&call, 1 << 20).unwrap())
@@ -77,12 +76,15 @@ async fn garbage_is_malformed() {
     let scene = Scene::new(Bounds::CLIENT).await;
     scene.attack(&framed(b""), "malformed").await;
     scene.attack(&framed(&[0xff; 100]), "malformed").await;
-    let mut trailing = request(toy::ToyRequest::WhoAmI {});
+    // A deadline whose nanoseconds overflow its seconds.
+    let overflow = (0u8, u64::MAX, u32::MAX, tarpc::trace::Context::default(), 1u64, 1u8);
+    scene.attack(&framed(&protocol::codec::encode(&overflow, 1024).unwrap()), "malformed").await;
+    let mut trailing = request(Request::WhoAmI);
     trailing[3] += 1;
     trailing.push(0);
     scene.attack(&trailing, "malformed").await;
     // Every single byte of an honest request replaced; whatever it then means, nobody else suffers.
-    let honest = request(toy::ToyRequest::Echo { bytes: Bytes::from_static(b"text") });
+    let honest = request(Request::Echo("text".into()));
     for at in 4..honest.len() {
         for byte in [0x00, 0x7f, 0xfb, 0xfc, 0xfd, 0xff] {
             let mut bytes = honest.clone();
@@ -99,7 +101,7 @@ async fn garbage_is_malformed() {
 #[tokio::test]
 async fn a_frame_cut_anywhere_is_truncated() {
     let scene = Scene::new(Bounds::CLIENT).await;
-    let whole = request(toy::ToyRequest::WhoAmI {});
+    let whole = request(Request::WhoAmI);
     for cut in 1..whole.len() {
         scene.attack(&whole[..cut], "truncated").await;
     }
@@ -118,7 +120,7 @@ async fn an_announced_length_beyond_the_limit_is_oversize() {
 #[tokio::test]
 async fn a_length_inside_a_message_is_not_believed() {
     let scene = Scene::new(Bounds::CLIENT).await;
-    let mut lying = request(toy::ToyRequest::Echo { bytes: Bytes::from_static(b"text") });
+    let mut lying = request(Request::Echo("text".into()));
     let last = lying.len();
     // The byte string's own length: a varint of eight bytes saying 2^63.
     lying.truncate(last - 5);
@@ -174,7 +176,7 @@ async fn an_idle_connection_and_a_slow_but_timely_one_are_left_alone() {
     let mut stream = scene.greeted().await;
     for _ in 0..3 {
         tokio::time::sleep(10 * FRAME_TIME).await;
-        let whole = request(toy::ToyRequest::WhoAmI {});
+        let whole = request(Request::WhoAmI);
         let (first, rest) = whole.split_at(7);
         stream.write_all(first).await.unwrap();
         tokio::time::sleep(FRAME_TIME / 2).await;

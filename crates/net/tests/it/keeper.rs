@@ -9,15 +9,15 @@ use std::{
 };
 
 use net::{
-    Addr, Ask, Bounds, Hello, Inbox, Life, Line, Mount, Network, Peers, PeersConfig, Post,
-    RpcError, Running, Wire, drive, inbox, limits::INBOX,
+    Addr, Alone, Bounds, Calls, Hello, Inbox, Lane, Lanes, Life, Mount, Network, PeersConfig,
+    Running, Server, drive, inbox, limits::INBOX,
 };
 use protocol::{CallId, Caller, Core, Effects, Event, Log, Lsn, NodeId, Time};
-use tarpc::{context, server::Serve};
+use serde::{Deserialize, Serialize};
 
 use crate::toy::CLUSTER;
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
     /// Remember a number.
     Save(u32),
@@ -33,7 +33,7 @@ pub enum Request {
     Mute,
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
 pub enum Reply {
     Saved(u32),
     Last(u32),
@@ -154,7 +154,7 @@ impl HandLog {
 
     pub fn records(&self) -> Vec<u32> {
         let hand = self.0.lock().unwrap();
-        hand.records.iter().map(|r| u32::from_le_bytes(r[..].try_into().unwrap())).collect()
+        hand.records.iter().map(|r| protocol::record::decode(r).unwrap()).collect()
     }
 
     /// How many records each push found.
@@ -190,100 +190,43 @@ impl Log for HandLog {
     fn forget(&mut self, _keep: Lsn) {}
 }
 
-#[tarpc::service]
-pub trait Keep {
-    async fn last() -> u32;
-}
+pub const N1: NodeId = NodeId(1);
+pub const N2: NodeId = NodeId(2);
 
-#[derive(Clone)]
-struct Handlers<A> {
-    door: A,
-    peer: Option<NodeId>,
-}
-
-impl<A: Ask<(), u32>> Keep for Handlers<A> {
-    async fn last(self, _: context::Context) -> u32 {
-        self.door.ask(self.peer, ()).await
-    }
-}
-
-impl Wire<Request, Reply> for KeepClient {
-    fn open(line: Line) -> Self {
-        Self::new(line.config(), line.transport()).spawn()
-    }
-
-    async fn call(&self, context: context::Context, request: Request) -> Result<Reply, RpcError> {
-        match request {
-            Request::Last => self.last(context).await.map(Reply::Last),
-            other => unreachable!("{other:?} is not for others"),
-        }
-    }
-}
-
-pub type Door = Inbox<Request, Reply>;
-
-/// The keeper's service, mounted over its inbox in words of its own.
-pub fn mount(door: &Door) -> Mount {
-    let door = door.clone().wrap(
-        |()| Request::Last,
-        |reply| match reply {
-            Reply::Last(n) => Some(n),
-            _ => None,
-        },
-    );
-    Mount::tarpc(Bounds::PEER, move |hello| {
-        let keep = Handlers { door: door.clone(), peer: hello.node }.serve();
-        move |context, request| keep.clone().serve(context, request)
-    })
-}
-
-pub fn peers(
-    network: Arc<dyn Network>,
-    me: NodeId,
-    addrs: BTreeMap<NodeId, Addr>,
-) -> Peers<KeepClient, Request> {
-    let hello = Hello { cluster: CLUSTER, node: Some(me), service: "keep".into() };
-    let bounds = Bounds::PEER;
-    Peers::new(
-        network,
-        PeersConfig { hello, addrs, bounds, patience: |_| Duration::from_secs(1), seed: 7 },
-    )
+/// Two nodes, of which the first can call the second.
+pub async fn pair(near: Arc<dyn Network>, far: &dyn Network) -> (Node, Node) {
+    let two = Node::start(far, N2, Alone).await;
+    let hello = Hello { cluster: CLUSTER, node: Some(N1), service: "keep".into() };
+    let addrs = BTreeMap::from([(N2, two.running.addr.clone())]);
+    let patience = |_: &Request| Duration::from_secs(1);
+    let config = PeersConfig { hello, addrs, bounds: Bounds::PEER, patience, seed: 7 };
+    (Node::start(&*near, N1, Lanes::new(&near, config, |_| Lane::Control)).await, two)
 }
 
 pub struct Node {
-    pub door: Door,
+    pub door: Inbox<Request, Reply>,
     pub log: HandLog,
     pub said: Arc<Mutex<Vec<&'static str>>>,
-    pub running: Running<io::Result<()>>,
+    pub running: Running,
 }
 
 impl Node {
-    pub fn start<W: net::Calls<Request, Reply> + Sync>(me: NodeId, calls: W) -> Self {
-        let (door, post) = inbox(INBOX);
-        Self::start_on(me, calls, door, post)
-    }
-
-    pub fn start_on<W: net::Calls<Request, Reply> + Sync>(
+    pub async fn start(
+        network: &dyn Network,
         me: NodeId,
-        calls: W,
-        door: Door,
-        post: Post<Request, Reply>,
+        calls: impl Calls<Request, Reply>,
     ) -> Self {
-        let log = HandLog::default();
+        let (door, post) = inbox(INBOX);
+        let mount = Mount::inbox(Bounds::PEER, door.clone());
+        let listener = network.listen(&Addr::any()).await.unwrap();
+        let mut running = Server::new(CLUSTER, me).lanes("keep", mount).start(listener);
+        let (core, log) = (Keeper::default(), HandLog::default());
         let said = Arc::new(Mutex::new(Vec::new()));
         let sink = Arc::clone(&said);
-        let stop = post.stopper();
-        let life = Life {
-            me,
-            core: Keeper::default(),
-            saved: Lsn(0),
-            log: log.clone(),
-            encode: |n: &u32, into: &mut Vec<u8>| into.extend_from_slice(&n.to_le_bytes()),
-            calls,
-            post,
-            output: move |words| sink.lock().unwrap().push(words),
-        };
-        Self { door, log, said, running: Running::spawn(stop, drive(life)) }
+        let output = move |words| sink.lock().unwrap().push(words);
+        let life = Life { me, core, saved: Lsn(0), log: log.clone(), calls, post, output };
+        running.tasks.spawn_fallible(Box::pin(drive(life)));
+        Self { door, log, said, running }
     }
 
     pub fn said(&self) -> Vec<&'static str> {

@@ -45,16 +45,13 @@ async fn a_service_answers_over_each() {
         assert_eq!(me, Reply::You(Some(toy::CALLER)), "the handler knows what was proved");
         let zeros = toy::ask(&peers, Request::Zeros(3 << 20)).await.unwrap();
         assert_eq!(zeros, Reply::Bytes(vec![0; 3 << 20].into()));
-        served.running.stop().await.unwrap();
+        served.stop().await.unwrap();
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_delay_is_felt_in_each_direction() {
-    let (weather, memory) = (Weather::new(), Arc::new(Memory::new()));
-    let served = toy::serve(&weather.over(memory.clone(), "n1")).await;
-    let peers = toy::peers(Arc::new(weather.over(memory, "n2")), &served.addr);
-    toy::echo(&peers, "no delay").await;
+    let (weather, _served, peers) = toy::connected(Memory::new()).await;
 
     weather.delay("n2", "n1", Duration::from_millis(30));
     weather.delay("n1", "n2", Duration::from_millis(70));

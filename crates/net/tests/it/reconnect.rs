@@ -2,15 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use net::{Addr, Bounds, CallError, Memory, Network, PeerStatus, Server, Tcp, Weather};
+use net::{Addr, CallError, Memory, Network, PeerStatus, Tcp};
 use tokio::time::Instant;
 
-use crate::toy::{self, CLUSTER, Request, SERVER, Served};
-
-async fn again(network: &dyn Network, addr: &Addr) -> Served {
-    let server = Server::new(CLUSTER, SERVER).mount("toy", toy::mount(Bounds::CLIENT));
-    toy::serve_with(network, addr, server).await
-}
+use crate::toy::{self, Counted, Request, SERVER};
 
 #[tokio::test]
 async fn a_restarted_server_is_found_again() {
@@ -19,10 +14,10 @@ async fn a_restarted_server_is_found_again() {
         let addr = served.addr.clone();
         let peers = toy::peers(Arc::clone(&network), &addr);
         toy::echo(&peers, "before").await;
-        served.running.stop().await.unwrap();
+        served.stop().await.unwrap();
         assert!(toy::ask(&peers, Request::WhoAmI).await.is_err());
 
-        let served = again(&*network, &addr).await;
+        let served = toy::serve_at(&*network, &addr).await;
         toy::echo_in_the_end(&peers).await;
         assert_eq!(served.count("accepted"), 1);
         assert_eq!(peers.status()[&SERVER], PeerStatus::Up);
@@ -50,7 +45,7 @@ async fn calls_fail_at_once_while_a_peer_is_down_and_attempts_get_rarer() {
     assert!((12..=30).contains(failures), "{failures}");
     assert!(why.contains("nobody listens"), "{why}");
 
-    let _served = again(&*network, &addr).await;
+    let _served = toy::serve_at(&*network, &addr).await;
     let back = Instant::now();
     toy::echo_in_the_end(&peers).await;
     assert!(back.elapsed() <= Duration::from_secs(2), "{:?}", back.elapsed());
@@ -85,10 +80,7 @@ async fn a_server_that_hangs_up_on_everybody_is_not_dialled_without_pause() {
 
 #[tokio::test(start_paused = true)]
 async fn a_cut_makes_calls_late_then_fail_fast_and_healing_brings_them_back() {
-    let (weather, memory) = (Weather::new(), Arc::new(Memory::new()));
-    let served = toy::serve(&weather.over(memory.clone(), "n1")).await;
-    let peers = toy::peers(Arc::new(weather.over(memory, "n2")), &served.addr);
-    toy::echo(&peers, "before").await;
+    let (weather, served, peers) = toy::connected(Memory::new()).await;
 
     weather.isolate("n1");
     // The connection looks alive; three calls in a row must be late before it is given up.
@@ -112,10 +104,7 @@ async fn a_cut_makes_calls_late_then_fail_fast_and_healing_brings_them_back() {
 #[tokio::test(start_paused = true)]
 async fn a_short_cut_one_way_loses_nothing() {
     for (from, to) in [("n1", "n2"), ("n2", "n1")] {
-        let (weather, memory) = (Weather::new(), Arc::new(Memory::new()));
-        let served = toy::serve(&weather.over(memory.clone(), "n1")).await;
-        let peers = toy::peers(Arc::new(weather.over(memory, "n2")), &served.addr);
-        toy::echo(&peers, "before").await;
+        let (weather, served, peers) = toy::connected(Memory::new()).await;
         weather.cut(from, to);
         let heal = async {
             tokio::time::sleep(Duration::from_secs(2)).await;
@@ -130,10 +119,7 @@ async fn a_short_cut_one_way_loses_nothing() {
 
 #[tokio::test]
 async fn a_reset_is_heard_at_once() {
-    let weather = Weather::new();
-    let served = toy::serve(&weather.over(Arc::new(Tcp), "n1")).await;
-    let peers = toy::peers(Arc::new(weather.over(Arc::new(Tcp), "n2")), &served.addr);
-    toy::echo(&peers, "before").await;
+    let (weather, _served, peers) = toy::connected(Tcp).await;
     let hanging = toy::ask(&peers, Request::Hang);
     let reset = async {
         tokio::task::yield_now().await;
@@ -148,10 +134,7 @@ async fn a_reset_is_heard_at_once() {
 /// all the same, and the connection is given up.
 #[tokio::test(start_paused = true)]
 async fn a_deadline_holds_even_for_what_could_not_be_sent() {
-    let (weather, memory) = (Weather::new(), Arc::new(Memory::new()));
-    let served = toy::serve(&weather.over(memory.clone(), "n1")).await;
-    let peers = toy::peers(Arc::new(weather.over(memory, "n2")), &served.addr);
-    toy::echo(&peers, "before").await;
+    let (weather, served, peers) = toy::connected(Memory::new()).await;
     weather.cut("n2", "n1");
     let begun = Instant::now();
     for _ in 0..3 {

@@ -1,14 +1,13 @@
 //! What is stopped leaves nothing behind.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
-use net::{Addr, Network, Server, Tcp, Weather};
-use protocol::NodeId;
+use net::{Network, Tcp, Weather};
 use tokio::runtime::Handle;
 
 use crate::{
-    keeper::{self, Node},
-    toy::{self, CLUSTER, Request, until},
+    keeper::{self, N2},
+    toy::{self, Request, until},
 };
 
 fn tasks() -> usize {
@@ -35,7 +34,7 @@ async fn a_stopped_server_and_its_callers_leave_no_task() {
     tokio::task::yield_now().await;
     weather.isolate("n2");
     let counters = Arc::clone(&served.counters);
-    served.running.stop().await.unwrap();
+    served.stop().await.unwrap();
     assert_eq!((counters.snapshot()["open"], counters.snapshot()["panics"]), (0, 0));
     for call in hanging {
         assert!(call.await.unwrap().is_err());
@@ -72,17 +71,11 @@ async fn peers_dropped_behind_a_cut_leave_no_task() {
 #[tokio::test]
 async fn a_stopped_node_leaves_no_task() {
     let before = tasks();
-    let (one, two) = (NodeId(1), NodeId(2));
-    let far = Node::start(two, net::Alone);
-    let server = Server::new(CLUSTER, two).mount("keep", keeper::mount(&far.door));
-    let served = toy::serve_with(&Tcp, &Addr::any(), server).await;
-    let addrs = BTreeMap::from([(two, served.addr.clone())]);
-    let near = Node::start(one, keeper::peers(Arc::new(Tcp), one, addrs));
-    let answer = near.door.request(None, keeper::Request::LastOf(two)).await;
+    let (near, far) = keeper::pair(Arc::new(Tcp), &Tcp).await;
+    let answer = near.door.request(None, keeper::Request::LastOf(N2)).await;
     assert_eq!(answer, Ok(keeper::Reply::Last(0)));
-    near.running.stop().await.unwrap().unwrap();
-    served.running.stop().await.unwrap();
-    far.running.stop().await.unwrap().unwrap();
+    near.running.stop().await.unwrap();
+    far.running.stop().await.unwrap();
     until("nothing is left", || tasks() == before).await;
 }
 
@@ -94,4 +87,22 @@ async fn a_dropped_handle_ends_its_task() {
     toy::echo(&peers, "hello").await;
     drop((served, peers));
     until("nothing is left", || tasks() == before).await;
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_stopped_server_has_closed_every_socket() {
+    #[tokio::main(flavor = "current_thread")]
+    async fn test() {
+        let descriptors = || std::fs::read_dir("/proc/self/fd").unwrap().count();
+        let before = descriptors();
+        let served = toy::serve(&Tcp).await;
+        let _silent = Tcp.connect(&served.addr).await.unwrap();
+        let mut greeted = Tcp.connect(&served.addr).await.unwrap();
+        net::hello::greet(&mut greeted, &toy::hello()).await.unwrap();
+        assert_eq!(descriptors(), before + 5);
+        served.stop().await.unwrap();
+        assert_eq!(descriptors(), before + 2, "only the clients' sockets remain");
+    }
+    sim::in_own_process(test);
 }

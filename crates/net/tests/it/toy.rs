@@ -1,56 +1,20 @@
 //! A service of five calls, and everything needed to serve and to call it.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use net::{
-    Addr, Bounds, CallError, Calls, Counters, Hello, Line, Mount, Network, Peers, PeersConfig,
-    RpcError, Running, Server, Wire,
+    Addr, Bounds, CallError, Calls, Hello, Mount, Network, Peers, PeersConfig, Running, Server,
+    Weather,
 };
 use protocol::NodeId;
-use tarpc::{context::Context, server::Serve};
+use serde::{Deserialize, Serialize};
 
 pub const CLUSTER: u64 = 42;
 pub const SERVER: NodeId = NodeId(1);
 pub const CALLER: NodeId = NodeId(2);
 
-#[tarpc::service]
-pub trait Toy {
-    async fn echo(bytes: Bytes) -> Bytes;
-    async fn who_am_i() -> Option<NodeId>;
-    async fn zeros(count: usize) -> Bytes;
-    async fn hang();
-    async fn blow_up();
-}
-
-#[derive(Clone)]
-struct Handlers {
-    peer: Option<NodeId>,
-}
-
-impl Toy for Handlers {
-    async fn echo(self, _: Context, bytes: Bytes) -> Bytes {
-        bytes
-    }
-    async fn who_am_i(self, _: Context) -> Option<NodeId> {
-        self.peer
-    }
-    async fn zeros(self, _: Context, count: usize) -> Bytes {
-        vec![0; count].into()
-    }
-    async fn hang(self, _: Context) {
-        std::future::pending().await
-    }
-    async fn blow_up(self, _: Context) {
-        panic!("a handler panics on purpose");
-    }
-}
-
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
     Echo(Bytes),
     WhoAmI,
@@ -59,64 +23,61 @@ pub enum Request {
     BlowUp,
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
 pub enum Reply {
     Bytes(Bytes),
     You(Option<NodeId>),
-    Nothing,
 }
 
-impl Wire<Request, Reply> for ToyClient {
-    fn open(line: Line) -> Self {
-        Self::new(line.config(), line.transport()).spawn()
-    }
-
-    async fn call(&self, context: Context, request: Request) -> Result<Reply, RpcError> {
-        match request {
-            Request::Echo(bytes) => self.echo(context, bytes).await.map(Reply::Bytes),
-            Request::WhoAmI => self.who_am_i(context).await.map(Reply::You),
-            Request::Zeros(count) => self.zeros(context, count).await.map(Reply::Bytes),
-            Request::Hang => self.hang(context).await.map(|()| Reply::Nothing),
-            Request::BlowUp => self.blow_up(context).await.map(|()| Reply::Nothing),
-        }
-    }
-}
-
-pub type ToyPeers = Peers<ToyClient, Request>;
+pub type ToyPeers = Peers<Request, Reply>;
 
 pub fn mount(bounds: Bounds) -> Mount {
-    Mount::tarpc(bounds, |hello| {
-        let toy = Handlers { peer: hello.node }.serve();
-        move |context, request| toy.clone().serve(context, request)
+    Mount::calls(bounds, |peer, request| async move {
+        Ok(match request {
+            Request::Echo(bytes) => Reply::Bytes(bytes),
+            Request::WhoAmI => Reply::You(peer),
+            Request::Zeros(count) => Reply::Bytes(vec![0; count].into()),
+            Request::Hang => std::future::pending().await,
+            Request::BlowUp => panic!("a handler panics on purpose"),
+        })
     })
 }
 
-pub struct Served {
-    pub running: Running<()>,
-    pub addr: Addr,
-    pub counters: Arc<Counters>,
-}
-
-impl Served {
-    pub fn count(&self, name: &str) -> u64 {
-        self.counters.snapshot()[name]
-    }
+pub trait Counted {
+    fn count(&self, name: &str) -> u64;
 
     /// Waits until the counter has this value.
-    pub async fn counts(&self, name: &str, value: u64) {
+    async fn counts(&self, name: &str, value: u64) {
         until(name, || self.count(name) == value).await;
     }
 }
 
-pub async fn serve_with(network: &dyn Network, addr: &Addr, server: Server) -> Served {
-    let listener = network.listen(addr).await.unwrap();
-    let (addr, counters) = (listener.addr(), server.counters());
-    Served { running: server.start(listener), addr, counters }
+impl<D> Counted for Running<D> {
+    fn count(&self, name: &str) -> u64 {
+        self.counters.snapshot()[name]
+    }
 }
 
-pub async fn serve(network: &dyn Network) -> Served {
+pub async fn serve_with(network: &dyn Network, addr: &Addr, server: Server) -> Running {
+    server.start(network.listen(addr).await.unwrap())
+}
+
+pub async fn serve_at(network: &dyn Network, addr: &Addr) -> Running {
     let server = Server::new(CLUSTER, SERVER).mount("toy", mount(Bounds::CLIENT));
-    serve_with(network, &Addr::any(), server).await
+    serve_with(network, addr, server).await
+}
+
+pub async fn serve(network: &dyn Network) -> Running {
+    serve_at(network, &Addr::any()).await
+}
+
+/// A server `n1` and a connected caller `n2`, with fault injection between them.
+pub async fn connected(network: impl Network) -> (Weather, Running, ToyPeers) {
+    let (weather, network) = (Weather::new(), Arc::new(network));
+    let served = serve(&weather.over(network.clone(), "n1")).await;
+    let peers = peers(Arc::new(weather.over(network, "n2")), &served.addr);
+    echo(&peers, "before").await;
+    (weather, served, peers)
 }
 
 pub fn hello() -> Hello {
@@ -173,8 +134,4 @@ pub async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     if tokio::time::timeout(Duration::from_secs(10), wait).await.is_err() {
         panic!("did not come true: {what}");
     }
-}
-
-pub fn panics(served: &Served) -> u64 {
-    served.counters.panics.load(Relaxed)
 }

@@ -3,9 +3,7 @@
 use bytes::Bytes;
 use paxos::{
     Accept, Accepted, Ballot, Beat, Fetch, Fetched, Forward, Heartbeat, Nack, Outcome, Prepare,
-    Probe, Promise, Pulse, Record, Reply, Report, Request, Slot, Value, Watermark,
-    batch::pack,
-    server::{decode_record, encode_record},
+    Probe, Promise, Pulse, Record, Reply, Report, Request, Slot, Value, Watermark, batch::pack,
 };
 use protocol::{NodeId, codec};
 use sim::golden::Golden;
@@ -39,10 +37,10 @@ fn golden_bytes_of_every_record() {
     );
     let encode = |record: &Record| {
         let mut bytes = Vec::new();
-        encode_record(record, &mut bytes);
+        protocol::record::encode(record, &mut bytes);
         bytes
     };
-    let decode = |bytes: &[u8]| decode_record(bytes).expect("a record");
+    let decode = |bytes: &[u8]| protocol::record::decode(bytes).expect("a record");
     golden.hold_all(&values, variants, encode, decode);
     golden.end();
 }

@@ -11,11 +11,11 @@ use bytes::Bytes;
 use net::{Addr, Memory, Network, Tcp};
 use paxos::{
     Config, Fate, Output, Refusal, Reply, Request, Slot, Told, Value,
-    server::{Home, Node, OpenError},
+    server::{Home, Node},
 };
-use protocol::{Lsn, NodeId};
+use protocol::NodeId;
 use tempfile::TempDir;
-use wal::{ClusterId, FileLog, StreamId, Wal};
+use wal::{OpenError, Storage};
 
 const CLUSTER: u64 = 3;
 /// How long anything may take on a busy machine.
@@ -39,14 +39,11 @@ fn config(me: NodeId) -> Config {
 }
 
 /// Opens the log of a node, created at the first call.
-fn log(dir: &Path, me: NodeId) -> (FileLog, (Lsn, Vec<Vec<u8>>)) {
-    let (cluster, knobs) = (ClusterId(u128::from(CLUSTER)), wal::Config::small());
+fn storage(dir: &Path, me: NodeId) -> Storage {
     if !dir.exists() {
-        wal::init_dir(dir, cluster, me, &knobs).expect("a new directory");
+        Storage::init(dir, CLUSTER, me, &wal::Config::small()).expect("a new directory");
     }
-    let (wal, recovered) = Wal::open_dir(dir, cluster, me, knobs).expect("its own directory");
-    let kept = recovered.into_iter().find(|stream| stream.stream == StreamId(0));
-    (wal.stream(StreamId(0)), kept.map_or((Lsn(1), Vec::new()), |kept| (kept.first, kept.records)))
+    Storage::open(dir, CLUSTER, me, wal::Config::small()).expect("its own directory")
 }
 
 impl Three {
@@ -61,22 +58,19 @@ impl Three {
         Self { network, home, addrs, running: BTreeMap::new() }
     }
 
-    async fn start(&mut self, me: NodeId, life: u64) {
+    async fn start(&mut self, me: NodeId) {
         let deadline = Instant::now() + PATIENCE;
         let node = loop {
-            let (log, kept) = log(&self.home.path().join(me.to_string()), me);
             let home = Home {
                 network: Arc::clone(&self.network),
                 cluster: CLUSTER,
                 addrs: self.addrs.clone(),
-                log,
-                kept,
-                seed: u64::from(me.0) << 32 | life,
+                storage: storage(&self.home.path().join(me.to_string()), me),
             };
-            match Node::open(config(me), home, Slot(0), |_: Output| ()).await {
+            match paxos::server::open(config(me), home, Slot(0), |_: Output| ()).await {
                 Ok(node) => break node,
                 // Its port was free a moment ago; a stranger's connection may have it just now.
-                Err(OpenError::Listen(_)) if Instant::now() < deadline => {
+                Err(OpenError::Listen { .. }) if Instant::now() < deadline => {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
                 Err(error) => panic!("{me}: {error}"),
@@ -85,9 +79,9 @@ impl Three {
         self.running.insert(me, node);
     }
 
-    async fn start_all(&mut self, life: u64) {
+    async fn start_all(&mut self) {
         for me in self.addrs.clone().into_keys() {
-            self.start(me, life).await;
+            self.start(me).await;
         }
     }
 
@@ -96,7 +90,7 @@ impl Three {
     }
 
     async fn ask(&self, node: u16, request: Request) -> Told {
-        match self.running[&NodeId(node)].inbox.request(None, request).await {
+        match self.running[&NodeId(node)].door.request(None, request).await {
             Ok(Reply::Told(told)) => told,
             other => panic!("n{node} answered {other:?}"),
         }
@@ -150,7 +144,7 @@ async fn until(what: &str, mut so: impl AsyncFnMut() -> bool) {
 /// Start, status, done, min and max, with nodes that are stopped and come back in the middle.
 async fn instances_work(network: Arc<dyn Network>) {
     let mut three = Three::new(network).await;
-    three.start_all(1).await;
+    three.start_all().await;
     assert_eq!(three.bounds(1).await, (0, None), "nothing was heard of yet");
     assert_eq!(three.fate(2, 0).await, Fate::Pending, "and nothing is decided");
 
@@ -179,7 +173,7 @@ async fn instances_work(network: Arc<dyn Network>) {
     three.stop(NodeId(3)).await;
     three.begin(1, 2, "by a majority").await;
     assert_eq!(three.decided(2).await, "by a majority");
-    three.start(NodeId(3), 2).await;
+    three.start(NodeId(3)).await;
     assert_eq!(three.decided(2).await, "by a majority");
 
     // What everybody is done with is forgotten, and not before.
@@ -202,7 +196,7 @@ async fn instances_work(network: Arc<dyn Network>) {
     for node in (1..=3).map(NodeId) {
         three.stop(node).await;
     }
-    three.start_all(3).await;
+    three.start_all().await;
     assert_eq!(three.decided(7).await, "seven");
     assert_eq!(three.decided(2).await, "by a majority");
     assert_eq!(three.fate(2, 1).await, Fate::Forgotten, "also after a restart");

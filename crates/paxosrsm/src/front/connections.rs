@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, marker::PhantomData, sync::Arc, time::Duration};
 
-use net::{Addr, Bounds, CallError, Calls, Network, Peers, PeersConfig, Remote, hello::Hello};
+use net::{Addr, Bounds, CallError, Calls, Network, Peers, PeersConfig, hello::Hello};
 use protocol::{Gid, NodeId};
 
 use super::{NodeStatus, Public};
@@ -22,7 +22,7 @@ pub type FrontReply = Reply<Never>;
 
 /// Connections to the nodes of a replicated machine, shared by as many clients as wanted.
 pub struct Connections<P> {
-    peers: Peers<Remote<FrontCall, FrontReply>, FrontCall>,
+    peers: Peers<FrontCall, FrontReply>,
     group: Gid,
     servers: Vec<NodeId>,
     public: PhantomData<fn() -> P>,
@@ -72,16 +72,6 @@ impl<P: Public> Connections<P> {
         }
         let servers = addrs.keys().copied().collect();
         Self { peers: self.peers.clone(), group, servers, public: PhantomData }
-    }
-
-    /// Connections of their own to the same nodes, for another service.
-    #[must_use]
-    pub fn beside<W: Send + Sync + 'static, Q: 'static>(
-        &self,
-        service: &str,
-        patience: fn(&Q) -> Duration,
-    ) -> Peers<W, Q> {
-        self.peers.beside(service, Bounds::CLIENT, patience)
     }
 
     /// The servers, in order.

@@ -5,7 +5,6 @@ use protocol::Rng;
 
 use crate::{
     agreement::Index,
-    engine::{Engine, Single},
     machine::{Coded, Reader, StateMachine, fingerprint, put_bytes},
     sessions::{ClientId, Command, RequestNo, Response, Sessions},
     solo::Line,
@@ -65,12 +64,12 @@ fn golden_bytes() {
 fn golden_lines_of_a_group_of_one() {
     let written = |line: &Line| {
         let mut bytes = Vec::new();
-        Single::encode()(line, &mut bytes);
-        assert_eq!(&Single::decode(&bytes).expect("a line"), line);
+        protocol::record::encode(line, &mut bytes);
+        assert_eq!(&protocol::record::decode::<Line>(&bytes).expect("a line"), line);
         hex(&bytes)
     };
-    assert_eq!(written(&Line::Command(Index(5), Bytes::from_static(b"hi"))), "0005026869");
-    assert_eq!(written(&Line::Floor(Index(300))), "01fb2c01");
+    assert_eq!(written(&Line::Command(Index(5), Bytes::from_static(b"hi"))), "010005026869");
+    assert_eq!(written(&Line::Floor(Index(300))), "0101fb2c01");
 }
 
 /// The fingerprint is part of every snapshot, and compared between replicas of two versions.
@@ -121,7 +120,7 @@ fn nothing_a_stranger_sends_is_worse_than_refused() {
         }
         // An image is sealed, so this never happens; it must be harmless all the same.
         drop(Sessions::<Tape>::restore(&noise));
-        drop(Single::decode(&noise));
+        drop(protocol::record::decode::<Line>(&noise));
     }
 }
 

@@ -8,7 +8,6 @@ use sim::golden::Golden;
 use super::forms::text;
 use crate::{
     agreement::{Index, Refused, Status},
-    engine::{Engine, Single},
     machine::{Coded, StateMachine},
     message::{
         Chunk, Digest, Done, LogStatus, NodeStatus, Piece, Query, ReplicaStatus, Reply, Request,
@@ -68,10 +67,12 @@ fn golden_bytes_of_every_form() {
     let lines = [Line::Command(Index(5), Bytes::from_static(b"hi")), Line::Floor(Index(300))];
     let encode = |line: &Line| {
         let mut bytes = Vec::new();
-        Single::encode()(line, &mut bytes);
+        protocol::record::encode(line, &mut bytes);
         bytes
     };
-    golden.hold_all(&lines, variants, encode, |bytes| Single::decode(bytes).expect("a line"));
+    golden.hold_all(&lines, variants, encode, |bytes| {
+        protocol::record::decode::<Line>(bytes).expect("a line")
+    });
     golden.about("the table of sessions and the machine, as a snapshot has them");
     let mut sessions = Sessions::with_limit(Tape::default(), 4);
     sessions.apply(Command::Register);

@@ -15,7 +15,6 @@ use paxosrsm::{
     core::Config,
     engine::{Neighbours, Single},
     message::{ReplicaStatus, Reply, Request, Submit},
-    server::Group,
     storage::{Aside, Storage},
     suite::Tape,
 };
@@ -45,10 +44,16 @@ async fn a_snapshot_beside_the_replica_counts_only_when_the_disk_has_settled() {
         seed: 1,
     };
     let config = Config { me, snapshot_bytes: 100 };
-    let group =
-        Group::open(Single(me), config, storage, neighbours, Tape::default(), |server, _| server)
-            .await
-            .expect("a group of one in memory");
+    let group = paxosrsm::server::open(
+        Single(me),
+        config,
+        storage,
+        neighbours,
+        Tape::default(),
+        |server, _| server,
+    )
+    .await
+    .expect("a group of one in memory");
     let begun = Instant::now();
     let status = async || -> ReplicaStatus {
         match group.door.request(None, Request::Inspect).await {

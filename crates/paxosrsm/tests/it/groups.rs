@@ -28,8 +28,14 @@ async fn open<M: StateMachine + Send + 'static>(machine: M) -> Group<Single> {
         seed: 1,
     };
     let storage = Storage::memory(1);
-    let group =
-        Group::open(Single(ME), Config::new(ME), storage, neighbours, machine, |server, _| server);
+    let group = paxosrsm::server::open(
+        Single(ME),
+        Config::new(ME),
+        storage,
+        neighbours,
+        machine,
+        |server, _| server,
+    );
     group.await.expect("nothing is wrong with an empty past")
 }
 

@@ -3,9 +3,9 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::Either;
-use net::{Addr, Bounds, CallError, Calls, Network, Peers, PeersConfig, Remote, hello::Hello};
+use net::{Addr, Bounds, CallError, Calls, Network, Peers, PeersConfig, Pool, hello::Hello};
 use protocol::NodeId;
-use viewservice::{Server, client::ViewWire};
+use viewservice::Server;
 
 use super::PEER_SERVICE;
 use crate::{
@@ -13,9 +13,6 @@ use crate::{
     item::Item,
     message::{Reply, Request},
 };
-
-/// A server, from the side of whoever calls it.
-pub type PbWire = Remote<Request, Reply>;
 
 /// How long a backup's answer is waited for: as long as until the backup counts as lost. Whoever
 /// gave up earlier would only send the same bytes again.
@@ -25,11 +22,11 @@ fn patience(request: &Request) -> Duration {
 }
 
 /// Connections to whoever is backup.
-pub(crate) type Backups = Peers<PbWire, Request>;
+pub(crate) type Backups = Peers<Request, Reply>;
 
 /// Whom a server calls.
 pub(crate) struct Ways {
-    view: Peers<ViewWire, viewservice::Request>,
+    view: Peers<viewservice::Request, viewservice::Reply>,
     pub(crate) backup: Backups,
 }
 
@@ -75,11 +72,7 @@ pub(crate) struct Book(BTreeMap<NodeId, Server>);
 impl Book {
     /// `server` is wanted. Whatever is known of an earlier life of it, a connection or the pause
     /// after one that was lost, is of no use.
-    pub(crate) fn want<W, Q>(&mut self, peers: &Peers<W, Q>, server: &Server)
-    where
-        W: Send + Sync + 'static,
-        Q: 'static,
-    {
+    pub(crate) fn want(&mut self, peers: &Pool, server: &Server) {
         let node = server.member.node;
         if self.0.get(&node) != Some(server) {
             peers.remove(node);

@@ -5,15 +5,12 @@ use std::{path::Path, sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use net::{Memory, Network, Tcp};
-use pbservice::{
-    Duty, Record, Storage,
-    storage::{self, Disk, LogConfig},
-};
+use pbservice::{Duty, Record, Storage};
 use protocol::{NodeId, Rng};
 use tempfile::TempDir;
 use tokio::{task::JoinSet, time::Instant};
-use viewservice::{SERVICE_NODE, View, server as views};
-use wal::{ClusterId, RealDisk, SimDisk};
+use viewservice::{SERVICE_NODE, View};
+use wal::{ClusterId, Config as LogConfig, Disk, RealDisk, SimDisk};
 
 use super::{
     ledger::{Ledger, Witness},
@@ -31,8 +28,8 @@ fn init(disk: &dyn Disk, node: NodeId) {
         .expect("an empty disk");
 }
 
-fn views_on(disk: Arc<dyn Disk>) -> views::Storage {
-    views::Storage::on(disk, CLUSTER, SERVICE_NODE, LogConfig::small()).expect("a sound disk")
+fn views_on(disk: Arc<dyn Disk>) -> Storage {
+    Storage::on(disk, CLUSTER, SERVICE_NODE, LogConfig::small()).expect("a sound disk")
 }
 
 fn server_on(disk: Arc<dyn Disk>, me: u16) -> Storage {
@@ -177,7 +174,6 @@ async fn a_pair_resumes_from_its_directories_in_either_order() {
             }
             let (one, two) = (shells.status(1).await, shells.status(2).await);
             assert!(one.whole && two.whole, "both have everything in {view}");
-            assert!(shells.running[&1].wal.is_some());
             shells.kill(1);
             shells.kill(2);
             for me in *order {
@@ -218,7 +214,7 @@ async fn a_server_that_lost_its_disk_comes_back_empty() {
 /// What a server has written into its log so far.
 fn records(disk: &SimDisk, me: u16) -> Vec<Record> {
     let storage = server_on(Arc::new(disk.image(0)), me);
-    let read = |bytes: &Vec<u8>| storage::decode(bytes).expect("its own record");
+    let read = |bytes: &Vec<u8>| protocol::record::decode(bytes).expect("its own record");
     storage.kept.1.iter().map(read).collect()
 }
 

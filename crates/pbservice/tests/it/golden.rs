@@ -5,7 +5,6 @@ use pbservice::{
     Seq, SessionId, Status,
     item::Row,
     message::{Forward, Forwarded, Get, LogStatus, NodeStatus, Open, Submit},
-    storage::{self, MAX_RECORD},
 };
 use protocol::{NodeId, codec};
 use sim::golden::Golden;
@@ -64,8 +63,8 @@ fn golden_bytes_of_every_item_and_record() {
         "keys" => Item::Keys { .. },
         "sessions" => Item::Sessions { .. },
     );
-    let encode = |item: &Item| codec::encode(item, MAX_RECORD).expect("small");
-    let decode = |bytes: &[u8]| codec::decode(bytes, MAX_RECORD).expect("an item");
+    let encode = |item: &Item| codec::encode(item, u64::MAX).expect("small");
+    let decode = |bytes: &[u8]| codec::decode(bytes, u64::MAX).expect("an item");
     golden.hold_all(&items(), variants, encode, decode);
     golden.about("records: a version byte, then the record");
     let variants = sim::variants!(Record:
@@ -85,10 +84,10 @@ fn golden_bytes_of_every_item_and_record() {
     ];
     let encode = |record: &Record| {
         let mut bytes = Vec::new();
-        storage::encode(record, &mut bytes);
+        protocol::record::encode(record, &mut bytes);
         bytes
     };
-    let decode = |bytes: &[u8]| storage::decode(bytes).expect("a record");
+    let decode = |bytes: &[u8]| protocol::record::decode::<Record>(bytes).expect("a record");
     golden.hold_all(&records, variants, encode, decode);
     golden.end();
 }
@@ -96,13 +95,13 @@ fn golden_bytes_of_every_item_and_record() {
 #[test]
 fn records_of_another_version_or_of_none_are_refused() {
     let mut bytes = Vec::new();
-    storage::encode(&Record::Fresh(Incarnation(1)), &mut bytes);
-    assert!(storage::decode(&bytes[..bytes.len() - 1]).is_err());
-    assert!(storage::decode(&[&bytes[..], b"x"].concat()).is_err());
+    protocol::record::encode(&Record::Fresh(Incarnation(1)), &mut bytes);
+    assert!(protocol::record::decode::<Record>(&bytes[..bytes.len() - 1]).is_err());
+    assert!(protocol::record::decode::<Record>(&[&bytes[..], b"x"].concat()).is_err());
     bytes[0] += 1;
-    let error = storage::decode(&bytes).expect_err("another version");
+    let error = protocol::record::decode::<Record>(&bytes).expect_err("another version");
     assert_eq!(error.to_string(), "a record of version 2; this program reads version 1");
-    assert!(storage::decode(&[]).is_err());
+    assert!(protocol::record::decode::<Record>(&[]).is_err());
 }
 
 fn status() -> NodeStatus {

@@ -6,7 +6,6 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use net::{
     Bounds, CallError, Calls, Connection, Hello, Memory, Network, Peers, PeersConfig, Refusal,
-    codec::frames::{request_frame, request_of},
     hello,
     limits::{CLIENT_FRAME, PEER_FRAME},
 };
@@ -15,7 +14,7 @@ use pbservice::{
     SessionId,
     config::BATCH_ITEMS,
     message::{Forward, Forwarded, Submit},
-    server::{PEER_SERVICE, PbWire, SERVICE},
+    server::{PEER_SERVICE, SERVICE},
 };
 use protocol::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -92,7 +91,7 @@ impl Scene {
 }
 
 /// Somebody who forwards.
-struct Primary(Peers<PbWire, Request>);
+struct Primary(Peers<Request, Reply>);
 
 impl Primary {
     async fn call(
@@ -128,11 +127,10 @@ async fn garbage_costs_its_sender_a_connection_and_nobody_anything() {
     // Every part of an honest request is none.
     let change = Change::Put(b("key"), b("value"));
     let submit = Submit { session: SessionId(1), number: RequestNo(1), change };
-    let honest = request_frame(1, Request::Submit(submit)).expect("small");
-    for cut in 5..honest.len() {
-        assert!(request_of::<Request>(&framed(&honest[4..cut])).is_err(), "cut at {cut}");
+    let honest = protocol::codec::encode(&Request::Submit(submit), 100).expect("small");
+    for cut in 0..honest.len() {
+        assert!(protocol::codec::decode::<Request>(&honest[..cut], 100).is_err(), "cut at {cut}");
     }
-    scene.attack(SERVICE, &framed(&honest[4..honest.len() - 1]), "malformed").await;
     // Whoever does not even greet.
     for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0; 64], &[0xFF; 64]] {
         let addr = scene.shells.running[&1].addr.clone();
@@ -155,7 +153,7 @@ async fn a_request_beyond_its_limits_is_refused_and_nothing_happens() {
         patience: |_: &Request| Duration::from_secs(5),
         seed: 1,
     };
-    let peers = Peers::<PbWire, Request>::new(scene.network.clone(), config);
+    let peers = Peers::<Request, Reply>::new(scene.network.clone(), config);
     let sized = |size: usize| Bytes::from(vec![b'x'; size]);
     let before = scene.shells.status(1).await;
     for change in [

@@ -41,10 +41,10 @@ pub struct Shells {
 impl Shells {
     /// A view service with nothing but its memory, and no server yet.
     pub async fn new(network: Arc<dyn Network>) -> Self {
-        Self::with(network, views::Storage::memory()).await
+        Self::with(network, Storage::memory(0)).await
     }
 
-    pub async fn with(network: Arc<dyn Network>, storage: views::Storage) -> Self {
+    pub async fn with(network: Arc<dyn Network>, storage: Storage) -> Self {
         let mut shells = Self {
             network,
             weather: Weather::new(),
@@ -63,10 +63,10 @@ impl Shells {
     }
 
     /// Starts the view service; again where it was, if it was there before.
-    pub async fn start_service(&mut self, storage: views::Storage) {
+    pub async fn start_service(&mut self, storage: Storage) {
         let (network, addr) = (self.network(VIEW), self.view.clone());
         let home = views::Home { network, cluster: CLUSTER, me: SERVICE_NODE, addr, storage };
-        let service = views::Service::open(home).await.expect("the view service");
+        let service = views::open(home).await.expect("the view service");
         self.view = service.addr.clone();
         self.service = Some(service);
     }
@@ -87,7 +87,7 @@ impl Shells {
             Config { checkpoint_bytes: self.checkpoint_bytes, ..Config::new(NodeId(me), "") };
         let (network, view, addr) = (self.network(label), self.view.clone(), Addr::any());
         let home = Home { network, cluster: CLUSTER, addr, view, storage };
-        Node::open(config, home).await.unwrap_or_else(|error| panic!("n{me}: {error}"))
+        pbservice::server::open(config, home).await.unwrap_or_else(|error| panic!("n{me}: {error}"))
     }
 
     /// Servers 1 and 2, primary and backup, and the backup has everything.

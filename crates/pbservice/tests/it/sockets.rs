@@ -10,7 +10,7 @@ use net::{Addr, Bounds, Calls, Hello, Network, Peers, PeersConfig, Tcp};
 use pbservice::{
     Refused, Reply, Request,
     message::{Answer, Get},
-    server::{PbWire, SERVICE},
+    server::SERVICE,
 };
 use protocol::NodeId;
 
@@ -20,7 +20,7 @@ use super::{
 };
 
 /// A connection of somebody who waits longer than any client would, and asks only `n1`.
-fn patient(network: Arc<dyn Network>, addr: &Addr) -> Peers<PbWire, Request> {
+fn patient(network: Arc<dyn Network>, addr: &Addr) -> Peers<Request, Reply> {
     let hello = Hello { cluster: CLUSTER, node: None, service: SERVICE.to_owned() };
     let addrs = [(NodeId(1), addr.clone())].into();
     let patience = |_: &Request| Duration::from_secs(10);

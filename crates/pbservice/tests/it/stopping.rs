@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use net::{Addr, Memory, Network, Tcp};
-use pbservice::{Client, Config, Ended, Error, Home, Node, OpenError, Request, Storage};
+use pbservice::{Client, Config, Error, Home, OpenError, Request, Storage, Superseded};
 use protocol::NodeId;
 use tokio::runtime::Handle;
 use viewservice::Role;
@@ -80,8 +80,10 @@ async fn of_two_servers_under_one_name_the_later_life_wins() {
     })
     .await;
     shells.weather.rejoin(&label(2));
-    let ended = shells.running[&2].ended().await;
-    let Ended::Superseded(by) = &ended else { panic!("{ended}") };
+    let ended = shells.running.get_mut(&2).expect("it runs").ended().await.expect_err("superseded");
+    let Some(Superseded(by)) = ended.get_ref().and_then(|it| it.downcast_ref()) else {
+        panic!("{ended}")
+    };
     assert_eq!(by.node, NodeId(2));
     assert_eq!(
         ended.to_string(),
@@ -90,8 +92,6 @@ async fn of_two_servers_under_one_name_the_later_life_wins() {
     let network = shells.network("anybody");
     let addr = shells.running[&2].addr.clone();
     until("its door is shut", async || network.connect(&addr).await.is_err()).await;
-    // It says so as often as it is asked, and can still be stopped.
-    assert!(matches!(shells.running[&2].ended().await, Ended::Superseded(_)));
     shells.running.remove(&2).expect("it was there").stop().await.expect("it has no log");
 
     let view = shells.becomes("there is a backup", |view| view.backup.is_some()).await;
@@ -111,14 +111,16 @@ async fn a_server_that_cannot_be_one_is_refused_at_once() {
         view: shells.view.clone(),
         storage: Storage::memory(1),
     };
-    let refused = async |config: Config, addr: &Addr| match Node::open(config, home(addr)).await {
-        Ok(_) => panic!("it was opened"),
-        Err(error) => error,
-    };
+    let refused =
+        async |config: Config, addr: &Addr| match pbservice::server::open(config, home(addr)).await
+        {
+            Ok(_) => panic!("it was opened"),
+            Err(error) => error,
+        };
     let error = refused(Config::new(NodeId(0), ""), &Addr::any()).await;
-    assert!(matches!(error, OpenError::Name(NodeId(0))), "{error}");
+    assert!(error.to_string().contains("n0 is the view service's name"), "{error}");
     let error = refused(Config::new(NodeId(1), "a".repeat(257)), &Addr::any()).await;
-    assert!(matches!(error, OpenError::TooLong(257)), "{error}");
+    assert!(error.to_string().contains("the address has 257 bytes"), "{error}");
     let error = refused(Config::new(NodeId(1), ""), &shells.view).await;
     assert!(matches!(error, OpenError::Listen { .. }), "{error}");
 }

@@ -14,11 +14,8 @@ use paxosrsm::{
     storage::{LogConfig, Storage},
 };
 use protocol::{Gid, NodeId};
-use shardkv::{
-    Client, Connections, IntentResolver, NoResolver,
-    server::{Home, Node},
-};
-use shardmaster::{Master, Members, Scheme, Server};
+use shardkv::{Client, Connections, IntentResolver, NoResolver, server::Home};
+use shardmaster::{Master, Members, Scheme};
 use tempfile::TempDir;
 
 pub const CLUSTER: u64 = 9;
@@ -31,10 +28,10 @@ pub type Plan = &'static [&'static [u32]];
 pub struct Town {
     pub network: Arc<dyn Network>,
     pub masters: BTreeMap<NodeId, Addr>,
-    pub running_masters: BTreeMap<NodeId, Server<MultiPaxos>>,
+    pub running_masters: BTreeMap<NodeId, net::Running>,
     /// By node: its groups, and every node that shares them.
     homes: BTreeMap<NodeId, (BTreeSet<Gid>, BTreeMap<NodeId, Addr>)>,
-    pub running: BTreeMap<NodeId, Node<MultiPaxos>>,
+    pub running: BTreeMap<NodeId, net::Running>,
     resolver: Arc<dyn IntentResolver>,
     dir: TempDir,
 }
@@ -97,7 +94,8 @@ impl Town {
         let fresh = Master::new(Scheme::Tagged, SHARDS);
         let neighbours = self.neighbours(me, &self.masters);
         let engine = engine(me, self.masters.keys().copied());
-        let server = Server::open(engine, Config::new(me), storage, neighbours, fresh).await;
+        let server =
+            shardmaster::server::open(engine, Config::new(me), storage, neighbours, fresh).await;
         self.running_masters.insert(me, server.unwrap_or_else(|error| panic!("{me}: {error}")));
     }
 
@@ -112,7 +110,7 @@ impl Town {
         let master = self.connections(u64::from(me.0)).master().clone();
         let resolver = Arc::clone(&self.resolver);
         let home = Home { neighbours, master, snapshot_bytes: 1 << 20, resolver };
-        let node = Node::open(home, groups).await;
+        let node = shardkv::server::open(home, groups).await;
         self.running.insert(me, node.unwrap_or_else(|error| panic!("{me}: {error}")));
     }
 

@@ -38,9 +38,9 @@ pub enum Running {
     /// See [`Role::Server`].
     Server(PbSettings, pbservice::Node),
     /// See [`Role::Master`].
-    Master(shardmaster::Server<paxos::Config>),
+    Master(net::Running),
     /// See [`Role::Host`].
-    Host(shardkv::server::Node<paxos::Config>),
+    Host(net::Running),
 }
 
 impl Role {
@@ -97,7 +97,10 @@ impl Running {
             Self::View(service) => service.ended().await,
             Self::Master(server) => server.ended().await,
             Self::Host(node) => node.ended().await,
-            Self::Server(settings, node) => return pb::last_words(settings, &node.ended().await),
+            Self::Server(settings, node) => match node.ended().await {
+                Err(error) => return pb::last_words(settings, &error),
+                ended => ended,
+            },
         };
         let why = ended.err().map_or("it was stopped".to_owned(), |error| error.to_string());
         Failure::new(Exit::Storage, why)

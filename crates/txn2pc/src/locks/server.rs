@@ -8,7 +8,7 @@ use lockmgr::{
     message::{Answer as Said, Reply, Request},
     server::Desk,
 };
-use net::{Addr, Running, Stop};
+use net::Addr;
 use paxosrsm::{
     Coded, Config,
     agreement::Refused as NotDone,
@@ -34,7 +34,6 @@ const SLACK: Duration = Duration::from_millis(100);
 /// One replica of a lock service, running.
 pub struct Server<E: Engine> {
     group: Group<E>,
-    clock: Running<()>,
 }
 
 impl<E: Engine> Server<E> {
@@ -51,21 +50,15 @@ impl<E: Engine> Server<E> {
         rule: Rule,
     ) -> Result<Self, OpenError> {
         let fresh = Locks::new(rule);
-        let group = Group::open(engine, config, storage, neighbours, fresh, |server, doors| {
-            let door = doors.get(&Gid::NONE).or_else(|| doors.values().next());
-            let door = door.expect("a node has a replica").clone();
-            lockmgr::server::mount(server, Replicated::<E>(door))
-        })
-        .await?;
-        let (stop, stopped) = Stop::new();
-        let desk = Replicated::<E>(group.door.clone());
-        let clock = Running::spawn(stop, async move {
-            tokio::select! {
-                () = stopped.wait() => {}
-                () = tick(desk) => {}
-            }
-        });
-        Ok(Self { group, clock })
+        let mut group =
+            paxosrsm::server::open(engine, config, storage, neighbours, fresh, |server, doors| {
+                let door = doors.get(&Gid::NONE).or_else(|| doors.values().next());
+                let door = door.expect("a node has a replica").clone();
+                lockmgr::server::mount(server, Replicated::<E>(door))
+            })
+            .await?;
+        group.tasks.spawn(tick(Replicated::<E>(group.door.clone())));
+        Ok(Self { group })
     }
 
     /// Where it listens.
@@ -94,8 +87,6 @@ impl<E: Engine> Server<E> {
     ///
     /// If its log failed.
     pub async fn stop(self) -> io::Result<()> {
-        let stopped = self.clock.stop().await;
-        debug_assert!(stopped.is_ok(), "a clock does not panic");
         self.group.stop().await
     }
 }

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use protocol::record::{decode, encode};
 use protocol::{NodeId, Rng};
 use sim::golden::Golden;
 use viewservice::{
     Incarnation, Join, Joined, Member, Ping, Pong, Record, Refused, Reply, Request, Role, Safety,
     Server, ServerStatus, Status, Stuck, View, ViewNum,
-    record::{decode, encode},
 };
 
 fn server(node: u16, incarnation: u64) -> Server {
@@ -49,15 +49,19 @@ fn golden_bytes_of_every_record() {
         encode(record, &mut bytes);
         bytes
     };
-    golden.hold_all(&values, variants, bytes_of, |bytes| decode(bytes).expect("a record"));
+    golden
+        .hold_all(&values, variants, bytes_of, |bytes| decode::<Record>(bytes).expect("a record"));
     golden.end();
     for record in &values {
         let mut bytes = bytes_of(record);
         for end in 0..bytes.len() {
-            assert!(decode(&bytes[..end]).is_err(), "{end} bytes of {record:?} mean something");
+            assert!(
+                decode::<Record>(&bytes[..end]).is_err(),
+                "{end} bytes of {record:?} mean something"
+            );
         }
         bytes[0] += 1;
-        let error = decode(&bytes).expect_err("another version").to_string();
+        let error = decode::<Record>(&bytes).expect_err("another version").to_string();
         assert!(error.contains("version 2"), "{error}");
     }
 }
@@ -78,10 +82,10 @@ fn spoilt_records_are_read_or_refused() {
         if rng.chance(100) {
             bytes.truncate(rng.range(1, bytes.len() as u64) as usize);
         }
-        if let Ok(record) = decode(&bytes) {
+        if let Ok(record) = decode::<Record>(&bytes) {
             let mut again = Vec::new();
             encode(&record, &mut again);
-            assert_eq!(decode(&again).expect("its own bytes"), record);
+            assert_eq!(decode::<Record>(&again).expect("its own bytes"), record);
             meant += 1;
         }
     }

@@ -7,7 +7,7 @@ use protocol::{CallId, NodeId, Time};
 use tokio::time::{Instant, sleep, timeout};
 use viewservice::{
     Home, Incarnation, Join, Member, News, Ping, Pinger, Reply, Request, SERVICE_NODE, Server,
-    Service, Status, Storage, View, ViewClient, ViewNum, ViewWire,
+    Service, Status, Storage, View, ViewClient, ViewNum,
     client::calls,
     server::{BOUNDS, SERVICE},
 };
@@ -21,7 +21,7 @@ const PATIENCE: Duration = Duration::from_secs(20);
 async fn open(network: Arc<dyn Network>, addr: &Addr, storage: Storage) -> Service {
     let addr = addr.clone();
     let home = Home { network, cluster: CLUSTER, me: SERVICE_NODE, addr, storage };
-    Service::open(home).await.expect("it opens")
+    viewservice::server::open(home).await.expect("it opens")
 }
 
 /// The storage of a service whose earlier life may not have quite ended.
@@ -41,7 +41,7 @@ async fn storage(dir: &Path) -> Storage {
 /// A server that pings for ever and believes what it is told; as primary its backup is always
 /// filled at once.
 struct Citizen {
-    peers: Peers<ViewWire, Request>,
+    peers: Peers<Request, Reply>,
     pinger: Pinger,
     view: View,
     call: u64,
@@ -126,7 +126,7 @@ fn nodes(status: &Status) -> (u64, u16, u16, bool) {
 #[tokio::test]
 async fn every_connection_is_counted_and_a_killed_service_answers_no_one() {
     let network: Arc<dyn Network> = Arc::new(Tcp);
-    let service = open(Arc::clone(&network), &Addr::any(), Storage::memory()).await;
+    let service = open(Arc::clone(&network), &Addr::any(), Storage::memory(0)).await;
     let (addr, counters) = (service.addr.clone(), Arc::clone(&service.counters));
     let taken = || counters.snapshot()["accepted"];
     assert_eq!(taken(), 0);
@@ -231,13 +231,13 @@ async fn a_service_that_was_away_costs_no_needless_change() {
 #[tokio::test]
 async fn a_connection_speaks_for_its_own_node_only() {
     let network: Arc<dyn Network> = Arc::new(Memory::new());
-    let service = open(Arc::clone(&network), &Addr::any(), Storage::memory()).await;
+    let service = open(Arc::clone(&network), &Addr::any(), Storage::memory(0)).await;
     for (node, proven) in [(None, false), (Some(NodeId(2)), false), (Some(NodeId(1)), true)] {
         let hello = Hello { cluster: CLUSTER, node, service: SERVICE.to_owned() };
         let addrs = [(SERVICE_NODE, service.addr.clone())].into();
         let patience = |_: &Request| PATIENCE;
         let config = PeersConfig { hello, addrs, bounds: BOUNDS, patience, seed: 1 };
-        let peers = Peers::<ViewWire, Request>::new(Arc::clone(&network), config);
+        let peers = Peers::<Request, Reply>::new(Arc::clone(&network), config);
         let call = |request| peers.call(SERVICE_NODE, request);
         let joined = call(Request::Join(Join { node: NodeId(1) })).await.expect("it answers");
         assert_eq!(matches!(joined, Reply::Joined(Ok(_))), proven, "{node:?}: {joined:?}");

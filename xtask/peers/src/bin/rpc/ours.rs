@@ -4,36 +4,16 @@ use std::{collections::BTreeMap, sync::Arc, sync::mpsc, thread, time::Duration};
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use net::{
-    Addr, Bounds, Calls, Hello, Line, Mount, Network, Peers, PeersConfig, RpcError, Server, Tcp,
-    Wire,
-};
+use net::{Addr, Bounds, Calls, Hello, Mount, Network, Peers, PeersConfig, Server, Tcp};
 use protocol::NodeId;
-use tarpc::server::Serve;
 use tokio::sync::oneshot;
 
-use crate::{Cell, Echo, EchoClient, Measured, Parrot, measured as measure, runtime};
+use crate::{Cell, Measured, measured as measure, runtime};
 
 const SERVER: NodeId = NodeId(1);
 
-impl Wire<Bytes, Bytes> for EchoClient {
-    fn open(line: Line) -> Self {
-        Self::new(line.config(), line.transport()).spawn()
-    }
-
-    async fn call(
-        &self,
-        context: tarpc::context::Context,
-        bytes: Bytes,
-    ) -> Result<Bytes, RpcError> {
-        self.echo(context, bytes).await
-    }
-}
-
 async fn serve(tell: mpsc::Sender<Addr>, end: oneshot::Receiver<()>) -> Result<()> {
-    let echo = Mount::tarpc(Bounds::PEER, |_| {
-        move |context, request| Parrot.serve().serve(context, request)
-    });
+    let echo = Mount::calls(Bounds::PEER, |_, bytes: Bytes| async { Ok(bytes) });
     let listener = Tcp.listen(&Addr::any()).await?;
     tell.send(listener.addr())?;
     let _running = Server::new(0, SERVER).mount("echo", echo).start(listener);
@@ -55,7 +35,7 @@ pub(crate) fn measured(cell: Cell) -> Result<Measured> {
             patience: |_: &Bytes| Duration::from_secs(10),
             seed: 1,
         };
-        let peers = Peers::<EchoClient, Bytes>::new(Arc::new(Tcp), config);
+        let peers = Peers::<Bytes, Bytes>::new(Arc::new(Tcp), config);
         let measured = measure(cell, |bytes| {
             let answer = peers.call(SERVER, bytes);
             async { Ok(answer.await?) }

@@ -1,21 +1,31 @@
-//! Where a group's records and snapshots are kept: in a directory, or in memory.
+//! Where a server's records and snapshots are kept: in a directory, or in memory.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
+    pin::Pin,
     sync::Arc,
 };
 
 use protocol::{Gid, Log, Lsn, NodeId};
-use wal::{ClusterId, Identity, MemoryLog, OpenError, RealDisk, SimDisk, Snapshots, StreamId};
-pub use wal::{Config as LogConfig, Disk, Wal};
 
-pub use crate::librarian::Aside;
+use crate::{ClusterId, Identity, MemoryLog, OpenError, RealDisk, SimDisk, Snapshots, StreamId};
+pub use crate::{Config as LogConfig, Disk, Wal};
+
+/// Where a server writes and reads its snapshots.
+#[derive(Clone)]
+pub enum Aside {
+    /// On a thread for blocking work.
+    Thread,
+    /// On the runtime itself, for simulations, whose clock no thread follows. A job counts as done
+    /// when the future that this returns is.
+    Task(Arc<dyn Fn() -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync>),
+}
 
 /// The highest number of a group that can share a log.
-pub const MAX_GROUP: Gid = Gid(wal::MAX_STREAMS as u32 - 1);
+pub const MAX_GROUP: Gid = Gid(crate::MAX_STREAMS as u32 - 1);
 
-/// What a group writes to, and what was kept of its earlier lives.
+/// What a server or one of its groups writes to, and what was kept of its earlier lives.
 pub struct Storage {
     /// Which of the node's groups this is for.
     pub group: Gid,
@@ -43,9 +53,9 @@ impl Storage {
         path: &Path,
         cluster: u64,
         me: NodeId,
-        config: &wal::Config,
+        config: &LogConfig,
     ) -> Result<(), OpenError> {
-        wal::init_dir(path, ClusterId(u128::from(cluster)), me, config).map(|_| ())
+        crate::init_dir(path, ClusterId(u128::from(cluster)), me, config).map(|_| ())
     }
 
     /// The directory of a node that `init` has made.
@@ -58,7 +68,7 @@ impl Storage {
         path: &Path,
         cluster: u64,
         me: NodeId,
-        config: wal::Config,
+        config: LogConfig,
     ) -> Result<Self, OpenError> {
         Self::on(Arc::new(RealDisk::open(path)?), cluster, me, config)
     }
@@ -72,7 +82,7 @@ impl Storage {
         disk: Arc<dyn Disk>,
         cluster: u64,
         me: NodeId,
-        config: wal::Config,
+        config: LogConfig,
     ) -> Result<Self, OpenError> {
         let mut all = Self::shared(disk, cluster, me, config, &BTreeSet::from([Gid::NONE]))?;
         Ok(all.remove(0))
@@ -87,7 +97,7 @@ impl Storage {
         path: &Path,
         cluster: u64,
         me: NodeId,
-        config: wal::Config,
+        config: LogConfig,
         groups: &BTreeSet<Gid>,
     ) -> Result<Vec<Self>, OpenError> {
         Self::shared(Arc::new(RealDisk::open(path)?), cluster, me, config, groups)
@@ -107,7 +117,7 @@ impl Storage {
         disk: Arc<dyn Disk>,
         cluster: u64,
         me: NodeId,
-        config: wal::Config,
+        config: LogConfig,
         groups: &BTreeSet<Gid>,
     ) -> Result<Vec<Self>, OpenError> {
         let identity = Identity::open(&*disk, ClusterId(u128::from(cluster)), me)?;
@@ -131,9 +141,7 @@ impl Storage {
         };
         let all = groups.iter().map(storage).collect();
         match kept.keys().next() {
-            Some(other) => Err(OpenError::Config(format!(
-                "the directory also holds {other}, which is not named: name it too, or its other members wait for this node in vain"
-            ))),
+            Some(other) => Err(OpenError::UnlistedGroup(*other)),
             None => Ok(all),
         }
     }

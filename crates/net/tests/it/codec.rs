@@ -1,0 +1,53 @@
+//! The codec's use of memory, and a decoder that panics.
+
+use std::time::Instant;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use net::{
+    FrameError,
+    codec::{ClientCodec, Incoming, Outgoing, ServerCodec},
+    context_until,
+    limits::{PEER_FRAME, READ_BUFFER, WRITE_BOUNDARY},
+};
+use tarpc::{ClientMessage, Request, trace};
+use tokio_util::codec::{Decoder, Encoder};
+
+/// A request without a trace or any time left, whose bytes are therefore always the same.
+pub fn request(message: impl Into<Bytes>) -> ClientMessage<Outgoing> {
+    let mut context = context_until(Instant::now());
+    context.trace_context = trace::Context::default();
+    ClientMessage::Request(Request { context, id: 300, message: Outgoing::new(message.into()) })
+}
+
+pub fn client() -> ClientCodec {
+    ClientCodec::new(PEER_FRAME, Incoming::decode::<Bytes>)
+}
+
+pub fn server() -> ServerCodec {
+    ServerCodec::new(PEER_FRAME, Incoming::decode::<Bytes>)
+}
+
+#[test]
+fn an_announced_length_reserves_no_memory() {
+    let mut bytes = BytesMut::with_capacity(READ_BUFFER);
+    bytes.put_u32(PEER_FRAME as u32);
+    assert!(matches!(server().decode(&mut bytes), Ok(None)));
+    assert!(bytes.capacity() <= 4 * READ_BUFFER, "{}", bytes.capacity());
+}
+
+#[test]
+fn a_big_frame_leaves_no_big_buffer_behind() {
+    let (mut codec, mut bytes) = (client(), BytesMut::new());
+    codec.encode(request(vec![7; 1 << 20]), &mut bytes).unwrap();
+    bytes.advance(bytes.len());
+    codec.encode(request("small"), &mut bytes).unwrap();
+    assert!(bytes.capacity() <= 4 * WRITE_BOUNDARY);
+}
+
+#[test]
+fn a_decoder_that_panics_costs_one_connection() {
+    let mut bytes = BytesMut::new();
+    client().encode(request(""), &mut bytes).unwrap();
+    let heard = ServerCodec::new(1024, |_| panic!("on purpose")).decode(&mut bytes);
+    assert!(matches!(heard, Err(FrameError::Panicked)));
+}

@@ -1,0 +1,62 @@
+//! The encoding of every core's log records: a version byte, then the record in [`codec`] form.
+
+use serde::{Serialize, de::DeserializeOwned};
+
+use crate::{Lsn, codec};
+
+const VERSION: u8 = 1;
+
+/// Why a record cannot be decoded.
+#[derive(Debug, thiserror::Error)]
+pub enum RecordError {
+    /// Another version of this program wrote it.
+    #[error("a record of version {0}; this program reads version {VERSION}")]
+    Version(u8),
+    /// Its bytes are not a record of the expected type.
+    #[error(transparent)]
+    Malformed(#[from] codec::Malformed),
+}
+
+/// Appends the bytes of `record` to `into`. The log enforces the size limit.
+///
+/// # Panics
+///
+/// If the record's `Serialize` implementation fails.
+pub fn encode<R: Serialize>(record: &R, into: &mut Vec<u8>) {
+    into.push(VERSION);
+    codec::encode_into(record, u64::MAX, into).expect("every record can be serialized");
+}
+
+/// Decodes one record.
+///
+/// # Errors
+///
+/// If the bytes are not exactly one record of this type and version.
+pub fn decode<R: DeserializeOwned>(bytes: &[u8]) -> Result<R, RecordError> {
+    match bytes {
+        [VERSION, record @ ..] => Ok(codec::decode(record, record.len() as u64)?),
+        [version, ..] => Err(RecordError::Version(*version)),
+        [] => Err(RecordError::Version(0)),
+    }
+}
+
+/// Passes a log's records, numbered from `first`, to `recover`. Returns its result and the last
+/// record's number.
+///
+/// Records are decoded and freed one at a time, since a log may be much larger than the state.
+///
+/// # Errors
+///
+/// If a record cannot be decoded. The result of `recover` is then discarded.
+pub fn replay<R: DeserializeOwned, T>(
+    (first, records): (Lsn, Vec<Vec<u8>>),
+    recover: impl FnOnce(&mut dyn Iterator<Item = (Lsn, R)>) -> T,
+) -> Result<(T, Lsn), RecordError> {
+    let last = Lsn(first.0 + records.len() as u64 - 1);
+    let mut failure = None;
+    let recovered = recover(&mut (first.0..).zip(records).map_while(|(lsn, bytes)| {
+        let record = decode(&bytes).map_err(|error| failure = Some(error)).ok()?;
+        Some((Lsn(lsn), record))
+    }));
+    failure.map_or(Ok((recovered, last)), Err)
+}
