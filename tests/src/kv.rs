@@ -233,7 +233,7 @@ impl Subject for Kv {
             "{} in {}, follows {leader}; knows {} chosen, applied {}; {} undecided, {} queued",
             seen.role,
             seen.ballot,
-            seen.chosen.0,
+            seen.settled.0,
             core.applied().0,
             own.undecided,
             own.queued
@@ -317,7 +317,7 @@ impl Subject for Kv {
                     }
                     witness_request(node, request, durable)
                 }
-                Request::Submit(_) | Request::Query(_) => {
+                Request::Ask(_) => {
                     self.rare.saw(Sight::Forwarded);
                     Ok(())
                 }

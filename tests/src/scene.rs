@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use histcheck::{Action, Answer, Operation, Outcome};
-use paxosrsm::message::{Reply, Submit};
+use paxosrsm::message::Reply;
 use protocol::NodeId;
 use sim::{Fault, Plan, Subject, Trouble, WATCHDOG, World};
 
@@ -163,7 +163,7 @@ impl Scene {
     /// Sends a command to `node` as it is, and says under which number its answer will be found.
     pub fn raw(&mut self, node: u16, command: Bytes) -> u64 {
         self.raw += 1;
-        let request = paxosrsm::message::Request::Submit(Submit(command));
+        let request = paxosrsm::message::Request::command(command);
         self.world.ask(NodeId(node), self.raw, request);
         self.raw
     }

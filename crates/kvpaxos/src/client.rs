@@ -1,63 +1,28 @@
 //! The client of a store: finds the leader, repeats itself safely, and says what it knows.
 
-mod more;
-
 use std::time::Duration;
 
 use bytes::Bytes;
 use paxosrsm::{
-    Coded, Refused,
-    front::{self, Errands, Lost},
+    Coded,
+    front::{self, Errands},
 };
 
 use crate::{
-    command::{
-        Command, Expect, MAX_COMMAND, MAX_KEY, MAX_KEYS_PER_CALL, MAX_VALUE, Response, Version,
-    },
+    command::{Command, Expect, Response, Version},
     core::Store,
-    question::{Found, MAX_ANSWER, Question, Value},
+    question::{Cursor, Found, Page, Question, Show, Value},
 };
 
 /// Connections to the servers of a store, shared by as many clients as wanted.
 pub type Connections = front::Connections<Store>;
 
-/// Why a client could not say *done*.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Error {
-    /// It may have happened. Asking the same client again would be a new request.
-    #[error("it may or may not have happened: no answer came in time")]
-    Unknown,
-    /// It certainly did not happen: nobody could be reached, or nobody led, in time.
-    #[error("it did not happen: no server that leads could be reached in time{0}")]
-    Unreachable(String),
-    /// It certainly did not happen: a key, a value or the whole is too large.
-    #[error(
-        "it did not happen: a key may have {MAX_KEY} bytes and a value {MAX_VALUE}, after an append \
-         too; one call may have {MAX_KEYS_PER_CALL} keys, and {MAX_COMMAND} bytes to write"
-    )]
-    TooLarge,
-    /// The values that were asked for are too much for one answer. Nothing else is wrong with them.
-    #[error("the values have more than {MAX_ANSWER} bytes together: ask for fewer keys at a time")]
-    TooMuch,
-    /// It certainly did not happen: the servers did not understand it.
-    #[error("it did not happen: the servers did not understand it; are they of another version?")]
-    Malformed,
-}
-
-impl From<Lost> for Error {
-    fn from(lost: Lost) -> Self {
-        match lost {
-            Lost::Unknown => Self::Unknown,
-            Lost::Unreachable(why) => Self::Unreachable(why),
-            Lost::Refused(Refused::TooLarge) => Self::TooLarge,
-            Lost::Refused(_) => Self::Malformed,
-        }
-    }
-}
+/// Why an operation failed, and whether it may have been applied.
+pub type Error = net::ClientError;
 
 /// One client of a store, with one request under way at a time.
 pub struct Client {
-    errands: Errands<Store>,
+    errands: Errands,
     /// How long an operation is tried for before it is given up.
     pub budget: Duration,
 }
@@ -93,9 +58,9 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn delete(&mut self, key: Bytes) -> Result<bool, Error> {
-        match self.change(&Command::Delete(key)).await? {
+        match self.change(Command::Delete(key)).await? {
             Response::Deleted(existed) => Ok(existed),
-            other => Err(unexpected(&other)),
+            _ => Err(Error::Unknown),
         }
     }
 
@@ -110,10 +75,10 @@ impl Client {
         expect: Expect,
         value: Bytes,
     ) -> Result<Result<Version, Option<Version>>, Error> {
-        match self.change(&Command::Cas(key, expect, value)).await? {
+        match self.change(Command::Cas(key, expect, value)).await? {
             Response::Written(version) => Ok(Ok(version)),
             Response::Differs(version) => Ok(Err(version)),
-            other => Err(unexpected(&other)),
+            _ => Err(Error::Unknown),
         }
     }
 
@@ -125,6 +90,57 @@ impl Client {
     pub async fn get(&mut self, key: Bytes) -> Result<Option<Value>, Error> {
         match self.look(&Question::Get(key)).await? {
             Found::One(found) => Ok(found),
+            _ => Err(Error::Malformed),
+        }
+    }
+
+    /// Sets every key to its value: all of them at one moment, or none. The versions are those of
+    /// the pairs, in their order; of a key that comes twice the later value stays. At most
+    /// [`MAX_KEYS_PER_CALL`](crate::MAX_KEYS_PER_CALL) pairs of [`MAX_COMMAND`](crate::MAX_COMMAND) bytes, eight for each pair included; without
+    /// pairs nothing is asked of anybody.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn put_many(&mut self, pairs: Vec<(Bytes, Bytes)>) -> Result<Vec<Version>, Error> {
+        let count = pairs.len() as u64;
+        if count == 0 {
+            return Ok(Vec::new());
+        }
+        // Each pair was a write of its own, and none came between.
+        let Version(last) = self.written(Command::PutMany(pairs)).await?;
+        Ok((0..count).rev().map(|before| Version(last.saturating_sub(before))).collect())
+    }
+
+    /// The values of these keys and their versions, in their order and all as of one moment during
+    /// the call. At most [`MAX_KEYS_PER_CALL`](crate::MAX_KEYS_PER_CALL) keys, whose values have at most [`MAX_ANSWER`](crate::MAX_ANSWER) bytes
+    /// together; without keys nothing is asked of anybody.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn get_many(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Value>>, Error> {
+        if keys.is_empty() {
+            return Ok(Vec::new());
+        }
+        let count = keys.len();
+        match self.look(&Question::GetMany(keys)).await? {
+            Found::Many(found) if found.len() == count => Ok(found),
+            _ => Err(Error::Malformed),
+        }
+    }
+
+    /// A page of the keys that begin with `prefix`. Begin with [`Cursor::START`] and go on with
+    /// what each page names as next, until one names nothing. A key that is there from the first
+    /// call to the last is found at least once; one that came or went meanwhile may be found or
+    /// not, and any may be found again. A page may be empty and not the last.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn scan(&mut self, prefix: Bytes, from: Cursor, show: Show) -> Result<Page, Error> {
+        match self.look(&Question::Scan { prefix, from, show }).await? {
+            Found::Page(page) => Ok(page),
             _ => Err(Error::Malformed),
         }
     }
@@ -141,26 +157,21 @@ impl Client {
     }
 
     async fn written(&mut self, command: Command) -> Result<Version, Error> {
-        match self.change(&command).await? {
+        match self.change(command).await? {
             Response::Written(version) => Ok(version),
-            other => Err(unexpected(&other)),
+            _ => Err(Error::Unknown),
         }
     }
 
-    async fn change(&mut self, command: &Command) -> Result<Response, Error> {
+    async fn change(&mut self, command: Command) -> Result<Response, Error> {
         if !command.fits() {
             return Err(Error::TooLarge);
         }
-        let response = self.errands.submit(command.to_bytes(), self.budget).await?;
+        let response = self.errands.submit(command, self.budget).await?;
         match Response::decode(&response) {
             Some(Response::TooLarge) => Err(Error::TooLarge),
             Some(response) => Ok(response),
             None => Err(Error::Unknown),
         }
     }
-}
-
-fn unexpected(_: &Response) -> Error {
-    // A response of another kind than the command's: it was done, in words we do not know.
-    Error::Unknown
 }

@@ -1,11 +1,7 @@
 //! The wire contract with clients: that of every replicated machine, for a store.
 
-use paxosrsm::{
-    Coded, Refused,
-    front::Public,
-    message::{Query, Submit},
-    sessions,
-};
+use bytes::Bytes;
+use paxosrsm::{Coded, Refused, front::Public, sessions};
 use protocol::NodeId;
 
 use crate::{command::Command, core::Store, question::Question};
@@ -16,21 +12,17 @@ pub use paxosrsm::front::{LogStatus, NodeStatus};
 impl Public for Store {
     const SERVICE: &'static str = "kv";
 
-    fn admit(_: Option<NodeId>, submit: &Submit) -> Result<(), Refused> {
-        match sessions::Command::<Command>::decode(&submit.0) {
+    fn admit(_: Option<NodeId>, bytes: &Bytes) -> Result<(), Refused> {
+        match sessions::Command::<Command>::decode(bytes) {
             Some(sessions::Command::Register) => Ok(()),
             Some(sessions::Command::Do { command, .. }) if command.fits() => Ok(()),
-            Some(sessions::Command::Bare(command)) if !command.is_versioned() => {
-                Err(Refused::Malformed)
-            }
-            Some(sessions::Command::Bare(command)) if command.fits() => Ok(()),
-            Some(_) => Err(Refused::TooLarge),
-            None => Err(Refused::Malformed),
+            Some(sessions::Command::Do { .. }) => Err(Refused::TooLarge),
+            Some(sessions::Command::Bare(_)) | None => Err(Refused::Malformed),
         }
     }
 
-    fn admit_query(_: Option<NodeId>, query: &Query) -> Result<(), Refused> {
-        match Question::decode(&query.0) {
+    fn admit_query(_: Option<NodeId>, query: &Bytes) -> Result<(), Refused> {
+        match Question::decode(query) {
             Some(question) if question.fits() => Ok(()),
             Some(_) => Err(Refused::TooLarge),
             None => Err(Refused::Malformed),

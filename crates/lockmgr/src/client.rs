@@ -42,19 +42,8 @@ pub fn patience(request: &Request) -> Duration {
     }
 }
 
-/// Why a client could not say *done*.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Error {
-    /// It is not so, and certainly so.
-    #[error(transparent)]
-    Refused(#[from] Refusal),
-    /// It may have happened.
-    #[error("it may or may not have happened: no answer came in time")]
-    Unknown,
-    /// It certainly did not happen: nobody could be reached in time.
-    #[error("it did not happen: the lock service could not be reached in time{0}")]
-    Unreachable(String),
-}
+/// Why an operation failed, and whether it may have been applied.
+pub type Error = net::ClientError<Refusal>;
 
 /// The way to one lock service, for as many sessions as wanted. Cheap to clone.
 #[derive(Clone)]

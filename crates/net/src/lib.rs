@@ -77,6 +77,8 @@ pub mod limits;
 
 pub mod hello;
 
+mod client_error;
+
 pub mod codec;
 
 pub mod rpc;
@@ -103,6 +105,7 @@ pub mod drive;
 
 pub mod running;
 
+pub use client_error::ClientError;
 pub use codec::FrameError;
 pub use counters::Counters;
 pub use drive::{Alone, Calls, Life, drive};

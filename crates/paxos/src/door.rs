@@ -24,9 +24,12 @@ pub enum Refusal {
     /// Certainly not done: the value, or the number of its slot, is larger than the limit.
     #[error("the value is too large")]
     TooLarge,
-    /// Certainly not done: this group was opened with the other door.
-    #[error("this group names its slots the other way")]
-    WrongDoor,
+    /// Not applied: the request cannot be decoded, or does not fit the mode of this group.
+    #[error("the request is not valid for this group")]
+    Malformed,
+}
+impl Free for Refusal {
+    const WHY: &'static str = "nothing was done, or nothing is claimed";
 }
 
 /// What became of an instance (door `Instances`).
@@ -41,7 +44,7 @@ pub enum Fate {
 }
 
 /// What `status` shows of one node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// This node.
     pub me: NodeId,

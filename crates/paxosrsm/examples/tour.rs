@@ -9,7 +9,7 @@ use paxosrsm::machine::Coded;
 use paxosrsm::{
     ClientId, Config, Index, Replica, RequestNo, Sessions, Solo, StateMachine,
     core::Restored,
-    message::{Output, Request, Submit},
+    message::{Output, Request},
     sessions::{Command, Response},
     suite::{Length, Tape, Text},
 };
@@ -39,7 +39,7 @@ fn main() {
     desk.wake(Time::ZERO);
     let mut image = None;
     for (ticket, word) in (1..).zip(["bread", "milk", "apples", "honey"]) {
-        desk.request(Time::ZERO, ticket, None, Request::Submit(Submit(Bytes::from(word))));
+        desk.request(Time::ZERO, ticket, None, Request::command(Bytes::from(word)));
         println!("{word}: saved as {:?}", desk.records().collect::<Vec<_>>());
         assert!(desk.next_word().is_none(), "the disk has not said that it is safe");
         desk.durable(Time::ZERO, Lsn(ticket));

@@ -9,6 +9,7 @@ use protocol::{NodeId, Rng, planted};
 use crate::{
     agreement::Refused,
     machine::Coded,
+    message::{Ask, Reply},
     sessions::{ClientId, Command, RequestNo, Response},
 };
 
@@ -22,10 +23,8 @@ pub struct Try {
     pub to: NodeId,
     /// After this pause.
     pub after: Duration,
-    /// A command to submit, or a query.
-    pub bytes: Bytes,
-    /// Whether it is a command.
-    pub changes: bool,
+    /// The command or query.
+    pub ask: Ask,
 }
 
 /// How a call to a server ended.
@@ -41,6 +40,16 @@ pub enum Heard {
     Silence,
 }
 
+impl<R> From<Reply<R>> for Heard {
+    fn from(reply: Reply<R>) -> Self {
+        match reply {
+            Reply::Done(done) => Self::Done(done.bytes, done.leader),
+            Reply::Refused(refused) => Self::Refused(refused),
+            _ => Self::Silence,
+        }
+    }
+}
+
 /// What to do now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Next {
@@ -54,13 +63,13 @@ pub enum Next {
     Refused(Refused),
 }
 
-/// What a client wants at the moment.
-#[derive(Clone, Debug)]
-enum Errand {
-    Command(Bytes),
-    Bare(Bytes),
-    Plain(Bytes),
-    Query(Bytes),
+/// How the current request is wrapped, and so how its response is unwrapped.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Kind {
+    Session,
+    Bare,
+    Plain,
+    Query,
 }
 
 /// So many hints to somebody who could not be reached are not followed: others may reach him.
@@ -103,10 +112,11 @@ pub struct Clerk {
     favourite: usize,
     client: Option<ClientId>,
     number: RequestNo,
-    errand: Option<Errand>,
+    kind: Kind,
+    /// The current request, encoded once for all attempts.
+    bytes: Bytes,
     /// Whether a command of this number was sent under this session and may have arrived.
     exposed: bool,
-    registering: bool,
     pause: Duration,
     rng: Rng,
     hints: Hints,
@@ -128,9 +138,9 @@ impl Clerk {
             favourite,
             client: None,
             number: RequestNo(0),
-            errand: None,
+            kind: Kind::Query,
+            bytes: Bytes::new(),
             exposed: false,
-            registering: false,
             pause: BACKOFF.0,
             rng,
             hints: Hints::default(),
@@ -143,77 +153,67 @@ impl Clerk {
         self.servers[self.favourite]
     }
 
-    /// Whether the command under way may have had an effect already; of a bare one that was
-    /// answered, whether that was an earlier try than the one the answer speaks of.
+    /// Whether the command under way may have had an effect already.
     #[must_use]
     pub fn exposed(&self) -> bool {
         self.exposed
     }
 
     /// Begins a command, encoded as the machine's own. One at a time.
-    pub fn submit(&mut self, command: Bytes) -> Try {
+    pub fn submit(&mut self, command: impl Coded) -> Try {
         self.number.0 += 1;
-        self.begin(Errand::Command(command))
+        let (client, request) = (self.client.unwrap_or_default(), self.number);
+        self.begin(Kind::Session, Command::Do { client, request, command }.to_bytes())
     }
 
     /// Begins a command without a session. It is repeated like any other, and every try may take
     /// effect: only for commands that are harmless the second time. One at a time.
-    pub fn bare(&mut self, command: Bytes) -> Try {
-        self.begin(Errand::Bare(command))
+    pub fn bare(&mut self, command: impl Coded) -> Try {
+        self.begin(Kind::Bare, Command::Bare(command).to_bytes())
     }
 
     /// Begins a command of a machine that wears no coat of sessions. It is repeated like any other,
     /// and whether it takes effect more than once is between its words and the machine. One at a time.
     pub fn plain(&mut self, command: Bytes) -> Try {
-        self.begin(Errand::Plain(command))
+        self.begin(Kind::Plain, command)
     }
 
     /// Begins a query. One at a time.
     pub fn query(&mut self, query: Bytes) -> Try {
-        self.begin(Errand::Query(query))
+        self.begin(Kind::Query, query)
     }
 
     /// Gives the errand up. A later command takes the next number, so nothing of this one can be
     /// mistaken for it.
     pub fn give_up(&mut self) {
-        self.errand = None;
+        self.bytes = Bytes::new();
         self.exposed = false;
     }
 
-    fn begin(&mut self, errand: Errand) -> Try {
-        self.errand = Some(errand);
+    fn begin(&mut self, kind: Kind, bytes: Bytes) -> Try {
+        (self.kind, self.bytes) = (kind, bytes);
         self.exposed = false;
         self.pause = BACKOFF.0;
         self.attempt(Duration::ZERO)
     }
 
-    fn attempt(&mut self, after: Duration) -> Try {
-        let to = self.favourite();
-        match &self.errand {
-            Some(Errand::Query(query)) => Try { to, after, bytes: query.clone(), changes: false },
-            Some(Errand::Command(command)) => {
-                let bytes = match self.client {
-                    Some(client) => {
-                        self.registering = false;
-                        encode_do(client, self.number, command)
-                    }
-                    None => {
-                        self.registering = true;
-                        Command::<Raw>::Register.to_bytes()
-                    }
-                };
-                Try { to, after, bytes, changes: true }
-            }
-            Some(Errand::Bare(command)) => {
-                self.registering = false;
-                let bytes = Command::Bare(Raw(command.clone())).to_bytes();
-                Try { to, after, bytes, changes: true }
-            }
-            Some(Errand::Plain(command)) => {
-                self.registering = false;
-                Try { to, after, bytes: command.clone(), changes: true }
-            }
-            None => Try { to, after, bytes: Bytes::new(), changes: false },
+    fn is_registering(&self) -> bool {
+        self.kind == Kind::Session && self.client.is_none()
+    }
+
+    fn attempt(&self, after: Duration) -> Try {
+        let bytes = match self.is_registering() {
+            true => Command::<Bytes>::Register.to_bytes(),
+            false => self.bytes.clone(),
+        };
+        Try { to: self.favourite(), after, ask: Ask { changes: self.kind != Kind::Query, bytes } }
+    }
+
+    /// Puts the current session and request number in front of the encoded command.
+    fn rewrite_header(&mut self) {
+        if let Some(Command::Do { command, .. }) = Command::<Bytes>::decode(&self.bytes) {
+            let (client, request) = (self.client.unwrap_or_default(), self.number);
+            self.bytes = Command::Do { client, request, command }.to_bytes();
         }
     }
 
@@ -243,9 +243,10 @@ impl Clerk {
                 Next::Try(self.attempt(pause))
             }
             Heard::Refused(Refused::Unknown) | Heard::Silence => {
-                self.exposed |= !self.registering && !self.is_query();
-                if planted::is("retries-under-a-new-number") {
+                self.exposed |= !self.is_registering() && self.kind != Kind::Query;
+                if planted::is("retries-under-a-new-number") && self.kind == Kind::Session {
                     self.number.0 += 1;
+                    self.rewrite_header();
                 }
                 if heard == Heard::Silence {
                     self.hints.failed(self.favourite());
@@ -256,11 +257,7 @@ impl Clerk {
                 self.hints.failed(self.favourite());
                 self.elsewhere()
             }
-            Heard::Refused(refused) => {
-                self.errand = None;
-                // It speaks of this try; an earlier one may have been done.
-                if self.exposed { Next::Unknown } else { Next::Refused(refused) }
-            }
+            Heard::Refused(refused) => self.refuse(refused),
         }
     }
 
@@ -268,39 +265,38 @@ impl Clerk {
         self.servers.iter().position(|it| *it == server)
     }
 
-    fn is_query(&self) -> bool {
-        matches!(self.errand, Some(Errand::Query(_)))
-    }
-
     fn done(&mut self, bytes: Bytes) -> Next {
-        if matches!(self.errand, Some(Errand::Query(_) | Errand::Plain(_))) {
-            self.errand = None;
-            return Next::Done(bytes);
-        }
-        match Response::<Raw>::decode(&bytes) {
-            Some(Response::Registered(client)) if self.registering => {
+        let response = match self.kind {
+            Kind::Query | Kind::Plain => Some(Response::Done(bytes)),
+            Kind::Session | Kind::Bare => Response::decode(&bytes),
+        };
+        match response {
+            Some(Response::Done(response)) => self.finish(Next::Done(response)),
+            Some(Response::Registered(client)) if self.is_registering() => {
                 self.client = Some(client);
+                self.rewrite_header();
                 Next::Try(self.attempt(Duration::ZERO))
-            }
-            Some(Response::Done(Raw(response))) => {
-                self.exposed &= matches!(self.errand.take(), Some(Errand::Bare(_)));
-                Next::Done(response)
-            }
-            Some(Response::Expired) if self.exposed => {
-                // An earlier try may have been done before the session was forgotten.
-                self.client = None;
-                self.errand = None;
-                Next::Unknown
             }
             Some(Response::Expired) => {
                 self.client = None;
-                Next::Try(self.attempt(Duration::ZERO))
+                match self.exposed {
+                    // An earlier attempt may have been applied before the session was evicted.
+                    true => self.finish(Next::Unknown),
+                    false => Next::Try(self.attempt(Duration::ZERO)),
+                }
             }
-            Some(Response::Stale | Response::Malformed | Response::Registered(_)) | None => {
-                self.errand = None;
-                if self.exposed { Next::Unknown } else { Next::Refused(Refused::Malformed) }
-            }
+            _ => self.refuse(Refused::Malformed),
         }
+    }
+
+    /// A refusal is about one attempt; an earlier attempt may have been applied.
+    fn refuse(&mut self, refused: Refused) -> Next {
+        self.finish(if self.exposed { Next::Unknown } else { Next::Refused(refused) })
+    }
+
+    fn finish(&mut self, outcome: Next) -> Next {
+        self.give_up();
+        outcome
     }
 
     /// The next server, after a pause that grows.
@@ -314,23 +310,5 @@ impl Clerk {
         let pause = self.rng.between(self.pause / 2, self.pause);
         self.pause = (self.pause * 2).min(BACKOFF.1);
         pause
-    }
-}
-
-fn encode_do(client: ClientId, request: RequestNo, command: &Bytes) -> Bytes {
-    Command::Do { client, request, command: Raw(command.clone()) }.to_bytes()
-}
-
-/// Bytes that are passed on as they are.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Raw(Bytes);
-
-impl Coded for Raw {
-    fn encode(&self, into: &mut Vec<u8>) {
-        into.extend_from_slice(&self.0);
-    }
-
-    fn decode(bytes: &Bytes) -> Option<Self> {
-        Some(Self(bytes.clone()))
     }
 }

@@ -9,12 +9,13 @@ mod snapshots;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use paxos::Value;
 use protocol::{CallId, Caller, Core, Effects, Event, NodeId, Time, Wrap, planted};
 
 use crate::{
-    agreement::{Agreement, Happened, Index, Refused, Wish},
+    agreement::{Agreement, Index, Refused},
     machine::{Coded, StateMachine, fingerprint},
-    message::{Digest, Done, NodeStatus, Output, Query, ReplicaStatus, Reply, Request, Submit},
+    message::{Ask, Digest, Done, NodeStatus, Output, ReplicaStatus, Reply, Request},
     usher::Usher,
 };
 use questions::Questions;
@@ -164,19 +165,19 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
         };
         let happened = fx.nest(wrap, |fx| self.agreement.step(now, event, fx));
         for output in happened {
-            match A::happened(output) {
-                Happened::Decided { index, batch, commands, callers } => {
-                    self.apply(index, &batch, commands, callers, fx);
+            match output {
+                paxos::Output::Decided { slot, value, callers } => {
+                    self.apply(slot, value, callers, fx)
                 }
-                Happened::Readable { caller, query } => self.ask(now, caller, query, fx),
-                Happened::NeedSnapshot { from, upto } => self.need_snapshot(from, upto, fx),
-                Happened::Nothing => {}
+                paxos::Output::Readable { caller, query } => self.ask(now, caller, query, fx),
+                paxos::Output::NeedSnapshot { from, upto } => self.need_snapshot(from, upto, fx),
+                paxos::Output::Role { .. } | paxos::Output::Ignored(_) => {}
             }
         }
     }
 
-    fn wish(&mut self, now: Time, caller: Caller, wish: Wish, fx: &mut Effects<Self>) {
-        let request = A::wish(wish);
+    fn wish(&mut self, now: Time, caller: Caller, wish: paxos::Request, fx: &mut Effects<Self>) {
+        let request = wish.into();
         self.inner(now, Event::Request { caller, request }, fx);
     }
 
@@ -184,8 +185,7 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
     fn apply(
         &mut self,
         index: Index,
-        batch: &Bytes,
-        commands: Vec<Bytes>,
+        value: Value,
         callers: Vec<Option<Caller>>,
         fx: &mut Effects<Self>,
     ) {
@@ -195,7 +195,12 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
             self.applied
         );
         self.applied = Index(index.0 + 1);
-        self.chain = fingerprint(self.chain, batch);
+        let batch = match value {
+            Value::Noop => Bytes::new(),
+            Value::Data(batch) => batch,
+        };
+        let commands = paxos::batch::unpack(&batch).unwrap_or_default();
+        self.chain = fingerprint(self.chain, &batch);
         self.commands += commands.len() as u64;
         let mut callers = callers.into_iter();
         for command in commands {
@@ -214,49 +219,42 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
         self.applied_bytes(batch.len() as u64, fx);
     }
 
-    /// A client's request: into the agreement if this node leads, else to whoever does. A peer's
-    /// is not handed on again: it would not know whom it asked.
-    fn submit(&mut self, now: Time, caller: Caller, command: Submit, fx: &mut Effects<Self>) {
-        let elsewhere = self.agreement.leader().filter(|leader| *leader != self.config.me);
-        match elsewhere {
+    /// Handles a command or query. A follower forwards it to the leader, unless it comes from a
+    /// peer and so was forwarded already.
+    fn submit(&mut self, now: Time, caller: Caller, ask: Ask, fx: &mut Effects<Self>) {
+        if ask.changes
+            && let Some(response) = self.machine.cached_response(&ask.bytes)
+        {
+            return fx.answer_free(caller, Done::here(response.to_bytes()));
+        }
+        if !ask.changes && planted::is("deposed-leader-reads") {
+            return self.show(caller, &ask.bytes, fx);
+        }
+        let wish = if ask.changes { paxos::Request::Propose } else { paxos::Request::Ask };
+        let admitted = match self.agreement.leader() {
+            Some(leader) if leader == self.config.me => match ask.changes {
+                true => self.usher.comes(&self.machine, caller, ask.bytes),
+                false => self.usher.asks(&self.machine, caller, ask.bytes),
+            },
             Some(leader) if caller.peer().is_none() => {
-                let bytes = command.0.len();
-                self.forward(caller, true, bytes, fx, |fx| fx.send_free(leader, command));
+                return self.forward(leader, caller, ask, fx);
             }
-            _ => self.propose(now, caller, command.0, fx),
+            _ => Some((caller, ask.bytes)),
+        };
+        if let Some((caller, bytes)) = admitted {
+            self.wish(now, caller, wish(bytes), fx);
         }
     }
 
-    fn query(&mut self, now: Time, caller: Caller, query: Query, fx: &mut Effects<Self>) {
-        if planted::is("deposed-leader-reads") {
-            return self.show(caller, &query.0, fx);
-        }
-        let elsewhere = self.agreement.leader().filter(|leader| *leader != self.config.me);
-        match elsewhere {
-            Some(leader) if caller.peer().is_none() => {
-                let bytes = query.0.len();
-                self.forward(caller, false, bytes, fx, |fx| fx.send_free(leader, query));
-            }
-            _ => self.inquire(now, caller, query.0, fx),
-        }
-    }
-
-    fn forward(
-        &mut self,
-        caller: Caller,
-        changes: bool,
-        bytes: usize,
-        fx: &mut Effects<Self>,
-        send: impl FnOnce(&mut Effects<Self>) -> CallId,
-    ) {
+    fn forward(&mut self, leader: NodeId, caller: Caller, ask: Ask, fx: &mut Effects<Self>) {
+        let (changes, bytes) = (ask.changes, ask.bytes.len());
         let full = self.forwarded.len() >= MAX_FORWARDED
             || self.forwarded_bytes + bytes > MAX_FORWARDED_BYTES;
         if full {
             return fx.answer_free(caller, Refused::Busy);
         }
-        let call = send(fx);
         self.forwarded_bytes += bytes;
-        self.forwarded.insert(call, Forwarded { caller, changes, bytes });
+        self.forwarded.insert(fx.send_free(leader, ask), Forwarded { caller, changes, bytes });
     }
 
     fn back(&mut self, call: CallId) -> Option<Forwarded> {
@@ -274,8 +272,7 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
     ) {
         match request {
             Request::Engine(request) => self.inner(now, Event::Request { caller, request }, fx),
-            Request::Submit(submit) => self.submit(now, caller, submit, fx),
-            Request::Query(query) => self.query(now, caller, query, fx),
+            Request::Ask(ask) => self.submit(now, caller, ask, fx),
             Request::Chunk(chunk) => self.load(caller, chunk, fx),
             Request::Loaded { ticket, piece } => self.loaded(ticket, piece, fx),
             Request::Saved { upto, written } => self.saved(now, caller, upto, written, fx),

@@ -12,20 +12,21 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
+use bytes::Bytes;
 use net::{Bounds, Counters, Mount, Server};
 use protocol::NodeId;
 
 use crate::{
     agreement::Refused,
     engine::Engine,
-    message::{Query, ReplicaStatus, Reply, Request, Submit},
+    message::{ReplicaStatus, Reply, Request},
     server::{Answered, Asked, Call, Door, Doors},
     storage::Wal,
 };
 
 pub use crate::message::{LogStatus, NodeStatus};
 pub use connections::{Connections, FrontCall, FrontReply};
-pub use errand::{Errands, Lost};
+pub use errand::Errands;
 
 /// A machine whose replicas have a service for clients.
 pub trait Public: 'static {
@@ -37,14 +38,14 @@ pub trait Public: 'static {
     /// # Errors
     ///
     /// Why it is refused. Nothing is logged then.
-    fn admit(node: Option<NodeId>, submit: &Submit) -> Result<(), Refused>;
+    fn admit(node: Option<NodeId>, command: &Bytes) -> Result<(), Refused>;
 
     /// The same for a question.
     ///
     /// # Errors
     ///
     /// Why it is refused.
-    fn admit_query(node: Option<NodeId>, query: &Query) -> Result<(), Refused>;
+    fn admit_query(node: Option<NodeId>, query: &Bytes) -> Result<(), Refused>;
 }
 
 /// Serves the clients of a node's replicas.
@@ -80,8 +81,8 @@ impl Look {
         request: Request<Asked<E>>,
     ) -> Reply<Answered<E>> {
         let admitted = match &request {
-            Request::Submit(submit) => P::admit(node, submit),
-            Request::Query(query) => P::admit_query(node, query),
+            Request::Ask(ask) if ask.changes => P::admit(node, &ask.bytes),
+            Request::Ask(ask) => P::admit_query(node, &ask.bytes),
             Request::Engine(_) => Err(Refused::Malformed),
             _ => Ok(()),
         };
@@ -90,7 +91,7 @@ impl Look {
             return Reply::Refused(refused);
         }
         let Some(door) = door else { return Reply::Refused(Refused::NotLeading(None)) };
-        let changes = matches!(request, Request::Submit(_));
+        let changes = matches!(&request, Request::Ask(ask) if ask.changes);
         match door.request(None, request).await {
             Ok(Reply::Status(status)) => Reply::Status(Box::new(self.status(status.replica))),
             Ok(reply) => reply,

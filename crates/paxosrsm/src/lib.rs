@@ -21,7 +21,7 @@
 //! # The idea in one picture
 //!
 //! ```text
-//!   clerk ── Submit ──▶ replica that leads ── Propose ──▶ Agreement ══ quorum of logs
+//!   clerk ─── Ask ────▶ replica that leads ── Propose ──▶ Agreement ══ quorum of logs
 //!     ▲                    ▲    (others hand on)              │
 //!     │                    │                                  │ Decided, in order
 //!     │                  query                                ▼
@@ -95,6 +95,7 @@ pub use agreement::{Agreement, Index, Refused};
 pub use clerk::Clerk;
 pub use core::{Config, Replica, Restored};
 pub use machine::{Coded, Image, StateMachine};
+pub use message::Ask;
 pub use sessions::{ClientId, RequestNo, Sessions};
 pub use solo::Solo;
 pub use usher::{Turn, Usher};

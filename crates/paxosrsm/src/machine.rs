@@ -26,6 +26,17 @@ pub trait Coded: Sized {
     }
 }
 
+/// Bytes that are encoded already.
+impl Coded for Bytes {
+    fn encode(&self, into: &mut Vec<u8>) {
+        into.extend_from_slice(self);
+    }
+
+    fn decode(bytes: &Bytes) -> Option<Self> {
+        Some(bytes.clone())
+    }
+}
+
 /// Adds the bytes that the codec makes of a value, however many. See [`coded!`](crate::coded).
 ///
 /// # Panics
@@ -76,6 +87,12 @@ pub trait StateMachine: Sized {
 
     /// Changes the machine. Total: a command that makes no sense has a response that says so.
     fn apply(&mut self, command: Self::Command) -> Self::Response;
+
+    /// The final response to this encoded command, if it was applied before. A replica returns it
+    /// without proposing the command again.
+    fn cached_response(&self, _command: &Bytes) -> Option<Self::Response> {
+        None
+    }
 
     /// Looks at it.
     fn query(&self, query: Self::Query) -> Self::Answer;

@@ -18,10 +18,8 @@ pub const CHUNK: usize = 512 << 10;
 pub enum Request<Q> {
     /// For the agreement below, from peers.
     Engine(Q),
-    /// Do this: a command of the machine, encoded. Safe to repeat as it is.
-    Submit(Submit),
-    /// Show this, as it is after everything acknowledged before: a query of the machine, encoded.
-    Query(Query),
+    /// A command or a query of a client, directly or forwarded by a follower.
+    Ask(Ask),
     /// A piece of a snapshot.
     Chunk(Chunk),
     /// A durable snapshot of at least this much, please.
@@ -55,18 +53,28 @@ pub enum Request<Q> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Never {}
 
-/// A command for the machine, encoded.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Submit(pub Bytes);
-impl Free for Submit {
+/// An encoded command or query. It has this form from the client to the leader's core.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ask {
+    /// Whether it is a command, which goes through the log.
+    pub changes: bool,
+    /// The command or query in the state machine's encoding.
+    pub bytes: Bytes,
+}
+impl Free for Ask {
     const WHY: &'static str = "it hands on what a client said";
 }
 
-/// A query for the machine, encoded.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Query(pub Bytes);
-impl Free for Query {
-    const WHY: &'static str = "it hands on what a client said";
+impl<Q> Request<Q> {
+    /// A request to apply this encoded command.
+    pub fn command(bytes: Bytes) -> Self {
+        Self::Ask(Ask { changes: true, bytes })
+    }
+
+    /// A request to answer this encoded query from a state with every acknowledged command.
+    pub fn query(bytes: Bytes) -> Self {
+        Self::Ask(Ask { changes: false, bytes })
+    }
 }
 
 /// A piece of a snapshot is wanted.
@@ -118,9 +126,6 @@ impl Done {
 }
 impl Free for Done {
     const WHY: &'static str = "it rests on decisions, and those on a quorum of durable votes";
-}
-impl Free for Refused {
-    const WHY: &'static str = "nothing was done, or nothing is claimed";
 }
 
 /// A piece of a snapshot.
@@ -251,8 +256,7 @@ macro_rules! worded {
     };
 }
 worded!(
-    Request::Submit(Submit),
-    Request::Query(Query),
+    Request::Ask(Ask),
     Request::Chunk(Chunk),
     Reply::Done(Done),
     Reply::Refused(Refused),

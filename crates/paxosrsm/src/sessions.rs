@@ -9,14 +9,12 @@
 //! unawares. The table travels in the snapshot: a replica restored without it would run old
 //! requests a second time.
 
-mod table;
-
 use bytes::Bytes;
+use hashlink::LruCache;
 use protocol::planted;
 use serde::{Deserialize, Serialize};
 
 use crate::machine::{Coded, Image, Reader, StateMachine, put_bytes};
-use table::Table;
 
 /// The most clients remembered.
 pub const MAX_SESSIONS: usize = 131_072;
@@ -66,8 +64,6 @@ pub enum Response<R> {
     Expired,
     /// A later request of this client was done already; the answer to this one is gone.
     Stale,
-    /// The bytes were no command. Nothing happened.
-    Malformed,
 }
 
 const REGISTER: u8 = 0;
@@ -119,7 +115,6 @@ impl<R: Coded> Coded for Response<R> {
             }
             Self::Expired => into.push(2),
             Self::Stale => into.push(3),
-            Self::Malformed => into.push(4),
         }
     }
 
@@ -133,9 +128,21 @@ impl<R: Coded> Coded for Response<R> {
             1 => Some(Self::Done(R::decode(&reader.rest())?)),
             2 => reader.end(Self::Expired),
             3 => reader.end(Self::Stale),
-            4 => reader.end(Self::Malformed),
             _ => None,
         }
+    }
+}
+
+/// The last request of a client that was applied (0 before the first), and its response.
+#[derive(Debug)]
+struct Session<R> {
+    request: RequestNo,
+    response: Option<R>,
+}
+
+impl<R> Session<R> {
+    fn is_repeat(&self, request: RequestNo) -> bool {
+        request == self.request && !planted::is("runs-duplicates")
     }
 }
 
@@ -143,10 +150,10 @@ impl<R: Coded> Coded for Response<R> {
 #[derive(Debug)]
 pub struct Sessions<M: StateMachine> {
     machine: M,
-    sessions: Table<M::Response>,
+    /// Ordered by last use, which the log alone decides; the hashes have no influence on it.
+    sessions: LruCache<ClientId, Session<M::Response>>,
     /// The next name to give.
     next: u64,
-    limit: usize,
 }
 
 impl<M: StateMachine> Sessions<M> {
@@ -159,7 +166,7 @@ impl<M: StateMachine> Sessions<M> {
     /// `machine` in a new coat that remembers `limit` clients, one at least.
     #[must_use]
     pub fn with_limit(machine: M, limit: usize) -> Self {
-        Self { machine, sessions: Table::default(), next: 1, limit: limit.max(1) }
+        Self { machine, sessions: LruCache::new(limit.max(1)), next: 1 }
     }
 
     /// The machine inside.
@@ -181,12 +188,9 @@ impl<M: StateMachine> Sessions<M> {
     }
 
     fn register(&mut self) -> ClientId {
-        if self.sessions.len() >= self.limit {
-            self.sessions.forget_oldest();
-        }
         let client = ClientId(self.next);
         self.next += 1;
-        assert!(self.sessions.add(client, RequestNo(0), None), "{client:?} was given twice");
+        self.sessions.insert(client, Session { request: RequestNo(0), response: None });
         client
     }
 
@@ -196,8 +200,8 @@ impl<M: StateMachine> Sessions<M> {
         request: RequestNo,
         command: M::Command,
     ) -> Response<M::Response> {
-        let Some(session) = self.sessions.touch(client) else { return Response::Expired };
-        if request == session.request && !planted::is("runs-duplicates") {
+        let Some(session) = self.sessions.get_mut(&client) else { return Response::Expired };
+        if session.is_repeat(request) {
             return session.response.clone().map_or(Response::Stale, Response::Done);
         }
         if request < session.request {
@@ -225,6 +229,15 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         }
     }
 
+    fn cached_response(&self, command: &Bytes) -> Option<Self::Response> {
+        let Command::Do { client, request, .. } = Command::<Bytes>::decode(command)? else {
+            return None;
+        };
+        // `peek` leaves the order of eviction alone: the other replicas do not see this request.
+        let session = self.sessions.peek(&client).filter(|session| session.is_repeat(request))?;
+        session.response.clone().map(Response::Done)
+    }
+
     fn query(&self, query: Self::Query) -> Self::Answer {
         self.machine.query(query)
     }
@@ -235,14 +248,14 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
 
     fn freeze(&self) -> Image {
         let mut table = Vec::new();
-        for number in [self.next, self.limit as u64] {
+        for number in [self.next, self.sessions.capacity() as u64] {
             table.extend_from_slice(&number.to_le_bytes());
         }
         let sessions =
             if planted::is("snapshot-forgets-sessions") { 0 } else { self.sessions.len() };
         table.extend_from_slice(&(sessions as u64).to_le_bytes());
         let mut response = Vec::new();
-        for (client, session) in self.sessions.by_use().take(sessions) {
+        for (client, session) in self.sessions.iter().take(sessions) {
             for number in [client.0, session.request.0] {
                 table.extend_from_slice(&number.to_le_bytes());
             }
@@ -267,7 +280,7 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         if count > limit as u64 || next > LAST_NAME {
             return None;
         }
-        let mut sessions = Table::default();
+        let mut sessions = LruCache::new(limit);
         for _ in 0..count {
             let client = ClientId(reader.u64()?);
             let request = RequestNo(reader.u64()?);
@@ -278,11 +291,11 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
                 _ => Some(M::Response::decode(&kept)?),
             };
             let given = (1..next).contains(&client.0);
-            if !given || !sessions.add(client, request, response) {
+            if !given || sessions.insert(client, Session { request, response }).is_some() {
                 return None; // A name that was never given, or given twice.
             }
         }
         let machine = M::restore(&reader.rest())?;
-        Some(Self { machine, sessions, next, limit })
+        Some(Self { machine, sessions, next })
     }
 }

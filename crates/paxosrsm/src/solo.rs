@@ -3,11 +3,14 @@
 //! A command is saved, and a note to oneself is held by the desk until it is durable; when the
 //! note comes back the command is decided. That is the whole protocol.
 
+use std::collections::VecDeque;
+
 use bytes::Bytes;
-use protocol::{Caller, Core, Effects, Event, Free, Lsn, NodeId, Time};
+use paxos::{Output, Paxos, Reply, Request, Told, Value, batch};
+use protocol::{Caller, Core, Effects, Event, Lsn, NodeId, Time};
 use serde::{Deserialize, Serialize};
 
-use crate::agreement::{Agreement, Happened, Index, Refused, Status, Wish};
+use crate::agreement::{Agreement, Index, Refused, Status};
 
 /// The largest command, in bytes: the same as in a group of many, so that one can stand in for the
 /// other.
@@ -18,12 +21,12 @@ pub const MAX_COMMAND: usize = paxos::config::MAX_VALUE;
 pub struct Solo {
     me: NodeId,
     /// Saved, in order, not yet handed out; the first stands at `handed`.
-    waiting: std::collections::VecDeque<(Bytes, Option<Caller>)>,
+    waiting: VecDeque<(Bytes, Option<Caller>)>,
     handed: Index,
     next: Index,
     floor: Index,
     /// The record of each command from the floor on.
-    records: std::collections::VecDeque<(Index, Lsn)>,
+    records: VecDeque<(Index, Lsn)>,
     born: bool,
 }
 
@@ -31,21 +34,15 @@ pub struct Solo {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Ask {
     /// By a replica.
-    Wish(Wish),
+    Local(Request),
     /// By itself, held until everything saved before is durable: hand out up to here.
     Durable(Index),
 }
 
-/// What it answers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Noted {
-    /// All is well.
-    Well,
-    /// The command is beyond the limit, which is that of a group of many: [`MAX_COMMAND`].
-    TooLarge,
-}
-impl Free for Noted {
-    const WHY: &'static str = "it says nothing, or that nothing was done";
+impl From<Request> for Ask {
+    fn from(request: Request) -> Self {
+        Self::Local(request)
+    }
 }
 
 /// What it remembers.
@@ -55,18 +52,6 @@ pub enum Line {
     Command(Index, Bytes),
     /// Everything below is in a snapshot.
     Floor(Index),
-}
-
-/// What it announces.
-#[derive(Debug)]
-pub enum Says {
-    /// This command is next.
-    Decided(Index, Bytes, Option<Caller>),
-    /// This query may be answered.
-    Readable(Caller, Bytes),
-}
-impl Free for Says {
-    const WHY: &'static str = "it is said when the note to oneself came back through the log";
 }
 
 impl Solo {
@@ -83,11 +68,11 @@ impl Solo {
     ) -> Result<Self, String> {
         let mut solo = Self {
             me,
-            waiting: std::collections::VecDeque::new(),
+            waiting: VecDeque::new(),
             handed: applied,
             next: applied,
             floor: Index(0),
-            records: std::collections::VecDeque::new(),
+            records: VecDeque::new(),
             born: false,
         };
         for (lsn, line) in lines {
@@ -125,12 +110,12 @@ impl Solo {
         }
     }
 
-    fn wish(&mut self, caller: Caller, wish: Wish, fx: &mut Effects<Self>) {
+    fn wish(&mut self, caller: Caller, wish: Request, fx: &mut Effects<Self>) {
         match wish {
-            Wish::Propose(command) if command.len() > MAX_COMMAND => {
-                fx.answer_free(caller, Noted::TooLarge);
+            Request::Propose(command) if command.len() > MAX_COMMAND => {
+                fx.answer_free(caller, Told::Refused(Refused::TooLarge));
             }
-            Wish::Propose(command) => {
+            Request::Propose(command) => {
                 let lsn = fx.save(Line::Command(self.next, command.clone()));
                 self.records.push_back((self.next, lsn));
                 self.next.0 += 1;
@@ -138,20 +123,22 @@ impl Solo {
                 fx.send(self.me, Ask::Durable(self.next));
             }
             // Everything acknowledged was handed out before it was acknowledged.
-            Wish::Ask(query) => fx.output_free(Says::Readable(caller, query)),
-            Wish::Compact(upto) | Wish::Install(upto) => {
+            Request::Ask(query) => fx.output_free(Output::Readable { caller, query }),
+            Request::Compact(upto) | Request::Install(upto) => {
                 self.release(upto.min(self.handed));
                 let lsn = fx.save(Line::Floor(self.floor));
                 fx.forget(self.records.front().map_or(lsn, |(_, first)| lsn.min(*first)));
-                fx.answer_free(caller, Noted::Well);
+                fx.answer_free(caller, Told::Noted);
             }
+            _ => fx.answer_free(caller, Told::Refused(Refused::Malformed)),
         }
     }
 
     fn hand_out(&mut self, upto: Index, fx: &mut Effects<Self>) {
         while self.handed < upto {
             let Some((command, caller)) = self.waiting.pop_front() else { return };
-            fx.output_free(Says::Decided(self.handed, command, caller));
+            let value = Value::Data(batch::pack([command].iter()));
+            fx.output_free(Output::Decided { slot: self.handed, value, callers: vec![caller] });
             self.handed.0 += 1;
         }
     }
@@ -159,16 +146,16 @@ impl Solo {
 
 impl Core for Solo {
     type Request = Ask;
-    type Reply = Noted;
+    type Reply = Reply;
     type Record = Line;
-    type Output = Says;
+    type Output = Output;
 
     fn step(&mut self, _now: Time, event: Event<Self>, fx: &mut Effects<Self>) {
         match event {
-            Event::Request { caller, request: Ask::Wish(wish) } => self.wish(caller, wish, fx),
+            Event::Request { caller, request: Ask::Local(wish) } => self.wish(caller, wish, fx),
             Event::Request { caller, request: Ask::Durable(upto) } => {
                 self.hand_out(upto, fx);
-                fx.answer_free(caller, Noted::Well);
+                fx.answer_free(caller, Told::Noted);
             }
             Event::Wake => {
                 if !self.born {
@@ -186,24 +173,8 @@ impl Core for Solo {
 }
 
 impl Agreement for Solo {
-    fn wish(wish: Wish) -> Ask {
-        Ask::Wish(wish)
-    }
-
-    fn happened(output: Says) -> Happened {
-        match output {
-            Says::Decided(index, command, caller) => Happened::Decided {
-                index,
-                batch: command.clone(),
-                commands: vec![command],
-                callers: vec![caller],
-            },
-            Says::Readable(caller, query) => Happened::Readable { caller, query },
-        }
-    }
-
-    fn refused(reply: &Noted) -> Option<Refused> {
-        (*reply == Noted::TooLarge).then_some(Refused::TooLarge)
+    fn refused(reply: &Reply) -> Option<Refused> {
+        Paxos::refused(reply)
     }
 
     fn leader(&self) -> Option<NodeId> {
@@ -214,7 +185,8 @@ impl Agreement for Solo {
         Status {
             role: "alone".to_owned(),
             leader: Some(self.me),
-            chosen: self.handed,
+            me: self.me,
+            settled: self.handed,
             floor: self.floor,
             ..Status::default()
         }

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use viewservice::{SERVICE_NODE, Server, View, ViewNum};
 
 use crate::{
-    change::{Change, Done, MAX_KEY, MAX_VALUE},
+    change::{Change, Done, MAX_KEY},
     clerk::{Ask, Clerk, GLANCE, Heard, Next, Try},
     message::{Answer, Digest, NodeStatus, Refused, Reply, Request},
     server::{Book, SERVICE},
@@ -146,22 +146,8 @@ impl Connections {
     }
 }
 
-/// Why a client could not say *done*.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Error {
-    /// It may have happened. Asking the same client again would be a new request.
-    #[error("it may or may not have happened: no answer came in time")]
-    Unknown,
-    /// It certainly did not happen: nobody could be reached, or nobody was primary, in time.
-    #[error("it did not happen: no primary could be reached in time{0}")]
-    Unreachable(String),
-    /// It certainly did not happen: a key or a value is too large.
-    #[error(
-        "it did not happen: a key may have {MAX_KEY} bytes and a value {MAX_VALUE}, after an append \
-         too"
-    )]
-    TooLarge,
-}
+/// Why an operation failed, and whether it may have been applied.
+pub type Error = net::ClientError;
 
 /// One client of a store, with one request under way at a time.
 pub struct Client {

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvpaxos::{Expect, MAX_KEY, MAX_VALUE, Version};
+use kvpaxos::{Expect, Version};
 use net::{Addr, Network};
 use paxosrsm::{ClientId, clerk, front};
 use protocol::{Gid, NodeId};
@@ -21,7 +21,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::{
     Body, Clerk, Cond, Failure, Group, Op, Out, Seen,
     clerk::{Done, Job, Step, Try, Why},
-    noun::MAX_OPERATIONS,
     server::addrs,
     session::Told,
 };
@@ -32,34 +31,16 @@ const ASKING: Duration = Duration::from_secs(1);
 /// How long to wait before the shardmaster is asked once more.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Why a client could not say *done*.
+/// Why an operation failed, and whether it may have been applied.
+pub type Error = net::ClientError<Spread>;
+
+/// The keys of an operation belong to several groups.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Error {
-    /// It may have happened. Asking again would be a new request.
-    #[error("it may or may not have happened: no answer came in time")]
-    Unknown,
-    /// It certainly did not happen: nobody who serves it could be reached in time.
-    #[error("it did not happen: nobody who serves it could be reached in time{0}")]
-    Unreachable(String),
-    /// It certainly did not happen: a key, a value or the whole is too large.
-    #[error(
-        "it did not happen: a key may have {MAX_KEY} bytes and a value {MAX_VALUE}, after an append \
-         too; one call may have {MAX_OPERATIONS} keys and about as many bytes as one value"
-    )]
-    TooLarge,
-    /// The values that were asked for are too much for one answer.
-    #[error("the values are too much for one answer: ask for fewer keys at a time")]
-    TooMuch,
-    /// It certainly did not happen: its keys are with several groups.
-    #[error(
-        "it did not happen: these keys are in several groups; what belongs together has the same tag, \
-         as in {{7}}/name and {{7}}/age"
-    )]
-    Spread,
-    /// It certainly did not happen: the servers did not understand it.
-    #[error("it did not happen: the servers did not understand it; are they of another version?")]
-    Malformed,
-}
+#[error(
+    "it did not happen: these keys are in several groups; what belongs together has the same tag, \
+     as in {{7}}/name and {{7}}/age"
+)]
+pub struct Spread;
 
 /// Connections to a sharded store, shared by as many clients as wanted.
 #[derive(Clone)]
@@ -274,7 +255,8 @@ impl Client {
     /// If the shardmaster cannot be reached.
     pub async fn newest_map(&self) -> Result<ShardMap, Error> {
         let map = self.shared.master.lock().await.map(None).await;
-        let map = map.map_err(|error| Error::Unreachable(format!(": {error}")))?;
+        let map =
+            map.map_err(|error| Error::Unreachable(format!(": asking the shardmaster: {error}")))?;
         self.shared.clerk().learn(map.clone());
         Ok(map)
     }
@@ -325,7 +307,7 @@ impl Client {
                 Step::Unknown => return Err(Error::Unknown),
                 Step::Refused(why) => {
                     return Err(match why {
-                        Why::Spread => Error::Spread,
+                        Why::Spread => Error::Refused(Spread),
                         Why::TooLarge => Error::TooLarge,
                         Why::TooMuch => Error::TooMuch,
                         Why::Malformed => Error::Malformed,
@@ -345,8 +327,7 @@ impl Client {
             clerk.map().map(|map| self.shared.connections.group(gid, map))
         };
         let Some(group) = group else { return (clerk::Heard::Unreachable, None) };
-        let attempt = clerk::Try { to, after: Duration::ZERO, bytes, changes };
-        let tried = timeout_at(deadline, group.attempt(attempt)).await;
+        let tried = timeout_at(deadline, group.attempt(to, paxosrsm::Ask { changes, bytes })).await;
         tried.unwrap_or((clerk::Heard::Silence, None))
     }
 
@@ -363,7 +344,7 @@ impl Client {
                 self.shared.clerk().learn(map);
                 Ok(())
             }
-            Ok(Err(error)) => Err(format!(": {error}")),
+            Ok(Err(error)) => Err(format!(": asking the shardmaster: {error}")),
             Err(_) => Ok(()),
         }
     }
@@ -382,7 +363,7 @@ impl Client {
                 *self.shared.renewed() = Instant::now();
                 Ok(())
             }
-            Ok(Err(error)) => Err(format!(": {error}")),
+            Ok(Err(error)) => Err(format!(": asking the shardmaster: {error}")),
             Err(_) => Ok(()),
         }
     }

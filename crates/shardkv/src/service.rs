@@ -1,10 +1,7 @@
 //! The wire contract with clients and other groups: that of every replicated machine, for a group.
 
-use paxosrsm::{
-    Coded, Refused,
-    front::Public,
-    message::{Query, Submit},
-};
+use bytes::Bytes;
+use paxosrsm::{Coded, Refused, front::Public};
 use protocol::NodeId;
 
 use crate::{Command, Group, Question, noun::MAX_OPERATIONS};
@@ -14,8 +11,8 @@ use crate::{Command, Group, Question, noun::MAX_OPERATIONS};
 impl Public for Group {
     const SERVICE: &'static str = "shards";
 
-    fn admit(node: Option<NodeId>, submit: &Submit) -> Result<(), Refused> {
-        let command = Command::decode(&submit.0).ok_or(Refused::Malformed)?;
+    fn admit(node: Option<NodeId>, bytes: &Bytes) -> Result<(), Refused> {
+        let command = Command::decode(bytes).ok_or(Refused::Malformed)?;
         let theirs = match &command {
             Command::Exec { .. }
             | Command::Prepare { .. }
@@ -32,8 +29,8 @@ impl Public for Group {
         }
     }
 
-    fn admit_query(node: Option<NodeId>, query: &Query) -> Result<(), Refused> {
-        match Question::decode(&query.0).ok_or(Refused::Malformed)? {
+    fn admit_query(node: Option<NodeId>, query: &Bytes) -> Result<(), Refused> {
+        match Question::decode(query).ok_or(Refused::Malformed)? {
             Question::Read(keys) if keys.len() > MAX_OPERATIONS => Err(Refused::TooLarge),
             Question::Image { .. } | Question::Leftovers if node.is_none() => {
                 Err(Refused::Malformed)

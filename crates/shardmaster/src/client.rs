@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use paxosrsm::{
-    ClientId, Coded, Refused,
-    front::{self, Errands, Lost},
+    ClientId, Coded,
+    front::{self, Errands},
 };
 
 use crate::{
@@ -18,43 +18,15 @@ pub type Connections = front::Connections<crate::Master>;
 /// How often somebody who waits looks whether it has come.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// Why a client could not say *done*.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Error {
-    /// It may have happened.
-    #[error("it may or may not have happened: no answer came in time")]
-    Unknown,
-    /// It certainly did not happen: nobody could be reached, or nobody led, in time.
-    #[error("it did not happen: no shardmaster that leads could be reached in time{0}")]
-    Unreachable(String),
-    /// It certainly did not happen, and why.
-    #[error(transparent)]
-    Refused(#[from] Refusal),
-    /// That configuration was forgotten; this is the oldest there is.
-    #[error("that configuration was forgotten: {0} is the oldest there is")]
-    Gone(ConfigNum),
-    /// It certainly did not happen: the servers did not understand it.
-    #[error("it did not happen: the servers did not understand it; are they of another version?")]
-    Malformed,
-}
-
-impl From<Lost> for Error {
-    fn from(lost: Lost) -> Self {
-        match lost {
-            Lost::Unknown => Self::Unknown,
-            Lost::Unreachable(why) => Self::Unreachable(why),
-            Lost::Refused(Refused::TooLarge) => Refusal::TooMany.into(),
-            Lost::Refused(_) => Self::Malformed,
-        }
-    }
-}
+/// Why an operation failed, and whether it may have been applied.
+pub type Error = net::ClientError<Refusal>;
 
 /// What came next, as far as the shardmaster knows: a configuration, an edition of the roster.
 pub type News = (Option<ShardMap>, Option<Expired>);
 
 /// One client of a shardmaster, with one request under way at a time.
 pub struct Client {
-    errands: Errands<crate::Master>,
+    errands: Errands,
     /// How long something is tried for before it is given up.
     pub budget: Duration,
 }
@@ -78,7 +50,8 @@ impl Client {
         only: Option<ConfigNum>,
     ) -> Result<ConfigNum, Error> {
         let command = Command::Change { change, only }.to_bytes();
-        let response = self.errands.submit(command, self.budget).await?;
+        let response =
+            self.errands.submit(command, self.budget).await.map_err(net::ClientError::widen)?;
         match Response::decode(&response) {
             Some(Response::Changed(num)) => Ok(num),
             Some(Response::Refused(refusal)) => Err(refusal.into()),
@@ -143,7 +116,7 @@ impl Client {
     pub async fn map(&mut self, num: Option<ConfigNum>) -> Result<ShardMap, Error> {
         match self.ask(&Question::Map(num)).await? {
             Answer::Map(map) => Ok(map),
-            Answer::Gone(oldest) => Err(Error::Gone(oldest)),
+            Answer::Gone(oldest) => Err(Refusal::Gone(oldest).into()),
             _ => Err(Error::Malformed),
         }
     }
@@ -230,12 +203,20 @@ impl Client {
 
     /// Commands that may be carried out twice.
     async fn say(&mut self, command: &Command) -> Result<Response, Error> {
-        let (response, _) = self.errands.bare(command.to_bytes(), self.budget).await?;
+        let response = self
+            .errands
+            .bare(command.to_bytes(), self.budget)
+            .await
+            .map_err(net::ClientError::widen)?;
         Response::decode(&response).ok_or(Error::Malformed)
     }
 
     async fn ask(&mut self, question: &Question) -> Result<Answer, Error> {
-        let answer = self.errands.query(question.to_bytes(), self.budget).await?;
+        let answer = self
+            .errands
+            .query(question.to_bytes(), self.budget)
+            .await
+            .map_err(net::ClientError::widen)?;
         Answer::decode(&answer).ok_or(Error::Malformed)
     }
 }

@@ -119,6 +119,9 @@ pub enum Refusal {
         "{0} has left, and is still needed where it was: let it join with the same nodes, or wait"
     )]
     Elsewhere(Gid),
+    /// The requested configuration was discarded; this is the oldest one that is kept.
+    #[error("that configuration was forgotten: {0} is the oldest there is")]
+    Gone(ConfigNum),
 }
 
 /// Why work is left where it is. See [`load`](crate::load).

@@ -8,7 +8,7 @@ use paxosrsm::{
     core::Config,
     engine::{Engine, Neighbours},
     front,
-    message::{Reply, Request, Submit},
+    message::{Reply, Request},
     server::{Door, OpenError},
     sessions,
     storage::Storage,
@@ -52,7 +52,7 @@ async fn tick<E: Engine>(me: NodeId, door: Door<E>) {
         let Ok(Reply::Status(status)) = door.request(None, Request::Inspect).await else { return };
         if status.replica.agreement.leader == Some(me) {
             // If it comes to nothing, the next one will do.
-            let _ = door.request(None, Request::Submit(Submit(tick.clone()))).await;
+            let _ = door.request(None, Request::command(tick.clone())).await;
         }
     }
 }

@@ -1,11 +1,7 @@
 //! The wire contract with clients and groups: that of every replicated machine, for a shardmaster.
 
-use paxosrsm::{
-    Coded, Refused,
-    front::Public,
-    message::{Query, Submit},
-    sessions,
-};
+use bytes::Bytes;
+use paxosrsm::{Coded, Refused, front::Public, sessions};
 use protocol::NodeId;
 
 use crate::{Command, Master, Question};
@@ -16,11 +12,11 @@ pub const MAX_COMMAND: usize = 256 << 10;
 impl Public for Master {
     const SERVICE: &'static str = "master";
 
-    fn admit(_: Option<NodeId>, submit: &Submit) -> Result<(), Refused> {
-        if submit.0.len() > MAX_COMMAND {
+    fn admit(_: Option<NodeId>, bytes: &Bytes) -> Result<(), Refused> {
+        if bytes.len() > MAX_COMMAND {
             return Err(Refused::TooLarge);
         }
-        let command = match sessions::Command::<Command>::decode(&submit.0) {
+        let command = match sessions::Command::<Command>::decode(bytes) {
             Some(sessions::Command::Register) => return Ok(()),
             Some(sessions::Command::Do { command, .. }) => command,
             // What may happen twice: a name that is not used costs nothing, the rest says how
@@ -32,7 +28,7 @@ impl Public for Master {
         if command == Command::Tick { Err(Refused::Malformed) } else { Ok(()) }
     }
 
-    fn admit_query(_: Option<NodeId>, query: &Query) -> Result<(), Refused> {
-        Question::decode(&query.0).map(|_| ()).ok_or(Refused::Malformed)
+    fn admit_query(_: Option<NodeId>, query: &Bytes) -> Result<(), Refused> {
+        Question::decode(query).map(|_| ()).ok_or(Refused::Malformed)
     }
 }

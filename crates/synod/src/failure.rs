@@ -2,6 +2,9 @@
 
 use std::{fmt, path::Path};
 
+use kvpaxos::{MAX_KEY, MAX_KEYS_PER_CALL, MAX_VALUE};
+use net::ClientError;
+
 use crate::print::{self, Mood};
 
 /// The exit code of the program.
@@ -115,28 +118,40 @@ fn cannot_listen(addr: &str, why: &std::io::Error) -> Failure {
     )
 }
 
-impl From<kvpaxos::Error> for Failure {
-    fn from(error: kvpaxos::Error) -> Self {
-        let exit = match &error {
-            kvpaxos::Error::Unknown => Exit::Unknown,
-            kvpaxos::Error::Unreachable(_) => Exit::Environment,
-            kvpaxos::Error::TooLarge | kvpaxos::Error::TooMuch | kvpaxos::Error::Malformed => {
-                Exit::Refused
-            }
-        };
-        Self::new(exit, error)
+/// The failure for a client's error. `is_not_found` picks the refusals that mean a missing object.
+fn of_client<R: std::error::Error>(
+    error: &ClientError<R>,
+    is_not_found: fn(&R) -> bool,
+) -> Failure {
+    let exit = match error {
+        ClientError::Unknown => Exit::Unknown,
+        ClientError::Unreachable(_) => Exit::Environment,
+        ClientError::Refused(refusal) if is_not_found(refusal) => Exit::NotFound,
+        _ => Exit::Refused,
+    };
+    Failure::new(exit, error)
+}
+
+/// The same for a key/value store, with its limits if one was exceeded.
+fn of_store<R: std::error::Error>(error: &ClientError<R>) -> Failure {
+    let mut failure = of_client(error, |_| false);
+    if matches!(error, ClientError::TooLarge) {
+        failure.why += &format!(
+            ": a key may have {MAX_KEY} bytes and a value {MAX_VALUE}, after an append too; one call may have {MAX_KEYS_PER_CALL} keys and about as many bytes as one value"
+        );
+    }
+    failure
+}
+
+impl From<ClientError> for Failure {
+    fn from(error: ClientError) -> Self {
+        of_store(&error)
     }
 }
 
 impl From<shardkv::Error> for Failure {
     fn from(error: shardkv::Error) -> Self {
-        use shardkv::Error as E;
-        let exit = match &error {
-            E::Unknown => Exit::Unknown,
-            E::Unreachable(_) => Exit::Environment,
-            E::TooLarge | E::TooMuch | E::Spread | E::Malformed => Exit::Refused,
-        };
-        Self::new(exit, error)
+        of_store(&error)
     }
 }
 
@@ -154,39 +169,15 @@ impl From<txn2pc::Error> for Failure {
 
 impl From<shardmaster::Error> for Failure {
     fn from(error: shardmaster::Error) -> Self {
-        use shardmaster::{Error as E, Refusal as R};
-        let exit = match &error {
-            E::Unknown => Exit::Unknown,
-            E::Unreachable(_) => Exit::Environment,
-            E::Refused(R::Absent(_) | R::NoShard(_)) | E::Gone(_) => Exit::NotFound,
-            E::Refused(_) | E::Malformed => Exit::Refused,
-        };
-        Self::new(exit, error)
-    }
-}
-
-impl From<pbservice::Error> for Failure {
-    fn from(error: pbservice::Error) -> Self {
-        let exit = match &error {
-            pbservice::Error::Unknown => Exit::Unknown,
-            pbservice::Error::Unreachable(_) => Exit::Environment,
-            pbservice::Error::TooLarge => Exit::Refused,
-        };
-        Self::new(exit, error)
+        use shardmaster::Refusal as R;
+        of_client(&error, |why| matches!(why, R::Absent(_) | R::NoShard(_) | R::Gone(_)))
     }
 }
 
 /// Of a session that nobody named: that it is no more only means that nothing was done.
 impl From<lockmgr::Error> for Failure {
     fn from(error: lockmgr::Error) -> Self {
-        use lockmgr::{Error as E, Refusal as R};
-        let exit = match &error {
-            E::Refused(R::NotHeld(_)) => Exit::NotFound,
-            E::Refused(_) => Exit::Refused,
-            E::Unknown => Exit::Unknown,
-            E::Unreachable(_) => Exit::Environment,
-        };
-        Self::new(exit, error)
+        of_client(&error, |why| matches!(why, lockmgr::Refusal::NotHeld(_)))
     }
 }
 

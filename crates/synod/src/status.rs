@@ -121,7 +121,7 @@ fn sentence(nodes: &[(NodeId, Asked)]) -> (String, bool) {
 
 /// How far a node is behind the furthest it has heard of.
 fn lag(status: &NodeStatus) -> u64 {
-    status.replica.agreement.chosen.0.saturating_sub(status.replica.applied.0)
+    status.replica.agreement.settled.0.saturating_sub(status.replica.applied.0)
 }
 
 fn batch(status: &NodeStatus) -> f64 {
@@ -143,8 +143,8 @@ pub(crate) fn row(node: NodeId, status: &Asked) -> Vec<String> {
     vec![
         node.0.to_string(),
         agreement.role.clone(),
-        agreement.ballot.clone(),
-        agreement.chosen.0.to_string(),
+        agreement.ballot.to_string(),
+        agreement.settled.0.to_string(),
         status.replica.applied.0.to_string(),
         agreement.floor.0.to_string(),
         lag(status).to_string(),
@@ -166,9 +166,9 @@ pub(crate) fn line(node: NodeId, status: &Asked) -> serde_json::Value {
                 .map(|(node, index)| json!({"node": node.0, "chosen": index.0.to_string()}))
                 .collect();
             json!({
-                "node": node.0, "up": true, "role": agreement.role, "ballot": agreement.ballot,
+                "node": node.0, "up": true, "role": agreement.role, "ballot": agreement.ballot.to_string(),
                 "leader": agreement.leader.map(|leader| leader.0),
-                "chosen": agreement.chosen.0.to_string(),
+                "chosen": agreement.settled.0.to_string(),
                 "applied": status.replica.applied.0.to_string(),
                 "floor": agreement.floor.0.to_string(), "lag": lag(status),
                 "snapshot": status.replica.snapshot.0.to_string(),

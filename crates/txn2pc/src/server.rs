@@ -53,7 +53,7 @@ pub(crate) async fn carry(store: &shardkv::Client, errand: Errand) -> (ErrandNo,
     }
     let heard = match store.bring(parcel).await {
         Ok(said) => Heard::Said(said),
-        Err(shardkv::Error::Spread) => Heard::Spread,
+        Err(shardkv::Error::Refused(shardkv::client::Spread)) => Heard::Spread,
         Err(shardkv::Error::TooLarge) => Heard::TooLarge,
         Err(_) => Heard::Nothing,
     };

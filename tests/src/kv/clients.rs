@@ -15,7 +15,7 @@ use kvpaxos::Question;
 use paxosrsm::{
     Clerk, Coded, Refused,
     clerk::{Heard, Next, Try},
-    message::{Query, Reply, Request, Submit},
+    message::{Reply, Request},
 };
 use protocol::{NodeId, Rng, Time};
 use sim::Io;
@@ -279,7 +279,7 @@ impl Clients {
         let it = &mut self.clients[client];
         it.attempt += 1;
         let attempt = it.attempt;
-        let Try { to, after, bytes, changes } = next;
+        let Try { to, after, ask: paxosrsm::Ask { bytes, changes } } = next;
         let silence = Call::Hears { client, attempt, heard: Heard::Silence };
         around.after(after + self.shape.client_patience, silence);
         if !around.io.rng.chance(self.shape.client_loss) {
@@ -312,8 +312,8 @@ impl Clients {
         self.next_ticket += 1;
         self.tickets.insert(self.next_ticket, (client, attempt));
         let request = match changes {
-            true => Request::Submit(Submit(bytes)),
-            false => Request::Query(Query(bytes)),
+            true => Request::command(bytes),
+            false => Request::query(bytes),
         };
         around.io.request(Duration::ZERO, to, self.next_ticket, request);
     }

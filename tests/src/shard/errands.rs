@@ -119,6 +119,9 @@ impl Errands {
     }
 }
 
-fn letter(from: Option<NodeId>, Try { to, bytes, changes, .. }: Try) -> Letter {
+fn letter(
+    from: Option<NodeId>,
+    Try { to, ask: paxosrsm::Ask { bytes, changes }, .. }: Try,
+) -> Letter {
     Letter { from, to, bytes, changes }
 }

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use paxosrsm::{
     clerk::Heard,
-    message::{Query, Reply, Request, Submit},
+    message::{Reply, Request},
 };
 use protocol::{NodeId, Time};
 use sim::{Fault, Io, Plan};
@@ -115,8 +115,8 @@ impl Post {
             return alarms.set(io, TRAVEL.1, Alarm::Back(number, Heard::Unreachable));
         }
         let request = match letter.changes {
-            true => Request::Submit(Submit(letter.bytes)),
-            false => Request::Query(Query(letter.bytes)),
+            true => Request::command(letter.bytes),
+            false => Request::query(letter.bytes),
         };
         io.request(Duration::ZERO, letter.to, number, request);
     }

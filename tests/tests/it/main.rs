@@ -18,8 +18,6 @@ mod kv_weather;
 
 mod bounds;
 
-mod kv_versions;
-
 mod durable;
 
 mod log_limits;

@@ -105,7 +105,7 @@ fn identity_is_the_number_and_not_the_contents() {
         let there = scene.held(leader, "counter");
         scene.demand(tokens(there.as_ref()) == 2, || format!("{there:?}"))?;
         let (replayed, _) = replay(&scene.world.subject).map_err(|what| scene.trouble(what))?;
-        scene.demand(replayed.from_memory == 2, || format!("{replayed:?}"))?;
+        scene.demand(replayed.from_memory == 0, || format!("{replayed:?}"))?;
         let kv = &scene.world.subject;
         let mut done = day::Done { events: scene.world.events - kv.pulses, ..day::Done::default() };
         done.acknowledged = 4;

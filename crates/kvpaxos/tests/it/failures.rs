@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvpaxos::{Command, Error, Expect, MAX_KEY, MAX_VALUE, Question, Store, Version};
+use kvpaxos::{Command, Error, Expect, MAX_KEY, MAX_VALUE, Question, Store};
 use net::{Bounds, CallError, Calls, Hello, Peers, PeersConfig};
 use paxosrsm::{
     ClientId, Coded, Refused, RequestNo,
     engine::MultiPaxos,
     front::{FrontCall, FrontReply, Public},
-    message::{Query, Reply, Request, Submit},
+    message::{Reply, Request},
     sessions,
 };
 use protocol::{Gid, NodeId};
@@ -31,7 +31,7 @@ async fn submit(
     to: NodeId,
     bytes: Bytes,
 ) -> Result<(), Refused> {
-    match peers.call(to, (Gid::NONE, Request::Submit(Submit(bytes)))).await {
+    match peers.call(to, (Gid::NONE, Request::command(bytes))).await {
         Ok(Reply::Done(_)) => Ok(()),
         Ok(Reply::Refused(refused)) => Err(refused),
         other => panic!("{other:?}"),
@@ -62,16 +62,13 @@ async fn what_is_beyond_a_limit_is_refused_before_it_is_logged() {
     // Each value within its limit, and together more than one command may be.
     let both = Command::Cas(b("k"), Expect::Value(sized(MAX_VALUE)), sized(MAX_VALUE));
     assert_eq!(submit(&peers, leader, request(both)).await, Err(Refused::TooLarge));
-    // Without a session only what is harmless the second time.
+    // Every command needs a session.
     let bare = sessions::Command::Bare(Command::Append(b("k"), b("x"))).to_bytes();
     assert_eq!(submit(&peers, leader, bare).await, Err(Refused::Malformed));
-    let large = Command::Cas(b("k"), Expect::Version(Version(1)), sized(MAX_VALUE + 1));
-    let bare = sessions::Command::Bare(large).to_bytes();
-    assert_eq!(submit(&peers, leader, bare).await, Err(Refused::TooLarge));
     // More than a frame never leaves.
-    let frame = (Gid::NONE, Request::Submit(Submit(sized(5 << 20))));
+    let frame = (Gid::NONE, Request::command(sized(5 << 20)));
     assert!(matches!(peers.call(leader, frame).await, Err(CallError::TooBig)));
-    let get = (Gid::NONE, Request::Query(Query(Question::Get(sized(MAX_KEY + 1)).to_bytes())));
+    let get = (Gid::NONE, Request::query(Question::Get(sized(MAX_KEY + 1)).to_bytes()));
     let refused = peers.call(leader, get).await;
     assert!(matches!(refused, Ok(Reply::Refused(Refused::TooLarge))), "{refused:?}");
     // Nothing was proposed, so nothing was logged anywhere.
@@ -101,7 +98,7 @@ async fn what_means_nothing_is_refused_and_the_connection_goes_on() {
     let longer = [&whole[..], b"x"].concat();
     assert_eq!(submit(&peers, leader, longer.into()).await, Err(Refused::Malformed));
     for nonsense in [&b""[..], b"\xFF", b"\x05\0\0\0abc"] {
-        let call = (Gid::NONE, Request::Query(Query(Bytes::copy_from_slice(nonsense))));
+        let call = (Gid::NONE, Request::query(Bytes::copy_from_slice(nonsense)));
         let refused = peers.call(leader, call).await;
         assert!(matches!(refused, Ok(Reply::Refused(Refused::Malformed))), "{refused:?}");
     }

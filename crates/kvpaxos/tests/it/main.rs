@@ -9,5 +9,3 @@ mod failures;
 mod stopping;
 
 mod suites;
-
-mod swap;

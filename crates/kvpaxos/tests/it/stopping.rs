@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kvpaxos::{Command, Error};
 use paxosrsm::{
     ClientId, Coded, RequestNo,
-    message::{Reply, Request, Submit},
+    message::{Reply, Request},
     sessions,
 };
 use protocol::NodeId;
@@ -23,8 +23,8 @@ fn tasks() -> usize {
     Handle::current().metrics().num_alive_tasks()
 }
 
-fn register() -> Submit {
-    Submit(sessions::Command::<Command>::Register.to_bytes())
+fn register() -> Bytes {
+    sessions::Command::<Command>::Register.to_bytes()
 }
 
 #[tokio::test]
@@ -40,7 +40,7 @@ async fn timing_shutdown_answers_everybody_who_waits() {
     let submits: Vec<_> = (0..100)
         .map(|_| {
             let door = door.clone();
-            tokio::spawn(async move { door.request(None, Request::Submit(register())).await })
+            tokio::spawn(async move { door.request(None, Request::command(register())).await })
         })
         .collect();
     let clients: Vec<_> = (0..20)
@@ -102,7 +102,7 @@ async fn timing_stopping_ends_everything() {
             let mut took = Vec::new();
             for _ in 0..21 {
                 let began = Instant::now();
-                assert!(door.request(None, Request::Submit(register())).await.is_err());
+                assert!(door.request(None, Request::command(register())).await.is_err());
                 took.push(began.elapsed());
             }
             took.sort_unstable();
@@ -125,13 +125,13 @@ async fn a_repeated_request_is_answered_from_memory_after_a_restart() {
     let request = |client| {
         let command = Command::Append(b("k"), b("b"));
         let (client, request) = (ClientId(client), RequestNo(2));
-        Submit(sessions::Command::Do { client, request, command }.to_bytes())
+        sessions::Command::Do { client, request, command }.to_bytes()
     };
     for _ in 0..3 {
         let leader = servers.leader().await;
         let door = servers.running[&leader].door.clone();
         // The first client of a new group has the name 1.
-        let reply = door.request(None, Request::Submit(request(1))).await.expect("it runs");
+        let reply = door.request(None, Request::command(request(1))).await.expect("it runs");
         assert!(matches!(reply, Reply::Done(_)), "{reply:?}");
         servers.stop_all().await;
         servers.start_all().await;

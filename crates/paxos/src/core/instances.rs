@@ -59,7 +59,7 @@ impl Paxos {
         fx: &mut Effects<Self>,
     ) {
         let told = match () {
-            () if self.config.mode != Mode::Explicit => Told::Refused(Refusal::WrongDoor),
+            () if self.config.mode != Mode::Explicit => Told::Refused(Refusal::Malformed),
             () if value.len() > MAX_VALUE || slot > Slot::LAST => Told::Refused(Refusal::TooLarge),
             () if slot < self.ledger.floor || self.ledger.chosen(slot).is_some() => Told::Started,
             () if self.instances.pending.contains_key(&slot) => Told::Started,
@@ -102,7 +102,7 @@ impl Paxos {
             self.merge_done(&[(me, slot.min(Slot::LAST).next())], fx);
             fx.answer_free(caller, Told::Noted);
         } else {
-            fx.answer_free(caller, Told::Refused(Refusal::WrongDoor));
+            fx.answer_free(caller, Told::Refused(Refusal::Malformed));
         }
     }
 

@@ -49,7 +49,7 @@ impl Paxos {
         let full = self.reads.waiting >= self.config.queue_commands
             || self.reads.waiting_bytes + bytes > self.config.queue_bytes;
         let refusal = match &self.role {
-            _ if self.config.mode != Mode::Append => Refusal::WrongDoor,
+            _ if self.config.mode != Mode::Append => Refusal::Malformed,
             Role::Leader(_) if full => Refusal::Busy,
             Role::Leader(leader) => {
                 // Everything acknowledged so far lies below: by this leadership below its

@@ -117,7 +117,7 @@ impl Paxos {
             return refuse(waiter, refusal, fx);
         };
         if self.config.mode != Mode::Append {
-            return refuse(waiter, Refusal::WrongDoor, fx);
+            return refuse(waiter, Refusal::Malformed, fx);
         }
         if command.len() > crate::config::MAX_VALUE {
             return refuse(waiter, Refusal::TooLarge, fx);

@@ -166,7 +166,7 @@ async fn instances_work(network: Arc<dyn Network>) {
     three.begin(1, 7, "another").await;
     assert_eq!(three.decided(7).await, "seven");
     let told = three.ask(1, Request::Append(Bytes::from("where?"))).await;
-    let refused = matches!(told, Told::Refused(Refusal::WrongDoor | Refusal::NotLeading(_)));
+    let refused = matches!(told, Told::Refused(Refusal::Malformed | Refusal::NotLeading(_)));
     assert!(refused, "callers name the slots here: {told:?}");
 
     // A majority decides without the third, which learns of it when it is back.

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use protocol::{Caller, Effects, Time};
+use protocol::{Effects, Time};
 
 use super::Replica;
 use crate::{
-    agreement::{Agreement, Refused, Wish},
+    agreement::{Agreement, Refused},
     machine::StateMachine,
     message::Output,
     usher::{Turn, Usher},
@@ -18,40 +18,6 @@ const A_MOMENT: Duration = Duration::from_micros(1);
 impl<A: Agreement, M: StateMachine> Replica<A, M> {
     fn leads(&self) -> bool {
         self.agreement.leader() == Some(self.config.me)
-    }
-
-    /// A command goes to the agreement, past the usher if this replica leads.
-    pub(super) fn propose(
-        &mut self,
-        now: Time,
-        caller: Caller,
-        command: bytes::Bytes,
-        fx: &mut Effects<Self>,
-    ) {
-        let let_in = match self.leads() {
-            true => self.usher.comes(&self.machine, caller, command),
-            false => Some((caller, command)),
-        };
-        if let Some((caller, command)) = let_in {
-            self.wish(now, caller, Wish::Propose(command), fx);
-        }
-    }
-
-    /// The same for a question.
-    pub(super) fn inquire(
-        &mut self,
-        now: Time,
-        caller: Caller,
-        question: bytes::Bytes,
-        fx: &mut Effects<Self>,
-    ) {
-        let let_in = match self.leads() {
-            true => self.usher.asks(&self.machine, caller, question),
-            false => Some((caller, question)),
-        };
-        if let Some((caller, question)) = let_in {
-            self.wish(now, caller, Wish::Ask(question), fx);
-        }
     }
 
     /// If this replica leads no longer, everybody who waits hears of it.
@@ -76,9 +42,11 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
         while let Some(turn) = self.usher.turn() {
             match turn {
                 Turn::Propose(caller, command) => {
-                    self.wish(now, caller, Wish::Propose(command), fx);
+                    self.wish(now, caller, paxos::Request::Propose(command), fx);
                 }
-                Turn::Ask(caller, question) => self.wish(now, caller, Wish::Ask(question), fx),
+                Turn::Ask(caller, question) => {
+                    self.wish(now, caller, paxos::Request::Ask(question), fx)
+                }
                 Turn::Show(caller, question) => self.show(caller, &question, fx),
                 Turn::SendAway(caller) => fx.answer_free(caller, Refused::Busy),
             }

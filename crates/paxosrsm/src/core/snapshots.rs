@@ -17,7 +17,7 @@ use protocol::{CallId, Caller, Effects, NodeId, Time, planted};
 
 use super::{Replica, Restored};
 use crate::{
-    agreement::{Agreement, Index, Refused, Wish},
+    agreement::{Agreement, Index, Refused},
     machine::{Image, Reader, StateMachine, fingerprint},
     message::{CHUNK, Chunk, Output, Piece, Request, Taken},
 };
@@ -165,7 +165,7 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
         });
         fx.output_free(Output::Save { upto, image });
         if planted::is("log-shortened-before-snapshot") {
-            fx.send(self.config.me, Request::Engine(A::wish(Wish::Compact(upto))));
+            fx.send(self.config.me, Request::Engine(paxos::Request::Compact(upto).into()));
         }
     }
 
@@ -194,7 +194,7 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
                 // Whoever has freed all that it had may never apply anything again.
                 self.applied_bytes(0, fx);
             }
-            return self.wish(now, caller, Wish::Compact(upto), fx);
+            return self.wish(now, caller, paxos::Request::Compact(upto), fx);
         };
         self.snapshots.size = image.len() as u64;
         let Some(restored) = Restored::<M>::open(&image).filter(|it| it.applied > self.applied)
@@ -205,7 +205,7 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
         self.applied = restored.applied;
         self.chain = restored.chain;
         fx.output_free(Output::Installed(upto));
-        self.wish(now, caller, Wish::Install(upto), fx);
+        self.wish(now, caller, paxos::Request::Install(upto), fx);
     }
 
     /// What this replica lacks is gone from every log: pull a snapshot.

@@ -2,14 +2,15 @@
 
 use std::{collections::BTreeMap, marker::PhantomData, sync::Arc, time::Duration};
 
+use futures_util::future::BoxFuture;
 use net::{Addr, Bounds, CallError, Calls, Network, Peers, PeersConfig, hello::Hello};
 use protocol::{Gid, NodeId};
 
 use super::{NodeStatus, Public};
 use crate::{
     agreement::{Index, Refused},
-    clerk::{Heard, Try},
-    message::{Chunk, Digest, Done, Never, Piece, Query, Reply, Request, Submit},
+    clerk::Heard,
+    message::{Ask, Chunk, Digest, Never, Piece, Reply, Request},
 };
 
 /// How long one try may take before another server is asked.
@@ -19,6 +20,16 @@ const TRY: Duration = Duration::from_millis(1000);
 pub type FrontCall = (Gid, Request<Never>);
 /// What it is told.
 pub type FrontReply = Reply<Never>;
+
+/// Makes one call. The future is boxed so that the RPC client is compiled here and nowhere else.
+#[inline(never)]
+fn call(
+    peers: &Peers<FrontCall, FrontReply>,
+    to: NodeId,
+    call: FrontCall,
+) -> BoxFuture<'static, Result<FrontReply, CallError>> {
+    Box::pin(peers.call(to, call))
+}
 
 /// Connections to the nodes of a replicated machine, shared by as many clients as wanted.
 pub struct Connections<P> {
@@ -73,6 +84,14 @@ impl<P: Public> Connections<P> {
         let servers = addrs.keys().copied().collect();
         Self { peers: self.peers.clone(), group, servers, public: PhantomData }
     }
+}
+
+impl<P> Connections<P> {
+    /// The same connections without the type of their service.
+    pub(super) fn untyped(self) -> Connections<()> {
+        let Self { peers, group, servers, .. } = self;
+        Connections { peers, group, servers, public: PhantomData }
+    }
 
     /// The servers, in order.
     #[must_use]
@@ -86,7 +105,7 @@ impl<P: Public> Connections<P> {
         request: Request<Never>,
         expected: fn(FrontReply) -> Option<T>,
     ) -> Result<T, CallError> {
-        let reply = self.peers.call(server, (self.group, request)).await?;
+        let reply = call(&self.peers, server, (self.group, request)).await?;
         expected(reply).ok_or(CallError::WrongKind)
     }
 
@@ -136,18 +155,14 @@ impl<P: Public> Connections<P> {
     }
 
     /// One try of a clerk: what came of it, and why a server would not talk, if it said so.
-    pub async fn attempt(&self, attempt: Try) -> (Heard, Option<String>) {
-        let Try { to, bytes, changes, .. } = attempt;
-        let request =
-            if changes { Request::Submit(Submit(bytes)) } else { Request::Query(Query(bytes)) };
-        match self.peers.call(to, (self.group, request)).await {
-            Ok(Reply::Done(Done { bytes, leader })) => (Heard::Done(bytes, leader), None),
-            Ok(Reply::Refused(refused)) => (Heard::Refused(refused), None),
+    pub async fn attempt(&self, to: NodeId, ask: Ask) -> (Heard, Option<String>) {
+        match call(&self.peers, to, (self.group, Request::Ask(ask))).await {
+            Ok(reply) => (reply.into(), None),
             Err(CallError::Down(why)) => {
                 (Heard::Unreachable, why.map(|refusal| format!(": {refusal}")))
             }
             Err(CallError::TooBig) => (Heard::Refused(Refused::TooLarge), None),
-            Ok(_) | Err(_) => (Heard::Silence, None),
+            Err(_) => (Heard::Silence, None),
         }
     }
 

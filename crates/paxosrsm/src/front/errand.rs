@@ -4,36 +4,27 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use net::ClientError;
 use tokio::time::Instant;
 
-use super::{Connections, Public};
+use super::Connections;
 use crate::{
     agreement::Refused,
     clerk::{Clerk, Heard, Next, Try},
+    machine::Coded,
 };
 
-/// Why there is no answer.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Lost {
-    /// It may have happened.
-    Unknown,
-    /// It certainly did not happen: no server that leads could be reached in time; and why a server
-    /// would not talk, if it said so.
-    Unreachable(String),
-    /// It certainly did not happen, and never will.
-    Refused(Refused),
-}
-
 /// A client of a replicated machine, with one request under way at a time.
-pub struct Errands<P> {
+pub struct Errands {
     clerk: Clerk,
-    connections: Connections<P>,
+    connections: Connections<()>,
 }
 
-impl<P: Public> Errands<P> {
+impl Errands {
     /// A client over these connections. `seed` should differ from client to client.
     #[must_use]
-    pub fn new(connections: Connections<P>, seed: u64) -> Self {
+    pub fn new<P>(connections: Connections<P>, seed: u64) -> Self {
+        let connections = connections.untyped();
         Self { clerk: Clerk::new(connections.servers().to_vec(), seed), connections }
     }
 
@@ -41,30 +32,36 @@ impl<P: Public> Errands<P> {
     ///
     /// # Errors
     ///
-    /// See [`Lost`].
-    pub async fn submit(&mut self, command: Bytes, budget: Duration) -> Result<Bytes, Lost> {
+    /// See [`ClientError`].
+    pub async fn submit(
+        &mut self,
+        command: impl Coded,
+        budget: Duration,
+    ) -> Result<Bytes, ClientError> {
         let first = self.clerk.submit(command);
         self.run(first, budget).await
     }
 
-    /// Gets a command done that is harmless the second time. Whether an earlier try than the one
-    /// that was answered may have been done, too.
+    /// Gets a command done that is harmless the second time.
     ///
     /// # Errors
     ///
-    /// See [`Lost`].
-    pub async fn bare(&mut self, command: Bytes, budget: Duration) -> Result<(Bytes, bool), Lost> {
+    /// See [`ClientError`].
+    pub async fn bare(
+        &mut self,
+        command: impl Coded,
+        budget: Duration,
+    ) -> Result<Bytes, ClientError> {
         let first = self.clerk.bare(command);
-        let response = self.run(first, budget).await?;
-        Ok((response, self.clerk.exposed()))
+        self.run(first, budget).await
     }
 
     /// Gets a command done of a machine that wears no coat of sessions.
     ///
     /// # Errors
     ///
-    /// See [`Lost`].
-    pub async fn plain(&mut self, command: Bytes, budget: Duration) -> Result<Bytes, Lost> {
+    /// See [`ClientError`].
+    pub async fn plain(&mut self, command: Bytes, budget: Duration) -> Result<Bytes, ClientError> {
         let first = self.clerk.plain(command);
         self.run(first, budget).await
     }
@@ -73,13 +70,13 @@ impl<P: Public> Errands<P> {
     ///
     /// # Errors
     ///
-    /// See [`Lost`].
-    pub async fn query(&mut self, query: Bytes, budget: Duration) -> Result<Bytes, Lost> {
+    /// See [`ClientError`].
+    pub async fn query(&mut self, query: Bytes, budget: Duration) -> Result<Bytes, ClientError> {
         let first = self.clerk.query(query);
         self.run(first, budget).await
     }
 
-    async fn run(&mut self, first: Try, budget: Duration) -> Result<Bytes, Lost> {
+    async fn run(&mut self, first: Try, budget: Duration) -> Result<Bytes, ClientError> {
         let deadline = Instant::now() + budget;
         let mut attempt = first;
         let mut why = String::new();
@@ -90,9 +87,13 @@ impl<P: Public> Errands<P> {
             if Instant::now() >= deadline {
                 let exposed = self.clerk.exposed();
                 self.clerk.give_up();
-                return Err(if exposed { Lost::Unknown } else { Lost::Unreachable(why) });
+                return Err(if exposed {
+                    ClientError::Unknown
+                } else {
+                    ClientError::Unreachable(why)
+                });
             }
-            let tried = self.connections.attempt(attempt);
+            let tried = self.connections.attempt(attempt.to, attempt.ask);
             let heard = match tokio::time::timeout_at(deadline, tried).await {
                 Ok((heard, refusal)) => {
                     why = refusal.unwrap_or(why);
@@ -103,8 +104,9 @@ impl<P: Public> Errands<P> {
             match self.clerk.heard(heard) {
                 Next::Try(next) => attempt = next,
                 Next::Done(bytes) => return Ok(bytes),
-                Next::Unknown => return Err(Lost::Unknown),
-                Next::Refused(refused) => return Err(Lost::Refused(refused)),
+                Next::Unknown => return Err(ClientError::Unknown),
+                Next::Refused(Refused::TooLarge) => return Err(ClientError::TooLarge),
+                Next::Refused(_) => return Err(ClientError::Malformed),
             }
         }
     }

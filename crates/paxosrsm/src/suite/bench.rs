@@ -10,7 +10,7 @@ use crate::{
     agreement::{Agreement, Index, Refused},
     core::{Config, Replica, Restored},
     machine::Coded,
-    message::{CHUNK, Output, Query, Reply, Request, Submit},
+    message::{CHUNK, Output, Reply, Request},
     suite::{Length, Tape},
 };
 
@@ -165,7 +165,7 @@ impl<'a, A: Agreement> Bench<'a, A> {
     }
 
     pub(super) fn submit(&mut self, id: NodeId, text: &Bytes) -> u64 {
-        self.ask(id, Request::Submit(Submit(text.clone())))
+        self.ask(id, Request::command(text.clone()))
     }
 
     pub(super) fn answer(&mut self, ticket: u64) -> Option<Said<A>> {
@@ -175,12 +175,12 @@ impl<'a, A: Agreement> Bench<'a, A> {
     /// Does `text` somewhere, and says what the tape's length was then.
     pub(super) fn perform(&mut self, text: &Bytes) -> u64 {
         let running = self.ids.iter().copied().filter(|id| !self.cut_off.contains(id));
-        self.insist(&running.collect::<Vec<_>>(), || Request::Submit(Submit(text.clone())))
+        self.insist(&running.collect::<Vec<_>>(), || Request::command(text.clone()))
     }
 
     /// The length of the tape, as a query at this member sees it.
     pub(super) fn look(&mut self, id: NodeId) -> u64 {
-        self.insist(&[id], || Request::Query(Query(Bytes::new())))
+        self.insist(&[id], || Request::query(Bytes::new()))
     }
 
     /// Asks one after the other until somebody does it.

@@ -6,7 +6,7 @@ use protocol::NodeId;
 use super::{TRAILING, bench::Bench};
 use crate::{
     agreement::{Agreement, Refused},
-    message::{Reply, Request, Submit},
+    message::{Reply, Request},
 };
 
 /// More than any command may have.
@@ -166,7 +166,7 @@ pub(super) fn a_past_with_a_hole_is_refused<A: Agreement>(mut bench: Bench<'_, A
 pub(super) fn too_large_is_refused_and_nothing_else_suffers<A: Agreement>(mut bench: Bench<'_, A>) {
     perform(&mut bench, 0..2);
     let leads = leader(&bench);
-    let huge = Request::Submit(Submit(Bytes::from(vec![7; TOO_LARGE])));
+    let huge = Request::command(Bytes::from(vec![7; TOO_LARGE]));
     let ticket = bench.ask(leads, huge);
     let mut answer = None;
     bench.until("the refusal", |bench| {

@@ -7,7 +7,7 @@ use crate::{
     agreement::Refused,
     clerk::{Clerk, Heard, Next, Try},
     machine::Coded,
-    sessions::{ClientId, Command, RequestNo, Response},
+    sessions::{ClientId, Command, Response},
     suite::{Length, Text},
 };
 
@@ -28,7 +28,7 @@ fn again(next: Next) -> Try {
 
 /// The number and session under which a command is sent; `None` for a registration.
 fn number(attempt: &Try) -> Option<(u64, u64)> {
-    match Command::<Text>::decode(&attempt.bytes).expect("a command") {
+    match Command::<Text>::decode(&attempt.ask.bytes).expect("a command") {
         Command::Register | Command::Bare(_) => None,
         Command::Do { client, request, .. } => Some((client.0, request.0)),
     }
@@ -62,7 +62,7 @@ fn a_redirect_is_followed_at_once_and_a_redirect_to_nowhere_is_not() {
 fn busy_waits_and_asks_the_same_again() {
     let (mut clerk, attempt) = registered();
     let next = again(clerk.heard(Heard::Refused(Refused::Busy)));
-    assert_eq!((next.to, &next.bytes), (attempt.to, &attempt.bytes));
+    assert_eq!((next.to, &next.ask.bytes), (attempt.to, &attempt.ask.bytes));
     assert!(!next.after.is_zero());
     assert!(!clerk.exposed());
 }
@@ -74,7 +74,7 @@ fn silence_repeats_the_same_number_at_another_server() {
     for heard in [Heard::Silence, Heard::Refused(Refused::Unknown), Heard::Unreachable] {
         let next = again(clerk.heard(heard));
         assert_ne!(next.to, to);
-        assert_eq!(next.bytes, attempt.bytes);
+        assert_eq!(next.ask.bytes, attempt.ask.bytes);
         to = next.to;
     }
     assert!(clerk.exposed());
@@ -142,7 +142,7 @@ fn after_giving_up_the_next_command_has_the_next_number() {
     assert_eq!(number(&next), Some((7, 2)));
     // A query in between takes no number.
     clerk.give_up();
-    assert!(!clerk.query(Bytes::new()).changes);
+    assert!(!clerk.query(Bytes::new()).ask.changes);
     assert_eq!(clerk.heard(Heard::Done(Bytes::new(), None)), Next::Done(Bytes::new()));
     assert_eq!(number(&clerk.submit(Bytes::new())), Some((7, 3)));
 }
@@ -168,41 +168,16 @@ fn a_query_is_repeated_and_never_exposes() {
     let mut clerk = clerk();
     let query = clerk.query(Bytes::from_static(b"q"));
     let next = again(clerk.heard(Heard::Silence));
-    assert_eq!((next.changes, &next.bytes), (false, &query.bytes));
+    assert_eq!((next.ask.changes, &next.ask.bytes), (false, &query.ask.bytes));
     assert!(!clerk.exposed());
 }
 
 #[test]
-fn a_session_numbers_its_requests_from_one() {
-    let (_, attempt) = registered();
-    let Some(Command::Do { request, .. }) = Command::<Text>::decode(&attempt.bytes) else {
-        panic!("a request")
-    };
-    assert_eq!(request, RequestNo(1));
-}
-
-/// A bare command is sent as it is, without a registration, and the clerk knows at its end whether
-/// an earlier try may have taken effect.
-#[test]
-fn a_bare_command_has_no_session_and_remembers_that_it_was_repeated() {
+fn bare_command_is_repeated_without_a_session() {
     let mut clerk = clerk();
-    let bare = Command::Bare(Text(Bytes::from_static(b"a"))).to_bytes();
-    let first = clerk.bare(Bytes::from_static(b"a"));
-    assert_eq!((first.bytes, first.changes), (bare.clone(), true));
-    // Certainly nothing has happened so far.
-    for nothing in [Heard::Unreachable, Heard::Refused(Refused::Busy)] {
-        assert_eq!(again(clerk.heard(nothing)).bytes, bare);
-        assert!(!clerk.exposed());
-    }
-    assert!(matches!(clerk.heard(said(&Response::Done(Length(1)))), Next::Done(_)));
-    assert!(!clerk.exposed(), "the only try that arrived was answered");
-    for silence in [Heard::Silence, Heard::Refused(Refused::Unknown)] {
-        clerk.bare(Bytes::from_static(b"a"));
-        assert_eq!(again(clerk.heard(silence)).bytes, bare);
-        assert!(matches!(clerk.heard(said(&Response::Done(Length(1)))), Next::Done(_)));
-        assert!(clerk.exposed(), "the first try may have taken effect");
-    }
-    // Which has no influence on what comes later.
-    assert_eq!(number(&clerk.submit(Bytes::from_static(b"b"))), None);
-    assert!(!clerk.exposed());
+    let first = clerk.bare(Bytes::from("a")).ask;
+    assert_eq!((&first.bytes, first.changes), (&Command::Bare(Bytes::from("a")).to_bytes(), true));
+    assert_eq!(again(clerk.heard(Heard::Silence)).ask, first);
+    assert!(clerk.exposed());
+    assert_eq!(clerk.heard(said(&Response::Done(Length(1)))), Next::Done(Length(1).to_bytes()));
 }

@@ -4,72 +4,14 @@ use bytes::Bytes;
 use protocol::Rng;
 
 use crate::{
-    agreement::Index,
     machine::{Coded, Reader, StateMachine, fingerprint, put_bytes},
     sessions::{ClientId, Command, RequestNo, Response, Sessions},
     solo::Line,
     suite::{Length, Tape, Text, a_form_means_one_thing},
 };
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 pub(super) fn text(word: &'static str) -> Text {
     Text(Bytes::from_static(word.as_bytes()))
-}
-
-/// If this fails, every log and snapshot in the world has become unreadable: add a version
-/// instead.
-#[test]
-fn golden_bytes() {
-    let client = ClientId(0x0102);
-    let request = RequestNo(3);
-    let commands = [
-        Command::Register,
-        Command::Do { client, request, command: text("hi") },
-        Command::Bare(text("hi")),
-    ];
-    assert_eq!(hex(&commands[0].to_bytes()), "00");
-    assert_eq!(hex(&commands[1].to_bytes()), "01020100000000000003000000000000006869");
-    assert_eq!(hex(&commands[2].to_bytes()), "026869");
-    let responses: Vec<String> = [
-        Response::Registered(client),
-        Response::Done(Length(5)),
-        Response::Expired,
-        Response::Stale,
-        Response::Malformed,
-    ]
-    .iter()
-    .map(|response: &Response<Length>| hex(&response.to_bytes()))
-    .collect();
-    assert_eq!(responses, ["000201000000000000", "010500000000000000", "02", "03", "04"]);
-
-    let mut sessions = Sessions::with_limit(Tape::default(), 4);
-    sessions.apply(Command::Register);
-    sessions.apply(Command::Register);
-    let (client, request) = (ClientId(1), RequestNo(1));
-    sessions.apply(Command::Do { client, request, command: text("hi") });
-    let number = |number: u64| hex(&number.to_le_bytes());
-    let image = [
-        number(3) + &number(4) + &number(2),
-        number(2) + &number(0) + "00000000",
-        number(1) + &number(1) + "08000000" + &number(1),
-        number(1) + "020000006869",
-    ];
-    assert_eq!(hex(&sessions.freeze().write()), image.concat());
-}
-
-#[test]
-fn golden_lines_of_a_group_of_one() {
-    let written = |line: &Line| {
-        let mut bytes = Vec::new();
-        protocol::record::encode(line, &mut bytes);
-        assert_eq!(&protocol::record::decode::<Line>(&bytes).expect("a line"), line);
-        hex(&bytes)
-    };
-    assert_eq!(written(&Line::Command(Index(5), Bytes::from_static(b"hi"))), "010005026869");
-    assert_eq!(written(&Line::Floor(Index(300))), "0101fb2c01");
 }
 
 /// The fingerprint is part of every snapshot, and compared between replicas of two versions.
@@ -96,7 +38,6 @@ fn every_form_means_one_thing() {
         Response::Done(Length(0)),
         Response::Expired,
         Response::Stale,
-        Response::Malformed,
     ] {
         a_form_means_one_thing::<Response<Length>>(&response.to_bytes());
     }

@@ -10,8 +10,7 @@ use crate::{
     agreement::{Index, Refused, Status},
     machine::{Coded, StateMachine},
     message::{
-        Chunk, Digest, Done, LogStatus, NodeStatus, Piece, Query, ReplicaStatus, Reply, Request,
-        Submit, Taken,
+        Chunk, Digest, Done, LogStatus, NodeStatus, Piece, ReplicaStatus, Reply, Request, Taken,
     },
     sessions::{ClientId, Command, RequestNo, Response, Sessions},
     solo::Line,
@@ -49,14 +48,12 @@ fn golden_bytes_of_every_form() {
         "done" => Response::Done(_),
         "expired" => Response::Expired,
         "stale" => Response::Stale,
-        "malformed" => Response::Malformed,
     );
     let responses = [
         Response::Registered(client),
         Response::Done(Length(5)),
         Response::Expired,
         Response::Stale,
-        Response::Malformed,
     ];
     golden.hold_all(&responses, variants, coded, meant);
     golden.about("records of a group of one");
@@ -95,8 +92,8 @@ fn golden_bytes_of_every_message_to_and_from_a_replica() {
     golden.about("requests");
     let requests = [
         Request::Engine(7),
-        Request::Submit(Submit(bytes.clone())),
-        Request::Query(Query(bytes.clone())),
+        Request::command(bytes.clone()),
+        Request::query(bytes.clone()),
         Request::Chunk(Chunk { upto, offset: 5 }),
         Request::Snapshot { covering: upto },
         Request::Inspect,
@@ -104,25 +101,24 @@ fn golden_bytes_of_every_message_to_and_from_a_replica() {
     ];
     let (name, all) = sim::variants!(Request<u8>:
         "engine" => Request::Engine(_),
-        "submit" => Request::Submit(_),
-        "query" => Request::Query(_),
+        "ask" => Request::Ask(_),
         "chunk" => Request::Chunk(_),
         "snapshot" => Request::Snapshot { .. },
         "inspect" => Request::Inspect,
         "digest" => Request::Digest,
         "local" => Request::Saved { .. } | Request::Loaded { .. },
     );
-    golden.hold_messages(&requests, (name, &all[..requests.len()]));
+    golden.hold_messages(&requests, (name, &all[..all.len() - 1]));
     golden.about("replies");
     let agreement = Status {
         role: "leader".to_owned(),
-        ballot: "3.1".to_owned(),
         leader: Some(NodeId(1)),
-        chosen: Index(9),
+        settled: Index(9),
         floor: Index(2),
         peers: vec![(NodeId(2), Index(8))],
         batches: (4, 5),
         campaigns: 6,
+        ..Status::default()
     };
     let replica = ReplicaStatus {
         me: NodeId(1),

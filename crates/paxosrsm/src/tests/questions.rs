@@ -7,7 +7,7 @@ use protocol::{Desk, Lsn, NodeId, Time, Word};
 use crate::{
     core::{Config, Replica, Restored},
     machine::{Image, StateMachine},
-    message::{Query, Reply, Request},
+    message::{Reply, Request},
     suite::Text,
 };
 
@@ -88,7 +88,7 @@ fn one_step_answers_so_much_and_the_rest_has_its_turn_later() {
     }
     assert!(node.desk.core().agreement().leads(), "a group of one has a leader");
     for ticket in 1..=QUERIES {
-        node.desk.request(node.now, ticket, None, Request::Query(Query(Bytes::new())));
+        node.desk.request(node.now, ticket, None, Request::query(Bytes::new()));
     }
     let mut answers = Vec::new();
     for _ in 0..QUERIES {

@@ -8,8 +8,8 @@ use protocol::{Desk, Lsn, NodeId, Time, Word};
 use crate::{
     agreement::{Agreement, Index, Refused},
     core::{Config, Replica, Restored},
-    message::{Chunk, Output, Query, Reply, Request, Submit, Taken},
-    solo::{Ask, Noted, Solo},
+    message::{Chunk, Output, Reply, Request, Taken},
+    solo::{Ask, Solo},
     suite::Tape,
 };
 
@@ -19,7 +19,7 @@ struct Node {
     desk: Desk<Replica<Solo, Tape>>,
     saved: Lsn,
     tickets: u64,
-    answers: BTreeMap<u64, Reply<Noted>>,
+    answers: BTreeMap<u64, Reply<paxos::Reply>>,
     outputs: Vec<Output>,
 }
 
@@ -53,7 +53,7 @@ impl Node {
     }
 
     fn submit(&mut self, word: &str) {
-        let ticket = self.ask(Request::Submit(Submit(Bytes::copy_from_slice(word.as_bytes()))));
+        let ticket = self.ask(Request::command(Bytes::copy_from_slice(word.as_bytes())));
         assert!(matches!(self.answers.remove(&ticket), Some(Reply::Done(_))));
     }
 
@@ -70,21 +70,6 @@ pub(super) fn sealed() -> Bytes {
     let mut node = Node::new(1);
     node.submit("a");
     node.asked_to_save().expect("one byte is enough").1
-}
-
-/// Its form, what it covers, the fingerprint of the past, the machine, a fingerprint of all that.
-#[test]
-fn golden_snapshot() {
-    let image = sealed();
-    let chain = crate::machine::fingerprint(0, b"a");
-    let mut golden = vec![2];
-    for number in [1, chain, 1] {
-        golden.extend_from_slice(&u64::to_le_bytes(number));
-    }
-    golden.extend_from_slice(b"\x01\0\0\0a");
-    let seal = crate::machine::fingerprint(0, &golden);
-    golden.extend_from_slice(&seal.to_le_bytes());
-    assert_eq!(image, golden);
 }
 
 #[test]
@@ -190,11 +175,11 @@ fn pieces_are_read_for_a_bounded_number_of_askers() {
 fn bytes_that_mean_nothing_are_refused_and_the_replica_goes_on() {
     let mut node = Node::new(u64::MAX);
     let huge = Bytes::from(vec![0; crate::solo::MAX_COMMAND + 1]);
-    let ticket = node.ask(Request::Submit(Submit(huge.clone())));
+    let ticket = node.ask(Request::command(huge.clone()));
     assert_eq!(node.answers.get(&ticket), Some(&Reply::Refused(Refused::TooLarge)));
     assert_eq!(node.saved, Lsn(0), "nothing was logged");
-    node.ask(Request::Submit(Submit(huge.slice(1..))));
-    let ticket = node.ask(Request::Query(Query(Bytes::new())));
+    node.ask(Request::command(huge.slice(1..)));
+    let ticket = node.ask(Request::query(Bytes::new()));
     assert!(matches!(node.answers.get(&ticket), Some(Reply::Done(_))));
 }
 

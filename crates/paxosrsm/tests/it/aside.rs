@@ -14,7 +14,7 @@ use net::{Addr, Memory};
 use paxosrsm::{
     core::Config,
     engine::{Neighbours, Single},
-    message::{ReplicaStatus, Reply, Request, Submit},
+    message::{ReplicaStatus, Reply, Request},
     storage::{Aside, Storage},
     suite::Tape,
 };
@@ -62,8 +62,8 @@ async fn a_snapshot_beside_the_replica_counts_only_when_the_disk_has_settled() {
         }
     };
     while asked.load(Relaxed) == 0 {
-        let submit = Submit(Bytes::from_static(b"a word for the tape"));
-        group.door.request(None, Request::Submit(submit)).await.expect("it lives");
+        let submit = Bytes::from_static(b"a word for the tape");
+        group.door.request(None, Request::command(submit)).await.expect("it lives");
     }
     assert_eq!(status().await.snapshot.0, 0, "nobody may hear of it before it is durable");
     while status().await.snapshot.0 == 0 {

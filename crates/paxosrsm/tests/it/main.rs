@@ -4,6 +4,4 @@ mod broken;
 
 mod aside;
 
-mod groups;
-
 mod suites;

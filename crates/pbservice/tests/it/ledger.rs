@@ -118,7 +118,7 @@ impl Witness {
                 self.name = self.ledger.id();
                 asked
             }
-            Err(Error::Unreachable(_) | Error::TooLarge) => asked.refused(now),
+            Err(_) => asked.refused(now),
         });
     }
 }

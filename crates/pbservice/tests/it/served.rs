@@ -42,7 +42,7 @@ async fn three_servers_one_after_the_other(network: Arc<dyn Network>) {
     let error = early.put(b("k"), b("v")).await.expect_err("there is no server");
     assert_eq!(
         error.to_string(),
-        "it did not happen: no primary could be reached in time: there is no primary yet"
+        "it did not happen: no responsible server could be reached in time: there is no primary yet"
     );
     shells.start(1).await;
     shells.is(1, None).await;

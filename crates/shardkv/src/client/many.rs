@@ -56,7 +56,7 @@ impl Client {
             match self.put_many(now.clone()).await {
                 Ok(_) => {}
                 // Some of them are on their way: each shard has its turn.
-                Err(Error::Spread) => {
+                Err(Error::Refused(super::Spread)) => {
                     map = self.newest_map().await?;
                     let mut shards: BTreeMap<ShardId, Vec<(Bytes, Bytes)>> = BTreeMap::new();
                     for pair in now {

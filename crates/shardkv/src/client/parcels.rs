@@ -24,7 +24,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`Error::Spread`] if its shards are with several groups now; see [`Error`].
+    /// [`Spread`](super::Spread) if its shards are with several groups now; see [`Error`].
     pub async fn bring(&self, parcel: Parcel) -> Result<Said, Error> {
         match self.run(|clerk| clerk.bring(parcel)).await? {
             Done::Said(said) => Ok(said),

@@ -16,7 +16,7 @@ use paxosrsm::{
     Coded,
     engine::Engine,
     front::{Connections, Errands},
-    message::{Query, Reply, Request, Submit},
+    message::{Reply, Request},
     server::{Door, done},
 };
 use protocol::{Gid, NodeId, Rng, Time};
@@ -83,8 +83,8 @@ impl<E: Engine> Ways<E> {
 
     async fn run(&self, no: ErrandNo, errand: Errand, seed: u64) -> (ErrandNo, Option<Bytes>) {
         let answer = match errand {
-            Errand::Ask(question) => self.own(Request::Query(Query(question.to_bytes()))).await,
-            Errand::Tell(command) => self.own(Request::Submit(Submit(command.to_bytes()))).await,
+            Errand::Ask(question) => self.own(Request::query(question.to_bytes())).await,
+            Errand::Tell(command) => self.own(Request::command(command.to_bytes())).await,
             Errand::AskGroup(gid, members, question) => {
                 let mut errands = Errands::new(self.others.to_group(gid, &addrs(&members)), seed);
                 errands.query(question.to_bytes(), PATIENCE).await.ok()
@@ -102,7 +102,7 @@ impl<E: Engine> Ways<E> {
             Errand::Report(report) => {
                 let report = shardmaster::Command::Report(report).to_bytes();
                 let mut errands = Errands::new(self.master.clone(), seed);
-                errands.bare(report, PATIENCE).await.ok().map(|(response, _)| response)
+                errands.bare(report, PATIENCE).await.ok()
             }
         };
         (no, answer)

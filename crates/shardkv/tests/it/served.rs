@@ -73,7 +73,7 @@ async fn keys_of_several_groups_are_told_apart_and_those_with_one_tag_are_not() 
     town.join(2).await;
     let client = town.client(1);
     let keys = |text: &str| (0..20).map(|number| b(&format!("{text}{number}"))).collect::<Vec<_>>();
-    assert_eq!(client.get_many(keys("key/")).await, Err(Error::Spread));
+    assert_eq!(client.get_many(keys("key/")).await, Err(Error::Refused(shardkv::client::Spread)));
     for key in keys("{7}/") {
         client.put(key, b("v")).await.expect("put");
     }

@@ -152,7 +152,7 @@ fn golden_bytes_of_every_form() {
         "helpless" => Response::Refused(Refusal::Calm(Calm::Helpless)),
         "silent" => Response::Refused(Refusal::Calm(Calm::Silent(_))),
         "namesake" => Response::Refused(Refusal::Namesake(_)),
-        "elsewhere" => Response::Refused(Refusal::Elsewhere(_)),
+        "elsewhere" => Response::Refused(Refusal::Elsewhere(_) | Refusal::Gone(_)),
     );
     golden.hold_all(&responses(), variants, coded, meant);
     golden.about("questions, of groups and of clients");

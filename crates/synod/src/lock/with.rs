@@ -123,7 +123,7 @@ async fn given_back(session: &Session, name: &Name, token: Token, loss: Option<L
             Held::Throughout
         }
         Err(Error::Refused(why)) => Held::PerhapsNot(why.to_string()),
-        Err(error @ (Error::Unknown | Error::Unreachable(_))) => match loss {
+        Err(error) => match loss {
             Some(loss) => Held::PerhapsNot(loss.to_string()),
             None => {
                 eprintln!("synod: `{name}` is free when its lease ends: {error}");

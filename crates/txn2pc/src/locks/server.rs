@@ -13,7 +13,7 @@ use paxosrsm::{
     Coded, Config,
     agreement::Refused as NotDone,
     engine::{Engine, Neighbours},
-    message::{Query, Reply as Replied, Request as Asked, Submit},
+    message::{Reply as Replied, Request as Asked},
     server::{Door, Group, done},
     storage::Storage,
 };
@@ -119,7 +119,7 @@ fn refused(refused: &NotDone) -> Refused {
 
 impl<E: Engine> Replicated<E> {
     async fn tell(&self, command: &Command) -> Result<Told, Refused> {
-        let submit = Asked::Submit(Submit(command.to_bytes()));
+        let submit = Asked::command(command.to_bytes());
         let reply = self.0.request(None, submit).await.map_err(|_| Refused::Interrupted)?;
         let told = done(reply).map_err(|why| refused(&why))?;
         let response = Response::decode(&told.bytes).ok_or(Refused::Interrupted)?;
@@ -127,7 +127,7 @@ impl<E: Engine> Replicated<E> {
     }
 
     async fn look(&self, question: &Question) -> Result<Answer, Refused> {
-        let query = Asked::Query(Query(question.to_bytes()));
+        let query = Asked::query(question.to_bytes());
         let reply = self.0.request(None, query).await.map_err(|_| Refused::Busy)?;
         // Nothing changes by a question, whatever became of it.
         let seen = done(reply).map_err(|_| Refused::Busy)?;

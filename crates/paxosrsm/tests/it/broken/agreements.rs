@@ -1,14 +1,8 @@
 //! Agreements that break a promise.
 
-use bytes::Bytes;
-use paxos::{Output, Paxos};
-use paxosrsm::{
-    Agreement, Index, Refused, Solo,
-    agreement::{Happened, Status, Wish},
-    solo::{Ask, Line, MAX_COMMAND, Noted, Says},
-    suite,
-};
-use protocol::{Core, Effects, Event, NodeId, Time, Wrap};
+use paxos::{Output, Paxos, Record, Reply, Request, Slot, Told, Value, batch, config::MAX_VALUE};
+use paxosrsm::{Agreement, Refused, agreement::Status, suite};
+use protocol::{Caller, Core, Effects, Event, NodeId, Time, Wrap};
 
 use super::blame;
 use crate::suites::{members, paxos_of};
@@ -20,115 +14,103 @@ enum Flaw {
     DecidesBeforeItIsDurable,
     TakesAnySize,
     NeverShortensItsLog,
-    ForgetsTheLastRecord,
+    ForgetsRecords,
     TakesAHoleForTheWhole,
+    ReadsLocally,
 }
 
-/// A group of one with one flaw.
-struct Bent {
-    solo: Solo,
+/// Multi-Paxos with one flaw.
+struct Flawed {
+    paxos: Paxos,
     flaw: Flaw,
-    /// Decided in this life and before.
-    decided: u64,
+    next: Slot,
 }
 
-impl Bent {
-    /// Decides a command here and now.
-    fn decide(&mut self, command: Bytes, caller: Option<protocol::Caller>, fx: &mut Effects<Self>) {
-        fx.output_free(Says::Decided(Index(self.decided), command, caller));
-        self.decided += 1;
+impl Flawed {
+    fn decide(&mut self, value: Value, callers: Vec<Option<Caller>>, fx: &mut Effects<Self>) {
+        fx.output_free(Output::Decided { slot: self.next, value, callers });
+        self.next.0 += 1;
     }
 }
 
-impl Core for Bent {
-    type Request = Ask;
-    type Reply = Noted;
-    type Record = Line;
-    type Output = Says;
+impl Core for Flawed {
+    type Request = Request;
+    type Reply = Reply;
+    type Record = Record;
+    type Output = Output;
 
     fn step(&mut self, now: Time, event: Event<Self>, fx: &mut Effects<Self>) {
         let event = match event {
-            Event::Request { caller, request: Ask::Wish(Wish::Propose(command)) }
-                if self.flaw == Flaw::DecidesBeforeItIsDurable
-                    || self.flaw == Flaw::TakesAnySize && command.len() > MAX_COMMAND =>
-            {
-                fx.save(Line::Command(Index(self.decided), command.clone()));
-                return self.decide(command, Some(caller), fx);
-            }
-            Event::Request { caller, request: Ask::Wish(Wish::Compact(_)) }
-                if self.flaw == Flaw::NeverShortensItsLog =>
-            {
-                return fx.answer(caller, Noted::Well);
-            }
-            Event::Request { caller, request } => Event::Request { caller, request },
+            Event::Request { caller, request } => match (self.flaw, request) {
+                (Flaw::DecidesBeforeItIsDurable, Request::Propose(command))
+                    if self.paxos.leads() =>
+                {
+                    let value = Value::Data(batch::pack([command].iter()));
+                    return self.decide(value, vec![Some(caller)], fx);
+                }
+                (Flaw::TakesAnySize, Request::Propose(command)) if command.len() > MAX_VALUE => {
+                    Event::Request { caller, request: Request::Propose(command.slice(..1)) }
+                }
+                (Flaw::NeverShortensItsLog, Request::Compact(_)) => {
+                    return fx.answer_free(caller, Told::Noted);
+                }
+                (Flaw::ReadsLocally, Request::Ask(query)) => {
+                    return fx.output_free(Output::Readable { caller, query });
+                }
+                (_, request) => Event::Request { caller, request },
+            },
             Event::Reply(heard) => Event::Reply(heard),
             Event::Failed { to, call } => Event::Failed { to, call },
             Event::DiskHealthy(healthy) => Event::DiskHealthy(healthy),
             Event::Wake => Event::Wake,
         };
         let wrap = Wrap { request: |r| r, reply: |r| r, record: |r| r, output: |o| o };
-        for says in fx.nest(wrap, |fx| self.solo.step(now, event, fx)) {
-            match says {
-                Says::Decided(_, command, caller) => {
-                    let tenth = self.decided % 10 == 9;
-                    if tenth && self.flaw == Flaw::LeavesAGap {
-                        self.decided += 1;
-                    }
-                    if tenth && self.flaw == Flaw::DecidesTwice {
-                        self.decide(command.clone(), None, fx);
-                    }
-                    self.decide(command, caller, fx);
-                }
-                other => fx.output_free(other),
+        for output in fx.nest(wrap, |fx| self.paxos.step(now, event, fx)) {
+            let Output::Decided { slot, value, callers } = output else {
+                fx.output_free(output);
+                continue;
+            };
+            match (self.flaw, slot) {
+                (Flaw::LeavesAGap, Slot(9)) => self.next.0 += 1,
+                (Flaw::DecidesTwice, Slot(9)) => self.decide(value.clone(), Vec::new(), fx),
+                _ => {}
             }
+            self.decide(value, callers, fx);
         }
     }
 
     fn deadline(&self) -> Option<Time> {
-        self.solo.deadline()
+        self.paxos.deadline()
     }
 }
 
-impl Agreement for Bent {
-    fn wish(wish: Wish) -> Ask {
-        Solo::wish(wish)
+impl Agreement for Flawed {
+    fn refused(reply: &Reply) -> Option<Refused> {
+        Paxos::refused(reply)
     }
 
-    fn happened(says: Says) -> Happened {
-        Solo::happened(says)
-    }
-
-    fn refused(noted: &Noted) -> Option<Refused> {
-        Solo::refused(noted)
-    }
-
+    /// A follower names no leader, so that its replica forwards no query.
     fn leader(&self) -> Option<NodeId> {
-        self.solo.leader()
+        self.paxos.leader().filter(|_| self.paxos.leads())
     }
 
     fn status(&self) -> Status {
-        self.solo.status()
+        self.paxos.status()
     }
 }
 
 fn suite_over(flaw: Flaw) {
-    suite::agreement(&members(1), |me, _seed, applied, mut past| {
-        if flaw == Flaw::ForgetsTheLastRecord {
-            past.pop();
+    let members = members(if flaw == Flaw::ReadsLocally { 3 } else { 1 });
+    let recover = paxos_of(&members);
+    suite::agreement(&members, |me, seed, applied, mut past| {
+        if flaw == Flaw::ForgetsRecords {
+            past.truncate(past.len() / 2);
         }
-        let recovered = Solo::recover(me, applied, past.clone());
-        let solo = match recovered {
-            // It begins at the first command that is there, and calls that the beginning.
-            Err(_) if flaw == Flaw::TakesAHoleForTheWhole => {
-                let lines = past.iter().filter_map(|(_, line)| match line {
-                    Line::Command(index, _) => Some(*index),
-                    Line::Floor(_) => None,
-                });
-                Solo::recover(me, lines.min().unwrap_or(applied).max(applied), [])?
-            }
-            recovered => recovered?,
-        };
-        Ok(Bent { solo, flaw, decided: applied.0 })
+        let paxos = match recover(me, seed, applied, past) {
+            Err(_) if flaw == Flaw::TakesAHoleForTheWhole => recover(me, seed, applied, Vec::new()),
+            recovered => recovered,
+        }?;
+        Ok(Flawed { paxos, flaw, next: applied })
     });
 }
 
@@ -140,88 +122,12 @@ fn a_broken_agreement_is_found() {
         (Flaw::DecidesBeforeItIsDurable, "answered while no disk had it"),
         (Flaw::TakesAnySize, "Done"),
         (Flaw::NeverShortensItsLog, "records in life"),
-        (Flaw::ForgetsTheLastRecord, "in life"),
+        (Flaw::ForgetsRecords, "in life"),
         (Flaw::TakesAHoleForTheWhole, "its past has a hole"),
+        (Flaw::ReadsLocally, "was acknowledged, and n"),
     ];
     for (flaw, expected) in flaws {
         let said = blame(&format!("{flaw:?}"), || suite_over(flaw));
         assert!(said.contains(expected), "{flaw:?}: {said}");
     }
-}
-
-/// Multi-Paxos of which every member answers queries from what it happens to have.
-struct Stale(Paxos);
-
-#[derive(Clone, Debug)]
-enum Hears {
-    Paxos(paxos::Request),
-    Query(Bytes),
-}
-
-impl Core for Stale {
-    type Request = Hears;
-    type Reply = paxos::Reply;
-    type Record = paxos::Record;
-    type Output = Output;
-
-    fn step(&mut self, now: Time, event: Event<Self>, fx: &mut Effects<Self>) {
-        let event = match event {
-            Event::Request { caller, request: Hears::Query(query) } => {
-                return fx.output_free(Output::Readable { caller, query });
-            }
-            Event::Request { caller, request: Hears::Paxos(request) } => {
-                Event::Request { caller, request }
-            }
-            Event::Reply(heard) => Event::Reply(heard),
-            Event::Failed { to, call } => Event::Failed { to, call },
-            Event::DiskHealthy(healthy) => Event::DiskHealthy(healthy),
-            Event::Wake => Event::Wake,
-        };
-        let wrap = Wrap { request: Hears::Paxos, reply: |r| r, record: |r| r, output: |o| o };
-        for output in fx.nest(wrap, |fx| self.0.step(now, event, fx)) {
-            fx.output_free(output);
-        }
-    }
-
-    fn deadline(&self) -> Option<Time> {
-        self.0.deadline()
-    }
-}
-
-impl Agreement for Stale {
-    fn wish(wish: Wish) -> Hears {
-        match wish {
-            Wish::Ask(query) => Hears::Query(query),
-            wish => Hears::Paxos(<Paxos as Agreement>::wish(wish)),
-        }
-    }
-
-    fn happened(output: Output) -> Happened {
-        <Paxos as Agreement>::happened(output)
-    }
-
-    fn refused(reply: &paxos::Reply) -> Option<Refused> {
-        <Paxos as Agreement>::refused(reply)
-    }
-
-    /// It names nobody but itself, so that nobody hands a query on.
-    fn leader(&self) -> Option<NodeId> {
-        Agreement::leader(&self.0).filter(|_| self.0.leads())
-    }
-
-    fn status(&self) -> Status {
-        Agreement::status(&self.0)
-    }
-}
-
-#[test]
-fn a_stale_answer_is_found() {
-    let members = members(3);
-    let recover = paxos_of(&members);
-    let said = blame("stale answers", || {
-        suite::agreement(&members, |me, seed, applied, past| {
-            recover(me, seed, applied, past).map(Stale)
-        });
-    });
-    assert!(said.contains("was acknowledged, and n"), "{said}");
 }
