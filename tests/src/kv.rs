@@ -1,200 +1,160 @@
-//! The store, its replicas, their disks and their clients, as a subject of the simulator.
+//! The simulated replicated store: one replica group and its clients.
 
-pub(crate) mod clients;
+mod clients;
+pub mod random;
+pub mod scene;
 
-pub(crate) mod disks;
+use std::collections::BTreeSet;
 
-pub(crate) mod watch;
-
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
-
-use kvpaxos::Store;
-use paxos::{
-    Paxos, Slot,
-    invariants::{Judge, witness_reply, witness_request},
-};
+use kvpaxos::{Command, Store};
+use paxos::{Paxos, Slot, Value, batch};
 use paxosrsm::{
-    Agreement, Replica, Restored, Sessions,
+    Clerk, Coded, Replica, Restored, Sessions, StateMachine,
     message::{Output, Reply, Request},
+    sessions,
 };
 use protocol::{NodeId, Time, Word};
-use sim::{Fault, Io, Plan, Subject, View, World, world::Record};
-
-pub use clients::{Clients, Order, RAW};
-pub use disks::Disks;
+use sim::{Io, Plan, Subject, View, World, world::Record};
 
 use crate::{
-    rare::{Rare, Sight},
-    shape::Shape,
+    clients::Clients,
+    group::{ReplicaGroup, Settings},
+    history::{assert_appended_once, assert_linearizable},
+    hosts::Hosts,
+    rare::Rare,
+    scene::System,
+    workload::{Load, Workload},
 };
-use clients::{Around, Call};
-use watch::Watch;
 
-/// One node: a store in a coat of sessions, replicated over Multi-Paxos.
 pub type Node = Replica<Paxos, Sessions<Store>>;
 
-/// How often a scripted day looks whether the script wants something.
-const PULSE: Duration = Duration::from_millis(1);
-
-/// Something that is going to happen outside the nodes.
-#[derive(Debug)]
-enum Alarm {
-    Client(Call),
-    Disk(disks::Finished),
-    Pulse,
+#[derive(Clone, Debug)]
+pub struct Shape {
+    pub group: Settings,
+    pub load: Load,
+    /// The limit of the session table.
+    pub sessions: usize,
+    /// Clients that use a single server, per mille.
+    pub pinned: u64,
 }
 
-/// What is going to happen, by the token of its timer.
-#[derive(Debug, Default)]
-struct Alarms {
-    next: u64,
-    set: BTreeMap<u64, Alarm>,
-}
+impl Shape {
+    /// Default settings, and scripted clients only.
+    pub fn plain(replicas: u16) -> Self {
+        Self { group: Settings::plain(replicas), load: Load::NONE, sessions: 131_072, pinned: 0 }
+    }
 
-impl Alarms {
-    fn set(&mut self, io: &mut Io<Node>, after: Duration, alarm: Alarm) {
-        self.next += 1;
-        self.set.insert(self.next, alarm);
-        io.timer(after, self.next);
+    pub fn nodes(&self) -> Vec<NodeId> {
+        (1..=self.group.replicas).map(NodeId).collect()
+    }
+
+    fn machine(&self) -> Sessions<Store> {
+        Sessions::with_limit(Store::default(), self.sessions)
     }
 }
 
-/// The store and everything around it.
-#[derive(Debug)]
 pub struct Kv {
-    /// What kind of day it is.
-    pub shape: Shape,
-    /// Who sees every vote.
-    pub judge: Judge,
-    /// Who asks.
-    pub clients: Clients,
-    /// Where the snapshots are.
-    pub disks: Disks,
-    /// What hardly ever happens.
+    shape: Shape,
+    pub group: ReplicaGroup,
     pub rare: Rare,
-    /// Timer events that only looked at the script.
-    pub pulses: u64,
-    /// Positions applied so far, over all replicas and all their lives.
-    pub announced: u64,
-    scripted: bool,
-    nodes: Vec<NodeId>,
-    faults: Vec<(Time, Fault)>,
-    storm_until: Time,
-    lives: BTreeMap<NodeId, u64>,
-    down: BTreeSet<NodeId>,
-    alarms: Alarms,
-    watch: Watch,
+    clients: Clients<Node>,
+    hosts: Hosts,
 }
 
 impl Kv {
-    /// A store of this shape on the day of `plan`.
-    #[must_use]
-    pub fn new(shape: Shape, plan: &Plan) -> Self {
-        let nodes = shape.nodes();
-        Self {
-            judge: Judge::new(nodes.len()),
-            clients: Clients::new(&shape, plan.seed, plan.storm_until),
-            disks: Disks::default(),
-            rare: Rare::default(),
-            pulses: 0,
-            announced: 0,
-            scripted: shape.clients == 0,
-            down: nodes.iter().copied().collect(),
-            nodes,
-            faults: plan.faults.clone(),
-            storm_until: plan.storm_until,
-            lives: BTreeMap::new(),
-            alarms: Alarms::default(),
-            watch: Watch::default(),
-            shape,
-        }
+    fn add_client(&mut self, servers: Vec<NodeId>) -> usize {
+        let clerk = Clerk::new(servers, self.clients.rng.next_u64());
+        self.clients.add(Box::new(clerk))
     }
+}
 
-    /// The world of such a store.
-    #[must_use]
-    pub fn world(shape: Shape, plan: Plan) -> World<Self> {
-        let kv = Self::new(shape, &plan);
-        let nodes = kv.nodes.clone();
+impl AsMut<Clients<Node>> for Kv {
+    fn as_mut(&mut self) -> &mut Clients<Node> {
+        &mut self.clients
+    }
+}
+
+impl System for Kv {
+    type Shape = Shape;
+
+    fn world(shape: Shape, plan: Plan) -> World<Self> {
+        let nodes = shape.nodes();
+        let group = ReplicaGroup::new(&shape.group, nodes.clone());
+        let clients = Clients::new(shape.load, &plan);
+        let mut kv =
+            Self { shape, group, rare: Rare::default(), clients, hosts: Hosts::new(&plan) };
+        for _ in 0..kv.shape.load.clients {
+            let rng = &mut kv.clients.rng;
+            let one = nodes[rng.below(nodes.len() as u64) as usize];
+            let servers = if rng.chance(kv.shape.pinned) { vec![one] } else { nodes.clone() };
+            kv.add_client(servers);
+        }
         World::new(kv, &nodes, plan)
     }
 
-    /// How long `node` still stands still; the world does not tell its subject.
-    fn paused(&self, node: NodeId, now: Time) -> Option<Duration> {
-        let latest = self.faults.iter().rev().find_map(|(at, fault)| match fault {
-            Fault::Pause(paused, length) if *paused == node && *at <= now => Some(at.plus(*length)),
-            _ => None,
-        })?;
-        let until = latest.min(self.storm_until);
-        (until > now).then(|| until.since(now))
+    fn workload(&self) -> &Workload {
+        &self.clients.workload
     }
 
-    /// Whether the disk of `node` is slow today at this time.
-    fn slow(&self, node: NodeId, now: Time) -> bool {
-        self.faults.iter().any(|(at, fault)| {
-            matches!(fault, Fault::SlowDisk(slow, length)
-                if *slow == node && *at <= now && now < at.plus(*length))
-        })
+    fn workload_mut(&mut self) -> &mut Workload {
+        &mut self.clients.workload
     }
 
-    /// A node's next life, from its disk.
-    fn born(&self, node: NodeId, seed: u64, records: Vec<Record<Node>>) -> Node {
-        let fresh = || Restored::fresh(Sessions::with_limit(Store::default(), self.shape.sessions));
-        let restored = match self.disks.newest(node) {
-            Some((_, image)) => Restored::open(image).expect("a durable snapshot can be opened"),
-            None => fresh(),
-        };
-        let applied = Slot(restored.applied.0);
-        let paxos = Paxos::recover(self.shape.paxos(node), seed, applied, records)
-            .expect("the configuration is sound");
-        assert!(
-            paxos.ledger().floor() <= applied,
-            "S12 order: {node} comes back with a floor of {}, but its snapshot covers {applied}",
-            paxos.ledger().floor()
-        );
-        Replica::new(self.shape.replica(node), paxos, restored)
+    fn verify(world: &World<Self>) -> Rare {
+        let (rare, machine) = replay(&world.subject);
+        let operations = world.subject.workload().history.operations();
+        assert_appended_once(&operations, &|key| Some(machine.machine().get(key)?.0.clone()));
+        assert_linearizable(&operations);
+        rare
     }
+}
 
-    fn with_clients(&mut self, io: &mut Io<Node>, act: impl FnOnce(&mut Clients, &mut Around<'_>)) {
-        let mut around =
-            Around { io, alarms: &mut self.alarms, rare: &mut self.rare, down: &self.down };
-        act(&mut self.clients, &mut around);
-    }
-
-    /// Something a disk was asked to do is done, if its machine lived that long.
-    fn disk_finished(&mut self, finished: disks::Finished, io: &mut Io<Node>) {
-        let (node, life) = finished.whose();
-        if self.lives.get(&node) != Some(&life) || self.down.contains(&node) {
-            return;
+/// Applies the chosen commands to a new machine, and asserts that every snapshot agrees with it.
+pub fn replay(kv: &Kv) -> (Rare, Sessions<Store>) {
+    let (mut rare, mut machine) = (kv.rare.clone(), kv.shape.machine());
+    rare.add("value chosen by a second leader", kv.group.judge.takeovers);
+    let mut answered = BTreeSet::new();
+    let mut images = kv.group.disks.images().peekable();
+    for (next, (slot, value)) in (0..).map(Slot).zip(kv.group.judge.decisions()) {
+        assert!(slot == next, "S12 order: slot {next} is open, but {slot} is chosen");
+        if let Value::Data(packed) = value {
+            for bytes in batch::unpack(packed).expect("S2 validity: a value is a batch") {
+                rare.add("command byte", bytes.len() as u64);
+                let command = sessions::Command::<Command>::decode(&bytes).expect("S2 validity");
+                let id = match &command {
+                    sessions::Command::Do { client, request, .. } => Some((*client, *request)),
+                    _ => None,
+                };
+                let is_done = matches!(machine.apply(command), sessions::Response::Done(_));
+                if is_done && id.is_some_and(|id| !answered.insert(id)) {
+                    rare.saw("retry answered from the session");
+                }
+            }
+        } else {
+            rare.saw("hole filled with a no-op");
         }
-        if let Some(pause) = self.paused(node, io.now) {
-            // The world would hand it to a later life if the node lost power while it stands still.
-            return self.alarms.set(io, pause, Alarm::Disk(finished));
+        if let Some((_, image)) = images.next_if(|(upto, _)| upto.0 == slot.0 + 1) {
+            let saved = Restored::<Sessions<Store>>::open(image).expect("a valid snapshot").machine;
+            let is_equal = saved.freeze().write() == machine.freeze().write();
+            assert!(is_equal, "S16 apply determinism: the snapshot after {slot} differs");
         }
-        let request = self.disks.finish(finished, &mut self.rare);
-        io.request(Duration::ZERO, node, 0, request);
     }
+    assert!(images.next().is_none(), "S12 order: a snapshot covers slots that are not chosen");
+    (rare, machine)
 }
 
 impl Subject for Kv {
     type Core = Node;
 
     fn recover(&mut self, node: NodeId, seed: u64, records: Vec<Record<Node>>) -> Node {
-        self.judge.crashed(node);
-        *self.lives.entry(node).or_default() += 1;
-        if self.down.len() == self.nodes.len() && self.lives[&node] > 1 {
-            self.rare.saw(Sight::AllDown);
-        }
-        self.down.remove(&node);
-        let core = self.born(node, seed, records);
-        self.watch.born(node, core.applied());
+        let core = self.group.recover(node, seed, records, self.shape.machine());
+        self.hosts.on_start(node, &mut self.rare);
+        self.group.on_start(node, &core);
         core
     }
 
     fn twin(&self, node: NodeId, seed: u64, records: Vec<Record<Node>>) -> Option<Node> {
-        Some(self.born(node, seed, records))
+        Some(self.group.recover(node, seed, records, self.shape.machine()))
     }
 
     /// Whoever writes an image tells its replica how long it is.
@@ -227,79 +187,32 @@ impl Subject for Kv {
     }
 
     fn describe(&self, _: NodeId, core: &Node) -> String {
-        let (seen, own) = (Agreement::status(core.agreement()), core.agreement().status());
-        let leader = seen.leader.map_or("nobody".into(), |leader| leader.to_string());
-        format!(
-            "{} in {}, follows {leader}; knows {} chosen, applied {}; {} undecided, {} queued",
-            seen.role,
-            seen.ballot,
-            seen.settled.0,
-            core.applied().0,
-            own.undecided,
-            own.queued
-        )
+        format!("{:?}, applied {}", core.agreement().status(), core.applied().0)
     }
 
-    fn waits(&self, now: Time) -> Vec<String> {
-        self.clients.waits(now)
+    fn waits(&self, _: Time) -> Vec<String> {
+        self.clients.workload.waits()
     }
 
     fn output(&mut self, node: NodeId, output: Output, io: &mut Io<Node>) {
-        let life = self.lives.get(&node).copied().unwrap_or_default();
-        match output {
-            Output::Save { upto, image } => {
-                let (after, finished) =
-                    self.disks.save((node, life), upto, image.write().into(), &self.shape, io);
-                self.alarms.set(io, after, Alarm::Disk(finished));
-            }
-            Output::Load { ticket, chunk } => {
-                let (after, finished) =
-                    self.disks.load((node, life), ticket, chunk, &self.shape, io);
-                self.alarms.set(io, after, Alarm::Disk(finished));
-            }
-            Output::Applied { index, chain } => {
-                self.announced += 1;
-                self.watch.applied(node, index, chain);
-            }
-            Output::Installed(upto) => {
-                self.rare.saw(Sight::SnapshotInstalled);
-                self.watch.installed(node, upto);
-            }
-            Output::Notice(_) => {}
-        }
+        self.group.on_output(node, output, &self.hosts, &mut self.rare, io);
     }
 
     fn answer(&mut self, ticket: u64, reply: Reply<paxos::Reply>, io: &mut Io<Node>) {
-        self.with_clients(io, |clients, around| clients.answered(ticket, reply, around));
+        self.clients.on_reply(ticket, reply, io);
     }
 
     fn tick(&mut self, token: u64, io: &mut Io<Node>) {
-        if token == 0 {
-            self.with_clients(io, Clients::start);
-            if self.scripted {
-                self.alarms.set(io, PULSE, Alarm::Pulse);
-            }
-            return;
-        }
-        match self.alarms.set.remove(&token) {
-            Some(Alarm::Client(call)) => {
-                if let Call::Deliver { to, changes: false, .. } = &call {
-                    self.watch.asked(*to);
-                }
-                self.with_clients(io, |clients, around| clients.happen(call, around));
-            }
-            Some(Alarm::Disk(finished)) => self.disk_finished(finished, io),
-            Some(Alarm::Pulse) => {
-                self.pulses += 1;
-                self.with_clients(io, Clients::obey);
-                self.alarms.set(io, PULSE, Alarm::Pulse);
-            }
-            None => {}
+        self.group.on_timer(token, &self.hosts, &mut self.rare, io);
+        if let Some(delivered) = self.clients.on_timer(token, &self.hosts, &mut self.rare, io)
+            && matches!(delivered.request, Request::Ask(paxosrsm::Ask { changes: false, .. }))
+        {
+            self.group.watch.asked(delivered.to);
         }
     }
 
     fn crashed(&mut self, node: NodeId) {
-        self.down.insert(node);
+        self.hosts.down.insert(node);
     }
 
     fn witness(
@@ -308,50 +221,19 @@ impl Subject for Kv {
         word: &Word<Node>,
         durable: &[Record<Node>],
     ) -> Result<(), String> {
-        match word {
-            Word::Send { to, request, .. } => match request {
-                Request::Engine(request) => {
-                    if let paxos::Request::Prepare(prepare) = request {
-                        let life = self.lives.get(&node).copied().unwrap_or_default();
-                        self.judge.prepares(node, life, prepare.ballot)?;
-                    }
-                    witness_request(node, request, durable)
-                }
-                Request::Ask(_) => {
-                    self.rare.saw(Sight::Forwarded);
-                    Ok(())
-                }
-                Request::Chunk(chunk) => {
-                    self.watch.pulls((node, *to), *chunk, &mut self.rare);
-                    Ok(())
-                }
-                _ => Ok(()),
-            },
-            Word::Answer { reply: Reply::Engine(reply), .. } => {
-                if matches!(reply, paxos::Reply::Fetched(page) if !page.chosen.is_empty()) {
-                    self.rare.saw(Sight::CaughtUpByEntries);
-                }
-                witness_reply(node, reply, durable)
-            }
-            _ => Ok(()),
-        }
+        self.group.witness(node, word, durable, &self.hosts, &mut self.rare)
     }
 
     fn check(&mut self, node: NodeId, view: &View<'_, Node>) -> Result<(), String> {
-        let Some(core) = view.core(node) else { return Ok(()) };
-        self.judge.look(node, core.agreement(), view.durable(node))?;
-        let replaced = self.watch.look(node, core, &self.disks, &self.judge, &mut self.rare)?;
-        if let Some(old) = replaced
-            && view.core(old).is_some()
-            && self.slow(old, view.now)
-        {
-            self.rare.saw(Sight::SickLeaderReplaced);
+        let replaced = self.group.check(node, view, &mut self.rare)?;
+        if replaced.is_some_and(|old| view.core(old).is_some() && self.hosts.slow(old, view.now)) {
+            self.rare.saw("leader with a slow disk replaced");
         }
         Ok(())
     }
 
     fn at_rest(&self, view: &View<'_, Node>) -> Result<(), String> {
-        self.clients.at_rest()?;
-        watch::at_rest(view)
+        self.clients.workload.at_rest()?;
+        self.group.at_rest(view)
     }
 }

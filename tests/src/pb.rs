@@ -13,105 +13,54 @@ pub mod scene;
 
 pub mod shape;
 
-pub mod verdict;
-
 mod watch;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::time::Duration;
 
 use pbservice::{Duty, Pb, Record as Kept, Reply, Request};
 use protocol::{NodeId, Time, Word};
 use sim::{Io, Plan, Subject, View, World, world::Record as Numbered};
 use viewservice::{Refused, SERVICE_NODE, ViewService};
 
-pub use clients::{Clients, Links, RAW};
 pub use disks::Disks;
 pub use node::Node;
 pub use shape::Shape;
 pub use watch::Watch;
 
-use crate::rare::{Rare, Sight};
-use clients::{Around, Call};
+use crate::{
+    clients::Clients,
+    history::{assert_appended_once, assert_linearizable},
+    hosts::Hosts,
+    rare::Rare,
+    scene::System,
+    workload::Workload,
+};
 use node::{Output, Record};
 
-/// How often a scripted day looks whether the script wants something.
-const PULSE: Duration = Duration::from_millis(1);
 /// Whoever has lost the only data must have been silent for so long.
 const SILENCE: Duration = Duration::from_secs(2);
 
-/// Something that is going to happen outside the nodes.
-#[derive(Debug)]
-enum Alarm {
-    Client(Call),
-    Pulse,
-}
-
-/// What is going to happen, by the token of its timer.
-#[derive(Debug, Default)]
-struct Alarms {
-    next: u64,
-    set: BTreeMap<u64, Alarm>,
-}
-
-impl Alarms {
-    fn set(&mut self, io: &mut Io<Node>, after: Duration, alarm: Alarm) {
-        self.next += 1;
-        self.set.insert(self.next, alarm);
-        io.timer(after, self.next);
-    }
-}
-
 /// The store and everything around it.
-#[derive(Debug)]
 pub struct Pair {
     /// What kind of day it is.
     pub shape: Shape,
     /// Who asks.
-    pub clients: Clients,
+    pub clients: Clients<Node>,
     /// What is on which disk.
     pub disks: Disks,
     /// Who sees everything.
     pub watch: Watch,
     /// What hardly ever happens.
     pub rare: Rare,
-    /// Timer events that only looked at the script.
-    pub pulses: u64,
     /// Requests that reached the view service, by servers and by clients.
     pub views_asked: u64,
-    scripted: bool,
-    down: BTreeSet<NodeId>,
-    lives: BTreeMap<NodeId, u64>,
-    alarms: Alarms,
+    hosts: Hosts,
 }
 
 impl Pair {
-    /// A store of this shape on the day of `plan`.
-    #[must_use]
-    pub fn new(shape: Shape, plan: &Plan) -> Self {
-        Self {
-            clients: Clients::new(&shape, plan.seed, plan.storm_until),
-            disks: Disks::default(),
-            watch: Watch::new(shape.durable),
-            rare: Rare::default(),
-            pulses: 0,
-            views_asked: 0,
-            scripted: shape.clients == 0,
-            down: shape.nodes().into_iter().collect(),
-            lives: BTreeMap::new(),
-            alarms: Alarms::default(),
-            shape,
-        }
-    }
-
-    /// The world of such a store.
-    #[must_use]
-    pub fn world(shape: Shape, plan: Plan) -> World<Self> {
-        let pair = Self::new(shape, &plan);
-        let nodes = pair.shape.nodes();
-        World::new(pair, &nodes, plan)
+    fn add_client(&mut self) -> usize {
+        let clerk = pbservice::Clerk::new(self.clients.rng.next_u64());
+        self.clients.add(Box::new(clerk))
     }
 
     /// A node's next life, from its disk.
@@ -124,21 +73,10 @@ impl Pair {
             let service = ViewService::recover(records).expect("its own records");
             return Node::Service(Box::new(service));
         }
-        let records = records.into_iter().filter_map(|(lsn, record)| match record {
-            Record::Server(record) => Some((lsn, record)),
-            Record::Service(_) => None,
-        });
-        Node::Server(Box::new(Pb::recover(self.shape.server(node), records)))
-    }
-
-    fn with_clients(&mut self, io: &mut Io<Node>, act: impl FnOnce(&mut Clients, &mut Around<'_>)) {
-        let mut around =
-            Around { io, alarms: &mut self.alarms, rare: &mut self.rare, down: &self.down };
-        act(&mut self.clients, &mut around);
+        Node::server(self.shape.server(node), records)
     }
 
     /// Whether the only data is lost for ever, and nobody has answered for a while.
-    #[must_use]
     pub fn lost(&self, view: &View<'_, Node>) -> bool {
         self.watch.lost(view, &self.disks)
     }
@@ -159,17 +97,60 @@ impl Pair {
     }
 }
 
+impl AsMut<Clients<Node>> for Pair {
+    fn as_mut(&mut self) -> &mut Clients<Node> {
+        &mut self.clients
+    }
+}
+
+impl System for Pair {
+    type Shape = Shape;
+
+    fn world(shape: Shape, plan: Plan) -> World<Self> {
+        let nodes = shape.nodes();
+        let mut pair = Self {
+            clients: Clients::new(shape.load, &plan),
+            disks: Disks::default(),
+            watch: Watch::new(shape.durable),
+            rare: Rare::default(),
+            views_asked: 0,
+            hosts: Hosts::new(&plan),
+            shape,
+        };
+        for _ in 0..pair.shape.load.clients {
+            pair.add_client();
+        }
+        World::new(pair, &nodes, plan)
+    }
+
+    fn workload(&self) -> &Workload {
+        &self.clients.workload
+    }
+
+    fn workload_mut(&mut self) -> &mut Workload {
+        &mut self.clients.workload
+    }
+
+    fn verify(world: &World<Self>) -> Rare {
+        let (pair, view) = (&world.subject, world.view());
+        let (operations, mut rare) = (pair.workload().history.operations(), pair.rare.clone());
+        if pair.lost(&view) {
+            rare.saw("only copy of the data lost");
+        } else {
+            let primary = settled(&view).expect("the store is idle");
+            assert_appended_once(&operations, &|key| primary.state().get(key).cloned());
+        }
+        assert_linearizable(&operations);
+        rare
+    }
+}
+
 impl Subject for Pair {
     type Core = Node;
 
     fn recover(&mut self, node: NodeId, _seed: u64, records: Vec<Numbered<Node>>) -> Node {
-        let life = self.lives.entry(node).or_default();
-        *life += 1;
-        let again = *life > 1;
-        if self.down.len() == usize::from(self.shape.servers) + 1 && again {
-            self.rare.saw(Sight::AllDown);
-        }
-        self.down.remove(&node);
+        self.hosts.on_start(node, &mut self.rare);
+        let again = self.hosts.lives[&node] > 1;
         self.disks.follow(node, &records);
         let under_way = records
             .iter()
@@ -179,13 +160,11 @@ impl Subject for Pair {
         match &core {
             Node::Server(server) => {
                 if under_way {
-                    self.rare.saw(Sight::CheckpointCut);
+                    self.rare.saw("power lost during a checkpoint of the state");
                 }
-                if let Err(what) = self.disks.recovered(node, server.state()) {
-                    self.watch.blame(what);
-                }
+                self.disks.recovered(node, server.state());
             }
-            Node::Service(_) if again => self.rare.saw(Sight::ServiceRestarted),
+            Node::Service(_) if again => self.rare.saw("view service restarted"),
             Node::Service(_) => {}
         }
         core
@@ -234,26 +213,17 @@ impl Subject for Pair {
         }
     }
 
-    fn waits(&self, now: Time) -> Vec<String> {
-        self.clients.waits(now)
+    fn waits(&self, _: Time) -> Vec<String> {
+        self.clients.workload.waits()
     }
 
     fn output(&mut self, node: NodeId, output: Output, _: &mut Io<Node>) {
-        use pbservice::Output as Said;
-        match output {
-            Output::Server(Said::Superseded(by)) => {
-                self.watch
-                    .blame(format!("P5 duty: {node} is told to end by {by}, and is the last"));
-            }
-            Output::Server(Said::Hollow(view)) => {
-                self.watch.blame(format!(
-                    "P5 duty: {node} shall be primary of view {view} and has not the whole state"
-                ));
-            }
-            Output::Server(Said::Unwelcome(why @ (Refused::Unknown | Refused::Unproven))) => {
-                self.watch.blame(format!("P5 duty: {node} is refused: {why}"));
-            }
-            Output::Server(_) | Output::Service(_) => {}
+        use pbservice::Output::{Hollow, Superseded, Unwelcome};
+        if let Output::Server(
+            Superseded(_) | Hollow(_) | Unwelcome(Refused::Unknown | Refused::Unproven),
+        ) = output
+        {
+            panic!("P5 duty: {node} reports {output:?}");
         }
     }
 
@@ -261,32 +231,16 @@ impl Subject for Pair {
         if matches!(reply, Reply::Client(Ok(_))) {
             self.watch.spoke = io.now;
         }
-        self.with_clients(io, |clients, around| clients.answered(ticket, reply, around));
+        self.clients.on_reply(ticket, reply, io);
     }
 
     fn tick(&mut self, token: u64, io: &mut Io<Node>) {
-        if token == 0 {
-            self.with_clients(io, Clients::start);
-            if self.scripted {
-                self.alarms.set(io, PULSE, Alarm::Pulse);
-            }
-            return;
-        }
-        match self.alarms.set.remove(&token) {
-            Some(Alarm::Client(call)) => {
-                self.with_clients(io, |clients, around| clients.happen(call, around));
-            }
-            Some(Alarm::Pulse) => {
-                self.pulses += 1;
-                self.with_clients(io, Clients::obey);
-                self.alarms.set(io, PULSE, Alarm::Pulse);
-            }
-            None => {}
-        }
+        let delivered = self.clients.on_timer(token, &self.hosts, &mut self.rare, io);
+        self.views_asked += u64::from(delivered.is_some_and(|it| it.to == SERVICE_NODE));
     }
 
     fn crashed(&mut self, node: NodeId) {
-        self.down.insert(node);
+        self.hosts.down.insert(node);
         self.watch.crashed(node, &mut self.rare);
     }
 
@@ -305,7 +259,7 @@ impl Subject for Pair {
             Word::Send { request: Request::View(request), .. } => {
                 self.views_asked += 1;
                 if matches!(request, viewservice::Request::Ping(ping) if ping.lost_backup) {
-                    self.rare.saw(Sight::BackupLost);
+                    self.rare.saw("backup reported lost");
                 }
                 Ok(())
             }
@@ -314,7 +268,7 @@ impl Subject for Pair {
                 self.watch.has(node, answer, &self.disks, &mut self.rare)
             }
             Word::Answer { ticket, reply: Reply::Client(answer) } => {
-                let Some(asked) = self.clients.asked(*ticket) else { return Ok(()) };
+                let Some(asked) = self.clients.pending.get(ticket) else { return Ok(()) };
                 self.watch.answers(node, asked, answer, &self.disks, &mut self.rare)
             }
             Word::Forget(_) => {
@@ -322,7 +276,7 @@ impl Subject for Pair {
                     matches!(record, Record::Server(Kept::Checkpoint(_)))
                 };
                 if durable.iter().any(checkpoint) {
-                    self.rare.saw(Sight::LogShortened);
+                    self.rare.saw("log shortened");
                 }
                 Ok(())
             }
@@ -345,13 +299,13 @@ impl Subject for Pair {
             let silent = view.now.since(self.watch.spoke) >= SILENCE;
             return if silent { Ok(()) } else { Err("the only data is lost".into()) };
         }
-        self.clients.at_rest()?;
-        settled(view)
+        self.clients.workload.at_rest()?;
+        settled(view).map(drop)
     }
 }
 
 /// One primary that everybody knows, with a backup that is equal to it if there is anybody for it.
-fn settled(view: &View<'_, Node>) -> Result<(), String> {
+fn settled<'a>(view: &'a View<'_, Node>) -> Result<&'a Pb, String> {
     let Some(Node::Service(service)) = view.core(SERVICE_NODE) else {
         return Err("there is no view service".into());
     };
@@ -392,5 +346,5 @@ fn settled(view: &View<'_, Node>) -> Result<(), String> {
             return Err("P3 stream: primary and backup differ at rest".into());
         }
     }
-    Ok(())
+    Ok(primary)
 }

@@ -1,89 +1,69 @@
-//! A day with a script: who asks what of whom, who is cut off, who loses power, and what must be
-//! so afterwards. The weather's invariants are checked all the while.
+//! Drives one simulated store. Each method panics if an invariant is violated or a wait times out.
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use histcheck::{Action, Answer, Operation, Outcome};
-use paxosrsm::message::Reply;
-use protocol::NodeId;
-use sim::{Fault, Plan, Subject, Trouble, WATCHDOG, World};
+use protocol::{Core, NodeId, Rng, Time};
+use sim::{Fault, Plan, Subject, World};
 
-use crate::{
-    day::{Done, REST, judged},
-    kv::{Kv, Order, RAW},
-    shape::Shape,
-    trace,
-};
+use crate::{clients::Clients, history::acknowledged, rare::Rare, workload::Workload};
 
-pub use crate::play::play;
+/// How long a store may take to become idle after the faults have ended.
+const REST: Duration = Duration::from_secs(30);
+/// How long a script waits for a reply.
+const REPLY: Duration = Duration::from_secs(20);
 
-/// How far a scene moves at a time while it waits for something.
-const STEP: Duration = Duration::from_millis(1);
+/// A simulated store with its clients.
+pub trait System: Subject + Sized {
+    /// Its sizes and settings.
+    type Shape: Clone + std::fmt::Debug;
 
-/// A world with a script.
-pub struct Scene<S: Subject = Kv> {
-    /// The world.
-    pub world: World<S>,
-    raw: u64,
+    fn world(shape: Self::Shape, plan: Plan) -> World<Self>;
+    fn workload(&self) -> &Workload;
+    fn workload_mut(&mut self) -> &mut Workload;
+    /// Ends the faults that the world does not control.
+    fn on_calm(&mut self, _now: Time) {}
+    /// Asserts that the history agrees with the final state, and returns the counts of the run.
+    fn verify(world: &World<Self>) -> Rare;
 }
 
-impl<S: Subject> Scene<S> {
-    /// A world in which everybody is up.
-    #[must_use]
-    pub fn of(mut world: World<S>) -> Self {
-        if trace::wanted() {
+pub struct Scene<S: System> {
+    pub world: World<S>,
+    /// How many operations the script has ordered.
+    ordered: u64,
+}
+
+impl<S: System> Scene<S> {
+    /// Starts all nodes.
+    pub fn new(shape: S::Shape, plan: Plan) -> Self {
+        let mut world = S::world(shape, plan);
+        if sim::is_tracing() {
             world.trace();
         }
         world.start();
-        Self { world, raw: RAW }
+        Self { world, ordered: 0 }
     }
 
-    /// Lets time pass.
-    ///
-    /// # Errors
-    ///
-    /// The first trouble.
-    pub fn pass(&mut self, time: Duration) -> Result<(), Trouble> {
-        self.world.run_until(self.world.now().plus(time))
+    pub fn pass(&mut self, time: Duration) {
+        if let Err(trouble) = self.world.run_until(self.world.now().plus(time)) {
+            panic!("{}\nat {} on {}", trouble.what, trouble.at, trouble.node);
+        }
     }
 
-    /// Lets time pass until `so`, and says how long it took. Nobody waits longer than
-    /// [`WATCHDOG`].
-    ///
-    /// # Errors
-    ///
-    /// If it is not so within `limit`: with where everybody stands and waits. Or the first trouble.
+    /// Waits until `is_met`, and returns how long that took.
     pub fn until(
         &mut self,
         limit: Duration,
         what: &str,
-        so: impl Fn(&Self) -> bool,
-    ) -> Result<Duration, Trouble> {
-        let begun = self.world.now();
-        let limit = limit.min(WATCHDOG);
-        while !so(self) {
-            if self.world.now().since(begun) >= limit {
-                return Err(self.world.stuck(&format!("not within {limit:?}: {what}")));
-            }
-            self.pass(STEP)?;
+        is_met: impl Fn(&Self) -> bool,
+    ) -> Duration {
+        let mut waited = Duration::ZERO;
+        while !is_met(self) {
+            assert!(waited < limit, "not within {limit:?}: {what}\n{}", self.world.report());
+            self.pass(Duration::from_millis(1));
+            waited += Duration::from_millis(1);
         }
-        Ok(self.world.now().since(begun))
-    }
-
-    /// Trouble, here and now.
-    #[must_use]
-    pub fn trouble(&self, what: String) -> Trouble {
-        Trouble { at: self.world.now(), node: NodeId(0), what }
-    }
-
-    /// Demands something.
-    ///
-    /// # Errors
-    ///
-    /// If it is not so.
-    pub fn demand(&self, so: bool, what: impl FnOnce() -> String) -> Result<(), Trouble> {
-        if so { Ok(()) } else { Err(self.trouble(what())) }
+        waited
     }
 
     /// Does something to the world.
@@ -101,233 +81,179 @@ impl<S: Subject> Scene<S> {
         self.fault(Fault::Restart(NodeId(node)));
     }
 
-    /// Everything is healed and must come to rest.
-    ///
-    /// # Errors
-    ///
-    /// What does not, or the first trouble.
-    pub fn rest(&mut self) -> Result<(), Trouble> {
-        self.world.calm();
-        let deadline = self.world.now().plus(REST);
-        loop {
-            match self.world.subject.at_rest(&self.world.view()) {
-                Ok(()) => return Ok(()),
-                Err(what) if self.world.now() >= deadline => {
-                    return Err(self.world.stuck(&format!("never came to rest: {what}")));
-                }
-                Err(_) => self.pass(STEP * 20)?,
+    /// Orders an operation of an idle client, and does not wait.
+    pub fn begin(&mut self, client: usize, action: Action) {
+        assert!(!self.busy(client), "client {client} is busy");
+        self.ordered += 1;
+        self.world.subject.workload_mut().orders.insert(client, action);
+    }
+
+    /// Orders an operation of each idle client. `next` gets the client and a unique number.
+    pub fn keep_busy(&mut self, clients: &[usize], next: &mut dyn FnMut(usize, u64) -> Action) {
+        for client in clients {
+            if !self.busy(*client) {
+                self.begin(*client, next(*client, self.ordered));
             }
         }
     }
-}
 
-impl Scene {
-    /// Some replicas with the defaults of every layer on a calm day, and all of them up.
-    #[must_use]
-    pub fn calm(replicas: u16, seed: u64) -> Self {
-        Self::new(Shape::plain(replicas), Plan::calm(seed, Duration::from_secs(3600)))
+    /// Keeps the clients busy for `time`.
+    pub fn work(
+        &mut self,
+        clients: &[usize],
+        time: Duration,
+        next: &mut dyn FnMut(usize, u64) -> Action,
+    ) {
+        for _ in 0..time.as_millis().div_ceil(20) {
+            self.keep_busy(clients, next);
+            self.pass(Duration::from_millis(20));
+        }
     }
 
-    /// The same where messages get lost, per mille, between nodes and between them and clients.
-    #[must_use]
-    pub fn lossy(replicas: u16, seed: u64, loss: u64) -> Self {
-        let mut plan = Plan::calm(seed, Duration::from_secs(3600));
-        plan.climate.loss = loss;
-        let mut shape = Shape::plain(replicas);
-        shape.client_loss = loss;
-        Self::new(shape, plan)
+    pub fn busy(&self, client: usize) -> bool {
+        let workload = self.world.subject.workload();
+        workload.open(client).is_some() || workload.orders.contains_key(&client)
     }
 
-    /// A world of this shape and plan, all of it up.
-    #[must_use]
-    pub fn new(shape: Shape, plan: Plan) -> Self {
-        Self::of(Kv::world(shape, plan))
+    /// Waits until the clients are idle.
+    pub fn finish(&mut self, clients: &[usize], limit: Duration) -> Duration {
+        self.until(limit, "clients done", |scene| !clients.iter().any(|client| scene.busy(*client)))
     }
 
-    /// One more client, of these servers.
-    pub fn client(&mut self, servers: &[u16]) -> usize {
-        let servers = servers.iter().map(|node| NodeId(*node)).collect();
-        self.world.subject.clients.add(servers)
-    }
-
-    /// Clients of these servers.
-    pub fn clients(&mut self, count: usize, servers: &[u16]) -> Vec<usize> {
-        (0..count).map(|_| self.client(servers)).collect()
-    }
-
-    /// Lets `client` begin something.
-    pub fn begin(&mut self, client: usize, action: Action) {
-        self.world.subject.clients.orders.push_back(Order { client, action });
-    }
-
-    /// Sends a command to `node` as it is, and says under which number its answer will be found.
-    pub fn raw(&mut self, node: u16, command: Bytes) -> u64 {
-        self.raw += 1;
-        let request = paxosrsm::message::Request::command(command);
-        self.world.ask(NodeId(node), self.raw, request);
-        self.raw
-    }
-
-    /// What was answered to a command sent as it is.
-    #[must_use]
-    pub fn heard(&self, raw: u64) -> Option<&Reply<paxos::Reply>> {
-        self.world.subject.clients.raw.get(&raw)
-    }
-
-    /// Waits until none of these clients has anything under way.
-    ///
-    /// # Errors
-    ///
-    /// If they are not done within `limit`, or the first trouble.
-    pub fn finish(&mut self, clients: &[usize], limit: Duration) -> Result<Duration, Trouble> {
-        self.until(limit, "clients done", |scene| {
-            clients.iter().all(|client| !scene.world.subject.clients.busy(*client))
-        })
-    }
-
-    /// Lets `client` do something and waits for the answer.
-    ///
-    /// # Errors
-    ///
-    /// If there is none within 20 s, or the first trouble.
-    pub fn ask(&mut self, client: usize, action: Action) -> Result<Operation, Trouble> {
+    /// Orders an operation and waits for its end.
+    pub fn ask(&mut self, client: usize, action: Action) {
         self.begin(client, action);
-        self.finish(&[client], Duration::from_secs(20))?;
-        let ended = self.world.subject.clients.ended(client).cloned();
-        ended.ok_or_else(|| self.trouble("nothing ended".into()))
+        self.finish(&[client], REPLY);
     }
 
-    /// Lets `client` look at `key` and waits for what it sees.
-    ///
-    /// # Errors
-    ///
-    /// If there is no answer, or the first trouble.
-    pub fn get(&mut self, client: usize, key: &str) -> Result<Option<Vec<u8>>, Trouble> {
-        match self.ask(client, get(key))?.outcome {
-            Outcome::Ok(Answer::Value(value)) => Ok(value),
-            other => Err(self.trouble(format!("a get ended with {other:?}"))),
+    pub fn get(&mut self, client: usize, key: &str) -> Option<Vec<u8>> {
+        self.ask(client, get(key));
+        self.last_read(client)
+    }
+
+    /// The value that the latest operation of `client`, a get, returned.
+    pub fn last_read(&self, client: usize) -> Option<Vec<u8>> {
+        match &self.world.subject.workload().history.clients[client].outcome {
+            Some(Outcome::Ok(Answer::Value(value))) => value.clone(),
+            other => panic!("a get ended with {other:?}"),
         }
     }
 
-    /// Links work within each group only, from now on.
-    pub fn partition(&mut self, groups: &[&[u16]]) {
-        let group = |group: &&[u16]| group.iter().map(|node| NodeId(*node)).collect();
-        self.fault(Fault::Partition(groups.iter().map(group).collect()));
+    /// The operations that have ended.
+    pub fn history(&self) -> &[Operation] {
+        &self.world.subject.workload().history.ended
     }
 
-    /// All links work again.
-    pub fn heal(&mut self) {
-        self.fault(Fault::Heal);
+    pub fn longest_wait(&self) -> Duration {
+        let operations = self.world.subject.workload().history.operations();
+        let waits = operations.iter().map(|it| it.finish.unwrap_or(self.world.now().0) - it.call);
+        Duration::from_nanos(waits.max().unwrap_or_default())
     }
 
-    /// Everybody loses power and comes back with what their disks kept.
-    pub fn restart_all(&mut self) {
-        self.fault(Fault::CrashAll);
-        for node in 1..=self.world.subject.shape.replicas {
-            self.restart(node);
+    /// Sends a request without a clerk, and waits for the reply.
+    pub fn ask_raw(
+        &mut self,
+        node: u16,
+        request: <S::Core as Core>::Request,
+    ) -> <S::Core as Core>::Reply
+    where
+        S: AsMut<Clients<S::Core>>,
+    {
+        let now = self.world.now();
+        let ticket = self.world.subject.as_mut().ticket(None, NodeId(node), now, request.clone());
+        self.world.ask(NodeId(node), ticket, request);
+        let reply = (0..REPLY.as_millis()).find_map(|_| {
+            self.pass(Duration::from_millis(1));
+            self.world.subject.as_mut().raw_reply.take()
+        });
+        reply.expect("a reply")
+    }
+
+    /// Ends all faults, waits until the store is idle, verifies the run and returns its counts.
+    pub fn end(&mut self) -> Rare {
+        let now = self.world.now();
+        self.world.subject.on_calm(now);
+        self.world.calm();
+        while let Err(what) = self.world.subject.at_rest(&self.world.view()) {
+            assert!(
+                self.world.now().since(now) < REST,
+                "never idle: {what}\n{}",
+                self.world.report()
+            );
+            self.pass(Duration::from_millis(20));
         }
-    }
-
-    /// Who leads the highest ballot among those that are up.
-    #[must_use]
-    pub fn leader(&self) -> Option<u16> {
-        let view = self.world.view();
-        let leading = view.cores().filter(|(_, core)| core.agreement().leads());
-        let highest = leading.max_by_key(|(_, core)| core.agreement().role().ballot());
-        highest.map(|(node, _)| node.0)
-    }
-
-    /// Waits for a leader among `nodes`.
-    ///
-    /// # Errors
-    ///
-    /// If there is none within 10 s, or the first trouble.
-    pub fn leader_of(&mut self, nodes: &[u16]) -> Result<u16, Trouble> {
-        self.until(Duration::from_secs(10), "a leader", |scene| {
-            scene.leader().is_some_and(|leader| nodes.contains(&leader))
-        })?;
-        self.leader().ok_or_else(|| self.trouble("the leader is gone".into()))
-    }
-
-    /// What the machine at `node` holds under `key`, whether it is up to date or not.
-    #[must_use]
-    pub fn held(&self, node: u16, key: &str) -> Option<Vec<u8>> {
-        let view = self.world.view();
-        let core = view.core(NodeId(node))?;
-        core.machine().machine().get(key.as_bytes()).map(|(value, _)| value.to_vec())
-    }
-
-    /// How many slots the replica at `node` has applied; none if it is down.
-    #[must_use]
-    pub fn applied(&self, node: u16) -> Option<u64> {
-        self.world.view().core(NodeId(node)).map(|core| core.applied().0)
-    }
-
-    /// Waits until every replica that is up has applied equally much.
-    ///
-    /// # Errors
-    ///
-    /// If they have not within `limit`, or the first trouble.
-    pub fn level(&mut self, limit: Duration) -> Result<Duration, Trouble> {
-        self.until(limit, "equally much applied everywhere", |scene| {
-            let view = scene.world.view();
-            let mut applied = view.cores().map(|(_, core)| core.applied());
-            let first = applied.next();
-            applied.all(|other| Some(other) == first)
-        })
-    }
-
-    /// The end: everything is healed, must come to rest, and must be one story.
-    ///
-    /// # Errors
-    ///
-    /// The first trouble.
-    pub fn end(mut self) -> Result<Done, Trouble> {
-        self.rest()?;
-        judged(&self.world)
+        let (mut rare, toll) = (S::verify(&self.world), self.world.toll);
+        rare.add("event", self.world.events);
+        rare.add("acknowledged", acknowledged(self.history()));
+        rare.add("message lost", toll.lost);
+        rare.add("message lost between three groups", toll.three_groups);
+        rare.add("message missed by a deaf node", toll.unheard);
+        rare.add("message on a path of 4-5 s", toll.delayed);
+        rare.add("write torn by a power cut", toll.torn);
+        rare.add("event waited at a slow node", toll.slowed);
+        rare.add("start refused without a disk", toll.refused);
+        rare.add("state compared with a twin's", toll.compared);
+        rare.add("repeated message changed nothing", toll.repeated);
+        rare
     }
 }
 
-/// If somebody wants the story, it is written however the scene ends.
-impl<S: Subject> Drop for Scene<S> {
+/// Prints the trace, if there is one, however the run ends.
+impl<S: System> Drop for Scene<S> {
     fn drop(&mut self) {
-        trace::add(self.world.transcript());
+        self.world.transcript().iter().for_each(|line| println!("{line}"));
     }
+}
+
+/// Runs a script with `count` seeds. Unlike `sim::seeds` it is compiled once for all scripts.
+pub fn scenario(count: u64, script: fn(u64)) {
+    sim::seeds(count, script);
+}
+
+/// A plan without faults that outlasts any script.
+pub fn calm(seed: u64) -> Plan {
+    Plan::calm(seed, Duration::from_secs(3600))
+}
+
+/// Like `calm`, but `loss` per mille of the messages between nodes are lost.
+pub fn lossy(seed: u64, loss: u64) -> Plan {
+    let mut plan = calm(seed);
+    plan.climate.loss = loss;
+    plan
 }
 
 /// Look at this key.
-#[must_use]
 pub fn get(key: &str) -> Action {
     Action::Get { key: key.into() }
 }
 
 /// Make the value of this key this one.
-#[must_use]
 pub fn put(key: &str, value: impl Into<Vec<u8>>) -> Action {
     Action::Put { key: key.into(), value: value.into() }
 }
 
 /// Add this to the value of this key.
-#[must_use]
 pub fn append(key: &str, value: impl Into<Vec<u8>>) -> Action {
     Action::Append { key: key.into(), value: value.into() }
 }
 
 /// How many appended tokens a value holds.
-#[must_use]
 pub fn tokens(value: Option<&Vec<u8>>) -> usize {
     value.map_or(0, |value| value.iter().filter(|byte| **byte == b']').count())
 }
 
-/// The largest figure, in virtual milliseconds, after these words.
-pub fn at_most_ms(words: &str) -> impl FnOnce(&[u64]) -> String + '_ {
-    move |figures| {
-        format!("{words}: at most {} virtual ms", figures.last().copied().unwrap_or_default())
+/// A get, append or put on one of `keys` shared keys.
+pub fn random_action(rng: &mut Rng, keys: u64, number: u64) -> Action {
+    let key = format!("k{}", rng.below(keys));
+    match rng.below(3) {
+        0 => get(&key),
+        1 => append(&key, format!("[{number}]")),
+        _ => put(&key, format!("({number})")),
     }
 }
 
-/// Milliseconds, as a figure.
-#[must_use]
-pub fn ms(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+/// A get or append on a key that only `client` uses.
+pub fn own_key_action(rng: &mut Rng, client: usize, number: u64) -> Action {
+    let key = format!("own{client}");
+    if rng.chance(333) { get(&key) } else { append(&key, format!("[{number}]")) }
 }

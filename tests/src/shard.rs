@@ -24,13 +24,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use histcheck::Action;
-use paxos::{Paxos, Slot, invariants::Judge};
-use paxosrsm::{Clerk, Coded, Replica, Restored, Sessions, clerk::Heard};
+use paxos::Paxos;
+use paxosrsm::{Clerk, Coded, Replica, Sessions, clerk::Heard};
 use protocol::{Gid, NodeId, Time};
 use shardkv::{Group, mover::Mover};
 use shardmaster::{Master, Question};
-use sim::{Fault, Io, Plan, World, world::Record};
+use sim::{Fault, Io, Plan, world::Record};
 
 pub use admin::Admin;
 pub use clients::Clients;
@@ -39,7 +38,8 @@ pub use shape::Shape;
 pub use traders::Traders;
 
 use crate::{
-    kv::{Disks, disks, watch::Watch},
+    group::ReplicaGroup,
+    hosts::{Hosts, Timers},
     rare::Rare,
 };
 use clients::{Around, Want};
@@ -56,12 +56,11 @@ pub type Node = Replica<Paxos, Machine>;
 #[derive(Debug)]
 pub(crate) enum Alarm {
     /// A client may begin something.
-    Begin(usize, usize),
+    Begin(usize),
     /// A letter arrives.
     Deliver(u64, Letter),
     /// A letter has come to its end.
     Back(u64, Heard),
-    Disk(Gid, disks::Finished),
     Pulse,
     /// A client may begin a transaction.
     Trade(usize),
@@ -69,29 +68,7 @@ pub(crate) enum Alarm {
     Die(usize, u64),
 }
 
-/// What is going to happen, by the token of its timer.
-#[derive(Debug, Default)]
-pub(crate) struct Alarms {
-    next: u64,
-    set: BTreeMap<u64, Alarm>,
-}
-
-impl Alarms {
-    fn set(&mut self, io: &mut Io<Node>, after: Duration, alarm: Alarm) {
-        self.next += 1;
-        self.set.insert(self.next, alarm);
-        io.timer(after, self.next);
-    }
-}
-
-/// What belongs to one group, or to the shardmaster.
-#[derive(Debug)]
-struct Party {
-    judge: Judge,
-    disks: Disks,
-    watch: Watch,
-    leader: Option<NodeId>,
-}
+type Alarms = Timers<Alarm>;
 
 /// The store and everything around it.
 #[derive(Debug)]
@@ -105,17 +82,13 @@ pub struct Sharded {
     pub admins: Vec<Admin>,
     /// What hardly ever happens.
     pub rare: Rare,
-    /// Timer events that only looked whether there is something to do.
-    pub pulses: u64,
-    /// Operations that a script wants: which client and lane, and what.
-    pub orders: Vec<((usize, usize), Action)>,
     /// Who has transactions of his own.
     pub traders: Traders,
     /// Transactions that a script wants.
     pub deals_ordered: Orders,
     deals: Deals,
     wardens: BTreeMap<NodeId, u64>,
-    parties: BTreeMap<Gid, Party>,
+    groups: BTreeMap<Gid, ReplicaGroup>,
     movers: BTreeMap<NodeId, Mover>,
     moves: Moves,
     /// Every map that the shardmaster made, as its furthest replica knows them.
@@ -125,21 +98,15 @@ pub struct Sharded {
     errands: Errands,
     post: Post,
     alarms: Alarms,
-    faults: Vec<(Time, Fault)>,
     storm_until: Time,
-    lives: BTreeMap<NodeId, u64>,
-    down: BTreeSet<NodeId>,
+    hosts: Hosts,
     next_tick: Time,
 }
 
 impl Sharded {
     /// A store of this shape on the day of `plan`.
-    #[must_use]
     pub fn new(shape: Shape, plan: &Plan) -> Self {
-        let party = |gid: u32| {
-            let (judge, disks) = (Judge::new(usize::from(shape.replicas)), Disks::default());
-            (Gid(gid), Party { judge, disks, watch: Watch::default(), leader: None })
-        };
+        let group = |gid| (Gid(gid), ReplicaGroup::new(&shape.group, shape.members(Gid(gid))));
         let mut deals = Deals::default();
         Self {
             traders: Traders::new(&shape, plan.seed, plan.storm_until, &mut deals),
@@ -149,32 +116,21 @@ impl Sharded {
             clients: Clients::new(&shape, plan.seed, plan.storm_until),
             admins: vec![Admin::new(&shape, plan.seed, plan.storm_until)],
             rare: Rare::default(),
-            pulses: 0,
-            orders: Vec::new(),
-            parties: (0..=shape.groups).map(party).collect(),
+            groups: (0..=shape.groups).map(group).collect(),
             movers: BTreeMap::new(),
             moves: Moves::default(),
             maps: BTreeMap::new(),
             newest: Default::default(),
             leads: BTreeSet::new(),
             errands: Errands::default(),
-            post: Post::new(shape.loss, shape.patience, plan),
-            alarms: Alarms::default(),
-            faults: plan.faults.clone(),
+            post: Post::new(shape.load.loss, shape.load.patience, plan),
+            alarms: Timers::new(0),
             storm_until: plan.storm_until,
-            lives: BTreeMap::new(),
-            down: shape.nodes().into_iter().collect(),
+            hosts: Hosts::new(plan),
             next_tick: Time::ZERO,
             seed: plan.seed,
             shape,
         }
-    }
-
-    /// The world of such a store.
-    #[must_use]
-    pub fn world(shape: Shape, plan: Plan) -> World<Self> {
-        let nodes = shape.nodes();
-        World::new(Self::new(shape, &plan), &nodes, plan)
     }
 
     /// One more administrator, who does what a script orders.
@@ -190,56 +146,27 @@ impl Sharded {
     }
 
     /// The size of a replica's newest image, in bytes.
-    #[must_use]
     pub fn image_bytes(&self, node: NodeId) -> u64 {
-        let newest = self.parties.get(&gid_of(node)).and_then(|party| party.disks.newest(node));
+        let newest = self.groups[&gid_of(node)].disks.newest(node);
         newest.map_or(0, |(_, image)| image.len() as u64)
-    }
-
-    /// From now on nothing is lost or late between clients and servers.
-    pub fn still(&mut self) {
-        self.post.still();
     }
 
     /// Something happens to the world that letters must know of as well.
     pub fn struck(&mut self, now: Time, fault: &Fault) {
-        self.faults.push((now, fault.clone()));
+        self.hosts.faults.push((now, fault.clone()));
         self.post.struck(now, fault);
-    }
-
-    /// Slots with votes at one ballot that were chosen at a later leader's.
-    #[must_use]
-    pub fn takeovers(&self) -> u64 {
-        self.parties.values().map(|party| party.judge.takeovers).sum()
-    }
-
-    /// How long `node` still stands still; the world does not tell its subject.
-    fn paused(&self, node: NodeId, now: Time) -> Option<Duration> {
-        let latest = self.faults.iter().rev().find_map(|(at, fault)| match fault {
-            Fault::Pause(paused, length) if *paused == node && *at <= now => Some(at.plus(*length)),
-            _ => None,
-        })?;
-        let until = latest.min(self.storm_until);
-        (until > now).then(|| until.since(now))
     }
 
     /// A node's next life, from its disk.
     fn born(&self, node: NodeId, seed: u64, records: Vec<Record<Node>>) -> Node {
         let gid = gid_of(node);
-        let restored = match self.parties[&gid].disks.newest(node) {
-            Some((_, image)) => Restored::open(image).expect("a durable snapshot can be opened"),
-            None if gid.is_some() => {
-                Restored::fresh(Machine::Group(Box::new(Witnessed::new(Group::new(gid)))))
-            }
-            None => {
-                let master = Master::new(self.shape.scheme, self.shape.shards);
-                Restored::fresh(Machine::Master(Box::new(Sessions::new(master))))
-            }
+        let empty = if gid.is_some() {
+            Machine::Group(Box::new(Witnessed::new(Group::new(gid))))
+        } else {
+            let master = Master::new(self.shape.scheme, self.shape.shards);
+            Machine::Master(Box::new(Sessions::new(master)))
         };
-        let applied = Slot(restored.applied.0);
-        let paxos = Paxos::recover(self.shape.paxos(node), seed, applied, records)
-            .expect("the configuration is sound");
-        Replica::new(self.shape.replica(node), paxos, restored)
+        self.groups[&gid].recover(node, seed, records, empty)
     }
 
     fn with_clients(&mut self, io: &mut Io<Node>, act: impl FnOnce(&mut Clients, &mut Around<'_>)) {
@@ -284,7 +211,6 @@ impl Sharded {
     }
 
     /// Transactions that were brought to their end by those who live beside the replicas now.
-    #[must_use]
     pub fn resolved(&self) -> u64 {
         self.wardens.values().map(|warden| self.deals.resolved(*warden)).sum()
     }

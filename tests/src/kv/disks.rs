@@ -10,10 +10,7 @@ use paxosrsm::{
 use protocol::{Core, NodeId};
 use sim::Io;
 
-use crate::{
-    rare::{Rare, Sight},
-    shape::Shape,
-};
+use crate::{group::Settings, rare::Rare};
 
 /// Snapshots kept by a node: the newest, and the one before it, which a peer may be pulling.
 const KEPT: usize = 2;
@@ -46,7 +43,6 @@ pub struct Disks {
 
 impl Disks {
     /// The newest durable snapshot of `node`: what it covers, and its bytes.
-    #[must_use]
     pub fn newest(&self, node: NodeId) -> Option<(Index, &Bytes)> {
         let (upto, image) = self.durable.get(&node)?.last_key_value()?;
         Some((*upto, image))
@@ -71,7 +67,7 @@ impl Disks {
         whose: (NodeId, u64),
         upto: Index,
         image: Bytes,
-        shape: &Shape,
+        shape: &Settings,
         io: &mut Io<C>,
     ) -> (Duration, Finished) {
         let after = io.rng.between(Duration::from_micros(100), shape.write_time);
@@ -84,7 +80,7 @@ impl Disks {
         whose: (NodeId, u64),
         ticket: u64,
         chunk: Chunk,
-        shape: &Shape,
+        shape: &Settings,
         io: &mut Io<C>,
     ) -> (Duration, Finished) {
         let after = io.rng.between(Duration::from_micros(50), Duration::from_micros(500));
@@ -106,11 +102,11 @@ impl Disks {
         match finished {
             Finished::Read { ticket, piece, .. } => Request::Loaded { ticket, piece },
             Finished::Written { upto, image: None, .. } => {
-                rare.saw(Sight::SnapshotFailed);
+                rare.saw("snapshot not written");
                 Request::Saved { upto, written: false }
             }
             Finished::Written { whose: (node, _), upto, image: Some(image) } => {
-                rare.saw(Sight::SnapshotTaken);
+                rare.saw("snapshot taken");
                 let first = self.images.entry(upto).or_insert_with(|| image.clone());
                 if *first != image {
                     let sentence = format!(

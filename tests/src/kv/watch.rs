@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use paxos::{Ballot, Paxos, Slot, core::Role, invariants::Judge};
-use paxosrsm::{Agreement, Index, Replica, StateMachine, message::Chunk};
+use paxosrsm::{Index, Replica, StateMachine, message::Chunk};
 use protocol::NodeId;
-use sim::View;
 
-use super::{Disks, Node};
-use crate::rare::{Rare, Sight};
+use super::disks::Disks;
+use crate::rare::Rare;
 
 /// How far a replica was when it was last looked at.
 #[derive(Debug, Default)]
@@ -76,7 +75,7 @@ impl Watch {
     pub(crate) fn pulls(&mut self, pair: (NodeId, NodeId), chunk: Chunk, rare: &mut Rare) {
         let same = self.pulls.insert(pair, chunk) == Some(chunk);
         if same && chunk.offset > 0 {
-            rare.saw(Sight::TransferResumed);
+            rare.saw("transfer resumed");
         }
     }
 
@@ -134,7 +133,7 @@ impl Watch {
             ));
         }
         if floor > seen.floor {
-            rare.saw(Sight::LogShortened);
+            rare.saw("log shortened");
         }
         (seen.applied, seen.floor) = (applied, floor);
         Ok(())
@@ -145,41 +144,11 @@ impl Watch {
         let asked = self.asked.take_if(|asked| *asked == node).is_some();
         let Role::Leader(leader) = paxos.role() else { return None };
         if asked && paxos.delivered() < leader.high {
-            rare.saw(Sight::ReadDuringTakeover);
+            rare.saw("read came during a takeover");
         }
         if self.leader >= Some(leader.ballot) {
             return None;
         }
         self.leader.replace(leader.ballot).map(|old| old.node)
     }
-}
-
-/// One leader, everybody equally far and equal, nothing queued.
-pub(crate) fn at_rest(view: &View<'_, Node>) -> Result<(), String> {
-    let leaders = view.cores().filter(|(_, core)| core.agreement().leads()).count();
-    if leaders != 1 || !view.all_up() {
-        return Err(format!("{leaders} leaders"));
-    }
-    let mut furthest = None;
-    for (node, core) in view.cores() {
-        let status = core.agreement().status();
-        if status.undecided + status.queued > 0 {
-            return Err(format!("{node} still has something under way"));
-        }
-        let applied = core.applied();
-        if *furthest.get_or_insert(applied) != applied {
-            return Err(format!("{node} has applied {}, another {furthest:?}", applied.0));
-        }
-    }
-    let mut image = None;
-    for (node, core) in view.cores() {
-        let mine = (core.chain(), core.machine().freeze().write());
-        if *image.get_or_insert_with(|| mine.clone()) != mine {
-            return Err(format!("S16 apply determinism: {node} has another state at rest"));
-        }
-        if Agreement::leader(core.agreement()).is_none() {
-            return Err(format!("{node} knows no leader"));
-        }
-    }
-    Ok(())
 }

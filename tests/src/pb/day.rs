@@ -1,24 +1,15 @@
-//! One seed from morning to evening, for a primary and its backup.
+//! Draws the faults of a random run of the primary/backup store.
 
-use std::{
-    panic::{self, AssertUnwindSafe},
-    time::Duration,
-};
+use std::time::Duration;
 
-use histcheck::Outcome;
 use protocol::{NodeId, Rng, Time};
 use sim::{
-    Fault, Plan, Trouble, World,
+    Fault, Plan,
     weather::{DELAYED, SLOWNESS, split},
 };
 use viewservice::SERVICE_NODE;
 
-use super::{Pair, Shape, verdict};
-use crate::{
-    day::{CANARY_SONG, Done, REST, canary, words},
-    rare::Sight,
-    trace,
-};
+use super::Shape;
 
 /// How long the storm of a random day lasts.
 pub const STORM: Duration = Duration::from_millis(3000);
@@ -28,13 +19,11 @@ const KINDS: u64 = 11;
 
 /// Whether this seed's day is made for view changes: faults that last about as long as it takes
 /// until somebody is given up.
-#[must_use]
 pub fn intriguing(seed: u64) -> bool {
     Rng::new(seed).fork(0x0017_7164).chance(650)
 }
 
 /// The plan of this seed's day.
-#[must_use]
 pub fn plan(seed: u64, shape: &Shape) -> Plan {
     let mut plan = Plan::storm(seed, &shape.nodes(), STORM);
     if intriguing(seed) {
@@ -140,82 +129,4 @@ fn one_fault(
             plan.faults.extend([(down, Fault::Crash(other)), (up, Fault::Restart(other))]);
         }
     }
-}
-
-/// Runs the day of this seed.
-///
-/// # Errors
-///
-/// The first trouble. A panic is trouble as well.
-pub fn run(seed: u64) -> Result<Done, Trouble> {
-    let shape = Shape::of_seed(seed);
-    let plan = plan(seed, &shape);
-    live(shape, plan, None)
-}
-
-/// Runs a day of this shape and plan. With `transcript`, everything that happened is put there.
-///
-/// # Errors
-///
-/// The first trouble. A panic is trouble as well.
-pub fn live(
-    shape: Shape,
-    plan: Plan,
-    transcript: Option<&mut Vec<String>>,
-) -> Result<Done, Trouble> {
-    let canary = canary(plan.seed);
-    let mut world = Pair::world(shape, plan);
-    if transcript.is_some() || trace::wanted() {
-        world.trace();
-    }
-    let ended = panic::catch_unwind(AssertUnwindSafe(|| {
-        world.run(REST)?;
-        if canary {
-            return Err(trouble(&world, CANARY_SONG.into()));
-        }
-        judged(&world)
-    }));
-    trace::add(world.transcript());
-    if let Some(transcript) = transcript {
-        transcript.extend_from_slice(world.transcript());
-    }
-    ended.unwrap_or_else(|panic| Err(trouble(&world, format!("a panic: {}", words(&*panic)))))
-}
-
-fn trouble(world: &World<Pair>, what: String) -> Trouble {
-    Trouble { at: world.now(), node: NodeId(0), what }
-}
-
-/// The verdict over a day that came to rest.
-///
-/// # Errors
-///
-/// What is wrong with its story.
-pub fn judged(world: &World<Pair>) -> Result<Done, Trouble> {
-    verdict::judge(world).map_err(|what| trouble(world, what))?;
-    let pair = &world.subject;
-    let mut rare = pair.rare.clone();
-    let toll = &world.toll;
-    rare.add(Sight::MessageLost, toll.lost);
-    rare.add(Sight::DelayedPath, toll.delayed);
-    rare.add(Sight::TornWrite, toll.torn);
-    rare.add(Sight::SlowNode, toll.slowed);
-    rare.add(Sight::DiskGone, toll.refused);
-    rare.add(Sight::TwinCompared, toll.compared);
-    rare.add(Sight::RepeatHarmless, toll.repeated);
-    rare.add(Sight::DataLost, u64::from(pair.lost(&world.view())));
-    let history = &pair.clients.history;
-    let count = |wanted: fn(&Outcome) -> bool| {
-        history.iter().filter(|operation| wanted(&operation.outcome)).count() as u64
-    };
-    Ok(Done {
-        events: world.events - pair.pulses,
-        messages: world.messages,
-        crashes: world.crashes,
-        acknowledged: count(|outcome| matches!(outcome, Outcome::Ok(_))),
-        unknown: count(|outcome| *outcome == Outcome::Unknown),
-        passed: Duration::from_nanos(world.now().0),
-        hash: world.hash(),
-        rare,
-    })
 }

@@ -50,24 +50,14 @@ impl Disks {
     }
 
     /// What the disk of `node` holds.
-    #[must_use]
     pub fn state(&self, node: NodeId) -> Option<&State> {
         self.shadows.get(&node).map(|shadow| &shadow.state)
     }
 
-    /// P4: a server comes back with what was on its disk, however its log was shortened.
-    ///
-    /// # Errors
-    ///
-    /// If it does not.
-    pub(super) fn recovered(&self, node: NodeId, state: &State) -> Result<(), String> {
-        match self.state(node) {
-            Some(kept)
-                if kept.is_whole() != state.is_whole() || kept.is_whole() && kept != state =>
-            {
-                Err(format!("P4 durable: {node} comes back with another state than its disk had"))
-            }
-            _ => Ok(()),
-        }
+    /// P4: a server recovers the state on its disk, however its log was shortened.
+    pub(super) fn recovered(&self, node: NodeId, state: &State) {
+        let kept = &self.shadows[&node].state;
+        let is_equal = kept.is_whole() == state.is_whole() && (!kept.is_whole() || kept == state);
+        assert!(is_equal, "P4 durable: {node} recovers another state than its disk had");
     }
 }

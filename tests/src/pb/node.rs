@@ -37,6 +37,17 @@ impl From<pbservice::Output> for Output {
     }
 }
 
+impl Node {
+    /// Recovers a server from its records.
+    pub fn server(config: pbservice::Config, records: Vec<(protocol::Lsn, Record)>) -> Self {
+        let records = records.into_iter().filter_map(|(lsn, record)| match record {
+            Record::Server(record) => Some((lsn, record)),
+            Record::Service(_) => None,
+        });
+        Self::Server(Box::new(Pb::recover(config, records)))
+    }
+}
+
 impl Core for Node {
     type Request = Request;
     type Reply = Reply;

@@ -20,8 +20,8 @@ use protocol::{NodeId, Time};
 use sim::View;
 use viewservice::{Incarnation, Member, Role, SERVICE_NODE, Safety, ViewNum};
 
-use super::{clients::Asked, disks::Disks, node::Node};
-use crate::rare::{Rare, Sight};
+use super::{disks::Disks, node::Node};
+use crate::{clients::Pending, rare::Rare};
 use streams::Streams;
 
 /// A server as it was when it was last looked at.
@@ -47,7 +47,6 @@ struct Reign {
 #[derive(Debug, Default)]
 pub struct Watch {
     durable: bool,
-    trouble: Option<String>,
     /// Every view that anybody was told of.
     views: BTreeMap<ViewNum, viewservice::View>,
     /// The highest incarnation that anybody was told.
@@ -70,19 +69,7 @@ impl Watch {
         Self { durable, ..Self::default() }
     }
 
-    /// Something is wrong that will be reported at the end of the event.
-    pub(super) fn blame(&mut self, what: String) {
-        self.trouble.get_or_insert(what);
-    }
-
-    /// What the view service last knew.
-    #[must_use]
-    pub fn safety(&self) -> Option<&Safety> {
-        self.safety.as_ref()
-    }
-
     /// Bytes of items that primaries have sent their backups so far.
-    #[must_use]
     pub fn forwarded_bytes(&self) -> u64 {
         self.streams.bytes
     }
@@ -96,7 +83,7 @@ impl Watch {
             && glance.duty == Duty::Installing
             && self.streams.last_piece(glance.view).is_some()
         {
-            rare.saw(Sight::GoneAtLastPiece);
+            rare.saw("primary gone with the last piece on its way");
         }
     }
 
@@ -108,7 +95,7 @@ impl Watch {
     pub(super) fn answers(
         &mut self,
         node: NodeId,
-        asked: Asked,
+        asked: &Pending<Node>,
         answer: &Result<Answer, Refused>,
         disks: &Disks,
         rare: &mut Rare,
@@ -127,8 +114,8 @@ impl Watch {
                 glance.view, asked.at, reign.member, reign.view, reign.begun
             ));
         }
-        let told = match (answer, asked.change) {
-            (Answer::Done(_), Some(named)) => named,
+        let told = match (answer, &asked.request) {
+            (Answer::Done(_), pbservice::Request::Submit(it)) => (it.session, it.number),
             (Answer::Opened(session), _) => (*session, RequestNo(0)),
             _ => return Ok(()),
         };
@@ -155,10 +142,10 @@ impl Watch {
         if number > RequestNo(0)
             && let Some(first) = self.first.insert((session, number), glance.view)
         {
-            rare.saw(Sight::AnsweredFromMemory);
+            rare.saw("retry answered from the session");
             self.first.insert((session, number), first);
             if first < glance.joined {
-                rare.saw(Sight::AnsweredFromTransferred);
+                rare.saw("retry answered from transferred sessions");
             }
         }
         Ok(())
@@ -190,7 +177,7 @@ impl Watch {
                 }
             }
             Err(Rebuff::Stale { .. }) => {
-                rare.saw(Sight::StaleForward);
+                rare.saw("forward of an old view refused");
                 Ok(())
             }
             _ => Ok(()),
@@ -222,9 +209,6 @@ impl Watch {
         disks: &Disks,
         rare: &mut Rare,
     ) -> Result<(), String> {
-        if let Some(trouble) = self.trouble.take() {
-            return Err(trouble);
-        }
         match view.core(node) {
             Some(Node::Service(service)) => self.service(service.safety(), view, rare)?,
             Some(Node::Server(server)) => self.server(node, server, view, rare)?,
@@ -256,7 +240,7 @@ impl Watch {
             joined = number;
         }
         if duty == Duty::Fenced && before.as_ref().is_some_and(|it| it.duty != Duty::Fenced) {
-            rare.saw(Sight::PrimaryFenced);
+            rare.saw("primary fenced by its backup");
         }
         let glance =
             Glance { member: server.member(), view: number, duty, places: server.places(), joined };
@@ -287,7 +271,7 @@ impl Watch {
             && before.duty == Duty::Backup
             && self.streams.last_piece(before.view) == Some(before.places.0)
         {
-            rare.saw(Sight::PromotedAtLastPiece);
+            rare.saw("backup promoted right behind the last piece");
         }
         Ok(())
     }
@@ -348,7 +332,6 @@ impl Watch {
     /// Whether the only data is lost for ever: the primary of the view in force is gone, and
     /// nobody who has everything may take its place. A server with a disk comes back with its data,
     /// but the first primary of all may lose power before it has written that there is none yet.
-    #[must_use]
     pub fn lost(&self, view: &View<'_, Node>, disks: &Disks) -> bool {
         let Some(safety) = &self.safety else { return false };
         let Some(primary) = &safety.view.primary else { return false };

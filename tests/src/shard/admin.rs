@@ -68,7 +68,6 @@ impl Admin {
     }
 
     /// Whether nothing is ordered or under way.
-    #[must_use]
     pub fn is_done(&self) -> bool {
         self.orders.is_empty() && self.under_way.is_none() && !self.final_call
     }
@@ -155,13 +154,11 @@ impl Admin {
 }
 
 /// The replicas of a group, as the shardmaster is told.
-#[must_use]
 pub fn members(shape: &Shape, gid: Gid) -> Members {
     shape.members(gid).into_iter().map(|node| (node, format!("node:{}", node.0))).collect()
 }
 
 /// These groups come.
-#[must_use]
 pub fn joining(shape: &Shape, gids: &[Gid]) -> Change {
     Change::Join(gids.iter().map(|gid| (*gid, members(shape, *gid))).collect())
 }

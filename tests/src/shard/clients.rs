@@ -1,15 +1,14 @@
 //! Clients of a sharded store: the shipped clerk with several requests under way, and a record of what
 //! was heard.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
-use bytes::Bytes;
-use histcheck::{Action, Answer, Operation};
+use histcheck::{Action, Answer, Outcome};
 use paxosrsm::{ClientId, clerk::Heard};
 use protocol::{Rng, Time};
 use shardkv::{
     Body, Clerk, Cond, Failure, Op, Out, Version,
-    clerk::{Done, Job, Step, Why},
+    clerk::{Done, Job, Step},
     session::Told,
 };
 use shardmaster::ShardMap;
@@ -19,10 +18,7 @@ use super::{
     Alarm, Alarms, Node, Shape,
     post::{Letter, Owner, Post},
 };
-use crate::{
-    kv::clients::words::key,
-    rare::{Rare, Sight},
-};
+use crate::{history::Ending, rare::Rare, workload::Workload};
 
 /// What clients may touch while something happens to them.
 pub(crate) struct Around<'a> {
@@ -46,45 +42,34 @@ pub(crate) enum Want {
 /// An operation under way.
 #[derive(Debug)]
 struct Open {
-    id: u64,
-    action: Action,
-    since: Time,
     job: Job,
     letter: u64,
     /// It waits for the shardmaster.
     parked: bool,
 }
 
-/// A place for one operation at a time.
-#[derive(Debug, Default)]
+/// One of the concurrent operations of a client. The history sees each lane as a client.
+#[derive(Debug)]
 struct Lane {
-    /// What it is called in the history; a new name whenever an outcome stays unknown.
-    name: u64,
+    client: usize,
     open: Option<Open>,
-    done: bool,
 }
 
 #[derive(Debug)]
 struct Client {
     clerk: Clerk,
-    lanes: Vec<Lane>,
-    workload: bool,
     /// It has asked for a map, or a name.
     asked: (bool, bool),
     /// It forgets to show that it lives.
     pub(crate) sleepy: bool,
-    seen: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
 
 /// All clients and all they heard.
 #[derive(Debug)]
 pub struct Clients {
     clients: Vec<Client>,
-    /// Every operation that ended, in the order of their ends.
-    pub history: Vec<Operation>,
-    last: (u64, u64),
-    shape: Shape,
-    storm_until: Time,
+    lanes: Vec<Lane>,
+    pub workload: Workload,
     rng: Rng,
 }
 
@@ -92,15 +77,12 @@ impl Clients {
     pub(crate) fn new(shape: &Shape, seed: u64, storm_until: Time) -> Self {
         let mut clients = Self {
             clients: Vec::new(),
-            history: Vec::new(),
-            last: (0, 0),
-            shape: shape.clone(),
-            storm_until,
+            lanes: Vec::new(),
+            workload: Workload::new(shape.load, shape.load.clients * shape.lanes, storm_until),
             rng: Rng::new(seed).fork(0xC1_1E_48),
         };
-        for _ in 0..shape.clients {
+        for _ in 0..shape.load.clients {
             let client = clients.add(shape.lanes);
-            clients.clients[client].workload = true;
             clients.clients[client].sleepy = clients.rng.chance(shape.sleepy);
         }
         clients
@@ -108,38 +90,16 @@ impl Clients {
 
     /// One more client, that does what a script orders.
     pub fn add(&mut self, lanes: usize) -> usize {
-        let mut lane = || {
-            self.last.1 += 1;
-            Lane { name: self.last.1, open: None, done: false }
-        };
-        let lanes = (0..lanes).map(|_| lane()).collect();
+        for _ in 0..lanes {
+            self.workload.history.add_client();
+            self.lanes.push(Lane { client: self.clients.len(), open: None });
+        }
         self.clients.push(Client {
             clerk: Clerk::new(self.rng.next_u64()),
-            lanes,
-            workload: false,
             asked: (false, false),
             sleepy: false,
-            seen: BTreeMap::new(),
         });
         self.clients.len() - 1
-    }
-
-    /// Whether a lane has an operation under way.
-    #[must_use]
-    pub fn busy(&self, client: usize, lane: usize) -> bool {
-        self.clients[client].lanes[lane].open.is_some()
-    }
-
-    /// Everything recorded, with what is still under way as unknown.
-    #[must_use]
-    pub fn record(&self) -> Vec<Operation> {
-        let mut record = self.history.clone();
-        let lanes = self.clients.iter().flat_map(|client| &client.lanes);
-        record.extend(lanes.filter_map(|lane| {
-            let open = lane.open.as_ref()?;
-            Some(Operation::asked(open.id, lane.name, open.since.0, open.action.clone()))
-        }));
-        record
     }
 
     /// Clients that show that they live.
@@ -148,112 +108,42 @@ impl Clients {
         lively.filter_map(|client| client.clerk.client()).collect()
     }
 
-    /// Who waits for what, and since when.
-    pub(crate) fn waits(&self, now: Time) -> Vec<String> {
-        let lanes = self
-            .clients
-            .iter()
-            .enumerate()
-            .flat_map(|(number, client)| client.lanes.iter().map(move |lane| (number, lane)));
-        let open = lanes.filter_map(|(number, lane)| {
-            let open = lane.open.as_ref()?;
-            let asked = Operation::asked(open.id, lane.name, open.since.0, open.action.clone());
-            let map = self.clients[number].clerk.map().map(|map| map.num.0);
-            let waited = now.since(open.since);
-            Some(format!("client {number} for {waited:?}: {asked}; by map {map:?}, {:?}", open.job))
-        });
-        open.collect()
-    }
-
-    pub(crate) fn at_rest(&self) -> Result<(), String> {
-        let all = self.clients.iter().filter(|client| client.workload);
-        let busy =
-            all.flat_map(|client| &client.lanes).filter(|lane| lane.open.is_some() || !lane.done);
-        match busy.count() {
-            0 => Ok(()),
-            busy => Err(format!("{busy} clients are not done")),
-        }
-    }
-
     /// The day begins.
     pub(crate) fn start(&mut self, around: &mut Around<'_>) {
-        for (number, client) in self.clients.iter().enumerate() {
-            for lane in 0..client.lanes.len() {
-                let pause = around.io.rng.between(Duration::ZERO, Duration::from_millis(50));
-                around.alarms.set(around.io, pause, Alarm::Begin(number, lane));
-            }
+        for lane in &self.workload.random {
+            let pause = around.io.rng.between(Duration::ZERO, Duration::from_millis(50));
+            around.alarms.set(around.io, pause, Alarm::Begin(*lane));
         }
     }
 
-    /// A client with a workload begins its next operation.
-    pub(crate) fn next(&mut self, client: usize, lane: usize, around: &mut Around<'_>) {
-        let it = &mut self.clients[client];
-        if !it.workload || it.lanes[lane].done || it.lanes[lane].open.is_some() {
+    /// Begins the next operation of a lane, if it has one.
+    pub(crate) fn begin(&mut self, lane: usize, around: &mut Around<'_>) {
+        let Some(action) = self.workload.begin(lane, around.io.now, &mut around.io.rng) else {
             return;
-        }
-        it.lanes[lane].done = around.io.now >= self.storm_until;
-        let action = self.choose(client, lane, around.io);
-        self.begin((client, lane), action, around);
-    }
-
-    /// Values are unique; keys of even number are only ever appended to, so that each append can be
-    /// found again at the end.
-    fn choose(&mut self, client: usize, lane: usize, io: &mut Io<Node>) -> Action {
-        let number = self.last.0 + 1;
-        let which = io.rng.below(self.shape.keys);
-        let key = format!("k{which}").into_bytes();
-        if self.clients[client].lanes[lane].done || io.rng.chance(self.shape.reads) {
-            return Action::Get { key };
-        }
-        if which.is_multiple_of(2) {
-            return Action::Append { key, value: format!("[{number}]").into_bytes() };
-        }
-        let value = format!("v{number}.").into_bytes();
-        match io.rng.below(8) {
-            0..=3 => Action::Put { key, value },
-            4 => Action::Delete { key },
-            _ => {
-                let expect = self.clients[client].seen.get(&key).cloned().flatten();
-                Action::Cas { key, expect, value }
-            }
-        }
-    }
-
-    /// Begins an operation.
-    pub(crate) fn begin(
-        &mut self,
-        (client, lane): (usize, usize),
-        action: Action,
-        around: &mut Around<'_>,
-    ) {
-        self.last.0 += 1;
-        let it = &mut self.clients[client];
-        let (job, step) = match body(&action) {
-            // Some look through the log, most at the leader.
-            None if self.last.0.is_multiple_of(8) => {
-                it.clerk.exec(Body::one(Bytes::copy_from_slice(key(&action)), Op::Get))
-            }
-            None => it.clerk.read(vec![Bytes::copy_from_slice(key(&action))]),
-            Some(body) => it.clerk.exec(body),
         };
-        let (id, since) = (self.last.0, around.io.now);
-        it.lanes[lane].open = Some(Open { id, action, since, job, letter: 0, parked: false });
-        self.go((client, lane), step, around);
+        let clerk = &mut self.clients[self.lanes[lane].client].clerk;
+        let (job, step) = match action {
+            // One get in eight goes through the log.
+            Action::Get { key } if !self.workload.history.begun.is_multiple_of(8) => {
+                clerk.read(vec![key.into()])
+            }
+            action => clerk.exec(body(action)),
+        };
+        self.lanes[lane].open = Some(Open { job, letter: 0, parked: false });
+        self.go(lane, step, around);
     }
 
-    fn go(&mut self, (client, lane): (usize, usize), step: Step, around: &mut Around<'_>) {
+    fn go(&mut self, lane: usize, step: Step, around: &mut Around<'_>) {
+        let Lane { client, open: Some(ref mut open) } = self.lanes[lane] else { return };
         let it = &mut self.clients[client];
-        let Some(open) = &mut it.lanes[lane].open else { return };
-        let (storm, waited) = (around.io.now < self.storm_until, around.io.now.since(open.since));
         let over = matches!(step, Step::Done(_) | Step::Unknown | Step::Refused(_));
         if !over
-            && storm
-            && waited > Duration::from_millis(200)
-            && self.rng.chance(self.shape.hasty)
+            && self.workload.is_overdue(lane, around.io.now, Duration::from_millis(200))
+            && self.rng.chance(self.workload.load.hasty)
         {
             it.clerk.give_up(&open.job);
-            around.rare.saw(Sight::GivenUp);
-            return self.end((client, lane), None, around);
+            around.rare.saw("client gave up");
+            return self.end(lane, (Outcome::Unknown, None), around);
         }
         match step {
             Step::Send(attempt) => {
@@ -263,35 +153,38 @@ impl Clients {
                     bytes: attempt.bytes,
                     changes: attempt.changes,
                 };
-                let owner = Owner::Client(client, lane);
+                let owner = Owner::Client(lane);
                 open.letter =
                     around.post.send(around.io, around.alarms, owner, attempt.after, letter);
             }
             Step::Map(_, pause) => {
                 open.parked = true;
                 if !std::mem::replace(&mut it.asked.0, true) {
-                    around.rare.saw(Sight::OldMap);
+                    around.rare.saw("client used an old map");
                     around.wants.push(Want::Map(client, pause));
                 }
             }
             Step::Name(old) if it.clerk.client() != old => {
                 let step = it.clerk.step(&mut open.job);
-                self.go((client, lane), step, around);
+                self.go(lane, step, around);
             }
             Step::Name(old) => {
                 open.parked = true;
                 if old.is_some() {
-                    around.rare.saw(Sight::ClientExpired);
+                    around.rare.saw("client expired");
                 }
                 if !std::mem::replace(&mut it.asked.1, true) {
                     around.wants.push(Want::Name(client));
                 }
             }
-            Step::Done(done) => self.end((client, lane), Some(Ok(done)), around),
-            Step::Refused(why) => self.end((client, lane), Some(Err(why)), around),
+            Step::Done(done) => {
+                let open = self.workload.open(lane).expect("an operation is under way");
+                self.end(lane, decode(&open.action, done), around);
+            }
+            Step::Refused(_) => self.end(lane, (Outcome::Fail, None), around),
             Step::Unknown => {
-                around.rare.saw(Sight::OutcomeUnknown);
-                self.end((client, lane), None, around);
+                around.rare.saw("outcome unknown");
+                self.end(lane, (Outcome::Unknown, None), around);
             }
         }
     }
@@ -312,106 +205,71 @@ impl Clients {
         if let Some(name) = name {
             it.clerk.name(name);
         }
-        for lane in 0..it.lanes.len() {
-            let it = &mut self.clients[client];
-            let Some(open) = it.lanes[lane].open.as_mut().filter(|open| open.parked) else {
-                continue;
-            };
-            open.parked = false;
-            let step = it.clerk.step(&mut open.job);
-            self.go((client, lane), step, around);
+        for lane in 0..self.lanes.len() {
+            if self.lanes[lane].client == client
+                && let Some(open) = self.lanes[lane].open.as_mut().filter(|open| open.parked)
+            {
+                open.parked = false;
+                let step = self.clients[client].clerk.step(&mut open.job);
+                self.go(lane, step, around);
+            }
         }
     }
 
     /// A letter of a client came to its end.
     pub(crate) fn heard(
         &mut self,
-        (client, lane): (usize, usize),
+        lane: usize,
         (number, heard): (u64, Heard),
         around: &mut Around<'_>,
     ) {
-        let it = &mut self.clients[client];
-        let open = it.lanes[lane].open.as_mut();
+        let it = &mut self.clients[self.lanes[lane].client];
+        let open = self.lanes[lane].open.as_mut();
         let Some(open) = open.filter(|open| open.letter == number && !open.parked) else { return };
         let step = it.clerk.heard(&mut open.job, heard);
-        self.go((client, lane), step, around);
+        self.go(lane, step, around);
     }
 
-    /// An operation ended: answered, refused, or nobody will ever know.
-    fn end(
-        &mut self,
-        (client, lane): (usize, usize),
-        heard: Option<Result<Done, Why>>,
-        around: &mut Around<'_>,
-    ) {
-        let it = &mut self.clients[client];
-        let name = it.lanes[lane].name;
-        let Some(Open { id, action, since, .. }) = it.lanes[lane].open.take() else { return };
-        let now = around.io.now.0;
-        let key = key(&action).to_vec();
-        let asked = Operation::asked(id, name, since.0, action);
-        let ended = match heard {
-            None => {
-                self.last.1 += 1;
-                it.lanes[lane].name = self.last.1;
-                asked
-            }
-            Some(Err(_)) => asked.refused(now),
-            Some(Ok(done)) => answered(asked, now, done),
-        };
-        match (&ended.action, &ended.outcome) {
-            (_, histcheck::Outcome::Ok(Answer::Value(value))) => {
-                it.seen.insert(key, value.clone());
-            }
-            (Action::Put { value, .. }, histcheck::Outcome::Ok(_)) => {
-                it.seen.insert(key, Some(value.clone()));
-            }
-            _ => {}
-        }
-        self.history.push(ended);
-        let pause = around.io.rng.between(Duration::from_micros(1), self.shape.think);
-        around.alarms.set(around.io, pause, Alarm::Begin(client, lane));
+    fn end(&mut self, lane: usize, ending: Ending, around: &mut Around<'_>) {
+        self.lanes[lane].open = None;
+        self.workload.history.end(lane, around.io.now.0, ending);
+        let pause = around.io.rng.between(Duration::from_micros(1), self.workload.load.think);
+        around.alarms.set(around.io, pause, Alarm::Begin(lane));
     }
 }
 
-/// What changes a store for an action; `None` for one that only looks.
-pub(crate) fn body(action: &Action) -> Option<Body> {
-    let bytes = |text: &[u8]| Bytes::copy_from_slice(text);
-    Some(match action {
-        Action::Put { key, value } => Body::one(bytes(key), Op::Put(bytes(value))),
-        Action::Append { key, value } => Body::one(bytes(key), Op::Append(bytes(value))),
-        Action::Delete { key } => Body::one(bytes(key), Op::Delete),
+fn body(action: Action) -> Body {
+    match action {
+        Action::Get { key } => Body::one(key.into(), Op::Get),
+        Action::Put { key, value } => Body::one(key.into(), Op::Put(value.into())),
+        Action::Append { key, value } => Body::one(key.into(), Op::Append(value.into())),
+        Action::Delete { key } => Body::one(key.into(), Op::Delete),
         Action::Cas { key, expect, value } => {
-            let cond = expect.as_ref().map_or(Cond::Absent, |value| Cond::Value(bytes(value)));
-            Body { conds: vec![(bytes(key), cond)], ops: vec![(bytes(key), Op::Put(bytes(value)))] }
+            let cond = expect.map_or(Cond::Absent, |value| Cond::Value(value.into()));
+            Body { conds: vec![(key.clone().into(), cond)], ..body(Action::Put { key, value }) }
         }
-        Action::Get { .. } | Action::Txn { .. } => return None,
-    })
+        Action::Txn { .. } => unreachable!("transactions have clients of their own"),
+    }
 }
 
-/// The same operation with its answer.
-fn answered(asked: Operation, now: u64, done: Done) -> Operation {
-    let seen = |asked: Operation, seen: shardkv::Seen| {
-        let value = seen.value.map(|value| value.to_vec());
-        let there = value.is_some();
-        let answered = asked.answered(now, Answer::Value(value));
-        if there { answered.at_version(seen.version.0) } else { answered }
+fn decode(action: &Action, done: Done) -> Ending {
+    let read = |seen: shardkv::Seen| {
+        let version = seen.value.is_some().then_some(seen.version.0);
+        (Outcome::Ok(Answer::Value(seen.value.map(Vec::from))), version)
     };
-    let swap = matches!(asked.action, Action::Cas { .. });
+    let is_cas = matches!(action, Action::Cas { .. });
+    let written = Outcome::Ok(if is_cas { Answer::Swapped(true) } else { Answer::Done });
     match done {
-        Done::Read(mut found) => seen(asked, found.remove(0)),
+        Done::Read(mut found) => read(found.remove(0)),
         Done::Told(Told::Done(mut outs)) => match outs.remove(0) {
-            Out::Seen(it) => seen(asked, it),
-            Out::Written(Version(version)) => {
-                let answer = if swap { Answer::Swapped(true) } else { Answer::Done };
-                asked.answered(now, answer).at_version(version)
-            }
-            _ => asked.answered(now, Answer::Done),
+            Out::Seen(seen) => read(seen),
+            Out::Written(Version(version)) => (written, Some(version)),
+            _ => (written, None),
         },
-        Done::Told(Told::Failed(Failure::Condition(..))) if swap => {
-            asked.answered(now, Answer::Swapped(false))
+        Done::Told(Told::Failed(Failure::Condition(..))) if is_cas => {
+            (Outcome::Ok(Answer::Swapped(false)), None)
         }
-        Done::Told(Told::Failed(_)) => asked.refused(now),
-        other => panic!("{asked} is answered with {other:?}"),
+        Done::Told(Told::Failed(_)) => (Outcome::Fail, None),
+        other => panic!("{action:?} is answered with {other:?}"),
     }
 }

@@ -30,9 +30,8 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(2);
 impl Sharded {
     /// Everybody who looks now and then does so.
     pub(super) fn pulse(&mut self, io: &mut Io<Node>) {
-        self.pulses += 1;
-        for (whose, action) in std::mem::take(&mut self.orders) {
-            self.with_clients(io, |clients, around| clients.begin(whose, action, around));
+        while let Some(&lane) = self.clients.workload.orders.keys().next() {
+            self.with_clients(io, |clients, around| clients.begin(lane, around));
         }
         // A script wants to know what came of it.
         let patience = if self.shape.changes.is_some() { PATIENCE } else { PATIENCE * 20 };
@@ -61,7 +60,7 @@ impl Sharded {
         }
         let nodes: Vec<NodeId> = self.movers.keys().copied().collect();
         for node in nodes {
-            if !self.down.contains(&node) && self.paused(node, io.now).is_none() {
+            if !self.hosts.down.contains(&node) && self.hosts.paused(node, io.now).is_none() {
                 let leads = self.leads.contains(&node);
                 let errands = self.movers.get_mut(&node).map(|mover| mover.wake(io.now, leads));
                 self.run(node, errands.unwrap_or_default(), io);
@@ -78,7 +77,7 @@ impl Sharded {
         self.deals_ordered = orders;
         let wardens: Vec<(NodeId, u64)> = self.wardens.iter().map(|(a, b)| (*a, *b)).collect();
         for (node, agent) in wardens {
-            if self.paused(node, io.now).is_none() {
+            if self.hosts.paused(node, io.now).is_none() {
                 let (leads, now) = (self.leads.contains(&node), io.now);
                 self.with_traders(io, |_, deals, around| {
                     deals.watch(agent, |warden, _| warden.wake(now, leads), around);
@@ -119,7 +118,7 @@ impl Sharded {
                     (master.clone(), Way::Plain, bare(shardmaster::Command::Report(report)))
                 }
             };
-            let life = self.lives.get(&node).copied().unwrap_or_default();
+            let life = self.hosts.lives.get(&node).copied().unwrap_or_default();
             let purpose = Purpose::Mover { whose: (node, life), no };
             let clerk = Clerk::new(to, io.rng.next_u64());
             let ways = (&mut *io, &mut self.alarms, &mut self.post);
@@ -131,8 +130,8 @@ impl Sharded {
     /// A letter has come to its end.
     pub(super) fn back(&mut self, number: u64, heard: Heard, io: &mut Io<Node>) {
         match self.post.take(number) {
-            Some(Owner::Client(client, lane)) => self.with_clients(io, |clients, around| {
-                clients.heard((client, lane), (number, heard), around);
+            Some(Owner::Client(lane)) => self.with_clients(io, |clients, around| {
+                clients.heard(lane, (number, heard), around);
             }),
             Some(Owner::Errand(errand)) => {
                 let ways = (&mut *io, &mut self.alarms, &mut self.post);
@@ -168,7 +167,7 @@ impl Sharded {
                 self.with_traders(io, |_, it, around| it.told(agent, (None, name), true, around));
             }
             Purpose::Mover { whose: (node, life), no } => {
-                if self.lives.get(&node) == Some(&life) && !self.down.contains(&node) {
+                if self.hosts.lives.get(&node) == Some(&life) && !self.hosts.down.contains(&node) {
                     self.mover_hears(node, no, answer.as_ref(), io);
                 }
             }

@@ -9,11 +9,10 @@ use bytes::Bytes;
 use protocol::NodeId;
 use shardkv::{Body, Cond, Op, Out};
 use shardmaster::Scheme;
-use sim::{Plan, Trouble};
 use txn2pc::{AckAt, Outcome};
 
 use super::{Shape, Sharded};
-use crate::scene::Scene;
+use crate::scene::{Scene, calm};
 
 /// How long anybody in a script waits for something that must happen.
 const LONG: Duration = Duration::from_secs(20);
@@ -50,25 +49,21 @@ impl Mark {
 }
 
 /// Operations without a condition.
-#[must_use]
 pub fn ops(all: &[(&str, Op)]) -> Body {
     Body { conds: Vec::new(), ops: all.iter().map(|(key, op)| (bytes(key), op.clone())).collect() }
 }
 
 /// Set it to this.
-#[must_use]
 pub fn set(value: &str) -> Op {
     Op::Put(bytes(value))
 }
 
 /// Add to its end.
-#[must_use]
 pub fn grow(tail: &str) -> Op {
     Op::Append(bytes(tail))
 }
 
 /// What the gets among these showed.
-#[must_use]
 pub fn shown(outcome: &Outcome) -> Vec<Value> {
     let Outcome::Committed(outs) = outcome else { return Vec::new() };
     let seen = outs.iter().filter_map(|out| match out {
@@ -84,32 +79,24 @@ fn text(value: Option<&Bytes>) -> Value {
 
 impl Scene<Sharded> {
     /// A store of this many groups, each with its share of ten keys.
-    ///
-    /// # Errors
-    ///
-    /// The first trouble.
-    pub fn market(groups: u32, seed: u64, loss: u64) -> Result<Self, Trouble> {
+    pub fn market(groups: u32, seed: u64, loss: u64) -> Self {
         Self::market_of(Shape::plain(groups, 3, 10), seed, loss)
     }
 
     /// The same in this shape.
-    ///
-    /// # Errors
-    ///
-    /// The first trouble.
-    pub fn market_of(mut shape: Shape, seed: u64, loss: u64) -> Result<Self, Trouble> {
+    pub fn market_of(mut shape: Shape, seed: u64, loss: u64) -> Self {
         let groups = shape.groups;
-        let mut plan = Plan::calm(seed, Duration::from_secs(3600));
-        (shape.scheme, shape.loss, plan.climate.loss) = (Scheme::FirstByte, loss, loss);
+        let mut plan = calm(seed);
+        (shape.scheme, shape.load.loss, plan.climate.loss) = (Scheme::FirstByte, loss, loss);
         if loss > 0 {
             // Where much gets lost nobody waits long before he says it again: a call takes less than a
             // millisecond, and a decision two of them.
-            (plan.climate.patience, shape.patience) = LOSSY;
+            (plan.climate.patience, shape.load.patience) = LOSSY;
         }
-        let mut town = Self::of(Sharded::world(shape, plan));
-        town.join(&(1..=groups).collect::<Vec<_>>())?;
-        town.installed()?;
-        Ok(town)
+        let mut town = Self::new(shape, plan);
+        town.join(&(1..=groups).collect::<Vec<_>>());
+        town.installed();
+        town
     }
 
     /// So many clients with transactions.
@@ -134,74 +121,55 @@ impl Scene<Sharded> {
     }
 
     /// Whether the client has heard how it ended.
-    #[must_use]
     pub fn is_told(&self, order: u64) -> bool {
         self.world.subject.deals_ordered.is_told(order)
     }
 
     /// What a look, or a transaction of gets, showed, if it has ended and showed something.
-    #[must_use]
     pub fn seen(&self, order: u64) -> Option<Vec<Value>> {
         let seen = self.world.subject.deals_ordered.seen(order)?;
         Some(seen.iter().map(|value| text(value.as_ref())).collect())
     }
 
     /// Waits until all of these have ended.
-    ///
-    /// # Errors
-    ///
-    /// If they have not within `limit`, or the first trouble.
-    pub fn dealt(&mut self, orders: &[u64], limit: Duration) -> Result<Duration, Trouble> {
+    pub fn dealt(&mut self, orders: &[u64], limit: Duration) -> Duration {
         self.until(limit, "transactions done", |town| orders.iter().all(|one| town.is_told(*one)))
     }
 
     /// How a transaction ended, if its client has heard.
-    #[must_use]
     pub fn outcome(&self, order: u64) -> Option<Outcome> {
         self.world.subject.deals_ordered.outcome(order).map(|(_, outcome)| outcome)
     }
 
     /// Does a transaction, from the beginning again while others are in its way.
-    ///
-    /// # Errors
-    ///
-    /// If it is not done in time, or the first trouble.
-    pub fn trade(&mut self, trader: u64, body: &Body) -> Result<Outcome, Trouble> {
+    pub fn trade(&mut self, trader: u64, body: &Body) -> Outcome {
         loop {
             let order = self.deal(trader, body.clone());
-            self.dealt(&[order], LONG)?;
+            self.dealt(&[order], LONG);
             match self.outcome(order) {
                 Some(Outcome::Aborted(txn2pc::Failure::Conflict(_) | txn2pc::Failure::Stopped)) => {
                 }
-                Some(outcome) => return Ok(outcome),
-                None => return Err(self.trouble("a transaction ended as nothing".into())),
+                Some(outcome) => return outcome,
+                None => panic!("a transaction ended as nothing"),
             }
         }
     }
 
     /// Does a transaction and demands that it is committed: what its gets showed.
-    ///
-    /// # Errors
-    ///
-    /// If it is not, or the first trouble.
-    pub fn commit(&mut self, trader: u64, body: &Body) -> Result<Vec<Value>, Trouble> {
-        let outcome = self.trade(trader, body)?;
+    pub fn commit(&mut self, trader: u64, body: &Body) -> Vec<Value> {
+        let outcome = self.trade(trader, body);
         let done = matches!(outcome, Outcome::Committed(_));
-        self.demand(done, || format!("{body:?} ended with {outcome:?}"))?;
-        Ok(shown(&outcome))
+        assert!(done, "{body:?} ended with {outcome:?}");
+        shown(&outcome)
     }
 
     /// What these keys have, all as of one moment.
-    ///
-    /// # Errors
-    ///
-    /// If they cannot be read in time, or the first trouble.
-    pub fn view(&mut self, trader: u64, keys: &[&str]) -> Result<Vec<Value>, Trouble> {
+    pub fn view(&mut self, trader: u64, keys: &[&str]) -> Vec<Value> {
         loop {
             let order = self.glance(trader, keys);
-            self.dealt(&[order], LONG)?;
+            self.dealt(&[order], LONG);
             if let Some(seen) = self.seen(order) {
-                return Ok(seen);
+                return seen;
             }
         }
     }
@@ -216,35 +184,24 @@ impl Scene<Sharded> {
     }
 
     /// Demands that what was seen of these keys at one moment has each mark everywhere or nowhere.
-    ///
-    /// # Errors
-    ///
-    /// The first mark of which a part is there.
-    pub fn whole(&self, keys: &[&str], values: &[Value], marks: &[Mark]) -> Result<(), Trouble> {
+    pub fn whole(&self, keys: &[&str], values: &[Value], marks: &[Mark]) {
         let seen = keys.iter().zip(values);
         let seen: BTreeMap<&str, String> =
             seen.map(|(key, value)| (*key, value.clone().unwrap_or_default())).collect();
         for mark in marks {
-            self.demand(mark.is_there(&seen).is_some(), || {
-                format!("half of {mark:?} is there: {seen:?}")
-            })?;
+            assert!(mark.is_there(&seen).is_some(), "half of {mark:?} is there: {seen:?}");
         }
-        Ok(())
     }
 
     /// Demands that every mark is where its client was told that it is: once at each of its keys, or
     /// nowhere; and one or the other if nobody was told. How many are there.
-    ///
-    /// # Errors
-    ///
-    /// The first that is not, or the first trouble.
-    pub fn marked(&mut self, trader: u64, marks: &[Mark]) -> Result<usize, Trouble> {
+    pub fn marked(&mut self, trader: u64, marks: &[Mark]) -> usize {
         let keys: BTreeSet<&str> =
             marks.iter().flat_map(|mark| mark.keys.iter().map(String::as_str)).collect();
         let keys: Vec<&str> = keys.into_iter().collect();
         let mut seen = BTreeMap::new();
         for some in keys.chunks(20) {
-            let values = self.view(trader, some)?.into_iter().map(Option::unwrap_or_default);
+            let values = self.view(trader, some).into_iter().map(Option::unwrap_or_default);
             seen.extend(some.iter().copied().zip(values));
         }
         let mut committed = 0;
@@ -255,20 +212,16 @@ impl Scene<Sharded> {
                 Some(Outcome::Aborted(_)) => there == Some(false),
                 _ => there.is_some(),
             };
-            self.demand(fits, || format!("{mark:?}: there {there:?}, its client heard {told:?}"))?;
+            assert!(fits, "{mark:?}: there {there:?}, its client heard {told:?}");
             committed += usize::from(there == Some(true));
         }
-        Ok(committed)
+        committed
     }
 
     /// What two keys have goes to the other one each; what is not there is not there then.
-    ///
-    /// # Errors
-    ///
-    /// See [`Self::trade`].
-    pub fn swap(&mut self, trader: u64, one: &str, other: &str) -> Result<(), Trouble> {
+    pub fn swap(&mut self, trader: u64, one: &str, other: &str) {
         loop {
-            let seen = self.view(trader, &[one, other])?;
+            let seen = self.view(trader, &[one, other]);
             let cond = |key: &str, value: &Value| {
                 let cond = value.as_deref().map_or(Cond::Absent, |value| Cond::Value(bytes(value)));
                 (bytes(key), cond)
@@ -277,11 +230,11 @@ impl Scene<Sharded> {
                 |key: &str, value: &Value| (bytes(key), value.as_deref().map_or(Op::Delete, set));
             let conds = vec![cond(one, &seen[0]), cond(other, &seen[1])];
             let body = Body { conds, ops: vec![op(one, &seen[1]), op(other, &seen[0])] };
-            match self.trade(trader, &body)? {
-                Outcome::Committed(_) => return Ok(()),
+            match self.trade(trader, &body) {
+                Outcome::Committed(_) => return,
                 // Somebody has written one of them since.
                 Outcome::Aborted(txn2pc::Failure::Condition(..)) => {}
-                other => return Err(self.trouble(format!("a swap ended with {other:?}"))),
+                other => panic!("a swap ended with {other:?}"),
             }
         }
     }

@@ -42,14 +42,12 @@ impl Orders {
     }
 
     /// The number that the next order will have.
-    #[must_use]
     pub fn upcoming(&self) -> u64 {
         self.last + 1
     }
 
     /// Whether a transaction wrote this key, or tried to: the judge of single operations knows nothing
     /// of that.
-    #[must_use]
     pub fn touched(&self, key: &[u8]) -> bool {
         self.written.contains(key)
     }
@@ -67,19 +65,16 @@ impl Orders {
     }
 
     /// Under which name a transaction went, if it has begun.
-    #[must_use]
     pub fn name(&self, order: u64) -> Option<TxnId> {
         self.names.get(&order).copied()
     }
 
     /// Whether it has ended.
-    #[must_use]
     pub fn is_told(&self, order: u64) -> bool {
         self.told.contains_key(&order)
     }
 
     /// How a transaction ended, and when its client heard of it.
-    #[must_use]
     pub fn outcome(&self, order: u64) -> Option<(Time, Outcome)> {
         match self.told.get(&order)? {
             (at, Ended::Txn(outcome)) => Some((*at, outcome.clone())),
@@ -88,7 +83,6 @@ impl Orders {
     }
 
     /// What a look showed.
-    #[must_use]
     pub fn seen(&self, order: u64) -> Option<Vec<Option<Bytes>>> {
         match self.told.get(&order)? {
             (_, Ended::Look(Look::Seen(seen))) => {

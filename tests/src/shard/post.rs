@@ -25,7 +25,7 @@ pub(crate) enum Owner {
     /// An errand.
     Errand(u64),
     /// A lane of a client.
-    Client(usize, usize),
+    Client(usize),
     /// Somebody who drives a transaction: who, which, and which errand.
     Deal(u64, u64, txn2pc::ErrandNo),
 }

@@ -10,17 +10,13 @@ use shardmaster::{
     Answer, Change, Command, ConfigNum, Master, Overview, Partitioner, Question, Response, Scheme,
     ShardId, ShardMap,
 };
-use sim::{Fault, Plan, Trouble};
+use sim::Fault;
 
 use super::{
     Shape, Sharded,
     admin::{Order, joining},
-    day::judged,
 };
-use crate::{
-    day::Done,
-    scene::{Scene, get},
-};
+use crate::scene::{Scene, get, lossy};
 
 /// How long anybody in a script waits for something that must happen.
 const LONG: Duration = Duration::from_secs(50);
@@ -34,20 +30,17 @@ pub type Town = Scene<Sharded>;
 impl Scene<Sharded> {
     /// Ten shards by the first byte of a key, groups of this many replicas that have yet to join, and
     /// messages lost between everybody, per mille.
-    #[must_use]
     pub fn town(groups: u32, replicas: u16, seed: u64, loss: u64) -> Self {
         let mut shape = Shape::plain(groups, replicas, 10);
-        shape.loss = loss;
+        shape.load.loss = loss;
         Self::built(shape, seed)
     }
 
     /// A store of this shape on an endless day without faults.
-    #[must_use]
     pub fn built(mut shape: Shape, seed: u64) -> Self {
         shape.scheme = Scheme::FirstByte;
-        let mut plan = Plan::calm(seed, Duration::from_secs(3600));
-        plan.climate.loss = shape.loss;
-        Self::of(Sharded::world(shape, plan))
+        let plan = lossy(seed, shape.load.loss);
+        Self::new(shape, plan)
     }
 
     /// So many more clients.
@@ -55,89 +48,47 @@ impl Scene<Sharded> {
         (0..count).map(|_| self.world.subject.clients.add(1)).collect()
     }
 
-    /// Lets `client` begin something.
-    pub fn begin(&mut self, client: usize, action: Action) {
-        self.world.subject.orders.push(((client, 0), action));
-    }
-
-    /// Whether `client` has something under way, or is going to.
-    #[must_use]
-    pub fn busy(&self, client: usize) -> bool {
-        let store = &self.world.subject;
-        store.clients.busy(client, 0) || store.orders.iter().any(|((whose, _), _)| *whose == client)
-    }
-
-    /// Waits until none of these clients has anything under way.
-    ///
-    /// # Errors
-    ///
-    /// If they are not done within `limit`, or the first trouble.
-    pub fn finish(&mut self, clients: &[usize], limit: Duration) -> Result<Duration, Trouble> {
-        self.until(limit, "clients done", |town| !clients.iter().any(|client| town.busy(*client)))
-    }
-
     /// Lets each client do the thing beside it, all at once, and says how each ended.
-    ///
-    /// # Errors
-    ///
-    /// If they are not done in time, or the first trouble.
-    pub fn together(&mut self, all: Vec<(usize, Action)>) -> Result<Vec<Operation>, Trouble> {
-        let before = self.world.subject.clients.history.len();
+    pub fn together(&mut self, all: Vec<(usize, Action)>) -> Vec<Operation> {
+        let before = self.history().len();
         let clients: Vec<usize> = all.iter().map(|(client, _)| *client).collect();
         all.iter().for_each(|(client, action)| self.begin(*client, action.clone()));
-        self.finish(&clients, LONG)?;
-        let ended = &self.world.subject.clients.history[before..];
-        let mut ended: Vec<Operation> = ended.to_vec();
+        self.finish(&clients, LONG);
+        let mut ended = self.history()[before..].to_vec();
         let place = |operation: &Operation| all.iter().position(|(_, it)| *it == operation.action);
         ended.sort_by_key(place);
-        self.demand(ended.len() == all.len(), || {
-            format!("{} of {} ended", ended.len(), all.len())
-        })?;
-        Ok(ended)
+        assert!(ended.len() == all.len(), "{} of {} ended", ended.len(), all.len());
+        ended
     }
 
     /// Lets clients do one thing for each key, as many at a time as there are clients.
-    ///
-    /// # Errors
-    ///
-    /// If one is not acknowledged, or the first trouble.
     pub fn each(
         &mut self,
         clients: &[usize],
         keys: &[String],
         action: impl Fn(&str) -> Action,
-    ) -> Result<Vec<Operation>, Trouble> {
+    ) -> Vec<Operation> {
         let mut all = Vec::new();
         for some in keys.chunks(clients.len()) {
             let some = clients.iter().zip(some).map(|(client, key)| (*client, action(key)));
-            let ended = self.together(some.collect())?;
+            let ended = self.together(some.collect());
             for operation in &ended {
                 let done = matches!(operation.outcome, Outcome::Ok(_));
-                self.demand(done, || format!("{operation}"))?;
+                assert!(done, "{operation}");
             }
             all.extend(ended);
         }
-        Ok(all)
+        all
     }
 
     /// Demands that each key has this value.
-    ///
-    /// # Errors
-    ///
-    /// The first that has another, or the first trouble.
-    pub fn exact(
-        &mut self,
-        clients: &[usize],
-        keys: &[String],
-        value: impl Fn(&str) -> String,
-    ) -> Result<(), Trouble> {
-        for operation in self.each(clients, keys, get)? {
+    pub fn exact(&mut self, clients: &[usize], keys: &[String], value: impl Fn(&str) -> String) {
+        for operation in self.each(clients, keys, get) {
             let Action::Get { key } = &operation.action else { continue };
             let wanted = value(&String::from_utf8_lossy(key)).into_bytes();
             let answer = histcheck::Answer::Value(Some(wanted));
-            self.demand(operation.outcome == Outcome::Ok(answer), || format!("{operation}"))?;
+            assert!(operation.outcome == Outcome::Ok(answer), "{operation}");
         }
-        Ok(())
     }
 
     /// Orders something of the first administrator, and does not wait.
@@ -151,113 +102,74 @@ impl Scene<Sharded> {
     }
 
     /// Waits until no administrator has anything to do.
-    ///
-    /// # Errors
-    ///
-    /// If they are not done within a minute, or the first trouble.
-    pub fn ordered(&mut self) -> Result<(), Trouble> {
+    pub fn ordered(&mut self) {
         let done = |town: &Self| town.world.subject.admins.iter().all(super::Admin::is_done);
-        self.until(LONG, "administrators done", done).map(drop)
+        self.until(LONG, "administrators done", done);
     }
 
     /// What an administrator heard last.
-    #[must_use]
     pub fn said(&self, admin: usize) -> Option<&Bytes> {
         self.world.subject.admins[admin].told.last().and_then(|(_, answer)| answer.as_ref())
     }
 
     /// Lets the first administrator do something and waits for what the shardmaster says.
-    ///
-    /// # Errors
-    ///
-    /// If it says nothing, or the first trouble.
-    pub fn tell(&mut self, command: Command) -> Result<Response, Trouble> {
+    pub fn tell(&mut self, command: Command) -> Response {
         self.order_of(0, Order::Tell(command));
-        self.ordered()?;
+        self.ordered();
         let response = self.said(0).and_then(Response::decode);
-        response.ok_or_else(|| self.trouble("the shardmaster says nothing".into()))
+        response.expect("the shardmaster says nothing")
     }
 
     /// Lets the first administrator ask something.
-    ///
-    /// # Errors
-    ///
-    /// If there is no answer, or the first trouble.
-    pub fn question(&mut self, question: Question) -> Result<Answer, Trouble> {
+    pub fn question(&mut self, question: Question) -> Answer {
         self.order_of(0, Order::Ask(question));
-        self.ordered()?;
+        self.ordered();
         let answer = self.said(0).and_then(Answer::decode);
-        answer.ok_or_else(|| self.trouble("the shardmaster answers nothing".into()))
+        answer.expect("the shardmaster answers nothing")
     }
 
     /// Changes who serves what. What is so already is left so.
-    ///
-    /// # Errors
-    ///
-    /// If the shardmaster refuses for another reason, or the first trouble.
-    pub fn change(&mut self, change: Change) -> Result<ConfigNum, Trouble> {
-        match self.tell(Command::Change { change, only: None })? {
-            Response::Changed(num) => Ok(num),
-            Response::Refused(shardmaster::Refusal::There(..)) => Ok(self.map().num),
-            other => Err(self.trouble(format!("a change is answered with {other:?}"))),
+    pub fn change(&mut self, change: Change) -> ConfigNum {
+        match self.tell(Command::Change { change, only: None }) {
+            Response::Changed(num) => num,
+            Response::Refused(shardmaster::Refusal::There(..)) => self.map().num,
+            other => panic!("a change is answered with {other:?}"),
         }
     }
 
     /// These groups come.
-    ///
-    /// # Errors
-    ///
-    /// See [`Self::change`].
-    pub fn join(&mut self, gids: &[u32]) -> Result<ConfigNum, Trouble> {
+    pub fn join(&mut self, gids: &[u32]) -> ConfigNum {
         let gids: Vec<Gid> = gids.iter().copied().map(Gid).collect();
         self.change(joining(&self.world.subject.shape, &gids))
     }
 
     /// These groups leave, and are still needed for a while.
-    ///
-    /// # Errors
-    ///
-    /// See [`Self::change`].
-    pub fn leave(&mut self, gids: &[u32]) -> Result<ConfigNum, Trouble> {
+    pub fn leave(&mut self, gids: &[u32]) -> ConfigNum {
         self.change(Change::Leave(gids.iter().copied().map(Gid).collect()))
     }
 
     /// A shard goes to this group.
-    ///
-    /// # Errors
-    ///
-    /// See [`Self::change`].
-    pub fn shift(&mut self, shard: u16, gid: u32) -> Result<ConfigNum, Trouble> {
+    pub fn shift(&mut self, shard: u16, gid: u32) -> ConfigNum {
         self.change(Change::Move(ShardId(shard), Gid(gid)))
     }
 
     /// These groups leave, and may be stopped for ever when that returns.
-    ///
-    /// # Errors
-    ///
-    /// See [`Self::change`].
-    pub fn drain(&mut self, gids: &[u32]) -> Result<Duration, Trouble> {
-        self.leave(gids)?;
+    pub fn drain(&mut self, gids: &[u32]) -> Duration {
+        self.leave(gids);
         self.installed()
     }
 
     /// Waits until everything is where the newest configuration wants it.
-    ///
-    /// # Errors
-    ///
-    /// If it is not within a minute, or the first trouble.
-    pub fn installed(&mut self) -> Result<Duration, Trouble> {
+    pub fn installed(&mut self) -> Duration {
         self.until(LONG, "every shard in its place", Self::is_installed)
     }
 
     /// Whether everything is where the newest configuration wants it.
-    #[must_use]
     pub fn is_installed(&self) -> bool {
         self.overview().is_some_and(|overview| overview.is_installed(overview.map.num))
     }
 
     /// What the shardmaster's furthest replica knows.
-    #[must_use]
     pub fn overview(&self) -> Option<Overview> {
         match self.master(|master| master.query(Question::Overview))? {
             Answer::Overview(overview) => Some(overview),
@@ -273,13 +185,11 @@ impl Scene<Sharded> {
     }
 
     /// The newest configuration.
-    #[must_use]
     pub fn map(&self) -> ShardMap {
         self.master(|master| master.newest().clone()).unwrap_or_default()
     }
 
     /// The group that the newest configuration gives a key to.
-    #[must_use]
     pub fn owner(&self, key: &str) -> u32 {
         let map = self.map();
         map.owner(map.scheme.shard(key.as_bytes(), map.places.len() as u16)).0
@@ -306,30 +216,12 @@ impl Scene<Sharded> {
     }
 
     /// Who leads a group, if somebody does.
-    #[must_use]
     pub fn leader(&self, gid: u32) -> Option<NodeId> {
-        let view = self.world.view();
-        let members = self.world.subject.shape.members(Gid(gid));
-        let leading =
-            view.cores().filter(|(node, core)| members.contains(node) && core.agreement().leads());
-        leading.max_by_key(|(_, core)| core.agreement().role().ballot()).map(|(node, _)| node)
-    }
-
-    /// The end: everybody is back, must come to rest, and it must be one story.
-    ///
-    /// # Errors
-    ///
-    /// The first trouble.
-    pub fn end(mut self) -> Result<Done, Trouble> {
-        self.strike(Fault::Heal);
-        self.world.subject.still();
-        self.rest()?;
-        judged(&self.world)
+        self.world.subject.groups[&Gid(gid)].leader(&self.world.view())
     }
 }
 
 /// The ten keys, and as many more that begin with each of the ten digits in turn.
-#[must_use]
 pub fn keys(count: usize) -> Vec<String> {
     let more = (KEYS.len()..).map(|n| format!("{}.{n}", KEYS[n % KEYS.len()]));
     KEYS.map(str::to_owned).into_iter().chain(more).take(count).collect()

@@ -52,7 +52,6 @@ pub struct Witnessed {
 
 impl Witnessed {
     /// A group of which nothing was seen yet.
-    #[must_use]
     pub fn new(group: Group) -> Self {
         let (gave, got, brought) = (Vec::new(), Vec::new(), BTreeSet::new());
         Self { group, gave, got, brought, asked_again: 0, came_prepared: 0 }
@@ -103,7 +102,6 @@ fn digest(shard: &Shard) -> u64 {
 
 impl Machine {
     /// The shardmaster, if it is one.
-    #[must_use]
     pub fn master(&self) -> Option<&Master> {
         match self {
             Self::Master(master) => Some(master.machine()),
@@ -112,7 +110,6 @@ impl Machine {
     }
 
     /// The group, if it is one.
-    #[must_use]
     pub fn group(&self) -> Option<&Group> {
         match self {
             Self::Group(group) => Some(&group.group),
@@ -121,7 +118,6 @@ impl Machine {
     }
 
     /// The group with what was seen of its shards, if it is one.
-    #[must_use]
     pub fn witnessed(&self) -> Option<&Witnessed> {
         match self {
             Self::Group(group) => Some(group),
@@ -286,19 +282,16 @@ impl Usher<Machine> for Porter {
 }
 
 /// A command of the shardmaster that is harmless the second time.
-#[must_use]
 pub fn bare(command: shardmaster::Command) -> Bytes {
     sessions::Command::Bare(command).to_bytes()
 }
 
 /// The group of a node: the shardmaster's have no number.
-#[must_use]
 pub fn gid_of(node: NodeId) -> Gid {
     Gid(u32::from(node.0 / 10))
 }
 
 /// The replicas of a group.
-#[must_use]
 pub fn replicas(gid: Gid, count: u16) -> Vec<NodeId> {
     let first = u16::try_from(gid.0).expect("a few groups") * 10;
     (1..=count).map(|number| NodeId(first + number)).collect()

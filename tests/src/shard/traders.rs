@@ -19,7 +19,6 @@ use super::{
     clients::Around,
     deals::{Deals, Ended},
 };
-use crate::rare::Sight;
 
 /// How far an account may be in debt, so that money is sometimes missing.
 const DEBT: i64 = -20;
@@ -112,7 +111,6 @@ impl Traders {
     }
 
     /// Everything recorded, with what is still under way as unknown.
-    #[must_use]
     pub fn record(&self) -> Vec<Operation> {
         let mut record = self.history.clone();
         record.extend(self.traders.iter().filter_map(|trader| {
@@ -158,7 +156,7 @@ impl Traders {
 
     fn choose(&mut self, last: bool) -> Wish {
         let rng = &mut self.rng;
-        let (lists, accounts) = (self.shape.keys.clamp(2, 8), 6);
+        let (lists, accounts) = (self.shape.load.mix.keys.clamp(2, 8), 6);
         if last {
             let all =
                 (0..lists).map(|at| Step { verb: Verb::Read, key: list(at), with: json!([]) });
@@ -256,7 +254,7 @@ impl Traders {
         let receipt = deals.receipt(it.agent, deal);
         deals.dismiss(it.agent);
         it.agent = deals.hire(self.rng.next_u64(), None);
-        around.rare.saw(Sight::CoordinatorDied);
+        around.rare.saw("client died in a transaction");
         let place = match &it.open {
             Some(Open { wish: Wish::Lists(..), .. }) => Some(Some(self.history.len())),
             Some(Open { wish: Wish::Count(_), .. }) => Some(None),
@@ -278,7 +276,7 @@ impl Traders {
         };
         let Some(number) = self.traders.iter().position(mine) else { return };
         if matches!(ended, Ended::Txn(Told::Nameless | Told::Forgotten)) {
-            around.rare.saw(Sight::ClientExpired);
+            around.rare.saw("client expired");
             deals.rename(agent, around);
         }
         self.end(number, Some(ended), around);
@@ -302,7 +300,7 @@ impl Traders {
             }
             (Wish::Transfer(..), Some(Ended::Txn(Told::Committed(_)))) => self.transfers += 1,
             (Wish::Transfer(..), Some(Ended::Txn(Told::Aborted(Failure::Conflict(_))))) => {
-                around.rare.saw(Sight::Conflict);
+                around.rare.saw("transactions conflicted");
             }
             (Wish::See, Some(Ended::Look(Look::Seen(mut seen)))) => {
                 self.traders[number].then = seen.pop().map(Wish::Count);
@@ -320,7 +318,11 @@ impl Traders {
             }
             (Wish::Doubt(Some(at)), Some(Ended::Doubt(ruling))) => {
                 if let Some(done) = settle(&mut self.history[at], ruling, now) {
-                    around.rare.saw(if done { Sight::DoubtDone } else { Sight::DoubtUndone });
+                    around.rare.saw(if done {
+                        "unknown outcome told later: done"
+                    } else {
+                        "unknown outcome told later: not done"
+                    });
                 }
             }
             (Wish::Audit, Some(Ended::Look(Look::Seen(seen)))) => {
@@ -332,7 +334,7 @@ impl Traders {
             }
             _ => {}
         }
-        let pause = around.io.rng.between(Duration::from_micros(1), self.shape.think);
+        let pause = around.io.rng.between(Duration::from_micros(1), self.shape.load.think);
         around.alarms.set(around.io, pause, Alarm::Trade(number));
     }
 }

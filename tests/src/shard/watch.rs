@@ -17,7 +17,7 @@ use shardkv::{ConfigNum, Group, ShardId, Version, core::Phase};
 use shardmaster::ShardMap;
 
 use super::tower::Witnessed;
-use crate::rare::{Rare, Sight};
+use crate::rare::Rare;
 
 /// A group after its longest prefix.
 #[derive(Clone, Debug, Default)]
@@ -88,9 +88,9 @@ impl Moves {
         }
         for (.., left) in group.left() {
             if left.dropped {
-                rare.saw(Sight::ShardSwept);
+                rare.saw("handed-over shard freed");
             } else if !left.to.is_some() {
-                rare.saw(Sight::ShardWithNobody);
+                rare.saw("shard waited for a group");
             }
         }
         for (shard, held) in group.held().filter(|(_, held)| held.phase.serves()) {
@@ -152,7 +152,7 @@ impl Moves {
         }
         let owners = self.owners.entry(shard).or_default();
         if owners.iter().rev().skip(1).any(|old| *old == gid) && owners.last() != Some(&gid) {
-            rare.saw(Sight::ShardCameBack);
+            rare.saw("shard came back to an earlier owner");
         }
         owners.push(gid);
         self.known.insert(shard);

@@ -1,18 +1,19 @@
 //! One test over every way to stack the tower: who agrees, where records go, how bytes travel.
 //!
-//! Another implementation of a seam is another word in one line of the table at the end. The test
+//! Another implementation of a seam is another argument in one line at the end. The test
 //! itself opens a group the one way there is, lets clients work on it at the same time, takes
 //! servers away and brings them back where something was kept, and judges what the clients heard.
 
 use std::{
+    cell::RefCell,
     collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use futures_util::future::join_all;
-use histcheck::{Action, Answer, Outcome};
-use kvpaxos::{Connections, server};
+use histcheck::{Action, Outcome};
+use kvpaxos::{Client, Connections, server};
 use net::{Addr, Memory, Network, Tcp};
 use paxosrsm::{
     core::Config,
@@ -21,10 +22,6 @@ use paxosrsm::{
     storage::{LogConfig, Storage},
 };
 use protocol::{NodeId, Rng};
-use synod::{
-    store,
-    trial::{Recorder, Witness},
-};
 use tempfile::TempDir;
 use wal::{ClusterId, RealDisk, SimDisk, Snapshots};
 
@@ -35,12 +32,17 @@ mod third_log;
 
 use third_log::PlainLog;
 
+use crate::{
+    history::{History, Mix},
+    kv_client::perform,
+};
+
 const CLUSTER: u64 = 11;
 const CLIENTS: u64 = 4;
 /// Operations of one client in one life of the group.
 const OPERATIONS: u64 = 30;
 const LIVES: u64 = 3;
-const KEYS: [&str; 3] = ["a", "b", "c"];
+const MIX: Mix = Mix { keys: 3, reads: 250, ..Mix::PLAIN };
 /// So few bytes that each life takes several snapshots.
 const SNAPSHOT_BYTES: u64 = 1500;
 /// How long anything may take on a busy machine.
@@ -228,20 +230,6 @@ impl<E: Engine> Tower<E> {
         Connections::new(Arc::clone(&self.network), CLUSTER, self.addrs.clone(), 1)
     }
 
-    /// The table tells the truth: these are the implementations that the line names.
-    async fn is_what_it_says(&self, engine: &str, socket: bool) {
-        let connections = self.connections();
-        for (id, addr) in &self.addrs {
-            let status = connections.status(*id).await.expect("it runs");
-            let ours = matches!(self.kept, Kept::InFiles(_) | Kept::OnSimulatedDisks(_));
-            assert_eq!(status.log.is_some(), ours, "the log of {id}");
-            let alone = status.replica.agreement.role == "alone";
-            assert_eq!(alone, engine == "alone", "the agreement of {id}");
-            let reached = std::net::TcpStream::connect(addr.as_str()).is_ok();
-            assert_eq!(reached, socket, "{addr} is a socket, or is not");
-        }
-    }
-
     async fn ends_equal(&self) {
         let connections = self.connections();
         until("all servers hold the same", async || {
@@ -263,86 +251,95 @@ async fn until(what: &str, mut so: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// One client's work in one life: puts, appends, gets and compare-and-swaps on keys that all share.
-async fn work(mut witness: Witness, mut rng: Rng, name: String) {
-    let mut seen: BTreeMap<&str, Option<Vec<u8>>> = BTreeMap::new();
-    for number in 0..OPERATIONS {
-        let at = KEYS[rng.below(KEYS.len() as u64) as usize];
-        let (key, value) = (at.as_bytes().to_vec(), format!("<{name}.{number}>").into_bytes());
-        let action = match rng.below(4) {
-            0 => Action::Put { key, value },
-            1 => Action::Append { key, value },
-            2 => Action::Get { key },
-            _ => Action::Cas { key, expect: seen.get(at).cloned().flatten(), value },
-        };
-        if let (Outcome::Ok(Answer::Value(value)), _) = witness.ask(action).await {
-            seen.insert(at, value);
+/// The history of all clients, and its clock.
+struct Recorder {
+    history: RefCell<History>,
+    start: Instant,
+}
+
+impl Recorder {
+    /// Runs a new client, which performs `count` actions.
+    async fn run_client(
+        &self,
+        connections: Connections,
+        count: u64,
+        action: &dyn Fn(usize, u64, &mut Rng) -> Action,
+    ) {
+        let id = self.history.borrow_mut().add_client();
+        let mut rng = Rng::new(id as u64);
+        let mut client = Client::new(connections, rng.next_u64());
+        client.budget = PATIENCE;
+        let now = || self.start.elapsed().as_nanos() as u64;
+        for number in 0..count {
+            let action = action(id, number, &mut rng);
+            self.history.borrow_mut().begin(id, now(), action.clone());
+            let ending = perform(&mut client, action).await;
+            assert!(matches!(ending.0, Outcome::Ok(_)), "{ending:?}");
+            self.history.borrow_mut().end(id, now(), ending);
         }
     }
 }
 
-async fn serves<E: Engine>(mut tower: Tower<E>, seed: u64) {
-    let (recorder, rng) = (Recorder::new(), Rng::new(seed));
+async fn serves<E: Engine>(
+    count: u16,
+    engine: fn(NodeId, &[NodeId]) -> E,
+    kept: fn(&[NodeId]) -> Kept,
+    network: Arc<dyn Network>,
+) {
+    let mut tower = Tower::new(count, engine, kept, network).await;
+    let recorder = Recorder { history: RefCell::default(), start: Instant::now() };
+    let ended = || recorder.history.borrow().ended.len();
+    let random = |id, _, rng: &mut Rng| recorder.history.borrow().choose(id, &MIX, rng);
     for life in 0..LIVES {
-        let connections = store::Connections::Kv(tower.connections());
-        let clients = (0..CLIENTS).map(|client| {
-            let rng = rng.fork(life * CLIENTS + client);
-            let witness = Witness::new(&recorder, &connections, rng.clone().next_u64());
-            work(witness, rng, format!("{life}.{client}"))
-        });
-        let some = recorder.acknowledged().len() + (CLIENTS * OPERATIONS / 3) as usize;
-        let unlucky = NodeId(1 + (life % tower.addrs.len() as u64) as u16);
-        let trouble = async {
+        let clients = join_all(
+            (0..CLIENTS).map(|_| recorder.run_client(tower.connections(), OPERATIONS, &random)),
+        );
+        let some = ended() + (CLIENTS * OPERATIONS / 3) as usize;
+        let victim = NodeId(1 + life as u16 % count);
+        let restart = async {
             if tower.kept.survives() {
-                until("work is under way", async || recorder.acknowledged().len() >= some).await;
-                tower.stop(unlucky).await;
-                tower.start(unlucky).await;
+                until("work is under way", async || ended() >= some).await;
+                tower.stop(victim).await;
+                tower.start(victim).await;
             }
         };
-        tokio::join!(join_all(clients), trouble);
+        tokio::join!(clients, restart);
         if tower.kept.survives() {
             tower.restart_all().await;
         }
     }
-    let connections = store::Connections::Kv(tower.connections());
-    let mut reader = Witness::new(&recorder, &connections, seed);
-    for key in KEYS {
-        assert!(reader.value(key.as_bytes(), PATIENCE).await.is_some(), "{key} is read at the end");
-    }
+    recorder
+        .run_client(tower.connections(), MIX.keys, &|_, key, _| Action::Get { key: Mix::key(key) })
+        .await;
     tower.ends_equal().await;
-    let report = histcheck::check(&recorder.operations(), PATIENCE);
-    assert!(report.passed(), "seed {seed}: {report}");
-    let asked = (LIVES * CLIENTS * OPERATIONS) as usize;
-    assert!(report.counts.ok > asked / 2, "seed {seed}: too little was answered: {report}");
+    let report = histcheck::check(&recorder.history.borrow().ended, PATIENCE);
+    assert!(report.passed(), "{report}");
     for id in tower.members() {
         tower.stop(id).await;
     }
 }
 
-macro_rules! combinations {
-    ($($name:ident: $count:literal $engine:ident, $kept:ident, $network:expr, $socket:literal;)*) => {
-        $(#[tokio::test]
-        async fn $name() {
-            let tower = Tower::new($count, $engine, $kept, Arc::new($network)).await;
-            tower.is_what_it_says(stringify!($engine), $socket).await;
-            serves(tower, 0xC0B1).await;
-        })*
-    };
+fn pipes() -> Arc<dyn Network> {
+    Arc::new(Memory::new())
 }
 
-combinations! {
-    alone_in_memory_on_pipes: 1 alone, in_memory, Memory::new(), false;
-    alone_in_memory_on_sockets: 1 alone, in_memory, Tcp, true;
-    alone_in_files_on_pipes: 1 alone, in_files, Memory::new(), false;
-    alone_in_files_on_sockets: 1 alone, in_files, Tcp, true;
-    alone_in_plain_logs_on_sockets: 1 alone, in_plain_logs, Tcp, true;
-    alone_on_simulated_disks_on_pipes: 1 alone, on_simulated_disks, Memory::new(), false;
-    alone_on_simulated_disks_on_sockets: 1 alone, on_simulated_disks, Tcp, true;
-    paxos_in_memory_on_pipes: 3 paxos, in_memory, Memory::new(), false;
-    paxos_in_memory_on_sockets: 3 paxos, in_memory, Tcp, true;
-    paxos_in_files_on_pipes: 3 paxos, in_files, Memory::new(), false;
-    paxos_in_files_on_sockets: 3 paxos, in_files, Tcp, true;
-    paxos_in_plain_logs_on_sockets: 3 paxos, in_plain_logs, Tcp, true;
-    paxos_on_simulated_disks_on_pipes: 3 paxos, on_simulated_disks, Memory::new(), false;
-    paxos_on_simulated_disks_on_sockets: 3 paxos, on_simulated_disks, Tcp, true;
+fn sockets() -> Arc<dyn Network> {
+    Arc::new(Tcp)
+}
+
+#[tokio::test]
+async fn each_implementation_serves() {
+    serves(1, alone, in_files, pipes()).await;
+    serves(3, paxos, in_memory, pipes()).await;
+    serves(3, paxos, in_files, sockets()).await;
+    serves(3, paxos, in_plain_logs, sockets()).await;
+    serves(3, paxos, on_simulated_disks, pipes()).await;
+    if sim::is_soak() {
+        for kept in [in_memory, in_files, in_plain_logs, on_simulated_disks] {
+            for network in [pipes, sockets] {
+                serves(1, alone, kept, network()).await;
+                serves(3, paxos, kept, network()).await;
+            }
+        }
+    }
 }

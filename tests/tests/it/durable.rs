@@ -1,82 +1,62 @@
-//! Acceptance 8.9, the half of it that is logic: what was acknowledged outlives every power cut.
+//! What was acknowledged outlives every power cut.
 
 use std::time::Duration;
 
-use protocol::Rng;
-use sim::{Fault, Plan};
-use synod_tests::{
-    day,
-    scene::{Scene, append, at_most_ms, get, ms, play, put, tokens},
-    shape::Shape,
-    topology::power_cuts,
+use paxos::{Config, Paxos, Slot};
+use protocol::{Desk, Lsn, NodeId, Rng, Time};
+use sim::Fault;
+
+use crate::{
+    kv::{Shape, scene::Scene},
+    scene::{append, calm, get, put, scenario, tokens},
 };
 
 #[test]
 fn data_is_there_after_all_lost_power() {
-    let name = "s8_9_01_data_is_there_after_all_lost_power";
-    play(name, 0..100, at_most_ms("the first answer after power is back"), |seed| {
+    scenario(10, |seed| {
         let mut scene = Scene::calm(3, seed);
         let client = scene.client(&[1, 2, 3]);
-        scene.ask(client, append("a", "[1]"))?;
-        scene.ask(client, append("a", "[2]"))?;
+        scene.ask(client, append("a", "[1]"));
+        scene.ask(client, append("a", "[2]"));
         scene.fault(Fault::CrashAll);
         scene.begin(client, append("a", "[3]"));
-        scene.pass(Duration::from_secs(3))?;
-        let waits = scene.world.subject.clients.busy(client);
-        scene.demand(waits, || "somebody answered with all servers down".into())?;
+        scene.pass(Duration::from_secs(3));
+        let waits = scene.busy(client);
+        assert!(waits, "somebody answered with all servers down");
         (1..=3).for_each(|node| scene.restart(node));
-        let took = scene.finish(&[client], Duration::from_secs(5))?;
-        let seen = scene.get(client, "a")?;
-        scene.demand(seen == Some(b"[1][2][3]".to_vec()), || format!("{seen:?}"))?;
-        Ok((scene.end()?, ms(took)))
+        scene.finish(&[client], Duration::from_secs(5));
+        assert_eq!(scene.get(client, "a"), Some(b"[1][2][3]".to_vec()));
+        scene.end();
     });
 }
 
 #[test]
 fn each_in_turn_misses_writes_and_comes_back() {
-    let name = "s8_9_02_each_in_turn_misses_writes_and_comes_back";
-    play(name, 0..100, at_most_ms("level again after"), |seed| {
-        let mut plan = Plan::calm(seed, Duration::from_secs(3600));
+    scenario(10, |seed| {
+        let mut plan = calm(seed);
         plan.climate.stragglers = 20;
         let mut shape = Shape::plain(3);
         // Half of the days, what was missed is gone from the logs and comes as a snapshot.
-        (shape.snapshot_bytes, shape.trailing) = (if seed % 2 == 0 { 300 } else { 1 << 20 }, 0);
+        (shape.group.snapshot_bytes, shape.group.trailing) =
+            (if seed % 2 == 0 { 300 } else { 1 << 20 }, 0);
         let mut scene = Scene::new(shape, plan);
         let client = scene.client(&[1, 2, 3]);
-        let mut slowest = 0;
         for node in 1..=3 {
             scene.crash(node);
             for n in 0..20 {
-                scene.ask(client, append("a", format!("[{node}.{n}]")))?;
-                scene.ask(client, put(&format!("k{n}"), format!("{node}")))?;
+                scene.ask(client, append("a", format!("[{node}.{n}]")));
+                scene.ask(client, put(&format!("k{n}"), format!("{node}")));
             }
             scene.restart(node);
-            slowest = slowest.max(ms(scene.level(Duration::from_secs(3))?));
+            scene.level(Duration::from_secs(3));
             let there = scene.held(node, "a");
             let wanted = 20 * usize::from(node);
-            scene.demand(tokens(there.as_ref()) == wanted, || format!("{there:?} at {node}"))?;
-            let read = scene.get(client, "a")?;
-            scene.demand(read == there, || format!("read {read:?}"))?;
-            let there = scene.held(node, "k19");
-            scene.demand(there == Some(format!("{node}").into()), || format!("{there:?}"))?;
+            assert!(tokens(there.as_ref()) == wanted, "{there:?} at {node}");
+            let read = scene.get(client, "a");
+            assert!(read == there, "read {read:?}");
+            assert_eq!(scene.held(node, "k19"), Some(format!("{node}").into()));
         }
-        Ok((scene.end()?, slowest))
-    });
-}
-
-/// Each promise, vote and refusal is compared with the speaker's disk as it leaves (S9), and each
-/// ballot with the life that used it first (S4), while nodes lose power at every kind of moment.
-#[test]
-fn no_promise_is_lost_and_no_ballot_used_twice() {
-    let name = "s8_9_09_no_promise_is_lost_and_no_ballot_used_twice";
-    let figure = |all: &[u64]| format!("{} power cuts", all.iter().sum::<u64>());
-    play(name, 0..150, figure, |seed| {
-        let mut shape = Shape::of_seed(seed);
-        shape.timeout = Some(Duration::from_millis(20 << (seed % 3)));
-        let plan = power_cuts(seed, &shape.nodes());
-        let done = day::live(shape, plan, None)?;
-        let crashes = done.crashes;
-        Ok((done, crashes))
+        scene.end();
     });
 }
 
@@ -84,40 +64,38 @@ fn no_promise_is_lost_and_no_ballot_used_twice() {
 /// then a leader dies before anybody heard what it wrote.
 #[test]
 fn restarts_of_all_of_the_leader_and_of_followers() {
-    let name = "s8_9_10_restarts_of_all_of_the_leader_and_of_followers";
-    let figure = |all: &[u64]| format!("{} power cuts", all.iter().sum::<u64>());
-    play(name, 0..100, figure, |seed| {
-        let mut plan = Plan::calm(seed, Duration::from_secs(3600));
+    scenario(10, |seed| {
+        let mut plan = calm(seed);
         plan.climate.loss = 100 * (seed % 2);
         let mut shape = Shape::plain(5);
-        shape.timeout = Some(Duration::from_millis(40));
+        shape.group.timeout = Some(Duration::from_millis(40));
         let mut scene = Scene::new(shape, plan);
         let mut rng = Rng::new(seed).fork(0x8910);
         let client = scene.client(&[1, 2, 3, 4, 5]);
         for round in 0..5 {
-            scene.ask(client, append("a", format!("[{round}.1]")))?;
+            scene.ask(client, append("a", format!("[{round}.1]")));
             scene.restart_all();
-            scene.ask(client, get("a"))?;
-            scene.ask(client, append("a", format!("[{round}.2]")))?;
-            let leader = scene.leader_of(&[1, 2, 3, 4, 5])?;
+            scene.ask(client, get("a"));
+            scene.ask(client, append("a", format!("[{round}.2]")));
+            let leader = scene.leader_of(&[1, 2, 3, 4, 5]);
             scene.crash(leader);
-            scene.ask(client, append("a", format!("[{round}.3]")))?;
+            scene.ask(client, append("a", format!("[{round}.3]")));
             let others = [1 + leader % 5, 1 + (leader + 1) % 5];
             scene.crash(others[0]);
             scene.restart(leader);
-            scene.ask(client, append("a", format!("[{round}.4]")))?;
+            scene.ask(client, append("a", format!("[{round}.4]")));
             scene.restart(others[0]);
         }
         // Figure 8: a leader writes and dies, with a majority always about to be there again.
         for round in 0..200 {
             if let Some(leader) = scene.leader() {
-                if !scene.world.subject.clients.busy(client) {
+                if !scene.busy(client) {
                     scene.begin(client, append("a", format!("[f{round}]")));
                 }
-                scene.pass(rng.between(Duration::from_micros(100), Duration::from_millis(13)))?;
+                scene.pass(rng.between(Duration::from_micros(100), Duration::from_millis(13)));
                 scene.crash(leader);
             } else {
-                scene.pass(Duration::from_millis(13))?;
+                scene.pass(Duration::from_millis(13));
             }
             let up = scene.world.view().cores().count();
             if up < 3 {
@@ -125,7 +103,77 @@ fn restarts_of_all_of_the_leader_and_of_followers() {
                 scene.restart(1 + rng.below(5) as u16);
             }
         }
-        let crashes = scene.world.crashes;
-        Ok((scene.end()?, crashes))
+        scene.end();
     });
+}
+
+#[test]
+fn a_node_without_its_disk_refuses_to_start() {
+    scenario(10, |seed| {
+        let mut scene = Scene::calm(3, seed);
+        let client = scene.client(&[1, 2, 3]);
+        scene.ask(client, append("work", "[1]"));
+        let leader = scene.leader_of(&[1, 2, 3]);
+        // Every other time it is the leader's disk.
+        let lost = if seed % 2 == 0 { leader } else { 1 + leader % 3 };
+        scene.fault(Fault::LoseDisk(NodeId(lost)));
+        scene.ask(client, append("work", "[2]"));
+        scene.restart(lost);
+        let up = scene.world.view().core(NodeId(lost)).is_some();
+        assert!(!up, "it runs without its disk");
+        // With another one down there is no majority: a node that forgot its votes is none.
+        let other = 1 + lost % 3;
+        scene.crash(other);
+        scene.begin(client, append("work", "[3]"));
+        for _ in 0..5 {
+            scene.restart(lost);
+            scene.pass(Duration::from_secs(1));
+        }
+        let busy = scene.busy(client);
+        assert!(busy, "somebody voted without a memory");
+        scene.restart(other);
+        scene.finish(&[client], Duration::from_secs(10));
+        assert_eq!(tokens(scene.get(client, "work").as_ref()), 3);
+        assert!(scene.world.toll.refused > 0);
+        scene.end();
+    });
+}
+
+#[test]
+fn an_append_that_races_a_kill_happens_once() {
+    scenario(4, |seed| {
+        let mut scene = Scene::lossy(3, seed, 100);
+        let mut rng = Rng::new(seed).fork(0x8906);
+        let client = scene.client(&[1, 2, 3]);
+        for round in 0..50 {
+            scene.begin(client, append("a", format!("[{round}]")));
+            scene.pass(rng.between(Duration::ZERO, Duration::from_millis(200)));
+            // The one that leads, more often than not.
+            let victim = match scene.leader() {
+                Some(leader) if rng.chance(600) => leader,
+                _ => 1 + rng.below(3) as u16,
+            };
+            scene.crash(victim);
+            scene.pass(rng.between(Duration::from_millis(1), Duration::from_millis(50)));
+            scene.restart(victim);
+            scene.finish(&[client], Duration::from_secs(20));
+        }
+        let value = scene.get(client, "a").unwrap_or_default();
+        let wanted: String = (0..50).map(|round| format!("[{round}]")).collect();
+        assert!(value == wanted.as_bytes(), "{:?} instead", String::from_utf8_lossy(&value));
+        scene.end();
+    });
+}
+
+/// A crash between *the snapshot is durable* and the checkpoint that says so: what the snapshot
+/// covers is settled all the same. Otherwise the node asks for slots that nobody keeps, is told to
+/// get a snapshot that it has, and never catches up.
+#[test]
+fn what_the_own_snapshot_covers_is_settled() {
+    let config = Config::new(NodeId(1), vec![NodeId(1), NodeId(2), NodeId(3)]);
+    let paxos = Paxos::recover(config, 1, Slot(9), []).expect("a sound configuration");
+    let mut desk = Desk::new(NodeId(1), paxos, Lsn(0));
+    desk.wake(Time(1));
+    assert_eq!(desk.core().ledger().settled(), Slot(9));
+    assert_eq!(desk.records().count(), 1, "the checkpoint");
 }

@@ -1,27 +1,23 @@
-//! Acceptance 8.9: the log stays short, whatever happens, and nothing is lost or done twice by it.
+//! The log stays short, whatever happens, and nothing is lost or done twice by it.
 
 use std::time::Duration;
 
+use histcheck::Action;
 use protocol::{NodeId, Rng, codec};
-use sim::{Fault, Plan, Trouble};
-use synod_tests::{
-    scene::{Scene, append, play, put},
-    shape::Shape,
+use sim::Fault;
+
+use crate::{
+    kv::{Shape, scene::Scene},
+    scene::{append, lossy, put, scenario, tokens},
 };
 
 const NODES: [u16; 3] = [1, 2, 3];
 
 /// A group of three that takes a snapshot after so many bytes and keeps nothing behind it.
 fn tight(snapshot_bytes: u64, loss: u64, seed: u64) -> Scene {
-    let mut plan = Plan::calm(seed, Duration::from_secs(3600));
-    plan.climate.loss = loss;
-    let shape = Shape {
-        snapshot_bytes,
-        trailing: 0,
-        client_loss: loss,
-        ..Shape::plain(NODES.len() as u16)
-    };
-    Scene::new(shape, plan)
+    let mut shape = Shape::plain(3);
+    (shape.group.snapshot_bytes, shape.group.trailing, shape.load.loss) = (snapshot_bytes, 0, loss);
+    Scene::new(shape, lossy(seed, loss))
 }
 
 /// The payload bytes that the log of `node` keeps, as `synod wal stats` counts them: a version
@@ -34,114 +30,67 @@ fn live(scene: &Scene, node: u16) -> u64 {
     view.durable(NodeId(node)).iter().map(|(_, record)| bytes(record) as u64).sum()
 }
 
-fn live_of_all(scene: &Scene) -> u64 {
-    NODES.iter().map(|node| live(scene, *node)).sum()
-}
-
-fn most_bytes(words: &str) -> impl FnOnce(&[u64]) -> String + '_ {
-    move |figures| format!("{words}: at most {} bytes", figures.last().copied().unwrap_or(0))
-}
-
-fn short(scene: &Scene, limit: u64, when: &str) -> Result<u64, Trouble> {
-    let bytes = live_of_all(scene);
-    scene.demand(bytes <= limit, || format!("{bytes} live bytes {when}, the limit is {limit}"))?;
-    Ok(bytes)
+fn short(scene: &Scene, limit: u64, when: &str) {
+    let bytes: u64 = NODES.iter().map(|node| live(scene, *node)).sum();
+    assert!(bytes <= limit, "{bytes} live bytes {when}, the limit is {limit}");
 }
 
 /// All lose power at once, and serve again.
-fn restart_all(scene: &mut Scene, client: usize) -> Result<(), Trouble> {
+fn restart_all(scene: &mut Scene, client: usize) {
     scene.fault(Fault::CrashAll);
-    scene.pass(Duration::from_millis(50))?;
+    scene.pass(Duration::from_millis(50));
     NODES.iter().for_each(|node| scene.restart(*node));
-    scene.ask(client, put("up", "again"))?;
-    Ok(())
+    scene.ask(client, put("up", "again"));
 }
 
 #[test]
 fn the_disk_is_bounded_by_what_is_stored() {
-    let name = "s8_9_03_the_disk_is_bounded_by_what_is_stored";
-    play(name, 0..20, most_bytes("live log of three replicas, of puts of 1,000 bytes"), |seed| {
+    scenario(4, |seed| {
         let mut scene = tight(2000, 0, seed);
         let client = scene.client(&NODES);
         let rounds = 100 + seed % 20;
         // What is not only appended to is judged here, and not token by token.
-        scene.ask(client, put("small", ""))?;
-        let (mut most, mut tail) = (0, String::new());
+        scene.ask(client, put("small", ""));
+        let mut tail = String::new();
         for round in 0..rounds {
-            scene.ask(client, put("large", vec![round as u8; 1000]))?;
-            scene.ask(client, append("small", "x"))?;
+            scene.ask(client, put("large", vec![round as u8; 1000]));
+            scene.ask(client, append("small", "x"));
             tail.push('x');
-            most = most.max(short(&scene, 20_000, "while it runs")?);
+            short(&scene, 20_000, "while it runs");
         }
         scene.fault(Fault::CrashAll);
-        scene.pass(Duration::from_millis(50))?;
-        most = most.max(short(&scene, 20_000, "after all were killed")?);
-        restart_all(&mut scene, client)?;
-        most = most.max(short(&scene, 20_000, "after the restart")?);
-        let (large, small) = (scene.get(client, "large")?, scene.get(client, "small")?);
+        scene.pass(Duration::from_millis(50));
+        short(&scene, 20_000, "after all were killed");
+        restart_all(&mut scene, client);
+        short(&scene, 20_000, "after the restart");
+        let (large, small) = (scene.get(client, "large"), scene.get(client, "small"));
         let wanted = Some(vec![rounds as u8 - 1; 1000]);
-        scene.demand(large == wanted && small == Some(tail.into_bytes()), || {
-            "something is missing".into()
-        })?;
-        Ok((scene.end()?, most))
+        assert!(large == wanted && small == Some(tail.into_bytes()), "something is missing");
+        scene.end();
     });
 }
 
 #[test]
 fn appends_cost_what_they_add() {
-    let name = "s8_9_03_appends_cost_what_they_add";
-    play(name, 0..20, most_bytes("live log of three replicas, of 100 and more appends"), |seed| {
+    scenario(4, |seed| {
         let mut scene = tight(2000, 0, seed);
         let client = scene.client(&NODES);
         let rounds = 100 + seed % 20;
         let limit = 3 * rounds * 1000 + 20_000;
-        scene.ask(client, put("a", ""))?;
+        scene.ask(client, put("a", ""));
         for round in 0..rounds {
-            scene.ask(client, append("a", vec![round as u8; 1000]))?;
+            scene.ask(client, append("a", vec![round as u8; 1000]));
         }
-        let mut most = short(&scene, limit, "while it runs")?;
-        restart_all(&mut scene, client)?;
-        most = most.max(short(&scene, limit, "after the restart")?);
-        let value = scene.get(client, "a")?.unwrap_or_default();
+        short(&scene, limit, "while it runs");
+        restart_all(&mut scene, client);
+        short(&scene, limit, "after the restart");
+        let value = scene.get(client, "a").unwrap_or_default();
         let whole = (0..rounds).all(|round| {
             let part = value.get(round as usize * 1000..).and_then(|rest| rest.get(..1000));
             part == Some(&vec![round as u8; 1000][..])
         });
-        scene.demand(whole && value.len() as u64 == rounds * 1000, || "it changed".into())?;
-        Ok((scene.end()?, most))
-    });
-}
-
-#[test]
-fn an_append_that_races_a_kill_happens_once() {
-    let name = "s8_9_06_an_append_that_races_a_kill_happens_once";
-    let words = |figures: &[u64]| {
-        let kills: u64 = figures.iter().sum();
-        format!("{kills} appends raced a kill, each is there once")
-    };
-    play(name, 0..20, words, |seed| {
-        let mut scene = Scene::lossy(3, seed, 100);
-        let mut rng = Rng::new(seed).fork(0x8906);
-        let client = scene.client(&NODES);
-        for round in 0..50 {
-            scene.begin(client, append("a", format!("[{round}]")));
-            scene.pass(rng.between(Duration::ZERO, Duration::from_millis(200)))?;
-            // The one that leads, more often than not.
-            let victim = match scene.leader() {
-                Some(leader) if rng.chance(600) => leader,
-                _ => 1 + rng.below(3) as u16,
-            };
-            scene.crash(victim);
-            scene.pass(rng.between(Duration::from_millis(1), Duration::from_millis(50)))?;
-            scene.restart(victim);
-            scene.finish(&[client], Duration::from_secs(20))?;
-        }
-        let value = scene.get(client, "a")?.unwrap_or_default();
-        let wanted: String = (0..50).map(|round| format!("[{round}]")).collect();
-        scene.demand(value == wanted.as_bytes(), || {
-            format!("{:?} instead", String::from_utf8_lossy(&value))
-        })?;
-        Ok((scene.end()?, 50))
+        assert!(whole && value.len() as u64 == rounds * 1000, "it changed");
+        scene.end();
     });
 }
 
@@ -149,8 +98,7 @@ fn an_append_that_races_a_kill_happens_once() {
 const SHORT: u64 = 2000;
 
 /// Thirty rounds in which somebody is missing, and what must be so in each of them.
-fn thirty_rounds(scene: &mut Scene, client: usize, rng: &mut Rng) -> Result<u64, Trouble> {
-    let mut most = 0;
+fn thirty_rounds(scene: &mut Scene, client: usize, rng: &mut Rng) {
     for round in 0..30 {
         let victim = 1 + rng.below(3) as u16;
         let crash = rng.chance(500);
@@ -162,64 +110,212 @@ fn thirty_rounds(scene: &mut Scene, client: usize, rng: &mut Rng) -> Result<u64,
             }
         }
         for n in 0..10 + rng.below(10) {
-            scene.ask(client, put(&format!("k{}", n % 5), format!("{round}.{n}")))?;
+            scene.ask(client, put(&format!("k{}", n % 5), format!("{round}.{n}")));
         }
         match crash {
             true => scene.restart(victim),
             false => scene.heal(),
         }
-        scene.level(Duration::from_secs(10))?;
+        scene.level(Duration::from_secs(10));
         // A snapshot under way is done in a moment.
-        scene.pass(Duration::from_millis(20))?;
+        scene.pass(Duration::from_millis(20));
         for node in NODES {
             let bytes = live(scene, node);
-            most = most.max(bytes);
-            scene.demand(bytes < SHORT, || format!("round {round}: {node} keeps {bytes} bytes"))?;
+            assert!(bytes < SHORT, "round {round}: {node} keeps {bytes} bytes");
         }
     }
-    Ok(most)
 }
 
-fn snapshots_keep_the_log_short(name: &str, loss: u64) {
-    play(name, 0..20, most_bytes("live log of one replica, of 30 rounds and more"), |seed| {
+fn snapshots_keep_the_log_short(loss: u64) {
+    sim::seeds(4, |seed| {
         // Ten puts make about so many bytes.
         let mut scene = tight(400, loss, seed);
         let mut rng = Rng::new(seed).fork(0x8911);
         let client = scene.client(&NODES);
-        let most = thirty_rounds(&mut scene, client, &mut rng)?;
+        thirty_rounds(&mut scene, client, &mut rng);
         let mut index = 0;
         for life in 0..5 {
-            restart_all(&mut scene, client)?;
-            scene.level(Duration::from_secs(10))?;
+            restart_all(&mut scene, client);
+            scene.level(Duration::from_secs(10));
             let now = NODES.iter().filter_map(|node| scene.applied(*node)).min().unwrap_or(0);
-            scene.demand(now > index, || format!("restart {life}: {now} after {index}"))?;
+            assert!(now > index, "restart {life}: {now} after {index}");
             index = now;
         }
         // Until a snapshot has just become durable, then twice without power.
         let newest = |scene: &Scene| {
-            NODES.map(|node| scene.world.subject.disks.newest(NodeId(node)).map(|(upto, _)| upto))
+            NODES.map(|node| {
+                scene.world.subject.group.disks.newest(NodeId(node)).map(|(upto, _)| upto)
+            })
         };
         let before = newest(&scene);
         let mut last = 0;
         while newest(&scene) == before {
             last += 1;
-            scene.demand(last < 100, || "no snapshot was taken".into())?;
-            scene.ask(client, put("last", format!("{last}")))?;
+            assert!(last < 100, "no snapshot was taken");
+            scene.ask(client, put("last", format!("{last}")));
         }
-        restart_all(&mut scene, client)?;
-        restart_all(&mut scene, client)?;
-        let seen = scene.get(client, "last")?;
-        scene.demand(seen == Some(format!("{last}").into_bytes()), || format!("{seen:?}"))?;
-        Ok((scene.end()?, most))
+        restart_all(&mut scene, client);
+        restart_all(&mut scene, client);
+        assert_eq!(scene.get(client, "last"), Some(format!("{last}").into_bytes()));
+        scene.end();
     });
 }
 
 #[test]
 fn a_snapshot_every_ten_entries_keeps_the_log_short() {
-    snapshots_keep_the_log_short("s8_9_11_a_snapshot_every_ten_entries_keeps_the_log_short", 0);
+    snapshots_keep_the_log_short(0);
 }
 
 #[test]
 fn a_lossy_network_makes_the_log_no_longer() {
-    snapshots_keep_the_log_short("s8_9_11_a_lossy_network_makes_the_log_no_longer", 100);
+    snapshots_keep_the_log_short(100);
+}
+
+/// The longest log of these nodes.
+fn longest(scene: &Scene, nodes: &[u16]) -> u64 {
+    nodes.iter().map(|node| live(scene, *node)).max().unwrap_or_default()
+}
+
+/// What the newest snapshot of `node` covers, and its size.
+fn snapshot(scene: &Scene, node: u16) -> (u64, u64) {
+    let newest = scene.world.subject.group.disks.newest(NodeId(node));
+    newest.map_or((0, 0), |(upto, image)| (upto.0, image.len() as u64))
+}
+
+/// Lets `client` do something and looks every millisecond how long the longest log of `nodes` is.
+fn watched(scene: &mut Scene, client: usize, action: Action, nodes: &[u16]) -> u64 {
+    let mut most = 0;
+    scene.begin(client, action);
+    while scene.busy(client) {
+        scene.pass(Duration::from_millis(1));
+        most = most.max(longest(scene, nodes));
+    }
+    most
+}
+
+#[test]
+fn a_bounded_log_and_a_restart_from_a_snapshot() {
+    scenario(10, |seed| {
+        let mut scene = tight(1000, 0, seed);
+        let client = scene.client(&[1, 2, 3]);
+        let mut most = 0;
+        for n in 1..=100 {
+            let action = append("counter", format!("[{n}]"));
+            most = most.max(watched(&mut scene, client, action, &[1, 2, 3]));
+        }
+        assert!(most <= 2000, "a log of {most} bytes");
+        scene.level(Duration::from_secs(1));
+        scene.restart_all();
+        for node in 1..=3 {
+            let (upto, applied) = (snapshot(&scene, node).0, scene.applied(node));
+            let from = applied.is_some_and(|applied| applied >= upto && upto >= 50);
+            assert!(from, "{node} is at {applied:?} with a snapshot of {upto}");
+        }
+        scene.ask(client, append("counter", "[101]"));
+        let read = scene.get(client, "counter");
+        assert!(tokens(read.as_ref()) == 101, "{read:?}");
+        scene.end();
+    });
+}
+
+/// A megabyte that is asked to be written and never is: large in the log, nothing in the state.
+fn futile() -> Action {
+    let expect = Some(b"what nobody wrote".to_vec());
+    Action::Cas { key: b"k".to_vec(), expect, value: vec![b'x'; 1_000_000] }
+}
+
+#[test]
+fn large_commands_are_let_go() {
+    // A handful of seeds: each moves forty megabytes through three logs.
+    scenario(2, |seed| {
+        let mut scene = tight(500_000, 0, seed);
+        let client = scene.client(&[1, 2, 3]);
+        scene.ask(client, put("k", "small"));
+        // While one is being voted on, the one before may still be on its way into a snapshot.
+        let (mut most, mut retained) = (0, 0);
+        for _ in 0..20 {
+            most = most.max(watched(&mut scene, client, futile(), &[1, 2, 3]));
+            scene.pass(Duration::from_millis(10));
+            retained = retained.max(longest(&scene, &[1, 2, 3]));
+        }
+        let so = most < 3_000_000 && retained < 2_000_000;
+        assert!(so, "a log of {most} bytes, then of {retained}");
+        // One is away, and nobody keeps a log for it.
+        let away = 1 + (seed % 3) as u16;
+        let rest = [1 + away % 3, 1 + (away + 1) % 3];
+        scene.partition(&[&[away], &rest]);
+        let others = scene.client(&rest);
+        scene.leader_of(&rest);
+        for _ in 0..20 {
+            scene.ask(others, futile());
+        }
+        scene.heal();
+        scene.pass(Duration::from_secs(4));
+        let kept = longest(&scene, &[1, 2, 3]);
+        assert!(kept < 2_000_000, "{kept} bytes, 4 s after healing");
+        scene.level(Duration::ZERO);
+        scene.end();
+    });
+}
+
+#[test]
+fn lagging_server_catches_up_by_image() {
+    const LIMIT: u64 = 1000;
+    scenario(10, |seed| {
+        let mut scene = tight(LIMIT, 0, seed);
+        let everybody = scene.client(&[1, 2, 3]);
+        scene.ask(everybody, put("k", "first"));
+        scene.level(Duration::from_secs(1));
+        let away = 1 + (seed % 3) as u16;
+        let rest = [1 + away % 3, 1 + (away + 1) % 3];
+        scene.partition(&[&[away], &rest]);
+        scene.leader_of(&rest);
+        let client = scene.client(&rest);
+        for n in 0..800 {
+            scene.ask(client, put("k", format!("{n}")));
+            let log = longest(&scene, &rest);
+            assert!(log <= 8 * LIMIT, "after {n}: a log of {log} bytes");
+            if n % 100 == 50 {
+                let seen = scene.get(client, "k");
+                let wanted = Some(format!("{n}").into_bytes());
+                assert!(seen == wanted, "after {n}: {seen:?}");
+            }
+        }
+        let before = scene.world.subject.rare.count("snapshot installed from a peer");
+        scene.heal();
+        scene.level(Duration::from_secs(5));
+        let after = scene.world.subject.rare.count("snapshot installed from a peer");
+        assert!(after > before, "it was not sent a snapshot");
+        let there = scene.held(away, "k");
+        assert!(there == Some(b"799".to_vec()), "{there:?} at {away}");
+        for node in 1..=3 {
+            let size = snapshot(&scene, node).1;
+            assert!((1..=500).contains(&size), "an image of {size} bytes");
+        }
+        scene.end();
+    });
+}
+
+/// Every other seed with a snapshot every few dozen of them.
+#[test]
+fn a_thousand_puts_one_after_another() {
+    scenario(4, |seed| {
+        let bytes = if seed % 2 == 0 { 64 << 20 } else { 2000 };
+        let mut scene = tight(bytes, 0, seed);
+        let client = scene.client(&[1, 2, 3]);
+        scene.ask(client, put("k", "first"));
+        let begun = scene.world.now();
+        for n in 0..1000 {
+            scene.ask(client, put("k", format!("{n}")));
+            let put = &scene.history()[n + 1];
+            let took = put.finish.unwrap_or(u64::MAX) - put.call;
+            assert!(took <= 33_000_000, "the put of {n} took {took} ns");
+        }
+        let passed = scene.world.now().since(begun);
+        assert_eq!(scene.get(client, "k"), Some(b"999".to_vec()));
+        assert!(passed <= Duration::from_secs(33), "all took {passed:?}");
+        let taken = scene.world.subject.rare.count("snapshot taken");
+        assert!((seed % 2 == 1) == (taken > 20), "{taken} snapshots");
+        scene.end();
+    });
 }

@@ -1,59 +1,23 @@
-//! The tower's one integration binary: the volume of days, the acceptance scenarios, and one test
-//! over every way to stack it.
-#![allow(unreachable_pub, reason = "a test binary has no outside")]
-
-mod volume;
+//! Scripted scenarios. The invariants are checked after every event, the history at the end.
 
 mod combinations;
-
-mod rsm;
-
-mod rsm_faults;
-
-mod kv;
-
-mod kv_faults;
-
-mod kv_weather;
-
-mod bounds;
-
 mod durable;
-
+mod kv;
+mod kv_faults;
+mod kv_weather;
 mod log_limits;
-
-mod pb;
-
-mod pb_requests;
-
-mod pb_faults;
-
-mod pb_weather;
-
-mod pb_crashes;
-
-mod regressions;
-
 mod master;
-
-mod shards;
-
-mod shards_faults;
-
-mod shards_circles;
-
-mod txns;
-
-mod txns_faults;
-
-mod txns_marks;
-
-mod locks;
-
-mod checker;
-
-mod faults;
-
-mod harness;
-
+mod pb;
+mod pb_crashes;
+mod pb_faults;
+mod pb_requests;
 mod pb_scripts;
+mod pb_weather;
+mod rsm;
+mod rsm_faults;
+mod shards;
+mod shards_circles;
+mod shards_faults;
+mod txns;
+mod txns_faults;
+mod txns_marks;

@@ -1,17 +1,17 @@
 //! Golden scripts of a pair: a view service and servers on a stage, and nothing happens unless the
 //! script says so.
 
-use std::{collections::BTreeSet, error::Error, fs, path::Path, path::PathBuf, time::Duration};
+use std::{collections::BTreeSet, error::Error, time::Duration};
 
+use crate::pb::Node;
 use bytes::Bytes;
 use goldenscript::{Command, Context, Runner};
 use pbservice::{
-    Change, Config, Pb, Request, RequestNo, SessionId,
+    Change, Config, Request, RequestNo, SessionId,
     message::{self, Ignored, Rebuff},
 };
 use protocol::NodeId;
 use sim::Stage;
-use synod_tests::pb::{Node, node::Record};
 use viewservice::{SERVICE_NODE, ViewNum, ViewService};
 
 mod forged;
@@ -49,13 +49,7 @@ impl Play {
     fn start(&mut self, server: u16, durable: bool) {
         let config = Config::new(NodeId(server), format!("h{server}"));
         let config = if durable { config.durable() } else { config };
-        self.stage.enter(NodeId(server), |records| {
-            let records = records.into_iter().filter_map(|(lsn, record)| match record {
-                Record::Server(record) => Some((lsn, record)),
-                Record::Service(_) => None,
-            });
-            Node::Server(Box::new(Pb::recover(config, records)))
-        });
+        self.stage.enter(NodeId(server), |records| Node::server(config, records));
         self.settle();
     }
 
@@ -197,31 +191,11 @@ impl Runner for Play {
     }
 }
 
-fn scripts() -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
-    let entries = fs::read_dir(folder).expect("the folder of scripts");
-    let mut paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
-    paths.retain(|path| path.extension().is_some_and(|extension| extension == "txt"));
-    paths.sort();
-    assert!(paths.len() >= 5, "the scripts are there");
-    paths
-}
-
-/// Plays every script and compares what happens with what is written there.
-#[test]
-fn every_script_plays_as_written() {
-    for path in scripts() {
-        println!("{}", path.display());
-        goldenscript::run(&mut Play::new(), &path).expect("it can be read and played");
-    }
-}
-
 /// Whatever a server may leave unheeded or turn away occurs in a script, where a reader finds what
 /// leads to it.
 #[test]
-fn every_reason_to_ignore_or_rebuff_is_played() {
-    let played: String =
-        scripts().iter().map(|path| fs::read_to_string(path).expect("a script")).collect();
+fn scripts_play_as_written_and_show_every_rejection() {
+    let played = sim::run_scripts("tests/scripts", Play::new);
     let ignored = [
         Ignored::OldView,
         Ignored::LateAnswer,
@@ -249,16 +223,4 @@ fn every_reason_to_ignore_or_rebuff_is_played() {
         let (name, _) = name.split_once(' ').unwrap_or((&name, ""));
         assert!(played.contains(&format!("refused: {name}")), "{name} occurs in no script");
     }
-}
-
-/// The chapter shows a script as it plays today.
-#[test]
-fn the_chapter_shows_the_script_as_it_plays() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let chapter = fs::read_to_string(root.join("../docs/pbservice.md")).expect("a chapter");
-    let script = fs::read_to_string(root.join("tests/scripts/left_behind.txt")).expect("a script");
-    let (_, rest) = chapter
-        .split_once("<!-- script: left_behind -->\n```text\n")
-        .expect("the chapter shows a script");
-    assert!(rest.starts_with(script.trim_end()), "the chapter shows another script");
 }

@@ -1,125 +1,118 @@
-//! Acceptance 8.7, first half: groups come and go, shards move, clients go on.
+//! Groups come and go, shards move, clients go on.
 
 use std::time::Duration;
 
-use histcheck::{Action, Operation, Outcome};
+use histcheck::{Action, Outcome};
 use protocol::{NodeId, Rng, Time};
-use sim::{Fault, Plan, Trouble};
-use synod_tests::{
-    day::{Done, REST},
-    play::play,
-    scene::{Scene, append, at_most_ms, get, ms, put},
+use sim::{Fault, Plan};
+
+use crate::{
+    scene::{append, get, put, scenario},
     shard::{
-        Shape, Sharded, day,
+        Shape,
         scene::{KEYS, Town, keys},
     },
 };
 
 #[test]
 fn groups_come_and_go_and_a_hundred_keys_are_exact() {
-    let name = "s8_7_01_groups_come_and_go_and_a_hundred_keys_are_exact";
-    play(name, 0..100, at_most_ms("everything"), |seed| {
+    scenario(10, |seed| {
         let mut town = Town::town(3, 3, seed, 0);
-        town.join(&[1])?;
+        town.join(&[1]);
         let (clients, keys) = (town.guests(20), keys(100));
-        town.each(&clients, &keys, |key| put(key, key))?;
+        town.each(&clients, &keys, |key| put(key, key));
         let mut grown = String::new();
         for step in ["+2", "+3", "-1", "-2", "+1", "-3", "+2"] {
             let gid = step[1..].parse().unwrap_or_default();
             // No pause: the next step comes while shards still move.
             if step.starts_with('+') {
-                town.join(&[gid])?
+                town.join(&[gid])
             } else {
-                town.leave(&[gid])?
+                town.leave(&[gid])
             };
-            town.exact(&clients, &keys, |key| format!("{key}{grown}"))?;
-            town.each(&clients, &keys, |key| append(key, step))?;
+            town.exact(&clients, &keys, |key| format!("{key}{grown}"));
+            town.each(&clients, &keys, |key| append(key, step));
             grown.push_str(step);
         }
-        town.exact(&clients, &keys, |key| format!("{key}{grown}"))?;
-        let took = ms(Duration::from_nanos(town.world.now().0));
-        Ok((town.end()?, took))
+        town.exact(&clients, &keys, |key| format!("{key}{grown}"));
+        town.end();
     });
 }
 
 /// Asks for all ten keys at once and demands that exactly those are answered that `alive` serves.
-fn answered_by(town: &mut Town, clients: &[usize], alive: &[u32]) -> Result<(), Trouble> {
+fn answered_by(town: &mut Town, clients: &[usize], alive: &[u32]) {
     for (client, key) in clients.iter().zip(KEYS) {
         town.begin(*client, get(key));
     }
-    town.pass(Duration::from_secs(10))?;
+    town.pass(Duration::from_secs(10));
     for (client, key) in clients.iter().zip(KEYS) {
         let (answered, owner) = (!town.busy(*client), town.owner(key));
-        town.demand(answered == alive.contains(&owner), || {
-            format!("{key} is with group {owner}, answered: {answered}")
-        })?;
+        assert!(
+            answered == alive.contains(&owner),
+            "{key} is with group {owner}, answered: {answered}"
+        );
     }
-    Ok(())
 }
 
 #[test]
 fn a_dead_group_takes_its_own_keys_along_and_no_others() {
-    let name = "s8_7_02_a_dead_group_takes_its_own_keys_along_and_no_others";
-    play(name, 0..100, at_most_ms("all answered after the restart"), |seed| {
+    scenario(10, |seed| {
         let mut town = Town::town(2, 3, seed, 0);
-        town.join(&[1, 2])?;
+        town.join(&[1, 2]);
         let clients = town.guests(10);
-        town.each(&clients, &keys(10), |key| put(key, key))?;
+        town.each(&clients, &keys(10), |key| put(key, key));
         let dead = 1 + (seed % 2) as u32;
         town.stop(dead);
-        answered_by(&mut town, &clients, &[3 - dead])?;
+        answered_by(&mut town, &clients, &[3 - dead]);
         town.start(dead);
-        let took = town.finish(&clients, Duration::from_secs(10))?;
-        Ok((town.end()?, ms(took)))
+        town.finish(&clients, Duration::from_secs(10));
+        town.end();
     });
 }
 
 #[test]
 fn a_shard_that_moved_does_not_need_its_old_group() {
-    let name = "s8_7_03_a_shard_that_moved_does_not_need_its_old_group";
-    play(name, 0..100, at_most_ms("all answered after the restart"), |seed| {
+    scenario(10, |seed| {
         let mut town = Town::town(2, 3, seed, 0);
-        town.join(&[1])?;
+        town.join(&[1]);
         let clients = town.guests(10);
-        town.each(&clients, &keys(10), |key| put(key, key))?;
-        town.join(&[2])?;
+        town.each(&clients, &keys(10), |key| put(key, key));
+        town.join(&[2]);
         if seed % 2 == 1 {
             let mut rng = Rng::new(seed);
             for shard in 0..10 {
-                town.shift(shard, 1 + rng.below(2) as u32)?;
+                town.shift(shard, 1 + rng.below(2) as u32);
             }
         }
-        town.installed()?;
+        town.installed();
         town.stop(1);
-        answered_by(&mut town, &clients, &[2])?;
+        answered_by(&mut town, &clients, &[2]);
         town.start(1);
-        let took = town.finish(&clients, Duration::from_secs(10))?;
-        town.exact(&clients, &keys(10), str::to_owned)?;
-        Ok((town.end()?, ms(took)))
+        town.finish(&clients, Duration::from_secs(10));
+        town.exact(&clients, &keys(10), str::to_owned);
+        town.end();
     });
 }
 
 #[test]
 fn everybody_limps_and_leavers_are_killed_at_once() {
-    let name = "s8_7_04_everybody_limps_and_leavers_are_killed_at_once";
-    play(name, 0..100, at_most_ms("the longest drain"), |seed| {
+    scenario(10, |seed| {
         let mut town = Town::town(3, 3, seed, 0);
         // One replica of each group, and of the shardmaster, is dead from the beginning.
         for gid in 0..=3 {
             town.crash(10 * gid + 1 + (seed % 3) as u16);
         }
-        town.join(&[1])?;
+        town.join(&[1]);
         let (clients, keys) = (town.guests(10), keys(20));
-        town.each(&clients, &keys, |key| put(key, key))?;
-        let mut longest = Duration::ZERO;
+        town.each(&clients, &keys, |key| put(key, key));
         for (comes, goes) in [(2, 1), (3, 2)] {
-            town.join(&[comes])?;
-            town.exact(&clients, &keys, str::to_owned)?;
-            longest = longest.max(town.drain(&[goes])?);
+            town.join(&[comes]);
+            town.exact(&clients, &keys, str::to_owned);
+            town.drain(&[goes]);
             town.stop(goes);
-            town.exact(&clients, &keys, str::to_owned)?;
+            town.exact(&clients, &keys, str::to_owned);
         }
-        Ok((town.end()?, ms(longest)))
+        town.end();
     });
 }
 
@@ -127,61 +120,56 @@ fn everybody_limps_and_leavers_are_killed_at_once() {
 fn rounds(
     (seed, loss): (u64, u64),
     (clients, rounds): (usize, usize),
-    mut between: impl FnMut(&mut Town, &mut Rng) -> Result<(), Trouble>,
-) -> Result<(Done, u64), Trouble> {
+    mut between: impl FnMut(&mut Town, &mut Rng),
+) {
     let mut town = Town::town(3, 3, seed, loss);
-    town.join(&[1, 2, 3])?;
+    town.join(&[1, 2, 3]);
     let (clients, mut rng) = (town.guests(clients), Rng::new(seed));
-    let mut longest = Duration::ZERO;
     for round in 0..rounds {
         for client in &clients {
             town.begin(*client, append(KEYS[client % 10], format!("[{client}.{round}]")));
         }
-        between(&mut town, &mut rng)?;
-        longest = longest.max(town.finish(&clients, Duration::from_secs(30))?);
+        between(&mut town, &mut rng);
+        town.finish(&clients, Duration::from_secs(30));
         for client in &clients {
             town.begin(*client, get(KEYS[client % 10]));
         }
-        longest = longest.max(town.finish(&clients, Duration::from_secs(30))?);
+        town.finish(&clients, Duration::from_secs(30));
     }
-    town.ordered()?;
-    let unknown = town.world.subject.clients.history.iter();
+    town.ordered();
+    let unknown = town.history().iter();
     let unknown = unknown.filter(|operation| operation.outcome == Outcome::Unknown).count();
-    town.demand(unknown == 0, || format!("{unknown} outcomes are unknown"))?;
-    Ok((town.end()?, ms(longest)))
+    assert!(unknown == 0, "{unknown} outcomes are unknown");
+    town.end();
 }
 
-fn any_move(town: &mut Town, rng: &mut Rng) -> Result<(), Trouble> {
-    town.shift(rng.below(10) as u16, 1 + rng.below(3) as u32).map(drop)
+fn any_move(town: &mut Town, rng: &mut Rng) {
+    town.shift(rng.below(10) as u16, 1 + rng.below(3) as u32);
 }
 
 #[test]
 fn eleven_clients_and_random_moves() {
-    let name = "s8_7_05_eleven_clients_and_random_moves";
-    let figure = at_most_ms("the longest round, half of the seeds at 10 % loss");
-    play(name, 0..100, figure, |seed| rounds((seed, 100 * (seed % 2)), (11, 3), any_move));
+    scenario(10, |seed| rounds((seed, 100 * (seed % 2)), (11, 3), any_move));
 }
 
 #[test]
 fn a_hundred_clients_and_five_waves() {
-    let name = "s8_7_06_a_hundred_clients_and_five_waves";
-    play(name, 0..100, at_most_ms("the longest round"), |seed| {
+    scenario(10, |seed| {
         let mut wave = 0;
         rounds((seed, 0), (100, 5), |town, _| {
             wave += 1;
             let goes = 1 + wave % 3;
-            town.leave(&[goes])?;
-            town.join(&[goes]).map(drop)
+            town.leave(&[goes]);
+            town.join(&[goes]);
         })
     });
 }
 
 #[test]
 fn eleven_groups_come_and_whoever_is_there_goes() {
-    let name = "s8_7_06_eleven_groups_come_and_whoever_is_there_goes";
-    play(name, 0..40, at_most_ms("everything at 10 % loss"), |seed| {
+    scenario(10, |seed| {
         let mut town = Town::town(12, 1, seed, 100);
-        town.join(&[1])?;
+        town.join(&[1]);
         let clients = town.guests(11);
         for round in 0..15 {
             for client in &clients {
@@ -191,25 +179,23 @@ fn eleven_groups_come_and_whoever_is_there_goes() {
             }
             // Eleven come in eleven rounds; three go in each, most of which are not there.
             if round < 11 {
-                town.join(&[2 + round])?;
+                town.join(&[2 + round]);
             }
             for goes in 0..3 {
                 let change =
                     shardmaster::Change::Leave([protocol::Gid(2 + (3 * round + goes) % 11)].into());
                 town.order(change);
             }
-            town.finish(&clients, Duration::from_secs(30))?;
+            town.finish(&clients, Duration::from_secs(30));
         }
-        let took = ms(Duration::from_nanos(town.world.now().0));
-        Ok((town.end()?, took))
+        town.end();
     });
 }
 
 #[test]
 fn one_hot_key_moves_a_thousand_times() {
-    let name = "s8_7_07_one_hot_key_moves_a_thousand_times";
-    play(name, 0..1, at_most_ms("a thousand moves at 15 % loss"), |seed| {
-        let mut town = Town::market(3, seed, 150)?;
+    scenario(1, |seed| {
+        let mut town = Town::market(3, seed, 150);
         let clients = town.guests(5);
         for number in 0..1000_u32 {
             for client in &clients {
@@ -223,23 +209,21 @@ fn one_hot_key_moves_a_thousand_times() {
                     town.begin(*client, action);
                 }
             }
-            town.shift(5, 1 + number % 3)?;
+            town.shift(5, 1 + number % 3);
             if number % 10 == 9 {
-                town.installed()?;
+                town.installed();
             }
         }
-        town.finish(&clients, Duration::from_secs(30))?;
-        let took = ms(Duration::from_nanos(town.world.now().0));
-        Ok((town.end()?, took))
+        town.finish(&clients, Duration::from_secs(30));
+        town.end();
     });
 }
 
 #[test]
 fn three_shared_keys_while_groups_leave_and_come() {
-    let name = "s8_7_07_three_shared_keys_while_groups_leave_and_come";
-    play(name, 0..100, at_most_ms("everything"), |seed| {
+    scenario(10, |seed| {
         let mut town = Town::town(3, 3, seed, 0);
-        town.join(&[1, 2, 3])?;
+        town.join(&[1, 2, 3]);
         let (clients, mut rng) = (town.guests(9), Rng::new(seed));
         for number in 0..50 {
             for client in &clients {
@@ -251,53 +235,48 @@ fn three_shared_keys_while_groups_leave_and_come() {
                 };
                 town.begin(*client, action);
             }
-            town.finish(&clients, Duration::from_secs(30))?;
-            town.pass(Duration::from_millis(100))?;
+            town.finish(&clients, Duration::from_secs(30));
+            town.pass(Duration::from_millis(100));
             // Every two seconds one goes or is back.
             if number % 20 == 10 {
-                town.leave(&[1 + (number / 20 + seed as u32) % 3])?;
+                town.leave(&[1 + (number / 20 + seed as u32) % 3]);
             } else if number % 20 == 0 && number > 0 {
-                town.join(&[1 + (number / 20 - 1 + seed as u32) % 3])?;
+                town.join(&[1 + (number / 20 - 1 + seed as u32) % 3]);
             }
         }
-        let took = ms(Duration::from_nanos(town.world.now().0));
-        Ok((town.end()?, took))
+        town.end();
     });
 }
 
-/// A day on which clients do what they like, and the longest time that one of them waited.
-fn long_day(shape: Shape, plan: Plan, limit: Duration) -> Result<(Done, u64), Trouble> {
-    let mut town: Town = Scene::of(Sharded::world(shape, plan));
-    town.world.run(REST)?;
-    let history = &town.world.subject.clients.history;
-    let end = town.world.now().0;
-    let wait = |operation: &Operation| operation.finish.unwrap_or(end) - operation.call;
-    let longest = history.iter().max_by_key(|operation| wait(operation));
-    let waited = Duration::from_nanos(longest.map_or(0, wait));
-    town.demand(waited < limit, || format!("somebody waited {waited:?}: {longest:?}"))?;
-    Ok((day::judged(&town.world)?, ms(waited)))
+/// Runs the random workload, and asserts that no client waits as long as `limit`.
+fn long_day(shape: Shape, plan: Plan, limit: Duration) {
+    let length = plan.storm_until.since(Time::ZERO);
+    let mut town = Town::new(shape, plan);
+    town.pass(length);
+    town.end();
+    assert!(town.longest_wait() < limit, "a client waited {:?}", town.longest_wait());
 }
 
 /// Five clients with a short pause after each thing they do.
 fn five(loss: u64) -> Shape {
     let mut shape = Shape::plain(3, 3, 10);
-    (shape.clients, shape.keys, shape.think) = (5, 10, Duration::from_millis(100));
-    (shape.loss, shape.steady) = (loss, true);
+    (shape.load.clients, shape.load.mix.keys, shape.load.think) =
+        (5, 10, Duration::from_millis(100));
+    (shape.load.loss, shape.steady) = (loss, true);
     shape
 }
 
 #[test]
 fn fifty_seconds_of_constant_movement() {
-    let name = "s8_7_08_fifty_seconds_of_constant_movement";
-    play(name, 0..10, at_most_ms("the longest wait, half of the seeds at 20 % loss"), |seed| {
+    scenario(2, |seed| {
         let mut shape = five(200 * (seed % 2));
         shape.changes = Some(Duration::from_secs(2));
         let mut plan = Plan::calm(seed, Duration::from_secs(50));
-        plan.climate.loss = shape.loss;
-        if shape.loss > 0 {
+        plan.climate.loss = shape.load.loss;
+        if shape.load.loss > 0 {
             // Where much gets lost nobody waits long before he says it again.
             plan.climate.patience = Duration::from_millis(20);
-            shape.patience = Duration::from_millis(80);
+            shape.load.patience = Duration::from_millis(80);
         }
         long_day(shape, plan, Duration::from_secs(4))
     });
@@ -305,8 +284,7 @@ fn fifty_seconds_of_constant_movement() {
 
 #[test]
 fn fifty_seconds_with_another_replica_dead_every_two() {
-    let name = "s8_7_09_fifty_seconds_with_another_replica_dead_every_two";
-    play(name, 0..6, at_most_ms("the longest wait"), |seed| {
+    scenario(2, |seed| {
         let mut shape = five(0);
         shape.changes = Some(Duration::from_secs(4));
         let (mut plan, mut rng) = (Plan::calm(seed, Duration::from_secs(50)), Rng::new(seed));

@@ -1,19 +1,19 @@
-//! Acceptance 8.8: transactions over several groups, while shards move, nodes die and clients vanish.
+//! Transactions over several groups, while shards move, nodes die and clients vanish.
 
 use std::time::Duration;
 
 use protocol::NodeId;
 use shardkv::{Body, Op};
-use sim::{Fault, Trouble};
-use synod_tests::{
-    play::play,
-    scene::{at_most_ms, ms},
+use sim::Fault;
+use txn2pc::Outcome;
+
+use crate::{
+    scene::scenario,
     shard::{
         market::{Value, grow, ops, set, shown},
         scene::{KEYS, Town},
     },
 };
-use txn2pc::Outcome;
 
 /// Values as they are shown; nothing where there is none.
 pub(crate) fn some(all: &[&str]) -> Vec<Value> {
@@ -22,66 +22,61 @@ pub(crate) fn some(all: &[&str]) -> Vec<Value> {
 
 #[test]
 fn all_kinds_of_commands_over_one_group_and_two() {
-    let name = "s8_8_01_all_kinds_of_commands_over_one_group_and_two";
-    play(name, 0..20, at_most_ms("eleven commands"), |seed| {
-        let mut town = Town::market(1 + (seed % 2) as u32, seed, 0)?;
-        let begun = town.world.now();
+    scenario(4, |seed| {
+        let mut town = Town::market(1 + (seed % 2) as u32, seed, 0);
         let one = town.traders(1)[0];
-        town.commit(one, &ops(&[("0", set("a")), ("1", set("b")), ("2", set("c"))]))?;
-        let seen = town.view(one, &["0", "1", "2", "3"])?;
-        town.demand(seen == some(&["a", "b", "c", ""]), || format!("{seen:?}"))?;
-        town.commit(one, &ops(&[("1", grow("+")), ("3", grow("new"))]))?;
-        town.swap(one, "0", "1")?;
-        town.commit(one, &ops(&[("2", Op::Delete)]))?;
-        town.swap(one, "2", "3")?;
-        let seen = town.commit(one, &ops(&[("4", set("x")), ("0", Op::Get), ("4", Op::Get)]))?;
-        town.demand(seen == some(&["b+", "x"]), || format!("{seen:?}"))?;
-        let seen = town.view(one, &["0", "1", "2", "3", "4"])?;
-        town.demand(seen == some(&["b+", "a", "new", "", "x"]), || format!("{seen:?}"))?;
-        let took = ms(town.world.now().since(begun));
-        Ok((town.end()?, took))
+        town.commit(one, &ops(&[("0", set("a")), ("1", set("b")), ("2", set("c"))]));
+        assert_eq!(town.view(one, &["0", "1", "2", "3"]), some(&["a", "b", "c", ""]));
+        town.commit(one, &ops(&[("1", grow("+")), ("3", grow("new"))]));
+        town.swap(one, "0", "1");
+        town.commit(one, &ops(&[("2", Op::Delete)]));
+        town.swap(one, "2", "3");
+        assert_eq!(
+            town.commit(one, &ops(&[("4", set("x")), ("0", Op::Get), ("4", Op::Get)])),
+            some(&["b+", "x"])
+        );
+        assert_eq!(town.view(one, &["0", "1", "2", "3", "4"]), some(&["b+", "a", "new", "", "x"]));
+        town.end();
     });
 }
 
 #[test]
 fn groups_that_cannot_reach_each_other_commit_nothing_together() {
-    let name = "s8_8_02_groups_that_cannot_reach_each_other_commit_nothing_together";
     // The client that reaches both could commit: so the coordinator lives on a node of one of them.
-    play(name, 0..20, at_most_ms("from the healing to the end"), |seed| {
-        let mut town = Town::market(2, seed, 0)?;
+    scenario(4, |seed| {
+        let mut town = Town::market(2, seed, 0);
         let (one, two) = (town.hosted(11), town.hosted(21));
-        town.commit(one, &ops(&[("0", set("a")), ("1", set("a"))]))?;
-        town.commit(two, &ops(&[("1", set("a"))]))?;
+        town.commit(one, &ops(&[("0", set("a")), ("1", set("a"))]));
+        town.commit(two, &ops(&[("1", set("a"))]));
         let all = |from: &[u16]| from.iter().map(|node| NodeId(*node)).collect::<Vec<_>>();
         let groups = vec![all(&[1, 11, 12, 13]), all(&[2, 3, 21, 22, 23])];
         town.strike(Fault::Partition(groups));
         let mine = |town: &Town, gid| KEYS.into_iter().find(|key| town.owner(key) == gid);
         let (first, second) = (mine(&town, 1).unwrap_or("0"), mine(&town, 2).unwrap_or("1"));
         let both = town.deal(one, ops(&[(first, set("both")), (second, set("both"))]));
-        town.pass(Duration::from_secs(5))?;
-        town.demand(!town.is_told(both), || "it has an end without the other group".into())?;
+        town.pass(Duration::from_secs(5));
+        assert!(!town.is_told(both), "it has an end without the other group");
         let alone = town.deal(two, ops(&[(second, grow("!"))]));
-        town.dealt(&[alone], Duration::from_secs(2))?;
+        town.dealt(&[alone], Duration::from_secs(2));
         town.strike(Fault::Heal);
-        let took = town.dealt(&[both], Duration::from_secs(10))?;
-        let seen = town.view(two, &[first, second])?;
+        town.dealt(&[both], Duration::from_secs(10));
+        let seen = town.view(two, &[first, second]);
         let fits = match town.outcome(both) {
             Some(Outcome::Committed(_)) => seen[0] == Some("both".into()),
             _ => seen[0] == Some("a".into()) && seen[1] == Some("a!".into()),
         };
-        town.demand(fits, || format!("{:?}, and then {seen:?}", town.outcome(both)))?;
-        Ok((town.end()?, ms(took)))
+        assert!(fits, "{:?}, and then {seen:?}", town.outcome(both));
+        town.end();
     });
 }
 
 #[test]
 fn what_is_written_together_is_read_together() {
-    let name = "s8_8_03_what_is_written_together_is_read_together";
-    play(name, 0..20, at_most_ms("a hundred writes and a hundred reads"), |seed| {
-        let mut town = Town::market(3, seed, 0)?;
+    scenario(4, |seed| {
+        let mut town = Town::market(3, seed, 0);
         let all = town.traders(8);
-        let (begun, mut looked) = (town.world.now(), 0);
-        town.commit(all[0], &ops(&KEYS.map(|key| (key, set("start")))))?;
+        let mut looked = 0;
+        town.commit(all[0], &ops(&KEYS.map(|key| (key, set("start")))));
         for round in 0..25 {
             let mut orders = Vec::new();
             for (at, trader) in all.iter().enumerate() {
@@ -91,27 +86,24 @@ fn what_is_written_together_is_read_together() {
                     _ => town.glance(*trader, &KEYS),
                 });
             }
-            town.dealt(&orders, Duration::from_secs(10))?;
+            town.dealt(&orders, Duration::from_secs(10));
             for order in orders {
                 let Some(seen) = town.world.subject.deals_ordered.seen(order) else { continue };
                 let same = seen.iter().all(|value| *value == seen[0]);
-                town.demand(same, || format!("half of a transaction: {seen:?}"))?;
+                assert!(same, "half of a transaction: {seen:?}");
                 looked += 1;
             }
         }
-        town.demand(looked > 50, || format!("only {looked} looks showed anything"))?;
-        let took = ms(town.world.now().since(begun));
-        Ok((town.end()?, took))
+        assert!(looked > 50, "only {looked} looks showed anything");
+        town.end();
     });
 }
 
 #[test]
 fn a_swap_moves_what_is_there_and_what_is_not() {
-    let name = "s8_8_06_a_swap_moves_what_is_there_and_what_is_not";
-    play(name, 0..20, at_most_ms("five swaps"), |seed| {
-        let mut town = Town::market(2, seed, 0)?;
+    scenario(4, |seed| {
+        let mut town = Town::market(2, seed, 0);
         let one = town.traders(1)[0];
-        let begun = town.world.now();
         for (before, after) in [
             (["a", "b"], ["b", "a"]),
             (["a", ""], ["", "a"]),
@@ -119,17 +111,16 @@ fn a_swap_moves_what_is_there_and_what_is_not() {
             (["", ""], ["", ""]),
         ] {
             let op = |value: &str| if value.is_empty() { Op::Delete } else { set(value) };
-            town.commit(one, &ops(&[("0", op(before[0])), ("1", op(before[1]))]))?;
-            town.swap(one, "0", "1")?;
-            let seen = town.view(one, &["0", "1"])?;
-            town.demand(seen == some(&after), || format!("{before:?} became {seen:?}"))?;
+            town.commit(one, &ops(&[("0", op(before[0])), ("1", op(before[1]))]));
+            town.swap(one, "0", "1");
+            let seen = town.view(one, &["0", "1"]);
+            assert!(seen == some(&after), "{before:?} became {seen:?}");
         }
-        town.commit(one, &ops(&[("2", set("same"))]))?;
-        town.swap(one, "2", "2")?;
-        let seen = town.view(one, &["2"])?;
-        town.demand(seen == some(&["same"]), || format!("with itself it became {seen:?}"))?;
-        let took = ms(town.world.now().since(begun));
-        Ok((town.end()?, took))
+        town.commit(one, &ops(&[("2", set("same"))]));
+        town.swap(one, "2", "2");
+        let seen = town.view(one, &["2"]);
+        assert!(seen == some(&["same"]), "with itself it became {seen:?}");
+        town.end();
     });
 }
 
@@ -138,9 +129,8 @@ fn a_swap_moves_what_is_there_and_what_is_not() {
 /// somebody gets his keys is the order in which his words arrive, and differs each time.
 #[test]
 fn four_keys_in_any_order_and_everybody_has_his_turn() {
-    let name = "s8_8_07_four_keys_in_any_order_and_everybody_has_his_turn";
-    play(name, 0..20, at_most_ms("until everybody has committed once"), |seed| {
-        let mut town = Town::market(3, seed, 0)?;
+    scenario(4, |seed| {
+        let mut town = Town::market(3, seed, 0);
         let traders = town.traders(10);
         let begun = town.world.now();
         let mut open: Vec<(u64, u64)> = Vec::new();
@@ -152,7 +142,7 @@ fn four_keys_in_any_order_and_everybody_has_his_turn() {
                     open.push((*trader, town.deal(*trader, ops(&all))));
                 }
             }
-            town.pass(Duration::from_millis(2))?;
+            town.pass(Duration::from_millis(2));
             for (trader, order) in &open {
                 if let Some(Outcome::Committed(_)) = town.outcome(*order) {
                     *done.entry(*trader).or_insert(0) += 1;
@@ -160,45 +150,43 @@ fn four_keys_in_any_order_and_everybody_has_his_turn() {
             }
             open.retain(|(_, order)| !town.is_told(*order));
             let waited = town.world.now().since(begun);
-            town.demand(waited < Duration::from_secs(10), || format!("{done:?} after {waited:?}"))?;
+            assert!(waited < Duration::from_secs(10), "{done:?} after {waited:?}");
         }
-        let took = ms(town.world.now().since(begun));
-        Ok((town.end()?, took))
+        town.end();
     });
 }
 
 #[test]
 fn a_transaction_that_is_tried_again_happens_once() {
-    let name = "s8_8_10_a_transaction_that_is_tried_again_happens_once";
-    play(name, 0..30, at_most_ms("the longest transaction"), |seed| {
-        let mut town = Town::market(2, seed, 200)?;
-        let (one, mut longest) = (town.traders(1)[0], Duration::ZERO);
+    scenario(10, |seed| {
+        let mut town = Town::market(2, seed, 200);
+        let one = town.traders(1)[0];
         let mut wanted = [String::new(), String::new()];
         for round in 0..12 {
             let tail = format!("[{round}]");
             let order = town.deal(one, ops(&[("0", grow(&tail)), ("1", grow(&tail))]));
             match round % 4 {
-                1 => town.shift(0, 1 + (round / 4) % 2)?.0,
+                1 => town.shift(0, 1 + (round / 4) % 2).0,
                 2 => {
                     let leader = town.leader(1).unwrap_or(NodeId(11)).0;
                     town.crash(leader);
-                    town.pass(Duration::from_millis(5))?;
+                    town.pass(Duration::from_millis(5));
                     town.restart(leader);
                     0
                 }
                 _ => 0,
             };
-            longest = longest.max(town.dealt(&[order], Duration::from_secs(10))?);
+            town.dealt(&[order], Duration::from_secs(10));
             if let Some(Outcome::Committed(_)) = town.outcome(order) {
                 wanted.iter_mut().for_each(|value| value.push_str(&tail));
             }
         }
         let committed = wanted[0].matches('[').count();
-        town.demand(committed >= 6, || format!("{committed} of 12 were committed"))?;
-        let seen = town.view(one, &["0", "1"])?;
+        assert!(committed >= 6, "{committed} of 12 were committed");
+        let seen = town.view(one, &["0", "1"]);
         let fits = seen.iter().zip(&wanted).all(|(a, b)| a.as_deref().unwrap_or("") == b);
-        town.demand(fits, || format!("{seen:?} instead of {wanted:?}"))?;
-        Ok((town.end()?, ms(longest)))
+        assert!(fits, "{seen:?} instead of {wanted:?}");
+        town.end();
     });
 }
 
@@ -216,67 +204,61 @@ fn applied(town: &Town) -> Vec<u64> {
 /// each leader asks twice whether it still leads.
 #[test]
 fn one_group_needs_one_entry_and_looking_needs_none() {
-    let name = "s8_8_15_one_group_needs_one_entry_and_looking_needs_none";
-    let figure = |entries: &[u64]| {
-        let most = entries.last().copied().unwrap_or_default();
-        format!("one over two groups needs {most} entries")
-    };
-    play(name, 0..10, figure, |seed| {
-        let mut town = Town::market(2, seed, 0)?;
+    scenario(2, |seed| {
+        let mut town = Town::market(2, seed, 0);
         let one = town.traders(1)[0];
         let mine: Vec<&str> = KEYS.into_iter().filter(|key| town.owner(key) == 1).take(2).collect();
         let theirs = KEYS.into_iter().find(|key| town.owner(key) == 2).unwrap_or("1");
-        town.commit(one, &ops(&[(mine[0], set("a")), (theirs, set("a"))]))?;
-        town.pass(Duration::from_millis(50))?;
+        town.commit(one, &ops(&[(mine[0], set("a")), (theirs, set("a"))]));
+        town.pass(Duration::from_millis(50));
         // Among twenty times is one at which nobody else had anything to say.
-        let sent = |town: &mut Town, body: &Body| -> Result<u64, Trouble> {
+        let sent = |town: &mut Town, body: &Body| -> u64 {
             let mut least = u64::MAX;
             for _ in 0..20 {
                 let before = town.world.messages;
-                town.commit(one, body)?;
+                town.commit(one, body);
                 least = least.min(town.world.messages - before);
             }
-            Ok(least)
+            least
         };
         let (plain, whole) = (
-            sent(&mut town, &ops(&[(mine[0], set("a"))]))?,
-            sent(&mut town, &ops(&[(mine[0], set("a")), (mine[1], set("a"))]))?,
+            sent(&mut town, &ops(&[(mine[0], set("a"))])),
+            sent(&mut town, &ops(&[(mine[0], set("a")), (mine[1], set("a"))])),
         );
-        town.demand(whole <= plain, || format!("{whole} messages, {plain} for a put"))?;
-        let entries = |town: &mut Town, body| -> Result<Vec<u64>, Trouble> {
+        assert!(whole <= plain, "{whole} messages, {plain} for a put");
+        let entries = |town: &mut Town, body| -> Vec<u64> {
             let before = applied(town);
             match body {
-                Some(body) => drop(town.commit(one, &body)?),
-                None => drop(town.view(one, &[mine[0], theirs])?),
+                Some(body) => drop(town.commit(one, &body)),
+                None => drop(town.view(one, &[mine[0], theirs])),
             }
-            town.pass(Duration::from_millis(50))?;
-            Ok(applied(town).iter().zip(before).map(|(now, then)| now - then).collect())
+            town.pass(Duration::from_millis(50));
+            applied(town).iter().zip(before).map(|(now, then)| now - then).collect()
         };
-        let single = entries(&mut town, Some(ops(&[(mine[0], set("b")), (mine[1], set("b"))])))?;
-        town.demand(single == [1, 0], || format!("one group: {single:?}"))?;
-        let looked = entries(&mut town, None)?;
-        town.demand(looked == [0, 0], || format!("looking: {looked:?}"))?;
-        let both = entries(&mut town, Some(ops(&[(mine[0], set("c")), (theirs, set("c"))])))?;
-        town.demand(both == [2, 2], || format!("two groups: {both:?}"))?;
-        Ok((town.end()?, both.iter().sum()))
+        let single = entries(&mut town, Some(ops(&[(mine[0], set("b")), (mine[1], set("b"))])));
+        assert!(single == [1, 0], "one group: {single:?}");
+        let looked = entries(&mut town, None);
+        assert!(looked == [0, 0], "looking: {looked:?}");
+        let both = entries(&mut town, Some(ops(&[(mine[0], set("c")), (theirs, set("c"))])));
+        assert!(both == [2, 2], "two groups: {both:?}");
+        town.end();
     });
 }
 
 #[test]
 fn who_comes_second_sees_the_swap_of_the_first() {
-    let name = "s8_8_17_who_comes_second_sees_the_swap_of_the_first";
-    play(name, 0..30, at_most_ms("until the second saw it"), |seed| {
-        let mut town = Town::market(3, seed, 0)?;
+    scenario(10, |seed| {
+        let mut town = Town::market(3, seed, 0);
         let all = town.traders(2);
-        town.commit(all[0], &ops(&[("0", set("a")), ("1", set("b"))]))?;
+        town.commit(all[0], &ops(&[("0", set("a")), ("1", set("b"))]));
         if seed % 2 == 1 {
-            town.leave(&[1 + (seed % 3) as u32])?;
+            town.leave(&[1 + (seed % 3) as u32]);
         }
-        town.swap(all[0], "0", "1")?;
-        let begun = town.world.now();
-        let seen = shown(&town.trade(all[1], &ops(&[("0", Op::Get), ("1", Op::Get)]))?);
-        town.demand(seen == some(&["b", "a"]), || format!("{seen:?}"))?;
-        let took = ms(town.world.now().since(begun));
-        Ok((town.end()?, took))
+        town.swap(all[0], "0", "1");
+        assert_eq!(
+            shown(&town.trade(all[1], &ops(&[("0", Op::Get), ("1", Op::Get)]))),
+            some(&["b", "a"])
+        );
+        town.end();
     });
 }

@@ -17,7 +17,7 @@ use futures_util::future::BoxFuture;
 use protocol::Rng;
 use wal::{DiskFile, SimDisk};
 
-use crate::story::{Story, now};
+use crate::event_log::{now, record};
 
 /// How long a sync takes on most disks.
 const SYNC: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(5));
@@ -32,7 +32,6 @@ pub(crate) struct Disk(Arc<Mutex<Inner>>);
 
 struct Inner {
     host: String,
-    story: Story,
     rng: Rng,
     /// How long a sync takes.
     pace: (Duration, Duration),
@@ -47,8 +46,6 @@ struct Inner {
     ahead: VecDeque<(Duration, Change)>,
     /// When the last of it will be.
     due: Duration,
-    /// Nothing takes time.
-    prompt: bool,
     /// Handles of an earlier one fail.
     life: u64,
     /// Power cuts that found a sync under way.
@@ -75,11 +72,10 @@ struct Handle {
 
 impl Disk {
     /// An empty disk of `host`.
-    pub(crate) fn new(host: &str, story: &Story, mut rng: Rng) -> Self {
+    pub(crate) fn new(host: &str, mut rng: Rng) -> Self {
         let pace = if rng.chance(SLOW) { SLOW_SYNC } else { SYNC };
         Self(Arc::new(Mutex::new(Inner {
             host: host.to_owned(),
-            story: story.clone(),
             rng,
             pace,
             seen: SimDisk::new(),
@@ -88,7 +84,6 @@ impl Disk {
             next_file: 0,
             ahead: VecDeque::new(),
             due: Duration::ZERO,
-            prompt: false,
             life: 0,
             cut_syncs: 0,
         })))
@@ -138,17 +133,6 @@ impl Disk {
     pub(crate) fn cut_syncs(&self) -> u64 {
         self.inner().cut_syncs
     }
-
-    /// From now on everything is done at once, whoever asks.
-    pub(crate) fn hurry(&self) {
-        self.inner().prompt = true;
-    }
-
-    /// From now on this disk is as fast as `leak` says.
-    pub(crate) fn disturb(&self, leak: u64) {
-        let mut inner = self.inner();
-        inner.rng = inner.rng.fork(leak);
-    }
 }
 
 impl Inner {
@@ -179,10 +163,6 @@ impl Inner {
 
     /// The host asks for a change that it has seen happen.
     fn ask(&mut self, change: Change) {
-        if self.prompt {
-            self.follow(self.due);
-            return self.apply(change).expect("the device does what the host saw");
-        }
         let at = now();
         self.follow(at);
         let took = match change {
@@ -194,7 +174,7 @@ impl Inner {
     }
 
     fn tell(&self, what: std::fmt::Arguments<'_>, bytes: &[u8]) {
-        self.story.tell(now(), format_args!("{} disk {what}", self.host), bytes);
+        record(now(), format_args!("{} disk {what}", self.host), bytes);
     }
 }
 

@@ -16,7 +16,7 @@ use protocol::{Log, Lsn};
 use tokio::time::{Sleep, sleep};
 use wal::{FileLog, QUIET_MS, Wal};
 
-use crate::{disk::Disk, story::now};
+use crate::{disk::Disk, event_log::now};
 
 /// One stream of a log on a disk that takes its time.
 pub(crate) struct Late {

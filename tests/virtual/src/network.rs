@@ -4,6 +4,7 @@ use std::{
     io,
     net::Ipv4Addr,
     pin::Pin,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
     task::{Context, Poll},
 };
 
@@ -12,25 +13,18 @@ use net::{Addr, Connection, Listener, Network};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use turmoil::net::{TcpListener, TcpStream};
 
-use crate::story::{Story, now};
+use crate::event_log::{now, record};
 
-/// The network as one host sees it. An address is `host:port`.
+/// The network as the named host sees it. An address is `host:port`.
 #[derive(Clone)]
-pub(crate) struct Virtual {
-    host: String,
-    story: Story,
-}
+pub(crate) struct Virtual(pub(crate) String);
 
 impl Virtual {
-    /// The network of `host`.
-    pub(crate) fn new(host: &str, story: &Story) -> Self {
-        Self { host: host.to_owned(), story: story.clone() }
-    }
-
     fn tap(&self, stream: TcpStream, how: &str, with: &str) -> Connection {
-        let number = self.story.connection();
-        self.story.tell(now(), format_args!("{} #{number} {how} {with}", self.host), &[]);
-        Box::new(Tap { stream, number, host: self.host.clone(), story: self.story.clone() })
+        static CONNECTIONS: AtomicU64 = AtomicU64::new(0);
+        let name = format!("{} #{}", self.0, CONNECTIONS.fetch_add(1, Relaxed));
+        record(now(), format_args!("{name} {how} {with}"), &[]);
+        Box::new(Tap { stream, name })
     }
 }
 
@@ -76,16 +70,12 @@ impl Listener for Door {
 /// A stream that tells what passes.
 struct Tap {
     stream: TcpStream,
-    number: u64,
-    host: String,
-    story: Story,
+    name: String,
 }
 
 impl Tap {
     fn tell(&self, what: &str, bytes: &[u8]) {
-        let Self { host, number, .. } = self;
-        let len = bytes.len();
-        self.story.tell(now(), format_args!("{host} #{number} {what} {len} bytes"), bytes);
+        record(now(), format_args!("{} {what} {} bytes", self.name, bytes.len()), bytes);
     }
 }
 

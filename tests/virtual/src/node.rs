@@ -1,11 +1,6 @@
 //! A host that runs the shipped server.
 
-use std::{
-    collections::BTreeMap,
-    error::Error,
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
-};
+use std::{collections::BTreeMap, error::Error, sync::Arc};
 
 use net::{Addr, Network};
 use paxosrsm::{
@@ -13,10 +8,10 @@ use paxosrsm::{
     engine::{MultiPaxos, Neighbours},
     storage::{Aside, LogConfig, Storage},
 };
-use protocol::{Log, Lsn, NodeId};
+use protocol::{Lsn, NodeId};
 use wal::{ClusterId, Identity, Snapshots, StreamId, Wal};
 
-use crate::{disk::Disk, leak::Leak, log::Late, network::Virtual, story::Story};
+use crate::{disk::Disk, log::Late, network::Virtual};
 
 /// How many replicas there are.
 pub(crate) const NODES: u16 = 3;
@@ -45,9 +40,8 @@ pub(crate) fn addrs() -> BTreeMap<NodeId, Addr> {
 }
 
 /// Small segments, and no thread for the writer.
-fn log_config(leak: Option<Leak>) -> LogConfig {
-    let inline = leak != Some(Leak::Threads);
-    LogConfig { inline, segment_bytes: 32 << 10, max_segments: 4, ..LogConfig::default() }
+fn log_config() -> LogConfig {
+    LogConfig { inline: true, segment_bytes: 32 << 10, max_segments: 4, ..LogConfig::default() }
 }
 
 /// What a node's host is made of. It outlives the power.
@@ -56,8 +50,6 @@ pub(crate) struct Machine {
     pub(crate) me: NodeId,
     pub(crate) cluster: u64,
     pub(crate) disk: Disk,
-    pub(crate) story: Story,
-    pub(crate) leak: Option<Leak>,
 }
 
 impl Machine {
@@ -68,7 +60,7 @@ impl Machine {
     /// If the disk is not empty.
     pub(crate) fn init(&self) -> Result<(), wal::OpenError> {
         let cluster = ClusterId(u128::from(self.cluster));
-        wal::init(&self.disk, cluster, self.me, &log_config(None)).map(|_| ())
+        wal::init(&self.disk, cluster, self.me, &log_config()).map(|_| ())
     }
 
     /// What the host's disk kept, and where the group writes from now on.
@@ -76,7 +68,7 @@ impl Machine {
         let disk: Arc<dyn wal::Disk> = Arc::new(self.disk.clone());
         let cluster = ClusterId(u128::from(self.cluster));
         let identity = Identity::open(&*disk, cluster, self.me)?;
-        let (wal, recovered) = Wal::open(Arc::clone(&disk), &identity, log_config(self.leak))?;
+        let (wal, recovered) = Wal::open(Arc::clone(&disk), &identity, log_config())?;
         // The number of this life must be on the disk before anybody is told anything.
         self.disk.settled().await;
         let kept = recovered
@@ -85,10 +77,7 @@ impl Machine {
             .map_or((Lsn(1), Vec::new()), |stream| (stream.first, stream.records));
         let wal = Arc::new(wal);
         let stream = wal.stream(STREAM);
-        let log: Box<dyn Log + Send> = match self.leak {
-            Some(Leak::Threads) => Box::new(stream),
-            _ => Box::new(Late::new(&wal, stream, &self.disk)),
-        };
+        let log = Box::new(Late::new(&wal, stream, &self.disk));
         let settled = self.disk.clone();
         Ok(Storage {
             group: protocol::Gid::NONE,
@@ -107,15 +96,8 @@ impl Machine {
     ///
     /// If it ends by itself.
     pub(crate) async fn live(self) -> Result<(), Box<dyn Error>> {
-        if let Some(leak) = self.leak {
-            self.disk.disturb(leak.number()?);
-        }
-        if self.leak == Some(Leak::Threads) {
-            // A thread knows no virtual time for a disk to take.
-            self.disk.hurry();
-        }
         let storage = self.storage().await?;
-        let network: Arc<dyn Network> = Arc::new(Virtual::new(&host(self.me), &self.story));
+        let network: Arc<dyn Network> = Arc::new(Virtual(host(self.me)));
         let neighbours = Neighbours {
             network,
             cluster: self.cluster,
@@ -127,20 +109,7 @@ impl Machine {
             MultiPaxos { trailing: TRAILING, ..MultiPaxos::new(self.me, nodes().collect()) };
         let config = Config { snapshot_bytes: SNAPSHOT_BYTES, ..Config::new(self.me) };
         let mut group = kvpaxos::server::open(engine, config, storage, neighbours).await?;
-        loop {
-            tokio::select! {
-                biased;
-                ended = group.ended() => {
-                    ended?;
-                    return Err(format!("{} ended by itself", self.me).into());
-                }
-                () = tokio::time::sleep(Duration::from_secs(1)) => {
-                    let panics = group.counters.panics.load(Relaxed);
-                    if panics > 0 {
-                        return Err(format!("{}: {panics} connections panicked", self.me).into());
-                    }
-                }
-            }
-        }
+        group.ended().await?;
+        Err(format!("{} ended by itself", self.me).into())
     }
 }

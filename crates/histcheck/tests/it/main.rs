@@ -6,4 +6,5 @@ mod differential;
 mod format;
 mod speed;
 mod store;
+mod timeline;
 mod verdicts;

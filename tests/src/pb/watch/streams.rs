@@ -16,10 +16,7 @@ use sim::View;
 use viewservice::{Role, ViewNum};
 
 use super::is_last_piece;
-use crate::{
-    pb::node::Node,
-    rare::{Rare, Sight},
-};
+use crate::{pb::node::Node, rare::Rare};
 
 /// What may be in a queue beyond its limit: whatever one event adds to it.
 const SLACK_ITEMS: u64 = 4;
@@ -60,7 +57,7 @@ impl Streams {
             }
         }
         if forward.items.iter().any(Item::is_piece) && !self.pieces.insert((view, forward.first)) {
-            rare.saw(Sight::PieceSentAgain);
+            rare.saw("transfer cut and resumed");
         }
         Ok(())
     }

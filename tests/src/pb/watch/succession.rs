@@ -5,10 +5,7 @@ use sim::View;
 use viewservice::{Incarnation, Safety, Server, ViewNum};
 
 use super::{Node, Watch};
-use crate::{
-    pb::node::Record,
-    rare::{Rare, Sight},
-};
+use crate::{pb::node::Record, rare::Rare};
 
 impl Watch {
     /// The view service tells somebody of a view: it is on its disk.
@@ -118,7 +115,7 @@ impl Watch {
             };
         }
         if new.outlived(old) {
-            rare.saw(Sight::HeirResumed);
+            rare.saw("primary resumed with its disk");
             return if self.durable { Ok(()) } else { wrong("there is nothing to inherit") };
         }
         if !before.acknowledged {
@@ -133,12 +130,12 @@ impl Watch {
                     _ => false,
                 };
                 if came_back && !self.durable {
-                    rare.saw(Sight::CameBackEmpty);
+                    rare.saw("primary came back empty, backup promoted");
                 }
                 Ok(())
             }
             Some(backup) if new.outlived(backup) && self.durable => {
-                rare.saw(Sight::HeirTookOver);
+                rare.saw("backup back with its disk took over");
                 Ok(())
             }
             _ => wrong("its primary was neither primary nor backup before"),

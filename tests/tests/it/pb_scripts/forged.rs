@@ -1,5 +1,6 @@
 //! Words of the script's own choosing: what nobody who follows the protocol would say, or not now.
 
+use crate::pb::Node;
 use bytes::Bytes;
 use goldenscript::Command;
 use pbservice::{
@@ -7,7 +8,6 @@ use pbservice::{
     message::{Forward, Forwarded},
 };
 use protocol::{CallId, NodeId};
-use synod_tests::pb::Node;
 use viewservice::{Incarnation, Join, Member, Ping, Pong, SERVICE_NODE, Server, View, ViewNum};
 
 use super::{Failure, Play, is_forward};

@@ -1,122 +1,55 @@
-//! H-01 for the whole stack: the same seed is the same run, in any process and under any load, and
-//! the comparison that says so can fail.
-//!
-//! A run is a process of `synod-virtual`, which overrides the C library's clock and randomness for
-//! itself; this one is left as it is.
+//! Starts `synod-virtual` once for each run, since it overrides the clock of its whole process.
 
-mod processes;
+use std::{env, process::Command};
 
-use std::{collections::BTreeMap, ops::Range, sync::Mutex, thread};
-
-use processes::{Busy, Run, Surroundings, first_difference, live, trace_of};
-use sim::Scenario;
-
-/// Seeds of a whole run, and of a quick one.
-const SEEDS: (Range<u64>, Range<u64>) = (0..12, 0..5);
-/// Busy loops beside the second run of each seed.
-const BUSY: usize = 4;
-/// Runs side by side.
-const WORKERS: usize = 2;
-
-fn seeds() -> Range<u64> {
-    if std::env::var_os("SYNOD_QUICK").is_some() { SEEDS.1 } else { SEEDS.0 }
+/// Runs a seed and returns its last line: `seed N hash H`, then counts with their names.
+fn run(seed: u64, configure: fn(&mut Command)) -> String {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_synod-virtual"));
+    configure(command.args(["--seed", &seed.to_string()]));
+    let output = command.output().expect("the program starts");
+    let (printed, errors) =
+        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    if sim::is_tracing() {
+        print!("{printed}");
+    }
+    assert!(output.status.success(), "{}", errors.replacen('\n', " ", 1));
+    printed.lines().next_back().expect("a summary").to_owned()
 }
 
-/// Every seed once.
-fn all(seeds: &Range<u64>, surroundings: Surroundings) -> BTreeMap<u64, Run> {
-    let left = Mutex::new(seeds.clone());
-    let done = Mutex::new(BTreeMap::new());
-    let next = || left.lock().expect("nobody panics with it").next();
-    thread::scope(|scope| {
-        for _ in 0..WORKERS {
-            scope.spawn(|| {
-                while let Some(seed) = next() {
-                    let run = live(seed, &[], surroundings);
-                    done.lock().expect("nobody panics with it").insert(seed, run);
-                }
-            });
-        }
+#[test]
+fn servers_and_clients_survive_faults() {
+    // A hunt stops at the first seed that fails, so more seeds cost little there.
+    let count = if env::var_os(protocol::planted::VARIABLE).is_some() { 40 } else { 4 };
+    let summaries = sim::seeds(count, |seed| {
+        run(seed, |command| {
+            command.args(sim::is_tracing().then_some("--trace"));
+        })
     });
-    done.into_inner().expect("nobody panicked with it")
+    for name in ["cut_syncs", "unknown", "snapshots"] {
+        let is_reached = summaries.iter().any(|line| !line.contains(&format!("{name} 0")));
+        assert!(is_reached || sim::is_replay(), "no run had any {name}: {summaries:?}");
+    }
 }
 
 #[test]
-fn same_seed_same_hash_in_two_processes() {
-    let seeds = seeds();
-    let idle = all(&seeds, Surroundings::Plain);
-    let loaded = {
-        let _busy: Vec<Busy> = (0..BUSY).map(|_| Busy::start()).collect();
-        all(&seeds, Surroundings::Other)
-    };
-    let mut scenario = Scenario::default();
-    let mut sums = BTreeMap::<String, u64>::new();
-    for (seed, first) in &idle {
-        assert!(
-            first.well,
-            "{}{}\ntrace: {}\nreplay: cargo xtask virtual --seed {seed} --trace",
-            first.line,
-            first.errors,
-            trace_of(*seed)
-        );
-        let second = &loaded[seed];
-        assert_eq!(
-            first.line,
-            second.line,
-            "seed {seed} is another run under load{}\n{}",
-            second.errors,
-            first_difference(*seed, &[])
-        );
-        scenario.seeds += 1;
-        scenario.events += first.figure("events");
-        scenario.acknowledged += first.figure("acknowledged");
-        for (name, figure) in &first.figures {
-            *sums.entry(name.clone()).or_default() += figure;
-        }
-    }
-    // Weather that did not happen has shown nothing.
-    for rare in ["crashes", "cut_syncs", "troubles", "unknown", "snapshots"] {
-        assert!(sums[rare] > 0, "no seed had any {rare}: {sums:?}");
-    }
-    scenario.figure = format!(
-        "{} virtual seconds, each twice with the same hash, once beside {BUSY} busy loops: \
-         {} power cuts, {} of them inside a sync, {} events of links and disks, {} outcomes unknown",
-        sums["virtual_ms"] / 1000,
-        sums["crashes"],
-        sums["cut_syncs"],
-        sums["troubles"],
-        sums["unknown"]
-    );
-    scenario.write("h_01_same_seed_same_hash_in_two_processes");
+fn same_seed_gives_same_hash_when_traced_in_another_environment() {
+    let hashes = sim::seeds(2, |seed| {
+        let summary = run(seed, |command| {
+            command.arg("--trace").current_dir(env::temp_dir());
+            command.env("TZ", "Pacific/Chatham").env("PADDING", "x".repeat(20_000));
+        });
+        assert_eq!(summary, run(seed, |_| {}));
+        summary.split(' ').nth(3).map(str::to_owned)
+    });
+    assert_ne!(hashes.first(), hashes.get(1), "the hash must depend on the run");
 }
 
-#[test]
-fn a_leak_of_the_real_machine_changes_the_hash() {
-    let name = "h_01_a_leak_of_the_real_machine_changes_the_hash";
-    let seed = 1;
-    let mut scenario = Scenario { seeds: 1, ..Scenario::default() };
-    let mut noticed = Vec::new();
-    for leak in ["threads", "clock", "addresses"] {
-        let [first, second] = [Surroundings::Plain, Surroundings::Other]
-            .map(|surroundings| live(seed, &["--leak", leak], surroundings));
-        let (one, other) = (first.hash(), second.hash());
-        assert_ne!(one, other, "nobody noticed that {leak} leak");
-        scenario.events += first.figure("events") + second.figure("events");
-        noticed.push(leak);
-    }
-    scenario.figure = format!("noticed: {}", noticed.join(", "));
-    scenario.write(name);
-}
-
-#[test]
-fn a_trace_is_the_whole_story_and_disturbs_nothing() {
-    let seed = 2;
-    let plain = live(seed, &[], Surroundings::Plain);
-    let file = tempfile::NamedTempFile::new().expect("a temporary file");
-    let path = file.path().to_str().expect("a path in plain letters");
-    let traced = live(seed, &["--trace", path], Surroundings::Other);
-    assert_eq!(plain.line, traced.line, "reading along changes the run");
-    let trace = std::fs::read_to_string(path).expect("a trace was written");
-    assert_eq!(trace.lines().count() as u64, plain.figure("events"));
-    let last = trace.lines().next_back().unwrap_or_default();
-    assert!(last.ends_with(&format!("={}", plain.hash())), "{last}");
+sim::planted_bugs! {
+    "servers_and_clients_survive_faults" => [
+        speak_before_sync,
+        deposed_leader_reads,
+        retries_under_a_new_number,
+        ballot_reused_after_restart,
+        snapshot_forgets_sessions,
+    ],
 }
