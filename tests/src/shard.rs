@@ -140,11 +140,6 @@ impl Sharded {
         number
     }
 
-    /// An administrator hears nothing any more, and wants nothing. What he has said may still arrive.
-    pub fn dismiss(&mut self, admin: usize) {
-        self.admins[admin].retire();
-    }
-
     /// The size of a replica's newest image, in bytes.
     pub fn image_bytes(&self, node: NodeId) -> u64 {
         let newest = self.groups[&gid_of(node)].disks.newest(node);

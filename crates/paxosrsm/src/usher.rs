@@ -21,6 +21,8 @@ pub enum Turn {
     Ask(Caller, Bytes),
     /// Answer this question now: it had been let in, and could not be answered.
     Show(Caller, Bytes),
+    /// Sends this encoded answer to a query that was held back in [`Usher::answered`].
+    Answer(Caller, Bytes),
     /// It has waited too long, or there are too many.
     SendAway(Caller),
 }
@@ -32,6 +34,7 @@ impl Turn {
             Self::Propose(caller, _)
             | Self::Ask(caller, _)
             | Self::Show(caller, _)
+            | Self::Answer(caller, _)
             | Self::SendAway(caller) => caller,
         }
     }

@@ -18,8 +18,9 @@ use protocol::{Gid, NodeId};
 use shardkv::{Client, Connections, server::Home};
 use shardmaster::{Master, Members, Scheme};
 
+/// Runs the tour.
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
+pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let network: Arc<dyn Network> = Arc::new(Memory::new());
     let address = |node: u16| BTreeMap::from([(NodeId(node), Addr::from(format!("node {node}")))]);
     let neighbours = |node: u16| {

@@ -26,14 +26,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use lockmgr::{Birth, Command as Lock, Mode, Rule, Table, Ticket, Want};
+use lockmgr::{Birth, Mode, Rule, Table, Ticket, Want};
 use paxosrsm::{Coded, Turn, Usher, coded};
 use protocol::{Caller, Time};
 use serde::{Deserialize, Serialize};
 use shardmaster::ShardId;
 
-use queue::{Ages, owner, together, wants};
-use readers::{Readers, Waited};
+use queue::{owner, together, wants};
+use readers::Reader;
 
 use crate::{Answer, Command, Group, Question, Response, TxnId, votes::Vote};
 
@@ -51,8 +51,6 @@ const MAX_PAUSE: Duration = Duration::from_millis(250);
 const LOST: Duration = Duration::from_millis(100);
 /// How often the leader looks for what was prepared without its knowledge: it came with a shard.
 const SWEEP: Duration = Duration::from_millis(250);
-/// Callers of one and the same question that wait, at most.
-const MAX_SAME: usize = 16;
 /// Requests that are looked at to say who waits for whom, at most.
 const MAX_SHOWN: usize = 64;
 /// Questions that wait for a transaction to be settled, at most.
@@ -83,9 +81,6 @@ enum Purpose {
     Prepare(Vec<ShardId>, Birth),
     /// A question whose asker keeps the keys for a while.
     Take,
-    /// A question that could not be answered. It has a place in the queues, or those who write one
-    /// after the other would never let it look. It waits until then, outside and inside.
-    Look(Time),
 }
 
 #[derive(Debug)]
@@ -113,7 +108,6 @@ pub struct Admission {
     now: Time,
     table: Table<Rule>,
     numbers: u32,
-    ages: Ages,
     outside: BTreeMap<Ticket, Outside>,
     outside_bytes: usize,
     tickets: BTreeMap<TxnId, Ticket>,
@@ -127,14 +121,9 @@ pub struct Admission {
     sweep_at: Option<Time>,
     /// Requests that have gone in and keep what their client had taken, until they are carried out.
     passing: BTreeSet<TxnId>,
-    readers: Readers,
-    /// Each with how long it has waited, if it is a question that has.
-    turns: VecDeque<(Turn, Option<Waited>)>,
-    /// The same of the question that is being answered.
-    showing: Option<Waited>,
-    /// Questions that keep their keys, and who has asked the same since: most are one client that heard
-    /// nothing, and must not begin at the end of the queue each time.
-    also: BTreeMap<Bytes, Vec<Caller>>,
+    /// In the order of their deadlines.
+    readers: VecDeque<Reader>,
+    turns: VecDeque<Turn>,
     notices: VecDeque<Stuck>,
 }
 
@@ -144,7 +133,6 @@ impl Default for Admission {
             now: Time::ZERO,
             table: Table::volatile(Rule::WoundWait),
             numbers: 0,
-            ages: Ages::default(),
             outside: BTreeMap::new(),
             outside_bytes: 0,
             tickets: BTreeMap::new(),
@@ -153,10 +141,8 @@ impl Default for Admission {
             leaving: BTreeMap::new(),
             sweep_at: None,
             passing: BTreeSet::new(),
-            readers: Readers::default(),
+            readers: VecDeque::new(),
             turns: VecDeque::new(),
-            showing: None,
-            also: BTreeMap::new(),
             notices: VecDeque::new(),
         }
     }
@@ -177,18 +163,12 @@ impl Usher<Group> for Admission {
         if self.table.deadline().is_some_and(|at| at <= now) {
             self.tell(None);
         }
-        while let Some(reader) = self.readers.due(now) {
-            self.send_away(reader.caller);
-            if let Some(name) = reader.waited.keeps {
-                self.send_others_away(&reader.question);
-                self.tell(Some(Lock::Leave(owner(name))));
-            }
-        }
+        self.expire_readers();
     }
 
     fn deadline(&self) -> Option<Time> {
         let look = self.looks.first().map(|(at, _)| *at);
-        let reader = self.readers.deadline();
+        let reader = self.readers.front().map(|reader| reader.deadline);
         let looks = look.into_iter().chain(reader);
         looks.chain(self.table.deadline()).chain(self.sweep_at).min()
     }
@@ -208,10 +188,9 @@ impl Usher<Group> for Admission {
         let (now, numbers) = (self.now, self.numbers);
         let before = std::mem::replace(self, Self { now, numbers, ..Self::default() });
         let outside = before.outside.into_values().map(|it| it.caller);
-        let readers = before.readers.into_callers();
-        let others = before.also.into_values().flatten();
-        let turns = before.turns.into_iter().map(|(turn, _)| turn.caller());
-        outside.chain(readers).chain(others).chain(turns).collect()
+        let readers = before.readers.into_iter().map(|reader| reader.caller);
+        let turns = before.turns.into_iter().map(Turn::caller);
+        outside.chain(readers).chain(turns).collect()
     }
 
     fn comes(&mut self, group: &Group, caller: Caller, command: Bytes) -> Option<(Caller, Bytes)> {
@@ -220,14 +199,14 @@ impl Usher<Group> for Admission {
             return Some((caller, command));
         }
         match Command::decode(&command) {
-            Some(Command::Exec { id, body, .. }) if !group.remembers(id, &body) => {
-                self.enter((id, None), wants(&body), (caller, command, Purpose::Pass))
+            Some(Command::Exec { id, body, birth, .. }) if !group.remembers(id, &body) => {
+                self.enter((id, birth), wants(&body), (caller, command, Purpose::Pass))
             }
             Some(Command::Prepare { id, body, participants, birth, .. })
                 if !self.prepared.contains_key(&id) && !group.remembers(id, &body) =>
             {
                 let purpose = Purpose::Prepare(participants, birth);
-                self.enter((id, Some(birth)), wants(&body), (caller, command, purpose))
+                self.enter((id, birth), wants(&body), (caller, command, purpose))
             }
             Some(Command::Settle(all)) => {
                 for id in all.iter().map(|settle| settle.id).collect::<BTreeSet<_>>() {
@@ -262,7 +241,7 @@ impl Usher<Group> for Admission {
                     // The table does not know of it, and the log would say the same once more.
                     Some((caller, _)) if stands => Some((caller, response)),
                     Some((caller, command)) => {
-                        self.turns.push_back((Turn::Propose(caller, command), None));
+                        self.turns.push_back(Turn::Propose(caller, command));
                         None
                     }
                     None => None,
@@ -299,7 +278,7 @@ impl Usher<Group> for Admission {
         match Question::decode(&question) {
             Some(Question::Take(id, birth, keys)) if !keys.is_empty() => {
                 let wants = together(keys.iter().map(|key| (key, Mode::X)));
-                self.enter((id, Some(birth)), wants, (caller, question, Purpose::Take))
+                self.enter((id, birth), wants, (caller, question, Purpose::Take))
             }
             Some(Question::Take(id, ..)) if !self.prepared.contains_key(&id) => {
                 self.release(id);
@@ -316,30 +295,36 @@ impl Usher<Group> for Admission {
         question: &Bytes,
         answer: Answer,
     ) -> Option<(Caller, Answer)> {
-        let waited = self.showing.take();
         match answer {
-            Answer::Blocked(on)
-                if waited.is_none_or(|waited| waited.until > self.now)
-                    && self.readers.len() < MAX_READERS =>
+            Answer::Blocked(_)
+                if self.readers.len() >= MAX_READERS
+                    || self.outside_bytes + question.len() > MAX_OUTSIDE =>
             {
-                self.adopt(group, on);
-                self.wait_to_look((caller, question.clone()), on, waited);
+                self.send_away(caller);
+                None
+            }
+            Answer::Blocked(blocker) => {
+                self.adopt(group, blocker);
+                self.outside_bytes += question.len();
+                let (question, deadline) = (question.clone(), self.now.plus(PATIENCE));
+                self.readers.push_back(Reader {
+                    caller,
+                    question,
+                    blocker,
+                    deadline,
+                    decisions: 0,
+                });
                 None
             }
             Answer::Intents(mut all) => {
                 let waits = self.who_waits();
                 for pending in &mut all {
-                    pending.waits = waits.get(&pending.id).cloned().unwrap_or_default();
+                    pending.waits =
+                        waits.iter().filter(|it| it.0 == pending.id).map(|it| it.1).collect();
                 }
                 Some((caller, Answer::Intents(all)))
             }
-            answer => {
-                if let Some(name) = waited.and_then(|waited| waited.keeps) {
-                    self.send_others_away(question);
-                    self.tell(Some(Lock::Leave(owner(name))));
-                }
-                Some((caller, answer))
-            }
+            answer => Some((caller, answer)),
         }
     }
 
@@ -348,17 +333,7 @@ impl Usher<Group> for Admission {
     }
 
     fn turn(&mut self) -> Option<Turn> {
-        let (turn, waited) = self.turns.pop_front()?;
-        // It is answered before anything else happens, and so are the others.
-        self.showing = waited;
-        if let (Turn::Show(_, question), Some(Waited { keeps: Some(_), .. })) = (&turn, waited)
-            && let Some(others) = self.also.get_mut(question)
-        {
-            for other in std::mem::take(others) {
-                self.turns.push_front((Turn::Show(other, question.clone()), None));
-            }
-        }
-        Some(turn)
+        self.turns.pop_front()
     }
 
     fn notice(&mut self) -> Option<Bytes> {

@@ -4,9 +4,6 @@
 //! A [`Clerk`] has any number of requests under way. What they share is in it: the map, the client's
 //! name, its numbers, and who leads which group.
 
-mod parcel;
-mod ways;
-
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -20,10 +17,9 @@ use paxosrsm::{
 use protocol::{NodeId, Rng, planted};
 use shardmaster::{ConfigNum, Gid, ShardId, ShardMap};
 
-use crate::{Answer, Body, Command, Question, Response, Seen, TxnId, session::Told};
-
-pub use parcel::{Parcel, Said};
-use ways::floor_of;
+use crate::{
+    Answer, Birth, Body, Command, MAX_PARTICIPANTS, Question, Response, TxnId, command::Away,
+};
 
 /// How long to wait before the next try, at first and at most.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
@@ -41,7 +37,7 @@ pub enum Step {
     /// The client needs a name, in place of this one. Ask the shardmaster, then go on.
     Name(Option<ClientId>),
     /// It is over.
-    Done(Done),
+    Done(Said),
     /// It may have happened, and nobody will ever tell.
     Unknown,
     /// It certainly did not happen, and never will.
@@ -63,17 +59,25 @@ pub struct Try {
     pub changes: bool,
 }
 
-/// How a request ended.
+/// A request for the one group that serves all its shards. It may arrive twice. An `Exec` or a `Read`
+/// is routed by its keys, and need not name its shards.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Done {
-    /// What was to be done.
-    Told(Told),
-    /// What was to be read.
-    Read(Vec<Seen>),
-    /// A page of a shard.
-    Page(Vec<(Bytes, Seen)>, Option<u64>),
-    /// What a group said to a [`Parcel`].
-    Said(Said),
+pub enum Parcel {
+    /// Do this. Its floor is set when it is sent, to what the client may still ask about.
+    Tell(Vec<ShardId>, Command),
+    /// Answer this.
+    Ask(Vec<ShardId>, Question),
+    /// Answer this, whatever shards the group has.
+    AskGroup(Gid, Question),
+}
+
+/// What a group said to a [`Parcel`].
+#[derive(Clone, Debug, PartialEq)]
+pub enum Said {
+    /// To a command.
+    Response(Response),
+    /// To a question.
+    Answer(Answer),
 }
 
 /// Why something certainly did not happen.
@@ -83,25 +87,16 @@ pub enum Why {
     Spread,
     /// A key, a value or the whole is too large.
     TooLarge,
-    /// The answer would be.
-    TooMuch,
     /// The servers did not understand it.
     Malformed,
-}
-
-/// What is wanted.
-#[derive(Clone, Debug)]
-enum Wish {
-    Exec(TxnId, Body),
-    Read(Vec<Bytes>),
-    Scan(ShardId, Bytes, Option<u64>),
-    Bring(Parcel),
 }
 
 /// One request under way.
 #[derive(Clone, Debug)]
 pub struct Job {
-    wish: Wish,
+    parcel: Parcel,
+    /// Whether the clerk numbers this request itself, and may give it a new number.
+    can_renumber: bool,
     /// Sent, and perhaps done.
     exposed: bool,
     pause: Duration,
@@ -114,6 +109,14 @@ pub struct Job {
 }
 
 impl Job {
+    /// The id of a request that the clerk numbers; [`TxnId::NONE`] while it has none.
+    fn own_id(&mut self) -> Option<&mut TxnId> {
+        match &mut self.parcel {
+            Parcel::Tell(_, Command::Exec { id, .. }) if self.can_renumber => Some(id),
+            _ => None,
+        }
+    }
+
     /// Whether it may have had an effect already.
     #[must_use]
     pub fn exposed(&self) -> bool {
@@ -177,47 +180,70 @@ impl Clerk {
         self.client = Some(client);
     }
 
-    /// Begins to do something.
-    pub fn exec(&mut self, body: Body) -> (Job, Step) {
-        self.last.0 += 1;
-        let id = TxnId { client: self.client.unwrap_or_default(), seq: self.last };
-        self.open.insert(id);
-        let fits = body.fits();
-        let mut job = self.job(Wish::Exec(id, body));
-        let step =
-            if fits { self.step(&mut job) } else { self.end(&job, Step::Refused(Why::TooLarge)) };
-        (job, step)
+    /// Begins a request within one group, under a number that the clerk chooses.
+    pub fn exec(&mut self, body: Body, birth: Birth) -> (Job, Step) {
+        let exec = Command::Exec { id: TxnId::NONE, floor: RequestNo(0), body, birth };
+        self.begin(Parcel::Tell(Vec::new(), exec), true)
     }
 
-    /// Begins to read keys.
+    /// Begins to read keys of one group. Several keys that are never unlocked together are answered
+    /// with [`Answer::Blocked`].
     pub fn read(&mut self, keys: Vec<Bytes>) -> (Job, Step) {
-        let mut job = self.job(Wish::Read(keys));
-        let step = self.step(&mut job);
-        (job, step)
+        self.bring(Parcel::Ask(Vec::new(), Question::Read(keys)))
     }
 
-    /// Begins to look through a shard.
-    pub fn scan(&mut self, shard: ShardId, prefix: Bytes, from: Option<u64>) -> (Job, Step) {
-        let mut job = self.job(Wish::Scan(shard, prefix, from));
-        let step = self.step(&mut job);
-        (job, step)
+    /// Begins a query, or a command whose number the caller has [opened](Self::open).
+    pub fn bring(&mut self, parcel: Parcel) -> (Job, Step) {
+        self.begin(parcel, false)
     }
 
-    fn job(&self, wish: Wish) -> Job {
-        Job {
-            wish,
+    /// Takes the next number for something that is more than one request. It is not over before it is
+    /// [closed](Self::close). `None` without a name.
+    pub fn open(&mut self) -> Option<TxnId> {
+        let client = self.client?;
+        self.last.0 += 1;
+        let id = TxnId { client, seq: self.last };
+        self.open.insert(id);
+        Some(id)
+    }
+
+    /// Nobody will ever ask about this number again, and it is over in every shard.
+    pub fn close(&mut self, id: TxnId) {
+        self.open.remove(&id);
+    }
+
+    /// These shards, sorted by the group that has them now.
+    #[must_use]
+    pub fn sorted(&self, shards: &[ShardId]) -> Vec<Vec<ShardId>> {
+        let Some(map) = &self.map else { return vec![shards.to_vec()] };
+        let mut groups: BTreeMap<Gid, Vec<ShardId>> = BTreeMap::new();
+        for shard in shards {
+            groups.entry(self.owner(map, *shard)).or_default().push(*shard);
+        }
+        groups.into_values().collect()
+    }
+
+    fn begin(&mut self, parcel: Parcel, can_renumber: bool) -> (Job, Step) {
+        let fits = !matches!(&parcel, Parcel::Tell(_, Command::Exec { body, .. }) if !body.fits());
+        let mut job = Job {
+            parcel,
+            can_renumber,
             exposed: false,
             pause: BACKOFF.0,
             in_vain: 0,
             detours: 0,
             gid: Gid::NONE,
             to: NodeId(0),
-        }
+        };
+        let step = if fits { self.step(&mut job) } else { Step::Refused(Why::TooLarge) };
+        (job, step)
     }
 
     /// Gives a request up. Nothing of it is mistaken for a later one.
     pub fn give_up(&mut self, job: &Job) {
-        if let Wish::Exec(id, _) = &job.wish {
+        if job.can_renumber
+            && let Parcel::Tell(_, Command::Exec { id, .. }) = &job.parcel
+        {
             self.open.remove(id);
         }
     }
@@ -227,6 +253,11 @@ impl Clerk {
         step
     }
 
+    /// Ends a request whose last try was refused. An earlier try may still have been applied.
+    fn refuse(&mut self, job: &Job, why: Why) -> Step {
+        self.end(job, if job.exposed { Step::Unknown } else { Step::Refused(why) })
+    }
+
     /// What to do next for a request, with the map and the name that there are.
     pub fn step(&mut self, job: &mut Job) -> Step {
         self.attempt(job, Duration::ZERO)
@@ -234,19 +265,26 @@ impl Clerk {
 
     fn attempt(&mut self, job: &mut Job, after: Duration) -> Step {
         let Some(map) = &self.map else { return Step::Map(ConfigNum(0), after) };
-        let gid = match self.group_of(map, &job.wish) {
-            Ok(gid) => gid,
-            // What was heard of shards on their way may be old by now.
-            Err(()) if self.forget_detours(job) => return self.attempt(job, after),
-            Err(()) if job.exposed && !matches!(job.wish, Wish::Bring(_)) => {
-                return self.end(job, Step::Unknown);
-            }
-            Err(()) => return self.end(job, Step::Refused(Why::Spread)),
+        let shards = self.shards_of(job);
+        let gid = match job.parcel {
+            Parcel::AskGroup(gid, _) => gid,
+            _ => shards.first().map_or(Gid::NONE, |shard| self.owner(map, *shard)),
         };
-        if self.is_too_wide(&job.wish) {
-            return self.end(job, Step::Refused(Why::TooLarge));
+        if shards.iter().skip(1).any(|shard| self.owner(map, *shard) != gid) {
+            // A detour may be out of date.
+            if self.forget_detours(&shards) {
+                return self.attempt(job, after);
+            }
+            // A caller that numbers its request can safely repeat it shard by shard.
+            return if job.can_renumber {
+                self.refuse(job, Why::Spread)
+            } else {
+                Step::Refused(Why::Spread)
+            };
         }
-        let Some(map) = &self.map else { return Step::Map(ConfigNum(0), after) };
+        if job.can_renumber && shards.len() > MAX_PARTICIPANTS {
+            return self.refuse(job, Why::TooLarge);
+        }
         let members = map.members(gid).filter(|members| !members.is_empty());
         let Some(members) = members else {
             // Nobody serves it: perhaps a later configuration says who does.
@@ -258,37 +296,22 @@ impl Clerk {
             members.keys().nth(at).copied().unwrap_or_default()
         });
         (job.gid, job.to) = (gid, to);
-        let (bytes, changes) = match &mut job.wish {
-            Wish::Exec(id, body) => {
-                match self.client {
-                    None => return Step::Name(None),
-                    // Once it may have been done, it keeps the name under which it was.
-                    // Its number may be one that is forgotten already under another name.
-                    Some(client) if !job.exposed && id.client != client => {
-                        self.open.remove(id);
-                        self.last.0 += 1;
-                        *id = TxnId { client, seq: self.last };
-                        self.open.insert(*id);
-                    }
-                    Some(_) => {}
-                }
-                let floor = floor_of(&self.open, *id);
-                (Command::Exec { id: *id, floor, body: body.clone() }.to_bytes(), true)
-            }
-            Wish::Read(keys) => (Question::Read(keys.clone()).to_bytes(), false),
-            Wish::Scan(shard, prefix, from) => {
-                (Question::Scan(*shard, prefix.clone(), *from).to_bytes(), false)
-            }
-            Wish::Bring(Parcel::Tell(_, command)) => {
+        if let Some(id) = job.own_id().filter(|id| **id == TxnId::NONE) {
+            let Some(opened) = self.open() else { return Step::Name(None) };
+            *id = opened;
+        }
+        let (bytes, changes) = match &mut job.parcel {
+            Parcel::Tell(_, command) => {
                 if let Command::Exec { id, floor, .. } | Command::Prepare { id, floor, .. } =
                     command
                 {
-                    // Who does this for somebody else was told his floor.
-                    *floor = floor_of(&self.open, *id).min(*floor);
+                    // The lowest open number under the same client id.
+                    let mut open = self.open.range(TxnId { seq: RequestNo(0), ..*id }..=*id);
+                    *floor = open.next().map_or(id.seq, |first| first.seq);
                 }
                 (command.to_bytes(), true)
             }
-            Wish::Bring(Parcel::Ask(_, question) | Parcel::AskGroup(_, question)) => {
+            Parcel::Ask(_, question) | Parcel::AskGroup(_, question) => {
                 (question.to_bytes(), false)
             }
         };
@@ -308,9 +331,9 @@ impl Clerk {
             Heard::Refused(Refused::NotLeading(leader)) => self.elsewhere(job, leader),
             Heard::Refused(Refused::Busy) => self.again(job),
             Heard::Refused(Refused::Unknown) | Heard::Silence => {
-                job.exposed |= matches!(job.wish, Wish::Exec(..) | Wish::Bring(Parcel::Tell(..)));
+                job.exposed |= matches!(job.parcel, Parcel::Tell(..));
                 if planted::is("retries-elsewhere-under-a-new-number")
-                    && let Wish::Exec(id, _) = &mut job.wish
+                    && let Some(id) = job.own_id()
                 {
                     self.last.0 += 1;
                     id.seq = self.last;
@@ -324,54 +347,39 @@ impl Clerk {
                 self.hints.failed(job.to);
                 self.elsewhere(job, None)
             }
-            Heard::Refused(_) if job.exposed => self.end(job, Step::Unknown),
-            Heard::Refused(Refused::TooLarge) => self.end(job, Step::Refused(Why::TooLarge)),
-            Heard::Refused(Refused::Malformed) => self.end(job, Step::Refused(Why::Malformed)),
+            Heard::Refused(Refused::TooLarge) => self.refuse(job, Why::TooLarge),
+            Heard::Refused(Refused::Malformed) => self.refuse(job, Why::Malformed),
         }
     }
 
     fn done(&mut self, job: &mut Job, bytes: &Bytes) -> Step {
-        match job.wish {
-            Wish::Exec(..) => self.response(job, bytes),
-            Wish::Bring(Parcel::Tell(..)) => self.said(job, bytes),
-            _ => self.answer(job, bytes),
+        let (Parcel::Ask(_, question) | Parcel::AskGroup(_, question)) = &job.parcel else {
+            return self.response(job, bytes);
+        };
+        match Answer::decode(bytes) {
+            Some(Answer::Elsewhere(away)) => self.away(job, away),
+            Some(Answer::Blocked(_)) if !question.can_starve() => self.again(job),
+            Some(answer) => Step::Done(Said::Answer(answer)),
+            None => Step::Refused(Why::Malformed),
         }
     }
 
     fn response(&mut self, job: &mut Job, bytes: &Bytes) -> Step {
         match Response::decode(bytes) {
-            Some(Response::Told(told)) => self.end(job, Step::Done(Done::Told(told))),
             Some(Response::Elsewhere(away)) => self.away(job, away),
-            Some(Response::Blocked(_)) => self.again(job),
-            // Something under this name does not come to its end. Under another one there is room.
-            Some(Response::TooMany) if !job.exposed => {
-                let Wish::Exec(id, _) = &job.wish else { return Step::Unknown };
-                Step::Name(Some(id.client))
+            // No try was applied, so the request can begin again under a new client id. In every
+            // other case it keeps its id, also if the client has taken a new one meanwhile.
+            Some(Response::Expired | Response::TooMany) if job.can_renumber && !job.exposed => {
+                self.give_up(job);
+                Step::Name(job.own_id().map(|id| std::mem::replace(id, TxnId::NONE).client))
             }
-            Some(Response::TooMany) => self.again(job),
-            // It was not done now; an earlier try may have been, before the client was given up.
-            Some(Response::Expired) if !job.exposed => {
-                let Wish::Exec(id, _) = &job.wish else { return Step::Unknown };
-                Step::Name(Some(id.client))
+            Some(Response::Blocked(_) | Response::TooMany) => self.again(job),
+            Some(Response::Expired) if job.exposed => self.end(job, Step::Unknown),
+            Some(Response::Over | Response::Undecided) if job.can_renumber => {
+                self.end(job, Step::Unknown)
             }
-            Some(Response::Refused) | None if !job.exposed => {
-                self.end(job, Step::Refused(Why::Malformed))
-            }
-            _ => self.end(job, Step::Unknown),
-        }
-    }
-
-    fn answer(&mut self, job: &mut Job, bytes: &Bytes) -> Step {
-        match Answer::decode(bytes) {
-            Some(Answer::Elsewhere(away)) => self.away(job, away),
-            Some(Answer::Blocked(_)) => self.again(job),
-            Some(answer) if matches!(job.wish, Wish::Bring(_)) => {
-                Step::Done(Done::Said(Said::Answer(answer)))
-            }
-            Some(Answer::TooMuch) => Step::Refused(Why::TooMuch),
-            Some(Answer::Read(found)) => Step::Done(Done::Read(found)),
-            Some(Answer::Page(found, next)) => Step::Done(Done::Page(found, next)),
-            _ => Step::Refused(Why::Malformed),
+            Some(Response::Refused) | None => self.refuse(job, Why::Malformed),
+            Some(response) => self.end(job, Step::Done(Said::Response(response))),
         }
     }
 
@@ -385,5 +393,99 @@ impl Clerk {
         let pause = self.rng.between(job.pause / 2, job.pause);
         job.pause = (job.pause * 2).min(BACKOFF.1);
         pause
+    }
+
+    fn shards_of(&self, job: &Job) -> Vec<ShardId> {
+        match (&job.parcel, &self.map) {
+            (Parcel::Tell(_, Command::Exec { body, .. }), Some(map)) => {
+                map.shards_of_keys(body.keys())
+            }
+            (Parcel::Ask(_, Question::Read(keys)), Some(map)) => map.shards_of_keys(keys),
+            (Parcel::Tell(shards, _) | Parcel::Ask(shards, _), _) => shards.clone(),
+            (Parcel::AskGroup(..), _) => Vec::new(),
+        }
+    }
+
+    /// Routes these shards by the map again. Returns whether one of them had a detour.
+    fn forget_detours(&mut self, shards: &[ShardId]) -> bool {
+        shards.iter().filter_map(|shard| self.detours.remove(shard)).count() > 0
+    }
+
+    /// Who has a shard. A detour to somebody whom the map does not know any more is none.
+    fn owner(&self, map: &ShardMap, shard: ShardId) -> Gid {
+        let detour = self.detours.get(&shard).filter(|gid| map.members(**gid).is_some());
+        detour.copied().unwrap_or_else(|| map.owner(shard))
+    }
+
+    /// The group does not serve it: it has gone, or it is not there yet.
+    fn away(&mut self, job: &mut Job, away: Away) -> Step {
+        let known = self.map.as_ref().map_or(ConfigNum(0), |map| map.num);
+        let shards = self.shards_of(job);
+        let was_detour = shards.iter().any(|shard| self.detours.get(shard) == Some(&job.gid));
+        if was_detour {
+            // It has left the old owner by now, so the new one has it, or will in a moment.
+            self.forget_detours(&shards);
+            // Commands about votes are answered shard by shard.
+            let is_divisible =
+                matches!(&job.parcel, Parcel::Tell(_, it) if !matches!(it, Command::Exec { .. }));
+            if shards.len() > 1 && !is_divisible && !job.exposed {
+                // Perhaps one has come and another has not: then nobody has both. Whoever can asks for each
+                // by itself.
+                return self.end(job, Step::Refused(Why::Spread));
+            }
+            let soon = self.rng.between(Duration::ZERO, BACKOFF.0);
+            return self.attempt(job, soon);
+        }
+        let there = self.map.as_ref().is_some_and(|map| map.members(away.still_at).is_some());
+        if there && job.detours < MAX_DETOURS {
+            job.detours += 1;
+            self.detours.extend(shards.into_iter().map(|shard| (shard, away.still_at)));
+            return self.attempt(job, Duration::ZERO);
+        }
+        if away.config > known || away.config == known && !away.still_at.is_some() {
+            return Step::Map(known, self.rest(job));
+        }
+        // The group has not heard of the map that we go by.
+        self.again(job)
+    }
+
+    /// Another replica of the same group; when all were tried in vain, perhaps another map.
+    fn elsewhere(&mut self, job: &mut Job, leader: Option<NodeId>) -> Step {
+        let Some(map) = &self.map else { return self.again(job) };
+        let Some(members) = map.members(job.gid) else { return self.again(job) };
+        let now = self.leaders.get(&job.gid).copied();
+        let hint = leader.filter(|leader| members.contains_key(leader) && Some(*leader) != now);
+        if let Some(leader) = hint {
+            self.leaders.insert(job.gid, leader);
+            let soon = self.rng.between(Duration::ZERO, BACKOFF.0);
+            return self.attempt(job, soon);
+        }
+        let behind =
+            members.keys().find(|node| Some(**node) > now).or_else(|| members.keys().next());
+        if let Some(node) = behind.copied() {
+            self.leaders.insert(job.gid, node);
+        }
+        job.in_vain += 1;
+        let known = map.num;
+        let detour = self.detours.values().any(|gid| *gid == job.gid);
+        // An old owner that is not there is perhaps gone for ever.
+        let patience = if detour { members.len() } else { 2 * members.len() };
+        let pause = self.rest(job);
+        if job.in_vain.is_multiple_of(patience) {
+            self.ask_old_owners(job);
+            return Step::Map(known, pause);
+        }
+        self.attempt(job, pause)
+    }
+
+    /// Nobody of a group answers: if it has not got its shards yet, who had them before still serves
+    /// them.
+    fn ask_old_owners(&mut self, job: &Job) {
+        for shard in self.shards_of(job) {
+            let place = self.map.as_ref().and_then(|map| map.place(shard));
+            let old = place.filter(|place| place.from.is_some() && place.gid == job.gid);
+            self.detours.remove(&shard);
+            self.detours.extend(old.map(|place| (shard, place.from)));
+        }
     }
 }

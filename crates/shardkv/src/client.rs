@@ -1,26 +1,24 @@
 //! The client of a sharded store: any number of requests at once, each routed by the map, repeated
 //! safely, and answered with what is known.
 
-mod many;
-mod parcels;
-
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use kvpaxos::{Expect, Version};
 use net::{Addr, Network};
 use paxosrsm::{ClientId, clerk, front};
 use protocol::{Gid, NodeId};
-use shardmaster::ShardMap;
+use shardmaster::{ConfigNum, ShardId, ShardMap, TICK, roster::LIFETIME_TICKS};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{
-    Body, Clerk, Cond, Failure, Group, Op, Out, Seen,
-    clerk::{Done, Job, Step, Try, Why},
+    Answer, Birth, Body, Clerk, Cond, Failure, Group, Op, Out, Question, Response, Seen, TxnId,
+    clerk::{Job, Parcel, Said, Step, Try, Why},
     server::addrs,
     session::Told,
 };
@@ -30,6 +28,13 @@ const ASKING: Duration = Duration::from_secs(1);
 
 /// How long to wait before the shardmaster is asked once more.
 const PAUSE: Duration = Duration::from_millis(20);
+
+/// A client takes a new id after half of the old one's lifetime.
+const RENEW_AFTER: Duration = TICK.saturating_mul(LIFETIME_TICKS / 2);
+/// The pause between two attempts at that while the shardmaster is down.
+const RENEW_RETRY: Duration = Duration::from_secs(60);
+/// An id whose renewal is overdue by this much may expire during the next request.
+const STALE_AFTER: Duration = TICK.saturating_mul(LIFETIME_TICKS / 4);
 
 /// Why an operation failed, and whether it may have been applied.
 pub type Error = net::ClientError<Spread>;
@@ -104,7 +109,16 @@ struct Shared {
     connections: Connections,
     /// One who asks the shardmaster is enough: the others wait for what he hears.
     master: tokio::sync::Mutex<shardmaster::Client>,
-    renewed: Mutex<Instant>,
+    renew_at: Mutex<Instant>,
+}
+
+/// What a client needs from the shardmaster.
+#[derive(Clone, Copy)]
+enum Need {
+    /// A newer map than this one.
+    Map(ConfigNum),
+    /// A client id in place of this one.
+    Id(Option<ClientId>),
 }
 
 /// A request under way. Whoever drops it has given it up.
@@ -124,9 +138,9 @@ impl Shared {
         self.clerk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// When it last showed that it lives.
-    fn renewed(&self) -> MutexGuard<'_, Instant> {
-        self.renewed.lock().unwrap_or_else(PoisonError::into_inner)
+    /// When to take a new client id.
+    fn renew_at(&self) -> MutexGuard<'_, Instant> {
+        self.renew_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -140,7 +154,7 @@ impl Client {
             clerk: Mutex::new(Clerk::new(seed)),
             connections,
             master: tokio::sync::Mutex::new(master),
-            renewed: Mutex::new(Instant::now()),
+            renew_at: Mutex::new(Instant::now() + RENEW_AFTER),
         };
         Self { shared: Arc::new(shared), budget: Duration::from_secs(5) }
     }
@@ -200,7 +214,7 @@ impl Client {
         let conds = cond.into_iter().map(|cond| (key.clone(), cond)).collect();
         let body = Body { conds, ops: vec![(key, Op::Put(value))] };
         match self.exec(body).await? {
-            Ok(mut outs) => written(outs.remove(0)).map(Ok),
+            Ok(mut outs) => written(outs.pop().ok_or(Error::Unknown)?).map(Ok),
             Err(Failure::Condition(_, seen)) => Ok(Err(seen)),
             Err(_) => Err(Error::TooLarge),
         }
@@ -212,9 +226,11 @@ impl Client {
     ///
     /// See [`Error`]. That a condition does not hold, or a value does not fit, is no error.
     pub async fn exec(&self, body: Body) -> Result<Result<Vec<Out>, Failure>, Error> {
-        match self.run(|clerk| clerk.exec(body)).await? {
-            Done::Told(Told::Done(outs)) => Ok(Ok(outs)),
-            Done::Told(Told::Failed(failure)) => Ok(Err(failure)),
+        self.renew().await;
+        let begun = self.shared.clerk().exec(body, self.birth());
+        match self.run(begun).await? {
+            Said::Response(Response::Told(Told::Done(outs))) => Ok(Ok(outs)),
+            Said::Response(Response::Told(Told::Failed(failure))) => Ok(Err(failure)),
             _ => Err(Error::Unknown),
         }
     }
@@ -239,13 +255,126 @@ impl Client {
         if keys.is_empty() {
             return Ok(Vec::new());
         }
-        match self.run(|clerk| clerk.read(keys)).await? {
-            Done::Read(found) => {
-                let there = |seen: Seen| seen.value.map(|value| (value, seen.version));
-                Ok(found.into_iter().map(there).collect())
+        let begun = self.shared.clerk().read(keys.clone());
+        let found = match self.run(begun).await? {
+            Said::Answer(Answer::Read(found)) => found,
+            Said::Answer(Answer::TooMuch) => return Err(Error::TooMuch),
+            // The keys were never unlocked together. A command queues for all of them.
+            Said::Answer(Answer::Blocked(_)) => {
+                let ops = keys.into_iter().map(|key| (key, Op::Get)).collect();
+                let outs = self.exec(Body { conds: Vec::new(), ops }).await?;
+                let seen = |out| if let Out::Seen(seen) = out { Some(seen) } else { None };
+                outs.map_err(|_| Error::TooMuch)?.into_iter().filter_map(seen).collect()
             }
+            _ => return Err(Error::Malformed),
+        };
+        Ok(found.into_iter().map(|seen| Some((seen.value?, seen.version))).collect())
+    }
+
+    /// A page of the keys of one shard that begin with `prefix`, and where the next one begins. A key
+    /// that is there all the while is found. If the shard moves meanwhile it is looked through from the
+    /// beginning, and keys may come twice.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn scan(
+        &self,
+        shard: ShardId,
+        prefix: Bytes,
+        from: Option<u64>,
+    ) -> Result<(Vec<(Bytes, Seen)>, Option<u64>), Error> {
+        match self.bring(Parcel::Ask(vec![shard], Question::Scan(shard, prefix, from))).await? {
+            Said::Answer(Answer::Page(found, next)) => Ok((found, next)),
             _ => Err(Error::Malformed),
         }
+    }
+
+    /// Brings a parcel to the group that has its shards, again and again until it is answered or this
+    /// client's [`budget`](Self::budget) is used up. It may have arrived all the same.
+    ///
+    /// # Errors
+    ///
+    /// [`Spread`] if its shards are with several groups now; see [`Error`].
+    pub async fn bring(&self, parcel: Parcel) -> Result<Said, Error> {
+        let begun = self.shared.clerk().bring(parcel);
+        self.run(begun).await
+    }
+
+    /// The next number, for something that is more than one request. It is to be
+    /// [closed](Self::close) when it is over in every shard, and not before.
+    ///
+    /// # Errors
+    ///
+    /// If the shardmaster cannot be reached in time.
+    pub async fn open(&self) -> Result<TxnId, Error> {
+        self.renew().await;
+        let deadline = Instant::now() + self.budget;
+        loop {
+            let need = {
+                let mut clerk = self.shared.clerk();
+                if clerk.map().is_none() {
+                    Need::Map(ConfigNum(0))
+                } else if let Some(id) = clerk.open() {
+                    return Ok(id);
+                } else {
+                    Need::Id(None)
+                }
+            };
+            let asked = self.ask_master(need, deadline).await;
+            if Instant::now() >= deadline {
+                return Err(Error::Unreachable(asked.err().unwrap_or_default()));
+            }
+        }
+    }
+
+    /// Nobody will ask about this number again, and it is over in every shard.
+    pub fn close(&self, id: TxnId) {
+        self.shared.clerk().close(id);
+    }
+
+    /// These shards, sorted by the group that has them now, as far as is known.
+    #[must_use]
+    pub fn sorted(&self, shards: &[ShardId]) -> Vec<Vec<ShardId>> {
+        self.shared.clerk().sorted(shards)
+    }
+
+    /// The client was taken for dead under this name and needs another one.
+    ///
+    /// # Errors
+    ///
+    /// If the shardmaster cannot be reached in time.
+    pub async fn rename(&self, old: ClientId) -> Result<(), Error> {
+        let asked = self.ask_master(Need::Id(Some(old)), Instant::now() + self.budget).await;
+        asked.map_err(Error::Unreachable)
+    }
+
+    /// The start time of a request that begins now, in microseconds. It only orders waiting requests.
+    #[must_use]
+    pub fn birth(&self) -> Birth {
+        Birth(UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64))
+    }
+
+    /// Whether the client was idle for so long that its id may have expired.
+    #[must_use]
+    pub fn is_stale(&self) -> bool {
+        self.shared.renew_at().elapsed() >= STALE_AFTER
+    }
+
+    /// Takes a new id if that is due. Only a stale client waits for it. While the shardmaster is down
+    /// the client keeps its id, which cannot expire then.
+    async fn renew(&self) {
+        let now = Instant::now();
+        if now < *self.shared.renew_at() {
+            return;
+        }
+        let (need, client) = (Need::Id(self.shared.clerk().client()), self.clone());
+        let renewal = tokio::spawn(async move { client.ask_master(need, now + ASKING).await });
+        if self.is_stale() {
+            let _ = renewal.await;
+        }
+        let mut renew_at = self.shared.renew_at();
+        *renew_at = (*renew_at).max(now + RENEW_RETRY);
     }
 
     /// The newest map.
@@ -254,11 +383,9 @@ impl Client {
     ///
     /// If the shardmaster cannot be reached.
     pub async fn newest_map(&self) -> Result<ShardMap, Error> {
-        let map = self.shared.master.lock().await.map(None).await;
-        let map =
-            map.map_err(|error| Error::Unreachable(format!(": asking the shardmaster: {error}")))?;
-        self.shared.clerk().learn(map.clone());
-        Ok(map)
+        let asked = self.ask_master(Need::Map(ConfigNum(u64::MAX)), Instant::now() + self.budget);
+        asked.await.map_err(Error::Unreachable)?;
+        self.map().ok_or(Error::Malformed)
     }
 
     async fn one(&self, key: Bytes, op: Op) -> Result<Out, Error> {
@@ -269,51 +396,45 @@ impl Client {
         }
     }
 
-    /// Goes on until there is an answer or the time is up.
-    async fn run(&self, begin: impl FnOnce(&mut Clerk) -> (Job, Step)) -> Result<Done, Error> {
+    /// Retries until there is an answer or the time is up. Boxed, so that it is compiled only here.
+    #[inline(never)]
+    fn run(&self, (job, step): (Job, Step)) -> BoxFuture<'_, Result<Said, Error>> {
+        Box::pin(self.retry(Guard { shared: &self.shared, job }, step))
+    }
+
+    async fn retry(&self, mut guard: Guard<'_>, mut step: Step) -> Result<Said, Error> {
         let deadline = Instant::now() + self.budget;
-        let (job, mut step) = begin(&mut self.shared.clerk());
-        let mut guard = Guard { shared: &self.shared, job };
         let mut why = String::new();
         loop {
-            if Instant::now() >= deadline {
-                let exposed = guard.job.exposed();
-                return Err(if exposed { Error::Unknown } else { Error::Unreachable(why) });
-            }
-            step = match step {
+            let need = match step {
+                Step::Done(said) => return Ok(said),
+                Step::Unknown => return Err(Error::Unknown),
+                Step::Refused(Why::Spread) => return Err(Error::Refused(Spread)),
+                Step::Refused(Why::TooLarge) => return Err(Error::TooLarge),
+                Step::Refused(Why::Malformed) => return Err(Error::Malformed),
+                // Only after the final steps: a request whose reply comes late has been applied.
+                _ if Instant::now() >= deadline => {
+                    let exposed = guard.job.exposed();
+                    return Err(if exposed { Error::Unknown } else { Error::Unreachable(why) });
+                }
                 Step::Send(attempt) => {
                     let (heard, refusal) = self.send(attempt, deadline).await;
                     why = refusal.unwrap_or(why);
-                    self.shared.clerk().heard(&mut guard.job, heard)
+                    step = self.shared.clerk().heard(&mut guard.job, heard);
+                    continue;
                 }
                 Step::Map(known, pause) => {
                     sleep(pause).await;
-                    if let Err(error) = self.learn(known, deadline).await {
-                        why = error;
-                    }
-                    self.shared.clerk().step(&mut guard.job)
+                    Need::Map(known)
                 }
-                Step::Name(old) => {
-                    if let Err(error) = self.register(old, deadline).await {
-                        why = error;
-                        sleep(PAUSE).await;
-                    }
-                    self.shared.clerk().step(&mut guard.job)
-                }
-                Step::Done(done) => {
-                    self.renew();
-                    return Ok(done);
-                }
-                Step::Unknown => return Err(Error::Unknown),
-                Step::Refused(why) => {
-                    return Err(match why {
-                        Why::Spread => Error::Refused(Spread),
-                        Why::TooLarge => Error::TooLarge,
-                        Why::TooMuch => Error::TooMuch,
-                        Why::Malformed => Error::Malformed,
-                    });
-                }
+                Step::Name(old) => Need::Id(old),
             };
+            if let Err(error) = self.ask_master(need, deadline).await
+                && !error.is_empty()
+            {
+                why = error;
+            }
+            step = self.shared.clerk().step(&mut guard.job);
         }
     }
 
@@ -331,41 +452,32 @@ impl Client {
         tried.unwrap_or((clerk::Heard::Silence, None))
     }
 
-    /// Gets a newer map than this, unless somebody else just did.
-    async fn learn(&self, known: shardmaster::ConfigNum, deadline: Instant) -> Result<(), String> {
-        let Ok(mut master) = timeout_at(deadline, self.shared.master.lock()).await else {
-            return Ok(());
-        };
-        if self.shared.clerk().map().is_some_and(|map| map.num > known) {
-            return Ok(());
-        }
-        match timeout_at(deadline, master.map(None)).await {
-            Ok(Ok(map)) => {
-                self.shared.clerk().learn(map);
-                Ok(())
+    /// Gets what the clerk needs, unless another request just did. After a timeout the error is empty.
+    #[inline(never)]
+    fn ask_master(&self, need: Need, deadline: Instant) -> BoxFuture<'_, Result<(), String>> {
+        let shared = &self.shared;
+        let ask = async move {
+            let mut master = shared.master.lock().await;
+            match need {
+                Need::Map(known) if shared.clerk().map().is_none_or(|map| map.num <= known) => {
+                    master.map(None).await.map(|map| shared.clerk().learn(map))
+                }
+                Need::Id(old) if shared.clerk().client() == old => {
+                    master.register().await.map(|id| {
+                        shared.clerk().name(id);
+                        *shared.renew_at() = Instant::now() + RENEW_AFTER;
+                    })
+                }
+                _ => Ok(()),
             }
-            Ok(Err(error)) => Err(format!(": asking the shardmaster: {error}")),
-            Err(_) => Ok(()),
-        }
-    }
-
-    /// Gets a name in place of this one, unless somebody else just did.
-    async fn register(&self, old: Option<ClientId>, deadline: Instant) -> Result<(), String> {
-        let Ok(mut master) = timeout_at(deadline, self.shared.master.lock()).await else {
-            return Ok(());
         };
-        if self.shared.clerk().client() != old {
-            return Ok(());
-        }
-        match timeout_at(deadline, master.register()).await {
-            Ok(Ok(client)) => {
-                self.shared.clerk().name(client);
-                *self.shared.renewed() = Instant::now();
-                Ok(())
+        Box::pin(async move {
+            if let Err(error) = timeout_at(deadline, ask).await.map_err(|_| String::new())? {
+                sleep(PAUSE).await;
+                return Err(format!(": asking the shardmaster: {error}"));
             }
-            Ok(Err(error)) => Err(format!(": asking the shardmaster: {error}")),
-            Err(_) => Ok(()),
-        }
+            Ok(())
+        })
     }
 }
 

@@ -27,6 +27,8 @@ pub enum Command {
         floor: RequestNo,
         /// What.
         body: Body,
+        /// When the client began it, the same in every retry. Older requests get contended keys first.
+        birth: Birth,
     },
     /// Vote about the part of a transaction that is here.
     Prepare {
@@ -56,7 +58,7 @@ pub enum Command {
     Forget(Vec<(TxnId, ShardId)>),
     /// The next configuration.
     Follow(Box<ShardMap>),
-    /// These clients are gone for ever.
+    /// These client ids have expired: the group refuses them and forgets their responses.
     Expire(Expired),
     /// Stop serving this shard: its new owner has nearly all of it.
     Freeze {
@@ -90,8 +92,6 @@ pub enum Command {
         /// Which configuration gave it away.
         at: ConfigNum,
     },
-    /// Forget the clients of this shard that are gone for ever.
-    Tidy(ShardId),
 }
 
 /// A transaction is over in one shard.
@@ -129,7 +129,7 @@ impl Command {
         // Clients are named from 1 on, and count from 1 on.
         let named = |id: &TxnId| id.client.0 > 0 && id.seq.0 > 0;
         match self {
-            Self::Exec { id, floor, body } => named(id) && *floor <= id.seq && body.fits(),
+            Self::Exec { id, floor, body, .. } => named(id) && *floor <= id.seq && body.fits(),
             Self::Prepare { id, floor, body, participants, .. } => {
                 named(id) && *floor <= id.seq && body.fits() && few(participants)
             }
@@ -197,8 +197,6 @@ pub enum Question {
         at: ConfigNum,
         /// How far the copy is.
         from: Cursor,
-        /// The edition of the roster that the new owner knows.
-        edition: u64,
     },
     /// What is to be done about shards on their way?
     Duties,
@@ -274,8 +272,8 @@ pub struct Pending {
 pub struct Duties {
     /// The configuration that the group has come to.
     pub config: ConfigNum,
-    /// The edition of the roster that it knows.
-    pub edition: u64,
+    /// The client ids that the group knows to have expired.
+    pub expired: Expired,
     /// It may go on to the next configuration.
     pub free: bool,
     /// Shards that come here.
@@ -284,8 +282,6 @@ pub struct Duties {
     pub given: Vec<(ShardId, ConfigNum, Gid)>,
     /// Shards that were dropped and take up room.
     pub dropped: Vec<(ShardId, ConfigNum)>,
-    /// Shards that remember clients which are gone.
-    pub untidy: Vec<ShardId>,
     /// Operations on each shard that is served, in this life of the replica.
     pub work: Vec<(ShardId, u64)>,
 }
@@ -312,17 +308,18 @@ pub struct Overview {
     pub config: ConfigNum,
     /// Shards that it serves, and how many keys each has.
     pub serving: Vec<(ShardId, u64)>,
-    /// Of those, the ones that are being copied by their next owner.
-    pub handing: Vec<ShardId>,
-    /// Shards that come here.
-    pub arriving: Vec<ShardId>,
-    /// Shards that it does not serve any more, and that somebody may still want.
-    pub frozen: Vec<ShardId>,
-    /// Transactions that are prepared.
-    pub prepared: u64,
 }
 
 impl Question {
+    /// Whether it reads several keys, which transactions can keep locked in turns for ever.
+    pub(crate) fn can_starve(&self) -> bool {
+        match self {
+            Self::Read(keys) => keys.len() > 1,
+            Self::Same(seen) => seen.len() > 1,
+            _ => false,
+        }
+    }
+
     /// Whether these bytes are a [`Take`](Self::Take): only those wait before they are asked.
     #[must_use]
     pub fn is_for_keeps(bytes: &Bytes) -> bool {

@@ -6,7 +6,7 @@ mod look;
 mod moves;
 mod perform;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kvpaxos::Version;
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use shardmaster::{ConfigNum, Expired, Gid, Scheme, ShardId, ShardMap};
 
 use crate::{
-    Body,
+    TxnId,
     admission::Admission,
     command::{Answer, Away, Command, Question, Response},
     image::Cursor,
@@ -146,25 +146,6 @@ impl Group {
         self.held.get(&shard).is_some_and(|held| held.phase.serves())
     }
 
-    /// Every shard that these keys belong to, in order.
-    fn shards_of<'a>(&self, keys: impl Iterator<Item = &'a Bytes>) -> Vec<ShardId> {
-        let mut shards: Vec<ShardId> = Vec::with_capacity(1);
-        for key in keys {
-            let shard = self.map.shard_of(key);
-            if shards.last() != Some(&shard) {
-                shards.push(shard);
-            }
-        }
-        if shards.len() > 1 {
-            shards = shards.into_iter().collect::<BTreeSet<_>>().into_iter().collect();
-        }
-        shards
-    }
-
-    fn touched(&self, body: &Body) -> Vec<ShardId> {
-        self.shards_of(body.keys())
-    }
-
     /// Says so if none of these shards is served here: then it is another group's business.
     fn nowhere(&self, shards: &[ShardId]) -> Option<Response> {
         if shards.iter().any(|shard| self.serves(*shard)) {
@@ -196,7 +177,7 @@ impl StateMachine for Group {
             return Response::Refused;
         }
         match command {
-            Command::Exec { id, floor, body } => self.exec(id, floor, &body),
+            Command::Exec { id, floor, body, .. } => self.exec(id, floor, &body),
             Command::Prepare { id, floor, body, participants, birth } => {
                 self.prepare(id, floor, &body, (&participants, birth))
             }
@@ -219,21 +200,20 @@ impl StateMachine for Group {
             Command::Install { shard, at, from, piece } => self.install((shard, at), from, &piece),
             Command::Drop { shard, at } => self.drop_shard(shard, at),
             Command::Sweep { shard, at } => self.sweep(shard, at),
-            Command::Tidy(shard) => self.tidy(shard),
         }
     }
 
     fn query(&self, question: Question) -> Answer {
         match question {
-            Question::Read(keys) => self.read(&keys, None),
-            Question::Take(id, _, keys) => self.read(&keys, Some(id)),
+            Question::Read(keys) => self.read(&keys, TxnId::NONE),
+            Question::Take(id, _, keys) => self.read(&keys, id),
             Question::Same(seen) => self.same(&seen),
             Question::Scan(shard, prefix, from) => self.scan(shard, &prefix, from),
             Question::Inspect(id, shard) => self.inspect(id, shard),
             Question::Find(id) => Answer::Found(self.find(id)),
             Question::Leftovers => Answer::Leftovers(self.leftovers()),
             Question::Intents => Answer::Intents(self.pending()),
-            Question::Image { shard, at, from, edition } => self.image((shard, at), from, edition),
+            Question::Image { shard, at, from } => self.image((shard, at), from),
             Question::Duties => Answer::Duties(Box::new(self.duties())),
             Question::Overview => Answer::Overview(self.overview()),
         }

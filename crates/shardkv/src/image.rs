@@ -65,14 +65,12 @@ pub enum Item {
     Client(ClientId, RequestNo, Option<(RequestNo, Record)>),
     /// A prepared transaction.
     Intent(TxnId, Intent),
-    /// Clients that are gone for ever, and of which the shard has forgotten what it knew.
-    Roster(Expired),
     /// The clock, and when a key was last deleted.
     Clocks(Version, Version),
 }
 
 /// A piece of a shard.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Piece {
     /// What is in it.
     pub items: Vec<Item>,
@@ -82,17 +80,15 @@ pub struct Piece {
     pub as_of: Version,
     /// There is no more until something is written, or until the old owner stops serving.
     pub caught_up: bool,
+    /// The clients that the old owner refuses, and whose responses the shard may lack.
+    pub expired: Expired,
 }
-
-/// A piece that cannot be part of this shard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Unsound;
 
 impl Shard {
     /// What comes behind `from`. `frozen` says that nothing will change any more: without it there
-    /// is nothing behind the changes. `expired` is what the new owner does not know of clients.
+    /// is nothing behind the changes.
     #[must_use]
-    pub fn piece(&self, from: Cursor, frozen: bool, expired: Option<&Expired>) -> Piece {
+    pub fn piece(&self, from: Cursor, frozen: bool, expired: Expired) -> Piece {
         let mut writer = Writer { items: Vec::new(), room: PIECE, full: false, caught_up: false };
         // Without notes nothing has changed since: the shard was frozen before anybody came.
         let noted = self.changes.as_ref().map_or(self.clock, |changes| changes.since);
@@ -103,12 +99,7 @@ impl Shard {
         };
         if lost {
             // Too much was written to be noted: the copy is worth nothing any more.
-            return Piece {
-                items: Vec::new(),
-                next: Cursor::Start,
-                as_of: self.clock,
-                caught_up: false,
-            };
+            return Piece { next: Cursor::Start, as_of: self.clock, ..Piece::default() };
         }
         let mut next = from;
         while !writer.full && !writer.caught_up && next != Cursor::End {
@@ -118,11 +109,11 @@ impl Shard {
                 Cursor::Changes(since) => self.changed(since, frozen, &mut writer),
                 _ if !frozen => break,
                 Cursor::Clients(after, seq) => self.clients(after, seq, &mut writer),
-                Cursor::Intents(after) => self.prepared(after, expired, &mut writer),
+                Cursor::Intents(after) => self.prepared(after, &mut writer),
                 Cursor::End => Cursor::End,
             };
         }
-        Piece { items: writer.items, next, as_of: self.clock, caught_up: writer.caught_up }
+        Piece { items: writer.items, next, as_of: self.clock, caught_up: writer.caught_up, expired }
     }
 
     fn row(&self, place: u64, since: Version, writer: &mut Writer) -> Cursor {
@@ -188,12 +179,7 @@ impl Shard {
         Cursor::Intents(None)
     }
 
-    fn prepared(
-        &self,
-        after: Option<TxnId>,
-        expired: Option<&Expired>,
-        writer: &mut Writer,
-    ) -> Cursor {
+    fn prepared(&self, after: Option<TxnId>, writer: &mut Writer) -> Cursor {
         let mut upto = after;
         for (id, intent) in self.intents.iter().filter(|(id, _)| Some(**id) > after) {
             if !writer.put(size(intent), || Item::Intent(*id, intent.clone())) {
@@ -201,22 +187,15 @@ impl Shard {
             }
             upto = Some(*id);
         }
-        // Who does not know that a client is gone, and remembers nothing of it, would do everything
-        // again that comes late in its name.
-        let fits = expired
-            .is_none_or(|expired| writer.put(size(expired), || Item::Roster(expired.clone())));
-        if !fits || !writer.put(0, || Item::Clocks(self.clock, self.deleted)) {
+        if !writer.put(0, || Item::Clocks(self.clock, self.deleted)) {
             return Cursor::Intents(upto);
         }
         Cursor::End
     }
 
     /// Takes a piece in. `mine` says whether a key belongs to this shard.
-    ///
-    /// # Errors
-    ///
-    /// If it cannot be true; then nothing was taken.
-    pub fn take(&mut self, piece: &Piece, mine: impl Fn(&Bytes) -> bool) -> Result<(), Unsound> {
+    /// Returns false, and takes nothing, if the piece is invalid.
+    pub(crate) fn take(&mut self, piece: &Piece, mine: impl Fn(&Bytes) -> bool) -> bool {
         let keys = piece.items.iter().filter_map(|item| match item {
             Item::Key(.., version) => Some(*version),
             _ => None,
@@ -228,7 +207,7 @@ impl Shard {
                 sized && (1..=LAST).contains(&version.0) && mine(key)
             }
             Item::Gone(key) => mine(key),
-            Item::Client(..) | Item::Roster(_) => true,
+            Item::Client(..) => true,
             Item::Intent(_, intent) => {
                 !intent.participants.is_empty()
                     && intent.writes.iter().all(|(key, _)| mine(key))
@@ -237,7 +216,7 @@ impl Shard {
             Item::Clocks(clock, deleted) => deleted <= clock && latest <= *clock && clock.0 <= LAST,
         };
         if !piece.items.iter().all(sound) {
-            return Err(Unsound);
+            return false;
         }
         for item in &piece.items {
             match item.clone() {
@@ -249,12 +228,10 @@ impl Shard {
                 Item::Client(client, floor, record) => self.sessions.adopt(client, floor, record),
                 Item::Intent(..) if planted::is("moves-without-what-is-prepared") => {}
                 Item::Intent(id, intent) => self.prepare(id, intent),
-                // That is the group's to know.
-                Item::Roster(_) => {}
                 Item::Clocks(clock, deleted) => (self.clock, self.deleted) = (clock, deleted),
             }
         }
-        Ok(())
+        true
     }
 }
 

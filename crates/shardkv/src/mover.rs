@@ -10,15 +10,12 @@
 //!        ▲         ├─▶ image ─▶ install ─▶ image ... ─▶ freeze ─▶ image ─▶ install: served here
 //!        └─────────┤   (old owner)  (own group)          (old owner)
 //!                  ├─▶ have they got what we gave? ──▶ drop   (shardmaster, own group)
-//!                  └─▶ sweep, tidy, report
+//!                  └─▶ sweep, report
 //! ```
 
 mod journey;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use paxosrsm::Coded;
@@ -51,9 +48,8 @@ pub enum Errand {
     AskGroup(Gid, Members, Question),
     /// Tell another group.
     TellGroup(Gid, Members, Command),
-    /// Ask the shardmaster what comes next for a group that has come to this configuration and this
-    /// edition of the roster.
-    News(Gid, ConfigNum, u64),
+    /// Ask the shardmaster what comes next for a group that has come to this configuration.
+    News(Gid, ConfigNum),
     /// Ask it whether each of these groups has everything that this configuration gave it.
     Have(Vec<(Gid, ConfigNum)>),
     /// Ask it for the newest configuration: somebody may have moved.
@@ -69,8 +65,8 @@ pub enum Heard {
     Answer(Answer),
     /// A group did it, or says why not.
     Response(Response),
-    /// The next configuration and a newer roster, where there is one.
-    News(Option<ShardMap>, Option<Expired>),
+    /// The next configuration, if there is one, and the client ids that have expired.
+    News(Option<ShardMap>, Expired),
     /// Whether each group has what it was given, in their order.
     Have(Vec<bool>),
     /// The newest configuration.
@@ -92,7 +88,8 @@ type Move = (ShardId, ConfigNum);
 #[derive(Clone, Debug, PartialEq)]
 enum Purpose {
     Look,
-    News,
+    /// With the expired ids that the group knows already.
+    News(Expired),
     Newest,
     Have(Vec<Move>),
     Follow,
@@ -101,8 +98,8 @@ enum Purpose {
     Install(Leg, Cursor, bool),
     Freeze(Leg),
     Report,
-    /// Whatever comes of it, it is asked for again if need be.
-    Chore(Option<Move>),
+    Drop,
+    Sweep(Move),
 }
 
 /// See the module.
@@ -113,12 +110,8 @@ pub struct Mover {
     open: BTreeMap<ErrandNo, Purpose>,
     look_at: Time,
     journeys: BTreeMap<Move, Journey>,
-    /// Chores under way.
-    busy: BTreeSet<Move>,
     /// Where groups are that were not where they had been.
     moved: BTreeMap<Gid, Members>,
-    /// Of the roster, as the group knew it lately.
-    edition: u64,
     reported: Option<ConfigNum>,
     report_at: Time,
     /// Operations on each shard when they were last counted, and when.
@@ -137,9 +130,7 @@ impl Mover {
             open: BTreeMap::new(),
             look_at: Time::ZERO,
             journeys: BTreeMap::new(),
-            busy: BTreeSet::new(),
             moved: BTreeMap::new(),
-            edition: 0,
             reported: None,
             report_at: Time::ZERO,
             counted: None,
@@ -153,8 +144,8 @@ impl Mover {
         self.look_at
     }
 
-    /// Somebody knows of a newer configuration.
-    pub fn nudge(&mut self, now: Time) {
+    /// Looks at the duties again at once.
+    fn nudge(&mut self, now: Time) {
         self.look_at = self.look_at.min(now);
     }
 
@@ -187,9 +178,8 @@ impl Mover {
             (Purpose::Look, Heard::Answer(Answer::Duties(duties))) => {
                 self.see_to(now, *duties, &mut errands);
             }
-            (Purpose::Look, _) => {}
-            (Purpose::News, Heard::News(map, expired)) => {
-                if let Some(expired) = expired {
+            (Purpose::News(known), Heard::News(map, expired)) => {
+                if expired > known {
                     self.go(Purpose::Follow, Errand::Tell(Command::Expire(expired)), &mut errands);
                 }
                 if let Some(map) = map {
@@ -200,7 +190,7 @@ impl Mover {
             (Purpose::Have(all), Heard::Have(have)) => {
                 for (it, _) in all.into_iter().zip(have).filter(|(_, has)| *has) {
                     let drop = Errand::Tell(Command::Drop { shard: it.0, at: it.1 });
-                    self.go(Purpose::Chore(None), drop, &mut errands);
+                    self.go(Purpose::Drop, drop, &mut errands);
                 }
             }
             (Purpose::Newest, Heard::Newest(map)) => {
@@ -208,8 +198,7 @@ impl Mover {
                 let all = known.chain(map.groups);
                 self.moved = all.map(|(gid, joined)| (gid, joined.members)).collect();
             }
-            (Purpose::News | Purpose::Have(_) | Purpose::Newest, _) => {}
-            (Purpose::Follow, _) => self.nudge(now),
+            (Purpose::Follow | Purpose::Sweep(_), _) => self.nudge(now),
             (Purpose::Fetch((it, _)), Heard::Answer(Answer::Image(piece))) => {
                 self.fetched(it, piece, &mut errands);
             }
@@ -229,13 +218,8 @@ impl Mover {
             }
             // People wait for that.
             (Purpose::Report, Heard::Nothing) => self.reported = None,
-            (Purpose::Report, _) => {}
-            (Purpose::Chore(it), _) => {
-                if let Some(it) = it {
-                    self.busy.remove(&it);
-                    self.nudge(now);
-                }
-            }
+            // The next look at the duties repeats what is still needed.
+            _ => {}
         }
         errands
     }
@@ -246,12 +230,14 @@ impl Mover {
         use shardmaster::Answer as Told;
         let heard = match self.open.get(&no) {
             Some(Purpose::Look | Purpose::Fetch(..)) => Answer::decode(bytes).map(Heard::Answer),
-            Some(Purpose::News | Purpose::Have(_) | Purpose::Newest) => match Told::decode(bytes) {
-                Some(Told::News(map, expired)) => Some(Heard::News(map, expired)),
-                Some(Told::Have(have)) => Some(Heard::Have(have)),
-                Some(Told::Map(map)) => Some(Heard::Newest(map)),
-                _ => None,
-            },
+            Some(Purpose::News(_) | Purpose::Have(_) | Purpose::Newest) => {
+                match Told::decode(bytes) {
+                    Some(Told::News(map, expired)) => Some(Heard::News(map, expired)),
+                    Some(Told::Have(have)) => Some(Heard::Have(have)),
+                    Some(Told::Map(map)) => Some(Heard::Newest(map)),
+                    _ => None,
+                }
+            }
             // Whatever the shardmaster says to that, it has heard it.
             Some(Purpose::Report) => Some(Heard::Response(Response::Noted)),
             Some(_) => Response::decode(bytes).map(Heard::Response),
@@ -269,7 +255,6 @@ impl Mover {
 
     /// Everything that there is to do and is not done already.
     fn see_to(&mut self, now: Time, duties: Duties, errands: &mut Errands) {
-        self.edition = duties.edition;
         let reached = match duties.arriving.is_empty() {
             true => duties.config,
             false => ConfigNum(duties.config.0.saturating_sub(1)),
@@ -284,23 +269,17 @@ impl Mover {
             self.go(Purpose::Have(moves), Errand::Have(what), errands);
         }
         for (shard, at) in duties.dropped {
-            if self.busy.insert((shard, at)) {
+            if !self.open.values().any(|purpose| *purpose == Purpose::Sweep((shard, at))) {
                 let sweep = Errand::Tell(Command::Sweep { shard, at });
-                self.go(Purpose::Chore(Some((shard, at))), sweep, errands);
+                self.go(Purpose::Sweep((shard, at)), sweep, errands);
             }
         }
-        if let Some(shard) = duties.untidy.first() {
-            let key = (*shard, ConfigNum(u64::MAX));
-            if self.busy.insert(key) {
-                self.go(Purpose::Chore(Some(key)), Errand::Tell(Command::Tidy(*shard)), errands);
-            }
-        }
-        let asked = |purpose: &Purpose| matches!(purpose, Purpose::News | Purpose::Follow);
+        let asked = |purpose: &Purpose| matches!(purpose, Purpose::News(_) | Purpose::Follow);
         if !self.open.values().any(asked) {
             // Whoever is not free to go on still hears who is gone.
             let from = if duties.free { duties.config } else { ConfigNum(u64::MAX) };
             let from = if planted::is("skips-a-configuration") { from.next() } else { from };
-            self.go(Purpose::News, Errand::News(self.gid, from, duties.edition), errands);
+            self.go(Purpose::News(duties.expired), Errand::News(self.gid, from), errands);
         }
         if self.reported < Some(reached) || now >= self.report_at {
             self.reported = Some(reached);

@@ -26,6 +26,11 @@ pub struct TxnId {
     pub seq: RequestNo,
 }
 
+impl TxnId {
+    /// The id of no request: client ids begin at 1.
+    pub const NONE: Self = Self { client: ClientId(0), seq: RequestNo(0) };
+}
+
 impl fmt::Display for TxnId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.client.0, self.seq.0)
@@ -106,6 +111,12 @@ impl Body {
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
         let conds = self.conds.iter().map(|(key, _)| key);
         conds.chain(self.ops.iter().map(|(key, _)| key))
+    }
+
+    /// The same keys, each with whether it is written.
+    pub(crate) fn accesses(&self) -> impl Iterator<Item = (&Bytes, bool)> {
+        let conds = self.conds.iter().map(|(key, _)| (key, false));
+        conds.chain(self.ops.iter().map(|(key, op)| (key, !op.only_looks())))
     }
 
     /// Whether every part of it, and the whole, is within the limits.

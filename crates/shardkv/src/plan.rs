@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use kvpaxos::{MAX_VALUE, Version};
 use lockmgr::Token;
 use serde::{Deserialize, Serialize};
@@ -74,10 +74,6 @@ struct Draft {
 
 impl Draft {
     fn pending(&self, key: &Bytes) -> Option<&Write> {
-        // Nearly all have one operation.
-        if self.plan.writes.is_empty() {
-            return None;
-        }
         self.places.get(key).map(|at| &self.plan.writes[*at].1)
     }
 
@@ -102,7 +98,7 @@ impl Draft {
         match self.pending(key) {
             None => stored.cloned(),
             Some(Write::Set(value)) => Some(value.clone()),
-            Some(Write::Append(tail)) => Some(joined(stored.map_or(&[], |value| value), tail)),
+            Some(Write::Append(tail)) => Some(grown(stored.cloned().unwrap_or_default(), tail)),
             Some(Write::Delete) => None,
         }
     }
@@ -170,21 +166,14 @@ impl Draft {
     }
 }
 
-fn joined(value: &[u8], tail: &[u8]) -> Bytes {
-    let mut joined = BytesMut::with_capacity(value.len() + tail.len());
-    joined.extend_from_slice(value);
-    joined.extend_from_slice(tail);
-    joined.freeze()
-}
-
-/// The same in place, if nobody else looks at the value: many appends must not copy it many times.
-fn grown(value: Bytes, tail: &[u8]) -> Bytes {
+/// Appends `tail`, in place unless a snapshot or a reader shares the value.
+pub(crate) fn grown(value: Bytes, tail: &[u8]) -> Bytes {
     match value.try_into_mut() {
         Ok(mut own) => {
             own.extend_from_slice(tail);
             own.freeze()
         }
-        Err(shared) => joined(&shared, tail),
+        Err(shared) => [&shared[..], tail].concat().into(),
     }
 }
 

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use paxosrsm::{ClientId, RequestNo};
 use protocol::planted;
 use serde::{Deserialize, Serialize};
-use shardmaster::ShardId;
+use shardmaster::{Expired, ShardId};
 
 use crate::{Failure, Out, TxnId};
 
@@ -69,18 +69,6 @@ impl Session {
 pub struct Sessions(BTreeMap<ClientId, Session>);
 
 impl Sessions {
-    /// How many clients.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.0.len()
-    }
-
-    /// Whether there is none.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// What is known of a request.
     #[must_use]
     pub fn record(&self, id: TxnId) -> Option<&Record> {
@@ -147,19 +135,20 @@ impl Sessions {
 
     /// Forgets clients that are gone for ever. Transactions over several shards stay until everybody
     /// has settled them: another shard may still ask how they ended.
-    pub fn tidy(&mut self, is_gone: impl Fn(ClientId) -> bool) {
-        self.0.retain(|client, session| {
-            if !is_gone(*client) {
-                return true;
-            }
+    pub fn expire(&mut self, expired: Expired) {
+        let mut emptied = Vec::new();
+        for (client, session) in self.0.range_mut(..expired.below) {
             session.records.retain(|(_, record)| match record {
                 Record::Prepared => true,
                 Record::Finished { participants, .. } => {
                     !participants.is_empty() && !planted::is("expiry-drops-finished-records")
                 }
             });
-            !session.records.is_empty()
-        });
+            emptied.extend(session.records.is_empty().then_some(*client));
+        }
+        for client in emptied {
+            self.0.remove(&client);
+        }
     }
 
     /// Clients behind `after`, in order.

@@ -8,7 +8,7 @@ use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use indexmap::IndexMap;
 use kvpaxos::Version;
 use lockmgr::Birth;
@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 use shardmaster::ShardId;
 
 use crate::{
-    Body, Out, TxnId,
-    plan::{Stored, Write},
+    Out, TxnId,
+    plan::{Stored, Write, grown},
     session::Sessions,
 };
 
@@ -121,8 +121,6 @@ pub struct Shard {
     pub(crate) intents: BTreeMap<TxnId, Intent>,
     holds: BTreeMap<Bytes, Hold>,
     pub(crate) changes: Option<Changes>,
-    /// The edition of the roster up to which clients that are gone were forgotten.
-    pub(crate) tidied: u64,
     #[serde(skip)]
     pub(crate) work: Work,
 }
@@ -153,6 +151,7 @@ impl Shard {
 
     /// Everything that moves with it, in an order that two owners share: for tests.
     #[must_use]
+    #[inline] // Compiled only into the tests that call it.
     pub fn content(&self) -> String {
         let entries: BTreeMap<_, _> = self.entries.iter().collect();
         let Self { clock, deleted, sessions, intents, holds, .. } = self;
@@ -166,12 +165,12 @@ impl Shard {
     }
 
     /// Writes a key and moves the clock. What is not there cannot be deleted.
-    pub(crate) fn write(&mut self, key: &Bytes, write: Write) -> Version {
+    pub(crate) fn write(&mut self, key: &Bytes, write: Write) {
         let now = Version(self.clock.0 + 1);
         let is_gone = write == Write::Delete;
         let before = match write {
             Write::Delete => {
-                let Some((_, before)) = self.entries.swap_remove(key) else { return self.clock };
+                let Some((_, before)) = self.entries.swap_remove(key) else { return };
                 self.deleted = now;
                 Some(before)
             }
@@ -181,13 +180,7 @@ impl Shard {
             }
             Write::Append(tail) => match self.entries.get_mut(key) {
                 Some((value, at)) => {
-                    // Grown in place unless a snapshot or a reader still looks at the old bytes.
-                    let mut grown = match std::mem::take(value).try_into_mut() {
-                        Ok(own) => own,
-                        Err(shared) => BytesMut::from(shared.as_ref()),
-                    };
-                    grown.extend_from_slice(&tail);
-                    *value = grown.freeze();
+                    *value = grown(std::mem::take(value), &tail);
                     Some(std::mem::replace(at, now))
                 }
                 None => {
@@ -203,7 +196,6 @@ impl Shard {
                 self.note_changes();
             }
         }
-        now
     }
 
     /// From now on what changes is noted, for whoever copies the shard.
@@ -228,22 +220,6 @@ impl Shard {
             Hold::Alone(id) if key.starts_with(prefix) => Some(*id),
             _ => None,
         })
-    }
-
-    /// The first that is in the way of `body` on the keys that `mine` says are here.
-    pub(crate) fn conflict(
-        &self,
-        body: &Body,
-        id: TxnId,
-        mine: impl Fn(&Bytes) -> bool,
-    ) -> Option<TxnId> {
-        if self.holds.is_empty() {
-            return None;
-        }
-        let looks = body.conds.iter().map(|(key, _)| (key, false));
-        let ops = body.ops.iter().map(|(key, op)| (key, !op.only_looks()));
-        let mut touched = looks.chain(ops).filter(|(key, _)| mine(key));
-        touched.find_map(|(key, writes)| self.in_the_way(key, writes, id))
     }
 
     /// A transaction is prepared: it keeps what it touches.

@@ -16,8 +16,9 @@ use paxosrsm::{
 use protocol::{Gid, NodeId};
 use shardmaster::{Client, Connections, Master, Members, Scheme, ShardId, core::shares};
 
+/// Runs the tour.
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
+pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let network: Arc<dyn Network> = Arc::new(Memory::new());
     let ids = (1..=3).map(NodeId);
     let addrs: BTreeMap<NodeId, Addr> =

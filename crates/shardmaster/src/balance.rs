@@ -1,6 +1,7 @@
 //! Spreading shards over groups: as evenly as can be, with as few moves as can be.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
@@ -66,11 +67,6 @@ fn emptiest(counts: &BTreeMap<Gid, usize>) -> Gid {
 
 /// Of those with the most, the one with the lowest number.
 fn fullest(counts: &BTreeMap<Gid, usize>) -> Gid {
-    let mut fullest = (Gid::NONE, 0);
-    for (gid, count) in counts {
-        if *count > fullest.1 || !fullest.0.is_some() {
-            fullest = (*gid, *count);
-        }
-    }
-    fullest.0
+    let fullest = counts.iter().max_by_key(|(gid, count)| (**count, Reverse(**gid)));
+    fullest.map_or(Gid::NONE, |(gid, _)| *gid)
 }

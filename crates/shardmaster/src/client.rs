@@ -8,8 +8,8 @@ use paxosrsm::{
 };
 
 use crate::{
-    Answer, Change, Command, ConfigNum, Expired, Gid, Members, Overview, Question, Refusal, Report,
-    Response, ShardId, ShardMap,
+    Answer, Change, Command, ConfigNum, Gid, Members, Overview, Question, Refusal, Response,
+    ShardId, ShardMap,
 };
 
 /// Connections to the replicas of a shardmaster, shared by as many clients as wanted.
@@ -20,9 +20,6 @@ const LOOK: Duration = Duration::from_millis(20);
 
 /// Why an operation failed, and whether it may have been applied.
 pub type Error = net::ClientError<Refusal>;
-
-/// What came next, as far as the shardmaster knows: a configuration, an edition of the roster.
-pub type News = (Option<ShardMap>, Option<Expired>);
 
 /// One client of a shardmaster, with one request under way at a time.
 pub struct Client {
@@ -38,18 +35,13 @@ impl Client {
         Self { errands: Errands::new(connections, seed), budget: Duration::from_secs(5) }
     }
 
-    /// Changes who serves what: the number of the new configuration. With `only`, over that
-    /// configuration or not at all.
+    /// Changes who serves what: the number of the new configuration.
     ///
     /// # Errors
     ///
     /// See [`Error`].
-    pub async fn change(
-        &mut self,
-        change: Change,
-        only: Option<ConfigNum>,
-    ) -> Result<ConfigNum, Error> {
-        let command = Command::Change { change, only }.to_bytes();
+    pub async fn change(&mut self, change: Change) -> Result<ConfigNum, Error> {
+        let command = Command::Change(change).to_bytes();
         let response =
             self.errands.submit(command, self.budget).await.map_err(net::ClientError::widen)?;
         match Response::decode(&response) {
@@ -65,7 +57,7 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn join(&mut self, gid: Gid, members: Members) -> Result<ConfigNum, Error> {
-        self.change(Change::Join(BTreeMap::from([(gid, members)])), None).await
+        self.change(Change::Join(BTreeMap::from([(gid, members)]))).await
     }
 
     /// One group goes. It is still needed until [`installed`](Self::installed) says otherwise.
@@ -74,7 +66,7 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn leave(&mut self, gid: Gid) -> Result<ConfigNum, Error> {
-        self.change(Change::Leave([gid].into()), None).await
+        self.change(Change::Leave([gid].into())).await
     }
 
     /// One shard goes to another group.
@@ -83,7 +75,7 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn move_shard(&mut self, shard: ShardId, to: Gid) -> Result<ConfigNum, Error> {
-        self.change(Change::Move(shard, to), None).await
+        self.change(Change::Move(shard, to)).await
     }
 
     /// Waits until every group has everything that `num` gives it: whoever left before may be
@@ -121,18 +113,6 @@ impl Client {
         }
     }
 
-    /// What comes next for a group that has come to this configuration and this edition of the roster.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
-    pub async fn news(&mut self, gid: Gid, has: ConfigNum, edition: u64) -> Result<News, Error> {
-        match self.ask(&Question::News { gid, has, edition }).await? {
-            Answer::News(map, expired) => Ok((map, expired)),
-            _ => Err(Error::Malformed),
-        }
-    }
-
     /// Who is there, and how far everybody is.
     ///
     /// # Errors
@@ -157,48 +137,13 @@ impl Client {
         }
     }
 
-    /// These clients live.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
-    pub async fn renew(&mut self, clients: Vec<ClientId>) -> Result<(), Error> {
-        self.note(&Command::Renew(clients)).await
-    }
-
-    /// A group says how far it is.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
-    pub async fn report(&mut self, report: Report) -> Result<(), Error> {
-        self.note(&Command::Report(report)).await
-    }
-
-    /// Forgets every configuration below `num`.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`]: refused if a group may still need one of them.
-    pub async fn forget(&mut self, num: ConfigNum) -> Result<(), Error> {
-        self.note(&Command::Forget(num)).await
-    }
-
     /// From now on work is balanced by itself, or no longer.
     ///
     /// # Errors
     ///
     /// See [`Error`].
     pub async fn automatic(&mut self, on: bool) -> Result<(), Error> {
-        self.note(&Command::Automatic(on)).await
-    }
-
-    async fn note(&mut self, command: &Command) -> Result<(), Error> {
-        match self.say(command).await? {
-            Response::Noted => Ok(()),
-            Response::Refused(refusal) => Err(refusal.into()),
-            _ => Err(Error::Malformed),
-        }
+        self.say(&Command::Automatic(on)).await.map(drop)
     }
 
     /// Commands that may be carried out twice.

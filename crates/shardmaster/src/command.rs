@@ -26,24 +26,14 @@ pub enum Change {
 /// What changes a shardmaster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Change who serves what, `only` over this configuration if one is named: of several who try
-    /// that at once, one succeeds and the others are told.
-    Change {
-        /// What.
-        change: Change,
-        /// Over which configuration; `None`: over whichever there is.
-        only: Option<ConfigNum>,
-    },
+    /// Makes the next configuration.
+    Change(Change),
     /// Work is balanced by itself from now on, or no longer.
     Automatic(bool),
     /// A group says how far it is.
     Report(Report),
-    /// Configurations below this one are not needed any more.
-    Forget(ConfigNum),
     /// A client wants a name.
     Register,
-    /// These clients live.
-    Renew(Vec<ClientId>),
     /// [`TICK`](crate::TICK) has passed.
     Tick,
 }
@@ -90,18 +80,12 @@ pub enum Refusal {
     /// The store has begun already.
     #[error("the number of shards is decided before the first group joins, and stays")]
     Begun,
-    /// Somebody else was faster.
-    #[error("it was to be done over another configuration; there is {0} now")]
-    Overtaken(ConfigNum),
     /// A group's number or members cannot be.
     #[error("{0} cannot be: a group has a number from 1 on, and 1 to 9 replicas with addresses")]
     Unsound(Gid),
     /// Nobody is named, or too many are.
     #[error("name 1 to 64 groups at once, and no more than 1024 in all")]
     TooMany,
-    /// A group has not got that far.
-    #[error("{0} still needs it")]
-    Needed(Gid),
     /// The table of configurations is full, and a group needs the oldest.
     #[error("there are too many configurations that {0} has not seen yet: is it running?")]
     Full(Gid),
@@ -155,8 +139,6 @@ pub enum Question {
         gid: Gid,
         /// The configuration that it has come to.
         has: ConfigNum,
-        /// The edition of the roster that it knows.
-        edition: u64,
     },
     /// Has each of these groups everything that this configuration gave it?
     Have(Vec<(Gid, ConfigNum)>),
@@ -171,8 +153,8 @@ pub enum Answer {
     Map(ShardMap),
     /// That configuration was forgotten; this is the oldest there is.
     Gone(ConfigNum),
-    /// The next configuration and a newer edition of the roster, where there is one.
-    News(Option<ShardMap>, Option<Expired>),
+    /// The next configuration, if there is one, and the client ids that have expired.
+    News(Option<ShardMap>, Expired),
     /// Whether each has, in their order.
     Have(Vec<bool>),
     /// Who is there, and how far.
@@ -194,7 +176,7 @@ pub struct Overview {
     pub plan: Result<Vec<(ShardId, Gid)>, Calm>,
     /// Whether work is balanced by itself.
     pub automatic: bool,
-    /// Clients that are alive.
+    /// How many client ids are valid.
     pub clients: u64,
 }
 
@@ -217,33 +199,6 @@ impl Overview {
     pub fn needed(&self) -> BTreeSet<Gid> {
         self.map.needed(&self.reached)
     }
-
-    /// What lies below this configuration nobody needs any more.
-    #[must_use]
-    pub fn passed(&self) -> ConfigNum {
-        let needed = self.map.needed(&self.reached);
-        let come = |gid: &Gid| {
-            let reached = self.reached.get(gid).copied().unwrap_or_default();
-            reached.max(self.map.since(*gid).unwrap_or_default())
-        };
-        let come = self.map.groups.keys().chain(&needed).map(come).min();
-        come.unwrap_or(self.map.num).min(self.map.num)
-    }
 }
 
 coded!(Command, Response, Question, Answer);
-
-impl Command {
-    /// Whether it may be carried out twice and nobody is the worse for it.
-    #[must_use]
-    pub fn is_harmless(&self) -> bool {
-        match self {
-            Self::Register
-            | Self::Renew(_)
-            | Self::Report(_)
-            | Self::Forget(_)
-            | Self::Automatic(_) => true,
-            Self::Change { .. } | Self::Tick => false,
-        }
-    }
-}

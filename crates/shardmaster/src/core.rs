@@ -2,7 +2,7 @@
 
 #![deny(clippy::disallowed_methods)]
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use paxosrsm::machine::{Image, StateMachine, read, write};
@@ -15,9 +15,10 @@ use crate::{
     ShardId, ShardMap, balance, load::Load, roster::Roster,
 };
 
-/// Configurations kept at most. When there are so many the oldest is forgotten as soon as no group
-/// needs it, and until then there is no new one.
+/// The most configurations that are kept for a lagging group. Then only a leave makes a new one.
 pub const MAX_MAPS: usize = 4096;
+/// How many of the newest configurations are kept although no group needs them.
+pub const KEPT_MAPS: usize = 100;
 
 /// Bytes of one configuration, at most: groups carry it in their logs.
 const MAX_MAP: u64 = 512 << 10;
@@ -63,7 +64,7 @@ impl Master {
     /// The oldest configuration that is kept.
     #[must_use]
     pub fn oldest(&self) -> ConfigNum {
-        self.newest().num.min(self.maps[0].num)
+        self.maps[0].num
     }
 
     /// The configuration of this number, if it was made and not forgotten.
@@ -73,13 +74,15 @@ impl Master {
         self.maps.get(usize::try_from(at).ok()?)
     }
 
-    fn change(&mut self, change: Change, only: Option<ConfigNum>) -> Result<ConfigNum, Refusal> {
+    fn change(&mut self, change: Change) -> Result<ConfigNum, Refusal> {
         let newest = self.newest();
-        if only.is_some_and(|only| only != newest.num) {
-            return Err(Refusal::Overtaken(newest.num));
+        // A full table must not keep the lagging group itself from leaving.
+        if self.maps.len() >= MAX_MAPS
+            && !matches!(change, Change::Leave(_))
+            && let Some((_, gid)) = self.slowest_group()
+        {
+            return Err(Refusal::Full(gid));
         }
-        // Whoever sends the one away that needs all of the table needs room for that.
-        let leaves = matches!(change, Change::Leave(_));
         let mut owners: Vec<Gid> = newest.places.iter().map(|place| place.gid).collect();
         let mut groups = newest.groups.clone();
         match change {
@@ -122,32 +125,18 @@ impl Master {
                     return Err(Refusal::Begun);
                 }
                 let num = newest.num.next();
-                self.make_room()?;
                 self.maps.push_back(ShardMap { num, ..ShardMap::first(scheme, shards) });
                 return Ok(num);
             }
             Change::Rebalance => {
                 let moves = self.load.plan(newest, self.ticks).map_err(Refusal::Calm)?;
                 moves.iter().for_each(|(shard, to)| owners[usize::from(shard.0)] = *to);
-                self.make_room()?;
                 let before = self.newest().clone();
                 self.load.done(&before, &moves, self.ticks);
             }
         }
-        match self.make_room() {
-            Err(refusal) if !leaves => Err(refusal),
-            _ => self.establish(&owners, groups),
-        }
-    }
-
-    /// The next configuration is there.
-    fn establish(
-        &mut self,
-        owners: &[Gid],
-        groups: BTreeMap<Gid, Joined>,
-    ) -> Result<ConfigNum, Refusal> {
         let newest = self.newest();
-        let next = newest.next(owners, groups, &newest.needed(&self.reached));
+        let next = newest.next(&owners, groups, &newest.needed(&self.reached));
         // Whoever comes anew has nothing, whatever somebody of its number once had.
         let reached = |(gid, num): (&Gid, &ConfigNum)| {
             let known = next.since(*gid).is_some_and(|since| since < next.num);
@@ -163,34 +152,23 @@ impl Master {
         Ok(num)
     }
 
-    /// Forgets the oldest configuration if there are too many.
-    fn make_room(&mut self) -> Result<(), Refusal> {
-        if self.maps.len() < MAX_MAPS {
-            return Ok(());
-        }
-        let oldest = self.maps[0].num;
-        self.forget(oldest.next()).map_err(|refusal| match refusal {
-            Refusal::Needed(gid) => Refusal::Full(gid),
-            other => other,
-        })
+    /// The group that is furthest behind and its configuration. Groups that have left count while
+    /// they are needed.
+    fn slowest_group(&self) -> Option<(ConfigNum, Gid)> {
+        let newest = self.newest();
+        let progress = |gid: &Gid| {
+            (self.reached.get(gid).copied().max(newest.since(*gid)).unwrap_or_default(), *gid)
+        };
+        newest.groups.keys().chain(&newest.needed(&self.reached)).map(progress).min()
     }
 
-    /// Everybody who is there, or is needed although it left, must have what lies below.
-    fn forget(&mut self, below: ConfigNum) -> Result<(), Refusal> {
-        let newest = self.newest();
-        let below = below.min(newest.num);
-        let needed = newest.needed(&self.reached);
-        let lags = |gid: &&Gid| {
-            let came_later = newest.since(**gid).is_some_and(|since| since >= below);
-            !came_later && self.reached.get(gid).is_none_or(|reached| *reached < below)
-        };
-        if let Some(gid) = newest.groups.keys().chain(&needed).find(lags) {
-            return Err(Refusal::Needed(*gid));
-        }
-        while self.maps[0].num < below {
+    /// Drops the configurations that no group needs, except the newest [`KEPT_MAPS`].
+    fn drop_old_maps(&mut self) {
+        while self.maps.len() > KEPT_MAPS
+            && self.slowest_group().is_none_or(|(needed, _)| self.oldest() < needed)
+        {
             self.maps.pop_front();
         }
-        Ok(())
     }
 
     fn report(&mut self, report: &Report) {
@@ -207,11 +185,11 @@ impl Master {
 
     fn tick(&mut self) {
         self.ticks += 1;
-        self.roster.tick(self.ticks);
+        self.roster.tick();
         self.load.tick(self.maps.back().expect("there is always one"), self.ticks);
         if self.automatic {
             // If there is nothing to do, nothing is done.
-            let _ = self.change(Change::Rebalance, None);
+            let _ = self.change(Change::Rebalance);
         }
     }
 
@@ -241,7 +219,7 @@ impl Master {
             work: self.load.by_group(&map),
             plan: self.load.plan(&map, self.ticks),
             automatic: self.automatic,
-            clients: self.roster.len() as u64,
+            clients: self.roster.valid(),
             map,
         }
     }
@@ -287,32 +265,18 @@ impl StateMachine for Master {
     type Usher = ();
 
     fn apply(&mut self, command: Command) -> Response {
-        let done = match command {
-            Command::Change { change, only } => {
-                return self.change(change, only).map_or_else(Response::Refused, Response::Changed);
+        let mut response = Response::Noted;
+        match command {
+            Command::Change(change) => {
+                response = self.change(change).map_or_else(Response::Refused, Response::Changed);
             }
-            Command::Register => return Response::Registered(self.roster.register(self.ticks)),
-            Command::Forget(below) => self.forget(below),
-            Command::Automatic(on) => {
-                self.automatic = on;
-                Ok(())
-            }
-            Command::Report(report) => {
-                self.report(&report);
-                Ok(())
-            }
-            Command::Renew(clients) => {
-                for client in clients {
-                    self.roster.renew(client, self.ticks);
-                }
-                Ok(())
-            }
-            Command::Tick => {
-                self.tick();
-                Ok(())
-            }
-        };
-        done.map_or_else(Response::Refused, |()| Response::Noted)
+            Command::Register => response = Response::Registered(self.roster.register()),
+            Command::Automatic(on) => self.automatic = on,
+            Command::Report(report) => self.report(&report),
+            Command::Tick => self.tick(),
+        }
+        self.drop_old_maps();
+        response
     }
 
     fn query(&self, question: Question) -> Answer {
@@ -323,10 +287,8 @@ impl StateMachine for Master {
                 self.map(num)
                     .map_or_else(|| Answer::Gone(self.oldest()), |map| Answer::Map(map.clone()))
             }
-            Question::News { gid, has, edition } => {
-                let expired = self.roster.expired();
-                let news = (expired.edition > edition).then(|| expired.clone());
-                Answer::News(self.behind(gid, has).cloned(), news)
+            Question::News { gid, has } => {
+                Answer::News(self.behind(gid, has).cloned(), self.roster.expired())
             }
             Question::Have(all) => {
                 Answer::Have(all.into_iter().map(|(gid, num)| self.has(gid, num)).collect())
@@ -352,12 +314,6 @@ impl StateMachine for Master {
         let whole = master.maps.front().is_some_and(|map| !map.places.is_empty());
         (whole && dense).then_some(master)
     }
-}
-
-/// The groups of a configuration.
-#[must_use]
-pub fn gids(map: &ShardMap) -> BTreeSet<Gid> {
-    map.groups.keys().copied().collect()
 }
 
 /// How many shards each group has.

@@ -5,8 +5,8 @@
 //! There is one row of configurations, numbered without a gap, and everybody who asks for one of
 //! them by its number is told the same, for ever or until all groups have passed it. Shards are
 //! spread as evenly as can be, with as few moves as can be, by a function that gives the same on
-//! every replica. A change that is asked twice happens once. A client's name is given once, and who
-//! is struck off is struck off for everybody.
+//! every replica. A change that is asked twice happens once. A client id is issued once, and
+//! expires for all groups after 30 minutes.
 //!
 //! # What it assumes
 //!
@@ -72,9 +72,6 @@ pub mod service;
 pub mod server;
 
 pub mod client;
-
-#[cfg(test)]
-mod tests;
 
 pub use balance::balance;
 pub use client::{Client, Connections, Error};

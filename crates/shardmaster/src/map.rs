@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -68,6 +69,17 @@ impl ShardMap {
     #[must_use]
     pub fn shard_of(&self, key: &[u8]) -> ShardId {
         self.scheme.shard(key, u16::try_from(self.places.len()).unwrap_or(u16::MAX))
+    }
+
+    /// The shards that these keys belong to, in order and each once.
+    pub fn shards_of_keys<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> Vec<ShardId> {
+        let mut shards = Vec::new();
+        for shard in keys.into_iter().map(|key| self.shard_of(key)) {
+            if let Err(at) = shards.binary_search(&shard) {
+                shards.insert(at, shard);
+            }
+        }
+        shards
     }
 
     /// Where a shard is; `None` if there is no such shard.

@@ -1,132 +1,67 @@
-//! Clients: named once, never again, and forgotten by everybody at the same point of every log.
+//! Client ids and their expiry.
 //!
-//! A group remembers the answers of a client until the client says that it needs them no more. Who
-//! dies says nothing. So clients show themselves here now and then, whoever does not for long is
-//! struck off, and every group hears of it through its own log. From there on it refuses whatever
-//! comes in that name, for ever, and so it may forget.
+//! A group remembers a client's responses until the client acknowledges them, which a crashed client
+//! never does. So every id expires a fixed time after it was issued, and a running client takes a new
+//! one after half of that time. Ids are issued in order, so one number tells which have expired. A
+//! group that has this number in its log refuses all lower ids and can forget their responses.
+//!
+//! Time is counted in ticks of the shardmaster's log: no id expires while the shardmaster is down.
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 
 use paxosrsm::ClientId;
 use serde::{Deserialize, Serialize};
 
-/// Clients that are alive, at most. One more takes the place of the one that was silent longest.
-pub const MAX_CLIENTS: usize = 131_072;
-/// A client is struck off after so many ticks of silence: ten minutes.
-pub const SILENCE: u64 = 60;
+/// The most ids that remain valid after a tick. Beyond it, the oldest expire early.
+pub const MAX_CLIENTS: u64 = 131_072;
+/// For how many whole ticks an id is valid: 30 minutes.
+pub const LIFETIME_TICKS: u32 = 180;
 
-/// Who was struck off, in few words.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+/// The client ids that have expired. A greater value includes every smaller one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Expired {
-    /// Grows whenever it says more. The larger one knows everything that the smaller one does.
-    pub edition: u64,
-    /// Every client below this one is gone for ever,
+    /// All ids below this one have expired.
     pub below: ClientId,
-    /// except these, which are in order.
-    pub except: Vec<ClientId>,
 }
 
 impl Expired {
-    /// Whether this client is gone for ever.
+    /// Whether this id has expired.
     #[must_use]
-    pub fn has(&self, client: ClientId) -> bool {
-        client < self.below && self.except.binary_search(&client).is_err()
+    pub fn has(self, client: ClientId) -> bool {
+        client < self.below
     }
 }
 
-/// All names that were given, and who has shown up when.
+/// Issues client ids and lets them expire.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Roster {
-    given: u64,
-    /// The tick at which each was last seen.
-    seen: BTreeMap<ClientId, u64>,
-    expired: Expired,
-    /// Somebody had to make room. Everybody hears of all of them at once, with the next tick.
-    made_room: bool,
+    issued: u64,
+    /// The value of `issued` at each of the last [`LIFETIME_TICKS`] ticks.
+    history: VecDeque<u64>,
+    /// How many ids have expired.
+    expired: u64,
 }
 
 impl Roster {
-    pub(crate) fn expired(&self) -> &Expired {
-        &self.expired
+    pub(crate) fn expired(&self) -> Expired {
+        // Zero until the first id expires, so that a new group has nothing to log.
+        Expired { below: ClientId(if self.expired == 0 { 0 } else { self.expired + 1 }) }
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.seen.len()
+    /// How many ids are valid.
+    pub(crate) fn valid(&self) -> u64 {
+        self.issued - self.expired
     }
 
-    /// A name that nobody ever had.
-    pub(crate) fn register(&mut self, tick: u64) -> ClientId {
-        if self.seen.len() >= MAX_CLIENTS {
-            let silent = self.seen.iter().min_by_key(|(client, seen)| (**seen, **client));
-            if let Some(client) = silent.map(|(client, _)| *client) {
-                self.seen.remove(&client);
-                self.made_room = true;
-            }
-        }
-        self.given += 1;
-        let client = ClientId(self.given);
-        self.seen.insert(client, tick);
-        client
+    pub(crate) fn register(&mut self) -> ClientId {
+        self.issued += 1;
+        ClientId(self.issued)
     }
 
-    /// A client shows that it lives. Whether it is still known.
-    pub(crate) fn renew(&mut self, client: ClientId, tick: u64) -> bool {
-        let known = self.seen.get_mut(&client);
-        known.map(|seen| *seen = tick).is_some()
-    }
-
-    /// Strikes off whoever was silent for too long.
-    pub(crate) fn tick(&mut self, tick: u64) {
-        let before = self.seen.len();
-        self.seen.retain(|_, seen| *seen + SILENCE > tick);
-        if self.seen.len() < before || std::mem::take(&mut self.made_room) {
-            self.publish();
-        }
-    }
-
-    /// Everybody who ever had a name is gone, except the living.
-    fn publish(&mut self) {
-        let except = self.seen.keys().copied().collect();
-        let below = ClientId(self.given + 1);
-        let edition = self.expired.edition + 1;
-        self.expired = Expired { edition, below, except };
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use paxosrsm::ClientId;
-
-    use super::{Roster, SILENCE};
-
-    #[test]
-    fn who_is_silent_is_gone_for_ever_and_who_shows_up_is_not() {
-        let mut roster = Roster::default();
-        let (quiet, lively) = (roster.register(0), roster.register(0));
-        assert!(roster.renew(lively, 10) && !roster.renew(ClientId(9), 10));
-        roster.tick(SILENCE - 1);
-        assert!(!roster.expired().has(quiet), "its time is not up");
-        roster.tick(SILENCE);
-        assert!(roster.expired().has(quiet) && !roster.expired().has(lively));
-        assert!(!roster.renew(quiet, SILENCE), "nobody comes back");
-        let newcomer = roster.register(SILENCE);
-        assert!(newcomer > lively && !roster.expired().has(newcomer));
-    }
-
-    #[test]
-    fn what_is_said_stays_said() {
-        let mut roster = Roster::default();
-        let many = 9000;
-        let all: Vec<ClientId> = (0..many).map(|at| roster.register(at % 3)).collect();
-        let (mut gone, mut mark) = (Vec::new(), ClientId(0));
-        for tick in SILENCE..SILENCE + 3 {
-            roster.tick(tick);
-            let expired = roster.expired();
-            assert!(expired.below >= mark);
-            mark = expired.below;
-            assert!(gone.iter().all(|client| expired.has(*client)), "nobody comes back");
-            gone = all.iter().copied().filter(|client| expired.has(*client)).collect();
-        }
-        assert_eq!(gone.len(), all.len());
+    pub(crate) fn tick(&mut self) {
+        let is_full = self.history.len() >= LIFETIME_TICKS as usize;
+        let too_old = if is_full { self.history.pop_front().unwrap_or(0) } else { 0 };
+        self.history.push_back(self.issued);
+        self.expired = self.expired.max(too_old).max(self.issued.saturating_sub(MAX_CLIENTS));
     }
 }

@@ -6,7 +6,7 @@ use protocol::NodeId;
 
 use crate::{Command, Master, Question};
 
-/// Longest command, in bytes: many groups that join at once, or many clients that live.
+/// Longest command, in bytes: many groups that join at once.
 pub const MAX_COMMAND: usize = 256 << 10;
 
 impl Public for Master {
@@ -21,7 +21,9 @@ impl Public for Master {
             Some(sessions::Command::Do { command, .. }) => command,
             // What may happen twice: a name that is not used costs nothing, the rest says how
             // things are.
-            Some(sessions::Command::Bare(command)) if command.is_harmless() => command,
+            Some(sessions::Command::Bare(command)) if !matches!(command, Command::Change(_)) => {
+                command
+            }
             _ => return Err(Refused::Malformed),
         };
         // Time comes from the replicas themselves.

@@ -59,7 +59,7 @@ impl Reached {
             Change::Leave(gids) if wait => gids.clone(),
             _ => BTreeSet::new(),
         };
-        let num = match self.master.change(change, None).await {
+        let num = match self.master.change(change).await {
             Err(shardmaster::Error::Refused(Refusal::Absent(gid))) if !leaving.is_empty() => {
                 self.left(&leaving, gid).await?
             }
@@ -229,20 +229,6 @@ pub async fn run(flags: &cli::Cluster, format: Format) -> Result<(), Failure> {
             configuration(&map, format)
         }
         ClusterWhat::Rebalance(flags) => rebalance(flags, format).await,
-        ClusterWhat::Gc(gc) => {
-            let mut master = Reached::new(&gc.site).master;
-            let below = match gc.below {
-                Some(below) => ConfigNum(below),
-                None => master.overview().await?.passed(),
-            };
-            master.forget(below).await?;
-            let oldest = master.overview().await?.oldest;
-            match format {
-                Format::Json => print::json(&json!({"oldest": oldest.0})),
-                Format::Plain => print::line(oldest.0.to_string()),
-                Format::Table => print::line(format!("ok, {oldest} is the oldest that is kept")),
-            }
-        }
         ClusterWhat::Found(found) => {
             let scheme = match found.scheme {
                 cli::Scheme::Tagged => shardmaster::Scheme::Tagged,

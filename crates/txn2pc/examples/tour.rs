@@ -42,7 +42,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
         groups.insert(Gid(u32::from(gid)), members);
     }
     let mut people = shardmaster::Client::new(connections.master().clone(), 1);
-    people.change(Change::Join(groups), None).await?;
+    people.change(Change::Join(groups)).await?;
 
     let bank = Client::new(connections, 1);
     let people = ["ada", "bob", "eve", "joe"];

@@ -5,7 +5,7 @@
 use std::{
     collections::BTreeSet,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -42,7 +42,7 @@ pub enum Error {
     #[error("it may or may not have happened: no answer came in time; ask how {0} ended")]
     Unknown(Receipt),
     /// It is over, and how is forgotten: its client was taken for dead meanwhile.
-    #[error("{0} is over, and forgotten: its client was silent for too long")]
+    #[error("{0} is over, and forgotten: its client id has expired")]
     Forgotten(Receipt),
     /// It certainly did not happen, and why.
     #[error("it did not happen: {0}")]
@@ -86,8 +86,6 @@ struct Shared {
     rng: Mutex<Rng>,
     /// How many transactions are being brought to their end.
     busy: watch::Sender<usize>,
-    /// The latest birth that was given.
-    latest: Mutex<u64>,
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -109,11 +107,8 @@ impl Client {
     /// The same client as `store`, under the same name.
     #[must_use]
     pub fn over(store: shardkv::Client, seed: u64) -> Self {
-        let shared = Shared {
-            rng: Mutex::new(Rng::new(seed ^ 0x7C0)),
-            busy: watch::Sender::new(0),
-            latest: Mutex::default(),
-        };
+        let shared =
+            Shared { rng: Mutex::new(Rng::new(seed ^ 0x7C0)), busy: watch::Sender::new(0) };
         let budget = store.budget;
         Self { store, shared: Arc::new(shared), budget, ack_at: AckAt::default() }
     }
@@ -124,16 +119,6 @@ impl Client {
         &self.store
     }
 
-    /// How old a transaction is that begins now: microseconds by this machine's clock, which only says
-    /// who goes first.
-    #[must_use]
-    pub fn birth(&self) -> Birth {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let mut latest = lock(&self.shared.latest);
-        *latest = (*latest + 1).max(u64::try_from(now.as_micros()).unwrap_or(u64::MAX));
-        Birth(*latest)
-    }
-
     /// Does all of `body` at one moment, wherever its keys are; or nothing of it. What each operation
     /// was told.
     ///
@@ -141,7 +126,7 @@ impl Client {
     ///
     /// See [`Error`]: each variant says whether it may have happened.
     pub async fn txn(&self, body: Body) -> Result<Vec<Out>, Error> {
-        self.txn_of(self.birth(), body).await
+        self.txn_of(self.store.birth(), body).await
     }
 
     /// The same for one that was born earlier.
@@ -307,7 +292,7 @@ impl Client {
             if keys.len() > MAX_OPERATIONS {
                 return Err(Error::TooLarge);
             }
-            let (birth, deadline) = (self.birth(), Instant::now() + self.budget);
+            let (birth, deadline) = (self.store.birth(), Instant::now() + self.budget);
             let (mut pause, wide) = (BACKOFF.0, !self.takes(keys.iter()).await?);
             let mut looked = self.look(Snapshot::new(keys.clone(), &self.map().await?)).await;
             while wide && looked == Look::Restless {

@@ -270,7 +270,8 @@ impl Driven for Coordinator {
             return self.prepare(&self.participants.clone(), sort);
         }
         let (id, floor, body) = (self.id, self.id.seq, self.body.clone());
-        let parcel = Parcel::Tell(self.participants.clone(), Command::Exec { id, floor, body });
+        let exec = Command::Exec { id, floor, body, birth: self.birth };
+        let parcel = Parcel::Tell(self.participants.clone(), exec);
         vec![self.open.go(Purpose::Exec, Duration::ZERO, parcel)]
     }
 

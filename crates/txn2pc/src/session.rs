@@ -76,7 +76,7 @@ impl Client {
     /// as any other transaction.
     #[must_use]
     pub fn begin(&self) -> OpenTxn {
-        self.begin_as(self.birth(), None, false)
+        self.begin_as(self.store.birth(), None, false)
     }
 
     fn begin_as(&self, birth: Birth, deadline: Option<Instant>, careful: bool) -> OpenTxn {
@@ -95,7 +95,7 @@ impl Client {
     where
         Working: Future<Output = Result<T, Error>>,
     {
-        let (birth, deadline) = (self.birth(), Instant::now() + self.budget);
+        let (birth, deadline) = (self.store.birth(), Instant::now() + self.budget);
         let (mut tries, mut pause) = (0, BACKOFF.0);
         loop {
             let txn = self.begin_as(birth, Some(deadline), tries >= OPTIMISM);

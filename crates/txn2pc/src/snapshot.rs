@@ -145,6 +145,7 @@ impl Driven for Snapshot {
                 return self.read_again(sort);
             }
             Heard::Said(Said::Answer(Answer::TooMuch)) => return self.end(Look::TooMuch),
+            Heard::Said(Said::Answer(Answer::Blocked(_))) => return self.end(Look::Restless),
             Heard::Spread => {
                 self.apart = true;
                 return self.read_again(sort);

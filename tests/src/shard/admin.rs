@@ -79,7 +79,7 @@ impl Admin {
         }
         let order = match self.orders.pop_front() {
             Some(order) => order,
-            None => Order::Tell(Command::Change { change: self.choose(now)?, only: None }),
+            None => Order::Tell(Command::Change(self.choose(now)?)),
         };
         self.under_way = Some(order.clone());
         Some(order)
@@ -121,7 +121,7 @@ impl Admin {
     pub(crate) fn heard(&mut self, clerk: Clerk, answer: Option<Bytes>) {
         self.clerk = Some(clerk);
         let Some(order) = self.under_way.take() else { return };
-        if let Order::Tell(Command::Change { change, .. }) = &order {
+        if let Order::Tell(Command::Change(change)) = &order {
             self.learn(change, answer.as_ref().and_then(Response::decode));
         }
         self.told.push((order, answer));

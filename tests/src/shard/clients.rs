@@ -7,8 +7,8 @@ use histcheck::{Action, Answer, Outcome};
 use paxosrsm::{ClientId, clerk::Heard};
 use protocol::{Rng, Time};
 use shardkv::{
-    Body, Clerk, Cond, Failure, Op, Out, Version,
-    clerk::{Done, Job, Step},
+    Body, Clerk, Cond, Failure, Op, Out, Response, Version,
+    clerk::{Job, Said, Step},
     session::Told,
 };
 use shardmaster::ShardMap;
@@ -102,10 +102,9 @@ impl Clients {
         self.clients.len() - 1
     }
 
-    /// Clients that show that they live.
-    pub(crate) fn lively(&self) -> Vec<ClientId> {
-        let lively = self.clients.iter().filter(|client| !client.sleepy);
-        lively.filter_map(|client| client.clerk.client()).collect()
+    /// The clients that take a new id in time.
+    pub(crate) fn lively(&self) -> Vec<usize> {
+        (0..self.clients.len()).filter(|at| !self.clients[*at].sleepy).collect()
     }
 
     /// The day begins.
@@ -127,7 +126,7 @@ impl Clients {
             Action::Get { key } if !self.workload.history.begun.is_multiple_of(8) => {
                 clerk.read(vec![key.into()])
             }
-            action => clerk.exec(body(action)),
+            action => clerk.exec(body(action), shardkv::Birth(around.io.now.0 / 1000)),
         };
         self.lanes[lane].open = Some(Open { job, letter: 0, parked: false });
         self.go(lane, step, around);
@@ -252,7 +251,7 @@ fn body(action: Action) -> Body {
     }
 }
 
-fn decode(action: &Action, done: Done) -> Ending {
+fn decode(action: &Action, done: Said) -> Ending {
     let read = |seen: shardkv::Seen| {
         let version = seen.value.is_some().then_some(seen.version.0);
         (Outcome::Ok(Answer::Value(seen.value.map(Vec::from))), version)
@@ -260,16 +259,16 @@ fn decode(action: &Action, done: Done) -> Ending {
     let is_cas = matches!(action, Action::Cas { .. });
     let written = Outcome::Ok(if is_cas { Answer::Swapped(true) } else { Answer::Done });
     match done {
-        Done::Read(mut found) => read(found.remove(0)),
-        Done::Told(Told::Done(mut outs)) => match outs.remove(0) {
+        Said::Answer(shardkv::Answer::Read(mut found)) => read(found.remove(0)),
+        Said::Response(Response::Told(Told::Done(mut outs))) => match outs.remove(0) {
             Out::Seen(seen) => read(seen),
             Out::Written(Version(version)) => (written, Some(version)),
             _ => (written, None),
         },
-        Done::Told(Told::Failed(Failure::Condition(..))) if is_cas => {
+        Said::Response(Response::Told(Told::Failed(Failure::Condition(..)))) if is_cas => {
             (Outcome::Ok(Answer::Swapped(false)), None)
         }
-        Done::Told(Told::Failed(_)) => (Outcome::Fail, None),
+        Said::Response(Response::Told(Told::Failed(_))) => (Outcome::Fail, None),
         other => panic!("{action:?} is answered with {other:?}"),
     }
 }

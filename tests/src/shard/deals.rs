@@ -7,7 +7,7 @@ use paxosrsm::{ClientId, clerk::Heard as Letters};
 use protocol::{NodeId, Time};
 use shardkv::{
     Birth, Body, Clerk, ShardId, TxnId,
-    clerk::{Done, Job, Step, Why},
+    clerk::{Job, Step, Why},
 };
 use shardmaster::ShardMap;
 use txn2pc::{
@@ -129,11 +129,6 @@ impl Deals {
     /// What ended since this was asked last.
     pub(crate) fn ended(&mut self) -> Vec<(u64, u64, Ended)> {
         std::mem::take(&mut self.ended)
-    }
-
-    /// The names of all clients.
-    pub(crate) fn names(&self) -> impl Iterator<Item = ClientId> {
-        self.agents.values().filter_map(|agent| agent.clerk.client())
     }
 
     /// What an agent needs before it can begin anything; whether it has that.
@@ -267,7 +262,7 @@ impl Deals {
         let Some(it) = self.agents.get_mut(&agent) else { return };
         let Some(run) = it.runs.get_mut(&(deal, no)) else { return };
         let heard = match step {
-            Step::Done(Done::Said(said)) => Heard::Said(said),
+            Step::Done(said) => Heard::Said(said),
             Step::Refused(Why::Spread) => Heard::Spread,
             Step::Refused(Why::TooLarge) => Heard::TooLarge,
             Step::Send(attempt) if around.io.now < run.until => {

@@ -49,13 +49,15 @@ impl Sharded {
         // Who never rests cannot be seen to be at rest.
         if io.now >= self.next_tick && io.now < self.storm_until {
             self.next_tick = io.now.plus(self.shape.tick);
-            let mut lively = self.clients.lively();
-            lively.extend(self.deals.names());
             let tick = (Way::Plain, bare(shardmaster::Command::Tick));
             self.ask_master(io, (Purpose::Nobody, None), tick, Duration::ZERO);
-            if !lively.is_empty() && self.shape.sleepy > 0 {
-                let renew = (Way::Plain, bare(shardmaster::Command::Renew(lively)));
-                self.ask_master(io, (Purpose::Nobody, None), renew, Duration::ZERO);
+            // On average after half of an id's lifetime.
+            let renewal = u64::from(shardmaster::roster::LIFETIME_TICKS / 2);
+            if self.shape.sleepy > 0 && io.rng.below(renewal) == 0 {
+                for client in self.clients.lively() {
+                    let register = (Way::Plain, bare(shardmaster::Command::Register));
+                    self.ask_master(io, (Purpose::Name(client), None), register, Duration::ZERO);
+                }
             }
         }
         let nodes: Vec<NodeId> = self.movers.keys().copied().collect();
@@ -109,8 +111,8 @@ impl Sharded {
                 Errand::TellGroup(_, members, command) => {
                     (members.into_keys().collect(), Way::Plain, command.to_bytes())
                 }
-                Errand::News(gid, has, edition) => {
-                    (master.clone(), Way::Ask, Question::News { gid, has, edition }.to_bytes())
+                Errand::News(gid, has) => {
+                    (master.clone(), Way::Ask, Question::News { gid, has }.to_bytes())
                 }
                 Errand::Have(all) => (master.clone(), Way::Ask, Question::Have(all).to_bytes()),
                 Errand::Newest => (master.clone(), Way::Ask, Question::Map(None).to_bytes()),

@@ -93,7 +93,7 @@ impl Scene<Sharded> {
 
     /// Orders something of the first administrator, and does not wait.
     pub fn order(&mut self, change: Change) {
-        self.order_of(0, Order::Tell(Command::Change { change, only: None }));
+        self.order_of(0, Order::Tell(Command::Change(change)));
     }
 
     /// Orders something of an administrator, and does not wait.
@@ -130,7 +130,7 @@ impl Scene<Sharded> {
 
     /// Changes who serves what. What is so already is left so.
     pub fn change(&mut self, change: Change) -> ConfigNum {
-        match self.tell(Command::Change { change, only: None }) {
+        match self.tell(Command::Change(change)) {
             Response::Changed(num) => num,
             Response::Refused(shardmaster::Refusal::There(..)) => self.map().num,
             other => panic!("a change is answered with {other:?}"),

@@ -29,7 +29,7 @@ pub struct Shape {
     pub steady: bool,
     /// How often time passes for the shardmaster.
     pub tick: Duration,
-    /// How many clients of a thousand forget to show that they live.
+    /// How many clients of a thousand use their id until it has expired.
     pub sleepy: u64,
     /// Clients with transactions, one at a time each.
     pub traders: usize,
@@ -88,7 +88,7 @@ impl Shape {
         shape.load.hasty = [0, 0, 100, 500][rng.below(4) as usize];
         shape.changes = Some(Duration::from_millis(20 << rng.below(6)));
         if rng.chance(300) {
-            shape.tick = Duration::from_millis(4 << rng.below(3));
+            shape.tick = Duration::from_millis(4);
             shape.sleepy = 500;
         }
         shape

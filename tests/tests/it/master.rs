@@ -3,23 +3,25 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use paxosrsm::Coded;
-use protocol::{Gid, NodeId, codec};
-use shardmaster::{
-    Answer, Change, Command, ConfigNum, Question, Refusal, Response, ShardId, core::gids,
-};
+use protocol::{Gid, NodeId};
+use shardmaster::{Answer, Change, Command, ConfigNum, Question};
 use sim::Fault;
 
 use crate::{
-    scene::{append, get, put, scenario},
+    scene::{put, scenario},
     shard::{
         Shape,
         admin::{Order, joining},
-        scene::{KEYS, Town, keys},
+        scene::{Town, keys},
     },
 };
 
+fn gids(map: &shardmaster::ShardMap) -> BTreeSet<Gid> {
+    map.groups.keys().copied().collect()
+}
+
 fn change(change: Change) -> Order {
-    Order::Tell(Command::Change { change, only: None })
+    Order::Tell(Command::Change(change))
 }
 
 /// The numbers of all groups that are there.
@@ -239,79 +241,6 @@ fn a_move_goes_on_whichever_replica_dies() {
 }
 
 #[test]
-fn of_several_who_change_the_same_configuration_one_succeeds() {
-    scenario(10, |seed| {
-        let mut town = Town::town(3, 3, seed, 100 * (seed % 2));
-        town.join(&[1, 2, 3]);
-        let admins: Vec<usize> = (0..2 + seed % 3).map(|_| town.world.subject.hire()).collect();
-        for round in 0..20 {
-            let (newest, shard) = (town.map(), ShardId(round % 10));
-            let next = newest.owner(shard).0 % 3 + 1;
-            for admin in &admins {
-                let change = Change::Move(shard, Gid(next));
-                let only = Some(newest.num);
-                town.order_of(*admin, Order::Tell(Command::Change { change, only }));
-            }
-            town.ordered();
-            let (mut won, next) = (0, newest.num.next());
-            for admin in &admins {
-                match town.said(*admin).and_then(Response::decode) {
-                    Some(Response::Changed(num)) if num == next => won += 1,
-                    Some(Response::Refused(Refusal::Overtaken(num))) if num == next => {}
-                    other => panic!("told {other:?}"),
-                }
-            }
-            assert!(won == 1, "round {round}: {won} succeeded");
-        }
-        town.end();
-    });
-}
-
-/// Somebody is cut off while he changes something. The next one sees to the end of it, or does it himself;
-/// and who returns with what he knew changes nothing.
-#[test]
-fn who_returns_with_an_old_configuration_is_refused() {
-    scenario(10, |seed| {
-        let mut town = Town::town(3, 3, seed, 0);
-        town.join(&[1, 2, 3]);
-        let clients = town.guests(if seed % 2 == 1 { 5 } else { 0 });
-        for round in 0..5 {
-            let (first, old) = (town.world.subject.hire(), town.map());
-            let shard = ShardId(round);
-            let to = Gid(old.owner(shard).0 % 3 + 1);
-            let order = |only| {
-                let change = Change::Move(shard, to);
-                Order::Tell(Command::Change { change, only: Some(only) })
-            };
-            for client in &clients {
-                town.begin(*client, append(KEYS[*client], format!("[{round}]")));
-            }
-            town.order_of(first, order(old.num));
-            town.pass(Duration::from_micros(6000 + 100 * (seed * 11 % 100)));
-            // He hears nothing any more; the shardmaster may have heard him, or not.
-            town.world.subject.dismiss(first);
-            let second = town.world.subject.hire();
-            let found = town.map();
-            if found.num == old.num {
-                town.order_of(second, order(old.num));
-            }
-            town.ordered();
-            town.installed();
-            let owner = town.map().owner(shard);
-            assert!(owner == to, "round {round}: {shard} is with {owner}");
-            let back = town.world.subject.hire();
-            town.order_of(back, order(old.num));
-            town.ordered();
-            let said = town.said(back).and_then(Response::decode);
-            let refused = matches!(said, Some(Response::Refused(Refusal::Overtaken(_))));
-            assert!(refused, "round {round}: who returned was told {said:?}");
-            town.finish(&clients, Duration::from_secs(10));
-        }
-        town.end();
-    });
-}
-
-#[test]
 fn a_change_waits_for_a_group_and_goes_on_when_it_is_back() {
     scenario(10, |seed| {
         let mut town = Town::town(2, 3, seed, 0);
@@ -328,48 +257,6 @@ fn a_change_waits_for_a_group_and_goes_on_when_it_is_back() {
         let took = town.installed();
         assert!(took < Duration::from_secs(2), "{took:?} after the return");
         town.exact(&clients, &keys(10), str::to_owned);
-        town.end();
-    });
-}
-
-#[test]
-fn what_everybody_has_passed_can_be_forgotten() {
-    scenario(10, |seed| {
-        let mut town = Town::town(2, 3, seed, 0);
-        town.join(&[1, 2]);
-        town.installed();
-        town.stop(2);
-        for round in 0..20 {
-            town.shift(round % 10, 1 + u32::from(round / 10));
-        }
-        let newest = town.map().num;
-        let refused = town.tell(Command::Forget(newest));
-        // The first group cannot go on without the second either, so either may be named.
-        let needed = |gid| Response::Refused(Refusal::Needed(Gid(gid)));
-        let lags = refused == needed(1) || refused == needed(2);
-        assert!(lags, "{refused:?}");
-        town.start(2);
-        town.installed();
-        let size = |town: &Town| {
-            let view = town.world.view();
-            let (_, core) = view.cores().find(|(_, core)| core.machine().master().is_some())?;
-            core.machine().master().map(codec::size)
-        };
-        let before = size(&town).unwrap_or(0);
-        assert_eq!(town.tell(Command::Forget(newest)), Response::Noted);
-        if let Some(leader) = town.leader(0) {
-            town.crash(leader.0);
-        }
-        assert_eq!(at(&mut town, newest.0 - 1), Answer::Gone(newest));
-        let there = at(&mut town, newest.0);
-        assert!(matches!(there, Answer::Map(_)), "{there:?}");
-        let less = before.saturating_sub(size(&town).unwrap_or(before));
-        assert!(less > 1000, "only {less} bytes less");
-        let client = town.guests(1);
-        for key in KEYS {
-            town.together(vec![(client[0], append(key, "x"))]);
-            town.together(vec![(client[0], get(key))]);
-        }
         town.end();
     });
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use paxosrsm::ClientId;
 use protocol::Gid;
 use shardmaster::{Change, Command, Report, ShardId, ShardMap};
 
@@ -40,8 +39,6 @@ fn go_round(town: &mut Town) {
             let work: Vec<(ShardId, u32)> = shards.into_iter().zip(work).collect();
             reports.push(Command::Report(Report { gid, reached: before.num, work }));
         }
-        // Time passes quickly here, and its clients are alive.
-        town.tell(Command::Renew((1..=99).map(ClientId).collect()));
         for _ in 0..3 {
             for report in &reports {
                 town.tell(report.clone());
@@ -53,7 +50,7 @@ fn go_round(town: &mut Town) {
         if (plan.len(), give.len()) != (3, 3) {
             continue;
         }
-        town.tell(Command::Change { change: Change::Rebalance, only: Some(before.num) });
+        town.tell(Command::Change(Change::Rebalance));
         let after = town.map();
         if (1..=3).all(|gid| moved(Gid(gid), &before, &after) == (1, 1)) {
             return;

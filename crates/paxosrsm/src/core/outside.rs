@@ -8,7 +8,7 @@ use super::Replica;
 use crate::{
     agreement::{Agreement, Refused},
     machine::StateMachine,
-    message::Output,
+    message::{Done, Output},
     usher::{Turn, Usher},
 };
 
@@ -48,6 +48,7 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
                     self.wish(now, caller, paxos::Request::Ask(question), fx)
                 }
                 Turn::Show(caller, question) => self.show(caller, &question, fx),
+                Turn::Answer(caller, answer) => fx.answer_free(caller, Done::here(answer)),
                 Turn::SendAway(caller) => fx.answer_free(caller, Refused::Busy),
             }
         }

@@ -10,16 +10,15 @@ use lockmgr::{
     Acquire, Birth, Command as Lock, Discipline, Mode, Name, News, Owner, Patience, Refusal, Reply,
     RequestNo as Number, Terms, Ticket, Want, Why,
 };
-use paxosrsm::{ClientId, Coded, RequestNo, Turn};
+use paxosrsm::{ClientId, RequestNo, Turn};
 use protocol::{Caller, Time};
 use shardmaster::ShardId;
 
 use super::{
-    Admission, GRACE, LEASE, LOST, MAX_OUTSIDE, MAX_PAUSE, MAX_SAME, MAX_SHOWN, Outside, PATIENCE,
+    Admission, GRACE, LEASE, LOST, MAX_OUTSIDE, MAX_PAUSE, MAX_SHOWN, Outside, PATIENCE,
     PUSH_AFTER, Prepared, Purpose, Stuck,
-    readers::{Reader, Waited},
 };
-use crate::{Body, Group, Question, TxnId};
+use crate::{Body, Group, TxnId};
 
 pub(super) fn owner(id: TxnId) -> Owner {
     Owner { client: id.client.0, number: id.seq.0 }
@@ -32,10 +31,7 @@ fn name(key: &Bytes) -> Name {
 
 /// How a request wants its keys, each once.
 pub(super) fn wants(body: &Body) -> Vec<Want> {
-    let looks = body.conds.iter().map(|(key, _)| (key, Mode::S));
-    let ops = body.ops.iter();
-    let ops = ops.map(|(key, op)| (key, if op.only_looks() { Mode::S } else { Mode::X }));
-    together(looks.chain(ops))
+    together(body.accesses().map(|(key, writes)| (key, if writes { Mode::X } else { Mode::S })))
 }
 
 pub(super) fn together<'a>(all: impl Iterator<Item = (&'a Bytes, Mode)>) -> Vec<Want> {
@@ -47,35 +43,6 @@ pub(super) fn together<'a>(all: impl Iterator<Item = (&'a Bytes, Mode)>) -> Vec<
         }
     }
     wants.into_iter().map(|(name, mode)| Want { name, mode }).collect()
-}
-
-/// How old requests are taken to be that do not say it: as old as the usual transaction of late, so
-/// that one clock that is wrong makes no difference to anybody else.
-#[derive(Debug, Default)]
-pub(super) struct Ages {
-    latest: VecDeque<Birth>,
-    usual: u64,
-    since: u64,
-}
-
-impl Ages {
-    /// So many transactions are looked at.
-    const LATEST: usize = 9;
-
-    fn of(&mut self, birth: Option<Birth>) -> Birth {
-        let Some(birth) = birth else {
-            self.since += 1;
-            return Birth(self.usual.saturating_add(self.since));
-        };
-        self.latest.push_back(birth);
-        if self.latest.len() > Self::LATEST {
-            self.latest.pop_front();
-        }
-        let mut sorted: Vec<Birth> = self.latest.iter().copied().collect();
-        sorted.sort_unstable();
-        (self.usual, self.since) = (sorted[sorted.len() / 2].0, 0);
-        birth
-    }
 }
 
 impl Admission {
@@ -99,12 +66,8 @@ impl Admission {
                     if let Some(it) = self.leave_outside(ticket) {
                         let Outside { id, caller, bytes, purpose, .. } = it;
                         self.turns.push_back(match purpose {
-                            Purpose::Take => (Turn::Ask(caller, bytes), None),
-                            Purpose::Look(until) => {
-                                let waited = Waited { until, keeps: Some(id) };
-                                (Turn::Show(caller, bytes), Some(waited))
-                            }
-                            _ => (Turn::Propose(caller, bytes), None),
+                            Purpose::Take => Turn::Ask(caller, bytes),
+                            _ => Turn::Propose(caller, bytes),
                         });
                         self.goes_in(id, purpose, &mut more);
                     }
@@ -112,13 +75,10 @@ impl Admission {
                 News::Refused(ticket, why) => {
                     if let Some(it) = self.leave_outside(ticket) {
                         self.send_away(it.caller);
-                        if let Purpose::Look(_) = it.purpose {
-                            self.send_others_away(&it.bytes);
-                        }
                         // Whoever has taken something keeps it for as long as he is heard of, unless
                         // that is what others wait for in a circle.
                         let gives_way = matches!(why, Refusal::Deadlock(_));
-                        let only_passes = matches!(it.purpose, Purpose::Look(_) | Purpose::Pass);
+                        let only_passes = matches!(it.purpose, Purpose::Pass);
                         if gives_way || only_passes {
                             self.table.apply(self.now, Lock::Leave(owner(it.id)), &mut more);
                         }
@@ -152,17 +112,12 @@ impl Admission {
                 self.table.apply(self.now, Lock::Pin(owner(id)), news);
                 self.keeps(id, participants, birth);
             }
-            Purpose::Take | Purpose::Look(_) => {}
+            Purpose::Take => {}
         }
     }
 
     pub(super) fn send_away(&mut self, caller: Caller) {
-        self.turns.push_back((Turn::SendAway(caller), None));
-    }
-
-    /// Those who have asked the same as somebody who is sent away.
-    pub(super) fn send_others_away(&mut self, question: &Bytes) {
-        self.also.remove(question).into_iter().flatten().for_each(|caller| self.send_away(caller));
+        self.turns.push_back(Turn::SendAway(caller));
     }
 
     pub(super) fn keeps(&mut self, id: TxnId, participants: Vec<ShardId>, birth: Birth) {
@@ -193,7 +148,7 @@ impl Admission {
     /// Lets a request in if everything that it touches is free for it; otherwise it waits.
     pub(super) fn enter(
         &mut self,
-        (id, birth): (TxnId, Option<Birth>),
+        (id, birth): (TxnId, Birth),
         wants: Vec<Want>,
         (caller, bytes, purpose): (Caller, Bytes, Purpose),
     ) -> Option<(Caller, Bytes)> {
@@ -219,7 +174,6 @@ impl Admission {
         if matches!(purpose, Purpose::Pass) && self.table.held_by(owner(id)).next().is_some() {
             self.passing.insert(id);
         }
-        let birth = self.ages.of(birth);
         let (mut ticket, mut reply) = self.acquire(id, birth, wants.clone());
         if let Reply::Refused(Refusal::Wounded { .. } | Refusal::Shrinking(_)) = reply {
             // It had taken something, and an older one took that away. It begins anew.
@@ -230,9 +184,6 @@ impl Admission {
             Reply::Waiting if self.outside_bytes + bytes.len() > MAX_OUTSIDE => {
                 self.tell(Some(Lock::Leave(owner(id))));
                 self.send_away(caller);
-                if let Purpose::Look(_) = purpose {
-                    self.send_others_away(&bytes);
-                }
                 None
             }
             Reply::Waiting => {
@@ -287,22 +238,17 @@ impl Admission {
         !self.is_leaving(id) && group.intents(id).next().is_some()
     }
 
-    /// Who waits outside for whom; a question has no name and counts as client 0.
-    pub(super) fn who_waits(&self) -> BTreeMap<TxnId, Vec<TxnId>> {
+    /// Pairs of a lock holder and a request that waits for it. A read appears as [`TxnId::NONE`].
+    pub(super) fn who_waits(&self) -> Vec<(TxnId, TxnId)> {
         let state = self.table.state();
-        let mut waits: BTreeMap<TxnId, Vec<TxnId>> = BTreeMap::new();
+        let mut waits = Vec::new();
         for (ticket, it) in self.outside.iter().take(MAX_SHOWN) {
             for edge in state.edges_of(*ticket).iter().filter(|edge| edge.holds) {
                 let (client, seq) = (ClientId(edge.blocker.client), RequestNo(edge.blocker.number));
-                waits.entry(TxnId { client, seq }).or_default().push(it.id);
+                waits.push((TxnId { client, seq }, it.id));
             }
         }
-        let nobody = TxnId { client: ClientId(0), seq: RequestNo(0) };
-        for id in self.prepared.keys() {
-            let readers = self.readers.on(*id).take(MAX_SHOWN);
-            let readers = readers.map(|reader| reader.waited.keeps.unwrap_or(nobody));
-            waits.entry(*id).or_default().extend(readers);
-        }
+        waits.extend(self.readers.iter().take(MAX_SHOWN).map(|it| (it.blocker, TxnId::NONE)));
         waits
     }
 
@@ -318,53 +264,7 @@ impl Admission {
         if self.prepared.contains_key(&id) && group.intents(id).next().is_none() {
             self.release(id);
         }
-        self.show(id);
-    }
-
-    /// Questions that waited for it can be answered.
-    pub(super) fn show(&mut self, id: TxnId) {
-        for reader in self.readers.take(id) {
-            let turn = Turn::Show(reader.caller, reader.question);
-            self.turns.push_back((turn, Some(reader.waited)));
-        }
-    }
-
-    /// A question waits for a prepared transaction: first for its turn, then for what was decided to be
-    /// carried out.
-    pub(super) fn wait_to_look(
-        &mut self,
-        (caller, question): (Caller, Bytes),
-        on: TxnId,
-        waited: Option<Waited>,
-    ) {
-        if let (None, Some(others)) = (waited, self.also.get_mut(&question)) {
-            others.push(caller);
-            if others.len() > MAX_SAME {
-                let first = others.remove(0);
-                self.send_away(first);
-            }
-            return;
-        }
-        let until = waited.map_or(self.now.plus(PATIENCE), |waited| waited.until);
-        let keys = match Question::decode(&question) {
-            _ if waited.is_some() => Vec::new(),
-            Some(Question::Read(keys)) => keys,
-            Some(Question::Same(seen)) => seen.into_iter().map(|(key, ..)| key).collect(),
-            _ => Vec::new(),
-        };
-        if keys.is_empty() {
-            let waited = waited.unwrap_or(Waited { until, keeps: None });
-            return self.readers.push(on, Reader { caller, question, waited });
-        }
-        self.also.insert(question.clone(), Vec::new());
-        // Clients are named from 1 on.
-        let name = TxnId { client: ClientId(0), seq: RequestNo(u64::from(self.numbers) + 1) };
-        let wants = together(keys.iter().map(|key| (key, Mode::S)));
-        let entered = self.enter((name, None), wants, (caller, question, Purpose::Look(until)));
-        if let Some((caller, question)) = entered {
-            let waited = Waited { until, keeps: Some(name) };
-            self.readers.push(on, Reader { caller, question, waited });
-        }
+        self.wake_readers(group, id);
     }
 
     pub(super) fn look(&mut self, group: &Group, (at, id): (Time, TxnId)) {
@@ -372,10 +272,10 @@ impl Admission {
         let age = self.now.since(it.since);
         if group.intents(id).next().is_none() && age >= LOST {
             self.release(id);
-            return self.show(id);
+            return self.wake_readers(group, id);
         }
         let waits = self.table.state().next_behind(owner(id));
-        let is_read = self.readers.on(id).next().is_some();
+        let is_read = self.readers.iter().any(|reader| reader.blocker == id);
         let fence = age >= GRACE || waits.is_some_and(|party| party.birth < it.birth);
         if fence || waits.is_some() || is_read {
             let participants = it.participants.clone();

@@ -1,81 +1,80 @@
-//! Questions that a prepared transaction does not let be answered.
-
-use std::collections::{BTreeMap, BTreeSet};
+//! Reads that wait for a prepared transaction.
+//!
+//! A read takes no lock. It is evaluated again as soon as the transaction's decision is applied,
+//! before the next command can lock the key. This is linearizable: the leader has confirmed the read
+//! before its first evaluation, and every later state is committed too.
+//!
+//! A read of several keys may never find all of them unlocked. It is then answered with
+//! [`Answer::Blocked`], and the client repeats it as a transaction, which queues with the writers.
 
 use bytes::Bytes;
+use paxosrsm::{Coded, StateMachine, Turn};
 use protocol::{Caller, Time};
 
-use crate::TxnId;
+use super::Admission;
+use crate::{Answer, Group, Question, TxnId};
 
-/// For how long a question may still wait, and what it keeps.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Waited {
-    /// Until when, however often it is in vain.
-    pub(super) until: Time,
-    /// Under which name it keeps its keys from being written, if it does.
-    pub(super) keeps: Option<TxnId>,
-}
+/// For how many decisions a read of several keys waits.
+const MAX_DECISIONS: u32 = 4;
+/// The bytes of answers that one decision produces. Further reads are asked again.
+const MAX_ANSWER_BYTES: usize = 4 << 20;
 
-/// One of them.
+/// A waiting read.
 #[derive(Debug)]
 pub(super) struct Reader {
     pub(super) caller: Caller,
     pub(super) question: Bytes,
-    pub(super) waited: Waited,
+    pub(super) blocker: TxnId,
+    pub(super) deadline: Time,
+    /// For how many decisions it has waited.
+    pub(super) decisions: u32,
 }
 
-/// All of them, by whom they wait for and then in the order in which they came.
-#[derive(Debug, Default)]
-pub(super) struct Readers {
-    all: BTreeMap<(TxnId, Time, u64), Reader>,
-    ends: BTreeSet<(Time, u64, TxnId)>,
-    numbers: u64,
-}
-
-impl Readers {
-    pub(super) fn len(&self) -> usize {
-        self.all.len()
+impl Admission {
+    /// Evaluates the reads that wait for `id` again.
+    pub(super) fn wake_readers(&mut self, group: &Group, id: TxnId) {
+        if self.readers.iter().all(|reader| reader.blocker != id) {
+            return;
+        }
+        let mut answered = 0;
+        for reader in std::mem::take(&mut self.readers) {
+            if reader.blocker != id {
+                self.readers.push_back(reader);
+            } else if answered < MAX_ANSWER_BYTES
+                && let Some(question) = Question::decode(&reader.question)
+            {
+                let decisions = reader.decisions + 1;
+                let can_wait = decisions < MAX_DECISIONS || !question.can_starve();
+                match group.query(question) {
+                    Answer::Blocked(blocker) if can_wait => {
+                        self.adopt(group, blocker);
+                        self.readers.push_back(Reader { blocker, decisions, ..reader });
+                    }
+                    answer => answered += self.answer(reader, &answer),
+                }
+            } else {
+                self.outside_bytes -= reader.question.len();
+                self.turns.push_back(Turn::Ask(reader.caller, reader.question));
+            }
+        }
     }
 
-    /// When the next one has waited for long enough.
-    pub(super) fn deadline(&self) -> Option<Time> {
-        self.ends.first().map(|(until, ..)| *until)
+    /// Answers the reads whose deadline has passed.
+    pub(super) fn expire_readers(&mut self) {
+        while self.readers.front().is_some_and(|reader| reader.deadline <= self.now)
+            && let Some(reader) = self.readers.pop_front()
+        {
+            let blocked = Answer::Blocked(reader.blocker);
+            self.answer(reader, &blocked);
+        }
     }
 
-    pub(super) fn push(&mut self, on: TxnId, reader: Reader) {
-        let until = reader.waited.until;
-        self.numbers += 1;
-        self.ends.insert((until, self.numbers, on));
-        self.all.insert((on, until, self.numbers), reader);
-    }
-
-    /// One who has waited for long enough.
-    pub(super) fn due(&mut self, now: Time) -> Option<Reader> {
-        let (until, number, on) = *self.ends.first().filter(|(until, ..)| *until <= now)?;
-        self.ends.pop_first();
-        self.all.remove(&(on, until, number))
-    }
-
-    fn of(id: TxnId) -> std::ops::RangeInclusive<(TxnId, Time, u64)> {
-        (id, Time::ZERO, 0)..=(id, Time(u64::MAX), u64::MAX)
-    }
-
-    /// Those who wait for this transaction.
-    pub(super) fn on(&self, id: TxnId) -> impl Iterator<Item = &Reader> {
-        self.all.range(Self::of(id)).map(|(_, reader)| reader)
-    }
-
-    /// The same, and they wait no longer.
-    pub(super) fn take(&mut self, id: TxnId) -> Vec<Reader> {
-        let keys: Vec<_> = self.all.range(Self::of(id)).map(|(key, _)| *key).collect();
-        let take = |key: (TxnId, Time, u64)| {
-            self.ends.remove(&(key.1, key.2, key.0));
-            self.all.remove(&key)
-        };
-        keys.into_iter().filter_map(take).collect()
-    }
-
-    pub(super) fn into_callers(self) -> impl Iterator<Item = Caller> {
-        self.all.into_values().map(|reader| reader.caller)
+    /// Returns the size of the answer.
+    fn answer(&mut self, reader: Reader, answer: &Answer) -> usize {
+        let bytes = answer.to_bytes();
+        let size = bytes.len();
+        self.outside_bytes -= reader.question.len();
+        self.turns.push_back(Turn::Answer(reader.caller, bytes));
+        size
     }
 }

@@ -28,18 +28,15 @@ const TOLD: usize = 32;
 
 impl Group {
     /// `id` has taken the keys for itself: what it has prepared is not in its way.
-    pub(super) fn read(&self, keys: &[Bytes], id: Option<TxnId>) -> Answer {
+    pub(super) fn read(&self, keys: &[Bytes], id: TxnId) -> Answer {
         if keys.len() > MAX_OPERATIONS {
             return Answer::TooMuch;
         }
-        let shards = self.shards_of(keys.iter());
+        let shards = self.map.shards_of_keys(keys.iter());
         if let Some(away) = self.away(&shards) {
             return Answer::Elsewhere(away);
         }
         let (mut found, mut room) = (Vec::with_capacity(keys.len()), MAX_ANSWER);
-        // Nobody's: a transaction that only looks is never in its own way.
-        let nobody = TxnId { client: Default::default(), seq: Default::default() };
-        let id = id.unwrap_or(nobody);
         for key in keys {
             let shard = &self.held[&self.map.shard_of(key)].shard;
             shard.work.count();
@@ -93,14 +90,13 @@ impl Group {
     /// Whether these keys are as somebody saw them, and nobody is about to write one. If not, how they
     /// are now.
     pub(super) fn same(&self, seen: &[(Bytes, bool, Version)]) -> Answer {
-        if let Some(away) = self.away(&self.shards_of(seen.iter().map(|(key, ..)| key))) {
+        if let Some(away) = self.away(&self.map.shards_of_keys(seen.iter().map(|(key, ..)| key))) {
             return Answer::Elsewhere(away);
         }
         let mut same = true;
         for (key, was_there, version) in seen {
             let shard = &self.held[&self.map.shard_of(key)].shard;
-            let nobody = TxnId { client: Default::default(), seq: Default::default() };
-            if let Some(other) = shard.in_the_way(key, false, nobody) {
+            if let Some(other) = shard.in_the_way(key, false, TxnId::NONE) {
                 return Answer::Blocked(other);
             }
             let (value, now) = shard.get(key);
@@ -110,7 +106,7 @@ impl Group {
             return Answer::Same;
         }
         let keys: Vec<Bytes> = seen.iter().map(|(key, ..)| key.clone()).collect();
-        self.read(&keys, None)
+        self.read(&keys, TxnId::NONE)
     }
 
     pub(super) fn inspect(&self, id: TxnId, shard: ShardId) -> Answer {
@@ -168,7 +164,7 @@ impl Group {
         let gone = |client: &ClientId| self.expired.has(*client);
         let all = self.all_served().flat_map(|(number, shard)| {
             let clients =
-                shard.sessions.behind(ClientId(0)).filter(move |(client, _)| gone(client));
+                shard.sessions.behind(ClientId(0)).take_while(move |(client, _)| gone(client));
             clients.flat_map(move |(client, session)| {
                 session.records.iter().filter_map(move |(seq, record)| match record {
                     Record::Finished { told, participants } if !participants.is_empty() => {
@@ -204,23 +200,16 @@ impl Group {
     }
 
     /// A piece of a shard for its new owner: also while it is still served here.
-    pub(super) fn image(
-        &self,
-        (shard, at): (ShardId, ConfigNum),
-        from: Cursor,
-        edition: u64,
-    ) -> Answer {
+    pub(super) fn image(&self, (shard, at): (ShardId, ConfigNum), from: Cursor) -> Answer {
         if at > self.map.num {
             return Answer::Early;
         }
-        // Who knows as much of clients need not be told.
-        let expired = (self.expired.edition > edition).then_some(&self.expired);
         if let Some(left) = self.left.get(&(shard, at)).filter(|left| !left.dropped) {
-            return Answer::Image(left.shard.piece(from, true, expired));
+            return Answer::Image(left.shard.piece(from, true, self.expired));
         }
         match self.held.get(&shard) {
             Some(held) if matches!(held.phase, Phase::Handing { at: by, .. } if by == at) => {
-                Answer::Image(held.shard.piece(from, false, expired))
+                Answer::Image(held.shard.piece(from, false, self.expired))
             }
             _ => Answer::Gone,
         }
@@ -238,39 +227,19 @@ impl Group {
         });
         let left = |dropped| self.left.iter().filter(move |(_, left)| left.dropped == dropped);
         let given = left(false).filter(|(_, left)| left.to.is_some());
-        let edition = self.expired.edition;
-        let served = || self.held.iter().filter(|(_, held)| held.phase.serves());
-        let untidy = served().filter(|(_, held)| held.shard.tidied < edition);
-        // First those that have waited longest: new clients go all the time.
-        let mut untidy: Vec<(u64, ShardId)> =
-            untidy.map(|(shard, held)| (held.shard.tidied, *shard)).collect();
-        untidy.sort_unstable();
         Duties {
             config: self.map.num,
-            edition,
+            expired: self.expired,
             free: self.is_settled(),
             arriving: arriving.collect(),
             given: given.map(|((shard, at), left)| (*shard, *at, left.to)).collect(),
             dropped: left(true).map(|(key, _)| *key).take(TOLD).collect(),
-            untidy: untidy.into_iter().map(|(_, shard)| shard).take(TOLD).collect(),
-            work: served().map(|(shard, held)| (*shard, held.shard.work.total())).collect(),
+            work: self.all_served().map(|(number, shard)| (number, shard.work.total())).collect(),
         }
     }
 
     pub(super) fn overview(&self) -> Overview {
-        let mut overview = Overview { config: self.map.num, ..Overview::default() };
-        for (shard, held) in &self.held {
-            overview.prepared += held.shard.intents.len() as u64;
-            match held.phase {
-                Phase::Arriving { .. } => overview.arriving.push(*shard),
-                Phase::Handing { .. } => overview.handing.push(*shard),
-                Phase::Serving => {}
-            }
-            if held.phase.serves() {
-                overview.serving.push((*shard, held.shard.len() as u64));
-            }
-        }
-        overview.frozen = self.left.keys().map(|(shard, _)| *shard).collect();
-        overview
+        let serving = self.all_served().map(|(number, shard)| (number, shard.len() as u64));
+        Overview { config: self.map.num, serving: serving.collect() }
     }
 }

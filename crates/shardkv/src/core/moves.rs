@@ -8,7 +8,7 @@ use shardmaster::{ConfigNum, Expired, Gid, Place, ShardId, ShardMap};
 use super::{Group, Held, Left, Phase};
 use crate::{
     command::Response,
-    image::{Cursor, Item, Piece},
+    image::{Cursor, Piece},
     shard::Shard,
 };
 
@@ -143,20 +143,18 @@ impl Group {
             }
             held.shard = Shard::default();
         }
-        if held.shard.take(piece, |key| map.shard_of(key) == shard).is_err() {
+        if !held.shard.take(piece, |key| map.shard_of(key) == shard) {
             return Response::Refused;
-        }
-        for item in &piece.items {
-            if let Item::Roster(expired) = item
-                && expired.edition > self.expired.edition
-            {
-                self.expired = expired.clone();
-            }
         }
         held.phase = Phase::Arriving { from: old, at, cursor: piece.next, as_of: piece.as_of };
         let early = planted::is("serves-before-all-is-there")
             && matches!(piece.next, Cursor::Changes(_) | Cursor::Clients(..));
-        if piece.next == Cursor::End || early {
+        // The old owner has forgotten the responses to expired clients. Without refusing the same
+        // clients, this group would apply a late retry a second time.
+        self.expire(piece.expired);
+        if (piece.next == Cursor::End || early)
+            && let Some(held) = self.held.get_mut(&shard)
+        {
             held.phase = Phase::Serving;
         }
         Response::Noted
@@ -186,21 +184,14 @@ impl Group {
         Response::Noted
     }
 
-    /// These clients are gone for ever. What is remembered of them goes shard by shard.
+    /// Refuses these clients from now on, and forgets them in every served shard. A shard that arrives
+    /// later forgets them at the next expiry.
     pub(super) fn expire(&mut self, expired: Expired) -> Response {
-        if expired.edition > self.expired.edition {
+        if expired > self.expired {
             self.expired = expired;
-        }
-        Response::Noted
-    }
-
-    pub(super) fn tidy(&mut self, shard: ShardId) -> Response {
-        let expired = &self.expired;
-        if let Some(held) = self.held.get_mut(&shard)
-            && held.phase.serves()
-        {
-            held.shard.sessions.tidy(|client| expired.has(client));
-            held.shard.tidied = expired.edition;
+            for held in self.held.values_mut().filter(|held| held.phase.serves()) {
+                held.shard.sessions.expire(expired);
+            }
         }
         Response::Noted
     }

@@ -26,7 +26,7 @@ const MAX_INTENT: u64 = MAX_PART as u64 + (4 << 10);
 impl Group {
     /// Does all of it, or nothing, and remembers which.
     pub(super) fn exec(&mut self, id: TxnId, floor: RequestNo, body: &Body) -> Response {
-        let shards = self.touched(body);
+        let shards = self.map.shards_of_keys(body.keys());
         if shards.len() > MAX_PARTICIPANTS {
             return Response::Refused;
         }
@@ -42,11 +42,7 @@ impl Group {
         if shards.iter().any(|shard| self.held[shard].shard.sessions.is_full(id, floor)) {
             return Response::TooMany;
         }
-        let in_the_way = |shard: &ShardId| {
-            let mine = |key: &Bytes| self.map.shard_of(key) == *shard;
-            self.held[shard].shard.conflict(body, id, mine)
-        };
-        if let Some(other) = shards.iter().find_map(in_the_way) {
+        if let Some(other) = self.conflict(id, body, &shards) {
             return Response::Blocked(other);
         }
         let planned = plan(body, |key| self.stored(key));
@@ -63,6 +59,14 @@ impl Group {
             }
         }
         Response::Told(told)
+    }
+
+    /// A prepared transaction that has locked a key of `body`, whose shards are `shards`.
+    fn conflict(&self, id: TxnId, body: &Body, shards: &[ShardId]) -> Option<TxnId> {
+        if shards.iter().all(|shard| self.held[shard].shard.intents.is_empty()) {
+            return None;
+        }
+        body.accesses().find_map(|(key, writes)| self.serving(key)?.in_the_way(key, writes, id))
     }
 
     /// What one shard remembers of an answer: what its own operations were told.
@@ -133,7 +137,7 @@ impl Group {
         body: &Body,
         (participants, birth): (&[ShardId], Birth),
     ) -> Response {
-        let mine = self.touched(body);
+        let mine = self.map.shards_of_keys(body.keys());
         // A shard that is not there could never be asked for its vote.
         let real = participants.iter().all(|shard| self.map.place(*shard).is_some());
         if !real || !mine.iter().all(|shard| participants.binary_search(shard).is_ok()) {
@@ -176,24 +180,20 @@ impl Group {
                 Ok(intents) => it.say_yes(id, intents[at].clone()),
                 Err(failure) => it.say_no(id, failure.clone(), participants),
             };
-            votes.push((shard, vote));
+            votes.insert(votes.partition_point(|(other, _)| *other < shard), (shard, vote));
         }
-        votes.sort_by_key(|(shard, _)| *shard);
         Response::Votes(votes)
     }
 
     /// The part of a transaction that is in these shards, and what it would do.
     fn part(&self, id: TxnId, body: &Body, shards: &[ShardId]) -> Result<(Body, Plan), Failure> {
         let inside = |key: &Bytes| shards.binary_search(&self.map.shard_of(key)).is_ok();
-        for shard in shards {
-            let mine = |key: &Bytes| self.map.shard_of(key) == *shard;
-            if let Some(other) = self.held[shard].shard.conflict(body, id, mine) {
-                return Err(Failure::Conflict(other));
-            }
-        }
         let conds = body.conds.iter().filter(|(key, _)| inside(key)).cloned().collect();
         let ops = body.ops.iter().filter(|(key, _)| inside(key)).cloned().collect();
         let body = Body { conds, ops };
+        if let Some(other) = self.conflict(id, &body, shards) {
+            return Err(Failure::Conflict(other));
+        }
         let plan = plan(&body, |key| self.stored(key))?;
         Ok((body, plan))
     }

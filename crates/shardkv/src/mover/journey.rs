@@ -6,7 +6,7 @@ use shardmaster::{Gid, Members};
 use super::{Errand, Errands, JOURNEYS, Move, Mover, Purpose};
 use crate::{
     command::{Arriving, Command, Question},
-    image::{Cursor, Item, Piece},
+    image::{Cursor, Piece},
 };
 
 /// Pieces of what was written meanwhile, after which the old owner stops serving although there is
@@ -28,8 +28,6 @@ pub(super) struct Journey {
     /// That, if it came while the piece before it was still being taken in.
     ahead: Option<Piece>,
     installing: bool,
-    /// The edition of the roster that it is taking in.
-    edition: u64,
     rounds: u32,
 }
 
@@ -48,7 +46,6 @@ impl Mover {
                 cursor,
                 ahead: None,
                 installing: false,
-                edition: 0,
                 rounds: 0,
             };
             self.journeys.insert(it, journey);
@@ -58,8 +55,8 @@ impl Mover {
 
     pub(super) fn fetch(&mut self, it: Move, errands: &mut Errands) {
         let Some(journey) = self.journeys.get(&it) else { return };
-        let (leg, from, edition) = ((it, journey.number), journey.cursor, self.edition);
-        let question = Question::Image { shard: it.0, at: it.1, from, edition };
+        let (leg, from) = ((it, journey.number), journey.cursor);
+        let question = Question::Image { shard: it.0, at: it.1, from };
         let errand = Errand::AskGroup(journey.from, journey.members.clone(), question);
         self.go(Purpose::Fetch(leg), errand, errands);
     }
@@ -83,11 +80,6 @@ impl Mover {
         journey.rounds += u32::from(matches!(next, Cursor::Changes(_)));
         let enough = piece.caught_up || journey.rounds == ROUNDS;
         (journey.cursor, journey.installing) = (next, true);
-        for item in &piece.items {
-            if let Item::Roster(expired) = item {
-                journey.edition = expired.edition;
-            }
-        }
         let leg = (it, journey.number);
         let install = Command::Install { shard: it.0, at: it.1, from, piece };
         self.go(Purpose::Install(leg, next, enough), Errand::Tell(install), errands);
@@ -105,8 +97,6 @@ impl Mover {
     ) {
         let Some(journey) = self.journeys.get_mut(&it) else { return };
         journey.installing = false;
-        // It is known now, and need not come again.
-        self.edition = self.edition.max(journey.edition);
         if next == Cursor::End {
             self.journeys.remove(&it);
             self.nudge(now);

@@ -93,8 +93,8 @@ impl<E: Engine> Ways<E> {
                 let mut errands = Errands::new(self.others.to_group(gid, &addrs(&members)), seed);
                 errands.plain(command.to_bytes(), PATIENCE).await.ok()
             }
-            Errand::News(gid, has, edition) => {
-                let news = self.ask_master(&Question::News { gid, has, edition }, seed).await;
+            Errand::News(gid, has) => {
+                let news = self.ask_master(&Question::News { gid, has }, seed).await;
                 news.filter(|news| self.is_for_us(news))
             }
             Errand::Have(all) => self.ask_master(&Question::Have(all), seed).await,

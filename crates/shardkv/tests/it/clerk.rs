@@ -4,17 +4,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvpaxos::MAX_VALUE;
-use paxosrsm::{ClientId, Coded, Refused, RequestNo, clerk::Heard};
+use paxosrsm::{ClientId, Coded, Refused, clerk::Heard};
 use protocol::NodeId;
 use shardmaster::{Scheme, ShardId};
 
-use crate::fixture::{Town, b, body, id, members};
+use crate::fixture::{Town, b, body, exec_command, id, members, written};
 use shardkv::{
-    Answer, Body, Clerk, Command, ConfigNum, Gid, Op, Out, Question, Response, Seen, ShardMap,
+    Answer, Birth, Body, Clerk, Command, ConfigNum, Gid, Op, Question, Response, Seen, ShardMap,
     TxnId, Version,
-    clerk::{Done, Parcel, Step, Try, Why},
+    clerk::{Parcel, Said, Step, Try, Why},
     command::Away,
-    session::Told,
 };
 
 /// The first configuration: the first group has the shards 0 and 2, the second has 1 and 3.
@@ -66,14 +65,10 @@ fn elsewhere(config: u64, still_at: u32) -> Heard {
     said(&Response::Elsewhere(away))
 }
 
-fn written() -> Told {
-    Told::Done(vec![Out::Written(Version(1))])
-}
-
 #[test]
 fn it_asks_for_a_map_first_and_then_for_a_name() {
     let mut clerk = Clerk::new(1);
-    let (mut job, step) = clerk.exec(put("0a"));
+    let (mut job, step) = clerk.exec(put("0a"), Birth(1));
     assert_eq!(step, Step::Map(ConfigNum(0), Duration::ZERO));
     clerk.learn(first());
     assert_eq!(clerk.step(&mut job), Step::Name(None));
@@ -81,9 +76,9 @@ fn it_asks_for_a_map_first_and_then_for_a_name() {
     let attempt = sent(clerk.step(&mut job));
     assert_eq!((attempt.gid, attempt.after, attempt.changes), (Gid(1), Duration::ZERO, true));
     assert!(members(1).contains_key(&attempt.to));
-    assert_eq!(named(&attempt), (id(7, 2), 2), "numbers belong to a name");
-    let told = clerk.heard(&mut job, said(&Response::Told(written())));
-    assert_eq!(told, Step::Done(Done::Told(written())));
+    assert_eq!(named(&attempt), (id(7, 1), 1));
+    let told = clerk.heard(&mut job, said(&written(1)));
+    assert_eq!(told, Step::Done(Said::Response(written(1))));
     for map in [second(), first()] {
         clerk.learn(map);
         assert_eq!(clerk.map().map(|map| map.num), Some(ConfigNum(2)), "it never goes back");
@@ -103,19 +98,19 @@ fn whoever_only_looks_needs_no_name() {
     assert!(!job.exposed());
     let seen = vec![Seen { value: None, version: Version(0) }; 2];
     let answer = Heard::Done(Answer::Read(seen.clone()).to_bytes(), None);
-    assert_eq!(clerk.heard(&mut job, answer), Step::Done(Done::Read(seen)));
+    assert_eq!(clerk.heard(&mut job, answer), Step::Done(Said::Answer(Answer::Read(seen))));
 }
 
 #[test]
 fn a_hint_is_followed_unless_it_leads_nowhere() {
     let mut clerk = clerk(first());
-    let (mut job, step) = clerk.exec(put("0a"));
+    let (mut job, step) = clerk.exec(put("0a"), Birth(1));
     let attempt = sent(step);
     let leader = members(1).into_keys().find(|node| *node != attempt.to).expect("another");
     let hint = |node| Heard::Refused(Refused::NotLeading(Some(node)));
     let next = sent(clerk.heard(&mut job, hint(leader)));
     assert_eq!((next.to, &next.bytes), (leader, &attempt.bytes));
-    let (_, step) = clerk.exec(put("2a"));
+    let (_, step) = clerk.exec(put("2a"), Birth(1));
     assert_eq!(sent(step).to, leader, "whoever comes next knows it already");
     // A stranger leads nowhere, and neither does one that names itself and refuses.
     let next = sent(clerk.heard(&mut job, hint(NodeId(99)))).to;
@@ -127,7 +122,7 @@ fn a_hint_is_followed_unless_it_leads_nowhere() {
 #[test]
 fn an_old_map_is_replaced_and_a_group_that_is_behind_is_waited_for() {
     let mut clerk = clerk(first());
-    let (mut job, step) = clerk.exec(put("0a"));
+    let (mut job, step) = clerk.exec(put("0a"), Birth(1));
     let attempt = sent(step);
     let step = clerk.heard(&mut job, elsewhere(2, 0));
     assert!(matches!(step, Step::Map(ConfigNum(1), _)), "{step:?}");
@@ -142,13 +137,13 @@ fn an_old_map_is_replaced_and_a_group_that_is_behind_is_waited_for() {
 #[test]
 fn while_a_shard_is_on_its_way_its_old_owner_is_asked() {
     let mut clerk = clerk(second());
-    let (mut job, step) = clerk.exec(put("0a"));
+    let (mut job, step) = clerk.exec(put("0a"), Birth(1));
     let attempt = sent(step);
     assert_eq!(attempt.gid, Gid(2));
     let detour = sent(clerk.heard(&mut job, elsewhere(2, 1)));
     assert_eq!((detour.gid, detour.after), (Gid(1), Duration::ZERO));
     assert_eq!(detour.bytes, attempt.bytes);
-    let (_, step) = clerk.exec(put("0b"));
+    let (_, step) = clerk.exec(put("0b"), Birth(1));
     assert_eq!(sent(step).gid, Gid(1), "whoever comes next goes there at once");
     // It has stopped: the new owner has nearly all of it.
     assert_eq!(sent(clerk.heard(&mut job, elsewhere(2, 0))).gid, Gid(2));
@@ -165,27 +160,24 @@ fn while_a_shard_is_on_its_way_its_old_owner_is_asked() {
 #[test]
 fn an_old_owner_that_is_gone_for_ever_is_not_waited_for() {
     let mut clerk = clerk(second());
-    let (mut job, step) = clerk.exec(put("0a"));
+    let (mut job, step) = clerk.exec(put("0a"), Birth(1));
     assert_eq!(sent(step).gid, Gid(2));
     for _ in 0..20 {
         assert_eq!(sent(clerk.heard(&mut job, elsewhere(2, 9))).gid, Gid(2));
     }
-    assert_eq!(
-        clerk.heard(&mut job, said(&Response::Told(written()))),
-        Step::Done(Done::Told(written()))
-    );
+    assert_eq!(clerk.heard(&mut job, said(&written(1))), Step::Done(Said::Response(written(1))));
 }
 
 /// One of two keys was on its way once. That it is elsewhere now nobody tells a client who asks nobody.
 #[test]
 fn what_was_heard_of_one_key_does_not_tear_two_apart_for_ever() {
     let mut clerk = clerk(second());
-    let (mut job, step) = clerk.exec(put("0a"));
+    let (mut job, step) = clerk.exec(put("0a"), Birth(1));
     assert_eq!(sent(step).gid, Gid(2));
     assert_eq!(sent(clerk.heard(&mut job, elsewhere(2, 1))).gid, Gid(1));
-    let told = clerk.heard(&mut job, said(&Response::Told(written())));
-    assert_eq!(told, Step::Done(Done::Told(written())));
-    let (_, step) = clerk.exec(body(&[("0a", Op::Get), ("1a", Op::Get)]));
+    let told = clerk.heard(&mut job, said(&written(1)));
+    assert_eq!(told, Step::Done(Said::Response(written(1))));
+    let (_, step) = clerk.exec(body(&[("0a", Op::Get), ("1a", Op::Get)]), Birth(1));
     assert_eq!(sent(step).gid, Gid(2), "by the map they are together");
 }
 
@@ -194,7 +186,7 @@ fn what_was_heard_of_one_key_does_not_tear_two_apart_for_ever() {
 #[test]
 fn what_is_in_two_places_for_a_while_is_asked_for_one_by_one() {
     let mut clerk = clerk(second());
-    let command = Command::Exec { id: id(7, 1), floor: RequestNo(1), body: put("0a") };
+    let command = exec_command(id(7, 1), 1, body(&[("0a", Op::Get), ("1a", Op::Get)]));
     let both = vec![ShardId(0), ShardId(1)];
     let (mut job, step) = clerk.bring(Parcel::Tell(both, command));
     assert_eq!(sent(step).gid, Gid(2));
@@ -208,14 +200,14 @@ fn what_touches_too_many_shards_is_too_large() {
     let mut clerk = clerk(ShardMap::first(Scheme::Tagged, 1000));
     let keys: Vec<String> = (0..200).map(|number| format!("key/{number}")).collect();
     let all: Vec<(&str, Op)> = keys.iter().map(|key| (&key[..], Op::Get)).collect();
-    assert_eq!(clerk.exec(body(&all)).1, Step::Refused(Why::TooLarge));
+    assert_eq!(clerk.exec(body(&all), Birth(1)).1, Step::Refused(Why::TooLarge));
 }
 
 /// Each of its three replicas was tried twice: perhaps they have moved, perhaps they never came.
 #[test]
 fn when_nobody_of_a_group_answers_the_old_owner_is_asked() {
     let mut clerk = clerk(second());
-    let (mut job, step) = clerk.exec(put("0a"));
+    let (mut job, step) = clerk.exec(put("0a"), Birth(1));
     let mut tried = vec![sent(step).to];
     for _ in 0..5 {
         tried.push(sent(clerk.heard(&mut job, Heard::Unreachable)).to);
@@ -232,7 +224,7 @@ fn when_nobody_of_a_group_answers_the_old_owner_is_asked() {
 #[test]
 fn who_is_taken_for_dead_takes_a_new_name_unless_something_may_have_happened() {
     let mut clerk = clerk(first());
-    let (mut job, _) = clerk.exec(put("0a"));
+    let (mut job, _) = clerk.exec(put("0a"), Birth(1));
     let step = clerk.heard(&mut job, said(&Response::Expired));
     assert_eq!(step, Step::Name(Some(ClientId(7))));
     clerk.name(ClientId(8));
@@ -243,22 +235,22 @@ fn who_is_taken_for_dead_takes_a_new_name_unless_something_may_have_happened() {
     clerk.name(ClientId(9));
     assert_eq!(named(&again), named(&sent(clerk.step(&mut job))));
     assert_eq!(clerk.heard(&mut job, said(&Response::Expired)), Step::Unknown);
-    let (_, step) = clerk.exec(put("0a"));
+    let (_, step) = clerk.exec(put("0a"), Birth(1));
     assert_eq!(named(&sent(step)), (id(9, 3), 3));
 }
 
 #[test]
 fn the_floor_is_the_lowest_request_that_is_open() {
     let mut clerk = clerk(first());
-    let (mut one, _) = clerk.exec(put("0a"));
-    let (two, _) = clerk.exec(put("1a"));
-    let (mut three, step) = clerk.exec(put("2a"));
+    let (mut one, _) = clerk.exec(put("0a"), Birth(1));
+    let (two, _) = clerk.exec(put("1a"), Birth(1));
+    let (mut three, step) = clerk.exec(put("2a"), Birth(1));
     assert_eq!(named(&sent(step)), (id(7, 3), 1));
     let mut again = |clerk: &mut Clerk| {
         let busy = Heard::Refused(Refused::Busy);
         named(&sent(clerk.heard(&mut three, busy)))
     };
-    clerk.heard(&mut one, said(&Response::Told(written())));
+    clerk.heard(&mut one, said(&written(1)));
     assert_eq!(again(&mut clerk), (id(7, 3), 2));
     clerk.give_up(&two);
     assert_eq!(again(&mut clerk), (id(7, 3), 3), "nobody waits for the second any more");
@@ -268,12 +260,12 @@ fn the_floor_is_the_lowest_request_that_is_open() {
 fn what_is_with_several_groups_is_refused_before_it_is_sent() {
     let both = |one, other| body(&[(one, Op::Get), (other, Op::Get)]);
     let mut clerk = clerk(first());
-    assert_eq!(clerk.exec(both("0a", "1a")).1, Step::Refused(Why::Spread));
+    assert_eq!(clerk.exec(both("0a", "1a"), Birth(1)).1, Step::Refused(Why::Spread));
     assert_eq!(clerk.read(vec![b("0a"), b("1a")]).1, Step::Refused(Why::Spread));
     // These were together when they were sent, and are not any more.
-    let (mut quiet, _) = clerk.exec(both("0a", "2a"));
-    let (mut lost, step) = clerk.exec(both("0a", "2a"));
-    assert_eq!(named(&sent(step)), (id(7, 3), 2), "what was refused holds up nothing");
+    let (mut quiet, _) = clerk.exec(both("0a", "2a"), Birth(1));
+    let (mut lost, step) = clerk.exec(both("0a", "2a"), Birth(1));
+    assert_eq!(named(&sent(step)), (id(7, 2), 1), "what was refused holds up nothing");
     clerk.heard(&mut lost, Heard::Silence);
     clerk.learn(second());
     assert_eq!(clerk.step(&mut quiet), Step::Refused(Why::Spread));
@@ -285,17 +277,17 @@ fn what_is_with_several_groups_is_refused_before_it_is_sent() {
 fn a_refusal_after_silence_is_unknown() {
     let mut clerk = clerk(first());
     let large = Body::one(b("0a"), Op::Put(Bytes::from(vec![0; MAX_VALUE + 1])));
-    assert_eq!(clerk.exec(large).1, Step::Refused(Why::TooLarge));
+    assert_eq!(clerk.exec(large, Birth(1)).1, Step::Refused(Why::TooLarge));
     for (heard, why) in [
         (Heard::Refused(Refused::TooLarge), Why::TooLarge),
         (Heard::Refused(Refused::Malformed), Why::Malformed),
         (said(&Response::Refused), Why::Malformed),
         (Heard::Done(b("nonsense"), None), Why::Malformed),
     ] {
-        let (mut job, _) = clerk.exec(put("0a"));
+        let (mut job, _) = clerk.exec(put("0a"), Birth(1));
         assert_eq!(clerk.heard(&mut job, heard.clone()), Step::Refused(why));
         for silence in [Heard::Silence, Heard::Refused(Refused::Unknown)] {
-            let (mut job, _) = clerk.exec(put("0a"));
+            let (mut job, _) = clerk.exec(put("0a"), Birth(1));
             sent(clerk.heard(&mut job, silence));
             assert_eq!(clerk.heard(&mut job, heard.clone()), Step::Unknown);
         }
@@ -305,11 +297,30 @@ fn a_refusal_after_silence_is_unknown() {
 #[test]
 fn what_is_in_the_way_is_waited_for() {
     let mut clerk = clerk(first());
-    let (mut job, step) = clerk.exec(put("0a"));
+    let (mut job, step) = clerk.exec(put("0a"), Birth(1));
     let attempt = sent(step);
     let next = sent(clerk.heard(&mut job, said(&Response::Blocked(id(9, 9)))));
     assert_eq!((next.to, &next.bytes), (attempt.to, &attempt.bytes));
     assert!(!next.after.is_zero());
     // If nothing can be forgotten under this name, it needs another one.
     assert_eq!(clerk.heard(&mut job, said(&Response::TooMany)), Step::Name(Some(ClientId(7))));
+}
+
+#[test]
+fn open_request_keeps_its_id_when_the_client_renews_its_own() {
+    let mut clerk = clerk(first());
+    let (mut job, step) = clerk.exec(put("0a"), Birth(1));
+    clerk.name(ClientId(8));
+    assert_eq!(sent(clerk.heard(&mut job, Heard::Refused(Refused::Busy))).bytes, sent(step).bytes);
+}
+
+#[test]
+fn blocked_read_is_retried_only_if_it_has_one_key() {
+    let (mut clerk, blocked) = (clerk(first()), Answer::Blocked(id(9, 9)));
+    let [one, two] = [vec![b("0a")], vec![b("0a"), b("0b")]].map(|keys| {
+        let (mut job, _) = clerk.read(keys);
+        clerk.heard(&mut job, Heard::Done(blocked.to_bytes(), None))
+    });
+    sent(one);
+    assert_eq!(two, Step::Done(Said::Answer(blocked)));
 }

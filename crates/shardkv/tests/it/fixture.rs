@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use paxosrsm::{ClientId, RequestNo, StateMachine};
 use protocol::NodeId;
-use shardmaster::{Change, Master, Members, Scheme};
+use shardmaster::{Change, Expired, Master, Members, Scheme};
 
 use shardkv::{
-    Answer, Body, Command, Gid, Group, Op, Out, Question, Response, ShardId, TxnId,
+    Answer, Birth, Body, Command, Gid, Group, Op, Out, Question, Response, ShardId, TxnId, Version,
     command::{Arriving, Duties},
     image::{Cursor, Piece},
     session::Told,
@@ -37,7 +37,29 @@ pub fn body(ops: &[(&str, Op)]) -> Body {
 
 /// A request of a client that may still ask about all its requests.
 pub fn exec(group: &mut Group, id: TxnId, body: Body) -> Response {
-    group.apply(Command::Exec { id, floor: RequestNo(1), body })
+    group.apply(exec_command(id, 1, body))
+}
+
+pub fn exec_command(id: TxnId, floor: u64, body: Body) -> Command {
+    Command::Exec { id, floor: RequestNo(floor), body, birth: Birth(id.seq.0) }
+}
+
+/// The request number is also the start time.
+pub fn prepare_command(id: TxnId, body: Body, participants: &[u16]) -> Command {
+    let participants = participants.iter().copied().map(ShardId).collect();
+    Command::Prepare { id, floor: RequestNo(1), body, participants, birth: Birth(id.seq.0) }
+}
+
+pub fn append(key: &str, tail: &str) -> Body {
+    Body::one(b(key), Op::Append(b(tail)))
+}
+
+pub fn expired(below: u64) -> Expired {
+    Expired { below: ClientId(below) }
+}
+
+pub fn written(version: u64) -> Response {
+    done(&[Out::Written(Version(version))])
 }
 
 pub fn done(outs: &[Out]) -> Response {
@@ -83,7 +105,7 @@ impl Town {
 
     /// Makes the next configuration. No group has heard of it yet.
     pub fn change(&mut self, change: Change) {
-        let told = self.master.apply(shardmaster::Command::Change { change, only: None });
+        let told = self.master.apply(shardmaster::Command::Change(change));
         assert!(matches!(told, shardmaster::Response::Changed(_)), "{told:?}");
     }
 
@@ -100,8 +122,8 @@ impl Town {
     /// A group goes on to its next configuration. Whether there is one, and it may.
     pub fn follow(&mut self, gid: Gid) -> bool {
         let group = self.groups.get_mut(&gid).expect("it is there");
-        let Duties { config: has, edition, free, .. } = duties(group);
-        let news = self.master.query(shardmaster::Question::News { gid, has, edition });
+        let Duties { config: has, free, .. } = duties(group);
+        let news = self.master.query(shardmaster::Question::News { gid, has });
         let shardmaster::Answer::News(map, _) = news else { panic!("it was asked for news") };
         let Some(map) = map.filter(|_| free) else { return false };
         assert_eq!(group.apply(Command::Follow(Box::new(map))), Response::Noted);
@@ -114,7 +136,7 @@ impl Town {
         let duties = duties(&self.groups[&to]);
         let arriving = duties.arriving.into_iter().next()?;
         let Arriving { shard, at, cursor, .. } = arriving;
-        let image = Question::Image { shard, at, from: cursor, edition: duties.edition };
+        let image = Question::Image { shard, at, from: cursor };
         match self.groups[&arriving.from].query(image) {
             Answer::Image(piece) => Some((arriving, piece)),
             Answer::Early => None,

@@ -2,15 +2,10 @@
 
 use bytes::Bytes;
 use lockmgr::{Birth, Token};
-use paxosrsm::{
-    ClientId, Coded, RequestNo, StateMachine,
-    machine::{read, write},
-};
-use serde::{Serialize, de::DeserializeOwned};
-use shardmaster::Expired;
+use paxosrsm::{ClientId, RequestNo, StateMachine, suite};
 use sim::golden::Golden;
 
-use crate::fixture::{Town, b, duties, exec, id, members};
+use crate::fixture::{Town, b, duties, exec, expired, id, members, prepare_command};
 use shardkv::{
     Answer, Body, Command, Cond, ConfigNum, Failure, Gid, Group, Op, Out, Question, Response, Seen,
     ShardId, Version,
@@ -21,25 +16,6 @@ use shardkv::{
     shard::Intent,
     votes::{Standing, Vote},
 };
-
-fn coded<T: Coded>(value: &T) -> Vec<u8> {
-    value.to_bytes().to_vec()
-}
-
-fn meant<T: Coded>(bytes: &[u8]) -> T {
-    T::decode(&Bytes::copy_from_slice(bytes)).expect("it means something")
-}
-
-/// The same of what only lies inside of something else.
-fn inside<T: Serialize>(value: &T) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    write(value, &mut bytes);
-    bytes
-}
-
-fn meant_inside<T: DeserializeOwned>(bytes: &[u8]) -> T {
-    read(bytes).expect("it means something")
-}
 
 /// Under the key `k`.
 fn keyed<T>(all: Vec<T>) -> Vec<(Bytes, T)> {
@@ -108,10 +84,6 @@ fn cursors() -> Vec<Cursor> {
     ]
 }
 
-fn expired() -> Expired {
-    Expired { edition: 3, below: ClientId(7), except: vec![ClientId(5)] }
-}
-
 fn items() -> Vec<Item> {
     let participants = vec![ShardId(1), ShardId(300)];
     let finished = |told| Record::Finished { told, participants: participants.clone() };
@@ -131,13 +103,18 @@ fn items() -> Vec<Item> {
         client(Some((RequestNo(5), finished(Told::Done(outs()))))),
         client(Some((RequestNo(5), finished(Told::Failed(Failure::Stopped))))),
         Item::Intent(id(300, 5), intent),
-        Item::Roster(expired()),
         Item::Clocks(Version(300), Version(5)),
     ]
 }
 
 fn piece() -> Piece {
-    Piece { items: items(), next: Cursor::End, as_of: Version(300), caught_up: false }
+    Piece {
+        items: items(),
+        next: Cursor::End,
+        as_of: Version(300),
+        caught_up: false,
+        expired: expired(7),
+    }
 }
 
 fn commands() -> Vec<Command> {
@@ -148,18 +125,17 @@ fn commands() -> Vec<Command> {
     let settle = Settle { id, shard, done: true, participants: participants.clone() };
     let map = Town::new(4, &[1, 2]).master.newest().clone();
     vec![
-        Command::Exec { id, floor, body: body.clone() },
+        Command::Exec { id, floor, body: body.clone(), birth },
         Command::Prepare { id, floor, body, participants: participants.clone(), birth },
         Command::Settle(vec![settle]),
         Command::Fence { id, shard, participants },
         Command::Forget(vec![(id, shard)]),
         Command::Follow(Box::new(map)),
-        Command::Expire(expired()),
+        Command::Expire(expired(7)),
         Command::Freeze { shard, at },
         Command::Install { shard, at, from: Cursor::Start, piece: piece() },
         Command::Drop { shard, at },
         Command::Sweep { shard, at },
-        Command::Tidy(shard),
     ]
 }
 
@@ -192,7 +168,7 @@ fn questions() -> Vec<Question> {
         Question::Scan(shard, b("p"), None),
         Question::Scan(shard, b("p"), Some(300)),
         Question::Inspect(id(300, 5), shard),
-        Question::Image { shard, at, from: Cursor::Start, edition: 3 },
+        Question::Image { shard, at, from: Cursor::Start },
         Question::Duties,
         Question::Overview,
         Question::Take(id(300, 5), Birth(300), vec![b("k")]),
@@ -207,22 +183,14 @@ fn answers() -> Vec<Answer> {
     let (shard, at, from, members) = (ShardId(1), ConfigNum(300), Gid(1), members(1));
     let duties = Duties {
         config: at,
-        edition: 3,
+        expired: expired(7),
         free: true,
         arriving: vec![Arriving { shard, at, from, members, cursor: Cursor::Start }],
         given: vec![(shard, at, from)],
         dropped: vec![(shard, at)],
-        untidy: vec![shard],
         work: vec![(shard, 300)],
     };
-    let overview = Overview {
-        config: at,
-        serving: vec![(shard, 300)],
-        handing: vec![shard],
-        arriving: vec![ShardId(2)],
-        frozen: vec![ShardId(3)],
-        prepared: 4,
-    };
+    let overview = Overview { config: at, serving: vec![(shard, 300)] };
     let (id, participants) = (id(300, 5), vec![shard, ShardId(300)]);
     let settle = Settle { id, shard, done: true, participants: participants.clone() };
     let (birth, writes, reads) = (Birth(300), vec![b("k")], vec![b("r")]);
@@ -257,9 +225,9 @@ fn hold_what_is_said(golden: &mut Golden) {
         "forget" => Command::Forget(_), "follow" => Command::Follow(_),
         "expire" => Command::Expire(_), "freeze" => Command::Freeze { .. },
         "install" => Command::Install { .. }, "drop" => Command::Drop { .. },
-        "sweep" => Command::Sweep { .. }, "tidy" => Command::Tidy(_),
+        "sweep" => Command::Sweep { .. },
     );
-    golden.hold_all(&commands(), variants, coded, meant);
+    golden.hold_messages(&commands(), variants);
     golden.about("what they are answered");
     let variants = sim::variants!(Response:
         "told" => Response::Told(_), "elsewhere" => Response::Elsewhere(_),
@@ -269,7 +237,7 @@ fn hold_what_is_said(golden: &mut Golden) {
         "standing" => Response::Standing(_), "noted" => Response::Noted,
         "early" => Response::Early, "refused" => Response::Refused,
     );
-    golden.hold_all(&responses(), variants, coded, meant);
+    golden.hold_messages(&responses(), variants);
     golden.about("questions, of clients and of other groups");
     let variants = sim::variants!(Question:
         "read" => Question::Read(_), "scan" => Question::Scan(..),
@@ -278,7 +246,7 @@ fn hold_what_is_said(golden: &mut Golden) {
         "take" => Question::Take(..), "same" => Question::Same(_), "find" => Question::Find(_),
         "leftovers" => Question::Leftovers, "intents" => Question::Intents,
     );
-    golden.hold_all(&questions(), variants, coded, meant);
+    golden.hold_messages(&questions(), variants);
     golden.about("what they are told");
     let variants = sim::variants!(Answer:
         "shown keys" => Answer::Read(_), "shown a page" => Answer::Page(..),
@@ -290,60 +258,7 @@ fn hold_what_is_said(golden: &mut Golden) {
         "shown shards" => Answer::Found(_), "shown leftovers" => Answer::Leftovers(_),
         "shown intents" => Answer::Intents(_),
     );
-    golden.hold_all(&answers(), variants, coded, meant);
-}
-
-/// A new kind of one of these would otherwise come without bytes of its own.
-fn hold_what_is_inside(golden: &mut Golden) {
-    golden.about("inside of them: operations, conditions, and what came of them");
-    let variants = sim::variants!(Op:
-        "op get" => Op::Get, "op put" => Op::Put(_), "op append" => Op::Append(_),
-        "op delete" => Op::Delete, "op add" => Op::Add { .. }, "op token" => Op::Token(_),
-    );
-    golden.hold_all(&ops(), variants, inside, meant_inside);
-    let variants = sim::variants!(Cond:
-        "if version" => Cond::Version(_), "if value" => Cond::Value(_),
-        "if there" => Cond::Exists, "if absent" => Cond::Absent,
-    );
-    golden.hold_all(&conds(), variants, inside, meant_inside);
-    let variants = sim::variants!(Out:
-        "out seen" => Out::Seen(_), "out written" => Out::Written(_),
-        "out deleted" => Out::Deleted(_), "out sum" => Out::Sum(_),
-    );
-    golden.hold_all(&outs(), variants, inside, meant_inside);
-    let variants = sim::variants!(Failure:
-        "why condition" => Failure::Condition(..), "why too large" => Failure::TooLarge,
-        "why no number" => Failure::NoNumber(_), "why bounds" => Failure::Bounds(_), "why late" => Failure::Late(_),
-        "why conflict" => Failure::Conflict(_), "why stopped" => Failure::Stopped,
-    );
-    golden.hold_all(&failures(), variants, inside, meant_inside);
-    golden.about("votes, and what a shard knows of a transaction");
-    let variants = sim::variants!(Vote:
-        "vote yes" => Vote::Yes(_), "vote no" => Vote::No(_), "vote done" => Vote::Done(_),
-        "vote expired" => Vote::Expired, "vote over" => Vote::Over,
-        "vote elsewhere" => Vote::Elsewhere,
-    );
-    golden.hold_all(&ballot(), variants, inside, meant_inside);
-    let variants = sim::variants!(Standing:
-        "is absent" => Standing::Absent, "is prepared" => Standing::Prepared,
-        "is done" => Standing::Done, "is not done" => Standing::NotDone,
-        "is expired" => Standing::Expired, "is over" => Standing::Over,
-        "is elsewhere" => Standing::Elsewhere,
-    );
-    golden.hold_all(&standings(), variants, inside, meant_inside);
-    golden.about("parts of a shard on its way, and how far it is");
-    let variants = sim::variants!(Item:
-        "item key" => Item::Key(..), "item gone" => Item::Gone(_),
-        "item client" => Item::Client(..), "item intent" => Item::Intent(..),
-        "item roster" => Item::Roster(_), "item clocks" => Item::Clocks(..),
-    );
-    golden.hold_all(&items(), variants, inside, meant_inside);
-    let variants = sim::variants!(Cursor:
-        "at start" => Cursor::Start, "at row" => Cursor::Row(..),
-        "at changes" => Cursor::Changes(_), "at clients" => Cursor::Clients(..),
-        "at intents" => Cursor::Intents(_), "at end" => Cursor::End,
-    );
-    golden.hold_all(&cursors(), variants, inside, meant_inside);
+    golden.hold_messages(&answers(), variants);
 }
 
 /// Two groups that have given a shard, and are in the middle of giving another.
@@ -352,7 +267,7 @@ fn town() -> Town {
     let put = |key: &str| Body::one(b(key), Op::Put(b("v")));
     exec(town.group(1), id(300, 1), put("0k"));
     exec(town.group(1), id(300, 2), put("2k"));
-    town.group(1).apply(Command::Expire(expired()));
+    town.group(1).apply(Command::Expire(expired(7)));
     town.give(0, 2);
     town.settle();
     town.give(2, 2);
@@ -360,9 +275,7 @@ fn town() -> Town {
     let (arriving, piece) = town.fetch(Gid(2)).expect("it may begin");
     assert_eq!(town.install(Gid(2), &arriving, &piece), Response::Noted);
     exec(town.group(1), id(300, 3), Body::one(b("2k"), Op::Delete));
-    let (floor, body, participants) = (RequestNo(1), put("2l"), vec![ShardId(2)]);
-    let (id, birth) = (id(300, 4), Birth(300));
-    town.group(1).apply(Command::Prepare { id, floor, body, participants, birth });
+    town.group(1).apply(prepare_command(id(300, 4), put("2l"), &[2]));
     assert_eq!(duties(town.group(2)).arriving.len(), 1);
     town
 }
@@ -371,7 +284,10 @@ fn town() -> Town {
 fn golden_bytes_of_every_form() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/forms.txt");
     hold_what_is_said(&mut golden);
-    hold_what_is_inside(&mut golden);
+    golden.about("failures and cursors, of which the messages above hold only some");
+    let mut nested = Vec::new();
+    paxosrsm::machine::write(&(failures(), cursors()), &mut nested);
+    golden.hold("nested", &nested);
     golden.about("groups, as snapshots have them: one that gives a shard, and one that gets it");
     for (name, group) in ["giver", "taker"].into_iter().zip(town().groups.values()) {
         let image = group.freeze().write();
@@ -379,4 +295,27 @@ fn golden_bytes_of_every_form() {
         golden.hold(name, &image);
     }
     golden.end();
+}
+
+#[test]
+fn group_passes_the_state_machine_suite() {
+    let (shard, at) = (ShardId(2), ConfigNum(3));
+    let settle = Settle { id: id(300, 4), shard, done: true, participants: vec![shard] };
+    let mut all = commands();
+    all.extend([Command::Settle(vec![settle]), Command::Expire(expired(301))]);
+    all.extend([
+        Command::Freeze { shard, at },
+        Command::Drop { shard, at },
+        Command::Sweep { shard, at },
+    ]);
+    let mut queries = questions();
+    // Duties count operations since the replica started.
+    queries.retain(|question| *question != Question::Duties);
+    queries.extend([
+        Question::Read(vec![b("2l")]),
+        Question::Image { shard, at, from: Cursor::Start },
+    ]);
+    for group in town().groups.values() {
+        suite::machine(|| group.clone(), &all, &queries);
+    }
 }

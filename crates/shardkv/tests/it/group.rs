@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use kvpaxos::{MAX_KEY, MAX_VALUE};
-use lockmgr::Birth;
-use paxosrsm::{ClientId, RequestNo, StateMachine};
-use shardmaster::Expired;
+use paxosrsm::{ClientId, StateMachine};
 
-use crate::fixture::{Town, b, body, done, duties, exec, id, value};
+use crate::fixture::{
+    Town, append, b, body, done, exec, exec_command, expired, id, prepare_command, value, written,
+};
 use shardkv::{
     Answer, Body, Command, Cond, ConfigNum, Failure, Gid, Group, MAX_OPERATIONS, MAX_PARTICIPANTS,
     Op, Out, Question, Response, Seen, ShardId, TxnId, Version,
@@ -25,14 +25,8 @@ fn half() -> Group {
     Town::new(4, &[1, 2]).groups.remove(&Gid(1)).expect("it is there")
 }
 
-fn append(key: &str, tail: &str) -> Body {
-    Body::one(b(key), Op::Append(b(tail)))
-}
-
 fn prepare(group: &mut Group, id: TxnId, ops: &[(&str, Op)], participants: &[u16]) -> Response {
-    let participants = participants.iter().copied().map(ShardId).collect();
-    let (floor, body, birth) = (RequestNo(1), body(ops), Birth(id.seq.0));
-    group.apply(Command::Prepare { id, floor, body, participants, birth })
+    group.apply(prepare_command(id, body(ops), participants))
 }
 
 fn votes(all: &[(u16, Vote)]) -> Response {
@@ -63,7 +57,6 @@ fn standing(group: &Group, id: TxnId, shard: u16) -> Standing {
 #[test]
 fn a_request_that_comes_again_is_answered_again_and_not_done_again() {
     let mut group = alone(4);
-    let written = |version| done(&[Out::Written(Version(version))]);
     assert_eq!(exec(&mut group, id(1, 1), append("1k", "a")), written(1));
     assert_eq!(exec(&mut group, id(1, 2), append("1k", "b")), written(2));
     assert_eq!(exec(&mut group, id(1, 1), append("1k", "a")), written(1));
@@ -75,10 +68,7 @@ fn a_request_that_comes_again_is_answered_again_and_not_done_again() {
 #[test]
 fn what_lies_below_the_floor_of_its_client_is_refused_for_ever() {
     let mut group = alone(4);
-    let mut ask = |seq, floor| {
-        let (id, floor) = (id(1, seq), RequestNo(floor));
-        group.apply(Command::Exec { id, floor, body: append("1k", "x") })
-    };
+    let mut ask = |seq, floor| group.apply(exec_command(id(1, seq), floor, append("1k", "x")));
     let is_done = |told| matches!(told, Response::Told(Told::Done(_)));
     assert!(is_done(ask(1, 1)) && is_done(ask(5, 2)));
     assert_eq!(ask(1, 1), Response::Over, "its answer is forgotten");
@@ -89,26 +79,19 @@ fn what_lies_below_the_floor_of_its_client_is_refused_for_ever() {
 }
 
 #[test]
-fn who_is_gone_for_ever_is_told_so_and_forgotten() {
+fn expired_client_is_refused_and_forgotten() {
     let mut group = alone(4);
-    let is_done = |told| matches!(told, Response::Told(Told::Done(_)));
-    assert!(is_done(exec(&mut group, id(1, 1), append("1k", "a"))));
-    let expired = Expired { edition: 1, below: ClientId(5), except: vec![ClientId(2)] };
-    for expired in [expired, Expired::default()] {
-        // The second is older, and takes nothing back.
-        assert_eq!(group.apply(Command::Expire(expired)), Response::Noted);
+    assert_eq!(exec(&mut group, id(1, 1), append("1k", "a")), written(1));
+    assert_eq!(exec(&mut group, id(5, 1), append("1k", "b")), written(2));
+    // The second command is outdated and takes nothing back.
+    for below in [5, 1] {
+        assert_eq!(group.apply(Command::Expire(expired(below))), Response::Noted);
         for client in [1, 4] {
             assert_eq!(exec(&mut group, id(client, 1), append("1k", "a")), Response::Expired);
         }
     }
-    for client in [2, 5] {
-        assert!(is_done(exec(&mut group, id(client, 1), append("1k", "b"))));
-    }
-    assert_eq!(value(&group, "1k"), Some(b("abb")));
-    let known = |group: &Group| group.serving(b"1k").map(|shard| shard.sessions.len());
-    assert_eq!((known(&group), duties(&group).untidy.len()), (Some(3), 4));
-    group.apply(Command::Tidy(ShardId(1)));
-    assert_eq!((known(&group), duties(&group).untidy.len()), (Some(2), 3));
+    assert_eq!(exec(&mut group, id(5, 1), append("1k", "b")), written(2));
+    assert_eq!(group.serving(b"1k").expect("served").sessions.behind(ClientId(0)).count(), 1);
 }
 
 /// Whoever is sent away asks somebody else, under the same number: it must still be free there, and
@@ -188,8 +171,7 @@ fn a_client_that_lets_go_of_nothing_must_wait() {
     assert_eq!(exec(&mut group, id(1, many + 1), append("1k", "x")), Response::TooMany);
     assert!(is_done(exec(&mut group, id(1, 1), append("1k", "x"))), "that is still known");
     assert!(is_done(exec(&mut group, id(2, 1), append("1k", "x"))), "others need not wait");
-    let (id, floor) = (id(1, many + 1), RequestNo(2));
-    assert!(is_done(group.apply(Command::Exec { id, floor, body: append("1k", "x") })));
+    assert!(is_done(group.apply(exec_command(id(1, many + 1), 2, append("1k", "x")))));
     assert_eq!(value(&group, "1k").map(|value| value.len()), Some(MAX_RECORDS + 2));
 }
 
@@ -197,17 +179,11 @@ fn a_client_that_lets_go_of_nothing_must_wait() {
 fn what_is_beyond_a_limit_is_refused_and_changes_nothing() {
     let mut group = alone(4);
     let before = group.clone();
-    let ask = |id, floor, body| Command::Exec { id, floor: RequestNo(floor), body };
+    let ask = exec_command;
     let get = || Body::one(b("1k"), Op::Get);
     let long = |size| Bytes::from(vec![b'1'; size]);
     let conds = vec![(b("1k"), Cond::Absent); MAX_OPERATIONS];
-    let ask_all = |participants: &[u16]| Command::Prepare {
-        id: id(1, 1),
-        floor: RequestNo(1),
-        body: get(),
-        participants: participants.iter().copied().map(ShardId).collect(),
-        birth: Birth(1),
-    };
+    let ask_all = |participants: &[u16]| prepare_command(id(1, 1), get(), participants);
     let hostile = [
         ask(id(0, 1), 1, get()),
         ask(id(1, 0), 0, get()),
@@ -318,8 +294,7 @@ fn a_fence_makes_a_promise_of_nothing_and_only_the_dead_are_forgotten() {
     let forget = || Command::Forget(vec![(it, ShardId(0)), (it, ShardId(2))]);
     assert_eq!(group.apply(forget()), Response::Noted);
     assert_eq!(standing(&group, it, 0), Standing::NotDone, "its client may still ask");
-    let expired = Expired { edition: 1, below: ClientId(2), except: Vec::new() };
-    group.apply(Command::Expire(expired));
+    group.apply(Command::Expire(expired(2)));
     assert_eq!(standing(&group, it, 0), Standing::NotDone, "others may still ask");
     group.apply(forget());
     assert_eq!([0, 2].map(|shard| standing(&group, it, shard)), [Standing::Expired; 2]);
@@ -343,11 +318,7 @@ fn who_errs_about_the_shards_of_a_transaction_settles_nothing() {
 fn a_client_that_is_remembered_for_too_much_can_still_bring_things_to_their_end() {
     let mut group = alone(4);
     let full = 2 + MAX_RECORDS as u64;
-    let later = |seq| Command::Exec {
-        id: id(1, seq),
-        floor: RequestNo(1),
-        body: Body::one(b("0k"), Op::Get),
-    };
+    let later = |seq| exec_command(id(1, seq), 1, Body::one(b("0k"), Op::Get));
     for seq in 3..=full {
         assert!(matches!(group.apply(later(seq)), Response::Told(_)));
     }

@@ -1,32 +1,23 @@
-//! What a sharded store may be relied on for, seen from outside.
-#![allow(unreachable_pub, reason = "a test binary has no outside")]
+//! Tests of the sharded store.
+#![allow(unreachable_pub, reason = "a test program exports nothing")]
 
+mod admission;
 mod clerk;
-
 mod fixture;
-
 mod golden;
-
 mod group;
-
 mod mover;
-
+mod moves;
 mod plan;
-
-mod scenarios;
-
+mod scripts;
+mod served;
+mod stage;
+#[path = "../../examples/tour.rs"]
+mod tour;
+mod town;
 mod transfer;
 
-mod moves;
-
-mod scripts;
-
-mod served;
-
-mod sockets;
-
-mod stage;
-
-mod suites;
-
-mod town;
+#[test]
+fn tour_runs() {
+    tour::main().expect("the tour succeeds");
+}

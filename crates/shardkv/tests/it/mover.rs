@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use paxosrsm::{Coded, StateMachine};
 use protocol::Time;
-use shardmaster::{Expired, Joined, Report};
+use shardmaster::{Joined, Report};
 
-use crate::fixture::{Town, b, done, exec, id, members, value};
+use crate::fixture::{Town, b, done, exec, expired, id, members, value};
 use shardkv::{
     Answer, Body, Command, ConfigNum, Gid, Op, Out, Question, Response, ShardId, ShardMap, Version,
     command::{Arriving, Duties},
@@ -52,7 +52,7 @@ fn noted() -> Heard {
 }
 
 fn image(from: Cursor) -> Errand {
-    let question = Question::Image { shard: ShardId(0), at: ConfigNum(2), from, edition: 0 };
+    let question = Question::Image { shard: ShardId(0), at: ConfigNum(2), from };
     Errand::AskGroup(Gid(1), members(1), question)
 }
 
@@ -69,7 +69,7 @@ fn freeze() -> Errand {
 /// Every key, and nothing more until something is written.
 fn rows() -> Piece {
     let items = vec![Item::Key(b("0a"), b("v"), Version(3))];
-    Piece { items, next: Cursor::Changes(Version(3)), as_of: Version(3), caught_up: true }
+    Piece { items, next: Cursor::Changes(Version(3)), caught_up: true, ..Piece::default() }
 }
 
 #[test]
@@ -91,13 +91,14 @@ fn it_rests_unless_its_replica_leads() {
 #[test]
 fn it_looks_first_and_then_asks_what_comes_next() {
     let mut mover = Mover::new(Gid(2));
-    let duties = Duties { config: ConfigNum(3), edition: 4, free: true, ..Duties::default() };
+    let duties =
+        Duties { config: ConfigNum(3), expired: expired(4), free: true, ..Duties::default() };
     let (numbers, errands): (Vec<_>, Vec<_>) = look(&mut mover, &duties).into_iter().unzip();
     let report = Report { gid: Gid(2), reached: ConfigNum(3), work: Vec::new() };
-    assert_eq!(errands, [Errand::News(Gid(2), ConfigNum(3), 4), Errand::Report(report)]);
+    assert_eq!(errands, [Errand::News(Gid(2), ConfigNum(3)), Errand::Report(report)]);
     let map = ShardMap { num: ConfigNum(4), ..ShardMap::default() };
-    let expired = Expired { edition: 5, ..Expired::default() };
-    let news = Heard::News(Some(map.clone()), Some(expired.clone()));
+    let expired = expired(5);
+    let news = Heard::News(Some(map.clone()), expired);
     let (numbers, errands): (Vec<_>, Vec<_>) =
         mover.heard(NOW, numbers[0], news).into_iter().unzip();
     let told = [Command::Expire(expired), Command::Follow(Box::new(map))].map(Errand::Tell);
@@ -109,8 +110,9 @@ fn it_looks_first_and_then_asks_what_comes_next() {
     assert_eq!(mover.deadline(), NOW, "it looks at once");
     // Whoever still waits for a shard may not go on, and hears only who is gone.
     let duties = Duties { free: false, ..duties };
-    let (_, errand) = only(look(&mut mover, &duties));
-    assert_eq!(errand, Errand::News(Gid(2), ConfigNum(u64::MAX), 4));
+    let (no, errand) = only(look(&mut mover, &duties));
+    assert_eq!(errand, Errand::News(Gid(2), ConfigNum(u64::MAX)));
+    assert!(mover.heard(NOW, no, Heard::News(None, duties.expired)).is_empty(), "nothing new");
 }
 
 #[test]
@@ -126,7 +128,7 @@ fn a_shard_is_fetched_and_its_old_owner_stopped_when_nearly_all_is_here() {
     let (no, errand) = only(mover.heard(NOW, no, noted()));
     assert_eq!(errand, image(rows().next));
     let items = vec![Item::Clocks(Version(3), Version(0))];
-    let last = Piece { items, next: Cursor::End, as_of: Version(3), caught_up: false };
+    let last = Piece { items, next: Cursor::End, caught_up: false, ..Piece::default() };
     let (no, errand) = only(mover.heard(NOW, no, Heard::Answer(Answer::Image(last.clone()))));
     assert_eq!(errand, install(rows().next, &last));
     assert!(mover.heard(NOW, no, noted()).is_empty());
@@ -254,14 +256,13 @@ fn only_what_others_have_is_dropped() {
 fn what_takes_several_steps_is_done_one_at_a_time() {
     let mut mover = Mover::new(Gid(1));
     let (shard, at) = (ShardId(0), ConfigNum(2));
-    let (dropped, untidy) = (vec![(shard, at)], vec![ShardId(1), ShardId(2)]);
-    let duties = Duties { dropped, untidy, ..Duties::default() };
+    let duties = Duties { dropped: vec![(shard, at)], ..Duties::default() };
     let chores = |errands: Errands| -> Errands {
         errands.into_iter().filter(|(_, errand)| matches!(errand, Errand::Tell(_))).collect()
     };
     let under_way = chores(look(&mut mover, &duties));
     let sweep = Errand::Tell(Command::Sweep { shard, at });
-    let wanted = [sweep.clone(), Errand::Tell(Command::Tidy(ShardId(1)))];
+    let wanted = [sweep.clone()];
     assert!(under_way.iter().map(|(_, errand)| errand).eq(&wanted), "{under_way:?}");
     assert!(chores(look(&mut mover, &duties)).is_empty());
     assert!(mover.heard(NOW, under_way[0].0, noted()).is_empty());
@@ -276,9 +277,7 @@ fn carry_out(town: &mut Town, gid: Gid, errand: Errand) -> Bytes {
         Errand::Tell(command) => town.group(gid.0).apply(command).to_bytes(),
         Errand::AskGroup(other, _, question) => town.groups[&other].query(question).to_bytes(),
         Errand::TellGroup(other, _, command) => town.group(other.0).apply(command).to_bytes(),
-        Errand::News(gid, has, edition) => {
-            town.master.query(Ask::News { gid, has, edition }).to_bytes()
-        }
+        Errand::News(gid, has) => town.master.query(Ask::News { gid, has }).to_bytes(),
         Errand::Have(all) => town.master.query(Ask::Have(all)).to_bytes(),
         Errand::Newest => town.master.query(Ask::Map(None)).to_bytes(),
         Errand::Report(report) => town.master.apply(Tell::Report(report)).to_bytes(),

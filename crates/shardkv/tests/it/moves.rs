@@ -81,7 +81,7 @@ impl<'a> Town<'a> {
             TxnId { client: ClientId(u64::from(client) + 1), seq: RequestNo(u64::from(number)) };
         let body = Body::one(key, Op::Append(Bytes::from(vec![token])));
         for gid in self.stage.groups.keys().copied().collect::<Vec<_>>() {
-            let exec = Command::Exec { id, floor: id.seq, body: body.clone() };
+            let exec = crate::fixture::exec_command(id, id.seq.0, body.clone());
             self.say(Rc::new((gid, Errand::Tell(exec))));
         }
     }

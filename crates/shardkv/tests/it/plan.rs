@@ -9,9 +9,7 @@ use lockmgr::Token;
 use shardkv::plan::{Plan, Write, plan};
 use shardkv::{Body, Cond, Failure, Op, Out, Seen};
 
-fn b(text: &'static str) -> Bytes {
-    Bytes::from_static(text.as_bytes())
-}
+use crate::fixture::b;
 
 /// The keys `a` = `one` and `n` = `7`, of versions 3 and 4; something was deleted at 2.
 fn planned(conds: &[(&'static str, Cond)], ops: &[(&'static str, Op)]) -> Result<Plan, Failure> {

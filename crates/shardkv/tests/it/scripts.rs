@@ -48,7 +48,7 @@ impl Play {
     }
 
     fn change(&mut self, change: Change) {
-        let command = shardmaster::Command::Change { change, only: None };
+        let command = shardmaster::Command::Change(change);
         let said = match self.master.apply(command) {
             shardmaster::Response::Changed(num) => {
                 let owners = self.master.newest().shards().map(|(_, place)| place.gid.to_string());
@@ -114,8 +114,8 @@ impl Play {
             Errand::TellGroup(gid, _, command) => {
                 self.tell(gid, command, &format!("tells {gid}: "))
             }
-            Errand::News(gid, has, edition) => {
-                let question = shardmaster::Question::News { gid, has, edition };
+            Errand::News(gid, has) => {
+                let question = shardmaster::Question::News { gid, has };
                 match self.master.query(question) {
                     shardmaster::Answer::News(map, gone) => {
                         let line = map.as_ref().map(|map| format!("hears of {}", map.num));
@@ -181,8 +181,7 @@ impl Play {
         let id = TxnId { client: ClientId(client.parse()?), seq: RequestNo(seq.parse()?) };
         let (key, tail) = (args.next_pos().ok_or("a key")?, args.next_pos().ok_or("a value")?);
         let (key, tail) = (Bytes::from(key.to_owned()), Bytes::from(tail.to_owned()));
-        let exec =
-            Command::Exec { id, floor: RequestNo(1), body: Body::one(key, Op::Append(tail)) };
+        let exec = crate::fixture::exec_command(id, 1, Body::one(key, Op::Append(tail)));
         let said = match self.group(gid).apply(exec) {
             Response::Told(Told::Done(outs)) => match &outs[..] {
                 [Out::Written(version)] => format!("done, version {}", version.0),
@@ -198,8 +197,8 @@ impl Play {
 
 fn tells(errand: &Errand, master: &Master) -> bool {
     match errand {
-        Errand::News(gid, has, edition) => {
-            let question = shardmaster::Question::News { gid: *gid, has: *has, edition: *edition };
+        Errand::News(gid, has) => {
+            let question = shardmaster::Question::News { gid: *gid, has: *has };
             matches!(master.query(question), shardmaster::Answer::News(Some(_), _))
         }
         _ => true,

@@ -5,9 +5,12 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use kvpaxos::Expect;
 use net::Tcp;
 use protocol::NodeId;
-use shardkv::{Error, Gid, ShardId};
+use shardkv::{Body, Command, Error, Gid, Op, ShardId, clerk::Parcel, command::Settle};
 
-use crate::town::{SHARDS, Town, b};
+use crate::{
+    fixture::{append, prepare_command},
+    town::{SHARDS, Town, b},
+};
 
 #[tokio::test]
 async fn keys_are_served_wherever_they_are() {
@@ -124,9 +127,9 @@ async fn a_shard_that_moves_between_two_pages_hides_no_key() {
     let map = client.newest_map().await.expect("a map");
     let shard = map.shard_of(b"{7}");
     for some in 0..10 {
-        let pair = |number| (b(&format!("{{7}}/{number}")), b("v"));
-        let pairs = (some * 1000..(some + 1) * 1000).map(pair).collect();
-        client.put_many(pairs).await.expect("a thousand");
+        let pair = |number| (b(&format!("{{7}}/{number}")), Op::Put(b("v")));
+        let ops = (some * 1000..(some + 1) * 1000).map(pair).collect();
+        client.exec(Body { conds: Vec::new(), ops }).await.expect("a reply").expect("applied");
     }
     let (mut found, mut next) = (BTreeSet::new(), None);
     for moves in 0.. {
@@ -144,5 +147,62 @@ async fn a_shard_that_moves_between_two_pages_hides_no_key() {
         }
     }
     assert_eq!(found.len(), 10_000);
+    town.close().await;
+}
+
+#[tokio::test]
+async fn blocked_read_of_several_keys_is_repeated_as_a_command() {
+    let town = Town::new(&[&[1]]).await;
+    town.join(1).await;
+    let client = town.client(1);
+    let id = client.open().await.expect("a number");
+    let shard = client.map().expect("a map").shard_of(b"a");
+    let tell = |command| client.bring(Parcel::Tell(vec![shard], command));
+    tell(prepare_command(id, append("a", "x"), &[shard.0])).await.expect("a vote");
+    let (found, _) = tokio::join!(client.get_many(vec![b("a"), b("b")]), async {
+        // The command shows as a gap in the client's request numbers.
+        for next in id.seq.0 + 1.. {
+            if client.open().await.expect("a number").seq.0 != next {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            assert!(next < 2000, "the read was never repeated");
+        }
+        tell(Command::Settle(vec![Settle { id, shard, done: true, participants: vec![shard] }]))
+            .await
+    });
+    assert_eq!(found, Ok(vec![Some((b("x"), shardkv::Version(1))), None]));
+    town.close().await;
+}
+
+async fn skip_minutes(minutes: u64) {
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(60 * minutes)).await;
+    tokio::time::resume();
+}
+
+#[tokio::test]
+async fn client_keeps_its_id_while_the_shardmaster_is_down_and_renews_it_afterwards() {
+    let mut town = Town::new(&[&[1]]).await;
+    town.join(1).await;
+    let client = town.client(1);
+    let current_id = async || client.open().await.expect("a number").client;
+    let first = current_id().await;
+    for master in std::mem::take(&mut town.running_masters).into_values() {
+        master.stop().await.expect("it stops");
+    }
+    skip_minutes(40).await;
+    client.put(b("k"), b("v")).await.expect("put");
+    assert_eq!(current_id().await, first);
+    for node in 1..=3 {
+        town.start_master(NodeId(node)).await;
+    }
+    for tries in 0.. {
+        skip_minutes(10).await;
+        if current_id().await != first {
+            break;
+        }
+        assert!(tries < 20, "the id was never renewed");
+    }
     town.close().await;
 }

@@ -45,7 +45,7 @@ impl Stage {
 
     /// Creates the next configuration. No group knows it yet.
     pub fn change(&mut self, change: Change) {
-        let response = self.master.apply(Command::Change { change, only: None });
+        let response = self.master.apply(Command::Change(change));
         assert!(matches!(response, shardmaster::Response::Changed(_)), "{response:?}");
         for gid in self.master.newest().groups.clone().keys() {
             self.group(gid.0);
@@ -74,7 +74,7 @@ impl Stage {
             Errand::AskGroup(gid, _, question) => Heard::Answer(self.group(gid.0).query(question)),
             Errand::Tell(command) => Heard::Response(self.group(own.0).apply(command)),
             Errand::TellGroup(gid, _, command) => Heard::Response(self.group(gid.0).apply(command)),
-            Errand::News(gid, has, edition) => ask_master(Question::News { gid, has, edition }),
+            Errand::News(gid, has) => ask_master(Question::News { gid, has }),
             Errand::Have(all) => ask_master(Question::Have(all)),
             Errand::Newest => Heard::Newest(self.master.newest().clone()),
             Errand::Report(report) => {

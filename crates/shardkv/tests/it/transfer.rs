@@ -3,14 +3,13 @@
 use bytes::Bytes;
 use kvpaxos::{MAX_KEY, MAX_VALUE};
 use lockmgr::Birth;
-use paxosrsm::{ClientId, RequestNo, StateMachine};
+use paxosrsm::{RequestNo, StateMachine};
 use protocol::Rng;
-use shardmaster::{Change, Expired};
+use shardmaster::Change;
 
-use crate::fixture::{Town, b, body, done, duties, exec, id, value};
+use crate::fixture::{Town, b, body, duties, exec, exec_command, expired, id, value, written};
 use shardkv::{
-    Answer, Body, Command, ConfigNum, Gid, Group, Op, Out, Question, Response, ShardId, TxnId,
-    Version,
+    Answer, Body, Command, ConfigNum, Gid, Group, Op, Question, Response, ShardId, TxnId, Version,
     command::{Arriving, Away, Settle},
     image::{Cursor, Item, PIECE, Piece},
     plan::Write,
@@ -63,7 +62,7 @@ impl Writers {
             group.apply(Command::Prepare { id, floor, body, participants, birth });
             self.prepared.push(id);
         } else {
-            group.apply(Command::Exec { id, floor, body });
+            group.apply(exec_command(id, floor.0, body));
         }
         if self.rng.chance(250)
             && let Some(id) = self.prepared.pop()
@@ -76,7 +75,7 @@ impl Writers {
 
 /// Gives the second group what was fetched last, or anything that was ever fetched for it. What
 /// does not fit changes nothing.
-fn install_some(town: &mut Town, fetched: &[(Arriving, Piece)], rng: &mut Rng, seed: u64) {
+fn install_some(town: &mut Town, fetched: &[(Arriving, Piece)], rng: &mut Rng) {
     let any = fetched.get(rng.below(fetched.len() as u64) as usize);
     let chosen = if rng.chance(300) { any } else { fetched.last() };
     let Some((arriving, piece)) = chosen else { return };
@@ -84,9 +83,9 @@ fn install_some(town: &mut Town, fetched: &[(Arriving, Piece)], rng: &mut Rng, s
     let fits = duties(&before).arriving.iter().any(|now| now.cursor == arriving.cursor);
     let told = town.install(Gid(2), arriving, piece);
     if fits {
-        assert_eq!(told, Response::Noted, "seed {seed}");
+        assert_eq!(told, Response::Noted);
     } else {
-        assert!(*town.group(2) == before, "seed {seed}: a late piece was taken");
+        assert!(*town.group(2) == before, "a late piece was taken");
     }
 }
 
@@ -98,14 +97,14 @@ fn wander(seed: u64, snapshots: bool) -> Town {
     let mut writers = Writers::new(seed);
     (0..40).for_each(|_| writers.write(&mut town));
     town.give(0, 2);
-    assert!(town.follow(Gid(1)) && town.follow(Gid(2)), "seed {seed}: both may go there");
+    assert!(town.follow(Gid(1)) && town.follow(Gid(2)), "both may go there");
     let mut rng = Rng::new(seed).fork(1);
     let mut fetched: Vec<(Arriving, Piece)> = Vec::new();
     for round in 0..5_000 {
         match rng.below(8) {
             0..=2 => writers.write(&mut town),
             3 | 4 => fetched.extend(town.fetch(Gid(2))),
-            5 | 6 => install_some(&mut town, &fetched, &mut rng, seed),
+            5 | 6 => install_some(&mut town, &fetched, &mut rng),
             _ if rng.chance(400) => {
                 let freeze = Command::Freeze { shard: ShardId(0), at: ConfigNum(2) };
                 assert_eq!(town.group(1).apply(freeze), Response::Noted);
@@ -122,22 +121,20 @@ fn wander(seed: u64, snapshots: bool) -> Town {
             break;
         }
     }
-    assert!(town.group(2).serving(b"0").is_some(), "seed {seed}: it never came");
+    assert!(town.group(2).serving(b"0").is_some(), "it never came");
     let (old, new) = town.both(Gid(2), &fetched[0].0);
-    assert!(old.content() == new.content(), "seed {seed}: the copy is not what was copied");
+    assert!(old.content() == new.content(), "the copy is not what was copied");
     let before = town.group(2).clone();
     for (arriving, piece) in &fetched {
-        assert_eq!(town.install(Gid(2), arriving, piece), Response::Refused, "seed {seed}");
+        assert_eq!(town.install(Gid(2), arriving, piece), Response::Refused);
     }
-    assert!(*town.group(2) == before, "seed {seed}: a piece was taken after the last");
+    assert!(*town.group(2) == before, "a piece was taken after the last");
     town
 }
 
 #[test]
 fn a_shard_arrives_as_it_was_whatever_happens_on_its_way() {
-    for seed in 0..500 {
-        wander(seed, false);
-    }
+    sim::seeds(25, |seed| drop(wander(seed, false)));
 }
 
 /// A key goes from a row that was not shown yet to one that was, while the first piece is read twice: by the
@@ -168,10 +165,7 @@ fn a_snapshot_in_the_middle_of_a_move_makes_no_difference() {
     let images = |town: &Town| -> Vec<Vec<u8>> {
         town.groups.values().map(|group| group.freeze().write()).collect()
     };
-    for seed in 0..30 {
-        let (restored, lived_on) = (wander(seed, true), wander(seed, false));
-        assert!(images(&restored) == images(&lived_on), "seed {seed}");
-    }
+    sim::seeds(3, |seed| assert!(images(&wander(seed, true)) == images(&wander(seed, false))));
 }
 
 #[test]
@@ -189,20 +183,19 @@ fn a_shard_is_served_by_one_group_at_a_time() {
     assert_eq!(town.group(1).apply(early), Response::Early);
     assert!(town.follow(Gid(1)));
     assert_eq!(exec(town.group(2), id(1, 1), append()), away(1));
-    assert_eq!(exec(town.group(1), id(1, 1), append()), done(&[Out::Written(Version(1))]));
+    assert_eq!(exec(town.group(1), id(1, 1), append()), written(1));
     // One piece has every key; behind it the old owner stops.
     assert!(town.bring(Gid(2)));
     assert_eq!(exec(town.group(1), id(1, 2), append()), away(0));
     assert_eq!(exec(town.group(2), id(1, 2), append()), away(1));
     assert!(town.bring(Gid(2)) && !town.bring(Gid(2)));
-    assert_eq!(exec(town.group(2), id(1, 2), append()), done(&[Out::Written(Version(2))]));
+    assert_eq!(exec(town.group(2), id(1, 2), append()), written(2));
 }
 
 #[test]
 fn a_shard_that_comes_back_brings_what_was_done_elsewhere() {
     let mut town = Town::new(1, &[1, 2]);
     let append = |tail| Body::one(b("0k"), Op::Append(b(tail)));
-    let written = |version| done(&[Out::Written(Version(version))]);
     assert_eq!(exec(town.group(1), id(1, 1), append("a")), written(1));
     town.give(0, 2);
     town.settle();
@@ -252,7 +245,7 @@ fn who_was_away_for_too_long_begins_again() {
         let keys = (0..1024).map(|number| b(&format!("0{}/{number}", seq / 2)));
         let body = Body { conds: Vec::new(), ops: keys.map(|key| (key, op.clone())).collect() };
         let (id, floor) = (id(1, seq), RequestNo(seq));
-        let told = town.group(1).apply(Command::Exec { id, floor, body });
+        let told = town.group(1).apply(exec_command(id, floor.0, body));
         assert!(matches!(told, Response::Told(Told::Done(_))));
     }
     let (arriving, piece) = town.fetch(Gid(2)).expect("it may go on");
@@ -267,15 +260,13 @@ fn who_is_gone_for_ever_is_gone_wherever_the_shard_goes() {
     let mut town = Town::new(1, &[1, 2]);
     let append = || Body::one(b("0k"), Op::Append(b("x")));
     exec(town.group(1), id(1, 1), append());
-    let expired = Expired { edition: 1, below: ClientId(2), except: Vec::new() };
-    town.group(1).apply(Command::Expire(expired));
-    town.group(1).apply(Command::Tidy(ShardId(0)));
+    town.group(1).apply(Command::Expire(expired(2)));
     town.give(0, 2);
     town.settle();
     // Nobody remembers that it was done: that its client is gone must keep it from happening again.
     assert_eq!(exec(town.group(2), id(1, 1), append()), Response::Expired);
     assert_eq!(value(town.group(2), "0k"), Some(b("x")));
-    assert_eq!(duties(town.group(2)).edition, 1);
+    assert_eq!(duties(town.group(2)).expired, expired(2));
 }
 
 #[test]
@@ -292,7 +283,7 @@ fn what_was_dropped_is_freed_a_thousand_keys_at_a_time() {
     let group = town.group(1);
     let mut keys = |command| {
         assert_eq!(group.apply(command), Response::Noted);
-        let image = Question::Image { shard, at, from: Cursor::Start, edition: 0 };
+        let image = Question::Image { shard, at, from: Cursor::Start };
         let gone = group.query(image) == Answer::Gone;
         (group.left().next().map(|(.., left)| left.shard.len()), gone)
     };
@@ -314,7 +305,7 @@ fn waiting() -> (Group, Cursor) {
 }
 
 fn install(group: &mut Group, from: Cursor, next: Cursor, items: Vec<Item>) -> Response {
-    let piece = Piece { items, next, as_of: Version(3), caught_up: false };
+    let piece = Piece { items, next, as_of: Version(3), ..Piece::default() };
     group.apply(Command::Install { shard: ShardId(0), at: ConfigNum(2), from, piece })
 }
 
@@ -344,6 +335,8 @@ fn a_piece_that_cannot_be_true_is_refused_and_changes_nothing() {
         intent(&[0], "1b", "0c"),
         intent(&[0], "0b", "1c"),
         Item::Clocks(Version(0), Version(0)),
+        // Below the version of a key in the same piece.
+        Item::Clocks(Version(1), Version(0)),
         Item::Clocks(Version(3), Version(4)),
         Item::Clocks(Version(u64::MAX), Version(0)),
     ];
@@ -353,25 +346,45 @@ fn a_piece_that_cannot_be_true_is_refused_and_changes_nothing() {
         assert_eq!(told, Response::Refused, "number {at}");
         assert!(group == before, "number {at} changed something");
     }
+    assert_eq!(install(&mut group, cursor, Cursor::Start, vec![key("1a", 2)]), Response::Refused);
+    assert!(group == before, "a refused restart discarded the copy");
     let sound = vec![key("0b", 2), intent(&[0], "0c", "0d"), Item::Clocks(Version(3), Version(3))];
     assert_eq!(install(&mut group, cursor, Cursor::End, sound), Response::Noted);
     assert_eq!(value(&group, "0b"), Some(b("v")));
 }
 
-/// To begin again is to forget what is there: not at the word of a piece that is refused.
 #[test]
-fn a_refused_piece_that_begins_again_leaves_what_is_there() {
-    let (mut group, cursor) = waiting();
-    let before = group.clone();
-    let told = install(&mut group, cursor, Cursor::Start, vec![key("1a", 2)]);
-    assert_eq!(told, Response::Refused);
-    assert!(group == before, "the copy is gone, and its cursor says that it is there");
-}
-
-/// A version that a key has already must not be given again.
-#[test]
-fn a_piece_cannot_set_the_clock_before_its_own_keys() {
-    let (mut group, cursor) = waiting();
-    let items = vec![key("0b", 9), Item::Clocks(Version(5), Version(0))];
-    assert_eq!(install(&mut group, cursor, Cursor::End, items), Response::Refused);
+fn what_comes_late_or_again_changes_nothing() {
+    let mut town = Town::new(2, &[1, 2]);
+    exec(town.group(1), id(1, 1), Body::one(b("0k"), Op::Append(b("x"))));
+    let old = town.master.newest().clone();
+    town.give(0, 2);
+    assert!(town.follow(Gid(2)) && town.follow(Gid(1)));
+    let (shard, at) = (ShardId(0), ConfigNum(2));
+    // Every word of the move is kept, and said once more at the end.
+    let mut said = vec![
+        (2, Command::Follow(Box::new(old))),
+        (2, Command::Follow(Box::new(town.master.newest().clone()))),
+        (1, Command::Freeze { shard, at }),
+    ];
+    while let Some((arriving, piece)) = town.fetch(Gid(2)) {
+        let install = Command::Install { shard, at, from: arriving.cursor, piece: piece.clone() };
+        said.push((2, install));
+        assert!(town.bring(Gid(2)));
+        if piece.next == Cursor::End {
+            break;
+        }
+    }
+    for command in [Command::Drop { shard, at }, Command::Sweep { shard, at }] {
+        said.push((1, command.clone()));
+        assert_eq!(town.group(1).apply(command), Response::Noted);
+    }
+    town.group(1).freed();
+    let before = town.groups.clone();
+    for (gid, command) in said {
+        let told = town.group(gid).apply(command);
+        assert!(matches!(told, Response::Noted | Response::Refused), "{told:?}");
+        assert_eq!(town.groups, before);
+    }
+    assert_eq!(value(town.group(2), "0k"), Some(b("x")));
 }

@@ -1,3 +1,17 @@
-//! What a shardmaster may be relied on for, seen from outside.
+//! Tests of the shardmaster.
+#![allow(unreachable_pub, reason = "a test program exports nothing")]
 
-mod suites;
+mod balance;
+mod change;
+mod client_ids;
+mod fixture;
+mod golden;
+mod partition;
+#[path = "../../examples/tour.rs"]
+mod tour;
+mod work;
+
+#[test]
+fn tour_runs() {
+    tour::main().expect("the tour succeeds");
+}

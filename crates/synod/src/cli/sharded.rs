@@ -120,9 +120,6 @@ pub enum ClusterWhat {
     /// Move work from groups that have much to those that have little.
     #[command(after_help = REBALANCE)]
     Rebalance(Rebalance),
-    /// Forget old configurations that every group has passed.
-    #[command(after_help = GC)]
-    Gc(Gc),
     /// Decide into how many parts the keys are split. Only before the first group joins.
     #[command(after_help = FOUND)]
     Found(Found),
@@ -284,25 +281,6 @@ Examples:
 
 At most four parts are moved at a time, only if one group has had more than 1.25 times the average work for
 half a minute, at most every half minute, and none back to where it was within five minutes.";
-
-/// `synod cluster gc`
-#[derive(Args, Clone, Debug)]
-pub struct Gc {
-    /// Forget those below this one; refused if a group may still need one of them. All that can be
-    /// forgotten, if none is named.
-    #[arg(long, env = "SYNOD_BELOW", value_name = "NUMBER")]
-    pub below: Option<u64>,
-    /// Where.
-    #[command(flatten)]
-    pub site: Site,
-}
-
-const GC: &str = "\
-Examples:
-  synod cluster gc
-  synod cluster gc --below 40
-
-Nobody needs to do this: of 4,096 configurations the oldest is forgotten when the next one comes.";
 
 /// `synod cluster found`
 #[derive(Args, Clone, Debug)]

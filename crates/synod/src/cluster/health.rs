@@ -149,7 +149,7 @@ mod tests {
         let mut master = Master::new(Scheme::Tagged, 4);
         let members: Members = (11..14).map(|node| (NodeId(node), "h:1".to_owned())).collect();
         let join = Change::Join(BTreeMap::from([(Gid(1), members)]));
-        master.apply(Command::Change { change: join, only: None });
+        master.apply(Command::Change(join));
         let shardmaster::Answer::Overview(overview) = master.query(Question::Overview) else {
             panic!("it was asked for an overview")
         };

@@ -217,7 +217,8 @@ impl Bank {
         for (key, delta) in [(from, -1), (to, 1)] {
             let shard = map.shard_of(&key);
             let body = Body::one(key, Op::Add { delta, min: i64::MIN, max: i64::MAX });
-            let (floor, birth, participants) = (id.seq, client.birth(), participants.clone());
+            let (floor, birth, participants) =
+                (id.seq, client.store().birth(), participants.clone());
             let prepare = Command::Prepare { id, floor, body, participants, birth };
             store.bring(Parcel::Tell(vec![shard], prepare)).await?;
         }

@@ -76,7 +76,7 @@ pub fn client(connections: &Connections) -> Client {
 /// If the shardmaster refuses it, or it takes too long.
 pub async fn change(connections: &Connections, change: Change) -> Result<ShardMap, Failure> {
     let mut client = client(connections);
-    let num = client.change(change, None).await?;
+    let num = client.change(change).await?;
     if client.installed(num, PATIENCE).await? {
         return Ok(client.map(None).await?);
     }

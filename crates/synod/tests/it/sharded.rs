@@ -207,8 +207,6 @@ fn groups_are_let_in_balanced_and_sent_away() {
     refused(&town.ask(&["cluster", "rebalance", "--dry-run"]), 4, "");
     assert_eq!(cluster(&["rebalance", "--automatic", "on"])["automatic"], true);
     assert_eq!(cluster(&["members"])["automatic"], true);
-    assert_eq!(cluster(&["gc"])["oldest"], 3);
-    refused(&town.ask(&["cluster", "config", "--number", "2"]), 3, "forgotten");
     refused(&town.ask(&["cluster", "leave", "--group", "1", "--group", "7"]), 3, "no group 7");
     assert_eq!(cluster(&["leave", "--group", "1"])["config"], 4);
     // Whoever wants to wait for it after all says so again.

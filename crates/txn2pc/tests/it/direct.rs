@@ -37,8 +37,7 @@ pub fn deliver(group: &mut Group, parcel: Parcel) -> Heard {
 /// Expires `client` and all older clients in `group`.
 pub fn expire(group: &mut Group, client: ClientId) {
     let below = ClientId(client.0 + 1);
-    group.apply(Command::Expire(Expired { edition: below.0, below, except: Vec::new() }));
-    (0..4).for_each(|shard| drop(group.apply(Command::Tidy(ShardId(shard)))));
+    group.apply(Command::Expire(Expired { below }));
 }
 
 /// The stored value of `key`, even while a transaction locks it.

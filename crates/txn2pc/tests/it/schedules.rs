@@ -121,7 +121,8 @@ impl World {
     }
 
     fn send_exec(&mut self, shard: u16, id: TxnId, body: Body) {
-        self.send(&Parcel::Tell(vec![ShardId(shard)], Command::Exec { id, floor: id.seq, body }));
+        let exec = Command::Exec { id, floor: id.seq, body, birth: Birth(0) };
+        self.send(&Parcel::Tell(vec![ShardId(shard)], exec));
     }
 
     fn activate<D: Driven + Debug>(

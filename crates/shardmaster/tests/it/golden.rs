@@ -2,39 +2,29 @@
 //! every age go by them.
 
 use bytes::Bytes;
-use paxosrsm::{ClientId, Coded, StateMachine};
+use paxosrsm::{ClientId, StateMachine, suite};
 use protocol::{Gid, NodeId};
 use sim::golden::Golden;
 
-use super::{changed, joining, leaving, report};
-use crate::{
+use crate::fixture::{changed, joining, leaving, report};
+use shardmaster::{
     Answer, Calm, Change, Command, ConfigNum, Expired, Master, Overview, Question, Refusal, Report,
     Response, Scheme, ShardId,
 };
 
-fn coded<T: Coded>(value: &T) -> Vec<u8> {
-    value.to_bytes().to_vec()
-}
-
-fn meant<T: Coded>(bytes: &[u8]) -> T {
-    T::decode(&Bytes::copy_from_slice(bytes)).expect("it means something")
-}
-
 fn commands() -> Vec<Command> {
-    let change = |change| Command::Change { change, only: None };
+    let change = Command::Change;
     let (gid, reached) = (Gid(1), ConfigNum(300));
     vec![
         change(joining(&[1, 300])),
-        Command::Change { change: leaving(&[1, 300]), only: Some(ConfigNum(300)) },
+        change(leaving(&[1, 300])),
         change(Change::Move(ShardId(300), Gid(2))),
         change(Change::Found(Scheme::Tagged, 256)),
         change(Change::Found(Scheme::FirstByte, 10)),
         change(Change::Rebalance),
         Command::Automatic(true),
         Command::Report(Report { gid, reached, work: vec![(ShardId(3), 300)] }),
-        Command::Forget(ConfigNum(300)),
         Command::Register,
-        Command::Renew(vec![ClientId(1), ClientId(300)]),
         Command::Tick,
     ]
 }
@@ -47,13 +37,11 @@ fn responses() -> Vec<Response> {
         Refusal::NoShard(ShardId(300)),
         Refusal::There(ShardId(300), gid),
         Refusal::Begun,
-        Refusal::Overtaken(num),
         Refusal::Unsound(gid),
         Refusal::TooMany,
         Refusal::Namesake(NodeId(3)),
         Refusal::Elsewhere(gid),
         Refusal::Calm(Calm::Silent(gid)),
-        Refusal::Needed(gid),
         Refusal::Full(gid),
         Refusal::Calm(Calm::Even),
         Refusal::Calm(Calm::Young),
@@ -70,7 +58,7 @@ fn questions() -> Vec<Question> {
     vec![
         Question::Map(None),
         Question::Map(Some(ConfigNum(300))),
-        Question::News { gid: Gid(1), has: ConfigNum(300), edition: 3 },
+        Question::News { gid: Gid(1), has: ConfigNum(300) },
         Question::Have(vec![(Gid(1), ConfigNum(300)), (Gid(2), ConfigNum(3))]),
         Question::Overview,
     ]
@@ -90,11 +78,6 @@ fn master() -> Master {
     }
     assert_eq!(master.newest().num, ConfigNum(2), "a shard was moved");
     changed(&mut master, leaving(&[2]));
-    // The first client shows up, and the other does not.
-    for _ in 0..60 {
-        master.apply(Command::Renew(vec![ClientId(1)]));
-        master.apply(Command::Tick);
-    }
     master
 }
 
@@ -105,12 +88,12 @@ fn answers() -> Vec<Answer> {
         panic!("it was asked")
     };
     let plan = Ok(vec![(ShardId(1), Gid(2))]);
-    let expired = Expired { edition: 3, below: ClientId(300), except: vec![ClientId(5)] };
+    let expired = Expired { below: ClientId(300) };
     vec![
         Answer::Map(map.clone()),
         Answer::Gone(ConfigNum(300)),
-        Answer::News(None, None),
-        Answer::News(Some(map), Some(expired)),
+        Answer::News(None, expired),
+        Answer::News(Some(map), expired),
         Answer::Have(vec![true, false]),
         Answer::Overview(Overview { plan, ..overview.clone() }),
         Answer::Overview(Overview { plan: Err(Calm::Even), ..overview }),
@@ -122,16 +105,16 @@ fn golden_bytes_of_every_form() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/forms.txt");
     golden.about("commands, as they lie in the log inside a session's request");
     let variants = sim::variants!(Command:
-        "join" => Command::Change { change: Change::Join(_), .. },
-        "leave" => Command::Change { change: Change::Leave(_), .. },
-        "move" => Command::Change { change: Change::Move(..), .. },
-        "found" => Command::Change { change: Change::Found(..), .. },
-        "rebalance" => Command::Change { change: Change::Rebalance, .. },
+        "join" => Command::Change(Change::Join(_)),
+        "leave" => Command::Change(Change::Leave(_)),
+        "move" => Command::Change(Change::Move(..)),
+        "found" => Command::Change(Change::Found(..)),
+        "rebalance" => Command::Change(Change::Rebalance),
         "automatic" => Command::Automatic(_), "report" => Command::Report(_),
-        "forget" => Command::Forget(_), "register" => Command::Register,
-        "renew" => Command::Renew(_), "tick" => Command::Tick,
+        "register" => Command::Register,
+        "tick" => Command::Tick,
     );
-    golden.hold_all(&commands(), variants, coded, meant);
+    golden.hold_messages(&commands(), variants);
     golden.about("responses, as sessions in snapshots remember them");
     let variants = sim::variants!(Response:
         "changed" => Response::Changed(_), "noted" => Response::Noted,
@@ -141,10 +124,8 @@ fn golden_bytes_of_every_form() {
         "no shard" => Response::Refused(Refusal::NoShard(_)),
         "there" => Response::Refused(Refusal::There(..)),
         "begun" => Response::Refused(Refusal::Begun),
-        "overtaken" => Response::Refused(Refusal::Overtaken(_)),
         "unsound" => Response::Refused(Refusal::Unsound(_)),
         "too many" => Response::Refused(Refusal::TooMany),
-        "needed" => Response::Refused(Refusal::Needed(_)),
         "full" => Response::Refused(Refusal::Full(_)),
         "even" => Response::Refused(Refusal::Calm(Calm::Even)),
         "young" => Response::Refused(Refusal::Calm(Calm::Young)),
@@ -154,24 +135,35 @@ fn golden_bytes_of_every_form() {
         "namesake" => Response::Refused(Refusal::Namesake(_)),
         "elsewhere" => Response::Refused(Refusal::Elsewhere(_) | Refusal::Gone(_)),
     );
-    golden.hold_all(&responses(), variants, coded, meant);
+    golden.hold_messages(&responses(), variants);
     golden.about("questions, of groups and of clients");
     let variants = sim::variants!(Question:
         "map" => Question::Map(_), "news" => Question::News { .. },
         "have" => Question::Have(_), "overview" => Question::Overview,
     );
-    golden.hold_all(&questions(), variants, coded, meant);
+    golden.hold_messages(&questions(), variants);
     golden.about("what they are told");
     let variants = sim::variants!(Answer:
         "shown map" => Answer::Map(_), "shown gone" => Answer::Gone(_),
         "shown news" => Answer::News(..), "shown have" => Answer::Have(_),
         "shown overview" => Answer::Overview(_),
     );
-    golden.hold_all(&answers(), variants, coded, meant);
+    golden.hold_messages(&answers(), variants);
     golden.about("a shardmaster, as snapshots have it inside of its sessions");
     let master = master();
     let image = master.freeze().write();
     assert_eq!(Master::restore(&Bytes::from(image.clone())), Some(master));
+    for damaged in [&image[1..], &image[..image.len() - 1], &[]] {
+        assert_eq!(Master::restore(&Bytes::copy_from_slice(damaged)), None);
+    }
     golden.hold("image", &image);
     golden.end();
+}
+
+#[test]
+fn master_passes_the_state_machine_suite() {
+    let mut all = vec![Command::Change(joining(&[3])), Command::Change(leaving(&[1]))];
+    all.extend(commands());
+    all.extend(vec![Command::Tick; shardmaster::roster::LIFETIME_TICKS as usize]);
+    suite::machine(master, &all, &questions());
 }

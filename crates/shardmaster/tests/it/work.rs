@@ -3,8 +3,10 @@
 use paxosrsm::StateMachine;
 use protocol::Gid;
 
-use super::{changed, joining, report, told};
-use crate::{Answer, Calm, Change, Command, Master, Question, Refusal, Response, Scheme, ShardId};
+use crate::fixture::{changed, joining, report, told};
+use shardmaster::{
+    Answer, Calm, Change, Command, Master, Question, Refusal, Response, Scheme, ShardId,
+};
 
 /// Two groups, of which the first has all the work.
 fn busy() -> Master {

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use paxosrsm::StateMachine;
 use protocol::Gid;
 
-use super::{changed, joining, leaving, members, recorded, refused, report};
-use crate::{
-    Answer, Change, Command, ConfigNum, Master, Members, Question, Refusal, Response, Scheme,
-    ShardId, core::MAX_MAPS,
+use crate::fixture::{changed, joining, leaving, members, refused, report};
+use shardmaster::{
+    Answer, Change, ConfigNum, Master, Members, Question, Refusal, Scheme, ShardId, ShardMap,
+    core::{KEPT_MAPS, MAX_MAPS},
 };
 
 #[test]
@@ -30,11 +30,6 @@ fn what_cannot_be_is_refused_and_makes_no_configuration() {
     refused(&mut master, Change::Move(ShardId(10), Gid(1)), Refusal::NoShard(ShardId(10)));
     let nobody = Change::Join(BTreeMap::from([(Gid(3), Members::new())]));
     refused(&mut master, nobody, Refusal::Unsound(Gid(3)));
-    recorded(
-        "s8_6_02_what_cannot_be_is_refused_and_makes_no_configuration",
-        (1, 14),
-        "13 refusals, one configuration",
-    );
 }
 
 #[test]
@@ -61,7 +56,7 @@ fn a_map_says_whose_image_is_needed() {
 }
 
 fn next(master: &Master, gid: u32, has: u64) -> Option<u64> {
-    let question = Question::News { gid: Gid(gid), has: ConfigNum(has), edition: 0 };
+    let question = Question::News { gid: Gid(gid), has: ConfigNum(has) };
     let Answer::News(map, _) = master.query(question) else { panic!("it is asked for news") };
     map.map(|map| map.num.0)
 }
@@ -144,17 +139,10 @@ fn nobody_is_taken_for_somebody_else() {
 fn who_has_less_than_it_had_is_told_nothing() {
     let mut master = Master::new(Scheme::Tagged, 10);
     changed(&mut master, joining(&[1]));
-    let news = |master: &Master, has| {
-        let question = Question::News { gid: Gid(1), has: ConfigNum(has), edition: 0 };
-        match master.query(question) {
-            Answer::News(map, _) => map.map(|map| map.num.0),
-            other => panic!("{other:?}"),
-        }
-    };
-    assert_eq!(news(&master, 0), Some(1));
+    assert_eq!(next(&master, 1, 0), Some(1));
     report(&mut master, 1, 1, &[]);
     changed(&mut master, joining(&[2]));
-    assert_eq!((news(&master, 1), news(&master, 0)), (Some(2), None));
+    assert_eq!((next(&master, 1, 1), next(&master, 1, 0)), (Some(2), None));
 }
 
 /// The shard of the first is to go to the second, which is away, leaves, and comes again.
@@ -174,25 +162,44 @@ fn who_came_again_has_not_got_what_it_was_to_get_before() {
     assert!(!installed(&master, left), "only the one that left has the shard");
 }
 
+/// Moves shard 0 between the groups 1 and 2 until configuration `num` exists.
+fn move_until(master: &mut Master, num: usize) {
+    while master.newest().num.0 < num as u64 {
+        let to = Gid(3 - master.newest().owner(ShardId(0)).0);
+        changed(master, Change::Move(ShardId(0), to));
+    }
+}
+
 #[test]
-fn a_configuration_is_kept_as_long_as_anybody_needs_it() {
+fn old_configuration_is_dropped_once_no_group_needs_it() {
     let mut master = Master::new(Scheme::Tagged, 4);
-    changed(&mut master, joining(&[1]));
-    changed(&mut master, joining(&[2]));
-    changed(&mut master, leaving(&[1]));
-    let forget = |master: &mut Master, below| master.apply(Command::Forget(ConfigNum(below)));
-    let needed = |gid| Response::Refused(Refusal::Needed(Gid(gid)));
-    assert_eq!(forget(&mut master, 1), Response::Noted, "nobody was there before");
-    assert_eq!(forget(&mut master, 2), needed(1), "it left, and what it had is nowhere else yet");
-    report(&mut master, 1, 2, &[]);
-    assert_eq!(forget(&mut master, 2), Response::Noted, "the second came with it");
-    assert_eq!(forget(&mut master, 3), needed(2));
-    report(&mut master, 2, 3, &[]);
-    assert_eq!(master.oldest(), ConfigNum(2));
-    assert_eq!(forget(&mut master, 3), Response::Noted, "who left is not needed any more");
-    assert_eq!(master.oldest(), ConfigNum(3));
-    let gone = Answer::Gone(ConfigNum(3));
-    assert_eq!(master.query(Question::Map(Some(ConfigNum(2)))), gone);
+    changed(&mut master, joining(&[3]));
+    changed(&mut master, joining(&[1, 2]));
+    changed(&mut master, leaving(&[3]));
+    move_until(&mut master, KEPT_MAPS + 9);
+    assert_eq!(master.oldest(), ConfigNum(1), "group 3 has left, but has the only copy");
+    for (gid, reached, oldest) in [(3, 3, 2), (1, 50, 2), (2, 5, 5), (2, 50, 10)] {
+        report(&mut master, gid, reached, &[]);
+        assert_eq!(master.oldest(), ConfigNum(oldest), "after group {gid} reached {reached}");
+    }
+    assert_eq!(master.query(Question::Map(Some(ConfigNum(9)))), Answer::Gone(ConfigNum(10)));
+}
+
+#[test]
+fn what_was_told_once_is_told_for_ever() {
+    let mut master = Master::new(Scheme::Tagged, 10);
+    let mut told: BTreeMap<ConfigNum, ShardMap> = BTreeMap::new();
+    for gid in 1..=6 {
+        let map = changed(&mut master, joining(&[gid]));
+        told.insert(map.num, map);
+        for (num, map) in &told {
+            assert_eq!(master.query(Question::Map(Some(*num))), Answer::Map(map.clone()));
+        }
+    }
+    let newest = Answer::Map(master.newest().clone());
+    for beyond in [None, Some(ConfigNum(6)), Some(ConfigNum(7)), Some(ConfigNum(u64::MAX))] {
+        assert_eq!(master.query(Question::Map(beyond)), newest);
+    }
 }
 
 #[test]
@@ -216,22 +223,11 @@ fn a_report_counts_only_if_it_can_be_true() {
 fn the_table_of_configurations_is_bounded() {
     let mut master = Master::new(Scheme::Tagged, 2);
     changed(&mut master, joining(&[1, 2]));
-    let mut to = 1;
-    let mut go = |master: &mut Master| {
-        to = 3 - to;
-        let shard = ShardId(0);
-        let to = if master.newest().owner(shard) == Gid(1) { Gid(2) } else { Gid(1) };
-        super::told(master, Change::Move(shard, to))
-    };
-    // The first, which had no groups, makes room for one more.
-    while master.newest().num.0 < MAX_MAPS as u64 {
-        assert!(matches!(go(&mut master), Response::Changed(_)));
-    }
-    assert_eq!(go(&mut master), Response::Refused(Refusal::Full(Gid(1))));
-    report(&mut master, 1, 5, &[]);
-    report(&mut master, 2, 5, &[]);
-    assert!(matches!(go(&mut master), Response::Changed(_)), "what nobody needs makes room");
-    assert_eq!(master.oldest(), ConfigNum(2));
+    move_until(&mut master, MAX_MAPS);
+    refused(&mut master, joining(&[3]), Refusal::Full(Gid(1)));
+    changed(&mut master.clone(), leaving(&[1]));
+    (1..=2).for_each(|gid| report(&mut master, gid, 5, &[]));
+    changed(&mut master, joining(&[3]));
 }
 
 #[test]

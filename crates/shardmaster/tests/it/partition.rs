@@ -1,0 +1,75 @@
+//! The mapping from keys to shards.
+
+use std::collections::BTreeMap;
+
+use shardmaster::ShardId;
+use shardmaster::partition::{Partitioner, Scheme, conformance};
+
+/// Counts, and so says something else each time.
+#[derive(Default)]
+struct Restless(std::cell::Cell<u16>);
+
+impl Partitioner for Restless {
+    fn shard(&self, _: &[u8], shards: u16) -> ShardId {
+        self.0.set(self.0.get().wrapping_add(1));
+        ShardId(self.0.get() % shards)
+    }
+}
+
+struct Beyond;
+
+impl Partitioner for Beyond {
+    fn shard(&self, key: &[u8], _: u16) -> ShardId {
+        ShardId(key.len() as u16)
+    }
+}
+
+#[test]
+fn every_scheme_passes_what_broken_ones_do_not() {
+    assert_eq!(conformance(&Scheme::Tagged), Ok(()));
+    assert_eq!(conformance(&Scheme::FirstByte), Ok(()));
+    assert!(conformance(&Restless::default()).is_err_and(|why| why.contains("not always")));
+    assert!(conformance(&Beyond).is_err_and(|why| why.contains("there are")));
+}
+
+#[test]
+fn a_tag_is_the_first_that_is_whole_and_not_empty() {
+    for (key, its) in [
+        ("user/{7}/name", "7"),
+        ("{7}", "7"),
+        ("a{b{c}d}", "b{c"),
+        ("{}x{7}", "{}x{7}"),
+        ("{7", "{7"),
+        ("7}", "7}"),
+        ("", ""),
+    ] {
+        let expected = crc32c::crc32c(its.as_bytes()) % u32::from(u16::MAX);
+        assert_eq!(
+            Scheme::Tagged.shard(key.as_bytes(), u16::MAX),
+            ShardId(expected as u16),
+            "{key}"
+        );
+    }
+}
+
+/// These must hold for ever: stores on disk rest on them.
+#[test]
+fn where_keys_belong_never_changes() {
+    let shard = |scheme: Scheme, key: &str, shards| scheme.shard(key.as_bytes(), shards).0;
+    let tagged = |key| shard(Scheme::Tagged, key, 256);
+    assert_eq!([tagged("greeting"), tagged("user/1"), tagged("")], [232, 66, 0]);
+    assert_eq!(tagged("user/{ada}/name"), tagged("{ada}"));
+    assert_eq!(shard(Scheme::FirstByte, "a", 10), 7);
+    assert_eq!(shard(Scheme::FirstByte, "", 10), 0);
+}
+
+#[test]
+fn keys_are_spread_evenly() {
+    let mut counts = BTreeMap::<ShardId, u64>::new();
+    for number in 0..25_600 {
+        let key = format!("key/{number}");
+        *counts.entry(Scheme::Tagged.shard(key.as_bytes(), 256)).or_default() += 1;
+    }
+    assert_eq!(counts.len(), 256);
+    assert!(counts.values().all(|count| (50..200).contains(count)), "{counts:?}");
+}
