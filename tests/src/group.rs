@@ -25,6 +25,9 @@ use crate::{
 use disks::{Disks, Finished};
 use watch::Watch;
 
+/// The ticket of `Request::Saved` is this plus what the snapshot covers.
+const SAVED: u64 = 1 << 40;
+
 type Node<M> = Replica<Paxos, M>;
 
 /// The settings of a replica group.
@@ -158,6 +161,7 @@ impl ReplicaGroup {
         let whose = (node, hosts.lives[&node]);
         let (after, finished) = match output {
             Output::Save { upto, image } => {
+                self.watch.on_save(node);
                 self.disks.save(whose, upto, image.write().into(), &self.settings, io)
             }
             Output::Load { ticket, chunk } => {
@@ -189,7 +193,12 @@ impl ReplicaGroup {
         match hosts.paused(node, io.now) {
             // If the node crashed during its pause, the world would deliver this after the restart.
             Some(pause) => self.timers.set(io, pause, finished),
-            None => io.request(Duration::ZERO, node, 0, self.disks.finish(finished, rare)),
+            None => {
+                let request = self.disks.finish(finished, rare);
+                let ticket =
+                    if let Request::Saved { upto, .. } = request { SAVED + upto.0 } else { 0 };
+                io.request(Duration::ZERO, node, ticket, request);
+            }
         }
     }
 
@@ -220,6 +229,11 @@ impl ReplicaGroup {
                 }
                 _ => Ok(()),
             },
+            Word::Answer { ticket, reply } if (SAVED..2 * SAVED).contains(ticket) => {
+                self.watch
+                    .on_saved(node, matches!(reply, Reply::Engine(_)).then(|| ticket - SAVED));
+                Ok(())
+            }
             Word::Answer { reply: Reply::Engine(reply), .. } => {
                 if matches!(reply, paxos::Reply::Fetched(page) if !page.chosen.is_empty()) {
                     rare.saw("caught up by entries");
@@ -239,7 +253,9 @@ impl ReplicaGroup {
     ) -> Result<Option<NodeId>, String> {
         let Some(core) = view.core(node) else { return Ok(None) };
         self.judge.look(node, core.agreement(), view.durable(node))?;
-        self.watch.look(node, core, &self.disks, &self.judge, rare)
+        let replaced = self.watch.look(node, core, &self.disks, &self.judge, rare)?;
+        self.watch.assert_short_log(node, &self.settings, &self.disks);
+        Ok(replaced)
     }
 
     /// The leader with the highest ballot among the replicas that are up.

@@ -37,8 +37,8 @@ pub struct Disks {
     durable: BTreeMap<NodeId, BTreeMap<Index, Bytes>>,
     /// Every image that became durable anywhere: what it covers, and its bytes.
     images: BTreeMap<Index, Bytes>,
-    /// Two images of the same commands that differ.
-    trouble: Option<String>,
+    /// The size of the largest image, in bytes.
+    pub largest: u64,
 }
 
 impl Disks {
@@ -51,15 +51,6 @@ impl Disks {
     /// Every image that became durable anywhere, by what it covers.
     pub fn images(&self) -> impl Iterator<Item = (Index, &Bytes)> {
         self.images.iter().map(|(upto, image)| (*upto, image))
-    }
-
-    /// Whether two nodes wrote different images of the same commands.
-    ///
-    /// # Errors
-    ///
-    /// S16, with both nodes' index.
-    pub fn agree(&self) -> Result<(), String> {
-        self.trouble.clone().map_or(Ok(()), Err)
     }
 
     pub(crate) fn save<C: Core>(
@@ -108,13 +99,8 @@ impl Disks {
             Finished::Written { whose: (node, _), upto, image: Some(image) } => {
                 rare.saw("snapshot taken");
                 let first = self.images.entry(upto).or_insert_with(|| image.clone());
-                if *first != image {
-                    let sentence = format!(
-                        "S16 apply determinism: {node} has another image of everything below {}",
-                        upto.0
-                    );
-                    self.trouble.get_or_insert(sentence);
-                }
+                assert!(*first == image, "S16 apply determinism: {node} has another snapshot");
+                self.largest = self.largest.max(image.len() as u64);
                 let kept = self.durable.entry(node).or_default();
                 kept.insert(upto, image);
                 while kept.len() > KEPT {

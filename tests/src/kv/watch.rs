@@ -6,7 +6,7 @@ use paxos::{Ballot, Paxos, Slot, core::Role, invariants::Judge};
 use paxosrsm::{Index, Replica, StateMachine, message::Chunk};
 use protocol::NodeId;
 
-use super::disks::Disks;
+use super::{Settings, disks::Disks};
 use crate::rare::Rare;
 
 /// How far a replica was when it was last looked at.
@@ -15,6 +15,12 @@ struct Seen {
     applied: Index,
     announced: Index,
     floor: Slot,
+    /// Snapshots that it has asked to write and not acknowledged yet.
+    writing: u32,
+    /// What the latest snapshot covers that it has acknowledged as durable.
+    saved: u64,
+    /// Bytes applied since it last wrote a snapshot.
+    unsaved_bytes: u64,
 }
 
 /// Remembers what replicas announced.
@@ -25,7 +31,6 @@ pub(crate) struct Watch {
     chains: BTreeMap<Index, u64>,
     /// Announced in the event under way; judged when its disks have been read.
     applied: Vec<(NodeId, Index)>,
-    trouble: Option<String>,
     /// The highest ballot that was ever led.
     leader: Option<Ballot>,
     /// A client's read is about to arrive here.
@@ -38,26 +43,36 @@ impl Watch {
     /// A node begins a life with this much applied.
     pub(crate) fn born(&mut self, node: NodeId, applied: Index) {
         self.pulls.retain(|(puller, _), _| *puller != node);
-        self.seen.insert(node, Seen { applied, announced: applied, floor: Slot(0) });
+        self.seen.insert(node, Seen { applied, announced: applied, ..Seen::default() });
     }
 
     /// A replica announced a command applied: the next one, with the fingerprint of all others.
     pub(crate) fn applied(&mut self, node: NodeId, index: Index, chain: u64) {
         let seen = self.seen.entry(node).or_default();
-        if seen.announced != index {
-            self.trouble.get_or_insert(format!(
-                "S12 order: {node} applied {} when {} was next",
-                index.0, seen.announced.0
-            ));
-        }
+        assert_eq!(index, seen.announced, "S12 order: {node} applied out of order");
         seen.announced = Index(index.0 + 1);
-        if *self.chains.entry(index).or_insert(chain) != chain {
-            self.trouble.get_or_insert(format!(
-                "S16 apply determinism: {node} applied something else up to {}",
-                index.0
-            ));
-        }
+        let first = *self.chains.entry(index).or_insert(chain);
+        assert!(chain == first, "S16 apply determinism: {node} differs at {}", index.0);
         self.applied.push((node, index));
+    }
+
+    pub(crate) fn on_save(&mut self, node: NodeId) {
+        let seen = self.seen.entry(node).or_default();
+        (seen.writing, seen.unsaved_bytes) = (seen.writing + 1, 0);
+    }
+
+    /// A replica has acknowledged the end of a write, and uses the snapshot if there is `upto`.
+    pub(crate) fn on_saved(&mut self, node: NodeId, upto: Option<u64>) {
+        let seen = self.seen.entry(node).or_default();
+        (seen.writing, seen.saved) = (seen.writing - 1, upto.unwrap_or(seen.saved));
+    }
+
+    /// Asserts that the log stays short: snapshots are taken in time, and truncate it.
+    pub(crate) fn assert_short_log(&self, node: NodeId, settings: &Settings, disks: &Disks) {
+        let Seen { floor, saved, unsaved_bytes, .. } = self.seen[&node];
+        let limit = 2 * settings.snapshot_bytes.max(disks.largest);
+        assert!(unsaved_bytes <= limit, "long log: {node} has {unsaved_bytes} bytes to snapshot");
+        assert!(floor.0 + settings.trailing >= saved, "long log: {node} keeps {floor}..{saved}");
     }
 
     /// A replica went on from a snapshot.
@@ -88,14 +103,14 @@ impl Watch {
         judge: &Judge,
         rare: &mut Rare,
     ) -> Result<Option<NodeId>, String> {
-        if let Some(trouble) = self.trouble.take() {
-            return Err(trouble);
-        }
-        disks.agree()?;
         for (node, index) in self.applied.drain(..) {
             let slot = Slot(index.0);
             if let Some(value) = core.agreement().ledger().chosen(slot) {
                 judge.decided(node, slot, value)?;
+                let seen = self.seen.entry(node).or_default();
+                if seen.writing == 0 {
+                    seen.unsaved_bytes += value.len() as u64;
+                }
             }
         }
         self.order(node, core, disks, rare)?;
