@@ -77,7 +77,8 @@ impl History {
             return Action::Append { key, value };
         }
         if rng.chance(mix.padding.0) {
-            value.resize(value.len() + rng.below(mix.padding.1) as usize, b'x');
+            // An appended value must end with its bracket.
+value = [vec![b'x'; rng.below(mix.padding.1) as usize], value].concat();
         }
         match rng.below(8) {
             0 => Action::Delete { key },
