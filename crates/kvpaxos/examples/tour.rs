@@ -5,7 +5,7 @@
 //! cargo run -p kvpaxos --example tour
 //! ```
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use kvpaxos::{Client, Connections, Expect, server};
@@ -17,20 +17,15 @@ use paxosrsm::{
 };
 use protocol::NodeId;
 
-#[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
+#[tokio::main(flavor = "current_thread", start_paused = true)]
+pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let network: Arc<dyn Network> = Arc::new(Memory::new());
     let ids = (1..=3).map(NodeId);
     let addrs: BTreeMap<NodeId, Addr> =
         ids.clone().map(|id| (id, Addr::from(format!("server {id}")))).collect();
     let mut servers = BTreeMap::new();
     for me in ids.clone() {
-        let engine = MultiPaxos {
-            heartbeat: Duration::from_millis(20),
-            election_timeout: Duration::from_millis(100),
-            probe_timeout: Duration::from_millis(30),
-            ..MultiPaxos::new(me, ids.clone().collect())
-        };
+        let engine = MultiPaxos::new(me, ids.clone().collect());
         let neighbours = Neighbours {
             network: Arc::clone(&network),
             cluster: 1,

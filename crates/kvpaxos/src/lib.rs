@@ -68,9 +68,6 @@ pub mod server;
 
 pub mod client;
 
-#[cfg(test)]
-mod tests;
-
 pub use client::{Client, Connections, Error};
 pub use command::{
     Command, Expect, MAX_COMMAND, MAX_KEY, MAX_KEYS_PER_CALL, MAX_VALUE, Response, Version,

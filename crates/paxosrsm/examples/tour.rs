@@ -5,29 +5,28 @@
 //! ```
 
 use bytes::Bytes;
-use paxosrsm::machine::Coded;
 use paxosrsm::{
     ClientId, Config, Index, Replica, RequestNo, Sessions, Solo, StateMachine,
     core::Restored,
     message::{Output, Request},
     sessions::{Command, Response},
-    suite::{Length, Tape, Text},
+    suite::Tape,
 };
 use protocol::{Desk, Lsn, NodeId, Time, Word};
 
-fn main() {
+pub(crate) fn main() {
     // A coat for a machine: the same request twice is one effect.
     let mut sessions = Sessions::new(Tape::default());
     let Response::Registered(client) = sessions.apply(Command::Register) else { return };
     for _ in 0..2 {
-        let command = Text(Bytes::from_static(b"pay the baker"));
+        let command = Bytes::from_static(b"pay the baker");
         let request = RequestNo(1);
-        let said: Response<Length> = sessions.apply(Command::Do { client, request, command });
+        let said: Response<u64> = sessions.apply(Command::Do { client, request, command });
         println!("{client:?} asks for its first request: {said:?}");
     }
     println!("on the tape: {:?}", sessions.machine().0);
     let stranger =
-        Command::Do { client: ClientId(99), request: RequestNo(1), command: Text(Bytes::new()) };
+        Command::Do { client: ClientId(99), request: RequestNo(1), command: Bytes::new() };
     println!("a client nobody knows: {:?}\n", sessions.apply(stranger));
 
     // A replica of a tape, in a group of one. Nothing is answered before it is durable.
@@ -62,5 +61,4 @@ fn main() {
     spoilt[20] ^= 1;
     let refused = Restored::<Tape>::open(&Bytes::from(spoilt)).is_none();
     println!("with one bit flipped it is {}", if refused { "refused" } else { "believed" });
-    println!("its length as an answer in bytes: {:?}", Length(4).to_bytes());
 }

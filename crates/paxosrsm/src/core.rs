@@ -2,6 +2,7 @@
 
 #![deny(clippy::disallowed_methods)]
 
+mod application;
 mod outside;
 mod questions;
 mod snapshots;
@@ -14,10 +15,11 @@ use protocol::{CallId, Caller, Core, Effects, Event, NodeId, Time, Wrap, planted
 
 use crate::{
     agreement::{Agreement, Index, Refused},
-    machine::{Coded, StateMachine, fingerprint},
+    machine::{StateMachine, fingerprint},
     message::{Ask, Digest, Done, NodeStatus, Output, ReplicaStatus, Reply, Request},
-    usher::Usher,
 };
+use application::Outcome;
+pub(crate) use application::{Application, Typed};
 use questions::Questions;
 pub(crate) use snapshots::MAX_IMAGE;
 use snapshots::Snapshots;
@@ -45,11 +47,14 @@ impl Config {
 }
 
 /// One replica of a machine.
+pub type Replica<A, M> = ReplicaCore<A, Typed<M>>;
+
+/// A [`Replica`], or the same with the type of its state machine erased, as servers run it.
 #[derive(Debug)]
-pub struct Replica<A: Agreement, M: StateMachine> {
+pub struct ReplicaCore<A, S: ?Sized> {
     config: Config,
     agreement: A,
-    machine: M,
+    machine: Box<S>,
     /// Everything below was applied.
     applied: Index,
     chain: u64,
@@ -60,8 +65,6 @@ pub struct Replica<A: Agreement, M: StateMachine> {
     forwarded_bytes: usize,
     /// Queries that may be answered, more than one step may hold.
     questions: Questions,
-    /// Who lets others in while this replica leads.
-    usher: M::Usher,
     /// Whether it led at the end of the last step.
     led: bool,
     /// When those go in whose turn has come.
@@ -96,12 +99,33 @@ impl<M> Restored<M> {
     pub fn fresh(machine: M) -> Self {
         Self { machine, applied: Index(0), chain: 0, size: 0 }
     }
+
+    pub(crate) fn map<T>(self, wrap: impl FnOnce(M) -> T) -> Restored<T> {
+        let Self { machine, applied, chain, size } = self;
+        Restored { machine: wrap(machine), applied, chain, size }
+    }
 }
 
 impl<A: Agreement, M: StateMachine> Replica<A, M> {
     /// A replica that goes on from what was restored, over an agreement that was recovered with
     /// the same index.
     pub fn new(config: Config, agreement: A, restored: Restored<M>) -> Self {
+        Self::with_application(config, agreement, restored.map(Typed::boxed))
+    }
+
+    /// The machine inside.
+    #[must_use]
+    pub fn machine(&self) -> &M {
+        &self.machine.machine
+    }
+}
+
+impl<A: Agreement, S: Application + ?Sized> ReplicaCore<A, S> {
+    pub(crate) fn with_application(
+        config: Config,
+        agreement: A,
+        restored: Restored<Box<S>>,
+    ) -> Self {
         let Restored { machine, applied, chain, size } = restored;
         Self {
             config,
@@ -114,7 +138,6 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
             forwarded: BTreeMap::new(),
             forwarded_bytes: 0,
             questions: Questions::default(),
-            usher: M::Usher::default(),
             led: false,
             turns_at: None,
         }
@@ -124,12 +147,6 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
     #[must_use]
     pub fn agreement(&self) -> &A {
         &self.agreement
-    }
-
-    /// The machine inside.
-    #[must_use]
-    pub fn machine(&self) -> &M {
-        &self.machine
     }
 
     /// Everything below was applied.
@@ -204,15 +221,8 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
         self.commands += commands.len() as u64;
         let mut callers = callers.into_iter();
         for command in commands {
-            let response = M::Command::decode(&command).map(|command| self.machine.apply(command));
-            let Some(caller) = callers.next().flatten() else { continue };
-            let Some(response) = response else {
-                fx.answer_free(caller, Refused::Malformed);
-                continue;
-            };
-            let told = self.usher.ended(&self.machine, caller, &command, response);
-            if let Some((caller, response)) = told {
-                fx.answer_free(caller, Done::here(response.to_bytes()));
+            if let Some(outcome) = self.machine.apply(callers.next().flatten(), &command) {
+                Self::answer(outcome, fx);
             }
         }
         fx.output_free(Output::Applied { index, chain: self.chain });
@@ -225,17 +235,14 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
         if ask.changes
             && let Some(response) = self.machine.cached_response(&ask.bytes)
         {
-            return fx.answer_free(caller, Done::here(response.to_bytes()));
+            return fx.answer_free(caller, Done::here(response));
         }
         if !ask.changes && planted::is("deposed-leader-reads") {
             return self.show(caller, &ask.bytes, fx);
         }
         let wish = if ask.changes { paxos::Request::Propose } else { paxos::Request::Ask };
         let admitted = match self.agreement.leader() {
-            Some(leader) if leader == self.config.me => match ask.changes {
-                true => self.usher.comes(&self.machine, caller, ask.bytes),
-                false => self.usher.asks(&self.machine, caller, ask.bytes),
-            },
+            Some(leader) if leader == self.config.me => self.machine.admit(caller, ask),
             Some(leader) if caller.peer().is_none() => {
                 return self.forward(leader, caller, ask, fx);
             }
@@ -243,6 +250,13 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
         };
         if let Some((caller, bytes)) = admitted {
             self.wish(now, caller, wish(bytes), fx);
+        }
+    }
+
+    fn answer((caller, result): Outcome, fx: &mut Effects<Self>) {
+        match result {
+            Some(bytes) => fx.answer_free(caller, Done::here(bytes)),
+            None => fx.answer_free(caller, Refused::Malformed),
         }
     }
 
@@ -304,19 +318,9 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
                 _ => fx.answer_free(caller, Refused::Unknown),
             };
         }
-        match heard.reply() {
-            Reply::Engine(_) => {
-                let heard = heard.map(|reply| match reply {
-                    Reply::Engine(reply) => reply,
-                    _ => unreachable!("looked at above"),
-                });
-                self.inner(now, Event::Reply(heard), fx);
-            }
-            Reply::Piece(_) => {
-                if let (from, Reply::Piece(piece)) = heard.take() {
-                    self.piece(from.from(), from.call(), piece, fx);
-                }
-            }
+        match heard.take() {
+            (from, Reply::Engine(reply)) => self.inner(now, Event::Reply(from.map(|()| reply)), fx),
+            (from, Reply::Piece(piece)) => self.piece(from.from(), from.call(), piece, fx),
             // An answer to a request whose asker has been told something already.
             _ => {}
         }
@@ -328,7 +332,7 @@ fn worded<A: Agreement>(reply: A::Reply) -> Reply<A::Reply> {
     A::refused(&reply).map_or(Reply::Engine(reply), Reply::Refused)
 }
 
-impl<A: Agreement, M: StateMachine> Core for Replica<A, M> {
+impl<A: Agreement, S: Application + ?Sized> Core for ReplicaCore<A, S> {
     type Request = Request<A::Request>;
     type Reply = Reply<A::Reply>;
     type Record = A::Record;
@@ -336,7 +340,7 @@ impl<A: Agreement, M: StateMachine> Core for Replica<A, M> {
 
     fn step(&mut self, now: Time, event: Event<Self>, fx: &mut Effects<Self>) {
         self.questions.begin_step();
-        self.usher.clock(now, &self.machine);
+        self.machine.clock(now);
         match event {
             Event::Request { caller, request } => self.request(now, caller, request, fx),
             Event::Reply(heard) => self.reply(now, heard, fx),
@@ -360,7 +364,7 @@ impl<A: Agreement, M: StateMachine> Core for Replica<A, M> {
     }
 
     fn deadline(&self) -> Option<Time> {
-        let others = self.questions.due().into_iter().chain(self.usher.deadline());
+        let others = self.questions.due().into_iter().chain(self.machine.deadline());
         let others = others.chain(self.turns_at);
         self.agreement.deadline().into_iter().chain(others).min()
     }

@@ -3,12 +3,13 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use net::{Addr, Lane, Network};
-use paxos::{Paxos, Slot};
+use paxos::Paxos;
 use protocol::{Lsn, NodeId};
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     agreement::{Agreement, Index},
+    server::{self, Mounts, Setup, Starting},
     solo::Solo,
 };
 
@@ -19,7 +20,7 @@ pub use paxos::Config as MultiPaxos;
 pub type Past<E> = Vec<(Lsn, <<E as Engine>::Agreement as protocol::Core>::Record)>;
 
 /// What a group needs to know of the engine that orders its commands.
-pub trait Engine: Send + 'static {
+pub trait Engine: Sized + Send + 'static {
     /// The pure part.
     type Agreement: Agreement<
             Request: Serialize + DeserializeOwned + Send + 'static,
@@ -38,9 +39,7 @@ pub trait Engine: Send + 'static {
         seed: u64,
         applied: Index,
         records: Past<Self>,
-    ) -> Result<Self::Agreement, String>
-    where
-        Self: Sized;
+    ) -> Result<Self::Agreement, String>;
 
     /// Which of the two connections to a peer a request takes.
     fn lane(_request: &<Self::Agreement as protocol::Core>::Request) -> Lane {
@@ -50,6 +49,11 @@ pub trait Engine: Send + 'static {
     /// How long a peer's answer is waited for.
     fn patience(_request: &<Self::Agreement as protocol::Core>::Request) -> Duration {
         Duration::from_secs(2)
+    }
+
+    /// Recovers the agreements of a node and starts it. Implementations keep the default.
+    fn start(setup: Setup<Self>, mounts: Mounts<'_, Self>) -> Starting<'_, Self> {
+        Box::pin(server::start(setup, mounts))
     }
 }
 
@@ -72,10 +76,10 @@ impl Engine for paxos::Config {
     type Agreement = Paxos;
 
     fn recover(&self, seed: u64, applied: Index, records: Past<Self>) -> Result<Paxos, String> {
-        let paxos = Paxos::recover(self.clone(), seed, Slot(applied.0), records)
+        let paxos = Paxos::recover(self.clone(), seed, applied, records)
             .map_err(|error| error.to_string())?;
         let floor = paxos.ledger().floor();
-        if floor > Slot(applied.0) {
+        if floor > applied {
             return Err(format!(
                 "the log begins at slot {floor}, but the newest sound snapshot ends at {}",
                 applied.0
@@ -90,6 +94,12 @@ impl Engine for paxos::Config {
 
     fn patience(request: &paxos::Request) -> Duration {
         paxos::server::patience(request)
+    }
+
+    /// Repeats the default, so that the server is compiled here and not in each crate above.
+    #[inline(never)]
+    fn start(setup: Setup<Self>, mounts: Mounts<'_, Self>) -> Starting<'_, Self> {
+        Box::pin(server::start(setup, mounts))
     }
 }
 

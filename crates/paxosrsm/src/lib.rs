@@ -88,9 +88,6 @@ pub mod server;
 
 pub mod front;
 
-#[cfg(test)]
-mod tests;
-
 pub use agreement::{Agreement, Index, Refused};
 pub use clerk::Clerk;
 pub use core::{Config, Replica, Restored};

@@ -71,6 +71,8 @@ macro_rules! coded {
     };
 }
 
+coded!(u64);
+
 /// A deterministic machine. Equal machines given equal commands stay equal and answer equally:
 /// no clock, no chance, no order that differs from run to run, no failure that is not a response.
 pub trait StateMachine: Sized {

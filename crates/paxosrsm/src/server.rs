@@ -4,6 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use net::{
     Addr, Bounds, CallError, Calls, Hello, Inbox, Lane, Lanes, Life, Mount, PeersConfig, Running,
     Server, drive, inbox, limits,
@@ -15,7 +16,7 @@ use wal::{Snapshots, Storage, StreamId};
 
 use crate::{
     agreement::Refused,
-    core::{Config, Replica, Restored},
+    core::{Application, Config, ReplicaCore, Restored, Typed},
     engine::{Engine, Neighbours},
     librarian::Librarian,
     machine::StateMachine,
@@ -114,7 +115,7 @@ pub async fn open<E: Engine, M: StateMachine + Send + 'static>(
     storage: Storage,
     neighbours: Neighbours,
     fresh: M,
-    mounts: impl FnOnce(Server, &Doors<E>) -> Server,
+    mounts: impl FnOnce(Server, &Doors<E>) -> Server + Send,
 ) -> Result<Group<E>, OpenError> {
     let groups = vec![(engine, storage, fresh)];
     let (node, mut members) = open_all(groups, config, neighbours, mounts).await?;
@@ -130,7 +131,31 @@ pub async fn open_all<E: Engine, M: StateMachine + Send + 'static>(
     groups: Vec<(E, Storage, M)>,
     config: Config,
     neighbours: Neighbours,
-    mounts: impl FnOnce(Server, &Doors<E>) -> Server,
+    mounts: impl FnOnce(Server, &Doors<E>) -> Server + Send,
+) -> Result<(Running, Vec<Member<E>>), OpenError> {
+    let mut setup = Setup { groups: Vec::new(), config, neighbours };
+    for (engine, storage, fresh) in groups {
+        let restored = restore(&storage.snapshots, StreamId(storage.group.0), fresh)?;
+        setup.groups.push((engine, storage, restored.map(|it| Typed::boxed(it) as AnyMachine)));
+    }
+    E::start(setup, Box::new(mounts)).await
+}
+
+type AnyMachine = Box<dyn Application + Send>;
+pub(crate) type Mounts<'a, E> = Box<dyn FnOnce(Server, &Doors<E>) -> Server + Send + 'a>;
+pub(crate) type Starting<'a, E> = BoxFuture<'a, Result<(Running, Vec<Member<E>>), OpenError>>;
+
+/// A node whose state machines are restored, for [`Engine::start`].
+pub struct Setup<E> {
+    groups: Vec<(E, Storage, Restored<AnyMachine>)>,
+    config: Config,
+    neighbours: Neighbours,
+}
+
+/// The part of [`open_all`] that is the same for all state machines.
+pub(crate) async fn start<E: Engine>(
+    Setup { groups, config, neighbours }: Setup<E>,
+    mounts: Mounts<'_, E>,
 ) -> Result<(Running, Vec<Member<E>>), OpenError> {
     let Neighbours { network, cluster, me, addrs, seed } = neighbours;
     let at = addrs.get(&me).cloned().unwrap_or_else(Addr::any);
@@ -140,13 +165,12 @@ pub async fn open_all<E: Engine, M: StateMachine + Send + 'static>(
     let trunk: Trunk<E> = Lanes::new(&network, peers, lane::<E>);
 
     let (mut members, mut tasks) = (Vec::new(), Vec::new());
-    for (engine, Storage { group, log, kept, snapshots, aside, seed, .. }, fresh) in groups {
+    for (engine, Storage { group, log, kept, snapshots, aside, seed, .. }, restored) in groups {
         let stream = StreamId(group.0);
-        let restored = restore(&snapshots, stream, fresh)?;
         let (past, saved) = record::replay(kept, |past| past.collect())?;
         let agreement =
             engine.recover(seed, restored.applied, past).map_err(OpenError::Recovery)?;
-        let core = Replica::new(config.clone(), agreement, restored);
+        let core = ReplicaCore::with_application(config.clone(), agreement, restored);
         let (door, post) = inbox(limits::INBOX);
         let (librarian, worker) = Librarian::new(stream, snapshots, aside, door.clone());
         let (notice, notices) = mpsc::channel(NOTICES);

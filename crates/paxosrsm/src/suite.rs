@@ -11,11 +11,11 @@ use bytes::Bytes;
 use protocol::{Lsn, NodeId};
 
 use bench::Bench;
-pub use tape::{Length, Tape, Text};
+pub use tape::Tape;
 
 use crate::{
     agreement::{Agreement, Index},
-    machine::{Coded, Image, StateMachine},
+    machine::{Coded, StateMachine},
 };
 
 /// How many settled positions an agreement under test may keep behind a snapshot, at most: the
@@ -55,12 +55,13 @@ pub fn agreement<A: Agreement>(
 /// # Panics
 ///
 /// If a promise is broken.
-pub fn machine<M>(fresh: impl Fn() -> M, commands: &[M::Command], queries: &[M::Query])
-where
-    M: StateMachine,
-    M::Command: Clone,
-{
-    commands.iter().for_each(|command| a_form_means_one_thing::<M::Command>(&command.to_bytes()));
+pub fn machine<M: StateMachine>(
+    fresh: impl Fn() -> M,
+    commands: &[M::Command],
+    queries: &[M::Query],
+) {
+    let commands = &commands.iter().map(Coded::to_bytes).collect::<Vec<_>>();
+    commands.iter().for_each(a_form_means_one_thing::<M::Command>);
     queries.iter().for_each(|query| a_form_means_one_thing::<M::Query>(&query.to_bytes()));
     equal_commands_give_equal_images(&fresh, commands);
     a_restored_machine_goes_on_as_if_nothing_had_happened(&fresh, commands, queries);
@@ -69,11 +70,9 @@ where
     half_an_image_is_no_image(&fresh, commands);
 }
 
-fn run<M: StateMachine>(machine: &mut M, commands: &[M::Command]) -> Vec<Bytes>
-where
-    M::Command: Clone,
-{
-    commands.iter().map(|command| machine.apply(command.clone()).to_bytes()).collect()
+fn run<M: StateMachine>(machine: &mut M, commands: &[Bytes]) -> Vec<Bytes> {
+    let decode = |command| M::Command::decode(command).expect("an encoded command");
+    commands.iter().map(|command| machine.apply(decode(command)).to_bytes()).collect()
 }
 
 fn image<M: StateMachine>(machine: &M) -> Bytes {
@@ -89,12 +88,7 @@ fn looks<M: StateMachine>(machine: &M, queries: &[M::Query]) -> Vec<Bytes> {
     queries.iter().map(look).collect()
 }
 
-fn equal_commands_give_equal_images<M: StateMachine>(
-    fresh: &impl Fn() -> M,
-    commands: &[M::Command],
-) where
-    M::Command: Clone,
-{
+fn equal_commands_give_equal_images<M: StateMachine>(fresh: &impl Fn() -> M, commands: &[Bytes]) {
     let (mut one, mut other) = (fresh(), fresh());
     for command in commands {
         let command = std::slice::from_ref(command);
@@ -107,11 +101,9 @@ fn equal_commands_give_equal_images<M: StateMachine>(
 
 fn a_restored_machine_goes_on_as_if_nothing_had_happened<M: StateMachine>(
     fresh: &impl Fn() -> M,
-    commands: &[M::Command],
+    commands: &[Bytes],
     queries: &[M::Query],
-) where
-    M::Command: Clone,
-{
+) {
     for cut in 0..=commands.len() {
         let (before, after) = commands.split_at(cut);
         let mut whole = fresh();
@@ -133,11 +125,9 @@ fn a_restored_machine_goes_on_as_if_nothing_had_happened<M: StateMachine>(
 
 fn a_query_changes_nothing<M: StateMachine>(
     fresh: &impl Fn() -> M,
-    commands: &[M::Command],
+    commands: &[Bytes],
     queries: &[M::Query],
-) where
-    M::Command: Clone,
-{
+) {
     let (mut asked, mut left_alone) = (fresh(), fresh());
     for command in commands {
         let command = std::slice::from_ref(command);
@@ -147,23 +137,17 @@ fn a_query_changes_nothing<M: StateMachine>(
     assert_eq!(image(&asked), image(&left_alone), "a query left a trace");
 }
 
-fn an_image_is_of_its_moment<M: StateMachine>(fresh: &impl Fn() -> M, commands: &[M::Command])
-where
-    M::Command: Clone,
-{
+fn an_image_is_of_its_moment<M: StateMachine>(fresh: &impl Fn() -> M, commands: &[Bytes]) {
     let (before, after) = commands.split_at(commands.len() / 2);
     let mut machine = fresh();
     run(&mut machine, before);
-    let (at_once, later): (Image, Image) = (machine.freeze(), machine.freeze());
+    let (at_once, later) = (machine.freeze(), machine.freeze());
     let at_once = at_once.write();
     run(&mut machine, after);
     assert_eq!(later.write(), at_once, "an image changed after its moment");
 }
 
-fn half_an_image_is_no_image<M: StateMachine>(fresh: &impl Fn() -> M, commands: &[M::Command])
-where
-    M::Command: Clone,
-{
+fn half_an_image_is_no_image<M: StateMachine>(fresh: &impl Fn() -> M, commands: &[Bytes]) {
     let mut machine = fresh();
     run(&mut machine, commands);
     let whole = image(&machine);

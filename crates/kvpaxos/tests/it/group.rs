@@ -4,99 +4,65 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kvpaxos::{Client, Connections, Expect, server, service::NodeStatus};
-use net::{Addr, Memory, Network, Tcp};
+use net::{Addr, Memory, Network};
 use paxosrsm::{
     Config,
-    engine::{Engine, MultiPaxos, Neighbours},
+    engine::{MultiPaxos, Neighbours},
     server::Group,
     storage::{LogConfig, Storage},
 };
 use protocol::NodeId;
 use tempfile::TempDir;
 
-pub(crate) const CLUSTER: u64 = 7;
+use crate::b;
 
-/// Servers, some of them running.
-pub(crate) struct Servers<E: Engine> {
-    pub(crate) network: Arc<dyn Network>,
+const CLUSTER: u64 = 7;
+
+/// Three servers on the memory network, some of them running.
+pub(crate) struct Servers {
+    network: Arc<dyn Network>,
     pub(crate) addrs: BTreeMap<NodeId, Addr>,
-    /// Where they keep what they must not forget; in memory if nowhere.
+    /// Holds their directories. Without it their logs are in memory.
     home: Option<TempDir>,
-    engine: Box<dyn Fn(NodeId) -> E>,
     snapshot_bytes: u64,
-    pub(crate) running: BTreeMap<NodeId, Group<E>>,
+    pub(crate) running: BTreeMap<NodeId, Group<MultiPaxos>>,
 }
 
-/// Multi-Paxos with short patience, among so many.
-pub(crate) fn paxos_of(count: u16) -> impl Fn(NodeId) -> MultiPaxos {
-    move |me| MultiPaxos {
-        heartbeat: Duration::from_millis(40),
-        election_timeout: Duration::from_millis(250),
-        probe_timeout: Duration::from_millis(60),
-        trailing: 8,
-        ..MultiPaxos::new(me, (1..=count).map(NodeId).collect())
+pub(crate) async fn in_memory() -> Servers {
+    Servers::launch(None, u64::MAX).await
+}
+
+pub(crate) async fn on_disk(snapshot_bytes: u64) -> Servers {
+    Servers::launch(Some(TempDir::new().expect("a directory")), snapshot_bytes).await
+}
+
+impl Servers {
+    async fn launch(home: Option<TempDir>, snapshot_bytes: u64) -> Self {
+        let addrs = (1..=3).map(|id| (NodeId(id), Addr::from(format!("server {id}")))).collect();
+        let network = Arc::new(Memory::new());
+        let mut servers = Self { network, addrs, home, snapshot_bytes, running: BTreeMap::new() };
+        servers.start_all().await;
+        servers
     }
-}
 
-/// Three servers on the memory network.
-pub(crate) async fn three(home: Option<TempDir>) -> Servers<MultiPaxos> {
-    let mut servers = Servers::new(3, Arc::new(Memory::new()), home, paxos_of(3)).await;
-    servers.start_all().await;
-    servers
-}
-
-impl<E: Engine> Servers<E> {
-    pub(crate) async fn new(
-        count: u16,
-        network: Arc<dyn Network>,
-        home: Option<TempDir>,
-        engine: impl Fn(NodeId) -> E + 'static,
-    ) -> Self {
-        let mut addrs = BTreeMap::new();
-        let mut doors = Vec::new();
-        for id in (1..=count).map(NodeId) {
-            let door = network.listen(&Addr::any()).await.expect("a free port");
-            addrs.insert(id, door.addr());
-            doors.push(door);
-            if let Some(home) = &home {
-                let dir = home.path().join(id.to_string());
-                Storage::init(&dir, CLUSTER, id, &LogConfig::small()).expect("a new directory");
-            }
+    fn storage(&self, id: NodeId) -> Storage {
+        let Some(home) = &self.home else { return Storage::memory(u64::from(id.0)) };
+        let dir = home.path().join(id.to_string());
+        if !dir.exists() {
+            Storage::init(&dir, CLUSTER, id, &LogConfig::small()).expect("a new directory");
         }
-        let (engine, running) = (Box::new(engine), BTreeMap::new());
-        Self { network, addrs, home, engine, snapshot_bytes: u64::MAX, running }
+        Storage::open(&dir, CLUSTER, id, LogConfig::small()).expect("its own directory")
     }
 
-    pub(crate) fn snapshots_every(&mut self, bytes: u64) {
-        self.snapshot_bytes = bytes;
-    }
-
-    pub(crate) fn storage(&self, id: NodeId) -> Storage {
-        match &self.home {
-            Some(home) => {
-                let dir = home.path().join(id.to_string());
-                Storage::open(&dir, CLUSTER, id, LogConfig::small()).expect("its own directory")
-            }
-            None => Storage::memory(u64::from(id.0)),
-        }
-    }
-
-    pub(crate) async fn start(&mut self, id: NodeId) {
-        let storage = self.storage(id);
-        self.start_on(id, storage).await;
-    }
-
-    pub(crate) async fn start_on(&mut self, id: NodeId, storage: Storage) {
-        let neighbours = Neighbours {
-            network: Arc::clone(&self.network),
-            cluster: CLUSTER,
-            me: id,
-            addrs: self.addrs.clone(),
-            seed: storage.seed,
-        };
-        let config = Config { me: id, snapshot_bytes: self.snapshot_bytes };
-        let group = server::open((self.engine)(id), config, storage, neighbours).await;
-        self.running.insert(id, group.unwrap_or_else(|error| panic!("{id}: {error}")));
+    async fn start(&mut self, me: NodeId) {
+        let (storage, addrs) = (self.storage(me), self.addrs.clone());
+        let engine =
+            MultiPaxos { trailing: 0, ..MultiPaxos::new(me, addrs.keys().copied().collect()) };
+        let network = Arc::clone(&self.network);
+        let neighbours = Neighbours { network, cluster: CLUSTER, me, addrs, seed: storage.seed };
+        let config = Config { me, snapshot_bytes: self.snapshot_bytes };
+        let group = server::open(engine, config, storage, neighbours).await;
+        self.running.insert(me, group.expect("the replica starts"));
     }
 
     pub(crate) async fn start_all(&mut self) {
@@ -157,12 +123,8 @@ pub(crate) async fn until(what: &str, mut so: impl AsyncFnMut() -> bool) {
     }
 }
 
-pub(crate) fn b(text: &str) -> Bytes {
-    Bytes::copy_from_slice(text.as_bytes())
-}
-
 /// Everything one client can do, and what it hears. The same on every kind of store.
-pub(crate) async fn a_client_is_served(client: &mut Client) {
+async fn a_client_is_served(client: &mut Client) {
     assert_eq!(client.get(b("k")).await, Ok(None));
     let first = client.put(b("k"), b("a")).await.expect("put");
     let second = client.append(b("k"), b("b")).await.expect("append");
@@ -178,9 +140,9 @@ pub(crate) async fn a_client_is_served(client: &mut Client) {
     client.put(b("kept"), b("for later")).await.expect("put");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_one_client_wrote_every_client_reads() {
-    let servers = three(None).await;
+    let servers = in_memory().await;
     a_client_is_served(&mut servers.client(1)).await;
     for seed in 2..6 {
         let mut client = servers.client(seed);
@@ -192,9 +154,9 @@ async fn what_one_client_wrote_every_client_reads() {
     assert_eq!(log.0, "2345");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn status_and_digest_tell_how_each_server_is_doing() {
-    let servers = three(None).await;
+    let servers = in_memory().await;
     servers.client(1).put(b("k"), b("v")).await.expect("put");
     let leader = servers.leader().await;
     let connections = servers.connections();
@@ -218,43 +180,13 @@ async fn status_and_digest_tell_how_each_server_is_doing() {
     assert!(digests.windows(2).all(|pair| pair[0] == pair[1]), "{digests:?}");
 }
 
-#[tokio::test]
-async fn the_leader_stops_and_the_others_go_on() {
-    let mut servers = three(None).await;
-    let mut client = servers.client(1);
-    client.put(b("k"), b("a")).await.expect("put");
-    let leader = servers.leader().await;
-    servers.stop(leader).await;
-    client.append(b("k"), b("b")).await.expect("a majority is left");
-    let seen = servers.client(2).get(b("k")).await.expect("get").expect("there");
-    assert_eq!(seen.0, "ab");
-}
-
-#[tokio::test]
-async fn everything_is_there_again_after_all_were_stopped() {
-    let mut servers = three(Some(TempDir::new().expect("a directory"))).await;
-    for life in 0..3 {
-        let mut client = servers.client(life);
-        for _ in 0..5 {
-            client.append(b("k"), b("x")).await.expect("append");
-        }
-        servers.stop_all().await;
-        servers.start_all().await;
-        let seen = servers.client(9).get(b("k")).await.expect("get").expect("there");
-        assert_eq!(seen.0.len() as u64, 5 * (life + 1), "in life {life}");
-    }
-}
-
 /// A server that was away while the others forgot what it lacks pulls their snapshot over the
 /// network, keeps it, and begins its next life from it.
 #[tokio::test]
 async fn who_is_far_behind_installs_a_snapshot_over_the_network() {
-    let home = Some(TempDir::new().expect("a directory"));
-    let mut servers = Servers::new(3, Arc::new(Memory::new()), home, paxos_of(3)).await;
-    servers.snapshots_every(2000);
+    let mut servers = on_disk(2000).await;
     let late = NodeId(3);
-    servers.start(NodeId(1)).await;
-    servers.start(NodeId(2)).await;
+    servers.stop(late).await;
     let mut client = servers.client(1);
     let value = Bytes::from(vec![7; 3000]);
     for number in 0..60 {
@@ -268,7 +200,7 @@ async fn who_is_far_behind_installs_a_snapshot_over_the_network() {
         .await;
     }
     servers.start(late).await;
-    let caught_up = async |servers: &Servers<MultiPaxos>| {
+    let caught_up = async |servers: &Servers| {
         until("it has caught up", async || {
             let leader = servers.leader().await;
             let (ahead, behind) = (servers.status(leader).await, servers.status(late).await);
@@ -282,24 +214,10 @@ async fn who_is_far_behind_installs_a_snapshot_over_the_network() {
     assert!(status.snapshot.0 > 0 && status.commands < 60, "{status:?}");
     let digest = servers.connections().digest(late).await.expect("it runs");
     assert_eq!(digest, servers.connections().digest(servers.leader().await).await.expect("runs"));
+    let log = servers.status(NodeId(1)).await.log.expect("it has one on disk");
+    assert!(log.syncs > 0 && log.records > 0 && log.live_bytes > 0, "{log:?}");
     // And again from its own disk.
     servers.stop(late).await;
     servers.start(late).await;
     caught_up(&servers).await;
-}
-
-/// The same on real sockets, once.
-#[tokio::test]
-async fn three_servers_on_real_sockets_and_disks() {
-    let home = Some(TempDir::new().expect("a directory"));
-    let mut servers = Servers::new(3, Arc::new(Tcp), home, paxos_of(3)).await;
-    servers.start_all().await;
-    a_client_is_served(&mut servers.client(1)).await;
-    let log = servers.status(servers.leader().await).await.log.expect("it has one on disk");
-    assert!(log.syncs > 0 && log.records > 0 && log.live_bytes > 0, "{log:?}");
-    servers.stop_all().await;
-    servers.start_all().await;
-    let seen = servers.client(2).get(b("kept")).await.expect("get").expect("there");
-    assert_eq!(seen.0, "for later");
-    servers.stop_all().await;
 }

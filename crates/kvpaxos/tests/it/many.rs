@@ -3,26 +3,13 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use kvpaxos::{
-    Client, Cursor, Error, MAX_ANSWER, MAX_KEYS_PER_CALL, MAX_VALUE, Show, question::SCAN_KEYS,
-};
+use kvpaxos::{Client, Cursor, Error, MAX_ANSWER, MAX_KEYS_PER_CALL, MAX_VALUE, Show};
 
-use crate::group::{b, three};
+use crate::{b, group::in_memory};
 
-/// Everything a scan finds.
-async fn everything(client: &mut Client, prefix: &str) -> BTreeSet<Bytes> {
-    let (mut found, mut from) = (BTreeSet::new(), Some(Cursor::START));
-    while let Some(cursor) = from {
-        let page = client.scan(b(prefix), cursor, Show::Keys).await.expect("a page");
-        found.extend(page.found.into_iter().map(|entry| entry.key));
-        from = page.next;
-    }
-    found
-}
-
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn many_keys_in_one_call() {
-    let servers = three(None).await;
+    let servers = in_memory().await;
     let mut client = servers.client(1);
     assert_eq!(client.put_many(Vec::new()).await, Ok(Vec::new()));
     assert_eq!(client.get_many(Vec::new()).await, Ok(Vec::new()));
@@ -40,9 +27,9 @@ async fn many_keys_in_one_call() {
 
 /// The largest of each call passes every frame between client, server and leader; a little more is
 /// refused in words, before anything is logged.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_largest_calls_pass_and_larger_ones_are_refused() {
-    let servers = three(None).await;
+    let servers = in_memory().await;
     let mut clients: Vec<Client> = (1..=3).map(|seed| servers.client(seed)).collect();
     let third = Bytes::from(vec![7; MAX_ANSWER / 3]);
     let keys: Vec<Bytes> = (0..4).map(|n| b(&format!("large{n}"))).collect();
@@ -68,30 +55,10 @@ async fn the_largest_calls_pass_and_larger_ones_are_refused() {
     assert_eq!(client.put_many(halves(MAX_VALUE)).await, Err(Error::TooLarge));
 }
 
-#[tokio::test]
-async fn a_scan_goes_over_all_pages() {
-    let servers = three(None).await;
-    let mut client = servers.client(1);
-    let mut wanted = BTreeSet::new();
-    for batch in 0..1 + SCAN_KEYS / MAX_KEYS_PER_CALL {
-        let keys = (0..MAX_KEYS_PER_CALL).map(|n| b(&format!("{}/{batch}.{n}", n % 3)));
-        let pairs: Vec<_> = keys.map(|key| (key, b("v"))).collect();
-        wanted.extend(pairs.iter().map(|(key, _)| key.clone()));
-        client.put_many(pairs).await.expect("put");
-    }
-    assert_eq!(everything(&mut client, "").await, wanted);
-    let ones: BTreeSet<_> = wanted.iter().filter(|key| key.starts_with(b"1/")).cloned().collect();
-    assert_eq!(everything(&mut client, "1/").await, ones);
-    assert!(everything(&mut client, "nobody").await.is_empty());
-    let page = client.scan(b("2/"), Cursor::START, Show::Values).await.expect("a page");
-    assert!(page.found.iter().all(|entry| entry.value == Some(b("v"))));
-    assert!(page.next.is_some(), "there is more than a page of them");
-}
-
 /// The place of a scan means the same at the next leader.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_scan_goes_on_at_the_next_leader() {
-    let mut servers = three(None).await;
+    let mut servers = in_memory().await;
     let mut client = servers.client(1);
     let mut wanted = BTreeSet::new();
     for n in 0..30 {

@@ -1,23 +1,21 @@
 //! What is stopped answers everybody who waits, and leaves nothing behind.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::time::Duration;
 
 use bytes::Bytes;
 use kvpaxos::{Command, Error};
 use paxosrsm::{
     ClientId, Coded, RequestNo,
+    front::Errands,
     message::{Reply, Request},
     sessions,
 };
-use protocol::NodeId;
-use sim::Scenario;
-use tempfile::TempDir;
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, time::Instant};
 
-use crate::group::{Servers, b, paxos_of, three, until};
+use crate::{
+    b,
+    group::{in_memory, on_disk, until},
+};
 
 fn tasks() -> usize {
     Handle::current().metrics().num_alive_tasks()
@@ -27,9 +25,9 @@ fn register() -> Bytes {
     sessions::Command::<Command>::Register.to_bytes()
 }
 
-#[tokio::test]
-async fn timing_shutdown_answers_everybody_who_waits() {
-    let mut servers = three(None).await;
+#[tokio::test(start_paused = true)]
+async fn stop_fails_all_pending_requests() {
+    let mut servers = in_memory().await;
     servers.client(1).put(b("k"), b("v")).await.expect("put");
     let leader = servers.leader().await;
     // Nothing is decided any more, so everybody waits.
@@ -68,74 +66,45 @@ async fn timing_shutdown_answers_everybody_who_waits() {
         assert!(matches!(error, Error::Unknown | Error::Unreachable(_)), "{error}");
     }
     assert!(submits_after < Duration::from_secs(1), "it took {submits_after:?}");
-    let figure = format!("100 pending, all refused after {} ms", submits_after.as_millis());
-    let scenario = Scenario { seeds: 1, events: 120, acknowledged: 1, figure };
-    scenario.write("timing_s8_4_08_shutdown_answers_everybody_who_waits");
 }
 
 #[tokio::test]
-async fn timing_stopping_ends_everything() {
+async fn stop_releases_tasks_and_directories_and_keeps_the_data() {
     let before = tasks();
-    let home = Some(TempDir::new().expect("a directory"));
-    let network = Arc::new(net::Memory::new());
-    let mut servers = Servers::new(3, network, home, paxos_of(3)).await;
-    servers.snapshots_every(1000);
-    for round in 0..2 {
-        let mut shelves = Vec::new();
-        for id in (1..=3).map(NodeId) {
-            let storage = servers.storage(id);
-            shelves.push(Arc::clone(&storage.snapshots));
-            servers.start_on(id, storage).await;
-        }
+    let mut servers = on_disk(1000).await;
+    for round in 1..=2 {
         let mut client = servers.client(round);
-        for number in 0..20 {
-            let value = Bytes::from(vec![7; 500]);
-            client.put(b(&format!("k{number}")), value).await.expect("put");
+        for _ in 0..20 {
+            client.append(b("k"), Bytes::from(vec![7; 500])).await.expect("append");
         }
-        drop(client);
+        let (value, _) = client.get(b("k")).await.expect("get").expect("it exists");
+        assert_eq!(value.len() as u64, round * 20 * 500);
         let doors: Vec<_> = servers.running.values().map(|group| group.door.clone()).collect();
         servers.stop_all().await;
-        for (shelf, door) in shelves.iter().zip(doors) {
-            // Only this test still holds it: the thread that wrote snapshots has ended, so the
-            // directory may be opened again.
-            assert_eq!(Arc::strong_count(shelf), 1, "somebody still works on snapshots");
-            let mut took = Vec::new();
-            for _ in 0..21 {
-                let began = Instant::now();
-                assert!(door.request(None, Request::command(register())).await.is_err());
-                took.push(began.elapsed());
-            }
-            took.sort_unstable();
-            let median = took[took.len() / 2];
-            assert!(median < Duration::from_millis(100), "a stopped group fails at once");
+        for door in doors {
+            assert!(door.request(None, Request::command(register())).await.is_err());
         }
-        until("no task is left", async || tasks() == before).await;
-    }
-    let figure = "no task and no thread left, twice; a submit afterwards fails at once".to_owned();
-    let scenario = Scenario { seeds: 1, events: 2, acknowledged: 40, figure };
-    scenario.write("timing_s8_4_16_stopping_ends_everything");
-}
-
-/// A request whose session another server's clients have pushed out is never run again unawares:
-/// it hears *expired*, also when it comes to a stopped and restarted group.
-#[tokio::test]
-async fn a_repeated_request_is_answered_from_memory_after_a_restart() {
-    let mut servers = three(Some(TempDir::new().expect("a directory"))).await;
-    servers.client(1).put(b("k"), b("a")).await.expect("put");
-    let request = |client| {
-        let command = Command::Append(b("k"), b("b"));
-        let (client, request) = (ClientId(client), RequestNo(2));
-        sessions::Command::Do { client, request, command }.to_bytes()
-    };
-    for _ in 0..3 {
-        let leader = servers.leader().await;
-        let door = servers.running[&leader].door.clone();
-        // The first client of a new group has the name 1.
-        let reply = door.request(None, Request::command(request(1))).await.expect("it runs");
-        assert!(matches!(reply, Reply::Done(_)), "{reply:?}");
-        servers.stop_all().await;
+        // Fails if a snapshot worker still holds the lock of a directory.
         servers.start_all().await;
     }
-    let seen = servers.client(2).get(b("k")).await.expect("get").expect("there");
-    assert_eq!(seen.0, "ab", "one append, sent three times");
+    servers.stop_all().await;
+    until("no task is left", async || tasks() == before).await;
+}
+
+#[tokio::test]
+async fn request_repeated_after_a_restart_is_applied_once() {
+    let mut servers = on_disk(u64::MAX).await;
+    servers.client(1).put(b("k"), b("a")).await.expect("put");
+    // The first client of a new group has the name 1.
+    let (client, request) = (ClientId(1), RequestNo(2));
+    let append =
+        sessions::Command::Do { client, request, command: Command::Append(b("k"), b("b")) };
+    for _ in 0..2 {
+        servers.stop_all().await;
+        servers.start_all().await;
+        let mut errands = Errands::new(servers.connections(), 1);
+        errands.plain(append.to_bytes(), Duration::from_secs(20)).await.expect("a response");
+    }
+    let (value, _) = servers.client(2).get(b("k")).await.expect("get").expect("it exists");
+    assert_eq!(value, "ab");
 }

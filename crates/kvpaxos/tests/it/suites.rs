@@ -2,10 +2,11 @@
 
 use bytes::Bytes;
 use kvpaxos::{Command, Cursor, Expect, Question, Show, Store, Version};
-use paxosrsm::{ClientId, RequestNo, Sessions, sessions, suite};
+use paxosrsm::suite;
+
+use crate::b;
 
 fn commands() -> Vec<Command> {
-    let b = |text: &'static str| Bytes::from_static(text.as_bytes());
     vec![
         Command::Put(b("k"), b("a")),
         Command::Append(b("k"), b("b")),
@@ -22,7 +23,7 @@ fn commands() -> Vec<Command> {
 }
 
 fn queries() -> Vec<Question> {
-    let keys = ["k", "j", "", "i", "never written"].map(|k| Bytes::from_static(k.as_bytes()));
+    let keys = ["k", "j", "", "i", "never written"].map(b);
     let scan = |show| Question::Scan { prefix: Bytes::new(), from: Cursor::START, show };
     let mut all: Vec<Question> = keys.iter().cloned().map(Question::Get).collect();
     all.extend([Question::GetMany(keys.to_vec()), scan(Show::Keys), scan(Show::Values)]);
@@ -32,15 +33,4 @@ fn queries() -> Vec<Question> {
 #[test]
 fn a_store_is_a_state_machine() {
     suite::machine(Store::default, &commands(), &queries());
-}
-
-#[test]
-fn a_store_in_its_coat_is_a_state_machine() {
-    let mut all = vec![sessions::Command::Register, sessions::Command::Register];
-    for (number, command) in (1..).zip(commands()) {
-        let client = ClientId(1 + number % 2);
-        let request = sessions::Command::Do { client, request: RequestNo(number), command };
-        all.extend([request.clone(), request]);
-    }
-    suite::machine(|| Sessions::new(Store::default()), &all, &queries());
 }

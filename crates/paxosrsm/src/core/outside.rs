@@ -4,18 +4,17 @@ use std::time::Duration;
 
 use protocol::{Effects, Time};
 
-use super::Replica;
+use super::{Application, ReplicaCore};
 use crate::{
     agreement::{Agreement, Refused},
-    machine::StateMachine,
     message::{Done, Output},
-    usher::{Turn, Usher},
+    usher::Turn,
 };
 
 /// How long somebody waits whose turn comes at the end of a wake.
 const A_MOMENT: Duration = Duration::from_micros(1);
 
-impl<A: Agreement, M: StateMachine> Replica<A, M> {
+impl<A: Agreement, S: Application + ?Sized> ReplicaCore<A, S> {
     fn leads(&self) -> bool {
         self.agreement.leader() == Some(self.config.me)
     }
@@ -27,10 +26,10 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
         }
         self.led = !self.led;
         if self.led {
-            return self.usher.begin(&self.machine);
+            return self.machine.begin();
         }
         let leader = self.agreement.leader();
-        for caller in self.usher.end() {
+        for caller in self.machine.end() {
             fx.answer_free(caller, Refused::NotLeading(leader));
         }
     }
@@ -39,7 +38,7 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
     pub(super) fn turns(&mut self, now: Time, fx: &mut Effects<Self>) {
         self.look_who_leads(fx);
         self.turns_at = None;
-        while let Some(turn) = self.usher.turn() {
+        while let Some(turn) = self.machine.turn() {
             match turn {
                 Turn::Propose(caller, command) => {
                     self.wish(now, caller, paxos::Request::Propose(command), fx);
@@ -52,7 +51,7 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
                 Turn::SendAway(caller) => fx.answer_free(caller, Refused::Busy),
             }
         }
-        while let Some(notice) = self.usher.notice() {
+        while let Some(notice) = self.machine.notice() {
             fx.output_free(Output::Notice(notice));
         }
     }
@@ -61,7 +60,7 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
     /// that has just gathered what came would want to be woken for him at once.
     pub(super) fn turns_later(&mut self, now: Time, fx: &mut Effects<Self>) {
         self.look_who_leads(fx);
-        if self.turns_at.is_none() && self.usher.has_turn() {
+        if self.turns_at.is_none() && self.machine.has_turn() {
             self.turns_at = Some(now.plus(A_MOMENT));
         }
     }

@@ -10,13 +10,8 @@ use std::{collections::VecDeque, time::Duration};
 use bytes::Bytes;
 use protocol::{Caller, Effects, Time};
 
-use super::Replica;
-use crate::{
-    agreement::{Agreement, Refused},
-    machine::{Coded, StateMachine},
-    message::Done,
-    usher::Usher,
-};
+use super::{Application, ReplicaCore};
+use crate::{Agreement, Refused};
 
 /// A step answers no further query after so many bytes of answers.
 const STEP_BYTES: usize = 4 << 20;
@@ -47,7 +42,7 @@ impl Questions {
     }
 }
 
-impl<A: Agreement, M: StateMachine> Replica<A, M> {
+impl<A: Agreement, S: Application + ?Sized> ReplicaCore<A, S> {
     /// A query may be answered: now, if this step has not answered enough.
     pub(super) fn ask(&mut self, now: Time, caller: Caller, query: Bytes, fx: &mut Effects<Self>) {
         let questions = &mut self.questions;
@@ -81,16 +76,9 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
 
     /// Answers a query from the state as it is.
     pub(super) fn show(&mut self, caller: Caller, query: &Bytes, fx: &mut Effects<Self>) {
-        match M::Query::decode(query) {
-            Some(wanted) => {
-                let answer = self.machine.query(wanted);
-                let told = self.usher.answered(&self.machine, caller, query, answer);
-                let Some((caller, answer)) = told else { return };
-                let answer = answer.to_bytes();
-                self.questions.answered += answer.len();
-                fx.answer_free(caller, Done::here(answer));
-            }
-            None => fx.answer_free(caller, Refused::Malformed),
+        if let Some(outcome) = self.machine.query(caller, query) {
+            self.questions.answered += outcome.1.as_ref().map_or(0, Bytes::len);
+            Self::answer(outcome, fx);
         }
     }
 }

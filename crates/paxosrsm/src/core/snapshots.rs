@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use protocol::{CallId, Caller, Effects, NodeId, Time, planted};
 
-use super::{Replica, Restored};
+use super::{Application, ReplicaCore, Restored};
 use crate::{
     agreement::{Agreement, Index, Refused},
     machine::{Image, Reader, StateMachine, fingerprint},
@@ -118,7 +118,7 @@ impl<M: StateMachine> Restored<M> {
     }
 }
 
-impl<A: Agreement, M: StateMachine> Replica<A, M> {
+impl<A: Agreement, S: Application + ?Sized> ReplicaCore<A, S> {
     /// So many bytes of commands were applied: time for a snapshot?
     pub(super) fn applied_bytes(&mut self, bytes: u64, fx: &mut Effects<Self>) {
         let freed = self.machine.freed();
@@ -197,11 +197,9 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
             return self.wish(now, caller, paxos::Request::Compact(upto), fx);
         };
         self.snapshots.size = image.len() as u64;
-        let Some(restored) = Restored::<M>::open(&image).filter(|it| it.applied > self.applied)
-        else {
+        let Some(restored) = self.machine.install(&image, self.applied) else {
             return fx.answer_free(caller, Refused::Busy);
         };
-        self.machine = restored.machine;
         self.applied = restored.applied;
         self.chain = restored.chain;
         fx.output_free(Output::Installed(upto));
@@ -253,7 +251,7 @@ impl<A: Agreement, M: StateMachine> Replica<A, M> {
         let Some(pull) = self.snapshots.pull.take() else { return };
         let image = Bytes::from(pull.bytes);
         // Checked before it is written: what was pulled is whole, and ours.
-        if Restored::<M>::open(&image).is_some_and(|it| it.applied == upto) {
+        if self.machine.verify(&image) == Some(upto) {
             self.snapshots.installing = Some((upto, image.clone()));
             let image = Image::new(move || image.to_vec());
             fx.output_free(Output::Save { upto, image });

@@ -1,217 +1,138 @@
 //! The bench on which an agreement is tried: replicas of a tape, their disks in memory, and a
 //! clock that jumps to whatever is due next.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use protocol::{CallId, Desk, Lsn, NodeId, Time, Word};
+use protocol::{CallId, Core, Desk, Lsn, NodeId, Time, Word};
 
+use super::Tape;
 use crate::{
-    agreement::{Agreement, Index, Refused},
-    core::{Config, Replica, Restored},
-    machine::Coded,
-    message::{CHUNK, Output, Reply, Request},
-    suite::{Length, Tape},
+    Agreement, Coded, Config, Index, Refused, Replica, Restored,
+    message::{Output, Reply, Request},
 };
 
-/// How the agreement of one member is made.
-pub(super) type Recover<'a, A> =
-    &'a dyn Fn(NodeId, u64, Index, Vec<(Lsn, <A as protocol::Core>::Record)>) -> Result<A, String>;
+/// Bytes in a piece of a snapshot: few, so that a transfer takes several.
+const PIECE: usize = 100;
 
-type Asked<A> = Request<<A as protocol::Core>::Request>;
-type Said<A> = Reply<<A as protocol::Core>::Reply>;
-
-/// One member: what its disk holds, and what runs on it.
-struct Member<A: Agreement> {
-    desk: Option<Desk<Replica<A, Tape>>>,
-    life: u64,
-    durable: VecDeque<(Lsn, A::Record)>,
-    pending: VecDeque<(Lsn, A::Record)>,
-    saved: Lsn,
-    snapshots: BTreeMap<Index, Bytes>,
-}
-
-/// Who waits for an answer.
-#[derive(Clone, Copy)]
-enum Waiting {
-    Client,
-    Peer { node: NodeId, life: u64, call: CallId },
-}
-
-enum Post<A: Agreement> {
-    Ask { from: NodeId, life: u64, to: NodeId, call: CallId, request: Asked<A> },
-    Answer { from: NodeId, to: NodeId, life: u64, call: CallId, reply: Said<A> },
-}
+type Records<A> = Vec<(Lsn, <A as Core>::Record)>;
+type Recover<'a, A> = &'a dyn Fn(NodeId, u64, Index, Records<A>) -> Result<A, String>;
 
 pub(super) struct Bench<'a, A: Agreement> {
     recover: Recover<'a, A>,
     pub(super) ids: Vec<NodeId>,
-    members: BTreeMap<NodeId, Member<A>>,
+    desks: BTreeMap<NodeId, Desk<Replica<A, Tape>>>,
+    /// The durable records of each member.
+    pub(super) logs: BTreeMap<NodeId, Records<A>>,
+    pub(super) snapshots: BTreeMap<NodeId, BTreeMap<Index, Bytes>>,
     now: Time,
-    posts: VecDeque<Post<A>>,
-    waiting: BTreeMap<u64, Waiting>,
     tickets: u64,
-    answers: BTreeMap<u64, Said<A>>,
+    /// The calls between members that are not answered yet, by ticket.
+    calls: BTreeMap<u64, (NodeId, CallId)>,
+    pub(super) answers: BTreeMap<u64, Reply<A::Reply>>,
     /// Nothing becomes durable while this is set.
     pub(super) disks_hold: bool,
-    /// Snapshots are written, but nobody hears that they are durable.
+    /// Snapshots are written, but not reported as durable.
     pub(super) reports_lost: bool,
-    cut_off: BTreeSet<NodeId>,
-    snapshot_bytes: u64,
+    /// Calls from and to this member fail.
+    pub(super) cut_off: Option<NodeId>,
 }
 
 impl<'a, A: Agreement> Bench<'a, A> {
     pub(super) fn new(ids: &[NodeId], recover: Recover<'a, A>) -> Self {
-        let new = || Member {
-            desk: None,
-            life: 0,
-            durable: VecDeque::new(),
-            pending: VecDeque::new(),
-            saved: Lsn(0),
-            snapshots: BTreeMap::new(),
-        };
         let mut bench = Self {
             recover,
             ids: ids.to_vec(),
-            members: ids.iter().map(|id| (*id, new())).collect(),
+            desks: BTreeMap::new(),
+            logs: BTreeMap::new(),
+            snapshots: BTreeMap::new(),
             now: Time::ZERO,
-            posts: VecDeque::new(),
-            waiting: BTreeMap::new(),
             tickets: 0,
+            calls: BTreeMap::new(),
             answers: BTreeMap::new(),
             disks_hold: false,
             reports_lost: false,
-            cut_off: BTreeSet::new(),
-            snapshot_bytes: u64::MAX,
+            cut_off: None,
         };
-        for id in ids {
-            bench.start(*id).expect("nothing is wrong with an empty past");
-        }
+        bench.restart_all(u64::MAX);
         bench
     }
 
-    /// From the next life on, snapshots are taken this often.
-    pub(super) fn snapshots_every(&mut self, bytes: u64) {
-        self.snapshot_bytes = bytes;
-    }
-
-    fn member(&mut self, id: NodeId) -> &mut Member<A> {
-        self.members.get_mut(&id).expect("a member")
-    }
-
-    /// Begins a life with what the disk holds.
-    pub(super) fn start(&mut self, id: NodeId) -> Result<(), String> {
-        let (recover, now, snapshot_bytes) = (self.recover, self.now, self.snapshot_bytes);
-        let member = self.member(id);
-        member.life += 1;
-        let image = member.snapshots.last_key_value().map(|(_, image)| image);
-        let restored = image.map_or_else(
-            || Restored::fresh(Tape::default()),
-            |image| Restored::open(image).expect("a snapshot that was durable"),
-        );
-        let past = member.durable.iter().cloned().collect();
-        let seed = u64::from(id.0) << 32 | member.life;
-        let agreement = recover(id, seed, restored.applied, past)?;
-        let replica = Replica::new(Config { me: id, snapshot_bytes }, agreement, restored);
-        let mut desk = Desk::new(id, replica, member.saved);
-        desk.wake(now);
-        member.desk = Some(desk);
+    /// Crashes a member and recovers it from what is durable.
+    pub(super) fn restart(&mut self, me: NodeId, snapshot_bytes: u64) -> Result<(), String> {
+        let restored = match self.snapshots.entry(me).or_default().last_key_value() {
+            Some((_, image)) => Restored::open(image).expect("a durable snapshot"),
+            None => Restored::fresh(Tape::default()),
+        };
+        let past = self.logs.entry(me).or_default().clone();
+        let saved = past.last().map_or(Lsn(0), |(lsn, _)| *lsn);
+        let seed = u64::from(me.0) << 32 | self.tickets;
+        let agreement = (self.recover)(me, seed, restored.applied, past)?;
+        let replica = Replica::new(Config { me, snapshot_bytes }, agreement, restored);
+        let mut desk = Desk::new(me, replica, saved);
+        desk.wake(self.now);
+        self.desks.insert(me, desk);
+        self.calls.retain(|_, (caller, _)| *caller != me);
         Ok(())
     }
 
-    /// Ends a life: what was not durable is gone.
-    pub(super) fn crash(&mut self, id: NodeId) {
-        let member = self.member(id);
-        member.desk = None;
-        member.pending.clear();
-        member.saved = member.durable.back().map_or(member.saved, |(lsn, _)| *lsn);
+    pub(super) fn restart_all(&mut self, snapshot_bytes: u64) {
+        for id in self.ids.clone() {
+            self.restart(id, snapshot_bytes).expect("recovery from an intact disk");
+        }
     }
 
-    pub(super) fn forget_snapshots(&mut self, id: NodeId) {
-        self.member(id).snapshots.clear();
-    }
-
-    pub(super) fn cut_off(&mut self, id: NodeId) {
-        self.cut_off.insert(id);
-    }
-
-    pub(super) fn rejoin(&mut self) {
-        self.cut_off.clear();
+    fn desk(&mut self, id: NodeId) -> &mut Desk<Replica<A, Tape>> {
+        self.desks.get_mut(&id).expect("a member")
     }
 
     pub(super) fn replica(&self, id: NodeId) -> &Replica<A, Tape> {
-        self.members[&id].desk.as_ref().expect("it runs").core()
+        self.desks[&id].core()
     }
 
     pub(super) fn tape(&self, id: NodeId) -> &[Bytes] {
         &self.replica(id).machine().0
     }
 
-    pub(super) fn records(&self, id: NodeId) -> usize {
-        self.members[&id].durable.len()
-    }
-
     pub(super) fn newest_snapshot(&self, id: NodeId) -> Option<Index> {
-        self.members[&id].snapshots.keys().next_back().copied()
+        self.snapshots[&id].keys().next_back().copied()
     }
 
-    pub(super) fn ask(&mut self, id: NodeId, request: Asked<A>) -> u64 {
+    fn deliver(&mut self, from: Option<NodeId>, to: NodeId, request: Request<A::Request>) -> u64 {
         self.tickets += 1;
         let (ticket, now) = (self.tickets, self.now);
-        self.waiting.insert(ticket, Waiting::Client);
-        let desk = self.member(id).desk.as_mut().expect("it runs");
-        desk.request(now, ticket, None, request);
+        self.desk(to).request(now, ticket, from, request);
         ticket
     }
 
-    pub(super) fn submit(&mut self, id: NodeId, text: &Bytes) -> u64 {
-        self.ask(id, Request::command(text.clone()))
+    pub(super) fn submit(&mut self, id: NodeId, text: Bytes) -> u64 {
+        self.deliver(None, id, Request::command(text))
     }
 
-    pub(super) fn answer(&mut self, ticket: u64) -> Option<Said<A>> {
-        self.answers.remove(&ticket)
+    /// Runs until the request with this ticket is answered.
+    pub(super) fn answer(&mut self, ticket: u64) -> Reply<A::Reply> {
+        self.until("an answer", |bench| bench.answers.contains_key(&ticket));
+        self.answers[&ticket].clone()
     }
 
-    /// Does `text` somewhere, and says what the tape's length was then.
-    pub(super) fn perform(&mut self, text: &Bytes) -> u64 {
-        let running = self.ids.iter().copied().filter(|id| !self.cut_off.contains(id));
-        self.insist(&running.collect::<Vec<_>>(), || Request::command(text.clone()))
-    }
-
-    /// The length of the tape, as a query at this member sees it.
-    pub(super) fn look(&mut self, id: NodeId) -> u64 {
-        self.insist(&[id], || Request::query(Bytes::new()))
-    }
-
-    /// Asks one after the other until somebody does it.
-    fn insist(&mut self, whom: &[NodeId], request: impl Fn() -> Asked<A>) -> u64 {
-        for turn in 0..1000 {
-            let ticket = self.ask(whom[turn % whom.len()], request());
-            let mut heard = None;
-            self.until("an answer", |bench| {
-                heard = bench.answer(ticket);
-                heard.is_some()
-            });
-            match heard {
-                Some(Reply::Done(done)) => return Length::decode(&done.bytes).expect("a length").0,
-                Some(Reply::Refused(Refused::NotLeading(_) | Refused::Busy)) => {
-                    self.pass(50);
-                }
-                other => panic!("{other:?} is no answer in fine weather"),
+    /// Asks these members in turn until one does it. Returns the length of the tape at that time.
+    pub(super) fn insist(&mut self, members: &[NodeId], request: &Request<A::Request>) -> u64 {
+        for id in members.iter().cycle().take(1000) {
+            let ticket = self.deliver(None, *id, request.clone());
+            match self.answer(ticket) {
+                Reply::Done(done) => return u64::decode(&done.bytes).expect("a length"),
+                Reply::Refused(Refused::NotLeading(_) | Refused::Busy) => self.pass(50),
+                other => panic!("unexpected without faults: {other:?}"),
             }
         }
-        panic!("nobody ever led")
+        panic!("no leader was elected")
     }
 
-    /// Lets so many turns pass.
     pub(super) fn pass(&mut self, turns: u32) {
-        for _ in 0..turns {
-            self.turn();
-        }
+        (0..turns).for_each(|_| self.turn());
     }
 
-    /// Runs until `done`.
-    pub(super) fn until(&mut self, what: &str, mut done: impl FnMut(&mut Self) -> bool) {
+    pub(super) fn until(&mut self, what: &str, done: impl Fn(&Self) -> bool) {
         for _ in 0..100_000 {
             if done(self) {
                 return;
@@ -221,120 +142,60 @@ impl<'a, A: Agreement> Bench<'a, A> {
         panic!("it never happened: {what}")
     }
 
-    /// Everything that can happen now; if that is nothing, the clock jumps to what is due next.
+    /// Syncs the logs and delivers all messages. Without any, the clock jumps to the next deadline.
     fn turn(&mut self) {
-        self.now = self.now.plus(std::time::Duration::from_micros(50));
-        for id in self.ids.clone() {
-            self.disk_and_words(id);
+        self.now = self.now.plus(Duration::from_micros(50));
+        let mut words = Vec::new();
+        for (id, desk) in &mut self.desks {
+            if desk.deadline().is_some_and(|at| at <= self.now) {
+                desk.wake(self.now);
+            }
+            while !self.disks_hold && desk.durable_up_to() < desk.saved() {
+                let numbers = (desk.durable_up_to().0 + 1..).map(Lsn);
+                self.logs.entry(*id).or_default().extend(numbers.zip(desk.records()));
+                desk.durable(self.now, desk.saved());
+            }
+            words.extend(std::iter::from_fn(|| Some((*id, desk.next_word()?))));
         }
-        if self.posts.is_empty() {
-            let desks = self.members.values().filter_map(|member| member.desk.as_ref());
-            let due = desks.filter_map(Desk::deadline).min();
+        if words.is_empty() {
+            let due = self.desks.values().filter_map(Desk::deadline).min();
             self.now = due.map_or(self.now, |due| due.max(self.now));
         }
-        for post in std::mem::take(&mut self.posts) {
-            self.carry(post);
-        }
-        let now = self.now;
-        for member in self.members.values_mut() {
-            if let Some(desk) = &mut member.desk
-                && desk.deadline().is_some_and(|at| at <= now)
-            {
-                desk.wake(now);
-            }
-        }
+        words.into_iter().for_each(|(id, word)| self.carry(id, word));
     }
 
-    fn disk_and_words(&mut self, id: NodeId) {
-        let (now, hold) = (self.now, self.disks_hold);
-        let member = self.member(id);
-        let Some(desk) = &mut member.desk else { return };
-        for record in desk.records() {
-            member.saved.0 += 1;
-            member.pending.push_back((member.saved, record));
-        }
-        if !hold {
-            member.durable.append(&mut member.pending);
-            desk.durable(now, member.saved);
-        }
-        let life = member.life;
-        while let Some(word) = self.member(id).desk.as_mut().and_then(Desk::next_word) {
-            match word {
-                Word::Send { to, call, request } => {
-                    self.posts.push_back(Post::Ask { from: id, life, to, call, request });
-                }
-                Word::Answer { ticket, reply } => match self.waiting.remove(&ticket) {
-                    Some(Waiting::Client) => drop(self.answers.insert(ticket, reply)),
-                    Some(Waiting::Peer { node, life, call }) => {
-                        self.posts.push_back(Post::Answer {
-                            from: id,
-                            to: node,
-                            life,
-                            call,
-                            reply,
-                        });
-                    }
-                    None => panic!("a caller was answered twice"),
-                },
-                Word::Forget(keep) => self.member(id).durable.retain(|(lsn, _)| *lsn >= keep),
-                Word::Output(output) => self.output(id, output),
+    fn carry(&mut self, id: NodeId, word: Word<Replica<A, Tape>>) {
+        let (now, snapshots) = (self.now, self.snapshots.entry(id).or_default());
+        match word {
+            Word::Send { to, call, .. } if [Some(id), Some(to)].contains(&self.cut_off) => {
+                self.desk(id).failed(now, to, call);
             }
-        }
-    }
-
-    fn output(&mut self, id: NodeId, output: Output) {
-        let lost = self.reports_lost;
-        let member = self.member(id);
-        let request = match output {
-            Output::Save { upto, image } => {
-                member.snapshots.insert(upto, Bytes::from(image.write()));
-                while member.snapshots.len() > 2 {
-                    member.snapshots.pop_first();
-                }
-                if lost {
-                    return;
-                }
-                Request::Saved { upto, written: true }
+            Word::Send { to, call, request } => {
+                let ticket = self.deliver(Some(id), to, request);
+                self.calls.insert(ticket, (id, call));
             }
-            Output::Load { ticket, chunk } => {
-                let piece = member.snapshots.get(&chunk.upto).and_then(|image| {
-                    let from = usize::try_from(chunk.offset).ok()?.min(image.len());
-                    // Small pieces, so that there are several.
-                    let end = image.len().min(from + CHUNK.min(100));
-                    Some((image.len() as u64, image.slice(from..end)))
+            Word::Answer { ticket, reply } => match self.calls.remove(&ticket) {
+                Some((caller, call)) => self.desk(caller).reply(now, id, call, reply),
+                None => drop(self.answers.insert(ticket, reply)),
+            },
+            Word::Forget(keep) => self.logs.entry(id).or_default().retain(|(lsn, _)| *lsn >= keep),
+            Word::Output(Output::Save { upto, image }) => {
+                snapshots.insert(upto, Bytes::from(image.write()));
+                if snapshots.len() > 2 {
+                    snapshots.pop_first();
+                }
+                if !self.reports_lost {
+                    self.deliver(None, id, Request::Saved { upto, written: true });
+                }
+            }
+            Word::Output(Output::Load { ticket, chunk }) => {
+                let piece = snapshots.get(&chunk.upto).map(|image| {
+                    let rest = image.iter().skip(chunk.offset as usize);
+                    (image.len() as u64, rest.take(PIECE).copied().collect())
                 });
-                Request::Loaded { ticket, piece }
+                self.deliver(None, id, Request::Loaded { ticket, piece });
             }
-            Output::Applied { .. } | Output::Installed(_) | Output::Notice(_) => return,
-        };
-        self.ask(id, request);
-    }
-
-    fn carry(&mut self, post: Post<A>) {
-        let now = self.now;
-        match post {
-            Post::Ask { from, life, to, call, request } => {
-                let lost = self.cut_off.contains(&from) || self.cut_off.contains(&to);
-                if lost || self.member(to).desk.is_none() {
-                    let sender = self.member(from);
-                    if let Some(desk) = sender.desk.as_mut().filter(|_| sender.life == life) {
-                        desk.failed(now, to, call);
-                    }
-                    return;
-                }
-                self.tickets += 1;
-                let ticket = self.tickets;
-                self.waiting.insert(ticket, Waiting::Peer { node: from, life, call });
-                if let Some(desk) = self.member(to).desk.as_mut() {
-                    desk.request(now, ticket, Some(from), request);
-                }
-            }
-            Post::Answer { from, to, life, call, reply } => {
-                let asker = self.member(to);
-                if let Some(desk) = asker.desk.as_mut().filter(|_| asker.life == life) {
-                    desk.reply(now, from, call, reply);
-                }
-            }
+            Word::Output(_) => {}
         }
     }
 }

@@ -18,10 +18,17 @@ fn text(number: u64) -> Bytes {
 
 /// Does the commands of this range, and checks the place of each.
 fn perform<A: Agreement>(bench: &mut Bench<'_, A>, numbers: std::ops::Range<u64>) {
+    let reachable: Vec<_> =
+        bench.ids.iter().copied().filter(|id| Some(*id) != bench.cut_off).collect();
     for number in numbers {
-        let length = bench.perform(&text(number));
+        let length = bench.insist(&reachable, &Request::command(text(number)));
         assert_eq!(length, number + 1, "command {number} is at another place");
     }
+}
+
+/// The length of the tape, as a query at this member sees it.
+fn look<A: Agreement>(bench: &mut Bench<'_, A>, id: NodeId) -> u64 {
+    bench.insist(&[id], &Request::query(Bytes::new()))
 }
 
 /// The member that leads.
@@ -35,12 +42,11 @@ fn burst<A: Agreement>(bench: &mut Bench<'_, A>, numbers: std::ops::Range<u64>) 
     perform(bench, numbers.start..numbers.start + 1);
     let leads = leader(bench);
     let rest: Vec<u64> =
-        (numbers.start + 1..numbers.end).map(|number| bench.submit(leads, &text(number))).collect();
-    bench.until("everything is applied", |bench| bench.tape(leads).len() as u64 >= numbers.end);
+        (numbers.start + 1..numbers.end).map(|number| bench.submit(leads, text(number))).collect();
     bench.pass(10);
     for ticket in rest {
         let answer = bench.answer(ticket);
-        assert!(matches!(answer, Some(Reply::Done(_))), "{answer:?}");
+        assert!(matches!(answer, Reply::Done(_)), "{answer:?}");
     }
 }
 
@@ -79,11 +85,11 @@ pub(super) fn nothing_is_answered_before_it_is_durable<A: Agreement>(mut bench: 
     perform(&mut bench, 0..3);
     let leads = leader(&bench);
     bench.disks_hold = true;
-    let ticket = bench.submit(leads, &text(3));
+    let ticket = bench.submit(leads, text(3));
     bench.pass(20);
-    assert!(bench.answer(ticket).is_none(), "answered while no disk had it");
+    assert!(!bench.answers.contains_key(&ticket), "answered while no disk had it");
     bench.disks_hold = false;
-    bench.until("the answer", |bench| bench.answer(ticket).is_some());
+    bench.answer(ticket);
 }
 
 pub(super) fn a_query_sees_everything_acknowledged<A: Agreement>(mut bench: Bench<'_, A>) {
@@ -92,7 +98,7 @@ pub(super) fn a_query_sees_everything_acknowledged<A: Agreement>(mut bench: Benc
         // Each in turn is the first that is asked: a member that lags behind must not answer from
         // what it has.
         let id = bench.ids[number as usize % bench.ids.len()];
-        let seen = bench.look(id);
+        let seen = look(&mut bench, id);
         assert!(seen > number, "command {number} was acknowledged, and {id} shows {seen}");
     }
 }
@@ -100,14 +106,9 @@ pub(super) fn a_query_sees_everything_acknowledged<A: Agreement>(mut bench: Benc
 pub(super) fn recovery_hands_out_the_rest<A: Agreement>(mut bench: Bench<'_, A>) {
     for life in 0..4 {
         perform(&mut bench, life * 10..(life + 1) * 10);
+        bench.restart_all(u64::MAX);
         for id in bench.ids.clone() {
-            bench.crash(id);
-        }
-        for id in bench.ids.clone() {
-            bench.start(id).expect("a sound past");
-        }
-        for id in bench.ids.clone() {
-            assert_eq!(bench.look(id), (life + 1) * 10, "{id} in life {life}");
+            assert_eq!(look(&mut bench, id), (life + 1) * 10, "{id} in life {life}");
         }
     }
     all_have(&mut bench, 40);
@@ -115,14 +116,8 @@ pub(super) fn recovery_hands_out_the_rest<A: Agreement>(mut bench: Bench<'_, A>)
 
 /// Five lives with a snapshot every few commands: the log stays short, and nothing is lost.
 pub(super) fn a_snapshot_replaces_what_the_log_forgets<A: Agreement>(mut bench: Bench<'_, A>) {
-    for id in bench.ids.clone() {
-        bench.crash(id);
-    }
-    bench.snapshots_every(64);
     for life in 0..5 {
-        for id in bench.ids.clone() {
-            bench.start(id).expect("a sound past");
-        }
+        bench.restart_all(64);
         // In bursts, so that much is applied between taking a snapshot and its being durable.
         for burst_of in 0..4 {
             let from = life * 60 + burst_of * 15;
@@ -132,66 +127,47 @@ pub(super) fn a_snapshot_replaces_what_the_log_forgets<A: Agreement>(mut bench: 
         for id in bench.ids.clone() {
             // A snapshot is taken when as much was applied as the last one was large: the log
             // never holds much more than half of everything.
-            let (records, limit) = (bench.records(id), 20 + 40 * (life as usize + 1));
+            let (records, limit) = (bench.logs[&id].len(), 20 + 40 * (life as usize + 1));
             assert!(records < limit, "{id} keeps {records} records in life {life}");
-            bench.crash(id);
         }
     }
     for id in bench.ids.clone() {
         assert!(bench.newest_snapshot(id).is_some(), "{id} never took a snapshot");
-        bench.start(id).expect("a sound past");
     }
+    bench.restart_all(64);
     all_have(&mut bench, 300);
 }
 
 /// Without its snapshots a member whose log was shortened must not begin: it would call what is
 /// left the whole.
 pub(super) fn a_past_with_a_hole_is_refused<A: Agreement>(mut bench: Bench<'_, A>) {
-    for id in bench.ids.clone() {
-        bench.crash(id);
-    }
-    bench.snapshots_every(64);
-    for id in bench.ids.clone() {
-        bench.start(id).expect("a sound past");
-    }
+    bench.restart_all(64);
     perform(&mut bench, 0..60);
     let first = bench.ids[0];
     bench.until("a shorter log", |bench| bench.replica(first).agreement().status().floor.0 > 0);
     bench.pass(10);
-    bench.crash(first);
-    bench.forget_snapshots(first);
-    assert!(bench.start(first).is_err(), "it began although its past has a hole");
+    bench.snapshots.remove(&first);
+    assert!(bench.restart(first, 64).is_err(), "it began although its past has a hole");
 }
 
 pub(super) fn too_large_is_refused_and_nothing_else_suffers<A: Agreement>(mut bench: Bench<'_, A>) {
     perform(&mut bench, 0..2);
     let leads = leader(&bench);
-    let huge = Request::command(Bytes::from(vec![7; TOO_LARGE]));
-    let ticket = bench.ask(leads, huge);
-    let mut answer = None;
-    bench.until("the refusal", |bench| {
-        answer = bench.answer(ticket);
-        answer.is_some()
-    });
-    assert!(matches!(answer, Some(Reply::Refused(Refused::TooLarge))), "{answer:?}");
+    let ticket = bench.submit(leads, Bytes::from(vec![7; TOO_LARGE]));
+    let answer = bench.answer(ticket);
+    assert!(matches!(answer, Reply::Refused(Refused::TooLarge)), "{answer:?}");
     perform(&mut bench, 2..4);
 }
 
 pub(super) fn who_is_far_behind_installs_a_snapshot<A: Agreement>(mut bench: Bench<'_, A>) {
-    for id in bench.ids.clone() {
-        bench.crash(id);
-    }
-    bench.snapshots_every(64);
-    for id in bench.ids.clone() {
-        bench.start(id).expect("a sound past");
-    }
+    bench.restart_all(64);
     perform(&mut bench, 0..5);
     all_have(&mut bench, 5);
     let leads = leader(&bench);
     let behind = bench.ids.iter().copied().find(|id| *id != leads).expect("several members");
-    bench.cut_off(behind);
+    bench.cut_off = Some(behind);
     perform(&mut bench, 5..5 + 20 * TRAILING);
-    bench.rejoin();
+    bench.cut_off = None;
     all_have(&mut bench, 5 + 20 * TRAILING);
     perform(&mut bench, 5 + 20 * TRAILING..10 + 20 * TRAILING);
     all_have(&mut bench, 10 + 20 * TRAILING);
@@ -203,17 +179,10 @@ pub(super) fn who_is_far_behind_installs_a_snapshot<A: Agreement>(mut bench: Ben
 pub(super) fn a_crash_between_snapshot_and_shortening_strands_nobody<A: Agreement>(
     mut bench: Bench<'_, A>,
 ) {
-    for id in bench.ids.clone() {
-        bench.crash(id);
-    }
     let (behind, others) =
         bench.ids.split_last().map(|(last, rest)| (*last, rest.to_vec())).expect("several members");
-    bench.snapshots_every(64);
-    bench.cut_off(behind);
-    bench.start(behind).expect("a sound past");
-    for id in &others {
-        bench.start(*id).expect("a sound past");
-    }
+    bench.cut_off = Some(behind);
+    bench.restart_all(64);
     perform(&mut bench, 0..20 * TRAILING);
     bench.reports_lost = true;
     let before: Vec<_> = others.iter().map(|id| (*id, bench.newest_snapshot(*id))).collect();
@@ -223,15 +192,9 @@ pub(super) fn a_crash_between_snapshot_and_shortening_strands_nobody<A: Agreemen
         count += 1;
     }
     bench.pass(100);
-    for id in &others {
-        bench.crash(*id);
-    }
     // No further snapshot mends it by chance.
-    bench.snapshots_every(u64::MAX);
     bench.reports_lost = false;
-    for id in &others {
-        bench.start(*id).expect("a sound past");
-    }
-    bench.rejoin();
+    bench.restart_all(u64::MAX);
+    bench.cut_off = None;
     all_have(&mut bench, count);
 }

@@ -2,73 +2,36 @@
 
 use bytes::Bytes;
 
-use crate::machine::{Coded, Image, Reader, StateMachine, put_bytes};
+use crate::machine::{Image, StateMachine, read, write};
 
-/// A machine that writes down what it is told: its state is the history of its commands.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// A machine that writes down what it is told: its state is the history of its commands. Every
+/// response and answer is the number of commands so far.
+#[derive(Debug, Default)]
 pub struct Tape(pub Vec<Bytes>);
 
-/// Any bytes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Text(pub Bytes);
-
-/// How many commands are on the tape.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Length(pub u64);
-
-impl Coded for Text {
-    fn encode(&self, into: &mut Vec<u8>) {
-        into.extend_from_slice(&self.0);
-    }
-
-    fn decode(bytes: &Bytes) -> Option<Self> {
-        Some(Self(bytes.clone()))
-    }
-}
-
-impl Coded for Length {
-    fn encode(&self, into: &mut Vec<u8>) {
-        into.extend_from_slice(&self.0.to_le_bytes());
-    }
-
-    fn decode(bytes: &Bytes) -> Option<Self> {
-        let mut reader = Reader::new(bytes);
-        let length = reader.u64()?;
-        reader.end(Self(length))
-    }
-}
-
 impl StateMachine for Tape {
-    type Command = Text;
-    type Response = Length;
-    type Query = Text;
-    type Answer = Length;
+    type Command = Bytes;
+    type Response = u64;
+    type Query = Bytes;
+    type Answer = u64;
     type Usher = ();
 
-    fn apply(&mut self, Text(text): Text) -> Length {
+    fn apply(&mut self, text: Bytes) -> u64 {
         self.0.push(text);
-        Length(self.0.len() as u64)
+        self.0.len() as u64
     }
 
-    fn query(&self, _: Text) -> Length {
-        Length(self.0.len() as u64)
+    fn query(&self, _: Bytes) -> u64 {
+        self.0.len() as u64
     }
 
     fn freeze(&self) -> Image {
-        let frozen = self.0.clone();
-        Image::new(move || {
-            let mut image = (frozen.len() as u64).to_le_bytes().to_vec();
-            frozen.iter().for_each(|text| put_bytes(&mut image, text));
-            image
-        })
+        let mut image = Vec::new();
+        write(&self.0, &mut image);
+        Image::new(|| image)
     }
 
     fn restore(image: &Bytes) -> Option<Self> {
-        let mut reader = Reader::new(image);
-        let mut tape = Vec::new();
-        for _ in 0..reader.u64()? {
-            tape.push(reader.bytes()?);
-        }
-        reader.end(Self(tape))
+        read(image).map(Self)
     }
 }

@@ -1,7 +1,18 @@
-//! The conformance suites: what passes them, and what they must not let pass.
-
-mod broken;
+//! The clerk, sessions, the replica, and the conformance suites.
 
 mod aside;
-
+mod broken;
+mod clerk;
+mod golden;
+mod questions;
+mod replica;
+mod sessions;
 mod suites;
+
+#[path = "../../examples/tour.rs"]
+mod tour;
+
+#[test]
+fn tour_runs() {
+    tour::main();
+}

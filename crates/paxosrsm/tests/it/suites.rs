@@ -6,7 +6,7 @@ use paxosrsm::{
     ClientId, Index, RequestNo, Sessions, Solo,
     engine::{Engine, Single},
     sessions::Command,
-    suite::{self, TRAILING, Tape, Text},
+    suite::{self, TRAILING, Tape},
 };
 use protocol::{Lsn, NodeId};
 
@@ -16,9 +16,11 @@ pub(crate) fn members(count: u16) -> Vec<NodeId> {
 
 pub(crate) fn paxos_of(
     members: &[NodeId],
+    batch_commands: usize,
 ) -> impl Fn(NodeId, u64, Index, Vec<(Lsn, paxos::Record)>) -> Result<paxos::Paxos, String> {
     move |me, seed, applied, records| {
-        let config = Config { trailing: TRAILING, ..Config::new(me, members.to_vec()) };
+        let config =
+            Config { trailing: TRAILING, batch_commands, ..Config::new(me, members.to_vec()) };
         config.recover(seed, applied, records)
     }
 }
@@ -32,20 +34,19 @@ fn solo_is_an_agreement() {
 
 #[test]
 fn a_group_of_one_is_an_agreement() {
-    suite::agreement(&members(1), paxos_of(&members(1)));
+    suite::agreement(&members(1), paxos_of(&members(1), 1024));
 }
 
 #[test]
 fn a_group_of_three_is_an_agreement() {
-    suite::agreement(&members(3), paxos_of(&members(3)));
+    suite::agreement(&members(3), paxos_of(&members(3), 1024));
 }
 
 #[test]
 fn a_tape_is_a_state_machine() {
     let words = ["", "a", "b", "a", "a longer one"];
-    let commands: Vec<Text> =
-        words.iter().map(|word| Text(Bytes::from_static(word.as_bytes()))).collect();
-    suite::machine(Tape::default, &commands, &[Text(Bytes::new())]);
+    let commands = words.map(Bytes::from);
+    suite::machine(Tape::default, &commands, &[Bytes::new()]);
 }
 
 #[test]
@@ -53,7 +54,7 @@ fn a_machine_in_its_coat_is_a_state_machine() {
     let perform = |client, request, word: &'static str| Command::Do {
         client: ClientId(client),
         request: RequestNo(request),
-        command: Text(Bytes::from_static(word.as_bytes())),
+        command: Bytes::from_static(word.as_bytes()),
     };
     let commands = [
         perform(1, 1, "too early"),
@@ -68,5 +69,5 @@ fn a_machine_in_its_coat_is_a_state_machine() {
         perform(3, 8, "stale"),
     ];
     let fresh = || Sessions::with_limit(Tape::default(), 2);
-    suite::machine(fresh, &commands, &[Text(Bytes::new())]);
+    suite::machine(fresh, &commands, &[Bytes::new()]);
 }

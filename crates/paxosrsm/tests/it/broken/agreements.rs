@@ -101,7 +101,8 @@ impl Agreement for Flawed {
 
 fn suite_over(flaw: Flaw) {
     let members = members(if flaw == Flaw::ReadsLocally { 3 } else { 1 });
-    let recover = paxos_of(&members);
+    // Without batching each command is a record, so a log that is never shortened stands out.
+    let recover = paxos_of(&members, 1);
     suite::agreement(&members, |me, seed, applied, mut past| {
         if flaw == Flaw::ForgetsRecords {
             past.truncate(past.len() / 2);

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use paxosrsm::{
     StateMachine,
     machine::{Image, Reader, put_bytes},
-    suite::{self, Length, Text},
+    suite,
 };
 
 use super::blame;
@@ -40,26 +40,26 @@ struct Words<const FLAW: u8> {
 static OUTSIDE: AtomicU64 = AtomicU64::new(0);
 
 impl<const FLAW: u8> StateMachine for Words<FLAW> {
-    type Command = Text;
-    type Response = Length;
-    type Query = Text;
-    type Answer = Text;
+    type Command = Bytes;
+    type Response = u64;
+    type Query = Bytes;
+    type Answer = Bytes;
     type Usher = ();
 
-    fn apply(&mut self, Text(word): Text) -> Length {
+    fn apply(&mut self, word: Bytes) -> u64 {
         self.count += 1;
         self.last = word.clone();
         self.told.lock().expect("nobody panics").push(word);
         match FLAW {
-            COUNTS_BESIDE_ITSELF => Length(OUTSIDE.fetch_add(1, Relaxed)),
-            COUNTS_ITS_QUERIES => Length(self.count + self.asked.get()),
-            _ => Length(self.count),
+            COUNTS_BESIDE_ITSELF => OUTSIDE.fetch_add(1, Relaxed),
+            COUNTS_ITS_QUERIES => self.count + self.asked.get(),
+            _ => self.count,
         }
     }
 
-    fn query(&self, _: Text) -> Text {
+    fn query(&self, _: Bytes) -> Bytes {
         self.asked.set(self.asked.get() + 1);
-        Text(self.last.clone())
+        self.last.clone()
     }
 
     fn freeze(&self) -> Image {
@@ -98,9 +98,8 @@ impl<const FLAW: u8> StateMachine for Words<FLAW> {
 
 fn suite_over<const FLAW: u8>() {
     let words = ["", "a", "b", "a", "a longer one", "c", "d", "e", "f", "g", "h", "i", "j", "k"];
-    let commands: Vec<Text> =
-        words.iter().map(|word| Text(Bytes::from_static(word.as_bytes()))).collect();
-    suite::machine(Words::<FLAW>::default, &commands, &[Text(Bytes::new())]);
+    let commands = words.map(Bytes::from);
+    suite::machine(Words::<FLAW>::default, &commands, &[Bytes::new()]);
 }
 
 #[test]

@@ -3,19 +3,18 @@
 use bytes::Bytes;
 use protocol::NodeId;
 
-use crate::{
+use paxosrsm::{
     agreement::Refused,
     clerk::{Clerk, Heard, Next, Try},
     machine::Coded,
     sessions::{ClientId, Command, Response},
-    suite::{Length, Text},
 };
 
 fn clerk() -> Clerk {
     Clerk::new((1..=3).map(NodeId).collect(), 1)
 }
 
-fn said(response: &Response<Length>) -> Heard {
+fn said(response: &Response<u64>) -> Heard {
     Heard::Done(response.to_bytes(), None)
 }
 
@@ -28,7 +27,7 @@ fn again(next: Next) -> Try {
 
 /// The number and session under which a command is sent; `None` for a registration.
 fn number(attempt: &Try) -> Option<(u64, u64)> {
-    match Command::<Text>::decode(&attempt.ask.bytes).expect("a command") {
+    match Command::<Bytes>::decode(&attempt.ask.bytes).expect("a command") {
         Command::Register | Command::Bare(_) => None,
         Command::Do { client, request, .. } => Some((client.0, request.0)),
     }
@@ -78,8 +77,8 @@ fn silence_repeats_the_same_number_at_another_server() {
         to = next.to;
     }
     assert!(clerk.exposed());
-    let done = clerk.heard(said(&Response::Done(Length(3))));
-    assert_eq!(done, Next::Done(Length(3).to_bytes()));
+    let done = clerk.heard(said(&Response::Done(3)));
+    assert_eq!(done, Next::Done(3u64.to_bytes()));
 }
 
 #[test]
@@ -179,5 +178,5 @@ fn bare_command_is_repeated_without_a_session() {
     assert_eq!((&first.bytes, first.changes), (&Command::Bare(Bytes::from("a")).to_bytes(), true));
     assert_eq!(again(clerk.heard(Heard::Silence)).ask, first);
     assert!(clerk.exposed());
-    assert_eq!(clerk.heard(said(&Response::Done(Length(1)))), Next::Done(Length(1).to_bytes()));
+    assert_eq!(clerk.heard(said(&Response::Done(1))), Next::Done(1u64.to_bytes()));
 }

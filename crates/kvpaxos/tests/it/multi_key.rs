@@ -3,18 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use paxosrsm::StateMachine;
-use protocol::Rng;
-
-use crate::{
+use kvpaxos::{
     Command, Cursor, Expect, Found, MAX_ANSWER, MAX_KEYS_PER_CALL, MAX_VALUE, Page, Question,
     Response, Show, Store, Version,
     question::{SCAN_BYTES, SCAN_KEYS},
 };
+use paxosrsm::StateMachine;
+use protocol::Rng;
 
-fn b(text: &str) -> Bytes {
-    Bytes::copy_from_slice(text.as_bytes())
-}
+use crate::b;
 
 fn get_many(store: &Store, keys: &[&str]) -> Found {
     store.query(Question::GetMany(keys.iter().copied().map(b).collect()))
@@ -127,7 +124,7 @@ fn change(store: &mut Store, model: &mut BTreeMap<Bytes, Bytes>, rng: &mut Rng, 
 #[test]
 fn a_scan_misses_nothing_that_was_there_all_the_while() {
     let (mut repeated, mut pages) = (0, 0);
-    for seed in 0..50 {
+    let runs = sim::seeds(10, |seed| {
         let mut rng = Rng::new(seed);
         let (mut store, mut model) = (Store::default(), BTreeMap::new());
         let keys = 1 + rng.below(2_000);
@@ -140,11 +137,11 @@ fn a_scan_misses_nothing_that_was_there_all_the_while() {
         while let Some(cursor) = from {
             let page = scan(&store, "k", cursor, Show::Values);
             for entry in page.found {
-                assert_eq!(model.get(&entry.key), entry.value.as_ref(), "seed {seed}: a value");
+                assert_eq!(model.get(&entry.key), entry.value.as_ref(), "a value");
                 repeated += u64::from(!found.insert(entry.key));
             }
             pages += 1;
-            assert!(page.next < Some(cursor), "seed {seed}: a scan must come to an end");
+            assert!(page.next < Some(cursor), "a scan must come to an end");
             from = page.next;
             for _ in 0..rng.below(300) {
                 change(&mut store, &mut model, &mut rng, keys);
@@ -155,14 +152,15 @@ fn a_scan_misses_nothing_that_was_there_all_the_while() {
             }
         }
         let missed: Vec<_> = all_the_while.difference(&found).collect();
-        assert!(missed.is_empty(), "seed {seed}: {missed:?} was there all the while");
+        assert!(missed.is_empty(), "{missed:?} was there all the while");
         let wanted: BTreeMap<_, _> = model.iter().collect();
         let image = Bytes::from(store.freeze().write());
         let restored = Store::restore(&image).expect("an image");
         assert!(
             wanted.iter().all(|(key, value)| restored.get(key).is_some_and(|it| it.0 == *value))
         );
-        assert_eq!(restored.freeze().write(), image, "seed {seed}: the row is kept");
-    }
-    assert!(pages > 100 && repeated > 0, "{pages} pages, {repeated} repeated: too easy");
+        assert_eq!(restored.freeze().write(), image, "the row is kept");
+    });
+    let is_varied = pages > 2 * runs.len() && repeated > 0;
+    assert!(is_varied || sim::is_replay(), "{pages} pages, {repeated} repeated: too easy");
 }

@@ -1,16 +1,13 @@
 //! What each command does, and what is too much.
 
 use bytes::Bytes;
-use paxosrsm::{Coded, StateMachine};
-
-use crate::{
+use kvpaxos::{
     Command, Expect, Found, MAX_COMMAND, MAX_KEY, MAX_KEYS_PER_CALL, MAX_VALUE, Question, Response,
     Store, Version,
 };
+use paxosrsm::{Coded, StateMachine};
 
-fn b(text: &'static str) -> Bytes {
-    Bytes::from_static(text.as_bytes())
-}
+use crate::b;
 
 fn put(store: &mut Store, key: &'static str, value: &'static str) -> Response {
     store.apply(Command::Put(b(key), b(value)))

@@ -1,20 +1,18 @@
-//! The bytes of every form and every call, in files; beside [`super::forms`], which says what the
-//! forms mean.
+//! The encoding of every record and message, and the decoding of arbitrary bytes.
 
 use bytes::Bytes;
-use protocol::NodeId;
+use protocol::{NodeId, Rng};
 use sim::golden::Golden;
 
-use super::forms::text;
-use crate::{
+use paxosrsm::{
     agreement::{Index, Refused, Status},
-    machine::{Coded, StateMachine},
+    machine::{Coded, Reader, StateMachine, fingerprint, put_bytes},
     message::{
         Chunk, Digest, Done, LogStatus, NodeStatus, Piece, ReplicaStatus, Reply, Request, Taken,
     },
     sessions::{ClientId, Command, RequestNo, Response, Sessions},
     solo::Line,
-    suite::{Length, Tape, Text},
+    suite::Tape,
 };
 
 fn file(name: &str) -> Golden {
@@ -34,27 +32,23 @@ fn golden_bytes_of_every_form() {
     let mut golden = file("forms");
     let (client, request) = (ClientId(0x0102), RequestNo(3));
     golden.about("what sessions put into the log; the command inside is the machine's");
-    let variants = sim::variants!(Command<Text>:
+    let variants = sim::variants!(Command<Bytes>:
         "register" => Command::Register,
         "do" => Command::Do { .. },
         "bare" => Command::Bare(_),
     );
-    let named = Command::Do { client, request, command: text("hi") };
-    let commands = [Command::Register, named, Command::Bare(text("hi"))];
+    let named = Command::Do { client, request, command: Bytes::from("hi") };
+    let commands = [Command::Register, named, Command::Bare(Bytes::from("hi"))];
     golden.hold_all(&commands, variants, coded, meant);
     golden.about("what comes out");
-    let variants = sim::variants!(Response<Length>:
+    let variants = sim::variants!(Response<u64>:
         "registered" => Response::Registered(_),
         "done" => Response::Done(_),
         "expired" => Response::Expired,
         "stale" => Response::Stale,
     );
-    let responses = [
-        Response::Registered(client),
-        Response::Done(Length(5)),
-        Response::Expired,
-        Response::Stale,
-    ];
+    let responses =
+        [Response::Registered(client), Response::Done(5), Response::Expired, Response::Stale];
     golden.hold_all(&responses, variants, coded, meant);
     golden.about("records of a group of one");
     let variants = sim::variants!(Line:
@@ -75,7 +69,7 @@ fn golden_bytes_of_every_form() {
     sessions.apply(Command::Register);
     sessions.apply(Command::Register);
     let (client, request) = (ClientId(1), RequestNo(1));
-    sessions.apply(Command::Do { client, request, command: text("hi") });
+    sessions.apply(Command::Do { client, request, command: Bytes::from("hi") });
     let image = sessions.freeze().write();
     let back = Sessions::<Tape>::restore(&Bytes::from(image.clone())).expect("an image");
     assert_eq!(back.freeze().write(), image);
@@ -165,4 +159,52 @@ fn golden_bytes_of_every_message_to_and_from_a_replica() {
     );
     golden.hold_messages(&replies, variants);
     golden.end();
+}
+
+/// The fingerprint is part of every snapshot, and compared between replicas of two versions.
+#[test]
+fn golden_fingerprints() {
+    let of = |bytes: &[u8]| fingerprint(7, bytes);
+    let all = [of(b""), of(b"a"), of(b"12345678"), of(b"0123456789abcdef0123456789abcdef!")];
+    assert_eq!(all.map(|each| format!("{each:016x}")), GOLDEN);
+}
+
+const GOLDEN: [&str; 4] =
+    ["99db5685c9d648b0", "3ca9463484358c8f", "29954068b51342b6", "c5cd88442ad99c1d"];
+
+#[test]
+fn nothing_a_stranger_sends_is_worse_than_refused() {
+    sim::seeds(20_000, |seed| {
+        let mut rng = Rng::new(seed);
+        let length = rng.below(40);
+        let mut noise: Vec<u8> = (0..length).map(|_| rng.next_u64() as u8).collect();
+        if let Some(kind) = noise.first_mut() {
+            *kind %= 6; // Most first bytes would be refused at once.
+        }
+        let noise = Bytes::from(noise);
+        if let Some(command) = Command::<Bytes>::decode(&noise) {
+            assert_eq!(command.to_bytes(), noise);
+        }
+        if let Some(response) = Response::<Bytes>::decode(&noise) {
+            assert_eq!(response.to_bytes(), noise);
+        }
+        // An image is sealed, so this never happens; it must be harmless all the same.
+        drop(Sessions::<Tape>::restore(&noise));
+        drop(protocol::record::decode::<Line>(&noise));
+    });
+}
+
+/// A count that a stranger wrote is not believed: nothing is reserved for it.
+#[test]
+fn a_huge_count_is_refused_when_the_bytes_end() {
+    let mut image = Vec::new();
+    for number in [1, 1, 1, u64::MAX] {
+        image.extend_from_slice(&u64::to_le_bytes(number));
+    }
+    assert!(Sessions::<Tape>::restore(&Bytes::from(image)).is_none());
+    let mut bytes = Vec::new();
+    put_bytes(&mut bytes, b"abc");
+    bytes[0] = 4;
+    assert_eq!(Reader::new(&Bytes::from(bytes)).bytes(), None);
+    assert_eq!(Reader::new(&Bytes::from_static(&[255; 4])).bytes(), None);
 }

@@ -2,15 +2,11 @@
 
 use bytes::Bytes;
 
-use crate::{
-    machine::StateMachine,
+use paxosrsm::{
+    machine::{Coded, StateMachine},
     sessions::{ClientId, Command, RequestNo, Response, Sessions},
-    suite::{Length, Tape, Text},
+    suite::Tape,
 };
-
-fn text(word: &str) -> Text {
-    Text(Bytes::copy_from_slice(word.as_bytes()))
-}
 
 fn register(sessions: &mut Sessions<Tape>) -> ClientId {
     match sessions.apply(Command::Register) {
@@ -24,9 +20,9 @@ fn perform(
     client: ClientId,
     request: u64,
     word: &str,
-) -> Response<Length> {
+) -> Response<u64> {
     let request = RequestNo(request);
-    sessions.apply(Command::Do { client, request, command: text(word) })
+    sessions.apply(Command::Do { client, request, command: Bytes::from(word.to_owned()) })
 }
 
 fn restored(sessions: &Sessions<Tape>) -> Sessions<Tape> {
@@ -38,9 +34,9 @@ fn restored(sessions: &Sessions<Tape>) -> Sessions<Tape> {
 fn a_repeated_request_is_answered_from_memory() {
     let mut sessions = Sessions::new(Tape::default());
     let (one, other) = (register(&mut sessions), register(&mut sessions));
-    assert_eq!(perform(&mut sessions, one, 1, "a"), Response::Done(Length(1)));
-    assert_eq!(perform(&mut sessions, other, 1, "b"), Response::Done(Length(2)));
-    assert_eq!(perform(&mut sessions, one, 1, "a"), Response::Done(Length(1)));
+    assert_eq!(perform(&mut sessions, one, 1, "a"), Response::Done(1));
+    assert_eq!(perform(&mut sessions, other, 1, "b"), Response::Done(2));
+    assert_eq!(perform(&mut sessions, one, 1, "a"), Response::Done(1));
     assert_eq!(sessions.machine().0, ["a", "b"]);
 }
 
@@ -50,7 +46,7 @@ fn equal_contents_under_two_numbers_are_two_requests() {
     let mut sessions = Sessions::new(Tape::default());
     let one = register(&mut sessions);
     perform(&mut sessions, one, 1, "a");
-    assert_eq!(perform(&mut sessions, one, 2, "a"), Response::Done(Length(2)));
+    assert_eq!(perform(&mut sessions, one, 2, "a"), Response::Done(2));
 }
 
 #[test]
@@ -107,24 +103,36 @@ fn a_forgotten_name_is_never_given_again() {
 /// What was silent longest is decided by the order of the log alone, before and after a snapshot.
 #[test]
 fn eviction_is_the_same_on_every_replica() {
-    let mut one = Sessions::with_limit(Tape::default(), 5);
-    let mut other = Sessions::with_limit(Tape::default(), 5);
-    let mut rng = protocol::Rng::new(7);
-    let mut names = 0;
-    for step in 0..2000u64 {
-        let command = if rng.chance(200) {
-            names += 1;
-            Command::Register
-        } else {
-            let client = ClientId(rng.range(names - names.min(7), names + 1));
-            Command::Do { client, request: RequestNo(rng.below(step + 1)), command: text("x") }
-        };
-        assert_eq!(one.apply(command.clone()), other.apply(command), "step {step}");
-        if rng.chance(50) {
-            other = restored(&other);
+    sim::seeds(1, |seed| {
+        let mut one = Sessions::with_limit(Tape::default(), 5);
+        let mut other = Sessions::with_limit(Tape::default(), 5);
+        let mut rng = protocol::Rng::new(seed);
+        let mut names = 0;
+        for step in 0..2000u64 {
+            let command = if rng.chance(200) {
+                names += 1;
+                Command::Register
+            } else {
+                let client = ClientId(rng.range(names - names.min(7), names + 1));
+                Command::Do {
+                    client,
+                    request: RequestNo(step / 50 + rng.below(3)),
+                    command: Bytes::from("x"),
+                }
+            };
+            // Only one replica is asked for cached responses, also of commands that are never logged.
+            let cached = one.cached_response(&command.to_bytes());
+            if rng.chance(800) {
+                let response = one.apply(command.clone());
+                assert!(cached.is_none_or(|cached| cached == response), "step {step}");
+                assert_eq!(response, other.apply(command), "step {step}");
+            }
+            if rng.chance(50) {
+                other = restored(&other);
+            }
         }
-    }
-    assert_eq!(one.freeze().write(), other.freeze().write());
+        assert_eq!(one.freeze().write(), other.freeze().write());
+    });
 }
 
 #[test]
@@ -134,9 +142,9 @@ fn the_table_and_its_answers_travel_in_the_snapshot() {
     perform(&mut sessions, one, 9, "a");
     let fresh = register(&mut sessions);
     let mut restored = restored(&sessions);
-    assert_eq!(perform(&mut restored, one, 9, "a"), Response::Done(Length(1)));
+    assert_eq!(perform(&mut restored, one, 9, "a"), Response::Done(1));
     assert_eq!(perform(&mut restored, one, 8, "a"), Response::Stale);
-    assert_eq!(perform(&mut restored, fresh, 1, "b"), Response::Done(Length(2)));
+    assert_eq!(perform(&mut restored, fresh, 1, "b"), Response::Done(2));
     assert_eq!(restored.machine().0, ["a", "b"]);
 }
 
@@ -150,6 +158,6 @@ fn memory_is_one_answer_per_client() {
     for request in 2..100 {
         perform(&mut sessions, one, request, "");
     }
-    // Each of the 98 further commands costs the tape the four bytes of its length.
-    assert_eq!(sessions.freeze().write().len(), size + 98 * 4);
+    // Each of the 98 further commands costs the tape one byte for its length.
+    assert_eq!(sessions.freeze().write().len(), size + 98);
 }

@@ -1,0 +1,65 @@
+//! What sessions and the log cost in memory. Each test measures a process of its own.
+#![cfg(target_os = "linux")]
+
+use bytes::Bytes;
+use kvpaxos::{Command, Store};
+use paxosrsm::{ClientId, RequestNo, Sessions, StateMachine, sessions};
+
+use crate::{
+    b,
+    group::{on_disk, until},
+};
+
+/// The resident bytes of this process.
+fn resident() -> u64 {
+    let status = std::fs::read_to_string("/proc/self/status").expect("the process status");
+    let mut words = status.split_whitespace().skip_while(|word| *word != "VmRSS:");
+    1024 * words.nth(1).and_then(|kib| kib.parse::<u64>().ok()).expect("a size in KiB")
+}
+
+#[test]
+fn idle_session_costs_little_memory() {
+    const CLIENTS: u64 = 100_000;
+    sim::in_own_process(|| {
+        let put = Command::Put(b("k"), Bytes::from(vec![7; 1000]));
+        let mut sessions = Sessions::new(Store::default());
+        let before = resident();
+        for client in (1..=CLIENTS).map(ClientId) {
+            sessions.apply(sessions::Command::Register);
+            let command = put.clone();
+            sessions.apply(sessions::Command::Do { client, request: RequestNo(1), command });
+        }
+        let in_memory = resident().saturating_sub(before) / CLIENTS;
+        let in_snapshot = sessions.freeze().write().len() as u64 / CLIENTS;
+        assert_eq!((sessions.len() as u64, sessions.machine().len()), (CLIENTS, 1));
+        assert!(in_memory <= 200 && in_snapshot <= 29, "{in_memory} and {in_snapshot} bytes");
+    });
+}
+
+#[tokio::test]
+async fn replicas_need_at_most_twice_their_data() {
+    // With this setting the allocator returns large blocks at once, so resident means in use.
+    let (variable, setting) =
+        ("GLIBC_TUNABLES", "glibc.malloc.mmap_threshold=131072:glibc.malloc.arena_max=1");
+    if std::env::var_os(variable).is_none() {
+        let test = "memory::replicas_need_at_most_twice_their_data";
+        let (passed, printed) = sim::runner::run_test(test, variable, setting);
+        return assert!(passed, "{printed}");
+    }
+    let servers = on_disk(1 << 20).await;
+    let mut client = servers.client(1);
+    client.put(b("k0"), b("small")).await.expect("put");
+    // Three replicas with ten values of a megabyte each.
+    let bound = resident() + 2 * 3 * 10 * 1_000_000;
+    for number in 0..20 {
+        let (key, value) = (b(&format!("k{}", number % 10)), Bytes::from(vec![number; 1_000_000]));
+        client.put(key.clone(), value.clone()).await.expect("put");
+        assert!(client.get(key).await.expect("get").is_some_and(|(read, _)| read == value));
+    }
+    // Snapshots may still be under way, and one that is due starts only with the next command.
+    until("memory is within the bound", async || {
+        client.put(b("s"), b("s")).await.expect("put");
+        resident() <= bound
+    })
+    .await;
+}

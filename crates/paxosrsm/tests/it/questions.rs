@@ -1,0 +1,66 @@
+//! Queries with large answers, many of them confirmed at once.
+
+use bytes::Bytes;
+use paxos::{Paxos, Slot};
+use protocol::{Desk, Lsn, NodeId, Time};
+
+use paxosrsm::{
+    core::{Config, Replica, Restored},
+    machine::{Image, StateMachine},
+    message::{Reply, Request},
+};
+
+const ME: NodeId = NodeId(1);
+const MIB: usize = 1 << 20;
+
+/// Answers every query with a mebibyte.
+#[derive(Debug)]
+struct Wordy;
+
+impl StateMachine for Wordy {
+    type Command = Bytes;
+    type Response = Bytes;
+    type Query = Bytes;
+    type Answer = Bytes;
+    type Usher = ();
+
+    fn apply(&mut self, command: Bytes) -> Bytes {
+        command
+    }
+
+    fn query(&self, _: Bytes) -> Bytes {
+        Bytes::from(vec![b'.'; MIB])
+    }
+
+    fn freeze(&self) -> Image {
+        Image::new(Vec::new)
+    }
+
+    fn restore(_: &Bytes) -> Option<Self> {
+        Some(Self)
+    }
+}
+
+/// One check frees them all; a step that answered them all would keep a leader silent for too long.
+#[test]
+fn one_step_answers_so_much_and_the_rest_has_its_turn_later() {
+    const QUERIES: u64 = 16;
+    let paxos = paxos::Config::new(ME, vec![ME]);
+    let paxos = Paxos::recover(paxos, 1, Slot(0), []).expect("sound knobs");
+    let replica = Replica::new(Config::new(ME), paxos, Restored::fresh(Wordy));
+    let mut node = sim::Driver::new(Desk::new(ME, replica, Lsn(0)));
+    node.run_until(Time::ZERO.plus(std::time::Duration::from_secs(5)));
+    for _ in 0..QUERIES {
+        node.submit(None, Request::query(Bytes::new()));
+    }
+    let mut answered = Vec::new();
+    for _ in 0..QUERIES {
+        node.run_until(node.now.max(node.desk.deadline().expect("a leader has a timer")));
+        assert!(node.replies.len() <= 4, "{} MiB were answered in one step", node.replies.len());
+        for (number, reply) in node.replies.drain(..) {
+            assert!(matches!(reply, Reply::Done(done) if done.bytes.len() == MIB));
+            answered.push(number);
+        }
+    }
+    assert_eq!(answered, (1..=QUERIES).collect::<Vec<_>>(), "each once, in order");
+}
