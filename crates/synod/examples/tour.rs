@@ -1,47 +1,45 @@
-//! What the demo is made of, by hand: three replicas, each with a directory and a thread, clients
-//! under oath, a leader that is lost, and a judge.
+//! The parts of the demo: three replicas as processes, recorded clients, a killed leader, and a
+//! check of the history.
 //!
 //! ```text
-//! cargo run -p synod --example tour
+//! cargo build -p synod && cargo run -p synod --example tour -- target/debug/synod
 //! ```
 
-use std::{error::Error, time::Duration};
+use std::{error::Error, path::Path};
 
 use histcheck::{Action, check};
-use synod::trial::{Cluster, Recorder, Witness, watch};
+use synod::{
+    processes::Processes,
+    store::Connections,
+    trial::{Recorder, Witness, cluster},
+};
 
-#[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), Box<dyn Error>> {
-    tokio::task::LocalSet::new().run_until(tour()).await
+#[cfg_attr(test, allow(dead_code, reason = "the test calls `tour`"))]
+fn main() -> Result<(), Box<dyn Error>> {
+    tour(Path::new(&std::env::args_os().nth(1).ok_or("pass the path of the synod binary")?))
 }
 
-async fn tour() -> Result<(), Box<dyn Error>> {
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn tour(synod: &Path) -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
-    let mut replicas = Cluster::threads(dir.path(), 3)?;
-    replicas.start_all().await?;
-    let connections = replicas.connections(1);
-    let leader = watch::wait_for_leader(&connections, None).await?;
-    println!("three replicas on {}; {leader} leads", replicas.peers());
+    let mut nodes = Processes::new(dir.path(), 3, 1)?.program(synod);
+    println!("{}", cluster::start(&mut nodes, 1).await?);
+    let (connections, recorder) = (cluster::connect(&nodes, 1), Recorder::new());
+    let [mut one, mut other] = [1, 2].map(|seed| Witness::new(&recorder, &connections, seed));
 
-    let recorder = Recorder::new();
-    let (mut one, mut other) =
-        (Witness::new(&recorder, &connections, 1), Witness::new(&recorder, &connections, 2));
-    let key = || b"greeting".to_vec();
-    let put = Action::Put { key: key(), value: b"good".to_vec() };
-    println!("one puts: {:?}", one.ask(put).await.0);
-    let add = |tail: &str| Action::Append { key: key(), value: tail.into() };
-    // Two at the same time: either may come first.
-    let (a, b) = tokio::join!(one.ask(add(" morning")), other.ask(add(" evening")));
-    println!("both append: {:?}, {:?}", a.0, b.0);
+    // Two concurrent appends: either may come first.
+    let append = |tail: &str| Action::Append { key: b"list".to_vec(), value: tail.into() };
+    let (a, b) = tokio::join!(one.ask(append("a")), other.ask(append("b")));
+    println!("both clients append: {:?}, {:?}", a.0, b.0);
 
-    replicas.kill(leader).await?;
-    println!("{leader} is gone, without a goodbye");
-    println!("one appends: {:?}", one.ask(add(", still")).await.0);
-    let seen = other.value(b"greeting", Duration::from_secs(20)).await.flatten();
-    println!("the other reads: {:?}", seen.map(|seen| String::from_utf8_lossy(&seen).into_owned()));
+    let Connections::Kv(group) = &connections else { return Err("expected one group".into()) };
+    nodes.kill(cluster::leader(group, None).await?)?;
+    println!("the leader is killed; one client appends: {:?}", one.ask(append("c")).await.0);
+    let list = other.value(b"list", cluster::TIMEOUT).await.flatten().unwrap_or_default();
+    println!("the other reads: {}", list.escape_ascii());
 
-    let report = check(&recorder.operations(), Duration::from_secs(10));
-    println!("the judge: {report}");
+    let report = check(&recorder.operations(), cluster::TIMEOUT);
+    println!("{report}");
     assert!(report.passed());
     Ok(())
 }

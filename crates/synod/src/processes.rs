@@ -1,198 +1,192 @@
-//! Nodes as processes of their own: started, killed, started again, and all ended at the end.
+//! The nodes of a local cluster as child processes.
 
 use std::{
     collections::BTreeMap,
-    net::TcpListener,
+    fs::File,
+    io,
+    net::{Ipv4Addr, TcpListener},
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Child, Command, ExitStatus, Stdio},
+    sync::atomic::{AtomicU8, Ordering},
+    time::Duration,
 };
 
-use clap::CommandFactory;
 use net::Addr;
-use protocol::NodeId;
+use protocol::{Gid, NodeId};
 use viewservice::SERVICE_NODE;
 
-use crate::{cli::Cli, settings::Addresses, trial::sharded};
+use crate::{
+    settings::Addresses,
+    trial::proxy::{Partition, Proxy},
+};
 
-/// What the nodes of a group are.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Make {
-    /// Replicas that agree by Paxos.
+/// The replicas of a group, or the servers of a primary/backup store.
+pub const REPLICAS: u16 = 3;
+/// The difference between the node numbers of consecutive replica sets.
+const SET_STRIDE: u16 = 10;
+
+/// The roles of a cluster's nodes.
+#[derive(PartialEq)]
+pub enum Topology {
+    /// The replicas of one key/value store.
     Kv,
-    /// A view service, which is node 0, and servers.
+    /// The replicas of a lock service.
+    Locks,
+    /// A view service, which is node 0, and its servers.
     Pair {
-        /// Whether the servers keep what they have on disk; the view service always does.
+        /// Whether the servers write a log. The view service always does.
         durable: bool,
     },
-    /// A shardmaster, and nodes that host groups; see [`sharded`].
-    Sharded,
+    /// A shardmaster on nodes 1 to 3, and the groups that nodes 11 to 13, 21 to 23 and so on host.
+    Sharded(Vec<Vec<u32>>),
 }
 
-/// A group of nodes, each a process. Whatever still runs is killed when this is dropped.
+/// A cluster of child processes. Dropping it kills them.
 pub struct Processes {
     program: PathBuf,
-    dir: PathBuf,
-    cluster: u64,
-    make: Make,
-    /// Every node and where it listens.
+    pub(crate) dir: PathBuf,
+    pub(crate) cluster: u64,
+    pub(crate) topology: Topology,
+    /// The address on which each node listens.
     pub peers: Addresses,
-    /// Further flags for each node; not for a view service.
-    pub flags: Vec<String>,
+    proxy: Option<Proxy>,
     running: BTreeMap<NodeId, Child>,
 }
 
 impl Processes {
-    /// A group of `count` replicas in `dir`, run by this very program, none started yet.
-    ///
-    /// # Errors
-    ///
-    /// If no free ports can be found.
-    pub fn new(dir: &Path, count: u16, cluster: u64) -> std::io::Result<Self> {
-        Self::of(Make::Kv, dir, 1..=count, cluster)
+    /// Plans a key/value store of `count` replicas.
+    pub fn new(dir: &Path, count: u16, cluster: u64) -> io::Result<Self> {
+        Self::of(Topology::Kv, dir, count, cluster)
     }
 
-    /// A view service and `count` servers, likewise.
-    ///
-    /// # Errors
-    ///
-    /// If no free ports can be found.
-    pub fn pair(dir: &Path, count: u16, cluster: u64, durable: bool) -> std::io::Result<Self> {
-        Self::of(Make::Pair { durable }, dir, SERVICE_NODE.0..=count, cluster)
+    /// Plans a view service and `count` servers.
+    pub fn pair(dir: &Path, count: u16, cluster: u64, durable: bool) -> io::Result<Self> {
+        Self::of(Topology::Pair { durable }, dir, count, cluster)
     }
 
-    /// A shardmaster and the nodes of its groups, likewise.
-    ///
-    /// # Errors
-    ///
-    /// If no free ports can be found.
-    pub fn sharded(dir: &Path, cluster: u64) -> std::io::Result<Self> {
-        Self::of(Make::Sharded, dir, sharded::nodes(), cluster)
+    /// Plans a cluster with `count` nodes in each replica set and its data in `dir`. Starts no node.
+    pub fn of(topology: Topology, dir: &Path, count: u16, cluster: u64) -> io::Result<Self> {
+        let (first, last_set) = match &topology {
+            Topology::Kv | Topology::Locks => (1, 0),
+            Topology::Pair { .. } => (SERVICE_NODE.0, 0),
+            Topology::Sharded(sets) => (1, sets.len() as u16),
+        };
+        let nodes_of = |set| set * SET_STRIDE + first..=set * SET_STRIDE + count;
+        let peers = free_addresses((0..=last_set).flat_map(nodes_of))?;
+        let (program, dir) = (std::env::current_exe()?, dir.to_owned());
+        Ok(Self { program, dir, cluster, topology, peers, proxy: None, running: BTreeMap::new() })
     }
 
-    fn of(
-        make: Make,
-        dir: &Path,
-        nodes: impl IntoIterator<Item = u16>,
-        cluster: u64,
-    ) -> std::io::Result<Self> {
-        Ok(Self {
-            program: std::env::current_exe()?,
-            dir: dir.to_owned(),
-            cluster,
-            make,
-            peers: free_addresses(nodes)?,
-            flags: Vec::new(),
-            running: BTreeMap::new(),
-        })
-    }
-
-    /// The same, run by the program at `path`.
+    /// Runs the nodes with the binary at `path` instead of the current one.
     #[must_use]
     pub fn program(mut self, path: &Path) -> Self {
         path.clone_into(&mut self.program);
         self
     }
 
-    /// The directory of a node.
+    /// Routes all traffic through a proxy that adds `round_trip`. Call it before starting a node.
+    pub fn use_proxy(&mut self, round_trip: Duration) -> io::Result<()> {
+        self.proxy = Some(Proxy::start(&self.peers, round_trip / 2)?);
+        Ok(())
+    }
+
+    /// Replaces the current partition.
+    ///
+    /// # Panics
+    ///
+    /// If the cluster has no proxy.
+    pub fn partition(&self, partition: Partition) {
+        self.proxy.as_ref().expect("partitions need a proxy").partition.send_replace(partition);
+    }
+
+    /// The data directory of a node.
     #[must_use]
     pub fn data(&self, node: NodeId) -> PathBuf {
         self.dir.join(format!("node-{}", node.0))
     }
 
-    /// Where a node listens.
-    ///
-    /// # Panics
-    ///
-    /// If it is none of this group's.
+    /// The address on which a node of this cluster listens.
     #[must_use]
     pub fn addr(&self, node: NodeId) -> &Addr {
-        self.peers.0.get(&node).expect("a node of this group")
+        &self.peers.0[&node]
     }
 
-    /// The verb that runs a node, and its own flags.
-    fn role(&self, node: NodeId) -> Vec<String> {
-        let text = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
-        let (id, addr) = (node.0.to_string(), self.addr(node).as_str());
-        let peers = self.peers.to_string();
-        let mut words: Vec<String> = match self.make {
-            Make::Kv => text(&["kv", "--id", &id, "--peers", &peers]),
-            Make::Pair { .. } if node == SERVICE_NODE => {
-                return text(&["view", "--listen", addr]);
-            }
-            Make::Pair { durable } => {
-                let view = self.addr(SERVICE_NODE).as_str();
-                let words = text(&["pb", "--id", &id, "--listen", addr, "--view", view]);
-                let kept = durable.then(|| "--durable".to_owned());
-                words.into_iter().chain(kept).collect()
-            }
-            Make::Sharded => {
-                let near = sharded::neighbours(node, &self.peers).to_string();
-                let Some((groups, _)) = sharded::home(node) else {
-                    return text(&["master", "--id", &id, "--peers", &near]);
-                };
-                let groups: Vec<String> = groups.iter().map(ToString::to_string).collect();
-                let master = sharded::master(&self.peers).to_string();
-                let groups = groups.join(",");
-                text(&[
-                    "shard", "--id", &id, "--peers", &near, "--groups", &groups, "--master",
-                    &master,
-                ])
-            }
-        };
-        words.extend(self.flags.iter().cloned());
-        words
+    /// The addresses at which clients and other nodes reach the selected nodes.
+    fn advertised(&self, is_selected: &dyn Fn(NodeId) -> bool) -> Addresses {
+        let mut all = self.proxy.as_ref().map_or(&self.peers, |proxy| &proxy.addresses).clone();
+        all.0.retain(|node, _| is_selected(*node));
+        all
     }
 
-    /// Starts a node; the first time its directory is created.
-    ///
-    /// # Errors
-    ///
-    /// If the process cannot be started.
-    pub fn start(&mut self, node: NodeId) -> std::io::Result<()> {
+    /// The addresses that a client needs: the shardmaster of a sharded store, otherwise all nodes.
+    #[must_use]
+    pub fn endpoints(&self) -> Addresses {
+        self.advertised(&|node| node.0 < SET_STRIDE)
+    }
+
+    /// The replicas of a group.
+    pub(crate) fn members(&self, gid: Gid) -> Addresses {
+        self.advertised(&|node| self.groups_of(node).contains(&gid.0))
+    }
+
+    fn groups_of(&self, node: NodeId) -> &[u32] {
+        match (&self.topology, usize::from(node.0 / SET_STRIDE)) {
+            (Topology::Sharded(sets), set @ 1..) => &sets[set - 1],
+            _ => &[],
+        }
+    }
+
+    /// The subcommand that runs a node, with the flags of its role.
+    fn role(&self, node: NodeId) -> String {
+        let (id, listen, endpoints) = (node.0, self.addr(node), self.endpoints());
+        let mut peers = self.advertised(&|other| other.0 / SET_STRIDE == id / SET_STRIDE);
+        peers.0.insert(node, listen.clone());
+        let replica = format!("--id {id} --peers {peers}");
+        match self.topology {
+            Topology::Kv => format!("kv {replica}"),
+            Topology::Locks => format!("lock serve {replica}"),
+            Topology::Pair { .. } if node == SERVICE_NODE => format!("view --listen {listen}"),
+            Topology::Pair { durable } => {
+                let (own, view) = (&endpoints.0[&node], &endpoints.0[&SERVICE_NODE]);
+                let durable = if durable { "--durable" } else { "" };
+                format!("pb --id {id} --listen {listen} --advertise {own} --view {view} {durable}")
+            }
+            Topology::Sharded(_) if id < SET_STRIDE => format!("master {replica}"),
+            Topology::Sharded(_) => {
+                let groups: Vec<_> = self.groups_of(node).iter().map(u32::to_string).collect();
+                format!("shard {replica} --groups {} --master {endpoints}", groups.join(","))
+            }
+        }
+    }
+
+    /// Starts a node, and creates its directory the first time. Its output goes to `node-N.log`.
+    pub fn start(&mut self, node: NodeId) -> io::Result<()> {
         let data = self.data(node);
-        let role = self.role(node);
         let mut command = Command::new(&self.program);
-        command.args(&role).args(["--cluster", &self.cluster.to_string()]);
-        if node == SERVICE_NODE || self.make != (Make::Pair { durable: false }) {
-            command.arg("--data").arg(&data);
-            if !data.exists() {
-                command.arg("--bootstrap");
+        command.args(self.role(node).split_whitespace());
+        command.args(["--cluster", &self.cluster.to_string()]);
+        if node == SERVICE_NODE || self.topology != (Topology::Pair { durable: false }) {
+            command.arg("--data").arg(&data).args((!data.exists()).then_some("--bootstrap"));
+        }
+        // The settings of this process do not apply to its children.
+        for (name, _) in std::env::vars_os() {
+            if name.as_encoded_bytes().starts_with(b"SYNOD_") && name != "SYNOD_LOG" {
+                command.env_remove(name);
             }
         }
-        // What is meant for the verb that starts nodes is not meant for the nodes.
-        if let Some(verb) = Cli::command().find_subcommand(&role[0]) {
-            for flag in verb.get_arguments() {
-                flag.get_env().map(|name| command.env_remove(name));
-            }
-        }
-        // What a node says is kept beside its data, for whoever wants to know why it stopped.
-        let said = std::fs::OpenOptions::new()
-            .create(true)
-            .append(true)
-            .open(self.dir.join(format!("node-{}.log", node.0)))?;
-        command.stdin(Stdio::null()).stdout(said.try_clone()?).stderr(said);
+        let log = File::options().create(true).append(true).open(data.with_extension("log"))?;
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         self.running.insert(node, command.spawn()?);
         Ok(())
     }
 
     /// Starts every node.
-    ///
-    /// # Errors
-    ///
-    /// If a process cannot be started.
-    pub fn start_all(&mut self) -> std::io::Result<()> {
-        for node in self.peers.0.keys().copied().collect::<Vec<_>>() {
-            self.start(node)?;
-        }
-        Ok(())
+    pub fn start_all(&mut self) -> io::Result<()> {
+        self.peers.0.clone().into_keys().try_for_each(|node| self.start(node))
     }
 
-    /// SIGKILL: the node stops between two instructions.
-    ///
-    /// # Errors
-    ///
-    /// If it cannot be killed or waited for.
-    pub fn kill(&mut self, node: NodeId) -> std::io::Result<()> {
+    /// Kills a node with SIGKILL and waits for its end.
+    pub fn kill(&mut self, node: NodeId) -> io::Result<()> {
         if let Some(mut child) = self.running.remove(&node) {
             child.kill()?;
             child.wait()?;
@@ -200,18 +194,24 @@ impl Processes {
         Ok(())
     }
 
-    /// Whether a node's process has ended by itself, and how.
-    pub fn ended(&mut self, node: NodeId) -> Option<std::process::ExitStatus> {
+    /// The exit status of a node that has ended by itself.
+    pub fn ended(&mut self, node: NodeId) -> Option<ExitStatus> {
         self.running.get_mut(&node)?.try_wait().ok().flatten()
     }
 
-    /// The process id of a node, if it runs.
+    /// The nodes that were started and not killed.
+    #[must_use]
+    pub fn running(&self) -> Vec<NodeId> {
+        self.running.keys().copied().collect()
+    }
+
+    /// The process id of a running node.
     #[must_use]
     pub fn id(&self, node: NodeId) -> Option<u32> {
         self.running.get(&node).map(Child::id)
     }
 
-    /// The process ids of the nodes that run.
+    /// The process ids of all running nodes.
     #[must_use]
     pub fn ids(&self) -> Vec<u32> {
         self.running.values().map(Child::id).collect()
@@ -220,27 +220,24 @@ impl Processes {
 
 impl Drop for Processes {
     fn drop(&mut self) {
-        for child in self.running.values_mut() {
-            // It may have ended already; either way it is gone afterwards.
-            let _ = child.kill();
-            let _ = child.wait();
+        for node in self.running() {
+            let _ = self.kill(node);
         }
     }
 }
 
-/// Loopback addresses for these nodes that were free a moment ago.
+/// Finds a free loopback address for each node.
 ///
-/// # Errors
-///
-/// If there are none.
-pub fn free_addresses(nodes: impl IntoIterator<Item = u16>) -> std::io::Result<Addresses> {
-    let mut held = Vec::new();
-    let mut addresses = BTreeMap::new();
+/// Each call uses its own IP address where the system allows it. So neither an outgoing connection
+/// nor another cluster takes a port while its node is down.
+pub fn free_addresses(nodes: impl IntoIterator<Item = u16>) -> io::Result<Addresses> {
+    static CALLS: AtomicU8 = AtomicU8::new(0);
+    let [.., high, low] = std::process::id().to_be_bytes();
+    let host = Ipv4Addr::new(127, high, low, 2 + CALLS.fetch_add(1, Ordering::Relaxed) % 250);
+    let (mut held, mut addresses) = (Vec::new(), BTreeMap::new());
     for node in nodes {
-        // A port that is free now may be taken by somebody's outgoing connection before the node listens
-        // there; those leave from 127.0.0.1, so where there is another loopback address, that is safe.
         let listener =
-            TcpListener::bind("127.0.0.2:0").or_else(|_| TcpListener::bind("127.0.0.1:0"))?;
+            TcpListener::bind((host, 0)).or_else(|_| TcpListener::bind("127.0.0.1:0"))?;
         addresses.insert(NodeId(node), Addr::from(listener.local_addr()?.to_string()));
         held.push(listener);
     }

@@ -29,7 +29,7 @@ pub use sharded::{
 pub use store::{
     Cas, Expected, Key, Keys, Load, On, Pairs, Scan, Servers, Shape, Shell, StoreKind, Write,
 };
-pub use trial::{Bench, Chaos, Check, CheckWhat, Demo, Mix};
+pub use trial::{Bench, Chaos, Check, CheckWhat, Commit, Demo, Mix, RunFlags, value_name};
 pub use txn::{Txn, TxnAbout, TxnRun, TxnWhat};
 
 use crate::{logtool::LogTool, snapshottool::SnapshotTool};

@@ -1,47 +1,66 @@
 //! The flags of whatever puts a store to the test.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
-use clap::{Args, Subcommand, ValueEnum, builder::FalseyValueParser};
+use clap::{Args, Subcommand, ValueEnum, builder::FalseyValueParser, value_parser};
 
 use super::StoreKind;
 use crate::settings::Addresses;
 
-/// `synod demo`
+/// The longest warm-up or measurement, in seconds.
+const MAX_SECONDS: f64 = 86_400.0;
+
+/// The name of a flag's value on the command line.
+pub fn value_name(value: &impl ValueEnum) -> String {
+    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+}
+
+fn parse_seconds(text: &str) -> Result<Duration, String> {
+    let seconds = text.parse().ok().filter(|seconds| (0.0..=MAX_SECONDS).contains(seconds));
+    seconds.map(Duration::from_secs_f64).ok_or(format!("expected 0 to {MAX_SECONDS} seconds"))
+}
+
+/// The flags that `demo` and `chaos` share.
 #[derive(Args, Clone, Debug)]
-pub struct Demo {
-    /// Which layer is shown: groups whose shards move, one group of replicas that agree by Paxos, or a
-    /// view service and three servers.
-    #[arg(long, env = "SYNOD_LAYER", default_value = "shard")]
-    pub layer: StoreKind,
-    /// Where the nodes keep their data; by default a fresh directory, removed if all is well.
-    #[arg(long, env = "SYNOD_DIR")]
-    pub dir: Option<PathBuf>,
-    /// What is loaded first: lines of KEY, tab, VALUE, else words to be counted. By default the
-    /// repository's own Cargo.lock.
-    #[arg(long, env = "SYNOD_LOAD", value_name = "FILE")]
-    pub load: Option<PathBuf>,
-    /// Everything random is drawn from this.
+pub struct RunFlags {
+    /// Run this many clients, and half as many tellers in a sharded store.
+    #[arg(long, env = "SYNOD_CLIENTS", default_value_t = 16, value_parser = value_parser!(u16).range(1..))]
+    pub clients: u16,
+    /// Derive all random choices from this number.
     #[arg(long, env = "SYNOD_SEED")]
     pub seed: Option<u64>,
-    /// End with the verdict instead of a prompt.
-    #[arg(long, env = "SYNOD_NO_SHELL", value_parser = FalseyValueParser::new())]
-    pub no_shell: bool,
-    /// Run each node as a process of its own, and kill with SIGKILL.
-    #[arg(long, env = "SYNOD_PROCESSES", value_parser = FalseyValueParser::new())]
-    pub processes: bool,
-    /// Write what every client asked and heard to this file.
+    /// Keep the nodes' data and logs here. By default they are kept only after a failure.
+    #[arg(long, env = "SYNOD_DIR")]
+    pub dir: Option<PathBuf>,
+    /// Write every request and reply to this file, for `synod check history`.
     #[arg(long, env = "SYNOD_HISTORY", value_name = "FILE")]
     pub history: Option<PathBuf>,
 }
 
+/// `synod demo`
+#[derive(Args, Clone, Debug)]
+pub struct Demo {
+    /// Show this kind of store.
+    #[arg(long, env = "SYNOD_LAYER", default_value = "shard")]
+    pub layer: StoreKind,
+    /// Exit after the verdict instead of opening a shell.
+    #[arg(long, env = "SYNOD_NO_SHELL", value_parser = FalseyValueParser::new())]
+    pub no_shell: bool,
+    /// Wait this long between two events.
+    #[arg(long, env = "SYNOD_PAUSE", default_value = "1500ms", value_parser = humantime::parse_duration)]
+    pub pause: Duration,
+    /// The flags shared with `chaos`.
+    #[command(flatten)]
+    pub run: RunFlags,
+}
+
 pub(super) const DEMO: &str = "\
 Examples:
-  synod demo                                     with a prompt to break things yourself
-  synod demo --no-shell --seed 1                 the same run again
-  synod demo --layer kv                          one group, whose leader is killed and cut off
-  synod demo --layer pb                          a primary and a backup instead
-  synod demo --processes --history run.jsonl     then: synod check history run.jsonl";
+  synod demo                           faults, a verdict, then a shell on the cluster
+  synod demo --no-shell --seed 1       exit with the verdict
+  synod demo --layer kv                one group, whose leader is killed and cut off
+  synod demo --layer pb                a primary and a backup
+  synod demo --history run.jsonl       then: synod check history run.jsonl";
 
 /// `synod check`
 #[derive(Args, Clone, Debug)]
@@ -93,77 +112,92 @@ pub enum Mix {
     Txn,
     /// Transfers between accounts, in a sharded store.
     Bank,
+    /// Transactions that read and then write two keys, with a Zipf distribution.
+    Contended,
+    /// Acquiring and releasing an exclusive lock, in a lock service.
+    Lock,
 }
 
-impl Mix {
-    /// Whether it takes transactions, which only a sharded store has.
-    #[must_use]
-    pub fn is_transactions(self) -> bool {
-        matches!(self, Self::Txn | Self::Bank)
-    }
+/// When a transaction over several groups is acknowledged.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum Commit {
+    /// When all participants have voted yes: one round of consensus.
+    Votes,
+    /// When the decision is logged too, as in classic two-phase commit: two rounds.
+    Classic,
 }
 
 /// `synod bench`
 #[derive(Args, Clone, Debug)]
 pub struct Bench {
-    /// What is done.
-    #[arg(value_enum, default_value_t = Mix::Put)]
+    /// Run this workload.
+    #[arg(value_enum, default_value_t = Mix::Put, value_name = "WORKLOAD")]
     pub mix: Mix,
-    /// The nodes of the store, or the shardmaster of a sharded one; without it, nodes of its own are
-    /// started as processes in a fresh directory and stopped afterwards. It writes into the store.
-    #[arg(long)]
+    /// Measure these running replicas, or this shardmaster's store, instead of a temporary cluster.
+    /// Leaves keys below `synod-bench/`, also with `get`.
+    #[arg(long, conflicts_with_all = ["groups", "colocated", "round_trip"])]
     pub peers: Option<Addresses>,
-    /// The number that all nodes of one installation share.
+    /// Use this cluster number.
     #[arg(long, env = "SYNOD_CLUSTER", default_value_t = 1)]
     pub cluster: u64,
-    /// Logical clients, each with one request under way.
-    #[arg(long, short, env = "SYNOD_CLIENTS", default_value_t = 64)]
-    pub clients: usize,
-    /// Connections that they share; by default one for each 64.
+    /// Start a sharded store with this many groups of three replicas [default: 3].
+    #[arg(long, env = "SYNOD_GROUPS", value_name = "N", value_parser = value_parser!(u32).range(1..=64))]
+    pub groups: Option<u32>,
+    /// Host all groups on the same three nodes.
+    #[arg(long, env = "SYNOD_COLOCATED", value_parser = FalseyValueParser::new())]
+    pub colocated: bool,
+    /// Let this share of transactions span two groups. By default keys are drawn independently.
+    #[arg(long, env = "SYNOD_CROSS", value_name = "PERCENT", value_parser = value_parser!(u64).range(..=100))]
+    pub cross: Option<u64>,
+    /// Acknowledge transactions by this protocol [default: votes].
+    #[arg(long, env = "SYNOD_COMMIT")]
+    pub commit: Option<Commit>,
+    /// Add this round-trip time to every connection, those of clients included: 2ms.
+    #[arg(long, env = "SYNOD_ROUND_TRIP", default_value = "0ms", value_parser = humantime::parse_duration)]
+    pub round_trip: Duration,
+    /// Run primary and backup without a log.
+    #[arg(long, env = "SYNOD_IN_MEMORY", value_parser = FalseyValueParser::new())]
+    pub in_memory: bool,
+    /// Run this many clients, each with one request in flight.
+    #[arg(long, short, env = "SYNOD_CLIENTS", default_value_t = 64, value_parser = value_parser!(u16).range(1..))]
+    pub clients: u16,
+    /// Share this many connections [default: one for 64 clients].
     #[arg(long, env = "SYNOD_CONNECTIONS")]
-    pub connections: Option<usize>,
-    /// Bytes of a value.
+    pub connections: Option<u16>,
+    /// Write values of this many bytes.
     #[arg(long, env = "SYNOD_SIZE", default_value_t = 256)]
     pub size: usize,
-    /// Different keys.
-    #[arg(long, env = "SYNOD_KEYS", default_value_t = 10_000)]
+    /// Use this many keys or locks.
+    #[arg(long, env = "SYNOD_KEYS", default_value_t = 10_000, value_parser = value_parser!(u64).range(1..))]
     pub keys: u64,
-    /// How long is measured, in seconds.
-    #[arg(long, env = "SYNOD_SECONDS", default_value_t = 5)]
-    pub seconds: u64,
-    /// How long is run before that, in seconds.
-    #[arg(long, env = "SYNOD_WARMUP", default_value_t = 1)]
-    pub warmup: u64,
-    /// Everything random is drawn from this.
+    /// Measure for this many seconds.
+    #[arg(long, env = "SYNOD_SECONDS", default_value = "5", value_parser = parse_seconds)]
+    pub seconds: Duration,
+    /// Run for this many seconds before measuring.
+    #[arg(long, env = "SYNOD_WARMUP", default_value = "1", value_parser = parse_seconds)]
+    pub warmup: Duration,
+    /// Derive all random choices from this number.
     #[arg(long, env = "SYNOD_SEED", default_value_t = 1)]
     pub seed: u64,
 }
 
 pub(super) const BENCH: &str = "\
 Examples:
-  synod bench                                    puts of 64 clients, on three nodes of its own
-  synod bench get --clients 16 --seconds 10
-  synod bench bank                               transfers over three groups of its own
-  synod bench mixed --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003 -o json";
+  synod bench                                    puts of 64 clients, on three temporary nodes
+  synod bench put --store pb --clients 1         a primary and its backup
+  synod bench lock --keys 1                      all clients compete for one lock
+  synod bench txn --groups 4 --cross 10 --round-trip 2ms --commit classic -o json
+  synod bench mixed --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003";
 
 /// `synod chaos`
 #[derive(Args, Clone, Debug)]
 pub struct Chaos {
-    /// How long, in seconds.
+    /// Inject faults for this many seconds.
     #[arg(long, env = "SYNOD_SECONDS", default_value_t = 60)]
-    pub seconds: u64,
-    /// Clients, each with one request under way.
-    #[arg(long, env = "SYNOD_CLIENTS", default_value_t = 16)]
-    pub clients: usize,
-    /// Everything random is drawn from this.
-    #[arg(long, env = "SYNOD_SEED")]
-    pub seed: Option<u64>,
-    /// Where the replicas keep their data; by default a fresh directory, removed if all is well.
-    #[arg(long, env = "SYNOD_DIR")]
-    pub dir: Option<PathBuf>,
-    /// Write what every client asked and heard to this file.
-    #[arg(long, env = "SYNOD_HISTORY", value_name = "FILE")]
-    pub history: Option<PathBuf>,
+    pub seconds: u32,
+    /// The flags shared with `demo`.
+    #[command(flatten)]
+    pub run: RunFlags,
 }
 
 pub(super) const CHAOS: &str = "\

@@ -1,6 +1,5 @@
-//! A bank on trial: accounts over all groups, transfers between them all the time, ledgers that only
-//! grow, a book of visits in which everybody counts himself, and an auditor who adds everything up. Money
-//! that is made or lost is a fault, however small. Who was not told how something ended asks later.
+//! The transactional workload: transfers between accounts, audits of their sum, and transactions
+//! on append-only lists, whose history is checked for strict serializability.
 
 use std::{
     cell::{Cell, RefCell},
@@ -16,104 +15,69 @@ use shardkv::{
     Answer, Command, Question, Seen,
     clerk::{Parcel, Said},
 };
-use tokio::task::JoinHandle;
-use txn2pc::{Body, Client, Error, Failure as Why, Op, Out, Receipt, Ruling};
+use tokio::task::JoinSet;
+use txn2pc::{Body, Client, Error, Op, Out, Receipt, Ruling};
 
-use super::{Recorder, watch::wait};
-use crate::failure::{Exit, Failure};
+use super::{
+    Recorder,
+    cluster::{TIMEOUT, wait},
+    failed,
+    verdict::Check,
+};
+use crate::failure::Failure;
 
 /// What every account has in the beginning.
 const EACH: i64 = 100;
 /// Accounts are kept in so many branches, each in a shard of its own: a transaction touches 64 at most,
 /// and the auditor looks at all of them.
 const BRANCHES: u64 = 30;
-/// Clients that transfer money.
-const TELLERS: u64 = 8;
-/// Ledgers that they write.
+/// The append-only lists.
 const LEDGERS: u64 = 8;
 /// The longest a teller thinks between two transfers.
 const THINKING: Duration = Duration::from_millis(6);
-/// Where everybody counts himself: he reads the number, and writes the next one.
-const VISITS: &str = "visits";
 /// How long the auditor rests.
 const RESTING: Duration = Duration::from_millis(100);
 
-/// What was seen so far.
+/// The state that tellers and auditor share.
 #[derive(Default)]
 struct Books {
+    is_closed: Cell<bool>,
     transfers: Cell<u64>,
-    unknown: Cell<u64>,
     audits: Cell<u64>,
-    wrong: RefCell<Option<String>>,
+    /// The first sum of all accounts that was wrong.
+    wrong_sum: Cell<Option<i64>>,
     history: RefCell<Vec<Operation>>,
-    /// Visits that were counted, and those of which nobody will ever know.
-    visits: Cell<u64>,
-    perhaps: Cell<u64>,
-    /// What nobody was told the end of.
-    doubts: RefCell<Vec<(Doubt, Receipt)>>,
-}
-
-/// What it was.
-#[derive(Clone, Copy)]
-enum Doubt {
-    Transfer,
-    /// Where it is in the history.
-    Ledgers(usize),
-    Visit,
+    /// Transactions with an unknown outcome; those on lists have an index into `history`.
+    in_doubt: RefCell<Vec<(Receipt, Option<usize>)>>,
 }
 
 impl Books {
-    fn add(counter: &Cell<u64>) {
-        counter.set(counter.get() + 1);
-    }
-
-    /// Nobody was told how this ended.
-    fn doubt(&self, doubt: Doubt, receipt: Receipt) {
-        Self::add(&self.unknown);
-        self.doubts.borrow_mut().push((doubt, receipt));
-    }
-
-    /// Asks for everything that nobody was told the end of, and puts the answers on record. An error is
-    /// one that is still open.
-    async fn ask_again(&self, client: &Client) -> Result<(), String> {
-        let mut open = Ok(());
-        for (doubt, receipt) in self.doubts.take() {
-            let done = match client.resolve(&receipt).await {
-                Ok(Some(Ruling::Done)) => Some(true),
-                Ok(Some(Ruling::NotDone)) => Some(false),
-                // Its client was silent for so long that it was struck off.
-                Ok(Some(Ruling::Forgotten) | None) => None,
-                other => {
-                    open = Err(format!("how {receipt} ended nobody says: {other:?}"));
-                    None
-                }
+    /// Looks up every unknown outcome, and waits until no transaction is prepared.
+    async fn resolve(&self, client: &Client) -> Result<(), Failure> {
+        for (receipt, index) in self.in_doubt.take() {
+            let is_committed = match client.resolve(&receipt).await {
+                Ok(Some(Ruling::Done)) => true,
+                Ok(Some(Ruling::NotDone)) => false,
+                // The client's session has expired.
+                Ok(Some(Ruling::Forgotten) | None) => continue,
+                other => return Err(failed(format!("cannot resolve {receipt}: {other:?}"))),
             };
-            match (doubt, done) {
-                (Doubt::Transfer, Some(true)) => Self::add(&self.transfers),
-                (Doubt::Visit, Some(true)) => Self::add(&self.visits),
-                (Doubt::Visit, None) => Self::add(&self.perhaps),
-                (Doubt::Ledgers(at), Some(done)) => {
-                    settle(&mut self.history.borrow_mut()[at], done);
-                }
-                _ => {}
+            match index {
+                Some(index) => settle(&mut self.history.borrow_mut()[index], is_committed),
+                None => self.transfers.update(|count| count + u64::from(is_committed)),
             }
         }
-        open
+        let poll = async || nothing_prepared(client).await.then_some(());
+        wait("prepared transactions to end", poll).await
     }
 
-    /// Whether as many have counted themselves as the number says.
-    async fn visited(&self, client: &Client) -> Result<(), String> {
-        let seen = client.store().get(Bytes::from(VISITS)).await;
-        let seen = seen.map_err(|error| format!("the number of visits cannot be read: {error}"))?;
-        let number =
-            seen.map_or(0, |(value, version)| money(&Seen { value: Some(value), version }));
-        let (least, perhaps) = (self.visits.get(), self.perhaps.get());
-        if (least..=least + perhaps).contains(&number.unsigned_abs()) {
-            return Ok(());
-        }
-        Err(format!(
-            "{least} have counted themselves, {perhaps} perhaps, and the number is {number}"
-        ))
+    /// Adds up all accounts in one consistent read.
+    async fn audit(&self, client: &Client, accounts: u64) -> Result<(), Failure> {
+        let balances = client.get_many((0..accounts).map(account).collect()).await?;
+        let sum = Some(balances.iter().map(money).sum::<i64>());
+        self.wrong_sum.update(|first| first.or(sum.filter(|sum| *sum != accounts as i64 * EACH)));
+        self.audits.update(|count| count + 1);
+        Ok(())
     }
 }
 
@@ -130,25 +94,12 @@ fn settle(operation: &mut Operation, done: bool) {
 }
 
 /// A bank at work.
-pub struct Bank {
+pub(crate) struct Bank {
     accounts: u64,
     connections: shardkv::Connections,
     seed: u64,
-    stop: Rc<Cell<bool>>,
     books: Rc<Books>,
-    people: Vec<JoinHandle<()>>,
-}
-
-/// What came out.
-pub struct Closing {
-    /// Transfers that were done, those of unknown outcome, and audits.
-    pub counts: (u64, u64, u64),
-    /// Whether each audit found all the money.
-    pub conserved: Result<(), String>,
-    /// Whether there is an order of all transactions on ledgers.
-    pub serializable: Result<(), String>,
-    /// Whether no transaction is left prepared.
-    pub settled: Result<(), String>,
+    tasks: JoinSet<()>,
 }
 
 fn account(number: u64) -> Bytes {
@@ -160,27 +111,34 @@ fn money(seen: &Seen) -> i64 {
     text.and_then(|text| text.parse().ok()).unwrap_or_default()
 }
 
+/// A client for requests whose failure ends the run.
+fn patient_client(connections: &shardkv::Connections, seed: u64) -> Client {
+    let mut store = shardkv::Client::new(connections.clone(), seed);
+    store.budget = TIMEOUT;
+    Client::over(store, seed)
+}
+
 impl Bank {
     /// Opens so many accounts, and lets everybody begin, in the present `LocalSet`.
     ///
     /// # Errors
     ///
     /// If the accounts cannot be opened.
-    pub async fn open(
+    pub(crate) async fn open(
         recorder: &Rc<Recorder>,
         connections: &shardkv::Connections,
         seed: u64,
         accounts: u64,
+        tellers: u64,
     ) -> Result<Self, Failure> {
-        let founder = Client::new(connections.clone(), seed ^ 0xBA4C);
+        let founder = patient_client(connections, seed ^ 0xBA4C);
         let all: Vec<u64> = (0..accounts).collect();
         for some in all.chunks(200) {
             let open = |number: &u64| (account(*number), Op::Put(Bytes::from(EACH.to_string())));
             founder.txn(Body { conds: Vec::new(), ops: some.iter().map(open).collect() }).await?;
         }
-        let (stop, books) = (Rc::new(Cell::new(false)), Rc::new(Books::default()));
-        let mut people = Vec::new();
-        for number in 0..TELLERS {
+        let (books, mut tasks) = (Rc::new(Books::default()), JoinSet::new());
+        for number in 0..tellers {
             let teller = Teller {
                 client: Client::new(connections.clone(), seed ^ (number * 6151 + 3)),
                 rng: Rng::new(seed).fork(0x7E11 + number),
@@ -190,28 +148,22 @@ impl Bank {
                 number,
                 written: 0,
             };
-            people.push(tokio::task::spawn_local(teller.work(Rc::clone(&stop))));
+            tasks.spawn_local(teller.work());
         }
         let auditor = Client::new(connections.clone(), seed ^ 0xA0D1);
-        let audits = audits(auditor, accounts, Rc::clone(&books), Rc::clone(&stop));
-        people.push(tokio::task::spawn_local(audits));
-        Ok(Self { accounts, connections: connections.clone(), seed, stop, books, people })
+        tasks.spawn_local(audits(auditor, accounts, Rc::clone(&books)));
+        Ok(Self { accounts, connections: connections.clone(), seed, books, tasks })
     }
 
-    /// A client dies after it has asked everybody to prepare a transfer, and before it says how that
-    /// ended. Under which name it went.
-    ///
-    /// # Errors
-    ///
-    /// If it does not come that far.
-    pub async fn abandon(&self) -> Result<Receipt, Failure> {
-        let client = Client::new(self.connections.clone(), self.seed ^ 0xDEAD);
+    /// Prepares a transfer and never decides it. Returns how long a read of its account then takes.
+    pub(crate) async fn abandon(&self) -> Result<Duration, Failure> {
+        let client = patient_client(&self.connections, self.seed ^ 0xDEAD);
         let store = client.store();
         let id = store.open().await?;
         let map = store.newest_map().await?;
         let from = account(0);
         let to = (1..self.accounts).map(account).find(|to| map.shard_of(to) != map.shard_of(&from));
-        let to = to.ok_or_else(|| Failure::new(Exit::Failed, "all accounts are in one shard"))?;
+        let to = to.ok_or_else(|| failed("all accounts are in one shard"))?;
         let mut participants = vec![map.shard_of(&from), map.shard_of(&to)];
         participants.sort();
         for (key, delta) in [(from, -1), (to, 1)] {
@@ -222,57 +174,40 @@ impl Bank {
             let prepare = Command::Prepare { id, floor, body, participants, birth };
             store.bring(Parcel::Tell(vec![shard], prepare)).await?;
         }
-        Ok(Receipt { id, participants })
+        let started = Instant::now();
+        patient_client(&self.connections, self.seed ^ 0x100C).store().get(account(0)).await?;
+        Ok(started.elapsed())
     }
 
-    /// Somebody wants to see an account that [`abandon`](Self::abandon) has left locked. How long it takes
-    /// him.
-    ///
-    /// # Errors
-    ///
-    /// If nobody lets him in time.
-    pub async fn look_in(&self) -> Result<Duration, Failure> {
-        let (client, begun) =
-            (Client::new(self.connections.clone(), self.seed ^ 0x100C), Instant::now());
-        client.store().get(account(0)).await?;
-        Ok(begun.elapsed())
+    /// The numbers of committed transfers and of audits.
+    pub(super) fn counts(&self) -> (u64, u64) {
+        (self.books.transfers.get(), self.books.audits.get())
     }
 
-    /// Everybody finishes what he is at.
-    pub async fn rest(&mut self) {
-        self.stop.set(true);
-        for person in self.people.drain(..) {
-            // A panic has shown its own message, and the audit will tell.
-            let _ = person.await;
-        }
-    }
-
-    /// Judges the books.
-    pub async fn close(mut self) -> Closing {
-        self.rest().await;
-        let client = Client::new(self.connections.clone(), self.seed ^ 0xC105E);
+    /// Stops the bank's clients and checks what they saw.
+    pub(super) async fn close(&mut self) -> Vec<Check> {
         let books = &self.books;
-        if let Err(why) = audit(&client, self.accounts).await {
-            books.wrong.borrow_mut().get_or_insert(format!("the last audit: {why}"));
-        }
-        let told = books.ask_again(&client).await;
-        let visited = books.visited(&client).await;
+        books.is_closed.set(true);
+        std::mem::take(&mut self.tasks).join_all().await;
+        let client = patient_client(&self.connections, self.seed ^ 0xC105E);
+        let audits_under_load = books.audits.get();
+        let last_audit = books.audit(&client, self.accounts).await;
+        let conserved = match books.wrong_sum.get() {
+            Some(sum) => Err(failed(format!("{} accounts added up to {sum}", self.accounts))),
+            None if audits_under_load == 0 => Err(failed("no audit succeeded under load")),
+            None => last_audit,
+        };
+        let settled = books.resolve(&client).await;
         let serializable = match serializable(&books.history.borrow()) {
-            Serial::Ok(0) => Err("no transaction on ledgers was answered".into()),
-            Serial::Ok(_) => visited,
-            Serial::Illegal(why) => Err(why),
+            Serial::Ok(0) => Err(failed("no transaction on lists was answered")),
+            Serial::Ok(_) => Ok(()),
+            Serial::Illegal(why) => Err(failed(why)),
         };
-        let conserved = match (books.wrong.borrow().clone(), books.audits.get()) {
-            (Some(wrong), _) => Err(wrong),
-            (None, 0) => Err("nobody could add it up".into()),
-            (None, _) => Ok(()),
-        };
-        let settled = wait("transactions are still prepared", async || {
-            nothing_prepared(&client).await.then_some(())
-        });
-        let settled = settled.await.map_err(|failure| failure.why).and(told);
-        let counts = (books.transfers.get(), books.unknown.get(), books.audits.get());
-        Closing { counts, conserved, serializable, settled }
+        vec![
+            ("conserved", "every audit found all the money", conserved),
+            ("serializable", "one order explains all transactions", serializable),
+            ("settled", "no transaction is left prepared, and nothing is locked", settled),
+        ]
     }
 }
 
@@ -287,24 +222,10 @@ async fn nothing_prepared(client: &Client) -> bool {
     true
 }
 
-/// Adds up all accounts as of one moment.
-async fn audit(client: &Client, accounts: u64) -> Result<(), String> {
-    let all = (0..accounts).map(account).collect();
-    let seen = client.get_many(all).await.map_err(|error| error.to_string())?;
-    let (sum, wanted) = (seen.iter().map(money).sum::<i64>(), accounts as i64 * EACH);
-    if sum == wanted { Ok(()) } else { Err(format!("there are {sum}, and should be {wanted}")) }
-}
-
-async fn audits(client: Client, accounts: u64, books: Rc<Books>, stop: Rc<Cell<bool>>) {
-    while !stop.get() {
-        match audit(&client, accounts).await {
-            Ok(()) => books.audits.set(books.audits.get() + 1),
-            Err(why) if why.starts_with("there are") => {
-                books.wrong.borrow_mut().get_or_insert(why);
-            }
-            // Nobody answered in time: that is no finding.
-            Err(_) => {}
-        }
+async fn audits(client: Client, accounts: u64, books: Rc<Books>) {
+    while !books.is_closed.get() {
+        // A timeout during a fault is no violation.
+        let _ = books.audit(&client, accounts).await;
         tokio::time::sleep(RESTING).await;
     }
     client.quiet().await;
@@ -321,11 +242,10 @@ struct Teller {
 }
 
 impl Teller {
-    async fn work(mut self, stop: Rc<Cell<bool>>) {
-        while !stop.get() {
+    async fn work(mut self) {
+        while !self.books.is_closed.get() {
             match self.rng.below(8) {
                 0 | 1 => self.write_ledgers().await,
-                2 => self.visit().await,
                 _ => self.transfer().await,
             }
             tokio::time::sleep(self.rng.between(Duration::ZERO, THINKING)).await;
@@ -339,26 +259,9 @@ impl Teller {
         let add = |delta| Op::Add { delta, min: 0, max: i64::MAX };
         let ops = vec![(account(from), add(-sum)), (account(to), add(sum))];
         match self.client.txn(Body { conds: Vec::new(), ops }).await {
-            Ok(_) => Books::add(&self.books.transfers),
-            Err(Error::Unknown(receipt)) => self.books.doubt(Doubt::Transfer, receipt),
+            Ok(_) => self.books.transfers.update(|count| count + 1),
+            Err(Error::Unknown(receipt)) => self.books.in_doubt.borrow_mut().push((receipt, None)),
             // There was not enough, or nobody could be reached: nothing happened.
-            Err(_) => {}
-        }
-    }
-
-    /// Reads a number and writes the next one: who overwrites another one's visit would be found out.
-    async fn visit(&self) {
-        let counted = self.client.run(|txn| async move {
-            let seen = txn.get(VISITS).await?.unwrap_or_default();
-            let number: u64 = String::from_utf8_lossy(&seen).parse().unwrap_or_default();
-            txn.put(VISITS, (number + 1).to_string());
-            Ok(())
-        });
-        match counted.await {
-            Ok(()) => Books::add(&self.books.visits),
-            Err(Error::Unknown(receipt) | Error::Forgotten(receipt)) => {
-                self.books.doubt(Doubt::Visit, receipt);
-            }
             Err(_) => {}
         }
     }
@@ -400,11 +303,11 @@ impl Teller {
             Ok(_) => operation.answered(now, histcheck::Answer::Done),
             Err(Error::Unknown(receipt)) => {
                 let place = self.books.history.borrow().len();
-                self.books.doubt(Doubt::Ledgers(place), receipt);
+                self.books.in_doubt.borrow_mut().push((receipt, Some(place)));
                 operation
             }
             Err(Error::Forgotten(_)) => operation,
-            Err(Error::Aborted(Why::Conflict(_)) | _) => operation.refused(now),
+            Err(_) => operation.refused(now),
         };
         self.recorder.note(operation.clone());
         self.books.history.borrow_mut().push(operation);

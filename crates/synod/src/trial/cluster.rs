@@ -1,331 +1,241 @@
-//! The nodes on trial: threads of this process, or processes of their own.
+//! Starts a local cluster, changes its configuration, and waits for the states of its nodes.
 
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc, time::Duration};
 
 use net::{Network, Tcp};
+use paxosrsm::{
+    Coded,
+    front::{self, Errands, Public},
+};
+use pbservice::Duty;
 use protocol::NodeId;
-use viewservice::SERVICE_NODE;
+use shardkv::{Answer, Gid, Question, ShardMap};
+use shardmaster::Change;
+use tokio::time::timeout;
+use viewservice::{SERVICE_NODE, ViewNum};
 
-use super::{
-    role::Role,
-    sharded,
-    threads::{Party, Threads},
-};
+use super::failed;
 use crate::{
-    cli::StoreKind,
-    failure::{Exit, Failure},
-    node::NodeSettings,
-    pb::PbSettings,
-    processes::{Processes, free_addresses},
+    failure::Failure,
+    processes::{Processes, Topology},
     settings::Addresses,
-    sharded::{MasterSettings, ShardSettings},
     store::Connections,
-    view::ViewSettings,
 };
 
-/// The number of every installation on trial.
-const CLUSTER: u64 = 1;
+/// The longest wait for any event: a start, an election, a reconfiguration.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest wait for the status of one node, which may be unreachable.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause between two polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Nodes on trial.
-pub struct Cluster {
-    kind: Kind,
-    store: StoreKind,
-    peers: Addresses,
-    down: Vec<NodeId>,
-}
-
-enum Kind {
-    Threads(Threads),
-    Processes(Processes),
-}
-
-impl Cluster {
-    /// Replicas in this process, with their data in `dir`.
-    ///
-    /// # Errors
-    ///
-    /// If no ports are free.
-    pub fn threads(dir: &Path, count: u16) -> Result<Self, Failure> {
-        let peers = free_addresses(1..=count)?;
-        let replica = |id: NodeId| {
-            let (data, peers) = (data(dir, id), peers.clone());
-            Role::Replica(NodeSettings { id, peers, data, cluster: CLUSTER, snapshot_bytes: None })
-        };
-        let roles = peers.0.keys().map(|id| (*id, replica(*id))).collect();
-        Ok(Self::of(Kind::Threads(Threads::new(roles)), StoreKind::Kv, peers))
-    }
-
-    /// A view service, which is node 0, and durable servers, likewise.
-    ///
-    /// # Errors
-    ///
-    /// If no ports are free.
-    pub fn pair_threads(dir: &Path, count: u16) -> Result<Self, Failure> {
-        let peers = free_addresses(SERVICE_NODE.0..=count)?;
-        let view = peers.0[&SERVICE_NODE].clone();
-        let role = |(id, listen): (&NodeId, &net::Addr)| {
-            let (id, listen, data, cluster) = (*id, listen.clone(), data(dir, *id), CLUSTER);
-            let role = if id == SERVICE_NODE {
-                Role::View(ViewSettings { listen, data, cluster })
-            } else {
-                let (advertise, view, data) = (None, view.clone(), Some(data));
-                Role::Server(PbSettings { id, listen, advertise, view, cluster, data })
-            };
-            (id, role)
-        };
-        let roles = peers.0.iter().map(role).collect();
-        Ok(Self::of(Kind::Threads(Threads::new(roles)), StoreKind::Pb, peers))
-    }
-
-    /// Replicas as processes, with their data in `dir`.
-    ///
-    /// # Errors
-    ///
-    /// If no ports are free.
-    pub fn processes(dir: &Path, count: u16) -> Result<Self, Failure> {
-        let processes = Processes::new(dir, count, CLUSTER)?;
-        let peers = processes.peers.clone();
-        Ok(Self::of(Kind::Processes(processes), StoreKind::Kv, peers))
-    }
-
-    /// A view service and durable servers as processes.
-    ///
-    /// # Errors
-    ///
-    /// If no ports are free.
-    pub fn pair_processes(dir: &Path, count: u16) -> Result<Self, Failure> {
-        let processes = Processes::pair(dir, count, CLUSTER, true)?;
-        let peers = processes.peers.clone();
-        Ok(Self::of(Kind::Processes(processes), StoreKind::Pb, peers))
-    }
-
-    /// A shardmaster and nodes that host groups, in this process.
-    ///
-    /// # Errors
-    ///
-    /// If no ports are free.
-    pub fn sharded_threads(dir: &Path) -> Result<Self, Failure> {
-        let peers = free_addresses(sharded::nodes())?;
-        let role = |id: &NodeId| {
-            let (id, data, cluster) = (*id, data(dir, *id), CLUSTER);
-            let (near, master) = (sharded::neighbours(id, &peers), sharded::master(&peers));
-            let role = match sharded::home(id) {
-                None => Role::Master(MasterSettings { id, peers: near, data, cluster }),
-                Some((groups, _)) => {
-                    let groups = groups.iter().map(|gid| protocol::Gid(*gid)).collect();
-                    let (peers, snapshot_bytes) = (near, None);
-                    Role::Host(ShardSettings {
-                        id,
-                        groups,
-                        peers,
-                        master,
-                        data,
-                        cluster,
-                        snapshot_bytes,
-                    })
-                }
-            };
-            (id, role)
-        };
-        let roles = peers.0.keys().map(role).collect();
-        Ok(Self::of(Kind::Threads(Threads::new(roles)), StoreKind::Shard, peers))
-    }
-
-    /// The same as processes.
-    ///
-    /// # Errors
-    ///
-    /// If no ports are free.
-    pub fn sharded_processes(dir: &Path) -> Result<Self, Failure> {
-        let processes = Processes::sharded(dir, CLUSTER)?;
-        let peers = processes.peers.clone();
-        Ok(Self::of(Kind::Processes(processes), StoreKind::Shard, peers))
-    }
-
-    fn of(kind: Kind, store: StoreKind, peers: Addresses) -> Self {
-        let down = peers.0.keys().copied().collect();
-        Self { kind, store, peers, down }
-    }
-
-    /// Every node and where it listens.
-    #[must_use]
-    pub fn peers(&self) -> &Addresses {
-        &self.peers
-    }
-
-    /// Every node.
-    #[must_use]
-    pub fn nodes(&self) -> Vec<NodeId> {
-        self.peers.0.keys().copied().collect()
-    }
-
-    /// What a node is called, for people.
-    #[must_use]
-    pub fn name(&self, node: NodeId) -> String {
-        match self.store {
-            StoreKind::Kv => format!("replica {}", node.0),
-            StoreKind::Pb if node == SERVICE_NODE => "the view service".to_owned(),
-            StoreKind::Pb => format!("server {}", node.0),
-            StoreKind::Shard => format!("node {}", node.0),
-        }
-    }
-
-    /// Connections for clients.
-    #[must_use]
-    pub fn connections(&self, seed: u64) -> Connections {
-        let network: Arc<dyn Network> = match &self.kind {
-            Kind::Threads(threads) => threads.network(),
-            Kind::Processes(_) => Arc::new(Tcp),
-        };
-        let addrs = &self.peers.0;
-        match self.store {
-            StoreKind::Kv => {
-                let connections = kvpaxos::Connections::new(network, CLUSTER, addrs.clone(), seed);
-                Connections::Kv(connections)
-            }
-            StoreKind::Pb => {
-                let view = addrs[&SERVICE_NODE].clone();
-                Connections::Pb(pbservice::Connections::new(network, CLUSTER, view, seed))
-            }
-            StoreKind::Shard => {
-                let master = sharded::master(&self.peers).0;
-                Connections::Shard(shardkv::Connections::new(network, CLUSTER, master, seed))
+/// Polls until there is a result, at most for [`TIMEOUT`].
+pub(crate) async fn wait<T>(
+    event: &str,
+    mut poll: impl AsyncFnMut() -> Option<T>,
+) -> Result<T, Failure> {
+    let polling = async {
+        loop {
+            match poll().await {
+                Some(result) => return result,
+                None => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
-    }
-
-    /// Starts a node.
-    ///
-    /// # Errors
-    ///
-    /// If it cannot be started.
-    pub async fn start(&mut self, node: NodeId) -> Result<(), Failure> {
-        match &mut self.kind {
-            Kind::Threads(threads) => threads.start(node).await?,
-            Kind::Processes(processes) => processes.start(node)?,
-        }
-        self.down.retain(|down| *down != node);
-        Ok(())
-    }
-
-    /// Starts every node that is down.
-    ///
-    /// # Errors
-    ///
-    /// If one cannot be started.
-    pub async fn start_all(&mut self) -> Result<(), Failure> {
-        for node in self.down.clone() {
-            self.start(node).await?;
-        }
-        Ok(())
-    }
-
-    /// Stops a node without warning: SIGKILL, or the end of its runtime.
-    ///
-    /// # Errors
-    ///
-    /// If it cannot be killed.
-    pub async fn kill(&mut self, node: NodeId) -> Result<(), Failure> {
-        match &mut self.kind {
-            Kind::Threads(threads) => threads.kill(node).await,
-            Kind::Processes(processes) => processes.kill(node)?,
-        }
-        if !self.down.contains(&node) {
-            self.down.push(node);
-        }
-        Ok(())
-    }
-
-    /// Stops a node for ever: nobody will start it again or miss it.
-    ///
-    /// # Errors
-    ///
-    /// If it cannot be killed.
-    pub async fn retire(&mut self, node: NodeId) -> Result<(), Failure> {
-        self.kill(node).await?;
-        self.down.retain(|down| *down != node);
-        self.peers.0.remove(&node);
-        Ok(())
-    }
-
-    /// Whether a node was stopped and not started again.
-    #[must_use]
-    pub fn is_down(&self, node: NodeId) -> bool {
-        self.down.contains(&node)
-    }
-
-    /// Whether nodes can be cut off from each other: only where we are the network.
-    #[must_use]
-    pub fn can_cut(&self) -> bool {
-        matches!(self.kind, Kind::Threads(_))
-    }
-
-    /// Cuts a node off from everybody. Processes cannot be cut off.
-    pub fn cut(&self, node: NodeId) {
-        if let Kind::Threads(threads) = &self.kind {
-            threads.cut(node);
-        }
-    }
-
-    /// Cuts two off from each other, both ways. Processes cannot be cut off.
-    pub fn part(&self, one: Party, other: Party) {
-        if let Kind::Threads(threads) = &self.kind {
-            threads.part(one, other);
-        }
-    }
-
-    /// Ends every cut.
-    pub fn heal(&self) {
-        if let Kind::Threads(threads) = &self.kind {
-            threads.heal();
-        }
-    }
-
-    /// A node whose process or thread ended by itself, which none should.
-    #[must_use]
-    pub fn deserter(&mut self) -> Option<NodeId> {
-        let nodes = self.nodes();
-        nodes.into_iter().find(|node| match &mut self.kind {
-            Kind::Threads(threads) => threads.ended(*node),
-            Kind::Processes(processes) => processes.ended(*node).is_some(),
-        })
-    }
-}
-
-/// The directory of a node.
-fn data(dir: &Path, node: NodeId) -> PathBuf {
-    dir.join(format!("node-{}", node.0))
-}
-
-/// Removes the replicas' data if nobody asked for it and all went well.
-///
-/// # Errors
-///
-/// What went wrong before; or if it cannot be removed.
-pub fn tidy_up(dir: &Path, asked: bool, ended: Result<(), Failure>) -> Result<(), Failure> {
-    if ended.is_ok() && !asked {
-        std::fs::remove_dir_all(dir)?;
-    }
-    ended
-}
-
-/// A directory for the replicas' data: the one asked for, which must be new or empty, or a fresh
-/// one, which is removed by [`tidy_up`] if all goes well.
-///
-/// # Errors
-///
-/// If it cannot be made, or holds something already.
-pub fn directory(asked: Option<&Path>, prefix: &str) -> Result<PathBuf, Failure> {
-    let Some(asked) = asked else {
-        return Ok(tempfile::Builder::new().prefix(prefix).tempdir()?.keep());
     };
-    std::fs::create_dir_all(asked)?;
-    if std::fs::read_dir(asked)?.next().is_some() {
-        let why = format!("{} is not empty: name a new directory", asked.display());
-        return Err(Failure::new(Exit::Environment, why));
+    let result = timeout(TIMEOUT, Box::pin(polling)).await;
+    result.map_err(|_| failed(format!("timed out after {TIMEOUT:?} waiting for {event}")))
+}
+
+/// Waits until all running nodes listen. Fails if one has exited by itself.
+pub async fn wait_until_up(nodes: &mut Processes) -> Result<(), Failure> {
+    for node in nodes.running() {
+        let poll = async || match nodes.ended(node) {
+            Some(status) => Some(Err(failed(format!("node {} ended with {status}", node.0)))),
+            None => Tcp.connect(nodes.addr(node)).await.is_ok().then_some(Ok(())),
+        };
+        wait(&format!("node {} to listen", node.0), poll).await??;
     }
-    Ok(asked.to_owned())
+    Ok(())
+}
+
+/// Opens connections to the store that these nodes run.
+#[must_use]
+pub fn connect(nodes: &Processes, seed: u64) -> Connections {
+    connect_to(&nodes.topology, nodes.cluster, &nodes.endpoints(), seed)
+}
+
+/// Opens connections to a store of this topology.
+pub(crate) fn connect_to(
+    topology: &Topology,
+    cluster: u64,
+    endpoints: &Addresses,
+    seed: u64,
+) -> Connections {
+    let (tcp, addrs) = (Arc::new(Tcp), endpoints.0.clone());
+    match topology {
+        Topology::Sharded(_) => {
+            Connections::Shard(shardkv::Connections::new(tcp, cluster, addrs, seed))
+        }
+        Topology::Pair { .. } => {
+            let view = addrs[&SERVICE_NODE].clone();
+            Connections::Pb(pbservice::Connections::new(tcp, cluster, view, seed))
+        }
+        _ => Connections::Kv(kvpaxos::Connections::new(tcp, cluster, addrs, seed)),
+    }
+}
+
+/// Starts a store, waits until it serves, and describes it. In a sharded one, `groups` groups join.
+pub async fn start(nodes: &mut Processes, groups: u32) -> Result<String, Failure> {
+    nodes.start_all()?;
+    wait_until_up(nodes).await?;
+    if nodes.topology == Topology::Locks {
+        return Ok("a lock service".to_owned());
+    }
+    Ok(match &connect(nodes, 0) {
+        Connections::Kv(group) => format!("node {} leads", leader(group, None).await?.0),
+        Connections::Pb(store) => pair(store, None).await?.to_string(),
+        Connections::Shard(store) => shard_counts(&change(store, join(nodes, 1..=groups)).await?),
+    })
+}
+
+/// Waits until a replica other than `except` leads the group.
+pub async fn leader<P: Public>(
+    group: &front::Connections<P>,
+    except: Option<NodeId>,
+) -> Result<NodeId, Failure> {
+    let poll = async || {
+        for node in group.servers().iter().filter(|node| Some(**node) != except) {
+            if let Ok(Ok(status)) = timeout(STATUS_TIMEOUT, group.status(*node)).await
+                && status.replica.agreement.role == "leader"
+            {
+                return Some(*node);
+            }
+        }
+        None
+    };
+    wait("a leader", poll).await
+}
+
+/// A view whose backup has the complete state.
+pub(crate) struct Pair {
+    view: ViewNum,
+    pub(crate) primary: NodeId,
+    pub(crate) backup: NodeId,
+}
+
+impl std::fmt::Display for Pair {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { view, primary, backup } = self;
+        write!(f, "view {view}: node {} is primary, node {} is backup", primary.0, backup.0)
+    }
+}
+
+/// Waits for a primary and an up-to-date backup, neither of which is `except`.
+pub(crate) async fn pair(
+    store: &pbservice::Connections,
+    except: Option<NodeId>,
+) -> Result<Pair, Failure> {
+    let poll = async || {
+        let view = store.views().await.ok().filter(|views| views.acknowledged)?.view;
+        let (primary, backup) = (view.primary?.member.node, view.backup?.member.node);
+        if except == Some(primary) || except == Some(backup) {
+            return None;
+        }
+        // Both may have died without the view service knowing yet.
+        let status = timeout(STATUS_TIMEOUT, store.status(primary)).await.ok()?.ok()?.server;
+        let is_current = status.view.number == view.number && status.duty == Duty::Paired;
+        is_current.then_some(Pair { view: view.number, primary, backup })
+    };
+    wait("a primary with a backup", poll).await
+}
+
+fn master(store: &shardkv::Connections) -> shardmaster::Client {
+    let mut client = shardmaster::Client::new(store.master().clone(), 0x5A4D);
+    client.budget = TIMEOUT;
+    client
+}
+
+/// The newest configuration.
+pub(crate) async fn shard_map(store: &shardkv::Connections) -> Result<ShardMap, Failure> {
+    Ok(master(store).map(None).await?)
+}
+
+/// Describes how the shards are distributed.
+pub(crate) fn shard_counts(map: &ShardMap) -> String {
+    let count = |gid: &Gid| format!("{gid} has {}", map.shards_of(*gid).count());
+    let counts: Vec<_> = map.groups.keys().map(count).collect();
+    format!("{} shards: {}", map.places.len(), counts.join(", "))
+}
+
+/// The change that adds these groups.
+pub(crate) fn join(nodes: &Processes, groups: RangeInclusive<u32>) -> Change {
+    let members = |gid| nodes.members(gid).0.into_iter().map(|(id, addr)| (id, addr.to_string()));
+    Change::Join(groups.map(|gid| (Gid(gid), members(Gid(gid)).collect())).collect())
+}
+
+/// Changes the configuration and waits until all groups have installed it.
+pub(crate) async fn change(
+    store: &shardkv::Connections,
+    change: Change,
+) -> Result<ShardMap, Failure> {
+    let mut master = master(store);
+    let num = master.change(change, None).await?;
+    if !master.installed(num, TIMEOUT).await? {
+        return Err(failed(format!("{num} was not installed within {TIMEOUT:?}")));
+    }
+    shard_map(store).await
+}
+
+/// Waits until the replicas have applied the same commands, and checks that their states are equal.
+pub(super) async fn check_replicas_equal(connections: &Connections) -> Result<(), Failure> {
+    let poll = async || match connections {
+        Connections::Kv(group) => has_equal_states(group).await,
+        Connections::Pb(store) => {
+            let Pair { view, primary, backup } = pair(store, None).await.ok()?;
+            let (one, other) =
+                (store.digest(primary).await.ok()?, store.digest(backup).await.ok()?);
+            let is_current = [&one, &other].iter().all(|it| it.view == view && it.whole);
+            (is_current && one.last == other.last).then_some(one.state == other.state)
+        }
+        Connections::Shard(store) => {
+            let (map, mut is_equal) = (shard_map(store).await.ok()?, true);
+            for gid in map.groups.keys() {
+                is_equal &= has_equal_states(&store.group(*gid, &map)).await?;
+            }
+            Some(is_equal)
+        }
+    };
+    let is_equal = wait("all replicas to catch up", poll).await?;
+    if is_equal { Ok(()) } else { Err(failed("the same commands led to different states")) }
+}
+
+/// Compares the replicas' states. `None` while one lags behind or does not answer.
+async fn has_equal_states<P: Public>(group: &front::Connections<P>) -> Option<bool> {
+    let mut digests = Vec::new();
+    for node in group.servers() {
+        digests.push(group.digest(*node).await.ok()?);
+    }
+    let is_caught_up = digests.iter().all(|digest| digest.applied == digests[0].applied);
+    is_caught_up.then(|| digests.iter().all(|digest| digest.state == digests[0].state))
+}
+
+/// Checks that exactly one group serves each shard.
+pub(super) async fn check_one_owner(store: &shardkv::Connections) -> Result<(), Failure> {
+    let (map, mut owners) = (shard_map(store).await?, BTreeMap::new());
+    for gid in map.groups.keys() {
+        let mut errands = Errands::new(store.group(*gid, &map), 1);
+        let reply = errands.query(Question::Overview.to_bytes(), TIMEOUT).await;
+        let Some(Answer::Overview(overview)) = reply.ok().and_then(|it| Answer::decode(&it)) else {
+            return Err(failed(format!("{gid} did not report its shards")));
+        };
+        for (shard, _) in overview.serving {
+            if let Some(other) = owners.insert(shard, *gid) {
+                return Err(failed(format!("{shard} is served by {other} and by {gid}")));
+            }
+        }
+    }
+    match map.shards().find(|(shard, _)| !owners.contains_key(shard)) {
+        Some((shard, _)) => Err(failed(format!("no group serves {shard}"))),
+        None => Ok(()),
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::{
     cell::{Cell, Ref, RefCell},
-    collections::BTreeMap,
+    error::Error,
     fs::File,
     io::BufWriter,
     path::Path,
@@ -29,8 +29,6 @@ pub struct Recorder {
     operations: RefCell<Vec<Operation>>,
     /// When each acknowledgement came, in nanoseconds, in order.
     acknowledged: RefCell<Vec<u64>>,
-    /// What was asked and not answered yet, by its number.
-    open: RefCell<BTreeMap<u64, Operation>>,
     /// What was done to the replicas.
     marks: RefCell<Vec<Mark>>,
     next_id: Cell<u64>,
@@ -45,7 +43,6 @@ impl Recorder {
             start: Instant::now(),
             operations: RefCell::default(),
             acknowledged: RefCell::default(),
-            open: RefCell::default(),
             marks: RefCell::default(),
             next_id: Cell::new(1),
             next_client: Cell::new(1),
@@ -68,33 +65,23 @@ impl Recorder {
         self.acknowledged.borrow()
     }
 
-    /// What was asked and not answered yet, in the order of the questions.
-    #[must_use]
-    pub fn open(&self) -> Vec<Operation> {
-        self.open.borrow().values().cloned().collect()
+    /// Prints a line of narration with the seconds since the start.
+    pub(crate) fn say(&self, text: &str) {
+        eprintln!("{:>6.2} s  {text}", self.start.elapsed().as_secs_f64());
     }
 
-    /// Something was done to the replicas, or happened to them, just now.
-    pub fn mark(&self, kind: MarkKind, mark: String) {
-        self.mark_at(self.now(), kind, mark);
+    /// Prints an event and records it for the timeline.
+    pub(crate) fn mark(&self, kind: MarkKind, mark: String) {
+        self.say(&mark);
+        self.marks.borrow_mut().push(Mark { mark, at: self.now(), until: None, kind });
     }
 
-    /// The same, at a time a moment ago.
-    pub fn mark_at(&self, at: u64, kind: MarkKind, mark: String) {
-        self.marks.borrow_mut().push(Mark { mark, at, until: None, kind });
-    }
-
-    /// The latest thing of this kind is over.
-    pub fn over(&self, kind: MarkKind) {
+    /// Records the end of the latest event whose text starts with `prefix`.
+    pub(crate) fn end(&self, prefix: &str) {
         let mut marks = self.marks.borrow_mut();
-        if let Some(mark) = marks.iter_mut().rev().find(|mark| mark.kind == kind) {
+        if let Some(mark) = marks.iter_mut().rfind(|mark| mark.mark.starts_with(prefix)) {
             mark.until = Some(self.now());
         }
-    }
-
-    /// What was done to the replicas so far.
-    pub fn marks(&self) -> Ref<'_, Vec<Mark>> {
-        self.marks.borrow()
     }
 
     fn fresh(counter: &Cell<u64>) -> u64 {
@@ -122,26 +109,22 @@ impl Recorder {
     /// # Errors
     ///
     /// If the file cannot be written.
-    pub fn save(&self, path: &Path, seed: u64, command: &str) -> Result<(), Failure> {
-        let failed = |why: &dyn std::fmt::Display| {
-            Failure::new(Exit::Environment, format!("cannot write {}: {why}", path.display()))
-        };
-        let file = File::create(path).map_err(|error| failed(&error))?;
+    pub fn save(&self, path: &Path, seed: u64, command: &str) -> Result<(), Box<dyn Error>> {
+        let file = File::create(path)?;
         let header = Header {
             version: Some(env!("CARGO_PKG_VERSION").to_owned()),
             seed: Some(seed),
             command: Some(command.to_owned()),
             ..Header::default()
         };
-        let mut writer =
-            Writer::new(BufWriter::new(file), &header).map_err(|error| failed(&error))?;
-        for mark in self.marks().iter() {
-            writer.mark(mark).map_err(|error| failed(&error))?;
+        let mut writer = Writer::new(BufWriter::new(file), &header)?;
+        for mark in self.marks.borrow().iter() {
+            writer.mark(mark)?;
         }
         for operation in self.operations().iter() {
-            writer.record(operation).map_err(|error| failed(&error))?;
+            writer.record(operation)?;
         }
-        writer.finish().map_err(|error| failed(&error))?;
+        writer.finish()?;
         Ok(())
     }
 }
@@ -166,19 +149,12 @@ impl Witness {
     pub async fn ask(&mut self, action: Action) -> (Outcome, Option<Failure>) {
         let id = Recorder::fresh(&self.recorder.next_id);
         let asked = Operation::asked(id, self.number, self.recorder.now(), action);
-        self.recorder.open.borrow_mut().insert(id, asked.clone());
         let heard = self.perform(&asked.action).await;
-        self.recorder.open.borrow_mut().remove(&id);
         let now = self.recorder.now();
         let (operation, failure) = match heard {
             Ok((answer, version)) => {
-                self.recorder.acknowledged.borrow_mut().push(now);
-                let answered = asked.answered(now, answer);
-                let versioned = match version {
-                    Some(version) => answered.at_version(version.0),
-                    None => answered,
-                };
-                (versioned, None)
+                let version = version.map(|version| version.0);
+                (Operation { version, ..asked.answered(now, answer) }, None)
             }
             Err(failure) if failure.exit == Exit::Unknown => {
                 // It may still happen: whoever goes on from here is somebody else, or it would
@@ -189,7 +165,7 @@ impl Witness {
             Err(failure) => (asked.refused(now), Some(failure)),
         };
         let outcome = operation.outcome.clone();
-        self.recorder.operations.borrow_mut().push(operation);
+        self.recorder.note(operation);
         (outcome, failure)
     }
 

@@ -5,28 +5,25 @@
 //! other's way; the rest is added to a key of each client's own, where every token must be found
 //! at the end.
 
-use std::{cell::Cell, rc::Rc, time::Duration};
+use std::{cell::Cell, ops::Range, rc::Rc, time::Duration};
 
 use histcheck::{Action, Answer, Outcome};
 use protocol::Rng;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 
 use super::{Recorder, Witness};
 use crate::store::Connections;
 
 /// Keys that all clients share.
-pub const SHARED_KEYS: u64 = 64;
+pub(super) const SHARED_KEYS: u64 = 64;
 
 /// The longest a client thinks between an answer and its next question.
 const THINKING: Duration = Duration::from_millis(4);
 
-/// The beginning of the keys that each client has for itself.
-const OWN: &str = "client/";
-
 /// Clients at work. They go on until they are told to stop.
 pub struct Workload {
     stop: Rc<Cell<bool>>,
-    clients: Vec<JoinHandle<()>>,
+    clients: JoinSet<()>,
     recorder: Rc<Recorder>,
     began: u64,
 }
@@ -38,11 +35,12 @@ impl Workload {
         recorder: &Rc<Recorder>,
         connections: &Connections,
         seed: u64,
-        clients: usize,
+        clients: u64,
     ) -> Self {
         let stop = Rc::new(Cell::new(false));
         let rng = Rng::new(seed);
-        let tasks = (0..clients as u64).map(|slot| {
+        let mut tasks = JoinSet::new();
+        for slot in 0..clients {
             let worker = Worker {
                 slot,
                 rng: rng.fork(slot + 1),
@@ -51,35 +49,29 @@ impl Workload {
                 seen: vec![None; SHARED_KEYS as usize],
                 compares: !matches!(connections, Connections::Pb(_)),
             };
-            tokio::task::spawn_local(worker.work(Rc::clone(&stop)))
-        });
-        let clients = tasks.collect();
-        Self { stop, clients, recorder: Rc::clone(recorder), began: recorder.now() }
+            tasks.spawn_local(worker.work(Rc::clone(&stop)));
+        }
+        Self { stop, clients: tasks, recorder: Rc::clone(recorder), began: recorder.now() }
     }
 
     /// Lets every client finish what it asked, and tells from when to when they worked.
-    pub async fn stop(self) -> (u64, u64) {
+    pub async fn stop(self) -> Range<u64> {
         self.stop.set(true);
         // What is still asked may last; being told to stop is the end of the work.
         let ended = self.recorder.now();
-        for client in self.clients {
-            // A panic in a client has shown its own message, and its missing tokens will speak.
-            let _ = client.await;
-        }
-        (self.began, ended)
+        self.clients.join_all().await;
+        self.began..ended
     }
 }
 
-/// The key that a client has for itself.
-#[must_use]
-pub fn own_key(slot: u64) -> Vec<u8> {
-    format!("{OWN}{slot:03}").into_bytes()
+/// The key to which only this client appends.
+pub(super) fn own_key(client: u64) -> Vec<u8> {
+    format!("client/{client:03}").into_bytes()
 }
 
-/// Whether a key is some client's own.
-#[must_use]
-pub fn is_own(key: &[u8]) -> bool {
-    key.starts_with(OWN.as_bytes())
+/// One of the keys that all clients use.
+pub(super) fn shared_key(number: u64) -> Vec<u8> {
+    format!("shared/{number:02}").into_bytes()
 }
 
 struct Worker {
@@ -104,7 +96,7 @@ impl Worker {
 
     async fn once(&mut self) {
         let place = self.rng.below(SHARED_KEYS);
-        let key = format!("shared/{place:02}").into_bytes();
+        let key = shared_key(place);
         let value = self.unique();
         let action = match self.rng.below(100) {
             0..30 => Action::Get { key },

@@ -1,280 +1,241 @@
-//! The demo and chaos end well, and their histories can be judged again.
+//! `synod demo` and `synod chaos`: their verdicts, their histories, and their cleanup.
 
+use std::{
+    fs,
+    path::Path,
+    process::{Command, Output, Stdio},
+    time::Duration,
+};
+
+use protocol::NodeId;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use sim::register::Scenario;
+use synod::{
+    processes::Processes,
+    store::Client,
+    trial::{Recorder, Workload, cluster, proxy::Partition, verdict},
+};
 
 use crate::{
     pty::Terminal,
-    tool::{code, refused, stderr, stdout, synod, until},
+    tool::{SYNOD, code, refused, stderr, stdout, until},
 };
 
-/// The last line of a run that must pass.
+#[path = "../../examples/tour.rs"]
+mod tour;
+
+/// The binary with these arguments, and `dir` as its working and temporary directory.
+fn command(dir: &Path, arguments: &str) -> Command {
+    let mut command = Command::new(SYNOD);
+    command.args(arguments.split(' ')).current_dir(dir).env("TMPDIR", dir).stdin(Stdio::null());
+    command
+}
+
+pub(crate) fn run(dir: &Path, arguments: &str) -> Output {
+    command(dir, arguments).output().expect("the binary starts")
+}
+
+/// The JSON report of a run that must pass.
 #[track_caller]
-fn passed(arguments: &[&str]) -> Value {
-    let output = synod(arguments);
-    let out = stdout(&output);
-    assert_eq!(code(&output), 0, "{}\n{out}", stderr(&output));
-    let last = out.lines().last().expect("a last line");
-    let verdict: Value = serde_json::from_str(last).expect("one object");
-    assert_eq!(verdict["verdict"], "pass", "{last}");
-    for check in ["linearizable", "durable", "replicas_equal"] {
-        assert_eq!(verdict["checks"][check], "pass", "{last}");
-    }
-    assert!(verdict["ops"].as_u64() > Some(1000), "{last}");
-    verdict
+pub(crate) fn passed(output: &Output) -> Value {
+    assert_eq!(code(output), 0, "{}\n{}", stderr(output), stdout(output));
+    let report: Value = serde_json::from_str(&stdout(output)).expect("one object");
+    assert_eq!(report["verdict"], "pass", "{report}");
+    report
 }
 
-#[test]
-fn the_demo_passes_and_so_does_its_history() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let data = dir.path().join("data");
-    let history = dir.path().join("history.jsonl");
-    let (data, history) = (data.to_str().expect("a name"), history.to_str().expect("a name"));
-    let flags = ["--no-shell", "-o", "json", "--seed", "1", "--dir", data, "--history", history];
-    let verdict = passed(&[&["demo", "--layer", "kv"], &flags[..]].concat());
-    assert_eq!(verdict["seed"], 1);
-    assert_eq!(verdict["checks"]["input_present"], "pass");
-    assert_eq!(verdict["leader_kills"], 1);
-
-    let again = synod(&["check", "history", history, "-o", "json"]);
-    assert_eq!(code(&again), 0, "{}", stderr(&again));
-    let again: Value = serde_json::from_str(&stdout(&again)).expect("one object");
-    assert_eq!((&again["verdict"], &again["seed"]), (&Value::from("pass"), &Value::from(1)));
-    assert_eq!(again["ops"], verdict["ops"]);
-
-    refused(&synod(&["demo", "--no-shell", "--dir", data]), 6, "is not empty");
-    refused(&synod(&["check", "history", "nowhere.jsonl"]), 6, "nowhere.jsonl");
-}
-
-#[test]
-fn a_history_with_a_lie_in_it_is_caught() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let file = dir.path().join("lie.jsonl");
-    let lines = concat!(
-        r#"{"id":1,"client":1,"call":1,"return":2,"op":"put","key":"a","value":"x","outcome":"ok"}"#,
-        "\n",
-        r#"{"id":2,"client":1,"call":3,"return":4,"op":"get","key":"a","outcome":"ok","result":null}"#,
-        "\n",
-    );
-    std::fs::write(&file, lines).expect("written");
-    let output = synod(&["check", "history", file.to_str().expect("a name"), "-o", "json"]);
-    assert_eq!(code(&output), 1);
-    assert!(stdout(&output).contains(r#""linearizable":"fail""#));
-}
-
-#[test]
-fn the_demo_passes_with_processes_and_a_text_of_ones_own() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let text = dir.path().join("text");
-    std::fs::write(&text, "to be or not to be").expect("written");
-    let data = dir.path().join("data");
-    let (text, data) = (text.to_str().expect("a name"), data.to_str().expect("a name"));
-    let flags = ["--no-shell", "--processes", "-o", "json", "--seed", "2"];
-    let demo = ["demo", "--layer", "kv"];
-    let verdict = passed(&[&demo, &flags[..], &["--load", text, "--dir", data]].concat());
-    assert_eq!(verdict["kills"], 2);
-    assert_eq!(verdict["checks"]["input_present"], "pass");
-}
-
-/// A shard moves, a leader dies, a group comes and another is gone for ever: each node a process.
-#[test]
-fn the_demo_of_shards_passes_with_processes() {
-    let flags = ["demo", "--processes", "--no-shell", "-o", "json", "--seed", "2"];
-    let verdict = passed(&flags);
-    assert_eq!(verdict["kills"], 4, "{verdict}");
-    for check in ["input_present", "one_owner", "conserved", "serializable", "settled"] {
-        assert_eq!(verdict["checks"][check], "pass", "{verdict}");
-    }
-}
-
-/// Ten accounts in four groups, eight clients that transfer money and one that adds it up, while processes
-/// are killed and shards move; a minute of it.
-#[test]
-fn a_bank_under_kills_and_moves() {
-    let seconds = if std::env::var_os("SYNOD_QUICK").is_some() { "10" } else { "60" };
-    let flags = ["chaos", "--store", "shard", "--seconds", seconds, "--seed", "3", "-o", "json"];
-    let verdict = passed(&flags);
-    let whole = seconds == "60";
-    assert!(verdict["kills"].as_u64() >= Some(if whole { 10 } else { 1 }), "{verdict}");
-    for check in ["one_owner", "conserved", "serializable", "settled"] {
-        assert_eq!(verdict["checks"][check], "pass", "{verdict}");
-    }
-    // One every two seconds, if the one before is complete.
-    let moves = verdict["moves"].as_u64();
-    assert!(moves >= Some(if whole { 15 } else { 2 }), "{verdict}");
-    let (transfers, audits) = (verdict["transfers"].as_u64(), verdict["audits"].as_u64());
-    assert!(transfers > Some(500) && audits > Some(10), "{verdict}");
-    let figure = format!(
-        "{seconds} s, {} kills, {} moves: {} transfers, {} audits",
-        verdict["kills"],
-        verdict["moves"],
-        transfers.unwrap_or_default(),
-        audits.unwrap_or_default()
-    );
-    let acknowledged = verdict["ops"].as_u64().unwrap_or_default();
-    Scenario {
-        seeds: 1,
-        events: verdict["kills"].as_u64().unwrap_or_default(),
-        acknowledged,
-        figure,
-    }
-    .write("s8_8_16_a_bank_under_kills_and_moves");
-}
-
-/// Every blow that a pair of threads can be dealt, and then a history in which one answer is
-/// another than the one that was given.
-#[test]
-fn the_demo_of_a_pair_passes_and_so_does_its_history_until_it_lies() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let history = dir.path().join("history.jsonl");
-    let name = history.to_str().expect("a name");
-    let flags = ["demo", "--layer", "pb", "--no-shell", "-o", "json", "--seed", "1"];
-    let verdict = passed(&[&flags[..], &["--history", name]].concat());
-    assert_eq!(verdict["checks"]["input_present"], "pass");
-    assert_eq!((&verdict["kills"], &verdict["leader_kills"]), (&4.into(), &1.into()));
-    let repeat = verdict["repeat"].as_str().unwrap_or_default();
-    assert_eq!(repeat, "synod demo --layer pb --no-shell --seed 1");
-    let check = || synod(&["check", "history", name, "-o", "json"]);
-    let again = check();
-    assert_eq!(code(&again), 0, "{}", stderr(&again));
-    let again: Value = serde_json::from_str(&stdout(&again)).expect("one object");
-    assert_eq!((&again["seed"], &again["ops"]), (&Value::from(1), &verdict["ops"]));
-
-    let told = std::fs::read_to_string(&history).expect("readable");
-    for mark in ["cut the clients off", "killed the view service", "is primary"] {
-        assert!(told.contains(mark), "{mark} is not on record");
-    }
-    // One client's own key, read at the end: a token that was acknowledged is not there.
-    let mut lines: Vec<String> = told.lines().map(str::to_owned).collect();
-    let is_read = |line: &&mut String| {
-        line.contains(r#""op":"get""#) && line.contains(r#""key":"client/003""#)
+/// The processes whose command line names `dir`.
+fn processes_in(dir: &Path) -> Vec<Pid> {
+    let matching = |entry: fs::DirEntry| {
+        let line = fs::read_to_string(entry.path().join("cmdline")).ok()?;
+        let id = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+        line.contains(dir.to_str()?).then_some(id)
     };
-    let line = lines.iter_mut().rfind(is_read).expect("it is read");
-    let mut operation: Value = serde_json::from_str(line).expect("an object");
-    let honest = operation["result"].as_str().expect("a value").to_owned();
-    let (first, rest) = honest.split_once(';').expect("tokens");
-    assert!(!first.is_empty() && !rest.is_empty(), "{honest}");
-    operation["result"] = rest.into();
-    *line = operation.to_string();
-    std::fs::write(&history, lines.join("\n")).expect("written");
-    let lie = check();
-    assert_eq!(code(&lie), 1, "{}", stdout(&lie));
-    assert!(stderr(&lie).contains("client/003"), "{}", stderr(&lie));
+    fs::read_dir("/proc").expect("procfs").flatten().filter_map(matching).collect()
+}
+
+#[track_caller]
+pub(crate) fn assert_nothing_is_left(dir: &Path) {
+    assert_eq!(processes_in(dir), []);
+    assert_eq!(fs::read_dir(dir).expect("it exists").count(), 0);
+}
+
+/// Runs a short demo and compares its output with a documented session, except numbers and paths.
+fn assert_demo_is_as_documented(dir: &Path, flags: &str, page: &str, session: &str) {
+    let output = run(dir, &format!("demo --no-shell --seed 1 --clients 2 --pause 200ms {flags}"));
+    let printed = format!("{}\n{}", stderr(&output), stdout(&output));
+    assert_eq!(code(&output), 0, "{printed}");
+    let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(page));
+    let text = text.expect("the page exists");
+    let (_, rest) = text.split_once(&format!("<!-- session: {session} -->")).expect("a session");
+    let documented = rest.split("```").nth(1).and_then(|block| block.splitn(3, '\n').nth(2));
+    let words = |text: &str| -> Vec<String> {
+        let is_stable = |word: &&str| !word.contains(|c: char| c == '/' || c.is_ascii_digit());
+        text.split_whitespace().filter(is_stable).map(str::to_owned).collect()
+    };
+    assert!(documented.map(words) == Some(words(&printed)), "update {page}:\n{printed}");
 }
 
 #[test]
-fn the_demo_of_a_pair_passes_with_processes() {
-    let verdict = passed(&[
-        "demo",
-        "--layer",
-        "pb",
-        "--processes",
-        "--no-shell",
-        "-o",
-        "json",
-        "--seed",
-        "2",
-    ]);
-    assert_eq!(verdict["kills"], 5);
-}
-
-#[test]
-fn eight_seconds_of_chaos_lose_nothing() {
+fn sharded_demo_passes_as_in_the_readme() {
     let dir = tempfile::tempdir().expect("a directory");
-    let data = dir.path().join("data");
-    let data = data.to_str().expect("a name");
-    let verdict = passed(&["chaos", "--seconds", "8", "--seed", "3", "-o", "json", "--dir", data]);
-    assert!(verdict["kills"].as_u64() >= Some(1), "{verdict}");
+    assert_demo_is_as_documented(dir.path(), "--layer shard", "README.md", "demo");
+    assert_nothing_is_left(dir.path());
 }
 
 #[test]
-fn the_prompt_of_the_demo_breaks_things_and_the_verdict_comes_after_it() {
+fn primary_backup_demo_passes_and_its_history_fails_once_an_append_is_removed() {
     let dir = tempfile::tempdir().expect("a directory");
-    let data = dir.path().join("data");
-    let data = data.to_str().expect("a name");
-    let arguments = ["demo", "--layer", "kv", "--seed", "5", "--dir", data];
-    let Some(mut demo) = Terminal::start(&arguments, &[]) else { return };
-    demo.shows("synod> ");
-    demo.types("put 'my key' 1\r");
-    demo.shows("done  (");
-    demo.shows("synod> ");
-    demo.types("kill 1\r");
-    demo.shows("synod> ");
-    demo.types("status\r");
-    demo.shows("replica 1: down");
-    demo.shows("synod> ");
-    demo.types("append 'my key' 2\rget 'my key'\r");
-    demo.shows("12  (");
-    demo.shows("synod> ");
-    demo.types("kill 9\r");
-    demo.shows("there is no replica 9");
-    demo.types("fly\r");
-    demo.shows("unrecognized subcommand 'fly'");
-    demo.types("start 1\r");
-    demo.types("cas 'my key' 3 --absent\r");
-    demo.shows("something else is there");
-    demo.types("cut 2\r");
-    demo.types("quit\r");
-    demo.shows("every replica has applied");
-    let (exit, shown) = demo.ends();
+    let (dir, check) = (dir.path(), "check history history -o json");
+    assert_demo_is_as_documented(dir, "--layer pb --history history", "docs/tools.md", "demo pb");
+    assert_eq!(passed(&run(dir, check))["seed"], 1);
+
+    let history = fs::read_to_string(dir.join("history")).expect("a history");
+    for mark in ["from the clients", "killed node 0", "is primary"] {
+        assert!(history.contains(mark), "{mark} is not recorded");
+    }
+    let final_read = history.lines().rfind(|line| line.contains("client/001")).expect("a read");
+    let mut forged: Value = serde_json::from_str(final_read).expect("an object");
+    let appends = forged["result"].as_str().and_then(|value| value.rsplit_once("1."));
+    forged["result"] = appends.expect("appends").0.into();
+    let history = history.replace(final_read, &forged.to_string());
+    fs::write(dir.join("history"), history).expect("written");
+    let output = run(dir, check);
+    assert_eq!(code(&output), 1);
+    assert!(stdout(&output).contains(r#""linearizable":"fail""#), "{}", stdout(&output));
+    assert!(stderr(&output).contains("client/001"), "{}", stderr(&output));
+    refused(&run(dir, "check history missing.jsonl"), 6, "missing.jsonl");
+}
+
+#[test]
+fn demo_opens_a_shell_after_its_verdict() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let variables =
+        [("TMPDIR", dir.path().to_str().expect("UTF-8")), ("SYNOD_HISTORY_FILE", "/dev/null")];
+    let arguments = ["demo", "--layer", "kv", "--clients", "2", "--pause", "100ms"];
+    let Some(mut demo) = Terminal::start(&arguments, &variables) else { return };
+    for text in ["killed node", "restarted", "cut off", "took over", "never unavailable", "synod> "]
+    {
+        demo.shows(text);
+    }
+    demo.types("put key left\rappend key right\rget key\r");
+    demo.shows("leftright");
+    let (exit, shown) = demo.ends_by("quit\r");
     assert_eq!(exit, 0, "{shown}");
-    let last = shown.lines().last().unwrap_or_default();
-    assert!(last.contains("pass") && last.contains("(seed 5)"), "{shown}");
+    assert_nothing_is_left(dir.path());
 }
 
 #[test]
-fn the_prompt_of_a_pair_knows_its_verbs_and_its_view_service() {
+fn bank_survives_kills_and_moves() {
     let dir = tempfile::tempdir().expect("a directory");
-    let data = dir.path().join("data");
-    let data = data.to_str().expect("a name");
-    let arguments = ["demo", "--layer", "pb", "--seed", "5", "--dir", data];
-    let Some(mut demo) = Terminal::start(&arguments, &[]) else { return };
-    demo.shows("synod> ");
-    demo.types("put 'my key' 1\r");
-    demo.shows("done  (");
-    demo.types("cas 'my key' 2 --absent\r");
-    demo.shows("a primary/backup store has no cas");
-    demo.types("kill 0\r");
-    demo.types("append 'my key' 2\rget 'my key'\r");
-    demo.shows("12  (");
-    demo.types("start 0\r");
-    demo.types("cut 1 2\r");
-    demo.types("cut 1 9\r");
-    demo.shows("there is no server 9");
-    demo.types("kill 3\r");
-    demo.types("status\r");
-    demo.shows("the view service: view ");
-    demo.shows("server 3: does not answer");
-    demo.types("quit\r");
-    demo.shows("its backup has everything; judging");
-    let (exit, shown) = demo.ends();
-    assert_eq!(exit, 0, "{shown}");
-    let last = shown.lines().last().unwrap_or_default();
-    assert!(last.contains("pass") && last.contains("(seed 5)"), "{shown}");
-}
-
-#[test]
-fn ctrl_c_ends_the_demo_at_its_prompt_and_in_the_middle() {
-    let dir = tempfile::tempdir().expect("a directory");
-    for (name, wait) in [("one", "synod> "), ("two", "16 clients put")] {
-        let data = dir.path().join(name);
-        let data = data.to_str().expect("a name");
-        let arguments = ["demo", "--processes", "--seed", "6", "--dir", data];
-        let Some(mut demo) = Terminal::start(&arguments, &[]) else { return };
-        demo.shows(wait);
-        demo.types("\u{3}");
-        demo.shows("interrupted: no verdict");
-        let (exit, shown) = demo.ends();
-        assert_eq!(exit, 1, "{shown}");
-        until("no replica is left", || !is_named_by_a_process(data));
+    let (seconds, clients) = if sim::is_soak() { (60, 16) } else { (10, 4) };
+    let chaos = format!("chaos --store shard --seconds {seconds} --clients {clients} --seed 3");
+    let report = passed(&run(dir.path(), &format!("{chaos} -o json")));
+    assert_eq!(report["repeat"], format!("synod {chaos}"));
+    for check in ["one_owner", "conserved", "serializable", "settled"] {
+        assert_eq!(report["checks"][check], "pass", "{report}");
+    }
+    let least = if sim::is_soak() { [10, 15, 500, 10] } else { [1, 2, 20, 2] };
+    for (name, least) in ["kills", "moves", "transfers", "audits"].into_iter().zip(least) {
+        assert!(report[name].as_u64() >= Some(least), "{name}: {report}");
     }
 }
 
-/// Whether any process was started with this word in its command line.
-fn is_named_by_a_process(word: &str) -> bool {
-    let processes = std::fs::read_dir("/proc").expect("a list of processes").flatten();
-    processes.filter(|entry| entry.path() != std::path::Path::new("/proc/self")).any(|entry| {
-        let line = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
-        String::from_utf8_lossy(&line).contains(word)
-    })
+#[test]
+fn chaos_on_one_group_keeps_its_data_and_history_on_request() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let chaos = "chaos --seconds 3 --clients 4 --seed 3 --dir data --history history -o json";
+    let report = passed(&run(dir.path(), chaos));
+    assert!(report["kills"].as_u64() >= Some(1), "{report}");
+    assert_eq!(passed(&run(dir.path(), "check history history -o json"))["ops"], report["ops"]);
+    refused(&run(dir.path(), chaos), 6, "is not empty");
+}
+
+#[test]
+fn signal_leaves_no_process_and_no_file() {
+    let dir = tempfile::tempdir().expect("a directory");
+    for (arguments, signal, exit) in [
+        ("demo --layer kv --pause 1m", Signal::INT, 130),
+        ("chaos", Signal::TERM, 143),
+        ("bench --seconds 60", Signal::HUP, 129),
+    ] {
+        let child = command(dir.path(), arguments).stderr(Stdio::piped()).spawn().expect("started");
+        until("the nodes run", || processes_in(dir.path()).len() == 3);
+        kill_process(Pid::from_child(&child), signal).expect("sent");
+        assert_eq!(code(&child.wait_with_output().expect("it ends")), exit);
+        assert_nothing_is_left(dir.path());
+    }
+}
+
+#[test]
+fn unexpected_exit_of_a_node_fails_the_run_and_keeps_the_logs() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let child = command(dir.path(), "chaos --clients 1").stderr(Stdio::piped()).spawn();
+    until("the nodes run", || processes_in(dir.path()).len() == 3);
+    kill_process(processes_in(dir.path())[0], Signal::KILL).expect("sent");
+    let output = child.and_then(|child| child.wait_with_output()).expect("it ends");
+    let errors = stderr(&output);
+    assert!(code(&output) == 1 && errors.contains("ended with signal"), "{errors}");
+    let kept = errors.lines().find_map(|line| line.split_once("logs and data are in "));
+    assert!(Path::new(kept.expect("a hint").1).join("node-1.log").exists());
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_for_a_dead_cluster_times_out() {
+    let nodes = Processes::new(Path::new("unused"), 3, 1).expect("ports");
+    let synod::store::Connections::Kv(group) = cluster::connect(&nodes, 1) else { unreachable!() };
+    let failure = cluster::leader(&group, None).await.expect_err("no node runs");
+    assert!(failure.why.contains("waiting for a leader"), "{failure}");
+}
+
+#[tokio::test]
+async fn unrecorded_write_fails_the_checks() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut nodes = Processes::new(dir.path(), 3, 1).expect("ports").program(Path::new(SYNOD));
+    cluster::start(&mut nodes, 1).await.expect("a store");
+    let (connections, recorder) = (cluster::connect(&nodes, 1), Recorder::new());
+    let load = async {
+        let workload = Workload::start(&recorder, &connections, 1, 4);
+        while recorder.operations().len() < 100 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        workload.stop().await
+    };
+    tokio::task::LocalSet::new().run_until(load).await;
+    let mut unrecorded = Client::new(&connections, 2, cluster::TIMEOUT);
+    for (key, expected) in
+        [("unused", ""), ("shared/07", "linearizable"), ("client/002", "linearizable durable")]
+    {
+        unrecorded.put(key.into(), "other".into()).await.expect("written");
+        let checks = verdict::check(&recorder, &connections, 4).await;
+        let failed: Vec<_> = checks.iter().filter(|it| it.2.is_err()).map(|it| it.0).collect();
+        assert_eq!(failed.join(" "), expected);
+    }
+}
+
+/// The demos wait for the failovers that the other kinds of partition cause.
+#[tokio::test]
+async fn partition_stalls_clients_until_it_heals() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut nodes = Processes::new(dir.path(), 1, 1).expect("a port").program(Path::new(SYNOD));
+    nodes.use_proxy(Duration::ZERO).expect("a proxy");
+    cluster::start(&mut nodes, 1).await.expect("a store");
+    let mut client = Client::new(&cluster::connect(&nodes, 1), 1, cluster::TIMEOUT);
+    client.get("key".into()).await.expect("connected");
+    nodes.partition(Partition::FromClients(NodeId(1)));
+    let mut get = std::pin::pin!(client.get("key".into()));
+    assert!(tokio::time::timeout(Duration::from_millis(300), &mut get).await.is_err());
+    nodes.partition(Partition::None);
+    get.await.expect("healed");
+}
+
+#[test]
+fn unavailability_is_the_longest_gap_while_clients_run() {
+    assert_eq!(verdict::longest_gap(&[1, 12, 15, 40], &(10..30)), 15);
+    assert_eq!(verdict::longest_gap(&[], &(10..30)), 20);
+}
+
+#[test]
+fn tour_runs() {
+    tour::tour(Path::new(SYNOD)).expect("the tour succeeds");
 }

@@ -16,16 +16,6 @@ fn objects(text: &str) -> Vec<Value> {
 }
 
 #[test]
-fn a_bench_of_transfers_has_groups_of_its_own() {
-    let bench =
-        ["bench", "bank", "--seconds", "1", "--clients", "4", "--keys", "100", "-o", "json"];
-    let output = synod(&bench);
-    assert_eq!(code(&output), 0, "{}", stderr(&output));
-    let told: Value = serde_json::from_str(&stdout(&output)).expect("an object");
-    assert!(told["ops"].as_u64() > Some(0) && told["unknown"] == 0, "{told}");
-}
-
-#[test]
 fn every_verb_of_a_store_speaks_plainly_and_in_objects() {
     let dir = tempfile::tempdir().expect("a directory");
     let store = store(dir.path());
@@ -77,9 +67,6 @@ fn every_verb_of_a_store_speaks_plainly_and_in_objects() {
     let variables = [("SYNOD_PEERS", &store.peers.to_string()[..]), ("SYNOD_OUTPUT", "json")];
     let output = command.args(["get", "d"]).envs(variables).output().expect("started");
     assert_eq!(objects(&stdout(&output))[0]["value"], "9");
-    let bench = ["bench", "get", "--seconds", "1", "--clients", "2", "--keys", "10", "-o", "json"];
-    let bench = objects(&told(&store, &bench));
-    assert_eq!(bench.last().expect("a line")["verdict"], "pass");
     nobody_reads_any_more(&store);
 }
 

@@ -2,6 +2,8 @@
 
 mod alone;
 
+mod bench;
+
 mod demo;
 
 mod everyday;
@@ -33,5 +35,3 @@ mod survival;
 mod tool;
 
 mod tools;
-
-mod verdict;

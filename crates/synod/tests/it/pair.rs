@@ -157,7 +157,6 @@ fn what_a_pair_does_not_have_and_what_it_is_not_told_is_refused() {
         (&["mset", "k", "v"], "has no mset"),
         (&["scan-all"], "has no scan-all"),
         (&["load", "pairs.tsv"], "has no load"),
-        (&["bench", "--store", "pb"], "has no bench"),
         (&["chaos", "--store", "pb"], "has no chaos"),
         (&["snapshot", "save", "f", "--store", "pb"], "has no snapshots"),
     ];

@@ -1,16 +1,10 @@
 //! The sessions that the documentation shows are ones that happen.
 
-use std::{
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{path::Path, process::Command};
 
-use crate::tool::{SYNOD, code, stderr, stdout, synod};
+use crate::tool::{SYNOD, code, stderr, stdout};
 
 const END: &str = "<!-- end -->";
-
-/// What a narration says when this machine stood still for so long that a server was given up.
-const STOOD_STILL: &str = "somebody was silent for too long";
 
 /// What stands in a file of the repository, from the mark of a session to its end.
 fn session(file: &str, name: &str) -> Vec<String> {
@@ -21,63 +15,6 @@ fn session(file: &str, name: &str) -> Vec<String> {
     let block = block.unwrap_or_else(|| panic!("{file} has no session {name:?}"));
     let lines = block.lines().filter(|line| !line.starts_with("```") && !line.is_empty());
     lines.map(str::to_owned).collect()
-}
-
-/// A line with everything that differs from run to run made the same.
-fn masked(line: &str) -> String {
-    let mut shape = String::new();
-    for word in line.split_whitespace() {
-        let word = if word.contains('/') { "PATH" } else { word };
-        let mut was_digit = false;
-        for c in word.chars() {
-            if c.is_ascii_digit() || (was_digit && matches!(c, ',' | '.')) {
-                if !was_digit {
-                    shape.push('N');
-                }
-                was_digit = true;
-            } else {
-                was_digit = false;
-                shape.push(c);
-            }
-        }
-        shape.push(' ');
-    }
-    shape.trim_end().to_owned()
-}
-
-/// The session `name` of `file` is a run of the demo with these arguments.
-#[track_caller]
-fn happens(file: &str, name: &str, arguments: &[&str]) {
-    let lines = session(file, name);
-    let written: Vec<String> =
-        lines.iter().filter(|line| !line.starts_with("$ ")).map(|line| masked(line)).collect();
-    let mut tries = 0;
-    let output = loop {
-        let output = synod(arguments);
-        assert_eq!(code(&output), 0, "{}", stderr(&output));
-        let data = stderr(&output);
-        let data = data.lines().find_map(|line| line.split("data in ").nth(1)).map(PathBuf::from);
-        // The demo keeps what it wrote, for people to look at; nobody looks at this.
-        let _ = std::fs::remove_dir_all(data.expect("the demo names its directory"));
-        tries += 1;
-        if tries == 3 || !stderr(&output).contains(STOOD_STILL) {
-            break output;
-        }
-    };
-    let happened = format!("{}\n{}", stderr(&output), stdout(&output));
-    let happened: Vec<String> = happened.lines().map(masked).collect();
-    assert_eq!(written, happened, "paste a new session into {file}");
-}
-
-#[test]
-fn the_session_in_the_readme_is_one_that_happens() {
-    happens("README.md", "demo", &["demo", "--no-shell", "--seed", "1"]);
-}
-
-#[test]
-fn the_session_of_a_pair_is_one_that_happens() {
-    let arguments = ["demo", "--layer", "pb", "--no-shell", "--seed", "1"];
-    happens("docs/tools.md", "demo pb", &arguments);
 }
 
 /// Whoever pastes the session `name` of the README into a shell hears this, and this from those who

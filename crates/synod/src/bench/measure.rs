@@ -1,0 +1,130 @@
+//! The load generator: a closed loop of clients, each with one request in flight.
+//!
+//! The comparisons with other systems in `xtask/peers` use it for both sides.
+
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+
+use crate::{failure::Failure, trial::failed};
+
+/// A distribution of durations.
+pub struct Latencies(Vec<Duration>);
+
+impl Latencies {
+    /// Sorts the samples.
+    #[must_use]
+    pub fn new(mut samples: Vec<Duration>) -> Self {
+        samples.sort_unstable();
+        Self(samples)
+    }
+
+    /// The duration below which this share of the samples lies, if there are any.
+    #[must_use]
+    pub fn quantile_ms(&self, share: f64) -> Option<f64> {
+        let sample = self.0.get((self.0.len() as f64 * share) as usize).or(self.0.last())?;
+        Some(sample.as_nanos() as f64 / 1e6)
+    }
+
+    /// The count, some quantiles, and a histogram of `[microseconds, count]`.
+    ///
+    /// The histogram rounds each sample up to two significant digits.
+    #[must_use]
+    pub fn to_json(&self) -> Value {
+        let bucket = |sample: &Duration| {
+            let micros = sample.as_nanos().div_ceil(1000).max(1) as u64;
+            micros.next_multiple_of(10_u64.pow(micros.ilog10().saturating_sub(1)))
+        };
+        let buckets = self.0.chunk_by(|one, next| bucket(one) == bucket(next));
+        let histogram: Vec<_> = buckets.map(|all| [bucket(&all[0]), all.len() as u64]).collect();
+        let [p50, p90, p99, max] = [0.5, 0.9, 0.99, 1.0].map(|share| self.quantile_ms(share));
+        json!({
+            "ops": self.0.len(), "p50_ms": p50, "p90_ms": p90, "p99_ms": p99, "max_ms": max,
+            "histogram_us": histogram,
+        })
+    }
+}
+
+#[derive(Default)]
+struct Samples {
+    by_kind: BTreeMap<&'static str, Vec<Duration>>,
+    errors: u64,
+    first_error: Option<String>,
+}
+
+/// Calls each client in a loop, and reports on the requests that end in `time` after `warmup`.
+///
+/// A client returns the kind of its request. `servers` are process ids, for their CPU time.
+/// Requests that are open at the end count only if they fail. Must run in a `LocalSet`.
+pub async fn measure(
+    clients: Vec<impl AsyncFnMut() -> Result<&'static str, Failure> + 'static>,
+    (warmup, time): (Duration, Duration),
+    servers: &[u32],
+) -> Result<Value, Failure> {
+    let (end, samples) = (Instant::now() + warmup + time, Rc::<RefCell<Samples>>::default());
+    let mut tasks = JoinSet::new();
+    for mut request in clients {
+        let samples = Rc::clone(&samples);
+        tasks.spawn_local(async move {
+            while let Some(sent) = Some(Instant::now()).filter(|now| *now < end) {
+                let result = request().await;
+                let mut samples = samples.borrow_mut();
+                match result {
+                    Ok(kind) => samples.by_kind.entry(kind).or_default().push(sent.elapsed()),
+                    Err(failure) => {
+                        samples.errors += 1;
+                        samples.first_error.get_or_insert(failure.why);
+                    }
+                }
+            }
+        });
+    }
+    if !warmup.is_zero() {
+        tokio::time::sleep(warmup).await;
+        samples.borrow_mut().by_kind.clear();
+    }
+    let cpu = || [servers, &[std::process::id()]].map(cpu_micros);
+    let (started, cpu_before) = (Instant::now(), cpu());
+    tokio::time::sleep(time).await;
+    let by_kind = std::mem::take(&mut samples.borrow_mut().by_kind);
+    let (seconds, cpu_after) = (started.elapsed().as_secs_f64(), cpu());
+    tasks.join_all().await;
+
+    let Samples { errors, first_error, .. } = samples.take();
+    let all: Vec<_> = by_kind.values().flatten().copied().collect();
+    if all.is_empty() {
+        let why = first_error.as_deref().unwrap_or("the time was too short");
+        return Err(failed(format!("no request succeeded: {why}")));
+    }
+    let ops = all.len() as f64;
+    let [server_us, client_us] = [0, 1].map(|side| (cpu_after[side] - cpu_before[side]) / ops);
+    let mut report = Latencies::new(all).to_json();
+    for (kind, samples) in by_kind {
+        report["by_kind"][kind] = Latencies::new(samples).to_json();
+    }
+    report["per_second"] = (ops / seconds).into();
+    report["server_cpu_us_per_op"] = (!servers.is_empty()).then_some(server_us).into();
+    report["client_cpu_us_per_op"] = client_us.into();
+    report["errors"] = errors.into();
+    report["first_error"] = first_error.into();
+    Ok(report)
+}
+
+/// The CPU time of these processes so far, with a resolution of 10 ms.
+fn cpu_micros(processes: &[u32]) -> f64 {
+    /// The unit of `/proc/PID/stat`, whatever the kernel's own tick is.
+    const TICK_MICROS: f64 = 10_000.0;
+    let ticks = |id: &u32| -> Option<f64> {
+        let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
+        // User and system time. The name in parentheses before them may contain anything.
+        let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
+        times.map(|ticks| ticks.parse::<f64>().ok()).sum()
+    };
+    processes.iter().filter_map(ticks).sum::<f64>() * TICK_MICROS
+}

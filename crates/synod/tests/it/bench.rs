@@ -1,0 +1,125 @@
+//! `synod bench`: every workload and flag. Times are only checked against lower bounds.
+
+use std::{path::Path, time::Duration};
+
+use serde_json::{Value, json};
+use synod::{
+    bench::measure::{Latencies, measure},
+    trial::failed,
+};
+
+use crate::{
+    demo::{assert_nothing_is_left, passed, run},
+    tool::{refused, stderr, store},
+};
+
+/// The report of a short run. On a busy machine it is repeated for longer, until it has `ops`.
+fn bench(arguments: &str, ops: u64) -> Value {
+    for seconds in [0.4, 2.0, 10.0] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let flags = format!("--seconds {seconds} --warmup 0 --clients 4 --seed 1 -o json");
+        let output = run(dir.path(), &format!("bench {arguments} {flags}"));
+        if stderr(&output).contains("the time was too short") {
+            continue;
+        }
+        let report = passed(&output);
+        assert_nothing_is_left(dir.path());
+        if report["ops"].as_u64() >= Some(ops) {
+            return report;
+        }
+    }
+    panic!("bench {arguments} did fewer than {ops} operations");
+}
+
+fn kinds(report: &Value) -> Vec<&String> {
+    report["by_kind"].as_object().expect("kinds").keys().collect()
+}
+
+#[test]
+fn single_key_workloads_run_on_an_existing_store() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let store = store(dir.path());
+    for (mix, expected) in
+        [("get", &["get"][..]), ("append", &["append"]), ("mixed", &["get", "put"])]
+    {
+        let report = bench(&format!("{mix} --keys 20 --connections 2 --peers {}", store.peers), 20);
+        assert_eq!(kinds(&report), expected);
+    }
+}
+
+#[test]
+fn pair_and_lock_service_are_measured() {
+    for (arguments, kind) in [
+        ("put --store pb", "put"),
+        ("put --store pb --in-memory", "put"),
+        ("lock --keys 2", "lock"),
+    ] {
+        let report = bench(arguments, 1);
+        assert_eq!(kinds(&report), [kind]);
+        assert!(report["server_cpu_us_per_op"].is_number(), "{report}");
+    }
+}
+
+#[test]
+fn cross_selects_the_transactions_that_span_groups() {
+    let report = bench("bank --groups 2 --cross 50", 20);
+    assert_eq!(report["groups"], 2);
+    assert_eq!(kinds(&report), ["cross_group", "one_group"]);
+    assert_eq!(kinds(&bench("txn --colocated --cross 0", 20)), ["one_group"]);
+}
+
+#[test]
+fn contended_transactions_commit() {
+    bench("contended --groups 2 --colocated --keys 20", 10);
+}
+
+/// A round of consensus takes two round trips: client to leader, and leader to followers.
+#[test]
+fn votes_take_two_round_trips_and_classic_commit_four() {
+    for (commit, least_micros) in [("votes", 40_000), ("classic", 80_000)] {
+        let flags = "--groups 2 --colocated --cross 100 --round-trip 20ms";
+        let report = bench(&format!("txn {flags} --commit {commit}"), 8);
+        assert_eq!(kinds(&report), ["cross_group"]);
+        assert!(report["histogram_us"][0][0].as_u64() >= Some(least_micros), "{report}");
+    }
+}
+
+#[test]
+fn flags_without_effect_are_refused() {
+    for (arguments, why) in [
+        ("txn --store pb", "no transactions"),
+        ("lock --groups 2", "no groups"),
+        ("put --in-memory", "needs --store pb"),
+        ("put --cross 10", "txn or bank"),
+        ("put --commit classic", "of transactions"),
+        ("txn --groups 1 --cross 10", "two groups"),
+        ("put --peers 1=host:1 --round-trip 2ms", "cannot be used with"),
+        ("put --seconds NaN", "expected 0 to"),
+    ] {
+        refused(&run(Path::new("/"), &format!("bench {arguments}")), 2, why);
+    }
+}
+
+#[test]
+fn histogram_rounds_up_to_two_digits() {
+    let report =
+        Latencies::new([1300, 7, 1201, 99_001].map(Duration::from_micros).into()).to_json();
+    assert_eq!(report["histogram_us"], json!([[7, 1], [1300, 2], [100_000, 1]]));
+    assert_eq!([&report["p50_ms"], &report["max_ms"]], [1.3, 99.001]);
+    assert_eq!(Latencies::new(Vec::new()).quantile_ms(0.5), None);
+}
+
+#[tokio::test]
+async fn request_that_fails_after_the_end_is_an_error() {
+    let (time, mut is_first) = (Duration::from_secs(1), true);
+    let client = async move || {
+        if std::mem::take(&mut is_first) {
+            return Ok("put");
+        }
+        tokio::time::sleep(time * 3 / 2).await;
+        Err(failed("timeout"))
+    };
+    let measuring = measure(vec![client], (Duration::ZERO, time), &[]);
+    let report = tokio::task::LocalSet::new().run_until(measuring).await.expect("a report");
+    assert_eq!([&report["ops"], &report["errors"]], [1, 1]);
+}
