@@ -5,6 +5,7 @@ pub mod measure;
 use std::{collections::BTreeMap, path::Path, rc::Rc, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use lockmgr::{Mode, Name, Session, Terms, Want};
 use measure::measure;
 use net::Tcp;
 use protocol::Rng;
@@ -101,9 +102,27 @@ async fn run_workload(flags: &Bench, topology: Topology, dir: &Path) -> Result<V
     let count = flags.connections.unwrap_or(flags.clients.div_ceil(CLIENTS_PER_CONNECTION));
     let seeds = (0..count.max(1)).map(|number| flags.seed ^ u64::from(number));
     let (numbers, times) = (0..u64::from(flags.clients), (flags.warmup, flags.seconds));
-    //LOCK
-    let connect = |seed| cluster::connect_to(&nodes.topology, flags.cluster, &endpoints, seed);
-    let connections: Vec<_> = seeds.map(connect).collect();
+    if flags.mix == Mix::Lock {
+        let (cluster, mut clients) = (flags.cluster, Vec::new());
+        let connect =
+            |seed| lockmgr::Connections::to_any(Arc::new(Tcp), cluster, endpoints.0.clone(), seed);
+        let connections: Vec<_> = seeds.map(connect).collect();
+        for (number, connections) in numbers.zip(connections.into_iter().cycle()) {
+            let (mut rng, names) = (Rng::new(flags.seed).fork(number), flags.keys);
+            let terms = Terms::session(REQUEST_TIMEOUT);
+            let session =
+                Session::open(connections, terms, REQUEST_TIMEOUT, rng.next_u64()).await?;
+            clients.push(async move || {
+                let name = Name(key(Mix::Lock, rng.below(names)));
+                session.acquire(vec![Want::new(name.clone(), Mode::X)], REQUEST_TIMEOUT).await?;
+                session.release(name, None).await?;
+                Ok("lock")
+            });
+        }
+        return measure(clients, times, &nodes.ids()).await;
+    }
+    let site = cluster::site(&nodes, endpoints);
+    let connections: Vec<_> = seeds.map(|seed| site.connections(seed)).collect();
     let map = match &connections[0] {
         Connections::Shard(store) => Some(cluster::shard_map(store).await?),
         _ => None,

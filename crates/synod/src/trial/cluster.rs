@@ -1,6 +1,6 @@
 //! Starts a local cluster, changes its configuration, and waits for the states of its nodes.
 
-use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
 use net::{Network, Tcp};
 use paxosrsm::{
@@ -19,7 +19,7 @@ use crate::{
     failure::Failure,
     processes::{Processes, Topology},
     settings::Addresses,
-    store::Connections,
+    store::{Connections, Site},
 };
 
 /// The longest wait for any event: a start, an election, a reconfiguration.
@@ -61,26 +61,16 @@ pub async fn wait_until_up(nodes: &mut Processes) -> Result<(), Failure> {
 /// Opens connections to the store that these nodes run.
 #[must_use]
 pub fn connect(nodes: &Processes, seed: u64) -> Connections {
-    connect_to(&nodes.topology, nodes.cluster, &nodes.endpoints(), seed)
+    site(nodes, nodes.endpoints()).connections(seed)
 }
 
-/// Opens connections to a store of this topology.
-pub(crate) fn connect_to(
-    topology: &Topology,
-    cluster: u64,
-    endpoints: &Addresses,
-    seed: u64,
-) -> Connections {
-    let (tcp, addrs) = (Arc::new(Tcp), endpoints.0.clone());
-    match topology {
-        Topology::Sharded(_) => {
-            Connections::Shard(shardkv::Connections::new(tcp, cluster, addrs, seed))
-        }
-        Topology::Pair { .. } => {
-            let view = addrs[&SERVICE_NODE].clone();
-            Connections::Pb(pbservice::Connections::new(tcp, cluster, view, seed))
-        }
-        _ => Connections::Kv(kvpaxos::Connections::new(tcp, cluster, addrs, seed)),
+/// A store of the same kind as these nodes run, at `peers`.
+pub(crate) fn site(nodes: &Processes, peers: Addresses) -> Site {
+    let cluster = nodes.cluster;
+    match nodes.topology {
+        Topology::Sharded(_) => Site::Shard { master: peers, cluster },
+        Topology::Pair { .. } => Site::Pb { view: peers.0[&SERVICE_NODE].clone(), cluster },
+        _ => Site::Kv { peers, cluster },
     }
 }
 

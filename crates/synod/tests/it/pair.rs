@@ -151,7 +151,7 @@ fn what_a_pair_does_not_have_and_what_it_is_not_told_is_refused() {
         let at = ["--store", "pb", "--view", "127.0.0.1:1", "--timeout", "300"];
         synod(&[arguments, &at].concat())
     };
-    let absent: [(&[&str], &str); 8] = [
+    let absent: [(&[&str], &str); 7] = [
         (&["cas", "k", "v", "--absent"], "has no cas"),
         (&["mget", "k"], "has no mget"),
         (&["mset", "k", "v"], "has no mset"),

@@ -2,7 +2,7 @@
 
 use std::{path::Path, process::Command};
 
-use crate::tool::{SYNOD, code, stderr, stdout};
+use crate::tool::{SYNOD, stderr, stdout};
 
 const END: &str = "<!-- end -->";
 
@@ -15,6 +15,28 @@ fn session(file: &str, name: &str) -> Vec<String> {
     let block = block.unwrap_or_else(|| panic!("{file} has no session {name:?}"));
     let lines = block.lines().filter(|line| !line.starts_with("```") && !line.is_empty());
     lines.map(str::to_owned).collect()
+}
+
+/// A line with everything that differs from run to run made the same.
+fn masked(line: &str) -> String {
+    let mut shape = String::new();
+    for word in line.split_whitespace() {
+        let word = if word.contains('/') { "PATH" } else { word };
+        let mut was_digit = false;
+        for c in word.chars() {
+            if c.is_ascii_digit() || (was_digit && matches!(c, ',' | '.')) {
+                if !was_digit {
+                    shape.push('N');
+                }
+                was_digit = true;
+            } else {
+                was_digit = false;
+                shape.push(c);
+            }
+        }
+        shape.push(' ');
+    }
+    shape.trim_end().to_owned()
 }
 
 /// Whoever pastes the session `name` of the README into a shell hears this, and this from those who
