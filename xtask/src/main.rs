@@ -59,7 +59,7 @@ enum Command {
     Bugs,
     /// Run servers and clients in virtual time: `--seeds A..B`, or `--seed N --trace`.
     Virtual(Arguments),
-    /// Measure, most of it beside other systems. `bench --help` lists the topics.
+    /// Measure a table (peers, core, wal, rpc, pb, shards, txn, lock), or run `synod bench`.
     Bench(Arguments),
     /// Kill real processes at random under load: `--seconds N`, `--seed N`.
     Chaos(Arguments),
@@ -123,13 +123,7 @@ fn run(command: Command) -> Result<bool> {
             run.args(["run", "--quiet", "--package", "synod-virtual", "--"]);
             shown(run.args(&given.arguments))
         }
-        Command::Bench(given) => {
-            let words: Vec<&str> = given.arguments.iter().map(String::as_str).collect();
-            match bench::run(&workspace, &words)? {
-                Some(passed) => Ok(passed),
-                None => workspace.synod("bench", &given.arguments),
-            }
-        }
+        Command::Bench(given) => bench::run(&workspace, &given.arguments),
         Command::Chaos(given) => workspace.synod("chaos", &given.arguments),
     }
 }

@@ -1,47 +1,39 @@
-//! What the programs of this package share: rounds that take turns, and how their figures leave.
+//! The command line of the programs in this package.
+//!
+//! Each program makes one measurement and prints it as a JSON object. `cargo xtask bench` passes
+//! all flags, repeats the measurement and builds the table.
 
-pub mod processor;
+use std::{str::FromStr, time::Duration};
 
-pub mod rounds;
+use anyhow::{Context, Result};
 
-use std::{path::PathBuf, process::ExitCode};
+/// Parses the value of a required flag.
+pub fn flag<T: FromStr>(name: &str) -> Result<T> {
+    let value = std::env::args().skip_while(|word| word != name).nth(1);
+    value
+        .and_then(|value| value.parse().ok())
+        .with_context(|| format!("{name} needs a valid value"))
+}
 
-use anyhow::{Context, Result, bail};
-use serde::de::DeserializeOwned;
-use serde_json::Value;
+/// Parses a flag whose value is in seconds.
+pub fn seconds(name: &str) -> Result<Duration> {
+    Ok(Duration::try_from_secs_f64(flag(name)?)?)
+}
 
-/// Ends a program: a failure is one line, whatever the environment says about traces.
-#[must_use]
-pub fn finish(result: Result<()>) -> ExitCode {
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("not measured: {error:#}");
-            ExitCode::FAILURE
+/// Runs a measurement with a temporary directory, and prints its report. A signal cancels it.
+#[cfg(feature = "stack")]
+#[tokio::main(flavor = "current_thread")]
+pub async fn run(
+    measure: impl AsyncFnOnce(&std::path::Path) -> Result<serde_json::Value>,
+) -> Result<()> {
+    let measuring = synod::trial::supervise(None, async |dir| {
+        let report = measure(dir).await.map_err(|why| synod::trial::failed(format!("{why:#}")))?;
+        // More failures than this share of the successes invalidate a measurement.
+        if report["errors"].as_f64() > report["ops"].as_f64().map(|ops| ops * 0.01) {
+            return Err(synod::trial::failed(&report["first_error"]));
         }
-    }
-}
-
-/// What to measure, as `cargo xtask bench` worded it, and the file for the figures.
-///
-/// # Errors
-///
-/// If the arguments are not a plan in JSON and a file.
-pub fn arguments<Plan: DeserializeOwned>() -> Result<(Plan, PathBuf)> {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [plan, file] = arguments.as_slice() else {
-        bail!("usage: PLAN.json-text FILE; `cargo xtask bench` knows how to ask");
-    };
-    let plan = serde_json::from_str(plan).context("the plan is not understood")?;
-    Ok((plan, file.into()))
-}
-
-/// Writes the figures.
-///
-/// # Errors
-///
-/// If the file cannot be written.
-pub fn deliver(file: &PathBuf, figures: &Value) -> Result<()> {
-    std::fs::write(file, format!("{figures:#}\n"))
-        .with_context(|| format!("cannot write {}", file.display()))
+        println!("{report}");
+        Ok(())
+    });
+    Ok(measuring.await?)
 }

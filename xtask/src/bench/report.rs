@@ -1,134 +1,99 @@
-//! The file of a run: what was asked, on what, and what came of it.
-//!
-//! ```text
-//! {"schema":1,"topic":"core","date":..,"commit":..,"changed":..,"machine":{..},"plan":{..},
-//!  "rows":[{..cell.., SIDE:{QUANTITY:{"median":..,"rounds":[..]}},
-//!           "ratio":{"median":..,"least":..,"most":..}}]}
-//! ```
+//! Turns measurements into a section of `docs/performance.md`.
 
-use anyhow::{Context, Result, ensure};
+use std::{fs, process::Command};
+
+use anyhow::{Context, Result};
 use serde_json::Value;
 
-use super::plan::{Asked, Topic};
+use super::{PAGE, Plan};
+use crate::{Workspace, command::stdout};
 
-/// Counts up whenever a reader of older files would misunderstand newer ones.
-const SCHEMA: u64 = 1;
-
-/// Puts together what a run has to say.
-pub(super) fn whole(topic: Topic, described: Value, asked: &Asked, figures: Value) -> Value {
-    let mut report = described;
-    report["schema"] = SCHEMA.into();
-    report["topic"] = topic.word().into();
-    report["plan"] = asked.plan.clone();
-    for program in topic.sides() {
-        // Where a program lies is nobody's business.
-        if let Some(plan) = report["plan"].as_object_mut() {
-            plan.remove(*program);
-        }
-    }
-    if let Value::Object(figures) = figures {
-        for (name, value) in figures {
-            report[name] = value;
-        }
-    }
-    report
+/// Describes date, commit and hardware, without identifying the machine.
+pub(super) fn environment(workspace: &Workspace) -> Result<String> {
+    let last_line = |program: &str, arguments: &[&str]| {
+        let text = stdout(Command::new(program).current_dir(&workspace.root).args(arguments));
+        text.map_or("unknown".into(), |text| text.lines().last().unwrap_or_default().to_owned())
+    };
+    let field = |file: &str, name: &str| {
+        let text = fs::read_to_string(file).ok()?;
+        let (_, value) = text.lines().find(|line| line.starts_with(name))?.split_once(':')?;
+        Some(value.trim().trim_end_matches(" kB").to_owned())
+    };
+    let changes = last_line("git", &["status", "--porcelain", "--", ".", &format!(":!{PAGE}")]);
+    let kib: f64 = field("/proc/meminfo", "MemTotal").map_or(Ok(0.0), |kib| kib.parse())?;
+    Ok(format!(
+        "Measured {} at commit {}{}: {} cores ({}), {:.0} GiB, {}, {}.",
+        last_line("date", &["-u", "+%F"]),
+        last_line("git", &["rev-parse", "--short=10", "HEAD"]),
+        if changes.is_empty() { "" } else { " with changes" },
+        std::thread::available_parallelism()?,
+        field("/proc/cpuinfo", "model name").unwrap_or_default(),
+        kib / f64::from(1 << 20),
+        last_line("uname", &["-sr"]).split(['-', '+']).next().unwrap_or_default(),
+        last_line("df", &["--output=fstype", &workspace.target.to_string_lossy()]),
+    ))
 }
 
-/// Whether a report has everything that its readers rest on.
-pub(super) fn check(report: &Value) -> Result<()> {
-    ensure!(report["schema"] == SCHEMA, "schema {} is not {SCHEMA}", report["schema"]);
-    let topic = report["topic"].as_str().and_then(Topic::named).context("an unknown topic")?;
-    for name in ["date", "commit"] {
-        ensure!(report[name].is_string(), "no {name}");
-    }
-    ensure!(report["machine"]["cores"].as_u64() > Some(0), "no machine");
-    let rounds = report["plan"]["rounds"].as_u64().context("no number of rounds")?;
-    let rows = report["rows"].as_array().context("no rows")?;
-    ensure!(!rows.is_empty(), "no rows");
-    for (number, row) in rows.iter().enumerate() {
-        let mut sides = 0;
-        for side in topic.sides() {
-            let Some(quantities) = row[side].as_object() else { continue };
-            sides += 1;
-            for (name, quantity) in quantities {
-                let measured = quantity["rounds"].as_array().map(Vec::len);
-                let whole = measured == usize::try_from(rounds).ok();
-                ensure!(
-                    whole && quantity["median"].as_f64().is_some_and(|n| n.is_finite() && n >= 0.0),
-                    "row {number}, {side}: {name} was not measured in {rounds} rounds"
-                );
-            }
+/// Renders the medians as Markdown. Flags that are equal in all rows go into the caption.
+pub(super) fn table(plan: &Plan<'_>, rows: &[Value]) -> Result<String> {
+    let is_fixed = |flag: &&(&str, &str)| plan.cells.iter().all(|cell| cell.contains(flag));
+    let sides: Vec<_> = plan.sides.iter().map(|(name, _)| *name).collect();
+    let mut lines = Vec::new();
+    for (cell, row) in plan.cells.iter().zip(rows) {
+        let rounds = |side: &str, field: &str| -> Result<Vec<f64>> {
+            let values = (0..plan.rounds).map(|round| row[side][round][field].as_f64());
+            values.collect::<Option<_>>().with_context(|| format!("{side} reported no {field}"))
+        };
+        let mut columns = Vec::new();
+        for (flag, value) in cell.iter().filter(|flag| !is_fixed(flag)) {
+            columns.push((flag[2..].to_owned(), value.to_string()));
         }
-        let only = report["plan"]["only"].is_string();
-        let expected = if only { 1 } else { topic.sides().len() };
-        ensure!(sides == expected, "row {number} has {sides} sides of {expected}");
+        for field in ["per_second"].iter().chain(plan.topic.columns) {
+            let medians = sides.iter().map(|side| Ok(three_digits(median(&rounds(side, field)?))));
+            columns
+                .push((field.replace('_', " "), medians.collect::<Result<Vec<_>>>()?.join(" / ")));
+        }
+        for other in &sides[1..] {
+            let ratio = ratio(&rounds(sides[0], "per_second")?, &rounds(other, "per_second")?);
+            columns.push((format!("rate, {} over {other}", sides[0]), ratio));
+        }
+        let (headings, values): (Vec<_>, Vec<_>) = columns.into_iter().unzip();
+        if lines.is_empty() {
+            lines.push(format!("| {} |\n|{}", headings.join(" | "), "---|".repeat(headings.len())));
+        }
+        lines.push(format!("| {} |", values.join(" | ")));
     }
-    Ok(())
+    let fixed: Vec<_> = plan.cells[0].iter().filter(is_fixed).flat_map(|it| [it.0, it.1]).collect();
+    let (fixed, sides, lines) = (fixed.join(" "), sides.join(" / "), lines.join("\n"));
+    Ok(format!("Medians of {} rounds with `{fixed}`, as {sides}.\n\n{lines}", plan.rounds))
 }
 
-#[cfg(test)]
-pub(super) mod tests {
-    use serde_json::{Value, json};
+/// The middle value; of an even number of values the lower one.
+fn median(values: &[f64]) -> f64 {
+    *values.to_vec().select_nth_unstable_by((values.len() - 1) / 2, f64::total_cmp).1
+}
 
-    use super::check;
+/// The ratio of the medians, and the range of the ratios of single rounds.
+fn ratio(ours: &[f64], theirs: &[f64]) -> String {
+    let each = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs);
+    let (least, most) = (each.clone().fold(f64::INFINITY, f64::min), each.fold(0.0, f64::max));
+    format!("{:.2} ({least:.2}-{most:.2})", median(ours) / median(theirs))
+}
 
-    /// A report of two cells.
-    pub(crate) fn sample() -> Value {
-        let side = |rate: f64| {
-            json!({
-                "per_second": { "median": rate, "rounds": [rate, rate * 0.9, rate * 1.1] },
-                "messages_per_entry": { "median": 4.0, "rounds": [4.0, 4.0, 4.0] },
-            })
-        };
-        let row = |size: u64, ours: f64, theirs: f64| {
-            json!({
-                "replicas": 3, "window": 1, "batch": 1, "size": size, "bytes": false,
-                "all_know": false, "synod": side(ours), "omnipaxos": side(theirs),
-                "ratio": { "median": ours / theirs, "least": 0.5, "most": 2.25 },
-            })
-        };
-        json!({
-            "schema": 1, "topic": "core", "date": "2026-01-02", "commit": "0123456789",
-            "changed": true,
-            "machine": {
-                "cores": 2, "processor": "Some One", "memory_gib": 24.0, "system": "Linux 6.1",
-                "filesystem": "ext4",
-            },
-            "plan": { "rounds": 3, "seconds": 0.2 },
-            "rows": [row(8, 1_920_000.0, 1_200_000.0), row(1024, 15_100.0, 30_200.0)],
-        })
-    }
+fn three_digits(value: f64) -> String {
+    let (value, unit) = match value {
+        1e6.. => (value / 1e6, " M"),
+        1e3.. => (value / 1e3, " k"),
+        _ => (value, ""),
+    };
+    let decimals = (2.0 - value.log10().floor()).clamp(0.0, 4.0) as usize;
+    format!("{value:.decimals$}{unit}")
+}
 
-    #[test]
-    fn a_whole_report_is_accepted() {
-        check(&sample()).expect("nothing is missing");
-    }
-
-    #[test]
-    fn a_report_with_holes_is_refused() {
-        let broken: [(&str, Value); 6] = [
-            ("/schema", json!(2)),
-            ("/topic", json!("cores")),
-            ("/rows", json!([])),
-            ("/rows/0/synod", json!(null)),
-            ("/rows/1/omnipaxos/per_second/median", json!(null)),
-            ("/rows/1/synod/per_second/rounds", json!([1.0, 2.0])),
-        ];
-        for (place, value) in broken {
-            let mut report = sample();
-            *report.pointer_mut(place).expect("it is there") = value;
-            assert!(check(&report).is_err(), "{place}");
-        }
-    }
-
-    #[test]
-    fn one_side_alone_is_enough_if_it_was_asked_for() {
-        let mut report = sample();
-        for row in 0..2 {
-            report["rows"][row]["omnipaxos"] = Value::Null;
-        }
-        assert!(check(&report).is_err());
-        report["plan"]["only"] = "synod".into();
-        check(&report).expect("one side");
-    }
+/// Replaces the text between the markers of `topic`.
+pub(super) fn replace(page: &str, topic: &str, section: &str) -> Result<String> {
+    let [begin, end] = ["bench", "end of bench"].map(|words| format!("<!-- {words} {topic} -->"));
+    let (before, rest) = page.split_once(&begin).context(format!("{PAGE} lacks {begin}"))?;
+    let (_, after) = rest.split_once(&end).context(format!("{PAGE} lacks {end}"))?;
+    Ok(format!("{before}{begin}\n\n{section}\n\n{end}{after}"))
 }

@@ -30,10 +30,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Polls until there is a result, at most for [`TIMEOUT`].
-pub(crate) async fn wait<T>(
-    event: &str,
-    mut poll: impl AsyncFnMut() -> Option<T>,
-) -> Result<T, Failure> {
+pub async fn wait<T>(event: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> Result<T, Failure> {
     let polling = async {
         loop {
             match poll().await {

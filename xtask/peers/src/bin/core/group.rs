@@ -1,12 +1,6 @@
 //! What both sides have in common: the cell, the turns, the count.
 
-use std::{fmt, time::Duration};
-
-use serde::Deserialize;
-
-/// One combination.
-#[derive(Clone, Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
+/// The parameters of a measurement.
 pub(crate) struct Cell {
     pub(crate) replicas: usize,
     /// Entries proposed before messages are exchanged.
@@ -16,10 +10,8 @@ pub(crate) struct Cell {
     /// Bytes of one entry.
     pub(crate) size: usize,
     /// Whether the other library is given bytes too where an entry would fit into a number.
-    #[serde(default)]
     pub(crate) bytes: bool,
     /// Whether every replica must know a window decided before the next is proposed.
-    #[serde(default)]
     pub(crate) all_know: bool,
 }
 
@@ -34,39 +26,6 @@ impl Cell {
         const ENTRIES: usize = 200_000;
         const BYTES: usize = 64 << 20;
         ENTRIES.min(BYTES / self.size.max(1)).max(self.window) as u64
-    }
-}
-
-impl fmt::Display for Cell {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { replicas, window, batch, size, .. } = self;
-        write!(f, "{replicas},{window},{batch},{size}")?;
-        f.write_str(if self.bytes { ",bytes" } else { "" })?;
-        f.write_str(if self.all_know { ",all-know" } else { "" })
-    }
-}
-
-/// What was measured.
-#[derive(Debug, Default)]
-pub(crate) struct Measured {
-    pub(crate) entries: u64,
-    pub(crate) messages: u64,
-    pub(crate) took: Duration,
-}
-
-impl Measured {
-    pub(crate) fn add(&mut self, other: &Self) {
-        self.entries += other.entries;
-        self.messages += other.messages;
-        self.took += other.took;
-    }
-
-    pub(crate) fn rate(&self) -> f64 {
-        self.entries as f64 / self.took.as_secs_f64()
-    }
-
-    pub(crate) fn messages_each(&self) -> f64 {
-        self.messages as f64 / self.entries as f64
     }
 }
 

@@ -19,87 +19,72 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::Result;
-use group::{Cell, Group, Measured};
-use peers::{
-    processor,
-    rounds::{ratio, summary},
-};
-use serde::Deserialize;
-use serde_json::{Value, json};
-
-/// What to measure.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Plan {
-    cells: Vec<Cell>,
-    rounds: usize,
-    /// Of each side, in each round, of each cell.
-    seconds: f64,
-    /// `synod` or `omnipaxos`, to measure that side alone.
-    only: Option<String>,
-}
+use anyhow::{Result, ensure};
+use group::{Cell, Group};
+use peers::{flag, seconds};
+use rustix::time::{ClockId, clock_gettime};
 
 /// How the system's allocator is told to give nothing back, and to take nothing page by page.
 const KEEP: [(&str, &str); 2] =
     [("MALLOC_TRIM_THRESHOLD_", "1000000000000"), ("MALLOC_MMAP_THRESHOLD_", "1000000000000")];
 
-fn main() -> std::process::ExitCode {
-    peers::finish(every_cell())
-}
-
-fn every_cell() -> Result<()> {
+fn main() -> Result<()> {
     if KEEP.iter().any(|(name, _)| std::env::var_os(name).is_none()) {
         let mut again = Command::new(std::env::current_exe()?);
         return Err(again.args(std::env::args_os().skip(1)).envs(KEEP).exec().into());
     }
-    let (plan, file) = peers::arguments::<Plan>()?;
-    let time = Duration::from_secs_f64(plan.seconds);
-    let wanted = |side: &str| plan.only.as_deref().is_none_or(|only| only == side);
-    let mut rows = Vec::new();
-    for cell in &plan.cells {
-        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-        for round in 0..plan.rounds {
-            // Who begins changes from round to round.
-            for side in [round % 2, (round + 1) % 2] {
-                match side {
-                    0 if wanted("synod") => ours.push(measure::<synod::Replicas>(cell, time)),
-                    1 if wanted("omnipaxos") && cell.numbers() => {
-                        theirs.push(measure::<omni::Replicas<u64>>(cell, time));
-                    }
-                    1 if wanted("omnipaxos") => {
-                        theirs.push(measure::<omni::Replicas<Vec<u8>>>(cell, time));
-                    }
-                    _ => {}
-                }
-            }
-        }
-        let row = row(cell, &ours, &theirs);
-        eprintln!("{}", line(cell, &row));
-        rows.push(row);
+    let (mode, time): (String, _) = (flag("--mode")?, seconds("--seconds")?);
+    ensure!(["plain", "bytes", "all-know"].contains(&&mode[..]), "unknown --mode {mode}");
+    let cell = Cell {
+        replicas: flag("--replicas")?,
+        window: flag("--window")?,
+        batch: flag("--batch")?,
+        size: flag("--size")?,
+        bytes: mode == "bytes",
+        all_know: mode == "all-know",
+    };
+    ensure!(
+        (2..=9).contains(&cell.replicas) && cell.window > 0,
+        "needs 2 to 9 replicas and a window"
+    );
+    let run = match &flag::<String>("--side")?[..] {
+        "synod" => run::<synod::Replicas>,
+        _ if cell.numbers() => run::<omni::Replicas<u64>>,
+        _ => run::<omni::Replicas<Vec<u8>>>,
+    };
+    // The first group warms up caches and the allocator, so it runs to its full size.
+    run(&cell, Duration::MAX, &mut Totals::default());
+    let mut totals = Totals::default();
+    while totals.cpu < time {
+        run(&cell, time - totals.cpu, &mut totals);
     }
-    peers::deliver(&file, &json!({ "rows": rows }))
+    let report = serde_json::json!({
+        "per_second": totals.entries as f64 / totals.cpu.as_secs_f64(),
+        "messages_per_entry": totals.messages as f64 / totals.entries as f64,
+    });
+    println!("{report}");
+    Ok(())
 }
 
-/// Groups one after another until `time` has been spent on entries.
-fn measure<G: Group>(cell: &Cell, time: Duration) -> Measured {
-    let mut all = Measured::default();
-    // The first fills caches and the allocator, and is not counted.
-    run::<G>(cell, time / 4);
-    while all.took < time {
-        all.add(&run::<G>(cell, time - all.took));
-    }
-    all
+#[derive(Default)]
+struct Totals {
+    entries: u64,
+    messages: u64,
+    cpu: Duration,
+}
+
+fn thread_cpu() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().expect("CPU time is not negative")
 }
 
 /// One group's life: as many entries as it may hold, or as fit into `time`.
-fn run<G: Group>(cell: &Cell, time: Duration) -> Measured {
+fn run<G: Group>(cell: &Cell, time: Duration, totals: &mut Totals) {
     /// So seldom is the clock looked at, in entries.
     const LOOK: u64 = 256;
     let mut group = G::elected(cell);
     let most = cell.most();
     let said = group.messages();
-    let (begun, worked) = (Instant::now(), processor::thread());
+    let (begun, worked) = (Instant::now(), thread_cpu());
     let (mut proposed, mut look) = (0, LOOK);
     while proposed < most {
         group.propose(cell.window);
@@ -113,35 +98,8 @@ fn run<G: Group>(cell: &Cell, time: Duration) -> Measured {
         }
     }
     group.settle();
-    let took = processor::thread() - worked;
+    totals.cpu += thread_cpu() - worked;
     assert_eq!(group.decided(), proposed, "not everything that was proposed is known everywhere");
-    Measured { entries: proposed, messages: group.messages() - said, took }
-}
-
-fn row(cell: &Cell, ours: &[Measured], theirs: &[Measured]) -> Value {
-    let rates = |side: &[Measured]| side.iter().map(Measured::rate).collect::<Vec<_>>();
-    let side = |side: &[Measured]| {
-        let said: Vec<f64> = side.iter().map(Measured::messages_each).collect();
-        (!side.is_empty()).then(
-            || json!({ "per_second": summary(&rates(side)), "messages_per_entry": summary(&said) }),
-        )
-    };
-    let both = !ours.is_empty() && !theirs.is_empty();
-    json!({
-        "replicas": cell.replicas, "window": cell.window, "batch": cell.batch,
-        "size": cell.size, "bytes": cell.bytes, "all_know": cell.all_know,
-        "synod": side(ours), "omnipaxos": side(theirs),
-        "ratio": both.then(|| ratio(&rates(ours), &rates(theirs))),
-    })
-}
-
-/// One row for whoever waits.
-fn line(cell: &Cell, row: &Value) -> String {
-    let rate = |side: &str| row[side]["per_second"]["median"].as_f64().unwrap_or(0.0) / 1e6;
-    format!(
-        "{cell}: synod {:.3} M/s, omnipaxos {:.3} M/s, ratio {:.2}",
-        rate("synod"),
-        rate("omnipaxos"),
-        row["ratio"]["median"].as_f64().unwrap_or(f64::NAN),
-    )
+    totals.entries += proposed;
+    totals.messages += group.messages() - said;
 }

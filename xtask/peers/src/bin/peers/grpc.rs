@@ -12,7 +12,7 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use crate::load::Client;
+use crate::Client;
 
 /// After this an operation has failed.
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -1,170 +1,103 @@
-//! Three nodes of Synod beside three nodes of etcd: one machine, one disk, one load loop.
+//! Three nodes of Synod or of etcd, under the same load generator.
 //!
-//! Each measurement starts its servers afresh in new folders side by side, writes every key once,
-//! warms up, and measures. The two sides take turns within each cell of the table, so what is
-//! compared was measured seconds apart. Servers are processes of their own and end with their
-//! owner here, however it ends.
+//! A measurement starts the servers in a new directory, writes every key once, warms up, and
+//! measures.
 
 mod etcd;
 mod grpc;
-mod load;
-mod synod;
 
 use std::{
-    os::unix::process::parent_id,
     path::{Path, PathBuf},
-    time::Duration,
+    sync::Arc,
 };
 
-use anyhow::{Context, Result, bail};
-use load::{Load, Measured, Op};
-use peers::rounds::{ratio, summary};
-use serde::Deserialize;
-use serde_json::{Map, Value, json};
-use tokio::signal::unix::{SignalKind, signal};
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use peers::{flag, seconds};
+use protocol::Rng;
+use serde_json::Value;
+use synod::{
+    bench::measure::measure,
+    processes::Processes,
+    trial::{cluster, failed},
+};
+use tokio::task::JoinSet;
 
-/// The clients of both sides share it.
+/// The clients of both sides use the allocator of `synod`.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// How often a measurement is begun again if something around it failed.
-const TRIES: usize = 3;
+/// The clients that write the keys before the measurement.
+const FILLERS: u64 = 64;
 
-/// What to measure.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Plan {
-    ops: Vec<Op>,
-    clients: Vec<usize>,
-    size: usize,
-    keys: u64,
-    rounds: usize,
-    warmup: f64,
-    seconds: f64,
-    /// `synod` or `etcd`, to measure that side alone.
-    only: Option<String>,
-    /// Where the programs are.
-    synod: PathBuf,
-    etcd: Option<PathBuf>,
+/// A client of either store.
+trait Client: 'static {
+    /// Returns once the value is durable on a majority.
+    async fn put(&mut self, key: Bytes, value: Bytes) -> Result<()>;
+
+    /// Reads linearizably and returns the size of the value.
+    async fn get(&mut self, key: Bytes) -> Result<usize>;
 }
 
-fn main() -> std::process::ExitCode {
-    peers::finish(run())
+impl Client for kvpaxos::Client {
+    async fn put(&mut self, key: Bytes, value: Bytes) -> Result<()> {
+        Self::put(self, key, value).await?;
+        Ok(())
+    }
+
+    async fn get(&mut self, key: Bytes) -> Result<usize> {
+        Ok(Self::get(self, key).await?.context("a written key is missing")?.0.len())
+    }
 }
 
-fn run() -> Result<()> {
-    let (plan, file) = peers::arguments::<Plan>()?;
-    // Beside the file of figures: system folders for temporary files may lie in memory.
-    let home = file.parent().filter(|home| home.is_dir()).context("the file's folder is there")?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let local = tokio::task::LocalSet::new();
-    let figures = local.block_on(&runtime, async {
-        tokio::select! {
-            rows = every_cell(&plan, home) => rows,
-            name = told_to_stop() => bail!("stopped by {}", name?),
-        }
-    })?;
-    peers::deliver(&file, &figures)
+fn main() -> Result<()> {
+    let connections = if flag::<u64>("--clients")? < 64 { 1 } else { 4 };
+    peers::run(async |dir| match &flag::<String>("--side")?[..] {
+        "etcd" => etcd::measure(dir, connections).await,
+        _ => measure_synod(dir, connections).await,
+    })
 }
 
-async fn told_to_stop() -> Result<&'static str> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut hangup = signal(SignalKind::hangup())?;
-    let asker = parent_id();
-    let abandoned = async {
-        /// How often it is looked whether whoever asked for this is still there.
-        const LOOK: Duration = Duration::from_millis(500);
-        while parent_id() == asker {
-            tokio::time::sleep(LOOK).await;
-        }
+async fn measure_synod(dir: &Path, count: u64) -> Result<Value> {
+    let mut nodes = Processes::new(dir, 3, 1)?.program(&flag::<PathBuf>("--synod")?);
+    cluster::start(&mut nodes, 1).await?;
+    let connect =
+        |seed| kvpaxos::Connections::new(Arc::new(net::Tcp), 1, nodes.peers.0.clone(), seed);
+    let connections: Vec<_> = (1..=count).map(connect).collect();
+    let client = |number: u64| {
+        kvpaxos::Client::new(connections[(number % count) as usize].clone(), number + 1)
     };
-    Ok(tokio::select! {
-        () = abandoned => "the end of whoever asked",
-        _ = interrupt.recv() => "an interrupt",
-        _ = terminate.recv() => "a termination",
-        _ = hangup.recv() => "a terminal that went away",
-    })
+    load(&nodes.ids(), client).await
 }
 
-async fn every_cell(plan: &Plan, home: &Path) -> Result<Value> {
-    let wanted = |side: &str| plan.only.as_deref().is_none_or(|only| only == side);
-    let mut rows = Vec::new();
-    for op in &plan.ops {
-        for clients in &plan.clients {
-            let load = Load {
-                op: *op,
-                clients: *clients,
-                size: plan.size,
-                keys: plan.keys,
-                warmup: Duration::from_secs_f64(plan.warmup),
-                time: Duration::from_secs_f64(plan.seconds),
-            };
-            let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-            for round in 0..plan.rounds {
-                // Who begins changes from round to round.
-                for side in [round % 2, (round + 1) % 2] {
-                    match side {
-                        0 if wanted("synod") => {
-                            ours.push(insisted("synod", plan, load, home).await?)
-                        }
-                        1 if wanted("etcd") => {
-                            theirs.push(insisted("etcd", plan, load, home).await?)
-                        }
-                        _ => {}
-                    }
-                }
+/// Fills the store and measures it. `servers` are process ids; `client` creates clients by number.
+async fn load<C: Client>(servers: &[u32], client: impl Fn(u64) -> C) -> Result<Value> {
+    let (op, size, keys): (String, usize, u64) = (flag("--op")?, flag("--size")?, flag("--keys")?);
+    ensure!(op == "put" || op == "get", "--op takes put or get");
+    let key = |number: u64| Bytes::from(format!("key-{number:08}"));
+    let (value, is_put) = (Bytes::from(vec![b'v'; size]), op == "put");
+    let mut fillers = JoinSet::new();
+    for filler in 0..FILLERS {
+        let (mut client, value) = (client(filler), value.clone());
+        fillers.spawn_local(async move {
+            for number in (filler..keys).step_by(FILLERS as usize) {
+                client.put(key(number), value.clone()).await?;
             }
-            rows.push(row(load, &ours, &theirs));
-        }
+            Ok(())
+        });
     }
-    Ok(json!({ "rows": rows }))
-}
-
-/// One measurement; begun again if it failed, since a port may be taken by somebody in between.
-async fn insisted(side: &str, plan: &Plan, load: Load, home: &Path) -> Result<Measured> {
-    let mut tried = 0;
-    loop {
-        tried += 1;
-        let measured = match side {
-            "synod" => synod::measured(&plan.synod, load, home).await,
-            _ => {
-                let program = plan.etcd.as_deref().context("the plan names no etcd")?;
-                etcd::measured(program, load, home).await
+    fillers.join_all().await.into_iter().collect::<Result<()>>()?;
+    let clients = (0..flag::<u64>("--clients")?).map(|number| {
+        let (mut client, mut rng, value) =
+            (client(FILLERS + number), Rng::new(number), value.clone());
+        async move || {
+            let key = key(rng.below(keys));
+            if is_put {
+                return client.put(key, value.clone()).await.map(|()| "put").map_err(failed);
             }
-        };
-        match measured {
-            Ok(measured) => {
-                eprintln!("{side:>6} {load}: {measured}");
-                return Ok(measured);
-            }
-            Err(error) if tried < TRIES => eprintln!("{side:>6} {load}: once more: {error:#}"),
-            Err(error) => return Err(error.context(format!("{side}, {load}"))),
+            let found = client.get(key).await.map_err(failed)?;
+            if found == size { Ok("get") } else { Err(failed("a value has the wrong size")) }
         }
-    }
-}
-
-fn row(load: Load, ours: &[Measured], theirs: &[Measured]) -> Value {
-    let rates = |side: &[Measured]| side.iter().map(|m| m.per_second).collect::<Vec<_>>();
-    let both = !ours.is_empty() && !theirs.is_empty();
-    json!({
-        "op": load.op.word(), "clients": load.clients,
-        "synod": quantities(ours), "etcd": quantities(theirs),
-        "ratio": both.then(|| ratio(&rates(ours), &rates(theirs))),
-    })
-}
-
-/// Each quantity over the rounds.
-fn quantities(side: &[Measured]) -> Option<Map<String, Value>> {
-    let every: [(&str, fn(&Measured) -> f64); 6] = [
-        ("per_second", |m| m.per_second),
-        ("p50_ms", |m| m.p50_ms),
-        ("p99_ms", |m| m.p99_ms),
-        ("server_us", |m| m.server_us),
-        ("client_us", |m| m.client_us),
-        ("errors", |m| m.errors as f64),
-    ];
-    let over = |of: fn(&Measured) -> f64| summary(&side.iter().map(of).collect::<Vec<_>>());
-    (!side.is_empty())
-        .then(|| every.map(|(name, of)| (name.to_owned(), over(of))).into_iter().collect())
+    });
+    Ok(measure(clients.collect(), (seconds("--warmup")?, seconds("--seconds")?), servers).await?)
 }

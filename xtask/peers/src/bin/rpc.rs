@@ -1,0 +1,100 @@
+//! An echo through `net` or through bare tarpc, with the same codec and socket options.
+//!
+//! Bare tarpc runs one task for each request, as its documentation shows. Server and client are
+//! two threads of one process, each with a current-thread runtime.
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::Result;
+use bytes::Bytes;
+use futures_util::StreamExt;
+use net::{
+    Addr, Bounds, Calls, Hello, Mount, Network, Peers, PeersConfig, Server, Tcp,
+    codec::{ClientCodec, ServerCodec},
+    limits::PEER_FRAME,
+};
+use peers::{flag, seconds};
+use protocol::NodeId;
+use serde_json::Value;
+use synod::{bench::measure::measure, trial::failed};
+use tarpc::server::{BaseChannel, Channel};
+use tokio::sync::oneshot;
+use tokio_util::codec::Framed;
+
+/// The allocator of `synod`.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+const SERVER: NodeId = NodeId(1);
+
+#[tarpc::service]
+trait Echo {
+    async fn echo(bytes: Bytes) -> Bytes;
+}
+
+#[derive(Clone)]
+struct EchoServer;
+
+impl Echo for EchoServer {
+    async fn echo(self, _: tarpc::context::Context, bytes: Bytes) -> Bytes {
+        bytes
+    }
+}
+
+fn main() -> Result<()> {
+    let is_bare = flag::<String>("--side")? == "tarpc";
+    let (listening, addr) = oneshot::channel();
+    std::thread::spawn(move || serve(is_bare, listening));
+    let addr = addr.blocking_recv()?;
+    peers::run(async |_| {
+        if is_bare {
+            let framed = Framed::new(Tcp.connect(&addr).await?, ClientCodec::new(PEER_FRAME));
+            let client = EchoClient::new(tarpc::client::Config::default(), framed).spawn();
+            return load(async move |bytes| {
+                Ok(client.echo(tarpc::context::current(), bytes).await?)
+            })
+            .await;
+        }
+        let config = PeersConfig {
+            hello: Hello { cluster: 0, node: None, service: "echo".into() },
+            addrs: [(SERVER, addr)].into(),
+            bounds: Bounds::PEER,
+            patience: |_: &Bytes| Duration::from_secs(10),
+            seed: 1,
+        };
+        let peers = Peers::<Bytes, Bytes>::new(Arc::new(Tcp), config);
+        load(async move |bytes| Ok(peers.call(SERVER, bytes).await?)).await
+    })
+}
+
+/// Serves until the process ends.
+#[tokio::main(flavor = "current_thread")]
+async fn serve(is_bare: bool, listening: oneshot::Sender<Addr>) -> Result<()> {
+    let mut listener = Tcp.listen(&Addr::any()).await?;
+    let _ = listening.send(listener.addr());
+    if is_bare {
+        let framed = Framed::new(listener.accept().await?, ServerCodec::new(PEER_FRAME));
+        let requests = BaseChannel::with_defaults(framed).execute(EchoServer.serve());
+        requests.for_each(|request| async { drop(tokio::spawn(request)) }).await;
+        return Ok(());
+    }
+    let echo = Mount::calls(Bounds::PEER, |_, bytes: Bytes| async { Ok(bytes) });
+    let _running = Server::new(0, SERVER).mount("echo", echo).start(listener);
+    std::future::pending().await
+}
+
+async fn load(call: impl AsyncFn(Bytes) -> Result<Bytes> + 'static) -> Result<Value> {
+    let (call, payload) = (std::rc::Rc::new(call), Bytes::from(vec![7; flag("--size")?]));
+    let clients = (0..flag::<u32>("--in-flight")?).map(|_| {
+        let (call, payload) = (call.clone(), payload.clone());
+        async move || {
+            let echo = call(payload.clone()).await.map_err(failed)?;
+            if echo.len() == payload.len() { Ok("echo") } else { Err(failed("a wrong echo")) }
+        }
+    });
+    let times = (seconds("--warmup")?, seconds("--seconds")?);
+    let mut report = measure(clients.collect(), times, &[]).await?;
+    // This process runs both ends.
+    report["cpu_us_per_op"] = report["client_cpu_us_per_op"].take();
+    Ok(report)
+}

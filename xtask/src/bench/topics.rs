@@ -1,0 +1,90 @@
+//! The tables of `docs/performance.md`: what each compares, and with which parameters.
+
+/// One table.
+pub(super) struct Topic {
+    pub(super) name: &'static str,
+    /// The feature of `xtask/peers` that builds the program of this name. `None`: `synod bench`.
+    pub(super) feature: Option<&'static str>,
+    /// The name and the arguments of each side. Ratios are the first side over the others.
+    pub(super) sides: &'static [(&'static str, &'static str)],
+    /// Flags with lists of values. Each combination within one grid is a row.
+    pub(super) grids: &'static [&'static str],
+    /// The fields of the program's report that the table shows beside `per_second`.
+    pub(super) columns: &'static [&'static str],
+}
+
+const STORE: &[&str] = &["p50_ms", "p99_ms", "server_cpu_us_per_op", "client_cpu_us_per_op"];
+
+pub(super) const TOPICS: &[Topic] = &[
+    Topic {
+        name: "peers",
+        feature: Some("stack"),
+        sides: &[("synod", "--side synod"), ("etcd", "--side etcd")],
+        grids: &[
+            "--op put,get --clients 1,16,64,256 --size 256 --keys 10000 --warmup 1.5 --seconds 4",
+        ],
+        columns: STORE,
+    },
+    Topic {
+        name: "core",
+        feature: Some("core"),
+        sides: &[("synod", "--side synod"), ("omnipaxos", "--side omnipaxos")],
+        grids: &[
+            "--replicas 3,5 --window 1,10,100,1000 --batch 1 --size 8,64,1024 --mode plain --seconds 0.2",
+            "--replicas 3,5 --window 1000 --batch 100 --size 8,64,1024 --mode plain --seconds 0.2",
+            "--replicas 3 --window 1 --batch 1 --size 8 --mode bytes --seconds 0.2",
+            "--replicas 3 --window 1000 --batch 100 --size 8 --mode bytes --seconds 0.2",
+            "--replicas 3 --window 1 --batch 1 --size 64 --mode all-know --seconds 0.2",
+        ],
+        columns: &["messages_per_entry"],
+    },
+    Topic {
+        name: "wal",
+        feature: Some("stack"),
+        sides: &[("wal", "--side wal"), ("append", "--side append"), ("zeroed", "--side zeroed")],
+        grids: &["--size 256,4096 --writers 1,16,64 --warmup 0.2 --seconds 0.7"],
+        columns: &["records_per_sync"],
+    },
+    Topic {
+        name: "rpc",
+        feature: Some("stack"),
+        sides: &[("net", "--side net"), ("tarpc", "--side tarpc")],
+        grids: &["--size 64,1024 --in-flight 1,16,64,256 --warmup 0.2 --seconds 0.7"],
+        columns: &["p50_ms", "p99_ms", "cpu_us_per_op"],
+    },
+    Topic {
+        name: "pb",
+        feature: None,
+        sides: &[("pair", "--store pb"), ("memory", "--store pb --in-memory"), ("paxos", "put")],
+        grids: &["--clients 1,64 --seconds 3"],
+        columns: STORE,
+    },
+    Topic {
+        name: "shards",
+        feature: None,
+        sides: &[("colocated", "put --colocated"), ("separate", "put")],
+        grids: &["--round-trip 0ms,2ms --groups 1,2,4,8 --clients 256 --seconds 3"],
+        columns: STORE,
+    },
+    Topic {
+        name: "txn",
+        feature: None,
+        sides: &[
+            ("votes", "txn"),
+            ("classic", "txn --commit classic"),
+            ("colocated", "txn --colocated"),
+        ],
+        grids: &[
+            "--clients 1 --round-trip 0ms,2ms --cross 0,100 --groups 2 --seconds 3",
+            "--clients 64 --round-trip 0ms,2ms --cross 0,10,50,100 --groups 2 --seconds 3",
+        ],
+        columns: STORE,
+    },
+    Topic {
+        name: "lock",
+        feature: None,
+        sides: &[("lock", "lock")],
+        grids: &["--keys 10000,1 --clients 1,64 --seconds 3"],
+        columns: STORE,
+    },
+];
