@@ -78,7 +78,7 @@ impl History {
         }
         if rng.chance(mix.padding.0) {
             // An appended value must end with its bracket.
-value = [vec![b'x'; rng.below(mix.padding.1) as usize], value].concat();
+            value = [vec![b'x'; rng.below(mix.padding.1) as usize], value].concat();
         }
         match rng.below(8) {
             0 => Action::Delete { key },

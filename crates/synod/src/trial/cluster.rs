@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 use net::{Network, Tcp};
 use paxosrsm::{
     Coded,
-    front::{self, Errands, Public},
+    front::{self, Errands},
 };
 use pbservice::Duty;
 use protocol::NodeId;
@@ -86,7 +86,7 @@ pub async fn start(nodes: &mut Processes, groups: u32) -> Result<String, Failure
 }
 
 /// Waits until a replica other than `except` leads the group.
-pub async fn leader<P: Public>(
+pub async fn leader<P>(
     group: &front::Connections<P>,
     except: Option<NodeId>,
 ) -> Result<NodeId, Failure> {
@@ -166,7 +166,7 @@ pub(crate) async fn change(
     change: Change,
 ) -> Result<ShardMap, Failure> {
     let mut master = master(store);
-    let num = master.change(change, None).await?;
+    let num = master.change(change).await?;
     if !master.installed(num, TIMEOUT).await? {
         return Err(failed(format!("{num} was not installed within {TIMEOUT:?}")));
     }
@@ -197,7 +197,7 @@ pub(super) async fn check_replicas_equal(connections: &Connections) -> Result<()
 }
 
 /// Compares the replicas' states. `None` while one lags behind or does not answer.
-async fn has_equal_states<P: Public>(group: &front::Connections<P>) -> Option<bool> {
+async fn has_equal_states<P>(group: &front::Connections<P>) -> Option<bool> {
     let mut digests = Vec::new();
     for node in group.servers() {
         digests.push(group.digest(*node).await.ok()?);
