@@ -123,6 +123,15 @@ impl Image {
         Self(Box::new(write))
     }
 
+    /// An image of `state` in the codec's encoding, after the byte `format`.
+    pub fn of(format: u8, state: impl Serialize + Send + 'static) -> Self {
+        Self::new(move || {
+            let mut image = vec![format];
+            write(&state, &mut image);
+            image
+        })
+    }
+
     /// Its bytes. Equal states have equal bytes.
     #[must_use]
     pub fn write(self) -> Vec<u8> {

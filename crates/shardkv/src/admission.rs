@@ -21,7 +21,7 @@ mod queue;
 mod readers;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeSet, VecDeque},
     time::Duration,
 };
 
@@ -33,9 +33,8 @@ use serde::{Deserialize, Serialize};
 use shardmaster::ShardId;
 
 use queue::{owner, together, wants};
-use readers::Reader;
 
-use crate::{Answer, Command, Group, Question, Response, TxnId, votes::Vote};
+use crate::{Answer, Command, Group, Map, Question, Response, TxnId, votes::Vote};
 
 /// How long a request waits before its caller is asked to come again: less than he waits for an answer.
 pub const PATIENCE: Duration = Duration::from_millis(500);
@@ -92,6 +91,17 @@ struct Outside {
     purpose: Purpose,
 }
 
+/// A waiting read.
+#[derive(Debug)]
+struct Reader {
+    caller: Caller,
+    question: Bytes,
+    blocker: TxnId,
+    deadline: Time,
+    /// For how many decisions it has waited.
+    decisions: u32,
+}
+
 /// A transaction that keeps something here.
 #[derive(Debug)]
 struct Prepared {
@@ -108,15 +118,15 @@ pub struct Admission {
     now: Time,
     table: Table<Rule>,
     numbers: u32,
-    outside: BTreeMap<Ticket, Outside>,
+    outside: Map<Ticket, Outside>,
     outside_bytes: usize,
-    tickets: BTreeMap<TxnId, Ticket>,
-    prepared: BTreeMap<TxnId, Prepared>,
+    tickets: Map<TxnId, Ticket>,
+    prepared: Map<TxnId, Prepared>,
     /// When to look at which of them.
     looks: BTreeSet<(Time, TxnId)>,
     /// Transactions whose end has gone in and is not decided yet, and until when that is believed: they
     /// keep nothing from whoever goes in behind it.
-    leaving: BTreeMap<TxnId, Time>,
+    leaving: Map<TxnId, Time>,
     /// While it leads.
     sweep_at: Option<Time>,
     /// Requests that have gone in and keep what their client had taken, until they are carried out.
@@ -133,12 +143,12 @@ impl Default for Admission {
             now: Time::ZERO,
             table: Table::volatile(Rule::WoundWait),
             numbers: 0,
-            outside: BTreeMap::new(),
+            outside: Map::default(),
             outside_bytes: 0,
-            tickets: BTreeMap::new(),
-            prepared: BTreeMap::new(),
+            tickets: Map::default(),
+            prepared: Map::default(),
             looks: BTreeSet::new(),
-            leaving: BTreeMap::new(),
+            leaving: Map::default(),
             sweep_at: None,
             passing: BTreeSet::new(),
             readers: VecDeque::new(),

@@ -4,10 +4,7 @@
 //! A [`Clerk`] has any number of requests under way. What they share is in it: the map, the client's
 //! name, its numbers, and who leads which group.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use paxosrsm::{
@@ -18,7 +15,7 @@ use protocol::{NodeId, Rng, planted};
 use shardmaster::{ConfigNum, Gid, ShardId, ShardMap};
 
 use crate::{
-    Answer, Birth, Body, Command, MAX_PARTICIPANTS, Question, Response, TxnId, command::Away,
+    Answer, Birth, Body, Command, MAX_PARTICIPANTS, Map, Question, Response, TxnId, command::Away,
 };
 
 /// How long to wait before the next try, at first and at most.
@@ -132,10 +129,10 @@ pub struct Clerk {
     last: RequestNo,
     /// What is not over, under each name that it has had.
     open: BTreeSet<TxnId>,
-    leaders: BTreeMap<Gid, NodeId>,
+    leaders: Map<Gid, NodeId>,
     hints: Hints,
     /// Shards that are on their way: whom to ask meanwhile.
-    detours: BTreeMap<ShardId, Gid>,
+    detours: Map<ShardId, Gid>,
     rng: Rng,
 }
 
@@ -148,9 +145,9 @@ impl Clerk {
             client: None,
             last: RequestNo(0),
             open: BTreeSet::new(),
-            leaders: BTreeMap::new(),
+            leaders: Map::default(),
             hints: Hints::default(),
-            detours: BTreeMap::new(),
+            detours: Map::default(),
             rng: Rng::new(seed),
         }
     }
@@ -216,7 +213,7 @@ impl Clerk {
     #[must_use]
     pub fn sorted(&self, shards: &[ShardId]) -> Vec<Vec<ShardId>> {
         let Some(map) = &self.map else { return vec![shards.to_vec()] };
-        let mut groups: BTreeMap<Gid, Vec<ShardId>> = BTreeMap::new();
+        let mut groups: Map<Gid, Vec<ShardId>> = Map::default();
         for shard in shards {
             groups.entry(self.owner(map, *shard)).or_default().push(*shard);
         }
@@ -408,7 +405,7 @@ impl Clerk {
 
     /// Routes these shards by the map again. Returns whether one of them had a detour.
     fn forget_detours(&mut self, shards: &[ShardId]) -> bool {
-        shards.iter().filter_map(|shard| self.detours.remove(shard)).count() > 0
+        shards.iter().filter_map(|shard| self.detours.swap_remove(shard)).count() > 0
     }
 
     /// Who has a shard. A detour to somebody whom the map does not know any more is none.
@@ -484,7 +481,7 @@ impl Clerk {
         for shard in self.shards_of(job) {
             let place = self.map.as_ref().and_then(|map| map.place(shard));
             let old = place.filter(|place| place.from.is_some() && place.gid == job.gid);
-            self.detours.remove(&shard);
+            self.detours.swap_remove(&shard);
             self.detours.extend(old.map(|place| (shard, place.from)));
         }
     }

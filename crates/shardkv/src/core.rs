@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kvpaxos::Version;
-use paxosrsm::machine::{Image, StateMachine, read, write};
+use paxosrsm::machine::{Image, StateMachine, read};
 use protocol::planted;
 use serde::{Deserialize, Serialize};
 use shardmaster::{ConfigNum, Expired, Gid, Scheme, ShardId, ShardMap};
@@ -224,12 +224,7 @@ impl StateMachine for Group {
     }
 
     fn freeze(&self) -> Image {
-        let frozen = self.clone(); // Keys and values are shared, not copied.
-        Image::new(move || {
-            let mut image = vec![FORM];
-            write(&frozen, &mut image);
-            image
-        })
+        Image::of(FORM, self.clone()) // Keys and values are shared, not copied.
     }
 
     fn restore(image: &Bytes) -> Option<Self> {

@@ -88,3 +88,7 @@ pub use noun::{
 pub use paxosrsm::{ClientId, RequestNo};
 pub use server::{IntentResolver, NoResolver};
 pub use shardmaster::{ConfigNum, Gid, ShardId, ShardMap};
+
+/// A hash map whose order depends only on its insertions and removals. It compiles to a fraction of
+/// the code of a `BTreeMap`.
+type Map<K, V> = indexmap::IndexMap<K, V, std::hash::BuildHasherDefault<std::hash::DefaultHasher>>;

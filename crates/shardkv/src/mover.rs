@@ -15,7 +15,7 @@
 
 mod journey;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use paxosrsm::Coded;
@@ -23,6 +23,7 @@ use protocol::{Time, planted};
 use shardmaster::{ConfigNum, Expired, Gid, Members, Report, ShardId, ShardMap};
 
 use crate::{
+    Map,
     command::{Answer, Command, Duties, Question, Response},
     image::Cursor,
 };
@@ -76,7 +77,7 @@ pub enum Heard {
 }
 
 /// Names an errand until it is heard of.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ErrandNo(pub u64);
 
 /// What to go for now.
@@ -103,39 +104,28 @@ enum Purpose {
 }
 
 /// See the module.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Mover {
     gid: Gid,
     last: u64,
-    open: BTreeMap<ErrandNo, Purpose>,
+    open: Map<ErrandNo, Purpose>,
     look_at: Time,
-    journeys: BTreeMap<Move, Journey>,
-    /// Where groups are that were not where they had been.
-    moved: BTreeMap<Gid, Members>,
+    journeys: Map<Move, Journey>,
+    /// Fetched when a group does not answer: its addresses may have changed.
+    newest: ShardMap,
     reported: Option<ConfigNum>,
     report_at: Time,
     /// Operations on each shard when they were last counted, and when.
-    counted: Option<(Time, BTreeMap<ShardId, u64>)>,
+    counted: Option<(Time, Map<ShardId, u64>)>,
     /// Operations a second on each, evened out.
-    rates: BTreeMap<ShardId, u32>,
+    rates: Map<ShardId, u32>,
 }
 
 impl Mover {
     /// The mover of a replica of `gid`.
     #[must_use]
     pub fn new(gid: Gid) -> Self {
-        Self {
-            gid,
-            last: 0,
-            open: BTreeMap::new(),
-            look_at: Time::ZERO,
-            journeys: BTreeMap::new(),
-            moved: BTreeMap::new(),
-            reported: None,
-            report_at: Time::ZERO,
-            counted: None,
-            rates: BTreeMap::new(),
-        }
+        Self { gid, ..Self::default() }
     }
 
     /// When to call [`wake`](Self::wake).
@@ -168,7 +158,7 @@ impl Mover {
     /// An errand has come to its end. What to go for next.
     pub fn heard(&mut self, now: Time, no: ErrandNo, heard: Heard) -> Errands {
         let mut errands = Errands::new();
-        let Some(purpose) = self.open.remove(&no) else { return errands };
+        let Some(purpose) = self.open.swap_remove(&no) else { return errands };
         if let Purpose::Fetch(leg) | Purpose::Install(leg, ..) | Purpose::Freeze(leg) = &purpose
             && self.journeys.get(&leg.0).is_none_or(|journey| journey.number != leg.1)
         {
@@ -193,11 +183,7 @@ impl Mover {
                     self.go(Purpose::Drop, drop, &mut errands);
                 }
             }
-            (Purpose::Newest, Heard::Newest(map)) => {
-                let known = map.departed.into_iter().map(|(gid, departed)| (gid, departed.was));
-                let all = known.chain(map.groups);
-                self.moved = all.map(|(gid, joined)| (gid, joined.members)).collect();
-            }
+            (Purpose::Newest, Heard::Newest(map)) => self.newest = map,
             (Purpose::Follow | Purpose::Sweep(_), _) => self.nudge(now),
             (Purpose::Fetch((it, _)), Heard::Answer(Answer::Image(piece))) => {
                 self.fetched(it, piece, &mut errands);
@@ -210,7 +196,7 @@ impl Mover {
             }
             // The old owner is not so far, or cannot be reached: it is asked again by and by.
             (Purpose::Fetch(leg) | Purpose::Install(leg, ..) | Purpose::Freeze(leg), heard) => {
-                self.journeys.remove(&leg.0);
+                self.journeys.swap_remove(&leg.0);
                 let asked = self.open.values().any(|purpose| *purpose == Purpose::Newest);
                 if heard == Heard::Nothing && !asked {
                     self.go(Purpose::Newest, Errand::Newest, &mut errands);

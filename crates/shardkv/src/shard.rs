@@ -4,12 +4,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    hash::{BuildHasherDefault, DefaultHasher},
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
 
 use bytes::Bytes;
-use indexmap::IndexMap;
 use kvpaxos::Version;
 use lockmgr::Birth;
 use protocol::planted;
@@ -17,13 +15,10 @@ use serde::{Deserialize, Serialize};
 use shardmaster::ShardId;
 
 use crate::{
-    Out, TxnId,
+    Map, Out, TxnId,
     plan::{Stored, Write, grown},
     session::Sessions,
 };
-
-/// Keys in a row that only insertions and deletions decide, so equal logs build equal rows.
-type Entries = IndexMap<Bytes, (Bytes, Version), BuildHasherDefault<DefaultHasher>>;
 
 /// A prepared part of a transaction: it waits for the others, and keeps everybody else away from what
 /// it touches.
@@ -58,7 +53,7 @@ pub(crate) struct Changes {
     /// Keys by their latest change.
     pub(crate) by_version: BTreeMap<Version, Bytes>,
     /// Keys that are gone, and when they went.
-    gone: BTreeMap<Bytes, Version>,
+    gone: Map<Bytes, Version>,
 }
 
 /// Keys that are gone and noted, at most, beyond as many as are there. A copier that is away for so
@@ -67,7 +62,7 @@ const MAX_GONE: usize = 65_536;
 
 impl Changes {
     fn note(&mut self, key: &Bytes, before: Option<Version>, now: Version, is_gone: bool) {
-        if let Some(before) = before.or_else(|| self.gone.remove(key)) {
+        if let Some(before) = before.or_else(|| self.gone.swap_remove(key)) {
             self.by_version.remove(&before);
         }
         if is_gone {
@@ -110,7 +105,7 @@ impl Eq for Work {}
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shard {
     #[serde(with = "indexmap::map::serde_seq")]
-    pub(crate) entries: Entries,
+    pub(crate) entries: Map<Bytes, (Bytes, Version)>,
     /// How often it was written, wherever it was.
     pub(crate) clock: Version,
     /// The clock when a key was last deleted: what is not there has this version, so that what came
@@ -132,16 +127,16 @@ impl Shard {
         self.entries.len()
     }
 
-    /// Whether it has none.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.entries.is_empty()
-    }
-
     /// How often it was written, wherever it was.
     #[must_use]
     pub fn clock(&self) -> Version {
         self.clock
+    }
+
+    /// Whether it has no key.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
     }
 
     /// Transactions that are prepared here.

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use net::ClientError;
 use paxosrsm::{
     ClientId, Coded,
     front::{self, Errands},
@@ -19,7 +20,7 @@ pub type Connections = front::Connections<crate::Master>;
 const LOOK: Duration = Duration::from_millis(20);
 
 /// Why an operation failed, and whether it may have been applied.
-pub type Error = net::ClientError<Refusal>;
+pub type Error = ClientError<Refusal>;
 
 /// One client of a shardmaster, with one request under way at a time.
 pub struct Client {
@@ -43,7 +44,7 @@ impl Client {
     pub async fn change(&mut self, change: Change) -> Result<ConfigNum, Error> {
         let command = Command::Change(change).to_bytes();
         let response =
-            self.errands.submit(command, self.budget).await.map_err(net::ClientError::widen)?;
+            self.errands.submit(command, self.budget).await.map_err(ClientError::widen)?;
         match Response::decode(&response) {
             Some(Response::Changed(num)) => Ok(num),
             Some(Response::Refused(refusal)) => Err(refusal.into()),
@@ -148,20 +149,12 @@ impl Client {
 
     /// Commands that may be carried out twice.
     async fn say(&mut self, command: &Command) -> Result<Response, Error> {
-        let response = self
-            .errands
-            .bare(command.to_bytes(), self.budget)
-            .await
-            .map_err(net::ClientError::widen)?;
-        Response::decode(&response).ok_or(Error::Malformed)
+        let response = self.errands.bare(command.to_bytes(), self.budget).await;
+        Response::decode(&response.map_err(ClientError::widen)?).ok_or(Error::Malformed)
     }
 
     async fn ask(&mut self, question: &Question) -> Result<Answer, Error> {
-        let answer = self
-            .errands
-            .query(question.to_bytes(), self.budget)
-            .await
-            .map_err(net::ClientError::widen)?;
-        Answer::decode(&answer).ok_or(Error::Malformed)
+        let answer = self.errands.query(question.to_bytes(), self.budget).await;
+        Answer::decode(&answer.map_err(ClientError::widen)?).ok_or(Error::Malformed)
     }
 }

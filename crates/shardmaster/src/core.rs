@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use paxosrsm::machine::{Image, StateMachine, read, write};
+use paxosrsm::machine::{Image, StateMachine, read};
 use protocol::{NodeId, codec};
 use serde::{Deserialize, Serialize};
 
@@ -298,12 +298,7 @@ impl StateMachine for Master {
     }
 
     fn freeze(&self) -> Image {
-        let frozen = self.clone();
-        Image::new(move || {
-            let mut image = vec![FORM];
-            write(&frozen, &mut image);
-            image
-        })
+        Image::of(FORM, self.clone())
     }
 
     fn restore(image: &Bytes) -> Option<Self> {

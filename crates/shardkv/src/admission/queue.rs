@@ -1,9 +1,6 @@
 //! The queues themselves: what the table of locks is told, and who may go in then.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    time::Duration,
-};
+use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 use lockmgr::{
@@ -35,7 +32,7 @@ pub(super) fn wants(body: &Body) -> Vec<Want> {
 }
 
 pub(super) fn together<'a>(all: impl Iterator<Item = (&'a Bytes, Mode)>) -> Vec<Want> {
-    let mut wants = BTreeMap::new();
+    let mut wants = crate::Map::default();
     for (key, mode) in all {
         let wanted = wants.entry(name(key)).or_insert(mode);
         if mode == Mode::X {
@@ -93,8 +90,8 @@ impl Admission {
     }
 
     fn leave_outside(&mut self, ticket: Ticket) -> Option<Outside> {
-        let it = self.outside.remove(&ticket)?;
-        self.tickets.remove(&it.id);
+        let it = self.outside.swap_remove(&ticket)?;
+        self.tickets.swap_remove(&it.id);
         self.outside_bytes -= it.bytes.len();
         Some(it)
     }
@@ -254,13 +251,13 @@ impl Admission {
 
     /// A transaction keeps nothing here any more, or will not as soon as what went in is decided.
     pub(super) fn release(&mut self, id: TxnId) {
-        self.prepared.remove(&id);
+        self.prepared.swap_remove(&id);
         self.tell(Some(Lock::Leave(owner(id))));
     }
 
     /// What a transaction was told is carried out here, in some or in all shards.
     pub(super) fn settled(&mut self, group: &Group, id: TxnId) {
-        self.leaving.remove(&id);
+        self.leaving.swap_remove(&id);
         if self.prepared.contains_key(&id) && group.intents(id).next().is_none() {
             self.release(id);
         }

@@ -7,28 +7,15 @@
 //! A read of several keys may never find all of them unlocked. It is then answered with
 //! [`Answer::Blocked`], and the client repeats it as a transaction, which queues with the writers.
 
-use bytes::Bytes;
 use paxosrsm::{Coded, StateMachine, Turn};
-use protocol::{Caller, Time};
 
-use super::Admission;
+use super::{Admission, Reader};
 use crate::{Answer, Group, Question, TxnId};
 
 /// For how many decisions a read of several keys waits.
 const MAX_DECISIONS: u32 = 4;
 /// The bytes of answers that one decision produces. Further reads are asked again.
 const MAX_ANSWER_BYTES: usize = 4 << 20;
-
-/// A waiting read.
-#[derive(Debug)]
-pub(super) struct Reader {
-    pub(super) caller: Caller,
-    pub(super) question: Bytes,
-    pub(super) blocker: TxnId,
-    pub(super) deadline: Time,
-    /// For how many decisions it has waited.
-    pub(super) decisions: u32,
-}
 
 impl Admission {
     /// Evaluates the reads that wait for `id` again.

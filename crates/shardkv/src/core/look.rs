@@ -1,6 +1,6 @@
 //! Looking: whoever reads passes the same check as whoever writes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use kvpaxos::Version;
@@ -9,7 +9,7 @@ use shardmaster::{ConfigNum, Gid, ShardId};
 
 use super::{Group, Phase};
 use crate::{
-    Body, Seen, TxnId,
+    Body, Map, Seen, TxnId,
     command::{Answer, Arriving, Duties, Overview, Pending, Settle},
     image::Cursor,
     noun::MAX_OPERATIONS,
@@ -216,7 +216,7 @@ impl Group {
     }
 
     pub(super) fn duties(&self) -> Duties {
-        let mut told: BTreeMap<Gid, usize> = BTreeMap::new();
+        let mut told: Map<Gid, usize> = Map::default();
         let arriving = self.held.iter().filter_map(|(shard, held)| {
             let Phase::Arriving { from, at, cursor, .. } = held.phase else { return None };
             // One group that is away must not hide the others.

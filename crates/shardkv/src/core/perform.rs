@@ -1,7 +1,5 @@
 //! Requests: done here and at once, or voted about.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use kvpaxos::Version;
 use lockmgr::Birth;
@@ -11,7 +9,7 @@ use shardmaster::ShardId;
 
 use super::{Group, Held};
 use crate::{
-    Body, Failure, Out, TxnId,
+    Body, Failure, Map, Out, TxnId,
     command::{Response, Settle},
     noun::{MAX_PART, MAX_PARTICIPANTS},
     plan::{Plan, Stored, plan},
@@ -87,7 +85,7 @@ impl Group {
 
     /// What is known of a request that may have come before, here or where its shards were then.
     fn known(&self, id: TxnId, body: &Body, shards: &[ShardId]) -> Option<Response> {
-        let (mut shares, mut failed, mut over) = (BTreeMap::new(), None, false);
+        let (mut shares, mut failed, mut over) = (Map::default(), None, false);
         for shard in shards {
             let sessions = &self.held[shard].shard.sessions;
             match sessions.record(id) {

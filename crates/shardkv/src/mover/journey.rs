@@ -37,7 +37,7 @@ impl Mover {
         let it = (shard, at);
         let together = self.journeys.values().filter(|journey| journey.from == from).count();
         if together < JOURNEYS && !self.journeys.contains_key(&it) {
-            let members = self.moved.get(&from).cloned().unwrap_or(members);
+            let members = self.newest.members(from).cloned().unwrap_or(members);
             // No other one has this number: each begins with an errand.
             let journey = Journey {
                 number: self.last,
@@ -98,7 +98,7 @@ impl Mover {
         let Some(journey) = self.journeys.get_mut(&it) else { return };
         journey.installing = false;
         if next == Cursor::End {
-            self.journeys.remove(&it);
+            self.journeys.swap_remove(&it);
             self.nudge(now);
         } else if enough {
             self.stop_old_owner(it, errands);
