@@ -8,7 +8,6 @@ use paxosrsm::{ClientId, Coded, Refused, clerk::Heard};
 use protocol::NodeId;
 use shardmaster::{Scheme, ShardId};
 
-use crate::fixture::{Town, b, body, exec_command, id, members, written};
 use shardkv::{
     Answer, Birth, Body, Clerk, Command, ConfigNum, Gid, Op, Question, Response, Seen, ShardMap,
     TxnId, Version,
@@ -16,16 +15,21 @@ use shardkv::{
     command::Away,
 };
 
+use crate::{
+    fixture::{b, body, exec_command, id, written},
+    stage::{Stage, members},
+};
+
 /// The first configuration: the first group has the shards 0 and 2, the second has 1 and 3.
 fn first() -> ShardMap {
-    Town::new(4, &[1, 2]).master.newest().clone()
+    Stage::new(4, &[1, 2]).master.newest().clone()
 }
 
 /// The next one: the shard 0 has gone to the second group.
 fn second() -> ShardMap {
-    let mut town = Town::new(4, &[1, 2]);
-    town.give(0, 2);
-    town.master.newest().clone()
+    let mut stage = Stage::new(4, &[1, 2]);
+    stage.give(0, 2);
+    stage.master.newest().clone()
 }
 
 /// A client that has a map and a name.

@@ -1,11 +1,8 @@
 //! Groups, clerks and movers without any network: what passes between them is carried by hand.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use paxosrsm::{ClientId, RequestNo, StateMachine};
-use protocol::NodeId;
-use shardmaster::{Change, Expired, Master, Members, Scheme};
+use shardmaster::{Change, Expired};
 
 use shardkv::{
     Answer, Birth, Body, Command, Gid, Group, Op, Out, Question, Response, ShardId, TxnId, Version,
@@ -15,18 +12,11 @@ use shardkv::{
     shard::Shard,
 };
 
-pub fn b(text: &str) -> Bytes {
-    Bytes::copy_from_slice(text.as_bytes())
-}
+use crate::stage::Stage;
+pub use crate::town::b;
 
 pub fn id(client: u64, seq: u64) -> TxnId {
     TxnId { client: ClientId(client), seq: RequestNo(seq) }
-}
-
-/// Three replicas: 11, 12 and 13 for the first group.
-pub fn members(gid: u32) -> Members {
-    let first = u16::try_from(gid).expect("a few groups") * 10;
-    (1..=3).map(|number| (NodeId(first + number), format!("host-{gid}:{number}"))).collect()
 }
 
 /// These operations, without a condition.
@@ -81,42 +71,23 @@ pub fn duties(group: &Group) -> Duties {
     }
 }
 
-/// A shardmaster and its groups. A key belongs to the shard that its first digit names, if there
-/// are so many.
-pub struct Town {
-    pub master: Master,
-    pub groups: BTreeMap<Gid, Group>,
-}
-
-impl Town {
-    /// These groups came with the first configuration, and took the shards in turn.
-    pub fn new(shards: u16, gids: &[u32]) -> Self {
-        let groups = gids.iter().map(|gid| (Gid(*gid), Group::new(Gid(*gid)))).collect();
-        let mut town = Self { master: Master::new(Scheme::FirstByte, shards), groups };
-        let joining = gids.iter().map(|gid| (Gid(*gid), members(*gid))).collect();
-        town.change(Change::Join(joining));
-        town.settle();
-        town
-    }
-
-    pub fn group(&mut self, gid: u32) -> &mut Group {
-        self.groups.get_mut(&Gid(gid)).expect("it is there")
-    }
-
-    /// Makes the next configuration. No group has heard of it yet.
-    pub fn change(&mut self, change: Change) {
-        let told = self.master.apply(shardmaster::Command::Change(change));
-        assert!(matches!(told, shardmaster::Response::Changed(_)), "{told:?}");
-    }
-
-    /// A group comes, for the first time or again.
-    pub fn join(&mut self, gid: u32) {
-        self.groups.entry(Gid(gid)).or_insert_with(|| Group::new(Gid(gid)));
-        self.change(Change::Join(BTreeMap::from([(Gid(gid), members(gid))])));
-    }
-
+/// Moves shards step by step, without a mover.
+impl Stage {
     pub fn give(&mut self, shard: u16, to: u32) {
         self.change(Change::Move(ShardId(shard), Gid(to)));
+    }
+
+    /// Gives a shard to group 2, and lets the groups 1 and 2 follow.
+    pub fn begin_move(&mut self, shard: u16) {
+        self.give(shard, 2);
+        assert!(self.follow(Gid(1)) && self.follow(Gid(2)));
+    }
+
+    /// Copies one piece to group 2 without stopping the old owner.
+    pub fn copy_piece(&mut self) -> Piece {
+        let (arriving, piece) = self.fetch(Gid(2)).expect("a piece");
+        assert_eq!(self.install(Gid(2), &arriving, &piece), Response::Noted);
+        piece
     }
 
     /// A group goes on to its next configuration. Whether there is one, and it may.

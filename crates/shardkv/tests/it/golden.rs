@@ -5,7 +5,6 @@ use lockmgr::{Birth, Token};
 use paxosrsm::{ClientId, RequestNo, StateMachine, suite};
 use sim::golden::Golden;
 
-use crate::fixture::{Town, b, duties, exec, expired, id, members, prepare_command};
 use shardkv::{
     Answer, Body, Command, Cond, ConfigNum, Failure, Gid, Group, Op, Out, Question, Response, Seen,
     ShardId, Version,
@@ -15,6 +14,11 @@ use shardkv::{
     session::{Record, Told},
     shard::Intent,
     votes::{Standing, Vote},
+};
+
+use crate::{
+    fixture::{b, duties, exec, expired, id, prepare_command},
+    stage::{Stage, members},
 };
 
 /// Under the key `k`.
@@ -123,7 +127,7 @@ fn commands() -> Vec<Command> {
     let participants = vec![shard, ShardId(300)];
     let body = Body { conds: keyed(conds()), ops: keyed(ops()) };
     let settle = Settle { id, shard, done: true, participants: participants.clone() };
-    let map = Town::new(4, &[1, 2]).master.newest().clone();
+    let map = Stage::new(4, &[1, 2]).master.newest().clone();
     vec![
         Command::Exec { id, floor, body: body.clone(), birth },
         Command::Prepare { id, floor, body, participants: participants.clone(), birth },
@@ -262,22 +266,20 @@ fn hold_what_is_said(golden: &mut Golden) {
 }
 
 /// Two groups that have given a shard, and are in the middle of giving another.
-fn town() -> Town {
-    let mut town = Town::new(4, &[1, 2]);
+fn stage() -> Stage {
+    let mut stage = Stage::new(4, &[1, 2]);
     let put = |key: &str| Body::one(b(key), Op::Put(b("v")));
-    exec(town.group(1), id(300, 1), put("0k"));
-    exec(town.group(1), id(300, 2), put("2k"));
-    town.group(1).apply(Command::Expire(expired(7)));
-    town.give(0, 2);
-    town.settle();
-    town.give(2, 2);
-    assert!(town.follow(Gid(1)) && town.follow(Gid(2)));
-    let (arriving, piece) = town.fetch(Gid(2)).expect("it may begin");
-    assert_eq!(town.install(Gid(2), &arriving, &piece), Response::Noted);
-    exec(town.group(1), id(300, 3), Body::one(b("2k"), Op::Delete));
-    town.group(1).apply(prepare_command(id(300, 4), put("2l"), &[2]));
-    assert_eq!(duties(town.group(2)).arriving.len(), 1);
-    town
+    exec(stage.group(1), id(300, 1), put("0k"));
+    exec(stage.group(1), id(300, 2), put("2k"));
+    stage.group(1).apply(Command::Expire(expired(7)));
+    stage.give(0, 2);
+    stage.settle();
+    stage.begin_move(2);
+    stage.copy_piece();
+    exec(stage.group(1), id(300, 3), Body::one(b("2k"), Op::Delete));
+    stage.group(1).apply(prepare_command(id(300, 4), put("2l"), &[2]));
+    assert_eq!(duties(stage.group(2)).arriving.len(), 1);
+    stage
 }
 
 #[test]
@@ -289,7 +291,7 @@ fn golden_bytes_of_every_form() {
     paxosrsm::machine::write(&(failures(), cursors()), &mut nested);
     golden.hold("nested", &nested);
     golden.about("groups, as snapshots have them: one that gives a shard, and one that gets it");
-    for (name, group) in ["giver", "taker"].into_iter().zip(town().groups.values()) {
+    for (name, group) in ["giver", "taker"].into_iter().zip(stage().groups.values()) {
         let image = group.freeze().write();
         assert_eq!(Group::restore(&Bytes::from(image.clone())).as_ref(), Some(group));
         golden.hold(name, &image);
@@ -315,7 +317,7 @@ fn group_passes_the_state_machine_suite() {
         Question::Read(vec![b("2l")]),
         Question::Image { shard, at, from: Cursor::Start },
     ]);
-    for group in town().groups.values() {
+    for group in stage().groups.values() {
         suite::machine(|| group.clone(), &all, &queries);
     }
 }

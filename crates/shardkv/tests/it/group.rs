@@ -4,9 +4,6 @@ use bytes::Bytes;
 use kvpaxos::{MAX_KEY, MAX_VALUE};
 use paxosrsm::{ClientId, StateMachine};
 
-use crate::fixture::{
-    Town, append, b, body, done, exec, exec_command, expired, id, prepare_command, value, written,
-};
 use shardkv::{
     Answer, Body, Command, Cond, ConfigNum, Failure, Gid, Group, MAX_OPERATIONS, MAX_PARTICIPANTS,
     Op, Out, Question, Response, Seen, ShardId, TxnId, Version,
@@ -15,18 +12,29 @@ use shardkv::{
     votes::{Standing, Vote},
 };
 
+use crate::{
+    fixture::{
+        append, b, body, done, exec, exec_command, expired, id, prepare_command, value, written,
+    },
+    stage::Stage,
+};
+
 /// A group that serves every shard.
 fn alone(shards: u16) -> Group {
-    Town::new(shards, &[1]).groups.remove(&Gid(1)).expect("it is there")
+    Stage::new(shards, &[1]).groups.remove(&Gid(1)).expect("it is there")
 }
 
 /// One of two groups: it serves the shards 0 and 2 of four.
 fn half() -> Group {
-    Town::new(4, &[1, 2]).groups.remove(&Gid(1)).expect("it is there")
+    Stage::new(4, &[1, 2]).groups.remove(&Gid(1)).expect("it is there")
 }
 
 fn prepare(group: &mut Group, id: TxnId, ops: &[(&str, Op)], participants: &[u16]) -> Response {
     group.apply(prepare_command(id, body(ops), participants))
+}
+
+fn is_done(response: Response) -> bool {
+    matches!(response, Response::Told(Told::Done(_)))
 }
 
 fn votes(all: &[(u16, Vote)]) -> Response {
@@ -69,7 +77,6 @@ fn a_request_that_comes_again_is_answered_again_and_not_done_again() {
 fn what_lies_below_the_floor_of_its_client_is_refused_for_ever() {
     let mut group = alone(4);
     let mut ask = |seq, floor| group.apply(exec_command(id(1, seq), floor, append("1k", "x")));
-    let is_done = |told| matches!(told, Response::Told(Told::Done(_)));
     assert!(is_done(ask(1, 1)) && is_done(ask(5, 2)));
     assert_eq!(ask(1, 1), Response::Over, "its answer is forgotten");
     // Several are under way at once, and the lower number may come later.
@@ -164,7 +171,6 @@ fn what_touches_several_shards_happens_as_a_whole_and_is_answered_as_one() {
 fn a_client_that_lets_go_of_nothing_must_wait() {
     let mut group = alone(4);
     let many = MAX_RECORDS as u64;
-    let is_done = |told| matches!(told, Response::Told(Told::Done(_)));
     for seq in 1..=many {
         assert!(is_done(exec(&mut group, id(1, seq), append("1k", "x"))));
     }

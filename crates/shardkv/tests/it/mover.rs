@@ -2,17 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
-use paxosrsm::{Coded, StateMachine};
 use protocol::Time;
 use shardmaster::{Joined, Report};
 
-use crate::fixture::{Town, b, done, exec, expired, id, members, value};
 use shardkv::{
-    Answer, Body, Command, ConfigNum, Gid, Op, Out, Question, Response, ShardId, ShardMap, Version,
+    Answer, Command, ConfigNum, Gid, Question, Response, ShardId, ShardMap, Version,
     command::{Arriving, Duties},
     image::{Cursor, Item, Piece},
     mover::{Errand, ErrandNo, Errands, Heard, IDLE, JOURNEYS, Mover},
+};
+
+use crate::{
+    fixture::{b, expired},
+    stage::members,
 };
 
 /// A moment after the first look, and before the next.
@@ -138,8 +140,7 @@ fn a_shard_is_fetched_and_its_old_owner_stopped_when_nearly_all_is_here() {
 #[test]
 fn the_next_piece_is_on_its_way_while_one_is_taken_in() {
     let mut mover = Mover::new(Gid(2));
-    let duties = waiting_for(vec![arriving(0, 1)]);
-    let (no, _) = only(fetches(look(&mut mover, &duties)));
+    let (no, _) = only(fetches(look(&mut mover, &waiting_for(vec![arriving(0, 1)]))));
     let half = Cursor::Row(1, Version(3));
     let first = Piece { next: half, caught_up: false, ..rows() };
     let errands = mover.heard(NOW, no, Heard::Answer(Answer::Image(first.clone())));
@@ -267,55 +268,4 @@ fn what_takes_several_steps_is_done_one_at_a_time() {
     assert!(chores(look(&mut mover, &duties)).is_empty());
     assert!(mover.heard(NOW, under_way[0].0, noted()).is_empty());
     assert_eq!(only(chores(look(&mut mover, &duties))).1, sweep);
-}
-
-/// What a group or the shardmaster says to an errand, in bytes.
-fn carry_out(town: &mut Town, gid: Gid, errand: Errand) -> Bytes {
-    use shardmaster::{Command as Tell, Question as Ask};
-    match errand {
-        Errand::Ask(question) => town.groups[&gid].query(question).to_bytes(),
-        Errand::Tell(command) => town.group(gid.0).apply(command).to_bytes(),
-        Errand::AskGroup(other, _, question) => town.groups[&other].query(question).to_bytes(),
-        Errand::TellGroup(other, _, command) => town.group(other.0).apply(command).to_bytes(),
-        Errand::News(gid, has) => town.master.query(Ask::News { gid, has }).to_bytes(),
-        Errand::Have(all) => town.master.query(Ask::Have(all)).to_bytes(),
-        Errand::Newest => town.master.query(Ask::Map(None)).to_bytes(),
-        Errand::Report(report) => town.master.apply(Tell::Report(report)).to_bytes(),
-    }
-}
-
-#[test]
-fn movers_bring_everything_to_where_the_map_wants_it() {
-    let mut town = Town::new(16, &[1, 2]);
-    let keys: Vec<String> = (0..10).map(|shard| format!("{shard}k")).collect();
-    let owner = |town: &Town, key: &str| {
-        let map = town.master.newest();
-        map.owner(map.shard_of(key.as_bytes())).0
-    };
-    for key in &keys {
-        let gid = owner(&town, key);
-        let told = exec(town.group(gid), id(1, 1), Body::one(b(key), Op::Put(b(key))));
-        assert_eq!(told, done(&[Out::Written(Version(1))]));
-    }
-    town.join(3);
-    let mut movers: Vec<Mover> = (1..=3).map(|gid| Mover::new(Gid(gid))).collect();
-    let mut now = Time::ZERO;
-    for _ in 0..100 {
-        now = now.plus(IDLE);
-        for (gid, mover) in (1..).map(Gid).zip(&mut movers) {
-            let mut errands = mover.wake(now, true);
-            while let Some((no, errand)) = errands.pop() {
-                let heard = mover.understand(no, &carry_out(&mut town, gid, errand));
-                errands.extend(mover.heard(now, no, heard));
-            }
-        }
-    }
-    for key in &keys {
-        let gid = owner(&town, key);
-        assert_eq!(value(town.group(gid), key), Some(b(key)));
-    }
-    assert!(town.groups.values().all(|group| group.left().count() == 0), "all was swept");
-    let overview = town.master.query(shardmaster::Question::Overview);
-    let shardmaster::Answer::Overview(overview) = overview else { panic!("it was asked") };
-    assert!(overview.is_installed(ConfigNum(2)));
 }

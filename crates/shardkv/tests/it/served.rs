@@ -32,6 +32,20 @@ async fn keys_are_served_wherever_they_are() {
     let now = client.newest_map().await.expect("a map");
     assert!(now.num > first.num);
     assert!((5..=6).contains(&now.shards_of(Gid(1)).count()));
+    let keys = |text: &str| (0..20).map(|number| b(&format!("{text}{number}"))).collect::<Vec<_>>();
+    assert_eq!(client.get_many(keys("key/")).await, Err(Error::Refused(shardkv::client::Spread)));
+    for key in keys("{7}/") {
+        client.put(key, b("v")).await.expect("put");
+    }
+    let found = client.get_many(keys("{7}/")).await.expect("one group has all");
+    assert!(found.iter().all(Option::is_some));
+    let mut seen = 0;
+    for shard in (0..SHARDS).map(ShardId) {
+        let (page, next) = client.scan(shard, b("{7}"), None).await.expect("a page");
+        assert_eq!(next, None);
+        seen += page.len();
+    }
+    assert_eq!(seen, 20);
     town.leave(1).await;
     let key = b("key/7");
     let (_, version) = client.get(key.clone()).await.expect("get").expect("it is there");
@@ -66,29 +80,6 @@ async fn many_requests_of_one_client_are_under_way_at_once() {
             assert_eq!(text.matches(&format!("[{number}]")).count(), 1, "{number} in {text}");
         }
     }
-    town.close().await;
-}
-
-#[tokio::test]
-async fn keys_of_several_groups_are_told_apart_and_those_with_one_tag_are_not() {
-    let town = Town::new(&[&[1, 2]]).await;
-    town.join(1).await;
-    town.join(2).await;
-    let client = town.client(1);
-    let keys = |text: &str| (0..20).map(|number| b(&format!("{text}{number}"))).collect::<Vec<_>>();
-    assert_eq!(client.get_many(keys("key/")).await, Err(Error::Refused(shardkv::client::Spread)));
-    for key in keys("{7}/") {
-        client.put(key, b("v")).await.expect("put");
-    }
-    let found = client.get_many(keys("{7}/")).await.expect("one group has all");
-    assert!(found.iter().all(Option::is_some));
-    let mut seen = 0;
-    for shard in (0..SHARDS).map(ShardId) {
-        let (page, next) = client.scan(shard, b("{7}"), None).await.expect("a page");
-        assert_eq!(next, None);
-        seen += page.len();
-    }
-    assert_eq!(seen, 20);
     town.close().await;
 }
 

@@ -7,7 +7,6 @@ use paxosrsm::{RequestNo, StateMachine};
 use protocol::Rng;
 use shardmaster::Change;
 
-use crate::fixture::{Town, b, body, duties, exec, exec_command, expired, id, value, written};
 use shardkv::{
     Answer, Body, Command, ConfigNum, Gid, Group, Op, Question, Response, ShardId, TxnId, Version,
     command::{Arriving, Away, Settle},
@@ -15,6 +14,11 @@ use shardkv::{
     plan::Write,
     session::Told,
     shard::Intent,
+};
+
+use crate::{
+    fixture::{append, b, body, duties, exec, exec_command, expired, id, value, written},
+    stage::{Stage, joining},
 };
 
 /// Three clients that write at random, wherever the shard is served.
@@ -46,9 +50,9 @@ impl Writers {
         }
     }
 
-    fn write(&mut self, town: &mut Town) {
+    fn write(&mut self, stage: &mut Stage) {
         let key = b(&format!("0{}", self.rng.below(12)));
-        let serving = town.groups.values_mut().find(|group| group.serving(&key).is_some());
+        let serving = stage.groups.values_mut().find(|group| group.serving(&key).is_some());
         let Some(group) = serving else { return };
         let client = self.rng.below(3) as usize;
         self.seqs[client] += 1;
@@ -75,61 +79,60 @@ impl Writers {
 
 /// Gives the second group what was fetched last, or anything that was ever fetched for it. What
 /// does not fit changes nothing.
-fn install_some(town: &mut Town, fetched: &[(Arriving, Piece)], rng: &mut Rng) {
+fn install_some(stage: &mut Stage, fetched: &[(Arriving, Piece)], rng: &mut Rng) {
     let any = fetched.get(rng.below(fetched.len() as u64) as usize);
     let chosen = if rng.chance(300) { any } else { fetched.last() };
     let Some((arriving, piece)) = chosen else { return };
-    let before = town.group(2).clone();
+    let before = stage.group(2).clone();
     let fits = duties(&before).arriving.iter().any(|now| now.cursor == arriving.cursor);
-    let told = town.install(Gid(2), arriving, piece);
+    let told = stage.install(Gid(2), arriving, piece);
     if fits {
         assert_eq!(told, Response::Noted);
     } else {
-        assert!(*town.group(2) == before, "a late piece was taken");
+        assert!(*stage.group(2) == before, "a late piece was taken");
     }
 }
 
 /// A shard goes from the first group to the second while it is written. Several copy it, and none
 /// knows of the others: pieces are fetched twice, come late or never, and the old owner may stop at
 /// any time. With `snapshots` everybody lives on from an image now and then.
-fn wander(seed: u64, snapshots: bool) -> Town {
-    let mut town = Town::new(1, &[1, 2]);
+fn wander(seed: u64, snapshots: bool) -> Stage {
+    let mut stage = Stage::new(1, &[1, 2]);
     let mut writers = Writers::new(seed);
-    (0..40).for_each(|_| writers.write(&mut town));
-    town.give(0, 2);
-    assert!(town.follow(Gid(1)) && town.follow(Gid(2)), "both may go there");
+    (0..40).for_each(|_| writers.write(&mut stage));
+    stage.begin_move(0);
     let mut rng = Rng::new(seed).fork(1);
     let mut fetched: Vec<(Arriving, Piece)> = Vec::new();
     for round in 0..5_000 {
         match rng.below(8) {
-            0..=2 => writers.write(&mut town),
-            3 | 4 => fetched.extend(town.fetch(Gid(2))),
-            5 | 6 => install_some(&mut town, &fetched, &mut rng),
+            0..=2 => writers.write(&mut stage),
+            3 | 4 => fetched.extend(stage.fetch(Gid(2))),
+            5 | 6 => install_some(&mut stage, &fetched, &mut rng),
             _ if rng.chance(400) => {
                 let freeze = Command::Freeze { shard: ShardId(0), at: ConfigNum(2) };
-                assert_eq!(town.group(1).apply(freeze), Response::Noted);
+                assert_eq!(stage.group(1).apply(freeze), Response::Noted);
             }
             _ => {}
         }
         if snapshots && round % 5 == 0 {
-            for group in town.groups.values_mut() {
+            for group in stage.groups.values_mut() {
                 let image = Bytes::from(group.freeze().write());
                 *group = Group::restore(&image).expect("an image is an image");
             }
         }
-        if town.group(2).serving(b"0").is_some() {
+        if stage.group(2).serving(b"0").is_some() {
             break;
         }
     }
-    assert!(town.group(2).serving(b"0").is_some(), "it never came");
-    let (old, new) = town.both(Gid(2), &fetched[0].0);
+    assert!(stage.group(2).serving(b"0").is_some(), "it never came");
+    let (old, new) = stage.both(Gid(2), &fetched[0].0);
     assert!(old.content() == new.content(), "the copy is not what was copied");
-    let before = town.group(2).clone();
+    let before = stage.group(2).clone();
     for (arriving, piece) in &fetched {
-        assert_eq!(town.install(Gid(2), arriving, piece), Response::Refused);
+        assert_eq!(stage.install(Gid(2), arriving, piece), Response::Refused);
     }
-    assert!(*town.group(2) == before, "a piece was taken after the last");
-    town
+    assert!(*stage.group(2) == before, "a piece was taken after the last");
+    stage
 }
 
 #[test]
@@ -141,92 +144,93 @@ fn a_shard_arrives_as_it_was_whatever_happens_on_its_way() {
 /// mover of a leader that was deposed, and by that of the next one.
 #[test]
 fn a_piece_that_was_read_at_another_time_is_another_piece() {
-    let mut town = Town::new(1, &[1, 2]);
+    let mut stage = Stage::new(1, &[1, 2]);
     let large = Bytes::from(vec![b'x'; PIECE / 3 - 1000]);
     let put = |key: &str| Body::one(b(key), Op::Put(large.clone()));
     for (seq, key) in (1..).zip(["0a", "0b", "0c", "0d", "0e", "0f"]) {
-        exec(town.group(1), id(1, seq), put(key));
+        exec(stage.group(1), id(1, seq), put(key));
     }
-    town.give(0, 2);
-    assert!(town.follow(Gid(1)) && town.follow(Gid(2)));
-    let (arriving, early) = town.fetch(Gid(2)).expect("it may begin");
+    stage.begin_move(0);
+    let (arriving, early) = stage.fetch(Gid(2)).expect("it may begin");
     // The last key takes the place of the first, which nobody has shown yet, and another one comes.
-    exec(town.group(1), id(1, 7), Body::one(b("0a"), Op::Delete));
-    exec(town.group(1), id(1, 8), put("0g"));
-    let (_, late) = town.fetch(Gid(2)).expect("it may begin");
+    exec(stage.group(1), id(1, 7), Body::one(b("0a"), Op::Delete));
+    exec(stage.group(1), id(1, 8), put("0g"));
+    let (_, late) = stage.fetch(Gid(2)).expect("it may begin");
     assert!(early.next == late.next && early.items != late.items, "{:?}", early.next);
-    assert_eq!(town.install(Gid(2), &arriving, &early), Response::Noted);
-    assert_eq!(town.install(Gid(2), &arriving, &early), Response::Noted, "it may come twice");
-    assert_eq!(town.install(Gid(2), &arriving, &late), Response::Refused);
+    assert_eq!(stage.install(Gid(2), &arriving, &early), Response::Noted);
+    assert_eq!(stage.install(Gid(2), &arriving, &early), Response::Noted, "it may come twice");
+    assert_eq!(stage.install(Gid(2), &arriving, &late), Response::Refused);
 }
 
 #[test]
 fn a_snapshot_in_the_middle_of_a_move_makes_no_difference() {
-    let images = |town: &Town| -> Vec<Vec<u8>> {
-        town.groups.values().map(|group| group.freeze().write()).collect()
+    let images = |stage: &Stage| -> Vec<Vec<u8>> {
+        stage.groups.values().map(|group| group.freeze().write()).collect()
     };
     sim::seeds(3, |seed| assert!(images(&wander(seed, true)) == images(&wander(seed, false))));
 }
 
 #[test]
 fn a_shard_is_served_by_one_group_at_a_time() {
-    let mut town = Town::new(1, &[1, 2]);
+    let mut stage = Stage::new(1, &[1, 2]);
     let away = |still_at| {
         let away = Away { config: ConfigNum(2), still_at: Gid(still_at) };
         Response::Elsewhere(away)
     };
-    let append = || Body::one(b("0k"), Op::Append(b("x")));
-    town.give(0, 2);
-    assert!(town.follow(Gid(2)));
-    assert!(town.fetch(Gid(2)).is_none(), "the old owner has not heard of it");
+    stage.give(0, 2);
+    assert!(stage.follow(Gid(2)));
+    assert!(stage.fetch(Gid(2)).is_none(), "the old owner has not heard of it");
     let early = Command::Freeze { shard: ShardId(0), at: ConfigNum(2) };
-    assert_eq!(town.group(1).apply(early), Response::Early);
-    assert!(town.follow(Gid(1)));
-    assert_eq!(exec(town.group(2), id(1, 1), append()), away(1));
-    assert_eq!(exec(town.group(1), id(1, 1), append()), written(1));
+    assert_eq!(stage.group(1).apply(early), Response::Early);
+    assert!(stage.follow(Gid(1)));
+    assert_eq!(exec(stage.group(2), id(1, 1), append("0k", "x")), away(1));
+    assert_eq!(exec(stage.group(1), id(1, 1), append("0k", "x")), written(1));
     // One piece has every key; behind it the old owner stops.
-    assert!(town.bring(Gid(2)));
-    assert_eq!(exec(town.group(1), id(1, 2), append()), away(0));
-    assert_eq!(exec(town.group(2), id(1, 2), append()), away(1));
-    assert!(town.bring(Gid(2)) && !town.bring(Gid(2)));
-    assert_eq!(exec(town.group(2), id(1, 2), append()), written(2));
+    assert!(stage.bring(Gid(2)));
+    assert_eq!(exec(stage.group(1), id(1, 2), append("0k", "x")), away(0));
+    assert_eq!(exec(stage.group(2), id(1, 2), append("0k", "x")), away(1));
+    assert!(stage.bring(Gid(2)) && !stage.bring(Gid(2)));
+    assert_eq!(exec(stage.group(2), id(1, 2), append("0k", "x")), written(2));
 }
 
 #[test]
 fn a_shard_that_comes_back_brings_what_was_done_elsewhere() {
-    let mut town = Town::new(1, &[1, 2]);
-    let append = |tail| Body::one(b("0k"), Op::Append(b(tail)));
-    assert_eq!(exec(town.group(1), id(1, 1), append("a")), written(1));
-    town.give(0, 2);
-    town.settle();
-    assert_eq!(exec(town.group(2), id(1, 1), append("a")), written(1), "that was done before");
-    assert_eq!(exec(town.group(2), id(1, 2), append("b")), written(2));
-    town.give(0, 1);
-    town.settle();
-    assert_eq!(exec(town.group(1), id(1, 2), append("b")), written(2), "so was that");
-    assert_eq!(value(town.group(1), "0k"), Some(b("ab")));
+    let mut stage = Stage::new(1, &[1, 2]);
+    assert_eq!(exec(stage.group(1), id(1, 1), append("0k", "a")), written(1));
+    stage.give(0, 2);
+    stage.settle();
+    assert_eq!(
+        exec(stage.group(2), id(1, 1), append("0k", "a")),
+        written(1),
+        "that was done before"
+    );
+    assert_eq!(exec(stage.group(2), id(1, 2), append("0k", "b")), written(2));
+    stage.give(0, 1);
+    stage.settle();
+    assert_eq!(exec(stage.group(1), id(1, 2), append("0k", "b")), written(2), "so was that");
+    assert_eq!(value(stage.group(1), "0k"), Some(b("ab")));
     // What it was when it left is kept until somebody says otherwise, and is in nobody's way.
-    let left: Vec<ConfigNum> = town.group(1).left().map(|(_, at, _)| at).collect();
+    let left: Vec<ConfigNum> = stage.group(1).left().map(|(_, at, _)| at).collect();
     assert_eq!(left, [ConfigNum(2)]);
-    town.give(0, 2);
-    town.settle();
-    assert_eq!(value(town.group(2), "0k"), Some(b("ab")));
+    stage.give(0, 2);
+    stage.settle();
+    assert_eq!(value(stage.group(2), "0k"), Some(b("ab")));
 }
 
 #[test]
 fn what_the_last_group_left_behind_waits_for_the_next() {
-    let mut town = Town::new(4, &[1]);
+    let mut stage = Stage::new(4, &[1]);
     let put = ["0k", "1k", "2k", "3k"].map(|key| (key, Op::Put(b("v"))));
-    assert!(matches!(exec(town.group(1), id(1, 1), body(&put)), Response::Told(Told::Done(_))));
+    assert!(matches!(exec(stage.group(1), id(1, 1), body(&put)), Response::Told(Told::Done(_))));
     // The second time it is another that comes.
     for next in [1, 2] {
-        town.change(Change::Leave([Gid(1)].into()));
-        town.settle();
-        assert_eq!((town.group(1).held().count(), town.group(1).left().count()), (0, 4));
-        town.join(next);
-        town.settle();
+        stage.change(Change::Leave([Gid(1)].into()));
+        stage.settle();
+        assert_eq!((stage.group(1).held().count(), stage.group(1).left().count()), (0, 4));
+        stage.change(joining(&[next]));
+        stage.settle();
         for (key, _) in &put {
-            assert_eq!(value(town.group(next), key), Some(b("v")));
+            assert_eq!(value(stage.group(next), key), Some(b("v")));
         }
     }
 }
@@ -234,53 +238,50 @@ fn what_the_last_group_left_behind_waits_for_the_next() {
 /// A copier that is away while very much is deleted finds its copy worthless, and begins again.
 #[test]
 fn who_was_away_for_too_long_begins_again() {
-    let mut town = Town::new(1, &[1, 2]);
-    exec(town.group(1), id(1, 1), body(&[("0old", Op::Put(b("v")))]));
-    town.give(0, 2);
-    assert!(town.follow(Gid(1)) && town.follow(Gid(2)));
-    let (arriving, piece) = town.fetch(Gid(2)).expect("it may begin");
-    assert_eq!(town.install(Gid(2), &arriving, &piece), Response::Noted);
+    let mut stage = Stage::new(1, &[1, 2]);
+    exec(stage.group(1), id(1, 1), body(&[("0old", Op::Put(b("v")))]));
+    stage.begin_move(0);
+    stage.copy_piece();
     for seq in 2..132 {
         let op = if seq % 2 == 0 { Op::Put(b("x")) } else { Op::Delete };
         let keys = (0..1024).map(|number| b(&format!("0{}/{number}", seq / 2)));
         let body = Body { conds: Vec::new(), ops: keys.map(|key| (key, op.clone())).collect() };
         let (id, floor) = (id(1, seq), RequestNo(seq));
-        let told = town.group(1).apply(exec_command(id, floor.0, body));
+        let told = stage.group(1).apply(exec_command(id, floor.0, body));
         assert!(matches!(told, Response::Told(Told::Done(_))));
     }
-    let (arriving, piece) = town.fetch(Gid(2)).expect("it may go on");
+    let (arriving, piece) = stage.fetch(Gid(2)).expect("it may go on");
     assert_eq!((piece.items.len(), piece.next), (0, Cursor::Start));
-    assert_eq!(town.install(Gid(2), &arriving, &piece), Response::Noted);
-    town.settle();
-    assert_eq!(value(town.group(2), "0old"), Some(b("v")));
+    assert_eq!(stage.install(Gid(2), &arriving, &piece), Response::Noted);
+    stage.settle();
+    assert_eq!(value(stage.group(2), "0old"), Some(b("v")));
 }
 
 #[test]
 fn who_is_gone_for_ever_is_gone_wherever_the_shard_goes() {
-    let mut town = Town::new(1, &[1, 2]);
-    let append = || Body::one(b("0k"), Op::Append(b("x")));
-    exec(town.group(1), id(1, 1), append());
-    town.group(1).apply(Command::Expire(expired(2)));
-    town.give(0, 2);
-    town.settle();
+    let mut stage = Stage::new(1, &[1, 2]);
+    exec(stage.group(1), id(1, 1), append("0k", "x"));
+    stage.group(1).apply(Command::Expire(expired(2)));
+    stage.give(0, 2);
+    stage.settle();
     // Nobody remembers that it was done: that its client is gone must keep it from happening again.
-    assert_eq!(exec(town.group(2), id(1, 1), append()), Response::Expired);
-    assert_eq!(value(town.group(2), "0k"), Some(b("x")));
-    assert_eq!(duties(town.group(2)).expired, expired(2));
+    assert_eq!(exec(stage.group(2), id(1, 1), append("0k", "x")), Response::Expired);
+    assert_eq!(value(stage.group(2), "0k"), Some(b("x")));
+    assert_eq!(duties(stage.group(2)).expired, expired(2));
 }
 
 #[test]
 fn what_was_dropped_is_freed_a_thousand_keys_at_a_time() {
-    let mut town = Town::new(1, &[1, 2]);
+    let mut stage = Stage::new(1, &[1, 2]);
     for seq in 1..=5 {
         let keys = (0..500).map(|number| b(&format!("0{seq}/{number}")));
         let ops = keys.map(|key| (key, Op::Put(b("x")))).collect();
-        exec(town.group(1), id(1, seq), Body { conds: Vec::new(), ops });
+        exec(stage.group(1), id(1, seq), Body { conds: Vec::new(), ops });
     }
-    town.give(0, 2);
-    town.settle();
+    stage.give(0, 2);
+    stage.settle();
     let (shard, at) = (ShardId(0), ConfigNum(2));
-    let group = town.group(1);
+    let group = stage.group(1);
     let mut keys = |command| {
         assert_eq!(group.apply(command), Response::Noted);
         let image = Question::Image { shard, at, from: Cursor::Start };
@@ -295,13 +296,11 @@ fn what_was_dropped_is_freed_a_thousand_keys_at_a_time() {
 
 /// A group that waits for the shard 0 of four, and has one key of it: how far the copy is.
 fn waiting() -> (Group, Cursor) {
-    let mut town = Town::new(4, &[1, 2]);
-    exec(town.group(1), id(1, 1), body(&[("0a", Op::Put(b("v")))]));
-    town.give(0, 2);
-    assert!(town.follow(Gid(1)) && town.follow(Gid(2)));
-    let (arriving, piece) = town.fetch(Gid(2)).expect("there is one");
-    assert_eq!(town.install(Gid(2), &arriving, &piece), Response::Noted);
-    (town.groups.remove(&Gid(2)).expect("it is there"), piece.next)
+    let mut stage = Stage::new(4, &[1, 2]);
+    exec(stage.group(1), id(1, 1), body(&[("0a", Op::Put(b("v")))]));
+    stage.begin_move(0);
+    let piece = stage.copy_piece();
+    (stage.groups.remove(&Gid(2)).expect("it is there"), piece.next)
 }
 
 fn install(group: &mut Group, from: Cursor, next: Cursor, items: Vec<Item>) -> Response {
@@ -355,36 +354,32 @@ fn a_piece_that_cannot_be_true_is_refused_and_changes_nothing() {
 
 #[test]
 fn what_comes_late_or_again_changes_nothing() {
-    let mut town = Town::new(2, &[1, 2]);
-    exec(town.group(1), id(1, 1), Body::one(b("0k"), Op::Append(b("x"))));
-    let old = town.master.newest().clone();
-    town.give(0, 2);
-    assert!(town.follow(Gid(2)) && town.follow(Gid(1)));
+    let mut stage = Stage::new(2, &[1, 2]);
+    exec(stage.group(1), id(1, 1), Body::one(b("0k"), Op::Append(b("x"))));
+    let old = stage.master.newest().clone();
+    stage.begin_move(0);
     let (shard, at) = (ShardId(0), ConfigNum(2));
     // Every word of the move is kept, and said once more at the end.
     let mut said = vec![
         (2, Command::Follow(Box::new(old))),
-        (2, Command::Follow(Box::new(town.master.newest().clone()))),
+        (2, Command::Follow(Box::new(stage.master.newest().clone()))),
         (1, Command::Freeze { shard, at }),
     ];
-    while let Some((arriving, piece)) = town.fetch(Gid(2)) {
-        let install = Command::Install { shard, at, from: arriving.cursor, piece: piece.clone() };
+    while let Some((arriving, piece)) = stage.fetch(Gid(2)) {
+        let install = Command::Install { shard, at, from: arriving.cursor, piece };
         said.push((2, install));
-        assert!(town.bring(Gid(2)));
-        if piece.next == Cursor::End {
-            break;
-        }
+        assert!(stage.bring(Gid(2)));
     }
     for command in [Command::Drop { shard, at }, Command::Sweep { shard, at }] {
         said.push((1, command.clone()));
-        assert_eq!(town.group(1).apply(command), Response::Noted);
+        assert_eq!(stage.group(1).apply(command), Response::Noted);
     }
-    town.group(1).freed();
-    let before = town.groups.clone();
+    stage.group(1).freed();
+    let before = stage.groups.clone();
     for (gid, command) in said {
-        let told = town.group(gid).apply(command);
+        let told = stage.group(gid).apply(command);
         assert!(matches!(told, Response::Noted | Response::Refused), "{told:?}");
-        assert_eq!(town.groups, before);
+        assert_eq!(stage.groups, before);
     }
-    assert_eq!(value(town.group(2), "0k"), Some(b("x")));
+    assert_eq!(value(stage.group(2), "0k"), Some(b("x")));
 }
