@@ -1,379 +1,233 @@
-//! `synod cluster`: who is there, who serves what, and changes of both.
+//! `synod cluster`: shows and changes the configuration of a sharded store.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
 use paxosrsm::{Coded, front::Errands};
-use protocol::NodeId;
-use serde_json::{Value, json};
-use shardkv::{Answer, ConfigNum, Gid, Question, ShardId, ShardMap};
-use shardmaster::{Change, Client, Members, Overview, Refusal};
+use serde_json::json;
+use shardkv::{Answer, ConfigNum, Gid, Question, ShardId};
+use shardmaster::{Change, Client, Refusal};
+use tokio::time::{Instant, sleep};
 
 use crate::{
     cli::{self, ClusterWhat, Format},
     failure::{Exit, Failure},
-    print,
+    print::{self, row},
     settings::Addresses,
-    status,
-    store::{Connections, Site},
+    status::{self, PROBE_TIMEOUT, RETRY_PAUSE},
 };
 
-mod health;
+/// How long `--wait` and `--drain` wait, unless `--timeout` is longer.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) use health::report;
-
-/// How long a node that is to join may take to answer.
-const GLANCE: Duration = Duration::from_secs(1);
-/// How long to wait before it is asked again.
-const LOOK: Duration = Duration::from_millis(50);
-
-/// Connections to a store, and its shardmaster's client.
-struct Reached {
-    store: shardkv::Connections,
-    master: Client,
-    budget: Duration,
+pub(crate) async fn run(flags: cli::Cluster, format: Format) -> Result<(), Failure> {
+    let seed = u64::from(std::process::id());
+    let master = flags.master.ok_or_else(|| Failure::usage(crate::store::NO_MASTER))?;
+    let store = shardkv::Connections::new(Arc::new(net::Tcp), flags.cluster, master.0, seed);
+    let mut master = Client::new(store.master().clone(), seed);
+    master.budget = Duration::from_millis(flags.timeout);
+    let mut admin = Admin { store, master, format };
+    match flags.what {
+        ClusterWhat::Members => admin.members().await,
+        ClusterWhat::Config { number } => admin.config(number.map(ConfigNum)).await,
+        ClusterWhat::Join { group, peers, wait } => {
+            if group.len() != peers.len() {
+                return Err(Failure::usage(
+                    "each --group needs its own --peers, in the same order",
+                ));
+            }
+            let mut joining = BTreeMap::new();
+            for (gid, peers) in group.into_iter().map(Gid).zip(peers) {
+                admin.check_joining(gid, &peers).await.map_err(|Failure { exit, why }| {
+                    Failure::new(exit, format!("not applied: {gid} cannot join: {why}"))
+                })?;
+                let members = peers.0.iter().map(|(node, addr)| (*node, addr.to_string()));
+                if joining.insert(gid, members.collect()).is_some() {
+                    return Err(Failure::usage(format!("{gid} is named twice")));
+                }
+            }
+            admin.change(Change::Join(joining), wait).await
+        }
+        ClusterWhat::Leave { group, last, drain } => {
+            let leaving: BTreeSet<Gid> = group.into_iter().map(Gid).collect();
+            let groups = admin.master.map(None).await?.groups;
+            if !last && !groups.is_empty() && groups.keys().all(|gid| leaving.contains(gid)) {
+                let why = "not applied: no group would be left; join another first, or add --last";
+                return Err(Failure::new(Exit::Refused, why));
+            }
+            admin.change(Change::Leave(leaving), drain).await
+        }
+        ClusterWhat::Move { shard, key, group, wait } => {
+            let shard = match key {
+                Some(key) => admin.master.map(None).await?.shard_of(key.as_bytes()),
+                None => ShardId(shard.unwrap_or_default()),
+            };
+            admin.change(Change::Move(shard, Gid(group)), wait).await
+        }
+        ClusterWhat::Rebalance { automatic: Some(is_on), .. } => {
+            admin.master.automatic(is_on).await?;
+            print::result(format, &json!({"automatic": is_on}), "", "ok")
+        }
+        ClusterWhat::Rebalance { dry_run, .. } => {
+            let plan = admin.master.overview().await?.plan;
+            for (shard, to) in plan.map_err(|why| shardmaster::Error::from(Refusal::Calm(why)))? {
+                let text = format!("{shard} to {to}");
+                print::result(format, &json!({"shard": shard.0, "to": to.0}), &text, &text)?;
+            }
+            if dry_run { Ok(()) } else { admin.change(Change::Rebalance, false).await }
+        }
+        ClusterWhat::Found { shards, scheme } => {
+            let scheme = match scheme {
+                cli::Scheme::Tagged => shardmaster::Scheme::Tagged,
+                cli::Scheme::FirstByte => shardmaster::Scheme::FirstByte,
+            };
+            admin.change(Change::Found(scheme, shards), false).await
+        }
+    }
 }
 
-impl Reached {
-    fn new(site: &cli::ClusterSite) -> Self {
-        let store = Site::Shard { master: site.master.clone(), cluster: site.cluster };
-        let seed = u64::from(std::process::id());
-        let Connections::Shard(store) = store.connections(seed) else {
-            unreachable!("a sharded site has such connections")
-        };
-        let mut master = Client::new(store.master().clone(), seed);
-        master.budget = site.budget();
-        Self { store, master, budget: site.budget() }
-    }
+struct Admin {
+    store: shardkv::Connections,
+    master: Client,
+    format: Format,
+}
 
-    /// Makes a change, and waits until it has come true if that is wanted.
-    async fn change(
-        &mut self,
-        (change, wait): (Change, bool),
-        format: Format,
-        what: &str,
-    ) -> Result<(), Failure> {
-        let leaving = match &change {
+impl Admin {
+    /// Changes the configuration and, with `wait`, waits until every group has installed it.
+    async fn change(&mut self, change: Change, wait: bool) -> Result<(), Failure> {
+        let draining = match &change {
             Change::Leave(gids) if wait => gids.clone(),
             _ => BTreeSet::new(),
         };
         let num = match self.master.change(change).await {
-            Err(shardmaster::Error::Refused(Refusal::Absent(gid))) if !leaving.is_empty() => {
-                self.left(&leaving, gid).await?
+            Err(shardmaster::Error::Refused(Refusal::Absent(gid))) if !draining.is_empty() => {
+                self.departure(&draining, gid).await?
             }
-            ended => ended?,
+            result => result?,
         };
-        if wait && !self.master.installed(num, self.budget.max(Duration::from_secs(60))).await? {
-            let why = format!(
-                "{num} is decided, but not everything is where it belongs yet: synod cluster members says who is behind"
-            );
+        if wait && !self.master.installed(num, self.master.budget.max(INSTALL_TIMEOUT)).await? {
+            let why = format!("{num} is decided but not yet installed: see synod cluster members");
             return Err(Failure::new(Exit::Unknown, why));
         }
-        if !leaving.is_empty() {
-            self.are_gone(&leaving).await?;
-        }
-        match format {
-            Format::Json => print::json(&json!({"config": num.0, "installed": wait})),
-            Format::Plain => print::line(num.0.to_string()),
-            Format::Table => {
-                let so_far = if wait { "everything is in its place" } else { "on its way" };
-                print::line(format!("ok, {what} with {num}; {so_far}"))
+        if !draining.is_empty() {
+            let overview = self.master.overview().await?;
+            let mut needed = overview.map.groups.keys().copied().chain(overview.needed());
+            if let Some(gid) = needed.find(|gid| draining.contains(gid)) {
+                let why = format!("{gid} has joined again meanwhile: keep its nodes running");
+                return Err(Failure::new(Exit::Refused, why));
             }
         }
+        let text = format!("ok, {num} is {}", if wait { "installed" } else { "being installed" });
+        let object = json!({"config": num.0, "installed": wait});
+        print::result(self.format, &object, &num.0.to_string(), &text)
     }
 
-    /// Others may have let them in again while somebody waited for the end of them.
-    async fn are_gone(&mut self, leaving: &BTreeSet<Gid>) -> Result<(), Failure> {
-        let overview = self.master.overview().await?;
-        let there = overview.map.groups.keys().copied().chain(overview.needed());
-        match there.into_iter().find(|gid| leaving.contains(gid)) {
-            Some(gid) => {
-                let why = format!("{gid} has come again meanwhile, and is needed");
-                Err(Failure::new(Exit::Refused, why))
-            }
-            None => Ok(()),
-        }
-    }
-
-    /// Somebody who was interrupted waits again: with which configuration all of these left, if they are
-    /// still needed.
-    async fn left(&mut self, leaving: &BTreeSet<Gid>, absent: Gid) -> Result<ConfigNum, Failure> {
+    /// Finds the configuration by which all these groups had left, for a repeated `leave --drain`.
+    async fn departure(&mut self, gids: &BTreeSet<Gid>, absent: Gid) -> Result<ConfigNum, Failure> {
         let map = self.master.overview().await?.map;
-        let left = leaving.iter().map(|gid| map.departed.get(gid).map(|it| it.left));
+        let left = gids.iter().map(|gid| map.departed.get(gid).map(|it| it.left));
         let left: Option<Vec<ConfigNum>> = left.collect();
-        let left = left.filter(|_| !leaving.iter().any(|gid| map.groups.contains_key(gid)));
+        let left = left.filter(|_| !gids.iter().any(|gid| map.groups.contains_key(gid)));
         left.and_then(|left| left.into_iter().max()).ok_or_else(|| {
             let why = match map.departed.contains_key(&absent) {
-                true => "it has left, and may still be needed; wait for it by itself",
-                false => "if it has left, nobody needs it any more",
+                true => "it has left but may still be needed; drain it separately",
+                false => "if it has left, it is no longer needed",
             };
             Failure::new(Exit::NotFound, format!("there is no {absent}: {why}"))
         })
     }
 
-    /// A group that nobody can reach would leave its share of the keys with nobody. One that was
-    /// started a moment ago is given the time that the command has.
-    async fn must_answer(&self, gid: Gid, peers: &Addresses) -> Result<(), Failure> {
-        let until = tokio::time::Instant::now() + self.budget;
-        loop {
-            match self.answers(gid, peers).await {
-                Err(_) if tokio::time::Instant::now() < until => tokio::time::sleep(LOOK).await,
-                ended => return ended,
-            }
-        }
-    }
-
-    async fn answers(&self, gid: Gid, peers: &Addresses) -> Result<(), Failure> {
-        let group = self.store.at(gid, peers.0.clone());
-        let (mut up, mut leads) = (0, false);
-        let mut why = "nobody leads them yet".to_owned();
-        for node in peers.0.keys() {
-            match tokio::time::timeout(GLANCE, group.status(*node)).await {
-                Ok(Ok(status)) => {
-                    let others = status.replica.agreement.peers.iter().map(|(node, _)| *node);
-                    let company: BTreeSet<NodeId> = others.chain([*node]).collect();
-                    if !company.iter().eq(peers.0.keys()) {
-                        let nodes: Vec<String> =
-                            company.iter().map(|it| it.0.to_string()).collect();
-                        why = format!("node {} votes with {}", node.0, nodes.join(", "));
-                        continue;
-                    }
-                    (up, leads) = (up + 1, leads || status::leads(&status));
+    /// Checks that a group serves, consists of `peers`, and follows no other shardmaster.
+    async fn check_joining(&mut self, gid: Gid, peers: &Addresses) -> Result<(), Failure> {
+        let (group, budget) = (self.store.at(gid, peers.0.clone()), self.master.budget);
+        let deadline = Instant::now() + budget;
+        // Only the leader's status lists the other voters.
+        let leader = loop {
+            let nodes = status::replicas(&group, PROBE_TIMEOUT).await;
+            match status::quorum(&nodes) {
+                Ok((leader, _)) => break leader.replica.clone(),
+                Err(_) if Instant::now() < deadline => sleep(RETRY_PAUSE).await,
+                Err(why) => {
+                    let error = nodes.iter().find_map(|(_, status)| status.as_ref().err());
+                    let error = error.map_or(String::new(), |error| format!(" ({error})"));
+                    let why = format!("it has {why}{error}; start its nodes with synod shard");
+                    return Err(Failure::new(Exit::Environment, why));
                 }
-                Ok(Err(error)) => why = format!("node {}: {error}", node.0),
-                Err(_) => why = format!("node {} does not answer", node.0),
             }
-        }
-        if up > peers.0.len() / 2 && leads {
-            return self.is_ours(gid, group).await;
-        }
-        let why = format!(
-            "{gid} was not let in: {up} of its {} replicas can be reached ({why}); start them with synod shard --groups {}",
-            peers.0.len(),
-            gid.0
-        );
-        Err(Failure::new(Exit::Environment, why))
-    }
-
-    /// A group that follows a later configuration than there is here has another shardmaster, and its
-    /// clients have names that would be given again.
-    async fn is_ours(
-        &self,
-        gid: Gid,
-        group: paxosrsm::front::Connections<shardkv::Group>,
-    ) -> Result<(), Failure> {
-        let mut errands = Errands::new(group, u64::from(gid.0));
-        let asked = errands.query(Question::Overview.to_bytes(), self.budget).await;
-        let seen = asked.ok().and_then(|bytes| Answer::decode(&bytes));
-        let Some(Answer::Overview(seen)) = seen else {
-            let why = format!("{gid} was not let in: it does not say how far it is");
-            return Err(Failure::new(Exit::Environment, why));
         };
-        let mut master = Client::new(self.store.master().clone(), u64::from(gid.0));
-        master.budget = self.budget;
-        let newest = master.map(None).await?.num;
-        if seen.config <= newest {
-            return Ok(());
+        let voters = leader.agreement.peers.iter().map(|peer| peer.0).chain([leader.me]);
+        let voters = BTreeSet::from_iter(voters);
+        if !voters.iter().eq(peers.0.keys()) {
+            let voters = print::list(voters.iter().map(|node| node.0));
+            return Err(Failure::new(
+                Exit::Environment,
+                format!("--peers must name nodes {voters}"),
+            ));
         }
-        let why = format!(
-            "{gid} was not let in: it follows {}, and the newest here is {newest}; it belongs to another shardmaster, or this one has lost its data",
-            seen.config
-        );
-        Err(Failure::new(Exit::Refused, why))
+        let mut errands = Errands::new(group, u64::from(gid.0));
+        let reply = errands.query(Question::Overview.to_bytes(), budget).await;
+        let Some(Answer::Overview(seen)) = reply.ok().and_then(|it| Answer::decode(&it)) else {
+            return Err(Failure::new(Exit::Environment, "it did not report its configuration"));
+        };
+        if seen.config > self.master.map(None).await?.num {
+            let cause = "it belongs to another shardmaster, or this one has lost its data";
+            let why = format!("it follows {}, which does not exist here; {cause}", seen.config);
+            return Err(Failure::new(Exit::Refused, why));
+        }
+        Ok(())
     }
-}
 
-/// `synod cluster`
-///
-/// # Errors
-///
-/// Each exit code says whether anything was changed.
-pub async fn run(flags: &cli::Cluster, format: Format) -> Result<(), Failure> {
-    match &flags.what {
-        ClusterWhat::Members(site) => members(&Reached::new(site).master.overview().await?, format),
-        ClusterWhat::Join(join) => {
-            let mut reached = Reached::new(&join.site);
-            if join.group.len() != join.peers.len() {
-                let why = "each --group needs its own --peers, in the same order";
-                return Err(Failure::new(Exit::Usage, why));
-            }
-            let mut joining = BTreeMap::new();
-            for (gid, peers) in join.group.iter().copied().map(Gid).zip(&join.peers) {
-                reached.must_answer(gid, peers).await?;
-                if joining.insert(gid, at(peers)).is_some() {
-                    return Err(Failure::new(Exit::Usage, format!("{gid} is named twice")));
-                }
-            }
-            let what = format!("{} joined", these(joining.keys()));
-            reached.change((Change::Join(joining), join.wait), format, &what).await
+    async fn members(&mut self) -> Result<(), Failure> {
+        let overview = self.master.overview().await?;
+        let (map, mut rows) = (&overview.map, Vec::new());
+        for gid in map.groups.keys().copied().chain(overview.needed()) {
+            let has = overview.reached.get(&gid).map_or(0, |num| num.0);
+            let work = overview.work.get(&gid).copied().unwrap_or_default();
+            let nodes = map.members(gid).into_iter().flatten();
+            let nodes = Vec::from_iter(nodes.map(|(id, at)| format!("{}={at}", id.0))).join(",");
+            let (shards, left) = (map.shards_of(gid).count(), !map.groups.contains_key(&gid));
+            let object = json!({
+                "group": gid.0, "shards": shards, "left": left, "has": has, "work": work, "nodes": nodes,
+            });
+            print::result(self.format, &object, "", "")?;
+            rows.push(row![gid.0, shards, left, has, work, nodes]);
         }
-        ClusterWhat::Leave(flags) => leave(flags, format).await,
-        ClusterWhat::Move(it) => {
-            let mut reached = Reached::new(&it.site);
-            let shard = match (&it.key, it.shard) {
-                (Some(key), _) => reached.master.map(None).await?.shard_of(key.as_bytes()),
-                (None, shard) => ShardId(shard.unwrap_or_default()),
-            };
-            let change = (Change::Move(shard, Gid(it.group)), it.wait);
-            reached.change(change, format, &format!("{shard} goes to group {}", it.group)).await
+        if self.format != Format::Json {
+            return print::table(&["GROUP", "SHARDS", "LEFT", "HAS", "WORK", "NODES"], &rows);
         }
-        ClusterWhat::Config(config) => {
-            let num = config.number.map(ConfigNum);
-            let map = Reached::new(&config.site).master.map(num).await?;
-            if let Some(num) = num.filter(|num| *num > map.num) {
-                let why = format!("there is no {num} yet: {} is the newest", map.num);
-                return Err(Failure::new(Exit::NotFound, why));
-            }
-            configuration(&map, format)
-        }
-        ClusterWhat::Rebalance(flags) => rebalance(flags, format).await,
-        ClusterWhat::Found(found) => {
-            let scheme = match found.scheme {
-                cli::Scheme::Tagged => shardmaster::Scheme::Tagged,
-                cli::Scheme::FirstByte => shardmaster::Scheme::FirstByte,
-            };
-            let change = (Change::Found(scheme, found.shards), false);
-            let what = format!("the keys are in {} parts", found.shards);
-            Reached::new(&found.site).change(change, format, &what).await
-        }
-    }
-}
-
-async fn leave(leave: &cli::Leave, format: Format) -> Result<(), Failure> {
-    let leaving: BTreeSet<Gid> = leave.group.iter().copied().map(Gid).collect();
-    let what = format!("{} left", these(&leaving));
-    let mut reached = Reached::new(&leave.site);
-    let there = reached.master.map(None).await?.groups;
-    if !leave.last && !there.is_empty() && there.keys().all(|gid| leaving.contains(gid)) {
-        let why =
-            "nobody would be left to serve anything: let another group join first, or say --last";
-        return Err(Failure::new(Exit::Refused, why));
-    }
-    reached.change((Change::Leave(leaving), leave.drain), format, &what).await
-}
-
-/// Some groups, as the subject of a sentence.
-fn these<'a>(gids: impl IntoIterator<Item = &'a Gid>) -> String {
-    let names: Vec<String> = gids.into_iter().map(|gid| gid.0.to_string()).collect();
-    match names.len() {
-        1 => format!("group {} has", names[0]),
-        _ => format!("the groups {} have", names.join(", ")),
-    }
-}
-
-fn at(peers: &Addresses) -> Members {
-    peers.0.iter().map(|(node, addr)| (*node, addr.to_string())).collect()
-}
-
-fn members(overview: &Overview, format: Format) -> Result<(), Failure> {
-    let Overview { map, reached, work, .. } = overview;
-    let count = |gid: Gid| map.shards_of(gid).count();
-    let has = |gid: &Gid| reached.get(gid).copied().unwrap_or_default();
-    let nodes = |members: &Members| {
-        let nodes: Vec<String> =
-            members.iter().map(|(node, at)| format!("{}={at}", node.0)).collect();
-        nodes.join(",")
-    };
-    if format == Format::Json {
-        for (gid, joined) in &map.groups {
-            print::json(&json!({
-                "group": gid.0, "since": joined.came.0, "shards": count(*gid), "has": has(gid).0,
-                "work": work.get(gid).copied().unwrap_or_default(), "nodes": nodes(&joined.members),
-            }))?;
-        }
-        return print::json(&json!({
+        print::json(&json!({
             "config": map.num.0, "groups": map.groups.len(), "shards": map.places.len(),
             "installed": overview.is_installed(map.num), "automatic": overview.automatic,
-            "clients": overview.clients,
-        }));
+        }))
     }
-    let row = |gid: Gid, shards: String, members: &Members| {
-        let work = work.get(&gid).copied().unwrap_or_default().to_string();
-        vec![gid.0.to_string(), shards, has(&gid).0.to_string(), work, nodes(members)]
-    };
-    let there = map.groups.iter();
-    let there = there.map(|(gid, joined)| row(*gid, count(*gid).to_string(), &joined.members));
-    let left = overview.needed().into_iter();
-    let left = left.filter_map(|gid| Some(row(gid, "left".into(), map.members(gid)?)));
-    let rows: Vec<Vec<String>> = there.chain(left).collect();
-    print::table(&["GROUP", "SHARDS", "HAS", "WORK", "NODES"], &rows)
-}
 
-/// Which shards a group has, as ranges.
-pub(crate) fn ranges(shards: impl Iterator<Item = ShardId>) -> String {
-    let mut runs: Vec<(u16, u16)> = Vec::new();
-    for ShardId(shard) in shards {
-        match runs.last_mut() {
-            Some((_, end)) if *end + 1 == shard => *end = shard,
-            _ => runs.push((shard, shard)),
+    async fn config(&mut self, num: Option<ConfigNum>) -> Result<(), Failure> {
+        let map = self.master.map(num).await?;
+        if let Some(num) = num.filter(|num| *num > map.num) {
+            let why = format!("there is no {num} yet: {} is the newest", map.num);
+            return Err(Failure::new(Exit::NotFound, why));
+        }
+        let groups = Vec::from_iter(map.groups.keys().map(|gid| gid.0));
+        let owners = Vec::from_iter(map.places.iter().map(|place| place.gid.0));
+        let object = json!({"config": map.num.0, "groups": groups, "shards": owners});
+        print::result(self.format, &object, "", &format!("{}, {} shards", map.num, owners.len()))?;
+        let rows = map.groups.keys().map(|gid| row![gid.0, ranges(map.shards_of(*gid))]);
+        match self.format {
+            Format::Json => Ok(()),
+            _ => print::table(&["GROUP", "SHARDS"], &Vec::from_iter(rows)),
         }
     }
-    let run = |(from, to): &(u16, u16)| match from == to {
-        true => from.to_string(),
-        false => format!("{from}-{to}"),
-    };
-    runs.iter().map(run).collect::<Vec<_>>().join(",")
 }
 
-fn configuration(map: &ShardMap, format: Format) -> Result<(), Failure> {
-    let gids = map.groups.keys().copied().chain([Gid::NONE]);
-    let shares: Vec<(Gid, String)> =
-        gids.map(|gid| (gid, ranges(map.shards_of(gid)))).filter(|it| !it.1.is_empty()).collect();
-    if format == Format::Json {
-        let places: Vec<Value> = map.places.iter().map(|place| json!(place.gid.0)).collect();
-        return print::json(&json!({
-            "config": map.num.0, "groups": map.groups.keys().map(|gid| gid.0).collect::<Vec<_>>(),
-            "shards": places,
-        }));
-    }
-    if format == Format::Table {
-        print::line(format!("{} of {} parts", map.num, map.places.len()))?;
-    }
-    let name = |gid: Gid| if gid.is_some() { gid.0.to_string() } else { "nobody".to_owned() };
-    let rows: Vec<Vec<String>> =
-        shares.into_iter().map(|(gid, shards)| vec![name(gid), shards]).collect();
-    print::table(&["GROUP", "SHARDS"], &rows)
-}
-
-async fn rebalance(flags: &cli::Rebalance, format: Format) -> Result<(), Failure> {
-    let mut reached = Reached::new(&flags.site);
-    if let Some(switch) = flags.automatic {
-        let on = switch == cli::Switch::On;
-        reached.master.automatic(on).await?;
-        return match format {
-            Format::Json => print::json(&json!({"automatic": on})),
-            Format::Plain => Ok(()),
-            Format::Table if on => print::line("ok, work is balanced by itself from now on"),
-            Format::Table => print::line("ok, work stays where it is"),
-        };
-    }
-    let plan = reached.master.overview().await?.plan;
-    let moves =
-        plan.map_err(|calm| Failure::from(shardmaster::Error::from(Refusal::Calm(calm))))?;
-    for (shard, to) in &moves {
-        match format {
-            Format::Json => print::json(&json!({"shard": shard.0, "to": to.0}))?,
-            _ => print::line(format!("{shard} to {to}"))?,
-        }
-    }
-    if flags.dry_run {
-        return Ok(());
-    }
-    reached.change((Change::Rebalance, false), format, "they are moved").await
-}
-
-#[cfg(test)]
-mod tests {
-    use shardkv::ShardId;
-
-    use super::ranges;
-
-    #[test]
-    fn neighbours_are_said_together() {
-        let said = |shards: &[u16]| ranges(shards.iter().map(|shard| ShardId(*shard)));
-        assert_eq!(said(&[0, 1, 2, 5, 7, 8]), "0-2,5,7-8");
-        assert_eq!(said(&[]), "");
-    }
+/// Formats ascending shard numbers as in `0-2,5`.
+fn ranges(shards: impl Iterator<Item = ShardId>) -> String {
+    let shards = Vec::from_iter(shards.map(|shard| shard.0));
+    let ranges = shards.chunk_by(|a, b| a + 1 == *b).map(|run| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => run[0].to_string(),
+    });
+    Vec::from_iter(ranges).join(",")
 }

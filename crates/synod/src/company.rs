@@ -58,26 +58,3 @@ fn note(data: &Path, company: &str) -> io::Result<()> {
     fs::rename(&fresh, data.join(FILE))?;
     File::open(data)?.sync_all()
 }
-
-#[cfg(test)]
-mod tests {
-    use super::keep;
-    use crate::settings::Addresses;
-
-    #[test]
-    fn companions_stay_and_their_addresses_may_change() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let keep = |what, peers: &str| {
-            let peers: Addresses = peers.parse().expect("addresses");
-            keep(dir.path(), what, &peers).map_err(|failure| failure.why)
-        };
-        assert_eq!(keep("map", "1=h:1,2=h:2,3=h:3"), Ok(()));
-        assert_eq!(keep("map", "3=x:1,2=h:2,1=h:9"), Ok(()));
-        for (what, peers) in
-            [("map", "1=h:1"), ("map", "1=h:1,2=h:2,4=h:3"), ("shardmaster", "1=h:1,2=h:2,3=h:3")]
-        {
-            let why = keep(what, peers).expect_err(peers);
-            assert!(why.contains("belongs to a map of the nodes 1, 2, 3, and not to"), "{why}");
-        }
-    }
-}

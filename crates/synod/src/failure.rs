@@ -59,6 +59,11 @@ impl Failure {
         Self::new(Exit::Storage, why)
     }
 
+    /// An error in the command line or in other input from the user.
+    pub fn usage(why: impl fmt::Display) -> Self {
+        Self::new(Exit::Usage, why)
+    }
+
     /// A failure that was told already; only the number is left to say.
     #[must_use]
     pub fn told(exit: Exit) -> Self {

@@ -32,7 +32,6 @@
 //! * Results go to standard output, narration to standard error; when nobody reads the results any
 //!   more, the verb ends, and that is no failure.
 //! * Every flag is a variable of the same name, and every command takes a format.
-//! * What a load notes as done is done; what it does not note may be done, and is done again.
 //! * What a client was not told is recorded as unknown, never as failed, and whoever goes on from
 //!   there counts as another client.
 //! * An unknown verdict is no pass, and neither is a verdict over nothing.
@@ -45,10 +44,10 @@
 //!
 //! # Reading order
 //!
-//! [`cli`] and [`failure`]; [`settings`], [`node`] and [`company`] for a node, [`view`] and [`pb`] for those of
-//! a primary/backup store, [`sharded`] and [`cluster`] for those of a sharded one, [`lock`] for a lock service and its clients; [`store`], [`verbs`], [`txn`], [`status`] and [`mod@print`] for their clients, [`mod@load`] for many lines and [`shell`] with [`prompt`] for
-//! people; [`trial`] with [`demo`], [`chaos`] and [`processes`]; [`check`] and [`mod@bench`];
-//! [`version`]; [`logtool`] with `records`, and [`snapshottool`], for what lies on disk.
+//! [`cli`], [`settings`], `dispatch` and [`failure`] lead from the command line to the exit code.
+//! `node` and `pb` run servers. [`store`] is the client behind `kv`, `txn`, `load` and `shell`.
+//! [`trial`] and [`processes`] are the testbed of `demo`, `chaos` and [`mod@bench`]. Each other
+//! command has a module of its own.
 
 /// Says something on standard error. Whoever speaks to a terminal that is gone goes on all the same: the
 /// macro of this name in the standard library would end the program there.
@@ -60,60 +59,34 @@ macro_rules! eprintln {
 }
 
 pub mod bench;
-
 pub mod chaos;
-
 pub mod check;
-
 pub mod cli;
-
+mod cluster;
 pub mod company;
-
-pub mod cluster;
-
 pub mod demo;
-
+mod dispatch;
 pub mod failure;
-
-pub mod load;
-
+mod kv;
+mod line_editor;
+mod load;
 pub mod lock;
-
 pub mod logtool;
-
-pub mod node;
-
-pub mod pb;
-
+mod node;
+mod pb;
 pub mod print;
-
 pub mod processes;
-
-pub mod prompt;
-
 mod records;
-
 pub mod settings;
-
-pub mod sharded;
-
-pub mod shell;
-
+mod shell;
 pub mod snapshottool;
-
-pub mod status;
-
+mod status;
 pub mod store;
-
 pub mod trial;
+mod txn;
+mod version;
 
-pub mod txn;
-
-pub mod verbs;
-
-pub mod version;
-
-pub mod view;
+pub use dispatch::main;
 
 /// What the README shows is compiled.
 #[cfg(doctest)]

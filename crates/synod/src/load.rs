@@ -34,8 +34,7 @@ const LINE_BYTES: usize = 6 * (MAX_KEY + MAX_VALUE) + 1024;
 
 type Batch = Vec<(Bytes, Bytes)>;
 
-/// Loads the file.
-pub async fn run(
+pub(crate) async fn run(
     flags: &cli::Load,
     servers: &Servers,
     (kind, format): (StoreKind, Format),
@@ -142,7 +141,7 @@ fn parse(mut line: Vec<u8>, shape: Shape) -> Result<(Bytes, Bytes), Failure> {
             field("key").zip(field("value")).ok_or("expected an object with a key and a value")
         }
     };
-    let (key, value) = pair.map_err(|why| Failure::new(Exit::Usage, why))?;
+    let (key, value) = pair.map_err(Failure::usage)?;
     check("key", &key, MAX_KEY)?;
     check("value", &value, MAX_VALUE)?;
     Ok((key, value))

@@ -1,146 +1,155 @@
-//! One node of a store: opened, run until told to stop, stopped.
+//! Starts a node in one of its roles and runs it until a signal arrives.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{path::Path, sync::Arc};
 
-use net::{Network, Tcp};
-use paxosrsm::{core::Config, engine::Neighbours, server::Group, storage::Storage};
-use protocol::NodeId;
+use net::{Running, Tcp};
+use paxosrsm::{core::Config, engine::Neighbours, storage::Storage};
+use protocol::{Gid, NodeId};
+use rustix::process::Signal;
 use serde_json::json;
+use tokio::signal::unix::{SignalKind, signal};
+use viewservice::SERVICE_NODE;
 
 use crate::{
     cli::{self, Format},
     company,
     failure::{Exit, Failure},
     print,
-    settings::{Addresses, File},
 };
 
-/// Everything a node needs to know to start.
-#[derive(Clone)]
-pub struct NodeSettings {
-    /// This node.
-    pub id: NodeId,
-    /// All nodes, this one among them.
-    pub peers: Addresses,
-    /// Its directory.
-    pub data: PathBuf,
-    /// The number that all nodes of one installation share.
-    pub cluster: u64,
-    /// Take a snapshot after so many bytes of commands.
-    pub snapshot_bytes: Option<u64>,
+/// The default of `--snapshot-bytes` for each group of a sharded store.
+const SHARD_SNAPSHOT_BYTES: u64 = 64 << 20;
+
+fn create(data: &Path, cluster: u64, id: NodeId) -> Result<(), Failure> {
+    wal::init_dir(data, wal::ClusterId(cluster.into()), id, &wal::Config::default())?;
+    Ok(())
 }
 
-impl NodeSettings {
-    /// What the command line and its settings file say together.
-    ///
-    /// # Errors
-    ///
-    /// If something is missing or makes no sense.
-    pub fn from_flags(flags: &cli::Kv) -> Result<Self, Failure> {
-        let file = flags.config.as_deref().map(File::read).transpose()?.unwrap_or_default();
-        let missing = |what: &str| {
-            let why = format!("{what} is missing: give it as a flag or in the file of --config");
-            Failure::new(Exit::Usage, why)
-        };
-        let id = NodeId(flags.id.or(file.id).ok_or_else(|| missing("--id"))?);
-        let named = file.addresses()?;
-        let peers = flags.peers.clone().or(named).ok_or_else(|| missing("--peers"))?;
-        let data = flags.data.clone().or(file.data).ok_or_else(|| missing("--data"))?;
-        if !peers.0.contains_key(&id) {
-            let why = format!("--peers does not name node {}: add {}=HOST:PORT", id.0, id.0);
-            return Err(Failure::new(Exit::Usage, why));
+pub(crate) fn init(flags: &cli::Init, format: Format) -> Result<(), Failure> {
+    let (id, cluster, data) = (flags.id, flags.cluster, flags.data.display().to_string());
+    create(&flags.data, cluster, NodeId(id))?;
+    eprintln!("created node {id} of cluster {cluster}; start it with --data {data}");
+    let object = json!({"node": id, "cluster": cluster.to_string(), "data": data});
+    print::result(format, &object, &data, "")
+}
+
+impl cli::Node {
+    /// Returns the node's directory, after creating it if `--bootstrap` is set.
+    pub(crate) fn directory(&self, id: NodeId) -> Result<&Path, Failure> {
+        let missing = || Failure::usage("--data is missing: name the node's directory");
+        let data = self.data.as_deref().ok_or_else(missing)?;
+        if self.bootstrap {
+            create(data, self.cluster, id)?;
         }
-        let cluster = flags.cluster.or(file.cluster).unwrap_or(1);
-        Ok(Self { id, peers, data, cluster, snapshot_bytes: flags.snapshot_bytes })
+        Ok(data)
     }
 
-    /// Creates the node's directory, once.
-    ///
-    /// # Errors
-    ///
-    /// If it holds a node already or cannot be made.
-    pub fn init(&self) -> Result<(), Failure> {
-        let cluster = wal::ClusterId(u128::from(self.cluster));
-        wal::init_dir(&self.data, cluster, self.id, &wal::Config::default())?;
-        Ok(())
-    }
-
-    /// Opens the node on `network`.
-    ///
-    /// # Errors
-    ///
-    /// If its directory or its address cannot be used.
-    pub async fn open(&self, network: Arc<dyn Network>) -> Result<Group<paxos::Config>, Failure> {
-        let members: Vec<NodeId> = self.peers.0.keys().copied().collect();
-        let engine = paxos::Config::new(self.id, members);
-        engine.validate().map_err(|error| Failure::new(Exit::Usage, error))?;
-        // The log is ready before anybody is listened to: zeroing it may take longer than an
-        // election's patience.
-        let storage = Storage::open(&self.data, self.cluster, self.id, wal::Config::default())?;
-        company::keep(&self.data, "map", &self.peers)?;
-        let mut config = Config::new(self.id);
-        config.snapshot_bytes = self.snapshot_bytes.unwrap_or(config.snapshot_bytes);
-        let neighbours = Neighbours {
-            network,
-            cluster: self.cluster,
-            me: self.id,
-            addrs: self.peers.0.clone(),
-            seed: storage.seed,
+    /// Runs a server until SIGTERM or SIGINT, or until it fails. A second signal ends it at once.
+    pub(crate) async fn run_until_signal(
+        &self,
+        id: u16,
+        mut server: Running,
+        format: Format,
+    ) -> Result<(), Failure> {
+        // With a handler, a write beyond the file size limit fails like one to a full disk.
+        let _handler = signal(SignalKind::from_raw(Signal::XFSZ.as_raw()))?;
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut signalled = async || {
+            tokio::select! {
+                _ = terminate.recv() => Exit::Terminated,
+                _ = interrupt.recv() => Exit::Interrupted,
+            }
         };
-        Ok(kvpaxos::server::open(engine, config, storage, neighbours).await?)
+        eprintln!("node {id} serves on {}", server.addr);
+        let serving = json!({"event": "serving", "node": id, "addr": server.addr.as_str()});
+        // A closed standard output does not stop a node.
+        let _ = print::result(format, &serving, "", "");
+        let result = tokio::select! {
+            result = server.ended() => result,
+            _ = signalled() => tokio::select! {
+                result = server.stop() => result,
+                exit = signalled() => std::process::exit(exit as i32),
+            },
+        };
+        let Err(error) = result else { return Ok(()) };
+        if error.get_ref().is_some_and(|error| error.is::<pbservice::Superseded>()) {
+            let why =
+                format!("a newer server with --id {id} has replaced this one: use unique ids");
+            return Err(Failure::new(Exit::Environment, why));
+        }
+        let data = self.data.clone().unwrap_or_default();
+        let next = "nothing acknowledged is lost; repair the disk and start the node again";
+        let why = format!("the log in {} failed ({error}): {next}", data.display());
+        Err(Failure::new(Exit::Storage, why))
     }
 }
 
-/// `synod init`
-///
-/// # Errors
-///
-/// If the directory holds a node already or cannot be made.
-pub fn init(flags: &cli::Init, format: Format) -> Result<(), Failure> {
-    let cluster = wal::ClusterId(u128::from(flags.cluster));
-    wal::init_dir(&flags.data, cluster, NodeId(flags.id), &wal::Config::default())?;
-    let (id, data) = (flags.id, flags.data.display());
-    let start = match NodeId(id) {
-        viewservice::SERVICE_NODE => format!(
-            "synod view --data {data} --listen ..., or: synod lock serve --data {data} --listen ..."
-        ),
-        _ => format!(
-            "synod kv --id {id} --data {data} --peers ..., or: synod pb --id {id} --data {data} --durable --view ..."
-        ),
-    };
-    eprintln!("created node {id} of cluster {} in {data}; start it with: {start}", flags.cluster);
-    match format {
-        Format::Json => print::json(&json!({
-            "node": flags.id, "cluster": flags.cluster.to_string(), "data": flags.data,
-        })),
-        Format::Plain => print::line(flags.data.display().to_string()),
-        Format::Table => Ok(()),
+impl cli::Replica {
+    fn engine(&self) -> Result<paxos::Config, Failure> {
+        let id = self.id;
+        if !self.peers.0.contains_key(&NodeId(id)) {
+            return Err(Failure::usage(format!("--peers lacks node {id}: add {id}=HOST:PORT")));
+        }
+        let engine = paxos::Config::new(NodeId(id), self.peers.0.keys().copied().collect());
+        engine.validate().map_err(Failure::usage)?;
+        Ok(engine)
+    }
+
+    fn neighbours(&self, seed: u64) -> Neighbours {
+        let (cluster, addrs) = (self.node.cluster, self.peers.0.clone());
+        Neighbours { network: Arc::new(Tcp), cluster, me: NodeId(self.id), addrs, seed }
+    }
+
+    /// Opens the directory of a node with one group, and returns what its server is built from.
+    pub(crate) fn open(
+        &self,
+        service: &str,
+    ) -> Result<(paxos::Config, Config, Storage, Neighbours), Failure> {
+        let (id, engine) = (NodeId(self.id), self.engine()?);
+        let data = self.node.directory(id)?;
+        let storage = Storage::open(data, self.node.cluster, id, wal::Config::default())?;
+        company::keep(data, service, &self.peers)?;
+        let (mut config, neighbours) = (Config::new(id), self.neighbours(storage.seed));
+        config.snapshot_bytes = self.snapshot_bytes.unwrap_or(config.snapshot_bytes);
+        Ok((engine, config, storage, neighbours))
     }
 }
 
-/// `synod kv`: runs a node until it is told to stop or its disk fails.
-///
-/// # Errors
-///
-/// If it cannot start, or its disk failed.
-pub async fn run(flags: &cli::Kv, format: Format) -> Result<(), Failure> {
-    let settings = NodeSettings::from_flags(flags)?;
-    if flags.bootstrap {
-        settings.init()?;
-    }
-    let mut group = settings.open(Arc::new(Tcp)).await?;
-    eprintln!("node {} serves on {}", settings.id.0, group.addr);
-    if format == Format::Json {
-        let (node, addr) = (settings.id.0, group.addr.to_string());
-        // A node serves on when nobody reads what it says.
-        let _ = print::json(&json!({"event": "serving", "node": node, "addr": addr}));
-    }
-    let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
-    let ended = tokio::select! {
-        ended = group.ended() => ended,
-        _ = terminate.recv() => group.stop().await,
-        _ = tokio::signal::ctrl_c() => group.stop().await,
+pub(crate) async fn kv(flags: &cli::Replica, format: Format) -> Result<(), Failure> {
+    let (engine, config, storage, neighbours) = flags.open("map")?;
+    let server = kvpaxos::server::open(engine, config, storage, neighbours).await?;
+    flags.node.run_until_signal(flags.id, server.with(()), format).await
+}
+
+pub(crate) async fn master(flags: &cli::Replica, format: Format) -> Result<(), Failure> {
+    let (engine, config, storage, neighbours) = flags.open("shardmaster")?;
+    let fresh = shardmaster::Master::new(shardmaster::Scheme::default(), shardmaster::SHARDS);
+    let server = shardmaster::server::open(engine, config, storage, neighbours, fresh).await?;
+    flags.node.run_until_signal(flags.id, server, format).await
+}
+
+pub(crate) async fn shard(flags: &cli::Shard, format: Format) -> Result<(), Failure> {
+    let cli::Shard { replica, groups, master } = flags;
+    let (id, cluster, engine) = (NodeId(replica.id), replica.node.cluster, replica.engine()?);
+    let (data, groups) = (replica.node.directory(id)?, groups.iter().copied().map(Gid).collect());
+    let storages = Storage::open_shared(data, cluster, id, wal::Config::default(), &groups)?;
+    company::keep(data, "part of a sharded map", &replica.peers)?;
+    let seed = storages.first().map_or(0, |storage| storage.seed);
+    let home = shardkv::server::Home {
+        neighbours: replica.neighbours(seed),
+        master: shardmaster::Connections::new(Arc::new(Tcp), cluster, master.0.clone(), seed),
+        snapshot_bytes: replica.snapshot_bytes.unwrap_or(SHARD_SNAPSHOT_BYTES),
+        resolver: Arc::new(txn2pc::Resolving),
     };
-    let lost = "nothing acknowledged is lost";
-    ended.map_err(|error| Failure::log(&settings.data, "node", lost, error))
+    let groups = storages.into_iter().map(|storage| (engine.clone(), storage)).collect();
+    replica.node.run_until_signal(id.0, shardkv::server::open(home, groups).await?, format).await
+}
+
+pub(crate) async fn view(flags: &cli::View, format: Format) -> Result<(), Failure> {
+    let (me, cluster, addr) = (SERVICE_NODE, flags.node.cluster, flags.listen.0.clone());
+    let storage = Storage::open(flags.node.directory(me)?, cluster, me, Default::default())?;
+    let home = viewservice::Home { network: Arc::new(Tcp), cluster, me, addr, storage };
+    let server = viewservice::server::open(home).await?;
+    flags.node.run_until_signal(me.0, server.with(()), format).await
 }

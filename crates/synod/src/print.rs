@@ -4,7 +4,7 @@
 //! failure. So whatever prints a result says whether anybody still listens, and a verb that nobody
 //! listens to ends, with success and without a word.
 
-use std::io::{self, BufWriter, IsTerminal, StdoutLock, Write};
+use std::io::{self, IsTerminal, Write};
 
 use serde_json::Value;
 
@@ -19,34 +19,29 @@ pub fn format(asked: Option<Format>) -> Format {
     asked.unwrap_or_else(|| if io::stdout().is_terminal() { Format::Table } else { Format::Plain })
 }
 
-/// Results on their way to standard output; what is written is kept until a flush, or until it is
-/// much.
-pub struct Results(BufWriter<StdoutLock<'static>>);
+/// Builds a table row from values that can be displayed.
+macro_rules! row {
+    ($($cell:expr),* $(,)?) => { vec![$($cell.to_string()),*] };
+}
+pub(crate) use row;
 
-impl Results {
-    /// The way to standard output. Only one at a time.
-    #[must_use]
-    pub fn open() -> Self {
-        Self(BufWriter::with_capacity(64 << 10, io::stdout().lock()))
-    }
+/// Joins items with commas.
+pub(crate) fn list(items: impl Iterator<Item = impl ToString>) -> String {
+    Vec::from_iter(items.map(|item| item.to_string())).join(", ")
+}
 
-    /// A line of these bytes, as they are.
-    ///
-    /// # Errors
-    ///
-    /// If nobody reads it, or it cannot be written.
-    pub fn line(&mut self, bytes: &[u8]) -> Result<(), Failure> {
-        let written = self.0.write_all(bytes).and_then(|()| self.0.write_all(b"\n"));
-        written.map_err(unread)
-    }
-
-    /// Hands over all that was written.
-    ///
-    /// # Errors
-    ///
-    /// If nobody reads it, or it cannot be written.
-    pub fn flush(&mut self) -> Result<(), Failure> {
-        self.0.flush().map_err(unread)
+/// Prints the form of a result that `format` selects. An empty text prints no line.
+pub(crate) fn result(
+    format: Format,
+    object: &Value,
+    plain: &str,
+    table: &str,
+) -> Result<(), Failure> {
+    match format {
+        Format::Json => json(object),
+        Format::Plain if !plain.is_empty() => line(plain),
+        Format::Table if !table.is_empty() => line(table),
+        _ => Ok(()),
     }
 }
 
@@ -66,9 +61,7 @@ fn unread(error: io::Error) -> Failure {
 ///
 /// If nobody reads it, or it cannot be written.
 pub fn line(bytes: impl AsRef<[u8]>) -> Result<(), Failure> {
-    let mut results = Results::open();
-    results.line(bytes.as_ref())?;
-    results.flush()
+    io::stdout().write_all(&[bytes.as_ref(), b"\n"].concat()).map_err(unread)
 }
 
 /// One object a line.
@@ -108,14 +101,13 @@ pub fn table(heading: &[&str], rows: &[Vec<String>]) -> Result<(), Failure> {
             *width = (*width).max(cell.chars().count());
         }
     }
-    let mut results = Results::open();
     let heading: Vec<String> = heading.iter().map(|cell| (*cell).to_owned()).collect();
     for row in std::iter::once(&heading).chain(rows) {
         let padded: Vec<String> =
             row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
-        results.line(padded.join("  ").trim_end().as_bytes())?;
+        line(padded.join("  ").trim_end())?;
     }
-    results.flush()
+    Ok(())
 }
 
 /// What colour may say, and words say as well.
@@ -147,15 +139,4 @@ pub fn colours(stream: &impl IsTerminal) -> bool {
     let refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     let dumb = std::env::var_os("TERM").is_none_or(|term| term == "dumb");
     stream.is_terminal() && !refused && !dumb
-}
-
-#[cfg(test)]
-mod tests {
-    use super::cell;
-
-    #[test]
-    fn a_cell_ends_no_line_and_moves_no_cursor() {
-        assert_eq!(cell("zwölf".as_bytes()), "zwölf");
-        assert_eq!(cell(b"a\nb\tc\x1b[2J"), "a\\nb\\tc\\u{1b}[2J");
-    }
 }

@@ -46,7 +46,8 @@ pub struct Processes {
     program: PathBuf,
     pub(crate) dir: PathBuf,
     pub(crate) cluster: u64,
-    pub(crate) topology: Topology,
+    /// The roles of the nodes.
+    pub topology: Topology,
     /// The address on which each node listens.
     pub peers: Addresses,
     proxy: Option<Proxy>,
@@ -125,7 +126,8 @@ impl Processes {
     }
 
     /// The replicas of a group.
-    pub(crate) fn members(&self, gid: Gid) -> Addresses {
+    #[must_use]
+    pub fn members(&self, gid: Gid) -> Addresses {
         self.advertised(&|node| self.groups_of(node).contains(&gid.0))
     }
 

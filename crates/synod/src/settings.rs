@@ -1,12 +1,14 @@
-//! Who the nodes are and where: from flags, the environment, or a small TOML file.
+//! The settings of every command: flags over environment variables over a TOML file.
 
-use std::{collections::BTreeMap, path::PathBuf, str::FromStr};
+use std::{collections::BTreeMap, ffi::OsString, path::PathBuf, str::FromStr};
 
+use anyhow::Context;
+use clap::{Arg, ArgMatches, Command, parser::ValueSource};
 use net::Addr;
 use protocol::NodeId;
-use serde::Deserialize;
+use toml::{Table, Value};
 
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 
 /// Where one node is: `127.0.0.1:7100`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,47 +65,61 @@ impl std::fmt::Display for Addresses {
     }
 }
 
-/// What a settings file may say. Flags win over it.
-#[derive(Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct File {
-    /// This node's number.
-    pub id: Option<u16>,
-    /// The number that all nodes of one installation share.
-    pub cluster: Option<u64>,
-    /// This node's directory.
-    pub data: Option<PathBuf>,
-    /// Every node and where it listens.
-    #[serde(default)]
-    pub peers: BTreeMap<String, String>,
+/// Parses a command line, or exits with a usage error.
+///
+/// The keys of the `--config` file are the names of flags. A key is added to the command line if
+/// the command has that flag and neither the flag nor its variable is set. So clap checks all
+/// three sources alike, and one file can serve a node and its clients.
+pub(crate) fn parse(mut root: Command, mut words: Vec<OsString>) -> Result<ArgMatches, Failure> {
+    let given = root.clone().ignore_errors(true).try_get_matches_from(&words).unwrap_or_default();
+    if let Ok(Some(path)) = given.try_get_one::<PathBuf>("config") {
+        let name = path.display();
+        let text = std::fs::read_to_string(path).context(format!("cannot read {name}"))?;
+        let file: Table = text.parse().map_err(|why| Failure::usage(format!("{name}: {why}")))?;
+        root.build();
+        let (mut command, mut given) = (&root, &given);
+        while let Some((name, flags)) = given.subcommand() {
+            (command, given) = (command.find_subcommand(name).unwrap_or(command), flags);
+        }
+        let end = words.iter().position(|word| word == "--").unwrap_or(words.len());
+        for (key, value) in &file {
+            let Some(value) = flag_value(value).filter(|_| is_setting(&root, key)) else {
+                return Err(Failure::usage(format!("{name}: `{key}` is not a valid setting")));
+            };
+            let Some(flag) = setting(command, key) else { continue };
+            if given.value_source(flag.get_id().as_str()) > Some(ValueSource::DefaultValue) {
+                continue;
+            }
+            match (flag.get_action().takes_values(), &value[..]) {
+                (false, "false") => {}
+                (false, "true") => words.insert(end, format!("--{key}").into()),
+                _ => words.insert(end, format!("--{key}={value}").into()),
+            }
+        }
+    }
+    Ok(root.get_matches_from(words))
 }
 
-impl File {
-    /// Reads a settings file.
-    ///
-    /// # Errors
-    ///
-    /// If it cannot be read, or says something that is not understood.
-    pub fn read(path: &std::path::Path) -> Result<Self, Failure> {
-        let text = std::fs::read_to_string(path).map_err(|error| {
-            Failure::new(Exit::Environment, format!("cannot read {}: {error}", path.display()))
-        })?;
-        toml::from_str(&text).map_err(|error| {
-            Failure::new(Exit::Usage, format!("{} is not understood: {error}", path.display()))
-        })
-    }
+/// Finds a flag. One without a variable, such as `bench --peers`, must be typed and is no setting.
+fn setting<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
+    command.get_arguments().find(|flag| flag.get_long() == Some(key) && flag.get_env().is_some())
+}
 
-    /// The nodes it names, if any.
-    ///
-    /// # Errors
-    ///
-    /// If an address makes no sense.
-    pub fn addresses(&self) -> Result<Option<Addresses>, Failure> {
-        if self.peers.is_empty() {
-            return Ok(None);
+fn is_setting(command: &Command, key: &str) -> bool {
+    setting(command, key).is_some() || command.get_subcommands().any(|it| is_setting(it, key))
+}
+
+/// Writes a value as its flag expects it: an array as `1,2`, a table as `1=a,2=b`.
+fn flag_value(value: &Value) -> Option<String> {
+    let parts: Option<Vec<String>> = match value {
+        Value::String(text) => return Some(text.clone()),
+        Value::Integer(number) => return Some(number.to_string()),
+        Value::Boolean(is_set) => return Some(is_set.to_string()),
+        Value::Float(_) | Value::Datetime(_) => None,
+        Value::Array(items) => items.iter().map(flag_value).collect(),
+        Value::Table(table) => {
+            table.iter().map(|(key, value)| Some(format!("{key}={}", flag_value(value)?))).collect()
         }
-        let parts: Vec<String> = self.peers.iter().map(|(id, at)| format!("{id}={at}")).collect();
-        let addresses = parts.join(",").parse();
-        addresses.map(Some).map_err(|why| Failure::new(Exit::Usage, why))
-    }
+    };
+    Some(parts?.join(","))
 }

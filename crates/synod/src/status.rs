@@ -1,187 +1,209 @@
-//! `synod status`: a sentence first, then a line a node.
+//! `synod status`: the health of a store in one sentence, and a line for each node.
 
 use std::time::Duration;
 
-use kvpaxos::service::NodeStatus;
-use protocol::NodeId;
-use serde_json::json;
+use net::CallError;
+use paxosrsm::front::NodeStatus;
+use protocol::{Gid, NodeId};
+use serde_json::{Value, json};
+use shardmaster::Overview;
+use tokio::time::{Instant, sleep, timeout};
+use viewservice::{Server, Stuck};
 
 use crate::{
     cli::{Format, Servers, StoreKind},
-    cluster,
     failure::{Exit, Failure},
-    pb,
-    print::{self, Mood},
+    print::{self, Mood, row},
     store::{Connections, Site},
 };
 
-/// Asks every node how it is, and says what that means for the store.
-///
-/// # Errors
-///
-/// If no node can be reached.
-pub async fn run(servers: &Servers, (store, format): (StoreKind, Format)) -> Result<(), Failure> {
-    of(&Site::of(store, servers)?, servers.budget(), format).await
+/// The pause before a node that may be starting is asked again.
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// How long to wait for a node that is likely to be down.
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+const REPLICA_COLUMNS: &str =
+    "GROUP NODE ROLE BALLOT CHOSEN APPLIED FLOOR LAG SNAPSHOT SYNCS BATCH SYNC-US STATE";
+const PAIR_COLUMNS: &str =
+    "NODE INCARNATION ADDRESS HEARD DUTY VIEW KEYS BYTES SESSIONS LAST FORWARDED SYNCS";
+
+/// A sentence about a store, which is `Ok` if the store is healthy.
+type Health = Result<String, String>;
+/// The replicas of a group, each with its status or the reason why it has none.
+type Replicas = Vec<(NodeId, Result<NodeStatus, String>)>;
+/// A node as a JSON object and as a table row.
+type Line = (Value, Vec<String>);
+
+pub(crate) async fn run(servers: &Servers, how: (StoreKind, Format)) -> Result<(), Failure> {
+    of(&Site::of(how.0, servers)?, servers.budget(), how.1).await
 }
 
-/// The same of a store that is known already; each node may take `limit` to answer.
-///
-/// # Errors
-///
-/// If nobody can be reached.
-pub async fn of(site: &Site, limit: Duration, format: Format) -> Result<(), Failure> {
-    match (site, site.connections(1)) {
-        (_, Connections::Kv(connections)) => report(&connections, limit, format).await,
-        (site, Connections::Pb(connections)) => pb::report(&connections, site, limit, format).await,
-        (_, Connections::Shard(connections)) => cluster::report(&connections, limit, format).await,
-    }
-}
-
-async fn report(
-    connections: &kvpaxos::Connections,
-    limit: Duration,
-    format: Format,
-) -> Result<(), Failure> {
-    let mut nodes = Vec::new();
-    for node in connections.servers() {
-        let asked = tokio::time::timeout(limit, connections.status(*node)).await;
-        let status = match asked {
-            Ok(Ok(status)) => Ok(status),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("no answer in time".to_owned()),
-        };
-        nodes.push((*node, status));
-    }
-    let (sentence, healthy) = sentence(&nodes);
-    match format {
-        Format::Json => {
-            for (node, status) in &nodes {
-                print::json(&line(*node, status))?;
+/// Prints the status of a store. Each node has `limit` to reply.
+pub(crate) async fn of(site: &Site, limit: Duration, format: Format) -> Result<(), Failure> {
+    let unreachable = |why: &str| {
+        let why = format!("cannot reach {site} ({why}): is it running, and is --cluster right?");
+        Failure::new(Exit::Environment, why)
+    };
+    let (mut summary, mut columns) = (json!({}), REPLICA_COLUMNS);
+    let (health, lines) = match site.connections(1) {
+        Connections::Kv(group) => {
+            let nodes = replicas(&group, limit).await;
+            if let (0, Some((_, Err(why)))) = (up(&nodes), nodes.first()) {
+                return Err(unreachable(why));
             }
-            print::json(&json!({"healthy": healthy, "summary": sentence}))?;
+            (group_health(&nodes), replica_lines(&[(Gid::NONE, nodes)], "-"))
         }
-        Format::Table | Format::Plain => {
-            let mood = if healthy { Mood::Good } else { Mood::Bad };
-            print::line(print::coloured(&std::io::stdout(), mood, &sentence))?;
-            let rows: Vec<Vec<String>> = nodes.iter().map(|(n, s)| row(*n, s)).collect();
-            print::table(&HEADING, &rows)?;
+        Connections::Shard(store) => {
+            let mut master = shardmaster::Client::new(store.master().clone(), 1);
+            master.budget = limit;
+            let overview = master.overview().await?;
+            let mut groups = vec![(Gid::NONE, replicas(store.master(), limit).await)];
+            for gid in overview.map.groups.keys().copied().chain(overview.needed()) {
+                groups.push((gid, replicas(&store.group(gid, &overview.map), limit).await));
+            }
+            (sharded_health(&overview, &groups), replica_lines(&groups, "master"))
         }
+        Connections::Pb(pair) => {
+            let deadline = Instant::now() + limit;
+            let views = loop {
+                match within(deadline - Instant::now(), pair.views()).await {
+                    Err(_) if Instant::now() + RETRY_PAUSE < deadline => sleep(RETRY_PAUSE).await,
+                    views => break views.map_err(|why| unreachable(&why))?,
+                }
+            };
+            (summary, columns) = (json!(views), PAIR_COLUMNS);
+            (pair_health(&views), pair_lines(&pair, &views).await)
+        }
+    };
+    let (Ok(sentence) | Err(sentence)) = &health;
+    let (objects, rows): (Vec<_>, Vec<_>) = lines.into_iter().unzip();
+    if format == Format::Json {
+        (summary["healthy"], summary["summary"]) = (json!(health.is_ok()), json!(sentence));
+        return objects.iter().chain([&summary]).try_for_each(print::json);
     }
-    if nodes.iter().all(|(_, status)| status.is_err()) {
-        let (node, why) = &nodes[0];
-        let why = why.as_ref().err().cloned().unwrap_or_default();
-        let why = format!(
-            "no node can be reached (node {}: {why}): is the store running, and is --cluster right?",
-            node.0
-        );
-        return Err(Failure::new(Exit::Environment, why));
-    }
-    Ok(())
+    let mood = if health.is_ok() { Mood::Good } else { Mood::Bad };
+    print::line(print::coloured(&std::io::stdout(), mood, sentence))?;
+    print::table(&Vec::from_iter(columns.split(' ')), &rows)
 }
 
-/// What stands above the columns of [`row`].
-pub(crate) const HEADING: [&str; 12] = [
-    "NODE", "ROLE", "BALLOT", "CHOSEN", "APPLIED", "FLOOR", "LAG", "SNAPSHOT", "SYNCS", "BATCH",
-    "SYNC-US", "STATE",
-];
+async fn within<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, CallError>>,
+) -> Result<T, String> {
+    timeout(limit, call).await.map_err(|_| "no reply in time")?.map_err(|error| error.to_string())
+}
 
-type Asked = Result<NodeStatus, String>;
+/// Asks each replica of a group for its status.
+pub(crate) async fn replicas<M>(
+    group: &paxosrsm::front::Connections<M>,
+    limit: Duration,
+) -> Replicas {
+    let mut replicas = Vec::new();
+    for node in group.servers() {
+        replicas.push((*node, within(limit, group.status(*node)).await));
+    }
+    replicas
+}
 
-/// Whether this one decides for its group.
 pub(crate) fn leads(status: &NodeStatus) -> bool {
     matches!(&status.replica.agreement.role[..], "leader" | "alone")
 }
 
-/// Health in one sentence: who leads, and how many nodes may still fail.
-fn sentence(nodes: &[(NodeId, Asked)]) -> (String, bool) {
-    let up: Vec<&NodeStatus> = nodes.iter().filter_map(|(_, s)| s.as_ref().ok()).collect();
-    let leader = up.iter().find(|status| leads(status));
-    let majority = nodes.len() / 2 + 1;
-    match leader {
-        Some(leader) if up.len() >= majority => {
-            let spare = up.len() - majority;
-            let node = leader.replica.me.0;
-            let text = format!(
-                "healthy: node {node} leads, {} of {} nodes up, {spare} more can fail",
-                up.len(),
-                nodes.len()
-            );
-            (text, true)
+fn up(nodes: &Replicas) -> usize {
+    nodes.iter().filter(|(_, status)| status.is_ok()).count()
+}
+
+/// Returns the leader of a group and how many more replicas can fail, or what the group lacks.
+pub(crate) fn quorum(nodes: &Replicas) -> Result<(&NodeStatus, usize), &'static str> {
+    let spare = up(nodes).checked_sub(nodes.len() / 2 + 1).ok_or("no majority")?;
+    let leader = nodes.iter().flat_map(|(_, status)| status).find(|status| leads(status));
+    Ok((leader.ok_or("no leader")?, spare))
+}
+
+fn group_health(nodes: &Replicas) -> Health {
+    let count = format!("{} of {} nodes up", up(nodes), nodes.len());
+    let (leader, spare) = quorum(nodes).map_err(|why| format!("not serving: {why}, {count}"))?;
+    Ok(format!("healthy: node {} leads, {count}, {spare} more can fail", leader.replica.me.0))
+}
+
+fn sharded_health(Overview { map, reached, .. }: &Overview, groups: &[(Gid, Replicas)]) -> Health {
+    let moved = map.places.iter().filter(|place| place.from.is_some());
+    let moving = moved.filter(|place| reached.get(&place.gid) < Some(&place.since)).count();
+    let (moving, mut spare) = (format!("shards moving: {moving}"), usize::MAX);
+    for (gid, nodes) in groups {
+        let name = if gid.is_some() { &gid.to_string() } else { "the shardmaster" };
+        let fault = |why| format!("not serving everything: {name} has {why}; {moving}");
+        spare = spare.min(quorum(nodes).map_err(fault)?.1);
+    }
+    match map.shards_of(Gid::NONE).count() {
+        0 => Ok(format!("healthy: in each group {spare} more can fail; {moving}")),
+        count => Err(format!("not serving everything: {count} shards have no group")),
+    }
+}
+
+fn pair_health(status: &viewservice::Status) -> Health {
+    let name = |server: &Server| format!("node {}", server.member.node.0);
+    let (primary, backup) = (status.view.primary.as_ref(), status.view.backup.as_ref());
+    match (&status.stuck, primary.map(name), backup.map(name)) {
+        (Some(stuck), ..) if *stuck != Stuck::Nobody => Err(format!("stuck: {stuck}")),
+        (_, None, _) => Err("not serving: no server has registered yet".to_owned()),
+        (_, Some(primary), Some(backup)) if status.acknowledged => {
+            Ok(format!("healthy: {primary} is primary, {backup} is backup; either can fail"))
         }
-        _ => {
-            let text = format!(
-                "not serving: no leader, {} of {} nodes up, {majority} needed",
-                up.len(),
-                nodes.len()
-            );
-            (text, false)
+        (_, Some(primary), backup) => {
+            let why = backup.map_or("it has no backup".into(), |it| it + " is receiving the state");
+            Err(format!("{primary} is primary and must not fail: {why}"))
         }
     }
 }
 
-/// How far a node is behind the furthest it has heard of.
-fn lag(status: &NodeStatus) -> u64 {
-    status.replica.agreement.settled.0.saturating_sub(status.replica.applied.0)
-}
-
-fn batch(status: &NodeStatus) -> f64 {
-    let (batches, commands) = status.replica.agreement.batches;
-    if batches == 0 { 0.0 } else { commands as f64 / batches as f64 }
-}
-
-pub(crate) fn row(node: NodeId, status: &Asked) -> Vec<String> {
-    let status = match status {
-        Ok(status) => status,
-        Err(why) => {
-            let mut row = vec![node.0.to_string(), format!("unreachable: {why}")];
-            row.resize(12, String::new());
-            return row;
+/// Describes every replica. `unnumbered` is the name in the table of the group without a number.
+fn replica_lines(groups: &[(Gid, Replicas)], unnumbered: &str) -> Vec<Line> {
+    let mut lines = Vec::new();
+    for (gid, nodes) in groups {
+        let group = if gid.is_some() { &gid.0.to_string() } else { unnumbered };
+        for (node, status) in nodes {
+            let details = status.as_ref().map(|status| (json!(status), replica_row(status)));
+            let (mut object, row) = line(*node, row![group, node.0], details);
+            object["group"] = json!(gid.0);
+            lines.push((object, row));
         }
-    };
-    let agreement = &status.replica.agreement;
-    let log = status.log.clone().unwrap_or_default();
-    vec![
-        node.0.to_string(),
-        agreement.role.clone(),
-        agreement.ballot.to_string(),
-        agreement.settled.0.to_string(),
-        status.replica.applied.0.to_string(),
-        agreement.floor.0.to_string(),
-        lag(status).to_string(),
-        status.replica.snapshot.0.to_string(),
-        log.syncs.to_string(),
-        format!("{:.1}", batch(status)),
-        log.last_sync_us.to_string(),
-        format!("{:016x}", status.replica.chain),
-    ]
-}
-
-pub(crate) fn line(node: NodeId, status: &Asked) -> serde_json::Value {
-    match status {
-        Ok(status) => {
-            let agreement = &status.replica.agreement;
-            let peers: Vec<_> = agreement
-                .peers
-                .iter()
-                .map(|(node, index)| json!({"node": node.0, "chosen": index.0.to_string()}))
-                .collect();
-            json!({
-                "node": node.0, "up": true, "role": agreement.role, "ballot": agreement.ballot.to_string(),
-                "leader": agreement.leader.map(|leader| leader.0),
-                "chosen": agreement.settled.0.to_string(),
-                "applied": status.replica.applied.0.to_string(),
-                "floor": agreement.floor.0.to_string(), "lag": lag(status),
-                "snapshot": status.replica.snapshot.0.to_string(),
-                "campaigns": agreement.campaigns, "batch": batch(status), "peers": peers,
-                "chain": format!("{:016x}", status.replica.chain),
-                "log": status.log.as_ref().map(|log| json!({
-                    "syncs": log.syncs, "records": log.records, "segments": log.segments,
-                    "live_bytes": log.live_bytes, "last_sync_us": log.last_sync_us,
-                    "max_sync_us": log.max_sync_us,
-                })),
-                "connections": status.connections.0, "refused": status.connections.1,
-            })
-        }
-        Err(why) => json!({"node": node.0, "up": false, "why": why}),
     }
+    lines
+}
+
+fn replica_row(NodeStatus { replica, log, .. }: &NodeStatus) -> Vec<String> {
+    let (paxos, log) = (&replica.agreement, log.clone().unwrap_or_default());
+    let (chosen, applied) = (paxos.settled.0, replica.applied.0);
+    let batch = format!("{:.1}", paxos.batches.1 as f64 / paxos.batches.0.max(1) as f64);
+    let (lag, state) = (chosen.saturating_sub(applied), format!("{:016x}", replica.chain));
+    let consensus = row![paxos.role, paxos.ballot, chosen, applied, paxos.floor.0, lag];
+    [consensus, row![replica.snapshot.0, log.syncs, batch, log.last_sync_us, state]].concat()
+}
+
+async fn pair_lines(pair: &pbservice::Connections, views: &viewservice::Status) -> Vec<Line> {
+    let mut lines = Vec::new();
+    for viewservice::ServerStatus { server, silent, .. } in &views.servers {
+        pair.meet(server);
+        let (node, addr) = (server.member.node, print::cell(server.addr.as_bytes()));
+        let status = within(PROBE_TIMEOUT, pair.status(node)).await;
+        let details = status.as_ref().map(|status| {
+            let (it, syncs) = (&status.server, status.log.as_ref().map_or(0, |log| log.syncs));
+            let duty = format!("{:?}", it.duty).to_lowercase();
+            let state = row![duty, it.view.number, it.keys, it.bytes, it.sessions];
+            (json!(status), [state, row![it.last.0, it.forwarded.0, syncs]].concat())
+        });
+        let heard = format!("{:.2} s ago", silent.as_secs_f64());
+        lines.push(line(node, row![node.0, server.member.incarnation, addr, heard], details));
+    }
+    lines
+}
+
+/// Adds to a node's first cells what it replied, or why it did not.
+fn line(node: NodeId, first: Vec<String>, details: Result<Line, &String>) -> Line {
+    let is_up = details.is_ok();
+    let (mut object, row) =
+        details.unwrap_or_else(|why| (json!({"why": why}), row![format!("unreachable: {why}")]));
+    (object["node"], object["up"]) = (json!(node.0), json!(is_up));
+    (object, [first, row].concat())
 }

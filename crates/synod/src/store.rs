@@ -15,6 +15,10 @@ use crate::{
     settings::Addresses,
 };
 
+const NO_PEERS: &str = "--peers is missing: give 1=HOST:PORT,2=..., or choose another --store";
+const NO_VIEW: &str = "--view is missing: give the view service as HOST:PORT";
+pub(crate) const NO_MASTER: &str = "--master is missing: give 1=HOST:PORT,2=...";
+
 /// A store and where it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Site {
@@ -48,48 +52,31 @@ impl Site {
     ///
     /// If they do not say where it is.
     pub fn of(kind: StoreKind, servers: &Servers) -> Result<Self, Failure> {
-        let cluster = servers.cluster;
-        match kind {
-            StoreKind::Kv => Ok(Self::Kv { peers: peers(servers)?, cluster }),
-            StoreKind::Pb => {
-                let view = servers.view.clone().ok_or_else(|| {
-                    let why = "--view is missing: say where the store's view service is";
-                    Failure::new(Exit::Usage, why)
-                })?;
-                Ok(Self::Pb { view: view.0, cluster })
-            }
+        let Servers { peers, view, master, cluster, .. } = servers.clone();
+        let site = match kind {
+            StoreKind::Kv => peers.map(|peers| Self::Kv { peers, cluster }).ok_or(NO_PEERS),
+            StoreKind::Pb => view.map(|view| Self::Pb { view: view.0, cluster }).ok_or(NO_VIEW),
             StoreKind::Shard => {
-                let master = servers.master.clone().ok_or_else(|| {
-                    let why = "--master is missing: name the store's shardmaster, as in 1=127.0.0.1:7001,2=...";
-                    Failure::new(Exit::Usage, why)
-                })?;
-                Ok(Self::Shard { master, cluster })
+                master.map(|master| Self::Shard { master, cluster }).ok_or(NO_MASTER)
             }
-        }
+        };
+        site.map_err(Failure::usage)
     }
 
     /// Connections to it. `seed` differs from client to client.
     #[must_use]
     pub fn connections(&self, seed: u64) -> Connections {
-        match self {
-            Self::Kv { peers, cluster } => Connections::Kv(kvpaxos::Connections::new(
-                Arc::new(Tcp),
-                *cluster,
-                peers.0.clone(),
-                seed,
-            )),
-            Self::Pb { view, cluster } => Connections::Pb(pbservice::Connections::new(
-                Arc::new(Tcp),
-                *cluster,
-                view.clone(),
-                seed,
-            )),
-            Self::Shard { master, cluster } => Connections::Shard(shardkv::Connections::new(
-                Arc::new(Tcp),
-                *cluster,
-                master.0.clone(),
-                seed,
-            )),
+        let tcp = Arc::new(Tcp);
+        match self.clone() {
+            Self::Kv { peers, cluster } => {
+                Connections::Kv(kvpaxos::Connections::new(tcp, cluster, peers.0, seed))
+            }
+            Self::Pb { view, cluster } => {
+                Connections::Pb(pbservice::Connections::new(tcp, cluster, view, seed))
+            }
+            Self::Shard { master, cluster } => {
+                Connections::Shard(shardkv::Connections::new(tcp, cluster, master.0, seed))
+            }
         }
     }
 
@@ -110,15 +97,6 @@ impl fmt::Display for Site {
             Self::Shard { master, .. } => write!(f, "the shardmaster at {master}"),
         }
     }
-}
-
-fn peers(servers: &Servers) -> Result<Addresses, Failure> {
-    servers.peers.clone().ok_or_else(no_peers)
-}
-
-fn no_peers() -> Failure {
-    let why = "--peers is missing: name the nodes, as in 1=127.0.0.1:7001,2=..., or say --store pb and where its --view is";
-    Failure::new(Exit::Usage, why)
 }
 
 /// What a sharded store says to a verb that only one group could have.
@@ -155,17 +133,6 @@ pub enum Client {
     Pb(pbservice::Client),
     /// Sharded over groups, with transactions over all of them.
     Shard(txn2pc::Client),
-}
-
-/// How far a walk over all keys has come.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Walk {
-    /// Nothing was looked at yet.
-    Begin,
-    /// In a store of one group.
-    Kv(Cursor),
-    /// In this shard of so many, at this place.
-    Shard(ShardId, u16, Option<u64>),
 }
 
 /// Each failure's exit code says whether it may have happened.
@@ -286,47 +253,47 @@ impl Client {
         Ok(())
     }
 
-    /// A page of all keys that begin with `prefix`, and where the next one begins.
-    ///
-    /// # Errors
-    ///
-    /// If nobody answered.
-    pub async fn page(
+    /// The client for transactions, which only a sharded store has.
+    pub(crate) fn sharded(&self) -> Result<&txn2pc::Client, Failure> {
+        match self {
+            Self::Shard(client) => Ok(client),
+            _ => Err(Failure::usage("only a sharded store has transactions: use --store shard")),
+        }
+    }
+
+    /// Passes the keys that begin with `prefix` to `on_page`, for as long as it returns `true`.
+    pub(crate) async fn scan(
         &mut self,
         prefix: Bytes,
-        from: Walk,
         show: Show,
-    ) -> Result<(Vec<Entry>, Option<Walk>), Failure> {
+        on_page: &mut dyn FnMut(Vec<Entry>) -> Result<bool, Failure>,
+    ) -> Result<(), Failure> {
         match self {
             Self::Kv(client) => {
-                let from = if let Walk::Kv(from) = from { from } else { Cursor::START };
-                let page = client.scan(prefix, from, show).await?;
-                Ok((page.found, page.next.map(Walk::Kv)))
+                let mut next = Some(Cursor::START);
+                while let Some(from) = next {
+                    let page = client.scan(prefix.clone(), from, show).await?;
+                    next = if on_page(page.found)? { page.next } else { None };
+                }
             }
             Self::Shard(client) => {
-                let (shard, shards, place) = match from {
-                    Walk::Shard(shard, shards, place) => (shard, shards, place),
-                    _ => {
-                        let shards = client.store().newest_map().await?.places.len();
-                        (ShardId(0), u16::try_from(shards).unwrap_or(u16::MAX), None)
-                    }
-                };
-                let (found, next) = client.store().scan(shard, prefix, place).await?;
                 let entry = |(key, seen): (Bytes, shardkv::Seen)| {
                     let value = seen.value.filter(|_| show == Show::Values);
                     Entry { key, version: seen.version, value }
                 };
-                let next = match next {
-                    Some(place) => Some(Walk::Shard(shard, shards, Some(place))),
-                    None if shard.0 + 1 < shards => {
-                        Some(Walk::Shard(ShardId(shard.0 + 1), shards, None))
+                let (store, mut shard, mut from) = (client.store(), 0, None);
+                let shards = store.newest_map().await?.places.len();
+                while usize::from(shard) < shards {
+                    let (found, next) = store.scan(ShardId(shard), prefix.clone(), from).await?;
+                    if !on_page(found.into_iter().map(entry).collect())? {
+                        break;
                     }
-                    None => None,
-                };
-                Ok((found.into_iter().map(entry).collect(), next))
+                    (shard, from) = (shard + u16::from(next.is_none()), next);
+                }
             }
-            Self::Pb(_) => Err(lacks("scan-all")),
+            Self::Pb(_) => return Err(lacks("scan-all")),
         }
+        Ok(())
     }
 
     /// The value of a key, and its version in a store that has them.
@@ -355,10 +322,7 @@ impl Client {
         Ok(match self {
             Self::Kv(client) => Some(client.put(key, value).await?),
             Self::Shard(client) => Some(client.store().put(key, value).await?),
-            Self::Pb(client) => {
-                client.put(key, value).await?;
-                None
-            }
+            Self::Pb(client) => client.put(key, value).await.map(|_| None)?,
         })
     }
 
@@ -371,10 +335,7 @@ impl Client {
         Ok(match self {
             Self::Kv(client) => Some(client.append(key, tail).await?),
             Self::Shard(client) => Some(client.store().append(key, tail).await?),
-            Self::Pb(client) => {
-                client.append(key, tail).await?;
-                None
-            }
+            Self::Pb(client) => client.append(key, tail).await.map(|_| None)?,
         })
     }
 

@@ -5,37 +5,39 @@
 
 mod lock;
 mod node;
-mod pair;
 mod sharded;
 mod store;
 mod trial;
 mod txn;
 
-#[cfg(test)]
-mod tests;
-
-use clap::{Args, Parser, Subcommand, ValueEnum, builder::FalseyValueParser};
+use clap::{
+    Args, Command, CommandFactory, Parser, Subcommand, ValueEnum, builder::FalseyValueParser,
+};
 
 pub use lock::{
     Desks, Lock, LockAcquire, LockHolders, LockRelease, LockRenew, LockServe, LockTry, LockView,
     LockWhat, LockWith, Locks, Term, Wanted,
 };
-pub use node::{Init, Kv};
-pub use pair::{Pb, PbServe, PbWhat, View, ViewServe, ViewWhat, Views};
-pub use sharded::{
-    Cluster, ClusterWhat, Config, Found, Groups, Join, Leave, Master, Move, Rebalance, Scheme,
-    Shard, Site as ClusterSite, Switch,
-};
-pub use store::{
-    Cas, Expected, Key, Keys, Load, On, Pairs, Scan, Servers, Shape, Shell, StoreKind, Write,
-};
+pub use node::{Init, Node, Pb, Replica, Shard, View};
+pub use sharded::{Cluster, ClusterWhat, Scheme};
+pub use store::{Expected, KvCommand, Load, On, Scan, Servers, Shape, Shell, StoreKind, Write};
 pub use trial::{Bench, Chaos, Check, CheckWhat, Commit, Demo, Mix, RunFlags, value_name};
-pub use txn::{Txn, TxnAbout, TxnRun, TxnWhat};
+pub use txn::{Txn, TxnWhat};
 
 use crate::{logtool::LogTool, snapshottool::SnapshotTool};
 
+/// Builds the definition of the whole command line.
+#[must_use]
+pub fn command() -> Command {
+    let servers = Servers::augment_args(Command::default());
+    Cli::command().mut_subcommands(|command| match KvCommand::has_subcommand(command.get_name()) {
+        true => command.args(servers.get_arguments()),
+        false => command,
+    })
+}
+
 /// A durable, linearizable key/value store on Multi-Paxos.
-#[derive(Debug, Parser)]
+#[derive(Parser)]
 #[command(name = "synod", version, about, arg_required_else_help = true)]
 #[command(after_help = "\
 Begin with:
@@ -55,6 +57,9 @@ pub struct Cli {
     /// What kind of store is meant, by the verbs that talk to one.
     #[arg(long, global = true, env = "SYNOD_STORE", value_name = "KIND", default_value = "kv")]
     pub store: StoreKind,
+    /// A TOML file whose keys are names of flags. Flags and variables override it.
+    #[arg(long, global = true, env = "SYNOD_CONFIG", value_name = "FILE")]
+    pub config: Option<std::path::PathBuf>,
     /// What to do.
     #[command(subcommand)]
     pub verb: Verb,
@@ -65,14 +70,14 @@ pub struct Cli {
 pub enum Format {
     /// For people.
     Table,
-    /// For programs: one object a line, 64-bit numbers that identify something as strings.
+    /// For programs: one object a line.
     Json,
     /// For scripts: values and nothing else.
     Plain,
 }
 
 /// What to do.
-#[derive(Debug, Subcommand)]
+#[derive(Subcommand)]
 pub enum Verb {
     /// See it work: shards that move, a kill, a verdict.
     #[command(after_help = trial::DEMO)]
@@ -82,48 +87,27 @@ pub enum Verb {
     Init(Init),
     /// Run one node of a key/value store.
     #[command(after_help = node::KV)]
-    Kv(Kv),
-    /// Run the service that says which server is primary and which is backup, or look at it.
-    #[command(after_help = pair::VIEW)]
+    Kv(Replica),
+    /// Run the service that says which server is primary and which is backup.
+    #[command(after_help = node::VIEW)]
     View(View),
-    /// Run one server of a primary/backup store, or look at such a store.
-    #[command(after_help = pair::PB)]
+    /// Run one server of a primary/backup store.
+    #[command(after_help = node::PB)]
     Pb(Pb),
     /// Run a replica of a sharded store's shardmaster.
-    #[command(after_help = sharded::MASTER)]
-    Master(Master),
+    #[command(after_help = node::MASTER)]
+    Master(Replica),
     /// Run a replica of one group of a sharded store, or of several.
-    #[command(after_help = sharded::SHARD)]
+    #[command(after_help = node::SHARD)]
     Shard(Shard),
     /// Groups of a sharded store: who is there, who serves what, and changes of both.
     Cluster(Cluster),
     /// Run a lock service, take locks from one, or look at it.
     #[command(after_help = lock::LOCK)]
     Lock(Lock),
-    /// Set a key.
-    #[command(after_help = store::PUT)]
-    Put(On<Write>),
-    /// Add to the end of a key's value.
-    #[command(after_help = store::APPEND)]
-    Append(On<Write>),
-    /// Show a key's value.
-    #[command(after_help = store::GET)]
-    Get(On<Key>),
-    /// Forget a key.
-    #[command(after_help = store::DELETE)]
-    Delete(On<Key>),
-    /// Set a key if its value is what you expect.
-    #[command(after_help = store::CAS)]
-    Cas(On<Cas>),
-    /// Show several keys' values, all of one moment.
-    #[command(after_help = store::MGET)]
-    Mget(On<Keys>),
-    /// Set several keys at once, or none of them.
-    #[command(after_help = store::MSET)]
-    Mset(On<Pairs>),
-    /// Show every key, or those that begin alike.
-    #[command(after_help = store::SCAN)]
-    ScanAll(On<Scan>),
+    /// Read or write keys. [`command`] adds the flags of [`Servers`] to these.
+    #[command(flatten)]
+    Keys(KvCommand),
     /// Several things at one moment, or nothing of it, wherever the keys are in a sharded store.
     Txn(Txn),
     /// The same verbs at a prompt, with history and completion, or from a script.
@@ -150,17 +134,17 @@ pub enum Verb {
     Chaos(Chaos),
     /// What your shell needs to complete these commands.
     #[command(after_help = COMPLETIONS)]
-    Completions(Completions),
+    Completions {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
     /// Which program this is.
     #[command(after_help = VERSION)]
-    Version(Version),
-}
-
-/// `synod completions`
-#[derive(Args, Clone, Debug)]
-pub struct Completions {
-    /// The shell.
-    pub shell: clap_complete::Shell,
+    Version {
+        /// Formats, limits and how it was built, too.
+        #[arg(long, env = "SYNOD_VERBOSE", value_parser = FalseyValueParser::new())]
+        verbose: bool,
+    },
 }
 
 const COMPLETIONS: &str = "\
@@ -168,14 +152,6 @@ Examples:
   synod completions bash > ~/.local/share/bash-completion/completions/synod
   synod completions zsh > \"${fpath[1]}/_synod\"
   synod completions fish > ~/.config/fish/completions/synod.fish";
-
-/// `synod version`
-#[derive(Args, Clone, Debug)]
-pub struct Version {
-    /// Formats, limits and how it was built, too.
-    #[arg(long, env = "SYNOD_VERBOSE", value_parser = FalseyValueParser::new())]
-    pub verbose: bool,
-}
 
 const VERSION: &str = "\
 Examples:

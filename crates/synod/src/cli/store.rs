@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use clap::{Args, ValueEnum, builder::FalseyValueParser};
+use clap::{Args, Subcommand, ValueEnum, builder::FalseyValueParser};
 
 use crate::settings::{Addresses, Place};
 
@@ -21,19 +21,19 @@ pub enum StoreKind {
 #[derive(Args, Clone, Debug)]
 pub struct Servers {
     /// The nodes of the store: 1=127.0.0.1:7001,2=...
-    #[arg(long, env = "SYNOD_PEERS")]
+    #[arg(long, global = true, env = "SYNOD_PEERS")]
     pub peers: Option<Addresses>,
     /// The view service of the store, with --store pb: HOST:PORT.
-    #[arg(long, env = "SYNOD_VIEW", value_name = "ADDR")]
+    #[arg(long, global = true, env = "SYNOD_VIEW", value_name = "ADDR")]
     pub view: Option<Place>,
     /// The shardmaster of the store, with --store shard: 1=127.0.0.1:7001,2=...
-    #[arg(long, env = "SYNOD_MASTER")]
+    #[arg(long, global = true, env = "SYNOD_MASTER")]
     pub master: Option<Addresses>,
     /// The number that all nodes of one installation share.
-    #[arg(long, env = "SYNOD_CLUSTER", default_value_t = 1)]
+    #[arg(long, global = true, env = "SYNOD_CLUSTER", default_value_t = 1)]
     pub cluster: u64,
     /// How long to try, in milliseconds.
-    #[arg(long, env = "SYNOD_TIMEOUT", default_value_t = 5000, value_name = "MS")]
+    #[arg(long, global = true, env = "SYNOD_TIMEOUT", default_value_t = 5000, value_name = "MS")]
     pub timeout: u64,
 }
 
@@ -60,20 +60,64 @@ pub(super) const STATUS: &str = "\
 Examples:
   synod status --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
   SYNOD_PEERS=1=127.0.0.1:7001 synod status -o json
-  synod --store pb status --view 127.0.0.1:7100      the same as synod pb status
+  synod --store pb status --view 127.0.0.1:7100
   synod --store shard status --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
 
 CHOSEN, APPLIED and FLOOR are places in the log: what a majority agreed on, what this node has
-carried out, what it has forgotten. LAG is how far it is behind what it knows to be chosen.";
+carried out, what it has forgotten. LAG is how far it is behind what it knows to be chosen.
+docs/tools.md explains the columns of a primary/backup store.";
 
-/// A key of a store.
-#[derive(Args, Clone, Debug)]
-pub struct Key {
-    /// The key.
-    pub key: String,
+/// The commands that read and write keys.
+#[derive(Subcommand)]
+pub enum KvCommand {
+    /// Set a key.
+    #[command(after_help = PUT)]
+    Put(Write),
+    /// Add to the end of a key's value.
+    #[command(after_help = APPEND)]
+    Append(Write),
+    /// Show a key's value.
+    #[command(after_help = GET)]
+    Get {
+        /// The key.
+        key: String,
+    },
+    /// Forget a key.
+    #[command(after_help = DELETE)]
+    Delete {
+        /// The key.
+        key: String,
+    },
+    /// Set a key if its value is what you expect.
+    #[command(after_help = CAS)]
+    Cas {
+        /// The key and its new value.
+        #[command(flatten)]
+        write: Write,
+        /// What must be there.
+        #[command(flatten)]
+        expected: Expected,
+    },
+    /// Show several keys' values, all of one moment.
+    #[command(after_help = MGET)]
+    Mget {
+        /// The keys.
+        #[arg(required = true, value_name = "KEY")]
+        keys: Vec<String>,
+    },
+    /// Set several keys at once, or none of them.
+    #[command(after_help = MSET)]
+    Mset {
+        /// Keys and values, in turn.
+        #[arg(required = true, num_args = 2.., value_names = ["KEY", "VALUE"], allow_negative_numbers = true)]
+        pairs: Vec<String>,
+    },
+    /// Show every key, or those that begin alike.
+    #[command(after_help = SCAN)]
+    ScanAll(Scan),
 }
 
-pub(super) const GET: &str = "\
+const GET: &str = "\
 Examples:
   synod get greeting
   synod get greeting -o json           with its version, for cas --if-version
@@ -81,7 +125,7 @@ Examples:
 
 Piped, the value is written as it is, with a line's end behind it.";
 
-pub(super) const DELETE: &str = "\
+const DELETE: &str = "\
 Example:
   synod delete greeting                ends with 3 if it was not there";
 
@@ -95,7 +139,7 @@ pub struct Write {
     pub value: String,
 }
 
-pub(super) const PUT: &str = "\
+const PUT: &str = "\
 Examples:
   synod put greeting \"good morning\"
   synod put picture - < picture.png
@@ -103,21 +147,13 @@ Examples:
 What it prints is the key's new version; a primary/backup store has none. A value that begins with a dash and is no number stands
 behind --, as in: synod put greeting -- --hello--";
 
-pub(super) const APPEND: &str = "\
+const APPEND: &str = "\
 Example:
   synod append greeting \", all\"
 
 Repeating it after exit code 5 may add it twice: look first, with synod get.";
 
-/// Several keys.
-#[derive(Args, Clone, Debug)]
-pub struct Keys {
-    /// The keys.
-    #[arg(required = true, value_name = "KEY")]
-    pub keys: Vec<String>,
-}
-
-pub(super) const MGET: &str = "\
+const MGET: &str = "\
 Examples:
   synod mget user/1 user/2
   synod mget user/1 user/2 -o json
@@ -125,15 +161,7 @@ Examples:
 All values are of one moment. Piped, each is a line of key, tab, value. A key that is not there is
 named on standard error, and the exit code is 3.";
 
-/// Several keys and their values.
-#[derive(Args, Clone, Debug)]
-pub struct Pairs {
-    /// Keys and values, in turn.
-    #[arg(required = true, num_args = 2.., value_names = ["KEY", "VALUE"], allow_negative_numbers = true)]
-    pub pairs: Vec<String>,
-}
-
-pub(super) const MSET: &str = "\
+const MSET: &str = "\
 Example:
   synod mset user/1 ada user/2 grace
 
@@ -148,13 +176,13 @@ pub struct Scan {
     pub prefix: String,
     /// So many keys at most.
     #[arg(long, env = "SYNOD_LIMIT")]
-    pub limit: Option<u64>,
+    pub limit: Option<usize>,
     /// Keys without their values.
     #[arg(long, env = "SYNOD_KEYS_ONLY", value_parser = FalseyValueParser::new())]
     pub keys_only: bool,
 }
 
-pub(super) const SCAN: &str = "\
+const SCAN: &str = "\
 Examples:
   synod scan-all --prefix user/ --limit 10
   synod scan-all -o json > dump.jsonl          then: synod load dump.jsonl --format json
@@ -162,19 +190,6 @@ Examples:
 Keys come in no order. It is no picture of one moment: a key that comes or goes meanwhile may be
 shown or not, and while keys are deleted one may be shown twice. Piped, each is a line of key, tab,
 value; JSON keeps apart what holds tabs or line ends.";
-
-/// `synod cas`
-#[derive(Args, Clone, Debug)]
-pub struct Cas {
-    /// The key.
-    pub key: String,
-    /// The new value; `-` reads it from standard input.
-    #[arg(allow_negative_numbers = true)]
-    pub value: String,
-    /// What must be there.
-    #[command(flatten)]
-    pub expected: Expected,
-}
 
 /// What a compare-and-set expects: one of these.
 #[derive(Args, Clone, Debug)]
@@ -191,7 +206,7 @@ pub struct Expected {
     pub absent: bool,
 }
 
-pub(super) const CAS: &str = "\
+const CAS: &str = "\
 Examples:
   synod cas lock mine --absent         only if nobody holds it
   synod cas greeting hello --expect \"good morning\"
@@ -234,7 +249,7 @@ client writes these keys.";
 #[derive(Args, Clone, Debug)]
 pub struct Shell {
     /// Where what was typed is kept; by default synod/history in $XDG_STATE_HOME or
-    /// ~/.local/state. An empty name keeps nothing.
+    /// ~/.local/state. /dev/null keeps nothing.
     #[arg(long, env = "SYNOD_HISTORY_FILE", value_name = "FILE")]
     pub history_file: Option<PathBuf>,
     /// In a script, go on after a command that failed; the first failure is the exit code.
@@ -246,7 +261,6 @@ pub(super) const SHELL: &str = "\
 Examples:
   synod shell                          help lists the commands, Tab completes, Ctrl-D leaves
   synod shell < script                 a command a line; the first failure ends it
-  echo 'put \"a b\" \"two\\nlines\"' | synod shell
 
-Words are separated by blanks; 'single quotes' hold anything, \"double quotes\" know \\n, \\t, \\\" and
-\\\\. A line that begins with # says nothing, and one that begins with a blank is not kept.";
+Quotes, backslashes and # work as in a POSIX shell. A line that begins with a space is not saved in
+the history.";

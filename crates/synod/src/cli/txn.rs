@@ -13,6 +13,9 @@ pub struct Txn {
     /// What to do.
     #[command(subcommand)]
     pub what: TxnWhat,
+    /// The store.
+    #[command(flatten)]
+    pub servers: Servers,
 }
 
 /// What can be done with transactions.
@@ -20,30 +23,29 @@ pub struct Txn {
 pub enum TxnWhat {
     /// Do several things at one moment, or nothing of it.
     #[command(after_help = RUN)]
-    Run(TxnRun),
+    Run {
+        /// The steps, a word each in quotes; without any they come from --file or standard input.
+        #[arg(value_name = "STEP")]
+        steps: Vec<String>,
+        /// A file with a step a line; `-` is standard input.
+        #[arg(long, env = "SYNOD_FILE", conflicts_with = "steps")]
+        file: Option<PathBuf>,
+    },
     /// How did a transaction end?
     #[command(after_help = STATUS)]
-    Status(TxnAbout),
+    Status {
+        /// What was printed when nobody knew how it ended: 17.4@3,77, or 17.4 alone.
+        name: txn2pc::Receipt,
+    },
     /// Bring a transaction to its end: where it is not prepared, it never will be.
     #[command(after_help = RESOLVE)]
-    Resolve(TxnAbout),
+    Resolve {
+        /// What was printed when nobody knew how it ended: 17.4@3,77, or 17.4 alone.
+        name: txn2pc::Receipt,
+    },
     /// What is prepared, which keys it keeps, and who waits for it.
     #[command(after_help = PENDING)]
-    Pending(Servers),
-}
-
-/// `synod txn run`
-#[derive(Args, Clone, Debug)]
-pub struct TxnRun {
-    /// The steps, a word each in quotes; without any they come from --file or standard input.
-    #[arg(value_name = "STEP")]
-    pub steps: Vec<String>,
-    /// A file with a step a line; `-` is standard input.
-    #[arg(long, env = "SYNOD_FILE", conflicts_with = "steps")]
-    pub file: Option<PathBuf>,
-    /// Which store.
-    #[command(flatten)]
-    pub servers: Servers,
+    Pending,
 }
 
 const RUN: &str = "\
@@ -63,16 +65,6 @@ Steps: get KEY, put KEY VALUE, append KEY VALUE, delete KEY, add KEY NUMBER [LEA
 Conditions: if KEY is VALUE, if KEY version NUMBER, if KEY exists, if KEY absent.
 The keys may be anywhere in the store. If a condition does not hold and there is no else, nothing is done
 and it ends with 4.";
-
-/// A transaction by its name.
-#[derive(Args, Clone, Debug)]
-pub struct TxnAbout {
-    /// What was printed when nobody knew how it ended: 17.4@3,77, or 17.4 alone.
-    pub name: txn2pc::Receipt,
-    /// Which store.
-    #[command(flatten)]
-    pub servers: Servers,
-}
 
 const STATUS: &str = "\
 Example:

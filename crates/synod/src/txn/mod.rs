@@ -1,85 +1,49 @@
 //! `synod txn`: several things at one moment, and what became of them.
 
-pub mod prompt;
 mod script;
 
-use std::io::Read;
-
+use anyhow::Context;
 use bytes::Bytes;
 use serde_json::{Value, json};
 use shardkv::{
     Answer, Question, Seen,
     clerk::{Parcel, Said},
-    command::Pending,
 };
 use txn2pc::{Body, Client, Cond, Error, Op, Out, Ruling, Txn};
 
 use crate::{
-    cli::{self, Format, Servers, StoreKind, TxnWhat},
+    cli::{self, Format, StoreKind, TxnWhat},
     failure::{Exit, Failure},
-    print,
-    store::{self, Site},
+    print::{self, row},
+    store::Site,
 };
 
-pub use script::Script;
+use script::Script;
 
-/// `synod txn`
-///
-/// # Errors
-///
-/// Each exit code says whether anything happened.
-pub async fn run(flags: &cli::Txn, format: Format) -> Result<(), Failure> {
+pub(crate) async fn run(flags: &cli::Txn, format: Format) -> Result<(), Failure> {
+    let client = Site::of(StoreKind::Shard, &flags.servers)?.client(flags.servers.budget());
+    let client = client.sharded()?;
     match &flags.what {
-        TxnWhat::Run(run) => {
-            let script = Script::parse(&text(run)?)?;
-            let client = client(&run.servers)?;
-            let done = perform(&client, &script, format).await;
-            // Nobody should wait for what this process has left behind.
+        TxnWhat::Run { steps, file } => {
+            let text = match file.as_ref().filter(|file| file.as_os_str() != "-") {
+                Some(file) => std::fs::read_to_string(file).context(file.display().to_string())?,
+                None if steps.is_empty() => std::io::read_to_string(std::io::stdin())?,
+                None => steps.join("\n"),
+            };
+            let result = perform(client, &text, format).await;
+            // The participants keep their locks until they learn the decision.
             client.quiet().await;
-            done
+            result
         }
-        TxnWhat::Status(about) => {
-            let ruling = client(&about.servers)?.status(&about.name).await?;
-            told(&about.name, ruling, format)
-        }
-        TxnWhat::Resolve(about) => {
-            let ruling = client(&about.servers)?.resolve(&about.name).await?;
-            told(&about.name, ruling, format)
-        }
-        TxnWhat::Pending(servers) => pending(&client(servers)?, format).await,
+        TxnWhat::Status { name } => told(name, client.status(name).await?, format),
+        TxnWhat::Resolve { name } => told(name, client.resolve(name).await?, format),
+        TxnWhat::Pending => pending(client, format).await,
     }
 }
 
-fn client(servers: &Servers) -> Result<Client, Failure> {
-    let site = Site::of(StoreKind::Shard, servers)?;
-    match site.client(servers.budget()) {
-        store::Client::Shard(client) => Ok(client),
-        _ => unreachable!("a sharded site has such a client"),
-    }
-}
-
-fn text(run: &cli::TxnRun) -> Result<String, Failure> {
-    if !run.steps.is_empty() {
-        return Ok(run.steps.join("\n"));
-    }
-    let mut text = String::new();
-    match run.file.as_deref().filter(|file| *file != std::path::Path::new("-")) {
-        Some(file) => {
-            text = std::fs::read_to_string(file).map_err(|error| {
-                Failure::new(Exit::Environment, format!("{}: {error}", file.display()))
-            })?;
-        }
-        None => drop(std::io::stdin().read_to_string(&mut text)?),
-    }
-    Ok(text)
-}
-
-/// Does what a script says, and shows what came of it.
-///
-/// # Errors
-///
-/// If nothing was done, or nobody knows.
-pub async fn perform(client: &Client, script: &Script, format: Format) -> Result<(), Failure> {
+/// Runs the transaction that `text` describes, one step per line, and prints its results.
+pub(crate) async fn perform(client: &Client, text: &str, format: Format) -> Result<(), Failure> {
+    let script = &Script::parse(text)?;
     let ended = match &script.otherwise {
         None => {
             let body = Body { conds: script.conds.clone(), ops: script.then.clone() };
@@ -112,34 +76,26 @@ async fn either(
     let steps = if held { &script.then[..] } else { otherwise };
     let mut outs = Vec::with_capacity(steps.len());
     for (key, op) in steps {
-        outs.push(match op {
+        let mut out = Out::Written(kvpaxos::Version(0));
+        match op {
+            Op::Put(value) => txn.put(key.clone(), value.clone()),
+            Op::Append(tail) => txn.append(key.clone(), tail.clone()),
+            Op::Token(token) => txn.token(key.clone(), *token),
             Op::Get => {
                 let value = txn.get(key.clone()).await?;
-                Out::Seen(Seen { value, version: kvpaxos::Version(0) })
-            }
-            Op::Put(value) => {
-                txn.put(key.clone(), value.clone());
-                Out::Written(kvpaxos::Version(0))
-            }
-            Op::Append(tail) => {
-                txn.append(key.clone(), tail.clone());
-                Out::Written(kvpaxos::Version(0))
-            }
-            Op::Token(token) => {
-                txn.token(key.clone(), *token);
-                Out::Written(kvpaxos::Version(0))
+                out = Out::Seen(Seen { value, version: kvpaxos::Version(0) });
             }
             Op::Delete => {
-                let existed = txn.get(key.clone()).await?.is_some();
+                out = Out::Deleted(txn.get(key.clone()).await?.is_some());
                 txn.delete(key.clone());
-                Out::Deleted(existed)
             }
             Op::Add { delta, min, max } => {
                 txn.add(key.clone(), *delta, (*min, *max));
                 let sum = txn.get(key.clone()).await?.unwrap_or_default();
-                Out::Sum(String::from_utf8_lossy(&sum).parse().unwrap_or_default())
+                out = Out::Sum(String::from_utf8_lossy(&sum).parse().unwrap_or_default());
             }
-        });
+        }
+        outs.push(out);
     }
     Ok((held, outs))
 }
@@ -151,10 +107,7 @@ fn show(held: bool, steps: &[(Bytes, Op)], outs: &[Out], format: Format) -> Resu
         return print::json(&json!({"committed": true, "held": held, "results": results}));
     }
     if format == Format::Table {
-        let count =
-            if steps.len() == 1 { "1 step".into() } else { format!("{} steps", steps.len()) };
-        let which = if held { "" } else { "a condition did not hold; " };
-        print::line(format!("ok, {which}{count} at one moment"))?;
+        print::line(if held { "ok, committed" } else { "ok, committed the else branch" })?;
     }
     for ((key, _), out) in steps.iter().zip(outs) {
         let value = match out {
@@ -189,10 +142,7 @@ fn told(name: &txn2pc::Receipt, ruling: Option<Ruling>, format: Format) -> Resul
         Some(Ruling::Open) => ("open", Exit::Unknown),
         Some(Ruling::Forgotten) | None => ("unknown", Exit::NotFound),
     };
-    match format {
-        Format::Json => print::json(&json!({"transaction": name.to_string(), "is": word}))?,
-        Format::Plain | Format::Table => print::line(word)?,
-    }
+    print::result(format, &json!({"transaction": name.to_string(), "is": word}), word, word)?;
     if exit == Exit::Ok { Ok(()) } else { Err(Failure::told(exit)) }
 }
 
@@ -203,33 +153,20 @@ async fn pending(client: &Client, format: Format) -> Result<(), Failure> {
     for gid in store.newest_map().await?.groups.into_keys() {
         let parcel = Parcel::AskGroup(gid, Question::Intents);
         let Said::Answer(Answer::Intents(all)) = store.bring(parcel).await? else { continue };
-        rows.extend(all.into_iter().map(|pending| (gid, pending)));
+        for it in all {
+            let name = txn2pc::Receipt { id: it.id, participants: it.participants }.to_string();
+            let cells = |keys: &[Bytes]| Vec::from_iter(keys.iter().map(|key| print::cell(key)));
+            let (writes, reads) = (cells(&it.writes), cells(&it.reads));
+            let waits = Vec::from_iter(it.waits.iter().map(ToString::to_string));
+            let object = json!({
+                "transaction": name, "group": gid.0, "writes": writes, "reads": reads, "waits": waits,
+            });
+            print::result(format, &object, "", "")?;
+            rows.push(row![name, gid.0, writes.join(" "), reads.join(" "), waits.join(" ")]);
+        }
     }
-    let names = |keys: &[Bytes]| keys.iter().map(|key| print::cell(key)).collect::<Vec<_>>();
-    if format == Format::Json {
-        return rows.iter().try_for_each(
-            |(gid, Pending { id, participants, writes, reads, waits, .. })| {
-                let shards: Vec<u16> = participants.iter().map(|shard| shard.0).collect();
-                let waits: Vec<String> = waits.iter().map(ToString::to_string).collect();
-                print::json(&json!({
-                    "group": gid.0, "transaction": id.to_string(), "shards": shards,
-                    "writes": names(writes), "reads": names(reads), "waits": waits,
-                }))
-            },
-        );
+    match format {
+        Format::Json => Ok(()),
+        _ => print::table(&["TRANSACTION", "GROUP", "WRITES", "READS", "BLOCKS"], &rows),
     }
-    let row = |(gid, pending): &(shardkv::Gid, Pending)| {
-        let receipt =
-            txn2pc::Receipt { id: pending.id, participants: pending.participants.clone() };
-        let waits: Vec<String> = pending.waits.iter().map(ToString::to_string).collect();
-        vec![
-            receipt.to_string(),
-            gid.0.to_string(),
-            names(&pending.writes).join(" "),
-            names(&pending.reads).join(" "),
-            waits.join(" "),
-        ]
-    };
-    let rows: Vec<Vec<String>> = rows.iter().map(row).collect();
-    print::table(&["TRANSACTION", "GROUP", "WRITES", "READS", "BLOCKS"], &rows)
 }

@@ -10,13 +10,13 @@ use synod::{
 
 use crate::{
     demo::{assert_nothing_is_left, passed, run},
-    tool::{refused, stderr, store},
+    tool::{Cluster, refused, stderr, tempdir},
 };
 
 /// The report of a short run. On a busy machine it is repeated for longer, until it has `ops`.
 fn bench(arguments: &str, ops: u64) -> Value {
     for seconds in [0.4, 2.0, 10.0] {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempdir();
         let flags = format!("--seconds {seconds} --warmup 0 --clients 4 --seed 1 -o json");
         let output = run(dir.path(), &format!("bench {arguments} {flags}"));
         if stderr(&output).contains("the time was too short") {
@@ -37,8 +37,7 @@ fn kinds(report: &Value) -> Vec<&String> {
 
 #[test]
 fn single_key_workloads_run_on_an_existing_store() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let store = store(dir.path());
+    let store = Cluster::kv();
     for (mix, expected) in
         [("get", &["get"][..]), ("append", &["append"]), ("mixed", &["get", "put"])]
     {

@@ -16,18 +16,15 @@ use synod::{
     trial::{Recorder, Workload, cluster, proxy::Partition, verdict},
 };
 
-use crate::{
-    pty::Terminal,
-    tool::{SYNOD, code, refused, stderr, stdout, until},
-};
+use crate::tool::{Background, SYNOD, code, refused, stderr, stdout, tempdir, until};
 
 #[path = "../../examples/tour.rs"]
 mod tour;
 
 /// The binary with these arguments, and `dir` as its working and temporary directory.
 fn command(dir: &Path, arguments: &str) -> Command {
-    let mut command = Command::new(SYNOD);
-    command.args(arguments.split(' ')).current_dir(dir).env("TMPDIR", dir).stdin(Stdio::null());
+    let mut command = crate::tool::command(arguments);
+    command.current_dir(dir).env("TMPDIR", dir).stdin(Stdio::null());
     command
 }
 
@@ -78,14 +75,14 @@ fn assert_demo_is_as_documented(dir: &Path, flags: &str, page: &str, session: &s
 
 #[test]
 fn sharded_demo_passes_as_in_the_readme() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempdir();
     assert_demo_is_as_documented(dir.path(), "--layer shard", "README.md", "demo");
     assert_nothing_is_left(dir.path());
 }
 
 #[test]
 fn primary_backup_demo_passes_and_its_history_fails_once_an_append_is_removed() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempdir();
     let (dir, check) = (dir.path(), "check history history -o json");
     assert_demo_is_as_documented(dir, "--layer pb --history history", "docs/tools.md", "demo pb");
     assert_eq!(passed(&run(dir, check))["seed"], 1);
@@ -109,25 +106,27 @@ fn primary_backup_demo_passes_and_its_history_fails_once_an_append_is_removed() 
 
 #[test]
 fn demo_opens_a_shell_after_its_verdict() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempdir();
     let variables =
         [("TMPDIR", dir.path().to_str().expect("UTF-8")), ("SYNOD_HISTORY_FILE", "/dev/null")];
-    let arguments = ["demo", "--layer", "kv", "--clients", "2", "--pause", "100ms"];
-    let Some(mut demo) = Terminal::start(&arguments, &variables) else { return };
+    let arguments = "demo --layer kv --clients 2 --pause 100ms";
+    let Some(mut demo) = Background::terminal(arguments, &variables) else { return };
     for text in ["killed node", "restarted", "cut off", "took over", "never unavailable", "synod> "]
     {
         demo.shows(text);
     }
     demo.types("put key left\rappend key right\rget key\r");
     demo.shows("leftright");
-    let (exit, shown) = demo.ends_by("quit\r");
+    demo.shows("synod> ");
+    demo.types("quit\r");
+    let (exit, shown) = demo.ends();
     assert_eq!(exit, 0, "{shown}");
     assert_nothing_is_left(dir.path());
 }
 
 #[test]
 fn bank_survives_kills_and_moves() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempdir();
     let (seconds, clients) = if sim::is_soak() { (60, 16) } else { (10, 4) };
     let chaos = format!("chaos --store shard --seconds {seconds} --clients {clients} --seed 3");
     let report = passed(&run(dir.path(), &format!("{chaos} -o json")));
@@ -143,7 +142,7 @@ fn bank_survives_kills_and_moves() {
 
 #[test]
 fn chaos_on_one_group_keeps_its_data_and_history_on_request() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempdir();
     let chaos = "chaos --seconds 3 --clients 4 --seed 3 --dir data --history history -o json";
     let report = passed(&run(dir.path(), chaos));
     assert!(report["kills"].as_u64() >= Some(1), "{report}");
@@ -153,7 +152,7 @@ fn chaos_on_one_group_keeps_its_data_and_history_on_request() {
 
 #[test]
 fn signal_leaves_no_process_and_no_file() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempdir();
     for (arguments, signal, exit) in [
         ("demo --layer kv --pause 1m", Signal::INT, 130),
         ("chaos", Signal::TERM, 143),
@@ -169,7 +168,7 @@ fn signal_leaves_no_process_and_no_file() {
 
 #[test]
 fn unexpected_exit_of_a_node_fails_the_run_and_keeps_the_logs() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempdir();
     let child = command(dir.path(), "chaos --clients 1").stderr(Stdio::piped()).spawn();
     until("the nodes run", || processes_in(dir.path()).len() == 3);
     kill_process(processes_in(dir.path())[0], Signal::KILL).expect("sent");
@@ -190,7 +189,7 @@ async fn waiting_for_a_dead_cluster_times_out() {
 
 #[tokio::test]
 async fn unrecorded_write_fails_the_checks() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempdir();
     let mut nodes = Processes::new(dir.path(), 3, 1).expect("ports").program(Path::new(SYNOD));
     cluster::start(&mut nodes, 1).await.expect("a store");
     let (connections, recorder) = (cluster::connect(&nodes, 1), Recorder::new());
@@ -216,7 +215,7 @@ async fn unrecorded_write_fails_the_checks() {
 /// The demos wait for the failovers that the other kinds of partition cause.
 #[tokio::test]
 async fn partition_stalls_clients_until_it_heals() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempdir();
     let mut nodes = Processes::new(dir.path(), 1, 1).expect("a port").program(Path::new(SYNOD));
     nodes.use_proxy(Duration::ZERO).expect("a proxy");
     cluster::start(&mut nodes, 1).await.expect("a store");

@@ -1,93 +1,55 @@
-//! Bulk loads: whole, in order, from where they stopped, and each bad line by its number.
+//! `synod load`.
 
-use std::{
-    collections::BTreeMap,
-    fmt::Write as _,
-    fs,
-    io::Write as _,
-    process::{Command, Stdio},
-};
+use std::collections::BTreeMap;
 
-use synod::processes::Processes;
+use crate::tool::{Cluster, NODES, objects, ok, refused, stderr};
 
-use crate::tool::{SYNOD, ask, stderr, store, told};
-
-/// `count` lines with about a hundred bytes each, some of which are about the same key.
-fn lines(count: u32) -> String {
-    let mut text = String::new();
-    for number in 0..count {
-        let key = if number % 100 == 7 { number % 1000 } else { number };
-        writeln!(text, "key/{key:07}\t{number:07}-{}", "v".repeat(80)).expect("room");
-    }
-    text
+/// Generates lines in which some keys occur many times.
+pub(crate) fn lines(count: u32) -> String {
+    (0..count).map(|n| format!("k{}\t{n:080}\n", if n % 10 == 7 { n % 100 } else { n })).collect()
 }
 
-/// What a map holds after all lines, in order.
-fn expected(text: &str) -> BTreeMap<String, String> {
-    let pairs = text.lines().filter_map(|line| line.split_once('\t'));
-    pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
-}
-
-/// What the store holds.
-fn held(store: &Processes) -> BTreeMap<String, String> {
-    expected(&told(store, &["scan-all", "--prefix", "key/"]))
-}
-
+/// Asserts that the store holds the last value of each key in `text`, and no other key.
 #[track_caller]
-fn whole(store: &Processes, text: &str) {
-    let (held, expected) = (held(store), expected(text));
-    assert_eq!(held.len(), expected.len());
-    for (key, value) in &expected {
-        assert_eq!(held.get(key), Some(value), "{key}");
+pub(crate) fn assert_holds(store: &Cluster, text: &str) {
+    fn parse(text: &str) -> BTreeMap<&str, &str> {
+        text.lines().filter_map(|line| line.split_once('\t')).collect()
     }
+    assert!(parse(&store.ok("scan-all")) == parse(text));
 }
 
 #[test]
-fn last_line_for_a_key_wins() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let (store, file) = (store(dir.path()), dir.path().join("pairs.tsv"));
-    fs::write(&file, lines(10_000)).expect("written");
-    told(&store, &["load", file.to_str().expect("a name")]);
-    whole(&store, &lines(10_000));
+fn failed_load_names_its_cause_and_can_be_repeated() {
+    let mut store = Cluster::kv();
+    for (bad, exit, words) in [
+        ("no tab".to_owned(), 2, "line 101: there is no tab"),
+        ("k".repeat(1025) + "\tv", 4, "line 101: the key exceeds 1024 bytes; 100 lines are loaded"),
+        (format!("k\t{}", "v".repeat((1 << 20) + 1)), 4, "line 101: the value exceeds"),
+    ] {
+        refused(&store.pipe("load -", format!("{}{bad}\nlast\tz\n", lines(100))), exit, words);
+        assert_holds(&store, &lines(100));
+    }
+    refused(&store.run("load /dev/zero"), 4, "line 1: the line exceeds");
+    refused(&store.run("load absent.tsv"), 6, "absent.tsv");
+    refused(&store.pipe("load - --format json", "a\tb"), 2, "expected an object");
+
+    let text = format!("{}\nlarge\t{}\n\tno key\na\tb\tc", lines(8000), "v".repeat(1 << 20));
+    NODES.iter().for_each(|node| store.kill(*node).unwrap());
+    refused(&store.pipe("load - --timeout 300", &text), 5, "repeat the load");
+    store.start_all().unwrap();
+    assert_eq!(objects(&ok(&store.pipe("load - -o json", &text)))[0]["loaded"], 8003);
+    assert_holds(&store, &text);
 }
 
 #[test]
-fn what_scan_all_writes_load_reads() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let store = store(dir.path());
-    told(&store, &["mset", "key/a\tb", "one\ntwo", "key/c", "-", "key/ü", "ö", "other", "x"]);
-    let mut put = Command::new(SYNOD);
-    put.args(["put", "key/raw", "-", "--peers", &store.peers.to_string()]);
-    let mut put = put.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("started");
-    let mut stdin = put.stdin.take().expect("piped");
-    stdin.write_all(&[0, 0xFF, b'\t', 0x80]).expect("written");
-    drop(stdin);
-    assert!(put.wait().expect("it ends").success());
-    let scan = ["scan-all", "--prefix", "key/", "-o", "json"];
-    let mut dump: Vec<String> = told(&store, &scan).lines().map(str::to_owned).collect();
-    dump.sort();
-    assert_eq!(dump.len(), 4);
-    let output = ask(&store, &["scan-all", "--prefix", "key/"]);
-    assert!(stderr(&output).contains("-o json keeps them apart"), "{}", stderr(&output));
-    for key in ["key/a\tb", "key/c", "key/ü", "key/raw"] {
-        told(&store, &["delete", key]);
-    }
-    assert_eq!(told(&store, &scan), "");
-    // From standard input: without a journal, unless one is named.
-    let mut load = Command::new(SYNOD);
-    load.args(["load", "-", "--format", "json", "--peers", &store.peers.to_string()]);
-    let mut load = load.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("started");
-    let mut stdin = load.stdin.take().expect("piped");
-    stdin.write_all(dump.join("\n").as_bytes()).expect("written");
-    drop(stdin);
-    assert!(load.wait().expect("it ends").success());
-    let without_version = |line: &String| line.split(",\"version\"").next().map(str::to_owned);
-    let mut again: Vec<String> = told(&store, &scan).lines().map(str::to_owned).collect();
-    again.sort();
-    assert_eq!(
-        again.iter().map(without_version).collect::<Vec<_>>(),
-        dump.iter().map(without_version).collect::<Vec<_>>()
-    );
-    let limited = told(&store, &["scan-all", "--prefix", "key/", "--limit", "2", "--keys-only"]);
-    assert_eq!(limited.lines().count(), 2);
+fn load_reads_what_scan_all_writes() {
+    let store = Cluster::kv();
+    store.ok("mset 'a\tb' 'one\ntwo' ü -");
+    ok(&store.pipe("put raw -", b"\0\xFF\t\x80"));
+    assert!(stderr(&store.run("scan-all")).contains("use -o json"));
+    let dump = store.ok("scan-all -o json");
+    store.ok("mset 'a\tb' x ü x raw x");
+    ok(&store.pipe("load - --format json", dump));
+    assert_eq!(store.ok("mget 'a\tb' ü"), "a\tb\tone\ntwo\nü\t-");
+    assert_eq!(store.run("get raw").stdout, b"\0\xFF\t\x80\n");
 }

@@ -1,8 +1,8 @@
 //! The sessions that the documentation shows are ones that happen.
 
-use std::{path::Path, process::Command};
+use std::path::Path;
 
-use crate::tool::{SYNOD, stderr, stdout};
+use crate::tool::{SYNOD, program, stderr, stdout, tempdir};
 
 const END: &str = "<!-- end -->";
 
@@ -52,7 +52,7 @@ fn pasted(name: &str, places: &[&str]) -> (String, String) {
 
 /// Runs these lines in a shell, in a directory of their own, and ends what runs behind them.
 fn run(lines: &[String], places: &[&str]) -> (String, String, bool) {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempdir();
     let count = u16::try_from(places.len()).expect("a few");
     let free = synod::processes::free_addresses(1..=count).expect("ports");
     let mut commands = lines.join("\n");
@@ -61,11 +61,11 @@ fn run(lines: &[String], places: &[&str]) -> (String, String, bool) {
     }
     // Whatever happens, what runs behind the commands is ended before the shell is.
     let script = format!("trap 'kill $(jobs -p); wait' EXIT\nset -e\n{commands}\n");
-    let program = Path::new(SYNOD).parent().expect("a directory");
+    let bin = Path::new(SYNOD).parent().expect("a directory");
     let path = std::env::var("PATH").unwrap_or_default();
-    let mut shell = Command::new("bash");
+    let mut shell = program("bash");
     shell.args(["-c", &script]).current_dir(dir.path());
-    shell.env("PATH", format!("{}:{path}", program.display()));
+    shell.env("PATH", format!("{}:{path}", bin.display()));
     let output = shell.output().expect("there is bash");
     (stdout(&output), stderr(&output), output.status.success())
 }

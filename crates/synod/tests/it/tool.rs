@@ -1,30 +1,65 @@
-//! Running the program, and waiting for what must come to pass.
+//! The harness: runs the binary, starts clusters, and waits for conditions.
 
 use std::{
-    path::Path,
-    process::{Command, Output, Stdio},
+    fs,
+    io::{Seek, Write},
+    ops::{Deref, DerefMut},
+    path::{Path, PathBuf},
+    process::{Child, ChildStdin, Command, Output, Stdio},
     time::{Duration, Instant},
 };
 
 use protocol::NodeId;
-use synod::processes::Processes;
+use rustix::process::{Pid, Resource, Rlimit, Signal};
+use serde_json::Value;
+use synod::processes::{Processes, Topology};
+use tempfile::{NamedTempFile, TempDir};
 
-/// The program under test.
+/// The binary under test.
 pub(crate) const SYNOD: &str = env!("CARGO_BIN_EXE_synod");
+/// The longest wait for anything that must happen.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// The nodes of a store with one group.
+pub(crate) const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+/// The free space that a file system in memory needs for the tests to use it.
+const SCRATCH_BYTES: u64 = 8 << 30;
 
-/// How long anything may take that must come to pass.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
-
-/// Runs the program to its end.
-pub(crate) fn synod(arguments: &[&str]) -> Output {
-    Command::new(SYNOD)
-        .args(arguments)
-        .stdin(Stdio::null())
-        .output()
-        .expect("the program can be started")
+/// Where nodes keep their data: in memory if there is room, but on disk in a soak round.
+///
+/// Each new node syncs 64 MiB of zeros, which on a disk stalls the nodes of all other tests.
+/// What survives SIGKILL is the same in both places.
+fn scratch() -> PathBuf {
+    let free = rustix::fs::statvfs("/dev/shm").map_or(0, |fs| fs.f_bavail * fs.f_frsize);
+    if free < SCRATCH_BYTES || sim::is_soak() { std::env::temp_dir() } else { "/dev/shm".into() }
 }
 
-/// Its exit code.
+pub(crate) fn tempdir() -> TempDir {
+    TempDir::with_prefix_in("synod-test-", scratch()).unwrap()
+}
+
+/// Prepares a program so that the caller's settings do not reach it and calls do not time out.
+pub(crate) fn program(name: &str) -> Command {
+    let mut command = Command::new(name);
+    for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("SYNOD_")) {
+        command.env_remove(name);
+    }
+    command.env("SYNOD_TIMEOUT", PATIENCE.as_millis().to_string());
+    command.env("TMPDIR", scratch()).env("SYNOD_HISTORY_FILE", "/dev/null");
+    command
+}
+
+/// Prepares `synod` with arguments that are written as in a shell.
+pub(crate) fn command(line: &str) -> Command {
+    let mut command = program(SYNOD);
+    command.args(shlex::split(line).unwrap());
+    command
+}
+
+/// Runs `synod` to its end.
+pub(crate) fn run(line: &str) -> Output {
+    command(line).output().unwrap()
+}
+
 pub(crate) fn code(output: &Output) -> i32 {
     output.status.code().expect("it ended by itself")
 }
@@ -37,75 +72,239 @@ pub(crate) fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).trim_end().to_owned()
 }
 
-/// Asserts that the program failed with this code and said so in one line that holds `words`.
+/// Asserts that a command succeeded, and returns its standard output.
+#[track_caller]
+pub(crate) fn ok(output: &Output) -> String {
+    assert_eq!(code(output), 0, "{}\n{}", stderr(output), stdout(output));
+    stdout(output)
+}
+
+/// Parses one JSON object per line.
+pub(crate) fn objects(text: &str) -> Vec<Value> {
+    text.lines().map(|line| serde_json::from_str(line).expect(line)).collect()
+}
+
+/// Asserts that a command failed with this code and one line that contains `words`.
 #[track_caller]
 pub(crate) fn refused(output: &Output, expected: i32, words: &str) {
     let said = stderr(output);
     assert_eq!(code(output), expected, "{said}");
     assert!(said.contains(words), "{said:?} does not say {words:?}");
     assert!(!said.contains("panicked"), "{said}");
-    if expected != 2 {
-        assert_eq!(said.lines().count(), 1, "one clear sentence, not: {said}");
+    assert!(expected == 2 || said.lines().count() == 1, "more than one line: {said}");
+}
+
+/// Polls a condition until it holds or [`PATIENCE`] is over.
+fn eventually(holds: &mut dyn FnMut() -> bool) -> bool {
+    let start = Instant::now();
+    while start.elapsed() < PATIENCE {
+        if holds() {
+            return true;
+        }
+        std::thread::sleep(Duration::from_millis(10) + start.elapsed() / 8);
+    }
+    false
+}
+
+#[track_caller]
+pub(crate) fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    assert!(eventually(&mut holds), "timed out waiting until {what}");
+}
+
+fn pid(id: u32) -> Pid {
+    Pid::from_raw(id.try_into().unwrap()).unwrap()
+}
+
+pub(crate) fn signal(id: u32, signal: Signal) {
+    rustix::process::kill_process(pid(id), signal).unwrap();
+}
+
+/// Nodes in a temporary directory, and commands that are addressed to them and run there.
+pub(crate) struct Cluster {
+    nodes: Processes,
+    pub(crate) dir: TempDir,
+}
+
+impl Cluster {
+    /// Plans a cluster with three nodes in each replica set, and starts none.
+    pub(crate) fn plan(topology: Topology, cluster: u64) -> Self {
+        let dir = tempdir();
+        let nodes = Processes::of(topology, dir.path(), 3, cluster).unwrap();
+        Self { nodes: nodes.program(Path::new(SYNOD)), dir }
+    }
+
+    /// Starts a cluster and waits until all its nodes listen.
+    pub(crate) fn launch(topology: Topology) -> Self {
+        let mut cluster = Self::plan(topology, 1);
+        cluster.start_all().unwrap();
+        for node in cluster.running() {
+            until("the node listens", || cluster.log(node).contains("serves on"));
+        }
+        cluster
+    }
+
+    pub(crate) fn kv() -> Self {
+        Self::launch(Topology::Kv)
+    }
+
+    pub(crate) fn command(&self, line: &str) -> Command {
+        let all = self.endpoints().to_string();
+        let (store, variable, address) = match self.topology {
+            Topology::Kv => ("kv", "SYNOD_PEERS", all),
+            Topology::Locks => ("kv", "SYNOD_LOCKS", all),
+            Topology::Sharded(_) => ("shard", "SYNOD_MASTER", all),
+            Topology::Pair { .. } => ("pb", "SYNOD_VIEW", self.addr(NodeId(0)).to_string()),
+        };
+        let mut command = command(line);
+        command.env("SYNOD_STORE", store).env(variable, address).current_dir(&self.dir);
+        command
+    }
+
+    pub(crate) fn run(&self, line: &str) -> Output {
+        self.command(line).output().unwrap()
+    }
+
+    /// Runs a command with this standard input.
+    pub(crate) fn pipe(&self, line: &str, input: impl AsRef<[u8]>) -> Output {
+        let mut file = tempfile::tempfile_in(&self.dir).unwrap();
+        file.write_all(input.as_ref()).and_then(|()| file.rewind()).unwrap();
+        self.command(line).stdin(file).output().unwrap()
+    }
+
+    #[track_caller]
+    pub(crate) fn ok(&self, line: &str) -> String {
+        ok(&self.run(line))
+    }
+
+    /// Runs a command that must succeed, and returns the last object that it prints.
+    #[track_caller]
+    pub(crate) fn json(&self, line: &str) -> Value {
+        objects(&self.ok(&format!("{line} -o json"))).pop().unwrap()
+    }
+
+    /// Waits until the output of `status` contains `words`.
+    #[track_caller]
+    pub(crate) fn await_status(&self, words: &str) {
+        let status = || stdout(&self.run("status"));
+        assert!(eventually(&mut || status().contains(words)), "no {words:?} in {}", status());
+    }
+
+    /// Waits until a node ends by itself, and returns its exit code.
+    #[track_caller]
+    pub(crate) fn await_exit(&mut self, node: NodeId) -> Option<i32> {
+        until("the node ends", || self.ended(node).is_some());
+        self.ended(node)?.code()
+    }
+
+    /// Everything that a node has printed.
+    pub(crate) fn log(&self, node: NodeId) -> String {
+        fs::read_to_string(self.data(node).with_extension("log")).unwrap()
+    }
+
+    /// Makes a node's writes fail beyond this offset in any file, as on a full disk.
+    pub(crate) fn limit_files(&self, node: NodeId, bytes: u64) {
+        let limit = Rlimit { current: Some(bytes), maximum: Some(bytes) };
+        rustix::process::prlimit(Some(pid(self.id(node).unwrap())), Resource::Fsize, limit)
+            .unwrap();
     }
 }
 
-/// Runs a verb against a store.
-pub(crate) fn ask(store: &Processes, arguments: &[&str]) -> Output {
-    let peers = store.peers.to_string();
-    let mut all = arguments.to_vec();
-    all.extend(["--peers", &peers]);
-    synod(&all)
+impl Deref for Cluster {
+    type Target = Processes;
+
+    fn deref(&self) -> &Processes {
+        &self.nodes
+    }
 }
 
-/// The same, and it must succeed: what it printed.
+impl DerefMut for Cluster {
+    fn deref_mut(&mut self) -> &mut Processes {
+        &mut self.nodes
+    }
+}
+
+/// A program that runs beside the test, which types its input and reads its output. Dropping
+/// it kills the program.
+pub(crate) struct Background {
+    pub(crate) child: Child,
+    input: ChildStdin,
+    output: NamedTempFile,
+    /// The end of the last match in the output.
+    position: usize,
+}
+
+impl Background {
+    pub(crate) fn start(command: &mut Command) -> Self {
+        let output = NamedTempFile::new_in(scratch()).unwrap();
+        let file = || output.as_file().try_clone().unwrap();
+        let child = command.stdin(Stdio::piped()).stdout(file()).stderr(file()).spawn();
+        let mut child = child.unwrap();
+        Self { input: child.stdin.take().unwrap(), child, output, position: 0 }
+    }
+
+    /// Starts `synod` on a terminal. Returns `None` if the program `script` is not installed.
+    pub(crate) fn terminal(line: &str, variables: &[(&str, &str)]) -> Option<Self> {
+        let version = Command::new("script").arg("--version").output();
+        version.inspect_err(|_| eprintln!("skipped: `script` is not installed")).ok()?;
+        let mut script = program("script");
+        script.args(["-qefc", &format!("exec '{SYNOD}' {line}"), "/dev/null"]);
+        script.env("TERM", "xterm").env_remove("NO_COLOR").env("SHELL", "/bin/sh");
+        Some(Self::start(script.envs(variables.iter().copied())))
+    }
+
+    /// Types text. It is lost if the program has ended.
+    pub(crate) fn types(&mut self, text: &str) {
+        let _ = self.input.write_all(text.as_bytes());
+    }
+
+    /// Standard output and standard error so far.
+    pub(crate) fn output(&self) -> String {
+        String::from_utf8_lossy(&fs::read(&self.output).unwrap()).into_owned()
+    }
+
+    /// Waits until `words` appear after the previous match.
+    #[track_caller]
+    pub(crate) fn shows(&mut self, words: &str) {
+        let find = || self.output()[self.position..].find(words);
+        assert!(eventually(&mut || find().is_some()), "no {words:?} in {:?}", self.output());
+        self.position += find().unwrap() + words.len();
+    }
+
+    /// Waits for the program's end, and returns its exit code and output.
+    #[track_caller]
+    pub(crate) fn ends(mut self) -> (i32, String) {
+        let has_ended = eventually(&mut || self.child.try_wait().unwrap().is_some());
+        assert!(has_ended, "the program does not end: {:?}", self.output());
+        (self.child.wait().unwrap().code().expect("it ended by itself"), self.output())
+    }
+}
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        let _ = (self.child.kill(), self.child.wait());
+    }
+}
+
+pub(crate) fn synod(arguments: &[&str]) -> Output {
+    program(SYNOD).args(arguments).output().unwrap()
+}
+
+pub(crate) fn ask(store: &Processes, arguments: &[&str]) -> Output {
+    synod(&[arguments, &["--peers", &store.peers.to_string()]].concat())
+}
+
 #[track_caller]
 pub(crate) fn told(store: &Processes, arguments: &[&str]) -> String {
-    let output = ask(store, arguments);
-    assert_eq!(code(&output), 0, "{arguments:?}: {}", stderr(&output));
-    stdout(&output)
+    ok(&ask(store, arguments))
 }
 
-/// A running store of three in `dir`.
 pub(crate) fn store(dir: &Path) -> Processes {
-    let mut store = Processes::new(dir, 3, 1).expect("ports").program(Path::new(SYNOD));
-    store.start_all().expect("three processes");
+    let mut store = Processes::new(dir, 3, 1).unwrap().program(Path::new(SYNOD));
+    store.start_all().unwrap();
     serving(&store);
     store
 }
 
-/// Waits until a store serves.
 pub(crate) fn serving(store: &Processes) {
     until("the store serves", || matches!(code(&ask(store, &["get", "?"])), 0 | 3));
 }
-
-/// Waits until a condition holds.
-#[track_caller]
-pub(crate) fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !holds() {
-        assert!(Instant::now() < deadline, "it never came to pass that {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
-/// What every node that is up says of itself.
-pub(crate) fn statuses(store: &Processes) -> Vec<serde_json::Value> {
-    let output = ask(store, &["status", "-o", "json", "--timeout", "500"]);
-    let lines = stdout(&output);
-    let parsed = lines.lines().map(|line| serde_json::from_str(line).expect("one object a line"));
-    parsed.filter(|line: &serde_json::Value| line["up"] == true).collect()
-}
-
-/// Waits until all three nodes have applied the same commands in the same order.
-pub(crate) fn equal(store: &Processes) {
-    until("all nodes are equal", || {
-        let nodes = statuses(store);
-        nodes.len() == 3
-            && nodes.iter().all(|node| {
-                node["applied"] == nodes[0]["applied"] && node["chain"] == nodes[0]["chain"]
-            })
-    });
-}
-
-/// All nodes of a store of three.
-pub(crate) const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];

@@ -1,8 +1,6 @@
 //! Every verb and every flag keeps the rules of the command line.
 
-use clap::{Command, CommandFactory};
-
-use super::Cli;
+use clap::Command;
 
 /// Every command that does something, with the words that call it.
 fn deeds(command: &Command, called: &str) -> Vec<(String, Command)> {
@@ -18,7 +16,7 @@ fn deeds(command: &Command, called: &str) -> Vec<(String, Command)> {
 }
 
 fn tree() -> Vec<(String, Command)> {
-    let mut root = Cli::command();
+    let mut root = synod::cli::command();
     root.build();
     let deeds = deeds(&root, "synod");
     assert!(deeds.len() > 10, "the walk has missed most of the tree");
@@ -27,7 +25,7 @@ fn tree() -> Vec<(String, Command)> {
 
 #[test]
 fn the_tree_makes_sense_to_its_own_library() {
-    Cli::command().debug_assert();
+    synod::cli::command().debug_assert();
 }
 
 #[test]

@@ -1,0 +1,109 @@
+//! The shell's line editor: history, completion, and quotes that span lines.
+
+use std::{collections::BTreeSet, path::PathBuf};
+
+use rustyline::{
+    Behavior, CompletionType, Config, Context, Editor, Helper, Result,
+    completion::Completer,
+    highlight::Highlighter,
+    hint::Hinter,
+    history::{FileHistory, SearchDirection},
+    validate::{ValidationContext, ValidationResult, Validator},
+};
+
+/// The most entries in the history.
+const HISTORY_ENTRIES: usize = 1000;
+
+/// Splits text into commands and these into words, as a POSIX shell does.
+///
+/// Returns `None` if the text ends inside quotes or with a backslash.
+pub(crate) fn split(text: &str) -> Option<Vec<Vec<String>>> {
+    let (mut commands, mut pending) = (Vec::new(), String::new());
+    for line in text.lines() {
+        pending.push_str(line);
+        match shlex::split(&pending) {
+            Some(words) => {
+                commands.extend((!words.is_empty()).then_some(words));
+                pending.clear();
+            }
+            None => pending.push('\n'),
+        }
+    }
+    pending.is_empty().then_some(commands)
+}
+
+pub(crate) struct LineEditor {
+    editor: Editor<Commands, FileHistory>,
+    history: Option<PathBuf>,
+}
+
+impl LineEditor {
+    /// Opens the terminal. The history is in the user's state directory unless `history` is given.
+    pub(crate) fn open(history: Option<PathBuf>, commands: Vec<String>) -> Result<Self> {
+        let config = Config::builder()
+            .max_history_size(HISTORY_ENTRIES)?
+            .history_ignore_space(true)
+            .auto_add_history(true)
+            .completion_type(CompletionType::List)
+            // The prompt stays on the terminal when results are piped elsewhere.
+            .behavior(Behavior::PreferTerm);
+        let mut editor = Editor::with_config(config.build())?;
+        editor.set_helper(Some(Commands(commands)));
+        let dir = |name| std::env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
+        let state = dir("XDG_STATE_HOME").or_else(|| Some(dir("HOME")?.join(".local/state")));
+        let history = history.or(state.map(|state| state.join("synod/history")));
+        // The editor restricts the file's permissions, which it must not do to /dev/null.
+        let history = history.filter(|path| path.is_file() || !path.exists());
+        if let Some(path) = &history {
+            // The file may not exist yet. `read` reports it if it cannot be written.
+            path.parent().map(std::fs::create_dir_all);
+            let _ = editor.load_history(path);
+        }
+        Ok(Self { editor, history })
+    }
+
+    /// Blocks until the user has entered one or more complete commands.
+    pub(crate) fn read(&mut self) -> Result<String> {
+        let text = self.editor.readline("synod> ")?;
+        if let Some(Err(error)) = self.history.as_ref().map(|it| self.editor.append_history(it)) {
+            eprintln!("cannot save the history ({error}): choose another --history-file");
+            self.history = None;
+        }
+        Ok(text)
+    }
+}
+
+/// Completes the first word from these command names, and later words from keys in the history.
+struct Commands(Vec<String>);
+
+impl Helper for Commands {}
+
+impl Highlighter for Commands {}
+
+impl Hinter for Commands {
+    type Hint = String;
+}
+
+impl Validator for Commands {
+    fn validate(&self, typed: &mut ValidationContext<'_>) -> Result<ValidationResult> {
+        Ok(split(typed.input())
+            .map_or(ValidationResult::Incomplete, |_| ValidationResult::Valid(None)))
+    }
+}
+
+impl Completer for Commands {
+    type Candidate = String;
+
+    fn complete(&self, text: &str, at: usize, cx: &Context<'_>) -> Result<(usize, Vec<String>)> {
+        let line = text[..at].rsplit('\n').next().unwrap_or_default().trim_start();
+        let key = |index| {
+            let found = cx.history().get(index, SearchDirection::Forward).ok()??;
+            Some(shlex::try_quote(shlex::split(&found.entry)?.get(1)?).ok()?.into_owned())
+        };
+        let (prefix, words): (_, BTreeSet<_>) = match line.rsplit_once(' ') {
+            Some((_, prefix)) => (prefix, (0..cx.history().len()).filter_map(key).collect()),
+            None => (line, self.0.iter().map(|name| format!("{name} ")).collect()),
+        };
+        Ok((at - prefix.len(), words.into_iter().filter(|it| it.starts_with(prefix)).collect()))
+    }
+}

@@ -1,0 +1,121 @@
+//! The output and the exit codes of the commands for a store with one group.
+
+use std::process::Stdio;
+
+use serde_json::json;
+
+use crate::tool::{Background, Cluster, code, objects, ok, program, refused, run, stderr, stdout};
+
+#[test]
+fn commands_print_plain_text_and_json() {
+    let store = Cluster::kv();
+    let first: u64 = store.ok("put a -1").parse().unwrap();
+    let version = |writes: u64| (first + writes).to_string();
+    assert_eq!(store.json("append a 2")["version"], version(1));
+    assert_eq!(store.ok("get a"), "-12");
+    assert_eq!(store.json("get a"), json!({"key": "a", "value": "-12", "version": version(1)}));
+    refused(&store.run("cas a 4 --expect x"), 4, "the comparison failed");
+    refused(&store.run("cas a 4 --absent"), 4, "the comparison failed");
+    assert_eq!(store.ok("cas a 4 --expect -12"), version(2));
+    assert_eq!(store.ok(&format!("cas a 5 --if-version {}", version(2))), version(3));
+    assert_eq!(store.json("cas b 6 --absent")["version"], version(4));
+    assert_eq!(store.ok("mset c 7 d 8"), format!("{}\n{}", version(5), version(6)));
+    assert_eq!(store.json("mset c 'ö\n\x1b[2J' d 9"), json!({"key": "d", "version": version(8)}));
+    refused(&store.run("mset a 1 b"), 2, "has no value");
+    assert_eq!(store.ok("mget d a"), "d\t9\na\t5");
+    assert_eq!(store.json("mget d a")["value"], "5");
+    assert!(store.ok("mget c -o table").starts_with(r"c = ö\n\u{1b}[2J "));
+    let missing = store.run("mget x a y -o json");
+    refused(&missing, 3, r#"no key "x", "y""#);
+    assert_eq!(objects(&stdout(&missing))[0], json!({"key": "x", "value": null}));
+    assert_eq!(store.ok("scan-all --prefix b"), "b\t6");
+    assert_eq!(store.ok("scan-all --limit 2 --keys-only").len(), "a\nb".len());
+    assert_eq!(store.ok("delete a"), "");
+    assert_eq!(store.json("delete b")["deleted"], true);
+    check_limits(&store, kvpaxos::MAX_VALUE);
+
+    // As in `synod scan-all | head`: a closed pipe is no failure.
+    let mut scan = store.command("scan-all");
+    let mut scan = scan.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    drop(scan.stdout.take());
+    let output = scan.wait_with_output().unwrap();
+    assert_eq!((code(&output), stderr(&output)), (0, String::new()));
+}
+
+/// Checks what every store refuses. The key `a` must not exist.
+pub(crate) fn check_limits(store: &Cluster, max_value: usize) {
+    refused(&store.run("get a"), 3, "there is no key");
+    refused(&store.run("delete a"), 3, "there is no key");
+    for (excess, exit) in [(0, 0), (1, 4)] {
+        assert_eq!(code(&store.run(&format!("put {} v", "k".repeat(1024 + excess)))), exit);
+        assert_eq!(code(&store.pipe("put long -", "v".repeat(max_value + excess))), exit);
+    }
+    refused(&store.run("append long v"), 4, "not applied");
+    refused(&store.run("put long v --cluster 9 --timeout 300"), 6, "not applied");
+    assert_eq!(store.ok("get long").len(), max_value);
+}
+
+#[test]
+fn status_is_coloured_only_on_a_terminal_that_allows_it() {
+    let store = Cluster::kv();
+    store.await_status("leads, 3 of 3 nodes up, 1 more can fail");
+    let (text, json) = (store.ok("status"), objects(&store.ok("status -o json")));
+    assert!(text.starts_with("healthy: node ") && text.lines().count() == 5, "{text}");
+    assert!(json[2]["replica"]["me"] == 3 && json[3]["healthy"] == true, "{json:?}");
+    for variable in [("NO_COLOR", ""), ("NO_COLOR", "1"), ("TERM", "dumb")] {
+        let line = format!("status --peers {}", store.peers);
+        let Some(terminal) = Background::terminal(&line, &[variable]) else { return };
+        let (exit, shown) = terminal.ends();
+        assert_eq!((exit, shown.contains('\x1b')), (0, variable.1.is_empty()), "{shown:?}");
+    }
+}
+
+#[test]
+fn version_and_completions_need_no_store() {
+    assert_eq!(ok(&run("version")), env!("CARGO_PKG_VERSION"));
+    assert!(ok(&run("version --verbose")).contains("log_format"));
+    assert_eq!(objects(&ok(&run("version -o json")))[0]["longest_key"], 1024);
+    for shell in ["bash", "zsh", "fish"] {
+        let script = ok(&run(&format!("completions {shell}")));
+        assert!(["scan-all", "snapshot-bytes"].iter().all(|word| script.contains(word)), "{shell}");
+    }
+    let check = ["-c", r#""$0" completions bash | bash -n"#, crate::tool::SYNOD];
+    ok(&program("bash").args(check).output().unwrap());
+}
+
+#[test]
+fn invalid_command_lines_are_usage_errors() {
+    for (line, words) in [
+        ("--nonsense", "--nonsense"),
+        ("put k v", "--peers is missing"),
+        ("put k v --store pb", "--view is missing"),
+        ("cluster members", "--master is missing"),
+        ("get k --peers nowhere", "nowhere"),
+        ("kv --id 1", "--peers"),
+        ("kv --id 1 --peers 2=h:1 --data d", "lacks node 1"),
+        ("shard --groups 1,0", "'0'"),
+        ("cluster found --shards 5000", "5000"),
+        ("txn status nonsense", "nonsense"),
+        ("view --listen h:1", "--data is missing"),
+        ("pb --view h:1 --id 0", "'0'"),
+        ("pb --view h:1 --id 1 --data d", "need --durable"),
+        ("pb --view h:1 --id 1 --bootstrap", "need --durable"),
+        ("pb --view h:1 --id 1 --durable", "--data is missing"),
+        ("pb --view h:1 --id 1 --listen 0.0.0.0:0", "set --advertise"),
+        ("pb --view h:1 --id 1 --advertise [::]:7101", "set --advertise"),
+    ] {
+        refused(&run(line), 2, words);
+    }
+}
+
+#[test]
+fn check_draws_a_history_with_its_faults() {
+    let host = Cluster::plan(synod::processes::Topology::Kv, 1);
+    let history = r#"{"mark":"killed replica 2","at":2,"until":9,"kind":"kill"}
+{"id":1,"client":1,"call":1,"return":2,"op":"put","key":"a","value":"x","outcome":"ok"}
+{"id":2,"client":1,"call":3,"return":4,"op":"get","key":"a","outcome":"ok","result":null}"#;
+    assert_eq!(code(&host.pipe("check history /dev/stdin --html page", history)), 1);
+    let page = std::fs::read_to_string(host.dir.path().join("page")).unwrap();
+    assert!(page.contains("killed replica 2") && page.contains("no order explains"));
+    refused(&host.pipe("check history /dev/stdin --html absent/page", history), 6, "absent/page");
+}
