@@ -79,31 +79,7 @@ fn golden_bytes_of_every_form() {
     golden.end();
 }
 
-#[test]
-fn golden_bytes_of_every_message_to_and_from_a_replica() {
-    let mut golden = file("calls");
-    let (upto, bytes) = (Index(300), Bytes::from_static(b"xyz"));
-    golden.about("requests");
-    let requests = [
-        Request::Engine(7),
-        Request::command(bytes.clone()),
-        Request::query(bytes.clone()),
-        Request::Chunk(Chunk { upto, offset: 5 }),
-        Request::Snapshot { covering: upto },
-        Request::Inspect,
-        Request::Digest,
-    ];
-    let (name, all) = sim::variants!(Request<u8>:
-        "engine" => Request::Engine(_),
-        "ask" => Request::Ask(_),
-        "chunk" => Request::Chunk(_),
-        "snapshot" => Request::Snapshot { .. },
-        "inspect" => Request::Inspect,
-        "digest" => Request::Digest,
-        "local" => Request::Saved { .. } | Request::Loaded { .. },
-    );
-    golden.hold_messages(&requests, (name, &all[..all.len() - 1]));
-    golden.about("replies");
+fn status() -> NodeStatus {
     let agreement = Status {
         role: "leader".to_owned(),
         leader: Some(NodeId(1)),
@@ -130,7 +106,34 @@ fn golden_bytes_of_every_message_to_and_from_a_replica() {
         last_sync_us: 5,
         max_sync_us: 6,
     };
-    let status = NodeStatus { replica, log: Some(log), connections: (7, 8) };
+    NodeStatus { replica, log: Some(log), connections: (7, 8) }
+}
+
+#[test]
+fn golden_bytes_of_every_message_to_and_from_a_replica() {
+    let mut golden = file("calls");
+    let (upto, bytes) = (Index(300), Bytes::from_static(b"xyz"));
+    golden.about("requests");
+    let requests = [
+        Request::Engine(7),
+        Request::command(bytes.clone()),
+        Request::query(bytes.clone()),
+        Request::Chunk(Chunk { upto, offset: 5 }),
+        Request::Snapshot { covering: upto },
+        Request::Inspect,
+        Request::Digest,
+    ];
+    let (name, all) = sim::variants!(Request<u8>:
+        "engine" => Request::Engine(_),
+        "ask" => Request::Ask(_),
+        "chunk" => Request::Chunk(_),
+        "snapshot" => Request::Snapshot { .. },
+        "inspect" => Request::Inspect,
+        "digest" => Request::Digest,
+        "local" => Request::Saved { .. } | Request::Loaded { .. },
+    );
+    golden.hold_messages(&requests, (name, &all[..all.len() - 1]));
+    golden.about("replies");
     let replies = [
         Reply::Engine(7),
         Reply::Done(Done { bytes: bytes.clone(), leader: Some(NodeId(3)) }),
@@ -141,7 +144,7 @@ fn golden_bytes_of_every_message_to_and_from_a_replica() {
         Reply::Refused(Refused::Malformed),
         Reply::Piece(Piece { upto, offset: 5, total: 8, bytes }),
         Reply::Taken(Taken(Some(upto))),
-        Reply::Status(Box::new(status)),
+        Reply::Status(Box::new(status())),
         Reply::Digest(Digest { applied: Index(9), state: 300 }),
     ];
     let variants = sim::variants!(Reply<u8>:
