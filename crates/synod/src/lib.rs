@@ -18,7 +18,7 @@
 //!   put get mget scan-all load shell      demo   chaos   bench
 //!              │                            │ ▲      │
 //!              ▼                            ▼ │      ▼ kill, cut, heal
-//!        store::Client            trial: witnesses   nodes: threads or processes
+//!        store::Client            trial: witnesses   nodes: processes
 //!              │                            │              │
 //!              └────────── TCP ─────────────┴──────▶ node: paxosrsm on a wal
 //!                                           │        view, pb: a view service and servers

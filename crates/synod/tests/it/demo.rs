@@ -151,13 +151,23 @@ fn chaos_on_one_group_keeps_its_data_and_history_on_request() {
 }
 
 #[test]
+fn ctrl_c_ends_the_demo_and_its_nodes() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let variables = [("TMPDIR", dir.path().to_str().expect("UTF-8"))];
+    let arguments = ["demo", "--layer", "kv", "--pause", "1m"];
+    let Some(mut demo) = Terminal::start(&arguments, &variables) else { return };
+    demo.shows("clients read and write");
+    demo.types("\u{3}");
+    assert_eq!(demo.ends().0, 130);
+    assert_nothing_is_left(dir.path());
+}
+
+#[test]
 fn signal_leaves_no_process_and_no_file() {
     let dir = tempdir();
-    for (arguments, signal, exit) in [
-        ("demo --layer kv --pause 1m", Signal::INT, 130),
-        ("chaos", Signal::TERM, 143),
-        ("bench --seconds 60", Signal::HUP, 129),
-    ] {
+    for (arguments, signal, exit) in
+        [("chaos", Signal::TERM, 143), ("bench --seconds 60", Signal::HUP, 129)]
+    {
         let child = command(dir.path(), arguments).stderr(Stdio::piped()).spawn().expect("started");
         until("the nodes run", || processes_in(dir.path()).len() == 3);
         kill_process(Pid::from_child(&child), signal).expect("sent");
