@@ -47,7 +47,7 @@ impl Shape {
         shape.load.patience = Duration::from_millis(100 << rng.below(6));
         if rng.chance(150) {
             // A state with a few such values is transferred in many pieces.
-            shape.load.mix.padding = (50 + rng.below(300), 60_000);
+            shape.load.mix.padding = (50 + rng.below(300), 200_000);
         }
         shape
     }
