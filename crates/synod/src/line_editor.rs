@@ -26,6 +26,10 @@ pub(crate) fn split(text: &str) -> Option<Vec<Vec<String>>> {
                 commands.extend((!words.is_empty()).then_some(words));
                 pending.clear();
             }
+            // `shlex` would take a continuation between two spaces for an empty word.
+            None if pending.strip_suffix('\\').and_then(shlex::split).is_some() => {
+                drop(pending.pop())
+            }
             None => pending.push('\n'),
         }
     }

@@ -50,8 +50,8 @@ pub(crate) fn check_limits(store: &Cluster, max_value: usize) {
         assert_eq!(code(&store.run(&format!("put {} v", "k".repeat(1024 + excess)))), exit);
         assert_eq!(code(&store.pipe("put long -", "v".repeat(max_value + excess))), exit);
     }
-    refused(&store.run("append long v"), 4, "not applied");
-    refused(&store.run("put long v --cluster 9 --timeout 300"), 6, "not applied");
+    refused(&store.run("append long v"), 4, "it did not happen");
+    refused(&store.run("put long v --cluster 9 --timeout 300"), 6, "it did not happen");
     assert_eq!(store.ok("get long").len(), max_value);
 }
 

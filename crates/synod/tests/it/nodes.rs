@@ -86,7 +86,7 @@ fn writes_survive_the_crash_of_all_nodes_and_a_wiped_node_does_not_vote() {
     store.ok("append k b");
     NODES.iter().for_each(|node| store.kill(*node).unwrap());
     let start = Instant::now();
-    refused(&store.run("append k never --timeout 500"), 6, "not applied");
+    refused(&store.run("append k never --timeout 500"), 6, "it did not happen");
     assert!(start.elapsed() >= Duration::from_millis(500), "the client gave up early");
     refused(&store.run("status"), 6, "cannot reach");
 

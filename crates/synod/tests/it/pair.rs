@@ -61,7 +61,7 @@ fn data_in_memory_survives_either_server_but_not_both() {
     store.kill(ONE).and_then(|()| store.kill(TWO)).unwrap();
     NODES.iter().for_each(|node| store.start(*node).unwrap());
     store.await_status("stuck: view ");
-    refused(&store.run("get k --timeout 1000"), 6, "not applied");
+    refused(&store.run("get k --timeout 1000"), 6, "it did not happen");
     assert_eq!(store.json("status")["healthy"], false);
 }
 
@@ -74,7 +74,7 @@ fn durable_pair_survives_the_crash_of_all_nodes() {
     // An empty server is there first and must not become primary.
     store.start(SERVICE_NODE).and_then(|()| store.start(NODES[2])).unwrap();
     store.await_status("stuck: view ");
-    refused(&store.run("get k --timeout 1000"), 6, "not applied");
+    refused(&store.run("get k --timeout 1000"), 6, "it did not happen");
     assert_eq!(view(&store), before);
     store.start(ONE).and_then(|()| store.start(TWO)).unwrap();
     assert_eq!(store.ok("get k"), "a");

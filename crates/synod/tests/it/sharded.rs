@@ -44,7 +44,7 @@ fn groups_join_exchange_shards_and_leave() {
     ] {
         refused(&store.run(&format!("cluster {line}")), exit, words);
     }
-    refused(&store.run("put k w --cluster 77 --timeout 300"), 6, "not applied");
+    refused(&store.run("put k w --cluster 77 --timeout 300"), 6, "it did not happen");
     let members = cluster("members");
     assert!(members["groups"] == 2 && members["shards"] == 8 && members["installed"] == true);
     let owners = cluster("config")["shards"].clone();
