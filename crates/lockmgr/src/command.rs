@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Birth, Mode, Name, Owner, RequestNo, Ticket, Token, Want};
+use crate::{Birth, MAX_WANTS, Mode, Name, Owner, Ticket, Token, Want};
 
 /// The longest lease, wait and lock delay that anybody can ask for.
 pub const MAX_TERM: Duration = Duration::from_secs(3_600);
@@ -12,32 +12,14 @@ pub const MAX_TERM: Duration = Duration::from_secs(3_600);
 /// The table as a whole has at most so many owners.
 pub const MAX_OWNERS: usize = 131_072;
 
-/// It has at most so many holds, over all names and owners.
+/// The most holds and queue entries in a table, over all names and owners.
 pub const MAX_HOLDS: usize = 1 << 20;
-
-/// At most so many requests wait, over all names and owners.
-pub const MAX_WAITING: usize = 131_072;
-
-/// An owner has at most so many requests whose answers are remembered or still to come.
-pub const MAX_REQUESTS: usize = 256;
-
-/// All these requests of one owner together name at most so many names, wanted or granted.
-pub const MAX_REMEMBERED: usize = 2_048;
-
-/// Beside those, so many more answers are remembered to requests that give something back or are
-/// taken back: a session whose one request waits for long must not be kept from that.
-pub const MAX_GIVEN_BACK: usize = 1_024;
-
-/// An owner's requests are in at most so many lanes: see [`RequestNo`]. One more takes the place of
-/// the one that was begun first, with all that is remembered of it, unless something of it waits; the
-/// opener's stays.
-pub const MAX_LANES: usize = 64;
 
 /// The chain of a deadlock is told up to so many links.
 pub const MAX_CHAIN: usize = 64;
 
 /// What an owner may do with its locks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Discipline {
     /// Takes and gives back as it likes: a session of the lock service. A victim of a deadlock loses
     /// the one request.
@@ -48,7 +30,7 @@ pub enum Discipline {
 }
 
 /// The terms under which an owner comes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terms {
     /// What it may do.
     pub discipline: Discipline,
@@ -72,7 +54,7 @@ impl Terms {
 }
 
 /// How long a request waits if it cannot be granted at once.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Patience {
     /// Not at all. Then it also pushes nobody aside.
     Try,
@@ -80,14 +62,20 @@ pub enum Patience {
     For(Duration),
 }
 
-/// A request for locks: all of them, or none.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+impl Patience {
+    pub(crate) fn timeout(self) -> Duration {
+        match self {
+            Self::Try => Duration::ZERO,
+            Self::For(timeout) => timeout,
+        }
+    }
+}
+
+/// A request for locks: all of them, or none. It cancels the owner's previous request if that waits.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acquire {
     /// Who asks, by which number. Asked again under the same number it is the same request.
     pub ticket: Ticket,
-    /// The owner will not ask again under numbers below this one, of the same lane. One of another
-    /// lane says nothing.
-    pub floor: RequestNo,
     /// What is wanted. A name that is held already is made stronger if need be.
     pub wants: Vec<Want>,
     /// How long it waits.
@@ -95,13 +83,10 @@ pub struct Acquire {
 }
 
 /// A request to give one name back.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Release {
     /// Who asks, by which number.
     pub ticket: Ticket,
-    /// The owner will not ask again under numbers below this one, of the same lane. One of another
-    /// lane says nothing.
-    pub floor: RequestNo,
     /// What is given back.
     pub name: Name,
     /// Only if it is held by this token.
@@ -109,19 +94,17 @@ pub struct Release {
 }
 
 /// Why a waiting request is taken back.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Why {
-    /// Its owner wants it no longer.
+    /// The owner withdraws it. If it has been granted meanwhile, the grant is undone.
     Asked,
     /// It has waited as long as it said.
     TimedOut,
-    /// It is the youngest of a circle that would wait for ever.
-    Deadlock(Vec<Link>),
 }
 
 /// What changes the table. Nothing else does: also what time brings is a command, so that a log of
 /// commands is the table.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// A new session, named and aged by the table.
     Open(Terms),
@@ -155,12 +138,41 @@ pub enum Command {
     /// These owners were silent longer than their leases. All of them at once: nothing that one of
     /// them had is granted to another.
     Expire(Vec<Owner>),
-    /// The delay after an expiry is over.
-    Reopen(Name),
+    /// The lock delay of this expired owner is over: its locks are released.
+    EndLockDelay(Owner),
+    /// Breaks every waits-for cycle through this owner by refusing the cycle's youngest member.
+    BreakDeadlocks(Owner),
+}
+
+impl Command {
+    /// Checks the limits that do not depend on the table's state.
+    ///
+    /// # Errors
+    ///
+    /// The limit that the command exceeds.
+    pub fn validate(&self) -> Result<(), Unsound> {
+        let require = |is_valid: bool, error| is_valid.then_some(()).ok_or(error);
+        match self {
+            Self::Open(terms) | Self::Enter { terms, .. } => {
+                let lease = terms.lease.unwrap_or(MAX_TERM);
+                require(!lease.is_zero() && lease.max(terms.delay) <= MAX_TERM, Unsound::Term)
+            }
+            Self::Acquire(Acquire { wants, patience, .. }) => {
+                require((1..=MAX_WANTS).contains(&wants.len()), Unsound::Wants)?;
+                require(wants.iter().all(|want| want.name.is_sound()), Unsound::Name)?;
+                let mut names: Vec<_> = wants.iter().map(|want| &want.name).collect();
+                names.sort_unstable();
+                require(names.windows(2).all(|pair| pair[0] != pair[1]), Unsound::Wants)?;
+                require(patience.timeout() <= MAX_TERM, Unsound::Term)
+            }
+            Self::Release(release) => require(release.name.is_sound(), Unsound::Name),
+            _ => Ok(()),
+        }
+    }
 }
 
 /// One lock of a granted request.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
     /// What.
     pub name: Name,
@@ -172,7 +184,7 @@ pub struct Grant {
 
 /// One step of a chain of owners that wait for each other: `waiter` wants `name`, which `blocker`
 /// has, or wants and comes first.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
     /// Which request waits.
     pub waiter: Ticket,
@@ -197,7 +209,7 @@ impl std::fmt::Display for Link {
 }
 
 /// Why something is not granted, or no longer.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// It is not free, and the request or the policy would not wait.
     #[error("`{name}` is taken by {by}")]
@@ -208,7 +220,7 @@ pub enum Refusal {
         by: Owner,
     },
     /// Its last owner expired, and the delay is not over.
-    #[error("`{0}` is kept free for a while: its last owner was taken for dead")]
+    #[error("`{0}` is in its lock-delay period: the previous owner's lease expired")]
     Quiet(Name),
     /// An older owner is in the way, and the policy lets nobody wait for an older one.
     #[error("`{name}` is wanted or held by {by}, which is older")]
@@ -238,16 +250,15 @@ pub enum Refusal {
     /// The owner is not known: its lease ran out, it left, or it never was.
     #[error("{0} has no locks and can get none: its lease ran out, or it left: open a new session")]
     Unknown(Owner),
-    /// The number lies below what the owner had said it is done with.
-    #[error("request {0} is over: its owner had said so")]
+    /// The owner has made a newer request. This copy of an older one is not applied.
+    #[error("request {0} is outdated: its owner has made a newer one")]
     Late(Ticket),
     /// A transaction gave something back and wanted more.
     #[error("{0} has given locks back: a transaction takes none after that")]
     Shrinking(Owner),
-    /// The owner waits for this name under another number already; or it is a transaction, and would
-    /// give something back before it has this name.
-    #[error("the same owner waits for `{0}` under another number already")]
-    Waits(Name),
+    /// The owner cannot be pinned while this request waits.
+    #[error("request {0} is still waiting")]
+    Waits(Ticket),
     /// What is to be given back is not held, or not by that token.
     #[error("`{0}` is not held so by who gives it back")]
     NotHeld(Name),
@@ -264,7 +275,7 @@ fn chain(links: &[Link]) -> String {
 }
 
 /// What cannot be asked.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Unsound {
     /// A name of no bytes, or of too many.
     #[error("a name has 1 to 1024 bytes")]
@@ -278,7 +289,7 @@ pub enum Unsound {
 }
 
 /// Which table is full.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Full {
     /// See [`MAX_OWNERS`].
     #[error("sessions")]
@@ -286,16 +297,10 @@ pub enum Full {
     /// See [`MAX_HOLDS`].
     #[error("locks")]
     Holds,
-    /// See [`MAX_WAITING`].
-    #[error("requests that wait")]
-    Waiting,
-    /// See [`MAX_REQUESTS`].
-    #[error("requests of this session whose answers may still be asked for")]
-    Requests,
 }
 
 /// What the author of a command is told.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// A session has this name.
     Opened(Owner),
@@ -303,8 +308,6 @@ pub enum Reply {
     Granted(Vec<Grant>),
     /// Not yet: a [`News`] will tell.
     Waiting,
-    /// The name was held and is given back.
-    Released,
     /// It is done.
     Done,
     /// No, and nothing has changed but what the refusal says.
@@ -312,7 +315,7 @@ pub enum Reply {
 }
 
 /// What others are told: it came about through a command that was not theirs.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum News {
     /// A request that waited has all it wanted.
     Granted(Ticket, Vec<Grant>),
@@ -320,4 +323,13 @@ pub enum News {
     Refused(Ticket, Refusal),
     /// An owner lost what it held.
     Lost(Owner, Refusal),
+}
+
+impl News {
+    pub(crate) fn owner(&self) -> Owner {
+        match self {
+            Self::Granted(ticket, _) | Self::Refused(ticket, _) => ticket.owner,
+            Self::Lost(owner, _) => *owner,
+        }
+    }
 }

@@ -1,90 +1,67 @@
-//! Who may touch what, and who must yield.
+//! A lock table with deadlock handling, and a replicated lock service with leases and fencing tokens.
 //!
 //! # What it promises
 //!
-//! Names are bytes. An owner, a session of the lock service or a transaction, holds a name alone or
-//! with others whose mode goes with its own; nobody else does until it gives the name back, falls
-//! silent for longer than its lease, or must yield to an older one. A request wants one name or
-//! many, gets all or none, and waits only as long as it says. Nobody waits for ever in a circle, and
-//! who is refused for a circle is told all of it. A request that is asked again is the same request.
-//! What the lock server has answered outlives it, and every lease is honoured whole by the next
-//! life. Each of its grants has a token, larger than all before it.
+//! An owner, which is a session or a transaction, holds a name in shared or exclusive mode until it
+//! releases the name, its lease expires or the deadlock policy aborts it. A request gets all of its
+//! names or none, has a timeout, and takes effect at most once. Deadlocks are prevented or broken.
+//! The service keeps locks and queues across failovers and restarts, never shortens a lease, and
+//! gives each grant a token that is larger than all earlier ones.
 //!
 //! # What it assumes
 //!
-//! That whoever was taken for dead may be alive and still believe that it holds something: a lease
-//! says when others may go on, and never stops anybody. Only a resource that refuses tokens smaller
-//! than the largest it has seen is safe; for one that cannot there is a delay, which is a guess.
-//! Clocks run about as fast as each other. The table fits in memory.
+//! A client whose lease has expired may still be running. Only a resource that checks tokens is
+//! safe from it; for others there is the lock delay, which is an estimate. Clocks run at about the
+//! same rate. The table fits in memory.
 //!
 //! # The idea in one picture
 //!
 //! ```text
-//!                    Expire, Cancel, Reopen: what time brings
-//!                     ┌───────────────────────────────────┐
-//!                     ▼                                   │
-//!   client ──▶ commands ──▶ log ──▶ State::apply       clocks ◀── renewals, never logged
-//!      ▲                              │  no time         ▲
-//!      │                              │  no chance       │ after a death: all begin anew
-//!      └── answer, when all of it ◀───┴──────────────────┘
-//!          is on disk                 holds, queues, tokens
+//!   Session ── acquire, release ──▶ replicated log ──▶ State, on every replica
+//!      │                                 ▲               │
+//!      │                  expiry, timeout, deadlock      │ starts and stops
+//!      │                                 │               ▼
+//!      └────── renew (not logged) ─────▶ Timers, on the leader only
 //! ```
 //!
-//! [`State`] is what must not be lost, and a log of commands is all of it. What may be lost is in
-//! clocks beside it: when leases and waits end. What time brings becomes a command, so that the log
-//! tells it too, and a lease can be prolonged without the disk. Who waits for whom is read off the
-//! table and never kept beside it.
-//!
-//! One table has three homes: the memory of a leader, which dies with it and gives no tokens; the
-//! log of a lock server, [`LockService`]; and a replicated log. [`suite`] is what all of them do.
+//! [`Table`] is the same state with the same timers in one process, without a log.
 //!
 //! # Invariants
 //!
-//! * Two owners hold a name only in modes that go together.
-//! * A request that could be granted is granted: nobody waits for a name that is free for it.
-//! * Nobody overtakes a request that it does not go with, and who holds something comes first.
-//! * An owner never comes back. What it says after its lease is over changes nothing.
-//! * Tokens grow: over all names and all lives of a lock server.
-//! * Nothing is answered that is not on disk, nor anything that rests on it.
-//! * Every table is bounded: owners, holds, requests that wait, answers remembered, a chain told.
+//! * An exclusive holder is the only holder.
+//! * A request is granted by the command that unblocks it.
+//! * No request is granted before a conflicting one that precedes it in a queue.
+//! * A session that has ended never returns, and its late requests change nothing.
+//! * Owners, holds and queue entries are bounded.
 //!
 //! # What was left out
 //!
-//! Ranges and predicates: a name is a name. Fairness between names. A lock server that is itself
-//! replicated is the replicated home's. Clients are trusted with each other's sessions: whoever
-//! knows a session's number may speak for it.
+//! Range, intention and update locks. Several outstanding requests of one owner. Authentication:
+//! any client that knows a session's id can act for it.
 //!
 //! # Reading order
 //!
-//! [`mode`], [`noun`], [`command`], [`policy`], [`table`]; then the lock server: [`message`],
-//! [`record`], [`core`](mod@core), [`clerk`], [`service`], [`server`], [`client`]; [`suite`] is the
-//! proof.
+//! The table: [`noun`], [`command`], [`policy`], [`table`]. The service: [`message`], [`machine`],
+//! [`leader`], [`server`]. Its client: [`client`], [`session`].
 
-pub mod clerk;
 pub mod client;
 pub mod command;
-pub mod core;
+pub mod leader;
+pub mod machine;
 pub mod message;
-pub mod mode;
 pub mod noun;
 pub mod policy;
-pub mod record;
 pub mod server;
-pub mod suite;
+pub mod session;
 pub mod table;
 
-pub use clerk::{Clerk, Loss};
-pub use client::{Connections, Error, Session};
+pub use client::{Connections, Error};
 pub use command::{
-    Acquire, Command, Discipline, Full, Grant, Link, MAX_CHAIN, MAX_GIVEN_BACK, MAX_HOLDS,
-    MAX_LANES, MAX_OWNERS, MAX_REMEMBERED, MAX_REQUESTS, MAX_TERM, MAX_WAITING, News, Patience,
-    Refusal, Release, Reply, Terms, Unsound, Why,
+    Acquire, Command, Discipline, Full, Grant, Link, MAX_CHAIN, MAX_HOLDS, MAX_OWNERS, MAX_TERM,
+    News, Patience, Refusal, Release, Reply, Terms, Unsound, Why,
 };
-pub use core::LockService;
-pub use message::{Answer, Refused, Renewed};
-pub use mode::Mode;
-pub use noun::{Birth, MAX_NAME, MAX_WANTS, Name, Owner, RequestNo, Ticket, Token, Want};
-pub use policy::{Policy, Rule};
-pub use record::Record;
-pub use server::{Home, SERVICE_NODE, Service, Storage};
+pub use machine::Locks;
+pub use noun::{Birth, MAX_NAME, MAX_WANTS, Mode, Name, Owner, RequestNo, Ticket, Token, Want};
+pub use policy::Rule;
+pub use session::{Loss, Session};
 pub use table::{State, Table, View};

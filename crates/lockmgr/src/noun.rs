@@ -5,8 +5,6 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::Mode;
-
 /// A name is at most so long (bytes).
 pub const MAX_NAME: usize = 1 << 10;
 
@@ -19,12 +17,6 @@ pub const MAX_WANTS: usize = 1_024;
 pub struct Name(pub Bytes);
 
 impl Name {
-    /// A name of these bytes.
-    #[must_use]
-    pub fn new(name: impl Into<Bytes>) -> Self {
-        Self(name.into())
-    }
-
     /// Whether it can be locked: it says something, and is not too long.
     #[must_use]
     pub fn is_sound(&self) -> bool {
@@ -84,52 +76,16 @@ impl fmt::Debug for Owner {
     }
 }
 
-impl std::str::FromStr for Owner {
-    type Err = String;
-
-    fn from_str(word: &str) -> Result<Self, String> {
-        let (client, number) = word.split_once('.').unwrap_or((word, "0"));
-        match (client.parse(), number.parse()) {
-            (Ok(client), Ok(number)) => Ok(Self { client, number }),
-            _ => Err(format!("`{word}` is no session: give the number that `acquire` printed")),
-        }
-    }
-}
-
 /// How old an owner is: the smaller, the older. A transaction that is tried again keeps it, so
 /// that it is the oldest one day. Equals are told apart by their owners.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Birth(pub u64);
 
-/// The number of a request among those of its owner; grows by one with each.
-///
-/// A session may have several clients, and their numbers must not clash. So the upper 32 bits are the
-/// client's *lane*, the lower 32 count. The lane of who opened the session is 0; another client picks
-/// one at random. What a client says that it is done with, it says of its own lane only.
+/// The number of a request. Each request of an owner has a larger one than the last, starting at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RequestNo(pub u64);
 
-impl RequestNo {
-    /// The first number of this lane.
-    #[must_use]
-    pub const fn first_of(lane: u32) -> Self {
-        Self(Self::floor_of(lane).0 + 1)
-    }
-
-    /// Not above any number of this lane.
-    pub(crate) const fn floor_of(lane: u32) -> Self {
-        Self((lane as u64) << u32::BITS)
-    }
-
-    /// Whose client's it is.
-    #[must_use]
-    pub const fn lane(self) -> u32 {
-        (self.0 >> u32::BITS) as u32
-    }
-}
-
-/// One request of one owner. What waits is a request, not an owner: an owner may wait for several
-/// things at once.
+/// One request of one owner.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Ticket {
     /// Whose.
@@ -156,8 +112,43 @@ impl fmt::Debug for Ticket {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Token(pub u64);
 
+/// How a name is held or requested. `X` is the stronger mode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Mode {
+    /// Shared with other readers.
+    S,
+    /// Exclusive.
+    X,
+}
+
+impl Mode {
+    /// Whether two owners cannot hold one name in these modes.
+    #[must_use]
+    pub fn conflicts_with(self, other: Self) -> bool {
+        self == Self::X || other == Self::X
+    }
+}
+
+impl fmt::Display for Mode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self, f)
+    }
+}
+
+impl std::str::FromStr for Mode {
+    type Err = String;
+
+    fn from_str(word: &str) -> Result<Self, String> {
+        match word {
+            "S" | "s" => Ok(Self::S),
+            "X" | "x" => Ok(Self::X),
+            _ => Err(format!("`{word}` is not a lock mode: give S or X")),
+        }
+    }
+}
+
 /// A name, and how it is wanted.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Want {
     /// What.
     pub name: Name,
@@ -170,16 +161,5 @@ impl Want {
     #[must_use]
     pub fn new(name: impl Into<Name>, mode: Mode) -> Self {
         Self { name: name.into(), mode }
-    }
-
-    /// What it takes to hold the last of `path` in `mode`: the intention on everything that
-    /// contains it, and the mode on itself. In one request all of it is granted or nothing, so a
-    /// path cannot be held half.
-    #[must_use]
-    pub fn path(path: &[Name], mode: Mode) -> Vec<Self> {
-        let last = path.len().saturating_sub(1);
-        let mode_at = |at| if at == last { mode } else { mode.intention() };
-        let wants = path.iter().enumerate();
-        wants.map(|(at, name)| Self { name: name.clone(), mode: mode_at(at) }).collect()
     }
 }

@@ -32,6 +32,8 @@ pub use errand::Errands;
 pub trait Public: 'static {
     /// Under this name clients talk to it.
     const SERVICE: &'static str;
+    /// The limits of one client connection.
+    const BOUNDS: Bounds = Bounds::CLIENT;
 
     /// Whether a command makes sense and is within its limits. `node` is who asks, if it is a node.
     ///
@@ -57,7 +59,7 @@ pub fn mount<E: Engine, P: Public>(
     let counters = server.counters();
     let look = Look { log, counters, refused: AtomicU64::new(0) };
     let here = Arc::new((doors.clone(), look));
-    let mount = Mount::calls(Bounds::CLIENT, move |node, (group, request): Call<E>| {
+    let mount = Mount::calls(P::BOUNDS, move |node, (group, request): Call<E>| {
         let here = Arc::clone(&here);
         async move { Ok(here.1.answer::<E, P>(node, here.0.get(&group), request).await) }
     });

@@ -116,7 +116,7 @@ struct Prepared {
 #[derive(Debug)]
 pub struct Admission {
     now: Time,
-    table: Table<Rule>,
+    table: Table,
     numbers: u32,
     outside: Map<Ticket, Outside>,
     outside_bytes: usize,

@@ -70,7 +70,7 @@ pub mod failure;
 mod kv;
 mod line_editor;
 mod load;
-pub mod lock;
+mod lock;
 pub mod logtool;
 mod node;
 mod pb;

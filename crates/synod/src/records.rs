@@ -1,5 +1,5 @@
-//! What the records of a log say: those of a replica, of a view service, of a server of a
-//! primary/backup store, or of a lock service.
+//! What the records of a log say: those of a replica, of a view service, or of a server of a
+//! primary/backup store.
 //!
 //! A directory does not say which of them wrote it, so every record is read as each of them would,
 //! and the one who understands the most wrote it.
@@ -26,8 +26,6 @@ pub(crate) enum Writer {
     Server,
     /// A view service.
     Views,
-    /// A lock service.
-    Locks,
 }
 
 /// What a record says.
@@ -50,10 +48,10 @@ impl Said {
 
 /// Reads records as everybody would, and counts who understands how many.
 #[derive(Default)]
-pub(crate) struct Guess([u64; 4]);
+pub(crate) struct Guess([u64; 3]);
 
 impl Guess {
-    const WRITERS: [Writer; 4] = [Writer::Replica, Writer::Server, Writer::Views, Writer::Locks];
+    const WRITERS: [Writer; 3] = [Writer::Replica, Writer::Server, Writer::Views];
 
     pub(crate) fn look(&mut self, payload: &[u8]) {
         for (count, writer) in self.0.iter_mut().zip(Self::WRITERS) {
@@ -63,11 +61,8 @@ impl Guess {
 
     /// Who most likely wrote what was looked at, in the directory of this node.
     pub(crate) fn writer(&self, node: NodeId) -> Writer {
-        let [replica, server, views, locks] = self.0;
-        // Theirs begin with a letter that nobody else's do.
-        if locks > replica.max(server).max(views) {
-            Writer::Locks
-        } else if replica >= server.max(views) {
+        let [replica, server, views] = self.0;
+        if replica >= server.max(views) {
             Writer::Replica
         } else if views > server || (views == server && node == SERVICE_NODE) {
             Writer::Views
@@ -92,7 +87,6 @@ impl Writer {
             },
             Self::Server => protocol::record::decode::<pbservice::Record>(payload).is_ok(),
             Self::Views => protocol::record::decode::<viewservice::Record>(payload).is_ok(),
-            Self::Locks => protocol::record::decode::<lockmgr::record::Record>(payload).is_ok(),
         }
     }
 
@@ -105,9 +99,6 @@ impl Writer {
             }
             Self::Views => protocol::record::decode::<viewservice::Record>(payload)
                 .map(|it| of_views(&it))
-                .ok(),
-            Self::Locks => protocol::record::decode::<lockmgr::record::Record>(payload)
-                .map(|it| of_locks(&it))
                 .ok(),
         };
         said.unwrap_or_else(|| {
@@ -179,82 +170,6 @@ fn of_views(record: &viewservice::Record) -> Said {
             format!("checkpoint: {} was in force", safety.view),
             json!({"view": safety.view.number.to_string(), "members": safety.view.to_string()}),
         ),
-    }
-}
-
-fn of_locks(record: &lockmgr::Record) -> Said {
-    use lockmgr::Record as R;
-    match record {
-        R::Born { rule } => {
-            let rule = rule.to_string();
-            Said::new(
-                "born",
-                format!("a table of locks; who yields: {rule}"),
-                json!({"rule": rule}),
-            )
-        }
-        R::Piece(piece) => {
-            let text = shortened(format!("a piece of the table: {piece:?}"));
-            Said::new("piece", text, json!({}))
-        }
-        R::Applied(command) => of_lock_command(command),
-    }
-}
-
-fn of_lock_command(command: &lockmgr::Command) -> Said {
-    use lockmgr::Command as C;
-    let of = |kind, owner: &lockmgr::Owner, text: &str| {
-        let content = json!({"session": owner.to_string()});
-        Said::new(kind, format!("session {owner} {text}"), content)
-    };
-    match command {
-        C::Open(terms) => {
-            let lease = terms.lease.map(|lease| lease.as_millis() as u64);
-            let text = lease.map_or("no lease".to_owned(), |it| format!("a lease of {it} ms"));
-            Said::new("open", format!("a session opens, with {text}"), json!({"lease_ms": lease}))
-        }
-        C::Acquire(acquire) => {
-            let want =
-                |want: &lockmgr::Want| shortened(format!("`{}` in {}", want.name, want.mode));
-            let mut wants: Vec<String> = acquire.wants.iter().take(SHOWN).map(want).collect();
-            wants.extend(rest(acquire.wants.len()));
-            let text = format!("request {} wants {}", acquire.ticket, wants.join(", "));
-            let content = json!({"request": acquire.ticket.to_string(), "wants": wants});
-            Said::new("acquire", text, content)
-        }
-        C::Release(release) => {
-            let name = shortened(release.name.to_string());
-            let text = format!("request {} gives `{name}` back", release.ticket);
-            let content = json!({"request": release.ticket.to_string(), "name": name});
-            Said::new("release", text, content)
-        }
-        C::Cancel { ticket, why } => {
-            let why = match why {
-                lockmgr::Why::Asked => "its session took it back".to_owned(),
-                lockmgr::Why::TimedOut => "it has waited long enough".to_owned(),
-                lockmgr::Why::Deadlock(chain) => {
-                    let links: Vec<String> =
-                        chain.iter().take(SHOWN).map(ToString::to_string).collect();
-                    format!("a deadlock: {}", links.join("; "))
-                }
-            };
-            let text = format!("request {ticket} waits no longer: {why}");
-            Said::new("cancel", text, json!({"request": ticket.to_string(), "why": why}))
-        }
-        C::Enter { owner, .. } => of("enter", owner, "enters"),
-        C::Pin(owner) => of("pin", owner, "can no longer yield"),
-        C::Leave(owner) => of("leave", owner, "is closed"),
-        C::Expire(owners) => {
-            let mut names: Vec<String> =
-                owners.iter().take(SHOWN).map(ToString::to_string).collect();
-            names.extend(rest(owners.len()));
-            let text = format!("silent longer than the lease: session {}", names.join(", "));
-            Said::new("expire", text, json!({"sessions": names}))
-        }
-        C::Reopen(name) => {
-            let name = shortened(name.to_string());
-            Said::new("reopen", format!("`{name}` may be had again"), json!({"name": name}))
-        }
     }
 }
 

@@ -47,8 +47,7 @@
 //! # Reading order
 //!
 //! [`noun`], [`coordinator`], [`resolver`], [`snapshot`], [`warden`]; then the shell:
-//! [`server`], [`client`], and [`session`] for transactions that go step by step. [`locks`]
-//! stands beside all that: the table of locks in a replicated log, a lock service that survives its leader.
+//! [`server`], [`client`], and [`session`] for transactions that go step by step.
 
 pub mod noun;
 
@@ -59,8 +58,6 @@ pub mod resolver;
 pub mod snapshot;
 
 pub mod warden;
-
-pub mod locks;
 
 pub mod server;
 

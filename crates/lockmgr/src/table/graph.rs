@@ -1,109 +1,96 @@
-//! Who waits for whom: read off the table, never kept beside it.
+//! Deadlock detection on the waits-for graph.
 //!
-//! A graph that is kept must follow every change, and one edge too few is a deadlock that nobody
-//! finds. Here a request points to names, and names know their holders and their queues, so a change
-//! of hands costs nothing and no edge can be overwritten by another.
+//! The graph is derived from holders and queues during each search, so it cannot be out of date.
+//! Only a request that starts to wait can close a cycle, so one search for each such request
+//! finds every deadlock.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    collections::{BTreeMap, VecDeque, btree_map::Entry},
+    ops::Bound,
+};
 
 use protocol::planted;
 
-use super::{lock::Place, state::State};
-use crate::{Link, Mode, Name, Owner, Policy, Ticket, policy::Order};
+use super::{
+    lock::{Blocker, Place},
+    state::State,
+};
+use crate::{Discipline, Link, MAX_CHAIN, Mode, Name, News, Owner, Refusal, Ticket};
 
-/// One request waits for one owner, because of one name.
-pub type Edge = Link;
+/// For each name, the last exclusive request that a search has visited. That request waits for all
+/// holders and all requests before it, so the search need not scan those again.
+type Scanned<'a> = BTreeMap<&'a Name, Place>;
 
-/// How far each queue has been looked through for a request that goes with nothing: who stands
-/// before that place has been reached.
-type Looked<'a> = BTreeMap<&'a Name, Place>;
-
-impl<P: Policy> State<P> {
-    /// All that a request waits for.
-    pub fn edges_of(&self, ticket: Ticket) -> Vec<Edge> {
-        self.edges_since(ticket, &mut Looked::new())
+impl State {
+    /// The edges from the waiting request of this ticket's owner.
+    #[must_use]
+    pub fn edges_of(&self, ticket: Ticket) -> Vec<Link> {
+        self.new_edges(ticket.owner, &mut Scanned::new())
     }
 
-    /// All edges there are.
-    pub fn edges(&self) -> impl Iterator<Item = Edge> {
-        self.waiting().flat_map(|ticket| self.edges_of(ticket))
-    }
-
-    fn edges_since<'a>(&'a self, ticket: Ticket, looked: &mut Looked<'a>) -> Vec<Edge> {
+    fn new_edges<'a>(&'a self, owner: Owner, scanned: &mut Scanned<'a>) -> Vec<Link> {
         let mut edges = Vec::new();
-        let Some(waiting) = self.waiting_of(ticket) else { return edges };
-        for (name, mode, place) in &waiting.wants {
-            let lock = &self.locks[name];
-            let wants = lock.together(ticket.owner, *mode);
-            let since = if wants == Mode::X { looked.get(name).copied() } else { None };
-            let blockers = lock.blockers_since(since, ticket.owner, wants, *place);
-            edges.extend(blockers.map(|blocker| Link {
-                waiter: ticket,
-                name: name.clone(),
-                wants,
-                blocker: blocker.party.owner,
+        let Some(state) = self.owners.get(&owner).filter(|it| it.is_waiting()) else {
+            return edges;
+        };
+        for (claim, lock) in self.contended(&state.claims) {
+            if planted::is("newer-edge-overwrites") {
+                edges.clear();
+            }
+            let edge = |blocker: Blocker| Link {
+                waiter: Ticket { owner, request: state.request },
+                name: claim.name.clone(),
+                wants: claim.mode,
+                blocker: blocker.owner,
                 has: blocker.mode,
-                holds: blocker.holds,
-            }));
-            if wants == Mode::X {
-                let far = looked.entry(name).or_insert(*place);
-                *far = (*place).max(*far);
+                holds: blocker.is_holder,
+            };
+            match scanned.get(&claim.name) {
+                None => edges.extend(lock.blockers(claim.place, claim.mode).map(edge)),
+                Some(&last) if last < claim.place => {
+                    let rest = (Bound::Included(last), Bound::Excluded(claim.place));
+                    edges.extend(lock.conflicts(rest, claim.mode).map(edge));
+                }
+                Some(_) => continue,
+            }
+            if claim.mode == Mode::X {
+                scanned.insert(&claim.name, claim.place);
             }
         }
         edges
     }
 
-    /// Whether a search from this owner can find a circle that nobody else finds. Where all wait in
-    /// the order in which they come, nobody waits for a newcomer that holds nothing and waits for
-    /// nothing else: who comes behind it looks for itself, and who later gets something looks again.
-    /// Without this each of a crowd before one name would look through all of the crowd.
-    pub(super) fn may_be_waited_for(&self, owner: Owner) -> bool {
-        let holds = self.owners.get(&owner).is_some_and(|standing| !standing.held.is_empty());
-        holds || self.policy.order() == Order::Age || self.waits_of(owner).nth(1).is_some()
-    }
-
-    /// The shortest circle that the owner of `ticket` is part of, beginning with one of its requests:
-    /// each link's blocker is the next link's waiter, the last one's blocker is the first one's
-    /// waiter. An owner may wait for several things, and a request that puts itself before others
-    /// may close a circle that goes on through another request of the same owner; so all of them
-    /// are followed. Of any circle the last owner to join finds it, and it is enough that each looks
-    /// for itself.
-    pub fn circle(&self, ticket: Ticket) -> Option<Vec<Link>> {
-        // By which edge each owner was reached.
-        let mut came: BTreeMap<Owner, Link> = BTreeMap::new();
-        let mut looked = Looked::new();
-        let mut next: VecDeque<_> = self.waits_of(ticket.owner).map(|(one, _)| one).collect();
-        while let Some(waiter) = next.pop_front() {
-            // What was seen from where the search began leaves out whom it is about.
-            let mut fresh = Looked::new();
-            let own = waiter.owner == ticket.owner;
-            let edges = self.edges_since(waiter, if own { &mut fresh } else { &mut looked });
-            for edge in edges {
-                if edge.blocker == ticket.owner {
-                    return Some(way_back(ticket.owner, &came, edge));
-                }
-                if came.contains_key(&edge.blocker) {
-                    continue;
-                }
-                let mut waits: Vec<_> = self.waits_of(edge.blocker).map(|(one, _)| one).collect();
-                if planted::is("newer-edge-overwrites") {
-                    waits = waits.pop().into_iter().collect();
-                }
-                next.extend(waits);
-                came.insert(edge.blocker, edge);
+    /// The shortest cycle through `start`. Each link's blocker is the next link's waiter.
+    pub(super) fn cycle(&self, start: Owner) -> Option<Vec<Link>> {
+        let mut reached_by: BTreeMap<Owner, Link> = BTreeMap::new();
+        let mut scanned = Scanned::new();
+        // The first scan skips `start` among the holders, so it must not count as done.
+        let mut edges = VecDeque::from(self.new_edges(start, &mut Scanned::new()));
+        while let Some(edge) = edges.pop_front() {
+            if edge.blocker == start {
+                let previous = |link: &Link| reached_by.remove(&link.waiter.owner);
+                let mut cycle: Vec<_> = std::iter::successors(Some(edge), previous).collect();
+                cycle.reverse();
+                return Some(cycle);
+            }
+            if let Entry::Vacant(entry) = reached_by.entry(edge.blocker) {
+                edges.extend(self.new_edges(edge.blocker, &mut scanned));
+                entry.insert(edge);
             }
         }
         None
     }
-}
 
-/// From the edge that closed the circle back to where it began.
-fn way_back(owner: Owner, came: &BTreeMap<Owner, Link>, last: Link) -> Vec<Link> {
-    let mut chain = vec![last];
-    while let Some(link) = chain.last().filter(|link| link.waiter.owner != owner) {
-        let before = came[&link.waiter.owner].clone();
-        chain.push(before);
+    pub(super) fn break_deadlocks(&mut self, start: Owner, news: &mut Vec<News>) {
+        while let Some(mut cycle) = self.cycle(start) {
+            let youngest = cycle.iter().map(|link| self.party(link.blocker)).max();
+            let victim = youngest.expect("a cycle has links").owner;
+            cycle.truncate(MAX_CHAIN);
+            let refusal = Refusal::Deadlock(cycle);
+            match self.owners[&victim].terms.discipline {
+                Discipline::Free => self.refuse(victim, &refusal, news),
+                Discipline::TwoPhase => self.abort(victim, &refusal, news),
+            }
+        }
     }
-    chain.reverse();
-    chain
 }

@@ -1,145 +1,136 @@
-//! For whoever asks: who holds, who waits, who is in whose way, and what went wrong lately.
+//! Read-only access to a lock table.
 
-use std::{ops::Bound, time::Duration};
-
-use protocol::Time;
 use serde::{Deserialize, Serialize};
 
-use super::{Table, Trouble, lock::Lock};
-use crate::{Mode, Name, Owner, Policy, Ticket, Token};
+use super::{lock::Place, state::State};
+use crate::{Grant, Mode, Name, Owner, Refusal, Reply, Rule, Ticket, Token, policy::Party};
 
-/// One view shows at most so many names, and as many owners; of each name as many holders and
-/// waiters.
+/// The most locks in a view. With the two limits below, a view fits into one frame.
 pub const MAX_SHOWN: usize = 256;
+/// The most holders shown for one lock, and the most waiters.
+const MAX_OWNERS_SHOWN: usize = 64;
+/// The most blockers shown for one waiter.
+const MAX_BLOCKERS_SHOWN: usize = 8;
 
-/// One waiter shows at most so many that are in its way.
-const MAX_BLOCKERS: usize = 8;
-
-/// Who holds a name.
+/// A holder of a lock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Held {
-    /// Who.
+    /// The holder.
     pub owner: Owner,
-    /// How.
+    /// The mode that it holds.
     pub mode: Mode,
-    /// By which token.
+    /// Its fencing token.
     pub token: Option<Token>,
+    /// Whether its lease has expired, and only its lock delay still blocks others.
+    pub is_expired: bool,
 }
 
-/// Who waits for a name.
+/// A request in the queue of a lock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wanted {
-    /// Which request.
-    pub ticket: Ticket,
-    /// How it will hold the name.
+    /// The waiter.
+    pub owner: Owner,
+    /// The mode that it requests.
     pub mode: Mode,
-    /// How long it has waited.
-    pub waited: Duration,
-    /// Who is in its way, a few of them.
+    /// The first owners that it waits for.
     pub behind: Vec<Owner>,
 }
 
-/// One name.
+/// One lock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockView {
-    /// Which.
+    /// Its name.
     pub name: Name,
-    /// Who holds it.
+    /// Its first holders.
     pub holders: Vec<Held>,
-    /// Who waits for it, the first first.
+    /// The front of its queue.
     pub queue: Vec<Wanted>,
-    /// Whether it is kept from everybody because its last owner was taken for dead.
-    pub quiet: bool,
 }
 
-/// One owner.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OwnerView {
-    /// Who.
-    pub owner: Owner,
-    /// How much of its lease is left, if it has one.
-    pub lease: Option<Duration>,
-    /// How many names it holds.
-    pub holds: usize,
-    /// How many of its requests wait.
-    pub waits: usize,
-}
-
-/// A part of the table.
+/// An overview of the table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
-    /// The names in order.
+    /// The deadlock policy.
+    pub rule: Rule,
+    /// The first [`MAX_SHOWN`] locks, ordered by name.
     pub locks: Vec<LockView>,
-    /// The owners of all that is shown.
-    pub owners: Vec<OwnerView>,
-    /// Whether there are more names: ask again from the last one.
-    pub more: bool,
-    /// The last deadlocks and wounds, the oldest first.
-    pub recent: Vec<Trouble>,
-    /// How many names there are in all.
+    /// The number of names that are held or requested.
     pub names: usize,
-    /// How many requests wait in all.
+    /// The number of waiting requests.
     pub waiting: usize,
 }
 
-impl<P: Policy> Table<P> {
-    /// What is to be seen behind the name `after`, or from the first one on.
+impl State {
+    /// An overview of the table.
     #[must_use]
-    pub fn view(&self, now: Time, after: Option<&Name>) -> View {
-        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let mut range = self.state.locks.range::<Name, _>((from, Bound::Unbounded));
-        let shown = range.by_ref().take(MAX_SHOWN);
-        let locks: Vec<_> = shown.map(|(name, lock)| self.show(now, name, lock)).collect();
-        let mut owners: Vec<Owner> = locks.iter().flat_map(who).collect();
-        owners.sort_unstable();
-        owners.dedup();
-        owners.truncate(MAX_SHOWN);
+    pub fn view(&self) -> View {
+        let names = self.locks.by_name.keys();
         View {
-            owners: owners.into_iter().filter_map(|owner| self.show_owner(now, owner)).collect(),
-            locks,
-            more: range.next().is_some(),
-            recent: self.state.recent().cloned().collect(),
-            names: self.state.locks.len(),
-            waiting: self.state.waiting,
+            rule: self.rule,
+            names: names.len(),
+            locks: names.take(MAX_SHOWN).filter_map(|name| self.look(name)).collect(),
+            waiting: self.owners.values().filter(|state| state.is_waiting()).count(),
         }
     }
 
-    /// One name, if anybody holds it, wants it or is kept from it.
+    /// One lock, if it is held or requested.
     #[must_use]
-    pub fn look(&self, now: Time, name: &Name) -> Option<LockView> {
-        self.state.locks.get(name).map(|lock| self.show(now, name, lock))
-    }
-
-    /// One owner, if it is known.
-    #[must_use]
-    pub fn show_owner(&self, now: Time, owner: Owner) -> Option<OwnerView> {
-        let standing = self.state.owners.get(&owner)?;
-        let lease = self.lease_end(owner).map(|end| end.since(now));
-        let waits = self.state.waits_of(owner).count();
-        Some(OwnerView { owner, lease, holds: standing.held.len(), waits })
-    }
-
-    fn show(&self, now: Time, name: &Name, lock: &Lock) -> LockView {
-        let holders = lock.holders().take(MAX_SHOWN);
-        let queue = lock.queue.iter().take(MAX_SHOWN).map(|(place, entry)| {
-            let ticket = entry.ticket;
-            let mode = lock.together(ticket.owner, entry.mode);
-            let blockers = lock.blockers(ticket.owner, mode, *place).take(MAX_BLOCKERS);
-            let behind = blockers.map(|blocker| blocker.party.owner).collect();
-            Wanted { ticket, mode, waited: self.clocks.waited(ticket, now), behind }
-        });
-        LockView {
+    pub fn look(&self, name: &Name) -> Option<LockView> {
+        let lock = self.locks.by_name.get(name)?;
+        let holder = |(&owner, &mode): (&Owner, &Mode)| {
+            let token = self.owners[&owner].held[name].token;
+            Held { owner, mode, token, is_expired: self.is_expired(owner) }
+        };
+        let waiter = |(&place, &mode): (&Place, &Mode)| {
+            let blockers = lock.blockers(place, mode).take(MAX_BLOCKERS_SHOWN);
+            Wanted { owner: place.owner, mode, behind: blockers.map(|it| it.owner).collect() }
+        };
+        Some(LockView {
             name: name.clone(),
-            holders: holders
-                .map(|(owner, hold)| Held { owner, mode: hold.mode, token: hold.token })
-                .collect(),
-            queue: queue.collect(),
-            quiet: lock.quiet.is_some(),
+            holders: lock.holders.iter().take(MAX_OWNERS_SHOWN).map(holder).collect(),
+            queue: lock.queue.iter().take(MAX_OWNERS_SHOWN).map(waiter).collect(),
+        })
+    }
+
+    /// The locks of `owner`, ordered by name.
+    pub fn held_by(&self, owner: Owner) -> impl Iterator<Item = Grant> {
+        let held = self.live(owner).into_iter().flat_map(|state| &state.held);
+        held.map(|(name, hold)| Grant { name: name.clone(), mode: hold.mode, token: hold.token })
+    }
+
+    /// The number of holds and queue entries.
+    #[must_use]
+    pub fn places(&self) -> usize {
+        self.locks.entries
+    }
+
+    /// The oldest owner that is first in the queue of a lock that `owner` holds.
+    #[must_use]
+    pub fn next_behind(&self, owner: Owner) -> Option<Party> {
+        let names = self.owners.get(&owner)?.held.keys();
+        let first = names.filter_map(|name| self.locks.by_name.get(name)?.queue.keys().next());
+        first.map(|place| self.party(place.owner)).min()
+    }
+
+    pub(crate) fn rule(&self) -> Rule {
+        self.rule
+    }
+
+    /// The current outcome of a request that the table has seen.
+    pub(crate) fn reply_to(&self, ticket: Ticket) -> Reply {
+        match self.live(ticket.owner) {
+            Ok(state) if state.request == ticket.request => state.reply.clone(),
+            Ok(_) => Reply::Refused(Refusal::Late(ticket)),
+            Err(refusal) => Reply::Refused(refusal),
         }
     }
-}
 
-fn who(lock: &LockView) -> impl Iterator<Item = Owner> {
-    let holders = lock.holders.iter().map(|held| held.owner);
-    holders.chain(lock.queue.iter().map(|wanted| wanted.ticket.owner))
+    /// The token up to which `owner` has lost its grants to wounds.
+    pub(crate) fn revoked(&self, owner: Owner) -> Result<Token, Refusal> {
+        Ok(self.live(owner)?.revoked)
+    }
+
+    pub(super) fn party(&self, owner: Owner) -> Party {
+        Party { birth: self.owners[&owner].birth, owner }
+    }
 }

@@ -1,21 +1,28 @@
-//! What the table of locks promises, tried.
-#![allow(unreachable_pub, reason = "a test binary has no outside")]
+//! The tests of the lock table and the lock service.
 
-mod circles;
-mod clerk;
-mod desk;
-mod durable;
-mod fenced;
-mod golden;
-mod homes;
-mod interleavings;
-mod lives;
-mod node;
-mod plays;
-mod recovery;
-mod scenarios;
+mod commands;
+mod formats;
+mod leases;
+mod limits;
+mod model;
+mod random;
 mod scripts;
 mod service;
-mod table;
-mod torn;
-mod trial;
+#[path = "../../examples/tour.rs"]
+mod tour;
+
+#[test]
+fn tour_runs() {
+    tour::main();
+}
+
+sim::planted_bugs! {
+    "random::table_agrees_with_the_naive_model" => [
+        upgrade_barges,
+        shares_past_a_queued_writer,
+        never_wakes_after_a_cancel,
+        newer_edge_overwrites,
+        expired_owner_releases,
+        token_reused_after_restart,
+    ],
+}

@@ -1,166 +1,109 @@
-//! Golden scripts: the lock service on a stage, and nothing happens unless the script says so.
+//! Golden scripts of the lock table.
 
-use std::{error::Error, fs, path::Path, path::PathBuf, time::Duration};
+use std::{error::Error, time::Duration};
 
-use goldenscript::{Command, Context, Runner};
+use goldenscript::{Command as Line, Context, Runner};
 use lockmgr::{
-    Acquire, LockService, Mode, Name, Owner, Patience, Release, RequestNo, Terms, Ticket, Token,
-    Want, core::Config, message::Request,
+    Acquire, Birth, Command, Grant, MAX_TERM, News, Owner, Patience, Refusal, Release, Reply,
+    RequestNo, Rule, Table, Terms, Ticket, Token, Want, Why,
 };
-use protocol::NodeId;
-use sim::Stage;
+use protocol::Time;
 
-const SERVICE: NodeId = NodeId(0);
-
-type Failure = Box<dyn Error>;
-
-struct Play {
-    stage: Stage<LockService>,
-    config: Config,
+#[test]
+fn scripts_print_what_their_files_say() {
+    let new = || Script { table: Table::fenced(Rule::Detect), now: Time::ZERO, requests: 0 };
+    sim::run_scripts("tests/scripts", new);
 }
 
-impl Play {
-    fn new() -> Self {
-        let config = Config { rule: None, checkpoint_every: 10 };
-        let mut play = Self { stage: Stage::new(|_| false), config };
-        play.enter();
-        play
-    }
+struct Script {
+    table: Table,
+    now: Time,
+    requests: u64,
+}
 
-    fn enter(&mut self) {
-        let config = self.config.clone();
-        let recover = |records| LockService::recover(config, records).expect("its own records");
-        self.stage.enter(SERVICE, recover);
-    }
-
-    fn run_one(&mut self, command: &Command) -> Result<(), Failure> {
-        let mut args = command.consume_args();
-        let mut next = |what: &str| args.next_pos().ok_or_else(|| format!("{what} is missing"));
-        match command.name.as_str() {
-            "open" => {
-                let lease = Duration::from_secs(next("a lease")?.parse()?);
-                self.stage.ask(SERVICE, Request::Open(Terms::session(lease)));
+impl Script {
+    /// Parses a line such as `ask 1 k=X j=S for=5`. Times are in seconds.
+    fn command(&mut self, line: &Line) -> Result<Command, Box<dyn Error>> {
+        let mut args = line.consume_args();
+        let mut number = |key| args.take_key(key).map(str::parse::<u64>).transpose();
+        if line.name == "open" {
+            let lease = number("lease")?.map_or(MAX_TERM, Duration::from_secs);
+            let delay = Duration::from_secs(number("delay")?.unwrap_or(0));
+            return Ok(Command::Open(Terms { delay, ..Terms::session(lease) }));
+        }
+        let (request, wait, token) = (number("number")?, number("for")?, number("token")?);
+        self.requests += u64::from(matches!(&*line.name, "ask" | "release") && request.is_none());
+        let owner = args.next_pos().ok_or("missing owner")?;
+        let (client, attempt) = owner.split_once('.').unwrap_or((owner, "0"));
+        let owner = Owner { client: client.parse()?, number: attempt.parse()? };
+        let ticket = Ticket { owner, request: RequestNo(request.unwrap_or(self.requests)) };
+        let command = match &*line.name {
+            "enter" => {
+                let birth = Birth(args.next_pos().ok_or("missing birth")?.parse()?);
+                Command::Enter { owner, birth, terms: Terms::TRANSACTION }
             }
-            // `acquire 2/1 k X 20`: request 1 of session 2.
-            "acquire" => {
-                let (ticket, name) = (ticket(next("a request")?)?, Name::from(next("a name")?));
-                let mode: Mode = next("a mode")?.parse()?;
-                let patience = match args.next_pos() {
-                    Some(wait) => Patience::For(Duration::from_secs(wait.parse()?)),
-                    None => Patience::Try,
-                };
-                let (floor, wants) = (RequestNo(0), vec![Want { name, mode }]);
-                let acquire = Acquire { ticket, floor, wants, patience };
-                self.stage.ask(SERVICE, Request::Acquire(acquire));
+            "ask" => {
+                let patience = wait.map(Duration::from_secs).map_or(Patience::Try, Patience::For);
+                let mut wants = Vec::new();
+                while let Some((name, mode)) = args.next_key() {
+                    wants.push(Want::new(name, mode.parse()?));
+                }
+                Command::Acquire(Acquire { ticket, wants, patience })
             }
             "release" => {
-                let (ticket, name) = (ticket(next("a request")?)?, Name::from(next("a name")?));
-                let token = args.next_pos().map(str::parse).transpose()?.map(Token);
-                let release = Release { ticket, floor: RequestNo(0), name, token };
-                self.stage.ask(SERVICE, Request::Release(release));
+                let name = args.next_pos().ok_or("missing name")?.into();
+                Command::Release(Release { ticket, name, token: token.map(Token) })
             }
-            "renew" => {
-                let owner: Owner = next("a session")?.parse()?;
-                self.stage.ask(SERVICE, Request::Renew(owner));
-            }
-            "close" => {
-                let owner: Owner = next("a session")?.parse()?;
-                self.stage.ask(SERVICE, Request::Close(owner));
-            }
-            "wait" => {
-                // As often as the service wants to wake, so that each thing happens at its time.
-                for _ in 0..next("seconds")?.parse::<u64>()? * 100 {
-                    self.stage.wake(SERVICE, Duration::from_millis(10));
-                }
-            }
-            "crash" => {
-                let kept = args.next_pos().map(str::parse).transpose()?.unwrap_or(0);
-                self.stage.crash(SERVICE, kept);
-            }
-            "restart" => self.enter(),
-            "slow-disk" => self.stage.quick_disk(SERVICE, false),
-            "quick-disk" => self.stage.quick_disk(SERVICE, true),
-            "sync" => self.stage.sync(SERVICE),
+            "cancel" => Command::Cancel { ticket, why: Why::Asked },
+            "pin" => Command::Pin(owner),
+            "leave" => Command::Leave(owner),
             other => return Err(format!("unknown command {other}").into()),
+        };
+        args.reject_next()?;
+        Ok(command)
+    }
+}
+
+impl Runner for Script {
+    type Command = Line;
+
+    fn run(&mut self, line: &Line, _: &Context) -> Result<String, Box<dyn Error>> {
+        let (mut lines, mut news) = (Vec::new(), Vec::new());
+        match (&*line.name, line.consume_args().next_pos()) {
+            ("rule", Some(rule)) => self.table = Table::fenced(rule.parse()?),
+            ("pass", Some(millis)) => {
+                self.now = self.now.plus(Duration::from_millis(millis.parse()?));
+                self.table.advance(self.now, &mut news);
+            }
+            _ => {
+                let command = self.command(line)?;
+                lines.push(describe(self.table.apply(self.now, command, &mut news)));
+            }
         }
-        args.reject_next()
+        lines.extend(news.into_iter().map(|one| match one {
+            News::Granted(to, grants) => format!("to {to}: {}", describe(Reply::Granted(grants))),
+            News::Refused(to, why) => format!("to {to}: {}", describe(Reply::Refused(why))),
+            News::Lost(to, why) => format!("to {to}: lost all: {}: {why}", variant(&why)),
+        }));
+        Ok(lines.join("\n"))
     }
 }
 
-fn ticket(word: &str) -> Result<Ticket, Failure> {
-    let (owner, request) = word.split_once('/').ok_or("a request is written 2/1")?;
-    Ok(Ticket { owner: owner.parse()?, request: RequestNo(request.parse()?) })
-}
-
-/// Short forms of what Rust prints.
-fn plain(text: &str) -> String {
-    let mut text = text.to_owned();
-    for (long, short) in [
-        ("n0 saves", "service saves"),
-        ("n0 answers", "service answers"),
-        ("n0 puts out", "service puts out"),
-        ("n0 loses", "service loses"),
-        ("n0 has", "service has"),
-        ("n0 forgets", "service forgets"),
-        ("Applied(Acquire(Acquire { ticket: ", "Acquire { "),
-        ("Applied(Release(Release { ticket: ", "Release { "),
-        ("floor: RequestNo(0), ", ""),
-        ("Want { name: ", ""),
-        (", mode: ", " "),
-        ("Grant { name: ", ""),
-        (" }], patience: Try }))", "], Try }"),
-        (" }], patience: For(", "], for "),
-        ("s) }))", "s }"),
-        (", token: Some(Token(", ", token "),
-        (")) }])", "])"),
-        (")) }]", "]"),
-        (")) }))", " }"),
-        ("discipline: Free, ", ""),
-        ("saves Piece(Piece(", "saves (Piece("),
-    ] {
-        text = text.replace(long, short);
-    }
-    text
-}
-
-impl Runner for Play {
-    type Command = Command;
-
-    fn run(&mut self, command: &Command, context: &Context) -> Result<String, Failure> {
-        self.stage.silent(context.silent);
-        self.run_one(command)?;
-        Ok(plain(&self.stage.printed()))
+fn describe(reply: Reply) -> String {
+    let grant = |Grant { name, mode, token }| {
+        format!("{name} in {mode} by token {}", token.map_or(0, |token| token.0))
+    };
+    match reply {
+        Reply::Opened(owner) => format!("session {owner}"),
+        Reply::Granted(grants) => {
+            format!("granted {}", grants.into_iter().map(grant).collect::<Vec<_>>().join(", "))
+        }
+        Reply::Refused(refusal) => format!("refused: {}: {refusal}", variant(&refusal)),
+        Reply::Waiting => "waits".into(),
+        Reply::Done => "done".into(),
     }
 }
 
-fn scripts() -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
-    let entries = fs::read_dir(folder).expect("the folder of scripts");
-    let mut paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
-    paths.retain(|path| path.extension().is_some_and(|extension| extension == "txt"));
-    paths.sort();
-    paths
-}
-
-/// Plays every script and compares what happens with what is written there.
-#[test]
-fn every_script_plays_as_written() {
-    for path in scripts() {
-        println!("{}", path.display());
-        goldenscript::run(&mut Play::new(), &path).expect("it can be read and played");
-    }
-}
-
-/// The first line is the moral; a script that does not fit a page teaches nobody.
-#[test]
-fn every_script_has_a_moral_and_fits_a_page() {
-    let all = scripts();
-    assert!(!all.is_empty());
-    for path in all {
-        let text = fs::read_to_string(&path).expect("a script");
-        let moral =
-            text.lines().next().is_some_and(|line| line.starts_with("# ") && line.len() > 20);
-        assert!(moral, "{}: the first line must say what it teaches", path.display());
-        assert!(text.lines().count() < 80, "{} is too long", path.display());
-    }
+pub(crate) fn variant(refusal: &Refusal) -> String {
+    format!("{refusal:?}").chars().take_while(char::is_ascii_alphabetic).collect()
 }

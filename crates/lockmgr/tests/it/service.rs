@@ -1,290 +1,303 @@
-//! The lock service: what it answers, what it writes down, what it remembers.
+//! Three replicas and their clients, on a network in memory and in virtual time.
 
-use std::time::Duration;
-
-use lockmgr::{
-    Answer, Discipline, Mode, Name, News, Patience, Record, Refusal, Refused, Rule, Terms, Unsound,
-    Want,
-    core::{Config, LINGER},
-    message::{MAX_TOLD, Request},
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    sync::Arc,
+    time::Duration,
 };
 
-use crate::desk::{Service, granted, refused};
+use futures_util::future::join_all;
+use lockmgr::{
+    Birth, Command, Connections, Error, Locks, Loss, MAX_TERM, Name, Owner, Refusal, Rule, Session,
+    Terms, Token, message::Entry,
+};
+use net::{Addr, Memory, Network, Weather};
+use paxosrsm::{
+    Coded, Config,
+    engine::{MultiPaxos, Neighbours},
+    front::Public,
+    message::{ReplicaStatus, Reply, Request},
+    server::Group,
+    storage::Storage,
+};
+use protocol::{NodeId, Rng};
+use tokio::time::{Instant, sleep, timeout};
 
-const LEASE: Duration = Duration::from_secs(30);
+use crate::commands::{acquire, exclusive};
 
-fn secs(seconds: u64) -> Duration {
-    Duration::from_secs(seconds)
+const SECOND: Duration = Duration::from_secs(1);
+const LEASE: Duration = Duration::from_secs(9);
+const WAIT: Duration = Duration::from_secs(60);
+const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+
+struct Cluster {
+    network: Arc<dyn Network>,
+    faults: Weather,
+    addrs: BTreeMap<NodeId, Addr>,
+    nodes: Vec<Group<MultiPaxos>>,
 }
 
-fn service() -> Service {
-    Service::new(Config::default())
-}
-
-#[test]
-fn nothing_is_answered_before_it_is_on_disk() {
-    let mut service = service();
-    service.quick = false;
-    let open = service.send(Request::Open(Terms::session(LEASE)));
-    assert_eq!(service.heard(open), None);
-    service.sync();
-    let Some(Ok(Answer::Opened(owner))) = service.heard(open) else { panic!("opened") };
-    let acquire = service.wants(owner, "k", Mode::X, Patience::Try);
-    let first = service.send(Request::Acquire(acquire.clone()));
-    // Asked again it saves nothing that it rests on, and must not overtake the first.
-    let second = service.send(Request::Acquire(acquire));
-    let renewal = service.send(Request::Renew(owner));
-    let look = service.send(Request::Look("k".into()));
-    for asked in [first, second, renewal, look] {
-        assert_eq!(service.heard(asked), None, "nobody hears of what may be forgotten");
+impl Cluster {
+    async fn start(rule: Rule) -> Self {
+        let (network, faults): (Arc<dyn Network>, _) = (Arc::new(Memory::new()), Weather::new());
+        let addrs = BTreeMap::from(NODES.map(|node| (node, Addr::from(&*format!("{node}:1")))));
+        let mut nodes = Vec::new();
+        for me in NODES {
+            let network = Arc::new(faults.over(Arc::clone(&network), &me.to_string()));
+            let (engine, seed) = (MultiPaxos::new(me, NODES.to_vec()), me.0.into());
+            let peers = Neighbours { network, cluster: 1, me, addrs: addrs.clone(), seed };
+            let node =
+                lockmgr::server::open(engine, Config::new(me), Storage::memory(seed), peers, rule);
+            nodes.push(node.await.expect("the replica starts"));
+        }
+        Self { network, faults, addrs, nodes }
     }
-    service.sync();
-    let token = granted(service.heard(first));
-    assert_eq!(granted(service.heard(second)), token, "the same request, the same grant");
-    let Some(Ok(Answer::Renewed(renewed))) = service.heard(renewal) else { panic!("renewed") };
-    assert_eq!(renewed.holds[0].token, Some(token));
-    assert!(matches!(service.heard(look), Some(Ok(Answer::Lock(Some(_))))));
-}
 
-#[test]
-fn a_request_that_waits_is_answered_when_it_is_granted() {
-    let mut service = service();
-    let [a, b] = [LEASE; 2].map(|lease| service.open(lease));
-    let held = service.take(a, "k", Mode::X);
-    let acquire = service.wants(b, "k", Mode::X, Patience::For(secs(20)));
-    let waits = service.send(Request::Acquire(acquire));
-    assert_eq!(service.heard(waits), None);
-    assert_eq!(service.core().parked(), 1);
-    assert_eq!(service.release(a, "k", Some(held)), Ok(Answer::Done));
-    assert!(granted(service.heard(waits)) > held, "tokens grow");
-    assert_eq!(service.core().parked(), 0);
-}
-
-#[test]
-fn who_has_waited_for_long_asks_again_and_the_log_hears_nothing_of_it() {
-    let mut service = service();
-    let [a, b] = [secs(60); 2].map(|lease| service.open(lease));
-    let held = service.take(a, "k", Mode::X);
-    let acquire = service.wants(b, "k", Mode::X, Patience::For(secs(50)));
-    let first = service.send(Request::Acquire(acquire.clone()));
-    let records = service.disk.len();
-    service.pass(LINGER - Duration::from_millis(1));
-    assert_eq!(service.heard(first), None);
-    service.pass(Duration::from_millis(1));
-    assert_eq!(service.heard(first), Some(Ok(Answer::Waiting)));
-    let second = service.send(Request::Acquire(acquire.clone()));
-    // The client has given that call up and asks once more: only the newest is answered well.
-    let third = service.send(Request::Acquire(acquire.clone()));
-    assert_eq!(service.heard(second), Some(Ok(Answer::Waiting)));
-    assert_eq!(service.heard(third), None);
-    assert_eq!(service.disk.len(), records, "it waits as before");
-    // What it has waited already still counts: fifty seconds in all.
-    service.pass(secs(45) - Duration::from_millis(1));
-    assert_eq!(service.heard(third), Some(Ok(Answer::Waiting)));
-    let last = service.send(Request::Acquire(acquire));
-    service.pass(Duration::from_millis(1));
-    assert_eq!(refused(service.heard(last)), Refusal::TimedOut);
-    assert_eq!(service.release(a, "k", Some(held)), Ok(Answer::Done));
-}
-
-#[test]
-fn a_request_that_is_taken_back_is_refused_and_a_late_cancel_hears_of_the_grant() {
-    let mut service = service();
-    let [a, b] = [LEASE; 2].map(|lease| service.open(lease));
-    let held = service.take(a, "k", Mode::X);
-    let acquire = service.wants(b, "k", Mode::X, Patience::For(secs(20)));
-    let waits = service.send(Request::Acquire(acquire.clone()));
-    assert_eq!(service.ask(Request::Cancel(acquire.ticket)), Ok(Answer::Done));
-    assert_eq!(refused(service.heard(waits)), Refusal::Cancelled);
-    let acquire = service.wants(b, "k", Mode::X, Patience::For(secs(20)));
-    let waits = service.send(Request::Acquire(acquire.clone()));
-    assert_eq!(service.release(a, "k", Some(held)), Ok(Answer::Done));
-    let token = granted(service.heard(waits));
-    let late = service.ask(Request::Cancel(acquire.ticket));
-    assert_eq!(granted(Some(late)), token, "it is held, and its owner knows");
-}
-
-#[test]
-fn a_disk_that_is_ill_lets_nobody_in_and_costs_nobody_his_lease() {
-    let mut service = service();
-    let owner = service.open(LEASE);
-    let token = service.take(owner, "k", Mode::X);
-    service.ill(true);
-    service.quick = false;
-    let records = service.disk.len();
-    assert_eq!(service.ask(Request::Open(Terms::session(LEASE))), Err(Refused::Busy));
-    let acquire = service.wants(owner, "l", Mode::X, Patience::Try);
-    assert_eq!(service.ask(Request::Acquire(acquire)), Err(Refused::Busy));
-    assert_eq!(service.release(owner, "k", Some(token)), Err(Refused::Busy));
-    assert_eq!(service.ask(Request::Close(owner)), Err(Refused::Busy));
-    for _ in 0..5 {
-        service.pass(LEASE / 2);
-        // No answer is promised to who asks again and again, but the sign of life counts.
-        assert_eq!(service.ask(Request::Renew(owner)), Err(Refused::Busy));
+    fn connect(&self, label: &str) -> Connections {
+        let network = Arc::new(self.faults.over(Arc::clone(&self.network), label));
+        Connections::to_any(network, 1, self.addrs.clone(), 0)
     }
-    service.ill(false);
-    service.sync();
-    assert_eq!(service.disk.len(), records, "nothing was done");
-    service.quick = true;
-    assert_eq!(service.release(owner, "k", Some(token)), Ok(Answer::Done));
-}
 
-#[test]
-fn a_silent_session_loses_everything_and_hears_so_when_it_speaks() {
-    let mut service = service();
-    let [a, b] = [LEASE, LEASE * 4].map(|lease| service.open(lease));
-    let old = service.take(a, "k", Mode::X);
-    let acquire = service.wants(b, "k", Mode::X, Patience::For(secs(60)));
-    let waits = service.send(Request::Acquire(acquire));
-    service.pass(LEASE / 2);
-    assert!(matches!(service.ask(Request::Renew(a)), Ok(Answer::Renewed(_))));
-    service.pass(LEASE - Duration::from_millis(1));
-    let again = service.heard(waits);
-    assert_eq!(again, Some(Ok(Answer::Waiting)), "told after a while");
-    service.pass(Duration::from_millis(1));
-    assert_eq!(service.outputs[0], News::Lost(a, Refusal::Unknown(a)));
-    assert_eq!(service.ask(Request::Renew(a)), Err(Refusal::Unknown(a).into()));
-    assert_eq!(service.release(a, "k", Some(old)), Err(Refusal::Unknown(a).into()));
-    let Ok(Answer::Renewed(renewed)) = service.ask(Request::Renew(b)) else { panic!("it lives") };
-    assert!(renewed.holds[0].token > Some(old), "the successor's token is the larger one");
-}
-
-#[test]
-fn a_renewal_tells_what_is_held_up_to_a_bound() {
-    let mut service = service();
-    let owner = service.open(LEASE);
-    for number in 0..=MAX_TOLD {
-        service.take(owner, &format!("k{number:03}"), Mode::X);
+    async fn session(&self, label: &str, terms: Terms) -> Session {
+        Session::open(self.connect(label), terms, WAIT, 0).await.expect("a session")
     }
-    let Ok(Answer::Renewed(renewed)) = service.ask(Request::Renew(owner)) else { panic!() };
-    assert_eq!((renewed.holds.len(), renewed.more, renewed.waits), (MAX_TOLD, true, 0));
-    assert_eq!(renewed.lease, Some(LEASE));
-    assert!(renewed.holds.is_sorted_by(|a, b| a.name < b.name), "in order");
-}
 
-#[test]
-fn what_is_too_large_never_reaches_the_log() {
-    let mut service = service();
-    let owner = service.open(LEASE);
-    let records = service.disk.len();
-    let acquire = service.wants(owner, "k", Mode::X, Patience::Try);
-    let asked = |names: Vec<Name>| {
-        let wants = names.into_iter().map(|name| Want { name, mode: Mode::X }).collect();
-        Request::Acquire(lockmgr::Acquire { wants, ..acquire.clone() })
-    };
-    let many = (0..=lockmgr::MAX_WANTS).map(|number| Name::from(&number.to_string()[..]));
-    let long = Name::new(vec![b'x'; lockmgr::MAX_NAME + 1]);
-    let no_lease = Terms { discipline: Discipline::Free, ..Terms::TRANSACTION };
-    for (request, why) in [
-        (asked(Vec::new()), Unsound::Wants),
-        (asked(many.collect()), Unsound::Wants),
-        (asked(vec![long]), Unsound::Name),
-        (asked(vec![Name::from("")]), Unsound::Name),
-        (Request::Open(no_lease), Unsound::Term),
-    ] {
-        assert_eq!(service.ask(request), Err(Refusal::Unsound(why).into()));
+    /// A session that holds the lock with the name of its network label.
+    async fn holder(&self, name: &str) -> Session {
+        let session = self.session(name, Terms::session(LEASE)).await;
+        session.try_acquire(exclusive(name)).await.expect("a free lock");
+        session
     }
-    assert_eq!(service.disk.len(), records);
-    // The largest request there may be is a record like any other.
-    let names = (0..lockmgr::MAX_WANTS).map(|number| Name::new(format!("{number:0>1024}")));
-    assert!(matches!(service.ask(asked(names.collect())), Ok(Answer::Granted(_))));
-    let mut bytes = Vec::new();
-    for (_, record) in &service.disk {
-        lockmgr::record::encode(record, &mut bytes);
+
+    /// The holders and waiters of a lock.
+    async fn owners(&self, name: &str) -> Vec<Owner> {
+        let lock = self.connect("observer").look(name.into(), WAIT).await.expect("an answer");
+        let holders = lock.iter().flat_map(|lock| &lock.holders).map(|it| it.owner);
+        holders.chain(lock.iter().flat_map(|lock| &lock.queue).map(|it| it.owner)).collect()
     }
-}
 
-#[test]
-fn a_restart_keeps_locks_begins_leases_anew_and_never_gives_a_token_twice() {
-    let mut service = Service::new(Config { checkpoint_every: 8, ..Config::default() });
-    let [a, b] = [LEASE; 2].map(|lease| service.open(lease));
-    let kept = service.take(a, "kept", Mode::X);
-    let mut last = kept;
-    for round in 0..6 {
-        let token = service.take(b, "k", Mode::X);
-        assert!(token > last, "round {round}: {token:?} after {last:?}");
-        last = token;
-        service.pass(LEASE - secs(1));
-        service.restart();
-        // All but a second of the lease is gone, and nobody knows how much more: it begins anew.
-        service.pass(LEASE - secs(1));
-        assert!(matches!(service.ask(Request::Renew(a)), Ok(Answer::Renewed(_))));
-        assert_eq!(service.release(b, "k", Some(token)), Ok(Answer::Done));
-    }
-    assert!(!service.forgotten.is_empty(), "the log was shortened meanwhile");
-    assert_eq!(service.release(a, "kept", Some(kept)), Ok(Answer::Done));
-}
-
-#[test]
-fn a_request_that_waited_goes_on_waiting_after_a_restart() {
-    let mut service = service();
-    let [a, b] = [LEASE; 2].map(|lease| service.open(lease));
-    let held = service.take(a, "k", Mode::X);
-    let acquire = service.wants(b, "k", Mode::X, Patience::For(secs(20)));
-    let lost = service.send(Request::Acquire(acquire.clone()));
-    service.restart();
-    assert_eq!(service.heard(lost), None, "its caller went with that life");
-    assert_eq!(service.release(a, "k", Some(held)), Ok(Answer::Done));
-    let again = service.ask(Request::Acquire(acquire));
-    assert!(granted(Some(again)) > held, "granted while nobody listened");
-}
-
-#[test]
-fn another_rule_than_the_logs_is_refused_in_one_sentence() {
-    let recover = |rule, disk: &[_]| {
-        let config = Config { rule, ..Config::default() };
-        lockmgr::LockService::recover(config, disk.to_vec())
-    };
-    let service = Service::new(Config { rule: Some(Rule::WoundWait), ..Config::default() });
-    let why = recover(Some(Rule::Detect), &service.disk).expect_err("another rule").to_string();
-    assert_eq!(
-        why,
-        "the table in this log is under wound-wait, not detect: ask for wound-wait, or begin a \
-         new one"
-    );
-    assert_eq!(recover(None, &service.disk).map(|core| core.rule()), Ok(Rule::WoundWait));
-    assert_eq!(recover(None, &[]).map(|core| core.rule()), Ok(Rule::Detect));
-    let (at, _) = service.disk[0];
-    let two = [service.disk[0].clone(), (at, Record::Born { rule: Rule::NoWait })];
-    assert!(recover(None, &two).is_err(), "a table has one rule");
-}
-
-#[test]
-fn a_large_view_comes_in_parts_and_each_fits_into_a_frame() {
-    let mut service = service();
-    let owners: Vec<_> = (0..300).map(|_| service.open(secs(600))).collect();
-    for name in 0..40 {
-        let name = format!("{name:0>900}");
-        for &owner in &owners {
-            let acquire = service.wants(owner, &name, Mode::X, Patience::For(secs(500)));
-            service.send(Request::Acquire(acquire));
+    async fn leader(&self) -> ReplicaStatus {
+        loop {
+            for node in &self.nodes {
+                if let Ok(Reply::Status(status)) = node.door.request(None, Request::Inspect).await
+                    && status.replica.agreement.leader == Some(status.replica.me)
+                {
+                    return status.replica;
+                }
+            }
+            sleep(SECOND).await;
         }
     }
-    let (mut after, mut names) = (None, 0);
-    loop {
-        let Ok(Answer::View(view)) = service.ask(Request::View(after)) else { panic!("a view") };
-        let bytes = protocol::codec::encode(&*view, net::limits::CLIENT_FRAME as u64 / 2);
-        assert!(bytes.is_ok(), "half a frame is enough");
-        assert!(!view.locks.is_empty() && view.names == 40);
-        names += view.locks.len();
-        after = view.locks.last().map(|lock| lock.name.clone());
-        if !view.more {
-            break;
-        }
+}
+
+#[tokio::test(start_paused = true)]
+async fn holding_and_waiting_log_nothing_and_a_release_wakes_the_waiter() {
+    let cluster = Cluster::start(Rule::Detect).await;
+    let (a, b) = (cluster.holder("a").await, cluster.holder("b").await);
+    let (granted, released) = tokio::join!(b.acquire(exclusive("a"), WAIT), async {
+        sleep(SECOND / 5).await;
+        let applied = cluster.leader().await.applied;
+        sleep(3 * LEASE).await;
+        assert_eq!(cluster.leader().await.applied, applied);
+        a.release("a".into(), Some(Token(1))).await.expect("it is held");
+        Instant::now()
+    });
+    assert!(released.elapsed() < SECOND / 100);
+    assert_eq!(granted.expect("a grant")[0].token, Some(Token(3)));
+    assert_eq!((a.token(&"a".into()), b.token(&"a".into())), (None, Some(Token(3))));
+    assert_eq!(a.acquire(exclusive("a"), SECOND).await, Err(Refusal::TimedOut.into()));
+    b.close().await.expect("it closes");
+    assert_eq!(cluster.owners("a").await, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn holders_and_waiters_survive_a_failover() {
+    let cluster = Cluster::start(Rule::Detect).await;
+    let (a, b) = (cluster.holder("a").await, cluster.holder("b").await);
+    let (granted, ()) = tokio::join!(b.acquire(exclusive("a"), WAIT), async {
+        sleep(SECOND).await;
+        cluster.faults.isolate(&cluster.leader().await.me.to_string());
+        sleep(2 * LEASE).await;
+        assert_eq!(cluster.owners("a").await, [a.owner(), b.owner()]);
+        assert_eq!(a.loss(), None);
+        a.release("a".into(), Some(Token(1))).await.expect("it is still held");
+    });
+    assert_eq!(granted.expect("a grant")[0].token, Some(Token(3)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_without_a_majority_renews_nothing_and_the_outage_costs_no_lock() {
+    let cluster = Cluster::start(Rule::Detect).await;
+    let mut a = cluster.holder("a").await;
+    let leader = cluster.leader().await.me;
+    for follower in NODES.iter().filter(|node| **node != leader) {
+        cluster.faults.isolate(&follower.to_string());
     }
-    assert_eq!(names, 40, "each once");
+    a.budget = 2 * LEASE;
+    assert!(matches!(a.renew().await, Err(Error::Unreachable(_))));
+    assert_eq!((a.loss(), a.token(&"a".into())), (Some(Loss::Silent), None));
+    cluster.faults.clear();
+    sleep(2 * LEASE).await;
+    assert_eq!((a.loss(), a.token(&"a".into())), (None, Some(Token(1))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn unreachable_holder_loses_its_lock_after_lease_and_lock_delay() {
+    let cluster = Cluster::start(Rule::Detect).await;
+    let b = cluster.holder("b").await;
+    let a = cluster.session("a", Terms { delay: 5 * SECOND, ..Terms::session(LEASE) }).await;
+    let started = Instant::now();
+    a.try_acquire(exclusive("a")).await.expect("a free lock");
+    cluster.faults.isolate("a");
+    assert_eq!((a.lost().await, started.elapsed() <= LEASE), (Loss::Silent, true));
+    b.acquire(exclusive("a"), WAIT).await.expect("a grant");
+    assert_eq!(started.elapsed().as_secs(), LEASE.as_secs() + 5);
+    cluster.faults.clear();
+    assert_eq!(a.surely_lost().await, Loss::Expired);
+    assert_eq!(a.release("a".into(), None).await, Err(Refusal::Unknown(a.owner()).into()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_policy_ends_a_deadlock_at_the_cost_of_the_younger_session() {
+    for rule in lockmgr::policy::RULES {
+        let cluster = Cluster::start(rule).await;
+        let (older, younger) = (cluster.holder("a").await, cluster.holder("b").await);
+        let (granted, ()) = tokio::join!(older.acquire(exclusive("b"), WAIT), async {
+            sleep(SECOND).await;
+            match (rule, younger.acquire(exclusive("a"), SECOND).await) {
+                (Rule::Detect, Err(Error::Refused(Refusal::Deadlock(cycle))))
+                    if cycle.len() == 2 => {}
+                (Rule::WaitDie, Err(Error::Refused(Refusal::Died { .. }))) => {}
+                (Rule::WoundWait, Err(Error::Refused(Refusal::TimedOut))) => {
+                    assert_eq!(timeout(LEASE, younger.lost()).await, Ok(Loss::Revoked("b".into())));
+                    assert_eq!(younger.token(&"b".into()), None);
+                }
+                other => panic!("{other:?}"),
+            }
+            assert_eq!(younger.release("b".into(), None).await.is_err(), rule == Rule::WoundWait);
+            assert_eq!(younger.loss(), None);
+        });
+        granted.expect("the older session proceeds");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropped_and_unanswered_requests_leave_nothing_behind() {
+    let cluster = Cluster::start(Rule::Detect).await;
+    let (a, mut b) = (cluster.holder("a").await, cluster.holder("b").await);
+    assert!(timeout(SECOND, b.acquire(exclusive("a"), WAIT)).await.is_err());
+    sleep(SECOND).await;
+    assert_eq!(cluster.owners("a").await, [a.owner()]);
+
+    // First the grant and then the release is applied, but its answer comes too late.
+    b.budget = SECOND / 4;
+    NODES.iter().for_each(|node| cluster.faults.delay(&node.to_string(), "b", SECOND / 2));
+    assert_eq!(b.try_acquire([exclusive("b"), exclusive("c")].concat()).await, Err(Error::Unknown));
+    sleep(LEASE).await;
+    assert_eq!((cluster.owners("b").await, cluster.owners("c").await), (vec![b.owner()], vec![]));
+    assert_eq!(b.release("b".into(), None).await, Err(Error::Unknown));
+    b.budget = WAIT;
+    let grants = b.try_acquire(exclusive("b")).await.expect("it was released");
+    assert_eq!(grants[0].token, Some(Token(4)));
+    sleep(LEASE).await;
+    assert_eq!(cluster.owners("b").await, [b.owner()]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn hundreds_of_waiters_share_one_connection() {
+    let cluster = Cluster::start(Rule::Detect).await;
+    let connections = cluster.connect("all");
+    let open = |_| Session::open(connections.clone(), Terms::session(MAX_TERM), WAIT, 0);
+    let sessions: Vec<_> = join_all((0..300).map(open)).await.into_iter().flatten().collect();
+    let (a, b) = (cluster.holder("a").await, &sessions[0]);
+    b.try_acquire(exclusive("b")).await.expect("a free lock");
+    tokio::select! {
+        _ = join_all(sessions[2..].iter().map(|it| it.acquire(exclusive("a"), WAIT))) => {
+            panic!("{} holds the lock", a.owner());
+        }
+        () = async {
+            sleep(SECOND / 5).await;
+            let wait = timeout(SECOND / 10, sessions[1].acquire(exclusive("b"), WAIT));
+            let release = async {
+                sleep(SECOND / 20).await;
+                b.release("b".into(), None).await
+            };
+            assert!(matches!(tokio::join!(wait, release), (Ok(Ok(_)), Ok(()))));
+        } => {}
+    }
 }
 
 #[test]
-fn a_service_that_stood_still_takes_nobody_for_silent() {
-    let mut service = service();
-    let owner = service.open(LEASE);
-    let token = service.take(owner, "k", Mode::X);
-    // Its process was stopped for ten leases; the signs of life of all that time lie before it.
-    service.leap(LEASE * 10);
-    assert!(matches!(service.ask(Request::Renew(owner)), Ok(Answer::Renewed(_))));
-    assert_eq!(service.release(owner, "k", Some(token)), Ok(Answer::Done));
-    // Who says nothing for a lease after that is silent.
-    service.pass(LEASE);
-    assert_eq!(service.ask(Request::Renew(owner)), Err(Refusal::Unknown(owner).into()));
+fn clients_cannot_submit_the_leaders_entries_or_invalid_commands() {
+    let (owner, terms) = (Owner::session(1), Terms::TRANSACTION);
+    let commands = [
+        Command::Open(terms),
+        Command::Enter { owner, birth: Birth(0), terms },
+        Command::Pin(owner),
+        Command::Expire(vec![owner]),
+        Command::EndLockDelay(owner),
+        acquire(1, 1, Vec::new()),
+    ];
+    let leaders = [Entry::NewEpoch(Rule::Detect), Entry::Timeouts { epoch: 1, commands: vec![] }];
+    for entry in commands.map(Entry::Client).iter().chain(&leaders) {
+        assert!(Locks::admit(None, &entry.to_bytes()).is_err(), "{entry:?}");
+    }
+}
+
+/// Clients with short leases compete for one lock while replicas and clients are cut off.
+#[test]
+fn two_clients_never_trust_the_same_lock_under_partitions() {
+    let expiries = sim::seeds(4, |seed| {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        runtime.enable_time().start_paused(true).build().expect("a runtime").block_on(compete(seed))
+    });
+    assert!(sim::is_replay() || expiries.iter().sum::<u64>() > 0, "no holder expired");
+}
+
+/// Returns how many holders lost the lock.
+async fn compete(seed: u64) -> u64 {
+    let (cluster, name) = (Cluster::start(Rule::Detect).await, Name::from("k"));
+    let (end, clients) = (Instant::now() + 40 * SECOND, ["a", "b", "c"]);
+    let (latest, expiries) = (Cell::new(None), Cell::new(0));
+    let sessions = RefCell::new(Vec::<std::sync::Weak<Session>>::new());
+    let client = async |label| {
+        while Instant::now() < end {
+            let session = Arc::new(cluster.session(label, Terms::session(2 * SECOND)).await);
+            sessions.borrow_mut().push(Arc::downgrade(&session));
+            while Instant::now() < end && session.acquire(exclusive("k"), WAIT).await.is_ok() {
+                for _ in 0..70 {
+                    let all = sessions.take();
+                    let trusted: Vec<_> =
+                        all.iter().filter_map(|it| it.upgrade()?.token(&name)).collect();
+                    sessions.replace(all);
+                    assert!(trusted.len() <= 1, "{trusted:?}");
+                    assert!(trusted.iter().all(|it| latest.replace(Some(*it)) <= Some(*it)));
+                    sleep(SECOND / 50).await;
+                }
+                let is_lost = session.release(name.clone(), None).await.is_err();
+                expiries.set(expiries.get() + u64::from(is_lost));
+            }
+        }
+    };
+    let faults = async {
+        let mut rng = Rng::new(seed);
+        while Instant::now() < end {
+            let (leader, client) = (cluster.leader().await.me, clients[rng.below(3) as usize]);
+            // The leader, a client, or both together lose their links to the followers.
+            let minority = [leader.to_string(), client.to_owned()];
+            for node in NODES.map(|node| node.to_string()).iter().filter(|it| **it != minority[0]) {
+                for label in minority.iter().filter(|_| rng.chance(900)) {
+                    cluster.faults.cut(label, node);
+                    cluster.faults.cut(node, label);
+                }
+            }
+            sleep(rng.between(SECOND, 6 * SECOND)).await;
+            cluster.faults.clear();
+            sleep(3 * SECOND).await;
+        }
+    };
+    tokio::join!(join_all(clients.map(&client)), faults);
+    assert!(latest.get() >= Some(Token(5)), "too little progress: {latest:?}");
+    expiries.get()
 }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, marker::PhantomData, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use net::{Addr, Bounds, CallError, Calls, Network, Peers, PeersConfig, hello::Hello};
+use net::{Addr, CallError, Calls, Network, Peers, PeersConfig, hello::Hello};
 use protocol::{Gid, NodeId};
 
 use super::{NodeStatus, Public};
@@ -69,7 +69,7 @@ impl<P: Public> Connections<P> {
         let servers = addrs.keys().copied().collect();
         let hello = Hello { cluster, node, service: P::SERVICE.to_owned() };
         let patience = |_: &FrontCall| TRY;
-        let config = PeersConfig { hello, addrs, bounds: Bounds::CLIENT, patience, seed };
+        let config = PeersConfig { hello, addrs, bounds: P::BOUNDS, patience, seed };
         let peers = Peers::new(network, config);
         Self { peers, group: Gid::NONE, servers, public: PhantomData }
     }

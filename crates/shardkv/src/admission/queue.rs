@@ -51,9 +51,7 @@ impl Admission {
     /// Tells the table something, after what time has brought; whoever may go in now gets his turn.
     pub(super) fn tell(&mut self, command: Option<Lock>) -> Reply {
         let mut news = Vec::new();
-        while let Some(due) = self.table.due(self.now) {
-            self.table.apply(self.now, due, &mut news);
-        }
+        self.table.advance(self.now, &mut news);
         let told = command.map(|command| self.table.apply(self.now, command, &mut news));
         let mut news = VecDeque::from(news);
         while let Some(one) = news.pop_front() {
@@ -136,9 +134,7 @@ impl Admission {
         let terms = Terms { discipline, lease, delay: Duration::ZERO };
         self.tell(Some(Lock::Enter { owner: owner(id), birth, terms }));
         let patience = Patience::For(PATIENCE);
-        // It asks no more about what it has got; one request of it may still wait.
-        let floor = self.tickets.get(&id).map_or(ticket.request, |waits| waits.request);
-        let acquire = Acquire { ticket, floor, wants, patience };
+        let acquire = Acquire { ticket, wants, patience };
         (ticket, self.tell(Some(Lock::Acquire(acquire))))
     }
 

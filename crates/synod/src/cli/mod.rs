@@ -14,10 +14,7 @@ use clap::{
     Args, Command, CommandFactory, Parser, Subcommand, ValueEnum, builder::FalseyValueParser,
 };
 
-pub use lock::{
-    Desks, Lock, LockAcquire, LockHolders, LockRelease, LockRenew, LockServe, LockTry, LockView,
-    LockWhat, LockWith, Locks, Term, Wanted,
-};
+pub use lock::{Lock, LockCommand, LockServe, LockWith, Locks};
 pub use node::{Init, Node, Pb, Replica, Shard, View};
 pub use sharded::{Cluster, ClusterWhat, Scheme};
 pub use store::{Expected, KvCommand, Load, On, Scan, Servers, Shape, Shell, StoreKind, Write};

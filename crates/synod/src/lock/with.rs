@@ -1,159 +1,118 @@
-//! `synod lock with`: a command that runs while a lock is held.
+//! `synod lock with`: runs a command while holding a lock.
 
-use std::{
-    os::unix::process::ExitStatusExt,
-    process::{Command, ExitStatus},
-    time::Duration,
-};
+use std::{os::unix::process::ExitStatusExt, process::Command, time::Duration};
 
-use lockmgr::{Error, Loss, Name, Session, Token};
+use anyhow::Context;
+use lockmgr::{Error, Loss, Session, Terms, Token, Want};
 use serde_json::json;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::{
-    opened,
-    waiting::{Signals, Wait},
-};
 use crate::{
-    cli::{self, Format},
+    cli::{Format, LockWith},
     failure::{Exit, Failure},
     print,
 };
 
-/// How often it is looked whether what may be lost is.
-const LOOK: Duration = Duration::from_millis(200);
-
-/// Whether the lock was held for as long as the command ran.
-enum Held {
-    Throughout,
-    /// It was given back too late, or nobody knows, and why.
-    PerhapsNot(String),
+/// SIGTERM and Ctrl-C. They are caught so that a request or a lock is not left behind for a lease.
+struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
 }
 
-pub(super) async fn run(flags: &cli::LockWith, format: Format) -> Result<(), Failure> {
-    let cli::LockWith { wanted, wait, at, command } = flags;
-    let mut signals = Signals::caught()?;
-    let session = signals.before(opened(at, wanted), "a session was opened").await?;
-    let name = Name::from(&wanted.name[..]);
-    let wait = Wait { name: &name, mode: wanted.mode, wait: Some(wait.0), own: true };
-    let (session, grant) = wait.granted(session, &mut signals).await?;
-    let token = grant.token.unwrap_or(Token(0));
-    // Before the command begins: from then on nothing may end the signs of life before it ends.
-    if let Err(error) = signals.with_hangup() {
-        let _ = session.close().await;
-        return Err(error.into());
-    }
-    let started = Command::new(&command[0])
-        .args(&command[1..])
-        .env("SYNOD_LOCK_NAME", &wanted.name)
-        .env("SYNOD_LOCK_SESSION", session.owner().to_string())
-        .env("SYNOD_LOCK_TOKEN", token.0.to_string())
-        .spawn();
-    let mut child = match started {
-        Ok(child) => child,
-        Err(error) => {
-            let _ = session.close().await;
-            let why = format!("cannot run {:?} ({error}); the lock was given back", command[0]);
-            return Err(Failure::new(Exit::Environment, why));
-        }
-    };
-    let ended = tokio::task::spawn_blocking(move || child.wait());
-    let status = watched(&session, &name, token, &mut signals, ended).await?;
-    // What is lost from here on, the command did not need.
-    let loss = session.loss();
-    let held = given_back(&session, &name, token, loss).await;
-    // All is given back; if this does not arrive, its lease ends the session.
-    let _ = session.close().await;
-    end(flags, status, held, format)
-}
-
-/// Waits for the command, and says at once if the lock is lost.
-async fn watched(
-    session: &Session,
-    name: &Name,
-    token: Token,
-    signals: &mut Signals,
-    mut ended: tokio::task::JoinHandle<std::io::Result<ExitStatus>>,
-) -> Result<ExitStatus, Failure> {
-    let mut told = None;
-    loop {
+impl Signals {
+    async fn next(&mut self) -> Exit {
         tokio::select! {
-            status = &mut ended => {
-                return match status {
-                    Ok(status) => Ok(status?),
-                    Err(error) => Err(Failure::new(Exit::Environment, error)),
-                };
-            }
-            loss = news(session, told.as_ref()) => {
-                let sure = if loss == Loss::Silent { "may be lost" } else { "is LOST" };
-                eprintln!(
-                    "synod: the lock on `{name}` {sure}: {loss}; the command runs on, and whoever checks tokens refuses its token {} once another came",
-                    token.0
-                );
-                told = Some(loss);
-            }
-            _ = signals.next() => waits(name),
+            _ = self.terminate.recv() => Exit::Terminated,
+            _ = self.interrupt.recv() => Exit::Interrupted,
+        }
+    }
+
+    /// Awaits `call`, unless a signal comes first.
+    async fn race<T>(
+        &mut self,
+        call: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Failure> {
+        tokio::select! {
+            result = call => Ok(result?),
+            exit = self.next() => Err(Failure::new(exit, "stopped while waiting for the lock service")),
         }
     }
 }
 
-/// What is lost, if it is not what was told already: what may be lost may turn out to be.
-async fn news(session: &Session, told: Option<&Loss>) -> Loss {
-    if told.is_none() {
-        return session.lost().await;
+pub(super) async fn run(flags: &LockWith, format: Format) -> Result<(), Failure> {
+    let (terminate, interrupt) = (SignalKind::terminate(), SignalKind::interrupt());
+    let mut signals = Signals { terminate: signal(terminate)?, interrupt: signal(interrupt)? };
+    let terms = Terms { delay: flags.delay, ..Terms::session(flags.lease) };
+    let (budget, seed) = (Duration::from_millis(flags.at.timeout), std::process::id().into());
+    let session =
+        signals.race(Session::open(super::connect(&flags.at), terms, budget, seed)).await?;
+    let (name, outcome) = (&flags.name, run_locked(&session, flags, &mut signals).await);
+    if signals.race(session.close()).await.is_err() {
+        eprintln!(
+            "synod: cannot close the session: `{name}` may be locked until its lease expires"
+        );
     }
-    loop {
-        match session.loss() {
-            Some(loss) if Some(&loss) != told => return loss,
-            _ => tokio::time::sleep(LOOK).await,
-        }
-    }
-}
-
-fn waits(name: &Name) {
-    eprintln!("synod: the command runs on; `{name}` stays locked until it ends");
-}
-
-/// Gives the lock back by its token: if that is not held any more, it was lost before.
-async fn given_back(session: &Session, name: &Name, token: Token, loss: Option<Loss>) -> Held {
-    match session.release(name.clone(), Some(token)).await {
-        Ok(()) => {
-            if loss.is_some() {
-                eprintln!("synod: the lock on `{name}` was held all the time after all");
-            }
-            Held::Throughout
-        }
-        Err(Error::Refused(why)) => Held::PerhapsNot(why.to_string()),
-        Err(error) => match loss {
-            Some(loss) => Held::PerhapsNot(loss.to_string()),
-            None => {
-                eprintln!("synod: `{name}` is free when its lease ends: {error}");
-                Held::Throughout
-            }
-        },
-    }
-}
-
-/// The command's exit code is ours, unless all seemed well and was not.
-fn end(
-    flags: &cli::LockWith,
-    status: ExitStatus,
-    held: Held,
-    format: Format,
-) -> Result<(), Failure> {
-    let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default());
-    let name = &flags.wanted.name;
+    let (code, loss) = outcome?;
     if format == Format::Json {
-        let throughout = matches!(held, Held::Throughout);
-        print::json(&json!({"name": name, "exit": code, "held_throughout": throughout}))?;
+        print::json(&json!({"name": name, "exit": code, "held_throughout": loss.is_none()}))?;
     }
-    if let Held::PerhapsNot(why) = &held {
-        let what = "the command may have run without it, or beside another that had it";
-        let why = format!("the lock on `{name}` was LOST before the command ended ({why}): {what}");
-        let failure = Failure::new(Exit::Unknown, why);
+    if let Some(why) = loss {
+        let why = format!("the command may have run without the lock on `{name}`: {why}");
         if code == 0 {
-            return Err(failure);
+            return Err(Failure::new(Exit::Unknown, why));
         }
-        failure.tell();
+        eprintln!("synod: {why}");
     }
     if code == 0 { Ok(()) } else { std::process::exit(code) }
+}
+
+/// Returns the command's exit code, and the reason if the lock may not have been held throughout.
+async fn run_locked(
+    session: &Session,
+    flags: &LockWith,
+    signals: &mut Signals,
+) -> Result<(i32, Option<String>), Failure> {
+    let (name, program) = (flags.name.as_str(), &flags.command[0]);
+    let wants = vec![Want::new(name, flags.mode)];
+    let grants = match flags.wait {
+        Duration::ZERO => signals.race(session.try_acquire(wants)).await?,
+        wait => signals.race(session.acquire(wants, wait)).await?,
+    };
+    let token = grants.first().and_then(|grant| grant.token).unwrap_or(Token(0));
+    // From here on, SIGHUP must not stop the renewals either.
+    let _hangup = signal(SignalKind::hangup())?;
+    let mut child = Command::new(program)
+        .args(&flags.command[1..])
+        .env("SYNOD_LOCK_NAME", name)
+        .env("SYNOD_LOCK_SESSION", session.owner().to_string())
+        .env("SYNOD_LOCK_TOKEN", token.0.to_string())
+        .spawn()
+        .with_context(|| format!("cannot run {program:?}"))?;
+    let mut exited = tokio::task::spawn_blocking(move || child.wait());
+    let mut reported = None;
+    let status = loop {
+        let loss = tokio::select! {
+            status = &mut exited => break status.map_err(std::io::Error::from)??,
+            loss = session.lost(), if reported.is_none() => loss,
+            loss = session.surely_lost(), if reported == Some(Loss::Silent) => loss,
+            _ = signals.next() => {
+                eprintln!("synod: `{name}` stays locked until the command ends");
+                continue;
+            }
+        };
+        let state = if loss == Loss::Silent { "may be lost" } else { "is LOST" };
+        eprintln!("synod: the lock on `{name}` {state}, and the command keeps running: {loss}");
+        reported = Some(loss);
+    };
+    // A successful release by token proves that the lock was held throughout.
+    let doubt = session.loss().map(|loss| loss.to_string());
+    let loss = match session.release(name.into(), Some(token)).await {
+        Ok(()) => None,
+        Err(Error::Refused(why)) => Some(why.to_string()),
+        Err(_) => doubt,
+    };
+    if reported.is_some() && loss.is_none() {
+        eprintln!("synod: the lock on `{name}` was held throughout after all");
+    }
+    Ok((status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default()), loss))
 }

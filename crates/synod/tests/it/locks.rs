@@ -1,325 +1,134 @@
-//! A lock service as its users meet it: verbs, their forms, what is refused.
-
-mod leaving;
-mod replicas;
+//! `synod lock` against three replicas in processes of their own.
 
 use std::{
-    fs,
-    path::{Path, PathBuf},
-    process::{Child, Command, Output, Stdio},
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+    sync::Arc,
+    time::Duration,
 };
 
-use serde_json::Value;
+use futures_util::future::join_all;
+use lockmgr::{Connections, Mode, Session, Terms, Want};
+use net::Tcp;
+use rustix::process::Signal;
+use serde_json::json;
+use synod::processes::Topology;
+use tokio::time::sleep;
 
-use crate::tool::{SYNOD, code, refused, stderr, stdout, synod, until};
+use crate::tool::{Background, Cluster, PATIENCE, code, objects, refused, signal, until};
 
-/// A lock service in a process of its own, killed when it is dropped.
-pub(crate) struct Server {
-    data: PathBuf,
-    pub(crate) addr: String,
-    child: Child,
+/// Starts `synod lock with`, whose command reads its own exit code, and waits until that runs.
+fn hold(service: &Cluster, arguments: &str) -> Background {
+    let line = format!("lock with {arguments} -- sh -c 'echo started; read code; exit $code'");
+    let mut holder = Background::start(&mut service.command(&line));
+    holder.shows("started");
+    holder
 }
 
-impl Server {
-    pub(crate) fn new(dir: &Path) -> Self {
-        let data = dir.join("locks");
-        let made = synod(&["init", "--id", "0", "--data", data.to_str().expect("a name")]);
-        assert!(stderr(&made).contains("synod lock serve --data"), "{}", stderr(&made));
-        let free = synod::processes::free_addresses(1..=1).expect("a port").to_string();
-        let (_, addr) = free.split_once('=').expect("an address");
-        let child = Self::run(&data, addr);
-        let server = Self { data, addr: addr.to_owned(), child };
-        server.serves();
-        server
-    }
-
-    fn run(data: &Path, addr: &str) -> Child {
-        let mut command = Command::new(SYNOD);
-        command.args(["lock", "serve", "--listen", addr, "--data"]).arg(data);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        command.spawn().expect("it can be started")
-    }
-
-    fn serves(&self) {
-        until("the lock service serves", || code(&self.ask(&["view"])) == 0);
-    }
-
-    fn data(&self) -> &str {
-        self.data.to_str().expect("a name")
-    }
-
-    /// kill -9.
-    pub(crate) fn kill(&mut self) {
-        self.child.kill().expect("it runs");
-        self.child.wait().expect("it is gone");
-    }
-
-    pub(crate) fn start(&mut self) {
-        self.child = Self::run(&self.data, &self.addr);
-    }
-
-    /// Runs a verb of `synod lock` against it.
-    fn ask(&self, arguments: &[&str]) -> Output {
-        self.command(arguments).output().expect("it can be started")
-    }
-
-    fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(SYNOD);
-        command.arg("lock").args(arguments).env("SYNOD_LOCKS", &self.addr);
-        command.stdin(Stdio::null());
-        command
-    }
-
-    /// The same, and it must succeed: what it printed.
-    #[track_caller]
-    fn told(&self, arguments: &[&str]) -> String {
-        let output = self.ask(arguments);
-        assert_eq!(code(&output), 0, "{arguments:?}: {}", stderr(&output));
-        stdout(&output)
-    }
-
-    #[track_caller]
-    fn objects(&self, arguments: &[&str]) -> Vec<Value> {
-        let said = self.told(&[arguments, &["-o", "json"]].concat());
-        said.lines().map(|line| serde_json::from_str(line).expect("one object a line")).collect()
-    }
-
-    /// Takes a lock: the session and the token.
-    #[track_caller]
-    fn take(&self, arguments: &[&str]) -> (String, u64) {
-        let said = self.told(arguments);
-        let (session, token) = said.split_once(' ').expect("a session and a token");
-        (session.to_owned(), token.parse().expect("a number"))
-    }
+fn finish(mut holder: Background, exit: i32) -> (i32, String) {
+    holder.types(&format!("{exit}\n"));
+    holder.ends()
 }
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        // It may have been killed already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
+fn enqueue(service: &Cluster) -> Background {
+    let waiter = Background::start(&mut service.command("lock with k --mode S --wait 1m -- true"));
+    until("the request waits", || service.ok("lock view").contains("waits S"));
+    waiter
 }
 
 #[test]
-fn every_lock_verb_speaks_plainly_and_in_objects() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let server = Server::new(dir.path());
-    let (one, first) = server.take(&["acquire", "printer"]);
-    refused(&server.ask(&["try", "printer"]), 4, &format!("`printer` is taken by {one}"));
-    refused(&server.ask(&["acquire", "printer", "--wait", "100ms"]), 4, "not free for as long");
-    assert_eq!(server.told(&["holders", "printer"]), format!("{one} X {first}"));
-    let seen = server.objects(&["holders", "printer"]);
-    assert_eq!(seen[0]["holders"][0]["token"], first.to_string());
-    refused(&server.ask(&["holders", "paper"]), 3, "nobody holds `paper`");
-
-    // More for the same session, by processes of their own.
-    let (same, second) = server.take(&["acquire", "paper", "--session", &one, "--mode", "S"]);
-    assert!(same == one && second > first, "{same} {second}");
-    let table = server.told(&["renew", &one, "-o", "table"]);
-    assert!(table.contains("lives for 30s") && table.contains("paper"), "{table}");
-    assert_eq!(server.objects(&["renew", &one])[0]["holds"].as_array().map(Vec::len), Some(2));
-
-    let object = &server.objects(&["try", "ink", "--lease", "1500ms"])[0];
-    assert_eq!((&object["name"], &object["lease_ms"]), (&"ink".into(), &1500.into()));
-    let table = server.told(&["acquire", "toner", "-o", "table"]);
-    assert!(table.contains("holds `toner` in X, token"), "{table}");
-
-    refused(
-        &server.ask(&["release", "printer", "--session", &one, "--token", "999"]),
-        3,
-        "`printer` is not held so",
-    );
-    let token = first.to_string();
-    let release = ["release", "printer", "--session", &one, "--token", &token];
-    assert_eq!(server.told(&[&release[..], &["-o", "table"]].concat()), "ok, released");
-    refused(&server.ask(&release), 3, "`printer` is not held so");
-    refused(&server.ask(&["release", "printer", "--session", "999"]), 3, "999 has no locks");
-    refused(&server.ask(&["renew", "999"]), 3, "999 has no locks");
-    assert_eq!(server.objects(&["release", "paper", "--session", &one])[0]["released"], true);
-    until("the lease of who took the ink is over", || code(&server.ask(&["holders", "ink"])) == 3);
+fn with_passes_on_the_token_and_the_exit_code_and_always_releases() {
+    let service = Cluster::launch(Topology::Locks);
+    assert_eq!(service.ok("lock with k -- printenv SYNOD_LOCK_NAME SYNOD_LOCK_TOKEN"), "k\n1");
+    assert_eq!(code(&service.run("lock with k -- sh -c 'exit 7'")), 7);
+    assert_eq!(code(&service.run("lock with k --delay 1h -- sh -c 'kill -9 $$'")), 128 + 9);
+    refused(&service.run("lock with k -- /no/such/program"), 6, "cannot run");
+    refused(&service.run("lock with '' -- true"), 4, "1 to 1024 bytes");
+    refused(&service.run("lock with k --lease 2h -- true"), 4, "up to one hour");
+    refused(&service.run("lock with k --lease 30 -- true"), 2, "--lease");
+    refused(&service.run("lock with k --mode U -- true"), 2, "give S or X");
+    refused(&service.run("lock serve --policy fair"), 2, "is not a policy");
+    refused(&service.run("lock view --locks 1=127.0.0.1:1 --timeout 100"), 6, "could be reached");
+    assert_eq!(service.ok("lock view -o table"), "locks: 0, waiting requests: 0, policy: detect");
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() {
-    let nowhere = |arguments: &[&str]| {
-        let at = ["--locks", "127.0.0.1:1", "--timeout", "300"];
-        synod(&[&["lock"], arguments, &at].concat())
-    };
-    refused(&nowhere(&["acquire", "k"]), 6, "it did not happen");
-    refused(&nowhere(&["release", "k", "--session", "1"]), 6, "could not be reached");
-    refused(&nowhere(&["view"]), 6, "could not be reached");
-    refused(&nowhere(&["acquire", "k", "--mode", "Z"]), 2, "no mode of a lock");
-    refused(&nowhere(&["acquire", "k", "--lease", "30"]), 2, "is no time");
-    refused(&nowhere(&["release", "k"]), 2, "--session");
-    refused(&nowhere(&["release", "k", "--session", "me"]), 2, "is no session");
-    refused(&nowhere(&["with", "k"]), 2, "COMMAND");
-    refused(&synod(&["lock", "view"]), 2, "--locks");
-    refused(&synod(&["lock", "serve", "--data", "d"]), 2, "--listen");
-    refused(&synod(&["lock", "serve", "--listen", "127.0.0.1:0"]), 2, "--data");
-    let dir = tempfile::tempdir().expect("a directory");
-    let server = Server::new(dir.path());
-    refused(&server.ask(&["acquire", ""]), 4, "1 to 1024 bytes");
-    refused(&server.ask(&["acquire", "k", "--lease", "0s"]), 4, "a lease lasts up to one hour");
-    refused(&server.ask(&["acquire", "k", "--lease", "2h"]), 4, "a lease lasts up to one hour");
-    refused(&server.ask(&["view", "--cluster", "9"]), 6, "could not be reached");
-}
-
-#[test]
-fn a_directory_that_is_not_a_lock_services_is_refused() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let path = |name: &str| dir.path().join(name).to_str().expect("a name").to_owned();
-    let serve = |data: &str, more: &[&str]| {
-        let flags = ["lock", "serve", "--listen", "127.0.0.1:0", "--data", data];
-        synod(&[&flags, more].concat())
-    };
-    refused(&serve(&path("absent"), &[]), 6, "synod init");
-    fs::create_dir(path("empty")).expect("made");
-    refused(&serve(&path("empty"), &[]), 6, "synod init");
-    assert_eq!(code(&synod(&["init", "--id", "1", "--data", &path("one")])), 0);
-    refused(&serve(&path("one"), &[]), 6, &path("one"));
-    let mut server = Server::new(dir.path());
-    refused(&serve(server.data(), &[]), 6, "in use");
-    refused(&serve(server.data(), &["--cluster", "9"]), 6, server.data());
-    server.take(&["acquire", "k"]);
-    server.kill();
-    refused(&serve(server.data(), &["--bootstrap"]), 6, "already holds a node");
-    refused(&serve(server.data(), &["--policy", "wound-wait"]), 6, "under detect, not wound-wait");
-    refused(&serve(server.data(), &["--policy", "fair"]), 2, "no policy");
-    // No other role takes it for its own, nor does it take another's.
-    let view = ["view", "--listen", "127.0.0.1:0", "--data", server.data()];
-    refused(&synod(&view), 7, "of another kind");
-    let held = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let addr = held.local_addr().expect("its address").to_string();
-    let flags = ["lock", "serve", "--listen", &addr, "--data", server.data()];
-    refused(&synod(&flags), 6, &addr);
-    // A byte of the log is not what was written.
-    let log = fs::read_dir(server.data()).expect("there").filter_map(Result::ok);
-    let segment = log
-        .map(|entry| entry.path())
-        .find(|path| fs::read(path).is_ok_and(|bytes| bytes.len() > 4096 && bytes.contains(&b'k')));
-    let segment = segment.expect("a segment of the log");
-    let mut bytes = fs::read(&segment).expect("readable");
-    let lines = stdout(&synod(&["wal", "dump", "-o", "json", server.data()]));
-    let first: Value =
-        serde_json::from_str(lines.lines().next().expect("a record")).expect("an object");
-    let offset = first["offset"].as_u64().expect("an offset") as usize;
-    bytes[offset + 58] ^= 1;
-    fs::write(&segment, bytes).expect("written");
-    refused(&serve(server.data(), &[]), 7, server.data());
-}
-
-#[test]
-fn the_log_of_a_lock_service_is_read_as_what_it_is() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let server = Server::new(dir.path());
-    let (session, _) = server.take(&["acquire", "printer", "--lease", "45s"]);
-    server.told(&["release", "printer", "--session", &session]);
-    let looked = |verb: &str, more: &[&str]| {
-        let output = synod(&[&["wal", verb, server.data()], more].concat());
-        assert_eq!(code(&output), 0, "{}", stderr(&output));
-        stdout(&output)
-    };
-    let dump = looked("dump", &[]);
-    for said in [
-        "a table of locks; who yields: detect",
-        "a session opens, with a lease of 45000 ms",
-        "wants `printer` in X",
-        "gives `printer` back",
-    ] {
-        assert!(dump.contains(said), "{said} is not in\n{dump}");
+fn waiter_is_listed_and_leaves_the_queue_on_a_timeout_or_a_signal() {
+    let service = Cluster::launch(Topology::Locks);
+    let holder = hold(&service, "k");
+    signal(holder.child.id(), Signal::TERM);
+    signal(holder.child.id(), Signal::HUP);
+    refused(&service.run("lock with k --wait 0s -- true"), 4, "`k` is taken by");
+    refused(&service.run("lock with k --wait 50ms -- true"), 4, "not free for as long");
+    for (stop, exit) in [(Signal::TERM, 143), (Signal::INT, 130)] {
+        let waiter = enqueue(&service);
+        let lock = &objects(&service.ok("lock view -o json"))[0];
+        assert_eq!(lock["waiting"][0]["behind"], json!([lock["holders"][0]["session"]]));
+        signal(waiter.child.id(), stop);
+        assert_eq!(waiter.ends().0, exit);
+        assert!(service.ok("lock view").ends_with("holds X 1 -"));
     }
-    assert!(!dump.contains("not understood"), "{dump}");
-    let stats: Value = serde_json::from_str(&looked("stats", &["-o", "json"])).expect("an object");
-    let kinds = &stats["streams"][0]["kinds"];
-    assert_eq!((&kinds["born"], &kinds["acquire"]), (&1.into(), &1.into()), "{kinds}");
-    assert!(looked("verify", &[]).contains("records of"));
+    let waiter = enqueue(&service);
+    assert_eq!((finish(holder, 0).0, waiter.ends().0), (0, 0));
 }
 
 #[test]
-fn who_waits_for_whom_is_shown_and_a_deadlock_with_its_circle() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let server = Server::new(dir.path());
-    assert_eq!(server.told(&["view", "-o", "table"]), "0 names are locked, 0 requests wait");
-    let (one, first) = server.take(&["acquire", "left"]);
-    let (two, _) = server.take(&["acquire", "right"]);
-    let waits = |name: &str, session: &str| {
-        let flags = ["acquire", name, "--session", session, "--wait", "30s"];
-        let mut command = server.command(&flags);
-        command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("started")
-    };
-    let waiter = waits("right", &one);
-    let shown = || server.objects(&["view"]);
-    until("somebody waits", || shown().last().is_some_and(|last| last["waiting"] == 1));
-    let plain = server.told(&["view"]);
-    assert!(plain.contains(&format!("left {one} holds X {first}")), "{plain}");
-    let table = server.told(&["view", "-o", "table"]);
-    assert!(table.starts_with("2 names are locked, 1 request waits"), "{table}");
-    let line = table
-        .lines()
-        .skip(1)
-        .find(|line| line.contains("waits"))
-        .filter(|line| line.ends_with(&two));
-    assert!(line.is_some(), "session {one} waits behind {two}:\n{table}");
-
-    let output = waits("left", &two).wait_with_output().expect("it ends");
-    refused(&output, 4, "deadlock: ");
-    assert!(stderr(&output).contains("wants `right` in X, held in X by"), "{}", stderr(&output));
-    let trouble = shown().into_iter().find(|line| line["trouble"] == "deadlock");
-    let trouble = trouble.expect("it is remembered");
-    assert_eq!(trouble["chain"].as_array().map(Vec::len), Some(2), "{trouble}");
-    assert_eq!(trouble["session"], two.clone());
-    let table = server.told(&["view", "-o", "table"]);
-    assert!(table.contains(&format!("session {two} was refused to end a deadlock")), "{table}");
-    server.told(&["release", "right", "--session", &two]);
-    let output = waiter.wait_with_output().expect("it ends");
-    assert_eq!(code(&output), 0, "{}", stderr(&output));
-}
-
-#[test]
-fn a_command_runs_with_a_lock_and_its_exit_code_is_passed_on() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let server = Server::new(dir.path());
-    let with = |script: &str| server.ask(&["with", "k", "--", "sh", "-c", script]);
-    let output = with("echo $SYNOD_LOCK_NAME:$SYNOD_LOCK_SESSION:$SYNOD_LOCK_TOKEN");
-    assert_eq!(code(&output), 0, "{}", stderr(&output));
-    assert!(stdout(&output).starts_with("k:") && stdout(&output).ends_with(":1"));
-    assert_eq!(code(&with("exit 7")), 7);
-    assert_eq!(code(&with("kill -9 $$")), 128 + 9);
-    // Its own lock is taken while it runs, and free afterwards.
-    let taken = with(&format!("{SYNOD} lock try k; exit $?"));
-    assert_eq!(code(&taken), 4, "{}", stderr(&taken));
-    assert_eq!(code(&server.ask(&["holders", "k"])), 3);
-    refused(&server.ask(&["with", "k", "--", "/no/such/program"]), 6, "cannot run");
-    assert_eq!(code(&server.ask(&["holders", "k"])), 3, "given back");
-    let (_, _) = server.take(&["acquire", "k"]);
-    let late = server.ask(&["with", "k", "--wait", "50ms", "--", "true"]);
-    refused(&late, 4, "not free for as long");
-}
-
-#[test]
-fn a_lock_that_is_lost_while_its_command_runs_is_said_to_be() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let server = Server::new(dir.path());
-    for (ends, expected) in [(0, 5), (3, 3)] {
-        // The command takes its own lock away and waits until that is noticed.
-        let script = format!(
-            "{SYNOD} lock release k --session $SYNOD_LOCK_SESSION; touch gone; \
-             while [ ! -e told ]; do sleep 0.02; done; exit {ends}"
+fn paused_holder_reports_the_loss_and_its_lock_delay_blocks_others() {
+    let service = Cluster::launch(Topology::Locks);
+    let holders = [(0, 5), (3, 3)].map(|(exit, expected)| {
+        let holder = hold(&service, &format!("k{exit} --lease 2s --delay 1h"));
+        signal(holder.child.id(), Signal::STOP);
+        (holder, exit, expected)
+    });
+    until("both leases expire", || service.ok("lock view").matches("expired").count() == 2);
+    for (mut holder, exit, expected) in holders {
+        signal(holder.child.id(), Signal::CONT);
+        holder.shows("is LOST, and the command keeps running");
+        let (code, output) = finish(holder, exit);
+        assert!(
+            code == expected && output.contains("may have run without the lock"),
+            "{code}: {output}"
         );
-        for file in ["gone", "told", "said"] {
-            // The first time there are none.
-            let _ = fs::remove_file(dir.path().join(file));
-        }
-        let said = fs::File::create(dir.path().join("said")).expect("made");
-        let mut command =
-            server.command(&["with", "k", "--lease", "1s", "--", "sh", "-c", &script]);
-        let mut child = command.current_dir(dir.path()).stderr(said).spawn().expect("started");
-        let heard = || fs::read_to_string(dir.path().join("said")).unwrap_or_default();
-        until("the loss is noticed", || heard().contains("the lock on `k` is LOST"));
-        assert!(dir.path().join("gone").exists(), "the command runs on");
-        fs::write(dir.path().join("told"), "").expect("written");
-        assert_eq!(child.wait().expect("it ends").code(), Some(expected), "{}", heard());
-        assert!(heard().contains("LOST before the command ended"), "{}", heard());
     }
+    refused(&service.run("lock with k0 --wait 0s -- true"), 4, "lock-delay period");
+}
+
+/// Each replica is killed in turn, then all at once, while 64 clients compete for eight locks.
+#[tokio::test]
+async fn locks_stay_exclusive_and_tokens_grow_under_sigkill() {
+    let mut service = Cluster::launch(Topology::Locks);
+    let holder = hold(&service, "kept");
+    let connections = Connections::to_any(Arc::new(Tcp), 1, service.peers.0.clone(), 0);
+    let (tokens, is_done) = (&RefCell::new(BTreeSet::new()), &Cell::new(false));
+    let (latest, connections) = (&[const { Cell::new(None) }; 8], &connections);
+    let client = |seed: u64| async move {
+        let session = Session::open(connections.clone(), Terms::session(PATIENCE), PATIENCE, seed);
+        let session = session.await.expect("a session");
+        let (name, latest) = (format!("k{}", seed % 8), &latest[seed as usize % 8]);
+        while !is_done.get() {
+            let grants = session.acquire(vec![Want::new(&*name, Mode::X)], PATIENCE).await;
+            let token = grants.expect("a grant")[0].token;
+            assert!(
+                latest.replace(token) < token && tokens.borrow_mut().insert(token),
+                "{token:?}"
+            );
+            sleep(Duration::from_millis(seed % 3)).await;
+            assert_eq!(latest.get(), token, "{name} has a second holder");
+            session.release(name[..].into(), token).await.expect("it was held throughout");
+        }
+    };
+    let faults = async {
+        let all = service.running();
+        for victims in all.chunks(1).chain([&all[..], &[]]) {
+            let target = tokens.borrow().len() + 100;
+            while tokens.borrow().len() < target {
+                sleep(Duration::from_millis(5)).await;
+            }
+            victims.iter().for_each(|node| service.kill(*node).expect("it is killed"));
+            victims.iter().for_each(|node| service.start(*node).expect("it restarts"));
+        }
+        is_done.set(true);
+    };
+    tokio::join!(join_all((0..64).map(client)), faults);
+    assert_eq!(finish(holder, 0).0, 0);
 }

@@ -4,7 +4,6 @@ mod bench;
 mod commands;
 mod demo;
 mod flags;
-mod killed;
 mod load;
 mod locks;
 mod nodes;

@@ -3,8 +3,6 @@
 
 mod anomalies;
 
-mod locks;
-
 mod attempts;
 
 mod direct;

@@ -275,3 +275,18 @@ async fn unknown_outcome_can_be_queried_after_later_transactions() {
     assert_eq!(client.status(&receipt).await, Ok(Some(ruling)));
     town.close().await;
 }
+
+#[tokio::test]
+async fn write_with_an_outdated_fencing_token_is_aborted() {
+    let town = town().await;
+    let client = Client::new(town.connections(1), 1);
+    let write = |token| {
+        let add = Op::Add { delta: 1, min: 0, max: i64::MAX };
+        let ops = vec![(b("lock"), Op::Token(txn2pc::Token(token))), (account(0), add)];
+        client.txn(Body { conds: Vec::new(), ops })
+    };
+    write(2).await.expect("the newest token");
+    assert_eq!(write(1).await, Err(Error::Aborted(Failure::Late(b("lock")))));
+    assert_eq!(total(&client).await, 1);
+    town.close().await;
+}

@@ -1,0 +1,172 @@
+//! The deadlines of leases, lock delays, waits and deadlock searches. They are never stored.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use protocol::Time;
+
+use super::state::{Phase, State};
+use crate::{Command, News, Owner, Reply, RequestNo, Rule, Ticket, Why, policy::SEARCH_AFTER};
+
+/// A timer fires again after this time if its command has not been applied.
+pub(crate) const RETRY: Duration = Duration::from_millis(250);
+/// The number of timers after which [`Timers::fire`] stops, so that its commands fit into a log entry.
+const MAX_FIRED: usize = 32_768;
+
+/// The deadlines of one owner.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+struct Deadlines {
+    lease: Option<Time>,
+    /// The lease timer has fired. The expiry may be applied at any time, so renewals are refused.
+    is_expiring: bool,
+    lock_delay: Option<Time>,
+    /// The waiting request that `timeout` and `search` belong to.
+    request: Option<RequestNo>,
+    timeout: Option<Time>,
+    search: Option<Time>,
+}
+
+impl Deadlines {
+    fn earliest(&self) -> Option<Time> {
+        [self.lease, self.lock_delay, self.timeout, self.search].into_iter().flatten().min()
+    }
+}
+
+/// The deadlines that belong to a [`State`]. They must see every command that it applies.
+#[derive(Debug, Default)]
+pub struct Timers {
+    owners: BTreeMap<Owner, Deadlines>,
+    /// Each owner at its earliest deadline.
+    order: BTreeSet<(Time, Owner)>,
+}
+
+impl Timers {
+    /// Starts every lease, lock delay and wait of `state` at its full length.
+    #[must_use]
+    pub fn start(state: &State, now: Time) -> Self {
+        let mut timers = Self::default();
+        state.owners.keys().for_each(|owner| timers.update(state, now, *owner, false));
+        timers
+    }
+
+    /// When to call [`fire`](Self::fire) next.
+    #[must_use]
+    pub fn deadline(&self) -> Option<Time> {
+        self.order.first().map(|(at, _)| *at)
+    }
+
+    /// Restarts the owner's lease. Returns false, and does nothing, if its timer has fired.
+    pub fn renew(&mut self, state: &State, now: Time, owner: Owner) -> bool {
+        self.update(state, now, owner, true);
+        !self.owners.get(&owner).is_some_and(|deadlines| deadlines.is_expiring)
+    }
+
+    /// Starts and stops timers after `state` has applied `command`. A request renews its owner's lease.
+    pub fn on_applied(
+        &mut self,
+        state: &State,
+        now: Time,
+        command: &Command,
+        reply: &Reply,
+        news: &[News],
+    ) {
+        match (command, reply) {
+            (_, Reply::Opened(owner)) | (Command::Enter { owner, .. }, _) => {
+                self.update(state, now, *owner, true);
+            }
+            (Command::Acquire(acquire), _) => self.update(state, now, acquire.ticket.owner, true),
+            (Command::Release(release), _) => self.update(state, now, release.ticket.owner, true),
+            (Command::Pin(owner) | Command::Leave(owner) | Command::EndLockDelay(owner), _) => {
+                self.update(state, now, *owner, false);
+            }
+            _ => {}
+        }
+        news.iter().for_each(|one| self.update(state, now, one.owner(), false));
+    }
+
+    /// Returns the commands that are due. Each is harmless if it is applied late or twice.
+    pub fn fire(&mut self, state: &State, now: Time) -> Vec<Command> {
+        let (mut expired, mut commands) = (Vec::new(), Vec::new());
+        let fires = |timer: &mut Option<Time>| {
+            let is_due = timer.is_some_and(|at| at <= now);
+            if is_due {
+                *timer = Some(now.plus(RETRY));
+            }
+            is_due
+        };
+        while let Some(&(_, owner)) = self.order.first().filter(|(at, _)| *at <= now)
+            && expired.len() + commands.len() < MAX_FIRED
+        {
+            let mut deadlines = self.owners[&owner];
+            if fires(&mut deadlines.lease) {
+                deadlines.is_expiring = true;
+                expired.push(owner);
+            }
+            if fires(&mut deadlines.lock_delay) {
+                commands.push(Command::EndLockDelay(owner));
+            }
+            if fires(&mut deadlines.search) {
+                match state.cycle(owner) {
+                    Some(_) => commands.push(Command::BreakDeadlocks(owner)),
+                    None => deadlines.search = None,
+                }
+            }
+            if fires(&mut deadlines.timeout)
+                && let Some(request) = deadlines.request
+            {
+                let ticket = Ticket { owner, request };
+                commands.push(Command::Cancel { ticket, why: Why::TimedOut });
+            }
+            self.set(owner, deadlines);
+        }
+        // Expiries go first and together, so that no lock is granted to an owner whose lease is over.
+        if !expired.is_empty() {
+            commands.insert(0, Command::Expire(expired));
+        }
+        commands
+    }
+
+    /// Makes the owner's timers match its state.
+    fn update(&mut self, table: &State, now: Time, owner: Owner, is_renewal: bool) {
+        let Some(state) = table.owners.get(&owner) else {
+            return self.set(owner, Deadlines::default());
+        };
+        let old = self.owners.get(&owner).copied().unwrap_or_default();
+        let mut new = old;
+        match state.phase {
+            Phase::Pinned => new.lease = None,
+            Phase::Expired => {
+                new.lease = None;
+                new.lock_delay.get_or_insert(now.plus(state.terms.delay));
+            }
+            _ if old.lease.is_none() || is_renewal && !old.is_expiring => {
+                new.lease = state.terms.lease.map(|lease| now.plus(lease));
+            }
+            _ => {}
+        }
+        new.request = state.is_waiting().then_some(state.request);
+        if new.request != old.request {
+            new.timeout = new.request.map(|_| now.plus(state.timeout));
+            // An owner without locks joins the end of each queue, so it cannot close a cycle.
+            let can_deadlock = table.rule == Rule::Detect && !state.held.is_empty();
+            new.search = new.request.filter(|_| can_deadlock).map(|_| now.plus(SEARCH_AFTER));
+        }
+        if new != old {
+            self.set(owner, new);
+        }
+    }
+
+    fn set(&mut self, owner: Owner, deadlines: Deadlines) {
+        let earliest = deadlines.earliest();
+        let old = match earliest {
+            Some(_) => self.owners.insert(owner, deadlines),
+            None => self.owners.remove(&owner),
+        };
+        if let Some(at) = old.and_then(|old| old.earliest()) {
+            self.order.remove(&(at, owner));
+        }
+        self.order.extend(earliest.map(|at| (at, owner)));
+    }
+}
