@@ -91,3 +91,18 @@ fn classic_commit_is_acknowledged_once_the_first_participant_has_logged_it() {
     }
     assert_settled(&stage, "x");
 }
+
+#[test]
+fn blocked_read_of_several_keys_asks_to_be_repeated_as_a_transaction() {
+    let mut stage = Stage::new(4, &[1, 2]);
+    let map = stage.master.newest().clone();
+    let mut writer = Coordinator::new(id(1, 1), Birth(1), append("x"), &map, AckAt::Votes);
+    for prepare in writer.begin(&|shards| stage.sorted(shards)) {
+        stage.bring(prepare.parcel);
+    }
+    let mut read = txn2pc::Snapshot::new(vec![b("0a"), b("0c")], &map);
+    let Errand { no, parcel, .. } = read.begin(&|shards| stage.sorted(shards)).remove(0);
+    let heard = stage.bring(parcel);
+    read.heard(no, heard, &|shards| stage.sorted(shards));
+    assert_eq!(read.look(), Some(&txn2pc::Look::Restless));
+}
