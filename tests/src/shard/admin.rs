@@ -61,12 +61,6 @@ impl Admin {
         Self::new(&shape, seed, Time::ZERO)
     }
 
-    /// He wants nothing any more.
-    pub(crate) fn retire(&mut self) {
-        self.orders.clear();
-        self.under_way = None;
-    }
-
     /// Whether nothing is ordered or under way.
     pub fn is_done(&self) -> bool {
         self.orders.is_empty() && self.under_way.is_none() && !self.final_call
