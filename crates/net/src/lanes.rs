@@ -1,4 +1,4 @@
-//! Two connections to each peer, so that a heartbeat never queues behind a snapshot.
+//! Separate connections to each peer, so that a heartbeat never queues behind a snapshot.
 
 use std::sync::Arc;
 
@@ -7,19 +7,23 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{CallError, Calls, Hello, Mount, Network, Peers, PeersConfig, Server};
 
-/// Which of two connections a request takes.
+/// Which connection a request takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
     /// Small and urgent: heartbeats, elections.
     Control,
+    /// Calls that may wait long at the peer: forwarded client requests, snapshot chunks. They must
+    /// not fill the connection that consensus needs, nor close it by timing out.
+    Slow,
     /// Everything else.
     Bulk,
 }
 
-/// Two ways to the same peers.
+/// One connection for each [`Lane`] and peer, opened on first use.
 #[derive(Clone)]
 pub struct Lanes<Q, R> {
     control: Peers<Q, R>,
+    slow: Peers<Q, R>,
     bulk: Peers<Q, R>,
     choose: fn(&Q) -> Lane,
 }
@@ -30,7 +34,7 @@ fn control(service: &str) -> String {
 }
 
 impl<Q, R: DeserializeOwned + Send + 'static> Lanes<Q, R> {
-    /// Two connections to each peer of a service that is mounted with [`Server::lanes`].
+    /// Connections to each peer of a service that is mounted with [`Server::lanes`].
     pub fn new(network: &Arc<dyn Network>, config: PeersConfig<Q>, choose: fn(&Q) -> Lane) -> Self {
         let PeersConfig { hello, addrs, bounds, patience, seed } = config;
         let peers = |service, seed| {
@@ -39,7 +43,8 @@ impl<Q, R: DeserializeOwned + Send + 'static> Lanes<Q, R> {
             Peers::new(Arc::clone(network), config)
         };
         let control = peers(control(&hello.service), seed);
-        Self { control, bulk: peers(hello.service.clone(), seed ^ 1), choose }
+        let slow = peers(hello.service.clone(), seed ^ 2);
+        Self { control, slow, bulk: peers(hello.service.clone(), seed ^ 1), choose }
     }
 }
 
@@ -59,6 +64,7 @@ impl<Q: Serialize + Send + 'static, R: 'static> Calls<Q, R> for Lanes<Q, R> {
     ) -> impl Future<Output = Result<R, CallError>> + Send + use<Q, R> {
         match (self.choose)(&request) {
             Lane::Control => self.control.call(to, request),
+            Lane::Slow => self.slow.call(to, request),
             Lane::Bulk => self.bulk.call(to, request),
         }
     }

@@ -14,7 +14,7 @@ use crate::{Config, Output, Paxos, Reply, Request, Slot};
 /// Under this name the nodes of a group talk.
 pub const SERVICE: &str = "paxos";
 
-/// Which of the two connections to a peer a request takes.
+/// Which connection to a peer a request takes.
 #[must_use]
 pub fn lane(request: &Request) -> Lane {
     match request {

@@ -41,7 +41,7 @@ pub trait Engine: Sized + Send + 'static {
         records: Past<Self>,
     ) -> Result<Self::Agreement, String>;
 
-    /// Which of the two connections to a peer a request takes.
+    /// Which connection to a peer a request takes.
     fn lane(_request: &<Self::Agreement as protocol::Core>::Request) -> Lane {
         Lane::Bulk
     }

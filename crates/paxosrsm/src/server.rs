@@ -73,11 +73,11 @@ impl<E: Engine> Calls<Request<Asked<E>>, Reply<Answered<E>>> for Ways<E> {
     }
 }
 
-/// Which of the two connections to a node a call takes.
+/// Which connection to a node a call takes.
 fn lane<E: Engine>((_, request): &Call<E>) -> Lane {
     match request {
         Request::Engine(request) => E::lane(request),
-        _ => Lane::Bulk,
+        _ => Lane::Slow,
     }
 }
 

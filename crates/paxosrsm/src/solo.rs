@@ -30,12 +30,14 @@ pub struct Solo {
     born: bool,
 }
 
-/// What it can be asked.
+/// What it can be asked. None of it may come from the network.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Ask {
     /// By a replica.
+    #[serde(skip)]
     Local(Request),
     /// By itself, held until everything saved before is durable: hand out up to here.
+    #[serde(skip)]
     Durable(Index),
 }
 

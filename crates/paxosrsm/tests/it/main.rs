@@ -8,6 +8,7 @@ mod questions;
 mod replica;
 mod sessions;
 mod suites;
+mod wire;
 
 #[path = "../../examples/tour.rs"]
 mod tour;
