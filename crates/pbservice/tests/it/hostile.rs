@@ -78,9 +78,13 @@ impl Scene {
 
     /// Connections of `node` to both servers.
     fn primary(&self, node: Option<u16>) -> Primary {
+        self.connect(node, PEER_SERVICE)
+    }
+
+    fn connect(&self, node: Option<u16>, service: &str) -> Primary {
         let addr = |me: u16| (NodeId(me), self.shells.running[&me].addr.clone());
         let config = PeersConfig {
-            hello: self.hello(node, PEER_SERVICE),
+            hello: self.hello(node, service),
             addrs: [addr(1), addr(2)].into(),
             bounds: Bounds::PEER,
             patience: |_| Duration::from_secs(5),
@@ -205,6 +209,9 @@ async fn a_forward_from_nobody_is_refused() {
     };
     let n2 = NodeId(2);
 
+    // The service for clients ignores the node in the handshake.
+    let as_client = scene.connect(Some(1), SERVICE).call(n2, forged.clone()).await;
+    assert_eq!(as_client.expect("it answers"), Err(Rebuff::Stranger));
     // A client is not let in; another server is, and is not believed to be the primary.
     let nobody = scene.primary(None).call(n2, forged.clone()).await;
     assert!(matches!(nobody, Err(CallError::Down(Some(Refusal::NotAMember)))), "{nobody:?}");

@@ -162,6 +162,14 @@ async fn every_connection_is_counted_and_a_killed_service_answers_no_one() {
     assert_eq!(counters.snapshot()["open"], 0);
 }
 
+/// Starts two servers and waits until they are an acknowledged pair.
+async fn form_pair(network: &Arc<dyn Network>, addr: &Addr) -> (ViewClient, Citizen, Citizen) {
+    let client = ViewClient::new(Arc::clone(network), CLUSTER, addr.clone());
+    let [mut first, mut second] = [1, 2].map(|node| Citizen::new(network, addr, node));
+    until(&client, &mut [&mut first, &mut second], |it| nodes(it) == (2, 1, 2, true)).await;
+    (client, first, second)
+}
+
 /// Killed without a word and opened again in its directory, behind the same address: the view, its
 /// acknowledgement and the issued numbers are there.
 #[tokio::test]
@@ -172,10 +180,7 @@ async fn a_service_that_is_killed_keeps_its_word() {
     let network: Arc<dyn Network> = Arc::new(Memory::new());
     let service = open(Arc::clone(&network), &Addr::any(), storage(&path).await).await;
     let addr = service.addr.clone();
-    let client = ViewClient::new(Arc::clone(&network), CLUSTER, addr.clone());
-    let mut first = Citizen::new(&network, &addr, 1);
-    let mut second = Citizen::new(&network, &addr, 2);
-    until(&client, &mut [&mut first, &mut second], |it| nodes(it) == (2, 1, 2, true)).await;
+    let (client, mut first, mut second) = form_pair(&network, &addr).await;
     let before = client.status().await.expect("it answers");
     // As with kill -9: nothing of it is told to end well.
     drop(service);
@@ -205,10 +210,7 @@ async fn a_service_that_was_away_costs_no_needless_change() {
     let network: Arc<dyn Network> = Arc::new(Memory::new());
     let mut service = open(Arc::clone(&network), &Addr::any(), storage()).await;
     let addr = service.addr.clone();
-    let client = ViewClient::new(Arc::clone(&network), CLUSTER, addr.clone());
-    let mut first = Citizen::new(&network, &addr, 1);
-    let mut second = Citizen::new(&network, &addr, 2);
-    until(&client, &mut [&mut first, &mut second], |it| nodes(it) == (2, 1, 2, true)).await;
+    let (client, mut first, mut second) = form_pair(&network, &addr).await;
     let before = client.status().await.expect("it answers");
     for life in 1..=10 {
         disk.crash(life);
