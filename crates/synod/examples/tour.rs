@@ -2,10 +2,10 @@
 //! check of the history.
 //!
 //! ```text
-//! cargo build -p synod && cargo run -p synod --example tour -- target/debug/synod
+//! cargo run -p synod --example tour
 //! ```
 
-use std::{error::Error, path::Path};
+use std::{error::Error, path::Path, process::ExitCode};
 
 use histcheck::{Action, check};
 use synod::{
@@ -15,8 +15,12 @@ use synod::{
 };
 
 #[cfg_attr(test, allow(dead_code, reason = "the test calls `tour`"))]
-fn main() -> Result<(), Box<dyn Error>> {
-    tour(Path::new(&std::env::args_os().nth(1).ok_or("pass the path of the synod binary")?))
+fn main() -> Result<ExitCode, Box<dyn Error>> {
+    // The replicas are copies of this program, started with the arguments of `synod`.
+    if std::env::args_os().len() > 1 {
+        return Ok(synod::main());
+    }
+    tour(&std::env::current_exe()?).map(|()| ExitCode::SUCCESS)
 }
 
 #[tokio::main(flavor = "current_thread")]

@@ -1,16 +1,17 @@
-//! An echo through `net` or through bare tarpc, with the same codec and socket options.
+//! Calls through `net` or through bare tarpc, with the same codec and socket options.
+//! Request and reply have the same size.
 //!
 //! Bare tarpc runs one task for each request, as its documentation shows. Server and client are
 //! two threads of one process, each with a current-thread runtime.
 
-use std::{sync::Arc, time::Duration};
+use std::{future::ready, sync::Arc, time::Duration};
 
 use anyhow::Result;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use net::{
     Addr, Bounds, Calls, Hello, Mount, Network, Peers, PeersConfig, Server, Tcp,
-    codec::{ClientCodec, ServerCodec},
+    codec::{ClientCodec, Incoming, Outgoing, ServerCodec},
     limits::PEER_FRAME,
 };
 use peers::{flag, seconds};
@@ -27,20 +28,6 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const SERVER: NodeId = NodeId(1);
 
-#[tarpc::service]
-trait Echo {
-    async fn echo(bytes: Bytes) -> Bytes;
-}
-
-#[derive(Clone)]
-struct EchoServer;
-
-impl Echo for EchoServer {
-    async fn echo(self, _: tarpc::context::Context, bytes: Bytes) -> Bytes {
-        bytes
-    }
-}
-
 fn main() -> Result<()> {
     let is_bare = flag::<String>("--side")? == "tarpc";
     let (listening, addr) = oneshot::channel();
@@ -48,12 +35,15 @@ fn main() -> Result<()> {
     let addr = addr.blocking_recv()?;
     peers::run(async |_| {
         if is_bare {
-            let framed = Framed::new(Tcp.connect(&addr).await?, ClientCodec::new(PEER_FRAME));
-            let client = EchoClient::new(tarpc::client::Config::default(), framed).spawn();
-            return load(async move |bytes| {
-                Ok(client.echo(tarpc::context::current(), bytes).await?)
-            })
-            .await;
+            let framed = Framed::new(
+                Tcp.connect(&addr).await?,
+                ClientCodec::new(PEER_FRAME, Incoming::decode::<Bytes>),
+            );
+            let client = tarpc::client::new(tarpc::client::Config::default(), framed).spawn();
+            let call = async move |bytes| {
+                Ok(client.call(tarpc::context::current(), Outgoing::new(bytes)).await?)
+            };
+            return load(call).await;
         }
         let config = PeersConfig {
             hello: Hello { cluster: 0, node: None, service: "echo".into() },
@@ -70,27 +60,33 @@ fn main() -> Result<()> {
 /// Serves until the process ends.
 #[tokio::main(flavor = "current_thread")]
 async fn serve(is_bare: bool, listening: oneshot::Sender<Addr>) -> Result<()> {
+    let reply = payload()?;
     let mut listener = Tcp.listen(&Addr::any()).await?;
     let _ = listening.send(listener.addr());
     if is_bare {
-        let framed = Framed::new(listener.accept().await?, ServerCodec::new(PEER_FRAME));
-        let requests = BaseChannel::with_defaults(framed).execute(EchoServer.serve());
+        let framed = Framed::new(
+            listener.accept().await?,
+            ServerCodec::new(PEER_FRAME, Incoming::decode::<Bytes>),
+        );
+        let handler = move |_, _| ready(Ok(Outgoing::new(reply)));
+        let requests = BaseChannel::with_defaults(framed).execute(tarpc::server::serve(handler));
         requests.for_each(|request| async { drop(tokio::spawn(request)) }).await;
         return Ok(());
     }
-    let echo = Mount::calls(Bounds::PEER, |_, bytes: Bytes| async { Ok(bytes) });
+    let echo = Mount::calls(Bounds::PEER, move |_, _: Bytes| ready(Ok(reply.clone())));
     let _running = Server::new(0, SERVER).mount("echo", echo).start(listener);
     std::future::pending().await
 }
 
-async fn load(call: impl AsyncFn(Bytes) -> Result<Bytes> + 'static) -> Result<Value> {
-    let (call, payload) = (std::rc::Rc::new(call), Bytes::from(vec![7; flag("--size")?]));
+fn payload() -> Result<Bytes> {
+    Ok(vec![7; flag("--size")?].into())
+}
+
+async fn load<R>(call: impl AsyncFn(Bytes) -> Result<R> + 'static) -> Result<Value> {
+    let (call, payload) = (std::rc::Rc::new(call), payload()?);
     let clients = (0..flag::<u32>("--in-flight")?).map(|_| {
         let (call, payload) = (call.clone(), payload.clone());
-        async move || {
-            let echo = call(payload.clone()).await.map_err(failed)?;
-            if echo.len() == payload.len() { Ok("echo") } else { Err(failed("a wrong echo")) }
-        }
+        async move || call(payload.clone()).await.map(|_| "call").map_err(failed)
     });
     let times = (seconds("--warmup")?, seconds("--seconds")?);
     let mut report = measure(clients.collect(), times, &[]).await?;
