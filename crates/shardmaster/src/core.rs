@@ -135,8 +135,17 @@ impl Master {
                 self.load.done(&before, &moves, self.ticks);
             }
         }
+        self.establish(&owners, groups)
+    }
+
+    /// Appends the configuration with these owners and groups.
+    fn establish(
+        &mut self,
+        owners: &[Gid],
+        groups: BTreeMap<Gid, Joined>,
+    ) -> Result<ConfigNum, Refusal> {
         let newest = self.newest();
-        let next = newest.next(&owners, groups, &newest.needed(&self.reached));
+        let next = newest.next(owners, groups, &newest.needed(&self.reached));
         // Whoever comes anew has nothing, whatever somebody of its number once had.
         let reached = |(gid, num): (&Gid, &ConfigNum)| {
             let known = next.since(*gid).is_some_and(|since| since < next.num);

@@ -160,13 +160,12 @@ fn a_piece_of_an_earlier_journey_is_not_taken_for_the_next_one() {
     let (no, _) = only(fetches(look(&mut mover, &duties)));
     let half = Cursor::Row(1, Version(3));
     let first = Piece { next: half, caught_up: false, ..rows() };
-    let under_way = mover.heard(NOW, no, Heard::Answer(Answer::Image(first)));
+    let under_way = mover.heard(NOW, no, Heard::Answer(Answer::Image(first.clone())));
     assert!(mover.heard(NOW, under_way[0].0, Heard::Response(Response::Refused)).is_empty());
     let (again, errand) = only(fetches(look(&mut mover, &duties)));
     assert_eq!(errand, image(Cursor::Start));
     // What is asked for now begins where the late piece does. Meanwhile a key may have gone from there to
     // a row that the first piece had shown before.
-    let first = Piece { next: half, caught_up: false, ..rows() };
     let now = mover.heard(NOW, again, Heard::Answer(Answer::Image(first.clone())));
     let errands: Vec<_> = now.iter().map(|(_, errand)| errand.clone()).collect();
     assert_eq!(errands, [install(Cursor::Start, &first), image(half)]);

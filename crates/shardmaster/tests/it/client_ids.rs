@@ -7,7 +7,9 @@ use shardmaster::{
 };
 
 fn expired_after(master: &mut Master, ticks: u32) -> Expired {
-    (0..ticks).for_each(|_| drop(master.apply(Command::Tick)));
+    for _ in 0..ticks {
+        master.apply(Command::Tick);
+    }
     match master.query(Question::News { gid: Gid(1), has: ConfigNum(0) }) {
         Answer::News(_, expired) => expired,
         other => panic!("{other:?}"),
@@ -28,7 +30,9 @@ fn id_expires_after_its_whole_lifetime_and_is_not_issued_again() {
 fn oldest_ids_expire_early_when_too_many_are_valid() {
     let mut master = Master::new(Scheme::Tagged, 1);
     expired_after(&mut master, LIFETIME_TICKS);
-    (0..MAX_CLIENTS + 2).for_each(|_| drop(master.apply(Command::Register)));
+    for _ in 0..MAX_CLIENTS + 2 {
+        master.apply(Command::Register);
+    }
     for _ in 0..LIFETIME_TICKS {
         assert_eq!(expired_after(&mut master, 1).below, ClientId(3));
     }
