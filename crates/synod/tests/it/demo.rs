@@ -152,10 +152,10 @@ fn chaos_on_one_group_keeps_its_data_and_history_on_request() {
 
 #[test]
 fn ctrl_c_ends_the_demo_and_its_nodes() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempdir();
     let variables = [("TMPDIR", dir.path().to_str().expect("UTF-8"))];
-    let arguments = ["demo", "--layer", "kv", "--pause", "1m"];
-    let Some(mut demo) = Terminal::start(&arguments, &variables) else { return };
+    let arguments = "demo --layer kv --pause 1m";
+    let Some(mut demo) = Background::terminal(arguments, &variables) else { return };
     demo.shows("clients read and write");
     demo.types("\u{3}");
     assert_eq!(demo.ends().0, 130);
