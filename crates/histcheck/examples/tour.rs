@@ -9,7 +9,7 @@ use histcheck::{Action, Answer, Header, Operation, Verdict, Writer, check, read}
 /// Longer than any of these takes.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-fn main() -> Result<(), histcheck::Error> {
+pub(crate) fn main() -> Result<(), histcheck::Error> {
     let key = || b"colour".to_vec();
     let put = |value: &str| Action::Put { key: key(), value: value.into() };
     let get = || Action::Get { key: key() };

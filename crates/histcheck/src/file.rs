@@ -3,14 +3,12 @@
 
 use std::io::{BufRead, Read, Write};
 
+use base64::{Engine, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use serde_json::{Value, json};
 use thiserror::Error;
 
-use crate::{
-    base64,
-    history::{Action, Answer, Operation, Outcome, Step, Text, Verb},
-};
+use crate::history::{Action, Answer, Operation, Outcome, Step, Text, Verb};
 
 /// The format this crate reads and writes.
 pub const FORMAT: u64 = 1;
@@ -156,11 +154,15 @@ impl<W: Write> Writer<W> {
     /// # Errors
     ///
     /// If `to` cannot be written.
-    pub fn new(mut to: W, header: &Header) -> Result<Self, Error> {
-        let header = Header { synod_history: FORMAT, ..header.clone() };
-        serde_json::to_writer(&mut to, &header).map_err(std::io::Error::from)?;
-        to.write_all(b"\n")?;
-        Ok(Self { to })
+    pub fn new(to: W, header: &Header) -> Result<Self, Error> {
+        let mut writer = Self { to };
+        writer.line(&Header { synod_history: FORMAT, ..header.clone() })?;
+        Ok(writer)
+    }
+
+    fn line(&mut self, value: &impl Serialize) -> Result<(), Error> {
+        serde_json::to_writer(&mut self.to, value).map_err(std::io::Error::from)?;
+        Ok(self.to.write_all(b"\n")?)
     }
 
     /// Adds one operation.
@@ -169,10 +171,7 @@ impl<W: Write> Writer<W> {
     ///
     /// If the line cannot be written.
     pub fn record(&mut self, operation: &Operation) -> Result<(), Error> {
-        serde_json::to_writer(&mut self.to, &Spelled::of(operation))
-            .map_err(std::io::Error::from)?;
-        self.to.write_all(b"\n")?;
-        Ok(())
+        self.line(&Spelled::of(operation))
     }
 
     /// Adds one mark.
@@ -181,9 +180,7 @@ impl<W: Write> Writer<W> {
     ///
     /// If the line cannot be written.
     pub fn mark(&mut self, mark: &Mark) -> Result<(), Error> {
-        serde_json::to_writer(&mut self.to, mark).map_err(std::io::Error::from)?;
-        self.to.write_all(b"\n")?;
-        Ok(())
+        self.line(mark)
     }
 
     /// Hands back what was written to, flushed.
@@ -246,13 +243,22 @@ enum Heard {
 /// whoever shows bytes in JSON, so that there is one spelling.
 #[must_use]
 pub fn spell(bytes: &[u8]) -> Value {
-    Blob::json(bytes)
+    match std::str::from_utf8(bytes) {
+        Ok(text) => json!(text),
+        Err(_) => json!({ "b64": STANDARD.encode(bytes) }),
+    }
 }
 
 /// The bytes that [`spell`] spelt; `None` for anything it would not have written.
 #[must_use]
 pub fn unspell(value: &Value) -> Option<Text> {
-    Blob::of_json(value).map(|blob| blob.0)
+    match value {
+        Value::String(text) => Some(text.clone().into_bytes()),
+        Value::Object(fields) if fields.len() == 1 => {
+            STANDARD.decode(fields.get("b64")?.as_str()?).ok()
+        }
+        _ => None,
+    }
 }
 
 /// Tells a field that is `null` from one that is not there.
@@ -263,30 +269,11 @@ fn present<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Option<Blob>>, D
 /// Bytes: a string where they are UTF-8, `{"b64":"..."}` where not.
 struct Blob(Text);
 
-impl Blob {
-    fn of_json(value: &Value) -> Option<Self> {
-        match value {
-            Value::String(text) => Some(Self(text.clone().into_bytes())),
-            Value::Object(fields) if fields.len() == 1 => {
-                base64::decode(fields.get("b64")?.as_str()?).map(Self)
-            }
-            _ => None,
-        }
-    }
-
-    fn json(text: &[u8]) -> Value {
-        match std::str::from_utf8(text) {
-            Ok(text) => json!(text),
-            Err(_) => json!({ "b64": base64::encode(text) }),
-        }
-    }
-}
-
 impl Serialize for Blob {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         match std::str::from_utf8(&self.0) {
             Ok(text) => to.serialize_str(text),
-            Err(_) => Self::json(&self.0).serialize(to),
+            Err(_) => spell(&self.0).serialize(to),
         }
     }
 }
@@ -294,7 +281,8 @@ impl Serialize for Blob {
 impl<'de> Deserialize<'de> for Blob {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let value = Value::deserialize(from)?;
-        Self::of_json(&value)
+        unspell(&value)
+            .map(Self)
             .ok_or_else(|| de::Error::custom("bytes are a string or {\"b64\":\"...\"}"))
     }
 }
@@ -391,7 +379,7 @@ const VERBS: [(&str, Verb); 5] = [
 
 fn step_json(step: &Step) -> Value {
     let spelled = VERBS.iter().find(|(_, verb)| *verb == step.verb).map(|(word, _)| *word);
-    json!([spelled, Blob::json(&step.key), step.with])
+    json!([spelled, spell(&step.key), step.with])
 }
 
 fn step_of_json(value: &Value) -> Result<Step, String> {
@@ -401,6 +389,6 @@ fn step_of_json(value: &Value) -> Result<Step, String> {
     };
     let verb = VERBS.iter().find(|(known, _)| word == known).map(|(_, verb)| *verb);
     let verb = verb.ok_or_else(|| format!("a transaction cannot {word}"))?;
-    let key = Blob::of_json(key).ok_or("the key of a step is no bytes")?.0;
+    let key = unspell(key).ok_or("the key of a step is no bytes")?;
     Ok(Step { verb, key, with: with.clone() })
 }

@@ -57,8 +57,6 @@ pub mod file;
 
 pub mod linearizable;
 
-mod base64;
-
 mod problem;
 
 mod tree;
@@ -78,6 +76,13 @@ pub mod appends;
 pub mod serializable;
 
 pub mod timeline;
+
+#[cfg(test)]
+extern crate self as histcheck;
+
+#[cfg(test)]
+#[path = "../tests/it/main.rs"]
+mod it;
 
 pub use file::{Error, Header, History, Mark, MarkKind, Writer, read, spell, unspell};
 pub use history::{Action, Answer, Operation, Outcome, Step, Text, Verb};

@@ -341,6 +341,3 @@ fn way_round(
     }
     None
 }
-
-#[cfg(test)]
-mod tests;

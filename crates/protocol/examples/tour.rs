@@ -55,7 +55,7 @@ impl Core for Numbers {
     }
 }
 
-fn main() {
+pub(crate) fn main() {
     let mut desk = Desk::new(NodeId(1), Numbers::default(), Lsn(0));
     for (ticket, request) in [(1, Ask::Next), (2, Ask::Next), (3, Ask::HowMany)] {
         println!("caller {ticket} asks {request:?}");

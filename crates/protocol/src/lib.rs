@@ -70,7 +70,11 @@ pub mod fork;
 pub mod planted;
 
 #[cfg(test)]
-mod tests;
+extern crate self as protocol;
+
+#[cfg(test)]
+#[path = "../tests/it/main.rs"]
+mod it;
 
 pub use desk::{Desk, Word};
 pub use effects::{Effects, Wrap};

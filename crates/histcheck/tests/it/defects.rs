@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use histcheck::{Action, Answer, Operation, Outcome, Text, Verdict, check};
 
-use crate::store::{Mix, Rng, history};
+use super::store::{Mix, Rng, history};
 
 /// Histories tried for each kind of defect.
 const SEEDS: u64 = 60;
@@ -18,11 +18,11 @@ type Defect = fn(&[Operation], &mut Rng) -> Option<Vec<Operation>>;
 /// Plants `defect` into histories of `mix` and demands that each is found out.
 fn found_out(mix: Mix, defect: Defect) {
     let mut planted = 0;
-    for seed in 0..SEEDS {
+    sim::seeds(SEEDS, |seed| {
         let honest = history(mix, seed);
         let report = check(&honest, Duration::from_secs(60));
         assert!(report.passed(), "seed {seed}: {report}");
-        let Some(broken) = defect(&honest, &mut Rng::new(seed)) else { continue };
+        let Some(broken) = defect(&honest, &mut Rng::new(seed)) else { return };
         assert_ne!(honest, broken, "seed {seed}: the defect changed nothing");
         let report = check(&broken, Duration::from_secs(60));
         let Verdict::Illegal(violation) = &report.verdict else {
@@ -30,8 +30,8 @@ fn found_out(mix: Mix, defect: Defect) {
         };
         assert!(violation.window.len() <= 6, "seed {seed}: too long to read: {report}");
         planted += 1;
-    }
-    assert!(planted >= PLANTED, "only {planted} histories had a place for it");
+    });
+    assert!(sim::is_replay() || planted >= PLANTED, "only {planted} histories had a place for it");
 }
 
 fn is_ok(op: &Operation) -> bool {
@@ -214,7 +214,7 @@ fn a_version_that_went_back() {
 #[test]
 fn a_version_given_twice() {
     let mix = Mix { versions: true, weights: [0, 3, 3, 0, 0], ..Mix::ALL };
-    for seed in 0..SEEDS {
+    sim::seeds(SEEDS, |seed| {
         let mut all = history(mix, seed);
         let puts: Vec<usize> = (0..all.len()).filter(|at| is_put(&all[*at])).collect();
         let twin = puts.iter().skip(1).find(|at| all[**at].key() == all[puts[0]].key());
@@ -222,5 +222,5 @@ fn a_version_given_twice() {
         all[*twin.expect("many puts on few keys")].version = version;
         let report = check(&all, Duration::from_secs(60));
         assert!(matches!(report.verdict, Verdict::Illegal(_)), "seed {seed}: {report}");
-    }
+    });
 }

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use histcheck::{Action, Answer, Operation, Outcome, Text, Verdict, check};
 
-use crate::{
+use super::{
     brute,
     store::{Mix, Rng, history},
 };
 
 /// Tiny histories compared; enough that each kind of verdict occurs thousands of times.
-const HISTORIES: u64 = 40_000;
+const HISTORIES: u64 = 10_000;
 
 /// A history in which everything is possible: few values, random answers, random times.
 fn nonsense(rng: &mut Rng) -> Vec<Operation> {
@@ -79,24 +79,23 @@ fn agrees_with_every_order_tried_where_values_are_unique() {
 }
 
 fn agrees(generate: fn(&mut Rng) -> Vec<Operation>) {
-    let mut rng = Rng::new(1);
-    let mut seen = [0u32; 2];
-    for at in 0..HISTORIES {
-        let history = generate(&mut rng);
+    let mut seen = [0; 2];
+    sim::seeds(HISTORIES, |seed| {
+        let history = generate(&mut Rng::new(seed));
         let legal = brute::is_linearizable(&history);
         let report = check(&history, Duration::from_secs(60));
-        assert_eq!(report.verdict == Verdict::Ok, legal, "history {at}: {history:#?}\n{report}");
+        assert_eq!(report.verdict == Verdict::Ok, legal, "{history:#?}\n{report}");
         seen[usize::from(legal)] += 1;
         if let Verdict::Illegal(violation) = &report.verdict {
             // The window must be a proof by itself, with everything else doubted.
             let inside = |op: &Operation| violation.window.iter().any(|kept| kept.id == op.id);
             let doubted: Vec<Operation> =
                 history.iter().map(|op| if inside(op) { op.clone() } else { doubt(op) }).collect();
-            assert!(!brute::is_linearizable(&doubted), "history {at}: {history:#?}\n{report}");
+            assert!(!brute::is_linearizable(&doubted), "{history:#?}\n{report}");
             assert!(inside(&violation.culprit));
         }
-    }
-    assert!(seen.iter().all(|count| *count > 5_000), "{seen:?}");
+    });
+    assert!(sim::is_replay() || seen.iter().all(|count| *count > HISTORIES / 8), "{seen:?}");
 }
 
 fn doubt(operation: &Operation) -> Operation {

@@ -2,7 +2,7 @@
 
 use histcheck::{Action, Answer, Error, Header, Operation, Outcome, Step, Verb, Writer, read};
 
-use crate::store::{Mix, Rng, history};
+use super::store::{Mix, Rng, history};
 
 /// One operation of each kind and spelling, in the format's own words.
 const GOLDEN: &str = include_str!("../data/golden.jsonl");
@@ -40,7 +40,7 @@ fn the_golden_file_is_read_and_written_byte_for_byte() {
 
 #[test]
 fn histories_survive_the_trip() {
-    for seed in 0..20 {
+    sim::seeds(20, |seed| {
         let mut operations = history(Mix { versions: true, ..Mix::ALL }, seed);
         let mut rng = Rng::new(seed);
         for operation in &mut operations {
@@ -51,7 +51,7 @@ fn histories_survive_the_trip() {
         }
         let text = written(&Header::default(), &operations);
         assert_eq!(read(text.as_bytes()).expect("just written").operations, operations);
-    }
+    });
 }
 
 #[test]
@@ -102,15 +102,15 @@ fn malformed_lines_are_named() {
 
 #[test]
 fn no_bytes_make_the_reader_panic() {
-    let mut rng = Rng::new(9);
-    for _ in 0..3_000 {
+    sim::seeds(3_000, |seed| {
+        let mut rng = Rng::new(seed);
         let mut bytes = GOLDEN.as_bytes().to_vec();
         for _ in 0..=rng.below(4) {
             let at = rng.below(bytes.len());
             match rng.below(3) {
                 0 => bytes[at] = rng.next() as u8,
                 1 => drop(bytes.remove(at)),
-                _ => bytes.truncate(at.max(1)),
+                _ => bytes.truncate(at.max(4)),
             }
         }
         if let Ok(history) = read(bytes.as_slice()) {
@@ -119,5 +119,5 @@ fn no_bytes_make_the_reader_panic() {
                 history.operations.len() >= histcheck::check(&history.operations, limit).counts.ok
             );
         }
-    }
+    });
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use histcheck::{Outcome, Verdict, check};
 
-use crate::store::{Mix, history};
+use super::store::{Mix, history};
 
 /// Far more than any of these takes; a check that needs it has lost its pruning.
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use histcheck::{Action, Answer, GaveUp, Operation, Step, Verb, Verdict, check};
 
-use crate::store::{Mix, Rng, history};
+use super::store::{Mix, Rng, history};
 
 const LONG: Duration = Duration::from_secs(60);
 

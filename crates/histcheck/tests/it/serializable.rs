@@ -1,7 +1,8 @@
+//! Strict serializability of list-append transactions.
+
 use serde_json::json;
 
-use super::{Serial, serializable};
-use crate::{Action, Answer, Operation, Outcome, Step, Verb};
+use histcheck::{Action, Answer, Operation, Outcome, Serial, Step, Verb, serializable};
 
 /// `r x 1 2` reads x as [1 2]; `a x 3` appends 3 to it.
 fn txn(id: u64, (call, finish): (u64, u64), steps: &[&str]) -> Operation {

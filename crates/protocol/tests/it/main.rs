@@ -1,6 +1,6 @@
 //! The rules of the desk, one test each, on a core of twenty lines.
 
-use crate::{
+use protocol::{
     Caller, Core, Desk, Effects, Event, Fork, Free, Heard, Lsn, NodeId, Rng, Time, Word, Worlds,
     Wrap,
 };
@@ -173,7 +173,7 @@ fn a_nested_core_keeps_its_gates() {
 
 #[test]
 fn heard_keeps_its_origin_when_reworded() {
-    let heard = Heard { from: NodeId(3), call: crate::CallId(9), reply: 1 };
+    let heard = Heard { from: NodeId(3), call: protocol::CallId(9), reply: 1 };
     let (origin, reply) = heard.map(|n| n + 1).take();
     assert_eq!((origin.from(), reply), (NodeId(3), 2));
 }
@@ -220,4 +220,23 @@ fn a_desk_that_holds_something_is_not_copied() {
     let mut desk = Desk::new(NodeId(1), Clerk::default(), Lsn(0));
     desk.request(Time::ZERO, 9, None, Ask::Remember(1));
     let _ = desk.fork();
+}
+
+#[test]
+fn replay_numbers_the_records_and_fails_at_an_unreadable_one() {
+    let replay =
+        |records| protocol::record::replay::<u8, Vec<_>>((Lsn(5), records), |past| past.collect());
+    assert_eq!(replay(vec![]).unwrap(), (vec![], Lsn(4)));
+    assert_eq!(replay(vec![vec![1, 7]]).unwrap(), (vec![(Lsn(5), 7)], Lsn(5)));
+    for unreadable in [vec![], vec![1], vec![2, 7], vec![1, 7, 7]] {
+        assert!(replay(vec![vec![1, 7], unreadable, vec![1, 8]]).is_err());
+    }
+}
+
+#[path = "../../examples/tour.rs"]
+mod tour;
+
+#[test]
+fn the_tour_runs() {
+    tour::main();
 }
