@@ -87,7 +87,7 @@ impl Scan {
         for number in names.iter().filter_map(|name| segment_number(name)) {
             fronts.insert(number, read_front(disk, number, identity)?);
         }
-        let live = link(disk, &fronts)?;
+        let (live, (proven, proven_by)) = link(disk, &fronts)?;
         let mut scan = Self {
             segments: Vec::new(),
             streams: (0..MAX_STREAMS).map(|_| Stream::default()).collect(),
@@ -104,6 +104,9 @@ impl Scan {
             let until = live.get(index + 1).map(|next| fronts[next].as_ref().expect("linked"));
             scan.segment(disk, header, until, visit)?;
         }
+        if scan.position < proven {
+            return Err(link::spoilt(dir, segment_name(proven_by), scan.position + 1));
+        }
         scan.check_dense(&dir)?;
         Ok(scan)
     }
@@ -113,7 +116,7 @@ impl Scan {
         (0u32..).map(StreamId).zip(&self.streams).filter(|(_, stream)| stream.next > 0)
     }
 
-    /// What every stream kept. For the proofs, which look at a disk without opening it.
+    /// What every stream kept. For readers that do not open the log.
     pub(crate) fn recovered(&self) -> Vec<Recovered> {
         self.known()
             .map(|(stream, state)| Recovered {

@@ -41,20 +41,27 @@ pub(super) fn read_front(
 }
 
 /// The segments that make up the log, oldest first: from the newest that has begun, back along
-/// the links, to the oldest that is still there.
+/// the links, to the oldest that is still there. Also the highest durable mark in any later file,
+/// with that file's number: the log must reach that position.
 pub(super) fn link(
     disk: &dyn Disk,
     fronts: &BTreeMap<u64, Option<SegmentHeader>>,
-) -> Result<Vec<u64>, OpenError> {
+) -> Result<(Vec<u64>, (u64, u64)), OpenError> {
     let dir = disk.place();
     let newest = fronts.iter().rev().find_map(|(number, front)| Some((*number, front.as_ref()?)));
+    let mut proven = (0, 0);
     // A header is synced before the first record that follows it. So where a later file has no
     // header and yet a record that vouches for another one, the header has rotted.
     for number in fronts.range(newest.map_or(0, |(number, _)| number + 1)..).map(|(n, _)| *n) {
         let file = segment_name(number);
         let bytes = read_whole(disk, &file).map_err(OpenError::io(&dir, format!("read {file}")))?;
-        if let Some(position) = vouches(&bytes, number) {
-            return Err(spoilt(dir, file, position));
+        let mut lowest = u64::MAX;
+        for header in record_headers(&bytes, number) {
+            lowest = lowest.min(header.position);
+            if header.mark >= lowest {
+                return Err(spoilt(dir, file, lowest));
+            }
+            proven = proven.max((header.mark, number));
         }
     }
     let Some((newest, header)) = newest else {
@@ -74,28 +81,18 @@ pub(super) fn link(
         }
     }
     live.reverse();
-    Ok(live)
+    Ok((live, proven))
 }
 
-/// The first position of a segment without a header, if a record in it has a mark that covers
-/// another one in it.
-fn vouches(bytes: &[u8], segment: u64) -> Option<u64> {
-    let mut lowest = u64::MAX;
-    let end = bytes.len().saturating_sub(RECORD_HEADER);
-    for here in (SEGMENT_HEADER..end).step_by(8).map(|at| &bytes[at..]) {
-        if claimed_segment(here) == segment
-            && let Some((header, _)) = RecordHeader::decode(here)
-        {
-            lowest = lowest.min(header.position);
-            if header.mark >= lowest {
-                return Some(lowest);
-            }
-        }
-    }
-    None
+/// Every intact record header in `bytes` that was written for this segment.
+fn record_headers(bytes: &[u8], segment: u64) -> impl Iterator<Item = RecordHeader> {
+    let candidates = bytes.windows(RECORD_HEADER).skip(SEGMENT_HEADER).step_by(8);
+    candidates
+        .filter(move |here| claimed_segment(here) == segment)
+        .filter_map(|here| Some(RecordHeader::decode(here)?.0))
 }
 
-fn spoilt(dir: String, file: String, position: u64) -> OpenError {
+pub(super) fn spoilt(dir: String, file: String, position: u64) -> OpenError {
     let why = "its header does not verify, and it had begun".to_owned();
     OpenError::Corrupt { dir, damage: Damage { file, offset: 0, position, record: None, why } }
 }
