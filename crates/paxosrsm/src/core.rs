@@ -21,7 +21,6 @@ use crate::{
 use application::Outcome;
 pub(crate) use application::{Application, Typed};
 use questions::Questions;
-pub(crate) use snapshots::MAX_IMAGE;
 use snapshots::Snapshots;
 
 /// Requests handed to the leader that wait for its answer, at most, and their bytes.

@@ -103,17 +103,7 @@ impl Look {
     }
 
     fn status(&self, replica: ReplicaStatus) -> NodeStatus {
-        let log = self.log.as_ref().map(|log| {
-            let stats = log.stats();
-            LogStatus {
-                syncs: stats.syncs,
-                records: stats.records,
-                segments: stats.segments,
-                live_bytes: stats.live_bytes(),
-                last_sync_us: stats.last_sync_micros,
-                max_sync_us: stats.max_sync_micros,
-            }
-        });
+        let log = self.log.as_deref().map(Wal::stats);
         let taken = self.counters.accepted.load(Relaxed);
         let refused = self.refused.load(Relaxed);
         NodeStatus { replica, log, connections: (taken, refused) }

@@ -6,16 +6,12 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use net::Inbox;
 use tokio::sync::mpsc;
-use wal::{Snapshots, StreamId, storage::Aside};
+use wal::{Snapshot, Snapshots, StreamId, storage::Aside};
 
 use crate::{
     agreement::Index,
-    core::MAX_IMAGE,
-    message::{CHUNK, Chunk, Output, Request},
+    message::{CHUNK, Output, Request},
 };
-
-/// What can be installed can be written.
-const _: () = assert!(MAX_IMAGE == wal::snapshots::MAX_SNAPSHOT);
 
 /// Jobs waiting to be done, at most. A replica has one snapshot being written and at most
 /// sixteen pieces being read, so this is never full.
@@ -71,7 +67,9 @@ fn perform<Q>(stream: StreamId, snapshots: &Snapshots, job: Output) -> Option<Re
             Some(Request::Saved { upto, written })
         }
         Output::Load { ticket, chunk } => {
-            let piece = load(stream, snapshots, chunk);
+            let snapshot = Snapshot { stream, index: chunk.upto.0 };
+            let piece = snapshots.chunk(&snapshot, chunk.offset, CHUNK).ok();
+            let piece = piece.map(|(total, bytes)| (total, Bytes::from(bytes)));
             Some(Request::Loaded { ticket, piece })
         }
         Output::Applied { .. } | Output::Installed(_) | Output::Notice(_) => None,
@@ -92,12 +90,4 @@ fn save(stream: StreamId, snapshots: &Snapshots, upto: Index, image: &[u8]) -> b
         }
     }
     true
-}
-
-fn load(stream: StreamId, snapshots: &Snapshots, chunk: Chunk) -> Option<(u64, Bytes)> {
-    let kept = snapshots.list(stream).ok()?;
-    let snapshot = kept.iter().find(|snapshot| snapshot.index == chunk.upto.0)?;
-    let piece = snapshots.chunk(snapshot, chunk.offset, CHUNK).ok()?;
-    let total = snapshots.size(snapshot).ok()?;
-    Some((total, Bytes::from(piece)))
 }

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use protocol::{Free, NodeId};
 use serde::{Deserialize, Serialize};
+pub use wal::Stats as LogStatus;
 
 use crate::{
     agreement::{Index, Refused, Status},
@@ -181,23 +182,6 @@ pub struct NodeStatus {
 }
 impl Free for Box<NodeStatus> {
     const WHY: &'static str = "a look at memory, for people";
-}
-
-/// How a log is doing, in this life.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogStatus {
-    /// Times it made something durable.
-    pub syncs: u64,
-    /// Records it made durable.
-    pub records: u64,
-    /// Segments in use.
-    pub segments: u64,
-    /// Bytes of records that are still needed.
-    pub live_bytes: u64,
-    /// How long the latest sync took, in microseconds.
-    pub last_sync_us: u64,
-    /// How long the longest took.
-    pub max_sync_us: u64,
 }
 
 /// The fingerprint of a state, and what it covers.

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use protocol::Free;
 use serde::{Deserialize, Serialize};
 use viewservice::{Incarnation, Member, View, ViewNum};
+pub use wal::Stats as LogStatus;
 
 use crate::{
     change::{Change, Done, RequestNo, SessionId},
@@ -190,23 +191,6 @@ pub struct NodeStatus {
     pub log: Option<LogStatus>,
     /// Connections it took, in this life.
     pub connections: u64,
-}
-
-/// How a log is doing, in this life.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogStatus {
-    /// Times it made something durable.
-    pub syncs: u64,
-    /// Records it made durable.
-    pub records: u64,
-    /// Segments in use.
-    pub segments: u64,
-    /// Bytes of records that are still needed.
-    pub live_bytes: u64,
-    /// How long the latest sync took, in microseconds.
-    pub last_sync_us: u64,
-    /// How long the longest took.
-    pub max_sync_us: u64,
 }
 
 /// What a server has, in a word, so that it can be compared with what another has.

@@ -20,7 +20,7 @@ use wal::{OpenError, Storage, Wal};
 use crate::{
     config::Config,
     core::Pb,
-    message::{LogStatus, NodeStatus, Output, Refused, Reply, Request},
+    message::{NodeStatus, Output, Refused, Reply, Request},
 };
 pub(crate) use ways::Book;
 use ways::{Backups, Ways};
@@ -120,17 +120,7 @@ fn for_clients(door: &Door, look: Look) -> Mount {
 
 impl Look {
     fn status(&self, server: crate::message::Status) -> NodeStatus {
-        let log = self.wal.as_ref().map(|log| {
-            let stats = log.stats();
-            LogStatus {
-                syncs: stats.syncs,
-                records: stats.records,
-                segments: stats.segments,
-                live_bytes: stats.live_bytes(),
-                last_sync_us: stats.last_sync_micros,
-                max_sync_us: stats.max_sync_micros,
-            }
-        });
+        let log = self.wal.as_deref().map(Wal::stats);
         NodeStatus { server, log, connections: self.counters.accepted.load(Relaxed) }
     }
 }

@@ -148,7 +148,9 @@ pub(crate) async fn shard(flags: &cli::Shard, format: Format) -> Result<(), Fail
 
 pub(crate) async fn view(flags: &cli::View, format: Format) -> Result<(), Failure> {
     let (me, cluster, addr) = (SERVICE_NODE, flags.node.cluster, flags.listen.0.clone());
-    let storage = Storage::open(flags.node.directory(me)?, cluster, me, Default::default())?;
+    let data = flags.node.directory(me)?;
+    let storage = Storage::open(data, cluster, me, Default::default())?;
+    company::claim(data, "view service")?;
     let home = viewservice::Home { network: Arc::new(Tcp), cluster, me, addr, storage };
     let server = viewservice::server::open(home).await?;
     flags.node.run_until_signal(me.0, server.with(()), format).await

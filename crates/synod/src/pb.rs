@@ -26,7 +26,10 @@ pub(crate) async fn run(flags: &cli::Pb, format: Format) -> Result<(), Failure> 
         return Err(Failure::usage(format!("peers cannot reach {public}: set --advertise")));
     }
     let storage = if flags.durable {
-        Storage::open(node.directory(id)?, cluster, id, wal::Config::default())?
+        let data = node.directory(id)?;
+        let storage = Storage::open(data, cluster, id, wal::Config::default())?;
+        crate::company::claim(data, "primary/backup server")?;
+        storage
     } else if node.data.is_some() || node.bootstrap {
         return Err(Failure::usage("--data and --bootstrap need --durable"));
     } else {

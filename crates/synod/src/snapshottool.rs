@@ -1,7 +1,8 @@
 //! `synod snapshot`: a store's whole state as one file, and new clusters made from it.
 
 use std::{
-    io::IsTerminal,
+    fs::{self, File},
+    io::{self, Read, Write},
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -11,15 +12,21 @@ use bytes::Bytes;
 use clap::{Args, Subcommand, builder::FalseyValueParser};
 use kvpaxos::{Client, Connections, Store};
 use net::Tcp;
-use paxos::{Ballot, Record, Slot};
-use paxosrsm::{Index, Restored, Sessions, machine::fingerprint, message::Chunk};
-use protocol::NodeId;
+use paxos::{Ballot, Paxos, Record, Slot, Value, batch};
+use paxosrsm::{
+    Coded, Index, Restored, Sessions, StateMachine, machine::fingerprint, message::Chunk,
+};
+use protocol::{Lsn, NodeId, record};
 use serde_json::json;
 use tokio::time::Instant;
-use wal::{ClusterId, Identity, Portable, PortableError, RealDisk, Snapshots, StreamId};
+use wal::{
+    ClusterId, OpenError, RealDisk, Snapshots, Storage, StreamId,
+    snapshots::{Header, MAGIC, MAX_SNAPSHOT},
+};
 
 use crate::{
     cli::{Format, StoreKind},
+    company,
     failure::{Exit, Failure},
     logtool, print,
     settings::Addresses,
@@ -74,8 +81,8 @@ pub struct Save {
     /// Take it from this node instead of the leader.
     #[arg(long, env = "SYNOD_NODE")]
     pub node: Option<u16>,
-    /// Take the newest snapshot in this node's directory instead; what was written after that
-    /// one is not in it.
+    /// Read this stopped node's directory instead: its newest snapshot, and the commands after it
+    /// that its log marks as chosen.
     #[arg(long, env = "SYNOD_FROM")]
     pub from: Option<PathBuf>,
     /// Replace the file if it exists.
@@ -115,125 +122,147 @@ pub async fn run(
         Doing::Save(_) if store == StoreKind::Shard => Err(store::one_group_only("snapshots")),
         Doing::Save(save) => self::save(save, format).await,
         Doing::Restore(restore) => self::restore(restore, format),
-        Doing::Info { file } => {
-            let portable = Portable::load(file).map_err(refused)?;
-            show(file, &Contents::of(&portable, file)?, format)
+        Doing::Info { file } => Export::load(file)?.show(file, format),
+    }
+}
+
+type State = Restored<Sessions<Store>>;
+
+/// A verified snapshot of a store, and the cluster that it comes from.
+struct Export {
+    cluster: ClusterId,
+    state: State,
+    payload: Bytes,
+}
+
+fn damaged(what: impl std::fmt::Display, why: &str) -> Failure {
+    Failure::new(Exit::Storage, format!("{what} is damaged ({why}): use another copy of it"))
+}
+
+fn cannot(action: &str, path: &Path) -> impl Fn(io::Error) -> Failure {
+    move |why| Failure::new(Exit::Environment, format!("cannot {action} {}: {why}", path.display()))
+}
+
+fn parent(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+const NO_STORE: &str = "it does not hold the state of a key/value store";
+
+impl Export {
+    /// Verifies `image`. Without `cluster`, its header must name the cluster.
+    fn new(image: &Bytes, cluster: Option<ClusterId>) -> Result<Self, &'static str> {
+        let (header, payload) = Header::verify(image)?;
+        let cluster = cluster.or(header.exported_from).ok_or("`snapshot save` did not write it")?;
+        let state = State::open(image).ok_or(NO_STORE)?;
+        Ok(Self { cluster, state, payload: image.slice_ref(payload) })
+    }
+
+    fn load(file: &Path) -> Result<Self, Failure> {
+        let mut image = Vec::new();
+        let read = File::open(file).and_then(|it| it.take(MAX_SNAPSHOT).read_to_end(&mut image));
+        read.map_err(cannot("read", file))?;
+        let file = file.display();
+        if !image.starts_with(&MAGIC) {
+            let why = format!("{file} is no saved snapshot: name a file of `synod snapshot save`");
+            return Err(Failure::new(Exit::Environment, why));
         }
+        Self::new(&image.into(), None).map_err(|why| damaged(file, why))
     }
-}
 
-fn refused(error: PortableError) -> Failure {
-    use PortableError as E;
-    let exit = match &error {
-        E::Exists { .. } | E::NotEmpty { .. } | E::SameCluster { .. } => Exit::Refused,
-        E::Damaged { .. } => Exit::Storage,
-        E::Foreign { .. } | E::Io { .. } => Exit::Environment,
-        E::Open(_) => Exit::Storage,
-    };
-    Failure::new(exit, error)
-}
-
-/// What a saved snapshot holds.
-struct Contents {
-    cluster: u128,
-    slot: u64,
-    chain: u64,
-    sessions: usize,
-    keys: usize,
-    bytes: usize,
-    checksum: u32,
-}
-
-impl Contents {
-    /// Opens the state itself: a file can be whole and still hold something else.
-    fn of(portable: &Portable, file: &Path) -> Result<Self, Failure> {
-        // Counted, then let go: the bytes are what is kept.
-        let image = Bytes::copy_from_slice(&portable.payload);
-        let state = Restored::<Sessions<Store>>::open(&image)
-            .filter(|state| state.applied.0 == portable.index);
-        let Some(state) = state else {
-            let why = "it does not hold the state of a key/value store".to_owned();
-            return Err(refused(PortableError::Damaged { file: file.display().to_string(), why }));
-        };
-        Ok(Self {
-            cluster: portable.cluster.0,
-            slot: portable.index,
-            chain: state.chain,
-            sessions: state.machine.len(),
-            keys: state.machine.machine().len(),
-            bytes: portable.payload.len(),
-            checksum: portable.checksum(),
-        })
+    fn image(&self, exported_from: Option<ClusterId>) -> Vec<u8> {
+        Header { index: self.state.applied.0, exported_from }.seal(&[&self.payload])
     }
-}
 
-fn show(file: &Path, it: &Contents, format: Format) -> Result<(), Failure> {
-    let Contents { cluster, slot, chain, sessions, keys, bytes, checksum } = it;
-    match format {
-        Format::Json => print::json(&json!({"file": file.display().to_string(),
-            "cluster": cluster.to_string(), "slot": slot, "chain": format!("{chain:016x}"),
-            "sessions": sessions, "keys": keys, "bytes": bytes,
-            "checksum": format!("{checksum:08x}")}))?,
-        Format::Plain | Format::Table => {
-            print::line(format!("{}: sound, taken from cluster {cluster}", file.display()))?;
-            print::line(format!(
-                "everything below slot {slot}: {keys} keys, {sessions} sessions, {bytes} bytes"
-            ))?;
-            print::line(format!("checksum {checksum:08x}, history {chain:016x}"))?;
+    fn checksum(&self) -> u64 {
+        fingerprint(self.state.applied.0, &self.payload)
+    }
+
+    /// Prints a summary of this snapshot, which is stored at `path`.
+    fn show(&self, path: &Path, format: Format) -> Result<(), Failure> {
+        let (path, cluster) = (path.display().to_string(), self.cluster.0.to_string());
+        let (slot, checksum) = (self.state.applied.0, format!("{:016x}", self.checksum()));
+        let (keys, sessions) = (self.state.machine.machine().len(), self.state.machine.len());
+        if format == Format::Json {
+            return print::json(&json!({"path": path, "cluster": cluster, "slot": slot,
+                "keys": keys, "sessions": sessions, "checksum": checksum}));
         }
+        print::line(format!("{path}: cluster {cluster}, checksum {checksum}"))?;
+        print::line(format!("everything below slot {slot}: {keys} keys, {sessions} sessions"))
     }
-    Ok(())
 }
 
 async fn save(flags: &Save, format: Format) -> Result<(), Failure> {
-    if !flags.force && flags.file.exists() {
-        let file = flags.file.display().to_string();
-        return Err(refused(PortableError::Exists { file }));
+    let file = &flags.file;
+    if !flags.force && file.exists() {
+        let why = format!("{} exists already: choose another name, or use --force", file.display());
+        return Err(Failure::new(Exit::Refused, why));
     }
-    let portable = match (&flags.from, &flags.peers) {
-        (Some(dir), _) => newest_in(dir)?,
-        (None, Some(peers)) => pull(flags, peers).await?,
+    let (cluster, image) = match (&flags.from, &flags.peers) {
+        (Some(dir), _) => read_directory(dir)?,
+        (None, Some(peers)) => (ClusterId(flags.cluster.into()), pull(flags, peers).await?),
         (None, None) => {
             let why = "say where from: --peers names a running store, --from a node's directory";
             return Err(Failure::new(Exit::Usage, why));
         }
     };
-    let contents = Contents::of(&portable, &flags.file)?;
-    portable.save(&flags.file, flags.force).map_err(refused)?;
-    show(&flags.file, &contents, format)?;
+    let export = Export::new(&image.into(), Some(cluster));
+    let export = export.map_err(|why| damaged("the node's snapshot", why))?;
+    let write = || {
+        let mut temporary = tempfile::NamedTempFile::new_in(parent(file))?;
+        temporary.write_all(&export.image(Some(cluster)))?;
+        temporary.as_file().sync_all()?;
+        if flags.force { temporary.persist(file) } else { temporary.persist_noclobber(file) }?;
+        File::open(parent(file))?.sync_all()
+    };
+    write().map_err(cannot("write", file))?;
+    export.show(file, format)
+}
+
+/// Builds a snapshot from a node's newest intact one and the chosen commands that follow it.
+fn read_directory(dir: &Path) -> Result<(ClusterId, Vec<u8>), Failure> {
+    let identity = wal::verify_dir(dir).map_err(|error| logtool::trouble(dir, error))?.identity;
+    let disk = Arc::new(RealDisk::read_only(dir));
+    let log = wal::survey::read_records(&*disk).inspect_err(|why| eprintln!("passed over: {why}"));
+    let newest = Snapshots::new(disk).newest(StreamId(0))?;
+    newest.damaged.iter().for_each(|why| eprintln!("passed over: {why}"));
+    let mut state = match newest.found {
+        Some((_, it)) => State::open(&it.into()).ok_or_else(|| damaged(dir.display(), NO_STORE))?,
+        None => State::fresh(Sessions::new(Store::default())),
+    };
+    if let Some(log) = log.unwrap_or_default().pop().filter(|_| company::service(dir) == "map") {
+        apply_chosen(&mut state, log, identity.node)?;
+    }
+    if state.applied.0 == 0 {
+        let why = format!("{} holds no data of `synod kv`: nothing was saved", dir.display());
+        return Err(Failure::new(Exit::NotFound, why));
+    }
+    Ok((identity.cluster, state.to_image()))
+}
+
+/// Applies the slots that `log` marks as chosen. A vote alone does not prove a choice.
+fn apply_chosen(state: &mut State, log: wal::Recovered, me: NodeId) -> Result<(), OpenError> {
+    let (paxos, _) = record::replay((log.first, log.records), |past| {
+        Paxos::recover(paxos::Config::new(me, vec![me]), 0, state.applied, past)
+    })?;
+    let paxos = paxos.expect("the default configuration is valid");
+    while let Some(value) = paxos.ledger().chosen(state.applied) {
+        let value = if let Value::Data(value) = value { value } else { &Bytes::new() };
+        for command in batch::unpack(value).iter().flatten().filter_map(Coded::decode) {
+            state.machine.apply(command);
+        }
+        state.chain = fingerprint(state.chain, value);
+        state.applied.0 += 1;
+    }
+    let rest = paxos.ledger().entries_from(state.applied).count();
+    if rest > 0 {
+        eprintln!("left out: {rest} later slots of the log, which may hold acknowledged writes");
+    }
     Ok(())
 }
 
-/// The newest sound snapshot in a node's directory, whose server may be running.
-fn newest_in(dir: &Path) -> Result<Portable, Failure> {
-    let disk = Arc::new(RealDisk::read_only(dir));
-    if !dir.is_dir() {
-        return Err(logtool::trouble(dir, wal::OpenError::Empty { dir: String::new() }));
-    }
-    let cluster = Identity::peek(&*disk).map_err(|error| logtool::trouble(dir, error))?.cluster;
-    let snapshots = Snapshots::new(disk);
-    let mut newest = wal::snapshots::Newest::default();
-    for _ in 0..ATTEMPTS {
-        newest = snapshots.newest(StreamId(0))?;
-        // A running server removes old snapshots: one that is gone is looked for again.
-        if newest.damaged.is_empty() {
-            break;
-        }
-    }
-    for damaged in &newest.damaged {
-        eprintln!("passed over: {damaged}");
-    }
-    let Some((snapshot, payload)) = newest.found else {
-        let dir = dir.display();
-        let why =
-            format!("{dir} holds no sound snapshot yet: save from the running store with --peers");
-        return Err(Failure::new(Exit::NotFound, why));
-    };
-    Ok(Portable { cluster, index: snapshot.index, payload })
-}
-
 /// Has a running node take a snapshot of at least everything acknowledged so far, and pulls it.
-async fn pull(flags: &Save, peers: &Addresses) -> Result<Portable, Failure> {
+async fn pull(flags: &Save, peers: &Addresses) -> Result<Vec<u8>, Failure> {
     let connections = Connections::new(
         Arc::new(Tcp),
         flags.cluster,
@@ -263,8 +292,7 @@ async fn pull(flags: &Save, peers: &Addresses) -> Result<Portable, Failure> {
             return Err(Failure::new(Exit::NotFound, why));
         }
         if let Some(payload) = pieces(&connections, node, upto, budget).await? {
-            let cluster = ClusterId(u128::from(flags.cluster));
-            return Ok(Portable { cluster, index: upto.0, payload });
+            return Ok(payload);
         }
     }
     Err(gave_up(node, "replaces its snapshots faster than they can be pulled; try again"))
@@ -303,26 +331,16 @@ async fn pieces(
 ) -> Result<Option<Vec<u8>>, Failure> {
     let mut payload = Vec::new();
     let mut deadline = Instant::now() + budget;
-    let narrate = std::io::stderr().is_terminal();
     loop {
         let offset = payload.len() as u64;
         match connections.piece(node, Chunk { upto, offset }).await {
-            Ok(piece) if piece.total == 0 || piece.offset != offset || piece.upto != upto => {
+            Ok(piece) if piece.bytes.is_empty() || piece.offset != offset || piece.upto != upto => {
                 return Ok(None);
             }
             Ok(piece) => {
                 payload.extend_from_slice(&piece.bytes);
-                if narrate {
-                    eprint!("\r{} of {} bytes", payload.len(), piece.total);
-                }
                 if payload.len() as u64 >= piece.total {
-                    if narrate {
-                        eprintln!();
-                    }
                     return Ok(Some(payload));
-                }
-                if piece.bytes.is_empty() {
-                    return Ok(None);
                 }
                 deadline = Instant::now() + budget;
             }
@@ -332,41 +350,43 @@ async fn pieces(
     }
 }
 
-/// The number that follows from a file, for a cluster made from it.
-fn number_of(portable: &Portable) -> u64 {
-    let number = fingerprint(portable.index, &portable.payload);
-    if u128::from(number) == portable.cluster.0 { !number } else { number }
+/// Builds the directory under a temporary name, so that it appears complete or not at all.
+fn restore(flags: &Restore, format: Format) -> Result<(), Failure> {
+    let (export, dir, id) = (Export::load(&flags.file)?, &flags.data, flags.id);
+    let is_old = |cluster: u64| ClusterId(cluster.into()) == export.cluster;
+    let derived = export.checksum();
+    let cluster = flags.cluster.unwrap_or(if is_old(derived) { !derived } else { derived });
+    if is_old(cluster) {
+        let why = "a restored node has forgotten its promises and must never meet its old cluster";
+        return Err(Failure::new(Exit::Refused, format!("{why}: choose another --cluster")));
+    }
+    let data = dir.display();
+    if fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) {
+        return Err(Failure::new(Exit::Refused, format!("{data} is not empty: name a new --data")));
+    }
+    let temporary =
+        fs::create_dir_all(parent(dir)).and_then(|()| tempfile::tempdir_in(parent(dir)));
+    let temporary = temporary.map_err(cannot("create", dir))?;
+    Storage::init(temporary.path(), cluster, NodeId(id), &wal::Config::default())?;
+    let storage = Storage::open(temporary.path(), cluster, NodeId(id), wal::Config::default())?;
+    fill(storage, export.state.applied, &export.image(None))
+        .and_then(|()| fs::rename(&temporary, dir))
+        .and_then(|()| File::open(parent(dir))?.sync_all())
+        .map_err(cannot("create", dir))?;
+    Export { cluster: ClusterId(cluster.into()), ..export }.show(dir, format)?;
+    let start = format!("synod kv --id {id} --cluster {cluster} --data {data} --peers ...");
+    eprintln!("restore the other nodes from the same file, then start this one with: {start}");
+    Ok(())
 }
 
-fn restore(flags: &Restore, format: Format) -> Result<(), Failure> {
-    let portable = Portable::load(&flags.file).map_err(refused)?;
-    let contents = Contents::of(&portable, &flags.file)?;
-    let cluster = flags.cluster.unwrap_or_else(|| number_of(&portable));
-    // Every slot that the snapshot covers is settled, and nothing was promised to anybody yet.
-    let floor = Slot(portable.index);
-    let record =
+/// Writes the snapshot, and a checkpoint without a promise that marks its slots as chosen.
+fn fill(mut storage: Storage, floor: Slot, image: &[u8]) -> io::Result<()> {
+    storage.snapshots.save(StreamId(0), floor.0, image)?;
+    let checkpoint =
         Record::Checkpoint { promised: Ballot::NONE, floor, settled: floor, snapshot: Some(floor) };
     let mut bytes = Vec::new();
-    protocol::record::encode(&record, &mut bytes);
-    let (id, config) = (NodeId(flags.id), wal::Config::default());
-    let whose = ClusterId(u128::from(cluster));
-    portable.restore(&flags.data, whose, id, config, &bytes).map_err(refused)?;
-    let data = flags.data.display();
-    match format {
-        Format::Json => print::json(&json!({"node": id.0, "cluster": cluster.to_string(),
-            "data": data.to_string(), "slot": contents.slot, "keys": contents.keys,
-            "sessions": contents.sessions, "checksum": format!("{:08x}", contents.checksum)}))?,
-        Format::Plain | Format::Table => {
-            print::line(format!(
-                "node {} of cluster {cluster} in {data}: {} keys",
-                id.0, contents.keys
-            ))?;
-        }
-    }
-    eprintln!(
-        "restore the other nodes from the same file (checksum {:08x}), then start each with: \
-         synod kv --id {} --cluster {cluster} --data {data} --peers ...",
-        contents.checksum, id.0
-    );
-    Ok(())
+    record::encode(&checkpoint, &mut bytes);
+    storage.log.append(&bytes);
+    storage.log.push();
+    wal::suite::await_durable(&mut storage.log, Lsn(1)).map(drop)
 }

@@ -173,7 +173,7 @@ fn replica_lines(groups: &[(Gid, Replicas)], unnumbered: &str) -> Vec<Line> {
 }
 
 fn replica_row(NodeStatus { replica, log, .. }: &NodeStatus) -> Vec<String> {
-    let (paxos, log) = (&replica.agreement, log.clone().unwrap_or_default());
+    let (paxos, log) = (&replica.agreement, log.unwrap_or_default());
     let (chosen, applied) = (paxos.settled.0, replica.applied.0);
     let batch = format!("{:.1}", paxos.batches.1 as f64 / paxos.batches.0.max(1) as f64);
     let (lag, state) = (chosen.saturating_sub(applied), format!("{:016x}", replica.chain));

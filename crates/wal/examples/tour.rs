@@ -8,7 +8,7 @@ use protocol::{Log, Lsn, NodeId};
 use wal::suite::await_durable;
 use wal::{ClusterId, Config, StreamId, Wal, init_dir, verify_dir};
 
-fn main() -> Result<(), Box<dyn Error>> {
+pub(crate) fn main() -> Result<(), Box<dyn Error>> {
     let dir = std::env::temp_dir().join(format!("wal-tour-{}", std::process::id()));
     let (cluster, node) = (ClusterId(0x5EED), NodeId(1));
 

@@ -19,17 +19,6 @@ pub const MIN_SEGMENT: u64 = 12 * 1024;
 /// The largest segment, in bytes.
 pub const MAX_SEGMENT: u64 = 1 << 30;
 
-/// What "durable" means.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Durability {
-    /// Every report follows a sync: an acknowledged record survives the loss of power. The
-    /// default.
-    Sync,
-    /// Reports follow the write, and no record is synced: an acknowledged record survives the
-    /// death of the process, *not* of the machine. For tests and demos that say so.
-    Memory,
-}
-
 /// The knobs of a [`Wal`](crate::Wal).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Config {
@@ -42,8 +31,6 @@ pub struct Config {
     /// Segments kept for reuse, besides those in use. Default 4, about what one snapshot frees;
     /// more are removed.
     pub pool_segments: usize,
-    /// What "durable" means. Default [`Durability::Sync`].
-    pub durability: Durability,
     /// Run the writer inside `push` instead of on a thread of its own: no threads, no timer, the
     /// same disk calls in the same order every time. For simulations. Default off.
     pub inline: bool,
@@ -51,13 +38,7 @@ pub struct Config {
 
 impl Default for Config {
     fn default() -> Self {
-        Self {
-            segment_bytes: 32 << 20,
-            max_segments: 16,
-            pool_segments: 4,
-            durability: Durability::Sync,
-            inline: false,
-        }
+        Self { segment_bytes: 32 << 20, max_segments: 16, pool_segments: 4, inline: false }
     }
 }
 

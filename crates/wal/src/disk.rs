@@ -98,8 +98,8 @@ pub fn read_whole(disk: &dyn Disk, name: &str) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Replaces the file `name` by `bytes`, all or nothing: a temporary file is written and synced,
-/// takes the name, and the name is synced.
+/// Replaces the file `name` by `bytes`, all or nothing: a temporary file is written, synced
+/// and read back, takes the name, and the name is synced.
 ///
 /// # Errors
 ///
@@ -113,6 +113,10 @@ pub fn write_atomically(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result
     let file = disk.open(&temporary, true)?;
     file.write_at(0, bytes)?;
     file.sync()?;
+    // A lost write is noticed now, while the data that this file replaces still exists.
+    if read_whole(disk, &temporary)? != bytes {
+        return Err(io::Error::other("the file differs from what was written to it"));
+    }
     disk.rename(&temporary, name)?;
     disk.sync_dir()
 }

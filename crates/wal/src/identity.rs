@@ -1,7 +1,6 @@
 //! Who a directory belongs to. Written once, by `init`; a wiped disk is not a new node.
 
 use std::path::Path;
-use std::sync::Arc;
 
 use protocol::NodeId;
 
@@ -146,12 +145,7 @@ pub fn init(
     let dir = disk.place();
     match Identity::peek(disk) {
         Err(OpenError::Empty { .. }) => {}
-        Err(OpenError::HalfCreated { dir, what }) => {
-            return Err(OpenError::HalfCreated { dir, what });
-        }
-        Err(OpenError::Io { dir, what, source }) => {
-            return Err(OpenError::Io { dir, what, source });
-        }
+        Err(error @ (OpenError::HalfCreated { .. } | OpenError::Io { .. })) => return Err(error),
         Ok(_) | Err(_) => {
             return Err(OpenError::AlreadyInitialised { dir, what: IDENTITY_FILE.to_owned() });
         }
@@ -175,6 +169,5 @@ pub fn init_dir(
     node: NodeId,
     config: &Config,
 ) -> Result<Identity, OpenError> {
-    let disk: Arc<dyn Disk> = Arc::new(RealDisk::create(dir)?);
-    init(&*disk, cluster, node, config)
+    init(&RealDisk::create(dir)?, cluster, node, config)
 }

@@ -60,7 +60,8 @@
 //! # Reading order
 //!
 //! [`disk`] and [`simdisk`], then [`format`](mod@format), `scan`, `recover`, `writer`, `shelf`, [`log`];
-//! beside them [`mod@survey`], [`identity`], [`snapshots`], [`portable`], [`memory`], [`storage`], and the proofs in [`suite`].
+//! beside them [`mod@survey`], [`identity`], [`snapshots`], [`memory`], [`storage`],
+//! and the conformance tests in [`suite`].
 
 pub mod error;
 
@@ -90,8 +91,6 @@ pub mod identity;
 
 pub mod snapshots;
 
-pub mod portable;
-
 pub mod memory;
 
 pub mod storage;
@@ -99,16 +98,19 @@ pub mod storage;
 pub mod suite;
 
 #[cfg(test)]
-mod tests;
+extern crate self as wal;
 
-pub use config::{Config, Durability, QUIET_MS};
+#[cfg(test)]
+#[path = "../tests/it/main.rs"]
+mod it;
+
+pub use config::{Config, QUIET_MS};
 pub use disk::{Disk, DiskFile, RealDisk};
 pub use error::OpenError;
 pub use format::{MAX_RECORD, MAX_STREAMS, StreamId};
 pub use identity::{ClusterId, Identity, init, init_dir};
 pub use log::{FileLog, Recovered, Wal};
 pub use memory::MemoryLog;
-pub use portable::{Portable, PortableError};
 pub use simdisk::SimDisk;
 pub use snapshots::{Snapshot, Snapshots};
 pub use stats::Stats;

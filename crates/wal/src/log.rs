@@ -120,12 +120,8 @@ impl Wal {
     #[must_use]
     pub fn stats(&self) -> Stats {
         let shared = &self.inner.shared;
-        let live = (0u32..).zip(&shared.slots).filter_map(|(id, slot)| {
-            let (bytes, durable) = (&slot.live_bytes, &slot.durable);
-            let used = durable.load(Ordering::Acquire) > 0;
-            used.then(|| (StreamId(id), bytes.load(Ordering::Relaxed)))
-        });
-        shared.counters.read(live.collect())
+        let live = shared.slots.iter().map(|slot| slot.live_bytes.load(Ordering::Relaxed));
+        shared.counters.read(live.sum())
     }
 
     /// Begins a new segment although the current one is not full. For tests and tools.

@@ -71,7 +71,6 @@ struct Inner {
     trace: Option<Trace>,
     faults: Vec<Fault>,
     quota: Option<u64>,
-    calls: u64,
     /// Whether a planned failure has hit a call.
     met: bool,
     life: u64,
@@ -126,12 +125,6 @@ impl SimDisk {
         Self::of(image)
     }
 
-    /// Visits at most `bound` of the disks that a power cut now may leave.
-    pub fn images(&self, bound: usize, seed: u64, mut visit: impl FnMut(&Self) -> bool) {
-        let state = self.inner().state.clone();
-        images::images(&state, bound, &mut Rng::new(seed), &mut |image| visit(&Self::of(image)));
-    }
-
     /// Records every change from now on.
     pub fn start_trace(&self) {
         let mut inner = self.inner();
@@ -164,12 +157,6 @@ impl SimDisk {
     #[must_use]
     pub fn met(&self) -> bool {
         self.inner().met
-    }
-
-    /// How many calls this disk has had since its last crash.
-    #[must_use]
-    pub fn calls(&self) -> u64 {
-        self.inner().calls
     }
 
     /// Limits the bytes of all files together; a write beyond fails for lack of space.
@@ -215,7 +202,6 @@ fn enospc() -> io::Error {
 impl Inner {
     /// Counts the call and says what goes wrong with it, if anything.
     fn trouble(&mut self, call: Call) -> Option<Trouble> {
-        self.calls += 1;
         let mut hit = None;
         self.faults.retain_mut(|fault| {
             if fault.call.is_some_and(|only| only != call) {

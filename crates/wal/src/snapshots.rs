@@ -1,73 +1,85 @@
-//! Snapshots: one file each, there completely or not at all.
+//! Snapshot files. A replica stores, sends and exports a snapshot in this one format.
 //!
 //! ```text
-//!  0 "SYNODSNP"             16 u32 stream           24 u64 index
-//!  8 u32 version            20 u32 payload checksum 32 u64 payload length
-//! 12 u32 header checksum    40 payload
+//!  0 "SYNODSNP"     12 u32 checksum of the rest   24 u64 payload length   33 u128 that cluster
+//!  8 u32 version    16 u64 index                  32 u8 1 if exported     49 payload
 //! ```
 
 use std::io;
 use std::sync::Arc;
 
-use crate::disk::read_whole;
-use crate::format::MAX_STREAMS;
-use crate::{Disk, StreamId};
+use crate::disk::{read_whole, write_atomically};
+use crate::{ClusterId, Disk, StreamId};
 
-const MAGIC: [u8; 8] = *b"SYNODSNP";
-const VERSION: u32 = 1;
-const HEADER: usize = 40;
-
-/// Bytes written at once, and the most that one [`Snapshots::chunk`] returns: 512 KiB.
-pub const MAX_CHUNK: usize = 512 << 10;
+/// The first bytes of every snapshot.
+pub const MAGIC: [u8; 8] = *b"SYNODSNP";
+const VERSION: u32 = 2;
+const HEADER: usize = 49;
 
 /// The longest snapshot, in bytes.
 pub const MAX_SNAPSHOT: u64 = 4 << 30;
 
-/// Why a snapshot cannot be had.
-#[derive(Debug, thiserror::Error)]
-pub enum SnapshotError {
-    /// The file does not verify: use an older one, or another node's.
-    #[error("{file} is damaged ({why}): use the snapshot before it, or one of another node")]
-    Damaged {
-        /// The file.
-        file: String,
-        /// What did not fit.
-        why: String,
-    },
-    /// The disk refused.
-    #[error("cannot {what} {file}: {source}")]
-    Io {
-        /// What was tried.
-        what: &'static str,
-        /// The file.
-        file: String,
-        /// What the system said.
-        source: io::Error,
-    },
+/// What a snapshot says about itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Header {
+    /// The snapshot covers all slots below this one.
+    pub index: u64,
+    /// The cluster that it was exported from; `None` within a cluster.
+    pub exported_from: Option<ClusterId>,
+}
+
+impl Header {
+    /// Returns a snapshot with this header, whose payload is the concatenation of `parts`.
+    #[must_use]
+    pub fn seal(self, parts: &[&[u8]]) -> Vec<u8> {
+        let length: usize = parts.iter().map(|part| part.len()).sum();
+        let mut image = Vec::with_capacity(HEADER + length);
+        image.extend(MAGIC);
+        image.extend(VERSION.to_le_bytes());
+        image.extend([0; 4]);
+        image.extend(self.index.to_le_bytes());
+        image.extend((length as u64).to_le_bytes());
+        image.push(self.exported_from.is_some().into());
+        image.extend(self.exported_from.map_or(0, |cluster| cluster.0).to_le_bytes());
+        parts.iter().for_each(|part| image.extend_from_slice(part));
+        let checksum = crc32c::crc32c(&image[16..]);
+        image[12..16].copy_from_slice(&checksum.to_le_bytes());
+        image
+    }
+
+    /// Verifies every byte of a snapshot, and returns its header and its payload.
+    ///
+    /// # Errors
+    ///
+    /// What is wrong with the snapshot.
+    pub fn verify(image: &[u8]) -> Result<(Self, &[u8]), &'static str> {
+        let (header, payload) = image.split_at_checked(HEADER).ok_or("its end is missing")?;
+        let number =
+            |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("8 bytes"));
+        if header[..8] != MAGIC || header[8..12] != VERSION.to_le_bytes() {
+            return Err("its format version is unknown");
+        }
+        if (payload.len() as u64) < number(24) {
+            return Err("its end is missing");
+        }
+        if header[12..16] != crc32c::crc32c(&image[16..]).to_le_bytes() {
+            return Err("its checksums do not match");
+        }
+        let cluster = ClusterId(u128::from(number(41)) << 64 | u128::from(number(33)));
+        Ok((
+            Self { index: number(16), exported_from: (header[32] == 1).then_some(cluster) },
+            payload,
+        ))
+    }
 }
 
 /// One snapshot file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Snapshot {
-    /// Whose it is.
+    /// The stream whose records it replaces.
     pub stream: StreamId,
-    /// How far it reaches: everything up to here is in it.
+    /// It covers all slots below this one.
     pub index: u64,
-}
-
-/// The newest snapshot that verifies, and those newer ones that do not.
-#[derive(Debug, Default)]
-pub struct Newest {
-    /// The snapshot and its bytes, if there is one.
-    pub found: Option<(Snapshot, Vec<u8>)>,
-    /// Newer ones that were passed over, and why. Worth an alarm.
-    pub damaged: Vec<SnapshotError>,
-}
-
-/// The snapshots on one disk.
-#[derive(Clone)]
-pub struct Snapshots {
-    disk: Arc<dyn Disk>,
 }
 
 impl Snapshot {
@@ -79,48 +91,23 @@ impl Snapshot {
 
     fn of(name: &str) -> Option<Self> {
         let (stream, index) = name.strip_prefix("snap-")?.split_once('-')?;
-        let (stream, index) = (stream.parse().ok()?, index.parse().ok()?);
-        let snapshot = Self { stream: StreamId(stream), index };
-        (snapshot.file() == name && (stream as usize) < MAX_STREAMS).then_some(snapshot)
+        let snapshot = Self { stream: StreamId(stream.parse().ok()?), index: index.parse().ok()? };
+        (snapshot.file() == name).then_some(snapshot)
     }
+}
 
-    fn failed(&self, what: &'static str) -> impl FnOnce(io::Error) -> SnapshotError {
-        let file = self.file();
-        move |source| SnapshotError::Io { what, file, source }
-    }
+/// The newest snapshot that verifies, and those newer ones that do not.
+#[derive(Debug, Default)]
+pub struct Newest {
+    /// The snapshot and its bytes, if there is one.
+    pub found: Option<(Snapshot, Vec<u8>)>,
+    /// For each newer one, its file and why it cannot be read.
+    pub damaged: Vec<String>,
+}
 
-    fn damaged(&self, why: &str) -> SnapshotError {
-        SnapshotError::Damaged { file: self.file(), why: why.to_owned() }
-    }
-
-    fn header(&self, payload: &[u8]) -> [u8; HEADER] {
-        let mut bytes = [0; HEADER];
-        bytes[..8].copy_from_slice(&MAGIC);
-        bytes[8..12].copy_from_slice(&VERSION.to_le_bytes());
-        bytes[16..20].copy_from_slice(&self.stream.0.to_le_bytes());
-        bytes[20..24].copy_from_slice(&crc32c::crc32c(payload).to_le_bytes());
-        bytes[24..32].copy_from_slice(&self.index.to_le_bytes());
-        bytes[32..40].copy_from_slice(&(payload.len() as u64).to_le_bytes());
-        let crc = crc32c::crc32c(&bytes);
-        bytes[12..16].copy_from_slice(&crc.to_le_bytes());
-        bytes
-    }
-
-    /// The header that `payload` must have is unique, so it is compared, not parsed.
-    fn check<'a>(&self, bytes: &'a [u8]) -> Result<&'a [u8], SnapshotError> {
-        let (header, payload) =
-            bytes.split_at_checked(HEADER).ok_or_else(|| self.damaged("it is too short"))?;
-        if header[..8] != MAGIC {
-            return Err(self.damaged("it does not begin like a snapshot"));
-        }
-        if header[8..12] != VERSION.to_le_bytes() {
-            return Err(self.damaged("its format version is unknown"));
-        }
-        if header != self.header(payload) {
-            return Err(self.damaged("its checksums do not match"));
-        }
-        Ok(payload)
-    }
+/// The snapshots on one disk.
+pub struct Snapshots {
+    disk: Arc<dyn Disk>,
 }
 
 impl Snapshots {
@@ -130,49 +117,18 @@ impl Snapshots {
         Self { disk }
     }
 
-    /// Writes a snapshot: in pieces to a temporary file, synced, read back and compared, and only
-    /// then under its name. Older ones stay until [`remove_below`](Self::remove_below).
+    /// Writes an image from [`Header::seal`] atomically. Older snapshots stay until
+    /// [`remove_below`](Self::remove_below).
     ///
     /// # Errors
     ///
-    /// [`SnapshotError`]; the older snapshots are untouched.
-    pub fn save(
-        &self,
-        stream: StreamId,
-        index: u64,
-        payload: &[u8],
-    ) -> Result<Snapshot, SnapshotError> {
+    /// If the image is too long or has no header, or the disk fails. Older snapshots are untouched.
+    pub fn save(&self, stream: StreamId, index: u64, image: &[u8]) -> io::Result<Snapshot> {
+        if image.len() as u64 > MAX_SNAPSHOT || !image.starts_with(&MAGIC) {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
         let snapshot = Snapshot { stream, index };
-        if payload.len() as u64 > MAX_SNAPSHOT || stream.0 as usize >= MAX_STREAMS {
-            return Err(snapshot.failed("write")(io::ErrorKind::InvalidInput.into()));
-        }
-        let temporary = format!("{}.tmp", snapshot.file());
-        self.write(&temporary, &snapshot, payload).map_err(snapshot.failed("write"))?;
-        // A disk that lost the write is found out now, while the log still holds everything.
-        let back = read_whole(&*self.disk, &temporary).map_err(snapshot.failed("read back"))?;
-        if snapshot.check(&back)? != payload {
-            return Err(snapshot.damaged("it reads back other than it was written"));
-        }
-        self.disk
-            .rename(&temporary, &snapshot.file())
-            .and_then(|()| self.disk.sync_dir())
-            .map_err(snapshot.failed("name"))?;
-        Ok(snapshot)
-    }
-
-    fn write(&self, temporary: &str, snapshot: &Snapshot, payload: &[u8]) -> io::Result<()> {
-        match self.disk.remove(temporary) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        let file = self.disk.open(temporary, true)?;
-        file.write_at(0, &snapshot.header(payload))?;
-        let mut at = HEADER as u64;
-        for chunk in payload.chunks(MAX_CHUNK) {
-            file.write_at(at, chunk)?;
-            at += chunk.len() as u64;
-        }
-        file.sync()
+        write_atomically(&*self.disk, &snapshot.file(), image).map(|()| snapshot)
     }
 
     /// The snapshots of a stream, newest first. They are not read.
@@ -181,21 +137,8 @@ impl Snapshots {
     ///
     /// When the directory cannot be listed.
     pub fn list(&self, stream: StreamId) -> io::Result<Vec<Snapshot>> {
-        let mut found = self.list_all()?;
-        found.retain(|snapshot| snapshot.stream == stream);
-        Ok(found)
-    }
-
-    /// The snapshots of every stream, newest first. They are not read.
-    ///
-    /// # Errors
-    ///
-    /// When the directory cannot be listed.
-    pub fn list_all(&self) -> io::Result<Vec<Snapshot>> {
-        let names = self.disk.list()?;
-        let mut found: Vec<Snapshot> = names.iter().filter_map(|name| Snapshot::of(name)).collect();
-        found.sort_by_key(|snapshot| (snapshot.stream, std::cmp::Reverse(snapshot.index)));
-        Ok(found)
+        let all = self.disk.list()?.into_iter().rev().filter_map(|name| Snapshot::of(&name));
+        Ok(all.filter(|snapshot| snapshot.stream == stream).collect())
     }
 
     /// The newest snapshot that verifies. Damaged newer ones are passed over and reported.
@@ -204,65 +147,47 @@ impl Snapshots {
     ///
     /// When the directory cannot be listed.
     pub fn newest(&self, stream: StreamId) -> io::Result<Newest> {
-        let mut newest = Newest::default();
+        let mut damaged = Vec::new();
         for snapshot in self.list(stream)? {
             match self.read(&snapshot) {
-                Ok(bytes) => {
-                    newest.found = Some((snapshot, bytes));
-                    break;
-                }
-                Err(error) => newest.damaged.push(error),
+                Ok(image) => return Ok(Newest { found: Some((snapshot, image)), damaged }),
+                Err(error) => damaged.push(format!("cannot read {}: {error}", snapshot.file())),
             }
         }
-        Ok(newest)
+        Ok(Newest { found: None, damaged })
     }
 
-    /// The whole of a snapshot, verified.
+    /// Reads and verifies a whole snapshot file.
     ///
     /// # Errors
     ///
-    /// [`SnapshotError`].
-    pub fn read(&self, snapshot: &Snapshot) -> Result<Vec<u8>, SnapshotError> {
-        let mut bytes =
-            read_whole(&*self.disk, &snapshot.file()).map_err(snapshot.failed("read"))?;
-        snapshot.check(&bytes)?;
-        bytes.drain(..HEADER);
-        Ok(bytes)
+    /// If the file is missing or damaged, or the disk fails.
+    pub fn read(&self, snapshot: &Snapshot) -> io::Result<Vec<u8>> {
+        let image = read_whole(&*self.disk, &snapshot.file())?;
+        if Header::verify(&image).map_err(io::Error::other)?.0.index != snapshot.index {
+            return Err(io::Error::other("its index differs from the one in its name"));
+        }
+        Ok(image)
     }
 
-    /// The size of a snapshot's payload, in bytes.
+    /// Returns the length of a snapshot file and at most `len` of its bytes from `offset`. They are
+    /// not verified: the receiver verifies the whole.
     ///
     /// # Errors
     ///
-    /// If it is not there or cannot be looked at.
-    pub fn size(&self, snapshot: &Snapshot) -> io::Result<u64> {
-        let file = self.disk.open(&snapshot.file(), false)?;
-        Ok(file.size()?.saturating_sub(HEADER as u64))
-    }
-
-    /// A piece of a snapshot's payload: from `offset`, at most `len` and [`MAX_CHUNK`] bytes,
-    /// fewer at the end, none behind it. Not verified by itself: the receiver checks the whole.
-    ///
-    /// # Errors
-    ///
-    /// [`SnapshotError::Io`].
+    /// If the file is missing or the disk fails.
     pub fn chunk(
         &self,
         snapshot: &Snapshot,
         offset: u64,
         len: usize,
-    ) -> Result<Vec<u8>, SnapshotError> {
-        let read = || {
-            let file = self.disk.open(&snapshot.file(), false)?;
-            let payload = file.size()?.saturating_sub(HEADER as u64);
-            let rest = payload.saturating_sub(offset).min(MAX_CHUNK as u64) as usize;
-            let mut bytes = vec![0; len.min(rest)];
-            if !bytes.is_empty() {
-                file.read_at(HEADER as u64 + offset, &mut bytes)?;
-            }
-            Ok(bytes)
-        };
-        read().map_err(snapshot.failed("read a piece of"))
+    ) -> io::Result<(u64, Vec<u8>)> {
+        let file = self.disk.open(&snapshot.file(), false)?;
+        let total = file.size()?;
+        let offset = offset.min(total);
+        let mut bytes = vec![0; (total - offset).min(len as u64) as usize];
+        file.read_at(offset, &mut bytes)?;
+        Ok((total, bytes))
     }
 
     /// Removes the snapshots of a stream below `index`, durably, and what attempts to save them

@@ -151,7 +151,7 @@ impl Storage {
     pub fn memory(seed: u64) -> Self {
         Self {
             group: Gid::NONE,
-            log: Box::new(MemoryLog::new()),
+            log: Box::new(MemoryLog::default()),
             kept: (Lsn(1), Vec::new()),
             snapshots: Arc::new(Snapshots::new(Arc::new(SimDisk::new()))),
             aside: Aside::Thread,

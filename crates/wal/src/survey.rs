@@ -14,9 +14,8 @@ use std::time::Duration;
 use protocol::Lsn;
 
 use crate::error::Damage;
-use crate::scan::{Scan, Visit};
-use crate::stats::sum;
-use crate::{Disk, Identity, OpenError, RealDisk, StreamId};
+use crate::scan::Scan;
+use crate::{Disk, Identity, OpenError, RealDisk, Recovered, StreamId};
 
 /// How often a log is looked at before it is said to change too fast.
 const LOOKS: usize = 20;
@@ -61,7 +60,7 @@ impl Report {
     /// Payload bytes that are not forgotten, over all streams.
     #[must_use]
     pub fn live_bytes(&self) -> u64 {
-        sum(self.streams.iter().map(|stream| stream.live_bytes))
+        self.streams.iter().map(|stream| stream.live_bytes).sum()
     }
 }
 
@@ -127,10 +126,6 @@ pub enum What<'a> {
 ///
 /// Those of opening, except corruption, which is a verdict here.
 pub fn survey(disk: &dyn Disk, visit: &mut dyn FnMut(&Entry<'_>)) -> Result<Report, OpenError> {
-    look(disk, visit)
-}
-
-fn look(disk: &dyn Disk, visit: Visit<'_>) -> Result<Report, OpenError> {
     let identity = Identity::peek(disk)?;
     let scan = match Scan::walk(disk, &identity, visit) {
         Ok(scan) => scan,
@@ -150,7 +145,7 @@ fn look(disk: &dyn Disk, visit: Visit<'_>) -> Result<Report, OpenError> {
         stream,
         first: Lsn(state.keep),
         records: state.next.saturating_sub(state.keep),
-        live_bytes: sum(state.records.iter().flatten().map(|record| record.len() as u64)),
+        live_bytes: state.records.iter().flatten().map(|record| record.len() as u64).sum(),
     });
     Ok(Report {
         identity,
@@ -178,7 +173,7 @@ pub fn survey_dir(dir: &Path, visit: &mut dyn FnMut(&Entry<'_>)) -> Result<Repor
     let mut shown = 0;
     let mut before = None;
     for _ in 0..LOOKS {
-        let looked = look(&disk, &mut |entry| {
+        let looked = survey(&disk, &mut |entry| {
             if entry.position > shown {
                 shown = entry.position;
                 visit(entry);
@@ -215,4 +210,13 @@ pub fn verify(disk: &dyn Disk) -> Result<Report, OpenError> {
 /// Those of [`survey_dir`].
 pub fn verify_dir(dir: &Path) -> Result<Report, OpenError> {
     survey_dir(dir, &mut |_| ())
+}
+
+/// Returns the records that opening the log would recover, without changing the disk.
+///
+/// # Errors
+///
+/// Those of opening. On a log that is being written they may be transient.
+pub fn read_records(disk: &dyn Disk) -> Result<Vec<Recovered>, OpenError> {
+    Ok(Scan::read(disk, &Identity::peek(disk)?)?.recovered())
 }

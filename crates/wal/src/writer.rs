@@ -17,7 +17,7 @@ use crate::format::{
 };
 use crate::log::{Order, Shared};
 use crate::shelf::{Shelf, Spare};
-use crate::{Config, DiskFile, Durability, Identity};
+use crate::{Config, DiskFile, Identity};
 
 mod reclaim;
 
@@ -96,7 +96,6 @@ impl Writer {
             self.shared.poison(error);
         }
         self.shared.counters.segments.store(self.live.len() as u64, Relaxed);
-        self.shared.counters.pooled.store(self.shelf.len() as u64, Relaxed);
         self.shared.wake_stalled();
         result.is_ok()
     }
@@ -225,7 +224,7 @@ impl Writer {
         let file = self.current().file.clone();
         file.write_at(self.offset as u64, &self.buffer)?;
         self.sync(&*file)?;
-        self.shared.counters.synced(self.buffer.len() as u64, started.elapsed());
+        self.shared.counters.synced(started.elapsed());
         self.offset += self.buffer.len();
         self.mark = self.position;
         self.buffer.clear();
@@ -240,9 +239,6 @@ impl Writer {
     }
 
     fn sync(&self, file: &dyn DiskFile) -> io::Result<()> {
-        if self.config.durability == Durability::Memory {
-            return Ok(());
-        }
         match file.sync() {
             // The classic mistake: the second try finds clean pages and succeeds at nothing.
             Err(_) if planted::is("fsync-failure-believed") => file.sync(),

@@ -20,7 +20,7 @@ fn tight(snapshot_bytes: u64, loss: u64, seed: u64) -> Scene {
     Scene::new(shape, lossy(seed, loss))
 }
 
-/// The payload bytes that the log of `node` keeps, as `synod wal stats` counts them: a version
+/// The payload bytes that the log of `node` keeps, as `synod wal verify` counts them: a version
 /// byte and the record, for each that is not forgotten.
 fn live(scene: &Scene, node: u16) -> u64 {
     let view = scene.world.view();

@@ -14,16 +14,15 @@ use std::{
 
 use bytes::Bytes;
 use protocol::{CallId, Caller, Effects, NodeId, Time, planted};
+use wal::snapshots::{Header, MAX_SNAPSHOT};
 
 use super::{Application, ReplicaCore, Restored};
 use crate::{
     agreement::{Agreement, Index, Refused},
-    machine::{Image, Reader, StateMachine, fingerprint},
+    machine::{Image, Reader, StateMachine},
     message::{CHUNK, Chunk, Output, Piece, Request, Taken},
 };
 
-/// The largest snapshot that is installed, in bytes.
-pub(crate) const MAX_IMAGE: u64 = 4 << 30;
 /// Pieces being read from disk for peers at a time.
 const MAX_LOADS: usize = 16;
 
@@ -79,40 +78,32 @@ impl Snapshots {
     }
 }
 
-/// How the bytes of a snapshot are written, their first byte. Another one is another version of
-/// this program; what it wrote is refused and not guessed at.
+/// The version of a snapshot's payload, and its first byte. Other versions are refused.
 const FORM: u8 = 2;
 
-/// The bytes of a snapshot: their form, what it covers, the fingerprint of everything applied, the machine, and
-/// a fingerprint of all that.
+/// Builds a snapshot file, whose payload is [`FORM`], the fingerprint of all applied commands, and
+/// the state machine.
 fn seal(applied: Index, chain: u64, machine: Image) -> Vec<u8> {
-    let machine = machine.write();
-    let mut image = Vec::with_capacity(machine.len() + 25);
-    image.push(FORM);
-    let covered = if planted::is("snapshot-off-by-one") { applied.0 + 1 } else { applied.0 };
-    image.extend_from_slice(&covered.to_le_bytes());
-    image.extend_from_slice(&chain.to_le_bytes());
-    image.extend_from_slice(&machine);
-    let seal = fingerprint(0, &image);
-    image.extend_from_slice(&seal.to_le_bytes());
-    image
+    let index = applied.0 + u64::from(planted::is("snapshot-off-by-one"));
+    Header { index, exported_from: None }.seal(&[&[FORM], &chain.to_le_bytes(), &machine.write()])
 }
 
 impl<M: StateMachine> Restored<M> {
+    /// Builds the snapshot file of this state.
+    pub fn to_image(&self) -> Vec<u8> {
+        seal(self.applied, self.chain, self.machine.freeze())
+    }
+
     /// What a snapshot holds; `None` if these bytes are not a whole snapshot of this machine.
     #[must_use]
     pub fn open(image: &Bytes) -> Option<Self> {
-        let end = image.len().checked_sub(8)?;
-        let body = image.slice(..end);
-        let seal = u64::from_le_bytes(image[end..].try_into().ok()?);
-        if fingerprint(0, &body) != seal {
-            return None;
-        }
+        let (header, payload) = Header::verify(image).ok()?;
+        let body = image.slice_ref(payload);
         let mut reader = Reader::new(&body);
         if reader.u8()? != FORM {
             return None;
         }
-        let (applied, chain) = (Index(reader.u64()?), reader.u64()?);
+        let (applied, chain) = (Index(header.index), reader.u64()?);
         let machine = M::restore(&reader.rest())?;
         Some(Self { machine, applied, chain, size: image.len() as u64 })
     }
@@ -237,7 +228,7 @@ impl<A: Agreement, S: Application + ?Sized> ReplicaCore<A, S> {
         };
         pull.call = None;
         let fits = piece.upto == pull.upto && piece.offset == pull.bytes.len() as u64;
-        if !fits || piece.bytes.is_empty() || piece.total > MAX_IMAGE {
+        if !fits || piece.bytes.is_empty() || piece.total > MAX_SNAPSHOT {
             // That snapshot is gone there; the agreement will name another.
             self.snapshots.pull = None;
             return;

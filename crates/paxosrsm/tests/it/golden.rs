@@ -74,7 +74,7 @@ fn golden_bytes_of_every_form() {
     let back = Sessions::<Tape>::restore(&Bytes::from(image.clone())).expect("an image");
     assert_eq!(back.freeze().write(), image);
     golden.hold("sessions", &image);
-    golden.about("a sealed snapshot: what it covers, the past, the machine, the seal");
+    golden.about("a snapshot file: header, version, fingerprint of the commands, machine");
     golden.hold("snapshot", &super::replica::sealed());
     golden.end();
 }

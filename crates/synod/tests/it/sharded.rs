@@ -13,7 +13,7 @@ fn group(store: &Cluster, gid: u32) -> String {
     format!("--group {gid} --peers {}", store.members(Gid(gid)))
 }
 
-fn two_groups() -> Cluster {
+pub(crate) fn two_groups() -> Cluster {
     let store = Cluster::launch(Topology::Sharded(vec![vec![1, 2]]));
     store.ok(&format!("cluster join --wait {} {}", group(&store, 1), group(&store, 2)));
     store

@@ -284,27 +284,3 @@ impl Drop for Background {
         let _ = (self.child.kill(), self.child.wait());
     }
 }
-
-pub(crate) fn synod(arguments: &[&str]) -> Output {
-    program(SYNOD).args(arguments).output().unwrap()
-}
-
-pub(crate) fn ask(store: &Processes, arguments: &[&str]) -> Output {
-    synod(&[arguments, &["--peers", &store.peers.to_string()]].concat())
-}
-
-#[track_caller]
-pub(crate) fn told(store: &Processes, arguments: &[&str]) -> String {
-    ok(&ask(store, arguments))
-}
-
-pub(crate) fn store(dir: &Path) -> Processes {
-    let mut store = Processes::new(dir, 3, 1).unwrap().program(Path::new(SYNOD));
-    store.start_all().unwrap();
-    serving(&store);
-    store
-}
-
-pub(crate) fn serving(store: &Processes) {
-    until("the store serves", || matches!(code(&ask(store, &["get", "?"])), 0 | 3));
-}

@@ -15,57 +15,33 @@ pub struct Trace {
 
 impl Trace {
     /// How many changes were recorded.
-    #[must_use]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.ops.len()
     }
 
-    /// Whether nothing was recorded.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.ops.is_empty()
-    }
-
     /// For every point after `from` changes or more, visits the disks that a power cut at that
-    /// point may leave, at most `bound` of them each. Returns how many were visited; stops early
-    /// when `visit` returns false.
+    /// point may leave, at most `bound` of them each.
     pub fn walk(
         &self,
         from: usize,
         bound: usize,
         rng: &mut Rng,
-        mut visit: impl FnMut(usize, &SimDisk) -> bool,
-    ) -> u64 {
+        mut visit: impl FnMut(usize, &SimDisk),
+    ) {
         let mut state = self.base.clone();
-        let mut count = 0;
         for point in 0..=self.ops.len() {
             if point > 0 {
                 state.apply(&self.ops[point - 1]);
             }
-            if point < from {
-                continue;
-            }
-            let mut go_on = true;
-            images(&state, bound, rng, &mut |image| {
-                count += 1;
-                go_on = visit(point, &SimDisk::of(image));
-                go_on
-            });
-            if !go_on {
-                break;
+            if point >= from {
+                images(&state, bound, rng, &mut |image| visit(point, &SimDisk::of(image)));
             }
         }
-        count
     }
 }
 
 /// Visits at most `bound` images of `state`: all of them where they are few enough.
-pub(super) fn images(
-    state: &State,
-    bound: usize,
-    rng: &mut Rng,
-    visit: &mut dyn FnMut(State) -> bool,
-) {
+fn images(state: &State, bound: usize, rng: &mut Rng, visit: &mut dyn FnMut(State)) {
     // Everything survives: the path with the most forks, so it bounds the size of the tree.
     let mut forks = Vec::new();
     let all = state.image(&mut |n| {
@@ -77,9 +53,8 @@ pub(super) fn images(
         walk_tree(state, visit);
         return;
     }
-    if !visit(all) || !visit(state.image(&mut |_| 0)) {
-        return;
-    }
+    visit(all);
+    visit(state.image(&mut |_| 0));
     // Each sector and name alone against all others, both ways, in a random order.
     let start = rng.below(forks.len() as u64) as usize;
     for step in 0..bound.saturating_sub(2) {
@@ -98,14 +73,12 @@ pub(super) fn images(
             at += 1;
             fate
         });
-        if !visit(image) {
-            return;
-        }
+        visit(image);
     }
 }
 
 /// All images, depth first: the path is an odometer whose wheels are the forks met on the way.
-fn walk_tree(state: &State, visit: &mut dyn FnMut(State) -> bool) {
+fn walk_tree(state: &State, visit: &mut dyn FnMut(State)) {
     let mut path: Vec<(usize, usize)> = Vec::new();
     loop {
         let mut depth = 0;
@@ -116,9 +89,7 @@ fn walk_tree(state: &State, visit: &mut dyn FnMut(State) -> bool) {
             depth += 1;
             path[depth - 1].0
         });
-        if !visit(image) {
-            return;
-        }
+        visit(image);
         while path.last().is_some_and(|(fate, n)| fate + 1 == *n) {
             path.pop();
         }

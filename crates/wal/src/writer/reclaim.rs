@@ -3,7 +3,6 @@
 //! has fallen silent does not pin the log.
 
 use std::io;
-use std::sync::atomic::Ordering::Relaxed;
 
 use super::Writer;
 use crate::format::{Kind, RECORD_HEADER, RecordHeader, SEGMENT_HEADER};
@@ -77,7 +76,6 @@ impl Writer {
                     return Err(Self::spoilt(number));
                 }
                 self.add(Kind::Data, header.stream, header.lsn, frame, header.len)?;
-                self.shared.counters.copied.fetch_add(1, Relaxed);
             }
             offset += frame.len();
             position += 1;

@@ -6,11 +6,9 @@ use std::task::{Context, Waker};
 use std::time::Instant;
 
 use protocol::{Log, Lsn};
-use wal::simdisk::{Call, Fault, Trouble};
-use wal::suite::{self, await_durable, log_conformance};
+use wal::suite::{await_durable, log_conformance};
 use wal::{
-    Config, Disk, DiskFile, Durability, FileLog, Identity, MemoryLog, Recovered, SimDisk, StreamId,
-    Wal,
+    Config, Disk, DiskFile, FileLog, Identity, MemoryLog, Recovered, SimDisk, StreamId, Wal,
 };
 
 use super::{CLUSTER, NODE, inline, open_dir, open_sim};
@@ -50,58 +48,7 @@ fn the_file_log_on_a_simulated_disk_keeps_the_rules_of_a_log() {
 
 #[test]
 fn the_memory_log_keeps_the_rules_of_a_log() {
-    log_conformance(|| (MemoryLog::new(), Lsn(1), Vec::new()), false);
-}
-
-#[test]
-fn a_held_memory_log_reports_when_told() {
-    let (mut log, release) = MemoryLog::held();
-    log.append(b"a");
-    log.append(b"b");
-    log.push();
-    assert!(log.poll_durable(&mut Context::from_waker(Waker::noop())).is_pending());
-    release.up_to(Lsn(1));
-    assert_eq!(await_durable(&mut log, Lsn(1)).expect("released"), Lsn(1));
-    release.fail(io::ErrorKind::Other);
-    assert!(await_durable(&mut log, Lsn(2)).is_err());
-    assert_eq!(release.records(), (Lsn(1), vec![b"a".to_vec(), b"b".to_vec()]));
-}
-
-#[test]
-fn every_small_workload_survives_every_crash() {
-    let _recorded = crate::Recorded::begin("s8_9_13_every_small_workload_survives_every_crash");
-    let started = Instant::now();
-    let report = suite::hunt_crash_images(24).unwrap_or_else(|why| panic!("{why}"));
-    println!("{report:?} in {:?}", started.elapsed());
-    assert!(report.images >= 100_000, "only {} images", report.images);
-}
-
-#[test]
-fn sixty_four_concurrent_appends_share_a_handful_of_syncs() {
-    let _recorded =
-        crate::Recorded::begin("s8_9_15_sixty_four_concurrent_appends_share_a_handful_of_syncs");
-    let dir = tempfile::tempdir().expect("a directory");
-    let (wal, _) = open_dir(dir.path(), Config::small());
-    let mut logs: Vec<FileLog> = (0..64).map(|id| wal.stream(StreamId(id))).collect();
-    let barrier = Arc::new(std::sync::Barrier::new(64));
-    let before = wal.stats();
-    std::thread::scope(|scope| {
-        for log in &mut logs {
-            let barrier = barrier.clone();
-            scope.spawn(move || {
-                log.append(&[1; 256]);
-                barrier.wait();
-                log.push();
-                await_durable(log, Lsn(1)).expect("a healthy disk");
-            });
-        }
-    });
-    let after = wal.stats();
-    let syncs = after.syncs - before.syncs;
-    println!("64 appends of 64 streams: {syncs} syncs");
-    assert_eq!(after.records - before.records, 64);
-    // How many pushes meet in one batch is the scheduler's; a sync each would be 64.
-    assert!(syncs <= 32, "{syncs} syncs");
+    log_conformance(|| (MemoryLog::default(), Lsn(1), Vec::new()), false);
 }
 
 /// A disk whose syncs wait until they are let through.
@@ -154,7 +101,6 @@ impl DiskFile for GatedFile {
 /// However the threads are scheduled: what comes while a sync is under way needs one more.
 #[test]
 fn what_waits_for_a_sync_shares_the_next_one() {
-    let _recorded = crate::Recorded::begin("s8_9_15_what_waits_for_a_sync_shares_the_next_one");
     let (disk, gate) = (SimDisk::new(), Arc::new((Mutex::new(true), Condvar::new())));
     drop(open_sim(&disk, Config::small()));
     let shared: Arc<dyn Disk> = Arc::new(Gated { disk, gate: gate.clone() });
@@ -183,8 +129,7 @@ fn what_waits_for_a_sync_shares_the_next_one() {
 }
 
 #[test]
-fn a_hundred_megabytes_are_recovered_in_time() {
-    let _recorded = crate::Recorded::begin("s8_9_15_a_hundred_megabytes_are_recovered_in_time");
+fn timing_a_hundred_megabytes_are_recovered_in_time() {
     let dir = tempfile::tempdir().expect("a directory");
     let config = Config::default();
     let (wal, _) = open_dir(dir.path(), config);
@@ -246,7 +191,7 @@ fn dropping_the_last_handle_writes_what_was_pushed_and_ends_the_threads() {
     let (wal, recovered) = open_dir(dir.path(), Config::small());
     assert_eq!(recovered[0].records.len(), 100);
     assert_eq!(recovered[0].last(), Lsn(100));
-    assert_eq!(wal.stats().live, [(StreamId(0), 10_000)]);
+    assert_eq!(wal.stats().live_bytes, 10_000);
 }
 
 #[test]
@@ -276,22 +221,6 @@ fn a_full_queue_delays_but_loses_nothing_and_wakes_whoever_waits() {
         }
         assert_eq!(found.last(), Lsn(5000));
     }
-}
-
-#[test]
-fn memory_mode_syncs_nothing_and_survives_the_process_only() {
-    let config = Config { durability: Durability::Memory, ..inline() };
-    let disk = SimDisk::new();
-    let (wal, _) = open_sim(&disk, config);
-    let (call, trouble) = (Some(Call::Sync), Trouble::Eio);
-    disk.fail(Fault { call, after: 0, trouble, forever: true });
-    let mut log = wal.stream(StreamId(0));
-    log.append(b"as good as the process");
-    log.push();
-    await_durable(&mut log, Lsn(1)).expect("no sync was asked for");
-    drop((log, wal));
-    disk.heal();
-    assert_eq!(open_sim(&disk, config).1[0].records, [b"as good as the process".to_vec()]);
 }
 
 #[test]

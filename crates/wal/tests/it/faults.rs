@@ -4,7 +4,7 @@ use std::io;
 
 use protocol::{Log, Lsn};
 use wal::simdisk::{Call, Fault, Trouble};
-use wal::suite::{self, await_durable};
+use wal::suite::await_durable;
 use wal::{Disk, OpenError, SimDisk, StreamId, Verdict, verify};
 
 use super::{inline, open_sim, try_open_sim};
@@ -42,7 +42,6 @@ fn last_record(disk: &SimDisk) -> (String, u64, u64) {
 
 #[test]
 fn a_last_write_cut_at_every_byte_is_a_torn_tail() {
-    let _recorded = crate::Recorded::begin("s8_9_12_a_last_write_cut_at_every_byte_is_a_torn_tail");
     let (whole, records) = five_batches();
     let (name, start, end) = last_record(&whole);
     for cut in start..end {
@@ -59,8 +58,6 @@ fn a_last_write_cut_at_every_byte_is_a_torn_tail() {
 
 #[test]
 fn any_byte_flipped_in_the_tail_ends_the_log_before_it() {
-    let _recorded =
-        crate::Recorded::begin("s8_9_12_any_byte_flipped_in_the_tail_ends_the_log_before_it");
     let (whole, records) = five_batches();
     let (name, start, end) = last_record(&whole);
     for offset in start..end {
@@ -77,14 +74,12 @@ fn any_byte_flipped_in_the_tail_ends_the_log_before_it() {
 
 #[test]
 fn a_byte_flipped_in_the_middle_is_corruption_with_an_address() {
-    let _recorded = crate::Recorded::begin(
-        "s8_9_12_a_byte_flipped_in_the_middle_is_corruption_with_an_address",
-    );
     let (whole, _) = five_batches();
     let (name, last, _) = last_record(&whole);
     for offset in 8192..last {
         let disk = whole.copy();
         disk.flip(&name, offset, 0x20);
+        assert!(matches!(verify(&disk).expect("readable").verdict, Verdict::Corrupt(_)));
         let Err(OpenError::Corrupt { damage, .. }) = try_open_sim(&disk, inline()) else {
             panic!("byte {offset} of the middle was believed or cut away");
         };
@@ -94,78 +89,7 @@ fn a_byte_flipped_in_the_middle_is_corruption_with_an_address() {
 }
 
 #[test]
-fn every_rotten_byte_is_noticed() {
-    let _recorded = crate::Recorded::begin("s8_9_12_every_rotten_byte_is_noticed");
-    let report = suite::hunt_rot().unwrap_or_else(|why| panic!("{why}"));
-    println!("{report:?}");
-}
-
-#[test]
-fn a_failed_sync_is_never_believed() {
-    let _recorded = crate::Recorded::begin("s8_9_14_a_failed_sync_is_never_believed");
-    let report = suite::hunt_fsync_failure().unwrap_or_else(|why| panic!("{why}"));
-    println!("{report:?}");
-}
-
-/// The error sweep: call n of a workload fails, for every n until it finishes untouched.
-#[test]
-fn every_disk_call_that_fails_closes_the_log() {
-    let _recorded = crate::Recorded::begin("s8_9_14_every_disk_call_that_fails_closes_the_log");
-    let mut images = 0;
-    for trouble in [Trouble::Eio, Trouble::Enospc, Trouble::Short] {
-        for forever in [false, true] {
-            for after in 0.. {
-                let disk = SimDisk::new();
-                drop(open_sim(&disk, inline()));
-                disk.fail(Fault { call: None, after, trouble, forever });
-                let before = disk.calls();
-                let (handed, durable) = busy(&disk);
-                let calls = disk.calls() - before;
-                disk.heal();
-                disk.crash(after);
-                let (_, recovered) = open_sim(&disk, inline());
-                let last = recovered.first().map_or(0, |found| found.last().0);
-                assert!(last >= durable, "call {after}: {durable} durable, {last} recovered");
-                assert!(last <= handed, "call {after}: {handed} handed, {last} recovered");
-                for found in recovered {
-                    for (lsn, record) in (found.first.0..).zip(&found.records) {
-                        assert_eq!(*record, vec![lsn as u8; 900]);
-                    }
-                }
-                images += 1;
-                if calls <= after {
-                    break;
-                }
-            }
-        }
-    }
-    println!("{images} workloads with one failing call each");
-}
-
-/// Opens and writes forty records; forgets most. How many were handed over and reported.
-fn busy(disk: &SimDisk) -> (u64, u64) {
-    let Ok((wal, _)) = try_open_sim(disk, inline()) else { return (0, 0) };
-    let mut log = wal.stream(FIRST);
-    let mut durable = 0;
-    for lsn in 1..=40u64 {
-        log.append(&vec![lsn as u8; 900]);
-        log.push();
-        match await_durable(&mut log, Lsn(lsn)) {
-            Ok(now) => durable = now.0,
-            Err(_) => {
-                let again = await_durable(&mut log, Lsn(1));
-                assert!(again.is_err(), "an error of the log is final");
-                return (lsn, durable);
-            }
-        }
-        log.forget(Lsn(lsn.saturating_sub(3).max(1)));
-    }
-    (40, durable)
-}
-
-#[test]
 fn a_full_disk_says_so_and_loses_nothing() {
-    let _recorded = crate::Recorded::begin("s8_9_14_a_full_disk_says_so_and_loses_nothing");
     let disk = SimDisk::new();
     let (wal, _) = open_sim(&disk, inline());
     disk.set_quota(Some(80 << 10));

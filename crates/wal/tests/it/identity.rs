@@ -21,7 +21,6 @@ fn refused(dir: &std::path::Path) -> OpenError {
 
 #[test]
 fn two_owners_cannot_open_one_directory() {
-    let _recorded = crate::Recorded::begin("s8_9_17_two_owners_cannot_open_one_directory");
     let dir = tempfile::tempdir().expect("a directory");
     let (wal, _) = open_dir(dir.path(), Config::small());
     assert!(matches!(refused(dir.path()), OpenError::Locked { .. }));
@@ -32,8 +31,6 @@ fn two_owners_cannot_open_one_directory() {
 
 #[test]
 fn empty_absent_and_half_created_directories_are_refused() {
-    let _recorded =
-        crate::Recorded::begin("s8_9_17_empty_absent_and_half_created_directories_are_refused");
     let dir = tempfile::tempdir().expect("a directory");
     assert!(matches!(refused(&dir.path().join("absent")), OpenError::Empty { .. }));
     assert!(matches!(refused(dir.path()), OpenError::Empty { .. }));
@@ -54,7 +51,6 @@ fn empty_absent_and_half_created_directories_are_refused() {
 
 #[test]
 fn a_foreign_or_damaged_identity_is_refused() {
-    let _recorded = crate::Recorded::begin("s8_9_17_a_foreign_or_damaged_identity_is_refused");
     let dir = tempfile::tempdir().expect("a directory");
     init_dir(dir.path(), CLUSTER, NodeId(2), &Config::small()).expect("an empty directory");
     assert!(matches!(refused(dir.path()), OpenError::Foreign { .. }));
@@ -81,8 +77,6 @@ fn a_foreign_or_damaged_identity_is_refused() {
 
 #[test]
 fn a_segment_of_another_node_or_format_is_refused() {
-    let _recorded =
-        crate::Recorded::begin("s8_9_17_a_segment_of_another_node_or_format_is_refused");
     let [ours, theirs] = [0, 1].map(|_| tempfile::tempdir().expect("a directory"));
     init_dir(ours.path(), CLUSTER, NODE, &Config::small()).expect("an empty directory");
     init_dir(theirs.path(), ClusterId(5), NODE, &Config::small()).expect("an empty directory");
@@ -98,8 +92,6 @@ fn a_segment_of_another_node_or_format_is_refused() {
 
 #[test]
 fn the_incarnation_rises_at_every_open_and_survives_a_crash() {
-    let _recorded =
-        crate::Recorded::begin("s8_9_17_the_incarnation_rises_at_every_open_and_survives_a_crash");
     let disk = SimDisk::new();
     drop(open_sim(&disk, inline()));
     let mut last = Identity::peek(&disk).expect("an identity").incarnation;
@@ -126,7 +118,6 @@ fn a_crash_while_a_node_is_created_leaves_all_of_it_or_a_refusal() {
             Err(OpenError::HalfCreated { .. }) => outcomes[2] += 1,
             Err(other) => panic!("{other}"),
         }
-        true
     });
     assert!(outcomes.iter().all(|seen| *seen > 0), "{outcomes:?}");
 }

@@ -1,4 +1,4 @@
-//! The log's promises, one test each, named by the scenario they cover.
+//! The log's promises, one test each.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -6,13 +6,21 @@ use std::sync::Arc;
 use protocol::NodeId;
 use wal::{ClusterId, Config, Disk, Identity, OpenError, Recovered, SimDisk, Wal, init};
 
+mod corruption;
+
+mod crashes;
+
+mod disk_errors;
+
 mod durable;
 
 mod faults;
 
 mod identity;
 
-mod portable;
+mod format;
+
+mod sample_logs;
 
 mod recycling;
 
@@ -24,7 +32,7 @@ mod spoilt;
 
 mod survey;
 
-mod sweeps;
+mod simdisk;
 
 const CLUSTER: ClusterId = ClusterId(0xC1);
 const NODE: NodeId = NodeId(1);
@@ -58,24 +66,27 @@ fn inline() -> Config {
     Config { segment_bytes: 16 << 10, max_segments: 3, inline: true, ..Config::default() }
 }
 
-/// Records that a scenario ran to its end, and how long it took. Its cases are enumerated, not
-/// drawn, so there are no seeds to count.
-struct Recorded {
-    name: &'static str,
-    began: std::time::Instant,
+/// Segments so small that a few records fill one.
+fn tiny() -> Config {
+    Config { segment_bytes: 12 << 10, ..inline() }
 }
 
-impl Recorded {
-    fn begin(name: &'static str) -> Self {
-        Self { name, began: std::time::Instant::now() }
-    }
+/// A snapshot whose payload depends on its index.
+fn snapshot_image(index: u64) -> Vec<u8> {
+    wal::snapshots::Header { index, exported_from: None }.seal(&[&[index as u8; 1200]])
 }
 
-impl Drop for Recorded {
-    fn drop(&mut self) {
-        if !std::thread::panicking() {
-            let figure = format!("every case, in {} ms", self.began.elapsed().as_millis());
-            sim::Scenario { figure, ..sim::Scenario::default() }.write(self.name);
-        }
-    }
+sim::planted_bugs! {
+    "it::crashes::every_small_workload_survives_every_crash" => [no_directory_sync],
+    "it::crashes::a_failed_sync_is_never_believed" => [fsync_failure_believed],
+    "it::crashes::old_records_of_a_reused_segment_are_ignored" => [stale_records_of_recycled_segment],
+    "it::faults::a_byte_flipped_in_the_middle_is_corruption_with_an_address" => [mid_log_rot_as_torn_tail],
+}
+
+#[path = "../../examples/tour.rs"]
+mod tour;
+
+#[test]
+fn the_tour_runs() {
+    tour::main().unwrap();
 }

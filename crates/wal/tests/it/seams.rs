@@ -212,7 +212,7 @@ impl Crooked {
             records.pop();
         }
         let past = records.len() as u64;
-        let (inner, end) = (MemoryLog::new(), at as u64);
+        let (inner, end) = (MemoryLog::default(), at as u64);
         let end = if fault == Fault::WritesOverThePast { 0 } else { end };
         let (queued, pushed, forgotten, again) = (0, 0, 0, false);
         let log = Self { inner, file, end, past, queued, pushed, forgotten, again, fault };

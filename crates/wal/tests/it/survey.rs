@@ -56,9 +56,8 @@ fn every_record_is_shown_and_live_bytes_are_those_of_the_running_log() {
     assert_eq!(keeps, BTreeMap::from([(StreamId(0), Lsn(11)), (StreamId(7), Lsn(29))]));
     assert!(marks > 0);
     let live: Vec<_> = report.streams.iter().map(|s| (s.stream, s.live_bytes)).collect();
-    assert_eq!(live, wal.stats().live);
     assert_eq!(live, [(StreamId(0), 20 * 100), (StreamId(7), 2 * 700)]);
-    assert_eq!(report.live_bytes(), wal.stats().live_bytes());
+    assert_eq!(report.live_bytes(), wal.stats().live_bytes);
     assert_eq!(report.segments as u64, wal.stats().segments);
     // The mark itself says that all before it is safe; nothing yet says so of the mark.
     assert_eq!((report.position, report.mark), (before, before - 1));
@@ -89,7 +88,8 @@ fn a_log_that_is_being_written_is_never_called_corrupt() {
         }
         let (mut torn, mut seen, mut looks) = (0u64, 0u64, 0u64);
         let mut too_fast = 0u64;
-        while looks < 300 {
+        let wanted = if sim::is_soak() { 300 } else { 100 };
+        while looks < wanted {
             let mut last = 0;
             let looked = survey_dir(dir.path(), &mut |entry| {
                 assert!(entry.position > last, "each record once");

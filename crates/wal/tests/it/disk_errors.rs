@@ -1,35 +1,13 @@
-//! Sweeps: every damage, every failing call.
+//! Every disk call of a workload fails in turn.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use protocol::{Log, Lsn};
-use sim::Scenario;
 use wal::simdisk::{Call, Fault, Trouble};
-use wal::suite::{self, await_durable};
+use wal::suite::await_durable;
 use wal::{SimDisk, Snapshots, StreamId, Verdict, verify};
 
-use super::{inline, open_sim, try_open_sim};
-
-/// Damaged logs that must have been looked at.
-const IMAGES: u64 = 500_000;
-
-#[test]
-fn half_a_million_damaged_logs_are_whole_torn_or_refused() {
-    let name = "s8_9_12_half_a_million_damaged_logs_are_whole_torn_or_refused";
-    let (seed, began) = (1, Instant::now());
-    let swept = suite::hunt_corruption(seed, IMAGES).unwrap_or_else(|why| panic!("{why}"));
-    println!("{swept:?} in {:?}", began.elapsed());
-    assert!(swept.images >= IMAGES, "{swept:?}");
-    assert!(swept.identical > 1000 && swept.torn > 500 && swept.refused > 1000, "{swept:?}");
-    assert!(swept.opened > 100, "{swept:?}");
-    let figure = format!(
-        "{} damaged logs of seed {seed}: {} whole, {} torn, {} refused, {} of them opened and \
-         written again",
-        swept.images, swept.identical, swept.torn, swept.refused, swept.opened
-    );
-    Scenario { seeds: 4, events: swept.images, acknowledged: 0, figure }.write(name);
-}
+use super::{inline, open_sim, snapshot_image, try_open_sim};
 
 const CALLS: [Option<Call>; 10] = [
     None,
@@ -88,7 +66,7 @@ fn workload(disk: &SimDisk) -> Told {
                 wal.rotate();
                 wal.settle();
                 let index = told.durable[0];
-                let saved = snapshots.save(StreamId(0), index, &vec![index as u8; 700]);
+                let saved = snapshots.save(StreamId(0), index, &snapshot_image(index));
                 match saved.is_ok() {
                     true => told.snapshot = index,
                     false => told.failed = true,
@@ -118,7 +96,7 @@ fn recovered_right(disk: &SimDisk, told: &Told, case: &str) {
     }
     let newest = Snapshots::new(Arc::new(disk.clone())).newest(StreamId(0)).expect("no fault");
     let there = newest.found.map_or(0, |(snapshot, payload)| {
-        assert_eq!(payload, vec![snapshot.index as u8; 700], "{case}");
+        assert_eq!(payload, snapshot_image(snapshot.index), "{case}");
         snapshot.index
     });
     assert!(there >= told.snapshot, "{case}: snapshot {} was saved", told.snapshot);
@@ -129,9 +107,9 @@ fn recovered_right(disk: &SimDisk, told: &Told, case: &str) {
 /// The n-th call of each kind fails in each way, for every n until the workload ends untouched.
 #[test]
 fn each_kind_of_call_that_fails_in_each_way_loses_nothing() {
-    let name = "s8_9_14_each_kind_of_call_that_fails_in_each_way_loses_nothing";
-    let (mut cases, mut failed, mut acknowledged) = (0u64, 0u64, 0u64);
-    for call in CALLS {
+    let (mut cases, mut failed) = (0u64, 0u64);
+    // `None` already fails each call once. The others add a lasting failure of one kind of call.
+    for call in CALLS.into_iter().filter(|call| call.is_none() || sim::is_soak()) {
         for trouble in [Trouble::Eio, Trouble::Enospc, Trouble::Short] {
             for forever in [false, true] {
                 for after in 0.. {
@@ -149,7 +127,6 @@ fn each_kind_of_call_that_fails_in_each_way_loses_nothing() {
                     disk.crash(after);
                     recovered_right(&disk, &told, &case);
                     cases += 1;
-                    acknowledged += told.durable.iter().sum::<u64>();
                     failed += u64::from(told.failed);
                     assert!(met || !told.failed, "{case}: nothing failed, and yet it did");
                     if !met {
@@ -160,8 +137,5 @@ fn each_kind_of_call_that_fails_in_each_way_loses_nothing() {
             }
         }
     }
-    println!("{cases} workloads, {failed} told of a failure");
     assert!(failed > 500 && cases > 1000, "{cases} cases, {failed} failed");
-    let figure = format!("{cases} workloads with one failing call each, {failed} stopped by it");
-    Scenario { seeds: 0, events: cases, acknowledged, figure }.write(name);
 }

@@ -1,0 +1,229 @@
+//! Power cuts at every point of a workload, checked against a model of what must survive.
+
+use std::io;
+
+use protocol::{Log, Lsn, Rng};
+use wal::simdisk::{Call, Fault, Trouble};
+use wal::suite::await_durable;
+use wal::survey::read_records;
+use wal::{FileLog, Recovered, SimDisk, StreamId, Wal};
+
+use super::{open_sim, tiny, try_open_sim};
+use Step::{Forget, Large, Push, Reopen, Rotate, Small};
+
+/// One step of a workload.
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    /// Appends a record of a few bytes to stream 0.
+    Small,
+    /// Appends a record of several sectors to stream 1.
+    Large,
+    /// Pushes both streams and waits until they are durable.
+    Push,
+    /// Begins a new segment.
+    Rotate,
+    /// The stream forgets all durable records but the last.
+    Forget(usize),
+    /// Restarts the process without a power cut.
+    Reopen,
+}
+
+/// What must and what may be recovered of one stream.
+#[derive(Clone, Default)]
+pub(super) struct Model {
+    /// Every record that was pushed.
+    pub(super) pushed: Vec<Vec<u8>>,
+    /// How many of them must survive.
+    pub(super) durable: u64,
+    /// Records below this one may be gone.
+    pub(super) keep: u64,
+}
+
+/// Asserts that the recovered streams agree with their models.
+pub(super) fn check(recovered: &[Recovered], models: &[Model]) {
+    assert!(recovered.iter().all(|found| (found.stream.0 as usize) < models.len()));
+    for (id, Model { pushed, durable, keep }) in (0..).zip(models) {
+        let found = recovered.iter().find(|found| found.stream == StreamId(id));
+        let (first, records) = found.map_or((1, &[][..]), |found| (found.first.0, &found.records));
+        let last = first + records.len() as u64 - 1;
+        assert!(last >= *durable, "stream {id}: {durable} records were durable, {last} came back");
+        assert!(first <= 1.max(*keep), "stream {id} begins at {first}, but {keep} was kept");
+        let written = pushed.get(first as usize - 1..last as usize);
+        assert!(written == Some(records), "stream {id} has records that were never written");
+    }
+}
+
+/// A log with two streams, and its model.
+#[derive(Default)]
+struct Workload {
+    disk: SimDisk,
+    wal: Option<Wal>,
+    logs: Vec<FileLog>,
+    queued: [Vec<Vec<u8>>; 2],
+    models: [Model; 2],
+    appended: u64,
+}
+
+impl Workload {
+    fn new() -> Self {
+        let mut workload = Self::default();
+        drop(open_sim(&workload.disk, tiny()));
+        workload.reopen();
+        workload
+    }
+
+    fn reopen(&mut self) {
+        (self.wal, self.logs, self.queued) = Default::default();
+        let (wal, recovered) = try_open_sim(&self.disk, tiny()).expect("a crash is no corruption");
+        check(&recovered, &self.models);
+        for (id, model) in (0..).map(StreamId).zip(&mut self.models) {
+            // What was recovered must survive from now on, and the rest is gone for good.
+            model.durable = recovered.iter().find(|it| it.stream == id).map_or(0, |it| it.last().0);
+            model.pushed.truncate(model.durable as usize);
+            self.logs.push(wal.stream(id));
+        }
+        self.wal = Some(wal);
+    }
+
+    fn append(&mut self, stream: usize, size: usize) {
+        self.appended += 1;
+        let mut record = vec![self.appended as u8; size];
+        record[..8].copy_from_slice(&self.appended.to_le_bytes());
+        self.logs[stream].append(&record);
+        self.queued[stream].push(record);
+    }
+
+    fn step(&mut self, step: Step) -> io::Result<()> {
+        match step {
+            Small => self.append(0, 20),
+            Large => self.append(1, 1500),
+            Push => {
+                for (id, model) in self.models.iter_mut().enumerate() {
+                    if !self.queued[id].is_empty() {
+                        model.pushed.append(&mut self.queued[id]);
+                        self.logs[id].push();
+                        let count = Lsn(model.pushed.len() as u64);
+                        model.durable = await_durable(&mut self.logs[id], count)?.0;
+                    }
+                }
+            }
+            Rotate => self.wal.iter().for_each(Wal::rotate),
+            Forget(id) => {
+                self.models[id].keep = self.models[id].durable.max(1);
+                self.logs[id].forget(Lsn(self.models[id].keep));
+                self.wal.iter().for_each(Wal::settle);
+            }
+            Reopen => self.reopen(),
+        }
+        Ok(())
+    }
+
+    fn run(&mut self, steps: &[Step]) {
+        steps.iter().for_each(|step| self.step(*step).expect("no fault"));
+    }
+
+    /// Runs `step` and checks up to `bound` crash images after each of its changes to the disk. On
+    /// one image in sixteen, recovery is crashed too. Returns the number of images.
+    fn crash_during(&mut self, step: Step, bound: usize, rng: &mut Rng) -> u64 {
+        let before = self.models.clone();
+        self.disk.start_trace();
+        self.run(&[step]);
+        let trace = self.disk.take_trace().expect("a recording");
+        let during =
+            [0, 1].map(|id| Model { durable: before[id].durable, ..self.models[id].clone() });
+        let mut images = 0;
+        trace.walk(0, bound, &mut Rng::new(rng.next_u64()), |point, image| {
+            let models = if point == trace.len() { &self.models } else { &during };
+            check(&read_records(image).expect("a crash is no corruption"), models);
+            images += 1 + if rng.below(16) == 0 { crash_recovery(image, models, rng) } else { 0 };
+        });
+        images
+    }
+}
+
+/// Opens the log on a crash image and crashes again after each change that this makes.
+fn crash_recovery(image: &SimDisk, models: &[Model], rng: &mut Rng) -> u64 {
+    image.start_trace();
+    let (_wal, recovered) = try_open_sim(image, tiny()).expect("a crash is no corruption");
+    check(&recovered, models);
+    let (trace, mut images) = (image.take_trace().expect("a recording"), 0);
+    trace.walk(1, 2, rng, |point, again| {
+        let found = read_records(again).expect("a second crash is no corruption");
+        check(&found, models);
+        // Once opening has returned, the owner may have acted on its result.
+        assert!(point < trace.len() || found == recovered, "a second crash changed the result");
+        images += 1;
+    });
+    images
+}
+
+#[test]
+fn every_small_workload_survives_every_crash() {
+    const STEPS: [Step; 6] = [Small, Large, Push, Rotate, Forget(0), Reopen];
+    let (longest, bound, least) = if sim::is_soak() { (4, 24, 100_000) } else { (3, 6, 5_000) };
+    let (mut rng, mut images) = (Rng::new(0), 0);
+    for length in 1..=longest {
+        for number in 0..STEPS.len().pow(length) {
+            let step = |at| STEPS[number / STEPS.len().pow(at) % STEPS.len()];
+            let earlier: Vec<Step> = (1..length).map(step).collect();
+            println!("{earlier:?}, then a crash during {:?}", step(0));
+            let mut workload = Workload::new();
+            workload.run(&[Small, Large, Push]);
+            workload.run(&earlier);
+            images += workload.crash_during(step(0), bound, &mut rng);
+        }
+    }
+    assert!(images >= least, "only {images} images");
+}
+
+#[test]
+fn rotation_recycling_and_copying_forward_survive_every_crash() {
+    sim::seeds(1, |seed| {
+        let (mut workload, mut rng) = (Workload::new(), Rng::new(seed));
+        workload.run(&[Small, Push]);
+        for step in [Large, Push, Large, Push, Large, Push, Forget(1)].repeat(15) {
+            workload.crash_during(step, 6, &mut rng);
+        }
+        let segments = workload.wal.expect("open").stats().segments;
+        assert!(segments <= 4, "the idle stream's record was not copied forward");
+    });
+}
+
+/// The pages of a failed sync look clean, so a second sync succeeds without writing them.
+#[test]
+fn a_failed_sync_is_never_believed() {
+    sim::seeds(8, |seed| {
+        for after in 0..24 {
+            let mut workload = Workload::new();
+            let (call, trouble) = (Some(Call::Sync), Trouble::Eio);
+            workload.disk.fail(Fault { call, after, trouble, forever: false });
+            let mut has_failed = false;
+            for step in [Small, Push, Large, Push, Rotate, Small, Push].repeat(4) {
+                let durable = |it: &Workload| it.models[0].durable + it.models[1].durable;
+                let before = durable(&workload);
+                has_failed |= workload.step(step).is_err();
+                assert!(!has_failed || durable(&workload) == before, "a failed log reported again");
+            }
+            workload.disk.heal();
+            if has_failed && seed % 2 == 0 {
+                workload.reopen();
+            }
+            workload.disk.crash(seed);
+            workload.reopen();
+        }
+    });
+}
+
+/// All records have one size, so an old record lies exactly where the next one would be.
+#[test]
+fn old_records_of_a_reused_segment_are_ignored() {
+    let mut workload = Workload::new();
+    for round in 0..200u64 {
+        workload.append(0, 200);
+        workload.run(&[Push]);
+        workload.models[0].keep = round.saturating_sub(5).max(1);
+        workload.logs[0].forget(Lsn(workload.models[0].keep));
+        let opened = try_open_sim(&workload.disk.image(round), tiny());
+        check(&opened.expect("a crash is no corruption").1, &workload.models);
+    }
+}
