@@ -1,9 +1,13 @@
 //! Sets up the process, runs the command, and turns its result into an exit code.
 
-use std::process::ExitCode;
+use std::{
+    pin::{Pin, pin},
+    process::ExitCode,
+};
 
 use clap::{ArgMatches, FromArgMatches};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::runtime::{Builder, Runtime};
 use tracing_subscriber::{filter::Targets, prelude::*};
 
 use crate::{
@@ -43,43 +47,46 @@ fn run() -> Result<(), Failure> {
     }
 
     let matches = settings::parse(cli::command(), std::env::args_os().collect())?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let result = runtime.block_on(Box::pin(dispatch(&matches)));
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let result = dispatch(&matches, &runtime);
     // A thread may still be blocked on standard input.
     runtime.shutdown_background();
     result
 }
 
-async fn dispatch(matches: &ArgMatches) -> Result<(), Failure> {
+fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), Failure> {
+    // One future for each command compiles faster than one that contains them all.
+    let wait = |command: Pin<&mut dyn Future<Output = _>>| runtime.block_on(command);
     let cli = Cli::from_arg_matches(matches).map_err(Failure::usage)?;
     let format = print::format(cli.output);
     let how = (cli.store, format);
     match cli.verb {
         Verb::Init(flags) => node::init(&flags, format),
-        Verb::Kv(flags) => node::kv(&flags, format).await,
-        Verb::View(flags) => node::view(&flags, format).await,
-        Verb::Pb(flags) => pb::run(&flags, format).await,
-        Verb::Master(flags) => node::master(&flags, format).await,
-        Verb::Shard(flags) => node::shard(&flags, format).await,
-        Verb::Cluster(flags) => cluster::run(flags, format).await,
-        Verb::Lock(flags) => lock::run(&flags, format).await,
+        Verb::Kv(flags) => wait(pin!(node::kv(&flags, format))),
+        Verb::View(flags) => wait(pin!(node::view(&flags, format))),
+        Verb::Pb(flags) => wait(pin!(pb::run(&flags, format))),
+        Verb::Master(flags) => wait(pin!(node::master(&flags, format))),
+        Verb::Shard(flags) => wait(pin!(node::shard(&flags, format))),
+        Verb::Cluster(flags) => wait(pin!(cluster::run(flags, format))),
+        Verb::Lock(flags) => wait(pin!(lock::run(&flags, format))),
         Verb::Keys(command) => {
             let (_, flags) = matches.subcommand().expect("a command was parsed");
-            kv::run(command, &Servers::from_arg_matches(flags).map_err(Failure::usage)?, how).await
+            let servers = Servers::from_arg_matches(flags).map_err(Failure::usage)?;
+            wait(pin!(kv::run(command, &servers, how)))
         }
-        Verb::Txn(flags) => txn::run(&flags, format).await,
-        Verb::Shell(on) => shell::run(&on.what, &on.servers, how).await,
-        Verb::Load(on) => load::run(&on.what, &on.servers, how).await,
-        Verb::Status(flags) => status::run(&flags, how).await,
+        Verb::Txn(flags) => wait(pin!(txn::run(&flags, format))),
+        Verb::Shell(on) => wait(pin!(shell::run(&on.what, &on.servers, how))),
+        Verb::Load(on) => wait(pin!(load::run(&on.what, &on.servers, how))),
+        Verb::Status(flags) => wait(pin!(status::run(&flags, how))),
         Verb::Wal(flags) => logtool::run(&flags, format),
-        Verb::Snapshot(flags) => snapshottool::run(&flags, how).await,
+        Verb::Snapshot(flags) => wait(pin!(snapshottool::run(&flags, how))),
         Verb::Check(flags) => {
             let CheckWhat::History { file, html } = flags.what;
             check::history(&file, html.as_deref(), format)
         }
-        Verb::Bench(flags) => bench::run(&flags, how).await,
-        Verb::Demo(flags) => demo::run(&flags, format).await,
-        Verb::Chaos(flags) => chaos::run(&flags, how).await,
+        Verb::Bench(flags) => wait(pin!(bench::run(&flags, how))),
+        Verb::Demo(flags) => wait(pin!(demo::run(&flags, format))),
+        Verb::Chaos(flags) => wait(pin!(chaos::run(&flags, how))),
         Verb::Completions { shell } => version::completions(shell),
         Verb::Version { verbose } => version::run(verbose, format),
     }

@@ -28,7 +28,7 @@ pub(crate) fn split(text: &str) -> Option<Vec<Vec<String>>> {
             }
             // `shlex` would take a continuation between two spaces for an empty word.
             None if pending.strip_suffix('\\').and_then(shlex::split).is_some() => {
-                drop(pending.pop())
+                pending.pop();
             }
             None => pending.push('\n'),
         }

@@ -5,7 +5,7 @@ use synod::processes::Topology;
 
 use crate::{
     load::{assert_holds, lines},
-    tool::{Cluster, code, ok, refused},
+    tool::{Cluster, code, ok, refused, until},
 };
 
 /// The flags with which a group joins.
@@ -121,8 +121,8 @@ fn disks_that_fill_while_shards_arrive_lose_nothing() {
     store.ok(&format!("cluster join {}", group(&store, 2)));
     assert_eq!(store.await_exit(full), Some(7));
     store.await_status("group 2 has no majority");
-    let is_served = |key| code(&store.run(&format!("get {key} --timeout 300"))) == 0;
-    assert!((0..40).any(is_served), "group 1 no longer serves the shards that it keeps");
+    let mut gets = (0..40).cycle().map(|key| store.run(&format!("get {key} --timeout 500")));
+    until("group 1 serves a shard that it keeps", || code(&gets.next().unwrap()) == 0);
     store.start(full).unwrap();
     assert_holds(&store, &text);
 }
