@@ -74,9 +74,8 @@ where
             }
             (0..group.nodes.len()).for_each(|node| group.turns.tell(node));
             group.carry();
-            match group.nodes[0].get_current_leader() {
-                Some((leader, true)) => break leader as usize - 1,
-                _ => {}
+            if let Some((leader, true)) = group.nodes[0].get_current_leader() {
+                break leader as usize - 1;
             }
         };
         group
