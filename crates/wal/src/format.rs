@@ -262,3 +262,13 @@ pub(crate) fn segment_number(name: &str) -> Option<u64> {
     }
     digits.parse().ok()
 }
+
+/// Whether `bytes` begin with a possibly damaged record header for this place: at least two of its
+/// three fields match. The old contents of a reused file can match one by chance.
+pub(crate) fn was_written_for(bytes: &[u8], chain: u32, position: u64, segment: u64) -> bool {
+    let has = |at, field: &[u8]| u8::from(bytes.get(at..at + field.len()) == Some(field));
+    has(20, &chain.to_le_bytes())
+        + has(32, &position.to_le_bytes())
+        + has(40, &segment.to_le_bytes())
+        >= 2
+}

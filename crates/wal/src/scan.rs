@@ -9,7 +9,7 @@ use crate::disk::read_whole;
 use crate::error::Damage;
 use crate::format::{
     Kind, MAX_STREAMS, RECORD_HEADER, RecordHeader, SEGMENT_HEADER, SegmentHeader, claimed_segment,
-    segment_name, segment_number,
+    segment_name, segment_number, was_written_for,
 };
 use crate::survey::{Entry, What};
 use crate::{Disk, Identity, OpenError, Recovered, StreamId};
@@ -65,6 +65,8 @@ pub(crate) type Visit<'a> = &'a mut dyn FnMut(&Entry<'_>);
 
 /// Where reading a segment ended.
 struct End {
+    /// The checksum of the last record before it.
+    chain: u32,
     offset: usize,
     position: u64,
 }
@@ -139,7 +141,7 @@ impl Scan {
         let bytes = read_whole(disk, &name).map_err(OpenError::io(&dir, format!("read {name}")))?;
         if (bytes.len() as u64) < header.len {
             // Filled and synced before it began: no crash makes it shorter.
-            let end = End { offset: bytes.len(), position: header.first };
+            let end = End { offset: bytes.len(), position: header.first, chain: header.chain };
             let why = format!("it had {} bytes, its end is missing", header.len);
             return Err(OpenError::Corrupt { dir, damage: damage(&name, &bytes, &end, &why) });
         }
@@ -181,19 +183,20 @@ impl Scan {
         until: Option<(u64, u32)>,
         visit: Visit<'_>,
     ) -> Result<End, Damage> {
-        let mut chain = scanned.header.chain;
-        let mut end = End { offset: SEGMENT_HEADER, position: scanned.header.first };
+        let chain = scanned.header.chain;
+        let mut end = End { offset: SEGMENT_HEADER, position: scanned.header.first, chain };
         loop {
             if let Some((first, expected)) = until
                 && end.position == first
             {
-                if chain == expected {
+                if end.chain == expected {
                     return Ok(end);
                 }
                 let why = "the next segment continues another story";
                 return Err(damage(name, bytes, &end, why));
             }
-            let place = Place { segment: scanned.header.segment, position: end.position, chain };
+            let place =
+                Place { segment: scanned.header.segment, position: end.position, chain: end.chain };
             let Some((header, crc)) = verified(&bytes[end.offset..], &place) else {
                 return Ok(end);
             };
@@ -219,8 +222,8 @@ impl Scan {
             let (position, mark) = (header.position, header.mark);
             visit(&Entry { file: name, offset: end.offset as u64, position, mark, what });
             self.mark = self.mark.max(mark);
-            chain = crc;
-            end = End { offset: end.offset + header.frame(), position: end.position + 1 };
+            end =
+                End { offset: end.offset + header.frame(), position: end.position + 1, chain: crc };
         }
     }
 
@@ -239,11 +242,7 @@ impl Scan {
             let why = format!("the record at byte {witness} proves that it was durable");
             return Err(damage(name, bytes, end, &why));
         }
-        let rest = &bytes[end.offset..];
-        let blank = rest.iter().take(RECORD_HEADER).all(|byte| *byte == 0);
-        // What an older life of the file left there has a lower number and is no tear.
-        let older = RecordHeader::decode(rest).is_some_and(|(h, _)| h.segment < segment);
-        if !blank && !older {
+        if was_written_for(&bytes[end.offset..], end.chain, end.position, segment) {
             self.torn = Some((name.to_owned(), end.offset));
         }
         // The tail: everything behind the mark. A second walk finds where it begins.

@@ -56,8 +56,7 @@ fn verify_tells_a_corrupt_log_from_a_torn_one() {
     assert_eq!(objects(&stdout(&output))[0]["verdict"], "corrupt");
 
     file.write_all_at(&intact, 0).unwrap();
-    let frame = 56 + last["length"].as_u64().unwrap().next_multiple_of(8);
-    file.write_all_at(b"half a batch", last["offset"].as_u64().unwrap() + frame).unwrap();
+    file.write_all_at(b"torn", last["offset"].as_u64().unwrap()).unwrap();
     assert!(store.ok(&verify).contains("torn tail"));
     store.start(NODES[0]).and_then(|()| store.start(NODES[1])).unwrap();
     assert_eq!(store.ok("get k"), "v");

@@ -15,6 +15,7 @@ fn an_idle_stream_does_not_pin_the_log() {
     idle.append(b"and me");
     idle.push();
     for lsn in 1..=500u64 {
+        assert_eq!(wal::verify(&disk).expect("no fault").verdict, wal::Verdict::Clean);
         busy.append(&[lsn as u8; 500]);
         busy.push();
         await_durable(&mut busy, Lsn(lsn)).expect("no fault");
