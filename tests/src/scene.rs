@@ -37,9 +37,6 @@ impl<S: System> Scene<S> {
     /// Starts all nodes.
     pub fn new(shape: S::Shape, plan: Plan) -> Self {
         let mut world = S::world(shape, plan);
-        if sim::is_tracing() {
-            world.trace();
-        }
         world.start();
         Self { world, ordered: 0 }
     }
@@ -195,13 +192,6 @@ impl<S: System> Scene<S> {
         rare.add("state compared with a twin's", toll.compared);
         rare.add("repeated message changed nothing", toll.repeated);
         rare
-    }
-}
-
-/// Prints the trace, if there is one, however the run ends.
-impl<S: System> Drop for Scene<S> {
-    fn drop(&mut self) {
-        self.world.transcript().iter().for_each(|line| println!("{line}"));
     }
 }
 

@@ -36,7 +36,8 @@
 //!
 //! # Reading order
 //!
-//! [`world`], [`weather`], [`mod@shrink`], [`stage`] for the golden scripts, [`golden`] for bytes, [`register`].
+//! [`world`], [`weather`], [`mod@shrink`], [`stage`] for the golden scripts, [`golden`] for bytes,
+//! [`runner`] for seeds and planted bugs, [`Driver`] for one core, [`explore()`] for searches.
 
 pub mod world;
 
@@ -45,8 +46,6 @@ pub mod weather;
 pub mod shrink;
 
 pub mod stage;
-
-pub mod register;
 
 pub mod golden;
 
@@ -60,7 +59,6 @@ mod scripts;
 
 pub use driver::Driver;
 pub use explore::{Model, explore};
-pub use register::Scenario;
 pub use runner::{in_own_process, is_replay, is_soak, is_tracing, seeds};
 pub use scripts::run_scripts;
 pub use shrink::shrink;

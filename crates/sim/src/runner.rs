@@ -93,7 +93,7 @@ pub fn seeds<T>(count: u64, mut run: impl FnMut(u64) -> T) -> Vec<T> {
 #[must_use]
 pub fn run_test(test: &str, variable: &str, value: &str) -> (bool, String) {
     let mut command = Command::new(env::current_exe().expect("the path of the test program"));
-    command.args([test, "--exact", "--nocapture"]).env(variable, value);
+    command.args([test, "--exact", "--nocapture"]).env(variable, value).env("RUST_BACKTRACE", "0");
     if variable == planted::VARIABLE {
         // The everyday seeds must suffice, and a bug must never write a golden file.
         command.env_remove(SOAK).env_remove(SEED).env_remove("UPDATE_GOLDENFILES");

@@ -117,7 +117,8 @@ pub struct World<S: Subject> {
     pub crashes: u64,
     /// What was really done to the world.
     pub toll: Toll,
-    transcript: Option<Vec<String>>,
+    /// Whether every event is printed.
+    is_tracing: bool,
 }
 
 impl<S: Subject> World<S> {
@@ -147,24 +148,13 @@ impl<S: Subject> World<S> {
             messages: 0,
             crashes: 0,
             toll: Toll::default(),
-            transcript: None,
+            is_tracing: crate::is_tracing(),
             plan,
         };
         for (at, fault) in world.plan.faults.clone() {
             world.push_at(at, What::Fault(fault));
         }
         world
-    }
-
-    /// Keeps a line for everything that happens, for [`transcript`](Self::transcript).
-    pub fn trace(&mut self) {
-        self.transcript = Some(Vec::new());
-    }
-
-    /// What happened, if [`trace`](Self::trace) was called.
-    #[must_use]
-    pub fn transcript(&self) -> &[String] {
-        self.transcript.as_deref().unwrap_or_default()
     }
 
     /// A number that two runs share only if the same things happened in the same order.

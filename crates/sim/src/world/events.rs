@@ -156,7 +156,7 @@ impl<S: Subject> World<S> {
             self.toll.repeated += 1;
             return Ok(());
         }
-        let what = format!("H-05 repeated: {kind} came twice and did something the second time");
+        let what = format!("repeated: {kind} came twice and did something the second time");
         Err(Trouble { at: now, node: to, what })
     }
 
@@ -173,7 +173,7 @@ impl<S: Subject> World<S> {
         if one == other {
             return Ok(());
         }
-        let what = format!("H-05 determinism: told the same, one is {one} and the other {other}");
+        let what = format!("determinism: told the same, one is {one} and the other {other}");
         Err(Trouble { at: self.now, node, what })
     }
 

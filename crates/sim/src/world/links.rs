@@ -15,8 +15,8 @@ impl<S: Subject> World<S> {
         let records = it.records().map_err(|what| Trouble { at: self.now, node, what })?;
         for record in records {
             it.saved.0 += 1;
-            if let Some(transcript) = &mut self.transcript {
-                transcript.push(format!("{:>12}  {node} saves {record:?}", self.now.to_string()));
+            if self.is_tracing {
+                println!("{:>12}  {node} saves {record:?}", self.now.to_string());
             }
             it.pending.push((it.saved, record));
         }
@@ -69,9 +69,9 @@ impl<S: Subject> World<S> {
                 self.with_io(|subject, io| subject.answer(ticket, reply, io));
             }
             Word::Output(output) => {
-                if let Some(transcript) = &mut self.transcript {
+                if self.is_tracing {
                     let at = self.now.to_string();
-                    transcript.push(format!("{at:>12}  {node} puts out {output:?}"));
+                    println!("{at:>12}  {node} puts out {output:?}");
                 }
                 self.with_io(|subject, io| subject.output(node, output, io));
             }
@@ -196,7 +196,7 @@ impl<S: Subject> World<S> {
         for part in [entry.at.0, entry.number, kind, u64::from(node)] {
             self.hash = (self.hash ^ part).wrapping_mul(0x0000_0100_0000_01B3);
         }
-        if let Some(transcript) = &mut self.transcript {
+        if self.is_tracing {
             let at = self.now.to_string();
             let line = match &entry.what {
                 What::Request { from, to, request, .. } => format!("{to} <- {from}  {request:?}"),
@@ -209,7 +209,7 @@ impl<S: Subject> World<S> {
                 What::Timer(token) => format!("timer {token}"),
                 What::Fault(fault) => format!("{fault:?}"),
             };
-            transcript.push(format!("{at:>12}  {line}"));
+            println!("{at:>12}  {line}");
         }
     }
 }

@@ -209,5 +209,5 @@ fn same(one: &impl std::fmt::Debug, other: &impl std::fmt::Debug) -> Result<(), 
     if one == other {
         return Ok(());
     }
-    Err(format!("H-05 determinism: told the same, one said {one} and the other {other}"))
+    Err(format!("determinism: told the same, one said {one} and the other {other}"))
 }

@@ -138,13 +138,13 @@ fn found(fails: Fails) -> (usize, String) {
 fn a_core_that_is_not_determined_is_found() {
     assert_eq!(found(Fails::Not).0, 0, "a sound core is left alone");
     let (times, what) = found(Fails::Leaks);
-    assert!(times >= 15 && what.contains("H-05 determinism"), "{times}: {what}");
+    assert!(times >= 15 && what.contains("determinism"), "{times}: {what}");
 }
 
 #[test]
 fn a_repeated_request_that_does_something_is_found() {
     let (times, what) = found(Fails::Counts);
-    assert!(times >= 10 && what.contains("H-05 repeated"), "{times}: {what}");
+    assert!(times >= 10 && what.contains("repeated"), "{times}: {what}");
 }
 
 #[test]
