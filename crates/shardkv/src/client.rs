@@ -14,7 +14,7 @@ use net::{Addr, Network};
 use paxosrsm::{ClientId, clerk, front};
 use protocol::{Gid, NodeId};
 use shardmaster::{ConfigNum, ShardId, ShardMap, TICK, roster::LIFETIME_TICKS};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::{
     Answer, Birth, Body, Clerk, Cond, Failure, Group, Op, Out, Question, Response, Seen, TxnId,
@@ -228,7 +228,7 @@ impl Client {
     pub async fn exec(&self, body: Body) -> Result<Result<Vec<Out>, Failure>, Error> {
         self.renew().await;
         let begun = self.shared.clerk().exec(body, self.birth());
-        match self.run(begun).await? {
+        match self.run(begun, self.deadline()).await? {
             Said::Response(Response::Told(Told::Done(outs))) => Ok(Ok(outs)),
             Said::Response(Response::Told(Told::Failed(failure))) => Ok(Err(failure)),
             _ => Err(Error::Unknown),
@@ -241,8 +241,8 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn get(&self, key: Bytes) -> Result<Option<(Bytes, Version)>, Error> {
-        let mut found = self.get_many(vec![key]).await?;
-        found.pop().ok_or(Error::Malformed)
+        let found = self.read(vec![key], self.deadline()).await?;
+        found.and_then(|mut found| found.pop()).map(present).ok_or(Error::Malformed)
     }
 
     /// The values of these keys and their versions, in their order and all as of one moment during
@@ -255,20 +255,33 @@ impl Client {
         if keys.is_empty() {
             return Ok(Vec::new());
         }
-        let begun = self.shared.clerk().read(keys.clone());
-        let found = match self.run(begun).await? {
-            Said::Answer(Answer::Read(found)) => found,
-            Said::Answer(Answer::TooMuch) => return Err(Error::TooMuch),
-            // The keys were never unlocked together. A command queues for all of them.
-            Said::Answer(Answer::Blocked(_)) => {
-                let ops = keys.into_iter().map(|key| (key, Op::Get)).collect();
-                let outs = self.exec(Body { conds: Vec::new(), ops }).await?;
-                let seen = |out| if let Out::Seen(seen) = out { Some(seen) } else { None };
-                outs.map_err(|_| Error::TooMuch)?.into_iter().filter_map(seen).collect()
+        let (deadline, mut can_queue) = (self.deadline(), true);
+        loop {
+            if let Some(found) = self.read(keys.clone(), deadline).await? {
+                return Ok(found.into_iter().map(present).collect());
             }
-            _ => return Err(Error::Malformed),
-        };
-        Ok(found.into_iter().map(|seen| Some((seen.value?, seen.version))).collect())
+            // A command queues for all keys. It has lower limits than a read and needs a client id,
+            // so its failure is not the result: the remaining time is for further reads.
+            if std::mem::take(&mut can_queue) {
+                let ops = keys.iter().map(|key| (key.clone(), Op::Get)).collect();
+                let command = self.exec(Body { conds: Vec::new(), ops });
+                if let Ok(Ok(Ok(outs))) = timeout((deadline - Instant::now()) / 2, command).await {
+                    let seen = |out| if let Out::Seen(seen) = out { Some(seen) } else { None };
+                    return Ok(outs.into_iter().filter_map(seen).map(present).collect());
+                }
+            }
+        }
+    }
+
+    /// Returns `None` if there are several keys and they were never unlocked together.
+    async fn read(&self, keys: Vec<Bytes>, deadline: Instant) -> Result<Option<Vec<Seen>>, Error> {
+        let begun = self.shared.clerk().read(keys);
+        match self.run(begun, deadline).await? {
+            Said::Answer(Answer::Read(found)) => Ok(Some(found)),
+            Said::Answer(Answer::Blocked(_)) => Ok(None),
+            Said::Answer(Answer::TooMuch) => Err(Error::TooMuch),
+            _ => Err(Error::Malformed),
+        }
     }
 
     /// A page of the keys of one shard that begin with `prefix`, and where the next one begins. A key
@@ -298,7 +311,7 @@ impl Client {
     /// [`Spread`] if its shards are with several groups now; see [`Error`].
     pub async fn bring(&self, parcel: Parcel) -> Result<Said, Error> {
         let begun = self.shared.clerk().bring(parcel);
-        self.run(begun).await
+        self.run(begun, self.deadline()).await
     }
 
     /// The next number, for something that is more than one request. It is to be
@@ -309,7 +322,7 @@ impl Client {
     /// If the shardmaster cannot be reached in time.
     pub async fn open(&self) -> Result<TxnId, Error> {
         self.renew().await;
-        let deadline = Instant::now() + self.budget;
+        let deadline = self.deadline();
         loop {
             let need = {
                 let mut clerk = self.shared.clerk();
@@ -339,13 +352,13 @@ impl Client {
         self.shared.clerk().sorted(shards)
     }
 
-    /// The client was taken for dead under this name and needs another one.
+    /// Takes a new client id, unless `old` was replaced already.
     ///
     /// # Errors
     ///
     /// If the shardmaster cannot be reached in time.
     pub async fn rename(&self, old: ClientId) -> Result<(), Error> {
-        let asked = self.ask_master(Need::Id(Some(old)), Instant::now() + self.budget).await;
+        let asked = self.ask_master(Need::Id(Some(old)), self.deadline()).await;
         asked.map_err(Error::Unreachable)
     }
 
@@ -383,9 +396,14 @@ impl Client {
     ///
     /// If the shardmaster cannot be reached.
     pub async fn newest_map(&self) -> Result<ShardMap, Error> {
-        let asked = self.ask_master(Need::Map(ConfigNum(u64::MAX)), Instant::now() + self.budget);
+        let asked = self.ask_master(Need::Map(ConfigNum(u64::MAX)), self.deadline());
         asked.await.map_err(Error::Unreachable)?;
         self.map().ok_or(Error::Malformed)
+    }
+
+    /// The deadline of an operation that begins now.
+    fn deadline(&self) -> Instant {
+        Instant::now() + self.budget
     }
 
     async fn one(&self, key: Bytes, op: Op) -> Result<Out, Error> {
@@ -398,12 +416,20 @@ impl Client {
 
     /// Retries until there is an answer or the time is up. Boxed, so that it is compiled only here.
     #[inline(never)]
-    fn run(&self, (job, step): (Job, Step)) -> BoxFuture<'_, Result<Said, Error>> {
-        Box::pin(self.retry(Guard { shared: &self.shared, job }, step))
+    fn run(
+        &self,
+        (job, step): (Job, Step),
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Said, Error>> {
+        Box::pin(self.retry(Guard { shared: &self.shared, job }, step, deadline))
     }
 
-    async fn retry(&self, mut guard: Guard<'_>, mut step: Step) -> Result<Said, Error> {
-        let deadline = Instant::now() + self.budget;
+    async fn retry(
+        &self,
+        mut guard: Guard<'_>,
+        mut step: Step,
+        deadline: Instant,
+    ) -> Result<Said, Error> {
         let mut why = String::new();
         loop {
             let need = match step {
@@ -479,6 +505,10 @@ impl Client {
             Ok(())
         })
     }
+}
+
+fn present(seen: Seen) -> Option<(Bytes, Version)> {
+    Some((seen.value?, seen.version))
 }
 
 fn written(out: Out) -> Result<Version, Error> {

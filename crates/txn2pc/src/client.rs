@@ -278,8 +278,8 @@ impl Client {
     }
 
     /// The values of these keys, in their order, all as of one moment during the call, wherever they are.
-    /// While others write them it is looked at like a transaction; if they are in too many shards for
-    /// one, it is looked at again and again.
+    /// While others write them they are read in a transaction; if they are too large for one, the
+    /// read is repeated.
     ///
     /// # Errors
     ///
@@ -293,26 +293,24 @@ impl Client {
                 return Err(Error::TooLarge);
             }
             let (birth, deadline) = (self.store.birth(), Instant::now() + self.budget);
-            let (mut pause, wide) = (BACKOFF.0, !self.takes(keys.iter()).await?);
-            let mut looked = self.look(Snapshot::new(keys.clone(), &self.map().await?)).await;
-            while wide && looked == Look::Restless {
-                self.back_off(&mut pause, deadline).await?;
-                looked = self.look(Snapshot::new(keys.clone(), &self.map().await?)).await;
-            }
-            match looked {
-                Look::Seen(seen) => Ok(seen),
-                Look::TooMuch => Err(Error::Store(shardkv::Error::TooMuch)),
-                Look::Nothing => Err(Error::Store(shardkv::Error::Unreachable(String::new()))),
-                Look::Restless => {
-                    let ops = keys.into_iter().map(|key| (key, Op::Get)).collect();
-                    let outs = self.txn_of(birth, Body { conds: Vec::new(), ops }).await?;
-                    let seen = outs.into_iter().filter_map(|out| match out {
-                        Out::Seen(seen) => Some(seen),
-                        _ => None,
-                    });
-                    Ok(seen.collect())
+            let (mut pause, mut fits) = (BACKOFF.0, self.takes(keys.iter()).await?);
+            let outs = loop {
+                match self.look(Snapshot::new(keys.clone(), &self.map().await?)).await {
+                    Look::Seen(seen) => return Ok(seen),
+                    Look::TooMuch => return Err(shardkv::Error::TooMuch.into()),
+                    Look::Nothing => return Err(shardkv::Error::Unreachable(String::new()).into()),
+                    Look::Restless if fits => {
+                        let ops = keys.iter().map(|key| (key.clone(), Op::Get)).collect();
+                        match self.txn_of(birth, Body { conds: Vec::new(), ops }).await {
+                            Err(Error::TooLarge) => fits = false,
+                            outs => break outs?,
+                        }
+                    }
+                    Look::Restless => self.back_off(&mut pause, deadline).await?,
                 }
-            }
+            };
+            let seen = |out| if let Out::Seen(seen) = out { Some(seen) } else { None };
+            Ok(outs.into_iter().filter_map(seen).collect())
         })
     }
 

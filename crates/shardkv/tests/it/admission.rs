@@ -92,3 +92,16 @@ fn retried_write_goes_before_younger_writes() {
     leader.commit(1);
     assert_eq!(value(leader.0.core().machine(), "0a"), Some(b("x old young")));
 }
+
+#[test]
+fn waiting_reads_beyond_the_bytes_of_one_decision_are_answered_too() {
+    let mut leader = Leader::new();
+    leader.send(&exec_command(id(2, 1), 1, append("0b", &"v".repeat(kvpaxos::MAX_VALUE))));
+    let reads = [(); 6].map(|()| leader.read(&["0a", "0b"]));
+    leader.commit(1);
+    for read in reads {
+        let Some(Answer::Read(seen)) = leader.answer(read) else { panic!("no values") };
+        assert_eq!(seen[0].value, Some(b("x")));
+        assert_eq!(seen[1].value.as_ref().map(|value| value.len()), Some(kvpaxos::MAX_VALUE));
+    }
+}

@@ -2,10 +2,13 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use kvpaxos::Expect;
+use kvpaxos::{Expect, MAX_VALUE};
 use net::Tcp;
 use protocol::NodeId;
-use shardkv::{Body, Command, Error, Gid, Op, ShardId, clerk::Parcel, command::Settle};
+use shardkv::{
+    Body, Client, Command, Error, Gid, Op, ShardId, TxnId, admission::PATIENCE, clerk::Parcel,
+    command::Settle,
+};
 
 use crate::{
     fixture::{append, prepare_command},
@@ -141,26 +144,57 @@ async fn a_shard_that_moves_between_two_pages_hides_no_key() {
     town.close().await;
 }
 
-#[tokio::test]
-async fn blocked_read_of_several_keys_is_repeated_as_a_command() {
-    let town = Town::new(&[&[1]]).await;
-    town.join(1).await;
-    let client = town.client(1);
+/// Prepares an append of `x` to `a`. Returns its id and the request that commits it.
+async fn lock_a(client: &Client) -> (TxnId, Parcel) {
     let id = client.open().await.expect("a number");
     let shard = client.map().expect("a map").shard_of(b"a");
-    let tell = |command| client.bring(Parcel::Tell(vec![shard], command));
-    tell(prepare_command(id, append("a", "x"), &[shard.0])).await.expect("a vote");
-    let (found, _) = tokio::join!(client.get_many(vec![b("a"), b("b")]), async {
-        // The command shows as a gap in the client's request numbers.
-        for next in id.seq.0 + 1.. {
-            if client.open().await.expect("a number").seq.0 != next {
-                break;
+    let prepare = prepare_command(id, append("a", "x"), &[shard.0]);
+    client.bring(Parcel::Tell(vec![shard], prepare)).await.expect("a vote");
+    let settle = Settle { id, shard, done: true, participants: vec![shard] };
+    (id, Parcel::Tell(vec![shard], Command::Settle(vec![settle])))
+}
+
+#[tokio::test]
+async fn blocked_read_is_repeated_as_a_command_and_as_a_read_if_that_fails() {
+    let town = Town::new(&[&[1]]).await;
+    town.join(1).await;
+    let mut client = town.client(1);
+    client.budget = Duration::from_secs(30);
+    let large = b(&"v".repeat(MAX_VALUE / 16));
+    client.put(b("b"), large.clone()).await.expect("put");
+    // Twenty copies fit into the answer to a read, but not into the response to a command.
+    for (copies, committed) in [(1, "x"), (20, "xx")] {
+        let (id, commit) = lock_a(&client).await;
+        let keys = [vec![b("a")], vec![b("b"); copies]].concat();
+        let (found, _) = tokio::join!(client.get_many(keys), async {
+            // The command shows as a gap in the client's request numbers.
+            for next in id.seq.0 + 1.. {
+                if client.open().await.expect("a number").seq.0 != next {
+                    break;
+                }
+                tokio::time::sleep(Duration::from_millis(10)).await;
+                assert!(next < 2000, "the read was never repeated");
             }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-            assert!(next < 2000, "the read was never repeated");
-        }
-        tell(Command::Settle(vec![Settle { id, shard, done: true, participants: vec![shard] }]))
-            .await
+            client.bring(commit).await
+        });
+        let values = found.expect("the values").into_iter().flatten().map(|(value, _)| value);
+        assert!(values.eq([vec![b(committed)], vec![large.clone(); copies]].concat()));
+    }
+    town.close().await;
+}
+
+#[tokio::test]
+async fn blocked_read_needs_no_client_id_while_the_shardmaster_is_down() {
+    let mut town = Town::new(&[&[1]]).await;
+    town.join(1).await;
+    let (writer, mut reader) = (town.client(1), town.client(2));
+    reader.budget = Duration::from_secs(6);
+    assert_eq!(reader.get(b("a")).await, Ok(None));
+    let (_, commit) = lock_a(&writer).await;
+    town.stop_masters().await;
+    let (found, _) = tokio::join!(reader.get_many(vec![b("a"), b("b")]), async {
+        tokio::time::sleep(2 * PATIENCE).await;
+        writer.bring(commit).await
     });
     assert_eq!(found, Ok(vec![Some((b("x"), shardkv::Version(1))), None]));
     town.close().await;
@@ -179,9 +213,7 @@ async fn client_keeps_its_id_while_the_shardmaster_is_down_and_renews_it_afterwa
     let client = town.client(1);
     let current_id = async || client.open().await.expect("a number").client;
     let first = current_id().await;
-    for master in std::mem::take(&mut town.running_masters).into_values() {
-        master.stop().await.expect("it stops");
-    }
+    town.stop_masters().await;
     skip_minutes(40).await;
     client.put(b("k"), b("v")).await.expect("put");
     assert_eq!(current_id().await, first);
@@ -194,6 +226,31 @@ async fn client_keeps_its_id_while_the_shardmaster_is_down_and_renews_it_afterwa
             break;
         }
         assert!(tries < 20, "the id was never renewed");
+    }
+    town.close().await;
+}
+
+#[tokio::test]
+async fn active_client_renews_its_id_without_waiting_for_it() {
+    let town = Town::new(&[&[1]]).await;
+    town.join(1).await;
+    let client = town.client(1);
+    let current_id = async || client.open().await.expect("a number").client;
+    let first = current_id().await;
+    skip_minutes(16).await;
+    assert_eq!(current_id().await, first);
+    for tries in 0.. {
+        // Each call waits behind the renewal, which fails if the shardmaster is slow.
+        for _ in 0..2 {
+            let _ = client.newest_map().await;
+        }
+        if current_id().await != first {
+            break;
+        }
+        assert!(tries < 20, "the id was never renewed");
+        skip_minutes(1).await;
+        assert!(!client.is_stale());
+        current_id().await;
     }
     town.close().await;
 }

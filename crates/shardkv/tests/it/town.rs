@@ -154,6 +154,10 @@ impl Town {
         for node in self.running.keys().copied().collect::<Vec<_>>() {
             self.stop(node).await;
         }
+        self.stop_masters().await;
+    }
+
+    pub async fn stop_masters(&mut self) {
         for (_, master) in std::mem::take(&mut self.running_masters) {
             master.stop().await.expect("its log is sound");
         }

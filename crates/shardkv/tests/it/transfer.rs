@@ -17,7 +17,9 @@ use shardkv::{
 };
 
 use crate::{
-    fixture::{append, b, body, duties, exec, exec_command, expired, id, value, written},
+    fixture::{
+        append, b, body, duties, exec, exec_command, expired, id, prepare_command, value, written,
+    },
     stage::{Stage, joining},
 };
 
@@ -382,4 +384,44 @@ fn what_comes_late_or_again_changes_nothing() {
         assert_eq!(stage.groups, before);
     }
     assert_eq!(value(stage.group(2), "0k"), Some(b("x")));
+}
+
+#[test]
+fn movers_finish_a_configuration_and_free_the_old_copies() {
+    let mut stage = Stage::new(4, &[1]);
+    let keys = ["0k", "1k", "2k", "3k"];
+    for key in keys {
+        assert_eq!(exec(stage.group(1), id(1, 1), append(key, key)), written(1));
+    }
+    stage.change(joining(&[2, 3]));
+    stage.migrate();
+    let map = stage.master.newest();
+    for key in keys {
+        let owner = map.owner(map.shard_of(key.as_bytes()));
+        assert_eq!(value(&stage.groups[&owner], key), Some(b(key)));
+    }
+    assert!(stage.groups.values().all(|group| group.left().count() == 0));
+    let overview = stage.master.query(shardmaster::Question::Overview);
+    assert!(matches!(overview, shardmaster::Answer::Overview(it) if it.is_installed(map.num)));
+}
+
+#[test]
+fn prepared_transaction_survives_the_expiry_of_its_client_and_a_move() {
+    let mut stage = Stage::new(2, &[1, 2]);
+    stage.master.apply(shardmaster::Command::Register);
+    stage.group(1).apply(prepare_command(id(1, 1), append("0k", "x"), &[0, 1]));
+    for _ in 0..=shardmaster::roster::LIFETIME_TICKS {
+        stage.master.apply(shardmaster::Command::Tick);
+    }
+    stage.give(0, 2);
+    stage.migrate();
+    let group = stage.group(2);
+    assert_eq!(exec(group, id(1, 2), append("0j", "y")), Response::Expired);
+    let participants = vec![ShardId(0), ShardId(1)];
+    let settle = Settle { id: id(1, 1), shard: ShardId(0), done: true, participants };
+    group.apply(Command::Settle(vec![settle.clone()]));
+    assert_eq!(value(group, "0k"), Some(b("x")));
+    // The other participant may still ask for the outcome.
+    group.apply(Command::Expire(expired(3)));
+    assert_eq!(group.query(Question::Leftovers), Answer::Leftovers(vec![settle]));
 }

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use net::Memory;
-use shardkv::{Birth, Command, ShardId, clerk::Parcel};
+use shardkv::{Birth, Command, ShardId, admission::PATIENCE, clerk::Parcel};
 use tokio::{sync::Barrier, time::Instant};
 use txn2pc::{AckAt, Body, Client, Cond, Error, Failure, Op, Out, Receipt, Resolving, Ruling};
 
@@ -288,5 +288,25 @@ async fn write_with_an_outdated_fencing_token_is_aborted() {
     write(2).await.expect("the newest token");
     assert_eq!(write(1).await, Err(Error::Aborted(Failure::Late(b("lock")))));
     assert_eq!(total(&client).await, 1);
+    town.close().await;
+}
+
+#[tokio::test]
+async fn blocked_read_that_is_too_large_for_a_transaction_is_repeated() {
+    // Without a resolver, the key stays locked until the test resolves the transaction.
+    let town = Town::new(&[&[1]]).await;
+    town.join(1).await;
+    let client = Client::over(town.client(1), 1);
+    let (store, large) = (client.store(), b(&"v".repeat(64 << 10)));
+    let id = store.open().await.expect("a number");
+    let shards = vec![store.map().expect("a map").shard_of(b"a")];
+    let (body, participants) = (Body::one(b("a"), Op::Put(large.clone())), shards.clone());
+    let prepare = Command::Prepare { id, floor: id.seq, body, participants, birth: store.birth() };
+    store.bring(Parcel::Tell(shards.clone(), prepare)).await.expect("a vote");
+    let (seen, _) = tokio::join!(client.get_many(vec![b("a"); 20]), async {
+        tokio::time::sleep(2 * PATIENCE).await;
+        client.resolve(&Receipt { id, participants: shards }).await
+    });
+    assert!(seen.expect("the values").into_iter().map(|it| it.value).eq(vec![Some(large); 20]));
     town.close().await;
 }
