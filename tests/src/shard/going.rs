@@ -1,213 +1,103 @@
-//! Whoever goes somewhere: movers, clients who need the shardmaster, the administrator.
+//! Periodic work: the mover and the warden beside each replica, and the shardmaster's clock.
 
-use std::time::Duration;
+use std::{rc::Rc, time::Duration};
 
-use bytes::Bytes;
-use paxosrsm::{Clerk, ClientId, Coded, clerk::Heard};
+use paxosrsm::Coded;
 use protocol::{Gid, NodeId};
-use shardkv::{
-    admission::Stuck,
-    mover::{self, Errand, ErrandNo},
-};
-use shardmaster::{Question, ShardMap};
-use sim::Io;
+use shardkv::mover::{Errand, Errands, Heard, Mover};
+use shardmaster::{Command, Question, roster::LIFETIME_TICKS};
+use txn2pc::{Sort, Warden};
 
 use super::{
-    Alarm, Node, Sharded,
-    admin::Order,
-    errands::{Ended, Purpose, Way},
-    post::Owner,
+    Io, Sharded,
+    clerks::Handler,
+    post::{PATIENCE, command, query},
     tower::{bare, gid_of},
 };
 
 /// How often movers and scripts look whether there is something to do.
 const PULSE: Duration = Duration::from_millis(5);
-/// How long a mover tries to reach somebody.
+/// How long a mover retries a request.
 const MOVER_PATIENCE: Duration = Duration::from_millis(800);
-/// How long others try to reach the shardmaster.
-pub(super) const PATIENCE: Duration = Duration::from_secs(2);
+
+/// What runs beside a replica of a group until its node crashes.
+pub struct Tasks {
+    pub mover: Mover,
+    pub warden: Warden,
+    /// The warden's client. It differs in each life of the node.
+    pub client: usize,
+}
 
 impl Sharded {
-    /// Everybody who looks now and then does so.
-    pub(super) fn pulse(&mut self, io: &mut Io<Node>) {
-        while let Some(&lane) = self.clients.workload.orders.keys().next() {
-            self.with_clients(io, |clients, around| clients.begin(lane, around));
+    pub fn pulse(&mut self, io: &mut Io) {
+        while let Some(&lane) = self.workload.orders.keys().next() {
+            self.begin(io, lane);
         }
-        // A script wants to know what came of it.
-        let patience = if self.shape.changes.is_some() { PATIENCE } else { PATIENCE * 20 };
-        for (number, admin) in self.admins.iter_mut().enumerate() {
-            let Some(order) = admin.next(io.now) else { continue };
-            let Some(clerk) = admin.clerk.take() else { continue };
-            let ways = (&mut *io, &mut self.alarms, &mut self.post);
-            let way = match order {
-                Order::Tell(command) => (Way::Once, command.to_bytes()),
-                Order::Ask(question) => (Way::Ask, question.to_bytes()),
-            };
-            let times = (Duration::ZERO, patience);
-            self.errands.begin(ways, (Purpose::Admin(number), None), clerk, way, times);
-        }
-        // Who never rests cannot be seen to be at rest.
+        self.run_admins(io);
+        self.begin_orders(io);
+        // The clock stops with the faults, so that the store can become idle.
         if io.now >= self.next_tick && io.now < self.storm_until {
             self.next_tick = io.now.plus(self.shape.tick);
-            let tick = (Way::Plain, bare(shardmaster::Command::Tick));
-            self.ask_master(io, (Purpose::Nobody, None), tick, Duration::ZERO);
+            self.call(io, (None, Gid::NONE), command(bare(Command::Tick)), PATIENCE, |_, _, _| {});
             // On average after half of an id's lifetime.
-            let renewal = u64::from(shardmaster::roster::LIFETIME_TICKS / 2);
-            if self.shape.sleepy > 0 && io.rng.below(renewal) == 0 {
-                for client in self.clients.lively() {
-                    let register = (Way::Plain, bare(shardmaster::Command::Register));
-                    self.ask_master(io, (Purpose::Name(client), None), register, Duration::ZERO);
-                }
+            if self.shape.sleepy > 0 && io.rng.below((LIFETIME_TICKS / 2).into()) == 0 {
+                self.renewing.clone().into_iter().for_each(|client| self.register(io, client));
             }
         }
-        let nodes: Vec<NodeId> = self.movers.keys().copied().collect();
-        for node in nodes {
-            if !self.hosts.down.contains(&node) && self.hosts.paused(node, io.now).is_none() {
-                let leads = self.leads.contains(&node);
-                let errands = self.movers.get_mut(&node).map(|mover| mover.wake(io.now, leads));
-                self.run(node, errands.unwrap_or_default(), io);
+        for node in self.tasks.keys().copied().collect::<Vec<_>>() {
+            let (leads, now) = (self.leads.contains(&node), io.now);
+            if self.hosts.paused(node, now).is_none() {
+                let errands = self.tasks.get_mut(&node).expect("it runs").mover.wake(now, leads);
+                self.run_mover(io, node, errands);
+                self.run_warden(io, node, |warden, _| warden.wake(now, leads));
             }
         }
-        self.watch_over(io);
-        self.alarms.set(io, PULSE, Alarm::Pulse);
+        self.after(io, PULSE, Self::pulse);
     }
 
-    /// Wardens look whether there is something to do, and scripts begin their transactions.
-    fn watch_over(&mut self, io: &mut Io<Node>) {
-        let mut orders = std::mem::take(&mut self.deals_ordered);
-        self.with_traders(io, |_, deals, around| orders.pulse(deals, around));
-        self.deals_ordered = orders;
-        let wardens: Vec<(NodeId, u64)> = self.wardens.iter().map(|(a, b)| (*a, *b)).collect();
-        for (node, agent) in wardens {
-            if self.hosts.paused(node, io.now).is_none() {
-                let (leads, now) = (self.leads.contains(&node), io.now);
-                self.with_traders(io, |_, deals, around| {
-                    deals.watch(agent, |warden, _| warden.wake(now, leads), around);
-                });
-            }
-        }
-    }
-
-    /// A leader names what somebody should see to.
-    pub(super) fn noticed(&mut self, node: NodeId, notice: &Bytes, io: &mut Io<Node>) {
-        let Some(stuck) = Stuck::decode(notice) else { return };
-        let Some(agent) = self.wardens.get(&node).copied() else { return };
-        self.with_traders(io, |_, deals, around| {
-            deals.watch(agent, |warden, sort| warden.stuck(stuck, sort), around);
-        });
-    }
-
-    /// Goes for what a mover wants.
-    fn run(&mut self, node: NodeId, errands: mover::Errands, io: &mut Io<Node>) {
-        let own = self.shape.members(gid_of(node));
-        let master = self.shape.members(Gid::NONE);
-        for (no, errand) in errands {
-            let (to, way, bytes) = match errand {
-                Errand::Ask(question) => (own.clone(), Way::Ask, question.to_bytes()),
-                Errand::Tell(command) => (own.clone(), Way::Plain, command.to_bytes()),
-                Errand::AskGroup(_, members, question) => {
-                    (members.into_keys().collect(), Way::Ask, question.to_bytes())
-                }
-                Errand::TellGroup(_, members, command) => {
-                    (members.into_keys().collect(), Way::Plain, command.to_bytes())
-                }
-                Errand::News(gid, has) => {
-                    (master.clone(), Way::Ask, Question::News { gid, has }.to_bytes())
-                }
-                Errand::Have(all) => (master.clone(), Way::Ask, Question::Have(all).to_bytes()),
-                Errand::Newest => (master.clone(), Way::Ask, Question::Map(None).to_bytes()),
-                Errand::Report(report) => {
-                    (master.clone(), Way::Plain, bare(shardmaster::Command::Report(report)))
-                }
-            };
-            let life = self.hosts.lives.get(&node).copied().unwrap_or_default();
-            let purpose = Purpose::Mover { whose: (node, life), no };
-            let clerk = Clerk::new(to, io.rng.next_u64());
-            let ways = (&mut *io, &mut self.alarms, &mut self.post);
-            let times = (Duration::ZERO, MOVER_PATIENCE);
-            self.errands.begin(ways, (purpose, Some(node)), clerk, (way, bytes), times);
-        }
-    }
-
-    /// A letter has come to its end.
-    pub(super) fn back(&mut self, number: u64, heard: Heard, io: &mut Io<Node>) {
-        match self.post.take(number) {
-            Some(Owner::Client(lane)) => self.with_clients(io, |clients, around| {
-                clients.heard(lane, (number, heard), around);
-            }),
-            Some(Owner::Errand(errand)) => {
-                let ways = (&mut *io, &mut self.alarms, &mut self.post);
-                if let Some(ended) = self.errands.heard(ways, errand, (number, heard)) {
-                    self.ended(ended, io);
-                }
-            }
-            Some(Owner::Deal(agent, deal, no)) => self.with_traders(io, |_, deals, around| {
-                deals.heard((agent, deal, no), (number, heard), around);
-            }),
-            None => {}
-        }
-    }
-
-    fn ended(&mut self, Ended { purpose, answer, clerk }: Ended, io: &mut Io<Node>) {
-        match purpose {
-            Purpose::Nobody => {}
-            Purpose::Admin(number) => self.admins[number].heard(clerk, answer),
-            Purpose::Map(client) => {
-                let map = answer.as_ref().and_then(map_of);
-                self.with_clients(io, |it, around| it.told(client, (map, None), false, around));
-            }
-            Purpose::Name(client) => {
-                let name = answer.as_ref().and_then(name_of);
-                self.with_clients(io, |it, around| it.told(client, (None, name), true, around));
-            }
-            Purpose::DealerMap(agent) => {
-                let map = answer.as_ref().and_then(map_of);
-                self.with_traders(io, |_, it, around| it.told(agent, (map, None), false, around));
-            }
-            Purpose::DealerName(agent) => {
-                let name = answer.as_ref().and_then(name_of);
-                self.with_traders(io, |_, it, around| it.told(agent, (None, name), true, around));
-            }
-            Purpose::Mover { whose: (node, life), no } => {
-                if self.hosts.lives.get(&node) == Some(&life) && !self.hosts.down.contains(&node) {
-                    self.mover_hears(node, no, answer.as_ref(), io);
-                }
-            }
-        }
-    }
-
-    fn mover_hears(
+    pub fn run_warden(
         &mut self,
+        io: &mut Io,
         node: NodeId,
-        no: ErrandNo,
-        answer: Option<&Bytes>,
-        io: &mut Io<Node>,
+        act: impl FnOnce(&mut Warden, Sort<'_>) -> Vec<txn2pc::Errand>,
     ) {
-        let Some(mover) = self.movers.get_mut(&node) else { return };
-        let heard = answer.map_or(mover::Heard::Nothing, |bytes| mover.understand(no, bytes));
-        let errands = mover.heard(io.now, no, heard);
-        self.run(node, errands, io);
+        let Some(tasks) = self.tasks.get_mut(&node) else { return };
+        let client = tasks.client;
+        let errands = act(&mut tasks.warden, &|shards| self.clients[client].clerk.sorted(shards));
+        let handler: Handler = Rc::new(move |store, _, no, heard| {
+            let warden = &mut store.tasks.get_mut(&node).expect("its client is alive").warden;
+            let errands = warden.heard(no, heard, &|it| store.clients[client].clerk.sorted(it));
+            store.rare.add("transaction ended by others", std::mem::take(&mut warden.resolved));
+            errands
+        });
+        self.send_all(io, client, errands, &handler);
     }
-}
 
-fn map_of(bytes: &Bytes) -> Option<ShardMap> {
-    match shardmaster::Answer::decode(bytes)? {
-        shardmaster::Answer::Map(map) => Some(map),
-        _ => None,
-    }
-}
-
-fn name_of(bytes: &Bytes) -> Option<ClientId> {
-    match response_of(bytes)? {
-        shardmaster::Response::Registered(name) => Some(name),
-        _ => None,
-    }
-}
-
-/// The shardmaster's response to a bare command, which wears the coat of its sessions.
-fn response_of(bytes: &Bytes) -> Option<shardmaster::Response> {
-    match paxosrsm::sessions::Response::<shardmaster::Response>::decode(bytes)? {
-        paxosrsm::sessions::Response::Done(response) => Some(response),
-        _ => None,
+    fn run_mover(&mut self, io: &mut Io, node: NodeId, errands: Errands) {
+        let life = self.tasks[&node].client;
+        let ask_master = |question: Question| (Gid::NONE, query(question.to_bytes()));
+        for (no, errand) in errands {
+            if let Errand::AskGroup(gid, members, _) | Errand::TellGroup(gid, members, _) = &errand
+            {
+                assert!(members.keys().eq(&self.shape.members(*gid)), "{errand:?}");
+            }
+            let (to, ask) = match errand {
+                Errand::Ask(it) => (gid_of(node), query(it.to_bytes())),
+                Errand::Tell(it) => (gid_of(node), command(it.to_bytes())),
+                Errand::AskGroup(gid, _, it) => (gid, query(it.to_bytes())),
+                Errand::TellGroup(gid, _, it) => (gid, command(it.to_bytes())),
+                Errand::News(gid, has) => ask_master(Question::News { gid, has }),
+                Errand::Have(all) => ask_master(Question::Have(all)),
+                Errand::Newest => ask_master(Question::Map(None)),
+                Errand::Report(it) => (Gid::NONE, command(bare(Command::Report(it)))),
+            };
+            self.call(io, (Some(node), to), ask, MOVER_PATIENCE, move |store, io, answer| {
+                let tasks = store.tasks.get_mut(&node).filter(|tasks| tasks.client == life);
+                let Some(Tasks { mover, .. }) = tasks else { return };
+                let heard = answer.map_or(Heard::Nothing, |bytes| mover.understand(no, &bytes));
+                let errands = mover.heard(io.now, no, heard);
+                store.run_mover(io, node, errands);
+            });
+        }
     }
 }

@@ -6,12 +6,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use protocol::NodeId;
-use shardkv::{Body, Cond, Op, Out};
+use shardkv::{Birth, Body, Cond, Op};
 use shardmaster::Scheme;
 use txn2pc::{AckAt, Outcome};
 
-use super::{Shape, Sharded};
+use super::{Callback, Io, Shape, Sharded, traders::reads_of};
 use crate::scene::{Scene, calm};
 
 /// How long anybody in a script waits for something that must happen.
@@ -66,26 +65,46 @@ pub fn grow(tail: &str) -> Op {
 /// What the gets among these showed.
 pub fn shown(outcome: &Outcome) -> Vec<Value> {
     let Outcome::Committed(outs) = outcome else { return Vec::new() };
-    let seen = outs.iter().filter_map(|out| match out {
-        Out::Seen(seen) => Some(seen.value.as_ref()),
-        _ => None,
-    });
-    seen.map(text).collect()
+    let text = |value: Bytes| String::from_utf8_lossy(&value).into_owned();
+    reads_of(outs.clone()).map(|seen| seen.value.map(text)).collect()
 }
 
-fn text(value: Option<&Bytes>) -> Value {
-    value.map(|value| String::from_utf8_lossy(value).into_owned())
+/// The transactions that a script has ordered, by their numbers.
+#[derive(Default)]
+pub struct Orders {
+    last: u64,
+    /// Those that have not begun, with the arguments of `Sharded::transact`.
+    waiting: BTreeMap<u64, (usize, Birth, Body, Option<AckAt>)>,
+    outcomes: BTreeMap<u64, Outcome>,
+    /// The keys that they write. The check of single operations skips them.
+    pub written: BTreeSet<Bytes>,
+}
+
+impl Sharded {
+    pub fn begin_orders(&mut self, io: &mut Io) {
+        for (order, (client, birth, body, ack_at)) in self.orders.waiting.clone() {
+            if !self.prepare_client(io, client) {
+                continue;
+            }
+            self.orders.waiting.remove(&order);
+            let with_votes = (client, birth, body.clone(), Some(AckAt::Votes));
+            let then: Callback<Outcome> = Box::new(move |store, _, outcome| {
+                // Like the shipped client, it repeats a contended read as a transaction.
+                if ack_at.is_none() && matches!(outcome, Outcome::Aborted(_)) {
+                    store.orders.waiting.insert(order, with_votes);
+                } else {
+                    store.orders.outcomes.insert(order, outcome);
+                }
+            });
+            self.transact(io, client, (birth, body, ack_at), then);
+        }
+    }
 }
 
 impl Scene<Sharded> {
     /// A store of this many groups, each with its share of ten keys.
     pub fn market(groups: u32, seed: u64, loss: u64) -> Self {
-        Self::market_of(Shape::plain(groups, 3, 10), seed, loss)
-    }
-
-    /// The same in this shape.
-    pub fn market_of(mut shape: Shape, seed: u64, loss: u64) -> Self {
-        let groups = shape.groups;
+        let mut shape = Shape::plain(groups, 3, 10);
         let mut plan = calm(seed);
         (shape.scheme, shape.load.loss, plan.climate.loss) = (Scheme::FirstByte, loss, loss);
         if loss > 0 {
@@ -100,35 +119,44 @@ impl Scene<Sharded> {
     }
 
     /// So many clients with transactions.
-    pub fn traders(&mut self, count: usize) -> Vec<u64> {
-        (0..count).map(|_| self.world.subject.trader(None)).collect()
+    pub fn traders(&mut self, count: usize) -> Vec<usize> {
+        (0..count).map(|_| self.world.subject.add_client(None)).collect()
     }
 
-    /// One who lives on a node, and reaches only what that node reaches.
-    pub fn hosted(&mut self, node: u16) -> u64 {
-        self.world.subject.trader(Some(NodeId(node)))
+    fn submit(&mut self, trader: usize, body: Body, ack_at: Option<AckAt>) -> u64 {
+        let (now, orders) = (self.world.now(), &mut self.world.subject.orders);
+        let writes = body.ops.iter().filter(|(_, op)| *op != Op::Get);
+        orders.written.extend(writes.map(|(key, _)| key.clone()));
+        orders.last += 1;
+        orders
+            .waiting
+            .insert(orders.last, (trader, Birth(now.0 / 1000 + orders.last), body, ack_at));
+        orders.last
+    }
+
+    pub fn has_begun(&self, order: u64) -> bool {
+        !self.world.subject.orders.waiting.contains_key(&order)
     }
 
     /// Begins a transaction. Its number.
-    pub fn deal(&mut self, trader: u64, body: Body) -> u64 {
-        self.world.subject.deals_ordered.txn(trader, body, AckAt::Votes)
+    pub fn deal(&mut self, trader: usize, body: Body) -> u64 {
+        self.submit(trader, body, Some(AckAt::Votes))
     }
 
     /// Begins to look at several keys at once.
-    pub fn glance(&mut self, trader: u64, keys: &[&str]) -> u64 {
-        let keys = keys.iter().map(|key| bytes(key)).collect();
-        self.world.subject.deals_ordered.look(trader, keys)
+    pub fn glance(&mut self, trader: usize, keys: &[&str]) -> u64 {
+        let gets: Vec<_> = keys.iter().map(|key| (*key, Op::Get)).collect();
+        self.submit(trader, ops(&gets), None)
     }
 
     /// Whether the client has heard how it ended.
     pub fn is_told(&self, order: u64) -> bool {
-        self.world.subject.deals_ordered.is_told(order)
+        self.world.subject.orders.outcomes.contains_key(&order)
     }
 
     /// What a look, or a transaction of gets, showed, if it has ended and showed something.
     pub fn seen(&self, order: u64) -> Option<Vec<Value>> {
-        let seen = self.world.subject.deals_ordered.seen(order)?;
-        Some(seen.iter().map(|value| text(value.as_ref())).collect())
+        Some(shown(&self.outcome(order)?)).filter(|values| !values.is_empty())
     }
 
     /// Waits until all of these have ended.
@@ -138,11 +166,11 @@ impl Scene<Sharded> {
 
     /// How a transaction ended, if its client has heard.
     pub fn outcome(&self, order: u64) -> Option<Outcome> {
-        self.world.subject.deals_ordered.outcome(order).map(|(_, outcome)| outcome)
+        self.world.subject.orders.outcomes.get(&order).cloned()
     }
 
     /// Does a transaction, from the beginning again while others are in its way.
-    pub fn trade(&mut self, trader: u64, body: &Body) -> Outcome {
+    pub fn trade(&mut self, trader: usize, body: &Body) -> Outcome {
         loop {
             let order = self.deal(trader, body.clone());
             self.dealt(&[order], LONG);
@@ -156,7 +184,7 @@ impl Scene<Sharded> {
     }
 
     /// Does a transaction and demands that it is committed: what its gets showed.
-    pub fn commit(&mut self, trader: u64, body: &Body) -> Vec<Value> {
+    pub fn commit(&mut self, trader: usize, body: &Body) -> Vec<Value> {
         let outcome = self.trade(trader, body);
         let done = matches!(outcome, Outcome::Committed(_));
         assert!(done, "{body:?} ended with {outcome:?}");
@@ -164,7 +192,7 @@ impl Scene<Sharded> {
     }
 
     /// What these keys have, all as of one moment.
-    pub fn view(&mut self, trader: u64, keys: &[&str]) -> Vec<Value> {
+    pub fn view(&mut self, trader: usize, keys: &[&str]) -> Vec<Value> {
         loop {
             let order = self.glance(trader, keys);
             self.dealt(&[order], LONG);
@@ -175,8 +203,8 @@ impl Scene<Sharded> {
     }
 
     /// Begins a transaction that marks each of these keys.
-    pub fn mark(&mut self, trader: u64, keys: &[&str]) -> Mark {
-        let token = format!("[{}]", self.world.subject.deals_ordered.upcoming());
+    pub fn mark(&mut self, trader: usize, keys: &[&str]) -> Mark {
+        let token = format!("[{}]", self.world.subject.orders.last + 1);
         let keys: BTreeSet<String> = keys.iter().map(|key| (*key).to_owned()).collect();
         let all: Vec<(&str, Op)> = keys.iter().map(|key| (&key[..], grow(&token))).collect();
         let order = self.deal(trader, ops(&all));
@@ -195,7 +223,7 @@ impl Scene<Sharded> {
 
     /// Demands that every mark is where its client was told that it is: once at each of its keys, or
     /// nowhere; and one or the other if nobody was told. How many are there.
-    pub fn marked(&mut self, trader: u64, marks: &[Mark]) -> usize {
+    pub fn marked(&mut self, trader: usize, marks: &[Mark]) -> usize {
         let keys: BTreeSet<&str> =
             marks.iter().flat_map(|mark| mark.keys.iter().map(String::as_str)).collect();
         let keys: Vec<&str> = keys.into_iter().collect();
@@ -219,23 +247,15 @@ impl Scene<Sharded> {
     }
 
     /// What two keys have goes to the other one each; what is not there is not there then.
-    pub fn swap(&mut self, trader: u64, one: &str, other: &str) {
-        loop {
-            let seen = self.view(trader, &[one, other]);
-            let cond = |key: &str, value: &Value| {
-                let cond = value.as_deref().map_or(Cond::Absent, |value| Cond::Value(bytes(value)));
-                (bytes(key), cond)
-            };
-            let op =
-                |key: &str, value: &Value| (bytes(key), value.as_deref().map_or(Op::Delete, set));
-            let conds = vec![cond(one, &seen[0]), cond(other, &seen[1])];
-            let body = Body { conds, ops: vec![op(one, &seen[1]), op(other, &seen[0])] };
-            match self.trade(trader, &body) {
-                Outcome::Committed(_) => return,
-                // Somebody has written one of them since.
-                Outcome::Aborted(txn2pc::Failure::Condition(..)) => {}
-                other => panic!("a swap ended with {other:?}"),
-            }
-        }
+    pub fn swap(&mut self, trader: usize, one: &str, other: &str) {
+        let seen = self.view(trader, &[one, other]);
+        let cond = |key: &str, value: &Value| {
+            let cond = value.as_deref().map_or(Cond::Absent, |value| Cond::Value(bytes(value)));
+            (bytes(key), cond)
+        };
+        let op = |key: &str, value: &Value| (bytes(key), value.as_deref().map_or(Op::Delete, set));
+        let conds = vec![cond(one, &seen[0]), cond(other, &seen[1])];
+        let body = Body { conds, ops: vec![op(one, &seen[1]), op(other, &seen[0])] };
+        self.commit(trader, &body);
     }
 }

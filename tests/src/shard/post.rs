@@ -1,17 +1,24 @@
 //! Letters from outside a node's own log: from clients, and from movers to other groups. They take
 //! time, get lost, and stop at a cut like everything else.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use paxosrsm::{
-    clerk::Heard,
+    Ask, Clerk,
+    clerk::{Heard, Next, Try},
     message::{Reply, Request},
 };
-use protocol::{NodeId, Time};
-use sim::{Fault, Io, Plan};
+use protocol::{Gid, NodeId, Time};
+use sim::Fault;
 
-use super::{Alarm, Alarms, Node};
+use super::{Callback, Io, Sharded};
+
+/// How long a client tries to reach the shardmaster.
+pub const PATIENCE: Duration = Duration::from_secs(2);
 
 /// The shortest time that a late letter takes, and how often that may double: up to two seconds and a half.
 const LATE: (Duration, u64) = (Duration::from_micros(300), 14);
@@ -19,142 +26,133 @@ const LATE: (Duration, u64) = (Duration::from_micros(300), 14);
 /// How long a letter travels.
 const TRAVEL: (Duration, Duration) = (Duration::from_micros(50), Duration::from_micros(300));
 
-/// Who wants to know what became of a letter.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Owner {
-    /// An errand.
-    Errand(u64),
-    /// A lane of a client.
-    Client(usize),
-    /// Somebody who drives a transaction: who, which, and which errand.
-    Deal(u64, u64, txn2pc::ErrandNo),
+/// The requests under way, by their tickets.
+#[derive(Default)]
+pub struct Post {
+    last: u64,
+    pub waiting: BTreeMap<u64, Callback<Heard>>,
+    /// The requests that have not arrived yet. One that is removed from here is lost.
+    pub in_transit: BTreeSet<u64>,
 }
 
-/// A letter on its way.
-#[derive(Clone, Debug)]
-pub(crate) struct Letter {
-    /// The node whose process wrote it; `None` for a client.
-    pub(crate) from: Option<NodeId>,
-    pub(crate) to: NodeId,
-    pub(crate) bytes: Bytes,
-    pub(crate) changes: bool,
+pub fn command(bytes: Bytes) -> Ask {
+    Ask { changes: true, bytes }
 }
 
-/// The post.
-#[derive(Debug)]
-pub(crate) struct Post {
-    next: u64,
-    waiting: BTreeMap<u64, Owner>,
-    /// Lost each way, per mille.
-    pub(crate) loss: u64,
-    /// Letters that arrive twice, and letters that arrive late, per mille.
-    odd: (u64, u64),
-    /// How long a writer waits for an answer.
-    pub(crate) patience: Duration,
-    faults: Vec<(Time, Fault)>,
-    storm_until: Time,
+pub fn query(bytes: Bytes) -> Ask {
+    Ask { changes: false, bytes }
 }
 
-impl Post {
-    /// The post on the day of this plan. What the links between nodes do to messages it does to letters.
-    pub(crate) fn new(loss: u64, patience: Duration, plan: &Plan) -> Self {
-        let odd = (plan.climate.duplication, plan.climate.stragglers);
-        let (faults, storm_until) = (plan.faults.clone(), plan.storm_until);
-        Self { next: 0, waiting: BTreeMap::new(), loss, odd, patience, faults, storm_until }
-    }
-
-    /// From now on every letter arrives once, and soon.
-    pub(crate) fn still(&mut self) {
-        (self.loss, self.odd) = (0, (0, 0));
-    }
-
+impl Sharded {
     /// How long a letter travels. When the storm is over nothing is on its way any more.
-    fn travel(&self, io: &mut Io<Node>) -> Duration {
-        let usual = io.rng.between(TRAVEL.0, TRAVEL.1);
-        let late = self.odd.1 > 0 && io.now < self.storm_until && io.rng.chance(self.odd.1);
-        if !late {
-            return usual;
+    fn travel(&self, io: &mut Io) -> Duration {
+        if io.now < self.storm_until && io.rng.chance(self.climate.stragglers) {
+            return (LATE.0 * (1 << io.rng.below(LATE.1))).min(self.storm_until.since(io.now));
         }
-        (LATE.0 * (1 << io.rng.below(LATE.1))).min(self.storm_until.since(io.now))
+        io.rng.between(TRAVEL.0, TRAVEL.1)
     }
 
-    /// Sends a letter after a pause. Its number comes back with what became of it.
-    pub(crate) fn send(
+    /// Sends one attempt from a node, or from a client if `from` is `None`. Returns its ticket.
+    pub fn send(
         &mut self,
-        io: &mut Io<Node>,
-        alarms: &mut Alarms,
-        owner: Owner,
-        after: Duration,
-        letter: Letter,
+        io: &mut Io,
+        from: Option<NodeId>,
+        it: Try,
+        then: Callback<Heard>,
     ) -> u64 {
-        self.next += 1;
-        let number = self.next;
-        self.waiting.insert(number, owner);
-        let travel = self.travel(io);
-        if self.odd.0 > 0 && io.now < self.storm_until && io.rng.chance(self.odd.0) {
-            let again = self.travel(io);
-            alarms.set(io, after + again, Alarm::Deliver(number, letter.clone()));
+        self.post.last += 1;
+        let ticket = self.post.last;
+        self.post.waiting.insert(ticket, then);
+        self.post.in_transit.insert(ticket);
+        self.complete(io, it.after + self.shape.load.patience, ticket, Heard::Silence);
+        let is_duplicated = io.now < self.storm_until && io.rng.chance(self.climate.duplication);
+        for copy in 0..=u8::from(is_duplicated) {
+            let (delay, it) = (it.after + self.travel(io), it.clone());
+            self.after(io, delay, move |store, io| {
+                if copy > 0 || store.post.in_transit.remove(&ticket) {
+                    store.deliver(io, from, it, ticket);
+                }
+            });
         }
-        alarms.set(io, after + travel, Alarm::Deliver(number, letter));
-        alarms.set(io, after + self.patience, Alarm::Back(number, Heard::Silence));
-        number
+        ticket
     }
 
-    pub(crate) fn deliver(
+    fn deliver(
         &mut self,
-        io: &mut Io<Node>,
-        alarms: &mut Alarms,
-        (number, letter): (u64, Letter),
-        down: bool,
+        io: &mut Io,
+        from: Option<NodeId>,
+        Try { to, ask, .. }: Try,
+        ticket: u64,
     ) {
-        let cut = letter.from.is_some_and(|from| self.is_cut(from, letter.to, io.now));
-        if cut || io.rng.chance(self.loss) {
+        let is_cut = from.is_some_and(|from| self.is_cut(from, to, io.now));
+        if is_cut || io.rng.chance(self.shape.load.loss) {
             return;
         }
-        if down {
-            return alarms.set(io, TRAVEL.1, Alarm::Back(number, Heard::Unreachable));
+        if self.hosts.down.contains(&to) {
+            return self.complete(io, TRAVEL.1, ticket, Heard::Unreachable);
         }
-        let request = match letter.changes {
-            true => Request::command(letter.bytes),
-            false => Request::query(letter.bytes),
-        };
-        io.request(Duration::ZERO, letter.to, number, request);
+        let request =
+            if ask.changes { Request::command(ask.bytes) } else { Request::query(ask.bytes) };
+        io.request(Duration::ZERO, to, ticket, request);
     }
 
-    /// A node has answered a letter.
-    pub(crate) fn answered(
-        &mut self,
-        io: &mut Io<Node>,
-        alarms: &mut Alarms,
-        number: u64,
-        reply: Reply<paxos::Reply>,
-    ) {
-        if io.rng.chance(self.loss) {
-            return;
-        }
+    pub fn on_reply(&mut self, io: &mut Io, ticket: u64, reply: Reply<paxos::Reply>) {
         let heard = match reply {
+            _ if io.rng.chance(self.shape.load.loss) => return,
             Reply::Done(done) => Heard::Done(done.bytes, done.leader),
             Reply::Refused(refused) => Heard::Refused(refused),
             _ => return,
         };
-        let travel = io.rng.between(TRAVEL.0, TRAVEL.1);
-        alarms.set(io, travel, Alarm::Back(number, heard));
+        let delay = io.rng.between(TRAVEL.0, TRAVEL.1);
+        self.complete(io, delay, ticket, heard);
     }
 
-    /// Something happens that was not planned.
-    pub(crate) fn struck(&mut self, now: Time, fault: &Fault) {
-        self.faults.push((now, fault.clone()));
+    /// Ends an attempt after `delay`, unless it has ended by then.
+    fn complete(&mut self, io: &mut Io, delay: Duration, ticket: u64, heard: Heard) {
+        self.after(io, delay, move |store, io| {
+            if let Some(then) = store.post.waiting.remove(&ticket) {
+                then(store, io, heard);
+            }
+        });
     }
 
-    /// Every letter of this dealer that is on its way.
-    pub(crate) fn of(&self, agent: u64) -> impl Iterator<Item = u64> {
-        let mine = move |owner: &Owner| matches!(owner, Owner::Deal(whose, ..) if *whose == agent);
-        self.waiting.iter().filter(move |(_, owner)| mine(owner)).map(|(number, _)| *number)
+    /// Lets `clerk` retry until `deadline`. `then` gets the clerk back, and the answer if one came.
+    pub fn retry(
+        &mut self,
+        io: &mut Io,
+        from: Option<NodeId>,
+        (attempt, mut clerk): (Try, Clerk),
+        deadline: Time,
+        then: Callback<(Clerk, Option<Bytes>)>,
+    ) {
+        let on_result: Callback<Heard> =
+            Box::new(move |store, io, heard| match clerk.heard(heard) {
+                Next::Try(next) if io.now < deadline => {
+                    store.retry(io, from, (next, clerk), deadline, then)
+                }
+                Next::Try(_) => {
+                    clerk.give_up();
+                    then(store, io, (clerk, None));
+                }
+                Next::Done(bytes) => then(store, io, (clerk, Some(bytes))),
+                Next::Unknown | Next::Refused(_) => then(store, io, (clerk, None)),
+            });
+        self.send(io, from, attempt, on_result);
     }
 
-    /// Whose letter it was, if nobody has told him yet what became of it.
-    pub(crate) fn take(&mut self, number: u64) -> Option<Owner> {
-        self.waiting.remove(&number)
+    /// Sends a request that may be applied twice to a group, or to the shardmaster.
+    pub fn call(
+        &mut self,
+        io: &mut Io,
+        (from, to): (Option<NodeId>, Gid),
+        ask: Ask,
+        patience: Duration,
+        then: impl FnOnce(&mut Self, &mut Io, Option<Bytes>) + 'static,
+    ) {
+        let mut clerk = Clerk::new(self.shape.members(to), io.rng.next_u64());
+        let first = if ask.changes { clerk.plain(ask.bytes) } else { clerk.query(ask.bytes) };
+        let deadline = io.now.plus(patience);
+        self.retry(io, from, (first, clerk), deadline, Box::new(|it, io, end| then(it, io, end.1)));
     }
 
     /// Whether nothing gets from one node to another now. The world knows, and does not say.
@@ -163,7 +161,7 @@ impl Post {
             return false;
         }
         let mut cut = false;
-        for (_, fault) in self.faults.iter().take_while(|(at, _)| *at <= now) {
+        for (_, fault) in self.hosts.faults.iter().take_while(|(at, _)| *at <= now) {
             match fault {
                 Fault::Heal => cut = false,
                 Fault::Mend(node) => cut &= *node != from && *node != to,

@@ -7,8 +7,8 @@ use histcheck::{Action, Operation, Outcome};
 use paxosrsm::{Coded, StateMachine};
 use protocol::{Gid, NodeId};
 use shardmaster::{
-    Answer, Change, Command, ConfigNum, Master, Overview, Partitioner, Question, Response, Scheme,
-    ShardId, ShardMap,
+    Answer, Change, Command, ConfigNum, Master, Overview, Question, Response, Scheme, ShardId,
+    ShardMap,
 };
 use sim::Fault;
 
@@ -16,7 +16,7 @@ use super::{
     Shape, Sharded,
     admin::{Order, joining},
 };
-use crate::scene::{Scene, get, lossy};
+use crate::scene::{Scene, get, lossy, put};
 
 /// How long anybody in a script waits for something that must happen.
 const LONG: Duration = Duration::from_secs(50);
@@ -45,7 +45,14 @@ impl Scene<Sharded> {
 
     /// So many more clients.
     pub fn guests(&mut self, count: usize) -> Vec<usize> {
-        (0..count).map(|_| self.world.subject.clients.add(1)).collect()
+        self.traders(count).into_iter().map(|it| self.world.subject.add_lane(it)).collect()
+    }
+
+    /// Adds `count` clients, which store each of the ten keys as its own value.
+    pub fn fill(&mut self, count: usize) -> Vec<usize> {
+        let clients = self.guests(count);
+        self.each(&clients, &keys(10), |key| put(key, key));
+        clients
     }
 
     /// Lets each client do the thing beside it, all at once, and says how each ended.
@@ -109,7 +116,7 @@ impl Scene<Sharded> {
 
     /// What an administrator heard last.
     pub fn said(&self, admin: usize) -> Option<&Bytes> {
-        self.world.subject.admins[admin].told.last().and_then(|(_, answer)| answer.as_ref())
+        self.world.subject.admins[admin].answer.as_ref()
     }
 
     /// Lets the first administrator do something and waits for what the shardmaster says.
@@ -192,12 +199,13 @@ impl Scene<Sharded> {
     /// The group that the newest configuration gives a key to.
     pub fn owner(&self, key: &str) -> u32 {
         let map = self.map();
-        map.owner(map.scheme.shard(key.as_bytes(), map.places.len() as u16)).0
+        map.owner(map.shard_of(key.as_bytes())).0
     }
 
     /// Does something to the world, movers included.
     pub fn strike(&mut self, fault: Fault) {
-        self.world.subject.struck(self.world.now(), &fault);
+        let now = self.world.now();
+        self.world.subject.hosts.faults.push((now, fault.clone()));
         self.fault(fault);
     }
 

@@ -1,15 +1,17 @@
 //! How the simulator sees a sharded store.
 
+use std::time::Duration;
+
 use paxosrsm::{
-    Agreement,
+    Agreement, Coded,
     message::{Output, Reply},
 };
 use protocol::{NodeId, Time, Word};
-use shardkv::mover::Mover;
+use shardkv::{admission::Stuck, mover::Mover};
 use sim::{Fault, Io, Plan, Subject, View, World, world::Record};
 use txn2pc::Warden;
 
-use super::{Admin, Alarm, Clients, Node, Shape, Sharded, tower::gid_of, verdict};
+use super::{Admin, Node, Shape, Sharded, going::Tasks, tower::gid_of, verdict};
 use crate::{rare::Rare, scene::System, workload::Workload};
 
 impl Subject for Sharded {
@@ -27,10 +29,9 @@ impl Subject for Sharded {
         }
         self.groups.get_mut(&gid_of(node)).expect("a known group").on_start(node, &core);
         if gid.is_some() {
-            self.movers.insert(node, Mover::new(gid));
-            let warden = self.deals.hire(seed ^ 0x3A4D, Some(node));
-            self.deals.post(warden, Warden::new(gid));
-            self.wardens.insert(node, warden);
+            let client = self.add_client(Some(node));
+            let (mover, warden) = (Mover::new(gid), Warden::new(gid));
+            self.tasks.insert(node, Tasks { mover, warden, client });
         }
         core
     }
@@ -53,46 +54,37 @@ impl Subject for Sharded {
     }
 
     fn waits(&self, _: Time) -> Vec<String> {
-        let mut waits = self.clients.workload.waits();
-        waits.extend(self.traders.waits());
-        waits.extend(self.deals.waits());
+        let mut waits = self.workload.waits();
+        waits.extend(self.traders.open.iter().map(|open| format!("transaction {open:?}")));
         waits
     }
 
     fn output(&mut self, node: NodeId, output: Output, io: &mut Io<Node>) {
         if let Output::Notice(notice) = &output {
-            self.noticed(node, notice, io);
+            let stuck = Stuck::decode(notice).expect("a stuck transaction");
+            self.run_warden(io, node, |warden, sort| warden.stuck(stuck, sort));
         }
         let group = self.groups.get_mut(&gid_of(node)).expect("a known group");
         group.on_output(node, output, &self.hosts, &mut self.rare, io);
     }
 
     fn answer(&mut self, ticket: u64, reply: Reply<paxos::Reply>, io: &mut Io<Node>) {
-        self.post.answered(io, &mut self.alarms, ticket, reply);
+        self.on_reply(io, ticket, reply);
     }
 
     fn tick(&mut self, token: u64, io: &mut Io<Node>) {
         if token == 0 {
-            self.with_clients(io, Clients::start);
-            self.with_traders(io, |traders, _, around| traders.start(around));
+            for lane in self.workload.random.clone() {
+                self.within(io, Duration::from_millis(50), move |store, io| store.begin(io, lane));
+            }
+            for _ in 0..self.shape.traders {
+                let client = self.add_client(None);
+                self.trade_soon(io, client, None);
+            }
             return self.pulse(io);
         }
-        match self.alarms.set.remove(&token) {
-            Some(Alarm::Begin(lane)) => {
-                self.with_clients(io, |clients, around| clients.begin(lane, around));
-            }
-            Some(Alarm::Deliver(number, letter)) => {
-                let down = self.hosts.down.contains(&letter.to);
-                self.post.deliver(io, &mut self.alarms, (number, letter), down);
-            }
-            Some(Alarm::Back(number, heard)) => self.back(number, heard, io),
-            Some(Alarm::Pulse) => self.pulse(io),
-            Some(Alarm::Trade(trader)) => {
-                self.with_traders(io, |it, deals, around| it.next(trader, deals, around));
-            }
-            Some(Alarm::Die(trader, deal)) => {
-                self.with_traders(io, |it, deals, around| it.die((trader, deal), deals, around));
-            }
+        match self.timers.set.remove(&token) {
+            Some(act) => act(self, io, ()),
             None => {
                 for group in self.groups.values_mut() {
                     group.on_timer(token, &self.hosts, &mut self.rare, io);
@@ -103,10 +95,8 @@ impl Subject for Sharded {
 
     fn crashed(&mut self, node: NodeId) {
         self.hosts.down.insert(node);
-        self.movers.remove(&node);
-        if let Some(warden) = self.wardens.remove(&node) {
-            self.rare.add("transaction ended by others", self.deals.resolved(warden));
-            self.deals.dismiss(warden);
+        if let Some(tasks) = self.tasks.remove(&node) {
+            self.kill(tasks.client, |_| false);
         }
     }
 
@@ -145,12 +135,15 @@ impl Subject for Sharded {
     }
 
     fn at_rest(&self, view: &View<'_, Node>) -> Result<(), String> {
-        self.clients.workload.at_rest()?;
-        self.traders.at_rest()?;
-        if !self.admins.iter().all(Admin::is_done) {
+        self.workload.at_rest()?;
+        if self.traders.done < self.shape.traders {
+            return Err("transactions are still under way".into());
+        }
+        let must_join = self.shape.changes.is_some() && !self.absent().is_empty();
+        if must_join || !self.admins.iter().all(Admin::is_done) {
             return Err("configurations are still being changed".into());
         }
-        verdict::at_rest(view, self.maps.get(&self.newest.0))?;
+        verdict::at_rest(view, self.maps.values().next_back())?;
         self.groups.values().try_for_each(|group| group.at_rest(view))
     }
 }
@@ -164,16 +157,16 @@ impl System for Sharded {
     }
 
     fn workload(&self) -> &Workload {
-        &self.clients.workload
+        &self.workload
     }
 
     fn workload_mut(&mut self) -> &mut Workload {
-        &mut self.clients.workload
+        &mut self.workload
     }
 
     fn on_calm(&mut self, now: Time) {
-        self.struck(now, &Fault::Heal);
-        self.post.still();
+        self.hosts.faults.push((now, Fault::Heal));
+        (self.shape.load.loss, self.climate.duplication, self.climate.stragglers) = (0, 0, 0);
     }
 
     fn verify(world: &World<Self>) -> Rare {

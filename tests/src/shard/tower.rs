@@ -111,10 +111,7 @@ impl Machine {
 
     /// The group, if it is one.
     pub fn group(&self) -> Option<&Group> {
-        match self {
-            Self::Group(group) => Some(&group.group),
-            Self::Master(_) => None,
-        }
+        self.witnessed().map(|it| &it.group)
     }
 
     /// The group with what was seen of its shards, if it is one.
@@ -190,20 +187,9 @@ impl StateMachine for Machine {
 #[derive(Debug, Default)]
 pub struct Porter(Admission);
 
-impl Porter {
-    /// The group behind the door, if it is one.
-    fn with<T>(
-        &mut self,
-        machine: &Machine,
-        act: impl FnOnce(&mut Admission, &Group) -> T,
-    ) -> Option<T> {
-        machine.group().map(|group| act(&mut self.0, group))
-    }
-}
-
 impl Usher<Machine> for Porter {
     fn clock(&mut self, now: Time, machine: &Machine) {
-        self.with(machine, |it, group| it.clock(now, group));
+        machine.group().into_iter().for_each(|group| self.0.clock(now, group));
     }
 
     fn deadline(&self) -> Option<Time> {
@@ -211,7 +197,7 @@ impl Usher<Machine> for Porter {
     }
 
     fn begin(&mut self, machine: &Machine) {
-        self.with(machine, |it, group| it.begin(group));
+        machine.group().into_iter().for_each(|group| self.0.begin(group));
     }
 
     fn end(&mut self) -> Vec<Caller> {

@@ -1,24 +1,18 @@
 //! Clients with transactions: lists that only grow, accounts whose sum never changes, looks at many keys, a
 //! number that each reads and makes one larger; some die in the middle.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use histcheck::{Action, Operation, Outcome, Step, Verb};
-use protocol::{Rng, Time};
-use serde_json::json;
-use shardkv::{Birth, Body, Op, Seen};
-use txn2pc::{AckAt, Failure, Look, Outcome as Told, Receipt, Ruling};
+use histcheck::{Action, Answer, Operation, Outcome, Step, Verb};
+use serde_json::{Value, json};
+use shardkv::{Birth, Body, Cond, Op, Out, Seen};
+use txn2pc::{AckAt, Driven, Failure, Outcome as Told, Receipt, Resolver, Ruling};
 
-mod words;
+use super::{Callback, Io, Sharded};
 
-use words::{COUNTER, account, body, list, number_of, one_more, recorded, settle};
-
-use super::{
-    Alarm, Shape,
-    clients::Around,
-    deals::{Deals, Ended},
-};
+const ACCOUNTS: u64 = 6;
+const COUNTER: &str = "counter";
 
 /// How far an account may be in debt, so that money is sometimes missing.
 const DEBT: i64 = -20;
@@ -26,115 +20,35 @@ const DEBT: i64 = -20;
 /// A number that goes from nothing to the one below this, and then is deleted.
 const TURN: u64 = 5;
 
-/// What a trader wants.
-#[derive(Clone, Debug)]
-enum Wish {
-    /// A transaction that is recorded; whether it only looks, and may do so without a vote.
-    Lists(Vec<Step>, bool),
-    /// From one account to another.
-    Transfer(u64, u64, i64),
-    /// The sum of all accounts.
+#[derive(Clone, Copy, Debug)]
+pub enum Kind {
+    /// Reads and appends to lists. It has this index in the history.
+    Lists(usize),
+    Transfer,
+    /// Adds up all accounts.
     Audit,
-    /// The number; to make it one larger then, if it is still the same.
-    See,
-    Count(Seen),
-    /// How this one ended whose client died; where it is in the history, or that it counted.
-    Doubt(Option<usize>),
+    ReadCounter,
+    /// Increments the counter if it is unchanged since the client read it.
+    Increment,
 }
 
-#[derive(Debug)]
-struct Open {
-    id: u64,
-    deal: u64,
-    wish: Wish,
-    since: Time,
-}
-
-#[derive(Debug)]
-struct Trader {
-    agent: u64,
-    /// What it is called in the history.
-    name: u64,
-    open: Option<Open>,
-    /// What it does next because of what it saw.
-    then: Option<Wish>,
-    done: bool,
-}
-
-/// All of them, and what they heard.
-#[derive(Debug)]
+#[derive(Default)]
 pub struct Traders {
-    traders: Vec<Trader>,
-    /// Every transaction on lists that ended.
+    /// Every transaction on lists. Its outcome is unknown until it ends.
     pub history: Vec<Operation>,
-    /// How many transfers were done, and how many audits.
-    pub transfers: u64,
-    /// Audits that showed the whole.
-    pub audits: u64,
-    /// The first audit that was wrong.
-    pub trouble: Option<String>,
-    /// Transactions whose clients died, and where they are in the history.
-    doubts: Vec<(Option<usize>, Receipt)>,
+    /// Committed transfers and audits.
+    pub committed: u64,
+    /// The clients that have finished their last transaction.
+    pub done: usize,
+    /// The transactions under way, by client and birth.
+    pub open: BTreeMap<(usize, Birth), Kind>,
+    /// Transactions whose clients died.
+    doubts: Vec<(Kind, Receipt)>,
     /// How often the number was made larger, and how often perhaps.
     counts: (u64, u64),
-    last: (u64, u64),
-    shape: Shape,
-    storm_until: Time,
-    rng: Rng,
 }
 
 impl Traders {
-    pub(crate) fn new(shape: &Shape, seed: u64, storm_until: Time, deals: &mut Deals) -> Self {
-        let mut rng = Rng::new(seed).fork(0x7_4A_DE);
-        let trader = |name| Trader {
-            agent: deals.hire(rng.next_u64(), None),
-            name,
-            open: None,
-            then: None,
-            done: false,
-        };
-        let traders: Vec<Trader> = (1..=shape.traders as u64).map(trader).collect();
-        let last = (0, traders.len() as u64);
-        Self {
-            traders,
-            history: Vec::new(),
-            transfers: 0,
-            audits: 0,
-            trouble: None,
-            doubts: Vec::new(),
-            counts: (0, 0),
-            last,
-            shape: shape.clone(),
-            storm_until,
-            rng,
-        }
-    }
-
-    /// Everything recorded, with what is still under way as unknown.
-    pub fn record(&self) -> Vec<Operation> {
-        let mut record = self.history.clone();
-        record.extend(self.traders.iter().filter_map(|trader| {
-            let open = trader.open.as_ref()?;
-            let Wish::Lists(steps, _) = &open.wish else { return None };
-            let action = Action::Txn { steps: steps.clone() };
-            Some(Operation::asked(open.id, trader.name, open.since.0, action))
-        }));
-        record
-    }
-
-    pub(crate) fn at_rest(&self) -> Result<(), String> {
-        match self.traders.iter().filter(|it| it.open.is_some() || !it.done).count() {
-            0 => Ok(()),
-            busy => Err(format!("{busy} traders are not done")),
-        }
-    }
-
-    /// Who is not done, for people.
-    pub(crate) fn waits(&self) -> Vec<String> {
-        let busy = self.traders.iter().filter(|it| it.open.is_some() || !it.done);
-        busy.map(|it| format!("{it:?}")).collect()
-    }
-
     /// Whether the number is what those who made it larger say.
     pub(crate) fn counted(&self, value: &[u8]) -> Result<(), String> {
         let number: u64 = String::from_utf8_lossy(value).parse().unwrap_or_default();
@@ -146,195 +60,183 @@ impl Traders {
             "T3 lost update: {told} counted, {perhaps} perhaps, and the number is {number}"
         ))
     }
+}
 
-    pub(crate) fn start(&self, around: &mut Around<'_>) {
-        for number in 0..self.traders.len() {
-            let pause = around.io.rng.between(Duration::ZERO, Duration::from_millis(50));
-            around.alarms.set(around.io, pause, Alarm::Trade(number));
-        }
-    }
-
-    fn choose(&mut self, last: bool) -> Wish {
-        let rng = &mut self.rng;
-        let (lists, accounts) = (self.shape.load.mix.keys.clamp(2, 8), 6);
-        if last {
-            let all =
-                (0..lists).map(|at| Step { verb: Verb::Read, key: list(at), with: json!([]) });
-            return Wish::Lists(all.collect(), false);
-        }
-        match rng.below(10) {
-            0..=2 => {
-                let (from, to) = (rng.below(accounts), rng.below(accounts));
-                Wish::Transfer(from, to, 1 + rng.below(15) as i64)
-            }
-            3 if rng.chance(500) => Wish::Audit,
-            3 => Wish::See,
-            kind => {
-                let only_looks = kind == 4;
-                let steps = (0..1 + rng.below(5)).map(|at| {
-                    let key = list(rng.below(lists));
-                    if only_looks || rng.chance(400) {
-                        return Step { verb: Verb::Read, key, with: json!([]) };
-                    }
-                    Step {
-                        verb: Verb::Append,
-                        key,
-                        with: json!(format!("{}.{at}", self.last.0 + 1)),
-                    }
-                });
-                Wish::Lists(steps.collect(), only_looks)
-            }
-        }
-    }
-
-    /// A trader begins its next transaction.
-    pub(crate) fn next(&mut self, number: usize, deals: &mut Deals, around: &mut Around<'_>) {
-        let now = around.io.now;
-        if self.traders[number].done || self.traders[number].open.is_some() {
-            return;
-        }
-        let doubt = if now >= self.storm_until { self.doubts.pop() } else { None };
-        let last = now >= self.storm_until && doubt.is_none();
-        let then = self.traders[number].then.take().filter(|_| !last);
-        let wish = match (&doubt, then) {
-            (Some((at, _)), _) => Wish::Doubt(*at),
-            (None, Some(wish)) => wish,
-            (None, None) => self.choose(last),
-        };
-        let (agent, birth) = (self.traders[number].agent, Birth(now.0 / 1000));
-        let ack_at = [AckAt::Votes, AckAt::Votes, AckAt::HomeSettled, AckAt::HomeSettled]
-            [self.rng.below(4) as usize];
-        let keys =
-            |steps: &[Step]| steps.iter().map(|step| Bytes::copy_from_slice(&step.key)).collect();
-        let deal = match &wish {
-            Wish::Lists(steps, true) => deals.look(agent, keys(steps), around),
-            Wish::Doubt(_) => {
-                doubt.as_ref().and_then(|(_, receipt)| deals.doubt(agent, receipt.clone(), around))
-            }
-            Wish::See => deals.look(agent, vec![Bytes::from(COUNTER)], around),
-            Wish::Count(seen) => {
-                deals.txn(agent, (birth, one_more(seen), ack_at), around).map(|(deal, _)| deal)
-            }
-            Wish::Audit => deals.look(agent, (0..6).map(account).collect(), around),
-            Wish::Lists(steps, false) => {
-                deals.txn(agent, (birth, body(steps), ack_at), around).map(|(deal, _)| deal)
-            }
-            Wish::Transfer(from, to, sum) => {
+impl Sharded {
+    /// Draws a transaction, and whether it needs votes. The last one reads all lists.
+    fn choose(&mut self, io: &mut Io, is_last: bool) -> (Kind, Body, bool) {
+        let (rng, lists) = (&mut io.rng, self.shape.load.mix.keys.clamp(2, 8));
+        let index = self.traders.history.len();
+        let step = |verb, list, with| Step { verb, key: format!("list {list}").into(), with };
+        let of = |ops| Body { conds: Vec::new(), ops };
+        let (steps, votes): (Vec<_>, _) = match rng.below(20) {
+            _ if is_last => ((0..lists).map(|at| step(Verb::Read, at, json!([]))).collect(), true),
+            0..6 => {
+                let sum = 1 + rng.below(15) as i64;
                 let add = |delta| Op::Add { delta, min: DEBT, max: i64::MAX };
-                let ops = vec![(account(*from), add(-sum)), (account(*to), add(*sum))];
-                let body = Body { conds: Vec::new(), ops };
-                deals.txn(agent, (birth, body, ack_at), around).map(|(deal, _)| deal)
+                let ops = [-sum, sum].map(|delta| (account(rng.below(ACCOUNTS)), add(delta)));
+                return (Kind::Transfer, of(ops.into()), true);
+            }
+            6 => {
+                let all = (0..ACCOUNTS).map(|at| (account(at), Op::Get));
+                return (Kind::Audit, of(all.collect()), false);
+            }
+            7 => return (Kind::ReadCounter, Body::one(COUNTER.into(), Op::Get), false),
+            choice => {
+                let votes = choice >= 10;
+                let steps = (0..1 + rng.below(5)).map(|at| match votes && rng.chance(600) {
+                    true => step(Verb::Append, rng.below(lists), json!(format!("{index}.{at}"))),
+                    false => step(Verb::Read, rng.below(lists), json!([])),
+                });
+                (steps.collect(), votes)
             }
         };
-        let Some(deal) = deal else {
-            // It waits for a map or a name.
-            self.doubts.extend(doubt);
-            return around.alarms.set(around.io, Duration::from_millis(10), Alarm::Trade(number));
-        };
-        self.last.0 += 1;
-        self.traders[number].done = last;
-        self.traders[number].open = Some(Open { id: self.last.0, deal, wish, since: now });
-        if !last && doubt.is_none() && self.rng.chance(self.shape.deadly) {
-            let when = self.rng.between(Duration::ZERO, Duration::from_millis(3));
-            around.alarms.set(around.io, when, Alarm::Die(number, deal));
-        }
+        let (body, id) = (body(&steps), index as u64 + 1);
+        self.traders.history.push(Operation::asked(id, id, io.now.0, Action::Txn { steps }));
+        (Kind::Lists(index), body, votes)
     }
 
-    /// A trader dies in the middle, and another one comes in its place.
-    pub(crate) fn die(
-        &mut self,
-        (number, deal): (usize, u64),
-        deals: &mut Deals,
-        around: &mut Around<'_>,
-    ) {
-        let it = &mut self.traders[number];
-        if it.open.as_ref().is_none_or(|open| open.deal != deal) {
+    /// Schedules the next transaction of `client`: an increment, if it has just read the `counter`.
+    pub fn trade_soon(&mut self, io: &mut Io, client: usize, counter: Option<Seen>) {
+        self.within(io, self.shape.load.think, move |store, io| store.trade(io, client, counter));
+    }
+
+    fn trade(&mut self, io: &mut Io, client: usize, counter: Option<Seen>) {
+        if !self.prepare_client(io, client) {
+            return self.trade_soon(io, client, counter);
+        }
+        let is_last = io.now >= self.storm_until;
+        if is_last && let Some((kind, receipt)) = self.traders.doubts.pop() {
+            return self.resolve(io, client, kind, receipt);
+        }
+        let (kind, body, votes) = match counter.filter(|_| !is_last) {
+            Some(seen) => (Kind::Increment, one_more(&seen), true),
+            None => self.choose(io, is_last),
+        };
+        let ack_at = if io.rng.chance(500) { AckAt::Votes } else { AckAt::HomeSettled };
+        let birth = Birth(io.now.0 / 1000);
+        self.traders.open.insert((client, birth), kind);
+        let then: Callback<Told> = Box::new(move |store, io, told| {
+            store.traders.open.remove(&(client, birth));
+            if matches!(told, Told::Nameless | Told::Forgotten) {
+                store.rare.saw("client expired");
+                store.register(io, client);
+            }
+            let counter = store.record(io.now.0, kind, told);
+            if is_last { store.traders.done += 1 } else { store.trade_soon(io, client, counter) }
+        });
+        let receipt = self.transact(io, client, (birth, body, votes.then_some(ack_at)), then);
+        if is_last || !io.rng.chance(self.shape.deadly) {
             return;
         }
-        let receipt = deals.receipt(it.agent, deal);
-        deals.dismiss(it.agent);
-        it.agent = deals.hire(self.rng.next_u64(), None);
-        around.rare.saw("client died in a transaction");
-        let place = match &it.open {
-            Some(Open { wish: Wish::Lists(..), .. }) => Some(Some(self.history.len())),
-            Some(Open { wish: Wish::Count(_), .. }) => Some(None),
-            _ => None,
-        };
-        self.doubts.extend(place.zip(receipt));
-        self.end(number, None, around);
+        self.within(io, Duration::from_millis(3), move |store, io| {
+            if store.traders.open.remove(&(client, birth)).is_some() {
+                store.kill(client, |_| false);
+                store.rare.saw("client died in a transaction");
+                // Transfers are left to the wardens.
+                let receipt = receipt.filter(|_| !matches!(kind, Kind::Transfer));
+                store.traders.doubts.extend(receipt.map(|receipt| (kind, receipt)));
+                let successor = store.add_client(None);
+                store.trade_soon(io, successor, None);
+            }
+        });
     }
 
-    /// A deal of somebody came to its end.
-    pub(crate) fn ended(
-        &mut self,
-        (agent, deal, ended): (u64, u64, Ended),
-        deals: &mut Deals,
-        around: &mut Around<'_>,
-    ) {
-        let mine = |it: &Trader| {
-            it.agent == agent && it.open.as_ref().is_some_and(|open| open.deal == deal)
-        };
-        let Some(number) = self.traders.iter().position(mine) else { return };
-        if matches!(ended, Ended::Txn(Told::Nameless | Told::Forgotten)) {
-            around.rare.saw("client expired");
-            deals.rename(agent, around);
-        }
-        self.end(number, Some(ended), around);
+    /// Finds out how the transaction of a dead client ended.
+    fn resolve(&mut self, io: &mut Io, client: usize, kind: Kind, receipt: Receipt) {
+        let then: Callback<Ruling> = Box::new(move |store, io, ruling| {
+            let (told, label) = match ruling {
+                Ruling::Done => (Told::Committed(Vec::new()), "unknown outcome told later: done"),
+                Ruling::NotDone => {
+                    (Told::Aborted(Failure::Stopped), "unknown outcome told later: not done")
+                }
+                Ruling::Open | Ruling::Forgotten => (Told::Forgotten, "outcome unknown"),
+            };
+            store.rare.saw(label);
+            store.record(io.now.0, kind, told);
+            store.trade_soon(io, client, None);
+        });
+        let resolver = Resolver::new(receipt.id, receipt.participants, true);
+        self.drive(io, client, resolver, then, |it, _| it.ruling().filter(|_| it.is_over()));
     }
 
-    fn end(&mut self, number: usize, ended: Option<Ended>, around: &mut Around<'_>) {
-        let Some(Open { id, wish, since, .. }) = self.traders[number].open.take() else { return };
-        let now = around.io.now.0;
-        match (wish, ended) {
-            (Wish::Lists(steps, _), ended) => {
-                let name = self.traders[number].name;
-                let (steps, outcome) = recorded(steps, ended);
-                let unknown = outcome == Outcome::Unknown;
-                let asked = Operation::asked(id, name, since.0, Action::Txn { steps });
-                let finish = (!unknown).then_some(now);
-                self.history.push(Operation { finish, outcome, ..asked });
-                if unknown {
-                    self.last.1 += 1;
-                    self.traders[number].name = self.last.1;
-                }
+    /// Records an outcome. Returns the counter, if the transaction has read it.
+    fn record(&mut self, now: u64, kind: Kind, told: Told) -> Option<Seen> {
+        let traders = &mut self.traders;
+        match (kind, told) {
+            (Kind::Lists(at), Told::Aborted(_) | Told::Nameless) => {
+                let operation = &mut traders.history[at];
+                (operation.finish, operation.outcome) = (Some(now), Outcome::Fail);
             }
-            (Wish::Transfer(..), Some(Ended::Txn(Told::Committed(_)))) => self.transfers += 1,
-            (Wish::Transfer(..), Some(Ended::Txn(Told::Aborted(Failure::Conflict(_))))) => {
-                around.rare.saw("transactions conflicted");
+            (Kind::Lists(at), Told::Committed(outs)) => {
+                let operation = &mut traders.history[at];
+                (operation.finish, operation.outcome) = (Some(now), Outcome::Ok(Answer::Done));
+                let Action::Txn { steps } = &mut operation.action else { unreachable!() };
+                // A resolver does not learn what the reads returned.
+                steps.retain(|step| step.verb != Verb::Read || !outs.is_empty());
+                let reads = steps.iter_mut().filter(|step| step.verb == Verb::Read);
+                reads
+                    .zip(reads_of(outs))
+                    .for_each(|(step, it)| step.with = items(it.value.as_ref()));
             }
-            (Wish::See, Some(Ended::Look(Look::Seen(mut seen)))) => {
-                self.traders[number].then = seen.pop().map(Wish::Count);
+            (Kind::Transfer | Kind::Audit, Told::Committed(outs)) => {
+                let sum: i64 = reads_of(outs).map(|seen| number_of(&seen)).sum();
+                assert!(sum == 0, "T2 conserved: an audit found {sum} at {now} ns");
+                traders.committed += 1;
             }
-            (Wish::Count(_), Some(Ended::Txn(Told::Committed(_)))) => self.counts.0 += 1,
-            (Wish::Count(_), Some(Ended::Txn(Told::Forgotten)))
-            | (
-                Wish::Doubt(None),
-                Some(Ended::Doubt(Some(Ruling::Forgotten | Ruling::Open) | None)),
-            ) => {
-                self.counts.1 += 1;
+            (Kind::Transfer, Told::Aborted(Failure::Conflict(_))) => {
+                self.rare.saw("transactions conflicted")
             }
-            (Wish::Doubt(None), Some(Ended::Doubt(ruling))) => {
-                self.counts.0 += u64::from(ruling == Some(Ruling::Done));
-            }
-            (Wish::Doubt(Some(at)), Some(Ended::Doubt(ruling))) => {
-                if let Some(done) = settle(&mut self.history[at], ruling, now) {
-                    around.rare.saw(if done {
-                        "unknown outcome told later: done"
-                    } else {
-                        "unknown outcome told later: not done"
-                    });
-                }
-            }
-            (Wish::Audit, Some(Ended::Look(Look::Seen(seen)))) => {
-                let sum: i64 = seen.iter().map(number_of).sum();
-                self.audits += 1;
-                if sum != 0 && self.trouble.is_none() {
-                    self.trouble = Some(format!("T2 conserved: an audit found {sum} at {now} ns"));
-                }
-            }
+            (Kind::ReadCounter, Told::Committed(outs)) => return reads_of(outs).next(),
+            (Kind::Increment, Told::Committed(_)) => traders.counts.0 += 1,
+            (Kind::Increment, Told::Forgotten) => traders.counts.1 += 1,
             _ => {}
         }
-        let pause = around.io.rng.between(Duration::from_micros(1), self.shape.load.think);
-        around.alarms.set(around.io, pause, Alarm::Trade(number));
+        None
     }
+}
+
+/// The results of the gets among `outs`.
+pub fn reads_of(outs: Vec<Out>) -> impl Iterator<Item = Seen> {
+    outs.into_iter().filter_map(|out| if let Out::Seen(seen) = out { Some(seen) } else { None })
+}
+
+fn number_of(seen: &Seen) -> i64 {
+    seen.value.as_ref().map_or(0, |it| String::from_utf8_lossy(it).parse().expect("a number"))
+}
+
+fn account(number: u64) -> Bytes {
+    Bytes::from(format!("account {number}"))
+}
+
+/// `[1][2]` as a list.
+fn items(value: Option<&Bytes>) -> Value {
+    let text = String::from_utf8_lossy(value.map_or(&[][..], |value| value)).into_owned();
+    let items = text.split_inclusive(']').map(|item| json!(item.trim_matches(['[', ']'])));
+    Value::Array(items.collect())
+}
+
+/// The next number, if nobody was faster.
+fn one_more(seen: &Seen) -> Body {
+    let cond = match &seen.value {
+        Some(_) => Cond::Version(seen.version),
+        None => Cond::Absent,
+    };
+    let next = number_of(seen) as u64 + 1;
+    let op = if next == TURN { Op::Delete } else { Op::Put(Bytes::from(next.to_string())) };
+    let key = Bytes::from(COUNTER);
+    Body { conds: vec![(key.clone(), cond)], ops: vec![(key, op)] }
+}
+
+fn body(steps: &[Step]) -> Body {
+    let op = |step: &Step| {
+        let key = Bytes::copy_from_slice(&step.key);
+        match (step.verb, &step.with) {
+            (Verb::Append, Value::String(item)) => {
+                (key, Op::Append(Bytes::from(format!("[{item}]"))))
+            }
+            _ => (key, Op::Get),
+        }
+    };
+    Body { conds: Vec::new(), ops: steps.iter().map(op).collect() }
 }

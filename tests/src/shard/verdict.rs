@@ -55,15 +55,14 @@ pub(super) fn value(world: &World<Sharded>, key: &[u8]) -> Bytes {
 /// Asserts that operations are linearizable and transactions serializable.
 pub(super) fn verify(world: &World<Sharded>) -> Rare {
     let (store, traders) = (&world.subject, &world.subject.traders);
-    let mut operations = store.clients.workload.history.operations();
-    operations.retain(|it| it.key().is_none_or(|key| !store.deals_ordered.touched(key)));
+    let mut operations = store.workload.history.operations();
+    operations.retain(|it| it.key().is_none_or(|key| !store.orders.written.contains(key)));
     assert_appended_once(&operations, &|key| Some(value(world, key)));
     assert_linearizable(&operations);
-    if let Some(why) = traders.trouble.clone().or(traders.counted(&value(world, b"counter")).err())
-    {
+    if let Err(why) = traders.counted(&value(world, b"counter")) {
         panic!("{why}");
     }
-    if let Serial::Illegal(why) = serializable(&traders.record()) {
+    if let Serial::Illegal(why) = serializable(&traders.history) {
         panic!("T1 serializability: {why}");
     }
     let mut rare = store.rare.clone();
@@ -74,7 +73,6 @@ pub(super) fn verify(world: &World<Sharded>) -> Rare {
         rare.add("retry answered after a move", group.asked_again);
         rare.add("prepared transaction moved", group.came_prepared);
     }
-    rare.add("transaction ended by others", store.resolved());
-    rare.add("acknowledged", acknowledged(&traders.history) + traders.transfers + traders.audits);
+    rare.add("acknowledged", acknowledged(&traders.history) + traders.committed);
     rare
 }

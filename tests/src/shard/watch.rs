@@ -3,7 +3,7 @@
 //! The others hold for other reasons. M3, that only a log ends and begins service: a machine has no clock
 //! and hears nothing but its log, and replicas that applied the same are compared. M4, that reads are
 //! checked like writes: clients of any map read all the time, and an old value is no linearizable answer.
-//! M7, that what comes again changes nothing: letters do come again, and `shardkv::suite::moves` repeats
+//! M7, that what comes again changes nothing: letters do come again, and the search in `shardkv` repeats
 //! every word at any later time.
 //!
 //! Replicas lag behind each other, and that is no contradiction. So each group is judged by its longest

@@ -16,17 +16,13 @@ use crate::{
     },
 };
 
-fn gids(map: &shardmaster::ShardMap) -> BTreeSet<Gid> {
-    map.groups.keys().copied().collect()
-}
-
 fn change(change: Change) -> Order {
     Order::Tell(Command::Change(change))
 }
 
 /// The numbers of all groups that are there.
 fn there(town: &Town) -> BTreeSet<u32> {
-    gids(&town.map()).into_iter().map(|gid| gid.0).collect()
+    town.map().groups.keys().map(|gid| gid.0).collect()
 }
 
 /// What this configuration is, according to whoever answers.
@@ -113,24 +109,6 @@ fn ten_and_twenty_at_once_with_one_replica_deaf() {
 }
 
 #[test]
-fn ten_join_three_and_let_two_leave_at_once() {
-    scenario(10, |seed| {
-        let mut town = Town::town(0, 3, seed, 0);
-        let shape = town.world.subject.shape.clone();
-        for first in (0..10).map(|admin| 10 * admin + 1) {
-            let admin = town.world.subject.hire();
-            let three = [Gid(first), Gid(first + 1), Gid(first + 2)];
-            town.order_of(admin, change(joining(&shape, &three)));
-            town.order_of(admin, change(Change::Leave([three[0], three[2]].into())));
-        }
-        town.ordered();
-        let (wanted, there) = ((0..10).map(|admin| 10 * admin + 2).collect(), there(&town));
-        assert!(there == wanted, "{there:?}");
-        town.end();
-    });
-}
-
-#[test]
 fn every_replica_makes_the_same_configurations() {
     scenario(10, |seed| {
         let mut shape = Shape::plain(0, 3, 100);
@@ -173,13 +151,8 @@ fn again_and_again(seed: u64, loss: u64) {
 }
 
 #[test]
-fn a_group_that_left_comes_again_and_again() {
-    scenario(10, |seed| again_and_again(seed, 0));
-}
-
-#[test]
 fn each_call_makes_one_configuration() {
-    scenario(10, |seed| again_and_again(seed, 200));
+    scenario(10, |seed| again_and_again(seed, 200 * (seed % 2)));
 }
 
 #[test]
@@ -227,8 +200,7 @@ fn a_move_goes_on_whichever_replica_dies() {
         let mut town = Town::town(2, 3, seed, 0);
         town.join(&[1]);
         town.installed();
-        let clients = town.guests(5);
-        town.each(&clients, &keys(10), |key| put(key, key));
+        let clients = town.fill(5);
         town.join(&[2]);
         // Any replica, at any moment of what follows.
         town.pass(Duration::from_millis(2 * (seed * 7 % 34)));
@@ -246,8 +218,7 @@ fn a_change_waits_for_a_group_and_goes_on_when_it_is_back() {
         let mut town = Town::town(2, 3, seed, 0);
         town.join(&[1]);
         town.installed();
-        let clients = town.guests(5);
-        town.each(&clients, &keys(10), |key| put(key, key));
+        let clients = town.fill(5);
         let gone = 1 + (seed % 2) as u32;
         town.stop(gone);
         town.join(&[2]);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use histcheck::{Action, Outcome};
+use histcheck::Outcome;
 use protocol::{NodeId, Rng, Time};
 use sim::{Fault, Plan};
 
@@ -13,31 +13,6 @@ use crate::{
         scene::{KEYS, Town, keys},
     },
 };
-
-#[test]
-fn groups_come_and_go_and_a_hundred_keys_are_exact() {
-    scenario(10, |seed| {
-        let mut town = Town::town(3, 3, seed, 0);
-        town.join(&[1]);
-        let (clients, keys) = (town.guests(20), keys(100));
-        town.each(&clients, &keys, |key| put(key, key));
-        let mut grown = String::new();
-        for step in ["+2", "+3", "-1", "-2", "+1", "-3", "+2"] {
-            let gid = step[1..].parse().unwrap_or_default();
-            // No pause: the next step comes while shards still move.
-            if step.starts_with('+') {
-                town.join(&[gid])
-            } else {
-                town.leave(&[gid])
-            };
-            town.exact(&clients, &keys, |key| format!("{key}{grown}"));
-            town.each(&clients, &keys, |key| append(key, step));
-            grown.push_str(step);
-        }
-        town.exact(&clients, &keys, |key| format!("{key}{grown}"));
-        town.end();
-    });
-}
 
 /// Asks for all ten keys at once and demands that exactly those are answered that `alive` serves.
 fn answered_by(town: &mut Town, clients: &[usize], alive: &[u32]) {
@@ -59,8 +34,7 @@ fn a_dead_group_takes_its_own_keys_along_and_no_others() {
     scenario(10, |seed| {
         let mut town = Town::town(2, 3, seed, 0);
         town.join(&[1, 2]);
-        let clients = town.guests(10);
-        town.each(&clients, &keys(10), |key| put(key, key));
+        let clients = town.fill(10);
         let dead = 1 + (seed % 2) as u32;
         town.stop(dead);
         answered_by(&mut town, &clients, &[3 - dead]);
@@ -75,8 +49,7 @@ fn a_shard_that_moved_does_not_need_its_old_group() {
     scenario(10, |seed| {
         let mut town = Town::town(2, 3, seed, 0);
         town.join(&[1]);
-        let clients = town.guests(10);
-        town.each(&clients, &keys(10), |key| put(key, key));
+        let clients = town.fill(10);
         town.join(&[2]);
         if seed % 2 == 1 {
             let mut rng = Rng::new(seed);
@@ -166,33 +139,6 @@ fn a_hundred_clients_and_five_waves() {
 }
 
 #[test]
-fn eleven_groups_come_and_whoever_is_there_goes() {
-    scenario(10, |seed| {
-        let mut town = Town::town(12, 1, seed, 100);
-        town.join(&[1]);
-        let clients = town.guests(11);
-        for round in 0..15 {
-            for client in &clients {
-                let key = KEYS[client % 10];
-                let token = format!("[{client}.{round}]");
-                town.begin(*client, if round % 3 == 2 { get(key) } else { append(key, token) });
-            }
-            // Eleven come in eleven rounds; three go in each, most of which are not there.
-            if round < 11 {
-                town.join(&[2 + round]);
-            }
-            for goes in 0..3 {
-                let change =
-                    shardmaster::Change::Leave([protocol::Gid(2 + (3 * round + goes) % 11)].into());
-                town.order(change);
-            }
-            town.finish(&clients, Duration::from_secs(30));
-        }
-        town.end();
-    });
-}
-
-#[test]
 fn one_hot_key_moves_a_thousand_times() {
     scenario(1, |seed| {
         let mut town = Town::market(3, seed, 150);
@@ -215,35 +161,6 @@ fn one_hot_key_moves_a_thousand_times() {
             }
         }
         town.finish(&clients, Duration::from_secs(30));
-        town.end();
-    });
-}
-
-#[test]
-fn three_shared_keys_while_groups_leave_and_come() {
-    scenario(10, |seed| {
-        let mut town = Town::town(3, 3, seed, 0);
-        town.join(&[1, 2, 3]);
-        let (clients, mut rng) = (town.guests(9), Rng::new(seed));
-        for number in 0..50 {
-            for client in &clients {
-                let key = KEYS[client % 3];
-                let action: Action = match rng.below(3) {
-                    0 => get(key),
-                    1 => put(key, format!("{number}.{client}")),
-                    _ => append(key, format!("+{number}.{client}")),
-                };
-                town.begin(*client, action);
-            }
-            town.finish(&clients, Duration::from_secs(30));
-            town.pass(Duration::from_millis(100));
-            // Every two seconds one goes or is back.
-            if number % 20 == 10 {
-                town.leave(&[1 + (number / 20 + seed as u32) % 3]);
-            } else if number % 20 == 0 && number > 0 {
-                town.join(&[1 + (number / 20 - 1 + seed as u32) % 3]);
-            }
-        }
         town.end();
     });
 }

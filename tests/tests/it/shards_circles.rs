@@ -6,7 +6,7 @@ use protocol::Gid;
 use shardmaster::{Change, Command, Report, ShardId, ShardMap};
 
 use crate::{
-    scene::{put, scenario},
+    scene::scenario,
     shard::scene::{Town, keys},
 };
 
@@ -65,8 +65,7 @@ fn go_round(town: &mut Town) {
 fn shards_go_round_in_a_circle() {
     scenario(10, |seed| {
         let mut town = Town::market(3, seed, 200);
-        let clients = town.guests(10);
-        town.each(&clients, &keys(10), |key| put(key, key));
+        let clients = town.fill(10);
         for _ in 0..4 {
             go_round(&mut town);
         }
@@ -82,8 +81,7 @@ fn three_changes_at_once_end_as_ordered() {
     scenario(10, |seed| {
         let mut town = Town::town(3, 3, seed, 200);
         town.join(&[1, 2, 3]);
-        let clients = town.guests(10);
-        town.each(&clients, &keys(10), |key| put(key, key));
+        let clients = town.fill(10);
         for round in 0..6_u32 {
             let to = |gid: u32| 1 + (gid + round) % 3;
             for gid in 0..3_u32 {

@@ -32,6 +32,7 @@ fn replicas_that_missed_configurations_catch_up() {
                 } else {
                     town.leave(&[gid])
                 };
+                town.exact(&clients, &keys, |key| format!("{key}{grown}"));
                 town.each(&clients, &keys, |key| append(key, step));
                 grown.push_str(step);
             }
@@ -139,27 +140,22 @@ fn what_was_given_away_is_gone_from_every_disk() {
 }
 
 /// Three groups, of which the first dies for ever; then two more come and should have some of all of
-/// them. Whoever does not need the dead one is served: who stayed, or who `moved`.
-fn served(seed: u64, moved: bool) {
+/// them. Whoever does not need the dead one is served: shards that stay, and shards that move.
+fn served(seed: u64) {
     let mut town = Town::town(5, 3, seed, 0);
     town.join(&[1, 2, 3]);
     town.installed();
-    let clients = town.guests(10);
-    town.each(&clients, &keys(10), |key| put(key, key));
+    let clients = town.fill(10);
     let before = KEYS.map(|key| town.owner(key));
     town.stop(1);
     town.join(&[4, 5]);
     let (mut served, mut waiting) = (Vec::new(), Vec::new());
     for ((client, key), was) in clients.iter().zip(KEYS).zip(before) {
         town.begin(*client, append(key, "+"));
-        let now = town.owner(key);
-        if was == 1 {
-            waiting.push(*client);
-        } else if (was != now) == moved {
-            served.push(*client);
-        }
+        if was == 1 { waiting.push(*client) } else { served.push(*client) }
     }
-    assert!(!served.is_empty() && !waiting.is_empty(), "{before:?}");
+    let moved = served.iter().filter(|at| town.owner(KEYS[**at]) != before[**at]).count();
+    assert!((1..served.len()).contains(&moved) && !waiting.is_empty(), "{before:?}");
     town.finish(&served, Duration::from_secs(5));
     town.pass(Duration::from_secs(2));
     for client in waiting {
@@ -169,13 +165,8 @@ fn served(seed: u64, moved: bool) {
 }
 
 #[test]
-fn whoever_stays_is_served_although_another_is_dead_for_ever() {
-    scenario(10, |seed| served(seed, false));
-}
-
-#[test]
-fn what_has_arrived_is_served_although_the_rest_is_stuck() {
-    scenario(10, |seed| served(seed, true));
+fn shards_that_do_not_need_a_dead_group_are_served() {
+    scenario(10, served);
 }
 
 #[test]
@@ -184,8 +175,7 @@ fn who_does_not_move_is_served_all_the_while() {
         let mut town = Town::town(3, 3, seed, 0);
         town.join(&[1, 2]);
         town.installed();
-        let clients = town.guests(10);
-        town.each(&clients, &keys(10), |key| put(key, key));
+        let clients = town.fill(10);
         let before = town.map();
         let (begun, mut answered) = (town.world.now(), 0_u64);
         let mut longest = Duration::ZERO;
@@ -233,8 +223,7 @@ fn two_of_five_groups_are_dead_and_the_others_answer() {
         let mut town = Town::town(5, 3, seed, 0);
         town.join(&[1, 2, 3, 4, 5]);
         town.installed();
-        let clients = town.guests(10);
-        town.each(&clients, &keys(10), |key| put(key, key));
+        let clients = town.fill(10);
         let dead = [1 + (seed % 5) as u32, 1 + ((seed + 2) % 5) as u32];
         dead.iter().for_each(|gid| town.stop(*gid));
         let mut alive = Vec::new();

@@ -10,7 +10,7 @@ use txn2pc::Outcome;
 use crate::{
     scene::scenario,
     shard::{
-        market::{Value, grow, ops, set, shown},
+        market::{Value, grow, ops, set},
         scene::{KEYS, Town},
     },
 };
@@ -31,6 +31,8 @@ fn all_kinds_of_commands_over_one_group_and_two() {
         town.swap(one, "0", "1");
         town.commit(one, &ops(&[("2", Op::Delete)]));
         town.swap(one, "2", "3");
+        town.swap(one, "3", "4");
+        town.swap(one, "2", "2");
         assert_eq!(
             town.commit(one, &ops(&[("4", set("x")), ("0", Op::Get), ("4", Op::Get)])),
             some(&["b+", "x"])
@@ -45,7 +47,7 @@ fn groups_that_cannot_reach_each_other_commit_nothing_together() {
     // The client that reaches both could commit: so the coordinator lives on a node of one of them.
     scenario(4, |seed| {
         let mut town = Town::market(2, seed, 0);
-        let (one, two) = (town.hosted(11), town.hosted(21));
+        let [one, two] = [11, 21].map(|node| town.world.subject.add_client(Some(NodeId(node))));
         town.commit(one, &ops(&[("0", set("a")), ("1", set("a"))]));
         town.commit(two, &ops(&[("1", set("a"))]));
         let all = |from: &[u16]| from.iter().map(|node| NodeId(*node)).collect::<Vec<_>>();
@@ -88,38 +90,13 @@ fn what_is_written_together_is_read_together() {
             }
             town.dealt(&orders, Duration::from_secs(10));
             for order in orders {
-                let Some(seen) = town.world.subject.deals_ordered.seen(order) else { continue };
+                let Some(seen) = town.seen(order) else { continue };
                 let same = seen.iter().all(|value| *value == seen[0]);
                 assert!(same, "half of a transaction: {seen:?}");
                 looked += 1;
             }
         }
         assert!(looked > 50, "only {looked} looks showed anything");
-        town.end();
-    });
-}
-
-#[test]
-fn a_swap_moves_what_is_there_and_what_is_not() {
-    scenario(4, |seed| {
-        let mut town = Town::market(2, seed, 0);
-        let one = town.traders(1)[0];
-        for (before, after) in [
-            (["a", "b"], ["b", "a"]),
-            (["a", ""], ["", "a"]),
-            (["", "b"], ["b", ""]),
-            (["", ""], ["", ""]),
-        ] {
-            let op = |value: &str| if value.is_empty() { Op::Delete } else { set(value) };
-            town.commit(one, &ops(&[("0", op(before[0])), ("1", op(before[1]))]));
-            town.swap(one, "0", "1");
-            let seen = town.view(one, &["0", "1"]);
-            assert!(seen == some(&after), "{before:?} became {seen:?}");
-        }
-        town.commit(one, &ops(&[("2", set("same"))]));
-        town.swap(one, "2", "2");
-        let seen = town.view(one, &["2"]);
-        assert!(seen == some(&["same"]), "with itself it became {seen:?}");
         town.end();
     });
 }
@@ -133,7 +110,7 @@ fn four_keys_in_any_order_and_everybody_has_his_turn() {
         let mut town = Town::market(3, seed, 0);
         let traders = town.traders(10);
         let begun = town.world.now();
-        let mut open: Vec<(u64, u64)> = Vec::new();
+        let mut open: Vec<(usize, u64)> = Vec::new();
         let mut done = std::collections::BTreeMap::new();
         while done.len() < traders.len() {
             for trader in &traders {
@@ -241,24 +218,6 @@ fn one_group_needs_one_entry_and_looking_needs_none() {
         assert!(looked == [0, 0], "looking: {looked:?}");
         let both = entries(&mut town, Some(ops(&[(mine[0], set("c")), (theirs, set("c"))])));
         assert!(both == [2, 2], "two groups: {both:?}");
-        town.end();
-    });
-}
-
-#[test]
-fn who_comes_second_sees_the_swap_of_the_first() {
-    scenario(10, |seed| {
-        let mut town = Town::market(3, seed, 0);
-        let all = town.traders(2);
-        town.commit(all[0], &ops(&[("0", set("a")), ("1", set("b"))]));
-        if seed % 2 == 1 {
-            town.leave(&[1 + (seed % 3) as u32]);
-        }
-        town.swap(all[0], "0", "1");
-        assert_eq!(
-            shown(&town.trade(all[1], &ops(&[("0", Op::Get), ("1", Op::Get)]))),
-            some(&["b", "a"])
-        );
         town.end();
     });
 }

@@ -18,16 +18,14 @@ use crate::{
 };
 
 /// Something happens so many microseconds after a transaction began; then all must agree how it ended.
-fn cut_short(seed: u64, after: Duration, blow: impl FnOnce(&mut Town, u64)) {
+fn cut_short(seed: u64, after: Duration, blow: impl FnOnce(&mut Town, usize)) {
     let mut town = Town::market(2, seed, 0);
     let (one, other) = (town.traders(1)[0], town.traders(1)[0]);
     town.commit(one, &ops(&[("0", set("a")), ("1", set("a"))]));
     town.commit(other, &ops(&[("2", set("a"))]));
     let order = town.deal(one, ops(&[("0", set("b")), ("1", set("b"))]));
     // Scripts begin what they want on the next pulse.
-    town.until(Duration::from_millis(20), "begun", |town| {
-        town.world.subject.deals_ordered.name(order).is_some()
-    });
+    town.until(Duration::from_millis(20), "begun", |town| town.has_begun(order));
     town.pass(after);
     let told = town.outcome(order);
     blow(&mut town, one);
@@ -49,7 +47,7 @@ fn the_coordinator_dies_at_every_step() {
     scenario(24, |seed| {
         cut_short(seed, Duration::from_micros(20 * (seed * 37 % 120)), |town, trader| {
             // What it had sent arrives, or gets lost with it, or a part of it does.
-            town.world.subject.bury_with(trader, |letter| (seed >> (letter % 2)) & 1 == 1);
+            town.world.subject.kill(trader, |letter| (seed >> (letter % 2)) & 1 == 1);
             if seed % 3 == 0 {
                 // Everybody else loses power as well, and what was voted for is on the disks.
                 town.fault(Fault::CrashAll);
@@ -74,7 +72,7 @@ fn the_leader_of_a_participant_dies_at_every_step() {
 }
 
 /// Waits until it is so, and looks so often that what was said then is still on its way.
-fn at_once(town: &mut Town, so: impl Fn(&Town) -> bool) {
+pub fn at_once(town: &mut Town, so: impl Fn(&Town) -> bool) {
     for _ in 0..100_000 {
         if so(town) {
             return;
@@ -95,11 +93,10 @@ fn whoever_reads_later_finds_what_was_decided() {
         if decided {
             at_once(&mut town, |town| town.is_told(order));
         } else {
-            at_once(&mut town, |town| town.world.subject.deals_ordered.name(order).is_some());
+            at_once(&mut town, |town| town.has_begun(order));
         }
         // Nobody hears how it ended: its client dies, and what it said last gets lost, or a part of it.
-        let lost =
-            town.world.subject.bury_with(one, |letter| decided || letter as u64 == seed / 2 % 2);
+        let lost = town.world.subject.kill(one, |letter| decided || letter as u64 == seed / 2 % 2);
         assert!(lost > 0, "nothing was on its way");
         let begun = town.world.now();
         let both = vec![(guests[0], get("0")), (guests[1], get("1"))];
@@ -111,7 +108,7 @@ fn whoever_reads_later_finds_what_was_decided() {
         let wanted = histcheck::Outcome::Ok(histcheck::Answer::Value(Some(wanted)));
         assert!(!decided || values[0] == wanted, "decided, and then {values:?}");
         // Who reads before anything is prepared finds nobody in his way.
-        let resolved = !decided || town.world.subject.resolved() > 0;
+        let resolved = !decided || town.world.subject.rare.count("transaction ended by others") > 0;
         assert!(resolved, "nobody had to look after it");
         assert!(took < 2000, "the keys were not free for {took} ms");
         town.each(&guests, &["0".into(), "1".into()], |key| put(key, "c"));
@@ -130,7 +127,7 @@ fn what_is_prepared_is_kept_across_a_restart() {
         town.commit(one, &ops(&[("0", set("a")), ("1", set("a"))]));
         let order = town.deal(one, ops(&[("0", set("b")), ("1", set("b"))]));
         town.until(Duration::from_secs(1), "told", |town| town.is_told(order));
-        town.world.subject.bury(one);
+        town.world.subject.kill(one, |_| false);
         let prepared = |town: &Town| {
             let view = town.world.view();
             let groups = view.cores().filter_map(|(_, core)| core.machine().group());
