@@ -67,14 +67,11 @@ impl Admission {
                         self.goes_in(id, purpose, &mut more);
                     }
                 }
-                News::Refused(ticket, why) => {
+                News::Refused(ticket, _) => {
                     if let Some(it) = self.leave_outside(ticket) {
                         self.send_away(it.caller);
-                        // Whoever has taken something keeps it for as long as he is heard of, unless
-                        // that is what others wait for in a circle.
-                        let gives_way = matches!(why, Refusal::Deadlock(_));
-                        let only_passes = matches!(it.purpose, Purpose::Pass);
-                        if gives_way || only_passes {
+                        // Other transactions keep their earlier locks until their lease expires.
+                        if matches!(it.purpose, Purpose::Pass) {
                             self.table.apply(self.now, Lock::Leave(owner(it.id)), &mut more);
                         }
                     }
