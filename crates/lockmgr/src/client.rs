@@ -63,12 +63,6 @@ impl Connections {
             _ => Err(Error::Unknown),
         }
     }
-
-    /// Closes every connection.
-    pub fn close(&self) {
-        self.calls.close();
-        self.polls.close();
-    }
 }
 
 /// Makes one call at a time, and retries it until it is answered or its budget is spent.

@@ -229,12 +229,6 @@ impl Session {
         self.shared.owner
     }
 
-    /// The length of its lease.
-    #[must_use]
-    pub fn lease(&self) -> Duration {
-        self.shared.lease
-    }
-
     /// The token of a lock that it holds, unless the lock is lost or the lease is in doubt.
     #[must_use]
     pub fn token(&self, name: &Name) -> Option<Token> {
@@ -282,7 +276,8 @@ impl Session {
     /// # Errors
     ///
     /// See [`Error`]; [`Refusal::NotHeld`] if the lock was lost. After [`Error::Unknown`], or if the
-    /// future is dropped, the session completes the release in the background.
+    /// future is dropped, the session completes the release in the background. The exception is a future
+    /// that was still waiting for an earlier request: [`token`](Self::token) then still shows the lock.
     pub async fn release(&self, name: Name, token: Option<Token>) -> Result<(), Error> {
         let guard = self.next_request().await?;
         self.shared.status.send_modify(|status| {
@@ -312,10 +307,15 @@ impl Session {
         let (sent, limit) = (Instant::now(), wait.min(crate::MAX_TERM).saturating_add(self.budget));
         let requests = &mut *guard.requests;
         requests.cleanup = Some(cleanup);
-        let mut answer = requests.calls.submit(command, limit).await;
-        if let Ok(Answer::Reply(Reply::Waiting)) = answer {
-            answer = requests.await_outcome(limit.saturating_sub(sent.elapsed())).await;
-        }
+        let is_release = matches!(command, Command::Release(_));
+        let answer = match requests.calls.submit(command, limit).await {
+            Ok(Answer::Reply(Reply::Waiting)) => {
+                requests.await_outcome(limit.saturating_sub(sent.elapsed())).await
+            }
+            // The session has forgotten the lock already, and its renewals would keep it forever.
+            Err(Error::Unreachable(_)) if is_release => Err(Error::Unknown),
+            answer => answer,
+        };
         if !matches!(answer, Err(Error::Unknown)) {
             requests.cleanup = None;
         }

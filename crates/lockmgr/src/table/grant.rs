@@ -29,7 +29,7 @@ impl State {
             return Err(Refusal::Shrinking(owner));
         }
         let claims = self.claims(owner, &acquire.wants);
-        if self.locks.entries + claims.len() > MAX_HOLDS {
+        if self.locks.entries + uncovered(&claims).count() > MAX_HOLDS {
             return Err(Refusal::Full(Full::Holds));
         }
         let overtaken = self.wrongly_overtaken(owner, &claims);
@@ -78,13 +78,33 @@ impl State {
         self.rule.lets_wait(self.party(waiter), self.party(blocker))
     }
 
+    /// Whether the queue's order ensures that the policy allows every wait between this claim and
+    /// the other requests, except upgrades. A long queue then need not be scanned.
+    fn waits_in_order(&self, claim: &Claim) -> bool {
+        self.rule == Rule::WoundWait && claim.place.is_new
+    }
+
+    /// The blockers of these claims that the policy forbids waiting for.
+    fn forbidden_blockers<'a>(
+        &'a self,
+        owner: Owner,
+        claims: &'a [Claim],
+    ) -> impl Iterator<Item = Conflict> {
+        self.contended(claims).flat_map(move |(claim, lock)| {
+            let rank = if self.waits_in_order(claim) { 0 } else { claim.place.rank };
+            lock.blockers(Place { rank, ..claim.place }, claim.mode)
+                .filter(move |other| !self.lets_wait(owner, other.owner))
+                .map(|other| (claim.name.clone(), other.owner))
+        })
+    }
+
     /// The queued requests that these claims would block, although the policy forbids that wait.
     fn wrongly_overtaken(&self, owner: Owner, claims: &[Claim]) -> Vec<Conflict> {
         let mut overtaken = Vec::new();
         if self.rule == Rule::Detect {
             return overtaken;
         }
-        for (claim, lock) in self.contended(claims) {
+        for (claim, lock) in self.contended(claims).filter(|(it, _)| !self.waits_in_order(it)) {
             let behind = (Bound::Excluded(claim.place), Bound::Unbounded);
             for other in lock.conflicts(behind, claim.mode) {
                 if !self.lets_wait(other.owner, owner) {
@@ -106,10 +126,8 @@ impl State {
         if self.rule == Rule::Detect {
             return Ok(());
         }
-        let forbidden = self.blockers(claims).filter(|(_, by)| !self.lets_wait(owner, *by));
-        let forbidden: Vec<Conflict> = forbidden.map(|(name, by)| (name.clone(), by)).collect();
         if self.rule == Rule::WaitDie {
-            if let Some((name, by)) = forbidden.into_iter().next() {
+            if let Some((name, by)) = self.forbidden_blockers(owner, claims).next() {
                 return Err(Refusal::Died { name, by });
             }
             for (name, younger) in overtaken {
@@ -122,6 +140,7 @@ impl State {
             self.abort(owner, &refusal, news);
             return Err(refusal);
         }
+        let forbidden: Vec<_> = self.forbidden_blockers(owner, claims).collect();
         for (name, younger) in forbidden {
             let state = &self.owners[&younger];
             let is_still_blocking = state.is_waiting() || !state.held.is_empty();

@@ -320,6 +320,7 @@ impl State {
         let revoked = self.token.unwrap_or(Token(0));
         let state = self.owner_mut(owner);
         state.revoked = revoked;
+        state.claims = Vec::new();
         if let Reply::Granted(_) = state.reply {
             state.reply = Reply::Refused(refusal.clone());
         }

@@ -14,6 +14,9 @@ use crate::{Command, News, Owner, Reply, RequestNo, Rule, Ticket, Why, policy::S
 pub(crate) const RETRY: Duration = Duration::from_millis(250);
 /// The number of timers after which [`Timers::fire`] stops, so that its commands fit into a log entry.
 const MAX_FIRED: usize = 32_768;
+/// The most deadlock searches in one [`Timers::fire`]; the others are postponed by [`RETRY`]. A search
+/// may visit every waiter, and all searches are due together after [`Timers::start`].
+const MAX_SEARCHES: usize = 64;
 
 /// The deadlines of one owner.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -88,7 +91,7 @@ impl Timers {
 
     /// Returns the commands that are due. Each is harmless if it is applied late or twice.
     pub fn fire(&mut self, state: &State, now: Time) -> Vec<Command> {
-        let (mut expired, mut commands) = (Vec::new(), Vec::new());
+        let (mut expired, mut commands, mut searches) = (Vec::new(), Vec::new(), 0);
         let fires = |timer: &mut Option<Time>| {
             let is_due = timer.is_some_and(|at| at <= now);
             if is_due {
@@ -107,8 +110,11 @@ impl Timers {
             if fires(&mut deadlines.lock_delay) {
                 commands.push(Command::EndLockDelay(owner));
             }
-            if fires(&mut deadlines.search) {
-                match state.cycle(owner) {
+            if fires(&mut deadlines.search) && searches < MAX_SEARCHES {
+                // The owner that closes a cycle holds a lock that an earlier request waits for.
+                let waiter = state.next_behind(owner);
+                searches += usize::from(waiter.is_some());
+                match waiter.and_then(|_| state.cycle(owner)) {
                     Some(_) => commands.push(Command::BreakDeadlocks(owner)),
                     None => deadlines.search = None,
                 }

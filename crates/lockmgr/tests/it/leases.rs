@@ -4,15 +4,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use lockmgr::{
-    Command, Locks, Owner, Refusal, Reply, Rule, Terms, Token,
+    Command, Locks, MAX_TERM, Owner, Refusal, Reply, Rule, Terms, Token,
+    leader::Leader,
     message::{Answer, Entry, Query},
 };
 use paxosrsm::{
-    Coded, Config, Replica, Restored, Solo,
+    Coded, Config, Replica, Restored, Solo, StateMachine, Usher,
     message::{self, Output, Request},
 };
-use protocol::{Desk, Lsn, NodeId};
+use protocol::{Core, Desk, Effects, Event, Lsn, NodeId, Time};
 use sim::Driver;
+
+use crate::commands::{acquire, exclusive, release, ticket};
 
 const LEASE: Duration = Duration::from_secs(3);
 const TICK: Duration = Duration::from_millis(1);
@@ -40,6 +43,22 @@ impl Node {
         node.log_proposal();
         assert_eq!(node.submit(&OPEN), Some(Answer::Reply(Reply::Opened(SESSION))));
         node
+    }
+
+    /// Session 1 holds `k`, and session 2 waits for it.
+    fn with_waiter() -> Self {
+        let mut node = Self::with_session();
+        node.submit(&Entry::Client(Command::Open(Terms::session(MAX_TERM))));
+        for session in [1, 2] {
+            node.submit(&Entry::Client(acquire(session, 1, exclusive("k"))));
+        }
+        node
+    }
+
+    /// The holder of `k` and its token.
+    fn holder(&self) -> (u64, Option<Token>) {
+        let lock = self.0.core().machine().state().look(&"k".into()).expect("it is held");
+        (lock.holders[0].owner.client, lock.holders[0].token)
     }
 
     /// Lets time pass, and returns what the leader has proposed.
@@ -143,4 +162,85 @@ fn first_leader_fixes_the_policy_before_any_client_is_served() {
     for rule in [Rule::WaitDie, Rule::WoundWait] {
         assert_eq!(node.submit(&Entry::NewEpoch(rule)), Some(Answer::Policy(Rule::WaitDie)));
     }
+}
+
+/// The holder renews after a third of its lease, by its own clock.
+#[test]
+fn client_whose_clock_is_ten_times_off_keeps_its_lock_or_has_the_smaller_token() {
+    for (period, holder) in [(LEASE / 30, 1), (LEASE / 3, 1), (LEASE * 10 / 3, 2)] {
+        let mut node = Node::with_waiter();
+        for _ in 0..40 {
+            for entry in node.advance(period) {
+                node.submit(&entry);
+            }
+            assert_eq!(node.renew() == RENEWED, holder == 1);
+            assert_eq!(node.holder(), (holder, Some(Token(holder))));
+        }
+        node.submit(&Entry::Client(release(1, 2, "k")));
+        assert_eq!(node.holder(), (2, Some(Token(2))));
+    }
+}
+
+#[test]
+fn restart_keeps_the_queue_and_repeats_no_token() {
+    let mut node = Node::start(Some(Node::with_waiter()));
+    node.log_proposal();
+    assert_eq!(node.holder(), (1, Some(Token(1))));
+    node.submit(&Entry::Client(release(1, 2, "k")));
+    assert_eq!(node.holder(), (2, Some(Token(2))));
+}
+
+#[test]
+fn long_poll_ends_after_half_a_second_or_when_the_session_polls_again() {
+    let mut node = Node::with_waiter();
+    let poll = Query::AwaitOutcome(ticket(2, 1)).to_bytes();
+    let [first, second] = [(); 2].map(|()| node.0.submit(None, Request::query(poll.clone())));
+    node.advance(499 * TICK);
+    assert!(node.0.take_reply(first).is_some() && node.0.take_reply(second).is_none());
+    node.advance(TICK);
+    let Some(message::Reply::Done(done)) = node.0.take_reply(second) else { panic!("no answer") };
+    assert_eq!(Answer::decode(&done.bytes), Some(Answer::Reply(Reply::Waiting)));
+}
+
+/// A leader that applies another leader's new epoch, without a caller, right after its own entry.
+#[derive(Default)]
+struct OverlappingLeaders(Leader, Locks);
+
+impl Core for OverlappingLeaders {
+    type Request = Entry;
+    type Reply = Answer;
+    type Record = ();
+    type Output = ();
+
+    fn step(&mut self, _: Time, event: Event<Self>, fx: &mut Effects<Self>) {
+        let (Self(leader, locks), Event::Request { caller, request }) = (self, event) else {
+            return;
+        };
+        locks.apply(OPEN);
+        leader.begin(locks);
+        let response = locks.apply(request.clone());
+        let (caller, _) = leader.ended(locks, caller, &Bytes::new(), response).expect("a reply");
+        let mut renew = |locks: &Locks, caller| {
+            let query = Query::Renew(SESSION);
+            leader.answered(locks, caller, &query.to_bytes(), locks.query(query))
+        };
+        let (caller, answer) = renew(locks, caller).expect("its timers are current");
+        locks.apply(request);
+        assert!(renew(locks, caller).is_none(), "the other leader's expiries would take effect");
+        fx.answer(leader.turn().expect("the caller must retry").caller(), answer);
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        None
+    }
+}
+
+#[test]
+fn leader_renews_nothing_in_the_epoch_of_another_leader() {
+    let mut driver = Driver::new(Desk::new(NodeId(1), OverlappingLeaders::default(), Lsn(0)));
+    assert_eq!(driver.call(None, Entry::NewEpoch(Rule::Detect)), RENEWED);
+    assert!(
+        driver.core().0.deadline().is_some_and(|at| at < Time::ZERO.plus(TICK)),
+        "it starts its own epoch"
+    );
 }

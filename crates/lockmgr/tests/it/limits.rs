@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use lockmgr::{
     Birth, Command, Full, MAX_CHAIN, MAX_HOLDS, MAX_NAME, MAX_OWNERS, MAX_TERM, MAX_WANTS, Mode,
-    News, Owner, Refusal, Reply, Rule, Table, Terms, Unsound, Want, policy::SEARCH_AFTER,
-    table::MAX_SHOWN,
+    News, Owner, Refusal, Reply, Rule, Table, Terms, Unsound, Want,
+    policy::SEARCH_AFTER,
+    table::{MAX_SHOWN, Timers},
 };
 use protocol::Time;
 
@@ -18,7 +19,11 @@ fn apply(table: &mut Table, command: Command) -> Reply {
 }
 
 fn table_with(sessions: u64) -> Table {
-    let mut table = Table::volatile(Rule::Detect);
+    table_under(Rule::Detect, sessions)
+}
+
+fn table_under(rule: Rule, sessions: u64) -> Table {
+    let mut table = Table::volatile(rule);
     for session in 1..=sessions {
         assert_eq!(apply(&mut table, OPEN), Reply::Opened(Owner::session(session)));
     }
@@ -56,6 +61,7 @@ fn full_table_refuses_owners_and_holds_until_an_owner_leaves() {
     assert_eq!(table.state().places(), MAX_HOLDS);
     let reply = apply(&mut table, acquire(1, 2, exclusive("k")));
     assert_eq!(reply, Reply::Refused(Refusal::Full(Full::Holds)));
+    assert!(matches!(apply(&mut table, acquire(2, 2, wants)), Reply::Granted(_)), "they are held");
     apply(&mut table, Command::Leave(Owner::session(2)));
     assert!(matches!(apply(&mut table, OPEN), Reply::Opened(_)));
     let reply = apply(&mut table, acquire(1, 3, exclusive("k")));
@@ -98,17 +104,59 @@ fn long_cycle_has_one_victim_and_a_bounded_report() {
 }
 
 #[test]
+fn simultaneous_deadlocks_are_broken_over_several_steps() {
+    let (mut table, mut news) = (table_with(101), Vec::new());
+    for partner in [0, 1] {
+        for session in 2..=101 {
+            let name = (session ^ partner).to_string();
+            apply(&mut table, acquire(session, 1 + partner, exclusive(&name)));
+        }
+    }
+    for (time, victims) in [(SEARCH_AFTER, 32), (Duration::from_millis(270), 50)] {
+        table.advance(Time::ZERO.plus(time), &mut news);
+        assert_eq!(news.len(), victims);
+    }
+}
+
+#[test]
+fn simultaneous_expiries_are_split_into_entries_that_fit_into_the_log() {
+    let table = table_with(40_000);
+    let mut timers = Timers::start(table.state(), Time::ZERO);
+    for count in [32_768, 7_232] {
+        let commands = timers.fire(table.state(), Time::ZERO.plus(MAX_TERM));
+        assert!(matches!(&commands[..], [Command::Expire(owners)] if owners.len() == count));
+        assert!(protocol::codec::size(&commands) < paxosrsm::solo::MAX_COMMAND as u64);
+    }
+}
+
+#[test]
+fn wounded_session_does_not_keep_the_names_that_it_lost() {
+    let (mut table, wants) = (table_under(Rule::WoundWait, 2), names(100, MAX_NAME, Mode::X));
+    apply(&mut table, acquire(2, 1, wants.clone()));
+    apply(&mut table, acquire(1, 1, wants[..1].to_vec()));
+    assert!(protocol::codec::size(table.state()) < 10 * MAX_NAME as u64);
+}
+
+#[test]
 fn timing_long_queue_is_not_scanned_by_each_waiter() {
     const WAITERS: u64 = 10_000;
-    for (mode, granted) in [(Mode::X, 1), (Mode::S, WAITERS)] {
-        let (mut table, mut news) = (table_with(WAITERS + 1), Vec::new());
+    for (rule, mode) in
+        [(Rule::Detect, Mode::X), (Rule::Detect, Mode::S), (Rule::WoundWait, Mode::X)]
+    {
+        let (mut table, mut news) = (table_under(rule, WAITERS + 1), Vec::new());
         apply(&mut table, acquire(1, 1, exclusive("k")));
-        for session in 2..=WAITERS + 1 {
-            apply(&mut table, acquire(session, 1, vec![Want::new("k", mode)]));
-        }
         let started = Instant::now();
+        for session in 2..=WAITERS + 1 {
+            apply(&mut table, acquire(session, 1, exclusive(&session.to_string())));
+            apply(&mut table, acquire(session, 2, vec![Want::new("k", mode)]));
+        }
         table.apply(Time::ZERO.plus(SEARCH_AFTER), release(1, 2, "k"), &mut news);
-        assert!(started.elapsed() < Duration::from_secs(1), "{:?} in {mode}", started.elapsed());
-        assert_eq!(news.len() as u64, granted);
+        assert!(
+            started.elapsed() < Duration::from_secs(1),
+            "{:?}: {rule}, {mode}",
+            started.elapsed()
+        );
+        assert_eq!(news.len() as u64, if mode == Mode::S { WAITERS } else { 1 });
+        assert_eq!(table.deadline(), Some(Time::ZERO.plus(MAX_TERM)), "no search is postponed");
     }
 }

@@ -77,6 +77,13 @@ impl Cluster {
         holders.chain(lock.iter().flat_map(|lock| &lock.queue).map(|it| it.owner)).collect()
     }
 
+    /// Separates the replicas from each other, but not from their clients.
+    fn split(&self) {
+        for from in NODES {
+            NODES.iter().for_each(|to| self.faults.cut(&from.to_string(), &to.to_string()));
+        }
+    }
+
     async fn leader(&self) -> ReplicaStatus {
         loop {
             for node in &self.nodes {
@@ -205,6 +212,82 @@ async fn dropped_and_unanswered_requests_leave_nothing_behind() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn requests_that_fail_during_an_outage_are_settled_after_it() {
+    let cluster = Cluster::start(Rule::Detect).await;
+    let (mut a, mut b) = (cluster.holder("a").await, cluster.holder("b").await);
+    // Without a budget, a request is certainly not sent.
+    (a.budget, b.budget) = (Duration::ZERO, SECOND);
+    let (waited, ()) = tokio::join!(b.acquire(exclusive("a"), LEASE), async {
+        sleep(SECOND).await;
+        cluster.split();
+    });
+    assert_eq!(waited, Err(Error::Unknown), "the cancellation was not applied");
+    assert!(matches!(b.release("b".into(), None).await, Err(Error::Unreachable(_))));
+    assert!(matches!(a.try_acquire(exclusive("c")).await, Err(Error::Unreachable(_))));
+    assert_eq!(a.release("a".into(), None).await, Err(Error::Unknown));
+    cluster.faults.clear();
+    sleep(LEASE).await;
+    assert_eq!((cluster.owners("a").await, cluster.owners("c").await), (vec![], vec![]));
+    assert_eq!((a.loss(), b.token(&"b".into())), (None, Some(Token(2))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_cancels_a_wait_that_a_failover_has_prolonged() {
+    let cluster = Cluster::start(Rule::Detect).await;
+    let (a, mut b) = (cluster.holder("a").await, cluster.holder("b").await);
+    b.budget = SECOND;
+    let wait = timeout(3 * LEASE, b.acquire(exclusive("a"), 2 * LEASE));
+    let (waited, ()) = tokio::join!(wait, async {
+        sleep(LEASE).await;
+        cluster.faults.isolate(&cluster.leader().await.me.to_string());
+    });
+    assert_eq!(waited, Ok(Err(Refusal::TimedOut.into())));
+    assert_eq!(cluster.owners("a").await, [a.owner()]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropped_release_completes_and_dropped_session_expires() {
+    let cluster = Cluster::start(Rule::Detect).await;
+    let (a, b) = (cluster.holder("a").await, cluster.holder("b").await);
+    cluster.split();
+    sleep(LEASE).await;
+    assert!(timeout(SECOND, a.release("a".into(), None)).await.is_err());
+    drop(b);
+    cluster.faults.clear();
+    sleep(2 * LEASE).await;
+    assert_eq!((cluster.owners("a").await, cluster.owners("b").await), (vec![], vec![]));
+    assert_eq!(a.loss(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lease_is_renewed_after_a_third_and_counted_from_when_the_renewal_was_sent() {
+    let cluster = Cluster::start(Rule::Detect).await;
+    cluster.leader().await;
+    let (started, a) = (Instant::now(), cluster.holder("a").await);
+    NODES.iter().for_each(|node| cluster.faults.delay(&node.to_string(), "a", SECOND / 4));
+    sleep(LEASE / 2).await;
+    cluster.faults.isolate("a");
+    assert_eq!(a.lost().await, Loss::Silent);
+    assert!(started.elapsed().abs_diff(LEASE / 3 + LEASE) < SECOND / 10, "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn session_that_is_wounded_while_it_waits_knows_at_once() {
+    let cluster = Cluster::start(Rule::WoundWait).await;
+    let (older, younger) = (cluster.holder("a").await, cluster.holder("b").await);
+    let (waited, _) = tokio::join!(younger.acquire(exclusive("a"), WAIT), async {
+        sleep(SECOND).await;
+        older.acquire(exclusive("b"), WAIT).await.expect("a grant")
+    });
+    assert_eq!(waited, Err(Refusal::Wounded { name: "b".into(), by: older.owner() }.into()));
+    assert_eq!(younger.loss(), Some(Loss::Revoked("b".into())));
+    older.close().await.expect("it closes");
+    younger.try_acquire(exclusive("b")).await.expect("a free lock");
+    younger.renew().await.expect("the session lives");
+    assert_eq!((younger.loss(), younger.token(&"b".into())), (None, Some(Token(4))));
+}
+
+#[tokio::test(start_paused = true)]
 async fn hundreds_of_waiters_share_one_connection() {
     let cluster = Cluster::start(Rule::Detect).await;
     let connections = cluster.connect("all");
@@ -243,6 +326,7 @@ fn clients_cannot_submit_the_leaders_entries_or_invalid_commands() {
     for entry in commands.map(Entry::Client).iter().chain(&leaders) {
         assert!(Locks::admit(None, &entry.to_bytes()).is_err(), "{entry:?}");
     }
+    assert!(Locks::admit_query(None, &"garbage".into()).is_err());
 }
 
 /// Clients with short leases compete for one lock while replicas and clients are cut off.

@@ -40,6 +40,8 @@ fn enqueue(service: &Cluster) -> Background {
 fn with_passes_on_the_token_and_the_exit_code_and_always_releases() {
     let service = Cluster::launch(Topology::Locks);
     assert_eq!(service.ok("lock with k -- printenv SYNOD_LOCK_NAME SYNOD_LOCK_TOKEN"), "k\n1");
+    let report = json!({"name": "k", "exit": 0, "held_throughout": true});
+    assert_eq!(objects(&service.ok("lock with k -o json -- true"))[0], report);
     assert_eq!(code(&service.run("lock with k -- sh -c 'exit 7'")), 7);
     assert_eq!(code(&service.run("lock with k --delay 1h -- sh -c 'kill -9 $$'")), 128 + 9);
     refused(&service.run("lock with k -- /no/such/program"), 6, "cannot run");

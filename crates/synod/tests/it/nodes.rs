@@ -25,6 +25,7 @@ fn every_role_refuses_a_wrong_directory_and_a_taken_port() {
     for (role, flags) in [
         ("kv", "--id 1 --peers 1="),
         ("master", "--id 1 --peers 1="),
+        ("lock", "serve --id 1 --peers 1="),
         ("shard", "--groups 1 --master 9=127.0.0.1:1 --id 1 --peers 1="),
         ("view", "--listen "),
         ("pb", "--id 1 --view 127.0.0.1:1 --durable --listen "),
@@ -39,7 +40,7 @@ fn every_role_refuses_a_wrong_directory_and_a_taken_port() {
     }
     assert_eq!(fs::read(letter).unwrap(), b"text");
     refused(&host.run("kv --id 1 --data kv"), 6, "cannot change whom it votes with");
-    for data in ["master", "pb"] {
+    for data in ["master", "lock", "pb"] {
         refused(&host.run(&format!("kv --id 1 --peers 1={addr} --data {data}")), 6, "belongs");
     }
     // The small files of a new node hold its identity.
