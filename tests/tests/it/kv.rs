@@ -1,211 +1,239 @@
-//! The replicated store applies each request once, on reliable and lossy links.
+//! The simulated replicated store: one replica group and its clients.
 
-use std::time::Duration;
+mod clients;
+pub mod random;
+pub mod scene;
 
-use bytes::Bytes;
-use kvpaxos::Command;
+use std::collections::BTreeSet;
+
+use kvpaxos::{Command, Store};
+use paxos::{Paxos, Slot, Value, batch};
 use paxosrsm::{
-    ClientId, Coded, RequestNo,
-    message::{Reply, Request},
+    Clerk, Coded, Replica, Restored, Sessions, StateMachine,
+    message::{Output, Reply, Request},
     sessions,
 };
+use protocol::{NodeId, Time, Word};
+use sim::{Io, Plan, Subject, View, World, world::Record};
 
 use crate::{
-    kv::{replay, scene::Scene},
-    scene::{append, get, put, scenario, tokens},
+    clients::Clients,
+    group::{ReplicaGroup, Settings},
+    history::{assert_appended_once, assert_linearizable},
+    hosts::Hosts,
+    rare::Rare,
+    scene::System,
+    workload::{Load, Workload},
 };
 
-#[test]
-fn what_is_written_at_one_is_seen_at_all() {
-    scenario(10, |seed| {
-        let mut scene = Scene::calm(3, seed);
-        let clients = [scene.client(&[1]), scene.client(&[2]), scene.client(&[3])];
-        for round in 0..10 {
-            let writer = clients[round % 3];
-            scene.ask(writer, put("a", format!("{round}")));
-            scene.ask(clients[(round + 1) % 3], append("a", "+"));
-            for reader in clients {
-                let seen = scene.get(reader, "a");
-                let wanted = Some(format!("{round}+").into_bytes());
-                assert!(seen == wanted, "round {round}: {seen:?}");
-            }
-        }
-        let absent = scene.get(clients[0], "nobody wrote this");
-        assert!(absent.is_none(), "{absent:?}");
-        scene.end();
-    });
+pub type Node = Replica<Paxos, Sessions<Store>>;
+
+#[derive(Clone, Debug)]
+pub struct Shape {
+    pub group: Settings,
+    pub load: Load,
+    /// The limit of the session table.
+    pub sessions: usize,
+    /// Clients that use a single server, per mille.
+    pub pinned: u64,
 }
 
-/// Fifteen clients write one key at servers of their own, twenty times; everybody agrees after
-/// each round.
-fn rounds(seed: u64, loss: u64) {
-    let mut scene = Scene::lossy(3, seed, loss);
-    let clients: Vec<usize> =
-        (0..15).map(|n| scene.client(&[1 + (n + (seed % 3) as u16) % 3])).collect();
-    for round in 0..20 {
-        for client in &clients {
-            scene.begin(*client, put("a", format!("{round}.{client}")));
-        }
-        scene.finish(&clients, Duration::from_secs(60));
-        for client in &clients[..3] {
-            scene.begin(*client, get("a"));
-        }
-        scene.finish(&clients[..3], Duration::from_secs(60));
-        let seen = |client: usize| scene.last_read(client);
-        let equal = seen(clients[0]) == seen(clients[1]) && seen(clients[1]) == seen(clients[2]);
-        assert!(equal, "round {round}: the servers differ");
+impl Shape {
+    /// Default settings, and scripted clients only.
+    pub fn plain(replicas: u16) -> Self {
+        Self { group: Settings::plain(replicas), load: Load::NONE, sessions: 131_072, pinned: 0 }
     }
-    scene.end();
+
+    pub fn nodes(&self) -> Vec<NodeId> {
+        (1..=self.group.replicas).map(NodeId).collect()
+    }
+
+    fn machine(&self) -> Sessions<Store> {
+        Sessions::with_limit(Store::default(), self.sessions)
+    }
 }
 
-#[test]
-fn fifteen_clients_agree_after_each_round() {
-    scenario(10, |seed| rounds(seed, [0, 0, 200][(seed % 3) as usize]));
+pub struct Kv {
+    shape: Shape,
+    pub group: ReplicaGroup,
+    pub rare: Rare,
+    clients: Clients<Node>,
+    hosts: Hosts,
 }
 
-#[test]
-fn lossy_links_repeat_and_lose_nothing() {
-    scenario(10, |seed| {
-        let mut scene = Scene::lossy(3, seed, 150);
-        let one = scene.client(&[1, 2, 3]);
-        scene.ask(one, put("a", "x"));
-        scene.ask(one, append("a", "y"));
-        assert_eq!(scene.get(one, "a"), Some(b"xy".to_vec()));
-        // Each of five clients has a key of its own, and all have one together.
-        let five = scene.clients(5, &[1, 2, 3]);
-        for round in 0..6 {
-            for client in &five {
-                let key = format!("own{client}");
-                let before = scene.get(*client, &key);
-                for n in 0..3 {
-                    scene.ask(*client, append(&key, format!("[{round}.{n}]")));
+impl Kv {
+    fn add_client(&mut self, servers: Vec<NodeId>) -> usize {
+        let clerk = Clerk::new(servers, self.clients.rng.next_u64());
+        self.clients.add(Box::new(clerk))
+    }
+}
+
+impl AsMut<Clients<Node>> for Kv {
+    fn as_mut(&mut self) -> &mut Clients<Node> {
+        &mut self.clients
+    }
+}
+
+impl System for Kv {
+    type Shape = Shape;
+
+    fn world(shape: Shape, plan: Plan) -> World<Self> {
+        let nodes = shape.nodes();
+        let group = ReplicaGroup::new(&shape.group, nodes.clone());
+        let clients = Clients::new(shape.load, &plan);
+        let mut kv =
+            Self { shape, group, rare: Rare::default(), clients, hosts: Hosts::new(&plan) };
+        for _ in 0..kv.shape.load.clients {
+            let rng = &mut kv.clients.rng;
+            let one = nodes[rng.below(nodes.len() as u64) as usize];
+            let servers = if rng.chance(kv.shape.pinned) { vec![one] } else { nodes.clone() };
+            kv.add_client(servers);
+        }
+        World::new(kv, &nodes, plan)
+    }
+
+    fn workload(&self) -> &Workload {
+        &self.clients.workload
+    }
+
+    fn workload_mut(&mut self) -> &mut Workload {
+        &mut self.clients.workload
+    }
+
+    fn verify(world: &World<Self>) -> Rare {
+        let (rare, machine) = replay(&world.subject);
+        let operations = world.subject.workload().history.operations();
+        assert_appended_once(&operations, &|key| Some(machine.machine().get(key)?.0.clone()));
+        assert_linearizable(&operations);
+        rare
+    }
+}
+
+/// Applies the chosen commands to a new machine, and asserts that every snapshot agrees with it.
+pub fn replay(kv: &Kv) -> (Rare, Sessions<Store>) {
+    let (mut rare, mut machine) = (kv.rare.clone(), kv.shape.machine());
+    rare.add("value chosen by a second leader", kv.group.judge.takeovers);
+    let mut answered = BTreeSet::new();
+    let mut images = kv.group.disks.images().peekable();
+    for (next, (slot, value)) in (0..).map(Slot).zip(kv.group.judge.decisions()) {
+        assert!(slot == next, "S12 order: slot {next} is open, but {slot} is chosen");
+        if let Value::Data(packed) = value {
+            for bytes in batch::unpack(packed).expect("S2 validity: a value is a batch") {
+                rare.add("command byte", bytes.len() as u64);
+                let command = sessions::Command::<Command>::decode(&bytes).expect("S2 validity");
+                let id = match &command {
+                    sessions::Command::Do { client, request, .. } => Some((*client, *request)),
+                    _ => None,
+                };
+                let is_done = matches!(machine.apply(command), sessions::Response::Done(_));
+                if is_done && id.is_some_and(|id| !answered.insert(id)) {
+                    rare.saw("retry answered from the session");
                 }
-                scene.pass(Duration::from_millis(5));
-                for _ in 0..2 {
-                    let after = scene.get(*client, &key);
-                    let grown = tokens(before.as_ref()) + 3 == tokens(after.as_ref());
-                    assert!(grown, "{before:?} became {after:?}");
-                }
             }
+        } else {
+            rare.saw("hole filled with a no-op");
         }
-        for n in 0..5 {
-            for client in &five {
-                scene.begin(*client, append("shared", format!("[{client}.{n}]")));
-            }
-            scene.finish(&five, Duration::from_secs(60));
+        if let Some((_, image)) = images.next_if(|(upto, _)| upto.0 == slot.0 + 1) {
+            let saved = Restored::<Sessions<Store>>::open(image).expect("a valid snapshot").machine;
+            let is_equal = saved.freeze().write() == machine.freeze().write();
+            assert!(is_equal, "S16 apply determinism: the snapshot after {slot} differs");
         }
-        let seen = scene.get(one, "shared");
-        assert!(tokens(seen.as_ref()) == 25, "{seen:?}");
-        scene.end();
-    });
+    }
+    assert!(images.next().is_none(), "S12 order: a snapshot covers slots that are not chosen");
+    (rare, machine)
 }
 
-#[test]
-fn twenty_five_clients_append_to_one_key() {
-    scenario(10, |seed| {
-        let mut scene = Scene::lossy(3, seed, 200 * (seed % 2));
-        let clients = scene.clients(25, &[1, 2, 3]);
-        for n in 0..5 {
-            for client in &clients {
-                scene.begin(*client, append("a", format!("[{client}.{n}]")));
-            }
-            scene.finish(&clients, Duration::from_secs(60));
-        }
-        let seen = scene.get(clients[0], "a");
-        assert!(tokens(seen.as_ref()) == 125, "{seen:?}");
-        scene.end();
-    });
-}
+impl Subject for Kv {
+    type Core = Node;
 
-#[test]
-fn an_append_costs_the_log_its_argument_only() {
-    // A handful of seeds: each moves a megabyte a hundred times through the machine.
-    scenario(1, |seed| {
-        let mut scene = Scene::calm(3, seed);
-        let client = scene.client(&[1, 2, 3]);
-        scene.ask(client, put("a", vec![b'x'; (1 << 20) - 2000]));
-        let bytes = |scene: &Scene| replay(&scene.world.subject).0.count("command byte");
-        let before = bytes(&scene);
-        for _ in 0..100 {
-            scene.ask(client, append("a", "0123456789"));
-        }
-        let whole = scene.get(client, "a").map_or(0, |value| value.len());
-        assert!(whole == (1 << 20) - 1000, "{whole} bytes are there");
-        let grown = bytes(&scene) - before;
-        assert!(grown < 64 << 10, "100 appends cost {grown} bytes");
-        scene.end();
-    });
-}
+    fn recover(&mut self, node: NodeId, seed: u64, records: Vec<Record<Node>>) -> Node {
+        let core = self.group.recover(node, seed, records, self.shape.machine());
+        self.hosts.on_start(node, &mut self.rare);
+        self.group.on_start(node, &core);
+        core
+    }
 
-#[test]
-fn an_answer_means_decided_and_applied() {
-    scenario(10, |seed| {
-        let mut scene = Scene::calm(3, seed);
-        let clients = [scene.client(&[1]), scene.client(&[2]), scene.client(&[3])];
-        for n in 1..=10 {
-            scene.ask(clients[n % 3], append("counter", format!("[{n}]")));
-            let leader = scene.leader_of(&[1, 2, 3]);
-            let there = scene.held(leader, "counter");
-            assert!(tokens(there.as_ref()) == n, "{n}: {there:?} at the leader");
-            scene.level(Duration::from_millis(200));
-            for node in 1..=3 {
-                let there = scene.held(node, "counter");
-                let equal = tokens(there.as_ref()) == n;
-                assert!(equal, "{n}: {there:?} at {node}");
-                let read = scene.get(clients[usize::from(node) - 1], "counter");
-                assert!(tokens(read.as_ref()) == n, "{n}: read {read:?}");
-            }
-        }
-        scene.end();
-    });
-}
+    fn twin(&self, node: NodeId, seed: u64, records: Vec<Record<Node>>) -> Option<Node> {
+        Some(self.group.recover(node, seed, records, self.shape.machine()))
+    }
 
-#[test]
-fn fifty_at_once_are_applied_once_each() {
-    scenario(10, |seed| {
-        let mut scene = Scene::calm(3, seed);
-        scene.leader_of(&[1, 2, 3]);
-        let clients: Vec<usize> = (0..50).map(|n| scene.client(&[1 + n % 3])).collect();
-        for client in &clients {
-            scene.begin(*client, append("counter", format!("[{client}]")));
+    /// Whoever writes an image tells its replica how long it is.
+    fn twin_output(&self, output: Output) {
+        if let Output::Save { image, .. } = output {
+            drop(image.write());
         }
-        scene.finish(&clients, Duration::from_secs(5));
-        scene.level(Duration::from_secs(1));
-        for node in 1..=3 {
-            let there = scene.held(node, "counter");
-            assert!(tokens(there.as_ref()) == 50, "{there:?} at {node}");
-        }
-        scene.end();
-    });
-}
+    }
 
-fn raw_append(client: u64, request: u64, token: &str) -> Bytes {
-    let command =
-        Command::Append(Bytes::from_static(b"counter"), Bytes::copy_from_slice(token.as_bytes()));
-    let (client, request) = (ClientId(client), RequestNo(request));
-    sessions::Command::Do { client, request, command }.to_bytes()
-}
+    fn state(&self, core: &Node) -> String {
+        format!("{core:?}")
+    }
 
-#[test]
-fn identity_is_the_number_and_not_the_contents() {
-    scenario(10, |seed| {
-        let mut scene = Scene::calm(3, seed);
-        let leader = scene.leader_of(&[1, 2, 3]);
-        let register = sessions::Command::<Command>::Register.to_bytes();
-        scene.ask_raw(leader, Request::command(register));
-        // Two numbers, equal contents; then the second number again, at another replica, twice.
-        let other = 1 + leader % 3;
-        for (node, number) in [(leader, 1), (other, 2), (other, 2), (leader, 2)] {
-            let reply = scene.ask_raw(node, Request::command(raw_append(1, number, "[x]")));
-            assert!(matches!(reply, Reply::Done(_)), "{reply:?}");
+    fn lasting(&self, core: &Node) -> String {
+        format!("{:?} {:?} {}", core.agreement().ledger(), core.applied(), core.chain())
+    }
+
+    /// What nodes ask each other about agreement may come any number of times.
+    fn harmless(&self, request: &Request<paxos::Request>) -> bool {
+        matches!(
+            request,
+            Request::Engine(
+                paxos::Request::Prepare(_)
+                    | paxos::Request::Accept(_)
+                    | paxos::Request::Heartbeat(_)
+                    | paxos::Request::Probe(_)
+                    | paxos::Request::Fetch(_)
+            )
+        )
+    }
+
+    fn describe(&self, _: NodeId, core: &Node) -> String {
+        format!("{:?}, applied {}", core.agreement().status(), core.applied().0)
+    }
+
+    fn waits(&self, _: Time) -> Vec<String> {
+        self.clients.workload.waits()
+    }
+
+    fn output(&mut self, node: NodeId, output: Output, io: &mut Io<Node>) {
+        self.group.on_output(node, output, &self.hosts, &mut self.rare, io);
+    }
+
+    fn answer(&mut self, ticket: u64, reply: Reply<paxos::Reply>, io: &mut Io<Node>) {
+        self.clients.on_reply(ticket, reply, io);
+    }
+
+    fn tick(&mut self, token: u64, io: &mut Io<Node>) {
+        self.group.on_timer(token, &self.hosts, &mut self.rare, io);
+        if let Some(delivered) = self.clients.on_timer(token, &self.hosts, &mut self.rare, io)
+            && matches!(delivered.request, Request::Ask(paxosrsm::Ask { changes: false, .. }))
+        {
+            self.group.watch.asked(delivered.to);
         }
-        scene.level(Duration::from_secs(1));
-        let there = scene.held(leader, "counter");
-        assert!(tokens(there.as_ref()) == 2, "{there:?}");
-        assert_eq!(
-            replay(&scene.world.subject).0.count("retry answered from the session"),
-            0,
-            "a retry reached the log"
-        );
-    });
+    }
+
+    fn crashed(&mut self, node: NodeId) {
+        self.hosts.down.insert(node);
+    }
+
+    fn witness(
+        &mut self,
+        node: NodeId,
+        word: &Word<Node>,
+        durable: &[Record<Node>],
+    ) -> Result<(), String> {
+        self.group.witness(node, word, durable, &self.hosts, &mut self.rare)
+    }
+
+    fn check(&mut self, node: NodeId, view: &View<'_, Node>) -> Result<(), String> {
+        let replaced = self.group.check(node, view, &mut self.rare)?;
+        if replaced.is_some_and(|old| view.core(old).is_some() && self.hosts.slow(old, view.now)) {
+            self.rare.saw("leader with a slow disk replaced");
+        }
+        Ok(())
+    }
+
+    fn at_rest(&self, view: &View<'_, Node>) -> Result<(), String> {
+        self.clients.workload.at_rest()?;
+        self.group.at_rest(view)
+    }
 }

@@ -1,17 +1,74 @@
-//! Scripted scenarios. The invariants are checked after every event, the history at the end.
+//! Deterministic simulations of the replicated store (`kv`), the primary/backup store (`pb`) and
+//! the sharded store (`shard`).
+//!
+//! They run the shipped cores and clerks. Invariants are checked after every event. When the faults
+//! end, the store must become idle and the history of its clients must be linearizable. A seed
+//! that fails prints the command that replays it.
+//!
+//! `random_runs` draws sizes, workload and faults from the seed; `scenarios` follow a script. Both
+//! drive a `scene::Scene`.
+#![allow(unreachable_pub, reason = "a test program exports nothing")]
 
+mod clients;
 mod combinations;
-mod durable;
+mod group;
+mod history;
+mod hosts;
 mod kv;
-mod kv_faults;
-mod log_limits;
-mod master;
+mod kv_client;
 mod pb;
-mod pb_faults;
-mod pb_scripts;
-mod shards;
-mod shards_circles;
-mod shards_faults;
-mod txns;
-mod txns_faults;
-mod txns_marks;
+mod random_runs;
+mod rare;
+mod scenarios;
+mod scene;
+mod shard;
+mod workload;
+
+sim::planted_bugs! {
+    "random_runs::store_survives_faults" => [
+        promise_not_saved,
+        speak_before_sync,
+        counts_own_vote_unsaved,
+        adopts_first_reported,
+        ballot_reused_after_restart,
+        accepts_below_promise,
+        settles_across_a_gap,
+        unscoped_watermark,
+        counts_mixed_ballots,
+        log_shortened_before_snapshot,
+        snapshot_off_by_one,
+        snapshot_forgets_sessions,
+        runs_duplicates,
+        deposed_leader_reads,
+        retries_under_a_new_number,
+    ],
+    "random_runs::pair_survives_faults" => [
+        promotes_without_acknowledgement,
+        promotes_an_idle_server,
+        rewinds_the_view_after_restart,
+        forgets_the_table_on_transfer,
+        answers_a_get_without_its_backup,
+        applies_a_forward_twice,
+        takes_a_forward_of_an_old_view,
+        acknowledges_during_transfer,
+        repeats_under_a_new_number,
+    ],
+    "random_runs::shards_survive_faults" => [
+        replicas_balance_differently,
+        leaves_the_clients_behind,
+        serves_after_the_hand_over,
+        deletes_with_the_freeze,
+        serves_before_all_is_there,
+        skips_a_configuration,
+        retries_elsewhere_under_a_new_number,
+    ],
+    "random_runs::transactions_survive_faults" => [
+        commits_before_the_last_vote,
+        is_over_before_it_is_settled,
+        reads_without_a_second_look,
+        lets_go_of_what_it_read,
+        forgets_its_votes_at_a_restart,
+        moves_without_what_is_prepared,
+        waits_for_nobody,
+    ],
+}

@@ -1,372 +1,350 @@
-//! The primary/backup store: requests, retries, traffic and memory.
+//! A view service, a primary, a backup and those who wait, with their disks and their clients, as a
+//! subject of the simulator.
+
+mod clients;
+
+pub mod day;
+
+mod disks;
+
+pub mod node;
+
+pub mod scene;
+
+pub mod shape;
+
+mod watch;
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use pbservice::{
-    Answer, Change, Done, Duty, Refused, Reply, Request, RequestNo, SessionId,
-    message::{Get, Open, Submit},
-};
-use protocol::Rng;
-use viewservice::PING_INTERVAL;
+use pbservice::{Duty, Pb, Record as Kept, Reply, Request};
+use protocol::{NodeId, Time, Word};
+use sim::{Io, Plan, Subject, View, World, world::Record as Numbered};
+use viewservice::{Refused, SERVICE_NODE, ViewService};
+
+pub use disks::Disks;
+pub use node::Node;
+pub use shape::Shape;
+pub use watch::Watch;
 
 use crate::{
-    pb::{Shape, scene::Scene},
-    scene::{append, calm, get, put, random_action, scenario},
+    clients::Clients,
+    history::{assert_appended_once, assert_linearizable},
+    hosts::Hosts,
+    rare::Rare,
+    scene::System,
+    workload::Workload,
 };
+use node::{Output, Record};
 
-#[test]
-fn one_server_serves() {
-    scenario(10, |seed| {
-        let mut scene = Scene::calm(1, seed);
-        let client = scene.client();
-        let limit = Duration::from_secs(1);
-        scene.until(limit, "a primary", |scene| scene.members() == (1, 0));
-        for key in ["a", "b", "c"] {
-            scene.ask(client, put(key, format!("1{key}")));
-        }
-        scene.ask(client, append("a", "+"));
-        scene.ask(client, append("new", "begun"));
-        scene.ask(client, put("b", "2b"));
-        for (key, wanted) in [("a", "1a+"), ("b", "2b"), ("c", "1c"), ("new", "begun")] {
-            let seen = scene.get(client, key);
-            assert!(seen == Some(wanted.into()), "{key}: {seen:?}");
-        }
-        let absent = scene.get(client, "nobody wrote this");
-        assert!(absent.is_none(), "{absent:?}");
-        scene.end();
-    });
+/// Whoever has lost the only data must have been silent for so long.
+const SILENCE: Duration = Duration::from_secs(2);
+
+/// The store and everything around it.
+pub struct Pair {
+    /// What kind of day it is.
+    pub shape: Shape,
+    /// Who asks.
+    pub clients: Clients<Node>,
+    /// What is on which disk.
+    pub disks: Disks,
+    /// Who sees everything.
+    pub watch: Watch,
+    /// What hardly ever happens.
+    pub rare: Rare,
+    /// Requests that reached the view service, by servers and by clients.
+    pub views_asked: u64,
+    hosts: Hosts,
 }
 
-#[test]
-fn a_second_server_becomes_backup_while_the_first_serves() {
-    scenario(10, |seed| {
-        let mut plan = calm(seed);
-        // Slow enough that somebody is served while the state is on its way.
-        plan.climate.delay = (Duration::from_millis(1), Duration::from_millis(4));
-        let mut scene = Scene::with(Shape::plain(2), plan, &[2]);
-        let clients = scene.clients(4);
-        for n in 0..30 {
-            let client = clients[n % 4];
-            scene.begin(client, put(&format!("large{n}"), vec![b'x'; 20_000]));
-            scene.finish(&[client], Duration::from_secs(5));
-        }
-        scene.pass(Duration::from_millis(7 * (seed % 20)));
-        scene.restart(2);
-        let begun = scene.world.now();
-        let mut meanwhile = 0;
-        while !scene.is_paired() {
-            let slow = scene.world.now().since(begun) > PING_INTERVAL * 10;
-            assert!(!slow, "no backup after ten intervals");
-            let before = scene.history().len();
-            let installing = scene.server(1, |server| server.duty()) == Some(Duty::Installing);
-            scene.keep_busy(&clients, &mut |_, number| {
-                append(["large3", "large25", "log"][number as usize % 3], format!("[{number}]"))
+impl Pair {
+    fn add_client(&mut self) -> usize {
+        let clerk = pbservice::Clerk::new(self.clients.rng.next_u64());
+        self.clients.add(Box::new(clerk))
+    }
+
+    /// A node's next life, from its disk.
+    fn born(&self, node: NodeId, records: Vec<Numbered<Node>>) -> Node {
+        if node == SERVICE_NODE {
+            let records = records.into_iter().filter_map(|(lsn, record)| match record {
+                Record::Service(record) => Some((lsn, record)),
+                Record::Server(_) => None,
             });
-            scene.pass(Duration::from_millis(1));
-            if installing {
-                meanwhile += scene.history().len() - before;
-            }
+            let service = ViewService::recover(records).expect("its own records");
+            return Node::Service(Box::new(service));
         }
-        assert!(meanwhile > 0, "nobody was served during the transfer");
-        scene.finish(&clients, Duration::from_secs(1));
-        scene.ask(clients[0], put("after", "1"));
-        let seen = scene.get(clients[0], "log");
-        assert!(seen.is_some(), "the log is empty");
-        let held = scene.held(2, "after");
-        assert!(held == Some(b"1".to_vec()), "the backup has {held:?}");
-        scene.end();
-    });
+        Node::server(self.shape.server(node), records)
+    }
+
+    /// Whether the only data is lost for ever, and nobody has answered for a while.
+    pub fn lost(&self, view: &View<'_, Node>) -> bool {
+        self.watch.lost(view, &self.disks)
+    }
+
+    fn witness_service(
+        &mut self,
+        reply: &viewservice::Reply,
+        durable: &[Numbered<Node>],
+    ) -> Result<(), String> {
+        match reply {
+            viewservice::Reply::Joined(Ok(joined)) => {
+                self.watch.told_incarnation(joined.incarnation, durable)
+            }
+            viewservice::Reply::Pong(Ok(pong)) => self.watch.told_view(&pong.view, durable),
+            viewservice::Reply::View(view) => self.watch.told_view(view, durable),
+            _ => Ok(()),
+        }
+    }
 }
 
-#[test]
-fn the_view_service_is_hardly_asked() {
-    scenario(10, |seed| {
-        let mut scene = Scene::one_and_two(Shape::plain(2), calm(seed));
-        let client = scene.client();
-        let calls = |scene: &Scene| scene.world.subject.views_asked;
-        let (begun, before) = (scene.world.now(), calls(&scene));
-        for n in 0..100 {
-            scene.ask(client, put("a", format!("{n}")));
-        }
-        let intervals = scene.world.now().since(begun).as_secs_f64() / PING_INTERVAL.as_secs_f64();
-        let made = (calls(&scene) - before) as f64;
-        assert!(made <= 2.0 * intervals + 20.0, "{made} in {intervals}");
-        assert_eq!(scene.get(client, "a"), Some("99".into()));
-        scene.end();
-
-        let mut scene = Scene::one_and_two(Shape::plain(3), calm(seed));
-        let client = scene.client();
-        let (begun, before) = (scene.world.now(), calls(&scene));
-        for n in 0..500 {
-            scene.ask(client, put("a", format!("{n}")));
-            let seen = scene.get(client, "a");
-            assert!(seen == Some(format!("{n}").into()), "{n}: {seen:?}");
-            scene.pass(Duration::from_millis(2));
-        }
-        let intervals = scene.world.now().since(begun).as_secs_f64() / PING_INTERVAL.as_secs_f64();
-        let each = (calls(&scene) - before) as f64 / intervals / 3.0;
-        assert!(each < 2.0, "{each} calls per server and interval");
-        scene.end();
-    });
+impl AsMut<Clients<Node>> for Pair {
+    fn as_mut(&mut self) -> &mut Clients<Node> {
+        &mut self.clients
+    }
 }
 
-#[test]
-fn nobody_answers_when_the_last_data_is_gone() {
-    scenario(10, |seed| {
-        let mut rng = Rng::new(seed).fork(0x8205);
-        let mut plan = calm(seed);
-        plan.climate.delay = (Duration::from_millis(1), Duration::from_millis(4));
-        let mut scene = Scene::with(Shape::plain(3), plan, &[2, 3]);
-        let client = scene.client();
-        for n in 0..20 {
-            scene.ask(client, put(&format!("k{n}"), vec![b'x'; 20_000]));
-        }
-        scene.restart(2);
-        scene.paired(Duration::from_secs(5));
-        match seed % 3 {
-            // Both at once, and the third is started then.
-            0 => {
-                scene.crash(1);
-                scene.crash(2);
-                scene.pass(rng.between(Duration::ZERO, Duration::from_millis(20)));
-                scene.restart(3);
-            }
-            // One after the other; the third is started when the second dies, or a little later.
-            1 => {
-                scene.crash(1);
-                let limit = Duration::from_secs(1);
-                scene.until(limit, "a successor", |scene| scene.members() == (2, 0));
-                scene.ask(client, put("k0", "alone"));
-                scene.crash(2);
-                scene.pass(rng.between(Duration::ZERO, Duration::from_millis(200)));
-                scene.restart(3);
-            }
-            // The third has a part of the state already.
-            _ => {
-                scene.crash(1);
-                let limit = Duration::from_secs(1);
-                scene.until(limit, "a successor", |scene| scene.members() == (2, 0));
-                scene.restart(3);
-                let part = |scene: &Scene| {
-                    scene.server(3, |it| !it.state().is_whole() && it.state().len() > 3)
-                };
-                scene.until(limit, "a part", |scene| part(scene) == Some(true));
-                scene.crash(2);
-            }
-        }
-        let others = scene.clients(2);
-        scene.begin(client, get("k0"));
-        scene.begin(others[0], get("k5"));
-        scene.begin(others[1], put("k5", "invented"));
-        scene.pass(Duration::from_secs(2));
-        let blocked = scene.busy(client) && scene.busy(others[0]) && scene.busy(others[1]);
-        assert!(blocked, "somebody answered without the data");
-        // Nor when the others come back empty.
-        scene.restart(1);
-        scene.restart(2);
-        scene.pass(Duration::from_secs(2));
-        let blocked = scene.busy(client) && scene.busy(others[0]) && scene.busy(others[1]);
-        assert!(blocked, "somebody answered without the data");
-        let (view, subject) = (scene.world.view(), &scene.world.subject);
-        assert!(subject.lost(&view), "the data should be lost");
-        scene.end();
-    });
-}
+impl System for Pair {
+    type Shape = Shape;
 
-#[test]
-fn an_append_travels_and_not_the_value() {
-    // A handful of seeds: a megabyte is looked at after every event.
-    scenario(1, |seed| {
-        let mut scene = Scene::one_and_two(Shape::plain(2), calm(seed));
-        let client = scene.client();
-        scene.ask(client, put("a", vec![b'x'; (1 << 20) - 2000]));
-        let before = scene.world.subject.watch.forwarded_bytes();
-        for _ in 0..100 {
-            scene.ask(client, append("a", "0123456789"));
-        }
-        let cost = scene.world.subject.watch.forwarded_bytes() - before;
-        assert!(cost < 64 << 10, "100 appends cost {cost} bytes");
-        let both = (scene.get(client, "a"), scene.held(2, "a"));
-        assert!(both.0 == both.1, "the backup has another value");
-        let whole = both.1.map_or(0, |value| value.len());
-        assert!(whole == (1 << 20) - 1000, "{whole} bytes are there");
-        scene.end();
-    });
-}
-
-#[test]
-fn memory_comes_back() {
-    // A handful of seeds: many megabytes are compared after every event.
-    scenario(1, |seed| {
-        let mut scene = Scene::one_and_two(Shape::plain(2), calm(seed));
-        let clients = scene.clients(5);
-        let each = |scene: &mut Scene, value: &dyn Fn(&str) -> histcheck::Action| {
-            for key in 0..5 {
-                for client in &clients {
-                    scene.begin(*client, value(&format!("{client}.{key}")));
-                }
-                scene.finish(&clients, Duration::from_secs(10));
-            }
+    fn world(shape: Shape, plan: Plan) -> World<Self> {
+        let nodes = shape.nodes();
+        let mut pair = Self {
+            clients: Clients::new(shape.load, &plan),
+            disks: Disks::default(),
+            watch: Watch::new(shape.durable),
+            rare: Rare::default(),
+            views_asked: 0,
+            hosts: Hosts::new(&plan),
+            shape,
         };
-        for round in 0..3 {
-            each(&mut scene, &|key| append(key, vec![b'a' + round; (1 << 20) / 3]));
+        for _ in 0..pair.shape.load.clients {
+            pair.add_client();
         }
-        let held = |scene: &Scene, node| scene.server(node, |it| it.held_bytes()).unwrap_or(0);
-        let most = held(&scene, 1).min(held(&scene, 2));
-        assert!(most > 24 << 20, "only {most} bytes were there");
-        each(&mut scene, &|key| put(key, ""));
-        scene.pass(Duration::from_millis(200));
-        let left = held(&scene, 1).max(held(&scene, 2));
-        assert!(left < 2 << 20, "{left} bytes are left");
-        let seen = scene.get(clients[4], &format!("{}.4", clients[4]));
-        assert!(seen == Some(Vec::new()), "somebody's value is left");
-        scene.end();
-    });
+        World::new(pair, &nodes, plan)
+    }
+
+    fn workload(&self) -> &Workload {
+        &self.clients.workload
+    }
+
+    fn workload_mut(&mut self) -> &mut Workload {
+        &mut self.clients.workload
+    }
+
+    fn verify(world: &World<Self>) -> Rare {
+        let (pair, view) = (&world.subject, world.view());
+        let (operations, mut rare) = (pair.workload().history.operations(), pair.rare.clone());
+        if pair.lost(&view) {
+            rare.saw("only copy of the data lost");
+        } else {
+            let primary = settled(&view).expect("the store is idle");
+            assert_appended_once(&operations, &|key| primary.state().get(key).cloned());
+        }
+        assert_linearizable(&operations);
+        rare
+    }
 }
 
-#[test]
-fn nobody_waits_on_a_quiet_day() {
-    scenario(10, |seed| {
-        let mut scene = Scene::calm(3, seed);
-        let mut rng = Rng::new(seed).fork(0x8224);
-        let clients = scene.clients(4);
-        scene.paired(Duration::from_secs(2));
-        let end = scene.world.now().plus(Duration::from_secs(30));
-        while scene.world.now() < end {
-            scene.keep_busy(&clients, &mut |_, number| random_action(&mut rng, 6, number));
-            scene.pass(rng.between(Duration::from_millis(1), Duration::from_millis(100)));
-        }
-        scene.finish(&clients, Duration::from_secs(1));
-        let waited = scene.longest_wait();
-        assert!(waited < Duration::from_secs(1), "somebody waited {waited:?}");
-        let seen = scene.members();
-        assert!(scene.safety().is_some_and(|it| it.view.number.0 == 2), "{seen:?}");
-        scene.end();
-    });
-}
+impl Subject for Pair {
+    type Core = Node;
 
-#[test]
-fn only_the_primary_answers_and_a_stale_one_finds_out() {
-    scenario(10, |seed| {
-        let mut scene = Scene::one_and_two(Shape::plain(3), calm(seed));
-        let client = scene.client();
-        scene.ask(client, put("a", "1"));
-        let known = scene.safety().map(|safety| safety.view.number).unwrap_or_default();
-        let refused = Reply::Client(Err(Refused::NotPrimary(known)));
-        let ask = || Request::Get(Get { key: Bytes::from("a") });
-        for node in [2, 3] {
-            for request in [ask(), Request::Open(Open), submit(1, 1, Change::Delete("a".into()))] {
-                let heard = scene.ask_raw(node, request);
-                assert!(heard == refused, "server {node} says {heard:?}");
+    fn recover(&mut self, node: NodeId, _seed: u64, records: Vec<Numbered<Node>>) -> Node {
+        self.hosts.on_start(node, &mut self.rare);
+        let again = self.hosts.lives[&node] > 1;
+        self.disks.follow(node, &records);
+        let under_way = records
+            .iter()
+            .skip(1)
+            .any(|(_, record)| matches!(record, Record::Server(Kept::Checkpoint(_))));
+        let core = self.born(node, records);
+        match &core {
+            Node::Server(server) => {
+                if under_way {
+                    self.rare.saw("power lost during a checkpoint of the state");
+                }
+                self.disks.recovered(node, server.state());
+            }
+            Node::Service(_) if again => self.rare.saw("view service restarted"),
+            Node::Service(_) => {}
+        }
+        core
+    }
+
+    fn twin(&self, node: NodeId, _seed: u64, records: Vec<Numbered<Node>>) -> Option<Node> {
+        Some(self.born(node, records))
+    }
+
+    fn state(&self, core: &Node) -> String {
+        format!("{core:?}")
+    }
+
+    fn lasting(&self, core: &Node) -> String {
+        match core {
+            Node::Service(service) => format!("{:?}", service.safety()),
+            Node::Server(server) => {
+                format!("{:?} {:?} {:?}", server.view(), server.places(), server.state())
             }
         }
-        // Cut from the view service only, the primary does not know that it is none any more.
-        scene.cut(1, 0);
-        let limit = Duration::from_secs(1);
-        scene.until(limit, "a successor", |scene| scene.members().0 == 2);
-        scene.pass(Duration::from_millis(150));
-        let before = scene.world.subject.rare.count("forward of an old view refused");
-        let heard = scene.ask_raw(1, ask());
-        let interrupted = heard == Reply::Client(Err(Refused::Interrupted));
-        assert!(interrupted, "the stale primary says {heard:?}");
-        let refusals = scene.world.subject.rare.count("forward of an old view refused") - before;
-        assert!(refusals == 1, "{refusals} forwards were refused");
-        let known = scene.server(2, |server| server.view().number).unwrap_or_default();
-        let heard = scene.ask_raw(1, ask());
-        let told = heard == Reply::Client(Err(Refused::NotPrimary(known)));
-        assert!(told, "then it says {heard:?}, and {known} is known");
-        scene.end();
-    });
-}
+    }
 
-fn submit(session: u64, number: u64, change: Change) -> Request {
-    let (session, number) = (SessionId(session), RequestNo(number));
-    Request::Submit(Submit { session, number, change })
-}
+    /// What a primary hands on may come any number of times; so may questions.
+    fn harmless(&self, request: &Request) -> bool {
+        matches!(
+            request,
+            Request::Forward(_) | Request::View(viewservice::Request::Get) | Request::Status
+        )
+    }
 
-/// Asks `node` for a change as it is, and what came of it.
-fn done(scene: &mut Scene, node: u16, request: Request) -> Done {
-    match scene.ask_raw(node, request) {
-        Reply::Client(Ok(Answer::Done(done))) => done,
-        other => panic!("server {node} says {other:?}"),
+    fn describe(&self, _: NodeId, core: &Node) -> String {
+        match core {
+            Node::Service(service) => format!("{:?}", service.safety()),
+            Node::Server(server) => {
+                let name = server.member().map_or("nobody".into(), |member| member.to_string());
+                let (last, forwarded) = server.places();
+                let whole = if server.state().is_whole() { "whole" } else { "not whole" };
+                format!(
+                    "{name} is {:?} in {}, {whole}; at {} of its stream, {} with its backup",
+                    server.duty(),
+                    server.view(),
+                    last.0,
+                    forwarded.0
+                )
+            }
+        }
+    }
+
+    fn waits(&self, _: Time) -> Vec<String> {
+        self.clients.workload.waits()
+    }
+
+    fn output(&mut self, node: NodeId, output: Output, _: &mut Io<Node>) {
+        use pbservice::Output::{Hollow, Superseded, Unwelcome};
+        if let Output::Server(
+            Superseded(_) | Hollow(_) | Unwelcome(Refused::Unknown | Refused::Unproven),
+        ) = output
+        {
+            panic!("P5 duty: {node} reports {output:?}");
+        }
+    }
+
+    fn answer(&mut self, ticket: u64, reply: Reply, io: &mut Io<Node>) {
+        if matches!(reply, Reply::Client(Ok(_))) {
+            self.watch.spoke = io.now;
+        }
+        self.clients.on_reply(ticket, reply, io);
+    }
+
+    fn tick(&mut self, token: u64, io: &mut Io<Node>) {
+        let delivered = self.clients.on_timer(token, &self.hosts, &mut self.rare, io);
+        self.views_asked += u64::from(delivered.is_some_and(|it| it.to == SERVICE_NODE));
+    }
+
+    fn crashed(&mut self, node: NodeId) {
+        self.hosts.down.insert(node);
+        self.watch.crashed(node, &mut self.rare);
+    }
+
+    fn witness(
+        &mut self,
+        node: NodeId,
+        word: &Word<Node>,
+        durable: &[Numbered<Node>],
+    ) -> Result<(), String> {
+        // Before anything of it is forgotten.
+        self.disks.follow(node, durable);
+        match word {
+            Word::Send { request: Request::Forward(forward), .. } => {
+                self.watch.forwards(forward, &mut self.rare)
+            }
+            Word::Send { request: Request::View(request), .. } => {
+                self.views_asked += 1;
+                if matches!(request, viewservice::Request::Ping(ping) if ping.lost_backup) {
+                    self.rare.saw("backup reported lost");
+                }
+                Ok(())
+            }
+            Word::Answer { reply: Reply::View(reply), .. } => self.witness_service(reply, durable),
+            Word::Answer { reply: Reply::Forwarded(answer), .. } => {
+                self.watch.has(node, answer, &self.disks, &mut self.rare)
+            }
+            Word::Answer { ticket, reply: Reply::Client(answer) } => {
+                let Some(asked) = self.clients.pending.get(ticket) else { return Ok(()) };
+                self.watch.answers(node, asked, answer, &self.disks, &mut self.rare)
+            }
+            Word::Forget(_) => {
+                let checkpoint = |(_, record): &Numbered<Node>| {
+                    matches!(record, Record::Server(Kept::Checkpoint(_)))
+                };
+                if durable.iter().any(checkpoint) {
+                    self.rare.saw("log shortened");
+                }
+                Ok(())
+            }
+            Word::Output(Output::Service(view)) => self.watch.told_view(view, durable),
+            _ => Ok(()),
+        }
+    }
+
+    fn check(&mut self, node: NodeId, view: &View<'_, Node>) -> Result<(), String> {
+        self.disks.follow(node, view.durable(node));
+        self.watch.look(node, view, &self.disks, &mut self.rare)
+    }
+
+    fn at_rest(&self, view: &View<'_, Node>) -> Result<(), String> {
+        if !view.all_up() {
+            return Err("somebody is down".into());
+        }
+        if self.lost(view) {
+            // Whoever still answers has invented the answer; that takes no time.
+            let silent = view.now.since(self.watch.spoke) >= SILENCE;
+            return if silent { Ok(()) } else { Err("the only data is lost".into()) };
+        }
+        self.clients.workload.at_rest()?;
+        settled(view).map(drop)
     }
 }
 
-fn open_session(scene: &mut Scene) -> u64 {
-    match scene.ask_raw(1, Request::Open(Open)) {
-        Reply::Client(Ok(Answer::Opened(SessionId(session)))) => session,
-        other => panic!("{other:?}"),
+/// One primary that everybody knows, with a backup that is equal to it if there is anybody for it.
+fn settled<'a>(view: &'a View<'_, Node>) -> Result<&'a Pb, String> {
+    let Some(Node::Service(service)) = view.core(SERVICE_NODE) else {
+        return Err("there is no view service".into());
+    };
+    let safety = service.safety();
+    let servers: Vec<&Pb> = view
+        .cores()
+        .filter_map(|(_, core)| match core {
+            Node::Server(server) => Some(&**server),
+            Node::Service(_) => None,
+        })
+        .collect();
+    if !safety.acknowledged || safety.view.backup.is_none() && servers.len() > 1 {
+        return Err(format!("{safety:?}"));
     }
-}
-
-/// Crashes the primary and returns its successor. With odd seeds the backup is replaced first.
-fn fail_over(scene: &mut Scene, seed: u64) -> u16 {
-    if seed % 2 == 1 {
-        scene.crash(2);
-        scene.until(Duration::from_secs(3), "another backup", |scene| {
-            scene.is_paired() && scene.members() == (1, 3)
-        });
+    let find = |wanted: &Option<viewservice::Server>| {
+        let wanted = wanted.as_ref().map(|server| server.member)?;
+        servers.iter().find(|server| server.member() == Some(wanted)).copied()
+    };
+    let Some(primary) = find(&safety.view.primary) else {
+        return Err(format!("the primary of {} is not there", safety.view));
+    };
+    if servers.iter().any(|server| server.view() != &safety.view) {
+        return Err(format!("not everybody knows {}", safety.view));
     }
-    scene.crash(1);
-    2 + (seed % 2) as u16
-}
-
-/// The first answer is lost. With even seeds the primary dies, and the same request comes to its
-/// backup; with odd ones the backup dies first and another gets the state, then the primary dies.
-#[test]
-fn the_table_of_requests_follows_the_data() {
-    scenario(10, |seed| {
-        let mut scene = Scene::one_and_two(Shape::plain(3), calm(seed));
-        let other = scene.client();
-        let session = open_session(&mut scene);
-        let (key, value) = (Bytes::from("raw"), Bytes::from("old"));
-        done(&mut scene, 1, submit(session, 1, Change::Put(key.clone(), value)));
-        let delete = submit(session, 2, Change::Delete(key));
-        assert_eq!(done(&mut scene, 1, delete.clone()), Done::Deleted(true));
-        // A client that hears nothing goes on asking, and its append is done all the while.
-        let deaf = scene.client();
-        scene.ask(deaf, append("log", "[one]"));
-        scene.world.subject.clients.all[deaf].is_deaf = true;
-        scene.begin(deaf, append("log", "[two]"));
-        let limit = Duration::from_secs(1);
-        scene.until(limit, "done", |scene| scene.held(2, "log") == Some(b"[one][two]".to_vec()));
-        let successor = fail_over(&mut scene, seed);
-        scene.world.subject.clients.all[deaf].is_deaf = false;
-        scene.finish(&[deaf], Duration::from_secs(5));
-        assert!(scene.members().0 == successor, "{:?}", scene.members());
-        assert_eq!(scene.get(other, "log"), Some(b"[one][two]".to_vec()));
-        // Done again, the delete would take what somebody else has put there since.
-        done(&mut scene, successor, submit(session, 3, Change::Put("raw".into(), "new".into())));
-        assert_eq!(scene.ask_raw(successor, delete), Reply::Client(Err(Refused::Late)));
-        let put_again = submit(session, 3, Change::Put("raw".into(), "newer".into()));
-        let again = done(&mut scene, successor, put_again);
-        let seen = scene.held(successor, "raw");
-        let once = again == Done::Written && seen == Some(b"new".to_vec());
-        assert!(once, "{again:?}, and there is {seen:?}");
-        scene.end();
-    });
-}
-
-/// The same result for a request that is repeated at the successor, not only the same effect.
-#[test]
-fn a_repeated_request_has_its_first_result() {
-    scenario(10, |seed| {
-        let mut scene = Scene::one_and_two(Shape::plain(3), calm(seed));
-        let session = open_session(&mut scene);
-        let key = Bytes::from("k");
-        done(&mut scene, 1, submit(session, 1, Change::Put(key.clone(), "v".into())));
-        let delete = submit(session, 2, Change::Delete(key));
-        let first = done(&mut scene, 1, delete.clone());
-        let successor = fail_over(&mut scene, seed);
-        let limit = Duration::from_secs(1);
-        scene.until(limit, "a successor", |scene| {
-            scene.server(successor, |it| matches!(it.duty(), Duty::Alone | Duty::Installing))
-                == Some(true)
-        });
-        let again = done(&mut scene, successor, delete);
-        let same = (first, again) == (Done::Deleted(true), Done::Deleted(true));
-        assert!(same, "first {first:?}, then {again:?}");
-        scene.end();
-    });
+    let duty = if safety.view.backup.is_some() { Duty::Paired } else { Duty::Alone };
+    if primary.duty() != duty {
+        return Err(format!("the primary is {:?}", primary.duty()));
+    }
+    if safety.view.backup.is_some() {
+        let Some(backup) = find(&safety.view.backup) else {
+            return Err(format!("the backup of {} is not there", safety.view));
+        };
+        let (last, forwarded) = primary.places();
+        if last != forwarded || backup.places().0 != last {
+            return Err("the backup has not everything".into());
+        }
+        if backup.state() != primary.state() {
+            return Err("P3 stream: primary and backup differ at rest".into());
+        }
+    }
+    Ok(primary)
 }

@@ -6,9 +6,9 @@
 mod client;
 mod disk;
 mod event_log;
-#[path = "../../src/history.rs"]
+#[path = "../../tests/it/history.rs"]
 mod history;
-#[path = "../../src/kv_client.rs"]
+#[path = "../../tests/it/kv_client.rs"]
 mod kv_client;
 mod log;
 mod network;

@@ -1,8 +1,6 @@
 //! A group of Multi-Paxos replicas with any state machine: recovery, snapshots and invariants.
 
-#[path = "kv/disks.rs"]
 mod disks;
-#[path = "kv/watch.rs"]
 mod watch;
 
 use std::time::Duration;
