@@ -25,6 +25,17 @@ pub(crate) fn cargo(root: &Path) -> Command {
     cargo
 }
 
+/// One of our programs, without the caller's variables that would change what it tests or measures.
+pub(crate) fn isolated(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        if name.as_encoded_bytes().starts_with(b"SYNOD_") || name == "UPDATE_GOLDENFILES" {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
 /// What a program prints, if it succeeds.
 pub(crate) fn stdout(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("cannot run {command:?}"))?;

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::{
     Workspace,
-    command::{cargo, limited, shown, stdout},
+    command::{cargo, isolated, limited, shown, stdout},
 };
 
 /// Tests whose names contain this measure real time. They run alone, after all others.
@@ -36,7 +36,7 @@ pub(crate) struct Program {
 impl Program {
     /// The command that runs it as cargo would.
     pub(crate) fn command(&self) -> Command {
-        let mut command = Command::new(&self.path);
+        let mut command = isolated(&self.path);
         command.current_dir(&self.folder).env("CARGO_MANIFEST_DIR", &self.folder);
         command
     }
@@ -109,6 +109,10 @@ pub(crate) fn replay(workspace: &Workspace, test: &str, seed: u64, trace: bool) 
     for program in build(workspace)? {
         if program.count(&filter)? > 0 {
             let mut command = program.command();
+            // A failure may need the sizes of a soak round or a planted bug.
+            for name in ["SYNOD_SOAK", "SYNOD_PLANTED_BUG"] {
+                command.envs(std::env::var_os(name).map(|value| (name, value)));
+            }
             command.args(filter).arg("--nocapture").env("SYNOD_SEED", seed.to_string());
             results.push(shown(command.envs(trace.then_some(("SYNOD_TRACE", "1"))))?);
         }

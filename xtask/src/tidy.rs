@@ -81,7 +81,11 @@ fn unhunted_bugs(files: &Files) -> Vec<String> {
 /// Blocks marked `<!-- script: NAME -->` that differ from the golden script of that name.
 fn stale_scripts(files: &Files) -> Vec<String> {
     let stale = |(page, rest): (&str, &str)| {
-        let (name, rest) = rest.split_once(" -->\n```text\n")?;
+        let (line, rest) = rest.split_once('\n')?;
+        let name = line.trim_end().strip_suffix(" -->")?;
+        let Some(rest) = rest.trim_start().strip_prefix("```text\n") else {
+            return Some(format!("{page}: no text block follows the marker of {name}"));
+        };
         let shown = rest.split("```").next()?.trim_end();
         let mut scripts = files.iter().filter(|(path, _)| path.ends_with(&format!("/{name}.txt")));
         (!scripts.any(|(_, script)| script.contains(shown)))
@@ -189,7 +193,7 @@ mod tests {
             ("a/tests/it.rs", "sim::planted_bugs! { \"t\" => [x_y] } #[cfg(test)]"),
             ("a/s.txt", "new\n"),
             ("new.md", "<!-- script: s -->\n```text\nnew\n```"),
-            ("old.md", "<!-- script: s -->\n```text\nold\n```"),
+            ("old.md", "<!-- script: s -->\n\n```text\nold\n```"),
         ];
         let files = files.map(|(path, text)| (path.to_owned(), text.to_owned()));
         assert_eq!(unhunted_bugs(&files), ["a/src/lib.rs: no test hunts x"]);

@@ -19,7 +19,7 @@ use topics::{TOPICS, Topic};
 
 use crate::{
     Workspace,
-    command::{cargo, shown, stdout},
+    command::{cargo, isolated, shown, stdout},
 };
 
 /// The page that `--write` updates.
@@ -94,7 +94,7 @@ fn build(workspace: &Workspace, topic: &Topic) -> Result<()> {
 fn program(workspace: &Workspace, topic: &Topic) -> Command {
     let synod = workspace.target.join("dist/synod");
     let peer = workspace.target.join("peers/dist").join(topic.name);
-    let mut program = Command::new(if topic.feature.is_some() { &peer } else { &synod });
+    let mut program = isolated(if topic.feature.is_some() { &peer } else { &synod });
     match topic.feature {
         Some(_) => program.arg("--synod").arg(synod),
         None => program.args(["bench", "--output", "json"]),
