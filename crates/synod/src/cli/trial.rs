@@ -141,7 +141,8 @@ pub struct Bench {
     #[arg(long, env = "SYNOD_CLUSTER", default_value_t = 1)]
     pub cluster: u64,
     /// Start a sharded store with this many groups of three replicas [default: 3].
-    #[arg(long, env = "SYNOD_GROUPS", value_name = "N", value_parser = value_parser!(u32).range(1..=64))]
+    // No variable: a node's setting `groups` lists ids, and this is a count.
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=64))]
     pub groups: Option<u32>,
     /// Host all groups on the same three nodes.
     #[arg(long, env = "SYNOD_COLOCATED", value_parser = FalseyValueParser::new())]

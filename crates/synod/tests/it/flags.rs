@@ -36,8 +36,10 @@ fn every_flag_is_a_variable_of_the_same_name() {
             // A restored cluster must not get the old one's number by accident.
             let restored = called.ends_with("snapshot restore") && long == "cluster";
             // Nor must the store that all other commands mean be measured, which writes into it.
-            let measured = called.ends_with("bench") && long == "peers";
+            // A node's `groups` are ids, not a count.
+            let measured = called.ends_with("bench") && ["peers", "groups"].contains(&long);
             if ["help", "version"].contains(&long) || restored || measured {
+                assert_eq!(flag.get_env(), None, "{called} --{long}");
                 continue;
             }
             let expected = format!("SYNOD_{}", long.to_uppercase().replace('-', "_"));
