@@ -15,7 +15,8 @@ use crate::{
     cli::{self, CheckWhat, Cli, Servers, Verb},
     cluster, demo,
     failure::Failure,
-    kv, load, lock, logtool, node, pb, print, settings, shell, snapshottool, status, txn, version,
+    kv, load, lock, logtool, node, pb, print, processes, settings, shell, snapshottool, status,
+    txn, version,
 };
 
 /// The soft limit of open files is raised to this number, if the hard limit allows it.
@@ -24,6 +25,7 @@ const OPEN_FILES: u64 = 65_536;
 /// Runs the command line of this process.
 #[must_use]
 pub fn main() -> ExitCode {
+    processes::exit_with_parent();
     let Err(failure) = run() else { return ExitCode::SUCCESS };
     failure.tell();
     ExitCode::from(failure.exit as u8)

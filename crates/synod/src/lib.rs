@@ -35,7 +35,7 @@
 //! * What a client was not told is recorded as unknown, never as failed, and whoever goes on from
 //!   there counts as another client.
 //! * An unknown verdict is no pass, and neither is a verdict over nothing.
-//! * No child process outlives the verb that started it, unless that is killed itself.
+//! * No node outlives the command that started it, even if that command is killed.
 //!
 //! # What was left out
 //!

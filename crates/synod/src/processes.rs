@@ -16,6 +16,7 @@ use protocol::{Gid, NodeId};
 use viewservice::SERVICE_NODE;
 
 use crate::{
+    failure::Exit,
     settings::Addresses,
     trial::proxy::{Partition, Proxy},
 };
@@ -24,6 +25,8 @@ use crate::{
 pub const REPLICAS: u16 = 3;
 /// The difference between the node numbers of consecutive replica sets.
 const SET_STRIDE: u16 = 10;
+/// Set for a node whose standard input is a pipe that its parent holds open.
+const CHILD_VARIABLE: &str = "SYNOD_EXIT_WITH_PARENT";
 
 /// The roles of a cluster's nodes.
 #[derive(PartialEq)]
@@ -41,7 +44,7 @@ pub enum Topology {
     Sharded(Vec<Vec<u32>>),
 }
 
-/// A cluster of child processes. Dropping it kills them.
+/// A cluster of child processes. They end when it is dropped or this process dies.
 pub struct Processes {
     program: PathBuf,
     pub(crate) dir: PathBuf,
@@ -58,11 +61,6 @@ impl Processes {
     /// Plans a key/value store of `count` replicas.
     pub fn new(dir: &Path, count: u16, cluster: u64) -> io::Result<Self> {
         Self::of(Topology::Kv, dir, count, cluster)
-    }
-
-    /// Plans a view service and `count` servers.
-    pub fn pair(dir: &Path, count: u16, cluster: u64, durable: bool) -> io::Result<Self> {
-        Self::of(Topology::Pair { durable }, dir, count, cluster)
     }
 
     /// Plans a cluster with `count` nodes in each replica set and its data in `dir`. Starts no node.
@@ -177,7 +175,8 @@ impl Processes {
             }
         }
         let log = File::options().create(true).append(true).open(data.with_extension("log"))?;
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        command.env(CHILD_VARIABLE, "1").stdin(Stdio::piped());
+        command.stdout(log.try_clone()?).stderr(log);
         self.running.insert(node, command.spawn()?);
         Ok(())
     }
@@ -225,6 +224,17 @@ impl Drop for Processes {
         for node in self.running() {
             let _ = self.kill(node);
         }
+    }
+}
+
+/// If [`Processes`] started this process, makes it exit when its parent dies, even by SIGKILL.
+pub(crate) fn exit_with_parent() {
+    if std::env::var_os(CHILD_VARIABLE).is_some() {
+        std::thread::spawn(|| {
+            // The parent writes nothing, so this returns when the pipe closes.
+            let _ = io::stdin().read_line(&mut String::new());
+            std::process::exit(Exit::HungUp as i32);
+        });
     }
 }
 

@@ -16,7 +16,7 @@ use shardkv::{
     clerk::{Parcel, Said},
 };
 use tokio::task::JoinSet;
-use txn2pc::{Body, Client, Error, Op, Out, Receipt, Ruling};
+use txn2pc::{Body, Client, Error, Op, Out, Receipt, Ruling, Txn};
 
 use super::{
     Recorder,
@@ -31,6 +31,8 @@ const EACH: i64 = 100;
 /// Accounts are kept in so many branches, each in a shard of its own: a transaction touches 64 at most,
 /// and the auditor looks at all of them.
 const BRANCHES: u64 = 30;
+/// The share of transfers that are interactive transactions.
+const INTERACTIVE_PER_MILLE: u64 = 250;
 /// The append-only lists.
 const LEDGERS: u64 = 8;
 /// The longest a teller thinks between two transfers.
@@ -43,6 +45,8 @@ const RESTING: Duration = Duration::from_millis(100);
 struct Books {
     is_closed: Cell<bool>,
     transfers: Cell<u64>,
+    /// How many of the acknowledged transfers were interactive transactions.
+    interactive: Cell<u64>,
     audits: Cell<u64>,
     /// The first sum of all accounts that was wrong.
     wrong_sum: Cell<Option<i64>>,
@@ -74,7 +78,7 @@ impl Books {
     /// Adds up all accounts in one consistent read.
     async fn audit(&self, client: &Client, accounts: u64) -> Result<(), Failure> {
         let balances = client.get_many((0..accounts).map(account).collect()).await?;
-        let sum = Some(balances.iter().map(money).sum::<i64>());
+        let sum = Some(balances.iter().map(|seen| money(seen.value.as_deref())).sum::<i64>());
         self.wrong_sum.update(|first| first.or(sum.filter(|sum| *sum != accounts as i64 * EACH)));
         self.audits.update(|count| count + 1);
         Ok(())
@@ -106,9 +110,8 @@ fn account(number: u64) -> Bytes {
     Bytes::from(format!("{{branch/{}}}/{number}", number % BRANCHES))
 }
 
-fn money(seen: &Seen) -> i64 {
-    let text = seen.value.as_ref().map(|value| String::from_utf8_lossy(value).into_owned());
-    text.and_then(|text| text.parse().ok()).unwrap_or_default()
+fn money(value: Option<&[u8]>) -> i64 {
+    value.and_then(|value| str::from_utf8(value).ok()?.parse().ok()).unwrap_or_default()
 }
 
 /// A client for requests whose failure ends the run.
@@ -179,9 +182,9 @@ impl Bank {
         Ok(started.elapsed())
     }
 
-    /// The numbers of committed transfers and of audits.
-    pub(super) fn counts(&self) -> (u64, u64) {
-        (self.books.transfers.get(), self.books.audits.get())
+    /// The numbers of committed transfers, of the interactive ones among them, and of audits.
+    pub(super) fn counts(&self) -> [u64; 3] {
+        [&self.books.transfers, &self.books.interactive, &self.books.audits].map(Cell::get)
     }
 
     /// Stops the bank's clients and checks what they saw.
@@ -256,10 +259,17 @@ impl Teller {
     async fn transfer(&mut self) {
         let (from, to) = (self.rng.below(self.accounts), self.rng.below(self.accounts));
         let sum = 1 + self.rng.below(20) as i64;
-        let add = |delta| Op::Add { delta, min: 0, max: i64::MAX };
-        let ops = vec![(account(from), add(-sum)), (account(to), add(sum))];
-        match self.client.txn(Body { conds: Vec::new(), ops }).await {
-            Ok(_) => self.books.transfers.update(|count| count + 1),
+        let changes = [(account(from), -sum), (account(to), sum)];
+        let result = if self.rng.chance(INTERACTIVE_PER_MILLE) {
+            let result = self.client.run(|txn| read_and_write(txn, &changes)).await;
+            self.books.interactive.update(|count| count + u64::from(matches!(result, Ok(true))));
+            result
+        } else {
+            let ops = changes.map(|(key, delta)| (key, Op::Add { delta, min: 0, max: i64::MAX }));
+            self.client.txn(Body { conds: Vec::new(), ops: ops.into() }).await.map(|_| true)
+        };
+        match result {
+            Ok(is_paid) => self.books.transfers.update(|count| count + u64::from(is_paid)),
             Err(Error::Unknown(receipt)) => self.books.in_doubt.borrow_mut().push((receipt, None)),
             // There was not enough, or nobody could be reached: nothing happened.
             Err(_) => {}
@@ -312,6 +322,19 @@ impl Teller {
         self.recorder.note(operation.clone());
         self.books.history.borrow_mut().push(operation);
     }
+}
+
+/// An interactive transfer: reads the payer optimistically and the payee under a lock.
+/// Returns whether the payer had enough.
+async fn read_and_write(txn: Txn, changes: &[(Bytes, i64); 2]) -> Result<bool, Error> {
+    let [(from, debit), (to, credit)] = changes;
+    let rest = money(txn.get(from.clone()).await?.as_deref()) + debit;
+    if rest >= 0 {
+        txn.put(from.clone(), Bytes::from(rest.to_string()));
+        let balance = money(txn.get_for_update(to.clone()).await?.as_deref()) + credit;
+        txn.put(to.clone(), Bytes::from(balance.to_string()));
+    }
+    Ok(rest >= 0)
 }
 
 /// `a;b;` as a list.

@@ -111,7 +111,8 @@ impl Testbed {
             })?;
         }
         let has_passed = checks.iter().all(|(_, _, result)| result.is_ok());
-        let (transfers, audits) = self.bank.as_ref().map(|bank| bank.counts()).unzip();
+        let [transfers, interactive, audits] =
+            self.bank.as_ref().map_or([None; 3], |bank| bank.counts().map(Some));
         let operations = recorder.operations();
         let unknown = operations.iter().filter(|it| it.outcome == Outcome::Unknown).count();
         let gap_ms = longest_gap(&recorder.acknowledged(), &period) as f64 / 1e6;
@@ -128,7 +129,8 @@ impl Testbed {
                 "max_unavailable_ms": gap_ms, "checks": checks, "seconds": seconds,
                 "clients": clients, "kills": kills, "leader_kills": leader_kills,
                 "failover_ms": { "p50": p50, "p99": p99, "max": max },
-                "transfers": transfers, "audits": audits, "moves": self.moves, "repeat": command,
+                "transfers": transfers, "interactive_transfers": interactive, "audits": audits,
+                "moves": self.moves, "repeat": command,
                 "dir": (self.flags.dir.is_some() || !has_passed).then(|| self.nodes.dir.to_string_lossy()),
             });
             lines.push(report.to_string());

@@ -16,10 +16,13 @@ use synod::{
     trial::{Recorder, Workload, cluster, proxy::Partition, verdict},
 };
 
-use crate::tool::{Background, SYNOD, code, refused, stderr, stdout, tempdir, until};
+use crate::tool::{Background, SYNOD, code, ok, refused, stderr, stdout, tempdir, until};
 
 #[path = "../../examples/tour.rs"]
 mod tour;
+
+/// The fewest operations in a short run: more than 1000 for the default of 16 clients.
+const MIN_OPS_PER_CLIENT: u64 = 63;
 
 /// The binary with these arguments, and `dir` as its working and temporary directory.
 fn command(dir: &Path, arguments: &str) -> Command {
@@ -35,8 +38,7 @@ pub(crate) fn run(dir: &Path, arguments: &str) -> Output {
 /// The JSON report of a run that must pass.
 #[track_caller]
 pub(crate) fn passed(output: &Output) -> Value {
-    assert_eq!(code(output), 0, "{}\n{}", stderr(output), stdout(output));
-    let report: Value = serde_json::from_str(&stdout(output)).expect("one object");
+    let report: Value = serde_json::from_str(&ok(output)).expect("one object");
     assert_eq!(report["verdict"], "pass", "{report}");
     report
 }
@@ -62,6 +64,8 @@ fn assert_demo_is_as_documented(dir: &Path, flags: &str, page: &str, session: &s
     let output = run(dir, &format!("demo --no-shell --seed 1 --clients 2 --pause 200ms {flags}"));
     let printed = format!("{}\n{}", stderr(&output), stdout(&output));
     assert_eq!(code(&output), 0, "{printed}");
+    let ops = printed.rsplit_once("pass: ").and_then(|(_, it)| it.split(' ').next()?.parse().ok());
+    assert!(ops >= Some(2 * MIN_OPS_PER_CLIENT), "{printed}");
     let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(page));
     let text = text.expect("the page exists");
     let (_, rest) = text.split_once(&format!("<!-- session: {session} -->")).expect("a session");
@@ -107,8 +111,7 @@ fn primary_backup_demo_passes_and_its_history_fails_once_an_append_is_removed() 
 #[test]
 fn demo_opens_a_shell_after_its_verdict() {
     let dir = tempdir();
-    let variables =
-        [("TMPDIR", dir.path().to_str().expect("UTF-8")), ("SYNOD_HISTORY_FILE", "/dev/null")];
+    let variables = [("TMPDIR", dir.path().to_str().expect("UTF-8"))];
     let arguments = "demo --layer kv --clients 2 --pause 100ms";
     let Some(mut demo) = Background::terminal(arguments, &variables) else { return };
     for text in ["killed node", "restarted", "cut off", "took over", "never unavailable", "synod> "]
@@ -134,8 +137,15 @@ fn bank_survives_kills_and_moves() {
     for check in ["one_owner", "conserved", "serializable", "settled"] {
         assert_eq!(report["checks"][check], "pass", "{report}");
     }
-    let least = if sim::is_soak() { [10, 15, 500, 10] } else { [1, 2, 20, 2] };
-    for (name, least) in ["kills", "moves", "transfers", "audits"].into_iter().zip(least) {
+    for (name, in_ten_seconds, in_a_minute) in [
+        ("kills", 1, 10),
+        ("moves", 2, 15),
+        ("ops", 1001, 1001),
+        ("transfers", 84, 501),
+        ("interactive_transfers", 5, 30),
+        ("audits", 11, 11),
+    ] {
+        let least = if sim::is_soak() { in_a_minute } else { in_ten_seconds };
         assert!(report[name].as_u64() >= Some(least), "{name}: {report}");
     }
 }
@@ -146,6 +156,7 @@ fn chaos_on_one_group_keeps_its_data_and_history_on_request() {
     let chaos = "chaos --seconds 3 --clients 4 --seed 3 --dir data --history history -o json";
     let report = passed(&run(dir.path(), chaos));
     assert!(report["kills"].as_u64() >= Some(1), "{report}");
+    assert!(report["ops"].as_u64() >= Some(4 * MIN_OPS_PER_CLIENT), "{report}");
     assert_eq!(passed(&run(dir.path(), "check history history -o json"))["ops"], report["ops"]);
     refused(&run(dir.path(), chaos), 6, "is not empty");
 }
@@ -174,6 +185,15 @@ fn signal_leaves_no_process_and_no_file() {
         assert_eq!(code(&child.wait_with_output().expect("it ends")), exit);
         assert_nothing_is_left(dir.path());
     }
+}
+
+#[test]
+fn nodes_exit_when_the_demo_is_killed() {
+    let dir = tempdir();
+    let mut demo = Background::start(&mut command(dir.path(), "demo --layer kv --pause 1m"));
+    until("the nodes run", || processes_in(dir.path()).len() == 3);
+    demo.child.kill().expect("sent");
+    until("the nodes have exited", || processes_in(dir.path()).is_empty());
 }
 
 #[test]
