@@ -11,12 +11,15 @@
 
 use std::{
     any::Any,
+    future::Pending,
     io,
     panic::{AssertUnwindSafe, catch_unwind},
+    pin::Pin,
     time::{Duration, Instant},
 };
 
 use bytes::{Buf, BufMut, BytesMut};
+use futures_util::future::MaybeDone;
 use protocol::codec::{self, Malformed};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tarpc::{ClientMessage, Request, RequestName, Response, ServerError, trace};
@@ -69,13 +72,45 @@ impl<T: Serialize + Send> Encode for T {
     }
 }
 
+/// A future that keeps its result, so that a handler and its reply share one allocation.
+trait Message: Future<Output = ()> + Send {
+    fn body(&self) -> Result<&dyn Encode, ServerError>;
+}
+
+impl<T, F> Message for MaybeDone<F>
+where
+    T: Serialize + Send + 'static,
+    F: Future<Output = Result<T, ServerError>> + Send,
+{
+    fn body(&self) -> Result<&dyn Encode, ServerError> {
+        let Self::Done(result) = self else { unreachable!("only finished messages are sent") };
+        Ok(result.as_ref().map_err(ServerError::clone)?)
+    }
+}
+
 /// A request or reply to send. It is serialized when its frame is written.
-pub struct Outgoing(Box<dyn Encode>);
+pub struct Outgoing(Pin<Box<dyn Message>>);
 
 impl Outgoing {
     /// Hides the type of `message`.
     pub fn new(message: impl Serialize + Send + 'static) -> Self {
-        Self(Box::new(message))
+        Self(Box::pin(MaybeDone::<Pending<_>>::Done(Ok(message))))
+    }
+}
+
+/// The running handler of one request.
+pub(crate) struct Handler(Pin<Box<dyn Message>>);
+
+impl Handler {
+    pub(crate) fn new<R: Serialize + Send + 'static>(
+        reply: impl Future<Output = Result<R, ServerError>> + Send + 'static,
+    ) -> Self {
+        Self(Box::pin(MaybeDone::Future(reply)))
+    }
+
+    pub(crate) async fn reply(mut self) -> Result<Outgoing, ServerError> {
+        self.0.as_mut().await;
+        Ok(Outgoing(self.0))
     }
 }
 
@@ -162,7 +197,7 @@ impl Encoder<Response<Outgoing>> for ServerCodec {
     ) -> Result<(), FrameError> {
         let header = |message| Response { request_id: answer.request_id, message };
         let written = answer.message.and_then(|reply| {
-            self.0.put(&header(Ok(())), &*reply.0, into).map_err(|error| {
+            self.0.put(&header(Ok(())), reply.0.body()?, into).map_err(|error| {
                 let detail = format!("the answer does not fit a frame: {error}");
                 ServerError::new(io::ErrorKind::InvalidData, detail)
             })
@@ -210,7 +245,7 @@ impl Encoder<ClientMessage<Outgoing>> for ClientCodec {
         match sent {
             ClientMessage::Request(Request { context, id, message }) => {
                 let header = ClientMessage::Request(Request { context, id, message: () });
-                self.0.put(&header, &*message.0, into)
+                self.0.put(&header, message.0.body().map_err(io::Error::other)?, into)
             }
             ClientMessage::Cancel { trace_context, request_id } => {
                 self.0.put(&ClientMessage::<()>::Cancel { trace_context, request_id }, &(), into)

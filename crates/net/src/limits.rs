@@ -49,7 +49,8 @@ pub const INBOX: usize = 4096;
 /// Requests a core is given in one turn before its records are handed to the disk.
 pub const TURN: usize = 1024;
 
-/// Age of the oldest unsaved record from which on a core is told that its disk is ill.
+/// How long a record may wait for its sync before the core is told that its disk has stalled. One
+/// record is timed at a time.
 pub const DISK_STALL: Duration = Duration::from_millis(500);
 
 /// Time for connecting and greeting a peer.

@@ -7,8 +7,7 @@ use std::{
 };
 
 use futures_util::{
-    Sink, Stream, StreamExt, TryFutureExt,
-    future::BoxFuture,
+    Sink, Stream, StreamExt,
     stream::{FusedStream, FuturesUnordered},
 };
 use protocol::NodeId;
@@ -22,7 +21,7 @@ use tokio_util::codec::Framed;
 
 use crate::{
     Connection, Inbox,
-    codec::{Decode, FrameError, Incoming, Outgoing, ServerCodec},
+    codec::{Decode, FrameError, Handler, Incoming, Outgoing, ServerCodec},
     hello::{Hello, Refusal},
     limits::{
         CLIENT_FRAME, CLIENT_IN_FLIGHT, FRAME_TIME, PEER_FRAME, PEER_IN_FLIGHT, READ_BUFFER,
@@ -48,8 +47,7 @@ impl Bounds {
     pub const PEER: Self = Self { frame: PEER_FRAME, in_flight: PEER_IN_FLIGHT };
 }
 
-type Handled = BoxFuture<'static, Result<Outgoing, ServerError>>;
-type HandlerFn = dyn Fn(Option<NodeId>, Incoming) -> Handled + Send + Sync;
+type HandlerFn = dyn Fn(Option<NodeId>, Incoming) -> Handler + Send + Sync;
 type AdmitFn = dyn Fn(&Hello) -> Result<(), Refusal> + Send + Sync;
 
 /// One service of a [`Server`](crate::Server): whom it admits and how it serves a connection.
@@ -71,9 +69,8 @@ impl Mount {
         F: Future<Output = Result<R, ServerError>> + Send + 'static,
         H: Fn(Option<NodeId>, Q) -> F + Send + Sync + 'static,
     {
-        let handler = Arc::new(move |peer, request: Incoming| -> Handled {
-            Box::pin(answer(peer, request.downcast()).map_ok(Outgoing::new))
-        });
+        let handler =
+            Arc::new(move |peer, request: Incoming| Handler::new(answer(peer, request.downcast())));
         Self { bounds, decode: Incoming::decode::<Q>, handler, admit: Arc::new(|_| Ok(())) }
     }
 
@@ -123,7 +120,7 @@ pub(crate) async fn answer_requests(
     stream: Connection,
 ) -> Result<(), FrameError> {
     let Mount { bounds, decode, handler, .. } = mount;
-    let handler = |_, request| handler(peer, request);
+    let handler = |_, request| handler(peer, request).reply();
     // An answer must never wait for room: its handler would keep a finished request in flight.
     let config = server::Config { pending_response_buffer: bounds.in_flight };
     let channel = BaseChannel::new(config, ServerTransport::new(stream, bounds.frame, decode));

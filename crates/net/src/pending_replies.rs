@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use tokio::sync::oneshot;
 
 /// Below this many callers, those that gave up are not searched for.
-const MIN_SWEEP: usize = 1024;
+pub(crate) const MIN_SWEEP: usize = 1024;
 
 /// Reply channels by ticket. No ticket is issued twice, so a late reply reaches no other caller.
 pub(crate) struct PendingReplies<R> {
-    waiting: BTreeMap<u64, oneshot::Sender<R>>,
+    pub(crate) waiting: BTreeMap<u64, oneshot::Sender<R>>,
     last_ticket: u64,
     /// Twice the size after the last sweep, so that sweeping takes amortized constant time.
     sweep_at: usize,

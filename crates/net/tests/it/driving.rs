@@ -6,10 +6,11 @@ use std::{sync::Arc, time::Duration};
 use futures_util::{FutureExt, future::join_all};
 use net::{Alone, Gone, Life, Memory, Weather, drive, inbox};
 use protocol::NodeId;
-use tokio::time::Instant;
+use tokio::{sync::oneshot, time::Instant};
 
 use crate::{
     keeper::{HandLog, Keeper, N1, N2, Node, Reply, Request, pair},
+    pending_replies::{MIN_SWEEP, PendingReplies},
     toy::{Counted, until},
 };
 
@@ -105,20 +106,20 @@ async fn a_log_that_fails_ends_the_driver() {
     node.running.ended().await.expect("the listener ends without being stopped");
 }
 
-#[tokio::test]
-async fn callers_that_gave_up_do_not_disturb_those_that_wait() {
-    let node = alone().await;
-    let mut waiting = Vec::new();
-    for n in 0..3000 {
-        let mut call = Box::pin(node.door.request(None, Request::Save(n)));
-        assert!((&mut call).now_or_never().is_none());
-        waiting.extend((n % 3 == 0).then_some((n, call)));
-        tokio::task::yield_now().await;
+#[test]
+fn callers_that_gave_up_are_freed_and_the_others_get_their_own_reply() {
+    let (mut pending, mut waiting) = (PendingReplies::new(), Vec::new());
+    let mut tickets = Vec::new();
+    for n in 0..10 * MIN_SWEEP {
+        let (caller, reply) = oneshot::channel();
+        tickets.push(pending.insert(Some(caller)));
+        waiting.extend((n % 5 == 0).then_some((n, reply)));
+        assert!(pending.waiting.len() <= MIN_SWEEP.max(2 * waiting.len()), "after {n}");
     }
-    until("all were asked", || node.log.records().len() == 3000).await;
-    node.log.sync();
-    for (n, call) in waiting {
-        assert_eq!(call.await, Ok(Reply::Saved(n)));
+    tickets.into_iter().zip(0..).for_each(|(ticket, n)| pending.reply(ticket, n));
+    assert!(pending.waiting.is_empty());
+    for (n, mut reply) in waiting {
+        assert_eq!(reply.try_recv(), Ok(n));
     }
 }
 

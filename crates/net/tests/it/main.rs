@@ -11,6 +11,8 @@ mod greeting;
 mod hostile;
 mod keeper;
 mod networks;
+#[path = "../../src/pending_replies.rs"]
+mod pending_replies;
 mod reconnect;
 mod stopping;
 #[path = "../../examples/tour.rs"]
