@@ -63,7 +63,7 @@ impl Librarian {
 fn perform<Q>(stream: StreamId, snapshots: &Snapshots, job: Output) -> Option<Request<Q>> {
     match job {
         Output::Save { upto, image } => {
-            let written = save(stream, snapshots, upto, &image.write());
+            let written = save(stream, snapshots, upto, image.write());
             Some(Request::Saved { upto, written })
         }
         Output::Load { ticket, chunk } => {
@@ -77,7 +77,7 @@ fn perform<Q>(stream: StreamId, snapshots: &Snapshots, job: Output) -> Option<Re
 }
 
 /// Writes a snapshot, then removes all but it and the one before.
-fn save(stream: StreamId, snapshots: &Snapshots, upto: Index, image: &[u8]) -> bool {
+fn save(stream: StreamId, snapshots: &Snapshots, upto: Index, image: Vec<u8>) -> bool {
     if let Err(error) = snapshots.save(stream, upto.0, image) {
         tracing::error!(%error, upto = upto.0, "a snapshot could not be written; the log stays long");
         return false;

@@ -221,8 +221,10 @@ async fn save(flags: &Save, format: Format) -> Result<(), Failure> {
 
 /// Builds a snapshot from a node's newest intact one and the chosen commands that follow it.
 fn read_directory(dir: &Path) -> Result<(ClusterId, Vec<u8>), Failure> {
-    let identity = wal::verify_dir(dir).map_err(|error| logtool::trouble(dir, error))?.identity;
     let disk = Arc::new(RealDisk::read_only(dir));
+    let missing = OpenError::Empty { dir: dir.display().to_string() };
+    let identity = if dir.is_dir() { wal::Identity::peek(&*disk) } else { Err(missing) };
+    let identity = identity.map_err(|error| logtool::trouble(dir, error))?;
     let log = wal::survey::read_records(&*disk).inspect_err(|why| eprintln!("passed over: {why}"));
     let newest = Snapshots::new(disk).newest(StreamId(0))?;
     newest.damaged.iter().for_each(|why| eprintln!("passed over: {why}"));
@@ -369,7 +371,7 @@ fn restore(flags: &Restore, format: Format) -> Result<(), Failure> {
     let temporary = temporary.map_err(cannot("create", dir))?;
     Storage::init(temporary.path(), cluster, NodeId(id), &wal::Config::default())?;
     let storage = Storage::open(temporary.path(), cluster, NodeId(id), wal::Config::default())?;
-    fill(storage, export.state.applied, &export.image(None))
+    fill(storage, export.state.applied, export.image(None))
         .and_then(|()| fs::rename(&temporary, dir))
         .and_then(|()| File::open(parent(dir))?.sync_all())
         .map_err(cannot("create", dir))?;
@@ -380,7 +382,7 @@ fn restore(flags: &Restore, format: Format) -> Result<(), Failure> {
 }
 
 /// Writes the snapshot, and a checkpoint without a promise that marks its slots as chosen.
-fn fill(mut storage: Storage, floor: Slot, image: &[u8]) -> io::Result<()> {
+fn fill(mut storage: Storage, floor: Slot, image: Vec<u8>) -> io::Result<()> {
     storage.snapshots.save(StreamId(0), floor.0, image)?;
     let checkpoint =
         Record::Checkpoint { promised: Ballot::NONE, floor, settled: floor, snapshot: Some(floor) };

@@ -1,11 +1,14 @@
 //! Snapshot files. A replica stores, sends and exports a snapshot in this one format.
 //!
 //! ```text
-//!  0 "SYNODSNP"     12 u32 checksum of the rest   24 u64 payload length   33 u128 that cluster
+//!  0 "SYNODSNP"     12 u32 checksum of the rest   24 u64 payload length   33 u128 origin
 //!  8 u32 version    16 u64 index                  32 u8 1 if exported     49 payload
 //! ```
+//!
+//! The origin is the cluster if the snapshot was exported, and otherwise the stream.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::disk::{read_whole, write_atomically};
@@ -15,6 +18,7 @@ use crate::{ClusterId, Disk, StreamId};
 pub const MAGIC: [u8; 8] = *b"SYNODSNP";
 const VERSION: u32 = 2;
 const HEADER: usize = 49;
+const ORIGIN: Range<usize> = 33..HEADER;
 
 /// The longest snapshot, in bytes.
 pub const MAX_SNAPSHOT: u64 = 4 << 30;
@@ -42,8 +46,7 @@ impl Header {
         image.push(self.exported_from.is_some().into());
         image.extend(self.exported_from.map_or(0, |cluster| cluster.0).to_le_bytes());
         parts.iter().for_each(|part| image.extend_from_slice(part));
-        let checksum = crc32c::crc32c(&image[16..]);
-        image[12..16].copy_from_slice(&checksum.to_le_bytes());
+        set_checksum(&mut image);
         image
     }
 
@@ -73,6 +76,11 @@ impl Header {
     }
 }
 
+fn set_checksum(image: &mut [u8]) {
+    let checksum = crc32c::crc32c(&image[16..]);
+    image[12..16].copy_from_slice(&checksum.to_le_bytes());
+}
+
 /// One snapshot file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Snapshot {
@@ -87,6 +95,10 @@ impl Snapshot {
     #[must_use]
     pub fn file(&self) -> String {
         format!("snap-{:03}-{:020}", self.stream.0, self.index)
+    }
+
+    fn origin(&self) -> [u8; 16] {
+        u128::from(self.stream.0).to_le_bytes()
     }
 
     fn of(name: &str) -> Option<Self> {
@@ -117,18 +129,22 @@ impl Snapshots {
         Self { disk }
     }
 
-    /// Writes an image from [`Header::seal`] atomically. Older snapshots stay until
-    /// [`remove_below`](Self::remove_below).
+    /// Writes an image from [`Header::seal`] atomically, with `stream` as its origin. Older
+    /// snapshots stay until [`remove_below`](Self::remove_below).
     ///
     /// # Errors
     ///
     /// If the image is too long or has no header, or the disk fails. Older snapshots are untouched.
-    pub fn save(&self, stream: StreamId, index: u64, image: &[u8]) -> io::Result<Snapshot> {
-        if image.len() as u64 > MAX_SNAPSHOT || !image.starts_with(&MAGIC) {
+    pub fn save(&self, stream: StreamId, index: u64, mut image: Vec<u8>) -> io::Result<Snapshot> {
+        if image.len() as u64 > MAX_SNAPSHOT || image.len() < HEADER || !image.starts_with(&MAGIC) {
             return Err(io::ErrorKind::InvalidInput.into());
         }
         let snapshot = Snapshot { stream, index };
-        write_atomically(&*self.disk, &snapshot.file(), image).map(|()| snapshot)
+        if image[ORIGIN] != snapshot.origin() {
+            image[ORIGIN].copy_from_slice(&snapshot.origin());
+            set_checksum(&mut image);
+        }
+        write_atomically(&*self.disk, &snapshot.file(), &image).map(|()| snapshot)
     }
 
     /// The snapshots of a stream, newest first. They are not read.
@@ -164,8 +180,10 @@ impl Snapshots {
     /// If the file is missing or damaged, or the disk fails.
     pub fn read(&self, snapshot: &Snapshot) -> io::Result<Vec<u8>> {
         let image = read_whole(&*self.disk, &snapshot.file())?;
-        if Header::verify(&image).map_err(io::Error::other)?.0.index != snapshot.index {
-            return Err(io::Error::other("its index differs from the one in its name"));
+        let (header, _) = Header::verify(&image).map_err(io::Error::other)?;
+        let expected = Header { index: snapshot.index, exported_from: None };
+        if header != expected || image[ORIGIN] != snapshot.origin() {
+            return Err(io::Error::other("its stream or index differs from the one in its name"));
         }
         Ok(image)
     }

@@ -110,4 +110,14 @@ fn saved_store_is_restored_as_a_new_cluster() {
     until("a client of the old cluster is refused", || {
         crate::tool::stderr(&new.run("get k --timeout 300")).contains("cluster 77")
     });
+
+    // The snapshot is saved even if the log is unreadable.
+    new.kill(NODES[0]).unwrap();
+    let from = new.data(NODES[0]);
+    for file in fs::read_dir(&from).unwrap().flatten() {
+        if file.file_name().to_string_lossy().starts_with("wal-") {
+            fs::write(file.path(), "").unwrap();
+        }
+    }
+    assert_eq!(new.json(&format!("snapshot save rescued --from {from:?}"))["keys"], 2);
 }

@@ -66,7 +66,7 @@ fn workload(disk: &SimDisk) -> Told {
                 wal.rotate();
                 wal.settle();
                 let index = told.durable[0];
-                let saved = snapshots.save(StreamId(0), index, &snapshot_image(index));
+                let saved = snapshots.save(StreamId(0), index, snapshot_image(index));
                 match saved.is_ok() {
                     true => told.snapshot = index,
                     false => told.failed = true,

@@ -6,7 +6,7 @@ use sim::golden::Golden;
 use crate::disk::read_whole;
 use crate::format::{Front, Kind, RecordHeader, Row, SEGMENT_HEADER, SegmentHeader};
 use crate::snapshots::Header;
-use crate::{ClusterId, Config, Identity, SimDisk, Snapshot, StreamId, init};
+use crate::{ClusterId, Config, Identity, SimDisk, Snapshots, StreamId, init};
 
 fn header(kind: Kind, stream: u32, lsn: u64, payload: &[u8]) -> RecordHeader {
     RecordHeader {
@@ -60,13 +60,14 @@ fn golden_bytes_of_everything_on_disk() {
     assert_eq!(opened, Identity { cluster, node, incarnation: 1 });
     golden.hold("identity, opened", &read_whole(&disk, "identity").expect("a file"));
     golden.about("a snapshot of stream 7 up to 300, and the same to be carried away");
-    let file = Snapshot { stream: StreamId(7), index: 300 }.file();
-    for (name, exported_from) in [(&*file, None), ("exported", Some(cluster))] {
-        let header = Header { index: 300, exported_from };
-        let image = header.seal(&[b"state"]);
-        assert_eq!(Header::verify(&image), Ok((header, &b"state"[..])));
-        golden.hold(name, &image);
-    }
+    let image = Header { index: 300, exported_from: None }.seal(&[b"state"]);
+    let snapshots = Snapshots::new(std::sync::Arc::new(disk));
+    let saved = snapshots.save(StreamId(7), 300, image).expect("no fault");
+    golden.hold(&saved.file(), &snapshots.read(&saved).expect("intact"));
+    let header = Header { index: 300, exported_from: Some(cluster) };
+    let image = header.seal(&[b"state"]);
+    assert_eq!(Header::verify(&image), Ok((header, &b"state"[..])));
+    golden.hold("exported", &image);
     golden.end();
 }
 

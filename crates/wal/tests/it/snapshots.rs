@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use wal::simdisk::{Fault, Trouble};
 use wal::snapshots::Header;
-use wal::{SimDisk, Snapshots, StreamId};
+use wal::{Disk, SimDisk, Snapshot, Snapshots, StreamId};
 
 use super::snapshot_image;
 
-const STREAM: StreamId = StreamId(4);
+const STREAM: StreamId = StreamId(0);
 
 fn store(disk: &SimDisk) -> Snapshots {
     Snapshots::new(Arc::new(disk.clone()))
@@ -20,9 +20,9 @@ fn the_newest_is_found_whole_and_in_pieces() {
     let snapshots = store(&disk);
     assert!(snapshots.newest(STREAM).expect("no fault").found.is_none());
     let payload = snapshot_image(10);
-    snapshots.save(STREAM, 9, &snapshot_image(9)).expect("no fault");
-    snapshots.save(StreamId(5), 99, &snapshot_image(99)).expect("no fault");
-    let saved = snapshots.save(STREAM, 10, &payload).expect("no fault");
+    snapshots.save(STREAM, 9, snapshot_image(9)).expect("no fault");
+    snapshots.save(StreamId(5), 99, snapshot_image(99)).expect("no fault");
+    let saved = snapshots.save(STREAM, 10, payload.clone()).expect("no fault");
     let newest = snapshots.newest(STREAM).expect("no fault");
     assert_eq!(newest.found, Some((saved, payload.clone())));
     for (offset, piece) in [(0, &payload[..900]), (900, &payload[900..]), (u64::MAX, &[])] {
@@ -37,8 +37,8 @@ fn the_newest_is_found_whole_and_in_pieces() {
 fn a_damaged_newest_gives_way_to_the_one_before_and_is_reported() {
     let disk = SimDisk::new();
     let snapshots = store(&disk);
-    let older = snapshots.save(STREAM, 1, &snapshot_image(1)).expect("no fault");
-    let newer = snapshots.save(STREAM, 2, &snapshot_image(2)).expect("no fault");
+    let older = snapshots.save(STREAM, 1, snapshot_image(1)).expect("no fault");
+    let newer = snapshots.save(STREAM, 2, snapshot_image(2)).expect("no fault");
     for byte in 0..snapshot_image(2).len() as u64 {
         assert!(Header::verify(&snapshot_image(2)[..byte as usize]).is_err(), "cut at {byte}");
         let rotten = disk.copy();
@@ -53,9 +53,9 @@ fn a_damaged_newest_gives_way_to_the_one_before_and_is_reported() {
 fn a_crash_at_any_point_leaves_the_old_or_the_new_snapshot() {
     let disk = SimDisk::new();
     let snapshots = store(&disk);
-    snapshots.save(STREAM, 1, &snapshot_image(1)).expect("no fault");
+    snapshots.save(STREAM, 1, snapshot_image(1)).expect("no fault");
     disk.start_trace();
-    snapshots.save(STREAM, 2, &snapshot_image(2)).expect("no fault");
+    snapshots.save(STREAM, 2, snapshot_image(2)).expect("no fault");
     let saved = disk.trace_len();
     snapshots.remove_below(STREAM, 2).expect("no fault");
     let trace = disk.take_trace().expect("a recording");
@@ -73,13 +73,26 @@ fn a_snapshot_that_cannot_be_written_leaves_the_old_one() {
     for after in 0..10 {
         let disk = SimDisk::new();
         let snapshots = store(&disk);
-        snapshots.save(STREAM, 1, &snapshot_image(1)).expect("no fault");
+        snapshots.save(STREAM, 1, snapshot_image(1)).expect("no fault");
         disk.fail(Fault { call: None, after, trouble: Trouble::Enospc, forever: true });
-        let saved = snapshots.save(STREAM, 2, &snapshot_image(2));
+        let saved = snapshots.save(STREAM, 2, snapshot_image(2));
         disk.heal();
         disk.crash(after);
         let (snapshot, _) = store(&disk).newest(STREAM).expect("no fault").found.expect("one");
         assert!(snapshot.index == 2 || saved.is_err(), "call {after}");
-        store(&disk).save(STREAM, 2, &snapshot_image(2)).expect("what is left over is no obstacle");
+        store(&disk).save(STREAM, 2, snapshot_image(2)).expect("what is left over is no obstacle");
+    }
+}
+
+#[test]
+fn a_snapshot_under_another_name_is_refused() {
+    for (stream, index) in [(0, 1), (4, 1), (5, 2)] {
+        let disk = SimDisk::new();
+        let saved = store(&disk).save(StreamId(5), 1, snapshot_image(1)).expect("no fault");
+        let image = store(&disk).read(&saved).expect("its own name");
+        assert_eq!(Header::verify(&image), Header::verify(&snapshot_image(1)));
+        let other = Snapshot { stream: StreamId(stream), index };
+        disk.rename(&saved.file(), &other.file()).expect("no fault");
+        assert!(store(&disk).read(&other).is_err(), "{other:?}");
     }
 }
