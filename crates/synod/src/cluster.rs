@@ -214,20 +214,13 @@ impl Admin {
         let owners = Vec::from_iter(map.places.iter().map(|place| place.gid.0));
         let object = json!({"config": map.num.0, "groups": groups, "shards": owners});
         print::result(self.format, &object, "", &format!("{}, {} shards", map.num, owners.len()))?;
-        let rows = map.groups.keys().map(|gid| row![gid.0, ranges(map.shards_of(*gid))]);
+        let rows = map
+            .groups
+            .keys()
+            .map(|gid| row![gid.0, print::ranges(map.shards_of(*gid).map(|it| it.0))]);
         match self.format {
             Format::Json => Ok(()),
             _ => print::table(&["GROUP", "SHARDS"], &Vec::from_iter(rows)),
         }
     }
-}
-
-/// Formats ascending shard numbers as in `0-2,5`.
-fn ranges(shards: impl Iterator<Item = ShardId>) -> String {
-    let shards = Vec::from_iter(shards.map(|shard| shard.0));
-    let ranges = shards.chunk_by(|a, b| a + 1 == *b).map(|run| match run {
-        [first, .., last] => format!("{first}-{last}"),
-        _ => run[0].to_string(),
-    });
-    Vec::from_iter(ranges).join(",")
 }

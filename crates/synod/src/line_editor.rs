@@ -18,22 +18,26 @@ const HISTORY_ENTRIES: usize = 1000;
 ///
 /// Returns `None` if the text ends inside quotes or with a backslash.
 pub(crate) fn split(text: &str) -> Option<Vec<Vec<String>>> {
-    let (mut commands, mut pending) = (Vec::new(), String::new());
-    for line in text.lines() {
-        pending.push_str(line);
-        match shlex::split(&pending) {
-            Some(words) => {
-                commands.extend((!words.is_empty()).then_some(words));
-                pending.clear();
-            }
-            // `shlex` would take a continuation between two spaces for an empty word.
-            None if pending.strip_suffix('\\').and_then(shlex::split).is_some() => {
-                pending.pop();
-            }
-            None => pending.push('\n'),
-        }
-    }
+    let mut pending = String::new();
+    let commands = text.split_inclusive('\n').filter_map(|line| add_line(&mut pending, line));
+    let commands = commands.filter(|words| !words.is_empty()).collect();
     pending.is_empty().then_some(commands)
+}
+
+/// Adds a line to the `pending` start of a command, and returns its words once it is complete.
+pub(crate) fn add_line(pending: &mut String, line: &str) -> Option<Vec<String>> {
+    let text = line.lines().next().unwrap_or_default();
+    pending.push_str(text);
+    let words = shlex::split(pending);
+    if words.is_some() {
+        pending.clear();
+    } else if pending.strip_suffix('\\').and_then(shlex::split).is_some() {
+        // `shlex` would take a continuation between two spaces for an empty word.
+        pending.pop();
+    } else {
+        pending.push_str(&line[text.len()..]);
+    }
+    words
 }
 
 pub(crate) struct LineEditor {

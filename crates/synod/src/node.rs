@@ -7,7 +7,10 @@ use paxosrsm::{core::Config, engine::Neighbours, storage::Storage};
 use protocol::{Gid, NodeId};
 use rustix::process::Signal;
 use serde_json::json;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::{
+    runtime::Builder,
+    signal::unix::{SignalKind, signal},
+};
 use viewservice::SERVICE_NODE;
 
 use crate::{
@@ -45,7 +48,7 @@ impl cli::Node {
     }
 
     /// Runs a server until SIGTERM or SIGINT, or until it fails. A second signal ends it at once.
-    pub(crate) async fn run_until_signal(
+    pub async fn run_until_signal(
         &self,
         id: u16,
         mut server: Running,
@@ -55,7 +58,7 @@ impl cli::Node {
         let _handler = signal(SignalKind::from_raw(Signal::XFSZ.as_raw()))?;
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
-        let mut signalled = async || {
+        let mut signalled = async move || {
             tokio::select! {
                 _ = terminate.recv() => Exit::Terminated,
                 _ = interrupt.recv() => Exit::Interrupted,
@@ -67,10 +70,16 @@ impl cli::Node {
         let _ = print::result(format, &serving, "", "");
         let result = tokio::select! {
             result = server.ended() => result,
-            _ = signalled() => tokio::select! {
-                result = server.stop() => result,
-                exit = signalled() => std::process::exit(exit as i32),
-            },
+            _ = signalled() => {
+                // Closing a log on a hung disk blocks this thread, so another one waits for the
+                // second signal. The node also stops without it.
+                let _ = std::thread::Builder::new().spawn(move || {
+                    if let Ok(runtime) = Builder::new_current_thread().enable_all().build() {
+                        std::process::exit(runtime.block_on(signalled()) as i32);
+                    }
+                });
+                server.stop().await
+            }
         };
         let Err(error) = result else { return Ok(()) };
         if error.get_ref().is_some_and(|error| error.is::<pbservice::Superseded>()) {

@@ -30,6 +30,16 @@ pub(crate) fn list(items: impl Iterator<Item = impl ToString>) -> String {
     Vec::from_iter(items.map(|item| item.to_string())).join(", ")
 }
 
+/// Formats ascending numbers as in `0-2,5`.
+pub fn ranges(numbers: impl IntoIterator<Item = u16>) -> String {
+    let numbers = Vec::from_iter(numbers);
+    let ranges = numbers.chunk_by(|a, b| a + 1 == *b).map(|run| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => run[0].to_string(),
+    });
+    Vec::from_iter(ranges).join(",")
+}
+
 /// Prints the form of a result that `format` selects. An empty text prints no line.
 pub(crate) fn result(
     format: Format,

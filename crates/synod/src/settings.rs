@@ -71,17 +71,20 @@ impl std::fmt::Display for Addresses {
 /// the command has that flag and neither the flag nor its variable is set. So clap checks all
 /// three sources alike, and one file can serve a node and its clients.
 pub(crate) fn parse(mut root: Command, mut words: Vec<OsString>) -> Result<ArgMatches, Failure> {
-    let given = root.clone().ignore_errors(true).try_get_matches_from(&words).unwrap_or_default();
+    let mut lenient = root.clone().ignore_errors(true);
+    let mut preview =
+        |words: &[OsString]| lenient.try_get_matches_from_mut(words).unwrap_or_default();
+    let given = preview(&words);
     if let Ok(Some(path)) = given.try_get_one::<PathBuf>("config") {
         let name = path.display();
         let text = std::fs::read_to_string(path).context(format!("cannot read {name}"))?;
         let file: Table = text.parse().map_err(|why| Failure::usage(format!("{name}: {why}")))?;
         root.build();
-        let (mut command, mut given) = (&root, &given);
-        while let Some((name, flags)) = given.subcommand() {
-            (command, given) = (command.find_subcommand(name).unwrap_or(command), flags);
-        }
-        let end = words.iter().position(|word| word == "--").unwrap_or(words.len());
+        let (command, given) = innermost(&root, &given);
+        // Directly after the command's name, a setting cannot become the value of another flag.
+        let end = (1..words.len())
+            .find(|end| std::ptr::eq(innermost(&root, &preview(&words[..*end])).0, command))
+            .unwrap_or(words.len());
         for (key, value) in &file {
             let Some(value) = flag_value(value).filter(|_| is_setting(&root, key)) else {
                 return Err(Failure::usage(format!("{name}: `{key}` is not a valid setting")));
@@ -98,6 +101,12 @@ pub(crate) fn parse(mut root: Command, mut words: Vec<OsString>) -> Result<ArgMa
         }
     }
     Ok(root.get_matches_from(words))
+}
+
+/// Returns the last subcommand of a command line, and its flags.
+fn innermost<'a>(command: &'a Command, given: &'a ArgMatches) -> (&'a Command, &'a ArgMatches) {
+    let Some((name, flags)) = given.subcommand() else { return (command, given) };
+    innermost(command.find_subcommand(name).unwrap_or(command), flags)
 }
 
 /// Finds a flag. One without a variable, such as `bench --peers`, must be typed and is no setting.

@@ -15,7 +15,7 @@ use crate::{
     cli::{self, Format, KvCommand, Servers, StoreKind},
     failure::{Exit, Failure},
     kv,
-    line_editor::{LineEditor, split},
+    line_editor::{LineEditor, add_line, split},
     status,
     store::{Client, Site},
     txn,
@@ -78,7 +78,11 @@ async fn blocking<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) 
 /// Reads lines from standard input until they form a command. Returns no text at the end.
 fn read_command() -> Result<String, Failure> {
     let (mut text, mut input) = (String::new(), std::io::stdin().lock().take(COMMAND_BYTES as u64));
-    while input.read_line(&mut text)? > 0 && split(&text).is_none() {}
+    let mut pending = String::new();
+    // Exit code 6 would deny the commands that have already run.
+    while let length @ 1.. = input.read_line(&mut text).map_err(Failure::usage)?
+        && add_line(&mut pending, &text[text.len() - length..]).is_none()
+    {}
     match text.len() < COMMAND_BYTES {
         true => Ok(text),
         false => Err(Failure::usage(format!("a command exceeds {COMMAND_BYTES} bytes"))),

@@ -356,8 +356,9 @@ async fn pieces(
 fn restore(flags: &Restore, format: Format) -> Result<(), Failure> {
     let (export, dir, id) = (Export::load(&flags.file)?, &flags.data, flags.id);
     let is_old = |cluster: u64| ClusterId(cluster.into()) == export.cluster;
-    let derived = export.checksum();
-    let cluster = flags.cluster.unwrap_or(if is_old(derived) { !derived } else { derived });
+    // An integer in a settings file has at most 63 bits.
+    let derived = export.checksum() >> 1;
+    let cluster = flags.cluster.unwrap_or(if is_old(derived) { derived ^ 1 } else { derived });
     if is_old(cluster) {
         let why = "a restored node has forgotten its promises and must never meet its old cluster";
         return Err(Failure::new(Exit::Refused, format!("{why}: choose another --cluster")));

@@ -4,7 +4,9 @@ use std::process::Stdio;
 
 use serde_json::json;
 
-use crate::tool::{Background, Cluster, code, objects, ok, program, refused, run, stderr, stdout};
+use crate::tool::{
+    Background, Cluster, NODES, code, objects, ok, program, refused, run, stderr, stdout,
+};
 
 #[test]
 fn commands_print_plain_text_and_json() {
@@ -68,6 +70,20 @@ fn status_is_coloured_only_on_a_terminal_that_allows_it() {
         let (exit, shown) = terminal.ends();
         assert_eq!((exit, shown.contains('\x1b')), (0, variable.1.is_empty()), "{shown:?}");
     }
+}
+
+#[test]
+fn group_without_a_leader_is_not_healthy() {
+    let mut store = Cluster::kv();
+    let _nodes = store.isolate("kv", NODES);
+    store.await_status("not serving: no leader, 3 of 3 nodes up");
+    assert_eq!(store.json("status")["healthy"], false);
+}
+
+#[test]
+fn consecutive_numbers_are_printed_as_ranges() {
+    assert_eq!(synod::print::ranges([0, 1, 2, 5, 7, 8]), "0-2,5,7-8");
+    assert_eq!(synod::print::ranges([]), "");
 }
 
 #[test]

@@ -2,16 +2,19 @@
 
 use std::{
     fs,
+    future::pending,
     io::Write,
     net::{TcpListener, TcpStream},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use rustix::process::Signal;
 use serde_json::json;
-use synod::processes::Topology;
+use synod::{cli, processes::Topology};
+use tokio::sync::oneshot;
 
-use crate::tool::{Background, Cluster, NODES, code, command, ok, refused, run, signal};
+use crate::tool::{Background, Cluster, NODES, code, command, ok, program, refused, run, signal};
 
 #[test]
 fn every_role_refuses_a_wrong_directory_and_a_taken_port() {
@@ -68,8 +71,15 @@ fn flags_override_variables_which_override_the_file() {
         assert!(get("get k").starts_with('{'));
         assert_eq!(get("-o plain get k"), if bootstrap { "v" } else { "vv" });
         ok(&command("get -- k").env("SYNOD_CONFIG", &file).output().unwrap());
+        let cas = |line| command(line).env("SYNOD_CONFIG", &file).output().unwrap();
+        refused(&cas("cas k w --expect"), 2, "a value is required");
+        refused(&cas("cas k w --expect --"), 4, "the comparison failed");
         signal(node.child.id(), if bootstrap { Signal::TERM } else { Signal::INT });
         assert_eq!(node.ends().0, 0);
+    }
+    fs::write(&file, "master = '1=127.0.0.1:1'").unwrap();
+    for line in ["cluster --timeout 50 members", "txn run 'get k' --timeout 50"] {
+        refused(&with_file(line).output().unwrap(), 6, "it did not happen");
     }
     for (text, words) in [("idd = 1", "`idd`"), ("id =", "line 1"), ("groups = [1, 0]", "'0'")] {
         fs::write(&file, text).unwrap();
@@ -146,5 +156,61 @@ fn full_disk_stops_the_node_and_loses_nothing() {
     store.start(NODES[0]).and_then(|()| store.start(NODES[2])).unwrap();
     for key in acknowledged {
         assert!(store.ok(&format!("get {key}")) == value, "{key}");
+    }
+}
+
+#[test]
+fn directory_keeps_its_service_and_voters_but_not_their_addresses() {
+    let dir = crate::tool::tempdir();
+    let keep = |what, peers: &str| synod::company::keep(dir.path(), what, &peers.parse().unwrap());
+    let all = "1=h:1,2=h:2,3=h:3";
+    keep("map", all).and_then(|()| keep("map", "3=x:1,2=h:2,1=h:9")).unwrap();
+    for (what, peers) in [("map", "1=h:1"), ("map", "1=h:1,2=h:2,4=h:3"), ("shardmaster", all)] {
+        assert!(keep(what, peers).unwrap_err().why.contains("a map of the nodes 1, 2, 3, and not"));
+    }
+}
+
+/// Turns this process into a node whose stop blocks its thread or fails.
+async fn run_node_with_faulty_stop(hangs: bool) {
+    let (mut tasks, (alive, stopped)) = (net::Tasks::default(), oneshot::channel::<()>());
+    tasks.spawn(async move {
+        let _alive = alive;
+        pending::<()>().await;
+    });
+    tasks.spawn_to_end(Box::pin(async move {
+        let _ = stopped.await;
+        eprintln!("stopping");
+        if hangs {
+            loop {
+                std::thread::park();
+            }
+        }
+        Err(std::io::Error::other("no space"))
+    }));
+    let server = net::Running { door: (), addr: net::Addr::any(), counters: Arc::default(), tasks };
+    let node = cli::Node { data: Some("data/1".into()), bootstrap: false, cluster: 1 };
+    let failure = node.run_until_signal(1, server, cli::Format::Plain).await.unwrap_err();
+    failure.tell();
+    std::process::exit(failure.exit as i32);
+}
+
+#[tokio::test]
+async fn stop_reports_a_log_failure_and_ends_at_a_second_signal() {
+    if let Ok(hangs) = std::env::var("SYNOD_STOP_HANGS") {
+        return run_node_with_faulty_stop(hangs == "true").await;
+    }
+    let mut this_test = program(std::env::current_exe().unwrap().to_str().unwrap());
+    this_test.args(["nodes::stop_reports_a_log_failure", "--nocapture"]);
+    for (second, exit) in [(None, 7), (Some(Signal::TERM), 143), (Some(Signal::INT), 130)] {
+        let hangs = second.is_some().to_string();
+        let mut node = Background::start(this_test.env("SYNOD_STOP_HANGS", hangs));
+        node.shows("serves on");
+        signal(node.child.id(), Signal::TERM);
+        node.shows("stopping");
+        match second {
+            Some(second) => signal(node.child.id(), second),
+            None => node.shows("the log in data/1 failed (no space)"),
+        }
+        assert_eq!(node.ends().0, exit);
     }
 }

@@ -5,7 +5,7 @@ use synod::processes::Topology;
 
 use crate::{
     load::{assert_holds, lines},
-    tool::{Cluster, code, ok, refused, until},
+    tool::{Cluster, code, ok, refused, stderr, until},
 };
 
 /// The flags with which a group joins.
@@ -61,6 +61,18 @@ fn groups_join_exchange_shards_and_leave() {
     assert_eq!(store.ok("get k"), "v");
     assert_eq!(cluster("leave --group 2 --last")["config"], 5);
     assert!(store.ok("cluster members -o json").contains(r#""left":true"#));
+}
+
+#[test]
+fn group_of_another_shardmaster_or_without_a_leader_cannot_join() {
+    let (mut store, other) = (two_groups(), Cluster::launch(Topology::Sharded(Vec::new())));
+    let join = format!("cluster join {}", group(&store, 1));
+    refused(&other.run(&join), 4, "it belongs to another shardmaster");
+    let _nodes = store.isolate("shard --groups 1,2", [11, 12, 13].map(NodeId));
+    store.await_status("not serving everything: group 1 has no leader");
+    let join = || stderr(&other.run(&format!("{join} --timeout 0")));
+    until("a majority replies in time", || join().contains("cannot join: it has no leader"));
+    assert_eq!(other.json("cluster members")["groups"], 0);
 }
 
 #[test]

@@ -23,10 +23,29 @@ fn script_stops_at_its_first_failure() {
     ] {
         refused(&script(text), exit, words);
     }
+    refused(&store.pipe("shell", b"put l 1\nget \xFF\n"), 2, "UTF-8");
     let json = objects(&ok(&script("output json\nget k\n\\status\n")));
     assert!(json[0]["value"] == "3" && json[4]["healthy"] == true, "{json:?}");
     let help = stderr(&script("help\nhelp put\n"));
     assert!(["scan-all", "timing", "The value"].iter().all(|word| help.contains(word)), "{help}");
+}
+
+#[test]
+fn quoted_values_arrive_unchanged() {
+    let store = Cluster::kv();
+    let mut shell = Background::start(&mut store.command("shell -o json"));
+    // This many lines take minutes if each one causes all earlier ones to be split again.
+    let long = "\n".repeat(8000);
+    for (typed, value) in [
+        ("''", ""),
+        ("\t a#1 # comment", "a#1"),
+        (r#"'c "d"'"\"\q""#, r#"c "d""\q"#),
+        ("'a\r\nb\\\nc'\r", "a\r\nb\\\nc"),
+        (&format!("'{long}'"), &long),
+    ] {
+        shell.types(&format!("put k {typed}\nget k\n"));
+        shell.shows(&format!(r#""value":{}"#, serde_json::json!(value)));
+    }
 }
 
 #[test]
@@ -56,6 +75,11 @@ fn prompt_completes_keeps_a_history_and_survives_mistakes() {
             terminal.shows(output);
         }
         assert_eq!(terminal.ends().0, 0);
+        let saved = fs::read_to_string(&history).unwrap();
+        let (header, entries) = saved.split_once('\n').unwrap();
+        assert!(entries.lines().count() <= 1000);
+        let older: String = (0..1000).map(|key| format!("get {key}\n")).collect();
+        fs::write(&history, format!("{header}\n{older}{entries}")).unwrap();
     }
     assert_eq!(store.ok("mget user/1 user/2"), "user/1\tada\nuser/2\tgrace\nhopper");
     let saved = fs::read_to_string(&history).unwrap();

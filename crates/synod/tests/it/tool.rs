@@ -196,6 +196,17 @@ impl Cluster {
         self.ended(node)?.code()
     }
 
+    /// Restarts replicas in their `role` with wrong addresses for each other.
+    pub(crate) fn isolate(&mut self, role: &str, nodes: [NodeId; 3]) -> [Background; 3] {
+        nodes.map(|node| {
+            self.kill(node).unwrap();
+            let addr = |peer| if peer == node { self.addr(node).as_str() } else { "127.0.0.1:1" };
+            let peers = nodes.map(|peer| format!("{}={}", peer.0, addr(peer))).join(",");
+            let line = format!("{role} --id {0} --data node-{0} --peers {peers}", node.0);
+            Background::start(&mut self.command(&line))
+        })
+    }
+
     /// Everything that a node has printed.
     pub(crate) fn log(&self, node: NodeId) -> String {
         fs::read_to_string(self.data(node).with_extension("log")).unwrap()

@@ -93,6 +93,13 @@ fn saved_store_is_restored_as_a_new_cluster() {
         assert!(!old.dir.path().join("never").exists());
     }
 
+    let derive = |file: &str, id: u16| -> i64 {
+        let made = old.json(&format!("snapshot restore {file} --id {id} --data derived/{id}"));
+        made["cluster"].as_str().unwrap().parse().expect("it fits into a settings file")
+    };
+    let derived = derive("saved", 1);
+    assert!(derived == derive("saved", 2) && derived != derive("other", 3));
+
     let mut new = Cluster::plan(Topology::Kv, 77);
     for node in NODES {
         let flags = format!("--id {} --data {:?}", node.0, new.data(node));
