@@ -93,6 +93,6 @@ impl<C: Core> Driver<C> {
             self.desk.wake(self.now);
             self.sync();
         }
-        self.now = end;
+        self.now = self.now.max(end);
     }
 }

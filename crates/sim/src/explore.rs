@@ -17,7 +17,8 @@ pub trait Model: Sized {
     /// The state after `action`.
     fn after(&self, action: &Self::Action) -> Self;
 
-    /// What identifies this state. Of states with equal keys only the first is searched.
+    /// What identifies this state. Of states with equal keys only the first is checked and
+    /// searched, so it must cover everything that the check reads.
     fn key(&self) -> impl Hash;
 }
 

@@ -73,7 +73,8 @@ pub fn seeds<T>(count: u64, mut run: impl FnMut(u64) -> T) -> Vec<T> {
         match panic::catch_unwind(AssertUnwindSafe(|| run(seed))) {
             Ok(result) => results.push(result),
             Err(_) => {
-                failures.push(format!("replay: cargo xtask replay {} --seed {seed}", test_name()));
+                let (test, soak) = (test_name(), if is_soak() { "SYNOD_SOAK=0 " } else { "" });
+                failures.push(format!("replay: {soak}cargo xtask replay {test} --seed {seed}"));
                 if !is_soak() {
                     break;
                 }
@@ -93,7 +94,10 @@ pub fn seeds<T>(count: u64, mut run: impl FnMut(u64) -> T) -> Vec<T> {
 #[must_use]
 pub fn run_test(test: &str, variable: &str, value: &str) -> (bool, String) {
     let mut command = Command::new(env::current_exe().expect("the path of the test program"));
-    command.args([test, "--exact", "--nocapture"]).env(variable, value).env("RUST_BACKTRACE", "0");
+    command
+        .args([test, "--exact", "--include-ignored", "--nocapture"])
+        .env(variable, value)
+        .env("RUST_BACKTRACE", "0");
     if variable == planted::VARIABLE {
         // The everyday seeds must suffice, and a bug must never write a golden file.
         command.env_remove(SOAK).env_remove(SEED).env_remove("UPDATE_GOLDENFILES");

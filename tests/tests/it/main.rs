@@ -24,17 +24,18 @@ mod scene;
 mod shard;
 mod workload;
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 sim::planted_bugs! {
     "random_runs::store_survives_faults" => [
         promise_not_saved,
         speak_before_sync,
         counts_own_vote_unsaved,
-        adopts_first_reported,
         ballot_reused_after_restart,
         accepts_below_promise,
         settles_across_a_gap,
         unscoped_watermark,
-        counts_mixed_ballots,
         log_shortened_before_snapshot,
         snapshot_off_by_one,
         snapshot_forgets_sessions,

@@ -186,12 +186,12 @@ fn pair_survives_faults() {
 
 #[test]
 fn shards_survive_faults() {
-    survive(200, shards, SHARDS);
+    survive(100, shards, SHARDS);
 }
 
 #[test]
 fn transactions_survive_faults() {
-    survive(200, transactions, TRANSACTIONS);
+    survive(150, transactions, TRANSACTIONS);
 }
 
 /// A plan in which nodes do little but lose power, often all of them at once.

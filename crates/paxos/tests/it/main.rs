@@ -28,3 +28,9 @@ mod tour_node;
 fn tour_node_runs() {
     tour_node::main().expect("the example succeeds");
 }
+
+// The simulations in `tests` hunt the other bugs of this crate. They need hundreds of seeds for these.
+sim::planted_bugs! {
+    "replica::rules::p2c_the_highest_vote_binds" => [adopts_first_reported],
+    "replica::rules::votes_at_different_ballots_do_not_add_up" => [counts_mixed_ballots],
+}

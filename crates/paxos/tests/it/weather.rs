@@ -87,7 +87,10 @@ fn log_survives_random_faults() {
         events >= 2000 && group.acknowledged.len() >= 50
     });
     assert!(most(&runs));
-    assert!(!sim::is_soak() || missing == [None; 7], "never reached: {missing:?}");
+    assert!(
+        !sim::is_soak() || sim::is_replay() || missing == [None; 7],
+        "never reached: {missing:?}"
+    );
 }
 
 #[test]

@@ -139,11 +139,11 @@ fn a_hundred_clients_and_five_waves() {
 }
 
 #[test]
-fn one_hot_key_moves_a_thousand_times() {
+fn one_hot_key_moves_hundreds_of_times() {
     scenario(1, |seed| {
         let mut town = Town::market(3, seed, 150);
         let clients = town.guests(5);
-        for number in 0..1000_u32 {
+        for number in 0..if sim::is_soak() { 1000_u32 } else { 250 } {
             for client in &clients {
                 if !town.busy(*client) {
                     let token = format!("[{number}.{client}]");

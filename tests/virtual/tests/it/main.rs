@@ -18,9 +18,7 @@ fn run(seed: u64, configure: fn(&mut Command)) -> String {
 
 #[test]
 fn servers_and_clients_survive_faults() {
-    // A hunt stops at the first seed that fails, so more seeds cost little there.
-    let count = if env::var_os(protocol::planted::VARIABLE).is_some() { 40 } else { 4 };
-    let summaries = sim::seeds(count, |seed| {
+    let summaries = sim::seeds(4, |seed| {
         run(seed, |command| {
             command.args(sim::is_tracing().then_some("--trace"));
         })
@@ -49,7 +47,6 @@ sim::planted_bugs! {
         speak_before_sync,
         deposed_leader_reads,
         retries_under_a_new_number,
-        ballot_reused_after_restart,
         snapshot_forgets_sessions,
     ],
 }

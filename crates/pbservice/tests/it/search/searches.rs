@@ -171,7 +171,7 @@ fn two_clients_and_three_servers_at_random() {
             let world = two_clients(left.clone()).walk(seed, WALK).world;
             world.is_done() && world.view().number.0 > 10
         });
-        assert!(!sim::is_soak() || done_after_many_views.contains(&true));
+        assert!(sim::is_replay() || done_after_many_views.contains(&true));
     }
 }
 
