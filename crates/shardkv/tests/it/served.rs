@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use futures_util::FutureExt;
 use kvpaxos::{Expect, MAX_VALUE};
 use net::Tcp;
 use protocol::NodeId;
@@ -251,6 +252,30 @@ async fn active_client_renews_its_id_without_waiting_for_it() {
         skip_minutes(1).await;
         assert!(!client.is_stale());
         current_id().await;
+    }
+    town.close().await;
+}
+
+#[tokio::test]
+async fn successful_reply_that_is_read_after_the_deadline_is_returned() {
+    let town = Town::new(&[&[1]]).await;
+    town.join(1).await;
+    let client = town.client(1);
+    client.put(b("k"), b("v")).await.expect("it has an id and a connection");
+    let mut late = client.clone();
+    for tries in 1.. {
+        late.budget = Duration::from_millis(50 * tries);
+        let key = b(&format!("k{tries}"));
+        // The first poll sends the request, and the next one comes after the deadline.
+        let mut put = Box::pin(late.put(key.clone(), b("v")));
+        let early = (&mut put).now_or_never();
+        tokio::time::sleep(late.budget).await;
+        let applied = client.get(key).await.expect("get").is_some();
+        match if let Some(result) = early { result } else { put.await } {
+            Ok(_) => break,
+            Err(error) => assert!(!applied || error == Error::Unknown, "applied, but: {error}"),
+        }
+        assert!(tries < 20, "no reply was returned");
     }
     town.close().await;
 }
