@@ -32,6 +32,10 @@ const STOPPING: Duration = Duration::from_secs(1);
 /// How long to wait before the next attempt, at first and at most.
 pub(crate) const BACKOFF: (Duration, Duration) =
     (Duration::from_millis(1), Duration::from_millis(64));
+/// For how many finished transactions with an unknown outcome a client keeps the number open.
+pub const MAX_UNKNOWN: usize = 64;
+/// How often a client tries to replace its id when such a transaction has finished.
+const RENAME_ATTEMPTS: u32 = 3;
 /// How long [`Client::quiet`] waits at most.
 const QUIET: Duration = Duration::from_secs(5);
 
@@ -86,6 +90,8 @@ struct Shared {
     rng: Mutex<Rng>,
     /// How many transactions are being brought to their end.
     busy: watch::Sender<usize>,
+    /// Finished transactions whose callers may have got [`Error::Unknown`].
+    unknown: Mutex<BTreeSet<TxnId>>,
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -107,8 +113,11 @@ impl Client {
     /// The same client as `store`, under the same name.
     #[must_use]
     pub fn over(store: shardkv::Client, seed: u64) -> Self {
-        let shared =
-            Shared { rng: Mutex::new(Rng::new(seed ^ 0x7C0)), busy: watch::Sender::new(0) };
+        let shared = Shared {
+            rng: Mutex::new(Rng::new(seed ^ 0x7C0)),
+            busy: watch::Sender::new(0),
+            unknown: Mutex::default(),
+        };
         let budget = store.budget;
         Self { store, shared: Arc::new(shared), budget, ack_at: AckAt::default() }
     }
@@ -261,12 +270,32 @@ impl Client {
                 }
             };
         }
-        // A caller that got `Unknown` may ask later. Its number stays open, so that the shards keep
-        // the outcome until the client's old name expires.
         if in_time {
             store.close(id);
+        } else {
+            spawn(Box::pin(self.clone().keep_outcome(id)));
         }
         self.shared.busy.send_modify(|busy| *busy -= 1);
+    }
+
+    /// Leaves the number of a finished transaction open, so that its caller can query the outcome.
+    async fn keep_outcome(self, id: TxnId) {
+        {
+            let mut unknown = lock(&self.shared.unknown);
+            unknown.insert(id);
+            if unknown.len() > MAX_UNKNOWN
+                && let Some(oldest) = unknown.pop_first()
+            {
+                self.store.close(oldest);
+            }
+        }
+        // The floor of this client id cannot rise any more. The rename at the deadline may have
+        // failed, or was skipped because the last reply was ready at the same time.
+        for _ in 0..RENAME_ATTEMPTS {
+            if self.store.rename(id.client).await.is_ok() {
+                break;
+            }
+        }
     }
 
     /// Waits until everything that was begun is over in every shard, or for five seconds: whoever ends

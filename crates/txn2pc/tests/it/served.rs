@@ -3,8 +3,15 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use net::Memory;
-use shardkv::{Birth, Command, ShardId, admission::PATIENCE, clerk::Parcel};
+use protocol::NodeId;
+use shardkv::{
+    Answer, Birth, Command, Question, ShardId,
+    admission::PATIENCE,
+    clerk::{Parcel, Said},
+    votes::Standing,
+};
 use tokio::{sync::Barrier, time::Instant};
 use txn2pc::{AckAt, Body, Client, Cond, Error, Failure, Op, Out, Receipt, Resolving, Ruling};
 
@@ -252,22 +259,74 @@ async fn transactions_that_wait_for_each_other_both_commit() {
     town.close().await;
 }
 
+const MAJORITY: [NodeId; 2] = [NodeId(11), NodeId(12)];
+
+/// Stops the shardmaster and [`MAJORITY`], and lets `count` writes end with an unknown outcome.
+async fn time_out_writes(town: &mut Town, client: &Client, count: usize) -> Vec<Receipt> {
+    town.stop_masters().await;
+    for node in MAJORITY {
+        town.stop(node).await;
+    }
+    let mut impatient = client.clone();
+    impatient.budget = Duration::ZERO;
+    let write = async |_| match impatient.txn(Body::one(account(0), Op::Put(b("1")))).await {
+        Err(Error::Unknown(receipt)) => receipt,
+        other => panic!("{other:?}"),
+    };
+    join_all((0..count).map(write)).await
+}
+
+async fn wait_until(what: &str, holds: impl AsyncFn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while !holds().await {
+        assert!(Instant::now() < deadline, "timed out: {what}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
 #[tokio::test]
-async fn unknown_outcome_can_be_queried_after_later_transactions() {
+async fn only_the_oldest_unknown_outcome_beyond_the_limit_is_forgotten() {
+    let mut town = town().await;
+    let mut store = town.client(1);
+    store.put(account(0), b("0")).await.expect("it has a map and an id");
+    store.budget = Duration::from_secs(1);
+    let client = Client::over(store.clone(), 1);
+    let mut receipts = time_out_writes(&mut town, &client, txn2pc::client::MAX_UNKNOWN + 1).await;
+    receipts.sort_by_key(|receipt| receipt.id);
+    for node in MAJORITY {
+        town.start(node).await;
+    }
+    let standing = async |at: usize| {
+        let (id, shard) = (receipts[at].id, receipts[at].participants[0]);
+        let _ = store.put(account(0), b("0")).await; // It carries the client's floor.
+        match store.bring(Parcel::Ask(vec![shard], Question::Inspect(id, shard))).await {
+            Ok(Said::Answer(Answer::Standing(standing))) => Some(standing),
+            _ => None,
+        }
+    };
+    wait_until("the oldest is forgotten", async || standing(0).await == Some(Standing::Over)).await;
+    let is_kept = async || matches!(standing(1).await, Some(Standing::Done | Standing::NotDone));
+    wait_until("the next is kept", is_kept).await;
+    town.close().await;
+}
+
+#[tokio::test]
+async fn client_takes_a_new_id_after_an_outage_and_can_query_the_unknown_outcome() {
     let mut town = town().await;
     let client = Client::new(town.connections(1), 1);
     client.txn(transfer(0, 1, 0)).await.expect("it has a map and a name");
-    let mut impatient = client.clone();
-    impatient.budget = Duration::ZERO;
-    let majority = [11, 12].map(protocol::NodeId);
-    for node in majority {
-        town.stop(node).await;
+    let (store, receipt) = (client.store(), time_out_writes(&mut town, &client, 1).await.remove(0));
+    // This call waits behind the rename at the deadline, so that has failed too.
+    store.newest_map().await.expect_err("the shardmaster is down");
+    for node in 1..=3 {
+        town.start_master(NodeId(node)).await;
     }
-    let ended = impatient.txn(Body::one(account(0), Op::Put(b("1")))).await;
-    let Err(Error::Unknown(receipt)) = ended else { panic!("{ended:?}") };
-    for node in majority {
+    wait_until("the shardmaster is back", async || store.newest_map().await.is_ok()).await;
+    for node in MAJORITY {
         town.start(node).await;
     }
+    let has_new_id = async || store.open().await.is_ok_and(|id| id.client != receipt.id.client);
+    wait_until("a new id", has_new_id).await;
     client.resolve(&receipt).await.expect("the groups are back");
     client.quiet().await;
     client.txn(transfer(0, 1, 0)).await.expect("nothing is locked");
