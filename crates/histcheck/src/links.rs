@@ -21,13 +21,11 @@ impl Links {
             Self { next: vec![head; n + 1], before: vec![head; n + 1], member: vec![false; n] };
         let mut last = head;
         for member in members {
-            links.next[last as usize] = member;
-            links.before[member as usize] = last;
+            links.link(last, member);
             links.member[member as usize] = true;
             last = member;
         }
-        links.next[last as usize] = NONE;
-        links.before[n] = last;
+        links.link(last, NONE);
         links
     }
 
@@ -44,23 +42,23 @@ impl Links {
 
     /// Takes `this` out, if it ever was a member.
     pub(crate) fn leave(&mut self, this: u32) {
-        if !self.member[this as usize] {
-            return;
+        if self.member[this as usize] {
+            self.link(self.before[this as usize], self.next[this as usize]);
         }
-        let (before, next) = (self.before[this as usize], self.next[this as usize]);
-        self.next[before as usize] = next;
-        let next = if next == NONE { self.member.len() } else { next as usize };
-        self.before[next] = before;
     }
 
     /// Puts the member that left last back where it was.
     pub(crate) fn return_last(&mut self, this: u32) {
-        if !self.member[this as usize] {
-            return;
+        if self.member[this as usize] {
+            self.link(self.before[this as usize], this);
+            self.link(this, self.next[this as usize]);
         }
-        let (before, next) = (self.before[this as usize], self.next[this as usize]);
-        self.next[before as usize] = this;
+    }
+
+    /// Makes `next` the successor of `before`.
+    fn link(&mut self, before: u32, next: u32) {
+        self.next[before as usize] = next;
         let next = if next == NONE { self.member.len() } else { next as usize };
-        self.before[next] = this;
+        self.before[next] = before;
     }
 }

@@ -26,13 +26,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut servers = BTreeMap::new();
     for me in ids.clone() {
         let engine = MultiPaxos::new(me, ids.clone().collect());
-        let neighbours = Neighbours {
-            network: Arc::clone(&network),
-            cluster: 1,
-            me,
-            addrs: addrs.clone(),
-            seed: u64::from(me.0),
-        };
+        let neighbours = Neighbours::new(&network, 1, me, addrs.clone());
         let storage = Storage::memory(u64::from(me.0));
         servers.insert(me, server::open(engine, Config::new(me), storage, neighbours).await?);
     }

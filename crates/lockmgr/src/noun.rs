@@ -36,11 +36,7 @@ impl fmt::Display for Name {
     }
 }
 
-impl fmt::Debug for Name {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
+protocol::debug_as_display!(Name);
 
 /// Who locks. A session of the lock service is number 0 of its client; a transaction is named by
 /// its client and its number there. The same owner never comes back: what expired or left must
@@ -70,11 +66,7 @@ impl fmt::Display for Owner {
     }
 }
 
-impl fmt::Debug for Owner {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
+protocol::debug_as_display!(Owner);
 
 /// How old an owner is: the smaller, the older. A transaction that is tried again keeps it, so
 /// that it is the oldest one day. Equals are told apart by their owners.
@@ -100,11 +92,7 @@ impl fmt::Display for Ticket {
     }
 }
 
-impl fmt::Debug for Ticket {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
+protocol::debug_as_display!(Ticket);
 
 /// The fencing token of a grant: each is larger than all that the table gave before, over all
 /// names and all lives. A resource that refuses tokens smaller than the largest it has seen is

@@ -148,16 +148,19 @@ impl RequestName for Incoming {
     }
 }
 
-/// A server's end: requests in, answers out.
-pub struct ServerCodec(Frames, Decode);
+/// One end of a connection.
+pub struct Codec<const IS_SERVER: bool>(Frames, Decode);
 
-impl ServerCodec {
+impl<const IS_SERVER: bool> Codec<IS_SERVER> {
     /// A codec for frames of at most `limit` bytes.
     #[must_use]
     pub fn new(limit: usize, decode: Decode) -> Self {
         Self(Frames::new(limit), decode)
     }
 }
+
+/// A server's end: requests in, answers out.
+pub type ServerCodec = Codec<true>;
 
 impl Decoder for ServerCodec {
     type Item = ClientMessage<Incoming>;
@@ -207,15 +210,7 @@ impl Encoder<Response<Outgoing>> for ServerCodec {
 }
 
 /// A client's end: requests out, answers in.
-pub struct ClientCodec(Frames, Decode);
-
-impl ClientCodec {
-    /// A codec for frames of at most `limit` bytes.
-    #[must_use]
-    pub fn new(limit: usize, decode: Decode) -> Self {
-        Self(Frames::new(limit), decode)
-    }
-}
+pub type ClientCodec = Codec<false>;
 
 impl Decoder for ClientCodec {
     type Item = Response<Incoming>;

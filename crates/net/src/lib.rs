@@ -79,6 +79,8 @@ pub mod hello;
 
 mod client_error;
 
+mod retries;
+
 pub mod codec;
 
 pub mod rpc;
@@ -118,6 +120,7 @@ pub use mount::{Bounds, Mount};
 pub use network::{Addr, ByteStream, Connection, Listener, Network};
 pub use peer::PeerStatus;
 pub use peers::{Peers, PeersConfig, Pool};
+pub use retries::Retries;
 pub use rpc::{CallError, context_until};
 pub use running::{Running, Tasks};
 pub use serve::Server;

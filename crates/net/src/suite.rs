@@ -1,13 +1,14 @@
 //! What every [`Network`] must do. An implementation's test is one call of [`network`].
 
-use std::{io, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
+use protocol::NodeId;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     time::timeout,
 };
 
-use crate::{Addr, Connection, Listener, Network};
+use crate::{Addr, Connection, Listener, Network, Retries};
 
 /// Time after which something that should happen counts as not happening.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -15,6 +16,36 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// Bytes sent to see that a slow reader holds its writer back and nothing is lost: more than any
 /// buffer on the way.
 const MUCH: usize = 16 * 1024 * 1024;
+
+/// Finds a free address for each node of a test cluster.
+pub async fn free_addrs(network: &dyn Network, nodes: &[NodeId]) -> BTreeMap<NodeId, Addr> {
+    let mut listeners = Vec::new();
+    for node in nodes {
+        listeners.push((*node, listen(network).await));
+    }
+    listeners.iter().map(|(node, listener)| (*node, listener.addr())).collect()
+}
+
+/// Starts a server on one of the [`free_addrs`]. Retries for a minute while the error `is_taken`:
+/// an outgoing connection of another test may use the port for a moment.
+///
+/// # Errors
+///
+/// The last error of `open`.
+pub async fn open_when_free<T, E, F: Future<Output = Result<T, E>>>(
+    mut open: impl FnMut() -> F,
+    is_taken: fn(&E) -> bool,
+) -> Result<T, E> {
+    let retries = Retries::new(Duration::from_secs(60));
+    loop {
+        let opened = open().await;
+        if !opened.as_ref().is_err_and(is_taken)
+            || !retries.back_off(Duration::from_millis(50)).await
+        {
+            return opened;
+        }
+    }
+}
 
 /// Checks everything a network promises.
 ///

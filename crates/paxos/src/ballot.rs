@@ -22,17 +22,8 @@ impl Slot {
     }
 }
 
-impl fmt::Debug for Slot {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.0)
-    }
-}
-
-impl fmt::Display for Slot {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.0)
-    }
-}
+protocol::debug_as_display!(Slot);
+protocol::display_newtype!(Slot, "{}");
 
 /// A proposal number (PMS 2.2). Ordered by round, then by node, so two nodes never share one and
 /// ballots never tie. A node uses each of its rounds once, across restarts too: it promises its

@@ -187,11 +187,11 @@ impl Paxos {
         }
     }
 
-    pub(crate) fn ignore(&mut self, why: Ignored, fx: &mut Effects<Self>) {
+    pub(crate) fn ignore(&mut self, why: Ignored, fx: &mut Fx) {
         fx.output_free(Output::Ignored(why));
     }
 
-    fn request(&mut self, now: Time, caller: Caller, request: Request, fx: &mut Effects<Self>) {
+    fn request(&mut self, now: Time, caller: Caller, request: Request, fx: &mut Fx) {
         if caller.peer().is_some_and(|peer| self.members.position(peer).is_none()) {
             return self.ignore(Ignored::Stranger, fx);
         }
@@ -219,7 +219,7 @@ impl Paxos {
         }
     }
 
-    fn due(&mut self, now: Time, fx: &mut Effects<Self>) {
+    fn due(&mut self, now: Time, fx: &mut Fx) {
         if !self.born {
             self.born = true;
             if self.delivered > self.ledger.settled {
@@ -242,6 +242,9 @@ impl Paxos {
         self.fetch_due(now, fx);
     }
 }
+
+/// The effects of one step, which every handler adds to.
+type Fx = Effects<Paxos>;
 
 impl Core for Paxos {
     type Request = Request;

@@ -72,6 +72,19 @@ pub struct Neighbours {
     pub seed: u64,
 }
 
+impl Neighbours {
+    /// For node `me`, whose id serves as the seed.
+    #[must_use]
+    pub fn new(
+        network: &Arc<dyn Network>,
+        cluster: u64,
+        me: NodeId,
+        addrs: BTreeMap<NodeId, Addr>,
+    ) -> Self {
+        Self { network: Arc::clone(network), cluster, me, addrs, seed: u64::from(me.0) }
+    }
+}
+
 impl Engine for paxos::Config {
     type Agreement = Paxos;
 

@@ -9,9 +9,8 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::{Either, select};
-use net::{Addr, Bounds, CallError, Calls, Network, Peers, PeersConfig, hello::Hello};
+use net::{Addr, Bounds, CallError, Calls, Network, Peers, PeersConfig, Retries, hello::Hello};
 use protocol::NodeId;
-use tokio::time::Instant;
 use viewservice::{SERVICE_NODE, Server, View, ViewNum};
 
 use crate::{
@@ -227,25 +226,11 @@ impl Client {
     }
 
     /// Tries until there is an answer or the time is up.
-    async fn errand(&mut self, first: Try) -> Result<Answer, Error> {
-        let deadline = Instant::now() + self.budget;
-        let mut attempt = first;
-        let mut why = String::new();
-        loop {
-            if !attempt.after.is_zero() {
-                tokio::time::sleep(attempt.after).await;
-            }
-            if Instant::now() >= deadline {
-                return Err(self.out_of_time(why));
-            }
-            let heard = match tokio::time::timeout_at(deadline, self.ask(attempt.ask)).await {
-                Ok((heard, trouble)) => {
-                    why = trouble.unwrap_or(why);
-                    heard
-                }
-                Err(_) => Heard::Silence,
-            };
-            match self.clerk.heard(heard) {
+    async fn errand(&mut self, mut attempt: Try) -> Result<Answer, Error> {
+        let mut retries = Retries::new(self.budget);
+        while retries.back_off(attempt.after).await {
+            let heard = retries.attempt(self.ask(attempt.ask)).await;
+            match self.clerk.heard(heard.unwrap_or(Heard::Silence)) {
                 Next::Try(next) => attempt = next,
                 Next::Done(done) => return Ok(Answer::Done(done)),
                 Next::Value(value) => return Ok(Answer::Value(value)),
@@ -255,12 +240,9 @@ impl Client {
                 Next::Unknown | Next::Refused(_) => return Err(Error::Unknown),
             }
         }
-    }
-
-    fn out_of_time(&mut self, why: String) -> Error {
-        let exposed = self.clerk.exposed();
+        let error = retries.timed_out(self.clerk.exposed());
         self.clerk.give_up();
-        if exposed { Error::Unknown } else { Error::Unreachable(why) }
+        Err(error)
     }
 
     /// What one try came to, and what was in its way, in words.

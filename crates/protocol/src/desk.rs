@@ -7,29 +7,11 @@ use crate::{
 };
 
 /// What a core wants done, before the desk has decided when.
-pub(crate) enum Act<C: Core> {
-    Send { to: NodeId, call: CallId, request: C::Request },
-    Answer(Caller, C::Reply),
-    Output(C::Output),
-    Forget(Lsn),
-}
+pub(crate) type Act<C> = Word<C, Caller>;
 
-impl<I: Core> Act<I> {
-    pub(crate) fn worded<C: Core>(self, wrap: &Wrap<I, C>) -> Act<C> {
-        match self {
-            Self::Send { to, call, request } => {
-                Act::Send { to, call, request: (wrap.request)(request) }
-            }
-            Self::Answer(caller, reply) => Act::Answer(caller, (wrap.reply)(reply)),
-            Self::Output(output) => Act::Output((wrap.output)(output)),
-            Self::Forget(keep) => Act::Forget(keep),
-        }
-    }
-}
-
-/// What may leave now. All a driver ever gets to see.
+/// What may leave now. All a driver ever gets to see. `T` identifies the receiver of an answer.
 #[derive(Debug)]
-pub enum Word<C: Core> {
+pub enum Word<C: Core, T = u64> {
     /// Call a peer; report back with [`Desk::reply`] or [`Desk::failed`].
     Send {
         /// Whom to call.
@@ -42,7 +24,7 @@ pub enum Word<C: Core> {
     /// Tell the one who waits behind `ticket`.
     Answer {
         /// The number given to [`Desk::request`].
-        ticket: u64,
+        ticket: T,
         /// The answer.
         reply: C::Reply,
     },
@@ -52,8 +34,8 @@ pub enum Word<C: Core> {
     Forget(Lsn),
 }
 
-impl<I: Core> Word<I> {
-    pub(crate) fn worded<C: Core>(self, wrap: &Wrap<I, C>) -> Word<C> {
+impl<I: Core, T> Word<I, T> {
+    pub(crate) fn worded<C: Core>(self, wrap: &Wrap<I, C>) -> Word<C, T> {
         match self {
             Self::Send { to, call, request } => {
                 Word::Send { to, call, request: (wrap.request)(request) }

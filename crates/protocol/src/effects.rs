@@ -69,7 +69,7 @@ impl<C: Core> Effects<C> {
 
     /// Answers once every record saved in this step and in all earlier ones is durable.
     pub fn answer(&mut self, caller: Caller, reply: C::Reply) {
-        self.hold(Act::Answer(caller, reply));
+        self.hold(Act::Answer { ticket: caller, reply });
     }
 
     /// Announces once every record saved in this step and in all earlier ones is durable.
@@ -91,7 +91,7 @@ impl<C: Core> Effects<C> {
 
     /// Answers at once.
     pub fn answer_free<M: Free + Into<C::Reply>>(&mut self, caller: Caller, reply: M) {
-        self.release(Act::Answer(caller, reply.into()));
+        self.release(Act::Answer { ticket: caller, reply: reply.into() });
     }
 
     /// Announces at once.
@@ -140,10 +140,10 @@ impl<C: Core> Effects<C> {
             Act::Send { to, call, request } => {
                 self.words.push_back(Word::Send { to, call, request });
             }
-            Act::Answer(Caller(Asker::Myself { call, .. }), reply) => {
+            Act::Answer { ticket: Caller(Asker::Myself { call, .. }), reply } => {
                 self.to_myself.push_back(ToMyself::Reply { call, reply });
             }
-            Act::Answer(Caller(Asker::Outside { ticket, .. }), reply) => {
+            Act::Answer { ticket: Caller(Asker::Outside { ticket, .. }), reply } => {
                 self.words.push_back(Word::Answer { ticket, reply });
             }
             Act::Output(output) => self.words.push_back(Word::Output(output)),

@@ -69,6 +69,8 @@ pub mod fork;
 
 pub mod planted;
 
+mod formatting;
+
 #[cfg(test)]
 extern crate self as protocol;
 

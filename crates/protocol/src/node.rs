@@ -10,11 +10,7 @@ use serde::{Deserialize, Serialize};
 )]
 pub struct NodeId(pub u16);
 
-impl fmt::Display for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "n{}", self.0)
-    }
-}
+crate::display_newtype!(NodeId, "n{}");
 
 /// A group of machines. One process may be a member of several, which share its log and its
 /// connections and are told apart by this.
@@ -35,11 +31,7 @@ impl Gid {
     }
 }
 
-impl fmt::Display for Gid {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "group {}", self.0)
-    }
-}
+crate::display_newtype!(Gid, "group {}");
 
 /// Nanoseconds since the driver was born. Monotonic, and never a wall clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

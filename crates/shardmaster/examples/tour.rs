@@ -31,9 +31,8 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
             probe_timeout: Duration::from_millis(30),
             ..MultiPaxos::new(me, ids.clone().collect())
         };
-        let (network, addrs, seed) = (Arc::clone(&network), addrs.clone(), u64::from(me.0));
-        let neighbours = Neighbours { network, cluster: 1, me, addrs, seed };
-        let (storage, fresh) = (Storage::memory(seed), Master::new(Scheme::Tagged, 12));
+        let neighbours = Neighbours::new(&network, 1, me, addrs.clone());
+        let (storage, fresh) = (Storage::memory(neighbours.seed), Master::new(Scheme::Tagged, 12));
         let server =
             shardmaster::server::open(engine, Config::new(me), storage, neighbours, fresh).await?;
         servers.insert(me, server);

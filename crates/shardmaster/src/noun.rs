@@ -1,6 +1,6 @@
 //! The nouns: shards, the members of a group, and the numbers of configurations.
 
-use std::{collections::BTreeMap, fmt};
+use std::collections::BTreeMap;
 
 use protocol::NodeId;
 use serde::{Deserialize, Serialize};
@@ -11,11 +11,7 @@ use serde::{Deserialize, Serialize};
 )]
 pub struct ShardId(pub u16);
 
-impl fmt::Display for ShardId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "shard {}", self.0)
-    }
-}
+protocol::display_newtype!(ShardId, "shard {}");
 
 /// Counts configurations from 0, which has no groups.
 #[derive(
@@ -31,11 +27,7 @@ impl ConfigNum {
     }
 }
 
-impl fmt::Display for ConfigNum {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "configuration {}", self.0)
-    }
-}
+protocol::display_newtype!(ConfigNum, "configuration {}");
 
 /// The replicas of a group, and where each listens: `HOST:PORT`.
 pub type Members = BTreeMap<NodeId, String>;

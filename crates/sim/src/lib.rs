@@ -64,4 +64,4 @@ pub use scripts::run_scripts;
 pub use shrink::shrink;
 pub use stage::Stage;
 pub use weather::{Climate, Fault, Plan};
-pub use world::{Io, Subject, Toll, Trouble, View, WATCHDOG, World};
+pub use world::{Checked, Io, Subject, Toll, Trouble, View, WATCHDOG, World};

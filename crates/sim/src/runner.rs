@@ -121,6 +121,19 @@ pub fn in_own_process(test: impl FnOnce()) {
     assert!(passed, "{printed}");
 }
 
+/// Runs a conformance `suite` on an implementation with `flaw`, and returns its panic message.
+///
+/// # Panics
+///
+/// If the suite passes.
+pub fn panic_message(flaw: &str, suite: impl FnOnce()) -> String {
+    let Err(panic) = panic::catch_unwind(AssertUnwindSafe(suite)) else {
+        panic!("the suite does not detect: {flaw}")
+    };
+    let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
+    text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default()
+}
+
 /// Asserts that `test` fails while the planted bug `bug` is active, and prints how it failed.
 ///
 /// # Panics

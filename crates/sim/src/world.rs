@@ -25,7 +25,7 @@ use crate::{Fault, Plan};
 pub use faults::Toll;
 pub(crate) use node::Node;
 pub use report::WATCHDOG;
-pub use subject::{Io, Output, Record, Reply, Subject, View};
+pub use subject::{Checked, Io, Output, Record, Reply, Subject, View};
 
 /// Something is wrong.
 #[derive(Clone, Debug, PartialEq, Eq)]

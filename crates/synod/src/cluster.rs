@@ -26,9 +26,9 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) async fn run(flags: cli::Cluster, format: Format) -> Result<(), Failure> {
     let seed = u64::from(std::process::id());
     let master = flags.master.ok_or_else(|| Failure::usage(crate::store::NO_MASTER))?;
-    let store = shardkv::Connections::new(Arc::new(net::Tcp), flags.cluster, master.0, seed);
+    let store = shardkv::Connections::new(Arc::new(net::Tcp), flags.client.cluster, master.0, seed);
     let mut master = Client::new(store.master().clone(), seed);
-    master.budget = Duration::from_millis(flags.timeout);
+    master.budget = Duration::from_millis(flags.client.timeout);
     let mut admin = Admin { store, master, format };
     match flags.what {
         ClusterWhat::Members => admin.members().await,

@@ -52,7 +52,8 @@ impl Site {
     ///
     /// If they do not say where it is.
     pub fn of(kind: StoreKind, servers: &Servers) -> Result<Self, Failure> {
-        let Servers { peers, view, master, cluster, .. } = servers.clone();
+        let Servers { peers, view, master, client } = servers.clone();
+        let cluster = client.cluster;
         let site = match kind {
             StoreKind::Kv => peers.map(|peers| Self::Kv { peers, cluster }).ok_or(NO_PEERS),
             StoreKind::Pb => view.map(|view| Self::Pb { view: view.0, cluster }).ok_or(NO_VIEW),

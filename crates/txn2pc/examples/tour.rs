@@ -21,10 +21,7 @@ use txn2pc::{Body, Client, Op, Resolving, Txn};
 pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let network: Arc<dyn Network> = Arc::new(Memory::new());
     let address = |node: u16| BTreeMap::from([(NodeId(node), Addr::from(format!("node {node}")))]);
-    let neighbours = |node: u16| {
-        let (network, addrs) = (Arc::clone(&network), address(node));
-        Neighbours { network, cluster: 1, me: NodeId(node), addrs, seed: u64::from(node) }
-    };
+    let neighbours = |node: u16| Neighbours::new(&network, 1, NodeId(node), address(node));
     let alone = |node: u16| MultiPaxos::new(NodeId(node), vec![NodeId(node)]);
     let fresh = Master::new(Scheme::Tagged, 8);
     let (config, storage) = (Config::new(NodeId(1)), Storage::memory(1));

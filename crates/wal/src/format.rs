@@ -32,11 +32,7 @@ const TABLE: usize = 128;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamId(pub u32);
 
-impl std::fmt::Display for StreamId {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "stream {}", self.0)
-    }
-}
+protocol::display_newtype!(StreamId, "stream {}");
 
 /// What a record is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,7 +14,10 @@ use std::{
 use futures_util::future::join_all;
 use histcheck::{Action, Outcome};
 use kvpaxos::{Client, Connections, server};
-use net::{Addr, Memory, Network, Tcp};
+use net::{
+    Addr, Memory, Network, Tcp,
+    suite::{free_addrs, open_when_free},
+};
 use paxosrsm::{
     core::Config,
     engine::{Engine, MultiPaxos, Neighbours, Single},
@@ -156,13 +159,7 @@ impl<E: Engine> Tower<E> {
         network: Arc<dyn Network>,
     ) -> Self {
         let members: Vec<NodeId> = (1..=count).map(NodeId).collect();
-        let (mut doors, mut addrs) = (Vec::new(), BTreeMap::new());
-        for id in &members {
-            let door = network.listen(&Addr::any()).await.expect("a free port");
-            addrs.insert(*id, door.addr());
-            doors.push(door);
-        }
-        drop(doors);
+        let addrs = free_addrs(&*network, &members).await;
         let kept = kept(&members);
         let mut tower =
             Self { engine, kept, network, addrs, running: BTreeMap::new(), lives: 0, cuts: 0 };
@@ -175,8 +172,7 @@ impl<E: Engine> Tower<E> {
     }
 
     async fn start(&mut self, me: NodeId) {
-        let deadline = Instant::now() + PATIENCE;
-        let group = loop {
+        let open = || {
             self.lives += 1;
             let storage = self.kept.storage(me, self.lives);
             let neighbours = Neighbours {
@@ -188,16 +184,10 @@ impl<E: Engine> Tower<E> {
             };
             let config = Config { me, snapshot_bytes: SNAPSHOT_BYTES };
             let engine = (self.engine)(me, &self.members());
-            match server::open(engine, config, storage, neighbours).await {
-                Ok(group) => break group,
-                // Its port was free a moment ago; a stranger's connection may have it just now.
-                Err(OpenError::Listen { .. }) if Instant::now() < deadline => {
-                    tokio::time::sleep(Duration::from_millis(50)).await;
-                }
-                Err(error) => panic!("{me}: {error}"),
-            }
+            server::open(engine, config, storage, neighbours)
         };
-        self.running.insert(me, group);
+        let opened = open_when_free(open, |error| matches!(error, OpenError::Listen { .. })).await;
+        self.running.insert(me, opened.unwrap_or_else(|error| panic!("{me}: {error}")));
     }
 
     async fn start_all(&mut self) {

@@ -14,7 +14,7 @@ use paxosrsm::{
     message::{Output, Reply, Request},
 };
 use protocol::{NodeId, Word};
-use sim::{Io, View, world::Record};
+use sim::{Checked, Io, View, world::Record};
 
 use crate::{
     hosts::{Hosts, Timers},
@@ -208,7 +208,7 @@ impl ReplicaGroup {
         durable: &[Record<Node<M>>],
         hosts: &Hosts,
         rare: &mut Rare,
-    ) -> Result<(), String> {
+    ) -> Checked {
         match word {
             Word::Send { to, request, .. } => match request {
                 Request::Engine(request) => {
@@ -265,7 +265,7 @@ impl ReplicaGroup {
     }
 
     /// Checks that all replicas follow one leader, have its state, and have nothing queued.
-    pub fn at_rest<M: StateMachine>(&self, view: &View<'_, Node<M>>) -> Result<(), String> {
+    pub fn at_rest<M: StateMachine>(&self, view: &View<'_, Node<M>>) -> Checked {
         let id = self.leader(view);
         let leader = id.and_then(|id| view.core(id)).ok_or("a group has no leader")?;
         let state = |core: &Node<M>| (core.chain(), core.machine().freeze().write());

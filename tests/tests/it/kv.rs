@@ -14,7 +14,7 @@ use paxosrsm::{
     sessions,
 };
 use protocol::{NodeId, Time, Word};
-use sim::{Io, Plan, Subject, View, World, world::Record};
+use sim::{Checked, Io, Plan, Subject, View, World, world::Record};
 
 use crate::{
     clients::Clients,
@@ -215,16 +215,11 @@ impl Subject for Kv {
         self.hosts.down.insert(node);
     }
 
-    fn witness(
-        &mut self,
-        node: NodeId,
-        word: &Word<Node>,
-        durable: &[Record<Node>],
-    ) -> Result<(), String> {
+    fn witness(&mut self, node: NodeId, word: &Word<Node>, durable: &[Record<Node>]) -> Checked {
         self.group.witness(node, word, durable, &self.hosts, &mut self.rare)
     }
 
-    fn check(&mut self, node: NodeId, view: &View<'_, Node>) -> Result<(), String> {
+    fn check(&mut self, node: NodeId, view: &View<'_, Node>) -> Checked {
         let replaced = self.group.check(node, view, &mut self.rare)?;
         if replaced.is_some_and(|old| view.core(old).is_some() && self.hosts.slow(old, view.now)) {
             self.rare.saw("leader with a slow disk replaced");
@@ -232,7 +227,7 @@ impl Subject for Kv {
         Ok(())
     }
 
-    fn at_rest(&self, view: &View<'_, Node>) -> Result<(), String> {
+    fn at_rest(&self, view: &View<'_, Node>) -> Checked {
         self.clients.workload.at_rest()?;
         self.group.at_rest(view)
     }

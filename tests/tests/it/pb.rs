@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use pbservice::{Duty, Pb, Record as Kept, Reply, Request};
 use protocol::{NodeId, Time, Word};
-use sim::{Io, Plan, Subject, View, World, world::Record as Numbered};
+use sim::{Checked, Io, Plan, Subject, View, World, world::Record as Numbered};
 use viewservice::{Refused, SERVICE_NODE, ViewService};
 
 pub use disks::Disks;
@@ -85,7 +85,7 @@ impl Pair {
         &mut self,
         reply: &viewservice::Reply,
         durable: &[Numbered<Node>],
-    ) -> Result<(), String> {
+    ) -> Checked {
         match reply {
             viewservice::Reply::Joined(Ok(joined)) => {
                 self.watch.told_incarnation(joined.incarnation, durable)
@@ -244,12 +244,7 @@ impl Subject for Pair {
         self.watch.crashed(node, &mut self.rare);
     }
 
-    fn witness(
-        &mut self,
-        node: NodeId,
-        word: &Word<Node>,
-        durable: &[Numbered<Node>],
-    ) -> Result<(), String> {
+    fn witness(&mut self, node: NodeId, word: &Word<Node>, durable: &[Numbered<Node>]) -> Checked {
         // Before anything of it is forgotten.
         self.disks.follow(node, durable);
         match word {
@@ -285,12 +280,12 @@ impl Subject for Pair {
         }
     }
 
-    fn check(&mut self, node: NodeId, view: &View<'_, Node>) -> Result<(), String> {
+    fn check(&mut self, node: NodeId, view: &View<'_, Node>) -> Checked {
         self.disks.follow(node, view.durable(node));
         self.watch.look(node, view, &self.disks, &mut self.rare)
     }
 
-    fn at_rest(&self, view: &View<'_, Node>) -> Result<(), String> {
+    fn at_rest(&self, view: &View<'_, Node>) -> Checked {
         if !view.all_up() {
             return Err("somebody is down".into());
         }

@@ -29,7 +29,7 @@ use paxosrsm::{Replica, Sessions};
 use protocol::{Gid, NodeId, Rng, Time};
 use shardkv::Group;
 use shardmaster::Master;
-use sim::{Climate, Plan, world::Record};
+use sim::{Checked, Climate, Plan, world::Record};
 
 pub use admin::Admin;
 pub use shape::Shape;
@@ -157,7 +157,7 @@ impl Sharded {
     }
 
     /// Looks at a shard's way after a replica has applied something.
-    fn shards(&mut self, node: NodeId, core: &Node) -> Result<(), String> {
+    fn shards(&mut self, node: NodeId, core: &Node) -> Checked {
         let (gid, upto) = (gid_of(node), core.applied());
         if let Some(master) = core.machine().master() {
             let known = self.maps.keys().next_back().map_or(0, |num| num.0 + 1);

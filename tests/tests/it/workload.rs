@@ -7,6 +7,7 @@ use std::{
 
 use histcheck::{Action, Operation};
 use protocol::{Rng, Time};
+use sim::Checked;
 
 use crate::history::{History, Mix};
 
@@ -102,7 +103,7 @@ impl Workload {
         open.map(Operation::to_string).collect()
     }
 
-    pub fn at_rest(&self) -> Result<(), String> {
+    pub fn at_rest(&self) -> Checked {
         let is_idle = self.random.is_empty() && self.orders.is_empty() && self.waits().is_empty();
         if is_idle { Ok(()) } else { Err("clients are not done".into()) }
     }

@@ -93,14 +93,20 @@ fn answering(all: &[Operation], id: u64, seen: Option<Text>) -> Vec<Operation> {
     all
 }
 
+/// The history with a get that returns the value of a put which was replaced before the get began.
+fn stale_read(
+    all: &[Operation],
+    rng: &mut Rng,
+    replaces: fn(&Operation) -> bool,
+) -> Option<Vec<Operation>> {
+    let (old, new) = *rng.pick(&pairs(all, is_put, replaces))?;
+    let late: Vec<_> = all.iter().filter(|op| is_get(op) && before(new, op)).collect();
+    Some(answering(all, rng.pick(&late)?.id, written(old).cloned()))
+}
+
 #[test]
 fn a_stale_read() {
-    found_out(Mix::PUTS, |all, rng| {
-        let overwritten = pairs(all, is_put, is_put);
-        let (old, new) = rng.pick(&overwritten)?;
-        let late: Vec<_> = all.iter().filter(|op| is_get(op) && before(new, op)).collect();
-        Some(answering(all, rng.pick(&late)?.id, written(old).cloned()))
-    });
+    found_out(Mix::PUTS, |all, rng| stale_read(all, rng, is_put));
 }
 
 #[test]
@@ -185,12 +191,7 @@ fn reordered_appends() {
 #[test]
 fn a_resurrected_delete() {
     let mix = Mix { weights: [3, 2, 0, 2, 0], ..Mix::ALL };
-    found_out(mix, |all, rng| {
-        let deleted = pairs(all, is_put, is_delete);
-        let (put, delete) = rng.pick(&deleted)?;
-        let late: Vec<_> = all.iter().filter(|op| is_get(op) && before(delete, op)).collect();
-        Some(answering(all, rng.pick(&late)?.id, written(put).cloned()))
-    });
+    found_out(mix, |all, rng| stale_read(all, rng, is_delete));
 }
 
 #[test]

@@ -29,6 +29,13 @@ async fn greet(
     hello::greet(&mut stream, hello).await
 }
 
+/// Connects and sends `bytes` instead of a handshake.
+async fn send_raw(network: &Memory, served: &net::Running, bytes: &[u8]) -> Connection {
+    let mut stream = network.connect(&served.addr).await.unwrap();
+    stream.write_all(bytes).await.unwrap();
+    stream
+}
+
 #[track_caller]
 fn refused(result: Result<NodeId, HelloError>) -> Refusal {
     match result {
@@ -66,8 +73,7 @@ async fn each_refusal_says_why_and_is_counted() {
 async fn another_version_is_told_ours() {
     let network = Memory::new();
     let served = served(&network).await;
-    let mut stream = network.connect(&served.addr).await.unwrap();
-    stream.write_all(b"SYNODnet\x00\x09\x00\x03abc").await.unwrap();
+    let mut stream = send_raw(&network, &served, b"SYNODnet\x00\x09\x00\x03abc").await;
     let mut head = [0; 12];
     stream.read_exact(&mut head).await.unwrap();
     assert_eq!(&head[..10], b"SYNODnet\x00\x02");
@@ -107,16 +113,14 @@ async fn one_connection_too_many_is_told_so_and_the_next_comes_in_when_one_leave
 async fn strangers_get_no_answer() {
     let network = Memory::new();
     let served = served(&network).await;
-    let mut stream = network.connect(&served.addr).await.unwrap();
-    stream.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
+    let mut stream = send_raw(&network, &served, b"GET / HTTP/1.1\r\n\r\n").await;
     let mut heard = Vec::new();
     stream.read_to_end(&mut heard).await.unwrap();
     assert!(heard.is_empty());
     served.counts("foreign", 1).await;
 
     for bad in [&b"SYNODnet\x00\x02\x10\x01"[..], b"SYNODnet\x00\x02\x00\x02\xff\xff"] {
-        let mut stream = network.connect(&served.addr).await.unwrap();
-        stream.write_all(bad).await.unwrap();
+        let mut stream = send_raw(&network, &served, bad).await;
         stream.read_to_end(&mut heard).await.unwrap();
         assert!(heard.is_empty());
     }

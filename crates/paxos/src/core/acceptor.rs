@@ -1,9 +1,9 @@
 //! SAFETY: promise and accept. The acceptor of *Paxos Made Simple*, section 2.2, with one promise
 //! that covers every slot.
 
-use protocol::{Caller, Effects, Time, planted};
+use protocol::{Caller, Time, planted};
 
-use super::{Ledger, Paxos, ledger::Entry};
+use super::{Fx, Ledger, Paxos, ledger::Entry};
 use crate::{
     Accept, Accepted, Ballot, Ignored, Nack, Prepare, Promise, Record, Reply, Report, Slot, Value,
 };
@@ -78,13 +78,7 @@ impl Ledger {
 
 impl Paxos {
     /// Phase 1b. The answer waits for the promise, and for every vote it reports, to be durable.
-    pub(super) fn on_prepare(
-        &mut self,
-        now: Time,
-        caller: Caller,
-        prepare: &Prepare,
-        fx: &mut Effects<Self>,
-    ) {
+    pub(super) fn on_prepare(&mut self, now: Time, caller: Caller, prepare: &Prepare, fx: &mut Fx) {
         let ballot = prepare.ballot;
         self.election.saw(ballot);
         match self.ledger.promise(ballot) {
@@ -106,13 +100,7 @@ impl Paxos {
     }
 
     /// Phase 2b. The answer waits for the vote to be durable; so does a repeated one.
-    pub(super) fn on_accept(
-        &mut self,
-        now: Time,
-        caller: Caller,
-        accept: Accept,
-        fx: &mut Effects<Self>,
-    ) {
+    pub(super) fn on_accept(&mut self, now: Time, caller: Caller, accept: Accept, fx: &mut Fx) {
         let Accept { ballot, slot, value, chosen } = accept;
         self.election.saw(ballot);
         self.instances.heard_of(slot);

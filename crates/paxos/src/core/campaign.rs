@@ -1,9 +1,9 @@
 //! Phase 1 from the candidate's side: when to ask whom. What the promises oblige to is `leader`'s.
 
-use protocol::{Effects, Heard, NodeId, Time, planted};
+use protocol::{Heard, NodeId, Time, planted};
 
 use super::{
-    Paxos, Role,
+    Fx, Paxos, Role,
     gate::MAX_ROUND,
     leader::{Campaign, Candidate},
     traffic::Traffic,
@@ -13,7 +13,7 @@ use crate::{Ballot, Ignored, Output, Prepare, Promise, Record, Slot, Why};
 impl Paxos {
     /// Phase 1a: a ballot of our own, above all we have heard of. Our promise of it is saved first
     /// and the desk holds the Prepare until it is durable, so no later life can use it again.
-    pub(super) fn campaign(&mut self, now: Time, fx: &mut Effects<Self>) {
+    pub(super) fn campaign(&mut self, now: Time, fx: &mut Fx) {
         let mut round = self.election.round.max(self.ledger.promised.round) + 1;
         if planted::is("ballot-reused-after-restart") {
             round = self.election.campaigns + 1;
@@ -44,13 +44,7 @@ impl Paxos {
         }
     }
 
-    pub(super) fn ask_promise(
-        &mut self,
-        to: NodeId,
-        ballot: Ballot,
-        from: Slot,
-        fx: &mut Effects<Self>,
-    ) {
+    pub(super) fn ask_promise(&mut self, to: NodeId, ballot: Ballot, from: Slot, fx: &mut Fx) {
         let call = fx.send(to, Prepare { ballot, from }.into());
         self.election.asked.push((call, to, from));
     }
@@ -61,7 +55,7 @@ impl Paxos {
         now: Time,
         heard: &Heard<()>,
         promise: Promise,
-        fx: &mut Effects<Self>,
+        fx: &mut Fx,
     ) {
         let Role::Candidate(candidate) = &mut self.role else {
             return self.ignore(Ignored::StaleBallot, fx);
@@ -96,7 +90,7 @@ impl Paxos {
     }
 
     /// Takes office with what the promises oblige to.
-    fn elected(&mut self, now: Time, fx: &mut Effects<Self>) {
+    fn elected(&mut self, now: Time, fx: &mut Fx) {
         let Role::Candidate(candidate) = std::mem::replace(&mut self.role, Role::Follower) else {
             return;
         };

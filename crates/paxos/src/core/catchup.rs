@@ -1,8 +1,8 @@
 //! LIVENESS: asking for chosen values that this node lacks, one page at a time.
 
-use protocol::{CallId, Effects, NodeId, Time};
+use protocol::{CallId, NodeId, Time};
 
-use super::Paxos;
+use super::{Fx, Paxos};
 use crate::{Fetch, Mode, Slot};
 
 /// What a node knows that it does not know.
@@ -76,7 +76,7 @@ impl Paxos {
     }
 
     /// Asks for what is lacking: whoever leads first, then the others in turn.
-    pub(super) fn fetch_due(&mut self, now: Time, fx: &mut Effects<Self>) {
+    pub(super) fn fetch_due(&mut self, now: Time, fx: &mut Fx) {
         if self.fetch_deadline().is_none_or(|at| at > now) {
             return;
         }

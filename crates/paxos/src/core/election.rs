@@ -8,9 +8,9 @@
 
 use std::time::Duration;
 
-use protocol::{CallId, Caller, Effects, Heard, NodeId, Rng, Time};
+use protocol::{CallId, Caller, Heard, NodeId, Rng, Time};
 
-use super::{Paxos, Role, gate::MAX_ROUND};
+use super::{Fx, Paxos, Role, gate::MAX_ROUND};
 use crate::{Ballot, Config, Output, Probe, Pulse, Slot, Why};
 
 /// A broken connection to the leader is suspicious at once; this spreads the suspicion.
@@ -130,7 +130,7 @@ impl Election {
 
 impl Paxos {
     /// The first event of a life: wait a moment for a leader to show itself.
-    pub(super) fn begin(&mut self, now: Time, fx: &mut Effects<Self>) {
+    pub(super) fn begin(&mut self, now: Time, fx: &mut Fx) {
         self.election.saw(self.ledger.promised);
         if self.members.len() > 1 {
             self.election.suspect_at = now.plus(self.election.spread(20, 150));
@@ -153,7 +153,7 @@ impl Paxos {
     }
 
     /// Somebody leads, or is about to, with this ballot.
-    pub(super) fn follow(&mut self, now: Time, ballot: Ballot, fx: &mut Effects<Self>) {
+    pub(super) fn follow(&mut self, now: Time, ballot: Ballot, fx: &mut Fx) {
         if self.role.ballot() == Some(ballot) || self.election.following == Some(ballot) {
             return;
         }
@@ -180,14 +180,14 @@ impl Paxos {
     }
 
     /// A higher ballot was promised: whatever this node led or tried to lead is over.
-    pub(super) fn outranked(&mut self, now: Time, ballot: Ballot, fx: &mut Effects<Self>) {
+    pub(super) fn outranked(&mut self, now: Time, ballot: Ballot, fx: &mut Fx) {
         if ballot.node != self.config.me {
             self.follow(now, ballot, fx);
         }
     }
 
     /// Back to following. Whoever waits is told that nothing is certain.
-    pub(super) fn step_down(&mut self, why: Why, fx: &mut Effects<Self>) {
+    pub(super) fn step_down(&mut self, why: Why, fx: &mut Fx) {
         if self.role.ballot().is_none() {
             return;
         }
@@ -201,7 +201,7 @@ impl Paxos {
     }
 
     /// What is due for a node that does not lead.
-    pub(super) fn election_due(&mut self, now: Time, fx: &mut Effects<Self>) {
+    pub(super) fn election_due(&mut self, now: Time, fx: &mut Fx) {
         match &self.role {
             Role::Leader(leader) => {
                 // NB: a leader has no deadline of its own here; its heartbeat wakes it.
@@ -230,7 +230,7 @@ impl Paxos {
         }
     }
 
-    fn follower_due(&mut self, now: Time, fx: &mut Effects<Self>) {
+    fn follower_due(&mut self, now: Time, fx: &mut Fx) {
         if self.election.canvass.as_ref().is_some_and(|canvass| now >= canvass.until) {
             self.canvassed(now, fx);
         }
@@ -250,7 +250,7 @@ impl Paxos {
     }
 
     /// Asks everybody before it raises a ballot.
-    fn canvass(&mut self, now: Time, fx: &mut Effects<Self>) {
+    fn canvass(&mut self, now: Time, fx: &mut Fx) {
         if !self.election.disk_healthy {
             self.election.suspect_at = now.plus(self.config.election_timeout);
             return;
@@ -265,7 +265,7 @@ impl Paxos {
     }
 
     /// Everybody answered, or had the time to.
-    fn canvassed(&mut self, now: Time, fx: &mut Effects<Self>) {
+    fn canvassed(&mut self, now: Time, fx: &mut Fx) {
         let Some(canvass) = self.election.canvass.take() else { return };
         if canvass.content {
             self.election.suspect_at = now.plus(self.election.patience(&self.config));
@@ -281,7 +281,7 @@ impl Paxos {
     }
 
     /// Somebody asks how things are.
-    pub(super) fn on_probe(&mut self, now: Time, caller: Caller, fx: &mut Effects<Self>) {
+    pub(super) fn on_probe(&mut self, now: Time, caller: Caller, fx: &mut Fx) {
         let asker = caller.peer();
         // Being content with the asker itself is no reason for it not to campaign.
         let content = self.content(now).filter(|ballot| Some(ballot.node) != asker);
@@ -290,13 +290,7 @@ impl Paxos {
     }
 
     /// A probe or a canvass was answered.
-    pub(super) fn on_pulse(
-        &mut self,
-        now: Time,
-        heard: &Heard<()>,
-        pulse: &Pulse,
-        fx: &mut Effects<Self>,
-    ) {
+    pub(super) fn on_pulse(&mut self, now: Time, heard: &Heard<()>, pulse: &Pulse, fx: &mut Fx) {
         self.election.saw(pulse.ballot);
         self.fetching.heard_settled(heard.from(), pulse.settled);
         let call = heard.call();
@@ -326,13 +320,7 @@ impl Paxos {
     }
 
     /// A call of the election failed. A quick failure of a probe means a broken connection.
-    pub(super) fn election_failed(
-        &mut self,
-        now: Time,
-        to: NodeId,
-        call: CallId,
-        fx: &mut Effects<Self>,
-    ) {
+    pub(super) fn election_failed(&mut self, now: Time, to: NodeId, call: CallId, fx: &mut Fx) {
         if let Some((probe, sent)) = self.election.probe
             && probe == call
         {

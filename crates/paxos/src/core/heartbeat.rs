@@ -1,16 +1,16 @@
 //! LIVENESS: a leader's signs of life, their echoes, and whether the leader is well.
 
-use protocol::{CallId, Caller, Effects, Heard, NodeId, Time};
+use protocol::{CallId, Caller, Heard, NodeId, Time};
 
 use super::{
-    Paxos, Role,
+    Fx, Paxos, Role,
     traffic::{Peer, watermark},
 };
 use crate::{Beat, Heartbeat, Ignored};
 
 impl Paxos {
     /// Tells every peer that we are here, what is chosen, and the number of the latest check.
-    pub(super) fn beat(&mut self, now: Time, fx: &mut Effects<Self>) {
+    pub(super) fn beat(&mut self, now: Time, fx: &mut Fx) {
         let chosen = watermark(&self.role, &mut self.traffic.runs_from, self.config.mode);
         let Role::Leader(leader) = &self.role else { return };
         let (ballot, check) = (leader.ballot, self.reads.check);
@@ -29,7 +29,7 @@ impl Paxos {
         now: Time,
         caller: Caller,
         heartbeat: &Heartbeat,
-        fx: &mut Effects<Self>,
+        fx: &mut Fx,
     ) {
         let Heartbeat { ballot, ref chosen, check, ref done } = *heartbeat;
         self.election.saw(ballot);
@@ -46,13 +46,7 @@ impl Paxos {
     }
 
     /// A peer echoed a heartbeat of ours.
-    pub(super) fn on_beat(
-        &mut self,
-        now: Time,
-        heard: &Heard<()>,
-        beat: &Beat,
-        fx: &mut Effects<Self>,
-    ) {
+    pub(super) fn on_beat(&mut self, now: Time, heard: &Heard<()>, beat: &Beat, fx: &mut Fx) {
         self.merge_done(&beat.done, fx);
         let Role::Leader(leader) = &self.role else {
             return self.ignore(Ignored::StaleBallot, fx);
@@ -72,7 +66,7 @@ impl Paxos {
     }
 
     /// A call to `to` came to nothing. It gets heartbeats only until it answers one.
-    pub(super) fn accept_failed(&mut self, to: NodeId, call: CallId, fx: &mut Effects<Self>) {
+    pub(super) fn accept_failed(&mut self, to: NodeId, call: CallId, fx: &mut Fx) {
         let Some(peer) = self.traffic.peer(to) else { return };
         let before = peer.in_flight.len();
         peer.in_flight.retain(|(sent, _)| *sent != call);

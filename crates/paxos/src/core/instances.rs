@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use protocol::{CallId, Caller, Effects, Heard, NodeId, Time};
+use protocol::{CallId, Caller, Heard, NodeId, Time};
 
-use super::{Paxos, Role};
+use super::{Fx, Paxos, Role};
 use crate::{Fate, Forward, Ignored, Mode, Outcome, Refusal, Slot, Told, Value, config::MAX_VALUE};
 
 /// What is under way at this door.
@@ -56,7 +56,7 @@ impl Paxos {
         caller: Caller,
         slot: Slot,
         value: Bytes,
-        fx: &mut Effects<Self>,
+        fx: &mut Fx,
     ) {
         let told = match () {
             () if self.config.mode != Mode::Explicit => Told::Refused(Refusal::Malformed),
@@ -81,7 +81,7 @@ impl Paxos {
     }
 
     /// What became of `slot`, as far as this node knows.
-    pub(super) fn on_fate(&mut self, caller: Caller, slot: Slot, fx: &mut Effects<Self>) {
+    pub(super) fn on_fate(&mut self, caller: Caller, slot: Slot, fx: &mut Fx) {
         let fate = match self.ledger.chosen(slot) {
             _ if slot < self.ledger.floor => Fate::Forgotten,
             Some(value) => Fate::Decided(value.clone()),
@@ -91,12 +91,12 @@ impl Paxos {
     }
 
     /// The lowest slot not forgotten, and the highest heard of.
-    pub(super) fn on_bounds(&mut self, caller: Caller, fx: &mut Effects<Self>) {
+    pub(super) fn on_bounds(&mut self, caller: Caller, fx: &mut Fx) {
         fx.answer_free(caller, Told::Bounds { min: self.ledger.floor, max: self.instances.max });
     }
 
     /// The own process does not need slots up to `slot` any more.
-    pub(super) fn on_done(&mut self, caller: Caller, slot: Slot, fx: &mut Effects<Self>) {
+    pub(super) fn on_done(&mut self, caller: Caller, slot: Slot, fx: &mut Fx) {
         if self.config.mode == Mode::Explicit {
             let me = self.config.me;
             self.merge_done(&[(me, slot.min(Slot::LAST).next())], fx);
@@ -109,7 +109,7 @@ impl Paxos {
     /// Somebody told what everybody is done with. The whole vector travels, since in a group
     /// around a leader two followers may never talk to each other. Each entry only rises, so order
     /// and repetition do not matter.
-    pub(super) fn merge_done(&mut self, done: &[(NodeId, Slot)], fx: &mut Effects<Self>) {
+    pub(super) fn merge_done(&mut self, done: &[(NodeId, Slot)], fx: &mut Fx) {
         if self.config.mode != Mode::Explicit {
             return;
         }
@@ -127,7 +127,7 @@ impl Paxos {
     }
 
     /// Moves what was started here: proposes it, or hands it to the leader.
-    pub(super) fn starts_due(&mut self, now: Time, fx: &mut Effects<Self>) {
+    pub(super) fn starts_due(&mut self, now: Time, fx: &mut Fx) {
         let due = |pending: &Pending| pending.forwarded.is_none() && pending.retry_at <= now;
         let slots: Vec<Slot> =
             self.instances.pending.iter().filter(|(_, p)| due(p)).map(|(s, _)| *s).collect();
@@ -154,13 +154,7 @@ impl Paxos {
     }
 
     /// A peer wants this value chosen, or to hear what was.
-    pub(super) fn on_forward(
-        &mut self,
-        now: Time,
-        caller: Caller,
-        forward: Forward,
-        fx: &mut Effects<Self>,
-    ) {
+    pub(super) fn on_forward(&mut self, now: Time, caller: Caller, forward: Forward, fx: &mut Fx) {
         let Forward { slot, value } = forward;
         if self.config.mode != Mode::Explicit || value.len() > MAX_VALUE {
             return self.ignore(Ignored::Unasked, fx);
@@ -190,7 +184,7 @@ impl Paxos {
         now: Time,
         heard: &Heard<()>,
         outcome: &Outcome,
-        fx: &mut Effects<Self>,
+        fx: &mut Fx,
     ) {
         let call = Some(heard.call());
         if let Some(pending) = self.instances.pending.values_mut().find(|p| p.forwarded == call) {
@@ -215,7 +209,7 @@ impl Paxos {
     }
 
     /// A slot's value is known: whoever waited for it hears.
-    pub(super) fn instance_decided(&mut self, slot: Slot, value: &Value, fx: &mut Effects<Self>) {
+    pub(super) fn instance_decided(&mut self, slot: Slot, value: &Value, fx: &mut Fx) {
         self.instances.pending.remove(&slot);
         for caller in self.instances.waiting.remove(&slot).unwrap_or_default() {
             fx.answer_free(caller, Outcome::Chosen(slot, value.clone()));
@@ -223,7 +217,7 @@ impl Paxos {
     }
 
     /// Slots below `floor` were forgotten by everybody: nobody can be told more than that.
-    pub(super) fn forget_instances(&mut self, floor: Slot, fx: &mut Effects<Self>) {
+    pub(super) fn forget_instances(&mut self, floor: Slot, fx: &mut Fx) {
         self.instances.pending = self.instances.pending.split_off(&floor);
         let kept = self.instances.waiting.split_off(&floor);
         let gone = std::mem::replace(&mut self.instances.waiting, kept);
@@ -233,7 +227,7 @@ impl Paxos {
     }
 
     /// Leadership is over: peers that waited must ask whoever leads next.
-    pub(super) fn abandon_forwards(&mut self, fx: &mut Effects<Self>) {
+    pub(super) fn abandon_forwards(&mut self, fx: &mut Fx) {
         for caller in std::mem::take(&mut self.instances.waiting).into_values().flatten() {
             fx.answer_free(caller, Outcome::Elsewhere(None));
         }

@@ -4,9 +4,9 @@
 //! chosen value if that vote was cast at the watermark's ballot or above; from a lower vote it may
 //! conclude nothing, and asks for the value.
 
-use protocol::{Caller, Effects, Heard, NodeId, planted};
+use protocol::{Caller, Heard, NodeId, planted};
 
-use super::{Ledger, Paxos, Role, ledger::Entry};
+use super::{Fx, Ledger, Paxos, Role, ledger::Entry};
 use crate::{Ballot, Fetch, Fetched, Ignored, Mode, Output, Record, Slot, Told, Value, Watermark};
 
 /// What a chosen value that somebody told us meant to us.
@@ -88,7 +88,7 @@ impl Ledger {
 
 impl Paxos {
     /// A leader's watermark came.
-    pub(super) fn conclude(&mut self, ballot: Ballot, chosen: &Watermark, fx: &mut Effects<Self>) {
+    pub(super) fn conclude(&mut self, ballot: Ballot, chosen: &Watermark, fx: &mut Fx) {
         let mut fresh = std::mem::take(&mut self.fresh);
         self.ledger.conclude(ballot, chosen.low, chosen.upto, &mut fresh);
         for (first, end) in &chosen.runs {
@@ -104,7 +104,7 @@ impl Paxos {
     }
 
     /// A chosen value came by itself.
-    pub(super) fn learn(&mut self, slot: Slot, value: &Value, fx: &mut Effects<Self>) {
+    pub(super) fn learn(&mut self, slot: Slot, value: &Value, fx: &mut Fx) {
         self.instances.heard_of(slot);
         match self.ledger.learn(slot, value) {
             Learned::Known => return,
@@ -120,7 +120,7 @@ impl Paxos {
 
     /// Hands what is newly chosen to whoever waits for it. In a log strictly in order: nothing is
     /// handed out past a gap.
-    pub(super) fn deliver(&mut self, fresh: &[Slot], fx: &mut Effects<Self>) {
+    pub(super) fn deliver(&mut self, fresh: &[Slot], fx: &mut Fx) {
         match self.config.mode {
             Mode::Append => {
                 while self.delivered < self.ledger.settled {
@@ -149,7 +149,7 @@ impl Paxos {
     }
 
     /// Somebody lacks chosen values that we have.
-    pub(super) fn on_fetch(&mut self, caller: Caller, fetch: &Fetch, fx: &mut Effects<Self>) {
+    pub(super) fn on_fetch(&mut self, caller: Caller, fetch: &Fetch, fx: &mut Fx) {
         let mut chosen = Vec::new();
         let mut bytes = 0;
         for (slot, entry) in self.ledger.entries_from(fetch.from) {
@@ -168,12 +168,7 @@ impl Paxos {
     }
 
     /// A page of chosen values came.
-    pub(super) fn on_fetched(
-        &mut self,
-        heard: &Heard<()>,
-        fetched: Fetched,
-        fx: &mut Effects<Self>,
-    ) {
+    pub(super) fn on_fetched(&mut self, heard: &Heard<()>, fetched: Fetched, fx: &mut Fx) {
         if !self.fetching.answered(heard.call()) {
             return self.ignore(Ignored::Unasked, fx);
         }
@@ -197,7 +192,7 @@ impl Paxos {
     }
 
     /// The slots we lack are gone there: forgotten by everybody, or covered by a snapshot.
-    fn below_the_floor(&mut self, from: NodeId, fetched: &Fetched, fx: &mut Effects<Self>) {
+    fn below_the_floor(&mut self, from: NodeId, fetched: &Fetched, fx: &mut Fx) {
         match (self.config.mode, fetched.snapshot) {
             (Mode::Explicit, _) => self.raise_floor(fetched.floor, fx),
             (Mode::Append, Some(upto)) => fx.output_free(Output::NeedSnapshot { from, upto }),
@@ -207,7 +202,7 @@ impl Paxos {
 
     /// The layer above has a durable snapshot of everything below `upto`: the log may shrink, but
     /// for what is kept to mend short absences.
-    pub(super) fn on_compact(&mut self, caller: Caller, upto: Slot, fx: &mut Effects<Self>) {
+    pub(super) fn on_compact(&mut self, caller: Caller, upto: Slot, fx: &mut Fx) {
         if upto <= self.delivered && self.snapshot.is_none_or(|have| have < upto) {
             self.snapshot = Some(upto);
             self.raise_floor(self.trailing(upto), fx);
@@ -230,7 +225,7 @@ impl Paxos {
 
     /// The layer above installed a durable snapshot: whatever it covers is settled here now. The
     /// promise and the votes from `upto` on stay as they are.
-    pub(super) fn on_install(&mut self, caller: Caller, upto: Slot, fx: &mut Effects<Self>) {
+    pub(super) fn on_install(&mut self, caller: Caller, upto: Slot, fx: &mut Fx) {
         if upto > self.delivered {
             self.snapshot = Some(upto);
             self.delivered = upto;
@@ -242,7 +237,7 @@ impl Paxos {
     }
 
     /// Forgets everything below `floor`. The checkpoint is durable before the log lets go.
-    pub(super) fn raise_floor(&mut self, floor: Slot, fx: &mut Effects<Self>) {
+    pub(super) fn raise_floor(&mut self, floor: Slot, fx: &mut Fx) {
         self.ledger.release_below(floor);
         self.shelf.release_below(floor);
         let floor = self.ledger.floor;

@@ -8,9 +8,9 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use protocol::{Caller, Effects, Time};
+use protocol::{Caller, Time};
 
-use super::{Paxos, Role};
+use super::{Fx, Paxos, Role};
 use crate::{Mode, Output, Refusal, Slot, Told};
 
 /// One read under way: it may be answered once everything below `upto` has been handed out.
@@ -44,7 +44,7 @@ impl Reads {
 
 impl Paxos {
     /// A read came, from the own process or the layer above.
-    pub(super) fn on_read(&mut self, caller: Caller, query: Option<Bytes>, fx: &mut Effects<Self>) {
+    pub(super) fn on_read(&mut self, caller: Caller, query: Option<Bytes>, fx: &mut Fx) {
         let bytes = query.as_ref().map_or(0, Bytes::len);
         let full = self.reads.waiting >= self.config.queue_commands
             || self.reads.waiting_bytes + bytes > self.config.queue_bytes;
@@ -66,7 +66,7 @@ impl Paxos {
     }
 
     /// Begins a check for all reads that have come: one for many.
-    pub(super) fn check_due(&mut self, now: Time, fx: &mut Effects<Self>) {
+    pub(super) fn check_due(&mut self, now: Time, fx: &mut Fx) {
         if self.reads.ready() {
             self.reads.check += 1;
             let arrived = std::mem::take(&mut self.reads.arrived);
@@ -78,7 +78,7 @@ impl Paxos {
 
     /// A peer echoed a check: reads that came before it began may have a quorum now. This node
     /// counts itself: while it leads it has promised nothing higher.
-    pub(super) fn confirm_reads(&mut self, fx: &mut Effects<Self>) {
+    pub(super) fn confirm_reads(&mut self, fx: &mut Fx) {
         while let Some((check, _)) = self.reads.checking.front() {
             let echoed = self.traffic.peers.iter().filter(|peer| peer.check >= *check).count();
             if echoed + 1 < self.members.majority() {
@@ -92,7 +92,7 @@ impl Paxos {
     }
 
     /// Answers confirmed reads whose slots have all been handed out.
-    pub(super) fn deliver_reads(&mut self, fx: &mut Effects<Self>) {
+    pub(super) fn deliver_reads(&mut self, fx: &mut Fx) {
         while self.reads.confirmed.front().is_some_and(|read| read.upto <= self.delivered) {
             let Some(Read { caller, query, .. }) = self.reads.confirmed.pop_front() else { return };
             self.reads.waiting -= 1;
@@ -105,7 +105,7 @@ impl Paxos {
     }
 
     /// Leadership is over: nothing can be confirmed any more.
-    pub(super) fn abandon_reads(&mut self, fx: &mut Effects<Self>) {
+    pub(super) fn abandon_reads(&mut self, fx: &mut Fx) {
         let refusal = Refusal::NotLeading(self.election.leader());
         let Reads { arrived, checking, confirmed, .. } = std::mem::take(&mut self.reads);
         let checking = checking.into_iter().flat_map(|(_, reads)| reads);

@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use protocol::{CallId, Caller, Effects, Heard, NodeId, Time};
+use protocol::{CallId, Caller, Heard, NodeId, Time};
 
-use super::{Paxos, Role, quorum::Members};
+use super::{Fx, Paxos, Role, quorum::Members};
 use crate::{
     Accept, Accepted, Config, Ignored, Mode, Nack, Refusal, Slot, Told, Value, Watermark, Why,
     batch, message::MAX_RUNS,
@@ -111,7 +111,7 @@ impl Traffic {
 
 impl Paxos {
     /// A command for the log, from the own process or the layer above.
-    pub(super) fn on_append(&mut self, command: Bytes, waiter: Waiter, fx: &mut Effects<Self>) {
+    pub(super) fn on_append(&mut self, command: Bytes, waiter: Waiter, fx: &mut Fx) {
         let Role::Leader(_) = &self.role else {
             let refusal = Refusal::NotLeading(self.election.leader());
             return refuse(waiter, refusal, fx);
@@ -139,7 +139,7 @@ impl Paxos {
     }
 
     /// Fills the window: first what the takeover obliges to, then what has queued.
-    pub(super) fn propose_due(&mut self, now: Time, fx: &mut Effects<Self>) {
+    pub(super) fn propose_due(&mut self, now: Time, fx: &mut Fx) {
         while self.proposals_wait() {
             let Role::Leader(leader) = &mut self.role else { return };
             if let Some((slot, value)) = leader.next_duty() {
@@ -180,7 +180,7 @@ impl Paxos {
         slot: Slot,
         value: Value,
         waiters: Vec<Waiter>,
-        fx: &mut Effects<Self>,
+        fx: &mut Fx,
     ) {
         let Role::Leader(leader) = &mut self.role else { return };
         leader.propose(&self.members, slot, value.clone());
@@ -203,7 +203,7 @@ impl Paxos {
     }
 
     /// Sends a peer what is open and neither voted for nor under way, as far as its window goes.
-    pub(super) fn pump(&mut self, node: NodeId, fx: &mut Effects<Self>) {
+    pub(super) fn pump(&mut self, node: NodeId, fx: &mut Fx) {
         let chosen = watermark(&self.role, &mut self.traffic.runs_from, self.config.mode);
         let Role::Leader(leader) = &self.role else { return };
         let window = self.config.peer_window;
@@ -229,7 +229,7 @@ impl Paxos {
         now: Time,
         heard: &Heard<()>,
         accepted: &Accepted,
-        fx: &mut Effects<Self>,
+        fx: &mut Fx,
     ) {
         let Role::Leader(leader) = &mut self.role else {
             return self.ignore(Ignored::StaleBallot, fx);
@@ -251,7 +251,7 @@ impl Paxos {
     }
 
     /// A slot of ours was chosen: hand it out, move the watermark.
-    fn chosen(&mut self, now: Time, slot: Slot, fx: &mut Effects<Self>) {
+    fn chosen(&mut self, now: Time, slot: Slot, fx: &mut Fx) {
         let Role::Leader(leader) = &self.role else { return };
         let Some(value) = leader.tally(slot).map(|tally| tally.value.clone()) else { return };
         self.traffic.open.remove(&slot);
@@ -265,7 +265,7 @@ impl Paxos {
 
     /// Who waited for `slot`, now that it is handed out. Nobody is told *done* unless it was this
     /// leadership's own proposal that was chosen.
-    pub(super) fn redeem(&mut self, slot: Slot, fx: &mut Effects<Self>) -> Vec<Option<Caller>> {
+    pub(super) fn redeem(&mut self, slot: Slot, fx: &mut Fx) -> Vec<Option<Caller>> {
         let Some((first, _)) = self.traffic.waiting.front() else { return Vec::new() };
         if *first != slot {
             return Vec::new();
@@ -290,13 +290,7 @@ impl Paxos {
     }
 
     /// A member refused: it has promised more, or what we proposed is settled there.
-    pub(super) fn on_nack(
-        &mut self,
-        now: Time,
-        heard: &Heard<()>,
-        nack: &Nack,
-        fx: &mut Effects<Self>,
-    ) {
+    pub(super) fn on_nack(&mut self, now: Time, heard: &Heard<()>, nack: &Nack, fx: &mut Fx) {
         self.election.saw(nack.promised);
         if let Some(peer) = self.traffic.peer(heard.from()) {
             peer.answered = now;
@@ -318,7 +312,7 @@ impl Paxos {
 
     /// Gives up everything that a leader kept moving. What was proposed may yet be chosen; what
     /// only queued certainly was not.
-    pub(super) fn abandon(&mut self, fx: &mut Effects<Self>) {
+    pub(super) fn abandon(&mut self, fx: &mut Fx) {
         let leader = self.election.leader();
         let traffic = std::mem::take(&mut self.traffic);
         for (_, waiters) in traffic.waiting {
@@ -332,7 +326,7 @@ impl Paxos {
 
     /// What was proposed below `low` and is still open was settled by somebody else, perhaps with
     /// another value: it is not waited for any more.
-    pub(super) fn close_below(&mut self, low: Slot, fx: &mut Effects<Self>) {
+    pub(super) fn close_below(&mut self, low: Slot, fx: &mut Fx) {
         self.traffic.open = self.traffic.open.split_off(&low);
         while self.traffic.waiting.front().is_some_and(|(slot, _)| *slot < low) {
             if let Some((_, waiters)) = self.traffic.waiting.pop_front() {
@@ -353,7 +347,7 @@ pub(super) fn watermark(role: &Role, runs_from: &mut Slot, mode: Mode) -> Waterm
     watermark
 }
 
-fn refuse(waiter: Waiter, refusal: Refusal, fx: &mut Effects<Paxos>) {
+fn refuse(waiter: Waiter, refusal: Refusal, fx: &mut Fx) {
     let (Waiter::Appended(caller) | Waiter::Proposed(caller)) = waiter;
     fx.answer_free(caller, Told::Refused(refusal));
 }

@@ -11,7 +11,7 @@ use paxos::{
     invariants::{Judge, witness_reply, witness_request},
 };
 use protocol::{Lsn, NodeId, Word};
-use sim::{Io, Plan, Subject, View, World};
+use sim::{Checked, Io, Plan, Subject, View, World};
 
 /// A group and its users.
 pub struct Group {
@@ -148,12 +148,7 @@ impl Subject for Group {
         io.timer(pause, 0);
     }
 
-    fn witness(
-        &mut self,
-        node: NodeId,
-        word: &Word<Paxos>,
-        durable: &[(Lsn, Record)],
-    ) -> Result<(), String> {
+    fn witness(&mut self, node: NodeId, word: &Word<Paxos>, durable: &[(Lsn, Record)]) -> Checked {
         match word {
             Word::Answer { reply, .. } => {
                 match reply {
@@ -175,7 +170,7 @@ impl Subject for Group {
         }
     }
 
-    fn check(&mut self, node: NodeId, view: &View<'_, Paxos>) -> Result<(), String> {
+    fn check(&mut self, node: NodeId, view: &View<'_, Paxos>) -> Checked {
         if let Some(trouble) = self.trouble.take() {
             return Err(trouble);
         }
@@ -188,7 +183,7 @@ impl Subject for Group {
         Ok(())
     }
 
-    fn at_rest(&self, view: &View<'_, Paxos>) -> Result<(), String> {
+    fn at_rest(&self, view: &View<'_, Paxos>) -> Checked {
         if self.workload > 0 {
             return Err("the workload is not done".into());
         }

@@ -8,7 +8,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use net::{Addr, Memory, Network, Tcp};
+use net::{
+    Addr, Memory, Network, Tcp,
+    suite::{free_addrs, open_when_free},
+};
 use paxos::{
     Config, Fate, Output, Refusal, Reply, Request, Slot, Told, Value,
     server::{Home, Node},
@@ -48,35 +51,23 @@ fn storage(dir: &Path, me: NodeId) -> Storage {
 
 impl Three {
     async fn new(network: Arc<dyn Network>) -> Self {
-        let (mut doors, mut addrs) = (Vec::new(), BTreeMap::new());
-        for id in (1..=3).map(NodeId) {
-            let door = network.listen(&Addr::any()).await.expect("a free port");
-            addrs.insert(id, door.addr());
-            doors.push(door);
-        }
+        let addrs = free_addrs(&*network, &[1, 2, 3].map(NodeId)).await;
         let home = TempDir::new().expect("a directory");
         Self { network, home, addrs, running: BTreeMap::new() }
     }
 
     async fn start(&mut self, me: NodeId) {
-        let deadline = Instant::now() + PATIENCE;
-        let node = loop {
+        let open = || {
             let home = Home {
                 network: Arc::clone(&self.network),
                 cluster: CLUSTER,
                 addrs: self.addrs.clone(),
                 storage: storage(&self.home.path().join(me.to_string()), me),
             };
-            match paxos::server::open(config(me), home, Slot(0), |_: Output| ()).await {
-                Ok(node) => break node,
-                // Its port was free a moment ago; a stranger's connection may have it just now.
-                Err(OpenError::Listen { .. }) if Instant::now() < deadline => {
-                    tokio::time::sleep(Duration::from_millis(50)).await;
-                }
-                Err(error) => panic!("{me}: {error}"),
-            }
+            paxos::server::open(config(me), home, Slot(0), |_: Output| ())
         };
-        self.running.insert(me, node);
+        let opened = open_when_free(open, |error| matches!(error, OpenError::Listen { .. })).await;
+        self.running.insert(me, opened.unwrap_or_else(|error| panic!("{me}: {error}")));
     }
 
     async fn start_all(&mut self) {

@@ -4,8 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use net::ClientError;
-use tokio::time::Instant;
+use net::{ClientError, Retries};
 
 use super::Connections;
 use crate::{
@@ -76,32 +75,11 @@ impl Errands {
         self.run(first, budget).await
     }
 
-    async fn run(&mut self, first: Try, budget: Duration) -> Result<Bytes, ClientError> {
-        let deadline = Instant::now() + budget;
-        let mut attempt = first;
-        let mut why = String::new();
-        loop {
-            if !attempt.after.is_zero() {
-                tokio::time::sleep(attempt.after).await;
-            }
-            if Instant::now() >= deadline {
-                let exposed = self.clerk.exposed();
-                self.clerk.give_up();
-                return Err(if exposed {
-                    ClientError::Unknown
-                } else {
-                    ClientError::Unreachable(why)
-                });
-            }
-            let tried = self.connections.attempt(attempt.to, attempt.ask);
-            let heard = match tokio::time::timeout_at(deadline, tried).await {
-                Ok((heard, refusal)) => {
-                    why = refusal.unwrap_or(why);
-                    heard
-                }
-                Err(_) => Heard::Silence,
-            };
-            match self.clerk.heard(heard) {
+    async fn run(&mut self, mut attempt: Try, budget: Duration) -> Result<Bytes, ClientError> {
+        let mut retries = Retries::new(budget);
+        while retries.back_off(attempt.after).await {
+            let heard = retries.attempt(self.connections.attempt(attempt.to, attempt.ask)).await;
+            match self.clerk.heard(heard.unwrap_or(Heard::Silence)) {
                 Next::Try(next) => attempt = next,
                 Next::Done(bytes) => return Ok(bytes),
                 Next::Unknown => return Err(ClientError::Unknown),
@@ -109,5 +87,8 @@ impl Errands {
                 Next::Refused(_) => return Err(ClientError::Malformed),
             }
         }
+        let error = retries.timed_out(self.clerk.exposed());
+        self.clerk.give_up();
+        Err(error)
     }
 }

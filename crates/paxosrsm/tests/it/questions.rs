@@ -6,40 +6,14 @@ use protocol::{Desk, Lsn, NodeId, Time};
 
 use paxosrsm::{
     core::{Config, Replica, Restored},
-    machine::{Image, StateMachine},
+    machine::StateMachine,
     message::{Reply, Request},
 };
 
+use super::broken::machines::{NO_FLAW, Words};
+
 const ME: NodeId = NodeId(1);
 const MIB: usize = 1 << 20;
-
-/// Answers every query with a mebibyte.
-#[derive(Debug)]
-struct Wordy;
-
-impl StateMachine for Wordy {
-    type Command = Bytes;
-    type Response = Bytes;
-    type Query = Bytes;
-    type Answer = Bytes;
-    type Usher = ();
-
-    fn apply(&mut self, command: Bytes) -> Bytes {
-        command
-    }
-
-    fn query(&self, _: Bytes) -> Bytes {
-        Bytes::from(vec![b'.'; MIB])
-    }
-
-    fn freeze(&self) -> Image {
-        Image::new(Vec::new)
-    }
-
-    fn restore(_: &Bytes) -> Option<Self> {
-        Some(Self)
-    }
-}
 
 /// One check frees them all; a step that answered them all would keep a leader silent for too long.
 #[test]
@@ -47,7 +21,10 @@ fn one_step_answers_so_much_and_the_rest_has_its_turn_later() {
     const QUERIES: u64 = 16;
     let paxos = paxos::Config::new(ME, vec![ME]);
     let paxos = Paxos::recover(paxos, 1, Slot(0), []).expect("sound knobs");
-    let replica = Replica::new(Config::new(ME), paxos, Restored::fresh(Wordy));
+    // Every query returns the last word.
+    let mut words = Words::<NO_FLAW>::default();
+    words.apply(Bytes::from(vec![b'.'; MIB]));
+    let replica = Replica::new(Config::new(ME), paxos, Restored::fresh(words));
     let mut node = sim::Driver::new(Desk::new(ME, replica, Lsn(0)));
     node.run_until(Time::ZERO.plus(std::time::Duration::from_secs(5)));
     for _ in 0..QUERIES {

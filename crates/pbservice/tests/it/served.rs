@@ -13,6 +13,14 @@ use super::{
     shell::{Shells, VIEW, b, until},
 };
 
+/// A primary, a backup, and a client that has set `k` to `a`.
+async fn pair_with_value() -> (Shells, Client) {
+    let shells = Shells::pair(Arc::new(Memory::new())).await;
+    let mut client = shells.client(1);
+    client.put(b("k"), b("a")).await.expect("put");
+    (shells, client)
+}
+
 /// Everything one client can do, and what it hears.
 async fn a_client_is_served(client: &mut Client) {
     assert_eq!(client.get(b("k")).await, Ok(None));
@@ -98,9 +106,7 @@ async fn status_tells_what_a_server_is_and_has() {
 /// knows better is served; when it comes back, it is nobody's primary.
 #[tokio::test(start_paused = true)]
 async fn a_primary_that_hangs_is_soon_given_up() {
-    let mut shells = Shells::pair(Arc::new(Memory::new())).await;
-    let mut client = shells.client(1);
-    client.put(b("k"), b("a")).await.expect("put");
+    let (mut shells, mut client) = pair_with_value().await;
     shells.weather.isolate("n1");
     let began = Instant::now();
     client.append(b("k"), b("b")).await.expect("the backup takes over");
@@ -118,9 +124,7 @@ async fn a_primary_that_hangs_is_soon_given_up() {
 /// While the view service is away nothing changes, and those who know each other go on.
 #[tokio::test(start_paused = true)]
 async fn a_pair_serves_without_the_view_service() {
-    let mut shells = Shells::pair(Arc::new(Memory::new())).await;
-    let mut client = shells.client(1);
-    client.put(b("k"), b("a")).await.expect("put");
+    let (mut shells, mut client) = pair_with_value().await;
     let before = shells.views().await.view;
     shells.weather.isolate(VIEW);
     for _ in 0..20 {
@@ -138,9 +142,7 @@ async fn a_pair_serves_without_the_view_service() {
 /// its backup, which is tried again now and then, and has everything when the cut is over.
 #[tokio::test(start_paused = true)]
 async fn a_pair_cut_in_two_goes_on_and_is_a_pair_again() {
-    let mut shells = Shells::pair(Arc::new(Memory::new())).await;
-    let mut client = shells.client(1);
-    client.put(b("k"), b("a")).await.expect("put");
+    let (mut shells, mut client) = pair_with_value().await;
     for (from, to) in [("n1", "n2"), ("n2", "n1")] {
         shells.weather.cut(from, to);
     }

@@ -91,12 +91,13 @@ impl<C: Core> Node<C> {
         }
     }
 
-    /// Does something to the desk, and to the twin's; whether there is a desk.
-    fn both(&mut self, mut act: impl FnMut(&mut Desk<C>)) -> bool {
+    /// Gives `input` to the desk and to its twin, at the node's local time. False if it is down.
+    fn both<T: Clone>(&mut self, now: Time, input: T, act: impl Fn(&mut Desk<C>, Time, T)) -> bool {
+        let now = self.clock.shows(now);
         if let Some(twin) = &mut self.twin {
-            act(twin);
+            act(twin, now, input.clone());
         }
-        self.desk.as_mut().map(act).is_some()
+        self.desk.as_mut().map(|desk| act(desk, now, input)).is_some()
     }
 
     /// Somebody asks.
@@ -107,48 +108,32 @@ impl<C: Core> Node<C> {
         peer: Option<NodeId>,
         request: C::Request,
     ) -> bool {
-        let now = self.clock.shows(now);
-        if let Some(twin) = &mut self.twin {
-            twin.request(now, ticket, peer, request.clone());
-        }
-        let Some(desk) = &mut self.desk else { return false };
-        desk.request(now, ticket, peer, request);
-        true
+        self.both(now, request, |desk, now, request| desk.request(now, ticket, peer, request))
     }
 
     /// A peer answered.
     pub(super) fn reply(&mut self, now: Time, from: NodeId, call: CallId, reply: C::Reply) -> bool {
-        let now = self.clock.shows(now);
-        if let Some(twin) = &mut self.twin {
-            twin.reply(now, from, call, reply.clone());
-        }
-        let Some(desk) = &mut self.desk else { return false };
-        desk.reply(now, from, call, reply);
-        true
+        self.both(now, reply, |desk, now, reply| desk.reply(now, from, call, reply))
     }
 
     /// A call came to nothing.
     pub(super) fn failed(&mut self, now: Time, to: NodeId, call: CallId) -> bool {
-        let now = self.clock.shows(now);
-        self.both(|desk| desk.failed(now, to, call))
+        self.both(now, call, |desk, now, call| desk.failed(now, to, call))
     }
 
     /// Everything up to `lsn` is durable.
     pub(super) fn synced(&mut self, now: Time, lsn: Lsn) -> bool {
-        let now = self.clock.shows(now);
-        self.both(|desk| desk.durable(now, lsn))
+        self.both(now, lsn, Desk::durable)
     }
 
     /// The disk is too slow, or not any more.
     pub(super) fn healthy(&mut self, now: Time, healthy: bool) -> bool {
-        let now = self.clock.shows(now);
-        self.both(|desk| desk.disk_healthy(now, healthy))
+        self.both(now, healthy, Desk::disk_healthy)
     }
 
     /// The alarm goes off, if it is due.
     pub(super) fn wake(&mut self, now: Time) -> bool {
-        let now = self.clock.shows(now);
-        self.both(|desk| {
+        self.both(now, (), |desk, now, ()| {
             if desk.deadline().is_some_and(|at| at <= now) {
                 desk.wake(now);
             }

@@ -76,23 +76,25 @@ pub trait Subject {
         node: NodeId,
         word: &Word<Self::Core>,
         durable: &[Record<Self::Core>],
-    ) -> Result<(), String>;
+    ) -> Checked;
 
     /// Called after every event that touched `node`.
     ///
     /// # Errors
     ///
     /// The name of the invariant that is broken, and how.
-    fn check(&mut self, node: NodeId, view: &View<'_, Self::Core>) -> Result<(), String>;
+    fn check(&mut self, node: NodeId, view: &View<'_, Self::Core>) -> Checked;
 
     /// After the storm: has everything that was asked been answered, and does everybody agree?
     ///
     /// # Errors
     ///
     /// What is still missing.
-    fn at_rest(&self, view: &View<'_, Self::Core>) -> Result<(), String>;
+    fn at_rest(&self, view: &View<'_, Self::Core>) -> Checked;
 }
 
+/// The result of a check. The error describes what does not hold.
+pub type Checked = Result<(), String>;
 /// A record and its number.
 pub type Record<C> = (Lsn, <C as Core>::Record);
 /// What a core announces.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use protocol::{Caller, Core, Effects, Event, Free, Lsn, NodeId, Time, Word};
 
-use sim::{Fault, Io, Plan, Subject, View, World, shrink, world::Record};
+use sim::{Checked, Fault, Io, Plan, Subject, View, World, shrink, world::Record};
 
 /// Counts up when asked, and tells everybody; `hasty` ones answer before they have saved.
 struct Counter {
@@ -102,12 +102,7 @@ impl Subject for Counting {
         }
     }
 
-    fn witness(
-        &mut self,
-        node: NodeId,
-        word: &Word<Counter>,
-        durable: &[(Lsn, u64)],
-    ) -> Result<(), String> {
+    fn witness(&mut self, node: NodeId, word: &Word<Counter>, durable: &[(Lsn, u64)]) -> Checked {
         match word {
             Word::Answer { reply: Told(count), .. }
                 if durable.last().is_none_or(|(_, saved)| saved < count) =>
@@ -118,11 +113,11 @@ impl Subject for Counting {
         }
     }
 
-    fn check(&mut self, _: NodeId, _: &View<'_, Counter>) -> Result<(), String> {
+    fn check(&mut self, _: NodeId, _: &View<'_, Counter>) -> Checked {
         Ok(())
     }
 
-    fn at_rest(&self, _: &View<'_, Counter>) -> Result<(), String> {
+    fn at_rest(&self, _: &View<'_, Counter>) -> Checked {
         if self.asked == 200 { Ok(()) } else { Err("still counting".into()) }
     }
 }

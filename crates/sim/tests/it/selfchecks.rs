@@ -8,7 +8,7 @@ use std::{
 use protocol::{Core, Effects, Event, Lsn, NodeId, Time, Word};
 
 use super::Told;
-use sim::{Fault, Io, Plan, Subject, View, WATCHDOG, World, world::Record};
+use sim::{Checked, Fault, Io, Plan, Subject, View, WATCHDOG, World, world::Record};
 
 /// What the cores of these tests must not look at: it differs from core to core.
 static BORN: AtomicU64 = AtomicU64::new(0);
@@ -101,15 +101,15 @@ impl Subject for Adding {
         }
     }
 
-    fn witness(&mut self, _: NodeId, _: &Word<Adder>, _: &[(Lsn, u64)]) -> Result<(), String> {
+    fn witness(&mut self, _: NodeId, _: &Word<Adder>, _: &[(Lsn, u64)]) -> Checked {
         Ok(())
     }
 
-    fn check(&mut self, _: NodeId, _: &View<'_, Adder>) -> Result<(), String> {
+    fn check(&mut self, _: NodeId, _: &View<'_, Adder>) -> Checked {
         Ok(())
     }
 
-    fn at_rest(&self, _: &View<'_, Adder>) -> Result<(), String> {
+    fn at_rest(&self, _: &View<'_, Adder>) -> Checked {
         if self.stuck { Err("it never is".into()) } else { Ok(()) }
     }
 }
@@ -171,13 +171,13 @@ fn a_world_whose_time_stands_still_is_stopped() {
         fn tick(&mut self, _: u64, io: &mut Io<Adder>) {
             io.timer(Duration::ZERO, 0);
         }
-        fn witness(&mut self, _: NodeId, _: &Word<Adder>, _: &[(Lsn, u64)]) -> Result<(), String> {
+        fn witness(&mut self, _: NodeId, _: &Word<Adder>, _: &[(Lsn, u64)]) -> Checked {
             Ok(())
         }
-        fn check(&mut self, _: NodeId, _: &View<'_, Adder>) -> Result<(), String> {
+        fn check(&mut self, _: NodeId, _: &View<'_, Adder>) -> Checked {
             Ok(())
         }
-        fn at_rest(&self, _: &View<'_, Adder>) -> Result<(), String> {
+        fn at_rest(&self, _: &View<'_, Adder>) -> Checked {
             Ok(())
         }
     }

@@ -17,7 +17,9 @@ use clap::{
 pub use lock::{Lock, LockCommand, LockServe, LockWith, Locks};
 pub use node::{Init, Node, Pb, Replica, Shard, View};
 pub use sharded::{Cluster, ClusterWhat, Scheme};
-pub use store::{Expected, KvCommand, Load, On, Scan, Servers, Shape, Shell, StoreKind, Write};
+pub use store::{
+    ClientFlags, Expected, KvCommand, Load, On, Scan, Servers, Shape, Shell, StoreKind, Write,
+};
 pub use trial::{Bench, Chaos, Check, CheckWhat, Commit, Demo, Mix, RunFlags, value_name};
 pub use txn::{Txn, TxnWhat};
 

@@ -5,6 +5,7 @@ use clap::{
     builder::{BoolishValueParser, FalseyValueParser},
 };
 
+use super::ClientFlags;
 use crate::settings::Addresses;
 
 /// `synod cluster`: who is there, and who serves what.
@@ -17,12 +18,9 @@ pub struct Cluster {
     /// The store's shardmaster: 1=127.0.0.1:7001,2=...
     #[arg(long, global = true, env = "SYNOD_MASTER")]
     pub master: Option<Addresses>,
-    /// The number that all nodes of one installation share.
-    #[arg(long, global = true, env = "SYNOD_CLUSTER", default_value_t = 1)]
-    pub cluster: u64,
-    /// How long to try, in milliseconds.
-    #[arg(long, global = true, env = "SYNOD_TIMEOUT", default_value_t = 5000, value_name = "MS")]
-    pub timeout: u64,
+    /// The cluster number and the timeout.
+    #[command(flatten)]
+    pub client: ClientFlags,
 }
 
 /// What can be done about the groups of a store.

@@ -29,6 +29,14 @@ pub struct Servers {
     /// The shardmaster of the store, with --store shard: 1=127.0.0.1:7001,2=...
     #[arg(long, global = true, env = "SYNOD_MASTER")]
     pub master: Option<Addresses>,
+    /// The cluster number and the timeout.
+    #[command(flatten)]
+    pub client: ClientFlags,
+}
+
+/// The flags that every client of a store has.
+#[derive(Args, Clone, Debug)]
+pub struct ClientFlags {
     /// The number that all nodes of one installation share.
     #[arg(long, global = true, env = "SYNOD_CLUSTER", default_value_t = 1)]
     pub cluster: u64,
@@ -41,7 +49,7 @@ impl Servers {
     /// How long to try.
     #[must_use]
     pub fn budget(&self) -> Duration {
-        Duration::from_millis(self.timeout)
+        Duration::from_millis(self.client.timeout)
     }
 }
 

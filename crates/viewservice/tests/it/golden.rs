@@ -10,6 +10,15 @@ use viewservice::{
     Server, ServerStatus, Status, Stuck, View, ViewNum,
 };
 
+pub(crate) const REFUSALS: [Refused; 6] = [
+    Refused::Unproven,
+    Refused::Superseded { by: Incarnation(300) },
+    Refused::Unknown,
+    Refused::Taken,
+    Refused::TooMany,
+    Refused::TooLong,
+];
+
 fn server(node: u16, incarnation: u64) -> Server {
     let member = Member { node: NodeId(node), incarnation: Incarnation(incarnation) };
     Server { member, addr: format!("host{node}:4000") }
@@ -170,15 +179,7 @@ fn replies() -> Vec<Reply> {
         Reply::Joined(Err(Refused::Taken)),
         Reply::Pong(Ok(Pong { view: view() })),
     ];
-    let all = [
-        Refused::Unproven,
-        Refused::Superseded { by: Incarnation(300) },
-        Refused::Unknown,
-        Refused::Taken,
-        Refused::TooMany,
-        Refused::TooLong,
-    ];
-    replies.extend(all.map(|refused| Reply::Pong(Err(refused))));
+    replies.extend(REFUSALS.map(|refused| Reply::Pong(Err(refused))));
     replies.push(Reply::View(alone()));
     replies.extend([None, Some(Stuck::Nobody), Some(unacknowledged), Some(deserted)].map(status));
     replies

@@ -7,7 +7,10 @@ use viewservice::{
     ViewNum, ViewService, core::COOLING,
 };
 
-use crate::scene::{Scene, node};
+use crate::{
+    golden::REFUSALS,
+    scene::{Scene, node},
+};
 
 /// What can be seen of a service from outside, but for the passing of time.
 fn outside(scene: &mut Scene) -> String {
@@ -310,17 +313,9 @@ fn records_that_do_not_fit_together_are_refused() {
 
 #[test]
 fn every_refusal_says_why() {
-    let all = [
-        Refused::Unproven,
-        Refused::Superseded { by: Incarnation(7) },
-        Refused::Unknown,
-        Refused::Taken,
-        Refused::TooMany,
-        Refused::TooLong,
-    ];
-    for refused in all {
+    for refused in REFUSALS {
         let sentence = refused.to_string();
         assert!(sentence.contains(' ') && sentence.len() > 20, "{refused:?}: {sentence}");
     }
-    assert!(all[1].to_string().contains('7'));
+    assert!(REFUSALS[1].to_string().contains("300"));
 }

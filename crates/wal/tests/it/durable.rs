@@ -11,7 +11,7 @@ use wal::{
     Config, Disk, DiskFile, FileLog, Identity, MemoryLog, Recovered, SimDisk, StreamId, Wal,
 };
 
-use super::{CLUSTER, NODE, inline, open_dir, open_sim};
+use super::{CLUSTER, NODE, inline, log_with_record, open_dir, open_sim};
 
 /// The part of a log that `log_conformance` looks at; the log itself lives as long as its stream.
 fn handle((wal, recovered): (Wal, Vec<Recovered>)) -> (FileLog, Lsn, Vec<Vec<u8>>) {
@@ -226,11 +226,7 @@ fn a_full_queue_delays_but_loses_nothing_and_wakes_whoever_waits() {
 #[test]
 fn the_mark_follows_a_quiet_time_so_that_rot_is_not_taken_for_a_tear() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (wal, _) = open_dir(dir.path(), Config::small());
-    let mut log = wal.stream(StreamId(0));
-    log.append(b"alone");
-    log.push();
-    await_durable(&mut log, Lsn(1)).expect("a healthy disk");
+    let (wal, _log) = log_with_record(dir.path(), b"alone");
     // The record and then its mark, 20 ms later: two syncs. Asking is how we notice.
     let deadline = Instant::now() + std::time::Duration::from_secs(30);
     while wal.stats().syncs < 2 {

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use protocol::NodeId;
+use protocol::{Log, Lsn, NodeId};
 use wal::{ClusterId, Config, Disk, Identity, OpenError, Recovered, SimDisk, Wal, init};
 
 mod corruption;
@@ -44,6 +44,16 @@ fn open_dir(dir: &Path, config: Config) -> (Wal, Vec<Recovered>) {
         Err(error) => panic!("{error}"),
     }
     Wal::open_dir(dir, CLUSTER, NODE, config).unwrap_or_else(|error| panic!("{error}"))
+}
+
+/// A new log in a directory, with one durable record.
+fn log_with_record(dir: &Path, record: &[u8]) -> (Wal, wal::FileLog) {
+    let (wal, _) = open_dir(dir, Config::small());
+    let mut log = wal.stream(wal::StreamId(0));
+    log.append(record);
+    log.push();
+    wal::suite::await_durable(&mut log, Lsn(1)).expect("a healthy disk");
+    (wal, log)
 }
 
 /// A log on a simulated disk, created before.

@@ -2,7 +2,6 @@
 
 use std::cell::Cell;
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -34,19 +33,6 @@ fn crashing(disk: &SimDisk, seed: u64) -> impl FnMut() -> SimDisk + use<> {
         cuts += 1;
         disk.clone()
     }
-}
-
-/// What a suite said about something that is broken.
-///
-/// # Panics
-///
-/// If it said nothing.
-fn blame(broken: &str, suite: impl FnOnce()) -> String {
-    let Err(panic) = catch_unwind(AssertUnwindSafe(suite)) else {
-        panic!("the suite let it pass: {broken}")
-    };
-    let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-    text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default()
 }
 
 /// How a disk is broken.
@@ -156,7 +142,7 @@ fn a_broken_disk_is_found() {
     ];
     for (flaw, expected) in flaws {
         let mut power = crashing(&SimDisk::new(), 7);
-        let said = blame(&format!("{flaw:?}"), || {
+        let said = sim::runner::panic_message(&format!("{flaw:?}"), || {
             disk_conformance(|| Bent { disk: power(), flaw });
         });
         assert!(said.contains(expected), "{flaw:?}: {said}");
@@ -282,7 +268,7 @@ fn a_broken_log_is_found() {
     for (fault, expected) in faults {
         let disk = SimDisk::new();
         let cuts = Cell::new(0);
-        let said = blame(&format!("{fault:?}"), || {
+        let said = sim::runner::panic_message(&format!("{fault:?}"), || {
             log_conformance(
                 || {
                     disk.crash(cuts.replace(cuts.get() + 1));

@@ -1,10 +1,19 @@
 //! The failures that the simulated disk produces.
 
-use std::io;
+use std::{io, sync::Arc};
 
 use wal::disk::read_whole;
 use wal::simdisk::{Call, Fault, Trouble};
-use wal::{Disk, SimDisk};
+use wal::{Disk, DiskFile, SimDisk};
+
+/// A disk with the file `a`. Its content is synced, its name is not.
+fn synced_file(content: &[u8]) -> (SimDisk, Arc<dyn DiskFile>) {
+    let disk = SimDisk::new();
+    let file = disk.open("a", true).expect("a new file");
+    file.write_at(0, content).expect("no fault");
+    file.sync().expect("no fault");
+    (disk, file)
+}
 
 fn each_image(disk: &SimDisk, mut visit: impl FnMut(&SimDisk)) {
     disk.start_trace();
@@ -32,10 +41,7 @@ fn a_failed_sync_marks_pages_clean_and_shows_them_until_the_power_goes() {
 
 #[test]
 fn names_that_were_not_synced_may_come_or_go() {
-    let disk = SimDisk::new();
-    let file = disk.open("a", true).expect("a new file");
-    file.write_at(0, &[7; 1000]).expect("no fault");
-    file.sync().expect("no fault");
+    let (disk, _file) = synced_file(&[7; 1000]);
     let mut there = [0, 0];
     for seed in 0..64 {
         there[usize::from(disk.image(seed).list().expect("no fault").len() == 1)] += 1;
@@ -49,10 +55,7 @@ fn names_that_were_not_synced_may_come_or_go() {
 
 #[test]
 fn a_small_tree_of_crash_images_is_walked_completely() {
-    let disk = SimDisk::new();
-    let file = disk.open("a", true).expect("a new file");
-    file.write_at(0, &[1; 1024]).expect("no fault");
-    file.sync().expect("no fault");
+    let (disk, file) = synced_file(&[1; 1024]);
     disk.sync_dir().expect("no fault");
     file.write_at(0, &[2; 1024]).expect("no fault");
     let mut seen = std::collections::BTreeSet::new();

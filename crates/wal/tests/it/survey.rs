@@ -10,7 +10,7 @@ use wal::suite::await_durable;
 use wal::survey::What;
 use wal::{Config, OpenError, SimDisk, StreamId, Verdict, survey, survey_dir};
 
-use super::{inline, open_dir, open_sim};
+use super::{inline, log_with_record, open_dir, open_sim};
 
 fn files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     let entry = |entry: Result<fs::DirEntry, _>| {
@@ -120,11 +120,7 @@ fn a_log_that_is_being_written_is_never_called_corrupt() {
 #[test]
 fn looking_changes_nothing_and_hinders_nobody() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (wal, _) = open_dir(dir.path(), Config::small());
-    let mut log = wal.stream(StreamId(0));
-    log.append(b"mine");
-    log.push();
-    await_durable(&mut log, Lsn(1)).expect("a healthy disk");
+    let (wal, log) = log_with_record(dir.path(), b"mine");
     survey_dir(dir.path(), &mut |_| ()).expect("a log in use may be looked at");
     drop((log, wal));
     let before = files(dir.path());

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use paxos::{Ballot, Paxos, Slot, core::Role, invariants::Judge};
 use paxosrsm::{Index, Replica, StateMachine, message::Chunk};
 use protocol::NodeId;
+use sim::Checked;
 
 use super::{Settings, disks::Disks};
 use crate::rare::Rare;
@@ -124,7 +125,7 @@ impl Watch {
         core: &Replica<Paxos, M>,
         disks: &Disks,
         rare: &mut Rare,
-    ) -> Result<(), String> {
+    ) -> Checked {
         let seen = self.seen.entry(node).or_default();
         let (applied, floor) = (core.applied(), core.agreement().ledger().floor());
         let delivered = core.agreement().delivered();

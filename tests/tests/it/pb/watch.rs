@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 
 use pbservice::{Answer, Duty, Item, Pb, Rebuff, Refused, RequestNo, Seq, SessionId, State};
 use protocol::{NodeId, Time};
-use sim::View;
+use sim::{Checked, View};
 use viewservice::{Incarnation, Member, Role, SERVICE_NODE, Safety, ViewNum};
 
 use super::{disks::Disks, node::Node};
@@ -99,7 +99,7 @@ impl Watch {
         answer: &Result<Answer, Refused>,
         disks: &Disks,
         rare: &mut Rare,
-    ) -> Result<(), String> {
+    ) -> Checked {
         let Ok(answer) = answer else { return Ok(()) };
         let Some(glance) = self.glances.get(&node) else {
             return Err(format!("P5 duty: {node} answers before it has a name"));
@@ -129,7 +129,7 @@ impl Watch {
         (session, number): (SessionId, RequestNo),
         disks: &Disks,
         rare: &mut Rare,
-    ) -> Result<(), String> {
+    ) -> Checked {
         if self.durable {
             let kept = disks.state(node);
             if kept.is_none_or(|state| lacks(state, session, number)) {
@@ -162,7 +162,7 @@ impl Watch {
         answer: &Result<pbservice::message::Forwarded, Rebuff>,
         disks: &Disks,
         rare: &mut Rare,
-    ) -> Result<(), String> {
+    ) -> Checked {
         match answer {
             Ok(forwarded) if self.durable => {
                 let Some(state) = disks.state(node).filter(|state| state.is_whole()) else {
@@ -193,7 +193,7 @@ impl Watch {
         &mut self,
         forward: &pbservice::message::Forward,
         rare: &mut Rare,
-    ) -> Result<(), String> {
+    ) -> Checked {
         self.streams.sent(forward, rare)
     }
 
@@ -208,7 +208,7 @@ impl Watch {
         view: &View<'_, Node>,
         disks: &Disks,
         rare: &mut Rare,
-    ) -> Result<(), String> {
+    ) -> Checked {
         match view.core(node) {
             Some(Node::Service(service)) => self.service(service.safety(), view, rare)?,
             Some(Node::Server(server)) => self.server(node, server, view, rare)?,
@@ -224,7 +224,7 @@ impl Watch {
         server: &Pb,
         view: &View<'_, Node>,
         rare: &mut Rare,
-    ) -> Result<(), String> {
+    ) -> Checked {
         let number = server.view().number;
         let before = self.glances.get(&node).cloned();
         let known = before.as_ref().map_or(ViewNum(0), |it| it.view);
@@ -257,7 +257,7 @@ impl Watch {
         before: Option<&Glance>,
         now: Time,
         rare: &mut Rare,
-    ) -> Result<(), String> {
+    ) -> Checked {
         let view = server.view();
         self.same(view)?;
         let Some(member) = server.member() else {
@@ -277,7 +277,7 @@ impl Watch {
     }
 
     /// A view is what everybody was told it is.
-    fn same(&mut self, view: &viewservice::View) -> Result<(), String> {
+    fn same(&mut self, view: &viewservice::View) -> Checked {
         match self.views.get(&view.number) {
             Some(known) if known != view => {
                 Err(format!("V1 views: there is {known}, and there is {view}"))
@@ -289,12 +289,7 @@ impl Watch {
 
     /// P1: whoever is primary of the view in force, and its backup once that view is
     /// acknowledged, have everything that anybody was told is done: in memory, and on disk.
-    fn nothing_lost(
-        &self,
-        node: NodeId,
-        view: &View<'_, Node>,
-        disks: &Disks,
-    ) -> Result<(), String> {
+    fn nothing_lost(&self, node: NodeId, view: &View<'_, Node>, disks: &Disks) -> Checked {
         let Some(safety) = &self.safety else { return Ok(()) };
         let backup = safety.view.backup.as_ref().filter(|_| safety.acknowledged);
         for member in safety.view.primary.iter().chain(backup).map(|server| server.member) {
@@ -319,7 +314,7 @@ impl Watch {
         Ok(())
     }
 
-    fn has_all(&self, state: &State) -> Result<(), String> {
+    fn has_all(&self, state: &State) -> Checked {
         let missing = self.told.iter().find(|(session, number)| lacks(state, **session, **number));
         match missing {
             None => Ok(()),

@@ -6,6 +6,7 @@ use paxos::{Config, Paxos, Slot};
 use protocol::{Desk, Lsn, NodeId, Rng, Time};
 use sim::Fault;
 
+use super::{kv_store, scenario_on};
 use crate::{
     kv::{Shape, scene::Scene},
     scene::{append, calm, get, put, scenario, tokens},
@@ -13,8 +14,7 @@ use crate::{
 
 #[test]
 fn data_is_there_after_all_lost_power() {
-    scenario(10, |seed| {
-        let mut scene = Scene::calm(3, seed);
+    scenario_on(10, kv_store(3), |scene, _| {
         let client = scene.client(&[1, 2, 3]);
         scene.ask(client, append("a", "[1]"));
         scene.ask(client, append("a", "[2]"));
@@ -26,7 +26,6 @@ fn data_is_there_after_all_lost_power() {
         (1..=3).for_each(|node| scene.restart(node));
         scene.finish(&[client], Duration::from_secs(5));
         assert_eq!(scene.get(client, "a"), Some(b"[1][2][3]".to_vec()));
-        scene.end();
     });
 }
 
@@ -109,8 +108,7 @@ fn restarts_of_all_of_the_leader_and_of_followers() {
 
 #[test]
 fn a_node_without_its_disk_refuses_to_start() {
-    scenario(10, |seed| {
-        let mut scene = Scene::calm(3, seed);
+    scenario_on(10, kv_store(3), |scene, seed| {
         let client = scene.client(&[1, 2, 3]);
         scene.ask(client, append("work", "[1]"));
         let leader = scene.leader_of(&[1, 2, 3]);
@@ -135,7 +133,6 @@ fn a_node_without_its_disk_refuses_to_start() {
         scene.finish(&[client], Duration::from_secs(10));
         assert_eq!(tokens(scene.get(client, "work").as_ref()), 3);
         assert!(scene.world.toll.refused > 0);
-        scene.end();
     });
 }
 

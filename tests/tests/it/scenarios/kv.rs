@@ -10,6 +10,7 @@ use paxosrsm::{
     sessions,
 };
 
+use super::{kv_store, scenario_on};
 use crate::{
     kv::{replay, scene::Scene},
     scene::{append, get, put, scenario, tokens},
@@ -17,8 +18,7 @@ use crate::{
 
 #[test]
 fn what_is_written_at_one_is_seen_at_all() {
-    scenario(10, |seed| {
-        let mut scene = Scene::calm(3, seed);
+    scenario_on(10, kv_store(3), |scene, _| {
         let clients = [scene.client(&[1]), scene.client(&[2]), scene.client(&[3])];
         for round in 0..10 {
             let writer = clients[round % 3];
@@ -32,7 +32,6 @@ fn what_is_written_at_one_is_seen_at_all() {
         }
         let absent = scene.get(clients[0], "nobody wrote this");
         assert!(absent.is_none(), "{absent:?}");
-        scene.end();
     });
 }
 
@@ -120,27 +119,24 @@ fn twenty_five_clients_append_to_one_key() {
 #[test]
 fn an_append_costs_the_log_its_argument_only() {
     // A handful of seeds: each moves a megabyte a hundred times through the machine.
-    scenario(1, |seed| {
-        let mut scene = Scene::calm(3, seed);
+    scenario_on(1, kv_store(3), |scene, _| {
         let client = scene.client(&[1, 2, 3]);
         scene.ask(client, put("a", vec![b'x'; (1 << 20) - 2000]));
         let bytes = |scene: &Scene| replay(&scene.world.subject).0.count("command byte");
-        let before = bytes(&scene);
+        let before = bytes(scene);
         for _ in 0..100 {
             scene.ask(client, append("a", "0123456789"));
         }
         let whole = scene.get(client, "a").map_or(0, |value| value.len());
         assert!(whole == (1 << 20) - 1000, "{whole} bytes are there");
-        let grown = bytes(&scene) - before;
+        let grown = bytes(scene) - before;
         assert!(grown < 64 << 10, "100 appends cost {grown} bytes");
-        scene.end();
     });
 }
 
 #[test]
 fn an_answer_means_decided_and_applied() {
-    scenario(10, |seed| {
-        let mut scene = Scene::calm(3, seed);
+    scenario_on(10, kv_store(3), |scene, _| {
         let clients = [scene.client(&[1]), scene.client(&[2]), scene.client(&[3])];
         for n in 1..=10 {
             scene.ask(clients[n % 3], append("counter", format!("[{n}]")));
@@ -156,14 +152,12 @@ fn an_answer_means_decided_and_applied() {
                 assert!(tokens(read.as_ref()) == n, "{n}: read {read:?}");
             }
         }
-        scene.end();
     });
 }
 
 #[test]
 fn fifty_at_once_are_applied_once_each() {
-    scenario(10, |seed| {
-        let mut scene = Scene::calm(3, seed);
+    scenario_on(10, kv_store(3), |scene, _| {
         scene.leader_of(&[1, 2, 3]);
         let clients: Vec<usize> = (0..50).map(|n| scene.client(&[1 + n % 3])).collect();
         for client in &clients {
@@ -175,7 +169,6 @@ fn fifty_at_once_are_applied_once_each() {
             let there = scene.held(node, "counter");
             assert!(tokens(there.as_ref()) == 50, "{there:?} at {node}");
         }
-        scene.end();
     });
 }
 

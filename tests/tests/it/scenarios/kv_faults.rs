@@ -5,6 +5,7 @@ use std::time::Duration;
 use protocol::{NodeId, Rng};
 use sim::{Fault, weather::split};
 
+use super::{kv_store, scenario_on};
 use crate::{
     kv::{Shape, scene::Scene},
     scene::{append, calm, get, own_key_action, put, random_action, scenario, tokens},
@@ -12,8 +13,7 @@ use crate::{
 
 #[test]
 fn a_minority_waits_and_then_speaks_the_truth() {
-    scenario(10, |seed| {
-        let mut scene = Scene::calm(5, seed);
+    scenario_on(10, kv_store(5), |scene, _| {
         let everybody = scene.client(&[1, 2, 3, 4, 5]);
         scene.ask(everybody, put("1", "13"));
         scene.partition(&[&[1, 2], &[3, 4, 5]]);
@@ -37,14 +37,12 @@ fn a_minority_waits_and_then_speaks_the_truth() {
         scene.heal();
         scene.finish(&[getter], Duration::from_secs(10));
         assert_eq!(scene.last_read(getter), Some(b"15".to_vec()));
-        scene.end();
     });
 }
 
 #[test]
 fn a_majority_goes_on_without_those_that_were_busy() {
-    scenario(10, |seed| {
-        let mut scene = Scene::calm(5, seed);
+    scenario_on(10, kv_store(5), |scene, _| {
         let (ours, major) = (scene.clients(10, &[1, 2]), scene.client(&[3, 4, 5]));
         for round in 0..5 {
             scene.heal();
@@ -64,7 +62,6 @@ fn a_majority_goes_on_without_those_that_were_busy() {
             scene.heal();
             scene.finish(&ours, Duration::from_secs(5));
         }
-        scene.end();
     });
 }
 
@@ -93,8 +90,7 @@ fn many_partitions_end_in_one_story() {
 
 #[test]
 fn a_server_that_switches_sides_carries_the_truth() {
-    scenario(10, |seed| {
-        let mut scene = Scene::calm(5, seed);
+    scenario_on(10, kv_store(5), |scene, _| {
         scene.partition(&[&[1, 2, 3], &[4, 5]]);
         let writer = scene.client(&[1, 2]);
         scene.ask(writer, put("a", "one"));
@@ -104,14 +100,12 @@ fn a_server_that_switches_sides_carries_the_truth() {
         scene.ask(reader, put("a", "two"));
         scene.partition(&[&[1, 2, 3], &[4, 5]]);
         assert_eq!(scene.get(writer, "a"), Some(b"two".to_vec()));
-        scene.end();
     });
 }
 
 #[test]
 fn a_server_in_the_minority_never_answers_a_get() {
-    scenario(10, |seed| {
-        let mut scene = Scene::calm(5, seed);
+    scenario_on(10, kv_store(5), |scene, _| {
         let everybody = scene.client(&[1, 2, 3, 4, 5]);
         scene.ask(everybody, put("a", "old"));
         let leader = scene.leader_of(&[1, 2, 3, 4, 5]);
@@ -133,7 +127,6 @@ fn a_server_in_the_minority_never_answers_a_get() {
         for reader in readers {
             assert_eq!(scene.last_read(reader), Some(b"new".to_vec()));
         }
-        scene.end();
     });
 }
 
@@ -144,8 +137,7 @@ fn others(node: u16) -> [u16; 2] {
 
 #[test]
 fn a_leader_that_is_cut_off_agrees_again() {
-    scenario(10, |seed| {
-        let mut scene = Scene::calm(3, seed);
+    scenario_on(10, kv_store(3), |scene, _| {
         let old = scene.leader_of(&[1, 2, 3]);
         let rest = others(old);
         let (mine, theirs) = (scene.client(&[old]), scene.client(&rest));
@@ -165,7 +157,6 @@ fn a_leader_that_is_cut_off_agrees_again() {
             let there = scene.held(node, "log");
             assert!(tokens(there.as_ref()) == 9, "{there:?} at {node}");
         }
-        scene.end();
     });
 }
 
@@ -226,8 +217,7 @@ fn a_hole_is_finished_or_closed() {
 
 #[test]
 fn restarts_lose_nothing_and_confuse_nothing() {
-    scenario(10, |seed| {
-        let mut scene = Scene::calm(3, seed);
+    scenario_on(10, kv_store(3), |scene, seed| {
         let client = scene.client(&[1, 2, 3]);
         for n in 1..=100 {
             scene.ask(client, append("counter", format!("[{n}]")));
@@ -247,7 +237,6 @@ fn restarts_lose_nothing_and_confuse_nothing() {
         scene.finish(&hundred, Duration::from_secs(20));
         let (counter, pending) = (scene.get(client, "counter"), scene.get(client, "pending"));
         assert_eq!((tokens(counter.as_ref()), tokens(pending.as_ref())), (102, 100));
-        scene.end();
     });
 }
 
@@ -255,8 +244,7 @@ fn restarts_lose_nothing_and_confuse_nothing() {
 /// five of calm: clients that may ask anybody hardly notice.
 #[test]
 fn one_partition_costs_no_client_a_long_wait() {
-    scenario(10, |seed| {
-        let mut scene = Scene::calm(5, seed);
+    scenario_on(10, kv_store(5), |scene, seed| {
         let mut rng = Rng::new(seed).fork(0x8510);
         let clients = scene.clients(5, &[1, 2, 3, 4, 5]);
         let leader = scene.leader_of(&[1, 2, 3, 4, 5]);
@@ -278,7 +266,6 @@ fn one_partition_costs_no_client_a_long_wait() {
         scene.finish(&clients, Duration::from_secs(3));
         let waited = scene.longest_wait();
         assert!(waited < Duration::from_secs(3), "somebody waited {waited:?}");
-        scene.end();
     });
 }
 

@@ -7,6 +7,7 @@ use protocol::{Gid, NodeId};
 use shardmaster::{Answer, Change, Command, ConfigNum, Question};
 use sim::Fault;
 
+use super::{compacting_store, scenario_on, shard_store};
 use crate::{
     scene::{put, scenario},
     shard::{
@@ -32,15 +33,14 @@ fn at(town: &mut Town, num: u64) -> Answer {
 
 #[test]
 fn history_stays_what_it_was_with_any_replica_down() {
-    scenario(10, |seed| {
-        let mut town = Town::town(0, 3, seed, 0);
+    scenario_on(10, shard_store(0, 0), |town, _| {
         for gid in 1..=5 {
             town.join(&[gid]);
         }
         town.leave(&[2, 3]);
         let mut told = Vec::new();
         for num in 0..=6 {
-            let answer = at(&mut town, num);
+            let answer = at(town, num);
             let right = matches!(&answer, Answer::Map(map) if map.num == ConfigNum(num));
             assert!(right, "{num} is {answer:?}");
             told.push(answer);
@@ -48,19 +48,17 @@ fn history_stays_what_it_was_with_any_replica_down() {
         for node in 1..=3 {
             town.crash(node);
             for (num, before) in (0..).zip(&told) {
-                let now = at(&mut town, num);
+                let now = at(town, num);
                 assert!(now == *before, "{num} was {before:?}, is {now:?}");
             }
             town.restart(node);
         }
-        town.end();
     });
 }
 
 #[test]
 fn nobody_answers_with_an_old_configuration() {
-    scenario(10, |seed| {
-        let mut town = Town::town(0, 3, seed, 0);
+    scenario_on(10, shard_store(0, 0), |town, _| {
         town.join(&[1]);
         let others: Vec<usize> = (0..3).map(|_| town.world.subject.hire()).collect();
         for gid in 2..=6 {
@@ -82,7 +80,6 @@ fn nobody_answers_with_an_old_configuration() {
             }
             town.strike(Fault::Heal);
         }
-        town.end();
     });
 }
 
@@ -157,10 +154,7 @@ fn each_call_makes_one_configuration() {
 
 #[test]
 fn ten_thousand_commands_leave_a_short_log() {
-    scenario(1, |seed| {
-        let mut shape = Shape::plain(0, 3, 10);
-        (shape.group.snapshot_bytes, shape.group.trailing) = (4000, 50);
-        let mut town = Town::built(shape, seed);
+    scenario_on(1, compacting_store(0, 4000, 50), |town, _| {
         let admins: Vec<usize> = (0..20).map(|_| town.world.subject.hire()).collect();
         let mut most = 0;
         for round in 0..500 {
@@ -172,7 +166,6 @@ fn ten_thousand_commands_leave_a_short_log() {
                 (1..=3).map(|node| town.world.durable(NodeId(node))).max().unwrap_or(0).max(most);
         }
         assert!(most < 1000, "{most} records are kept");
-        town.end();
     });
 }
 
@@ -196,8 +189,7 @@ fn whoever_was_drained_can_be_killed_at_once() {
 
 #[test]
 fn a_move_goes_on_whichever_replica_dies() {
-    scenario(10, |seed| {
-        let mut town = Town::town(2, 3, seed, 0);
+    scenario_on(10, shard_store(2, 0), |town, seed| {
         town.join(&[1]);
         town.installed();
         let clients = town.fill(5);
@@ -208,7 +200,6 @@ fn a_move_goes_on_whichever_replica_dies() {
         town.crash(node);
         town.installed();
         town.exact(&clients, &keys(10), str::to_owned);
-        town.end();
     });
 }
 

@@ -10,6 +10,7 @@ use pbservice::{
 use protocol::Rng;
 use viewservice::PING_INTERVAL;
 
+use super::{pb_pair, pb_servers, scenario_on};
 use crate::{
     pb::{Shape, scene::Scene},
     scene::{append, calm, get, put, random_action, scenario},
@@ -17,8 +18,7 @@ use crate::{
 
 #[test]
 fn one_server_serves() {
-    scenario(10, |seed| {
-        let mut scene = Scene::calm(1, seed);
+    scenario_on(10, pb_servers(1), |scene, _| {
         let client = scene.client();
         let limit = Duration::from_secs(1);
         scene.until(limit, "a primary", |scene| scene.members() == (1, 0));
@@ -34,7 +34,6 @@ fn one_server_serves() {
         }
         let absent = scene.get(client, "nobody wrote this");
         assert!(absent.is_none(), "{absent:?}");
-        scene.end();
     });
 }
 
@@ -177,8 +176,7 @@ fn nobody_answers_when_the_last_data_is_gone() {
 #[test]
 fn an_append_travels_and_not_the_value() {
     // A handful of seeds: a megabyte is looked at after every event.
-    scenario(1, |seed| {
-        let mut scene = Scene::one_and_two(Shape::plain(2), calm(seed));
+    scenario_on(1, pb_pair(2), |scene, _| {
         let client = scene.client();
         scene.ask(client, put("a", vec![b'x'; (1 << 20) - 2000]));
         let before = scene.world.subject.watch.forwarded_bytes();
@@ -191,15 +189,13 @@ fn an_append_travels_and_not_the_value() {
         assert!(both.0 == both.1, "the backup has another value");
         let whole = both.1.map_or(0, |value| value.len());
         assert!(whole == (1 << 20) - 1000, "{whole} bytes are there");
-        scene.end();
     });
 }
 
 #[test]
 fn memory_comes_back() {
     // A handful of seeds: many megabytes are compared after every event.
-    scenario(1, |seed| {
-        let mut scene = Scene::one_and_two(Shape::plain(2), calm(seed));
+    scenario_on(1, pb_pair(2), |scene, _| {
         let clients = scene.clients(5);
         let each = |scene: &mut Scene, value: &dyn Fn(&str) -> histcheck::Action| {
             for key in 0..5 {
@@ -210,25 +206,23 @@ fn memory_comes_back() {
             }
         };
         for round in 0..3 {
-            each(&mut scene, &|key| append(key, vec![b'a' + round; (1 << 20) / 3]));
+            each(scene, &|key| append(key, vec![b'a' + round; (1 << 20) / 3]));
         }
         let held = |scene: &Scene, node| scene.server(node, |it| it.held_bytes()).unwrap_or(0);
-        let most = held(&scene, 1).min(held(&scene, 2));
+        let most = held(scene, 1).min(held(scene, 2));
         assert!(most > 24 << 20, "only {most} bytes were there");
-        each(&mut scene, &|key| put(key, ""));
+        each(scene, &|key| put(key, ""));
         scene.pass(Duration::from_millis(200));
-        let left = held(&scene, 1).max(held(&scene, 2));
+        let left = held(scene, 1).max(held(scene, 2));
         assert!(left < 2 << 20, "{left} bytes are left");
         let seen = scene.get(clients[4], &format!("{}.4", clients[4]));
         assert!(seen == Some(Vec::new()), "somebody's value is left");
-        scene.end();
     });
 }
 
 #[test]
 fn nobody_waits_on_a_quiet_day() {
-    scenario(10, |seed| {
-        let mut scene = Scene::calm(3, seed);
+    scenario_on(10, pb_servers(3), |scene, seed| {
         let mut rng = Rng::new(seed).fork(0x8224);
         let clients = scene.clients(4);
         scene.paired(Duration::from_secs(2));
@@ -242,14 +236,12 @@ fn nobody_waits_on_a_quiet_day() {
         assert!(waited < Duration::from_secs(1), "somebody waited {waited:?}");
         let seen = scene.members();
         assert!(scene.safety().is_some_and(|it| it.view.number.0 == 2), "{seen:?}");
-        scene.end();
     });
 }
 
 #[test]
 fn only_the_primary_answers_and_a_stale_one_finds_out() {
-    scenario(10, |seed| {
-        let mut scene = Scene::one_and_two(Shape::plain(3), calm(seed));
+    scenario_on(10, pb_pair(3), |scene, _| {
         let client = scene.client();
         scene.ask(client, put("a", "1"));
         let known = scene.safety().map(|safety| safety.view.number).unwrap_or_default();
@@ -276,7 +268,6 @@ fn only_the_primary_answers_and_a_stale_one_finds_out() {
         let heard = scene.ask_raw(1, ask());
         let told = heard == Reply::Client(Err(Refused::NotPrimary(known)));
         assert!(told, "then it says {heard:?}, and {known} is known");
-        scene.end();
     });
 }
 
@@ -316,14 +307,13 @@ fn fail_over(scene: &mut Scene, seed: u64) -> u16 {
 /// backup; with odd ones the backup dies first and another gets the state, then the primary dies.
 #[test]
 fn the_table_of_requests_follows_the_data() {
-    scenario(10, |seed| {
-        let mut scene = Scene::one_and_two(Shape::plain(3), calm(seed));
+    scenario_on(10, pb_pair(3), |scene, seed| {
         let other = scene.client();
-        let session = open_session(&mut scene);
+        let session = open_session(scene);
         let (key, value) = (Bytes::from("raw"), Bytes::from("old"));
-        done(&mut scene, 1, submit(session, 1, Change::Put(key.clone(), value)));
+        done(scene, 1, submit(session, 1, Change::Put(key.clone(), value)));
         let delete = submit(session, 2, Change::Delete(key));
-        assert_eq!(done(&mut scene, 1, delete.clone()), Done::Deleted(true));
+        assert_eq!(done(scene, 1, delete.clone()), Done::Deleted(true));
         // A client that hears nothing goes on asking, and its append is done all the while.
         let deaf = scene.client();
         scene.ask(deaf, append("log", "[one]"));
@@ -331,42 +321,39 @@ fn the_table_of_requests_follows_the_data() {
         scene.begin(deaf, append("log", "[two]"));
         let limit = Duration::from_secs(1);
         scene.until(limit, "done", |scene| scene.held(2, "log") == Some(b"[one][two]".to_vec()));
-        let successor = fail_over(&mut scene, seed);
+        let successor = fail_over(scene, seed);
         scene.world.subject.clients.all[deaf].is_deaf = false;
         scene.finish(&[deaf], Duration::from_secs(5));
         assert!(scene.members().0 == successor, "{:?}", scene.members());
         assert_eq!(scene.get(other, "log"), Some(b"[one][two]".to_vec()));
         // Done again, the delete would take what somebody else has put there since.
-        done(&mut scene, successor, submit(session, 3, Change::Put("raw".into(), "new".into())));
+        done(scene, successor, submit(session, 3, Change::Put("raw".into(), "new".into())));
         assert_eq!(scene.ask_raw(successor, delete), Reply::Client(Err(Refused::Late)));
         let put_again = submit(session, 3, Change::Put("raw".into(), "newer".into()));
-        let again = done(&mut scene, successor, put_again);
+        let again = done(scene, successor, put_again);
         let seen = scene.held(successor, "raw");
         let once = again == Done::Written && seen == Some(b"new".to_vec());
         assert!(once, "{again:?}, and there is {seen:?}");
-        scene.end();
     });
 }
 
 /// The same result for a request that is repeated at the successor, not only the same effect.
 #[test]
 fn a_repeated_request_has_its_first_result() {
-    scenario(10, |seed| {
-        let mut scene = Scene::one_and_two(Shape::plain(3), calm(seed));
-        let session = open_session(&mut scene);
+    scenario_on(10, pb_pair(3), |scene, seed| {
+        let session = open_session(scene);
         let key = Bytes::from("k");
-        done(&mut scene, 1, submit(session, 1, Change::Put(key.clone(), "v".into())));
+        done(scene, 1, submit(session, 1, Change::Put(key.clone(), "v".into())));
         let delete = submit(session, 2, Change::Delete(key));
-        let first = done(&mut scene, 1, delete.clone());
-        let successor = fail_over(&mut scene, seed);
+        let first = done(scene, 1, delete.clone());
+        let successor = fail_over(scene, seed);
         let limit = Duration::from_secs(1);
         scene.until(limit, "a successor", |scene| {
             scene.server(successor, |it| matches!(it.duty(), Duty::Alone | Duty::Installing))
                 == Some(true)
         });
-        let again = done(&mut scene, successor, delete);
+        let again = done(scene, successor, delete);
         let same = (first, again) == (Done::Deleted(true), Done::Deleted(true));
         assert!(same, "first {first:?}, then {again:?}");
-        scene.end();
     });
 }

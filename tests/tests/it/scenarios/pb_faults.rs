@@ -7,6 +7,7 @@ use protocol::{NodeId, Rng, Time};
 use sim::{Fault, weather::SLOWNESS};
 use viewservice::PING_INTERVAL;
 
+use super::{pb_pair, scenario_on};
 use crate::{
     pb::{Shape, scene::Scene},
     scene::{append, calm, get, put, random_action, scenario, tokens},
@@ -14,8 +15,7 @@ use crate::{
 
 #[test]
 fn the_backup_takes_over_with_everything() {
-    scenario(10, |seed| {
-        let mut scene = Scene::one_and_two(Shape::plain(2), calm(seed));
+    scenario_on(10, pb_pair(2), |scene, seed| {
         let client = scene.client();
         for n in 0..30 {
             scene.ask(client, put(&format!("k{n}"), format!("{n}")));
@@ -33,14 +33,12 @@ fn the_backup_takes_over_with_everything() {
             let seen = scene.get(client, &format!("k{n}"));
             assert!(seen == Some(format!("{n}").into()), "k{n}: {seen:?}");
         }
-        scene.end();
     });
 }
 
 #[test]
 fn a_put_right_after_a_death_returns_and_stays() {
-    scenario(10, |seed| {
-        let mut scene = Scene::one_and_two(Shape::plain(3), calm(seed));
+    scenario_on(10, pb_pair(3), |scene, seed| {
         let client = scene.client();
         scene.ask(client, put("before", "0"));
         scene.pass(Duration::from_micros(Rng::new(seed).fork(0x8206).below(100_000)));
@@ -58,7 +56,6 @@ fn a_put_right_after_a_death_returns_and_stays() {
             let seen = scene.get(client, key);
             assert!(seen == Some(value.into()), "{key}: {seen:?}");
         }
-        scene.end();
     });
 }
 
@@ -89,9 +86,8 @@ fn replace_primary_during_get(
 
 #[test]
 fn an_old_primary_serves_no_old_value() {
-    scenario(10, |seed| {
-        let mut scene = Scene::one_and_two(Shape::plain(2), calm(seed));
-        let (late, _, begun) = replace_primary_during_get(&mut scene, seed, 4, 10);
+    scenario_on(10, pb_pair(2), |scene, seed| {
+        let (late, _, begun) = replace_primary_during_get(scene, seed, 4, 10);
         // Without the answers of the view service it still believes in its view.
         let believes = scene.server(1, |server| server.duty());
         if seed.is_multiple_of(2) {
@@ -105,7 +101,6 @@ fn an_old_primary_serves_no_old_value() {
             let fenced = scene.world.subject.rare.count("primary fenced by its backup");
             assert!(fenced > 0, "nobody was fenced");
         }
-        scene.end();
     });
 }
 

@@ -6,6 +6,7 @@ use histcheck::Outcome;
 use protocol::{NodeId, Rng, Time};
 use sim::{Fault, Plan};
 
+use super::{scenario_on, shard_store, txn_store};
 use crate::{
     scene::{append, get, put, scenario},
     shard::{
@@ -31,23 +32,20 @@ fn answered_by(town: &mut Town, clients: &[usize], alive: &[u32]) {
 
 #[test]
 fn a_dead_group_takes_its_own_keys_along_and_no_others() {
-    scenario(10, |seed| {
-        let mut town = Town::town(2, 3, seed, 0);
+    scenario_on(10, shard_store(2, 0), |town, seed| {
         town.join(&[1, 2]);
         let clients = town.fill(10);
         let dead = 1 + (seed % 2) as u32;
         town.stop(dead);
-        answered_by(&mut town, &clients, &[3 - dead]);
+        answered_by(town, &clients, &[3 - dead]);
         town.start(dead);
         town.finish(&clients, Duration::from_secs(10));
-        town.end();
     });
 }
 
 #[test]
 fn a_shard_that_moved_does_not_need_its_old_group() {
-    scenario(10, |seed| {
-        let mut town = Town::town(2, 3, seed, 0);
+    scenario_on(10, shard_store(2, 0), |town, seed| {
         town.join(&[1]);
         let clients = town.fill(10);
         town.join(&[2]);
@@ -59,18 +57,16 @@ fn a_shard_that_moved_does_not_need_its_old_group() {
         }
         town.installed();
         town.stop(1);
-        answered_by(&mut town, &clients, &[2]);
+        answered_by(town, &clients, &[2]);
         town.start(1);
         town.finish(&clients, Duration::from_secs(10));
         town.exact(&clients, &keys(10), str::to_owned);
-        town.end();
     });
 }
 
 #[test]
 fn everybody_limps_and_leavers_are_killed_at_once() {
-    scenario(10, |seed| {
-        let mut town = Town::town(3, 3, seed, 0);
+    scenario_on(10, shard_store(3, 0), |town, seed| {
         // One replica of each group, and of the shardmaster, is dead from the beginning.
         for gid in 0..=3 {
             town.crash(10 * gid + 1 + (seed % 3) as u16);
@@ -85,7 +81,6 @@ fn everybody_limps_and_leavers_are_killed_at_once() {
             town.stop(goes);
             town.exact(&clients, &keys, str::to_owned);
         }
-        town.end();
     });
 }
 
@@ -140,8 +135,7 @@ fn a_hundred_clients_and_five_waves() {
 
 #[test]
 fn one_hot_key_moves_hundreds_of_times() {
-    scenario(1, |seed| {
-        let mut town = Town::market(3, seed, 150);
+    scenario_on(1, txn_store(3, 150), |town, _| {
         let clients = town.guests(5);
         for number in 0..if sim::is_soak() { 1000_u32 } else { 250 } {
             for client in &clients {
@@ -161,7 +155,6 @@ fn one_hot_key_moves_hundreds_of_times() {
             }
         }
         town.finish(&clients, Duration::from_secs(30));
-        town.end();
     });
 }
 

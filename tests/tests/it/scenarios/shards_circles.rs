@@ -5,10 +5,8 @@ use std::collections::BTreeSet;
 use protocol::Gid;
 use shardmaster::{Change, Command, Report, ShardId, ShardMap};
 
-use crate::{
-    scene::scenario,
-    shard::scene::{Town, keys},
-};
+use super::{scenario_on, shard_store, txn_store};
+use crate::shard::scene::{Town, keys};
 
 /// The work on two shards of each group. To even it out the shardmaster sends the first shard of the first
 /// group to the second, the first of the second to the third, and one of the third to the first.
@@ -63,23 +61,20 @@ fn go_round(town: &mut Town) {
 /// he gives.
 #[test]
 fn shards_go_round_in_a_circle() {
-    scenario(10, |seed| {
-        let mut town = Town::market(3, seed, 200);
+    scenario_on(10, txn_store(3, 200), |town, _| {
         let clients = town.fill(10);
         for _ in 0..4 {
-            go_round(&mut town);
+            go_round(town);
         }
         town.installed();
         town.exact(&clients, &keys(10), str::to_owned);
-        town.end();
     });
 }
 
 /// The same with three changes, one behind the other, of which each waits for the one before.
 #[test]
 fn three_changes_at_once_end_as_ordered() {
-    scenario(10, |seed| {
-        let mut town = Town::town(3, 3, seed, 200);
+    scenario_on(10, shard_store(3, 200), |town, _| {
         town.join(&[1, 2, 3]);
         let clients = town.fill(10);
         for round in 0..6_u32 {
@@ -96,6 +91,5 @@ fn three_changes_at_once_end_as_ordered() {
             }
         }
         town.exact(&clients, &keys(10), str::to_owned);
-        town.end();
     });
 }

@@ -5,18 +5,15 @@ use std::time::Duration;
 use histcheck::{Action, Operation, Outcome};
 use protocol::{NodeId, Rng, codec};
 
+use super::{compacting_store, scenario_on, shard_store};
 use crate::{
     scene::{append, get, put, scenario},
-    shard::{
-        Shape,
-        scene::{KEYS, Town, keys},
-    },
+    shard::scene::{KEYS, Town, keys},
 };
 
 #[test]
 fn replicas_that_missed_configurations_catch_up() {
-    scenario(10, |seed| {
-        let mut town = Town::town(3, 3, seed, 0);
+    scenario_on(10, shard_store(3, 0), |town, _| {
         town.join(&[1]);
         let (clients, keys) = (town.guests(10), keys(20));
         town.each(&clients, &keys, |key| put(key, key));
@@ -41,16 +38,12 @@ fn replicas_that_missed_configurations_catch_up() {
             }
         }
         town.exact(&clients, &keys, |key| format!("{key}{grown}"));
-        town.end();
     });
 }
 
 #[test]
 fn every_group_is_stopped_and_comes_back() {
-    scenario(10, |seed| {
-        let mut shape = Shape::plain(3, 3, 10);
-        (shape.group.snapshot_bytes, shape.group.trailing) = (3000, 0);
-        let mut town = Town::built(shape, seed);
+    scenario_on(10, compacting_store(3, 3000, 0), |town, _| {
         town.join(&[1]);
         let (clients, keys) = (town.guests(10), keys(20));
         town.each(&clients, &keys, |key| put(key, key));
@@ -78,7 +71,6 @@ fn every_group_is_stopped_and_comes_back() {
             }
             town.exact(&clients, &keys, |key| format!("{key}{grown}"));
         }
-        town.end();
     });
 }
 
@@ -102,16 +94,13 @@ fn sum(kept: &[(NodeId, u64, u64)]) -> u64 {
 
 #[test]
 fn what_was_given_away_is_gone_from_every_disk() {
-    scenario(10, |seed| {
-        let mut shape = Shape::plain(3, 3, 10);
-        (shape.group.snapshot_bytes, shape.group.trailing) = (500, 0);
-        let mut town = Town::built(shape, seed);
+    scenario_on(10, compacting_store(3, 500, 0), |town, _| {
         town.join(&[1]);
         let (clients, keys) = (town.guests(1), keys(30));
         let value = |key: &str| format!("{key:x<1000}");
         town.each(&clients, &keys, |key| put(key, value(key)));
         town.pass(Duration::from_secs(5));
-        let alone = sum(&kept(&town));
+        let alone = sum(&kept(town));
         for round in 0..6_u32 {
             // All of it goes from one to the next: two full rotations.
             let (comes, goes) = ((round + 1) % 3 + 1, round % 3 + 1);
@@ -120,7 +109,7 @@ fn what_was_given_away_is_gone_from_every_disk() {
             town.exact(&clients, &keys, value);
             if round == 0 {
                 town.pass(Duration::from_secs(5));
-                let both = sum(&kept(&town));
+                let both = sum(&kept(town));
                 assert!(both <= alone + 10_000, "one had {alone} bytes, two together have {both}");
             }
         }
@@ -132,10 +121,9 @@ fn what_was_given_away_is_gone_from_every_disk() {
         town.pass(Duration::from_secs(5));
         town.exact(&clients, &keys, value);
         town.pass(Duration::from_secs(5));
-        let kept = kept(&town);
+        let kept = kept(town);
         let bytes = sum(&kept);
         assert!(bytes <= 117_000, "{bytes} bytes are kept: {kept:?}");
-        town.end();
     });
 }
 
@@ -171,8 +159,7 @@ fn shards_that_do_not_need_a_dead_group_are_served() {
 
 #[test]
 fn who_does_not_move_is_served_all_the_while() {
-    scenario(2, |seed| {
-        let mut town = Town::town(3, 3, seed, 0);
+    scenario_on(2, shard_store(3, 0), |town, _| {
         town.join(&[1, 2]);
         town.installed();
         let clients = town.fill(10);
@@ -213,14 +200,12 @@ fn who_does_not_move_is_served_all_the_while() {
         }
         assert!(answered >= 2000, "only {answered} were answered");
         assert!(longest < Duration::from_millis(200), "one waited {longest:?}");
-        town.end();
     });
 }
 
 #[test]
 fn two_of_five_groups_are_dead_and_the_others_answer() {
-    scenario(10, |seed| {
-        let mut town = Town::town(5, 3, seed, 0);
+    scenario_on(10, shard_store(5, 0), |town, seed| {
         town.join(&[1, 2, 3, 4, 5]);
         town.installed();
         let clients = town.fill(10);
@@ -242,7 +227,6 @@ fn two_of_five_groups_are_dead_and_the_others_answer() {
         }
         town.finish(&clients, Duration::from_secs(10));
         town.exact(&clients, &keys(10), str::to_owned);
-        town.end();
     });
 }
 
@@ -297,10 +281,7 @@ fn three_groups_do_more_than_one() {
 
 #[test]
 fn ten_minutes_of_moves_leave_short_logs() {
-    scenario(1, |seed| {
-        let mut shape = Shape::plain(3, 3, 10);
-        (shape.group.snapshot_bytes, shape.group.trailing) = (20_000, 0);
-        let mut town = Town::built(shape, seed);
+    scenario_on(1, compacting_store(3, 20_000, 0), |town, seed| {
         town.join(&[1, 2, 3]);
         let (clients, keys, mut rng) = (town.guests(10), keys(30), Rng::new(seed));
         let mut early = 0;
@@ -309,11 +290,10 @@ fn ten_minutes_of_moves_leave_short_logs() {
             town.shift(rng.below(10) as u16, 1 + rng.below(3) as u32);
             town.each(&clients, &keys[..10], |key| put(key, format!("{second:0100}")));
             town.pass(Duration::from_millis(900));
-            let now = sum(&kept(&town));
+            let now = sum(&kept(town));
             if second < 60 { early = now.max(early) } else { most = now.max(most) }
         }
         town.exact(&clients, &keys[..10], |_| format!("{:0100}", 599));
         assert!(most <= early * 5 / 4 + 10_000, "{early} bytes, later {most}");
-        town.end();
     });
 }

@@ -7,6 +7,7 @@ use shardkv::{Body, Op};
 use sim::Fault;
 use txn2pc::Outcome;
 
+use super::{scenario_on, txn_store};
 use crate::{
     scene::scenario,
     shard::{
@@ -45,8 +46,7 @@ fn all_kinds_of_commands_over_one_group_and_two() {
 #[test]
 fn groups_that_cannot_reach_each_other_commit_nothing_together() {
     // The client that reaches both could commit: so the coordinator lives on a node of one of them.
-    scenario(4, |seed| {
-        let mut town = Town::market(2, seed, 0);
+    scenario_on(4, txn_store(2, 0), |town, _| {
         let [one, two] = [11, 21].map(|node| town.world.subject.add_client(Some(NodeId(node))));
         town.commit(one, &ops(&[("0", set("a")), ("1", set("a"))]));
         town.commit(two, &ops(&[("1", set("a"))]));
@@ -54,7 +54,7 @@ fn groups_that_cannot_reach_each_other_commit_nothing_together() {
         let groups = vec![all(&[1, 11, 12, 13]), all(&[2, 3, 21, 22, 23])];
         town.strike(Fault::Partition(groups));
         let mine = |town: &Town, gid| KEYS.into_iter().find(|key| town.owner(key) == gid);
-        let (first, second) = (mine(&town, 1).unwrap_or("0"), mine(&town, 2).unwrap_or("1"));
+        let (first, second) = (mine(town, 1).unwrap_or("0"), mine(town, 2).unwrap_or("1"));
         let both = town.deal(one, ops(&[(first, set("both")), (second, set("both"))]));
         town.pass(Duration::from_secs(5));
         assert!(!town.is_told(both), "it has an end without the other group");
@@ -68,14 +68,12 @@ fn groups_that_cannot_reach_each_other_commit_nothing_together() {
             _ => seen[0] == Some("a".into()) && seen[1] == Some("a!".into()),
         };
         assert!(fits, "{:?}, and then {seen:?}", town.outcome(both));
-        town.end();
     });
 }
 
 #[test]
 fn what_is_written_together_is_read_together() {
-    scenario(4, |seed| {
-        let mut town = Town::market(3, seed, 0);
+    scenario_on(4, txn_store(3, 0), |town, _| {
         let all = town.traders(8);
         let mut looked = 0;
         town.commit(all[0], &ops(&KEYS.map(|key| (key, set("start")))));
@@ -97,7 +95,6 @@ fn what_is_written_together_is_read_together() {
             }
         }
         assert!(looked > 50, "only {looked} looks showed anything");
-        town.end();
     });
 }
 
@@ -106,8 +103,7 @@ fn what_is_written_together_is_read_together() {
 /// somebody gets his keys is the order in which his words arrive, and differs each time.
 #[test]
 fn four_keys_in_any_order_and_everybody_has_his_turn() {
-    scenario(4, |seed| {
-        let mut town = Town::market(3, seed, 0);
+    scenario_on(4, txn_store(3, 0), |town, _| {
         let traders = town.traders(10);
         let begun = town.world.now();
         let mut open: Vec<(usize, u64)> = Vec::new();
@@ -129,14 +125,12 @@ fn four_keys_in_any_order_and_everybody_has_his_turn() {
             let waited = town.world.now().since(begun);
             assert!(waited < Duration::from_secs(10), "{done:?} after {waited:?}");
         }
-        town.end();
     });
 }
 
 #[test]
 fn a_transaction_that_is_tried_again_happens_once() {
-    scenario(10, |seed| {
-        let mut town = Town::market(2, seed, 200);
+    scenario_on(10, txn_store(2, 200), |town, _| {
         let one = town.traders(1)[0];
         let mut wanted = [String::new(), String::new()];
         for round in 0..12 {
@@ -163,7 +157,6 @@ fn a_transaction_that_is_tried_again_happens_once() {
         let seen = town.view(one, &["0", "1"]);
         let fits = seen.iter().zip(&wanted).all(|(a, b)| a.as_deref().unwrap_or("") == b);
         assert!(fits, "{seen:?} instead of {wanted:?}");
-        town.end();
     });
 }
 
@@ -181,8 +174,7 @@ fn applied(town: &Town) -> Vec<u64> {
 /// each leader asks twice whether it still leads.
 #[test]
 fn one_group_needs_one_entry_and_looking_needs_none() {
-    scenario(2, |seed| {
-        let mut town = Town::market(2, seed, 0);
+    scenario_on(2, txn_store(2, 0), |town, _| {
         let one = town.traders(1)[0];
         let mine: Vec<&str> = KEYS.into_iter().filter(|key| town.owner(key) == 1).take(2).collect();
         let theirs = KEYS.into_iter().find(|key| town.owner(key) == 2).unwrap_or("1");
@@ -199,8 +191,8 @@ fn one_group_needs_one_entry_and_looking_needs_none() {
             least
         };
         let (plain, whole) = (
-            sent(&mut town, &ops(&[(mine[0], set("a"))])),
-            sent(&mut town, &ops(&[(mine[0], set("a")), (mine[1], set("a"))])),
+            sent(town, &ops(&[(mine[0], set("a"))])),
+            sent(town, &ops(&[(mine[0], set("a")), (mine[1], set("a"))])),
         );
         assert!(whole <= plain, "{whole} messages, {plain} for a put");
         let entries = |town: &mut Town, body| -> Vec<u64> {
@@ -212,12 +204,11 @@ fn one_group_needs_one_entry_and_looking_needs_none() {
             town.pass(Duration::from_millis(50));
             applied(town).iter().zip(before).map(|(now, then)| now - then).collect()
         };
-        let single = entries(&mut town, Some(ops(&[(mine[0], set("b")), (mine[1], set("b"))])));
+        let single = entries(town, Some(ops(&[(mine[0], set("b")), (mine[1], set("b"))])));
         assert!(single == [1, 0], "one group: {single:?}");
-        let looked = entries(&mut town, None);
+        let looked = entries(town, None);
         assert!(looked == [0, 0], "looking: {looked:?}");
-        let both = entries(&mut town, Some(ops(&[(mine[0], set("c")), (theirs, set("c"))])));
+        let both = entries(town, Some(ops(&[(mine[0], set("c")), (theirs, set("c"))])));
         assert!(both == [2, 2], "two groups: {both:?}");
-        town.end();
     });
 }

@@ -8,7 +8,7 @@ use shardkv::Op;
 use sim::Fault;
 use txn2pc::{Failure, Outcome};
 
-use super::txns::some;
+use super::{scenario_on, txn_store, txns::some};
 use crate::{
     scene::{get, put, scenario},
     shard::{
@@ -121,8 +121,7 @@ fn whoever_reads_later_finds_what_was_decided() {
 /// What a prepared transaction keeps is read off the log after a restart, before anybody new gets in.
 #[test]
 fn what_is_prepared_is_kept_across_a_restart() {
-    scenario(10, |seed| {
-        let mut town = Town::market(2, seed, 0);
+    scenario_on(10, txn_store(2, 0), |town, _| {
         let (one, guest) = (town.traders(1)[0], town.guests(1)[0]);
         town.commit(one, &ops(&[("0", set("a")), ("1", set("a"))]));
         let order = town.deal(one, ops(&[("0", set("b")), ("1", set("b"))]));
@@ -133,7 +132,7 @@ fn what_is_prepared_is_kept_across_a_restart() {
             let groups = view.cores().filter_map(|(_, core)| core.machine().group());
             groups.map(|group| group.prepared().len()).sum::<usize>()
         };
-        let before = prepared(&town);
+        let before = prepared(town);
         town.fault(Fault::CrashAll);
         town.pass(Duration::from_millis(2));
         (0..=2).for_each(|gid| town.start(gid));
@@ -143,14 +142,12 @@ fn what_is_prepared_is_kept_across_a_restart() {
         assert!(before > 0, "nothing was prepared when the power went");
         let reader = town.traders(1)[0];
         assert_eq!(town.view(reader, &["0", "1"]), some(&["b!", "b"]));
-        town.end();
     });
 }
 
 #[test]
 fn a_condition_that_fails_in_one_group_stops_the_other() {
-    scenario(2, |seed| {
-        let mut town = Town::market(2, seed, 0);
+    scenario_on(2, txn_store(2, 0), |town, _| {
         let one = town.traders(1)[0];
         town.commit(one, &ops(&[("0", set("a")), ("1", set("7"))]));
         let add = Op::Add { delta: 1, min: 0, max: 7 };
@@ -158,6 +155,5 @@ fn a_condition_that_fails_in_one_group_stops_the_other() {
         let refused = matches!(&outcome, Outcome::Aborted(Failure::Bounds(_)));
         assert!(refused, "{outcome:?}");
         assert_eq!(town.view(one, &["0", "1"]), some(&["a", "7"]));
-        town.end();
     });
 }

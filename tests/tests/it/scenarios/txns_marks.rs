@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use protocol::{Rng, Time};
 
-use super::txns_faults::at_once;
+use super::{scenario_on, txn_store, txns_faults::at_once};
 use crate::{
     scene::scenario,
     shard::scene::{KEYS, Town, keys},
@@ -111,11 +111,10 @@ fn a_shard_moves_while_a_transaction_is_prepared_on_it() {
 /// those who want the same, all but the few who would wait for each other get it at the first try.
 #[test]
 fn a_prepare_that_conflicts_waits_for_its_turn() {
-    scenario(10, |seed| {
-        let mut town = Town::market(2, seed, 0);
+    scenario_on(10, txn_store(2, 0), |town, seed| {
         let traders = town.traders(8);
         let mine = |town: &Town, gid| KEYS.into_iter().find(|key| town.owner(key) == gid);
-        let both = [1, 2].map(|gid| mine(&town, gid).unwrap_or("0"));
+        let both = [1, 2].map(|gid| mine(town, gid).unwrap_or("0"));
         let mut marks = Vec::new();
         for trader in &traders {
             marks.push(town.mark(*trader, &both));
@@ -125,6 +124,5 @@ fn a_prepare_that_conflicts_waits_for_its_turn() {
         town.dealt(&orders, Duration::from_secs(2));
         let committed = town.marked(traders[0], &marks);
         assert!(committed >= 5, "{committed} of 8 had their turn");
-        town.end();
     });
 }

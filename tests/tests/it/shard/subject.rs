@@ -8,7 +8,7 @@ use paxosrsm::{
 };
 use protocol::{NodeId, Time, Word};
 use shardkv::{admission::Stuck, mover::Mover};
-use sim::{Fault, Io, Plan, Subject, View, World, world::Record};
+use sim::{Checked, Fault, Io, Plan, Subject, View, World, world::Record};
 use txn2pc::Warden;
 
 use super::{Admin, Node, Shape, Sharded, going::Tasks, tower::gid_of, verdict};
@@ -100,17 +100,12 @@ impl Subject for Sharded {
         }
     }
 
-    fn witness(
-        &mut self,
-        node: NodeId,
-        word: &Word<Node>,
-        durable: &[Record<Node>],
-    ) -> Result<(), String> {
+    fn witness(&mut self, node: NodeId, word: &Word<Node>, durable: &[Record<Node>]) -> Checked {
         let group = self.groups.get_mut(&gid_of(node)).expect("a known group");
         group.witness(node, word, durable, &self.hosts, &mut self.rare)
     }
 
-    fn check(&mut self, node: NodeId, view: &View<'_, Node>) -> Result<(), String> {
+    fn check(&mut self, node: NodeId, view: &View<'_, Node>) -> Checked {
         let Some(core) = view.core(node) else { return Ok(()) };
         let gid = gid_of(node);
         let group = self.groups.get_mut(&gid).expect("a known group");
@@ -134,7 +129,7 @@ impl Subject for Sharded {
         self.shards(node, core)
     }
 
-    fn at_rest(&self, view: &View<'_, Node>) -> Result<(), String> {
+    fn at_rest(&self, view: &View<'_, Node>) -> Checked {
         self.workload.at_rest()?;
         if self.traders.done < self.shape.traders {
             return Err("transactions are still under way".into());

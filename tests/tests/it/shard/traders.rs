@@ -10,6 +10,7 @@ use shardkv::{Birth, Body, Cond, Op, Out, Seen};
 use txn2pc::{AckAt, Driven, Failure, Outcome as Told, Receipt, Resolver, Ruling};
 
 use super::{Callback, Io, Sharded};
+use sim::Checked;
 
 const ACCOUNTS: u64 = 6;
 const COUNTER: &str = "counter";
@@ -50,7 +51,7 @@ pub struct Traders {
 
 impl Traders {
     /// Whether the number is what those who made it larger say.
-    pub(crate) fn counted(&self, value: &[u8]) -> Result<(), String> {
+    pub(crate) fn counted(&self, value: &[u8]) -> Checked {
         let number: u64 = String::from_utf8_lossy(value).parse().unwrap_or_default();
         let (told, perhaps) = self.counts;
         if (number + TURN - told % TURN) % TURN <= perhaps {

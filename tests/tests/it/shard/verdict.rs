@@ -4,7 +4,7 @@ use bytes::Bytes;
 use histcheck::{Serial, serializable};
 use shardkv::Group;
 use shardmaster::ShardMap;
-use sim::{View, World};
+use sim::{Checked, View, World};
 
 use super::{Node, Sharded};
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Checks that every shard is with its group and no transaction is prepared.
-pub(super) fn at_rest(view: &View<'_, Node>, newest: Option<&ShardMap>) -> Result<(), String> {
+pub(super) fn at_rest(view: &View<'_, Node>, newest: Option<&ShardMap>) -> Checked {
     for group in view.cores().filter_map(|(_, core)| core.machine().group()) {
         newest.map_or(Ok(()), |newest| settled(group, newest))?;
         if let Some(id) = group.prepared().first() {
@@ -23,7 +23,7 @@ pub(super) fn at_rest(view: &View<'_, Node>, newest: Option<&ShardMap>) -> Resul
     Ok(())
 }
 
-fn settled(group: &Group, newest: &ShardMap) -> Result<(), String> {
+fn settled(group: &Group, newest: &ShardMap) -> Checked {
     let (gid, map) = (group.gid(), group.map());
     // Nobody tells a group anything that left and is not needed any more.
     if map.num != newest.num && newest.members(gid).is_some() {

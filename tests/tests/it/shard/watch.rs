@@ -15,6 +15,7 @@ use paxosrsm::Index;
 use protocol::Gid;
 use shardkv::{ConfigNum, Group, ShardId, Version, core::Phase};
 use shardmaster::ShardMap;
+use sim::Checked;
 
 use super::tower::Witnessed;
 use crate::rare::Rare;
@@ -58,7 +59,7 @@ impl Moves {
         group: &Group,
         map: Option<&ShardMap>,
         rare: &mut Rare,
-    ) -> Result<(), String> {
+    ) -> Checked {
         let before = self.groups.entry(gid).or_default();
         if before.upto >= upto {
             return Ok(());
@@ -109,7 +110,7 @@ impl Moves {
     /// # Errors
     ///
     /// The shard that is not what it was.
-    pub(crate) fn compare(&mut self, gid: Gid, seen: &Witnessed) -> Result<(), String> {
+    pub(crate) fn compare(&mut self, gid: Gid, seen: &Witnessed) -> Checked {
         for (shard, at, digest) in &seen.gave {
             self.gave.entry((*shard, *at)).or_insert(*digest);
         }
@@ -130,7 +131,7 @@ impl Moves {
         group: &Group,
         map: Option<&ShardMap>,
         rare: &mut Rare,
-    ) -> Result<(), String> {
+    ) -> Checked {
         self.handovers += 1;
         let place = group.map().place(shard).unwrap_or_default();
         if place.gid != gid {
@@ -160,7 +161,7 @@ impl Moves {
     }
 
     /// M1 and 8.7-21: nobody shares a shard, and none is nowhere.
-    fn one_owner(&self) -> Result<(), String> {
+    fn one_owner(&self) -> Checked {
         let mut serving = BTreeMap::new();
         let mut somewhere: BTreeSet<ShardId> = BTreeSet::new();
         for (gid, seen) in &self.groups {

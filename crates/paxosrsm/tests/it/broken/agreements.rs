@@ -4,7 +4,6 @@ use paxos::{Output, Paxos, Record, Reply, Request, Slot, Told, Value, batch, con
 use paxosrsm::{Agreement, Refused, agreement::Status, suite};
 use protocol::{Caller, Core, Effects, Event, NodeId, Time, Wrap};
 
-use super::blame;
 use crate::suites::{members, paxos_of};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -128,7 +127,7 @@ fn a_broken_agreement_is_found() {
         (Flaw::ReadsLocally, "was acknowledged, and n"),
     ];
     for (flaw, expected) in flaws {
-        let said = blame(&format!("{flaw:?}"), || suite_over(flaw));
+        let said = sim::runner::panic_message(&format!("{flaw:?}"), || suite_over(flaw));
         assert!(said.contains(expected), "{flaw:?}: {said}");
     }
 }

@@ -15,8 +15,6 @@ use paxosrsm::{
     suite,
 };
 
-use super::blame;
-
 const LOSES_A_COUNT: u8 = 0;
 const LOSES_WHAT_QUERIES_SHOW: u8 = 1;
 const WRITES_IN_NO_ORDER: u8 = 2;
@@ -24,10 +22,11 @@ const COUNTS_BESIDE_ITSELF: u8 = 3;
 const WRITES_LATER: u8 = 4;
 const COUNTS_ITS_QUERIES: u8 = 5;
 const READS_HALF_AN_IMAGE: u8 = 6;
+pub(crate) const NO_FLAW: u8 = u8::MAX;
 
 /// Remembers words, and answers how many it was told. One of these flaws, or none.
 #[derive(Default)]
-struct Words<const FLAW: u8> {
+pub(crate) struct Words<const FLAW: u8> {
     told: Arc<Mutex<Vec<Bytes>>>,
     /// How many; some images forget it.
     count: u64,
@@ -114,7 +113,7 @@ fn a_broken_machine_is_found() {
         ("half an image", suite_over::<READS_HALF_AN_IMAGE>, "it reads as the whole"),
     ];
     for (flaw, suite, expected) in flaws {
-        let said = blame(flaw, suite);
+        let said = sim::runner::panic_message(flaw, suite);
         assert!(said.contains(expected), "{flaw}: {said}");
     }
 }
@@ -122,5 +121,5 @@ fn a_broken_machine_is_found() {
 /// The flaws are in the flaws: without one the same machine passes.
 #[test]
 fn the_same_machine_without_a_flaw_passes() {
-    suite_over::<{ u8::MAX }>();
+    suite_over::<NO_FLAW>();
 }

@@ -12,7 +12,7 @@ use pbservice::{
     state::Covered,
 };
 use protocol::NodeId;
-use sim::View;
+use sim::{Checked, View};
 use viewservice::{Role, ViewNum};
 
 use super::is_last_piece;
@@ -38,7 +38,7 @@ pub(super) struct Streams {
 
 impl Streams {
     /// A primary sends this.
-    pub(super) fn sent(&mut self, forward: &Forward, rare: &mut Rare) -> Result<(), String> {
+    pub(super) fn sent(&mut self, forward: &Forward, rare: &mut Rare) -> Checked {
         let view = forward.view;
         for (place, item) in (forward.first.0..).map(Seq).zip(&forward.items) {
             self.bytes += item.bytes() as u64;
@@ -75,7 +75,7 @@ impl Streams {
 }
 
 /// P6: nothing that waits at a server grows without end.
-pub(super) fn bounded(node: NodeId, server: &Pb) -> Result<(), String> {
+pub(super) fn bounded(node: NodeId, server: &Pb) -> Checked {
     let (last, forwarded) = server.places();
     let waiting = server.held_bytes() - server.state().bytes();
     if last.0 - forwarded.0 > QUEUE_ITEMS as u64 + SLACK_ITEMS {
@@ -88,7 +88,7 @@ pub(super) fn bounded(node: NodeId, server: &Pb) -> Result<(), String> {
 }
 
 /// P3: a primary and its backup, in the same view.
-pub(super) fn agree(node: NodeId, server: &Pb, view: &View<'_, Node>) -> Result<(), String> {
+pub(super) fn agree(node: NodeId, server: &Pb, view: &View<'_, Node>) -> Checked {
     let Some(member) = server.member() else { return Ok(()) };
     let seen = server.view();
     let other = match seen.role(member) {
@@ -122,7 +122,7 @@ pub(super) fn agree(node: NodeId, server: &Pb, view: &View<'_, Node>) -> Result<
 }
 
 /// Whether a backup has exactly the part of its primary's state that it should have.
-fn equal(primary: &State, backup: &State) -> Result<(), String> {
+fn equal(primary: &State, backup: &State) -> Checked {
     if backup.is_whole() {
         let same = primary == backup;
         return if same { Ok(()) } else { Err("the two states differ".into()) };

@@ -1,7 +1,7 @@
 //! How one view follows another.
 
 use protocol::Lsn;
-use sim::View;
+use sim::{Checked, View};
 use viewservice::{Incarnation, Safety, Server, ViewNum};
 
 use super::{Node, Watch};
@@ -17,7 +17,7 @@ impl Watch {
         &mut self,
         view: &viewservice::View,
         durable: &[(Lsn, Record)],
-    ) -> Result<(), String> {
+    ) -> Checked {
         let kept = durable.iter().rev().find_map(|(_, record)| match record {
             Record::Service(viewservice::Record::Viewed(view)) => Some(view.number),
             Record::Service(viewservice::Record::Checkpoint(all)) => Some(all.view.number),
@@ -42,7 +42,7 @@ impl Watch {
         &mut self,
         incarnation: Incarnation,
         durable: &[(Lsn, Record)],
-    ) -> Result<(), String> {
+    ) -> Checked {
         let kept = durable.iter().rev().find_map(|(_, record)| match record {
             Record::Service(viewservice::Record::Issued(issued)) => Some(*issued),
             Record::Service(viewservice::Record::Checkpoint(all)) => Some(all.issued),
@@ -64,7 +64,7 @@ impl Watch {
         safety: &Safety,
         view: &View<'_, Node>,
         rare: &mut Rare,
-    ) -> Result<(), String> {
+    ) -> Checked {
         let told = self.views.last_key_value().map_or(ViewNum(0), |(number, _)| *number);
         if safety.view.number < told || safety.issued < self.issued {
             return Err(format!(
@@ -89,7 +89,7 @@ impl Watch {
         after: &Safety,
         view: &View<'_, Node>,
         rare: &mut Rare,
-    ) -> Result<(), String> {
+    ) -> Checked {
         let wrong =
             |why: &str| Err(format!("V2 succession: {} after {}: {why}", after.view, before.view));
         let members = |view: &viewservice::View| {

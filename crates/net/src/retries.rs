@@ -1,0 +1,50 @@
+//! The time limit of a client operation, over all of its attempts.
+
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::ClientError;
+
+/// The deadline of one operation, and why its latest attempt failed.
+pub struct Retries {
+    deadline: Instant,
+    cause: String,
+}
+
+impl Retries {
+    /// Starts an operation that may take `budget`.
+    #[must_use]
+    pub fn new(budget: Duration) -> Self {
+        Self { deadline: Instant::now() + budget, cause: String::new() }
+    }
+
+    /// Waits for `backoff`, and returns whether there is time for another attempt.
+    pub async fn back_off(&self, backoff: Duration) -> bool {
+        if !backoff.is_zero() {
+            sleep(backoff).await;
+        }
+        Instant::now() < self.deadline
+    }
+
+    /// Runs `call`, which returns a result and perhaps a cause of failure. `None` at the deadline.
+    pub fn attempt<T>(
+        &mut self,
+        call: impl Future<Output = (T, Option<String>)>,
+    ) -> impl Future<Output = Option<T>> {
+        timeout_at(self.deadline, call).map(move |ended| {
+            let (result, cause) = ended.ok()?;
+            if let Some(cause) = cause {
+                self.cause = cause;
+            }
+            Some(result)
+        })
+    }
+
+    /// The error to return after the deadline.
+    #[must_use]
+    pub fn timed_out(self, may_be_applied: bool) -> ClientError {
+        if may_be_applied { ClientError::Unknown } else { ClientError::Unreachable(self.cause) }
+    }
+}
