@@ -142,7 +142,8 @@ pub fn assert_appended_once(operations: &[Operation], value: &dyn Fn(&[u8]) -> O
         }
     }
     for (key, appends) in appends.iter().filter(|(key, _)| !overwritten.contains(*key)) {
-        each_once(&value(key).unwrap_or_default(), b']', appends).expect("S2 or S20");
+        each_once(&value(key).unwrap_or_default(), b']', appends)
+            .expect("each append is applied once");
     }
 }
 

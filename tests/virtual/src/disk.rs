@@ -46,8 +46,6 @@ struct Inner {
     ahead: VecDeque<(Duration, Change)>,
     /// When the last of it will be.
     due: Duration,
-    /// Handles of an earlier one fail.
-    life: u64,
     /// Power cuts that found a sync under way.
     cut_syncs: u64,
 }
@@ -67,7 +65,6 @@ struct Handle {
     name: String,
     seen: Arc<dyn DiskFile>,
     file: u64,
-    life: u64,
 }
 
 impl Disk {
@@ -84,7 +81,6 @@ impl Disk {
             next_file: 0,
             ahead: VecDeque::new(),
             due: Duration::ZERO,
-            life: 0,
             cut_syncs: 0,
         })))
     }
@@ -122,11 +118,12 @@ impl Disk {
         inner.cut_syncs += u64::from(matches!(inner.ahead.front(), Some((_, Change::Sync { .. }))));
         let fate = inner.rng.next_u64();
         inner.device.crash(fate);
+        // Invalidates the open files.
+        inner.seen.crash(fate);
         inner.seen = inner.device.copy();
         inner.ahead.clear();
         inner.files.clear();
         inner.due = at;
-        inner.life += 1;
     }
 
     /// Power cuts that found a sync under way.
@@ -191,11 +188,11 @@ impl wal::Disk for Disk {
         let mut inner = self.inner();
         let seen = wal::Disk::open(&inner.seen, name, create)?;
         inner.next_file += 1;
-        let (file, life) = (inner.next_file, inner.life);
+        let file = inner.next_file;
         inner.tell(format_args!("{} {name}", if create { "creates" } else { "opens" }), &[]);
         inner.ask(Change::Open { file, name: name.to_owned(), create });
         drop(inner);
-        Ok(Arc::new(Handle { disk: self.clone(), name: name.to_owned(), seen, file, life }))
+        Ok(Arc::new(Handle { disk: self.clone(), name: name.to_owned(), seen, file }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -223,30 +220,17 @@ impl wal::Disk for Disk {
     }
 }
 
-impl Handle {
-    /// The disk, if this handle is of its present life.
-    fn disk(&self) -> io::Result<MutexGuard<'_, Inner>> {
-        let inner = self.disk.inner();
-        if inner.life == self.life {
-            return Ok(inner);
-        }
-        Err(io::Error::other("this file was opened before the power went"))
-    }
-}
-
 impl DiskFile for Handle {
     fn size(&self) -> io::Result<u64> {
-        drop(self.disk()?);
         self.seen.size()
     }
 
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        drop(self.disk()?);
         self.seen.read_at(offset, into)
     }
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let mut inner = self.disk()?;
+        let mut inner = self.disk.inner();
         self.seen.write_at(offset, data)?;
         let (name, len) = (&self.name, data.len());
         inner.tell(format_args!("writes {len} bytes at {offset} of {name}"), data);
@@ -255,7 +239,7 @@ impl DiskFile for Handle {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let mut inner = self.disk()?;
+        let mut inner = self.disk.inner();
         self.seen.sync()?;
         inner.ask(Change::Sync { file: self.file });
         inner.tell(format_args!("syncs {} by {:?}", self.name, inner.due), &[]);
@@ -265,8 +249,9 @@ impl DiskFile for Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        if let Ok(mut inner) = self.disk() {
-            inner.ask(Change::Close { file: self.file });
+        // A power cut has closed the files that were open then.
+        if self.seen.size().is_ok() {
+            self.disk.inner().ask(Change::Close { file: self.file });
         }
     }
 }

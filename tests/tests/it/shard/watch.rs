@@ -160,7 +160,7 @@ impl Moves {
         Ok(())
     }
 
-    /// M1 and 8.7-21: nobody shares a shard, and none is nowhere.
+    /// M1 and M8: at most one group serves a shard, and at least one has its data.
     fn one_owner(&self) -> Checked {
         let mut serving = BTreeMap::new();
         let mut somewhere: BTreeSet<ShardId> = BTreeSet::new();

@@ -56,7 +56,7 @@ fn p2c_the_highest_vote_binds() {
 
 /// PMS 3: a new leader proposes no-ops in the gaps of a log; named slots it leaves open.
 #[test]
-fn pms3_gaps_are_filled_in_a_log_only() {
+fn gaps_are_filled_in_a_log_only() {
     let accepted = || vec![report(0, ballot(1, N3), "a"), report(2, ballot(1, N3), "c")];
     let (a, c) = ((Slot(0), value("a")), (Slot(2), value("c")));
     // Two at a time: the third waits until the first is chosen.
@@ -93,7 +93,7 @@ fn a_majority_of_votes_chooses() {
 /// PMS 2.3: what a learner hears to be chosen at one ballot it believes of votes at that ballot or
 /// above, and of no others.
 #[test]
-fn pms2_3_a_watermark_is_believed_of_its_own_ballot_only() {
+fn a_watermark_is_believed_of_its_own_ballot_only() {
     for (voted, believed) in [(ballot(1, N3), false), (ballot(2, N2), true)] {
         let mut node = Node::new(Mode::Append);
         node.ask(Some(voted.node), accept(voted, 0, "v"));
