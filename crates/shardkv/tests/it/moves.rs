@@ -237,7 +237,7 @@ fn two_clients_while_a_shard_moves() {
 #[test]
 #[ignore = "runs in soak"]
 fn a_thousand_steps_at_random() {
-    let (leave, give) = (Change::Leave([Gid(1)].into()), Change::Move(ShardId(0), Gid(3)));
+    let (leave, give) = (Change::Leave([Gid(1)].into()), Change::Move(ShardId(0), Gid(2)));
     let changes = [joining(&[2]), joining(&[3]), leave, give, joining(&[1])];
     let setting = Setting { groups: 3, shards: 2, clients: 4, requests: 3, changes: &changes };
     let walks = sim::seeds(2, |seed| {

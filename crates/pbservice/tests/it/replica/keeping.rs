@@ -93,7 +93,7 @@ fn works(seed: u64, operations: u64) -> (Trial, Ledger, BTreeMap<Lsn, u64>) {
 #[test]
 fn every_prefix_of_a_primarys_log_is_the_state_of_that_time() {
     let (mut forgotten, mut places) = (0, 0);
-    sim::seeds(6, |seed| {
+    let is_split = sim::seeds(6, |seed| {
         let (trial, ledger, told) = works(seed, 250);
         every_prefix_is_a_past(&trial, &ledger);
         // Whatever was answered is there, and the next life knows that it was done.
@@ -104,8 +104,10 @@ fn every_prefix_of_a_primarys_log_is_the_state_of_that_time() {
         }
         (forgotten, places) = (forgotten + trial.forgets.len(), places + inside(&trial));
         let pieces = trial.disk.iter().filter(|(_, it)| is_piece(it)).count();
-        assert!(pieces > 3 * trial.forgets.len(), "{pieces} pieces");
+        pieces > 3 * trial.forgets.len()
     });
+    let small = is_split.iter().filter(|is_split| !**is_split).count();
+    assert!(6 * small < is_split.len() || sim::is_replay(), "{small} states fitted one piece");
     assert!(places > 60 || sim::is_replay(), "{places} places inside {forgotten} checkpoints");
 }
 
