@@ -8,13 +8,13 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use serde_json::{Value, json};
 use thiserror::Error;
 
-use crate::history::{Action, Answer, Operation, Outcome, Step, Text, Verb};
+use crate::history::{Action, ByteString, OpResult, Operation, Outcome, StepKind, TxnStep};
 
 /// The format this crate reads and writes.
-pub const FORMAT: u64 = 1;
+pub const FORMAT_VERSION: u64 = 1;
 
 /// The longest line a reader accepts, in bytes: a value of 1 MiB in any spelling fits many times.
-pub const LINE_LIMIT: usize = 64 << 20;
+pub const MAX_LINE_LEN: usize = 64 << 20;
 
 /// Why a history file could not be read or written.
 #[derive(Debug, Error)]
@@ -23,19 +23,19 @@ pub enum Error {
     #[error("the history could not be read or written: {0}")]
     Io(#[from] std::io::Error),
     /// One of its lines.
-    #[error("line {line}: {why}")]
+    #[error("line {line}: {reason}")]
     Line {
         /// Counted from one.
         line: usize,
         /// What is wrong with it.
-        why: String,
+        reason: String,
     },
 }
 
 /// The optional first line: where a history comes from.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
-    /// The file format, [`FORMAT`].
+    /// The file format, [`FORMAT_VERSION`].
     pub synod_history: u64,
     /// The version of the program that recorded it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -105,27 +105,27 @@ pub fn read(mut from: impl BufRead) -> Result<History, Error> {
     let mut line = Vec::new();
     for number in 1.. {
         line.clear();
-        let fault = |why: String| Error::Line { line: number, why };
-        if from.by_ref().take(LINE_LIMIT as u64 + 1).read_until(b'\n', &mut line)? == 0 {
+        let line_error = |reason: String| Error::Line { line: number, reason };
+        if from.by_ref().take(MAX_LINE_LEN as u64 + 1).read_until(b'\n', &mut line)? == 0 {
             break;
         }
-        if line.len() > LINE_LIMIT {
-            return Err(fault(format!("longer than {LINE_LIMIT} bytes")));
+        if line.len() > MAX_LINE_LEN {
+            return Err(line_error(format!("longer than {MAX_LINE_LEN} bytes")));
         }
         if line.trim_ascii().is_empty() {
             continue;
         }
         if number == 1
-            && let Some(header) = header_of(&line).map_err(fault)?
+            && let Some(header) = parse_header(&line).map_err(line_error)?
         {
             history.header = Some(header);
             continue;
         }
-        match serde_json::from_slice::<Spelled>(&line) {
-            Ok(spelled) => history.operations.push(spelled.operation().map_err(fault)?),
+        match serde_json::from_slice::<JsonOperation>(&line) {
+            Ok(json) => history.operations.push(json.into_operation().map_err(line_error)?),
             Err(error) => match serde_json::from_slice::<Mark>(&line) {
                 Ok(mark) => history.marks.push(mark),
-                Err(_) => return Err(fault(error.to_string())),
+                Err(_) => return Err(line_error(error.to_string())),
             },
         }
     }
@@ -133,11 +133,11 @@ pub fn read(mut from: impl BufRead) -> Result<History, Error> {
 }
 
 /// The header in a first line, if it is one.
-fn header_of(line: &[u8]) -> Result<Option<Header>, String> {
+fn parse_header(line: &[u8]) -> Result<Option<Header>, String> {
     let Ok(value) = serde_json::from_slice::<Value>(line) else { return Ok(None) };
     let Some(format) = value.get("synod_history") else { return Ok(None) };
-    if format != FORMAT {
-        return Err(format!("format {format} is not known here, only {FORMAT}"));
+    if format != FORMAT_VERSION {
+        return Err(format!("format {format} is not known here, only {FORMAT_VERSION}"));
     }
     serde_json::from_value(value).map(Some).map_err(|e| e.to_string())
 }
@@ -145,7 +145,7 @@ fn header_of(line: &[u8]) -> Result<Option<Header>, String> {
 /// Writes a history line by line, as its operations end.
 #[derive(Debug)]
 pub struct Writer<W> {
-    to: W,
+    output: W,
 }
 
 impl<W: Write> Writer<W> {
@@ -154,15 +154,15 @@ impl<W: Write> Writer<W> {
     /// # Errors
     ///
     /// If `to` cannot be written.
-    pub fn new(to: W, header: &Header) -> Result<Self, Error> {
-        let mut writer = Self { to };
-        writer.line(&Header { synod_history: FORMAT, ..header.clone() })?;
+    pub fn new(output: W, header: &Header) -> Result<Self, Error> {
+        let mut writer = Self { output };
+        writer.write_line(&Header { synod_history: FORMAT_VERSION, ..header.clone() })?;
         Ok(writer)
     }
 
-    fn line(&mut self, value: &impl Serialize) -> Result<(), Error> {
-        serde_json::to_writer(&mut self.to, value).map_err(std::io::Error::from)?;
-        Ok(self.to.write_all(b"\n")?)
+    fn write_line(&mut self, value: &impl Serialize) -> Result<(), Error> {
+        serde_json::to_writer(&mut self.output, value).map_err(std::io::Error::from)?;
+        Ok(self.output.write_all(b"\n")?)
     }
 
     /// Adds one operation.
@@ -171,7 +171,7 @@ impl<W: Write> Writer<W> {
     ///
     /// If the line cannot be written.
     pub fn record(&mut self, operation: &Operation) -> Result<(), Error> {
-        self.line(&Spelled::of(operation))
+        self.write_line(&JsonOperation::from_operation(operation))
     }
 
     /// Adds one mark.
@@ -180,7 +180,7 @@ impl<W: Write> Writer<W> {
     ///
     /// If the line cannot be written.
     pub fn mark(&mut self, mark: &Mark) -> Result<(), Error> {
-        self.line(mark)
+        self.write_line(mark)
     }
 
     /// Hands back what was written to, flushed.
@@ -189,29 +189,37 @@ impl<W: Write> Writer<W> {
     ///
     /// If the last bytes cannot be written.
     pub fn finish(mut self) -> Result<W, Error> {
-        self.to.flush()?;
-        Ok(self.to)
+        self.output.flush()?;
+        Ok(self.output)
     }
 }
 
 /// One line as it is spelled: every field of every kind of operation.
 #[derive(Serialize, Deserialize)]
-struct Spelled {
+struct JsonOperation {
     id: u64,
     client: u64,
     call: u64,
     #[serde(rename = "return", default)]
-    finish: Option<u64>,
-    op: Op,
+    return_time: Option<u64>,
+    op: JsonAction,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    key: Option<Blob>,
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    expect: Option<Option<Blob>>,
+    key: Option<JsonBytes>,
+    #[serde(
+        default,
+        deserialize_with = "deserialize_present",
+        skip_serializing_if = "Option::is_none"
+    )]
+    expect: Option<Option<JsonBytes>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    value: Option<Blob>,
-    outcome: Heard,
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    result: Option<Option<Blob>>,
+    value: Option<JsonBytes>,
+    outcome: JsonOutcome,
+    #[serde(
+        default,
+        deserialize_with = "deserialize_present",
+        skip_serializing_if = "Option::is_none"
+    )]
+    result: Option<Option<JsonBytes>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     swapped: Option<bool>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -222,7 +230,7 @@ struct Spelled {
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Op {
+enum JsonAction {
     Get,
     Put,
     Append,
@@ -233,7 +241,7 @@ enum Op {
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Heard {
+enum JsonOutcome {
     Ok,
     Fail,
     Unknown,
@@ -242,16 +250,16 @@ enum Heard {
 /// Bytes as the file spells them: a string where they are UTF-8, `{"b64":"..."}` where not. For
 /// whoever shows bytes in JSON, so that there is one spelling.
 #[must_use]
-pub fn spell(bytes: &[u8]) -> Value {
+pub fn bytes_to_json(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => json!(text),
         Err(_) => json!({ "b64": STANDARD.encode(bytes) }),
     }
 }
 
-/// The bytes that [`spell`] spelt; `None` for anything it would not have written.
+/// The bytes that [`bytes_to_json`] spelt; `None` for anything it would not have written.
 #[must_use]
-pub fn unspell(value: &Value) -> Option<Text> {
+pub fn bytes_from_json(value: &Value) -> Option<ByteString> {
     match value {
         Value::String(text) => Some(text.clone().into_bytes()),
         Value::Object(fields) if fields.len() == 1 => {
@@ -262,59 +270,63 @@ pub fn unspell(value: &Value) -> Option<Text> {
 }
 
 /// Tells a field that is `null` from one that is not there.
-fn present<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Option<Blob>>, D::Error> {
-    Option::<Blob>::deserialize(from).map(Some)
+fn deserialize_present<'de, D: Deserializer<'de>>(
+    from: D,
+) -> Result<Option<Option<JsonBytes>>, D::Error> {
+    Option::<JsonBytes>::deserialize(from).map(Some)
 }
 
 /// Bytes: a string where they are UTF-8, `{"b64":"..."}` where not.
-struct Blob(Text);
+struct JsonBytes(ByteString);
 
-impl Serialize for Blob {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+impl Serialize for JsonBytes {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match std::str::from_utf8(&self.0) {
-            Ok(text) => to.serialize_str(text),
-            Err(_) => spell(&self.0).serialize(to),
+            Ok(text) => serializer.serialize_str(text),
+            Err(_) => bytes_to_json(&self.0).serialize(serializer),
         }
     }
 }
 
-impl<'de> Deserialize<'de> for Blob {
+impl<'de> Deserialize<'de> for JsonBytes {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let value = Value::deserialize(from)?;
-        unspell(&value)
+        bytes_from_json(&value)
             .map(Self)
             .ok_or_else(|| de::Error::custom("bytes are a string or {\"b64\":\"...\"}"))
     }
 }
 
-impl Spelled {
-    fn of(operation: &Operation) -> Self {
-        let blob = |text: &Text| Some(Blob(text.clone()));
-        let maybe = |text: &Option<Text>| Some(text.clone().map(Blob));
+impl JsonOperation {
+    fn from_operation(operation: &Operation) -> Self {
+        let blob = |text: &ByteString| Some(JsonBytes(text.clone()));
+        let nullable = |text: &Option<ByteString>| Some(text.clone().map(JsonBytes));
         let (op, expect, value, ops) = match &operation.action {
-            Action::Get { .. } => (Op::Get, None, None, None),
-            Action::Put { value, .. } => (Op::Put, None, blob(value), None),
-            Action::Append { value, .. } => (Op::Append, None, blob(value), None),
-            Action::Delete { .. } => (Op::Delete, None, None, None),
-            Action::Cas { expect, value, .. } => (Op::Cas, maybe(expect), blob(value), None),
+            Action::Get { .. } => (JsonAction::Get, None, None, None),
+            Action::Put { value, .. } => (JsonAction::Put, None, blob(value), None),
+            Action::Append { value, .. } => (JsonAction::Append, None, blob(value), None),
+            Action::Delete { .. } => (JsonAction::Delete, None, None, None),
+            Action::Cas { expect, value, .. } => {
+                (JsonAction::Cas, nullable(expect), blob(value), None)
+            }
             Action::Txn { steps } => {
-                (Op::Txn, None, None, Some(steps.iter().map(step_json).collect()))
+                (JsonAction::Txn, None, None, Some(steps.iter().map(step_to_json).collect()))
             }
         };
         let (outcome, result, swapped) = match &operation.outcome {
-            Outcome::Ok(Answer::Done) => (Heard::Ok, None, None),
-            Outcome::Ok(Answer::Value(seen)) => (Heard::Ok, maybe(seen), None),
-            Outcome::Ok(Answer::Swapped(swapped)) => (Heard::Ok, None, Some(*swapped)),
-            Outcome::Fail => (Heard::Fail, None, None),
-            Outcome::Unknown => (Heard::Unknown, None, None),
+            Outcome::Ok(OpResult::Done) => (JsonOutcome::Ok, None, None),
+            Outcome::Ok(OpResult::Value(observed)) => (JsonOutcome::Ok, nullable(observed), None),
+            Outcome::Ok(OpResult::Swapped(swapped)) => (JsonOutcome::Ok, None, Some(*swapped)),
+            Outcome::Fail => (JsonOutcome::Fail, None, None),
+            Outcome::Unknown => (JsonOutcome::Unknown, None, None),
         };
         Self {
             id: operation.id,
             client: operation.client,
-            call: operation.call,
-            finish: operation.finish,
+            call: operation.call_time,
+            return_time: operation.return_time,
             op,
-            key: operation.key().map(|key| Blob(key.to_vec())),
+            key: operation.key().map(|key| JsonBytes(key.to_vec())),
             expect,
             value,
             outcome,
@@ -325,70 +337,75 @@ impl Spelled {
         }
     }
 
-    fn operation(self) -> Result<Operation, String> {
-        let lacks = |field: &str| format!("lacks the field \"{field}\"");
-        if self.outcome == Heard::Ok && self.finish.is_none() {
+    fn into_operation(self) -> Result<Operation, String> {
+        let missing_field = |field: &str| format!("lacks the field \"{field}\"");
+        if self.outcome == JsonOutcome::Ok && self.return_time.is_none() {
             return Err("an answer that arrived has a time in \"return\"".into());
         }
-        if self.finish.is_some_and(|finish| finish < self.call) {
+        if self.return_time.is_some_and(|return_time| return_time < self.call) {
             return Err("the answer came before the question".into());
         }
-        let answer = match self.op {
-            Op::Get => self.result.map(|seen| Answer::Value(seen.map(|blob| blob.0))),
-            Op::Cas => self.swapped.map(Answer::Swapped),
-            Op::Put | Op::Append | Op::Delete | Op::Txn => Some(Answer::Done),
+        let result = match self.op {
+            JsonAction::Get => {
+                self.result.map(|observed| OpResult::Value(observed.map(|blob| blob.0)))
+            }
+            JsonAction::Cas => self.swapped.map(OpResult::Swapped),
+            JsonAction::Put | JsonAction::Append | JsonAction::Delete | JsonAction::Txn => {
+                Some(OpResult::Done)
+            }
         };
         let outcome = match self.outcome {
-            Heard::Ok => {
-                let field = if matches!(self.op, Op::Get) { "result" } else { "swapped" };
-                Outcome::Ok(answer.ok_or_else(|| lacks(field))?)
+            JsonOutcome::Ok => {
+                let field = if matches!(self.op, JsonAction::Get) { "result" } else { "swapped" };
+                Outcome::Ok(result.ok_or_else(|| missing_field(field))?)
             }
-            Heard::Fail => Outcome::Fail,
-            Heard::Unknown => Outcome::Unknown,
+            JsonOutcome::Fail => Outcome::Fail,
+            JsonOutcome::Unknown => Outcome::Unknown,
         };
-        let key = || self.key.map(|blob| blob.0).ok_or_else(|| lacks("key"));
-        let value = || self.value.map(|blob| blob.0).ok_or_else(|| lacks("value"));
+        let key = || self.key.map(|blob| blob.0).ok_or_else(|| missing_field("key"));
+        let value = || self.value.map(|blob| blob.0).ok_or_else(|| missing_field("value"));
         let action = match self.op {
-            Op::Get => Action::Get { key: key()? },
-            Op::Put => Action::Put { key: key()?, value: value()? },
-            Op::Append => Action::Append { key: key()?, value: value()? },
-            Op::Delete => Action::Delete { key: key()? },
-            Op::Cas => Action::Cas {
+            JsonAction::Get => Action::Get { key: key()? },
+            JsonAction::Put => Action::Put { key: key()?, value: value()? },
+            JsonAction::Append => Action::Append { key: key()?, value: value()? },
+            JsonAction::Delete => Action::Delete { key: key()? },
+            JsonAction::Cas => Action::Cas {
                 key: key()?,
-                expect: self.expect.ok_or_else(|| lacks("expect"))?.map(|blob| blob.0),
+                expect: self.expect.ok_or_else(|| missing_field("expect"))?.map(|blob| blob.0),
                 value: value()?,
             },
-            Op::Txn => {
-                let ops = self.ops.ok_or_else(|| lacks("ops"))?;
-                Action::Txn { steps: ops.iter().map(step_of_json).collect::<Result<_, _>>()? }
+            JsonAction::Txn => {
+                let ops = self.ops.ok_or_else(|| missing_field("ops"))?;
+                Action::Txn { steps: ops.iter().map(step_from_json).collect::<Result<_, _>>()? }
             }
         };
-        let Self { id, client, call, finish, version, .. } = self;
-        Ok(Operation { id, client, call, finish, action, outcome, version })
+        let Self { id, client, call: call_time, return_time, version, .. } = self;
+        Ok(Operation { id, client, call_time, return_time, action, outcome, version })
     }
 }
 
 /// How each verb is spelled.
-const VERBS: [(&str, Verb); 5] = [
-    ("r", Verb::Read),
-    ("append", Verb::Append),
-    ("w", Verb::Write),
-    ("add", Verb::Add),
-    ("cond", Verb::Condition),
+const STEP_KIND_NAMES: [(&str, StepKind); 5] = [
+    ("r", StepKind::Read),
+    ("append", StepKind::Append),
+    ("w", StepKind::Write),
+    ("add", StepKind::Add),
+    ("cond", StepKind::Condition),
 ];
 
-fn step_json(step: &Step) -> Value {
-    let spelled = VERBS.iter().find(|(_, verb)| *verb == step.verb).map(|(word, _)| *word);
-    json!([spelled, spell(&step.key), step.with])
+fn step_to_json(step: &TxnStep) -> Value {
+    let kind_name =
+        STEP_KIND_NAMES.iter().find(|(_, kind)| *kind == step.kind).map(|(name, _)| *name);
+    json!([kind_name, bytes_to_json(&step.key), step.value])
 }
 
-fn step_of_json(value: &Value) -> Result<Step, String> {
+fn step_from_json(value: &Value) -> Result<TxnStep, String> {
     let parts = value.as_array().map(Vec::as_slice);
-    let Some([word, key, with]) = parts else {
+    let Some([name, key, step_value]) = parts else {
         return Err("a step of a transaction has three parts".into());
     };
-    let verb = VERBS.iter().find(|(known, _)| word == known).map(|(_, verb)| *verb);
-    let verb = verb.ok_or_else(|| format!("a transaction cannot {word}"))?;
-    let key = unspell(key).ok_or("the key of a step is no bytes")?;
-    Ok(Step { verb, key, with: with.clone() })
+    let kind = STEP_KIND_NAMES.iter().find(|(known, _)| name == known).map(|(_, kind)| *kind);
+    let kind = kind.ok_or_else(|| format!("a transaction cannot {name}"))?;
+    let key = bytes_from_json(key).ok_or("the key of a step is no bytes")?;
+    Ok(TxnStep { kind, key, value: step_value.clone() })
 }

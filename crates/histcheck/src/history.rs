@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// A key or a value: any bytes at all.
-pub type Text = Vec<u8>;
+pub type ByteString = Vec<u8>;
 
 /// One request of one client, finished or abandoned.
 #[derive(Clone, Debug, PartialEq)]
@@ -14,9 +14,9 @@ pub struct Operation {
     /// goes on under a new number.
     pub client: u64,
     /// When the request left, in nanoseconds of one monotonic clock.
-    pub call: u64,
+    pub call_time: u64,
     /// When the answer arrived; `None` if none did.
-    pub finish: Option<u64>,
+    pub return_time: Option<u64>,
     /// What was asked.
     pub action: Action,
     /// What was heard.
@@ -31,57 +31,57 @@ pub enum Action {
     /// The value, please.
     Get {
         /// Of this key.
-        key: Text,
+        key: ByteString,
     },
     /// Make the value this one.
     Put {
         /// Of this key.
-        key: Text,
+        key: ByteString,
         /// The new value.
-        value: Text,
+        value: ByteString,
     },
     /// Add to the end; a missing key counts as empty.
     Append {
         /// To this key.
-        key: Text,
+        key: ByteString,
         /// What is added.
-        value: Text,
+        value: ByteString,
     },
     /// Make the key missing.
     Delete {
         /// This key.
-        key: Text,
+        key: ByteString,
     },
     /// Make the value this one if it still is what I believe.
     Cas {
         /// Of this key.
-        key: Text,
+        key: ByteString,
         /// What I believe; `None`: that the key is missing.
-        expect: Option<Text>,
+        expect: Option<ByteString>,
         /// The new value.
-        value: Text,
+        value: ByteString,
     },
     /// Several steps at once. Kept as recorded; not checked here.
     Txn {
         /// The steps in order.
-        steps: Vec<Step>,
+        steps: Vec<TxnStep>,
     },
 }
 
 /// One step of a transaction.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Step {
+pub struct TxnStep {
     /// What it does.
-    pub verb: Verb,
+    pub kind: StepKind,
     /// To which key.
-    pub key: Text,
+    pub key: ByteString,
     /// With what, or what it saw, exactly as recorded.
-    pub with: serde_json::Value,
+    pub value: serde_json::Value,
 }
 
 /// What a step of a transaction does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verb {
+pub enum StepKind {
     /// Sees the value.
     Read,
     /// Adds to the end.
@@ -94,10 +94,10 @@ pub enum Verb {
     Condition,
 }
 
-impl Verb {
+impl StepKind {
     /// Whether the step may change its key.
     #[must_use]
-    pub fn changes(self) -> bool {
+    pub fn is_write(self) -> bool {
         match self {
             Self::Read | Self::Condition => false,
             Self::Append | Self::Write | Self::Add => true,
@@ -109,7 +109,7 @@ impl Verb {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// It happened, and this is the answer.
-    Ok(Answer),
+    Ok(OpResult),
     /// It certainly had no effect and never will.
     Fail,
     /// It may have happened, may still happen, or never.
@@ -118,11 +118,11 @@ pub enum Outcome {
 
 /// The answer to an operation that happened.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum OpResult {
     /// To everything that only changes something.
     Done,
     /// To a get: the value, or that the key is missing.
-    Value(Option<Text>),
+    Value(Option<ByteString>),
     /// To a compare-and-swap: whether it swapped.
     Swapped(bool),
 }
@@ -130,25 +130,33 @@ pub enum Answer {
 impl Operation {
     /// A request that has just left: its outcome is unknown until somebody hears more.
     #[must_use]
-    pub fn asked(id: u64, client: u64, call: u64, action: Action) -> Self {
-        Self { id, client, call, finish: None, action, outcome: Outcome::Unknown, version: None }
+    pub fn invoked(id: u64, client: u64, call_time: u64, action: Action) -> Self {
+        Self {
+            id,
+            client,
+            call_time,
+            return_time: None,
+            action,
+            outcome: Outcome::Unknown,
+            version: None,
+        }
     }
 
-    /// The same request, answered at `finish`.
+    /// The same request, answered at `return_time`.
     #[must_use]
-    pub fn answered(self, finish: u64, answer: Answer) -> Self {
-        Self { finish: Some(finish), outcome: Outcome::Ok(answer), ..self }
+    pub fn completed(self, return_time: u64, result: OpResult) -> Self {
+        Self { return_time: Some(return_time), outcome: Outcome::Ok(result), ..self }
     }
 
-    /// The same request, refused at `finish`: it certainly had no effect.
+    /// The same request, refused at `return_time`: it certainly had no effect.
     #[must_use]
-    pub fn refused(self, finish: u64) -> Self {
-        Self { finish: Some(finish), outcome: Outcome::Fail, ..self }
+    pub fn failed(self, return_time: u64) -> Self {
+        Self { return_time: Some(return_time), outcome: Outcome::Fail, ..self }
     }
 
     /// The same answer, naming the key's version.
     #[must_use]
-    pub fn at_version(self, version: u64) -> Self {
+    pub fn with_version(self, version: u64) -> Self {
         Self { version: Some(version), ..self }
     }
 
@@ -167,50 +175,51 @@ impl Operation {
 }
 
 /// Bytes of a key or value that a line of narration has room for.
-const SHOWN_BYTES: usize = 48;
+const MAX_QUOTED_BYTES: usize = 48;
 
 /// How a key or value looks in a sentence: quoted, escaped, cut in the middle if it is long.
-pub(crate) fn shown(text: &[u8]) -> String {
-    if text.len() <= SHOWN_BYTES {
-        return format!("\"{}\"", text.escape_ascii());
+pub(crate) fn quote(bytes: &[u8]) -> String {
+    if bytes.len() <= MAX_QUOTED_BYTES {
+        return format!("\"{}\"", bytes.escape_ascii());
     }
-    let (head, tail) = (&text[..SHOWN_BYTES / 2], &text[text.len() - SHOWN_BYTES / 2..]);
-    format!("\"{}…{}\" ({} bytes)", head.escape_ascii(), tail.escape_ascii(), text.len())
+    let (head, tail) =
+        (&bytes[..MAX_QUOTED_BYTES / 2], &bytes[bytes.len() - MAX_QUOTED_BYTES / 2..]);
+    format!("\"{}…{}\" ({} bytes)", head.escape_ascii(), tail.escape_ascii(), bytes.len())
 }
 
 /// The same for what may be missing.
-pub(crate) fn shown_or_missing(text: Option<&Text>) -> String {
-    text.map_or_else(|| "nothing".into(), |text| shown(text))
+pub(crate) fn quote_optional(bytes: Option<&ByteString>) -> String {
+    bytes.map_or_else(|| "nothing".into(), |bytes| quote(bytes))
 }
 
 impl Operation {
     /// What was asked and heard, without who and when.
-    pub(crate) fn words(&self) -> String {
-        Words(self).to_string()
+    pub(crate) fn summary(&self) -> String {
+        Summary(self).to_string()
     }
 }
 
-struct Words<'a>(&'a Operation);
+struct Summary<'a>(&'a Operation);
 
-impl fmt::Display for Words<'_> {
+impl fmt::Display for Summary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0.action {
             Action::Get { .. } => write!(f, "get")?,
-            Action::Put { value, .. } => write!(f, "put {}", shown(value))?,
-            Action::Append { value, .. } => write!(f, "append {}", shown(value))?,
+            Action::Put { value, .. } => write!(f, "put {}", quote(value))?,
+            Action::Append { value, .. } => write!(f, "append {}", quote(value))?,
             Action::Delete { .. } => write!(f, "delete")?,
             Action::Cas { expect, value, .. } => {
-                write!(f, "cas {} to {}", shown_or_missing(expect.as_ref()), shown(value))?;
+                write!(f, "cas {} to {}", quote_optional(expect.as_ref()), quote(value))?;
             }
             Action::Txn { steps } => write!(f, "transaction of {} steps", steps.len())?,
         }
         match &self.0.outcome {
-            Outcome::Ok(Answer::Done) => write!(f, " -> done")?,
-            Outcome::Ok(Answer::Value(seen)) => {
-                write!(f, " -> {}", shown_or_missing(seen.as_ref()))?;
+            Outcome::Ok(OpResult::Done) => write!(f, " -> done")?,
+            Outcome::Ok(OpResult::Value(observed)) => {
+                write!(f, " -> {}", quote_optional(observed.as_ref()))?;
             }
-            Outcome::Ok(Answer::Swapped(true)) => write!(f, " -> swapped")?,
-            Outcome::Ok(Answer::Swapped(false)) => write!(f, " -> not swapped")?,
+            Outcome::Ok(OpResult::Swapped(true)) => write!(f, " -> swapped")?,
+            Outcome::Ok(OpResult::Swapped(false)) => write!(f, " -> not swapped")?,
             Outcome::Fail => write!(f, " -> refused")?,
             Outcome::Unknown => write!(f, " -> unknown")?,
         }
@@ -223,10 +232,10 @@ impl fmt::Display for Words<'_> {
 
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "#{} client {} {}", self.id, self.client, Words(self))?;
-        match self.finish {
-            Some(finish) => write!(f, "  [{} .. {} ns]", self.call, finish),
-            None => write!(f, "  [{} ns ..]", self.call),
+        write!(f, "#{} client {} {}", self.id, self.client, Summary(self))?;
+        match self.return_time {
+            Some(return_time) => write!(f, "  [{} .. {} ns]", self.call_time, return_time),
+            None => write!(f, "  [{} ns ..]", self.call_time),
         }
     }
 }

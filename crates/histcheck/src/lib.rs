@@ -47,8 +47,8 @@
 //!
 //! # Reading order
 //!
-//! [`history`], [`mod@file`], [`linearizable`], then `problem` (what is asked), `situation` and
-//! `search` (the answer), `tree`, `runs` and `links` (what makes it fast) and `explain`; [`appends`] is
+//! [`history`], [`mod@file`], [`linearizable`], then `problem` (what is asked), `search_state` and
+//! `search` (the answer), `prefix_tree`, `write_order` and `dancing_links` (what makes it fast) and `explain`; [`exactly_once`] is
 //! a judge of its own, as is [`mod@serializable`] for transactions, and [`mod@timeline`] the picture.
 
 pub mod history;
@@ -59,19 +59,19 @@ pub mod linearizable;
 
 mod problem;
 
-mod tree;
+mod prefix_tree;
 
-mod runs;
+mod write_order;
 
-mod links;
+mod dancing_links;
 
-mod situation;
+mod search_state;
 
 mod search;
 
 mod explain;
 
-pub mod appends;
+pub mod exactly_once;
 
 pub mod serializable;
 
@@ -84,8 +84,10 @@ extern crate self as histcheck;
 #[path = "../tests/it/main.rs"]
 mod it;
 
-pub use file::{Error, Header, History, Mark, MarkKind, Writer, read, spell, unspell};
-pub use history::{Action, Answer, Operation, Outcome, Step, Text, Verb};
-pub use linearizable::{Counts, GaveUp, Report, Verdict, Violation, check};
-pub use serializable::{Serial, serializable};
+pub use file::{
+    Error, Header, History, Mark, MarkKind, Writer, bytes_from_json, bytes_to_json, read,
+};
+pub use history::{Action, ByteString, OpResult, Operation, Outcome, StepKind, TxnStep};
+pub use linearizable::{Counts, LimitExceeded, Report, Verdict, Violation, check};
+pub use serializable::{TxnVerdict, check_serializable};
 pub use timeline::timeline;

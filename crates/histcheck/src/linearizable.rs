@@ -7,17 +7,17 @@ use std::{
 };
 
 use crate::{
-    explain::explain,
-    history::{Action, Operation, Outcome, shown},
-    problem::{Effect, Item, Problem, is_write},
-    search::{Found, Limit, search},
+    explain::shrink_violation,
+    history::{Action, Operation, Outcome, quote},
+    problem::{Effect, Entry, Problem, is_write},
+    search::{Budget, SearchResult, search},
 };
 
 /// Choices spent on each key before any key gets more: a hard key must not hide an illegal one.
 const FIRST_ROUND_CHOICES: u64 = 200_000;
 
 /// Operations of a violation that are printed: those nearest to its culprit.
-const SHOWN_OPERATIONS: usize = 24;
+const MAX_PRINTED_OPERATIONS: usize = 24;
 
 /// What came out, and how much was looked at.
 #[derive(Clone, Debug, PartialEq)]
@@ -36,12 +36,12 @@ pub enum Verdict {
     /// No order does, for at least this key.
     Illegal(Box<Violation>),
     /// Nobody knows. Never to be reported as a violation, nor as a pass.
-    Unknown(GaveUp),
+    Unknown(LimitExceeded),
 }
 
 /// Why a check came to no verdict.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum GaveUp {
+pub enum LimitExceeded {
     /// The deadline passed with these keys open.
     Deadline {
         /// How many keys.
@@ -63,7 +63,7 @@ pub struct Violation {
     pub culprit: Operation,
     /// A few operations, in the order of their calls, that cannot be ordered even if every other
     /// one may or may not have happened. The culprit is one of them.
-    pub window: Vec<Operation>,
+    pub counterexample: Vec<Operation>,
 }
 
 /// How much was looked at.
@@ -81,9 +81,9 @@ pub struct Counts {
     pub unknown: usize,
     /// Answers that the order of writes could have contradicted: reads and compare-and-swaps of
     /// keys that somebody wrote.
-    pub constrained: usize,
+    pub checked_reads: usize,
     /// Those of the constrained ones that overlapped another client's operation on their key.
-    pub contended: usize,
+    pub contended_reads: usize,
     /// Transactions: not checked here.
     pub transactions: usize,
     /// Keys that transactions change as well, so that their histories are not complete here and
@@ -95,7 +95,7 @@ impl Report {
     /// Whether nothing was checked: no answer could have been wrong.
     #[must_use]
     pub fn is_vacuous(&self) -> bool {
-        self.counts.constrained == 0
+        self.counts.checked_reads == 0
     }
 
     /// Whether an order was found *and* there was something to contradict it.
@@ -105,51 +105,53 @@ impl Report {
     }
 }
 
-/// Checks the history of each key for linearizability, in at most about `limit`.
+/// Checks the history of each key for linearizability, in at most about `timeout`.
 ///
 /// Operations of unknown outcome may take effect at any time after their call, or never. Refused
 /// ones have no effect. Where answers name versions, writes must have rising ones.
 #[must_use]
-pub fn check(history: &[Operation], limit: Duration) -> Report {
+pub fn check(history: &[Operation], timeout: Duration) -> Report {
     let now = Instant::now();
-    let until = now.checked_add(limit).unwrap_or(now);
-    let mut counts = outcomes(history);
-    let keys = partition(history, &mut counts);
+    let deadline = now.checked_add(timeout).unwrap_or(now);
+    let mut counts = count_outcomes(history);
+    let keys = partition_by_key(history, &mut counts);
     let mut out_of_time = Vec::new();
     let mut out_of_memory = 0;
-    for choices in [FIRST_ROUND_CHOICES, u64::MAX] {
-        let round = if choices == FIRST_ROUND_CHOICES {
+    for max_choices in [FIRST_ROUND_CHOICES, u64::MAX] {
+        let round = if max_choices == FIRST_ROUND_CHOICES {
             keys.iter().collect()
         } else {
             std::mem::take(&mut out_of_time)
         };
-        for (key, items) in round {
-            if Instant::now() >= until {
-                out_of_time.push((key, items));
+        for (key, entries) in round {
+            if Instant::now() >= deadline {
+                out_of_time.push((key, entries));
                 continue;
             }
-            match search(&Problem::new(items), Limit { until, choices }) {
-                Found::Order => {}
-                Found::NoOrder => {
-                    let verdict = Verdict::Illegal(Box::new(explain(key, items, until)));
+            match search(&Problem::new(entries), Budget { deadline, max_choices }) {
+                SearchResult::Linearizable => {}
+                SearchResult::NotLinearizable => {
+                    let verdict =
+                        Verdict::Illegal(Box::new(shrink_violation(key, entries, deadline)));
                     return Report { verdict, counts };
                 }
-                Found::OutOfTime => out_of_time.push((key, items)),
-                Found::OutOfMemory => out_of_memory += 1,
+                SearchResult::OutOfTime => out_of_time.push((key, entries)),
+                SearchResult::OutOfMemory => out_of_memory += 1,
             }
         }
     }
     let verdict = match (out_of_time.len(), out_of_memory) {
         (0, 0) => Verdict::Ok,
-        (0, keys) => Verdict::Unknown(GaveUp::Memory { keys }),
-        (keys, more) => Verdict::Unknown(GaveUp::Deadline { keys: keys + more }),
+        (0, keys) => Verdict::Unknown(LimitExceeded::Memory { keys }),
+        (keys, others) => Verdict::Unknown(LimitExceeded::Deadline { keys: keys + others }),
     };
     Report { verdict, counts }
 }
 
 /// The counts that need no look at keys.
-fn outcomes(history: &[Operation]) -> Counts {
-    let count = |test: &dyn Fn(&Operation) -> bool| history.iter().filter(|op| test(op)).count();
+fn count_outcomes(history: &[Operation]) -> Counts {
+    let count =
+        |predicate: &dyn Fn(&Operation) -> bool| history.iter().filter(|op| predicate(op)).count();
     Counts {
         operations: history.len(),
         ok: count(&|op| matches!(op.outcome, Outcome::Ok(_))),
@@ -161,74 +163,76 @@ fn outcomes(history: &[Operation]) -> Counts {
 }
 
 /// The operations of each key that can be checked.
-fn partition<'a>(
+fn partition_by_key<'a>(
     history: &'a [Operation],
     counts: &mut Counts,
-) -> BTreeMap<&'a [u8], Vec<Item<'a>>> {
-    let mut keys: BTreeMap<&[u8], Vec<Item<'_>>> = BTreeMap::new();
-    let mut changed_elsewhere = BTreeSet::new();
+) -> BTreeMap<&'a [u8], Vec<Entry<'a>>> {
+    let mut keys: BTreeMap<&[u8], Vec<Entry<'_>>> = BTreeMap::new();
+    let mut written_by_txns = BTreeSet::new();
     for operation in history {
         if let Some(key) = operation.key() {
-            keys.entry(key).or_default().push(Item::new(operation));
+            keys.entry(key).or_default().push(Entry::new(operation));
         } else if let (Action::Txn { steps }, Outcome::Ok(_) | Outcome::Unknown) =
             (&operation.action, &operation.outcome)
         {
-            let changes = steps.iter().filter(|step| step.verb.changes());
-            changed_elsewhere.extend(changes.map(|step| step.key.as_slice()));
+            let writes = steps.iter().filter(|step| step.kind.is_write());
+            written_by_txns.extend(writes.map(|step| step.key.as_slice()));
         }
     }
     counts.keys = keys.len();
-    keys.retain(|key, _| !changed_elsewhere.contains(key));
+    keys.retain(|key, _| !written_by_txns.contains(key));
     counts.skipped_keys = counts.keys - keys.len();
-    for items in keys.values_mut() {
-        items.sort_by_key(|item| (item.operation.call, item.operation.id));
-        count_constrained(items, counts);
+    for entries in keys.values_mut() {
+        entries.sort_by_key(|entry| (entry.operation.call_time, entry.operation.id));
+        count_checked_reads(entries, counts);
     }
     keys
 }
 
 /// Counts the answers of one key that could have been wrong.
-fn count_constrained(items: &[Item<'_>], counts: &mut Counts) {
-    let problem = Problem::new(items);
-    if !problem.pieces.iter().any(|piece| is_write(piece.effect)) {
+fn count_checked_reads(entries: &[Entry<'_>], counts: &mut Counts) {
+    let problem = Problem::new(entries);
+    if !problem.ops.iter().any(|op| is_write(op.effect)) {
         return;
     }
     // The latest end so far, and the latest of any other client than that one's.
     let mut latest: Option<(u64, u64)> = None;
     let mut latest_other = 0u64;
-    let mut overlaps = vec![false; problem.pieces.len()];
-    for (at, piece) in problem.pieces.iter().enumerate() {
-        let client = items[piece.index].operation.client;
+    let mut overlaps = vec![false; problem.ops.len()];
+    for (index, op) in problem.ops.iter().enumerate() {
+        let client = entries[op.entry_index].operation.client;
         let end_of_others = match latest {
             Some((end, owner)) if owner != client => end,
             _ => latest_other,
         };
-        overlaps[at] = piece.call < end_of_others;
+        overlaps[index] = op.call_time < end_of_others;
         match latest {
-            Some((end, owner)) if end >= piece.finish => {
+            Some((end, owner)) if end >= op.return_time => {
                 if owner != client {
-                    latest_other = latest_other.max(piece.finish);
+                    latest_other = latest_other.max(op.return_time);
                 }
             }
             Some((end, owner)) => {
                 if owner != client {
                     latest_other = latest_other.max(end);
                 }
-                latest = Some((piece.finish, client));
+                latest = Some((op.return_time, client));
             }
-            None => latest = Some((piece.finish, client)),
+            None => latest = Some((op.return_time, client)),
         }
     }
-    for (at, piece) in problem.pieces.iter().enumerate() {
-        let demands = piece.wants().is_some() || matches!(piece.effect, Effect::Differ(_));
-        if !(piece.certain && demands) {
+    for (index, op) in problem.ops.iter().enumerate() {
+        let is_read = op.required_state().is_some() || matches!(op.effect, Effect::FailedSwap(_));
+        if !(op.is_required && is_read) {
             continue;
         }
-        counts.constrained += 1;
-        let client = items[piece.index].operation.client;
-        let others = problem.pieces[at + 1..].iter().take_while(|next| next.call < piece.finish);
-        let mut others = others.map(|next| items[next.index].operation.client);
-        counts.contended += usize::from(overlaps[at] || others.any(|other| other != client));
+        counts.checked_reads += 1;
+        let client = entries[op.entry_index].operation.client;
+        let others =
+            problem.ops[index + 1..].iter().take_while(|next| next.call_time < op.return_time);
+        let mut others = others.map(|next| entries[next.entry_index].operation.client);
+        counts.contended_reads +=
+            usize::from(overlaps[index] || others.any(|other| other != client));
     }
 }
 
@@ -248,10 +252,10 @@ impl fmt::Display for Verdict {
         match self {
             Self::Ok => write!(f, "linearizable"),
             Self::Illegal(violation) => write!(f, "NOT linearizable: {violation}"),
-            Self::Unknown(GaveUp::Deadline { keys }) => {
+            Self::Unknown(LimitExceeded::Deadline { keys }) => {
                 write!(f, "no verdict: the deadline passed with {keys} keys open")
             }
-            Self::Unknown(GaveUp::Memory { keys }) => {
+            Self::Unknown(LimitExceeded::Memory { keys }) => {
                 write!(f, "no verdict: {keys} keys need more memory than a check may use")
             }
         }
@@ -260,12 +264,12 @@ impl fmt::Display for Verdict {
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "no order explains these answers for key {}", shown(&self.key))?;
-        let hidden = self.window.len().saturating_sub(SHOWN_OPERATIONS);
+        writeln!(f, "no order explains these answers for key {}", quote(&self.key))?;
+        let hidden = self.counterexample.len().saturating_sub(MAX_PRINTED_OPERATIONS);
         if hidden > 0 {
             writeln!(f, "  ({hidden} earlier ones, which could not be ruled out in time)")?;
         }
-        for operation in &self.window[hidden..] {
+        for operation in &self.counterexample[hidden..] {
             writeln!(f, "  {operation}")?;
         }
         write!(f, "until #{} was answered there was one", self.culprit.id)
@@ -283,8 +287,8 @@ impl fmt::Display for Counts {
             self.ok,
             self.failed,
             self.unknown,
-            self.constrained,
-            self.contended,
+            self.checked_reads,
+            self.contended_reads,
         )?;
         if self.transactions > 0 {
             write!(

@@ -13,23 +13,23 @@ use std::{
 };
 
 use crate::{
-    problem::{Effect, Problem, State, is_write},
-    situation::Situation,
+    problem::{Effect, KeyState, Problem, is_write},
+    search_state::SearchState,
 };
 
 /// Situations one search remembers before it gives up: about 100 MB.
-const MEMORY_SITUATIONS: usize = 2_000_000;
+const MAX_VISITED_STATES: usize = 2_000_000;
 
 /// Choices between two looks at the clock.
-const CHOICES_PER_CLOCK: u64 = 256;
+const CHOICES_PER_DEADLINE_CHECK: u64 = 256;
 
 /// How a search ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Found {
+pub(crate) enum SearchResult {
     /// An order.
-    Order,
+    Linearizable,
     /// That there is none.
-    NoOrder,
+    NotLinearizable,
     /// Nothing yet, when its time or its steps were used up.
     OutOfTime,
     /// Nothing yet, when its memory was full.
@@ -38,26 +38,26 @@ pub(crate) enum Found {
 
 /// How long to search.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Limit {
+pub(crate) struct Budget {
     /// Not longer than this.
-    pub(crate) until: Instant,
+    pub(crate) deadline: Instant,
     /// Not more choices than this.
-    pub(crate) choices: u64,
+    pub(crate) max_choices: u64,
 }
 
 /// A free choice that can be taken back.
 struct Frame {
     /// How much of the path was settled before it.
-    path: usize,
+    path_len: usize,
     /// Its alternatives still untried: `choices[from..]` up to the next frame, last one first.
-    from: usize,
+    first_choice: usize,
     /// Whether the pieces that need not happen are among them already.
-    all: bool,
+    has_optional_ops: bool,
 }
 
 /// Which pieces may change the value now.
 #[derive(Clone, Copy)]
-enum Next {
+enum AllowedWrite {
     /// Any.
     Any,
     /// This one: some answer saw its text directly after the present value.
@@ -65,7 +65,7 @@ enum Next {
     /// The one that demands the present value and replaces it.
     Swap,
     /// None: somebody has yet to see the present value, and cannot.
-    Nobody,
+    Blocked,
 }
 
 /// What a search takes for granted.
@@ -75,39 +75,39 @@ enum Mode {
     Exact,
     /// That a value nobody sees can be set early. Exact where no piece demands that the value
     /// differs from something; elsewhere only an order that it finds counts.
-    Hopeful,
+    Eager,
     /// The same, and no piece demands that: then *no order* counts.
-    Lenient,
+    Relaxed,
 }
 
 /// Searches for an order of `problem`.
-pub(crate) fn search(problem: &Problem<'_>, limit: Limit) -> Found {
-    if problem.impossible || two_writes_share_a_version(problem) {
-        return Found::NoOrder;
+pub(crate) fn search(problem: &Problem<'_>, budget: Budget) -> SearchResult {
+    if problem.is_contradictory || has_duplicate_write_version(problem) {
+        return SearchResult::NotLinearizable;
     }
-    let hopeful = Search::new(problem, Mode::Hopeful).run(limit);
-    if hopeful != Found::NoOrder || !problem.has_differ {
-        return hopeful;
+    let eager = Search::new(problem, Mode::Eager).run(budget);
+    if eager != SearchResult::NotLinearizable || !problem.has_failed_swap {
+        return eager;
     }
-    match Search::new(problem, Mode::Lenient).run(limit) {
-        Found::NoOrder => Found::NoOrder,
-        _ => Search::new(problem, Mode::Exact).run(limit),
+    match Search::new(problem, Mode::Relaxed).run(budget) {
+        SearchResult::NotLinearizable => SearchResult::NotLinearizable,
+        _ => Search::new(problem, Mode::Exact).run(budget),
     }
 }
 
 /// Versions rise with every write: no order explains two writes of the same one.
-fn two_writes_share_a_version(problem: &Problem<'_>) -> bool {
+fn has_duplicate_write_version(problem: &Problem<'_>) -> bool {
     let mut versions = BTreeSet::new();
-    let writes = problem.pieces.iter().filter(|piece| is_write(piece.effect));
-    writes.filter_map(|piece| piece.version).any(|version| !versions.insert(version))
+    let writes = problem.ops.iter().filter(|op| is_write(op.effect));
+    writes.filter_map(|op| op.version).any(|version| !versions.insert(version))
 }
 
 struct Search<'p, 'a> {
     problem: &'p Problem<'a>,
     mode: Mode,
-    now: Situation<'p, 'a>,
+    current: SearchState<'p, 'a>,
     /// Situations in which no order was found.
-    met: BTreeSet<(u128, State)>,
+    visited: BTreeSet<(u128, KeyState)>,
     frames: Vec<Frame>,
     /// The alternatives of all frames.
     choices: Vec<u32>,
@@ -118,145 +118,171 @@ impl<'p, 'a> Search<'p, 'a> {
         Self {
             problem,
             mode,
-            now: Situation::new(problem),
-            met: BTreeSet::new(),
+            current: SearchState::new(problem),
+            visited: BTreeSet::new(),
             frames: Vec::new(),
             choices: Vec::new(),
         }
     }
 
-    fn run(mut self, limit: Limit) -> Found {
+    fn run(mut self, budget: Budget) -> SearchResult {
         let mut tried = 0;
         loop {
-            while let Some(at) = self.harmless() {
-                self.now.take(at, self.now.state);
+            while let Some(index) = self.find_neutral_op() {
+                self.current.linearize(index, self.current.state);
             }
-            if self.now.unexplained == 0 {
-                return Found::Order;
+            if self.current.constrained_left == 0 {
+                return SearchResult::Linearizable;
             }
-            if self.met.len() >= MEMORY_SITUATIONS {
-                return Found::OutOfMemory;
+            if self.visited.len() >= MAX_VISITED_STATES {
+                return SearchResult::OutOfMemory;
             }
-            if self.is_promising() && self.met.insert((self.now.set, self.now.state)) {
-                self.open_frame();
+            if self.is_feasible()
+                && self.visited.insert((self.current.linearized_hash, self.current.state))
+            {
+                self.push_frame();
             }
-            let Some(choice) = self.next_choice() else { return Found::NoOrder };
+            let Some(choice) = self.next_choice() else { return SearchResult::NotLinearizable };
             self.choose(choice);
             tried += 1;
-            let look = tried % CHOICES_PER_CLOCK == 0 && Instant::now() >= limit.until;
-            if tried >= limit.choices || look {
-                return Found::OutOfTime;
+            let is_past_deadline =
+                tried % CHOICES_PER_DEADLINE_CHECK == 0 && Instant::now() >= budget.deadline;
+            if tried >= budget.max_choices || is_past_deadline {
+                return SearchResult::OutOfTime;
             }
         }
     }
 
     /// A piece that may be taken at once without losing an order: it can come next, fits, and
     /// changes nothing.
-    fn harmless(&self) -> Option<u32> {
-        let unseen_is_free = self.now.state == State::Unseen && self.mode != Mode::Exact;
-        self.now.ready().find(|at| match self.problem.pieces[*at as usize].effect {
-            Effect::See(want) => want == self.now.state,
-            Effect::Differ(from) => from != self.now.state || self.mode == Mode::Lenient,
-            _ => unseen_is_free && self.problem.is_silent(*at),
+    fn find_neutral_op(&self) -> Option<u32> {
+        let can_hide_writes =
+            self.current.state == KeyState::Unobserved && self.mode != Mode::Exact;
+        self.current.minimal_ops().find(|index| match self.problem.ops[*index as usize].effect {
+            Effect::Read(required) => required == self.current.state,
+            Effect::FailedSwap(expect) => {
+                expect != self.current.state || self.mode == Mode::Relaxed
+            }
+            _ => can_hide_writes && self.problem.is_unobserved_write(*index),
         })
     }
 
     /// Which pieces may change the value now.
-    fn next(&self) -> Next {
-        let (Some(runs), State::At(place)) = (&self.problem.runs, self.now.state) else {
-            return Next::Any;
+    fn allowed_write(&self) -> AllowedWrite {
+        let (Some(order), KeyState::Prefix(prefix)) =
+            (&self.problem.write_order, self.current.state)
+        else {
+            return AllowedWrite::Any;
         };
         // Where values can be told apart, a value that has gone never comes back.
-        let wanted = self.now.wanted.get(&self.now.state).copied().unwrap_or_default();
-        let follow = runs.follow.get(&place).filter(|at| !self.now.taken[**at as usize]);
-        match (follow, wanted.to_see, wanted.to_swap) {
-            (None, 0, 0) => Next::Any,
-            (Some(at), 0, 0) => Next::Only(*at),
-            (None, 0, 1) => Next::Swap,
-            _ => Next::Nobody,
+        let waiters = self.current.waiters.get(&self.current.state).copied().unwrap_or_default();
+        let next_write = order
+            .next_write
+            .get(&prefix)
+            .filter(|index| !self.current.is_linearized[**index as usize]);
+        match (next_write, waiters.reads, waiters.swaps) {
+            (None, 0, 0) => AllowedWrite::Any,
+            (Some(index), 0, 0) => AllowedWrite::Only(*index),
+            (None, 0, 1) => AllowedWrite::Swap,
+            _ => AllowedWrite::Blocked,
         }
     }
 
-    /// The value after `at`, if the piece may change it now and that serves a purpose.
-    fn try_out(&self, next: Next, at: u32) -> Option<State> {
-        let piece = &self.problem.pieces[at as usize];
-        let allowed = match next {
-            Next::Any => {
-                let home = self.problem.runs.as_ref().and_then(|runs| runs.home.get(&at));
-                home.is_none_or(|home| *home == self.now.state)
+    /// The value after `index`, if the piece may change it now and that serves a purpose.
+    fn try_apply(&self, allowed: AllowedWrite, index: u32) -> Option<KeyState> {
+        let op = &self.problem.ops[index as usize];
+        let is_allowed = match allowed {
+            AllowedWrite::Any => {
+                let base = self
+                    .problem
+                    .write_order
+                    .as_ref()
+                    .and_then(|order| order.append_base.get(&index));
+                base.is_none_or(|base| *base == self.current.state)
             }
-            Next::Only(only) => only == at,
-            Next::Swap => matches!(piece.effect, Effect::Swap { .. }),
-            Next::Nobody => false,
+            AllowedWrite::Only(only) => only == index,
+            AllowedWrite::Swap => matches!(op.effect, Effect::Swap { .. }),
+            AllowedWrite::Blocked => false,
         };
-        let after = self.problem.after(piece, self.now.state).filter(|_| allowed)?;
-        let hidden = after == State::Unseen && self.mode != Mode::Exact;
-        (piece.certain || !(hidden || after == self.now.state)).then_some(after)
+        let after = self.problem.apply(op, self.current.state).filter(|_| is_allowed)?;
+        let is_hidden = after == KeyState::Unobserved && self.mode != Mode::Exact;
+        (op.is_required || !(is_hidden || after == self.current.state)).then_some(after)
     }
 
     /// Whether the answer that is due next can still come about.
-    fn is_promising(&self) -> bool {
-        if matches!(self.next(), Next::Nobody) {
+    fn is_feasible(&self) -> bool {
+        if matches!(self.allowed_write(), AllowedWrite::Blocked) {
             return false;
         }
-        let Some(due) = self.now.due.first() else { return true };
-        let due = &self.problem.pieces[due as usize];
-        let Some(want) = due.wants() else { return true };
-        self.problem.leads_to(self.now.state, want)
-            || self.problem.can_be_reset_to(want, due.finish, |at| !self.now.taken[at as usize])
+        let Some(due) = self.current.pending_reads.first() else { return true };
+        let due = &self.problem.ops[due as usize];
+        let Some(required) = due.required_state() else { return true };
+        self.problem.can_reach_by_appends(self.current.state, required)
+            || self.problem.can_reach_by_overwrite(required, due.return_time, |index| {
+                !self.current.is_linearized[index as usize]
+            })
     }
 
     /// Opens a choice between the certain pieces that can come next, the most promising last.
-    fn open_frame(&mut self) {
-        let (from, allowed) = (self.choices.len(), self.next());
-        let pieces = &self.problem.pieces;
-        let due = self.now.due.first().map(|at| &pieces[at as usize]);
-        let want = due.and_then(|due| due.wants().map(|want| (want, due.call)));
-        let near = want.is_none_or(|(want, _)| self.problem.leads_to(self.now.state, want));
+    fn push_frame(&mut self) {
+        let (first_choice, allowed) = (self.choices.len(), self.allowed_write());
+        let ops = &self.problem.ops;
+        let due = self.current.pending_reads.first().map(|index| &ops[index as usize]);
+        let required =
+            due.and_then(|due| due.required_state().map(|required| (required, due.call_time)));
+        let is_reachable_now = required.is_none_or(|(required, _)| {
+            self.problem.can_reach_by_appends(self.current.state, required)
+        });
         let mut ranked: Vec<(u8, u64, u32)> = self
-            .now
-            .ready()
-            .filter_map(|at| {
-                let piece = &pieces[at as usize];
-                let next = self.try_out(allowed, at)?;
-                let fits = want.is_none_or(|(want, _)| self.problem.leads_to(next, want));
-                let must_precede = want.is_some_and(|(_, call)| piece.finish < call);
+            .current
+            .minimal_ops()
+            .filter_map(|index| {
+                let op = &ops[index as usize];
+                let next = self.try_apply(allowed, index)?;
+                let is_reachable_after = required
+                    .is_none_or(|(required, _)| self.problem.can_reach_by_appends(next, required));
+                let must_precede =
+                    required.is_some_and(|(_, call_time)| op.return_time < call_time);
                 // What is overwritten anyway goes first, while there is nothing to lose.
-                let rank = match (near, fits, must_precede) {
+                let rank = match (is_reachable_now, is_reachable_after, must_precede) {
                     (false, false, true) => 0,
                     (_, true, _) => 1,
                     _ => 2,
                 };
-                Some((rank, piece.finish, at))
+                Some((rank, op.return_time, index))
             })
             .collect();
-        self.drop_twins(&mut ranked);
+        self.remove_equivalent_choices(&mut ranked);
         ranked.sort_unstable_by(|a, b| b.cmp(a));
-        self.choices.extend(ranked.into_iter().map(|(_, _, at)| at));
-        self.frames.push(Frame { path: self.now.path.len(), from, all: false });
+        self.choices.extend(ranked.into_iter().map(|(_, _, index)| index));
+        self.frames.push(Frame {
+            path_len: self.current.path.len(),
+            first_choice,
+            has_optional_ops: false,
+        });
     }
 
     /// Of several pieces that do the same, keeps the one that must end first: in any order that
     /// takes another one now, the two can change places.
-    fn drop_twins(&self, ranked: &mut Vec<(u8, u64, u32)>) {
-        let mut first: BTreeMap<State, u64> = BTreeMap::new();
-        for (_, finish, at) in ranked.iter() {
-            if let Some(to) = self.sets_only(*at) {
-                let earliest = first.entry(to).or_insert(*finish);
-                *earliest = (*earliest).min(*finish);
+    fn remove_equivalent_choices(&self, ranked: &mut Vec<(u8, u64, u32)>) {
+        let mut first: BTreeMap<KeyState, u64> = BTreeMap::new();
+        for (_, return_time, index) in ranked.iter() {
+            if let Some(to) = self.unversioned_overwrite(*index) {
+                let earliest = first.entry(to).or_insert(*return_time);
+                *earliest = (*earliest).min(*return_time);
             }
         }
         // Of those that end at one instant all stay: some client may go on right then.
-        ranked.retain(|(_, finish, at)| {
-            self.sets_only(*at).is_none_or(|to| first.get(&to) == Some(finish))
+        ranked.retain(|(_, return_time, index)| {
+            self.unversioned_overwrite(*index).is_none_or(|to| first.get(&to) == Some(return_time))
         });
     }
 
     /// What a piece makes of the value, if that is all one can tell of it.
-    fn sets_only(&self, at: u32) -> Option<State> {
-        let piece = &self.problem.pieces[at as usize];
-        match piece.effect {
-            Effect::Set(to) if piece.version.is_none() => Some(to),
+    fn unversioned_overwrite(&self, index: u32) -> Option<KeyState> {
+        let op = &self.problem.ops[index as usize];
+        match op.effect {
+            Effect::Set(to) if op.version.is_none() => Some(to),
             _ => None,
         }
     }
@@ -265,63 +291,73 @@ impl<'p, 'a> Search<'p, 'a> {
     fn next_choice(&mut self) -> Option<u32> {
         loop {
             let frame = self.frames.last()?;
-            let (path, from, all) = (frame.path, frame.from, frame.all);
-            while self.now.path.len() > path {
-                self.now.take_back();
+            let (path_len, first_choice, has_optional_ops) =
+                (frame.path_len, frame.first_choice, frame.has_optional_ops);
+            while self.current.path.len() > path_len {
+                self.current.undo();
             }
-            if self.choices.len() > from {
+            if self.choices.len() > first_choice {
                 return self.choices.pop();
             }
-            if all {
+            if has_optional_ops {
                 self.frames.pop();
                 continue;
             }
-            self.add_optional();
+            self.add_optional_choices();
         }
     }
 
     /// Adds the pieces that need not happen to the choice: last resort, since most never matter.
-    fn add_optional(&mut self) {
-        let pieces = &self.problem.pieces;
-        let allowed = self.next();
-        let mut bound = u64::MAX;
-        let mut next = self.now.open.first();
-        while let Some(at) = next.filter(|at| pieces[*at as usize].call <= bound) {
-            bound = bound.min(pieces[at as usize].finish);
-            next = self.now.open.after(at);
+    fn add_optional_choices(&mut self) {
+        let ops = &self.problem.ops;
+        let allowed = self.allowed_write();
+        let mut earliest_return = u64::MAX;
+        let mut next = self.current.required.first();
+        while let Some(index) =
+            next.filter(|index| ops[*index as usize].call_time <= earliest_return)
+        {
+            earliest_return = earliest_return.min(ops[index as usize].return_time);
+            next = self.current.required.successor(index);
         }
         // Of several that do the same, the first called can stand in for all.
         let mut offered = BTreeSet::new();
-        let mut next = self.now.optional.first();
-        while let Some(at) = next.filter(|at| pieces[*at as usize].call <= bound) {
-            let free =
-                pieces[at as usize].after.is_none_or(|before| self.now.taken[before as usize]);
-            if free
-                && self.try_out(allowed, at).is_some()
-                && self.sets_only(at).is_none_or(|to| offered.insert(to))
+        let mut next = self.current.optional.first();
+        while let Some(index) =
+            next.filter(|index| ops[*index as usize].call_time <= earliest_return)
+        {
+            let is_unblocked = ops[index as usize]
+                .predecessor
+                .is_none_or(|predecessor| self.current.is_linearized[predecessor as usize]);
+            if is_unblocked
+                && self.try_apply(allowed, index).is_some()
+                && self.unversioned_overwrite(index).is_none_or(|to| offered.insert(to))
             {
-                self.choices.push(at);
+                self.choices.push(index);
             }
-            next = self.now.optional.after(at);
+            next = self.current.optional.successor(index);
         }
         if let Some(frame) = self.frames.last_mut() {
-            frame.all = true;
+            frame.has_optional_ops = true;
         }
     }
 
     /// Takes a piece of the current choice.
-    fn choose(&mut self, at: u32) {
-        let piece = &self.problem.pieces[at as usize];
-        if matches!(piece.effect, Effect::Set(_)) && self.mode != Mode::Exact {
+    fn choose(&mut self, index: u32) {
+        let op = &self.problem.ops[index as usize];
+        if matches!(op.effect, Effect::Set(_)) && self.mode != Mode::Exact {
             // Values that nobody sees are set just before this one hides them.
-            let silent = |search: &Self| {
-                search.now.ready().find(|other| *other != at && search.problem.is_silent(*other))
+            let next_unobserved = |search: &Self| {
+                search
+                    .current
+                    .minimal_ops()
+                    .find(|other| *other != index && search.problem.is_unobserved_write(*other))
             };
-            while let Some(other) = silent(self) {
-                self.now.take(other, State::Unseen);
+            while let Some(other) = next_unobserved(self) {
+                self.current.linearize(other, KeyState::Unobserved);
             }
         }
-        let next = self.problem.after(piece, self.now.state);
-        self.now.take(at, next.expect("a choice is offered only where it can be taken"));
+        let next = self.problem.apply(op, self.current.state);
+        self.current
+            .linearize(index, next.expect("a choice is offered only where it can be taken"));
     }
 }

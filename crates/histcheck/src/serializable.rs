@@ -16,24 +16,24 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::{Action, Operation, Outcome, Verb, history::shown};
+use crate::{Action, Operation, Outcome, StepKind, history::quote};
 
 /// How one transaction must have come before another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Arrow {
+pub enum Dependency {
     /// Its append stands before the other's.
-    Wrote,
+    WriteWrite,
     /// The other saw what it appended last.
-    Seen,
+    WriteRead,
     /// It did not see what the other appended.
-    Missed,
+    ReadWrite,
     /// It was answered before the other was asked.
-    Ended,
+    RealTime,
 }
 
 /// What a check found.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Serial {
+pub enum TxnVerdict {
     /// There is an order, over so many transactions that were answered.
     Ok(usize),
     /// There is none, and why.
@@ -41,36 +41,36 @@ pub enum Serial {
 }
 
 type Key<'a> = &'a [u8];
-type Item = String;
+type Element = String;
 
 /// One append.
 #[derive(Clone, Copy, Debug)]
-struct Written {
+struct Append {
     txn: usize,
     /// Whether the same transaction appended more to the same key afterwards.
-    more: bool,
+    is_intermediate: bool,
 }
 
 #[derive(Default)]
-struct Book<'a> {
+struct Checker<'a> {
     txns: Vec<&'a Operation>,
     /// Who appended what.
-    written: BTreeMap<(Key<'a>, Item), Written>,
+    appends: BTreeMap<(Key<'a>, Element), Append>,
     /// What each key has, as the longest read shows it.
-    lists: BTreeMap<Key<'a>, Vec<Item>>,
+    lists: BTreeMap<Key<'a>, Vec<Element>>,
     /// What was there before a transaction did something, as it saw it.
-    reads: Vec<(usize, Key<'a>, Vec<Item>)>,
+    reads: Vec<(usize, Key<'a>, Vec<Element>)>,
 }
 
-fn items(with: &serde_json::Value) -> Option<Vec<Item>> {
-    match with {
+fn parse_list(value: &serde_json::Value) -> Option<Vec<Element>> {
+    match value {
         serde_json::Value::Null => Some(Vec::new()),
-        serde_json::Value::Array(all) => all.iter().map(item).collect(),
+        serde_json::Value::Array(list) => list.iter().map(parse_element).collect(),
         _ => None,
     }
 }
 
-fn item(value: &serde_json::Value) -> Option<Item> {
+fn parse_element(value: &serde_json::Value) -> Option<Element> {
     match value {
         serde_json::Value::String(text) => Some(text.clone()),
         serde_json::Value::Number(number) => Some(number.to_string()),
@@ -81,87 +81,90 @@ fn item(value: &serde_json::Value) -> Option<Item> {
 /// Looks for an order of all transactions that append to lists and read them. Other operations, and
 /// transactions with other steps, are left out.
 #[must_use]
-pub fn serializable(history: &[Operation]) -> Serial {
-    match judge(history) {
-        Ok(count) => Serial::Ok(count),
-        Err(why) => Serial::Illegal(why),
+pub fn check_serializable(history: &[Operation]) -> TxnVerdict {
+    match try_check(history) {
+        Ok(count) => TxnVerdict::Ok(count),
+        Err(reason) => TxnVerdict::Illegal(reason),
     }
 }
 
-fn judge(history: &[Operation]) -> Result<usize, String> {
-    let mut book = Book::default();
+fn try_check(history: &[Operation]) -> Result<usize, String> {
+    let mut checker = Checker::default();
     for operation in history {
         if let Action::Txn { steps } = &operation.action
-            && steps.iter().all(|step| matches!(step.verb, Verb::Read | Verb::Append))
+            && steps.iter().all(|step| matches!(step.kind, StepKind::Read | StepKind::Append))
         {
-            book.txns.push(operation);
+            checker.txns.push(operation);
         }
     }
-    for txn in 0..book.txns.len() {
-        book.write(txn)?;
+    for txn in 0..checker.txns.len() {
+        checker.record_appends(txn)?;
     }
-    for txn in 0..book.txns.len() {
-        book.read(txn)?;
+    for txn in 0..checker.txns.len() {
+        checker.record_reads(txn)?;
     }
-    book.compare()?;
-    let (arrows, nodes) = book.arrows();
-    if let Some(circle) = circle(&arrows, nodes, book.txns.len()) {
-        return Err(book.tell(&circle));
+    checker.check_reads()?;
+    let (edges, nodes) = checker.dependency_graph();
+    if let Some(cycle) = find_cycle(&edges, nodes, checker.txns.len()) {
+        return Err(checker.describe_cycle(&cycle));
     }
     let ok = |operation: &&&Operation| matches!(operation.outcome, Outcome::Ok(_));
-    Ok(book.txns.iter().filter(ok).count())
+    Ok(checker.txns.iter().filter(ok).count())
 }
 
-impl<'a> Book<'a> {
-    fn steps(&self, txn: usize) -> &'a [crate::Step] {
+impl<'a> Checker<'a> {
+    fn steps(&self, txn: usize) -> &'a [crate::TxnStep] {
         match &self.txns[txn].action {
             Action::Txn { steps } => steps,
             _ => &[],
         }
     }
 
-    fn write(&mut self, txn: usize) -> Result<(), String> {
-        let mut last: BTreeMap<Key<'_>, Item> = BTreeMap::new();
-        for step in self.steps(txn).iter().filter(|step| step.verb == Verb::Append) {
-            let Some(what) = item(&step.with) else { continue };
+    fn record_appends(&mut self, txn: usize) -> Result<(), String> {
+        let mut last: BTreeMap<Key<'_>, Element> = BTreeMap::new();
+        for step in self.steps(txn).iter().filter(|step| step.kind == StepKind::Append) {
+            let Some(element) = parse_element(&step.value) else { continue };
             let key = step.key.as_slice();
-            let before = self.written.insert((key, what.clone()), Written { txn, more: false });
-            if before.is_some() {
-                return Err(format!("{what} was appended to {} twice", shown(key)));
+            let duplicate =
+                self.appends.insert((key, element.clone()), Append { txn, is_intermediate: false });
+            if duplicate.is_some() {
+                return Err(format!("{element} was appended to {} twice", quote(key)));
             }
-            if let Some(earlier) = last.insert(key, what)
-                && let Some(written) = self.written.get_mut(&(key, earlier))
+            if let Some(earlier) = last.insert(key, element)
+                && let Some(append) = self.appends.get_mut(&(key, earlier))
             {
-                written.more = true;
+                append.is_intermediate = true;
             }
         }
         Ok(())
     }
 
-    fn read(&mut self, txn: usize) -> Result<(), String> {
+    fn record_reads(&mut self, txn: usize) -> Result<(), String> {
         if !matches!(self.txns[txn].outcome, Outcome::Ok(_)) {
             return Ok(());
         }
-        let mut own: BTreeMap<Key<'_>, Vec<Item>> = BTreeMap::new();
+        let mut own_appends: BTreeMap<Key<'_>, Vec<Element>> = BTreeMap::new();
         for step in self.steps(txn) {
             let key = step.key.as_slice();
-            match step.verb {
-                Verb::Append => own.entry(key).or_default().extend(item(&step.with)),
+            match step.kind {
+                StepKind::Append => {
+                    own_appends.entry(key).or_default().extend(parse_element(&step.value))
+                }
                 _ => {
-                    let Some(mut seen) = items(&step.with) else { continue };
+                    let Some(mut observed) = parse_list(&step.value) else { continue };
                     let list = self.lists.entry(key).or_default();
-                    if seen.len() > list.len() {
-                        *list = seen.clone();
+                    if observed.len() > list.len() {
+                        *list = observed.clone();
                     }
-                    let mine = own.get(key).map_or(&[][..], Vec::as_slice);
-                    if !seen.ends_with(mine) {
-                        let (txn, key) = (self.txns[txn], shown(key));
+                    let own_suffix = own_appends.get(key).map_or(&[][..], Vec::as_slice);
+                    if !observed.ends_with(own_suffix) {
+                        let (txn, key) = (self.txns[txn], quote(key));
                         return Err(format!(
-                            "{txn} did not see its own appends to {key}: {seen:?}"
+                            "{txn} did not see its own appends to {key}: {observed:?}"
                         ));
                     }
-                    seen.truncate(seen.len() - mine.len());
-                    self.reads.push((txn, key, seen));
+                    observed.truncate(observed.len() - own_suffix.len());
+                    self.reads.push((txn, key, observed));
                 }
             }
         }
@@ -169,31 +172,38 @@ impl<'a> Book<'a> {
     }
 
     /// Every read must be the beginning of the longest one, and made of what was really written.
-    fn compare(&self) -> Result<(), String> {
-        for (txn, key, seen) in &self.reads {
+    fn check_reads(&self) -> Result<(), String> {
+        for (txn, key, observed) in &self.reads {
             let (reader, list) = (self.txns[*txn], &self.lists[key]);
-            if !list.starts_with(seen) {
-                let key = shown(key);
-                return Err(format!("{reader} saw {key} as {seen:?}, somebody else as {list:?}"));
+            if !list.starts_with(observed) {
+                let key = quote(key);
+                return Err(format!(
+                    "{reader} saw {key} as {observed:?}, somebody else as {list:?}"
+                ));
             }
-            if let Some(last) = seen.last()
-                && self.written.get(&(*key, last.clone())).is_some_and(|written| written.more)
+            if let Some(last) = observed.last()
+                && self
+                    .appends
+                    .get(&(*key, last.clone()))
+                    .is_some_and(|append| append.is_intermediate)
             {
-                return Err(format!("{reader} saw a part of another transaction: {seen:?}"));
+                return Err(format!("{reader} saw a part of another transaction: {observed:?}"));
             }
         }
         for (key, list) in &self.lists {
-            for (at, what) in list.iter().enumerate() {
-                let key_name = shown(key);
-                let Some(written) = self.written.get(&(*key, what.clone())) else {
-                    return Err(format!("{key_name} has {what}, which nobody appended"));
+            for (index, element) in list.iter().enumerate() {
+                let key_name = quote(key);
+                let Some(append) = self.appends.get(&(*key, element.clone())) else {
+                    return Err(format!("{key_name} has {element}, which nobody appended"));
                 };
-                let writer = self.txns[written.txn];
+                let writer = self.txns[append.txn];
                 if writer.outcome == Outcome::Fail {
-                    return Err(format!("{key_name} has {what} of {writer}, which did not happen"));
+                    return Err(format!(
+                        "{key_name} has {element} of {writer}, which did not happen"
+                    ));
                 }
-                if list[..at].contains(what) {
-                    return Err(format!("{key_name} has {what} twice: {writer}"));
+                if list[..index].contains(element) {
+                    return Err(format!("{key_name} has {element} twice: {writer}"));
                 }
             }
         }
@@ -201,84 +211,86 @@ impl<'a> Book<'a> {
     }
 
     /// All arrows, and how many nodes there are: transactions, then moments at which one ended.
-    fn arrows(&self) -> (Vec<Vec<(usize, Arrow)>>, usize) {
+    fn dependency_graph(&self) -> (Vec<Vec<(usize, Dependency)>>, usize) {
         let count = self.txns.len();
-        let mut arrows = vec![Vec::new(); count];
+        let mut edges = vec![Vec::new(); count];
         // Appends that nobody saw, and that happened: behind all that somebody saw.
-        let mut unseen: BTreeMap<Key<'_>, Vec<usize>> = BTreeMap::new();
-        for ((key, what), written) in &self.written {
-            let happened = matches!(self.txns[written.txn].outcome, Outcome::Ok(_));
-            if happened && !self.lists.get(key).is_some_and(|list| list.contains(what)) {
-                unseen.entry(key).or_default().push(written.txn);
+        let mut unobserved: BTreeMap<Key<'_>, Vec<usize>> = BTreeMap::new();
+        for ((key, element), append) in &self.appends {
+            let is_committed = matches!(self.txns[append.txn].outcome, Outcome::Ok(_));
+            if is_committed && !self.lists.get(key).is_some_and(|list| list.contains(element)) {
+                unobserved.entry(key).or_default().push(append.txn);
             }
         }
-        let writer = |key: Key<'a>, what: &Item| self.written[&(key, what.clone())].txn;
+        let writer = |key: Key<'a>, element: &Element| self.appends[&(key, element.clone())].txn;
         for (key, list) in &self.lists {
             for pair in list.windows(2) {
-                arrows[writer(key, &pair[0])].push((writer(key, &pair[1]), Arrow::Wrote));
+                edges[writer(key, &pair[0])].push((writer(key, &pair[1]), Dependency::WriteWrite));
             }
             if let Some(last) = list.last() {
-                let later = unseen.get(key).into_iter().flatten();
-                arrows[writer(key, last)].extend(later.map(|txn| (*txn, Arrow::Wrote)));
+                let later = unobserved.get(key).into_iter().flatten();
+                edges[writer(key, last)].extend(later.map(|txn| (*txn, Dependency::WriteWrite)));
             }
         }
-        for (txn, key, seen) in &self.reads {
-            if let Some(last) = seen.last() {
-                arrows[writer(key, last)].push((*txn, Arrow::Seen));
+        for (txn, key, observed) in &self.reads {
+            if let Some(last) = observed.last() {
+                edges[writer(key, last)].push((*txn, Dependency::WriteRead));
             }
-            match self.lists[key].get(seen.len()) {
-                Some(next) => arrows[*txn].push((writer(key, next), Arrow::Missed)),
+            match self.lists[key].get(observed.len()) {
+                Some(next) => edges[*txn].push((writer(key, next), Dependency::ReadWrite)),
                 None => {
-                    let later = unseen.get(key).into_iter().flatten();
-                    arrows[*txn].extend(later.map(|later| (*later, Arrow::Missed)));
+                    let later = unobserved.get(key).into_iter().flatten();
+                    edges[*txn].extend(later.map(|later| (*later, Dependency::ReadWrite)));
                 }
             }
         }
-        let nodes = self.moments(&mut arrows);
-        for (from, all) in arrows.iter_mut().enumerate() {
-            all.retain(|(to, _)| *to != from);
-            all.sort_unstable();
-            all.dedup();
+        let nodes = self.add_real_time_edges(&mut edges);
+        for (from, list) in edges.iter_mut().enumerate() {
+            list.retain(|(to, _)| *to != from);
+            list.sort_unstable();
+            list.dedup();
         }
-        (arrows, nodes)
+        (edges, nodes)
     }
 
     /// Who ended before whom, with one node for each end instead of an arrow for each pair.
-    fn moments(&self, arrows: &mut Vec<Vec<(usize, Arrow)>>) -> usize {
-        let answered = |txn: &usize| matches!(self.txns[*txn].outcome, Outcome::Ok(_));
-        let ends = (0..self.txns.len()).filter(answered);
-        let mut ends: Vec<_> = ends.filter_map(|txn| Some((self.txns[txn].finish?, txn))).collect();
+    fn add_real_time_edges(&self, edges: &mut Vec<Vec<(usize, Dependency)>>) -> usize {
+        let is_committed = |txn: &usize| matches!(self.txns[*txn].outcome, Outcome::Ok(_));
+        let ends = (0..self.txns.len()).filter(is_committed);
+        let mut ends: Vec<_> =
+            ends.filter_map(|txn| Some((self.txns[txn].return_time?, txn))).collect();
         ends.sort_unstable();
-        let first = arrows.len();
-        for (at, (_, txn)) in ends.iter().enumerate() {
-            arrows[*txn].push((first + at, Arrow::Ended));
-            let next = (at + 1 < ends.len()).then_some((first + at + 1, Arrow::Ended));
-            arrows.push(next.into_iter().collect());
+        let first = edges.len();
+        for (index, (_, txn)) in ends.iter().enumerate() {
+            edges[*txn].push((first + index, Dependency::RealTime));
+            let next =
+                (index + 1 < ends.len()).then_some((first + index + 1, Dependency::RealTime));
+            edges.push(next.into_iter().collect());
         }
         for (txn, operation) in self.txns.iter().enumerate() {
-            let before = ends.partition_point(|(end, _)| *end < operation.call);
-            if before > 0 {
-                arrows[first + before - 1].push((txn, Arrow::Ended));
+            let returned_earlier = ends.partition_point(|(end, _)| *end < operation.call_time);
+            if returned_earlier > 0 {
+                edges[first + returned_earlier - 1].push((txn, Dependency::RealTime));
             }
         }
-        arrows.len()
+        edges.len()
     }
 
-    fn tell(&self, circle: &[(usize, Arrow)]) -> String {
+    fn describe_cycle(&self, cycle: &[(usize, Dependency)]) -> String {
         let mut text = String::from("no order explains these transactions:");
-        for (txn, arrow) in circle {
+        for (txn, dependency) in cycle {
             let Some(operation) = self.txns.get(*txn) else { continue };
-            let why = match arrow {
-                Arrow::Wrote => "appended before",
-                Arrow::Seen => "was seen by",
-                Arrow::Missed => "did not see",
-                Arrow::Ended => "ended before",
+            let relation = match dependency {
+                Dependency::WriteWrite => "appended before",
+                Dependency::WriteRead => "was seen by",
+                Dependency::ReadWrite => "did not see",
+                Dependency::RealTime => "ended before",
             };
             let steps = self.steps(*txn).iter();
             let steps: Vec<String> = steps
-                .map(|step| format!("{} {:?} {}", shown(&step.key), step.verb, step.with))
+                .map(|step| format!("{} {:?} {}", quote(&step.key), step.kind, step.value))
                 .collect();
-            text.push_str(&format!("\n    {operation}: {}\n      {why}", steps.join("; ")));
+            text.push_str(&format!("\n    {operation}: {}\n      {relation}", steps.join("; ")));
         }
         text.push_str(" the first");
         text
@@ -286,57 +298,59 @@ impl<'a> Book<'a> {
 }
 
 /// The shortest circle through some transaction, if there is any: each with its arrow to the next.
-fn circle(
-    arrows: &[Vec<(usize, Arrow)>],
+fn find_cycle(
+    edges: &[Vec<(usize, Dependency)>],
     nodes: usize,
     txns: usize,
-) -> Option<Vec<(usize, Arrow)>> {
+) -> Option<Vec<(usize, Dependency)>> {
     // What can be taken away because nothing leads to it is on no circle.
     let mut into = vec![0_u32; nodes];
-    arrows.iter().flatten().for_each(|(to, _)| into[*to] += 1);
-    let mut free: Vec<usize> = (0..nodes).filter(|node| into[*node] == 0).collect();
-    let mut left = nodes;
-    while let Some(node) = free.pop() {
-        left -= 1;
-        for (to, _) in &arrows[node] {
+    edges.iter().flatten().for_each(|(to, _)| into[*to] += 1);
+    let mut sources: Vec<usize> = (0..nodes).filter(|node| into[*node] == 0).collect();
+    let mut remaining = nodes;
+    while let Some(node) = sources.pop() {
+        remaining -= 1;
+        for (to, _) in &edges[node] {
             into[*to] -= 1;
             if into[*to] == 0 {
-                free.push(*to);
+                sources.push(*to);
             }
         }
     }
-    if left == 0 {
+    if remaining == 0 {
         return None;
     }
-    let on = |node: usize| into[node] > 0;
-    let starts = (0..txns).filter(|txn| on(*txn)).take(64);
-    starts.filter_map(|start| way_round(arrows, start, on)).min_by_key(Vec::len)
+    let is_remaining = |node: usize| into[node] > 0;
+    let starts = (0..txns).filter(|txn| is_remaining(*txn)).take(64);
+    starts
+        .filter_map(|start| shortest_cycle_through(edges, start, is_remaining))
+        .min_by_key(Vec::len)
 }
 
 /// The shortest way from a transaction back to itself.
-fn way_round(
-    arrows: &[Vec<(usize, Arrow)>],
+fn shortest_cycle_through(
+    edges: &[Vec<(usize, Dependency)>],
     start: usize,
-    on: impl Fn(usize) -> bool,
-) -> Option<Vec<(usize, Arrow)>> {
-    let mut came: BTreeMap<usize, (usize, Arrow)> = BTreeMap::new();
-    let mut next = VecDeque::from([start]);
-    while let Some(node) = next.pop_front() {
-        for (to, arrow) in arrows[node].iter().filter(|(to, _)| on(*to)) {
-            if came.contains_key(to) {
+    is_remaining: impl Fn(usize) -> bool,
+) -> Option<Vec<(usize, Dependency)>> {
+    let mut parents: BTreeMap<usize, (usize, Dependency)> = BTreeMap::new();
+    let mut queue = VecDeque::from([start]);
+    while let Some(node) = queue.pop_front() {
+        for (to, dependency) in edges[node].iter().filter(|(to, _)| is_remaining(*to)) {
+            if parents.contains_key(to) {
                 continue;
             }
-            came.insert(*to, (node, *arrow));
+            parents.insert(*to, (node, *dependency));
             if *to != start {
-                next.push_back(*to);
+                queue.push_back(*to);
                 continue;
             }
-            let mut way = vec![(node, *arrow)];
-            while let Some((at, _)) = way.last().copied().filter(|(at, _)| *at != start) {
-                way.push(came[&at]);
+            let mut path = vec![(node, *dependency)];
+            while let Some((index, _)) = path.last().copied().filter(|(index, _)| *index != start) {
+                path.push(parents[&index]);
             }
-            way.reverse();
-            return Some(way);
+            path.reverse();
+            return Some(path);
         }
     }
     None

@@ -4,34 +4,34 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use paxosrsm::{
-    Coded,
-    front::{self, Errands},
+    Codec,
+    client_service::{self, RetryingClient},
 };
 
 use crate::{
     command::{Command, Expect, Response, Version},
-    core::Store,
-    question::{Cursor, Found, Page, Question, Show, Value},
+    question::{Cursor, Page, Projection, Query, QueryResult, Value},
+    state_machine::Store,
 };
 
 /// Connections to the servers of a store, shared by as many clients as wanted.
-pub type Connections = front::Connections<Store>;
+pub type Connections = client_service::Connections<Store>;
 
 /// Why an operation failed, and whether it may have been applied.
 pub type Error = net::ClientError;
 
 /// One client of a store, with one request under way at a time.
 pub struct Client {
-    errands: Errands,
+    inner: RetryingClient,
     /// How long an operation is tried for before it is given up.
-    pub budget: Duration,
+    pub timeout: Duration,
 }
 
 impl Client {
     /// A client over these connections. `seed` should differ from client to client.
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
-        Self { errands: Errands::new(connections, seed), budget: Duration::from_secs(5) }
+        Self { inner: RetryingClient::new(connections, seed), timeout: Duration::from_secs(5) }
     }
 
     /// Sets `key` to `value`.
@@ -40,16 +40,16 @@ impl Client {
     ///
     /// See [`Error`]: each variant says whether it may have happened.
     pub async fn put(&mut self, key: Bytes, value: Bytes) -> Result<Version, Error> {
-        self.written(Command::Put(key, value)).await
+        self.write(Command::Put(key, value)).await
     }
 
-    /// Adds `tail` to the end of what `key` has.
+    /// Adds `suffix` to the end of what `key` has.
     ///
     /// # Errors
     ///
     /// See [`Error`].
-    pub async fn append(&mut self, key: Bytes, tail: Bytes) -> Result<Version, Error> {
-        self.written(Command::Append(key, tail)).await
+    pub async fn append(&mut self, key: Bytes, suffix: Bytes) -> Result<Version, Error> {
+        self.write(Command::Append(key, suffix)).await
     }
 
     /// Forgets `key`. Whether there was anything.
@@ -58,9 +58,9 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn delete(&mut self, key: Bytes) -> Result<bool, Error> {
-        match self.change(Command::Delete(key)).await? {
+        match self.submit(Command::Delete(key)).await? {
             Response::Deleted(existed) => Ok(existed),
-            _ => Err(Error::Unknown),
+            _ => Err(Error::OutcomeUnknown),
         }
     }
 
@@ -75,10 +75,10 @@ impl Client {
         expect: Expect,
         value: Bytes,
     ) -> Result<Result<Version, Option<Version>>, Error> {
-        match self.change(Command::Cas(key, expect, value)).await? {
+        match self.submit(Command::Cas(key, expect, value)).await? {
             Response::Written(version) => Ok(Ok(version)),
-            Response::Differs(version) => Ok(Err(version)),
-            _ => Err(Error::Unknown),
+            Response::CompareFailed(version) => Ok(Err(version)),
+            _ => Err(Error::OutcomeUnknown),
         }
     }
 
@@ -88,8 +88,8 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn get(&mut self, key: Bytes) -> Result<Option<Value>, Error> {
-        match self.look(&Question::Get(key)).await? {
-            Found::One(found) => Ok(found),
+        match self.query(&Query::Get(key)).await? {
+            QueryResult::One(value) => Ok(value),
             _ => Err(Error::Malformed),
         }
     }
@@ -108,12 +108,12 @@ impl Client {
             return Ok(Vec::new());
         }
         // Each pair was a write of its own, and none came between.
-        let Version(last) = self.written(Command::PutMany(pairs)).await?;
-        Ok((0..count).rev().map(|before| Version(last.saturating_sub(before))).collect())
+        let Version(last) = self.write(Command::PutMany(pairs)).await?;
+        Ok((0..count).rev().map(|offset| Version(last.saturating_sub(offset))).collect())
     }
 
     /// The values of these keys and their versions, in their order and all as of one moment during
-    /// the call. At most [`MAX_KEYS_PER_CALL`](crate::MAX_KEYS_PER_CALL) keys, whose values have at most [`MAX_ANSWER`](crate::MAX_ANSWER) bytes
+    /// the call. At most [`MAX_KEYS_PER_CALL`](crate::MAX_KEYS_PER_CALL) keys, whose values have at most [`MAX_RESULT_BYTES`](crate::MAX_RESULT_BYTES) bytes
     /// together; without keys nothing is asked of anybody.
     ///
     /// # Errors
@@ -124,8 +124,8 @@ impl Client {
             return Ok(Vec::new());
         }
         let count = keys.len();
-        match self.look(&Question::GetMany(keys)).await? {
-            Found::Many(found) if found.len() == count => Ok(found),
+        match self.query(&Query::GetMany(keys)).await? {
+            QueryResult::Many(values) if values.len() == count => Ok(values),
             _ => Err(Error::Malformed),
         }
     }
@@ -138,40 +138,45 @@ impl Client {
     /// # Errors
     ///
     /// See [`Error`].
-    pub async fn scan(&mut self, prefix: Bytes, from: Cursor, show: Show) -> Result<Page, Error> {
-        match self.look(&Question::Scan { prefix, from, show }).await? {
-            Found::Page(page) => Ok(page),
+    pub async fn scan(
+        &mut self,
+        prefix: Bytes,
+        cursor: Cursor,
+        projection: Projection,
+    ) -> Result<Page, Error> {
+        match self.query(&Query::Scan { prefix, cursor, projection }).await? {
+            QueryResult::Page(page) => Ok(page),
             _ => Err(Error::Malformed),
         }
     }
 
-    async fn look(&mut self, question: &Question) -> Result<Found, Error> {
-        if !question.fits() {
+    async fn query(&mut self, query: &Query) -> Result<QueryResult, Error> {
+        if !query.is_within_limits() {
             return Err(Error::TooLarge);
         }
-        let answer = self.errands.query(question.to_bytes(), self.budget).await?;
-        match Found::decode(&answer) {
-            Some(Found::TooMuch) => Err(Error::TooMuch),
-            found => found.ok_or(Error::Malformed),
+        let result = self.inner.query(query.to_bytes(), self.timeout).await?;
+        match QueryResult::decode(&result) {
+            Some(QueryResult::TooLarge) => Err(Error::ReplyTooLarge),
+            decoded => decoded.ok_or(Error::Malformed),
         }
     }
 
-    async fn written(&mut self, command: Command) -> Result<Version, Error> {
-        match self.change(command).await? {
+    async fn write(&mut self, command: Command) -> Result<Version, Error> {
+        match self.submit(command).await? {
             Response::Written(version) => Ok(version),
-            _ => Err(Error::Unknown),
+            _ => Err(Error::OutcomeUnknown),
         }
     }
 
-    async fn change(&mut self, command: Command) -> Result<Response, Error> {
-        if !command.fits() {
+    async fn submit(&mut self, command: Command) -> Result<Response, Error> {
+        if !command.is_within_limits() {
             return Err(Error::TooLarge);
         }
-        let response = self.errands.submit(command, self.budget).await?;
+        let response = self.inner.submit(command, self.timeout).await?;
         match Response::decode(&response) {
             Some(Response::TooLarge) => Err(Error::TooLarge),
             Some(response) => Ok(response),
-            None => Err(Error::Unknown),
+            None => Err(Error::OutcomeUnknown),
         }
     }
 }

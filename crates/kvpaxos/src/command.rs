@@ -1,7 +1,7 @@
 //! What a store can be told, and what it says to that.
 
 use bytes::Bytes;
-use paxosrsm::machine::{Coded, Reader, put_bytes};
+use paxosrsm::state_machine::{Codec, Reader, put_bytes};
 use serde::{Deserialize, Serialize};
 
 /// The longest key, in bytes.
@@ -15,7 +15,7 @@ pub const MAX_COMMAND: usize = MAX_VALUE + (8 << 10);
 pub const MAX_KEYS_PER_CALL: usize = 1024;
 
 const _: () =
-    assert!(MAX_COMMAND + (1 << 10) <= paxosrsm::solo::MAX_COMMAND, "and a session's words");
+    assert!(MAX_COMMAND + (1 << 10) <= paxosrsm::single_node::MAX_COMMAND, "and a session's words");
 
 /// How often the store had been written when a value was last written. Rises over the whole
 /// store, so a key's versions rise too, across deletion as well.
@@ -59,7 +59,7 @@ pub enum Response {
     /// Deleted: whether there was anything.
     Deleted(bool),
     /// Not what was expected. The version it has, if it is there.
-    Differs(Option<Version>),
+    CompareFailed(Option<Version>),
     /// A key or a value is beyond its limit, or would be. Nothing happened.
     TooLarge,
 }
@@ -67,21 +67,23 @@ pub enum Response {
 impl Command {
     /// Whether every part of it, and the whole, is within the limits.
     #[must_use]
-    pub fn fits(&self) -> bool {
-        let pair = |key: &Bytes, value: &Bytes| key.len() <= MAX_KEY && value.len() <= MAX_VALUE;
+    pub fn is_within_limits(&self) -> bool {
+        let is_valid_pair =
+            |key: &Bytes, value: &Bytes| key.len() <= MAX_KEY && value.len() <= MAX_VALUE;
         match self {
-            Self::Put(key, value) | Self::Append(key, value) => pair(key, value),
+            Self::Put(key, value) | Self::Append(key, value) => is_valid_pair(key, value),
             Self::Delete(key) => key.len() <= MAX_KEY,
             Self::Cas(key, Expect::Value(old), value) => {
-                let sum = 14 + key.len() + old.len() + value.len();
-                pair(key, value) && old.len() <= MAX_VALUE && sum <= MAX_COMMAND
+                let size = 14 + key.len() + old.len() + value.len();
+                is_valid_pair(key, value) && old.len() <= MAX_VALUE && size <= MAX_COMMAND
             }
-            Self::Cas(key, _, value) => pair(key, value),
+            Self::Cas(key, _, value) => is_valid_pair(key, value),
             Self::PutMany(pairs) => {
-                let sum: usize = pairs.iter().map(|(key, value)| 8 + key.len() + value.len()).sum();
+                let size: usize =
+                    pairs.iter().map(|(key, value)| 8 + key.len() + value.len()).sum();
                 (1..=MAX_KEYS_PER_CALL).contains(&pairs.len())
-                    && 9 + sum <= MAX_COMMAND
-                    && pairs.iter().all(|(key, value)| pair(key, value))
+                    && 9 + size <= MAX_COMMAND
+                    && pairs.iter().all(|(key, value)| is_valid_pair(key, value))
             }
         }
     }
@@ -93,17 +95,17 @@ const DELETE: u8 = 2;
 const CAS: u8 = 3;
 const PUT_MANY: u8 = 4;
 
-impl Coded for Command {
+impl Codec for Command {
     fn encode(&self, into: &mut Vec<u8>) {
         match self {
-            Self::Put(key, value) => fields(into, PUT, &[key, value]),
-            Self::Append(key, value) => fields(into, APPEND, &[key, value]),
-            Self::Delete(key) => fields(into, DELETE, &[key]),
+            Self::Put(key, value) => put_fields(into, PUT, &[key, value]),
+            Self::Append(key, value) => put_fields(into, APPEND, &[key, value]),
+            Self::Delete(key) => put_fields(into, DELETE, &[key]),
             Self::Cas(key, expect, value) => {
-                fields(into, CAS, &[key, value]);
+                put_fields(into, CAS, &[key, value]);
                 match expect {
                     Expect::Absent => into.push(0),
-                    Expect::Value(value) => fields(into, 1, &[value]),
+                    Expect::Value(value) => put_fields(into, 1, &[value]),
                     Expect::Version(version) => {
                         into.push(2);
                         into.extend_from_slice(&version.0.to_le_bytes());
@@ -123,13 +125,13 @@ impl Coded for Command {
 
     fn decode(bytes: &Bytes) -> Option<Self> {
         let mut reader = Reader::new(bytes);
-        let kind = reader.u8()?;
-        if kind == PUT_MANY {
-            let pairs = counted(&mut reader, |reader| Some((reader.bytes()?, reader.bytes()?)))?;
-            return reader.end(Self::PutMany(pairs));
+        let tag = reader.u8()?;
+        if tag == PUT_MANY {
+            let pairs = read_list(&mut reader, |reader| Some((reader.bytes()?, reader.bytes()?)))?;
+            return reader.finish(Self::PutMany(pairs));
         }
         let key = reader.bytes()?;
-        let command = match kind {
+        let command = match tag {
             PUT => Self::Put(key, reader.bytes()?),
             APPEND => Self::Append(key, reader.bytes()?),
             DELETE => Self::Delete(key),
@@ -145,54 +147,54 @@ impl Coded for Command {
             }
             _ => return None,
         };
-        reader.end(command)
+        reader.finish(command)
     }
 }
 
-fn fields(into: &mut Vec<u8>, kind: u8, fields: &[&Bytes]) {
-    into.push(kind);
+fn put_fields(into: &mut Vec<u8>, tag: u8, fields: &[&Bytes]) {
+    into.push(tag);
     for field in fields {
         put_bytes(into, field);
     }
 }
 
-impl Coded for Response {
+impl Codec for Response {
     fn encode(&self, into: &mut Vec<u8>) {
-        let (kind, number) = match self {
+        let (tag, number) = match self {
             Self::Written(version) => (0, version.0),
             Self::Deleted(existed) => (1, u64::from(*existed)),
-            Self::Differs(Some(version)) => (2, version.0),
-            Self::Differs(None) => (3, 0),
+            Self::CompareFailed(Some(version)) => (2, version.0),
+            Self::CompareFailed(None) => (3, 0),
             Self::TooLarge => (4, 0),
         };
-        into.push(kind);
+        into.push(tag);
         into.extend_from_slice(&number.to_le_bytes());
     }
 
     fn decode(bytes: &Bytes) -> Option<Self> {
         let mut reader = Reader::new(bytes);
-        let (kind, number) = (reader.u8()?, reader.u64()?);
-        let response = match (kind, number) {
+        let (tag, number) = (reader.u8()?, reader.u64()?);
+        let response = match (tag, number) {
             (0, version) => Self::Written(Version(version)),
             (1, 0) => Self::Deleted(false),
             (1, 1) => Self::Deleted(true),
-            (2, version) => Self::Differs(Some(Version(version))),
-            (3, 0) => Self::Differs(None),
+            (2, version) => Self::CompareFailed(Some(Version(version))),
+            (3, 0) => Self::CompareFailed(None),
             (4, 0) => Self::TooLarge,
             _ => return None,
         };
-        reader.end(response)
+        reader.finish(response)
     }
 }
 
 /// A count from one to [`MAX_KEYS_PER_CALL`], and as many things.
-pub(crate) fn counted<T>(
+pub(crate) fn read_list<T>(
     reader: &mut Reader<'_>,
-    mut one: impl FnMut(&mut Reader<'_>) -> Option<T>,
+    mut read_item: impl FnMut(&mut Reader<'_>) -> Option<T>,
 ) -> Option<Vec<T>> {
     let count = usize::try_from(reader.u64()?).ok()?;
     if !(1..=MAX_KEYS_PER_CALL).contains(&count) {
         return None;
     }
-    (0..count).map(|_| one(reader)).collect()
+    (0..count).map(|_| read_item(reader)).collect()
 }

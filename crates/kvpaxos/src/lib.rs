@@ -54,13 +54,13 @@
 //!
 //! # Reading order
 //!
-//! [`command`], [`question`], [`core`](mod@core), [`service`], [`server`], [`client`].
+//! [`command`], [`question`], [`state_machine`](mod@state_machine), [`service`], [`server`], [`client`].
 
 pub mod command;
 
 pub mod question;
 
-pub mod core;
+pub mod state_machine;
 
 pub mod service;
 
@@ -72,5 +72,5 @@ pub use client::{Client, Connections, Error};
 pub use command::{
     Command, Expect, MAX_COMMAND, MAX_KEY, MAX_KEYS_PER_CALL, MAX_VALUE, Response, Version,
 };
-pub use core::Store;
-pub use question::{Cursor, Entry, Found, MAX_ANSWER, Page, Question, Show, Value};
+pub use question::{Cursor, Entry, MAX_RESULT_BYTES, Page, Projection, Query, QueryResult, Value};
+pub use state_machine::Store;

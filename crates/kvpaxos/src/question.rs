@@ -4,23 +4,23 @@
 //! bounded in the keys it looks at and in the bytes it shows.
 
 use bytes::Bytes;
-use paxosrsm::machine::{Coded, Reader, put_bytes};
+use paxosrsm::state_machine::{Codec, Reader, put_bytes};
 
-use crate::command::{MAX_KEY, MAX_KEYS_PER_CALL, Version, counted};
+use crate::command::{MAX_KEY, MAX_KEYS_PER_CALL, Version, read_list};
 
 /// The most bytes of keys and values that one answer shows; a client's frame holds more.
-pub const MAX_ANSWER: usize = 3 << 20;
+pub const MAX_RESULT_BYTES: usize = 3 << 20;
 /// Keys that one page of a scan looks at, at most, whether they have the prefix or not.
-pub const SCAN_KEYS: usize = 2048;
+pub const MAX_SCAN_KEYS: usize = 2048;
 /// A page of a scan ends when its keys and values have this many bytes.
-pub const SCAN_BYTES: usize = 1 << 20;
+pub const MAX_SCAN_BYTES: usize = 1 << 20;
 
 /// A value and the version of its last write.
 pub type Value = (Bytes, Version);
 
 /// What only looks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Question {
+pub enum Query {
     /// The value of this key.
     Get(Bytes),
     /// The values of these keys, all of one moment.
@@ -30,9 +30,9 @@ pub enum Question {
         /// How they begin.
         prefix: Bytes,
         /// Where to go on.
-        from: Cursor,
+        cursor: Cursor,
         /// How much of them.
-        show: Show,
+        projection: Projection,
     },
 }
 
@@ -52,7 +52,7 @@ impl Cursor {
 
 /// How much of what it finds a scan shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Show {
+pub enum Projection {
     /// Keys and versions.
     Keys,
     /// Values as well.
@@ -63,7 +63,7 @@ pub enum Show {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
     /// What was found, in no order that means anything. May be empty although more is to come.
-    pub found: Vec<Entry>,
+    pub entries: Vec<Entry>,
     /// Where to go on; `None` when the scan has seen everything.
     pub next: Option<Cursor>,
 }
@@ -81,21 +81,21 @@ pub struct Entry {
 
 /// What a question is answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum QueryResult {
     /// To a get: the value, if the key is there.
     One(Option<Value>),
     /// To a get of many: the values, in the order of the question.
     Many(Vec<Option<Value>>),
     /// To a scan.
     Page(Page),
-    /// Together the values have more than [`MAX_ANSWER`] bytes.
-    TooMuch,
+    /// Together the values have more than [`MAX_RESULT_BYTES`] bytes.
+    TooLarge,
 }
 
-impl Question {
+impl Query {
     /// Whether its keys are within their limits.
     #[must_use]
-    pub fn fits(&self) -> bool {
+    pub fn is_within_limits(&self) -> bool {
         match self {
             Self::Get(key) => key.len() <= MAX_KEY,
             Self::GetMany(keys) => {
@@ -111,7 +111,7 @@ const GET: u8 = 0;
 const GET_MANY: u8 = 1;
 const SCAN: u8 = 2;
 
-impl Coded for Question {
+impl Codec for Query {
     fn encode(&self, into: &mut Vec<u8>) {
         match self {
             Self::Get(key) => {
@@ -123,97 +123,97 @@ impl Coded for Question {
                 into.extend_from_slice(&(keys.len() as u64).to_le_bytes());
                 keys.iter().for_each(|key| put_bytes(into, key));
             }
-            Self::Scan { prefix, from, show } => {
+            Self::Scan { prefix, cursor, projection } => {
                 into.push(SCAN);
                 put_bytes(into, prefix);
-                into.extend_from_slice(&from.0.to_le_bytes());
-                into.push(u8::from(*show == Show::Values));
+                into.extend_from_slice(&cursor.0.to_le_bytes());
+                into.push(u8::from(*projection == Projection::Values));
             }
         }
     }
 
     fn decode(bytes: &Bytes) -> Option<Self> {
         let mut reader = Reader::new(bytes);
-        let question = match reader.u8()? {
+        let query = match reader.u8()? {
             GET => Self::Get(reader.bytes()?),
-            GET_MANY => Self::GetMany(counted(&mut reader, |reader| reader.bytes())?),
+            GET_MANY => Self::GetMany(read_list(&mut reader, |reader| reader.bytes())?),
             SCAN => {
-                let (prefix, from) = (reader.bytes()?, Cursor(reader.u64()?));
-                let show = match reader.u8()? {
-                    0 => Show::Keys,
-                    1 => Show::Values,
+                let (prefix, cursor) = (reader.bytes()?, Cursor(reader.u64()?));
+                let projection = match reader.u8()? {
+                    0 => Projection::Keys,
+                    1 => Projection::Values,
                     _ => return None,
                 };
-                Self::Scan { prefix, from, show }
+                Self::Scan { prefix, cursor, projection }
             }
             _ => return None,
         };
-        reader.end(question)
+        reader.finish(query)
     }
 }
 
 const ABSENT: u8 = 0;
-const THERE: u8 = 1;
+const PRESENT: u8 = 1;
 const MANY: u8 = 2;
 const PAGE: u8 = 3;
-const TOO_MUCH: u8 = 4;
+const TOO_LARGE: u8 = 4;
 
-impl Coded for Found {
+impl Codec for QueryResult {
     fn encode(&self, into: &mut Vec<u8>) {
         match self {
             Self::One(None) => into.push(ABSENT),
             Self::One(Some((value, version))) => {
-                into.push(THERE);
+                into.push(PRESENT);
                 into.extend_from_slice(&version.0.to_le_bytes());
                 into.extend_from_slice(value);
             }
             Self::Many(values) => {
-                let size = |found: &Value| found.0.len();
+                let size = |entry: &Value| entry.0.len();
                 into.reserve(values.iter().map(|it| 16 + it.as_ref().map_or(0, size)).sum());
                 into.push(MANY);
                 into.extend_from_slice(&(values.len() as u64).to_le_bytes());
-                for found in values {
-                    let value = found.as_ref().map(|(value, version)| (*version, value));
-                    put_maybe(into, value);
+                for entry in values {
+                    let value = entry.as_ref().map(|(value, version)| (*version, value));
+                    put_optional_value(into, value);
                 }
             }
             Self::Page(page) => {
                 let size = |it: &Entry| it.key.len() + it.value.as_ref().map_or(0, Bytes::len);
-                into.reserve(32 + page.found.iter().map(|it| 24 + size(it)).sum::<usize>());
+                into.reserve(32 + page.entries.iter().map(|it| 24 + size(it)).sum::<usize>());
                 into.push(PAGE);
                 let next = page.next.map_or(0, |next| next.0);
-                for number in [next, page.found.len() as u64] {
+                for number in [next, page.entries.len() as u64] {
                     into.extend_from_slice(&number.to_le_bytes());
                 }
-                for Entry { key, version, value } in &page.found {
+                for Entry { key, version, value } in &page.entries {
                     put_bytes(into, key);
                     into.extend_from_slice(&version.0.to_le_bytes());
                     into.push(u8::from(value.is_some()));
                     value.iter().for_each(|value| put_bytes(into, value));
                 }
             }
-            Self::TooMuch => into.push(TOO_MUCH),
+            Self::TooLarge => into.push(TOO_LARGE),
         }
     }
 
     fn decode(bytes: &Bytes) -> Option<Self> {
         let mut reader = Reader::new(bytes);
-        let found = match reader.u8()? {
+        let result = match reader.u8()? {
             ABSENT => Self::One(None),
-            THERE => {
+            PRESENT => {
                 let version = Version(reader.u64()?);
-                return Some(Self::One(Some((reader.rest(), version))));
+                return Some(Self::One(Some((reader.remaining(), version))));
             }
-            MANY => Self::Many(counted(&mut reader, maybe)?),
-            PAGE => Self::Page(page(&mut reader)?),
-            TOO_MUCH => Self::TooMuch,
+            MANY => Self::Many(read_list(&mut reader, read_optional_value)?),
+            PAGE => Self::Page(read_page(&mut reader)?),
+            TOO_LARGE => Self::TooLarge,
             _ => return None,
         };
-        reader.end(found)
+        reader.finish(result)
     }
 }
 
-fn put_maybe(into: &mut Vec<u8>, value: Option<(Version, &Bytes)>) {
+fn put_optional_value(into: &mut Vec<u8>, value: Option<(Version, &Bytes)>) {
     into.push(u8::from(value.is_some()));
     if let Some((version, value)) = value {
         into.extend_from_slice(&version.0.to_le_bytes());
@@ -221,7 +221,7 @@ fn put_maybe(into: &mut Vec<u8>, value: Option<(Version, &Bytes)>) {
     }
 }
 
-fn maybe(reader: &mut Reader<'_>) -> Option<Option<Value>> {
+fn read_optional_value(reader: &mut Reader<'_>) -> Option<Option<Value>> {
     match reader.u8()? {
         0 => Some(None),
         1 => {
@@ -232,10 +232,10 @@ fn maybe(reader: &mut Reader<'_>) -> Option<Option<Value>> {
     }
 }
 
-fn page(reader: &mut Reader<'_>) -> Option<Page> {
+fn read_page(reader: &mut Reader<'_>) -> Option<Page> {
     let next = Some(Cursor(reader.u64()?)).filter(|next| next.0 > 0);
-    let count = usize::try_from(reader.u64()?).ok().filter(|count| *count <= SCAN_KEYS)?;
-    let mut found = Vec::new();
+    let count = usize::try_from(reader.u64()?).ok().filter(|count| *count <= MAX_SCAN_KEYS)?;
+    let mut entries = Vec::new();
     for _ in 0..count {
         let (key, version) = (reader.bytes()?, Version(reader.u64()?));
         let value = match reader.u8()? {
@@ -243,7 +243,7 @@ fn page(reader: &mut Reader<'_>) -> Option<Page> {
             1 => Some(reader.bytes()?),
             _ => return None,
         };
-        found.push(Entry { key, version, value });
+        entries.push(Entry { key, version, value });
     }
-    Some(Page { found, next })
+    Some(Page { entries, next })
 }

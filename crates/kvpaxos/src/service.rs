@@ -1,31 +1,33 @@
 //! The wire contract with clients: that of every replicated machine, for a store.
 
 use bytes::Bytes;
-use paxosrsm::{Coded, Refused, front::Public, sessions};
+use paxosrsm::{Codec, RequestError, client_service::RequestValidator, sessions};
 use protocol::NodeId;
 
-use crate::{command::Command, core::Store, question::Question};
+use crate::{command::Command, question::Query, state_machine::Store};
 
-pub use paxosrsm::front::{LogStatus, NodeStatus};
+pub use paxosrsm::client_service::{LogStatus, NodeStatus};
 
 /// What is not within its limits, or makes no sense, is refused before anything is logged.
-impl Public for Store {
+impl RequestValidator for Store {
     const SERVICE: &'static str = "kv";
 
-    fn admit(_: Option<NodeId>, bytes: &Bytes) -> Result<(), Refused> {
+    fn validate_command(_: Option<NodeId>, bytes: &Bytes) -> Result<(), RequestError> {
         match sessions::Command::<Command>::decode(bytes) {
             Some(sessions::Command::Register) => Ok(()),
-            Some(sessions::Command::Do { command, .. }) if command.fits() => Ok(()),
-            Some(sessions::Command::Do { .. }) => Err(Refused::TooLarge),
-            Some(sessions::Command::Bare(_)) | None => Err(Refused::Malformed),
+            Some(sessions::Command::Execute { command, .. }) if command.is_within_limits() => {
+                Ok(())
+            }
+            Some(sessions::Command::Execute { .. }) => Err(RequestError::TooLarge),
+            Some(sessions::Command::Idempotent(_)) | None => Err(RequestError::Malformed),
         }
     }
 
-    fn admit_query(_: Option<NodeId>, query: &Bytes) -> Result<(), Refused> {
-        match Question::decode(query) {
-            Some(question) if question.fits() => Ok(()),
-            Some(_) => Err(Refused::TooLarge),
-            None => Err(Refused::Malformed),
+    fn validate_query(_: Option<NodeId>, bytes: &Bytes) -> Result<(), RequestError> {
+        match Query::decode(bytes) {
+            Some(query) if query.is_within_limits() => Ok(()),
+            Some(_) => Err(RequestError::TooLarge),
+            None => Err(RequestError::Malformed),
         }
     }
 }

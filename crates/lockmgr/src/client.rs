@@ -5,14 +5,14 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use net::{Addr, ClientError, Network};
 use paxosrsm::{
-    Coded,
-    front::{self, Errands},
+    Codec,
+    client_service::{self, RetryingClient},
 };
 use protocol::NodeId;
 
 use crate::{
-    Command, Locks, Name, Refusal, Reply, View,
-    message::{Answer, Entry, Query},
+    Command, LockStateMachine, Name, Refusal, Reply, View,
+    message::{Entry, Query, ServiceReply},
     table::LockView,
 };
 
@@ -22,33 +22,34 @@ pub type Error = ClientError<Refusal>;
 /// Connections to the replicas of one lock service, shared by any number of sessions.
 #[derive(Clone)]
 pub struct Connections {
-    pub(crate) calls: front::Connections<Locks>,
+    pub(crate) calls: client_service::Connections<LockStateMachine>,
     /// Long polls have connections of their own, so that they cannot delay a renewal or a release.
-    pub(crate) polls: front::Connections<Locks>,
+    pub(crate) polls: client_service::Connections<LockStateMachine>,
 }
 
 impl Connections {
     /// Connects on first use to a service with these replicas, of which there must be at least one.
     #[must_use]
-    pub fn to_any(
+    pub fn new(
         network: Arc<dyn Network>,
         cluster: u64,
         addrs: BTreeMap<NodeId, Addr>,
         seed: u64,
     ) -> Self {
-        let calls = front::Connections::new(Arc::clone(&network), cluster, addrs.clone(), seed);
-        Self { calls, polls: front::Connections::new(network, cluster, addrs, !seed) }
+        let calls =
+            client_service::Connections::new(Arc::clone(&network), cluster, addrs.clone(), seed);
+        Self { calls, polls: client_service::Connections::new(network, cluster, addrs, !seed) }
     }
 
     /// Returns one lock, if it is held or requested.
     ///
     /// # Errors
     ///
-    /// If no leader answers within `budget`.
-    pub async fn look(&self, name: Name, budget: Duration) -> Result<Option<LockView>, Error> {
-        match Client::new(&self.calls, 0).query(Query::Look(name), budget).await? {
-            Answer::Lock(lock) => Ok(lock),
-            _ => Err(Error::Unknown),
+    /// If no leader answers within `timeout`.
+    pub async fn inspect(&self, name: Name, timeout: Duration) -> Result<Option<LockView>, Error> {
+        match Client::new(&self.calls, 0).query(Query::Inspect(name), timeout).await? {
+            ServiceReply::Lock(lock) => Ok(lock),
+            _ => Err(Error::OutcomeUnknown),
         }
     }
 
@@ -56,40 +57,47 @@ impl Connections {
     ///
     /// # Errors
     ///
-    /// If no leader answers within `budget`.
-    pub async fn view(&self, budget: Duration) -> Result<View, Error> {
-        match Client::new(&self.calls, 0).query(Query::View, budget).await? {
-            Answer::View(view) => Ok(view),
-            _ => Err(Error::Unknown),
+    /// If no leader answers within `timeout`.
+    pub async fn view(&self, timeout: Duration) -> Result<View, Error> {
+        match Client::new(&self.calls, 0).query(Query::View, timeout).await? {
+            ServiceReply::View(view) => Ok(view),
+            _ => Err(Error::OutcomeUnknown),
         }
     }
 }
 
 /// Makes one call at a time, and retries it until it is answered or its budget is spent.
-pub(crate) struct Client(Errands);
+pub(crate) struct Client(RetryingClient);
 
 impl Client {
-    pub(crate) fn new(connections: &front::Connections<Locks>, seed: u64) -> Self {
-        Self(Errands::new(connections.clone(), seed))
+    pub(crate) fn new(
+        connections: &client_service::Connections<LockStateMachine>,
+        seed: u64,
+    ) -> Self {
+        Self(RetryingClient::new(connections.clone(), seed))
     }
 
     pub(crate) async fn submit(
         &mut self,
         command: Command,
-        budget: Duration,
-    ) -> Result<Answer, Error> {
-        command.validate().map_err(Refusal::Unsound)?;
-        decode(self.0.plain(Entry::Client(command).to_bytes(), budget).await)
+        timeout: Duration,
+    ) -> Result<ServiceReply, Error> {
+        command.validate().map_err(Refusal::Invalid)?;
+        decode(self.0.submit_without_session(Entry::Client(command).to_bytes(), timeout).await)
     }
 
-    pub(crate) async fn query(&mut self, query: Query, budget: Duration) -> Result<Answer, Error> {
-        decode(self.0.query(query.to_bytes(), budget).await)
+    pub(crate) async fn query(
+        &mut self,
+        query: Query,
+        timeout: Duration,
+    ) -> Result<ServiceReply, Error> {
+        decode(self.0.query(query.to_bytes(), timeout).await)
     }
 }
 
-fn decode(result: Result<Bytes, ClientError>) -> Result<Answer, Error> {
-    match Answer::decode(&result.map_err(ClientError::widen::<Refusal>)?) {
-        Some(Answer::Reply(Reply::Refused(refusal))) => Err(refusal.into()),
-        answer => answer.ok_or(Error::Unknown),
+fn decode(result: Result<Bytes, ClientError>) -> Result<ServiceReply, Error> {
+    match ServiceReply::decode(&result.map_err(ClientError::widen::<Refusal>)?) {
+        Some(ServiceReply::Outcome(Reply::Refused(refusal))) => Err(refusal.into()),
+        reply => reply.ok_or(Error::OutcomeUnknown),
     }
 }

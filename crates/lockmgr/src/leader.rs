@@ -16,18 +16,18 @@ use std::{
 };
 
 use bytes::Bytes;
-use paxosrsm::{Coded, Turn, Usher};
-use protocol::{Caller, Time};
+use paxosrsm::{Codec, Scheduled, Scheduler};
+use protocol::{Responder, Time};
 
 use crate::{
-    Owner, Reply, Ticket,
-    machine::{Applied, Locks, Response},
-    message::{Answer, Entry, Query},
-    table::{RETRY, Timers},
+    Owner, Reply, RequestId,
+    message::{Entry, Query, ServiceReply},
+    state_machine::{Applied, LockStateMachine, Response},
+    table::{RETRY_INTERVAL, Timers},
 };
 
 /// How long an answer to [`Query::AwaitOutcome`] is held back: less than a client waits for a replica.
-const LONG_POLL: Duration = Duration::from_millis(500);
+const LONG_POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// A longer gap between two steps means that the process was paused and may have unread renewals.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// The delay for work that belongs in the next step. A step must not leave a deadline that is due.
@@ -45,18 +45,18 @@ enum Role {
 
 /// The leader's part of the lock service. Its notices are entries that the server must submit.
 #[derive(Debug, Default)]
-pub struct Leader {
+pub struct LockScheduler {
     now: Time,
     role: Role,
     /// At most one held call for each session, with its deadline.
-    polls: BTreeMap<Owner, (Time, Ticket, Caller)>,
+    polls: BTreeMap<Owner, (Time, RequestId, Responder)>,
     poll_deadlines: BTreeSet<(Time, Owner)>,
     // The replica empties both queues in each step.
-    turns: VecDeque<Turn>,
+    scheduled: VecDeque<Scheduled>,
     proposals: VecDeque<Entry>,
 }
 
-impl Leader {
+impl LockScheduler {
     /// The timers, if they have seen exactly `entries` entries. Otherwise they are discarded.
     fn timers(&mut self, entries: u64) -> Option<&mut Timers> {
         if matches!(self.role, Role::Active { applied, .. } if applied != entries) {
@@ -72,27 +72,28 @@ impl Leader {
         self.role = Role::Starting(self.now.plus(NEXT_STEP));
     }
 
-    fn renew(&mut self, locks: &Locks, owner: Owner) -> bool {
+    fn renew(&mut self, machine: &LockStateMachine, owner: Owner) -> bool {
         let now = self.now;
-        self.timers(locks.applied).is_some_and(|timers| timers.renew(&locks.state, now, owner))
+        self.timers(machine.applied).is_some_and(|timers| timers.renew(&machine.state, now, owner))
     }
 
     fn end_poll(&mut self, owner: Owner) {
-        if let Some((deadline, ticket, caller)) = self.polls.remove(&owner) {
+        if let Some((deadline, request_id, responder)) = self.polls.remove(&owner) {
             self.poll_deadlines.remove(&(deadline, owner));
-            self.turns.push_back(Turn::Show(caller, Query::Outcome(ticket).to_bytes()));
+            self.scheduled
+                .push_back(Scheduled::AnswerNow(responder, Query::Outcome(request_id).to_bytes()));
         }
     }
 }
 
-impl Usher<Locks> for Leader {
-    fn clock(&mut self, now: Time, locks: &Locks) {
+impl Scheduler<LockStateMachine> for LockScheduler {
+    fn tick(&mut self, now: Time, machine: &LockStateMachine) {
         let was_paused = now.since(self.now) > MAX_PAUSE;
         self.now = now;
-        match self.timers(locks.applied) {
+        match self.timers(machine.applied) {
             Some(_) if was_paused => self.start_epoch(),
             Some(timers) => {
-                let (epoch, commands) = (locks.epoch, timers.fire(&locks.state, now));
+                let (epoch, commands) = (machine.epoch, timers.fire(&machine.state, now));
                 if !commands.is_empty() {
                     self.proposals.push_back(Entry::Timeouts { epoch, commands });
                 }
@@ -100,8 +101,8 @@ impl Usher<Locks> for Leader {
             None => {}
         }
         if matches!(self.role, Role::Starting(at) if at <= now) {
-            self.role = Role::Starting(now.plus(RETRY));
-            self.proposals.push_back(Entry::NewEpoch(locks.state.rule()));
+            self.role = Role::Starting(now.plus(RETRY_INTERVAL));
+            self.proposals.push_back(Entry::NewEpoch(machine.state.policy()));
         }
         while let Some(&(_, owner)) = self.poll_deadlines.first().filter(|(at, _)| *at <= now) {
             self.end_poll(owner);
@@ -119,92 +120,104 @@ impl Usher<Locks> for Leader {
         Some(earliest.max(self.now.plus(NEXT_STEP)))
     }
 
-    fn begin(&mut self, _: &Locks) {
+    fn on_leader_start(&mut self, _: &LockStateMachine) {
         self.start_epoch();
     }
 
-    fn end(&mut self) -> Vec<Caller> {
+    fn on_leader_stop(&mut self) -> Vec<Responder> {
         let old = std::mem::replace(self, Self { now: self.now, ..Self::default() });
-        let polls = old.polls.into_values().map(|(.., caller)| caller);
-        polls.chain(old.turns.into_iter().map(Turn::caller)).collect()
+        let polls = old.polls.into_values().map(|(.., responder)| responder);
+        polls.chain(old.scheduled.into_iter().map(Scheduled::into_responder)).collect()
     }
 
-    fn comes(&mut self, locks: &Locks, caller: Caller, entry: Bytes) -> Option<(Caller, Bytes)> {
+    fn on_command(
+        &mut self,
+        machine: &LockStateMachine,
+        responder: Responder,
+        entry: Bytes,
+    ) -> Option<(Responder, Bytes)> {
         // Clients retry until the policy is fixed.
-        if locks.epoch == 0 && matches!(Entry::decode(&entry), Some(Entry::Client(_))) {
-            self.turns.push_back(Turn::SendAway(caller));
+        if machine.epoch == 0 && matches!(Entry::decode(&entry), Some(Entry::Client(_))) {
+            self.scheduled.push_back(Scheduled::Reject(responder));
             return None;
         }
-        Some((caller, entry))
+        Some((responder, entry))
     }
 
-    fn ended(
+    fn on_applied(
         &mut self,
-        locks: &Locks,
-        caller: Caller,
+        machine: &LockStateMachine,
+        responder: Responder,
         _: &Bytes,
         response: Response,
-    ) -> Option<(Caller, Response)> {
-        match (&mut self.role, &response.answer) {
-            (Role::Starting(_) | Role::Active { .. }, Answer::Policy(_)) => {
-                let timers = Timers::start(&locks.state, self.now);
-                self.role = Role::Active { timers, applied: locks.applied };
+    ) -> Option<(Responder, Response)> {
+        match (&mut self.role, &response.reply) {
+            (Role::Starting(_) | Role::Active { .. }, ServiceReply::Policy(_)) => {
+                let timers = Timers::start(&machine.state, self.now);
+                self.role = Role::Active { timers, applied: machine.applied };
             }
             (Role::Active { timers, applied }, _) => {
                 *applied = applied.wrapping_add(1);
-                for Applied { command, reply, news } in &response.applied {
-                    timers.on_applied(&locks.state, self.now, command, reply, news);
+                for Applied { command, reply, events } in &response.applied {
+                    timers.on_applied(&machine.state, self.now, command, reply, events);
                 }
             }
             _ => {}
         }
-        for one in response.applied.iter().flat_map(|applied| &applied.news) {
-            self.end_poll(one.owner());
+        for event in response.applied.iter().flat_map(|applied| &applied.events) {
+            self.end_poll(event.owner());
         }
-        Some((caller, response))
+        Some((responder, response))
     }
 
-    fn asks(&mut self, locks: &Locks, caller: Caller, query: Bytes) -> Option<(Caller, Bytes)> {
+    fn on_query(
+        &mut self,
+        machine: &LockStateMachine,
+        responder: Responder,
+        query: Bytes,
+    ) -> Option<(Responder, Bytes)> {
         // A renewal also counts on arrival, so that a slow disk or peer does not cost a lease.
         if let Some(Query::Renew(owner)) = Query::decode(&query) {
-            self.renew(locks, owner);
+            self.renew(machine, owner);
         }
-        Some((caller, query))
+        Some((responder, query))
     }
 
-    fn answered(
+    fn on_query_result(
         &mut self,
-        locks: &Locks,
-        caller: Caller,
+        machine: &LockStateMachine,
+        responder: Responder,
         query: &Bytes,
-        answer: Answer,
-    ) -> Option<(Caller, Answer)> {
-        match (Query::decode(query), &answer) {
+        reply: ServiceReply,
+    ) -> Option<(Responder, ServiceReply)> {
+        match (Query::decode(query), &reply) {
             // The client retries: only the log can tell whether a proposed expiry takes effect.
-            (Some(Query::Renew(owner)), Answer::Renewed { .. }) if !self.renew(locks, owner) => {
-                self.turns.push_back(Turn::SendAway(caller));
+            (Some(Query::Renew(owner)), ServiceReply::Renewed { .. })
+                if !self.renew(machine, owner) =>
+            {
+                self.scheduled.push_back(Scheduled::Reject(responder));
                 None
             }
-            (Some(Query::AwaitOutcome(ticket)), Answer::Reply(Reply::Waiting)) => {
-                self.end_poll(ticket.owner);
-                let deadline = self.now.plus(LONG_POLL);
-                self.poll_deadlines.insert((deadline, ticket.owner));
-                self.polls.insert(ticket.owner, (deadline, ticket, caller));
+            (Some(Query::AwaitOutcome(request_id)), ServiceReply::Outcome(Reply::Waiting)) => {
+                self.end_poll(request_id.owner);
+                let deadline = self.now.plus(LONG_POLL_TIMEOUT);
+                self.poll_deadlines.insert((deadline, request_id.owner));
+                self.polls.insert(request_id.owner, (deadline, request_id, responder));
                 None
             }
-            _ => Some((caller, answer)),
+            _ => Some((responder, reply)),
         }
     }
 
-    fn has_turn(&self) -> bool {
-        !self.turns.is_empty()
+    fn has_scheduled(&self) -> bool {
+        !self.scheduled.is_empty()
     }
 
-    fn turn(&mut self) -> Option<Turn> {
-        self.turns.pop_front()
+    fn next_scheduled(&mut self) -> Option<Scheduled> {
+        self.scheduled.pop_front()
     }
 
-    fn notice(&mut self) -> Option<Bytes> {
+    fn next_notification(&mut self) -> Option<Bytes> {
         self.proposals.pop_front().map(|entry| entry.to_bytes())
     }
 }

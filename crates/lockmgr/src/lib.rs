@@ -41,27 +41,31 @@
 //!
 //! # Reading order
 //!
-//! The table: [`noun`], [`command`], [`policy`], [`table`]. The service: [`message`], [`machine`],
+//! The table: [`noun`], [`command`], [`policy`], [`table`]. The service: [`message`], [`state_machine`],
 //! [`leader`], [`server`]. Its client: [`client`], [`session`].
 
 pub mod client;
 pub mod command;
 pub mod leader;
-pub mod machine;
 pub mod message;
 pub mod noun;
 pub mod policy;
 pub mod server;
 pub mod session;
+pub mod state_machine;
 pub mod table;
 
 pub use client::{Connections, Error};
 pub use command::{
-    Acquire, Command, Discipline, Full, Grant, Link, MAX_CHAIN, MAX_HOLDS, MAX_OWNERS, MAX_TERM,
-    News, Patience, Refusal, Release, Reply, Terms, Unsound, Why,
+    Acquire, CancelReason, Command, Discipline, Grant, InvalidCommand, LockEvent, MAX_DURATION,
+    MAX_ENTRIES, MAX_OWNERS, MAX_REPORTED_EDGES, OwnerOptions, Refusal, Release, Reply, TableLimit,
+    WaitEdge, WaitPolicy,
 };
-pub use machine::Locks;
-pub use noun::{Birth, MAX_NAME, MAX_WANTS, Mode, Name, Owner, RequestNo, Ticket, Token, Want};
-pub use policy::Rule;
-pub use session::{Loss, Session};
+pub use noun::{
+    LockSpec, MAX_LOCKS_PER_REQUEST, MAX_NAME_LEN, Mode, Name, Owner, RequestId, SeqNum,
+    StartTimestamp, Token,
+};
+pub use policy::Policy;
+pub use session::{LockLoss, Session};
+pub use state_machine::LockStateMachine;
 pub use table::{State, Table, View};

@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Command, Name, Owner, Refusal, Reply, Rule, Ticket, Token, View, table::LockView};
+use crate::{
+    Command, Name, Owner, Policy, Refusal, Reply, RequestId, Token, View, table::LockView,
+};
 
 /// An entry of the replicated log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -10,7 +12,7 @@ pub enum Entry {
     /// A client's command. A repeated `Open` opens another session; all others apply at most once.
     Client(Command),
     /// A leader restarts all timers. The first such entry fixes the deadlock policy.
-    NewEpoch(Rule),
+    NewEpoch(Policy),
     /// Timers have fired at the leader. Ignored if a newer epoch has begun.
     Timeouts {
         /// The epoch in which the timers ran.
@@ -26,33 +28,33 @@ pub enum Query {
     /// Restarts the lease of a session.
     Renew(Owner),
     /// Returns the current outcome of a request.
-    Outcome(Ticket),
+    Outcome(RequestId),
     /// Like `Outcome`, but the leader holds the answer back for a while if the request is waiting.
-    AwaitOutcome(Ticket),
+    AwaitOutcome(RequestId),
     /// Returns one lock.
-    Look(Name),
+    Inspect(Name),
     /// Returns an overview of the table.
     View,
 }
 
 /// The answer to an [`Entry`] or a [`Query`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum ServiceReply {
     /// The outcome of a client's command, or the refusal to renew a session that has ended.
-    Reply(Reply),
+    Outcome(Reply),
     /// The session lives for at least its lease, counted from when the renewal was sent.
     Renewed {
         /// The session's grants up to this token were lost to a wound.
-        revoked: Token,
+        revoked_up_to: Token,
     },
     /// One lock, if it is held or requested.
     Lock(Option<LockView>),
     /// An overview of the table.
     View(View),
     /// A new epoch has begun, under this policy.
-    Policy(Rule),
+    Policy(Policy),
     /// The first deadlock victims of a `Timeouts` entry.
     Victims(Vec<(Owner, Refusal)>),
 }
 
-paxosrsm::coded!(Entry, Query, Answer);
+paxosrsm::impl_codec!(Entry, Query, ServiceReply);

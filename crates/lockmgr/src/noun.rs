@@ -6,10 +6,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 /// A name is at most so long (bytes).
-pub const MAX_NAME: usize = 1 << 10;
+pub const MAX_NAME_LEN: usize = 1 << 10;
 
 /// One request wants at most so many names.
-pub const MAX_WANTS: usize = 1_024;
+pub const MAX_LOCKS_PER_REQUEST: usize = 1_024;
 
 /// What is locked: any bytes. The table knows nothing of what they mean, and a name that nobody
 /// holds or waits for takes no room.
@@ -19,8 +19,8 @@ pub struct Name(pub Bytes);
 impl Name {
     /// Whether it can be locked: it says something, and is not too long.
     #[must_use]
-    pub fn is_sound(&self) -> bool {
-        !self.0.is_empty() && self.0.len() <= MAX_NAME
+    pub fn is_valid(&self) -> bool {
+        !self.0.is_empty() && self.0.len() <= MAX_NAME_LEN
     }
 }
 
@@ -71,28 +71,28 @@ protocol::debug_as_display!(Owner);
 /// How old an owner is: the smaller, the older. A transaction that is tried again keeps it, so
 /// that it is the oldest one day. Equals are told apart by their owners.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Birth(pub u64);
+pub struct StartTimestamp(pub u64);
 
 /// The number of a request. Each request of an owner has a larger one than the last, starting at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct RequestNo(pub u64);
+pub struct SeqNum(pub u64);
 
 /// One request of one owner.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Ticket {
+pub struct RequestId {
     /// Whose.
     pub owner: Owner,
     /// Which.
-    pub request: RequestNo,
+    pub seq: SeqNum,
 }
 
-impl fmt::Display for Ticket {
+impl fmt::Display for RequestId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}#{}", self.owner, self.request.0)
+        write!(f, "{}#{}", self.owner, self.seq.0)
     }
 }
 
-protocol::debug_as_display!(Ticket);
+protocol::debug_as_display!(RequestId);
 
 /// The fencing token of a grant: each is larger than all that the table gave before, over all
 /// names and all lives. A resource that refuses tokens smaller than the largest it has seen is
@@ -126,25 +126,25 @@ impl fmt::Display for Mode {
 impl std::str::FromStr for Mode {
     type Err = String;
 
-    fn from_str(word: &str) -> Result<Self, String> {
-        match word {
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
             "S" | "s" => Ok(Self::S),
             "X" | "x" => Ok(Self::X),
-            _ => Err(format!("`{word}` is not a lock mode: give S or X")),
+            _ => Err(format!("`{text}` is not a lock mode: give S or X")),
         }
     }
 }
 
 /// A name, and how it is wanted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Want {
+pub struct LockSpec {
     /// What.
     pub name: Name,
     /// How.
     pub mode: Mode,
 }
 
-impl Want {
+impl LockSpec {
     /// This name in this mode.
     #[must_use]
     pub fn new(name: impl Into<Name>, mode: Mode) -> Self {

@@ -4,16 +4,16 @@ use std::{fmt, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Birth, Owner};
+use crate::{Owner, StartTimestamp};
 
 /// How long a request waits before the table searches for a cycle. Most waits end sooner.
-pub const SEARCH_AFTER: Duration = Duration::from_millis(20);
+pub const DEADLOCK_SEARCH_DELAY: Duration = Duration::from_millis(20);
 
 /// An owner with its age. The older of two parties is the smaller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Party {
+pub struct Priority {
     /// The owner's start timestamp.
-    pub birth: Birth,
+    pub start_ts: StartTimestamp,
     /// The owner, which breaks ties.
     pub owner: Owner,
 }
@@ -21,7 +21,7 @@ pub struct Party {
 /// The deadlock policy. The two that prevent deadlocks are from Rosenkrantz, Stearns and Lewis,
 /// *System Level Concurrency Control* (1978).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Rule {
+pub enum Policy {
     /// An older owner aborts a younger one; a younger one waits. Queues are ordered by age.
     WoundWait,
     /// An older owner waits; a younger one is refused. Queues are ordered by age.
@@ -32,10 +32,10 @@ pub enum Rule {
 }
 
 /// All policies.
-pub const RULES: [Rule; 3] = [Rule::WoundWait, Rule::WaitDie, Rule::Detect];
+pub const POLICIES: [Policy; 3] = [Policy::WoundWait, Policy::WaitDie, Policy::Detect];
 
-impl Rule {
-    pub(crate) fn lets_wait(self, waiter: Party, blocker: Party) -> bool {
+impl Policy {
+    pub(crate) fn allows_wait(self, waiter: Priority, blocker: Priority) -> bool {
         match self {
             Self::WoundWait => waiter > blocker,
             Self::WaitDie => waiter < blocker,
@@ -44,7 +44,7 @@ impl Rule {
     }
 }
 
-impl fmt::Display for Rule {
+impl fmt::Display for Policy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::WoundWait => "wound-wait",
@@ -54,11 +54,12 @@ impl fmt::Display for Rule {
     }
 }
 
-impl std::str::FromStr for Rule {
+impl std::str::FromStr for Policy {
     type Err = String;
 
-    fn from_str(word: &str) -> Result<Self, String> {
-        let rule = RULES.into_iter().find(|rule| rule.to_string() == word);
-        rule.ok_or_else(|| format!("`{word}` is not a policy: give detect, wound-wait or wait-die"))
+    fn from_str(text: &str) -> Result<Self, String> {
+        let policy = POLICIES.into_iter().find(|policy| policy.to_string() == text);
+        policy
+            .ok_or_else(|| format!("`{text}` is not a policy: give detect, wound-wait or wait-die"))
     }
 }

@@ -2,94 +2,98 @@
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use net::Bounds;
+use net::ConnectionLimits;
 use paxosrsm::{
-    Coded, Config, Refused,
-    engine::{Engine, Neighbours},
-    front::{self, Public},
+    Codec, Config, RequestError,
+    client_service::{self, RequestValidator},
+    consensus::{ConsensusEngine, NetworkConfig},
     message::{Reply, Request},
-    server::{Door, Group, Member, OpenError, open_all},
+    server::{OpenError, ReplicaHandle, ReplicaNode, RunningReplica, open_all},
     storage::Storage,
 };
 use protocol::NodeId;
 
 use crate::{
-    Command, Locks, Rule, Terms, Why,
-    message::{Answer, Entry, Query},
+    CancelReason, Command, LockStateMachine, OwnerOptions, Policy,
+    message::{Entry, Query, ServiceReply},
 };
 
 /// The most entries of the leader that are submitted at once.
 const MAX_PROPOSALS: usize = 256;
 
-impl Public for Locks {
+impl RequestValidator for LockStateMachine {
     const SERVICE: &'static str = "lock";
     /// Many sessions may share a connection, each with a long poll.
-    const BOUNDS: Bounds = Bounds { in_flight: 1_024, ..Bounds::CLIENT };
+    const LIMITS: ConnectionLimits =
+        ConnectionLimits { max_in_flight: 1_024, ..ConnectionLimits::CLIENT };
 
     /// Clients cannot expire sessions, or create owners that never expire.
-    fn admit(_: Option<NodeId>, entry: &Bytes) -> Result<(), Refused> {
+    fn validate_command(_: Option<NodeId>, entry: &Bytes) -> Result<(), RequestError> {
         let Some(Entry::Client(command)) = Entry::decode(entry) else {
-            return Err(Refused::Malformed);
+            return Err(RequestError::Malformed);
         };
         match command {
-            Command::Open(Terms { lease: Some(_), .. })
+            Command::Open(OwnerOptions { lease: Some(_), .. })
             | Command::Acquire(_)
             | Command::Release(_)
-            | Command::Cancel { why: Why::Asked, .. }
-            | Command::Leave(_) => command.validate().map_err(|_| Refused::Malformed),
-            _ => Err(Refused::Malformed),
+            | Command::Cancel { reason: CancelReason::Requested, .. }
+            | Command::Close(_) => command.validate().map_err(|_| RequestError::Malformed),
+            _ => Err(RequestError::Malformed),
         }
     }
 
-    fn admit_query(_: Option<NodeId>, query: &Bytes) -> Result<(), Refused> {
-        Query::decode(query).map(drop).ok_or(Refused::Malformed)
+    fn validate_query(_: Option<NodeId>, query: &Bytes) -> Result<(), RequestError> {
+        Query::decode(query).map(drop).ok_or(RequestError::Malformed)
     }
 }
 
-/// Recovers and starts this node's replica. The service keeps the `rule` of its first leader.
+/// Recovers and starts this node's replica. The service keeps the `policy` of its first leader.
 ///
 /// # Errors
 ///
 /// If the replica cannot be recovered, or its address is not available.
-pub async fn open<E: Engine>(
-    engine: E,
+pub async fn open<E: ConsensusEngine>(
+    runtime: E,
     config: Config,
     storage: Storage,
-    neighbours: Neighbours,
-    rule: Rule,
-) -> Result<Group<E>, OpenError> {
+    peers: NetworkConfig,
+    policy: Policy,
+) -> Result<ReplicaNode<E>, OpenError> {
     let log = storage.wal.clone();
-    let groups = vec![(engine, storage, Locks::default())];
-    let mount = |server, doors: &_| front::mount::<E, Locks>(server, doors, log);
-    let (node, mut members) = open_all(groups, config, neighbours, mount).await?;
-    let Member { door, mut notices, .. } = members.remove(0);
-    let mut node = node.with(door.clone());
+    let groups = vec![(runtime, storage, LockStateMachine::default())];
+    let mount =
+        |server, handles: &_| client_service::mount::<E, LockStateMachine>(server, handles, log);
+    let (node, mut replicas) = open_all(groups, config, peers, mount).await?;
+    let RunningReplica { handle, mut notifications, .. } = replicas.remove(0);
+    let mut node = node.with_handle(handle.clone());
     node.tasks.spawn(async move {
         let mut entries = Vec::new();
-        while notices.recv_many(&mut entries, MAX_PROPOSALS).await > 0 {
-            join_all(entries.drain(..).map(|entry| propose::<E>(&door, entry, rule))).await;
+        while notifications.recv_many(&mut entries, MAX_PROPOSALS).await > 0 {
+            join_all(entries.drain(..).map(|entry| propose::<E>(&handle, entry, policy))).await;
         }
     });
     Ok(node)
 }
 
 /// Submits an entry of the leader, which repeats the entry if it is not applied.
-async fn propose<E: Engine>(door: &Door<E>, entry: Bytes, rule: Rule) {
+async fn propose<E: ConsensusEngine>(handle: &ReplicaHandle<E>, entry: Bytes, policy: Policy) {
     let entry = match Entry::decode(&entry) {
-        Some(Entry::NewEpoch(_)) => Entry::NewEpoch(rule).to_bytes(),
+        Some(Entry::NewEpoch(_)) => Entry::NewEpoch(policy).to_bytes(),
         _ => entry,
     };
-    if let Ok(Reply::Done(done)) = door.request(None, Request::command(entry)).await {
-        report(&done.bytes, rule);
+    if let Ok(Reply::Done(done)) = handle.request(None, Request::command(entry)).await {
+        log_warnings(&done.bytes, policy);
     }
 }
 
-fn report(answer: &Bytes, configured: Rule) {
-    match Answer::decode(answer) {
-        Some(Answer::Policy(rule)) if rule != configured => {
-            tracing::warn!("the policy stays {rule}, as at the first start, and not {configured}");
+fn log_warnings(reply: &Bytes, configured: Policy) {
+    match ServiceReply::decode(reply) {
+        Some(ServiceReply::Policy(policy)) if policy != configured => {
+            tracing::warn!(
+                "the policy stays {policy}, as at the first start, and not {configured}"
+            );
         }
-        Some(Answer::Victims(victims)) => {
+        Some(ServiceReply::Victims(victims)) => {
             for (session, deadlock) in victims {
                 tracing::warn!("refused a request of session {session}: {deadlock}");
             }

@@ -9,23 +9,23 @@ use tokio::{
 };
 
 use crate::{
-    Acquire, Command, Connections, Error, Grant, Name, Owner, Patience, Refusal, Release, Reply,
-    RequestNo, Terms, Ticket, Token, Unsound, Want, Why,
+    Acquire, CancelReason, Command, Connections, Error, Grant, InvalidCommand, LockSpec, Name,
+    Owner, OwnerOptions, Refusal, Release, Reply, RequestId, SeqNum, Token, WaitPolicy,
     client::Client,
-    message::{Answer, Query},
+    message::{Query, ServiceReply},
 };
 
 /// The budget of one renewal or cancellation that the session makes by itself.
-const BACKGROUND_BUDGET: Duration = Duration::from_secs(2);
+const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before such a call is repeated.
-const BACKGROUND_PAUSE: Duration = Duration::from_millis(20);
+const BACKGROUND_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Why a session can no longer rely on a lock.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Loss {
+pub enum LockLoss {
     /// The lease may have expired. A later renewal can show that it has not.
     #[error("no renewal was acknowledged for a whole lease")]
-    Silent,
+    Unconfirmed,
     /// The session has ended, and all its locks are lost.
     #[error("the session's lease has expired")]
     Expired,
@@ -41,17 +41,17 @@ struct Status {
     is_expired: bool,
     held: BTreeMap<Name, Token>,
     /// The tokens up to this one are no longer valid.
-    revoked: Token,
+    revoked_up_to: Token,
 }
 
 impl Status {
-    fn loss(&self) -> Option<Loss> {
+    fn loss(&self) -> Option<LockLoss> {
         if self.is_expired {
-            return Some(Loss::Expired);
+            return Some(LockLoss::Expired);
         }
-        match self.held.iter().find(|(_, token)| **token <= self.revoked) {
-            Some((name, _)) => Some(Loss::Revoked(name.clone())),
-            None => (Instant::now() >= self.valid_until).then_some(Loss::Silent),
+        match self.held.iter().find(|(_, token)| **token <= self.revoked_up_to) {
+            Some((name, _)) => Some(LockLoss::Revoked(name.clone())),
+            None => (Instant::now() >= self.valid_until).then_some(LockLoss::Unconfirmed),
         }
     }
 }
@@ -60,16 +60,16 @@ impl Status {
 struct Requests {
     calls: Client,
     polls: Client,
-    latest: Ticket,
+    latest: RequestId,
     /// The command that settles the latest request if its outcome is unknown.
     cleanup: Option<Command>,
 }
 
 impl Requests {
-    async fn clean_up(&mut self, budget: Duration) -> Result<(), Error> {
+    async fn clean_up(&mut self, timeout: Duration) -> Result<(), Error> {
         let Some(command) = self.cleanup.clone() else { return Ok(()) };
-        if let Err(Error::Unknown | Error::Unreachable(_)) =
-            self.calls.submit(command, budget).await
+        if let Err(Error::OutcomeUnknown | Error::Unreachable(_)) =
+            self.calls.submit(command, timeout).await
         {
             return Err(Error::Unreachable(": an earlier request is still unsettled".to_owned()));
         }
@@ -78,17 +78,17 @@ impl Requests {
     }
 
     /// Polls for the outcome of the latest request, and cancels it if `limit` passes first.
-    async fn await_outcome(&mut self, limit: Duration) -> Result<Answer, Error> {
+    async fn await_outcome(&mut self, limit: Duration) -> Result<ServiceReply, Error> {
         let started = Instant::now();
         loop {
-            let budget = limit.saturating_sub(started.elapsed());
-            match self.polls.query(Query::AwaitOutcome(self.latest), budget).await {
-                Ok(Answer::Reply(Reply::Waiting)) => {}
+            let timeout = limit.saturating_sub(started.elapsed());
+            match self.polls.query(Query::AwaitOutcome(self.latest), timeout).await {
+                Ok(ServiceReply::Outcome(Reply::Waiting)) => {}
                 outcome @ (Ok(_) | Err(Error::Refused(_))) => return outcome,
                 Err(_) => break,
             }
         }
-        self.clean_up(BACKGROUND_BUDGET).await.map_err(|_| Error::Unknown)?;
+        self.clean_up(BACKGROUND_TIMEOUT).await.map_err(|_| Error::OutcomeUnknown)?;
         Err(Refusal::TimedOut.into())
     }
 }
@@ -118,21 +118,23 @@ struct Shared {
 }
 
 impl Shared {
-    /// Records what the answer to a call that began at `sent` says about the session.
-    fn on_answer(&self, sent: Instant, answer: &Result<Answer, Error>) {
-        self.status.send_modify(|status| match answer {
-            Ok(Answer::Renewed { revoked }) => {
-                status.valid_until = status.valid_until.max(sent + self.lease);
-                status.revoked = status.revoked.max(*revoked);
+    /// Records what the answer to a call that began at `sent_at` says about the session.
+    fn on_reply(&self, sent_at: Instant, reply: &Result<ServiceReply, Error>) {
+        self.status.send_modify(|status| match reply {
+            Ok(ServiceReply::Renewed { revoked_up_to }) => {
+                status.valid_until = status.valid_until.max(sent_at + self.lease);
+                status.revoked_up_to = status.revoked_up_to.max(*revoked_up_to);
             }
-            Ok(Answer::Reply(Reply::Granted(grants))) => {
-                let tokens = grants.iter().filter_map(|it| Some((it.name.clone(), it.token?)));
+            Ok(ServiceReply::Outcome(Reply::Granted(grants))) => {
+                let tokens =
+                    grants.iter().filter_map(|grant| Some((grant.name.clone(), grant.token?)));
                 status.held.extend(tokens);
             }
             Err(Error::Refused(Refusal::Wounded { .. })) => {
-                status.revoked = status.held.values().copied().fold(status.revoked, Token::max);
+                status.revoked_up_to =
+                    status.held.values().copied().fold(status.revoked_up_to, Token::max);
             }
-            Err(Error::Refused(Refusal::Unknown(_))) => status.is_expired = true,
+            Err(Error::Refused(Refusal::UnknownOwner(_))) => status.is_expired = true,
             _ => {}
         });
     }
@@ -141,11 +143,11 @@ impl Shared {
         Client::new(&self.connections.calls, self.owner.client)
     }
 
-    async fn renew(&self, client: &mut Client, budget: Duration) -> Result<(), Error> {
-        let sent = Instant::now();
-        let answer = client.query(Query::Renew(self.owner), budget).await;
-        self.on_answer(sent, &answer);
-        answer.map(drop)
+    async fn renew(&self, client: &mut Client, timeout: Duration) -> Result<(), Error> {
+        let sent_at = Instant::now();
+        let reply = client.query(Query::Renew(self.owner), timeout).await;
+        self.on_reply(sent_at, &reply);
+        reply.map(drop)
     }
 
     /// Renews the lease each time a third of it has passed.
@@ -154,8 +156,8 @@ impl Shared {
         while !self.status.borrow().is_expired {
             let due = self.status.borrow().valid_until - self.lease * 2 / 3;
             sleep_until(due).await;
-            if self.renew(&mut client, BACKGROUND_BUDGET).await.is_err() {
-                sleep(BACKGROUND_PAUSE).await;
+            if self.renew(&mut client, BACKGROUND_TIMEOUT).await.is_err() {
+                sleep(BACKGROUND_RETRY_INTERVAL).await;
             }
         }
     }
@@ -163,8 +165,8 @@ impl Shared {
     async fn clean_up_abandoned(self: Arc<Self>) {
         loop {
             self.abandoned.notified().await;
-            while self.requests.lock().await.clean_up(BACKGROUND_BUDGET).await.is_err() {
-                sleep(BACKGROUND_PAUSE).await;
+            while self.requests.lock().await.clean_up(BACKGROUND_TIMEOUT).await.is_err() {
+                sleep(BACKGROUND_RETRY_INTERVAL).await;
             }
         }
     }
@@ -178,7 +180,7 @@ pub struct Session {
     shared: Arc<Shared>,
     tasks: JoinSet<()>,
     /// How long a request is retried, in addition to the time that it may wait for its locks.
-    pub budget: Duration,
+    pub timeout: Duration,
 }
 
 impl Session {
@@ -189,22 +191,22 @@ impl Session {
     /// See [`Error`].
     pub async fn open(
         connections: Connections,
-        terms: Terms,
-        budget: Duration,
+        options: OwnerOptions,
+        timeout: Duration,
         seed: u64,
     ) -> Result<Self, Error> {
-        let lease = terms.lease.ok_or(Refusal::Unsound(Unsound::Term))?;
+        let lease = options.lease.ok_or(Refusal::Invalid(InvalidCommand::Duration))?;
         let mut calls = Client::new(&connections.calls, seed);
-        let sent = Instant::now();
-        let Answer::Reply(Reply::Opened(owner)) =
-            calls.submit(Command::Open(terms), budget).await?
+        let sent_at = Instant::now();
+        let ServiceReply::Outcome(Reply::Opened(owner)) =
+            calls.submit(Command::Open(options), timeout).await?
         else {
-            return Err(Error::Unknown);
+            return Err(Error::OutcomeUnknown);
         };
-        let (valid_until, held) = (sent + lease, BTreeMap::new());
-        let status = Status { valid_until, is_expired: false, held, revoked: Token(0) };
+        let (valid_until, held) = (sent_at + lease, BTreeMap::new());
+        let status = Status { valid_until, is_expired: false, held, revoked_up_to: Token(0) };
         let polls = Client::new(&connections.polls, seed);
-        let latest = Ticket { owner, request: RequestNo(0) };
+        let latest = RequestId { owner, seq: SeqNum(0) };
         let shared = Arc::new(Shared {
             owner,
             lease,
@@ -213,14 +215,14 @@ impl Session {
             requests: Mutex::new(Requests { calls, polls, latest, cleanup: None }),
             abandoned: Notify::new(),
         });
-        Ok(Self::start(shared, budget))
+        Ok(Self::start(shared, timeout))
     }
 
-    fn start(shared: Arc<Shared>, budget: Duration) -> Self {
+    fn start(shared: Arc<Shared>, timeout: Duration) -> Self {
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(&shared).keep_alive());
         tasks.spawn(Arc::clone(&shared).clean_up_abandoned());
-        Self { shared, tasks, budget }
+        Self { shared, tasks, timeout }
     }
 
     /// The session's id.
@@ -234,17 +236,17 @@ impl Session {
     pub fn token(&self, name: &Name) -> Option<Token> {
         let status = self.shared.status.borrow();
         let is_alive = !status.is_expired && Instant::now() < status.valid_until;
-        status.held.get(name).copied().filter(|token| is_alive && *token > status.revoked)
+        status.held.get(name).copied().filter(|token| is_alive && *token > status.revoked_up_to)
     }
 
     /// Acquires all of these locks or none, waiting up to `wait` for them.
     ///
     /// # Errors
     ///
-    /// See [`Error`]. After [`Error::Unknown`], or if the future is dropped, the session cancels the
+    /// See [`Error`]. After [`Error::OutcomeUnknown`], or if the future is dropped, the session cancels the
     /// request in the background, which also undoes a grant.
-    pub async fn acquire(&self, wants: Vec<Want>, wait: Duration) -> Result<Vec<Grant>, Error> {
-        self.acquire_with(wants, Patience::For(wait)).await
+    pub async fn acquire(&self, specs: Vec<LockSpec>, wait: Duration) -> Result<Vec<Grant>, Error> {
+        self.acquire_with(specs, WaitPolicy::Timeout(wait)).await
     }
 
     /// Acquires all of these locks if that is possible without waiting.
@@ -252,22 +254,22 @@ impl Session {
     /// # Errors
     ///
     /// As [`acquire`](Self::acquire).
-    pub async fn try_acquire(&self, wants: Vec<Want>) -> Result<Vec<Grant>, Error> {
-        self.acquire_with(wants, Patience::Try).await
+    pub async fn try_acquire(&self, specs: Vec<LockSpec>) -> Result<Vec<Grant>, Error> {
+        self.acquire_with(specs, WaitPolicy::NoWait).await
     }
 
     async fn acquire_with(
         &self,
-        wants: Vec<Want>,
-        patience: Patience,
+        specs: Vec<LockSpec>,
+        wait_policy: WaitPolicy,
     ) -> Result<Vec<Grant>, Error> {
         let guard = self.next_request().await?;
-        let ticket = guard.requests.latest;
-        let acquire = Command::Acquire(Acquire { ticket, wants, patience });
-        let cancel = Command::Cancel { ticket, why: Why::Asked };
-        match self.request(guard, acquire, cancel, patience.timeout()).await? {
-            Answer::Reply(Reply::Granted(grants)) => Ok(grants),
-            _ => Err(Error::Unknown),
+        let request_id = guard.requests.latest;
+        let acquire = Command::Acquire(Acquire { request_id, specs, wait_policy });
+        let cancel = Command::Cancel { request_id, reason: CancelReason::Requested };
+        match self.request(guard, acquire, cancel, wait_policy.timeout()).await? {
+            ServiceReply::Outcome(Reply::Granted(grants)) => Ok(grants),
+            _ => Err(Error::OutcomeUnknown),
         }
     }
 
@@ -275,7 +277,7 @@ impl Session {
     ///
     /// # Errors
     ///
-    /// See [`Error`]; [`Refusal::NotHeld`] if the lock was lost. After [`Error::Unknown`], or if the
+    /// See [`Error`]; [`Refusal::NotHeld`] if the lock was lost. After [`Error::OutcomeUnknown`], or if the
     /// future is dropped, the session completes the release in the background. The exception is a future
     /// that was still waiting for an earlier request: [`token`](Self::token) then still shows the lock.
     pub async fn release(&self, name: Name, token: Option<Token>) -> Result<(), Error> {
@@ -285,15 +287,15 @@ impl Session {
                 status.held.remove(&name);
             }
         });
-        let release = Command::Release(Release { ticket: guard.requests.latest, name, token });
+        let release = Command::Release(Release { request_id: guard.requests.latest, name, token });
         self.request(guard, release.clone(), release, Duration::ZERO).await.map(drop)
     }
 
     /// Settles the previous request and takes the next number.
     async fn next_request(&self) -> Result<RequestGuard<'_>, Error> {
         let mut requests = self.shared.requests.lock().await;
-        requests.clean_up(self.budget).await?;
-        requests.latest.request.0 += 1;
+        requests.clean_up(self.timeout).await?;
+        requests.latest.seq.0 += 1;
         Ok(RequestGuard { requests, abandoned: &self.shared.abandoned })
     }
 
@@ -303,33 +305,34 @@ impl Session {
         command: Command,
         cleanup: Command,
         wait: Duration,
-    ) -> Result<Answer, Error> {
-        let (sent, limit) = (Instant::now(), wait.min(crate::MAX_TERM).saturating_add(self.budget));
+    ) -> Result<ServiceReply, Error> {
+        let (sent_at, limit) =
+            (Instant::now(), wait.min(crate::MAX_DURATION).saturating_add(self.timeout));
         let requests = &mut *guard.requests;
         requests.cleanup = Some(cleanup);
         let is_release = matches!(command, Command::Release(_));
-        let answer = match requests.calls.submit(command, limit).await {
-            Ok(Answer::Reply(Reply::Waiting)) => {
-                requests.await_outcome(limit.saturating_sub(sent.elapsed())).await
+        let reply = match requests.calls.submit(command, limit).await {
+            Ok(ServiceReply::Outcome(Reply::Waiting)) => {
+                requests.await_outcome(limit.saturating_sub(sent_at.elapsed())).await
             }
             // The session has forgotten the lock already, and its renewals would keep it forever.
-            Err(Error::Unreachable(_)) if is_release => Err(Error::Unknown),
-            answer => answer,
+            Err(Error::Unreachable(_)) if is_release => Err(Error::OutcomeUnknown),
+            reply => reply,
         };
-        if !matches!(answer, Err(Error::Unknown)) {
+        if !matches!(reply, Err(Error::OutcomeUnknown)) {
             requests.cleanup = None;
         }
-        self.shared.on_answer(sent, &answer);
-        answer
+        self.shared.on_reply(sent_at, &reply);
+        reply
     }
 
     /// Renews the lease now.
     ///
     /// # Errors
     ///
-    /// See [`Error`]; [`Refusal::Unknown`] if the lease has expired.
+    /// See [`Error`]; [`Refusal::UnknownOwner`] if the lease has expired.
     pub async fn renew(&self) -> Result<(), Error> {
-        self.shared.renew(&mut self.shared.client(), self.budget).await
+        self.shared.renew(&mut self.shared.client(), self.timeout).await
     }
 
     /// Releases all locks and ends the session.
@@ -340,31 +343,31 @@ impl Session {
     pub async fn close(mut self) -> Result<(), Error> {
         self.tasks.abort_all();
         let mut requests = self.shared.requests.lock().await;
-        requests.calls.submit(Command::Leave(self.owner()), self.budget).await.map(drop)
+        requests.calls.submit(Command::Close(self.owner()), self.timeout).await.map(drop)
     }
 
     /// Why a lock is lost or in doubt, if one is.
     #[must_use]
-    pub fn loss(&self) -> Option<Loss> {
+    pub fn loss(&self) -> Option<LockLoss> {
         self.shared.status.borrow().loss()
     }
 
     /// Waits until a lock is lost or in doubt.
-    pub async fn lost(&self) -> Loss {
-        self.await_loss(|_| true).await
+    pub async fn wait_for_loss(&self) -> LockLoss {
+        self.wait_for_loss_matching(|_| true).await
     }
 
     /// Waits until the service has confirmed that a lock is lost.
-    pub async fn surely_lost(&self) -> Loss {
-        self.await_loss(|loss| *loss != Loss::Silent).await
+    pub async fn wait_for_confirmed_loss(&self) -> LockLoss {
+        self.wait_for_loss_matching(|loss| *loss != LockLoss::Unconfirmed).await
     }
 
-    async fn await_loss(&self, is_wanted: fn(&Loss) -> bool) -> Loss {
+    async fn wait_for_loss_matching(&self, predicate: fn(&LockLoss) -> bool) -> LockLoss {
         let mut status = self.shared.status.subscribe();
         loop {
             let valid_until = status.borrow_and_update().valid_until;
             match self.loss() {
-                Some(loss) if is_wanted(&loss) => return loss,
+                Some(loss) if predicate(&loss) => return loss,
                 Some(_) => _ = status.changed().await,
                 None => _ = timeout_at(valid_until, status.changed()).await,
             }

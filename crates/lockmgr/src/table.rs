@@ -7,19 +7,19 @@
 #![deny(clippy::disallowed_methods)]
 
 mod grant;
-mod graph;
 mod lock;
 mod state;
 mod timers;
 mod view;
+mod waits_for;
 
 use protocol::Time;
 
-use crate::{Command, Grant, News, Owner, Reply, Rule};
+use crate::{Command, Grant, LockEvent, Owner, Policy, Reply};
 pub use state::State;
-pub(crate) use timers::RETRY;
+pub(crate) use timers::RETRY_INTERVAL;
 pub use timers::Timers;
-pub use view::{Held, LockView, MAX_SHOWN, View, Wanted};
+pub use view::{HolderView, LockView, MAX_LOCKS_SHOWN, View, WaiterView};
 
 /// A lock table in the memory of one process.
 #[derive(Debug)]
@@ -31,14 +31,14 @@ pub struct Table {
 impl Table {
     /// An empty table without fencing tokens, which its successor would repeat after a restart.
     #[must_use]
-    pub fn volatile(rule: Rule) -> Self {
-        Self { state: State::new(rule, false), timers: Timers::default() }
+    pub fn without_tokens(policy: Policy) -> Self {
+        Self { state: State::new(policy, false), timers: Timers::default() }
     }
 
     /// An empty table with fencing tokens. They are valid only as long as the table lives.
     #[must_use]
-    pub fn fenced(rule: Rule) -> Self {
-        Self { state: State::new(rule, true), timers: Timers::default() }
+    pub fn with_tokens(policy: Policy) -> Self {
+        Self { state: State::new(policy, true), timers: Timers::default() }
     }
 
     /// The holders and queues.
@@ -54,18 +54,18 @@ impl Table {
     }
 
     /// Ends the leases, waits, lock delays and deadlocks that are due at `now`.
-    pub fn advance(&mut self, now: Time, news: &mut Vec<News>) {
+    pub fn advance(&mut self, now: Time, events: &mut Vec<LockEvent>) {
         while self.deadline().is_some_and(|at| at <= now) {
             for command in self.timers.fire(&self.state, now) {
-                self.execute(now, &command, news);
+                self.execute(now, &command, events);
             }
         }
     }
 
-    /// Advances to `now` and applies `command`. Its effects on other requests are added to `news`.
-    pub fn apply(&mut self, now: Time, command: Command, news: &mut Vec<News>) -> Reply {
-        self.advance(now, news);
-        self.execute(now, &command, news)
+    /// Advances to `now` and applies `command`. Its effects on other requests are added to `events`.
+    pub fn apply(&mut self, now: Time, command: Command, events: &mut Vec<LockEvent>) -> Reply {
+        self.advance(now, events);
+        self.execute(now, &command, events)
     }
 
     /// The locks of `owner`, ordered by name.
@@ -73,10 +73,10 @@ impl Table {
         self.state.held_by(owner)
     }
 
-    fn execute(&mut self, now: Time, command: &Command, news: &mut Vec<News>) -> Reply {
-        let earlier = news.len();
-        let reply = self.state.apply(command, news);
-        self.timers.on_applied(&self.state, now, command, &reply, &news[earlier..]);
+    fn execute(&mut self, now: Time, command: &Command, events: &mut Vec<LockEvent>) -> Reply {
+        let first_new = events.len();
+        let reply = self.state.apply(command, events);
+        self.timers.on_applied(&self.state, now, command, &reply, &events[first_new..]);
         reply
     }
 }

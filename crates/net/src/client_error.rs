@@ -7,7 +7,7 @@ use std::convert::Infallible;
 pub enum ClientError<R = Infallible> {
     /// The operation may have been applied. Calling again would be a new operation.
     #[error("it may or may not have happened: no answer came in time")]
-    Unknown,
+    OutcomeUnknown,
     /// Not applied: no responsible server answered. The text is empty, or a colon and the cause.
     #[error("it did not happen: no responsible server could be reached in time{0}")]
     Unreachable(String),
@@ -16,7 +16,7 @@ pub enum ClientError<R = Infallible> {
     TooLarge,
     /// The values that a read asked for do not fit into one reply.
     #[error("the values are too much for one answer: ask for fewer keys at a time")]
-    TooMuch,
+    ReplyTooLarge,
     /// Not applied: the client and the servers cannot decode each other's messages.
     #[error("it did not happen: the servers did not understand it; are they of another version?")]
     Malformed,
@@ -30,10 +30,10 @@ impl ClientError {
     #[must_use]
     pub fn widen<R>(self) -> ClientError<R> {
         match self {
-            Self::Unknown => ClientError::Unknown,
-            Self::Unreachable(why) => ClientError::Unreachable(why),
+            Self::OutcomeUnknown => ClientError::OutcomeUnknown,
+            Self::Unreachable(reason) => ClientError::Unreachable(reason),
             Self::TooLarge => ClientError::TooLarge,
-            Self::TooMuch => ClientError::TooMuch,
+            Self::ReplyTooLarge => ClientError::ReplyTooLarge,
             Self::Malformed => ClientError::Malformed,
         }
     }

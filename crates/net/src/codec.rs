@@ -26,12 +26,12 @@ use tarpc::{ClientMessage, Request, RequestName, Response, ServerError, trace};
 use tokio_util::codec::{Decoder, Encoder};
 
 use crate::{
-    limits::{MAX_DEADLINE, READ_BUFFER, WRITE_BOUNDARY},
+    limits::{FLUSH_THRESHOLD, MAX_DEADLINE, READ_BUFFER_SIZE},
     rpc::context_until,
 };
 
 /// Bytes of a frame's length.
-const HEAD: usize = 4;
+const HEADER_LEN: usize = 4;
 
 /// Why a connection's bytes were not understood. Each of them ends that connection.
 #[derive(Debug, thiserror::Error)]
@@ -58,7 +58,7 @@ pub enum FrameError {
     Panicked,
     /// A frame was begun and not finished in time.
     #[error("a frame was not finished in time")]
-    Slow,
+    TimedOut,
 }
 
 /// A serializable value of any type.
@@ -149,13 +149,13 @@ impl RequestName for Incoming {
 }
 
 /// One end of a connection.
-pub struct Codec<const IS_SERVER: bool>(Frames, Decode);
+pub struct Codec<const IS_SERVER: bool>(Framer, Decode);
 
 impl<const IS_SERVER: bool> Codec<IS_SERVER> {
     /// A codec for frames of at most `limit` bytes.
     #[must_use]
     pub fn new(limit: usize, decode: Decode) -> Self {
-        Self(Frames::new(limit), decode)
+        Self(Framer::new(limit), decode)
     }
 }
 
@@ -166,8 +166,8 @@ impl Decoder for ServerCodec {
     type Item = ClientMessage<Incoming>;
     type Error = FrameError;
 
-    fn decode(&mut self, from: &mut BytesMut) -> Result<Option<Self::Item>, FrameError> {
-        self.0.take(from, |mut frame| match codec::decode_prefix(&mut frame)? {
+    fn decode(&mut self, src: &mut BytesMut) -> Result<Option<Self::Item>, FrameError> {
+        self.0.read_frame(src, |mut frame| match codec::decode_prefix(&mut frame)? {
             Header::Request { time_left, trace_context, id } => {
                 let mut context = context_until(Instant::now() + time_left.min(MAX_DEADLINE));
                 context.trace_context = trace_context;
@@ -180,9 +180,9 @@ impl Decoder for ServerCodec {
         })
     }
 
-    fn decode_eof(&mut self, from: &mut BytesMut) -> Result<Option<Self::Item>, FrameError> {
-        match self.decode(from)? {
-            None if !from.is_empty() => Err(FrameError::Truncated),
+    fn decode_eof(&mut self, src: &mut BytesMut) -> Result<Option<Self::Item>, FrameError> {
+        match self.decode(src)? {
+            None if !src.is_empty() => Err(FrameError::Truncated),
             frame => Ok(frame),
         }
     }
@@ -195,17 +195,17 @@ impl Encoder<Response<Outgoing>> for ServerCodec {
     /// connection, and with it every other call on it.
     fn encode(
         &mut self,
-        answer: Response<Outgoing>,
+        response: Response<Outgoing>,
         into: &mut BytesMut,
     ) -> Result<(), FrameError> {
-        let header = |message| Response { request_id: answer.request_id, message };
-        let written = answer.message.and_then(|reply| {
-            self.0.put(&header(Ok(())), reply.0.body()?, into).map_err(|error| {
+        let header = |message| Response { request_id: response.request_id, message };
+        let written = response.message.and_then(|reply| {
+            self.0.write_frame(&header(Ok(())), reply.0.body()?, into).map_err(|error| {
                 let detail = format!("the answer does not fit a frame: {error}");
                 ServerError::new(io::ErrorKind::InvalidData, detail)
             })
         });
-        written.or_else(|error| self.0.put(&header(Err(error)), &(), into))
+        written.or_else(|error| self.0.write_frame(&header(Err(error)), &(), into))
     }
 }
 
@@ -216,8 +216,8 @@ impl Decoder for ClientCodec {
     type Item = Response<Incoming>;
     type Error = FrameError;
 
-    fn decode(&mut self, from: &mut BytesMut) -> Result<Option<Self::Item>, FrameError> {
-        self.0.take(from, |mut frame| {
+    fn decode(&mut self, src: &mut BytesMut) -> Result<Option<Self::Item>, FrameError> {
+        self.0.read_frame(src, |mut frame| {
             let Response { request_id, message } = codec::decode_prefix(&mut frame)?;
             let message = match message {
                 Ok(()) => Ok(self.1(frame)?),
@@ -234,37 +234,39 @@ impl Encoder<ClientMessage<Outgoing>> for ClientCodec {
     /// A request too big for a frame is an error; tarpc fails that call and goes on.
     fn encode(
         &mut self,
-        sent: ClientMessage<Outgoing>,
+        outgoing: ClientMessage<Outgoing>,
         into: &mut BytesMut,
     ) -> Result<(), FrameError> {
-        match sent {
+        match outgoing {
             ClientMessage::Request(Request { context, id, message }) => {
                 let header = ClientMessage::Request(Request { context, id, message: () });
-                self.0.put(&header, message.0.body().map_err(io::Error::other)?, into)
+                self.0.write_frame(&header, message.0.body().map_err(io::Error::other)?, into)
             }
-            ClientMessage::Cancel { trace_context, request_id } => {
-                self.0.put(&ClientMessage::<()>::Cancel { trace_context, request_id }, &(), into)
-            }
+            ClientMessage::Cancel { trace_context, request_id } => self.0.write_frame(
+                &ClientMessage::<()>::Cancel { trace_context, request_id },
+                &(),
+                into,
+            ),
             _ => Err(FrameError::Io(io::ErrorKind::Unsupported.into())),
         }
     }
 }
 
 /// Frames of any content.
-struct Frames {
+struct Framer {
     limit: usize,
     /// Encoded here first, since a length is written before what it measures. Kept from frame to
     /// frame.
     scratch: Vec<u8>,
 }
 
-impl Frames {
+impl Framer {
     fn new(limit: usize) -> Self {
         Self { limit, scratch: Vec::new() }
     }
 
     /// Adds a frame to `into`; adds nothing on error.
-    fn put(
+    fn write_frame(
         &mut self,
         header: &dyn Encode,
         body: &dyn Encode,
@@ -273,14 +275,14 @@ impl Frames {
         self.scratch.clear();
         header.encode(self.limit as u64, &mut self.scratch)?;
         body.encode((self.limit - self.scratch.len()) as u64, &mut self.scratch)?;
-        let needed = HEAD + self.scratch.len();
+        let needed = HEADER_LEN + self.scratch.len();
         into.reserve(needed); // Which also shows how much there was all along.
-        if into.is_empty() && into.capacity() > 4 * WRITE_BOUNDARY.max(needed) {
+        if into.is_empty() && into.capacity() > 4 * FLUSH_THRESHOLD.max(needed) {
             *into = BytesMut::with_capacity(needed); // An earlier frame was big; this one is not.
         }
         into.put_u32(u32::try_from(self.scratch.len()).unwrap_or(u32::MAX));
         into.put_slice(&self.scratch);
-        if self.scratch.capacity() > READ_BUFFER {
+        if self.scratch.capacity() > READ_BUFFER_SIZE {
             // A thousand connections that once sent something big must not hold on to it.
             self.scratch = Vec::new();
         }
@@ -288,27 +290,27 @@ impl Frames {
     }
 
     /// Takes the first frame out of `from`, if all of it is there.
-    fn take<T>(
+    fn read_frame<T>(
         &self,
-        from: &mut BytesMut,
+        src: &mut BytesMut,
         decode: impl FnOnce(&[u8]) -> Result<T, Malformed>,
     ) -> Result<Option<T>, FrameError> {
-        let Some(head) = from.first_chunk::<HEAD>() else { return Ok(None) };
-        let length = u32::from_be_bytes(*head) as usize;
+        let Some(header) = src.first_chunk::<HEADER_LEN>() else { return Ok(None) };
+        let length = u32::from_be_bytes(*header) as usize;
         if length > self.limit {
             return Err(FrameError::Oversize { announced: length, limit: self.limit });
         }
-        let whole = HEAD + length;
-        let Some(frame) = from.get(HEAD..whole) else {
+        let frame_len = HEADER_LEN + length;
+        let Some(frame) = src.get(HEADER_LEN..frame_len) else {
             // Room grows with what really came, not with what a stranger announced.
-            from.reserve((whole - from.len()).min(from.len().max(READ_BUFFER)));
+            src.reserve((frame_len - src.len()).min(src.len().max(READ_BUFFER_SIZE)));
             return Ok(None);
         };
         let value = catch_unwind(AssertUnwindSafe(|| decode(frame)))
             .map_err(|_| FrameError::Panicked)??;
-        from.advance(whole);
-        if from.is_empty() && from.capacity() > 2 * READ_BUFFER {
-            *from = BytesMut::with_capacity(READ_BUFFER);
+        src.advance(frame_len);
+        if src.is_empty() && src.capacity() > 2 * READ_BUFFER_SIZE {
+            *src = BytesMut::with_capacity(READ_BUFFER_SIZE);
         }
         Ok(Some(value))
     }

@@ -7,19 +7,19 @@ use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-use crate::{codec::FrameError, hello::HelloError, hello::Refusal};
+use crate::{codec::FrameError, handshake::ConnectionRefusal, handshake::HandshakeError};
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// What happened to a server's connections. Every closed connection was closed for a
-        /// reason that is counted here.
+        /// What happened to a server's max_connections. Every closed serve_connection was closed for a
+        /// reason that is counted server.
         #[derive(Debug, Default)]
         pub struct Counters {
             $($(#[$doc])* pub $name: AtomicU64,)*
         }
 
         impl Counters {
-            /// All counters by name, as they are now.
+            /// All counters delay name, as they are now.
             #[must_use]
             pub fn snapshot(&self) -> BTreeMap<&'static str, u64> {
                 BTreeMap::from([$((stringify!($name), self.$name.load(Relaxed)),)*])
@@ -72,43 +72,43 @@ counters! {
 }
 
 impl Counters {
-    pub(crate) fn add(counter: &AtomicU64) {
+    pub(crate) fn increment(counter: &AtomicU64) {
         counter.fetch_add(1, Relaxed);
     }
 
-    pub(crate) fn refused(&self, refusal: &Refusal) {
-        Self::add(match refusal {
-            Refusal::WrongCluster { .. } => &self.refused_cluster,
-            Refusal::WrongVersion { .. } => &self.refused_version,
-            Refusal::UnknownService => &self.refused_service,
-            Refusal::TooMany => &self.refused_too_many,
-            Refusal::NotAMember => &self.refused_member,
+    pub(crate) fn record_refusal(&self, refusal: &ConnectionRefusal) {
+        Self::increment(match refusal {
+            ConnectionRefusal::WrongCluster { .. } => &self.refused_cluster,
+            ConnectionRefusal::WrongVersion { .. } => &self.refused_version,
+            ConnectionRefusal::UnknownService => &self.refused_service,
+            ConnectionRefusal::TooManyConnections => &self.refused_too_many,
+            ConnectionRefusal::NotAMember => &self.refused_member,
         });
     }
 
-    pub(crate) fn greeting(&self, error: &HelloError) {
+    pub(crate) fn record_handshake_error(&self, error: &HandshakeError) {
         match error {
-            HelloError::Io(e) if e.kind() != io::ErrorKind::UnexpectedEof => {
-                Self::add(&self.broken);
+            HandshakeError::Io(e) if e.kind() != io::ErrorKind::UnexpectedEof => {
+                Self::increment(&self.broken);
             }
-            HelloError::Io(_) | HelloError::Malformed => Self::add(&self.bad_hello),
-            HelloError::Foreign => Self::add(&self.foreign),
-            HelloError::Version { theirs } => {
-                self.refused(&Refusal::WrongVersion { ours: *theirs });
+            HandshakeError::Io(_) | HandshakeError::Malformed => Self::increment(&self.bad_hello),
+            HandshakeError::UnexpectedPeer => Self::increment(&self.foreign),
+            HandshakeError::VersionMismatch { version } => {
+                self.record_refusal(&ConnectionRefusal::WrongVersion { expected: *version });
             }
-            HelloError::Refused(refusal) => self.refused(refusal),
+            HandshakeError::Refused(refusal) => self.record_refusal(refusal),
         }
     }
 
-    pub(crate) fn served(&self, outcome: Result<&(), &FrameError>) {
-        Self::add(match outcome {
+    pub(crate) fn record_close(&self, outcome: Result<&(), &FrameError>) {
+        Self::increment(match outcome {
             Ok(()) => &self.closed,
             Err(FrameError::Io(_)) => &self.broken,
             Err(FrameError::Oversize { .. }) => &self.oversize,
             Err(FrameError::Truncated) => &self.truncated,
             Err(FrameError::Malformed(_)) => &self.malformed,
             Err(FrameError::Panicked) => &self.decoder_panics,
-            Err(FrameError::Slow) => &self.slow_frame,
+            Err(FrameError::TimedOut) => &self.slow_frame,
         });
     }
 }

@@ -1,4 +1,4 @@
-//! Any network, in any [`Weather`].
+//! Any network, in any [`FaultInjector`].
 //!
 //! Both directions of a connection are handled at the end that connected, so each connection
 //! between two nodes meets the weather exactly once, wherever it was accepted.
@@ -19,92 +19,100 @@ use tokio::{
 };
 
 use crate::{
-    Addr, Connection, Listener, Network, Weather,
-    weather::{Ears, Link},
+    Addr, Connection, FaultInjector, Listener, Network,
+    fault_injection::{Link, StreamWakers},
 };
 
 /// Bytes that may be on their way in one direction of a delayed connection.
-const ON_THE_WAY: usize = 1024 * 1024;
+const MAX_BYTES_IN_TRANSIT: usize = 1024 * 1024;
 
 /// Bytes taken from a delayed stream at once.
-const GULP: usize = 16 * 1024;
+const READ_SIZE: usize = 16 * 1024;
 
 /// A network as one node sees it through the weather.
 #[derive(Clone)]
-pub struct Faulty {
+pub struct FaultyNetwork {
     network: Arc<dyn Network>,
-    me: String,
-    weather: Weather,
+    label: String,
+    faults: FaultInjector,
 }
 
-impl Faulty {
-    pub(crate) fn new(network: Arc<dyn Network>, label: &str, weather: Weather) -> Self {
-        Self { network, me: label.to_owned(), weather }
+impl FaultyNetwork {
+    pub(crate) fn new(network: Arc<dyn Network>, label: &str, faults: FaultInjector) -> Self {
+        Self { network, label: label.to_owned(), faults }
     }
 }
 
-impl Network for Faulty {
+impl Network for FaultyNetwork {
     fn listen<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
         Box::pin(async move {
             let listener = self.network.listen(addr).await?;
-            self.weather.lives_at(&self.me, listener.addr());
+            self.faults.register_addr(&self.label, listener.addr());
             Ok(listener)
         })
     }
 
     fn connect<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Connection>> {
         Box::pin(async move {
-            let mut changes = self.weather.changes();
-            let (out, back) = self.weather.links(&self.me, addr);
+            let mut changes = self.faults.subscribe();
+            let (outbound, inbound) = self.faults.links(&self.label, addr);
             // The first packet needs an answer: a cut either way is enough.
-            while out.is_cut() || back.is_cut() {
+            while outbound.is_cut() || inbound.is_cut() {
                 if changes.changed().await.is_err() {
                     return Err(io::ErrorKind::TimedOut.into());
                 }
             }
-            let round_trip = out.delay() + back.delay();
+            let round_trip = outbound.delay() + inbound.delay();
             if !round_trip.is_zero() {
                 tokio::time::sleep(round_trip).await;
             }
             let inner = self.network.connect(addr).await?;
-            let ears = Arc::new(Ears::default());
-            out.listen(&ears);
-            back.listen(&ears);
-            let resets = out.resets();
-            let (sending, coming) = (Way::default(), Way::default());
-            let weather = self.weather.clone();
+            let wakers = Arc::new(StreamWakers::default());
+            outbound.register_wakers(&wakers);
+            inbound.register_wakers(&wakers);
+            let resets = outbound.resets();
+            let (send_queue, recv_queue) = (DelayQueue::default(), DelayQueue::default());
+            let faults = self.faults.clone();
             let inner = Some(inner);
-            Ok(Box::new(Weathered { inner, out, back, resets, ears, sending, coming, weather })
-                as Connection)
+            Ok(Box::new(FaultyStream {
+                inner,
+                outbound,
+                inbound,
+                resets,
+                wakers,
+                send_queue,
+                recv_queue,
+                faults,
+            }) as Connection)
         })
     }
 }
 
-struct Weathered {
+struct FaultyStream {
     /// Taken only when dropped.
     inner: Option<Connection>,
-    out: Arc<Link>,
-    back: Arc<Link>,
+    outbound: Arc<Link>,
+    inbound: Arc<Link>,
     /// Resets before this connection was made.
     resets: u64,
-    ears: Arc<Ears>,
-    sending: Way,
-    coming: Way,
-    weather: Weather,
+    wakers: Arc<StreamWakers>,
+    send_queue: DelayQueue,
+    recv_queue: DelayQueue,
+    faults: FaultInjector,
 }
 
 /// Bytes on their way in one direction, each with the time of its arrival.
 #[derive(Default)]
-struct Way {
+struct DelayQueue {
     queue: VecDeque<(Instant, Bytes)>,
-    length: usize,
-    ended: bool,
+    queued_bytes: usize,
+    is_eof: bool,
     timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl Way {
+impl DelayQueue {
     fn push(&mut self, due: Instant, bytes: Bytes) {
-        self.length += bytes.len();
+        self.queued_bytes += bytes.len();
         self.queue.push_back((due, bytes));
     }
 
@@ -122,8 +130,8 @@ impl Way {
     }
 
     /// The first `count` bytes are gone.
-    fn took(&mut self, count: usize) {
-        self.length -= count;
+    fn consume(&mut self, count: usize) {
+        self.queued_bytes -= count;
         if let Some((_, bytes)) = self.queue.front_mut() {
             bytes.advance(count);
             if bytes.is_empty() {
@@ -133,9 +141,9 @@ impl Way {
     }
 }
 
-impl Weathered {
+impl FaultyStream {
     fn inner(&mut self) -> io::Result<Pin<&mut Connection>> {
-        if self.out.resets() != self.resets {
+        if self.outbound.resets() != self.resets {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
         self.inner.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::NotConnected.into())
@@ -144,111 +152,114 @@ impl Weathered {
     /// Hands on what has been on its way long enough; ready when nothing is left.
     fn poll_deliver(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.inner()?;
-        while !self.sending.queue.is_empty() {
-            if self.out.is_cut() {
+        while !self.send_queue.queue.is_empty() {
+            if self.outbound.is_cut() {
                 return Poll::Pending;
             }
             let Some(inner) = self.inner.as_mut() else { break };
-            let bytes = ready!(self.sending.poll_arrival(cx));
+            let bytes = ready!(self.send_queue.poll_arrival(cx));
             let count = ready!(Pin::new(inner).poll_write(cx, bytes))?;
             if count == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            self.sending.took(count);
+            self.send_queue.consume(count);
         }
         Poll::Ready(Ok(()))
     }
 
     /// Takes what the other side has sent and lets it be late.
-    fn poll_collect(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        while self.coming.length < ON_THE_WAY && !self.coming.ended {
-            let mut room = vec![0; GULP];
-            let mut gulp = ReadBuf::new(&mut room);
-            match self.inner()?.poll_read(cx, &mut gulp) {
+    fn fill_recv_queue(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        while self.recv_queue.queued_bytes < MAX_BYTES_IN_TRANSIT && !self.recv_queue.is_eof {
+            let mut storage = vec![0; READ_SIZE];
+            let mut read_buf = ReadBuf::new(&mut storage);
+            match self.inner()?.poll_read(cx, &mut read_buf) {
                 Poll::Ready(result) => result?,
                 Poll::Pending => break,
             }
-            let bytes = Bytes::copy_from_slice(gulp.filled());
+            let bytes = Bytes::copy_from_slice(read_buf.filled());
             if bytes.is_empty() {
-                self.coming.ended = true;
+                self.recv_queue.is_eof = true;
             } else {
-                self.coming.push(Instant::now() + self.back.delay(), bytes);
+                self.recv_queue.push(Instant::now() + self.inbound.delay(), bytes);
             }
         }
         Ok(())
     }
 }
 
-impl AsyncRead for Weathered {
+impl AsyncRead for FaultyStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.ears.reader.register(cx.waker());
+        self.wakers.reader.register(cx.waker());
         if let Poll::Ready(Err(error)) = self.poll_deliver(cx) {
             return Poll::Ready(Err(error));
         }
-        if self.back.is_cut() {
+        if self.inbound.is_cut() {
             return Poll::Pending;
         }
-        if self.coming.queue.is_empty() && self.back.delay().is_zero() && !self.coming.ended {
+        if self.recv_queue.queue.is_empty()
+            && self.inbound.delay().is_zero()
+            && !self.recv_queue.is_eof
+        {
             return self.inner()?.poll_read(cx, into);
         }
-        self.poll_collect(cx)?;
-        if self.coming.queue.is_empty() && self.coming.ended {
+        self.fill_recv_queue(cx)?;
+        if self.recv_queue.queue.is_empty() && self.recv_queue.is_eof {
             return Poll::Ready(Ok(()));
         }
-        let arrived = ready!(self.coming.poll_arrival(cx));
+        let arrived = ready!(self.recv_queue.poll_arrival(cx));
         let count = arrived.len().min(into.remaining());
         into.put_slice(&arrived[..count]);
-        self.coming.took(count);
+        self.recv_queue.consume(count);
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Weathered {
+impl AsyncWrite for FaultyStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.ears.writer.register(cx.waker());
+        self.wakers.writer.register(cx.waker());
         self.inner()?;
-        if self.out.is_cut() {
+        if self.outbound.is_cut() {
             return Poll::Pending;
         }
-        let delay = self.out.delay();
-        if self.sending.queue.is_empty() && delay.is_zero() {
+        let delay = self.outbound.delay();
+        if self.send_queue.queue.is_empty() && delay.is_zero() {
             return self.inner()?.poll_write(cx, bytes);
         }
-        if self.sending.length >= ON_THE_WAY {
+        if self.send_queue.queued_bytes >= MAX_BYTES_IN_TRANSIT {
             ready!(self.poll_deliver(cx))?;
         }
-        self.sending.push(Instant::now() + delay, Bytes::copy_from_slice(bytes));
+        self.send_queue.push(Instant::now() + delay, Bytes::copy_from_slice(bytes));
         Poll::Ready(Ok(bytes.len()))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.ears.writer.register(cx.waker());
+        self.wakers.writer.register(cx.waker());
         ready!(self.poll_deliver(cx))?;
         self.inner()?.poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.ears.writer.register(cx.waker());
+        self.wakers.writer.register(cx.waker());
         ready!(self.poll_deliver(cx))?;
-        if self.out.is_cut() {
+        if self.outbound.is_cut() {
             return Poll::Pending;
         }
         self.inner()?.poll_shutdown(cx)
     }
 }
 
-impl Drop for Weathered {
+impl Drop for FaultyStream {
     fn drop(&mut self) {
-        if let Some(inner) = self.inner.take().filter(|_| self.out.is_cut()) {
-            self.weather.keep(Arc::clone(&self.out), inner);
+        if let Some(inner) = self.inner.take().filter(|_| self.outbound.is_cut()) {
+            self.faults.defer_close(Arc::clone(&self.outbound), inner);
         }
     }
 }

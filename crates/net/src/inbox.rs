@@ -4,35 +4,35 @@ use protocol::NodeId;
 use tokio::sync::{mpsc, oneshot};
 
 /// One request, and who waits for its answer.
-pub(crate) struct Letter<Q, R> {
+pub(crate) struct Envelope<Q, R> {
     pub(crate) peer: Option<NodeId>,
     pub(crate) request: Q,
     /// `None` if nobody wants to know.
-    pub(crate) answer: Option<oneshot::Sender<R>>,
+    pub(crate) reply_tx: Option<oneshot::Sender<R>>,
 }
 
 /// The core behind an inbox is gone, or it forgot the one who asked. The request may have had its
 /// effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the core is gone")]
-pub struct Gone;
+pub struct InboxClosed;
 
 /// The way in. Cheap to clone; when the last clone is dropped, the core's driver ends.
 pub struct Inbox<Q, R> {
-    letters: mpsc::Sender<Letter<Q, R>>,
+    envelopes: mpsc::Sender<Envelope<Q, R>>,
 }
 
 /// The core's side of an [`Inbox`], for [`drive`](crate::drive()).
-pub struct Post<Q, R> {
-    pub(crate) letters: mpsc::Receiver<Letter<Q, R>>,
+pub struct InboxReceiver<Q, R> {
+    pub(crate) envelopes: mpsc::Receiver<Envelope<Q, R>>,
 }
 
-/// An inbox with `room` for so many waiting requests, usually
-/// [`INBOX`](crate::limits::INBOX).
+/// An inbox with `capacity` for so many waiting requests, usually
+/// [`INBOX_CAPACITY`](crate::limits::INBOX_CAPACITY).
 #[must_use]
-pub fn inbox<Q, R>(room: usize) -> (Inbox<Q, R>, Post<Q, R>) {
-    let (sender, letters) = mpsc::channel(room);
-    (Inbox { letters: sender }, Post { letters })
+pub fn inbox<Q, R>(capacity: usize) -> (Inbox<Q, R>, InboxReceiver<Q, R>) {
+    let (sender, envelopes) = mpsc::channel(capacity);
+    (Inbox { envelopes: sender }, InboxReceiver { envelopes })
 }
 
 impl<Q, R> Inbox<Q, R> {
@@ -41,33 +41,33 @@ impl<Q, R> Inbox<Q, R> {
     /// # Errors
     ///
     /// If the core is gone. Give up by dropping the future: the answer then finds nobody.
-    pub async fn request(&self, peer: Option<NodeId>, request: Q) -> Result<R, Gone> {
-        let (answer, answered) = oneshot::channel();
-        let letter = Letter { peer, request, answer: Some(answer) };
-        self.letters.send(letter).await.map_err(|_| Gone)?;
-        answered.await.map_err(|_| Gone)
+    pub async fn request(&self, peer: Option<NodeId>, request: Q) -> Result<R, InboxClosed> {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        let envelope = Envelope { peer, request, reply_tx: Some(reply_tx) };
+        self.envelopes.send(envelope).await.map_err(|_| InboxClosed)?;
+        reply_rx.await.map_err(|_| InboxClosed)
     }
 
     /// Tells the core something and does not wait for its answer, only for room. Nothing happens
     /// if the core is gone.
-    pub async fn tell(&self, request: Q) {
-        let letter = Letter { peer: None, request, answer: None };
+    pub async fn send(&self, request: Q) {
+        let envelope = Envelope { peer: None, request, reply_tx: None };
         // A core that is gone has nobody to tell.
-        let _ = self.letters.send(letter).await;
+        let _ = self.envelopes.send(envelope).await;
     }
 
     /// Like [`request`](Self::request), but never returns if the core has stopped.
-    pub async fn ask(&self, peer: Option<NodeId>, request: Q) -> R {
+    pub async fn request_or_hang(&self, peer: Option<NodeId>, request: Q) -> R {
         match self.request(peer, request).await {
             Ok(reply) => reply,
             // Nothing true can be said; the caller's deadline tells him.
-            Err(Gone) => std::future::pending().await,
+            Err(InboxClosed) => std::future::pending().await,
         }
     }
 }
 
 impl<Q, R> Clone for Inbox<Q, R> {
     fn clone(&self) -> Self {
-        Self { letters: self.letters.clone() }
+        Self { envelopes: self.envelopes.clone() }
     }
 }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use protocol::NodeId;
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{CallError, Calls, Hello, Mount, Network, Peers, PeersConfig, Server};
+use crate::{CallError, Hello, Network, PeerTransport, Peers, PeersConfig, RpcService, Server};
 
 /// Which connection a request takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lane {
+pub enum ConnectionClass {
     /// Small and urgent: heartbeats, elections.
     Control,
     /// Calls that may wait long at the peer: forwarded client requests, snapshot chunks. They must
@@ -19,53 +19,57 @@ pub enum Lane {
     Bulk,
 }
 
-/// One connection for each [`Lane`] and peer, opened on first use.
+/// One connection for each [`ConnectionClass`] and peer, opened on first use.
 #[derive(Clone)]
-pub struct Lanes<Q, R> {
+pub struct ClassifiedTransport<Q, R> {
     control: Peers<Q, R>,
     slow: Peers<Q, R>,
     bulk: Peers<Q, R>,
-    choose: fn(&Q) -> Lane,
+    classify: fn(&Q) -> ConnectionClass,
 }
 
-/// The name of the service behind [`Lane::Control`].
-fn control(service: &str) -> String {
+/// The name of the service behind [`ConnectionClass::Control`].
+fn control_service_name(service: &str) -> String {
     format!("{service}-control")
 }
 
-impl<Q, R: DeserializeOwned + Send + 'static> Lanes<Q, R> {
-    /// Connections to each peer of a service that is mounted with [`Server::lanes`].
-    pub fn new(network: &Arc<dyn Network>, config: PeersConfig<Q>, choose: fn(&Q) -> Lane) -> Self {
-        let PeersConfig { hello, addrs, bounds, patience, seed } = config;
+impl<Q, R: DeserializeOwned + Send + 'static> ClassifiedTransport<Q, R> {
+    /// Connections to each peer of a service that is mounted with [`Server::mount_classified`].
+    pub fn new(
+        network: &Arc<dyn Network>,
+        config: PeersConfig<Q>,
+        classify: fn(&Q) -> ConnectionClass,
+    ) -> Self {
+        let PeersConfig { hello, addrs, limits, call_timeout, seed } = config;
         let peers = |service, seed| {
             let (hello, addrs) = (Hello { service, ..hello.clone() }, addrs.clone());
-            let config = PeersConfig { hello, addrs, bounds, patience, seed };
+            let config = PeersConfig { hello, addrs, limits, call_timeout, seed };
             Peers::new(Arc::clone(network), config)
         };
-        let control = peers(control(&hello.service), seed);
+        let control = peers(control_service_name(&hello.service), seed);
         let slow = peers(hello.service.clone(), seed ^ 2);
-        Self { control, slow, bulk: peers(hello.service.clone(), seed ^ 1), choose }
+        Self { control, slow, bulk: peers(hello.service.clone(), seed ^ 1), classify }
     }
 }
 
 impl Server {
-    /// Serves `mount` under `name`, for peers that call it over [`Lanes`].
+    /// Serves `mount` under `name`, for peers that call it over [`ClassifiedTransport`].
     #[must_use]
-    pub fn lanes(self, name: &str, mount: Mount) -> Self {
-        self.mount(&control(name), mount.clone()).mount(name, mount)
+    pub fn mount_classified(self, name: &str, service: RpcService) -> Self {
+        self.mount(&control_service_name(name), service.clone()).mount(name, service)
     }
 }
 
-impl<Q: Serialize + Send + 'static, R: 'static> Calls<Q, R> for Lanes<Q, R> {
+impl<Q: Serialize + Send + 'static, R: 'static> PeerTransport<Q, R> for ClassifiedTransport<Q, R> {
     fn call(
         &self,
         to: NodeId,
         request: Q,
     ) -> impl Future<Output = Result<R, CallError>> + Send + use<Q, R> {
-        match (self.choose)(&request) {
-            Lane::Control => self.control.call(to, request),
-            Lane::Slow => self.slow.call(to, request),
-            Lane::Bulk => self.bulk.call(to, request),
+        match (self.classify)(&request) {
+            ConnectionClass::Control => self.control.call(to, request),
+            ConnectionClass::Slow => self.slow.call(to, request),
+            ConnectionClass::Bulk => self.bulk.call(to, request),
         }
     }
 }

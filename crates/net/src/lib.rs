@@ -56,10 +56,10 @@
 //!
 //! # Reading order
 //!
-//! [`network`], [`tcp`], [`memory`], [`weather`], [`faulty`], [`suite`]; then a connection's life:
-//! [`limits`], [`hello`], [`codec`], [`rpc`], [`mount`], [`serve`], [`counters`]; the other end:
+//! [`network`], [`tcp`], [`memory`], [`fault_injection`], [`faulty`], [`conformance`]; then a connection's life:
+//! [`limits`], [`handshake`], [`codec`], [`rpc`], [`mount`], [`server`], [`counters`]; the other end:
 //! [`peers`], [`lanes`]; and what it is all for: [`inbox`](mod@inbox), [`drive`](mod@drive),
-//! [`running`].
+//! [`shutdown`].
 
 pub mod network;
 
@@ -67,15 +67,15 @@ pub mod tcp;
 
 pub mod memory;
 
-pub mod weather;
+pub mod fault_injection;
 
 pub mod faulty;
 
-pub mod suite;
+pub mod conformance;
 
 pub mod limits;
 
-pub mod hello;
+pub mod handshake;
 
 mod client_error;
 
@@ -87,7 +87,7 @@ pub mod rpc;
 
 pub mod mount;
 
-pub mod serve;
+pub mod server;
 
 pub mod counters;
 
@@ -103,26 +103,26 @@ mod pending_replies;
 
 mod sync_monitor;
 
-pub mod drive;
+pub mod driver;
 
-pub mod running;
+pub mod shutdown;
 
 pub use client_error::ClientError;
 pub use codec::FrameError;
 pub use counters::Counters;
-pub use drive::{Alone, Calls, Life, drive};
-pub use faulty::Faulty;
-pub use hello::{Hello, Refusal};
-pub use inbox::{Gone, Inbox, Post, inbox};
-pub use lanes::{Lane, Lanes};
-pub use memory::Memory;
-pub use mount::{Bounds, Mount};
+pub use driver::{DriverConfig, NoPeers, PeerTransport, drive};
+pub use fault_injection::FaultInjector;
+pub use faulty::FaultyNetwork;
+pub use handshake::{ConnectionRefusal, Hello};
+pub use inbox::{Inbox, InboxClosed, InboxReceiver, inbox};
+pub use lanes::{ClassifiedTransport, ConnectionClass};
+pub use memory::MemoryNetwork;
+pub use mount::{ConnectionLimits, RpcService};
 pub use network::{Addr, ByteStream, Connection, Listener, Network};
 pub use peer::PeerStatus;
-pub use peers::{Peers, PeersConfig, Pool};
+pub use peers::{ConnectionPool, Peers, PeersConfig};
 pub use retries::Retries;
 pub use rpc::{CallError, context_until};
-pub use running::{Running, Tasks};
-pub use serve::Server;
-pub use tcp::Tcp;
-pub use weather::Weather;
+pub use server::Server;
+pub use shutdown::{RunningNode, Tasks};
+pub use tcp::TcpNetwork;

@@ -22,47 +22,48 @@ use tokio_util::codec::Framed;
 use crate::{
     Connection, Inbox,
     codec::{Decode, FrameError, Handler, Incoming, Outgoing, ServerCodec},
-    hello::{Hello, Refusal},
+    handshake::{ConnectionRefusal, Hello},
     limits::{
-        CLIENT_FRAME, CLIENT_IN_FLIGHT, FRAME_TIME, PEER_FRAME, PEER_IN_FLIGHT, READ_BUFFER,
-        WRITE_BOUNDARY,
+        FLUSH_THRESHOLD, FRAME_TIMEOUT, MAX_CLIENT_FRAME, MAX_CLIENT_IN_FLIGHT, MAX_PEER_FRAME,
+        MAX_PEER_IN_FLIGHT, READ_BUFFER_SIZE,
     },
 };
 
 /// What one connection of a service may ask for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bounds {
+pub struct ConnectionLimits {
     /// Bytes of a frame, in and out.
-    pub frame: usize,
+    pub max_frame: usize,
     /// Requests at once on one connection. A client that sends more is told so, request by
     /// request; nothing is queued for it.
-    pub in_flight: usize,
+    pub max_in_flight: usize,
 }
 
-impl Bounds {
+impl ConnectionLimits {
     /// For whoever comes.
-    pub const CLIENT: Self = Self { frame: CLIENT_FRAME, in_flight: CLIENT_IN_FLIGHT };
+    pub const CLIENT: Self =
+        Self { max_frame: MAX_CLIENT_FRAME, max_in_flight: MAX_CLIENT_IN_FLIGHT };
 
     /// For the other nodes.
-    pub const PEER: Self = Self { frame: PEER_FRAME, in_flight: PEER_IN_FLIGHT };
+    pub const PEER: Self = Self { max_frame: MAX_PEER_FRAME, max_in_flight: MAX_PEER_IN_FLIGHT };
 }
 
 type HandlerFn = dyn Fn(Option<NodeId>, Incoming) -> Handler + Send + Sync;
-type AdmitFn = dyn Fn(&Hello) -> Result<(), Refusal> + Send + Sync;
+type AdmitFn = dyn Fn(&Hello) -> Result<(), ConnectionRefusal> + Send + Sync;
 
 /// One service of a [`Server`](crate::Server): whom it admits and how it serves a connection.
 #[derive(Clone)]
-pub struct Mount {
-    bounds: Bounds,
+pub struct RpcService {
+    limits: ConnectionLimits,
     decode: Decode,
     handler: Arc<HandlerFn>,
     admit: Arc<AdmitFn>,
 }
 
-impl Mount {
+impl RpcService {
     /// A service whose requests are `Q` and whose replies are `R`. `answer` is told which node
     /// asks, if the connection proved one.
-    pub fn calls<Q, R, F, H>(bounds: Bounds, answer: H) -> Self
+    pub fn from_fn<Q, R, F, H>(limits: ConnectionLimits, handle: H) -> Self
     where
         Q: DeserializeOwned + Send + 'static,
         R: Serialize + Send + 'static,
@@ -70,19 +71,19 @@ impl Mount {
         H: Fn(Option<NodeId>, Q) -> F + Send + Sync + 'static,
     {
         let handler =
-            Arc::new(move |peer, request: Incoming| Handler::new(answer(peer, request.downcast())));
-        Self { bounds, decode: Incoming::decode::<Q>, handler, admit: Arc::new(|_| Ok(())) }
+            Arc::new(move |peer, request: Incoming| Handler::new(handle(peer, request.downcast())));
+        Self { limits, decode: Incoming::decode::<Q>, handler, admit: Arc::new(|_| Ok(())) }
     }
 
-    /// A service whose requests go to the core behind `door` as they are.
-    pub fn inbox<Q, R>(bounds: Bounds, door: Inbox<Q, R>) -> Self
+    /// A service whose requests go to the core behind `inbox` as they are.
+    pub fn from_inbox<Q, R>(limits: ConnectionLimits, inbox: Inbox<Q, R>) -> Self
     where
         Q: DeserializeOwned + Send + 'static,
         R: Serialize + Send + 'static,
     {
-        Self::calls(bounds, move |peer, request| {
-            let door = door.clone();
-            async move { Ok(door.ask(peer, request).await) }
+        Self::from_fn(limits, move |peer, request| {
+            let inbox = inbox.clone();
+            async move { Ok(inbox.request_or_hang(peer, request).await) }
         })
     }
 
@@ -90,7 +91,7 @@ impl Mount {
     #[must_use]
     pub fn admit(
         mut self,
-        admit: impl Fn(&Hello) -> Result<(), Refusal> + Send + Sync + 'static,
+        admit: impl Fn(&Hello) -> Result<(), ConnectionRefusal> + Send + Sync + 'static,
     ) -> Self {
         self.admit = Arc::new(admit);
         self
@@ -102,11 +103,11 @@ impl Mount {
         let members: std::collections::BTreeSet<NodeId> = members.into_iter().collect();
         self.admit(move |hello| match hello.node {
             Some(node) if members.contains(&node) => Ok(()),
-            _ => Err(Refusal::NotAMember),
+            _ => Err(ConnectionRefusal::NotAMember),
         })
     }
 
-    pub(crate) fn admits(&self, hello: &Hello) -> Result<(), Refusal> {
+    pub(crate) fn check_admission(&self, hello: &Hello) -> Result<(), ConnectionRefusal> {
         (self.admit)(hello)
     }
 }
@@ -114,48 +115,48 @@ impl Mount {
 /// Answers the requests of one connection until it ends. Handlers live inside this future, not in
 /// tasks of their own: who drops it, drops them, and a handler that panics takes the connection
 /// with it, so that its caller hears at once instead of at his deadline.
-pub(crate) async fn answer_requests(
-    mount: Mount,
+pub(crate) async fn serve_requests(
+    service: RpcService,
     peer: Option<NodeId>,
     stream: Connection,
 ) -> Result<(), FrameError> {
-    let Mount { bounds, decode, handler, .. } = mount;
+    let RpcService { limits, decode, handler, .. } = service;
     let handler = |_, request| handler(peer, request).reply();
     // An answer must never wait for room: its handler would keep a finished request in flight.
-    let config = server::Config { pending_response_buffer: bounds.in_flight };
-    let channel = BaseChannel::new(config, ServerTransport::new(stream, bounds.frame, decode));
-    let mut requests = pin!(channel.max_concurrent_requests(bounds.in_flight).requests());
-    let mut running = FuturesUnordered::new();
+    let config = server::Config { pending_response_buffer: limits.max_in_flight };
+    let channel = BaseChannel::new(config, ServerTransport::new(stream, limits.max_frame, decode));
+    let mut requests = pin!(channel.max_concurrent_requests(limits.max_in_flight).requests());
+    let mut handlers = FuturesUnordered::new();
     std::future::poll_fn(|cx| {
         // Handlers that were answered since, first: all their answers then share one write.
-        poll_all(&mut running, cx);
+        poll_all(&mut handlers, cx);
         loop {
             match requests.as_mut().poll_next(cx) {
                 Poll::Ready(Some(Ok(request))) => {
-                    running.push(request.execute(server::serve(&handler)));
+                    handlers.push(request.execute(server::serve(&handler)));
                 }
-                Poll::Ready(Some(Err(error))) => return Poll::Ready(closed_by(error)),
+                Poll::Ready(Some(Err(error))) => return Poll::Ready(into_frame_error(error)),
                 Poll::Ready(None) => return Poll::Ready(Ok(())),
                 Poll::Pending => break,
             }
         }
         // The new ones; whoever can answer at once wakes this task by doing so.
-        poll_all(&mut running, cx);
+        poll_all(&mut handlers, cx);
         Poll::Pending
     })
     .await
 }
 
-fn poll_all<F: Future<Output = ()>>(running: &mut FuturesUnordered<F>, cx: &mut Context<'_>) {
-    while !running.is_terminated() {
-        match running.poll_next_unpin(cx) {
+fn poll_all<F: Future<Output = ()>>(handlers: &mut FuturesUnordered<F>, cx: &mut Context<'_>) {
+    while !handlers.is_terminated() {
+        match handlers.poll_next_unpin(cx) {
             Poll::Ready(Some(())) => {}
             Poll::Ready(None) | Poll::Pending => break,
         }
     }
 }
 
-fn closed_by(error: ChannelError<FrameError>) -> Result<(), FrameError> {
+fn into_frame_error(error: ChannelError<FrameError>) -> Result<(), FrameError> {
     let (ChannelError::Read(error)
     | ChannelError::Ready(error)
     | ChannelError::Write(error)
@@ -168,36 +169,36 @@ fn closed_by(error: ChannelError<FrameError>) -> Result<(), FrameError> {
 struct ServerTransport {
     framed: Framed<Connection, ServerCodec>,
     /// When the unfinished frame in the buffer was first seen.
-    begun: Option<Instant>,
+    frame_start: Option<Instant>,
     /// Set lazily and never reset early: a busy connection ends most of its reads inside a frame.
-    alarm: Option<Pin<Box<Sleep>>>,
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl ServerTransport {
     fn new(stream: Connection, limit: usize, decode: Decode) -> Self {
         let mut framed =
-            Framed::with_capacity(stream, ServerCodec::new(limit, decode), READ_BUFFER);
-        framed.set_backpressure_boundary(WRITE_BOUNDARY);
-        Self { framed, begun: None, alarm: None }
+            Framed::with_capacity(stream, ServerCodec::new(limit, decode), READ_BUFFER_SIZE);
+        framed.set_backpressure_boundary(FLUSH_THRESHOLD);
+        Self { framed, frame_start: None, timer: None }
     }
 
     /// Whether the frame that is being received has taken too long.
-    fn poll_late(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_frame_timeout(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.framed.read_buffer().is_empty() {
-            self.begun = None;
+            self.frame_start = None;
             return Poll::Pending;
         }
-        let due = *self.begun.get_or_insert_with(Instant::now) + FRAME_TIME;
+        let due = *self.frame_start.get_or_insert_with(Instant::now) + FRAME_TIMEOUT;
         loop {
-            let alarm = self.alarm.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(due)));
-            if alarm.as_mut().poll(cx).is_pending() {
+            let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(due)));
+            if timer.as_mut().poll(cx).is_pending() {
                 return Poll::Pending;
             }
             if Instant::now() >= due {
                 return Poll::Ready(());
             }
             // It was set for an earlier frame.
-            self.alarm = None;
+            self.timer = None;
         }
     }
 }
@@ -208,10 +209,10 @@ impl Stream for ServerTransport {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         match self.framed.poll_next_unpin(cx) {
             Poll::Ready(item) => {
-                self.begun = None;
+                self.frame_start = None;
                 Poll::Ready(item)
             }
-            Poll::Pending => self.poll_late(cx).map(|()| Some(Err(FrameError::Slow))),
+            Poll::Pending => self.poll_frame_timeout(cx).map(|()| Some(Err(FrameError::TimedOut))),
         }
     }
 }
@@ -223,8 +224,11 @@ impl Sink<Response<Outgoing>> for ServerTransport {
         Pin::new(&mut self.framed).poll_ready(cx)
     }
 
-    fn start_send(mut self: Pin<&mut Self>, answer: Response<Outgoing>) -> Result<(), FrameError> {
-        Pin::new(&mut self.framed).start_send(answer)
+    fn start_send(
+        mut self: Pin<&mut Self>,
+        response: Response<Outgoing>,
+    ) -> Result<(), FrameError> {
+        Pin::new(&mut self.framed).start_send(response)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {

@@ -8,10 +8,10 @@ use tokio::{sync::oneshot, task::AbortHandle, time::Instant};
 use tokio_util::{codec::Framed, task::AbortOnDropHandle};
 
 use crate::{
-    Addr, Bounds, Connection,
+    Addr, Connection, ConnectionLimits,
     codec::{ClientCodec, Decode, Incoming, Outgoing},
-    hello::{HelloError, Refusal},
-    limits::{FIRST_PAUSE, LAST_PAUSE, PROVEN, READ_BUFFER, WRITE_BOUNDARY},
+    handshake::{ConnectionRefusal, HandshakeError},
+    limits::{FLUSH_THRESHOLD, MAX_BACKOFF, MIN_BACKOFF, MIN_STABLE_UPTIME, READ_BUFFER_SIZE},
 };
 
 /// How one peer is doing, for people to look at.
@@ -22,58 +22,63 @@ pub enum PeerStatus {
         /// Attempts that failed in a row.
         failures: u32,
         /// What the last one failed with, if anything has failed yet.
-        why: Option<String>,
+        last_error: Option<String>,
     },
     /// An attempt is being made.
-    Dialing,
+    Connecting,
     /// Connected.
     Up,
 }
 
 pub(crate) struct Peer {
     pub(crate) addr: Addr,
-    pub(crate) state: State,
+    pub(crate) state: PeerState,
     pub(crate) failures: u32,
-    pub(crate) why: Option<HelloError>,
+    pub(crate) last_error: Option<HandshakeError>,
 }
 
-pub(crate) enum State {
-    Down { until: Instant },
-    Dialing { task: AbortHandle, waiting: Vec<oneshot::Sender<Arc<Link>>> },
-    Up(Arc<Link>),
+pub(crate) enum PeerState {
+    Down { retry_at: Instant },
+    Connecting { task: AbortHandle, waiters: Vec<oneshot::Sender<Arc<ClientConnection>>> },
+    Up(Arc<ClientConnection>),
 }
 
 /// One good connection.
-pub(crate) struct Link {
+pub(crate) struct ClientConnection {
     pub(crate) client: client::Channel<Outgoing, Incoming>,
-    pub(crate) since: Instant,
+    pub(crate) connected_at: Instant,
     /// Calls in a row that ran out of time.
-    pub(crate) late: AtomicU32,
+    pub(crate) consecutive_timeouts: AtomicU32,
     /// The task that owns the connection.
     dispatch: AbortOnDropHandle<()>,
 }
 
-impl Link {
+impl ClientConnection {
     /// Starts tarpc's client on a connection whose handshake is done.
-    pub(crate) fn new(stream: Connection, bounds: Bounds, decode: Decode) -> Self {
+    pub(crate) fn new(stream: Connection, limits: ConnectionLimits, decode: Decode) -> Self {
         let mut config = client::Config::default();
-        config.max_in_flight_requests = bounds.in_flight;
-        config.pending_request_buffer = bounds.in_flight;
-        let codec = ClientCodec::new(bounds.frame, decode);
-        let mut framed = Framed::with_capacity(stream, codec, READ_BUFFER);
-        framed.set_backpressure_boundary(WRITE_BOUNDARY);
+        config.max_in_flight_requests = limits.max_in_flight;
+        config.pending_request_buffer = limits.max_in_flight;
+        let codec = ClientCodec::new(limits.max_frame, decode);
+        let mut framed = Framed::with_capacity(stream, codec, READ_BUFFER_SIZE);
+        framed.set_backpressure_boundary(FLUSH_THRESHOLD);
         let client::NewClient { client, dispatch } = client::new(config, framed);
         // Each call reports the connection's error itself.
         let dispatch = AbortOnDropHandle::new(tokio::spawn(async { drop(dispatch.await) }));
-        Self { client, since: Instant::now(), late: AtomicU32::new(0), dispatch }
+        Self {
+            client,
+            connected_at: Instant::now(),
+            consecutive_timeouts: AtomicU32::new(0),
+            dispatch,
+        }
     }
 
-    pub(crate) fn ended(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.dispatch.is_finished()
     }
 
     /// Closes the connection at once. tarpc alone would wait for ever on a peer that reads nothing.
-    pub(crate) fn end(&self) {
+    pub(crate) fn close(&self) {
         self.dispatch.abort();
     }
 }
@@ -85,66 +90,67 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Peer {
     pub(crate) fn new(addr: Addr) -> Self {
-        let state = State::Down { until: Instant::now() };
-        Self { addr, state, failures: 0, why: None }
+        let state = PeerState::Down { retry_at: Instant::now() };
+        Self { addr, state, failures: 0, last_error: None }
     }
 
-    pub(crate) fn up(&mut self, link: Arc<Link>) {
-        if let State::Dialing { waiting, .. } = &mut self.state {
-            for tell in waiting.drain(..) {
+    pub(crate) fn on_connected(&mut self, connection: Arc<ClientConnection>) {
+        if let PeerState::Connecting { waiters, .. } = &mut self.state {
+            for waiter in waiters.drain(..) {
                 // Some may have run out of time while they waited.
-                let _ = tell.send(Arc::clone(&link));
+                let _ = waiter.send(Arc::clone(&connection));
             }
         }
-        self.why = None;
-        self.state = State::Up(link);
+        self.last_error = None;
+        self.state = PeerState::Up(connection);
     }
 
     /// A connection ended. One that hardly lived counts as a failed attempt, or a server that
     /// hangs up on everybody would be dialled without pause.
-    pub(crate) fn lost(&mut self, link: &Link, rng: &mut Rng) {
-        if link.since.elapsed() >= PROVEN {
+    pub(crate) fn on_disconnected(&mut self, connection: &ClientConnection, rng: &mut Rng) {
+        if connection.connected_at.elapsed() >= MIN_STABLE_UPTIME {
             self.failures = 0;
-            self.state = State::Down { until: Instant::now() };
+            self.state = PeerState::Down { retry_at: Instant::now() };
         } else {
-            self.pause(rng);
+            self.back_off(rng);
         }
     }
 
-    pub(crate) fn failed(&mut self, why: HelloError, rng: &mut Rng) {
-        self.why = Some(why);
-        self.pause(rng);
+    pub(crate) fn on_connect_failed(&mut self, error: HandshakeError, rng: &mut Rng) {
+        self.last_error = Some(error);
+        self.back_off(rng);
     }
 
     /// Twice as long each time, and never in step with the others.
-    pub(crate) fn pause(&mut self, rng: &mut Rng) {
-        let longest = FIRST_PAUSE.saturating_mul(1 << self.failures.min(16)).min(LAST_PAUSE);
+    pub(crate) fn back_off(&mut self, rng: &mut Rng) {
+        let backoff = MIN_BACKOFF.saturating_mul(1 << self.failures.min(16)).min(MAX_BACKOFF);
         self.failures = self.failures.saturating_add(1);
-        self.state = State::Down { until: Instant::now() + rng.between(longest / 2, longest) };
+        self.state =
+            PeerState::Down { retry_at: Instant::now() + rng.between(backoff / 2, backoff) };
     }
 
-    pub(crate) fn end(self) {
+    pub(crate) fn close(self) {
         match self.state {
-            State::Up(link) => link.end(),
-            State::Dialing { task, .. } => task.abort(),
-            State::Down { .. } => {}
+            PeerState::Up(connection) => connection.close(),
+            PeerState::Connecting { task, .. } => task.abort(),
+            PeerState::Down { .. } => {}
         }
     }
 
-    pub(crate) fn refusal(&self) -> Option<Refusal> {
-        match &self.why {
-            Some(HelloError::Refused(refusal)) => Some(refusal.clone()),
+    pub(crate) fn refusal(&self) -> Option<ConnectionRefusal> {
+        match &self.last_error {
+            Some(HandshakeError::Refused(refusal)) => Some(refusal.clone()),
             _ => None,
         }
     }
 
     pub(crate) fn status(&self) -> PeerStatus {
         match &self.state {
-            State::Up(link) if !link.ended() => PeerStatus::Up,
-            State::Dialing { .. } => PeerStatus::Dialing,
-            State::Up(_) | State::Down { .. } => {
-                let why = self.why.as_ref().map(ToString::to_string);
-                PeerStatus::Down { failures: self.failures, why }
+            PeerState::Up(connection) if !connection.is_closed() => PeerStatus::Up,
+            PeerState::Connecting { .. } => PeerStatus::Connecting,
+            PeerState::Up(_) | PeerState::Down { .. } => {
+                let last_error = self.last_error.as_ref().map(ToString::to_string);
+                PeerStatus::Down { failures: self.failures, last_error }
             }
         }
     }

@@ -28,24 +28,24 @@ use tokio::{
 };
 
 use crate::{
-    Addr, Bounds, CallError, Calls, Network, PeerStatus,
+    Addr, CallError, ConnectionLimits, Network, PeerStatus, PeerTransport,
     codec::{Decode, Incoming, Outgoing},
     context_until,
-    hello::{self, Hello, HelloError, Refusal},
-    limits::{DIAL_TIME, LATE_CALLS},
-    peer::{Link, Peer, State, lock},
+    handshake::{self, ConnectionRefusal, HandshakeError, Hello},
+    limits::{CONNECT_TIMEOUT, MAX_CONSECUTIVE_TIMEOUTS},
+    peer::{ClientConnection, Peer, PeerState, lock},
 };
 
 /// How the others are reached, and by whom.
 pub struct PeersConfig<Q> {
     /// What we say first on each connection; names the service.
     pub hello: Hello,
-    /// Who is where. More can be added later with [`Pool::set`].
+    /// Who is where. More can be added later with [`ConnectionPool::set_addr`].
     pub addrs: BTreeMap<NodeId, Addr>,
     /// Limits of a connection. Those of the service's own mount.
-    pub bounds: Bounds,
+    pub limits: ConnectionLimits,
     /// How long a request may take.
-    pub patience: fn(&Q) -> Duration,
+    pub call_timeout: fn(&Q) -> Duration,
     /// For the jitter of the pauses between attempts.
     pub seed: u64,
 }
@@ -53,53 +53,53 @@ pub struct PeersConfig<Q> {
 /// Connections to the other nodes for one service. Cheap to clone; when the last clone is dropped,
 /// every connection ends.
 pub struct Peers<Q, R> {
-    pool: Arc<Pool>,
-    patience: fn(&Q) -> Duration,
+    pool: Arc<ConnectionPool>,
+    call_timeout: fn(&Q) -> Duration,
     reply: PhantomData<fn() -> R>,
 }
 
 /// The part of [`Peers`] that does not depend on the message types. Dropping it closes every
 /// connection, also those with calls in flight.
-pub struct Pool {
+pub struct ConnectionPool {
     shared: Arc<Shared>,
 }
 
 struct Shared {
     network: Arc<dyn Network>,
     hello: Hello,
-    bounds: Bounds,
+    limits: ConnectionLimits,
     decode: Decode,
-    book: Mutex<Book>,
+    table: Mutex<PeerTable>,
 }
 
-struct Book {
+struct PeerTable {
     peers: BTreeMap<NodeId, Peer>,
     rng: Rng,
-    closed: bool,
+    is_closed: bool,
 }
 
 /// Which way a call goes.
 enum Route {
-    Up(Arc<Link>),
-    Wait(oneshot::Receiver<Arc<Link>>),
-    Down(Option<Refusal>),
+    Up(Arc<ClientConnection>),
+    Wait(oneshot::Receiver<Arc<ClientConnection>>),
+    Down(Option<ConnectionRefusal>),
 }
 
 impl<Q, R: DeserializeOwned + Send + 'static> Peers<Q, R> {
     /// Creates the set of peers. Each connection is opened by its first call.
     pub fn new(network: Arc<dyn Network>, config: PeersConfig<Q>) -> Self {
-        let PeersConfig { hello, addrs, bounds, patience, seed } = config;
-        let book = Mutex::new(Book::new(addrs, seed));
+        let PeersConfig { hello, addrs, limits, call_timeout, seed } = config;
+        let table = Mutex::new(PeerTable::new(addrs, seed));
         let decode = Incoming::decode::<R>;
-        let shared = Arc::new(Shared { network, hello, bounds, decode, book });
-        Self { pool: Arc::new(Pool { shared }), patience, reply: PhantomData }
+        let shared = Arc::new(Shared { network, hello, limits, decode, table });
+        Self { pool: Arc::new(ConnectionPool { shared }), call_timeout, reply: PhantomData }
     }
 }
 
-impl Book {
+impl PeerTable {
     fn new(addrs: BTreeMap<NodeId, Addr>, seed: u64) -> Self {
         let peers = addrs.into_iter().map(|(node, addr)| (node, Peer::new(addr))).collect();
-        Self { peers, rng: Rng::new(seed), closed: false }
+        Self { peers, rng: Rng::new(seed), is_closed: false }
     }
 }
 
@@ -110,55 +110,55 @@ impl<Q, R> Clone for Peers<Q, R> {
 }
 
 impl<Q, R> std::ops::Deref for Peers<Q, R> {
-    type Target = Pool;
+    type Target = ConnectionPool;
 
-    fn deref(&self) -> &Pool {
+    fn deref(&self) -> &ConnectionPool {
         &self.pool
     }
 }
 
-impl<Q: Serialize + Send + 'static, R: 'static> Calls<Q, R> for Peers<Q, R> {
+impl<Q: Serialize + Send + 'static, R: 'static> PeerTransport<Q, R> for Peers<Q, R> {
     fn call(
         &self,
         to: NodeId,
         request: Q,
     ) -> impl Future<Output = Result<R, CallError>> + Send + use<Q, R> {
-        let patience = (self.patience)(&request);
-        self.pool.send(to, Outgoing::new(request), patience).map_ok(Incoming::downcast)
+        let call_timeout = (self.call_timeout)(&request);
+        self.pool.send(to, Outgoing::new(request), call_timeout).map_ok(Incoming::downcast)
     }
 }
 
-impl Pool {
+impl ConnectionPool {
     /// From now on `node` is at `addr`. A connection to another address is given up.
-    pub fn set(&self, node: NodeId, addr: Addr) {
-        let mut book = lock(&self.shared.book);
-        if book.peers.get(&node).is_some_and(|peer| peer.addr == addr) {
+    pub fn set_addr(&self, node: NodeId, addr: Addr) {
+        let mut table = lock(&self.shared.table);
+        if table.peers.get(&node).is_some_and(|peer| peer.addr == addr) {
             return;
         }
-        if let Some(old) = book.peers.insert(node, Peer::new(addr)) {
-            old.end();
+        if let Some(old) = table.peers.insert(node, Peer::new(addr)) {
+            old.close();
         }
     }
 
     /// From now on there is no `node`.
     pub fn remove(&self, node: NodeId) {
-        if let Some(old) = lock(&self.shared.book).peers.remove(&node) {
-            old.end();
+        if let Some(old) = lock(&self.shared.table).peers.remove(&node) {
+            old.close();
         }
     }
 
     /// How everybody is doing.
     #[must_use]
     pub fn status(&self) -> BTreeMap<NodeId, PeerStatus> {
-        lock(&self.shared.book).peers.iter().map(|(node, peer)| (*node, peer.status())).collect()
+        lock(&self.shared.table).peers.iter().map(|(node, peer)| (*node, peer.status())).collect()
     }
 
     /// Ends every connection and every attempt. Later calls fail.
     pub fn close(&self) {
-        let mut book = lock(&self.shared.book);
-        book.closed = true;
-        for (_, peer) in std::mem::take(&mut book.peers) {
-            peer.end();
+        let mut table = lock(&self.shared.table);
+        table.is_closed = true;
+        for (_, peer) in std::mem::take(&mut table.peers) {
+            peer.close();
         }
     }
 
@@ -167,131 +167,138 @@ impl Pool {
         &self,
         to: NodeId,
         request: Outgoing,
-        patience: Duration,
+        call_timeout: Duration,
     ) -> BoxFuture<'static, Result<Incoming, CallError>> {
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + call_timeout;
         let shared = Arc::clone(&self.shared);
         let route = shared.route(to);
         Box::pin(async move {
-            let link = match route {
-                Route::Up(link) => link,
-                Route::Wait(greeted) => match timeout_at(deadline, greeted).await {
-                    Ok(Ok(link)) => link,
-                    Ok(Err(_)) => return Err(CallError::Down(shared.refusal(to))),
-                    Err(_) => return Err(CallError::Down(None)),
+            let connection = match route {
+                Route::Up(connection) => connection,
+                Route::Wait(connected) => match timeout_at(deadline, connected).await {
+                    Ok(Ok(connection)) => connection,
+                    Ok(Err(_)) => return Err(CallError::NotConnected(shared.refusal(to))),
+                    Err(_) => return Err(CallError::NotConnected(None)),
                 },
-                Route::Down(why) => return Err(CallError::Down(why)),
+                Route::Down(reason) => return Err(CallError::NotConnected(reason)),
             };
             // tarpc watches the deadline of what it has sent, but not of what still waits for room
             // behind a peer that reads nothing.
-            let call = link.client.call(context_until(deadline.into_std()), request);
+            let call = connection.client.call(context_until(deadline.into_std()), request);
             let result =
                 timeout_at(deadline, call).await.unwrap_or(Err(RpcError::DeadlineExceeded));
-            shared.outcome(to, &link, result)
+            shared.on_call_result(to, &connection, result)
         })
     }
 }
 
 impl Shared {
-    fn refusal(&self, node: NodeId) -> Option<Refusal> {
-        lock(&self.book).peers.get(&node).and_then(Peer::refusal)
+    fn refusal(&self, node: NodeId) -> Option<ConnectionRefusal> {
+        lock(&self.table).peers.get(&node).and_then(Peer::refusal)
     }
 
     /// What became of a call, and what that says about the connection.
-    fn outcome(
+    fn on_call_result(
         &self,
         to: NodeId,
-        link: &Arc<Link>,
+        connection: &Arc<ClientConnection>,
         result: Result<Incoming, RpcError>,
     ) -> Result<Incoming, CallError> {
         let error = match result {
             Ok(reply) => {
-                if link.late.load(Relaxed) != 0 {
-                    link.late.store(0, Relaxed);
+                if connection.consecutive_timeouts.load(Relaxed) != 0 {
+                    connection.consecutive_timeouts.store(0, Relaxed);
                 }
                 return Ok(reply);
             }
-            Err(RpcError::Send(_)) => CallError::TooBig,
-            Err(RpcError::Server(error)) => CallError::Failed(error.detail),
-            Err(RpcError::Shutdown | RpcError::Channel(_)) => CallError::Lost,
-            Err(RpcError::DeadlineExceeded) => CallError::Late,
+            Err(RpcError::Send(_)) => CallError::TooLarge,
+            Err(RpcError::Server(error)) => CallError::Remote(error.detail),
+            Err(RpcError::Shutdown | RpcError::Channel(_)) => CallError::ConnectionLost,
+            Err(RpcError::DeadlineExceeded) => CallError::TimedOut,
         };
-        let give_up = match error {
-            CallError::Late => link.late.fetch_add(1, Relaxed) + 1 >= LATE_CALLS,
-            CallError::Lost => true,
+        let should_close = match error {
+            CallError::TimedOut => {
+                connection.consecutive_timeouts.fetch_add(1, Relaxed) + 1
+                    >= MAX_CONSECUTIVE_TIMEOUTS
+            }
+            CallError::ConnectionLost => true,
             _ => false,
         };
-        if give_up {
-            self.lost(to, link);
+        if should_close {
+            self.disconnect(to, connection);
         }
         Err(error)
     }
 
-    /// `link` is of no use any more; others may have noticed before.
-    fn lost(&self, node: NodeId, link: &Arc<Link>) {
-        link.end();
-        let mut book = lock(&self.book);
-        let Book { peers, rng, .. } = &mut *book;
+    /// `connection` is of no use any more; others may have noticed before.
+    fn disconnect(&self, node: NodeId, connection: &Arc<ClientConnection>) {
+        connection.close();
+        let mut table = lock(&self.table);
+        let PeerTable { peers, rng, .. } = &mut *table;
         let Some(peer) = peers.get_mut(&node) else { return };
-        if matches!(&peer.state, State::Up(now) if Arc::ptr_eq(now, link)) {
-            peer.lost(link, rng);
+        if matches!(&peer.state, PeerState::Up(current) if Arc::ptr_eq(current, connection)) {
+            peer.on_disconnected(connection, rng);
         }
     }
 
     fn route(self: &Arc<Self>, to: NodeId) -> Route {
-        let mut book = lock(&self.book);
-        let Book { peers, rng, closed } = &mut *book;
-        let Some(peer) = peers.get_mut(&to).filter(|_| !*closed) else { return Route::Down(None) };
-        if let State::Up(link) = &peer.state {
-            if !link.ended() {
-                return Route::Up(Arc::clone(link));
+        let mut table = lock(&self.table);
+        let PeerTable { peers, rng, is_closed } = &mut *table;
+        let Some(peer) = peers.get_mut(&to).filter(|_| !*is_closed) else {
+            return Route::Down(None);
+        };
+        if let PeerState::Up(connection) = &peer.state {
+            if !connection.is_closed() {
+                return Route::Up(Arc::clone(connection));
             }
             // Noticed before anything was sent, so this call need not suffer for it.
-            let link = Arc::clone(link);
-            link.end();
-            peer.lost(&link, rng);
+            let connection = Arc::clone(connection);
+            connection.close();
+            peer.on_disconnected(&connection, rng);
         }
-        let hopeful = peer.failures == 0;
-        if matches!(&peer.state, State::Down { until } if *until <= Instant::now()) {
-            let dial = Arc::clone(self).dial(to, peer.addr.clone());
-            let task = tokio::spawn(dial).abort_handle();
-            peer.state = State::Dialing { task, waiting: Vec::new() };
+        let is_first_attempt = peer.failures == 0;
+        if matches!(&peer.state, PeerState::Down { retry_at } if *retry_at <= Instant::now()) {
+            let connect = Arc::clone(self).connect(to, peer.addr.clone());
+            let task = tokio::spawn(connect).abort_handle();
+            peer.state = PeerState::Connecting { task, waiters: Vec::new() };
         }
         match &mut peer.state {
-            State::Dialing { waiting, .. } if hopeful => {
-                let (tell, told) = oneshot::channel();
-                waiting.push(tell);
-                Route::Wait(told)
+            PeerState::Connecting { waiters, .. } if is_first_attempt => {
+                let (sender, receiver) = oneshot::channel();
+                waiters.push(sender);
+                Route::Wait(receiver)
             }
             _ => Route::Down(peer.refusal()),
         }
     }
 
     /// One attempt to reach `node`.
-    async fn dial(self: Arc<Self>, node: NodeId, addr: Addr) {
-        let greeted = timeout(DIAL_TIME, async {
+    async fn connect(self: Arc<Self>, node: NodeId, addr: Addr) {
+        let connected = timeout(CONNECT_TIMEOUT, async {
             let mut stream = self.network.connect(&addr).await?;
-            let answered = hello::greet(&mut stream, &self.hello).await?;
+            let remote = handshake::client_handshake(&mut stream, &self.hello).await?;
             // Behind that address somebody else lives now.
-            if answered == node { Ok(stream) } else { Err(HelloError::Foreign) }
+            if remote == node { Ok(stream) } else { Err(HandshakeError::UnexpectedPeer) }
         })
         .await
-        .unwrap_or_else(|_| Err(HelloError::Io(std::io::ErrorKind::TimedOut.into())));
+        .unwrap_or_else(|_| Err(HandshakeError::Io(std::io::ErrorKind::TimedOut.into())));
 
-        let mut book = lock(&self.book);
-        let Book { peers, rng, .. } = &mut *book;
+        let mut table = lock(&self.table);
+        let PeerTable { peers, rng, .. } = &mut *table;
         let Some(peer) = peers.get_mut(&node).filter(|peer| peer.addr == addr) else { return };
-        match greeted {
-            Ok(stream) => peer.up(Arc::new(Link::new(stream, self.bounds, self.decode))),
+        match connected {
+            Ok(stream) => {
+                peer.on_connected(Arc::new(ClientConnection::new(stream, self.limits, self.decode)))
+            }
             Err(error) => {
                 tracing::debug!(%node, %addr, %error, "cannot reach");
-                peer.failed(error, rng);
+                peer.on_connect_failed(error, rng);
             }
         }
     }
 }
 
-impl Drop for Pool {
+impl Drop for ConnectionPool {
     fn drop(&mut self) {
         self.close();
     }

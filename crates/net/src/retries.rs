@@ -14,10 +14,10 @@ pub struct Retries {
 }
 
 impl Retries {
-    /// Starts an operation that may take `budget`.
+    /// Starts an operation that may take `timeout`.
     #[must_use]
-    pub fn new(budget: Duration) -> Self {
-        Self { deadline: Instant::now() + budget, cause: String::new() }
+    pub fn new(timeout: Duration) -> Self {
+        Self { deadline: Instant::now() + timeout, cause: String::new() }
     }
 
     /// Waits for `backoff`, and returns whether there is time for another attempt.
@@ -33,8 +33,8 @@ impl Retries {
         &mut self,
         call: impl Future<Output = (T, Option<String>)>,
     ) -> impl Future<Output = Option<T>> {
-        timeout_at(self.deadline, call).map(move |ended| {
-            let (result, cause) = ended.ok()?;
+        timeout_at(self.deadline, call).map(move |outcome| {
+            let (result, cause) = outcome.ok()?;
             if let Some(cause) = cause {
                 self.cause = cause;
             }
@@ -45,6 +45,10 @@ impl Retries {
     /// The error to return after the deadline.
     #[must_use]
     pub fn timed_out(self, may_be_applied: bool) -> ClientError {
-        if may_be_applied { ClientError::Unknown } else { ClientError::Unreachable(self.cause) }
+        if may_be_applied {
+            ClientError::OutcomeUnknown
+        } else {
+            ClientError::Unreachable(self.cause)
+        }
     }
 }

@@ -2,7 +2,7 @@
 
 use protocol::{Lsn, Time};
 
-use crate::limits::DISK_STALL;
+use crate::limits::DISK_STALL_TIMEOUT;
 
 #[derive(Default)]
 pub(crate) struct SyncMonitor {
@@ -19,7 +19,7 @@ impl SyncMonitor {
         match self.timed {
             Some((lsn, due)) if durable < lsn => self.is_stalled |= due <= now,
             synced => {
-                self.timed = (durable < saved).then(|| (saved, now.plus(DISK_STALL)));
+                self.timed = (durable < saved).then(|| (saved, now.plus(DISK_STALL_TIMEOUT)));
                 self.is_stalled &= durable < saved && synced.is_some_and(|(_, due)| due <= now);
             }
         }

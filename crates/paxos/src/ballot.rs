@@ -13,7 +13,7 @@ pub struct Slot(pub u64);
 
 impl Slot {
     /// The highest slot that anybody may name: there is always room to count on from it.
-    pub const LAST: Self = Self(1 << 62);
+    pub const MAX: Self = Self(1 << 62);
 
     /// The slot behind this one.
     #[must_use]
@@ -74,10 +74,10 @@ impl Value {
 
     /// Whether the two are equal; at once if they are the very same bytes in memory, as they are
     /// wherever a node meets its own proposal again.
-    pub(crate) fn same(&self, other: &Self) -> bool {
+    pub(crate) fn fast_eq(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Data(one), Self::Data(two)) => {
-                (one.as_ptr(), one.len()) == (two.as_ptr(), two.len()) || one == two
+            (Self::Data(left), Self::Data(right)) => {
+                (left.as_ptr(), left.len()) == (right.as_ptr(), right.len()) || left == right
             }
             _ => self == other,
         }

@@ -21,23 +21,23 @@ pub fn pack<'a>(commands: impl ExactSizeIterator<Item = &'a Bytes> + Clone) -> B
 /// The commands of a batch, each a slice of it. `None` where the bytes are not a batch.
 #[must_use]
 pub fn unpack(batch: &Bytes) -> Option<Vec<Bytes>> {
-    let mut at = 0;
-    let count = read_u32(batch, &mut at)?;
+    let mut offset = 0;
+    let count = read_u32(batch, &mut offset)?;
     if count > MAX_COMMANDS || count as usize > batch.len() / 4 {
         return None;
     }
     let mut commands = Vec::with_capacity(count as usize);
     for _ in 0..count {
-        let length = read_u32(batch, &mut at)? as usize;
-        let end = at.checked_add(length).filter(|end| *end <= batch.len())?;
-        commands.push(batch.slice(at..end));
-        at = end;
+        let length = read_u32(batch, &mut offset)? as usize;
+        let end = offset.checked_add(length).filter(|end| *end <= batch.len())?;
+        commands.push(batch.slice(offset..end));
+        offset = end;
     }
-    (at == batch.len()).then_some(commands)
+    (offset == batch.len()).then_some(commands)
 }
 
-fn read_u32(bytes: &[u8], at: &mut usize) -> Option<u32> {
-    let field = bytes.get(*at..*at + 4)?;
-    *at += 4;
+fn read_u32(bytes: &[u8], offset: &mut usize) -> Option<u32> {
+    let field = bytes.get(*offset..*offset + 4)?;
+    *offset += 4;
     Some(u32::from_le_bytes(field.try_into().ok()?))
 }

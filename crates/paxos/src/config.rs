@@ -30,40 +30,40 @@ pub struct Config {
     /// Who names the slots. Default: `Append`.
     pub mode: Mode,
     /// Between two heartbeats of a leader, and two probes of a follower. Default 75 ms.
-    pub heartbeat: Duration,
+    pub heartbeat_interval: Duration,
     /// How old the last sign of a healthy leader may become before it is suspected: T_e, drawn
     /// anew from [1, 1.5) times this. Default 500 ms; syncs stall for up to 230 ms on some disks.
     pub election_timeout: Duration,
     /// How long a canvass waits for stragglers, and the least time a call is given. Default 150 ms.
     pub probe_timeout: Duration,
     /// How old an undecided proposal may become before its leader calls itself unhealthy. Default 1 s.
-    pub stall: Duration,
+    pub stall_timeout: Duration,
     /// How long a leader waits for a next Accept to carry its watermark. Default 5 ms.
-    pub linger: Duration,
+    pub commit_linger: Duration,
     /// Undecided batches in flight when the leader names the slots. Default 2: one on its way while
     /// the next fills. With 4 the same load made batches half as large, and at 256 clients a
     /// sixth more processor time per command.
-    pub window: usize,
+    pub max_in_flight_batches: usize,
     /// Undecided slots when callers name them; in a log, how far the window may run ahead of its
     /// oldest undecided slot. Default 1,024.
-    pub undecided: usize,
+    pub max_undecided_slots: usize,
     /// Accept calls in flight to one peer. Default 8; 64 is sensible for `Explicit`.
-    pub peer_window: usize,
+    pub max_in_flight_per_peer: usize,
     /// Commands in one slot. Default 1,024.
-    pub batch_commands: usize,
+    pub max_batch_commands: usize,
     /// Bytes in one slot, unless a single command is larger. Default 1 MiB.
-    pub batch_bytes: usize,
+    pub max_batch_bytes: usize,
     /// Commands waiting for a slot before the leader says Busy, and reads waiting for their check.
     /// Default 16,384.
-    pub queue_commands: usize,
+    pub max_queue_commands: usize,
     /// Bytes of those commands, and of those reads, before the leader says Busy. Default 32 MiB.
-    pub queue_bytes: usize,
+    pub max_queue_bytes: usize,
     /// Bytes of values in one Promise page or one Fetched page, unless one value is larger.
     /// Default 1 MiB.
-    pub page_bytes: usize,
+    pub max_page_bytes: usize,
     /// Settled slots kept behind a snapshot, so that a short absence is mended by entries.
     /// Default 1,024.
-    pub trailing: u64,
+    pub trailing_slots: u64,
     /// Bytes of the values in them: whichever is less is kept. Default 16 MiB.
     pub trailing_bytes: usize,
 }
@@ -76,20 +76,20 @@ impl Config {
             me,
             members,
             mode: Mode::Append,
-            heartbeat: Duration::from_millis(75),
+            heartbeat_interval: Duration::from_millis(75),
             election_timeout: Duration::from_millis(500),
             probe_timeout: Duration::from_millis(150),
-            stall: Duration::from_secs(1),
-            linger: Duration::from_millis(5),
-            window: 2,
-            undecided: 1024,
-            peer_window: 8,
-            batch_commands: 1024,
-            batch_bytes: 1 << 20,
-            queue_commands: 16_384,
-            queue_bytes: 32 << 20,
-            page_bytes: 1 << 20,
-            trailing: 1024,
+            stall_timeout: Duration::from_secs(1),
+            commit_linger: Duration::from_millis(5),
+            max_in_flight_batches: 2,
+            max_undecided_slots: 1024,
+            max_in_flight_per_peer: 8,
+            max_batch_commands: 1024,
+            max_batch_bytes: 1 << 20,
+            max_queue_commands: 16_384,
+            max_queue_bytes: 32 << 20,
+            max_page_bytes: 1 << 20,
+            trailing_slots: 1024,
             trailing_bytes: 16 << 20,
         }
     }
@@ -97,7 +97,7 @@ impl Config {
     /// The same with the caller naming the slots.
     #[must_use]
     pub fn explicit(me: NodeId, members: Vec<NodeId>) -> Self {
-        Self { mode: Mode::Explicit, peer_window: 64, ..Self::new(me, members) }
+        Self { mode: Mode::Explicit, max_in_flight_per_peer: 64, ..Self::new(me, members) }
     }
 
     /// Whether these knobs make sense together.
@@ -110,20 +110,26 @@ impl Config {
         sorted.sort_unstable();
         sorted.dedup();
         if sorted.len() != self.members.len() {
-            return Err(ConfigError::Twice);
+            return Err(ConfigError::DuplicateMember);
         }
         if !sorted.contains(&self.me) {
             return Err(ConfigError::NotAMember(self.me));
         }
         if sorted.len() > MAX_MEMBERS {
-            return Err(ConfigError::TooMany(sorted.len()));
+            return Err(ConfigError::TooManyMembers(sorted.len()));
         }
-        let counts = [self.window, self.undecided, self.peer_window, self.batch_commands];
-        if counts.contains(&0) || self.heartbeat.is_zero() || self.probe_timeout.is_zero() {
-            return Err(ConfigError::Zero);
+        let counts = [
+            self.max_in_flight_batches,
+            self.max_undecided_slots,
+            self.max_in_flight_per_peer,
+            self.max_batch_commands,
+        ];
+        if counts.contains(&0) || self.heartbeat_interval.is_zero() || self.probe_timeout.is_zero()
+        {
+            return Err(ConfigError::ZeroValue);
         }
-        if self.heartbeat * 4 > self.election_timeout {
-            return Err(ConfigError::Hasty);
+        if self.heartbeat_interval * 4 > self.election_timeout {
+            return Err(ConfigError::ElectionTimeoutTooShort);
         }
         Ok(())
     }
@@ -134,19 +140,19 @@ impl Config {
 pub enum ConfigError {
     /// A member is named twice.
     #[error("a member is named twice: name each node once")]
-    Twice,
+    DuplicateMember,
     /// This node is not among the members.
     #[error("{0} is not among the members: add it, or start another node")]
     NotAMember(NodeId),
     /// More members than votes can be counted for.
     #[error("{0} members are too many: at most {MAX_MEMBERS}")]
-    TooMany(usize),
+    TooManyMembers(usize),
     /// A window, a batch or a pause of zero.
     #[error(
         "window, undecided, peer_window, batch_commands, heartbeat and probe_timeout must not be 0"
     )]
-    Zero,
+    ZeroValue,
     /// Fewer than four heartbeats per election timeout.
     #[error("election_timeout must be at least four heartbeats, or calm looks like death")]
-    Hasty,
+    ElectionTimeoutTooShort,
 }

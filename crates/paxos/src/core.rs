@@ -4,33 +4,35 @@
 #![deny(clippy::disallowed_methods)]
 
 mod acceptor;
+mod acceptor_state;
 mod campaign;
 mod catchup;
 mod election;
-mod gate;
 mod heartbeat;
 mod instances;
-mod leader;
 mod learner;
-mod ledger;
+mod proposer;
 mod quorum;
-mod reads;
-mod shelf;
-mod traffic;
+mod read_index;
+mod record_index;
+mod replication;
+mod validate;
 
-use protocol::{Caller, Core, Effects, Event, Lsn, NodeId, Time};
+use protocol::{Core, Effects, Input, Lsn, NodeId, Responder, Time};
 
-pub use leader::{Candidate, Leader};
-pub use ledger::{Entry, Ledger};
+pub use acceptor_state::{AcceptorState, Entry};
+pub use proposer::{Candidate, Leader};
 pub use quorum::{Members, Votes};
 
-use crate::{Config, ConfigError, Ignored, Output, Record, Reply, Request, Slot, Status, Told};
-use catchup::Fetching;
+use crate::{
+    Config, ConfigError, Ignored, LocalReply, Output, Record, Reply, Request, Slot, Status,
+};
+use catchup::CatchUp;
 use election::Election;
 use instances::Instances;
-use reads::Reads;
-use shelf::Shelf;
-use traffic::{Traffic, Waiter};
+use read_index::ReadIndex;
+use record_index::RecordIndex;
+use replication::{Replication, Waiter};
 
 /// What a node is to the others at the moment.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -61,22 +63,22 @@ pub struct Paxos {
     config: Config,
     members: Members,
     // Safety.
-    ledger: Ledger,
+    acceptor: AcceptorState,
     role: Role,
     // Liveness and bookkeeping.
     election: Election,
-    traffic: Traffic,
-    reads: Reads,
-    fetching: Fetching,
+    replication: Replication,
+    reads: ReadIndex,
+    catch_up: CatchUp,
     instances: Instances,
-    shelf: Shelf,
+    record_index: RecordIndex,
     /// Slots below were handed to the layer above.
     delivered: Slot,
     /// Empty between steps; kept for its room.
-    fresh: Vec<Slot>,
+    newly_chosen: Vec<Slot>,
     /// The snapshot that the layer above has, and what it covers.
     snapshot: Option<Slot>,
-    born: bool,
+    is_started: bool,
 }
 
 impl Paxos {
@@ -94,48 +96,48 @@ impl Paxos {
         records: impl IntoIterator<Item = (Lsn, Record)>,
     ) -> Result<Self, ConfigError> {
         config.validate()?;
-        let mut ledger = Ledger::default();
-        let mut shelf = Shelf::default();
+        let mut acceptor = AcceptorState::default();
+        let mut record_index = RecordIndex::default();
         let mut snapshot = None;
         let mut instances = Instances::default();
         for (lsn, record) in records {
-            ledger.replay(&record);
-            shelf.replay(lsn, &record, ledger.floor);
+            acceptor.replay(&record);
+            record_index.replay(lsn, &record, acceptor.floor);
             match record {
-                Record::Checkpoint { snapshot: covers, .. } => snapshot = covers,
+                Record::Checkpoint { snapshot: snapshot_end, .. } => snapshot = snapshot_end,
                 Record::Accepted { slot, .. } | Record::Learned { slot, .. } => {
-                    instances.heard_of(slot);
+                    instances.observe_slot(slot);
                 }
                 Record::Promised { .. } => {}
             }
         }
-        ledger.advance();
+        acceptor.advance_committed();
         let members = Members::new(config.members.clone());
-        let delivered = applied.max(ledger.floor);
+        let delivered = applied.max(acceptor.floor);
         // The layer above may have finished its snapshot just before the crash, untold here.
         let snapshot = snapshot.max((applied > Slot(0)).then_some(applied));
         Ok(Self {
             members,
-            ledger,
+            acceptor,
             role: Role::Follower,
             election: Election::new(seed),
-            traffic: Traffic::default(),
-            reads: Reads::default(),
-            fetching: Fetching::default(),
+            replication: Replication::default(),
+            reads: ReadIndex::default(),
+            catch_up: CatchUp::default(),
             instances,
-            shelf,
+            record_index,
             delivered,
-            fresh: Vec::new(),
+            newly_chosen: Vec::new(),
             snapshot,
-            born: false,
+            is_started: false,
             config,
         })
     }
 
     /// The safety state, to check and to hash.
     #[must_use]
-    pub fn ledger(&self) -> &Ledger {
-        &self.ledger
+    pub fn acceptor(&self) -> &AcceptorState {
+        &self.acceptor
     }
 
     /// What this node is at the moment.
@@ -152,7 +154,7 @@ impl Paxos {
 
     /// Whether this node leads, as far as it knows.
     #[must_use]
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         matches!(self.role, Role::Leader(_))
     }
 
@@ -175,71 +177,74 @@ impl Paxos {
             role: role.to_owned(),
             ballot: self.role.ballot().or(self.election.following()).unwrap_or_default(),
             leader: self.election.leader(),
-            promised: self.ledger.promised,
-            settled: self.ledger.settled,
+            promised: self.acceptor.promised,
+            committed: self.acceptor.committed,
             delivered: self.delivered,
-            floor: self.ledger.floor,
-            undecided: self.traffic.open.len() as u64,
-            queued: self.traffic.queue.len() as u64,
-            peers: self.traffic.peers.iter().map(|peer| (peer.node, peer.settled)).collect(),
+            floor: self.acceptor.floor,
+            undecided: self.replication.undecided.len() as u64,
+            queued: self.replication.queue.len() as u64,
+            peers: self.replication.peers.iter().map(|peer| (peer.node, peer.committed)).collect(),
             campaigns: self.election.campaigns,
-            batches: self.traffic.batches,
+            batches: self.replication.batches,
         }
     }
 
-    pub(crate) fn ignore(&mut self, why: Ignored, fx: &mut Fx) {
-        fx.output_free(Output::Ignored(why));
+    pub(crate) fn ignore(&mut self, reason: Ignored, fx: &mut Fx) {
+        fx.output_immediately(Output::Ignored(reason));
     }
 
-    fn request(&mut self, now: Time, caller: Caller, request: Request, fx: &mut Fx) {
-        if caller.peer().is_some_and(|peer| self.members.position(peer).is_none()) {
-            return self.ignore(Ignored::Stranger, fx);
+    fn on_request(&mut self, now: Time, responder: Responder, on_request: Request, fx: &mut Fx) {
+        if responder.peer().is_some_and(|peer| self.members.position(peer).is_none()) {
+            return self.ignore(Ignored::NotAMember, fx);
         }
-        if let Err(why) = gate::request(caller.peer(), &request) {
-            return self.ignore(why, fx);
+        if let Err(reason) = validate::validate_request(responder.peer(), &on_request) {
+            return self.ignore(reason, fx);
         }
-        match request {
-            Request::Prepare(prepare) => self.on_prepare(now, caller, &prepare, fx),
-            Request::Accept(accept) => self.on_accept(now, caller, accept, fx),
-            Request::Heartbeat(heartbeat) => self.on_heartbeat(now, caller, &heartbeat, fx),
-            Request::Probe(_) => self.on_probe(now, caller, fx),
-            Request::Fetch(fetch) => self.on_fetch(caller, &fetch, fx),
-            Request::Forward(forward) => self.on_forward(now, caller, forward, fx),
-            Request::Append(command) => self.on_append(command, Waiter::Appended(caller), fx),
-            Request::Propose(command) => self.on_append(command, Waiter::Proposed(caller), fx),
-            Request::Barrier => self.on_read(caller, None, fx),
-            Request::Ask(query) => self.on_read(caller, Some(query), fx),
-            Request::Start(slot, value) => self.on_start(now, caller, slot, value, fx),
-            Request::Fate(slot) => self.on_fate(caller, slot, fx),
-            Request::Done(slot) => self.on_done(caller, slot, fx),
-            Request::Bounds => self.on_bounds(caller, fx),
-            Request::Compact(upto) => self.on_compact(caller, upto, fx),
-            Request::Install(upto) => self.on_install(caller, upto, fx),
-            Request::Inspect => fx.answer_free(caller, Told::Status(Box::new(self.status()))),
-        }
-    }
-
-    fn due(&mut self, now: Time, fx: &mut Fx) {
-        if !self.born {
-            self.born = true;
-            if self.delivered > self.ledger.settled {
-                // The snapshot covers slots that were not known chosen here, or not durably so.
-                self.raise_floor(self.delivered, fx);
+        match on_request {
+            Request::Prepare(prepare) => self.on_prepare(now, responder, &prepare, fx),
+            Request::Accept(accept) => self.on_accept(now, responder, accept, fx),
+            Request::Heartbeat(heartbeat) => self.on_heartbeat(now, responder, &heartbeat, fx),
+            Request::Probe(_) => self.on_probe(now, responder, fx),
+            Request::Fetch(fetch) => self.on_fetch(responder, &fetch, fx),
+            Request::Forward(forward) => self.on_forward(now, responder, forward, fx),
+            Request::Append(command) => self.on_append(command, Waiter::Append(responder), fx),
+            Request::Propose(command) => self.on_append(command, Waiter::Propose(responder), fx),
+            Request::ReadBarrier => self.on_read(responder, None, fx),
+            Request::ReadIndex(query) => self.on_read(responder, Some(query), fx),
+            Request::Start(slot, value) => self.on_start(now, responder, slot, value, fx),
+            Request::Fate(slot) => self.on_fate(responder, slot, fx),
+            Request::Done(slot) => self.on_done(responder, slot, fx),
+            Request::Bounds => self.on_bounds(responder, fx),
+            Request::Compact(upto) => self.on_compact(responder, upto, fx),
+            Request::Install(upto) => self.on_install(responder, upto, fx),
+            Request::Status => {
+                fx.reply_immediately(responder, LocalReply::Status(Box::new(self.status())))
             }
-            self.begin(now, fx);
+        }
+    }
+
+    fn on_wake(&mut self, now: Time, fx: &mut Fx) {
+        if !self.is_started {
+            self.is_started = true;
+            if self.delivered > self.acceptor.committed {
+                // The snapshot covers slots that were not known chosen here, or not durably so.
+                self.truncate_log(self.delivered, fx);
+            }
+            self.start_election_timer(now, fx);
             self.deliver(&[], fx);
         }
-        self.election_due(now, fx);
-        self.starts_due(now, fx);
-        if self.leads() {
-            self.propose_due(now, fx);
-            self.check_due(now, fx);
-            let announce = self.traffic.announce_at.is_some_and(|at| at <= now);
-            if announce || self.traffic.heartbeat_at <= now {
-                self.beat(now, fx);
+        self.tick_election(now, fx);
+        self.tick_instances(now, fx);
+        if self.is_leader() {
+            self.tick_proposals(now, fx);
+            self.tick_reads(now, fx);
+            let is_announcement_due =
+                self.replication.announce_at.is_some_and(|deadline| deadline <= now);
+            if is_announcement_due || self.replication.heartbeat_at <= now {
+                self.broadcast_heartbeat(now, fx);
             }
         }
-        self.fetch_due(now, fx);
+        self.tick_catch_up(now, fx);
     }
 }
 
@@ -252,51 +257,56 @@ impl Core for Paxos {
     type Record = Record;
     type Output = Output;
 
-    fn step(&mut self, now: Time, event: Event<Self>, fx: &mut Effects<Self>) {
-        match event {
-            Event::Request { caller, request } => self.request(now, caller, request, fx),
-            Event::Reply(heard) => {
-                let (heard, reply) = heard.take();
-                if let Err(why) = gate::reply(&reply) {
-                    return self.ignore(why, fx);
+    fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
+        match input {
+            Input::Request { responder, request } => self.on_request(now, responder, request, fx),
+            Input::Reply(origin) => {
+                let (origin, reply) = origin.split();
+                if let Err(reason) = validate::validate_reply(&reply) {
+                    return self.ignore(reason, fx);
                 }
                 match reply {
-                    Reply::Promise(promise) => self.on_promise(now, &heard, promise, fx),
-                    Reply::Accepted(accepted) => self.on_accepted(now, &heard, &accepted, fx),
-                    Reply::Beat(beat) => self.on_beat(now, &heard, &beat, fx),
-                    Reply::Nack(nack) => self.on_nack(now, &heard, &nack, fx),
-                    Reply::Pulse(pulse) => self.on_pulse(now, &heard, &pulse, fx),
-                    Reply::Fetched(fetched) => self.on_fetched(&heard, fetched, fx),
-                    Reply::Outcome(outcome) => self.on_outcome(now, &heard, &outcome, fx),
-                    Reply::Told(_) => self.ignore(Ignored::Unasked, fx),
+                    Reply::Promise(promise) => self.on_promise(now, &origin, promise, fx),
+                    Reply::Accepted(accepted) => self.on_accepted(now, &origin, &accepted, fx),
+                    Reply::HeartbeatReply(reply) => {
+                        self.on_heartbeat_reply(now, &origin, &reply, fx)
+                    }
+                    Reply::Nack(nack) => self.on_nack(now, &origin, &nack, fx),
+                    Reply::ProbeReply(reply) => self.on_probe_reply(now, &origin, &reply, fx),
+                    Reply::FetchReply(reply) => self.on_fetch_reply(&origin, reply, fx),
+                    Reply::ForwardReply(reply) => self.on_forward_reply(now, &origin, &reply, fx),
+                    Reply::LocalReply(_) => self.ignore(Ignored::Unsolicited, fx),
                 }
             }
-            Event::Failed { to, call } => {
-                self.election_failed(now, to, call, fx);
-                self.accept_failed(to, call, fx);
-                self.fetch_failed(call);
-                self.forward_failed(now, call);
+            Input::CallFailed { to, call } => {
+                self.on_election_call_failed(now, to, call, fx);
+                self.on_accept_failed(to, call, fx);
+                self.on_fetch_failed(call);
+                self.on_forward_failed(now, call);
             }
-            Event::DiskHealthy(healthy) => self.election.disk_healthy = healthy,
-            Event::Wake => self.due(now, fx),
+            Input::DiskHealthy(is_healthy) => self.election.is_disk_healthy = is_healthy,
+            Input::Wake => self.on_wake(now, fx),
         }
     }
 
     fn deadline(&self) -> Option<Time> {
-        if !self.born {
+        if !self.is_started {
             return Some(Time::ZERO);
         }
-        let campaigns = matches!(self.role, Role::Candidate(_));
-        let mut at = self.election.deadline(self.leads(), campaigns);
-        if self.leads() {
-            if self.proposals_wait() || self.reads.ready() {
+        let is_candidate = matches!(self.role, Role::Candidate(_));
+        let mut deadline = self.election.deadline(self.is_leader(), is_candidate);
+        if self.is_leader() {
+            if self.has_ready_proposal() || self.reads.can_start_round() {
                 return Some(Time::ZERO);
             }
-            at = at.min(self.traffic.heartbeat_at);
-            at = self.traffic.announce_at.map_or(at, |announce| at.min(announce));
+            deadline = deadline.min(self.replication.heartbeat_at);
+            deadline = self
+                .replication
+                .announce_at
+                .map_or(deadline, |announce_at| deadline.min(announce_at));
         }
-        at = self.instances.deadline().map_or(at, |retry| at.min(retry));
-        at = self.fetch_deadline().map_or(at, |fetch| at.min(fetch));
-        Some(at)
+        deadline = self.instances.deadline().map_or(deadline, |retry| deadline.min(retry));
+        deadline = self.fetch_deadline().map_or(deadline, |fetch| deadline.min(fetch));
+        Some(deadline)
     }
 }

@@ -10,27 +10,27 @@ use crate::{Ballot, Paxos, Record, Reply, Request, Slot, Value, core::Role};
 
 /// Sees every disk and every decision, and remembers them all.
 #[derive(Debug, Default)]
-pub struct Judge {
+pub struct InvariantChecker {
     majority: usize,
-    seen: BTreeMap<NodeId, Lsn>,
+    last_checked: BTreeMap<NodeId, Lsn>,
     votes: BTreeMap<(Slot, Ballot), (Value, BTreeSet<NodeId>)>,
     chosen: BTreeMap<Slot, (Ballot, Value)>,
     campaigns: BTreeMap<Ballot, u64>,
-    nodes: BTreeMap<NodeId, Seen>,
+    nodes: BTreeMap<NodeId, NodeState>,
     /// Slots chosen by a second leader's ballot after an earlier vote: a rare state worth counting.
     pub takeovers: u64,
 }
 
 /// How far a node was when it was last looked at.
 #[derive(Debug, Default, Clone)]
-struct Seen {
+struct NodeState {
     promised: Ballot,
-    settled: Slot,
+    committed: Slot,
     floor: Slot,
     delivered: Slot,
 }
 
-impl Judge {
+impl InvariantChecker {
     /// A judge over a group of so many voters.
     #[must_use]
     pub fn new(members: usize) -> Self {
@@ -39,7 +39,7 @@ impl Judge {
 
     /// How many slots are chosen.
     #[must_use]
-    pub fn chosen(&self) -> usize {
+    pub fn chosen_count(&self) -> usize {
         self.chosen.len()
     }
 
@@ -55,7 +55,7 @@ impl Judge {
     }
 
     /// A node lost power: what it had only in memory may be less now.
-    pub fn crashed(&mut self, node: NodeId) {
+    pub fn on_crash(&mut self, node: NodeId) {
         self.nodes.remove(&node);
     }
 
@@ -64,8 +64,15 @@ impl Judge {
     /// # Errors
     ///
     /// S4: the ballot was used in another life, or is another node's.
-    pub fn prepares(&mut self, node: NodeId, life: u64, ballot: Ballot) -> Result<(), String> {
-        if ballot.node != node || *self.campaigns.entry(ballot).or_insert(life) != life {
+    pub fn check_prepare(
+        &mut self,
+        node: NodeId,
+        incarnation: u64,
+        ballot: Ballot,
+    ) -> Result<(), String> {
+        if ballot.node != node
+            || *self.campaigns.entry(ballot).or_insert(incarnation) != incarnation
+        {
             return Err(format!("S4 ballot ownership: {node} asks for {ballot} again"));
         }
         Ok(())
@@ -76,7 +83,7 @@ impl Judge {
     /// # Errors
     ///
     /// S1, S7: no quorum of durable votes stands behind it, or behind another value.
-    pub fn decided(&self, node: NodeId, slot: Slot, value: &Value) -> Result<(), String> {
+    pub fn check_decision(&self, node: NodeId, slot: Slot, value: &Value) -> Result<(), String> {
         match self.chosen.get(&slot) {
             Some((_, chosen)) if chosen == value => Ok(()),
             Some((ballot, chosen)) => Err(format!(
@@ -93,43 +100,46 @@ impl Judge {
     /// # Errors
     ///
     /// The invariant that is broken, by number and name.
-    pub fn look(
+    pub fn check_node(
         &mut self,
         node: NodeId,
         paxos: &Paxos,
         durable: &[(Lsn, Record)],
     ) -> Result<(), String> {
-        self.read(node, durable)?;
-        let ledger = paxos.ledger();
-        let now = Seen {
-            promised: ledger.promised(),
-            settled: ledger.settled(),
-            floor: ledger.floor(),
+        self.check_new_records(node, durable)?;
+        let acceptor = paxos.acceptor();
+        let current = NodeState {
+            promised: acceptor.promised(),
+            committed: acceptor.committed(),
+            floor: acceptor.floor(),
             delivered: paxos.delivered(),
         };
-        let before = self.nodes.entry(node).or_insert_with(|| now.clone());
-        if now.promised < before.promised {
-            return Err(format!("S5 promise monotone: {node} fell to {}", now.promised));
+        let previous = self.nodes.entry(node).or_insert_with(|| current.clone());
+        if current.promised < previous.promised {
+            return Err(format!("S5 promise monotone: {node} fell to {}", current.promised));
         }
-        let fell = now.settled < before.settled
-            || now.floor < before.floor
-            || now.delivered < before.delivered;
-        if fell {
-            return Err(format!("S11 stability: {node} fell from {before:?} to {now:?}"));
+        let has_regressed = current.committed < previous.committed
+            || current.floor < previous.floor
+            || current.delivered < previous.delivered;
+        if has_regressed {
+            return Err(format!("S11 stability: {node} fell from {previous:?} to {current:?}"));
         }
-        if now.floor > now.settled || now.delivered > now.settled.max(now.floor) {
-            return Err(format!("S12 order: {node} has {now:?}"));
+        if current.floor > current.committed
+            || current.delivered > current.committed.max(current.floor)
+        {
+            return Err(format!("S12 order: {node} has {current:?}"));
         }
-        *before = now;
+        *previous = current;
         if let Role::Leader(leader) = paxos.role() {
-            // What lies below `low` is settled elsewhere; the end of the watermark is enough to
+            // What lies below `start` is settled elsewhere; the end of the watermark is enough to
             // check, since it moved one slot at a time.
-            if leader.commit > leader.low {
-                let last = Slot(leader.commit.0 - 1);
-                let voted = self.votes.get(&(last, leader.ballot)).map_or(0, |(_, by)| by.len());
-                if voted < self.majority {
+            if leader.chosen_end > leader.start {
+                let last = Slot(leader.chosen_end.0 - 1);
+                let vote_count =
+                    self.votes.get(&(last, leader.ballot)).map_or(0, |(_, voters)| voters.len());
+                if vote_count < self.majority {
                     return Err(format!(
-                        "S10 scoped watermark: {node} claims slot {last} at {} with {voted} votes",
+                        "S10 scoped watermark: {node} claims slot {last} at {} with {vote_count} votes",
                         leader.ballot
                     ));
                 }
@@ -139,23 +149,24 @@ impl Judge {
     }
 
     /// Reads what became durable at `node` since it was last read.
-    fn read(&mut self, node: NodeId, durable: &[(Lsn, Record)]) -> Result<(), String> {
-        let seen = self.seen.get(&node).copied().unwrap_or_default();
-        let new = durable.iter().rposition(|(lsn, _)| *lsn <= seen).map_or(0, |at| at + 1);
+    fn check_new_records(&mut self, node: NodeId, durable: &[(Lsn, Record)]) -> Result<(), String> {
+        let last_checked = self.last_checked.get(&node).copied().unwrap_or_default();
+        let new =
+            durable.iter().rposition(|(lsn, _)| *lsn <= last_checked).map_or(0, |index| index + 1);
         for (lsn, record) in &durable[new..] {
-            self.seen.insert(node, *lsn);
+            self.last_checked.insert(node, *lsn);
             if let Record::Accepted { ballot, slot, value, .. } = record {
-                self.vote(node, *slot, *ballot, value)?;
+                self.check_vote(node, *slot, *ballot, value)?;
             }
         }
         // A crash may have taken records that were never durable: their numbers are used again.
         if let Some((last, _)) = durable.last() {
-            self.seen.insert(node, *last);
+            self.last_checked.insert(node, *last);
         }
         Ok(())
     }
 
-    fn vote(
+    fn check_vote(
         &mut self,
         node: NodeId,
         slot: Slot,
@@ -170,22 +181,26 @@ impl Judge {
             ));
         }
         voters.insert(node);
-        let quorum = voters.len() >= self.majority;
+        let has_quorum = voters.len() >= self.majority;
         match self.chosen.get(&slot) {
-            Some((at, chosen)) if chosen != value && (ballot > *at || quorum) => Err(format!(
-                "S8 higher ballots agree: slot {slot} is {chosen:?} at {at}, {node} voted {value:?} at {ballot}"
-            )),
-            None if quorum => {
+            Some((chosen_ballot, chosen))
+                if chosen != value && (ballot > *chosen_ballot || has_quorum) =>
+            {
+                Err(format!(
+                    "S8 higher ballots agree: slot {slot} is {chosen:?} at {chosen_ballot}, {node} voted {value:?} at {ballot}"
+                ))
+            }
+            None if has_quorum => {
                 let earlier = self.votes.range((slot, Ballot::NONE)..(slot, ballot)).next();
                 self.takeovers += u64::from(earlier.is_some());
                 // Votes at higher ballots may have come before this one completed its quorum.
-                let rival = self
+                let conflict = self
                     .votes
                     .range((slot, ballot)..(slot.next(), Ballot::NONE))
                     .find(|(_, (other, _))| other != value);
-                if let Some(((_, at), (other, _))) = rival {
+                if let Some(((_, other_ballot), (other, _))) = conflict {
                     return Err(format!(
-                        "S8 higher ballots agree: slot {slot} became {value:?} at {ballot} beside {other:?} at {at}"
+                        "S8 higher ballots agree: slot {slot} became {value:?} at {ballot} beside {other:?} at {other_ballot}"
                     ));
                 }
                 self.chosen.insert(slot, (ballot, value.clone()));
@@ -201,10 +216,14 @@ impl Judge {
 /// # Errors
 ///
 /// What was spoken before it was saved.
-pub fn witness_reply(node: NodeId, reply: &Reply, durable: &[(Lsn, Record)]) -> Result<(), String> {
-    let saved = match reply {
-        Reply::Promise(promise) => promised(durable) >= promise.ballot,
-        Reply::Nack(nack) => promised(durable) >= nack.promised,
+pub fn check_reply_is_durable(
+    node: NodeId,
+    reply: &Reply,
+    durable: &[(Lsn, Record)],
+) -> Result<(), String> {
+    let is_durable = match reply {
+        Reply::Promise(promise) => durable_promise(durable) >= promise.ballot,
+        Reply::Nack(nack) => durable_promise(durable) >= nack.promised,
         Reply::Accepted(accepted) => durable.iter().rev().any(|(_, record)| match record {
             Record::Accepted { ballot, slot, .. } => {
                 *slot == accepted.slot && *ballot == accepted.ballot
@@ -214,25 +233,25 @@ pub fn witness_reply(node: NodeId, reply: &Reply, durable: &[(Lsn, Record)]) -> 
         }),
         _ => true,
     };
-    if saved {
+    if is_durable {
         Ok(())
     } else {
         Err(format!("S9 gate discipline: {node} spoke before it saved: {reply:?}"))
     }
 }
 
-/// As [`witness_reply`], for what a node asks.
+/// As [`check_reply_is_durable`], for what a node asks.
 ///
 /// # Errors
 ///
 /// What was spoken before it was saved.
-pub fn witness_request(
+pub fn check_request_is_durable(
     node: NodeId,
     request: &Request,
     durable: &[(Lsn, Record)],
 ) -> Result<(), String> {
     match request {
-        Request::Prepare(prepare) if promised(durable) < prepare.ballot => {
+        Request::Prepare(prepare) if durable_promise(durable) < prepare.ballot => {
             Err(format!("S9 gate discipline: {node} asks for promises before its own is saved"))
         }
         _ => Ok(()),
@@ -240,7 +259,7 @@ pub fn witness_request(
 }
 
 /// The promise on a disk. Ballots never fall along it, so the last one counts.
-fn promised(durable: &[(Lsn, Record)]) -> Ballot {
+fn durable_promise(durable: &[(Lsn, Record)]) -> Ballot {
     let ballot = durable.iter().rev().find_map(|(_, record)| match record {
         Record::Promised { ballot } | Record::Accepted { ballot, .. } => Some(*ballot),
         Record::Checkpoint { promised, .. } => Some(*promised),

@@ -35,56 +35,56 @@
 //!
 //! A promise covers all slots, so a stable leader pays phase 2 only. The leader votes as the
 //! others do: its own vote counts when it comes back through its own log. [`Paxos`] itself does
-//! nothing of this: it says what to save and to send, and a [`Desk`](protocol::Desk) keeps each
+//! nothing of this: it says what to save and to send, and a [`RawNode`](protocol::RawNode) keeps each
 //! word until what it rests on is durable. Three nodes in memory, then, need no network:
 //!
 //! ```
 //! use bytes::Bytes;
 //! use paxos::{Config, Output, Paxos, Request, Slot};
-//! use protocol::{CallId, Desk, Lsn, NodeId, Time, Word};
+//! use protocol::{CallId, RawNode, Lsn, NodeId, Time, Action};
 //!
 //! let members: Vec<NodeId> = (1..=3).map(NodeId).collect();
 //! let node = |me: NodeId| {
 //!     let config = Config::new(me, members.clone());
 //!     let paxos = Paxos::recover(config, u64::from(me.0), Slot(0), []).expect("sound knobs");
-//!     Desk::new(me, paxos, Lsn(0))
+//!     RawNode::new(me, paxos, Lsn(0))
 //! };
-//! let mut desks: Vec<Desk<Paxos>> = members.iter().copied().map(node).collect();
+//! let mut raw_nodes: Vec<RawNode<Paxos>> = members.iter().copied().map(node).collect();
 //! let mut calls: Vec<(usize, NodeId, CallId)> = Vec::new(); // a ticket is an index in here
 //! let mut decided = Vec::new();
 //! let mut asked = false;
 //!
 //! for millisecond in 0..1000 {
 //!     let now = Time(millisecond * 1_000_000);
-//!     for desk in &mut desks {
-//!         if desk.deadline().is_some_and(|at| at <= now) {
-//!             desk.wake(now);
+//!     for raw_node in &mut raw_nodes {
+//!         if raw_node.deadline().is_some_and(|at| at <= now) {
+//!             raw_node.wake(now);
 //!         }
-//!         if desk.core().leads() && !asked {
+//!         if raw_node.core().is_leader() && !asked {
 //!             asked = true;
-//!             desk.request(now, u64::MAX, None, Request::Propose(Bytes::from_static(b"hello")));
+//!             raw_node.request(now, u64::MAX, None, Request::Propose(Bytes::from_static(b"hello")));
 //!         }
 //!     }
-//!     // Whatever is said is carried at once, until nobody says anything more.
+//!     // Whatever is said is carried at once, until nobody says anything next_page.
 //!     let mut quiet = 0;
 //!     for turn in (0..3).cycle() {
 //!         let from = members[turn];
-//!         desks[turn].records().for_each(drop); // A real driver writes these to its disk.
-//!         let saved = desks[turn].saved();
-//!         desks[turn].durable(now, saved);
-//!         let word = desks[turn].next_word();
+//!         raw_nodes[turn].records().for_each(drop); // A real driver writes pinging to tag disk.
+//!         let saved = raw_nodes[turn].saved();
+//!         raw_nodes[turn].durable(now, saved);
+//!         let word = raw_nodes[turn].next_action();
 //!         quiet = if word.is_none() { quiet + 1 } else { 0 };
 //!         match word {
-//!             Some(Word::Send { to, call, request }) => {
+//!             Some(Action::Send { to, call, request }) => {
 //!                 calls.push((turn, to, call));
 //!                 let ticket = calls.len() as u64 - 1;
-//!                 desks[usize::from(to.0) - 1].request(now, ticket, Some(from), request);
+//!                 raw_nodes[usize::from(to.0) - 1].request(now, ticket, Some(from), request);
 //!             }
-//!             Some(Word::Answer { ticket, reply }) => {
+//!             Some(Action::Reply { ticket, reply }) => {
 //!                 let (caller, answerer, call) = calls[ticket as usize];
-//!                 desks[caller].reply(now, answerer, call, reply);
+//!                 raw_nodes[caller].reply(now, answerer, call, reply);
 //!             }
-//!             Some(Word::Output(Output::Decided { slot, value, .. })) => {
+//!             Some(Action::Output(Output::Decided { slot, value, .. })) => {
 //!                 decided.push((from, slot, value));
 //!             }
 //!             Some(_) | None if quiet > 3 => break,
@@ -99,7 +99,7 @@
 //! # Invariants
 //!
 //! * At most one value is chosen in a slot, and only one that somebody proposed (or a no-op, in a
-//!   log). [`invariants::Judge`] checks this and the others on any run, from the disks.
+//!   log). [`invariants::InvariantChecker`] checks this and the others on any run, from the disks.
 //! * Promises only rise, across crashes too; no vote is cast below a promise.
 //! * A ballot proposes at most one value in a slot, and belongs to one life of one node.
 //! * A watermark speaks for slots chosen at its own ballot, and a follower believes it only of
@@ -117,7 +117,7 @@
 //!
 //! The nouns first: [`ballot`], [`message`], [`record`]; then [`core`], whose files say in their
 //! first word whether they are about safety (`ledger`, `acceptor`, `leader`, `learner`, `quorum`)
-//! or only about liveness; then the doors, [`door`] and [`config`]. PMS is Lamport's *Paxos Made
+//! or only about liveness; then the doors, [`api`] and [`config`]. PMS is Lamport's *Paxos Made
 //! Simple* (2001); numbers beside it are its sections.
 
 pub mod ballot;
@@ -131,7 +131,7 @@ pub mod core;
 #[cfg(feature = "net")]
 pub mod server;
 
-pub mod door;
+pub mod api;
 
 pub mod config;
 
@@ -141,13 +141,15 @@ pub mod batch;
 
 pub mod invariants;
 
+pub use api::{
+    Fate, Ignored, LocalReply, Output, Reply, Request, RequestError, RoleChangeReason, Status,
+};
 pub use ballot::{Ballot, Slot, Value};
 pub use config::{Config, ConfigError, Mode};
-pub use core::{Ledger, Paxos};
-pub use door::{Fate, Ignored, Output, Refusal, Reply, Request, Status, Told, Why};
+pub use core::{AcceptorState, Paxos};
 pub use message::{
-    Accept, Accepted, Beat, Fetch, Fetched, Forward, Heartbeat, Nack, Outcome, Prepare, Probe,
-    Promise, Pulse, Report, Watermark,
+    Accept, Accepted, AcceptedValue, Fetch, FetchReply, Forward, ForwardReply, Heartbeat,
+    HeartbeatReply, Nack, Prepare, Probe, ProbeReply, Promise, Watermark,
 };
 pub use record::Record;
 pub use slots::Slots;

@@ -23,7 +23,7 @@ pub enum Record {
         value: Value,
         /// All slots below were known chosen, with their values, when this was written. A hint
         /// that spares a restarted node the asking.
-        settled: Slot,
+        committed: Slot,
     },
     /// A chosen value heard from somebody else. Not a vote; losing it in a crash is harmless.
     Learned {
@@ -39,7 +39,7 @@ pub enum Record {
         /// Slots below are settled: chosen, and covered by a snapshot or forgotten by everybody.
         floor: Slot,
         /// All slots below are known chosen.
-        settled: Slot,
+        committed: Slot,
         /// The snapshot that covers everything below itself, if the layer above takes them.
         snapshot: Option<Slot>,
     },

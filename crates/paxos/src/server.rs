@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use net::{
-    Addr, Bounds, Inbox, Lane, Lanes, Life, Mount, Network, PeersConfig, Running, Server, drive,
-    hello::Hello, inbox, limits,
+    Addr, ClassifiedTransport, ConnectionClass, ConnectionLimits, DriverConfig, Inbox, Network,
+    PeersConfig, RpcService, RunningNode, Server, drive, handshake::Hello, inbox, limits,
 };
 use protocol::{NodeId, record};
 use wal::{OpenError, Storage};
@@ -16,16 +16,16 @@ pub const SERVICE: &str = "paxos";
 
 /// Which connection to a peer a request takes.
 #[must_use]
-pub fn lane(request: &Request) -> Lane {
+pub fn connection_class(request: &Request) -> ConnectionClass {
     match request {
-        Request::Prepare(_) | Request::Heartbeat(_) | Request::Probe(_) => Lane::Control,
-        _ => Lane::Bulk,
+        Request::Prepare(_) | Request::Heartbeat(_) | Request::Probe(_) => ConnectionClass::Control,
+        _ => ConnectionClass::Bulk,
     }
 }
 
 /// How long an answer is waited for. Votes wait for a disk, and disks stall.
 #[must_use]
-pub fn patience(request: &Request) -> Duration {
+pub fn call_timeout(request: &Request) -> Duration {
     match request {
         Request::Probe(_) => Duration::from_millis(150),
         Request::Heartbeat(_) => Duration::from_millis(300),
@@ -36,7 +36,7 @@ pub fn patience(request: &Request) -> Duration {
 }
 
 /// Where a stand-alone node lives.
-pub struct Home {
+pub struct NodeOptions {
     /// How others are reached.
     pub network: Arc<dyn Network>,
     /// The number that every node of this installation shares.
@@ -47,10 +47,10 @@ pub struct Home {
     pub storage: Storage,
 }
 
-/// A running node, for programs that use this crate alone. Local requests go to its `door`.
-pub type Node = Running<Inbox<Request, Reply>>;
+/// A running node, for programs that use this crate alone. Local requests go to its `handle`.
+pub type PaxosServer = RunningNode<Inbox<Request, Reply>>;
 
-/// Recovers a node from its log and starts it. `output` receives its outputs in order and must not
+/// Recovers a node from its log and starts it. `on_output` receives its outputs in order and must not
 /// block.
 ///
 /// # Errors
@@ -58,22 +58,32 @@ pub type Node = Running<Inbox<Request, Reply>>;
 /// If the configuration is invalid, the log cannot be decoded, or the address is not available.
 pub async fn open(
     config: Config,
-    home: Home,
+    options: NodeOptions,
     applied: Slot,
-    output: impl FnMut(Output) + Send + 'static,
-) -> Result<Node, OpenError> {
-    let Home { network, cluster, addrs, storage: Storage { log, kept, seed, .. } } = home;
+    on_output: impl FnMut(Output) + Send + 'static,
+) -> Result<PaxosServer, OpenError> {
+    let NodeOptions { network, cluster, addrs, storage: Storage { log, recovered, seed, .. } } =
+        options;
     let (me, members) = (config.me, config.members.clone());
-    let (core, saved) = record::replay(kept, |past| Paxos::recover(config, seed, applied, past))?;
+    let (core, saved) =
+        record::replay(recovered, |records| Paxos::recover(config, seed, applied, records))?;
     let core = core.map_err(|error| OpenError::Config(error.to_string()))?;
-    let at = addrs.get(&me).cloned().unwrap_or_else(Addr::any);
-    let listener = network.listen(&at).await.map_err(OpenError::listen(&at))?;
-    let (door, post) = inbox(limits::INBOX);
-    let mount = Mount::inbox(Bounds::PEER, door.clone()).members(members);
-    let mut node = Server::new(cluster, me).lanes(SERVICE, mount).start(listener);
+    let addr = addrs.get(&me).cloned().unwrap_or_else(Addr::any);
+    let listener = network.listen(&addr).await.map_err(OpenError::listen(&addr))?;
+    let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
+    let mount = RpcService::from_inbox(ConnectionLimits::PEER, handle.clone()).members(members);
+    let mut node = Server::new(cluster, me).mount_classified(SERVICE, mount).start(listener);
     let hello = Hello { cluster, node: Some(me), service: SERVICE.to_owned() };
-    let config = PeersConfig { hello, addrs, bounds: Bounds::PEER, patience, seed };
-    let calls = Lanes::new(&network, config, lane);
-    node.tasks.spawn_fallible(Box::pin(drive(Life { me, core, saved, log, calls, post, output })));
-    Ok(node.with(door))
+    let config = PeersConfig { hello, addrs, limits: ConnectionLimits::PEER, call_timeout, seed };
+    let transport = ClassifiedTransport::new(&network, config, connection_class);
+    node.tasks.spawn_fallible(Box::pin(drive(DriverConfig {
+        me,
+        core,
+        saved,
+        log,
+        transport,
+        inbox_rx,
+        on_output,
+    })));
+    Ok(node.with_handle(handle))
 }

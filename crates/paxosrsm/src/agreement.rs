@@ -5,19 +5,19 @@
 //! although its proposer was told nothing. A query comes back only when every command that was
 //! acknowledged before it was asked has been handed out.
 
-pub use paxos::{Output, Refusal as Refused, Request, Slot as Index, Status};
-use paxos::{Paxos, Reply, Told};
+use paxos::{LocalReply, Paxos, Reply};
+pub use paxos::{Output, Request, RequestError, Slot as Index, Status};
 use protocol::{Core, NodeId};
 
 /// Agreement on an order of commands: Multi-Paxos, or one node alone.
 ///
 /// A replica makes four requests: [`Request::Propose`], [`Request::Ask`], [`Request::Compact`] and
 /// [`Request::Install`]. It acts on three outputs: [`Output::Decided`], whose value is a
-/// [`paxos::batch`], [`Output::Readable`] and [`Output::NeedSnapshot`]. The messages between peers
+/// [`paxos::batch`], [`Output::ReadReady`] and [`Output::NeedSnapshot`]. The messages between peers
 /// and the log records are the implementation's own.
-pub trait Agreement: Core<Request: From<Request>, Output = Output> {
+pub trait Consensus: Core<Request: From<Request>, Output = Output> {
     /// The reason, if this reply refuses a request of the replica.
-    fn refused(reply: &Self::Reply) -> Option<Refused>;
+    fn request_error(reply: &Self::Reply) -> Option<RequestError>;
 
     /// The leader, as far as this node knows.
     fn leader(&self) -> Option<NodeId>;
@@ -26,10 +26,10 @@ pub trait Agreement: Core<Request: From<Request>, Output = Output> {
     fn status(&self) -> Status;
 }
 
-impl Agreement for Paxos {
-    fn refused(reply: &Reply) -> Option<Refused> {
+impl Consensus for Paxos {
+    fn request_error(reply: &Reply) -> Option<RequestError> {
         match reply {
-            Reply::Told(Told::Refused(refusal)) => Some(*refusal),
+            Reply::LocalReply(LocalReply::Error(error)) => Some(*error),
             _ => None,
         }
     }

@@ -4,13 +4,13 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use protocol::{NodeId, Rng, planted};
+use protocol::{NodeId, Rng, mutants};
 
 use crate::{
-    agreement::Refused,
-    machine::Coded,
-    message::{Ask, Reply},
-    sessions::{ClientId, Command, RequestNo, Response},
+    agreement::RequestError,
+    message::{ClientRequest, Reply},
+    sessions::{ClientId, Command, Response, SeqNum},
+    state_machine::Codec,
 };
 
 /// How long to wait before the next try, at first and at most.
@@ -18,86 +18,86 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_
 
 /// What to send next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Try {
+pub struct Attempt {
     /// To whom.
     pub to: NodeId,
     /// After this pause.
-    pub after: Duration,
+    pub delay: Duration,
     /// The command or query.
-    pub ask: Ask,
+    pub request: ClientRequest,
 }
 
 /// How a call to a server ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Heard {
+pub enum AttemptResult {
     /// It answered; and who leads, if it had to ask him.
     Done(Bytes, Option<NodeId>),
     /// It refused.
-    Refused(Refused),
+    Error(RequestError),
     /// No connection: certainly nothing was sent.
     Unreachable,
     /// Sent, and not answered: anything may have happened.
-    Silence,
+    NoReply,
 }
 
-impl<R> From<Reply<R>> for Heard {
+impl<R> From<Reply<R>> for AttemptResult {
     fn from(reply: Reply<R>) -> Self {
         match reply {
-            Reply::Done(done) => Self::Done(done.bytes, done.leader),
-            Reply::Refused(refused) => Self::Refused(refused),
-            _ => Self::Silence,
+            Reply::Done(done) => Self::Done(done.bytes, done.leader_hint),
+            Reply::Error(error) => Self::Error(error),
+            _ => Self::NoReply,
         }
     }
 }
 
 /// What to do now.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum NextStep {
     /// Try again like this.
-    Try(Try),
+    Retry(Attempt),
     /// The machine's response or answer.
     Done(Bytes),
     /// It may have happened, and nobody will ever tell: the session expired meanwhile.
     Unknown,
     /// It certainly did not happen, and trying again will not help.
-    Refused(Refused),
+    Error(RequestError),
 }
 
 /// How the current request is wrapped, and so how its response is unwrapped.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Kind {
+enum RequestKind {
     Session,
-    Bare,
-    Plain,
+    Idempotent,
+    WithoutSession,
     Query,
 }
 
 /// So many hints to somebody who could not be reached are not followed: others may reach him.
-const DISTRUST: u32 = 256;
+const HINTS_TO_IGNORE: u32 = 256;
 
 /// Whom to believe about who leads.
 #[derive(Clone, Debug, Default)]
-pub struct Hints(BTreeMap<NodeId, u32>);
+pub struct LeaderHints(BTreeMap<NodeId, u32>);
 
-impl Hints {
+impl LeaderHints {
     /// This one could not be reached, or said nothing.
-    pub fn failed(&mut self, node: NodeId) {
-        self.0.insert(node, DISTRUST);
+    pub fn on_unreachable(&mut self, node: NodeId) {
+        self.0.insert(node, HINTS_TO_IGNORE);
     }
 
     /// This one has answered.
-    pub fn reached(&mut self, node: NodeId) {
+    pub fn on_reply(&mut self, node: NodeId) {
         if !self.0.is_empty() {
             self.0.remove(&node);
         }
     }
 
     /// Somebody says who leads: whom to ask from now on, if it is worth a try.
-    pub fn follow(&mut self, leader: Option<NodeId>) -> Option<NodeId> {
+    pub fn filter(&mut self, leader: Option<NodeId>) -> Option<NodeId> {
         let leader = leader?;
         match self.0.get_mut(&leader) {
-            Some(left @ 1..) => {
-                *left -= 1;
+            Some(remaining @ 1..) => {
+                *remaining -= 1;
                 None
             }
             _ => Some(leader),
@@ -109,17 +109,17 @@ impl Hints {
 #[derive(Clone, Debug)]
 pub struct Clerk {
     servers: Vec<NodeId>,
-    favourite: usize,
+    leader_hint: usize,
     client: Option<ClientId>,
-    number: RequestNo,
-    kind: Kind,
+    seq: SeqNum,
+    kind: RequestKind,
     /// The current request, encoded once for all attempts.
     bytes: Bytes,
     /// Whether a command of this number was sent under this session and may have arrived.
-    exposed: bool,
-    pause: Duration,
+    may_have_applied: bool,
+    backoff: Duration,
     rng: Rng,
-    hints: Hints,
+    hints: LeaderHints,
 }
 
 impl Clerk {
@@ -132,183 +132,190 @@ impl Clerk {
     pub fn new(servers: Vec<NodeId>, seed: u64) -> Self {
         assert!(!servers.is_empty(), "a client needs somebody to ask");
         let mut rng = Rng::new(seed);
-        let favourite = rng.below(servers.len() as u64) as usize;
+        let leader_hint = rng.below(servers.len() as u64) as usize;
         Self {
             servers,
-            favourite,
+            leader_hint,
             client: None,
-            number: RequestNo(0),
-            kind: Kind::Query,
+            seq: SeqNum(0),
+            kind: RequestKind::Query,
             bytes: Bytes::new(),
-            exposed: false,
-            pause: BACKOFF.0,
+            may_have_applied: false,
+            backoff: BACKOFF.0,
             rng,
-            hints: Hints::default(),
+            hints: LeaderHints::default(),
         }
     }
 
     /// Whom it would ask now.
     #[must_use]
-    pub fn favourite(&self) -> NodeId {
-        self.servers[self.favourite]
+    pub fn leader_hint(&self) -> NodeId {
+        self.servers[self.leader_hint]
     }
 
     /// Whether the command under way may have had an effect already.
     #[must_use]
-    pub fn exposed(&self) -> bool {
-        self.exposed
+    pub fn may_have_applied(&self) -> bool {
+        self.may_have_applied
     }
 
     /// Begins a command, encoded as the machine's own. One at a time.
-    pub fn submit(&mut self, command: impl Coded) -> Try {
-        self.number.0 += 1;
-        let (client, request) = (self.client.unwrap_or_default(), self.number);
-        self.begin(Kind::Session, Command::Do { client, request, command }.to_bytes())
+    pub fn submit(&mut self, command: impl Codec) -> Attempt {
+        self.seq.0 += 1;
+        let (client, seq) = (self.client.unwrap_or_default(), self.seq);
+        self.start(RequestKind::Session, Command::Execute { client, seq, command }.to_bytes())
     }
 
     /// Begins a command without a session. It is repeated like any other, and every try may take
     /// effect: only for commands that are harmless the second time. One at a time.
-    pub fn bare(&mut self, command: impl Coded) -> Try {
-        self.begin(Kind::Bare, Command::Bare(command).to_bytes())
+    pub fn submit_idempotent(&mut self, command: impl Codec) -> Attempt {
+        self.start(RequestKind::Idempotent, Command::Idempotent(command).to_bytes())
     }
 
     /// Begins a command of a machine that wears no coat of sessions. It is repeated like any other,
     /// and whether it takes effect more than once is between its words and the machine. One at a time.
-    pub fn plain(&mut self, command: Bytes) -> Try {
-        self.begin(Kind::Plain, command)
+    pub fn submit_without_session(&mut self, command: Bytes) -> Attempt {
+        self.start(RequestKind::WithoutSession, command)
     }
 
     /// Begins a query. One at a time.
-    pub fn query(&mut self, query: Bytes) -> Try {
-        self.begin(Kind::Query, query)
+    pub fn query(&mut self, query: Bytes) -> Attempt {
+        self.start(RequestKind::Query, query)
     }
 
     /// Gives the errand up. A later command takes the next number, so nothing of this one can be
     /// mistaken for it.
-    pub fn give_up(&mut self) {
+    pub fn abandon(&mut self) {
         self.bytes = Bytes::new();
-        self.exposed = false;
+        self.may_have_applied = false;
     }
 
-    fn begin(&mut self, kind: Kind, bytes: Bytes) -> Try {
+    fn start(&mut self, kind: RequestKind, bytes: Bytes) -> Attempt {
         (self.kind, self.bytes) = (kind, bytes);
-        self.exposed = false;
-        self.pause = BACKOFF.0;
+        self.may_have_applied = false;
+        self.backoff = BACKOFF.0;
         self.attempt(Duration::ZERO)
     }
 
     fn is_registering(&self) -> bool {
-        self.kind == Kind::Session && self.client.is_none()
+        self.kind == RequestKind::Session && self.client.is_none()
     }
 
-    fn attempt(&self, after: Duration) -> Try {
+    fn attempt(&self, delay: Duration) -> Attempt {
         let bytes = match self.is_registering() {
             true => Command::<Bytes>::Register.to_bytes(),
             false => self.bytes.clone(),
         };
-        Try { to: self.favourite(), after, ask: Ask { changes: self.kind != Kind::Query, bytes } }
+        Attempt {
+            to: self.leader_hint(),
+            delay,
+            request: ClientRequest { is_command: self.kind != RequestKind::Query, bytes },
+        }
     }
 
     /// Puts the current session and request number in front of the encoded command.
     fn rewrite_header(&mut self) {
-        if let Some(Command::Do { command, .. }) = Command::<Bytes>::decode(&self.bytes) {
-            let (client, request) = (self.client.unwrap_or_default(), self.number);
-            self.bytes = Command::Do { client, request, command }.to_bytes();
+        if let Some(Command::Execute { command, .. }) = Command::<Bytes>::decode(&self.bytes) {
+            let (client, seq) = (self.client.unwrap_or_default(), self.seq);
+            self.bytes = Command::Execute { client, seq, command }.to_bytes();
         }
     }
 
     /// What the last try led to, and what to do now. A try is heard of once, before the next one:
     /// what still comes of a try that was given up must not be told here.
-    pub fn heard(&mut self, heard: Heard) -> Next {
-        match heard {
-            Heard::Done(bytes, leader) => {
-                self.hints.reached(self.favourite());
-                let leader = self.hints.follow(leader);
-                self.favourite = leader.and_then(|it| self.place(it)).unwrap_or(self.favourite);
-                self.done(bytes)
+    pub fn on_result(&mut self, result: AttemptResult) -> NextStep {
+        match result {
+            AttemptResult::Done(bytes, leader) => {
+                self.hints.on_reply(self.leader_hint());
+                let leader = self.hints.filter(leader);
+                self.leader_hint =
+                    leader.and_then(|it| self.index_of(it)).unwrap_or(self.leader_hint);
+                self.on_done(bytes)
             }
-            Heard::Refused(Refused::NotLeading(leader)) => {
-                let known = leader.and_then(|leader| self.place(leader));
-                match known.filter(|known| *known != self.favourite) {
-                    Some(known) => {
-                        self.favourite = known;
-                        let soon = self.rng.between(Duration::ZERO, BACKOFF.0);
-                        Next::Try(self.attempt(soon))
+            AttemptResult::Error(RequestError::NotLeader(leader)) => {
+                let index = leader.and_then(|leader| self.index_of(leader));
+                match index.filter(|index| *index != self.leader_hint) {
+                    Some(index) => {
+                        self.leader_hint = index;
+                        let jitter = self.rng.between(Duration::ZERO, BACKOFF.0);
+                        NextStep::Retry(self.attempt(jitter))
                     }
-                    None => self.elsewhere(),
+                    None => self.try_next_server(),
                 }
             }
-            Heard::Refused(Refused::Busy) => {
-                let pause = self.rest();
-                Next::Try(self.attempt(pause))
+            AttemptResult::Error(RequestError::Busy) => {
+                let delay = self.next_backoff();
+                NextStep::Retry(self.attempt(delay))
             }
-            Heard::Refused(Refused::Unknown) | Heard::Silence => {
-                self.exposed |= !self.is_registering() && self.kind != Kind::Query;
-                if planted::is("retries-under-a-new-number") && self.kind == Kind::Session {
-                    self.number.0 += 1;
+            AttemptResult::Error(RequestError::Unknown) | AttemptResult::NoReply => {
+                self.may_have_applied |= !self.is_registering() && self.kind != RequestKind::Query;
+                if mutants::is_enabled("retries-under-a-new-number")
+                    && self.kind == RequestKind::Session
+                {
+                    self.seq.0 += 1;
                     self.rewrite_header();
                 }
-                if heard == Heard::Silence {
-                    self.hints.failed(self.favourite());
+                if result == AttemptResult::NoReply {
+                    self.hints.on_unreachable(self.leader_hint());
                 }
-                self.elsewhere()
+                self.try_next_server()
             }
-            Heard::Unreachable => {
-                self.hints.failed(self.favourite());
-                self.elsewhere()
+            AttemptResult::Unreachable => {
+                self.hints.on_unreachable(self.leader_hint());
+                self.try_next_server()
             }
-            Heard::Refused(refused) => self.refuse(refused),
+            AttemptResult::Error(error) => self.fail(error),
         }
     }
 
-    fn place(&self, server: NodeId) -> Option<usize> {
+    fn index_of(&self, server: NodeId) -> Option<usize> {
         self.servers.iter().position(|it| *it == server)
     }
 
-    fn done(&mut self, bytes: Bytes) -> Next {
+    fn on_done(&mut self, bytes: Bytes) -> NextStep {
         let response = match self.kind {
-            Kind::Query | Kind::Plain => Some(Response::Done(bytes)),
-            Kind::Session | Kind::Bare => Response::decode(&bytes),
+            RequestKind::Query | RequestKind::WithoutSession => Some(Response::Done(bytes)),
+            RequestKind::Session | RequestKind::Idempotent => Response::decode(&bytes),
         };
         match response {
-            Some(Response::Done(response)) => self.finish(Next::Done(response)),
+            Some(Response::Done(response)) => self.finish(NextStep::Done(response)),
             Some(Response::Registered(client)) if self.is_registering() => {
                 self.client = Some(client);
                 self.rewrite_header();
-                Next::Try(self.attempt(Duration::ZERO))
+                NextStep::Retry(self.attempt(Duration::ZERO))
             }
             Some(Response::Expired) => {
                 self.client = None;
-                match self.exposed {
+                match self.may_have_applied {
                     // An earlier attempt may have been applied before the session was evicted.
-                    true => self.finish(Next::Unknown),
-                    false => Next::Try(self.attempt(Duration::ZERO)),
+                    true => self.finish(NextStep::Unknown),
+                    false => NextStep::Retry(self.attempt(Duration::ZERO)),
                 }
             }
-            _ => self.refuse(Refused::Malformed),
+            _ => self.fail(RequestError::Malformed),
         }
     }
 
     /// A refusal is about one attempt; an earlier attempt may have been applied.
-    fn refuse(&mut self, refused: Refused) -> Next {
-        self.finish(if self.exposed { Next::Unknown } else { Next::Refused(refused) })
+    fn fail(&mut self, error: RequestError) -> NextStep {
+        self.finish(if self.may_have_applied { NextStep::Unknown } else { NextStep::Error(error) })
     }
 
-    fn finish(&mut self, outcome: Next) -> Next {
-        self.give_up();
+    fn finish(&mut self, outcome: NextStep) -> NextStep {
+        self.abandon();
         outcome
     }
 
     /// The next server, after a pause that grows.
-    fn elsewhere(&mut self) -> Next {
-        self.favourite = (self.favourite + 1) % self.servers.len();
-        let pause = self.rest();
-        Next::Try(self.attempt(pause))
+    fn try_next_server(&mut self) -> NextStep {
+        self.leader_hint = (self.leader_hint + 1) % self.servers.len();
+        let delay = self.next_backoff();
+        NextStep::Retry(self.attempt(delay))
     }
 
-    fn rest(&mut self) -> Duration {
-        let pause = self.rng.between(self.pause / 2, self.pause);
-        self.pause = (self.pause * 2).min(BACKOFF.1);
-        pause
+    fn next_backoff(&mut self) -> Duration {
+        let delay = self.rng.between(self.backoff / 2, self.backoff);
+        self.backoff = (self.backoff * 2).min(BACKOFF.1);
+        delay
     }
 }

@@ -4,24 +4,26 @@
 
 mod application;
 mod outside;
-mod questions;
+mod read_queue;
 mod snapshots;
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use paxos::Value;
-use protocol::{CallId, Caller, Core, Effects, Event, NodeId, Time, Wrap, planted};
+use protocol::{CallId, Core, Effects, Input, MessageMap, NodeId, Responder, Time, mutants};
 
 use crate::{
-    agreement::{Agreement, Index, Refused},
-    machine::{StateMachine, fingerprint},
-    message::{Ask, Digest, Done, NodeStatus, Output, ReplicaStatus, Reply, Request},
+    agreement::{Consensus, Index, RequestError},
+    message::{
+        ClientReply, ClientRequest, Digest, NodeStatus, Output, ReplicaStatus, Reply, Request,
+    },
+    state_machine::{StateMachine, fingerprint},
 };
-use application::Outcome;
-pub(crate) use application::{Application, Typed};
-use questions::Questions;
-use snapshots::Snapshots;
+use application::Completion;
+pub(crate) use application::{Application, TypedApplication};
+use read_queue::ReadQueue;
+use snapshots::SnapshotState;
 
 /// Requests handed to the leader that wait for its answer, at most, and their bytes.
 const MAX_FORWARDED: usize = 4096;
@@ -46,37 +48,37 @@ impl Config {
 }
 
 /// One replica of a machine.
-pub type Replica<A, M> = ReplicaCore<A, Typed<M>>;
+pub type Replica<A, M> = ReplicaCore<A, TypedApplication<M>>;
 
 /// A [`Replica`], or the same with the type of its state machine erased, as servers run it.
 #[derive(Debug)]
 pub struct ReplicaCore<A, S: ?Sized> {
     config: Config,
-    agreement: A,
-    machine: Box<S>,
+    consensus: A,
+    application: Box<S>,
     /// Everything below was applied.
     applied: Index,
-    chain: u64,
-    commands: u64,
-    snapshots: Snapshots,
+    applied_hash: u64,
+    applied_commands: u64,
+    snapshots: SnapshotState,
     /// Requests of ours that a leader has.
     forwarded: BTreeMap<CallId, Forwarded>,
     forwarded_bytes: usize,
     /// Queries that may be answered, more than one step may hold.
-    questions: Questions,
+    read_queue: ReadQueue,
     /// Whether it led at the end of the last step.
-    led: bool,
+    was_leader: bool,
     /// When those go in whose turn has come.
-    turns_at: Option<Time>,
+    scheduled_due: Option<Time>,
 }
 
 /// A request that a leader has.
 #[derive(Debug)]
 struct Forwarded {
     /// Whom to tell.
-    caller: Caller,
+    responder: Responder,
     /// Whether it may have changed something.
-    changes: bool,
+    is_command: bool,
     bytes: usize,
 }
 
@@ -88,64 +90,64 @@ pub struct Restored<M> {
     /// Everything below was applied.
     pub applied: Index,
     /// The fingerprint of everything applied.
-    pub chain: u64,
+    pub applied_hash: u64,
     /// The size of the snapshot, in bytes.
     pub size: u64,
 }
 
 impl<M> Restored<M> {
     /// A machine that nothing was applied to.
-    pub fn fresh(machine: M) -> Self {
-        Self { machine, applied: Index(0), chain: 0, size: 0 }
+    pub fn initial(machine: M) -> Self {
+        Self { machine, applied: Index(0), applied_hash: 0, size: 0 }
     }
 
     pub(crate) fn map<T>(self, wrap: impl FnOnce(M) -> T) -> Restored<T> {
-        let Self { machine, applied, chain, size } = self;
-        Restored { machine: wrap(machine), applied, chain, size }
+        let Self { machine, applied, applied_hash, size } = self;
+        Restored { machine: wrap(machine), applied, applied_hash, size }
     }
 }
 
-impl<A: Agreement, M: StateMachine> Replica<A, M> {
+impl<A: Consensus, M: StateMachine> Replica<A, M> {
     /// A replica that goes on from what was restored, over an agreement that was recovered with
     /// the same index.
-    pub fn new(config: Config, agreement: A, restored: Restored<M>) -> Self {
-        Self::with_application(config, agreement, restored.map(Typed::boxed))
+    pub fn new(config: Config, consensus: A, restored: Restored<M>) -> Self {
+        Self::with_application(config, consensus, restored.map(TypedApplication::boxed))
     }
 
     /// The machine inside.
     #[must_use]
     pub fn machine(&self) -> &M {
-        &self.machine.machine
+        &self.application.machine
     }
 }
 
-impl<A: Agreement, S: Application + ?Sized> ReplicaCore<A, S> {
+impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
     pub(crate) fn with_application(
         config: Config,
-        agreement: A,
+        consensus: A,
         restored: Restored<Box<S>>,
     ) -> Self {
-        let Restored { machine, applied, chain, size } = restored;
+        let Restored { machine: application, applied, applied_hash, size } = restored;
         Self {
             config,
-            agreement,
-            machine,
+            consensus,
+            application,
             applied,
-            chain,
-            commands: 0,
-            snapshots: Snapshots::new(applied, size),
+            applied_hash,
+            applied_commands: 0,
+            snapshots: SnapshotState::new(applied, size),
             forwarded: BTreeMap::new(),
             forwarded_bytes: 0,
-            questions: Questions::default(),
-            led: false,
-            turns_at: None,
+            read_queue: ReadQueue::default(),
+            was_leader: false,
+            scheduled_due: None,
         }
     }
 
     /// The agreement below.
     #[must_use]
-    pub fn agreement(&self) -> &A {
-        &self.agreement
+    pub fn consensus(&self) -> &A {
+        &self.consensus
     }
 
     /// Everything below was applied.
@@ -156,45 +158,53 @@ impl<A: Agreement, S: Application + ?Sized> ReplicaCore<A, S> {
 
     /// A fingerprint of everything applied, in order.
     #[must_use]
-    pub fn chain(&self) -> u64 {
-        self.chain
+    pub fn applied_hash(&self) -> u64 {
+        self.applied_hash
     }
 
     fn status(&self) -> ReplicaStatus {
         ReplicaStatus {
             me: self.config.me,
-            agreement: self.agreement.status(),
+            consensus: self.consensus.status(),
             applied: self.applied,
-            chain: self.chain,
+            applied_hash: self.applied_hash,
             snapshot: self.snapshots.durable(),
-            commands: self.commands,
+            commands: self.applied_commands,
         }
     }
 
     /// Runs the agreement's step, then acts on what it announced.
-    fn inner(&mut self, now: Time, event: Event<A>, fx: &mut Effects<Self>) {
-        let wrap = Wrap {
-            request: Request::Engine,
-            reply: worded::<A>,
+    fn step_consensus(&mut self, now: Time, input: Input<A>, fx: &mut Effects<Self>) {
+        let map = MessageMap {
+            request: Request::Consensus,
+            reply: wrap_reply::<A>,
             record: |record| record,
             output: |_| unreachable!("an agreement's announcements are free"),
         };
-        let happened = fx.nest(wrap, |fx| self.agreement.step(now, event, fx));
-        for output in happened {
+        let outputs = fx.nest(map, |fx| self.consensus.step(now, input, fx));
+        for output in outputs {
             match output {
-                paxos::Output::Decided { slot, value, callers } => {
-                    self.apply(slot, value, callers, fx)
+                paxos::Output::Decided { slot, value, responders } => {
+                    self.apply(slot, value, responders, fx)
                 }
-                paxos::Output::Readable { caller, query } => self.ask(now, caller, query, fx),
-                paxos::Output::NeedSnapshot { from, upto } => self.need_snapshot(from, upto, fx),
-                paxos::Output::Role { .. } | paxos::Output::Ignored(_) => {}
+                paxos::Output::ReadReady { responder, query } => {
+                    self.on_read_ready(now, responder, query, fx)
+                }
+                paxos::Output::NeedSnapshot { from, upto } => self.on_need_snapshot(from, upto, fx),
+                paxos::Output::RoleChanged { .. } | paxos::Output::Ignored(_) => {}
             }
         }
     }
 
-    fn wish(&mut self, now: Time, caller: Caller, wish: paxos::Request, fx: &mut Effects<Self>) {
-        let request = wish.into();
-        self.inner(now, Event::Request { caller, request }, fx);
+    fn request_consensus(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        request: paxos::Request,
+        fx: &mut Effects<Self>,
+    ) {
+        let converted = request.into();
+        self.step_consensus(now, Input::Request { responder, request: converted }, fx);
     }
 
     /// Applies what was decided, in order, and answers those who asked here.
@@ -202,11 +212,11 @@ impl<A: Agreement, S: Application + ?Sized> ReplicaCore<A, S> {
         &mut self,
         index: Index,
         value: Value,
-        callers: Vec<Option<Caller>>,
+        responders: Vec<Option<Responder>>,
         fx: &mut Effects<Self>,
     ) {
         assert!(
-            index == self.applied || planted::is("settles-across-a-gap"),
+            index == self.applied || mutants::is_enabled("commits-across-a-gap"),
             "{index:?} was decided, but {:?} is next: the agreement left a gap",
             self.applied
         );
@@ -216,110 +226,135 @@ impl<A: Agreement, S: Application + ?Sized> ReplicaCore<A, S> {
             Value::Data(batch) => batch,
         };
         let commands = paxos::batch::unpack(&batch).unwrap_or_default();
-        self.chain = fingerprint(self.chain, &batch);
-        self.commands += commands.len() as u64;
-        let mut callers = callers.into_iter();
+        self.applied_hash = fingerprint(self.applied_hash, &batch);
+        self.applied_commands += commands.len() as u64;
+        let mut responders = responders.into_iter();
         for command in commands {
-            if let Some(outcome) = self.machine.apply(callers.next().flatten(), &command) {
-                Self::answer(outcome, fx);
+            if let Some(outcome) = self.application.apply(responders.next().flatten(), &command) {
+                Self::send_result(outcome, fx);
             }
         }
-        fx.output_free(Output::Applied { index, chain: self.chain });
-        self.applied_bytes(batch.len() as u64, fx);
+        fx.output_immediately(Output::Applied { index, applied_hash: self.applied_hash });
+        self.maybe_snapshot(batch.len() as u64, fx);
     }
 
     /// Handles a command or query. A follower forwards it to the leader, unless it comes from a
     /// peer and so was forwarded already.
-    fn submit(&mut self, now: Time, caller: Caller, ask: Ask, fx: &mut Effects<Self>) {
-        if ask.changes
-            && let Some(response) = self.machine.cached_response(&ask.bytes)
+    fn on_client_request(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        request: ClientRequest,
+        fx: &mut Effects<Self>,
+    ) {
+        if request.is_command
+            && let Some(response) = self.application.cached_response(&request.bytes)
         {
-            return fx.answer_free(caller, Done::here(response));
+            return fx.reply_immediately(responder, ClientReply::local(response));
         }
-        if !ask.changes && planted::is("deposed-leader-reads") {
-            return self.show(caller, &ask.bytes, fx);
+        if !request.is_command && mutants::is_enabled("deposed-leader-reads") {
+            return self.run_query(responder, &request.bytes, fx);
         }
-        let wish = if ask.changes { paxos::Request::Propose } else { paxos::Request::Ask };
-        let admitted = match self.agreement.leader() {
-            Some(leader) if leader == self.config.me => self.machine.admit(caller, ask),
-            Some(leader) if caller.peer().is_none() => {
-                return self.forward(leader, caller, ask, fx);
+        let to_request =
+            if request.is_command { paxos::Request::Propose } else { paxos::Request::ReadIndex };
+        let admitted = match self.consensus.leader() {
+            Some(leader) if leader == self.config.me => self.application.admit(responder, request),
+            Some(leader) if responder.peer().is_none() => {
+                return self.forward(leader, responder, request, fx);
             }
-            _ => Some((caller, ask.bytes)),
+            _ => Some((responder, request.bytes)),
         };
-        if let Some((caller, bytes)) = admitted {
-            self.wish(now, caller, wish(bytes), fx);
+        if let Some((responder, bytes)) = admitted {
+            self.request_consensus(now, responder, to_request(bytes), fx);
         }
     }
 
-    fn answer((caller, result): Outcome, fx: &mut Effects<Self>) {
+    fn send_result((responder, result): Completion, fx: &mut Effects<Self>) {
         match result {
-            Some(bytes) => fx.answer_free(caller, Done::here(bytes)),
-            None => fx.answer_free(caller, Refused::Malformed),
+            Some(bytes) => fx.reply_immediately(responder, ClientReply::local(bytes)),
+            None => fx.reply_immediately(responder, RequestError::Malformed),
         }
     }
 
-    fn forward(&mut self, leader: NodeId, caller: Caller, ask: Ask, fx: &mut Effects<Self>) {
-        let (changes, bytes) = (ask.changes, ask.bytes.len());
-        let full = self.forwarded.len() >= MAX_FORWARDED
+    fn forward(
+        &mut self,
+        leader: NodeId,
+        responder: Responder,
+        request: ClientRequest,
+        fx: &mut Effects<Self>,
+    ) {
+        let (is_command, bytes) = (request.is_command, request.bytes.len());
+        let is_full = self.forwarded.len() >= MAX_FORWARDED
             || self.forwarded_bytes + bytes > MAX_FORWARDED_BYTES;
-        if full {
-            return fx.answer_free(caller, Refused::Busy);
+        if is_full {
+            return fx.reply_immediately(responder, RequestError::Busy);
         }
         self.forwarded_bytes += bytes;
-        self.forwarded.insert(fx.send_free(leader, ask), Forwarded { caller, changes, bytes });
+        self.forwarded.insert(
+            fx.send_immediately(leader, request),
+            Forwarded { responder, is_command, bytes },
+        );
     }
 
-    fn back(&mut self, call: CallId) -> Option<Forwarded> {
+    fn take_forwarded(&mut self, call: CallId) -> Option<Forwarded> {
         let forwarded = self.forwarded.remove(&call)?;
         self.forwarded_bytes -= forwarded.bytes;
         Some(forwarded)
     }
 
-    fn request(
+    fn on_request(
         &mut self,
         now: Time,
-        caller: Caller,
+        responder: Responder,
         request: Request<A::Request>,
         fx: &mut Effects<Self>,
     ) {
         match request {
-            Request::Engine(request) => self.inner(now, Event::Request { caller, request }, fx),
-            Request::Ask(ask) => self.submit(now, caller, ask, fx),
-            Request::Chunk(chunk) => self.load(caller, chunk, fx),
-            Request::Loaded { ticket, piece } => self.loaded(ticket, piece, fx),
-            Request::Saved { upto, written } => self.saved(now, caller, upto, written, fx),
-            Request::Snapshot { covering } => self.want_snapshot(caller, covering, fx),
-            Request::Inspect => {
+            Request::Consensus(request) => {
+                self.step_consensus(now, Input::Request { responder, request }, fx)
+            }
+            Request::Client(request) => self.on_client_request(now, responder, request, fx),
+            Request::Chunk(request) => self.on_chunk_request(responder, request, fx),
+            Request::ChunkLoaded { load_id, chunk } => self.on_chunk_loaded(load_id, chunk, fx),
+            Request::SnapshotSaved { upto, is_durable } => {
+                self.on_snapshot_saved(now, responder, upto, is_durable, fx)
+            }
+            Request::Snapshot { covering } => self.on_snapshot_request(responder, covering, fx),
+            Request::Status => {
                 let status = NodeStatus { replica: self.status(), ..NodeStatus::default() };
-                fx.answer_free(caller, Box::new(status));
+                fx.reply_immediately(responder, Box::new(status));
             }
             Request::Digest => {
-                let state = fingerprint(0, &self.machine.freeze().write());
-                fx.answer_free(caller, Digest { applied: self.applied, state });
+                let state_hash = fingerprint(0, &self.application.snapshot().into_bytes());
+                fx.reply_immediately(responder, Digest { applied: self.applied, state_hash });
             }
         }
     }
 
-    fn reply(
+    fn on_reply(
         &mut self,
         now: Time,
-        heard: protocol::Heard<Reply<A::Reply>>,
+        peer_reply: protocol::PeerReply<Reply<A::Reply>>,
         fx: &mut Effects<Self>,
     ) {
-        if let Some(Forwarded { caller, .. }) = self.back(heard.call()) {
-            let (leader, reply) = heard.take();
+        if let Some(Forwarded { responder, .. }) = self.take_forwarded(peer_reply.call()) {
+            let (leader, reply) = peer_reply.split();
             return match reply {
-                Reply::Done(Done { bytes, .. }) => {
-                    fx.answer_free(caller, Done { bytes, leader: Some(leader.from()) });
+                Reply::Done(ClientReply { bytes, .. }) => {
+                    fx.reply_immediately(
+                        responder,
+                        ClientReply { bytes, leader_hint: Some(leader.from()) },
+                    );
                 }
-                Reply::Refused(refused) => fx.answer_free(caller, refused),
-                _ => fx.answer_free(caller, Refused::Unknown),
+                Reply::Error(error) => fx.reply_immediately(responder, error),
+                _ => fx.reply_immediately(responder, RequestError::Unknown),
             };
         }
-        match heard.take() {
-            (from, Reply::Engine(reply)) => self.inner(now, Event::Reply(from.map(|()| reply)), fx),
-            (from, Reply::Piece(piece)) => self.piece(from.from(), from.call(), piece, fx),
+        match peer_reply.split() {
+            (from, Reply::Consensus(reply)) => {
+                self.step_consensus(now, Input::Reply(from.map(|()| reply)), fx)
+            }
+            (from, Reply::Chunk(piece)) => self.on_chunk(from.from(), from.call(), piece, fx),
             // An answer to a request whose asker has been told something already.
             _ => {}
         }
@@ -327,44 +362,50 @@ impl<A: Agreement, S: Application + ?Sized> ReplicaCore<A, S> {
 }
 
 /// An agreement's reply, in the words of a replica: a refusal of a wish is a client's business.
-fn worded<A: Agreement>(reply: A::Reply) -> Reply<A::Reply> {
-    A::refused(&reply).map_or(Reply::Engine(reply), Reply::Refused)
+fn wrap_reply<A: Consensus>(reply: A::Reply) -> Reply<A::Reply> {
+    A::request_error(&reply).map_or(Reply::Consensus(reply), Reply::Error)
 }
 
-impl<A: Agreement, S: Application + ?Sized> Core for ReplicaCore<A, S> {
+impl<A: Consensus, S: Application + ?Sized> Core for ReplicaCore<A, S> {
     type Request = Request<A::Request>;
     type Reply = Reply<A::Reply>;
     type Record = A::Record;
     type Output = Output;
 
-    fn step(&mut self, now: Time, event: Event<Self>, fx: &mut Effects<Self>) {
-        self.questions.begin_step();
-        self.machine.clock(now);
-        match event {
-            Event::Request { caller, request } => self.request(now, caller, request, fx),
-            Event::Reply(heard) => self.reply(now, heard, fx),
-            Event::Failed { to, call } => {
-                if let Some(Forwarded { caller, changes, .. }) = self.back(call) {
-                    let lost = if changes { Refused::Unknown } else { Refused::NotLeading(None) };
-                    fx.answer_free(caller, lost);
-                } else if !self.snapshot_failed(call) {
-                    self.inner(now, Event::Failed { to, call }, fx);
+    fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
+        self.read_queue.begin_step();
+        self.application.tick(now);
+        match input {
+            Input::Request { responder, request } => self.on_request(now, responder, request, fx),
+            Input::Reply(peer_reply) => self.on_reply(now, peer_reply, fx),
+            Input::CallFailed { to, call } => {
+                if let Some(Forwarded { responder, is_command, .. }) = self.take_forwarded(call) {
+                    let error = if is_command {
+                        RequestError::Unknown
+                    } else {
+                        RequestError::NotLeader(None)
+                    };
+                    fx.reply_immediately(responder, error);
+                } else if !self.on_chunk_call_failed(call) {
+                    self.step_consensus(now, Input::CallFailed { to, call }, fx);
                 }
             }
-            Event::DiskHealthy(healthy) => self.inner(now, Event::DiskHealthy(healthy), fx),
-            Event::Wake => {
-                self.turns(now, fx);
-                self.inner(now, Event::Wake, fx);
-                self.answer_due(now, fx);
-                return self.turns_later(now, fx);
+            Input::DiskHealthy(healthy) => {
+                self.step_consensus(now, Input::DiskHealthy(healthy), fx)
+            }
+            Input::Wake => {
+                self.run_scheduled(now, fx);
+                self.step_consensus(now, Input::Wake, fx);
+                self.run_queued_reads(now, fx);
+                return self.defer_scheduled(now, fx);
             }
         }
-        self.turns(now, fx);
+        self.run_scheduled(now, fx);
     }
 
     fn deadline(&self) -> Option<Time> {
-        let others = self.questions.due().into_iter().chain(self.machine.deadline());
-        let others = others.chain(self.turns_at);
-        self.agreement.deadline().into_iter().chain(others).min()
+        let deadlines = self.read_queue.due().into_iter().chain(self.application.deadline());
+        let deadlines = deadlines.chain(self.scheduled_due);
+        self.consensus.deadline().into_iter().chain(deadlines).min()
     }
 }

@@ -13,8 +13,8 @@
 //! # What it assumes
 //!
 //! Of the machine: equal machines given equal commands stay equal. A clock, chance or a hash map's
-//! order inside it breaks everything above, and [`suite::machine`] is there to notice. Of the
-//! [`Agreement`] below: decisions come in order, gapless, each once; [`suite::agreement`] checks
+//! order inside it breaks everything above, and [`conformance::state_machine`] is there to notice. Of the
+//! [`Consensus`] below: decisions come in order, gapless, each once; [`conformance::consensus`] checks
 //! that. Of a client: one request under way at a time, under a name that is its own. Nothing proves
 //! whose name a request bears, so a client that lies about it hurts the one it names.
 //!
@@ -56,43 +56,43 @@
 //!
 //! # Reading order
 //!
-//! [`machine`], [`usher`], [`sessions`], [`agreement`], [`solo`], [`message`], [`core`](mod@core), [`suite`];
-//! the other end: [`clerk`]; then the shell: [`engine`], [`storage`], [`server`],
-//! and [`front`] for clients.
+//! [`state_machine`], [`scheduler`], [`sessions`], [`agreement`], [`single_node`], [`message`], [`core`](mod@core), [`conformance`];
+//! the other end: [`clerk`]; then the shell: [`consensus`], [`storage`], [`server`],
+//! and [`client_service`] for clients.
 
-pub mod machine;
+pub mod state_machine;
 
-pub mod usher;
+pub mod scheduler;
 
 pub mod sessions;
 
 pub mod agreement;
 
-pub mod solo;
+pub mod single_node;
 
 pub mod message;
 
 pub mod core;
 
-pub mod suite;
+pub mod conformance;
 
 pub mod clerk;
 
-pub mod engine;
+pub mod consensus;
 
 pub use wal::storage;
 
-mod librarian;
+mod snapshot_worker;
 
 pub mod server;
 
-pub mod front;
+pub mod client_service;
 
-pub use agreement::{Agreement, Index, Refused};
+pub use agreement::{Consensus, Index, RequestError};
 pub use clerk::Clerk;
 pub use core::{Config, Replica, Restored};
-pub use machine::{Coded, Image, StateMachine};
-pub use message::Ask;
-pub use sessions::{ClientId, RequestNo, Sessions};
-pub use solo::Solo;
-pub use usher::{Turn, Usher};
+pub use message::ClientRequest;
+pub use scheduler::{Scheduled, Scheduler};
+pub use sessions::{ClientId, SeqNum, Sessions};
+pub use single_node::SingleNode;
+pub use state_machine::{Codec, LazySnapshot, StateMachine};

@@ -1,52 +1,52 @@
 //! What a replica can be asked, what it answers, what it announces.
 
 use bytes::Bytes;
-use protocol::{Free, NodeId};
+use protocol::{Immediate, NodeId};
 use serde::{Deserialize, Serialize};
 pub use wal::Stats as LogStatus;
 
 use crate::{
-    agreement::{Index, Refused, Status},
-    machine::Image,
+    agreement::{Index, RequestError, Status},
+    state_machine::LazySnapshot,
 };
 
 /// The largest piece of a snapshot in one message, in bytes.
-pub const CHUNK: usize = 512 << 10;
+pub const MAX_CHUNK_BYTES: usize = 512 << 10;
 
 /// What a replica can be asked. `Q` is what its agreement can be asked. What has no form on the wire
 /// cannot be asked from outside; it comes last, since the wire counts the others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request<Q> {
     /// For the agreement below, from peers.
-    Engine(Q),
+    Consensus(Q),
     /// A command or a query of a client, directly or forwarded by a follower.
-    Ask(Ask),
+    Client(ClientRequest),
     /// A piece of a snapshot.
-    Chunk(Chunk),
+    Chunk(ChunkRequest),
     /// A durable snapshot of at least this much, please.
     Snapshot {
         /// Everything below must be in it.
         covering: Index,
     },
     /// How are you?
-    Inspect,
+    Status,
     /// A fingerprint of the whole state.
     Digest,
     /// Own process: this snapshot is durable, or could not be written.
     #[serde(skip)]
-    Saved {
+    SnapshotSaved {
         /// What it covers: everything below.
         upto: Index,
         /// Whether it was written.
-        written: bool,
+        is_durable: bool,
     },
-    /// Own process: the piece that [`Output::Load`] asked for.
+    /// Own process: the piece that [`Output::LoadChunk`] asked for.
     #[serde(skip)]
-    Loaded {
+    ChunkLoaded {
         /// Which question.
-        ticket: u64,
+        load_id: u64,
         /// The size of the whole, and the piece; `None` if that snapshot is gone.
-        piece: Option<(u64, Bytes)>,
+        chunk: Option<(u64, Bytes)>,
     },
 }
 
@@ -56,53 +56,53 @@ pub enum Never {}
 
 /// An encoded command or query. It has this form from the client to the leader's core.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ask {
+pub struct ClientRequest {
     /// Whether it is a command, which goes through the log.
-    pub changes: bool,
+    pub is_command: bool,
     /// The command or query in the state machine's encoding.
     pub bytes: Bytes,
 }
-impl Free for Ask {
-    const WHY: &'static str = "it hands on what a client said";
+impl Immediate for ClientRequest {
+    const SAFE_BECAUSE: &'static str = "it hands on what a client said";
 }
 
 impl<Q> Request<Q> {
     /// A request to apply this encoded command.
     pub fn command(bytes: Bytes) -> Self {
-        Self::Ask(Ask { changes: true, bytes })
+        Self::Client(ClientRequest { is_command: true, bytes })
     }
 
     /// A request to answer this encoded query from a state with every acknowledged command.
     pub fn query(bytes: Bytes) -> Self {
-        Self::Ask(Ask { changes: false, bytes })
+        Self::Client(ClientRequest { is_command: false, bytes })
     }
 }
 
 /// A piece of a snapshot is wanted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Chunk {
+pub struct ChunkRequest {
     /// Which snapshot.
     pub upto: Index,
     /// From which byte on.
     pub offset: u64,
 }
-impl Free for Chunk {
-    const WHY: &'static str = "it only asks";
+impl Immediate for ChunkRequest {
+    const SAFE_BECAUSE: &'static str = "it only asks";
 }
 
 /// What a replica answers. `R` is what its agreement answers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply<R> {
     /// The agreement's answer.
-    Engine(R),
+    Consensus(R),
     /// The machine's response or answer, encoded.
-    Done(Done),
+    Done(ClientReply),
     /// Not done, and why.
-    Refused(Refused),
+    Error(RequestError),
     /// A piece of a snapshot.
-    Piece(Piece),
+    Chunk(SnapshotChunk),
     /// The snapshot that was asked for.
-    Taken(Taken),
+    Snapshot(SnapshotReply),
     /// How this replica is doing.
     Status(Box<NodeStatus>),
     /// The fingerprint of the state, and what it covers.
@@ -111,27 +111,28 @@ pub enum Reply<R> {
 
 /// The machine's response or answer, encoded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Done {
+pub struct ClientReply {
     /// What it says.
     pub bytes: Bytes,
     /// Who leads, if the request was handed on to him: to ask him next time saves the way.
-    pub leader: Option<NodeId>,
+    pub leader_hint: Option<NodeId>,
 }
 
-impl Done {
+impl ClientReply {
     /// Done by the replica that was asked.
     #[must_use]
-    pub fn here(bytes: Bytes) -> Self {
-        Self { bytes, leader: None }
+    pub fn local(bytes: Bytes) -> Self {
+        Self { bytes, leader_hint: None }
     }
 }
-impl Free for Done {
-    const WHY: &'static str = "it rests on decisions, and those on a quorum of durable votes";
+impl Immediate for ClientReply {
+    const SAFE_BECAUSE: &'static str =
+        "it rests on decisions, and those on a quorum of durable votes";
 }
 
 /// A piece of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Piece {
+pub struct SnapshotChunk {
     /// Of which snapshot.
     pub upto: Index,
     /// From which byte on.
@@ -141,16 +142,16 @@ pub struct Piece {
     /// The bytes.
     pub bytes: Bytes,
 }
-impl Free for Piece {
-    const WHY: &'static str = "a snapshot is durable before anybody hears of it";
+impl Immediate for SnapshotChunk {
+    const SAFE_BECAUSE: &'static str = "a snapshot is durable before anybody hears of it";
 }
 
 /// The newest durable snapshot, if it covers what was asked for; otherwise one is being written,
 /// or what it must cover is not applied here yet: ask again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Taken(pub Option<Index>);
-impl Free for Taken {
-    const WHY: &'static str = "a snapshot is durable before anybody hears of it";
+pub struct SnapshotReply(pub Option<Index>);
+impl Immediate for SnapshotReply {
+    const SAFE_BECAUSE: &'static str = "a snapshot is durable before anybody hears of it";
 }
 
 /// How a replica is doing.
@@ -159,11 +160,11 @@ pub struct ReplicaStatus {
     /// Which.
     pub me: NodeId,
     /// How its agreement is doing.
-    pub agreement: Status,
+    pub consensus: Status,
     /// Everything below was applied.
     pub applied: Index,
     /// A fingerprint of everything applied, in order.
-    pub chain: u64,
+    pub applied_hash: u64,
     /// The latest durable snapshot covers everything below.
     pub snapshot: Index,
     /// Commands applied in this life.
@@ -180,8 +181,8 @@ pub struct NodeStatus {
     /// Connections it took, and requests refused before they reached the log.
     pub connections: (u64, u64),
 }
-impl Free for Box<NodeStatus> {
-    const WHY: &'static str = "a look at memory, for people";
+impl Immediate for Box<NodeStatus> {
+    const SAFE_BECAUSE: &'static str = "a look at memory, for people";
 }
 
 /// The fingerprint of a state, and what it covers.
@@ -190,47 +191,48 @@ pub struct Digest {
     /// Everything below was applied.
     pub applied: Index,
     /// The fingerprint of the whole state, sessions included.
-    pub state: u64,
+    pub state_hash: u64,
 }
-impl Free for Digest {
-    const WHY: &'static str = "a look at memory, for people";
+impl Immediate for Digest {
+    const SAFE_BECAUSE: &'static str = "a look at memory, for people";
 }
 
 /// What a replica announces to its own process.
 #[derive(Debug)]
 pub enum Output {
-    /// Write this snapshot down durably, then say [`Request::Saved`].
-    Save {
+    /// Write this snapshot down durably, then say [`Request::SnapshotSaved`].
+    SaveSnapshot {
         /// What it covers: everything below.
         upto: Index,
         /// What to write.
-        image: Image,
+        snapshot: LazySnapshot,
     },
-    /// Read a piece of a snapshot, then say [`Request::Loaded`].
-    Load {
+    /// Read a piece of a snapshot, then say [`Request::ChunkLoaded`].
+    LoadChunk {
         /// The number to give back.
-        ticket: u64,
-        /// Which piece; at most [`CHUNK`] bytes.
-        chunk: Chunk,
+        load_id: u64,
+        /// Which piece; at most [`MAX_CHUNK_BYTES`] bytes.
+        request: ChunkRequest,
     },
     /// Commands were applied: what, and how many in all. For tests and narration.
     Applied {
         /// Where.
         index: Index,
         /// The fingerprint of everything applied so far.
-        chain: u64,
+        applied_hash: u64,
     },
     /// A snapshot of somebody else took the place of what this replica had.
-    Installed(Index),
+    SnapshotInstalled(Index),
     /// The usher at the leader wants somebody to see to something, in words of his machine. It may be
     /// lost; he says it again.
-    Notice(Bytes),
+    Notification(Bytes),
 }
-impl Free for Output {
-    const WHY: &'static str = "what is applied is chosen; the rest are wishes to the own process";
+impl Immediate for Output {
+    const SAFE_BECAUSE: &'static str =
+        "what is applied is chosen; the rest are wishes to the own process";
 }
 
-macro_rules! worded {
+macro_rules! impl_from {
     ($($into:ident :: $variant:ident($word:ty)),* $(,)?) => {
         $(impl<T> From<$word> for $into<T> {
             fn from(word: $word) -> Self {
@@ -239,13 +241,13 @@ macro_rules! worded {
         })*
     };
 }
-worded!(
-    Request::Ask(Ask),
-    Request::Chunk(Chunk),
-    Reply::Done(Done),
-    Reply::Refused(Refused),
-    Reply::Piece(Piece),
-    Reply::Taken(Taken),
+impl_from!(
+    Request::Client(ClientRequest),
+    Request::Chunk(ChunkRequest),
+    Reply::Done(ClientReply),
+    Reply::Error(RequestError),
+    Reply::Chunk(SnapshotChunk),
+    Reply::Snapshot(SnapshotReply),
     Reply::Status(Box<NodeStatus>),
     Reply::Digest(Digest),
 );

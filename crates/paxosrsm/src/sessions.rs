@@ -11,16 +11,16 @@
 
 use bytes::Bytes;
 use hashlink::LruCache;
-use protocol::planted;
+use protocol::mutants;
 use serde::{Deserialize, Serialize};
 
-use crate::machine::{Coded, Image, Reader, StateMachine, put_bytes};
+use crate::state_machine::{Codec, LazySnapshot, Reader, StateMachine, put_bytes};
 
 /// The most clients remembered.
 pub const MAX_SESSIONS: usize = 131_072;
 
 /// Names beyond this one are never reached by counting; an image that claims them is not ours.
-const LAST_NAME: u64 = 1 << 62;
+const MAX_CLIENT_ID: u64 = 1 << 62;
 
 /// A client, named by the log.
 #[derive(
@@ -32,7 +32,7 @@ pub struct ClientId(pub u64);
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-pub struct RequestNo(pub u64);
+pub struct SeqNum(pub u64);
 
 /// What goes into the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,17 +40,17 @@ pub enum Command<C> {
     /// A new client asks for a name.
     Register,
     /// A request of a client.
-    Do {
+    Execute {
         /// Whose.
         client: ClientId,
         /// Which of its requests. It must not begin another before this one is answered.
-        request: RequestNo,
+        seq: SeqNum,
         /// What it wants done.
         command: C,
     },
     /// A request without a name: nothing is remembered of it, and it is applied as often as it
     /// arrives. Only for commands that are harmless the second time by what they say themselves.
-    Bare(C),
+    Idempotent(C),
 }
 
 /// What comes out.
@@ -67,21 +67,21 @@ pub enum Response<R> {
 }
 
 const REGISTER: u8 = 0;
-const DO: u8 = 1;
-const BARE: u8 = 2;
+const EXECUTE: u8 = 1;
+const IDEMPOTENT: u8 = 2;
 
-impl<C: Coded> Coded for Command<C> {
+impl<C: Codec> Codec for Command<C> {
     fn encode(&self, into: &mut Vec<u8>) {
         match self {
             Self::Register => into.push(REGISTER),
-            Self::Do { client, request, command } => {
-                into.push(DO);
+            Self::Execute { client, seq, command } => {
+                into.push(EXECUTE);
                 into.extend_from_slice(&client.0.to_le_bytes());
-                into.extend_from_slice(&request.0.to_le_bytes());
+                into.extend_from_slice(&seq.0.to_le_bytes());
                 command.encode(into);
             }
-            Self::Bare(command) => {
-                into.push(BARE);
+            Self::Idempotent(command) => {
+                into.push(IDEMPOTENT);
                 command.encode(into);
             }
         }
@@ -90,19 +90,19 @@ impl<C: Coded> Coded for Command<C> {
     fn decode(bytes: &Bytes) -> Option<Self> {
         let mut reader = Reader::new(bytes);
         match reader.u8()? {
-            REGISTER => reader.end(Self::Register),
-            DO => {
+            REGISTER => reader.finish(Self::Register),
+            EXECUTE => {
                 let client = ClientId(reader.u64()?);
-                let request = RequestNo(reader.u64()?);
-                Some(Self::Do { client, request, command: C::decode(&reader.rest())? })
+                let seq = SeqNum(reader.u64()?);
+                Some(Self::Execute { client, seq, command: C::decode(&reader.remaining())? })
             }
-            BARE => Some(Self::Bare(C::decode(&reader.rest())?)),
+            IDEMPOTENT => Some(Self::Idempotent(C::decode(&reader.remaining())?)),
             _ => None,
         }
     }
 }
 
-impl<R: Coded> Coded for Response<R> {
+impl<R: Codec> Codec for Response<R> {
     fn encode(&self, into: &mut Vec<u8>) {
         match self {
             Self::Registered(client) => {
@@ -123,11 +123,11 @@ impl<R: Coded> Coded for Response<R> {
         match reader.u8()? {
             0 => {
                 let client = ClientId(reader.u64()?);
-                reader.end(Self::Registered(client))
+                reader.finish(Self::Registered(client))
             }
-            1 => Some(Self::Done(R::decode(&reader.rest())?)),
-            2 => reader.end(Self::Expired),
-            3 => reader.end(Self::Stale),
+            1 => Some(Self::Done(R::decode(&reader.remaining())?)),
+            2 => reader.finish(Self::Expired),
+            3 => reader.finish(Self::Stale),
             _ => None,
         }
     }
@@ -136,13 +136,13 @@ impl<R: Coded> Coded for Response<R> {
 /// The last request of a client that was applied (0 before the first), and its response.
 #[derive(Debug)]
 struct Session<R> {
-    request: RequestNo,
+    seq: SeqNum,
     response: Option<R>,
 }
 
 impl<R> Session<R> {
-    fn is_repeat(&self, request: RequestNo) -> bool {
-        request == self.request && !planted::is("runs-duplicates")
+    fn is_duplicate(&self, seq: SeqNum) -> bool {
+        seq == self.seq && !mutants::is_enabled("runs-duplicates")
     }
 }
 
@@ -153,7 +153,7 @@ pub struct Sessions<M: StateMachine> {
     /// Ordered by last use, which the log alone decides; the hashes have no influence on it.
     sessions: LruCache<ClientId, Session<M::Response>>,
     /// The next name to give.
-    next: u64,
+    next_client_id: u64,
 }
 
 impl<M: StateMachine> Sessions<M> {
@@ -166,7 +166,7 @@ impl<M: StateMachine> Sessions<M> {
     /// `machine` in a new coat that remembers `limit` clients, one at least.
     #[must_use]
     pub fn with_limit(machine: M, limit: usize) -> Self {
-        Self { machine, sessions: LruCache::new(limit.max(1)), next: 1 }
+        Self { machine, sessions: LruCache::new(limit.max(1)), next_client_id: 1 }
     }
 
     /// The machine inside.
@@ -188,26 +188,26 @@ impl<M: StateMachine> Sessions<M> {
     }
 
     fn register(&mut self) -> ClientId {
-        let client = ClientId(self.next);
-        self.next += 1;
-        self.sessions.insert(client, Session { request: RequestNo(0), response: None });
+        let client = ClientId(self.next_client_id);
+        self.next_client_id += 1;
+        self.sessions.insert(client, Session { seq: SeqNum(0), response: None });
         client
     }
 
-    fn perform(
+    fn execute(
         &mut self,
         client: ClientId,
-        request: RequestNo,
+        seq: SeqNum,
         command: M::Command,
     ) -> Response<M::Response> {
         let Some(session) = self.sessions.get_mut(&client) else { return Response::Expired };
-        if session.is_repeat(request) {
+        if session.is_duplicate(seq) {
             return session.response.clone().map_or(Response::Stale, Response::Done);
         }
-        if request < session.request {
+        if seq < session.seq {
             return Response::Stale;
         }
-        session.request = request;
+        session.seq = seq;
         let response = self.machine.apply(command);
         session.response = Some(response.clone());
         Response::Done(response)
@@ -218,84 +218,84 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
     type Command = Command<M::Command>;
     type Response = Response<M::Response>;
     type Query = M::Query;
-    type Answer = M::Answer;
-    type Usher = ();
+    type QueryResult = M::QueryResult;
+    type Scheduler = ();
 
     fn apply(&mut self, command: Self::Command) -> Self::Response {
         match command {
             Command::Register => Response::Registered(self.register()),
-            Command::Do { client, request, command } => self.perform(client, request, command),
-            Command::Bare(command) => Response::Done(self.machine.apply(command)),
+            Command::Execute { client, seq, command } => self.execute(client, seq, command),
+            Command::Idempotent(command) => Response::Done(self.machine.apply(command)),
         }
     }
 
     fn cached_response(&self, command: &Bytes) -> Option<Self::Response> {
-        let Command::Do { client, request, .. } = Command::<Bytes>::decode(command)? else {
+        let Command::Execute { client, seq, .. } = Command::<Bytes>::decode(command)? else {
             return None;
         };
         // `peek` leaves the order of eviction alone: the other replicas do not see this request.
-        let session = self.sessions.peek(&client).filter(|session| session.is_repeat(request))?;
+        let session = self.sessions.peek(&client).filter(|session| session.is_duplicate(seq))?;
         session.response.clone().map(Response::Done)
     }
 
-    fn query(&self, query: Self::Query) -> Self::Answer {
+    fn query(&self, query: Self::Query) -> Self::QueryResult {
         self.machine.query(query)
     }
 
-    fn freed(&mut self) -> u64 {
-        self.machine.freed()
+    fn take_freed_bytes(&mut self) -> u64 {
+        self.machine.take_freed_bytes()
     }
 
-    fn freeze(&self) -> Image {
+    fn snapshot(&self) -> LazySnapshot {
         let mut table = Vec::new();
-        for number in [self.next, self.sessions.capacity() as u64] {
+        for number in [self.next_client_id, self.sessions.capacity() as u64] {
             table.extend_from_slice(&number.to_le_bytes());
         }
-        let sessions =
-            if planted::is("snapshot-forgets-sessions") { 0 } else { self.sessions.len() };
-        table.extend_from_slice(&(sessions as u64).to_le_bytes());
+        let count =
+            if mutants::is_enabled("snapshot-forgets-sessions") { 0 } else { self.sessions.len() };
+        table.extend_from_slice(&(count as u64).to_le_bytes());
         let mut response = Vec::new();
-        for (client, session) in self.sessions.iter().take(sessions) {
-            for number in [client.0, session.request.0] {
+        for (client, session) in self.sessions.iter().take(count) {
+            for number in [client.0, session.seq.0] {
                 table.extend_from_slice(&number.to_le_bytes());
             }
             response.clear();
-            if let Some(kept) = &session.response {
-                kept.encode(&mut response);
+            if let Some(cached) = &session.response {
+                cached.encode(&mut response);
             }
             put_bytes(&mut table, &response);
         }
-        let machine = self.machine.freeze();
-        Image::new(move || {
-            table.extend_from_slice(&machine.write());
+        let machine = self.machine.snapshot();
+        LazySnapshot::new(move || {
+            table.extend_from_slice(&machine.into_bytes());
             table
         })
     }
 
-    fn restore(image: &Bytes) -> Option<Self> {
-        let mut reader = Reader::new(image);
-        let next = reader.u64()?;
+    fn restore(snapshot: &Bytes) -> Option<Self> {
+        let mut reader = Reader::new(snapshot);
+        let next_client_id = reader.u64()?;
         let limit = usize::try_from(reader.u64()?).ok()?;
         let count = reader.u64()?;
-        if count > limit as u64 || next > LAST_NAME {
+        if count > limit as u64 || next_client_id > MAX_CLIENT_ID {
             return None;
         }
         let mut sessions = LruCache::new(limit);
         for _ in 0..count {
             let client = ClientId(reader.u64()?);
-            let request = RequestNo(reader.u64()?);
-            let kept = reader.bytes()?;
+            let seq = SeqNum(reader.u64()?);
+            let cached = reader.bytes()?;
             // A response is never empty bytes only if its code says so; no request yet means none.
-            let response = match request {
-                RequestNo(0) => None,
-                _ => Some(M::Response::decode(&kept)?),
+            let response = match seq {
+                SeqNum(0) => None,
+                _ => Some(M::Response::decode(&cached)?),
             };
-            let given = (1..next).contains(&client.0);
-            if !given || sessions.insert(client, Session { request, response }).is_some() {
+            let is_issued = (1..next_client_id).contains(&client.0);
+            if !is_issued || sessions.insert(client, Session { seq, response }).is_some() {
                 return None; // A name that was never given, or given twice.
             }
         }
-        let machine = M::restore(&reader.rest())?;
-        Some(Self { machine, sessions, next })
+        let machine = M::restore(&reader.remaining())?;
+        Some(Self { machine, sessions, next_client_id })
     }
 }

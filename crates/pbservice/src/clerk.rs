@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use protocol::{Rng, planted};
+use protocol::{Rng, mutants};
 use viewservice::{Server, View};
 
 use crate::{
-    change::{Change, Done, RequestNo, SessionId},
-    message::{Answer, Get, Open, Refused, Request, Submit},
+    command::{Command, Response, SeqNum, SessionId},
+    message::{ClientReply, Get, OpenSession, Request, RequestError, Submit},
 };
 
 /// How long to wait before the next try, at first and at most.
@@ -18,62 +18,63 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_
 /// How long a try at a server may go unanswered before the view service is asked beside it who is
 /// primary, and how long between two such questions. A server that hangs costs its clients little
 /// more than the view service needs to notice; one that is only slow is not given up for it.
-pub const GLANCE: (Duration, Duration) = (Duration::from_millis(150), Duration::from_millis(100));
+pub const VIEW_POLL: (Duration, Duration) =
+    (Duration::from_millis(150), Duration::from_millis(100));
 
 /// What to ask next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Try {
+pub struct Attempt {
     /// After this pause.
-    pub after: Duration,
+    pub delay: Duration,
     /// Whom, and what.
-    pub ask: Ask,
+    pub target: Target,
 }
 
 /// Whom to ask, and what.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ask {
+pub enum Target {
     /// The view service: who is primary?
-    View,
+    ViewService,
     /// This server.
     Server(Server, Request),
 }
 
 /// How a call ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Heard {
+pub enum AttemptResult {
     /// The view service said this.
     View(View),
     /// The server answered.
-    Answer(Answer),
+    Reply(ClientReply),
     /// The server refused.
-    Refused(Refused),
+    Error(RequestError),
     /// No connection: certainly nothing was sent.
     Unreachable,
     /// Sent, and not answered: anything may have happened.
-    Silence,
+    NoReply,
     /// Sent, and not answered yet; and this view, of which the view service was asked meanwhile,
-    /// [leads elsewhere](Clerk::leads_elsewhere). The try is given up: anything may have happened.
-    Overtaken(View),
+    /// [leads elsewhere](Clerk::has_new_primary). The try is given up: anything may have happened.
+    PrimaryChanged(View),
 }
 
 /// What to do now.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum NextStep {
     /// Try again like this.
-    Try(Try),
+    Retry(Attempt),
     /// The change was made, and this came of it.
-    Done(Done),
+    Applied(Response),
     /// The value.
     Value(Option<Bytes>),
     /// It may have happened, and nobody will ever tell: the session was forgotten meanwhile.
     Unknown,
     /// It certainly did not happen, and trying again will not help.
-    Refused(Refused),
+    Error(RequestError),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Errand {
-    Change(Change),
+enum Operation {
+    Command(Command),
     Get(Bytes),
 }
 
@@ -82,15 +83,15 @@ enum Errand {
 pub struct Clerk {
     view: View,
     session: Option<SessionId>,
-    number: RequestNo,
-    errand: Option<Errand>,
+    seq: SeqNum,
+    operation: Option<Operation>,
     /// Whether a change of this number was sent and may have arrived.
-    exposed: bool,
+    may_have_applied: bool,
     /// Whether the try under way carries the change.
-    submitting: bool,
+    is_submitting: bool,
     /// Whether the try under way asks the view service.
-    asking: bool,
-    pause: Duration,
+    is_fetching_view: bool,
+    backoff: Duration,
     rng: Rng,
 }
 
@@ -101,20 +102,20 @@ impl Clerk {
         Self {
             view: View::default(),
             session: None,
-            number: RequestNo(0),
-            errand: None,
-            exposed: false,
-            submitting: false,
-            asking: false,
-            pause: BACKOFF.0,
+            seq: SeqNum(0),
+            operation: None,
+            may_have_applied: false,
+            is_submitting: false,
+            is_fetching_view: false,
+            backoff: BACKOFF.0,
             rng: Rng::new(seed),
         }
     }
 
     /// Whether the change under way may have been made already.
     #[must_use]
-    pub fn exposed(&self) -> bool {
-        self.exposed
+    pub fn may_have_applied(&self) -> bool {
+        self.may_have_applied
     }
 
     /// The view it believes in.
@@ -126,143 +127,146 @@ impl Clerk {
     /// Whether `view` is newer than the one it believes in, and another server is primary in it:
     /// whoever waits for the old one waits in vain.
     #[must_use]
-    pub fn leads_elsewhere(&self, view: &View) -> bool {
+    pub fn has_new_primary(&self, view: &View) -> bool {
         view.number > self.view.number && view.primary != self.view.primary
     }
 
     /// Begins a change. One errand at a time.
-    pub fn change(&mut self, change: Change) -> Try {
-        self.number.0 += 1;
-        self.begin(Errand::Change(change))
+    pub fn submit(&mut self, command: Command) -> Attempt {
+        self.seq.0 += 1;
+        self.begin(Operation::Command(command))
     }
 
     /// Begins a get. One errand at a time.
-    pub fn get(&mut self, key: Bytes) -> Try {
-        self.begin(Errand::Get(key))
+    pub fn get(&mut self, key: Bytes) -> Attempt {
+        self.begin(Operation::Get(key))
     }
 
     /// Gives the errand up. A later change takes the next number, so nothing of this one can be
     /// mistaken for it.
-    pub fn give_up(&mut self) {
-        self.errand = None;
-        self.exposed = false;
+    pub fn abandon(&mut self) {
+        self.operation = None;
+        self.may_have_applied = false;
     }
 
-    fn begin(&mut self, errand: Errand) -> Try {
-        self.errand = Some(errand);
-        self.exposed = false;
-        self.pause = BACKOFF.0;
+    fn begin(&mut self, operation: Operation) -> Attempt {
+        self.operation = Some(operation);
+        self.may_have_applied = false;
+        self.backoff = BACKOFF.0;
         self.attempt(Duration::ZERO)
     }
 
-    fn attempt(&mut self, after: Duration) -> Try {
-        (self.submitting, self.asking) = (false, self.view.primary.is_none());
-        let Some(primary) = &self.view.primary else { return Try { after, ask: Ask::View } };
-        let request = match (&self.errand, self.session) {
-            (Some(Errand::Get(key)), _) => Request::Get(Get { key: key.clone() }),
-            (Some(Errand::Change(change)), Some(session)) => {
-                self.submitting = true;
-                let (number, change) = (self.number, change.clone());
-                Request::Submit(Submit { session, number, change })
-            }
-            (Some(Errand::Change(_)) | None, _) => Request::Open(Open),
+    fn attempt(&mut self, delay: Duration) -> Attempt {
+        (self.is_submitting, self.is_fetching_view) = (false, self.view.primary.is_none());
+        let Some(primary) = &self.view.primary else {
+            return Attempt { delay, target: Target::ViewService };
         };
-        Try { after, ask: Ask::Server(primary.clone(), request) }
+        let request = match (&self.operation, self.session) {
+            (Some(Operation::Get(key)), _) => Request::Get(Get { key: key.clone() }),
+            (Some(Operation::Command(command)), Some(session)) => {
+                self.is_submitting = true;
+                let (seq, command) = (self.seq, command.clone());
+                Request::Submit(Submit { session, seq, command })
+            }
+            (Some(Operation::Command(_)) | None, _) => Request::OpenSession(OpenSession),
+        };
+        Attempt { delay, target: Target::Server(primary.clone(), request) }
     }
 
     /// What the last try led to, and what to do now. A try is heard of once, before the next one:
     /// what still comes of a try that was given up must not be told here.
-    pub fn heard(&mut self, heard: Heard) -> Next {
-        match heard {
-            Heard::View(view) => {
-                let news = view.number > self.view.number;
-                if news {
+    pub fn on_result(&mut self, result: AttemptResult) -> NextStep {
+        match result {
+            AttemptResult::View(view) => {
+                let is_newer = view.number > self.view.number;
+                if is_newer {
                     self.view = view;
                 }
                 // Whoever answers with what is known already is not asked without a pause.
-                let after = if news { Duration::ZERO } else { self.rest() };
-                Next::Try(self.attempt(after))
+                let delay = if is_newer { Duration::ZERO } else { self.next_backoff() };
+                NextStep::Retry(self.attempt(delay))
             }
-            Heard::Answer(answer) => self.answered(answer),
-            Heard::Refused(Refused::Interrupted) | Heard::Silence => {
-                self.expose();
-                self.ask_view()
+            AttemptResult::Reply(reply) => self.on_reply(reply),
+            AttemptResult::Error(RequestError::Interrupted) | AttemptResult::NoReply => {
+                self.mark_may_have_applied();
+                self.fetch_view()
             }
-            Heard::Overtaken(view) => {
-                self.expose();
-                if !self.leads_elsewhere(&view) {
-                    return self.ask_view();
+            AttemptResult::PrimaryChanged(view) => {
+                self.mark_may_have_applied();
+                if !self.has_new_primary(&view) {
+                    return self.fetch_view();
                 }
                 self.view = view;
-                Next::Try(self.attempt(Duration::ZERO))
+                NextStep::Retry(self.attempt(Duration::ZERO))
             }
             // The view service is away. Those who know each other go on without it.
-            Heard::Unreachable if self.asking => {
-                let after = self.rest();
-                Next::Try(self.attempt(after))
+            AttemptResult::Unreachable if self.is_fetching_view => {
+                let delay = self.next_backoff();
+                NextStep::Retry(self.attempt(delay))
             }
             // Whoever is busy may have been replaced because of what keeps it busy.
-            Heard::Refused(Refused::NotPrimary(_) | Refused::Busy) | Heard::Unreachable => {
-                self.ask_view()
-            }
-            Heard::Refused(Refused::Expired) => {
+            AttemptResult::Error(RequestError::NotPrimary(_) | RequestError::Busy)
+            | AttemptResult::Unreachable => self.fetch_view(),
+            AttemptResult::Error(RequestError::SessionExpired) => {
                 self.session = None;
-                if self.exposed {
+                if self.may_have_applied {
                     // An earlier try may have been done before the session was forgotten.
-                    self.errand = None;
-                    return Next::Unknown;
+                    self.operation = None;
+                    return NextStep::Unknown;
                 }
-                Next::Try(self.attempt(Duration::ZERO))
+                NextStep::Retry(self.attempt(Duration::ZERO))
             }
-            Heard::Refused(why) => {
-                self.errand = None;
+            AttemptResult::Error(reason) => {
+                self.operation = None;
                 // It speaks of this try; an earlier one may have been done.
-                if self.exposed { Next::Unknown } else { Next::Refused(why) }
+                if self.may_have_applied { NextStep::Unknown } else { NextStep::Error(reason) }
             }
         }
     }
 
-    fn answered(&mut self, answer: Answer) -> Next {
-        match (answer, &self.errand) {
-            (Answer::Opened(session), Some(Errand::Change(_))) if self.session.is_none() => {
+    fn on_reply(&mut self, reply: ClientReply) -> NextStep {
+        match (reply, &self.operation) {
+            (ClientReply::SessionOpened(session), Some(Operation::Command(_)))
+                if self.session.is_none() =>
+            {
                 self.session = Some(session);
-                Next::Try(self.attempt(Duration::ZERO))
+                NextStep::Retry(self.attempt(Duration::ZERO))
             }
-            (Answer::Done(done), Some(Errand::Change(_))) => {
-                self.give_up();
-                Next::Done(done)
+            (ClientReply::Applied(response), Some(Operation::Command(_))) => {
+                self.abandon();
+                NextStep::Applied(response)
             }
-            (Answer::Value(value), Some(Errand::Get(_))) => {
-                self.give_up();
-                Next::Value(value)
+            (ClientReply::Value(value), Some(Operation::Get(_))) => {
+                self.abandon();
+                NextStep::Value(value)
             }
             // An answer of another kind than the question: it says nothing.
             _ => {
-                self.expose();
-                self.ask_view()
+                self.mark_may_have_applied();
+                self.fetch_view()
             }
         }
     }
 
     /// What was just tried may have been done.
-    fn expose(&mut self) {
-        self.exposed |= self.submitting;
-        if planted::is("repeats-under-a-new-number") {
-            self.number.0 += 1;
+    fn mark_may_have_applied(&mut self) {
+        self.may_have_applied |= self.is_submitting;
+        if mutants::is_enabled("repeats-under-a-new-number") {
+            self.seq.0 += 1;
         }
     }
 
     /// The view that is known is no good: another one is asked for. At once, since a pause follows
     /// if there is none; but not if it was the view service itself that said nothing.
-    fn ask_view(&mut self) -> Next {
-        let after = if self.asking { self.rest() } else { Duration::ZERO };
-        (self.submitting, self.asking) = (false, true);
-        Next::Try(Try { after, ask: Ask::View })
+    fn fetch_view(&mut self) -> NextStep {
+        let delay = if self.is_fetching_view { self.next_backoff() } else { Duration::ZERO };
+        (self.is_submitting, self.is_fetching_view) = (false, true);
+        NextStep::Retry(Attempt { delay, target: Target::ViewService })
     }
 
-    fn rest(&mut self) -> Duration {
-        let pause = self.rng.between(self.pause / 2, self.pause);
-        self.pause = (self.pause * 2).min(BACKOFF.1);
-        pause
+    fn next_backoff(&mut self) -> Duration {
+        let delay = self.rng.between(self.backoff / 2, self.backoff);
+        self.backoff = (self.backoff * 2).min(BACKOFF.1);
+        delay
     }
 }

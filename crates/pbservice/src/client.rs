@@ -9,58 +9,61 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::{Either, select};
-use net::{Addr, Bounds, CallError, Calls, Network, Peers, PeersConfig, Retries, hello::Hello};
+use net::{
+    Addr, CallError, ConnectionLimits, Network, PeerTransport, Peers, PeersConfig, Retries,
+    handshake::Hello,
+};
 use protocol::NodeId;
 use viewservice::{SERVICE_NODE, Server, View, ViewNum};
 
 use crate::{
-    change::{Change, Done, MAX_KEY},
-    clerk::{Ask, Clerk, GLANCE, Heard, Next, Try},
-    message::{Answer, Digest, NodeStatus, Refused, Reply, Request},
-    server::{Book, SERVICE},
+    clerk::{Attempt, AttemptResult, Clerk, NextStep, Target, VIEW_POLL},
+    command::{Command, MAX_KEY, Response},
+    message::{ClientReply, Digest, NodeStatus, Reply, Request, RequestError},
+    server::{AddressBook, SERVICE},
 };
 
 /// How long one try may take, at a server or at the view service: a server that hangs costs its
 /// client no more than it costs the view service to notice.
-const TRY: Duration = Duration::from_millis(500);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Connections to the view service and to the servers of a store, shared by as many clients as
 /// wanted. Where servers are is taken from the views.
 #[derive(Clone)]
 pub struct Connections {
-    service: Peers<viewservice::Request, viewservice::Reply>,
+    view_service: Peers<viewservice::Request, viewservice::Reply>,
     servers: Peers<Request, Reply>,
-    known: Arc<Mutex<Known>>,
+    known: Arc<Mutex<KnownServers>>,
 }
 
 /// What the views have said so far.
 #[derive(Default)]
-struct Known {
+struct KnownServers {
     view: ViewNum,
-    book: Book,
+    addresses: AddressBook,
 }
 
 impl Connections {
     /// To the store whose view service is at `view`; dialled when first needed.
     #[must_use]
-    pub fn new(network: Arc<dyn Network>, cluster: u64, view: Addr, seed: u64) -> Self {
+    pub fn new(network: Arc<dyn Network>, cluster: u64, view_addr: Addr, seed: u64) -> Self {
         let hello = |service: &str| Hello { cluster, node: None, service: service.to_owned() };
         let service = PeersConfig {
             hello: hello(viewservice::server::SERVICE),
-            addrs: BTreeMap::from([(SERVICE_NODE, view)]),
-            bounds: viewservice::server::BOUNDS,
-            patience: |_| TRY,
+            addrs: BTreeMap::from([(SERVICE_NODE, view_addr)]),
+            limits: viewservice::server::LIMITS,
+            call_timeout: |_| ATTEMPT_TIMEOUT,
             seed,
         };
         let servers = PeersConfig {
             hello: hello(SERVICE),
             addrs: BTreeMap::new(),
-            bounds: Bounds::CLIENT,
-            patience: |_| TRY,
+            limits: ConnectionLimits::CLIENT,
+            call_timeout: |_| ATTEMPT_TIMEOUT,
             seed,
         };
         Self {
-            service: Peers::new(Arc::clone(&network), service),
+            view_service: Peers::new(Arc::clone(&network), service),
             servers: Peers::new(network, servers),
             known: Arc::default(),
         }
@@ -72,12 +75,12 @@ impl Connections {
     ///
     /// If the view service cannot be reached.
     pub async fn view(&self) -> Result<View, CallError> {
-        match self.service.call(SERVICE_NODE, viewservice::Request::Get).await? {
+        match self.view_service.call(SERVICE_NODE, viewservice::Request::Get).await? {
             viewservice::Reply::View(view) => {
-                self.learn(&view);
+                self.update_addresses(&view);
                 Ok(view)
             }
-            _ => Err(CallError::WrongKind),
+            _ => Err(CallError::UnexpectedReply),
         }
     }
 
@@ -86,18 +89,18 @@ impl Connections {
     /// # Errors
     ///
     /// If it cannot be reached.
-    pub async fn views(&self) -> Result<viewservice::Status, CallError> {
-        match self.service.call(SERVICE_NODE, viewservice::Request::Status).await? {
+    pub async fn view_status(&self) -> Result<viewservice::Status, CallError> {
+        match self.view_service.call(SERVICE_NODE, viewservice::Request::Status).await? {
             viewservice::Reply::Status(status) => {
-                self.learn(&status.view);
+                self.update_addresses(&status.view);
                 Ok(status)
             }
-            _ => Err(CallError::WrongKind),
+            _ => Err(CallError::UnexpectedReply),
         }
     }
 
     /// How this server is doing. It must have been primary or backup in a view that was seen here;
-    /// [`meet`](Self::meet) makes any other one known.
+    /// [`add_server`](Self::add_server) makes any other one known.
     ///
     /// # Errors
     ///
@@ -105,7 +108,7 @@ impl Connections {
     pub async fn status(&self, server: NodeId) -> Result<NodeStatus, CallError> {
         match self.servers.call(server, Request::Status).await? {
             Reply::Status(status) => Ok(*status),
-            _ => Err(CallError::WrongKind),
+            _ => Err(CallError::UnexpectedReply),
         }
     }
 
@@ -117,29 +120,29 @@ impl Connections {
     pub async fn digest(&self, server: NodeId) -> Result<Digest, CallError> {
         match self.servers.call(server, Request::Digest).await? {
             Reply::Digest(digest) => Ok(digest),
-            _ => Err(CallError::WrongKind),
+            _ => Err(CallError::UnexpectedReply),
         }
     }
 
     /// From now on `server` can be called, though no view has named it yet.
-    pub fn meet(&self, server: &Server) {
+    pub fn add_server(&self, server: &Server) {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        known.book.want(&self.servers, server);
+        known.addresses.update(&self.servers, server);
     }
 
     /// Ends every connection.
     pub fn close(&self) {
-        self.service.close();
+        self.view_service.close();
         self.servers.close();
     }
 
     /// Takes the addresses of a view, unless a newer one was seen.
-    fn learn(&self, view: &View) {
+    fn update_addresses(&self, view: &View) {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         if view.number > known.view {
             known.view = view.number;
             for server in view.servers() {
-                known.book.want(&self.servers, server);
+                known.addresses.update(&self.servers, server);
             }
         }
     }
@@ -153,14 +156,14 @@ pub struct Client {
     clerk: Clerk,
     connections: Connections,
     /// How long an operation is tried for before it is given up.
-    pub budget: Duration,
+    pub timeout: Duration,
 }
 
 impl Client {
     /// A client over these connections. `seed` should differ from client to client.
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
-        Self { clerk: Clerk::new(seed), connections, budget: Duration::from_secs(5) }
+        Self { clerk: Clerk::new(seed), connections, timeout: Duration::from_secs(5) }
     }
 
     /// The view it believes in.
@@ -175,16 +178,16 @@ impl Client {
     ///
     /// See [`Error`]: each variant says whether it may have happened.
     pub async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), Error> {
-        self.change(Change::Put(key, value)).await.map(|_| ())
+        self.submit(Command::Put(key, value)).await.map(|_| ())
     }
 
-    /// Adds `tail` to the end of what `key` has.
+    /// Adds `suffix` to the end of what `key` has.
     ///
     /// # Errors
     ///
     /// See [`Error`].
-    pub async fn append(&mut self, key: Bytes, tail: Bytes) -> Result<(), Error> {
-        self.change(Change::Append(key, tail)).await.map(|_| ())
+    pub async fn append(&mut self, key: Bytes, suffix: Bytes) -> Result<(), Error> {
+        self.submit(Command::Append(key, suffix)).await.map(|_| ())
     }
 
     /// Forgets `key`. Whether there was anything.
@@ -193,7 +196,7 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn delete(&mut self, key: Bytes) -> Result<bool, Error> {
-        Ok(self.change(Change::Delete(key)).await? == Done::Deleted(true))
+        Ok(self.submit(Command::Delete(key)).await? == Response::Deleted(true))
     }
 
     /// The value of `key`, as of some moment during the call.
@@ -206,92 +209,100 @@ impl Client {
             return Err(Error::TooLarge);
         }
         let first = self.clerk.get(key);
-        match self.errand(first).await? {
-            Answer::Value(value) => Ok(value),
+        match self.run(first).await? {
+            ClientReply::Value(value) => Ok(value),
             // A clerk ends an errand only with an answer of its kind.
-            Answer::Done(_) | Answer::Opened(_) => Err(Error::Unknown),
+            ClientReply::Applied(_) | ClientReply::SessionOpened(_) => Err(Error::OutcomeUnknown),
         }
     }
 
-    async fn change(&mut self, change: Change) -> Result<Done, Error> {
-        if !change.fits() {
+    async fn submit(&mut self, command: Command) -> Result<Response, Error> {
+        if !command.is_within_limits() {
             return Err(Error::TooLarge);
         }
-        let first = self.clerk.change(change);
-        match self.errand(first).await? {
-            Answer::Done(Done::TooLarge) => Err(Error::TooLarge),
-            Answer::Done(done) => Ok(done),
-            Answer::Value(_) | Answer::Opened(_) => Err(Error::Unknown),
+        let first = self.clerk.submit(command);
+        match self.run(first).await? {
+            ClientReply::Applied(Response::TooLarge) => Err(Error::TooLarge),
+            ClientReply::Applied(response) => Ok(response),
+            ClientReply::Value(_) | ClientReply::SessionOpened(_) => Err(Error::OutcomeUnknown),
         }
     }
 
     /// Tries until there is an answer or the time is up.
-    async fn errand(&mut self, mut attempt: Try) -> Result<Answer, Error> {
-        let mut retries = Retries::new(self.budget);
-        while retries.back_off(attempt.after).await {
-            let heard = retries.attempt(self.ask(attempt.ask)).await;
-            match self.clerk.heard(heard.unwrap_or(Heard::Silence)) {
-                Next::Try(next) => attempt = next,
-                Next::Done(done) => return Ok(Answer::Done(done)),
-                Next::Value(value) => return Ok(Answer::Value(value)),
-                Next::Refused(Refused::TooLarge) => return Err(Error::TooLarge),
+    async fn run(&mut self, mut attempt: Attempt) -> Result<ClientReply, Error> {
+        let mut retries = Retries::new(self.timeout);
+        while retries.back_off(attempt.delay).await {
+            let result = retries.attempt(self.send(attempt.target)).await;
+            match self.clerk.on_result(result.unwrap_or(AttemptResult::NoReply)) {
+                NextStep::Retry(next) => attempt = next,
+                NextStep::Applied(response) => return Ok(ClientReply::Applied(response)),
+                NextStep::Value(value) => return Ok(ClientReply::Value(value)),
+                NextStep::Error(RequestError::TooLarge) => return Err(Error::TooLarge),
                 // What else a server can refuse for good makes no sense for a clerk's requests;
                 // whoever hears nonsense knows nothing.
-                Next::Unknown | Next::Refused(_) => return Err(Error::Unknown),
+                NextStep::Unknown | NextStep::Error(_) => return Err(Error::OutcomeUnknown),
             }
         }
-        let error = retries.timed_out(self.clerk.exposed());
-        self.clerk.give_up();
+        let error = retries.timed_out(self.clerk.may_have_applied());
+        self.clerk.abandon();
         Err(error)
     }
 
     /// What one try came to, and what was in its way, in words.
-    async fn ask(&self, ask: Ask) -> (Heard, Option<String>) {
-        match ask {
-            Ask::View => match self.connections.view().await {
+    async fn send(&self, target: Target) -> (AttemptResult, Option<String>) {
+        match target {
+            Target::ViewService => match self.connections.view().await {
                 Ok(view) if view.primary.is_none() => {
-                    (Heard::View(view), Some(": there is no primary yet".to_owned()))
+                    (AttemptResult::View(view), Some(": there is no primary yet".to_owned()))
                 }
-                Ok(view) => (Heard::View(view), None),
-                Err(error) => (Heard::Unreachable, Some(format!(": the view service: {error}"))),
+                Ok(view) => (AttemptResult::View(view), None),
+                Err(error) => {
+                    (AttemptResult::Unreachable, Some(format!(": the view service: {error}")))
+                }
             },
-            Ask::Server(server, request) => self.ask_server(&server, request).await,
+            Target::Server(server, request) => self.call_server(&server, request).await,
         }
     }
 
-    async fn ask_server(&self, server: &Server, request: Request) -> (Heard, Option<String>) {
-        let says = |what: &dyn std::fmt::Display| Some(format!(": {server}: {what}"));
-        let answer = pin!(self.connections.servers.call(server.member.node, request));
-        let answer = match select(answer, pin!(self.overtaken())).await {
-            Either::Left((answer, _)) => answer,
+    async fn call_server(
+        &self,
+        server: &Server,
+        request: Request,
+    ) -> (AttemptResult, Option<String>) {
+        let describe = |cause: &dyn std::fmt::Display| Some(format!(": {server}: {cause}"));
+        let call = pin!(self.connections.servers.call(server.member.node, request));
+        let reply = match select(call, pin!(self.wait_for_new_primary())).await {
+            Either::Left((reply, _)) => reply,
             Either::Right((view, _)) => {
-                return (Heard::Overtaken(view), says(&"it is primary no more"));
+                return (AttemptResult::PrimaryChanged(view), describe(&"it is primary no more"));
             }
         };
-        match answer {
-            Ok(Reply::Client(Ok(answer))) => (Heard::Answer(answer), None),
-            Ok(Reply::Client(Err(refused))) => {
-                let why = says(&refused);
-                (Heard::Refused(refused), why)
+        match reply {
+            Ok(Reply::Client(Ok(reply))) => (AttemptResult::Reply(reply), None),
+            Ok(Reply::Client(Err(error))) => {
+                let reason = describe(&error);
+                (AttemptResult::Error(error), reason)
             }
-            Err(error @ CallError::Down(_)) => (Heard::Unreachable, says(&error)),
-            Err(CallError::TooBig) => (Heard::Refused(Refused::TooLarge), None),
-            Err(error) => (Heard::Silence, says(&error)),
-            Ok(_) => (Heard::Silence, None),
+            Err(error @ CallError::NotConnected(_)) => {
+                (AttemptResult::Unreachable, describe(&error))
+            }
+            Err(CallError::TooLarge) => (AttemptResult::Error(RequestError::TooLarge), None),
+            Err(error) => (AttemptResult::NoReply, describe(&error)),
+            Ok(_) => (AttemptResult::NoReply, None),
         }
     }
 
     /// Looks now and then, beside a try that is not answered, who is primary. Ends when that is
     /// somebody else.
-    async fn overtaken(&self) -> View {
-        tokio::time::sleep(GLANCE.0).await;
+    async fn wait_for_new_primary(&self) -> View {
+        tokio::time::sleep(VIEW_POLL.0).await;
         loop {
             if let Ok(view) = self.connections.view().await
-                && self.clerk.leads_elsewhere(&view)
+                && self.clerk.has_new_primary(&view)
             {
                 return view;
             }
-            tokio::time::sleep(GLANCE.1).await;
+            tokio::time::sleep(VIEW_POLL.1).await;
         }
     }
 }

@@ -1,13 +1,13 @@
 //! The server: what it does as primary, as backup, and while it waits.
 //!
-//! `views`, `primary`, `stream`, `backup` and `keeping` are what safety rests on; `timing` only
+//! `views`, `primary`, `stream`, `backup` and `persistence` are what safety rests on; `timing` only
 //! decides when something is tried.
 
 #![deny(clippy::disallowed_methods)]
 
 mod backup;
 
-mod keeping;
+mod persistence;
 
 mod primary;
 
@@ -17,43 +17,46 @@ mod timing;
 
 mod views;
 
-use protocol::{CallId, Caller, Core, Effects, Event, Fork, Time, Worlds};
-use viewservice::{Member, News, Pinger, View};
+use protocol::{CallId, Core, Effects, Fork, ForkToken, Input, Responder, Time};
+use viewservice::{Member, Pinger, PingerEvent, View};
 
 use crate::{
     config::Config,
-    item::Seq,
-    message::{Digest, Duty, Ignored, NodeStatus, NotNow, Output, Record, Reply, Request, Status},
+    item::Position,
+    message::{
+        Digest, EarlyRejection, Ignored, NodeStatus, Output, Record, Reply, Request, ServerRole,
+        Status,
+    },
     state::State,
 };
-use keeping::Keeper;
+use persistence::Persister;
 use primary::Primary;
 
 /// What a server is in the newest view it knows.
 #[derive(Debug, PartialEq, Eq, Hash)]
-enum Part {
+enum RoleState {
     /// Nothing.
     Idle,
     /// The primary.
     Primary(Primary),
     /// The backup: it has the stream of its view up to here.
-    Backup(Seq),
+    Backup(Position),
 }
 
 /// One server of a primary/backup pair, or one that waits to be needed.
 #[derive(Debug, PartialEq, Eq, Hash)]
-pub struct Pb {
+pub struct Replica {
     config: Config,
     pinger: Pinger,
     view: View,
-    part: Part,
+    role: RoleState,
     state: State,
-    keeper: Keeper,
+    persister: Persister,
     /// The disk takes too long: nothing more is taken in.
-    disk_ill: bool,
+    is_disk_stalled: bool,
 }
 
-impl Pb {
+impl Replica {
     /// Who it is, once the view service has given it a number.
     #[must_use]
     pub fn member(&self) -> Option<Member> {
@@ -74,166 +77,176 @@ impl Pb {
 
     /// What it does in its view.
     #[must_use]
-    pub fn duty(&self) -> Duty {
-        match &self.part {
-            Part::Idle => Duty::Idle,
-            Part::Backup(_) => Duty::Backup,
-            Part::Primary(primary) => primary.duty(),
+    pub fn role(&self) -> ServerRole {
+        match &self.role {
+            RoleState::Idle => ServerRole::Idle,
+            RoleState::Backup(_) => ServerRole::Backup,
+            RoleState::Primary(primary) => primary.role(),
         }
     }
 
     /// Whether it is primary, and would tell the view service that nobody is missing anything: it
     /// has no backup, or its backup has everything. Whoever does not serve acknowledges nothing.
     #[must_use]
-    pub fn installed(&self) -> bool {
-        match &self.part {
-            Part::Primary(primary) => primary.installed(),
-            Part::Idle | Part::Backup(_) => false,
+    pub fn is_backup_synced(&self) -> bool {
+        match &self.role {
+            RoleState::Primary(primary) => primary.is_backup_synced(),
+            RoleState::Idle | RoleState::Backup(_) => false,
         }
     }
 
     /// The last place of the stream of its view that it knows, and the last that its backup has.
     #[must_use]
-    pub fn places(&self) -> (Seq, Seq) {
-        match &self.part {
-            Part::Idle => (Seq(0), Seq(0)),
-            Part::Backup(upto) => (*upto, *upto),
-            Part::Primary(primary) => primary.places(),
+    pub fn positions(&self) -> (Position, Position) {
+        match &self.role {
+            RoleState::Idle => (Position(0), Position(0)),
+            RoleState::Backup(up_to) => (*up_to, *up_to),
+            RoleState::Primary(primary) => primary.positions(),
         }
     }
 
     /// Bytes it holds on to: keys, values, what waits for the backup, and answers.
     #[must_use]
-    pub fn held_bytes(&self) -> usize {
-        let waiting = match &self.part {
-            Part::Primary(primary) => primary.held_bytes(),
-            Part::Idle | Part::Backup(_) => 0,
+    pub fn memory_bytes(&self) -> usize {
+        let pending = match &self.role {
+            RoleState::Primary(primary) => primary.memory_bytes(),
+            RoleState::Idle | RoleState::Backup(_) => 0,
         };
-        self.state.bytes() + waiting
+        self.state.bytes() + pending
     }
 
     /// How it is doing.
     #[must_use]
     pub fn status(&self) -> Status {
-        let (last, forwarded) = self.places();
+        let (last, acked) = self.positions();
         Status {
             member: self.member(),
             view: self.view.clone(),
-            duty: self.duty(),
-            whole: self.state.is_whole(),
+            role: self.role(),
+            is_complete: self.state.is_complete(),
             keys: self.state.len() as u64,
             bytes: self.state.bytes() as u64,
             sessions: self.state.sessions().len() as u64,
             last,
-            forwarded,
+            acked,
         }
     }
 
     /// What it has, in a word.
     #[must_use]
     pub fn digest(&self) -> Digest {
-        let (last, _) = self.places();
-        let (view, whole) = (self.view.number, self.state.is_whole());
-        Digest { view, last, whole, state: self.state.digest() }
+        let (last, _) = self.positions();
+        let (view, is_complete) = (self.view.number, self.state.is_complete());
+        Digest { view, last, is_complete, state: self.state.digest() }
     }
 
-    fn request(&mut self, now: Time, caller: Caller, request: Request, fx: &mut Effects<Self>) {
-        match request {
-            Request::Forward(forward) => self.forward(caller, forward, fx),
+    fn on_request(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        on_request: Request,
+        fx: &mut Effects<Self>,
+    ) {
+        match on_request {
+            Request::Forward(forward) => self.on_forward(responder, forward, fx),
             Request::Status => {
                 let status = NodeStatus { server: self.status(), log: None, connections: 0 };
-                fx.answer(caller, Reply::Status(Box::new(status)));
+                fx.reply(responder, Reply::Status(Box::new(status)));
             }
-            Request::Digest => fx.answer(caller, Reply::Digest(self.digest())),
-            Request::Open(_) | Request::Submit(_) | Request::Get(_) => {
+            Request::Digest => fx.reply(responder, Reply::Digest(self.digest())),
+            Request::OpenSession(_) | Request::Submit(_) | Request::Get(_) => {
                 let newest = self.view.number;
-                let not_primary = match &self.part {
-                    Part::Primary(primary) => primary.fenced(),
-                    Part::Idle | Part::Backup(_) => Some(newest),
+                let not_primary = match &self.role {
+                    RoleState::Primary(primary) => primary.fenced_by(),
+                    RoleState::Idle | RoleState::Backup(_) => Some(newest),
                 };
                 match not_primary {
-                    Some(known) => fx.answer_free(caller, NotNow::NotPrimary(known)),
-                    None if self.disk_ill => fx.answer_free(caller, NotNow::Busy),
-                    None => self.serve(now, caller, request, fx),
+                    Some(known) => {
+                        fx.reply_immediately(responder, EarlyRejection::NotPrimary(known))
+                    }
+                    None if self.is_disk_stalled => {
+                        fx.reply_immediately(responder, EarlyRejection::Busy)
+                    }
+                    None => self.on_client_request(now, responder, on_request, fx),
                 }
             }
             // Nobody may ask this: the caller hears nothing.
-            Request::View(_) => ignore(Ignored::Misplaced, fx),
+            Request::View(_) => ignore(Ignored::WrongService, fx),
         }
     }
 
-    fn reply(&mut self, now: Time, call: CallId, reply: Reply, fx: &mut Effects<Self>) {
-        match reply {
-            Reply::View(reply) => match self.pinger.heard(now, call, reply) {
-                News::Nothing => {}
-                News::Named(incarnation) => self.keeper.born(incarnation, fx),
-                News::Viewed(view) => self.adopt(now, view, fx),
-                News::Refused(viewservice::Refused::Superseded { by }) => {
-                    let winner = Member { node: self.config.me, incarnation: by };
-                    fx.output_free(Output::Superseded(winner));
+    fn on_reply(&mut self, now: Time, call: CallId, on_reply: Reply, fx: &mut Effects<Self>) {
+        match on_reply {
+            Reply::View(reply) => match self.pinger.on_reply(now, call, reply) {
+                PingerEvent::Ignored => {}
+                PingerEvent::Joined(incarnation) => self.persister.on_joined(incarnation, fx),
+                PingerEvent::View(view) => self.on_view(now, view, fx),
+                PingerEvent::Error(viewservice::RequestError::Superseded { by }) => {
+                    let successor = Member { node: self.config.me, incarnation: by };
+                    fx.output_immediately(Output::Superseded(successor));
                 }
-                News::Refused(why) => {
-                    if why == viewservice::Refused::Unknown {
+                PingerEvent::Error(reason) => {
+                    if reason == viewservice::RequestError::NeverIssued {
                         // It is not the service that this server's view is of: whoever it makes
                         // primary knows nothing of this one.
                         self.fence(now, self.view.number, fx);
                     }
-                    fx.output_free(Output::Unwelcome(why));
+                    fx.output_immediately(Output::Rejected(reason));
                 }
             },
-            Reply::Forwarded(answer) => self.forwarded(now, call, answer, fx),
+            Reply::Forward(result) => self.on_forward_reply(now, call, result, fx),
             Reply::Client(_) | Reply::Status(_) | Reply::Digest(_) => {
-                ignore(Ignored::LateAnswer, fx)
+                ignore(Ignored::StaleReply, fx)
             }
         }
     }
 }
 
-impl Core for Pb {
+impl Core for Replica {
     type Request = Request;
     type Reply = Reply;
     type Record = Record;
     type Output = Output;
 
-    fn step(&mut self, now: Time, event: Event<Self>, fx: &mut Effects<Self>) {
-        match event {
-            Event::Request { caller, request } => self.request(now, caller, request, fx),
-            Event::Reply(heard) => {
-                let (heard, reply) = heard.take();
-                self.reply(now, heard.call(), reply, fx);
+    fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
+        match input {
+            Input::Request { responder, request } => self.on_request(now, responder, request, fx),
+            Input::Reply(peer_reply) => {
+                let (peer_reply, reply) = peer_reply.split();
+                self.on_reply(now, peer_reply.call(), reply, fx);
             }
-            Event::Failed { to, call } => self.failed(now, to, call),
+            Input::CallFailed { to, call } => self.on_call_failed(now, to, call),
             // Answers and pings wait for the disk by themselves: whose disk hangs for too long is
             // taken for dead. Meanwhile nobody is let in whose answer would only wait with them.
-            Event::DiskHealthy(healthy) => self.disk_ill = !healthy,
-            Event::Wake => self.wake(now, fx),
+            Input::DiskHealthy(is_healthy) => self.is_disk_stalled = !is_healthy,
+            Input::Wake => self.on_timer(now, fx),
         }
     }
 
     fn deadline(&self) -> Option<Time> {
-        Some(self.due())
+        Some(self.next_deadline())
     }
 }
 
-impl Fork for Pb {
-    fn fork(&self, worlds: &Worlds) -> Self {
-        let part = match &self.part {
-            Part::Idle => Part::Idle,
-            Part::Primary(primary) => Part::Primary(primary.fork(worlds)),
-            Part::Backup(upto) => Part::Backup(*upto),
+impl Fork for Replica {
+    fn fork(&self, worlds: &ForkToken) -> Self {
+        let role = match &self.role {
+            RoleState::Idle => RoleState::Idle,
+            RoleState::Primary(primary) => RoleState::Primary(primary.fork(worlds)),
+            RoleState::Backup(up_to) => RoleState::Backup(*up_to),
         };
         Self {
             config: self.config.clone(),
             pinger: self.pinger.clone(),
             view: self.view.clone(),
-            part,
+            role,
             state: self.state.clone(),
-            keeper: self.keeper.clone(),
-            disk_ill: self.disk_ill,
+            persister: self.persister.clone(),
+            is_disk_stalled: self.is_disk_stalled,
         }
     }
 }
 
-fn ignore(why: Ignored, fx: &mut Effects<Pb>) {
-    fx.output_free(Output::Ignored(why));
+fn ignore(reason: Ignored, fx: &mut Effects<Replica>) {
+    fx.output_immediately(Output::Ignored(reason));
 }

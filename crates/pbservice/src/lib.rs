@@ -60,12 +60,12 @@
 //!
 //! # Reading order
 //!
-//! [`change`], [`item`], [`sessions`], [`state`], [`message`], [`config`], [`core`](mod@core),
+//! [`command`], [`item`], [`sessions`], [`state`], [`message`], [`config`], [`core`](mod@core),
 //! [`clerk`]; then the shell: [`server`], [`client`].
 //!
 //! [`durable`]: Config::durable
 
-pub mod change;
+pub mod command;
 
 pub mod item;
 
@@ -92,13 +92,16 @@ extern crate self as pbservice;
 #[path = "../tests/it/main.rs"]
 mod it;
 
-pub use change::{Change, Done, MAX_KEY, MAX_VALUE, RequestNo, SessionId};
 pub use clerk::Clerk;
 pub use client::{Client, Connections, Error};
+pub use command::{Command, MAX_KEY, MAX_VALUE, Response, SeqNum, SessionId};
 pub use config::Config;
-pub use core::Pb;
-pub use item::{Item, Seq};
-pub use message::{Answer, Digest, Duty, Output, Rebuff, Record, Refused, Reply, Request, Status};
-pub use server::{Home, Node, Superseded};
+pub use core::Replica;
+pub use item::{Item, Position};
+pub use message::{
+    ClientReply, Digest, ForwardError, Output, Record, Reply, Request, RequestError, ServerRole,
+    Status,
+};
+pub use server::{Node, NodeOptions, Superseded};
 pub use state::State;
 pub use wal::{OpenError, Storage};

@@ -2,19 +2,19 @@
 //! what is answered.
 
 use bytes::Bytes;
-use protocol::Free;
+use protocol::Immediate;
 use serde::{Deserialize, Serialize};
 use viewservice::{Incarnation, Member, View, ViewNum};
 pub use wal::Stats as LogStatus;
 
 use crate::{
-    change::{Change, Done, RequestNo, SessionId},
-    item::{Item, Seq},
+    command::{Command, Response, SeqNum, SessionId},
+    item::{Item, Position},
 };
 
 /// A client asks for a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Open;
+pub struct OpenSession;
 
 /// A client asks for a change.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -22,9 +22,9 @@ pub struct Submit {
     /// Its session.
     pub session: SessionId,
     /// The number of this request; a repetition keeps it.
-    pub number: RequestNo,
+    pub seq: SeqNum,
     /// What it wants.
-    pub change: Change,
+    pub command: Command,
 }
 
 /// A client asks for a value.
@@ -42,33 +42,33 @@ pub struct Forward {
     /// Who sends it: that view's primary.
     pub from: Member,
     /// The place of the first item.
-    pub first: Seq,
+    pub first: Position,
     /// In order.
     pub items: Vec<Item>,
 }
 
-impl Free for Forward {
-    const WHY: &'static str = "the backup may know more than the primary's disk: nobody is answered \
+impl Immediate for Forward {
+    const SAFE_BECAUSE: &'static str = "the backup may know more than the primary's disk: nobody is answered \
                                before both have it, and a primary that comes back sends its own \
                                state anew";
 }
 
 /// The backup has the stream of this view up to here, on its disk if it has one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Forwarded {
+pub struct ForwardReply {
     /// Which stream.
     pub view: ViewNum,
     /// The last place it has.
-    pub upto: Seq,
+    pub up_to: Position,
 }
 
 /// Why a server did not take what a primary forwarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
-pub enum Rebuff {
+pub enum ForwardError {
     /// It knows a newer view: whoever sends this is no primary any more, or will hear of a new
     /// view of its own.
     #[error("view {} is over: this server knows view {}", .stale.0, .known.0)]
-    Stale {
+    StaleView {
         /// The view of the forward.
         stale: ViewNum,
         /// The one that is known here.
@@ -79,7 +79,7 @@ pub enum Rebuff {
     NotBackup,
     /// The connection does not prove that it comes from that view's primary.
     #[error("that forward comes from nobody who is primary of its view")]
-    Stranger,
+    NotFromPrimary,
     /// It carries more than one call may, or a key or value beyond its limit, or does not begin
     /// where a stream begins, or has parts of the state out of their order.
     #[error("that forward is malformed or too large")]
@@ -88,18 +88,18 @@ pub enum Rebuff {
 
 /// What a client's request came to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Answer {
+pub enum ClientReply {
     /// The name of the new session.
-    Opened(SessionId),
+    SessionOpened(SessionId),
     /// What came of the change.
-    Done(Done),
+    Applied(Response),
     /// The value, if the key is there.
     Value(Option<Bytes>),
 }
 
 /// Why a server did not do what a client asked.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
-pub enum Refused {
+pub enum RequestError {
     /// It is not the primary, as far as it knows. Certainly not done by this try.
     #[error("this server is not the primary; view {} is the newest it knows", .0.0)]
     NotPrimary(ViewNum),
@@ -114,43 +114,43 @@ pub enum Refused {
     TooLarge,
     /// The session is not remembered: an earlier try may have been done, this one was not.
     #[error("this session is forgotten")]
-    Expired,
+    SessionExpired,
     /// A later request of the same session was done: nobody should wait for this one.
     #[error("a later request of this session was done")]
-    Late,
+    StaleRequest,
 }
 
 /// A refusal that says nothing of what happened here: certainly nothing, by this try.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NotNow {
-    /// [`Refused::NotPrimary`].
+pub enum EarlyRejection {
+    /// [`RequestError::NotPrimary`].
     NotPrimary(ViewNum),
-    /// [`Refused::Busy`].
+    /// [`RequestError::Busy`].
     Busy,
 }
 
-impl Free for NotNow {
-    const WHY: &'static str = "it claims nothing but that nothing was done";
+impl Immediate for EarlyRejection {
+    const SAFE_BECAUSE: &'static str = "it claims nothing but that nothing was done";
 }
 
-impl From<NotNow> for Reply {
-    fn from(not_now: NotNow) -> Self {
-        Self::Client(Err(match not_now {
-            NotNow::NotPrimary(known) => Refused::NotPrimary(known),
-            NotNow::Busy => Refused::Busy,
+impl From<EarlyRejection> for Reply {
+    fn from(rejection: EarlyRejection) -> Self {
+        Self::Client(Err(match rejection {
+            EarlyRejection::NotPrimary(known) => RequestError::NotPrimary(known),
+            EarlyRejection::Busy => RequestError::Busy,
         }))
     }
 }
 
 /// What a server does in its view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Duty {
+pub enum ServerRole {
     /// Nothing: it waits to be needed.
     Idle,
     /// It answers clients by itself; there is no backup.
     Alone,
     /// It answers clients by itself while its backup receives the state.
-    Installing,
+    Transferring,
     /// It answers clients when its backup has what they asked for.
     Paired,
     /// It was told by its backup that its view is over.
@@ -167,9 +167,9 @@ pub struct Status {
     /// The newest view it knows.
     pub view: View,
     /// What it does in it.
-    pub duty: Duty,
+    pub role: ServerRole,
     /// Whether it has the whole state.
-    pub whole: bool,
+    pub is_complete: bool,
     /// Keys here.
     pub keys: u64,
     /// Bytes of keys and values here.
@@ -177,9 +177,9 @@ pub struct Status {
     /// Sessions remembered here.
     pub sessions: u64,
     /// The last place of the stream: sequenced, if it is primary, or received.
-    pub last: Seq,
+    pub last: Position,
     /// The last place that the backup is known to have.
-    pub forwarded: Seq,
+    pub acked: Position,
 }
 
 /// How one server is doing, for people. Its core knows only of itself; the shell adds the rest.
@@ -199,9 +199,9 @@ pub struct Digest {
     /// The newest view it knows.
     pub view: ViewNum,
     /// The last place of the stream: sequenced, if it is primary, or received.
-    pub last: Seq,
+    pub last: Position,
     /// Whether it has the whole state.
-    pub whole: bool,
+    pub is_complete: bool,
     /// See [`State::digest`](crate::State::digest).
     pub state: u64,
 }
@@ -210,7 +210,7 @@ pub struct Digest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     /// By a client: a session. Asked again, it is another one.
-    Open(Open),
+    OpenSession(OpenSession),
     /// By a client: do this. Safe to repeat as it is.
     Submit(Submit),
     /// By a client: the value of a key, as it is after everything acknowledged before.
@@ -237,13 +237,13 @@ impl From<Forward> for Request {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// To a client.
-    Client(Result<Answer, Refused>),
+    Client(Result<ClientReply, RequestError>),
     /// To people.
     Status(Box<NodeStatus>),
     /// To whoever compares.
     Digest(Digest),
     /// To a primary.
-    Forwarded(Result<Forwarded, Rebuff>),
+    Forward(Result<ForwardReply, ForwardError>),
     /// By the view service.
     #[serde(skip)]
     View(viewservice::Reply),
@@ -253,19 +253,20 @@ pub enum Reply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// It adopted this view: here are the addresses of whom it may have to call.
-    Adopted(View),
+    ViewAdopted(View),
     /// Another life of the same name took its place: this one must end.
     Superseded(Member),
     /// The view service does not take its word, and why.
-    Unwelcome(viewservice::Refused),
+    Rejected(viewservice::RequestError),
     /// It is told to be primary of this view and does not have the whole state: it refuses to serve.
-    Hollow(ViewNum),
+    MissingState(ViewNum),
     /// It left something unanswered or unheeded.
     Ignored(Ignored),
 }
 
-impl Free for Output {
-    const WHY: &'static str = "it repeats the view service, or tells people what was not done";
+impl Immediate for Output {
+    const SAFE_BECAUSE: &'static str =
+        "it repeats the view service, or tells people what was not done";
 }
 
 /// Why something that came changed nothing.
@@ -274,15 +275,15 @@ pub enum Ignored {
     /// A view that is not newer than the one that is known.
     OldView,
     /// An answer to a forward that was given up, or of another view.
-    LateAnswer,
+    StaleReply,
     /// A backup says that it has what nobody sent it.
-    Boast,
+    InvalidAck,
     /// Places of the stream that are here already.
-    Repeated,
+    Duplicate,
     /// A forward that leaves out places of the stream.
     Gap,
     /// A question that is not for servers.
-    Misplaced,
+    WrongService,
 }
 
 /// What a server must never forget, if it has a disk.
@@ -290,9 +291,9 @@ pub enum Ignored {
 pub enum Record {
     /// This life has the state that is here, and what the lives before it had. It is durable before
     /// anybody hears of this life, so what a life that was heard of had is known for certain.
-    Born(Incarnation),
+    Joined(Incarnation),
     /// From this life on there is a whole state, and it begins empty.
-    Fresh(Incarnation),
+    Initialized(Incarnation),
     /// This life is a backup: the state of its primary is going to come, and what is written
     /// before this is void.
     Wiped(Incarnation),

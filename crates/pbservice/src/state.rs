@@ -7,90 +7,95 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use protocol::planted;
+use protocol::mutants;
 
 use crate::{
-    change::{Change, Done, MAX_VALUE, RequestNo, SessionId},
-    item::{Item, OVERHEAD, PAIR, PIECE, PIECE_ROWS},
-    sessions::{Admission, Sessions},
+    command::{Command, MAX_VALUE, Response, SeqNum, SessionId},
+    item::{ITEM_OVERHEAD, Item, MAX_CHUNK_BYTES, MAX_CHUNK_ROWS, PAIR_OVERHEAD},
+    sessions::{RequestStatus, Sessions},
 };
 
 /// How much of the state is here. The keys come first, in order, then the sessions, in order.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Covered {
+pub enum TransferProgress {
     /// The keys below this one.
     Keys(Bytes),
     /// All keys, and the sessions below this one.
     Sessions(SessionId),
     /// Everything.
-    Whole,
+    Complete,
 }
 
-impl Covered {
+impl TransferProgress {
     /// Nothing.
     #[must_use]
-    pub const fn nothing() -> Self {
+    pub const fn start() -> Self {
         Self::Keys(Bytes::new())
     }
 
     /// What is covered behind this item of a stream, if it may follow: the pieces come in order, each
     /// goes on where the last one ended, and gets on.
     #[must_use]
-    pub fn behind(self, item: &Item) -> Option<Self> {
+    pub fn advance(self, item: &Item) -> Option<Self> {
         match item {
-            Item::Probe | Item::Open { .. } | Item::Do { .. } => Some(self),
+            Item::Probe | Item::OpenSession { .. } | Item::Apply { .. } => Some(self),
             // With it a stream begins; where one goes on, it does not stand.
             Item::Begin { .. } => None,
-            Item::Keys { pairs, upto } => {
+            Item::Keys { pairs, up_to } => {
                 let Self::Keys(from) = self else { return None };
-                let fits = rises(&from, pairs.iter().map(|(key, _)| key), upto.as_ref());
-                let next = upto.clone().map_or(Self::Sessions(SessionId(0)), Self::Keys);
-                fits.then_some(next)
+                let is_valid =
+                    is_ascending_within(&from, pairs.iter().map(|(key, _)| key), up_to.as_ref());
+                let next = up_to.clone().map_or(Self::Sessions(SessionId(0)), Self::Keys);
+                is_valid.then_some(next)
             }
-            Item::Sessions { rows, upto } => {
+            Item::Sessions { rows, up_to } => {
                 let Self::Sessions(from) = self else { return None };
-                let fits = rises(&from, rows.iter().map(|row| &row.session), upto.as_ref());
-                fits.then_some(upto.map_or(Self::Whole, Self::Sessions))
+                let is_valid =
+                    is_ascending_within(&from, rows.iter().map(|row| &row.session), up_to.as_ref());
+                is_valid.then_some(up_to.map_or(Self::Complete, Self::Sessions))
             }
         }
     }
 
-    fn key(&self, key: &Bytes) -> bool {
+    fn covers_key(&self, covers_key: &Bytes) -> bool {
         match self {
-            Self::Keys(upto) => key < upto,
-            Self::Sessions(_) | Self::Whole => true,
+            Self::Keys(up_to) => covers_key < up_to,
+            Self::Sessions(_) | Self::Complete => true,
         }
     }
 
-    fn session(&self, session: SessionId) -> bool {
+    fn covers_session(&self, covers_session: SessionId) -> bool {
         match self {
             Self::Keys(_) => false,
-            Self::Sessions(upto) => session < *upto,
-            Self::Whole => true,
+            Self::Sessions(up_to) => covers_session < *up_to,
+            Self::Complete => true,
         }
     }
 }
 
-/// Whether these are in order, each once, none before `from`, all below `upto`, and that is further.
-fn rises<'a, T: Ord + 'a>(
+/// Whether these are in order, each once, none before `from`, all below `up_to`, and that is further.
+fn is_ascending_within<'a, T: Ord + 'a>(
     from: &T,
-    all: impl Iterator<Item = &'a T> + Clone,
-    upto: Option<&T>,
+    values: impl Iterator<Item = &'a T> + Clone,
+    up_to: Option<&T>,
 ) -> bool {
-    let starts = all.clone().next().is_none_or(|first| first >= from);
-    let ends = |upto: &T| upto > from && all.clone().last().is_none_or(|last| last < upto);
-    starts && upto.is_none_or(ends) && all.is_sorted_by(|one, next| one < next)
+    let starts_in_range = values.clone().next().is_none_or(|first| first >= from);
+    let ends_in_range =
+        |up_to: &T| up_to > from && values.clone().last().is_none_or(|last| last < up_to);
+    starts_in_range
+        && up_to.is_none_or(ends_in_range)
+        && values.is_sorted_by(|previous, next| previous < next)
 }
 
 /// What an item came to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// A session was opened.
-    Opened(SessionId),
+    SessionOpened(SessionId),
     /// A change was made.
-    Done(Done),
+    Applied(Response),
     /// Nothing that anybody waits for, or it concerns a part that is not here.
-    Nothing,
+    NoResponse,
 }
 
 /// The state of a server, or the part of it that has arrived.
@@ -98,7 +103,7 @@ pub enum Outcome {
 pub struct State {
     values: BTreeMap<Bytes, Bytes>,
     sessions: Sessions,
-    covered: Covered,
+    progress: TransferProgress,
     /// Of keys and values.
     bytes: usize,
 }
@@ -106,37 +111,37 @@ pub struct State {
 impl State {
     /// A state of which nothing is here.
     #[must_use]
-    pub fn nothing() -> Self {
+    pub fn missing() -> Self {
         Self {
             values: BTreeMap::new(),
             sessions: Sessions::default(),
-            covered: Covered::nothing(),
+            progress: TransferProgress::start(),
             bytes: 0,
         }
     }
 
     /// The whole state of a store to which nothing has happened.
     #[must_use]
-    pub fn fresh() -> Self {
-        Self { covered: Covered::Whole, ..Self::nothing() }
+    pub fn empty() -> Self {
+        Self { progress: TransferProgress::Complete, ..Self::missing() }
     }
 
     /// Whether nothing has ever happened to it.
     #[must_use]
-    pub fn is_untouched(&self) -> bool {
+    pub fn is_unused(&self) -> bool {
         self.values.is_empty() && self.sessions.counters() == (0, 0)
     }
 
     /// Whether everything is here.
     #[must_use]
-    pub fn is_whole(&self) -> bool {
-        self.covered == Covered::Whole
+    pub fn is_complete(&self) -> bool {
+        self.progress == TransferProgress::Complete
     }
 
     /// How much is here.
     #[must_use]
-    pub fn covered(&self) -> &Covered {
-        &self.covered
+    pub fn progress(&self) -> &TransferProgress {
+        &self.progress
     }
 
     /// The value of `key`.
@@ -170,8 +175,8 @@ impl State {
 
     /// About how many bytes a walk over all of it takes.
     #[must_use]
-    pub fn walk_bytes(&self) -> usize {
-        self.bytes + PAIR * self.values.len() + OVERHEAD * self.sessions.len()
+    pub fn transfer_bytes(&self) -> usize {
+        self.bytes + PAIR_OVERHEAD * self.values.len() + ITEM_OVERHEAD * self.sessions.len()
     }
 
     /// The table of sessions.
@@ -191,147 +196,161 @@ impl State {
 
     /// What this request is, beside what was done before it.
     #[must_use]
-    pub fn admit(&self, session: SessionId, number: RequestNo) -> Admission {
-        self.sessions.admit(session, number)
+    pub fn classify(&self, session: SessionId, seq: SeqNum) -> RequestStatus {
+        self.sessions.classify(session, seq)
     }
 
     /// What stands at the next place of the stream happens to the part that is here; the rest will
     /// come in a piece that was cut after it. Total: what makes no sense changes nothing.
     pub fn apply(&mut self, item: &Item) -> Outcome {
         match item {
-            Item::Probe => Outcome::Nothing,
-            Item::Open { evict } => {
-                let covered = &self.covered;
-                let session = self.sessions.open(*evict, |session| covered.session(session));
-                Outcome::Opened(session)
+            Item::Probe => Outcome::NoResponse,
+            Item::OpenSession { evict } => {
+                let progress = &self.progress;
+                let session =
+                    self.sessions.open(*evict, |session| progress.covers_session(session));
+                Outcome::SessionOpened(session)
             }
-            Item::Do { session, number, change } => {
-                let used = self.sessions.use_once();
-                if !self.covered.key(change.key()) {
-                    return Outcome::Nothing;
+            Item::Apply { session, seq, command } => {
+                let last_used = self.sessions.tick();
+                if !self.progress.covers_key(command.key()) {
+                    return Outcome::NoResponse;
                 }
-                let done = self.change(change);
-                if self.covered.session(*session) {
-                    self.sessions.record(*session, *number, done, used);
+                let response = self.execute(command);
+                if self.progress.covers_session(*session) {
+                    self.sessions.record(*session, *seq, response, last_used);
                 }
-                Outcome::Done(done)
+                Outcome::Applied(response)
             }
             // In its own log a server finds the pieces of its checkpoints, which it has no use for
             // while it has everything.
-            Item::Begin { .. } | Item::Keys { .. } | Item::Sessions { .. } if self.is_whole() => {
-                Outcome::Nothing
+            Item::Begin { .. } | Item::Keys { .. } | Item::Sessions { .. }
+                if self.is_complete() =>
+            {
+                Outcome::NoResponse
             }
-            Item::Begin { opened, uses } => {
-                *self = Self { sessions: Sessions::begin(*opened, *uses), ..Self::nothing() };
-                Outcome::Nothing
+            Item::Begin { sessions_opened, clock } => {
+                *self = Self {
+                    sessions: Sessions::with_counters(*sessions_opened, *clock),
+                    ..Self::missing()
+                };
+                Outcome::NoResponse
             }
-            Item::Keys { pairs, upto } => {
+            Item::Keys { pairs, up_to } => {
                 for (key, value) in pairs {
                     self.set(key, value);
                 }
-                self.covered = match upto {
-                    Some(key) => Covered::Keys(key.clone()),
-                    None => Covered::Sessions(SessionId(0)),
+                self.progress = match up_to {
+                    Some(key) => TransferProgress::Keys(key.clone()),
+                    None => TransferProgress::Sessions(SessionId(0)),
                 };
-                Outcome::Nothing
+                Outcome::NoResponse
             }
-            Item::Sessions { rows, upto } => {
+            Item::Sessions { rows, up_to } => {
                 for row in rows {
                     self.sessions.insert(*row);
                 }
-                self.covered = upto.map_or(Covered::Whole, Covered::Sessions);
-                Outcome::Nothing
+                self.progress =
+                    up_to.map_or(TransferProgress::Complete, TransferProgress::Sessions);
+                Outcome::NoResponse
             }
         }
     }
 
     /// The first piece of a walk over this state.
     #[must_use]
-    pub fn begin(&self) -> Item {
-        let (opened, uses) = self.sessions.counters();
-        Item::Begin { opened, uses }
+    pub fn begin_transfer(&self) -> Item {
+        let (sessions_opened, clock) = self.sessions.counters();
+        Item::Begin { sessions_opened, clock }
     }
 
     /// The piece behind what is covered by then, and what is covered with it. To be applied behind
     /// everything that has happened to this state so far and before anything else does.
     #[must_use]
-    pub fn piece(&self, covered: &Covered) -> (Item, Covered) {
-        self.piece_of(covered, PIECE, PIECE_ROWS)
+    pub fn next_chunk(&self, progress: &TransferProgress) -> (Item, TransferProgress) {
+        self.next_chunk_with_limits(progress, MAX_CHUNK_BYTES, MAX_CHUNK_ROWS)
     }
 
     /// The same, with so many bytes of keys and values or so many rows in it.
-    pub(crate) fn piece_of(&self, covered: &Covered, bytes: usize, rows: usize) -> (Item, Covered) {
-        match covered {
-            Covered::Keys(from) => {
-                let (pairs, upto) = self.pairs_from(from, bytes);
-                let next = match &upto {
-                    Some(key) => Covered::Keys(key.clone()),
-                    None => Covered::Sessions(SessionId(0)),
+    pub(crate) fn next_chunk_with_limits(
+        &self,
+        progress: &TransferProgress,
+        max_bytes: usize,
+        max_rows: usize,
+    ) -> (Item, TransferProgress) {
+        match progress {
+            TransferProgress::Keys(from) => {
+                let (pairs, up_to) = self.pairs_from(from, max_bytes);
+                let next = match &up_to {
+                    Some(key) => TransferProgress::Keys(key.clone()),
+                    None => TransferProgress::Sessions(SessionId(0)),
                 };
-                (Item::Keys { pairs, upto }, next)
+                (Item::Keys { pairs, up_to }, next)
             }
-            Covered::Sessions(_) if planted::is("forgets-the-table-on-transfer") => {
-                (Item::Sessions { rows: Vec::new(), upto: None }, Covered::Whole)
+            TransferProgress::Sessions(_)
+                if mutants::is_enabled("forgets-the-table-on-transfer") =>
+            {
+                (Item::Sessions { rows: Vec::new(), up_to: None }, TransferProgress::Complete)
             }
-            Covered::Sessions(from) => {
-                let (rows, upto) = self.sessions.rows_from(*from, rows);
-                let next = upto.map_or(Covered::Whole, Covered::Sessions);
-                (Item::Sessions { rows, upto }, next)
+            TransferProgress::Sessions(from) => {
+                let (rows, up_to) = self.sessions.rows_from(*from, max_rows);
+                let next = up_to.map_or(TransferProgress::Complete, TransferProgress::Sessions);
+                (Item::Sessions { rows, up_to }, next)
             }
-            Covered::Whole => (Item::Probe, Covered::Whole),
+            TransferProgress::Complete => (Item::Probe, TransferProgress::Complete),
         }
     }
 
-    fn pairs_from(&self, from: &Bytes, most: usize) -> (Vec<(Bytes, Bytes)>, Option<Bytes>) {
+    fn pairs_from(&self, from: &Bytes, max_bytes: usize) -> (Vec<(Bytes, Bytes)>, Option<Bytes>) {
         let (mut pairs, mut bytes) = (Vec::new(), 0);
-        let rest = self.values.range::<Bytes, _>((Bound::Included(from), Bound::Unbounded));
-        for (key, value) in rest {
-            if bytes >= most {
+        let remaining = self.values.range::<Bytes, _>((Bound::Included(from), Bound::Unbounded));
+        for (key, value) in remaining {
+            if bytes >= max_bytes {
                 return (pairs, Some(key.clone()));
             }
-            bytes += key.len() + value.len() + PAIR;
+            bytes += key.len() + value.len() + PAIR_OVERHEAD;
             pairs.push((key.clone(), value.clone()));
         }
         (pairs, None)
     }
 
-    fn set(&mut self, key: &Bytes, bytes: &Bytes) {
-        self.bytes += key.len() + bytes.len();
-        if let Some(old) = self.values.insert(key.clone(), bytes.clone()) {
+    fn set(&mut self, key: &Bytes, value: &Bytes) {
+        self.bytes += key.len() + value.len();
+        if let Some(old) = self.values.insert(key.clone(), value.clone()) {
             self.bytes -= key.len() + old.len();
         }
     }
 
-    fn change(&mut self, change: &Change) -> Done {
-        match change {
-            Change::Put(key, value) => {
+    fn execute(&mut self, command: &Command) -> Response {
+        match command {
+            Command::Put(key, value) => {
                 self.set(key, value);
-                Done::Written
+                Response::Written
             }
-            Change::Append(key, tail) => self.append(key, tail),
-            Change::Delete(key) => match self.values.remove(key) {
+            Command::Append(key, suffix) => self.append(key, suffix),
+            Command::Delete(key) => match self.values.remove(key) {
                 Some(old) => {
                     self.bytes -= key.len() + old.len();
-                    Done::Deleted(true)
+                    Response::Deleted(true)
                 }
-                None => Done::Deleted(false),
+                None => Response::Deleted(false),
             },
         }
     }
 
-    fn append(&mut self, key: &Bytes, tail: &Bytes) -> Done {
+    fn append(&mut self, key: &Bytes, suffix: &Bytes) -> Response {
         let Some(value) = self.values.get_mut(key) else {
-            self.set(key, tail);
-            return Done::Written;
+            self.set(key, suffix);
+            return Response::Written;
         };
-        if value.len() + tail.len() > MAX_VALUE {
-            return Done::TooLarge;
+        if value.len() + suffix.len() > MAX_VALUE {
+            return Response::TooLarge;
         }
         // In place, unless a reply still refers to the old bytes.
         let mut grown = BytesMut::from(std::mem::take(value));
-        grown.extend_from_slice(tail);
+        grown.extend_from_slice(suffix);
         *value = grown.freeze();
-        self.bytes += tail.len();
-        Done::Written
+        self.bytes += suffix.len();
+        Response::Written
     }
 }

@@ -9,12 +9,12 @@ use serde::{Serialize, de::DeserializeOwned};
 
 /// Bytes that do not mean what they should.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot decode {what}: {why}")]
+#[error("cannot decode {type_name}: {reason}")]
 pub struct Malformed {
     /// The type that was expected.
-    pub what: &'static str,
+    pub type_name: &'static str,
     /// What was wrong with the bytes.
-    pub why: String,
+    pub reason: String,
 }
 
 fn options(limit: u64) -> impl Options {
@@ -68,5 +68,5 @@ pub fn decode_prefix<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, Malfor
 }
 
 fn malformed<T>(error: &bincode::Error) -> Malformed {
-    Malformed { what: std::any::type_name::<T>(), why: error.to_string() }
+    Malformed { type_name: std::any::type_name::<T>(), reason: error.to_string() }
 }

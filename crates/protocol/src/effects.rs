@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 
 use crate::{
-    CallId, Caller, Core, Free, Lsn, NodeId, Word,
-    desk::{Act, ToMyself},
-    machine::Asker,
+    Action, CallId, Core, Immediate, Lsn, NodeId, Responder,
+    core::Origin,
+    raw_node::{HeldAction, Loopback},
 };
 
 /// What steps want done. A core can only add to it: it can neither look at, reorder nor drop what
@@ -14,20 +14,20 @@ pub struct Effects<C: Core> {
     pub(crate) me: NodeId,
     pub(crate) records: Vec<C::Record>,
     /// What waits for the disk, in order. The desk knows how long.
-    pub(crate) held: VecDeque<Act<C>>,
+    pub(crate) held: VecDeque<HeldAction<C>>,
     /// How many of those the step under way has said: their gate is known when it ends, since a
     /// record saved after a word holds that word too.
-    pub(crate) fresh: usize,
+    pub(crate) held_in_step: usize,
     /// What may leave now.
-    pub(crate) words: VecDeque<Word<C>>,
+    pub(crate) ready: VecDeque<Action<C>>,
     /// What the node said to itself and may hear now.
-    pub(crate) to_myself: VecDeque<ToMyself<C>>,
+    pub(crate) loopback: VecDeque<Loopback<C>>,
     pub(crate) saved: Lsn,
-    pub(crate) calls: u64,
+    pub(crate) last_call_id: u64,
 }
 
 /// How an inner core's words are worded by the core around it.
-pub struct Wrap<I: Core, C: Core> {
+pub struct MessageMap<I: Core, C: Core> {
     /// A call the inner core makes.
     pub request: fn(I::Request) -> C::Request,
     /// An answer it gives.
@@ -44,15 +44,15 @@ impl<C: Core> Effects<C> {
             me,
             records: Vec::new(),
             held: VecDeque::new(),
-            fresh: 0,
-            words: VecDeque::new(),
-            to_myself: VecDeque::new(),
+            held_in_step: 0,
+            ready: VecDeque::new(),
+            loopback: VecDeque::new(),
             saved,
-            calls: 0,
+            last_call_id: 0,
         }
     }
 
-    /// Writes a record behind all earlier ones. Its number is of use for [`forget`](Self::forget)
+    /// Writes a record behind all earlier ones. Its number is of use for [`truncate_log`](Self::truncate_log)
     /// only.
     pub fn save(&mut self, record: C::Record) -> Lsn {
         self.records.push(record);
@@ -62,97 +62,110 @@ impl<C: Core> Effects<C> {
 
     /// Calls `to` once every record saved in this step and in all earlier ones is durable.
     pub fn send(&mut self, to: NodeId, request: C::Request) -> CallId {
-        let call = self.next_call();
-        self.hold(Act::Send { to, call, request });
+        let call = self.next_call_id();
+        self.hold(HeldAction::Send { to, call, request });
         call
     }
 
     /// Answers once every record saved in this step and in all earlier ones is durable.
-    pub fn answer(&mut self, caller: Caller, reply: C::Reply) {
-        self.hold(Act::Answer { ticket: caller, reply });
+    pub fn reply(&mut self, responder: Responder, reply: C::Reply) {
+        self.hold(HeldAction::Reply { request_id: responder, reply });
     }
 
     /// Announces once every record saved in this step and in all earlier ones is durable.
     pub fn output(&mut self, output: C::Output) {
-        self.hold(Act::Output(output));
+        self.hold(HeldAction::Output(output));
     }
 
-    /// Records below `keep` will not be needed again, once everything saved so far is durable.
-    pub fn forget(&mut self, keep: Lsn) {
-        self.hold(Act::Forget(keep));
+    /// Records below `first_needed` will not be needed again, once everything saved so far is durable.
+    pub fn truncate_log(&mut self, first_needed: Lsn) {
+        self.hold(HeldAction::TruncateLog(first_needed));
     }
 
     /// Calls `to` at once.
-    pub fn send_free<M: Free + Into<C::Request>>(&mut self, to: NodeId, request: M) -> CallId {
-        let call = self.next_call();
-        self.release(Act::Send { to, call, request: request.into() });
+    pub fn send_immediately<M: Immediate + Into<C::Request>>(
+        &mut self,
+        to: NodeId,
+        request: M,
+    ) -> CallId {
+        let call = self.next_call_id();
+        self.release(HeldAction::Send { to, call, request: request.into() });
         call
     }
 
     /// Answers at once.
-    pub fn answer_free<M: Free + Into<C::Reply>>(&mut self, caller: Caller, reply: M) {
-        self.release(Act::Answer { ticket: caller, reply: reply.into() });
+    pub fn reply_immediately<M: Immediate + Into<C::Reply>>(
+        &mut self,
+        responder: Responder,
+        reply: M,
+    ) {
+        self.release(HeldAction::Reply { request_id: responder, reply: reply.into() });
     }
 
     /// Announces at once.
-    pub fn output_free<M: Free + Into<C::Output>>(&mut self, output: M) {
-        self.release(Act::Output(output.into()));
+    pub fn output_immediately<M: Immediate + Into<C::Output>>(&mut self, output: M) {
+        self.release(HeldAction::Output(output.into()));
     }
 
     /// Runs an inner core's step inside ours. Its records and words become ours with their gates;
     /// its free outputs are handed back, to be acted on at once: they rest on nothing unsaved.
     pub fn nest<I: Core>(
         &mut self,
-        wrap: Wrap<I, C>,
+        map: MessageMap<I, C>,
         step: impl FnOnce(&mut Effects<I>),
     ) -> Vec<I::Output> {
         let mut inner = Effects::<I>::new(self.me, self.saved);
-        inner.calls = self.calls;
+        inner.last_call_id = self.last_call_id;
         step(&mut inner);
         self.saved = inner.saved;
-        self.calls = inner.calls;
-        self.records.extend(inner.records.into_iter().map(wrap.record));
-        self.fresh += inner.fresh;
-        self.held.extend(inner.held.into_iter().map(|act| act.worded(&wrap)));
-        self.to_myself.extend(inner.to_myself.into_iter().map(|word| word.worded(&wrap)));
+        self.last_call_id = inner.last_call_id;
+        self.records.extend(inner.records.into_iter().map(map.record));
+        self.held_in_step += inner.held_in_step;
+        self.held.extend(inner.held.into_iter().map(|action| action.map(&map)));
+        self.loopback.extend(inner.loopback.into_iter().map(|message| message.map(&map)));
         let mut outputs = Vec::new();
-        for word in inner.words {
-            match word {
-                Word::Output(output) => outputs.push(output),
-                word => self.words.push_back(word.worded(&wrap)),
+        for action in inner.ready {
+            match action {
+                Action::Output(output) => outputs.push(output),
+                action => self.ready.push_back(action.map(&map)),
             }
         }
         outputs
     }
 
-    fn hold(&mut self, act: Act<C>) {
-        self.held.push_back(act);
-        self.fresh += 1;
+    fn hold(&mut self, action: HeldAction<C>) {
+        self.held.push_back(action);
+        self.held_in_step += 1;
     }
 
     /// Lets a word go: out into the world, or back to the node itself.
     #[inline]
-    pub(crate) fn release(&mut self, act: Act<C>) {
-        match act {
-            Act::Send { to, call, request } if to == self.me => {
-                self.to_myself.push_back(ToMyself::Request { call, request });
+    pub(crate) fn release(&mut self, action: HeldAction<C>) {
+        match action {
+            HeldAction::Send { to, call, request } if to == self.me => {
+                self.loopback.push_back(Loopback::Request { call, request });
             }
-            Act::Send { to, call, request } => {
-                self.words.push_back(Word::Send { to, call, request });
+            HeldAction::Send { to, call, request } => {
+                self.ready.push_back(Action::Send { to, call, request });
             }
-            Act::Answer { ticket: Caller(Asker::Myself { call, .. }), reply } => {
-                self.to_myself.push_back(ToMyself::Reply { call, reply });
+            HeldAction::Reply { request_id: Responder(Origin::Loopback { call, .. }), reply } => {
+                self.loopback.push_back(Loopback::Reply { call, reply });
             }
-            Act::Answer { ticket: Caller(Asker::Outside { ticket, .. }), reply } => {
-                self.words.push_back(Word::Answer { ticket, reply });
+            HeldAction::Reply {
+                request_id: Responder(Origin::External { request_id, .. }),
+                reply,
+            } => {
+                self.ready.push_back(Action::Reply { request_id, reply });
             }
-            Act::Output(output) => self.words.push_back(Word::Output(output)),
-            Act::Forget(keep) => self.words.push_back(Word::Forget(keep)),
+            HeldAction::Output(output) => self.ready.push_back(Action::Output(output)),
+            HeldAction::TruncateLog(first_needed) => {
+                self.ready.push_back(Action::TruncateLog(first_needed))
+            }
         }
     }
 
-    fn next_call(&mut self) -> CallId {
-        self.calls += 1;
-        CallId(self.calls)
+    fn next_call_id(&mut self) -> CallId {
+        self.last_call_id += 1;
+        CallId(self.last_call_id)
     }
 }

@@ -1,28 +1,28 @@
 //! One world becomes two: for searches over everything that can happen.
 //!
 //! A search tries every next event on the same state, so it must copy the state. A core that owns
-//! [`Caller`]s cannot be `Clone`, since whoever copies the right to answer could answer twice. Here
-//! the copies live in different worlds, and only a [`Desk`] can say that they do.
+//! [`Responder`]s cannot be `Clone`, since whoever copies the right to answer could answer twice. Here
+//! the copies live in different worlds, and only a [`RawNode`] can say that they do.
 
-use crate::{Caller, Core, Desk, Effects};
+use crate::{Core, Effects, RawNode, Responder};
 
-/// The proof that the copy will live in another world. Only [`Desk::fork`] makes one.
-pub struct Worlds(());
+/// The proof that the copy will live in another world. Only [`RawNode::fork`] makes one.
+pub struct ForkToken(());
 
 /// A core that a search can copy.
 pub trait Fork: Core {
     /// The same core in another world.
-    fn fork(&self, worlds: &Worlds) -> Self;
+    fn fork(&self, token: &ForkToken) -> Self;
 }
 
-impl Caller {
+impl Responder {
     /// The same caller in another world.
-    pub fn fork(&self, _worlds: &Worlds) -> Self {
+    pub fn fork(&self, _token: &ForkToken) -> Self {
         Self(self.0.clone())
     }
 }
 
-impl<C: Fork> Desk<C> {
+impl<C: Fork> RawNode<C> {
     /// The same desk in another world. To be called when everything it saved is durable and
     /// everything it said was taken out.
     ///
@@ -31,10 +31,16 @@ impl<C: Fork> Desk<C> {
     /// If it still holds something.
     #[must_use]
     pub fn fork(&self) -> Self {
-        assert!(self.is_clear(), "a desk with words or records on it is copied");
+        assert!(self.is_drained(), "a desk with words or records on it is copied");
         let mut fx = Effects::new(self.me, self.fx.saved);
-        fx.calls = self.fx.calls;
-        let gates = self.gates.clone();
-        Self { me: self.me, core: self.core.fork(&Worlds(())), fx, durable: self.durable, gates }
+        fx.last_call_id = self.fx.last_call_id;
+        let barriers = self.barriers.clone();
+        Self {
+            me: self.me,
+            core: self.core.fork(&ForkToken(())),
+            fx,
+            durable: self.durable,
+            barriers,
+        }
     }
 }

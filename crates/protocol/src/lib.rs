@@ -8,7 +8,7 @@
 //!
 //! # What it assumes
 //!
-//! Whoever drives a [`Desk`] hands every record to a log in order, and reports durability
+//! Whoever drives a [`RawNode`] hands every record to a log in order, and reports durability
 //! truthfully. Nothing else is asked of the layer below.
 //!
 //! # The idea in one picture
@@ -23,19 +23,19 @@
 //! ```
 //!
 //! A [`Core`] decides and touches nothing. It writes what it wants into [`Effects`], which it can
-//! only add to. The [`Desk`] keeps every word until *all* records that the core has ever saved are
+//! only add to. The [`RawNode`] keeps every word until *all* records that the core has ever saved are
 //! durable; a duplicate request saves nothing and must still not be answered before the original
-//! is on disk. Words that need not wait say so by their *type*, [`Free`], with the reason beside
+//! is on disk. Words that need not wait say so by their *type*, [`Immediate`], with the reason beside
 //! the message. A node sends itself the same request as the others; its answer passes its own log
-//! and comes back as a [`Heard`], which only a desk can make. So no tally can count an unsaved
+//! and comes back as a [`PeerReply`], which only a desk can make. So no tally can count an unsaved
 //! vote.
 //!
 //! # Invariants
 //!
 //! * A held word never leaves before every record saved so far is durable.
 //! * Held words never overtake each other; free words may overtake held ones.
-//! * Each [`Caller`] is answered at most once.
-//! * After [`Event::Wake`] a core is no longer due.
+//! * Each [`Responder`] is answered at most once.
+//! * After [`Input::Wake`] a core is no longer due.
 //!
 //! # What was left out
 //!
@@ -44,18 +44,18 @@
 //!
 //! # Reading order
 //!
-//! [`node`], [`machine`], [`effects`], [`desk`], [`log`], then [`rng`], [`codec`], [`record`],
-//! [`fork`] and [`planted`].
+//! [`ids`], [`core`], [`effects`], [`raw_node`], [`log`], then [`rng`], [`codec`], [`record`],
+//! [`fork`] and [`mutants`].
 
 #![deny(clippy::disallowed_methods)]
 
-pub mod node;
+pub mod ids;
 
-pub mod machine;
+pub mod core;
 
 pub mod effects;
 
-pub mod desk;
+pub mod raw_node;
 
 pub mod log;
 
@@ -67,7 +67,7 @@ pub mod record;
 
 pub mod fork;
 
-pub mod planted;
+pub mod mutants;
 
 mod formatting;
 
@@ -78,10 +78,10 @@ extern crate self as protocol;
 #[path = "../tests/it/main.rs"]
 mod it;
 
-pub use desk::{Desk, Word};
-pub use effects::{Effects, Wrap};
-pub use fork::{Fork, Worlds};
+pub use core::{Core, Immediate, Input, PeerReply, Responder};
+pub use effects::{Effects, MessageMap};
+pub use fork::{Fork, ForkToken};
+pub use ids::{CallId, Gid, Lsn, NodeId, Time};
 pub use log::Log;
-pub use machine::{Caller, Core, Event, Free, Heard};
-pub use node::{CallId, Gid, Lsn, NodeId, Time};
+pub use raw_node::{Action, RawNode};
 pub use rng::Rng;

@@ -11,14 +11,14 @@ pub trait Log {
     fn append(&mut self, record: &[u8]);
 
     /// Hands what was queued to the writer. Called once a turn.
-    fn push(&mut self);
+    fn submit(&mut self);
 
     /// How many records are durable, when that is more than was last reported. An error is final:
     /// the disk failed, and the process must stop.
     fn poll_durable(&mut self, cx: &mut task::Context<'_>) -> task::Poll<io::Result<Lsn>>;
 
-    /// Records below `keep` are not needed any more; their space may be used again.
-    fn forget(&mut self, keep: Lsn);
+    /// Records below `first_needed` are not needed any more; their space may be used again.
+    fn truncate_prefix(&mut self, first_needed: Lsn);
 }
 
 impl<L: Log + ?Sized> Log for Box<L> {
@@ -26,15 +26,15 @@ impl<L: Log + ?Sized> Log for Box<L> {
         (**self).append(record);
     }
 
-    fn push(&mut self) {
-        (**self).push();
+    fn submit(&mut self) {
+        (**self).submit();
     }
 
     fn poll_durable(&mut self, cx: &mut task::Context<'_>) -> task::Poll<io::Result<Lsn>> {
         (**self).poll_durable(cx)
     }
 
-    fn forget(&mut self, keep: Lsn) {
-        (**self).forget(keep);
+    fn truncate_prefix(&mut self, first_needed: Lsn) {
+        (**self).truncate_prefix(first_needed);
     }
 }

@@ -8,80 +8,81 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use paxosrsm::{
-    ClientId, Coded, Refused, RequestNo,
-    clerk::{Heard, Hints},
+    ClientId, Codec, RequestError, SeqNum,
+    clerk::{AttemptResult, LeaderHints},
 };
-use protocol::{NodeId, Rng, planted};
+use protocol::{NodeId, Rng, mutants};
 use shardmaster::{ConfigNum, Gid, ShardId, ShardMap};
 
 use crate::{
-    Answer, Birth, Body, Command, MAX_PARTICIPANTS, Map, Question, Response, TxnId, command::Away,
+    Command, MAX_PARTICIPANTS, Map, MiniTransaction, Query, QueryResult, Response, StartTimestamp,
+    TxnId, command::WrongGroup,
 };
 
 /// How long to wait before the next try, at first and at most.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
 
 /// How often one request goes to an old owner because the new one has not got the shard yet.
-const MAX_DETOURS: u32 = 8;
+const MAX_REDIRECTS: u32 = 8;
 
 /// What to do now.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
     /// Send this, and say what came of it.
-    Send(Try),
+    Send(Attempt),
     /// A newer map than this one is needed, after a pause. Ask the shardmaster, then go on.
-    Map(ConfigNum, Duration),
+    FetchMap(ConfigNum, Duration),
     /// The client needs a name, in place of this one. Ask the shardmaster, then go on.
-    Name(Option<ClientId>),
+    Register(Option<ClientId>),
     /// It is over.
-    Done(Said),
+    Done(ShardReply),
     /// It may have happened, and nobody will ever tell.
     Unknown,
     /// It certainly did not happen, and never will.
-    Refused(Why),
+    Refused(RefusalReason),
 }
 
 /// A request for one group.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Try {
+pub struct Attempt {
     /// Which group,
     pub gid: Gid,
     /// and which of its replicas.
     pub to: NodeId,
     /// After this pause.
-    pub after: Duration,
+    pub delay: Duration,
     /// A command, or a question.
     pub bytes: Bytes,
     /// Whether it is a command.
-    pub changes: bool,
+    pub is_command: bool,
 }
 
 /// A request for the one group that serves all its shards. It may arrive twice. An `Exec` or a `Read`
 /// is routed by its keys, and need not name its shards.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Parcel {
+pub enum ShardRequest {
     /// Do this. Its floor is set when it is sent, to what the client may still ask about.
-    Tell(Vec<ShardId>, Command),
+    Command(Vec<ShardId>, Command),
     /// Answer this.
-    Ask(Vec<ShardId>, Question),
+    Query(Vec<ShardId>, Query),
     /// Answer this, whatever shards the group has.
-    AskGroup(Gid, Question),
+    GroupQuery(Gid, Query),
 }
 
-/// What a group said to a [`Parcel`].
+/// What a group said to a [`ShardRequest`].
 #[derive(Clone, Debug, PartialEq)]
-pub enum Said {
+pub enum ShardReply {
     /// To a command.
     Response(Response),
     /// To a question.
-    Answer(Answer),
+    QueryResult(QueryResult),
 }
 
 /// Why something certainly did not happen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Why {
+pub enum RefusalReason {
     /// Its keys are with several groups.
-    Spread,
+    MultipleGroups,
     /// A key, a value or the whole is too large.
     TooLarge,
     /// The servers did not understand it.
@@ -90,34 +91,34 @@ pub enum Why {
 
 /// One request under way.
 #[derive(Clone, Debug)]
-pub struct Job {
-    parcel: Parcel,
+pub struct PendingRequest {
+    request: ShardRequest,
     /// Whether the clerk numbers this request itself, and may give it a new number.
     can_renumber: bool,
     /// Sent, and perhaps done.
-    exposed: bool,
-    pause: Duration,
+    may_have_applied: bool,
+    backoff: Duration,
     /// Tries in vain since the map was last looked at.
-    in_vain: usize,
+    failed_attempts: usize,
     /// Times that it was sent to an old owner.
-    detours: u32,
+    redirects: u32,
     gid: Gid,
     to: NodeId,
 }
 
-impl Job {
+impl PendingRequest {
     /// The id of a request that the clerk numbers; [`TxnId::NONE`] while it has none.
     fn own_id(&mut self) -> Option<&mut TxnId> {
-        match &mut self.parcel {
-            Parcel::Tell(_, Command::Exec { id, .. }) if self.can_renumber => Some(id),
+        match &mut self.request {
+            ShardRequest::Command(_, Command::Exec { id, .. }) if self.can_renumber => Some(id),
             _ => None,
         }
     }
 
     /// Whether it may have had an effect already.
     #[must_use]
-    pub fn exposed(&self) -> bool {
-        self.exposed
+    pub fn may_have_applied(&self) -> bool {
+        self.may_have_applied
     }
 }
 
@@ -126,13 +127,13 @@ impl Job {
 pub struct Clerk {
     map: Option<ShardMap>,
     client: Option<ClientId>,
-    last: RequestNo,
+    last_seq: SeqNum,
     /// What is not over, under each name that it has had.
-    open: BTreeSet<TxnId>,
-    leaders: Map<Gid, NodeId>,
-    hints: Hints,
+    open_txns: BTreeSet<TxnId>,
+    leader_hints: Map<Gid, NodeId>,
+    hints: LeaderHints,
     /// Shards that are on their way: whom to ask meanwhile.
-    detours: Map<ShardId, Gid>,
+    redirects: Map<ShardId, Gid>,
     rng: Rng,
 }
 
@@ -143,11 +144,11 @@ impl Clerk {
         Self {
             map: None,
             client: None,
-            last: RequestNo(0),
-            open: BTreeSet::new(),
-            leaders: Map::default(),
-            hints: Hints::default(),
-            detours: Map::default(),
+            last_seq: SeqNum(0),
+            open_txns: BTreeSet::new(),
+            leader_hints: Map::default(),
+            hints: LeaderHints::default(),
+            redirects: Map::default(),
             rng: Rng::new(seed),
         }
     }
@@ -160,58 +161,62 @@ impl Clerk {
 
     /// Its name.
     #[must_use]
-    pub fn client(&self) -> Option<ClientId> {
+    pub fn client_id(&self) -> Option<ClientId> {
         self.client
     }
 
     /// The shardmaster has shown a map. An older one than is known changes nothing.
-    pub fn learn(&mut self, map: ShardMap) {
+    pub fn update_map(&mut self, map: ShardMap) {
         if self.map.as_ref().is_none_or(|known| known.num < map.num) {
             self.map = Some(map);
-            self.detours.clear();
+            self.redirects.clear();
         }
     }
 
     /// The shardmaster has given a name. Numbers go on: those under way keep theirs.
-    pub fn name(&mut self, client: ClientId) {
+    pub fn set_client_id(&mut self, client: ClientId) {
         self.client = Some(client);
     }
 
     /// Begins a request within one group, under a number that the clerk chooses.
-    pub fn exec(&mut self, body: Body, birth: Birth) -> (Job, Step) {
-        let exec = Command::Exec { id: TxnId::NONE, floor: RequestNo(0), body, birth };
-        self.begin(Parcel::Tell(Vec::new(), exec), true)
+    pub fn exec(
+        &mut self,
+        body: MiniTransaction,
+        start_ts: StartTimestamp,
+    ) -> (PendingRequest, Step) {
+        let exec = Command::Exec { id: TxnId::NONE, first_incomplete: SeqNum(0), body, start_ts };
+        self.begin(ShardRequest::Command(Vec::new(), exec), true)
     }
 
     /// Begins to read keys of one group. Several keys that are never unlocked together are answered
-    /// with [`Answer::Blocked`].
-    pub fn read(&mut self, keys: Vec<Bytes>) -> (Job, Step) {
-        self.bring(Parcel::Ask(Vec::new(), Question::Read(keys)))
+    /// with [`QueryResult::Blocked`].
+    pub fn read(&mut self, keys: Vec<Bytes>) -> (PendingRequest, Step) {
+        self.submit(ShardRequest::Query(Vec::new(), Query::Read(keys)))
     }
 
     /// Begins a query, or a command whose number the caller has [opened](Self::open).
-    pub fn bring(&mut self, parcel: Parcel) -> (Job, Step) {
-        self.begin(parcel, false)
+    pub fn submit(&mut self, request: ShardRequest) -> (PendingRequest, Step) {
+        self.begin(request, false)
     }
 
     /// Takes the next number for something that is more than one request. It is not over before it is
-    /// [closed](Self::close). `None` without a name.
-    pub fn open(&mut self) -> Option<TxnId> {
+    /// [closed](Self::close_txn). `None` without a name.
+    pub fn open_txn(&mut self) -> Option<TxnId> {
         let client = self.client?;
-        self.last.0 += 1;
-        let id = TxnId { client, seq: self.last };
-        self.open.insert(id);
+        self.last_seq.0 += 1;
+        let id = TxnId { client, seq: self.last_seq };
+        self.open_txns.insert(id);
         Some(id)
     }
 
     /// Nobody will ever ask about this number again, and it is over in every shard.
-    pub fn close(&mut self, id: TxnId) {
-        self.open.remove(&id);
+    pub fn close_txn(&mut self, id: TxnId) {
+        self.open_txns.remove(&id);
     }
 
     /// These shards, sorted by the group that has them now.
     #[must_use]
-    pub fn sorted(&self, shards: &[ShardId]) -> Vec<Vec<ShardId>> {
+    pub fn group_by_owner(&self, shards: &[ShardId]) -> Vec<Vec<ShardId>> {
         let Some(map) = &self.map else { return vec![shards.to_vec()] };
         let mut groups: Map<Gid, Vec<ShardId>> = Map::default();
         for shard in shards {
@@ -220,269 +225,296 @@ impl Clerk {
         groups.into_values().collect()
     }
 
-    fn begin(&mut self, parcel: Parcel, can_renumber: bool) -> (Job, Step) {
-        let fits = !matches!(&parcel, Parcel::Tell(_, Command::Exec { body, .. }) if !body.fits());
-        let mut job = Job {
-            parcel,
+    fn begin(&mut self, request: ShardRequest, can_renumber: bool) -> (PendingRequest, Step) {
+        let is_within_limits = !matches!(&request, ShardRequest::Command(_, Command::Exec { body, .. }) if !body.is_within_limits());
+        let mut pending = PendingRequest {
+            request,
             can_renumber,
-            exposed: false,
-            pause: BACKOFF.0,
-            in_vain: 0,
-            detours: 0,
+            may_have_applied: false,
+            backoff: BACKOFF.0,
+            failed_attempts: 0,
+            redirects: 0,
             gid: Gid::NONE,
             to: NodeId(0),
         };
-        let step = if fits { self.step(&mut job) } else { Step::Refused(Why::TooLarge) };
-        (job, step)
+        let step = if is_within_limits {
+            self.step(&mut pending)
+        } else {
+            Step::Refused(RefusalReason::TooLarge)
+        };
+        (pending, step)
     }
 
     /// Gives a request up. Nothing of it is mistaken for a later one.
-    pub fn give_up(&mut self, job: &Job) {
-        if job.can_renumber
-            && let Parcel::Tell(_, Command::Exec { id, .. }) = &job.parcel
+    pub fn abandon(&mut self, pending: &PendingRequest) {
+        if pending.can_renumber
+            && let ShardRequest::Command(_, Command::Exec { id, .. }) = &pending.request
         {
-            self.open.remove(id);
+            self.open_txns.remove(id);
         }
     }
 
-    fn end(&mut self, job: &Job, step: Step) -> Step {
-        self.give_up(job);
+    fn finish(&mut self, pending: &PendingRequest, step: Step) -> Step {
+        self.abandon(pending);
         step
     }
 
     /// Ends a request whose last try was refused. An earlier try may still have been applied.
-    fn refuse(&mut self, job: &Job, why: Why) -> Step {
-        self.end(job, if job.exposed { Step::Unknown } else { Step::Refused(why) })
+    fn refuse(&mut self, pending: &PendingRequest, reason: RefusalReason) -> Step {
+        self.finish(
+            pending,
+            if pending.may_have_applied { Step::Unknown } else { Step::Refused(reason) },
+        )
     }
 
     /// What to do next for a request, with the map and the name that there are.
-    pub fn step(&mut self, job: &mut Job) -> Step {
-        self.attempt(job, Duration::ZERO)
+    pub fn step(&mut self, pending: &mut PendingRequest) -> Step {
+        self.attempt(pending, Duration::ZERO)
     }
 
-    fn attempt(&mut self, job: &mut Job, after: Duration) -> Step {
-        let Some(map) = &self.map else { return Step::Map(ConfigNum(0), after) };
-        let shards = self.shards_of(job);
-        let gid = match job.parcel {
-            Parcel::AskGroup(gid, _) => gid,
+    fn attempt(&mut self, pending: &mut PendingRequest, delay: Duration) -> Step {
+        let Some(map) = &self.map else { return Step::FetchMap(ConfigNum(0), delay) };
+        let shards = self.shards_of(pending);
+        let gid = match pending.request {
+            ShardRequest::GroupQuery(gid, _) => gid,
             _ => shards.first().map_or(Gid::NONE, |shard| self.owner(map, *shard)),
         };
         if shards.iter().skip(1).any(|shard| self.owner(map, *shard) != gid) {
             // A detour may be out of date.
-            if self.forget_detours(&shards) {
-                return self.attempt(job, after);
+            if self.clear_redirects(&shards) {
+                return self.attempt(pending, delay);
             }
             // A caller that numbers its request can safely repeat it shard by shard.
-            return if job.can_renumber {
-                self.refuse(job, Why::Spread)
+            return if pending.can_renumber {
+                self.refuse(pending, RefusalReason::MultipleGroups)
             } else {
-                Step::Refused(Why::Spread)
+                Step::Refused(RefusalReason::MultipleGroups)
             };
         }
-        if job.can_renumber && shards.len() > MAX_PARTICIPANTS {
-            return self.refuse(job, Why::TooLarge);
+        if pending.can_renumber && shards.len() > MAX_PARTICIPANTS {
+            return self.refuse(pending, RefusalReason::TooLarge);
         }
         let members = map.members(gid).filter(|members| !members.is_empty());
         let Some(members) = members else {
             // Nobody serves it: perhaps a later configuration says who does.
-            return Step::Map(map.num, after.max(BACKOFF.1));
+            return Step::FetchMap(map.num, delay.max(BACKOFF.1));
         };
-        let known = self.leaders.get(&gid).filter(|leader| members.contains_key(leader)).copied();
+        let known =
+            self.leader_hints.get(&gid).filter(|leader| members.contains_key(leader)).copied();
         let to = known.unwrap_or_else(|| {
-            let at = self.rng.below(members.len() as u64) as usize;
-            members.keys().nth(at).copied().unwrap_or_default()
+            let index = self.rng.below(members.len() as u64) as usize;
+            members.keys().nth(index).copied().unwrap_or_default()
         });
-        (job.gid, job.to) = (gid, to);
-        if let Some(id) = job.own_id().filter(|id| **id == TxnId::NONE) {
-            let Some(opened) = self.open() else { return Step::Name(None) };
+        (pending.gid, pending.to) = (gid, to);
+        if let Some(id) = pending.own_id().filter(|id| **id == TxnId::NONE) {
+            let Some(opened) = self.open_txn() else { return Step::Register(None) };
             *id = opened;
         }
-        let (bytes, changes) = match &mut job.parcel {
-            Parcel::Tell(_, command) => {
-                if let Command::Exec { id, floor, .. } | Command::Prepare { id, floor, .. } =
-                    command
+        let (bytes, is_command) = match &mut pending.request {
+            ShardRequest::Command(_, command) => {
+                if let Command::Exec { id, first_incomplete, .. }
+                | Command::Prepare { id, first_incomplete, .. } = command
                 {
                     // The lowest open number under the same client id.
-                    let mut open = self.open.range(TxnId { seq: RequestNo(0), ..*id }..=*id);
-                    *floor = open.next().map_or(id.seq, |first| first.seq);
+                    let mut open = self.open_txns.range(TxnId { seq: SeqNum(0), ..*id }..=*id);
+                    *first_incomplete = open.next().map_or(id.seq, |first| first.seq);
                 }
                 (command.to_bytes(), true)
             }
-            Parcel::Ask(_, question) | Parcel::AskGroup(_, question) => {
-                (question.to_bytes(), false)
+            ShardRequest::Query(_, query) | ShardRequest::GroupQuery(_, query) => {
+                (query.to_bytes(), false)
             }
         };
-        self.leaders.insert(gid, to);
-        Step::Send(Try { gid, to, after, bytes, changes })
+        self.leader_hints.insert(gid, to);
+        Step::Send(Attempt { gid, to, delay, bytes, is_command })
     }
 
     /// What the last try led to, and what to do now.
-    pub fn heard(&mut self, job: &mut Job, heard: Heard) -> Step {
-        match heard {
-            Heard::Done(bytes, leader) => {
-                self.hints.reached(job.to);
-                let leader = self.hints.follow(leader);
-                self.leaders.extend(leader.map(|leader| (job.gid, leader)));
-                self.done(job, &bytes)
+    pub fn on_result(&mut self, pending: &mut PendingRequest, result: AttemptResult) -> Step {
+        match result {
+            AttemptResult::Done(bytes, leader) => {
+                self.hints.on_reply(pending.to);
+                let leader = self.hints.filter(leader);
+                self.leader_hints.extend(leader.map(|leader| (pending.gid, leader)));
+                self.on_done(pending, &bytes)
             }
-            Heard::Refused(Refused::NotLeading(leader)) => self.elsewhere(job, leader),
-            Heard::Refused(Refused::Busy) => self.again(job),
-            Heard::Refused(Refused::Unknown) | Heard::Silence => {
-                job.exposed |= matches!(job.parcel, Parcel::Tell(..));
-                if planted::is("retries-elsewhere-under-a-new-number")
-                    && let Some(id) = job.own_id()
+            AttemptResult::Error(RequestError::NotLeader(leader)) => {
+                self.try_other_replica(pending, leader)
+            }
+            AttemptResult::Error(RequestError::Busy) => self.retry(pending),
+            AttemptResult::Error(RequestError::Unknown) | AttemptResult::NoReply => {
+                pending.may_have_applied |= matches!(pending.request, ShardRequest::Command(..));
+                if mutants::is_enabled("retries-elsewhere-under-a-new-number")
+                    && let Some(id) = pending.own_id()
                 {
-                    self.last.0 += 1;
-                    id.seq = self.last;
+                    self.last_seq.0 += 1;
+                    id.seq = self.last_seq;
                 }
-                if heard == Heard::Silence {
-                    self.hints.failed(job.to);
+                if result == AttemptResult::NoReply {
+                    self.hints.on_unreachable(pending.to);
                 }
-                self.elsewhere(job, None)
+                self.try_other_replica(pending, None)
             }
-            Heard::Unreachable => {
-                self.hints.failed(job.to);
-                self.elsewhere(job, None)
+            AttemptResult::Unreachable => {
+                self.hints.on_unreachable(pending.to);
+                self.try_other_replica(pending, None)
             }
-            Heard::Refused(Refused::TooLarge) => self.refuse(job, Why::TooLarge),
-            Heard::Refused(Refused::Malformed) => self.refuse(job, Why::Malformed),
+            AttemptResult::Error(RequestError::TooLarge) => {
+                self.refuse(pending, RefusalReason::TooLarge)
+            }
+            AttemptResult::Error(RequestError::Malformed) => {
+                self.refuse(pending, RefusalReason::Malformed)
+            }
         }
     }
 
-    fn done(&mut self, job: &mut Job, bytes: &Bytes) -> Step {
-        let (Parcel::Ask(_, question) | Parcel::AskGroup(_, question)) = &job.parcel else {
-            return self.response(job, bytes);
+    fn on_done(&mut self, pending: &mut PendingRequest, bytes: &Bytes) -> Step {
+        let (ShardRequest::Query(_, query) | ShardRequest::GroupQuery(_, query)) = &pending.request
+        else {
+            return self.on_response(pending, bytes);
         };
-        match Answer::decode(bytes) {
-            Some(Answer::Elsewhere(away)) => self.away(job, away),
-            Some(Answer::Blocked(_)) if !question.can_starve() => self.again(job),
-            Some(answer) => Step::Done(Said::Answer(answer)),
-            None => Step::Refused(Why::Malformed),
+        match QueryResult::decode(bytes) {
+            Some(QueryResult::WrongGroup(wrong_group)) => self.on_wrong_group(pending, wrong_group),
+            Some(QueryResult::Blocked(_)) if !query.can_starve() => self.retry(pending),
+            Some(result) => Step::Done(ShardReply::QueryResult(result)),
+            None => Step::Refused(RefusalReason::Malformed),
         }
     }
 
-    fn response(&mut self, job: &mut Job, bytes: &Bytes) -> Step {
+    fn on_response(&mut self, pending: &mut PendingRequest, bytes: &Bytes) -> Step {
         match Response::decode(bytes) {
-            Some(Response::Elsewhere(away)) => self.away(job, away),
+            Some(Response::WrongGroup(wrong_group)) => self.on_wrong_group(pending, wrong_group),
             // No try was applied, so the request can begin again under a new client id. In every
             // other case it keeps its id, also if the client has taken a new one meanwhile.
-            Some(Response::Expired | Response::TooMany) if job.can_renumber && !job.exposed => {
-                self.give_up(job);
-                Step::Name(job.own_id().map(|id| std::mem::replace(id, TxnId::NONE).client))
+            Some(Response::ClientExpired | Response::SessionFull)
+                if pending.can_renumber && !pending.may_have_applied =>
+            {
+                self.abandon(pending);
+                Step::Register(pending.own_id().map(|id| std::mem::replace(id, TxnId::NONE).client))
             }
-            Some(Response::Blocked(_) | Response::TooMany) => self.again(job),
-            Some(Response::Expired) if job.exposed => self.end(job, Step::Unknown),
-            Some(Response::Over | Response::Undecided) if job.can_renumber => {
-                self.end(job, Step::Unknown)
+            Some(Response::Blocked(_) | Response::SessionFull) => self.retry(pending),
+            Some(Response::ClientExpired) if pending.may_have_applied => {
+                self.finish(pending, Step::Unknown)
             }
-            Some(Response::Refused) | None => self.refuse(job, Why::Malformed),
-            Some(response) => self.end(job, Step::Done(Said::Response(response))),
+            Some(Response::Closed | Response::Undecided) if pending.can_renumber => {
+                self.finish(pending, Step::Unknown)
+            }
+            Some(Response::Refused) | None => self.refuse(pending, RefusalReason::Malformed),
+            Some(response) => self.finish(pending, Step::Done(ShardReply::Response(response))),
         }
     }
 
     /// The same once more, a little later.
-    fn again(&mut self, job: &mut Job) -> Step {
-        let pause = self.rest(job);
-        self.attempt(job, pause)
+    fn retry(&mut self, pending: &mut PendingRequest) -> Step {
+        let delay = self.next_backoff(pending);
+        self.attempt(pending, delay)
     }
 
-    fn rest(&mut self, job: &mut Job) -> Duration {
-        let pause = self.rng.between(job.pause / 2, job.pause);
-        job.pause = (job.pause * 2).min(BACKOFF.1);
-        pause
+    fn next_backoff(&mut self, pending: &mut PendingRequest) -> Duration {
+        let delay = self.rng.between(pending.backoff / 2, pending.backoff);
+        pending.backoff = (pending.backoff * 2).min(BACKOFF.1);
+        delay
     }
 
-    fn shards_of(&self, job: &Job) -> Vec<ShardId> {
-        match (&job.parcel, &self.map) {
-            (Parcel::Tell(_, Command::Exec { body, .. }), Some(map)) => {
+    fn shards_of(&self, pending: &PendingRequest) -> Vec<ShardId> {
+        match (&pending.request, &self.map) {
+            (ShardRequest::Command(_, Command::Exec { body, .. }), Some(map)) => {
                 map.shards_of_keys(body.keys())
             }
-            (Parcel::Ask(_, Question::Read(keys)), Some(map)) => map.shards_of_keys(keys),
-            (Parcel::Tell(shards, _) | Parcel::Ask(shards, _), _) => shards.clone(),
-            (Parcel::AskGroup(..), _) => Vec::new(),
+            (ShardRequest::Query(_, Query::Read(keys)), Some(map)) => map.shards_of_keys(keys),
+            (ShardRequest::Command(shards, _) | ShardRequest::Query(shards, _), _) => {
+                shards.clone()
+            }
+            (ShardRequest::GroupQuery(..), _) => Vec::new(),
         }
     }
 
     /// Routes these shards by the map again. Returns whether one of them had a detour.
-    fn forget_detours(&mut self, shards: &[ShardId]) -> bool {
-        shards.iter().filter_map(|shard| self.detours.swap_remove(shard)).count() > 0
+    fn clear_redirects(&mut self, shards: &[ShardId]) -> bool {
+        shards.iter().filter_map(|shard| self.redirects.swap_remove(shard)).count() > 0
     }
 
     /// Who has a shard. A detour to somebody whom the map does not know any more is none.
     fn owner(&self, map: &ShardMap, shard: ShardId) -> Gid {
-        let detour = self.detours.get(&shard).filter(|gid| map.members(**gid).is_some());
-        detour.copied().unwrap_or_else(|| map.owner(shard))
+        let redirect = self.redirects.get(&shard).filter(|gid| map.members(**gid).is_some());
+        redirect.copied().unwrap_or_else(|| map.owner(shard))
     }
 
     /// The group does not serve it: it has gone, or it is not there yet.
-    fn away(&mut self, job: &mut Job, away: Away) -> Step {
+    fn on_wrong_group(&mut self, pending: &mut PendingRequest, wrong_group: WrongGroup) -> Step {
         let known = self.map.as_ref().map_or(ConfigNum(0), |map| map.num);
-        let shards = self.shards_of(job);
-        let was_detour = shards.iter().any(|shard| self.detours.get(shard) == Some(&job.gid));
-        if was_detour {
+        let shards = self.shards_of(pending);
+        let was_redirected =
+            shards.iter().any(|shard| self.redirects.get(shard) == Some(&pending.gid));
+        if was_redirected {
             // It has left the old owner by now, so the new one has it, or will in a moment.
-            self.forget_detours(&shards);
+            self.clear_redirects(&shards);
             // Commands about votes are answered shard by shard.
-            let is_divisible =
-                matches!(&job.parcel, Parcel::Tell(_, it) if !matches!(it, Command::Exec { .. }));
-            if shards.len() > 1 && !is_divisible && !job.exposed {
+            let is_divisible = matches!(&pending.request, ShardRequest::Command(_, command) if !matches!(command, Command::Exec { .. }));
+            if shards.len() > 1 && !is_divisible && !pending.may_have_applied {
                 // Perhaps one has come and another has not: then nobody has both. Whoever can asks for each
                 // by itself.
-                return self.end(job, Step::Refused(Why::Spread));
+                return self.finish(pending, Step::Refused(RefusalReason::MultipleGroups));
             }
-            let soon = self.rng.between(Duration::ZERO, BACKOFF.0);
-            return self.attempt(job, soon);
+            let jitter = self.rng.between(Duration::ZERO, BACKOFF.0);
+            return self.attempt(pending, jitter);
         }
-        let there = self.map.as_ref().is_some_and(|map| map.members(away.still_at).is_some());
-        if there && job.detours < MAX_DETOURS {
-            job.detours += 1;
-            self.detours.extend(shards.into_iter().map(|shard| (shard, away.still_at)));
-            return self.attempt(job, Duration::ZERO);
+        let is_known_group =
+            self.map.as_ref().is_some_and(|map| map.members(wrong_group.previous_owner).is_some());
+        if is_known_group && pending.redirects < MAX_REDIRECTS {
+            pending.redirects += 1;
+            self.redirects
+                .extend(shards.into_iter().map(|shard| (shard, wrong_group.previous_owner)));
+            return self.attempt(pending, Duration::ZERO);
         }
-        if away.config > known || away.config == known && !away.still_at.is_some() {
-            return Step::Map(known, self.rest(job));
+        if wrong_group.config > known
+            || wrong_group.config == known && !wrong_group.previous_owner.is_some()
+        {
+            return Step::FetchMap(known, self.next_backoff(pending));
         }
         // The group has not heard of the map that we go by.
-        self.again(job)
+        self.retry(pending)
     }
 
     /// Another replica of the same group; when all were tried in vain, perhaps another map.
-    fn elsewhere(&mut self, job: &mut Job, leader: Option<NodeId>) -> Step {
-        let Some(map) = &self.map else { return self.again(job) };
-        let Some(members) = map.members(job.gid) else { return self.again(job) };
-        let now = self.leaders.get(&job.gid).copied();
-        let hint = leader.filter(|leader| members.contains_key(leader) && Some(*leader) != now);
+    fn try_other_replica(&mut self, pending: &mut PendingRequest, leader: Option<NodeId>) -> Step {
+        let Some(map) = &self.map else { return self.retry(pending) };
+        let Some(members) = map.members(pending.gid) else { return self.retry(pending) };
+        let current = self.leader_hints.get(&pending.gid).copied();
+        let hint = leader.filter(|leader| members.contains_key(leader) && Some(*leader) != current);
         if let Some(leader) = hint {
-            self.leaders.insert(job.gid, leader);
-            let soon = self.rng.between(Duration::ZERO, BACKOFF.0);
-            return self.attempt(job, soon);
+            self.leader_hints.insert(pending.gid, leader);
+            let jitter = self.rng.between(Duration::ZERO, BACKOFF.0);
+            return self.attempt(pending, jitter);
         }
-        let behind =
-            members.keys().find(|node| Some(**node) > now).or_else(|| members.keys().next());
-        if let Some(node) = behind.copied() {
-            self.leaders.insert(job.gid, node);
+        let next =
+            members.keys().find(|node| Some(**node) > current).or_else(|| members.keys().next());
+        if let Some(node) = next.copied() {
+            self.leader_hints.insert(pending.gid, node);
         }
-        job.in_vain += 1;
+        pending.failed_attempts += 1;
         let known = map.num;
-        let detour = self.detours.values().any(|gid| *gid == job.gid);
+        let is_redirected = self.redirects.values().any(|gid| *gid == pending.gid);
         // An old owner that is not there is perhaps gone for ever.
-        let patience = if detour { members.len() } else { 2 * members.len() };
-        let pause = self.rest(job);
-        if job.in_vain.is_multiple_of(patience) {
-            self.ask_old_owners(job);
-            return Step::Map(known, pause);
+        let max_attempts = if is_redirected { members.len() } else { 2 * members.len() };
+        let delay = self.next_backoff(pending);
+        if pending.failed_attempts.is_multiple_of(max_attempts) {
+            self.redirect_to_old_owners(pending);
+            return Step::FetchMap(known, delay);
         }
-        self.attempt(job, pause)
+        self.attempt(pending, delay)
     }
 
     /// Nobody of a group answers: if it has not got its shards yet, who had them before still serves
     /// them.
-    fn ask_old_owners(&mut self, job: &Job) {
-        for shard in self.shards_of(job) {
-            let place = self.map.as_ref().and_then(|map| map.place(shard));
-            let old = place.filter(|place| place.from.is_some() && place.gid == job.gid);
-            self.detours.swap_remove(&shard);
-            self.detours.extend(old.map(|place| (shard, place.from)));
+    fn redirect_to_old_owners(&mut self, pending: &PendingRequest) {
+        for shard in self.shards_of(pending) {
+            let assignment = self.map.as_ref().and_then(|map| map.assignment(shard));
+            let old = assignment.filter(|assignment| {
+                assignment.previous_owner.is_some() && assignment.gid == pending.gid
+            });
+            self.redirects.swap_remove(&shard);
+            self.redirects.extend(old.map(|assignment| (shard, assignment.previous_owner)));
         }
     }
 }

@@ -11,33 +11,34 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvpaxos::{Expect, Version};
 use net::{Addr, Network};
-use paxosrsm::{ClientId, clerk, front};
+use paxosrsm::{ClientId, clerk, client_service};
 use protocol::{Gid, NodeId};
-use shardmaster::{ConfigNum, ShardId, ShardMap, TICK, roster::LIFETIME_TICKS};
+use shardmaster::{ConfigNum, ShardId, ShardMap, TICK_INTERVAL, client_registry::LIFETIME_TICKS};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::{
-    Answer, Birth, Body, Clerk, Cond, Failure, Group, Op, Out, Question, Response, Seen, TxnId,
-    clerk::{Job, Parcel, Said, Step, Try, Why},
+    AbortReason, Clerk, Compare, Group, MiniTransaction, Op, OpResult, Query, QueryResult,
+    ReadResult, Response, StartTimestamp, TxnId,
+    clerk::{Attempt, PendingRequest, RefusalReason, ShardReply, ShardRequest, Step},
     server::addrs,
-    session::Told,
+    session::RequestOutcome,
 };
 
 /// How long the shardmaster may take to answer once.
-const ASKING: Duration = Duration::from_secs(1);
+const MASTER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long to wait before the shardmaster is asked once more.
-const PAUSE: Duration = Duration::from_millis(20);
+const MASTER_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A client takes a new id after half of the old one's lifetime.
-const RENEW_AFTER: Duration = TICK.saturating_mul(LIFETIME_TICKS / 2);
+const RENEW_AFTER: Duration = TICK_INTERVAL.saturating_mul(LIFETIME_TICKS / 2);
 /// The pause between two attempts at that while the shardmaster is down.
-const RENEW_RETRY: Duration = Duration::from_secs(60);
+const RENEW_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// An id whose renewal is overdue by this much may expire during the next request.
-const STALE_AFTER: Duration = TICK.saturating_mul(LIFETIME_TICKS / 4);
+const STALE_AFTER: Duration = TICK_INTERVAL.saturating_mul(LIFETIME_TICKS / 4);
 
 /// Why an operation failed, and whether it may have been applied.
-pub type Error = net::ClientError<Spread>;
+pub type Error = net::ClientError<MultipleGroups>;
 
 /// The keys of an operation belong to several groups.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -45,12 +46,12 @@ pub type Error = net::ClientError<Spread>;
     "it did not happen: these keys are in several groups; what belongs together has the same tag, \
      as in {{7}}/name and {{7}}/age"
 )]
-pub struct Spread;
+pub struct MultipleGroups;
 
 /// Connections to a sharded store, shared by as many clients as wanted.
 #[derive(Clone)]
 pub struct Connections {
-    groups: front::Connections<Group>,
+    groups: client_service::Connections<Group>,
     master: shardmaster::Connections,
 }
 
@@ -63,14 +64,15 @@ impl Connections {
         master: BTreeMap<NodeId, Addr>,
         seed: u64,
     ) -> Self {
-        let groups = front::Connections::new(Arc::clone(&network), cluster, BTreeMap::new(), seed);
+        let groups =
+            client_service::Connections::new(Arc::clone(&network), cluster, BTreeMap::new(), seed);
         let master = shardmaster::Connections::new(network, cluster, master, seed ^ 1);
         Self { groups, master }
     }
 
     /// Those of a node, which may ask what clients may not.
-    pub(crate) fn of_node(
-        groups: front::Connections<Group>,
+    pub(crate) fn for_node(
+        groups: client_service::Connections<Group>,
         master: shardmaster::Connections,
     ) -> Self {
         Self { groups, master }
@@ -84,13 +86,17 @@ impl Connections {
 
     /// The replicas of a group that may not be on any map yet.
     #[must_use]
-    pub fn at(&self, gid: Gid, addrs: BTreeMap<NodeId, Addr>) -> front::Connections<Group> {
+    pub fn group_at(
+        &self,
+        gid: Gid,
+        addrs: BTreeMap<NodeId, Addr>,
+    ) -> client_service::Connections<Group> {
         self.groups.to_group(gid, &addrs)
     }
 
     /// The replicas of one group, as a map says where they are.
     #[must_use]
-    pub fn group(&self, gid: Gid, map: &ShardMap) -> front::Connections<Group> {
+    pub fn group(&self, gid: Gid, map: &ShardMap) -> client_service::Connections<Group> {
         self.groups.to_group(gid, &map.members(gid).map(addrs).unwrap_or_default())
     }
 }
@@ -101,7 +107,7 @@ impl Connections {
 pub struct Client {
     shared: Arc<Shared>,
     /// How long an operation is tried for before it is given up.
-    pub budget: Duration,
+    pub timeout: Duration,
 }
 
 struct Shared {
@@ -114,7 +120,7 @@ struct Shared {
 
 /// What a client needs from the shardmaster.
 #[derive(Clone, Copy)]
-enum Need {
+enum MasterRequest {
     /// A newer map than this one.
     Map(ConfigNum),
     /// A client id in place of this one.
@@ -122,14 +128,14 @@ enum Need {
 }
 
 /// A request under way. Whoever drops it has given it up.
-struct Guard<'a> {
+struct RequestGuard<'a> {
     shared: &'a Shared,
-    job: Job,
+    pending: PendingRequest,
 }
 
-impl Drop for Guard<'_> {
+impl Drop for RequestGuard<'_> {
     fn drop(&mut self) {
-        self.shared.clerk().give_up(&self.job);
+        self.shared.clerk().abandon(&self.pending);
     }
 }
 
@@ -149,14 +155,14 @@ impl Client {
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
         let mut master = shardmaster::Client::new(connections.master.clone(), seed ^ 0x3A57);
-        master.budget = ASKING;
+        master.timeout = MASTER_TIMEOUT;
         let shared = Shared {
             clerk: Mutex::new(Clerk::new(seed)),
             connections,
             master: tokio::sync::Mutex::new(master),
             renew_at: Mutex::new(Instant::now() + RENEW_AFTER),
         };
-        Self { shared: Arc::new(shared), budget: Duration::from_secs(5) }
+        Self { shared: Arc::new(shared), timeout: Duration::from_secs(5) }
     }
 
     /// The map that it goes by, if it has needed one.
@@ -171,7 +177,7 @@ impl Client {
     ///
     /// See [`Error`]: each variant says whether it may have happened.
     pub async fn put(&self, key: Bytes, value: Bytes) -> Result<Version, Error> {
-        written(self.one(key, Op::Put(value)).await?)
+        written_version(self.exec_single(key, Op::Put(value)).await?)
     }
 
     /// Adds `tail` to the end of what `key` has.
@@ -180,7 +186,7 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn append(&self, key: Bytes, tail: Bytes) -> Result<Version, Error> {
-        written(self.one(key, Op::Append(tail)).await?)
+        written_version(self.exec_single(key, Op::Append(tail)).await?)
     }
 
     /// Forgets `key`. Whether there was anything.
@@ -189,9 +195,9 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn delete(&self, key: Bytes) -> Result<bool, Error> {
-        match self.one(key, Op::Delete).await? {
-            Out::Deleted(existed) => Ok(existed),
-            _ => Err(Error::Unknown),
+        match self.exec_single(key, Op::Delete).await? {
+            OpResult::Deleted(existed) => Ok(existed),
+            _ => Err(Error::OutcomeUnknown),
         }
     }
 
@@ -206,16 +212,16 @@ impl Client {
         expect: Expect,
         value: Bytes,
     ) -> Result<Result<Version, Option<Version>>, Error> {
-        let cond = match expect {
-            Expect::Absent => vec![Cond::Absent],
-            Expect::Value(value) => vec![Cond::Value(value)],
-            Expect::Version(version) => vec![Cond::Exists, Cond::Version(version)],
+        let compare = match expect {
+            Expect::Absent => vec![Compare::Absent],
+            Expect::Value(value) => vec![Compare::Value(value)],
+            Expect::Version(version) => vec![Compare::Exists, Compare::Version(version)],
         };
-        let conds = cond.into_iter().map(|cond| (key.clone(), cond)).collect();
-        let body = Body { conds, ops: vec![(key, Op::Put(value))] };
+        let compares = compare.into_iter().map(|compare| (key.clone(), compare)).collect();
+        let body = MiniTransaction { compares, ops: vec![(key, Op::Put(value))] };
         match self.exec(body).await? {
-            Ok(mut outs) => written(outs.pop().ok_or(Error::Unknown)?).map(Ok),
-            Err(Failure::Condition(_, seen)) => Ok(Err(seen)),
+            Ok(mut results) => written_version(results.pop().ok_or(Error::OutcomeUnknown)?).map(Ok),
+            Err(AbortReason::CompareFailed(_, current)) => Ok(Err(current)),
             Err(_) => Err(Error::TooLarge),
         }
     }
@@ -225,13 +231,20 @@ impl Client {
     /// # Errors
     ///
     /// See [`Error`]. That a condition does not hold, or a value does not fit, is no error.
-    pub async fn exec(&self, body: Body) -> Result<Result<Vec<Out>, Failure>, Error> {
-        self.renew().await;
-        let begun = self.shared.clerk().exec(body, self.birth());
-        match self.run(begun, self.deadline()).await? {
-            Said::Response(Response::Told(Told::Done(outs))) => Ok(Ok(outs)),
-            Said::Response(Response::Told(Told::Failed(failure))) => Ok(Err(failure)),
-            _ => Err(Error::Unknown),
+    pub async fn exec(
+        &self,
+        body: MiniTransaction,
+    ) -> Result<Result<Vec<OpResult>, AbortReason>, Error> {
+        self.renew_id_if_due().await;
+        let started = self.shared.clerk().exec(body, self.start_timestamp());
+        match self.run(started, self.deadline()).await? {
+            ShardReply::Response(Response::Outcome(RequestOutcome::Committed(results))) => {
+                Ok(Ok(results))
+            }
+            ShardReply::Response(Response::Outcome(RequestOutcome::Aborted(reason))) => {
+                Ok(Err(reason))
+            }
+            _ => Err(Error::OutcomeUnknown),
         }
     }
 
@@ -242,7 +255,7 @@ impl Client {
     /// See [`Error`].
     pub async fn get(&self, key: Bytes) -> Result<Option<(Bytes, Version)>, Error> {
         let found = self.read(vec![key], self.deadline()).await?;
-        found.and_then(|mut found| found.pop()).map(present).ok_or(Error::Malformed)
+        found.and_then(|mut found| found.pop()).map(value_and_version).ok_or(Error::Malformed)
     }
 
     /// The values of these keys and their versions, in their order and all as of one moment during
@@ -258,28 +271,38 @@ impl Client {
         let (deadline, mut can_queue) = (self.deadline(), true);
         loop {
             if let Some(found) = self.read(keys.clone(), deadline).await? {
-                return Ok(found.into_iter().map(present).collect());
+                return Ok(found.into_iter().map(value_and_version).collect());
             }
             // A command queues for all keys. It has lower limits than a read and needs a client id,
             // so its failure is not the result: the remaining time is for further reads.
             if std::mem::take(&mut can_queue) {
                 let ops = keys.iter().map(|key| (key.clone(), Op::Get)).collect();
-                let command = self.exec(Body { conds: Vec::new(), ops });
-                if let Ok(Ok(Ok(outs))) = timeout((deadline - Instant::now()) / 2, command).await {
-                    let seen = |out| if let Out::Seen(seen) = out { Some(seen) } else { None };
-                    return Ok(outs.into_iter().filter_map(seen).map(present).collect());
+                let command = self.exec(MiniTransaction { compares: Vec::new(), ops });
+                if let Ok(Ok(Ok(results))) = timeout((deadline - Instant::now()) / 2, command).await
+                {
+                    let read =
+                        |result| if let OpResult::Read(read) = result { Some(read) } else { None };
+                    return Ok(results
+                        .into_iter()
+                        .filter_map(read)
+                        .map(value_and_version)
+                        .collect());
                 }
             }
         }
     }
 
     /// Returns `None` if there are several keys and they were never unlocked together.
-    async fn read(&self, keys: Vec<Bytes>, deadline: Instant) -> Result<Option<Vec<Seen>>, Error> {
-        let begun = self.shared.clerk().read(keys);
-        match self.run(begun, deadline).await? {
-            Said::Answer(Answer::Read(found)) => Ok(Some(found)),
-            Said::Answer(Answer::Blocked(_)) => Ok(None),
-            Said::Answer(Answer::TooMuch) => Err(Error::TooMuch),
+    async fn read(
+        &self,
+        keys: Vec<Bytes>,
+        deadline: Instant,
+    ) -> Result<Option<Vec<ReadResult>>, Error> {
+        let started = self.shared.clerk().read(keys);
+        match self.run(started, deadline).await? {
+            ShardReply::QueryResult(QueryResult::Read(found)) => Ok(Some(found)),
+            ShardReply::QueryResult(QueryResult::Blocked(_)) => Ok(None),
+            ShardReply::QueryResult(QueryResult::TooLarge) => Err(Error::ReplyTooLarge),
             _ => Err(Error::Malformed),
         }
     }
@@ -296,60 +319,63 @@ impl Client {
         shard: ShardId,
         prefix: Bytes,
         from: Option<u64>,
-    ) -> Result<(Vec<(Bytes, Seen)>, Option<u64>), Error> {
-        match self.bring(Parcel::Ask(vec![shard], Question::Scan(shard, prefix, from))).await? {
-            Said::Answer(Answer::Page(found, next)) => Ok((found, next)),
+    ) -> Result<(Vec<(Bytes, ReadResult)>, Option<u64>), Error> {
+        match self
+            .request(ShardRequest::Query(vec![shard], Query::Scan(shard, prefix, from)))
+            .await?
+        {
+            ShardReply::QueryResult(QueryResult::Page(found, next)) => Ok((found, next)),
             _ => Err(Error::Malformed),
         }
     }
 
     /// Brings a parcel to the group that has its shards, again and again until it is answered or this
-    /// client's [`budget`](Self::budget) is used up. It may have arrived all the same.
+    /// client's [`timeout`](Self::timeout) is used up. It may have arrived all the same.
     ///
     /// # Errors
     ///
-    /// [`Spread`] if its shards are with several groups now; see [`Error`].
-    pub async fn bring(&self, parcel: Parcel) -> Result<Said, Error> {
-        let begun = self.shared.clerk().bring(parcel);
-        self.run(begun, self.deadline()).await
+    /// [`MultipleGroups`] if its shards are with several groups now; see [`Error`].
+    pub async fn request(&self, request: ShardRequest) -> Result<ShardReply, Error> {
+        let started = self.shared.clerk().submit(request);
+        self.run(started, self.deadline()).await
     }
 
     /// The next number, for something that is more than one request. It is to be
-    /// [closed](Self::close) when it is over in every shard, and not before.
+    /// [closed](Self::close_txn) when it is over in every shard, and not before.
     ///
     /// # Errors
     ///
     /// If the shardmaster cannot be reached in time.
-    pub async fn open(&self) -> Result<TxnId, Error> {
-        self.renew().await;
+    pub async fn open_txn(&self) -> Result<TxnId, Error> {
+        self.renew_id_if_due().await;
         let deadline = self.deadline();
         loop {
-            let need = {
+            let request = {
                 let mut clerk = self.shared.clerk();
                 if clerk.map().is_none() {
-                    Need::Map(ConfigNum(0))
-                } else if let Some(id) = clerk.open() {
+                    MasterRequest::Map(ConfigNum(0))
+                } else if let Some(id) = clerk.open_txn() {
                     return Ok(id);
                 } else {
-                    Need::Id(None)
+                    MasterRequest::Id(None)
                 }
             };
-            let asked = self.ask_master(need, deadline).await;
+            let result = self.call_master(request, deadline).await;
             if Instant::now() >= deadline {
-                return Err(Error::Unreachable(asked.err().unwrap_or_default()));
+                return Err(Error::Unreachable(result.err().unwrap_or_default()));
             }
         }
     }
 
     /// Nobody will ask about this number again, and it is over in every shard.
-    pub fn close(&self, id: TxnId) {
-        self.shared.clerk().close(id);
+    pub fn close_txn(&self, id: TxnId) {
+        self.shared.clerk().close_txn(id);
     }
 
     /// These shards, sorted by the group that has them now, as far as is known.
     #[must_use]
-    pub fn sorted(&self, shards: &[ShardId]) -> Vec<Vec<ShardId>> {
-        self.shared.clerk().sorted(shards)
+    pub fn group_by_owner(&self, shards: &[ShardId]) -> Vec<Vec<ShardId>> {
+        self.shared.clerk().group_by_owner(shards)
     }
 
     /// Takes a new client id, unless `old` was replaced already.
@@ -357,15 +383,15 @@ impl Client {
     /// # Errors
     ///
     /// If the shardmaster cannot be reached in time.
-    pub async fn rename(&self, old: ClientId) -> Result<(), Error> {
-        let asked = self.ask_master(Need::Id(Some(old)), self.deadline()).await;
-        asked.map_err(Error::Unreachable)
+    pub async fn replace_id(&self, old: ClientId) -> Result<(), Error> {
+        let result = self.call_master(MasterRequest::Id(Some(old)), self.deadline()).await;
+        result.map_err(Error::Unreachable)
     }
 
     /// The start time of a request that begins now, in microseconds. It only orders waiting requests.
     #[must_use]
-    pub fn birth(&self) -> Birth {
-        Birth(UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64))
+    pub fn start_timestamp(&self) -> StartTimestamp {
+        StartTimestamp(UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64))
     }
 
     /// Whether the client was idle for so long that its id may have expired.
@@ -376,18 +402,19 @@ impl Client {
 
     /// Takes a new id if that is due. Only a stale client waits for it. While the shardmaster is down
     /// the client keeps its id, which cannot expire then.
-    async fn renew(&self) {
+    async fn renew_id_if_due(&self) {
         let now = Instant::now();
         if now < *self.shared.renew_at() {
             return;
         }
-        let (need, client) = (Need::Id(self.shared.clerk().client()), self.clone());
-        let renewal = tokio::spawn(async move { client.ask_master(need, now + ASKING).await });
+        let (request, client) = (MasterRequest::Id(self.shared.clerk().client_id()), self.clone());
+        let renewal =
+            tokio::spawn(async move { client.call_master(request, now + MASTER_TIMEOUT).await });
         if self.is_stale() {
             let _ = renewal.await;
         }
         let mut renew_at = self.shared.renew_at();
-        *renew_at = (*renew_at).max(now + RENEW_RETRY);
+        *renew_at = (*renew_at).max(now + RENEW_RETRY_INTERVAL);
     }
 
     /// The newest map.
@@ -395,21 +422,21 @@ impl Client {
     /// # Errors
     ///
     /// If the shardmaster cannot be reached.
-    pub async fn newest_map(&self) -> Result<ShardMap, Error> {
-        let asked = self.ask_master(Need::Map(ConfigNum(u64::MAX)), self.deadline());
-        asked.await.map_err(Error::Unreachable)?;
+    pub async fn latest_map(&self) -> Result<ShardMap, Error> {
+        let result = self.call_master(MasterRequest::Map(ConfigNum(u64::MAX)), self.deadline());
+        result.await.map_err(Error::Unreachable)?;
         self.map().ok_or(Error::Malformed)
     }
 
     /// The deadline of an operation that begins now.
     fn deadline(&self) -> Instant {
-        Instant::now() + self.budget
+        Instant::now() + self.timeout
     }
 
-    async fn one(&self, key: Bytes, op: Op) -> Result<Out, Error> {
-        match self.exec(Body::one(key, op)).await? {
-            Ok(mut outs) if outs.len() == 1 => Ok(outs.remove(0)),
-            Ok(_) => Err(Error::Unknown),
+    async fn exec_single(&self, key: Bytes, op: Op) -> Result<OpResult, Error> {
+        match self.exec(MiniTransaction::single(key, op)).await? {
+            Ok(mut results) if results.len() == 1 => Ok(results.remove(0)),
+            Ok(_) => Err(Error::OutcomeUnknown),
             Err(_) => Err(Error::TooLarge),
         }
     }
@@ -418,79 +445,97 @@ impl Client {
     #[inline(never)]
     fn run(
         &self,
-        (job, step): (Job, Step),
+        (pending, step): (PendingRequest, Step),
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Said, Error>> {
-        Box::pin(self.retry(Guard { shared: &self.shared, job }, step, deadline))
+    ) -> BoxFuture<'_, Result<ShardReply, Error>> {
+        Box::pin(self.retry(RequestGuard { shared: &self.shared, pending }, step, deadline))
     }
 
     async fn retry(
         &self,
-        mut guard: Guard<'_>,
+        mut guard: RequestGuard<'_>,
         mut step: Step,
         deadline: Instant,
-    ) -> Result<Said, Error> {
-        let mut why = String::new();
+    ) -> Result<ShardReply, Error> {
+        let mut reason = String::new();
         loop {
-            let need = match step {
-                Step::Done(said) => return Ok(said),
-                Step::Unknown => return Err(Error::Unknown),
-                Step::Refused(Why::Spread) => return Err(Error::Refused(Spread)),
-                Step::Refused(Why::TooLarge) => return Err(Error::TooLarge),
-                Step::Refused(Why::Malformed) => return Err(Error::Malformed),
+            let request = match step {
+                Step::Done(reply) => return Ok(reply),
+                Step::Unknown => return Err(Error::OutcomeUnknown),
+                Step::Refused(RefusalReason::MultipleGroups) => {
+                    return Err(Error::Refused(MultipleGroups));
+                }
+                Step::Refused(RefusalReason::TooLarge) => return Err(Error::TooLarge),
+                Step::Refused(RefusalReason::Malformed) => return Err(Error::Malformed),
                 // Only after the final steps: a request whose reply comes late has been applied.
                 _ if Instant::now() >= deadline => {
-                    let exposed = guard.job.exposed();
-                    return Err(if exposed { Error::Unknown } else { Error::Unreachable(why) });
+                    let may_have_applied = guard.pending.may_have_applied();
+                    return Err(if may_have_applied {
+                        Error::OutcomeUnknown
+                    } else {
+                        Error::Unreachable(reason)
+                    });
                 }
                 Step::Send(attempt) => {
-                    let (heard, refusal) = self.send(attempt, deadline).await;
-                    why = refusal.unwrap_or(why);
-                    step = self.shared.clerk().heard(&mut guard.job, heard);
+                    let (result, refusal) = self.send(attempt, deadline).await;
+                    reason = refusal.unwrap_or(reason);
+                    step = self.shared.clerk().on_result(&mut guard.pending, result);
                     continue;
                 }
-                Step::Map(known, pause) => {
-                    sleep(pause).await;
-                    Need::Map(known)
+                Step::FetchMap(known, delay) => {
+                    sleep(delay).await;
+                    MasterRequest::Map(known)
                 }
-                Step::Name(old) => Need::Id(old),
+                Step::Register(old) => MasterRequest::Id(old),
             };
-            if let Err(error) = self.ask_master(need, deadline).await
+            if let Err(error) = self.call_master(request, deadline).await
                 && !error.is_empty()
             {
-                why = error;
+                reason = error;
             }
-            step = self.shared.clerk().step(&mut guard.job);
+            step = self.shared.clerk().step(&mut guard.pending);
         }
     }
 
-    async fn send(&self, attempt: Try, deadline: Instant) -> (clerk::Heard, Option<String>) {
-        if !attempt.after.is_zero() {
-            sleep(attempt.after).await;
+    async fn send(
+        &self,
+        attempt: Attempt,
+        deadline: Instant,
+    ) -> (clerk::AttemptResult, Option<String>) {
+        if !attempt.delay.is_zero() {
+            sleep(attempt.delay).await;
         }
-        let Try { gid, to, bytes, changes, .. } = attempt;
+        let Attempt { gid, to, bytes, is_command, .. } = attempt;
         let group = {
             let clerk = self.shared.clerk();
             clerk.map().map(|map| self.shared.connections.group(gid, map))
         };
-        let Some(group) = group else { return (clerk::Heard::Unreachable, None) };
-        let tried = timeout_at(deadline, group.attempt(to, paxosrsm::Ask { changes, bytes })).await;
-        tried.unwrap_or((clerk::Heard::Silence, None))
+        let Some(group) = group else { return (clerk::AttemptResult::Unreachable, None) };
+        let result =
+            timeout_at(deadline, group.attempt(to, paxosrsm::ClientRequest { is_command, bytes }))
+                .await;
+        result.unwrap_or((clerk::AttemptResult::NoReply, None))
     }
 
     /// Gets what the clerk needs, unless another request just did. After a timeout the error is empty.
     #[inline(never)]
-    fn ask_master(&self, need: Need, deadline: Instant) -> BoxFuture<'_, Result<(), String>> {
+    fn call_master(
+        &self,
+        request: MasterRequest,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), String>> {
         let shared = &self.shared;
-        let ask = async move {
+        let call = async move {
             let mut master = shared.master.lock().await;
-            match need {
-                Need::Map(known) if shared.clerk().map().is_none_or(|map| map.num <= known) => {
-                    master.map(None).await.map(|map| shared.clerk().learn(map))
+            match request {
+                MasterRequest::Map(known)
+                    if shared.clerk().map().is_none_or(|map| map.num <= known) =>
+                {
+                    master.map(None).await.map(|map| shared.clerk().update_map(map))
                 }
-                Need::Id(old) if shared.clerk().client() == old => {
+                MasterRequest::Id(old) if shared.clerk().client_id() == old => {
                     master.register().await.map(|id| {
-                        shared.clerk().name(id);
+                        shared.clerk().set_client_id(id);
                         *shared.renew_at() = Instant::now() + RENEW_AFTER;
                     })
                 }
@@ -498,8 +543,8 @@ impl Client {
             }
         };
         Box::pin(async move {
-            if let Err(error) = timeout_at(deadline, ask).await.map_err(|_| String::new())? {
-                sleep(PAUSE).await;
+            if let Err(error) = timeout_at(deadline, call).await.map_err(|_| String::new())? {
+                sleep(MASTER_RETRY_DELAY).await;
                 return Err(format!(": asking the shardmaster: {error}"));
             }
             Ok(())
@@ -507,13 +552,13 @@ impl Client {
     }
 }
 
-fn present(seen: Seen) -> Option<(Bytes, Version)> {
-    Some((seen.value?, seen.version))
+fn value_and_version(read: ReadResult) -> Option<(Bytes, Version)> {
+    Some((read.value?, read.version))
 }
 
-fn written(out: Out) -> Result<Version, Error> {
-    match out {
-        Out::Written(version) => Ok(version),
-        _ => Err(Error::Unknown),
+fn written_version(result: OpResult) -> Result<Version, Error> {
+    match result {
+        OpResult::Written(version) => Ok(version),
+        _ => Err(Error::OutcomeUnknown),
     }
 }

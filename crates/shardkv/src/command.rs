@@ -2,17 +2,17 @@
 
 use bytes::Bytes;
 use kvpaxos::Version;
-use lockmgr::Birth;
-use paxosrsm::{RequestNo, coded};
+use lockmgr::StartTimestamp;
+use paxosrsm::{SeqNum, impl_codec};
 use serde::{Deserialize, Serialize};
-use shardmaster::{ConfigNum, Expired, Gid, Members, ShardId, ShardMap};
+use shardmaster::{ConfigNum, ExpiredClients, Gid, Members, ShardId, ShardMap};
 
 use crate::{
-    Body, Seen, TxnId,
-    image::{Cursor, Piece},
-    noun::MAX_PARTICIPANTS,
-    session::Told,
-    votes::{Standing, Vote},
+    MiniTransaction, ReadResult, TxnId,
+    session::RequestOutcome,
+    transfer::{Cursor, TransferChunk},
+    txn::MAX_PARTICIPANTS,
+    votes::{TxnStatus, Vote},
 };
 
 /// What changes a group. The first is from clients; the next four are about transactions over several
@@ -24,27 +24,27 @@ pub enum Command {
         /// Which request of which client.
         id: TxnId,
         /// The client will not ask about anything below again.
-        floor: RequestNo,
+        first_incomplete: SeqNum,
         /// What.
-        body: Body,
+        body: MiniTransaction,
         /// When the client began it, the same in every retry. Older requests get contended keys first.
-        birth: Birth,
+        start_ts: StartTimestamp,
     },
     /// Vote about the part of a transaction that is here.
     Prepare {
         /// Which.
         id: TxnId,
         /// The client will not ask about anything below again.
-        floor: RequestNo,
+        first_incomplete: SeqNum,
         /// What is here of it.
-        body: Body,
+        body: MiniTransaction,
         /// Every shard that it touches anywhere, in order.
         participants: Vec<ShardId>,
         /// How old it is.
-        birth: Birth,
+        start_ts: StartTimestamp,
     },
     /// These are decided.
-    Settle(Vec<Settle>),
+    Decide(Vec<Decision>),
     /// If this shard knows nothing of it, it will never be prepared there.
     Fence {
         /// Which.
@@ -57,52 +57,52 @@ pub enum Command {
     /// These are settled everywhere, and their clients are gone for ever.
     Forget(Vec<(TxnId, ShardId)>),
     /// The next configuration.
-    Follow(Box<ShardMap>),
+    Reconfigure(Box<ShardMap>),
     /// These client ids have expired: the group refuses them and forgets their responses.
-    Expire(Expired),
+    ExpireClients(ExpiredClients),
     /// Stop serving this shard: its new owner has nearly all of it.
     Freeze {
         /// Which.
         shard: ShardId,
         /// Which configuration gave it away.
-        at: ConfigNum,
+        config: ConfigNum,
     },
     /// A piece of a shard that comes here.
     Install {
         /// Which.
         shard: ShardId,
         /// Which configuration gave it to this group.
-        at: ConfigNum,
+        config: ConfigNum,
         /// How far the copy must be for this piece to fit.
         from: Cursor,
         /// What.
-        piece: Piece,
+        chunk: TransferChunk,
     },
     /// The new owner has all of it: the shardmaster says so.
     Drop {
         /// Which.
         shard: ShardId,
         /// Which configuration gave it away.
-        at: ConfigNum,
+        config: ConfigNum,
     },
     /// Free a part of what was dropped.
-    Sweep {
+    FreeDropped {
         /// Which.
         shard: ShardId,
         /// Which configuration gave it away.
-        at: ConfigNum,
+        config: ConfigNum,
     },
 }
 
 /// A transaction is over in one shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Settle {
+pub struct Decision {
     /// Which.
     pub id: TxnId,
     /// Where.
     pub shard: ShardId,
     /// Whether it is done.
-    pub done: bool,
+    pub commit: bool,
     /// Every shard that it touches anywhere, in order.
     pub participants: Vec<ShardId>,
 }
@@ -116,27 +116,32 @@ impl Command {
 
     /// Whether these bytes are about keys that somebody may keep. Pieces of shards are not, and are large.
     #[must_use]
-    pub fn is_about_keys(bytes: &Bytes) -> bool {
+    pub fn affects_locks(bytes: &Bytes) -> bool {
         bytes.first().is_some_and(|variant| *variant <= 3)
     }
 
     /// Whether its parts are within the limits.
     #[must_use]
-    pub fn fits(&self) -> bool {
-        let few = |shards: &[ShardId]| {
+    pub fn is_within_limits(&self) -> bool {
+        let is_valid_set = |shards: &[ShardId]| {
             (1..=MAX_PARTICIPANTS).contains(&shards.len()) && shards.is_sorted_by(|a, b| a < b)
         };
         // Clients are named from 1 on, and count from 1 on.
-        let named = |id: &TxnId| id.client.0 > 0 && id.seq.0 > 0;
+        let is_valid_id = |id: &TxnId| id.client.0 > 0 && id.seq.0 > 0;
         match self {
-            Self::Exec { id, floor, body, .. } => named(id) && *floor <= id.seq && body.fits(),
-            Self::Prepare { id, floor, body, participants, .. } => {
-                named(id) && *floor <= id.seq && body.fits() && few(participants)
+            Self::Exec { id, first_incomplete, body, .. } => {
+                is_valid_id(id) && *first_incomplete <= id.seq && body.is_within_limits()
             }
-            Self::Settle(all) => {
-                all.iter().all(|settle| named(&settle.id) && few(&settle.participants))
+            Self::Prepare { id, first_incomplete, body, participants, .. } => {
+                is_valid_id(id)
+                    && *first_incomplete <= id.seq
+                    && body.is_within_limits()
+                    && is_valid_set(participants)
             }
-            Self::Fence { id, participants, .. } => named(id) && few(participants),
+            Self::Decide(decisions) => decisions
+                .iter()
+                .all(|decision| is_valid_id(&decision.id) && is_valid_set(&decision.participants)),
+            Self::Fence { id, participants, .. } => is_valid_id(id) && is_valid_set(participants),
             _ => true,
         }
     }
@@ -146,117 +151,117 @@ impl Command {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
     /// How a request ended, now or at an earlier try.
-    Told(Told),
+    Outcome(RequestOutcome),
     /// Nothing was done: this group does not serve all of that.
-    Elsewhere(Away),
+    WrongGroup(WrongGroup),
     /// Nothing was done: a transaction that is prepared is in the way.
     Blocked(TxnId),
     /// Nothing was done now: the client is gone for ever. An earlier try may have been.
-    Expired,
+    ClientExpired,
     /// Nothing was done now: the client has said that it will not ask this again.
-    Over,
+    Closed,
     /// It was prepared as a part of something larger, and that is not decided yet.
     Undecided,
     /// Nothing was done: too many answers to this client are remembered already.
-    TooMany,
+    SessionFull,
     /// Each shard's vote.
     Votes(Vec<(ShardId, Vote)>),
     /// What each shard knows of a transaction now.
-    Standing(Vec<Standing>),
+    TxnStatus(Vec<TxnStatus>),
     /// It is so.
-    Noted,
+    Ok,
     /// Not yet: this group has not come to that configuration.
-    Early,
+    ConfigNotReached,
     /// It makes no sense, or comes too late. Nothing was done.
     Refused,
 }
 
 /// Why a shard is not served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Away {
+pub struct WrongGroup {
     /// The configuration that the group has come to.
     pub config: ConfigNum,
     /// If it is on its way here, who has it still and may serve it.
-    pub still_at: Gid,
+    pub previous_owner: Gid,
 }
 
 /// What a group can be asked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Question {
+pub enum Query {
     /// These keys, all as of one moment.
     Read(Vec<Bytes>),
     /// A page of a shard's keys that begin so, from this place in its row down; `None`: from its end.
     Scan(ShardId, Bytes, Option<u64>),
     /// What is known of a transaction in a shard?
-    Inspect(TxnId, ShardId),
+    TxnStatus(TxnId, ShardId),
     /// A piece of a shard that was given away, please.
-    Image {
+    Chunk {
         /// Which.
         shard: ShardId,
         /// Which configuration gave it away.
-        at: ConfigNum,
+        config: ConfigNum,
         /// How far the copy is.
         from: Cursor,
     },
     /// What is to be done about shards on their way?
-    Duties,
+    PendingMigrations,
     /// Who serves what, for people and tests.
     Overview,
     /// These keys, as for [`Read`](Self::Read), and nobody else should write them for a while: this
     /// transaction will. It may be lost, and then costs a second try. Of no key: it lets go of all.
-    Take(TxnId, Birth, Vec<Bytes>),
+    ReadForUpdate(TxnId, StartTimestamp, Vec<Bytes>),
     /// Are these keys still as they were seen: there or not, and of this version?
-    Same(Vec<(Bytes, bool, Version)>),
+    Validate(Vec<(Bytes, bool, Version)>),
     /// Which shards does this transaction touch, if any here knows it?
-    Find(TxnId),
+    Participants(TxnId),
     /// How did transactions end whose clients are gone for ever? For its own process.
-    Leftovers,
+    OrphanedTxns,
     /// What is prepared here? For people.
-    Intents,
+    PreparedTxns,
 }
 
 /// What it answers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum QueryResult {
     /// The keys.
-    Read(Vec<Seen>),
+    Read(Vec<ReadResult>),
     /// A page: keys, values and versions, and the place to go on from, if that was not all.
-    Page(Vec<(Bytes, Seen)>, Option<u64>),
+    Page(Vec<(Bytes, ReadResult)>, Option<u64>),
     /// It cannot be said here: this group does not serve all of that.
-    Elsewhere(Away),
+    WrongGroup(WrongGroup),
     /// It cannot be said now: a transaction that is prepared will write one of them.
     Blocked(TxnId),
     /// More than one answer may hold: ask for fewer keys at a time.
-    TooMuch,
+    TooLarge,
     /// What is known of the transaction.
-    Standing(Standing),
+    TxnStatus(TxnStatus),
     /// The piece.
-    Image(Piece),
+    Chunk(TransferChunk),
     /// Not yet: this group has not come to that configuration.
-    Early,
+    ConfigNotReached,
     /// That shard is not here, any more or at all.
-    Gone,
+    NoSuchShard,
     /// What is to be done.
-    Duties(Box<Duties>),
+    PendingMigrations(Box<PendingMigrations>),
     /// Who serves what.
     Overview(Overview),
-    /// All of them are. If not, the answer is as to [`Question::Read`].
-    Same,
+    /// All of them are. If not, the answer is as to [`Query::Read`].
+    Unchanged,
     /// Its shards, in order.
-    Found(Option<Vec<ShardId>>),
+    Participants(Option<Vec<ShardId>>),
     /// As it would be settled once more.
-    Leftovers(Vec<Settle>),
+    OrphanedTxns(Vec<Decision>),
     /// What is prepared.
-    Intents(Vec<Pending>),
+    PreparedTxns(Vec<PreparedTxn>),
 }
 
 /// A transaction that is prepared, for people.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pending {
+pub struct PreparedTxn {
     /// Which.
     pub id: TxnId,
     /// How old it is.
-    pub birth: Birth,
+    pub start_ts: StartTimestamp,
     /// Every shard that it touches anywhere.
     pub participants: Vec<ShardId>,
     /// What it will write here.
@@ -264,35 +269,35 @@ pub struct Pending {
     /// What else it keeps others from writing.
     pub reads: Vec<Bytes>,
     /// Who waits for it at the leader.
-    pub waits: Vec<TxnId>,
+    pub waiters: Vec<TxnId>,
 }
 
 /// What is to be done about shards on their way.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Duties {
+pub struct PendingMigrations {
     /// The configuration that the group has come to.
     pub config: ConfigNum,
     /// The client ids that the group knows to have expired.
-    pub expired: Expired,
+    pub expired: ExpiredClients,
     /// It may go on to the next configuration.
-    pub free: bool,
+    pub can_reconfigure: bool,
     /// Shards that come here.
-    pub arriving: Vec<Arriving>,
+    pub incoming: Vec<IncomingShard>,
     /// Shards that others have now, by which configuration. What is here may go when all of it is there.
-    pub given: Vec<(ShardId, ConfigNum, Gid)>,
+    pub frozen: Vec<(ShardId, ConfigNum, Gid)>,
     /// Shards that were dropped and take up room.
     pub dropped: Vec<(ShardId, ConfigNum)>,
     /// Operations on each shard that is served, in this life of the replica.
-    pub work: Vec<(ShardId, u64)>,
+    pub op_counts: Vec<(ShardId, u64)>,
 }
 
 /// A shard that comes here.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Arriving {
+pub struct IncomingShard {
     /// Which.
     pub shard: ShardId,
     /// Which configuration gave it to this group.
-    pub at: ConfigNum,
+    pub config: ConfigNum,
     /// From whom.
     pub from: Gid,
     /// Where they are, even if they have left since.
@@ -310,21 +315,21 @@ pub struct Overview {
     pub serving: Vec<(ShardId, u64)>,
 }
 
-impl Question {
+impl Query {
     /// Whether it reads several keys, which transactions can keep locked in turns for ever.
     pub(crate) fn can_starve(&self) -> bool {
         match self {
             Self::Read(keys) => keys.len() > 1,
-            Self::Same(seen) => seen.len() > 1,
+            Self::Validate(expected) => expected.len() > 1,
             _ => false,
         }
     }
 
-    /// Whether these bytes are a [`Take`](Self::Take): only those wait before they are asked.
+    /// Whether these bytes are a [`ReadForUpdate`](Self::ReadForUpdate): only those wait before they are asked.
     #[must_use]
-    pub fn is_for_keeps(bytes: &Bytes) -> bool {
+    pub fn is_read_for_update(bytes: &Bytes) -> bool {
         bytes.first() == Some(&6)
     }
 }
 
-coded!(Command, Response, Question, Answer);
+impl_codec!(Command, Response, Query, QueryResult);

@@ -27,7 +27,7 @@
 //!   Drop ◀────────────── the shardmaster heard from group 2 that it has all
 //! ```
 //!
-//! Whoever moves something holds nothing: a [`mover`] at the leader looks at what its group's own log
+//! Whoever moves something holds nothing: a [`migrator`] at the leader looks at what its group's own log
 //! says and does what comes next. If it dies at any point another one goes on.
 //!
 //! # Invariants
@@ -45,10 +45,10 @@
 //!
 //! # Reading order
 //!
-//! [`noun`], [`command`], [`shard`], [`session`], [`votes`], [`plan`], [`core`](mod@core), [`image`],
-//! [`admission`], [`mover`], [`clerk`]; then the shell: [`service`], [`server`], [`client`].
+//! [`txn`], [`command`], [`shard`], [`session`], [`votes`], [`plan`], [`state_machine`](mod@state_machine), [`transfer`],
+//! [`txn_scheduler`], [`migrator`], [`clerk`]; then the shell: [`service`], [`server`], [`client`].
 
-pub mod noun;
+pub mod txn;
 
 pub mod command;
 
@@ -60,13 +60,13 @@ pub mod votes;
 
 pub mod plan;
 
-pub mod core;
+pub mod state_machine;
 
-pub mod image;
+pub mod transfer;
 
-pub mod admission;
+pub mod txn_scheduler;
 
-pub mod mover;
+pub mod migrator;
 
 pub mod clerk;
 
@@ -78,16 +78,17 @@ pub mod client;
 
 pub use clerk::Clerk;
 pub use client::{Client, Connections, Error};
-pub use command::{Answer, Command, Question, Response};
-pub use core::Group;
+pub use command::{Command, Query, QueryResult, Response};
 pub use kvpaxos::Version;
-pub use lockmgr::Birth;
-pub use noun::{
-    Body, Cond, Failure, MAX_OPERATIONS, MAX_PART, MAX_PARTICIPANTS, Op, Out, Seen, TxnId,
-};
-pub use paxosrsm::{ClientId, RequestNo};
+pub use lockmgr::StartTimestamp;
+pub use paxosrsm::{ClientId, SeqNum};
 pub use server::{IntentResolver, NoResolver};
 pub use shardmaster::{ConfigNum, Gid, ShardId, ShardMap};
+pub use state_machine::Group;
+pub use txn::{
+    AbortReason, Compare, MAX_BYTES_PER_GROUP, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction,
+    Op, OpResult, ReadResult, TxnId,
+};
 
 /// A hash map whose order depends only on its insertions and removals. It compiles to a fraction of
 /// the code of a `BTreeMap`.

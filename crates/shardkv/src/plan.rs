@@ -8,7 +8,7 @@ use kvpaxos::{MAX_VALUE, Version};
 use lockmgr::Token;
 use serde::{Deserialize, Serialize};
 
-use crate::{Body, Cond, Failure, Op, Out, Seen};
+use crate::{AbortReason, Compare, MiniTransaction, Op, OpResult, ReadResult};
 
 /// What will become of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,67 +27,70 @@ pub struct Plan {
     /// In the order of the first operation on each key.
     pub writes: Vec<(Bytes, Write)>,
     /// In the order of the operations. What was written has no version yet.
-    pub outs: Vec<Out>,
+    pub results: Vec<OpResult>,
 }
 
 /// A key as it is stored: its value, if it is there, and its version.
-pub type Stored<'a> = (Option<&'a Bytes>, Version);
+pub type StoredValue<'a> = (Option<&'a Bytes>, Version);
 
-/// Finds out what `body` would do to keys that are as `look` says.
+/// Finds out what `body` would do to keys that are as `lookup` says.
 ///
 /// # Errors
 ///
 /// Why it would do nothing.
-pub fn plan<'a>(body: &Body, look: impl Fn(&Bytes) -> Stored<'a>) -> Result<Plan, Failure> {
-    for (key, cond) in &body.conds {
-        let (value, version) = look(key);
-        let holds = match cond {
-            Cond::Version(wanted) => *wanted == version,
-            Cond::Value(wanted) => value == Some(wanted),
-            Cond::Exists => value.is_some(),
-            Cond::Absent => value.is_none(),
+pub fn plan<'a>(
+    body: &MiniTransaction,
+    lookup: impl Fn(&Bytes) -> StoredValue<'a>,
+) -> Result<Plan, AbortReason> {
+    for (key, compare) in &body.compares {
+        let (value, version) = lookup(key);
+        let holds = match compare {
+            Compare::Version(expected) => *expected == version,
+            Compare::Value(expected) => value == Some(expected),
+            Compare::Exists => value.is_some(),
+            Compare::Absent => value.is_none(),
         };
         if !holds {
-            return Err(Failure::Condition(key.clone(), value.map(|_| version)));
+            return Err(AbortReason::CompareFailed(key.clone(), value.map(|_| version)));
         }
     }
-    let mut draft = Draft::default();
+    let mut builder = PlanBuilder::default();
     for (key, op) in &body.ops {
-        let out = draft.perform(key, op, look(key))?;
-        draft.plan.outs.push(out);
+        let result = builder.evaluate(key, op, lookup(key))?;
+        builder.plan.results.push(result);
     }
-    Ok(draft.plan)
+    Ok(builder.plan)
 }
 
 /// What a transaction reads of one group has at most so many bytes, sixteen for each key included:
 /// the answer is remembered, and moves with the shard in one command.
-const MAX_READ: usize = MAX_VALUE + (4 << 10);
+const MAX_READ_BYTES: usize = MAX_VALUE + (4 << 10);
 
 /// A plan in the making.
 #[derive(Default)]
-struct Draft {
+struct PlanBuilder {
     plan: Plan,
     /// Where the write of each key stands in the plan.
-    places: BTreeMap<Bytes, usize>,
-    read: usize,
+    write_index: BTreeMap<Bytes, usize>,
+    bytes_read: usize,
 }
 
-impl Draft {
-    fn pending(&self, key: &Bytes) -> Option<&Write> {
-        self.places.get(key).map(|at| &self.plan.writes[*at].1)
+impl PlanBuilder {
+    fn pending_write(&self, key: &Bytes) -> Option<&Write> {
+        self.write_index.get(key).map(|index| &self.plan.writes[*index].1)
     }
 
     /// What will become of the key so far, to be changed and put back.
-    fn take(&mut self, key: &Bytes) -> Option<Write> {
-        let at = *self.places.get(key)?;
-        Some(std::mem::replace(&mut self.plan.writes[at].1, Write::Delete))
+    fn take_write(&mut self, key: &Bytes) -> Option<Write> {
+        let index = *self.write_index.get(key)?;
+        Some(std::mem::replace(&mut self.plan.writes[index].1, Write::Delete))
     }
 
     fn write(&mut self, key: &Bytes, write: Write) {
-        match self.places.get(key) {
-            Some(at) => self.plan.writes[*at].1 = write,
+        match self.write_index.get(key) {
+            Some(index) => self.plan.writes[*index].1 = write,
             None => {
-                self.places.insert(key.clone(), self.plan.writes.len());
+                self.write_index.insert(key.clone(), self.plan.writes.len());
                 self.plan.writes.push((key.clone(), write));
             }
         }
@@ -95,36 +98,46 @@ impl Draft {
 
     /// The value that the key has now, within the transaction.
     fn value(&self, key: &Bytes, stored: Option<&Bytes>) -> Option<Bytes> {
-        match self.pending(key) {
+        match self.pending_write(key) {
             None => stored.cloned(),
             Some(Write::Set(value)) => Some(value.clone()),
-            Some(Write::Append(tail)) => Some(grown(stored.cloned().unwrap_or_default(), tail)),
+            Some(Write::Append(tail)) => {
+                Some(append_bytes(stored.cloned().unwrap_or_default(), tail))
+            }
             Some(Write::Delete) => None,
         }
     }
 
-    fn perform(&mut self, key: &Bytes, op: &Op, stored: Stored<'_>) -> Result<Out, Failure> {
+    fn evaluate(
+        &mut self,
+        key: &Bytes,
+        op: &Op,
+        stored: StoredValue<'_>,
+    ) -> Result<OpResult, AbortReason> {
         let (stored, version) = stored;
         Ok(match op {
             Op::Get => {
                 let value = self.value(key, stored);
-                self.read += value.as_ref().map_or(0, Bytes::len) + 16;
-                if self.read > MAX_READ {
-                    return Err(Failure::TooLarge);
+                self.bytes_read += value.as_ref().map_or(0, Bytes::len) + 16;
+                if self.bytes_read > MAX_READ_BYTES {
+                    return Err(AbortReason::TooLarge);
                 }
-                let own = self.pending(key).is_some();
-                Out::Seen(Seen { value, version: if own { Version(0) } else { version } })
+                let is_own_write = self.pending_write(key).is_some();
+                OpResult::Read(ReadResult {
+                    value,
+                    version: if is_own_write { Version(0) } else { version },
+                })
             }
             Op::Put(value) => {
                 self.write(key, Write::Set(value.clone()));
-                Out::Written(Version(0))
+                OpResult::Written(Version(0))
             }
             Op::Append(tail) => {
-                let write = match self.take(key) {
+                let write = match self.take_write(key) {
                     None if stored.is_some() => Write::Append(tail.clone()),
                     None | Some(Write::Delete) => Write::Set(tail.clone()),
-                    Some(Write::Set(value)) => Write::Set(grown(value, tail)),
-                    Some(Write::Append(before)) => Write::Append(grown(before, tail)),
+                    Some(Write::Set(value)) => Write::Set(append_bytes(value, tail)),
+                    Some(Write::Append(before)) => Write::Append(append_bytes(before, tail)),
                 };
                 let length = match &write {
                     Write::Append(tail) => stored.map_or(0, Bytes::len) + tail.len(),
@@ -132,52 +145,52 @@ impl Draft {
                     Write::Delete => 0,
                 };
                 if length > MAX_VALUE {
-                    return Err(Failure::TooLarge);
+                    return Err(AbortReason::TooLarge);
                 }
                 self.write(key, write);
-                Out::Written(Version(0))
+                OpResult::Written(Version(0))
             }
             Op::Delete => {
                 let existed = self.value(key, stored).is_some();
-                if stored.is_some() || self.pending(key).is_some() {
+                if stored.is_some() || self.pending_write(key).is_some() {
                     self.write(key, Write::Delete);
                 }
-                Out::Deleted(existed)
+                OpResult::Deleted(existed)
             }
             Op::Add { delta, min, max } => {
-                let sum = number(self.value(key, stored).as_ref())
-                    .ok_or_else(|| Failure::NoNumber(key.clone()))?
+                let sum = parse_number(self.value(key, stored).as_ref())
+                    .ok_or_else(|| AbortReason::NotANumber(key.clone()))?
                     .checked_add(*delta)
                     .filter(|sum| (min..=max).contains(&sum))
-                    .ok_or_else(|| Failure::Bounds(key.clone()))?;
+                    .ok_or_else(|| AbortReason::OutOfBounds(key.clone()))?;
                 self.write(key, Write::Set(Bytes::from(sum.to_string())));
-                Out::Sum(sum)
+                OpResult::Sum(sum)
             }
             Op::Token(Token(token)) => {
-                let seen = number(self.value(key, stored).as_ref())
-                    .ok_or_else(|| Failure::NoNumber(key.clone()))?;
-                if u64::try_from(seen).is_ok_and(|seen| seen > *token) {
-                    return Err(Failure::Late(key.clone()));
+                let highest = parse_number(self.value(key, stored).as_ref())
+                    .ok_or_else(|| AbortReason::NotANumber(key.clone()))?;
+                if u64::try_from(highest).is_ok_and(|highest| highest > *token) {
+                    return Err(AbortReason::StaleToken(key.clone()));
                 }
                 self.write(key, Write::Set(Bytes::from(token.to_string())));
-                Out::Written(Version(0))
+                OpResult::Written(Version(0))
             }
         })
     }
 }
 
 /// Appends `tail`, in place unless a snapshot or a reader shares the value.
-pub(crate) fn grown(value: Bytes, tail: &[u8]) -> Bytes {
+pub(crate) fn append_bytes(value: Bytes, tail: &[u8]) -> Bytes {
     match value.try_into_mut() {
-        Ok(mut own) => {
-            own.extend_from_slice(tail);
-            own.freeze()
+        Ok(mut buffer) => {
+            buffer.extend_from_slice(tail);
+            buffer.freeze()
         }
         Err(shared) => [&shared[..], tail].concat().into(),
     }
 }
 
 /// Decimal digits, with a sign if need be; what is not there is 0.
-fn number(value: Option<&Bytes>) -> Option<i64> {
+fn parse_number(value: Option<&Bytes>) -> Option<i64> {
     value.map_or(Some(0), |value| std::str::from_utf8(value).ok()?.parse().ok())
 }

@@ -8,24 +8,24 @@ use std::{
     sync::{Arc, atomic::AtomicBool},
 };
 
-use net::Running;
+use net::RunningNode;
 use paxosrsm::{
+    client_service,
+    consensus::{ConsensusEngine, NetworkConfig},
     core::Config,
-    engine::{Engine, Neighbours},
-    front,
-    server::{Doors, Member, OpenError, open_all},
+    server::{OpenError, ReplicaHandles, RunningReplica, open_all},
     storage::Storage,
 };
 
 use crate::{Connections, Group};
 
 pub(crate) use moving::addrs;
-pub use resolver::{IntentResolver, NoResolver, Post};
+pub use resolver::{IntentResolver, NoResolver, ResolverContext};
 
 /// Everything that a node needs to know to host its groups.
-pub struct Home {
+pub struct NodeOptions {
     /// This node, every node that shares a group with it, and where they listen.
-    pub neighbours: Neighbours,
+    pub network_config: NetworkConfig,
     /// Connections to the shardmaster.
     pub master: shardmaster::Connections,
     /// A group takes a snapshot after so many bytes of commands.
@@ -39,42 +39,47 @@ pub struct Home {
 /// # Errors
 ///
 /// If the past of one cannot be read, or the address cannot be listened on.
-pub async fn open<E: Engine>(home: Home, groups: Vec<(E, Storage)>) -> Result<Running, OpenError> {
-    let Home { neighbours, master, snapshot_bytes, resolver } = home;
+pub async fn open<E: ConsensusEngine>(
+    options: NodeOptions,
+    groups: Vec<(E, Storage)>,
+) -> Result<RunningNode, OpenError> {
+    let NodeOptions { network_config, master, snapshot_bytes, resolver } = options;
     let log = groups.first().and_then(|(_, storage)| storage.wal.clone());
-    let (me, seed) = (neighbours.me, neighbours.seed);
+    let (me, seed) = (network_config.me, network_config.seed);
     let with_state = |(engine, storage): (E, Storage)| {
-        let fresh = Group::new(storage.group);
-        (engine, storage, fresh)
+        let initial = Group::new(storage.group);
+        (engine, storage, initial)
     };
     let groups = groups.into_iter().map(with_state).collect();
-    let others = front::Connections::<Group>::of_node(
-        Arc::clone(&neighbours.network),
-        (neighbours.cluster, Some(me)),
+    let others = client_service::Connections::<Group>::for_node(
+        Arc::clone(&network_config.network),
+        (network_config.cluster, Some(me)),
         BTreeMap::new(),
         seed,
     );
     let config = Config { me, snapshot_bytes };
-    let (mut node, members) = open_all(groups, config, neighbours, |server, doors: &Doors<E>| {
-        front::mount::<E, Group>(server, doors, log)
-    })
-    .await?;
-    for Member { group: gid, door, notices } in members {
+    let (mut node, replicas) =
+        open_all(groups, config, network_config, |server, handles: &ReplicaHandles<E>| {
+            client_service::mount::<E, Group>(server, handles, log)
+        })
+        .await?;
+    for RunningReplica { group: gid, handle, notifications } in replicas {
         let seed = seed ^ u64::from(gid.0);
-        let leads = Arc::new(AtomicBool::new(false));
-        let ways = moving::Ways {
+        let is_leader = Arc::new(AtomicBool::new(false));
+        let transport = moving::MigratorTransport {
             me,
             gid,
-            door,
-            others: others.clone(),
+            handle,
+            other_groups: others.clone(),
             master: master.clone(),
             seed,
-            leads: Arc::clone(&leads),
+            is_leader: Arc::clone(&is_leader),
         };
-        node.tasks.spawn(moving::go::<E>(ways));
-        let connections = Connections::of_node(others.clone(), master.clone());
-        let post = Post { me, gid, connections, seed: seed ^ 0x9E7, notices, leads };
-        node.tasks.spawn(resolver.run(post));
+        node.tasks.spawn(moving::run_migrator::<E>(transport));
+        let connections = Connections::for_node(others.clone(), master.clone());
+        let context =
+            ResolverContext { me, gid, connections, seed: seed ^ 0x9E7, notifications, is_leader };
+        node.tasks.spawn(resolver.run(context));
     }
     Ok(node)
 }

@@ -1,43 +1,47 @@
 //! The wire contract with clients and other groups: that of every replicated machine, for a group.
 
 use bytes::Bytes;
-use paxosrsm::{Coded, Refused, front::Public};
+use paxosrsm::{Codec, RequestError, client_service::RequestValidator};
 use protocol::NodeId;
 
-use crate::{Command, Group, Question, noun::MAX_OPERATIONS};
+use crate::{Command, Group, Query, txn::MAX_OPERATIONS};
 
 /// Whoever may change a group from outside: clients do things and vote; other nodes may also take over
 /// a shard. The rest comes from the group's own movers, who need no service.
-impl Public for Group {
+impl RequestValidator for Group {
     const SERVICE: &'static str = "shards";
 
-    fn admit(node: Option<NodeId>, bytes: &Bytes) -> Result<(), Refused> {
-        let command = Command::decode(bytes).ok_or(Refused::Malformed)?;
-        let theirs = match &command {
+    fn validate_command(node: Option<NodeId>, bytes: &Bytes) -> Result<(), RequestError> {
+        let command = Command::decode(bytes).ok_or(RequestError::Malformed)?;
+        let is_allowed = match &command {
             Command::Exec { .. }
             | Command::Prepare { .. }
-            | Command::Settle(_)
+            | Command::Decide(_)
             | Command::Fence { .. }
             | Command::Forget(_) => true,
             Command::Freeze { .. } => node.is_some(),
             _ => false,
         };
-        match (theirs, command.fits()) {
+        match (is_allowed, command.is_within_limits()) {
             (true, true) => Ok(()),
-            (true, false) => Err(Refused::TooLarge),
-            (false, _) => Err(Refused::Malformed),
+            (true, false) => Err(RequestError::TooLarge),
+            (false, _) => Err(RequestError::Malformed),
         }
     }
 
-    fn admit_query(node: Option<NodeId>, query: &Bytes) -> Result<(), Refused> {
-        match Question::decode(query).ok_or(Refused::Malformed)? {
-            Question::Read(keys) if keys.len() > MAX_OPERATIONS => Err(Refused::TooLarge),
-            Question::Image { .. } | Question::Leftovers if node.is_none() => {
-                Err(Refused::Malformed)
+    fn validate_query(node: Option<NodeId>, query: &Bytes) -> Result<(), RequestError> {
+        match Query::decode(query).ok_or(RequestError::Malformed)? {
+            Query::Read(keys) if keys.len() > MAX_OPERATIONS => Err(RequestError::TooLarge),
+            Query::Chunk { .. } | Query::OrphanedTxns if node.is_none() => {
+                Err(RequestError::Malformed)
             }
-            Question::Take(_, _, keys) if keys.len() > MAX_OPERATIONS => Err(Refused::TooLarge),
-            Question::Same(seen) if seen.len() > MAX_OPERATIONS => Err(Refused::TooLarge),
-            Question::Duties => Err(Refused::Malformed),
+            Query::ReadForUpdate(_, _, keys) if keys.len() > MAX_OPERATIONS => {
+                Err(RequestError::TooLarge)
+            }
+            Query::Validate(expected) if expected.len() > MAX_OPERATIONS => {
+                Err(RequestError::TooLarge)
+            }
+            Query::PendingMigrations => Err(RequestError::Malformed),
             _ => Ok(()),
         }
     }

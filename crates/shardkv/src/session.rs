@@ -7,12 +7,12 @@
 
 use std::collections::BTreeMap;
 
-use paxosrsm::{ClientId, RequestNo};
-use protocol::planted;
+use paxosrsm::{ClientId, SeqNum};
+use protocol::mutants;
 use serde::{Deserialize, Serialize};
-use shardmaster::{Expired, ShardId};
+use shardmaster::{ExpiredClients, ShardId};
 
-use crate::{Failure, Out, TxnId};
+use crate::{AbortReason, OpResult, TxnId};
 
 /// Answers that a shard remembers of one client, at most. Whoever has so many requests open that
 /// nothing can be forgotten must wait for the oldest.
@@ -20,30 +20,30 @@ pub const MAX_RECORDS: usize = 1024;
 
 /// How a request ended in a shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Told {
+pub enum RequestOutcome {
     /// It was done. What the operations in this shard were told.
-    Done(Vec<Out>),
+    Committed(Vec<OpResult>),
     /// It was not, and never will be.
-    Failed(Failure),
+    Aborted(AbortReason),
 }
 
-impl Told {
+impl RequestOutcome {
     /// Whether it was done.
     #[must_use]
-    pub fn is_done(&self) -> bool {
-        matches!(self, Self::Done(_))
+    pub fn is_committed(&self) -> bool {
+        matches!(self, Self::Committed(_))
     }
 }
 
 /// What is known of one request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Record {
+pub enum RequestRecord {
     /// It voted yes and waits for the others.
     Prepared,
     /// It is over.
     Finished {
         /// How.
-        told: Told,
+        outcome: RequestOutcome,
         /// Every shard of the transaction; empty if it was done at once, in one group.
         participants: Vec<ShardId>,
     },
@@ -53,13 +53,13 @@ pub enum Record {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
     /// Nothing below will be asked again.
-    pub floor: RequestNo,
+    pub first_incomplete: SeqNum,
     /// In the order of their numbers; a handful.
-    pub records: Vec<(RequestNo, Record)>,
+    pub records: Vec<(SeqNum, RequestRecord)>,
 }
 
 impl Session {
-    fn find(&self, seq: RequestNo) -> Result<usize, usize> {
+    fn find(&self, seq: SeqNum) -> Result<usize, usize> {
         self.records.binary_search_by_key(&seq, |(seq, _)| *seq)
     }
 }
@@ -71,77 +71,81 @@ pub struct Sessions(BTreeMap<ClientId, Session>);
 impl Sessions {
     /// What is known of a request.
     #[must_use]
-    pub fn record(&self, id: TxnId) -> Option<&Record> {
+    pub fn record(&self, id: TxnId) -> Option<&RequestRecord> {
         let session = self.0.get(&id.client)?;
-        session.find(id.seq).ok().map(|at| &session.records[at].1)
+        session.find(id.seq).ok().map(|index| &session.records[index].1)
     }
 
-    /// Whether nothing more can be remembered of a client that will not ask again below `floor`. The
+    /// Whether nothing more can be remembered of a client that will not ask again below `first_incomplete`. The
     /// oldest that it may ask about always has room: the others wait for it.
     #[must_use]
-    pub fn is_full(&self, id: TxnId, floor: RequestNo) -> bool {
-        id.seq > floor
+    pub fn is_full(&self, id: TxnId, first_incomplete: SeqNum) -> bool {
+        id.seq > first_incomplete
             && self.0.get(&id.client).is_some_and(|session| {
-                let kept = session.records.partition_point(|(seq, _)| *seq < floor);
-                session.records.len() - kept >= MAX_RECORDS
+                let first_kept =
+                    session.records.partition_point(|(seq, _)| *seq < first_incomplete);
+                session.records.len() - first_kept >= MAX_RECORDS
             })
     }
 
     /// The same for what says only that something will never happen. That must find room when
     /// nothing else does: whoever waits for it cannot go on without.
     #[must_use]
-    pub fn is_packed(&self, client: ClientId) -> bool {
+    pub fn is_full_for_aborts(&self, client: ClientId) -> bool {
         self.0.get(&client).is_some_and(|session| session.records.len() >= 2 * MAX_RECORDS)
     }
 
     /// Whether the client has said that it is done with this request.
     #[must_use]
-    pub fn is_over(&self, id: TxnId) -> bool {
-        let below = self.0.get(&id.client).is_some_and(|session| id.seq < session.floor);
-        below && !planted::is("floor-lets-late-prepares-in")
+    pub fn is_closed(&self, id: TxnId) -> bool {
+        let below = self.0.get(&id.client).is_some_and(|session| id.seq < session.first_incomplete);
+        below && !mutants::is_enabled("accepts-closed-requests")
     }
 
-    /// The client will not ask about anything below `floor` again. What is prepared stays until it
+    /// The client will not ask about anything below `first_incomplete` again. What is prepared stays until it
     /// is settled, whatever its client says.
-    pub fn raise(&mut self, client: ClientId, floor: RequestNo) {
+    pub fn close_below(&mut self, client: ClientId, first_incomplete: SeqNum) {
         let session = self.0.entry(client).or_default();
-        if floor > session.floor {
-            session.floor = floor;
-            session.records.retain(|(seq, record)| *seq >= floor || *record == Record::Prepared);
+        if first_incomplete > session.first_incomplete {
+            session.first_incomplete = first_incomplete;
+            session.records.retain(|(seq, record)| {
+                *seq >= first_incomplete || *record == RequestRecord::Prepared
+            });
         }
     }
 
     /// Remembers a request, in place of what was known of it.
-    pub fn set(&mut self, id: TxnId, record: Record) {
+    pub fn set(&mut self, id: TxnId, record: RequestRecord) {
         let session = self.0.entry(id.client).or_default();
-        let needless = id.seq < session.floor && record != Record::Prepared;
+        let is_closed = id.seq < session.first_incomplete && record != RequestRecord::Prepared;
         match session.find(id.seq) {
             // Settled after its client had said that it needs no answer.
-            Ok(at) if needless => drop(session.records.remove(at)),
-            Ok(at) => session.records[at].1 = record,
-            Err(_) if needless => {}
-            Err(at) => session.records.insert(at, (id.seq, record)),
+            Ok(index) if is_closed => drop(session.records.remove(index)),
+            Ok(index) => session.records[index].1 = record,
+            Err(_) if is_closed => {}
+            Err(index) => session.records.insert(index, (id.seq, record)),
         }
     }
 
     /// Forgets a request; it was settled below its client's floor, or its client is gone.
     pub fn remove(&mut self, id: TxnId) {
         if let Some(session) = self.0.get_mut(&id.client)
-            && let Ok(at) = session.find(id.seq)
+            && let Ok(index) = session.find(id.seq)
         {
-            session.records.remove(at);
+            session.records.remove(index);
         }
     }
 
     /// Forgets clients that are gone for ever. Transactions over several shards stay until everybody
     /// has settled them: another shard may still ask how they ended.
-    pub fn expire(&mut self, expired: Expired) {
+    pub fn expire(&mut self, expired: ExpiredClients) {
         let mut emptied = Vec::new();
         for (client, session) in self.0.range_mut(..expired.below) {
             session.records.retain(|(_, record)| match record {
-                Record::Prepared => true,
-                Record::Finished { participants, .. } => {
-                    !participants.is_empty() && !planted::is("expiry-drops-finished-records")
+                RequestRecord::Prepared => true,
+                RequestRecord::Finished { participants, .. } => {
+                    !participants.is_empty()
+                        && !mutants::is_enabled("expiry-drops-finished-records")
                 }
             });
             emptied.extend(session.records.is_empty().then_some(*client));
@@ -152,24 +156,24 @@ impl Sessions {
     }
 
     /// Clients behind `after`, in order.
-    pub fn behind(&self, after: ClientId) -> impl Iterator<Item = (ClientId, &Session)> {
+    pub fn iter_after(&self, after: ClientId) -> impl Iterator<Item = (ClientId, &Session)> {
         use std::ops::Bound::{Excluded, Unbounded};
         self.0.range((Excluded(after), Unbounded)).map(|(client, session)| (*client, session))
     }
 
     /// A client as another owner of the shard knew it, or a part of that.
-    pub fn adopt(
+    pub fn install(
         &mut self,
         client: ClientId,
-        floor: RequestNo,
-        record: Option<(RequestNo, Record)>,
+        first_incomplete: SeqNum,
+        record: Option<(SeqNum, RequestRecord)>,
     ) {
         let session = self.0.entry(client).or_default();
-        session.floor = session.floor.max(floor);
+        session.first_incomplete = session.first_incomplete.max(first_incomplete);
         if let Some((seq, record)) = record
-            && let Err(at) = session.find(seq)
+            && let Err(index) = session.find(seq)
         {
-            session.records.insert(at, (seq, record));
+            session.records.insert(index, (seq, record));
         }
     }
 }

@@ -13,13 +13,13 @@
 //! said no (Gray and Lamport, *Consensus on Transaction Commit*, 2004). So a no is written down before
 //! it is told to anybody, and *absent* is no answer: only a fence makes a promise of it.
 
-use protocol::planted;
+use protocol::mutants;
 use serde::{Deserialize, Serialize};
 use shardmaster::ShardId;
 
 use crate::{
-    Failure, Out, TxnId,
-    session::{Record, Told},
+    AbortReason, OpResult, TxnId,
+    session::{RequestOutcome, RequestRecord},
     shard::{Intent, Shard},
 };
 
@@ -27,151 +27,164 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Vote {
     /// Prepared: it will be done if all others say so too. What its operations here were told.
-    Yes(Vec<Out>),
+    Yes(Vec<OpResult>),
     /// It is not done and never will be; this is written down.
-    No(Failure),
+    No(AbortReason),
     /// It was done already. What its operations here were told.
-    Done(Vec<Out>),
+    Committed(Vec<OpResult>),
     /// No vote: the client is gone for ever. Nothing of this request will be done here from now on;
     /// whether something was is not known.
-    Expired,
+    ClientExpired,
     /// No vote: its client has said that it needs no answer. It was settled everywhere.
-    Over,
+    Closed,
     /// No vote: this group does not serve the shard.
-    Elsewhere,
+    WrongGroup,
 }
 
 /// What a shard knows of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Standing {
+pub enum TxnStatus {
     /// Nothing. It may still be prepared.
     Absent,
     /// It voted yes.
     Prepared,
     /// It is done.
-    Done,
+    Committed,
     /// It is not done and never will be.
-    NotDone,
+    Aborted,
     /// Nothing, and it will never be prepared: its client is gone for ever.
-    Expired,
+    ClientExpired,
     /// Nothing any more: it was settled everywhere, and forgotten.
-    Over,
+    Closed,
     /// This group does not serve the shard.
-    Elsewhere,
+    WrongGroup,
 }
 
-/// These are the rules; who calls them has seen to it that the shard is served here. `gone` says
+/// These are the rules; who calls them has seen to it that the shard is served here. `is_expired` says
 /// whether the client of the transaction is gone for ever.
 impl Shard {
     /// What is known of `id`.
     #[must_use]
-    pub fn standing(&self, id: TxnId, gone: bool) -> Standing {
+    pub fn txn_status(&self, id: TxnId, is_expired: bool) -> TxnStatus {
         match self.sessions.record(id) {
-            Some(Record::Prepared) => Standing::Prepared,
-            Some(Record::Finished { told, .. }) if told.is_done() => Standing::Done,
-            Some(Record::Finished { .. }) => Standing::NotDone,
-            None if gone => Standing::Expired,
-            None if self.sessions.is_over(id) => Standing::Over,
-            None => Standing::Absent,
+            Some(RequestRecord::Prepared) => TxnStatus::Prepared,
+            Some(RequestRecord::Finished { outcome, .. }) if outcome.is_committed() => {
+                TxnStatus::Committed
+            }
+            Some(RequestRecord::Finished { .. }) => TxnStatus::Aborted,
+            None if is_expired => TxnStatus::ClientExpired,
+            None if self.sessions.is_closed(id) => TxnStatus::Closed,
+            None => TxnStatus::Absent,
         }
     }
 
     /// The vote that was cast already, or that there can be none; `None` if it is still to be cast.
     #[must_use]
-    pub fn vote(&self, id: TxnId, gone: bool) -> Option<Vote> {
+    pub fn existing_vote(&self, id: TxnId, is_expired: bool) -> Option<Vote> {
         Some(match self.sessions.record(id) {
-            Some(Record::Prepared) => {
-                Vote::Yes(self.intents.get(&id).map_or_else(Vec::new, |intent| intent.outs.clone()))
+            Some(RequestRecord::Prepared) => Vote::Yes(
+                self.intents.get(&id).map_or_else(Vec::new, |intent| intent.results.clone()),
+            ),
+            Some(RequestRecord::Finished {
+                outcome: RequestOutcome::Committed(results), ..
+            }) => Vote::Committed(results.clone()),
+            Some(RequestRecord::Finished { outcome: RequestOutcome::Aborted(reason), .. }) => {
+                Vote::No(reason.clone())
             }
-            Some(Record::Finished { told: Told::Done(outs), .. }) => Vote::Done(outs.clone()),
-            Some(Record::Finished { told: Told::Failed(failure), .. }) => Vote::No(failure.clone()),
-            None if gone => Vote::Expired,
-            None if self.sessions.is_over(id) => Vote::Over,
+            None if is_expired => Vote::ClientExpired,
+            None if self.sessions.is_closed(id) => Vote::Closed,
             None => return None,
         })
     }
 
     /// Votes yes.
-    pub fn say_yes(&mut self, id: TxnId, intent: Intent) -> Vote {
-        let outs = intent.outs.clone();
+    pub fn vote_yes(&mut self, id: TxnId, intent: Intent) -> Vote {
+        let results = intent.results.clone();
         self.prepare(id, intent);
-        self.sessions.set(id, Record::Prepared);
-        Vote::Yes(outs)
+        self.sessions.set(id, RequestRecord::Prepared);
+        Vote::Yes(results)
     }
 
     /// Votes no, and writes it down: a later try must not hear yes.
-    pub fn say_no(&mut self, id: TxnId, failure: Failure, participants: &[ShardId]) -> Vote {
-        if !planted::is("no-vote-not-recorded") {
-            self.finish(id, Told::Failed(failure.clone()), participants);
+    pub fn vote_no(&mut self, id: TxnId, reason: AbortReason, participants: &[ShardId]) -> Vote {
+        if !mutants::is_enabled("no-vote-not-recorded") {
+            self.finish(id, RequestOutcome::Aborted(reason.clone()), participants);
         }
-        Vote::No(failure)
+        Vote::No(reason)
     }
 
     /// All shards have voted yes, or one has said no: the transaction is over here as well. What is
     /// known of it then.
-    pub fn settle(
+    pub fn decide(
         &mut self,
         id: TxnId,
-        done: bool,
+        commit: bool,
         participants: &[ShardId],
-        gone: bool,
-    ) -> Standing {
-        match self.standing(id, gone) {
+        is_expired: bool,
+    ) -> TxnStatus {
+        match self.txn_status(id, is_expired) {
             // Somebody errs about who has a say in it. Nothing follows from that.
-            Standing::Prepared
-                if self.intents.get(&id).is_some_and(|it| it.participants != participants) =>
+            TxnStatus::Prepared
+                if self
+                    .intents
+                    .get(&id)
+                    .is_some_and(|intent| intent.participants != participants) =>
             {
-                Standing::Prepared
+                TxnStatus::Prepared
             }
-            Standing::Prepared => {
+            TxnStatus::Prepared => {
                 let intent = self.release(id);
-                let (mut outs, mut writes) = (Vec::new(), Vec::new());
+                let (mut results, mut writes) = (Vec::new(), Vec::new());
                 if let Some(intent) = intent {
-                    (outs, writes) = (intent.outs, intent.writes);
+                    (results, writes) = (intent.results, intent.writes);
                 }
-                if done {
+                if commit {
                     for (key, write) in writes {
                         self.write(&key, write);
                     }
                 }
-                let told = if done { Told::Done(outs) } else { Told::Failed(Failure::Stopped) };
-                self.finish(id, told, participants);
-                if done { Standing::Done } else { Standing::NotDone }
+                let outcome = if commit {
+                    RequestOutcome::Committed(results)
+                } else {
+                    RequestOutcome::Aborted(AbortReason::Preempted)
+                };
+                self.finish(id, outcome, participants);
+                if commit { TxnStatus::Committed } else { TxnStatus::Aborted }
             }
             // Whoever prepares it later must hear no.
-            Standing::Absent if !done && !self.sessions.is_packed(id.client) => {
-                self.finish(id, Told::Failed(Failure::Stopped), participants);
-                Standing::NotDone
+            TxnStatus::Absent if !commit && !self.sessions.is_full_for_aborts(id.client) => {
+                self.finish(id, RequestOutcome::Aborted(AbortReason::Preempted), participants);
+                TxnStatus::Aborted
             }
             // That all voted yes cannot be: this one did not. Nothing is believed.
-            known => known,
+            status => status,
         }
     }
 
     /// Makes a promise of *absent*: it will never be prepared here.
-    pub fn fence(&mut self, id: TxnId, participants: &[ShardId], gone: bool) -> Standing {
-        let known = self.standing(id, gone);
-        if known != Standing::Absent || self.sessions.is_packed(id.client) {
-            return known;
+    pub fn fence(&mut self, id: TxnId, participants: &[ShardId], is_expired: bool) -> TxnStatus {
+        let status = self.txn_status(id, is_expired);
+        if status != TxnStatus::Absent || self.sessions.is_full_for_aborts(id.client) {
+            return status;
         }
-        if !planted::is("fence-leaves-no-mark") {
-            self.finish(id, Told::Failed(Failure::Stopped), participants);
+        if !mutants::is_enabled("fence-leaves-no-mark") {
+            self.finish(id, RequestOutcome::Aborted(AbortReason::Preempted), participants);
         }
-        Standing::NotDone
+        TxnStatus::Aborted
     }
 
     /// Forgets how a transaction ended, if nothing can come of that: its client is gone for ever, so
     /// nobody can prepare it again. Whether nothing is known of it then.
-    pub fn forget(&mut self, id: TxnId, gone: bool) -> bool {
-        let may = gone || planted::is("forgets-before-expiry");
-        if may && matches!(self.sessions.record(id), Some(Record::Finished { .. })) {
+    pub fn forget(&mut self, id: TxnId, is_expired: bool) -> bool {
+        let can_forget = is_expired || mutants::is_enabled("forgets-before-expiry");
+        if can_forget && matches!(self.sessions.record(id), Some(RequestRecord::Finished { .. })) {
             self.sessions.remove(id);
         }
         self.sessions.record(id).is_none()
     }
 
-    fn finish(&mut self, id: TxnId, told: Told, participants: &[ShardId]) {
+    fn finish(&mut self, id: TxnId, outcome: RequestOutcome, participants: &[ShardId]) {
         let participants = participants.to_vec();
-        self.sessions.set(id, Record::Finished { told, participants });
+        self.sessions.set(id, RequestRecord::Finished { outcome, participants });
     }
 }

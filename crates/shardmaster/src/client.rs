@@ -4,36 +4,36 @@ use std::{collections::BTreeMap, time::Duration};
 
 use net::ClientError;
 use paxosrsm::{
-    ClientId, Coded,
-    front::{self, Errands},
+    ClientId, Codec,
+    client_service::{self, RetryingClient},
 };
 
 use crate::{
-    Answer, Change, Command, ConfigNum, Gid, Members, Overview, Question, Refusal, Response,
+    Change, Command, ConfigNum, Gid, Members, Overview, Query, QueryResult, Refusal, Response,
     ShardId, ShardMap,
 };
 
 /// Connections to the replicas of a shardmaster, shared by as many clients as wanted.
-pub type Connections = front::Connections<crate::Master>;
+pub type Connections = client_service::Connections<crate::ShardMaster>;
 
 /// How often somebody who waits looks whether it has come.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Why an operation failed, and whether it may have been applied.
 pub type Error = ClientError<Refusal>;
 
 /// One client of a shardmaster, with one request under way at a time.
 pub struct Client {
-    errands: Errands,
+    inner: RetryingClient,
     /// How long something is tried for before it is given up.
-    pub budget: Duration,
+    pub timeout: Duration,
 }
 
 impl Client {
     /// A client over these connections. `seed` should differ from client to client.
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
-        Self { errands: Errands::new(connections, seed), budget: Duration::from_secs(5) }
+        Self { inner: RetryingClient::new(connections, seed), timeout: Duration::from_secs(5) }
     }
 
     /// Changes who serves what: the number of the new configuration.
@@ -44,11 +44,11 @@ impl Client {
     pub async fn change(&mut self, change: Change) -> Result<ConfigNum, Error> {
         let command = Command::Change(change).to_bytes();
         let response =
-            self.errands.submit(command, self.budget).await.map_err(ClientError::widen)?;
+            self.inner.submit(command, self.timeout).await.map_err(ClientError::widen)?;
         match Response::decode(&response) {
             Some(Response::Changed(num)) => Ok(num),
             Some(Response::Refused(refusal)) => Err(refusal.into()),
-            _ => Err(Error::Unknown),
+            _ => Err(Error::OutcomeUnknown),
         }
     }
 
@@ -61,7 +61,7 @@ impl Client {
         self.change(Change::Join(BTreeMap::from([(gid, members)]))).await
     }
 
-    /// One group goes. It is still needed until [`installed`](Self::installed) says otherwise.
+    /// One group goes. It is still needed until [`wait_until_installed`](Self::wait_until_installed) says otherwise.
     ///
     /// # Errors
     ///
@@ -86,18 +86,22 @@ impl Client {
     /// # Errors
     ///
     /// If the servers do not understand it.
-    pub async fn installed(&mut self, num: ConfigNum, limit: Duration) -> Result<bool, Error> {
-        let until = tokio::time::Instant::now() + limit;
+    pub async fn wait_until_installed(
+        &mut self,
+        num: ConfigNum,
+        timeout: Duration,
+    ) -> Result<bool, Error> {
+        let deadline = tokio::time::Instant::now() + timeout;
         loop {
             match self.overview().await {
                 Ok(overview) if overview.is_installed(num) => return Ok(true),
-                Ok(_) | Err(Error::Unreachable(_) | Error::Unknown) => {}
+                Ok(_) | Err(Error::Unreachable(_) | Error::OutcomeUnknown) => {}
                 Err(error) => return Err(error),
             }
-            if tokio::time::Instant::now() >= until {
+            if tokio::time::Instant::now() >= deadline {
                 return Ok(false);
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -107,9 +111,9 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn map(&mut self, num: Option<ConfigNum>) -> Result<ShardMap, Error> {
-        match self.ask(&Question::Map(num)).await? {
-            Answer::Map(map) => Ok(map),
-            Answer::Gone(oldest) => Err(Refusal::Gone(oldest).into()),
+        match self.query(&Query::Map(num)).await? {
+            QueryResult::Map(map) => Ok(map),
+            QueryResult::ConfigDiscarded(oldest) => Err(Refusal::ConfigDiscarded(oldest).into()),
             _ => Err(Error::Malformed),
         }
     }
@@ -120,8 +124,8 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn overview(&mut self) -> Result<Overview, Error> {
-        match self.ask(&Question::Overview).await? {
-            Answer::Overview(overview) => Ok(overview),
+        match self.query(&Query::Overview).await? {
+            QueryResult::Overview(overview) => Ok(overview),
             _ => Err(Error::Malformed),
         }
     }
@@ -132,7 +136,7 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn register(&mut self) -> Result<ClientId, Error> {
-        match self.say(&Command::Register).await? {
+        match self.submit_idempotent(&Command::Register).await? {
             Response::Registered(client) => Ok(client),
             _ => Err(Error::Malformed),
         }
@@ -143,18 +147,18 @@ impl Client {
     /// # Errors
     ///
     /// See [`Error`].
-    pub async fn automatic(&mut self, on: bool) -> Result<(), Error> {
-        self.say(&Command::Automatic(on)).await.map(drop)
+    pub async fn set_auto_rebalance(&mut self, is_enabled: bool) -> Result<(), Error> {
+        self.submit_idempotent(&Command::SetAutoRebalance(is_enabled)).await.map(drop)
     }
 
     /// Commands that may be carried out twice.
-    async fn say(&mut self, command: &Command) -> Result<Response, Error> {
-        let response = self.errands.bare(command.to_bytes(), self.budget).await;
+    async fn submit_idempotent(&mut self, command: &Command) -> Result<Response, Error> {
+        let response = self.inner.submit_idempotent(command.to_bytes(), self.timeout).await;
         Response::decode(&response.map_err(ClientError::widen)?).ok_or(Error::Malformed)
     }
 
-    async fn ask(&mut self, question: &Question) -> Result<Answer, Error> {
-        let answer = self.errands.query(question.to_bytes(), self.budget).await;
-        Answer::decode(&answer.map_err(ClientError::widen)?).ok_or(Error::Malformed)
+    async fn query(&mut self, query: &Query) -> Result<QueryResult, Error> {
+        let result = self.inner.query(query.to_bytes(), self.timeout).await;
+        QueryResult::decode(&result.map_err(ClientError::widen)?).ok_or(Error::Malformed)
     }
 }

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use paxosrsm::{ClientId, coded};
+use paxosrsm::{ClientId, impl_codec};
 use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::{ConfigNum, Expired, Gid, Members, Place, Scheme, ShardId, ShardMap};
+use crate::{ConfigNum, ExpiredClients, Gid, Members, Scheme, ShardAssignment, ShardId, ShardMap};
 
 /// A change of who serves what. Each that is carried out makes one configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,7 +18,7 @@ pub enum Change {
     /// This shard goes to this group. A later join or leave may move it again.
     Move(ShardId, Gid),
     /// Keys are spread like this over so many shards. Only before the first group joins.
-    Found(Scheme, u16),
+    SetSharding(Scheme, u16),
     /// Up to four shards go from groups with much work to those with little, if it is worth it.
     Rebalance,
 }
@@ -29,12 +29,12 @@ pub enum Command {
     /// Makes the next configuration.
     Change(Change),
     /// Work is balanced by itself from now on, or no longer.
-    Automatic(bool),
+    SetAutoRebalance(bool),
     /// A group says how far it is.
     Report(Report),
     /// A client wants a name.
     Register,
-    /// [`TICK`](crate::TICK) has passed.
+    /// [`TICK_INTERVAL`](crate::TICK_INTERVAL) has passed.
     Tick,
 }
 
@@ -44,9 +44,9 @@ pub struct Report {
     /// Which.
     pub gid: Gid,
     /// It has everything that this configuration gives it.
-    pub reached: ConfigNum,
+    pub installed: ConfigNum,
     /// Operations a second on its shards, lately.
-    pub work: Vec<(ShardId, u32)>,
+    pub load: Vec<(ShardId, u32)>,
 }
 
 /// What a command answers.
@@ -57,7 +57,7 @@ pub enum Response {
     /// Nothing was done, and nothing will be.
     Refused(Refusal),
     /// It is noted.
-    Noted,
+    Ok,
     /// The client's name.
     Registered(ClientId),
 }
@@ -67,96 +67,96 @@ pub enum Response {
 pub enum Refusal {
     /// It is there already.
     #[error("{0} is there already")]
-    Present(Gid),
+    GroupExists(Gid),
     /// There is no such group.
     #[error("there is no {0}: see who is there with `members`")]
-    Absent(Gid),
+    NoSuchGroup(Gid),
     /// There is no such shard.
     #[error("there is no {0}")]
-    NoShard(ShardId),
+    NoSuchShard(ShardId),
     /// The shard is with that group already.
     #[error("{0} is with {1} already")]
-    There(ShardId, Gid),
+    AlreadyOwned(ShardId, Gid),
     /// The store has begun already.
     #[error("the number of shards is decided before the first group joins, and stays")]
-    Begun,
+    ShardingFixed,
     /// A group's number or members cannot be.
     #[error("{0} cannot be: a group has a number from 1 on, and 1 to 9 replicas with addresses")]
-    Unsound(Gid),
+    InvalidGroup(Gid),
     /// Nobody is named, or too many are.
     #[error("name 1 to 64 groups at once, and no more than 1024 in all")]
-    TooMany,
+    InvalidGroupCount,
     /// The table of configurations is full, and a group needs the oldest.
     #[error("there are too many configurations that {0} has not seen yet: is it running?")]
-    Full(Gid),
+    HistoryFull(Gid),
     /// Work is not moved now.
     #[error("nothing is moved: {0}")]
-    Calm(Calm),
+    NoRebalance(NoRebalance),
     /// Another node has the same number.
     #[error(
         "node {} is known under another address: each node of a store has a number of its own; if it has \
          moved, all its groups leave and come again together", .0.0
     )]
-    Namesake(NodeId),
+    DuplicateNodeId(NodeId),
     /// It has left, and others still need it where it was.
     #[error(
         "{0} has left, and is still needed where it was: let it join with the same nodes, or wait"
     )]
-    Elsewhere(Gid),
+    MembersChanged(Gid),
     /// The requested configuration was discarded; this is the oldest one that is kept.
     #[error("that configuration was forgotten: {0} is the oldest there is")]
-    Gone(ConfigNum),
+    ConfigDiscarded(ConfigNum),
 }
 
-/// Why work is left where it is. See [`load`](crate::load).
+/// Why work is left where it is. See [`load`](crate::rebalance).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Calm {
+pub enum NoRebalance {
     /// No group has much more than the others.
     #[error("no group has more than 1.25 times the work of the average")]
-    Even,
+    Balanced,
     /// It has not been so for long.
     #[error("one group has more work than the others, but not for half a minute yet")]
-    Young,
+    ImbalanceTooRecent,
     /// The last moves were a moment ago.
     #[error("shards were moved less than half a minute ago")]
-    Settling,
+    Cooldown,
     /// No move would help.
     #[error("no shard can be moved that would lower the most work that a group has")]
-    Helpless,
+    NoUsefulMove,
     /// One may be dead.
     #[error("{0} has not said lately what it does: is it running?")]
-    Silent(Gid),
+    NoRecentReport(Gid),
 }
 
 /// What a shardmaster can be asked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Question {
+pub enum Query {
     /// This configuration; the newest if none is named or there is none of that number yet.
     Map(Option<ConfigNum>),
     /// A group has come so far: what comes next?
-    News {
+    NextConfig {
         /// Which group.
         gid: Gid,
         /// The configuration that it has come to.
-        has: ConfigNum,
+        current: ConfigNum,
     },
     /// Has each of these groups everything that this configuration gave it?
-    Have(Vec<(Gid, ConfigNum)>),
+    Installed(Vec<(Gid, ConfigNum)>),
     /// Who is there, and how far is everybody?
     Overview,
 }
 
 /// What it answers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum QueryResult {
     /// The configuration.
     Map(ShardMap),
     /// That configuration was forgotten; this is the oldest there is.
-    Gone(ConfigNum),
+    ConfigDiscarded(ConfigNum),
     /// The next configuration, if there is one, and the client ids that have expired.
-    News(Option<ShardMap>, Expired),
+    NextConfig(Option<ShardMap>, ExpiredClients),
     /// Whether each has, in their order.
-    Have(Vec<bool>),
+    Installed(Vec<bool>),
     /// Who is there, and how far.
     Overview(Overview),
 }
@@ -169,13 +169,13 @@ pub struct Overview {
     /// The oldest that is kept.
     pub oldest: ConfigNum,
     /// Up to which configuration each group has everything, if it ever said so.
-    pub reached: BTreeMap<Gid, ConfigNum>,
+    pub installed: BTreeMap<Gid, ConfigNum>,
     /// Operations a second on each group, lately.
-    pub work: BTreeMap<Gid, u64>,
+    pub load: BTreeMap<Gid, u64>,
     /// What a rebalance would do now, or why nothing.
-    pub plan: Result<Vec<(ShardId, Gid)>, Calm>,
+    pub rebalance_plan: Result<Vec<(ShardId, Gid)>, NoRebalance>,
     /// Whether work is balanced by itself.
-    pub automatic: bool,
+    pub is_auto_rebalance_on: bool,
     /// How many client ids are valid.
     pub clients: u64,
 }
@@ -185,20 +185,23 @@ impl Overview {
     /// ever. False as long as a shard waits for a group.
     #[must_use]
     pub fn is_installed(&self, num: ConfigNum) -> bool {
-        let has = |gid: &Gid| self.reached.get(gid).is_some_and(|reached| *reached >= num);
-        let waits = |place: &Place| !place.gid.is_some() && place.from.is_some();
-        let left = |gid: &Gid| self.map.departed.get(gid).is_some_and(|it| it.left <= num);
-        self.map.groups.iter().all(|(gid, joined)| joined.came > num || has(gid))
-            && !self.map.places.iter().any(waits)
+        let has_installed =
+            |gid: &Gid| self.installed.get(gid).is_some_and(|installed| *installed >= num);
+        let is_orphaned = |assignment: &ShardAssignment| {
+            !assignment.gid.is_some() && assignment.previous_owner.is_some()
+        };
+        let has_left = |gid: &Gid| self.map.removed.get(gid).is_some_and(|it| it.left_at <= num);
+        self.map.groups.iter().all(|(gid, group)| group.joined_at > num || has_installed(gid))
+            && !self.map.assignments.iter().any(is_orphaned)
             // Who came later has nothing yet, and may have to ask one of them for it.
-            && !self.map.needed(&self.reached).iter().any(|gid| left(gid) || !has(gid))
+            && !self.map.draining_groups(&self.installed).iter().any(|gid| has_left(gid) || !has_installed(gid))
     }
 
     /// The groups that have left, and that others still need.
     #[must_use]
-    pub fn needed(&self) -> BTreeSet<Gid> {
-        self.map.needed(&self.reached)
+    pub fn draining_groups(&self) -> BTreeSet<Gid> {
+        self.map.draining_groups(&self.installed)
     }
 }
 
-coded!(Command, Response, Question, Answer);
+impl_codec!(Command, Response, Query, QueryResult);

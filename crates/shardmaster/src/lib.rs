@@ -26,7 +26,7 @@
 //!                                             what comes behind 2? ◀── groups, one by one
 //! ```
 //!
-//! A [`Place`] says of a shard not only who serves it but since when, and who had it before: that is
+//! A [`ShardAssignment`] says of a shard not only who serves it but since when, and who had it before: that is
 //! whose image the new owner must have first. A group that left stays on the map as long as somebody
 //! may need what only it has.
 //!
@@ -48,24 +48,24 @@
 //!
 //! # Reading order
 //!
-//! [`noun`], [`partition`], [`map`], [`mod@balance`], [`command`], [`load`], [`roster`],
-//! [`core`](mod@core); then the shell: [`service`], [`server`], [`client`].
+//! [`noun`], [`partition`], [`shard_map`], [`mod@balance`], [`command`], [`rebalance`], [`client_registry`],
+//! [`state_machine`](mod@state_machine); then the shell: [`service`], [`server`], [`client`].
 
 pub mod noun;
 
 pub mod partition;
 
-pub mod map;
+pub mod shard_map;
 
 pub mod balance;
 
 pub mod command;
 
-pub mod load;
+pub mod rebalance;
 
-pub mod roster;
+pub mod client_registry;
 
-pub mod core;
+pub mod state_machine;
 
 pub mod service;
 
@@ -75,14 +75,16 @@ pub mod client;
 
 pub use balance::balance;
 pub use client::{Client, Connections, Error};
-pub use command::{Answer, Calm, Change, Command, Overview, Question, Refusal, Report, Response};
-pub use core::Master;
-pub use map::{Departed, Joined, Place, ShardMap};
+pub use client_registry::ExpiredClients;
+pub use command::{
+    Change, Command, NoRebalance, Overview, Query, QueryResult, Refusal, Report, Response,
+};
 pub use noun::{
-    ConfigNum, MAX_ADDRESS, MAX_AT_ONCE, MAX_GROUPS, MAX_MEMBERS, MAX_SHARDS, Members, SHARDS,
-    ShardId,
+    ConfigNum, DEFAULT_SHARDS, MAX_ADDRESS_LEN, MAX_GROUPS, MAX_GROUPS_PER_CHANGE, MAX_MEMBERS,
+    MAX_SHARDS, Members, ShardId,
 };
 pub use partition::{Partitioner, Scheme};
 pub use protocol::Gid;
-pub use roster::Expired;
-pub use server::TICK;
+pub use server::TICK_INTERVAL;
+pub use shard_map::{GroupInfo, RemovedGroup, ShardAssignment, ShardMap};
+pub use state_machine::ShardMaster;

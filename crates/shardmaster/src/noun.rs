@@ -35,12 +35,12 @@ pub type Members = BTreeMap<NodeId, String>;
 /// Replicas of one group, at most.
 pub const MAX_MEMBERS: usize = 9;
 /// The longest address, in bytes.
-pub const MAX_ADDRESS: usize = 255;
+pub const MAX_ADDRESS_LEN: usize = 255;
 /// Groups at a time, at most.
 pub const MAX_GROUPS: usize = 1024;
 /// Groups that one command may bring or send away, at most.
-pub const MAX_AT_ONCE: usize = 64;
+pub const MAX_GROUPS_PER_CHANGE: usize = 64;
 /// Shards, at most.
 pub const MAX_SHARDS: u16 = 4096;
 /// Shards, unless somebody wants another number.
-pub const SHARDS: u16 = 256;
+pub const DEFAULT_SHARDS: u16 = 256;

@@ -18,7 +18,7 @@ pub enum Scheme {
     /// By CRC-32C of the key, or of what stands between its first `{` and the `}` behind that if
     /// there is anything: keys with the same tag are always together.
     #[default]
-    Tagged,
+    HashTag,
     /// By the key's first byte, as courses do it.
     FirstByte,
 }
@@ -26,17 +26,17 @@ pub enum Scheme {
 impl Partitioner for Scheme {
     fn shard(&self, key: &[u8], shards: u16) -> ShardId {
         let shards = u32::from(shards.max(1));
-        let spread = match self {
-            Self::Tagged => crc32c::crc32c(tag(key)),
+        let hash = match self {
+            Self::HashTag => crc32c::crc32c(hash_tag(key)),
             Self::FirstByte => u32::from(key.first().copied().unwrap_or_default()),
         };
         // Smaller than the number of shards, which has sixteen bits.
-        ShardId((spread % shards) as u16)
+        ShardId((hash % shards) as u16)
     }
 }
 
 /// What decides where a key belongs.
-fn tag(key: &[u8]) -> &[u8] {
+fn hash_tag(key: &[u8]) -> &[u8] {
     let inside = key.iter().position(|byte| *byte == b'{').map(|open| &key[open + 1..]);
     let tag = inside.and_then(|rest| rest.split(|byte| *byte == b'}').next().zip(Some(rest)));
     match tag {

@@ -1,36 +1,38 @@
 //! The wire contract with clients and groups: that of every replicated machine, for a shardmaster.
 
 use bytes::Bytes;
-use paxosrsm::{Coded, Refused, front::Public, sessions};
+use paxosrsm::{Codec, RequestError, client_service::RequestValidator, sessions};
 use protocol::NodeId;
 
-use crate::{Command, Master, Question};
+use crate::{Command, Query, ShardMaster};
 
 /// Longest command, in bytes: many groups that join at once.
 pub const MAX_COMMAND: usize = 256 << 10;
 
-impl Public for Master {
+impl RequestValidator for ShardMaster {
     const SERVICE: &'static str = "master";
 
-    fn admit(_: Option<NodeId>, bytes: &Bytes) -> Result<(), Refused> {
+    fn validate_command(_: Option<NodeId>, bytes: &Bytes) -> Result<(), RequestError> {
         if bytes.len() > MAX_COMMAND {
-            return Err(Refused::TooLarge);
+            return Err(RequestError::TooLarge);
         }
         let command = match sessions::Command::<Command>::decode(bytes) {
             Some(sessions::Command::Register) => return Ok(()),
-            Some(sessions::Command::Do { command, .. }) => command,
+            Some(sessions::Command::Execute { command, .. }) => command,
             // What may happen twice: a name that is not used costs nothing, the rest says how
             // things are.
-            Some(sessions::Command::Bare(command)) if !matches!(command, Command::Change(_)) => {
+            Some(sessions::Command::Idempotent(command))
+                if !matches!(command, Command::Change(_)) =>
+            {
                 command
             }
-            _ => return Err(Refused::Malformed),
+            _ => return Err(RequestError::Malformed),
         };
         // Time comes from the replicas themselves.
-        if command == Command::Tick { Err(Refused::Malformed) } else { Ok(()) }
+        if command == Command::Tick { Err(RequestError::Malformed) } else { Ok(()) }
     }
 
-    fn admit_query(_: Option<NodeId>, query: &Bytes) -> Result<(), Refused> {
-        Question::decode(query).map(|_| ()).ok_or(Refused::Malformed)
+    fn validate_query(_: Option<NodeId>, query: &Bytes) -> Result<(), RequestError> {
+        Query::decode(query).map(|_| ()).ok_or(RequestError::Malformed)
     }
 }

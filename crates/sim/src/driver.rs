@@ -1,96 +1,96 @@
 //! Drives one core by hand, with a log in memory.
 
-use protocol::{CallId, Core, Desk, Lsn, NodeId, Time, Word};
+use protocol::{Action, CallId, Core, Lsn, NodeId, RawNode, Time};
 
 /// One core, and everything that it saved, sent, answered and put out.
 ///
-/// Give events to [`desk`](Self::desk), then call [`sync`](Self::sync), or
+/// Give events to [`raw_node`](Self::raw_node), then call [`sync`](Self::sync), or
 /// [`collect`](Self::collect) to keep the disk waiting.
 pub struct Driver<C: Core> {
     /// The core.
-    pub desk: Desk<C>,
+    pub raw_node: RawNode<C>,
     /// The current time.
     pub now: Time,
     /// The records that the core saved, oldest first.
     pub records: Vec<C::Record>,
     /// Records below this one are no longer needed.
-    pub keep_from: Lsn,
+    pub first_needed: Lsn,
     /// Calls to other nodes.
     pub sent: Vec<(NodeId, CallId, C::Request)>,
     /// Replies that were not taken yet, each with the number of its request.
     pub replies: Vec<(u64, C::Reply)>,
     /// Outputs for the layer above.
     pub outputs: Vec<C::Output>,
-    requests: u64,
+    last_request_id: u64,
 }
 
 impl<C: Core> Driver<C> {
     /// Starts at time zero.
-    pub fn new(desk: Desk<C>) -> Self {
+    pub fn new(raw_node: RawNode<C>) -> Self {
         Self {
-            desk,
+            raw_node,
             now: Time::ZERO,
             records: Vec::new(),
-            keep_from: Lsn(0),
+            first_needed: Lsn(0),
             sent: Vec::new(),
             replies: Vec::new(),
             outputs: Vec::new(),
-            requests: 0,
+            last_request_id: 0,
         }
     }
 
     /// The core, to look at.
     pub fn core(&self) -> &C {
-        self.desk.core()
+        self.raw_node.core()
     }
 
     /// Takes new records and whatever may leave, without making anything durable.
     pub fn collect(&mut self) {
-        self.records.extend(self.desk.records());
-        while let Some(word) = self.desk.next_word() {
-            match word {
-                Word::Send { to, call, request } => self.sent.push((to, call, request)),
-                Word::Answer { ticket, reply } => self.replies.push((ticket, reply)),
-                Word::Output(output) => self.outputs.push(output),
-                Word::Forget(keep) => self.keep_from = keep,
+        self.records.extend(self.raw_node.drain_records());
+        while let Some(action) = self.raw_node.next_action() {
+            match action {
+                Action::Send { to, call, request } => self.sent.push((to, call, request)),
+                Action::Reply { request_id, reply } => self.replies.push((request_id, reply)),
+                Action::Output(output) => self.outputs.push(output),
+                Action::TruncateLog(first_needed) => self.first_needed = first_needed,
             }
         }
     }
 
     /// Makes every record durable, until the core saves no more.
     pub fn sync(&mut self) {
-        while self.desk.durable_up_to() < self.desk.saved() {
-            self.desk.durable(self.now, self.desk.saved());
+        while self.raw_node.durable_lsn() < self.raw_node.saved_lsn() {
+            self.raw_node.on_durable(self.now, self.raw_node.saved_lsn());
         }
         self.collect();
     }
 
     /// Delivers a request from a peer or a client, without a sync. Returns its number, from 1.
     pub fn submit(&mut self, from: Option<NodeId>, request: C::Request) -> u64 {
-        self.requests += 1;
-        self.desk.request(self.now, self.requests, from, request);
+        self.last_request_id += 1;
+        self.raw_node.on_request(self.now, self.last_request_id, from, request);
         self.collect();
-        self.requests
+        self.last_request_id
     }
 
     /// Removes the reply to the request with this number, if it has come.
-    pub fn take_reply(&mut self, request: u64) -> Option<C::Reply> {
-        let at = self.replies.iter().position(|(number, _)| *number == request)?;
-        Some(self.replies.remove(at).1)
+    pub fn take_reply(&mut self, request_id: u64) -> Option<C::Reply> {
+        let index = self.replies.iter().position(|(id, _)| *id == request_id)?;
+        Some(self.replies.remove(index).1)
     }
 
     /// Delivers a request and syncs. Returns the reply, unless the core keeps the caller waiting.
     pub fn call(&mut self, from: Option<NodeId>, request: C::Request) -> Option<C::Reply> {
-        let number = self.submit(from, request);
+        let request_id = self.submit(from, request);
         self.sync();
-        self.take_reply(number)
+        self.take_reply(request_id)
     }
 
     /// Lets time pass until `end`, waking the core and syncing at each of its deadlines.
     pub fn run_until(&mut self, end: Time) {
-        while let Some(deadline) = self.desk.deadline().filter(|deadline| *deadline <= end) {
+        while let Some(deadline) = self.raw_node.deadline().filter(|deadline| *deadline <= end) {
             self.now = self.now.max(deadline);
-            self.desk.wake(self.now);
+            self.raw_node.wake(self.now);
             self.sync();
         }
         self.now = self.now.max(end);

@@ -15,7 +15,7 @@ pub trait Model: Sized {
     fn actions(&self) -> Vec<Self::Action>;
 
     /// The state after `action`.
-    fn after(&self, action: &Self::Action) -> Self;
+    fn successor(&self, action: &Self::Action) -> Self;
 
     /// What identifies this state. Of states with equal keys only the first is checked and
     /// searched, so it must cover everything that the check reads.
@@ -42,7 +42,7 @@ pub fn explore<M: Model>(
     let mut queue = VecDeque::from([(start, Vec::new())]);
     while let Some((state, path)) = queue.pop_front() {
         for action in state.actions() {
-            let next = state.after(&action);
+            let next = state.successor(&action);
             if seen.insert(fingerprint(&next)) {
                 let path = [path.as_slice(), &[action]].concat();
                 check(&next).map_err(|error| format!("{error}\nafter {path:?}"))?;

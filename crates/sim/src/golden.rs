@@ -10,7 +10,7 @@ use protocol::codec;
 use serde::{Serialize, de::DeserializeOwned};
 
 /// Zeros in a row from which on they are counted instead of written.
-const RUN: usize = 16;
+const MIN_ZERO_RUN: usize = 16;
 
 /// One golden file, and what a test says must be in it.
 pub struct Golden {
@@ -28,7 +28,7 @@ impl Golden {
     }
 
     /// Says what follows.
-    pub fn about(&mut self, comment: &str) {
+    pub fn section(&mut self, comment: &str) {
         let gap = if self.text.is_empty() { "" } else { "\n" };
         // Writing to a string cannot fail.
         let _ = writeln!(self.text, "{gap}# {comment}");
@@ -39,7 +39,7 @@ impl Golden {
     /// # Panics
     ///
     /// If the name was used before.
-    pub fn hold(&mut self, name: &str, bytes: &[u8]) {
+    pub fn add(&mut self, name: &str, bytes: &[u8]) {
         assert!(!self.names.iter().any(|used| used == name), "{name} is there twice");
         self.names.push(name.to_owned());
         let _ = writeln!(self.text, "{name}: {}", hex(bytes));
@@ -52,24 +52,24 @@ impl Golden {
     /// # Panics
     ///
     /// If a variant has no value, or a value does not come back as it was.
-    pub fn hold_all<T: PartialEq + std::fmt::Debug>(
+    pub fn add_all<T: PartialEq + std::fmt::Debug>(
         &mut self,
         values: &[T],
         (name, all): (fn(&T) -> &'static str, &[&str]),
         encode: impl Fn(&T) -> Vec<u8>,
         decode: impl Fn(&[u8]) -> T,
     ) {
-        for wanted in all {
-            let there = values.iter().any(|value| name(value) == *wanted);
-            assert!(there, "{wanted} has no golden bytes: add a value of it");
+        for variant in all {
+            let is_covered = values.iter().any(|value| name(value) == *variant);
+            assert!(is_covered, "{variant} has no golden bytes: add a value of it");
         }
-        for (at, value) in values.iter().enumerate() {
+        for (index, value) in values.iter().enumerate() {
             let bytes = encode(value);
             assert_eq!(decode(&bytes), *value, "its bytes mean something else");
-            let earlier = values[..at].iter().filter(|other| name(other) == name(value)).count();
+            let earlier = values[..index].iter().filter(|other| name(other) == name(value)).count();
             match earlier {
-                0 => self.hold(name(value), &bytes),
-                earlier => self.hold(&format!("{} {}", name(value), earlier + 1), &bytes),
+                0 => self.add(name(value), &bytes),
+                earlier => self.add(&format!("{} {}", name(value), earlier + 1), &bytes),
             }
         }
     }
@@ -78,13 +78,13 @@ impl Golden {
     ///
     /// # Panics
     ///
-    /// As [`hold_all`](Self::hold_all), and if a value has no form on the wire.
-    pub fn hold_messages<T>(&mut self, values: &[T], variants: (fn(&T) -> &'static str, &[&str]))
+    /// As [`add_all`](Self::add_all), and if a value has no form on the wire.
+    pub fn add_messages<T>(&mut self, values: &[T], variants: (fn(&T) -> &'static str, &[&str]))
     where
         T: PartialEq + std::fmt::Debug + Serialize + DeserializeOwned,
     {
         let encode = |value: &T| codec::encode(value, u64::MAX).expect("it has a form");
-        self.hold_all(values, variants, encode, |bytes| {
+        self.add_all(values, variants, encode, |bytes| {
             codec::decode(bytes, u64::MAX).expect("it means something")
         });
     }
@@ -94,7 +94,7 @@ impl Golden {
     /// # Panics
     ///
     /// With the first line that differs.
-    pub fn end(self) {
+    pub fn finish(self) {
         if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
             if let Some(dir) = self.path.parent() {
                 fs::create_dir_all(dir).expect("the directory of golden files");
@@ -102,30 +102,30 @@ impl Golden {
             return fs::write(&self.path, &self.text).expect("a golden file");
         }
         let path = self.path.display();
-        let held = fs::read_to_string(&self.path)
+        let expected = fs::read_to_string(&self.path)
             .unwrap_or_else(|error| panic!("{path}: {error}; `cargo xtask golden` makes it"));
-        for (held, now) in held.lines().zip(self.text.lines()) {
+        for (expected, actual) in expected.lines().zip(self.text.lines()) {
             assert_eq!(
-                held, now,
+                expected, actual,
                 "{path} says otherwise: whoever changes these bytes has changed a format, and \
                  must raise its version"
             );
         }
-        assert_eq!(held.lines().count(), self.text.lines().count(), "{path} has more or less");
+        assert_eq!(expected.lines().count(), self.text.lines().count(), "{path} has more or less");
     }
 }
 
 fn hex(bytes: &[u8]) -> String {
     let mut text = String::new();
-    let mut rest = bytes;
-    while let Some((first, behind)) = rest.split_first() {
-        let zeros = rest.iter().take_while(|byte| **byte == 0).count();
-        if zeros >= RUN {
+    let mut remaining = bytes;
+    while let Some((first, tail)) = remaining.split_first() {
+        let zeros = remaining.iter().take_while(|byte| **byte == 0).count();
+        if zeros >= MIN_ZERO_RUN {
             let _ = write!(text, " 00*{zeros} ");
-            rest = &rest[zeros..];
+            remaining = &remaining[zeros..];
         } else {
             let _ = write!(text, "{first:02x}");
-            rest = behind;
+            remaining = tail;
         }
     }
     text.trim().to_owned()

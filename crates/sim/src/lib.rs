@@ -2,7 +2,7 @@
 //!
 //! # What it promises
 //!
-//! The cores that run here are the shipped ones, behind the shipped [`Desk`](protocol::Desk). Same
+//! The cores that run here are the shipped ones, behind the shipped [`RawNode`](protocol::RawNode). Same
 //! seed, same binary: the same events in the same order, to the last draw of chance. After every
 //! single event the subject's invariants are checked; after the storm the world is healed and must
 //! come to rest. A failing seed prints the command that replays it, and shrinks.
@@ -36,16 +36,16 @@
 //!
 //! # Reading order
 //!
-//! [`world`], [`weather`], [`mod@shrink`], [`stage`] for the golden scripts, [`golden`] for bytes,
-//! [`runner`] for seeds and planted bugs, [`Driver`] for one core, [`explore()`] for searches.
+//! [`world`], [`fault_plan`], [`mod@shrink`], [`script_runner`] for the golden scripts, [`golden`] for bytes,
+//! [`runner`] for seeds and mutants, [`Driver`] for one core, [`explore()`] for searches.
 
 pub mod world;
 
-pub mod weather;
+pub mod fault_plan;
 
 pub mod shrink;
 
-pub mod stage;
+pub mod script_runner;
 
 pub mod golden;
 
@@ -59,9 +59,11 @@ mod scripts;
 
 pub use driver::Driver;
 pub use explore::{Model, explore};
+pub use fault_plan::{Fault, FaultPlan, LinkProfile};
 pub use runner::{in_own_process, is_replay, is_soak, is_tracing, seeds};
+pub use script_runner::ScriptRunner;
 pub use scripts::run_scripts;
 pub use shrink::shrink;
-pub use stage::Stage;
-pub use weather::{Climate, Fault, Plan};
-pub use world::{Checked, Io, Subject, Toll, Trouble, View, WATCHDOG, World};
+pub use world::{
+    CheckResult, FaultStats, Io, SystemUnderTest, View, Violation, WATCHDOG_TIMEOUT, World,
+};

@@ -1,4 +1,4 @@
-//! Runs a test with many seeds, with a planted bug, or in a process of its own.
+//! Runs a test with many seeds, with a mutant, or in a process of its own.
 //!
 //! Tests are ordinary `#[test]` functions. `cargo xtask soak` and `cargo xtask replay` steer them
 //! through three environment variables.
@@ -11,7 +11,7 @@ use std::{
     thread,
 };
 
-use protocol::planted;
+use protocol::mutants;
 
 /// The number of the soak round. Each round has seeds of its own.
 const SOAK: &str = "SYNOD_SOAK";
@@ -25,7 +25,7 @@ const CHILD: &str = "SYNOD_TEST_CHILD";
 /// How many times more seeds a soak round runs than `cargo test`.
 const SOAK_FACTOR: u64 = 20;
 
-fn number(variable: &str) -> Option<u64> {
+fn env_number(variable: &str) -> Option<u64> {
     let text = env::var(variable).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{variable} must be a number, not {text:?}")))
 }
@@ -33,13 +33,13 @@ fn number(variable: &str) -> Option<u64> {
 /// Whether this is a soak round, in which searches go deeper and rare states are demanded.
 #[must_use]
 pub fn is_soak() -> bool {
-    number(SOAK).is_some()
+    env_number(SOAK).is_some()
 }
 
 /// Whether a single seed is replayed. Assertions over all seeds do not apply then.
 #[must_use]
 pub fn is_replay() -> bool {
-    number(SEED).is_some()
+    env_number(SEED).is_some()
 }
 
 /// Whether simulations print every event.
@@ -54,7 +54,7 @@ fn test_name() -> String {
 }
 
 fn seed_range(count: u64) -> Range<u64> {
-    match (number(SEED), number(SOAK)) {
+    match (env_number(SEED), env_number(SOAK)) {
         (Some(seed), _) => seed..seed + 1,
         (None, Some(round)) => round * count * SOAK_FACTOR..(round + 1) * count * SOAK_FACTOR,
         (None, None) => 0..count,
@@ -98,7 +98,7 @@ pub fn run_test(test: &str, variable: &str, value: &str) -> (bool, String) {
         .args([test, "--exact", "--include-ignored", "--nocapture"])
         .env(variable, value)
         .env("RUST_BACKTRACE", "0");
-    if variable == planted::VARIABLE {
+    if variable == mutants::ENV_VAR {
         // The everyday seeds must suffice, and a bug must never write a golden file.
         command.env_remove(SOAK).env_remove(SEED).env_remove("UPDATE_GOLDENFILES");
     }
@@ -134,29 +134,29 @@ pub fn panic_message(flaw: &str, suite: impl FnOnce()) -> String {
     text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default()
 }
 
-/// Asserts that `test` fails while the planted bug `bug` is active, and prints how it failed.
+/// Asserts that `test` fails while the mutant `mutant` is active, and prints how it failed.
 ///
 /// # Panics
 ///
 /// If the test passes.
-pub fn assert_caught(bug: &str, test: &str) {
-    let bug = bug.replace('_', "-");
-    let (passed, printed) = run_test(test, planted::VARIABLE, &bug);
-    assert!(!passed, "{test} does not catch the planted bug {bug}");
+pub fn assert_caught(mutant: &str, test: &str) {
+    let mutant = mutant.replace('_', "-");
+    let (passed, printed) = run_test(test, mutants::ENV_VAR, &mutant);
+    assert!(!passed, "{test} does not catch the mutant {mutant}");
     let reason = printed.lines().skip_while(|line| !line.contains("panicked at")).nth(1);
     let seed = printed.lines().find_map(|line| Some(&line[line.find(" --seed ")?..]));
-    println!("caught {bug}: {test}{}: {:.120}", seed.unwrap_or(""), reason.unwrap_or(""));
+    println!("caught {mutant}: {test}{}: {:.120}", seed.unwrap_or(""), reason.unwrap_or(""));
 }
 
-/// Declares which test catches which planted bugs: `"module::test" => [bug_name, ...], ...`.
+/// Declares which test catches which mutants: `"module::test" => [bug_name, ...], ...`.
 ///
-/// Each bug becomes a test `planted_bugs::bug_name`, which runs the named test of the same program
-/// with the bug `bug-name` active and demands that it fails.
+/// Each bug becomes a test `mutants::bug_name`, which runs the named test of the same program
+/// with the bug `mutant-name` active and demands that it fails.
 #[macro_export]
-macro_rules! planted_bugs {
+macro_rules! mutants {
     ($($test:literal => [$($bug:ident),+ $(,)?]),+ $(,)?) => {
         #[cfg(debug_assertions)]
-        mod planted_bugs {
+        mod mutants {
             $($(
                 #[test]
                 fn $bug() {

@@ -1,28 +1,32 @@
 //! From a bad day to the few events that made it bad.
 
-use crate::Plan;
+use crate::FaultPlan;
 
 /// The smallest plan found that still fails: faults are left out in ever smaller runs as long as
-/// `fails` says the same trouble remains. At most `tries` runs.
-pub fn shrink(mut plan: Plan, mut tries: usize, mut fails: impl FnMut(&Plan) -> bool) -> Plan {
-    let mut run = plan.faults.len().div_ceil(2);
-    while run > 0 && tries > 0 {
-        let mut at = 0;
-        let mut smaller = false;
-        while at < plan.faults.len() && tries > 0 {
-            let mut without = plan.clone();
-            let end = (at + run).min(without.faults.len());
-            without.faults.drain(at..end);
-            tries -= 1;
-            if fails(&without) {
-                plan = without;
-                smaller = true;
+/// `still_fails` says the same trouble remains. At most `max_runs` runs.
+pub fn shrink(
+    mut plan: FaultPlan,
+    mut max_runs: usize,
+    mut still_fails: impl FnMut(&FaultPlan) -> bool,
+) -> FaultPlan {
+    let mut chunk_len = plan.faults.len().div_ceil(2);
+    while chunk_len > 0 && max_runs > 0 {
+        let mut start = 0;
+        let mut has_shrunk = false;
+        while start < plan.faults.len() && max_runs > 0 {
+            let mut candidate = plan.clone();
+            let end = (start + chunk_len).min(candidate.faults.len());
+            candidate.faults.drain(start..end);
+            max_runs -= 1;
+            if still_fails(&candidate) {
+                plan = candidate;
+                has_shrunk = true;
             } else {
-                at += run;
+                start += chunk_len;
             }
         }
-        if !smaller {
-            run /= 2;
+        if !has_shrunk {
+            chunk_len /= 2;
         }
     }
     plan

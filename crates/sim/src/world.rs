@@ -10,7 +10,7 @@ mod node;
 
 mod report;
 
-pub mod subject;
+pub mod system;
 
 use std::{
     cmp::Reverse,
@@ -20,94 +20,94 @@ use std::{
 
 use protocol::{CallId, Core, NodeId, Rng, Time};
 
-use crate::{Fault, Plan};
+use crate::{Fault, FaultPlan};
 
-pub use faults::Toll;
-pub(crate) use node::Node;
-pub use report::WATCHDOG;
-pub use subject::{Checked, Io, Output, Record, Reply, Subject, View};
+pub use faults::FaultStats;
+pub(crate) use node::SimNode;
+pub use report::WATCHDOG_TIMEOUT;
+pub use system::{CheckResult, Io, Output, Record, Reply, SystemUnderTest, View};
 
 /// Something is wrong.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Trouble {
+pub struct Violation {
     /// When.
     pub at: Time,
     /// Where.
     pub node: NodeId,
     /// What: an invariant by name, or what a node said too early, or what never came to rest.
-    pub what: String,
+    pub message: String,
 }
 
-enum What<C: Core> {
-    Request { from: NodeId, life: u64, to: NodeId, call: CallId, request: C::Request },
-    Reply { from: NodeId, to: NodeId, life: u64, call: CallId, reply: C::Reply },
-    Failed { node: NodeId, life: u64, to: NodeId, call: CallId },
-    Synced { node: NodeId, life: u64, count: usize },
-    Sick { node: NodeId, life: u64 },
-    Wake { node: NodeId, life: u64 },
-    Local { node: NodeId, ticket: u64, request: C::Request },
+enum Event<C: Core> {
+    Request { from: NodeId, incarnation: u64, to: NodeId, call: CallId, request: C::Request },
+    Reply { from: NodeId, to: NodeId, incarnation: u64, call: CallId, reply: C::Reply },
+    Failed { node: NodeId, incarnation: u64, to: NodeId, call: CallId },
+    Synced { node: NodeId, incarnation: u64, count: usize },
+    DiskStalled { node: NodeId, incarnation: u64 },
+    Wake { node: NodeId, incarnation: u64 },
+    Local { node: NodeId, request_id: u64, request: C::Request },
     Timer(u64),
     Fault(Fault),
 }
 
-struct Entry<C: Core> {
+struct ScheduledEvent<C: Core> {
     at: Time,
-    number: u64,
+    seq: u64,
     /// It has waited its turn at a slow node already.
-    served: bool,
-    what: What<C>,
+    is_slowed: bool,
+    event: Event<C>,
 }
 
-impl<C: Core> PartialEq for Entry<C> {
+impl<C: Core> PartialEq for ScheduledEvent<C> {
     fn eq(&self, other: &Self) -> bool {
-        self.number == other.number
+        self.seq == other.seq
     }
 }
-impl<C: Core> Eq for Entry<C> {}
-impl<C: Core> PartialOrd for Entry<C> {
+impl<C: Core> Eq for ScheduledEvent<C> {}
+impl<C: Core> PartialOrd for ScheduledEvent<C> {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
-impl<C: Core> Ord for Entry<C> {
+impl<C: Core> Ord for ScheduledEvent<C> {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        (self.at, self.number).cmp(&(other.at, other.number))
+        (self.at, self.seq).cmp(&(other.at, other.seq))
     }
 }
 
 /// A ticket that a peer's call was given, so that its answer finds the way back.
-const PEER_TICKET: u64 = 1 << 63;
+const PEER_REQUEST_BASE: u64 = 1 << 63;
 /// A sync that takes longer makes its node report a sick disk.
-const SICK_AFTER: Duration = Duration::from_millis(500);
+const DISK_STALL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Nodes, links, disks and a clock.
-pub struct World<S: Subject> {
+pub struct World<S: SystemUnderTest> {
     /// What is simulated.
-    pub subject: S,
-    nodes: BTreeMap<NodeId, Node<S::Core>>,
-    plan: Plan,
+    pub system: S,
+    nodes: BTreeMap<NodeId, SimNode<S::Core>>,
+    plan: FaultPlan,
     now: Time,
-    heap: BinaryHeap<Reverse<Entry<S::Core>>>,
-    number: u64,
+    queue: BinaryHeap<Reverse<ScheduledEvent<S::Core>>>,
+    seq: u64,
     rng: Rng,
     io_rng: Rng,
     /// What is checked when must not change what happens.
     twin_rng: Rng,
     cuts: BTreeSet<(NodeId, NodeId)>,
     /// How many groups the nodes are in, if they are.
-    groups: usize,
+    partition_count: usize,
     deaf: BTreeSet<NodeId>,
     /// Nodes whose messages get lost, per mille.
     lossy: BTreeMap<NodeId, u64>,
     /// Paths on which messages take so long.
     delayed: BTreeMap<(NodeId, NodeId), (Duration, Duration)>,
     /// Calls by peers that wait for an answer: ticket -> caller, its life, call, and who answers.
-    tickets: BTreeMap<u64, (NodeId, u64, CallId)>,
-    next_ticket: u64,
+    peer_requests: BTreeMap<u64, (NodeId, u64, CallId)>,
+    last_request_id: u64,
     /// Calls that wait for an answer: caller, its life, call -> whom, and since when.
     outstanding: BTreeMap<(NodeId, u64, CallId), (NodeId, Time)>,
     /// Events in a row without any time passing.
-    crowded: u64,
+    events_at_instant: u64,
     hash: u64,
     /// Events so far.
     pub events: u64,
@@ -116,43 +116,43 @@ pub struct World<S: Subject> {
     /// Times a node lost power.
     pub crashes: u64,
     /// What was really done to the world.
-    pub toll: Toll,
+    pub stats: FaultStats,
     /// Whether every event is printed.
     is_tracing: bool,
 }
 
-impl<S: Subject> World<S> {
+impl<S: SystemUnderTest> World<S> {
     /// A world of `nodes`, all down until [`start`](Self::start).
-    pub fn new(subject: S, nodes: &[NodeId], plan: Plan) -> Self {
+    pub fn new(system: S, nodes: &[NodeId], plan: FaultPlan) -> Self {
         let rng = Rng::new(plan.seed);
         let mut world = Self {
-            subject,
-            nodes: nodes.iter().map(|node| (*node, Node::new())).collect(),
+            system,
+            nodes: nodes.iter().map(|node| (*node, SimNode::new())).collect(),
             now: Time::ZERO,
-            heap: BinaryHeap::new(),
-            number: 0,
+            queue: BinaryHeap::new(),
+            seq: 0,
             io_rng: rng.fork(2),
             twin_rng: rng.fork(3),
             rng: rng.fork(1),
             cuts: BTreeSet::new(),
-            groups: 0,
+            partition_count: 0,
             deaf: BTreeSet::new(),
             lossy: BTreeMap::new(),
             delayed: BTreeMap::new(),
-            tickets: BTreeMap::new(),
-            next_ticket: PEER_TICKET,
+            peer_requests: BTreeMap::new(),
+            last_request_id: PEER_REQUEST_BASE,
             outstanding: BTreeMap::new(),
-            crowded: 0,
+            events_at_instant: 0,
             hash: 0xcbf2_9ce4_8422_2325,
             events: 0,
             messages: 0,
             crashes: 0,
-            toll: Toll::default(),
+            stats: FaultStats::default(),
             is_tracing: crate::is_tracing(),
             plan,
         };
         for (at, fault) in world.plan.faults.clone() {
-            world.push_at(at, What::Fault(fault));
+            world.schedule_at(at, Event::Fault(fault));
         }
         world
     }
@@ -180,25 +180,25 @@ impl<S: Subject> World<S> {
         for node in self.nodes.keys().copied().collect::<Vec<_>>() {
             self.restart(node);
         }
-        self.push(Duration::ZERO, What::Timer(0));
+        self.schedule(Duration::ZERO, Event::Timer(0));
     }
 
-    /// Runs the storm, then heals the world and demands rest within `patience`, which is at most
-    /// [`WATCHDOG`].
+    /// Runs the storm, then heals the world and demands rest within `timeout`, which is at most
+    /// [`WATCHDOG_TIMEOUT`].
     ///
     /// # Errors
     ///
     /// The first trouble.
-    pub fn run(&mut self, patience: Duration) -> Result<(), Trouble> {
+    pub fn run(&mut self, timeout: Duration) -> Result<(), Violation> {
         self.start();
-        self.run_until(self.plan.storm_until)?;
-        self.calm();
-        let deadline = self.now.plus(patience.min(WATCHDOG));
+        self.run_until(self.plan.fault_phase_end)?;
+        self.heal_all();
+        let deadline = self.now.plus(timeout.min(WATCHDOG_TIMEOUT));
         loop {
-            match self.subject.at_rest(&self.view()) {
+            match self.system.check_quiescent(&self.view()) {
                 Ok(()) => return Ok(()),
-                Err(what) if self.now >= deadline => {
-                    return Err(self.stuck(&format!("never came to rest: {what}")));
+                Err(message) if self.now >= deadline => {
+                    return Err(self.liveness_violation(&format!("never came to rest: {message}")));
                 }
                 Err(_) => self.run_until(self.now.plus(Duration::from_millis(50)))?,
             }
@@ -206,21 +206,21 @@ impl<S: Subject> World<S> {
     }
 
     /// Everything is healed: links, disks, pauses, dead nodes. A disk that was lost is found.
-    pub fn calm(&mut self) {
-        self.heap.retain(|Reverse(entry)| !matches!(entry.what, What::Fault(_)));
-        self.plan.climate = crate::Climate::calm();
+    pub fn heal_all(&mut self) {
+        self.queue.retain(|Reverse(entry)| !matches!(entry.event, Event::Fault(_)));
+        self.plan.profile = crate::LinkProfile::reliable();
         self.cuts.clear();
-        self.groups = 0;
+        self.partition_count = 0;
         self.deaf.clear();
         self.lossy.clear();
         self.delayed.clear();
         let nodes: Vec<NodeId> = self.nodes.keys().copied().collect();
         for node in nodes {
-            self.quicken(node);
-            if let Some(it) = self.nodes.get_mut(&node) {
-                it.slow_until = self.now;
-                it.disk_gone = false;
-                it.paused_until = it.paused_until.min(self.now);
+            self.restore_speed(node);
+            if let Some(state) = self.nodes.get_mut(&node) {
+                state.slow_disk_until = self.now;
+                state.is_disk_lost = false;
+                state.paused_until = state.paused_until.min(self.now);
             }
             self.restart(node);
         }
@@ -231,11 +231,11 @@ impl<S: Subject> World<S> {
     /// # Errors
     ///
     /// The first trouble.
-    pub fn run_until(&mut self, end: Time) -> Result<(), Trouble> {
-        while self.heap.peek().is_some_and(|Reverse(entry)| entry.at <= end) {
-            if let Some(Reverse(entry)) = self.heap.pop() {
-                self.pass(entry.at)?;
-                self.happen(entry)?;
+    pub fn run_until(&mut self, end: Time) -> Result<(), Violation> {
+        while self.queue.peek().is_some_and(|Reverse(entry)| entry.at <= end) {
+            if let Some(Reverse(entry)) = self.queue.pop() {
+                self.advance_time(entry.at)?;
+                self.dispatch(entry)?;
             }
         }
         self.now = self.now.max(end);
@@ -243,13 +243,13 @@ impl<S: Subject> World<S> {
     }
 
     /// Asks `node` something now, as its own process would.
-    pub fn ask(&mut self, node: NodeId, ticket: u64, request: <S::Core as Core>::Request) {
-        self.push(Duration::ZERO, What::Local { node, ticket, request });
+    pub fn submit(&mut self, node: NodeId, request_id: u64, request: <S::Core as Core>::Request) {
+        self.schedule(Duration::ZERO, Event::Local { node, request_id, request });
     }
 
     /// How many records are durable at `node`.
     #[must_use]
-    pub fn durable(&self, node: NodeId) -> usize {
-        self.nodes.get(&node).map_or(0, |it| it.durable.len())
+    pub fn durable_count(&self, node: NodeId) -> usize {
+        self.nodes.get(&node).map_or(0, |state| state.durable.len())
     }
 }

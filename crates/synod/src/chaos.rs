@@ -10,9 +10,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
     cli::{self, Format, StoreKind},
-    failure::Failure,
+    error::CliError,
     store::{self, Connections},
-    trial::{GROUPS, Recorder, Testbed, cluster, supervise},
+    testbed::{GROUPS, Recorder, Testbed, cluster, supervise},
 };
 
 /// The time from one kill to the next, in milliseconds, if the killed node is back by then.
@@ -27,12 +27,15 @@ const ACCOUNTS: u64 = 10;
 const LEADER_KILLS_PER_MILLE: u64 = 500;
 
 /// Runs the chaos test. Fails if it is interrupted or a check fails.
-pub async fn run(flags: &cli::Chaos, (store, format): (StoreKind, Format)) -> Result<(), Failure> {
+pub async fn run(
+    flags: &cli::ChaosFlags,
+    (store, format): (StoreKind, Format),
+) -> Result<(), CliError> {
     if store == StoreKind::Pb {
-        return Err(store::lacks("chaos"));
+        return Err(store::unsupported_by_pb("chaos"));
     }
-    supervise(flags.run.dir.as_deref(), async |dir| {
-        let mut testbed = Testbed::new(store, &flags.run, dir, false)?;
+    supervise(flags.testbed.dir.as_deref(), async |dir| {
+        let mut testbed = Testbed::new(store, &flags.testbed, dir, false)?;
         let workload = testbed.start(GROUPS, ACCOUNTS).await?;
         let (connections, recorder) = (testbed.connections.clone(), testbed.recorder.clone());
         let end = Instant::now() + Duration::from_secs(flags.seconds.into());
@@ -46,13 +49,13 @@ pub async fn run(flags: &cli::Chaos, (store, format): (StoreKind, Format)) -> Re
 }
 
 /// Kills and restarts nodes until `end`, at least once. One is down at a time, so majorities remain.
-async fn kill_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), Failure> {
+async fn kill_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliError> {
     let mut rng = Rng::new(testbed.seed).fork(0xC4A05);
-    let draw = |rng: &mut Rng, (low, high)| Duration::from_millis(rng.range(low, high));
+    let random_duration = |rng: &mut Rng, (low, high)| Duration::from_millis(rng.range(low, high));
     let nodes = testbed.nodes.running();
-    sleep_until(end.min(Instant::now() + draw(&mut rng, KILL_INTERVAL_MS))).await;
+    sleep_until(end.min(Instant::now() + random_duration(&mut rng, KILL_INTERVAL_MS))).await;
     loop {
-        let next = Instant::now() + draw(&mut rng, KILL_INTERVAL_MS);
+        let next_kill = Instant::now() + random_duration(&mut rng, KILL_INTERVAL_MS);
         let killed = if rng.chance(LEADER_KILLS_PER_MILLE) {
             testbed.kill_leader(Gid(1 + rng.below(GROUPS.into()) as u32)).await?
         } else {
@@ -60,9 +63,9 @@ async fn kill_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), Failure> 
             testbed.kill(&[node], "chosen at random")?;
             node
         };
-        sleep(draw(&mut rng, DOWNTIME_MS)).await;
+        sleep(random_duration(&mut rng, DOWNTIME_MS)).await;
         testbed.restart(&[killed]).await?;
-        sleep_until(next.min(end)).await;
+        sleep_until(next_kill.min(end)).await;
         if Instant::now() >= end {
             return Ok(());
         }
@@ -75,16 +78,17 @@ async fn move_shards(
     recorder: &Recorder,
     seed: u64,
     end: Instant,
-) -> Result<usize, Failure> {
+) -> Result<usize, CliError> {
     let Connections::Shard(store) = connections else { return Ok(0) };
     let (mut rng, mut moves) = (Rng::new(seed).fork(0x407E), 0);
     let mut map = cluster::shard_map(store).await?;
     while Instant::now() < end {
-        let (shard, started) = (ShardId(rng.below(map.places.len() as u64) as u16), Instant::now());
+        let (shard, started) =
+            (ShardId(rng.below(map.assignments.len() as u64) as u16), Instant::now());
         let to = Gid(map.owner(shard).0 % GROUPS + 1);
-        map = cluster::change(store, Change::Move(shard, to)).await?;
-        let took = started.elapsed().as_millis();
-        recorder.mark(MarkKind::Note, format!("{shard} moved to {to} in {took} ms"));
+        map = cluster::reconfigure(store, Change::Move(shard, to)).await?;
+        let elapsed_ms = started.elapsed().as_millis();
+        recorder.mark(MarkKind::Note, format!("{shard} moved to {to} in {elapsed_ms} ms"));
         moves += 1;
         sleep_until(end.min(started + MOVE_INTERVAL)).await;
     }

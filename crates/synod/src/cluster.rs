@@ -6,85 +6,90 @@ use std::{
     time::Duration,
 };
 
-use paxosrsm::{Coded, front::Errands};
+use paxosrsm::{Codec, client_service::RetryingClient};
 use serde_json::json;
-use shardkv::{Answer, ConfigNum, Gid, Question, ShardId};
+use shardkv::{ConfigNum, Gid, Query, QueryResult, ShardId};
 use shardmaster::{Change, Client, Refusal};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    cli::{self, ClusterWhat, Format},
-    failure::{Exit, Failure},
-    print::{self, row},
-    settings::Addresses,
-    status::{self, PROBE_TIMEOUT, RETRY_PAUSE},
+    cli::{self, ClusterCommand, Format},
+    config::Addresses,
+    error::{CliError, Exit},
+    output::{self, row},
+    status::{self, PROBE_TIMEOUT, RETRY_INTERVAL},
 };
 
 /// How long `--wait` and `--drain` wait, unless `--timeout` is longer.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) async fn run(flags: cli::Cluster, format: Format) -> Result<(), Failure> {
+pub(crate) async fn run(flags: cli::ClusterFlags, format: Format) -> Result<(), CliError> {
     let seed = u64::from(std::process::id());
-    let master = flags.master.ok_or_else(|| Failure::usage(crate::store::NO_MASTER))?;
-    let store = shardkv::Connections::new(Arc::new(net::Tcp), flags.client.cluster, master.0, seed);
+    let master = flags.master.ok_or_else(|| CliError::usage(crate::store::MISSING_MASTER))?;
+    let store =
+        shardkv::Connections::new(Arc::new(net::TcpNetwork), flags.client.cluster, master.0, seed);
     let mut master = Client::new(store.master().clone(), seed);
-    master.budget = Duration::from_millis(flags.client.timeout);
+    master.timeout = Duration::from_millis(flags.client.timeout);
     let mut admin = Admin { store, master, format };
-    match flags.what {
-        ClusterWhat::Members => admin.members().await,
-        ClusterWhat::Config { number } => admin.config(number.map(ConfigNum)).await,
-        ClusterWhat::Join { group, peers, wait } => {
+    match flags.command {
+        ClusterCommand::Members => admin.print_members().await,
+        ClusterCommand::Config { number } => admin.print_config(number.map(ConfigNum)).await,
+        ClusterCommand::Join { group, peers, wait } => {
             if group.len() != peers.len() {
-                return Err(Failure::usage(
+                return Err(CliError::usage(
                     "each --group needs its own --peers, in the same order",
                 ));
             }
             let mut joining = BTreeMap::new();
             for (gid, peers) in group.into_iter().map(Gid).zip(peers) {
-                admin.check_joining(gid, &peers).await.map_err(|Failure { exit, why }| {
-                    Failure::new(exit, format!("not applied: {gid} cannot join: {why}"))
+                admin.check_can_join(gid, &peers).await.map_err(|CliError { exit, message }| {
+                    CliError::new(exit, format!("not applied: {gid} cannot join: {message}"))
                 })?;
                 let members = peers.0.iter().map(|(node, addr)| (*node, addr.to_string()));
                 if joining.insert(gid, members.collect()).is_some() {
-                    return Err(Failure::usage(format!("{gid} is named twice")));
+                    return Err(CliError::usage(format!("{gid} is named twice")));
                 }
             }
-            admin.change(Change::Join(joining), wait).await
+            admin.reconfigure(Change::Join(joining), wait).await
         }
-        ClusterWhat::Leave { group, last, drain } => {
+        ClusterCommand::Leave { group, allow_empty, drain } => {
             let leaving: BTreeSet<Gid> = group.into_iter().map(Gid).collect();
             let groups = admin.master.map(None).await?.groups;
-            if !last && !groups.is_empty() && groups.keys().all(|gid| leaving.contains(gid)) {
-                let why = "not applied: no group would be left; join another first, or add --last";
-                return Err(Failure::new(Exit::Refused, why));
+            if !allow_empty && !groups.is_empty() && groups.keys().all(|gid| leaving.contains(gid))
+            {
+                let message =
+                    "not applied: no group would be left; join another first, or add --last";
+                return Err(CliError::new(Exit::Refused, message));
             }
-            admin.change(Change::Leave(leaving), drain).await
+            admin.reconfigure(Change::Leave(leaving), drain).await
         }
-        ClusterWhat::Move { shard, key, group, wait } => {
+        ClusterCommand::Move { shard, key, group, wait } => {
             let shard = match key {
                 Some(key) => admin.master.map(None).await?.shard_of(key.as_bytes()),
                 None => ShardId(shard.unwrap_or_default()),
             };
-            admin.change(Change::Move(shard, Gid(group)), wait).await
+            admin.reconfigure(Change::Move(shard, Gid(group)), wait).await
         }
-        ClusterWhat::Rebalance { automatic: Some(is_on), .. } => {
-            admin.master.automatic(is_on).await?;
-            print::result(format, &json!({"automatic": is_on}), "", "ok")
+        ClusterCommand::Rebalance { automatic: Some(is_enabled), .. } => {
+            admin.master.set_auto_rebalance(is_enabled).await?;
+            output::print_result(format, &json!({"automatic": is_enabled}), "", "ok")
         }
-        ClusterWhat::Rebalance { dry_run, .. } => {
-            let plan = admin.master.overview().await?.plan;
-            for (shard, to) in plan.map_err(|why| shardmaster::Error::from(Refusal::Calm(why)))? {
+        ClusterCommand::Rebalance { dry_run, .. } => {
+            let plan = admin.master.overview().await?.rebalance_plan;
+            for (shard, to) in
+                plan.map_err(|reason| shardmaster::Error::from(Refusal::NoRebalance(reason)))?
+            {
                 let text = format!("{shard} to {to}");
-                print::result(format, &json!({"shard": shard.0, "to": to.0}), &text, &text)?;
+                output::print_result(format, &json!({"shard": shard.0, "to": to.0}), &text, &text)?;
             }
-            if dry_run { Ok(()) } else { admin.change(Change::Rebalance, false).await }
+            if dry_run { Ok(()) } else { admin.reconfigure(Change::Rebalance, false).await }
         }
-        ClusterWhat::Found { shards, scheme } => {
+        ClusterCommand::Init { shards, scheme } => {
             let scheme = match scheme {
-                cli::Scheme::Tagged => shardmaster::Scheme::Tagged,
+                cli::Scheme::HashTag => shardmaster::Scheme::HashTag,
                 cli::Scheme::FirstByte => shardmaster::Scheme::FirstByte,
             };
-            admin.change(Change::Found(scheme, shards), false).await
+            admin.reconfigure(Change::SetSharding(scheme, shards), false).await
         }
     }
 }
@@ -97,130 +102,152 @@ struct Admin {
 
 impl Admin {
     /// Changes the configuration and, with `wait`, waits until every group has installed it.
-    async fn change(&mut self, change: Change, wait: bool) -> Result<(), Failure> {
-        let draining = match &change {
+    async fn reconfigure(&mut self, reconfigure: Change, wait: bool) -> Result<(), CliError> {
+        let draining = match &reconfigure {
             Change::Leave(gids) if wait => gids.clone(),
             _ => BTreeSet::new(),
         };
-        let num = match self.master.change(change).await {
-            Err(shardmaster::Error::Refused(Refusal::Absent(gid))) if !draining.is_empty() => {
-                self.departure(&draining, gid).await?
+        let num = match self.master.change(reconfigure).await {
+            Err(shardmaster::Error::Refused(Refusal::NoSuchGroup(gid))) if !draining.is_empty() => {
+                self.find_leave_config(&draining, gid).await?
             }
             result => result?,
         };
-        if wait && !self.master.installed(num, self.master.budget.max(INSTALL_TIMEOUT)).await? {
-            let why = format!("{num} is decided but not yet installed: see synod cluster members");
-            return Err(Failure::new(Exit::Unknown, why));
+        if wait
+            && !self
+                .master
+                .wait_until_installed(num, self.master.timeout.max(INSTALL_TIMEOUT))
+                .await?
+        {
+            let message =
+                format!("{num} is decided but not yet installed: see synod cluster members");
+            return Err(CliError::new(Exit::Unknown, message));
         }
         if !draining.is_empty() {
             let overview = self.master.overview().await?;
-            let mut needed = overview.map.groups.keys().copied().chain(overview.needed());
+            let mut needed = overview.map.groups.keys().copied().chain(overview.draining_groups());
             if let Some(gid) = needed.find(|gid| draining.contains(gid)) {
-                let why = format!("{gid} has joined again meanwhile: keep its nodes running");
-                return Err(Failure::new(Exit::Refused, why));
+                let message = format!("{gid} has joined again meanwhile: keep its nodes running");
+                return Err(CliError::new(Exit::Refused, message));
             }
         }
         let text = format!("ok, {num} is {}", if wait { "installed" } else { "being installed" });
         let object = json!({"config": num.0, "installed": wait});
-        print::result(self.format, &object, &num.0.to_string(), &text)
+        output::print_result(self.format, &object, &num.0.to_string(), &text)
     }
 
     /// Finds the configuration by which all these groups had left, for a repeated `leave --drain`.
-    async fn departure(&mut self, gids: &BTreeSet<Gid>, absent: Gid) -> Result<ConfigNum, Failure> {
+    async fn find_leave_config(
+        &mut self,
+        gids: &BTreeSet<Gid>,
+        absent: Gid,
+    ) -> Result<ConfigNum, CliError> {
         let map = self.master.overview().await?.map;
-        let left = gids.iter().map(|gid| map.departed.get(gid).map(|it| it.left));
-        let left: Option<Vec<ConfigNum>> = left.collect();
-        let left = left.filter(|_| !gids.iter().any(|gid| map.groups.contains_key(gid)));
-        left.and_then(|left| left.into_iter().max()).ok_or_else(|| {
-            let why = match map.departed.contains_key(&absent) {
+        let left_at = gids.iter().map(|gid| map.removed.get(gid).map(|group| group.left_at));
+        let left_at: Option<Vec<ConfigNum>> = left_at.collect();
+        let left_at = left_at.filter(|_| !gids.iter().any(|gid| map.groups.contains_key(gid)));
+        left_at.and_then(|configs| configs.into_iter().max()).ok_or_else(|| {
+            let hint = match map.removed.contains_key(&absent) {
                 true => "it has left but may still be needed; drain it separately",
                 false => "if it has left, it is no longer needed",
             };
-            Failure::new(Exit::NotFound, format!("there is no {absent}: {why}"))
+            CliError::new(Exit::NotFound, format!("there is no {absent}: {hint}"))
         })
     }
 
     /// Checks that a group serves, consists of `peers`, and follows no other shardmaster.
-    async fn check_joining(&mut self, gid: Gid, peers: &Addresses) -> Result<(), Failure> {
-        let (group, budget) = (self.store.at(gid, peers.0.clone()), self.master.budget);
-        let deadline = Instant::now() + budget;
+    async fn check_can_join(&mut self, gid: Gid, peers: &Addresses) -> Result<(), CliError> {
+        let (group, timeout) = (self.store.group_at(gid, peers.0.clone()), self.master.timeout);
+        let deadline = Instant::now() + timeout;
         // Only the leader's status lists the other voters.
         let leader = loop {
-            let nodes = status::replicas(&group, PROBE_TIMEOUT).await;
-            match status::quorum(&nodes) {
+            let nodes = status::replica_statuses(&group, PROBE_TIMEOUT).await;
+            match status::check_quorum(&nodes) {
                 Ok((leader, _)) => break leader.replica.clone(),
-                Err(_) if Instant::now() < deadline => sleep(RETRY_PAUSE).await,
-                Err(why) => {
+                Err(_) if Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
+                Err(problem) => {
                     let error = nodes.iter().find_map(|(_, status)| status.as_ref().err());
                     let error = error.map_or(String::new(), |error| format!(" ({error})"));
-                    let why = format!("it has {why}{error}; start its nodes with synod shard");
-                    return Err(Failure::new(Exit::Environment, why));
+                    let message =
+                        format!("it has {problem}{error}; start its nodes with synod shard");
+                    return Err(CliError::new(Exit::Environment, message));
                 }
             }
         };
-        let voters = leader.agreement.peers.iter().map(|peer| peer.0).chain([leader.me]);
+        let voters = leader.consensus.peers.iter().map(|peer| peer.0).chain([leader.me]);
         let voters = BTreeSet::from_iter(voters);
         if !voters.iter().eq(peers.0.keys()) {
-            let voters = print::list(voters.iter().map(|node| node.0));
-            return Err(Failure::new(
+            let voters = output::comma_separated(voters.iter().map(|node| node.0));
+            return Err(CliError::new(
                 Exit::Environment,
                 format!("--peers must name nodes {voters}"),
             ));
         }
-        let mut errands = Errands::new(group, u64::from(gid.0));
-        let reply = errands.query(Question::Overview.to_bytes(), budget).await;
-        let Some(Answer::Overview(seen)) = reply.ok().and_then(|it| Answer::decode(&it)) else {
-            return Err(Failure::new(Exit::Environment, "it did not report its configuration"));
+        let mut client = RetryingClient::new(group, u64::from(gid.0));
+        let reply = client.query(Query::Overview.to_bytes(), timeout).await;
+        let Some(QueryResult::Overview(overview)) =
+            reply.ok().and_then(|bytes| QueryResult::decode(&bytes))
+        else {
+            return Err(CliError::new(Exit::Environment, "it did not report its configuration"));
         };
-        if seen.config > self.master.map(None).await?.num {
+        if overview.config > self.master.map(None).await?.num {
             let cause = "it belongs to another shardmaster, or this one has lost its data";
-            let why = format!("it follows {}, which does not exist here; {cause}", seen.config);
-            return Err(Failure::new(Exit::Refused, why));
+            let message =
+                format!("it follows {}, which does not exist here; {cause}", overview.config);
+            return Err(CliError::new(Exit::Refused, message));
         }
         Ok(())
     }
 
-    async fn members(&mut self) -> Result<(), Failure> {
+    async fn print_members(&mut self) -> Result<(), CliError> {
         let overview = self.master.overview().await?;
         let (map, mut rows) = (&overview.map, Vec::new());
-        for gid in map.groups.keys().copied().chain(overview.needed()) {
-            let has = overview.reached.get(&gid).map_or(0, |num| num.0);
-            let work = overview.work.get(&gid).copied().unwrap_or_default();
+        for gid in map.groups.keys().copied().chain(overview.draining_groups()) {
+            let installed = overview.installed.get(&gid).map_or(0, |num| num.0);
+            let ops_per_second = overview.load.get(&gid).copied().unwrap_or_default();
             let nodes = map.members(gid).into_iter().flatten();
-            let nodes = Vec::from_iter(nodes.map(|(id, at)| format!("{}={at}", id.0))).join(",");
-            let (shards, left) = (map.shards_of(gid).count(), !map.groups.contains_key(&gid));
+            let nodes =
+                Vec::from_iter(nodes.map(|(id, addr)| format!("{}={addr}", id.0))).join(",");
+            let (shards, has_left) = (map.shards_of(gid).count(), !map.groups.contains_key(&gid));
             let object = json!({
-                "group": gid.0, "shards": shards, "left": left, "has": has, "work": work, "nodes": nodes,
+                "group": gid.0, "shards": shards, "left": has_left, "has": installed, "work": ops_per_second, "nodes": nodes,
             });
-            print::result(self.format, &object, "", "")?;
-            rows.push(row![gid.0, shards, left, has, work, nodes]);
+            output::print_result(self.format, &object, "", "")?;
+            rows.push(row![gid.0, shards, has_left, installed, ops_per_second, nodes]);
         }
         if self.format != Format::Json {
-            return print::table(&["GROUP", "SHARDS", "LEFT", "HAS", "WORK", "NODES"], &rows);
+            return output::print_table(
+                &["GROUP", "SHARDS", "LEFT", "HAS", "WORK", "NODES"],
+                &rows,
+            );
         }
-        print::json(&json!({
-            "config": map.num.0, "groups": map.groups.len(), "shards": map.places.len(),
-            "installed": overview.is_installed(map.num), "automatic": overview.automatic,
+        output::print_json(&json!({
+            "config": map.num.0, "groups": map.groups.len(), "shards": map.assignments.len(),
+            "installed": overview.is_installed(map.num), "automatic": overview.is_auto_rebalance_on,
         }))
     }
 
-    async fn config(&mut self, num: Option<ConfigNum>) -> Result<(), Failure> {
+    async fn print_config(&mut self, num: Option<ConfigNum>) -> Result<(), CliError> {
         let map = self.master.map(num).await?;
         if let Some(num) = num.filter(|num| *num > map.num) {
-            let why = format!("there is no {num} yet: {} is the newest", map.num);
-            return Err(Failure::new(Exit::NotFound, why));
+            let message = format!("there is no {num} yet: {} is the newest", map.num);
+            return Err(CliError::new(Exit::NotFound, message));
         }
         let groups = Vec::from_iter(map.groups.keys().map(|gid| gid.0));
-        let owners = Vec::from_iter(map.places.iter().map(|place| place.gid.0));
+        let owners = Vec::from_iter(map.assignments.iter().map(|assignment| assignment.gid.0));
         let object = json!({"config": map.num.0, "groups": groups, "shards": owners});
-        print::result(self.format, &object, "", &format!("{}, {} shards", map.num, owners.len()))?;
-        let rows = map
-            .groups
-            .keys()
-            .map(|gid| row![gid.0, print::ranges(map.shards_of(*gid).map(|it| it.0))]);
+        output::print_result(
+            self.format,
+            &object,
+            "",
+            &format!("{}, {} shards", map.num, owners.len()),
+        )?;
+        let rows = map.groups.keys().map(|gid| {
+            row![gid.0, output::format_ranges(map.shards_of(*gid).map(|shard| shard.0))]
+        });
         match self.format {
             Format::Json => Ok(()),
-            _ => print::table(&["GROUP", "SHARDS"], &Vec::from_iter(rows)),
+            _ => output::print_table(&["GROUP", "SHARDS"], &Vec::from_iter(rows)),
         }
     }
 }

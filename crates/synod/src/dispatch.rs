@@ -12,43 +12,43 @@ use tracing_subscriber::{filter::Targets, prelude::*};
 
 use crate::{
     bench, chaos, check,
-    cli::{self, CheckWhat, Cli, Servers, Verb},
-    cluster, demo,
-    failure::Failure,
-    kv, load, lock, logtool, node, pb, print, processes, settings, shell, snapshottool, status,
-    txn, version,
+    cli::{self, CheckCommand, Cli, CliCommand, StoreFlags},
+    cluster, config, demo,
+    error::CliError,
+    kv, load, lock, logtool, node, output, pb, processes, shell, snapshottool, status, txn,
+    version,
 };
 
 /// The soft limit of open files is raised to this number, if the hard limit allows it.
-const OPEN_FILES: u64 = 65_536;
+const OPEN_FILE_LIMIT: u64 = 65_536;
 
 /// Runs the command line of this process.
 #[must_use]
 pub fn main() -> ExitCode {
     processes::exit_with_parent();
-    let Err(failure) = run() else { return ExitCode::SUCCESS };
-    failure.tell();
-    ExitCode::from(failure.exit as u8)
+    let Err(error) = run() else { return ExitCode::SUCCESS };
+    error.report();
+    ExitCode::from(error.exit as u8)
 }
 
-fn run() -> Result<(), Failure> {
+fn run() -> Result<(), CliError> {
     let filter = std::env::var("SYNOD_LOG").unwrap_or_else(|_| "warn,tarpc=off".to_owned());
     let filter: Targets =
-        filter.parse().map_err(|why| Failure::usage(format!("SYNOD_LOG: {why}")))?;
+        filter.parse().map_err(|error| CliError::usage(format!("SYNOD_LOG: {error}")))?;
     let log = tracing_subscriber::fmt::layer()
-        .with_ansi(print::colours(&std::io::stderr()))
+        .with_ansi(output::supports_color(&std::io::stderr()))
         .with_writer(std::io::stderr)
         .log_internal_errors(false);
     tracing_subscriber::registry().with(log).with(filter).init();
 
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let wanted = maximum.map_or(OPEN_FILES, |maximum| maximum.min(OPEN_FILES));
-    if current.is_some_and(|current| current < wanted) {
+    let limit = maximum.map_or(OPEN_FILE_LIMIT, |maximum| maximum.min(OPEN_FILE_LIMIT));
+    if current.is_some_and(|current| current < limit) {
         // With the old limit a node merely accepts fewer connections.
-        let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum });
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(limit), maximum });
     }
 
-    let matches = settings::parse(cli::command(), std::env::args_os().collect())?;
+    let matches = config::parse(cli::command(), std::env::args_os().collect())?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let result = dispatch(&matches, &runtime);
     // A thread may still be blocked on standard input.
@@ -56,40 +56,44 @@ fn run() -> Result<(), Failure> {
     result
 }
 
-fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), Failure> {
+fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
     // One future for each command compiles faster than one that contains them all.
-    let wait = |command: Pin<&mut dyn Future<Output = _>>| runtime.block_on(command);
-    let cli = Cli::from_arg_matches(matches).map_err(Failure::usage)?;
-    let format = print::format(cli.output);
-    let how = (cli.store, format);
-    match cli.verb {
-        Verb::Init(flags) => node::init(&flags, format),
-        Verb::Kv(flags) => wait(pin!(node::kv(&flags, format))),
-        Verb::View(flags) => wait(pin!(node::view(&flags, format))),
-        Verb::Pb(flags) => wait(pin!(pb::run(&flags, format))),
-        Verb::Master(flags) => wait(pin!(node::master(&flags, format))),
-        Verb::Shard(flags) => wait(pin!(node::shard(&flags, format))),
-        Verb::Cluster(flags) => wait(pin!(cluster::run(flags, format))),
-        Verb::Lock(flags) => wait(pin!(lock::run(&flags, format))),
-        Verb::Keys(command) => {
+    let block_on = |command: Pin<&mut dyn Future<Output = _>>| runtime.block_on(command);
+    let cli = Cli::from_arg_matches(matches).map_err(CliError::usage)?;
+    let format = output::resolve_format(cli.output);
+    let globals = (cli.store, format);
+    match cli.command {
+        CliCommand::Init(flags) => node::init(&flags, format),
+        CliCommand::Kv(flags) => block_on(pin!(node::run_kv(&flags, format))),
+        CliCommand::View(flags) => block_on(pin!(node::run_view(&flags, format))),
+        CliCommand::Pb(flags) => block_on(pin!(pb::run(&flags, format))),
+        CliCommand::Master(flags) => block_on(pin!(node::run_master(&flags, format))),
+        CliCommand::Shard(flags) => block_on(pin!(node::run_shard(&flags, format))),
+        CliCommand::Cluster(flags) => block_on(pin!(cluster::run(flags, format))),
+        CliCommand::Lock(flags) => block_on(pin!(lock::run(&flags, format))),
+        CliCommand::KeyValue(command) => {
             let (_, flags) = matches.subcommand().expect("a command was parsed");
-            let servers = Servers::from_arg_matches(flags).map_err(Failure::usage)?;
-            wait(pin!(kv::run(command, &servers, how)))
+            let store_flags = StoreFlags::from_arg_matches(flags).map_err(CliError::usage)?;
+            block_on(pin!(kv::run(command, &store_flags, globals)))
         }
-        Verb::Txn(flags) => wait(pin!(txn::run(&flags, format))),
-        Verb::Shell(on) => wait(pin!(shell::run(&on.what, &on.servers, how))),
-        Verb::Load(on) => wait(pin!(load::run(&on.what, &on.servers, how))),
-        Verb::Status(flags) => wait(pin!(status::run(&flags, how))),
-        Verb::Wal(flags) => logtool::run(&flags, format),
-        Verb::Snapshot(flags) => wait(pin!(snapshottool::run(&flags, how))),
-        Verb::Check(flags) => {
-            let CheckWhat::History { file, html } = flags.what;
-            check::history(&file, html.as_deref(), format)
+        CliCommand::Txn(flags) => block_on(pin!(txn::run(&flags, format))),
+        CliCommand::Shell(args) => {
+            block_on(pin!(shell::run(&args.flags, &args.store_flags, globals)))
         }
-        Verb::Bench(flags) => wait(pin!(bench::run(&flags, how))),
-        Verb::Demo(flags) => wait(pin!(demo::run(&flags, format))),
-        Verb::Chaos(flags) => wait(pin!(chaos::run(&flags, how))),
-        Verb::Completions { shell } => version::completions(shell),
-        Verb::Version { verbose } => version::run(verbose, format),
+        CliCommand::Load(args) => {
+            block_on(pin!(load::run(&args.flags, &args.store_flags, globals)))
+        }
+        CliCommand::Status(flags) => block_on(pin!(status::run(&flags, globals))),
+        CliCommand::Wal(flags) => logtool::run(&flags, format),
+        CliCommand::Snapshot(flags) => block_on(pin!(snapshottool::run(&flags, globals))),
+        CliCommand::Check(flags) => {
+            let CheckCommand::History { file, html } = flags.command;
+            check::check_history(&file, html.as_deref(), format)
+        }
+        CliCommand::Bench(flags) => block_on(pin!(bench::run(&flags, globals))),
+        CliCommand::Demo(flags) => block_on(pin!(demo::run(&flags, format))),
+        CliCommand::Chaos(flags) => block_on(pin!(chaos::run(&flags, globals))),
+        CliCommand::Completions { shell } => version::completions(shell),
+        CliCommand::Version { verbose } => version::run(verbose, format),
     }
 }

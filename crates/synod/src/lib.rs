@@ -44,9 +44,9 @@
 //!
 //! # Reading order
 //!
-//! [`cli`], [`settings`], `dispatch` and [`failure`] lead from the command line to the exit code.
+//! [`cli`], [`config`], `dispatch` and [`error`] lead from the command line to the exit code.
 //! `node` and `pb` run servers. [`store`] is the client behind `kv`, `txn`, `load` and `shell`.
-//! [`trial`] and [`processes`] are the testbed of `demo`, `chaos` and [`mod@bench`]. Each other
+//! [`testbed`] and [`processes`] are the testbed of `demo`, `chaos` and [`mod@bench`]. Each other
 //! command has a module of its own.
 
 /// Says something on standard error. Whoever speaks to a terminal that is gone goes on all the same: the
@@ -63,26 +63,26 @@ pub mod chaos;
 pub mod check;
 pub mod cli;
 mod cluster;
-pub mod company;
+pub mod config;
 pub mod demo;
 mod dispatch;
-pub mod failure;
+pub mod error;
 mod kv;
 mod line_editor;
 mod load;
 mod lock;
 pub mod logtool;
+pub mod membership;
 mod node;
+pub mod output;
 mod pb;
-pub mod print;
 pub mod processes;
 mod records;
-pub mod settings;
 mod shell;
 pub mod snapshottool;
 mod status;
 pub mod store;
-pub mod trial;
+pub mod testbed;
 mod txn;
 mod version;
 

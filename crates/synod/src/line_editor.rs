@@ -12,12 +12,12 @@ use rustyline::{
 };
 
 /// The most entries in the history.
-const HISTORY_ENTRIES: usize = 1000;
+const MAX_HISTORY_ENTRIES: usize = 1000;
 
 /// Splits text into commands and these into words, as a POSIX shell does.
 ///
 /// Returns `None` if the text ends inside quotes or with a backslash.
-pub(crate) fn split(text: &str) -> Option<Vec<Vec<String>>> {
+pub(crate) fn split_commands(text: &str) -> Option<Vec<Vec<String>>> {
     let mut pending = String::new();
     let commands = text.split_inclusive('\n').filter_map(|line| add_line(&mut pending, line));
     let commands = commands.filter(|words| !words.is_empty()).collect();
@@ -41,7 +41,7 @@ pub(crate) fn add_line(pending: &mut String, line: &str) -> Option<Vec<String>> 
 }
 
 pub(crate) struct LineEditor {
-    editor: Editor<Commands, FileHistory>,
+    editor: Editor<ShellHelper, FileHistory>,
     history: Option<PathBuf>,
 }
 
@@ -49,17 +49,17 @@ impl LineEditor {
     /// Opens the terminal. The history is in the user's state directory unless `history` is given.
     pub(crate) fn open(history: Option<PathBuf>, commands: Vec<String>) -> Result<Self> {
         let config = Config::builder()
-            .max_history_size(HISTORY_ENTRIES)?
+            .max_history_size(MAX_HISTORY_ENTRIES)?
             .history_ignore_space(true)
             .auto_add_history(true)
             .completion_type(CompletionType::List)
             // The prompt stays on the terminal when results are piped elsewhere.
             .behavior(Behavior::PreferTerm);
         let mut editor = Editor::with_config(config.build())?;
-        editor.set_helper(Some(Commands(commands)));
+        editor.set_helper(Some(ShellHelper(commands)));
         let dir = |name| std::env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
-        let state = dir("XDG_STATE_HOME").or_else(|| Some(dir("HOME")?.join(".local/state")));
-        let history = history.or(state.map(|state| state.join("synod/history")));
+        let state_dir = dir("XDG_STATE_HOME").or_else(|| Some(dir("HOME")?.join(".local/state")));
+        let history = history.or(state_dir.map(|state_dir| state_dir.join("synod/history")));
         // The editor restricts the file's permissions, which it must not do to /dev/null.
         let history = history.filter(|path| path.is_file() || !path.exists());
         if let Some(path) = &history {
@@ -73,7 +73,8 @@ impl LineEditor {
     /// Blocks until the user has entered one or more complete commands.
     pub(crate) fn read(&mut self) -> Result<String> {
         let text = self.editor.readline("synod> ")?;
-        if let Some(Err(error)) = self.history.as_ref().map(|it| self.editor.append_history(it)) {
+        if let Some(Err(error)) = self.history.as_ref().map(|path| self.editor.append_history(path))
+        {
             eprintln!("cannot save the history ({error}): choose another --history-file");
             self.history = None;
         }
@@ -82,28 +83,33 @@ impl LineEditor {
 }
 
 /// Completes the first word from these command names, and later words from keys in the history.
-struct Commands(Vec<String>);
+struct ShellHelper(Vec<String>);
 
-impl Helper for Commands {}
+impl Helper for ShellHelper {}
 
-impl Highlighter for Commands {}
+impl Highlighter for ShellHelper {}
 
-impl Hinter for Commands {
+impl Hinter for ShellHelper {
     type Hint = String;
 }
 
-impl Validator for Commands {
-    fn validate(&self, typed: &mut ValidationContext<'_>) -> Result<ValidationResult> {
-        Ok(split(typed.input())
+impl Validator for ShellHelper {
+    fn validate(&self, context: &mut ValidationContext<'_>) -> Result<ValidationResult> {
+        Ok(split_commands(context.input())
             .map_or(ValidationResult::Incomplete, |_| ValidationResult::Valid(None)))
     }
 }
 
-impl Completer for Commands {
+impl Completer for ShellHelper {
     type Candidate = String;
 
-    fn complete(&self, text: &str, at: usize, cx: &Context<'_>) -> Result<(usize, Vec<String>)> {
-        let line = text[..at].rsplit('\n').next().unwrap_or_default().trim_start();
+    fn complete(
+        &self,
+        text: &str,
+        cursor: usize,
+        cx: &Context<'_>,
+    ) -> Result<(usize, Vec<String>)> {
+        let line = text[..cursor].rsplit('\n').next().unwrap_or_default().trim_start();
         let key = |index| {
             let found = cx.history().get(index, SearchDirection::Forward).ok()??;
             Some(shlex::try_quote(shlex::split(&found.entry)?.get(1)?).ok()?.into_owned())
@@ -112,6 +118,9 @@ impl Completer for Commands {
             Some((_, prefix)) => (prefix, (0..cx.history().len()).filter_map(key).collect()),
             None => (line, self.0.iter().map(|name| format!("{name} ")).collect()),
         };
-        Ok((at - prefix.len(), words.into_iter().filter(|it| it.starts_with(prefix)).collect()))
+        Ok((
+            cursor - prefix.len(),
+            words.into_iter().filter(|word| word.starts_with(prefix)).collect(),
+        ))
     }
 }

@@ -17,100 +17,114 @@ use serde_json::{Value, json};
 use tokio::{sync::mpsc, task::JoinSet};
 
 use crate::{
-    cli::{self, Format, Servers, Shape, StoreKind},
-    failure::{Exit, Failure},
-    print,
-    store::{self, Client, Site},
+    cli::{self, Format, InputFormat, StoreFlags, StoreKind},
+    error::{CliError, Exit},
+    output,
+    store::{self, Client, StoreAddr},
 };
 
 /// The most lines in a batch.
-const BATCH_LINES: usize = 256;
+const MAX_BATCH_LINES: usize = 256;
 /// The most bytes of keys and values in a batch of several lines.
-const BATCH_BYTES: usize = 256 << 10;
+const MAX_BATCH_BYTES: usize = 256 << 10;
 /// The most batches that wait for one client.
-const QUEUED_BATCHES: usize = 2;
+const MAX_QUEUED_BATCHES: usize = 2;
 /// The longest line: the largest key and value as JSON, with every byte escaped.
-const LINE_BYTES: usize = 6 * (MAX_KEY + MAX_VALUE) + 1024;
+const MAX_LINE_BYTES: usize = 6 * (MAX_KEY + MAX_VALUE) + 1024;
 
 type Batch = Vec<(Bytes, Bytes)>;
 
 pub(crate) async fn run(
-    flags: &cli::Load,
-    servers: &Servers,
+    flags: &cli::LoadFlags,
+    store_flags: &StoreFlags,
     (kind, format): (StoreKind, Format),
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     if kind == StoreKind::Pb {
-        return Err(store::lacks("load"));
+        return Err(store::unsupported_by_pb("load"));
     }
     let (start, seed) = (Instant::now(), u64::from(std::process::id()) << 16);
-    let connections = Site::of(kind, servers)?.connections(seed);
+    let connections = StoreAddr::from_flags(kind, store_flags)?.connect(seed);
     let (mut writers, mut queues) = (JoinSet::new(), Vec::new());
     for number in 0..flags.clients {
-        let (queue, batches) = mpsc::channel(QUEUED_BATCHES);
-        let client = Client::new(&connections, seed + u64::from(number), servers.budget());
-        writers.spawn(write(client, batches));
+        let (queue, batches) = mpsc::channel(MAX_QUEUED_BATCHES);
+        let client = Client::new(&connections, seed + u64::from(number), store_flags.timeout());
+        writers.spawn(write_batches(client, batches));
         queues.push(queue);
     }
-    let (file, shape) = (flags.file.clone(), flags.format);
-    let reader = std::thread::Builder::new().spawn(move || read(&file, shape, &queues))?;
+    let (file, input_format) = (flags.file.clone(), flags.format);
+    let reader =
+        std::thread::Builder::new().spawn(move || read_batches(&file, input_format, &queues))?;
     let mut lines = 0;
     while let Some(written) = writers.join_next().await {
-        lines += written.expect("a writer does not panic").map_err(|failure| {
-            let why = format!("a batch failed ({failure}); others may be applied: repeat the load");
-            Failure::new(Exit::Unknown, why)
+        lines += written.expect("a writer does not panic").map_err(|error| {
+            let message =
+                format!("a batch failed ({error}); others may be applied: repeat the load");
+            CliError::new(Exit::Unknown, message)
         })?;
     }
     // The writers end only after the reader has dropped their queues.
-    reader.join().expect("the reader does not panic").map_err(|Failure { exit, why }| {
-        Failure::new(exit, format!("{}: {why}; {lines} lines are loaded", flags.file.display()))
+    reader.join().expect("the reader does not panic").map_err(|CliError { exit, message }| {
+        CliError::new(
+            exit,
+            format!("{}: {message}; {lines} lines are loaded", flags.file.display()),
+        )
     })?;
     let seconds = start.elapsed().as_secs_f64();
     match format {
-        Format::Json => print::json(&json!({"loaded": lines, "seconds": seconds})),
-        _ => print::line(format!("loaded {lines} lines in {seconds:.1} s")),
+        Format::Json => output::print_json(&json!({"loaded": lines, "seconds": seconds})),
+        _ => output::print_line(format!("loaded {lines} lines in {seconds:.1} s")),
     }
 }
 
 /// Writes batches until the queue is closed, and returns the number of lines.
-async fn write(mut client: Client, mut batches: mpsc::Receiver<Batch>) -> Result<usize, Failure> {
+async fn write_batches(
+    mut client: Client,
+    mut batches: mpsc::Receiver<Batch>,
+) -> Result<usize, CliError> {
     let mut lines = 0;
     while let Some(batch) = batches.recv().await {
         lines += batch.len();
-        client.put_all(batch).await?;
+        client.put_batch(batch).await?;
     }
-    client.farewell().await;
+    client.drain().await;
     Ok(lines)
 }
 
 /// Distributes the lines of `file` over the queues, up to the first invalid line.
-fn read(file: &Path, shape: Shape, queues: &[mpsc::Sender<Batch>]) -> Result<(), Failure> {
+fn read_batches(
+    file: &Path,
+    input_format: InputFormat,
+    queues: &[mpsc::Sender<Batch>],
+) -> Result<(), CliError> {
     let input: Box<dyn Read> = match file == Path::new("-") {
         true => Box::new(std::io::stdin()),
         false => Box::new(File::open(file)?),
     };
-    let mut input = BufReader::with_capacity(BATCH_BYTES, input);
+    let mut input = BufReader::with_capacity(MAX_BATCH_BYTES, input);
     let mut pending = vec![(Batch::new(), 0); queues.len()];
     let send = |client: usize, batch: Batch| match batch.is_empty() {
         true => Ok(()),
-        false => queues[client].blocking_send(batch).map_err(|_| Failure::told(Exit::Unknown)),
+        false => queues[client].blocking_send(batch).map_err(|_| CliError::silent(Exit::Unknown)),
     };
-    let mut number = 0_u64;
+    let mut line_number = 0_u64;
     let result = loop {
-        number += 1;
+        line_number += 1;
         let mut line = Vec::new();
-        input.by_ref().take(LINE_BYTES as u64 + 1).read_until(b'\n', &mut line)?;
+        input.by_ref().take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut line)?;
         let (key, value) = match &line[..] {
             b"" => break Ok(()),
             b"\n" => continue,
-            _ => match parse(line, shape) {
+            _ => match parse_line(line, input_format) {
                 Ok(pair) => pair,
-                Err(bad) => break Err(Failure::new(bad.exit, format!("line {number}: {bad}"))),
+                Err(error) => {
+                    break Err(CliError::new(error.exit, format!("line {line_number}: {error}")));
+                }
             },
         };
         let (client, size) =
             (crc32c::crc32c(&key) as usize % queues.len(), key.len() + value.len());
         let (batch, bytes) = &mut pending[client];
-        if batch.len() == BATCH_LINES || *bytes + size > BATCH_BYTES {
+        if batch.len() == MAX_BATCH_LINES || *bytes + size > MAX_BATCH_BYTES {
             send(client, mem::take(batch))?;
             *bytes = 0;
         }
@@ -121,28 +135,28 @@ fn read(file: &Path, shape: Shape, queues: &[mpsc::Sender<Batch>]) -> Result<(),
     result
 }
 
-fn parse(mut line: Vec<u8>, shape: Shape) -> Result<(Bytes, Bytes), Failure> {
-    let check = |what: &str, bytes: &[u8], limit: usize| match bytes.len() <= limit {
+fn parse_line(mut line: Vec<u8>, input_format: InputFormat) -> Result<(Bytes, Bytes), CliError> {
+    let check_size = |part: &str, bytes: &[u8], limit: usize| match bytes.len() <= limit {
         true => Ok(()),
-        false => Err(Failure::new(Exit::Refused, format!("the {what} exceeds {limit} bytes"))),
+        false => Err(CliError::new(Exit::Refused, format!("the {part} exceeds {limit} bytes"))),
     };
-    check("line", &line, LINE_BYTES)?;
+    check_size("line", &line, MAX_LINE_BYTES)?;
     line.pop_if(|last| *last == b'\n');
     let line = Bytes::from(line);
-    let pair = match shape {
-        Shape::Tsv => {
+    let pair = match input_format {
+        InputFormat::Tsv => {
             let tab = line.iter().position(|byte| *byte == b'\t');
             let pair = tab.map(|tab| (line.slice(..tab), line.slice(tab + 1..)));
             pair.ok_or("there is no tab between key and value (JSON needs --format json)")
         }
-        Shape::Json => {
+        InputFormat::Json => {
             let object: Value = serde_json::from_slice(&line).unwrap_or_default();
-            let field = |name: &str| histcheck::unspell(object.get(name)?).map(Bytes::from);
+            let field = |name: &str| histcheck::bytes_from_json(object.get(name)?).map(Bytes::from);
             field("key").zip(field("value")).ok_or("expected an object with a key and a value")
         }
     };
-    let (key, value) = pair.map_err(Failure::usage)?;
-    check("key", &key, MAX_KEY)?;
-    check("value", &value, MAX_VALUE)?;
+    let (key, value) = pair.map_err(CliError::usage)?;
+    check_size("key", &key, MAX_KEY)?;
+    check_size("value", &value, MAX_VALUE)?;
     Ok((key, value))
 }

@@ -9,31 +9,30 @@ use std::{
 use clap::{Args, Subcommand};
 use serde_json::json;
 use wal::{
-    OpenError, RealDisk, Report, Snapshots, Verdict,
-    survey::{Entry, StreamReport, What},
+    OpenError, RealDisk, Report, SnapshotStore, Verdict,
+    inspect::{Entry, RecordBody, StreamReport},
 };
 
 use crate::{
     cli::Format,
-    company,
-    failure::{Exit, Failure},
-    print, records,
+    error::{CliError, Exit},
+    membership, output, records,
 };
 
 /// Characters of a record that `dump` prints, except as JSON.
-const SHOWN_CHARS: usize = 400;
+const MAX_RECORD_CHARS: usize = 400;
 
 /// `synod wal`
 #[derive(Args, Clone, Debug)]
-pub struct LogTool {
+pub struct WalFlags {
     /// What to look at.
     #[command(subcommand)]
-    pub what: Looking,
+    pub command: WalCommand,
 }
 
 /// What can be done with a log.
 #[derive(Clone, Debug, Subcommand)]
-pub enum Looking {
+pub enum WalCommand {
     /// Show every record, in order.
     #[command(after_help = "Example:\n  synod wal dump data/1 -o json")]
     Dump {
@@ -59,108 +58,124 @@ pub enum Looking {
 /// # Errors
 ///
 /// If there is no log, or it is corrupt or cannot be read.
-pub fn run(flags: &LogTool, format: Format) -> Result<(), Failure> {
-    match &flags.what {
-        Looking::Dump { dir, stream } => dump(dir, *stream, format),
-        Looking::Verify { dir } => verify(dir, format),
+pub fn run(flags: &WalFlags, format: Format) -> Result<(), CliError> {
+    match &flags.command {
+        WalCommand::Dump { dir, stream } => dump(dir, *stream, format),
+        WalCommand::Verify { dir } => verify(dir, format),
     }
 }
 
 /// What is wrong with a directory, for somebody who only wanted to look.
-pub(crate) fn trouble(dir: &Path, error: OpenError) -> Failure {
+pub(crate) fn inspect_error(dir: &Path, error: OpenError) -> CliError {
     match error {
         OpenError::Empty { .. } => {
             let dir = dir.display();
-            let why =
+            let message =
                 format!("{dir} holds no node: name a directory that `synod init --data` made");
-            Failure::new(Exit::Environment, why)
+            CliError::new(Exit::Environment, message)
         }
-        error @ OpenError::HalfCreated { .. } => Failure::new(Exit::Environment, error),
-        error => Failure::new(Exit::Failed, error),
+        error @ OpenError::PartiallyInitialized { .. } => CliError::new(Exit::Environment, error),
+        error => CliError::new(Exit::CheckFailed, error),
     }
 }
 
 /// Returns the verdict in words, or the failure if the log is corrupt.
-fn verdict(dir: &Path, report: &Report) -> Result<String, Failure> {
+fn describe_verdict(dir: &Path, report: &Report) -> Result<String, CliError> {
     match &report.verdict {
         Verdict::Clean => Ok("clean".to_owned()),
         Verdict::TornTail { file, offset } => Ok(format!(
             "torn tail in {file} at byte {offset}: the last batch is incomplete and was not acknowledged"
         )),
-        Verdict::Corrupt(damage) => {
-            let next = "restore the file from a copy, or replace the node";
-            let why = format!("the log in {} is corrupt: {damage}; {next}", dir.display());
-            Err(Failure::new(Exit::Failed, why))
+        Verdict::Corrupt(corruption) => {
+            let hint = "restore the file from a copy, or replace the node";
+            let message = format!("the log in {} is corrupt: {corruption}; {hint}", dir.display());
+            Err(CliError::new(Exit::CheckFailed, message))
         }
     }
 }
 
-fn verify(dir: &Path, format: Format) -> Result<(), Failure> {
-    let report = wal::verify_dir(dir).map_err(|error| trouble(dir, error))?;
-    let Report { identity, segments, spares, position, mark, .. } = report;
-    let (node, cluster, life) = (identity.node.0, identity.cluster.0, identity.incarnation);
+fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
+    let report = wal::verify_dir(dir).map_err(|error| inspect_error(dir, error))?;
+    let Report { identity, segments, unused_segments, position, durable_mark, .. } = report;
+    let (node, cluster, incarnation) = (identity.node.0, identity.cluster.0, identity.incarnation);
     let mut lines = vec![
-        format!("node {node} of cluster {cluster}, life {life}"),
-        format!("segments: {segments} in use, {spares} spare"),
-        format!("positions: written up to {position}, proven durable up to {mark}"),
+        format!("node {node} of cluster {cluster}, life {incarnation}"),
+        format!("segments: {segments} in use, {unused_segments} spare"),
+        format!("positions: written up to {position}, proven durable up to {durable_mark}"),
     ];
-    let store = Snapshots::new(Arc::new(RealDisk::read_only(dir)));
+    let store = SnapshotStore::new(Arc::new(RealDisk::read_only(dir)));
     let mut streams = Vec::new();
-    for &StreamReport { stream, first, records, live_bytes } in &report.streams {
-        lines
-            .push(format!("{stream}: {records} records from {}, {live_bytes} live bytes", first.0));
+    for &StreamReport { stream, first_lsn, records, live_bytes } in &report.streams {
+        lines.push(format!(
+            "{stream}: {records} records from {}, {live_bytes} live bytes",
+            first_lsn.0
+        ));
         let mut snapshots = Vec::new();
         for snapshot in store.list(stream)? {
             let state =
-                store.read(&snapshot).map_or_else(|why| why.to_string(), |_| "sound".into());
+                store.read(&snapshot).map_or_else(|error| error.to_string(), |_| "sound".into());
             lines.push(format!("  snapshot below slot {}: {state}", snapshot.index));
             snapshots.push(json!({"below": snapshot.index, "state": state}));
         }
-        streams.push(json!({"stream": stream.0, "first": first.0, "records": records,
+        streams.push(json!({"stream": stream.0, "first": first_lsn.0, "records": records,
             "live_bytes": live_bytes, "snapshots": snapshots}));
     }
     if format != Format::Json {
-        return print::line(format!("{}\n{}", verdict(dir, &report)?, lines.join("\n")));
+        return output::print_line(format!(
+            "{}\n{}",
+            describe_verdict(dir, &report)?,
+            lines.join("\n")
+        ));
     }
-    let (word, place) = match &report.verdict {
+    let (verdict, location) = match &report.verdict {
         Verdict::Clean => ("clean", json!(null)),
         Verdict::TornTail { file, offset } => ("torn", json!({"file": file, "offset": offset})),
-        Verdict::Corrupt(it) => ("corrupt", json!({"file": it.file, "offset": it.offset})),
+        Verdict::Corrupt(corruption) => {
+            ("corrupt", json!({"file": corruption.file, "offset": corruption.offset}))
+        }
     };
-    print::json(&json!({"verdict": word, "place": place, "node": node, "life": life,
-        "cluster": cluster.to_string(), "segments": segments, "spare": spares, "durable": mark,
-        "position": position, "live_bytes": report.live_bytes(), "streams": streams}))?;
-    verdict(dir, &report).map(drop)
+    output::print_json(
+        &json!({"verdict": verdict, "place": location, "node": node, "life": incarnation,
+        "cluster": cluster.to_string(), "segments": segments, "spare": unused_segments, "durable": durable_mark,
+        "position": position, "live_bytes": report.live_bytes(), "streams": streams}),
+    )?;
+    describe_verdict(dir, &report).map(drop)
 }
 
-fn dump(dir: &Path, only: Option<u32>, format: Format) -> Result<(), Failure> {
-    let service = company::service(dir);
-    let show = |&Entry { file, offset, position, mark, what }: &Entry<'_>| {
-        let (stream, length, content) = match what {
-            What::Data { stream, lsn, payload } => {
+fn dump(dir: &Path, stream_filter: Option<u32>, format: Format) -> Result<(), CliError> {
+    let service = membership::read_service(dir);
+    let print_entry = |&Entry { file, offset, position, durable_mark, body }: &Entry<'_>| {
+        let (stream, length, content) = match body {
+            RecordBody::Data { stream, lsn, payload } => {
                 let raw = || format!("not understood: {}", payload.escape_ascii());
-                let record = records::describe(&service, payload).unwrap_or_else(raw);
+                let record = records::format_record(&service, payload).unwrap_or_else(raw);
                 (Some(stream.0), payload.len(), format!("{stream} record {}: {record}", lsn.0))
             }
-            What::Forget { stream, keep } => {
-                (Some(stream.0), 0, format!("{stream} needs nothing below record {}", keep.0))
-            }
-            What::Mark => (None, 0, format!("all up to {mark} is durable")),
+            RecordBody::Truncate { stream, first_needed } => (
+                Some(stream.0),
+                0,
+                format!("{stream} needs nothing below record {}", first_needed.0),
+            ),
+            RecordBody::Mark => (None, 0, format!("all up to {durable_mark} is durable")),
         };
         match format {
-            _ if only.is_some() && stream != only => Ok(()),
-            Format::Json => print::json(&json!({"file": file, "offset": offset, "stream": stream,
-                "position": position, "durable": mark, "length": length, "content": content})),
-            _ => print::line(format!("{file} {offset:>9} {position:>8}  {content:.SHOWN_CHARS$}")),
+            _ if stream_filter.is_some() && stream != stream_filter => Ok(()),
+            Format::Json => {
+                output::print_json(&json!({"file": file, "offset": offset, "stream": stream,
+                "position": position, "durable": durable_mark, "length": length, "content": content}))
+            }
+            _ => output::print_line(format!(
+                "{file} {offset:>9} {position:>8}  {content:.MAX_RECORD_CHARS$}"
+            )),
         }
     };
-    let mut shown = Ok(());
-    let report = wal::survey_dir(dir, &mut |entry| {
-        if shown.is_ok() {
-            shown = show(entry);
+    let mut print_result = Ok(());
+    let report = wal::inspect_dir(dir, &mut |entry| {
+        if print_result.is_ok() {
+            print_result = print_entry(entry);
         }
     });
-    shown?;
-    eprintln!("{}", verdict(dir, &report.map_err(|error| trouble(dir, error))?)?);
+    print_result?;
+    eprintln!("{}", describe_verdict(dir, &report.map_err(|error| inspect_error(dir, error))?)?);
     Ok(())
 }

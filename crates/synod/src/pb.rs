@@ -2,16 +2,16 @@
 
 use std::{convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
 
-use net::Tcp;
-use pbservice::{Config, Connections, Home, Reply, Request, server::Door};
+use net::TcpNetwork;
+use pbservice::{Config, Connections, NodeOptions, Reply, Request, server::ReplicaHandle};
 use protocol::NodeId;
 use tokio::time::{Instant, sleep};
-use viewservice::{MAX_SERVERS, Refused};
+use viewservice::{MAX_SERVERS, RequestError};
 use wal::Storage;
 
 use crate::{
     cli::{self, Format},
-    failure::Failure,
+    error::CliError,
 };
 
 /// How often the server's role is checked for a change.
@@ -19,60 +19,65 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// How long registration may take unreported. After a crash the id is taken for part of this time.
 const REGISTRATION_GRACE: Duration = Duration::from_secs(1);
 
-pub(crate) async fn run(flags: &cli::Pb, format: Format) -> Result<(), Failure> {
+pub(crate) async fn run(flags: &cli::PbFlags, format: Format) -> Result<(), CliError> {
     let (id, node, cluster) = (NodeId(flags.id), &flags.node, flags.node.cluster);
-    let public = flags.advertise.as_ref().unwrap_or(&flags.listen).0.as_str();
-    if public.parse().is_ok_and(|addr: SocketAddr| addr.ip().to_canonical().is_unspecified()) {
-        return Err(Failure::usage(format!("peers cannot reach {public}: set --advertise")));
+    let advertised = flags.advertise.as_ref().unwrap_or(&flags.listen).0.as_str();
+    if advertised.parse().is_ok_and(|addr: SocketAddr| addr.ip().to_canonical().is_unspecified()) {
+        return Err(CliError::usage(format!("peers cannot reach {advertised}: set --advertise")));
     }
     let storage = if flags.durable {
-        let data = node.directory(id)?;
+        let data = node.data_dir(id)?;
         let storage = Storage::open(data, cluster, id, wal::Config::default())?;
-        crate::company::claim(data, "primary/backup server")?;
+        crate::membership::claim(data, "primary/backup server")?;
         storage
     } else if node.data.is_some() || node.bootstrap {
-        return Err(Failure::usage("--data and --bootstrap need --durable"));
+        return Err(CliError::usage("--data and --bootstrap need --durable"));
     } else {
         eprintln!("server {} keeps its data in memory only", id.0);
-        Storage::memory(u64::from(std::process::id()) << 16 | u64::from(id.0))
+        Storage::in_memory(u64::from(std::process::id()) << 16 | u64::from(id.0))
     };
     let advertise = flags.advertise.as_ref().map_or(String::new(), |addr| addr.0.to_string());
-    let (addr, view) = (flags.listen.0.clone(), flags.view.0.clone());
-    let home = Home { network: Arc::new(Tcp), cluster, addr, view, storage };
-    let server = pbservice::server::open(Config::new(id, advertise), home).await?;
-    let report = report_changes(flags, server.door.clone());
+    let (addr, view_addr) = (flags.listen.0.clone(), flags.view.0.clone());
+    let options = NodeOptions { network: Arc::new(TcpNetwork), cluster, addr, view_addr, storage };
+    let server = pbservice::server::open(Config::new(id, advertise), options).await?;
+    let report = report_role_changes(flags, server.handle.clone());
     tokio::select! {
-        result = node.run_until_signal(id.0, server.with(()), format) => result,
+        result = node.run_until_signal(id.0, server.with_handle(()), format) => result,
         never = report => match never {},
     }
 }
 
-async fn report_changes(flags: &cli::Pb, door: Door) -> Infallible {
-    let connections = Connections::new(Arc::new(Tcp), flags.node.cluster, flags.view.0.clone(), 1);
-    let (start, mut last) = (Instant::now(), String::new());
+async fn report_role_changes(flags: &cli::PbFlags, handle: ReplicaHandle) -> Infallible {
+    let connections =
+        Connections::new(Arc::new(TcpNetwork), flags.node.cluster, flags.view.0.clone(), 1);
+    let (start, mut last_text) = (Instant::now(), String::new());
     loop {
         sleep(REPORT_INTERVAL).await;
-        let Ok(Reply::Status(status)) = door.request(None, Request::Status).await else { continue };
-        let text = match status.server.member {
-            Some(_) => format!("is {:?} in {}", status.server.duty, status.server.view),
-            None if start.elapsed() < REGISTRATION_GRACE => continue,
-            None => format!("waits: {}", why_unregistered(NodeId(flags.id), &connections).await),
+        let Ok(Reply::Status(status)) = handle.request(None, Request::Status).await else {
+            continue;
         };
-        if text != last {
+        let text = match status.server.member {
+            Some(_) => format!("is {:?} in {}", status.server.role, status.server.view),
+            None if start.elapsed() < REGISTRATION_GRACE => continue,
+            None => format!("waits: {}", unregistered_reason(NodeId(flags.id), &connections).await),
+        };
+        if text != last_text {
             eprintln!("server {} {text}", flags.id);
-            last = text;
+            last_text = text;
         }
     }
 }
 
-async fn why_unregistered(id: NodeId, connections: &Connections) -> String {
-    let servers = match connections.views().await {
+async fn unregistered_reason(id: NodeId, connections: &Connections) -> String {
+    let servers = match connections.view_status().await {
         Ok(status) => status.servers,
-        Err(why) => return format!("cannot reach the view service ({why})"),
+        Err(error) => return format!("cannot reach the view service ({error})"),
     };
-    match servers.iter().find(|known| known.server.member.node == id) {
-        Some(known) => format!("another server with this id is alive at {}", known.server.addr),
-        None if servers.len() >= MAX_SERVERS => format!("{}; stop an idle one", Refused::TooMany),
+    match servers.iter().find(|entry| entry.server.member.node == id) {
+        Some(entry) => format!("another server with this id is alive at {}", entry.server.addr),
+        None if servers.len() >= MAX_SERVERS => {
+            format!("{}; stop an idle one", RequestError::TooManyServers)
+        }
         None => "the view service has not replied yet".to_owned(),
     }
 }

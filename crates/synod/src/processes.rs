@@ -16,17 +16,17 @@ use protocol::{Gid, NodeId};
 use viewservice::SERVICE_NODE;
 
 use crate::{
-    failure::Exit,
-    settings::Addresses,
-    trial::proxy::{Partition, Proxy},
+    config::Addresses,
+    error::Exit,
+    testbed::proxy::{Partition, Proxy},
 };
 
 /// The replicas of a group, or the servers of a primary/backup store.
 pub const REPLICAS: u16 = 3;
 /// The difference between the node numbers of consecutive replica sets.
-const SET_STRIDE: u16 = 10;
+const NODE_ID_STRIDE: u16 = 10;
 /// Set for a node whose standard input is a pipe that its parent holds open.
-const CHILD_VARIABLE: &str = "SYNOD_EXIT_WITH_PARENT";
+const EXIT_WITH_PARENT_VAR: &str = "SYNOD_EXIT_WITH_PARENT";
 
 /// The roles of a cluster's nodes.
 #[derive(PartialEq)]
@@ -36,7 +36,7 @@ pub enum Topology {
     /// The replicas of a lock service.
     Locks,
     /// A view service, which is node 0, and its servers.
-    Pair {
+    PrimaryBackup {
         /// Whether the servers write a log. The view service always does.
         durable: bool,
     },
@@ -60,17 +60,22 @@ pub struct Processes {
 impl Processes {
     /// Plans a key/value store of `count` replicas.
     pub fn new(dir: &Path, count: u16, cluster: u64) -> io::Result<Self> {
-        Self::of(Topology::Kv, dir, count, cluster)
+        Self::with_topology(Topology::Kv, dir, count, cluster)
     }
 
     /// Plans a cluster with `count` nodes in each replica set and its data in `dir`. Starts no node.
-    pub fn of(topology: Topology, dir: &Path, count: u16, cluster: u64) -> io::Result<Self> {
+    pub fn with_topology(
+        topology: Topology,
+        dir: &Path,
+        count: u16,
+        cluster: u64,
+    ) -> io::Result<Self> {
         let (first, last_set) = match &topology {
             Topology::Kv | Topology::Locks => (1, 0),
-            Topology::Pair { .. } => (SERVICE_NODE.0, 0),
+            Topology::PrimaryBackup { .. } => (SERVICE_NODE.0, 0),
             Topology::Sharded(sets) => (1, sets.len() as u16),
         };
-        let nodes_of = |set| set * SET_STRIDE + first..=set * SET_STRIDE + count;
+        let nodes_of = |set| set * NODE_ID_STRIDE + first..=set * NODE_ID_STRIDE + count;
         let peers = free_addresses((0..=last_set).flat_map(nodes_of))?;
         let (program, dir) = (std::env::current_exe()?, dir.to_owned());
         Ok(Self { program, dir, cluster, topology, peers, proxy: None, running: BTreeMap::new() })
@@ -78,7 +83,7 @@ impl Processes {
 
     /// Runs the nodes with the binary at `path` instead of the current one.
     #[must_use]
-    pub fn program(mut self, path: &Path) -> Self {
+    pub fn with_program(mut self, path: &Path) -> Self {
         path.clone_into(&mut self.program);
         self
     }
@@ -100,7 +105,7 @@ impl Processes {
 
     /// The data directory of a node.
     #[must_use]
-    pub fn data(&self, node: NodeId) -> PathBuf {
+    pub fn data_dir(&self, node: NodeId) -> PathBuf {
         self.dir.join(format!("node-{}", node.0))
     }
 
@@ -112,15 +117,16 @@ impl Processes {
 
     /// The addresses at which clients and other nodes reach the selected nodes.
     fn advertised(&self, is_selected: &dyn Fn(NodeId) -> bool) -> Addresses {
-        let mut all = self.proxy.as_ref().map_or(&self.peers, |proxy| &proxy.addresses).clone();
-        all.0.retain(|node, _| is_selected(*node));
-        all
+        let mut addresses =
+            self.proxy.as_ref().map_or(&self.peers, |proxy| &proxy.addresses).clone();
+        addresses.0.retain(|node, _| is_selected(*node));
+        addresses
     }
 
     /// The addresses that a client needs: the shardmaster of a sharded store, otherwise all nodes.
     #[must_use]
     pub fn endpoints(&self) -> Addresses {
-        self.advertised(&|node| node.0 < SET_STRIDE)
+        self.advertised(&|node| node.0 < NODE_ID_STRIDE)
     }
 
     /// The replicas of a group.
@@ -130,28 +136,32 @@ impl Processes {
     }
 
     fn groups_of(&self, node: NodeId) -> &[u32] {
-        match (&self.topology, usize::from(node.0 / SET_STRIDE)) {
+        match (&self.topology, usize::from(node.0 / NODE_ID_STRIDE)) {
             (Topology::Sharded(sets), set @ 1..) => &sets[set - 1],
             _ => &[],
         }
     }
 
     /// The subcommand that runs a node, with the flags of its role.
-    fn role(&self, node: NodeId) -> String {
+    fn role_arguments(&self, node: NodeId) -> String {
         let (id, listen, endpoints) = (node.0, self.addr(node), self.endpoints());
-        let mut peers = self.advertised(&|other| other.0 / SET_STRIDE == id / SET_STRIDE);
+        let mut peers = self.advertised(&|other| other.0 / NODE_ID_STRIDE == id / NODE_ID_STRIDE);
         peers.0.insert(node, listen.clone());
         let replica = format!("--id {id} --peers {peers}");
         match self.topology {
             Topology::Kv => format!("kv {replica}"),
             Topology::Locks => format!("lock serve {replica}"),
-            Topology::Pair { .. } if node == SERVICE_NODE => format!("view --listen {listen}"),
-            Topology::Pair { durable } => {
-                let (own, view) = (&endpoints.0[&node], &endpoints.0[&SERVICE_NODE]);
-                let durable = if durable { "--durable" } else { "" };
-                format!("pb --id {id} --listen {listen} --advertise {own} --view {view} {durable}")
+            Topology::PrimaryBackup { .. } if node == SERVICE_NODE => {
+                format!("view --listen {listen}")
             }
-            Topology::Sharded(_) if id < SET_STRIDE => format!("master {replica}"),
+            Topology::PrimaryBackup { durable } => {
+                let (advertised, view) = (&endpoints.0[&node], &endpoints.0[&SERVICE_NODE]);
+                let durable = if durable { "--durable" } else { "" };
+                format!(
+                    "pb --id {id} --listen {listen} --advertise {advertised} --view {view} {durable}"
+                )
+            }
+            Topology::Sharded(_) if id < NODE_ID_STRIDE => format!("master {replica}"),
             Topology::Sharded(_) => {
                 let groups: Vec<_> = self.groups_of(node).iter().map(u32::to_string).collect();
                 format!("shard {replica} --groups {} --master {endpoints}", groups.join(","))
@@ -161,11 +171,11 @@ impl Processes {
 
     /// Starts a node, and creates its directory the first time. Its output goes to `node-N.log`.
     pub fn start(&mut self, node: NodeId) -> io::Result<()> {
-        let data = self.data(node);
+        let data = self.data_dir(node);
         let mut command = Command::new(&self.program);
-        command.args(self.role(node).split_whitespace());
+        command.args(self.role_arguments(node).split_whitespace());
         command.args(["--cluster", &self.cluster.to_string()]);
-        if node == SERVICE_NODE || self.topology != (Topology::Pair { durable: false }) {
+        if node == SERVICE_NODE || self.topology != (Topology::PrimaryBackup { durable: false }) {
             command.arg("--data").arg(&data).args((!data.exists()).then_some("--bootstrap"));
         }
         // The settings of this process do not apply to its children.
@@ -175,7 +185,7 @@ impl Processes {
             }
         }
         let log = File::options().create(true).append(true).open(data.with_extension("log"))?;
-        command.env(CHILD_VARIABLE, "1").stdin(Stdio::piped());
+        command.env(EXIT_WITH_PARENT_VAR, "1").stdin(Stdio::piped());
         command.stdout(log.try_clone()?).stderr(log);
         self.running.insert(node, command.spawn()?);
         Ok(())
@@ -196,7 +206,7 @@ impl Processes {
     }
 
     /// The exit status of a node that has ended by itself.
-    pub fn ended(&mut self, node: NodeId) -> Option<ExitStatus> {
+    pub fn exit_status(&mut self, node: NodeId) -> Option<ExitStatus> {
         self.running.get_mut(&node)?.try_wait().ok().flatten()
     }
 
@@ -208,13 +218,13 @@ impl Processes {
 
     /// The process id of a running node.
     #[must_use]
-    pub fn id(&self, node: NodeId) -> Option<u32> {
+    pub fn pid(&self, node: NodeId) -> Option<u32> {
         self.running.get(&node).map(Child::id)
     }
 
     /// The process ids of all running nodes.
     #[must_use]
-    pub fn ids(&self) -> Vec<u32> {
+    pub fn pids(&self) -> Vec<u32> {
         self.running.values().map(Child::id).collect()
     }
 }
@@ -229,7 +239,7 @@ impl Drop for Processes {
 
 /// If [`Processes`] started this process, makes it exit when its parent dies, even by SIGKILL.
 pub(crate) fn exit_with_parent() {
-    if std::env::var_os(CHILD_VARIABLE).is_some() {
+    if std::env::var_os(EXIT_WITH_PARENT_VAR).is_some() {
         std::thread::spawn(|| {
             // The parent writes nothing, so this returns when the pipe closes.
             let _ = io::stdin().read_line(&mut String::new());
@@ -246,12 +256,12 @@ pub fn free_addresses(nodes: impl IntoIterator<Item = u16>) -> io::Result<Addres
     static CALLS: AtomicU8 = AtomicU8::new(0);
     let [.., high, low] = std::process::id().to_be_bytes();
     let host = Ipv4Addr::new(127, high, low, 2 + CALLS.fetch_add(1, Ordering::Relaxed) % 250);
-    let (mut held, mut addresses) = (Vec::new(), BTreeMap::new());
+    let (mut listeners, mut addresses) = (Vec::new(), BTreeMap::new());
     for node in nodes {
         let listener =
             TcpListener::bind((host, 0)).or_else(|_| TcpListener::bind("127.0.0.1:0"))?;
         addresses.insert(NodeId(node), Addr::from(listener.local_addr()?.to_string()));
-        held.push(listener);
+        listeners.push(listener);
     }
     Ok(Addresses(addresses))
 }

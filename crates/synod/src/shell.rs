@@ -12,25 +12,25 @@ use rustyline::error::ReadlineError;
 use tokio::signal::{ctrl_c, unix};
 
 use crate::{
-    cli::{self, Format, KvCommand, Servers, StoreKind},
-    failure::{Exit, Failure},
+    cli::{self, Format, KvCommand, StoreFlags, StoreKind},
+    error::{CliError, Exit},
     kv,
-    line_editor::{LineEditor, add_line, split},
+    line_editor::{LineEditor, add_line, split_commands},
     status,
-    store::{Client, Site},
+    store::{Client, StoreAddr},
     txn,
 };
 
 /// How long `status` waits for a node.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest command of a script: enough for the largest value, quoted.
-const COMMAND_BYTES: usize = 4 << 20;
+const MAX_COMMAND_BYTES: usize = 4 << 20;
 
 #[derive(Parser)]
 #[command(multicall = true, disable_help_flag = true, help_template = "{subcommands}")]
-enum Line {
+enum ShellCommand {
     #[command(flatten)]
-    Keys(KvCommand),
+    KeyValue(KvCommand),
     /// Run a transaction: txn 'if lock absent' 'put lock mine' 'get queue'.
     Txn {
         /// The steps, as for `synod txn run`.
@@ -49,25 +49,26 @@ enum Line {
 
 /// Runs the shell. A script fails with its first failed command, a prompt only with its terminal.
 pub(crate) async fn run(
-    flags: &cli::Shell,
-    servers: &Servers,
+    flags: &cli::ShellFlags,
+    store_flags: &StoreFlags,
     (store, format): (StoreKind, Format),
-) -> Result<(), Failure> {
-    let (site, budget) = (Site::of(store, servers)?, servers.budget());
-    let mut shell = Shell { client: site.client(budget), site, budget, format, is_timing: false };
+) -> Result<(), CliError> {
+    let (store_addr, timeout) = (StoreAddr::from_flags(store, store_flags)?, store_flags.timeout());
+    let mut shell =
+        Shell { client: store_addr.client(timeout), store_addr, timeout, format, is_timing: false };
     let result = match std::io::stdin().is_terminal() {
-        true => shell.prompt(flags).await,
+        true => shell.run_interactive(flags).await,
         false => tokio::select! {
-            result = shell.script(flags.keep_going) => result,
+            result = shell.run_script(flags.keep_going) => result,
             _ = ctrl_c() => return Err(interrupted()),
         },
     };
-    shell.client.farewell().await;
+    shell.client.drain().await;
     result
 }
 
-fn interrupted() -> Failure {
-    Failure::new(Exit::Unknown, "interrupted: the outcome of the running command is unknown")
+fn interrupted() -> CliError {
+    CliError::new(Exit::Unknown, "interrupted: the outcome of the running command is unknown")
 }
 
 /// Waits for input on another thread, so that the client's background tasks keep running.
@@ -76,33 +77,39 @@ async fn blocking<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) 
 }
 
 /// Reads lines from standard input until they form a command. Returns no text at the end.
-fn read_command() -> Result<String, Failure> {
-    let (mut text, mut input) = (String::new(), std::io::stdin().lock().take(COMMAND_BYTES as u64));
+fn read_command() -> Result<String, CliError> {
+    let (mut text, mut input) =
+        (String::new(), std::io::stdin().lock().take(MAX_COMMAND_BYTES as u64));
     let mut pending = String::new();
     // Exit code 6 would deny the commands that have already run.
-    while let length @ 1.. = input.read_line(&mut text).map_err(Failure::usage)?
+    while let length @ 1.. = input.read_line(&mut text).map_err(CliError::usage)?
         && add_line(&mut pending, &text[text.len() - length..]).is_none()
     {}
-    match text.len() < COMMAND_BYTES {
+    match text.len() < MAX_COMMAND_BYTES {
         true => Ok(text),
-        false => Err(Failure::usage(format!("a command exceeds {COMMAND_BYTES} bytes"))),
+        false => Err(CliError::usage(format!("a command exceeds {MAX_COMMAND_BYTES} bytes"))),
     }
 }
 
 struct Shell {
-    site: Site,
-    budget: Duration,
+    store_addr: StoreAddr,
+    timeout: Duration,
     client: Client,
     format: Format,
     is_timing: bool,
 }
 
 impl Shell {
-    async fn prompt(&mut self, flags: &cli::Shell) -> Result<(), Failure> {
-        eprintln!("synod {}, at {}; help lists the commands", env!("CARGO_PKG_VERSION"), self.site);
-        let mut commands = Line::command();
+    async fn run_interactive(&mut self, flags: &cli::ShellFlags) -> Result<(), CliError> {
+        eprintln!(
+            "synod {}, at {}; help lists the commands",
+            env!("CARGO_PKG_VERSION"),
+            self.store_addr
+        );
+        let mut commands = ShellCommand::command();
         commands.build();
-        let names = commands.get_subcommands().map(|it| it.get_name().to_owned()).collect();
+        let names =
+            commands.get_subcommands().map(|command| command.get_name().to_owned()).collect();
         let editor = LineEditor::open(flags.history_file.clone(), names);
         let mut editor = editor.context("cannot use this terminal")?;
         // From here on SIGINT does not end the process, not even between two commands.
@@ -119,28 +126,28 @@ impl Shell {
                 result = self.execute_all(&text) => match result {
                     Ok(Continue(())) => {}
                     Ok(Break(())) => return Ok(()),
-                    Err(failure) => failure.tell(),
+                    Err(error) => error.report(),
                 },
                 _ = ctrl_c() => {
                     // The old session may still have a request in flight.
-                    self.client = self.site.client(self.budget);
-                    interrupted().tell();
+                    self.client = self.store_addr.client(self.timeout);
+                    interrupted().report();
                 }
             }
         }
     }
 
-    async fn script(&mut self, keep_going: bool) -> Result<(), Failure> {
+    async fn run_script(&mut self, keep_going: bool) -> Result<(), CliError> {
         let (mut line, mut result) = (1, Ok(()));
         while result.is_ok() || keep_going {
             let text = blocking(read_command).await?;
             match self.execute_all(&text).await {
                 Ok(Continue(())) if !text.is_empty() => {}
                 Ok(_) => break,
-                Err(failure) if failure.why.is_empty() => return Err(failure),
-                Err(Failure { exit, why }) => {
-                    Failure::new(exit, format!("line {line}: {why}")).tell();
-                    result = result.and(Err(Failure::told(exit)));
+                Err(error) if error.message.is_empty() => return Err(error),
+                Err(CliError { exit, message }) => {
+                    CliError::new(exit, format!("line {line}: {message}")).report();
+                    result = result.and(Err(CliError::silent(exit)));
                 }
             }
             line += text.lines().count();
@@ -149,24 +156,28 @@ impl Shell {
     }
 
     /// Executes the commands in `text`, up to the first failure or `quit`.
-    async fn execute_all(&mut self, text: &str) -> Result<ControlFlow<()>, Failure> {
-        for words in split(text).ok_or_else(|| Failure::usage("a quote is not closed"))? {
+    async fn execute_all(&mut self, text: &str) -> Result<ControlFlow<()>, CliError> {
+        for words in split_commands(text).ok_or_else(|| CliError::usage("a quote is not closed"))? {
             let start = Instant::now();
-            match Line::try_parse_from(words) {
-                Ok(Line::Quit) => return Ok(Break(())),
-                Ok(Line::Timing) => self.is_timing = !self.is_timing,
-                Ok(Line::Output { format }) => self.format = format,
-                Ok(Line::Status) => status::of(&self.site, STATUS_TIMEOUT, self.format).await?,
-                Ok(Line::Keys(it)) => kv::execute(it, None, &mut self.client, self.format).await?,
-                Ok(Line::Txn { steps }) => {
-                    txn::perform(self.client.sharded()?, &steps.join("\n"), self.format).await?;
+            match ShellCommand::try_parse_from(words) {
+                Ok(ShellCommand::Quit) => return Ok(Break(())),
+                Ok(ShellCommand::Timing) => self.is_timing = !self.is_timing,
+                Ok(ShellCommand::Output { format }) => self.format = format,
+                Ok(ShellCommand::Status) => {
+                    status::print_status(&self.store_addr, STATUS_TIMEOUT, self.format).await?
+                }
+                Ok(ShellCommand::KeyValue(command)) => {
+                    kv::execute(command, None, &mut self.client, self.format).await?
+                }
+                Ok(ShellCommand::Txn { steps }) => {
+                    txn::execute(self.client.txn_client()?, &steps.join("\n"), self.format).await?;
                 }
                 Err(help) if !help.use_stderr() => eprintln!("{}", help.to_string().trim_end()),
                 Err(error) => {
                     let text = error.to_string();
                     let first = text.split("\n\n").next().unwrap_or_default();
-                    let why = Vec::from_iter(first.split_whitespace().skip(1)).join(" ");
-                    return Err(Failure::usage(format!("{why}; help lists the commands")));
+                    let message = Vec::from_iter(first.split_whitespace().skip(1)).join(" ");
+                    return Err(CliError::usage(format!("{message}; help lists the commands")));
                 }
             }
             if self.is_timing {

@@ -4,24 +4,24 @@
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use kvpaxos::{Cursor, Entry, Expect, Show, Version};
-use net::{Addr, Tcp};
+use kvpaxos::{Cursor, Entry, Expect, Projection, Version};
+use net::{Addr, TcpNetwork};
 use shardkv::ShardId;
-use txn2pc::{Body, Op, Out};
+use txn2pc::{MiniTransaction, Op, OpResult};
 
 use crate::{
-    cli::{Servers, StoreKind},
-    failure::{Exit, Failure},
-    settings::Addresses,
+    cli::{StoreFlags, StoreKind},
+    config::Addresses,
+    error::{CliError, Exit},
 };
 
-const NO_PEERS: &str = "--peers is missing: give 1=HOST:PORT,2=..., or choose another --store";
-const NO_VIEW: &str = "--view is missing: give the view service as HOST:PORT";
-pub(crate) const NO_MASTER: &str = "--master is missing: give 1=HOST:PORT,2=...";
+const MISSING_PEERS: &str = "--peers is missing: give 1=HOST:PORT,2=..., or choose another --store";
+const MISSING_VIEW: &str = "--view is missing: give the view service as HOST:PORT";
+pub(crate) const MISSING_MASTER: &str = "--master is missing: give 1=HOST:PORT,2=...";
 
 /// A store and where it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Site {
+pub enum StoreAddr {
     /// Replicated by Paxos.
     Kv {
         /// Its nodes.
@@ -45,29 +45,31 @@ pub enum Site {
     },
 }
 
-impl Site {
+impl StoreAddr {
     /// The store that these flags name.
     ///
     /// # Errors
     ///
     /// If they do not say where it is.
-    pub fn of(kind: StoreKind, servers: &Servers) -> Result<Self, Failure> {
-        let Servers { peers, view, master, client } = servers.clone();
+    pub fn from_flags(kind: StoreKind, flags: &StoreFlags) -> Result<Self, CliError> {
+        let StoreFlags { peers, view, master, client } = flags.clone();
         let cluster = client.cluster;
-        let site = match kind {
-            StoreKind::Kv => peers.map(|peers| Self::Kv { peers, cluster }).ok_or(NO_PEERS),
-            StoreKind::Pb => view.map(|view| Self::Pb { view: view.0, cluster }).ok_or(NO_VIEW),
+        let store_addr = match kind {
+            StoreKind::Kv => peers.map(|peers| Self::Kv { peers, cluster }).ok_or(MISSING_PEERS),
+            StoreKind::Pb => {
+                view.map(|view| Self::Pb { view: view.0, cluster }).ok_or(MISSING_VIEW)
+            }
             StoreKind::Shard => {
-                master.map(|master| Self::Shard { master, cluster }).ok_or(NO_MASTER)
+                master.map(|master| Self::Shard { master, cluster }).ok_or(MISSING_MASTER)
             }
         };
-        site.map_err(Failure::usage)
+        store_addr.map_err(CliError::usage)
     }
 
     /// Connections to it. `seed` differs from client to client.
     #[must_use]
-    pub fn connections(&self, seed: u64) -> Connections {
-        let tcp = Arc::new(Tcp);
+    pub fn connect(&self, seed: u64) -> Connections {
+        let tcp = Arc::new(TcpNetwork);
         match self.clone() {
             Self::Kv { peers, cluster } => {
                 Connections::Kv(kvpaxos::Connections::new(tcp, cluster, peers.0, seed))
@@ -83,14 +85,14 @@ impl Site {
 
     /// A client of it that tries for so long.
     #[must_use]
-    pub fn client(&self, budget: Duration) -> Client {
+    pub fn client(&self, timeout: Duration) -> Client {
         // Differs from call to call, so that one command does not always ask the same node first.
         let seed = u64::from(std::process::id());
-        Client::new(&self.connections(seed), seed, budget)
+        Client::new(&self.connect(seed), seed, timeout)
     }
 }
 
-impl fmt::Display for Site {
+impl fmt::Display for StoreAddr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Kv { peers, .. } => write!(f, "{peers}"),
@@ -102,17 +104,18 @@ impl fmt::Display for Site {
 
 /// What a sharded store says to a verb that only one group could have.
 #[must_use]
-pub fn one_group_only(verb: &str) -> Failure {
-    let why = format!("a sharded store has no {verb}: it is for a store of one group");
-    Failure::new(Exit::Usage, why)
+pub fn unsupported_by_sharded(feature: &str) -> CliError {
+    let message = format!("a sharded store has no {feature}: it is for a store of one group");
+    CliError::new(Exit::Usage, message)
 }
 
 /// What a primary/backup store says to a verb that it does not have.
 #[must_use]
-pub fn lacks(verb: &str) -> Failure {
-    let why =
-        format!("a primary/backup store has no {verb}: it has put, append, get, delete and status");
-    Failure::new(Exit::Usage, why)
+pub fn unsupported_by_pb(feature: &str) -> CliError {
+    let message = format!(
+        "a primary/backup store has no {feature}: it has put, append, get, delete and status"
+    );
+    CliError::new(Exit::Usage, message)
 }
 
 /// Connections to a store, shared by as many clients as wanted.
@@ -140,22 +143,22 @@ pub enum Client {
 impl Client {
     /// A client over these connections that tries for so long.
     #[must_use]
-    pub fn new(connections: &Connections, seed: u64, budget: Duration) -> Self {
+    pub fn new(connections: &Connections, seed: u64, timeout: Duration) -> Self {
         match connections {
             Connections::Kv(connections) => {
                 let mut client = kvpaxos::Client::new(connections.clone(), seed);
-                client.budget = budget;
+                client.timeout = timeout;
                 Self::Kv(client)
             }
             Connections::Pb(connections) => {
                 let mut client = pbservice::Client::new(connections.clone(), seed);
-                client.budget = budget;
+                client.timeout = timeout;
                 Self::Pb(client)
             }
             Connections::Shard(connections) => {
                 let mut store = shardkv::Client::new(connections.clone(), seed);
-                store.budget = budget;
-                Self::Shard(txn2pc::Client::over(store, seed))
+                store.timeout = timeout;
+                Self::Shard(txn2pc::Client::from_store(store, seed))
             }
         }
     }
@@ -170,11 +173,11 @@ impl Client {
         key: Bytes,
         expect: Expect,
         value: Bytes,
-    ) -> Result<Result<Version, Option<Version>>, Failure> {
+    ) -> Result<Result<Version, Option<Version>>, CliError> {
         Ok(match self {
             Self::Kv(client) => client.cas(key, expect, value).await?,
             Self::Shard(client) => client.store().cas(key, expect, value).await?,
-            Self::Pb(_) => return Err(lacks("cas")),
+            Self::Pb(_) => return Err(unsupported_by_pb("cas")),
         })
     }
 
@@ -186,21 +189,21 @@ impl Client {
     pub async fn get_many(
         &mut self,
         keys: Vec<Bytes>,
-    ) -> Result<Vec<Option<(Bytes, Version)>>, Failure> {
+    ) -> Result<Vec<Option<(Bytes, Version)>>, CliError> {
         Ok(match self {
             Self::Kv(client) => client.get_many(keys).await?,
             Self::Shard(client) => {
-                let seen = client.get_many(keys).await?.into_iter();
-                seen.map(|seen| seen.value.map(|value| (value, seen.version))).collect()
+                let reads = client.get_many(keys).await?.into_iter();
+                reads.map(|read| read.value.map(|value| (value, read.version))).collect()
             }
-            Self::Pb(_) => return Err(lacks("mget")),
+            Self::Pb(_) => return Err(unsupported_by_pb("mget")),
         })
     }
 
     /// To be called before the process ends: nobody should wait for what it has left behind.
-    pub async fn farewell(&self) {
+    pub async fn drain(&self) {
         if let Self::Shard(client) = self {
-            client.quiet().await;
+            client.drain().await;
         }
     }
 
@@ -213,19 +216,19 @@ impl Client {
     pub async fn put_many(
         &mut self,
         pairs: Vec<(Bytes, Bytes)>,
-    ) -> Result<Vec<Option<Version>>, Failure> {
+    ) -> Result<Vec<Option<Version>>, CliError> {
         Ok(match self {
             Self::Kv(client) => client.put_many(pairs).await?.into_iter().map(Some).collect(),
             Self::Shard(client) => {
                 let ops = pairs.into_iter().map(|(key, value)| (key, Op::Put(value))).collect();
-                let outs = client.txn(Body { conds: Vec::new(), ops }).await?;
-                let version = |out| match out {
-                    Out::Written(version) if version.0 > 0 => Some(version),
+                let results = client.txn(MiniTransaction { compares: Vec::new(), ops }).await?;
+                let version = |result| match result {
+                    OpResult::Written(version) if version.0 > 0 => Some(version),
                     _ => None,
                 };
-                outs.into_iter().map(version).collect()
+                results.into_iter().map(version).collect()
             }
-            Self::Pb(_) => return Err(lacks("mset")),
+            Self::Pb(_) => return Err(unsupported_by_pb("mset")),
         })
     }
 
@@ -234,11 +237,11 @@ impl Client {
     /// # Errors
     ///
     /// If some may not have been set.
-    pub async fn put_all(&mut self, pairs: Vec<(Bytes, Bytes)>) -> Result<(), Failure> {
+    pub async fn put_batch(&mut self, pairs: Vec<(Bytes, Bytes)>) -> Result<(), CliError> {
         let Self::Shard(client) = self else { return self.put_many(pairs).await.map(drop) };
         let map = match client.store().map() {
             Some(map) => map,
-            None => client.store().newest_map().await?,
+            None => client.store().latest_map().await?,
         };
         // A transaction within one group needs no two-phase commit. An outdated map only costs time.
         let mut groups: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
@@ -255,10 +258,10 @@ impl Client {
     }
 
     /// The client for transactions, which only a sharded store has.
-    pub(crate) fn sharded(&self) -> Result<&txn2pc::Client, Failure> {
+    pub(crate) fn txn_client(&self) -> Result<&txn2pc::Client, CliError> {
         match self {
             Self::Shard(client) => Ok(client),
-            _ => Err(Failure::usage("only a sharded store has transactions: use --store shard")),
+            _ => Err(CliError::usage("only a sharded store has transactions: use --store shard")),
         }
     }
 
@@ -266,24 +269,24 @@ impl Client {
     pub(crate) async fn scan(
         &mut self,
         prefix: Bytes,
-        show: Show,
-        on_page: &mut dyn FnMut(Vec<Entry>) -> Result<bool, Failure>,
-    ) -> Result<(), Failure> {
+        projection: Projection,
+        on_page: &mut dyn FnMut(Vec<Entry>) -> Result<bool, CliError>,
+    ) -> Result<(), CliError> {
         match self {
             Self::Kv(client) => {
                 let mut next = Some(Cursor::START);
                 while let Some(from) = next {
-                    let page = client.scan(prefix.clone(), from, show).await?;
-                    next = if on_page(page.found)? { page.next } else { None };
+                    let page = client.scan(prefix.clone(), from, projection).await?;
+                    next = if on_page(page.entries)? { page.next } else { None };
                 }
             }
             Self::Shard(client) => {
-                let entry = |(key, seen): (Bytes, shardkv::Seen)| {
-                    let value = seen.value.filter(|_| show == Show::Values);
-                    Entry { key, version: seen.version, value }
+                let entry = |(key, read): (Bytes, shardkv::ReadResult)| {
+                    let value = read.value.filter(|_| projection == Projection::Values);
+                    Entry { key, version: read.version, value }
                 };
                 let (store, mut shard, mut from) = (client.store(), 0, None);
-                let shards = store.newest_map().await?.places.len();
+                let shards = store.latest_map().await?.assignments.len();
                 while usize::from(shard) < shards {
                     let (found, next) = store.scan(ShardId(shard), prefix.clone(), from).await?;
                     if !on_page(found.into_iter().map(entry).collect())? {
@@ -292,7 +295,7 @@ impl Client {
                     (shard, from) = (shard + u16::from(next.is_none()), next);
                 }
             }
-            Self::Pb(_) => return Err(lacks("scan-all")),
+            Self::Pb(_) => return Err(unsupported_by_pb("scan-all")),
         }
         Ok(())
     }
@@ -302,7 +305,7 @@ impl Client {
     /// # Errors
     ///
     /// If nobody answered.
-    pub async fn get(&mut self, key: Bytes) -> Result<Option<(Bytes, Option<Version>)>, Failure> {
+    pub async fn get(&mut self, key: Bytes) -> Result<Option<(Bytes, Option<Version>)>, CliError> {
         Ok(match self {
             Self::Kv(client) => {
                 client.get(key).await?.map(|(value, version)| (value, Some(version)))
@@ -319,7 +322,7 @@ impl Client {
     /// # Errors
     ///
     /// If it was refused, or nobody knows.
-    pub async fn put(&mut self, key: Bytes, value: Bytes) -> Result<Option<Version>, Failure> {
+    pub async fn put(&mut self, key: Bytes, value: Bytes) -> Result<Option<Version>, CliError> {
         Ok(match self {
             Self::Kv(client) => Some(client.put(key, value).await?),
             Self::Shard(client) => Some(client.store().put(key, value).await?),
@@ -332,11 +335,11 @@ impl Client {
     /// # Errors
     ///
     /// If it was refused, or nobody knows.
-    pub async fn append(&mut self, key: Bytes, tail: Bytes) -> Result<Option<Version>, Failure> {
+    pub async fn append(&mut self, key: Bytes, suffix: Bytes) -> Result<Option<Version>, CliError> {
         Ok(match self {
-            Self::Kv(client) => Some(client.append(key, tail).await?),
-            Self::Shard(client) => Some(client.store().append(key, tail).await?),
-            Self::Pb(client) => client.append(key, tail).await.map(|_| None)?,
+            Self::Kv(client) => Some(client.append(key, suffix).await?),
+            Self::Shard(client) => Some(client.store().append(key, suffix).await?),
+            Self::Pb(client) => client.append(key, suffix).await.map(|_| None)?,
         })
     }
 
@@ -345,7 +348,7 @@ impl Client {
     /// # Errors
     ///
     /// If nobody knows.
-    pub async fn delete(&mut self, key: Bytes) -> Result<bool, Failure> {
+    pub async fn delete(&mut self, key: Bytes) -> Result<bool, CliError> {
         Ok(match self {
             Self::Kv(client) => client.delete(key).await?,
             Self::Pb(client) => client.delete(key).await?,

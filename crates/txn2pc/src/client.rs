@@ -12,9 +12,9 @@ use bytes::Bytes;
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use protocol::Rng;
 use shardkv::{
-    Answer, Birth, Body, Connections, Failure, MAX_OPERATIONS, MAX_PARTICIPANTS, Op, Out, Question,
-    Seen, ShardId, ShardMap, TxnId,
-    clerk::{Parcel, Said},
+    AbortReason, Connections, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction, Op, OpResult,
+    Query, QueryResult, ReadResult, ShardId, ShardMap, StartTimestamp, TxnId,
+    clerk::{ShardReply, ShardRequest},
 };
 use tokio::{
     sync::{oneshot, watch},
@@ -22,35 +22,36 @@ use tokio::{
 };
 
 use crate::{
-    AckAt, Coordinator, Driven, Look, Outcome, Receipt, Resolver, Ruling, Snapshot, server::carry,
+    AckAt, Coordinator, GlobalTxnStatus, Outcome, RequestDriver, Resolver, SnapshotRead,
+    SnapshotReadResult, TxnHandle, server::send_request,
 };
 
 /// A transaction has at most so many bytes, over all groups.
 pub const MAX_BYTES: usize = 2 << 20;
 /// How long after its time is up a transaction may take to be stopped.
-const STOPPING: Duration = Duration::from_secs(1);
+const ABORT_GRACE: Duration = Duration::from_secs(1);
 /// How long to wait before the next attempt, at first and at most.
 pub(crate) const BACKOFF: (Duration, Duration) =
     (Duration::from_millis(1), Duration::from_millis(64));
 /// For how many finished transactions with an unknown outcome a client keeps the number open.
 pub const MAX_UNKNOWN: usize = 64;
 /// How often a client tries to replace its id when such a transaction has finished.
-const RENAME_ATTEMPTS: u32 = 3;
-/// How long [`Client::quiet`] waits at most.
-const QUIET: Duration = Duration::from_secs(5);
+const REPLACE_ID_ATTEMPTS: u32 = 3;
+/// How long [`Client::drain`] waits at most.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a client could not say *done*.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// It may have happened, or may still.
     #[error("it may or may not have happened: no answer came in time; ask how {0} ended")]
-    Unknown(Receipt),
+    Unknown(TxnHandle),
     /// It is over, and how is forgotten: its client was taken for dead meanwhile.
     #[error("{0} is over, and forgotten: its client id has expired")]
-    Forgotten(Receipt),
+    Forgotten(TxnHandle),
     /// It certainly did not happen, and why.
     #[error("it did not happen: {0}")]
-    Aborted(Failure),
+    Aborted(AbortReason),
     /// It certainly did not happen: others were in the way for as long as it was tried.
     #[error("it did not happen: others were in the way for the whole time; try again later")]
     Contended,
@@ -81,7 +82,7 @@ pub struct Client {
     pub(crate) store: shardkv::Client,
     shared: Arc<Shared>,
     /// How long a transaction is tried for before it is given up.
-    pub budget: Duration,
+    pub timeout: Duration,
     /// When it is acknowledged.
     pub ack_at: AckAt,
 }
@@ -89,7 +90,7 @@ pub struct Client {
 struct Shared {
     rng: Mutex<Rng>,
     /// How many transactions are being brought to their end.
-    busy: watch::Sender<usize>,
+    unfinished: watch::Sender<usize>,
     /// Finished transactions whose callers may have got [`Error::Unknown`].
     unknown: Mutex<BTreeSet<TxnId>>,
 }
@@ -107,19 +108,19 @@ impl Client {
     /// A client over these connections. `seed` should differ from client to client.
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
-        Self::over(shardkv::Client::new(connections, seed), seed)
+        Self::from_store(shardkv::Client::new(connections, seed), seed)
     }
 
     /// The same client as `store`, under the same name.
     #[must_use]
-    pub fn over(store: shardkv::Client, seed: u64) -> Self {
+    pub fn from_store(store: shardkv::Client, seed: u64) -> Self {
         let shared = Shared {
             rng: Mutex::new(Rng::new(seed ^ 0x7C0)),
-            busy: watch::Sender::new(0),
+            unfinished: watch::Sender::new(0),
             unknown: Mutex::default(),
         };
-        let budget = store.budget;
-        Self { store, shared: Arc::new(shared), budget, ack_at: AckAt::default() }
+        let timeout = store.timeout;
+        Self { store, shared: Arc::new(shared), timeout, ack_at: AckAt::default() }
     }
 
     /// For single operations, by the same client.
@@ -134,21 +135,25 @@ impl Client {
     /// # Errors
     ///
     /// See [`Error`]: each variant says whether it may have happened.
-    pub async fn txn(&self, body: Body) -> Result<Vec<Out>, Error> {
-        self.txn_of(self.store.birth(), body).await
+    pub async fn txn(&self, body: MiniTransaction) -> Result<Vec<OpResult>, Error> {
+        self.txn_started_at(self.store.start_timestamp(), body).await
     }
 
     /// The same for one that was born earlier.
-    fn txn_of(&self, birth: Birth, body: Body) -> BoxFuture<'_, Result<Vec<Out>, Error>> {
+    fn txn_started_at(
+        &self,
+        start_ts: StartTimestamp,
+        body: MiniTransaction,
+    ) -> BoxFuture<'_, Result<Vec<OpResult>, Error>> {
         Box::pin(async move {
-            let deadline = Instant::now() + self.budget;
-            let mut pause = BACKOFF.0;
+            let deadline = Instant::now() + self.timeout;
+            let mut backoff = BACKOFF.0;
             loop {
-                match self.attempt(body.clone(), birth, deadline, None).await {
-                    Err(Error::Aborted(Failure::Conflict(_) | Failure::Stopped)) => {
-                        self.back_off(&mut pause, deadline).await?;
+                match self.attempt(body.clone(), start_ts, deadline, None).await {
+                    Err(Error::Aborted(AbortReason::Conflict(_) | AbortReason::Preempted)) => {
+                        self.back_off(&mut backoff, deadline).await?;
                     }
-                    ended => return ended,
+                    result => return result,
                 }
             }
         })
@@ -157,63 +162,63 @@ impl Client {
     /// Waits for a random time that grows with each call. Fails if `deadline` leaves no room for it.
     pub(crate) async fn back_off(
         &self,
-        pause: &mut Duration,
+        backoff: &mut Duration,
         deadline: Instant,
     ) -> Result<(), Error> {
-        if Instant::now() + *pause >= deadline {
+        if Instant::now() + *backoff >= deadline {
             return Err(Error::Contended);
         }
-        let length = lock(&self.shared.rng).between(Duration::ZERO, *pause);
-        *pause = (*pause * 2).min(BACKOFF.1);
-        sleep(length).await;
+        let delay = lock(&self.shared.rng).between(Duration::ZERO, *backoff);
+        *backoff = (*backoff * 2).min(BACKOFF.1);
+        sleep(delay).await;
         Ok(())
     }
 
     /// One attempt, under its own number or this one.
     pub(crate) async fn attempt(
         &self,
-        body: Body,
-        birth: Birth,
+        body: MiniTransaction,
+        start_ts: StartTimestamp,
         deadline: Instant,
         mut id: Option<TxnId>,
-    ) -> Result<Vec<Out>, Error> {
-        let sizes = body.conds.len() + body.ops.len();
-        if !(1..=MAX_OPERATIONS).contains(&sizes) || size(&body) > MAX_BYTES {
-            id.into_iter().for_each(|id| self.store.close(id));
+    ) -> Result<Vec<OpResult>, Error> {
+        let count = body.compares.len() + body.ops.len();
+        if !(1..=MAX_OPERATIONS).contains(&count) || payload_bytes(&body) > MAX_BYTES {
+            id.into_iter().for_each(|id| self.store.close_txn(id));
             return Err(Error::TooLarge);
         }
         loop {
-            let named = match id.take() {
+            let txn_id = match id.take() {
                 Some(id) if !self.store.is_stale() => id,
                 old => {
-                    old.into_iter().for_each(|old| self.store.close(old));
-                    self.store.open().await?
+                    old.into_iter().for_each(|old| self.store.close_txn(old));
+                    self.store.open_txn().await?
                 }
             };
             let map = self.map().await?;
-            let coordinator = Coordinator::new(named, birth, body.clone(), &map, self.ack_at);
+            let coordinator = Coordinator::new(txn_id, start_ts, body.clone(), &map, self.ack_at);
             let participants = coordinator.participants().to_vec();
             if participants.len() > MAX_PARTICIPANTS {
-                self.store.close(named);
+                self.store.close_txn(txn_id);
                 return Err(Error::TooLarge);
             }
-            let receipt = Receipt { id: named, participants };
-            let (tell, told) = oneshot::channel();
-            self.shared.busy.send_modify(|busy| *busy += 1);
-            spawn(Box::pin(self.clone().drive(coordinator, deadline, tell)));
-            return match timeout_at(deadline + STOPPING, told).await {
-                Ok(Ok(Outcome::Committed(outs))) => Ok(outs),
-                Ok(Ok(Outcome::Aborted(Failure::TooLarge))) => Err(Error::TooLarge),
-                Ok(Ok(Outcome::Aborted(failure))) => Err(Error::Aborted(failure)),
+            let handle = TxnHandle { id: txn_id, participants };
+            let (sender, receiver) = oneshot::channel();
+            self.shared.unfinished.send_modify(|unfinished| *unfinished += 1);
+            spawn(Box::pin(self.clone().drive(coordinator, deadline, sender)));
+            return match timeout_at(deadline + ABORT_GRACE, receiver).await {
+                Ok(Ok(Outcome::Committed(results))) => Ok(results),
+                Ok(Ok(Outcome::Aborted(AbortReason::TooLarge))) => Err(Error::TooLarge),
+                Ok(Ok(Outcome::Aborted(reason))) => Err(Error::Aborted(reason)),
                 Ok(Ok(Outcome::Forgotten)) => {
-                    let _ = self.store.rename(named.client).await; // The next one tries again.
-                    Err(Error::Forgotten(receipt))
+                    let _ = self.store.replace_id(txn_id.client).await; // The next one tries again.
+                    Err(Error::Forgotten(handle))
                 }
-                Ok(Ok(Outcome::Nameless)) => {
-                    self.store.rename(named.client).await?;
+                Ok(Ok(Outcome::ClientExpired)) => {
+                    self.store.replace_id(txn_id.client).await?;
                     continue;
                 }
-                _ => Err(Error::Unknown(receipt)),
+                _ => Err(Error::Unknown(handle)),
             };
         }
     }
@@ -221,12 +226,12 @@ impl Client {
     pub(crate) async fn map(&self) -> Result<ShardMap, Error> {
         match self.store.map() {
             Some(map) => Ok(map),
-            None => Ok(self.store.newest_map().await?),
+            None => Ok(self.store.latest_map().await?),
         }
     }
 
     /// Whether one transaction may touch all of these keys.
-    pub(crate) async fn takes(
+    pub(crate) async fn fits_in_txn(
         &self,
         keys: impl ExactSizeIterator<Item = &Bytes>,
     ) -> Result<bool, Error> {
@@ -240,42 +245,42 @@ impl Client {
         self,
         mut coordinator: Coordinator,
         deadline: Instant,
-        tell: oneshot::Sender<Outcome>,
+        sender: oneshot::Sender<Outcome>,
     ) {
         let (id, store) = (coordinator.id(), &self.store);
-        let sort = |shards: &[ShardId]| store.sorted(shards);
-        let mut under_way = FuturesUnordered::new();
-        let (mut hurried, mut in_time, mut tell) = (false, false, Some(tell));
-        let mut errands = coordinator.begin(&sort);
+        let by_owner = |shards: &[ShardId]| store.group_by_owner(shards);
+        let mut in_flight = FuturesUnordered::new();
+        let (mut is_past_deadline, mut in_time, mut sender) = (false, false, Some(sender));
+        let mut requests = coordinator.start(&by_owner);
         loop {
-            under_way.extend(errands.into_iter().map(|errand| carry(store, errand)));
+            in_flight.extend(requests.into_iter().map(|outgoing| send_request(store, outgoing)));
             if let Some(outcome) = coordinator.outcome()
-                && let Some(tell) = tell.take()
+                && let Some(sender) = sender.take()
             {
-                let _ = tell.send(outcome.clone());
-                in_time = Instant::now() < deadline + STOPPING;
+                let _ = sender.send(outcome.clone());
+                in_time = Instant::now() < deadline + ABORT_GRACE;
             }
-            if coordinator.is_over() {
+            if coordinator.is_finished() {
                 break;
             }
-            errands = tokio::select! {
-                Some((no, heard)) = under_way.next() => coordinator.heard(no, heard, &sort),
-                () = sleep_until(deadline), if !hurried => {
-                    hurried = true;
+            requests = tokio::select! {
+                Some((request_id, result)) = in_flight.next() => coordinator.on_result(request_id, result, &by_owner),
+                () = sleep_until(deadline), if !is_past_deadline => {
+                    is_past_deadline = true;
                     // As long as this is not over, nothing is forgotten that was done later under the
                     // same name, and there is only so much room for that.
                     let store = store.clone();
-                    spawn(Box::pin(async move { drop(store.rename(id.client).await) }));
-                    coordinator.hurry(&sort)
+                    spawn(Box::pin(async move { drop(store.replace_id(id.client).await) }));
+                    coordinator.on_deadline(&by_owner)
                 }
             };
         }
         if in_time {
-            store.close(id);
+            store.close_txn(id);
         } else {
             spawn(Box::pin(self.clone().keep_outcome(id)));
         }
-        self.shared.busy.send_modify(|busy| *busy -= 1);
+        self.shared.unfinished.send_modify(|unfinished| *unfinished -= 1);
     }
 
     /// Leaves the number of a finished transaction open, so that its caller can query the outcome.
@@ -286,13 +291,13 @@ impl Client {
             if unknown.len() > MAX_UNKNOWN
                 && let Some(oldest) = unknown.pop_first()
             {
-                self.store.close(oldest);
+                self.store.close_txn(oldest);
             }
         }
         // The floor of this client id cannot rise any more. The rename at the deadline may have
         // failed, or was skipped because the last reply was ready at the same time.
-        for _ in 0..RENAME_ATTEMPTS {
-            if self.store.rename(id.client).await.is_ok() {
+        for _ in 0..REPLACE_ID_ATTEMPTS {
+            if self.store.replace_id(id.client).await.is_ok() {
                 break;
             }
         }
@@ -300,10 +305,12 @@ impl Client {
 
     /// Waits until everything that was begun is over in every shard, or for five seconds: whoever ends
     /// his process after that leaves nothing behind that others must wait for.
-    pub async fn quiet(&self) {
-        let mut busy = self.shared.busy.subscribe();
+    pub async fn drain(&self) {
+        let mut unfinished = self.shared.unfinished.subscribe();
         // If a group cannot be reached, the others see to what is left.
-        let _ = tokio::time::timeout(QUIET, busy.wait_for(|busy| *busy == 0)).await;
+        let _ =
+            tokio::time::timeout(DRAIN_TIMEOUT, unfinished.wait_for(|unfinished| *unfinished == 0))
+                .await;
     }
 
     /// The values of these keys, in their order, all as of one moment during the call, wherever they are.
@@ -313,7 +320,7 @@ impl Client {
     /// # Errors
     ///
     /// See [`Error`].
-    pub fn get_many(&self, keys: Vec<Bytes>) -> BoxFuture<'_, Result<Vec<Seen>, Error>> {
+    pub fn get_many(&self, keys: Vec<Bytes>) -> BoxFuture<'_, Result<Vec<ReadResult>, Error>> {
         Box::pin(async move {
             if keys.is_empty() {
                 return Ok(Vec::new());
@@ -321,42 +328,52 @@ impl Client {
             if keys.len() > MAX_OPERATIONS {
                 return Err(Error::TooLarge);
             }
-            let (birth, deadline) = (self.store.birth(), Instant::now() + self.budget);
-            let (mut pause, mut fits) = (BACKOFF.0, self.takes(keys.iter()).await?);
-            let outs = loop {
-                match self.look(Snapshot::new(keys.clone(), &self.map().await?)).await {
-                    Look::Seen(seen) => return Ok(seen),
-                    Look::TooMuch => return Err(shardkv::Error::TooMuch.into()),
-                    Look::Nothing => return Err(shardkv::Error::Unreachable(String::new()).into()),
-                    Look::Restless if fits => {
+            let (start_ts, deadline) =
+                (self.store.start_timestamp(), Instant::now() + self.timeout);
+            let (mut backoff, mut fits) = (BACKOFF.0, self.fits_in_txn(keys.iter()).await?);
+            let results = loop {
+                match self.read_snapshot(SnapshotRead::new(keys.clone(), &self.map().await?)).await
+                {
+                    SnapshotReadResult::Values(read) => return Ok(read),
+                    SnapshotReadResult::TooLarge => {
+                        return Err(shardkv::Error::ReplyTooLarge.into());
+                    }
+                    SnapshotReadResult::Timeout => {
+                        return Err(shardkv::Error::Unreachable(String::new()).into());
+                    }
+                    SnapshotReadResult::Contended if fits => {
                         let ops = keys.iter().map(|key| (key.clone(), Op::Get)).collect();
-                        match self.txn_of(birth, Body { conds: Vec::new(), ops }).await {
+                        match self
+                            .txn_started_at(start_ts, MiniTransaction { compares: Vec::new(), ops })
+                            .await
+                        {
                             Err(Error::TooLarge) => fits = false,
-                            outs => break outs?,
+                            results => break results?,
                         }
                     }
-                    Look::Restless => self.back_off(&mut pause, deadline).await?,
+                    SnapshotReadResult::Contended => self.back_off(&mut backoff, deadline).await?,
                 }
             };
-            let seen = |out| if let Out::Seen(seen) = out { Some(seen) } else { None };
-            Ok(outs.into_iter().filter_map(seen).collect())
+            let read = |result| if let OpResult::Read(read) = result { Some(read) } else { None };
+            Ok(results.into_iter().filter_map(read).collect())
         })
     }
 
-    pub(crate) async fn look(&self, mut snapshot: Snapshot) -> Look {
-        self.go(&mut snapshot).await;
-        snapshot.look().cloned().unwrap_or(Look::Nothing)
+    pub(crate) async fn read_snapshot(&self, mut snapshot: SnapshotRead) -> SnapshotReadResult {
+        self.run_driver(&mut snapshot).await;
+        snapshot.result().cloned().unwrap_or(SnapshotReadResult::Timeout)
     }
 
     /// Goes for everything that somebody wants, until there is nothing left.
-    async fn go(&self, driven: &mut (dyn Driven + Send)) {
-        let sort = |shards: &[ShardId]| self.store.sorted(shards);
-        let mut under_way = FuturesUnordered::new();
-        let mut errands = driven.begin(&sort);
-        while !driven.is_over() {
-            under_way.extend(errands.into_iter().map(|errand| carry(&self.store, errand)));
-            let Some((no, heard)) = under_way.next().await else { return };
-            errands = driven.heard(no, heard, &sort);
+    async fn run_driver(&self, driver: &mut (dyn RequestDriver + Send)) {
+        let by_owner = |shards: &[ShardId]| self.store.group_by_owner(shards);
+        let mut in_flight = FuturesUnordered::new();
+        let mut requests = driver.start(&by_owner);
+        while !driver.is_finished() {
+            in_flight
+                .extend(requests.into_iter().map(|outgoing| send_request(&self.store, outgoing)));
+            let Some((request_id, result)) = in_flight.next().await else { return };
+            requests = driver.on_result(request_id, result, &by_owner);
         }
     }
 
@@ -366,8 +383,8 @@ impl Client {
     /// # Errors
     ///
     /// If a group cannot be reached.
-    pub async fn status(&self, receipt: &Receipt) -> Result<Option<Ruling>, Error> {
-        self.ask(receipt, false).await
+    pub async fn status(&self, handle: &TxnHandle) -> Result<Option<GlobalTxnStatus>, Error> {
+        self.run_resolver(handle, false).await
     }
 
     /// The same, and it is brought to its end: where it is not prepared, it never will be.
@@ -375,60 +392,63 @@ impl Client {
     /// # Errors
     ///
     /// If a group cannot be reached.
-    pub async fn resolve(&self, receipt: &Receipt) -> Result<Option<Ruling>, Error> {
-        self.ask(receipt, true).await
+    pub async fn resolve(&self, handle: &TxnHandle) -> Result<Option<GlobalTxnStatus>, Error> {
+        self.run_resolver(handle, true).await
     }
 
-    fn ask<'a>(
+    fn run_resolver<'a>(
         &'a self,
-        receipt: &'a Receipt,
-        fence: bool,
-    ) -> BoxFuture<'a, Result<Option<Ruling>, Error>> {
+        handle: &'a TxnHandle,
+        should_fence: bool,
+    ) -> BoxFuture<'a, Result<Option<GlobalTxnStatus>, Error>> {
         Box::pin(async move {
             // Whoever says himself which shards have a say in it may err.
-            let said = Some(&receipt.participants).filter(|said| !said.is_empty()).cloned();
-            let participants = match self.find(receipt.id).await {
-                Ok(found) => found.or(said),
-                Err(error) => Some(said.ok_or(error)?),
+            let given = Some(&handle.participants).filter(|given| !given.is_empty()).cloned();
+            let participants = match self.find_participants(handle.id).await {
+                Ok(found) => found.or(given),
+                Err(error) => Some(given.ok_or(error)?),
             };
             let Some(participants) = participants else { return Ok(None) };
-            let shards = self.map().await?.places.len();
+            let shards = self.map().await?.assignments.len();
             if participants.iter().any(|shard| usize::from(shard.0) >= shards) {
                 return Ok(None);
             }
-            let mut resolver = Resolver::new(receipt.id, participants, fence);
-            let patience = tokio::time::timeout(self.budget, self.go(&mut resolver));
-            let _ = patience.await; // It may know already, and not have told everybody.
-            Ok(Some(resolver.ruling().unwrap_or(Ruling::Open)))
+            let mut resolver = Resolver::new(handle.id, participants, should_fence);
+            let run = tokio::time::timeout(self.timeout, self.run_driver(&mut resolver));
+            let _ = run.await; // It may know already, and not have told everybody.
+            Ok(Some(resolver.status().unwrap_or(GlobalTxnStatus::Undecided)))
         })
     }
 
     /// The shards of a transaction, if any group knows it.
-    async fn find(&self, id: TxnId) -> Result<Option<Vec<ShardId>>, Error> {
-        let groups = self.store.newest_map().await?.groups.into_keys();
-        let ask = |gid| self.store.bring(Parcel::AskGroup(gid, Question::Find(id)));
-        let mut asked: FuturesUnordered<_> = groups.map(ask).collect();
-        let mut silent = None;
-        while let Some(said) = asked.next().await {
-            match said {
-                Ok(Said::Answer(Answer::Found(Some(shards)))) => return Ok(Some(shards)),
+    async fn find_participants(&self, id: TxnId) -> Result<Option<Vec<ShardId>>, Error> {
+        let groups = self.store.latest_map().await?.groups.into_keys();
+        let query =
+            |gid| self.store.request(ShardRequest::GroupQuery(gid, Query::Participants(id)));
+        let mut replies: FuturesUnordered<_> = groups.map(query).collect();
+        let mut last_error = None;
+        while let Some(reply) = replies.next().await {
+            match reply {
+                Ok(ShardReply::QueryResult(QueryResult::Participants(Some(shards)))) => {
+                    return Ok(Some(shards));
+                }
                 Ok(_) => {}
-                Err(error) => silent = Some(error),
+                Err(error) => last_error = Some(error),
             }
         }
-        silent.map_or(Ok(None), |error| Err(error.into()))
+        last_error.map_or(Ok(None), |error| Err(error.into()))
     }
 }
 
 /// What a transaction says, in bytes.
-fn size(body: &Body) -> usize {
+fn payload_bytes(body: &MiniTransaction) -> usize {
     let ops = body.ops.iter().map(|(key, op)| match op {
         Op::Put(value) | Op::Append(value) => key.len() + value.len(),
         _ => key.len(),
     });
-    let conds = body.conds.iter().map(|(key, cond)| match cond {
-        shardkv::Cond::Value(value) => key.len() + value.len(),
+    let compares = body.compares.iter().map(|(key, compare)| match compare {
+        shardkv::Compare::Value(value) => key.len() + value.len(),
         _ => key.len(),
     });
-    ops.chain(conds).sum()
+    ops.chain(compares).sum()
 }

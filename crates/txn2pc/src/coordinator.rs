@@ -15,17 +15,18 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use protocol::planted;
+use protocol::mutants;
 use shardkv::{
-    Birth, Body, Command, Failure, Out, Response, ShardId, ShardMap, TxnId,
-    clerk::{Parcel, Said},
-    session::Told,
+    AbortReason, Command, MiniTransaction, OpResult, Response, ShardId, ShardMap, StartTimestamp,
+    TxnId,
+    clerk::{ShardReply, ShardRequest},
+    session::RequestOutcome,
     votes::Vote,
 };
 
 use crate::{
-    AckAt, Errand, ErrandNo, Heard, Outcome, Resolver, Ruling,
-    noun::{Driven, Open, Sort},
+    AckAt, GlobalTxnStatus, Outcome, OutgoingRequest, RequestId, RequestResult, Resolver,
+    message::{GroupByOwner, PendingRequests, RequestDriver},
 };
 
 #[derive(Clone, Debug)]
@@ -33,59 +34,65 @@ enum Purpose {
     Exec,
     Prepare(Vec<ShardId>),
     /// Which resolver's, and what it calls the errand.
-    Resolve(u32, ErrandNo),
+    Resolve(u32, RequestId),
 }
 
 /// See the module.
 #[derive(Clone, Debug)]
 pub struct Coordinator {
     id: TxnId,
-    birth: Birth,
+    start_ts: StartTimestamp,
     ack_at: AckAt,
-    body: Body,
+    body: MiniTransaction,
     /// The shard of each condition, then of each operation.
-    places: Vec<ShardId>,
+    key_shards: Vec<ShardId>,
     participants: Vec<ShardId>,
     /// What each shard that voted yes told its operations.
-    votes: BTreeMap<ShardId, Vec<Out>>,
-    open: Open<Purpose>,
+    votes: BTreeMap<ShardId, Vec<OpResult>>,
+    pending: PendingRequests<Purpose>,
     /// Resolvers so far: a late answer to one is none to the next.
-    resolvers: u32,
+    resolver_generation: u32,
     /// Distributes the decision. If a vote is missing, it first finds the decision out.
     resolver: Option<Resolver>,
     outcome: Option<Outcome>,
     /// Some group does not take its part.
-    too_large: bool,
+    is_too_large: bool,
     /// Some shard says that the client is gone for ever.
-    nameless: bool,
+    is_client_expired: bool,
     /// Some shard has forgotten what its operations were told.
-    forgotten: bool,
+    is_forgotten: bool,
 }
 
 impl Coordinator {
     /// A coordinator for `body`. The number must be the client's next, and stay open until this is
-    /// [over](Driven::is_over).
+    /// [over](RequestDriver::is_finished).
     #[must_use]
-    pub fn new(id: TxnId, birth: Birth, body: Body, map: &ShardMap, ack_at: AckAt) -> Self {
-        let places: Vec<ShardId> = body.keys().map(|key| map.shard_of(key)).collect();
-        let mut participants = places.clone();
+    pub fn new(
+        id: TxnId,
+        start_ts: StartTimestamp,
+        body: MiniTransaction,
+        map: &ShardMap,
+        ack_at: AckAt,
+    ) -> Self {
+        let key_shards: Vec<ShardId> = body.keys().map(|key| map.shard_of(key)).collect();
+        let mut participants = key_shards.clone();
         participants.sort();
         participants.dedup();
         Self {
             id,
-            birth,
+            start_ts,
             ack_at,
             body,
-            places,
+            key_shards,
             participants,
             votes: BTreeMap::new(),
-            open: Open::default(),
-            resolvers: 0,
+            pending: PendingRequests::default(),
+            resolver_generation: 0,
             resolver: None,
             outcome: None,
-            too_large: false,
-            nameless: false,
-            forgotten: false,
+            is_too_large: false,
+            is_client_expired: false,
+            is_forgotten: false,
         }
     }
 
@@ -106,12 +113,12 @@ impl Coordinator {
     pub fn outcome(&self) -> Option<&Outcome> {
         self.outcome
             .as_ref()
-            .filter(|_| !self.resolver.as_ref().is_some_and(Resolver::is_home_pending))
+            .filter(|_| !self.resolver.as_ref().is_some_and(Resolver::is_logging_decision))
     }
 
     /// It has taken too long: where it is not prepared yet, it never will be.
-    pub fn hurry(&mut self, sort: Sort<'_>) -> Vec<Errand> {
-        if self.is_voting() { self.resolve(sort) } else { Vec::new() }
+    pub fn on_deadline(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+        if self.is_voting() { self.resolve(by_owner) } else { Vec::new() }
     }
 
     fn is_voting(&self) -> bool {
@@ -119,177 +126,228 @@ impl Coordinator {
     }
 
     /// What of it is in these shards.
-    fn part(&self, shards: &[ShardId]) -> Body {
-        let (conds, ops) = self.places.split_at(self.body.conds.len());
-        let mine = |shard: &ShardId| shards.binary_search(shard).is_ok();
-        let conds = self.body.conds.iter().zip(conds).filter(|(_, shard)| mine(shard));
-        let ops = self.body.ops.iter().zip(ops).filter(|(_, shard)| mine(shard));
-        Body {
-            conds: conds.map(|(cond, _)| cond.clone()).collect(),
+    fn body_for(&self, shards: &[ShardId]) -> MiniTransaction {
+        let (compares, ops) = self.key_shards.split_at(self.body.compares.len());
+        let is_included = |shard: &ShardId| shards.binary_search(shard).is_ok();
+        let compares =
+            self.body.compares.iter().zip(compares).filter(|(_, shard)| is_included(shard));
+        let ops = self.body.ops.iter().zip(ops).filter(|(_, shard)| is_included(shard));
+        MiniTransaction {
+            compares: compares.map(|(compare, _)| compare.clone()).collect(),
             ops: ops.map(|(op, _)| op.clone()).collect(),
         }
     }
 
-    fn prepare(&mut self, shards: &[ShardId], sort: Sort<'_>) -> Vec<Errand> {
-        let mut errands = Vec::new();
-        for part in sort(shards) {
+    fn prepare(&mut self, shards: &[ShardId], by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+        let mut requests = Vec::new();
+        for part in by_owner(shards) {
             let command = Command::Prepare {
                 id: self.id,
-                floor: self.id.seq,
-                body: self.part(&part),
+                first_incomplete: self.id.seq,
+                body: self.body_for(&part),
                 participants: self.participants.clone(),
-                birth: self.birth,
+                start_ts: self.start_ts,
             };
             let purpose = Purpose::Prepare(part.clone());
-            errands.push(self.open.go(purpose, Duration::ZERO, Parcel::Tell(part, command)));
+            requests.push(self.pending.issue(
+                purpose,
+                Duration::ZERO,
+                ShardRequest::Command(part, command),
+            ));
         }
-        errands
+        requests
     }
 
-    fn executed(&mut self, heard: Heard, sort: Sort<'_>) -> Vec<Errand> {
-        self.outcome = Some(match heard {
-            Heard::Said(Said::Response(Response::Told(told))) => match told {
-                Told::Done(outs) => Outcome::Committed(outs),
-                Told::Failed(failure) => Outcome::Aborted(failure),
+    fn on_exec_result(
+        &mut self,
+        result: RequestResult,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        self.outcome = Some(match result {
+            RequestResult::Reply(ShardReply::Response(Response::Outcome(outcome))) => match outcome
+            {
+                RequestOutcome::Committed(results) => Outcome::Committed(results),
+                RequestOutcome::Aborted(reason) => Outcome::Aborted(reason),
             },
-            Heard::Said(Said::Response(Response::Expired)) => Outcome::Nameless,
+            RequestResult::Reply(ShardReply::Response(Response::ClientExpired)) => {
+                Outcome::ClientExpired
+            }
             // It may have been done before its shards went different ways: then they remember it.
-            Heard::Spread => return self.prepare(&self.participants.clone(), sort),
-            _ => return self.resolve(sort),
+            RequestResult::MultipleGroups => {
+                return self.prepare(&self.participants.clone(), by_owner);
+            }
+            _ => return self.resolve(by_owner),
         });
         Vec::new()
     }
 
-    fn voted(&mut self, shards: Vec<ShardId>, heard: Heard, sort: Sort<'_>) -> Vec<Errand> {
-        let votes = match heard {
-            Heard::Said(Said::Response(Response::Votes(votes))) => votes,
-            Heard::Spread => return self.prepare(&shards, sort),
-            _ => return self.resolve(sort),
+    fn on_prepare_result(
+        &mut self,
+        shards: Vec<ShardId>,
+        result: RequestResult,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        let votes = match result {
+            RequestResult::Reply(ShardReply::Response(Response::Votes(votes))) => votes,
+            RequestResult::MultipleGroups => return self.prepare(&shards, by_owner),
+            _ => return self.resolve(by_owner),
         };
         // Whoever is not named in the answer has not been asked.
-        let named = |shard: &ShardId| votes.iter().any(|(it, _)| it == shard);
-        let mut moved: Vec<ShardId> = shards.into_iter().filter(|shard| !named(shard)).collect();
-        let mut lost = false;
+        let has_replied = |shard: &ShardId| votes.iter().any(|(voter, _)| voter == shard);
+        let mut moved: Vec<ShardId> =
+            shards.into_iter().filter(|shard| !has_replied(shard)).collect();
+        let mut is_vote_lost = false;
         for (shard, vote) in votes {
             match vote {
-                Vote::Yes(outs) | Vote::Done(outs) => drop(self.votes.insert(shard, outs)),
-                Vote::No(failure) => return self.decide(Outcome::Aborted(failure), sort),
-                Vote::Elsewhere => moved.push(shard),
-                Vote::Expired if planted::is("takes-forgotten-for-no") => {
-                    return self.decide(Outcome::Aborted(Failure::Stopped), sort);
+                Vote::Yes(results) | Vote::Committed(results) => {
+                    drop(self.votes.insert(shard, results))
                 }
-                Vote::Expired => (lost, self.nameless) = (true, true),
-                Vote::Over => lost = true,
+                Vote::No(reason) => return self.decide(Outcome::Aborted(reason), by_owner),
+                Vote::WrongGroup => moved.push(shard),
+                Vote::ClientExpired if mutants::is_enabled("takes-forgotten-for-no") => {
+                    return self.decide(Outcome::Aborted(AbortReason::Preempted), by_owner);
+                }
+                Vote::ClientExpired => (is_vote_lost, self.is_client_expired) = (true, true),
+                Vote::Closed => is_vote_lost = true,
             }
         }
-        if lost {
-            self.forgotten = true;
-            return self.resolve(sort);
+        if is_vote_lost {
+            self.is_forgotten = true;
+            return self.resolve(by_owner);
         }
         if !moved.is_empty() {
-            return self.prepare(&moved, sort);
+            return self.prepare(&moved, by_owner);
         }
-        let all = self.votes.len() == self.participants.len();
-        if all || planted::is("commits-before-the-last-vote") {
-            return self.decide(Outcome::Committed(self.outs()), sort);
+        let has_all_votes = self.votes.len() == self.participants.len();
+        if has_all_votes || mutants::is_enabled("commits-before-the-last-vote") {
+            return self.decide(Outcome::Committed(self.results()), by_owner);
         }
         Vec::new()
     }
 
     /// What every operation was told, in their order.
-    fn outs(&self) -> Vec<Out> {
-        let mut shares: BTreeMap<_, _> =
-            self.votes.iter().map(|(shard, outs)| (*shard, outs.iter())).collect();
-        let places = &self.places[self.body.conds.len()..];
-        let next = |shard| shares.get_mut(shard).and_then(Iterator::next).cloned();
-        places.iter().filter_map(next).collect()
+    fn results(&self) -> Vec<OpResult> {
+        let mut by_shard: BTreeMap<_, _> =
+            self.votes.iter().map(|(shard, results)| (*shard, results.iter())).collect();
+        let key_shards = &self.key_shards[self.body.compares.len()..];
+        let next = |shard| by_shard.get_mut(shard).and_then(Iterator::next).cloned();
+        key_shards.iter().filter_map(next).collect()
     }
 
     /// All shards have voted yes, or one has voted no.
-    fn decide(&mut self, outcome: Outcome, sort: Sort<'_>) -> Vec<Errand> {
-        let done = matches!(outcome, Outcome::Committed(_));
+    fn decide(&mut self, outcome: Outcome, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+        let commit = matches!(outcome, Outcome::Committed(_));
         self.outcome = Some(outcome);
         // An abort is in a log already.
-        let home_first = done && self.ack_at == AckAt::HomeSettled;
-        self.start(Resolver::decided(self.id, self.participants.clone(), done, home_first), sort)
+        let log_first = commit && self.ack_at == AckAt::DecisionLogged;
+        self.start_resolver(
+            Resolver::decided(self.id, self.participants.clone(), commit, log_first),
+            by_owner,
+        )
     }
 
     /// Somebody did not answer. Everybody is asked what he knows, and who knows nothing will never
     /// prepare it.
-    fn resolve(&mut self, sort: Sort<'_>) -> Vec<Errand> {
-        self.start(Resolver::new(self.id, self.participants.clone(), true), sort)
+    fn resolve(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+        self.start_resolver(Resolver::new(self.id, self.participants.clone(), true), by_owner)
     }
 
-    fn start(&mut self, resolver: Resolver, sort: Sort<'_>) -> Vec<Errand> {
-        self.resolvers += 1;
-        let errands = self.resolver.insert(resolver).begin(sort);
-        self.open.nest(errands, |no| Purpose::Resolve(self.resolvers, no))
+    fn start_resolver(
+        &mut self,
+        resolver: Resolver,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        self.resolver_generation += 1;
+        let requests = self.resolver.insert(resolver).start(by_owner);
+        self.pending
+            .nest(requests, |request_id| Purpose::Resolve(self.resolver_generation, request_id))
     }
 
-    fn resolved(&mut self, no: ErrandNo, heard: Heard, sort: Sort<'_>) -> Vec<Errand> {
+    fn on_resolver_result(
+        &mut self,
+        request_id: RequestId,
+        result: RequestResult,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
         let Some(resolver) = &mut self.resolver else { return Vec::new() };
-        let errands = resolver.heard(no, heard, sort);
-        let (ruling, over) = (resolver.ruling(), resolver.is_over());
+        let requests = resolver.on_result(request_id, result, by_owner);
+        let (status, is_finished) = (resolver.status(), resolver.is_finished());
         if self.outcome.is_none() {
-            self.outcome = match ruling {
-                Some(Ruling::Done) if self.votes.len() == self.participants.len() => {
-                    Some(Outcome::Committed(self.outs()))
+            self.outcome = match status {
+                Some(GlobalTxnStatus::Committed) if self.votes.len() == self.participants.len() => {
+                    Some(Outcome::Committed(self.results()))
                 }
-                Some(Ruling::Done) if over && self.forgotten => Some(Outcome::Forgotten),
-                Some(Ruling::NotDone) if self.nameless => Some(Outcome::Nameless),
-                Some(Ruling::NotDone) if self.too_large => {
-                    Some(Outcome::Aborted(Failure::TooLarge))
+                Some(GlobalTxnStatus::Committed) if is_finished && self.is_forgotten => {
+                    Some(Outcome::Forgotten)
                 }
-                Some(Ruling::NotDone) => Some(Outcome::Aborted(Failure::Stopped)),
-                Some(Ruling::Forgotten) => Some(Outcome::Forgotten),
+                Some(GlobalTxnStatus::Aborted) if self.is_client_expired => {
+                    Some(Outcome::ClientExpired)
+                }
+                Some(GlobalTxnStatus::Aborted) if self.is_too_large => {
+                    Some(Outcome::Aborted(AbortReason::TooLarge))
+                }
+                Some(GlobalTxnStatus::Aborted) => Some(Outcome::Aborted(AbortReason::Preempted)),
+                Some(GlobalTxnStatus::Forgotten) => Some(Outcome::Forgotten),
                 _ => None,
             };
         }
-        if !over {
-            return self.open.nest(errands, |no| Purpose::Resolve(self.resolvers, no));
+        if !is_finished {
+            return self.pending.nest(requests, |request_id| {
+                Purpose::Resolve(self.resolver_generation, request_id)
+            });
         }
         self.resolver = None;
-        match ruling {
+        match status {
             _ if self.outcome.is_some() => Vec::new(),
             // It is committed, and what some operations were told got lost: the shards know it still.
-            Some(Ruling::Done) => {
+            Some(GlobalTxnStatus::Committed) => {
                 let mut missing = self.participants.clone();
                 missing.retain(|shard| !self.votes.contains_key(shard));
-                self.prepare(&missing, sort)
+                self.prepare(&missing, by_owner)
             }
             // A participant still does not answer.
-            _ => self.resolve(sort),
+            _ => self.resolve(by_owner),
         }
     }
 }
 
-impl Driven for Coordinator {
+impl RequestDriver for Coordinator {
     /// Begins. If one group has all of it, that one does it at once.
-    fn begin(&mut self, sort: Sort<'_>) -> Vec<Errand> {
-        if sort(&self.participants).len() > 1 {
-            return self.prepare(&self.participants.clone(), sort);
+    fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+        if by_owner(&self.participants).len() > 1 {
+            return self.prepare(&self.participants.clone(), by_owner);
         }
-        let (id, floor, body) = (self.id, self.id.seq, self.body.clone());
-        let exec = Command::Exec { id, floor, body, birth: self.birth };
-        let parcel = Parcel::Tell(self.participants.clone(), exec);
-        vec![self.open.go(Purpose::Exec, Duration::ZERO, parcel)]
+        let (id, first_incomplete, body) = (self.id, self.id.seq, self.body.clone());
+        let exec = Command::Exec { id, first_incomplete, body, start_ts: self.start_ts };
+        let request = ShardRequest::Command(self.participants.clone(), exec);
+        vec![self.pending.issue(Purpose::Exec, Duration::ZERO, request)]
     }
 
-    fn heard(&mut self, no: ErrandNo, heard: Heard, sort: Sort<'_>) -> Vec<Errand> {
-        self.too_large |= matches!(heard, Heard::TooLarge);
-        match self.open.take(no) {
-            Some(Purpose::Resolve(which, no)) if which == self.resolvers => {
-                self.resolved(no, heard, sort)
+    fn on_result(
+        &mut self,
+        request_id: RequestId,
+        result: RequestResult,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        self.is_too_large |= matches!(result, RequestResult::TooLarge);
+        match self.pending.take(request_id) {
+            Some(Purpose::Resolve(generation, request_id))
+                if generation == self.resolver_generation =>
+            {
+                self.on_resolver_result(request_id, result, by_owner)
             }
-            Some(Purpose::Exec) if self.is_voting() => self.executed(heard, sort),
-            Some(Purpose::Prepare(shards)) if self.is_voting() => self.voted(shards, heard, sort),
+            Some(Purpose::Exec) if self.is_voting() => self.on_exec_result(result, by_owner),
+            Some(Purpose::Prepare(shards)) if self.is_voting() => {
+                self.on_prepare_result(shards, result, by_owner)
+            }
             // What comes after the decision changes nothing.
             _ => Vec::new(),
         }
     }
 
-    fn is_over(&self) -> bool {
-        let settled = self.resolver.is_none() || planted::is("is-over-before-it-is-settled");
-        settled && self.outcome().is_some()
+    fn is_finished(&self) -> bool {
+        let is_delivered =
+            self.resolver.is_none() || mutants::is_enabled("finishes-before-delivering-decision");
+        is_delivered && self.outcome().is_some()
     }
 }

@@ -46,34 +46,38 @@
 //!
 //! # Reading order
 //!
-//! [`noun`], [`coordinator`], [`resolver`], [`snapshot`], [`warden`]; then the shell:
-//! [`server`], [`client`], and [`session`] for transactions that go step by step.
+//! [`message`], [`coordinator`], [`resolver`], [`snapshot_read`], [`recovery`]; then the shell:
+//! [`server`], [`client`], and [`interactive`] for transactions that go step by step.
 
-pub mod noun;
+pub mod message;
 
 pub mod coordinator;
 
 pub mod resolver;
 
-pub mod snapshot;
+pub mod snapshot_read;
 
-pub mod warden;
+pub mod recovery;
 
 pub mod server;
 
 pub mod client;
 
-pub mod session;
+pub mod interactive;
 
 pub use client::{Client, Error};
 pub use coordinator::Coordinator;
+pub use interactive::{OpenTxn, Txn};
 pub use lockmgr::Token;
-pub use noun::{AckAt, Driven, Errand, ErrandNo, Heard, Outcome, Receipt, Ruling, Sort};
-pub use resolver::Resolver;
-pub use server::Resolving;
-pub use session::{OpenTxn, Txn};
-pub use shardkv::{
-    Birth, Body, Cond, Connections, Failure, Op, Out, Seen, ShardId, TxnId, Version,
+pub use message::{
+    AckAt, GlobalTxnStatus, GroupByOwner, Outcome, OutgoingRequest, RequestDriver, RequestId,
+    RequestResult, TxnHandle,
 };
-pub use snapshot::{Look, Snapshot};
-pub use warden::Warden;
+pub use recovery::RecoveryManager;
+pub use resolver::Resolver;
+pub use server::TxnRecovery;
+pub use shardkv::{
+    AbortReason, Compare, Connections, MiniTransaction, Op, OpResult, ReadResult, ShardId,
+    StartTimestamp, TxnId, Version,
+};
+pub use snapshot_read::{SnapshotRead, SnapshotReadResult};

@@ -16,26 +16,26 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use protocol::planted;
+use protocol::mutants;
 use shardkv::{
-    Answer, Command, Question, Response, ShardId, TxnId,
-    clerk::{Parcel, Said},
-    command::Settle,
-    votes::Standing,
+    Command, Query, QueryResult, Response, ShardId, TxnId,
+    clerk::{ShardReply, ShardRequest},
+    command::Decision,
+    votes::TxnStatus,
 };
 
 use crate::{
-    Errand, ErrandNo, Heard, Ruling,
-    noun::{Driven, Open, Sort},
+    GlobalTxnStatus, OutgoingRequest, RequestId, RequestResult,
+    message::{GroupByOwner, PendingRequests, RequestDriver},
 };
 
 /// The pause before a request that had no effect is sent again.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Debug)]
 enum Purpose {
-    Look(ShardId),
-    Settle(Vec<ShardId>),
+    Status(ShardId),
+    Decide(Vec<ShardId>),
     Forget,
 }
 
@@ -45,215 +45,265 @@ pub struct Resolver {
     id: TxnId,
     participants: Vec<ShardId>,
     /// Whether what is not prepared yet may be stopped.
-    fence: bool,
-    known: BTreeMap<ShardId, Standing>,
+    should_fence: bool,
+    statuses: BTreeMap<ShardId, TxnStatus>,
     /// How often it has tried to stop it where it is not prepared.
-    stops: u32,
+    fence_rounds: u32,
     /// Whether those that are prepared were asked a second time.
-    asked_again: bool,
+    has_rechecked: bool,
     /// Its client is gone for ever, and nobody needs to remember it.
-    forget: bool,
-    ruling: Option<Ruling>,
+    should_forget: bool,
+    status: Option<GlobalTxnStatus>,
     /// Only the first participant is sent the decision until it has logged it.
-    is_home_pending: bool,
-    open: Open<Purpose>,
+    is_logging_decision: bool,
+    pending: PendingRequests<Purpose>,
 }
 
 impl Resolver {
     /// A resolver of this transaction, which touches these shards.
     #[must_use]
-    pub fn new(id: TxnId, participants: Vec<ShardId>, fence: bool) -> Self {
+    pub fn new(id: TxnId, participants: Vec<ShardId>, should_fence: bool) -> Self {
         Self {
             id,
             participants,
-            fence,
-            known: BTreeMap::new(),
-            stops: 0,
-            asked_again: false,
-            forget: false,
-            ruling: None,
-            is_home_pending: false,
-            open: Open::default(),
+            should_fence,
+            statuses: BTreeMap::new(),
+            fence_rounds: 0,
+            has_rechecked: false,
+            should_forget: false,
+            status: None,
+            is_logging_decision: false,
+            pending: PendingRequests::default(),
         }
     }
 
     /// One that sees to it that a transaction is forgotten: a shard knows how it ended, and its client
     /// is gone for ever.
     #[must_use]
-    pub fn farewell(settle: Settle) -> Self {
-        Self { forget: true, ..Self::decided(settle.id, settle.participants, settle.done, false) }
+    pub fn for_expired_client(decision: Decision) -> Self {
+        Self {
+            should_forget: true,
+            ..Self::decided(decision.id, decision.participants, decision.commit, false)
+        }
     }
 
-    /// Creates a resolver that only distributes a known decision. With `home_first`, the first
+    /// Creates a resolver that only distributes a known decision. With `log_first`, the first
     /// participant logs it before the others receive it.
-    pub(crate) fn decided(id: TxnId, shards: Vec<ShardId>, done: bool, home_first: bool) -> Self {
-        let ruling = Some(if done { Ruling::Done } else { Ruling::NotDone });
-        Self { ruling, is_home_pending: home_first, ..Self::new(id, shards, false) }
+    pub(crate) fn decided(id: TxnId, shards: Vec<ShardId>, commit: bool, log_first: bool) -> Self {
+        let status =
+            Some(if commit { GlobalTxnStatus::Committed } else { GlobalTxnStatus::Aborted });
+        Self { status, is_logging_decision: log_first, ..Self::new(id, shards, false) }
     }
 
-    pub(crate) fn is_home_pending(&self) -> bool {
-        self.is_home_pending
+    pub(crate) fn is_logging_decision(&self) -> bool {
+        self.is_logging_decision
     }
 
     /// What it has found out, if it has.
     #[must_use]
-    pub fn ruling(&self) -> Option<Ruling> {
-        self.ruling
+    pub fn status(&self) -> Option<GlobalTxnStatus> {
+        self.status
     }
 
     /// Whether its client is gone for ever, and everybody is to forget it.
-    pub(crate) fn is_farewell(&self) -> bool {
-        self.forget
+    pub(crate) fn is_for_expired_client(&self) -> bool {
+        self.should_forget
     }
 
-    fn look(&mut self, shards: &[ShardId]) -> Vec<Errand> {
-        let ask = |shard: &ShardId| {
-            let parcel = Parcel::Ask(vec![*shard], Question::Inspect(self.id, *shard));
-            self.open.go(Purpose::Look(*shard), Duration::ZERO, parcel)
+    fn query_statuses(&mut self, shards: &[ShardId]) -> Vec<OutgoingRequest> {
+        let query = |shard: &ShardId| {
+            let request = ShardRequest::Query(vec![*shard], Query::TxnStatus(self.id, *shard));
+            self.pending.issue(Purpose::Status(*shard), Duration::ZERO, request)
         };
-        shards.iter().map(ask).collect()
+        shards.iter().map(query).collect()
     }
 
     /// Makes a promise of each *nothing*.
-    fn stop(&mut self, shards: &[ShardId]) -> Vec<Errand> {
+    fn fence(&mut self, shards: &[ShardId]) -> Vec<OutgoingRequest> {
         // One that has no room for the promise may have some in a while.
-        let after = if self.stops == 0 { Duration::ZERO } else { PAUSE };
-        self.stops += 1;
-        let tell = |shard: &ShardId| {
-            self.known.remove(shard);
+        let delay = if self.fence_rounds == 0 { Duration::ZERO } else { RETRY_DELAY };
+        self.fence_rounds += 1;
+        let send = |shard: &ShardId| {
+            self.statuses.remove(shard);
             let (id, participants) = (self.id, self.participants.clone());
-            let fence = Command::Fence { id, shard: *shard, participants };
-            let parcel = Parcel::Tell(vec![*shard], fence);
-            self.open.go(Purpose::Look(*shard), after, parcel)
+            let command = Command::Fence { id, shard: *shard, participants };
+            let request = ShardRequest::Command(vec![*shard], command);
+            self.pending.issue(Purpose::Status(*shard), delay, request)
         };
-        shards.iter().map(tell).collect()
+        shards.iter().map(send).collect()
     }
 
-    fn looked(&mut self, shard: ShardId, heard: Heard, sort: Sort<'_>) -> Vec<Errand> {
-        let standing = match heard {
-            Heard::Said(Said::Answer(Answer::Standing(standing))) => Some(standing),
-            Heard::Said(Said::Response(Response::Standing(all))) => all.first().copied(),
+    fn on_status(
+        &mut self,
+        shard: ShardId,
+        result: RequestResult,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        let status = match result {
+            RequestResult::Reply(ShardReply::QueryResult(QueryResult::TxnStatus(status))) => {
+                Some(status)
+            }
+            RequestResult::Reply(ShardReply::Response(Response::TxnStatus(statuses))) => {
+                statuses.first().copied()
+            }
             _ => None,
         };
-        if let Some(standing) = standing.filter(|standing| *standing != Standing::Elsewhere) {
-            self.known.insert(shard, standing);
+        if let Some(status) = status.filter(|status| *status != TxnStatus::WrongGroup) {
+            self.statuses.insert(shard, status);
         }
-        if self.ruling.is_some() {
+        if self.status.is_some() {
             return Vec::new();
         }
-        self.judge(sort)
+        self.evaluate(by_owner)
     }
 
-    fn who(&self, wanted: impl Fn(Standing) -> bool) -> Vec<ShardId> {
-        let those = self.known.iter().filter(|(_, standing)| wanted(**standing));
-        those.map(|(shard, _)| *shard).collect()
+    fn shards_where(&self, predicate: impl Fn(TxnStatus) -> bool) -> Vec<ShardId> {
+        let matching = self.statuses.iter().filter(|(_, status)| predicate(**status));
+        matching.map(|(shard, _)| *shard).collect()
     }
 
-    fn judge(&mut self, sort: Sort<'_>) -> Vec<Errand> {
-        let knows = |wanted: Standing| self.known.values().any(|standing| *standing == wanted);
-        if knows(Standing::Done) {
-            return self.rule(Ruling::Done, sort);
+    fn evaluate(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+        let any_is = |wanted: TxnStatus| self.statuses.values().any(|status| *status == wanted);
+        if any_is(TxnStatus::Committed) {
+            return self.conclude(GlobalTxnStatus::Committed, by_owner);
         }
-        if knows(Standing::NotDone) {
-            return self.rule(Ruling::NotDone, sort);
+        if any_is(TxnStatus::Aborted) {
+            return self.conclude(GlobalTxnStatus::Aborted, by_owner);
         }
-        if knows(Standing::Prepared) && self.fence && planted::is("aborts-alone-after-a-yes") {
-            return self.rule(Ruling::NotDone, sort);
+        if any_is(TxnStatus::Prepared)
+            && self.should_fence
+            && mutants::is_enabled("aborts-alone-after-a-yes")
+        {
+            return self.conclude(GlobalTxnStatus::Aborted, by_owner);
         }
-        if self.open.any(|purpose| matches!(purpose, Purpose::Look(_))) {
+        if self.pending.any(|purpose| matches!(purpose, Purpose::Status(_))) {
             return Vec::new();
         }
-        let absent = self.who(|standing| standing == Standing::Absent);
-        if !absent.is_empty() && planted::is("takes-absent-for-no") {
-            return self.rule(Ruling::NotDone, sort);
+        let absent = self.shards_where(|status| status == TxnStatus::Absent);
+        if !absent.is_empty() && mutants::is_enabled("takes-absent-for-no") {
+            return self.conclude(GlobalTxnStatus::Aborted, by_owner);
         }
-        if !absent.is_empty() && self.fence {
-            return self.stop(&absent);
+        if !absent.is_empty() && self.should_fence {
+            return self.fence(&absent);
         }
-        if !absent.is_empty() || self.known.len() < self.participants.len() {
-            return self.rule(Ruling::Open, sort);
+        if !absent.is_empty() || self.statuses.len() < self.participants.len() {
+            return self.conclude(GlobalTxnStatus::Undecided, by_owner);
         }
-        let prepared = self.who(|standing| standing == Standing::Prepared);
+        let prepared = self.shards_where(|status| status == TxnStatus::Prepared);
         if prepared.len() == self.participants.len() {
-            return self.rule(Ruling::Done, sort);
+            return self.conclude(GlobalTxnStatus::Committed, by_owner);
         }
         if prepared.is_empty() {
-            return self.rule(Ruling::Forgotten, sort);
+            return self.conclude(GlobalTxnStatus::Forgotten, by_owner);
         }
-        if !std::mem::replace(&mut self.asked_again, true) {
-            self.known.retain(|shard, _| !prepared.contains(shard));
-            return self.look(&prepared);
+        if !std::mem::replace(&mut self.has_rechecked, true) {
+            self.statuses.retain(|shard, _| !prepared.contains(shard));
+            return self.query_statuses(&prepared);
         }
-        self.rule(Ruling::NotDone, sort)
+        self.conclude(GlobalTxnStatus::Aborted, by_owner)
     }
 
-    fn rule(&mut self, ruling: Ruling, sort: Sort<'_>) -> Vec<Errand> {
-        self.ruling = Some(ruling);
-        if matches!(ruling, Ruling::Open | Ruling::Forgotten) {
+    fn conclude(
+        &mut self,
+        status: GlobalTxnStatus,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        self.status = Some(status);
+        if matches!(status, GlobalTxnStatus::Undecided | GlobalTxnStatus::Forgotten) {
             return Vec::new();
         }
         let mut shards = self.participants.clone();
-        if self.is_home_pending {
+        if self.is_logging_decision {
             shards.truncate(1);
         }
-        self.settle(&shards, Duration::ZERO, sort)
+        self.send_decision(&shards, Duration::ZERO, by_owner)
     }
 
     /// Sends the decision to `shards`, in one request for each group.
-    fn settle(&mut self, shards: &[ShardId], after: Duration, sort: Sort<'_>) -> Vec<Errand> {
-        let (id, done) = (self.id, self.ruling == Some(Ruling::Done));
+    fn send_decision(
+        &mut self,
+        shards: &[ShardId],
+        delay: Duration,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        let (id, commit) = (self.id, self.status == Some(GlobalTxnStatus::Committed));
         let send = |part: Vec<ShardId>| {
-            let one = |&shard| Settle { id, shard, done, participants: self.participants.clone() };
-            let command = Command::Settle(part.iter().map(one).collect());
-            self.open.go(Purpose::Settle(part.clone()), after, Parcel::Tell(part, command))
+            let decision =
+                |&shard| Decision { id, shard, commit, participants: self.participants.clone() };
+            let command = Command::Decide(part.iter().map(decision).collect());
+            self.pending.issue(
+                Purpose::Decide(part.clone()),
+                delay,
+                ShardRequest::Command(part, command),
+            )
         };
-        sort(shards).into_iter().map(send).collect()
+        by_owner(shards).into_iter().map(send).collect()
     }
 
     /// Sends the decision again to each of `shards` that has not confirmed it.
-    fn settled(&mut self, mut shards: Vec<ShardId>, heard: Heard, sort: Sort<'_>) -> Vec<Errand> {
-        use Standing::{Done, Expired, NotDone, Over};
-        let after = if matches!(heard, Heard::Spread) { Duration::ZERO } else { PAUSE };
-        if let Heard::Said(Said::Response(Response::Standing(all))) = heard {
-            let mut all = all.into_iter();
-            shards.retain(|_| !matches!(all.next(), Some(Done | NotDone | Expired | Over)));
+    fn on_decision_result(
+        &mut self,
+        mut shards: Vec<ShardId>,
+        result: RequestResult,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        use TxnStatus::{Aborted, ClientExpired, Closed, Committed};
+        let delay = if matches!(result, RequestResult::MultipleGroups) {
+            Duration::ZERO
+        } else {
+            RETRY_DELAY
+        };
+        if let RequestResult::Reply(ShardReply::Response(Response::TxnStatus(statuses))) = result {
+            let mut statuses = statuses.into_iter();
+            shards.retain(|_| {
+                !matches!(statuses.next(), Some(Committed | Aborted | ClientExpired | Closed))
+            });
         }
         if !shards.is_empty() {
-            return self.settle(&shards, after, sort);
+            return self.send_decision(&shards, delay, by_owner);
         }
-        if std::mem::take(&mut self.is_home_pending) {
+        if std::mem::take(&mut self.is_logging_decision) {
             let others = self.participants[1..].to_vec();
-            return self.settle(&others, Duration::ZERO, sort);
+            return self.send_decision(&others, Duration::ZERO, by_owner);
         }
-        if !self.forget || !self.is_over() {
+        if !self.should_forget || !self.is_finished() {
             return Vec::new();
         }
         // Whoever has not heard that the client is gone keeps it, and somebody will come again.
         let forget = |part: Vec<ShardId>| {
-            let all = part.iter().map(|shard| (self.id, *shard)).collect();
-            self.open.go(Purpose::Forget, Duration::ZERO, Parcel::Tell(part, Command::Forget(all)))
+            let txns = part.iter().map(|shard| (self.id, *shard)).collect();
+            self.pending.issue(
+                Purpose::Forget,
+                Duration::ZERO,
+                ShardRequest::Command(part, Command::Forget(txns)),
+            )
         };
-        sort(&self.participants).into_iter().map(forget).collect()
+        by_owner(&self.participants).into_iter().map(forget).collect()
     }
 }
 
-impl Driven for Resolver {
-    fn begin(&mut self, sort: Sort<'_>) -> Vec<Errand> {
-        match self.ruling {
-            Some(ruling) => self.rule(ruling, sort),
-            None => self.look(&self.participants.clone()),
+impl RequestDriver for Resolver {
+    fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+        match self.status {
+            Some(status) => self.conclude(status, by_owner),
+            None => self.query_statuses(&self.participants.clone()),
         }
     }
 
-    fn heard(&mut self, no: ErrandNo, heard: Heard, sort: Sort<'_>) -> Vec<Errand> {
-        match self.open.take(no) {
-            Some(Purpose::Look(shard)) => self.looked(shard, heard, sort),
-            Some(Purpose::Settle(shards)) => self.settled(shards, heard, sort),
+    fn on_result(
+        &mut self,
+        request_id: RequestId,
+        result: RequestResult,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        match self.pending.take(request_id) {
+            Some(Purpose::Status(shard)) => self.on_status(shard, result, by_owner),
+            Some(Purpose::Decide(shards)) => self.on_decision_result(shards, result, by_owner),
             Some(Purpose::Forget) | None => Vec::new(),
         }
     }
 
-    fn is_over(&self) -> bool {
-        self.ruling.is_some() && !self.open.any(|it| !matches!(it, Purpose::Look(_)))
+    fn is_finished(&self) -> bool {
+        self.status.is_some() && !self.pending.any(|purpose| !matches!(purpose, Purpose::Status(_)))
     }
 }

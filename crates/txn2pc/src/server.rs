@@ -1,61 +1,66 @@
-//! Runs a [`Warden`] beside each replica of a group.
+//! Runs a [`RecoveryManager`] beside each replica of a group.
 
 use std::time::Duration;
 
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use protocol::Time;
-use shardkv::{IntentResolver, server::Post};
+use shardkv::{IntentResolver, server::ResolverContext};
 use tokio::time::{Instant, sleep_until};
 
-use crate::{Errand, ErrandNo, Heard, Warden};
+use crate::{OutgoingRequest, RecoveryManager, RequestId, RequestResult};
 
 /// How long an errand may take. Whoever is stuck is named again.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sees to transactions that are stuck. Hand it to every node that hosts groups.
 #[derive(Clone, Copy, Debug)]
-pub struct Resolving;
+pub struct TxnRecovery;
 
-impl IntentResolver for Resolving {
-    fn run(&self, post: Post) -> BoxFuture<'static, ()> {
-        Box::pin(watch(post))
+impl IntentResolver for TxnRecovery {
+    fn run(&self, context: ResolverContext) -> BoxFuture<'static, ()> {
+        Box::pin(run_recovery(context))
     }
 }
 
-async fn watch(mut post: Post) {
-    let born = Instant::now();
-    let now = || Time::ZERO.plus(born.elapsed());
-    let mut store = shardkv::Client::new(post.connections.clone(), post.seed);
-    store.budget = PATIENCE;
-    let sort = |shards: &[shardkv::ShardId]| store.sorted(shards);
-    let mut warden = Warden::new(post.gid);
-    let mut under_way = FuturesUnordered::new();
+async fn run_recovery(mut context: ResolverContext) {
+    let started = Instant::now();
+    let now = || Time::ZERO.plus(started.elapsed());
+    let mut store = shardkv::Client::new(context.connections.clone(), context.seed);
+    store.timeout = REQUEST_TIMEOUT;
+    let by_owner = |shards: &[shardkv::ShardId]| store.group_by_owner(shards);
+    let mut manager = RecoveryManager::new(context.gid);
+    let mut in_flight = FuturesUnordered::new();
     loop {
-        let errands = tokio::select! {
-            Some((no, heard)) = under_way.next() => warden.heard(no, heard, &sort),
-            notice = post.notice() => match notice {
-                Some(stuck) => warden.stuck(stuck, &sort),
+        let requests = tokio::select! {
+            Some((request_id, result)) = in_flight.next() => manager.on_result(request_id, result, &by_owner),
+            next = context.next_stuck() => match next {
+                Some(stuck) => manager.on_stuck(stuck, &by_owner),
                 None => return,
             },
-            () = sleep_until(born + warden.deadline().since(Time::ZERO)) => {
-                warden.wake(now(), post.leads())
+            () = sleep_until(started + manager.deadline().since(Time::ZERO)) => {
+                manager.tick(now(), context.is_leader())
             }
         };
-        under_way.extend(errands.into_iter().map(|errand| carry(&store, errand)));
+        in_flight.extend(requests.into_iter().map(|outgoing| send_request(&store, outgoing)));
     }
 }
 
 /// Goes for an errand, and says what came of it.
-pub(crate) async fn carry(store: &shardkv::Client, errand: Errand) -> (ErrandNo, Heard) {
-    let Errand { no, after, parcel } = errand;
-    if !after.is_zero() {
-        tokio::time::sleep(after).await;
+pub(crate) async fn send_request(
+    store: &shardkv::Client,
+    outgoing: OutgoingRequest,
+) -> (RequestId, RequestResult) {
+    let OutgoingRequest { request_id, delay, request } = outgoing;
+    if !delay.is_zero() {
+        tokio::time::sleep(delay).await;
     }
-    let heard = match store.bring(parcel).await {
-        Ok(said) => Heard::Said(said),
-        Err(shardkv::Error::Refused(shardkv::client::Spread)) => Heard::Spread,
-        Err(shardkv::Error::TooLarge) => Heard::TooLarge,
-        Err(_) => Heard::Nothing,
+    let result = match store.request(request).await {
+        Ok(reply) => RequestResult::Reply(reply),
+        Err(shardkv::Error::Refused(shardkv::client::MultipleGroups)) => {
+            RequestResult::MultipleGroups
+        }
+        Err(shardkv::Error::TooLarge) => RequestResult::TooLarge,
+        Err(_) => RequestResult::Timeout,
     };
-    (no, heard)
+    (request_id, result)
 }

@@ -2,19 +2,19 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use net::{Addr, CallError, Calls, Network, Peers, PeersConfig, hello::Hello};
+use net::{Addr, CallError, Network, PeerTransport, Peers, PeersConfig, handshake::Hello};
 use protocol::NodeId;
 
 use crate::{
     message::{Reply, Request, Status},
-    server::{BOUNDS, SERVICE},
+    server::{LIMITS, SERVICE},
     view::{SERVICE_NODE, View},
 };
 
 /// How long an answer is waited for. A sign of life is soon followed by the next: three that are
 /// late in a row end the connection, and a new one is tried before the server is taken for dead.
 #[must_use]
-pub fn patience(request: &Request) -> Duration {
+pub fn call_timeout(request: &Request) -> Duration {
     match request {
         Request::Join(_) | Request::Ping(_) => Duration::from_millis(300),
         Request::Get | Request::Status => Duration::from_secs(1),
@@ -24,7 +24,7 @@ pub fn patience(request: &Request) -> Duration {
 /// The way of `node`, or of a client that is none, to the view service at `addr`, which greets as
 /// [`SERVICE_NODE`]. Dialled when first needed.
 #[must_use]
-pub fn calls(
+pub fn connect(
     network: Arc<dyn Network>,
     cluster: u64,
     node: Option<NodeId>,
@@ -33,7 +33,7 @@ pub fn calls(
 ) -> Peers<Request, Reply> {
     let hello = Hello { cluster, node, service: SERVICE.to_owned() };
     let addrs = BTreeMap::from([(SERVICE_NODE, addr)]);
-    Peers::new(network, PeersConfig { hello, addrs, bounds: BOUNDS, patience, seed })
+    Peers::new(network, PeersConfig { hello, addrs, limits: LIMITS, call_timeout, seed })
 }
 
 /// Somebody who only looks. Cheap to clone; looking never changes a view.
@@ -46,7 +46,7 @@ impl ViewClient {
     /// A client of the view service at `addr`.
     #[must_use]
     pub fn new(network: Arc<dyn Network>, cluster: u64, addr: Addr) -> Self {
-        Self { peers: calls(network, cluster, None, addr, 0) }
+        Self { peers: connect(network, cluster, None, addr, 0) }
     }
 
     /// The view in force.
@@ -57,7 +57,7 @@ impl ViewClient {
     pub async fn get(&self) -> Result<View, CallError> {
         match self.peers.call(SERVICE_NODE, Request::Get).await? {
             Reply::View(view) => Ok(view),
-            _ => Err(CallError::WrongKind),
+            _ => Err(CallError::UnexpectedReply),
         }
     }
 
@@ -69,7 +69,7 @@ impl ViewClient {
     pub async fn status(&self) -> Result<Status, CallError> {
         match self.peers.call(SERVICE_NODE, Request::Status).await? {
             Reply::Status(status) => Ok(status),
-            _ => Err(CallError::WrongKind),
+            _ => Err(CallError::UnexpectedReply),
         }
     }
 }

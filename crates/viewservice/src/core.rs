@@ -5,37 +5,37 @@
 
 #![deny(clippy::disallowed_methods)]
 
-use protocol::{Caller, Core, Effects, Event, Lsn, Time, planted};
+use protocol::{Core, Effects, Input, Lsn, Responder, Time, mutants};
 
 use crate::{
-    message::{Join, Joined, Ping, Pong, Refused, Reply, Request, Status},
+    message::{Join, JoinReply, Ping, PingReply, Reply, Request, RequestError, Status},
     record::Record,
-    view::{MAX_ADDR, MAX_LIVES, Role, View},
+    view::{MAX_ADDR_LEN, MAX_INHERITED, Role, View},
 };
 
-mod roll;
-mod safety;
+mod failure_detector;
+mod succession;
 
-pub use roll::{COOLING, DEAD_PINGS};
-pub use safety::{Beliefs, Discontinued, Safety};
+pub use failure_detector::{BACKUP_COOLDOWN, DEAD_PINGS};
+pub use succession::{ReplayError, Suspicions, ViewState};
 
-use roll::Roll;
+use failure_detector::FailureDetector;
 
 /// After so many records everything is written down anew, and what lies before is forgotten.
-pub const CHECKPOINT_EVERY: u64 = 1_000;
+pub const CHECKPOINT_INTERVAL: u64 = 1_000;
 
 /// The view service. It has no timer: a view changes only when somebody pings, since a view that
 /// nobody is there to hear of helps nobody.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ViewService {
-    safety: Safety,
-    roll: Roll,
+    state: ViewState,
+    detector: FailureDetector,
     /// When the view came into force, in this life.
-    since: Time,
+    view_started_at: Time,
     /// Records since the last checkpoint.
-    records: u64,
+    records_since_checkpoint: u64,
     /// Whether anything has happened in this life yet.
-    born: bool,
+    is_started: bool,
 }
 
 impl ViewService {
@@ -44,103 +44,103 @@ impl ViewService {
     /// # Errors
     ///
     /// If the records do not fit together.
-    pub fn recover(records: impl IntoIterator<Item = (Lsn, Record)>) -> Result<Self, Discontinued> {
-        let mut safety = Safety::default();
+    pub fn recover(records: impl IntoIterator<Item = (Lsn, Record)>) -> Result<Self, ReplayError> {
+        let mut state = ViewState::default();
         let mut since_checkpoint = 0;
-        for (at, (_, record)) in records.into_iter().enumerate() {
+        for (index, (_, record)) in records.into_iter().enumerate() {
             since_checkpoint =
                 if matches!(record, Record::Checkpoint(_)) { 0 } else { since_checkpoint + 1 };
-            safety.replay(record, at == 0)?;
+            state.replay(record, index == 0)?;
         }
-        if planted::is("rewinds-the-view-after-restart") {
-            safety = Safety { issued: safety.issued, ..Safety::default() };
+        if mutants::is_enabled("rewinds-the-view-after-restart") {
+            state = ViewState { last_incarnation: state.last_incarnation, ..ViewState::default() };
         }
         Ok(Self {
-            safety,
-            roll: Roll::default(),
-            since: Time::ZERO,
-            records: since_checkpoint,
-            born: false,
+            state,
+            detector: FailureDetector::default(),
+            view_started_at: Time::ZERO,
+            records_since_checkpoint: since_checkpoint,
+            is_started: false,
         })
     }
 
     /// What is never forgotten.
     #[must_use]
-    pub fn safety(&self) -> &Safety {
-        &self.safety
+    pub fn state(&self) -> &ViewState {
+        &self.state
     }
 
     /// The view in force.
     #[must_use]
     pub fn view(&self) -> &View {
-        &self.safety.view
+        &self.state.view
     }
 
-    fn join(
+    fn on_join(
         &mut self,
         now: Time,
-        caller: &Caller,
+        responder: &Responder,
         join: Join,
         fx: &mut Effects<Self>,
-    ) -> Result<Joined, Refused> {
-        if caller.peer() != Some(join.node) {
-            return Err(Refused::Unproven);
+    ) -> Result<JoinReply, RequestError> {
+        if responder.peer() != Some(join.node) {
+            return Err(RequestError::NodeMismatch);
         }
-        self.roll.admit(now, &self.safety.view, join.node)?;
-        let (joined, record) = self.safety.issue();
+        self.detector.check_join(now, &self.state.view, join.node)?;
+        let (reply, record) = self.state.issue_incarnation();
         self.save(vec![record], fx);
-        Ok(joined)
+        Ok(reply)
     }
 
-    fn ping(
+    fn on_ping(
         &mut self,
         now: Time,
-        caller: &Caller,
+        responder: &Responder,
         ping: &Ping,
         fx: &mut Effects<Self>,
-    ) -> Result<Pong, Refused> {
+    ) -> Result<PingReply, RequestError> {
         let Ping { server, .. } = ping;
-        if caller.peer() != Some(server.member.node) {
-            return Err(Refused::Unproven);
+        if responder.peer() != Some(server.member.node) {
+            return Err(RequestError::NodeMismatch);
         }
-        if server.addr.len() > MAX_ADDR || ping.heir.len() > MAX_LIVES {
-            return Err(Refused::TooLong);
+        if server.addr.len() > MAX_ADDR_LEN || ping.inherited.len() > MAX_INHERITED {
+            return Err(RequestError::TooLarge);
         }
-        self.safety.admit(ping)?;
-        self.roll.hear(now, &self.safety.view, ping)?;
-        let beliefs = self.roll.beliefs(now, self.view(), server.member.node);
-        let before = self.safety.view.clone();
-        let records = self.safety.ping(ping, &beliefs);
+        self.state.validate_ping(ping)?;
+        self.detector.on_ping(now, &self.state.view, ping)?;
+        let suspicions = self.detector.suspicions(now, self.view(), server.member.node);
+        let old_view = self.state.view.clone();
+        let records = self.state.on_ping(ping, &suspicions);
         self.save(records, fx);
-        if self.safety.view.number != before.number {
-            self.since = now;
-            if ping.lost_backup && before.role(ping.member()) == Role::Primary {
-                self.roll.lost(now, &before, server.member.node);
+        if self.state.view.number != old_view.number {
+            self.view_started_at = now;
+            if ping.is_backup_lost && old_view.role(ping.member()) == Role::Primary {
+                self.detector.on_backup_lost(now, &old_view, server.member.node);
             }
-            fx.output(self.safety.view.clone());
+            fx.output(self.state.view.clone());
         }
-        Ok(Pong { view: self.safety.view.clone() })
+        Ok(PingReply { view: self.state.view.clone() })
     }
 
     fn status(&self, now: Time) -> Status {
-        let Safety { issued, view, adopted, acknowledged } = self.safety.clone();
-        let servers = self.roll.status(now, &view);
-        let stuck = self.roll.stuck(now, &self.safety);
-        let since = now.since(self.since);
-        Status { view, adopted, acknowledged, since, issued, servers, stuck }
+        let ViewState { last_incarnation, view, is_adopted, is_acknowledged } = self.state.clone();
+        let servers = self.detector.status(now, &view);
+        let outage = self.detector.outage(now, &self.state);
+        let view_age = now.since(self.view_started_at);
+        Status { view, is_adopted, is_acknowledged, view_age, last_incarnation, servers, outage }
     }
 
     /// Saves what one event led to. The checkpoint is a picture of what came of all of it, so it
     /// stands behind the last of these records and never between them.
     fn save(&mut self, records: Vec<Record>, fx: &mut Effects<Self>) {
-        self.records += records.len() as u64;
+        self.records_since_checkpoint += records.len() as u64;
         for record in records {
             fx.save(record);
         }
-        if self.records >= CHECKPOINT_EVERY {
-            let keep = fx.save(Record::Checkpoint(self.safety.clone()));
-            fx.forget(keep);
-            self.records = 0;
+        if self.records_since_checkpoint >= CHECKPOINT_INTERVAL {
+            let checkpoint_lsn = fx.save(Record::Checkpoint(self.state.clone()));
+            fx.truncate_log(checkpoint_lsn);
+            self.records_since_checkpoint = 0;
         }
     }
 }
@@ -153,20 +153,20 @@ impl Core for ViewService {
     type Output = View;
 
     /// No answer is free: each may rest on a record, if only one that an earlier step saved.
-    fn step(&mut self, now: Time, event: Event<Self>, fx: &mut Effects<Self>) {
-        if !self.born {
-            self.born = true;
-            self.since = now;
-            self.roll = Roll::new(&self.safety.view, now);
+    fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
+        if !self.is_started {
+            self.is_started = true;
+            self.view_started_at = now;
+            self.detector = FailureDetector::new(&self.state.view, now);
         }
-        let Event::Request { caller, request } = event else { return };
+        let Input::Request { responder, request } = input else { return };
         let reply = match request {
-            Request::Join(join) => Reply::Joined(self.join(now, &caller, join, fx)),
-            Request::Ping(ping) => Reply::Pong(self.ping(now, &caller, &ping, fx)),
-            Request::Get => Reply::View(self.safety.view.clone()),
+            Request::Join(join) => Reply::Join(self.on_join(now, &responder, join, fx)),
+            Request::Ping(ping) => Reply::Ping(self.on_ping(now, &responder, &ping, fx)),
+            Request::Get => Reply::View(self.state.view.clone()),
             Request::Status => Reply::Status(self.status(now)),
         };
-        fx.answer(caller, reply);
+        fx.reply(responder, reply);
     }
 
     fn deadline(&self) -> Option<Time> {

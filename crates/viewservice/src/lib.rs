@@ -11,7 +11,7 @@
 //!
 //! # What it assumes
 //!
-//! A primary says [`installed`](Ping::installed) only when its backup has everything that anybody
+//! A primary says [`is_backup_synced`](Ping::is_backup_synced) only when its backup has everything that anybody
 //! was told is done, and from then on tells nobody anything that its backup does not have. A server
 //! that says whose [`heir`](Ping::heir) it is has on its disk what each life that it names had.
 //! Nodes are who their connections prove them to be. The service is one process: while it is away
@@ -70,13 +70,14 @@ pub mod server;
 pub mod client;
 
 pub use client::ViewClient;
-pub use core::{Safety, ViewService};
+pub use core::{ViewService, ViewState};
 pub use message::{
-    Join, Joined, MAX_SERVERS, Ping, Pong, Refused, Reply, Request, ServerStatus, Status, Stuck,
+    Join, JoinReply, MAX_SERVERS, Outage, Ping, PingReply, Reply, Request, RequestError,
+    ServerStatus, Status,
 };
-pub use pinger::{News, PING_INTERVAL, Pinger};
+pub use pinger::{PING_INTERVAL, Pinger, PingerEvent};
 pub use record::Record;
-pub use server::{Home, Service, Storage};
+pub use server::{NodeOptions, Service, Storage};
 pub use view::{
-    Incarnation, MAX_ADDR, MAX_LIVES, Member, Role, SERVICE_NODE, Server, View, ViewNum,
+    Incarnation, MAX_ADDR_LEN, MAX_INHERITED, Member, Role, SERVICE_NODE, Server, View, ViewNum,
 };

@@ -5,7 +5,7 @@ use std::{fmt, time::Duration};
 use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::view::{Incarnation, MAX_ADDR, MAX_LIVES, Member, Role, Server, View, ViewNum};
+use crate::view::{Incarnation, MAX_ADDR_LEN, MAX_INHERITED, Member, Role, Server, View, ViewNum};
 
 /// A server that has just begun to live wants a name for this life. Its answer burns a number and
 /// does nothing else; only a [`Ping`] under that number makes the life known.
@@ -17,7 +17,7 @@ pub struct Join {
 
 /// The name of a life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Joined {
+pub struct JoinReply {
     /// Issued to nobody before, and to nobody again.
     pub incarnation: Incarnation,
 }
@@ -32,14 +32,14 @@ pub struct Ping {
     pub view: ViewNum,
     /// From the primary of that view: my backup has everything, and I answer nobody without it any
     /// more; or there is no backup. Whoever says this may be replaced.
-    pub installed: bool,
+    pub is_backup_synced: bool,
     /// Earlier lives of this server whose state I have: the disk that I have is the one that they
     /// had, and what any of them had acknowledged is on it. Each of them is named, at most
-    /// [`MAX_LIVES`], since a life in between may have been lived elsewhere: without a disk, or
+    /// [`MAX_INHERITED`], since a life in between may have been lived elsewhere: without a disk, or
     /// with another. Empty if I began empty.
-    pub heir: Vec<Incarnation>,
+    pub inherited: Vec<Incarnation>,
     /// From the primary of that view: my backup has not answered me for too long.
-    pub lost_backup: bool,
+    pub is_backup_lost: bool,
 }
 
 impl Ping {
@@ -52,8 +52,8 @@ impl Ping {
     /// Whether what `earlier` had is on this life's disk: it is an earlier life of the same server,
     /// and one of those that it is [`heir`](Self::heir) of.
     #[must_use]
-    pub fn inherits(&self, earlier: Member) -> bool {
-        self.member().outlived(earlier) && self.heir.contains(&earlier.incarnation)
+    pub fn inherits_from(&self, earlier: Member) -> bool {
+        self.member().supersedes(earlier) && self.inherited.contains(&earlier.incarnation)
     }
 }
 
@@ -61,13 +61,13 @@ impl Ping {
 impl fmt::Debug for Ping {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Ping {{ {} in {}", self.server, self.view)?;
-        if self.installed {
+        if self.is_backup_synced {
             write!(f, ", installed")?;
         }
-        for (at, heir) in self.heir.iter().enumerate() {
-            write!(f, "{} {heir}", if at == 0 { ", heir of" } else { " and" })?;
+        for (index, incarnation) in self.inherited.iter().enumerate() {
+            write!(f, "{} {incarnation}", if index == 0 { ", heir of" } else { " and" })?;
         }
-        if self.lost_backup {
+        if self.is_backup_lost {
             write!(f, ", lost its backup")?;
         }
         write!(f, " }}")
@@ -76,7 +76,7 @@ impl fmt::Debug for Ping {
 
 /// The view in force.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Pong {
+pub struct PingReply {
     /// The newest view there is.
     pub view: View,
 }
@@ -96,10 +96,10 @@ pub struct Pong {
     Deserialize,
     thiserror::Error,
 )]
-pub enum Refused {
+pub enum RequestError {
     /// The connection did not prove that it is that server's.
     #[error("the connection did not prove to be that server's")]
-    Unproven,
+    NodeMismatch,
     /// A later life of the same server has been heard: this one must end.
     #[error("a later life of this server, incarnation {by}, has taken over its name")]
     Superseded {
@@ -110,18 +110,18 @@ pub enum Refused {
     #[error(
         "it names an incarnation or a view that this service never issued: is it another service?"
     )]
-    Unknown,
+    NeverIssued,
     /// Another life under this name was heard a moment ago.
     #[error("another server under this name is alive")]
-    Taken,
+    NodeIdInUse,
     /// As many servers are known as may be.
     #[error("{MAX_SERVERS} servers are known, and no more may be")]
-    TooMany,
-    /// The address has more than [`MAX_ADDR`] bytes, or it names more than [`MAX_LIVES`] lives.
+    TooManyServers,
+    /// The address has more than [`MAX_ADDR_LEN`] bytes, or it names more than [`MAX_INHERITED`] lives.
     #[error(
-        "the address is longer than {MAX_ADDR} bytes, or it is heir of more than {MAX_LIVES} lives"
+        "the address is longer than {MAX_ADDR_LEN} bytes, or it is heir of more than {MAX_INHERITED} lives"
     )]
-    TooLong,
+    TooLarge,
 }
 
 /// How many servers are known at once, at most.
@@ -133,17 +133,17 @@ pub struct Status {
     /// The view in force.
     pub view: View,
     /// Its primary knows it.
-    pub adopted: bool,
+    pub is_adopted: bool,
     /// Its primary says that its backup has everything, or has none: it may be replaced.
-    pub acknowledged: bool,
+    pub is_acknowledged: bool,
     /// How long the view has been in force, as far as this life of the service knows.
-    pub since: Duration,
+    pub view_age: Duration,
     /// The highest incarnation issued so far.
-    pub issued: Incarnation,
+    pub last_incarnation: Incarnation,
     /// Every server known, in order of their nodes.
     pub servers: Vec<ServerStatus>,
     /// Why nobody serves and who could change that, if so.
-    pub stuck: Option<Stuck>,
+    pub outage: Option<Outage>,
 }
 
 /// One server, as the service sees it.
@@ -152,19 +152,19 @@ pub struct ServerStatus {
     /// Who and where.
     pub server: Server,
     /// How long it has not been heard.
-    pub silent: Duration,
+    pub since_last_ping: Duration,
     /// The view it named in its last ping; `None` if it is a member of the view and was not heard
     /// in this life of the service.
-    pub pinged: Option<ViewNum>,
+    pub reported_view: Option<ViewNum>,
     /// What it is.
     pub role: Role,
 }
 
 /// Why nobody serves. Its text says who has to come back.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Stuck {
+pub enum Outage {
     /// No server has come yet.
-    Nobody,
+    NoServers,
     /// The primary is gone, and had not said that its backup has everything: only it has.
     Unacknowledged {
         /// The view that waits.
@@ -172,10 +172,10 @@ pub enum Stuck {
         /// For whom.
         primary: Server,
         /// A later life of it came, and without its data.
-        empty: bool,
+        has_lost_state: bool,
     },
     /// The primary is gone, and there is no backup that could take over.
-    Deserted {
+    NoLiveBackup {
         /// The view that waits.
         view: ViewNum,
         /// For whom.
@@ -183,32 +183,33 @@ pub enum Stuck {
         /// Or for whom.
         backup: Option<Server>,
         /// A later life of the primary came, and without its data.
-        empty: bool,
+        has_lost_state: bool,
     },
 }
 
-impl fmt::Display for Stuck {
+impl fmt::Display for Outage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let gone = |empty: &bool| if *empty { "came back empty" } else { "is silent" };
+        let condition =
+            |has_lost_state: &bool| if *has_lost_state { "came back empty" } else { "is silent" };
         match self {
-            Self::Nobody => return write!(f, "no server has come yet: start one"),
-            Self::Unacknowledged { view, primary, empty } => write!(
+            Self::NoServers => return write!(f, "no server has come yet: start one"),
+            Self::Unacknowledged { view, primary, has_lost_state } => write!(
                 f,
                 "view {view} waits for {primary}: it {}, and it had not said yet that its backup \
                  has everything, so its data is nowhere else; ",
-                gone(empty)
+                condition(has_lost_state)
             )?,
-            Self::Deserted { view, primary, backup: None, empty } => write!(
+            Self::NoLiveBackup { view, primary, backup: None, has_lost_state } => write!(
                 f,
                 "view {view} waits for {primary}: it {}, and there was no backup, so its data is \
                  nowhere else; ",
-                gone(empty)
+                condition(has_lost_state)
             )?,
-            Self::Deserted { view, primary, backup: Some(backup), empty } => write!(
+            Self::NoLiveBackup { view, primary, backup: Some(backup), has_lost_state } => write!(
                 f,
                 "view {view} waits for {primary}, which {}, or for its backup {backup}, which is \
                  gone too; ",
-                gone(empty)
+                condition(has_lost_state)
             )?,
         }
         // Whether a server had a disk nobody here knows.
@@ -249,9 +250,9 @@ impl fmt::Debug for Request {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Reply {
     /// To a join.
-    Joined(Result<Joined, Refused>),
+    Join(Result<JoinReply, RequestError>),
     /// To a ping.
-    Pong(Result<Pong, Refused>),
+    Ping(Result<PingReply, RequestError>),
     /// To a get.
     View(View),
     /// To a status.
@@ -261,10 +262,10 @@ pub enum Reply {
 impl fmt::Debug for Reply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Joined(Ok(joined)) => write!(f, "{joined:?}"),
-            Self::Pong(Ok(pong)) => write!(f, "Pong {{ {} }}", pong.view),
-            Self::Joined(Err(refused)) | Self::Pong(Err(refused)) => {
-                write!(f, "Refused({refused:?})")
+            Self::Join(Ok(reply)) => write!(f, "{reply:?}"),
+            Self::Ping(Ok(reply)) => write!(f, "Pong {{ {} }}", reply.view),
+            Self::Join(Err(error)) | Self::Ping(Err(error)) => {
+                write!(f, "Refused({error:?})")
             }
             Self::View(view) => write!(f, "View {{ {view} }}"),
             Self::Status(status) => write!(f, "{status:?}"),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use protocol::{CallId, NodeId, Time};
 
 use crate::{
-    message::{Join, Ping, Refused, Reply, Request},
+    message::{Join, Ping, Reply, Request, RequestError},
     view::{Incarnation, Member, Role, Server, View, ViewNum},
 };
 
@@ -15,129 +15,129 @@ use crate::{
 pub const PING_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The part of a server's core that talks to the view service. Pure: whoever embeds it sends what
-/// [`due`](Self::due) gives out, and reports what became of it.
+/// [`poll`](Self::poll) gives out, and reports what became of it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Pinger {
     node: NodeId,
     addr: String,
-    heir: Vec<Incarnation>,
+    inherited: Vec<Incarnation>,
     incarnation: Option<Incarnation>,
     /// When the next call is due, if none is under way.
-    next: Time,
-    under_way: Option<UnderWay>,
+    next_due: Time,
+    in_flight: Option<InFlight>,
 }
 
 /// The call that an answer is hoped for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct UnderWay {
+struct InFlight {
     /// Its name, once it has one.
     call: Option<CallId>,
     /// When hope is given up.
-    until: Time,
+    expires_at: Time,
 }
 
 /// What an answer brought.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum News {
+pub enum PingerEvent {
     /// Nothing.
-    Nothing,
+    Ignored,
     /// This life has a name now: the first ping under it is due. Whoever keeps its state on disk
     /// writes the name down durably before that ping.
-    Named(Incarnation),
+    Joined(Incarnation),
     /// A view that was in force when the service answered. Answers overtake each other: whoever
     /// knows a newer one takes no notice.
-    Viewed(View),
+    View(View),
     /// The service does not listen to this server, and why. After
-    /// [`Superseded`](Refused::Superseded) this life is over; the others may pass.
-    Refused(Refused),
+    /// [`Superseded`](RequestError::Superseded) this life is over; the others may pass.
+    Error(RequestError),
 }
 
 impl Pinger {
-    /// A new life of `node`, reached at `addr`, without a name yet. `heir` names its own earlier
+    /// A new life of `node`, reached at `addr`, without a name yet. `inherited` names its own earlier
     /// lives whose state this one has, as a [`Ping`] says them; it is empty for one that begins
     /// empty.
     #[must_use]
-    pub fn new(node: NodeId, addr: String, heir: Vec<Incarnation>) -> Self {
-        Self { node, addr, heir, incarnation: None, next: Time::ZERO, under_way: None }
+    pub fn new(node: NodeId, addr: String, inherited: Vec<Incarnation>) -> Self {
+        Self { node, addr, inherited, incarnation: None, next_due: Time::ZERO, in_flight: None }
     }
 
-    /// When to ask [`due`](Self::due) again: at once at birth, then when the next ping is due or
+    /// When to ask [`poll`](Self::poll) again: at once at birth, then when the next ping is due or
     /// the call under way is given up.
     #[must_use]
     pub fn deadline(&self) -> Time {
-        self.under_way.map_or(self.next, |call| call.until)
+        self.in_flight.map_or(self.next_due, |call| call.expires_at)
     }
 
     /// There is news: ping at the next chance, which is now, or when the call under way has ended.
-    pub fn hurry(&mut self) {
-        self.next = Time::ZERO;
+    pub fn ping_soon(&mut self) {
+        self.next_due = Time::ZERO;
     }
 
     /// The call that is due, if none is under way: a join until this life has a name, then a ping
     /// each [`PING_INTERVAL`]. The three facts are those of [`Ping`]. A call that was not answered
     /// for so long is given up, and the next one goes out; if its answer comes after all, it is
     /// news still.
-    pub fn due(
+    pub fn poll(
         &mut self,
         now: Time,
-        adopted: ViewNum,
-        installed: bool,
-        lost_backup: bool,
+        adopted_view: ViewNum,
+        is_backup_synced: bool,
+        is_backup_lost: bool,
     ) -> Option<Request> {
         if self.deadline() > now {
             return None;
         }
-        self.next = now.plus(PING_INTERVAL);
-        self.under_way = Some(UnderWay { call: None, until: self.next });
+        self.next_due = now.plus(PING_INTERVAL);
+        self.in_flight = Some(InFlight { call: None, expires_at: self.next_due });
         Some(match self.member() {
             None => Request::Join(Join { node: self.node }),
             Some(member) => Request::Ping(Ping {
                 server: Server { member, addr: self.addr.clone() },
-                view: adopted,
-                installed,
-                heir: self.heir.clone(),
-                lost_backup,
+                view: adopted_view,
+                is_backup_synced,
+                inherited: self.inherited.clone(),
+                is_backup_lost,
             }),
         })
     }
 
-    /// What `due` gave out was sent under this name.
-    pub fn called(&mut self, call: CallId) {
-        if let Some(under_way) = &mut self.under_way {
-            under_way.call = Some(call);
+    /// What `poll` gave out was sent under this name.
+    pub fn on_sent(&mut self, call: CallId) {
+        if let Some(in_flight) = &mut self.in_flight {
+            in_flight.call = Some(call);
         }
     }
 
     /// The service answered `call`.
-    pub fn heard(&mut self, _now: Time, call: CallId, reply: Reply) -> News {
-        self.ended(call);
+    pub fn on_reply(&mut self, _now: Time, call: CallId, reply: Reply) -> PingerEvent {
+        self.finish_call(call);
         match reply {
             // A join that was given up and answered after all, or a second one: its number is
             // burned, and that is all.
-            Reply::Joined(_) if self.incarnation.is_some() => News::Nothing,
-            Reply::Joined(Ok(joined)) => {
+            Reply::Join(_) if self.incarnation.is_some() => PingerEvent::Ignored,
+            Reply::Join(Ok(joined)) => {
                 self.incarnation = Some(joined.incarnation);
-                self.under_way = None;
-                self.next = Time::ZERO;
-                News::Named(joined.incarnation)
+                self.in_flight = None;
+                self.next_due = Time::ZERO;
+                PingerEvent::Joined(joined.incarnation)
             }
-            Reply::Pong(Ok(pong)) => {
+            Reply::Ping(Ok(reply)) => {
                 // Once this life is a member itself it inherits nothing any more, and a backup is
                 // about to give up what it had.
-                if self.member().is_some_and(|member| pong.view.role(member) != Role::Idle) {
-                    self.heir.clear();
+                if self.member().is_some_and(|member| reply.view.role(member) != Role::Idle) {
+                    self.inherited.clear();
                 }
-                News::Viewed(pong.view)
+                PingerEvent::View(reply.view)
             }
-            Reply::Joined(Err(refused)) | Reply::Pong(Err(refused)) => News::Refused(refused),
-            Reply::View(view) => News::Viewed(view),
-            Reply::Status(_) => News::Nothing,
+            Reply::Join(Err(error)) | Reply::Ping(Err(error)) => PingerEvent::Error(error),
+            Reply::View(view) => PingerEvent::View(view),
+            Reply::Status(_) => PingerEvent::Ignored,
         }
     }
 
     /// `call` came to nothing; it is made again when the next one is due.
-    pub fn failed(&mut self, _now: Time, call: CallId) {
-        self.ended(call);
+    pub fn on_failed(&mut self, _now: Time, call: CallId) {
+        self.finish_call(call);
     }
 
     /// Who this is, once it has a name.
@@ -146,9 +146,9 @@ impl Pinger {
         self.incarnation.map(|incarnation| Member { node: self.node, incarnation })
     }
 
-    fn ended(&mut self, call: CallId) {
-        if self.under_way.is_some_and(|under_way| under_way.call == Some(call)) {
-            self.under_way = None;
+    fn finish_call(&mut self, call: CallId) {
+        if self.in_flight.is_some_and(|in_flight| in_flight.call == Some(call)) {
+            self.in_flight = None;
         }
     }
 }

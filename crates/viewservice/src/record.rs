@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    core::Safety,
+    core::ViewState,
     view::{Incarnation, View, ViewNum},
 };
 
@@ -11,16 +11,16 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Record {
     /// This number is used up, one more than the last.
-    Issued(Incarnation),
+    IncarnationIssued(Incarnation),
     /// This view is in force, with the number behind the last one's.
-    Viewed(View),
+    NewView(View),
     /// The view in force was adopted by its primary, and perhaps acknowledged too.
-    Acked {
+    ViewAdopted {
         /// Which view.
         view: ViewNum,
         /// Whether it may be replaced.
-        acknowledged: bool,
+        is_acknowledged: bool,
     },
     /// Everything that the records before it are still needed for.
-    Checkpoint(Safety),
+    Checkpoint(ViewState),
 }

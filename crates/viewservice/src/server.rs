@@ -4,7 +4,8 @@
 use std::sync::Arc;
 
 use net::{
-    Addr, Alone, Bounds, Inbox, Life, Mount, Network, Running, Server, drive, inbox, limits,
+    Addr, ConnectionLimits, DriverConfig, Inbox, Network, NoPeers, RpcService, RunningNode, Server,
+    drive, inbox, limits,
 };
 use protocol::{NodeId, record};
 use wal::OpenError;
@@ -20,10 +21,11 @@ use crate::{
 pub const SERVICE: &str = "view";
 
 /// What one connection may ask for: its words are short.
-pub const BOUNDS: Bounds = Bounds { frame: 64 << 10, in_flight: limits::CLIENT_IN_FLIGHT };
+pub const LIMITS: ConnectionLimits =
+    ConnectionLimits { max_frame: 64 << 10, max_in_flight: limits::MAX_CLIENT_IN_FLIGHT };
 
 /// Where a view service lives.
-pub struct Home {
+pub struct NodeOptions {
     /// How it is reached.
     pub network: Arc<dyn Network>,
     /// The number that every node of this installation shares.
@@ -37,23 +39,24 @@ pub struct Home {
 }
 
 /// A running view service.
-pub type Service = Running<Inbox<Request, Reply>>;
+pub type Service = RunningNode<Inbox<Request, Reply>>;
 
 /// Recovers the view service from its log and starts it.
 ///
 /// # Errors
 ///
 /// If the log is not that of a view service, or the address is not available.
-pub async fn open(home: Home) -> Result<Service, OpenError> {
-    let Home { network, cluster, me, addr, storage: Storage { log, kept, .. } } = home;
-    let (core, saved) = record::replay(kept, |past| ViewService::recover(past))?;
+pub async fn open(options: NodeOptions) -> Result<Service, OpenError> {
+    let NodeOptions { network, cluster, me, addr, storage: Storage { log, recovered, .. } } =
+        options;
+    let (core, saved) = record::replay(recovered, |records| ViewService::recover(records))?;
     let core = core.map_err(|error| OpenError::Recovery(error.to_string()))?;
     let listener = network.listen(&addr).await.map_err(OpenError::listen(&addr))?;
-    let (door, post) = inbox(limits::INBOX);
-    let mount = Mount::inbox(BOUNDS, door.clone());
+    let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
+    let mount = RpcService::from_inbox(LIMITS, handle.clone());
     let mut service = Server::new(cluster, me).mount(SERVICE, mount).start(listener);
-    let output = |view: View| tracing::info!(%view, "a new view");
-    let life = Life { me, core, saved, log, calls: Alone, post, output };
-    service.tasks.spawn_fallible(Box::pin(drive(life)));
-    Ok(service.with(door))
+    let on_output = |view: View| tracing::info!(%view, "a new view");
+    let driver = DriverConfig { me, core, saved, log, transport: NoPeers, inbox_rx, on_output };
+    service.tasks.spawn_fallible(Box::pin(drive(driver)));
+    Ok(service.with_handle(handle))
 }

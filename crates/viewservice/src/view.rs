@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 pub const SERVICE_NODE: NodeId = NodeId(0);
 
 /// The longest address of a server, in bytes.
-pub const MAX_ADDR: usize = 256;
+pub const MAX_ADDR_LEN: usize = 256;
 
 /// The most earlier lives that one life can be the heir of.
-pub const MAX_LIVES: usize = 64;
+pub const MAX_INHERITED: usize = 64;
 
 /// The number of a view. 0 stands before the first view, when nobody is primary; each further view
 /// has the number of the one before and one more.
@@ -53,7 +53,7 @@ pub struct Member {
 impl Member {
     /// Whether this is a later life of the same server.
     #[must_use]
-    pub fn outlived(self, other: Self) -> bool {
+    pub fn supersedes(self, other: Self) -> bool {
         self.node == other.node && self.incarnation > other.incarnation
     }
 }
@@ -73,7 +73,7 @@ impl fmt::Display for Member {
 pub struct Server {
     /// Who it is.
     pub member: Member,
-    /// Where it is, at most [`MAX_ADDR`] bytes. Opaque to the view service.
+    /// Where it is, at most [`MAX_ADDR_LEN`] bytes. Opaque to the view service.
     pub addr: String,
 }
 
@@ -123,10 +123,11 @@ impl View {
     /// What `member` is in this view. Another life of the same server is another member.
     #[must_use]
     pub fn role(&self, member: Member) -> Role {
-        let is = |server: &Option<Server>| server.as_ref().is_some_and(|it| it.member == member);
+        let is_member =
+            |server: &Option<Server>| server.as_ref().is_some_and(|it| it.member == member);
         match () {
-            () if is(&self.primary) => Role::Primary,
-            () if is(&self.backup) => Role::Backup,
+            () if is_member(&self.primary) => Role::Primary,
+            () if is_member(&self.backup) => Role::Backup,
             () => Role::Idle,
         }
     }

@@ -16,13 +16,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use protocol::{Log, Lsn};
-use wal::disk::{read_whole, write_atomically};
-use wal::{Disk, DiskFile, RealDisk, SimDisk, suite};
+use wal::disk::{read_file, write_atomically};
+use wal::{Disk, DiskFile, RealDisk, SimDisk, conformance};
 
-const NAME: &str = "plain-log";
+const FILE_NAME: &str = "plain-log";
 const MAGIC: [u8; 8] = *b"PLAINLOG";
 const RECORD: u8 = 0;
-const KEEP: u8 = 1;
+const TRUNCATE: u8 = 1;
 
 /// One plain file of frames: a length, a kind, bytes, and a checksum of everything up to here.
 pub(crate) struct PlainLog {
@@ -33,10 +33,10 @@ pub(crate) struct PlainLog {
     appended: Lsn,
     durable: Lsn,
     reported: Lsn,
-    failed: Option<ErrorKind>,
+    failure: Option<ErrorKind>,
 }
 
-fn frame(checksum: &mut u32, kind: u8, payload: &[u8], into: &mut Vec<u8>) {
+fn write_frame(checksum: &mut u32, kind: u8, payload: &[u8], into: &mut Vec<u8>) {
     let start = into.len();
     let length = u32::try_from(payload.len()).expect("no record comes near 4 GiB");
     into.extend_from_slice(&length.to_le_bytes());
@@ -47,76 +47,85 @@ fn frame(checksum: &mut u32, kind: u8, payload: &[u8], into: &mut Vec<u8>) {
 }
 
 /// The next whole frame, if there is one: its kind, its payload, and where it ends.
-fn read_frame<'a>(bytes: &'a [u8], at: usize, checksum: &mut u32) -> Option<(u8, &'a [u8], usize)> {
-    let length = u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?) as usize;
-    let end = (at + 5).checked_add(length)?;
-    let sum = crc32c::crc32c_append(*checksum, bytes.get(at..end)?);
+fn read_frame<'a>(
+    bytes: &'a [u8],
+    offset: usize,
+    checksum: &mut u32,
+) -> Option<(u8, &'a [u8], usize)> {
+    let length = u32::from_le_bytes(bytes.get(offset..offset + 4)?.try_into().ok()?) as usize;
+    let end = (offset + 5).checked_add(length)?;
+    let sum = crc32c::crc32c_append(*checksum, bytes.get(offset..end)?);
     if bytes.get(end..end + 4)? != sum.to_le_bytes() {
         return None;
     }
     *checksum = sum;
-    Some((bytes[at + 4], &bytes[at + 5..end], end + 4))
+    Some((bytes[offset + 4], &bytes[offset + 5..end], end + 4))
 }
 
 impl PlainLog {
     /// Opens the log, created if there is none; with the number of the first record, and all.
     pub(crate) fn open(disk: Arc<dyn Disk>) -> io::Result<(Self, Lsn, Vec<Vec<u8>>)> {
-        let old = match read_whole(&*disk, NAME) {
+        let old = match read_file(&*disk, FILE_NAME) {
             Err(error) if error.kind() == ErrorKind::NotFound => MAGIC.to_vec(),
             read => read?,
         };
         if !old.starts_with(&MAGIC) {
             return Err(io::Error::new(ErrorKind::InvalidData, "this is no plain log"));
         }
-        let (mut records, mut first, mut keep) = (Vec::new(), 1, 1);
-        let (mut at, mut checksum) = (MAGIC.len(), 0);
-        while let Some((kind, payload, end)) = read_frame(&old, at, &mut checksum) {
+        let (mut records, mut first, mut first_needed) = (Vec::new(), 1, 1);
+        let (mut offset, mut checksum) = (MAGIC.len(), 0);
+        while let Some((kind, payload, end)) = read_frame(&old, offset, &mut checksum) {
             match kind {
-                KEEP => keep = payload.try_into().map_or(keep, u64::from_le_bytes).max(keep),
+                TRUNCATE => {
+                    first_needed = payload
+                        .try_into()
+                        .map_or(first_needed, u64::from_le_bytes)
+                        .max(first_needed)
+                }
                 _ => records.push(payload.to_vec()),
             }
             // In front of all records it says where they begin.
-            first = if records.is_empty() { keep } else { first };
-            at = end;
+            first = if records.is_empty() { first_needed } else { first };
+            offset = end;
         }
-        let forgotten = (keep - first).min(records.len() as u64);
-        records.drain(..forgotten as usize);
-        first += forgotten;
+        let truncated = (first_needed - first).min(records.len() as u64);
+        records.drain(..truncated as usize);
+        first += truncated;
         // Written anew, so that nothing of a torn tail can ever be taken for a record.
-        let (mut whole, mut checksum) = (MAGIC.to_vec(), 0);
-        frame(&mut checksum, KEEP, &first.to_le_bytes(), &mut whole);
-        records.iter().for_each(|record| frame(&mut checksum, RECORD, record, &mut whole));
-        write_atomically(&*disk, NAME, &whole)?;
-        let (file, last) = (disk.open(NAME, false)?, Lsn(first + records.len() as u64 - 1));
-        let (queued, appended, durable, reported, failed) = (Vec::new(), last, last, last, None);
+        let (mut contents, mut checksum) = (MAGIC.to_vec(), 0);
+        write_frame(&mut checksum, TRUNCATE, &first.to_le_bytes(), &mut contents);
+        records.iter().for_each(|record| write_frame(&mut checksum, RECORD, record, &mut contents));
+        write_atomically(&*disk, FILE_NAME, &contents)?;
+        let (file, last) = (disk.open(FILE_NAME, false)?, Lsn(first + records.len() as u64 - 1));
+        let (queued, appended, durable, reported, failure) = (Vec::new(), last, last, last, None);
         let _disk = disk;
-        let log = Self { file, _disk, checksum, queued, appended, durable, reported, failed };
+        let log = Self { file, _disk, checksum, queued, appended, durable, reported, failure };
         Ok((log, Lsn(first), records))
     }
 }
 
 impl Log for PlainLog {
     fn append(&mut self, record: &[u8]) {
-        frame(&mut self.checksum, RECORD, record, &mut self.queued);
+        write_frame(&mut self.checksum, RECORD, record, &mut self.queued);
         self.appended.0 += 1;
     }
 
-    fn push(&mut self) {
+    fn submit(&mut self) {
         // After one failure nobody knows what is on the disk: nothing more is written or reported.
-        if self.queued.is_empty() || self.failed.is_some() {
+        if self.queued.is_empty() || self.failure.is_some() {
             return;
         }
         let written = self.file.size().and_then(|end| self.file.write_at(end, &self.queued));
         match written.and_then(|()| self.file.sync()) {
             Ok(()) => self.durable = self.appended,
-            Err(error) => self.failed = Some(error.kind()),
+            Err(error) => self.failure = Some(error.kind()),
         }
         self.queued.clear();
     }
 
     fn poll_durable(&mut self, _: &mut Context<'_>) -> Poll<io::Result<Lsn>> {
         // Nobody is woken: news comes out of `push` alone, and the owner looks after each.
-        match self.failed {
+        match self.failure {
             Some(kind) => Poll::Ready(Err(kind.into())),
             None if self.durable == self.reported => Poll::Pending,
             None => {
@@ -126,24 +135,24 @@ impl Log for PlainLog {
         }
     }
 
-    fn forget(&mut self, keep: Lsn) {
+    fn truncate_prefix(&mut self, first_needed: Lsn) {
         // It leaves with the next push, and may be lost: then more is kept than was needed.
-        frame(&mut self.checksum, KEEP, &keep.0.to_le_bytes(), &mut self.queued);
+        write_frame(&mut self.checksum, TRUNCATE, &first_needed.0.to_le_bytes(), &mut self.queued);
     }
 }
 
 fn main() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
-    let real = || RealDisk::open(dir.path()).expect("nobody else has it");
-    suite::log_conformance(|| PlainLog::open(Arc::new(real())).expect("a sound log"), true);
+    let open_disk = || RealDisk::open(dir.path()).expect("nobody else has it");
+    conformance::check_log(|| PlainLog::open(Arc::new(open_disk())).expect("a sound log"), true);
     println!("in a directory: every rule holds");
-    let (disk, mut cuts) = (SimDisk::new(), 0);
-    let mut crashed = || {
-        disk.crash(cuts);
-        cuts += 1;
+    let (disk, mut crashes) = (SimDisk::new(), 0);
+    let mut crash_and_reopen = || {
+        disk.crash(crashes);
+        crashes += 1;
         PlainLog::open(Arc::new(disk.clone())).expect("a sound log")
     };
-    suite::log_conformance(&mut crashed, true);
-    println!("on a simulated disk: every rule holds across {cuts} power cuts");
+    conformance::check_log(&mut crash_and_reopen, true);
+    println!("on a simulated disk: every rule holds across {crashes} power cuts");
     Ok(())
 }

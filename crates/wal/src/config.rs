@@ -1,23 +1,23 @@
 //! The knobs of a log.
 
 use crate::OpenError;
-use crate::format::{MAX_RECORD, RECORD_HEADER, SEGMENT_HEADER};
+use crate::format::{MAX_RECORD_LEN, RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
 
 /// Milliseconds without a new record after which the durable mark is written on its own.
-pub const QUIET_MS: u64 = 20;
+pub const IDLE_MARK_DELAY_MS: u64 = 20;
 
 /// Bytes the writer takes from the queue for one write and one sync.
-pub const MAX_BATCH: usize = 1 << 20;
+pub const MAX_BATCH_BYTES: usize = 1 << 20;
 
 /// Orders that may wait for the writer; a stream that finds the queue full keeps its records and
 /// tries again when it is woken.
-pub const MAX_QUEUE: usize = 1024;
+pub const MAX_QUEUED_COMMANDS: usize = 1024;
 
 /// The smallest segment, in bytes: the header and room for some records.
-pub const MIN_SEGMENT: u64 = 12 * 1024;
+pub const MIN_SEGMENT_BYTES: u64 = 12 * 1024;
 
 /// The largest segment, in bytes.
-pub const MAX_SEGMENT: u64 = 1 << 30;
+pub const MAX_SEGMENT_BYTES: u64 = 1 << 30;
 
 /// The knobs of a [`Wal`](crate::Wal).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,9 +55,9 @@ impl Config {
     ///
     /// [`OpenError::Config`] with the knob and its range.
     pub fn validate(&self) -> Result<(), OpenError> {
-        if !(MIN_SEGMENT..=MAX_SEGMENT).contains(&self.segment_bytes) {
+        if !(MIN_SEGMENT_BYTES..=MAX_SEGMENT_BYTES).contains(&self.segment_bytes) {
             return Err(OpenError::Config(format!(
-                "segment_bytes is {}, and must lie between {MIN_SEGMENT} and {MAX_SEGMENT}",
+                "segment_bytes is {}, and must lie between {MIN_SEGMENT_BYTES} and {MAX_SEGMENT_BYTES}",
                 self.segment_bytes
             )));
         }
@@ -67,9 +67,9 @@ impl Config {
         Ok(())
     }
 
-    /// The size of a segment that can take a record frame of `frame` bytes.
-    pub(crate) fn segment_for(&self, frame: usize) -> u64 {
-        debug_assert!(frame <= MAX_RECORD + RECORD_HEADER + 8);
-        self.segment_bytes.max((SEGMENT_HEADER + frame) as u64)
+    /// The size of a segment that can take a record frame of `frame_len` bytes.
+    pub(crate) fn segment_len_for(&self, frame_len: usize) -> u64 {
+        debug_assert!(frame_len <= MAX_RECORD_LEN + RECORD_HEADER_LEN + 8);
+        self.segment_bytes.max((SEGMENT_HEADER_LEN + frame_len) as u64)
     }
 }

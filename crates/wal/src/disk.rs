@@ -15,7 +15,7 @@ pub const LOCK_FILE: &str = "lock";
 /// A flat directory of files.
 pub trait Disk: Send + Sync {
     /// Where this is, for messages: "directory /var/lib/synod".
-    fn place(&self) -> String;
+    fn location(&self) -> String;
 
     /// The names of all files, sorted.
     ///
@@ -90,7 +90,7 @@ pub trait DiskFile: Send + Sync {
 /// # Errors
 ///
 /// Those of opening and reading.
-pub fn read_whole(disk: &dyn Disk, name: &str) -> io::Result<Vec<u8>> {
+pub fn read_file(disk: &dyn Disk, name: &str) -> io::Result<Vec<u8>> {
     let file = disk.open(name, false)?;
     let size = usize::try_from(file.size()?).map_err(io::Error::other)?;
     let mut bytes = vec![0; size];
@@ -114,7 +114,7 @@ pub fn write_atomically(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result
     file.write_at(0, bytes)?;
     file.sync()?;
     // A lost write is noticed now, while the data that this file replaces still exists.
-    if read_whole(disk, &temporary)? != bytes {
+    if read_file(disk, &temporary)? != bytes {
         return Err(io::Error::other("the file differs from what was written to it"));
     }
     disk.rename(&temporary, name)?;
@@ -137,22 +137,22 @@ impl RealDisk {
     /// [`OpenError::Empty`] when it does not exist, [`OpenError::Locked`] when another process
     /// has it, [`OpenError::Io`] otherwise.
     pub fn open(dir: &Path) -> Result<Self, OpenError> {
-        let place = dir.display().to_string();
+        let location = dir.display().to_string();
         if !dir.is_dir() {
-            return Err(OpenError::Empty { dir: format!("directory {place}") });
+            return Err(OpenError::Empty { dir: format!("directory {location}") });
         }
         let lock = OpenOptions::new()
             .create(true)
             .truncate(false)
             .write(true)
             .open(dir.join(LOCK_FILE))
-            .map_err(OpenError::io(&place, "open the lock file"))?;
+            .map_err(OpenError::io(&location, "open the lock file"))?;
         match lock.try_lock() {
             Ok(()) => Ok(Self { dir: dir.to_owned(), _lock: Some(lock) }),
             Err(TryLockError::WouldBlock) => {
-                Err(OpenError::Locked { dir: format!("directory {place}") })
+                Err(OpenError::Locked { dir: format!("directory {location}") })
             }
-            Err(TryLockError::Error(e)) => Err(OpenError::io(&place, "lock the directory")(e)),
+            Err(TryLockError::Error(e)) => Err(OpenError::io(&location, "lock the directory")(e)),
         }
     }
 
@@ -162,13 +162,13 @@ impl RealDisk {
     ///
     /// As [`open`](Self::open).
     pub fn create(dir: &Path) -> Result<Self, OpenError> {
-        let place = dir.display().to_string();
-        fs::create_dir_all(dir).map_err(OpenError::io(&place, "create the directory"))?;
+        let location = dir.display().to_string();
+        fs::create_dir_all(dir).map_err(OpenError::io(&location, "create the directory"))?;
         // The name of a new directory is durable only when its parent says so.
         if let Some(parent) = dir.parent().filter(|p| !p.as_os_str().is_empty()) {
             File::open(parent)
                 .and_then(|p| p.sync_all())
-                .map_err(OpenError::io(&place, "sync the parent directory"))?;
+                .map_err(OpenError::io(&location, "sync the parent directory"))?;
         }
         Self::open(dir)
     }
@@ -179,7 +179,7 @@ impl RealDisk {
         Self { dir: dir.to_owned(), _lock: None }
     }
 
-    fn may_write(&self) -> io::Result<()> {
+    fn check_writable(&self) -> io::Result<()> {
         if self._lock.is_some() {
             return Ok(());
         }
@@ -188,7 +188,7 @@ impl RealDisk {
 }
 
 impl Disk for RealDisk {
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         format!("directory {}", self.dir.display())
     }
 
@@ -214,7 +214,7 @@ impl Disk for RealDisk {
         let mut options = OpenOptions::new();
         options.read(true);
         if create {
-            self.may_write()?;
+            self.check_writable()?;
             options.create_new(true);
         }
         options.write(self._lock.is_some());
@@ -222,12 +222,12 @@ impl Disk for RealDisk {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.may_write()?;
+        self.check_writable()?;
         fs::rename(self.dir.join(from), self.dir.join(to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.may_write()?;
+        self.check_writable()?;
         fs::remove_file(self.dir.join(name))
     }
 

@@ -16,29 +16,29 @@ pub enum OpenError {
     },
     /// Some files of a node are there, but not all that `init` writes.
     #[error(
-        "{dir} is half created ({what}): if this node never ran, empty the directory and run `synod init`; otherwise restore the missing file"
+        "{dir} is half created ({reason}): if this node never ran, empty the directory and run `synod init`; otherwise restore the missing file"
     )]
-    HalfCreated {
+    PartiallyInitialized {
         /// The directory.
         dir: String,
         /// What is missing, or what is there that should not be.
-        what: String,
+        reason: String,
     },
     /// `init` was asked to create a node where one lives already.
     #[error(
-        "{dir} already holds a node ({what}): start it without `synod init`, or choose another directory"
+        "{dir} already holds a node ({file}): start it without `synod init`, or choose another directory"
     )]
-    AlreadyInitialised {
+    AlreadyInitialized {
         /// The directory.
         dir: String,
         /// The file that proves it.
-        what: String,
+        file: String,
     },
     /// The data belongs to somebody else.
     #[error(
         "{file} in {dir} belongs to {found}, not to {expected}: start the node that owns it, or choose another directory"
     )]
-    Foreign {
+    WrongOwner {
         /// The directory.
         dir: String,
         /// The file that says so.
@@ -50,13 +50,13 @@ pub enum OpenError {
     },
     /// The identity file does not verify.
     #[error(
-        "the identity in {dir} is damaged ({why}): restore it from a copy, or replace the node; it must not vote as it is"
+        "the identity in {dir} is damaged ({reason}): restore it from a copy, or replace the node; it must not vote as it is"
     )]
-    DamagedIdentity {
+    CorruptIdentity {
         /// The directory.
         dir: String,
         /// What did not fit.
-        why: String,
+        reason: String,
     },
     /// Another process has the directory open.
     #[error(
@@ -68,7 +68,7 @@ pub enum OpenError {
     },
     /// A file of a format this program does not know.
     #[error(
-        "{file} in {dir} has format version {found} and this program reads version {known}: use the version of synod that wrote it"
+        "{file} in {dir} has format version {found} and this program reads version {supported}: use the version of synod that wrote it"
     )]
     UnknownVersion {
         /// The directory.
@@ -78,17 +78,17 @@ pub enum OpenError {
         /// The version found.
         found: u32,
         /// The version known.
-        known: u32,
+        supported: u32,
     },
     /// Acknowledged data is missing or spoilt. Nothing was truncated.
     #[error(
-        "acknowledged data is corrupt in {dir}: {damage}; nothing was changed: run `synod wal verify`, then restore the file or replace the node"
+        "acknowledged data is corrupt in {dir}: {corruption}; nothing was changed: run `synod wal verify`, then restore the file or replace the node"
     )]
     Corrupt {
         /// The directory.
         dir: String,
         /// Where, and what.
-        damage: Damage,
+        corruption: Corruption,
     },
     /// A knob is out of its range.
     #[error("the configuration is wrong: {0}")]
@@ -108,20 +108,20 @@ pub enum OpenError {
     #[error("the snapshots cannot be read: {0}")]
     Snapshots(io::Error),
     /// The server's address is in use or is not one of this machine.
-    #[error("cannot listen on {addr}: {why}")]
+    #[error("cannot listen on {addr}: {reason}")]
     Listen {
         /// The address.
         addr: String,
         /// The network's error.
-        why: io::Error,
+        reason: io::Error,
     },
     /// The disk refused. The kind of the source is kept.
-    #[error("cannot {what} in {dir}: {source}")]
+    #[error("cannot {operation} in {dir}: {source}")]
     Io {
         /// The directory.
         dir: String,
         /// What was tried.
-        what: String,
+        operation: String,
         /// What the system said.
         source: io::Error,
     },
@@ -129,7 +129,7 @@ pub enum OpenError {
 
 /// Where acknowledged data is spoilt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damage {
+pub struct Corruption {
     /// The segment's file name.
     pub file: String,
     /// Bytes from the start of the file.
@@ -139,27 +139,27 @@ pub struct Damage {
     /// The stream and the record's number in it, where they could still be read.
     pub record: Option<(u32, u64)>,
     /// What did not fit.
-    pub why: String,
+    pub reason: String,
 }
 
-impl std::fmt::Display for Damage {
+impl std::fmt::Display for Corruption {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} at byte {}, position {}", self.file, self.offset, self.position)?;
         if let Some((stream, lsn)) = self.record {
             write!(f, ", stream {stream} record {lsn}")?;
         }
-        write!(f, " ({})", self.why)
+        write!(f, " ({})", self.reason)
     }
 }
 
 impl OpenError {
     /// Converts the error of listening on `addr`.
     pub fn listen(addr: &impl ToString) -> impl FnOnce(io::Error) -> Self {
-        |why| Self::Listen { addr: addr.to_string(), why }
+        |reason| Self::Listen { addr: addr.to_string(), reason }
     }
 
-    pub(crate) fn io(dir: &str, what: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
-        let (dir, what) = (dir.to_owned(), what.into());
-        move |source| Self::Io { dir, what, source }
+    pub(crate) fn io(dir: &str, operation: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
+        let (dir, operation) = (dir.to_owned(), operation.into());
+        move |source| Self::Io { dir, operation, source }
     }
 }

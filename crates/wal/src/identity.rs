@@ -4,16 +4,16 @@ use std::path::Path;
 
 use protocol::NodeId;
 
-use crate::disk::{read_whole, write_atomically};
+use crate::disk::{read_file, write_atomically};
 use crate::format::segment_number;
-use crate::{Config, Disk, OpenError, RealDisk, recover};
+use crate::{Config, Disk, OpenError, RealDisk, recovery};
 
 /// The file that says whose directory this is.
 pub const IDENTITY_FILE: &str = "identity";
 
 const MAGIC: [u8; 8] = *b"SYNODIDN";
 const VERSION: u32 = 1;
-const BYTES: usize = 48;
+const ENCODED_LEN: usize = 48;
 
 /// The name of one cluster: random, chosen once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,12 +37,12 @@ pub struct Identity {
 }
 
 impl Identity {
-    pub(crate) fn owner(&self) -> String {
+    pub(crate) fn describe_owner(&self) -> String {
         format!("node {} of cluster {}", self.node, self.cluster)
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(BYTES);
+        let mut bytes = Vec::with_capacity(ENCODED_LEN);
         bytes.extend_from_slice(&MAGIC);
         bytes.extend_from_slice(&VERSION.to_le_bytes());
         bytes.extend_from_slice(&[0; 4]);
@@ -55,30 +55,37 @@ impl Identity {
     }
 
     fn decode(bytes: &[u8], dir: String) -> Result<Self, OpenError> {
-        let damaged =
-            |why: &str| OpenError::DamagedIdentity { dir: dir.clone(), why: why.to_owned() };
+        let corrupt = |reason: &str| OpenError::CorruptIdentity {
+            dir: dir.clone(),
+            reason: reason.to_owned(),
+        };
         if bytes.len() < 16 || bytes[..8] != MAGIC {
-            return Err(damaged("it does not begin like an identity"));
+            return Err(corrupt("it does not begin like an identity"));
         }
-        let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
+        let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
         let version = u32::from_le_bytes(bytes[8..12].try_into().expect("4 bytes"));
         if version != VERSION {
             let file = IDENTITY_FILE.to_owned();
-            return Err(OpenError::UnknownVersion { dir, file, found: version, known: VERSION });
+            return Err(OpenError::UnknownVersion {
+                dir,
+                file,
+                found: version,
+                supported: VERSION,
+            });
         }
-        if bytes.len() != BYTES {
-            return Err(damaged("its length is wrong"));
+        if bytes.len() != ENCODED_LEN {
+            return Err(corrupt("its length is wrong"));
         }
-        let mut blank = bytes.to_vec();
-        blank[12..16].fill(0);
-        if crc32c::crc32c(&blank).to_le_bytes() != bytes[12..16] {
-            return Err(damaged("its checksum does not match"));
+        let mut without_checksum = bytes.to_vec();
+        without_checksum[12..16].fill(0);
+        if crc32c::crc32c(&without_checksum).to_le_bytes() != bytes[12..16] {
+            return Err(corrupt("its checksum does not match"));
         }
-        let node = u16::try_from(number(32)).map_err(|_| damaged("its node is no node"))?;
+        let node = u16::try_from(u64_at(32)).map_err(|_| corrupt("its node is no node"))?;
         Ok(Self {
             cluster: ClusterId(u128::from_le_bytes(bytes[16..32].try_into().expect("16 bytes"))),
             node: NodeId(node),
-            incarnation: number(40),
+            incarnation: u64_at(40),
         })
     }
 
@@ -86,25 +93,25 @@ impl Identity {
     ///
     /// # Errors
     ///
-    /// [`OpenError::Empty`], [`OpenError::HalfCreated`], [`OpenError::DamagedIdentity`],
+    /// [`OpenError::Empty`], [`OpenError::PartiallyInitialized`], [`OpenError::CorruptIdentity`],
     /// [`OpenError::UnknownVersion`] or [`OpenError::Io`].
     pub fn peek(disk: &dyn Disk) -> Result<Self, OpenError> {
-        let dir = disk.place();
+        let dir = disk.location();
         let names = disk.list().map_err(OpenError::io(&dir, "list the files"))?;
-        let log = names.iter().any(|name| segment_number(name).is_some());
+        let has_log = names.iter().any(|name| segment_number(name).is_some());
         if !names.iter().any(|name| name == IDENTITY_FILE) {
-            if log {
-                let what = "it has a log but no identity".to_owned();
-                return Err(OpenError::HalfCreated { dir, what });
+            if has_log {
+                let reason = "it has a log but no identity".to_owned();
+                return Err(OpenError::PartiallyInitialized { dir, reason });
             }
             return Err(OpenError::Empty { dir });
         }
-        if !log {
-            let what = "it has an identity but no log".to_owned();
-            return Err(OpenError::HalfCreated { dir, what });
+        if !has_log {
+            let reason = "it has an identity but no log".to_owned();
+            return Err(OpenError::PartiallyInitialized { dir, reason });
         }
         let bytes =
-            read_whole(disk, IDENTITY_FILE).map_err(OpenError::io(&dir, "read the identity"))?;
+            read_file(disk, IDENTITY_FILE).map_err(OpenError::io(&dir, "read the identity"))?;
         Self::decode(&bytes, dir)
     }
 
@@ -112,14 +119,19 @@ impl Identity {
     ///
     /// # Errors
     ///
-    /// Those of [`peek`](Self::peek), and [`OpenError::Foreign`] when somebody else lives here.
+    /// Those of [`peek`](Self::peek), and [`OpenError::WrongOwner`] when somebody else lives here.
     pub fn open(disk: &dyn Disk, cluster: ClusterId, node: NodeId) -> Result<Self, OpenError> {
-        let dir = disk.place();
+        let dir = disk.location();
         let found = Self::peek(disk)?;
         if (found.cluster, found.node) != (cluster, node) {
-            let expected = Self { cluster, node, incarnation: 0 }.owner();
+            let expected = Self { cluster, node, incarnation: 0 }.describe_owner();
             let file = IDENTITY_FILE.to_owned();
-            return Err(OpenError::Foreign { dir, file, found: found.owner(), expected });
+            return Err(OpenError::WrongOwner {
+                dir,
+                file,
+                found: found.describe_owner(),
+                expected,
+            });
         }
         let next = Self { incarnation: found.incarnation + 1, ..found };
         write_atomically(disk, IDENTITY_FILE, &next.encode())
@@ -133,7 +145,7 @@ impl Identity {
 ///
 /// # Errors
 ///
-/// [`OpenError::AlreadyInitialised`] where an identity is, [`OpenError::HalfCreated`] where a log
+/// [`OpenError::AlreadyInitialized`] where an identity is, [`OpenError::PartiallyInitialized`] where a log
 /// without one is, [`OpenError::Config`] or [`OpenError::Io`].
 pub fn init(
     disk: &dyn Disk,
@@ -142,16 +154,18 @@ pub fn init(
     config: &Config,
 ) -> Result<Identity, OpenError> {
     config.validate()?;
-    let dir = disk.place();
+    let dir = disk.location();
     match Identity::peek(disk) {
         Err(OpenError::Empty { .. }) => {}
-        Err(error @ (OpenError::HalfCreated { .. } | OpenError::Io { .. })) => return Err(error),
+        Err(error @ (OpenError::PartiallyInitialized { .. } | OpenError::Io { .. })) => {
+            return Err(error);
+        }
         Ok(_) | Err(_) => {
-            return Err(OpenError::AlreadyInitialised { dir, what: IDENTITY_FILE.to_owned() });
+            return Err(OpenError::AlreadyInitialized { dir, file: IDENTITY_FILE.to_owned() });
         }
     }
     let identity = Identity { cluster, node, incarnation: 0 };
-    recover::begin_log(disk, &identity, config)
+    recovery::create_first_segment(disk, &identity, config)
         .and_then(|()| write_atomically(disk, IDENTITY_FILE, &identity.encode()))
         .map_err(OpenError::io(&dir, "create the node"))?;
     Ok(identity)

@@ -54,14 +54,14 @@
 //! missing), and encryption. A full disk fails the log like any other error, because a log that
 //! refuses some records and takes others is a second protocol. Two risks remain and are stated.
 //! Rot inside the very last batch, together with a crash before the next record or the mark that
-//! follows after [`QUIET_MS`] milliseconds, looks like a torn tail. And whoever removes the newest
+//! follows after [`IDLE_MARK_DELAY_MS`] milliseconds, looks like a torn tail. And whoever removes the newest
 //! segment by hand leaves a log that looks whole and is shorter.
 //!
 //! # Reading order
 //!
-//! [`disk`] and [`simdisk`], then [`format`](mod@format), `scan`, `recover`, `writer`, `shelf`, [`log`];
-//! beside them [`mod@survey`], [`identity`], [`snapshots`], [`memory`], [`storage`],
-//! and the conformance tests in [`suite`].
+//! [`disk`] and [`sim_disk`], then [`format`](mod@format), `scan`, `recovery`, `writer`, `segment_pool`, [`log`];
+//! beside them [`mod@inspect`], [`identity`], [`snapshots`], [`memory_log`], [`storage`],
+//! and the conformance tests in [`conformance`].
 
 pub mod error;
 
@@ -69,19 +69,19 @@ pub mod config;
 
 pub mod disk;
 
-pub mod simdisk;
+pub mod sim_disk;
 
 pub mod format;
 
 mod scan;
 
-pub mod survey;
+pub mod inspect;
 
-mod recover;
+mod recovery;
 
 mod writer;
 
-mod shelf;
+mod segment_pool;
 
 pub mod log;
 
@@ -91,11 +91,11 @@ pub mod identity;
 
 pub mod snapshots;
 
-pub mod memory;
+pub mod memory_log;
 
 pub mod storage;
 
-pub mod suite;
+pub mod conformance;
 
 #[cfg(test)]
 extern crate self as wal;
@@ -104,15 +104,15 @@ extern crate self as wal;
 #[path = "../tests/it/main.rs"]
 mod it;
 
-pub use config::{Config, QUIET_MS};
+pub use config::{Config, IDLE_MARK_DELAY_MS};
 pub use disk::{Disk, DiskFile, RealDisk};
 pub use error::OpenError;
-pub use format::{MAX_RECORD, MAX_STREAMS, StreamId};
+pub use format::{MAX_RECORD_LEN, MAX_STREAMS, StreamId};
 pub use identity::{ClusterId, Identity, init, init_dir};
-pub use log::{FileLog, Recovered, Wal};
-pub use memory::MemoryLog;
-pub use simdisk::SimDisk;
-pub use snapshots::{Snapshot, Snapshots};
+pub use inspect::{Report, Verdict, inspect, inspect_dir, verify, verify_dir};
+pub use log::{FileLog, RecoveredStream, Wal};
+pub use memory_log::MemoryLog;
+pub use sim_disk::SimDisk;
+pub use snapshots::{SnapshotId, SnapshotStore};
 pub use stats::Stats;
 pub use storage::Storage;
-pub use survey::{Report, Verdict, survey, survey_dir, verify, verify_dir};

@@ -11,18 +11,18 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TrySendError, bounded};
 use protocol::{Lsn, NodeId};
 
-use crate::config::{MAX_BATCH, MAX_QUEUE, QUIET_MS};
+use crate::config::{IDLE_MARK_DELAY_MS, MAX_BATCH_BYTES, MAX_QUEUED_COMMANDS};
 use crate::format::MAX_STREAMS;
 use crate::stats::{Counters, Stats};
 use crate::writer::Writer;
-use crate::{ClusterId, Config, Disk, Identity, OpenError, RealDisk, StreamId, recover};
+use crate::{ClusterId, Config, Disk, Identity, OpenError, RealDisk, StreamId, recovery};
 
 mod file;
 
 pub use file::FileLog;
 
 /// A recycled buffer longer than this is let go, in bytes.
-const KEEP_BUFFER: usize = 1 << 20;
+const MAX_RETAINED_BUFFER: usize = 1 << 20;
 
 /// The log of one node, shared by all its streams. The writer lives until this and every
 /// [`FileLog`] are dropped; the last one to go waits until all that was pushed is written.
@@ -32,21 +32,21 @@ pub struct Wal {
 
 /// What one stream had kept when the log was opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Recovered {
+pub struct RecoveredStream {
     /// The stream.
     pub stream: StreamId,
     /// The number of the first record; everything below was forgotten.
-    pub first: Lsn,
+    pub first_lsn: Lsn,
     /// The records from `first` on, without a gap.
     pub records: Vec<Vec<u8>>,
 }
 
-impl Recovered {
+impl RecoveredStream {
     /// The number of the last record the stream ever held, forgotten or not: what a
-    /// [`Desk`](protocol::Desk) is told was saved.
+    /// [`RawNode`](protocol::RawNode) is told was saved.
     #[must_use]
-    pub fn last(&self) -> Lsn {
-        Lsn(self.first.0 + self.records.len() as u64 - 1)
+    pub fn last_lsn(&self) -> Lsn {
+        Lsn(self.first_lsn.0 + self.records.len() as u64 - 1)
     }
 }
 
@@ -61,20 +61,20 @@ impl Wal {
         disk: Arc<dyn Disk>,
         identity: &Identity,
         config: Config,
-    ) -> Result<(Self, Vec<Recovered>), OpenError> {
-        let (writer, recovered) = recover::open(&disk, identity, &config)?;
+    ) -> Result<(Self, Vec<RecoveredStream>), OpenError> {
+        let (writer, recovered) = recovery::recover(&disk, identity, &config)?;
         let shared = writer.shared.clone();
-        let hand = if config.inline {
-            Hand::Inline(Box::new(Mutex::new(writer)))
+        let handle = if config.inline {
+            WriterHandle::Inline(Box::new(Mutex::new(writer)))
         } else {
-            let (orders, queue) = bounded(MAX_QUEUE);
+            let (sender, queue) = bounded(MAX_QUEUED_COMMANDS);
             let thread = thread::Builder::new()
                 .name("wal-writer".to_owned())
-                .spawn(move || run(writer, &queue))
-                .map_err(OpenError::io(&disk.place(), "start the writer's thread"))?;
-            Hand::Thread(Some((orders, thread)))
+                .spawn(move || run_writer(writer, &queue))
+                .map_err(OpenError::io(&disk.location(), "start the writer's thread"))?;
+            WriterHandle::Thread(Some((sender, thread)))
         };
-        Ok((Self { inner: Arc::new(Inner { shared, hand }) }, recovered))
+        Ok((Self { inner: Arc::new(Inner { shared, handle }) }, recovered))
     }
 
     /// Locks `dir`, checks whose it is, raises its incarnation and opens its log.
@@ -87,13 +87,13 @@ impl Wal {
         cluster: ClusterId,
         node: NodeId,
         config: Config,
-    ) -> Result<(Self, Vec<Recovered>), OpenError> {
+    ) -> Result<(Self, Vec<RecoveredStream>), OpenError> {
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(dir)?);
         let identity = Identity::open(&*disk, cluster, node)?;
         Self::open(disk, &identity, config)
     }
 
-    /// The handle of one stream. Its count goes on where [`Recovered::last`] ends; a stream that
+    /// The handle of one stream. Its count goes on where [`RecoveredStream::last_lsn`] ends; a stream that
     /// was not recovered begins with record 1.
     ///
     /// # Panics
@@ -103,16 +103,19 @@ impl Wal {
     #[must_use]
     pub fn stream(&self, id: StreamId) -> FileLog {
         assert!((id.0 as usize) < MAX_STREAMS, "{id} is beyond the {MAX_STREAMS} of one log");
-        let slot = &self.inner.shared.slots[id.0 as usize];
-        assert!(!slot.taken.swap(true, Ordering::AcqRel), "{id} has an owner already");
+        let shared_stream = &self.inner.shared.streams[id.0 as usize];
+        assert!(
+            !shared_stream.has_handle.swap(true, Ordering::AcqRel),
+            "{id} has an owner already"
+        );
         FileLog {
-            reported: slot.durable.load(Ordering::Acquire),
+            reported_lsn: shared_stream.durable_lsn.load(Ordering::Acquire),
             inner: self.inner.clone(),
             stream: id.0,
             frames: Vec::new(),
-            pushed: 0,
-            keep: 0,
-            refused: None,
+            submitted_len: 0,
+            pending_truncation: 0,
+            append_error: None,
         }
     }
 
@@ -120,39 +123,42 @@ impl Wal {
     #[must_use]
     pub fn stats(&self) -> Stats {
         let shared = &self.inner.shared;
-        let live = shared.slots.iter().map(|slot| slot.live_bytes.load(Ordering::Relaxed));
-        shared.counters.read(live.sum())
+        let live_bytes = shared
+            .streams
+            .iter()
+            .map(|shared_stream| shared_stream.live_bytes.load(Ordering::Relaxed));
+        shared.counters.read(live_bytes.sum())
     }
 
     /// Begins a new segment although the current one is not full. For tests and tools.
     pub fn rotate(&self) {
-        self.inner.hand(Order::Rotate);
+        self.inner.send(WriterCommand::Rotate);
     }
 
     /// Writes the durable mark now, and what streams have forgotten, instead of after
-    /// [`QUIET_MS`] of quiet. An inline log has no timer, so its owner calls this.
-    pub fn settle(&self) {
-        self.inner.hand(Order::Settle);
+    /// [`IDLE_MARK_DELAY_MS`] of quiet. An inline log has no timer, so its owner calls this.
+    pub fn flush_mark(&self) {
+        self.inner.send(WriterCommand::FlushMark);
     }
 }
 
 /// What a stream, or the log's owner, wants of the writer.
-pub(crate) enum Order {
+pub(crate) enum WriterCommand {
     /// Frames with empty headers, payload lengths filled in.
     Append {
         stream: u32,
         frames: Vec<u8>,
     },
-    Forget {
+    Truncate {
         stream: u32,
-        keep: u64,
+        first_needed: u64,
     },
     Rotate,
-    Settle,
+    FlushMark,
 }
 
-impl Order {
-    fn bytes(&self) -> usize {
+impl WriterCommand {
+    fn byte_len(&self) -> usize {
         match self {
             Self::Append { frames, .. } => frames.len(),
             _ => 0,
@@ -162,33 +168,33 @@ impl Order {
 
 /// What writer and streams share.
 pub(crate) struct Shared {
-    pub(crate) slots: Vec<Slot>,
+    pub(crate) streams: Vec<SharedStream>,
     pub(crate) counters: Counters,
     failure: OnceLock<(io::ErrorKind, String)>,
 }
 
 /// One stream's mailbox.
 #[derive(Default)]
-pub(crate) struct Slot {
+pub(crate) struct SharedStream {
     /// How many of the stream's records are durable.
-    pub(crate) durable: AtomicU64,
+    pub(crate) durable_lsn: AtomicU64,
     live_bytes: AtomicU64,
     waker: Mutex<Option<Waker>>,
     /// An empty buffer on its way back to the stream, so that pushing allocates nothing.
-    spare: Mutex<Vec<u8>>,
+    spare_buffer: Mutex<Vec<u8>>,
     /// The stream found the queue full.
-    stalled: AtomicBool,
-    taken: AtomicBool,
+    is_blocked: AtomicBool,
+    has_handle: AtomicBool,
 }
 
 impl Default for Shared {
     fn default() -> Self {
-        let slots = (0..MAX_STREAMS).map(|_| Slot::default()).collect();
-        Self { slots, counters: Counters::default(), failure: OnceLock::new() }
+        let streams = (0..MAX_STREAMS).map(|_| SharedStream::default()).collect();
+        Self { streams, counters: Counters::default(), failure: OnceLock::new() }
     }
 }
 
-impl Slot {
+impl SharedStream {
     pub(crate) fn wake(&self) {
         if let Some(waker) = lock(&self.waker).take() {
             waker.wake();
@@ -201,28 +207,30 @@ impl Shared {
     pub(crate) fn poison(&self, error: &io::Error) {
         // Only the first failure is the reason; what follows is its consequence.
         let _ = self.failure.set((error.kind(), format!("the log has failed: {error}")));
-        self.slots.iter().for_each(Slot::wake);
+        self.streams.iter().for_each(SharedStream::wake);
     }
 
     pub(crate) fn failure(&self) -> Option<io::Error> {
         self.failure.get().map(|(kind, text)| io::Error::new(*kind, text.clone()))
     }
 
-    pub(crate) fn live(&self, stream: u32, bytes: u64) {
-        self.slots[stream as usize].live_bytes.store(bytes, Ordering::Relaxed);
+    pub(crate) fn set_live_bytes(&self, stream: u32, bytes: u64) {
+        self.streams[stream as usize].live_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    pub(crate) fn give_back(&self, stream: u32, mut frames: Vec<u8>) {
-        if frames.capacity() <= KEEP_BUFFER {
+    pub(crate) fn recycle_buffer(&self, stream: u32, mut frames: Vec<u8>) {
+        if frames.capacity() <= MAX_RETAINED_BUFFER {
             frames.clear();
-            *lock(&self.slots[stream as usize].spare) = frames;
+            *lock(&self.streams[stream as usize].spare_buffer) = frames;
         }
     }
 
-    pub(crate) fn wake_stalled(&self) {
-        for slot in &self.slots {
-            if slot.stalled.load(Ordering::Relaxed) && slot.stalled.swap(false, Ordering::AcqRel) {
-                slot.wake();
+    pub(crate) fn wake_blocked_streams(&self) {
+        for shared_stream in &self.streams {
+            if shared_stream.is_blocked.load(Ordering::Relaxed)
+                && shared_stream.is_blocked.swap(false, Ordering::AcqRel)
+            {
+                shared_stream.wake();
             }
         }
     }
@@ -235,36 +243,36 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 struct Inner {
     shared: Arc<Shared>,
-    hand: Hand,
+    handle: WriterHandle,
 }
 
-enum Hand {
-    Thread(Option<(Sender<Order>, JoinHandle<()>)>),
+enum WriterHandle {
+    Thread(Option<(Sender<WriterCommand>, JoinHandle<()>)>),
     Inline(Box<Mutex<Writer>>),
 }
 
 impl Inner {
     /// Gives an order and waits for room in the queue if it must.
-    fn hand(&self, order: Order) {
-        match &self.hand {
+    fn send(&self, command: WriterCommand) {
+        match &self.handle {
             // A writer that is gone has left its reason in `failure`.
-            Hand::Thread(Some((orders, _))) => drop(orders.send(order)),
-            Hand::Thread(None) => {}
-            Hand::Inline(_) => drop(self.try_hand(order)),
+            WriterHandle::Thread(Some((sender, _))) => drop(sender.send(command)),
+            WriterHandle::Thread(None) => {}
+            WriterHandle::Inline(_) => drop(self.try_send(command)),
         }
     }
 
     /// Gives an order, or returns it when the queue is full.
-    fn try_hand(&self, order: Order) -> Result<(), Order> {
-        match &self.hand {
-            Hand::Thread(Some((orders, _))) => match orders.try_send(order) {
-                Err(TrySendError::Full(order)) => Err(order),
+    fn try_send(&self, command: WriterCommand) -> Result<(), WriterCommand> {
+        match &self.handle {
+            WriterHandle::Thread(Some((sender, _))) => match sender.try_send(command) {
+                Err(TrySendError::Full(command)) => Err(command),
                 _ => Ok(()),
             },
-            Hand::Thread(None) => Ok(()),
-            Hand::Inline(writer) => {
+            WriterHandle::Thread(None) => Ok(()),
+            WriterHandle::Inline(writer) => {
                 if self.shared.failure.get().is_none() {
-                    lock(writer).turn(&mut vec![order]);
+                    lock(writer).write_batch(&mut vec![command]);
                 }
                 Ok(())
             }
@@ -274,23 +282,23 @@ impl Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        match &mut self.hand {
-            Hand::Thread(thread) => {
-                if let Some((orders, thread)) = thread.take() {
-                    drop(orders);
+        match &mut self.handle {
+            WriterHandle::Thread(thread) => {
+                if let Some((sender, thread)) = thread.take() {
+                    drop(sender);
                     // A panic there has poisoned the log and shown its own message.
                     let _ = thread.join();
                 }
             }
-            Hand::Inline(_) => {}
+            WriterHandle::Inline(_) => {}
         }
     }
 }
 
 /// Poisons the log if the writer's thread ends by a panic.
-struct Alarm(Arc<Shared>);
+struct PoisonOnPanic(Arc<Shared>);
 
-impl Drop for Alarm {
+impl Drop for PoisonOnPanic {
     fn drop(&mut self) {
         if thread::panicking() {
             self.0.poison(&io::Error::other("the writer panicked"));
@@ -299,33 +307,33 @@ impl Drop for Alarm {
 }
 
 /// The writer's thread: block, take everything that waits, write it, sync once.
-fn run(mut writer: Writer, queue: &Receiver<Order>) {
-    let _alarm = Alarm(writer.shared.clone());
+fn run_writer(mut writer: Writer, queue: &Receiver<WriterCommand>) {
+    let _guard = PoisonOnPanic(writer.shared.clone());
     let mut batch = Vec::new();
     loop {
-        let first = if writer.unsettled() {
-            match queue.recv_timeout(Duration::from_millis(QUIET_MS)) {
-                Ok(order) => order,
-                Err(RecvTimeoutError::Timeout) if writer.settle() => continue,
+        let first = if writer.needs_mark() {
+            match queue.recv_timeout(Duration::from_millis(IDLE_MARK_DELAY_MS)) {
+                Ok(command) => command,
+                Err(RecvTimeoutError::Timeout) if writer.flush_mark() => continue,
                 Err(RecvTimeoutError::Timeout) => return,
                 Err(RecvTimeoutError::Disconnected) => break,
             }
         } else {
-            let Ok(order) = queue.recv() else { break };
-            order
+            let Ok(command) = queue.recv() else { break };
+            command
         };
-        let mut bytes = first.bytes();
+        let mut bytes = first.byte_len();
         batch.push(first);
-        while bytes < MAX_BATCH
-            && let Ok(order) = queue.try_recv()
+        while bytes < MAX_BATCH_BYTES
+            && let Ok(command) = queue.try_recv()
         {
-            bytes += order.bytes();
-            batch.push(order);
+            bytes += command.byte_len();
+            batch.push(command);
         }
-        if !writer.turn(&mut batch) {
+        if !writer.write_batch(&mut batch) {
             return;
         }
     }
     // A clean end leaves a mark, so that the next opening finds nothing in doubt.
-    writer.settle();
+    writer.flush_mark();
 }

@@ -3,35 +3,35 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use protocol::{Lsn, planted};
+use protocol::{Lsn, mutants};
 
-use crate::disk::read_whole;
-use crate::error::Damage;
+use crate::disk::read_file;
+use crate::error::Corruption;
 use crate::format::{
-    Kind, MAX_STREAMS, RECORD_HEADER, RecordHeader, SEGMENT_HEADER, SegmentHeader, claimed_segment,
-    segment_name, segment_number, was_written_for,
+    MAX_STREAMS, RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN, SegmentHeader,
+    peek_segment_number, segment_name, segment_number, was_written_for,
 };
-use crate::survey::{Entry, What};
-use crate::{Disk, Identity, OpenError, Recovered, StreamId};
+use crate::inspect::{Entry, RecordBody};
+use crate::{Disk, Identity, OpenError, RecoveredStream, StreamId};
 
 mod link;
 
-use link::{link, read_front};
+use link::{link_segments, read_segment_header};
 
 /// One segment that is part of the log.
-pub(crate) struct Scanned {
+pub(crate) struct ScannedSegment {
     pub(crate) header: SegmentHeader,
     pub(crate) len: u64,
     /// The highest record of each stream in it.
-    pub(crate) highest: BTreeMap<u32, u64>,
+    pub(crate) highest_lsns: BTreeMap<u32, u64>,
 }
 
 /// One stream, as far as it was read.
 #[derive(Default)]
-pub(crate) struct Stream {
-    pub(crate) keep: u64,
-    pub(crate) next: u64,
-    /// Records from `keep` on. A hole is a record whose copy is yet to come.
+pub(crate) struct ScannedStream {
+    pub(crate) first_needed: u64,
+    pub(crate) next_lsn: u64,
+    /// Records from `first_needed` on. A hole is a record whose copy is yet to come.
     pub(crate) records: VecDeque<Option<Vec<u8>>>,
 }
 
@@ -39,8 +39,8 @@ pub(crate) struct Stream {
 #[derive(Default)]
 pub(crate) struct Tail {
     /// The first position of the tail, and the chain value before it.
-    pub(crate) first: u64,
-    pub(crate) chain: u32,
+    pub(crate) first_position: u64,
+    pub(crate) prev_checksum: u32,
     /// The raw frames, one after the other.
     pub(crate) frames: Vec<u8>,
 }
@@ -48,25 +48,25 @@ pub(crate) struct Tail {
 /// Everything a log says.
 pub(crate) struct Scan {
     /// Oldest first; never empty.
-    pub(crate) segments: Vec<Scanned>,
-    pub(crate) streams: Vec<Stream>,
+    pub(crate) segments: Vec<ScannedSegment>,
+    pub(crate) streams: Vec<ScannedStream>,
     pub(crate) tail: Tail,
     /// Segment files that are not part of the log any more, or not yet.
-    pub(crate) orphans: Vec<String>,
-    pub(crate) highest_number: u64,
-    pub(crate) torn: Option<(String, usize)>,
+    pub(crate) unused_files: Vec<String>,
+    pub(crate) highest_segment: u64,
+    pub(crate) torn_tail: Option<(String, usize)>,
     /// The last position that verifies, and the highest that is known to be durable.
     pub(crate) position: u64,
-    pub(crate) mark: u64,
+    pub(crate) durable_mark: u64,
 }
 
 /// Who is shown every record that verifies, in the order of positions.
-pub(crate) type Visit<'a> = &'a mut dyn FnMut(&Entry<'_>);
+pub(crate) type Visitor<'a> = &'a mut dyn FnMut(&Entry<'_>);
 
 /// Where reading a segment ended.
-struct End {
+struct Cursor {
     /// The checksum of the last record before it.
-    chain: u32,
+    prev_checksum: u32,
     offset: usize,
     position: u64,
 }
@@ -74,271 +74,296 @@ struct End {
 impl Scan {
     /// Reads the log that belongs to `identity`.
     pub(crate) fn read(disk: &dyn Disk, identity: &Identity) -> Result<Self, OpenError> {
-        Self::walk(disk, identity, &mut |_| ())
+        Self::read_with_visitor(disk, identity, &mut |_| ())
     }
 
     /// The same, and shows each record to `visit` on the way.
-    pub(crate) fn walk(
+    pub(crate) fn read_with_visitor(
         disk: &dyn Disk,
         identity: &Identity,
-        visit: Visit<'_>,
+        visit: Visitor<'_>,
     ) -> Result<Self, OpenError> {
-        let dir = disk.place();
+        let dir = disk.location();
         let names = disk.list().map_err(OpenError::io(&dir, "list the files"))?;
-        let mut fronts = BTreeMap::new();
+        let mut headers = BTreeMap::new();
         for number in names.iter().filter_map(|name| segment_number(name)) {
-            fronts.insert(number, read_front(disk, number, identity)?);
+            headers.insert(number, read_segment_header(disk, number, identity)?);
         }
-        let (live, (proven, proven_by)) = link(disk, &fronts)?;
+        let (live, (proven_position, proven_by)) = link_segments(disk, &headers)?;
         let mut scan = Self {
             segments: Vec::new(),
-            streams: (0..MAX_STREAMS).map(|_| Stream::default()).collect(),
+            streams: (0..MAX_STREAMS).map(|_| ScannedStream::default()).collect(),
             tail: Tail::default(),
-            orphans: Vec::new(),
-            highest_number: fronts.keys().next_back().copied().unwrap_or(0),
-            torn: None,
+            unused_files: Vec::new(),
+            highest_segment: headers.keys().next_back().copied().unwrap_or(0),
+            torn_tail: None,
             position: 0,
-            mark: 0,
+            durable_mark: 0,
         };
-        scan.orphans.extend(fronts.keys().filter(|n| !live.contains(n)).map(|n| segment_name(*n)));
+        scan.unused_files
+            .extend(headers.keys().filter(|n| !live.contains(n)).map(|n| segment_name(*n)));
         for (index, number) in live.iter().enumerate() {
-            let header = fronts[number].clone().expect("linked segments have headers");
-            let until = live.get(index + 1).map(|next| fronts[next].as_ref().expect("linked"));
-            scan.segment(disk, header, until, visit)?;
+            let header = headers[number].clone().expect("linked segments have headers");
+            let successor = live.get(index + 1).map(|next| headers[next].as_ref().expect("linked"));
+            scan.scan_segment(disk, header, successor, visit)?;
         }
-        if scan.position < proven {
-            return Err(link::spoilt(dir, segment_name(proven_by), scan.position + 1));
+        if scan.position < proven_position {
+            return Err(link::corrupt_header(dir, segment_name(proven_by), scan.position + 1));
         }
-        scan.check_dense(&dir)?;
+        scan.check_no_gaps(&dir)?;
         Ok(scan)
     }
 
     /// The streams that ever held a record.
-    pub(crate) fn known(&self) -> impl Iterator<Item = (StreamId, &Stream)> {
-        (0u32..).map(StreamId).zip(&self.streams).filter(|(_, stream)| stream.next > 0)
+    pub(crate) fn used_streams(&self) -> impl Iterator<Item = (StreamId, &ScannedStream)> {
+        (0u32..).map(StreamId).zip(&self.streams).filter(|(_, stream)| stream.next_lsn > 0)
     }
 
     /// What every stream kept. For readers that do not open the log.
-    pub(crate) fn recovered(&self) -> Vec<Recovered> {
-        self.known()
-            .map(|(stream, state)| Recovered {
+    pub(crate) fn recovered_streams(&self) -> Vec<RecoveredStream> {
+        self.used_streams()
+            .map(|(stream, state)| RecoveredStream {
                 stream,
-                first: Lsn(state.keep),
+                first_lsn: Lsn(state.first_needed),
                 records: state.records.iter().flatten().cloned().collect(),
             })
             .collect()
     }
 
-    fn segment(
+    fn scan_segment(
         &mut self,
         disk: &dyn Disk,
         header: SegmentHeader,
         next: Option<&SegmentHeader>,
-        visit: Visit<'_>,
+        visit: Visitor<'_>,
     ) -> Result<(), OpenError> {
-        let dir = disk.place();
+        let dir = disk.location();
         let name = segment_name(header.segment);
-        let bytes = read_whole(disk, &name).map_err(OpenError::io(&dir, format!("read {name}")))?;
+        let bytes = read_file(disk, &name).map_err(OpenError::io(&dir, format!("read {name}")))?;
         if (bytes.len() as u64) < header.len {
             // Filled and synced before it began: no crash makes it shorter.
-            let end = End { offset: bytes.len(), position: header.first, chain: header.chain };
-            let why = format!("it had {} bytes, its end is missing", header.len);
-            return Err(OpenError::Corrupt { dir, damage: damage(&name, &bytes, &end, &why) });
+            let end = Cursor {
+                offset: bytes.len(),
+                position: header.first_position,
+                prev_checksum: header.prev_checksum,
+            };
+            let reason = format!("it had {} bytes, its end is missing", header.len);
+            return Err(OpenError::Corrupt {
+                dir,
+                corruption: corruption_at(&name, &bytes, &end, &reason),
+            });
         }
-        let oldest = self.segments.is_empty();
-        for (stream, row) in self.streams.iter_mut().zip(&header.table) {
+        let is_oldest = self.segments.is_empty();
+        for (stream, bounds) in self.streams.iter_mut().zip(&header.streams) {
             // Only the oldest table says what comes next; later ones may count records of a tail
             // that was written down again.
-            if oldest && row.next > 0 {
-                stream.next = row.next;
-                stream.keep = row.keep;
-                stream.records.resize((row.next - row.keep) as usize, None);
+            if is_oldest && bounds.next_lsn > 0 {
+                stream.next_lsn = bounds.next_lsn;
+                stream.first_needed = bounds.first_needed;
+                stream.records.resize((bounds.next_lsn - bounds.first_needed) as usize, None);
             }
-            stream.forget(row.keep);
+            stream.truncate_prefix(bounds.first_needed);
         }
-        let mut scanned = Scanned { header, len: bytes.len() as u64, highest: BTreeMap::new() };
-        let until = next.map(|next| (next.first, next.chain));
-        self.mark = scanned.header.first - 1;
-        let corrupt = |damage| OpenError::Corrupt { dir: dir.clone(), damage };
-        let end = self.records(&bytes, &name, &mut scanned, until, visit).map_err(corrupt)?;
+        let mut scanned =
+            ScannedSegment { header, len: bytes.len() as u64, highest_lsns: BTreeMap::new() };
+        let boundary = next.map(|next| (next.first_position, next.prev_checksum));
+        self.durable_mark = scanned.header.first_position - 1;
+        let corrupt = |corruption| OpenError::Corrupt { dir: dir.clone(), corruption };
+        let end =
+            self.scan_records(&bytes, &name, &mut scanned, boundary, visit).map_err(corrupt)?;
         self.position = end.position - 1;
-        if let Some((first, _)) = until {
-            if end.position != first {
-                let why = "it belongs to a finished segment and does not verify";
-                return Err(corrupt(damage(&name, &bytes, &end, why)));
+        if let Some((first_position, _)) = boundary {
+            if end.position != first_position {
+                let reason = "it belongs to a finished segment and does not verify";
+                return Err(corrupt(corruption_at(&name, &bytes, &end, reason)));
             }
         } else {
-            self.judge(&bytes, &name, &scanned, &end).map_err(corrupt)?;
+            self.classify_tail(&bytes, &name, &scanned, &end).map_err(corrupt)?;
         }
         self.segments.push(scanned);
         Ok(())
     }
 
     /// Reads records until one does not verify, or up to the position `until`.
-    fn records(
+    fn scan_records(
         &mut self,
         bytes: &[u8],
         name: &str,
-        scanned: &mut Scanned,
-        until: Option<(u64, u32)>,
-        visit: Visit<'_>,
-    ) -> Result<End, Damage> {
-        let chain = scanned.header.chain;
-        let mut end = End { offset: SEGMENT_HEADER, position: scanned.header.first, chain };
+        scanned: &mut ScannedSegment,
+        boundary: Option<(u64, u32)>,
+        visit: Visitor<'_>,
+    ) -> Result<Cursor, Corruption> {
+        let prev_checksum = scanned.header.prev_checksum;
+        let mut end = Cursor {
+            offset: SEGMENT_HEADER_LEN,
+            position: scanned.header.first_position,
+            prev_checksum,
+        };
         loop {
-            if let Some((first, expected)) = until
-                && end.position == first
+            if let Some((first_position, boundary_checksum)) = boundary
+                && end.position == first_position
             {
-                if end.chain == expected {
+                if end.prev_checksum == boundary_checksum {
                     return Ok(end);
                 }
-                let why = "the next segment continues another story";
-                return Err(damage(name, bytes, &end, why));
+                let reason = "the next segment continues another story";
+                return Err(corruption_at(name, bytes, &end, reason));
             }
-            let place =
-                Place { segment: scanned.header.segment, position: end.position, chain: end.chain };
-            let Some((header, crc)) = verified(&bytes[end.offset..], &place) else {
+            let expected = ExpectedRecord {
+                segment: scanned.header.segment,
+                position: end.position,
+                prev_checksum: end.prev_checksum,
+            };
+            let Some((header, crc)) = verify_record(&bytes[end.offset..], &expected) else {
                 return Ok(end);
             };
-            let stale = header.segment != place.segment;
-            let payload = &bytes[end.offset + RECORD_HEADER..][..header.len as usize];
+            let is_stale = header.segment != expected.segment;
+            let payload = &bytes[end.offset + RECORD_HEADER_LEN..][..header.len as usize];
             let (id, stream) = (StreamId(header.stream), &mut self.streams[header.stream as usize]);
-            let what = match header.kind {
-                Kind::Mark => What::Mark,
-                Kind::Forget => {
-                    stream.forget(header.lsn);
-                    What::Forget { stream: id, keep: Lsn(header.lsn) }
+            let body = match header.kind {
+                RecordKind::Mark => RecordBody::Mark,
+                RecordKind::Truncate => {
+                    stream.truncate_prefix(header.lsn);
+                    RecordBody::Truncate { stream: id, first_needed: Lsn(header.lsn) }
                 }
-                Kind::Data => {
-                    let lsn = if stale { stream.next.max(1) } else { header.lsn };
-                    if !stream.take(lsn, payload) {
-                        return Err(damage(name, bytes, &end, "records before it are missing"));
+                RecordKind::Data => {
+                    let lsn = if is_stale { stream.next_lsn.max(1) } else { header.lsn };
+                    if !stream.insert(lsn, payload) {
+                        return Err(corruption_at(
+                            name,
+                            bytes,
+                            &end,
+                            "records before it are missing",
+                        ));
                     }
-                    let highest = scanned.highest.entry(header.stream).or_default();
+                    let highest = scanned.highest_lsns.entry(header.stream).or_default();
                     *highest = (*highest).max(lsn);
-                    What::Data { stream: id, lsn: Lsn(lsn), payload }
+                    RecordBody::Data { stream: id, lsn: Lsn(lsn), payload }
                 }
             };
-            let (position, mark) = (header.position, header.mark);
-            visit(&Entry { file: name, offset: end.offset as u64, position, mark, what });
-            self.mark = self.mark.max(mark);
-            end =
-                End { offset: end.offset + header.frame(), position: end.position + 1, chain: crc };
+            let (position, durable_mark) = (header.position, header.durable_mark);
+            visit(&Entry { file: name, offset: end.offset as u64, position, durable_mark, body });
+            self.durable_mark = self.durable_mark.max(durable_mark);
+            end = Cursor {
+                offset: end.offset + header.frame_len(),
+                position: end.position + 1,
+                prev_checksum: crc,
+            };
         }
     }
 
     /// Decides about the end of the last segment: a clean end, a torn tail, or rot.
-    fn judge(
+    fn classify_tail(
         &mut self,
         bytes: &[u8],
         name: &str,
-        scanned: &Scanned,
-        end: &End,
-    ) -> Result<(), Damage> {
+        scanned: &ScannedSegment,
+        end: &Cursor,
+    ) -> Result<(), Corruption> {
         let segment = scanned.header.segment;
-        if let Some(witness) = witness(bytes, end.offset, segment, end.position)
-            && !planted::is("mid-log-rot-as-torn-tail")
+        if let Some(proof_offset) = find_durability_proof(bytes, end.offset, segment, end.position)
+            && !mutants::is_enabled("mid-log-rot-as-torn-tail")
         {
-            let why = format!("the record at byte {witness} proves that it was durable");
-            return Err(damage(name, bytes, end, &why));
+            let reason = format!("the record at byte {proof_offset} proves that it was durable");
+            return Err(corruption_at(name, bytes, end, &reason));
         }
-        if was_written_for(&bytes[end.offset..], end.chain, end.position, segment) {
-            self.torn = Some((name.to_owned(), end.offset));
+        if was_written_for(&bytes[end.offset..], end.prev_checksum, end.position, segment) {
+            self.torn_tail = Some((name.to_owned(), end.offset));
         }
         // The tail: everything behind the mark. A second walk finds where it begins.
-        let (mut offset, mut chain) = (SEGMENT_HEADER, scanned.header.chain);
-        let mut position = scanned.header.first;
-        while position <= self.mark && offset < end.offset {
+        let (mut offset, mut prev_checksum) = (SEGMENT_HEADER_LEN, scanned.header.prev_checksum);
+        let mut position = scanned.header.first_position;
+        while position <= self.durable_mark && offset < end.offset {
             let (header, crc) = RecordHeader::decode(&bytes[offset..]).expect("read before");
-            (offset, chain, position) = (offset + header.frame(), crc, position + 1);
+            (offset, prev_checksum, position) = (offset + header.frame_len(), crc, position + 1);
         }
         let frames = bytes[offset..end.offset].to_vec();
-        self.tail = Tail { first: position, chain, frames };
+        self.tail = Tail { first_position: position, prev_checksum, frames };
         Ok(())
     }
 
     /// Every stream must hold all it keeps: a hole is a record that was acknowledged and is gone.
-    fn check_dense(&self, dir: &str) -> Result<(), OpenError> {
-        for (id, stream) in self.known() {
-            if let Some(hole) = stream.records.iter().position(Option::is_none) {
+    fn check_no_gaps(&self, dir: &str) -> Result<(), OpenError> {
+        for (id, stream) in self.used_streams() {
+            if let Some(gap) = stream.records.iter().position(Option::is_none) {
                 let oldest = &self.segments[0].header;
-                let damage = Damage {
+                let corruption = Corruption {
                     file: segment_name(oldest.segment),
                     offset: 0,
-                    position: oldest.first,
-                    record: Some((id.0, stream.keep + hole as u64)),
-                    why: "no segment holds this record; an older file is missing".to_owned(),
+                    position: oldest.first_position,
+                    record: Some((id.0, stream.first_needed + gap as u64)),
+                    reason: "no segment holds this record; an older file is missing".to_owned(),
                 };
-                return Err(OpenError::Corrupt { dir: dir.to_owned(), damage });
+                return Err(OpenError::Corrupt { dir: dir.to_owned(), corruption });
             }
         }
         Ok(())
     }
 }
 
-impl Stream {
+impl ScannedStream {
     /// Takes record `lsn`: the next one, or another copy of an old one. False if there is a gap.
-    fn take(&mut self, lsn: u64, payload: &[u8]) -> bool {
-        if self.next == 0 {
-            (self.keep, self.next) = (1, 1);
+    fn insert(&mut self, lsn: u64, payload: &[u8]) -> bool {
+        if self.next_lsn == 0 {
+            (self.first_needed, self.next_lsn) = (1, 1);
         }
-        if lsn == self.next {
-            self.next += 1;
-            if lsn >= self.keep {
+        if lsn == self.next_lsn {
+            self.next_lsn += 1;
+            if lsn >= self.first_needed {
                 self.records.push_back(Some(payload.to_vec()));
             }
-        } else if lsn > self.next {
+        } else if lsn > self.next_lsn {
             return false;
-        } else if let Some(at) = lsn.checked_sub(self.keep) {
-            self.records[at as usize] = Some(payload.to_vec());
+        } else if let Some(index) = lsn.checked_sub(self.first_needed) {
+            self.records[index as usize] = Some(payload.to_vec());
         }
         true
     }
 
-    fn forget(&mut self, keep: u64) {
-        let gone = keep.saturating_sub(self.keep).min(self.records.len() as u64);
-        self.records.drain(..gone as usize);
-        self.keep = self.keep.max(keep);
+    fn truncate_prefix(&mut self, first_needed: u64) {
+        let count = first_needed.saturating_sub(self.first_needed).min(self.records.len() as u64);
+        self.records.drain(..count as usize);
+        self.first_needed = self.first_needed.max(first_needed);
     }
 }
 
 /// Where a record must belong to be believed.
-struct Place {
+struct ExpectedRecord {
     segment: u64,
     position: u64,
-    chain: u32,
+    prev_checksum: u32,
 }
 
 /// The record at the start of `bytes`, if all of it verifies and it belongs to `place`.
-fn verified(bytes: &[u8], place: &Place) -> Option<(RecordHeader, u32)> {
+fn verify_record(bytes: &[u8], expected: &ExpectedRecord) -> Option<(RecordHeader, u32)> {
     let (header, crc) = RecordHeader::decode(bytes)?;
-    let belongs = (header.segment, header.position, header.chain)
-        == (place.segment, place.position, place.chain);
-    if !belongs && !planted::is("stale-records-of-recycled-segment") {
+    let is_expected = (header.segment, header.position, header.prev_checksum)
+        == (expected.segment, expected.position, expected.prev_checksum);
+    if !is_expected && !mutants::is_enabled("stale-records-of-recycled-segment") {
         return None;
     }
-    let payload = bytes.get(RECORD_HEADER..header.frame())?;
+    let payload = bytes.get(RECORD_HEADER_LEN..header.frame_len())?;
     (crc32c::crc32c(payload) == header.payload_crc).then_some((header, crc))
 }
 
 /// The offset of a record behind `from` whose mark says that `position` was durable.
-fn witness(bytes: &[u8], from: usize, segment: u64, position: u64) -> Option<usize> {
-    let last = bytes.len().checked_sub(RECORD_HEADER)?;
-    (from..=last).step_by(8).find(|at| {
-        let here = &bytes[*at..];
-        claimed_segment(here) == segment
-            && RecordHeader::decode(here)
-                .is_some_and(|(h, _)| h.position > position && h.mark >= position)
+fn find_durability_proof(bytes: &[u8], from: usize, segment: u64, position: u64) -> Option<usize> {
+    let last = bytes.len().checked_sub(RECORD_HEADER_LEN)?;
+    (from..=last).step_by(8).find(|offset| {
+        let candidate = &bytes[*offset..];
+        peek_segment_number(candidate) == segment
+            && RecordHeader::decode(candidate)
+                .is_some_and(|(h, _)| h.position > position && h.durable_mark >= position)
     })
 }
 
-fn damage(name: &str, bytes: &[u8], end: &End, why: &str) -> Damage {
+fn corruption_at(name: &str, bytes: &[u8], end: &Cursor, reason: &str) -> Corruption {
     let header = RecordHeader::decode(&bytes[end.offset..]).map(|(header, _)| header);
-    Damage {
+    Corruption {
         file: name.to_owned(),
         offset: end.offset as u64,
         position: end.position,
-        record: header.filter(|h| h.kind == Kind::Data).map(|h| (h.stream, h.lsn)),
-        why: why.to_owned(),
+        record: header.filter(|h| h.kind == RecordKind::Data).map(|h| (h.stream, h.lsn)),
+        reason: reason.to_owned(),
     }
 }

@@ -11,17 +11,17 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::disk::{read_whole, write_atomically};
+use crate::disk::{read_file, write_atomically};
 use crate::{ClusterId, Disk, StreamId};
 
 /// The first bytes of every snapshot.
 pub const MAGIC: [u8; 8] = *b"SYNODSNP";
 const VERSION: u32 = 2;
-const HEADER: usize = 49;
-const ORIGIN: Range<usize> = 33..HEADER;
+const HEADER_LEN: usize = 49;
+const ORIGIN: Range<usize> = 33..HEADER_LEN;
 
 /// The longest snapshot, in bytes.
-pub const MAX_SNAPSHOT: u64 = 4 << 30;
+pub const MAX_SNAPSHOT_LEN: u64 = 4 << 30;
 
 /// What a snapshot says about itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,9 +35,9 @@ pub struct Header {
 impl Header {
     /// Returns a snapshot with this header, whose payload is the concatenation of `parts`.
     #[must_use]
-    pub fn seal(self, parts: &[&[u8]]) -> Vec<u8> {
+    pub fn encode(self, parts: &[&[u8]]) -> Vec<u8> {
         let length: usize = parts.iter().map(|part| part.len()).sum();
-        let mut image = Vec::with_capacity(HEADER + length);
+        let mut image = Vec::with_capacity(HEADER_LEN + length);
         image.extend(MAGIC);
         image.extend(VERSION.to_le_bytes());
         image.extend([0; 4]);
@@ -56,21 +56,22 @@ impl Header {
     ///
     /// What is wrong with the snapshot.
     pub fn verify(image: &[u8]) -> Result<(Self, &[u8]), &'static str> {
-        let (header, payload) = image.split_at_checked(HEADER).ok_or("its end is missing")?;
-        let number =
-            |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("8 bytes"));
+        let (header, payload) = image.split_at_checked(HEADER_LEN).ok_or("its end is missing")?;
+        let u64_at = |offset: usize| {
+            u64::from_le_bytes(header[offset..offset + 8].try_into().expect("8 bytes"))
+        };
         if header[..8] != MAGIC || header[8..12] != VERSION.to_le_bytes() {
             return Err("its format version is unknown");
         }
-        if (payload.len() as u64) < number(24) {
+        if (payload.len() as u64) < u64_at(24) {
             return Err("its end is missing");
         }
         if header[12..16] != crc32c::crc32c(&image[16..]).to_le_bytes() {
             return Err("its checksums do not match");
         }
-        let cluster = ClusterId(u128::from(number(41)) << 64 | u128::from(number(33)));
+        let cluster = ClusterId(u128::from(u64_at(41)) << 64 | u128::from(u64_at(33)));
         Ok((
-            Self { index: number(16), exported_from: (header[32] == 1).then_some(cluster) },
+            Self { index: u64_at(16), exported_from: (header[32] == 1).then_some(cluster) },
             payload,
         ))
     }
@@ -83,17 +84,17 @@ fn set_checksum(image: &mut [u8]) {
 
 /// One snapshot file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Snapshot {
+pub struct SnapshotId {
     /// The stream whose records it replaces.
     pub stream: StreamId,
     /// It covers all slots below this one.
     pub index: u64,
 }
 
-impl Snapshot {
+impl SnapshotId {
     /// The name of its file.
     #[must_use]
-    pub fn file(&self) -> String {
+    pub fn file_name(&self) -> String {
         format!("snap-{:03}-{:020}", self.stream.0, self.index)
     }
 
@@ -101,50 +102,53 @@ impl Snapshot {
         u128::from(self.stream.0).to_le_bytes()
     }
 
-    fn of(name: &str) -> Option<Self> {
+    fn from_file_name(name: &str) -> Option<Self> {
         let (stream, index) = name.strip_prefix("snap-")?.split_once('-')?;
         let snapshot = Self { stream: StreamId(stream.parse().ok()?), index: index.parse().ok()? };
-        (snapshot.file() == name).then_some(snapshot)
+        (snapshot.file_name() == name).then_some(snapshot)
     }
 }
 
 /// The newest snapshot that verifies, and those newer ones that do not.
 #[derive(Debug, Default)]
-pub struct Newest {
+pub struct NewestSnapshot {
     /// The snapshot and its bytes, if there is one.
-    pub found: Option<(Snapshot, Vec<u8>)>,
+    pub snapshot: Option<(SnapshotId, Vec<u8>)>,
     /// For each newer one, its file and why it cannot be read.
-    pub damaged: Vec<String>,
+    pub skipped: Vec<String>,
 }
 
 /// The snapshots on one disk.
-pub struct Snapshots {
+pub struct SnapshotStore {
     disk: Arc<dyn Disk>,
 }
 
-impl Snapshots {
+impl SnapshotStore {
     /// The snapshots on `disk`.
     #[must_use]
     pub fn new(disk: Arc<dyn Disk>) -> Self {
         Self { disk }
     }
 
-    /// Writes an image from [`Header::seal`] atomically, with `stream` as its origin. Older
+    /// Writes an image from [`Header::encode`] atomically, with `stream` as its origin. Older
     /// snapshots stay until [`remove_below`](Self::remove_below).
     ///
     /// # Errors
     ///
     /// If the image is too long or has no header, or the disk fails. Older snapshots are untouched.
-    pub fn save(&self, stream: StreamId, index: u64, mut image: Vec<u8>) -> io::Result<Snapshot> {
-        if image.len() as u64 > MAX_SNAPSHOT || image.len() < HEADER || !image.starts_with(&MAGIC) {
+    pub fn save(&self, stream: StreamId, index: u64, mut image: Vec<u8>) -> io::Result<SnapshotId> {
+        if image.len() as u64 > MAX_SNAPSHOT_LEN
+            || image.len() < HEADER_LEN
+            || !image.starts_with(&MAGIC)
+        {
             return Err(io::ErrorKind::InvalidInput.into());
         }
-        let snapshot = Snapshot { stream, index };
+        let snapshot = SnapshotId { stream, index };
         if image[ORIGIN] != snapshot.origin() {
             image[ORIGIN].copy_from_slice(&snapshot.origin());
             set_checksum(&mut image);
         }
-        write_atomically(&*self.disk, &snapshot.file(), &image).map(|()| snapshot)
+        write_atomically(&*self.disk, &snapshot.file_name(), &image).map(|()| snapshot)
     }
 
     /// The snapshots of a stream, newest first. They are not read.
@@ -152,8 +156,13 @@ impl Snapshots {
     /// # Errors
     ///
     /// When the directory cannot be listed.
-    pub fn list(&self, stream: StreamId) -> io::Result<Vec<Snapshot>> {
-        let all = self.disk.list()?.into_iter().rev().filter_map(|name| Snapshot::of(&name));
+    pub fn list(&self, stream: StreamId) -> io::Result<Vec<SnapshotId>> {
+        let all = self
+            .disk
+            .list()?
+            .into_iter()
+            .rev()
+            .filter_map(|name| SnapshotId::from_file_name(&name));
         Ok(all.filter(|snapshot| snapshot.stream == stream).collect())
     }
 
@@ -162,15 +171,19 @@ impl Snapshots {
     /// # Errors
     ///
     /// When the directory cannot be listed.
-    pub fn newest(&self, stream: StreamId) -> io::Result<Newest> {
-        let mut damaged = Vec::new();
+    pub fn newest(&self, stream: StreamId) -> io::Result<NewestSnapshot> {
+        let mut skipped = Vec::new();
         for snapshot in self.list(stream)? {
             match self.read(&snapshot) {
-                Ok(image) => return Ok(Newest { found: Some((snapshot, image)), damaged }),
-                Err(error) => damaged.push(format!("cannot read {}: {error}", snapshot.file())),
+                Ok(image) => {
+                    return Ok(NewestSnapshot { snapshot: Some((snapshot, image)), skipped });
+                }
+                Err(error) => {
+                    skipped.push(format!("cannot read {}: {error}", snapshot.file_name()))
+                }
             }
         }
-        Ok(Newest { found: None, damaged })
+        Ok(NewestSnapshot { snapshot: None, skipped })
     }
 
     /// Reads and verifies a whole snapshot file.
@@ -178,8 +191,8 @@ impl Snapshots {
     /// # Errors
     ///
     /// If the file is missing or damaged, or the disk fails.
-    pub fn read(&self, snapshot: &Snapshot) -> io::Result<Vec<u8>> {
-        let image = read_whole(&*self.disk, &snapshot.file())?;
+    pub fn read(&self, snapshot: &SnapshotId) -> io::Result<Vec<u8>> {
+        let image = read_file(&*self.disk, &snapshot.file_name())?;
         let (header, _) = Header::verify(&image).map_err(io::Error::other)?;
         let expected = Header { index: snapshot.index, exported_from: None };
         if header != expected || image[ORIGIN] != snapshot.origin() {
@@ -194,13 +207,13 @@ impl Snapshots {
     /// # Errors
     ///
     /// If the file is missing or the disk fails.
-    pub fn chunk(
+    pub fn read_chunk(
         &self,
-        snapshot: &Snapshot,
+        snapshot: &SnapshotId,
         offset: u64,
         len: usize,
     ) -> io::Result<(u64, Vec<u8>)> {
-        let file = self.disk.open(&snapshot.file(), false)?;
+        let file = self.disk.open(&snapshot.file_name(), false)?;
         let total = file.size()?;
         let offset = offset.min(total);
         let mut bytes = vec![0; (total - offset).min(len as u64) as usize];
@@ -216,7 +229,7 @@ impl Snapshots {
     /// Whatever the disk says; some may then be gone and others not.
     pub fn remove_below(&self, stream: StreamId, index: u64) -> io::Result<()> {
         for name in self.disk.list()? {
-            let found = Snapshot::of(name.strip_suffix(".tmp").unwrap_or(&name));
+            let found = SnapshotId::from_file_name(name.strip_suffix(".tmp").unwrap_or(&name));
             if found.is_some_and(|found| found.stream == stream && found.index < index) {
                 self.disk.remove(&name)?;
             }

@@ -28,16 +28,16 @@ pub(crate) struct Counters {
     pub(crate) syncs: AtomicU64,
     pub(crate) records: AtomicU64,
     pub(crate) segments: AtomicU64,
-    last_sync: AtomicU64,
-    max_sync: AtomicU64,
+    last_sync_us: AtomicU64,
+    max_sync_us: AtomicU64,
 }
 
 impl Counters {
-    pub(crate) fn synced(&self, took: Duration) {
-        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+    pub(crate) fn record_sync(&self, elapsed: Duration) {
+        let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
         self.syncs.fetch_add(1, Relaxed);
-        self.last_sync.store(micros, Relaxed);
-        self.max_sync.fetch_max(micros, Relaxed);
+        self.last_sync_us.store(micros, Relaxed);
+        self.max_sync_us.fetch_max(micros, Relaxed);
     }
 
     pub(crate) fn read(&self, live_bytes: u64) -> Stats {
@@ -45,8 +45,8 @@ impl Counters {
             syncs: self.syncs.load(Relaxed),
             records: self.records.load(Relaxed),
             segments: self.segments.load(Relaxed),
-            last_sync_us: self.last_sync.load(Relaxed),
-            max_sync_us: self.max_sync.load(Relaxed),
+            last_sync_us: self.last_sync_us.load(Relaxed),
+            max_sync_us: self.max_sync_us.load(Relaxed),
             live_bytes,
         }
     }

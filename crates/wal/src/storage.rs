@@ -9,12 +9,14 @@ use std::{
 
 use protocol::{Gid, Log, Lsn, NodeId};
 
-use crate::{ClusterId, Identity, MemoryLog, OpenError, RealDisk, SimDisk, Snapshots, StreamId};
+use crate::{
+    ClusterId, Identity, MemoryLog, OpenError, RealDisk, SimDisk, SnapshotStore, StreamId,
+};
 pub use crate::{Config as LogConfig, Disk, Wal};
 
 /// Where a server writes and reads its snapshots.
 #[derive(Clone)]
-pub enum Aside {
+pub enum SnapshotExecutor {
     /// On a thread for blocking work.
     Thread,
     /// On the runtime itself, for simulations, whose clock no thread follows. A job counts as done
@@ -32,11 +34,11 @@ pub struct Storage {
     /// Where records go.
     pub log: Box<dyn Log + Send>,
     /// The number of the first record kept, and all of them in order.
-    pub kept: (Lsn, Vec<Vec<u8>>),
+    pub recovered: (Lsn, Vec<Vec<u8>>),
     /// Where snapshots go.
-    pub snapshots: Arc<Snapshots>,
+    pub snapshots: Arc<SnapshotStore>,
     /// Where the work on snapshots is done.
-    pub aside: Aside,
+    pub snapshot_executor: SnapshotExecutor,
     /// Differs from life to life.
     pub seed: u64,
     /// The log of the whole node, to keep it open and to look at.
@@ -52,10 +54,10 @@ impl Storage {
     pub fn init(
         path: &Path,
         cluster: u64,
-        me: NodeId,
+        node: NodeId,
         config: &LogConfig,
     ) -> Result<(), OpenError> {
-        crate::init_dir(path, ClusterId(u128::from(cluster)), me, config).map(|_| ())
+        crate::init_dir(path, ClusterId(u128::from(cluster)), node, config).map(|_| ())
     }
 
     /// The directory of a node that `init` has made.
@@ -67,10 +69,10 @@ impl Storage {
     pub fn open(
         path: &Path,
         cluster: u64,
-        me: NodeId,
+        node: NodeId,
         config: LogConfig,
     ) -> Result<Self, OpenError> {
-        Self::on(Arc::new(RealDisk::open(path)?), cluster, me, config)
+        Self::open_on(Arc::new(RealDisk::open(path)?), cluster, node, config)
     }
 
     /// The same on any disk that holds a node already.
@@ -78,29 +80,30 @@ impl Storage {
     /// # Errors
     ///
     /// As [`open`](Self::open).
-    pub fn on(
+    pub fn open_on(
         disk: Arc<dyn Disk>,
         cluster: u64,
-        me: NodeId,
+        node: NodeId,
         config: LogConfig,
     ) -> Result<Self, OpenError> {
-        let mut all = Self::shared(disk, cluster, me, config, &BTreeSet::from([Gid::NONE]))?;
-        Ok(all.remove(0))
+        let mut storages =
+            Self::open_shared_on(disk, cluster, node, config, &BTreeSet::from([Gid::NONE]))?;
+        Ok(storages.remove(0))
     }
 
-    /// The directory of a node that `init` has made, for several groups: see [`shared`](Self::shared).
+    /// The directory of a node that `init` has made, for several groups: see [`open_shared_on`](Self::open_shared_on).
     ///
     /// # Errors
     ///
-    /// As [`shared`](Self::shared).
+    /// As [`open_shared_on`](Self::open_shared_on).
     pub fn open_shared(
         path: &Path,
         cluster: u64,
-        me: NodeId,
+        node: NodeId,
         config: LogConfig,
         groups: &BTreeSet<Gid>,
     ) -> Result<Vec<Self>, OpenError> {
-        Self::shared(Arc::new(RealDisk::open(path)?), cluster, me, config, groups)
+        Self::open_shared_on(Arc::new(RealDisk::open(path)?), cluster, node, config, groups)
     }
 
     /// One log for all these groups, in their order: a sync costs the same for one as for all.
@@ -113,48 +116,48 @@ impl Storage {
     /// # Panics
     ///
     /// If a group's number is beyond the streams of a log; [`MAX_GROUP`] is the highest.
-    pub fn shared(
+    pub fn open_shared_on(
         disk: Arc<dyn Disk>,
         cluster: u64,
-        me: NodeId,
+        node: NodeId,
         config: LogConfig,
         groups: &BTreeSet<Gid>,
     ) -> Result<Vec<Self>, OpenError> {
-        let identity = Identity::open(&*disk, ClusterId(u128::from(cluster)), me)?;
+        let identity = Identity::open(&*disk, ClusterId(u128::from(cluster)), node)?;
         let (wal, recovered) = Wal::open(Arc::clone(&disk), &identity, config)?;
-        let (wal, snapshots) = (Arc::new(wal), Arc::new(Snapshots::new(disk)));
-        let mut kept: BTreeMap<Gid, (Lsn, Vec<Vec<u8>>)> = recovered
+        let (wal, snapshots) = (Arc::new(wal), Arc::new(SnapshotStore::new(disk)));
+        let mut by_group: BTreeMap<Gid, (Lsn, Vec<Vec<u8>>)> = recovered
             .into_iter()
-            .map(|stream| (Gid(stream.stream.0), (stream.first, stream.records)))
+            .map(|stream| (Gid(stream.stream.0), (stream.first_lsn, stream.records)))
             .collect();
         let storage = |group: &Gid| Self {
             group: *group,
             log: Box::new(wal.stream(StreamId(group.0))),
-            kept: kept.remove(group).unwrap_or((Lsn(1), Vec::new())),
+            recovered: by_group.remove(group).unwrap_or((Lsn(1), Vec::new())),
             snapshots: Arc::clone(&snapshots),
-            aside: Aside::Thread,
+            snapshot_executor: SnapshotExecutor::Thread,
             seed: identity.incarnation
-                ^ (u64::from(me.0) << 48)
+                ^ (u64::from(node.0) << 48)
                 ^ (u64::from(group.0) << 24)
                 ^ cluster.rotate_left(17),
             wal: Some(Arc::clone(&wal)),
         };
-        let all = groups.iter().map(storage).collect();
-        match kept.keys().next() {
+        let storages = groups.iter().map(storage).collect();
+        match by_group.keys().next() {
             Some(other) => Err(OpenError::UnlistedGroup(*other)),
-            None => Ok(all),
+            None => Ok(storages),
         }
     }
 
     /// Nothing outlives the process: for tests and demonstrations that say so.
     #[must_use]
-    pub fn memory(seed: u64) -> Self {
+    pub fn in_memory(seed: u64) -> Self {
         Self {
             group: Gid::NONE,
             log: Box::new(MemoryLog::default()),
-            kept: (Lsn(1), Vec::new()),
-            snapshots: Arc::new(Snapshots::new(Arc::new(SimDisk::new()))),
-            aside: Aside::Thread,
+            recovered: (Lsn(1), Vec::new()),
+            snapshots: Arc::new(SnapshotStore::new(Arc::new(SimDisk::new()))),
+            snapshot_executor: SnapshotExecutor::Thread,
             seed,
             wal: None,
         }

@@ -10,40 +10,41 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, Release};
 use std::time::Instant;
 
-use protocol::planted;
+use protocol::mutants;
 
 use crate::format::{
-    Kind, RECORD_HEADER, RecordHeader, Row, SEGMENT_HEADER, SegmentHeader, padded, segment_name,
+    RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN, SegmentHeader, StreamBounds,
+    padded_len, segment_name,
 };
-use crate::log::{Order, Shared};
-use crate::shelf::{Shelf, Spare};
+use crate::log::{Shared, WriterCommand};
+use crate::segment_pool::{FreeSegment, SegmentPool};
 use crate::{Config, DiskFile, Identity};
 
 mod reclaim;
 
 /// A write buffer longer than this is given back after use, in bytes.
-const KEEP_BUFFER: usize = 4 << 20;
+const MAX_RETAINED_BUFFER: usize = 4 << 20;
 
 /// A segment in use.
-pub(crate) struct Live {
+pub(crate) struct LiveSegment {
     pub(crate) number: u64,
     pub(crate) len: u64,
     pub(crate) file: Arc<dyn DiskFile>,
     /// The position of its first record.
-    pub(crate) first: u64,
+    pub(crate) first_position: u64,
     /// The highest record of each stream in it that has no copy in a newer segment.
-    pub(crate) highest: BTreeMap<u32, u64>,
+    pub(crate) highest_lsns: BTreeMap<u32, u64>,
 }
 
 /// What the writer knows of one stream.
 #[derive(Default)]
 pub(crate) struct StreamState {
-    pub(crate) keep: u64,
-    pub(crate) next: u64,
-    /// `keep` as the log says it, and as it says it durably.
-    pub(crate) logged_keep: u64,
-    pub(crate) durable_keep: u64,
-    /// The payload lengths of the records from `keep` on, and their sum.
+    pub(crate) first_needed: u64,
+    pub(crate) next_lsn: u64,
+    /// `first_needed` as the log says it, and as it says it durably.
+    pub(crate) logged_first_needed: u64,
+    pub(crate) durable_first_needed: u64,
+    /// The payload lengths of the records from `first_needed` on, and their sum.
     pub(crate) lengths: VecDeque<u32>,
     pub(crate) live_bytes: u64,
 }
@@ -55,161 +56,177 @@ pub(crate) struct Writer {
     pub(crate) identity: Identity,
     pub(crate) streams: Vec<StreamState>,
     /// Oldest first; the last one is written to. Never empty.
-    pub(crate) live: VecDeque<Live>,
-    pub(crate) shelf: Shelf,
+    pub(crate) segments: VecDeque<LiveSegment>,
+    pub(crate) pool: SegmentPool,
     /// Where the next write to the current segment goes.
     pub(crate) offset: usize,
     /// Framed records that are not written yet.
     pub(crate) buffer: Vec<u8>,
     /// The position of the last record, and its checksum.
     pub(crate) position: u64,
-    pub(crate) chain: u32,
+    pub(crate) prev_checksum: u32,
     /// The highest position that is synced.
-    pub(crate) mark: u64,
+    pub(crate) durable_mark: u64,
     /// Whether records were synced that no mark on disk covers yet, or keeps wait to be logged.
-    pub(crate) unmarked: bool,
+    pub(crate) needs_mark: bool,
     /// Recycled when empty: the frames of orders under work.
-    pub(crate) touched: Vec<u32>,
+    pub(crate) streams_to_notify: Vec<u32>,
 }
 
 impl Writer {
     /// Does everything in `batch`: one write and one sync, unless a segment fills up. False when
     /// the log has failed; everybody has then been told.
-    pub(crate) fn turn(&mut self, batch: &mut Vec<Order>) -> bool {
-        let result = self.try_turn(batch);
-        self.end(result)
+    pub(crate) fn write_batch(&mut self, batch: &mut Vec<WriterCommand>) -> bool {
+        let result = self.try_write_batch(batch);
+        self.finish(result)
     }
 
     /// Writes the durable mark, and what streams have forgotten, if that is not on disk yet.
-    pub(crate) fn settle(&mut self) -> bool {
-        let result = self.try_settle();
-        self.end(result)
+    pub(crate) fn flush_mark(&mut self) -> bool {
+        let result = self.try_flush_mark();
+        self.finish(result)
     }
 
-    /// Whether `settle` has something to do.
-    pub(crate) fn unsettled(&self) -> bool {
-        self.unmarked
+    /// Whether `flush_mark` has something to do.
+    pub(crate) fn needs_mark(&self) -> bool {
+        self.needs_mark
     }
 
-    fn end(&mut self, result: io::Result<()>) -> bool {
+    fn finish(&mut self, result: io::Result<()>) -> bool {
         if let Err(error) = &result {
             self.shared.poison(error);
         }
-        self.shared.counters.segments.store(self.live.len() as u64, Relaxed);
-        self.shared.wake_stalled();
+        self.shared.counters.segments.store(self.segments.len() as u64, Relaxed);
+        self.shared.wake_blocked_streams();
         result.is_ok()
     }
 
-    fn try_turn(&mut self, batch: &mut Vec<Order>) -> io::Result<()> {
-        for order in batch.drain(..) {
-            match order {
-                Order::Append { stream, frames } => {
+    fn try_write_batch(&mut self, batch: &mut Vec<WriterCommand>) -> io::Result<()> {
+        for command in batch.drain(..) {
+            match command {
+                WriterCommand::Append { stream, frames } => {
                     self.append(stream, &frames)?;
-                    self.shared.give_back(stream, frames);
+                    self.shared.recycle_buffer(stream, frames);
                 }
-                Order::Forget { stream, keep } => self.forget(stream, keep),
-                Order::Rotate => {
+                WriterCommand::Truncate { stream, first_needed } => {
+                    self.truncate_prefix(stream, first_needed)
+                }
+                WriterCommand::Rotate => {
                     self.flush()?;
-                    self.switch(0)?;
+                    self.rotate(0)?;
                 }
-                Order::Settle => self.try_settle()?,
+                WriterCommand::FlushMark => self.try_flush_mark()?,
             }
         }
         if !self.buffer.is_empty() {
-            self.log_keeps()?;
+            self.buffer_truncations()?;
             self.flush()?;
         }
         self.reclaim()
     }
 
-    fn try_settle(&mut self) -> io::Result<()> {
-        if !self.unmarked {
+    fn try_flush_mark(&mut self) -> io::Result<()> {
+        if !self.needs_mark {
             return Ok(());
         }
         self.flush()?;
-        self.log_keeps()?;
-        self.add(Kind::Mark, 0, 0, &[0; RECORD_HEADER], 0)?;
+        self.buffer_truncations()?;
+        self.buffer_record(RecordKind::Mark, 0, 0, &[0; RECORD_HEADER_LEN], 0)?;
         self.flush()?;
-        self.unmarked = false;
+        self.needs_mark = false;
         self.reclaim()
     }
 
     /// Adds the records of one push: frames with empty headers, lengths filled in.
     fn append(&mut self, stream: u32, frames: &[u8]) -> io::Result<()> {
-        let mut rest = frames;
-        while !rest.is_empty() {
-            let len = u32::from_le_bytes(rest[8..12].try_into().expect("four bytes"));
-            let (frame, behind) = rest.split_at(RECORD_HEADER + padded(len as usize));
+        let mut remaining = frames;
+        while !remaining.is_empty() {
+            let len = u32::from_le_bytes(remaining[8..12].try_into().expect("four bytes"));
+            let (frame, following) =
+                remaining.split_at(RECORD_HEADER_LEN + padded_len(len as usize));
             let state = &mut self.streams[stream as usize];
-            if state.next == 0 {
-                (state.keep, state.next, state.logged_keep) = (1, 1, 1);
+            if state.next_lsn == 0 {
+                (state.first_needed, state.next_lsn, state.logged_first_needed) = (1, 1, 1);
             }
-            let lsn = state.next;
-            self.add(Kind::Data, stream, lsn, frame, len)?;
+            let lsn = state.next_lsn;
+            self.buffer_record(RecordKind::Data, stream, lsn, frame, len)?;
             let state = &mut self.streams[stream as usize];
-            state.next += 1;
+            state.next_lsn += 1;
             state.lengths.push_back(len);
             state.live_bytes += u64::from(len);
             self.shared.counters.records.fetch_add(1, Relaxed);
-            rest = behind;
+            remaining = following;
         }
-        self.shared.live(stream, self.streams[stream as usize].live_bytes);
-        if !self.touched.contains(&stream) {
-            self.touched.push(stream);
+        self.shared.set_live_bytes(stream, self.streams[stream as usize].live_bytes);
+        if !self.streams_to_notify.contains(&stream) {
+            self.streams_to_notify.push(stream);
         }
         Ok(())
     }
 
     /// Adds one record to the buffer, in the next segment if this one is full.
-    fn add(&mut self, kind: Kind, stream: u32, lsn: u64, frame: &[u8], len: u32) -> io::Result<()> {
+    fn buffer_record(
+        &mut self,
+        kind: RecordKind,
+        stream: u32,
+        lsn: u64,
+        frame: &[u8],
+        len: u32,
+    ) -> io::Result<()> {
         if self.offset + self.buffer.len() + frame.len() > self.current().len as usize {
             self.flush()?;
-            self.switch(frame.len())?;
+            self.rotate(frame.len())?;
         }
         let header = RecordHeader {
-            payload_crc: crc32c::crc32c(&frame[RECORD_HEADER..]),
+            payload_crc: crc32c::crc32c(&frame[RECORD_HEADER_LEN..]),
             len,
             kind,
             stream,
-            chain: self.chain,
+            prev_checksum: self.prev_checksum,
             lsn,
             position: self.position + 1,
             segment: self.current().number,
-            mark: self.mark,
+            durable_mark: self.durable_mark,
         };
         let start = self.buffer.len();
         self.buffer.extend_from_slice(frame);
-        self.chain = header.encode(&mut self.buffer[start..]);
+        self.prev_checksum = header.encode(&mut self.buffer[start..]);
         self.position += 1;
-        self.unmarked |= kind != Kind::Mark;
-        if kind == Kind::Data {
-            let highest = self.current_mut().highest.entry(stream).or_default();
+        self.needs_mark |= kind != RecordKind::Mark;
+        if kind == RecordKind::Data {
+            let highest = self.current_mut().highest_lsns.entry(stream).or_default();
             *highest = (*highest).max(lsn);
         }
         Ok(())
     }
 
-    fn forget(&mut self, stream: u32, keep: u64) {
+    fn truncate_prefix(&mut self, stream: u32, first_needed: u64) {
         let state = &mut self.streams[stream as usize];
         // Nobody can forget what was not yet written.
-        let keep = keep.min(state.next);
-        while state.keep < keep {
+        let first_needed = first_needed.min(state.next_lsn);
+        while state.first_needed < first_needed {
             let len = state.lengths.pop_front().expect("one length a live record");
             state.live_bytes -= u64::from(len);
-            state.keep += 1;
-            self.unmarked = true;
+            state.first_needed += 1;
+            self.needs_mark = true;
         }
-        self.shared.live(stream, state.live_bytes);
+        self.shared.set_live_bytes(stream, state.live_bytes);
     }
 
     /// Adds a record for every stream whose keep the log does not say yet.
-    fn log_keeps(&mut self) -> io::Result<()> {
+    fn buffer_truncations(&mut self) -> io::Result<()> {
         for stream in 0..self.streams.len() {
             let state = &mut self.streams[stream];
-            if state.logged_keep < state.keep {
-                let keep = state.keep;
-                state.logged_keep = keep;
-                self.add(Kind::Forget, stream as u32, keep, &[0; RECORD_HEADER], 0)?;
+            if state.logged_first_needed < state.first_needed {
+                let first_needed = state.first_needed;
+                state.logged_first_needed = first_needed;
+                self.buffer_record(
+                    RecordKind::Truncate,
+                    stream as u32,
+                    first_needed,
+                    &[0; RECORD_HEADER_LEN],
+                    0,
+                )?;
             }
         }
         Ok(())
@@ -224,88 +241,105 @@ impl Writer {
         let file = self.current().file.clone();
         file.write_at(self.offset as u64, &self.buffer)?;
         self.sync(&*file)?;
-        self.shared.counters.synced(started.elapsed());
+        self.shared.counters.record_sync(started.elapsed());
         self.offset += self.buffer.len();
-        self.mark = self.position;
+        self.durable_mark = self.position;
         self.buffer.clear();
-        if self.buffer.capacity() > KEEP_BUFFER {
+        if self.buffer.capacity() > MAX_RETAINED_BUFFER {
             self.buffer = Vec::new();
         }
         for state in &mut self.streams {
-            state.durable_keep = state.logged_keep;
+            state.durable_first_needed = state.logged_first_needed;
         }
-        self.report();
+        self.notify_streams();
         Ok(())
     }
 
     fn sync(&self, file: &dyn DiskFile) -> io::Result<()> {
         match file.sync() {
             // The classic mistake: the second try finds clean pages and succeeds at nothing.
-            Err(_) if planted::is("fsync-failure-believed") => file.sync(),
+            Err(_) if mutants::is_enabled("fsync-failure-believed") => file.sync(),
             result => result,
         }
     }
 
     /// Tells each stream in this batch how many of its records are synced.
-    fn report(&mut self) {
-        let mut touched = mem::take(&mut self.touched);
-        for stream in touched.drain(..) {
-            self.tell(stream);
+    fn notify_streams(&mut self) {
+        let mut streams_to_notify = mem::take(&mut self.streams_to_notify);
+        for stream in streams_to_notify.drain(..) {
+            self.notify_stream(stream);
         }
-        self.touched = touched;
+        self.streams_to_notify = streams_to_notify;
     }
 
-    fn tell(&self, stream: u32) {
-        let slot = &self.shared.slots[stream as usize];
-        slot.durable.store(self.streams[stream as usize].next - 1, Release);
-        slot.wake();
+    fn notify_stream(&self, stream: u32) {
+        let shared_stream = &self.shared.streams[stream as usize];
+        shared_stream.durable_lsn.store(self.streams[stream as usize].next_lsn - 1, Release);
+        shared_stream.wake();
     }
 
     /// Begins the next segment, with room for a record of `frame` bytes. Everything before it is
     /// synced; its header is synced before any record follows.
-    fn switch(&mut self, frame: usize) -> io::Result<()> {
+    fn rotate(&mut self, frame_len: usize) -> io::Result<()> {
         debug_assert!(self.buffer.is_empty(), "a new segment begins only behind a sync");
-        let Spare { number, len, file } = self.shelf.take(self.config.segment_for(frame))?;
-        let header = self.header(number, len, self.position + 1, self.chain);
+        let FreeSegment { number, len, file } =
+            self.pool.take(self.config.segment_len_for(frame_len))?;
+        let header = self.segment_header(number, len, self.position + 1, self.prev_checksum);
         file.write_at(0, &header.encode())?;
         self.sync(&*file)?;
         for state in &mut self.streams {
-            state.logged_keep = state.keep;
-            state.durable_keep = state.keep;
+            state.logged_first_needed = state.first_needed;
+            state.durable_first_needed = state.first_needed;
         }
-        self.offset = SEGMENT_HEADER;
-        let first = self.position + 1;
-        self.live.push_back(Live { number, len, file, first, highest: BTreeMap::new() });
-        self.shelf.stock();
+        self.offset = SEGMENT_HEADER_LEN;
+        let first_position = self.position + 1;
+        self.segments.push_back(LiveSegment {
+            number,
+            len,
+            file,
+            first_position,
+            highest_lsns: BTreeMap::new(),
+        });
+        self.pool.replenish();
         Ok(())
     }
 
     /// The header of a segment that begins now.
-    pub(crate) fn header(&self, segment: u64, len: u64, first: u64, chain: u32) -> SegmentHeader {
+    pub(crate) fn segment_header(
+        &self,
+        segment: u64,
+        len: u64,
+        first_position: u64,
+        prev_checksum: u32,
+    ) -> SegmentHeader {
         SegmentHeader {
             cluster: self.identity.cluster,
             node: self.identity.node,
             segment,
-            previous: self.live.back().map_or(0, |live| live.number),
-            oldest: self.live.front().map_or(segment, |live| live.number),
-            first,
-            chain,
+            previous_segment: self.segments.back().map_or(0, |live| live.number),
+            oldest_segment: self.segments.front().map_or(segment, |live| live.number),
+            first_position,
+            prev_checksum,
             incarnation: self.identity.incarnation,
             len,
-            table: self.streams.iter().map(|s| Row { keep: s.keep, next: s.next }).collect(),
+            streams: self
+                .streams
+                .iter()
+                .map(|s| StreamBounds { first_needed: s.first_needed, next_lsn: s.next_lsn })
+                .collect(),
         }
     }
 
-    fn current(&self) -> &Live {
-        self.live.back().expect("a segment is always in use")
+    fn current(&self) -> &LiveSegment {
+        self.segments.back().expect("a segment is always in use")
     }
 
-    fn current_mut(&mut self) -> &mut Live {
-        self.live.back_mut().expect("a segment is always in use")
+    fn current_mut(&mut self) -> &mut LiveSegment {
+        self.segments.back_mut().expect("a segment is always in use")
     }
 
     /// The name of a segment in a message.
-    fn spoilt(number: u64) -> io::Error {
+    fn corrupt_segment(number: u64) -> io::Error {
         let name = segment_name(number);
         io::Error::new(io::ErrorKind::InvalidData, format!("{name} has rotted while in use"))
     }

@@ -4,26 +4,32 @@ use std::{collections::BTreeMap, time::Duration};
 
 use histcheck::{Action, Outcome};
 use protocol::{Core, NodeId, Rng, Time};
-use sim::{Io, Plan};
+use sim::{FaultPlan, Io};
 
 use crate::{
-    history::Ending,
+    code_probes::CodeProbes,
+    history::OperationResult,
     hosts::{Hosts, Timers},
-    rare::Rare,
-    workload::{Load, Workload},
+    workload::{Workload, WorkloadParams},
 };
 
 /// The usual latency between a client and a node.
 const LATENCY: (Duration, Duration) = (Duration::from_micros(50), Duration::from_micros(300));
 /// The latency of a straggler.
-const STRAGGLER: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+const STRAGGLER_LATENCY: (Duration, Duration) =
+    (Duration::from_millis(200), Duration::from_secs(5));
 /// How often scripted clients look for orders.
-const POLL: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Translates between the actions of a history and the shipped clerk of a store.
 pub trait Clerk<C: Core> {
     fn begin(&mut self, action: Action) -> Step<C>;
-    fn on_result(&mut self, action: &Action, result: Attempt<C>, rare: &mut Rare) -> Step<C>;
+    fn on_result(
+        &mut self,
+        action: &Action,
+        result: RpcResult<C>,
+        probes: &mut CodeProbes,
+    ) -> Step<C>;
     fn abandon(&mut self);
 }
 
@@ -31,32 +37,32 @@ pub trait Clerk<C: Core> {
 pub enum Step<C: Core> {
     /// It sends a request after a pause.
     Send(Duration, NodeId, C::Request),
-    End(Ending),
+    End(OperationResult),
 }
 
 /// How an attempt ended.
-pub enum Attempt<C: Core> {
+pub enum RpcResult<C: Core> {
     Reply(C::Reply),
     Unreachable,
     Timeout,
 }
 
 /// A client and the number of its attempt.
-type Sender = (usize, u64);
+type AttemptId = (usize, u64);
 
 enum Event<C: Core> {
     Poll,
     Begin(usize),
-    Deliver(Sender, NodeId, C::Request),
-    Result(Sender, Attempt<C>),
+    Deliver(AttemptId, NodeId, C::Request),
+    Result(AttemptId, RpcResult<C>),
 }
 
 /// A request that has arrived at a node and is not answered yet.
-pub struct Pending<C: Core> {
+pub struct PendingRequest<C: Core> {
     /// `None` if a script sent it without a clerk.
-    sender: Option<Sender>,
+    attempt_id: Option<AttemptId>,
     pub to: NodeId,
-    pub at: Time,
+    pub arrived_at: Time,
     pub request: C::Request,
 }
 
@@ -64,61 +70,70 @@ pub struct Client<C: Core> {
     clerk: Box<dyn Clerk<C>>,
     attempt: u64,
     /// After how long it abandons an operation while faults occur.
-    limit: Duration,
-    pub patience: Duration,
+    abandon_after: Duration,
+    pub timeout: Duration,
     /// The latency of its requests to some nodes.
     pub delays: BTreeMap<NodeId, (Duration, Duration)>,
     /// Whether all replies to it are lost.
-    pub is_deaf: bool,
+    pub is_dropping_replies: bool,
 }
 
 pub struct Clients<C: Core> {
     pub all: Vec<Client<C>>,
     pub workload: Workload,
-    pub pending: BTreeMap<u64, Pending<C>>,
+    pub pending: BTreeMap<u64, PendingRequest<C>>,
     /// The reply to the latest request that a script sent without a clerk.
     pub raw_reply: Option<C::Reply>,
     /// Messages to and from these nodes that are lost, per mille.
-    pub lossy: BTreeMap<NodeId, u64>,
+    pub loss_by_node: BTreeMap<NodeId, u64>,
     pub rng: Rng,
-    tickets: u64,
+    last_request_id: u64,
     timers: Timers<Event<C>>,
 }
 
 impl<C: Core> Clients<C> {
-    pub fn new(load: Load, plan: &Plan) -> Self {
+    pub fn new(load: WorkloadParams, plan: &FaultPlan) -> Self {
         Self {
             all: Vec::new(),
-            workload: Workload::new(load, load.clients, plan.storm_until),
+            workload: Workload::new(load, load.clients, plan.fault_phase_end),
             pending: BTreeMap::new(),
             raw_reply: None,
-            lossy: BTreeMap::new(),
+            loss_by_node: BTreeMap::new(),
             rng: Rng::new(plan.seed).fork(0xC1_1E_47),
-            tickets: 0,
+            last_request_id: 0,
             timers: Timers::new(0),
         }
     }
 
     pub fn add(&mut self, clerk: Box<dyn Clerk<C>>) -> usize {
-        let Load { hasty, patience, .. } = self.workload.load;
-        let limit = Duration::from_millis(200 << self.rng.below(4));
-        let limit = if self.rng.chance(hasty) { limit } else { Duration::MAX };
+        let WorkloadParams { abandon_rate, timeout, .. } = self.workload.params;
+        let abandon_after = Duration::from_millis(200 << self.rng.below(4));
+        let abandon_after =
+            if self.rng.chance(abandon_rate) { abandon_after } else { Duration::MAX };
         let delays = BTreeMap::new();
-        self.all.push(Client { clerk, attempt: 0, limit, patience, delays, is_deaf: false });
+        self.all.push(Client {
+            clerk,
+            attempt: 0,
+            abandon_after,
+            timeout,
+            delays,
+            is_dropping_replies: false,
+        });
         self.workload.history.add_client()
     }
 
     /// Notes that a request arrives at a node, and returns its ticket.
-    pub fn ticket(
+    pub fn add_pending(
         &mut self,
-        sender: Option<Sender>,
+        attempt_id: Option<AttemptId>,
         to: NodeId,
-        at: Time,
+        arrived_at: Time,
         request: C::Request,
     ) -> u64 {
-        self.tickets += 1;
-        self.pending.insert(self.tickets, Pending { sender, to, at, request });
-        self.tickets
+        self.last_request_id += 1;
+        self.pending
+            .insert(self.last_request_id, PendingRequest { attempt_id, to, arrived_at, request });
+        self.last_request_id
     }
 
     /// Handles a timer of the clients and ignores others. Returns the request that it delivered.
@@ -126,40 +141,45 @@ impl<C: Core> Clients<C> {
         &mut self,
         token: u64,
         hosts: &Hosts,
-        rare: &mut Rare,
+        probes: &mut CodeProbes,
         io: &mut Io<C>,
-    ) -> Option<&Pending<C>> {
+    ) -> Option<&PendingRequest<C>> {
         if token == 0 {
             self.start(io);
         }
-        match self.timers.set.remove(&token)? {
+        match self.timers.pending.remove(&token)? {
             Event::Poll => {
-                while let Some(client) = self.workload.orders.keys().next() {
+                while let Some(client) = self.workload.scripted.keys().next() {
                     self.begin(*client, io);
                 }
-                self.timers.set(io, POLL, Event::Poll);
+                self.timers.schedule(io, POLL_INTERVAL, Event::Poll);
             }
             Event::Begin(client) => self.begin(client, io),
-            Event::Deliver(sender, to, _) if hosts.down.contains(&to) => {
+            Event::Deliver(attempt_id, to, _) if hosts.down.contains(&to) => {
                 // Usually the host refuses the connection; otherwise the attempt times out.
                 if io.rng.chance(700) {
-                    self.timers.set(io, LATENCY.1, Event::Result(sender, Attempt::Unreachable));
+                    self.timers.schedule(
+                        io,
+                        LATENCY.1,
+                        Event::Result(attempt_id, RpcResult::Unreachable),
+                    );
                 }
             }
-            Event::Deliver(sender, to, request) => {
-                let ticket = self.ticket(Some(sender), to, io.now, request.clone());
-                io.request(Duration::ZERO, to, ticket, request);
-                return self.pending.get(&ticket);
+            Event::Deliver(attempt_id, to, request) => {
+                let request_id = self.add_pending(Some(attempt_id), to, io.now, request.clone());
+                io.request(Duration::ZERO, to, request_id, request);
+                return self.pending.get(&request_id);
             }
             Event::Result((client, attempt), result) => {
-                let it = &mut self.all[client];
-                let open = self.workload.open(client).filter(|_| it.attempt == attempt)?;
-                let mut step = it.clerk.on_result(&open.action, result, rare);
+                let state = &mut self.all[client];
+                let operation =
+                    self.workload.pending(client).filter(|_| state.attempt == attempt)?;
+                let mut step = state.clerk.on_result(&operation.action, result, probes);
                 if matches!(step, Step::Send(..))
-                    && self.workload.is_overdue(client, io.now, it.limit)
+                    && self.workload.is_overdue(client, io.now, state.abandon_after)
                 {
-                    it.clerk.abandon();
-                    rare.saw("client gave up");
+                    state.clerk.abandon();
+                    probes.hit("client gave up");
                     step = Step::End((Outcome::Unknown, None));
                 }
                 self.step(client, step, io);
@@ -168,23 +188,23 @@ impl<C: Core> Clients<C> {
         None
     }
 
-    pub fn on_reply(&mut self, ticket: u64, reply: C::Reply, io: &mut Io<C>) {
-        let Some(pending) = self.pending.remove(&ticket) else { return };
-        let Some(sender) = pending.sender else { return self.raw_reply = Some(reply) };
-        if let Some(latency) = self.latency(pending.to, io)
-            && !self.all[sender.0].is_deaf
+    pub fn on_reply(&mut self, request_id: u64, reply: C::Reply, io: &mut Io<C>) {
+        let Some(pending) = self.pending.remove(&request_id) else { return };
+        let Some(attempt_id) = pending.attempt_id else { return self.raw_reply = Some(reply) };
+        if let Some(latency) = self.random_latency(pending.to, io)
+            && !self.all[attempt_id.0].is_dropping_replies
         {
-            self.timers.set(io, latency, Event::Result(sender, Attempt::Reply(reply)));
+            self.timers.schedule(io, latency, Event::Result(attempt_id, RpcResult::Reply(reply)));
         }
     }
 
     fn start(&mut self, io: &mut Io<C>) {
-        for client in &self.workload.random {
+        for client in &self.workload.random_clients {
             let pause = io.rng.between(Duration::ZERO, Duration::from_millis(50));
-            self.timers.set(io, pause, Event::Begin(*client));
+            self.timers.schedule(io, pause, Event::Begin(*client));
         }
-        if self.workload.random.is_empty() {
-            self.timers.set(io, POLL, Event::Poll);
+        if self.workload.random_clients.is_empty() {
+            self.timers.schedule(io, POLL_INTERVAL, Event::Poll);
         }
     }
 
@@ -197,28 +217,40 @@ impl<C: Core> Clients<C> {
 
     fn step(&mut self, client: usize, step: Step<C>, io: &mut Io<C>) {
         match step {
-            Step::Send(after, to, request) => {
+            Step::Send(delay, to, request) => {
                 self.all[client].attempt += 1;
-                let it = &self.all[client];
-                let sender = (client, it.attempt);
-                self.timers.set(io, after + it.patience, Event::Result(sender, Attempt::Timeout));
-                let Some(usual) = self.latency(to, io) else { return };
-                let latency = it.delays.get(&to).map_or(usual, |it| io.rng.between(it.0, it.1));
-                self.timers.set(io, after + latency, Event::Deliver(sender, to, request));
+                let state = &self.all[client];
+                let attempt_id = (client, state.attempt);
+                self.timers.schedule(
+                    io,
+                    delay + state.timeout,
+                    Event::Result(attempt_id, RpcResult::Timeout),
+                );
+                let Some(default_latency) = self.random_latency(to, io) else { return };
+                let latency = state
+                    .delays
+                    .get(&to)
+                    .map_or(default_latency, |range| io.rng.between(range.0, range.1));
+                self.timers.schedule(io, delay + latency, Event::Deliver(attempt_id, to, request));
             }
-            Step::End(ending) => {
-                self.workload.history.end(client, io.now.0, ending);
-                let pause = io.rng.between(Duration::from_micros(1), self.workload.load.think);
-                self.timers.set(io, pause, Event::Begin(client));
+            Step::End(result) => {
+                self.workload.history.end(client, io.now.0, result);
+                let pause =
+                    io.rng.between(Duration::from_micros(1), self.workload.params.max_think_time);
+                self.timers.schedule(io, pause, Event::Begin(client));
             }
         }
     }
 
     /// Draws the latency of a message to or from `node`; `None` if it is lost.
-    fn latency(&self, node: NodeId, io: &mut Io<C>) -> Option<Duration> {
-        let load = if io.now < self.workload.storm_until { self.workload.load } else { Load::NONE };
-        let (least, most) = if io.rng.chance(load.stragglers) { STRAGGLER } else { LATENCY };
-        let loss = self.lossy.get(&node).unwrap_or(&load.loss);
-        (!io.rng.chance(*loss)).then(|| io.rng.between(least, most))
+    fn random_latency(&self, node: NodeId, io: &mut Io<C>) -> Option<Duration> {
+        let load = if io.now < self.workload.fault_phase_end {
+            self.workload.params
+        } else {
+            WorkloadParams::SCRIPTED
+        };
+        let (min, max) = if io.rng.chance(load.stragglers) { STRAGGLER_LATENCY } else { LATENCY };
+        let loss = self.loss_by_node.get(&node).unwrap_or(&load.loss);
+        (!io.rng.chance(*loss)).then(|| io.rng.between(min, max))
     }
 }

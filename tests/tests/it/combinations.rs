@@ -15,18 +15,18 @@ use futures_util::future::join_all;
 use histcheck::{Action, Outcome};
 use kvpaxos::{Client, Connections, server};
 use net::{
-    Addr, Memory, Network, Tcp,
-    suite::{free_addrs, open_when_free},
+    Addr, MemoryNetwork, Network, TcpNetwork,
+    conformance::{free_addrs, open_when_free},
 };
 use paxosrsm::{
+    consensus::{ConsensusEngine, MultiPaxos, NetworkConfig, SingleNodeEngine},
     core::Config,
-    engine::{Engine, MultiPaxos, Neighbours, Single},
-    server::{Group, OpenError},
+    server::{OpenError, ReplicaNode},
     storage::{LogConfig, Storage},
 };
 use protocol::{NodeId, Rng};
 use tempfile::TempDir;
-use wal::{ClusterId, RealDisk, SimDisk, Snapshots};
+use wal::{ClusterId, RealDisk, SimDisk, SnapshotStore};
 
 /// The third log of the examples, as it stands there.
 #[allow(dead_code, reason = "an example has a `main` of its own")]
@@ -36,135 +36,142 @@ mod third_log;
 use third_log::PlainLog;
 
 use crate::{
-    history::{History, Mix},
+    history::{History, OperationMix},
     kv_client::perform,
 };
 
 const CLUSTER: u64 = 11;
 const CLIENTS: u64 = 4;
 /// Operations of one client in one life of the group.
-const OPERATIONS: u64 = 30;
-const LIVES: u64 = 3;
-const MIX: Mix = Mix { keys: 3, reads: 250, ..Mix::PLAIN };
+const OPERATIONS_PER_ROUND: u64 = 30;
+const ROUNDS: u64 = 3;
+const MIX: OperationMix = OperationMix { keys: 3, read_rate: 250, ..OperationMix::DEFAULT };
 /// So few bytes that each life takes several snapshots.
 const SNAPSHOT_BYTES: u64 = 1500;
 /// How long anything may take on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Where a group's records and snapshots go.
-enum Kept {
+enum StorageBackend {
     /// Nowhere: nothing outlives its process.
-    Nowhere,
+    Memory,
     /// In files below this directory.
-    InFiles(TempDir),
+    Files(TempDir),
     /// In one plain file each, below this directory.
-    InPlainLogs(TempDir),
+    PlainLogs(TempDir),
     /// On simulated disks, whose power is cut under running servers.
-    OnSimulatedDisks(BTreeMap<NodeId, SimDisk>),
+    SimDisks(BTreeMap<NodeId, SimDisk>),
 }
 
-fn in_memory(_: &[NodeId]) -> Kept {
-    Kept::Nowhere
+fn in_memory(_: &[NodeId]) -> StorageBackend {
+    StorageBackend::Memory
 }
 
-fn in_files(members: &[NodeId]) -> Kept {
-    let home = TempDir::new().expect("a directory");
+fn in_files(members: &[NodeId]) -> StorageBackend {
+    let root = TempDir::new().expect("a directory");
     for id in members {
-        let dir = home.path().join(id.to_string());
+        let dir = root.path().join(id.to_string());
         Storage::init(&dir, CLUSTER, *id, &LogConfig::small()).expect("a new directory");
     }
-    Kept::InFiles(home)
+    StorageBackend::Files(root)
 }
 
-fn in_plain_logs(members: &[NodeId]) -> Kept {
-    let home = TempDir::new().expect("a directory");
+fn in_plain_logs(members: &[NodeId]) -> StorageBackend {
+    let root = TempDir::new().expect("a directory");
     for id in members {
-        std::fs::create_dir(home.path().join(id.to_string())).expect("a new directory");
+        std::fs::create_dir(root.path().join(id.to_string())).expect("a new directory");
     }
-    Kept::InPlainLogs(home)
+    StorageBackend::PlainLogs(root)
 }
 
-fn on_simulated_disks(members: &[NodeId]) -> Kept {
+fn on_simulated_disks(members: &[NodeId]) -> StorageBackend {
     let cluster = ClusterId(u128::from(CLUSTER));
     let disk = |id: &NodeId| {
         let disk = SimDisk::new();
         wal::init(&disk, cluster, *id, &LogConfig::small()).expect("a new disk");
         (*id, disk)
     };
-    Kept::OnSimulatedDisks(members.iter().map(disk).collect())
+    StorageBackend::SimDisks(members.iter().map(disk).collect())
 }
 
-impl Kept {
-    fn storage(&self, id: NodeId, life: u64) -> Storage {
+impl StorageBackend {
+    fn storage(&self, id: NodeId, incarnation: u64) -> Storage {
         let opened = match self {
-            Self::Nowhere => return Storage::memory(u64::from(id.0)),
-            Self::InFiles(home) => {
-                let dir = home.path().join(id.to_string());
+            Self::Memory => return Storage::in_memory(u64::from(id.0)),
+            Self::Files(root) => {
+                let dir = root.path().join(id.to_string());
                 Storage::open(&dir, CLUSTER, id, LogConfig::small())
             }
-            Self::InPlainLogs(home) => {
-                let dir = home.path().join(id.to_string());
+            Self::PlainLogs(root) => {
+                let dir = root.path().join(id.to_string());
                 let disk = Arc::new(RealDisk::open(&dir).expect("nobody else has it"));
                 let (log, first, records) = PlainLog::open(disk.clone()).expect("a sound log");
                 return Storage {
                     log: Box::new(log),
-                    kept: (first, records),
-                    snapshots: Arc::new(Snapshots::new(disk)),
-                    ..Storage::memory(u64::from(id.0) << 32 | life)
+                    recovered: (first, records),
+                    snapshots: Arc::new(SnapshotStore::new(disk)),
+                    ..Storage::in_memory(u64::from(id.0) << 32 | incarnation)
                 };
             }
-            Self::OnSimulatedDisks(disks) => {
-                Storage::on(Arc::new(disks[&id].clone()), CLUSTER, id, LogConfig::small())
+            Self::SimDisks(disks) => {
+                Storage::open_on(Arc::new(disks[&id].clone()), CLUSTER, id, LogConfig::small())
             }
         };
         opened.unwrap_or_else(|error| panic!("{id}: {error}"))
     }
 
-    fn survives(&self) -> bool {
-        !matches!(self, Self::Nowhere)
+    fn is_persistent(&self) -> bool {
+        !matches!(self, Self::Memory)
     }
 }
 
 /// A tower, some of its servers running.
-struct Tower<E: Engine> {
-    engine: fn(NodeId, &[NodeId]) -> E,
-    kept: Kept,
+struct TestCluster<E: ConsensusEngine> {
+    new_runtime: fn(NodeId, &[NodeId]) -> E,
+    backend: StorageBackend,
     network: Arc<dyn Network>,
     addrs: BTreeMap<NodeId, Addr>,
-    running: BTreeMap<NodeId, Group<E>>,
-    lives: u64,
-    cuts: u64,
+    running: BTreeMap<NodeId, ReplicaNode<E>>,
+    starts: u64,
+    power_cuts: u64,
 }
 
-fn alone(me: NodeId, _: &[NodeId]) -> Single {
-    Single(me)
+fn single_node(me: NodeId, _: &[NodeId]) -> SingleNodeEngine {
+    SingleNodeEngine(me)
 }
 
 /// Multi-Paxos with short patience.
-fn paxos(me: NodeId, members: &[NodeId]) -> MultiPaxos {
+fn multi_paxos(me: NodeId, members: &[NodeId]) -> MultiPaxos {
     MultiPaxos {
-        heartbeat: Duration::from_millis(40),
+        heartbeat_interval: Duration::from_millis(40),
         election_timeout: Duration::from_millis(250),
         probe_timeout: Duration::from_millis(60),
-        trailing: 8,
+        trailing_slots: 8,
         ..MultiPaxos::new(me, members.to_vec())
     }
 }
 
-impl<E: Engine> Tower<E> {
+impl<E: ConsensusEngine> TestCluster<E> {
     async fn new(
         count: u16,
-        engine: fn(NodeId, &[NodeId]) -> E,
-        kept: fn(&[NodeId]) -> Kept,
+        new_runtime: fn(NodeId, &[NodeId]) -> E,
+        new_backend: fn(&[NodeId]) -> StorageBackend,
         network: Arc<dyn Network>,
     ) -> Self {
         let members: Vec<NodeId> = (1..=count).map(NodeId).collect();
         let addrs = free_addrs(&*network, &members).await;
-        let kept = kept(&members);
-        let mut tower =
-            Self { engine, kept, network, addrs, running: BTreeMap::new(), lives: 0, cuts: 0 };
-        tower.start_all().await;
-        tower
+        let backend = new_backend(&members);
+        let mut cluster = Self {
+            new_runtime,
+            backend,
+            network,
+            addrs,
+            running: BTreeMap::new(),
+            starts: 0,
+            power_cuts: 0,
+        };
+        cluster.start_all().await;
+        cluster
     }
 
     fn members(&self) -> Vec<NodeId> {
@@ -173,9 +180,9 @@ impl<E: Engine> Tower<E> {
 
     async fn start(&mut self, me: NodeId) {
         let open = || {
-            self.lives += 1;
-            let storage = self.kept.storage(me, self.lives);
-            let neighbours = Neighbours {
+            self.starts += 1;
+            let storage = self.backend.storage(me, self.starts);
+            let peer_config = NetworkConfig {
                 network: Arc::clone(&self.network),
                 cluster: CLUSTER,
                 me,
@@ -183,8 +190,8 @@ impl<E: Engine> Tower<E> {
                 seed: storage.seed,
             };
             let config = Config { me, snapshot_bytes: SNAPSHOT_BYTES };
-            let engine = (self.engine)(me, &self.members());
-            server::open(engine, config, storage, neighbours)
+            let runtime = (self.new_runtime)(me, &self.members());
+            server::open(runtime, config, storage, peer_config)
         };
         let opened = open_when_free(open, |error| matches!(error, OpenError::Listen { .. })).await;
         self.running.insert(me, opened.unwrap_or_else(|error| panic!("{me}: {error}")));
@@ -199,13 +206,13 @@ impl<E: Engine> Tower<E> {
     /// Stops a server; if its disk is a simulated one, by cutting its power.
     async fn stop(&mut self, id: NodeId) {
         let Some(group) = self.running.remove(&id) else { return };
-        if let Kept::OnSimulatedDisks(disks) = &self.kept {
-            self.cuts += 1;
-            disks[&id].crash(self.cuts);
+        if let StorageBackend::SimDisks(disks) = &self.backend {
+            self.power_cuts += 1;
+            disks[&id].crash(self.power_cuts);
             // Whether it noticed, or was idle, does not matter: it is gone.
-            let _ = group.stop().await;
+            let _ = group.shutdown().await;
         } else {
-            group.stop().await.expect("its log is sound");
+            group.shutdown().await.expect("its log is sound");
         }
     }
 
@@ -220,9 +227,9 @@ impl<E: Engine> Tower<E> {
         Connections::new(Arc::clone(&self.network), CLUSTER, self.addrs.clone(), 1)
     }
 
-    async fn ends_equal(&self) {
+    async fn wait_for_equal_digests(&self) {
         let connections = self.connections();
-        until("all servers hold the same", async || {
+        wait_until("all servers hold the same", async || {
             let mut digests = Vec::new();
             for id in self.addrs.keys() {
                 digests.extend(connections.digest(*id).await);
@@ -233,10 +240,10 @@ impl<E: Engine> Tower<E> {
     }
 }
 
-async fn until(what: &str, mut so: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !so().await {
-        assert!(Instant::now() < deadline, "it never came true: {what}");
+async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    while !condition().await {
+        assert!(Instant::now() < deadline, "it never came true: {description}");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
@@ -258,77 +265,80 @@ impl Recorder {
         let id = self.history.borrow_mut().add_client();
         let mut rng = Rng::new(id as u64);
         let mut client = Client::new(connections, rng.next_u64());
-        client.budget = PATIENCE;
+        client.timeout = TEST_TIMEOUT;
         let now = || self.start.elapsed().as_nanos() as u64;
         for number in 0..count {
             let action = action(id, number, &mut rng);
             self.history.borrow_mut().begin(id, now(), action.clone());
-            let ending = perform(&mut client, action).await;
-            assert!(matches!(ending.0, Outcome::Ok(_)), "{ending:?}");
-            self.history.borrow_mut().end(id, now(), ending);
+            let result = perform(&mut client, action).await;
+            assert!(matches!(result.0, Outcome::Ok(_)), "{result:?}");
+            self.history.borrow_mut().end(id, now(), result);
         }
     }
 }
 
-async fn serves<E: Engine>(
+async fn test_combination<E: ConsensusEngine>(
     count: u16,
-    engine: fn(NodeId, &[NodeId]) -> E,
-    kept: fn(&[NodeId]) -> Kept,
+    new_runtime: fn(NodeId, &[NodeId]) -> E,
+    new_backend: fn(&[NodeId]) -> StorageBackend,
     network: Arc<dyn Network>,
 ) {
-    let mut tower = Tower::new(count, engine, kept, network).await;
+    let mut cluster = TestCluster::new(count, new_runtime, new_backend, network).await;
     let recorder = Recorder { history: RefCell::default(), start: Instant::now() };
-    let ended = || recorder.history.borrow().ended.len();
-    let random = |id, _, rng: &mut Rng| recorder.history.borrow().choose(id, &MIX, rng);
-    for life in 0..LIVES {
-        let clients = join_all(
-            (0..CLIENTS).map(|_| recorder.run_client(tower.connections(), OPERATIONS, &random)),
-        );
-        let some = ended() + (CLIENTS * OPERATIONS / 3) as usize;
-        let victim = NodeId(1 + life as u16 % count);
+    let completed = || recorder.history.borrow().completed.len();
+    let random = |id, _, rng: &mut Rng| recorder.history.borrow().random_action(id, &MIX, rng);
+    for round in 0..ROUNDS {
+        let clients =
+            join_all((0..CLIENTS).map(|_| {
+                recorder.run_client(cluster.connections(), OPERATIONS_PER_ROUND, &random)
+            }));
+        let restart_threshold = completed() + (CLIENTS * OPERATIONS_PER_ROUND / 3) as usize;
+        let victim = NodeId(1 + round as u16 % count);
         let restart = async {
-            if tower.kept.survives() {
-                until("work is under way", async || ended() >= some).await;
-                tower.stop(victim).await;
-                tower.start(victim).await;
+            if cluster.backend.is_persistent() {
+                wait_until("work is under way", async || completed() >= restart_threshold).await;
+                cluster.stop(victim).await;
+                cluster.start(victim).await;
             }
         };
         tokio::join!(clients, restart);
-        if tower.kept.survives() {
-            tower.restart_all().await;
+        if cluster.backend.is_persistent() {
+            cluster.restart_all().await;
         }
     }
     recorder
-        .run_client(tower.connections(), MIX.keys, &|_, key, _| Action::Get { key: Mix::key(key) })
+        .run_client(cluster.connections(), MIX.keys, &|_, key, _| Action::Get {
+            key: OperationMix::key(key),
+        })
         .await;
-    tower.ends_equal().await;
-    let report = histcheck::check(&recorder.history.borrow().ended, PATIENCE);
+    cluster.wait_for_equal_digests().await;
+    let report = histcheck::check(&recorder.history.borrow().completed, TEST_TIMEOUT);
     assert!(report.passed(), "{report}");
-    for id in tower.members() {
-        tower.stop(id).await;
+    for id in cluster.members() {
+        cluster.stop(id).await;
     }
 }
 
-fn pipes() -> Arc<dyn Network> {
-    Arc::new(Memory::new())
+fn memory_network() -> Arc<dyn Network> {
+    Arc::new(MemoryNetwork::new())
 }
 
-fn sockets() -> Arc<dyn Network> {
-    Arc::new(Tcp)
+fn tcp_network() -> Arc<dyn Network> {
+    Arc::new(TcpNetwork)
 }
 
 #[tokio::test]
-async fn each_implementation_serves() {
-    serves(1, alone, in_files, pipes()).await;
-    serves(3, paxos, in_memory, pipes()).await;
-    serves(3, paxos, in_files, sockets()).await;
-    serves(3, paxos, in_plain_logs, sockets()).await;
-    serves(3, paxos, on_simulated_disks, pipes()).await;
+async fn every_layer_combination_is_linearizable() {
+    test_combination(1, single_node, in_files, memory_network()).await;
+    test_combination(3, multi_paxos, in_memory, memory_network()).await;
+    test_combination(3, multi_paxos, in_files, tcp_network()).await;
+    test_combination(3, multi_paxos, in_plain_logs, tcp_network()).await;
+    test_combination(3, multi_paxos, on_simulated_disks, memory_network()).await;
     if sim::is_soak() {
-        for kept in [in_memory, in_files, in_plain_logs, on_simulated_disks] {
-            for network in [pipes, sockets] {
-                serves(1, alone, kept, network()).await;
-                serves(3, paxos, kept, network()).await;
+        for backend in [in_memory, in_files, in_plain_logs, on_simulated_disks] {
+            for network in [memory_network, tcp_network] {
+                test_combination(1, single_node, backend, network()).await;
+                test_combination(3, multi_paxos, backend, network()).await;
             }
         }
     }

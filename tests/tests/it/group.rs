@@ -1,96 +1,96 @@
 //! A group of Multi-Paxos replicas with any state machine: recovery, snapshots and invariants.
 
-mod disks;
-mod watch;
+mod invariants;
+mod snapshots;
 
 use std::time::Duration;
 
 use paxos::{
     Paxos, Slot,
-    invariants::{Judge, witness_reply, witness_request},
+    invariants::{InvariantChecker, check_reply_is_durable, check_request_is_durable},
 };
 use paxosrsm::{
-    Agreement, Replica, Restored, StateMachine,
+    Consensus, Replica, Restored, StateMachine,
     message::{Output, Reply, Request},
 };
-use protocol::{NodeId, Word};
-use sim::{Checked, Io, View, world::Record};
+use protocol::{Action, NodeId};
+use sim::{CheckResult, Io, View, world::Record};
 
 use crate::{
+    code_probes::CodeProbes,
     hosts::{Hosts, Timers},
-    rare::Rare,
 };
-use disks::{Disks, Finished};
-use watch::Watch;
+use invariants::ReplicaChecker;
+use snapshots::{DiskCompletion, SimSnapshots};
 
-/// The ticket of `Request::Saved` is this plus what the snapshot covers.
-const SAVED: u64 = 1 << 40;
+/// The ticket of `Request::SnapshotSaved` is this plus what the snapshot covers.
+const SAVED_REQUEST_ID_BASE: u64 = 1 << 40;
 
 type Node<M> = Replica<Paxos, M>;
 
 /// The settings of a replica group.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct GroupParams {
     /// Replicas.
     pub replicas: u16,
     /// Another election timeout than the default; short ones make for many leaders.
-    pub timeout: Option<Duration>,
+    pub election_timeout: Option<Duration>,
     /// A replica takes a snapshot after so many bytes.
     pub snapshot_bytes: u64,
     /// Slots kept behind a snapshot.
-    pub trailing: u64,
+    pub trailing_slots: u64,
     /// Batches in flight.
-    pub window: usize,
+    pub max_in_flight_batches: usize,
     /// Commands in one batch.
-    pub batch_commands: usize,
+    pub max_batch_commands: usize,
     /// Commands that may wait at a leader.
-    pub queue_commands: usize,
+    pub max_queue_commands: usize,
     /// Bytes in one page of a promise or of fetched values.
-    pub page_bytes: usize,
+    pub max_page_bytes: usize,
     /// Bytes of a snapshot read at a time.
-    pub piece_bytes: usize,
+    pub chunk_bytes: usize,
     /// The longest time a snapshot takes to be written.
-    pub write_time: Duration,
+    pub max_write_time: Duration,
     /// Snapshots that cannot be written, per mille.
-    pub write_failures: u64,
+    pub write_failure_rate: u64,
 }
 
-impl Settings {
+impl GroupParams {
     /// The defaults of every layer.
-    pub fn plain(replicas: u16) -> Self {
+    pub fn new(replicas: u16) -> Self {
         Self {
             replicas,
-            timeout: None,
+            election_timeout: None,
             snapshot_bytes: 64 << 20,
-            trailing: 1024,
-            window: 4,
-            batch_commands: 1024,
-            queue_commands: 16_384,
-            page_bytes: 1 << 20,
-            piece_bytes: paxosrsm::message::CHUNK,
-            write_time: Duration::from_millis(1),
-            write_failures: 0,
+            trailing_slots: 1024,
+            max_in_flight_batches: 4,
+            max_batch_commands: 1024,
+            max_queue_commands: 16_384,
+            max_page_bytes: 1 << 20,
+            chunk_bytes: paxosrsm::message::MAX_CHUNK_BYTES,
+            max_write_time: Duration::from_millis(1),
+            write_failure_rate: 0,
         }
     }
 
     /// The configuration of one node's Paxos.
-    pub fn paxos(&self, me: NodeId, members: Vec<NodeId>) -> paxos::Config {
+    pub fn paxos_config(&self, me: NodeId, members: Vec<NodeId>) -> paxos::Config {
         let mut config = paxos::Config::new(me, members);
-        if let Some(timeout) = self.timeout {
-            config.election_timeout = timeout;
-            config.heartbeat = timeout / 7;
-            config.probe_timeout = timeout / 4;
+        if let Some(election_timeout) = self.election_timeout {
+            config.election_timeout = election_timeout;
+            config.heartbeat_interval = election_timeout / 7;
+            config.probe_timeout = election_timeout / 4;
         }
-        config.trailing = self.trailing;
-        config.window = self.window;
-        config.batch_commands = self.batch_commands;
-        config.queue_commands = self.queue_commands;
-        config.page_bytes = self.page_bytes;
+        config.trailing_slots = self.trailing_slots;
+        config.max_in_flight_batches = self.max_in_flight_batches;
+        config.max_batch_commands = self.max_batch_commands;
+        config.max_queue_commands = self.max_queue_commands;
+        config.max_page_bytes = self.max_page_bytes;
         config
     }
 
     /// The configuration of one replica.
-    pub fn replica(&self, me: NodeId) -> paxosrsm::Config {
+    pub fn replica_config(&self, me: NodeId) -> paxosrsm::Config {
         let mut config = paxosrsm::Config::new(me);
         config.snapshot_bytes = self.snapshot_bytes;
         config
@@ -99,21 +99,21 @@ impl Settings {
 
 #[derive(Debug)]
 pub struct ReplicaGroup {
-    settings: Settings,
+    params: GroupParams,
     members: Vec<NodeId>,
-    pub judge: Judge,
-    pub disks: Disks,
-    pub watch: Watch,
-    timers: Timers<Finished>,
+    pub paxos_checker: InvariantChecker,
+    pub snapshots: SimSnapshots,
+    pub checker: ReplicaChecker,
+    timers: Timers<DiskCompletion>,
 }
 
 impl ReplicaGroup {
-    pub fn new(settings: &Settings, members: Vec<NodeId>) -> Self {
+    pub fn new(params: &GroupParams, members: Vec<NodeId>) -> Self {
         Self {
-            settings: settings.clone(),
-            judge: Judge::new(members.len()),
-            disks: Disks::default(),
-            watch: Watch::default(),
+            params: params.clone(),
+            paxos_checker: InvariantChecker::new(members.len()),
+            snapshots: SimSnapshots::default(),
+            checker: ReplicaChecker::default(),
             timers: Timers::new(members[0].0.into()),
             members,
         }
@@ -127,25 +127,31 @@ impl ReplicaGroup {
         records: Vec<Record<Node<M>>>,
         empty: M,
     ) -> Node<M> {
-        let restored = match self.disks.newest(node) {
-            Some((_, image)) => Restored::open(image).expect("a durable snapshot can be opened"),
-            None => Restored::fresh(empty),
+        let restored = match self.snapshots.newest(node) {
+            Some((_, snapshot)) => {
+                Restored::from_snapshot(snapshot).expect("a durable snapshot can be opened")
+            }
+            None => Restored::initial(empty),
         };
         let applied = Slot(restored.applied.0);
-        let paxos =
-            Paxos::recover(self.settings.paxos(node, self.members.clone()), seed, applied, records)
-                .expect("the configuration is sound");
+        let paxos = Paxos::recover(
+            self.params.paxos_config(node, self.members.clone()),
+            seed,
+            applied,
+            records,
+        )
+        .expect("the configuration is sound");
         assert!(
-            paxos.ledger().floor() <= applied,
+            paxos.acceptor().floor() <= applied,
             "S12 order: {node} comes back with a floor of {}, but its snapshot covers {applied}",
-            paxos.ledger().floor()
+            paxos.acceptor().floor()
         );
-        Replica::new(self.settings.replica(node), paxos, restored)
+        Replica::new(self.params.replica_config(node), paxos, restored)
     }
 
     pub fn on_start<M: StateMachine>(&mut self, node: NodeId, core: &Node<M>) {
-        self.judge.crashed(node);
-        self.watch.born(node, core.applied());
+        self.paxos_checker.on_crash(node);
+        self.checker.on_start(node, core.applied());
     }
 
     pub fn on_output<M: StateMachine>(
@@ -153,26 +159,28 @@ impl ReplicaGroup {
         node: NodeId,
         output: Output,
         hosts: &Hosts,
-        rare: &mut Rare,
+        probes: &mut CodeProbes,
         io: &mut Io<Node<M>>,
     ) {
-        let whose = (node, hosts.lives[&node]);
-        let (after, finished) = match output {
-            Output::Save { upto, image } => {
-                self.watch.on_save(node);
-                self.disks.save(whose, upto, image.write().into(), &self.settings, io)
+        let issuer = (node, hosts.incarnations[&node]);
+        let (delay, completion) = match output {
+            Output::SaveSnapshot { upto, snapshot } => {
+                self.checker.on_save(node);
+                self.snapshots.save(issuer, upto, snapshot.into_bytes().into(), &self.params, io)
             }
-            Output::Load { ticket, chunk } => {
-                self.disks.load(whose, ticket, chunk, &self.settings, io)
+            Output::LoadChunk { load_id, request } => {
+                self.snapshots.load(issuer, load_id, request, &self.params, io)
             }
-            Output::Applied { index, chain } => return self.watch.applied(node, index, chain),
-            Output::Installed(upto) => {
-                rare.saw("snapshot installed from a peer");
-                return self.watch.installed(node, upto);
+            Output::Applied { index, applied_hash } => {
+                return self.checker.on_applied(node, index, applied_hash);
             }
-            Output::Notice(_) => return,
+            Output::SnapshotInstalled(upto) => {
+                probes.hit("snapshot installed from a peer");
+                return self.checker.on_installed(node, upto);
+            }
+            Output::Notification(_) => return,
         };
-        self.timers.set(io, after, finished);
+        self.timers.schedule(io, delay, completion);
     }
 
     /// Completes a disk operation unless its node has crashed since. Ignores other timers.
@@ -180,63 +188,75 @@ impl ReplicaGroup {
         &mut self,
         token: u64,
         hosts: &Hosts,
-        rare: &mut Rare,
+        probes: &mut CodeProbes,
         io: &mut Io<Node<M>>,
     ) {
-        let Some(finished) = self.timers.set.remove(&token) else { return };
-        let (node, life) = finished.whose();
-        if hosts.lives[&node] != life || hosts.down.contains(&node) {
+        let Some(completion) = self.timers.pending.remove(&token) else { return };
+        let (node, incarnation) = completion.issuer();
+        if hosts.incarnations[&node] != incarnation || hosts.down.contains(&node) {
             return;
         }
-        match hosts.paused(node, io.now) {
+        match hosts.remaining_pause(node, io.now) {
             // If the node crashed during its pause, the world would deliver this after the restart.
-            Some(pause) => self.timers.set(io, pause, finished),
+            Some(pause) => self.timers.schedule(io, pause, completion),
             None => {
-                let request = self.disks.finish(finished, rare);
-                let ticket =
-                    if let Request::Saved { upto, .. } = request { SAVED + upto.0 } else { 0 };
-                io.request(Duration::ZERO, node, ticket, request);
+                let request = self.snapshots.complete(completion, probes);
+                let request_id = if let Request::SnapshotSaved { upto, .. } = request {
+                    SAVED_REQUEST_ID_BASE + upto.0
+                } else {
+                    0
+                };
+                io.request(Duration::ZERO, node, request_id, request);
             }
         }
     }
 
     /// Checks that a message reveals nothing that is not durable at its sender.
-    pub fn witness<M: StateMachine>(
+    pub fn check_action<M: StateMachine>(
         &mut self,
         node: NodeId,
-        word: &Word<Node<M>>,
+        action: &Action<Node<M>>,
         durable: &[Record<Node<M>>],
         hosts: &Hosts,
-        rare: &mut Rare,
-    ) -> Checked {
-        match word {
-            Word::Send { to, request, .. } => match request {
-                Request::Engine(request) => {
+        probes: &mut CodeProbes,
+    ) -> CheckResult {
+        match action {
+            Action::Send { to, request, .. } => match request {
+                Request::Consensus(request) => {
                     if let paxos::Request::Prepare(prepare) = request {
-                        self.judge.prepares(node, hosts.lives[&node], prepare.ballot)?;
+                        self.paxos_checker.check_prepare(
+                            node,
+                            hosts.incarnations[&node],
+                            prepare.ballot,
+                        )?;
                     }
-                    witness_request(node, request, durable)
+                    check_request_is_durable(node, request, durable)
                 }
-                Request::Ask(_) => {
-                    rare.saw("forwarded to the leader");
+                Request::Client(_) => {
+                    probes.hit("forwarded to the leader");
                     Ok(())
                 }
                 Request::Chunk(chunk) => {
-                    self.watch.pulls((node, *to), *chunk, rare);
+                    self.checker.on_chunk_request((node, *to), *chunk, probes);
                     Ok(())
                 }
                 _ => Ok(()),
             },
-            Word::Answer { ticket, reply } if (SAVED..2 * SAVED).contains(ticket) => {
-                self.watch
-                    .on_saved(node, matches!(reply, Reply::Engine(_)).then(|| ticket - SAVED));
+            Action::Reply { request_id, reply }
+                if (SAVED_REQUEST_ID_BASE..2 * SAVED_REQUEST_ID_BASE).contains(request_id) =>
+            {
+                self.checker.on_saved(
+                    node,
+                    matches!(reply, Reply::Consensus(_))
+                        .then(|| request_id - SAVED_REQUEST_ID_BASE),
+                );
                 Ok(())
             }
-            Word::Answer { reply: Reply::Engine(reply), .. } => {
-                if matches!(reply, paxos::Reply::Fetched(page) if !page.chosen.is_empty()) {
-                    rare.saw("caught up by entries");
+            Action::Reply { reply: Reply::Consensus(reply), .. } => {
+                if matches!(reply, paxos::Reply::FetchReply(page) if !page.chosen.is_empty()) {
+                    probes.hit("caught up by entries");
                 }
-                witness_reply(node, reply, durable)
+                check_reply_is_durable(node, reply, durable)
             }
             _ => Ok(()),
         }
@@ -247,35 +267,36 @@ impl ReplicaGroup {
         &mut self,
         node: NodeId,
         view: &View<'_, Node<M>>,
-        rare: &mut Rare,
+        probes: &mut CodeProbes,
     ) -> Result<Option<NodeId>, String> {
         let Some(core) = view.core(node) else { return Ok(None) };
-        self.judge.look(node, core.agreement(), view.durable(node))?;
-        let replaced = self.watch.look(node, core, &self.disks, &self.judge, rare)?;
-        self.watch.assert_short_log(node, &self.settings, &self.disks);
-        Ok(replaced)
+        self.paxos_checker.check_node(node, core.consensus(), view.durable(node))?;
+        let deposed =
+            self.checker.check(node, core, &self.snapshots, &self.paxos_checker, probes)?;
+        self.checker.assert_short_log(node, &self.params, &self.snapshots);
+        Ok(deposed)
     }
 
     /// The leader with the highest ballot among the replicas that are up.
     pub fn leader<M: StateMachine>(&self, view: &View<'_, Node<M>>) -> Option<NodeId> {
         let leaders = view
             .cores()
-            .filter(|(node, core)| self.members.contains(node) && core.agreement().leads());
-        leaders.max_by_key(|(_, core)| core.agreement().role().ballot()).map(|(node, _)| node)
+            .filter(|(node, core)| self.members.contains(node) && core.consensus().is_leader());
+        leaders.max_by_key(|(_, core)| core.consensus().role().ballot()).map(|(node, _)| node)
     }
 
     /// Checks that all replicas follow one leader, have its state, and have nothing queued.
-    pub fn at_rest<M: StateMachine>(&self, view: &View<'_, Node<M>>) -> Checked {
+    pub fn check_quiescent<M: StateMachine>(&self, view: &View<'_, Node<M>>) -> CheckResult {
         let id = self.leader(view);
         let leader = id.and_then(|id| view.core(id)).ok_or("a group has no leader")?;
-        let state = |core: &Node<M>| (core.chain(), core.machine().freeze().write());
+        let state = |core: &Node<M>| (core.applied_hash(), core.machine().snapshot().into_bytes());
         for node in &self.members {
             let core = view.core(*node).ok_or("a replica is down")?;
-            let status = core.agreement().status();
+            let status = core.consensus().status();
             if status.undecided + status.queued > 0 {
                 return Err(format!("{node} has commands under way"));
             }
-            if Agreement::leader(core.agreement()) != id || core.applied() != leader.applied() {
+            if Consensus::leader(core.consensus()) != id || core.applied() != leader.applied() {
                 return Err(format!("{node} has not caught up with the leader"));
             }
             assert!(

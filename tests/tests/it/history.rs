@@ -6,29 +6,29 @@ use std::{
 };
 
 use bytes::Bytes;
-use histcheck::{Action, Answer, Operation, Outcome, Verdict, appends::each_once};
+use histcheck::{Action, OpResult, Operation, Outcome, Verdict, exactly_once::check_appends};
 use protocol::Rng;
 
 /// The time limit of the checker, which needs a few milliseconds.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How an operation ended, and the version of the key if the store reported one.
-pub type Ending = (Outcome, Option<u64>);
+pub type OperationResult = (Outcome, Option<u64>);
 
 /// The distribution of random operations.
 #[derive(Clone, Copy, Debug)]
-pub struct Mix {
+pub struct OperationMix {
     pub keys: u64,
     /// Gets, per mille.
-    pub reads: u64,
+    pub read_rate: u64,
     /// Values that are padded, per mille, and by how many bytes at most.
     pub padding: (u64, u64),
     /// Whether the store has compare-and-swap.
     pub has_cas: bool,
 }
 
-impl Mix {
-    pub const PLAIN: Self = Self { keys: 8, reads: 300, padding: (0, 0), has_cas: true };
+impl OperationMix {
+    pub const DEFAULT: Self = Self { keys: 8, read_rate: 300, padding: (0, 0), has_cas: true };
 
     pub fn key(number: u64) -> Vec<u8> {
         format!("k{number}").into_bytes()
@@ -37,43 +37,44 @@ impl Mix {
 
 /// What is recorded of a client, which has one operation under way at a time.
 #[derive(Debug, Default)]
-pub struct Client {
+pub struct ClientHistory {
     /// Its name in the history, which changes after each unknown outcome.
-    name: u64,
-    pub open: Option<Operation>,
+    id: u64,
+    pub pending: Option<Operation>,
     /// The outcome of its latest operation that ended.
-    pub outcome: Option<Outcome>,
+    pub last_outcome: Option<Outcome>,
     /// The value that it last read or put under each key.
-    pub seen: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    pub last_values: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
 
 /// The operations of all clients. Times are in nanoseconds.
 #[derive(Debug, Default)]
 pub struct History {
-    pub clients: Vec<Client>,
+    pub clients: Vec<ClientHistory>,
     /// The operations that ended, in that order.
-    pub ended: Vec<Operation>,
+    pub completed: Vec<Operation>,
     /// How many operations began.
-    pub begun: u64,
-    names: u64,
+    pub started: u64,
+    last_client_id: u64,
 }
 
 impl History {
     pub fn add_client(&mut self) -> usize {
-        self.names += 1;
-        self.clients.push(Client { name: self.names, ..Client::default() });
+        self.last_client_id += 1;
+        self.clients.push(ClientHistory { id: self.last_client_id, ..ClientHistory::default() });
         self.clients.len() - 1
     }
 
     /// Draws the next operation of `client`. Values are unique. Keys with even numbers are only
     /// appended to, so that each append can be found at the end.
-    pub fn choose(&self, client: usize, mix: &Mix, rng: &mut Rng) -> Action {
-        let which = rng.below(mix.keys);
-        let (key, mut value) = (Mix::key(which), format!("[{}]", self.begun + 1).into_bytes());
-        if rng.chance(mix.reads) {
+    pub fn random_action(&self, client: usize, mix: &OperationMix, rng: &mut Rng) -> Action {
+        let key_number = rng.below(mix.keys);
+        let (key, mut value) =
+            (OperationMix::key(key_number), format!("[{}]", self.started + 1).into_bytes());
+        if rng.chance(mix.read_rate) {
             return Action::Get { key };
         }
-        if which.is_multiple_of(2) {
+        if key_number.is_multiple_of(2) {
             return Action::Append { key, value };
         }
         if rng.chance(mix.padding.0) {
@@ -84,7 +85,7 @@ impl History {
             0 => Action::Delete { key },
             1 => Action::Append { key, value },
             2..5 if mix.has_cas => {
-                let expect = self.clients[client].seen.get(&key).cloned().flatten();
+                let expect = self.clients[client].last_values.get(&key).cloned().flatten();
                 Action::Cas { key, expect, value }
             }
             _ => Action::Put { key, value },
@@ -92,41 +93,41 @@ impl History {
     }
 
     pub fn begin(&mut self, client: usize, now: u64, action: Action) {
-        self.begun += 1;
+        self.started += 1;
         let client = &mut self.clients[client];
-        client.open = Some(Operation::asked(self.begun, client.name, now, action));
+        client.pending = Some(Operation::invoked(self.started, client.id, now, action));
     }
 
-    pub fn end(&mut self, client: usize, now: u64, (outcome, version): Ending) {
+    pub fn end(&mut self, client: usize, now: u64, (outcome, version): OperationResult) {
         let client = &mut self.clients[client];
-        let open = client.open.take().expect("an operation is under way");
-        match (&open.action, &outcome) {
-            (Action::Get { key }, Outcome::Ok(Answer::Value(value))) => {
-                client.seen.insert(key.clone(), value.clone());
+        let pending = client.pending.take().expect("an operation is under way");
+        match (&pending.action, &outcome) {
+            (Action::Get { key }, Outcome::Ok(OpResult::Value(value))) => {
+                client.last_values.insert(key.clone(), value.clone());
             }
             (Action::Put { key, value }, Outcome::Ok(_)) => {
-                client.seen.insert(key.clone(), Some(value.clone()));
+                client.last_values.insert(key.clone(), Some(value.clone()));
             }
             (_, Outcome::Unknown) => {
-                self.names += 1;
-                client.name = self.names;
+                self.last_client_id += 1;
+                client.id = self.last_client_id;
             }
             _ => {}
         }
-        client.outcome = Some(outcome.clone());
-        let finish = (outcome != Outcome::Unknown).then_some(now);
-        self.ended.push(Operation { finish, outcome, version, ..open });
+        client.last_outcome = Some(outcome.clone());
+        let return_time = (outcome != Outcome::Unknown).then_some(now);
+        self.completed.push(Operation { return_time, outcome, version, ..pending });
     }
 
     /// All operations. Those under way have an unknown outcome.
     pub fn operations(&self) -> Vec<Operation> {
-        let open = self.clients.iter().filter_map(|client| client.open.as_ref());
-        self.ended.iter().chain(open).cloned().collect()
+        let pending = self.clients.iter().filter_map(|client| client.pending.as_ref());
+        self.completed.iter().chain(pending).cloned().collect()
     }
 }
 
-pub fn acknowledged(operations: &[Operation]) -> u64 {
-    operations.iter().filter(|it| matches!(it.outcome, Outcome::Ok(_))).count() as u64
+pub fn count_acknowledged(operations: &[Operation]) -> u64 {
+    operations.iter().filter(|op| matches!(op.outcome, Outcome::Ok(_))).count() as u64
 }
 
 /// Asserts that a key that was only appended to holds each acknowledged append once, and each
@@ -142,7 +143,7 @@ pub fn assert_appended_once(operations: &[Operation], value: &dyn Fn(&[u8]) -> O
         }
     }
     for (key, appends) in appends.iter().filter(|(key, _)| !overwritten.contains(*key)) {
-        each_once(&value(key).unwrap_or_default(), b']', appends)
+        check_appends(&value(key).unwrap_or_default(), b']', appends)
             .expect("each append is applied once");
     }
 }
@@ -150,7 +151,8 @@ pub fn assert_appended_once(operations: &[Operation], value: &dyn Fn(&[u8]) -> O
 pub fn assert_linearizable(operations: &[Operation]) {
     let report = histcheck::check(operations, CHECK_TIMEOUT);
     if let Verdict::Illegal(violation) = &report.verdict {
-        let lines: Vec<String> = violation.window.iter().map(Operation::to_string).collect();
+        let lines: Vec<String> =
+            violation.counterexample.iter().map(Operation::to_string).collect();
         panic!("S17 linearizability: these contradict each other:\n{}", lines.join("\n"));
     }
     assert!(report.verdict == Verdict::Ok, "the checker gave up: {report}");

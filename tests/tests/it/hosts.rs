@@ -6,65 +6,70 @@ use std::{
 };
 
 use protocol::{Core, NodeId, Time};
-use sim::{Fault, Io, Plan};
+use sim::{Fault, FaultPlan, Io};
 
-use crate::rare::Rare;
+use crate::code_probes::CodeProbes;
 
 /// Future events, by the tokens of their timers.
 #[derive(Debug)]
 pub struct Timers<E> {
-    last: u64,
-    pub set: BTreeMap<u64, E>,
+    last_token: u64,
+    pub pending: BTreeMap<u64, E>,
 }
 
 impl<E> Timers<E> {
     /// Timers whose tokens differ from those of any other `owner`.
     pub fn new(owner: u32) -> Self {
-        Self { last: u64::from(owner) << 40, set: BTreeMap::new() }
+        Self { last_token: u64::from(owner) << 40, pending: BTreeMap::new() }
     }
 
-    pub fn set<C: Core>(&mut self, io: &mut Io<C>, after: Duration, event: E) {
-        self.last += 1;
-        self.set.insert(self.last, event);
-        io.timer(after, self.last);
+    pub fn schedule<C: Core>(&mut self, io: &mut Io<C>, delay: Duration, event: E) {
+        self.last_token += 1;
+        self.pending.insert(self.last_token, event);
+        io.set_timer(delay, self.last_token);
     }
 }
 
 #[derive(Debug)]
 pub struct Hosts {
     /// How often each node has started.
-    pub lives: BTreeMap<NodeId, u64>,
+    pub incarnations: BTreeMap<NodeId, u64>,
     pub down: BTreeSet<NodeId>,
     pub faults: Vec<(Time, Fault)>,
-    storm_until: Time,
+    fault_phase_end: Time,
 }
 
 impl Hosts {
-    pub fn new(plan: &Plan) -> Self {
-        let (lives, down) = Default::default();
-        Self { lives, down, faults: plan.faults.clone(), storm_until: plan.storm_until }
+    pub fn new(plan: &FaultPlan) -> Self {
+        let (incarnations, down) = Default::default();
+        Self {
+            incarnations,
+            down,
+            faults: plan.faults.clone(),
+            fault_phase_end: plan.fault_phase_end,
+        }
     }
 
-    pub fn on_start(&mut self, node: NodeId, rare: &mut Rare) {
-        *self.lives.entry(node).or_default() += 1;
-        if self.down.len() == self.lives.len() {
-            rare.saw("all nodes down at once and back");
+    pub fn on_start(&mut self, node: NodeId, probes: &mut CodeProbes) {
+        *self.incarnations.entry(node).or_default() += 1;
+        if self.down.len() == self.incarnations.len() {
+            probes.hit("all nodes down at once and back");
         }
         self.down.remove(&node);
     }
 
     /// How long `node` still stands still; the world does not tell its subject.
-    pub fn paused(&self, node: NodeId, now: Time) -> Option<Duration> {
+    pub fn remaining_pause(&self, node: NodeId, now: Time) -> Option<Duration> {
         let latest = self.faults.iter().rev().find_map(|(at, fault)| match fault {
             Fault::Pause(paused, length) if *paused == node && *at <= now => Some(at.plus(*length)),
             _ => None,
         })?;
-        let until = latest.min(self.storm_until);
+        let until = latest.min(self.fault_phase_end);
         (until > now).then(|| until.since(now))
     }
 
     /// Whether the disk of `node` is slow today at this time.
-    pub fn slow(&self, node: NodeId, now: Time) -> bool {
+    pub fn has_slow_disk(&self, node: NodeId, now: Time) -> bool {
         self.faults.iter().any(|(at, fault)| {
             matches!(fault, Fault::SlowDisk(slow, length)
                 if *slow == node && *at <= now && now < at.plus(*length))

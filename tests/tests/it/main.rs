@@ -10,6 +10,7 @@
 #![allow(unreachable_pub, reason = "a test program exports nothing")]
 
 mod clients;
+mod code_probes;
 mod combinations;
 mod group;
 mod history;
@@ -18,23 +19,22 @@ mod kv;
 mod kv_client;
 mod pb;
 mod random_runs;
-mod rare;
 mod scenarios;
-mod scene;
 mod shard;
+mod sim_cluster;
 mod workload;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-sim::planted_bugs! {
+sim::mutants! {
     "random_runs::store_survives_faults" => [
         promise_not_saved,
-        speak_before_sync,
+        send_before_sync,
         counts_own_vote_unsaved,
         ballot_reused_after_restart,
         accepts_below_promise,
-        settles_across_a_gap,
+        commits_across_a_gap,
         unscoped_watermark,
         log_shortened_before_snapshot,
         snapshot_off_by_one,
@@ -56,20 +56,20 @@ sim::planted_bugs! {
     ],
     "random_runs::shards_survive_faults" => [
         replicas_balance_differently,
-        leaves_the_clients_behind,
-        serves_after_the_hand_over,
-        deletes_with_the_freeze,
-        serves_before_all_is_there,
+        migrates_without_sessions,
+        serves_after_freeze,
+        drops_shard_on_freeze,
+        serves_before_last_chunk,
         skips_a_configuration,
         retries_elsewhere_under_a_new_number,
     ],
     "random_runs::transactions_survive_faults" => [
         commits_before_the_last_vote,
-        is_over_before_it_is_settled,
-        reads_without_a_second_look,
-        lets_go_of_what_it_read,
+        finishes_before_delivering_decision,
+        snapshot_read_skips_validation,
+        takes_no_read_locks,
         forgets_its_votes_at_a_restart,
-        moves_without_what_is_prepared,
-        waits_for_nobody,
+        migrates_without_intents,
+        reads_ignore_locks,
     ],
 }

@@ -3,68 +3,68 @@
 
 mod clients;
 
-pub mod day;
+pub mod fault_plan;
 
 mod disks;
 
 pub mod node;
 
-pub mod scene;
+pub mod script;
 
-pub mod shape;
+pub mod params;
 
-mod watch;
+mod invariants;
 
 use std::time::Duration;
 
-use pbservice::{Duty, Pb, Record as Kept, Reply, Request};
-use protocol::{NodeId, Time, Word};
-use sim::{Checked, Io, Plan, Subject, View, World, world::Record as Numbered};
-use viewservice::{Refused, SERVICE_NODE, ViewService};
+use pbservice::{Record as Kept, Replica, Reply, Request, ServerRole};
+use protocol::{Action, NodeId, Time};
+use sim::{CheckResult, FaultPlan, Io, SystemUnderTest, View, World, world::Record as Numbered};
+use viewservice::{RequestError, SERVICE_NODE, ViewService};
 
-pub use disks::Disks;
+pub use disks::ShadowDisks;
+pub use invariants::PbChecker;
 pub use node::Node;
-pub use shape::Shape;
-pub use watch::Watch;
+pub use params::Params;
 
 use crate::{
     clients::Clients,
+    code_probes::CodeProbes,
     history::{assert_appended_once, assert_linearizable},
     hosts::Hosts,
-    rare::Rare,
-    scene::System,
+    sim_cluster::SimStore,
     workload::Workload,
 };
 use node::{Output, Record};
 
 /// Whoever has lost the only data must have been silent for so long.
-const SILENCE: Duration = Duration::from_secs(2);
+const DATA_LOSS_QUIET_PERIOD: Duration = Duration::from_secs(2);
 
 /// The store and everything around it.
-pub struct Pair {
+pub struct PbStore {
     /// What kind of day it is.
-    pub shape: Shape,
+    pub params: Params,
     /// Who asks.
     pub clients: Clients<Node>,
     /// What is on which disk.
-    pub disks: Disks,
+    pub disks: ShadowDisks,
     /// Who sees everything.
-    pub watch: Watch,
+    pub checker: PbChecker,
     /// What hardly ever happens.
-    pub rare: Rare,
+    pub probes: CodeProbes,
     /// Requests that reached the view service, by servers and by clients.
-    pub views_asked: u64,
+    pub view_service_requests: u64,
     hosts: Hosts,
 }
 
-impl Pair {
+impl PbStore {
     fn add_client(&mut self) -> usize {
         let clerk = pbservice::Clerk::new(self.clients.rng.next_u64());
         self.clients.add(Box::new(clerk))
     }
 
     /// A node's next life, from its disk.
-    fn born(&self, node: NodeId, records: Vec<Numbered<Node>>) -> Node {
+    fn recover_node(&self, node: NodeId, records: Vec<Numbered<Node>>) -> Node {
         if node == SERVICE_NODE {
             let records = records.into_iter().filter_map(|(lsn, record)| match record {
                 Record::Service(record) => Some((lsn, record)),
@@ -73,54 +73,56 @@ impl Pair {
             let service = ViewService::recover(records).expect("its own records");
             return Node::Service(Box::new(service));
         }
-        Node::server(self.shape.server(node), records)
+        Node::recover_server(self.params.server_config(node), records)
     }
 
     /// Whether the only data is lost for ever, and nobody has answered for a while.
-    pub fn lost(&self, view: &View<'_, Node>) -> bool {
-        self.watch.lost(view, &self.disks)
+    pub fn is_data_lost(&self, view: &View<'_, Node>) -> bool {
+        self.checker.is_data_lost(view, &self.disks)
     }
 
-    fn witness_service(
+    fn check_service_reply(
         &mut self,
         reply: &viewservice::Reply,
         durable: &[Numbered<Node>],
-    ) -> Checked {
+    ) -> CheckResult {
         match reply {
-            viewservice::Reply::Joined(Ok(joined)) => {
-                self.watch.told_incarnation(joined.incarnation, durable)
+            viewservice::Reply::Join(Ok(joined)) => {
+                self.checker.check_issued_incarnation(joined.incarnation, durable)
             }
-            viewservice::Reply::Pong(Ok(pong)) => self.watch.told_view(&pong.view, durable),
-            viewservice::Reply::View(view) => self.watch.told_view(view, durable),
+            viewservice::Reply::Ping(Ok(pong)) => {
+                self.checker.check_announced_view(&pong.view, durable)
+            }
+            viewservice::Reply::View(view) => self.checker.check_announced_view(view, durable),
             _ => Ok(()),
         }
     }
 }
 
-impl AsMut<Clients<Node>> for Pair {
+impl AsMut<Clients<Node>> for PbStore {
     fn as_mut(&mut self) -> &mut Clients<Node> {
         &mut self.clients
     }
 }
 
-impl System for Pair {
-    type Shape = Shape;
+impl SimStore for PbStore {
+    type Params = Params;
 
-    fn world(shape: Shape, plan: Plan) -> World<Self> {
-        let nodes = shape.nodes();
-        let mut pair = Self {
-            clients: Clients::new(shape.load, &plan),
-            disks: Disks::default(),
-            watch: Watch::new(shape.durable),
-            rare: Rare::default(),
-            views_asked: 0,
+    fn new_world(params: Params, plan: FaultPlan) -> World<Self> {
+        let nodes = params.nodes();
+        let mut store = Self {
+            clients: Clients::new(params.load, &plan),
+            disks: ShadowDisks::default(),
+            checker: PbChecker::new(params.is_durable),
+            probes: CodeProbes::default(),
+            view_service_requests: 0,
             hosts: Hosts::new(&plan),
-            shape,
+            params,
         };
-        for _ in 0..pair.shape.load.clients {
-            pair.add_client();
+        for _ in 0..store.params.load.clients {
+            store.add_client();
         }
-        World::new(pair, &nodes, plan)
+        World::new(store, &nodes, plan)
     }
 
     fn workload(&self) -> &Workload {
@@ -131,64 +133,65 @@ impl System for Pair {
         &mut self.clients.workload
     }
 
-    fn verify(world: &World<Self>) -> Rare {
-        let (pair, view) = (&world.subject, world.view());
-        let (operations, mut rare) = (pair.workload().history.operations(), pair.rare.clone());
-        if pair.lost(&view) {
-            rare.saw("only copy of the data lost");
+    fn verify(world: &World<Self>) -> CodeProbes {
+        let (store, view) = (&world.system, world.view());
+        let (operations, mut probes) =
+            (store.workload().history.operations(), store.probes.clone());
+        if store.is_data_lost(&view) {
+            probes.hit("only copy of the data lost");
         } else {
-            let primary = settled(&view).expect("the store is idle");
+            let primary = quiescent_primary(&view).expect("the store is idle");
             assert_appended_once(&operations, &|key| primary.state().get(key).cloned());
         }
         assert_linearizable(&operations);
-        rare
+        probes
     }
 }
 
-impl Subject for Pair {
+impl SystemUnderTest for PbStore {
     type Core = Node;
 
     fn recover(&mut self, node: NodeId, _seed: u64, records: Vec<Numbered<Node>>) -> Node {
-        self.hosts.on_start(node, &mut self.rare);
-        let again = self.hosts.lives[&node] > 1;
-        self.disks.follow(node, &records);
-        let under_way = records
+        self.hosts.on_start(node, &mut self.probes);
+        let is_restart = self.hosts.incarnations[&node] > 1;
+        self.disks.apply_durable(node, &records);
+        let was_checkpointing = records
             .iter()
             .skip(1)
             .any(|(_, record)| matches!(record, Record::Server(Kept::Checkpoint(_))));
-        let core = self.born(node, records);
+        let core = self.recover_node(node, records);
         match &core {
             Node::Server(server) => {
-                if under_way {
-                    self.rare.saw("power lost during a checkpoint of the state");
+                if was_checkpointing {
+                    self.probes.hit("power lost during a checkpoint of the state");
                 }
-                self.disks.recovered(node, server.state());
+                self.disks.assert_recovered(node, server.state());
             }
-            Node::Service(_) if again => self.rare.saw("view service restarted"),
+            Node::Service(_) if is_restart => self.probes.hit("view service restarted"),
             Node::Service(_) => {}
         }
         core
     }
 
-    fn twin(&self, node: NodeId, _seed: u64, records: Vec<Numbered<Node>>) -> Option<Node> {
-        Some(self.born(node, records))
+    fn recover_twin(&self, node: NodeId, _seed: u64, records: Vec<Numbered<Node>>) -> Option<Node> {
+        Some(self.recover_node(node, records))
     }
 
-    fn state(&self, core: &Node) -> String {
+    fn full_state(&self, core: &Node) -> String {
         format!("{core:?}")
     }
 
-    fn lasting(&self, core: &Node) -> String {
+    fn idempotent_state(&self, core: &Node) -> String {
         match core {
-            Node::Service(service) => format!("{:?}", service.safety()),
+            Node::Service(service) => format!("{:?}", service.state()),
             Node::Server(server) => {
-                format!("{:?} {:?} {:?}", server.view(), server.places(), server.state())
+                format!("{:?} {:?} {:?}", server.view(), server.positions(), server.state())
             }
         }
     }
 
     /// What a primary hands on may come any number of times; so may questions.
-    fn harmless(&self, request: &Request) -> bool {
+    fn is_idempotent(&self, request: &Request) -> bool {
         matches!(
             request,
             Request::Forward(_) | Request::View(viewservice::Request::Get) | Request::Status
@@ -197,14 +200,14 @@ impl Subject for Pair {
 
     fn describe(&self, _: NodeId, core: &Node) -> String {
         match core {
-            Node::Service(service) => format!("{:?}", service.safety()),
+            Node::Service(service) => format!("{:?}", service.state()),
             Node::Server(server) => {
                 let name = server.member().map_or("nobody".into(), |member| member.to_string());
-                let (last, forwarded) = server.places();
-                let whole = if server.state().is_whole() { "whole" } else { "not whole" };
+                let (last, forwarded) = server.positions();
+                let completeness = if server.state().is_complete() { "whole" } else { "not whole" };
                 format!(
-                    "{name} is {:?} in {}, {whole}; at {} of its stream, {} with its backup",
-                    server.duty(),
+                    "{name} is {:?} in {}, {completeness}; at {} of its stream, {} with its backup",
+                    server.role(),
                     server.view(),
                     last.0,
                     forwarded.0
@@ -213,128 +216,146 @@ impl Subject for Pair {
         }
     }
 
-    fn waits(&self, _: Time) -> Vec<String> {
-        self.clients.workload.waits()
+    fn pending_work(&self, _: Time) -> Vec<String> {
+        self.clients.workload.describe_pending()
     }
 
-    fn output(&mut self, node: NodeId, output: Output, _: &mut Io<Node>) {
-        use pbservice::Output::{Hollow, Superseded, Unwelcome};
+    fn on_output(&mut self, node: NodeId, output: Output, _: &mut Io<Node>) {
+        use pbservice::Output::{MissingState, Rejected, Superseded};
         if let Output::Server(
-            Superseded(_) | Hollow(_) | Unwelcome(Refused::Unknown | Refused::Unproven),
+            Superseded(_)
+            | MissingState(_)
+            | Rejected(RequestError::NeverIssued | RequestError::NodeMismatch),
         ) = output
         {
             panic!("P5 duty: {node} reports {output:?}");
         }
     }
 
-    fn answer(&mut self, ticket: u64, reply: Reply, io: &mut Io<Node>) {
+    fn on_reply(&mut self, request_id: u64, reply: Reply, io: &mut Io<Node>) {
         if matches!(reply, Reply::Client(Ok(_))) {
-            self.watch.spoke = io.now;
+            self.checker.last_reply_at = io.now;
         }
-        self.clients.on_reply(ticket, reply, io);
+        self.clients.on_reply(request_id, reply, io);
     }
 
-    fn tick(&mut self, token: u64, io: &mut Io<Node>) {
-        let delivered = self.clients.on_timer(token, &self.hosts, &mut self.rare, io);
-        self.views_asked += u64::from(delivered.is_some_and(|it| it.to == SERVICE_NODE));
+    fn on_timer(&mut self, token: u64, io: &mut Io<Node>) {
+        let delivered = self.clients.on_timer(token, &self.hosts, &mut self.probes, io);
+        self.view_service_requests +=
+            u64::from(delivered.is_some_and(|request| request.to == SERVICE_NODE));
     }
 
-    fn crashed(&mut self, node: NodeId) {
+    fn on_crash(&mut self, node: NodeId) {
         self.hosts.down.insert(node);
-        self.watch.crashed(node, &mut self.rare);
+        self.checker.on_crash(node, &mut self.probes);
     }
 
-    fn witness(&mut self, node: NodeId, word: &Word<Node>, durable: &[Numbered<Node>]) -> Checked {
+    fn check_action(
+        &mut self,
+        node: NodeId,
+        action: &Action<Node>,
+        durable: &[Numbered<Node>],
+    ) -> CheckResult {
         // Before anything of it is forgotten.
-        self.disks.follow(node, durable);
-        match word {
-            Word::Send { request: Request::Forward(forward), .. } => {
-                self.watch.forwards(forward, &mut self.rare)
+        self.disks.apply_durable(node, durable);
+        match action {
+            Action::Send { request: Request::Forward(forward), .. } => {
+                self.checker.check_forward(forward, &mut self.probes)
             }
-            Word::Send { request: Request::View(request), .. } => {
-                self.views_asked += 1;
-                if matches!(request, viewservice::Request::Ping(ping) if ping.lost_backup) {
-                    self.rare.saw("backup reported lost");
+            Action::Send { request: Request::View(request), .. } => {
+                self.view_service_requests += 1;
+                if matches!(request, viewservice::Request::Ping(ping) if ping.is_backup_lost) {
+                    self.probes.hit("backup reported lost");
                 }
                 Ok(())
             }
-            Word::Answer { reply: Reply::View(reply), .. } => self.witness_service(reply, durable),
-            Word::Answer { reply: Reply::Forwarded(answer), .. } => {
-                self.watch.has(node, answer, &self.disks, &mut self.rare)
+            Action::Reply { reply: Reply::View(reply), .. } => {
+                self.check_service_reply(reply, durable)
             }
-            Word::Answer { ticket, reply: Reply::Client(answer) } => {
-                let Some(asked) = self.clients.pending.get(ticket) else { return Ok(()) };
-                self.watch.answers(node, asked, answer, &self.disks, &mut self.rare)
+            Action::Reply { reply: Reply::Forward(result), .. } => {
+                self.checker.check_forward_reply(node, result, &self.disks, &mut self.probes)
             }
-            Word::Forget(_) => {
-                let checkpoint = |(_, record): &Numbered<Node>| {
+            Action::Reply { request_id, reply: Reply::Client(result) } => {
+                let Some(pending) = self.clients.pending.get(request_id) else { return Ok(()) };
+                self.checker.check_client_reply(
+                    node,
+                    pending,
+                    result,
+                    &self.disks,
+                    &mut self.probes,
+                )
+            }
+            Action::TruncateLog(_) => {
+                let is_checkpoint = |(_, record): &Numbered<Node>| {
                     matches!(record, Record::Server(Kept::Checkpoint(_)))
                 };
-                if durable.iter().any(checkpoint) {
-                    self.rare.saw("log shortened");
+                if durable.iter().any(is_checkpoint) {
+                    self.probes.hit("log shortened");
                 }
                 Ok(())
             }
-            Word::Output(Output::Service(view)) => self.watch.told_view(view, durable),
+            Action::Output(Output::Service(view)) => {
+                self.checker.check_announced_view(view, durable)
+            }
             _ => Ok(()),
         }
     }
 
-    fn check(&mut self, node: NodeId, view: &View<'_, Node>) -> Checked {
-        self.disks.follow(node, view.durable(node));
-        self.watch.look(node, view, &self.disks, &mut self.rare)
+    fn check_invariants(&mut self, node: NodeId, view: &View<'_, Node>) -> CheckResult {
+        self.disks.apply_durable(node, view.durable(node));
+        self.checker.check(node, view, &self.disks, &mut self.probes)
     }
 
-    fn at_rest(&self, view: &View<'_, Node>) -> Checked {
-        if !view.all_up() {
+    fn check_quiescent(&self, view: &View<'_, Node>) -> CheckResult {
+        if !view.are_all_up() {
             return Err("somebody is down".into());
         }
-        if self.lost(view) {
+        if self.is_data_lost(view) {
             // Whoever still answers has invented the answer; that takes no time.
-            let silent = view.now.since(self.watch.spoke) >= SILENCE;
-            return if silent { Ok(()) } else { Err("the only data is lost".into()) };
+            let is_quiet = view.now.since(self.checker.last_reply_at) >= DATA_LOSS_QUIET_PERIOD;
+            return if is_quiet { Ok(()) } else { Err("the only data is lost".into()) };
         }
-        self.clients.workload.at_rest()?;
-        settled(view).map(drop)
+        self.clients.workload.check_quiescent()?;
+        quiescent_primary(view).map(drop)
     }
 }
 
 /// One primary that everybody knows, with a backup that is equal to it if there is anybody for it.
-fn settled<'a>(view: &'a View<'_, Node>) -> Result<&'a Pb, String> {
+fn quiescent_primary<'a>(view: &'a View<'_, Node>) -> Result<&'a Replica, String> {
     let Some(Node::Service(service)) = view.core(SERVICE_NODE) else {
         return Err("there is no view service".into());
     };
-    let safety = service.safety();
-    let servers: Vec<&Pb> = view
+    let state = service.state();
+    let servers: Vec<&Replica> = view
         .cores()
         .filter_map(|(_, core)| match core {
             Node::Server(server) => Some(&**server),
             Node::Service(_) => None,
         })
         .collect();
-    if !safety.acknowledged || safety.view.backup.is_none() && servers.len() > 1 {
-        return Err(format!("{safety:?}"));
+    if !state.is_acknowledged || state.view.backup.is_none() && servers.len() > 1 {
+        return Err(format!("{state:?}"));
     }
-    let find = |wanted: &Option<viewservice::Server>| {
-        let wanted = wanted.as_ref().map(|server| server.member)?;
-        servers.iter().find(|server| server.member() == Some(wanted)).copied()
+    let find = |expected: &Option<viewservice::Server>| {
+        let expected = expected.as_ref().map(|server| server.member)?;
+        servers.iter().find(|server| server.member() == Some(expected)).copied()
     };
-    let Some(primary) = find(&safety.view.primary) else {
-        return Err(format!("the primary of {} is not there", safety.view));
+    let Some(primary) = find(&state.view.primary) else {
+        return Err(format!("the primary of {} is not there", state.view));
     };
-    if servers.iter().any(|server| server.view() != &safety.view) {
-        return Err(format!("not everybody knows {}", safety.view));
+    if servers.iter().any(|server| server.view() != &state.view) {
+        return Err(format!("not everybody knows {}", state.view));
     }
-    let duty = if safety.view.backup.is_some() { Duty::Paired } else { Duty::Alone };
-    if primary.duty() != duty {
-        return Err(format!("the primary is {:?}", primary.duty()));
+    let role = if state.view.backup.is_some() { ServerRole::Paired } else { ServerRole::Alone };
+    if primary.role() != role {
+        return Err(format!("the primary is {:?}", primary.role()));
     }
-    if safety.view.backup.is_some() {
-        let Some(backup) = find(&safety.view.backup) else {
-            return Err(format!("the backup of {} is not there", safety.view));
+    if state.view.backup.is_some() {
+        let Some(backup) = find(&state.view.backup) else {
+            return Err(format!("the backup of {} is not there", state.view));
         };
-        let (last, forwarded) = primary.places();
-        if last != forwarded || backup.places().0 != last {
+        let (last, forwarded) = primary.positions();
+        if last != forwarded || backup.positions().0 != last {
             return Err("the backup has not everything".into());
         }
         if backup.state() != primary.state() {

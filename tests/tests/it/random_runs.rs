@@ -7,21 +7,21 @@ use std::{
 };
 
 use protocol::{NodeId, Rng, Time};
-use sim::{Fault, Plan};
+use sim::{Fault, FaultPlan};
 
 use crate::{
-    kv::{self, Kv},
-    pb::{self, Pair},
-    rare::Rare,
-    scene::{Scene, System, scenario},
-    shard::{self, Sharded},
+    code_probes::CodeProbes,
+    kv::{self, KvStore},
+    pb::{self, PbStore},
+    shard::{self, ShardedStore},
+    sim_cluster::{SimCluster, SimStore, scenario},
 };
 
 /// How many runs may be spent on shrinking a failed plan.
-const SHRINK_RUNS: usize = 300;
+const MAX_SHRINK_RUNS: usize = 300;
 
 // The rare states that a soak round must reach: in every simulation, and in each of the four.
-const COMMON: &[&str] = &[
+const COMMON_PROBES: &[&str] = &[
     "log shortened",
     "all nodes down at once and back",
     "client gave up",
@@ -30,7 +30,7 @@ const COMMON: &[&str] = &[
     "write torn by a power cut",
     "event waited at a slow node",
 ];
-const STORE: &[&str] = &[
+const KV_PROBES: &[&str] = &[
     "value chosen by a second leader",
     "hole filled with a no-op",
     "snapshot taken",
@@ -51,7 +51,7 @@ const STORE: &[&str] = &[
     "state compared with a twin's",
     "repeated message changed nothing",
 ];
-const PAIR: &[&str] = &[
+const PB_PROBES: &[&str] = &[
     "primary fenced by its backup",
     "client interrupted",
     "refused as not primary",
@@ -72,7 +72,7 @@ const PAIR: &[&str] = &[
     "state compared with a twin's",
     "repeated message changed nothing",
 ];
-const SHARDS: &[&str] = &[
+const SHARD_PROBES: &[&str] = &[
     "client used an old map",
     "client expired",
     "outcome unknown",
@@ -87,7 +87,7 @@ const SHARDS: &[&str] = &[
     "snapshot taken",
     "snapshot installed from a peer",
 ];
-const TRANSACTIONS: &[&str] = &[
+const TXN_PROBES: &[&str] = &[
     "client died in a transaction",
     "transaction ended by others",
     "prepared transaction moved",
@@ -100,20 +100,20 @@ const TRANSACTIONS: &[&str] = &[
 ];
 
 /// The counts of a run, and the hash of its events.
-type Run = (Rare, u64);
+type RunSummary = (CodeProbes, u64);
 
 /// Runs a plan. If a replay fails, it prints the fewest faults that cause the same failure.
-fn run<S: System>(shape: &S::Shape, plan: Plan) -> Run {
-    let attempt = |plan: &Plan| {
+fn run<S: SimStore>(params: &S::Params, plan: FaultPlan) -> RunSummary {
+    let attempt = |plan: &FaultPlan| {
         panic::catch_unwind(AssertUnwindSafe(|| {
-            let mut scene = Scene::<S>::new(shape.clone(), plan.clone());
-            scene.pass(plan.storm_until.since(Time::ZERO));
-            (scene.end(), scene.world.hash())
+            let mut cluster = SimCluster::<S>::new(params.clone(), plan.clone());
+            cluster.run_for(plan.fault_phase_end.since(Time::ZERO));
+            (cluster.quiesce_and_verify(), cluster.world.hash())
         }))
     };
     attempt(&plan).unwrap_or_else(|failure| {
         if sim::is_replay() && !sim::is_tracing() {
-            println!("{shape:?}");
+            println!("{params:?}");
             shrink(plan, &|plan| {
                 let message = attempt(plan).err()?.downcast::<String>().unwrap_or_default();
                 message.split([':', '\n']).next().map(str::to_owned)
@@ -124,83 +124,83 @@ fn run<S: System>(shape: &S::Shape, plan: Plan) -> Run {
 }
 
 /// Prints the smallest plan found for which `violation` names the same invariant.
-fn shrink(plan: Plan, violation: &dyn Fn(&Plan) -> Option<String>) {
+fn shrink(plan: FaultPlan, violation: &dyn Fn(&FaultPlan) -> Option<String>) {
     let hook = panic::take_hook();
     panic::set_hook(Box::new(|_| {}));
     let original = violation(&plan);
-    let plan = sim::shrink(plan, SHRINK_RUNS, |plan| violation(plan) == original);
+    let plan = sim::shrink(plan, MAX_SHRINK_RUNS, |plan| violation(plan) == original);
     panic::set_hook(hook);
-    println!("{:?}\nit fails the same way with these faults alone:", plan.climate);
+    println!("{:?}\nit fails the same way with these faults alone:", plan.profile);
     for (at, fault) in &plan.faults {
         println!("{:>12}  {fault:?}", at.to_string());
     }
 }
 
 /// Runs `count` seeds, and asserts that they did enough work to prove something.
-fn survive(count: u64, run: fn(u64) -> Run, rare_states: &[&str]) -> Vec<Run> {
+fn run_seeds(count: u64, run: fn(u64) -> RunSummary, required_probes: &[&str]) -> Vec<RunSummary> {
     let runs = sim::seeds(count, run);
     if sim::is_replay() {
         return runs;
     }
-    let reaching = |label, least| runs.iter().filter(|run| run.0.count(label) >= least).count();
-    assert!(2 * reaching("event", 2000) >= runs.len(), "too few events");
-    assert!(2 * reaching("acknowledged", 50) >= runs.len(), "too few acknowledged operations");
-    for label in COMMON.iter().chain(rare_states) {
-        println!("{:>6} runs: {label}", reaching(label, 1));
-        assert!(!sim::is_soak() || reaching(label, 1) > 0, "never reached: {label}");
+    let runs_reaching = |label, min| runs.iter().filter(|run| run.0.count(label) >= min).count();
+    assert!(2 * runs_reaching("event", 2000) >= runs.len(), "too few events");
+    assert!(2 * runs_reaching("acknowledged", 50) >= runs.len(), "too few acknowledged operations");
+    for label in COMMON_PROBES.iter().chain(required_probes) {
+        println!("{:>6} runs: {label}", runs_reaching(label, 1));
+        assert!(!sim::is_soak() || runs_reaching(label, 1) > 0, "never reached: {label}");
     }
     runs
 }
 
-fn store(seed: u64) -> Run {
-    let (shape, plan) = kv::random::setup(seed);
-    run::<Kv>(&shape, plan)
+fn run_kv(seed: u64) -> RunSummary {
+    let (params, plan) = kv::random_run::setup(seed);
+    run::<KvStore>(&params, plan)
 }
 
-fn pair(seed: u64) -> Run {
-    let shape = pb::Shape::of_seed(seed);
-    run::<Pair>(&shape, pb::day::plan(seed, &shape))
+fn run_pb(seed: u64) -> RunSummary {
+    let params = pb::Params::from_seed(seed);
+    run::<PbStore>(&params, pb::fault_plan::random_plan(seed, &params))
 }
 
-fn shards(seed: u64) -> Run {
-    let shape = shard::Shape::of_seed(seed);
-    run::<Sharded>(&shape, shard::day::plan(seed, &shape))
+fn run_shards(seed: u64) -> RunSummary {
+    let params = shard::Params::from_seed(seed);
+    run::<ShardedStore>(&params, shard::fault_plan::random_plan(seed, &params))
 }
 
-fn transactions(seed: u64) -> Run {
-    let shape = shard::Shape::trading(seed);
-    run::<Sharded>(&shape, shard::day::plan(seed, &shape))
-}
-
-#[test]
-fn store_survives_faults() {
-    survive(200, store, STORE);
+fn run_transactions(seed: u64) -> RunSummary {
+    let params = shard::Params::with_transactions(seed);
+    run::<ShardedStore>(&params, shard::fault_plan::random_plan(seed, &params))
 }
 
 #[test]
-fn pair_survives_faults() {
-    let runs = survive(200, pair, PAIR);
+fn kv_survives_faults() {
+    run_seeds(200, run_kv, KV_PROBES);
+}
+
+#[test]
+fn pb_survives_faults() {
+    let runs = run_seeds(200, run_pb, PB_PROBES);
     let lost = runs.iter().filter(|run| run.0.count("only copy of the data lost") > 0).count();
     assert!(sim::is_replay() || lost * 5 < runs.len(), "{lost} runs ended without data");
 }
 
 #[test]
 fn shards_survive_faults() {
-    survive(100, shards, SHARDS);
+    run_seeds(100, run_shards, SHARD_PROBES);
 }
 
 #[test]
 fn transactions_survive_faults() {
-    survive(150, transactions, TRANSACTIONS);
+    run_seeds(150, run_transactions, TXN_PROBES);
 }
 
 /// A plan in which nodes do little but lose power, often all of them at once.
-fn power_cuts(seed: u64, nodes: &[NodeId]) -> Plan {
+fn power_cut_plan(seed: u64, nodes: &[NodeId]) -> FaultPlan {
     let mut rng = Rng::new(seed).fork(0x8909);
-    let mut plan = Plan::calm(seed, Duration::from_secs(3));
-    plan.climate.sync.1 = Duration::from_millis(1 << rng.below(6));
+    let mut plan = FaultPlan::fault_free(seed, Duration::from_secs(3));
+    plan.profile.sync_latency.1 = Duration::from_millis(1 << rng.below(6));
     let mut at = Time::ZERO.plus(Duration::from_millis(50));
-    while at < plan.storm_until {
+    while at < plan.fault_phase_end {
         let up = at.plus(rng.between(Duration::from_millis(1), Duration::from_millis(60)));
         if rng.chance(200) {
             plan.faults.push((at, Fault::CrashAll));
@@ -217,30 +217,30 @@ fn power_cuts(seed: u64, nodes: &[NodeId]) -> Plan {
 }
 
 #[test]
-fn store_survives_power_cuts() {
+fn kv_survives_power_cuts() {
     scenario(20, |seed| {
-        let (mut shape, _) = kv::random::setup(seed);
-        shape.group.timeout = Some(Duration::from_millis(20 << (seed % 3)));
-        run::<Kv>(&shape, power_cuts(seed, &shape.nodes()));
+        let (mut params, _) = kv::random_run::setup(seed);
+        params.group.election_timeout = Some(Duration::from_millis(20 << (seed % 3)));
+        run::<KvStore>(&params, power_cut_plan(seed, &params.nodes()));
     });
 }
 
 #[test]
-fn durable_pair_survives_power_cuts() {
+fn durable_pb_survives_power_cuts() {
     scenario(20, |seed| {
-        let shape = pb::Shape { durable: true, ..pb::Shape::of_seed(seed) };
-        let mut plan = power_cuts(seed, &shape.nodes());
+        let params = pb::Params { is_durable: true, ..pb::Params::from_seed(seed) };
+        let mut plan = power_cut_plan(seed, &params.nodes());
         // The first view needs time to form.
         plan.faults.retain(|(at, _)| at.since(Time::ZERO) > Duration::from_millis(300));
-        run::<Pair>(&shape, plan);
+        run::<PbStore>(&params, plan);
     });
 }
 
 #[test]
 fn eight_groups_survive_faults() {
     scenario(10, |seed| {
-        let shape = shard::Shape { groups: 8, shards: 10, ..shard::Shape::of_seed(seed) };
-        run::<Sharded>(&shape, shard::day::plan(seed, &shape));
+        let params = shard::Params { groups: 8, shards: 10, ..shard::Params::from_seed(seed) };
+        run::<ShardedStore>(&params, shard::fault_plan::random_plan(seed, &params));
     });
 }
 
@@ -248,7 +248,7 @@ fn eight_groups_survive_faults() {
 #[test]
 fn same_seed_gives_same_run_in_another_process() {
     const EXPECTED: &str = "SYNOD_EXPECTED_RUNS";
-    let runs = [store, pair, shards, transactions].map(|run| [0, 1, 2, 3, 4].map(run));
+    let runs = [run_kv, run_pb, run_shards, run_transactions].map(|run| [0, 1, 2, 3, 4].map(run));
     let runs = format!("{runs:?}");
     if let Ok(expected) = env::var(EXPECTED) {
         return assert_eq!(runs, expected);

@@ -1,13 +1,13 @@
 //! Scripted scenarios. The invariants are checked after every event, the history at the end.
 
-mod durable;
 mod kv;
+mod kv_compaction;
+mod kv_durability;
 mod kv_faults;
-mod log_limits;
-mod master;
 mod pb;
 mod pb_faults;
 mod pb_scripts;
+mod shardmaster;
 mod shards;
 mod shards_circles;
 mod shards_faults;
@@ -16,53 +16,61 @@ mod txns_faults;
 mod txns_marks;
 
 use crate::{
-    kv::scene::Scene as KvScene,
-    pb::scene::Scene as PbScene,
-    scene::{Scene, System, calm},
-    shard::Sharded,
+    kv::script::KvCluster as KvScene,
+    pb::script::PbCluster as PbScene,
+    shard::ShardedStore,
+    sim_cluster::{SimCluster, SimStore, reliable_plan},
 };
 
 /// Builds a store from a seed.
 type Setup<S> = Box<dyn Fn(u64) -> S>;
 
 /// For each of `count` seeds: builds a store, runs `script` with it and the seed, verifies the run.
-fn scenario_on<S: System>(count: u64, setup: Setup<Scene<S>>, script: fn(&mut Scene<S>, u64)) {
+fn scenario_on<S: SimStore>(
+    count: u64,
+    setup: Setup<SimCluster<S>>,
+    script: fn(&mut SimCluster<S>, u64),
+) {
     sim::seeds(count, |seed| {
-        let mut scene = setup(seed);
-        script(&mut scene, seed);
-        scene.end();
+        let mut cluster = setup(seed);
+        script(&mut cluster, seed);
+        cluster.quiesce_and_verify();
     });
 }
 
 fn kv_store(replicas: u16) -> Setup<KvScene> {
-    Box::new(move |seed| KvScene::calm(replicas, seed))
+    Box::new(move |seed| KvScene::reliable(replicas, seed))
 }
 
 /// Servers that have no view yet.
 fn pb_servers(servers: u16) -> Setup<PbScene> {
-    Box::new(move |seed| PbScene::calm(servers, seed))
+    Box::new(move |seed| PbScene::reliable(servers, seed))
 }
 
 /// Server 1 is primary and server 2 is backup.
 fn pb_pair(servers: u16) -> Setup<PbScene> {
-    Box::new(move |seed| PbScene::one_and_two(crate::pb::Shape::plain(servers), calm(seed)))
+    Box::new(move |seed| PbScene::paired(crate::pb::Params::new(servers), reliable_plan(seed)))
 }
 
 /// Groups that have not joined yet. `loss` per mille of the messages are lost.
-fn shard_store(groups: u32, loss: u64) -> Setup<Scene<Sharded>> {
-    Box::new(move |seed| Scene::town(groups, 3, seed, loss))
+fn shard_store(groups: u32, loss: u64) -> Setup<SimCluster<ShardedStore>> {
+    Box::new(move |seed| SimCluster::with_groups(groups, 3, seed, loss))
 }
 
 /// Like `shard_store`, but all groups have joined.
-fn txn_store(groups: u32, loss: u64) -> Setup<Scene<Sharded>> {
-    Box::new(move |seed| Scene::market(groups, seed, loss))
+fn txn_store(groups: u32, loss: u64) -> Setup<SimCluster<ShardedStore>> {
+    Box::new(move |seed| SimCluster::with_joined_groups(groups, seed, loss))
 }
 
 /// Like `shard_store`, without loss and with these settings for log compaction.
-fn compacting_store(groups: u32, snapshot_bytes: u64, trailing: u64) -> Setup<Scene<Sharded>> {
+fn compacting_store(
+    groups: u32,
+    snapshot_bytes: u64,
+    trailing: u64,
+) -> Setup<SimCluster<ShardedStore>> {
     Box::new(move |seed| {
-        let mut shape = crate::shard::Shape::plain(groups, 3, 10);
-        (shape.group.snapshot_bytes, shape.group.trailing) = (snapshot_bytes, trailing);
-        Scene::built(shape, seed)
+        let mut params = crate::shard::Params::new(groups, 3, 10);
+        (params.group.snapshot_bytes, params.group.trailing_slots) = (snapshot_bytes, trailing);
+        SimCluster::with_params(params, seed)
     })
 }

@@ -5,19 +5,19 @@
 //! continues when it ends.
 
 pub mod admin;
+mod background;
 mod clerks;
 mod clients;
-pub mod day;
-mod going;
-pub mod market;
-mod post;
-pub mod scene;
-pub mod shape;
+pub mod fault_plan;
+mod invariants;
+mod network;
+pub mod node;
+pub mod params;
+pub mod script;
 mod subject;
-pub mod tower;
-pub mod traders;
+pub mod txn_script;
+pub mod txn_workload;
 mod verdict;
-mod watch;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,19 +28,19 @@ use paxos::Paxos;
 use paxosrsm::{Replica, Sessions};
 use protocol::{Gid, NodeId, Rng, Time};
 use shardkv::Group;
-use shardmaster::Master;
-use sim::{Checked, Climate, Plan, world::Record};
+use shardmaster::ShardMaster;
+use sim::{CheckResult, FaultPlan, LinkProfile, world::Record};
 
 pub use admin::Admin;
-pub use shape::Shape;
+pub use params::Params;
 
 use crate::{
+    code_probes::CodeProbes,
     group::ReplicaGroup,
     hosts::{Hosts, Timers},
-    rare::Rare,
     workload::Workload,
 };
-use tower::{Machine, Witnessed, gid_of};
+use node::{Machine, ObservedGroup, gid_of};
 
 /// One node: a shardmaster or a group, replicated over Multi-Paxos.
 pub type Node = Replica<Paxos, Machine>;
@@ -48,128 +48,135 @@ pub type Node = Replica<Paxos, Machine>;
 type Io = sim::Io<Node>;
 
 /// Continues with the result of a request.
-type Callback<T> = Box<dyn FnOnce(&mut Sharded, &mut Io, T)>;
+type Callback<T> = Box<dyn FnOnce(&mut ShardedStore, &mut Io, T)>;
 
 /// The store and everything around it.
-pub struct Sharded {
-    pub shape: Shape,
-    pub rare: Rare,
+pub struct ShardedStore {
+    pub params: Params,
+    pub probes: CodeProbes,
     rng: Rng,
     admins: Vec<Admin>,
     clients: Vec<clerks::Client>,
     /// The clients that take a new id before theirs expires.
-    renewing: Vec<usize>,
+    renewing_clients: Vec<usize>,
     /// The client of each lane.
-    lanes: Vec<usize>,
+    stream_clients: Vec<usize>,
     workload: Workload,
-    traders: traders::Traders,
-    orders: market::Orders,
+    txn_workload: txn_workload::TxnWorkload,
+    scripted_txns: txn_script::ScriptedTxns,
     groups: BTreeMap<Gid, ReplicaGroup>,
-    tasks: BTreeMap<NodeId, going::Tasks>,
-    moves: watch::Moves,
+    tasks: BTreeMap<NodeId, background::BackgroundTasks>,
+    migration_checker: invariants::MigrationChecker,
     /// Every map that the shardmaster made, as its furthest replica knows them.
     maps: BTreeMap<shardkv::ConfigNum, shardmaster::ShardMap>,
-    leads: BTreeSet<NodeId>,
-    post: post::Post,
+    leaders: BTreeSet<NodeId>,
+    pending: network::PendingRequests,
     timers: Timers<Callback<()>>,
-    climate: Climate,
-    storm_until: Time,
+    link_profile: LinkProfile,
+    fault_phase_end: Time,
     hosts: Hosts,
     next_tick: Time,
     next_change: Time,
 }
 
-impl Sharded {
+impl ShardedStore {
     /// A store of this shape on the day of `plan`.
-    pub fn new(shape: Shape, plan: &Plan) -> Self {
-        let group = |gid| (Gid(gid), ReplicaGroup::new(&shape.group, shape.members(Gid(gid))));
+    pub fn new(params: Params, plan: &FaultPlan) -> Self {
+        let group = |gid| (Gid(gid), ReplicaGroup::new(&params.group, params.members(Gid(gid))));
         let mut store = Self {
-            rare: Rare::default(),
+            probes: CodeProbes::default(),
             rng: Rng::new(plan.seed).fork(0xC1_1E_48),
             admins: Vec::new(),
             clients: Vec::new(),
-            renewing: Vec::new(),
-            lanes: Vec::new(),
-            workload: Workload::new(shape.load, shape.load.clients * shape.lanes, plan.storm_until),
-            traders: Default::default(),
-            orders: Default::default(),
-            groups: (0..=shape.groups).map(group).collect(),
+            renewing_clients: Vec::new(),
+            stream_clients: Vec::new(),
+            workload: Workload::new(
+                params.load,
+                params.load.clients * params.streams_per_client,
+                plan.fault_phase_end,
+            ),
+            txn_workload: Default::default(),
+            scripted_txns: Default::default(),
+            groups: (0..=params.groups).map(group).collect(),
             tasks: BTreeMap::new(),
-            moves: Default::default(),
+            migration_checker: Default::default(),
             maps: BTreeMap::new(),
-            leads: BTreeSet::new(),
-            post: Default::default(),
+            leaders: BTreeSet::new(),
+            pending: Default::default(),
             timers: Timers::new(0),
-            climate: plan.climate.clone(),
-            storm_until: plan.storm_until,
+            link_profile: plan.profile.clone(),
+            fault_phase_end: plan.fault_phase_end,
             hosts: Hosts::new(plan),
             next_tick: Time::ZERO,
             next_change: Time::ZERO,
-            shape,
+            params,
         };
-        store.hire();
-        for _ in 0..store.shape.load.clients {
+        store.add_admin();
+        for _ in 0..store.params.load.clients {
             let client = store.add_client(None);
-            store.renewing.extend((!store.rng.chance(store.shape.sleepy)).then_some(client));
-            for _ in 0..store.shape.lanes {
-                store.add_lane(client);
+            store
+                .renewing_clients
+                .extend((!store.rng.chance(store.params.expiring_client_rate)).then_some(client));
+            for _ in 0..store.params.streams_per_client {
+                store.add_stream(client);
             }
         }
         store
     }
 
-    fn after(
+    fn schedule(
         &mut self,
         io: &mut Io,
         delay: Duration,
-        act: impl FnOnce(&mut Self, &mut Io) + 'static,
+        callback: impl FnOnce(&mut Self, &mut Io) + 'static,
     ) {
-        self.timers.set(io, delay, Box::new(|store, io, ()| act(store, io)));
+        self.timers.schedule(io, delay, Box::new(|store, io, ()| callback(store, io)));
     }
 
-    /// Calls `act` after a random delay of at most `limit`.
-    fn within(
+    /// Calls `callback` after a random delay of at most `max_delay`.
+    fn schedule_within(
         &mut self,
         io: &mut Io,
-        limit: Duration,
-        act: impl FnOnce(&mut Self, &mut Io) + 'static,
+        max_delay: Duration,
+        callback: impl FnOnce(&mut Self, &mut Io) + 'static,
     ) {
-        let delay = io.rng.between(Duration::from_micros(1), limit);
-        self.after(io, delay, act);
+        let delay = io.rng.between(Duration::from_micros(1), max_delay);
+        self.schedule(io, delay, callback);
     }
 
     /// The size of a replica's newest image, in bytes.
-    pub fn image_bytes(&self, node: NodeId) -> u64 {
-        let newest = self.groups[&gid_of(node)].disks.newest(node);
-        newest.map_or(0, |(_, image)| image.len() as u64)
+    pub fn snapshot_bytes(&self, node: NodeId) -> u64 {
+        let newest = self.groups[&gid_of(node)].snapshots.newest(node);
+        newest.map_or(0, |(_, snapshot)| snapshot.len() as u64)
     }
 
     /// A node's next life, from its disk.
-    fn born(&self, node: NodeId, seed: u64, records: Vec<Record<Node>>) -> Node {
+    fn recover_node(&self, node: NodeId, seed: u64, records: Vec<Record<Node>>) -> Node {
         let gid = gid_of(node);
         let empty = if gid.is_some() {
-            Machine::Group(Box::new(Witnessed::new(Group::new(gid))))
+            Machine::Group(Box::new(ObservedGroup::new(Group::new(gid))))
         } else {
-            let master = Master::new(self.shape.scheme, self.shape.shards);
+            let master = ShardMaster::new(self.params.scheme, self.params.shards);
             Machine::Master(Box::new(Sessions::new(master)))
         };
         self.groups[&gid].recover(node, seed, records, empty)
     }
 
     /// Looks at a shard's way after a replica has applied something.
-    fn shards(&mut self, node: NodeId, core: &Node) -> Checked {
+    fn check_migration(&mut self, node: NodeId, core: &Node) -> CheckResult {
         let (gid, upto) = (gid_of(node), core.applied());
         if let Some(master) = core.machine().master() {
-            let known = self.maps.keys().next_back().map_or(0, |num| num.0 + 1);
-            let new = (known..=master.newest().num.0).map(shardkv::ConfigNum);
+            let first_new = self.maps.keys().next_back().map_or(0, |num| num.0 + 1);
+            let new = (first_new..=master.latest().num.0).map(shardkv::ConfigNum);
             self.maps.extend(new.filter_map(|num| Some((num, master.map(num)?.clone()))));
             return Ok(());
         }
-        let (Some(group), Some(seen)) = (core.machine().group(), core.machine().witnessed()) else {
+        let (Some(group), Some(observed)) = (core.machine().group(), core.machine().observed())
+        else {
             return Ok(());
         };
-        self.moves.compare(gid, seen)?;
+        self.migration_checker.check_transfers(gid, observed)?;
         let map = self.maps.get(&group.map().num);
-        self.moves.look(gid, upto, group, map, &mut self.rare)
+        self.migration_checker.check(gid, upto, group, map, &mut self.probes)
     }
 }

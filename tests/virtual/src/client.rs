@@ -16,25 +16,25 @@ use tokio::time::sleep;
 
 use crate::{
     event_log::{now, record},
-    history::{History, Mix, assert_appended_once},
+    fault_plan::FAULTS_END,
+    history::{History, OperationMix, assert_appended_once},
     kv_client::perform,
-    network::Virtual,
-    node::{addrs, nodes},
-    weather::CLEAR,
+    network::VirtualNetwork,
+    server::{addrs, nodes},
 };
 
 pub const HOSTS: u64 = 2;
 const CLIENTS_PER_HOST: u64 = 3;
-const MIX: Mix = Mix { keys: 12, reads: 350, ..Mix::PLAIN };
+const MIX: OperationMix = OperationMix { keys: 12, read_rate: 350, ..OperationMix::DEFAULT };
 /// How many operations of each client must be acknowledged after the faults have ended.
 const FINAL_OPERATIONS: u64 = 10;
 /// How long an operation is retried.
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest pause between two operations or polls.
-const PAUSE: Duration = Duration::from_millis(20);
+const MAX_PAUSE: Duration = Duration::from_millis(20);
 
 /// The name of a client host.
-pub fn host(number: u64) -> String {
+pub fn host_name(number: u64) -> String {
     format!("c{number}")
 }
 
@@ -55,9 +55,9 @@ impl Clients {
         cluster: u64,
         mut rng: Rng,
     ) -> Result<(), Box<dyn Error>> {
-        let network = Arc::new(Virtual(host(number)));
+        let network = Arc::new(VirtualNetwork(host_name(number)));
         let connections = Connections::new(network, cluster, addrs(), rng.next_u64());
-        join_all((0..CLIENTS_PER_HOST).map(|n| self.work(&connections, rng.fork(n)))).await;
+        join_all((0..CLIENTS_PER_HOST).map(|n| self.run_client(&connections, rng.fork(n)))).await;
         self.finished_hosts.update(|count| count + 1);
         if self.finished_hosts.get() == HOSTS {
             self.read_all_keys(&connections, rng).await;
@@ -66,41 +66,44 @@ impl Clients {
         Ok(())
     }
 
-    fn add(&self, connections: &Connections, rng: &mut Rng) -> (usize, Client) {
+    fn add_client(&self, connections: &Connections, rng: &mut Rng) -> (usize, Client) {
         let mut client = Client::new(connections.clone(), rng.next_u64());
-        client.budget = TIMEOUT;
+        client.timeout = TIMEOUT;
         (self.history.borrow_mut().add_client(), client)
     }
 
-    async fn work(&self, connections: &Connections, mut rng: Rng) {
-        let (id, mut client) = self.add(connections, &mut rng);
-        let mut left = FINAL_OPERATIONS;
-        while left > 0 {
-            let action = self.history.borrow().choose(id, &MIX, &mut rng);
-            left -= u64::from(self.ask(id, &mut client, action).await && now() >= CLEAR);
-            sleep(rng.between(Duration::ZERO, PAUSE)).await;
+    async fn run_client(&self, connections: &Connections, mut rng: Rng) {
+        let (id, mut client) = self.add_client(connections, &mut rng);
+        let mut remaining = FINAL_OPERATIONS;
+        while remaining > 0 {
+            let action = self.history.borrow().random_action(id, &MIX, &mut rng);
+            remaining -=
+                u64::from(self.execute(id, &mut client, action).await && now() >= FAULTS_END);
+            sleep(rng.between(Duration::ZERO, MAX_PAUSE)).await;
         }
     }
 
     /// Performs and records an operation, and returns whether it was acknowledged.
-    async fn ask(&self, id: usize, client: &mut Client, action: Action) -> bool {
+    async fn execute(&self, id: usize, client: &mut Client, action: Action) -> bool {
         record(now(), format_args!("client {id} begins {action:?}"), &[]);
         self.history.borrow_mut().begin(id, now().as_nanos() as u64, action.clone());
-        let ending = perform(client, action).await;
-        record(now(), format_args!("client {id} ends with {ending:?}"), &[]);
-        let is_acknowledged = matches!(ending.0, Outcome::Ok(_));
-        self.history.borrow_mut().end(id, now().as_nanos() as u64, ending);
+        let result = perform(client, action).await;
+        record(now(), format_args!("client {id} ends with {result:?}"), &[]);
+        let is_acknowledged = matches!(result.0, Outcome::Ok(_));
+        self.history.borrow_mut().end(id, now().as_nanos() as u64, result);
         is_acknowledged
     }
 
     async fn read_all_keys(&self, connections: &Connections, mut rng: Rng) {
-        let (id, mut client) = self.add(connections, &mut rng);
+        let (id, mut client) = self.add_client(connections, &mut rng);
         for key in 0..MIX.keys {
-            while !self.ask(id, &mut client, Action::Get { key: Mix::key(key) }).await {}
+            while !self.execute(id, &mut client, Action::Get { key: OperationMix::key(key) }).await
+            {
+            }
         }
         let history = self.history.borrow();
-        let values = &history.clients[id].seen;
-        assert_appended_once(&history.ended, &|key| values[key].clone().map(Into::into));
+        let values = &history.clients[id].last_values;
+        assert_appended_once(&history.completed, &|key| values[key].clone().map(Into::into));
     }
 
     /// Waits until all servers have applied the same commands, and compares their states.
@@ -111,12 +114,15 @@ impl Clients {
                 digests.extend(connections.digest(node).await.ok());
             }
             if digests.len() == nodes().count()
-                && digests.iter().all(|it| it.applied == digests[0].applied)
+                && digests.iter().all(|digest| digest.applied == digests[0].applied)
             {
-                assert!(digests.iter().all(|it| *it == digests[0]), "servers differ: {digests:?}");
+                assert!(
+                    digests.iter().all(|digest| *digest == digests[0]),
+                    "servers differ: {digests:?}"
+                );
                 break;
             }
-            sleep(PAUSE).await;
+            sleep(MAX_PAUSE).await;
         }
         for node in nodes() {
             if connections.status(node).await.is_ok_and(|status| status.replica.snapshot.0 > 0) {

@@ -6,15 +6,15 @@
 mod client;
 mod disk;
 mod event_log;
+mod fault_plan;
 #[path = "../../tests/it/history.rs"]
 mod history;
 #[path = "../../tests/it/kv_client.rs"]
 mod kv_client;
 mod log;
 mod network;
-mod node;
-mod weather;
-mod world;
+mod run;
+mod server;
 
 use std::{
     env,
@@ -36,7 +36,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["--seed", seed] | ["--seed", seed, "--trace"] => {
             event_log::IS_TRACING.store(arguments.len() == 3, Relaxed);
-            world::run(seed.parse()?)
+            run::run(seed.parse()?)
         }
         ["--seeds", range] => {
             let (first, end) = range.split_once("..").ok_or(USAGE)?;

@@ -17,43 +17,44 @@ use crate::event_log::{now, record};
 
 /// The network as the named host sees it. An address is `host:port`.
 #[derive(Clone)]
-pub(crate) struct Virtual(pub(crate) String);
+pub(crate) struct VirtualNetwork(pub(crate) String);
 
-impl Virtual {
-    fn tap(&self, stream: TcpStream, how: &str, with: &str) -> Connection {
+impl VirtualNetwork {
+    fn traced(&self, stream: TcpStream, verb: &str, peer: &str) -> Connection {
         static CONNECTIONS: AtomicU64 = AtomicU64::new(0);
         let name = format!("{} #{}", self.0, CONNECTIONS.fetch_add(1, Relaxed));
-        record(now(), format_args!("{name} {how} {with}"), &[]);
-        Box::new(Tap { stream, name })
+        record(now(), format_args!("{name} {verb} {peer}"), &[]);
+        Box::new(TracedStream { stream, name })
     }
 }
 
-impl Network for Virtual {
+impl Network for VirtualNetwork {
     fn listen<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
         Box::pin(async move {
             let port = addr.as_str().rsplit_once(':').and_then(|(_, port)| port.parse().ok());
             let port: u16 = port.ok_or(io::ErrorKind::InvalidInput)?;
             let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await?;
-            let door = Door { network: self.clone(), listener, addr: addr.clone() };
-            Ok(Box::new(door) as Box<dyn Listener>)
+            let virtual_listener =
+                VirtualListener { network: self.clone(), listener, addr: addr.clone() };
+            Ok(Box::new(virtual_listener) as Box<dyn Listener>)
         })
     }
 
     fn connect<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Connection>> {
         Box::pin(async move {
             let stream = TcpStream::connect(addr.as_str()).await?;
-            Ok(self.tap(stream, "connects to", addr.as_str()))
+            Ok(self.traced(stream, "connects to", addr.as_str()))
         })
     }
 }
 
-struct Door {
-    network: Virtual,
+struct VirtualListener {
+    network: VirtualNetwork,
     listener: TcpListener,
     addr: Addr,
 }
 
-impl Listener for Door {
+impl Listener for VirtualListener {
     fn addr(&self) -> Addr {
         self.addr.clone()
     }
@@ -62,24 +63,24 @@ impl Listener for Door {
         Box::pin(async move {
             let (stream, from) = self.listener.accept().await?;
             let from = turmoil::reverse_lookup(from.ip()).unwrap_or_else(|| from.to_string());
-            Ok(self.network.tap(stream, "accepts", &from))
+            Ok(self.network.traced(stream, "accepts", &from))
         })
     }
 }
 
 /// A stream that tells what passes.
-struct Tap {
+struct TracedStream {
     stream: TcpStream,
     name: String,
 }
 
-impl Tap {
-    fn tell(&self, what: &str, bytes: &[u8]) {
-        record(now(), format_args!("{} {what} {} bytes", self.name, bytes.len()), bytes);
+impl TracedStream {
+    fn trace(&self, verb: &str, bytes: &[u8]) {
+        record(now(), format_args!("{} {verb} {} bytes", self.name, bytes.len()), bytes);
     }
 }
 
-impl AsyncRead for Tap {
+impl AsyncRead for TracedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -88,15 +89,15 @@ impl AsyncRead for Tap {
         let before = into.filled().len();
         let result = Pin::new(&mut self.stream).poll_read(cx, into);
         match &result {
-            Poll::Ready(Ok(())) => self.tell("hears", &into.filled()[before..]),
-            Poll::Ready(Err(error)) => self.tell(&format!("breaks ({:?})", error.kind()), &[]),
+            Poll::Ready(Ok(())) => self.trace("hears", &into.filled()[before..]),
+            Poll::Ready(Err(error)) => self.trace(&format!("breaks ({:?})", error.kind()), &[]),
             Poll::Pending => {}
         }
         result
     }
 }
 
-impl AsyncWrite for Tap {
+impl AsyncWrite for TracedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -104,8 +105,8 @@ impl AsyncWrite for Tap {
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write(cx, bytes);
         match &result {
-            Poll::Ready(Ok(taken)) => self.tell("says", &bytes[..*taken]),
-            Poll::Ready(Err(error)) => self.tell(&format!("fails ({:?})", error.kind()), &[]),
+            Poll::Ready(Ok(written)) => self.trace("says", &bytes[..*written]),
+            Poll::Ready(Err(error)) => self.trace(&format!("fails ({:?})", error.kind()), &[]),
             Poll::Pending => {}
         }
         result

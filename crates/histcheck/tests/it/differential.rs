@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
-use histcheck::{Action, Answer, Operation, Outcome, Text, Verdict, check};
+use histcheck::{Action, ByteString, OpResult, Operation, Outcome, Verdict, check};
 
 use super::{
-    brute,
-    store::{Mix, Rng, history},
+    brute_force,
+    generator::{Rng, Workload, generate_history},
 };
 
 /// Tiny histories compared; enough that each kind of verdict occurs thousands of times.
 const HISTORIES: u64 = 10_000;
 
 /// A history in which everything is possible: few values, random answers, random times.
-fn nonsense(rng: &mut Rng) -> Vec<Operation> {
-    let text = |rng: &mut Rng| -> Text { ["a", "b", "ab", ""][rng.below(4)].into() };
-    let seen = |rng: &mut Rng| (rng.below(4) > 0).then(|| text(rng));
+fn arbitrary_history(rng: &mut Rng) -> Vec<Operation> {
+    let text = |rng: &mut Rng| -> ByteString { ["a", "b", "ab", ""][rng.below(4)].into() };
+    let observed = |rng: &mut Rng| (rng.below(4) > 0).then(|| text(rng));
     let span = 1 + rng.below(12);
     (0..1 + rng.below(6) as u64)
         .map(|id| {
@@ -25,82 +25,98 @@ fn nonsense(rng: &mut Rng) -> Vec<Operation> {
                 4 => Action::Put { key, value: text(rng) },
                 5 | 6 => Action::Append { key, value: text(rng) },
                 7 => Action::Delete { key },
-                _ => Action::Cas { key, expect: seen(rng), value: text(rng) },
+                _ => Action::Cas { key, expect: observed(rng), value: text(rng) },
             };
-            let answer = match &action {
-                Action::Get { .. } => Answer::Value(seen(rng)),
-                Action::Cas { .. } => Answer::Swapped(rng.below(2) == 0),
-                _ => Answer::Done,
+            let result = match &action {
+                Action::Get { .. } => OpResult::Value(observed(rng)),
+                Action::Cas { .. } => OpResult::Swapped(rng.below(2) == 0),
+                _ => OpResult::Done,
             };
-            let call = rng.below(span) as u64;
+            let call_time = rng.below(span) as u64;
             // Every operation its own client: then one instant for end and start means overlap.
-            let operation = Operation::asked(id, id, call, action);
+            let operation = Operation::invoked(id, id, call_time, action);
             match rng.below(10) {
                 0 => operation,
-                1 => operation.refused(call + 1),
-                _ => operation.answered(call + rng.below(6) as u64, answer),
+                1 => operation.failed(call_time + 1),
+                _ => operation.completed(call_time + rng.below(6) as u64, result),
             }
         })
         .collect()
 }
 
 /// A history of a store with unique values in which up to two answers have been made up.
-fn nearly_true(rng: &mut Rng) -> Vec<Operation> {
+fn perturbed_history(rng: &mut Rng) -> Vec<Operation> {
     let weights =
         [[3, 2, 2, 1, 1], [2, 1, 2, 0, 0], [3, 2, 0, 1, 2], [2, 3, 1, 1, 0]][rng.below(4)];
     let operations = 2 + rng.below(6);
-    let mix = Mix { operations, clients: 3, keys: 1, unknown: 120, versions: false, weights };
-    let mut all = history(mix, rng.next());
+    let workload = Workload {
+        operations,
+        clients: 3,
+        keys: 1,
+        abandoned_per_mille: 120,
+        has_versions: false,
+        weights,
+    };
+    let mut ops = generate_history(workload, rng.next());
     for _ in 0..rng.below(3) {
-        let at = rng.below(all.len());
+        let index = rng.below(ops.len());
         let parts = rng.below(3);
         let text: String = (0..parts).map(|_| format!("{};", rng.below(operations))).collect();
         let text = (parts > 0).then(|| text.into_bytes());
-        match &mut all[at].outcome {
-            Outcome::Ok(Answer::Value(seen)) => *seen = text,
-            Outcome::Ok(Answer::Swapped(swapped)) => *swapped = !*swapped,
+        match &mut ops[index].outcome {
+            Outcome::Ok(OpResult::Value(observed)) => *observed = text,
+            Outcome::Ok(OpResult::Swapped(swapped)) => *swapped = !*swapped,
             _ => {}
         }
-        if let Action::Cas { expect, .. } = &mut all[at].action {
+        if let Action::Cas { expect, .. } = &mut ops[index].action {
             *expect = (parts > 0).then(|| format!("{};", rng.below(operations)).into_bytes());
         }
     }
-    all
+    ops
 }
 
 #[test]
-fn agrees_with_every_order_tried_where_nothing_is_unique() {
-    agrees(nonsense);
+fn agrees_with_brute_force_on_repeated_values() {
+    assert_agrees_with_brute_force(arbitrary_history);
 }
 
 #[test]
-fn agrees_with_every_order_tried_where_values_are_unique() {
-    agrees(nearly_true);
+fn agrees_with_brute_force_on_unique_values() {
+    assert_agrees_with_brute_force(perturbed_history);
 }
 
-fn agrees(generate: fn(&mut Rng) -> Vec<Operation>) {
-    let mut seen = [0; 2];
+fn assert_agrees_with_brute_force(generate: fn(&mut Rng) -> Vec<Operation>) {
+    let mut verdict_counts = [0; 2];
     sim::seeds(HISTORIES, |seed| {
         let history = generate(&mut Rng::new(seed));
-        let legal = brute::is_linearizable(&history);
+        let is_legal = brute_force::is_linearizable(&history);
         let report = check(&history, Duration::from_secs(60));
-        assert_eq!(report.verdict == Verdict::Ok, legal, "{history:#?}\n{report}");
-        seen[usize::from(legal)] += 1;
+        assert_eq!(report.verdict == Verdict::Ok, is_legal, "{history:#?}\n{report}");
+        verdict_counts[usize::from(is_legal)] += 1;
         if let Verdict::Illegal(violation) = &report.verdict {
             // The window must be a proof by itself, with everything else doubted.
-            let inside = |op: &Operation| violation.window.iter().any(|kept| kept.id == op.id);
-            let doubted: Vec<Operation> =
-                history.iter().map(|op| if inside(op) { op.clone() } else { doubt(op) }).collect();
-            assert!(!brute::is_linearizable(&doubted), "{history:#?}\n{report}");
-            assert!(inside(&violation.culprit));
+            let is_in_counterexample =
+                |op: &Operation| violation.counterexample.iter().any(|kept| kept.id == op.id);
+            let weakened: Vec<Operation> =
+                history
+                    .iter()
+                    .map(|op| {
+                        if is_in_counterexample(op) { op.clone() } else { with_unknown_outcome(op) }
+                    })
+                    .collect();
+            assert!(!brute_force::is_linearizable(&weakened), "{history:#?}\n{report}");
+            assert!(is_in_counterexample(&violation.culprit));
         }
     });
-    assert!(sim::is_replay() || seen.iter().all(|count| *count > HISTORIES / 8), "{seen:?}");
+    assert!(
+        sim::is_replay() || verdict_counts.iter().all(|count| *count > HISTORIES / 8),
+        "{verdict_counts:?}"
+    );
 }
 
-fn doubt(operation: &Operation) -> Operation {
+fn with_unknown_outcome(operation: &Operation) -> Operation {
     if operation.outcome == Outcome::Fail {
         return operation.clone();
     }
-    Operation { outcome: Outcome::Unknown, finish: None, ..operation.clone() }
+    Operation { outcome: Outcome::Unknown, return_time: None, ..operation.clone() }
 }

@@ -1,13 +1,15 @@
 //! The history file: what is written is what is read, and nothing else is accepted.
 
-use histcheck::{Action, Answer, Error, Header, Operation, Outcome, Step, Verb, Writer, read};
+use histcheck::{
+    Action, Error, Header, OpResult, Operation, Outcome, StepKind, TxnStep, Writer, read,
+};
 
-use super::store::{Mix, Rng, history};
+use super::generator::{Rng, Workload, generate_history};
 
 /// One operation of each kind and spelling, in the format's own words.
 const GOLDEN: &str = include_str!("../data/golden.jsonl");
 
-fn written(header: &Header, operations: &[Operation]) -> String {
+fn serialize(header: &Header, operations: &[Operation]) -> String {
     let mut writer = Writer::new(Vec::new(), header).expect("memory can be written");
     for operation in operations {
         writer.record(operation).expect("memory can be written");
@@ -16,32 +18,33 @@ fn written(header: &Header, operations: &[Operation]) -> String {
 }
 
 #[test]
-fn the_golden_file_is_read_and_written_byte_for_byte() {
+fn golden_file_round_trips_byte_for_byte() {
     let history = read(GOLDEN.as_bytes()).expect("the golden file is well formed");
     let header = history.header.clone().expect("it begins with a header");
     assert_eq!(header.seed, Some(42));
-    assert_eq!(written(&header, &history.operations), GOLDEN);
+    assert_eq!(serialize(&header, &history.operations), GOLDEN);
 
     let key = |text: &str| text.as_bytes().to_vec();
     let put = Action::Put { key: key("a"), value: key("x") };
-    let put = Operation::asked(17, 3, 1_200_345, put).answered(1_310_200, Answer::Done);
-    assert_eq!(history.operations[0], put.at_version(9));
+    let put = Operation::invoked(17, 3, 1_200_345, put).completed(1_310_200, OpResult::Done);
+    assert_eq!(history.operations[0], put.with_version(9));
     let bytes = Action::Append { key: key("a"), value: vec![0xFF, 0x00] };
-    assert_eq!(history.operations[1], Operation::asked(18, 4, 1_200_400, bytes));
+    assert_eq!(history.operations[1], Operation::invoked(18, 4, 1_200_400, bytes));
     let steps = vec![
-        Step { verb: Verb::Append, key: key("k1"), with: "7".into() },
-        Step { verb: Verb::Read, key: key("k2"), with: vec!["3", "5"].into() },
+        TxnStep { kind: StepKind::Append, key: key("k1"), value: "7".into() },
+        TxnStep { kind: StepKind::Read, key: key("k2"), value: vec!["3", "5"].into() },
     ];
-    let txn = Operation::asked(20, 5, 1_500_000, Action::Txn { steps });
-    assert_eq!(history.operations[3], txn.answered(1_502_000, Answer::Done));
+    let txn = Operation::invoked(20, 5, 1_500_000, Action::Txn { steps });
+    assert_eq!(history.operations[3], txn.completed(1_502_000, OpResult::Done));
     let missing = &history.operations[4];
-    assert_eq!(missing.outcome, Outcome::Ok(Answer::Value(None)));
+    assert_eq!(missing.outcome, Outcome::Ok(OpResult::Value(None)));
 }
 
 #[test]
-fn histories_survive_the_trip() {
+fn random_histories_round_trip() {
     sim::seeds(20, |seed| {
-        let mut operations = history(Mix { versions: true, ..Mix::ALL }, seed);
+        let mut operations =
+            generate_history(Workload { has_versions: true, ..Workload::ALL }, seed);
         let mut rng = Rng::new(seed);
         for operation in &mut operations {
             if let Action::Put { key, value } = &mut operation.action {
@@ -49,13 +52,13 @@ fn histories_survive_the_trip() {
                 value.extend_from_slice(&rng.next().to_le_bytes());
             }
         }
-        let text = written(&Header::default(), &operations);
+        let text = serialize(&Header::default(), &operations);
         assert_eq!(read(text.as_bytes()).expect("just written").operations, operations);
     });
 }
 
 #[test]
-fn a_history_needs_no_header_and_may_have_blank_lines() {
+fn missing_header_and_blank_lines_are_accepted() {
     let body: String = GOLDEN.lines().skip(1).map(|line| format!("{line}\r\n\n")).collect();
     let history = read(body.trim_end().as_bytes()).expect("well formed");
     assert_eq!(history.header, None);
@@ -63,7 +66,7 @@ fn a_history_needs_no_header_and_may_have_blank_lines() {
 }
 
 #[test]
-fn malformed_lines_are_named() {
+fn malformed_line_is_reported_by_number() {
     let good = r#"{"id":1,"client":1,"call":1,"return":2,"op":"delete","key":"k","outcome":"ok"}"#;
     let change = |from: &str, to: &str| {
         assert!(good.contains(from), "{from}");
@@ -89,11 +92,11 @@ fn malformed_lines_are_named() {
         ("an unknown verb", change("\"delete\"", "\"txn\",\"ops\":[[\"x\",\"k\",1]]")),
         ("a header further down", "{\"synod_history\":1}".into()),
     ];
-    for (what, line) in bad {
+    for (case, line) in bad {
         let text = format!("{good}\n{line}\n{good}\n");
         match read(text.as_bytes()) {
             Err(Error::Line { line: 2, .. }) => {}
-            other => panic!("{what}: {other:?}"),
+            other => panic!("{case}: {other:?}"),
         }
     }
     let newer = read("{\"synod_history\":2}\n".as_bytes()).expect_err("a format of the future");
@@ -101,16 +104,16 @@ fn malformed_lines_are_named() {
 }
 
 #[test]
-fn no_bytes_make_the_reader_panic() {
+fn corrupt_input_never_causes_panic() {
     sim::seeds(3_000, |seed| {
         let mut rng = Rng::new(seed);
         let mut bytes = GOLDEN.as_bytes().to_vec();
         for _ in 0..=rng.below(4) {
-            let at = rng.below(bytes.len());
+            let index = rng.below(bytes.len());
             match rng.below(3) {
-                0 => bytes[at] = rng.next() as u8,
-                1 => drop(bytes.remove(at)),
-                _ => bytes.truncate(at.max(4)),
+                0 => bytes[index] = rng.next() as u8,
+                1 => drop(bytes.remove(index)),
+                _ => bytes.truncate(index.max(4)),
             }
         }
         if let Ok(history) = read(bytes.as_slice()) {

@@ -1,22 +1,22 @@
 //! Histories of an honest store are legal, broken ones are not, and the checker knows both.
 
-mod appends;
-mod brute;
-mod defects;
+mod anomalies;
+mod brute_force;
+mod dancing_links;
 mod differential;
+mod exactly_once;
 mod format;
-mod links;
+mod generator;
+mod large_histories;
+mod prefix_tree;
 mod serializable;
-mod speed;
-mod store;
 mod timeline;
-mod tree;
 mod verdicts;
 
-#[path = "../../examples/tour.rs"]
-mod tour;
+#[path = "../../examples/quickstart.rs"]
+mod quickstart;
 
 #[test]
-fn the_tour_runs() {
-    tour::main().unwrap();
+fn quickstart_example_runs() {
+    quickstart::main().unwrap();
 }

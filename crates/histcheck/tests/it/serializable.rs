@@ -2,84 +2,89 @@
 
 use serde_json::json;
 
-use histcheck::{Action, Answer, Operation, Outcome, Serial, Step, Verb, serializable};
+use histcheck::{
+    Action, OpResult, Operation, Outcome, StepKind, TxnStep, TxnVerdict, check_serializable,
+};
 
 /// `r x 1 2` reads x as [1 2]; `a x 3` appends 3 to it.
-fn txn(id: u64, (call, finish): (u64, u64), steps: &[&str]) -> Operation {
+fn txn(id: u64, (call_time, return_time): (u64, u64), steps: &[&str]) -> Operation {
     let step = |text: &&str| {
         let mut words = text.split(' ');
-        let verb = if words.next() == Some("a") { Verb::Append } else { Verb::Read };
+        let kind = if words.next() == Some("a") { StepKind::Append } else { StepKind::Read };
         let key = words.next().unwrap_or_default().as_bytes().to_vec();
-        let rest: Vec<&str> = words.collect();
-        let with = if verb == Verb::Append { json!(rest[0]) } else { json!(rest) };
-        Step { verb, key, with }
+        let elements: Vec<&str> = words.collect();
+        let value = if kind == StepKind::Append { json!(elements[0]) } else { json!(elements) };
+        TxnStep { kind, key, value }
     };
     let action = Action::Txn { steps: steps.iter().map(step).collect() };
-    Operation::asked(id, id, call, action).answered(finish, Answer::Done)
+    Operation::invoked(id, id, call_time, action).completed(return_time, OpResult::Done)
 }
 
-fn wrong(history: &[Operation], why: &str) {
-    match serializable(history) {
-        Serial::Illegal(said) => assert!(said.contains(why), "{why}: {said}"),
-        Serial::Ok(_) => panic!("{why}: nothing was noticed"),
+fn assert_illegal(history: &[Operation], expected: &str) {
+    match check_serializable(history) {
+        TxnVerdict::Illegal(message) => {
+            assert!(message.contains(expected), "{expected}: {message}")
+        }
+        TxnVerdict::Ok(_) => panic!("{expected}: nothing was noticed"),
     }
 }
 
 #[test]
-fn an_order_is_found_where_there_is_one() {
+fn serializable_history_is_accepted() {
     let history = [
         txn(1, (0, 9), &["a x 1", "a y 1"]),
         txn(2, (1, 8), &["r x", "a x 2", "r x 2"]),
         txn(3, (10, 20), &["r x 2 1", "r y 1"]),
     ];
-    assert_eq!(serializable(&history), Serial::Ok(3));
-    let mut lost = txn(4, (11, 12), &["a x 4"]);
-    lost.outcome = Outcome::Unknown;
-    lost.finish = None;
+    assert_eq!(check_serializable(&history), TxnVerdict::Ok(3));
+    let mut unknown = txn(4, (11, 12), &["a x 4"]);
+    unknown.outcome = Outcome::Unknown;
+    unknown.return_time = None;
     let late = txn(5, (30, 31), &["r x 2 1 4"]);
     let [a, b, c] = history;
-    assert_eq!(serializable(&[a, b, c, lost, late]), Serial::Ok(4));
+    assert_eq!(check_serializable(&[a, b, c, unknown, late]), TxnVerdict::Ok(4));
 }
 
 #[test]
-fn write_skew_is_noticed() {
-    let each = [txn(1, (0, 9), &["r x", "r y", "a x 1"]), txn(2, (0, 9), &["r x", "r y", "a y 2"])];
+fn write_skew_is_detected() {
+    let writers =
+        [txn(1, (0, 9), &["r x", "r y", "a x 1"]), txn(2, (0, 9), &["r x", "r y", "a y 2"])];
     let last = txn(3, (10, 11), &["r x 1", "r y 2"]);
-    wrong(&[each[0].clone(), each[1].clone(), last], "did not see");
+    assert_illegal(&[writers[0].clone(), writers[1].clone(), last], "did not see");
 }
 
 #[test]
-fn read_skew_and_a_long_fork_are_noticed() {
+fn read_skew_and_long_fork_are_detected() {
     let write = txn(1, (0, 9), &["a x 1", "a y 1"]);
-    wrong(&[write, txn(2, (0, 9), &["r x 1", "r y"])], "was seen by");
+    assert_illegal(&[write, txn(2, (0, 9), &["r x 1", "r y"])], "was seen by");
     let fork = [
         txn(1, (0, 9), &["a x 1"]),
         txn(2, (0, 9), &["a y 2"]),
         txn(3, (0, 9), &["r x 1", "r y"]),
         txn(4, (0, 9), &["r x", "r y 2"]),
     ];
-    wrong(&fork, "did not see");
+    assert_illegal(&fork, "did not see");
 }
 
 #[test]
-fn a_lost_update_and_a_stale_read_are_noticed() {
-    let both = [txn(1, (0, 9), &["r x", "a x 1"]), txn(2, (0, 9), &["r x", "a x 2"])];
+fn lost_update_and_stale_read_are_detected() {
+    let writers = [txn(1, (0, 9), &["r x", "a x 1"]), txn(2, (0, 9), &["r x", "a x 2"])];
     let last = txn(3, (10, 11), &["r x 1 2"]);
-    wrong(&[both[0].clone(), both[1].clone(), last], "did not see");
-    wrong(&[txn(1, (0, 5), &["a x 1"]), txn(2, (6, 9), &["r x"])], "ended before");
+    assert_illegal(&[writers[0].clone(), writers[1].clone(), last], "did not see");
+    assert_illegal(&[txn(1, (0, 5), &["a x 1"]), txn(2, (6, 9), &["r x"])], "ended before");
 }
 
 #[test]
-fn what_did_not_happen_is_not_seen_and_nothing_is_seen_half() {
+fn aborted_intermediate_and_inconsistent_reads_are_detected() {
     let mut failed = txn(1, (0, 5), &["a x 1"]);
     failed.outcome = Outcome::Fail;
-    wrong(&[failed, txn(2, (6, 9), &["r x 1"])], "did not happen");
-    wrong(&[txn(1, (0, 9), &["a x 1", "a x 2"]), txn(2, (0, 9), &["r x 1"])], "a part of");
-    wrong(&[txn(1, (0, 9), &["r x 7"])], "nobody appended");
-    wrong(&[txn(1, (0, 9), &["a x 1", "r x"])], "its own appends");
-    let two = [txn(1, (0, 9), &["a x 1"]), txn(2, (0, 9), &["a x 2"])];
-    let seen = [txn(3, (0, 9), &["r x 1 2"]), txn(4, (0, 9), &["r x 2"])];
-    let [a, b] = two;
-    let [c, d] = seen;
-    wrong(&[a, b, c, d], "somebody else as");
+    assert_illegal(&[failed, txn(2, (6, 9), &["r x 1"])], "did not happen");
+    assert_illegal(&[txn(1, (0, 9), &["a x 1", "a x 2"]), txn(2, (0, 9), &["r x 1"])], "a part of");
+    assert_illegal(&[txn(1, (0, 9), &["r x 7"])], "nobody appended");
+    assert_illegal(&[txn(1, (0, 9), &["a x 1", "r x"])], "its own appends");
+    let writers = [txn(1, (0, 9), &["a x 1"]), txn(2, (0, 9), &["a x 2"])];
+    let readers = [txn(3, (0, 9), &["r x 1 2"]), txn(4, (0, 9), &["r x 2"])];
+    let [a, b] = writers;
+    let [c, d] = readers;
+    assert_illegal(&[a, b, c, d], "somebody else as");
 }

@@ -3,62 +3,65 @@
 use std::time::Duration;
 
 use histcheck::{
-    Action, Answer, Header, History, Mark, MarkKind, Operation, Writer, check, read, timeline,
+    Action, Header, History, Mark, MarkKind, OpResult, Operation, Writer, check, read, timeline,
 };
 
-const LONG: Duration = Duration::from_secs(60);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn put(key: &str, value: &str) -> Action {
     Action::Put { key: key.into(), value: value.into() }
 }
 
 /// The data in a page, as a browser would read it.
-fn data(page: &str) -> serde_json::Value {
-    let (_, rest) =
+fn embedded_data(page: &str) -> serde_json::Value {
+    let (_, after_tag) =
         page.split_once("<script id=\"data\" type=\"application/json\">").expect("data");
-    let (data, _) = rest.split_once("</script>").expect("its end");
+    let (data, _) = after_tag.split_once("</script>").expect("its end");
     serde_json::from_str(data).expect("JSON")
 }
 
 #[test]
-fn the_picture_stands_alone_and_points_at_the_contradiction() {
+fn page_is_self_contained_and_highlights_violation() {
     let marks = vec![
         Mark { mark: "killed replica 2".into(), at: 40, until: None, kind: MarkKind::Kill },
         Mark { mark: "</script><b>".into(), at: 50, until: Some(60), kind: MarkKind::Cut },
     ];
     let operations = vec![
-        Operation::asked(1, 1, 0, put("<key>", "one")).answered(10, Answer::Done),
-        Operation::asked(2, 2, 20, put("<key>", "two")).answered(30, Answer::Done),
-        Operation::asked(3, 3, 35, put("other", "</script>")),
-        Operation::asked(4, 1, 70, Action::Get { key: "<key>".into() })
-            .answered(80, Answer::Value(Some("one".into()))),
+        Operation::invoked(1, 1, 0, put("<key>", "one")).completed(10, OpResult::Done),
+        Operation::invoked(2, 2, 20, put("<key>", "two")).completed(30, OpResult::Done),
+        Operation::invoked(3, 3, 35, put("other", "</script>")),
+        Operation::invoked(4, 1, 70, Action::Get { key: "<key>".into() })
+            .completed(80, OpResult::Value(Some("one".into()))),
     ];
     let mut history = History { operations, marks, ..History::default() };
-    let report = check(&history.operations, LONG);
+    let report = check(&history.operations, CHECK_TIMEOUT);
     let page = timeline(&history, &report);
-    for outside in ["http:", "https:", "src=", "href=", "url(", "@import", "import("] {
-        assert!(!page.contains(outside), "the page asks for {outside}");
+    for reference in ["http:", "https:", "src=", "href=", "url(", "@import", "import("] {
+        assert!(!page.contains(reference), "the page asks for {reference}");
     }
     assert_eq!(page.matches("</script>").count(), 2, "data ended the script it stands in");
-    let told = data(&page);
-    assert_eq!(told["verdict"]["kind"], "illegal");
-    assert!(told["why"].as_str().is_some_and(|why| why.contains("no order explains")), "{told}");
-    assert_eq!(told["marks"][0]["mark"], "killed replica 2");
-    assert_eq!(told["marks"][1]["until"], 60);
-    let bad: Vec<_> =
-        told["operations"].as_array().expect("bars").iter().map(|op| &op[7]).collect();
-    assert_eq!(bad, [1, 1, 0, 2], "the first put, the second, a bystander, the culprit");
-    assert!(told["operations"][2][3].is_null(), "never answered");
+    let data = embedded_data(&page);
+    assert_eq!(data["verdict"]["kind"], "illegal");
+    assert!(
+        data["why"].as_str().is_some_and(|reason| reason.contains("no order explains")),
+        "{data}"
+    );
+    assert_eq!(data["marks"][0]["mark"], "killed replica 2");
+    assert_eq!(data["marks"][1]["until"], 60);
+    let highlights: Vec<_> =
+        data["operations"].as_array().expect("bars").iter().map(|op| &op[7]).collect();
+    assert_eq!(highlights, [1, 1, 0, 2], "the first put, the second, a bystander, the culprit");
+    assert!(data["operations"][2][3].is_null(), "never answered");
 
     history.operations.pop();
-    let report = check(&history.operations, LONG);
-    assert_eq!(data(&timeline(&history, &report))["bad"], false);
+    let report = check(&history.operations, CHECK_TIMEOUT);
+    assert_eq!(embedded_data(&timeline(&history, &report))["bad"], false);
 }
 
 #[test]
-fn marks_are_written_and_read() {
+fn marks_round_trip_through_history_file() {
     let mark = Mark { mark: "killed".into(), at: 5, until: Some(9), kind: MarkKind::Kill };
-    let operation = Operation::asked(1, 1, 0, put("k", "v"));
+    let operation = Operation::invoked(1, 1, 0, put("k", "v"));
     let mut writer = Writer::new(Vec::new(), &Header::default()).unwrap();
     writer.mark(&mark).unwrap();
     writer.record(&operation).unwrap();

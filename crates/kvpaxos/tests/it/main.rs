@@ -1,21 +1,21 @@
 //! The store by itself, and groups of three replicas with their clients.
 
-mod failures;
-mod forms;
-mod group;
-mod many;
+mod cluster;
+mod conformance;
+mod golden;
 mod memory;
 mod multi_key;
-mod stopping;
+mod multi_key_client;
+mod shutdown;
 mod store;
-mod suites;
+mod validation;
 
-#[path = "../../examples/tour.rs"]
-mod tour;
+#[path = "../../examples/quickstart.rs"]
+mod quickstart;
 
 #[test]
-fn tour_runs() {
-    tour::main().unwrap();
+fn quickstart_runs() {
+    quickstart::main().unwrap();
 }
 
 fn b(text: &str) -> bytes::Bytes {

@@ -3,15 +3,15 @@
 
 use bytes::Bytes;
 use kvpaxos::{Command, Store};
-use paxosrsm::{ClientId, RequestNo, Sessions, StateMachine, sessions};
+use paxosrsm::{ClientId, SeqNum, Sessions, StateMachine, sessions};
 
 use crate::{
     b,
-    group::{on_disk, until},
+    cluster::{on_disk, wait_until},
 };
 
 /// The resident bytes of this process.
-fn resident() -> u64 {
+fn resident_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").expect("the process status");
     let mut words = status.split_whitespace().skip_while(|word| *word != "VmRSS:");
     1024 * words.nth(1).and_then(|kib| kib.parse::<u64>().ok()).expect("a size in KiB")
@@ -23,14 +23,14 @@ fn idle_session_costs_little_memory() {
     sim::in_own_process(|| {
         let put = Command::Put(b("k"), Bytes::from(vec![7; 1000]));
         let mut sessions = Sessions::new(Store::default());
-        let before = resident();
+        let before = resident_bytes();
         for client in (1..=CLIENTS).map(ClientId) {
             sessions.apply(sessions::Command::Register);
             let command = put.clone();
-            sessions.apply(sessions::Command::Do { client, request: RequestNo(1), command });
+            sessions.apply(sessions::Command::Execute { client, seq: SeqNum(1), command });
         }
-        let in_memory = resident().saturating_sub(before) / CLIENTS;
-        let in_snapshot = sessions.freeze().write().len() as u64 / CLIENTS;
+        let in_memory = resident_bytes().saturating_sub(before) / CLIENTS;
+        let in_snapshot = sessions.snapshot().into_bytes().len() as u64 / CLIENTS;
         assert_eq!((sessions.len() as u64, sessions.machine().len()), (CLIENTS, 1));
         assert!(in_memory <= 200 && in_snapshot <= 29, "{in_memory} and {in_snapshot} bytes");
     });
@@ -46,20 +46,20 @@ async fn replicas_need_at_most_twice_their_data() {
         let (passed, printed) = sim::runner::run_test(test, variable, setting);
         return assert!(passed, "{printed}");
     }
-    let servers = on_disk(1 << 20).await;
-    let mut client = servers.client(1);
+    let cluster = on_disk(1 << 20).await;
+    let mut client = cluster.client(1);
     client.put(b("k0"), b("small")).await.expect("put");
     // Three replicas with ten values of a megabyte each.
-    let bound = resident() + 2 * 3 * 10 * 1_000_000;
+    let bound = resident_bytes() + 2 * 3 * 10 * 1_000_000;
     for number in 0..20 {
         let (key, value) = (b(&format!("k{}", number % 10)), Bytes::from(vec![number; 1_000_000]));
         client.put(key.clone(), value.clone()).await.expect("put");
         assert!(client.get(key).await.expect("get").is_some_and(|(read, _)| read == value));
     }
     // Snapshots may still be under way, and one that is due starts only with the next command.
-    until("memory is within the bound", async || {
+    wait_until("memory is within the bound", async || {
         client.put(b("s"), b("s")).await.expect("put");
-        resident() <= bound
+        resident_bytes() <= bound
     })
     .await;
 }

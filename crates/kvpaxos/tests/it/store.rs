@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use kvpaxos::{
-    Command, Expect, Found, MAX_COMMAND, MAX_KEY, MAX_KEYS_PER_CALL, MAX_VALUE, Question, Response,
-    Store, Version,
+    Command, Expect, MAX_COMMAND, MAX_KEY, MAX_KEYS_PER_CALL, MAX_VALUE, Query, QueryResult,
+    Response, Store, Version,
 };
-use paxosrsm::{Coded, StateMachine};
+use paxosrsm::{Codec, StateMachine};
 
 use crate::b;
 
@@ -22,85 +22,91 @@ fn written(version: u64) -> Response {
 }
 
 #[test]
-fn put_append_get_delete() {
+fn get_reflects_put_append_and_delete() {
     let mut store = Store::default();
-    assert_eq!(store.query(Question::Get(b("k"))), Found::One(None));
+    assert_eq!(store.query(Query::Get(b("k"))), QueryResult::One(None));
     assert_eq!(put(&mut store, "k", "a"), written(1));
     assert_eq!(store.apply(Command::Append(b("k"), b("b"))), written(2));
     assert_eq!(store.apply(Command::Append(b("new"), b("c"))), written(3));
-    assert_eq!(store.query(Question::Get(b("k"))), Found::One(Some((b("ab"), Version(2)))));
-    assert_eq!(store.query(Question::Get(b("new"))), Found::One(Some((b("c"), Version(3)))));
+    assert_eq!(store.query(Query::Get(b("k"))), QueryResult::One(Some((b("ab"), Version(2)))));
+    assert_eq!(store.query(Query::Get(b("new"))), QueryResult::One(Some((b("c"), Version(3)))));
     assert_eq!(put(&mut store, "k", "xy"), written(4));
-    assert_eq!(store.query(Question::Get(b("k"))), Found::One(Some((b("xy"), Version(4)))));
+    assert_eq!(store.query(Query::Get(b("k"))), QueryResult::One(Some((b("xy"), Version(4)))));
     assert_eq!(store.apply(Command::Delete(b("k"))), Response::Deleted(true));
     assert_eq!(store.apply(Command::Delete(b("k"))), Response::Deleted(false));
-    assert_eq!(store.query(Question::Get(b("k"))), Found::One(None));
+    assert_eq!(store.query(Query::Get(b("k"))), QueryResult::One(None));
     assert_eq!(store.len(), 1);
 }
 
 /// A value that was read does not change under the reader, whatever is written over it.
 #[test]
-fn what_was_read_stays_as_it_was() {
+fn overwrite_leaves_earlier_reads_and_snapshots_intact() {
     let mut store = Store::default();
     put(&mut store, "k", "one");
-    let Found::One(Some((read, _))) = store.query(Question::Get(b("k"))) else {
+    let QueryResult::One(Some((read, _))) = store.query(Query::Get(b("k"))) else {
         panic!("it is there")
     };
-    let frozen = store.freeze();
+    let snapshot = store.snapshot();
     put(&mut store, "k", "two");
     store.apply(Command::Append(b("k"), b("three")));
     put(&mut store, "k", "four4444");
     assert_eq!(read, "one");
-    let old = Store::restore(&Bytes::from(frozen.write())).expect("an image");
+    let old = Store::restore(&Bytes::from(snapshot.into_bytes())).expect("an image");
     assert_eq!(old.get(b"k"), Some(&(b("one"), Version(1))));
 }
 
 /// An empty value is a value, and no value is not an empty one.
 #[test]
-fn empty_is_not_absent() {
+fn empty_value_differs_from_absent_key() {
     let mut store = Store::default();
     put(&mut store, "k", "");
-    assert_eq!(store.query(Question::Get(b("k"))), Found::One(Some((b(""), Version(1)))));
-    assert_eq!(cas(&mut store, "k", Expect::Absent, "x"), Response::Differs(Some(Version(1))));
+    assert_eq!(store.query(Query::Get(b("k"))), QueryResult::One(Some((b(""), Version(1)))));
+    assert_eq!(
+        cas(&mut store, "k", Expect::Absent, "x"),
+        Response::CompareFailed(Some(Version(1)))
+    );
     assert_eq!(cas(&mut store, "k", Expect::Value(b("")), "x"), written(2));
     assert_eq!(put(&mut store, "", "the empty key"), written(3));
     assert_eq!(
-        store.query(Question::Get(b(""))),
-        Found::One(Some((b("the empty key"), Version(3))))
+        store.query(Query::Get(b(""))),
+        QueryResult::One(Some((b("the empty key"), Version(3))))
     );
 }
 
 #[test]
-fn cas_by_value_by_version_and_by_absence() {
+fn cas_compares_value_version_or_absence() {
     let mut store = Store::default();
-    let differs = |version: u64| Response::Differs(Some(Version(version)));
-    assert_eq!(cas(&mut store, "k", Expect::Value(b("a")), "x"), Response::Differs(None));
-    assert_eq!(cas(&mut store, "k", Expect::Version(Version(0)), "x"), Response::Differs(None));
+    let compare_failed = |version: u64| Response::CompareFailed(Some(Version(version)));
+    assert_eq!(cas(&mut store, "k", Expect::Value(b("a")), "x"), Response::CompareFailed(None));
+    assert_eq!(
+        cas(&mut store, "k", Expect::Version(Version(0)), "x"),
+        Response::CompareFailed(None)
+    );
     assert_eq!(cas(&mut store, "k", Expect::Absent, "a"), written(1));
-    assert_eq!(cas(&mut store, "k", Expect::Absent, "x"), differs(1));
-    assert_eq!(cas(&mut store, "k", Expect::Value(b("other")), "x"), differs(1));
+    assert_eq!(cas(&mut store, "k", Expect::Absent, "x"), compare_failed(1));
+    assert_eq!(cas(&mut store, "k", Expect::Value(b("other")), "x"), compare_failed(1));
     assert_eq!(cas(&mut store, "k", Expect::Value(b("a")), "b"), written(2));
-    assert_eq!(cas(&mut store, "k", Expect::Version(Version(1)), "x"), differs(2));
+    assert_eq!(cas(&mut store, "k", Expect::Version(Version(1)), "x"), compare_failed(2));
     assert_eq!(cas(&mut store, "k", Expect::Version(Version(2)), "c"), written(3));
-    assert_eq!(store.query(Question::Get(b("k"))), Found::One(Some((b("c"), Version(3)))));
+    assert_eq!(store.query(Query::Get(b("k"))), QueryResult::One(Some((b("c"), Version(3)))));
 }
 
 /// A value that went and came back has another version: nobody is fooled by it.
 #[test]
-fn versions_rise_across_deletion() {
+fn versions_increase_across_deletion() {
     let mut store = Store::default();
     put(&mut store, "k", "a");
     store.apply(Command::Delete(b("k")));
-    let Response::Written(again) = put(&mut store, "k", "a") else { panic!("written") };
-    assert!(again > Version(1));
+    let Response::Written(new_version) = put(&mut store, "k", "a") else { panic!("written") };
+    assert!(new_version > Version(1));
     assert_eq!(
         cas(&mut store, "k", Expect::Version(Version(1)), "x"),
-        Response::Differs(Some(again))
+        Response::CompareFailed(Some(new_version))
     );
 }
 
 #[test]
-fn a_refused_command_costs_no_version() {
+fn failed_command_consumes_no_version() {
     let mut store = Store::default();
     put(&mut store, "k", "a");
     cas(&mut store, "k", Expect::Absent, "x");
@@ -110,67 +116,79 @@ fn a_refused_command_costs_no_version() {
 }
 
 #[test]
-fn each_limit_at_one_less_at_it_and_at_one_more() {
-    let sized = |size: usize| Bytes::from(vec![b'x'; size]);
-    for (size, fits) in [(MAX_KEY - 1, true), (MAX_KEY, true), (MAX_KEY + 1, false)] {
+fn key_and_value_limits_are_exact() {
+    let bytes_of_len = |size: usize| Bytes::from(vec![b'x'; size]);
+    for (size, is_valid) in [(MAX_KEY - 1, true), (MAX_KEY, true), (MAX_KEY + 1, false)] {
         for command in [
-            Command::Put(sized(size), b("v")),
-            Command::Append(sized(size), b("v")),
-            Command::Cas(sized(size), Expect::Absent, b("v")),
-            Command::Delete(sized(size)),
+            Command::Put(bytes_of_len(size), b("v")),
+            Command::Append(bytes_of_len(size), b("v")),
+            Command::Cas(bytes_of_len(size), Expect::Absent, b("v")),
+            Command::Delete(bytes_of_len(size)),
         ] {
-            assert_eq!(command.fits(), fits, "a key of {size}");
-            let refused = Store::default().apply(command) == Response::TooLarge;
-            assert_eq!(refused, !fits, "a key of {size}");
+            assert_eq!(command.is_within_limits(), is_valid, "a key of {size}");
+            let is_refused = Store::default().apply(command) == Response::TooLarge;
+            assert_eq!(is_refused, !is_valid, "a key of {size}");
         }
     }
-    for (size, fits) in [(MAX_VALUE - 1, true), (MAX_VALUE, true), (MAX_VALUE + 1, false)] {
+    for (size, is_valid) in [(MAX_VALUE - 1, true), (MAX_VALUE, true), (MAX_VALUE + 1, false)] {
         for command in [
-            Command::Put(b("k"), sized(size)),
-            Command::Append(b("k"), sized(size)),
-            Command::Cas(b("k"), Expect::Absent, sized(size)),
-            Command::Cas(b("k"), Expect::Value(sized(size)), b("v")),
+            Command::Put(b("k"), bytes_of_len(size)),
+            Command::Append(b("k"), bytes_of_len(size)),
+            Command::Cas(b("k"), Expect::Absent, bytes_of_len(size)),
+            Command::Cas(b("k"), Expect::Value(bytes_of_len(size)), b("v")),
         ] {
-            assert_eq!(command.fits(), fits, "a value of {size}");
-            let refused = Store::default().apply(command) == Response::TooLarge;
-            assert_eq!(refused, !fits, "a value of {size}");
+            assert_eq!(command.is_within_limits(), is_valid, "a value of {size}");
+            let is_refused = Store::default().apply(command) == Response::TooLarge;
+            assert_eq!(is_refused, !is_valid, "a value of {size}");
         }
         let mut store = Store::default();
-        store.apply(Command::Put(b("k"), sized(MAX_VALUE - 10)));
-        let tail = sized(size + 10 - MAX_VALUE);
-        let refused = store.apply(Command::Append(b("k"), tail)) == Response::TooLarge;
-        assert_eq!(refused, !fits, "an append that makes {size}");
+        store.apply(Command::Put(b("k"), bytes_of_len(MAX_VALUE - 10)));
+        let suffix = bytes_of_len(size + 10 - MAX_VALUE);
+        let is_refused = store.apply(Command::Append(b("k"), suffix)) == Response::TooLarge;
+        assert_eq!(is_refused, !is_valid, "an append that makes {size}");
         let length = store.get(b"k").map(|(value, _)| value.len());
-        assert_eq!(length, Some(if fits { size } else { MAX_VALUE - 10 }));
+        assert_eq!(length, Some(if is_valid { size } else { MAX_VALUE - 10 }));
     }
 }
 
 /// Two values that fit one by one may be more than one command may be.
 #[test]
-fn a_command_has_a_limit_as_a_whole() {
-    let sized = |size: usize| Bytes::from(vec![b'x'; size]);
-    let around = 14 + 1; // Kind, lengths and kind of expectation; and a key of one byte.
-    for (size, fits) in [(MAX_COMMAND - 1, true), (MAX_COMMAND, true), (MAX_COMMAND + 1, false)] {
-        let old = sized(MAX_VALUE / 2);
-        let new = sized(size - around - old.len());
+fn total_command_size_is_limited() {
+    let bytes_of_len = |size: usize| Bytes::from(vec![b'x'; size]);
+    let overhead = 14 + 1; // Kind, lengths and kind of expectation; and a key of one byte.
+    for (size, is_valid) in [(MAX_COMMAND - 1, true), (MAX_COMMAND, true), (MAX_COMMAND + 1, false)]
+    {
+        let old = bytes_of_len(MAX_VALUE / 2);
+        let new = bytes_of_len(size - overhead - old.len());
         let cas = Command::Cas(b("k"), Expect::Value(old), new);
-        assert_eq!((cas.to_bytes().len(), cas.fits()), (size, fits), "a cas");
-        let half = sized(MAX_VALUE / 2);
-        let rest = sized(size - 9 - 16 - 2 - half.len());
+        assert_eq!((cas.to_bytes().len(), cas.is_within_limits()), (size, is_valid), "a cas");
+        let half = bytes_of_len(MAX_VALUE / 2);
+        let rest = bytes_of_len(size - 9 - 16 - 2 - half.len());
         let many = Command::PutMany(vec![(b("a"), half), (b("b"), rest)]);
-        assert_eq!((many.to_bytes().len(), many.fits()), (size, fits), "a put of many");
+        assert_eq!(
+            (many.to_bytes().len(), many.is_within_limits()),
+            (size, is_valid),
+            "a put of many"
+        );
     }
-    let both = Expect::Value(sized(MAX_VALUE));
-    assert!(!Command::Cas(b("k"), both, sized(MAX_VALUE)).fits());
-    assert!(Command::Put(sized(MAX_KEY), sized(MAX_VALUE)).to_bytes().len() <= MAX_COMMAND);
-    for (count, fits) in [(0, false), (1, true)]
+    let both = Expect::Value(bytes_of_len(MAX_VALUE));
+    assert!(!Command::Cas(b("k"), both, bytes_of_len(MAX_VALUE)).is_within_limits());
+    assert!(
+        Command::Put(bytes_of_len(MAX_KEY), bytes_of_len(MAX_VALUE)).to_bytes().len()
+            <= MAX_COMMAND
+    );
+    for (count, is_valid) in [(0, false), (1, true)]
         .into_iter()
         .chain([(MAX_KEYS_PER_CALL, true), (MAX_KEYS_PER_CALL + 1, false)])
     {
         let pairs = vec![(b("k"), b("v")); count];
-        assert_eq!(Command::PutMany(pairs.clone()).fits(), fits, "{count} pairs");
+        assert_eq!(Command::PutMany(pairs.clone()).is_within_limits(), is_valid, "{count} pairs");
         let decoded = Command::decode(&Command::PutMany(pairs).to_bytes());
-        assert_eq!(decoded.is_some(), fits, "{count} pairs");
-        assert_eq!(Question::GetMany(vec![b("k"); count]).fits(), fits, "{count} keys");
+        assert_eq!(decoded.is_some(), is_valid, "{count} pairs");
+        assert_eq!(
+            Query::GetMany(vec![b("k"); count]).is_within_limits(),
+            is_valid,
+            "{count} keys"
+        );
     }
 }

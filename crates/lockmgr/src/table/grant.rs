@@ -3,12 +3,12 @@
 use std::{mem, ops::Bound};
 
 use super::{
-    lock::{Lock, Place},
+    lock::{Lock, QueuePosition},
     state::{Claim, Hold, Phase, State, uncovered},
 };
 use crate::{
-    Acquire, Full, Grant, MAX_HOLDS, Mode, Name, News, Owner, Patience, Refusal, Reply, Rule,
-    Ticket, Token, Want,
+    Acquire, Grant, LockEvent, LockSpec, MAX_ENTRIES, Mode, Name, Owner, Policy, Refusal, Reply,
+    RequestId, TableLimit, Token, WaitPolicy,
 };
 
 /// A name, and the other owner in a conflict over it.
@@ -18,27 +18,29 @@ impl State {
     pub(super) fn acquire(
         &mut self,
         acquire: &Acquire,
-        news: &mut Vec<News>,
+        events: &mut Vec<LockEvent>,
     ) -> Result<Reply, Refusal> {
-        let owner = acquire.ticket.owner;
+        let owner = acquire.request_id.owner;
         let phase = &self.owners[&owner].phase;
         if *phase != Phase::Active {
             if *phase == Phase::Shrinking {
-                self.abort(owner, &Refusal::Shrinking(owner), news);
+                self.abort(owner, &Refusal::Shrinking(owner), events);
             }
             return Err(Refusal::Shrinking(owner));
         }
-        let claims = self.claims(owner, &acquire.wants);
-        if self.locks.entries + uncovered(&claims).count() > MAX_HOLDS {
-            return Err(Refusal::Full(Full::Holds));
+        let claims = self.claims(owner, &acquire.specs);
+        if self.locks.entries + uncovered(&claims).count() > MAX_ENTRIES {
+            return Err(Refusal::TableFull(TableLimit::Entries));
         }
-        let overtaken = self.wrongly_overtaken(owner, &claims);
+        let overtaken = self.forbidden_waiters(owner, &claims);
         let conflict = self.blockers(&claims).next().map(|(name, by)| (name.clone(), by));
         if let Some((name, by)) = conflict.or_else(|| overtaken.first().cloned()) {
-            match acquire.patience {
-                Patience::Try if self.is_expired(by) => return Err(Refusal::Quiet(name)),
-                Patience::Try => return Err(Refusal::Taken { name, by }),
-                Patience::For(_) => self.prevent_deadlock(owner, &claims, overtaken, news)?,
+            match acquire.wait_policy {
+                WaitPolicy::NoWait if self.is_expired(by) => return Err(Refusal::LockDelay(name)),
+                WaitPolicy::NoWait => return Err(Refusal::Conflict { name, by }),
+                WaitPolicy::Timeout(_) => {
+                    self.prevent_deadlock(owner, &claims, overtaken, events)?
+                }
             }
             if self.blockers(&claims).next().is_some() {
                 self.enqueue(acquire, claims);
@@ -48,16 +50,16 @@ impl State {
         Ok(Reply::Granted(self.grant(owner, claims)))
     }
 
-    fn claims(&mut self, owner: Owner, wants: &[Want]) -> Vec<Claim> {
+    fn claims(&mut self, owner: Owner, specs: &[LockSpec]) -> Vec<Claim> {
         self.arrivals = self.arrivals.saturating_add(1);
         let state = &self.owners[&owner];
-        let rank = if self.rule == Rule::Detect { self.arrivals } else { state.birth.0 };
-        let claim = |Want { name, mode }: &Want| {
-            let before = state.held.get(name).copied();
-            let place = Place { is_new: before.is_none(), rank, owner };
-            Claim { name: name.clone(), mode: *mode, place, before }
+        let rank = if self.policy == Policy::Detect { self.arrivals } else { state.start_ts.0 };
+        let claim = |LockSpec { name, mode }: &LockSpec| {
+            let prior_hold = state.held.get(name).copied();
+            let position = QueuePosition { is_new: prior_hold.is_none(), rank, owner };
+            Claim { name: name.clone(), mode: *mode, position, prior_hold }
         };
-        wants.iter().map(claim).collect()
+        specs.iter().map(claim).collect()
     }
 
     /// The claims that other owners may conflict with, each with its lock.
@@ -70,18 +72,18 @@ impl State {
 
     fn blockers<'a>(&'a self, claims: &'a [Claim]) -> impl Iterator<Item = (&'a Name, Owner)> {
         self.contended(claims).flat_map(|(claim, lock)| {
-            lock.blockers(claim.place, claim.mode).map(|blocker| (&claim.name, blocker.owner))
+            lock.blockers(claim.position, claim.mode).map(|blocker| (&claim.name, blocker.owner))
         })
     }
 
-    fn lets_wait(&self, waiter: Owner, blocker: Owner) -> bool {
-        self.rule.lets_wait(self.party(waiter), self.party(blocker))
+    fn allows_wait(&self, waiter: Owner, blocker: Owner) -> bool {
+        self.policy.allows_wait(self.priority(waiter), self.priority(blocker))
     }
 
     /// Whether the queue's order ensures that the policy allows every wait between this claim and
     /// the other requests, except upgrades. A long queue then need not be scanned.
-    fn waits_in_order(&self, claim: &Claim) -> bool {
-        self.rule == Rule::WoundWait && claim.place.is_new
+    fn is_ordered_by_age(&self, claim: &Claim) -> bool {
+        self.policy == Policy::WoundWait && claim.position.is_new
     }
 
     /// The blockers of these claims that the policy forbids waiting for.
@@ -91,23 +93,23 @@ impl State {
         claims: &'a [Claim],
     ) -> impl Iterator<Item = Conflict> {
         self.contended(claims).flat_map(move |(claim, lock)| {
-            let rank = if self.waits_in_order(claim) { 0 } else { claim.place.rank };
-            lock.blockers(Place { rank, ..claim.place }, claim.mode)
-                .filter(move |other| !self.lets_wait(owner, other.owner))
+            let rank = if self.is_ordered_by_age(claim) { 0 } else { claim.position.rank };
+            lock.blockers(QueuePosition { rank, ..claim.position }, claim.mode)
+                .filter(move |other| !self.allows_wait(owner, other.owner))
                 .map(|other| (claim.name.clone(), other.owner))
         })
     }
 
     /// The queued requests that these claims would block, although the policy forbids that wait.
-    fn wrongly_overtaken(&self, owner: Owner, claims: &[Claim]) -> Vec<Conflict> {
+    fn forbidden_waiters(&self, owner: Owner, claims: &[Claim]) -> Vec<Conflict> {
         let mut overtaken = Vec::new();
-        if self.rule == Rule::Detect {
+        if self.policy == Policy::Detect {
             return overtaken;
         }
-        for (claim, lock) in self.contended(claims).filter(|(it, _)| !self.waits_in_order(it)) {
-            let behind = (Bound::Excluded(claim.place), Bound::Unbounded);
+        for (claim, lock) in self.contended(claims).filter(|(it, _)| !self.is_ordered_by_age(it)) {
+            let behind = (Bound::Excluded(claim.position), Bound::Unbounded);
             for other in lock.conflicts(behind, claim.mode) {
-                if !self.lets_wait(other.owner, owner) {
+                if !self.allows_wait(other.owner, owner) {
                     overtaken.push((claim.name.clone(), other.owner));
                 }
             }
@@ -121,23 +123,23 @@ impl State {
         owner: Owner,
         claims: &[Claim],
         overtaken: Vec<Conflict>,
-        news: &mut Vec<News>,
+        events: &mut Vec<LockEvent>,
     ) -> Result<(), Refusal> {
-        if self.rule == Rule::Detect {
+        if self.policy == Policy::Detect {
             return Ok(());
         }
-        if self.rule == Rule::WaitDie {
+        if self.policy == Policy::WaitDie {
             if let Some((name, by)) = self.forbidden_blockers(owner, claims).next() {
                 return Err(Refusal::Died { name, by });
             }
             for (name, younger) in overtaken {
-                self.refuse(younger, &Refusal::Died { name, by: owner }, news);
+                self.refuse(younger, &Refusal::Died { name, by: owner }, events);
             }
             return Ok(());
         }
         if let Some((name, by)) = overtaken.into_iter().next() {
             let refusal = Refusal::Wounded { name, by };
-            self.abort(owner, &refusal, news);
+            self.abort(owner, &refusal, events);
             return Err(refusal);
         }
         let forbidden: Vec<_> = self.forbidden_blockers(owner, claims).collect();
@@ -145,7 +147,7 @@ impl State {
             let state = &self.owners[&younger];
             let is_still_blocking = state.is_waiting() || !state.held.is_empty();
             if is_still_blocking && matches!(state.phase, Phase::Active | Phase::Shrinking) {
-                self.abort(younger, &Refusal::Wounded { name, by: owner }, news);
+                self.abort(younger, &Refusal::Wounded { name, by: owner }, events);
             }
         }
         Ok(())
@@ -153,19 +155,19 @@ impl State {
 
     fn enqueue(&mut self, acquire: &Acquire, claims: Vec<Claim>) {
         for claim in uncovered(&claims) {
-            self.locks.update(&claim.name, |lock| lock.queue.insert(claim.place, claim.mode));
+            self.locks.update(&claim.name, |lock| lock.queue.insert(claim.position, claim.mode));
         }
-        let state = self.owner_mut(acquire.ticket.owner);
+        let state = self.owner_mut(acquire.request_id.owner);
         state.claims = claims;
-        state.timeout = acquire.patience.timeout();
+        state.timeout = acquire.wait_policy.timeout();
     }
 
     fn grant(&mut self, owner: Owner, claims: Vec<Claim>) -> Vec<Grant> {
         let mut grants = Vec::with_capacity(claims.len());
         for claim in &claims {
             let Hold { mode, token } = claim.covered_by().unwrap_or_else(|| {
-                self.token = self.token.map(|latest| Token(latest.0.saturating_add(1)));
-                let hold = Hold { mode: claim.mode, token: self.token };
+                self.last_token = self.last_token.map(|latest| Token(latest.0.saturating_add(1)));
+                let hold = Hold { mode: claim.mode, token: self.last_token };
                 self.set_hold(owner, &claim.name, Some(hold));
                 hold
             });
@@ -178,32 +180,32 @@ impl State {
     /// Grants the queued requests that are no longer blocked. Every command ends with this.
     ///
     /// One pass suffices: a granted request blocks as a holder all that it blocked in the queue.
-    pub(super) fn grant_unblocked(&mut self, news: &mut Vec<News>) {
+    pub(super) fn grant_unblocked(&mut self, events: &mut Vec<LockEvent>) {
         while let Some(name) = self.freed.pop_first() {
             let mut after = Bound::Unbounded;
-            while let Some(place) = self.next_unblocked(&name, after) {
-                after = Bound::Excluded(place);
-                let owner = place.owner;
+            while let Some(position) = self.next_unblocked(&name, after) {
+                after = Bound::Excluded(position);
+                let owner = position.owner;
                 let claims = mem::take(&mut self.owner_mut(owner).claims);
                 for claim in &claims {
-                    self.locks.update(&claim.name, |lock| lock.queue.remove(&claim.place));
+                    self.locks.update(&claim.name, |lock| lock.queue.remove(&claim.position));
                 }
                 let grants = self.grant(owner, claims);
                 let state = self.owner_mut(owner);
                 state.reply = Reply::Granted(grants.clone());
-                news.push(News::Granted(Ticket { owner, request: state.request }, grants));
+                events.push(LockEvent::Granted(RequestId { owner, seq: state.seq }, grants));
             }
         }
     }
 
-    fn next_unblocked(&self, name: &Name, after: Bound<Place>) -> Option<Place> {
+    fn next_unblocked(&self, name: &Name, after: Bound<QueuePosition>) -> Option<QueuePosition> {
         let lock = self.locks.by_name.get(name)?;
         if lock.holders.values().next() == Some(&Mode::X) {
             return None;
         }
-        for (place, mode) in lock.queue.range((after, Bound::Unbounded)) {
-            if self.blockers(&self.owners[&place.owner].claims).next().is_none() {
-                return Some(*place);
+        for (position, mode) in lock.queue.range((after, Bound::Unbounded)) {
+            if self.blockers(&self.owners[&position.owner].claims).next().is_none() {
+                return Some(*position);
             }
             if *mode == Mode::X {
                 break;

@@ -2,14 +2,14 @@
 
 use std::{collections::BTreeMap, ops::Bound};
 
-use protocol::planted;
+use protocol::mutants;
 use serde::{Deserialize, Serialize};
 
 use crate::{Mode, Name, Owner};
 
 /// A position in a queue. The smallest is served first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Place {
+pub(super) struct QueuePosition {
     /// False for an upgrade, which goes first: otherwise it would wait for requests that wait for it.
     pub(super) is_new: bool,
     /// The owner's age or the request's arrival, depending on the policy.
@@ -28,31 +28,37 @@ pub(super) struct Blocker {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Lock {
     pub(super) holders: BTreeMap<Owner, Mode>,
-    pub(super) queue: BTreeMap<Place, Mode>,
+    pub(super) queue: BTreeMap<QueuePosition, Mode>,
 }
 
 impl Lock {
-    /// The conflicting holders, then the conflicting requests before `place`.
-    pub(super) fn blockers(&self, place: Place, mode: Mode) -> impl Iterator<Item = Blocker> {
-        let barges = !place.is_new && planted::is("upgrade-barges");
+    /// The conflicting holders, then the conflicting requests before `position`.
+    pub(super) fn blockers(
+        &self,
+        position: QueuePosition,
+        mode: Mode,
+    ) -> impl Iterator<Item = Blocker> {
+        let ignores_holders = !position.is_new && mutants::is_enabled("upgrade-ignores-holders");
         // An exclusive holder is the only holder, so a reader need not look past the first.
         let holders = self.holders.iter().take_while(move |(_, held)| mode.conflicts_with(**held));
-        let others = holders.filter(move |(owner, _)| **owner != place.owner && !barges);
+        let others =
+            holders.filter(move |(owner, _)| **owner != position.owner && !ignores_holders);
         let others = others.map(|(&owner, &mode)| Blocker { owner, mode, is_holder: true });
-        others.chain(self.conflicts((Bound::Unbounded, Bound::Excluded(place)), mode))
+        others.chain(self.conflicts((Bound::Unbounded, Bound::Excluded(position)), mode))
     }
 
     /// The requests in a part of the queue that conflict with `mode`.
     pub(super) fn conflicts(
         &self,
-        part: (Bound<Place>, Bound<Place>),
+        range: (Bound<QueuePosition>, Bound<QueuePosition>),
         mode: Mode,
     ) -> impl Iterator<Item = Blocker> {
-        let is_blind = mode == Mode::S && planted::is("shares-past-a-queued-writer");
+        let ignores_queue =
+            mode == Mode::S && mutants::is_enabled("reader-overtakes-queued-writer");
         self.queue
-            .range(part)
-            .filter(move |(_, other)| mode.conflicts_with(**other) && !is_blind)
-            .map(|(place, &mode)| Blocker { owner: place.owner, mode, is_holder: false })
+            .range(range)
+            .filter(move |(_, other)| mode.conflicts_with(**other) && !ignores_queue)
+            .map(|(position, &mode)| Blocker { owner: position.owner, mode, is_holder: false })
     }
 
     fn entries(&self) -> usize {

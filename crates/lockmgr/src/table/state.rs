@@ -6,13 +6,13 @@ use std::{
     time::Duration,
 };
 
-use protocol::planted;
+use protocol::mutants;
 use serde::{Deserialize, Serialize};
 
-use super::lock::{LockIndex, Place};
+use super::lock::{LockIndex, QueuePosition};
 use crate::{
-    Birth, Command, Discipline, Full, MAX_OWNERS, Mode, Name, News, Owner, Refusal, Release, Reply,
-    RequestNo, Rule, Terms, Ticket, Token, Why,
+    CancelReason, Command, Discipline, LockEvent, MAX_OWNERS, Mode, Name, Owner, OwnerOptions,
+    Policy, Refusal, Release, Reply, RequestId, SeqNum, StartTimestamp, TableLimit, Token,
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub(super) enum Phase {
     /// A transaction that has released a lock.
     Shrinking,
     /// A prepared transaction: it is never wounded and never expires.
-    Pinned,
+    Prepared,
     /// A transaction that has lost its locks. It stays until it leaves, so that it learns why.
     Aborted(Refusal),
     /// The lease is over. The holds remain for the lock delay, only to block others.
@@ -39,15 +39,15 @@ pub(super) struct Hold {
 pub(super) struct Claim {
     pub(super) name: Name,
     pub(super) mode: Mode,
-    pub(super) place: Place,
+    pub(super) position: QueuePosition,
     /// How the owner held the name before the request.
-    pub(super) before: Option<Hold>,
+    pub(super) prior_hold: Option<Hold>,
 }
 
 impl Claim {
     /// The earlier hold, if it is strong enough.
     pub(super) fn covered_by(&self) -> Option<Hold> {
-        self.before.filter(|hold| hold.mode >= self.mode)
+        self.prior_hold.filter(|hold| hold.mode >= self.mode)
     }
 }
 
@@ -58,14 +58,14 @@ pub(super) fn uncovered(claims: &[Claim]) -> impl Iterator<Item = &Claim> {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct OwnerState {
-    pub(super) birth: Birth,
-    pub(super) terms: Terms,
+    pub(super) start_ts: StartTimestamp,
+    pub(super) options: OwnerOptions,
     pub(super) phase: Phase,
     pub(super) held: BTreeMap<Name, Hold>,
     /// The owner's grants up to this token were lost to a wound.
-    pub(super) revoked: Token,
+    pub(super) revoked_up_to: Token,
     /// The number of the latest request, which the remaining fields describe.
-    pub(super) request: RequestNo,
+    pub(super) seq: SeqNum,
     pub(super) reply: Reply,
     pub(super) claims: Vec<Claim>,
     pub(super) timeout: Duration,
@@ -80,10 +80,10 @@ impl OwnerState {
 /// Holders, queues and tokens. The same commands in the same order produce the same state.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
-    pub(super) rule: Rule,
+    pub(super) policy: Policy,
     /// The latest fencing token, if the table issues any.
-    pub(super) token: Option<Token>,
-    sessions: u64,
+    pub(super) last_token: Option<Token>,
+    last_session: u64,
     pub(super) arrivals: u64,
     pub(super) owners: BTreeMap<Owner, Box<OwnerState>>,
     /// Derived from `owners`.
@@ -95,14 +95,14 @@ pub struct State {
 }
 
 impl State {
-    pub(crate) fn new(rule: Rule, has_tokens: bool) -> Self {
-        Self { rule, token: has_tokens.then_some(Token(0)), ..Self::default() }
+    pub(crate) fn new(policy: Policy, has_tokens: bool) -> Self {
+        Self { policy, last_token: has_tokens.then_some(Token(0)), ..Self::default() }
     }
 
     /// Changes the policy, unless the queues are already ordered by the old one.
-    pub(crate) fn set_rule(&mut self, rule: Rule) {
+    pub(crate) fn set_policy(&mut self, policy: Policy) {
         if !self.owners.values().any(|state| state.is_waiting()) {
-            self.rule = rule;
+            self.policy = policy;
         }
     }
 
@@ -119,60 +119,71 @@ impl State {
                 self.locks.update(name, |lock| lock.holders.insert(owner, hold.mode));
             }
             for claim in uncovered(&state.claims).filter(|_| state.is_waiting()) {
-                if claim.place.owner != owner {
+                if claim.position.owner != owner {
                     return None;
                 }
-                self.locks.update(&claim.name, |lock| lock.queue.insert(claim.place, claim.mode));
+                self.locks
+                    .update(&claim.name, |lock| lock.queue.insert(claim.position, claim.mode));
             }
         }
-        if planted::is("token-reused-after-restart") {
-            self.token = Some(Token(0));
+        if mutants::is_enabled("token-reused-after-restart") {
+            self.last_token = Some(Token(0));
         }
         Some(self)
     }
 
-    /// Applies any command. Its effects on other requests are added to `news`.
-    pub(crate) fn apply(&mut self, command: &Command, news: &mut Vec<News>) -> Reply {
-        let reply = self.execute(command, news).unwrap_or_else(Reply::Refused);
-        self.grant_unblocked(news);
+    /// Applies any command. Its effects on other requests are added to `events`.
+    pub(crate) fn apply(&mut self, command: &Command, events: &mut Vec<LockEvent>) -> Reply {
+        let reply = self.execute(command, events).unwrap_or_else(Reply::Refused);
+        self.grant_unblocked(events);
         reply
     }
 
-    fn execute(&mut self, command: &Command, news: &mut Vec<News>) -> Result<Reply, Refusal> {
-        command.validate().map_err(Refusal::Unsound)?;
+    fn execute(
+        &mut self,
+        command: &Command,
+        events: &mut Vec<LockEvent>,
+    ) -> Result<Reply, Refusal> {
+        command.validate().map_err(Refusal::Invalid)?;
         match command {
-            Command::Open(terms) => return self.open(*terms),
-            Command::Enter { owner, birth, terms } => self.enter(*owner, *birth, *terms)?,
+            Command::Open(options) => return self.open(*options),
+            Command::Register { owner, start_ts, options } => {
+                self.register(*owner, *start_ts, *options)?
+            }
             Command::Acquire(acquire) => {
-                return self.once(acquire.ticket, news, |this, news| this.acquire(acquire, news));
+                return self.execute_once(acquire.request_id, events, |this, events| {
+                    this.acquire(acquire, events)
+                });
             }
             Command::Release(release) => {
-                if planted::is("expired-owner-releases") && self.live(release.ticket.owner).is_err()
+                if mutants::is_enabled("expired-owner-releases")
+                    && self.live_owner(release.request_id.owner).is_err()
                 {
                     self.locks.update(&release.name, |lock| lock.holders.clear());
                 }
-                return self.once(release.ticket, news, |this, _| this.release(release));
+                return self
+                    .execute_once(release.request_id, events, |this, _| this.release(release));
             }
-            Command::Cancel { ticket, why } => self.cancel(*ticket, why, news),
-            Command::Pin(owner) => self.pin(*owner)?,
-            Command::Leave(owner) if self.live(*owner).is_ok() => self.remove(*owner, news),
-            Command::EndLockDelay(owner) if self.is_expired(*owner) => self.remove(*owner, news),
-            Command::Leave(_) | Command::EndLockDelay(_) => {}
-            Command::Expire(owners) => owners.iter().for_each(|owner| self.expire(*owner, news)),
-            Command::BreakDeadlocks(owner) => self.break_deadlocks(*owner, news),
+            Command::Cancel { request_id, reason } => self.cancel(*request_id, reason, events),
+            Command::Prepare(owner) => self.prepare(*owner)?,
+            Command::Close(owner) if self.live_owner(*owner).is_ok() => self.remove(*owner, events),
+            Command::EndLockDelay(owner) if self.is_expired(*owner) => self.remove(*owner, events),
+            Command::Close(_) | Command::EndLockDelay(_) => {}
+            Command::Expire(owners) => owners.iter().for_each(|owner| self.expire(*owner, events)),
+            Command::BreakDeadlocks(owner) => self.break_deadlocks(*owner, events),
         }
         Ok(Reply::Done)
     }
 
-    pub(super) fn live(&self, owner: Owner) -> Result<&OwnerState, Refusal> {
+    pub(super) fn live_owner(&self, owner: Owner) -> Result<&OwnerState, Refusal> {
         match self.owners.get(&owner) {
             Some(state) if state.phase != Phase::Expired => Ok(state),
-            _ => Err(Refusal::Unknown(owner)),
+            _ => Err(Refusal::UnknownOwner(owner)),
         }
     }
 
-    fn not_aborted(&self, owner: Owner) -> Result<&OwnerState, Refusal> {
-        match self.live(owner)? {
+    fn unaborted_owner(&self, owner: Owner) -> Result<&OwnerState, Refusal> {
+        match self.live_owner(owner)? {
             OwnerState { phase: Phase::Aborted(refusal), .. } => Err(refusal.clone()),
             state => Ok(state),
         }
@@ -186,30 +197,35 @@ impl State {
         self.owners.get_mut(&owner).expect("the caller has looked the owner up")
     }
 
-    fn open(&mut self, terms: Terms) -> Result<Reply, Refusal> {
+    fn open(&mut self, options: OwnerOptions) -> Result<Reply, Refusal> {
         loop {
-            self.sessions = self.sessions.wrapping_add(1);
-            let owner = Owner::session(self.sessions);
-            // `Enter` may have taken this id.
+            self.last_session = self.last_session.wrapping_add(1);
+            let owner = Owner::session(self.last_session);
+            // `Register` may have taken this id.
             if !self.owners.contains_key(&owner) {
-                self.enter(owner, Birth(self.sessions), terms)?;
+                self.register(owner, StartTimestamp(self.last_session), options)?;
                 return Ok(Reply::Opened(owner));
             }
         }
     }
 
-    fn enter(&mut self, owner: Owner, birth: Birth, terms: Terms) -> Result<(), Refusal> {
+    fn register(
+        &mut self,
+        owner: Owner,
+        start_ts: StartTimestamp,
+        options: OwnerOptions,
+    ) -> Result<(), Refusal> {
         if self.owners.len() >= MAX_OWNERS && !self.owners.contains_key(&owner) {
-            return Err(Refusal::Full(Full::Owners));
+            return Err(Refusal::TableFull(TableLimit::Owners));
         }
         self.owners.entry(owner).or_insert_with(|| {
             Box::new(OwnerState {
-                birth,
-                terms,
+                start_ts,
+                options,
                 phase: Phase::Active,
                 held: BTreeMap::new(),
-                revoked: Token(0),
-                request: RequestNo(0),
+                revoked_up_to: Token(0),
+                seq: SeqNum(0),
                 reply: Reply::Refused(Refusal::Cancelled),
                 claims: Vec::new(),
                 timeout: Duration::ZERO,
@@ -219,59 +235,68 @@ impl State {
     }
 
     /// Executes a new request and remembers its reply, or repeats the reply to the latest one.
-    fn once(
+    fn execute_once(
         &mut self,
-        ticket: Ticket,
-        news: &mut Vec<News>,
-        execute: impl FnOnce(&mut Self, &mut Vec<News>) -> Result<Reply, Refusal>,
+        request_id: RequestId,
+        events: &mut Vec<LockEvent>,
+        execute: impl FnOnce(&mut Self, &mut Vec<LockEvent>) -> Result<Reply, Refusal>,
     ) -> Result<Reply, Refusal> {
-        if ticket.request <= self.not_aborted(ticket.owner)?.request {
-            return Ok(self.reply_to(ticket));
+        if request_id.seq <= self.unaborted_owner(request_id.owner)?.seq {
+            return Ok(self.outcome_of(request_id));
         }
-        self.start_request(ticket, news);
-        let reply = execute(self, news).unwrap_or_else(Reply::Refused);
-        self.owner_mut(ticket.owner).reply = reply.clone();
+        self.start_request(request_id, events);
+        let reply = execute(self, events).unwrap_or_else(Reply::Refused);
+        self.owner_mut(request_id.owner).reply = reply.clone();
         Ok(reply)
     }
 
     /// Replaces the owner's latest request by one that counts as cancelled until it is executed.
-    fn start_request(&mut self, ticket: Ticket, news: &mut Vec<News>) {
-        self.refuse(ticket.owner, &Refusal::Cancelled, news);
-        self.grant_unblocked(news);
-        let state = self.owner_mut(ticket.owner);
-        state.request = ticket.request;
+    fn start_request(&mut self, request_id: RequestId, events: &mut Vec<LockEvent>) {
+        self.refuse(request_id.owner, &Refusal::Cancelled, events);
+        self.grant_unblocked(events);
+        let state = self.owner_mut(request_id.owner);
+        state.seq = request_id.seq;
         state.reply = Reply::Refused(Refusal::Cancelled);
         state.claims = Vec::new();
     }
 
-    fn release(&mut self, Release { ticket, name, token }: &Release) -> Result<Reply, Refusal> {
-        let state = self.owner_mut(ticket.owner);
+    fn release(&mut self, Release { request_id, name, token }: &Release) -> Result<Reply, Refusal> {
+        let state = self.owner_mut(request_id.owner);
         let hold = state.held.get(name).filter(|hold| token.is_none() || hold.token == *token);
-        if hold.is_none() || state.phase == Phase::Pinned {
+        if hold.is_none() || state.phase == Phase::Prepared {
             return Err(Refusal::NotHeld(name.clone()));
         }
-        if state.terms.discipline == Discipline::TwoPhase {
+        if state.options.discipline == Discipline::TwoPhase {
             state.phase = Phase::Shrinking;
         }
-        self.set_hold(ticket.owner, name, None);
+        self.set_hold(request_id.owner, name, None);
         self.freed.insert(name.clone());
         Ok(Reply::Done)
     }
 
-    fn cancel(&mut self, ticket: Ticket, why: &Why, news: &mut Vec<News>) {
-        let Ok(state) = self.live(ticket.owner) else { return };
-        if ticket.request < state.request || state.phase == Phase::Pinned {
+    fn cancel(
+        &mut self,
+        request_id: RequestId,
+        reason: &CancelReason,
+        events: &mut Vec<LockEvent>,
+    ) {
+        let Ok(state) = self.live_owner(request_id.owner) else { return };
+        if request_id.seq < state.seq || state.phase == Phase::Prepared {
             return;
         }
-        match (why, ticket.request == state.request, &state.reply) {
-            (Why::TimedOut, true, _) => self.refuse(ticket.owner, &Refusal::TimedOut, news),
-            (Why::TimedOut, false, _) => {}
-            (Why::Asked, true, Reply::Granted(_)) => self.undo_grant(ticket.owner),
-            (Why::Asked, true, _) => self.refuse(ticket.owner, &Refusal::Cancelled, news),
+        match (reason, request_id.seq == state.seq, &state.reply) {
+            (CancelReason::TimedOut, true, _) => {
+                self.refuse(request_id.owner, &Refusal::TimedOut, events)
+            }
+            (CancelReason::TimedOut, false, _) => {}
+            (CancelReason::Requested, true, Reply::Granted(_)) => self.undo_grant(request_id.owner),
+            (CancelReason::Requested, true, _) => {
+                self.refuse(request_id.owner, &Refusal::Cancelled, events)
+            }
             // The cancellation overtook its request, which must not be granted when it arrives.
-            (Why::Asked, false, _) => self.start_request(ticket, news),
+            (CancelReason::Requested, false, _) => self.start_request(request_id, events),
         }
-        if planted::is("never-wakes-after-a-cancel") {
+        if mutants::is_enabled("never-wakes-after-a-cancel") {
             self.freed.clear();
         }
     }
@@ -280,66 +305,66 @@ impl State {
         let state = self.owner_mut(owner);
         state.reply = Reply::Refused(Refusal::Cancelled);
         for claim in mem::take(&mut state.claims) {
-            self.set_hold(owner, &claim.name, claim.before);
+            self.set_hold(owner, &claim.name, claim.prior_hold);
             self.freed.insert(claim.name);
         }
     }
 
-    fn pin(&mut self, owner: Owner) -> Result<(), Refusal> {
-        let state = self.not_aborted(owner)?;
+    fn prepare(&mut self, owner: Owner) -> Result<(), Refusal> {
+        let state = self.unaborted_owner(owner)?;
         if state.is_waiting() {
-            return Err(Refusal::Waits(Ticket { owner, request: state.request }));
+            return Err(Refusal::StillWaiting(RequestId { owner, seq: state.seq }));
         }
-        self.owner_mut(owner).phase = Phase::Pinned;
+        self.owner_mut(owner).phase = Phase::Prepared;
         Ok(())
     }
 
-    fn expire(&mut self, owner: Owner, news: &mut Vec<News>) {
-        if !self.live(owner).is_ok_and(|state| state.phase != Phase::Pinned) {
+    fn expire(&mut self, owner: Owner, events: &mut Vec<LockEvent>) {
+        if !self.live_owner(owner).is_ok_and(|state| state.phase != Phase::Prepared) {
             return;
         }
-        news.push(News::Lost(owner, Refusal::Unknown(owner)));
-        self.refuse(owner, &Refusal::Unknown(owner), news);
+        events.push(LockEvent::LocksLost(owner, Refusal::UnknownOwner(owner)));
+        self.refuse(owner, &Refusal::UnknownOwner(owner), events);
         let state = self.owner_mut(owner);
         state.phase = Phase::Expired;
-        if state.terms.delay.is_zero() || state.held.is_empty() {
-            self.remove(owner, news);
+        if state.options.lock_delay.is_zero() || state.held.is_empty() {
+            self.remove(owner, events);
         }
     }
 
-    fn remove(&mut self, owner: Owner, news: &mut Vec<News>) {
-        self.refuse(owner, &Refusal::Cancelled, news);
+    fn remove(&mut self, owner: Owner, events: &mut Vec<LockEvent>) {
+        self.refuse(owner, &Refusal::Cancelled, events);
         self.release_all(owner);
         self.owners.remove(&owner);
     }
 
     /// Takes away all locks of an owner. A transaction is aborted; a session may acquire again.
-    pub(super) fn abort(&mut self, owner: Owner, refusal: &Refusal, news: &mut Vec<News>) {
-        self.refuse(owner, refusal, news);
+    pub(super) fn abort(&mut self, owner: Owner, refusal: &Refusal, events: &mut Vec<LockEvent>) {
+        self.refuse(owner, refusal, events);
         self.release_all(owner);
-        let revoked = self.token.unwrap_or(Token(0));
+        let revoked_up_to = self.last_token.unwrap_or(Token(0));
         let state = self.owner_mut(owner);
-        state.revoked = revoked;
+        state.revoked_up_to = revoked_up_to;
         state.claims = Vec::new();
         if let Reply::Granted(_) = state.reply {
             state.reply = Reply::Refused(refusal.clone());
         }
-        if state.terms.discipline == Discipline::TwoPhase {
+        if state.options.discipline == Discipline::TwoPhase {
             state.phase = Phase::Aborted(refusal.clone());
         }
-        news.push(News::Lost(owner, refusal.clone()));
+        events.push(LockEvent::LocksLost(owner, refusal.clone()));
     }
 
     /// Refuses the owner's latest request if it is waiting.
-    pub(super) fn refuse(&mut self, owner: Owner, refusal: &Refusal, news: &mut Vec<News>) {
+    pub(super) fn refuse(&mut self, owner: Owner, refusal: &Refusal, events: &mut Vec<LockEvent>) {
         let state = self.owner_mut(owner);
         if !state.is_waiting() {
             return;
         }
         state.reply = Reply::Refused(refusal.clone());
-        news.push(News::Refused(Ticket { owner, request: state.request }, refusal.clone()));
+        events.push(LockEvent::Refused(RequestId { owner, seq: state.seq }, refusal.clone()));
         for claim in mem::take(&mut state.claims) {
-            self.locks.update(&claim.name, |lock| lock.queue.remove(&claim.place));
+            self.locks.update(&claim.name, |lock| lock.queue.remove(&claim.position));
             self.freed.insert(claim.name);
         }
     }

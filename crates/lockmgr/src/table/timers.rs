@@ -8,13 +8,16 @@ use std::{
 use protocol::Time;
 
 use super::state::{Phase, State};
-use crate::{Command, News, Owner, Reply, RequestNo, Rule, Ticket, Why, policy::SEARCH_AFTER};
+use crate::{
+    CancelReason, Command, LockEvent, Owner, Policy, Reply, RequestId, SeqNum,
+    policy::DEADLOCK_SEARCH_DELAY,
+};
 
 /// A timer fires again after this time if its command has not been applied.
-pub(crate) const RETRY: Duration = Duration::from_millis(250);
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of timers after which [`Timers::fire`] stops, so that its commands fit into a log entry.
 const MAX_FIRED: usize = 32_768;
-/// The most deadlock searches in one [`Timers::fire`]; the others are postponed by [`RETRY`]. A search
+/// The most deadlock searches in one [`Timers::fire`]; the others are postponed by [`RETRY_INTERVAL`]. A search
 /// may visit every waiter, and all searches are due together after [`Timers::start`].
 const MAX_SEARCHES: usize = 64;
 
@@ -26,7 +29,7 @@ struct Deadlines {
     is_expiring: bool,
     lock_delay: Option<Time>,
     /// The waiting request that `timeout` and `search` belong to.
-    request: Option<RequestNo>,
+    seq: Option<SeqNum>,
     timeout: Option<Time>,
     search: Option<Time>,
 }
@@ -42,7 +45,7 @@ impl Deadlines {
 pub struct Timers {
     owners: BTreeMap<Owner, Deadlines>,
     /// Each owner at its earliest deadline.
-    order: BTreeSet<(Time, Owner)>,
+    by_deadline: BTreeSet<(Time, Owner)>,
 }
 
 impl Timers {
@@ -57,7 +60,7 @@ impl Timers {
     /// When to call [`fire`](Self::fire) next.
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
-        self.order.first().map(|(at, _)| *at)
+        self.by_deadline.first().map(|(at, _)| *at)
     }
 
     /// Restarts the owner's lease. Returns false, and does nothing, if its timer has fired.
@@ -73,57 +76,61 @@ impl Timers {
         now: Time,
         command: &Command,
         reply: &Reply,
-        news: &[News],
+        events: &[LockEvent],
     ) {
         match (command, reply) {
-            (_, Reply::Opened(owner)) | (Command::Enter { owner, .. }, _) => {
+            (_, Reply::Opened(owner)) | (Command::Register { owner, .. }, _) => {
                 self.update(state, now, *owner, true);
             }
-            (Command::Acquire(acquire), _) => self.update(state, now, acquire.ticket.owner, true),
-            (Command::Release(release), _) => self.update(state, now, release.ticket.owner, true),
-            (Command::Pin(owner) | Command::Leave(owner) | Command::EndLockDelay(owner), _) => {
+            (Command::Acquire(acquire), _) => {
+                self.update(state, now, acquire.request_id.owner, true)
+            }
+            (Command::Release(release), _) => {
+                self.update(state, now, release.request_id.owner, true)
+            }
+            (Command::Prepare(owner) | Command::Close(owner) | Command::EndLockDelay(owner), _) => {
                 self.update(state, now, *owner, false);
             }
             _ => {}
         }
-        news.iter().for_each(|one| self.update(state, now, one.owner(), false));
+        events.iter().for_each(|event| self.update(state, now, event.owner(), false));
     }
 
     /// Returns the commands that are due. Each is harmless if it is applied late or twice.
     pub fn fire(&mut self, state: &State, now: Time) -> Vec<Command> {
         let (mut expired, mut commands, mut searches) = (Vec::new(), Vec::new(), 0);
-        let fires = |timer: &mut Option<Time>| {
+        let fire_if_due = |timer: &mut Option<Time>| {
             let is_due = timer.is_some_and(|at| at <= now);
             if is_due {
-                *timer = Some(now.plus(RETRY));
+                *timer = Some(now.plus(RETRY_INTERVAL));
             }
             is_due
         };
-        while let Some(&(_, owner)) = self.order.first().filter(|(at, _)| *at <= now)
+        while let Some(&(_, owner)) = self.by_deadline.first().filter(|(at, _)| *at <= now)
             && expired.len() + commands.len() < MAX_FIRED
         {
             let mut deadlines = self.owners[&owner];
-            if fires(&mut deadlines.lease) {
+            if fire_if_due(&mut deadlines.lease) {
                 deadlines.is_expiring = true;
                 expired.push(owner);
             }
-            if fires(&mut deadlines.lock_delay) {
+            if fire_if_due(&mut deadlines.lock_delay) {
                 commands.push(Command::EndLockDelay(owner));
             }
-            if fires(&mut deadlines.search) && searches < MAX_SEARCHES {
+            if fire_if_due(&mut deadlines.search) && searches < MAX_SEARCHES {
                 // The owner that closes a cycle holds a lock that an earlier request waits for.
-                let waiter = state.next_behind(owner);
+                let waiter = state.oldest_waiter_behind(owner);
                 searches += usize::from(waiter.is_some());
-                match waiter.and_then(|_| state.cycle(owner)) {
+                match waiter.and_then(|_| state.find_cycle(owner)) {
                     Some(_) => commands.push(Command::BreakDeadlocks(owner)),
                     None => deadlines.search = None,
                 }
             }
-            if fires(&mut deadlines.timeout)
-                && let Some(request) = deadlines.request
+            if fire_if_due(&mut deadlines.timeout)
+                && let Some(seq) = deadlines.seq
             {
-                let ticket = Ticket { owner, request };
-                commands.push(Command::Cancel { ticket, why: Why::TimedOut });
+                let request_id = RequestId { owner, seq };
+                commands.push(Command::Cancel { request_id, reason: CancelReason::TimedOut });
             }
             self.set(owner, deadlines);
         }
@@ -142,22 +149,22 @@ impl Timers {
         let old = self.owners.get(&owner).copied().unwrap_or_default();
         let mut new = old;
         match state.phase {
-            Phase::Pinned => new.lease = None,
+            Phase::Prepared => new.lease = None,
             Phase::Expired => {
                 new.lease = None;
-                new.lock_delay.get_or_insert(now.plus(state.terms.delay));
+                new.lock_delay.get_or_insert(now.plus(state.options.lock_delay));
             }
             _ if old.lease.is_none() || is_renewal && !old.is_expiring => {
-                new.lease = state.terms.lease.map(|lease| now.plus(lease));
+                new.lease = state.options.lease.map(|lease| now.plus(lease));
             }
             _ => {}
         }
-        new.request = state.is_waiting().then_some(state.request);
-        if new.request != old.request {
-            new.timeout = new.request.map(|_| now.plus(state.timeout));
+        new.seq = state.is_waiting().then_some(state.seq);
+        if new.seq != old.seq {
+            new.timeout = new.seq.map(|_| now.plus(state.timeout));
             // An owner without locks joins the end of each queue, so it cannot close a cycle.
-            let can_deadlock = table.rule == Rule::Detect && !state.held.is_empty();
-            new.search = new.request.filter(|_| can_deadlock).map(|_| now.plus(SEARCH_AFTER));
+            let can_deadlock = table.policy == Policy::Detect && !state.held.is_empty();
+            new.search = new.seq.filter(|_| can_deadlock).map(|_| now.plus(DEADLOCK_SEARCH_DELAY));
         }
         if new != old {
             self.set(owner, new);
@@ -171,8 +178,8 @@ impl Timers {
             None => self.owners.remove(&owner),
         };
         if let Some(at) = old.and_then(|old| old.earliest()) {
-            self.order.remove(&(at, owner));
+            self.by_deadline.remove(&(at, owner));
         }
-        self.order.extend(earliest.map(|at| (at, owner)));
+        self.by_deadline.extend(earliest.map(|at| (at, owner)));
     }
 }

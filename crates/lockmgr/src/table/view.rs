@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{lock::Place, state::State};
-use crate::{Grant, Mode, Name, Owner, Refusal, Reply, Rule, Ticket, Token, policy::Party};
+use super::{lock::QueuePosition, state::State};
+use crate::{Grant, Mode, Name, Owner, Policy, Refusal, Reply, RequestId, Token, policy::Priority};
 
 /// The most locks in a view. With the two limits below, a view fits into one frame.
-pub const MAX_SHOWN: usize = 256;
+pub const MAX_LOCKS_SHOWN: usize = 256;
 /// The most holders shown for one lock, and the most waiters.
 const MAX_OWNERS_SHOWN: usize = 64;
 /// The most blockers shown for one waiter.
@@ -14,7 +14,7 @@ const MAX_BLOCKERS_SHOWN: usize = 8;
 
 /// A holder of a lock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Held {
+pub struct HolderView {
     /// The holder.
     pub owner: Owner,
     /// The mode that it holds.
@@ -27,13 +27,13 @@ pub struct Held {
 
 /// A request in the queue of a lock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wanted {
+pub struct WaiterView {
     /// The waiter.
     pub owner: Owner,
     /// The mode that it requests.
     pub mode: Mode,
     /// The first owners that it waits for.
-    pub behind: Vec<Owner>,
+    pub blockers: Vec<Owner>,
 }
 
 /// One lock.
@@ -42,17 +42,17 @@ pub struct LockView {
     /// Its name.
     pub name: Name,
     /// Its first holders.
-    pub holders: Vec<Held>,
+    pub holders: Vec<HolderView>,
     /// The front of its queue.
-    pub queue: Vec<Wanted>,
+    pub queue: Vec<WaiterView>,
 }
 
 /// An overview of the table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
     /// The deadlock policy.
-    pub rule: Rule,
-    /// The first [`MAX_SHOWN`] locks, ordered by name.
+    pub policy: Policy,
+    /// The first [`MAX_LOCKS_SHOWN`] locks, ordered by name.
     pub locks: Vec<LockView>,
     /// The number of names that are held or requested.
     pub names: usize,
@@ -66,24 +66,28 @@ impl State {
     pub fn view(&self) -> View {
         let names = self.locks.by_name.keys();
         View {
-            rule: self.rule,
+            policy: self.policy,
             names: names.len(),
-            locks: names.take(MAX_SHOWN).filter_map(|name| self.look(name)).collect(),
+            locks: names.take(MAX_LOCKS_SHOWN).filter_map(|name| self.inspect(name)).collect(),
             waiting: self.owners.values().filter(|state| state.is_waiting()).count(),
         }
     }
 
     /// One lock, if it is held or requested.
     #[must_use]
-    pub fn look(&self, name: &Name) -> Option<LockView> {
+    pub fn inspect(&self, name: &Name) -> Option<LockView> {
         let lock = self.locks.by_name.get(name)?;
         let holder = |(&owner, &mode): (&Owner, &Mode)| {
             let token = self.owners[&owner].held[name].token;
-            Held { owner, mode, token, is_expired: self.is_expired(owner) }
+            HolderView { owner, mode, token, is_expired: self.is_expired(owner) }
         };
-        let waiter = |(&place, &mode): (&Place, &Mode)| {
-            let blockers = lock.blockers(place, mode).take(MAX_BLOCKERS_SHOWN);
-            Wanted { owner: place.owner, mode, behind: blockers.map(|it| it.owner).collect() }
+        let waiter = |(&position, &mode): (&QueuePosition, &Mode)| {
+            let blockers = lock.blockers(position, mode).take(MAX_BLOCKERS_SHOWN);
+            WaiterView {
+                owner: position.owner,
+                mode,
+                blockers: blockers.map(|blocker| blocker.owner).collect(),
+            }
         };
         Some(LockView {
             name: name.clone(),
@@ -94,43 +98,43 @@ impl State {
 
     /// The locks of `owner`, ordered by name.
     pub fn held_by(&self, owner: Owner) -> impl Iterator<Item = Grant> {
-        let held = self.live(owner).into_iter().flat_map(|state| &state.held);
+        let held = self.live_owner(owner).into_iter().flat_map(|state| &state.held);
         held.map(|(name, hold)| Grant { name: name.clone(), mode: hold.mode, token: hold.token })
     }
 
     /// The number of holds and queue entries.
     #[must_use]
-    pub fn places(&self) -> usize {
+    pub fn entry_count(&self) -> usize {
         self.locks.entries
     }
 
     /// The oldest owner that is first in the queue of a lock that `owner` holds.
     #[must_use]
-    pub fn next_behind(&self, owner: Owner) -> Option<Party> {
+    pub fn oldest_waiter_behind(&self, owner: Owner) -> Option<Priority> {
         let names = self.owners.get(&owner)?.held.keys();
         let first = names.filter_map(|name| self.locks.by_name.get(name)?.queue.keys().next());
-        first.map(|place| self.party(place.owner)).min()
+        first.map(|position| self.priority(position.owner)).min()
     }
 
-    pub(crate) fn rule(&self) -> Rule {
-        self.rule
+    pub(crate) fn policy(&self) -> Policy {
+        self.policy
     }
 
     /// The current outcome of a request that the table has seen.
-    pub(crate) fn reply_to(&self, ticket: Ticket) -> Reply {
-        match self.live(ticket.owner) {
-            Ok(state) if state.request == ticket.request => state.reply.clone(),
-            Ok(_) => Reply::Refused(Refusal::Late(ticket)),
+    pub(crate) fn outcome_of(&self, request_id: RequestId) -> Reply {
+        match self.live_owner(request_id.owner) {
+            Ok(state) if state.seq == request_id.seq => state.reply.clone(),
+            Ok(_) => Reply::Refused(Refusal::StaleRequest(request_id)),
             Err(refusal) => Reply::Refused(refusal),
         }
     }
 
     /// The token up to which `owner` has lost its grants to wounds.
-    pub(crate) fn revoked(&self, owner: Owner) -> Result<Token, Refusal> {
-        Ok(self.live(owner)?.revoked)
+    pub(crate) fn revoked_up_to(&self, owner: Owner) -> Result<Token, Refusal> {
+        Ok(self.live_owner(owner)?.revoked_up_to)
     }
 
-    pub(super) fn party(&self, owner: Owner) -> Party {
-        Party { birth: self.owners[&owner].birth, owner }
+    pub(super) fn priority(&self, owner: Owner) -> Priority {
+        Priority { start_ts: self.owners[&owner].start_ts, owner }
     }
 }

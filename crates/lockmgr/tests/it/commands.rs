@@ -1,22 +1,26 @@
 //! Short ways to write commands.
 
 use lockmgr::{
-    Acquire, Command, MAX_TERM, Mode, Owner, Patience, Release, RequestNo, Ticket, Want,
+    Acquire, Command, LockSpec, MAX_DURATION, Mode, Owner, Release, RequestId, SeqNum, WaitPolicy,
 };
 
-pub(crate) fn ticket(session: u64, request: u64) -> Ticket {
-    Ticket { owner: Owner::session(session), request: RequestNo(request) }
+pub(crate) fn request_id(session: u64, seq: u64) -> RequestId {
+    RequestId { owner: Owner::session(session), seq: SeqNum(seq) }
 }
 
-pub(crate) fn exclusive(name: &str) -> Vec<Want> {
-    vec![Want::new(name, Mode::X)]
+pub(crate) fn exclusive(name: &str) -> Vec<LockSpec> {
+    vec![LockSpec::new(name, Mode::X)]
 }
 
-pub(crate) fn acquire(session: u64, request: u64, wants: Vec<Want>) -> Command {
-    let patience = Patience::For(MAX_TERM);
-    Command::Acquire(Acquire { ticket: ticket(session, request), wants, patience })
+pub(crate) fn acquire(session: u64, seq: u64, specs: Vec<LockSpec>) -> Command {
+    let wait_policy = WaitPolicy::Timeout(MAX_DURATION);
+    Command::Acquire(Acquire { request_id: request_id(session, seq), specs, wait_policy })
 }
 
-pub(crate) fn release(session: u64, request: u64, name: &str) -> Command {
-    Command::Release(Release { ticket: ticket(session, request), name: name.into(), token: None })
+pub(crate) fn release(session: u64, seq: u64, name: &str) -> Command {
+    Command::Release(Release {
+        request_id: request_id(session, seq),
+        name: name.into(),
+        token: None,
+    })
 }

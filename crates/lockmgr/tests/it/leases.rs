@@ -4,51 +4,52 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use lockmgr::{
-    Command, Locks, MAX_TERM, Owner, Refusal, Reply, Rule, Terms, Token,
-    leader::Leader,
-    message::{Answer, Entry, Query},
+    Command, LockStateMachine, MAX_DURATION, Owner, OwnerOptions, Policy, Refusal, Reply, Token,
+    leader::LockScheduler,
+    message::{Entry, Query, ServiceReply},
 };
 use paxosrsm::{
-    Coded, Config, Replica, Restored, Solo, StateMachine, Usher,
+    Codec, Config, Replica, Restored, Scheduler, SingleNode, StateMachine,
     message::{self, Output, Request},
 };
-use protocol::{Core, Desk, Effects, Event, Lsn, NodeId, Time};
+use protocol::{Core, Effects, Input, Lsn, NodeId, RawNode, Time};
 use sim::Driver;
 
-use crate::commands::{acquire, exclusive, release, ticket};
+use crate::commands::{acquire, exclusive, release, request_id};
 
 const LEASE: Duration = Duration::from_secs(3);
 const TICK: Duration = Duration::from_millis(1);
 const SESSION: Owner = Owner::session(1);
-const OPEN: Entry = Entry::Client(Command::Open(Terms::session(LEASE)));
-const RENEWED: Option<Answer> = Some(Answer::Renewed { revoked: Token(0) });
+const OPEN: Entry = Entry::Client(Command::Open(OwnerOptions::session(LEASE)));
+const RENEWED: Option<ServiceReply> = Some(ServiceReply::Renewed { revoked_up_to: Token(0) });
 
-struct Node(Driver<Replica<Solo, Locks>>);
+struct Harness(Driver<Replica<SingleNode, LockStateMachine>>);
 
-impl Node {
+impl Harness {
     /// Starts a leader, on the log of the previous one if there is one.
     fn start(previous: Option<Self>) -> Self {
-        let (me, restored) = (NodeId(1), Restored::fresh(Locks::default()));
+        let (me, restored) = (NodeId(1), Restored::initial(LockStateMachine::default()));
         let records = previous.map_or(Vec::new(), |node| node.0.records);
         let saved = Lsn(records.len() as u64);
-        let solo = Solo::recover(me, restored.applied, (1..).map(Lsn).zip(records)).expect("a log");
-        let replica = Replica::new(Config::new(me), solo, restored);
-        let mut driver = Driver::new(Desk::new(me, replica, saved));
-        driver.desk.wake(driver.now);
+        let consensus =
+            SingleNode::recover(me, restored.applied, (1..).map(Lsn).zip(records)).expect("a log");
+        let replica = Replica::new(Config::new(me), consensus, restored);
+        let mut driver = Driver::new(RawNode::new(me, replica, saved));
+        driver.raw_node.wake(driver.now);
         Self(driver)
     }
 
     fn with_session() -> Self {
         let mut node = Self::start(None);
         node.log_proposal();
-        assert_eq!(node.submit(&OPEN), Some(Answer::Reply(Reply::Opened(SESSION))));
+        assert_eq!(node.submit(&OPEN), Some(ServiceReply::Outcome(Reply::Opened(SESSION))));
         node
     }
 
     /// Session 1 holds `k`, and session 2 waits for it.
     fn with_waiter() -> Self {
         let mut node = Self::with_session();
-        node.submit(&Entry::Client(Command::Open(Terms::session(MAX_TERM))));
+        node.submit(&Entry::Client(Command::Open(OwnerOptions::session(MAX_DURATION))));
         for session in [1, 2] {
             node.submit(&Entry::Client(acquire(session, 1, exclusive("k"))));
         }
@@ -57,15 +58,16 @@ impl Node {
 
     /// The holder of `k` and its token.
     fn holder(&self) -> (u64, Option<Token>) {
-        let lock = self.0.core().machine().state().look(&"k".into()).expect("it is held");
+        let lock = self.0.core().machine().state().inspect(&"k".into()).expect("it is held");
         (lock.holders[0].owner.client, lock.holders[0].token)
     }
 
     /// Lets time pass, and returns what the leader has proposed.
     fn advance(&mut self, time: Duration) -> Vec<Entry> {
         self.0.run_until(self.0.now.plus(time));
-        let proposal =
-            |output| if let Output::Notice(it) = output { Entry::decode(&it) } else { None };
+        let proposal = |output| {
+            if let Output::Notification(bytes) = output { Entry::decode(&bytes) } else { None }
+        };
         self.0.outputs.drain(..).filter_map(proposal).collect()
     }
 
@@ -75,22 +77,24 @@ impl Node {
     }
 
     /// Returns `None` if the caller is told to retry.
-    fn call(&mut self, is_entry: bool, bytes: Bytes) -> Option<Answer> {
+    fn call(&mut self, is_entry: bool, bytes: Bytes) -> Option<ServiceReply> {
         let request = if is_entry { Request::command(bytes) } else { Request::query(bytes) };
         let call = self.0.submit(None, request);
         self.0.sync();
         self.0.run_until(self.0.now);
         match self.0.take_reply(call).expect("a reply") {
-            message::Reply::Done(done) => Some(Answer::decode(&done.bytes).expect("an answer")),
+            message::Reply::Done(done) => {
+                Some(ServiceReply::decode(&done.bytes).expect("an answer"))
+            }
             _ => None,
         }
     }
 
-    fn submit(&mut self, entry: &Entry) -> Option<Answer> {
+    fn submit(&mut self, entry: &Entry) -> Option<ServiceReply> {
         self.call(true, entry.to_bytes())
     }
 
-    fn renew(&mut self) -> Option<Answer> {
+    fn renew(&mut self) -> Option<ServiceReply> {
         self.call(false, Query::Renew(SESSION).to_bytes())
     }
 }
@@ -100,8 +104,8 @@ fn expiry(epoch: u64) -> Entry {
 }
 
 #[test]
-fn renewals_write_nothing_and_last_a_whole_lease() {
-    let mut node = Node::with_session();
+fn renewals_write_nothing_and_extend_by_full_lease() {
+    let mut node = Harness::with_session();
     let records = node.0.records.len();
     for _ in 0..100 {
         assert_eq!(node.renew(), RENEWED);
@@ -112,21 +116,24 @@ fn renewals_write_nothing_and_last_a_whole_lease() {
 }
 
 #[test]
-fn no_renewal_is_acknowledged_once_the_expiry_is_proposed() {
-    let mut node = Node::with_session();
+fn renewal_is_refused_once_expiry_is_proposed() {
+    let mut node = Harness::with_session();
     assert_eq!(node.advance(LEASE), [expiry(1)]);
     assert_eq!(node.renew(), None);
     assert!(node.advance(LEASE / 3).contains(&expiry(1)), "a lost proposal is repeated");
     node.submit(&expiry(1));
-    assert_eq!(node.renew(), Some(Answer::Reply(Reply::Refused(Refusal::Unknown(SESSION)))));
+    assert_eq!(
+        node.renew(),
+        Some(ServiceReply::Outcome(Reply::Refused(Refusal::UnknownOwner(SESSION))))
+    );
     assert_eq!(node.advance(LEASE), []);
 }
 
 #[test]
-fn new_leader_grants_a_full_lease_and_ignores_earlier_expiries() {
-    let mut node = Node::with_session();
+fn new_leader_restarts_leases_and_ignores_earlier_expiries() {
+    let mut node = Harness::with_session();
     assert_eq!(node.advance(LEASE), [expiry(1)]);
-    let mut node = Node::start(Some(node));
+    let mut node = Harness::start(Some(node));
     assert_eq!(node.renew(), None, "the earlier expiry can still take effect");
     node.log_proposal();
     node.submit(&expiry(1));
@@ -136,7 +143,7 @@ fn new_leader_grants_a_full_lease_and_ignores_earlier_expiries() {
 
 #[test]
 fn paused_leader_expires_no_session() {
-    let mut node = Node::with_session();
+    let mut node = Harness::with_session();
     node.0.now = node.0.now.plus(10 * LEASE);
     node.log_proposal();
     assert_eq!(node.advance(LEASE - TICK), []);
@@ -144,8 +151,8 @@ fn paused_leader_expires_no_session() {
 }
 
 #[test]
-fn slow_disk_delays_answers_but_costs_no_lease() {
-    let mut node = Node::with_session();
+fn slow_disk_delays_replies_but_expires_no_lease() {
+    let mut node = Harness::with_session();
     let open = node.0.submit(None, Request::command(OPEN.to_bytes()));
     for _ in 0..30 {
         node.0.now = node.0.now.plus(LEASE / 10);
@@ -156,19 +163,22 @@ fn slow_disk_delays_answers_but_costs_no_lease() {
 }
 
 #[test]
-fn first_leader_fixes_the_policy_before_any_client_is_served() {
-    let mut node = Node::start(None);
+fn first_leader_sets_policy_before_serving_clients() {
+    let mut node = Harness::start(None);
     assert_eq!(node.submit(&OPEN), None);
-    for rule in [Rule::WaitDie, Rule::WoundWait] {
-        assert_eq!(node.submit(&Entry::NewEpoch(rule)), Some(Answer::Policy(Rule::WaitDie)));
+    for policy in [Policy::WaitDie, Policy::WoundWait] {
+        assert_eq!(
+            node.submit(&Entry::NewEpoch(policy)),
+            Some(ServiceReply::Policy(Policy::WaitDie))
+        );
     }
 }
 
 /// The holder renews after a third of its lease, by its own clock.
 #[test]
-fn client_whose_clock_is_ten_times_off_keeps_its_lock_or_has_the_smaller_token() {
+fn client_with_skewed_clock_keeps_lock_or_is_fenced() {
     for (period, holder) in [(LEASE / 30, 1), (LEASE / 3, 1), (LEASE * 10 / 3, 2)] {
-        let mut node = Node::with_waiter();
+        let mut node = Harness::with_waiter();
         for _ in 0..40 {
             for entry in node.advance(period) {
                 node.submit(&entry);
@@ -182,8 +192,8 @@ fn client_whose_clock_is_ten_times_off_keeps_its_lock_or_has_the_smaller_token()
 }
 
 #[test]
-fn restart_keeps_the_queue_and_repeats_no_token() {
-    let mut node = Node::start(Some(Node::with_waiter()));
+fn restart_keeps_queue_and_reuses_no_token() {
+    let mut node = Harness::start(Some(Harness::with_waiter()));
     node.log_proposal();
     assert_eq!(node.holder(), (1, Some(Token(1))));
     node.submit(&Entry::Client(release(1, 2, "k")));
@@ -191,43 +201,44 @@ fn restart_keeps_the_queue_and_repeats_no_token() {
 }
 
 #[test]
-fn long_poll_ends_after_half_a_second_or_when_the_session_polls_again() {
-    let mut node = Node::with_waiter();
-    let poll = Query::AwaitOutcome(ticket(2, 1)).to_bytes();
+fn long_poll_ends_on_timeout_or_next_poll() {
+    let mut node = Harness::with_waiter();
+    let poll = Query::AwaitOutcome(request_id(2, 1)).to_bytes();
     let [first, second] = [(); 2].map(|()| node.0.submit(None, Request::query(poll.clone())));
     node.advance(499 * TICK);
     assert!(node.0.take_reply(first).is_some() && node.0.take_reply(second).is_none());
     node.advance(TICK);
     let Some(message::Reply::Done(done)) = node.0.take_reply(second) else { panic!("no answer") };
-    assert_eq!(Answer::decode(&done.bytes), Some(Answer::Reply(Reply::Waiting)));
+    assert_eq!(ServiceReply::decode(&done.bytes), Some(ServiceReply::Outcome(Reply::Waiting)));
 }
 
 /// A leader that applies another leader's new epoch, without a caller, right after its own entry.
 #[derive(Default)]
-struct OverlappingLeaders(Leader, Locks);
+struct OverlappingLeaders(LockScheduler, LockStateMachine);
 
 impl Core for OverlappingLeaders {
     type Request = Entry;
-    type Reply = Answer;
+    type Reply = ServiceReply;
     type Record = ();
     type Output = ();
 
-    fn step(&mut self, _: Time, event: Event<Self>, fx: &mut Effects<Self>) {
-        let (Self(leader, locks), Event::Request { caller, request }) = (self, event) else {
+    fn step(&mut self, _: Time, input: Input<Self>, fx: &mut Effects<Self>) {
+        let (Self(leader, locks), Input::Request { responder, request }) = (self, input) else {
             return;
         };
         locks.apply(OPEN);
-        leader.begin(locks);
+        leader.on_leader_start(locks);
         let response = locks.apply(request.clone());
-        let (caller, _) = leader.ended(locks, caller, &Bytes::new(), response).expect("a reply");
-        let mut renew = |locks: &Locks, caller| {
+        let (responder, _) =
+            leader.on_applied(locks, responder, &Bytes::new(), response).expect("a reply");
+        let mut renew = |locks: &LockStateMachine, responder| {
             let query = Query::Renew(SESSION);
-            leader.answered(locks, caller, &query.to_bytes(), locks.query(query))
+            leader.on_query_result(locks, responder, &query.to_bytes(), locks.query(query))
         };
-        let (caller, answer) = renew(locks, caller).expect("its timers are current");
+        let (responder, reply) = renew(locks, responder).expect("its timers are current");
         locks.apply(request);
-        assert!(renew(locks, caller).is_none(), "the other leader's expiries would take effect");
-        fx.answer(leader.turn().expect("the caller must retry").caller(), answer);
+        assert!(renew(locks, responder).is_none(), "the other leader's expiries would take effect");
+        fx.reply(leader.next_scheduled().expect("the caller must retry").into_responder(), reply);
     }
 
     fn deadline(&self) -> Option<Time> {
@@ -236,9 +247,9 @@ impl Core for OverlappingLeaders {
 }
 
 #[test]
-fn leader_renews_nothing_in_the_epoch_of_another_leader() {
-    let mut driver = Driver::new(Desk::new(NodeId(1), OverlappingLeaders::default(), Lsn(0)));
-    assert_eq!(driver.call(None, Entry::NewEpoch(Rule::Detect)), RENEWED);
+fn leader_renews_nothing_in_another_leaders_epoch() {
+    let mut driver = Driver::new(RawNode::new(NodeId(1), OverlappingLeaders::default(), Lsn(0)));
+    assert_eq!(driver.call(None, Entry::NewEpoch(Policy::Detect)), RENEWED);
     assert!(
         driver.core().0.deadline().is_some_and(|at| at < Time::ZERO.plus(TICK)),
         "it starts its own epoch"

@@ -3,160 +3,194 @@
 use std::time::{Duration, Instant};
 
 use lockmgr::{
-    Birth, Command, Full, MAX_CHAIN, MAX_HOLDS, MAX_NAME, MAX_OWNERS, MAX_TERM, MAX_WANTS, Mode,
-    News, Owner, Refusal, Reply, Rule, Table, Terms, Unsound, Want,
-    policy::SEARCH_AFTER,
-    table::{MAX_SHOWN, Timers},
+    Command, InvalidCommand, LockEvent, LockSpec, MAX_DURATION, MAX_ENTRIES, MAX_LOCKS_PER_REQUEST,
+    MAX_NAME_LEN, MAX_OWNERS, MAX_REPORTED_EDGES, Mode, Owner, OwnerOptions, Policy, Refusal,
+    Reply, StartTimestamp, Table, TableLimit,
+    policy::DEADLOCK_SEARCH_DELAY,
+    table::{MAX_LOCKS_SHOWN, Timers},
 };
 use protocol::Time;
 
-use crate::commands::{acquire, exclusive, release, ticket};
+use crate::commands::{acquire, exclusive, release, request_id};
 
-const OPEN: Command = Command::Open(Terms::session(MAX_TERM));
+const OPEN: Command = Command::Open(OwnerOptions::session(MAX_DURATION));
 
 fn apply(table: &mut Table, command: Command) -> Reply {
     table.apply(Time::ZERO, command, &mut Vec::new())
 }
 
-fn table_with(sessions: u64) -> Table {
-    table_under(Rule::Detect, sessions)
+fn table_with_sessions(sessions: u64) -> Table {
+    table_with_policy(Policy::Detect, sessions)
 }
 
-fn table_under(rule: Rule, sessions: u64) -> Table {
-    let mut table = Table::volatile(rule);
+fn table_with_policy(policy: Policy, sessions: u64) -> Table {
+    let mut table = Table::without_tokens(policy);
     for session in 1..=sessions {
         assert_eq!(apply(&mut table, OPEN), Reply::Opened(Owner::session(session)));
     }
     table
 }
 
-fn names(count: usize, width: usize, mode: Mode) -> Vec<Want> {
-    (0..count).map(|number| Want::new(&*format!("{number:width$}"), mode)).collect()
+fn numbered_specs(count: usize, width: usize, mode: Mode) -> Vec<LockSpec> {
+    (0..count).map(|number| LockSpec::new(&*format!("{number:width$}"), mode)).collect()
 }
 
 #[test]
 fn invalid_commands_are_refused() {
-    let too_long = MAX_TERM + Duration::from_nanos(1);
+    let too_long = MAX_DURATION + Duration::from_nanos(1);
     for (command, error) in [
-        (acquire(1, 1, exclusive("")), Unsound::Name),
-        (acquire(1, 1, names(1, MAX_NAME + 1, Mode::X)), Unsound::Name),
-        (acquire(1, 1, names(MAX_WANTS + 1, 1, Mode::X)), Unsound::Wants),
-        (release(1, 1, ""), Unsound::Name),
-        (Command::Open(Terms::session(Duration::ZERO)), Unsound::Term),
-        (Command::Open(Terms::session(too_long)), Unsound::Term),
-        (Command::Open(Terms { delay: too_long, ..Terms::TRANSACTION }), Unsound::Term),
+        (acquire(1, 1, exclusive("")), InvalidCommand::Name),
+        (acquire(1, 1, numbered_specs(1, MAX_NAME_LEN + 1, Mode::X)), InvalidCommand::Name),
+        (
+            acquire(1, 1, numbered_specs(MAX_LOCKS_PER_REQUEST + 1, 1, Mode::X)),
+            InvalidCommand::LockList,
+        ),
+        (release(1, 1, ""), InvalidCommand::Name),
+        (Command::Open(OwnerOptions::session(Duration::ZERO)), InvalidCommand::Duration),
+        (Command::Open(OwnerOptions::session(too_long)), InvalidCommand::Duration),
+        (
+            Command::Open(OwnerOptions { lock_delay: too_long, ..OwnerOptions::TRANSACTION }),
+            InvalidCommand::Duration,
+        ),
     ] {
-        assert_eq!(apply(&mut table_with(1), command), Reply::Refused(Refusal::Unsound(error)));
+        assert_eq!(
+            apply(&mut table_with_sessions(1), command),
+            Reply::Refused(Refusal::Invalid(error))
+        );
     }
 }
 
 #[test]
-fn full_table_refuses_owners_and_holds_until_an_owner_leaves() {
-    let mut table = table_with(MAX_OWNERS as u64);
-    assert_eq!(apply(&mut table, OPEN), Reply::Refused(Refusal::Full(Full::Owners)));
-    let wants = names(MAX_WANTS, 1, Mode::S);
-    for session in 1..=(MAX_HOLDS / MAX_WANTS) as u64 {
-        apply(&mut table, acquire(session, 1, wants.clone()));
+fn full_table_refuses_requests_until_owner_closes() {
+    let mut table = table_with_sessions(MAX_OWNERS as u64);
+    assert_eq!(apply(&mut table, OPEN), Reply::Refused(Refusal::TableFull(TableLimit::Owners)));
+    let specs = numbered_specs(MAX_LOCKS_PER_REQUEST, 1, Mode::S);
+    for session in 1..=(MAX_ENTRIES / MAX_LOCKS_PER_REQUEST) as u64 {
+        apply(&mut table, acquire(session, 1, specs.clone()));
     }
-    assert_eq!(table.state().places(), MAX_HOLDS);
+    assert_eq!(table.state().entry_count(), MAX_ENTRIES);
     let reply = apply(&mut table, acquire(1, 2, exclusive("k")));
-    assert_eq!(reply, Reply::Refused(Refusal::Full(Full::Holds)));
-    assert!(matches!(apply(&mut table, acquire(2, 2, wants)), Reply::Granted(_)), "they are held");
-    apply(&mut table, Command::Leave(Owner::session(2)));
+    assert_eq!(reply, Reply::Refused(Refusal::TableFull(TableLimit::Entries)));
+    assert!(matches!(apply(&mut table, acquire(2, 2, specs)), Reply::Granted(_)), "they are held");
+    apply(&mut table, Command::Close(Owner::session(2)));
     assert!(matches!(apply(&mut table, OPEN), Reply::Opened(_)));
     let reply = apply(&mut table, acquire(1, 3, exclusive("k")));
     assert!(matches!(reply, Reply::Granted(grants) if grants[0].token.is_none()));
 }
 
 #[test]
-fn new_session_skips_an_id_that_is_in_use() {
-    let (mut table, owner) = (table_with(0), Owner::session(1));
-    apply(&mut table, Command::Enter { owner, birth: Birth(0), terms: Terms::TRANSACTION });
+fn new_session_skips_id_in_use() {
+    let (mut table, owner) = (table_with_sessions(0), Owner::session(1));
+    apply(
+        &mut table,
+        Command::Register {
+            owner,
+            start_ts: StartTimestamp(0),
+            options: OwnerOptions::TRANSACTION,
+        },
+    );
     assert_eq!(apply(&mut table, OPEN), Reply::Opened(Owner::session(2)));
 }
 
 #[test]
-fn largest_view_fits_into_a_frame() {
-    let mut table = table_with(0);
+fn largest_view_fits_in_one_frame() {
+    let mut table = table_with_sessions(0);
     for number in 0..140 {
         let owner = Owner::session(u64::MAX - number);
-        apply(&mut table, Command::Enter { owner, birth: Birth(0), terms: Terms::TRANSACTION });
-        let wants = names(MAX_SHOWN + 1, MAX_NAME, if number < 70 { Mode::S } else { Mode::X });
-        apply(&mut table, acquire(owner.client, 1, wants));
+        apply(
+            &mut table,
+            Command::Register {
+                owner,
+                start_ts: StartTimestamp(0),
+                options: OwnerOptions::TRANSACTION,
+            },
+        );
+        let specs = numbered_specs(
+            MAX_LOCKS_SHOWN + 1,
+            MAX_NAME_LEN,
+            if number < 70 { Mode::S } else { Mode::X },
+        );
+        apply(&mut table, acquire(owner.client, 1, specs));
     }
     let view = table.state().view();
-    assert_eq!((view.locks.len(), view.names, view.waiting), (MAX_SHOWN, MAX_SHOWN + 1, 70));
-    assert!(protocol::codec::size(&view) < net::limits::CLIENT_FRAME as u64 * 3 / 4);
+    assert_eq!(
+        (view.locks.len(), view.names, view.waiting),
+        (MAX_LOCKS_SHOWN, MAX_LOCKS_SHOWN + 1, 70)
+    );
+    assert!(protocol::codec::size(&view) < net::limits::MAX_CLIENT_FRAME as u64 * 3 / 4);
 }
 
 #[test]
-fn long_cycle_has_one_victim_and_a_bounded_report() {
-    let (mut table, mut news) = (table_with(100), Vec::new());
-    for request in [1, 2] {
+fn long_cycle_has_one_victim_and_bounded_report() {
+    let (mut table, mut events) = (table_with_sessions(100), Vec::new());
+    for seq in [1, 2] {
         for session in 1..=100 {
-            let name = ((session + request) % 100).to_string();
-            apply(&mut table, acquire(session, request, exclusive(&name)));
+            let name = ((session + seq) % 100).to_string();
+            apply(&mut table, acquire(session, seq, exclusive(&name)));
         }
     }
-    table.advance(Time::ZERO.plus(SEARCH_AFTER), &mut news);
-    let [News::Refused(victim, Refusal::Deadlock(cycle))] = &news[..] else { panic!("{news:?}") };
-    assert_eq!((*victim, cycle.len()), (ticket(100, 2), MAX_CHAIN));
+    table.advance(Time::ZERO.plus(DEADLOCK_SEARCH_DELAY), &mut events);
+    let [LockEvent::Refused(victim, Refusal::Deadlock(cycle))] = &events[..] else {
+        panic!("{events:?}")
+    };
+    assert_eq!((*victim, cycle.len()), (request_id(100, 2), MAX_REPORTED_EDGES));
 }
 
 #[test]
 fn simultaneous_deadlocks_are_broken_over_several_steps() {
-    let (mut table, mut news) = (table_with(101), Vec::new());
+    let (mut table, mut events) = (table_with_sessions(101), Vec::new());
     for partner in [0, 1] {
         for session in 2..=101 {
             let name = (session ^ partner).to_string();
             apply(&mut table, acquire(session, 1 + partner, exclusive(&name)));
         }
     }
-    for (time, victims) in [(SEARCH_AFTER, 32), (Duration::from_millis(270), 50)] {
-        table.advance(Time::ZERO.plus(time), &mut news);
-        assert_eq!(news.len(), victims);
+    for (time, victims) in [(DEADLOCK_SEARCH_DELAY, 32), (Duration::from_millis(270), 50)] {
+        table.advance(Time::ZERO.plus(time), &mut events);
+        assert_eq!(events.len(), victims);
     }
 }
 
 #[test]
-fn simultaneous_expiries_are_split_into_entries_that_fit_into_the_log() {
-    let table = table_with(40_000);
+fn mass_expiry_is_split_into_bounded_log_entries() {
+    let table = table_with_sessions(40_000);
     let mut timers = Timers::start(table.state(), Time::ZERO);
     for count in [32_768, 7_232] {
-        let commands = timers.fire(table.state(), Time::ZERO.plus(MAX_TERM));
+        let commands = timers.fire(table.state(), Time::ZERO.plus(MAX_DURATION));
         assert!(matches!(&commands[..], [Command::Expire(owners)] if owners.len() == count));
-        assert!(protocol::codec::size(&commands) < paxosrsm::solo::MAX_COMMAND as u64);
+        assert!(protocol::codec::size(&commands) < paxosrsm::single_node::MAX_COMMAND as u64);
     }
 }
 
 #[test]
-fn wounded_session_does_not_keep_the_names_that_it_lost() {
-    let (mut table, wants) = (table_under(Rule::WoundWait, 2), names(100, MAX_NAME, Mode::X));
-    apply(&mut table, acquire(2, 1, wants.clone()));
-    apply(&mut table, acquire(1, 1, wants[..1].to_vec()));
-    assert!(protocol::codec::size(table.state()) < 10 * MAX_NAME as u64);
+fn wounded_session_retains_no_lock_names() {
+    let (mut table, specs) =
+        (table_with_policy(Policy::WoundWait, 2), numbered_specs(100, MAX_NAME_LEN, Mode::X));
+    apply(&mut table, acquire(2, 1, specs.clone()));
+    apply(&mut table, acquire(1, 1, specs[..1].to_vec()));
+    assert!(protocol::codec::size(table.state()) < 10 * MAX_NAME_LEN as u64);
 }
 
 #[test]
 fn timing_long_queue_is_not_scanned_by_each_waiter() {
     const WAITERS: u64 = 10_000;
-    for (rule, mode) in
-        [(Rule::Detect, Mode::X), (Rule::Detect, Mode::S), (Rule::WoundWait, Mode::X)]
+    for (policy, mode) in
+        [(Policy::Detect, Mode::X), (Policy::Detect, Mode::S), (Policy::WoundWait, Mode::X)]
     {
-        let (mut table, mut news) = (table_under(rule, WAITERS + 1), Vec::new());
+        let (mut table, mut events) = (table_with_policy(policy, WAITERS + 1), Vec::new());
         apply(&mut table, acquire(1, 1, exclusive("k")));
         let started = Instant::now();
         for session in 2..=WAITERS + 1 {
             apply(&mut table, acquire(session, 1, exclusive(&session.to_string())));
-            apply(&mut table, acquire(session, 2, vec![Want::new("k", mode)]));
+            apply(&mut table, acquire(session, 2, vec![LockSpec::new("k", mode)]));
         }
-        table.apply(Time::ZERO.plus(SEARCH_AFTER), release(1, 2, "k"), &mut news);
+        table.apply(Time::ZERO.plus(DEADLOCK_SEARCH_DELAY), release(1, 2, "k"), &mut events);
         assert!(
             started.elapsed() < Duration::from_secs(1),
-            "{:?}: {rule}, {mode}",
+            "{:?}: {policy}, {mode}",
             started.elapsed()
         );
-        assert_eq!(news.len() as u64, if mode == Mode::S { WAITERS } else { 1 });
-        assert_eq!(table.deadline(), Some(Time::ZERO.plus(MAX_TERM)), "no search is postponed");
+        assert_eq!(events.len() as u64, if mode == Mode::S { WAITERS } else { 1 });
+        assert_eq!(table.deadline(), Some(Time::ZERO.plus(MAX_DURATION)), "no search is postponed");
     }
 }

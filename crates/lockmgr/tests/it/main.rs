@@ -1,25 +1,25 @@
 //! The tests of the lock table and the lock service.
 
 mod commands;
-mod formats;
+mod golden;
 mod leases;
 mod limits;
-mod model;
+#[path = "../../examples/quickstart.rs"]
+mod quickstart;
 mod random;
+mod reference_model;
 mod scripts;
 mod service;
-#[path = "../../examples/tour.rs"]
-mod tour;
 
 #[test]
-fn tour_runs() {
-    tour::main();
+fn quickstart_runs() {
+    quickstart::main();
 }
 
-sim::planted_bugs! {
+sim::mutants! {
     "random::table_agrees_with_the_naive_model" => [
-        upgrade_barges,
-        shares_past_a_queued_writer,
+        upgrade_ignores_holders,
+        reader_overtakes_queued_writer,
         never_wakes_after_a_cancel,
         newer_edge_overwrites,
         expired_owner_releases,

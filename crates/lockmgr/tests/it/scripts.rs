@@ -4,14 +4,14 @@ use std::{error::Error, time::Duration};
 
 use goldenscript::{Command as Line, Context, Runner};
 use lockmgr::{
-    Acquire, Birth, Command, Grant, MAX_TERM, News, Owner, Patience, Refusal, Release, Reply,
-    RequestNo, Rule, Table, Terms, Ticket, Token, Want, Why,
+    Acquire, CancelReason, Command, Grant, LockEvent, LockSpec, MAX_DURATION, Owner, OwnerOptions,
+    Policy, Refusal, Release, Reply, RequestId, SeqNum, StartTimestamp, Table, Token, WaitPolicy,
 };
 use protocol::Time;
 
 #[test]
-fn scripts_print_what_their_files_say() {
-    let new = || Script { table: Table::fenced(Rule::Detect), now: Time::ZERO, requests: 0 };
+fn golden_scripts_match() {
+    let new = || Script { table: Table::with_tokens(Policy::Detect), now: Time::ZERO, requests: 0 };
     sim::run_scripts("tests/scripts", new);
 }
 
@@ -27,36 +27,37 @@ impl Script {
         let mut args = line.consume_args();
         let mut number = |key| args.take_key(key).map(str::parse::<u64>).transpose();
         if line.name == "open" {
-            let lease = number("lease")?.map_or(MAX_TERM, Duration::from_secs);
-            let delay = Duration::from_secs(number("delay")?.unwrap_or(0));
-            return Ok(Command::Open(Terms { delay, ..Terms::session(lease) }));
+            let lease = number("lease")?.map_or(MAX_DURATION, Duration::from_secs);
+            let lock_delay = Duration::from_secs(number("delay")?.unwrap_or(0));
+            return Ok(Command::Open(OwnerOptions { lock_delay, ..OwnerOptions::session(lease) }));
         }
-        let (request, wait, token) = (number("number")?, number("for")?, number("token")?);
-        self.requests += u64::from(matches!(&*line.name, "ask" | "release") && request.is_none());
+        let (seq, wait, token) = (number("number")?, number("for")?, number("token")?);
+        self.requests += u64::from(matches!(&*line.name, "ask" | "release") && seq.is_none());
         let owner = args.next_pos().ok_or("missing owner")?;
         let (client, attempt) = owner.split_once('.').unwrap_or((owner, "0"));
         let owner = Owner { client: client.parse()?, number: attempt.parse()? };
-        let ticket = Ticket { owner, request: RequestNo(request.unwrap_or(self.requests)) };
+        let request_id = RequestId { owner, seq: SeqNum(seq.unwrap_or(self.requests)) };
         let command = match &*line.name {
             "enter" => {
-                let birth = Birth(args.next_pos().ok_or("missing birth")?.parse()?);
-                Command::Enter { owner, birth, terms: Terms::TRANSACTION }
+                let start_ts = StartTimestamp(args.next_pos().ok_or("missing birth")?.parse()?);
+                Command::Register { owner, start_ts, options: OwnerOptions::TRANSACTION }
             }
             "ask" => {
-                let patience = wait.map(Duration::from_secs).map_or(Patience::Try, Patience::For);
-                let mut wants = Vec::new();
+                let wait_policy =
+                    wait.map(Duration::from_secs).map_or(WaitPolicy::NoWait, WaitPolicy::Timeout);
+                let mut specs = Vec::new();
                 while let Some((name, mode)) = args.next_key() {
-                    wants.push(Want::new(name, mode.parse()?));
+                    specs.push(LockSpec::new(name, mode.parse()?));
                 }
-                Command::Acquire(Acquire { ticket, wants, patience })
+                Command::Acquire(Acquire { request_id, specs, wait_policy })
             }
             "release" => {
                 let name = args.next_pos().ok_or("missing name")?.into();
-                Command::Release(Release { ticket, name, token: token.map(Token) })
+                Command::Release(Release { request_id, name, token: token.map(Token) })
             }
-            "cancel" => Command::Cancel { ticket, why: Why::Asked },
-            "pin" => Command::Pin(owner),
-            "leave" => Command::Leave(owner),
+            "cancel" => Command::Cancel { request_id, reason: CancelReason::Requested },
+            "pin" => Command::Prepare(owner),
+            "leave" => Command::Close(owner),
             other => return Err(format!("unknown command {other}").into()),
         };
         args.reject_next()?;
@@ -68,22 +69,28 @@ impl Runner for Script {
     type Command = Line;
 
     fn run(&mut self, line: &Line, _: &Context) -> Result<String, Box<dyn Error>> {
-        let (mut lines, mut news) = (Vec::new(), Vec::new());
+        let (mut lines, mut events) = (Vec::new(), Vec::new());
         match (&*line.name, line.consume_args().next_pos()) {
-            ("rule", Some(rule)) => self.table = Table::fenced(rule.parse()?),
+            ("rule", Some(policy)) => self.table = Table::with_tokens(policy.parse()?),
             ("pass", Some(millis)) => {
                 self.now = self.now.plus(Duration::from_millis(millis.parse()?));
-                self.table.advance(self.now, &mut news);
+                self.table.advance(self.now, &mut events);
             }
             _ => {
                 let command = self.command(line)?;
-                lines.push(describe(self.table.apply(self.now, command, &mut news)));
+                lines.push(describe(self.table.apply(self.now, command, &mut events)));
             }
         }
-        lines.extend(news.into_iter().map(|one| match one {
-            News::Granted(to, grants) => format!("to {to}: {}", describe(Reply::Granted(grants))),
-            News::Refused(to, why) => format!("to {to}: {}", describe(Reply::Refused(why))),
-            News::Lost(to, why) => format!("to {to}: lost all: {}: {why}", variant(&why)),
+        lines.extend(events.into_iter().map(|event| match event {
+            LockEvent::Granted(to, grants) => {
+                format!("to {to}: {}", describe(Reply::Granted(grants)))
+            }
+            LockEvent::Refused(to, reason) => {
+                format!("to {to}: {}", describe(Reply::Refused(reason)))
+            }
+            LockEvent::LocksLost(to, reason) => {
+                format!("to {to}: lost all: {}: {reason}", variant_name(&reason))
+            }
         }));
         Ok(lines.join("\n"))
     }
@@ -98,12 +105,12 @@ fn describe(reply: Reply) -> String {
         Reply::Granted(grants) => {
             format!("granted {}", grants.into_iter().map(grant).collect::<Vec<_>>().join(", "))
         }
-        Reply::Refused(refusal) => format!("refused: {}: {refusal}", variant(&refusal)),
+        Reply::Refused(refusal) => format!("refused: {}: {refusal}", variant_name(&refusal)),
         Reply::Waiting => "waits".into(),
         Reply::Done => "done".into(),
     }
 }
 
-pub(crate) fn variant(refusal: &Refusal) -> String {
+pub(crate) fn variant_name(refusal: &Refusal) -> String {
     format!("{refusal:?}").chars().take_while(char::is_ascii_alphabetic).collect()
 }

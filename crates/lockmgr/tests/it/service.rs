@@ -9,16 +9,16 @@ use std::{
 
 use futures_util::future::join_all;
 use lockmgr::{
-    Birth, Command, Connections, Error, Locks, Loss, MAX_TERM, Name, Owner, Refusal, Rule, Session,
-    Terms, Token, message::Entry,
+    Command, Connections, Error, LockLoss, LockStateMachine, MAX_DURATION, Name, Owner,
+    OwnerOptions, Policy, Refusal, Session, StartTimestamp, Token, message::Entry,
 };
-use net::{Addr, Memory, Network, Weather};
+use net::{Addr, FaultInjector, MemoryNetwork, Network};
 use paxosrsm::{
-    Coded, Config,
-    engine::{MultiPaxos, Neighbours},
-    front::Public,
+    Codec, Config,
+    client_service::RequestValidator,
+    consensus::{MultiPaxos, NetworkConfig},
     message::{ReplicaStatus, Reply, Request},
-    server::Group,
+    server::ReplicaNode,
     storage::Storage,
 };
 use protocol::{NodeId, Rng};
@@ -31,54 +31,60 @@ const LEASE: Duration = Duration::from_secs(9);
 const WAIT: Duration = Duration::from_secs(60);
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
-struct Cluster {
+struct TestCluster {
     network: Arc<dyn Network>,
-    faults: Weather,
+    faults: FaultInjector,
     addrs: BTreeMap<NodeId, Addr>,
-    nodes: Vec<Group<MultiPaxos>>,
+    nodes: Vec<ReplicaNode<MultiPaxos>>,
 }
 
-impl Cluster {
-    async fn start(rule: Rule) -> Self {
-        let (network, faults): (Arc<dyn Network>, _) = (Arc::new(Memory::new()), Weather::new());
+impl TestCluster {
+    async fn start(policy: Policy) -> Self {
+        let (network, faults): (Arc<dyn Network>, _) =
+            (Arc::new(MemoryNetwork::new()), FaultInjector::new());
         let addrs = BTreeMap::from(NODES.map(|node| (node, Addr::from(&*format!("{node}:1")))));
         let mut nodes = Vec::new();
         for me in NODES {
-            let network = Arc::new(faults.over(Arc::clone(&network), &me.to_string()));
-            let (engine, seed) = (MultiPaxos::new(me, NODES.to_vec()), me.0.into());
-            let peers = Neighbours { network, cluster: 1, me, addrs: addrs.clone(), seed };
-            let node =
-                lockmgr::server::open(engine, Config::new(me), Storage::memory(seed), peers, rule);
+            let network = Arc::new(faults.wrap(Arc::clone(&network), &me.to_string()));
+            let (runtime, seed) = (MultiPaxos::new(me, NODES.to_vec()), me.0.into());
+            let peers = NetworkConfig { network, cluster: 1, me, addrs: addrs.clone(), seed };
+            let node = lockmgr::server::open(
+                runtime,
+                Config::new(me),
+                Storage::in_memory(seed),
+                peers,
+                policy,
+            );
             nodes.push(node.await.expect("the replica starts"));
         }
         Self { network, faults, addrs, nodes }
     }
 
     fn connect(&self, label: &str) -> Connections {
-        let network = Arc::new(self.faults.over(Arc::clone(&self.network), label));
-        Connections::to_any(network, 1, self.addrs.clone(), 0)
+        let network = Arc::new(self.faults.wrap(Arc::clone(&self.network), label));
+        Connections::new(network, 1, self.addrs.clone(), 0)
     }
 
-    async fn session(&self, label: &str, terms: Terms) -> Session {
-        Session::open(self.connect(label), terms, WAIT, 0).await.expect("a session")
+    async fn session(&self, label: &str, options: OwnerOptions) -> Session {
+        Session::open(self.connect(label), options, WAIT, 0).await.expect("a session")
     }
 
     /// A session that holds the lock with the name of its network label.
     async fn holder(&self, name: &str) -> Session {
-        let session = self.session(name, Terms::session(LEASE)).await;
+        let session = self.session(name, OwnerOptions::session(LEASE)).await;
         session.try_acquire(exclusive(name)).await.expect("a free lock");
         session
     }
 
     /// The holders and waiters of a lock.
     async fn owners(&self, name: &str) -> Vec<Owner> {
-        let lock = self.connect("observer").look(name.into(), WAIT).await.expect("an answer");
-        let holders = lock.iter().flat_map(|lock| &lock.holders).map(|it| it.owner);
-        holders.chain(lock.iter().flat_map(|lock| &lock.queue).map(|it| it.owner)).collect()
+        let lock = self.connect("observer").inspect(name.into(), WAIT).await.expect("an answer");
+        let holders = lock.iter().flat_map(|lock| &lock.holders).map(|holder| holder.owner);
+        holders.chain(lock.iter().flat_map(|lock| &lock.queue).map(|waiter| waiter.owner)).collect()
     }
 
     /// Separates the replicas from each other, but not from their clients.
-    fn split(&self) {
+    fn partition_replicas(&self) {
         for from in NODES {
             NODES.iter().for_each(|to| self.faults.cut(&from.to_string(), &to.to_string()));
         }
@@ -87,8 +93,8 @@ impl Cluster {
     async fn leader(&self) -> ReplicaStatus {
         loop {
             for node in &self.nodes {
-                if let Ok(Reply::Status(status)) = node.door.request(None, Request::Inspect).await
-                    && status.replica.agreement.leader == Some(status.replica.me)
+                if let Ok(Reply::Status(status)) = node.handle.request(None, Request::Status).await
+                    && status.replica.consensus.leader == Some(status.replica.me)
                 {
                     return status.replica;
                 }
@@ -99,8 +105,8 @@ impl Cluster {
 }
 
 #[tokio::test(start_paused = true)]
-async fn holding_and_waiting_log_nothing_and_a_release_wakes_the_waiter() {
-    let cluster = Cluster::start(Rule::Detect).await;
+async fn waiting_logs_nothing_and_release_wakes_waiter() {
+    let cluster = TestCluster::start(Policy::Detect).await;
     let (a, b) = (cluster.holder("a").await, cluster.holder("b").await);
     let (granted, released) = tokio::join!(b.acquire(exclusive("a"), WAIT), async {
         sleep(SECOND / 5).await;
@@ -119,8 +125,8 @@ async fn holding_and_waiting_log_nothing_and_a_release_wakes_the_waiter() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn holders_and_waiters_survive_a_failover() {
-    let cluster = Cluster::start(Rule::Detect).await;
+async fn holders_and_waiters_survive_failover() {
+    let cluster = TestCluster::start(Policy::Detect).await;
     let (a, b) = (cluster.holder("a").await, cluster.holder("b").await);
     let (granted, ()) = tokio::join!(b.acquire(exclusive("a"), WAIT), async {
         sleep(SECOND).await;
@@ -134,16 +140,16 @@ async fn holders_and_waiters_survive_a_failover() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_without_a_majority_renews_nothing_and_the_outage_costs_no_lock() {
-    let cluster = Cluster::start(Rule::Detect).await;
+async fn quorum_loss_blocks_renewals_but_keeps_locks() {
+    let cluster = TestCluster::start(Policy::Detect).await;
     let mut a = cluster.holder("a").await;
     let leader = cluster.leader().await.me;
     for follower in NODES.iter().filter(|node| **node != leader) {
         cluster.faults.isolate(&follower.to_string());
     }
-    a.budget = 2 * LEASE;
+    a.timeout = 2 * LEASE;
     assert!(matches!(a.renew().await, Err(Error::Unreachable(_))));
-    assert_eq!((a.loss(), a.token(&"a".into())), (Some(Loss::Silent), None));
+    assert_eq!((a.loss(), a.token(&"a".into())), (Some(LockLoss::Unconfirmed), None));
     cluster.faults.clear();
     sleep(2 * LEASE).await;
     assert_eq!((a.loss(), a.token(&"a".into())), (None, Some(Token(1))));
@@ -151,38 +157,49 @@ async fn leader_without_a_majority_renews_nothing_and_the_outage_costs_no_lock()
 
 #[tokio::test(start_paused = true)]
 async fn unreachable_holder_loses_its_lock_after_lease_and_lock_delay() {
-    let cluster = Cluster::start(Rule::Detect).await;
+    let cluster = TestCluster::start(Policy::Detect).await;
     let b = cluster.holder("b").await;
-    let a = cluster.session("a", Terms { delay: 5 * SECOND, ..Terms::session(LEASE) }).await;
+    let a = cluster
+        .session("a", OwnerOptions { lock_delay: 5 * SECOND, ..OwnerOptions::session(LEASE) })
+        .await;
     let started = Instant::now();
     a.try_acquire(exclusive("a")).await.expect("a free lock");
     cluster.faults.isolate("a");
-    assert_eq!((a.lost().await, started.elapsed() <= LEASE), (Loss::Silent, true));
+    assert_eq!(
+        (a.wait_for_loss().await, started.elapsed() <= LEASE),
+        (LockLoss::Unconfirmed, true)
+    );
     b.acquire(exclusive("a"), WAIT).await.expect("a grant");
     assert_eq!(started.elapsed().as_secs(), LEASE.as_secs() + 5);
     cluster.faults.clear();
-    assert_eq!(a.surely_lost().await, Loss::Expired);
-    assert_eq!(a.release("a".into(), None).await, Err(Refusal::Unknown(a.owner()).into()));
+    assert_eq!(a.wait_for_confirmed_loss().await, LockLoss::Expired);
+    assert_eq!(a.release("a".into(), None).await, Err(Refusal::UnknownOwner(a.owner()).into()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_policy_ends_a_deadlock_at_the_cost_of_the_younger_session() {
-    for rule in lockmgr::policy::RULES {
-        let cluster = Cluster::start(rule).await;
+async fn every_policy_resolves_deadlock_against_younger_session() {
+    for policy in lockmgr::policy::POLICIES {
+        let cluster = TestCluster::start(policy).await;
         let (older, younger) = (cluster.holder("a").await, cluster.holder("b").await);
         let (granted, ()) = tokio::join!(older.acquire(exclusive("b"), WAIT), async {
             sleep(SECOND).await;
-            match (rule, younger.acquire(exclusive("a"), SECOND).await) {
-                (Rule::Detect, Err(Error::Refused(Refusal::Deadlock(cycle))))
+            match (policy, younger.acquire(exclusive("a"), SECOND).await) {
+                (Policy::Detect, Err(Error::Refused(Refusal::Deadlock(cycle))))
                     if cycle.len() == 2 => {}
-                (Rule::WaitDie, Err(Error::Refused(Refusal::Died { .. }))) => {}
-                (Rule::WoundWait, Err(Error::Refused(Refusal::TimedOut))) => {
-                    assert_eq!(timeout(LEASE, younger.lost()).await, Ok(Loss::Revoked("b".into())));
+                (Policy::WaitDie, Err(Error::Refused(Refusal::Died { .. }))) => {}
+                (Policy::WoundWait, Err(Error::Refused(Refusal::TimedOut))) => {
+                    assert_eq!(
+                        timeout(LEASE, younger.wait_for_loss()).await,
+                        Ok(LockLoss::Revoked("b".into()))
+                    );
                     assert_eq!(younger.token(&"b".into()), None);
                 }
                 other => panic!("{other:?}"),
             }
-            assert_eq!(younger.release("b".into(), None).await.is_err(), rule == Rule::WoundWait);
+            assert_eq!(
+                younger.release("b".into(), None).await.is_err(),
+                policy == Policy::WoundWait
+            );
             assert_eq!(younger.loss(), None);
         });
         granted.expect("the older session proceeds");
@@ -190,21 +207,24 @@ async fn each_policy_ends_a_deadlock_at_the_cost_of_the_younger_session() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropped_and_unanswered_requests_leave_nothing_behind() {
-    let cluster = Cluster::start(Rule::Detect).await;
+async fn dropped_and_unanswered_requests_leak_no_locks() {
+    let cluster = TestCluster::start(Policy::Detect).await;
     let (a, mut b) = (cluster.holder("a").await, cluster.holder("b").await);
     assert!(timeout(SECOND, b.acquire(exclusive("a"), WAIT)).await.is_err());
     sleep(SECOND).await;
     assert_eq!(cluster.owners("a").await, [a.owner()]);
 
     // First the grant and then the release is applied, but its answer comes too late.
-    b.budget = SECOND / 4;
+    b.timeout = SECOND / 4;
     NODES.iter().for_each(|node| cluster.faults.delay(&node.to_string(), "b", SECOND / 2));
-    assert_eq!(b.try_acquire([exclusive("b"), exclusive("c")].concat()).await, Err(Error::Unknown));
+    assert_eq!(
+        b.try_acquire([exclusive("b"), exclusive("c")].concat()).await,
+        Err(Error::OutcomeUnknown)
+    );
     sleep(LEASE).await;
     assert_eq!((cluster.owners("b").await, cluster.owners("c").await), (vec![b.owner()], vec![]));
-    assert_eq!(b.release("b".into(), None).await, Err(Error::Unknown));
-    b.budget = WAIT;
+    assert_eq!(b.release("b".into(), None).await, Err(Error::OutcomeUnknown));
+    b.timeout = WAIT;
     let grants = b.try_acquire(exclusive("b")).await.expect("it was released");
     assert_eq!(grants[0].token, Some(Token(4)));
     sleep(LEASE).await;
@@ -212,19 +232,19 @@ async fn dropped_and_unanswered_requests_leave_nothing_behind() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_that_fail_during_an_outage_are_settled_after_it() {
-    let cluster = Cluster::start(Rule::Detect).await;
+async fn failed_requests_are_cleaned_up_after_outage() {
+    let cluster = TestCluster::start(Policy::Detect).await;
     let (mut a, mut b) = (cluster.holder("a").await, cluster.holder("b").await);
     // Without a budget, a request is certainly not sent.
-    (a.budget, b.budget) = (Duration::ZERO, SECOND);
+    (a.timeout, b.timeout) = (Duration::ZERO, SECOND);
     let (waited, ()) = tokio::join!(b.acquire(exclusive("a"), LEASE), async {
         sleep(SECOND).await;
-        cluster.split();
+        cluster.partition_replicas();
     });
-    assert_eq!(waited, Err(Error::Unknown), "the cancellation was not applied");
+    assert_eq!(waited, Err(Error::OutcomeUnknown), "the cancellation was not applied");
     assert!(matches!(b.release("b".into(), None).await, Err(Error::Unreachable(_))));
     assert!(matches!(a.try_acquire(exclusive("c")).await, Err(Error::Unreachable(_))));
-    assert_eq!(a.release("a".into(), None).await, Err(Error::Unknown));
+    assert_eq!(a.release("a".into(), None).await, Err(Error::OutcomeUnknown));
     cluster.faults.clear();
     sleep(LEASE).await;
     assert_eq!((cluster.owners("a").await, cluster.owners("c").await), (vec![], vec![]));
@@ -232,10 +252,10 @@ async fn requests_that_fail_during_an_outage_are_settled_after_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn client_cancels_a_wait_that_a_failover_has_prolonged() {
-    let cluster = Cluster::start(Rule::Detect).await;
+async fn client_cancels_wait_prolonged_by_failover() {
+    let cluster = TestCluster::start(Policy::Detect).await;
     let (a, mut b) = (cluster.holder("a").await, cluster.holder("b").await);
-    b.budget = SECOND;
+    b.timeout = SECOND;
     let wait = timeout(3 * LEASE, b.acquire(exclusive("a"), 2 * LEASE));
     let (waited, ()) = tokio::join!(wait, async {
         sleep(LEASE).await;
@@ -247,9 +267,9 @@ async fn client_cancels_a_wait_that_a_failover_has_prolonged() {
 
 #[tokio::test(start_paused = true)]
 async fn dropped_release_completes_and_dropped_session_expires() {
-    let cluster = Cluster::start(Rule::Detect).await;
+    let cluster = TestCluster::start(Policy::Detect).await;
     let (a, b) = (cluster.holder("a").await, cluster.holder("b").await);
-    cluster.split();
+    cluster.partition_replicas();
     sleep(LEASE).await;
     assert!(timeout(SECOND, a.release("a".into(), None)).await.is_err());
     drop(b);
@@ -260,27 +280,27 @@ async fn dropped_release_completes_and_dropped_session_expires() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lease_is_renewed_after_a_third_and_counted_from_when_the_renewal_was_sent() {
-    let cluster = Cluster::start(Rule::Detect).await;
+async fn lease_counts_from_send_time_of_renewal() {
+    let cluster = TestCluster::start(Policy::Detect).await;
     cluster.leader().await;
     let (started, a) = (Instant::now(), cluster.holder("a").await);
     NODES.iter().for_each(|node| cluster.faults.delay(&node.to_string(), "a", SECOND / 4));
     sleep(LEASE / 2).await;
     cluster.faults.isolate("a");
-    assert_eq!(a.lost().await, Loss::Silent);
+    assert_eq!(a.wait_for_loss().await, LockLoss::Unconfirmed);
     assert!(started.elapsed().abs_diff(LEASE / 3 + LEASE) < SECOND / 10, "{:?}", started.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
-async fn session_that_is_wounded_while_it_waits_knows_at_once() {
-    let cluster = Cluster::start(Rule::WoundWait).await;
+async fn waiting_session_learns_of_wound_immediately() {
+    let cluster = TestCluster::start(Policy::WoundWait).await;
     let (older, younger) = (cluster.holder("a").await, cluster.holder("b").await);
     let (waited, _) = tokio::join!(younger.acquire(exclusive("a"), WAIT), async {
         sleep(SECOND).await;
         older.acquire(exclusive("b"), WAIT).await.expect("a grant")
     });
     assert_eq!(waited, Err(Refusal::Wounded { name: "b".into(), by: older.owner() }.into()));
-    assert_eq!(younger.loss(), Some(Loss::Revoked("b".into())));
+    assert_eq!(younger.loss(), Some(LockLoss::Revoked("b".into())));
     older.close().await.expect("it closes");
     younger.try_acquire(exclusive("b")).await.expect("a free lock");
     younger.renew().await.expect("the session lives");
@@ -289,14 +309,14 @@ async fn session_that_is_wounded_while_it_waits_knows_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn hundreds_of_waiters_share_one_connection() {
-    let cluster = Cluster::start(Rule::Detect).await;
+    let cluster = TestCluster::start(Policy::Detect).await;
     let connections = cluster.connect("all");
-    let open = |_| Session::open(connections.clone(), Terms::session(MAX_TERM), WAIT, 0);
+    let open = |_| Session::open(connections.clone(), OwnerOptions::session(MAX_DURATION), WAIT, 0);
     let sessions: Vec<_> = join_all((0..300).map(open)).await.into_iter().flatten().collect();
     let (a, b) = (cluster.holder("a").await, &sessions[0]);
     b.try_acquire(exclusive("b")).await.expect("a free lock");
     tokio::select! {
-        _ = join_all(sessions[2..].iter().map(|it| it.acquire(exclusive("a"), WAIT))) => {
+        _ = join_all(sessions[2..].iter().map(|session| session.acquire(exclusive("a"), WAIT))) => {
             panic!("{} holds the lock", a.owner());
         }
         () = async {
@@ -312,26 +332,27 @@ async fn hundreds_of_waiters_share_one_connection() {
 }
 
 #[test]
-fn clients_cannot_submit_the_leaders_entries_or_invalid_commands() {
-    let (owner, terms) = (Owner::session(1), Terms::TRANSACTION);
+fn clients_cannot_submit_leader_entries_or_invalid_commands() {
+    let (owner, options) = (Owner::session(1), OwnerOptions::TRANSACTION);
     let commands = [
-        Command::Open(terms),
-        Command::Enter { owner, birth: Birth(0), terms },
-        Command::Pin(owner),
+        Command::Open(options),
+        Command::Register { owner, start_ts: StartTimestamp(0), options },
+        Command::Prepare(owner),
         Command::Expire(vec![owner]),
         Command::EndLockDelay(owner),
         acquire(1, 1, Vec::new()),
     ];
-    let leaders = [Entry::NewEpoch(Rule::Detect), Entry::Timeouts { epoch: 1, commands: vec![] }];
-    for entry in commands.map(Entry::Client).iter().chain(&leaders) {
-        assert!(Locks::admit(None, &entry.to_bytes()).is_err(), "{entry:?}");
+    let leader_entries =
+        [Entry::NewEpoch(Policy::Detect), Entry::Timeouts { epoch: 1, commands: vec![] }];
+    for entry in commands.map(Entry::Client).iter().chain(&leader_entries) {
+        assert!(LockStateMachine::validate_command(None, &entry.to_bytes()).is_err(), "{entry:?}");
     }
-    assert!(Locks::admit_query(None, &"garbage".into()).is_err());
+    assert!(LockStateMachine::validate_query(None, &"garbage".into()).is_err());
 }
 
 /// Clients with short leases compete for one lock while replicas and clients are cut off.
 #[test]
-fn two_clients_never_trust_the_same_lock_under_partitions() {
+fn mutual_exclusion_holds_under_partitions() {
     let expiries = sim::seeds(4, |seed| {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_time().start_paused(true).build().expect("a runtime").block_on(compete(seed))
@@ -341,22 +362,24 @@ fn two_clients_never_trust_the_same_lock_under_partitions() {
 
 /// Returns how many holders lost the lock.
 async fn compete(seed: u64) -> u64 {
-    let (cluster, name) = (Cluster::start(Rule::Detect).await, Name::from("k"));
+    let (cluster, name) = (TestCluster::start(Policy::Detect).await, Name::from("k"));
     let (end, clients) = (Instant::now() + 40 * SECOND, ["a", "b", "c"]);
     let (latest, expiries) = (Cell::new(None), Cell::new(0));
     let sessions = RefCell::new(Vec::<std::sync::Weak<Session>>::new());
     let client = async |label| {
         while Instant::now() < end {
-            let session = Arc::new(cluster.session(label, Terms::session(2 * SECOND)).await);
+            let session = Arc::new(cluster.session(label, OwnerOptions::session(2 * SECOND)).await);
             sessions.borrow_mut().push(Arc::downgrade(&session));
             while Instant::now() < end && session.acquire(exclusive("k"), WAIT).await.is_ok() {
                 for _ in 0..70 {
                     let all = sessions.take();
                     let trusted: Vec<_> =
-                        all.iter().filter_map(|it| it.upgrade()?.token(&name)).collect();
+                        all.iter().filter_map(|weak| weak.upgrade()?.token(&name)).collect();
                     sessions.replace(all);
                     assert!(trusted.len() <= 1, "{trusted:?}");
-                    assert!(trusted.iter().all(|it| latest.replace(Some(*it)) <= Some(*it)));
+                    assert!(
+                        trusted.iter().all(|token| latest.replace(Some(*token)) <= Some(*token))
+                    );
                     sleep(SECOND / 50).await;
                 }
                 let is_lost = session.release(name.clone(), None).await.is_err();

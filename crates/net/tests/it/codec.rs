@@ -7,7 +7,7 @@ use net::{
     FrameError,
     codec::{ClientCodec, Incoming, Outgoing, ServerCodec},
     context_until,
-    limits::{PEER_FRAME, READ_BUFFER, WRITE_BOUNDARY},
+    limits::{FLUSH_THRESHOLD, MAX_PEER_FRAME, READ_BUFFER_SIZE},
 };
 use tarpc::{ClientMessage, Request, trace};
 use tokio_util::codec::{Decoder, Encoder};
@@ -20,34 +20,34 @@ pub fn request(message: impl Into<Bytes>) -> ClientMessage<Outgoing> {
 }
 
 pub fn client() -> ClientCodec {
-    ClientCodec::new(PEER_FRAME, Incoming::decode::<Bytes>)
+    ClientCodec::new(MAX_PEER_FRAME, Incoming::decode::<Bytes>)
 }
 
 pub fn server() -> ServerCodec {
-    ServerCodec::new(PEER_FRAME, Incoming::decode::<Bytes>)
+    ServerCodec::new(MAX_PEER_FRAME, Incoming::decode::<Bytes>)
 }
 
 #[test]
-fn an_announced_length_reserves_no_memory() {
-    let mut bytes = BytesMut::with_capacity(READ_BUFFER);
-    bytes.put_u32(PEER_FRAME as u32);
+fn length_prefix_alone_allocates_no_memory() {
+    let mut bytes = BytesMut::with_capacity(READ_BUFFER_SIZE);
+    bytes.put_u32(MAX_PEER_FRAME as u32);
     assert!(matches!(server().decode(&mut bytes), Ok(None)));
-    assert!(bytes.capacity() <= 4 * READ_BUFFER, "{}", bytes.capacity());
+    assert!(bytes.capacity() <= 4 * READ_BUFFER_SIZE, "{}", bytes.capacity());
 }
 
 #[test]
-fn a_big_frame_leaves_no_big_buffer_behind() {
+fn write_buffer_shrinks_after_large_frame() {
     let (mut codec, mut bytes) = (client(), BytesMut::new());
     codec.encode(request(vec![7; 1 << 20]), &mut bytes).unwrap();
     bytes.advance(bytes.len());
     codec.encode(request("small"), &mut bytes).unwrap();
-    assert!(bytes.capacity() <= 4 * WRITE_BOUNDARY);
+    assert!(bytes.capacity() <= 4 * FLUSH_THRESHOLD);
 }
 
 #[test]
-fn a_decoder_that_panics_costs_one_connection() {
+fn decoder_panic_becomes_frame_error() {
     let mut bytes = BytesMut::new();
     client().encode(request(""), &mut bytes).unwrap();
-    let heard = ServerCodec::new(1024, |_| panic!("on purpose")).decode(&mut bytes);
-    assert!(matches!(heard, Err(FrameError::Panicked)));
+    let received = ServerCodec::new(1024, |_| panic!("on purpose")).decode(&mut bytes);
+    assert!(matches!(received, Err(FrameError::Panicked)));
 }

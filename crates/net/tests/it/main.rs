@@ -3,23 +3,23 @@
 
 #![allow(unreachable_pub, reason = "modules of one test binary; nothing is reachable from outside")]
 
-mod broken;
+mod broken_networks;
 mod codec;
-mod driving;
+mod driver;
+mod echo_service;
 mod golden;
-mod greeting;
-mod hostile;
-mod keeper;
+mod handshake;
+mod malformed_input;
 mod networks;
 #[path = "../../src/pending_replies.rs"]
 mod pending_replies;
+#[path = "../../examples/quickstart.rs"]
+mod quickstart;
 mod reconnect;
-mod stopping;
-#[path = "../../examples/tour.rs"]
-mod tour;
-mod toy;
+mod shutdown;
+mod test_node;
 
 #[test]
-fn the_tour_runs() {
-    tour::main().unwrap();
+fn quickstart_runs() {
+    quickstart::main().unwrap();
 }

@@ -2,70 +2,75 @@
 
 use std::{sync::Arc, time::Duration};
 
-use net::{Memory, Network, Tcp, Weather, suite};
+use net::{FaultInjector, MemoryNetwork, Network, TcpNetwork, conformance};
 use tokio::time::Instant;
 
-use crate::toy::{self, Reply, Request};
+use crate::echo_service::{self, Reply, Request};
 
-fn all() -> [Arc<dyn Network>; 3] {
-    let faulty = Weather::new().over(Arc::new(Memory::new()), "n1");
-    [Arc::new(Tcp), Arc::new(Memory::new()), Arc::new(faulty)]
+fn all_networks() -> [Arc<dyn Network>; 3] {
+    let faulty = FaultInjector::new().wrap(Arc::new(MemoryNetwork::new()), "n1");
+    [Arc::new(TcpNetwork), Arc::new(MemoryNetwork::new()), Arc::new(faulty)]
 }
 
 #[tokio::test]
-async fn tcp_is_a_network() {
-    suite::network(Arc::new(Tcp)).await;
+async fn tcp_network_conforms() {
+    conformance::network(Arc::new(TcpNetwork)).await;
 }
 
 #[tokio::test]
-async fn memory_is_a_network() {
-    suite::network(Arc::new(Memory::new())).await;
+async fn memory_network_conforms() {
+    conformance::network(Arc::new(MemoryNetwork::new())).await;
 }
 
 #[tokio::test]
-async fn any_network_in_fine_weather_is_a_network() {
-    suite::network(Arc::new(Weather::new().over(Arc::new(Memory::new()), "n1"))).await;
-    suite::network(Arc::new(Weather::new().over(Arc::new(Tcp), "n1"))).await;
+async fn faulty_network_without_faults_conforms() {
+    conformance::network(Arc::new(FaultInjector::new().wrap(Arc::new(MemoryNetwork::new()), "n1")))
+        .await;
+    conformance::network(Arc::new(FaultInjector::new().wrap(Arc::new(TcpNetwork), "n1"))).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_network_is_still_a_network() {
-    let weather = Weather::new();
-    weather.delay("n1", "n1", Duration::from_millis(3));
-    suite::network(Arc::new(weather.over(Arc::new(Memory::new()), "n1"))).await;
+async fn faulty_network_with_delay_conforms() {
+    let faults = FaultInjector::new();
+    faults.delay("n1", "n1", Duration::from_millis(3));
+    conformance::network(Arc::new(faults.wrap(Arc::new(MemoryNetwork::new()), "n1"))).await;
 }
 
 #[tokio::test]
-async fn a_service_answers_over_each() {
-    for network in all() {
-        let served = toy::serve(&*network).await;
-        let peers = toy::peers(Arc::clone(&network), &served.addr);
-        toy::echo(&peers, "hello").await;
-        let me = toy::ask(&peers, Request::WhoAmI).await.unwrap();
-        assert_eq!(me, Reply::You(Some(toy::CALLER)), "the handler knows what was proved");
-        let zeros = toy::ask(&peers, Request::Zeros(3 << 20)).await.unwrap();
+async fn service_replies_over_every_network() {
+    for network in all_networks() {
+        let server = echo_service::serve(&*network).await;
+        let peers = echo_service::peers(Arc::clone(&network), &server.addr);
+        echo_service::echo(&peers, "hello").await;
+        let me = echo_service::call(&peers, Request::WhoAmI).await.unwrap();
+        assert_eq!(
+            me,
+            Reply::PeerId(Some(echo_service::CLIENT)),
+            "the handler knows what was proved"
+        );
+        let zeros = echo_service::call(&peers, Request::Zeros(3 << 20)).await.unwrap();
         assert_eq!(zeros, Reply::Bytes(vec![0; 3 << 20].into()));
-        served.stop().await.unwrap();
+        server.shutdown().await.unwrap();
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_delay_is_felt_in_each_direction() {
-    let (weather, _served, peers) = toy::connected(Memory::new()).await;
+async fn delay_applies_in_both_directions() {
+    let (faults, _server, peers) = echo_service::connected(MemoryNetwork::new()).await;
 
-    weather.delay("n2", "n1", Duration::from_millis(30));
-    weather.delay("n1", "n2", Duration::from_millis(70));
+    faults.delay("n2", "n1", Duration::from_millis(30));
+    faults.delay("n1", "n2", Duration::from_millis(70));
     for _ in 0..3 {
-        let asked = Instant::now();
-        toy::echo(&peers, "delayed").await;
-        let took = asked.elapsed();
+        let sent_at = Instant::now();
+        echo_service::echo(&peers, "delayed").await;
+        let elapsed = sent_at.elapsed();
         assert!(
-            took >= Duration::from_millis(100) && took < Duration::from_millis(110),
-            "{took:?}"
+            elapsed >= Duration::from_millis(100) && elapsed < Duration::from_millis(110),
+            "{elapsed:?}"
         );
     }
-    weather.clear();
-    let asked = Instant::now();
-    toy::echo(&peers, "no delay again").await;
-    assert!(asked.elapsed() < Duration::from_millis(10));
+    faults.clear();
+    let sent_at = Instant::now();
+    echo_service::echo(&peers, "no delay again").await;
+    assert!(sent_at.elapsed() < Duration::from_millis(10));
 }

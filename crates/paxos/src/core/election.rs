@@ -8,84 +8,84 @@
 
 use std::time::Duration;
 
-use protocol::{CallId, Caller, Heard, NodeId, Rng, Time};
+use protocol::{CallId, NodeId, PeerReply, Responder, Rng, Time};
 
-use super::{Fx, Paxos, Role, gate::MAX_ROUND};
-use crate::{Ballot, Config, Output, Probe, Pulse, Slot, Why};
+use super::{Fx, Paxos, Role, validate::MAX_ROUND};
+use crate::{Ballot, Config, Output, Probe, ProbeReply, RoleChangeReason, Slot};
 
 /// A broken connection to the leader is suspicious at once; this spreads the suspicion.
-const HURRY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(150));
+const SHORT_TIMEOUT: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(150));
 
 /// Canvasses in a row that one broken connection is reason for.
-const BROKEN: u8 = 3;
+const MAX_FAST_RETRIES: u8 = 3;
 
 /// How often a new ballot puts off suspicion before one of their owners has answered a probe. Two
 /// nodes that can speak but not hear would otherwise depose each other for ever, and nobody else
 /// would ever find the time to suspect them.
-const GRACE: u8 = 3;
+const MAX_TIMEOUT_RESETS: u8 = 3;
 
 /// What a node believes about leaders. All of it may be wrong.
 #[derive(Debug)]
 pub(super) struct Election {
     rng: Rng,
     /// The highest round heard of.
-    pub(super) round: u64,
+    pub(super) highest_round: u64,
     pub(super) following: Option<Ballot>,
     /// When the leader last answered a probe of ours and called itself healthy.
-    pub(super) content_at: Option<Time>,
+    pub(super) last_leader_contact: Option<Time>,
     /// When the leader becomes suspect; for a candidate, when it gives up.
-    pub(super) suspect_at: Time,
+    pub(super) timeout_at: Time,
     /// Ballots that may still put suspicion off before contact.
-    grace: u8,
+    timeout_resets_left: u8,
     /// Canvasses left for which a broken connection to the leader is reason enough: the others
     /// may notice a moment later that theirs broke too.
-    broken: u8,
+    fast_retries_left: u8,
     pub(super) probe_at: Time,
-    probe: Option<(CallId, Time)>,
-    pub(super) canvass: Option<Canvass>,
+    pending_probe: Option<(CallId, Time)>,
+    pub(super) pre_vote: Option<PreVote>,
     /// Promises to be asked for again at the next tick.
-    pub(super) again: Vec<(NodeId, Slot)>,
-    pub(super) asked: Vec<(CallId, NodeId, Slot)>,
-    pub(super) disk_healthy: bool,
+    pub(super) prepares_to_retry: Vec<(NodeId, Slot)>,
+    pub(super) pending_prepares: Vec<(CallId, NodeId, Slot)>,
+    pub(super) is_disk_healthy: bool,
     pub(super) campaigns: u64,
     /// When a leader that still misses what was settled before it last got further.
-    pub(super) progress: (Slot, Time),
+    pub(super) last_commit_progress: (Slot, Time),
 }
 
 /// Everybody is being asked whether a campaign is wanted.
 #[derive(Debug)]
-pub(super) struct Canvass {
-    calls: Vec<CallId>,
+pub(super) struct PreVote {
+    pending_calls: Vec<CallId>,
     /// Members that answered, this one included.
-    answered: usize,
-    content: bool,
-    until: Time,
+    replies: usize,
+    has_healthy_leader: bool,
+    deadline: Time,
 }
 
 impl Election {
     pub(super) fn new(seed: u64) -> Self {
         Self {
             rng: Rng::new(seed),
-            round: 0,
+            highest_round: 0,
             following: None,
-            content_at: None,
-            broken: 0,
-            suspect_at: Time::ZERO,
-            grace: GRACE,
+            last_leader_contact: None,
+            fast_retries_left: 0,
+            timeout_at: Time::ZERO,
+            timeout_resets_left: MAX_TIMEOUT_RESETS,
             probe_at: Time::ZERO,
-            probe: None,
-            canvass: None,
-            again: Vec::new(),
-            asked: Vec::new(),
-            disk_healthy: true,
+            pending_probe: None,
+            pre_vote: None,
+            prepares_to_retry: Vec::new(),
+            pending_prepares: Vec::new(),
+            is_disk_healthy: true,
             campaigns: 0,
-            progress: (Slot(0), Time::ZERO),
+            last_commit_progress: (Slot(0), Time::ZERO),
         }
     }
 
     /// A ballot was heard of: ours, if we campaign, will be higher.
-    pub(super) fn saw(&mut self, ballot: Ballot) {
-        self.round = self.round.max(ballot.round.min(MAX_ROUND));
+    pub(super) fn observe_ballot(&mut self, ballot: Ballot) {
+        self.highest_round = self.highest_round.max(ballot.round.min(MAX_ROUND));
     }
 
     /// Whom this node believes to lead.
@@ -99,55 +99,55 @@ impl Election {
     }
 
     /// There is reason to suspect that nobody leads: do not wait for the whole timeout.
-    pub(super) fn hurry(&mut self, now: Time) {
-        let soon = now.plus(self.rng.between(HURRY.0, HURRY.1));
-        self.suspect_at = self.suspect_at.min(soon);
+    pub(super) fn shorten_timeout(&mut self, now: Time) {
+        let soon = now.plus(self.rng.between(SHORT_TIMEOUT.0, SHORT_TIMEOUT.1));
+        self.timeout_at = self.timeout_at.min(soon);
     }
 
-    pub(super) fn patience(&mut self, config: &Config) -> Duration {
+    pub(super) fn random_timeout(&mut self, config: &Config) -> Duration {
         let timeout = config.election_timeout;
         self.rng.between(timeout, timeout + timeout / 2)
     }
 
     /// A moment for something that everybody may want to do, spread so that few collide.
-    pub(super) fn spread(&mut self, low: u64, high: u64) -> Duration {
-        self.rng.between(Duration::from_millis(low), Duration::from_millis(high))
+    pub(super) fn jitter(&mut self, min_millis: u64, max_millis: u64) -> Duration {
+        self.rng.between(Duration::from_millis(min_millis), Duration::from_millis(max_millis))
     }
 
-    pub(super) fn deadline(&self, leads: bool, campaigns: bool) -> Time {
-        if leads {
+    pub(super) fn deadline(&self, is_leader: bool, is_candidate: bool) -> Time {
+        if is_leader {
             return Time(u64::MAX);
         }
-        let mut at = self.suspect_at;
-        if let Some(canvass) = &self.canvass {
-            at = canvass.until;
-        } else if self.following.is_some() || campaigns {
-            at = at.min(self.probe_at);
+        let mut deadline = self.timeout_at;
+        if let Some(pre_vote) = &self.pre_vote {
+            deadline = pre_vote.deadline;
+        } else if self.following.is_some() || is_candidate {
+            deadline = deadline.min(self.probe_at);
         }
-        at
+        deadline
     }
 }
 
 impl Paxos {
     /// The first event of a life: wait a moment for a leader to show itself.
-    pub(super) fn begin(&mut self, now: Time, fx: &mut Fx) {
-        self.election.saw(self.ledger.promised);
+    pub(super) fn start_election_timer(&mut self, now: Time, fx: &mut Fx) {
+        self.election.observe_ballot(self.acceptor.promised);
         if self.members.len() > 1 {
-            self.election.suspect_at = now.plus(self.election.spread(20, 150));
+            self.election.timeout_at = now.plus(self.election.jitter(20, 150));
         } else {
             self.campaign(now, fx);
         }
     }
 
     /// The ballot of the leader this node is content with, if any.
-    pub(super) fn content(&self, now: Time) -> Option<Ballot> {
+    pub(super) fn healthy_leader(&self, now: Time) -> Option<Ballot> {
         match &self.role {
-            Role::Leader(leader) => self.healthy(now).then_some(leader.ballot),
+            Role::Leader(leader) => self.is_healthy_leader(now).then_some(leader.ballot),
             Role::Candidate(_) => None,
             Role::Follower => {
-                let lately = self.election.content_at?;
-                let recent = now.since(lately) < self.config.election_timeout;
-                self.election.following.filter(|_| recent)
+                let last_contact = self.election.last_leader_contact?;
+                let is_recent = now.since(last_contact) < self.config.election_timeout;
+                self.election.following.filter(|_| is_recent)
             }
         }
     }
@@ -163,186 +163,215 @@ impl Paxos {
         if self.election.following.is_some_and(|followed| followed > ballot) {
             return;
         }
-        let why = if self.role.ballot().is_some() { Why::Outranked } else { Why::Found };
-        self.step_down(why, fx);
-        self.election.following = Some(ballot);
-        self.election.content_at = None;
-        let later = now.plus(self.election.patience(&self.config));
-        if self.election.grace > 0 {
-            self.election.grace -= 1;
-            self.election.suspect_at = later;
-            self.election.canvass = None;
+        let reason = if self.role.ballot().is_some() {
+            RoleChangeReason::HigherBallot
         } else {
-            self.election.suspect_at = self.election.suspect_at.min(later);
+            RoleChangeReason::LeaderDiscovered
+        };
+        self.step_down(reason, fx);
+        self.election.following = Some(ballot);
+        self.election.last_leader_contact = None;
+        let timeout_at = now.plus(self.election.random_timeout(&self.config));
+        if self.election.timeout_resets_left > 0 {
+            self.election.timeout_resets_left -= 1;
+            self.election.timeout_at = timeout_at;
+            self.election.pre_vote = None;
+        } else {
+            self.election.timeout_at = self.election.timeout_at.min(timeout_at);
         }
         self.election.probe_at = now;
-        fx.output_free(Output::Role { ballot, leads: false, why });
+        fx.output_immediately(Output::RoleChanged { ballot, is_leader: false, reason });
     }
 
     /// A higher ballot was promised: whatever this node led or tried to lead is over.
-    pub(super) fn outranked(&mut self, now: Time, ballot: Ballot, fx: &mut Fx) {
+    pub(super) fn on_higher_ballot(&mut self, now: Time, ballot: Ballot, fx: &mut Fx) {
         if ballot.node != self.config.me {
             self.follow(now, ballot, fx);
         }
     }
 
     /// Back to following. Whoever waits is told that nothing is certain.
-    pub(super) fn step_down(&mut self, why: Why, fx: &mut Fx) {
+    pub(super) fn step_down(&mut self, reason: RoleChangeReason, fx: &mut Fx) {
         if self.role.ballot().is_none() {
             return;
         }
         self.role = Role::Follower;
         self.election.following = None;
-        self.election.content_at = None;
-        self.abandon(fx);
-        self.abandon_reads(fx);
-        self.abandon_forwards(fx);
-        fx.output_free(Output::Role { ballot: Ballot::NONE, leads: false, why });
+        self.election.last_leader_contact = None;
+        self.fail_proposals(fx);
+        self.fail_reads(fx);
+        self.fail_forwards(fx);
+        fx.output_immediately(Output::RoleChanged {
+            ballot: Ballot::NONE,
+            is_leader: false,
+            reason,
+        });
     }
 
     /// What is due for a node that does not lead.
-    pub(super) fn election_due(&mut self, now: Time, fx: &mut Fx) {
+    pub(super) fn tick_election(&mut self, now: Time, fx: &mut Fx) {
         match &self.role {
             Role::Leader(leader) => {
                 // NB: a leader has no deadline of its own here; its heartbeat wakes it.
-                let stuck = self.ledger.settled < leader.low;
-                if self.election.progress.0 != self.ledger.settled || !stuck {
-                    self.election.progress = (self.ledger.settled, now);
-                } else if now.since(self.election.progress.1) > self.config.stall {
-                    self.step_down(Why::Stuck, fx);
+                let is_behind = self.acceptor.committed < leader.start;
+                if self.election.last_commit_progress.0 != self.acceptor.committed || !is_behind {
+                    self.election.last_commit_progress = (self.acceptor.committed, now);
+                } else if now.since(self.election.last_commit_progress.1)
+                    > self.config.stall_timeout
+                {
+                    self.step_down(RoleChangeReason::CatchUpStalled, fx);
                     self.campaign(now, fx);
                 }
             }
-            Role::Candidate(_) if now >= self.election.suspect_at => {
-                self.step_down(Why::GaveUp, fx);
-                self.election.suspect_at = now.plus(self.election.spread(50, 300));
+            Role::Candidate(_) if now >= self.election.timeout_at => {
+                self.step_down(RoleChangeReason::CampaignFailed, fx);
+                self.election.timeout_at = now.plus(self.election.jitter(50, 300));
             }
             Role::Candidate(candidate) => {
                 if now >= self.election.probe_at {
                     let (ballot, from) = (candidate.ballot, candidate.from);
-                    self.election.probe_at = now.plus(self.config.heartbeat);
-                    for (to, next) in std::mem::take(&mut self.election.again) {
-                        self.ask_promise(to, ballot, next.max(from), fx);
+                    self.election.probe_at = now.plus(self.config.heartbeat_interval);
+                    for (to, next) in std::mem::take(&mut self.election.prepares_to_retry) {
+                        self.send_prepare(to, ballot, next.max(from), fx);
                     }
                 }
             }
-            Role::Follower => self.follower_due(now, fx),
+            Role::Follower => self.tick_follower(now, fx),
         }
     }
 
-    fn follower_due(&mut self, now: Time, fx: &mut Fx) {
-        if self.election.canvass.as_ref().is_some_and(|canvass| now >= canvass.until) {
-            self.canvassed(now, fx);
+    fn tick_follower(&mut self, now: Time, fx: &mut Fx) {
+        if self.election.pre_vote.as_ref().is_some_and(|pre_vote| now >= pre_vote.deadline) {
+            self.finish_pre_vote(now, fx);
         }
-        if self.election.canvass.is_none() && now >= self.election.suspect_at {
-            self.canvass(now, fx);
+        if self.election.pre_vote.is_none() && now >= self.election.timeout_at {
+            self.start_pre_vote(now, fx);
         }
-        if self.election.canvass.is_some() || self.role.ballot().is_some() {
+        if self.election.pre_vote.is_some() || self.role.ballot().is_some() {
             return;
         }
         if let Some(leader) = self.election.leader()
             && now >= self.election.probe_at
         {
-            let call = fx.send_free(leader, Probe { canvass: false });
-            self.election.probe = Some((call, now));
-            self.election.probe_at = now.plus(self.config.heartbeat);
+            let call = fx.send_immediately(leader, Probe { is_pre_vote: false });
+            self.election.pending_probe = Some((call, now));
+            self.election.probe_at = now.plus(self.config.heartbeat_interval);
         }
     }
 
     /// Asks everybody before it raises a ballot.
-    fn canvass(&mut self, now: Time, fx: &mut Fx) {
-        if !self.election.disk_healthy {
-            self.election.suspect_at = now.plus(self.config.election_timeout);
+    fn start_pre_vote(&mut self, now: Time, fx: &mut Fx) {
+        if !self.election.is_disk_healthy {
+            self.election.timeout_at = now.plus(self.config.election_timeout);
             return;
         }
-        let others = self.members.iter().filter(|node| *node != self.config.me);
-        let calls = others.map(|node| fx.send_free(node, Probe { canvass: true })).collect();
-        let until = now.plus(self.config.probe_timeout);
-        self.election.canvass = Some(Canvass { calls, answered: 1, content: false, until });
+        let peers = self.members.iter().filter(|node| *node != self.config.me);
+        let pending_calls =
+            peers.map(|node| fx.send_immediately(node, Probe { is_pre_vote: true })).collect();
+        let deadline = now.plus(self.config.probe_timeout);
+        self.election.pre_vote =
+            Some(PreVote { pending_calls, replies: 1, has_healthy_leader: false, deadline });
         if self.members.len() == 1 {
-            self.canvassed(now, fx);
+            self.finish_pre_vote(now, fx);
         }
     }
 
     /// Everybody answered, or had the time to.
-    fn canvassed(&mut self, now: Time, fx: &mut Fx) {
-        let Some(canvass) = self.election.canvass.take() else { return };
-        if canvass.content {
-            self.election.suspect_at = now.plus(self.election.patience(&self.config));
-            if self.election.broken > 0 {
-                self.election.broken -= 1;
-                self.election.hurry(now);
+    fn finish_pre_vote(&mut self, now: Time, fx: &mut Fx) {
+        let Some(pre_vote) = self.election.pre_vote.take() else { return };
+        if pre_vote.has_healthy_leader {
+            self.election.timeout_at = now.plus(self.election.random_timeout(&self.config));
+            if self.election.fast_retries_left > 0 {
+                self.election.fast_retries_left -= 1;
+                self.election.shorten_timeout(now);
             }
-        } else if canvass.answered >= self.members.majority() {
+        } else if pre_vote.replies >= self.members.majority() {
             self.campaign(now, fx);
         } else {
-            self.election.suspect_at = now.plus(self.election.spread(50, 150));
+            self.election.timeout_at = now.plus(self.election.jitter(50, 150));
         }
     }
 
     /// Somebody asks how things are.
-    pub(super) fn on_probe(&mut self, now: Time, caller: Caller, fx: &mut Fx) {
-        let asker = caller.peer();
+    pub(super) fn on_probe(&mut self, now: Time, responder: Responder, fx: &mut Fx) {
+        let sender = responder.peer();
         // Being content with the asker itself is no reason for it not to campaign.
-        let content = self.content(now).filter(|ballot| Some(ballot.node) != asker);
-        let ballot = self.ledger.promised;
-        fx.answer_free(caller, Pulse { ballot, content, settled: self.ledger.settled });
+        let healthy_leader = self.healthy_leader(now).filter(|ballot| Some(ballot.node) != sender);
+        let ballot = self.acceptor.promised;
+        fx.reply_immediately(
+            responder,
+            ProbeReply { ballot, healthy_leader, committed: self.acceptor.committed },
+        );
     }
 
     /// A probe or a canvass was answered.
-    pub(super) fn on_pulse(&mut self, now: Time, heard: &Heard<()>, pulse: &Pulse, fx: &mut Fx) {
-        self.election.saw(pulse.ballot);
-        self.fetching.heard_settled(heard.from(), pulse.settled);
-        let call = heard.call();
-        if self.election.probe.is_some_and(|(probe, _)| probe == call) {
-            self.election.probe = None;
+    pub(super) fn on_probe_reply(
+        &mut self,
+        now: Time,
+        origin: &PeerReply<()>,
+        reply: &ProbeReply,
+        fx: &mut Fx,
+    ) {
+        self.election.observe_ballot(reply.ballot);
+        self.catch_up.observe_committed(origin.from(), reply.committed);
+        let call = origin.call();
+        if self.election.pending_probe.is_some_and(|(probe, _)| probe == call) {
+            self.election.pending_probe = None;
         }
-        if let Some(canvass) = &mut self.election.canvass
-            && canvass.calls.contains(&call)
+        if let Some(pre_vote) = &mut self.election.pre_vote
+            && pre_vote.pending_calls.contains(&call)
         {
-            canvass.calls.retain(|asked| *asked != call);
-            canvass.answered += 1;
-            canvass.content |= pulse.content.is_some();
-            if canvass.calls.is_empty() {
-                self.canvassed(now, fx);
+            pre_vote.pending_calls.retain(|pending| *pending != call);
+            pre_vote.replies += 1;
+            pre_vote.has_healthy_leader |= reply.healthy_leader.is_some();
+            if pre_vote.pending_calls.is_empty() {
+                self.finish_pre_vote(now, fx);
             }
         }
-        let Some(ballot) = pulse.content else { return };
-        if self.role.ballot().is_none_or(|mine| mine < ballot) {
+        let Some(ballot) = reply.healthy_leader else { return };
+        if self.role.ballot().is_none_or(|own_ballot| own_ballot < ballot) {
             self.follow(now, ballot, fx);
-            if ballot.node == heard.from() && self.election.following == Some(ballot) {
-                self.election.content_at = Some(now);
-                self.election.grace = GRACE;
-                self.election.broken = 0;
-                self.election.suspect_at = now.plus(self.election.patience(&self.config));
+            if ballot.node == origin.from() && self.election.following == Some(ballot) {
+                self.election.last_leader_contact = Some(now);
+                self.election.timeout_resets_left = MAX_TIMEOUT_RESETS;
+                self.election.fast_retries_left = 0;
+                self.election.timeout_at = now.plus(self.election.random_timeout(&self.config));
             }
         }
     }
 
     /// A call of the election failed. A quick failure of a probe means a broken connection.
-    pub(super) fn election_failed(&mut self, now: Time, to: NodeId, call: CallId, fx: &mut Fx) {
-        if let Some((probe, sent)) = self.election.probe
+    pub(super) fn on_election_call_failed(
+        &mut self,
+        now: Time,
+        to: NodeId,
+        call: CallId,
+        fx: &mut Fx,
+    ) {
+        if let Some((probe, sent_at)) = self.election.pending_probe
             && probe == call
         {
-            self.election.probe = None;
-            if now.since(sent) < self.config.probe_timeout / 2 {
+            self.election.pending_probe = None;
+            if now.since(sent_at) < self.config.probe_timeout / 2 {
                 // Refused or reset: whatever it said before, it is not there now.
-                self.election.content_at = None;
-                self.election.broken = BROKEN;
-                self.election.hurry(now);
+                self.election.last_leader_contact = None;
+                self.election.fast_retries_left = MAX_FAST_RETRIES;
+                self.election.shorten_timeout(now);
             }
         }
-        if let Some(canvass) = &mut self.election.canvass
-            && canvass.calls.contains(&call)
+        if let Some(pre_vote) = &mut self.election.pre_vote
+            && pre_vote.pending_calls.contains(&call)
         {
-            canvass.calls.retain(|asked| *asked != call);
-            if canvass.calls.is_empty() {
-                self.canvassed(now, fx);
+            pre_vote.pending_calls.retain(|pending| *pending != call);
+            if pre_vote.pending_calls.is_empty() {
+                self.finish_pre_vote(now, fx);
             }
         }
-        if let Some(at) = self.election.asked.iter().position(|(asked, _, _)| *asked == call) {
-            let (_, _, from) = self.election.asked.swap_remove(at);
-            self.election.again.push((to, from));
+        if let Some(index) =
+            self.election.pending_prepares.iter().position(|(pending, _, _)| *pending == call)
+        {
+            let (_, _, from) = self.election.pending_prepares.swap_remove(index);
+            self.election.prepares_to_retry.push((to, from));
         }
     }
 }

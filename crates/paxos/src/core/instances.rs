@@ -7,10 +7,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use protocol::{CallId, Caller, Heard, NodeId, Time};
+use protocol::{CallId, NodeId, PeerReply, Responder, Time};
 
 use super::{Fx, Paxos, Role};
-use crate::{Fate, Forward, Ignored, Mode, Outcome, Refusal, Slot, Told, Value, config::MAX_VALUE};
+use crate::{
+    Fate, Forward, ForwardReply, Ignored, LocalReply, Mode, RequestError, Slot, Value,
+    config::MAX_VALUE,
+};
 
 /// What is under way at this door.
 #[derive(Debug, Default)]
@@ -18,22 +21,22 @@ pub(super) struct Instances {
     /// The highest slot heard of.
     max: Option<Slot>,
     /// Started here and not known to be chosen.
-    pending: BTreeMap<Slot, Pending>,
+    pending: BTreeMap<Slot, PendingStart>,
     /// Peers that wait for an outcome.
-    waiting: BTreeMap<Slot, Vec<Caller>>,
+    forward_responders: BTreeMap<Slot, Vec<Responder>>,
     /// Each member's first slot that it still needs.
     done: BTreeMap<NodeId, Slot>,
 }
 
 #[derive(Debug)]
-struct Pending {
+struct PendingStart {
     value: Value,
-    forwarded: Option<CallId>,
+    forward_call: Option<CallId>,
     retry_at: Time,
 }
 
 impl Instances {
-    pub(super) fn heard_of(&mut self, slot: Slot) {
+    pub(super) fn observe_slot(&mut self, slot: Slot) {
         self.max = self.max.max(Some(slot));
     }
 
@@ -43,7 +46,7 @@ impl Instances {
     }
 
     pub(super) fn deadline(&self) -> Option<Time> {
-        let idle = self.pending.values().filter(|pending| pending.forwarded.is_none());
+        let idle = self.pending.values().filter(|pending| pending.forward_call.is_none());
         idle.map(|pending| pending.retry_at).min()
     }
 }
@@ -53,56 +56,63 @@ impl Paxos {
     pub(super) fn on_start(
         &mut self,
         now: Time,
-        caller: Caller,
+        responder: Responder,
         slot: Slot,
         value: Bytes,
         fx: &mut Fx,
     ) {
-        let told = match () {
-            () if self.config.mode != Mode::Explicit => Told::Refused(Refusal::Malformed),
-            () if value.len() > MAX_VALUE || slot > Slot::LAST => Told::Refused(Refusal::TooLarge),
-            () if slot < self.ledger.floor || self.ledger.chosen(slot).is_some() => Told::Started,
-            () if self.instances.pending.contains_key(&slot) => Told::Started,
-            () if self.instances.pending.len() >= self.config.undecided => {
-                Told::Refused(Refusal::Busy)
+        let reply = match () {
+            () if self.config.mode != Mode::Explicit => LocalReply::Error(RequestError::Malformed),
+            () if value.len() > MAX_VALUE || slot > Slot::MAX => {
+                LocalReply::Error(RequestError::TooLarge)
+            }
+            () if slot < self.acceptor.floor || self.acceptor.chosen(slot).is_some() => {
+                LocalReply::Started
+            }
+            () if self.instances.pending.contains_key(&slot) => LocalReply::Started,
+            () if self.instances.pending.len() >= self.config.max_undecided_slots => {
+                LocalReply::Error(RequestError::Busy)
             }
             () => {
-                self.instances.heard_of(slot);
+                self.instances.observe_slot(slot);
                 let value = Value::Data(value);
-                let pending = Pending { value, forwarded: None, retry_at: Time::ZERO };
+                let pending = PendingStart { value, forward_call: None, retry_at: Time::ZERO };
                 self.instances.pending.insert(slot, pending);
                 if self.election.leader().is_none() && self.role.ballot().is_none() {
-                    self.election.hurry(now);
+                    self.election.shorten_timeout(now);
                 }
-                Told::Started
+                LocalReply::Started
             }
         };
-        fx.answer_free(caller, told);
+        fx.reply_immediately(responder, reply);
     }
 
     /// What became of `slot`, as far as this node knows.
-    pub(super) fn on_fate(&mut self, caller: Caller, slot: Slot, fx: &mut Fx) {
-        let fate = match self.ledger.chosen(slot) {
-            _ if slot < self.ledger.floor => Fate::Forgotten,
+    pub(super) fn on_fate(&mut self, responder: Responder, slot: Slot, fx: &mut Fx) {
+        let fate = match self.acceptor.chosen(slot) {
+            _ if slot < self.acceptor.floor => Fate::Forgotten,
             Some(value) => Fate::Decided(value.clone()),
             None => Fate::Pending,
         };
-        fx.answer_free(caller, Told::Fate(fate));
+        fx.reply_immediately(responder, LocalReply::Fate(fate));
     }
 
     /// The lowest slot not forgotten, and the highest heard of.
-    pub(super) fn on_bounds(&mut self, caller: Caller, fx: &mut Fx) {
-        fx.answer_free(caller, Told::Bounds { min: self.ledger.floor, max: self.instances.max });
+    pub(super) fn on_bounds(&mut self, responder: Responder, fx: &mut Fx) {
+        fx.reply_immediately(
+            responder,
+            LocalReply::Bounds { min: self.acceptor.floor, max: self.instances.max },
+        );
     }
 
     /// The own process does not need slots up to `slot` any more.
-    pub(super) fn on_done(&mut self, caller: Caller, slot: Slot, fx: &mut Fx) {
+    pub(super) fn on_done(&mut self, responder: Responder, slot: Slot, fx: &mut Fx) {
         if self.config.mode == Mode::Explicit {
             let me = self.config.me;
-            self.merge_done(&[(me, slot.min(Slot::LAST).next())], fx);
-            fx.answer_free(caller, Told::Noted);
+            self.merge_done(&[(me, slot.min(Slot::MAX).next())], fx);
+            fx.reply_immediately(responder, LocalReply::Ack);
         } else {
-            fx.answer_free(caller, Told::Refused(Refusal::Malformed));
+            fx.reply_immediately(responder, LocalReply::Error(RequestError::Malformed));
         }
     }
 
@@ -119,117 +129,130 @@ impl Paxos {
                 *known = (*known).max(*slot);
             }
         }
-        let of = |node| self.instances.done.get(&node).copied().unwrap_or_default();
-        let floor = self.members.iter().map(of).min().unwrap_or_default();
-        if floor > self.ledger.floor {
-            self.raise_floor(floor, fx);
+        let first_needed = |node| self.instances.done.get(&node).copied().unwrap_or_default();
+        let floor = self.members.iter().map(first_needed).min().unwrap_or_default();
+        if floor > self.acceptor.floor {
+            self.truncate_log(floor, fx);
         }
     }
 
     /// Moves what was started here: proposes it, or hands it to the leader.
-    pub(super) fn starts_due(&mut self, now: Time, fx: &mut Fx) {
-        let due = |pending: &Pending| pending.forwarded.is_none() && pending.retry_at <= now;
+    pub(super) fn tick_instances(&mut self, now: Time, fx: &mut Fx) {
+        let is_due =
+            |pending: &PendingStart| pending.forward_call.is_none() && pending.retry_at <= now;
         let slots: Vec<Slot> =
-            self.instances.pending.iter().filter(|(_, p)| due(p)).map(|(s, _)| *s).collect();
+            self.instances.pending.iter().filter(|(_, p)| is_due(p)).map(|(s, _)| *s).collect();
         for slot in slots {
-            let again = now.plus(self.election.spread(20, 60));
+            let retry_at = now.plus(self.election.jitter(20, 60));
             let leader = self.election.leader();
             let Some(pending) = self.instances.pending.get_mut(&slot) else { continue };
-            pending.retry_at = again;
+            pending.retry_at = retry_at;
             let value = pending.value.clone();
             match (&self.role, leader) {
                 (Role::Leader(leader), _) => {
-                    if leader.may_propose(slot) && self.traffic.room(&self.config) {
+                    if leader.can_propose(slot) && self.replication.has_capacity(&self.config) {
                         self.propose(now, slot, value, Vec::new(), fx);
                     }
                 }
                 (Role::Follower, Some(leader)) if leader != self.config.me => {
-                    pending.forwarded = Some(fx.send_free(leader, Forward { slot, value }));
+                    pending.forward_call =
+                        Some(fx.send_immediately(leader, Forward { slot, value }));
                 }
                 // A campaign has its own patience; hurrying it would end it before the disks answer.
                 (Role::Candidate(_), _) => {}
-                (Role::Follower, _) => self.election.hurry(now),
+                (Role::Follower, _) => self.election.shorten_timeout(now),
             }
         }
     }
 
     /// A peer wants this value chosen, or to hear what was.
-    pub(super) fn on_forward(&mut self, now: Time, caller: Caller, forward: Forward, fx: &mut Fx) {
+    pub(super) fn on_forward(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        forward: Forward,
+        fx: &mut Fx,
+    ) {
         let Forward { slot, value } = forward;
         if self.config.mode != Mode::Explicit || value.len() > MAX_VALUE {
-            return self.ignore(Ignored::Unasked, fx);
+            return self.ignore(Ignored::Unsolicited, fx);
         }
-        self.instances.heard_of(slot);
-        if slot < self.ledger.floor {
-            return fx.answer_free(caller, Outcome::Forgotten(self.ledger.floor));
+        self.instances.observe_slot(slot);
+        if slot < self.acceptor.floor {
+            return fx.reply_immediately(responder, ForwardReply::Forgotten(self.acceptor.floor));
         }
-        if let Some(value) = self.ledger.chosen(slot) {
-            return fx.answer_free(caller, Outcome::Chosen(slot, value.clone()));
+        if let Some(value) = self.acceptor.chosen(slot) {
+            return fx.reply_immediately(responder, ForwardReply::Chosen(slot, value.clone()));
         }
         let Role::Leader(leader) = &self.role else {
-            return fx.answer_free(caller, Outcome::Elsewhere(self.election.leader()));
+            return fx
+                .reply_immediately(responder, ForwardReply::NotLeader(self.election.leader()));
         };
-        if leader.may_propose(slot) {
-            if !self.traffic.room(&self.config) {
-                return fx.answer_free(caller, Outcome::Elsewhere(None));
+        if leader.can_propose(slot) {
+            if !self.replication.has_capacity(&self.config) {
+                return fx.reply_immediately(responder, ForwardReply::NotLeader(None));
             }
             self.propose(now, slot, value, Vec::new(), fx);
         }
-        self.instances.waiting.entry(slot).or_default().push(caller);
+        self.instances.forward_responders.entry(slot).or_default().push(responder);
     }
 
     /// What became of a value that was handed to the leader.
-    pub(super) fn on_outcome(
+    pub(super) fn on_forward_reply(
         &mut self,
         now: Time,
-        heard: &Heard<()>,
-        outcome: &Outcome,
+        origin: &PeerReply<()>,
+        reply: &ForwardReply,
         fx: &mut Fx,
     ) {
-        let call = Some(heard.call());
-        if let Some(pending) = self.instances.pending.values_mut().find(|p| p.forwarded == call) {
-            pending.forwarded = None;
-            pending.retry_at = now.plus(self.election.spread(20, 60));
+        let call = Some(origin.call());
+        if let Some(pending) = self.instances.pending.values_mut().find(|p| p.forward_call == call)
+        {
+            pending.forward_call = None;
+            pending.retry_at = now.plus(self.election.jitter(20, 60));
         }
-        match outcome {
-            Outcome::Chosen(slot, value) => self.learn(*slot, value, fx),
-            Outcome::Forgotten(floor) => {
+        match reply {
+            ForwardReply::Chosen(slot, value) => self.learn(*slot, value, fx),
+            ForwardReply::Forgotten(floor) => {
                 self.instances.pending = self.instances.pending.split_off(floor);
             }
-            Outcome::Elsewhere(_) => {}
+            ForwardReply::NotLeader(_) => {}
         }
     }
 
-    pub(super) fn forward_failed(&mut self, now: Time, call: CallId) {
+    pub(super) fn on_forward_failed(&mut self, now: Time, call: CallId) {
         let call = Some(call);
-        if let Some(pending) = self.instances.pending.values_mut().find(|p| p.forwarded == call) {
-            pending.forwarded = None;
-            pending.retry_at = now.plus(self.election.spread(10, 40));
+        if let Some(pending) = self.instances.pending.values_mut().find(|p| p.forward_call == call)
+        {
+            pending.forward_call = None;
+            pending.retry_at = now.plus(self.election.jitter(10, 40));
         }
     }
 
     /// A slot's value is known: whoever waited for it hears.
-    pub(super) fn instance_decided(&mut self, slot: Slot, value: &Value, fx: &mut Fx) {
+    pub(super) fn on_instance_decided(&mut self, slot: Slot, value: &Value, fx: &mut Fx) {
         self.instances.pending.remove(&slot);
-        for caller in self.instances.waiting.remove(&slot).unwrap_or_default() {
-            fx.answer_free(caller, Outcome::Chosen(slot, value.clone()));
+        for responder in self.instances.forward_responders.remove(&slot).unwrap_or_default() {
+            fx.reply_immediately(responder, ForwardReply::Chosen(slot, value.clone()));
         }
     }
 
     /// Slots below `floor` were forgotten by everybody: nobody can be told more than that.
     pub(super) fn forget_instances(&mut self, floor: Slot, fx: &mut Fx) {
         self.instances.pending = self.instances.pending.split_off(&floor);
-        let kept = self.instances.waiting.split_off(&floor);
-        let gone = std::mem::replace(&mut self.instances.waiting, kept);
-        for caller in gone.into_values().flatten() {
-            fx.answer_free(caller, Outcome::Forgotten(floor));
+        let kept = self.instances.forward_responders.split_off(&floor);
+        let forgotten = std::mem::replace(&mut self.instances.forward_responders, kept);
+        for responder in forgotten.into_values().flatten() {
+            fx.reply_immediately(responder, ForwardReply::Forgotten(floor));
         }
     }
 
     /// Leadership is over: peers that waited must ask whoever leads next.
-    pub(super) fn abandon_forwards(&mut self, fx: &mut Fx) {
-        for caller in std::mem::take(&mut self.instances.waiting).into_values().flatten() {
-            fx.answer_free(caller, Outcome::Elsewhere(None));
+    pub(super) fn fail_forwards(&mut self, fx: &mut Fx) {
+        for responder in
+            std::mem::take(&mut self.instances.forward_responders).into_values().flatten()
+        {
+            fx.reply_immediately(responder, ForwardReply::NotLeader(None));
         }
     }
 }

@@ -4,16 +4,18 @@
 //! chosen value if that vote was cast at the watermark's ballot or above; from a lower vote it may
 //! conclude nothing, and asks for the value.
 
-use protocol::{Caller, Heard, NodeId, planted};
+use protocol::{NodeId, PeerReply, Responder, mutants};
 
-use super::{Fx, Ledger, Paxos, Role, ledger::Entry};
-use crate::{Ballot, Fetch, Fetched, Ignored, Mode, Output, Record, Slot, Told, Value, Watermark};
+use super::{AcceptorState, Fx, Paxos, Role, acceptor_state::Entry};
+use crate::{
+    Ballot, Fetch, FetchReply, Ignored, LocalReply, Mode, Output, Record, Slot, Value, Watermark,
+};
 
 /// What a chosen value that somebody told us meant to us.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Learned {
+pub(crate) enum LearnResult {
     /// Known before.
-    Known,
+    AlreadyKnown,
     /// It is what we voted for: nothing to write.
     Confirmed,
     /// New to us: write it down.
@@ -22,63 +24,66 @@ pub(crate) enum Learned {
     Contradiction,
 }
 
-impl Ledger {
-    /// `low..upto` was chosen at `ballot`: marks every slot in it whose vote is as high. The
-    /// slots that could be marked are added to `fresh`.
-    pub(crate) fn conclude(
+impl AcceptorState {
+    /// `start..upto` was chosen at `ballot`: marks every slot in it whose vote is as high. The
+    /// slots that could be marked are added to `newly_chosen`.
+    pub(crate) fn mark_chosen(
         &mut self,
         ballot: Ballot,
-        low: Slot,
-        upto: Slot,
-        fresh: &mut Vec<Slot>,
+        start: Slot,
+        end: Slot,
+        newly_chosen: &mut Vec<Slot>,
     ) {
-        let first = fresh.len();
-        let own = |entry: &Entry| entry.ballot >= ballot || planted::is("unscoped-watermark");
+        let first = newly_chosen.len();
+        let is_covered =
+            |entry: &Entry| entry.ballot >= ballot || mutants::is_enabled("unscoped-watermark");
         // Over what is here, not over what a peer claims: its numbers may be anything.
-        fresh.extend(
+        newly_chosen.extend(
             self.slots
-                .iter_from(low.max(self.settled))
-                .take_while(|(slot, _)| *slot < upto)
-                .filter(|(_, entry)| !entry.chosen && own(entry))
+                .iter_from(start.max(self.committed))
+                .take_while(|(slot, _)| *slot < end)
+                .filter(|(_, entry)| !entry.is_chosen && is_covered(entry))
                 .map(|(slot, _)| slot),
         );
-        for slot in &fresh[first..] {
+        for slot in &newly_chosen[first..] {
             if let Some(entry) = self.slots.get_mut(*slot) {
-                entry.chosen = true;
+                entry.is_chosen = true;
             }
         }
-        self.advance();
+        self.advance_committed();
     }
 
     /// `value` is chosen in `slot`, somebody who knows says.
-    pub(crate) fn learn(&mut self, slot: Slot, value: &Value) -> Learned {
+    pub(crate) fn learn(&mut self, slot: Slot, value: &Value) -> LearnResult {
         if slot < self.floor {
-            return Learned::Known;
+            return LearnResult::AlreadyKnown;
         }
-        let learned = match self.slots.get_mut(slot) {
-            Some(entry) if entry.value.same(value) && entry.chosen => return Learned::Known,
-            Some(entry) if entry.value.same(value) => {
-                entry.chosen = true;
-                Learned::Confirmed
+        let result = match self.slots.get_mut(slot) {
+            Some(entry) if entry.value.fast_eq(value) && entry.is_chosen => {
+                return LearnResult::AlreadyKnown;
             }
-            Some(entry) if entry.chosen => return Learned::Contradiction,
+            Some(entry) if entry.value.fast_eq(value) => {
+                entry.is_chosen = true;
+                LearnResult::Confirmed
+            }
+            Some(entry) if entry.is_chosen => return LearnResult::Contradiction,
             Some(entry) => {
-                (entry.value, entry.chosen) = (value.clone(), true);
-                Learned::New
+                (entry.value, entry.is_chosen) = (value.clone(), true);
+                LearnResult::New
             }
             None => {
-                let entry = Entry { ballot: Ballot::NONE, value: value.clone(), chosen: true };
+                let entry = Entry { ballot: Ballot::NONE, value: value.clone(), is_chosen: true };
                 self.slots.insert(slot, entry);
-                Learned::New
+                LearnResult::New
             }
         };
-        self.advance();
-        learned
+        self.advance_committed();
+        result
     }
 
     /// The first slot of `first..end` that is still to be learned.
-    fn unknown(&self, first: Slot, end: Slot) -> Option<Slot> {
-        let mut slot = first.max(self.settled);
+    fn first_unknown(&self, first: Slot, end: Slot) -> Option<Slot> {
+        let mut slot = first.max(self.committed);
         while slot < end && self.chosen(slot).is_some() {
             slot = slot.next();
         }
@@ -88,31 +93,31 @@ impl Ledger {
 
 impl Paxos {
     /// A leader's watermark came.
-    pub(super) fn conclude(&mut self, ballot: Ballot, chosen: &Watermark, fx: &mut Fx) {
-        let mut fresh = std::mem::take(&mut self.fresh);
-        self.ledger.conclude(ballot, chosen.low, chosen.upto, &mut fresh);
-        for (first, end) in &chosen.runs {
-            self.ledger.conclude(ballot, *first, *end, &mut fresh);
+    pub(super) fn on_watermark(&mut self, ballot: Ballot, watermark: &Watermark, fx: &mut Fx) {
+        let mut newly_chosen = std::mem::take(&mut self.newly_chosen);
+        self.acceptor.mark_chosen(ballot, watermark.start, watermark.end, &mut newly_chosen);
+        for (first, end) in &watermark.ranges {
+            self.acceptor.mark_chosen(ballot, *first, *end, &mut newly_chosen);
         }
-        self.fetching.known = self.fetching.known.max(chosen.upto).max(chosen.low);
-        let unknown =
-            |(first, end): &(Slot, Slot)| Some((self.ledger.unknown(*first, *end)?, *end));
-        self.fetching.wanted = chosen.runs.iter().find_map(unknown);
-        self.deliver(&fresh, fx);
-        fresh.clear();
-        self.fresh = fresh;
+        self.catch_up.target = self.catch_up.target.max(watermark.end).max(watermark.start);
+        let missing_part =
+            |(first, end): &(Slot, Slot)| Some((self.acceptor.first_unknown(*first, *end)?, *end));
+        self.catch_up.missing_range = watermark.ranges.iter().find_map(missing_part);
+        self.deliver(&newly_chosen, fx);
+        newly_chosen.clear();
+        self.newly_chosen = newly_chosen;
     }
 
     /// A chosen value came by itself.
     pub(super) fn learn(&mut self, slot: Slot, value: &Value, fx: &mut Fx) {
-        self.instances.heard_of(slot);
-        match self.ledger.learn(slot, value) {
-            Learned::Known => return,
-            Learned::Contradiction => return self.ignore(Ignored::Contradiction, fx),
-            Learned::Confirmed => {}
-            Learned::New => {
+        self.instances.observe_slot(slot);
+        match self.acceptor.learn(slot, value) {
+            LearnResult::AlreadyKnown => return,
+            LearnResult::Contradiction => return self.ignore(Ignored::Contradiction, fx),
+            LearnResult::Confirmed => {}
+            LearnResult::New => {
                 let lsn = fx.save(Record::Learned { slot, value: value.clone() });
-                self.shelf.put(slot, lsn);
+                self.record_index.insert(slot, lsn);
             }
         }
         self.deliver(&[slot], fx);
@@ -120,138 +125,151 @@ impl Paxos {
 
     /// Hands what is newly chosen to whoever waits for it. In a log strictly in order: nothing is
     /// handed out past a gap.
-    pub(super) fn deliver(&mut self, fresh: &[Slot], fx: &mut Fx) {
+    pub(super) fn deliver(&mut self, newly_chosen: &[Slot], fx: &mut Fx) {
         match self.config.mode {
             Mode::Append => {
-                while self.delivered < self.ledger.settled {
+                while self.delivered < self.acceptor.committed {
                     let slot = self.delivered;
                     self.delivered = slot.next();
-                    let Some(value) = self.ledger.chosen(slot).cloned() else {
+                    let Some(value) = self.acceptor.chosen(slot).cloned() else {
                         assert!(
-                            planted::is("settles-across-a-gap"),
+                            mutants::is_enabled("commits-across-a-gap"),
                             "slot {slot} is settled but its value is not known"
                         );
                         continue;
                     };
-                    let callers = self.redeem(slot, fx);
-                    fx.output_free(Output::Decided { slot, value, callers });
+                    let responders = self.complete_waiters(slot, fx);
+                    fx.output_immediately(Output::Decided { slot, value, responders });
                 }
                 self.deliver_reads(fx);
             }
             Mode::Explicit => {
-                for slot in fresh {
-                    let Some(value) = self.ledger.chosen(*slot).cloned() else { continue };
-                    self.instance_decided(*slot, &value, fx);
-                    fx.output_free(Output::Decided { slot: *slot, value, callers: Vec::new() });
+                for slot in newly_chosen {
+                    let Some(value) = self.acceptor.chosen(*slot).cloned() else { continue };
+                    self.on_instance_decided(*slot, &value, fx);
+                    fx.output_immediately(Output::Decided {
+                        slot: *slot,
+                        value,
+                        responders: Vec::new(),
+                    });
                 }
             }
         }
     }
 
     /// Somebody lacks chosen values that we have.
-    pub(super) fn on_fetch(&mut self, caller: Caller, fetch: &Fetch, fx: &mut Fx) {
+    pub(super) fn on_fetch(&mut self, responder: Responder, fetch: &Fetch, fx: &mut Fx) {
         let mut chosen = Vec::new();
         let mut bytes = 0;
-        for (slot, entry) in self.ledger.entries_from(fetch.from) {
-            if !entry.chosen {
+        for (slot, entry) in self.acceptor.entries_from(fetch.from) {
+            if !entry.is_chosen {
                 continue;
             }
-            if !chosen.is_empty() && bytes + entry.value.len() > self.config.page_bytes {
+            if !chosen.is_empty() && bytes + entry.value.len() > self.config.max_page_bytes {
                 break;
             }
             bytes += entry.value.len() + 32;
             chosen.push((slot, entry.value.clone()));
         }
-        let (settled, floor) = (self.ledger.settled, self.ledger.floor);
+        let (committed, floor) = (self.acceptor.committed, self.acceptor.floor);
         let snapshot = self.snapshot;
-        fx.answer_free(caller, Fetched { chosen, settled, floor, snapshot });
+        fx.reply_immediately(responder, FetchReply { chosen, committed, floor, snapshot });
     }
 
     /// A page of chosen values came.
-    pub(super) fn on_fetched(&mut self, heard: &Heard<()>, fetched: Fetched, fx: &mut Fx) {
-        if !self.fetching.answered(heard.call()) {
-            return self.ignore(Ignored::Unasked, fx);
+    pub(super) fn on_fetch_reply(
+        &mut self,
+        origin: &PeerReply<()>,
+        reply: FetchReply,
+        fx: &mut Fx,
+    ) {
+        if !self.catch_up.finish_fetch(origin.call()) {
+            return self.ignore(Ignored::Unsolicited, fx);
         }
-        let new = |slot: Slot| slot >= self.ledger.floor && self.ledger.chosen(slot).is_none();
-        let news = fetched.chosen.iter().any(|(slot, _)| new(*slot));
-        for (slot, value) in &fetched.chosen {
+        let new = |slot: Slot| slot >= self.acceptor.floor && self.acceptor.chosen(slot).is_none();
+        let has_new_values = reply.chosen.iter().any(|(slot, _)| new(*slot));
+        for (slot, value) in &reply.chosen {
             self.learn(*slot, value, fx);
         }
-        if let Some((first, end)) = self.fetching.wanted {
-            self.fetching.wanted = self.ledger.unknown(first, end).map(|slot| (slot, end));
+        if let Some((first, end)) = self.catch_up.missing_range {
+            self.catch_up.missing_range =
+                self.acceptor.first_unknown(first, end).map(|slot| (slot, end));
         }
-        if self.ledger.settled < fetched.floor {
-            return self.below_the_floor(heard.from(), &fetched, fx);
+        if self.acceptor.committed < reply.floor {
+            return self.on_peer_truncated(origin.from(), &reply, fx);
         }
-        if news {
-            self.fetching.ask_again();
+        if has_new_values {
+            self.catch_up.skip_delay();
         } else {
             // It knows no more than we do, whatever it sent: somebody else, and not at once.
-            self.fetching.rotate();
+            self.catch_up.rotate_peer();
         }
     }
 
     /// The slots we lack are gone there: forgotten by everybody, or covered by a snapshot.
-    fn below_the_floor(&mut self, from: NodeId, fetched: &Fetched, fx: &mut Fx) {
-        match (self.config.mode, fetched.snapshot) {
-            (Mode::Explicit, _) => self.raise_floor(fetched.floor, fx),
-            (Mode::Append, Some(upto)) => fx.output_free(Output::NeedSnapshot { from, upto }),
-            (Mode::Append, None) => self.fetching.rotate(),
+    fn on_peer_truncated(&mut self, from: NodeId, reply: &FetchReply, fx: &mut Fx) {
+        match (self.config.mode, reply.snapshot) {
+            (Mode::Explicit, _) => self.truncate_log(reply.floor, fx),
+            (Mode::Append, Some(upto)) => {
+                fx.output_immediately(Output::NeedSnapshot { from, upto })
+            }
+            (Mode::Append, None) => self.catch_up.rotate_peer(),
         }
     }
 
     /// The layer above has a durable snapshot of everything below `upto`: the log may shrink, but
     /// for what is kept to mend short absences.
-    pub(super) fn on_compact(&mut self, caller: Caller, upto: Slot, fx: &mut Fx) {
-        if upto <= self.delivered && self.snapshot.is_none_or(|have| have < upto) {
+    pub(super) fn on_compact(&mut self, responder: Responder, upto: Slot, fx: &mut Fx) {
+        if upto <= self.delivered && self.snapshot.is_none_or(|current| current < upto) {
             self.snapshot = Some(upto);
-            self.raise_floor(self.trailing(upto), fx);
+            self.truncate_log(self.first_trailing_slot(upto), fx);
         }
-        fx.answer_free(caller, Told::Noted);
+        fx.reply_immediately(responder, LocalReply::Ack);
     }
 
     /// The first slot that is kept behind a snapshot of everything below `upto`.
-    fn trailing(&self, upto: Slot) -> Slot {
-        let lowest = Slot(upto.0.saturating_sub(self.config.trailing)).max(self.ledger.floor);
-        let (mut floor, mut room) = (upto, self.config.trailing_bytes);
+    fn first_trailing_slot(&self, upto: Slot) -> Slot {
+        let lowest =
+            Slot(upto.0.saturating_sub(self.config.trailing_slots)).max(self.acceptor.floor);
+        let (mut floor, mut budget) = (upto, self.config.trailing_bytes);
         while floor > lowest {
-            let before = Slot(floor.0 - 1);
-            let size = self.ledger.entry(before).map_or(0, |entry| entry.value.len());
-            let Some(left) = room.checked_sub(size) else { break };
-            (floor, room) = (before, left);
+            let previous = Slot(floor.0 - 1);
+            let size = self.acceptor.entry(previous).map_or(0, |entry| entry.value.len());
+            let Some(remaining) = budget.checked_sub(size) else { break };
+            (floor, budget) = (previous, remaining);
         }
         floor.max(lowest)
     }
 
     /// The layer above installed a durable snapshot: whatever it covers is settled here now. The
     /// promise and the votes from `upto` on stay as they are.
-    pub(super) fn on_install(&mut self, caller: Caller, upto: Slot, fx: &mut Fx) {
+    pub(super) fn on_install(&mut self, responder: Responder, upto: Slot, fx: &mut Fx) {
         if upto > self.delivered {
             self.snapshot = Some(upto);
             self.delivered = upto;
-            self.raise_floor(upto, fx);
-            self.fetching.ask_again();
+            self.truncate_log(upto, fx);
+            self.catch_up.skip_delay();
             self.deliver(&[], fx);
         }
-        fx.answer_free(caller, Told::Noted);
+        fx.reply_immediately(responder, LocalReply::Ack);
     }
 
     /// Forgets everything below `floor`. The checkpoint is durable before the log lets go.
-    pub(super) fn raise_floor(&mut self, floor: Slot, fx: &mut Fx) {
-        self.ledger.release_below(floor);
-        self.shelf.release_below(floor);
-        let floor = self.ledger.floor;
+    pub(super) fn truncate_log(&mut self, floor: Slot, fx: &mut Fx) {
+        self.acceptor.truncate_below(floor);
+        self.record_index.truncate_below(floor);
+        let floor = self.acceptor.floor;
         if let Role::Leader(leader) = &mut self.role {
-            leader.settled_elsewhere(floor);
+            leader.skip_committed(floor);
         }
-        self.close_below(floor, fx);
+        self.fail_proposals_below(floor, fx);
         self.forget_instances(floor, fx);
         let lsn = fx.save(Record::Checkpoint {
-            promised: self.ledger.promised,
-            floor: self.ledger.floor,
-            settled: self.ledger.settled,
+            promised: self.acceptor.promised,
+            floor: self.acceptor.floor,
+            committed: self.acceptor.committed,
             snapshot: self.snapshot,
         });
-        fx.forget(self.shelf.checkpoint(lsn));
+        fx.truncate_log(self.record_index.first_needed(lsn));
     }
 }

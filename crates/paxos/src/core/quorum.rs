@@ -1,12 +1,12 @@
 //! Any two quorums share a node.
 
-use protocol::{Heard, NodeId};
+use protocol::{NodeId, PeerReply};
 
 /// The voters of a group, in one order for everybody.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Members(Vec<NodeId>);
 
-/// Who voted, one bit a member. Only a [`Heard`] adds one: an unsaved vote cannot be counted.
+/// Who voted, one bit a member. Only a [`PeerReply`] adds one: an unsaved vote cannot be counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Votes(u16);
 
@@ -50,23 +50,23 @@ impl Members {
 
     /// Whether these votes are a quorum.
     #[must_use]
-    pub fn quorum(&self, votes: Votes) -> bool {
+    pub fn is_quorum(&self, votes: Votes) -> bool {
         votes.count() >= self.majority()
     }
 }
 
 impl Votes {
     /// Counts the vote that was heard. False if it was counted before or is no member's.
-    pub fn hear<R>(&mut self, members: &Members, heard: &Heard<R>) -> bool {
-        let Some(position) = members.position(heard.from()) else { return false };
+    pub fn insert<R>(&mut self, members: &Members, origin: &PeerReply<R>) -> bool {
+        let Some(position) = members.position(origin.from()) else { return false };
         let bit = 1 << position;
         let new = self.0 & bit == 0;
         self.0 |= bit;
         new
     }
 
-    /// The mistake of counting a vote that nobody has heard; see `protocol::planted`.
-    pub(crate) fn presume(&mut self, members: &Members, node: NodeId) {
+    /// The mistake of counting a vote that nobody has heard; see `protocol::mutants`.
+    pub(crate) fn insert_unchecked(&mut self, members: &Members, node: NodeId) {
         if let Some(position) = members.position(node) {
             self.0 |= 1 << position;
         }
@@ -74,7 +74,7 @@ impl Votes {
 
     /// Whether this member's vote was counted.
     #[must_use]
-    pub fn has(&self, position: usize) -> bool {
+    pub fn contains(&self, position: usize) -> bool {
         self.0 & (1 << position) != 0
     }
 

@@ -2,8 +2,9 @@
 
 use bytes::Bytes;
 use paxos::{
-    Accept, Accepted, Ballot, Beat, Fetch, Fetched, Forward, Heartbeat, Nack, Outcome, Prepare,
-    Probe, Promise, Pulse, Record, Reply, Report, Request, Slot, Value, Watermark, batch::pack,
+    Accept, Accepted, AcceptedValue, Ballot, Fetch, FetchReply, Forward, ForwardReply, Heartbeat,
+    HeartbeatReply, Nack, Prepare, Probe, ProbeReply, Promise, Record, Reply, Request, Slot, Value,
+    Watermark, batch::pack,
 };
 use protocol::{NodeId, codec};
 use sim::golden::Golden;
@@ -17,17 +18,17 @@ fn data() -> Value {
 }
 
 #[test]
-fn golden_bytes_of_every_record() {
+fn records_match_golden_bytes() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/records.txt");
-    golden.about("a version byte, then the record; a value is nothing or a batch of commands");
-    let (ballot, slot, settled) = (ballot(), Slot(70_000), Slot(5));
+    golden.section("a version byte, then the record; a value is nothing or a batch of commands");
+    let (ballot, slot, committed) = (ballot(), Slot(70_000), Slot(5));
     let values = [
         Record::Promised { ballot },
-        Record::Accepted { ballot, slot, value: data(), settled },
-        Record::Accepted { ballot, slot: Slot(0), value: Value::Noop, settled: Slot(0) },
+        Record::Accepted { ballot, slot, value: data(), committed },
+        Record::Accepted { ballot, slot: Slot(0), value: Value::Noop, committed: Slot(0) },
         Record::Learned { slot, value: data() },
-        Record::Checkpoint { promised: ballot, floor: Slot(4), settled, snapshot: Some(Slot(4)) },
-        Record::Checkpoint { promised: Ballot::NONE, floor: Slot(4), settled, snapshot: None },
+        Record::Checkpoint { promised: ballot, floor: Slot(4), committed, snapshot: Some(Slot(4)) },
+        Record::Checkpoint { promised: Ballot::NONE, floor: Slot(4), committed, snapshot: None },
     ];
     let variants = sim::variants!(Record:
         "promised" => Record::Promised { .. },
@@ -41,22 +42,27 @@ fn golden_bytes_of_every_record() {
         bytes
     };
     let decode = |bytes: &[u8]| protocol::record::decode(bytes).expect("a record");
-    golden.hold_all(&values, variants, encode, decode);
-    golden.end();
+    golden.add_all(&values, variants, encode, decode);
+    golden.finish();
 }
 
 #[test]
-fn golden_bytes_of_every_message_between_nodes() {
+fn peer_messages_match_golden_bytes() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/calls.txt");
-    let (ballot, slot, settled, value) = (ballot(), Slot(70_000), Slot(5), data());
-    let chosen = Watermark { low: Slot(1), upto: Slot(3), runs: vec![(Slot(5), Slot(7))] };
+    let (ballot, slot, committed, value) = (ballot(), Slot(70_000), Slot(5), data());
+    let watermark = Watermark { start: Slot(1), end: Slot(3), ranges: vec![(Slot(5), Slot(7))] };
     let done = vec![(NodeId(1), Slot(2))];
-    golden.about("requests");
+    golden.section("requests");
     let requests = [
         Request::Prepare(Prepare { ballot, from: slot }),
-        Request::Accept(Accept { ballot, slot, value: value.clone(), chosen: chosen.clone() }),
-        Request::Heartbeat(Heartbeat { ballot, chosen, check: 9, done: done.clone() }),
-        Request::Probe(Probe { canvass: true }),
+        Request::Accept(Accept {
+            ballot,
+            slot,
+            value: value.clone(),
+            watermark: watermark.clone(),
+        }),
+        Request::Heartbeat(Heartbeat { ballot, watermark, read_seq: 9, done: done.clone() }),
+        Request::Probe(Probe { is_pre_vote: true }),
         Request::Fetch(Fetch { from: slot }),
         Request::Forward(Forward { slot, value: value.clone() }),
     ];
@@ -67,42 +73,48 @@ fn golden_bytes_of_every_message_between_nodes() {
         "probe" => Request::Probe(_),
         "fetch" => Request::Fetch(_),
         "forward" => Request::Forward(_),
-        "local" => Request::Append(_) | Request::Propose(_) | Request::Barrier | Request::Ask(_)
+        "local" => Request::Append(_) | Request::Propose(_) | Request::ReadBarrier | Request::ReadIndex(_)
             | Request::Start(..) | Request::Fate(_) | Request::Done(_) | Request::Bounds
-            | Request::Compact(_) | Request::Install(_) | Request::Inspect,
+            | Request::Compact(_) | Request::Install(_) | Request::Status,
     );
-    golden.hold_messages(&requests, (name, &all[..requests.len()]));
-    golden.about("replies");
-    let report = Report { slot, ballot, value: value.clone(), chosen: true };
+    golden.add_messages(&requests, (name, &all[..requests.len()]));
+    golden.section("replies");
+    let vote = AcceptedValue { slot, ballot, value: value.clone(), is_chosen: true };
     let replies = [
-        Reply::Promise(Promise { ballot, settled, accepted: vec![report], more: Some(slot) }),
-        Reply::Nack(Nack { promised: ballot, settled, chosen: Some((slot, value.clone())) }),
-        Reply::Accepted(Accepted { ballot, slot, settled }),
-        Reply::Beat(Beat { ballot, check: 9, settled, disk_healthy: true, done }),
-        Reply::Pulse(Pulse { ballot, content: Some(ballot), settled }),
-        Reply::Fetched(Fetched {
+        Reply::Promise(Promise { ballot, committed, accepted: vec![vote], next_page: Some(slot) }),
+        Reply::Nack(Nack { promised: ballot, committed, chosen: Some((slot, value.clone())) }),
+        Reply::Accepted(Accepted { ballot, slot, committed }),
+        Reply::HeartbeatReply(HeartbeatReply {
+            ballot,
+            read_seq: 9,
+            committed,
+            is_disk_healthy: true,
+            done,
+        }),
+        Reply::ProbeReply(ProbeReply { ballot, healthy_leader: Some(ballot), committed }),
+        Reply::FetchReply(FetchReply {
             chosen: vec![(slot, value.clone())],
-            settled,
+            committed,
             floor: Slot(2),
             snapshot: Some(Slot(2)),
         }),
-        Reply::Outcome(Outcome::Chosen(slot, value)),
-        Reply::Outcome(Outcome::Forgotten(slot)),
-        Reply::Outcome(Outcome::Elsewhere(Some(NodeId(3)))),
+        Reply::ForwardReply(ForwardReply::Chosen(slot, value)),
+        Reply::ForwardReply(ForwardReply::Forgotten(slot)),
+        Reply::ForwardReply(ForwardReply::NotLeader(Some(NodeId(3)))),
     ];
     let (name, all) = sim::variants!(Reply:
         "promise" => Reply::Promise(_),
         "nack" => Reply::Nack(_),
         "accepted" => Reply::Accepted(_),
-        "beat" => Reply::Beat(_),
-        "pulse" => Reply::Pulse(_),
-        "fetched" => Reply::Fetched(_),
-        "chosen" => Reply::Outcome(Outcome::Chosen(..)),
-        "forgotten" => Reply::Outcome(Outcome::Forgotten(_)),
-        "elsewhere" => Reply::Outcome(Outcome::Elsewhere(_)),
-        "local" => Reply::Told(_),
+        "beat" => Reply::HeartbeatReply(_),
+        "pulse" => Reply::ProbeReply(_),
+        "fetched" => Reply::FetchReply(_),
+        "chosen" => Reply::ForwardReply(ForwardReply::Chosen(..)),
+        "forgotten" => Reply::ForwardReply(ForwardReply::Forgotten(_)),
+        "elsewhere" => Reply::ForwardReply(ForwardReply::NotLeader(_)),
+        "local" => Reply::LocalReply(_),
     );
-    golden.hold_messages(&replies, (name, &all[..replies.len()]));
-    golden.end();
+    golden.add_messages(&replies, (name, &all[..replies.len()]));
+    golden.finish();
     assert!(codec::encode(&Request::Bounds, 100).is_err(), "what is local cannot be sent");
 }

@@ -2,35 +2,35 @@
 #![allow(unreachable_pub, reason = "a test binary has no outside")]
 
 mod golden;
-mod group;
-#[cfg(feature = "net")]
-mod node;
+mod model_check;
+mod random_runs;
 mod replica;
 mod scenarios;
 mod scripts;
-mod search;
-mod weather;
+#[cfg(feature = "net")]
+mod server;
+mod sim_cluster;
 
-#[path = "../../examples/tour.rs"]
-mod tour;
+#[path = "../../examples/quickstart.rs"]
+mod quickstart;
 
 #[test]
-fn tour_runs() {
-    tour::main();
+fn quickstart_runs() {
+    quickstart::main();
 }
 
 #[cfg(feature = "net")]
-#[path = "../../examples/tour_node.rs"]
-mod tour_node;
+#[path = "../../examples/quickstart_node.rs"]
+mod quickstart_node;
 
 #[cfg(feature = "net")]
 #[test]
-fn tour_node_runs() {
-    tour_node::main().expect("the example succeeds");
+fn quickstart_node_runs() {
+    quickstart_node::main().expect("the example succeeds");
 }
 
 // The simulations in `tests` hunt the other bugs of this crate. They need hundreds of seeds for these.
-sim::planted_bugs! {
+sim::mutants! {
     "replica::rules::p2c_the_highest_vote_binds" => [adopts_first_reported],
     "replica::rules::votes_at_different_ballots_do_not_add_up" => [counts_mixed_ballots],
 }

@@ -1,20 +1,20 @@
 //! The rules of *Paxos Made Simple*, one test each: one real node, its peers played by the test.
 
-mod arithmetic;
-mod hostile;
-mod leading;
+mod data_structures;
+mod invalid_messages;
+mod leader_recovery;
 mod limits;
+mod liveness;
 mod rules;
-mod waiting;
 
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use protocol::{CallId, Desk, Lsn, NodeId};
+use protocol::{CallId, Lsn, NodeId, RawNode};
 
 use paxos::{
-    Accept, Ballot, Config, Mode, Nack, Output, Paxos, Prepare, Promise, Pulse, Record, Reply,
-    Report, Request, Slot, Told, Value, Watermark,
+    Accept, AcceptedValue, Ballot, Config, LocalReply, Mode, Nack, Output, Paxos, Prepare,
+    ProbeReply, Promise, Record, Reply, Request, Slot, Value, Watermark,
 };
 use sim::Driver;
 
@@ -30,13 +30,13 @@ fn value(text: &str) -> Value {
     Value::Data(Bytes::copy_from_slice(text.as_bytes()))
 }
 
-fn report(slot: u64, ballot: Ballot, text: &str) -> Report {
-    Report { slot: Slot(slot), ballot, value: value(text), chosen: false }
+fn accepted_value(slot: u64, ballot: Ballot, text: &str) -> AcceptedValue {
+    AcceptedValue { slot: Slot(slot), ballot, value: value(text), is_chosen: false }
 }
 
 fn accept(ballot: Ballot, slot: u64, text: &str) -> Request {
-    let chosen = Watermark::default();
-    Request::Accept(Accept { ballot, slot: Slot(slot), value: value(text), chosen })
+    let watermark = Watermark::default();
+    Request::Accept(Accept { ballot, slot: Slot(slot), value: value(text), watermark })
 }
 
 fn prepare(ballot: Ballot) -> Request {
@@ -44,96 +44,97 @@ fn prepare(ballot: Ballot) -> Request {
 }
 
 /// Node 1 of three, everything it said, and what its disk holds.
-struct Node {
+struct Harness {
     driver: Driver<Paxos>,
     /// The number of the latest request.
-    tickets: u64,
+    last_request_id: u64,
     /// Whether what it saves is durable at once.
-    quick: bool,
+    auto_sync: bool,
 }
 
-impl Node {
+impl Harness {
     fn new(mode: Mode) -> Self {
-        Self::recovered(config(mode), Vec::new())
+        Self::recover(config(mode), Vec::new())
     }
 
-    fn recovered(config: Config, records: Vec<Record>) -> Self {
+    fn recover(config: Config, records: Vec<Record>) -> Self {
         let saved = Lsn(records.len() as u64);
         let core = Paxos::recover(config, 7, Slot(0), (1..).map(Lsn).zip(records));
-        let driver = Driver::new(Desk::new(N1, core.expect("a valid configuration"), saved));
-        let mut node = Self { driver, tickets: 0, quick: true };
+        let driver = Driver::new(RawNode::new(N1, core.expect("a valid configuration"), saved));
+        let mut node = Self { driver, last_request_id: 0, auto_sync: true };
         node.wake(Duration::ZERO);
         node
     }
 
     fn core(&self) -> &Paxos {
-        self.driver.desk.core()
+        self.driver.raw_node.core()
     }
 
     fn drain(&mut self) {
-        if self.quick { self.driver.sync() } else { self.driver.collect() }
+        if self.auto_sync { self.driver.sync() } else { self.driver.collect() }
     }
 
     fn wake(&mut self, after: Duration) {
         self.driver.now = self.driver.now.plus(after);
-        if self.driver.desk.deadline().is_some_and(|at| at <= self.driver.now) {
-            self.driver.desk.wake(self.driver.now);
+        if self.driver.raw_node.deadline().is_some_and(|at| at <= self.driver.now) {
+            self.driver.raw_node.wake(self.driver.now);
         }
         self.drain();
     }
 
     /// Somebody asks; what was answered at once, if anything.
-    fn ask(&mut self, from: Option<NodeId>, request: Request) -> Option<Reply> {
-        self.tickets = self.driver.submit(from, request);
+    fn call(&mut self, from: Option<NodeId>, request: Request) -> Option<Reply> {
+        self.last_request_id = self.driver.submit(from, request);
         self.drain();
-        self.answer_to(self.tickets)
+        self.reply_to(self.last_request_id)
     }
 
-    fn answer_to(&self, ticket: u64) -> Option<Reply> {
-        self.driver.replies.iter().find(|(to, _)| *to == ticket).map(|(_, reply)| reply.clone())
+    fn reply_to(&self, request_id: u64) -> Option<Reply> {
+        self.driver.replies.iter().find(|(to, _)| *to == request_id).map(|(_, reply)| reply.clone())
     }
 
-    fn told(&mut self, request: Request) -> Option<Told> {
-        match self.ask(None, request)? {
-            Reply::Told(told) => Some(told),
+    fn call_local(&mut self, request: Request) -> Option<LocalReply> {
+        match self.call(None, request)? {
+            Reply::LocalReply(reply) => Some(reply),
             other => panic!("told {other:?}"),
         }
     }
 
-    /// `from` answers the latest call made to it that `which` says yes to.
-    fn reply(&mut self, from: NodeId, which: fn(&Request) -> bool, reply: impl Into<Reply>) {
-        let call = self.driver.sent.iter().rev().find(|(to, _, asked)| *to == from && which(asked));
+    /// `from` answers the latest call made to it that `filter` says yes to.
+    fn reply(&mut self, from: NodeId, filter: fn(&Request) -> bool, reply: impl Into<Reply>) {
+        let call =
+            self.driver.sent.iter().rev().find(|(to, _, request)| *to == from && filter(request));
         let call = call.expect("it was asked").1;
-        self.driver.desk.reply(self.driver.now, from, call, reply.into());
+        self.driver.raw_node.on_reply(self.driver.now, from, call, reply.into());
         self.drain();
     }
 
-    /// The latest call to `to` that `which` says yes to comes to nothing.
-    fn fail(&mut self, to: NodeId, which: fn(&Request) -> bool) {
+    /// The latest call to `to` that `filter` says yes to comes to nothing.
+    fn fail_call(&mut self, to: NodeId, filter: fn(&Request) -> bool) {
         let call =
-            self.driver.sent.iter().rev().find(|(node, _, asked)| *node == to && which(asked));
+            self.driver.sent.iter().rev().find(|(node, _, request)| *node == to && filter(request));
         let call = call.expect("it was asked").1;
-        self.driver.desk.failed(self.driver.now, to, call);
+        self.driver.raw_node.on_call_failed(self.driver.now, to, call);
         self.drain();
     }
 
     /// Makes it ask everybody for promises; its ballot.
     fn campaign(&mut self) -> Ballot {
         self.wake(Duration::from_millis(800));
-        let pulse = Pulse { ballot: Ballot::NONE, content: None, settled: Slot(0) };
+        let reply = ProbeReply { ballot: Ballot::NONE, healthy_leader: None, committed: Slot(0) };
         let peers: BTreeSet<NodeId> = self.driver.sent.iter().map(|(to, ..)| *to).collect();
         for peer in peers {
-            self.reply(peer, |r| matches!(r, Request::Probe(_)), pulse.clone());
+            self.reply(peer, |r| matches!(r, Request::Probe(_)), reply.clone());
         }
         self.core().role().ballot().expect("it campaigns")
     }
 
     /// Makes it lead: node 2 promises and reports `accepted`.
-    fn lead(&mut self, accepted: Vec<Report>) -> Ballot {
+    fn become_leader(&mut self, accepted: Vec<AcceptedValue>) -> Ballot {
         let ballot = self.campaign();
-        let promise = Promise { ballot, settled: Slot(0), accepted, more: None };
+        let promise = Promise { ballot, committed: Slot(0), accepted, next_page: None };
         self.reply(N2, |r| matches!(r, Request::Prepare(_)), promise);
-        assert!(self.core().leads(), "two of three promised");
+        assert!(self.core().is_leader(), "two of three promised");
         self.wake(Duration::ZERO);
         ballot
     }
@@ -151,7 +152,7 @@ impl Node {
 
     fn ignored(&self) -> Vec<paxos::Ignored> {
         let ignored = self.driver.outputs.iter().filter_map(|output| match output {
-            Output::Ignored(why) => Some(*why),
+            Output::Ignored(reason) => Some(*reason),
             _ => None,
         });
         ignored.collect()
@@ -165,14 +166,14 @@ fn config(mode: Mode) -> Config {
     }
 }
 
-fn promised(reply: Option<Reply>) -> Promise {
+fn expect_promise(reply: Option<Reply>) -> Promise {
     match reply {
         Some(Reply::Promise(promise)) => promise,
         other => panic!("no promise but {other:?}"),
     }
 }
 
-fn refused(reply: Option<Reply>) -> Nack {
+fn expect_nack(reply: Option<Reply>) -> Nack {
     match reply {
         Some(Reply::Nack(nack)) => nack,
         other => panic!("no nack but {other:?}"),

@@ -6,464 +6,476 @@ use std::{
 };
 
 use bytes::Bytes;
-use paxos::{Config, Fate, Mode, Paxos, Request, Slot, Told, Value};
-use protocol::{Desk, Lsn, NodeId, Rng, Time};
-use sim::{Climate, Fault, Plan, World};
+use paxos::{Config, Fate, LocalReply, Mode, Paxos, Request, Slot, Value};
+use protocol::{Lsn, NodeId, RawNode, Rng, Time};
+use sim::{Fault, FaultPlan, LinkProfile, World};
 
 use crate::{
-    group::{Group, fate},
-    weather::judge_validity,
+    random_runs::check_validity,
+    sim_cluster::{SimCluster, fate},
 };
 
 /// One run of a scenario.
-struct Trial {
-    world: World<Group>,
+struct Scenario {
+    world: World<SimCluster>,
     rng: Rng,
-    tickets: u64,
+    last_request_id: u64,
 }
 
-impl Trial {
+impl Scenario {
     fn new(seed: u64, count: u16) -> Self {
-        Self::with(seed, Group::new(count, Mode::Explicit), Climate::calm())
+        Self::with_cluster(seed, SimCluster::new(count, Mode::Explicit), LinkProfile::reliable())
     }
 
-    fn with(seed: u64, group: Group, climate: Climate) -> Self {
-        let mut plan = Plan::calm(seed, Duration::from_secs(3600));
-        plan.climate = climate;
-        let mut world = group.world(plan);
+    fn with_cluster(seed: u64, cluster: SimCluster, profile: LinkProfile) -> Self {
+        let mut plan = FaultPlan::fault_free(seed, Duration::from_secs(3600));
+        plan.profile = profile;
+        let mut world = cluster.into_world(plan);
         world.start();
-        Self { world, rng: Rng::new(seed).fork(9), tickets: 1 }
+        Self { world, rng: Rng::new(seed).fork(9), last_request_id: 1 }
     }
 
-    fn run(&mut self, millis: u64) {
+    fn run_for(&mut self, millis: u64) {
         let end = self.world.now().plus(Duration::from_millis(millis));
         self.world.run_until(end).expect("every invariant holds");
     }
 
-    fn ask(&mut self, node: u16, request: Request) -> u64 {
-        self.tickets += 1;
-        self.world.ask(NodeId(node), self.tickets, request);
-        self.tickets
+    fn submit(&mut self, node: u16, request: Request) -> u64 {
+        self.last_request_id += 1;
+        self.world.submit(NodeId(node), self.last_request_id, request);
+        self.last_request_id
     }
 
-    fn told(&mut self, node: u16, request: Request) -> Told {
-        let ticket = self.ask(node, request);
-        self.run(0);
-        self.world.subject.fates.get(&ticket).cloned().expect("it was answered at once")
+    fn call(&mut self, node: u16, request: Request) -> LocalReply {
+        let request_id = self.submit(node, request);
+        self.run_for(0);
+        self.world.system.replies.get(&request_id).cloned().expect("it was answered at once")
     }
 
     fn start(&mut self, node: u16, slot: u64, text: &str) {
         let value = Bytes::copy_from_slice(text.as_bytes());
-        self.world.subject.started.insert((Slot(slot), value.clone()));
-        self.ask(node, Request::Start(Slot(slot), value));
+        self.world.system.started.insert((Slot(slot), value.clone()));
+        self.submit(node, Request::Start(Slot(slot), value));
     }
 
-    fn fault(&mut self, fault: &Fault) {
-        self.world.fault(fault);
+    fn inject(&mut self, inject: &Fault) {
+        self.world.inject(inject);
     }
 
-    fn split(&mut self, groups: &[&[u16]]) {
+    fn partition(&mut self, groups: &[&[u16]]) {
         let group = |group: &&[u16]| group.iter().copied().map(NodeId).collect();
-        self.fault(&Fault::Partition(groups.iter().map(group).collect()));
+        self.inject(&Fault::Partition(groups.iter().map(group).collect()));
     }
 
-    fn up(&self) -> Vec<u16> {
+    fn live_nodes(&self) -> Vec<u16> {
         self.world.view().cores().map(|(node, _)| node.0).collect()
     }
 
     /// Who knows what was chosen in `slot`.
-    fn knows(&self, slot: u64) -> Vec<(u16, Value)> {
-        let known = self.up().into_iter().filter_map(|node| match fate(&self.world, node, slot) {
-            Fate::Decided(value) => Some((node, value)),
-            Fate::Pending | Fate::Forgotten => None,
-        });
-        known.collect()
+    fn decided_nodes(&self, slot: u64) -> Vec<(u16, Value)> {
+        let decided =
+            self.live_nodes().into_iter().filter_map(|node| match fate(&self.world, node, slot) {
+                Fate::Decided(value) => Some((node, value)),
+                Fate::Pending | Fate::Forgotten => None,
+            });
+        decided.collect()
     }
 
     /// Waits until `count` nodes know `slot`; everybody who does must agree. What it holds.
-    fn learn(&mut self, slot: u64, count: usize, patience: u64) -> String {
-        for _ in 0..=patience / 10 {
-            let known = self.knows(slot);
-            if known.len() >= count {
+    fn wait_decided(&mut self, slot: u64, count: usize, timeout_millis: u64) -> String {
+        for _ in 0..=timeout_millis / 10 {
+            let decided = self.decided_nodes(slot);
+            if decided.len() >= count {
                 let values: BTreeSet<String> =
-                    known.iter().map(|(_, value)| format!("{value:?}")).collect();
+                    decided.iter().map(|(_, value)| format!("{value:?}")).collect();
                 assert!(values.len() == 1, "two values in one slot");
                 return values.into_iter().next().unwrap_or_default().replace('"', "");
             }
-            self.run(10);
+            self.run_for(10);
         }
-        panic!("slot {slot} is known to {:?} only", self.knows(slot))
+        panic!("slot {slot} is known to {:?} only", self.decided_nodes(slot))
     }
 
-    /// As [`learn`](Self::learn), and the value is this one.
-    fn demand_value(&mut self, slot: u64, count: usize, value: &str) {
-        let known = self.learn(slot, count, 10_000);
-        assert!(known == value, "slot {slot} holds {known}, not {value}");
+    /// As [`wait_decided`](Self::wait_decided), and the value is this one.
+    fn expect_decided(&mut self, slot: u64, count: usize, value: &str) {
+        let decided = self.wait_decided(slot, count, 10_000);
+        assert!(decided == value, "slot {slot} holds {decided}, not {value}");
     }
 
-    fn end(self) {
-        judge_validity(&self.world);
+    fn finish(self) {
+        check_validity(&self.world);
     }
 
     fn floor(&self, node: u16) -> u64 {
-        self.world.view().core(NodeId(node)).map_or(0, |core| core.ledger().floor().0)
+        self.world.view().core(NodeId(node)).map_or(0, |core| core.acceptor().floor().0)
     }
 
     /// The bytes of all values that all nodes keep.
-    fn kept(&self) -> usize {
-        let cores = self.world.view();
-        let of = |slots: &paxos::Ledger| -> usize {
-            slots.entries_from(Slot(0)).map(|(_, entry)| entry.value.len()).sum()
+    fn retained_bytes(&self) -> usize {
+        let view = self.world.view();
+        let value_bytes = |acceptor: &paxos::AcceptorState| -> usize {
+            acceptor.entries_from(Slot(0)).map(|(_, entry)| entry.value.len()).sum()
         };
-        cores.cores().map(|(_, core)| of(core.ledger())).sum()
+        view.cores().map(|(_, core)| value_bytes(core.acceptor())).sum()
     }
 }
 
-/// Plays `scenario` with many seeds.
-fn play(count: u16, scenario: impl Fn(&mut Trial)) {
+/// Plays `body` with many seeds.
+fn run_scenario(count: u16, body: impl Fn(&mut Scenario)) {
     sim::seeds(10, |seed| {
-        let mut trial = Trial::new(seed, count);
-        scenario(&mut trial);
-        trial.end();
+        let mut scenario = Scenario::new(seed, count);
+        body(&mut scenario);
+        scenario.finish();
     });
 }
 
-fn lossy() -> Climate {
-    Climate { loss: 140, ..Climate::calm() }
+fn lossy() -> LinkProfile {
+    LinkProfile { loss: 140, ..LinkProfile::reliable() }
 }
 
 #[test]
-fn single_proposer() {
-    play(3, |trial| {
-        trial.start(1, 0, "hello");
-        trial.demand_value(0, 3, "hello");
-    });
-}
-
-#[test]
-fn many_proposers_one_value() {
-    play(3, |trial| {
-        (1..=3).for_each(|node| trial.start(node, 1, "77"));
-        trial.demand_value(1, 3, "77");
+fn value_of_single_proposer_is_chosen() {
+    run_scenario(3, |scenario| {
+        scenario.start(1, 0, "hello");
+        scenario.expect_decided(0, 3, "hello");
     });
 }
 
 #[test]
-fn many_proposers_different_values() {
-    play(3, |trial| {
-        (1..=3).for_each(|node| trial.start(node, 2, &format!("{}", 99 + node)));
-        trial.learn(2, 3, 10_000);
+fn proposers_with_same_value_agree() {
+    run_scenario(3, |scenario| {
+        (1..=3).for_each(|node| scenario.start(node, 1, "77"));
+        scenario.expect_decided(1, 3, "77");
     });
 }
 
 #[test]
-fn out_of_order() {
-    play(3, |trial| {
-        trial.start(1, 7, "700");
-        trial.start(1, 6, "600");
-        trial.start(2, 5, "500");
-        trial.demand_value(7, 3, "700");
-        trial.start(1, 4, "400");
-        trial.start(2, 3, "300");
+fn proposers_with_different_values_agree() {
+    run_scenario(3, |scenario| {
+        (1..=3).for_each(|node| scenario.start(node, 2, &format!("{}", 99 + node)));
+        scenario.wait_decided(2, 3, 10_000);
+    });
+}
+
+#[test]
+fn slots_are_decided_out_of_order() {
+    run_scenario(3, |scenario| {
+        scenario.start(1, 7, "700");
+        scenario.start(1, 6, "600");
+        scenario.start(2, 5, "500");
+        scenario.expect_decided(7, 3, "700");
+        scenario.start(1, 4, "400");
+        scenario.start(2, 3, "300");
         for (slot, value) in [(6, "600"), (5, "500"), (4, "400"), (3, "300")] {
-            trial.demand_value(slot, 3, value);
+            scenario.expect_decided(slot, 3, value);
         }
         for node in 1..=3 {
-            let told = trial.told(node, Request::Bounds);
-            assert!(told == Told::Bounds { min: Slot(0), max: Some(Slot(7)) }, "Max is 7");
+            let reply = scenario.call(node, Request::Bounds);
+            assert!(reply == LocalReply::Bounds { min: Slot(0), max: Some(Slot(7)) }, "Max is 7");
         }
     });
 }
 
 #[test]
 fn deaf_peers_learn_by_their_own_proposals() {
-    play(5, |trial| {
-        trial.start(2, 0, "goodbye");
-        trial.demand_value(0, 5, "goodbye");
-        trial.fault(&Fault::Deaf(NodeId(1)));
-        trial.fault(&Fault::Deaf(NodeId(5)));
-        trial.run(3000);
-        trial.start(2, 1, "old");
-        trial.demand_value(1, 3, "old");
-        trial.run(1000);
-        assert!(trial.knows(1).len() == 3, "exactly three know");
-        for (deaf, know) in [(1, 4), (5, 5)] {
-            trial.start(deaf, 1, &format!("rival {deaf}"));
-            trial.demand_value(1, know, "old");
-            trial.run(1000);
-            assert!(trial.knows(1).len() == know, "nobody else learned");
+    run_scenario(5, |scenario| {
+        scenario.start(2, 0, "goodbye");
+        scenario.expect_decided(0, 5, "goodbye");
+        scenario.inject(&Fault::Deaf(NodeId(1)));
+        scenario.inject(&Fault::Deaf(NodeId(5)));
+        scenario.run_for(3000);
+        scenario.start(2, 1, "old");
+        scenario.expect_decided(1, 3, "old");
+        scenario.run_for(1000);
+        assert!(scenario.decided_nodes(1).len() == 3, "exactly three know");
+        for (deaf, decided_count) in [(1, 4), (5, 5)] {
+            scenario.start(deaf, 1, &format!("rival {deaf}"));
+            scenario.expect_decided(1, decided_count, "old");
+            scenario.run_for(1000);
+            assert!(scenario.decided_nodes(1).len() == decided_count, "nobody else learned");
         }
     });
 }
 
 #[test]
-fn late_peer_learns_the_old_value() {
-    play(5, |trial| {
-        trial.fault(&Fault::Crash(NodeId(1)));
-        trial.fault(&Fault::Crash(NodeId(5)));
-        trial.start(2, 1, "111");
-        trial.demand_value(1, 3, "111");
-        trial.fault(&Fault::Restart(NodeId(1)));
-        trial.start(1, 1, "222");
-        trial.demand_value(1, 4, "111");
+fn restarted_peer_learns_chosen_value() {
+    run_scenario(5, |scenario| {
+        scenario.inject(&Fault::Crash(NodeId(1)));
+        scenario.inject(&Fault::Crash(NodeId(5)));
+        scenario.start(2, 1, "111");
+        scenario.expect_decided(1, 3, "111");
+        scenario.inject(&Fault::Restart(NodeId(1)));
+        scenario.start(1, 1, "222");
+        scenario.expect_decided(1, 4, "111");
     });
 }
 
 #[test]
-fn forgetting_needs_everybody() {
-    play(6, |trial| {
+fn min_advances_only_when_all_nodes_are_done() {
+    run_scenario(6, |scenario| {
         for slot in [0, 1, 2, 6, 7] {
-            trial.start((slot % 6) as u16 + 1, slot, &format!("v{slot}"));
-            trial.learn(slot, 6, 10_000);
+            scenario.start((slot % 6) as u16 + 1, slot, &format!("v{slot}"));
+            scenario.wait_decided(slot, 6, 10_000);
         }
         for node in 1..=6 {
-            assert!((1..=6).all(|node| trial.floor(node) == 0), "Min is 0 until all are done");
-            trial.ask(node, Request::Done(Slot(0)));
+            assert!((1..=6).all(|node| scenario.floor(node) == 0), "Min is 0 until all are done");
+            scenario.submit(node, Request::Done(Slot(0)));
             if node < 6 {
-                trial.ask(node, Request::Done(Slot(1)));
+                scenario.submit(node, Request::Done(Slot(1)));
             }
-            trial.run(200);
+            scenario.run_for(200);
         }
-        (1..=6).for_each(|node| trial.start(node, 7 + u64::from(node), "poke"));
-        let asked = trial.world.now();
-        while (1..=6).any(|node| trial.floor(node) != 1) {
-            assert!(trial.world.now().since(asked) < Duration::from_secs(12), "Min is 1 in 12 s",);
-            trial.run(10);
+        (1..=6).for_each(|node| scenario.start(node, 7 + u64::from(node), "poke"));
+        let started_at = scenario.world.now();
+        while (1..=6).any(|node| scenario.floor(node) != 1) {
+            assert!(
+                scenario.world.now().since(started_at) < Duration::from_secs(12),
+                "Min is 1 in 12 s",
+            );
+            scenario.run_for(10);
         }
-        trial.run(1000);
-        assert!((1..=6).all(|node| trial.floor(node) == 1), "Min stays exactly 1");
+        scenario.run_for(1000);
+        assert!((1..=6).all(|node| scenario.floor(node) == 1), "Min stays exactly 1");
     });
 }
 
 #[test]
 fn forgetting_frees_memory() {
     sim::seeds(1, |seed| {
-        let mut trial = Trial::new(seed, 3);
+        let mut scenario = Scenario::new(seed, 3);
         let big = "x".repeat(1_000_000);
-        (0..10).for_each(|slot| trial.start(slot as u16 % 3 + 1, slot, &big));
-        (0..10).for_each(|slot| drop(trial.learn(slot, 3, 10_000)));
-        assert!(trial.kept() >= 30_000_000);
+        (0..10).for_each(|slot| scenario.start(slot as u16 % 3 + 1, slot, &big));
+        (0..10).for_each(|slot| drop(scenario.wait_decided(slot, 3, 10_000)));
+        assert!(scenario.retained_bytes() >= 30_000_000);
         (1..=3).for_each(|node| {
-            trial.ask(node, Request::Done(Slot(10)));
+            scenario.submit(node, Request::Done(Slot(10)));
         });
-        (0..3).for_each(|slot| trial.start(slot as u16 + 1, 11 + slot, "tiny"));
-        trial.run(3000);
-        assert!((1..=3).all(|node| trial.floor(node) == 11), "Min is 11 everywhere in 3 s");
-        assert!(trial.kept() < 1_000_000, "less than 1 MB is kept");
-        (0..3).for_each(|slot| trial.start(2, slot, "again"));
-        trial.run(1000);
+        (0..3).for_each(|slot| scenario.start(slot as u16 + 1, 11 + slot, "tiny"));
+        scenario.run_for(3000);
+        assert!((1..=3).all(|node| scenario.floor(node) == 11), "Min is 11 everywhere in 3 s");
+        assert!(scenario.retained_bytes() < 1_000_000, "less than 1 MB is kept");
+        (0..3).for_each(|slot| scenario.start(2, slot, "again"));
+        scenario.run_for(1000);
         for slot in 0..3 {
-            let told = trial.told(2, Request::Fate(Slot(slot)));
-            assert!(told == Told::Fate(Fate::Forgotten), "a start below Min has no effect");
+            let reply = scenario.call(2, Request::Fate(Slot(slot)));
+            assert!(reply == LocalReply::Fate(Fate::Forgotten), "a start below Min has no effect");
         }
-        trial.end();
+        scenario.finish();
     });
 }
 
 #[test]
-fn max_outlives_forgetting() {
-    play(3, |trial| {
-        (0..=10).for_each(|slot| trial.start(1, slot, "v"));
-        (0..=10).for_each(|slot| drop(trial.learn(slot, 3, 10_000)));
+fn max_is_kept_after_slots_are_forgotten() {
+    run_scenario(3, |scenario| {
+        (0..=10).for_each(|slot| scenario.start(1, slot, "v"));
+        (0..=10).for_each(|slot| drop(scenario.wait_decided(slot, 3, 10_000)));
         (1..=3).for_each(|node| {
-            trial.ask(node, Request::Done(Slot(10)));
+            scenario.submit(node, Request::Done(Slot(10)));
         });
-        trial.run(1000);
+        scenario.run_for(1000);
         for node in 1..=3 {
-            let told = trial.told(node, Request::Bounds);
-            assert!(told == Told::Bounds { min: Slot(11), max: Some(Slot(10)) }, "Max is 10");
+            let reply = scenario.call(node, Request::Bounds);
+            assert!(
+                reply == LocalReply::Bounds { min: Slot(11), max: Some(Slot(10)) },
+                "Max is 10"
+            );
         }
     });
 }
 
-fn many(trial: &mut Trial, slots: u64, window: u64) {
+fn decide_slots(scenario: &mut Scenario, slots: u64, window: u64) {
     for slot in 0..slots {
         if slot >= window {
-            trial.learn(slot - window, 3, 20_000);
+            scenario.wait_decided(slot - window, 3, 20_000);
         }
-        (1..=3).for_each(|node| trial.start(node, slot, &format!("{slot}-{node}")));
+        (1..=3).for_each(|node| scenario.start(node, slot, &format!("{slot}-{node}")));
     }
-    (0..slots).for_each(|slot| drop(trial.learn(slot, 3, 20_000)));
+    (0..slots).for_each(|slot| drop(scenario.wait_decided(slot, 3, 20_000)));
 }
 
 #[test]
-fn many_instances() {
+fn many_concurrent_instances_are_decided() {
     sim::seeds(10, |seed| {
-        let mut trial = Trial::new(seed, 3);
-        many(&mut trial, 50, 5);
-        trial.end();
-        let group = Group::new(3, Mode::Explicit);
-        let mut trial = Trial::with(seed, group, lossy());
-        many(&mut trial, 50, 3);
-        trial.end();
+        let mut scenario = Scenario::new(seed, 3);
+        decide_slots(&mut scenario, 50, 5);
+        scenario.finish();
+        let cluster = SimCluster::new(3, Mode::Explicit);
+        let mut scenario = Scenario::with_cluster(seed, cluster, lossy());
+        decide_slots(&mut scenario, 50, 3);
+        scenario.finish();
     });
 }
 
 #[test]
-fn partition_decides_nothing() {
-    play(5, |trial| {
-        let before = trial.rng.below(700);
-        trial.run(before);
-        trial.split(&[&[1, 3], &[2, 4], &[5]]);
-        trial.start(2, 1, "111");
-        trial.run(3000);
-        assert!(trial.world.subject.judge.chosen() == 0, "no majority, no decision");
+fn minority_partitions_decide_nothing() {
+    run_scenario(5, |scenario| {
+        let before = scenario.rng.below(700);
+        scenario.run_for(before);
+        scenario.partition(&[&[1, 3], &[2, 4], &[5]]);
+        scenario.start(2, 1, "111");
+        scenario.run_for(3000);
+        assert!(scenario.world.system.checker.chosen_count() == 0, "no majority, no decision");
     });
 }
 
 #[test]
-fn majority_decides_and_rivals_learn() {
-    play(5, |trial| {
-        trial.split(&[&[1, 3], &[2, 4], &[5]]);
-        trial.start(2, 1, "111");
-        trial.run(1000);
-        trial.split(&[&[2, 3, 4], &[1], &[5]]);
-        trial.demand_value(1, 3, "111");
-        trial.start(1, 1, "1000");
-        trial.start(5, 1, "1004");
-        trial.run(500);
-        assert!(trial.knows(1).len() == 3, "the rivals know nothing");
-        trial.fault(&Fault::Heal);
-        trial.demand_value(1, 5, "111");
+fn minority_learns_decision_after_partition_heals() {
+    run_scenario(5, |scenario| {
+        scenario.partition(&[&[1, 3], &[2, 4], &[5]]);
+        scenario.start(2, 1, "111");
+        scenario.run_for(1000);
+        scenario.partition(&[&[2, 3, 4], &[1], &[5]]);
+        scenario.expect_decided(1, 3, "111");
+        scenario.start(1, 1, "1000");
+        scenario.start(5, 1, "1004");
+        scenario.run_for(500);
+        assert!(scenario.decided_nodes(1).len() == 3, "the rivals know nothing");
+        scenario.inject(&Fault::Heal);
+        scenario.expect_decided(1, 5, "111");
     });
 }
 
-fn switching(trial: &mut Trial, rounds: u64, everybody: bool) {
+fn switch_partitions(scenario: &mut Scenario, rounds: u64, all_propose: bool) {
     for round in 0..rounds {
-        trial.split(&[&[1, 2, 3], &[4, 5]]);
+        scenario.partition(&[&[1, 2, 3], &[4, 5]]);
         let majority: Vec<String> = (1..=3).map(|node| format!("{round}-{node}")).collect();
         for node in 1..=5 {
-            if everybody || node == 1 || node == 4 {
-                trial.start(node, round, &format!("{round}-{node}"));
+            if all_propose || node == 1 || node == 4 {
+                scenario.start(node, round, &format!("{round}-{node}"));
             }
         }
-        let value = trial.learn(round, 3, 20_000);
+        let value = scenario.wait_decided(round, 3, 20_000);
         assert!(majority.contains(&value), "the majority's value");
-        assert!(trial.knows(round).len() <= 3, "at most three know before the switch");
-        trial.split(&[&[1, 2], &[3, 4, 5]]);
-        trial.learn(round, 5, 20_000);
+        assert!(scenario.decided_nodes(round).len() <= 3, "at most three know before the switch");
+        scenario.partition(&[&[1, 2], &[3, 4, 5]]);
+        scenario.wait_decided(round, 5, 20_000);
     }
 }
 
 #[test]
-fn one_peer_switches_sides() {
+fn decision_spreads_when_peer_switches_partitions() {
     sim::seeds(10, |seed| {
-        let mut trial = Trial::new(seed, 5);
-        switching(&mut trial, 20, false);
-        trial.end();
+        let mut scenario = Scenario::new(seed, 5);
+        switch_partitions(&mut scenario, 20, false);
+        scenario.finish();
     });
     sim::seeds(10, |seed| {
-        let mut trial = Trial::with(seed, Group::new(5, Mode::Explicit), lossy());
-        switching(&mut trial, 20, true);
-        trial.end();
+        let mut scenario =
+            Scenario::with_cluster(seed, SimCluster::new(5, Mode::Explicit), lossy());
+        switch_partitions(&mut scenario, 20, true);
+        scenario.finish();
     });
 }
 
 /// Real time, so the figure is a percentile and the bound generous for what it measures.
 #[test]
-fn timing_start_returns_at_once() {
+fn timing_start_returns_immediately() {
     let members = (1..=5).map(NodeId).collect();
     let config = Config::explicit(NodeId(1), members);
     let core = Paxos::recover(config, 1, Slot(0), []).expect("sound knobs");
-    let mut desk = Desk::new(NodeId(1), core, Lsn(0));
-    desk.wake(Time(0));
-    let mut took: Vec<Duration> = (0..1000)
+    let mut raw_node = RawNode::new(NodeId(1), core, Lsn(0));
+    raw_node.wake(Time(0));
+    let mut latencies: Vec<Duration> = (0..1000)
         .map(|slot| {
             let value = Bytes::from_static(b"nobody is there to hear it");
             let before = Instant::now();
-            desk.request(Time(slot), slot, None, Request::Start(Slot(slot), value));
-            desk.request(Time(slot), slot + 5000, None, Request::Fate(Slot(slot)));
+            raw_node.on_request(Time(slot), slot, None, Request::Start(Slot(slot), value));
+            raw_node.on_request(Time(slot), slot + 5000, None, Request::Fate(Slot(slot)));
             before.elapsed()
         })
         .collect();
-    took.sort_unstable();
-    let answers = std::iter::from_fn(|| desk.next_word()).count() as u64;
-    assert_eq!(answers, 2000, "each is answered in its own step, with all peers gone");
-    assert!(took[990] < Duration::from_millis(1), "99 of 100 took up to {:?}", took[990]);
+    latencies.sort_unstable();
+    let replies = std::iter::from_fn(|| raw_node.next_action()).count() as u64;
+    assert_eq!(replies, 2000, "each is answered in its own step, with all peers gone");
+    assert!(latencies[990] < Duration::from_millis(1), "99 of 100 took up to {:?}", latencies[990]);
 }
 
 /// Rounds of: the leader proposes, then is cut off or loses power before it may have told anybody.
-fn depose_leaders(trial: &mut Trial, rounds: u64) {
+fn depose_leaders(scenario: &mut Scenario, rounds: u64) {
     for round in 0..rounds {
         let leader =
-            trial.world.view().cores().find(|(_, core)| core.leads()).map(|(node, _)| node);
+            scenario.world.view().cores().find(|(_, core)| core.is_leader()).map(|(node, _)| node);
         if let Some(node) = leader {
-            trial.world.subject.proposed.insert(Bytes::from(format!("r{round}")));
-            trial.ask(node.0, Request::Append(Bytes::from(format!("r{round}"))));
+            scenario.world.system.proposed.insert(Bytes::from(format!("r{round}")));
+            scenario.submit(node.0, Request::Append(Bytes::from(format!("r{round}"))));
         }
-        let pause = if trial.rng.chance(100) { trial.rng.below(500) } else { trial.rng.below(13) };
-        trial.run(pause);
+        let pause =
+            if scenario.rng.chance(100) { scenario.rng.below(500) } else { scenario.rng.below(13) };
+        scenario.run_for(pause);
         if let Some(node) = leader {
-            if trial.rng.chance(500) {
-                trial.fault(&Fault::Crash(node));
+            if scenario.rng.chance(500) {
+                scenario.inject(&Fault::Crash(node));
             } else {
                 for other in (1..=5).map(NodeId) {
-                    trial.fault(&Fault::Cut(node, other));
-                    trial.fault(&Fault::Cut(other, node));
+                    scenario.inject(&Fault::Cut(node, other));
+                    scenario.inject(&Fault::Cut(other, node));
                 }
             }
         }
-        let up = trial.world.view().cores().count();
-        if up < 3 || trial.rng.chance(300) {
-            let node = NodeId(1 + trial.rng.below(5) as u16);
-            trial.fault(&Fault::Restart(node));
+        let live_count = scenario.world.view().cores().count();
+        if live_count < 3 || scenario.rng.chance(300) {
+            let node = NodeId(1 + scenario.rng.below(5) as u16);
+            scenario.inject(&Fault::Restart(node));
             (1..=5).for_each(|node| {
-                if up < 3 {
-                    trial.fault(&Fault::Restart(NodeId(node)))
+                if live_count < 3 {
+                    scenario.inject(&Fault::Restart(NodeId(node)))
                 }
             });
         }
-        if trial.rng.chance(400) {
-            trial.fault(&Fault::Heal);
+        if scenario.rng.chance(400) {
+            scenario.inject(&Fault::Heal);
         }
-        let pause = trial.rng.below(300);
-        trial.run(pause);
+        let pause = scenario.rng.below(300);
+        scenario.run_for(pause);
     }
-    trial.world.calm();
-    trial.run(10_000);
-    let settled: Vec<Slot> =
-        trial.world.view().cores().map(|(_, core)| core.ledger().settled()).collect();
-    assert!(settled.iter().all(|slot| *slot == settled[0]), "all agree after healing");
+    scenario.world.heal_all();
+    scenario.run_for(10_000);
+    let committed: Vec<Slot> =
+        scenario.world.view().cores().map(|(_, core)| core.acceptor().committed()).collect();
+    assert!(committed.iter().all(|slot| *slot == committed[0]), "all agree after healing");
 }
 
-fn jumpy() -> Group {
-    let mut group = Group::new(5, Mode::Append);
-    group.timeout = Some(Duration::from_millis(60));
-    group
+fn cluster_with_short_timeout() -> SimCluster {
+    let mut cluster = SimCluster::new(5, Mode::Append);
+    cluster.election_timeout = Some(Duration::from_millis(60));
+    cluster
 }
 
 /// Figure 8 of the Raft paper.
 #[test]
-fn value_of_a_deposed_leader_is_never_replaced_once_chosen() {
+fn chosen_value_survives_leader_changes() {
     let mut takeovers = 0;
-    let far = (Duration::from_micros(40), Duration::from_millis(30));
-    let reordering = Climate { delay: far, stragglers: 60, duplication: 50, ..Climate::calm() };
-    for climate in [Climate::calm(), reordering] {
+    let delay = (Duration::from_micros(40), Duration::from_millis(30));
+    let reordering =
+        LinkProfile { delay, stragglers: 60, duplication: 50, ..LinkProfile::reliable() };
+    for profile in [LinkProfile::reliable(), reordering] {
         sim::seeds(10, |seed| {
             let rounds = if seed.is_multiple_of(100) { 1000 } else { 50 };
-            let mut trial = Trial::with(seed, jumpy(), climate.clone());
-            depose_leaders(&mut trial, rounds);
-            takeovers += trial.world.subject.judge.takeovers;
-            trial.end();
+            let mut scenario =
+                Scenario::with_cluster(seed, cluster_with_short_timeout(), profile.clone());
+            depose_leaders(&mut scenario, rounds);
+            takeovers += scenario.world.system.checker.takeovers;
+            scenario.finish();
         });
     }
     assert!(takeovers > 0 || sim::is_replay(), "no value of an earlier leader was taken over");
 }
 
 #[test]
-fn group_of_one() {
-    let mut trial = Trial::with(0, Group::new(1, Mode::Append), Climate::calm());
-    trial.run(100);
+fn single_node_commits_without_messages() {
+    let mut scenario =
+        Scenario::with_cluster(0, SimCluster::new(1, Mode::Append), LinkProfile::reliable());
+    scenario.run_for(100);
     for number in 0..100 {
-        let records = trial.world.durable(NodeId(1));
+        let records = scenario.world.durable_count(NodeId(1));
         let command = Bytes::from(format!("c{number}"));
-        trial.world.subject.proposed.insert(command.clone());
-        trial.ask(1, Request::Append(command));
-        trial.run(2);
-        assert!(trial.world.durable(NodeId(1)) == records + 1, "one record each");
-        let chosen = trial.world.subject.judge.chosen();
+        scenario.world.system.proposed.insert(command.clone());
+        scenario.submit(1, Request::Append(command));
+        scenario.run_for(2);
+        assert!(scenario.world.durable_count(NodeId(1)) == records + 1, "one record each");
+        let chosen = scenario.world.system.checker.chosen_count();
         assert!(chosen == number + 1, "each command is decided in one local step");
     }
-    assert!(trial.world.messages == 0, "nobody else is asked");
-    trial.end();
+    assert!(scenario.world.messages == 0, "nobody else is asked");
+    scenario.finish();
 }

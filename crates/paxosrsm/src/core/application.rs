@@ -4,117 +4,124 @@
 //! machines.
 
 use bytes::Bytes;
-use protocol::{Caller, Time};
+use protocol::{Responder, Time};
 
 use super::Restored;
-use crate::{Ask, Coded, Image, Index, StateMachine, Turn, Usher};
+use crate::{ClientRequest, Codec, Index, LazySnapshot, Scheduled, Scheduler, StateMachine};
 
 /// A caller and its encoded result, which is `None` if its request could not be decoded.
-pub(super) type Outcome = (Caller, Option<Bytes>);
+pub(super) type Completion = (Responder, Option<Bytes>);
 
-/// What a replica needs of a [`StateMachine`] and its [`Usher`]; the methods are described there.
+/// What a replica needs of a [`StateMachine`] and its [`Scheduler`]; the methods are described there.
 pub trait Application {
     fn cached_response(&self, command: &Bytes) -> Option<Bytes>;
     /// Returns the request if it may enter the agreement now.
-    fn admit(&mut self, caller: Caller, ask: Ask) -> Option<(Caller, Bytes)>;
-    fn apply(&mut self, caller: Option<Caller>, command: &Bytes) -> Option<Outcome>;
-    fn query(&mut self, caller: Caller, query: &Bytes) -> Option<Outcome>;
-    fn freeze(&self) -> Image;
-    fn freed(&mut self) -> u64;
+    fn admit(&mut self, responder: Responder, request: ClientRequest)
+    -> Option<(Responder, Bytes)>;
+    fn apply(&mut self, responder: Option<Responder>, command: &Bytes) -> Option<Completion>;
+    fn query(&mut self, responder: Responder, query: &Bytes) -> Option<Completion>;
+    fn snapshot(&self) -> LazySnapshot;
+    fn take_freed_bytes(&mut self) -> u64;
     /// What a snapshot covers, if it is intact and of this state machine.
-    fn verify(&self, image: &Bytes) -> Option<Index>;
+    fn verify_snapshot(&self, snapshot: &Bytes) -> Option<Index>;
     /// Replaces the state with a snapshot that is ahead of `applied`.
-    fn install(&mut self, image: &Bytes, applied: Index) -> Option<Restored<()>>;
-    fn clock(&mut self, now: Time);
+    fn install_snapshot(&mut self, snapshot: &Bytes, applied: Index) -> Option<Restored<()>>;
+    fn tick(&mut self, now: Time);
     fn deadline(&self) -> Option<Time>;
-    fn begin(&mut self);
-    fn end(&mut self) -> Vec<Caller>;
-    fn has_turn(&self) -> bool;
-    fn turn(&mut self) -> Option<Turn>;
-    fn notice(&mut self) -> Option<Bytes>;
+    fn on_leader_start(&mut self);
+    fn on_leader_stop(&mut self) -> Vec<Responder>;
+    fn has_scheduled(&self) -> bool;
+    fn next_scheduled(&mut self) -> Option<Scheduled>;
+    fn next_notification(&mut self) -> Option<Bytes>;
 }
 
 /// The [`Application`] of a state machine whose type is known.
 #[derive(Debug)]
-pub struct Typed<M: StateMachine> {
+pub struct TypedApplication<M: StateMachine> {
     pub(super) machine: M,
-    usher: M::Usher,
+    scheduler: M::Scheduler,
 }
 
-impl<M: StateMachine> Typed<M> {
+impl<M: StateMachine> TypedApplication<M> {
     pub(crate) fn boxed(machine: M) -> Box<Self> {
-        Box::new(Self { machine, usher: M::Usher::default() })
+        Box::new(Self { machine, scheduler: M::Scheduler::default() })
     }
 }
 
-impl<M: StateMachine> Application for Typed<M> {
+impl<M: StateMachine> Application for TypedApplication<M> {
     fn cached_response(&self, command: &Bytes) -> Option<Bytes> {
         Some(self.machine.cached_response(command)?.to_bytes())
     }
 
-    fn admit(&mut self, caller: Caller, ask: Ask) -> Option<(Caller, Bytes)> {
-        match ask.changes {
-            true => self.usher.comes(&self.machine, caller, ask.bytes),
-            false => self.usher.asks(&self.machine, caller, ask.bytes),
+    fn admit(
+        &mut self,
+        responder: Responder,
+        request: ClientRequest,
+    ) -> Option<(Responder, Bytes)> {
+        match request.is_command {
+            true => self.scheduler.on_command(&self.machine, responder, request.bytes),
+            false => self.scheduler.on_query(&self.machine, responder, request.bytes),
         }
     }
 
-    fn apply(&mut self, caller: Option<Caller>, command: &Bytes) -> Option<Outcome> {
-        let Some(decoded) = M::Command::decode(command) else { return Some((caller?, None)) };
+    fn apply(&mut self, responder: Option<Responder>, command: &Bytes) -> Option<Completion> {
+        let Some(decoded) = M::Command::decode(command) else { return Some((responder?, None)) };
         let response = self.machine.apply(decoded);
-        let (caller, response) = self.usher.ended(&self.machine, caller?, command, response)?;
-        Some((caller, Some(response.to_bytes())))
+        let (responder, response) =
+            self.scheduler.on_applied(&self.machine, responder?, command, response)?;
+        Some((responder, Some(response.to_bytes())))
     }
 
-    fn query(&mut self, caller: Caller, query: &Bytes) -> Option<Outcome> {
-        let Some(decoded) = M::Query::decode(query) else { return Some((caller, None)) };
-        let answer = self.machine.query(decoded);
-        let (caller, answer) = self.usher.answered(&self.machine, caller, query, answer)?;
-        Some((caller, Some(answer.to_bytes())))
+    fn query(&mut self, responder: Responder, query: &Bytes) -> Option<Completion> {
+        let Some(decoded) = M::Query::decode(query) else { return Some((responder, None)) };
+        let result = self.machine.query(decoded);
+        let (responder, result) =
+            self.scheduler.on_query_result(&self.machine, responder, query, result)?;
+        Some((responder, Some(result.to_bytes())))
     }
 
-    fn freeze(&self) -> Image {
-        self.machine.freeze()
+    fn snapshot(&self) -> LazySnapshot {
+        self.machine.snapshot()
     }
 
-    fn freed(&mut self) -> u64 {
-        self.machine.freed()
+    fn take_freed_bytes(&mut self) -> u64 {
+        self.machine.take_freed_bytes()
     }
 
-    fn verify(&self, image: &Bytes) -> Option<Index> {
-        Some(Restored::<M>::open(image)?.applied)
+    fn verify_snapshot(&self, snapshot: &Bytes) -> Option<Index> {
+        Some(Restored::<M>::from_snapshot(snapshot)?.applied)
     }
 
-    fn install(&mut self, image: &Bytes, applied: Index) -> Option<Restored<()>> {
-        let restored = Restored::open(image).filter(|it| it.applied > applied)?;
+    fn install_snapshot(&mut self, snapshot: &Bytes, applied: Index) -> Option<Restored<()>> {
+        let restored = Restored::from_snapshot(snapshot).filter(|it| it.applied > applied)?;
         Some(restored.map(|machine| self.machine = machine))
     }
 
-    fn clock(&mut self, now: Time) {
-        self.usher.clock(now, &self.machine);
+    fn tick(&mut self, now: Time) {
+        self.scheduler.tick(now, &self.machine);
     }
 
     fn deadline(&self) -> Option<Time> {
-        self.usher.deadline()
+        self.scheduler.deadline()
     }
 
-    fn begin(&mut self) {
-        self.usher.begin(&self.machine);
+    fn on_leader_start(&mut self) {
+        self.scheduler.on_leader_start(&self.machine);
     }
 
-    fn end(&mut self) -> Vec<Caller> {
-        self.usher.end()
+    fn on_leader_stop(&mut self) -> Vec<Responder> {
+        self.scheduler.on_leader_stop()
     }
 
-    fn has_turn(&self) -> bool {
-        self.usher.has_turn()
+    fn has_scheduled(&self) -> bool {
+        self.scheduler.has_scheduled()
     }
 
-    fn turn(&mut self) -> Option<Turn> {
-        self.usher.turn()
+    fn next_scheduled(&mut self) -> Option<Scheduled> {
+        self.scheduler.next_scheduled()
     }
 
-    fn notice(&mut self) -> Option<Bytes> {
-        self.usher.notice()
+    fn next_notification(&mut self) -> Option<Bytes> {
+        self.scheduler.next_notification()
     }
 }

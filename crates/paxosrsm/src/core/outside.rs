@@ -6,62 +6,64 @@ use protocol::{Effects, Time};
 
 use super::{Application, ReplicaCore};
 use crate::{
-    agreement::{Agreement, Refused},
-    message::{Done, Output},
-    usher::Turn,
+    agreement::{Consensus, RequestError},
+    message::{ClientReply, Output},
+    scheduler::Scheduled,
 };
 
 /// How long somebody waits whose turn comes at the end of a wake.
-const A_MOMENT: Duration = Duration::from_micros(1);
+const NEXT_STEP_DELAY: Duration = Duration::from_micros(1);
 
-impl<A: Agreement, S: Application + ?Sized> ReplicaCore<A, S> {
-    fn leads(&self) -> bool {
-        self.agreement.leader() == Some(self.config.me)
+impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
+    fn is_leader(&self) -> bool {
+        self.consensus.leader() == Some(self.config.me)
     }
 
     /// If this replica leads no longer, everybody who waits hears of it.
-    fn look_who_leads(&mut self, fx: &mut Effects<Self>) {
-        if self.leads() == self.led {
+    fn check_leadership(&mut self, fx: &mut Effects<Self>) {
+        if self.is_leader() == self.was_leader {
             return;
         }
-        self.led = !self.led;
-        if self.led {
-            return self.machine.begin();
+        self.was_leader = !self.was_leader;
+        if self.was_leader {
+            return self.application.on_leader_start();
         }
-        let leader = self.agreement.leader();
-        for caller in self.machine.end() {
-            fx.answer_free(caller, Refused::NotLeading(leader));
+        let leader = self.consensus.leader();
+        for responder in self.application.on_leader_stop() {
+            fx.reply_immediately(responder, RequestError::NotLeader(leader));
         }
     }
 
     /// Those whose turn has come go in.
-    pub(super) fn turns(&mut self, now: Time, fx: &mut Effects<Self>) {
-        self.look_who_leads(fx);
-        self.turns_at = None;
-        while let Some(turn) = self.machine.turn() {
-            match turn {
-                Turn::Propose(caller, command) => {
-                    self.wish(now, caller, paxos::Request::Propose(command), fx);
+    pub(super) fn run_scheduled(&mut self, now: Time, fx: &mut Effects<Self>) {
+        self.check_leadership(fx);
+        self.scheduled_due = None;
+        while let Some(scheduled) = self.application.next_scheduled() {
+            match scheduled {
+                Scheduled::Propose(responder, command) => {
+                    self.request_consensus(now, responder, paxos::Request::Propose(command), fx);
                 }
-                Turn::Ask(caller, question) => {
-                    self.wish(now, caller, paxos::Request::Ask(question), fx)
+                Scheduled::Query(responder, query) => {
+                    self.request_consensus(now, responder, paxos::Request::ReadIndex(query), fx)
                 }
-                Turn::Show(caller, question) => self.show(caller, &question, fx),
-                Turn::Answer(caller, answer) => fx.answer_free(caller, Done::here(answer)),
-                Turn::SendAway(caller) => fx.answer_free(caller, Refused::Busy),
+                Scheduled::AnswerNow(responder, query) => self.run_query(responder, &query, fx),
+                Scheduled::Reply(responder, result) => {
+                    fx.reply_immediately(responder, ClientReply::local(result))
+                }
+                Scheduled::Reject(responder) => fx.reply_immediately(responder, RequestError::Busy),
             }
         }
-        while let Some(notice) = self.machine.notice() {
-            fx.output_free(Output::Notice(notice));
+        while let Some(notification) = self.application.next_notification() {
+            fx.output_immediately(Output::Notification(notification));
         }
     }
 
     /// The end of a step that was a wake: whoever has his turn now comes in the next one. An agreement
     /// that has just gathered what came would want to be woken for him at once.
-    pub(super) fn turns_later(&mut self, now: Time, fx: &mut Effects<Self>) {
-        self.look_who_leads(fx);
-        if self.turns_at.is_none() && self.machine.has_turn() {
-            self.turns_at = Some(now.plus(A_MOMENT));
+    pub(super) fn defer_scheduled(&mut self, now: Time, fx: &mut Effects<Self>) {
+        self.check_leadership(fx);
+        if self.scheduled_due.is_none() && self.application.has_scheduled() {
+            self.scheduled_due = Some(now.plus(NEXT_STEP_DELAY));
         }
     }
 }

@@ -13,62 +13,62 @@ use std::{
 };
 
 use bytes::Bytes;
-use protocol::{CallId, Caller, Effects, NodeId, Time, planted};
-use wal::snapshots::{Header, MAX_SNAPSHOT};
+use protocol::{CallId, Effects, NodeId, Responder, Time, mutants};
+use wal::snapshots::{Header, MAX_SNAPSHOT_LEN};
 
 use super::{Application, ReplicaCore, Restored};
 use crate::{
-    agreement::{Agreement, Index, Refused},
-    machine::{Image, Reader, StateMachine},
-    message::{CHUNK, Chunk, Output, Piece, Request, Taken},
+    agreement::{Consensus, Index, RequestError},
+    message::{ChunkRequest, MAX_CHUNK_BYTES, Output, Request, SnapshotChunk, SnapshotReply},
+    state_machine::{LazySnapshot, Reader, StateMachine},
 };
 
 /// Pieces being read from disk for peers at a time.
-const MAX_LOADS: usize = 16;
+const MAX_CHUNK_LOADS: usize = 16;
 
 /// Where a replica stands with snapshots.
 #[derive(Debug)]
-pub(super) struct Snapshots {
+pub(super) struct SnapshotState {
     /// The latest that is durable; what is asked of it; and the one before it.
     durable: Index,
     previous: Index,
     size: u64,
     /// The size of the one being written, noted by whoever writes it and looked at when it is
     /// reported durable.
-    written: Arc<AtomicU64>,
+    written_size: Arc<AtomicU64>,
     /// One is being written.
     writing: Option<Index>,
-    bytes_since: u64,
+    applied_bytes: u64,
     /// Bytes freed since the latest one began: it may hold them, and the next one will not.
-    freed_since: u64,
-    loads: BTreeMap<u64, (Caller, Chunk)>,
-    next_load: u64,
-    pull: Option<Pull>,
+    freed_bytes: u64,
+    loads: BTreeMap<u64, (Responder, ChunkRequest)>,
+    last_load_id: u64,
+    download: Option<Download>,
     /// Complete, being written: installed when it is durable.
     installing: Option<(Index, Bytes)>,
 }
 
 /// A transfer under way.
 #[derive(Debug)]
-struct Pull {
+struct Download {
     upto: Index,
     bytes: Vec<u8>,
     call: Option<CallId>,
 }
 
-impl Snapshots {
+impl SnapshotState {
     pub(super) fn new(durable: Index, size: u64) -> Self {
         Self {
             durable,
             previous: durable,
             size,
-            written: Arc::default(),
+            written_size: Arc::default(),
             writing: None,
-            bytes_since: 0,
-            freed_since: 0,
+            applied_bytes: 0,
+            freed_bytes: 0,
             loads: BTreeMap::new(),
-            next_load: 0,
-            pull: None,
+            last_load_id: 0,
+            download: None,
             installing: None,
         }
     }
@@ -79,181 +79,189 @@ impl Snapshots {
 }
 
 /// The version of a snapshot's payload, and its first byte. Other versions are refused.
-const FORM: u8 = 2;
+const FORMAT_VERSION: u8 = 2;
 
-/// Builds a snapshot file, whose payload is [`FORM`], the fingerprint of all applied commands, and
+/// Builds a snapshot file, whose payload is [`FORMAT_VERSION`], the fingerprint of all applied commands, and
 /// the state machine.
-fn seal(applied: Index, chain: u64, machine: Image) -> Vec<u8> {
-    let index = applied.0 + u64::from(planted::is("snapshot-off-by-one"));
-    Header { index, exported_from: None }.seal(&[&[FORM], &chain.to_le_bytes(), &machine.write()])
+fn encode_snapshot(applied: Index, applied_hash: u64, machine: LazySnapshot) -> Vec<u8> {
+    let index = applied.0 + u64::from(mutants::is_enabled("snapshot-off-by-one"));
+    Header { index, exported_from: None }.encode(&[
+        &[FORMAT_VERSION],
+        &applied_hash.to_le_bytes(),
+        &machine.into_bytes(),
+    ])
 }
 
 impl<M: StateMachine> Restored<M> {
     /// Builds the snapshot file of this state.
-    pub fn to_image(&self) -> Vec<u8> {
-        seal(self.applied, self.chain, self.machine.freeze())
+    pub fn to_snapshot(&self) -> Vec<u8> {
+        encode_snapshot(self.applied, self.applied_hash, self.machine.snapshot())
     }
 
     /// What a snapshot holds; `None` if these bytes are not a whole snapshot of this machine.
     #[must_use]
-    pub fn open(image: &Bytes) -> Option<Self> {
-        let (header, payload) = Header::verify(image).ok()?;
-        let body = image.slice_ref(payload);
+    pub fn from_snapshot(snapshot: &Bytes) -> Option<Self> {
+        let (header, payload) = Header::verify(snapshot).ok()?;
+        let body = snapshot.slice_ref(payload);
         let mut reader = Reader::new(&body);
-        if reader.u8()? != FORM {
+        if reader.u8()? != FORMAT_VERSION {
             return None;
         }
-        let (applied, chain) = (Index(header.index), reader.u64()?);
-        let machine = M::restore(&reader.rest())?;
-        Some(Self { machine, applied, chain, size: image.len() as u64 })
+        let (applied, applied_hash) = (Index(header.index), reader.u64()?);
+        let machine = M::restore(&reader.remaining())?;
+        Some(Self { machine, applied, applied_hash, size: snapshot.len() as u64 })
     }
 }
 
-impl<A: Agreement, S: Application + ?Sized> ReplicaCore<A, S> {
+impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
     /// So many bytes of commands were applied: time for a snapshot?
-    pub(super) fn applied_bytes(&mut self, bytes: u64, fx: &mut Effects<Self>) {
-        let freed = self.machine.freed();
+    pub(super) fn maybe_snapshot(&mut self, bytes: u64, fx: &mut Effects<Self>) {
+        let freed = self.application.take_freed_bytes();
         self.snapshots.size = self.snapshots.size.saturating_sub(freed);
-        self.snapshots.freed_since += freed;
-        self.snapshots.bytes_since += bytes + freed;
-        let enough = self.config.snapshot_bytes.max(self.snapshots.size);
+        self.snapshots.freed_bytes += freed;
+        self.snapshots.applied_bytes += bytes + freed;
+        let threshold = self.config.snapshot_bytes.max(self.snapshots.size);
         // Replicas apply the same bytes; each waits a little longer than its neighbour, so that
         // they do not all write a snapshot at the same moment.
-        let later = u64::from(self.config.me.0.wrapping_sub(1) % 4);
-        let enough = enough.saturating_add(enough / 8 * later);
-        if self.snapshots.bytes_since < enough || self.snapshots.writing.is_some() {
+        let stagger = u64::from(self.config.me.0.wrapping_sub(1) % 4);
+        let threshold = threshold.saturating_add(threshold / 8 * stagger);
+        if self.snapshots.applied_bytes < threshold || self.snapshots.writing.is_some() {
             return;
         }
-        self.begin_snapshot(fx);
+        self.start_snapshot(fx);
     }
 
     /// Somebody in this process wants a snapshot of at least so much.
-    pub(super) fn want_snapshot(
+    pub(super) fn on_snapshot_request(
         &mut self,
-        caller: Caller,
+        responder: Responder,
         covering: Index,
         fx: &mut Effects<Self>,
     ) {
         if covering <= self.snapshots.durable {
-            return fx.answer_free(caller, Taken(Some(self.snapshots.durable)));
+            return fx.reply_immediately(responder, SnapshotReply(Some(self.snapshots.durable)));
         }
         if covering <= self.applied && self.snapshots.writing.is_none() {
-            self.begin_snapshot(fx);
+            self.start_snapshot(fx);
         }
-        fx.answer_free(caller, Taken(None));
+        fx.reply_immediately(responder, SnapshotReply(None));
     }
 
-    fn begin_snapshot(&mut self, fx: &mut Effects<Self>) {
-        let (upto, chain, machine) = (self.applied, self.chain, self.machine.freeze());
-        self.snapshots.bytes_since = 0;
-        self.snapshots.freed_since = 0;
+    fn start_snapshot(&mut self, fx: &mut Effects<Self>) {
+        let (upto, applied_hash, machine) =
+            (self.applied, self.applied_hash, self.application.snapshot());
+        self.snapshots.applied_bytes = 0;
+        self.snapshots.freed_bytes = 0;
         self.snapshots.writing = Some(upto);
-        let written = Arc::clone(&self.snapshots.written);
-        let image = Image::new(move || {
-            let image = seal(upto, chain, machine);
-            written.store(image.len() as u64, Relaxed);
-            image
+        let written_size = Arc::clone(&self.snapshots.written_size);
+        let snapshot = LazySnapshot::new(move || {
+            let snapshot = encode_snapshot(upto, applied_hash, machine);
+            written_size.store(snapshot.len() as u64, Relaxed);
+            snapshot
         });
-        fx.output_free(Output::Save { upto, image });
-        if planted::is("log-shortened-before-snapshot") {
-            fx.send(self.config.me, Request::Engine(paxos::Request::Compact(upto).into()));
+        fx.output_immediately(Output::SaveSnapshot { upto, snapshot });
+        if mutants::is_enabled("log-shortened-before-snapshot") {
+            fx.send(self.config.me, Request::Consensus(paxos::Request::Compact(upto).into()));
         }
     }
 
     /// A snapshot is durable now, or could not be written.
-    pub(super) fn saved(
+    pub(super) fn on_snapshot_saved(
         &mut self,
         now: Time,
-        caller: Caller,
+        responder: Responder,
         upto: Index,
-        written: bool,
+        is_durable: bool,
         fx: &mut Effects<Self>,
     ) {
         if self.snapshots.writing == Some(upto) {
             self.snapshots.writing = None;
         }
         let installing = self.snapshots.installing.take_if(|(index, _)| *index == upto);
-        if !written || upto <= self.snapshots.durable {
-            return fx.answer_free(caller, Refused::Busy);
+        if !is_durable || upto <= self.snapshots.durable {
+            return fx.reply_immediately(responder, RequestError::Busy);
         }
         self.snapshots.previous = self.snapshots.durable;
         self.snapshots.durable = upto;
-        let Some((_, image)) = installing else {
-            let (written, freed) = (&self.snapshots.written, self.snapshots.freed_since);
+        let Some((_, snapshot)) = installing else {
+            let (written, freed) = (&self.snapshots.written_size, self.snapshots.freed_bytes);
             self.snapshots.size = written.load(Relaxed).saturating_sub(freed);
             if freed > 0 {
                 // Whoever has freed all that it had may never apply anything again.
-                self.applied_bytes(0, fx);
+                self.maybe_snapshot(0, fx);
             }
-            return self.wish(now, caller, paxos::Request::Compact(upto), fx);
+            return self.request_consensus(now, responder, paxos::Request::Compact(upto), fx);
         };
-        self.snapshots.size = image.len() as u64;
-        let Some(restored) = self.machine.install(&image, self.applied) else {
-            return fx.answer_free(caller, Refused::Busy);
+        self.snapshots.size = snapshot.len() as u64;
+        let Some(restored) = self.application.install_snapshot(&snapshot, self.applied) else {
+            return fx.reply_immediately(responder, RequestError::Busy);
         };
         self.applied = restored.applied;
-        self.chain = restored.chain;
-        fx.output_free(Output::Installed(upto));
-        self.wish(now, caller, paxos::Request::Install(upto), fx);
+        self.applied_hash = restored.applied_hash;
+        fx.output_immediately(Output::SnapshotInstalled(upto));
+        self.request_consensus(now, responder, paxos::Request::Install(upto), fx);
     }
 
     /// What this replica lacks is gone from every log: pull a snapshot.
-    pub(super) fn need_snapshot(&mut self, from: NodeId, upto: Index, fx: &mut Effects<Self>) {
+    pub(super) fn on_need_snapshot(&mut self, from: NodeId, upto: Index, fx: &mut Effects<Self>) {
         if upto <= self.applied || self.snapshots.installing.is_some() {
             return;
         }
-        match &mut self.snapshots.pull {
-            Some(pull) if pull.call.is_some() => {}
-            Some(pull) if pull.upto == upto => {
-                let offset = pull.bytes.len() as u64;
-                pull.call = Some(fx.send_free(from, Chunk { upto, offset }));
+        match &mut self.snapshots.download {
+            Some(download) if download.call.is_some() => {}
+            Some(download) if download.upto == upto => {
+                let offset = download.bytes.len() as u64;
+                download.call = Some(fx.send_immediately(from, ChunkRequest { upto, offset }));
             }
-            pull => {
-                let call = Some(fx.send_free(from, Chunk { upto, offset: 0 }));
-                *pull = Some(Pull { upto, bytes: Vec::new(), call });
+            download => {
+                let call = Some(fx.send_immediately(from, ChunkRequest { upto, offset: 0 }));
+                *download = Some(Download { upto, bytes: Vec::new(), call });
             }
         }
     }
 
     /// A piece came.
-    pub(super) fn piece(
+    pub(super) fn on_chunk(
         &mut self,
         from: NodeId,
         call: CallId,
-        piece: Piece,
+        chunk: SnapshotChunk,
         fx: &mut Effects<Self>,
     ) {
-        let Some(pull) = self.snapshots.pull.as_mut().filter(|pull| pull.call == Some(call)) else {
+        let Some(download) =
+            self.snapshots.download.as_mut().filter(|download| download.call == Some(call))
+        else {
             return;
         };
-        pull.call = None;
-        let fits = piece.upto == pull.upto && piece.offset == pull.bytes.len() as u64;
-        if !fits || piece.bytes.is_empty() || piece.total > MAX_SNAPSHOT {
+        download.call = None;
+        let is_expected =
+            chunk.upto == download.upto && chunk.offset == download.bytes.len() as u64;
+        if !is_expected || chunk.bytes.is_empty() || chunk.total > MAX_SNAPSHOT_LEN {
             // That snapshot is gone there; the agreement will name another.
-            self.snapshots.pull = None;
+            self.snapshots.download = None;
             return;
         }
-        pull.bytes.extend_from_slice(&piece.bytes);
-        let (upto, offset) = (pull.upto, pull.bytes.len() as u64);
-        if offset < piece.total {
-            pull.call = Some(fx.send_free(from, Chunk { upto, offset }));
+        download.bytes.extend_from_slice(&chunk.bytes);
+        let (upto, offset) = (download.upto, download.bytes.len() as u64);
+        if offset < chunk.total {
+            download.call = Some(fx.send_immediately(from, ChunkRequest { upto, offset }));
             return;
         }
-        let Some(pull) = self.snapshots.pull.take() else { return };
-        let image = Bytes::from(pull.bytes);
+        let Some(download) = self.snapshots.download.take() else { return };
+        let snapshot = Bytes::from(download.bytes);
         // Checked before it is written: what was pulled is whole, and ours.
-        if self.machine.verify(&image) == Some(upto) {
-            self.snapshots.installing = Some((upto, image.clone()));
-            let image = Image::new(move || image.to_vec());
-            fx.output_free(Output::Save { upto, image });
+        if self.application.verify_snapshot(&snapshot) == Some(upto) {
+            self.snapshots.installing = Some((upto, snapshot.clone()));
+            let snapshot = LazySnapshot::new(move || snapshot.to_vec());
+            fx.output_immediately(Output::SaveSnapshot { upto, snapshot });
         }
     }
 
     /// The transfer's call failed; it goes on where it stopped when it is asked for again.
-    pub(super) fn snapshot_failed(&mut self, call: CallId) -> bool {
-        match &mut self.snapshots.pull {
-            Some(pull) if pull.call == Some(call) => {
-                pull.call = None;
+    pub(super) fn on_chunk_call_failed(&mut self, call: CallId) -> bool {
+        match &mut self.snapshots.download {
+            Some(download) if download.call == Some(call) => {
+                download.call = None;
                 true
             }
             _ => false,
@@ -261,33 +269,39 @@ impl<A: Agreement, S: Application + ?Sized> ReplicaCore<A, S> {
     }
 
     /// A peer wants a piece.
-    pub(super) fn load(&mut self, caller: Caller, chunk: Chunk, fx: &mut Effects<Self>) {
-        let kept = chunk.upto == self.snapshots.durable || chunk.upto == self.snapshots.previous;
-        if !kept || self.snapshots.loads.len() >= MAX_LOADS {
-            return fx.answer_free(caller, gone(chunk));
+    pub(super) fn on_chunk_request(
+        &mut self,
+        responder: Responder,
+        request: ChunkRequest,
+        fx: &mut Effects<Self>,
+    ) {
+        let is_available =
+            request.upto == self.snapshots.durable || request.upto == self.snapshots.previous;
+        if !is_available || self.snapshots.loads.len() >= MAX_CHUNK_LOADS {
+            return fx.reply_immediately(responder, unavailable(request));
         }
-        self.snapshots.next_load += 1;
-        let ticket = self.snapshots.next_load;
-        self.snapshots.loads.insert(ticket, (caller, chunk));
-        fx.output_free(Output::Load { ticket, chunk });
+        self.snapshots.last_load_id += 1;
+        let load_id = self.snapshots.last_load_id;
+        self.snapshots.loads.insert(load_id, (responder, request));
+        fx.output_immediately(Output::LoadChunk { load_id, request });
     }
 
     /// The piece was read.
-    pub(super) fn loaded(
+    pub(super) fn on_chunk_loaded(
         &mut self,
-        ticket: u64,
-        piece: Option<(u64, Bytes)>,
+        load_id: u64,
+        chunk: Option<(u64, Bytes)>,
         fx: &mut Effects<Self>,
     ) {
-        let Some((caller, chunk)) = self.snapshots.loads.remove(&ticket) else { return };
-        let Some((total, bytes)) = piece.filter(|(_, bytes)| bytes.len() <= CHUNK) else {
-            return fx.answer_free(caller, gone(chunk));
+        let Some((responder, request)) = self.snapshots.loads.remove(&load_id) else { return };
+        let Some((total, bytes)) = chunk.filter(|(_, bytes)| bytes.len() <= MAX_CHUNK_BYTES) else {
+            return fx.reply_immediately(responder, unavailable(request));
         };
-        let Chunk { upto, offset } = chunk;
-        fx.answer_free(caller, Piece { upto, offset, total, bytes });
+        let ChunkRequest { upto, offset } = request;
+        fx.reply_immediately(responder, SnapshotChunk { upto, offset, total, bytes });
     }
 }
 
-fn gone(chunk: Chunk) -> Piece {
-    Piece { upto: chunk.upto, offset: chunk.offset, total: 0, bytes: Bytes::new() }
+fn unavailable(request: ChunkRequest) -> SnapshotChunk {
+    SnapshotChunk { upto: request.upto, offset: request.offset, total: 0, bytes: Bytes::new() }
 }

@@ -1,5 +1,5 @@
 //! Ways to break an implementation of a seam, each of which its suite must see.
 
-mod agreements;
+mod consensus;
 
-pub(crate) mod machines;
+pub(crate) mod state_machines;

@@ -4,179 +4,194 @@ use bytes::Bytes;
 use protocol::NodeId;
 
 use paxosrsm::{
-    agreement::Refused,
-    clerk::{Clerk, Heard, Next, Try},
-    machine::Coded,
+    agreement::RequestError,
+    clerk::{Attempt, AttemptResult, Clerk, NextStep},
     sessions::{ClientId, Command, Response},
+    state_machine::Codec,
 };
 
 fn clerk() -> Clerk {
     Clerk::new((1..=3).map(NodeId).collect(), 1)
 }
 
-fn said(response: &Response<u64>) -> Heard {
-    Heard::Done(response.to_bytes(), None)
+fn reply(response: &Response<u64>) -> AttemptResult {
+    AttemptResult::Done(response.to_bytes(), None)
 }
 
-fn again(next: Next) -> Try {
+fn expect_retry(next: NextStep) -> Attempt {
     match next {
-        Next::Try(attempt) => attempt,
+        NextStep::Retry(attempt) => attempt,
         other => panic!("{other:?} is no further try"),
     }
 }
 
 /// The number and session under which a command is sent; `None` for a registration.
-fn number(attempt: &Try) -> Option<(u64, u64)> {
-    match Command::<Bytes>::decode(&attempt.ask.bytes).expect("a command") {
-        Command::Register | Command::Bare(_) => None,
-        Command::Do { client, request, .. } => Some((client.0, request.0)),
+fn client_and_seq(attempt: &Attempt) -> Option<(u64, u64)> {
+    match Command::<Bytes>::decode(&attempt.request.bytes).expect("a command") {
+        Command::Register | Command::Idempotent(_) => None,
+        Command::Execute { client, seq, .. } => Some((client.0, seq.0)),
     }
 }
 
 /// A clerk that has a session, and its first command on the way as number 1.
-fn registered() -> (Clerk, Try) {
+fn registered_clerk() -> (Clerk, Attempt) {
     let mut clerk = clerk();
     let first = clerk.submit(Bytes::from_static(b"a"));
-    assert_eq!(number(&first), None, "a new client registers first");
-    let attempt = again(clerk.heard(said(&Response::Registered(ClientId(7)))));
-    assert_eq!(number(&attempt), Some((7, 1)));
+    assert_eq!(client_and_seq(&first), None, "a new client registers first");
+    let attempt = expect_retry(clerk.on_result(reply(&Response::Registered(ClientId(7)))));
+    assert_eq!(client_and_seq(&attempt), Some((7, 1)));
     (clerk, attempt)
 }
 
 #[test]
-fn a_redirect_is_followed_at_once_and_a_redirect_to_nowhere_is_not() {
-    let (mut clerk, attempt) = registered();
+fn only_usable_redirects_are_followed() {
+    let (mut clerk, attempt) = registered_clerk();
     let leader = (1..=3).map(NodeId).find(|node| *node != attempt.to).expect("another");
-    let next = again(clerk.heard(Heard::Refused(Refused::NotLeading(Some(leader)))));
-    assert_eq!((next.to, number(&next)), (leader, Some((7, 1))));
-    let next = again(clerk.heard(Heard::Refused(Refused::NotLeading(Some(NodeId(99))))));
+    let next =
+        expect_retry(clerk.on_result(AttemptResult::Error(RequestError::NotLeader(Some(leader)))));
+    assert_eq!((next.to, client_and_seq(&next)), (leader, Some((7, 1))));
+    let next = expect_retry(
+        clerk.on_result(AttemptResult::Error(RequestError::NotLeader(Some(NodeId(99))))),
+    );
     assert_ne!(next.to, leader, "it asks somebody else");
-    let here = next.to;
-    let next = again(clerk.heard(Heard::Refused(Refused::NotLeading(Some(here)))));
-    assert_ne!(next.to, here, "who names itself and refuses is of no help");
-    assert!(!clerk.exposed());
+    let current = next.to;
+    let next =
+        expect_retry(clerk.on_result(AttemptResult::Error(RequestError::NotLeader(Some(current)))));
+    assert_ne!(next.to, current, "who names itself and refuses is of no help");
+    assert!(!clerk.may_have_applied());
 }
 
 #[test]
-fn busy_waits_and_asks_the_same_again() {
-    let (mut clerk, attempt) = registered();
-    let next = again(clerk.heard(Heard::Refused(Refused::Busy)));
-    assert_eq!((next.to, &next.ask.bytes), (attempt.to, &attempt.ask.bytes));
-    assert!(!next.after.is_zero());
-    assert!(!clerk.exposed());
+fn busy_server_is_retried_after_backoff() {
+    let (mut clerk, attempt) = registered_clerk();
+    let next = expect_retry(clerk.on_result(AttemptResult::Error(RequestError::Busy)));
+    assert_eq!((next.to, &next.request.bytes), (attempt.to, &attempt.request.bytes));
+    assert!(!next.delay.is_zero());
+    assert!(!clerk.may_have_applied());
 }
 
 #[test]
-fn silence_repeats_the_same_number_at_another_server() {
-    let (mut clerk, attempt) = registered();
+fn unanswered_command_keeps_seq_at_next_server() {
+    let (mut clerk, attempt) = registered_clerk();
     let mut to = attempt.to;
-    for heard in [Heard::Silence, Heard::Refused(Refused::Unknown), Heard::Unreachable] {
-        let next = again(clerk.heard(heard));
+    for result in [
+        AttemptResult::NoReply,
+        AttemptResult::Error(RequestError::Unknown),
+        AttemptResult::Unreachable,
+    ] {
+        let next = expect_retry(clerk.on_result(result));
         assert_ne!(next.to, to);
-        assert_eq!(next.ask.bytes, attempt.ask.bytes);
+        assert_eq!(next.request.bytes, attempt.request.bytes);
         to = next.to;
     }
-    assert!(clerk.exposed());
-    let done = clerk.heard(said(&Response::Done(3)));
-    assert_eq!(done, Next::Done(3u64.to_bytes()));
+    assert!(clerk.may_have_applied());
+    let done = clerk.on_result(reply(&Response::Done(3)));
+    assert_eq!(done, NextStep::Done(3u64.to_bytes()));
 }
 
 #[test]
-fn pauses_grow_and_stay_bounded() {
-    let (mut clerk, _) = registered();
-    let pauses: Vec<_> = (0..20).map(|_| again(clerk.heard(Heard::Unreachable)).after).collect();
-    assert!(pauses[0].as_millis() <= 5);
-    assert!(pauses[19].as_millis() >= 100);
-    assert!(pauses.iter().all(|pause| pause.as_millis() <= 200));
+fn backoff_grows_up_to_limit() {
+    let (mut clerk, _) = registered_clerk();
+    let delays: Vec<_> =
+        (0..20).map(|_| expect_retry(clerk.on_result(AttemptResult::Unreachable)).delay).collect();
+    assert!(delays[0].as_millis() <= 5);
+    assert!(delays[19].as_millis() >= 100);
+    assert!(delays.iter().all(|delay| delay.as_millis() <= 200));
 }
 
 #[test]
-fn expired_before_exposure_registers_anew_and_goes_on() {
-    let (mut clerk, _) = registered();
-    let next = again(clerk.heard(said(&Response::Expired)));
-    assert_eq!(number(&next), None);
-    let next = again(clerk.heard(said(&Response::Registered(ClientId(8)))));
-    assert_eq!(number(&next), Some((8, 1)));
+fn expired_session_is_replaced_if_nothing_applied() {
+    let (mut clerk, _) = registered_clerk();
+    let next = expect_retry(clerk.on_result(reply(&Response::Expired)));
+    assert_eq!(client_and_seq(&next), None);
+    let next = expect_retry(clerk.on_result(reply(&Response::Registered(ClientId(8)))));
+    assert_eq!(client_and_seq(&next), Some((8, 1)));
 }
 
 /// An earlier try may have had its effect: under a new name it could have it twice.
 #[test]
-fn expired_after_exposure_is_unknown() {
-    let (mut clerk, _) = registered();
-    again(clerk.heard(Heard::Silence));
-    assert_eq!(clerk.heard(said(&Response::Expired)), Next::Unknown);
+fn expiry_after_unanswered_attempt_is_unknown() {
+    let (mut clerk, _) = registered_clerk();
+    expect_retry(clerk.on_result(AttemptResult::NoReply));
+    assert_eq!(clerk.on_result(reply(&Response::Expired)), NextStep::Unknown);
     let next = clerk.submit(Bytes::from_static(b"b"));
-    assert_eq!(number(&next), None, "and the next command begins a new session");
+    assert_eq!(client_and_seq(&next), None, "and the next command begins a new session");
 }
 
 /// A refusal says *certainly not done* of one try. After a try that may have been done it must
 /// not be said of the whole.
 #[test]
-fn a_refusal_after_exposure_is_unknown() {
-    for refused in [Refused::TooLarge, Refused::Malformed] {
-        let (mut clerk, _) = registered();
-        assert_eq!(clerk.heard(Heard::Refused(refused)), Next::Refused(refused));
-        let (mut clerk, _) = registered();
-        again(clerk.heard(Heard::Silence));
-        assert_eq!(clerk.heard(Heard::Refused(refused)), Next::Unknown);
+fn error_after_unanswered_attempt_is_unknown() {
+    for error in [RequestError::TooLarge, RequestError::Malformed] {
+        let (mut clerk, _) = registered_clerk();
+        assert_eq!(clerk.on_result(AttemptResult::Error(error)), NextStep::Error(error));
+        let (mut clerk, _) = registered_clerk();
+        expect_retry(clerk.on_result(AttemptResult::NoReply));
+        assert_eq!(clerk.on_result(AttemptResult::Error(error)), NextStep::Unknown);
     }
 }
 
 #[test]
-fn silence_on_a_registration_exposes_nothing() {
+fn unanswered_registration_leaves_command_unapplied() {
     let mut clerk = clerk();
     clerk.submit(Bytes::from_static(b"a"));
-    let next = again(clerk.heard(Heard::Silence));
-    assert_eq!(number(&next), None);
-    assert!(!clerk.exposed());
+    let next = expect_retry(clerk.on_result(AttemptResult::NoReply));
+    assert_eq!(client_and_seq(&next), None);
+    assert!(!clerk.may_have_applied());
 }
 
 #[test]
-fn after_giving_up_the_next_command_has_the_next_number() {
-    let (mut clerk, _) = registered();
-    again(clerk.heard(Heard::Silence));
-    clerk.give_up();
-    assert!(!clerk.exposed());
+fn abandoned_seq_is_not_reused() {
+    let (mut clerk, _) = registered_clerk();
+    expect_retry(clerk.on_result(AttemptResult::NoReply));
+    clerk.abandon();
+    assert!(!clerk.may_have_applied());
     let next = clerk.submit(Bytes::from_static(b"b"));
-    assert_eq!(number(&next), Some((7, 2)));
+    assert_eq!(client_and_seq(&next), Some((7, 2)));
     // A query in between takes no number.
-    clerk.give_up();
-    assert!(!clerk.query(Bytes::new()).ask.changes);
-    assert_eq!(clerk.heard(Heard::Done(Bytes::new(), None)), Next::Done(Bytes::new()));
-    assert_eq!(number(&clerk.submit(Bytes::new())), Some((7, 3)));
+    clerk.abandon();
+    assert!(!clerk.query(Bytes::new()).request.is_command);
+    assert_eq!(
+        clerk.on_result(AttemptResult::Done(Bytes::new(), None)),
+        NextStep::Done(Bytes::new())
+    );
+    assert_eq!(client_and_seq(&clerk.submit(Bytes::new())), Some((7, 3)));
 }
 
 #[test]
-fn bytes_that_mean_nothing_are_not_taken_for_an_answer() {
-    for nonsense in [&b""[..], b"\xFF", b"\x00", b"\x00\x01"] {
-        let heard = || Heard::Done(Bytes::copy_from_slice(nonsense), None);
-        let (mut clerk, _) = registered();
-        assert_eq!(clerk.heard(heard()), Next::Refused(Refused::Malformed));
-        let (mut clerk, _) = registered();
-        again(clerk.heard(Heard::Silence));
-        assert_eq!(clerk.heard(heard()), Next::Unknown, "a try may have been done");
+fn malformed_response_is_not_returned() {
+    for garbage in [&b""[..], b"\xFF", b"\x00", b"\x00\x01"] {
+        let result = || AttemptResult::Done(Bytes::copy_from_slice(garbage), None);
+        let (mut clerk, _) = registered_clerk();
+        assert_eq!(clerk.on_result(result()), NextStep::Error(RequestError::Malformed));
+        let (mut clerk, _) = registered_clerk();
+        expect_retry(clerk.on_result(AttemptResult::NoReply));
+        assert_eq!(clerk.on_result(result()), NextStep::Unknown, "a try may have been done");
     }
     // A name that was not asked for is nobody's.
-    let (mut clerk, _) = registered();
-    let next = clerk.heard(said(&Response::Registered(ClientId(9))));
-    assert_eq!(next, Next::Refused(Refused::Malformed));
+    let (mut clerk, _) = registered_clerk();
+    let next = clerk.on_result(reply(&Response::Registered(ClientId(9))));
+    assert_eq!(next, NextStep::Error(RequestError::Malformed));
 }
 
 #[test]
-fn a_query_is_repeated_and_never_exposes() {
+fn retried_query_never_counts_as_applied() {
     let mut clerk = clerk();
     let query = clerk.query(Bytes::from_static(b"q"));
-    let next = again(clerk.heard(Heard::Silence));
-    assert_eq!((next.ask.changes, &next.ask.bytes), (false, &query.ask.bytes));
-    assert!(!clerk.exposed());
+    let next = expect_retry(clerk.on_result(AttemptResult::NoReply));
+    assert_eq!((next.request.is_command, &next.request.bytes), (false, &query.request.bytes));
+    assert!(!clerk.may_have_applied());
 }
 
 #[test]
-fn bare_command_is_repeated_without_a_session() {
+fn idempotent_command_is_retried_without_session() {
     let mut clerk = clerk();
-    let first = clerk.bare(Bytes::from("a")).ask;
-    assert_eq!((&first.bytes, first.changes), (&Command::Bare(Bytes::from("a")).to_bytes(), true));
-    assert_eq!(again(clerk.heard(Heard::Silence)).ask, first);
-    assert!(clerk.exposed());
-    assert_eq!(clerk.heard(said(&Response::Done(1))), Next::Done(1u64.to_bytes()));
+    let first = clerk.submit_idempotent(Bytes::from("a")).request;
+    assert_eq!(
+        (&first.bytes, first.is_command),
+        (&Command::Idempotent(Bytes::from("a")).to_bytes(), true)
+    );
+    assert_eq!(expect_retry(clerk.on_result(AttemptResult::NoReply)).request, first);
+    assert!(clerk.may_have_applied());
+    assert_eq!(clerk.on_result(reply(&Response::Done(1))), NextStep::Done(1u64.to_bytes()));
 }

@@ -1,19 +1,19 @@
 //! The clerk, sessions, the replica, and the conformance suites.
 
-mod aside;
 mod broken;
 mod clerk;
+mod conformance;
 mod golden;
-mod questions;
+mod read_queue;
 mod replica;
+mod server;
 mod sessions;
-mod suites;
-mod wire;
+mod snapshot_worker;
 
-#[path = "../../examples/tour.rs"]
-mod tour;
+#[path = "../../examples/quickstart.rs"]
+mod quickstart;
 
 #[test]
-fn tour_runs() {
-    tour::main();
+fn quickstart_runs() {
+    quickstart::main();
 }

@@ -2,32 +2,35 @@
 
 use std::collections::VecDeque;
 
-use protocol::{CallId, Caller, Effects, Time, Worlds, planted};
+use protocol::{CallId, Effects, ForkToken, Responder, Time, mutants};
 use viewservice::ViewNum;
 
 use super::{
-    Part, Pb, ignore,
-    stream::{Stream, Told},
+    Replica, RoleState, ignore,
+    stream::{AckResult, Stream},
 };
 use crate::{
-    config::{FORWARD_PAUSE, WAITING, WAITING_BYTES},
-    item::{Item, Seq},
-    message::{Answer, Duty, Forwarded, Ignored, NotNow, Rebuff, Refused, Reply, Request},
-    sessions::Admission,
-    state::{Covered, Outcome},
+    config::{FORWARD_BACKOFF, MAX_PENDING_BYTES, MAX_PENDING_REPLIES},
+    item::{Item, Position},
+    message::{
+        ClientReply, EarlyRejection, ForwardError, ForwardReply, Ignored, Reply, Request,
+        RequestError, ServerRole,
+    },
+    sessions::RequestStatus,
+    state::{Outcome, TransferProgress},
 };
 
 /// How a primary stands with its backup.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) enum Pair {
+pub(super) enum Phase {
     /// There is none. Nobody can take this primary's place without its knowing, so it answers by
     /// itself.
     Alone,
     /// It receives the state; so much has been cut. The view is not acknowledged, so nobody can be
     /// promoted out of it, and the primary answers by itself.
-    Installing(Covered),
+    Transferring(TransferProgress),
     /// The last piece stands at this place. From here on everybody waits for the backup.
-    Settling(Seq),
+    FinishingTransfer(Position),
     /// It has everything that was answered before it was asked.
     Paired,
     /// It knows a newer view. Nobody is answered any more.
@@ -36,16 +39,16 @@ pub(super) enum Pair {
 
 /// An answer that waits until the backup has the stream up to a place.
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Waiting {
-    place: Seq,
-    caller: Caller,
-    answer: Result<Answer, Refused>,
+struct PendingReply {
+    position: Position,
+    responder: Responder,
+    reply: Result<ClientReply, RequestError>,
 }
 
-impl Waiting {
-    fn bytes(&self) -> usize {
-        match &self.answer {
-            Ok(Answer::Value(Some(value))) => value.len(),
+impl PendingReply {
+    fn size(&self) -> usize {
+        match &self.reply {
+            Ok(ClientReply::Value(Some(value))) => value.len(),
             _ => 0,
         }
     }
@@ -54,255 +57,270 @@ impl Waiting {
 /// A primary.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub(super) struct Primary {
-    pub(super) pair: Pair,
+    pub(super) phase: Phase,
     pub(super) stream: Stream,
-    waiting: VecDeque<Waiting>,
-    waiting_bytes: usize,
+    pending: VecDeque<PendingReply>,
+    pending_bytes: usize,
 }
 
 impl Primary {
-    pub(super) fn new(now: Time, pair: Pair) -> Self {
+    pub(super) fn new(now: Time, phase: Phase) -> Self {
         let stream = Stream::new(now);
-        Self { pair, stream, waiting: VecDeque::new(), waiting_bytes: 0 }
+        Self { phase, stream, pending: VecDeque::new(), pending_bytes: 0 }
     }
 
-    pub(super) fn fork(&self, worlds: &Worlds) -> Self {
-        let waiting = self.waiting.iter().map(|it| Waiting {
-            place: it.place,
-            caller: it.caller.fork(worlds),
-            answer: it.answer.clone(),
+    pub(super) fn fork(&self, worlds: &ForkToken) -> Self {
+        let pending = self.pending.iter().map(|it| PendingReply {
+            position: it.position,
+            responder: it.responder.fork(worlds),
+            reply: it.reply.clone(),
         });
         Self {
-            pair: self.pair.clone(),
+            phase: self.phase.clone(),
             stream: self.stream.clone(),
-            waiting: waiting.collect(),
-            waiting_bytes: self.waiting_bytes,
+            pending: pending.collect(),
+            pending_bytes: self.pending_bytes,
         }
     }
 
-    pub(super) fn duty(&self) -> Duty {
-        match self.pair {
-            Pair::Alone => Duty::Alone,
-            Pair::Installing(_) | Pair::Settling(_) => Duty::Installing,
-            Pair::Paired => Duty::Paired,
-            Pair::Fenced(_) => Duty::Fenced,
+    pub(super) fn role(&self) -> ServerRole {
+        match self.phase {
+            Phase::Alone => ServerRole::Alone,
+            Phase::Transferring(_) | Phase::FinishingTransfer(_) => ServerRole::Transferring,
+            Phase::Paired => ServerRole::Paired,
+            Phase::Fenced(_) => ServerRole::Fenced,
         }
     }
 
     /// Whether the view may be acknowledged: whoever is promoted out of it has everything.
-    pub(super) fn installed(&self) -> bool {
-        match self.pair {
-            Pair::Alone | Pair::Paired => true,
-            Pair::Installing(_) | Pair::Settling(_) => planted::is("acknowledges-during-transfer"),
-            Pair::Fenced(_) => false,
+    pub(super) fn is_backup_synced(&self) -> bool {
+        match self.phase {
+            Phase::Alone | Phase::Paired => true,
+            Phase::Transferring(_) | Phase::FinishingTransfer(_) => {
+                mutants::is_enabled("acknowledges-during-transfer")
+            }
+            Phase::Fenced(_) => false,
         }
     }
 
-    pub(super) fn places(&self) -> (Seq, Seq) {
-        (self.stream.last(), self.stream.acknowledged())
+    pub(super) fn positions(&self) -> (Position, Position) {
+        (self.stream.last(), self.stream.acked())
     }
 
-    pub(super) fn held_bytes(&self) -> usize {
-        self.stream.bytes() + self.waiting_bytes
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.stream.bytes() + self.pending_bytes
     }
 
     /// Whether its backup has made no progress for too long.
     pub(super) fn has_lost_backup(&self, now: Time) -> bool {
-        self.stream.is_lost(now, matches!(self.pair, Pair::Installing(_)))
+        self.stream.has_timed_out(now, matches!(self.phase, Phase::Transferring(_)))
     }
 
     /// The newest view that its backup spoke of, if that ended this primary's service.
-    pub(super) fn fenced(&self) -> Option<ViewNum> {
-        match self.pair {
-            Pair::Fenced(known) => Some(known),
+    pub(super) fn fenced_by(&self) -> Option<ViewNum> {
+        match self.phase {
+            Phase::Fenced(known) => Some(known),
             _ => None,
         }
     }
 
     /// Whether an answer must wait for the backup.
-    fn waits(&self) -> bool {
-        matches!(self.pair, Pair::Settling(_) | Pair::Paired)
+    fn must_wait_for_backup(&self) -> bool {
+        matches!(self.phase, Phase::FinishingTransfer(_) | Phase::Paired)
     }
 
     /// Whether too much waits already. A get puts nothing but a probe into the stream.
-    fn is_busy(&self, changes: bool) -> bool {
-        self.waiting.len() >= WAITING
-            || self.waiting_bytes >= WAITING_BYTES
-            || changes && self.stream.is_full()
+    fn is_busy(&self, is_write: bool) -> bool {
+        self.pending.len() >= MAX_PENDING_REPLIES
+            || self.pending_bytes >= MAX_PENDING_BYTES
+            || is_write && self.stream.is_full()
     }
 
     /// What must reach the backup, if there is one that gets the stream.
     fn push(&mut self, now: Time, item: Item) {
-        if !matches!(self.pair, Pair::Alone | Pair::Fenced(_)) {
+        if !matches!(self.phase, Phase::Alone | Phase::Fenced(_)) {
             self.stream.push(now, item);
         }
     }
 
     /// An answer that changes nothing still waits for a word of the backup that was asked for
     /// after the request came: the backup may be the primary of a newer view by now.
-    fn ask_backup(&mut self, now: Time) {
-        if self.waits() && !self.stream.has_unsent() {
+    fn probe_backup(&mut self, now: Time) {
+        if self.must_wait_for_backup() && !self.stream.has_unsent() {
             self.stream.push(now, Item::Probe);
         }
     }
 
     /// Answers, or waits until it may.
-    fn answer(&mut self, caller: Caller, answer: Result<Answer, Refused>, fx: &mut Effects<Pb>) {
-        let waiting = Waiting { place: self.stream.last(), caller, answer };
-        if self.waits() {
-            self.waiting_bytes += waiting.bytes();
-            self.waiting.push_back(waiting);
+    fn reply(
+        &mut self,
+        responder: Responder,
+        reply: Result<ClientReply, RequestError>,
+        fx: &mut Effects<Replica>,
+    ) {
+        let pending = PendingReply { position: self.stream.last(), responder, reply };
+        if self.must_wait_for_backup() {
+            self.pending_bytes += pending.size();
+            self.pending.push_back(pending);
         } else {
-            fx.answer(waiting.caller, Reply::Client(waiting.answer));
+            fx.reply(pending.responder, Reply::Client(pending.reply));
         }
     }
 
     /// Answers everybody whose place the backup has.
-    fn release(&mut self, fx: &mut Effects<Pb>) {
-        let upto = self.stream.acknowledged();
-        while let Some(waiting) = self.waiting.pop_front_if(|it| it.place <= upto) {
-            self.waiting_bytes -= waiting.bytes();
-            fx.answer(waiting.caller, Reply::Client(waiting.answer));
+    fn release_acked(&mut self, fx: &mut Effects<Replica>) {
+        let up_to = self.stream.acked();
+        while let Some(pending) = self.pending.pop_front_if(|it| it.position <= up_to) {
+            self.pending_bytes -= pending.size();
+            fx.reply(pending.responder, Reply::Client(pending.reply));
         }
     }
 
     /// Answers everybody: the primary goes on in a newer view, out of which nobody can be promoted
     /// before it says so.
-    pub(super) fn release_all(self, fx: &mut Effects<Pb>) {
-        for waiting in self.waiting {
-            fx.answer(waiting.caller, Reply::Client(waiting.answer));
+    pub(super) fn release_all(self, fx: &mut Effects<Replica>) {
+        for pending in self.pending {
+            fx.reply(pending.responder, Reply::Client(pending.reply));
         }
     }
 
     /// Tells everybody who waits that it may have happened.
-    pub(super) fn interrupt(&mut self, fx: &mut Effects<Pb>) {
-        self.waiting_bytes = 0;
-        for waiting in self.waiting.drain(..) {
-            fx.answer(waiting.caller, Reply::Client(Err(Refused::Interrupted)));
+    pub(super) fn fail_pending(&mut self, fx: &mut Effects<Replica>) {
+        self.pending_bytes = 0;
+        for pending in self.pending.drain(..) {
+            fx.reply(pending.responder, Reply::Client(Err(RequestError::Interrupted)));
         }
     }
 }
 
-impl Pb {
+impl Replica {
     /// A client's request, at a primary.
-    pub(super) fn serve(
+    pub(super) fn on_client_request(
         &mut self,
         now: Time,
-        caller: Caller,
+        responder: Responder,
         request: Request,
         fx: &mut Effects<Self>,
     ) {
-        let Part::Primary(primary) = &mut self.part else { return };
+        let RoleState::Primary(primary) = &mut self.role else { return };
         if primary.is_busy(!matches!(request, Request::Get(_))) {
-            return fx.answer_free(caller, NotNow::Busy);
+            return fx.reply_immediately(responder, EarlyRejection::Busy);
         }
-        let answer = match request {
-            Request::Open(_) => {
-                let evict = self.state.sessions().to_evict();
-                return self.sequence(now, caller, Item::Open { evict }, fx);
+        let reply = match request {
+            Request::OpenSession(_) => {
+                let evict = self.state.sessions().eviction_candidate();
+                return self.apply_and_forward(now, responder, Item::OpenSession { evict }, fx);
             }
-            Request::Submit(submit) if !submit.change.fits() => Err(Refused::TooLarge),
-            Request::Submit(submit) => match self.state.admit(submit.session, submit.number) {
-                Admission::Fresh => {
-                    let (session, number, change) = (submit.session, submit.number, submit.change);
-                    let item = Item::Do { session, number, change };
-                    return self.sequence(now, caller, item, fx);
+            Request::Submit(submit) if !submit.command.is_within_limits() => {
+                Err(RequestError::TooLarge)
+            }
+            Request::Submit(submit) => match self.state.classify(submit.session, submit.seq) {
+                RequestStatus::New => {
+                    let (session, seq, command) = (submit.session, submit.seq, submit.command);
+                    let item = Item::Apply { session, seq, command };
+                    return self.apply_and_forward(now, responder, item, fx);
                 }
-                Admission::Repeat(done) => Ok(Answer::Done(done)),
-                Admission::Late => Err(Refused::Late),
-                Admission::Expired => Err(Refused::Expired),
+                RequestStatus::Duplicate(response) => Ok(ClientReply::Applied(response)),
+                RequestStatus::StaleRequest => Err(RequestError::StaleRequest),
+                RequestStatus::SessionExpired => Err(RequestError::SessionExpired),
             },
-            Request::Get(get) => Ok(Answer::Value(self.state.get(&get.key).cloned())),
+            Request::Get(get) => Ok(ClientReply::Value(self.state.get(&get.key).cloned())),
             Request::Status | Request::Digest | Request::Forward(_) | Request::View(_) => return,
         };
-        if planted::is("answers-a-get-without-its-backup") {
-            return fx.answer(caller, Reply::Client(answer));
+        if mutants::is_enabled("answers-a-get-without-its-backup") {
+            return fx.reply(responder, Reply::Client(reply));
         }
-        primary.ask_backup(now);
-        primary.answer(caller, answer, fx);
+        primary.probe_backup(now);
+        primary.reply(responder, reply, fx);
     }
 
     /// Gives an operation its place, applies it, and answers when the backup has it.
-    fn sequence(&mut self, now: Time, caller: Caller, item: Item, fx: &mut Effects<Self>) {
-        let Part::Primary(primary) = &mut self.part else { return };
-        let answer = match self.state.apply(&item) {
-            Outcome::Opened(session) => Answer::Opened(session),
-            Outcome::Done(done) => Answer::Done(done),
-            Outcome::Nothing => unreachable!("a primary has the whole state"),
+    fn apply_and_forward(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        item: Item,
+        fx: &mut Effects<Self>,
+    ) {
+        let RoleState::Primary(primary) = &mut self.role else { return };
+        let reply = match self.state.apply(&item) {
+            Outcome::SessionOpened(session) => ClientReply::SessionOpened(session),
+            Outcome::Applied(response) => ClientReply::Applied(response),
+            Outcome::NoResponse => unreachable!("a primary has the whole state"),
         };
-        self.keeper.items(std::slice::from_ref(&item), &self.state, fx);
+        self.persister.log_items(std::slice::from_ref(&item), &self.state, fx);
         primary.push(now, item);
-        primary.answer(caller, Ok(answer), fx);
+        primary.reply(responder, Ok(reply), fx);
     }
 
     /// What the backup said to a forward.
-    pub(super) fn forwarded(
+    pub(super) fn on_forward_reply(
         &mut self,
         now: Time,
         call: CallId,
-        answer: Result<Forwarded, Rebuff>,
+        result: Result<ForwardReply, ForwardError>,
         fx: &mut Effects<Self>,
     ) {
-        let Part::Primary(primary) = &mut self.part else {
-            return ignore(Ignored::LateAnswer, fx);
+        let RoleState::Primary(primary) = &mut self.role else {
+            return ignore(Ignored::StaleReply, fx);
         };
-        if !primary.stream.ended(call) {
-            return ignore(Ignored::LateAnswer, fx);
+        if !primary.stream.finish_call(call) {
+            return ignore(Ignored::StaleReply, fx);
         }
-        match answer {
-            Ok(Forwarded { view, upto }) if view == self.view.number => {
-                if primary.stream.acknowledge(now, upto) == Told::Nonsense {
-                    primary.stream.pause = now.plus(FORWARD_PAUSE);
-                    return ignore(Ignored::Boast, fx);
+        match result {
+            Ok(ForwardReply { view, up_to }) if view == self.view.number => {
+                if primary.stream.on_ack(now, up_to) == AckResult::Invalid {
+                    primary.stream.retry_at = now.plus(FORWARD_BACKOFF);
+                    return ignore(Ignored::InvalidAck, fx);
                 }
-                primary.release(fx);
-                if let Pair::Settling(last) = primary.pair
-                    && last <= upto
+                primary.release_acked(fx);
+                if let Phase::FinishingTransfer(last) = primary.phase
+                    && last <= up_to
                 {
                     // Everything that was answered without the backup stands before the last
                     // piece, and the backup has that: now it may take this primary's place.
-                    primary.pair = Pair::Paired;
-                    self.pinger.hurry();
+                    primary.phase = Phase::Paired;
+                    self.pinger.ping_soon();
                 }
             }
-            Err(Rebuff::Stale { known, .. }) if known > self.view.number => {
+            Err(ForwardError::StaleView { known, .. }) if known > self.view.number => {
                 self.fence(now, known, fx);
-                self.pinger.hurry();
+                self.pinger.ping_soon();
             }
-            Err(_) => primary.stream.pause = now.plus(FORWARD_PAUSE),
+            Err(_) => primary.stream.retry_at = now.plus(FORWARD_BACKOFF),
             Ok(_) => {
-                primary.stream.pause = now.plus(FORWARD_PAUSE);
-                ignore(Ignored::LateAnswer, fx);
+                primary.stream.retry_at = now.plus(FORWARD_BACKOFF);
+                ignore(Ignored::StaleReply, fx);
             }
         }
     }
 
     /// The view is over. Who is primary now, this one cannot know: not a word more.
     pub(super) fn fence(&mut self, now: Time, known: ViewNum, fx: &mut Effects<Self>) {
-        let Part::Primary(primary) = &mut self.part else { return };
-        primary.pair = Pair::Fenced(known);
+        let RoleState::Primary(primary) = &mut self.role else { return };
+        primary.phase = Phase::Fenced(known);
         primary.stream = Stream::new(now);
-        primary.interrupt(fx);
+        primary.fail_pending(fx);
     }
 
     /// The next part of the state goes into the stream behind everything that has happened to it.
-    pub(super) fn cut_piece(&mut self, now: Time) {
-        let Part::Primary(primary) = &mut self.part else { return };
-        let Pair::Installing(covered) = &primary.pair else { return };
-        if !primary.stream.takes_piece() {
+    pub(super) fn queue_next_chunk(&mut self, now: Time) {
+        let RoleState::Primary(primary) = &mut self.role else { return };
+        let Phase::Transferring(progress) = &primary.phase else { return };
+        if !primary.stream.can_queue_chunk() {
             return;
         }
-        let (piece, covered) = self.state.piece(covered);
-        if covered == Covered::Whole && primary.stream.has_piece() {
+        let (chunk, progress) = self.state.next_chunk(progress);
+        if progress == TransferProgress::Complete && primary.stream.has_chunk() {
             // From the last piece on everybody waits for the backup: not before it has shown that
             // it takes what comes. Or each try to reach one that is cut off would cost its clients
             // as long as it takes to give that up.
             return;
         }
-        primary.stream.push(now, piece);
-        primary.pair = match covered {
-            Covered::Whole => Pair::Settling(primary.stream.last()),
-            covered => Pair::Installing(covered),
+        primary.stream.push(now, chunk);
+        primary.phase = match progress {
+            TransferProgress::Complete => Phase::FinishingTransfer(primary.stream.last()),
+            progress => Phase::Transferring(progress),
         };
     }
 }

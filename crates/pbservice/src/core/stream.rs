@@ -6,18 +6,19 @@ use protocol::{CallId, Time};
 
 use crate::{
     config::{
-        BACKUP_PATIENCE, BATCH_BYTES, BATCH_ITEMS, QUEUE_BYTES, QUEUE_ITEMS, QUEUE_PIECES, patience,
+        BACKUP_TIMEOUT, MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_QUEUE_BYTES, MAX_QUEUE_CHUNKS,
+        MAX_QUEUE_ITEMS, forward_timeout,
     },
-    item::{Item, Seq},
+    item::{Item, Position},
 };
 
 /// What a backup's word did to the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Told {
+pub(crate) enum AckResult {
     /// It has what it was sent, or some of it.
-    Fine,
+    Valid,
     /// It claims what nobody sent, or lacks what it once had.
-    Nonsense,
+    Invalid,
 }
 
 /// The stream of one view. One forward is under way at a time; the next goes on from what the
@@ -28,18 +29,18 @@ pub(crate) struct Stream {
     queue: VecDeque<Item>,
     bytes: usize,
     /// The last place that the backup has.
-    acknowledged: Seq,
+    acked: Position,
     /// How many of the queue are on their way.
     sent: usize,
     /// Items of the queue that carry a part of the state.
-    pieces: usize,
-    call: Option<CallId>,
+    chunks: usize,
+    in_flight: Option<CallId>,
     /// Bytes of the forward that is or was last under way.
-    load: usize,
+    batch_bytes: usize,
     /// The backup made progress then, or had everything until then.
-    since: Time,
+    last_progress: Time,
     /// Not before.
-    pub(crate) pause: Time,
+    pub(crate) retry_at: Time,
 }
 
 impl Stream {
@@ -47,24 +48,24 @@ impl Stream {
         Self {
             queue: VecDeque::new(),
             bytes: 0,
-            acknowledged: Seq(0),
+            acked: Position(0),
             sent: 0,
-            pieces: 0,
-            call: None,
-            load: 0,
-            since: now,
-            pause: Time::ZERO,
+            chunks: 0,
+            in_flight: None,
+            batch_bytes: 0,
+            last_progress: now,
+            retry_at: Time::ZERO,
         }
     }
 
     /// The last place there is.
-    pub(crate) fn last(&self) -> Seq {
-        Seq(self.acknowledged.0 + self.queue.len() as u64)
+    pub(crate) fn last(&self) -> Position {
+        Position(self.acked.0 + self.queue.len() as u64)
     }
 
     /// The last place that the backup has.
-    pub(crate) fn acknowledged(&self) -> Seq {
-        self.acknowledged
+    pub(crate) fn acked(&self) -> Position {
+        self.acked
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -73,18 +74,18 @@ impl Stream {
 
     /// Whether the backup must catch up before anything more is taken.
     pub(crate) fn is_full(&self) -> bool {
-        self.queue.len() >= QUEUE_ITEMS || self.bytes >= QUEUE_BYTES
+        self.queue.len() >= MAX_QUEUE_ITEMS || self.bytes >= MAX_QUEUE_BYTES
     }
 
     /// Whether a part of the state is in it that the backup does not have, as far as is known.
-    pub(crate) fn has_piece(&self) -> bool {
-        self.pieces > 0
+    pub(crate) fn has_chunk(&self) -> bool {
+        self.chunks > 0
     }
 
     /// Whether there is room for a part of the state. Each forward that leaves may bring one more
     /// into the queue, so operations in front of it delay the transfer but never stop it.
-    pub(crate) fn takes_piece(&self) -> bool {
-        self.pieces < QUEUE_PIECES
+    pub(crate) fn can_queue_chunk(&self) -> bool {
+        self.chunks < MAX_QUEUE_CHUNKS
     }
 
     /// Whether there is something that has not left yet: whoever waits for the last place waits
@@ -96,72 +97,73 @@ impl Stream {
     /// The next place.
     pub(crate) fn push(&mut self, now: Time, item: Item) {
         if self.queue.is_empty() {
-            self.since = now;
+            self.last_progress = now;
         }
-        self.bytes += item.bytes();
-        self.pieces += usize::from(item.is_piece());
+        self.bytes += item.size();
+        self.chunks += usize::from(item.is_chunk());
         self.queue.push_back(item);
     }
 
     /// Whether a forward may leave.
-    pub(crate) fn is_free(&self, now: Time) -> bool {
-        self.call.is_none() && self.pause <= now
+    pub(crate) fn can_send(&self, now: Time) -> bool {
+        self.in_flight.is_none() && self.retry_at <= now
     }
 
     /// Whether a forward is under way.
-    pub(crate) fn is_calling(&self) -> bool {
-        self.call.is_some()
+    pub(crate) fn has_call_in_flight(&self) -> bool {
+        self.in_flight.is_some()
     }
 
     /// The next forward's first place and items, if there is anything to send.
-    pub(crate) fn batch(&mut self) -> Option<(Seq, Vec<Item>)> {
-        self.load = 0;
+    pub(crate) fn next_batch(&mut self) -> Option<(Position, Vec<Item>)> {
+        self.batch_bytes = 0;
         let mut items = Vec::new();
-        for item in self.queue.iter().take(BATCH_ITEMS) {
-            if self.load >= BATCH_BYTES {
+        for item in self.queue.iter().take(MAX_BATCH_ITEMS) {
+            if self.batch_bytes >= MAX_BATCH_BYTES {
                 break;
             }
-            self.load += item.bytes();
+            self.batch_bytes += item.size();
             items.push(item.clone());
         }
         self.sent = items.len();
-        (self.sent > 0).then(|| (Seq(self.acknowledged.0 + 1), items))
+        (self.sent > 0).then(|| (Position(self.acked.0 + 1), items))
     }
 
     /// The forward left under this name.
-    pub(crate) fn called(&mut self, call: CallId) {
-        self.call = Some(call);
+    pub(crate) fn on_sent(&mut self, call: CallId) {
+        self.in_flight = Some(call);
     }
 
     /// Whether this was the forward under way. It is no more.
-    pub(crate) fn ended(&mut self, call: CallId) -> bool {
-        let ours = self.call == Some(call);
-        if ours {
-            self.call = None;
+    pub(crate) fn finish_call(&mut self, call: CallId) -> bool {
+        let is_current = self.in_flight == Some(call);
+        if is_current {
+            self.in_flight = None;
             self.sent = 0;
         }
-        ours
+        is_current
     }
 
-    /// The backup has everything up to `upto`.
-    pub(crate) fn acknowledge(&mut self, now: Time, upto: Seq) -> Told {
-        if upto < self.acknowledged || upto > self.last() {
-            return Told::Nonsense;
+    /// The backup has everything up to `up_to`.
+    pub(crate) fn on_ack(&mut self, now: Time, up_to: Position) -> AckResult {
+        if up_to < self.acked || up_to > self.last() {
+            return AckResult::Invalid;
         }
-        while self.acknowledged < upto {
+        while self.acked < up_to {
             let Some(item) = self.queue.pop_front() else { break };
-            self.bytes -= item.bytes();
-            self.pieces -= usize::from(item.is_piece());
-            self.acknowledged.0 += 1;
-            self.since = now;
+            self.bytes -= item.size();
+            self.chunks -= usize::from(item.is_chunk());
+            self.acked.0 += 1;
+            self.last_progress = now;
         }
-        Told::Fine
+        AckResult::Valid
     }
 
     /// Whether the backup has made no progress for too long. While nobody waits for it, as when it
-    /// is `installing`, a large value has the time that it needs on a slow link.
-    pub(crate) fn is_lost(&self, now: Time, installing: bool) -> bool {
-        let patience = if installing { patience(self.load) } else { BACKUP_PATIENCE };
-        !self.queue.is_empty() && now.since(self.since) > patience
+    /// is `is_transferring`, a large value has the time that it needs on a slow link.
+    pub(crate) fn has_timed_out(&self, now: Time, is_transferring: bool) -> bool {
+        let timeout =
+            if is_transferring { forward_timeout(self.batch_bytes) } else { BACKUP_TIMEOUT };
+        !self.queue.is_empty() && now.since(self.last_progress) > timeout
     }
 }

@@ -3,68 +3,70 @@
 use protocol::{CallId, Effects, NodeId, Time};
 use viewservice::ViewNum;
 
-use super::{Part, Pb, primary::Pair};
+use super::{Replica, RoleState, primary::Phase};
 use crate::{
-    config::FORWARD_PAUSE,
+    config::FORWARD_BACKOFF,
     message::{Forward, Request},
 };
 
-impl Pb {
+impl Replica {
     /// When something is to be done.
-    pub(super) fn due(&self) -> Time {
-        let ping = self.pinger.deadline();
-        let Part::Primary(primary) = &self.part else { return ping };
-        let idle = match primary.pair {
-            Pair::Alone | Pair::Fenced(_) => true,
-            Pair::Installing(_) => false,
-            Pair::Settling(_) | Pair::Paired => !primary.stream.has_unsent(),
+    pub(super) fn next_deadline(&self) -> Time {
+        let ping_deadline = self.pinger.deadline();
+        let RoleState::Primary(primary) = &self.role else { return ping_deadline };
+        let is_idle = match primary.phase {
+            Phase::Alone | Phase::Fenced(_) => true,
+            Phase::Transferring(_) => false,
+            Phase::FinishingTransfer(_) | Phase::Paired => !primary.stream.has_unsent(),
         };
-        if idle || primary.stream.is_calling() {
-            return ping;
+        if is_idle || primary.stream.has_call_in_flight() {
+            return ping_deadline;
         }
-        ping.min(primary.stream.pause)
+        ping_deadline.min(primary.stream.retry_at)
     }
 
     /// Does everything that is due.
-    pub(super) fn wake(&mut self, now: Time, fx: &mut Effects<Self>) {
-        let lost = match &self.part {
-            Part::Primary(primary) => primary.has_lost_backup(now),
-            Part::Idle | Part::Backup(_) => false,
+    pub(super) fn on_timer(&mut self, now: Time, fx: &mut Effects<Self>) {
+        let is_backup_lost = match &self.role {
+            RoleState::Primary(primary) => primary.has_lost_backup(now),
+            RoleState::Idle | RoleState::Backup(_) => false,
         };
         let adopted: ViewNum = self.view.number;
-        if let Some(request) = self.pinger.due(now, adopted, self.installed(), lost) {
+        if let Some(request) =
+            self.pinger.poll(now, adopted, self.is_backup_synced(), is_backup_lost)
+        {
             // Held behind everything on its way to the disk: whose disk hangs does not ping.
-            let call = fx.send(self.config.service, Request::View(request));
-            self.pinger.called(call);
+            let call = fx.send(self.config.view_service, Request::View(request));
+            self.pinger.on_sent(call);
         }
-        self.hand_on(now, fx);
+        self.send_forward(now, fx);
     }
 
     /// Sends the backup what it lacks, unless a forward is under way.
-    fn hand_on(&mut self, now: Time, fx: &mut Effects<Self>) {
-        let (Part::Primary(primary), Some(from)) = (&self.part, self.pinger.member()) else {
+    fn send_forward(&mut self, now: Time, fx: &mut Effects<Self>) {
+        let (RoleState::Primary(primary), Some(from)) = (&self.role, self.pinger.member()) else {
             return;
         };
-        if !primary.stream.is_free(now) {
+        if !primary.stream.can_send(now) {
             return;
         }
-        self.cut_piece(now);
-        let Part::Primary(primary) = &mut self.part else { return };
+        self.queue_next_chunk(now);
+        let RoleState::Primary(primary) = &mut self.role else { return };
         let Some(backup) = &self.view.backup else { return };
-        let Some((first, items)) = primary.stream.batch() else { return };
+        let Some((first, items)) = primary.stream.next_batch() else { return };
         let forward = Forward { view: self.view.number, from, first, items };
-        let call = fx.send_free(backup.member.node, forward);
-        primary.stream.called(call);
+        let call = fx.send_immediately(backup.member.node, forward);
+        primary.stream.on_sent(call);
     }
 
     /// A call came to nothing.
-    pub(super) fn failed(&mut self, now: Time, to: NodeId, call: CallId) {
-        if to == self.config.service {
-            self.pinger.failed(now, call);
-        } else if let Part::Primary(primary) = &mut self.part
-            && primary.stream.ended(call)
+    pub(super) fn on_call_failed(&mut self, now: Time, to: NodeId, call: CallId) {
+        if to == self.config.view_service {
+            self.pinger.on_failed(now, call);
+        } else if let RoleState::Primary(primary) = &mut self.role
+            && primary.stream.finish_call(call)
         {
-            primary.stream.pause = now.plus(FORWARD_PAUSE);
+            primary.stream.retry_at = now.plus(FORWARD_BACKOFF);
         }
     }
 }

@@ -4,21 +4,21 @@ use protocol::{Effects, Time};
 use viewservice::{Role, View, ViewNum};
 
 use super::{
-    Part, Pb, ignore,
-    primary::{Pair, Primary},
+    Replica, RoleState, ignore,
+    primary::{Phase, Primary},
 };
 use crate::{
-    item::Seq,
+    item::Position,
     message::{Ignored, Output},
-    state::{Covered, State},
+    state::{State, TransferProgress},
 };
 
 /// The view before which nobody had any state.
-const FIRST: ViewNum = ViewNum(1);
+const FIRST_VIEW: ViewNum = ViewNum(1);
 
-impl Pb {
+impl Replica {
     /// The view service says this. Views only go forward.
-    pub(super) fn adopt(&mut self, now: Time, view: View, fx: &mut Effects<Self>) {
+    pub(super) fn on_view(&mut self, now: Time, view: View, fx: &mut Effects<Self>) {
         if view.number <= self.view.number {
             if view.number < self.view.number {
                 ignore(Ignored::OldView, fx);
@@ -26,62 +26,63 @@ impl Pb {
             return;
         }
         let role = self.member().map_or(Role::Idle, |member| view.role(member));
-        fx.output_free(Output::Adopted(view.clone()));
+        fx.output_immediately(Output::ViewAdopted(view.clone()));
         self.view = view;
-        let before = std::mem::replace(&mut self.part, Part::Idle);
+        let old_role = std::mem::replace(&mut self.role, RoleState::Idle);
         match role {
-            Role::Primary => self.lead(now, before, fx),
+            Role::Primary => self.become_primary(now, old_role, fx),
             Role::Backup => {
-                interrupt(before, fx);
+                step_down(old_role, fx);
                 // What is here is of an older view. The primary will send its own.
-                self.state = State::nothing();
-                self.keeper.wipe(fx);
-                self.part = Part::Backup(Seq(0));
+                self.state = State::missing();
+                self.persister.log_wipe(fx);
+                self.role = RoleState::Backup(Position(0));
             }
             Role::Idle => {
-                if before != Part::Idle {
+                if old_role != RoleState::Idle {
                     // Others go on without this server: what it has grows old, and must never be
                     // taken for the state again.
-                    self.state = State::nothing();
+                    self.state = State::missing();
                 }
-                interrupt(before, fx);
+                step_down(old_role, fx);
             }
         }
-        self.pinger.hurry();
+        self.pinger.ping_soon();
     }
 
-    fn lead(&mut self, now: Time, before: Part, fx: &mut Effects<Self>) {
-        if self.view.number == FIRST && !self.state.is_whole() {
-            self.state = State::fresh();
-            self.keeper.fresh(fx);
+    fn become_primary(&mut self, now: Time, old_role: RoleState, fx: &mut Effects<Self>) {
+        if self.view.number == FIRST_VIEW && !self.state.is_complete() {
+            self.state = State::empty();
+            self.persister.log_init(fx);
         }
         // Whoever has data where nobody can have any is told by another view service than the one
         // that it served under, and others may have newer data: that is for people to sort out.
-        let others = self.view.number == FIRST && !self.state.is_untouched();
-        if !self.state.is_whole() || others {
-            interrupt(before, fx);
-            fx.output_free(Output::Hollow(self.view.number));
+        let has_foreign_state = self.view.number == FIRST_VIEW && !self.state.is_unused();
+        if !self.state.is_complete() || has_foreign_state {
+            step_down(old_role, fx);
+            fx.output_immediately(Output::MissingState(self.view.number));
             return;
         }
-        let alone = self.view.backup.is_none();
-        let pair = if alone { Pair::Alone } else { Pair::Installing(Covered::nothing()) };
-        let mut primary = Primary::new(now, pair);
-        if !alone {
-            primary.stream.push(now, self.state.begin());
+        let is_alone = self.view.backup.is_none();
+        let phase =
+            if is_alone { Phase::Alone } else { Phase::Transferring(TransferProgress::start()) };
+        let mut primary = Primary::new(now, phase);
+        if !is_alone {
+            primary.stream.push(now, self.state.begin_transfer());
         }
-        match before {
+        match old_role {
             // Still primary: nobody else has been meanwhile, and nobody can be until this view is
             // acknowledged from here.
-            Part::Primary(old) => old.release_all(fx),
-            Part::Idle | Part::Backup(_) => {}
+            RoleState::Primary(old) => old.release_all(fx),
+            RoleState::Idle | RoleState::Backup(_) => {}
         }
-        self.part = Part::Primary(primary);
+        self.role = RoleState::Primary(primary);
     }
 }
 
 /// Whoever waits at a server that is primary no more is told that it may have happened.
-fn interrupt(before: Part, fx: &mut Effects<Pb>) {
-    if let Part::Primary(mut primary) = before {
-        primary.interrupt(fx);
+fn step_down(old_role: RoleState, fx: &mut Effects<Replica>) {
+    if let RoleState::Primary(mut primary) = old_role {
+        primary.fail_pending(fx);
     }
 }

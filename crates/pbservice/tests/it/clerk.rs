@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use pbservice::{
-    Answer, Change, Clerk, Done, Request, SessionId,
-    clerk::{Ask, Heard, Next, Try},
+    Clerk, ClientReply, Command, Request, Response, SessionId,
+    clerk::{Attempt, AttemptResult, NextStep, Target},
 };
 use protocol::NodeId;
 use viewservice::{Incarnation, Member, Server, View, ViewNum};
 
-use super::shell::b;
+use super::test_cluster::b;
 
 fn server(node: u16) -> Server {
     let member = Member { node: NodeId(node), incarnation: Incarnation(u64::from(node)) };
@@ -21,10 +21,13 @@ fn view(number: u64, primary: u16, backup: Option<u16>) -> View {
 }
 
 /// The request that a clerk puts to this server at once.
-fn asks(next: Next, node: u16) -> Request {
+fn expect_request(next: NextStep, node: u16) -> Request {
     match next {
-        Next::Try(Try { after: Duration::ZERO, ask: Ask::Server(asked, request) }) => {
-            assert_eq!(asked, server(node));
+        NextStep::Retry(Attempt {
+            delay: Duration::ZERO,
+            target: Target::Server(target, request),
+        }) => {
+            assert_eq!(target, server(node));
             request
         }
         other => panic!("n{node} should be asked at once: {other:?}"),
@@ -32,38 +35,41 @@ fn asks(next: Next, node: u16) -> Request {
 }
 
 /// A clerk whose append is on its way to n1, primary of view 2 with backup n2, and that append.
-fn appending() -> (Clerk, Request) {
+fn clerk_with_append_in_flight() -> (Clerk, Request) {
     let mut clerk = Clerk::new(1);
-    let first = clerk.change(Change::Append(b("k"), b("v")));
-    assert_eq!(first.ask, Ask::View);
-    let open = asks(clerk.heard(Heard::View(view(2, 1, Some(2)))), 1);
-    assert!(matches!(open, Request::Open(_)), "{open:?}");
-    let opened = Heard::Answer(Answer::Opened(SessionId(7)));
-    let submit = asks(clerk.heard(opened), 1);
+    let first = clerk.submit(Command::Append(b("k"), b("v")));
+    assert_eq!(first.target, Target::ViewService);
+    let open = expect_request(clerk.on_result(AttemptResult::View(view(2, 1, Some(2)))), 1);
+    assert!(matches!(open, Request::OpenSession(_)), "{open:?}");
+    let opened = AttemptResult::Reply(ClientReply::SessionOpened(SessionId(7)));
+    let submit = expect_request(clerk.on_result(opened), 1);
     (clerk, submit)
 }
 
 #[test]
-fn a_newer_view_ends_a_try_and_the_same_request_goes_to_the_new_primary() {
-    let (mut clerk, submit) = appending();
+fn primary_change_redirects_request_in_flight() {
+    let (mut clerk, submit) = clerk_with_append_in_flight();
     let newer = view(3, 2, None);
-    assert!(clerk.leads_elsewhere(&newer));
-    let again = asks(clerk.heard(Heard::Overtaken(newer)), 2);
-    assert_eq!(again, submit, "under the same number");
-    assert!(clerk.exposed(), "the first try may have been done");
-    let done = clerk.heard(Heard::Answer(Answer::Done(Done::Written)));
-    assert_eq!(done, Next::Done(Done::Written));
+    assert!(clerk.has_new_primary(&newer));
+    let retry = expect_request(clerk.on_result(AttemptResult::PrimaryChanged(newer)), 2);
+    assert_eq!(retry, submit, "under the same number");
+    assert!(clerk.may_have_applied(), "the first try may have been done");
+    let done = clerk.on_result(AttemptResult::Reply(ClientReply::Applied(Response::Written)));
+    assert_eq!(done, NextStep::Applied(Response::Written));
 }
 
 #[test]
-fn a_view_that_leads_nowhere_else_ends_no_try() {
-    let (mut clerk, _) = appending();
+fn view_without_new_primary_does_not_redirect() {
+    let (mut clerk, _) = clerk_with_append_in_flight();
     // Older, known already, and newer with the same primary.
     for other in [view(1, 3, None), view(2, 1, Some(2)), view(3, 1, Some(3)), view(4, 1, None)] {
-        assert!(!clerk.leads_elsewhere(&other), "{other}");
+        assert!(!clerk.has_new_primary(&other), "{other}");
     }
     // Whoever is told of it all the same takes it for silence.
-    let next = clerk.heard(Heard::Overtaken(view(2, 1, Some(2))));
-    assert_eq!(next, Next::Try(Try { after: Duration::ZERO, ask: Ask::View }));
-    assert!(clerk.exposed());
+    let next = clerk.on_result(AttemptResult::PrimaryChanged(view(2, 1, Some(2))));
+    assert_eq!(
+        next,
+        NextStep::Retry(Attempt { delay: Duration::ZERO, target: Target::ViewService })
+    );
+    assert!(clerk.may_have_applied());
 }

@@ -2,22 +2,22 @@
 #![allow(unreachable_pub, reason = "a test binary has no outside")]
 
 mod clerk;
-mod disks;
+mod durability;
 mod golden;
-mod hostile;
-mod ledger;
+mod invalid_messages;
+mod model_check;
 mod parts;
+mod recorder;
 mod replica;
-mod search;
-mod served;
-mod shell;
-mod sockets;
-mod stopping;
+mod serving;
+mod shutdown;
+mod tcp;
+mod test_cluster;
 
-#[path = "../../examples/tour.rs"]
-mod tour;
+#[path = "../../examples/quickstart.rs"]
+mod quickstart;
 
 #[test]
-fn tour_runs() {
-    tour::main().expect("the example succeeds");
+fn quickstart_runs() {
+    quickstart::main().expect("the example succeeds");
 }

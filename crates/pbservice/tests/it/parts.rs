@@ -1,9 +1,9 @@
 //! The rules of the parts that know nothing of servers: the state, the table, the clerk.
 
-use super::shell::b;
+use super::test_cluster::b;
 
 use crate::{
-    change::{Change, RequestNo, SessionId},
+    command::{Command, SeqNum, SessionId},
     item::Item,
 };
 
@@ -12,6 +12,6 @@ mod sessions;
 mod state;
 
 /// A request that was not done before.
-fn wants(session: u64, number: u64, change: Change) -> Item {
-    Item::Do { session: SessionId(session), number: RequestNo(number), change }
+fn apply_item(session: u64, seq: u64, command: Command) -> Item {
+    Item::Apply { session: SessionId(session), seq: SeqNum(seq), command }
 }

@@ -3,27 +3,29 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use protocol::{CallId, Desk, Lsn, NodeId, Time, Word};
+use protocol::{Action, CallId, Lsn, NodeId, RawNode, Time};
 use sim::Driver;
-use viewservice::{Incarnation, Joined, Member, Ping, Pong, SERVICE_NODE, Server, View, ViewNum};
+use viewservice::{
+    Incarnation, JoinReply, Member, Ping, PingReply, SERVICE_NODE, Server, View, ViewNum,
+};
 
-use super::shell::b;
+use super::test_cluster::b;
 use crate::{
-    Answer, Change, Config, Output, Pb, Rebuff, Record, Refused, Reply, Request, RequestNo, Seq,
-    SessionId,
+    ClientReply, Command, Config, ForwardError, Output, Position, Record, Replica, Reply, Request,
+    RequestError, SeqNum, SessionId,
     item::Item,
-    message::{Forward, Forwarded, Get, Ignored, Open, Submit},
+    message::{Forward, ForwardReply, Get, Ignored, OpenSession, Submit},
 };
 
 mod forwards;
-mod hostile;
-mod keeping;
-mod leading;
+mod invalid_messages;
+mod persistence;
+mod primary;
 mod requests;
 mod stream;
 
 /// The life of server `node` that these tests are about, unless they say otherwise.
-fn life(node: u16) -> Member {
+fn member(node: u16) -> Member {
     Member { node: NodeId(node), incarnation: Incarnation(node.into()) }
 }
 
@@ -34,18 +36,18 @@ fn view(number: u64, members: &[Member]) -> View {
     View { number: ViewNum(number), primary: servers.next(), backup: servers.next() }
 }
 
-fn put(key: &str, value: &str) -> Change {
-    Change::Put(b(key), b(value))
+fn put(key: &str, value: &str) -> Command {
+    Command::Put(b(key), b(value))
 }
 
-fn append(key: &str, value: &str) -> Change {
-    Change::Append(b(key), b(value))
+fn append(key: &str, value: &str) -> Command {
+    Command::Append(b(key), b(value))
 }
 
 /// A request of session 1.
-fn wants(number: u64, change: Change) -> Request {
-    let (session, number) = (SessionId(1), RequestNo(number));
-    Request::Submit(Submit { session, number, change })
+fn submit(number: u64, command: Command) -> Request {
+    let (session, seq) = (SessionId(1), SeqNum(number));
+    Request::Submit(Submit { session, seq, command })
 }
 
 fn get(key: &str) -> Request {
@@ -53,159 +55,165 @@ fn get(key: &str) -> Request {
 }
 
 /// A server, and everything it says. Its disk is quick.
-struct Trial {
+struct Harness {
     config: Config,
-    driver: Driver<Pb>,
+    driver: Driver<Replica>,
     me: Member,
     /// Every record, and what is to be kept from which count of durable ones on.
     disk: Vec<(Lsn, Record)>,
-    forgets: Vec<(Lsn, Lsn)>,
+    truncations: Vec<(Lsn, Lsn)>,
     pings: Vec<(CallId, viewservice::Request)>,
     forwards: Vec<(NodeId, CallId, Forward)>,
 }
 
-impl Trial {
+impl Harness {
     /// A server that has no name yet and has asked for one.
-    fn begin(config: Config, me: Member, disk: Vec<(Lsn, Record)>) -> Self {
+    fn start(config: Config, me: Member, disk: Vec<(Lsn, Record)>) -> Self {
         let saved = disk.last().map_or(Lsn(0), |(lsn, _)| *lsn);
-        let core = Pb::recover(config.clone(), disk.clone());
-        let mut trial = Self {
+        let core = Replica::recover(config.clone(), disk.clone());
+        let mut harness = Self {
             config,
-            driver: Driver::new(Desk::new(me.node, core, saved)),
+            driver: Driver::new(RawNode::new(me.node, core, saved)),
             me,
             disk,
-            forgets: Vec::new(),
+            truncations: Vec::new(),
             pings: Vec::new(),
             forwards: Vec::new(),
         };
-        trial.settle();
-        trial
+        harness.run_until_idle();
+        harness
     }
 
     /// A server of this life, without a disk, in no view.
     fn new(me: Member) -> Self {
-        Self::begin(Config::new(me.node, "here"), me, Vec::new()).named()
+        Self::start(Config::new(me.node, "here"), me, Vec::new()).join()
     }
 
     /// The same with a disk, which is written down anew after so many bytes.
     fn durable(me: Member, checkpoint_bytes: usize, disk: Vec<(Lsn, Record)>) -> Self {
         let config = Config { checkpoint_bytes, ..Config::new(me.node, "here").durable() };
-        Self::begin(config, me, disk).named()
+        Self::start(config, me, disk).join()
     }
 
-    fn named(mut self) -> Self {
+    fn join(mut self) -> Self {
         let (call, _) = self.pings.pop().expect("it has asked for a name");
-        let joined = Joined { incarnation: self.me.incarnation };
-        self.service_says(call, viewservice::Reply::Joined(Ok(joined)));
+        let joined = JoinReply { incarnation: self.me.incarnation };
+        self.deliver_view_reply(call, viewservice::Reply::Join(Ok(joined)));
         self
     }
 
     /// The view service answers its last ping with this.
-    fn told(&mut self, view: View) {
+    fn deliver_view(&mut self, view: View) {
         let call = self.pings.last().map_or(CallId(u64::MAX), |(call, _)| *call);
-        self.service_says(call, viewservice::Reply::Pong(Ok(Pong { view })));
+        self.deliver_view_reply(call, viewservice::Reply::Ping(Ok(PingReply { view })));
     }
 
-    fn service_says(&mut self, call: CallId, reply: viewservice::Reply) {
-        self.driver.desk.reply(self.driver.now, SERVICE_NODE, call, Reply::View(reply));
-        self.settle();
+    fn deliver_view_reply(&mut self, call: CallId, reply: viewservice::Reply) {
+        self.driver.raw_node.on_reply(self.driver.now, SERVICE_NODE, call, Reply::View(reply));
+        self.run_until_idle();
     }
 
     /// The newest ping.
-    fn ping(&self) -> Ping {
+    fn last_ping(&self) -> Ping {
         match self.pings.last() {
             Some((_, viewservice::Request::Ping(ping))) => ping.clone(),
             other => panic!("{other:?}"),
         }
     }
 
-    fn pass(&mut self, by: Duration) {
-        self.driver.now = self.driver.now.plus(by);
-        self.settle();
+    fn advance(&mut self, duration: Duration) {
+        self.driver.now = self.driver.now.plus(duration);
+        self.run_until_idle();
     }
 
     /// A client asks.
-    fn ask(&mut self, request: Request) -> u64 {
-        let number = self.driver.submit(None, request);
-        self.settle();
-        number
+    fn send(&mut self, request: Request) -> u64 {
+        let request_id = self.driver.submit(None, request);
+        self.run_until_idle();
+        request_id
     }
 
     /// What was answered to this, if anything was.
-    fn answer(&self, ticket: u64) -> Option<Result<Answer, Refused>> {
-        let mine = self.driver.replies.iter().find(|(it, _)| *it == ticket);
-        mine.map(|(_, reply)| match reply {
+    fn reply_to(&self, request_id: u64) -> Option<Result<ClientReply, RequestError>> {
+        let found = self.driver.replies.iter().find(|(it, _)| *it == request_id);
+        found.map(|(_, reply)| match reply {
             Reply::Client(answer) => answer.clone(),
             other => panic!("{other:?}"),
         })
     }
 
     /// What is answered to this at once.
-    fn hears(&mut self, request: Request) -> Result<Answer, Refused> {
-        let ticket = self.ask(request);
-        self.answer(ticket).expect("it is answered at once")
+    fn call(&mut self, request: Request) -> Result<ClientReply, RequestError> {
+        let request_id = self.send(request);
+        self.reply_to(request_id).expect("it is answered at once")
     }
 
     /// Somebody forwards. Who proved to be whom?
-    fn forwarded_by(&mut self, peer: Option<NodeId>, forward: Forward) -> Result<Seq, Rebuff> {
+    fn deliver_forward(
+        &mut self,
+        peer: Option<NodeId>,
+        forward: Forward,
+    ) -> Result<Position, ForwardError> {
         let view = forward.view;
-        let number = self.driver.submit(peer, Request::Forward(forward));
-        self.settle();
+        let sent_id = self.driver.submit(peer, Request::Forward(forward));
+        self.run_until_idle();
         match self.driver.replies.pop() {
-            Some((ticket, Reply::Forwarded(answer))) if ticket == number => answer.map(|it| {
+            Some((request_id, Reply::Forward(reply))) if request_id == sent_id => reply.map(|it| {
                 assert_eq!(it.view, view);
-                it.upto
+                it.up_to
             }),
             other => panic!("{other:?}"),
         }
     }
 
     /// The primary of view 2, n1, forwards.
-    fn takes(&mut self, first: u64, items: Vec<Item>) -> Result<Seq, Rebuff> {
-        let forward = Forward { view: ViewNum(2), from: life(1), first: Seq(first), items };
-        self.forwarded_by(Some(NodeId(1)), forward)
+    fn deliver_items(&mut self, first: u64, items: Vec<Item>) -> Result<Position, ForwardError> {
+        let forward = Forward { view: ViewNum(2), from: member(1), first: Position(first), items };
+        self.deliver_forward(Some(NodeId(1)), forward)
     }
 
     /// The forward under way.
-    fn forward(&mut self) -> (CallId, Forward) {
+    fn take_forward(&mut self) -> (CallId, Forward) {
         let (_, call, forward) = self.forwards.pop().expect("a forward has left");
         assert!(self.forwards.is_empty(), "one at a time");
         (call, forward)
     }
 
     /// The backup says this to a forward.
-    fn backup_says(&mut self, call: CallId, answer: Result<Forwarded, Rebuff>) {
-        self.driver.desk.reply(self.driver.now, NodeId(2), call, Reply::Forwarded(answer));
-        self.settle();
+    fn deliver_forward_reply(&mut self, call: CallId, reply: Result<ForwardReply, ForwardError>) {
+        self.driver.raw_node.on_reply(self.driver.now, NodeId(2), call, Reply::Forward(reply));
+        self.run_until_idle();
     }
 
     /// The backup has everything that is forwarded, until nothing is.
-    fn backup_takes_all(&mut self) {
+    fn ack_all_forwards(&mut self) {
         while !self.forwards.is_empty() {
-            let (call, forward) = self.forward();
-            let upto = Seq(forward.first.0 + forward.items.len() as u64 - 1);
-            self.backup_says(call, Ok(Forwarded { view: forward.view, upto }));
+            let (call, forward) = self.take_forward();
+            let up_to = Position(forward.first.0 + forward.items.len() as u64 - 1);
+            self.deliver_forward_reply(call, Ok(ForwardReply { view: forward.view, up_to }));
         }
     }
 
     /// What was ignored since the last look.
-    fn ignored(&mut self) -> Vec<Ignored> {
+    fn take_ignored(&mut self) -> Vec<Ignored> {
         let all = std::mem::take(&mut self.driver.outputs).into_iter();
         all.filter_map(|it| match it {
-            Output::Ignored(why) => Some(why),
+            Output::Ignored(reason) => Some(reason),
             _ => None,
         })
         .collect()
     }
 
     /// Lets it do everything that is due, and sorts what it saved and sent.
-    fn settle(&mut self) {
+    fn run_until_idle(&mut self) {
         loop {
             self.driver.sync();
             let next = self.disk.last().map_or(1, |(lsn, _)| lsn.0 + 1);
             self.disk.extend((next..).map(Lsn).zip(self.driver.records.drain(..)));
-            let keep = std::mem::replace(&mut self.driver.keep_from, Lsn(0));
-            self.forgets.extend((keep > Lsn(0)).then_some((self.driver.desk.saved(), keep)));
+            let first_needed = std::mem::replace(&mut self.driver.first_needed, Lsn(0));
+            self.truncations.extend(
+                (first_needed > Lsn(0)).then_some((self.driver.raw_node.saved_lsn(), first_needed)),
+            );
             for (to, call, request) in self.driver.sent.drain(..) {
                 match request {
                     Request::Forward(it) => self.forwards.push((to, call, it)),
@@ -213,50 +221,53 @@ impl Trial {
                     other => panic!("a server does not send {other:?}"),
                 }
             }
-            if self.driver.desk.deadline().is_none_or(|at| at > self.driver.now) {
+            if self.driver.raw_node.deadline().is_none_or(|at| at > self.driver.now) {
                 return;
             }
-            self.driver.desk.wake(self.driver.now);
+            self.driver.raw_node.wake(self.driver.now);
         }
     }
 
-    fn core(&self) -> &Pb {
-        self.driver.desk.core()
+    fn core(&self) -> &Replica {
+        self.driver.raw_node.core()
     }
 }
 
 /// The primary of view 1, with a session.
-fn alone() -> Trial {
-    let mut trial = Trial::new(life(1));
-    trial.told(view(1, &[life(1)]));
-    assert_eq!(trial.hears(Request::Open(Open)), Ok(Answer::Opened(SessionId(1))));
-    trial
+fn lone_primary() -> Harness {
+    let mut harness = Harness::new(member(1));
+    harness.deliver_view(view(1, &[member(1)]));
+    assert_eq!(
+        harness.call(Request::OpenSession(OpenSession)),
+        Ok(ClientReply::SessionOpened(SessionId(1)))
+    );
+    harness
 }
 
 /// The primary of view 2, whose backup n2 has everything.
-fn paired() -> Trial {
-    pair(alone())
+fn paired_primary() -> Harness {
+    add_backup(lone_primary())
 }
 
 /// The primary of view 1 gets a backup.
-fn pair(mut trial: Trial) -> Trial {
-    trial.told(view(2, &[life(1), life(2)]));
+fn add_backup(mut harness: Harness) -> Harness {
+    harness.deliver_view(view(2, &[member(1), member(2)]));
     // The ping that says so has ended, and the next one may leave.
-    trial.told(view(2, &[life(1), life(2)]));
-    trial.backup_takes_all();
-    assert!(trial.core().installed() && trial.ping().installed);
-    trial
+    harness.deliver_view(view(2, &[member(1), member(2)]));
+    harness.ack_all_forwards();
+    assert!(harness.core().is_backup_synced() && harness.last_ping().is_backup_synced);
+    harness
 }
 
 /// The backup of view 2, which has everything there is: nothing, and session 1.
-fn backup() -> Trial {
-    let mut trial = Trial::new(life(2));
-    trial.told(view(2, &[life(1), life(2)]));
-    let begin = Item::Begin { opened: 0, uses: 0 };
-    let keys = Item::Keys { pairs: Vec::new(), upto: None };
-    let sessions = Item::Sessions { rows: Vec::new(), upto: None };
-    let items = vec![begin, keys, sessions, Item::Open { evict: None }];
-    assert_eq!(trial.takes(1, items), Ok(Seq(4)));
-    assert!(trial.core().state().is_whole());
-    trial
+fn synced_backup() -> Harness {
+    let mut harness = Harness::new(member(2));
+    harness.deliver_view(view(2, &[member(1), member(2)]));
+    let begin = Item::Begin { sessions_opened: 0, clock: 0 };
+    let keys = Item::Keys { pairs: Vec::new(), up_to: None };
+    let sessions = Item::Sessions { rows: Vec::new(), up_to: None };
+    let items = vec![begin, keys, sessions, Item::OpenSession { evict: None }];
+    assert_eq!(harness.deliver_items(1, items), Ok(Position(4)));
+    assert!(harness.core().state().is_complete());
+    harness
 }

@@ -1,71 +1,75 @@
 //! The rules of the desk, one test each, on a core of twenty lines.
 
 use protocol::{
-    Caller, Core, Desk, Effects, Event, Fork, Free, Heard, Lsn, NodeId, Rng, Time, Word, Worlds,
-    Wrap,
+    Action, Core, Effects, Fork, ForkToken, Immediate, Input, Lsn, MessageMap, NodeId, PeerReply,
+    RawNode, Responder, Rng, Time,
 };
 
 /// Counts what it was told to remember; asks itself before it announces.
 #[derive(Debug, Default)]
-struct Clerk {
-    waiting: Vec<Caller>,
-    heard: Vec<NodeId>,
+struct TestCore {
+    waiting: Vec<Responder>,
+    voters: Vec<NodeId>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-enum Ask {
-    Remember(u32),
-    Repeat,
+enum Request {
+    Save(u32),
+    Duplicate,
     Redirect,
     Vote,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-enum Say {
+enum Reply {
     Done(u32),
-    Elsewhere,
+    Redirected,
     Yes,
 }
 
 /// An answer that rests on nothing.
-struct Elsewhere;
-impl Free for Elsewhere {
-    const WHY: &'static str = "it only says who else might know";
+struct Redirected;
+impl Immediate for Redirected {
+    const SAFE_BECAUSE: &'static str = "it only says who else might know";
 }
-impl From<Elsewhere> for Say {
-    fn from(_: Elsewhere) -> Self {
-        Self::Elsewhere
+impl From<Redirected> for Reply {
+    fn from(_: Redirected) -> Self {
+        Self::Redirected
     }
 }
 
-impl Core for Clerk {
-    type Request = Ask;
-    type Reply = Say;
+impl Core for TestCore {
+    type Request = Request;
+    type Reply = Reply;
     type Record = u32;
     type Output = &'static str;
 
-    fn step(&mut self, _now: Time, event: Event<Self>, fx: &mut Effects<Self>) {
-        match event {
-            Event::Request { caller, request: Ask::Remember(n) } => {
-                fx.answer(caller, Say::Done(n));
+    fn step(&mut self, _now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
+        match input {
+            Input::Request { responder, request: Request::Save(n) } => {
+                fx.reply(responder, Reply::Done(n));
                 fx.save(n);
             }
-            Event::Request { caller, request: Ask::Repeat } => fx.answer(caller, Say::Done(0)),
-            Event::Request { caller, request: Ask::Redirect } => fx.answer_free(caller, Elsewhere),
-            Event::Request { caller, request: Ask::Vote } => {
-                if caller.peer().is_some() {
+            Input::Request { responder, request: Request::Duplicate } => {
+                fx.reply(responder, Reply::Done(0))
+            }
+            Input::Request { responder, request: Request::Redirect } => {
+                fx.reply_immediately(responder, Redirected)
+            }
+            Input::Request { responder, request: Request::Vote } => {
+                if responder.peer().is_some() {
                     fx.save(7);
-                    fx.answer(caller, Say::Yes);
+                    fx.reply(responder, Reply::Yes);
                 } else {
-                    self.waiting.push(caller);
-                    fx.send(NodeId(1), Ask::Vote);
+                    self.waiting.push(responder);
+                    fx.send(NodeId(1), Request::Vote);
                 }
             }
-            Event::Reply(heard) => {
-                self.heard.push(heard.from());
+            Input::Reply(peer_reply) => {
+                self.voters.push(peer_reply.from());
                 fx.output("counted");
             }
-            Event::Failed { .. } | Event::DiskHealthy(_) | Event::Wake => {}
+            Input::CallFailed { .. } | Input::DiskHealthy(_) | Input::Wake => {}
         }
     }
 
@@ -74,84 +78,84 @@ impl Core for Clerk {
     }
 }
 
-fn desk() -> Desk<Clerk> {
-    Desk::new(NodeId(1), Clerk::default(), Lsn(0))
+fn new_node() -> RawNode<TestCore> {
+    RawNode::new(NodeId(1), TestCore::default(), Lsn(0))
 }
 
-fn words(desk: &mut Desk<Clerk>) -> Vec<String> {
-    std::iter::from_fn(|| desk.next_word())
-        .map(|word| match word {
-            Word::Send { to, request, .. } => format!("send {to} {request:?}"),
-            Word::Answer { ticket, reply } => format!("answer {ticket} {reply:?}"),
-            Word::Output(output) => format!("output {output}"),
-            Word::Forget(keep) => format!("forget {}", keep.0),
+fn drain_actions(node: &mut RawNode<TestCore>) -> Vec<String> {
+    std::iter::from_fn(|| node.next_action())
+        .map(|action| match action {
+            Action::Send { to, request, .. } => format!("send {to} {request:?}"),
+            Action::Reply { request_id, reply } => format!("answer {request_id} {reply:?}"),
+            Action::Output(output) => format!("output {output}"),
+            Action::TruncateLog(first_needed) => format!("forget {}", first_needed.0),
         })
         .collect()
 }
 
 #[test]
-fn an_answer_said_before_its_save_in_the_same_step_still_waits() {
-    let mut desk = desk();
-    desk.request(Time(0), 1, None, Ask::Remember(5));
-    assert_eq!(desk.records().collect::<Vec<_>>(), [5]);
-    assert!(words(&mut desk).is_empty());
-    desk.durable(Time(1), Lsn(1));
-    assert_eq!(words(&mut desk), ["answer 1 Done(5)"]);
+fn reply_waits_for_record_saved_later_in_same_step() {
+    let mut node = new_node();
+    node.on_request(Time(0), 1, None, Request::Save(5));
+    assert_eq!(node.drain_records().collect::<Vec<_>>(), [5]);
+    assert!(drain_actions(&mut node).is_empty());
+    node.on_durable(Time(1), Lsn(1));
+    assert_eq!(drain_actions(&mut node), ["answer 1 Done(5)"]);
 }
 
 /// The classic mistake of gating on the step's own records: a duplicate saves nothing.
 #[test]
-fn a_repeated_answer_waits_for_the_original_record() {
-    let mut desk = desk();
-    desk.request(Time(0), 1, None, Ask::Remember(5));
-    desk.request(Time(0), 2, None, Ask::Repeat);
-    assert!(words(&mut desk).is_empty());
-    desk.durable(Time(1), Lsn(1));
-    assert_eq!(words(&mut desk), ["answer 1 Done(5)", "answer 2 Done(0)"]);
+fn reply_to_duplicate_waits_for_original_record() {
+    let mut node = new_node();
+    node.on_request(Time(0), 1, None, Request::Save(5));
+    node.on_request(Time(0), 2, None, Request::Duplicate);
+    assert!(drain_actions(&mut node).is_empty());
+    node.on_durable(Time(1), Lsn(1));
+    assert_eq!(drain_actions(&mut node), ["answer 1 Done(5)", "answer 2 Done(0)"]);
 }
 
 #[test]
-fn a_free_word_overtakes_held_ones() {
-    let mut desk = desk();
-    desk.request(Time(0), 1, None, Ask::Remember(5));
-    desk.request(Time(0), 2, None, Ask::Redirect);
-    assert_eq!(words(&mut desk), ["answer 2 Elsewhere"]);
+fn immediate_reply_overtakes_held_replies() {
+    let mut node = new_node();
+    node.on_request(Time(0), 1, None, Request::Save(5));
+    node.on_request(Time(0), 2, None, Request::Redirect);
+    assert_eq!(drain_actions(&mut node), ["answer 2 Elsewhere"]);
 }
 
 #[test]
-fn a_vote_for_oneself_passes_the_own_log() {
-    let mut desk = desk();
-    desk.request(Time(0), 1, None, Ask::Vote);
-    assert_eq!(desk.records().collect::<Vec<_>>(), [7]);
-    assert!(desk.core().heard.is_empty(), "counted before it was saved");
-    desk.durable(Time(1), Lsn(1));
-    assert_eq!(desk.core().heard, [NodeId(1)]);
-    assert_eq!(words(&mut desk), ["output counted"]);
+fn own_vote_counts_only_when_durable() {
+    let mut node = new_node();
+    node.on_request(Time(0), 1, None, Request::Vote);
+    assert_eq!(node.drain_records().collect::<Vec<_>>(), [7]);
+    assert!(node.core().voters.is_empty(), "counted before it was saved");
+    node.on_durable(Time(1), Lsn(1));
+    assert_eq!(node.core().voters, [NodeId(1)]);
+    assert_eq!(drain_actions(&mut node), ["output counted"]);
 }
 
 #[test]
 #[should_panic(expected = "never saved")]
-fn a_log_that_reports_too_much_is_a_bug() {
-    desk().durable(Time(0), Lsn(1));
+fn durable_lsn_beyond_saved_records_panics() {
+    new_node().on_durable(Time(0), Lsn(1));
 }
 
 /// A core around a clerk: its free answers stay free, its records stay ahead of its words.
-struct Coat(Clerk);
+struct OuterCore(TestCore);
 
-impl Core for Coat {
-    type Request = Ask;
-    type Reply = Say;
+impl Core for OuterCore {
+    type Request = Request;
+    type Reply = Reply;
     type Record = u32;
     type Output = &'static str;
 
-    fn step(&mut self, now: Time, event: Event<Self>, fx: &mut Effects<Self>) {
-        let wrap = Wrap { request: |r| r, reply: |r| r, record: |r| r + 100, output: |o| o };
-        let inner = match event {
-            Event::Request { caller, request } => Event::Request { caller, request },
-            Event::Reply(heard) => Event::Reply(heard.map(|reply| reply)),
-            _ => Event::Wake,
+    fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
+        let map = MessageMap { request: |r| r, reply: |r| r, record: |r| r + 100, output: |o| o };
+        let inner = match input {
+            Input::Request { responder, request } => Input::Request { responder, request },
+            Input::Reply(peer_reply) => Input::Reply(peer_reply.map(|reply| reply)),
+            _ => Input::Wake,
         };
-        fx.nest(wrap, |fx| self.0.step(now, inner, fx));
+        fx.nest(map, |fx| self.0.step(now, inner, fx));
     }
 
     fn deadline(&self) -> Option<Time> {
@@ -160,72 +164,73 @@ impl Core for Coat {
 }
 
 #[test]
-fn a_nested_core_keeps_its_gates() {
-    let mut desk = Desk::new(NodeId(1), Coat(Clerk::default()), Lsn(0));
-    desk.request(Time(0), 1, None, Ask::Remember(5));
-    desk.request(Time(0), 2, None, Ask::Redirect);
-    assert_eq!(desk.records().collect::<Vec<_>>(), [105]);
-    assert!(matches!(desk.next_word(), Some(Word::Answer { ticket: 2, .. })));
-    assert!(desk.next_word().is_none());
-    desk.durable(Time(1), Lsn(1));
-    assert!(matches!(desk.next_word(), Some(Word::Answer { ticket: 1, .. })));
+fn nested_core_replies_wait_for_durability() {
+    let mut node = RawNode::new(NodeId(1), OuterCore(TestCore::default()), Lsn(0));
+    node.on_request(Time(0), 1, None, Request::Save(5));
+    node.on_request(Time(0), 2, None, Request::Redirect);
+    assert_eq!(node.drain_records().collect::<Vec<_>>(), [105]);
+    assert!(matches!(node.next_action(), Some(Action::Reply { request_id: 2, .. })));
+    assert!(node.next_action().is_none());
+    node.on_durable(Time(1), Lsn(1));
+    assert!(matches!(node.next_action(), Some(Action::Reply { request_id: 1, .. })));
 }
 
 #[test]
-fn heard_keeps_its_origin_when_reworded() {
-    let heard = Heard { from: NodeId(3), call: protocol::CallId(9), reply: 1 };
-    let (origin, reply) = heard.map(|n| n + 1).take();
+fn mapped_peer_reply_keeps_its_sender() {
+    let peer_reply = PeerReply { from: NodeId(3), call: protocol::CallId(9), reply: 1 };
+    let (origin, reply) = peer_reply.map(|n| n + 1).split();
     assert_eq!((origin.from(), reply), (NodeId(3), 2));
 }
 
 #[test]
-fn the_generator_is_the_same_for_ever() {
+fn rng_sequence_is_stable() {
     let mut rng = Rng::new(1);
     let first: Vec<u64> = (0..3).map(|_| rng.next_u64()).collect();
     assert_eq!(first, [10451216379200822465, 13757245211066428519, 17911839290282890590]);
     assert!((0..1000).all(|_| rng.below(7) < 7));
 }
 
-impl Fork for Clerk {
-    fn fork(&self, worlds: &Worlds) -> Self {
-        let waiting = self.waiting.iter().map(|caller| caller.fork(worlds)).collect();
-        Self { waiting, heard: self.heard.clone() }
+impl Fork for TestCore {
+    fn fork(&self, token: &ForkToken) -> Self {
+        let waiting = self.waiting.iter().map(|responder| responder.fork(token)).collect();
+        Self { waiting, voters: self.voters.clone() }
     }
 }
 
 /// Two worlds that were one go on as one would have, each by itself.
 #[test]
-fn a_copied_desk_answers_in_its_own_world() {
-    let mut one = Desk::new(NodeId(1), Clerk::default(), Lsn(0));
-    one.request(Time::ZERO, 9, None, Ask::Vote);
-    one.records().for_each(drop);
-    one.durable(Time::ZERO, one.saved());
-    while one.next_word().is_some() {}
-    let said = |desk: &mut Desk<Clerk>| {
-        desk.request(Time::ZERO, 11, None, Ask::Remember(3));
-        let records: Vec<u32> = desk.records().collect();
-        desk.durable(Time::ZERO, desk.saved());
-        let word = format!("{:?}", desk.next_word());
-        (records, word, desk.saved(), desk.core().waiting.len(), desk.core().heard.clone())
+fn forked_node_behaves_like_original() {
+    let mut original = RawNode::new(NodeId(1), TestCore::default(), Lsn(0));
+    original.on_request(Time::ZERO, 9, None, Request::Vote);
+    original.drain_records().for_each(drop);
+    original.on_durable(Time::ZERO, original.saved_lsn());
+    while original.next_action().is_some() {}
+    let run_request = |node: &mut RawNode<TestCore>| {
+        node.on_request(Time::ZERO, 11, None, Request::Save(3));
+        let records: Vec<u32> = node.drain_records().collect();
+        node.on_durable(Time::ZERO, node.saved_lsn());
+        let action = format!("{:?}", node.next_action());
+        (records, action, node.saved_lsn(), node.core().waiting.len(), node.core().voters.clone())
     };
-    let mut two = one.fork();
-    assert_eq!(said(&mut one), said(&mut two));
-    assert_eq!(one.saved(), two.saved());
+    let mut copy = original.fork();
+    assert_eq!(run_request(&mut original), run_request(&mut copy));
+    assert_eq!(original.saved_lsn(), copy.saved_lsn());
 }
 
 /// What a desk holds back would be said in both worlds, so it is not copied.
 #[test]
 #[should_panic(expected = "a desk with words or records on it is copied")]
-fn a_desk_that_holds_something_is_not_copied() {
-    let mut desk = Desk::new(NodeId(1), Clerk::default(), Lsn(0));
-    desk.request(Time::ZERO, 9, None, Ask::Remember(1));
-    let _ = desk.fork();
+fn forking_undrained_node_panics() {
+    let mut node = RawNode::new(NodeId(1), TestCore::default(), Lsn(0));
+    node.on_request(Time::ZERO, 9, None, Request::Save(1));
+    let _ = node.fork();
 }
 
 #[test]
-fn replay_numbers_the_records_and_fails_at_an_unreadable_one() {
-    let replay =
-        |records| protocol::record::replay::<u8, Vec<_>>((Lsn(5), records), |past| past.collect());
+fn replay_assigns_lsns_and_rejects_undecodable_records() {
+    let replay = |records| {
+        protocol::record::replay::<u8, Vec<_>>((Lsn(5), records), |decoded| decoded.collect())
+    };
     assert_eq!(replay(vec![]).unwrap(), (vec![], Lsn(4)));
     assert_eq!(replay(vec![vec![1, 7]]).unwrap(), (vec![(Lsn(5), 7)], Lsn(5)));
     for unreadable in [vec![], vec![1], vec![2, 7], vec![1, 7, 7]] {
@@ -233,10 +238,10 @@ fn replay_numbers_the_records_and_fails_at_an_unreadable_one() {
     }
 }
 
-#[path = "../../examples/tour.rs"]
-mod tour;
+#[path = "../../examples/quickstart.rs"]
+mod quickstart;
 
 #[test]
-fn the_tour_runs() {
-    tour::main();
+fn quickstart_runs() {
+    quickstart::main();
 }

@@ -13,124 +13,140 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use net::Addr;
 use paxosrsm::{
-    Coded,
-    engine::Engine,
-    front::{Connections, Errands},
+    Codec,
+    client_service::{Connections, RetryingClient},
+    consensus::ConsensusEngine,
     message::{Reply, Request},
-    server::{Door, done},
+    server::{ReplicaHandle, into_result},
 };
 use protocol::{Gid, NodeId, Rng, Time};
-use shardmaster::{Answer, Master, Members, Question};
+use shardmaster::{Members, Query, QueryResult, ShardMaster};
 use tokio::time::{Instant, sleep_until};
 
 use crate::{
     Group,
-    mover::{Errand, ErrandNo, Mover},
+    migrator::{Migrator, MigratorRequest, RequestId},
 };
 
 /// How long an errand may take.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whom a mover can reach.
-pub(super) struct Ways<E: Engine> {
+pub(super) struct MigratorTransport<E: ConsensusEngine> {
     pub(super) me: NodeId,
     pub(super) gid: Gid,
-    pub(super) door: Door<E>,
-    pub(super) others: Connections<Group>,
-    pub(super) master: Connections<Master>,
+    pub(super) handle: ReplicaHandle<E>,
+    pub(super) other_groups: Connections<Group>,
+    pub(super) master: Connections<ShardMaster>,
     pub(super) seed: u64,
     /// Told whenever it is known.
-    pub(super) leads: Arc<AtomicBool>,
+    pub(super) is_leader: Arc<AtomicBool>,
 }
 
 /// Lets the mover of a replica work until this is dropped, or the replica is gone.
-pub(super) async fn go<E: Engine>(ways: Ways<E>) {
-    let born = Instant::now();
-    let now = || Time::ZERO.plus(born.elapsed());
-    let at = |time: Time| born + time.since(Time::ZERO);
-    let mut mover = Mover::new(ways.gid);
-    let mut rng = Rng::new(ways.seed);
-    let mut under_way = FuturesUnordered::new();
+pub(super) async fn run_migrator<E: ConsensusEngine>(transport: MigratorTransport<E>) {
+    let started = Instant::now();
+    let now = || Time::ZERO.plus(started.elapsed());
+    let to_instant = |time: Time| started + time.since(Time::ZERO);
+    let mut migrator = Migrator::new(transport.gid);
+    let mut rng = Rng::new(transport.seed);
+    let mut in_flight = FuturesUnordered::new();
     loop {
-        let errands = tokio::select! {
-            Some((no, answer)) = under_way.next() => {
-                let answer: Option<Bytes> = answer;
-                let heard = answer.map_or(crate::mover::Heard::Nothing, |bytes| {
-                    mover.understand(no, &bytes)
+        let requests = tokio::select! {
+            Some((id, result)) = in_flight.next() => {
+                let result: Option<Bytes> = result;
+                let reply = result.map_or(crate::migrator::MigratorReply::Timeout, |bytes| {
+                    migrator.decode_reply(id, &bytes)
                 });
-                mover.heard(now(), no, heard)
+                migrator.on_reply(now(), id, reply)
             }
-            () = sleep_until(at(mover.deadline())) => {
-                let Some(leads) = ways.leads().await else { return };
-                ways.leads.store(leads, Relaxed);
-                mover.wake(now(), leads)
+            () = sleep_until(to_instant(migrator.deadline())) => {
+                let Some(is_leader) = transport.is_leader().await else { return };
+                transport.is_leader.store(is_leader, Relaxed);
+                migrator.tick(now(), is_leader)
             }
         };
-        for (no, errand) in errands {
-            under_way.push(ways.run(no, errand, rng.next_u64()));
+        for (id, request) in requests {
+            in_flight.push(transport.send(id, request, rng.next_u64()));
         }
     }
 }
 
-impl<E: Engine> Ways<E> {
+impl<E: ConsensusEngine> MigratorTransport<E> {
     /// Whether the own replica leads; `None` if it is gone.
-    async fn leads(&self) -> Option<bool> {
-        match self.door.request(None, Request::Inspect).await.ok()? {
-            Reply::Status(status) => Some(status.replica.agreement.leader == Some(self.me)),
+    async fn is_leader(&self) -> Option<bool> {
+        match self.handle.request(None, Request::Status).await.ok()? {
+            Reply::Status(status) => Some(status.replica.consensus.leader == Some(self.me)),
             _ => None,
         }
     }
 
-    async fn run(&self, no: ErrandNo, errand: Errand, seed: u64) -> (ErrandNo, Option<Bytes>) {
-        let answer = match errand {
-            Errand::Ask(question) => self.own(Request::query(question.to_bytes())).await,
-            Errand::Tell(command) => self.own(Request::command(command.to_bytes())).await,
-            Errand::AskGroup(gid, members, question) => {
-                let mut errands = Errands::new(self.others.to_group(gid, &addrs(&members)), seed);
-                errands.query(question.to_bytes(), PATIENCE).await.ok()
+    async fn send(
+        &self,
+        id: RequestId,
+        request: MigratorRequest,
+        seed: u64,
+    ) -> (RequestId, Option<Bytes>) {
+        let result = match request {
+            MigratorRequest::LocalQuery(query) => {
+                self.call_local(Request::query(query.to_bytes())).await
             }
-            Errand::TellGroup(gid, members, command) => {
-                let mut errands = Errands::new(self.others.to_group(gid, &addrs(&members)), seed);
-                errands.plain(command.to_bytes(), PATIENCE).await.ok()
+            MigratorRequest::LocalCommand(command) => {
+                self.call_local(Request::command(command.to_bytes())).await
             }
-            Errand::News(gid, has) => {
-                let news = self.ask_master(&Question::News { gid, has }, seed).await;
-                news.filter(|news| self.is_for_us(news))
+            MigratorRequest::RemoteQuery(gid, members, query) => {
+                let mut client =
+                    RetryingClient::new(self.other_groups.to_group(gid, &addrs(&members)), seed);
+                client.query(query.to_bytes(), REQUEST_TIMEOUT).await.ok()
             }
-            Errand::Have(all) => self.ask_master(&Question::Have(all), seed).await,
-            Errand::Newest => self.ask_master(&Question::Map(None), seed).await,
-            Errand::Report(report) => {
+            MigratorRequest::RemoteCommand(gid, members, command) => {
+                let mut client =
+                    RetryingClient::new(self.other_groups.to_group(gid, &addrs(&members)), seed);
+                client.submit_without_session(command.to_bytes(), REQUEST_TIMEOUT).await.ok()
+            }
+            MigratorRequest::NextConfig(gid, current) => {
+                let reply = self.query_master(&Query::NextConfig { gid, current }, seed).await;
+                reply.filter(|reply| self.is_for_this_replica(reply))
+            }
+            MigratorRequest::Installed(groups) => {
+                self.query_master(&Query::Installed(groups), seed).await
+            }
+            MigratorRequest::LatestConfig => self.query_master(&Query::Map(None), seed).await,
+            MigratorRequest::Report(report) => {
                 let report = shardmaster::Command::Report(report).to_bytes();
-                let mut errands = Errands::new(self.master.clone(), seed);
-                errands.bare(report, PATIENCE).await.ok()
+                let mut client = RetryingClient::new(self.master.clone(), seed);
+                client.submit_idempotent(report, REQUEST_TIMEOUT).await.ok()
             }
         };
-        (no, answer)
+        (id, result)
     }
 
     /// A group that has left and is not needed any more goes on here, and one of the same number may have
     /// come elsewhere: what that one is to do is none of our business.
-    fn is_for_us(&self, news: &Bytes) -> bool {
-        match Answer::decode(news) {
-            Some(Answer::News(Some(map), _)) => {
+    fn is_for_this_replica(&self, reply: &Bytes) -> bool {
+        match QueryResult::decode(reply) {
+            Some(QueryResult::NextConfig(Some(map), _)) => {
                 map.members(self.gid).is_none_or(|members| members.contains_key(&self.me))
             }
             _ => true,
         }
     }
 
-    async fn own(&self, request: Request<paxosrsm::server::Asked<E>>) -> Option<Bytes> {
-        let asked = tokio::time::timeout(PATIENCE, self.door.request(None, request));
-        done(asked.await.ok()?.ok()?).ok().map(|done| done.bytes)
+    async fn call_local(
+        &self,
+        request: Request<paxosrsm::server::ConsensusRequest<E>>,
+    ) -> Option<Bytes> {
+        let call = tokio::time::timeout(REQUEST_TIMEOUT, self.handle.request(None, request));
+        into_result(call.await.ok()?.ok()?).ok().map(|done| done.bytes)
     }
 
-    async fn ask_master(&self, question: &Question, seed: u64) -> Option<Bytes> {
-        let mut errands = Errands::new(self.master.clone(), seed);
-        errands.query(question.to_bytes(), PATIENCE).await.ok()
+    async fn query_master(&self, query: &Query, seed: u64) -> Option<Bytes> {
+        let mut client = RetryingClient::new(self.master.clone(), seed);
+        client.query(query.to_bytes(), REQUEST_TIMEOUT).await.ok()
     }
 }
 
 /// Where the members of a group listen.
 pub(crate) fn addrs(members: &Members) -> BTreeMap<NodeId, Addr> {
-    members.iter().map(|(node, at)| (*node, Addr::from(at.as_str()))).collect()
+    members.iter().map(|(node, addr)| (*node, Addr::from(addr.as_str()))).collect()
 }

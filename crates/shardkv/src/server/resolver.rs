@@ -7,17 +7,17 @@ use std::sync::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use paxosrsm::Coded;
+use paxosrsm::Codec;
 use protocol::{Gid, NodeId};
 use tokio::sync::mpsc;
 
-use crate::{Connections, admission::Stuck};
+use crate::{Connections, txn_scheduler::StuckTxn};
 
 /// Sees to transactions that are prepared and do not come to their end: their client is gone, or each
 /// of two waits for the other. A group knows that one is in somebody's way, and not what to do about it.
 pub trait IntentResolver: Send + Sync + 'static {
     /// Does so beside one replica, for as long as that lives. Dropped when it stops.
-    fn run(&self, post: Post) -> BoxFuture<'static, ()>;
+    fn run(&self, context: ResolverContext) -> BoxFuture<'static, ()>;
 }
 
 /// Nobody: what is stuck stays so until its client comes back.
@@ -25,13 +25,13 @@ pub trait IntentResolver: Send + Sync + 'static {
 pub struct NoResolver;
 
 impl IntentResolver for NoResolver {
-    fn run(&self, _: Post) -> BoxFuture<'static, ()> {
+    fn run(&self, _: ResolverContext) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
 }
 
 /// The place of a resolver beside a replica.
-pub struct Post {
+pub struct ResolverContext {
     /// Which node.
     pub me: NodeId,
     /// Which group.
@@ -40,23 +40,23 @@ pub struct Post {
     pub connections: Connections,
     /// Differs from replica to replica.
     pub seed: u64,
-    pub(super) notices: mpsc::Receiver<Bytes>,
-    pub(super) leads: Arc<AtomicBool>,
+    pub(super) notifications: mpsc::Receiver<Bytes>,
+    pub(super) is_leader: Arc<AtomicBool>,
 }
 
-impl Post {
+impl ResolverContext {
     /// What it should see to next. `None` when the replica is gone.
-    pub async fn notice(&mut self) -> Option<Stuck> {
+    pub async fn next_stuck(&mut self) -> Option<StuckTxn> {
         loop {
-            if let Some(notice) = Stuck::decode(&self.notices.recv().await?) {
-                return Some(notice);
+            if let Some(stuck) = StuckTxn::decode(&self.notifications.recv().await?) {
+                return Some(stuck);
             }
         }
     }
 
     /// Whether the replica led a moment ago: one resolver of a group is enough.
     #[must_use]
-    pub fn leads(&self) -> bool {
-        self.leads.load(Relaxed)
+    pub fn is_leader(&self) -> bool {
+        self.is_leader.load(Relaxed)
     }
 }

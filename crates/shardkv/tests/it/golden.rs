@@ -1,33 +1,33 @@
 //! The bytes of every form, in a file: they lie in logs and snapshots, and pass between groups.
 
 use bytes::Bytes;
-use lockmgr::{Birth, Token};
-use paxosrsm::{ClientId, RequestNo, StateMachine, suite};
+use lockmgr::{StartTimestamp, Token};
+use paxosrsm::{ClientId, SeqNum, StateMachine, conformance};
 use sim::golden::Golden;
 
 use shardkv::{
-    Answer, Body, Command, Cond, ConfigNum, Failure, Gid, Group, Op, Out, Question, Response, Seen,
-    ShardId, Version,
-    command::{Arriving, Away, Duties, Overview, Pending, Settle},
-    image::{Cursor, Item, Piece},
+    AbortReason, Command, Compare, ConfigNum, Gid, Group, MiniTransaction, Op, OpResult, Query,
+    QueryResult, ReadResult, Response, ShardId, Version,
+    command::{Decision, IncomingShard, Overview, PendingMigrations, PreparedTxn, WrongGroup},
     plan::Write,
-    session::{Record, Told},
+    session::{RequestOutcome, RequestRecord},
     shard::Intent,
-    votes::{Standing, Vote},
+    transfer::{Cursor, Item, TransferChunk},
+    votes::{TxnStatus, Vote},
 };
 
 use crate::{
-    fixture::{b, duties, exec, expired, id, prepare_command},
-    stage::{Stage, members},
+    fixture::{b, exec, expired, id, pending_migrations, prepare_command},
+    harness::{Harness, members},
 };
 
 /// Under the key `k`.
-fn keyed<T>(all: Vec<T>) -> Vec<(Bytes, T)> {
-    all.into_iter().map(|one| (b("k"), one)).collect()
+fn keyed<T>(items: Vec<T>) -> Vec<(Bytes, T)> {
+    items.into_iter().map(|item| (b("k"), item)).collect()
 }
 
-fn conds() -> Vec<Cond> {
-    vec![Cond::Version(Version(300)), Cond::Value(b("v")), Cond::Exists, Cond::Absent]
+fn compares() -> Vec<Compare> {
+    vec![Compare::Version(Version(300)), Compare::Value(b("v")), Compare::Exists, Compare::Absent]
 }
 
 fn ops() -> Vec<Op> {
@@ -35,53 +35,60 @@ fn ops() -> Vec<Op> {
     vec![Op::Get, Op::Put(b("v")), Op::Append(b("v")), Op::Delete, add, Op::Token(Token(300))]
 }
 
-fn seen() -> Vec<Seen> {
-    let there = Seen { value: Some(b("v")), version: Version(300) };
-    vec![there, Seen { value: None, version: Version(3) }]
+fn read_results() -> Vec<ReadResult> {
+    let present = ReadResult { value: Some(b("v")), version: Version(300) };
+    vec![present, ReadResult { value: None, version: Version(3) }]
 }
 
-fn outs() -> Vec<Out> {
-    let mut outs: Vec<Out> = seen().into_iter().map(Out::Seen).collect();
-    outs.extend([Out::Written(Version(300)), Out::Deleted(true), Out::Sum(-3)]);
-    outs
+fn op_results() -> Vec<OpResult> {
+    let mut results: Vec<OpResult> = read_results().into_iter().map(OpResult::Read).collect();
+    results.extend([OpResult::Written(Version(300)), OpResult::Deleted(true), OpResult::Sum(-3)]);
+    results
 }
 
-fn failures() -> Vec<Failure> {
+fn abort_reasons() -> Vec<AbortReason> {
     vec![
-        Failure::Condition(b("k"), Some(Version(300))),
-        Failure::Condition(b("k"), None),
-        Failure::TooLarge,
-        Failure::NoNumber(b("k")),
-        Failure::Bounds(b("k")),
-        Failure::Late(b("k")),
-        Failure::Conflict(id(300, 5)),
-        Failure::Stopped,
+        AbortReason::CompareFailed(b("k"), Some(Version(300))),
+        AbortReason::CompareFailed(b("k"), None),
+        AbortReason::TooLarge,
+        AbortReason::NotANumber(b("k")),
+        AbortReason::OutOfBounds(b("k")),
+        AbortReason::StaleToken(b("k")),
+        AbortReason::Conflict(id(300, 5)),
+        AbortReason::Preempted,
     ]
 }
 
-fn ballot() -> Vec<Vote> {
-    let (yes, done) = (Vote::Yes(outs()), Vote::Done(outs()));
-    vec![yes, Vote::No(Failure::Stopped), done, Vote::Expired, Vote::Over, Vote::Elsewhere]
+fn votes() -> Vec<Vote> {
+    let (yes, committed) = (Vote::Yes(op_results()), Vote::Committed(op_results()));
+    vec![
+        yes,
+        Vote::No(AbortReason::Preempted),
+        committed,
+        Vote::ClientExpired,
+        Vote::Closed,
+        Vote::WrongGroup,
+    ]
 }
 
-fn standings() -> Vec<Standing> {
+fn statuses() -> Vec<TxnStatus> {
     vec![
-        Standing::Absent,
-        Standing::Prepared,
-        Standing::Done,
-        Standing::NotDone,
-        Standing::Expired,
-        Standing::Over,
-        Standing::Elsewhere,
+        TxnStatus::Absent,
+        TxnStatus::Prepared,
+        TxnStatus::Committed,
+        TxnStatus::Aborted,
+        TxnStatus::ClientExpired,
+        TxnStatus::Closed,
+        TxnStatus::WrongGroup,
     ]
 }
 
 fn cursors() -> Vec<Cursor> {
     vec![
         Cursor::Start,
-        Cursor::Row(5, Version(300)),
+        Cursor::Keys(5, Version(300)),
         Cursor::Changes(Version(300)),
-        Cursor::Clients(ClientId(300), RequestNo(5)),
+        Cursor::Sessions(ClientId(300), SeqNum(5)),
         Cursor::Intents(None),
         Cursor::Intents(Some(id(300, 5))),
         Cursor::End,
@@ -90,234 +97,239 @@ fn cursors() -> Vec<Cursor> {
 
 fn items() -> Vec<Item> {
     let participants = vec![ShardId(1), ShardId(300)];
-    let finished = |told| Record::Finished { told, participants: participants.clone() };
-    let client = |record| Item::Client(ClientId(300), RequestNo(2), record);
+    let finished =
+        |outcome| RequestRecord::Finished { outcome, participants: participants.clone() };
+    let client = |record| Item::Session(ClientId(300), SeqNum(2), record);
     let intent = Intent {
         participants: participants.clone(),
-        birth: Birth(300),
+        start_ts: StartTimestamp(300),
         writes: keyed(vec![Write::Set(b("v")), Write::Append(b("v")), Write::Delete]),
         reads: vec![b("r")],
-        outs: outs(),
+        results: op_results(),
     };
     vec![
         Item::Key(b("k"), b("v"), Version(300)),
-        Item::Gone(b("k")),
+        Item::Deleted(b("k")),
         client(None),
-        client(Some((RequestNo(5), Record::Prepared))),
-        client(Some((RequestNo(5), finished(Told::Done(outs()))))),
-        client(Some((RequestNo(5), finished(Told::Failed(Failure::Stopped))))),
+        client(Some((SeqNum(5), RequestRecord::Prepared))),
+        client(Some((SeqNum(5), finished(RequestOutcome::Committed(op_results()))))),
+        client(Some((SeqNum(5), finished(RequestOutcome::Aborted(AbortReason::Preempted))))),
         Item::Intent(id(300, 5), intent),
         Item::Clocks(Version(300), Version(5)),
     ]
 }
 
-fn piece() -> Piece {
-    Piece {
+fn chunk() -> TransferChunk {
+    TransferChunk {
         items: items(),
         next: Cursor::End,
         as_of: Version(300),
-        caught_up: false,
+        is_caught_up: false,
         expired: expired(7),
     }
 }
 
 fn commands() -> Vec<Command> {
-    let (id, floor, birth) = (id(300, 5), RequestNo(2), Birth(300));
-    let (shard, at) = (ShardId(1), ConfigNum(300));
+    let (id, first_incomplete, start_ts) = (id(300, 5), SeqNum(2), StartTimestamp(300));
+    let (shard, config) = (ShardId(1), ConfigNum(300));
     let participants = vec![shard, ShardId(300)];
-    let body = Body { conds: keyed(conds()), ops: keyed(ops()) };
-    let settle = Settle { id, shard, done: true, participants: participants.clone() };
-    let map = Stage::new(4, &[1, 2]).master.newest().clone();
+    let body = MiniTransaction { compares: keyed(compares()), ops: keyed(ops()) };
+    let decision = Decision { id, shard, commit: true, participants: participants.clone() };
+    let map = Harness::new(4, &[1, 2]).master.latest().clone();
     vec![
-        Command::Exec { id, floor, body: body.clone(), birth },
-        Command::Prepare { id, floor, body, participants: participants.clone(), birth },
-        Command::Settle(vec![settle]),
+        Command::Exec { id, first_incomplete, body: body.clone(), start_ts },
+        Command::Prepare {
+            id,
+            first_incomplete,
+            body,
+            participants: participants.clone(),
+            start_ts,
+        },
+        Command::Decide(vec![decision]),
         Command::Fence { id, shard, participants },
         Command::Forget(vec![(id, shard)]),
-        Command::Follow(Box::new(map)),
-        Command::Expire(expired(7)),
-        Command::Freeze { shard, at },
-        Command::Install { shard, at, from: Cursor::Start, piece: piece() },
-        Command::Drop { shard, at },
-        Command::Sweep { shard, at },
+        Command::Reconfigure(Box::new(map)),
+        Command::ExpireClients(expired(7)),
+        Command::Freeze { shard, config },
+        Command::Install { shard, config, from: Cursor::Start, chunk: chunk() },
+        Command::Drop { shard, config },
+        Command::FreeDropped { shard, config },
     ]
 }
 
-fn away() -> Away {
-    Away { config: ConfigNum(300), still_at: Gid(2) }
+fn wrong_group() -> WrongGroup {
+    WrongGroup { config: ConfigNum(300), previous_owner: Gid(2) }
 }
 
 fn responses() -> Vec<Response> {
     vec![
-        Response::Told(Told::Done(outs())),
-        Response::Told(Told::Failed(Failure::Stopped)),
-        Response::Elsewhere(away()),
+        Response::Outcome(RequestOutcome::Committed(op_results())),
+        Response::Outcome(RequestOutcome::Aborted(AbortReason::Preempted)),
+        Response::WrongGroup(wrong_group()),
         Response::Blocked(id(300, 5)),
-        Response::Expired,
-        Response::Over,
+        Response::ClientExpired,
+        Response::Closed,
         Response::Undecided,
-        Response::TooMany,
-        Response::Votes((1..).map(ShardId).zip(ballot()).collect()),
-        Response::Standing(standings()),
-        Response::Noted,
-        Response::Early,
+        Response::SessionFull,
+        Response::Votes((1..).map(ShardId).zip(votes()).collect()),
+        Response::TxnStatus(statuses()),
+        Response::Ok,
+        Response::ConfigNotReached,
         Response::Refused,
     ]
 }
 
-fn questions() -> Vec<Question> {
-    let (shard, at) = (ShardId(1), ConfigNum(300));
+fn all_queries() -> Vec<Query> {
+    let (shard, config) = (ShardId(1), ConfigNum(300));
     vec![
-        Question::Read(vec![b("k"), b("")]),
-        Question::Scan(shard, b("p"), None),
-        Question::Scan(shard, b("p"), Some(300)),
-        Question::Inspect(id(300, 5), shard),
-        Question::Image { shard, at, from: Cursor::Start },
-        Question::Duties,
-        Question::Overview,
-        Question::Take(id(300, 5), Birth(300), vec![b("k")]),
-        Question::Same(vec![(b("k"), true, Version(300))]),
-        Question::Find(id(300, 5)),
-        Question::Leftovers,
-        Question::Intents,
+        Query::Read(vec![b("k"), b("")]),
+        Query::Scan(shard, b("p"), None),
+        Query::Scan(shard, b("p"), Some(300)),
+        Query::TxnStatus(id(300, 5), shard),
+        Query::Chunk { shard, config, from: Cursor::Start },
+        Query::PendingMigrations,
+        Query::Overview,
+        Query::ReadForUpdate(id(300, 5), StartTimestamp(300), vec![b("k")]),
+        Query::Validate(vec![(b("k"), true, Version(300))]),
+        Query::Participants(id(300, 5)),
+        Query::OrphanedTxns,
+        Query::PreparedTxns,
     ]
 }
 
-fn answers() -> Vec<Answer> {
-    let (shard, at, from, members) = (ShardId(1), ConfigNum(300), Gid(1), members(1));
-    let duties = Duties {
-        config: at,
+fn query_results() -> Vec<QueryResult> {
+    let (shard, config, from, members) = (ShardId(1), ConfigNum(300), Gid(1), members(1));
+    let migrations = PendingMigrations {
+        config,
         expired: expired(7),
-        free: true,
-        arriving: vec![Arriving { shard, at, from, members, cursor: Cursor::Start }],
-        given: vec![(shard, at, from)],
-        dropped: vec![(shard, at)],
-        work: vec![(shard, 300)],
+        can_reconfigure: true,
+        incoming: vec![IncomingShard { shard, config, from, members, cursor: Cursor::Start }],
+        frozen: vec![(shard, config, from)],
+        dropped: vec![(shard, config)],
+        op_counts: vec![(shard, 300)],
     };
-    let overview = Overview { config: at, serving: vec![(shard, 300)] };
+    let overview = Overview { config, serving: vec![(shard, 300)] };
     let (id, participants) = (id(300, 5), vec![shard, ShardId(300)]);
-    let settle = Settle { id, shard, done: true, participants: participants.clone() };
-    let (birth, writes, reads) = (Birth(300), vec![b("k")], vec![b("r")]);
-    let waits = vec![id];
-    let pending = Pending { id, birth, participants, writes, reads, waits };
+    let decision = Decision { id, shard, commit: true, participants: participants.clone() };
+    let (start_ts, writes, reads) = (StartTimestamp(300), vec![b("k")], vec![b("r")]);
+    let waiters = vec![id];
+    let pending = PreparedTxn { id, start_ts, participants, writes, reads, waiters };
     vec![
-        Answer::Read(seen()),
-        Answer::Page(keyed(seen()), None),
-        Answer::Page(keyed(seen()), Some(300)),
-        Answer::Elsewhere(away()),
-        Answer::Blocked(id),
-        Answer::TooMuch,
-        Answer::Standing(Standing::Done),
-        Answer::Image(piece()),
-        Answer::Early,
-        Answer::Gone,
-        Answer::Duties(Box::new(duties)),
-        Answer::Overview(overview),
-        Answer::Same,
-        Answer::Found(None),
-        Answer::Found(Some(vec![shard, ShardId(300)])),
-        Answer::Leftovers(vec![settle]),
-        Answer::Intents(vec![pending]),
+        QueryResult::Read(read_results()),
+        QueryResult::Page(keyed(read_results()), None),
+        QueryResult::Page(keyed(read_results()), Some(300)),
+        QueryResult::WrongGroup(wrong_group()),
+        QueryResult::Blocked(id),
+        QueryResult::TooLarge,
+        QueryResult::TxnStatus(TxnStatus::Committed),
+        QueryResult::Chunk(chunk()),
+        QueryResult::ConfigNotReached,
+        QueryResult::NoSuchShard,
+        QueryResult::PendingMigrations(Box::new(migrations)),
+        QueryResult::Overview(overview),
+        QueryResult::Unchanged,
+        QueryResult::Participants(None),
+        QueryResult::Participants(Some(vec![shard, ShardId(300)])),
+        QueryResult::OrphanedTxns(vec![decision]),
+        QueryResult::PreparedTxns(vec![pending]),
     ]
 }
 
-fn hold_what_is_said(golden: &mut Golden) {
-    golden.about("commands, as they lie in a group's log");
+fn check_messages(golden: &mut Golden) {
+    golden.section("commands, as they lie in a group's log");
     let variants = sim::variants!(Command:
         "exec" => Command::Exec { .. }, "prepare" => Command::Prepare { .. },
-        "settle" => Command::Settle(_), "fence" => Command::Fence { .. },
-        "forget" => Command::Forget(_), "follow" => Command::Follow(_),
-        "expire" => Command::Expire(_), "freeze" => Command::Freeze { .. },
+        "settle" => Command::Decide(_), "fence" => Command::Fence { .. },
+        "forget" => Command::Forget(_), "follow" => Command::Reconfigure(_),
+        "expire" => Command::ExpireClients(_), "freeze" => Command::Freeze { .. },
         "install" => Command::Install { .. }, "drop" => Command::Drop { .. },
-        "sweep" => Command::Sweep { .. },
+        "sweep" => Command::FreeDropped { .. },
     );
-    golden.hold_messages(&commands(), variants);
-    golden.about("what they are answered");
+    golden.add_messages(&commands(), variants);
+    golden.section("what they are answered");
     let variants = sim::variants!(Response:
-        "told" => Response::Told(_), "elsewhere" => Response::Elsewhere(_),
-        "blocked" => Response::Blocked(_), "expired" => Response::Expired,
-        "over" => Response::Over, "undecided" => Response::Undecided,
-        "too many" => Response::TooMany, "votes" => Response::Votes(_),
-        "standing" => Response::Standing(_), "noted" => Response::Noted,
-        "early" => Response::Early, "refused" => Response::Refused,
+        "told" => Response::Outcome(_), "elsewhere" => Response::WrongGroup(_),
+        "blocked" => Response::Blocked(_), "expired" => Response::ClientExpired,
+        "over" => Response::Closed, "undecided" => Response::Undecided,
+        "too many" => Response::SessionFull, "votes" => Response::Votes(_),
+        "standing" => Response::TxnStatus(_), "noted" => Response::Ok,
+        "early" => Response::ConfigNotReached, "refused" => Response::Refused,
     );
-    golden.hold_messages(&responses(), variants);
-    golden.about("questions, of clients and of other groups");
-    let variants = sim::variants!(Question:
-        "read" => Question::Read(_), "scan" => Question::Scan(..),
-        "inspect" => Question::Inspect(..), "image" => Question::Image { .. },
-        "duties" => Question::Duties, "overview" => Question::Overview,
-        "take" => Question::Take(..), "same" => Question::Same(_), "find" => Question::Find(_),
-        "leftovers" => Question::Leftovers, "intents" => Question::Intents,
+    golden.add_messages(&responses(), variants);
+    golden.section("questions, of clients and of other groups");
+    let variants = sim::variants!(Query:
+        "read" => Query::Read(_), "scan" => Query::Scan(..),
+        "inspect" => Query::TxnStatus(..), "image" => Query::Chunk { .. },
+        "duties" => Query::PendingMigrations, "overview" => Query::Overview,
+        "take" => Query::ReadForUpdate(..), "same" => Query::Validate(_), "find" => Query::Participants(_),
+        "leftovers" => Query::OrphanedTxns, "intents" => Query::PreparedTxns,
     );
-    golden.hold_messages(&questions(), variants);
-    golden.about("what they are told");
-    let variants = sim::variants!(Answer:
-        "shown keys" => Answer::Read(_), "shown a page" => Answer::Page(..),
-        "shown elsewhere" => Answer::Elsewhere(_), "shown blocked" => Answer::Blocked(_),
-        "shown too much" => Answer::TooMuch, "shown a standing" => Answer::Standing(_),
-        "shown a piece" => Answer::Image(_), "shown early" => Answer::Early,
-        "shown gone" => Answer::Gone, "shown duties" => Answer::Duties(_),
-        "shown an overview" => Answer::Overview(_), "shown the same" => Answer::Same,
-        "shown shards" => Answer::Found(_), "shown leftovers" => Answer::Leftovers(_),
-        "shown intents" => Answer::Intents(_),
+    golden.add_messages(&all_queries(), variants);
+    golden.section("what they are told");
+    let variants = sim::variants!(QueryResult:
+        "shown keys" => QueryResult::Read(_), "shown a page" => QueryResult::Page(..),
+        "shown elsewhere" => QueryResult::WrongGroup(_), "shown blocked" => QueryResult::Blocked(_),
+        "shown too much" => QueryResult::TooLarge, "shown a standing" => QueryResult::TxnStatus(_),
+        "shown a piece" => QueryResult::Chunk(_), "shown early" => QueryResult::ConfigNotReached,
+        "shown gone" => QueryResult::NoSuchShard, "shown duties" => QueryResult::PendingMigrations(_),
+        "shown an overview" => QueryResult::Overview(_), "shown the same" => QueryResult::Unchanged,
+        "shown shards" => QueryResult::Participants(_), "shown leftovers" => QueryResult::OrphanedTxns(_),
+        "shown intents" => QueryResult::PreparedTxns(_),
     );
-    golden.hold_messages(&answers(), variants);
+    golden.add_messages(&query_results(), variants);
 }
 
 /// Two groups that have given a shard, and are in the middle of giving another.
-fn stage() -> Stage {
-    let mut stage = Stage::new(4, &[1, 2]);
-    let put = |key: &str| Body::one(b(key), Op::Put(b("v")));
-    exec(stage.group(1), id(300, 1), put("0k"));
-    exec(stage.group(1), id(300, 2), put("2k"));
-    stage.group(1).apply(Command::Expire(expired(7)));
-    stage.give(0, 2);
-    stage.settle();
-    stage.begin_move(2);
-    stage.copy_piece();
-    exec(stage.group(1), id(300, 3), Body::one(b("2k"), Op::Delete));
-    stage.group(1).apply(prepare_command(id(300, 4), put("2l"), &[2]));
-    assert_eq!(duties(stage.group(2)).arriving.len(), 1);
-    stage
+fn mid_migration() -> Harness {
+    let mut harness = Harness::new(4, &[1, 2]);
+    let put = |key: &str| MiniTransaction::single(b(key), Op::Put(b("v")));
+    exec(harness.group(1), id(300, 1), put("0k"));
+    exec(harness.group(1), id(300, 2), put("2k"));
+    harness.group(1).apply(Command::ExpireClients(expired(7)));
+    harness.assign(0, 2);
+    harness.finish_migrations();
+    harness.begin_migration(2);
+    harness.copy_chunk();
+    exec(harness.group(1), id(300, 3), MiniTransaction::single(b("2k"), Op::Delete));
+    harness.group(1).apply(prepare_command(id(300, 4), put("2l"), &[2]));
+    assert_eq!(pending_migrations(harness.group(2)).incoming.len(), 1);
+    harness
 }
 
 #[test]
-fn golden_bytes_of_every_form() {
+fn encodings_match_golden_bytes() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/forms.txt");
-    hold_what_is_said(&mut golden);
-    golden.about("failures and cursors, of which the messages above hold only some");
+    check_messages(&mut golden);
+    golden.section("failures and cursors, of which the messages above hold only some");
     let mut nested = Vec::new();
-    paxosrsm::machine::write(&(failures(), cursors()), &mut nested);
-    golden.hold("nested", &nested);
-    golden.about("groups, as snapshots have them: one that gives a shard, and one that gets it");
-    for (name, group) in ["giver", "taker"].into_iter().zip(stage().groups.values()) {
-        let image = group.freeze().write();
-        assert_eq!(Group::restore(&Bytes::from(image.clone())).as_ref(), Some(group));
-        golden.hold(name, &image);
+    paxosrsm::state_machine::encode(&(abort_reasons(), cursors()), &mut nested);
+    golden.add("nested", &nested);
+    golden.section("groups, as snapshots have them: one that gives a shard, and one that gets it");
+    for (name, group) in ["giver", "taker"].into_iter().zip(mid_migration().groups.values()) {
+        let snapshot = group.snapshot().into_bytes();
+        assert_eq!(Group::restore(&Bytes::from(snapshot.clone())).as_ref(), Some(group));
+        golden.add(name, &snapshot);
     }
-    golden.end();
+    golden.finish();
 }
 
 #[test]
-fn group_passes_the_state_machine_suite() {
-    let (shard, at) = (ShardId(2), ConfigNum(3));
-    let settle = Settle { id: id(300, 4), shard, done: true, participants: vec![shard] };
-    let mut all = commands();
-    all.extend([Command::Settle(vec![settle]), Command::Expire(expired(301))]);
-    all.extend([
-        Command::Freeze { shard, at },
-        Command::Drop { shard, at },
-        Command::Sweep { shard, at },
+fn group_passes_state_machine_conformance_suite() {
+    let (shard, config) = (ShardId(2), ConfigNum(3));
+    let decision = Decision { id: id(300, 4), shard, commit: true, participants: vec![shard] };
+    let mut script = commands();
+    script.extend([Command::Decide(vec![decision]), Command::ExpireClients(expired(301))]);
+    script.extend([
+        Command::Freeze { shard, config },
+        Command::Drop { shard, config },
+        Command::FreeDropped { shard, config },
     ]);
-    let mut queries = questions();
+    let mut queries = all_queries();
     // Duties count operations since the replica started.
-    queries.retain(|question| *question != Question::Duties);
-    queries.extend([
-        Question::Read(vec![b("2l")]),
-        Question::Image { shard, at, from: Cursor::Start },
-    ]);
-    for group in stage().groups.values() {
-        suite::machine(|| group.clone(), &all, &queries);
+    queries.retain(|query| *query != Query::PendingMigrations);
+    queries
+        .extend([Query::Read(vec![b("2l")]), Query::Chunk { shard, config, from: Cursor::Start }]);
+    for group in mid_migration().groups.values() {
+        conformance::state_machine(|| group.clone(), &script, &queries);
     }
 }

@@ -1,23 +1,23 @@
 //! Tests of the sharded store.
 #![allow(unreachable_pub, reason = "a test program exports nothing")]
 
-mod admission;
 mod clerk;
+mod end_to_end;
 mod fixture;
 mod golden;
-mod group;
-mod mover;
-mod moves;
+mod harness;
+mod migrator;
+mod model_check;
 mod plan;
+#[path = "../../examples/quickstart.rs"]
+mod quickstart;
 mod scripts;
-mod served;
-mod stage;
-#[path = "../../examples/tour.rs"]
-mod tour;
-mod town;
+mod state_machine;
+mod test_cluster;
 mod transfer;
+mod txn_scheduler;
 
 #[test]
-fn tour_runs() {
-    tour::main().expect("the tour succeeds");
+fn quickstart_runs() {
+    quickstart::main().expect("the quickstart succeeds");
 }

@@ -7,41 +7,46 @@ use kvpaxos::{MAX_VALUE, Version};
 use lockmgr::Token;
 
 use shardkv::plan::{Plan, Write, plan};
-use shardkv::{Body, Cond, Failure, Op, Out, Seen};
+use shardkv::{AbortReason, Compare, MiniTransaction, Op, OpResult, ReadResult};
 
 use crate::fixture::b;
 
 /// The keys `a` = `one` and `n` = `7`, of versions 3 and 4; something was deleted at 2.
-fn planned(conds: &[(&'static str, Cond)], ops: &[(&'static str, Op)]) -> Result<Plan, Failure> {
+fn planned(
+    compares: &[(&'static str, Compare)],
+    ops: &[(&'static str, Op)],
+) -> Result<Plan, AbortReason> {
     let store = BTreeMap::from([(b("a"), (b("one"), Version(3))), (b("n"), (b("7"), Version(4)))]);
-    let conds = conds.iter().map(|(key, cond)| (b(key), cond.clone())).collect();
+    let compares = compares.iter().map(|(key, compare)| (b(key), compare.clone())).collect();
     let ops = ops.iter().map(|(key, op)| (b(key), op.clone())).collect();
-    plan(&Body { conds, ops }, |key| {
+    plan(&MiniTransaction { compares, ops }, |key| {
         store.get(key).map_or((None, Version(2)), |(value, version)| (Some(value), *version))
     })
 }
 
-fn seen(value: Option<&'static str>, version: u64) -> Out {
-    Out::Seen(Seen { value: value.map(b), version: Version(version) })
+fn read(value: Option<&'static str>, version: u64) -> OpResult {
+    OpResult::Read(ReadResult { value: value.map(b), version: Version(version) })
 }
 
 #[test]
-fn conditions_are_judged_before_anything_else() {
+fn compares_are_evaluated_before_operations() {
     for (key, holds, fails) in [
-        ("a", Cond::Version(Version(3)), Cond::Version(Version(2))),
-        ("a", Cond::Value(b("one")), Cond::Value(b("two"))),
-        ("a", Cond::Exists, Cond::Absent),
-        ("x", Cond::Absent, Cond::Exists),
-        ("x", Cond::Version(Version(2)), Cond::Version(Version(0))),
+        ("a", Compare::Version(Version(3)), Compare::Version(Version(2))),
+        ("a", Compare::Value(b("one")), Compare::Value(b("two"))),
+        ("a", Compare::Exists, Compare::Absent),
+        ("x", Compare::Absent, Compare::Exists),
+        ("x", Compare::Version(Version(2)), Compare::Version(Version(0))),
     ] {
         assert!(planned(&[(key, holds)], &[("a", Op::Delete)]).is_ok());
         let failed = planned(&[(key, fails)], &[("a", Op::Delete)]);
-        assert!(matches!(failed, Err(Failure::Condition(at, _)) if at == b(key)));
+        assert!(
+            matches!(failed, Err(AbortReason::CompareFailed(failed_key, _)) if failed_key == b(key))
+        );
     }
 }
 
 #[test]
-fn each_operation_sees_those_before_it_and_a_key_is_written_once() {
+fn operations_see_earlier_ones_and_writes_are_merged() {
     let plan = planned(
         &[],
         &[
@@ -61,33 +66,36 @@ fn each_operation_sees_those_before_it_and_a_key_is_written_once() {
     let writes =
         [(b("a"), Write::Append(b("+-"))), (b("x"), Write::Delete), (b("n"), Write::Set(b("0!")))];
     assert_eq!(plan.writes, writes);
-    let written = || Out::Written(Version(0));
-    let outs = [
-        seen(Some("one"), 3),
+    let written = || OpResult::Written(Version(0));
+    let results = [
+        read(Some("one"), 3),
         written(),
         written(),
-        seen(Some("one+-"), 0),
+        read(Some("one+-"), 0),
         written(),
-        Out::Deleted(true),
-        seen(None, 0),
-        Out::Sum(0),
+        OpResult::Deleted(true),
+        read(None, 0),
+        OpResult::Sum(0),
         written(),
-        Out::Deleted(false),
+        OpResult::Deleted(false),
     ];
-    assert_eq!(plan.outs, outs);
+    assert_eq!(plan.results, results);
 }
 
 #[test]
-fn what_cannot_be_fails_the_whole() {
+fn failing_operation_aborts_whole_transaction() {
     let add = |delta, min, max| Op::Add { delta, min, max };
-    assert_eq!(planned(&[], &[("n", add(3, 0, 9))]), Err(Failure::Bounds(b("n"))));
-    assert_eq!(planned(&[], &[("n", add(i64::MAX, 0, i64::MAX))]), Err(Failure::Bounds(b("n"))));
-    assert_eq!(planned(&[], &[("a", add(3, 0, 9))]), Err(Failure::NoNumber(b("a"))));
+    assert_eq!(planned(&[], &[("n", add(3, 0, 9))]), Err(AbortReason::OutOfBounds(b("n"))));
+    assert_eq!(
+        planned(&[], &[("n", add(i64::MAX, 0, i64::MAX))]),
+        Err(AbortReason::OutOfBounds(b("n")))
+    );
+    assert_eq!(planned(&[], &[("a", add(3, 0, 9))]), Err(AbortReason::NotANumber(b("a"))));
     assert!(planned(&[], &[("n", Op::Token(Token(7)))]).is_ok());
-    assert_eq!(planned(&[], &[("n", Op::Token(Token(6)))]), Err(Failure::Late(b("n"))));
+    assert_eq!(planned(&[], &[("n", Op::Token(Token(6)))]), Err(AbortReason::StaleToken(b("n"))));
     assert!(planned(&[], &[("x", add(3, 0, 9))]).is_ok(), "what is not there is 0");
     let long = Bytes::from(vec![b'x'; MAX_VALUE - 2]);
     let ops = [("a", Op::Append(long.clone()))];
-    assert_eq!(planned(&[], &ops), Err(Failure::TooLarge));
+    assert_eq!(planned(&[], &ops), Err(AbortReason::TooLarge));
     assert!(planned(&[], &[("x", Op::Append(long))]).is_ok());
 }

@@ -6,40 +6,46 @@ use goldenscript::{Command as Line, Runner};
 use paxosrsm::StateMachine;
 use protocol::Time;
 use shardkv::{
-    Answer, Command, Gid, Out, Question, Response,
-    mover::{Errand, Errands, Heard, Mover},
-    session::Told,
+    Command, Gid, OpResult, Query, QueryResult, Response,
+    migrator::{Migrator, MigratorReply, MigratorRequest, Requests},
+    session::RequestOutcome,
 };
 
 use crate::{
     fixture::{append, exec, id, value},
-    stage::{Stage, joining},
+    harness::{Harness, joining},
 };
 
-struct Play {
-    stage: Stage,
+struct ScriptRunner {
+    harness: Harness,
     /// Each group's mover, and its requests that were not carried out yet.
-    movers: BTreeMap<Gid, (Mover, Errands)>,
+    migrators: BTreeMap<Gid, (Migrator, Requests)>,
     now: Time,
 }
 
-impl Play {
+impl ScriptRunner {
     /// Runs the mover of a group until it has printed `steps` lines or has nothing to do.
-    fn work(&mut self, gid: Gid, steps: usize) -> String {
-        let (mover, open) = self.movers.entry(gid).or_insert((Mover::new(gid), Vec::new()));
+    fn run_migrator(&mut self, gid: Gid, steps: usize) -> String {
+        let (migrator, pending) =
+            self.migrators.entry(gid).or_insert((Migrator::new(gid), Vec::new()));
         let mut lines = Vec::new();
         while lines.len() < steps {
-            if open.is_empty() {
-                self.now = mover.deadline().max(self.now);
-                *open = mover.wake(self.now, true);
+            if pending.is_empty() {
+                self.now = migrator.deadline().max(self.now);
+                *pending = migrator.tick(self.now, true);
             }
-            let (no, errand) = open.remove(0);
-            let heard = self.stage.run(gid, errand.clone());
-            lines.extend(describe(&self.stage, &errand, &heard).map(|it| format!("{gid}  {it}\n")));
-            open.extend(mover.heard(self.now, no, heard));
-            if let (Errand::Ask(_), &[(_, Errand::News(gid, has))]) = (errand, &open[..])
-                && let shardmaster::Answer::News(None, _) =
-                    self.stage.master.query(shardmaster::Question::News { gid, has })
+            let (id, request) = pending.remove(0);
+            let reply = self.harness.run(gid, request.clone());
+            lines.extend(
+                describe(&self.harness, &request, &reply).map(|line| format!("{gid}  {line}\n")),
+            );
+            pending.extend(migrator.on_reply(self.now, id, reply));
+            if let (
+                MigratorRequest::LocalQuery(_),
+                &[(_, MigratorRequest::NextConfig(gid, current))],
+            ) = (request, &pending[..])
+                && let shardmaster::QueryResult::NextConfig(None, _) =
+                    self.harness.master.query(shardmaster::Query::NextConfig { gid, current })
             {
                 break;
             }
@@ -49,42 +55,49 @@ impl Play {
 }
 
 /// A line about a request and its result, unless it is routine.
-fn describe(stage: &Stage, errand: &Errand, heard: &Heard) -> Option<String> {
+fn describe(harness: &Harness, request: &MigratorRequest, reply: &MigratorReply) -> Option<String> {
     let items = |count| if count == 1 { "1 item".into() } else { format!("{count} items") };
-    Some(match (errand, heard) {
+    Some(match (request, reply) {
         (
-            Errand::AskGroup(gid, _, Question::Image { shard, from, .. }),
-            Heard::Answer(Answer::Image(piece)),
+            MigratorRequest::RemoteQuery(gid, _, Query::Chunk { shard, from, .. }),
+            MigratorReply::QueryResult(QueryResult::Chunk(chunk)),
         ) => {
-            format!("asks {gid} for {shard} from {from:?}: gets {}", items(piece.items.len()))
+            format!("asks {gid} for {shard} from {from:?}: gets {}", items(chunk.items.len()))
         }
         (
-            Errand::TellGroup(gid, _, Command::Freeze { shard, .. }),
-            Heard::Response(Response::Noted),
+            MigratorRequest::RemoteCommand(gid, _, Command::Freeze { shard, .. }),
+            MigratorReply::Response(Response::Ok),
         ) => format!("tells {gid}: stop serving {shard}"),
-        (Errand::Tell(command), Heard::Response(Response::Noted)) => match command {
-            Command::Follow(map) => format!("follows {}", map.num),
-            Command::Install { shard, piece, .. } => {
-                format!("installs {} of {shard}, up to {:?}", items(piece.items.len()), piece.next)
+        (MigratorRequest::LocalCommand(command), MigratorReply::Response(Response::Ok)) => {
+            match command {
+                Command::Reconfigure(map) => format!("follows {}", map.num),
+                Command::Install { shard, chunk, .. } => {
+                    format!(
+                        "installs {} of {shard}, up to {:?}",
+                        items(chunk.items.len()),
+                        chunk.next
+                    )
+                }
+                Command::Drop { shard, .. } => format!("lets {shard} go"),
+                Command::FreeDropped { shard, .. } => format!("frees what it had of {shard}"),
+                other => format!("{other:?}"),
             }
-            Command::Drop { shard, .. } => format!("lets {shard} go"),
-            Command::Sweep { shard, .. } => format!("frees what it had of {shard}"),
-            other => format!("{other:?}"),
-        },
-        (_, Heard::News(map, _)) => format!("hears of {}", map.as_ref()?.num),
-        (Errand::Have(all), Heard::Have(have)) => {
-            let all: Vec<_> = all.iter().map(|(gid, num)| format!("{gid} all of {num}")).collect();
-            format!("asks the shardmaster: has {}? {have:?}", all.join(", "))
         }
-        (Errand::Report(report), _) if report.reached == stage.master.newest().num => {
-            format!("reports that it has all of {}", report.reached)
+        (_, MigratorReply::NextConfig(map, _)) => format!("hears of {}", map.as_ref()?.num),
+        (MigratorRequest::Installed(groups), MigratorReply::Installed(installed)) => {
+            let groups: Vec<_> =
+                groups.iter().map(|(gid, num)| format!("{gid} all of {num}")).collect();
+            format!("asks the shardmaster: has {}? {installed:?}", groups.join(", "))
         }
-        (Errand::Ask(_) | Errand::Report(_), _) => return None,
+        (MigratorRequest::Report(report), _) if report.installed == harness.master.latest().num => {
+            format!("reports that it has all of {}", report.installed)
+        }
+        (MigratorRequest::LocalQuery(_) | MigratorRequest::Report(_), _) => return None,
         other => format!("{other:?}"),
     })
 }
 
-impl Runner for Play {
+impl Runner for ScriptRunner {
     type Command = Line;
 
     fn run(&mut self, line: &Line, _: &goldenscript::Context) -> Result<String, Box<dyn Error>> {
@@ -93,27 +106,32 @@ impl Runner for Play {
         let gid = Gid(next()?.parse()?);
         Ok(match line.name.as_str() {
             "join" => {
-                self.stage.change(joining(&[gid.0]));
-                let map = self.stage.master.newest();
-                let owners: Vec<_> = map.places.iter().map(|it| it.gid.to_string()).collect();
+                self.harness.change(joining(&[gid.0]));
+                let map = self.harness.master.latest();
+                let owners: Vec<_> =
+                    map.assignments.iter().map(|assignment| assignment.gid.to_string()).collect();
                 format!("shardmaster  {}: {}", map.num, owners.join(", "))
             }
-            "work" => self.work(gid, next().map_or(Ok(usize::MAX), |steps| steps.parse())?),
-            "lose-leader" => self.movers.remove(&gid).map(|_| String::new()).ok_or("no leader")?,
+            "work" => self.run_migrator(gid, next().map_or(Ok(usize::MAX), |steps| steps.parse())?),
+            "lose-leader" => {
+                self.migrators.remove(&gid).map(|_| String::new()).ok_or("no leader")?
+            }
             "get" => {
-                let value = value(self.stage.group(gid.0), &next()?).ok_or("no value")?;
+                let value = value(self.harness.group(gid.0), &next()?).ok_or("no value")?;
                 format!("{gid}  answers {:?}", String::from_utf8_lossy(&value))
             }
             "append" => {
                 let (request, body) = (next()?, append(&next()?, &next()?));
                 let (client, seq) = request.split_once('/').ok_or("write CLIENT/NUMBER")?;
-                match exec(self.stage.group(gid.0), id(client.parse()?, seq.parse()?), body) {
-                    Response::Told(Told::Done(outs)) => {
-                        let [Out::Written(version)] = outs[..] else { panic!("{outs:?}") };
+                match exec(self.harness.group(gid.0), id(client.parse()?, seq.parse()?), body) {
+                    Response::Outcome(RequestOutcome::Committed(results)) => {
+                        let [OpResult::Written(version)] = results[..] else {
+                            panic!("{results:?}")
+                        };
                         format!("{gid}  answers done, version {}", version.0)
                     }
-                    Response::Elsewhere(away) => {
-                        format!("{gid}  answers wrong group: it is at {}", away.config)
+                    Response::WrongGroup(wrong_group) => {
+                        format!("{gid}  answers wrong group: it is at {}", wrong_group.config)
                     }
                     other => format!("{gid}  answers {other:?}"),
                 }
@@ -124,7 +142,11 @@ impl Runner for Play {
 }
 
 #[test]
-fn every_script_plays_as_written() {
-    let play = || Play { stage: Stage::new(2, &[]), movers: BTreeMap::new(), now: Time::ZERO };
-    sim::run_scripts("tests/scripts", play);
+fn golden_scripts_match() {
+    let runner = || ScriptRunner {
+        harness: Harness::new(2, &[]),
+        migrators: BTreeMap::new(),
+        now: Time::ZERO,
+    };
+    sim::run_scripts("tests/scripts", runner);
 }

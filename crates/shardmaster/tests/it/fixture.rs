@@ -3,41 +3,41 @@
 use paxosrsm::StateMachine;
 use protocol::{Gid, NodeId};
 use shardmaster::{
-    Change, Command, ConfigNum, Master, Members, Refusal, Report, Response, ShardId, ShardMap,
+    Change, Command, ConfigNum, Members, Refusal, Report, Response, ShardId, ShardMap, ShardMaster,
 };
 
 pub fn members(gid: u32) -> Members {
-    let at =
+    let member =
         |node: u32| (NodeId((gid * 3 + node) as u16), format!("127.0.0.1:{}", gid * 10 + node));
-    (1..=3).map(at).collect()
+    (1..=3).map(member).collect()
 }
 
-pub fn joining(gids: &[u32]) -> Change {
+pub fn join(gids: &[u32]) -> Change {
     Change::Join(gids.iter().map(|gid| (Gid(*gid), members(*gid))).collect())
 }
 
-pub fn leaving(gids: &[u32]) -> Change {
+pub fn leave(gids: &[u32]) -> Change {
     Change::Leave(gids.iter().map(|gid| Gid(*gid)).collect())
 }
 
-pub fn told(master: &mut Master, change: Change) -> Response {
+pub fn apply(master: &mut ShardMaster, change: Change) -> Response {
     master.apply(Command::Change(change))
 }
 
-pub fn changed(master: &mut Master, change: Change) -> ShardMap {
-    let before = master.newest().num;
-    assert_eq!(told(master, change), Response::Changed(before.next()));
-    master.newest().clone()
+pub fn assert_applied(master: &mut ShardMaster, change: Change) -> ShardMap {
+    let before = master.latest().num;
+    assert_eq!(apply(master, change), Response::Changed(before.next()));
+    master.latest().clone()
 }
 
-pub fn refused(master: &mut Master, change: Change, why: Refusal) {
+pub fn assert_refused(master: &mut ShardMaster, change: Change, reason: Refusal) {
     let before = master.clone();
-    assert_eq!(told(master, change), Response::Refused(why));
+    assert_eq!(apply(master, change), Response::Refused(reason));
     assert_eq!(*master, before, "what is refused changes nothing");
 }
 
-pub fn report(master: &mut Master, gid: u32, reached: u64, work: &[(u16, u32)]) {
-    let work = work.iter().map(|(shard, work)| (ShardId(*shard), *work)).collect();
-    let report = Report { gid: Gid(gid), reached: ConfigNum(reached), work };
-    assert_eq!(master.apply(Command::Report(report)), Response::Noted);
+pub fn report(master: &mut ShardMaster, gid: u32, installed: u64, load: &[(u16, u32)]) {
+    let load = load.iter().map(|(shard, load)| (ShardId(*shard), *load)).collect();
+    let report = Report { gid: Gid(gid), installed: ConfigNum(installed), load };
+    assert_eq!(master.apply(Command::Report(report)), Response::Ok);
 }

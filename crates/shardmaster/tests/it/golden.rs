@@ -2,28 +2,28 @@
 //! every age go by them.
 
 use bytes::Bytes;
-use paxosrsm::{ClientId, StateMachine, suite};
+use paxosrsm::{ClientId, StateMachine, conformance};
 use protocol::{Gid, NodeId};
 use sim::golden::Golden;
 
-use crate::fixture::{changed, joining, leaving, report};
+use crate::fixture::{assert_applied, join, leave, report};
 use shardmaster::{
-    Answer, Calm, Change, Command, ConfigNum, Expired, Master, Overview, Question, Refusal, Report,
-    Response, Scheme, ShardId,
+    Change, Command, ConfigNum, ExpiredClients, NoRebalance, Overview, Query, QueryResult, Refusal,
+    Report, Response, Scheme, ShardId, ShardMaster,
 };
 
 fn commands() -> Vec<Command> {
     let change = Command::Change;
-    let (gid, reached) = (Gid(1), ConfigNum(300));
+    let (gid, installed) = (Gid(1), ConfigNum(300));
     vec![
-        change(joining(&[1, 300])),
-        change(leaving(&[1, 300])),
+        change(join(&[1, 300])),
+        change(leave(&[1, 300])),
         change(Change::Move(ShardId(300), Gid(2))),
-        change(Change::Found(Scheme::Tagged, 256)),
-        change(Change::Found(Scheme::FirstByte, 10)),
+        change(Change::SetSharding(Scheme::HashTag, 256)),
+        change(Change::SetSharding(Scheme::FirstByte, 10)),
         change(Change::Rebalance),
-        Command::Automatic(true),
-        Command::Report(Report { gid, reached, work: vec![(ShardId(3), 300)] }),
+        Command::SetAutoRebalance(true),
+        Command::Report(Report { gid, installed, load: vec![(ShardId(3), 300)] }),
         Command::Register,
         Command::Tick,
     ]
@@ -32,43 +32,45 @@ fn commands() -> Vec<Command> {
 fn responses() -> Vec<Response> {
     let (gid, num) = (Gid(300), ConfigNum(300));
     let refusals = [
-        Refusal::Present(gid),
-        Refusal::Absent(gid),
-        Refusal::NoShard(ShardId(300)),
-        Refusal::There(ShardId(300), gid),
-        Refusal::Begun,
-        Refusal::Unsound(gid),
-        Refusal::TooMany,
-        Refusal::Namesake(NodeId(3)),
-        Refusal::Elsewhere(gid),
-        Refusal::Calm(Calm::Silent(gid)),
-        Refusal::Full(gid),
-        Refusal::Calm(Calm::Even),
-        Refusal::Calm(Calm::Young),
-        Refusal::Calm(Calm::Settling),
-        Refusal::Calm(Calm::Helpless),
+        Refusal::GroupExists(gid),
+        Refusal::NoSuchGroup(gid),
+        Refusal::NoSuchShard(ShardId(300)),
+        Refusal::AlreadyOwned(ShardId(300), gid),
+        Refusal::ShardingFixed,
+        Refusal::InvalidGroup(gid),
+        Refusal::InvalidGroupCount,
+        Refusal::DuplicateNodeId(NodeId(3)),
+        Refusal::MembersChanged(gid),
+        Refusal::NoRebalance(NoRebalance::NoRecentReport(gid)),
+        Refusal::HistoryFull(gid),
+        Refusal::NoRebalance(NoRebalance::Balanced),
+        Refusal::NoRebalance(NoRebalance::ImbalanceTooRecent),
+        Refusal::NoRebalance(NoRebalance::Cooldown),
+        Refusal::NoRebalance(NoRebalance::NoUsefulMove),
     ];
     let mut responses =
-        vec![Response::Changed(num), Response::Noted, Response::Registered(ClientId(300))];
+        vec![Response::Changed(num), Response::Ok, Response::Registered(ClientId(300))];
     responses.extend(refusals.map(Response::Refused));
     responses
 }
 
-fn questions() -> Vec<Question> {
+fn queries() -> Vec<Query> {
     vec![
-        Question::Map(None),
-        Question::Map(Some(ConfigNum(300))),
-        Question::News { gid: Gid(1), has: ConfigNum(300) },
-        Question::Have(vec![(Gid(1), ConfigNum(300)), (Gid(2), ConfigNum(3))]),
-        Question::Overview,
+        Query::Map(None),
+        Query::Map(Some(ConfigNum(300))),
+        Query::NextConfig { gid: Gid(1), current: ConfigNum(300) },
+        Query::Installed(vec![(Gid(1), ConfigNum(300)), (Gid(2), ConfigNum(3))]),
+        Query::Overview,
     ]
 }
 
 /// A shardmaster with something of each kind in it.
-fn master() -> Master {
-    let mut master = Master::new(Scheme::Tagged, 4);
-    changed(&mut master, joining(&[1, 2]));
-    for command in [Command::Register, Command::Register, Command::Automatic(true), Command::Tick] {
+fn master() -> ShardMaster {
+    let mut master = ShardMaster::new(Scheme::HashTag, 4);
+    assert_applied(&mut master, join(&[1, 2]));
+    for command in
+        [Command::Register, Command::Register, Command::SetAutoRebalance(true), Command::Tick]
+    {
         master.apply(command);
     }
     report(&mut master, 1, 1, &[(0, 300), (2, 200)]);
@@ -76,94 +78,94 @@ fn master() -> Master {
         (1..=2).for_each(|gid| report(&mut master, gid, 1, &[]));
         master.apply(Command::Tick);
     }
-    assert_eq!(master.newest().num, ConfigNum(2), "a shard was moved");
-    changed(&mut master, leaving(&[2]));
+    assert_eq!(master.latest().num, ConfigNum(2), "a shard was moved");
+    assert_applied(&mut master, leave(&[2]));
     master
 }
 
-fn answers() -> Vec<Answer> {
+fn query_results() -> Vec<QueryResult> {
     let master = master();
-    let map = master.newest().clone();
-    let Answer::Overview(overview) = master.query(Question::Overview) else {
+    let map = master.latest().clone();
+    let QueryResult::Overview(overview) = master.query(Query::Overview) else {
         panic!("it was asked")
     };
-    let plan = Ok(vec![(ShardId(1), Gid(2))]);
-    let expired = Expired { below: ClientId(300) };
+    let rebalance_plan = Ok(vec![(ShardId(1), Gid(2))]);
+    let expired = ExpiredClients { below: ClientId(300) };
     vec![
-        Answer::Map(map.clone()),
-        Answer::Gone(ConfigNum(300)),
-        Answer::News(None, expired),
-        Answer::News(Some(map), expired),
-        Answer::Have(vec![true, false]),
-        Answer::Overview(Overview { plan, ..overview.clone() }),
-        Answer::Overview(Overview { plan: Err(Calm::Even), ..overview }),
+        QueryResult::Map(map.clone()),
+        QueryResult::ConfigDiscarded(ConfigNum(300)),
+        QueryResult::NextConfig(None, expired),
+        QueryResult::NextConfig(Some(map), expired),
+        QueryResult::Installed(vec![true, false]),
+        QueryResult::Overview(Overview { rebalance_plan, ..overview.clone() }),
+        QueryResult::Overview(Overview { rebalance_plan: Err(NoRebalance::Balanced), ..overview }),
     ]
 }
 
 #[test]
-fn golden_bytes_of_every_form() {
+fn encodings_match_golden_bytes() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/forms.txt");
-    golden.about("commands, as they lie in the log inside a session's request");
+    golden.section("commands, as they lie in the log inside a session's request");
     let variants = sim::variants!(Command:
         "join" => Command::Change(Change::Join(_)),
         "leave" => Command::Change(Change::Leave(_)),
         "move" => Command::Change(Change::Move(..)),
-        "found" => Command::Change(Change::Found(..)),
+        "found" => Command::Change(Change::SetSharding(..)),
         "rebalance" => Command::Change(Change::Rebalance),
-        "automatic" => Command::Automatic(_), "report" => Command::Report(_),
+        "automatic" => Command::SetAutoRebalance(_), "report" => Command::Report(_),
         "register" => Command::Register,
         "tick" => Command::Tick,
     );
-    golden.hold_messages(&commands(), variants);
-    golden.about("responses, as sessions in snapshots remember them");
+    golden.add_messages(&commands(), variants);
+    golden.section("responses, as sessions in snapshots remember them");
     let variants = sim::variants!(Response:
-        "changed" => Response::Changed(_), "noted" => Response::Noted,
+        "changed" => Response::Changed(_), "noted" => Response::Ok,
         "registered" => Response::Registered(_),
-        "present" => Response::Refused(Refusal::Present(_)),
-        "absent" => Response::Refused(Refusal::Absent(_)),
-        "no shard" => Response::Refused(Refusal::NoShard(_)),
-        "there" => Response::Refused(Refusal::There(..)),
-        "begun" => Response::Refused(Refusal::Begun),
-        "unsound" => Response::Refused(Refusal::Unsound(_)),
-        "too many" => Response::Refused(Refusal::TooMany),
-        "full" => Response::Refused(Refusal::Full(_)),
-        "even" => Response::Refused(Refusal::Calm(Calm::Even)),
-        "young" => Response::Refused(Refusal::Calm(Calm::Young)),
-        "settling" => Response::Refused(Refusal::Calm(Calm::Settling)),
-        "helpless" => Response::Refused(Refusal::Calm(Calm::Helpless)),
-        "silent" => Response::Refused(Refusal::Calm(Calm::Silent(_))),
-        "namesake" => Response::Refused(Refusal::Namesake(_)),
-        "elsewhere" => Response::Refused(Refusal::Elsewhere(_) | Refusal::Gone(_)),
+        "present" => Response::Refused(Refusal::GroupExists(_)),
+        "absent" => Response::Refused(Refusal::NoSuchGroup(_)),
+        "no shard" => Response::Refused(Refusal::NoSuchShard(_)),
+        "there" => Response::Refused(Refusal::AlreadyOwned(..)),
+        "begun" => Response::Refused(Refusal::ShardingFixed),
+        "unsound" => Response::Refused(Refusal::InvalidGroup(_)),
+        "too many" => Response::Refused(Refusal::InvalidGroupCount),
+        "full" => Response::Refused(Refusal::HistoryFull(_)),
+        "even" => Response::Refused(Refusal::NoRebalance(NoRebalance::Balanced)),
+        "young" => Response::Refused(Refusal::NoRebalance(NoRebalance::ImbalanceTooRecent)),
+        "settling" => Response::Refused(Refusal::NoRebalance(NoRebalance::Cooldown)),
+        "helpless" => Response::Refused(Refusal::NoRebalance(NoRebalance::NoUsefulMove)),
+        "silent" => Response::Refused(Refusal::NoRebalance(NoRebalance::NoRecentReport(_))),
+        "namesake" => Response::Refused(Refusal::DuplicateNodeId(_)),
+        "elsewhere" => Response::Refused(Refusal::MembersChanged(_) | Refusal::ConfigDiscarded(_)),
     );
-    golden.hold_messages(&responses(), variants);
-    golden.about("questions, of groups and of clients");
-    let variants = sim::variants!(Question:
-        "map" => Question::Map(_), "news" => Question::News { .. },
-        "have" => Question::Have(_), "overview" => Question::Overview,
+    golden.add_messages(&responses(), variants);
+    golden.section("questions, of groups and of clients");
+    let variants = sim::variants!(Query:
+        "map" => Query::Map(_), "news" => Query::NextConfig { .. },
+        "have" => Query::Installed(_), "overview" => Query::Overview,
     );
-    golden.hold_messages(&questions(), variants);
-    golden.about("what they are told");
-    let variants = sim::variants!(Answer:
-        "shown map" => Answer::Map(_), "shown gone" => Answer::Gone(_),
-        "shown news" => Answer::News(..), "shown have" => Answer::Have(_),
-        "shown overview" => Answer::Overview(_),
+    golden.add_messages(&queries(), variants);
+    golden.section("what they are told");
+    let variants = sim::variants!(QueryResult:
+        "shown map" => QueryResult::Map(_), "shown gone" => QueryResult::ConfigDiscarded(_),
+        "shown news" => QueryResult::NextConfig(..), "shown have" => QueryResult::Installed(_),
+        "shown overview" => QueryResult::Overview(_),
     );
-    golden.hold_messages(&answers(), variants);
-    golden.about("a shardmaster, as snapshots have it inside of its sessions");
+    golden.add_messages(&query_results(), variants);
+    golden.section("a shardmaster, as snapshots have it inside of its sessions");
     let master = master();
-    let image = master.freeze().write();
-    assert_eq!(Master::restore(&Bytes::from(image.clone())), Some(master));
-    for damaged in [&image[1..], &image[..image.len() - 1], &[]] {
-        assert_eq!(Master::restore(&Bytes::copy_from_slice(damaged)), None);
+    let snapshot = master.snapshot().into_bytes();
+    assert_eq!(ShardMaster::restore(&Bytes::from(snapshot.clone())), Some(master));
+    for corrupted in [&snapshot[1..], &snapshot[..snapshot.len() - 1], &[]] {
+        assert_eq!(ShardMaster::restore(&Bytes::copy_from_slice(corrupted)), None);
     }
-    golden.hold("image", &image);
-    golden.end();
+    golden.add("image", &snapshot);
+    golden.finish();
 }
 
 #[test]
-fn master_passes_the_state_machine_suite() {
-    let mut all = vec![Command::Change(joining(&[3])), Command::Change(leaving(&[1]))];
+fn shardmaster_passes_state_machine_suite() {
+    let mut all = vec![Command::Change(join(&[3])), Command::Change(leave(&[1]))];
     all.extend(commands());
-    all.extend(vec![Command::Tick; shardmaster::roster::LIFETIME_TICKS as usize]);
-    suite::machine(master, &all, &questions());
+    all.extend(vec![Command::Tick; shardmaster::client_registry::LIFETIME_TICKS as usize]);
+    conformance::state_machine(master, &all, &queries());
 }

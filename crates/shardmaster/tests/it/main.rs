@@ -2,16 +2,16 @@
 #![allow(unreachable_pub, reason = "a test program exports nothing")]
 
 mod balance;
-mod change;
 mod client_ids;
+mod configurations;
 mod fixture;
 mod golden;
 mod partition;
-#[path = "../../examples/tour.rs"]
-mod tour;
-mod work;
+#[path = "../../examples/quickstart.rs"]
+mod quickstart;
+mod rebalance;
 
 #[test]
-fn tour_runs() {
-    tour::main().expect("the tour succeeds");
+fn quickstart_runs() {
+    quickstart::main().expect("the quickstart succeeds");
 }

@@ -7,34 +7,37 @@ use shardmaster::partition::{Partitioner, Scheme, conformance};
 
 /// Counts, and so says something else each time.
 #[derive(Default)]
-struct Restless(std::cell::Cell<u16>);
+struct Nondeterministic(std::cell::Cell<u16>);
 
-impl Partitioner for Restless {
+impl Partitioner for Nondeterministic {
     fn shard(&self, _: &[u8], shards: u16) -> ShardId {
         self.0.set(self.0.get().wrapping_add(1));
         ShardId(self.0.get() % shards)
     }
 }
 
-struct Beyond;
+struct OutOfRange;
 
-impl Partitioner for Beyond {
+impl Partitioner for OutOfRange {
     fn shard(&self, key: &[u8], _: u16) -> ShardId {
         ShardId(key.len() as u16)
     }
 }
 
 #[test]
-fn every_scheme_passes_what_broken_ones_do_not() {
-    assert_eq!(conformance(&Scheme::Tagged), Ok(()));
+fn suite_accepts_schemes_and_rejects_broken_partitioners() {
+    assert_eq!(conformance(&Scheme::HashTag), Ok(()));
     assert_eq!(conformance(&Scheme::FirstByte), Ok(()));
-    assert!(conformance(&Restless::default()).is_err_and(|why| why.contains("not always")));
-    assert!(conformance(&Beyond).is_err_and(|why| why.contains("there are")));
+    assert!(
+        conformance(&Nondeterministic::default())
+            .is_err_and(|reason| reason.contains("not always"))
+    );
+    assert!(conformance(&OutOfRange).is_err_and(|reason| reason.contains("there are")));
 }
 
 #[test]
-fn a_tag_is_the_first_that_is_whole_and_not_empty() {
-    for (key, its) in [
+fn only_first_closed_nonempty_tag_is_hashed() {
+    for (key, tag) in [
         ("user/{7}/name", "7"),
         ("{7}", "7"),
         ("a{b{c}d}", "b{c"),
@@ -43,9 +46,9 @@ fn a_tag_is_the_first_that_is_whole_and_not_empty() {
         ("7}", "7}"),
         ("", ""),
     ] {
-        let expected = crc32c::crc32c(its.as_bytes()) % u32::from(u16::MAX);
+        let expected = crc32c::crc32c(tag.as_bytes()) % u32::from(u16::MAX);
         assert_eq!(
-            Scheme::Tagged.shard(key.as_bytes(), u16::MAX),
+            Scheme::HashTag.shard(key.as_bytes(), u16::MAX),
             ShardId(expected as u16),
             "{key}"
         );
@@ -54,9 +57,9 @@ fn a_tag_is_the_first_that_is_whole_and_not_empty() {
 
 /// These must hold for ever: stores on disk rest on them.
 #[test]
-fn where_keys_belong_never_changes() {
+fn key_to_shard_mapping_is_stable() {
     let shard = |scheme: Scheme, key: &str, shards| scheme.shard(key.as_bytes(), shards).0;
-    let tagged = |key| shard(Scheme::Tagged, key, 256);
+    let tagged = |key| shard(Scheme::HashTag, key, 256);
     assert_eq!([tagged("greeting"), tagged("user/1"), tagged("")], [232, 66, 0]);
     assert_eq!(tagged("user/{ada}/name"), tagged("{ada}"));
     assert_eq!(shard(Scheme::FirstByte, "a", 10), 7);
@@ -68,7 +71,7 @@ fn keys_are_spread_evenly() {
     let mut counts = BTreeMap::<ShardId, u64>::new();
     for number in 0..25_600 {
         let key = format!("key/{number}");
-        *counts.entry(Scheme::Tagged.shard(key.as_bytes(), 256)).or_default() += 1;
+        *counts.entry(Scheme::HashTag.shard(key.as_bytes(), 256)).or_default() += 1;
     }
     assert_eq!(counts.len(), 256);
     assert!(counts.values().all(|count| (50..200).contains(count)), "{counts:?}");

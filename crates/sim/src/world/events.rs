@@ -2,272 +2,302 @@
 
 use std::{cmp::Reverse, time::Duration};
 
-use protocol::{CallId, Core, Lsn, NodeId, Word};
+use protocol::{Action, CallId, Core, Lsn, NodeId};
 
-use super::{Entry, Node, SICK_AFTER, Subject, Trouble, View, What, World};
+use super::{
+    DISK_STALL_TIMEOUT, Event, ScheduledEvent, SimNode, SystemUnderTest, View, Violation, World,
+};
 
 /// How long a node is busy with one event, if anybody looks that closely: only when it is slow.
-const WORK: Duration = Duration::from_micros(100);
+const EVENT_COST: Duration = Duration::from_micros(100);
 /// Events of a node with a twin after which their whole states are compared, per mille.
-const COMPARED: u64 = 10;
+const COMPARE_PER_MILLE: u64 = 10;
 /// Harmless requests to a node with a twin that the twin hears twice, per mille.
-const REPEATS: u64 = 4;
+const REPEAT_PER_MILLE: u64 = 4;
 /// The ticket of a request that a twin heard twice: its answer goes nowhere.
-const TWICE: u64 = u64::MAX;
+const REPEATED_REQUEST_ID: u64 = u64::MAX;
 
-impl<S: Subject> World<S> {
-    pub(super) fn happen(&mut self, entry: Entry<S::Core>) -> Result<(), Trouble> {
-        if let Some(node) = target(&entry.what)
-            && let Some(it) = self.nodes.get(&node)
-            && it.paused_until > self.now
+impl<S: SystemUnderTest> World<S> {
+    pub(super) fn dispatch(&mut self, entry: ScheduledEvent<S::Core>) -> Result<(), Violation> {
+        if let Some(node) = target_node(&entry.event)
+            && let Some(state) = self.nodes.get(&node)
+            && state.paused_until > self.now
         {
             // Whatever is meant for a paused node waits until it goes on.
-            let entry = Entry { at: it.paused_until, ..entry };
-            self.heap.push(Reverse(entry));
+            let entry = ScheduledEvent { at: state.paused_until, ..entry };
+            self.queue.push(Reverse(entry));
             return Ok(());
         }
-        if !entry.served && self.overtaken(&entry.what) {
+        if !entry.is_slowed && self.is_stale_wake(&entry.event) {
             return Ok(());
         }
-        let Some(entry) = self.serve(entry) else { return Ok(()) };
+        let Some(entry) = self.delay_if_slow(entry) else { return Ok(()) };
         self.events += 1;
-        self.note(&entry);
+        self.record_event(&entry);
         let now = self.now;
-        let touched = match entry.what {
-            What::Request { from, life, to, call, request } => {
-                self.arrive(from, life, to, call, request)?
+        let touched = match entry.event {
+            Event::Request { from, incarnation, to, call, request } => {
+                self.on_request(from, incarnation, to, call, request)?
             }
-            What::Reply { from, to, life, call, reply } => {
-                self.outstanding.remove(&(to, life, call));
-                let heard = self.alive(to, life).is_some_and(|it| it.reply(now, from, call, reply));
-                heard.then_some(to)
+            Event::Reply { from, to, incarnation, call, reply } => {
+                self.outstanding.remove(&(to, incarnation, call));
+                let is_delivered = self
+                    .live_node(to, incarnation)
+                    .is_some_and(|state| state.on_reply(now, from, call, reply));
+                is_delivered.then_some(to)
             }
-            What::Failed { node, life, to, call } => {
-                if self.outstanding.remove(&(node, life, call)).is_none() {
+            Event::Failed { node, incarnation, to, call } => {
+                if self.outstanding.remove(&(node, incarnation, call)).is_none() {
                     return Ok(());
                 }
-                let told = self.alive(node, life).is_some_and(|it| it.failed(now, to, call));
-                told.then_some(node)
+                let is_delivered = self
+                    .live_node(node, incarnation)
+                    .is_some_and(|state| state.on_call_failed(now, to, call));
+                is_delivered.then_some(node)
             }
-            What::Synced { node, life, count } => self.synced(node, life, count),
-            What::Sick { node, life } => self.sick(node, life),
-            What::Wake { node, life } => self.wake(node, life),
-            What::Local { node, ticket, request } => {
-                let it = self.nodes.get_mut(&node);
-                it.is_some_and(|it| it.request(now, ticket, None, request)).then_some(node)
+            Event::Synced { node, incarnation, count } => self.on_synced(node, incarnation, count),
+            Event::DiskStalled { node, incarnation } => self.on_disk_stalled(node, incarnation),
+            Event::Wake { node, incarnation } => self.on_wake(node, incarnation),
+            Event::Local { node, request_id, request } => {
+                let state = self.nodes.get_mut(&node);
+                state
+                    .is_some_and(|state| state.on_request(now, request_id, None, request))
+                    .then_some(node)
             }
-            What::Timer(token) => {
-                self.with_io(|subject, io| subject.tick(token, io));
+            Event::Timer(token) => {
+                self.with_io(|system, io| system.on_timer(token, io));
                 None
             }
-            What::Fault(fault) => {
-                self.fault(&fault);
+            Event::Fault(fault) => {
+                self.inject(&fault);
                 None
             }
         };
-        touched.map_or(Ok(()), |node| self.attend(node))
+        touched.map_or(Ok(()), |node| self.process_actions(node))
     }
 
     /// An alarm that an earlier one has replaced. It must not go off: it would set the alarm anew
     /// beside the one that is set, and the two would do so for ever.
-    pub(super) fn overtaken(&self, what: &What<S::Core>) -> bool {
-        let What::Wake { node, .. } = what else { return false };
-        self.nodes.get(node).is_none_or(|it| it.wake_at.is_none_or(|at| at > self.now))
+    pub(super) fn is_stale_wake(&self, event: &Event<S::Core>) -> bool {
+        let Event::Wake { node, .. } = event else { return false };
+        self.nodes.get(node).is_none_or(|state| state.wake_at.is_none_or(|at| at > self.now))
     }
 
     /// Whatever happens at a slow node waits its turn.
-    fn serve(&mut self, entry: Entry<S::Core>) -> Option<Entry<S::Core>> {
-        let node = target(&entry.what).filter(|_| !entry.served);
-        let Some(it) = node.and_then(|node| self.nodes.get_mut(&node)) else { return Some(entry) };
-        if it.desk.is_none() || it.slowness == 1 && it.busy_until <= self.now {
+    fn delay_if_slow(&mut self, entry: ScheduledEvent<S::Core>) -> Option<ScheduledEvent<S::Core>> {
+        let node = target_node(&entry.event).filter(|_| !entry.is_slowed);
+        let Some(state) = node.and_then(|node| self.nodes.get_mut(&node)) else {
+            return Some(entry);
+        };
+        if state.raw_node.is_none() || state.slowdown == 1 && state.busy_until <= self.now {
             return Some(entry);
         }
-        if let What::Wake { life, .. } = &entry.what
-            && (*life != it.life || std::mem::replace(&mut it.wake_waits, true))
+        if let Event::Wake { incarnation, .. } = &entry.event
+            && (*incarnation != state.incarnation
+                || std::mem::replace(&mut state.is_wake_queued, true))
         {
             return None;
         }
-        it.busy_until = it.busy_until.max(self.now).plus(WORK * it.slowness);
-        self.toll.slowed += 1;
-        let entry = Entry { at: it.busy_until, served: true, ..entry };
-        self.heap.push(Reverse(entry));
+        state.busy_until = state.busy_until.max(self.now).plus(EVENT_COST * state.slowdown);
+        self.stats.slowed += 1;
+        let entry = ScheduledEvent { at: state.busy_until, is_slowed: true, ..entry };
+        self.queue.push(Reverse(entry));
         None
     }
 
-    pub(super) fn alive(&mut self, node: NodeId, life: u64) -> Option<&mut Node<S::Core>> {
-        let it = self.nodes.get_mut(&node)?;
-        (it.life == life && it.desk.is_some()).then_some(it)
+    pub(super) fn live_node(
+        &mut self,
+        node: NodeId,
+        incarnation: u64,
+    ) -> Option<&mut SimNode<S::Core>> {
+        let state = self.nodes.get_mut(&node)?;
+        (state.incarnation == incarnation && state.raw_node.is_some()).then_some(state)
     }
 
-    fn arrive(
+    fn on_request(
         &mut self,
         from: NodeId,
-        life: u64,
+        incarnation: u64,
         to: NodeId,
         call: CallId,
         request: <S::Core as Core>::Request,
-    ) -> Result<Option<NodeId>, Trouble> {
+    ) -> Result<Option<NodeId>, Violation> {
         let now = self.now;
-        if self.nodes.get(&to).is_none_or(|it| it.desk.is_none()) {
+        if self.nodes.get(&to).is_none_or(|state| state.raw_node.is_none()) {
             // Nobody listens there: the connection is refused, and the caller hears soon.
-            let back = self.rng.between(self.plan.climate.delay.0, self.plan.climate.delay.1);
+            let delay = self.rng.between(self.plan.profile.delay.0, self.plan.profile.delay.1);
             if !self.cuts.contains(&(to, from)) {
-                self.push(back, What::Failed { node: from, life, to, call });
+                self.schedule(delay, Event::Failed { node: from, incarnation, to, call });
             }
             return Ok(None);
         }
-        self.next_ticket += 1;
-        self.tickets.insert(self.next_ticket, (from, life, call));
-        let ticket = self.next_ticket;
-        let repeat = self.may_repeat(to, &request).then(|| request.clone());
-        if let Some(it) = self.nodes.get_mut(&to) {
-            it.request(now, ticket, Some(from), request);
+        self.last_request_id += 1;
+        self.peer_requests.insert(self.last_request_id, (from, incarnation, call));
+        let request_id = self.last_request_id;
+        let duplicate = self.should_repeat(to, &request).then(|| request.clone());
+        if let Some(state) = self.nodes.get_mut(&to) {
+            state.on_request(now, request_id, Some(from), request);
         }
-        if let Some(request) = repeat {
-            self.repeat(from, to, request)?;
+        if let Some(request) = duplicate {
+            self.check_idempotent(from, to, request)?;
         }
         Ok(Some(to))
     }
 
     /// Whether the twin of `node` shall hear a harmless request twice.
-    fn may_repeat(&mut self, node: NodeId, request: &<S::Core as Core>::Request) -> bool {
-        self.nodes.get(&node).is_some_and(|it| it.twin.is_some())
-            && self.subject.harmless(request)
-            && self.twin_rng.chance(REPEATS)
+    fn should_repeat(&mut self, node: NodeId, request: &<S::Core as Core>::Request) -> bool {
+        self.nodes.get(&node).is_some_and(|state| state.twin.is_some())
+            && self.system.is_idempotent(request)
+            && self.twin_rng.chance(REPEAT_PER_MILLE)
     }
 
     /// The twin of `to` hears once more what both have just heard. It must save nothing and must
     /// be left as it was. What it says the second time is nobody's, so it goes after that.
-    fn repeat(
+    fn check_idempotent(
         &mut self,
         from: NodeId,
         to: NodeId,
         request: <S::Core as Core>::Request,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), Violation> {
         let now = self.now;
-        let Some(it) = self.nodes.get_mut(&to) else { return Ok(()) };
-        let (Some(desk), Some(mut twin)) = (&it.desk, it.twin.take()) else { return Ok(()) };
-        let before = self.subject.lasting(desk.core());
-        let saved = twin.saved();
-        let kind = format!("{request:?}");
-        twin.request(it.clock.shows(now), TWICE, Some(from), request);
-        let after = self.subject.lasting(twin.core());
-        if before == after && twin.saved() == saved {
-            self.toll.repeated += 1;
+        let Some(state) = self.nodes.get_mut(&to) else { return Ok(()) };
+        let (Some(raw_node), Some(mut twin)) = (&state.raw_node, state.twin.take()) else {
+            return Ok(());
+        };
+        let before = self.system.idempotent_state(raw_node.core());
+        let saved = twin.saved_lsn();
+        let description = format!("{request:?}");
+        twin.on_request(state.clock.local_time(now), REPEATED_REQUEST_ID, Some(from), request);
+        let after = self.system.idempotent_state(twin.core());
+        if before == after && twin.saved_lsn() == saved {
+            self.stats.repeated_requests += 1;
             return Ok(());
         }
-        let what = format!("repeated: {kind} came twice and did something the second time");
-        Err(Trouble { at: now, node: to, what })
+        let message =
+            format!("repeated: {description} came twice and did something the second time");
+        Err(Violation { at: now, node: to, message })
     }
 
     /// Now and then the whole state of a node is compared with its twin's.
-    fn compare(&mut self, node: NodeId) -> Result<(), Trouble> {
-        let Some(it) = self.nodes.get(&node) else { return Ok(()) };
-        let (Some(desk), Some(twin)) = (&it.desk, &it.twin) else { return Ok(()) };
-        self.toll.twinned += 1;
-        if !self.twin_rng.chance(COMPARED) {
+    fn compare_with_twin(&mut self, node: NodeId) -> Result<(), Violation> {
+        let Some(state) = self.nodes.get(&node) else { return Ok(()) };
+        let (Some(raw_node), Some(twin)) = (&state.raw_node, &state.twin) else { return Ok(()) };
+        self.stats.twin_events += 1;
+        if !self.twin_rng.chance(COMPARE_PER_MILLE) {
             return Ok(());
         }
-        self.toll.compared += 1;
-        let (one, other) = (self.subject.state(desk.core()), self.subject.state(twin.core()));
-        if one == other {
+        self.stats.twin_comparisons += 1;
+        let (original, twin_state) =
+            (self.system.full_state(raw_node.core()), self.system.full_state(twin.core()));
+        if original == twin_state {
             return Ok(());
         }
-        let what = format!("determinism: told the same, one is {one} and the other {other}");
-        Err(Trouble { at: self.now, node, what })
+        let message =
+            format!("determinism: told the same, one is {original} and the other {twin_state}");
+        Err(Violation { at: self.now, node, message })
     }
 
-    fn synced(&mut self, node: NodeId, life: u64, count: usize) -> Option<NodeId> {
+    fn on_synced(&mut self, node: NodeId, incarnation: u64, count: usize) -> Option<NodeId> {
         let now = self.now;
-        let it = self.nodes.get_mut(&node)?;
-        if it.life != life {
+        let state = self.nodes.get_mut(&node)?;
+        if state.incarnation != incarnation {
             return None;
         }
-        it.syncing = false;
-        it.durable.extend(it.pending.drain(..count));
-        let durable = it.durable.last().map_or(Lsn(0), |(lsn, _)| *lsn);
-        if it.synced(now, durable) && it.unhealthy {
-            it.unhealthy = false;
-            it.healthy(now, true);
+        state.is_syncing = false;
+        state.durable.extend(state.pending.drain(..count));
+        let durable = state.durable.last().map_or(Lsn(0), |(lsn, _)| *lsn);
+        if state.on_durable(now, durable) && state.is_disk_stalled {
+            state.is_disk_stalled = false;
+            state.on_disk_health(now, true);
         }
-        it.desk.is_some().then_some(node)
+        state.raw_node.is_some().then_some(node)
     }
 
-    fn sick(&mut self, node: NodeId, life: u64) -> Option<NodeId> {
+    fn on_disk_stalled(&mut self, node: NodeId, incarnation: u64) -> Option<NodeId> {
         let now = self.now;
-        let it = self.nodes.get_mut(&node)?;
-        let overdue = it.syncing && now.since(it.sync_since) >= SICK_AFTER;
-        if it.life != life || it.unhealthy || !overdue {
+        let state = self.nodes.get_mut(&node)?;
+        let is_overdue = state.is_syncing && now.since(state.sync_started_at) >= DISK_STALL_TIMEOUT;
+        if state.incarnation != incarnation || state.is_disk_stalled || !is_overdue {
             return None;
         }
-        it.unhealthy = true;
-        it.healthy(now, false).then_some(node)
+        state.is_disk_stalled = true;
+        state.on_disk_health(now, false).then_some(node)
     }
 
-    fn wake(&mut self, node: NodeId, life: u64) -> Option<NodeId> {
+    fn on_wake(&mut self, node: NodeId, incarnation: u64) -> Option<NodeId> {
         let now = self.now;
-        let it = self.nodes.get_mut(&node)?;
-        if it.life != life {
+        let state = self.nodes.get_mut(&node)?;
+        if state.incarnation != incarnation {
             return None;
         }
-        it.wake_at = None;
-        it.wake_waits = false;
-        it.wake(now).then_some(node)
+        state.wake_at = None;
+        state.is_wake_queued = false;
+        state.wake(now).then_some(node)
     }
 
     /// After every event at a node: its records go to its disk, its words on their way, its alarm
     /// is set, and everything that must be true is checked.
-    pub(super) fn attend(&mut self, node: NodeId) -> Result<(), Trouble> {
+    pub(super) fn process_actions(&mut self, node: NodeId) -> Result<(), Violation> {
         self.start_sync(node)?;
-        while let Some(word) = self.next_word(node)? {
-            self.carry(node, word);
+        while let Some(action) = self.next_action(node)? {
+            self.execute(node, action);
             self.start_sync(node)?;
         }
-        self.set_alarm(node, false);
-        self.compare(node)?;
+        self.schedule_wake(node, false);
+        self.compare_with_twin(node)?;
         let view = View { nodes: &self.nodes, now: self.now };
-        self.subject.check(node, &view).map_err(|what| Trouble { at: self.now, node, what })
+        self.system.check_invariants(node, &view).map_err(|message| Violation {
+            at: self.now,
+            node,
+            message,
+        })
     }
 
     /// The alarm of `node` goes off when it wants to be woken. An earlier alarm is left alone,
-    /// unless `anew`: its clock runs otherwise now.
-    pub(super) fn set_alarm(&mut self, node: NodeId, anew: bool) {
-        let Some(it) = self.nodes.get_mut(&node) else { return };
-        let Some(at) = it.alarm() else { return };
-        if it.wake_waits {
+    /// unless `force`: its clock runs otherwise now.
+    pub(super) fn schedule_wake(&mut self, node: NodeId, force: bool) {
+        let Some(state) = self.nodes.get_mut(&node) else { return };
+        let Some(at) = state.deadline() else { return };
+        if state.is_wake_queued {
             return;
         }
-        if anew || it.wake_at.is_none_or(|set| at < set) {
-            let (at, life) = (at.max(self.now), it.life);
-            it.wake_at = Some(at);
-            self.push_at(at, What::Wake { node, life });
+        if force || state.wake_at.is_none_or(|scheduled| at < scheduled) {
+            let (at, incarnation) = (at.max(self.now), state.incarnation);
+            state.wake_at = Some(at);
+            self.schedule_at(at, Event::Wake { node, incarnation });
         }
     }
 
-    pub(super) fn next_word(&mut self, node: NodeId) -> Result<Option<Word<S::Core>>, Trouble> {
-        let Some(it) = self.nodes.get_mut(&node) else { return Ok(None) };
-        let (word, twins) = it.next_word().map_err(|what| Trouble { at: self.now, node, what })?;
-        if let Some(output) = twins {
-            self.subject.twin_output(output);
+    pub(super) fn next_action(
+        &mut self,
+        node: NodeId,
+    ) -> Result<Option<Action<S::Core>>, Violation> {
+        let Some(state) = self.nodes.get_mut(&node) else { return Ok(None) };
+        let (action, twin_output) =
+            state.next_action().map_err(|message| Violation { at: self.now, node, message })?;
+        if let Some(output) = twin_output {
+            self.system.on_twin_output(output);
         }
-        let Some(word) = word else { return Ok(None) };
-        self.subject.witness(node, &word, &it.durable).map_err(|what| Trouble {
+        let Some(action) = action else { return Ok(None) };
+        self.system.check_action(node, &action, &state.durable).map_err(|message| Violation {
             at: self.now,
             node,
-            what,
+            message,
         })?;
-        Ok(Some(word))
+        Ok(Some(action))
     }
 }
 
 /// The node that must be awake for this to happen.
-fn target<C: Core>(what: &What<C>) -> Option<NodeId> {
-    match what {
-        What::Request { to: node, .. }
-        | What::Reply { to: node, .. }
-        | What::Failed { node, .. }
-        | What::Wake { node, .. }
-        | What::Local { node, .. } => Some(*node),
-        What::Synced { .. } | What::Sick { .. } | What::Timer(_) | What::Fault(_) => None,
+fn target_node<C: Core>(event: &Event<C>) -> Option<NodeId> {
+    match event {
+        Event::Request { to: node, .. }
+        | Event::Reply { to: node, .. }
+        | Event::Failed { node, .. }
+        | Event::Wake { node, .. }
+        | Event::Local { node, .. } => Some(*node),
+        Event::Synced { .. } | Event::DiskStalled { .. } | Event::Timer(_) | Event::Fault(_) => {
+            None
+        }
     }
 }

@@ -4,42 +4,42 @@ use std::time::Duration;
 
 use protocol::{NodeId, Time};
 
-use super::{Subject, World};
+use super::{SystemUnderTest, World};
 use crate::Fault;
 
 /// What really happened because of faults: a fault that hits nobody proves nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Toll {
+pub struct FaultStats {
     /// Messages that got lost by chance.
     pub lost: u64,
     /// Messages that a cut swallowed.
     pub cut: u64,
     /// Of these, messages swallowed while the nodes were in three groups or more.
-    pub three_groups: u64,
+    pub cut_in_three_way_partition: u64,
     /// Messages that a deaf node did not hear.
-    pub unheard: u64,
+    pub dropped_by_deaf_node: u64,
     /// Messages that took a delayed path.
     pub delayed: u64,
     /// Power cuts that left a part of what was being written.
-    pub torn: u64,
+    pub torn_writes: u64,
     /// Power cuts that left nothing of what was being written.
-    pub unwritten: u64,
+    pub lost_writes: u64,
     /// Events that waited their turn at a slow node.
     pub slowed: u64,
     /// Starts that a node refused because its disk was gone.
-    pub refused: u64,
+    pub refused_starts: u64,
     /// Events of a node that its twin lived through as well.
-    pub twinned: u64,
+    pub twin_events: u64,
     /// Whole states that were compared with a twin's.
-    pub compared: u64,
+    pub twin_comparisons: u64,
     /// Messages that a twin heard twice and that changed nothing the second time.
-    pub repeated: u64,
+    pub repeated_requests: u64,
 }
 
-impl<S: Subject> World<S> {
+impl<S: SystemUnderTest> World<S> {
     /// Does something to the world now.
-    pub fn fault(&mut self, fault: &Fault) {
-        match fault {
+    pub fn inject(&mut self, inject: &Fault) {
+        match inject {
             Fault::Crash(node) => self.crash(*node),
             Fault::Restart(node) => self.restart(*node),
             Fault::CrashAll => {
@@ -50,72 +50,72 @@ impl<S: Subject> World<S> {
             Fault::Cut(from, to) => {
                 self.cuts.insert((*from, *to));
             }
-            Fault::Partition(groups) => self.divide(groups),
+            Fault::Partition(groups) => self.partition(groups),
             Fault::Deaf(node) => {
                 self.deaf.insert(*node);
             }
             Fault::Lossy(node, loss) => {
                 self.lossy.insert(*node, *loss);
             }
-            Fault::Delay(from, to, between) => {
-                self.delayed.insert((*from, *to), *between);
+            Fault::Delay(from, to, range) => {
+                self.delayed.insert((*from, *to), *range);
             }
             Fault::Heal => {
                 self.cuts.clear();
-                self.groups = 0;
+                self.partition_count = 0;
                 self.deaf.clear();
                 self.lossy.clear();
                 self.delayed.clear();
             }
-            Fault::Mend(node) => self.cuts.retain(|(from, to)| from != node && to != node),
-            Fault::Pause(node, length) => {
-                self.until(*node, *length, |it, end| it.paused_until = end)
+            Fault::Reconnect(node) => self.cuts.retain(|(from, to)| from != node && to != node),
+            Fault::Pause(node, duration) => {
+                self.set_fault_end(*node, *duration, |state, end| state.paused_until = end)
             }
-            Fault::SlowDisk(node, length) => {
-                self.until(*node, *length, |it, end| it.slow_until = end);
+            Fault::SlowDisk(node, duration) => {
+                self.set_fault_end(*node, *duration, |state, end| state.slow_disk_until = end);
             }
-            Fault::Slow(node, slowness) => {
+            Fault::Slow(node, slowdown) => {
                 let now = self.now;
-                if let Some(it) = self.nodes.get_mut(node) {
-                    it.slowness = (*slowness).max(1);
-                    it.clock.change(now, it.slowness);
+                if let Some(state) = self.nodes.get_mut(node) {
+                    state.slowdown = (*slowdown).max(1);
+                    state.clock.set_slowdown(now, state.slowdown);
                 }
-                self.set_alarm(*node, true);
+                self.schedule_wake(*node, true);
             }
-            Fault::Quick(node) => self.quicken(*node),
+            Fault::RestoreSpeed(node) => self.restore_speed(*node),
             Fault::LoseDisk(node) => {
                 self.crash(*node);
-                if let Some(it) = self.nodes.get_mut(node) {
-                    it.disk_gone = true;
+                if let Some(state) = self.nodes.get_mut(node) {
+                    state.is_disk_lost = true;
                 }
             }
-            Fault::FindDisk(node) => {
-                if let Some(it) = self.nodes.get_mut(node) {
-                    it.disk_gone = false;
+            Fault::RestoreDisk(node) => {
+                if let Some(state) = self.nodes.get_mut(node) {
+                    state.is_disk_lost = false;
                 }
             }
         }
     }
 
-    fn until(
+    fn set_fault_end(
         &mut self,
         node: NodeId,
-        length: Duration,
-        set: impl FnOnce(&mut super::Node<S::Core>, Time),
+        duration: Duration,
+        set: impl FnOnce(&mut super::SimNode<S::Core>, Time),
     ) {
-        let end = self.now.plus(length);
-        if let Some(it) = self.nodes.get_mut(&node) {
-            set(it, end);
+        let end = self.now.plus(duration);
+        if let Some(state) = self.nodes.get_mut(&node) {
+            set(state, end);
         }
     }
 
-    fn divide(&mut self, groups: &[Vec<NodeId>]) {
+    fn partition(&mut self, groups: &[Vec<NodeId>]) {
         self.cuts.clear();
-        self.groups = groups.iter().filter(|group| !group.is_empty()).count();
-        let home = |node| groups.iter().position(|group| group.contains(node));
+        self.partition_count = groups.iter().filter(|group| !group.is_empty()).count();
+        let group_of = |node| groups.iter().position(|group| group.contains(node));
         for from in self.nodes.keys() {
             for to in self.nodes.keys() {
-                if home(from) != home(to) {
+                if group_of(from) != group_of(to) {
                     self.cuts.insert((*from, *to));
                 }
             }
@@ -123,13 +123,13 @@ impl<S: Subject> World<S> {
     }
 
     /// A slow node works and counts time as usual again.
-    pub(super) fn quicken(&mut self, node: NodeId) {
+    pub(super) fn restore_speed(&mut self, node: NodeId) {
         let now = self.now;
-        let Some(it) = self.nodes.get_mut(&node) else { return };
-        if it.slowness > 1 {
-            it.slowness = 1;
-            it.clock.change(now, 1);
-            self.set_alarm(node, true);
+        let Some(state) = self.nodes.get_mut(&node) else { return };
+        if state.slowdown > 1 {
+            state.slowdown = 1;
+            state.clock.set_slowdown(now, 1);
+            self.schedule_wake(node, true);
         }
     }
 }

@@ -2,212 +2,223 @@
 
 use std::{cmp::Reverse, time::Duration};
 
-use protocol::{Desk, Lsn, NodeId, Time, Word};
+use protocol::{Action, Lsn, NodeId, RawNode, Time};
 
-use super::{Entry, Io, PEER_TICKET, SICK_AFTER, Subject, Trouble, What, World};
+use super::{
+    DISK_STALL_TIMEOUT, Event, Io, PEER_REQUEST_BASE, ScheduledEvent, SystemUnderTest, Violation,
+    World,
+};
 
 /// Lives that begin with a twin beside them, per mille, if the subject makes twins.
-const TWINS: u64 = 40;
+const TWIN_PER_MILLE: u64 = 40;
 
-impl<S: Subject> World<S> {
-    pub(super) fn start_sync(&mut self, node: NodeId) -> Result<(), Trouble> {
-        let Some(it) = self.nodes.get_mut(&node) else { return Ok(()) };
-        let records = it.records().map_err(|what| Trouble { at: self.now, node, what })?;
+impl<S: SystemUnderTest> World<S> {
+    pub(super) fn start_sync(&mut self, node: NodeId) -> Result<(), Violation> {
+        let Some(state) = self.nodes.get_mut(&node) else { return Ok(()) };
+        let records =
+            state.take_records().map_err(|message| Violation { at: self.now, node, message })?;
         for record in records {
-            it.saved.0 += 1;
+            state.saved.0 += 1;
             if self.is_tracing {
                 println!("{:>12}  {node} saves {record:?}", self.now.to_string());
             }
-            it.pending.push((it.saved, record));
+            state.pending.push((state.saved, record));
         }
-        if it.desk.is_none() || it.syncing || it.pending.is_empty() {
+        if state.raw_node.is_none() || state.is_syncing || state.pending.is_empty() {
             return Ok(());
         }
-        it.syncing = true;
-        it.sync_since = self.now;
-        let (count, life) = (it.pending.len(), it.life);
-        let climate = &self.plan.climate;
-        let mut takes = self.rng.between(climate.sync.0, climate.sync.1);
-        if self.rng.chance(climate.stalls) {
-            takes += self.rng.between(Duration::ZERO, Duration::from_secs(2));
+        state.is_syncing = true;
+        state.sync_started_at = self.now;
+        let (count, incarnation) = (state.pending.len(), state.incarnation);
+        let profile = &self.plan.profile;
+        let mut latency = self.rng.between(profile.sync_latency.0, profile.sync_latency.1);
+        if self.rng.chance(profile.stalls) {
+            latency += self.rng.between(Duration::ZERO, Duration::from_secs(2));
         }
-        if it.slow_until > self.now {
-            takes += self.rng.between(Duration::ZERO, Duration::from_millis(1500));
+        if state.slow_disk_until > self.now {
+            latency += self.rng.between(Duration::ZERO, Duration::from_millis(1500));
         }
-        takes *= it.slowness;
-        self.push(takes, What::Synced { node, life, count });
-        if takes > SICK_AFTER {
-            self.push(SICK_AFTER, What::Sick { node, life });
+        latency *= state.slowdown;
+        self.schedule(latency, Event::Synced { node, incarnation, count });
+        if latency > DISK_STALL_TIMEOUT {
+            self.schedule(DISK_STALL_TIMEOUT, Event::DiskStalled { node, incarnation });
         }
         Ok(())
     }
 
-    pub(super) fn carry(&mut self, node: NodeId, word: Word<S::Core>) {
-        match word {
-            Word::Send { to, call, request } => {
-                let life = self.nodes.get(&node).map_or(0, |it| it.life);
-                self.outstanding.insert((node, life, call), (to, self.now));
-                let patience = self.plan.climate.patience;
-                self.push(patience, What::Failed { node, life, to, call });
-                for travel in self.travels(node, to) {
+    pub(super) fn execute(&mut self, node: NodeId, action: Action<S::Core>) {
+        match action {
+            Action::Send { to, call, request } => {
+                let incarnation = self.nodes.get(&node).map_or(0, |state| state.incarnation);
+                self.outstanding.insert((node, incarnation, call), (to, self.now));
+                let timeout = self.plan.profile.call_timeout;
+                self.schedule(timeout, Event::Failed { node, incarnation, to, call });
+                for delay in self.delivery_delays(node, to) {
                     if self.deaf.contains(&to) {
-                        self.toll.unheard += 1;
+                        self.stats.dropped_by_deaf_node += 1;
                         continue;
                     }
                     let request = request.clone();
-                    self.push(travel, What::Request { from: node, life, to, call, request });
+                    self.schedule(
+                        delay,
+                        Event::Request { from: node, incarnation, to, call, request },
+                    );
                 }
             }
-            Word::Answer { ticket, reply } if ticket > PEER_TICKET => {
-                let Some((to, life, call)) = self.tickets.remove(&ticket) else { return };
-                for travel in self.travels(node, to) {
+            Action::Reply { request_id, reply } if request_id > PEER_REQUEST_BASE => {
+                let Some((to, incarnation, call)) = self.peer_requests.remove(&request_id) else {
+                    return;
+                };
+                for delay in self.delivery_delays(node, to) {
                     let reply = reply.clone();
-                    self.push(travel, What::Reply { from: node, to, life, call, reply });
+                    self.schedule(delay, Event::Reply { from: node, to, incarnation, call, reply });
                 }
             }
-            Word::Answer { ticket, reply } => {
-                self.with_io(|subject, io| subject.answer(ticket, reply, io));
+            Action::Reply { request_id, reply } => {
+                self.with_io(|system, io| system.on_reply(request_id, reply, io));
             }
-            Word::Output(output) => {
+            Action::Output(output) => {
                 if self.is_tracing {
                     let at = self.now.to_string();
                     println!("{at:>12}  {node} puts out {output:?}");
                 }
-                self.with_io(|subject, io| subject.output(node, output, io));
+                self.with_io(|system, io| system.on_output(node, output, io));
             }
-            Word::Forget(keep) => {
-                if let Some(it) = self.nodes.get_mut(&node) {
-                    it.durable.retain(|(lsn, _)| *lsn >= keep);
+            Action::TruncateLog(first_needed) => {
+                if let Some(state) = self.nodes.get_mut(&node) {
+                    state.durable.retain(|(lsn, _)| *lsn >= first_needed);
                 }
             }
         }
     }
 
     /// How long each copy of a message travels; none if it is lost.
-    pub(super) fn travels(&mut self, from: NodeId, to: NodeId) -> Vec<Duration> {
+    pub(super) fn delivery_delays(&mut self, from: NodeId, to: NodeId) -> Vec<Duration> {
         self.messages += 1;
-        let climate = &self.plan.climate;
+        let profile = &self.plan.profile;
         if self.cuts.contains(&(from, to)) {
-            self.toll.cut += 1;
-            self.toll.three_groups += u64::from(self.groups > 2);
+            self.stats.cut += 1;
+            self.stats.cut_in_three_way_partition += u64::from(self.partition_count > 2);
             return Vec::new();
         }
-        let own = [from, to].into_iter().filter_map(|node| self.lossy.get(&node)).max();
-        if self.rng.chance(climate.loss.max(own.copied().unwrap_or_default())) {
-            self.toll.lost += 1;
+        let node_loss = [from, to].into_iter().filter_map(|node| self.lossy.get(&node)).max();
+        if self.rng.chance(profile.loss.max(node_loss.copied().unwrap_or_default())) {
+            self.stats.lost += 1;
             return Vec::new();
         }
-        if let Some((least, most)) = self.delayed.get(&(from, to)) {
-            self.toll.delayed += 1;
-            return vec![self.rng.between(*least, *most)];
+        if let Some((min, max)) = self.delayed.get(&(from, to)) {
+            self.stats.delayed += 1;
+            return vec![self.rng.between(*min, *max)];
         }
-        let copies = if self.rng.chance(climate.duplication) { 2 } else { 1 };
+        let copies = if self.rng.chance(profile.duplication) { 2 } else { 1 };
         (0..copies)
             .map(|_| {
-                let travel = self.rng.between(climate.delay.0, climate.delay.1);
-                if self.rng.chance(climate.stragglers) { travel * 10 } else { travel }
+                let delay = self.rng.between(profile.delay.0, profile.delay.1);
+                if self.rng.chance(profile.stragglers) { delay * 10 } else { delay }
             })
             .collect()
     }
 
     pub(super) fn crash(&mut self, node: NodeId) {
-        let Some(it) = self.nodes.get_mut(&node) else { return };
-        it.twin = None;
-        if it.desk.take().is_none() {
+        let Some(state) = self.nodes.get_mut(&node) else { return };
+        state.twin = None;
+        if state.raw_node.take().is_none() {
             return;
         }
         self.crashes += 1;
         // What was being written may be on the disk, up to some point.
-        let kept = self.rng.below(it.pending.len() as u64 + 1) as usize;
-        self.toll.torn += u64::from(0 < kept && kept < it.pending.len());
-        self.toll.unwritten += u64::from(kept == 0 && !it.pending.is_empty());
-        it.durable.extend(it.pending.drain(..kept));
-        it.pending.clear();
-        it.life += 1;
-        it.syncing = false;
-        it.unhealthy = false;
-        it.wake_at = None;
-        let life = it.life;
-        self.outstanding.retain(|(caller, old, _), _| *caller != node || *old == life);
-        self.subject.crashed(node);
+        let kept = self.rng.below(state.pending.len() as u64 + 1) as usize;
+        self.stats.torn_writes += u64::from(0 < kept && kept < state.pending.len());
+        self.stats.lost_writes += u64::from(kept == 0 && !state.pending.is_empty());
+        state.durable.extend(state.pending.drain(..kept));
+        state.pending.clear();
+        state.incarnation += 1;
+        state.is_syncing = false;
+        state.is_disk_stalled = false;
+        state.wake_at = None;
+        let incarnation = state.incarnation;
+        self.outstanding.retain(|(caller, call_incarnation, _), _| {
+            *caller != node || *call_incarnation == incarnation
+        });
+        self.system.on_crash(node);
     }
 
     pub(super) fn restart(&mut self, node: NodeId) {
-        let Some(it) = self.nodes.get_mut(&node) else { return };
-        if it.desk.is_some() {
+        let Some(state) = self.nodes.get_mut(&node) else { return };
+        if state.raw_node.is_some() {
             return;
         }
-        if it.disk_gone {
+        if state.is_disk_lost {
             // Whoever may have forgotten something does not vote (P7).
-            self.toll.refused += 1;
+            self.stats.refused_starts += 1;
             return;
         }
         let seed = self.rng.next_u64();
-        let core = self.subject.recover(node, seed, it.durable.clone());
-        it.saved = it.durable.last().map_or(Lsn(0), |(lsn, _)| *lsn);
-        it.desk = Some(Desk::new(node, core, it.saved));
-        if self.twin_rng.chance(TWINS) {
-            let twin = self.subject.twin(node, seed, it.durable.clone());
-            it.twin = twin.map(|core| Desk::new(node, core, it.saved));
+        let core = self.system.recover(node, seed, state.durable.clone());
+        state.saved = state.durable.last().map_or(Lsn(0), |(lsn, _)| *lsn);
+        state.raw_node = Some(RawNode::new(node, core, state.saved));
+        if self.twin_rng.chance(TWIN_PER_MILLE) {
+            let twin = self.system.recover_twin(node, seed, state.durable.clone());
+            state.twin = twin.map(|core| RawNode::new(node, core, state.saved));
         }
-        it.wake_at = Some(self.now);
+        state.wake_at = Some(self.now);
         // A machine that starts does not stand still, whatever it did when it lost power.
-        it.paused_until = self.now;
-        it.busy_until = self.now;
-        it.wake_waits = false;
-        let life = it.life;
-        self.push(Duration::ZERO, What::Wake { node, life });
+        state.paused_until = self.now;
+        state.busy_until = self.now;
+        state.is_wake_queued = false;
+        let incarnation = state.incarnation;
+        self.schedule(Duration::ZERO, Event::Wake { node, incarnation });
     }
 
-    pub(super) fn with_io(&mut self, act: impl FnOnce(&mut S, &mut Io<S::Core>)) {
+    pub(super) fn with_io(&mut self, callback: impl FnOnce(&mut S, &mut Io<S::Core>)) {
         let rng = self.io_rng.clone();
         let mut io = Io { now: self.now, rng, requests: Vec::new(), timers: Vec::new() };
-        act(&mut self.subject, &mut io);
+        callback(&mut self.system, &mut io);
         self.io_rng = io.rng;
-        for (delay, node, ticket, request) in io.requests {
-            self.push(delay, What::Local { node, ticket, request });
+        for (delay, node, request_id, request) in io.requests {
+            self.schedule(delay, Event::Local { node, request_id, request });
         }
         for (delay, token) in io.timers {
-            self.push(delay, What::Timer(token));
+            self.schedule(delay, Event::Timer(token));
         }
     }
 
-    pub(super) fn push(&mut self, delay: Duration, what: What<S::Core>) {
-        self.push_at(self.now.plus(delay), what);
+    pub(super) fn schedule(&mut self, delay: Duration, event: Event<S::Core>) {
+        self.schedule_at(self.now.plus(delay), event);
     }
 
-    pub(super) fn push_at(&mut self, at: Time, what: What<S::Core>) {
-        self.number += 1;
-        self.heap.push(Reverse(Entry { at, number: self.number, served: false, what }));
+    pub(super) fn schedule_at(&mut self, at: Time, event: Event<S::Core>) {
+        self.seq += 1;
+        self.queue.push(Reverse(ScheduledEvent { at, seq: self.seq, is_slowed: false, event }));
     }
 
-    pub(super) fn note(&mut self, entry: &Entry<S::Core>) {
-        let (kind, node) = match &entry.what {
-            What::Request { to, .. } => (1, to.0),
-            What::Reply { to, .. } => (2, to.0),
-            What::Failed { node, .. } => (3, node.0),
-            What::Synced { node, .. } => (4, node.0),
-            What::Sick { node, .. } => (5, node.0),
-            What::Wake { node, .. } => (6, node.0),
-            What::Local { node, .. } => (7, node.0),
-            What::Timer(_) => (8, 0),
-            What::Fault(_) => (9, 0),
+    pub(super) fn record_event(&mut self, entry: &ScheduledEvent<S::Core>) {
+        let (kind, node) = match &entry.event {
+            Event::Request { to, .. } => (1, to.0),
+            Event::Reply { to, .. } => (2, to.0),
+            Event::Failed { node, .. } => (3, node.0),
+            Event::Synced { node, .. } => (4, node.0),
+            Event::DiskStalled { node, .. } => (5, node.0),
+            Event::Wake { node, .. } => (6, node.0),
+            Event::Local { node, .. } => (7, node.0),
+            Event::Timer(_) => (8, 0),
+            Event::Fault(_) => (9, 0),
         };
-        for part in [entry.at.0, entry.number, kind, u64::from(node)] {
+        for part in [entry.at.0, entry.seq, kind, u64::from(node)] {
             self.hash = (self.hash ^ part).wrapping_mul(0x0000_0100_0000_01B3);
         }
         if self.is_tracing {
             let at = self.now.to_string();
-            let line = match &entry.what {
-                What::Request { from, to, request, .. } => format!("{to} <- {from}  {request:?}"),
-                What::Reply { from, to, reply, .. } => format!("{to} <- {from}  {reply:?}"),
-                What::Failed { node, to, .. } => format!("{node} hears nothing from {to}"),
-                What::Synced { node, count, .. } => format!("{node} has synced {count}"),
-                What::Sick { node, .. } => format!("{node} finds its disk slow"),
-                What::Wake { node, .. } => format!("{node} wakes"),
-                What::Local { node, request, .. } => format!("{node} is asked {request:?}"),
-                What::Timer(token) => format!("timer {token}"),
-                What::Fault(fault) => format!("{fault:?}"),
+            let line = match &entry.event {
+                Event::Request { from, to, request, .. } => format!("{to} <- {from}  {request:?}"),
+                Event::Reply { from, to, reply, .. } => format!("{to} <- {from}  {reply:?}"),
+                Event::Failed { node, to, .. } => format!("{node} hears nothing from {to}"),
+                Event::Synced { node, count, .. } => format!("{node} has synced {count}"),
+                Event::DiskStalled { node, .. } => format!("{node} finds its disk slow"),
+                Event::Wake { node, .. } => format!("{node} wakes"),
+                Event::Local { node, request, .. } => format!("{node} is asked {request:?}"),
+                Event::Timer(token) => format!("timer {token}"),
+                Event::Fault(fault) => format!("{fault:?}"),
             };
             println!("{at:>12}  {line}");
         }

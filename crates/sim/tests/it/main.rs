@@ -1,110 +1,121 @@
 //! The simulator on a core of a few lines: it must notice what it is there to notice.
 
-mod selfchecks;
+mod self_checks;
 
 use std::time::Duration;
 
-use protocol::{Caller, Core, Effects, Event, Free, Lsn, NodeId, Time, Word};
+use protocol::{Action, Core, Effects, Immediate, Input, Lsn, NodeId, Responder, Time};
 
-use sim::{Checked, Fault, Io, Plan, Subject, View, World, shrink, world::Record};
+use sim::{CheckResult, Fault, FaultPlan, Io, SystemUnderTest, View, World, shrink, world::Record};
 
-/// Counts up when asked, and tells everybody; `hasty` ones answer before they have saved.
+/// Counts up when asked, and tells everybody; `replies_early` ones answer before they have saved.
 struct Counter {
     me: NodeId,
     peers: Vec<NodeId>,
     count: u64,
-    hasty: bool,
-    due: bool,
+    replies_early: bool,
+    needs_wake: bool,
 }
 
 #[derive(Clone, Debug)]
-enum Ask {
-    Count,
-    Hear(u64),
+enum Request {
+    Increment,
+    Update(u64),
 }
 
 #[derive(Clone, Debug)]
-struct Told(u64);
-impl Free for Told {
-    const WHY: &'static str = "a lie, told to be caught";
+struct Count(u64);
+impl Immediate for Count {
+    const SAFE_BECAUSE: &'static str = "a lie, told to be caught";
 }
 
 impl Core for Counter {
-    type Request = Ask;
-    type Reply = Told;
+    type Request = Request;
+    type Reply = Count;
     type Record = u64;
     type Output = u64;
 
-    fn step(&mut self, _: Time, event: Event<Self>, fx: &mut Effects<Self>) {
-        let woken = !self.due || matches!(event, Event::Wake);
-        assert!(woken, "the first event of every life is to be woken");
-        match event {
-            Event::Request { caller, request: Ask::Count } => {
+    fn step(&mut self, _: Time, input: Input<Self>, fx: &mut Effects<Self>) {
+        let is_woken = !self.needs_wake || matches!(input, Input::Wake);
+        assert!(is_woken, "the first event of every life is to be woken");
+        match input {
+            Input::Request { responder, request: Request::Increment } => {
                 self.count += 1;
                 fx.save(self.count);
                 for peer in self.peers.iter().filter(|peer| **peer != self.me) {
-                    fx.send(*peer, Ask::Hear(self.count));
+                    fx.send(*peer, Request::Update(self.count));
                 }
-                self.reply(caller, fx);
+                self.reply(responder, fx);
             }
-            Event::Request { caller, request: Ask::Hear(count) } => {
+            Input::Request { responder, request: Request::Update(count) } => {
                 self.count = self.count.max(count);
                 fx.save(self.count);
-                self.reply(caller, fx);
+                self.reply(responder, fx);
             }
-            Event::Wake => self.due = false,
+            Input::Wake => self.needs_wake = false,
             _ => {}
         }
     }
 
     fn deadline(&self) -> Option<Time> {
-        self.due.then_some(Time::ZERO)
+        self.needs_wake.then_some(Time::ZERO)
     }
 }
 
 impl Counter {
-    fn reply(&self, caller: Caller, fx: &mut Effects<Self>) {
-        if self.hasty {
-            fx.answer_free(caller, Told(self.count));
+    fn reply(&self, responder: Responder, fx: &mut Effects<Self>) {
+        if self.replies_early {
+            fx.reply_immediately(responder, Count(self.count));
         } else {
-            fx.answer(caller, Told(self.count));
+            fx.reply(responder, Count(self.count));
         }
     }
 }
 
-struct Counting {
+struct CounterSystem {
     nodes: Vec<NodeId>,
-    hasty: bool,
-    answered: u64,
-    asked: u64,
+    replies_early: bool,
+    replies: u64,
+    requests: u64,
 }
 
-impl Subject for Counting {
+impl SystemUnderTest for CounterSystem {
     type Core = Counter;
 
     fn recover(&mut self, node: NodeId, _: u64, records: Vec<Record<Counter>>) -> Counter {
         let count = records.last().map_or(0, |(_, count)| *count);
-        Counter { me: node, peers: self.nodes.clone(), count, hasty: self.hasty, due: true }
-    }
-
-    fn output(&mut self, _: NodeId, _: u64, _: &mut Io<Counter>) {}
-
-    fn answer(&mut self, _: u64, _: Told, _: &mut Io<Counter>) {
-        self.answered += 1;
-    }
-
-    fn tick(&mut self, _: u64, io: &mut Io<Counter>) {
-        if self.asked < 200 {
-            self.asked += 1;
-            let node = self.nodes[io.rng.below(self.nodes.len() as u64) as usize];
-            io.request(Duration::ZERO, node, self.asked, Ask::Count);
-            io.timer(Duration::from_millis(5), 0);
+        Counter {
+            me: node,
+            peers: self.nodes.clone(),
+            count,
+            replies_early: self.replies_early,
+            needs_wake: true,
         }
     }
 
-    fn witness(&mut self, node: NodeId, word: &Word<Counter>, durable: &[(Lsn, u64)]) -> Checked {
-        match word {
-            Word::Answer { reply: Told(count), .. }
+    fn on_output(&mut self, _: NodeId, _: u64, _: &mut Io<Counter>) {}
+
+    fn on_reply(&mut self, _: u64, _: Count, _: &mut Io<Counter>) {
+        self.replies += 1;
+    }
+
+    fn on_timer(&mut self, _: u64, io: &mut Io<Counter>) {
+        if self.requests < 200 {
+            self.requests += 1;
+            let node = self.nodes[io.rng.below(self.nodes.len() as u64) as usize];
+            io.request(Duration::ZERO, node, self.requests, Request::Increment);
+            io.set_timer(Duration::from_millis(5), 0);
+        }
+    }
+
+    fn check_action(
+        &mut self,
+        node: NodeId,
+        action: &Action<Counter>,
+        durable: &[(Lsn, u64)],
+    ) -> CheckResult {
+        match action {
+            Action::Reply { reply: Count(count), .. }
                 if durable.last().is_none_or(|(_, saved)| saved < count) =>
             {
                 Err(format!("{node} spoke before it saved"))
@@ -113,83 +124,82 @@ impl Subject for Counting {
         }
     }
 
-    fn check(&mut self, _: NodeId, _: &View<'_, Counter>) -> Checked {
+    fn check_invariants(&mut self, _: NodeId, _: &View<'_, Counter>) -> CheckResult {
         Ok(())
     }
 
-    fn at_rest(&self, _: &View<'_, Counter>) -> Checked {
-        if self.asked == 200 { Ok(()) } else { Err("still counting".into()) }
+    fn check_quiescent(&self, _: &View<'_, Counter>) -> CheckResult {
+        if self.requests == 200 { Ok(()) } else { Err("still counting".into()) }
     }
 }
 
-fn world(seed: u64, hasty: bool) -> World<Counting> {
+fn world(seed: u64, replies_early: bool) -> World<CounterSystem> {
     let nodes: Vec<NodeId> = (1..=3).map(NodeId).collect();
-    let plan = Plan::storm(seed, &nodes, Duration::from_secs(2));
-    let subject = Counting { nodes: nodes.clone(), hasty, answered: 0, asked: 0 };
-    World::new(subject, &nodes, plan)
+    let plan = FaultPlan::random(seed, &nodes, Duration::from_secs(2));
+    let system = CounterSystem { nodes: nodes.clone(), replies_early, replies: 0, requests: 0 };
+    World::new(system, &nodes, plan)
 }
 
 #[test]
-fn the_same_seed_gives_the_same_day() {
+fn same_seed_gives_same_run() {
     sim::seeds(20, |seed| {
-        let days: Vec<(u64, u64)> = (0..2)
+        let runs: Vec<(u64, u64)> = (0..2)
             .map(|_| {
                 let mut world = world(seed, false);
                 world.run(Duration::from_secs(5)).expect("a sound counter survives");
                 (world.hash(), world.events)
             })
             .collect();
-        assert_eq!(days[0], days[1], "seed {seed}");
+        assert_eq!(runs[0], runs[1], "seed {seed}");
     });
 }
 
 #[test]
-fn the_witness_stops_a_node_that_speaks_before_it_saves() {
-    let trouble = world(1, true).run(Duration::from_secs(5)).expect_err("it is hasty");
-    assert!(trouble.what.contains("spoke before it saved"), "{trouble:?}");
+fn reply_before_sync_is_detected() {
+    let violation = world(1, true).run(Duration::from_secs(5)).expect_err("it is hasty");
+    assert!(violation.message.contains("spoke before it saved"), "{violation:?}");
 }
 
 #[test]
-fn a_bad_day_shrinks_to_what_made_it_bad() {
+fn failing_plan_shrinks_to_causing_fault() {
     let nodes: Vec<NodeId> = (1..=3).map(NodeId).collect();
-    let plan = (0..).map(|seed| Plan::storm(seed, &nodes, Duration::from_secs(9)));
+    let plan = (0..).map(|seed| FaultPlan::random(seed, &nodes, Duration::from_secs(9)));
     let plan = plan.into_iter().find(|plan| plan.faults.len() > 12).expect("some day is bad");
     let culprit = plan.faults[7].clone();
-    let small = shrink(plan, 500, |plan| plan.faults.contains(&culprit));
-    assert_eq!(small.faults, [culprit]);
+    let shrunk = shrink(plan, 500, |plan| plan.faults.contains(&culprit));
+    assert_eq!(shrunk.faults, [culprit]);
 }
 
 /// What was meant for a node that stood still waits until it goes on. If it lost power instead and
 /// came back, its next life must not begin with that.
 #[test]
-fn a_life_that_begins_within_a_pause_begins_with_its_wake() {
+fn restart_during_pause_delivers_wake_first() {
     let nodes: Vec<NodeId> = (1..=3).map(NodeId).collect();
-    let mut plan = Plan::calm(7, Duration::from_secs(2));
+    let mut plan = FaultPlan::fault_free(7, Duration::from_secs(2));
     let at = |ms| Time::ZERO.plus(Duration::from_millis(ms));
     plan.faults = vec![
         (at(100), Fault::Pause(NodeId(1), Duration::from_millis(50))),
         (at(120), Fault::Crash(NodeId(1))),
         (at(130), Fault::Restart(NodeId(1))),
     ];
-    let subject = Counting { nodes: nodes.clone(), hasty: false, answered: 0, asked: 0 };
-    World::new(subject, &nodes, plan)
-        .run(Duration::from_secs(5))
-        .expect("a sound counter survives");
+    let system =
+        CounterSystem { nodes: nodes.clone(), replies_early: false, replies: 0, requests: 0 };
+    World::new(system, &nodes, plan).run(Duration::from_secs(5)).expect("a sound counter survives");
 }
 
-#[path = "../../examples/tour.rs"]
-mod tour;
+#[path = "../../examples/quickstart.rs"]
+mod quickstart;
 
 #[test]
-fn tour_runs() {
-    tour::main();
+fn quickstart_runs() {
+    quickstart::main();
 }
 
 #[test]
 #[should_panic(expected = "no golden bytes")]
-fn variant_without_golden_bytes_is_noticed() {
+fn variant_without_golden_bytes_is_detected() {
     let variants = sim::variants!(Option<u8>: "some" => Some(_), "none" => None);
-    sim::golden::Golden::new("", "never").hold_messages(&[Some(1)], variants);
+    sim::golden::Golden::new("", "never").add_messages(&[Some(1)], variants);
 }
 
 #[test]
@@ -199,7 +209,7 @@ fn failing_seed_is_named() {
 }
 
 #[test]
-#[should_panic(expected = "does not catch the planted bug no-such-bug")]
-fn bug_that_no_test_catches_is_noticed() {
-    sim::runner::assert_caught("no_such_bug", "tour_runs");
+#[should_panic(expected = "does not catch the mutant no-such-bug")]
+fn surviving_mutant_is_detected() {
+    sim::runner::assert_caught("no_such_bug", "quickstart_runs");
 }

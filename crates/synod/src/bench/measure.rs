@@ -12,7 +12,7 @@ use std::{
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use crate::{failure::Failure, trial::failed};
+use crate::{error::CliError, testbed::check_failed};
 
 /// A distribution of durations.
 pub struct Latencies(Vec<Duration>);
@@ -27,8 +27,8 @@ impl Latencies {
 
     /// The duration below which this share of the samples lies, if there are any.
     #[must_use]
-    pub fn quantile_ms(&self, share: f64) -> Option<f64> {
-        let sample = self.0.get((self.0.len() as f64 * share) as usize).or(self.0.last())?;
+    pub fn quantile_ms(&self, quantile: f64) -> Option<f64> {
+        let sample = self.0.get((self.0.len() as f64 * quantile) as usize).or(self.0.last())?;
         Some(sample.as_nanos() as f64 / 1e6)
     }
 
@@ -41,9 +41,10 @@ impl Latencies {
             let micros = sample.as_nanos().div_ceil(1000).max(1) as u64;
             micros.next_multiple_of(10_u64.pow(micros.ilog10().saturating_sub(1)))
         };
-        let buckets = self.0.chunk_by(|one, next| bucket(one) == bucket(next));
-        let histogram: Vec<_> = buckets.map(|all| [bucket(&all[0]), all.len() as u64]).collect();
-        let [p50, p90, p99, max] = [0.5, 0.9, 0.99, 1.0].map(|share| self.quantile_ms(share));
+        let buckets = self.0.chunk_by(|previous, next| bucket(previous) == bucket(next));
+        let histogram: Vec<_> =
+            buckets.map(|samples| [bucket(&samples[0]), samples.len() as u64]).collect();
+        let [p50, p90, p99, max] = [0.5, 0.9, 0.99, 1.0].map(|quantile| self.quantile_ms(quantile));
         json!({
             "ops": self.0.len(), "p50_ms": p50, "p90_ms": p90, "p99_ms": p99, "max_ms": max,
             "histogram_us": histogram,
@@ -63,23 +64,23 @@ struct Samples {
 /// A client returns the kind of its request. `servers` are process ids, for their CPU time.
 /// Requests that are open at the end count only if they fail. Must run in a `LocalSet`.
 pub async fn measure(
-    clients: Vec<impl AsyncFnMut() -> Result<&'static str, Failure> + 'static>,
-    (warmup, time): (Duration, Duration),
+    clients: Vec<impl AsyncFnMut() -> Result<&'static str, CliError> + 'static>,
+    (warmup, duration): (Duration, Duration),
     servers: &[u32],
-) -> Result<Value, Failure> {
-    let (end, samples) = (Instant::now() + warmup + time, Rc::<RefCell<Samples>>::default());
+) -> Result<Value, CliError> {
+    let (end, samples) = (Instant::now() + warmup + duration, Rc::<RefCell<Samples>>::default());
     let mut tasks = JoinSet::new();
     for mut request in clients {
         let samples = Rc::clone(&samples);
         tasks.spawn_local(async move {
-            while let Some(sent) = Some(Instant::now()).filter(|now| *now < end) {
+            while let Some(sent_at) = Some(Instant::now()).filter(|now| *now < end) {
                 let result = request().await;
                 let mut samples = samples.borrow_mut();
                 match result {
-                    Ok(kind) => samples.by_kind.entry(kind).or_default().push(sent.elapsed()),
-                    Err(failure) => {
+                    Ok(kind) => samples.by_kind.entry(kind).or_default().push(sent_at.elapsed()),
+                    Err(error) => {
                         samples.errors += 1;
-                        samples.first_error.get_or_insert(failure.why);
+                        samples.first_error.get_or_insert(error.message);
                     }
                 }
             }
@@ -91,20 +92,20 @@ pub async fn measure(
     }
     let cpu = || [servers, &[std::process::id()]].map(cpu_micros);
     let (started, cpu_before) = (Instant::now(), cpu());
-    tokio::time::sleep(time).await;
+    tokio::time::sleep(duration).await;
     let by_kind = std::mem::take(&mut samples.borrow_mut().by_kind);
     let (seconds, cpu_after) = (started.elapsed().as_secs_f64(), cpu());
     tasks.join_all().await;
 
     let Samples { errors, first_error, .. } = samples.take();
-    let all: Vec<_> = by_kind.values().flatten().copied().collect();
-    if all.is_empty() {
-        let why = first_error.as_deref().unwrap_or("the time was too short");
-        return Err(failed(format!("no request succeeded: {why}")));
+    let all_samples: Vec<_> = by_kind.values().flatten().copied().collect();
+    if all_samples.is_empty() {
+        let reason = first_error.as_deref().unwrap_or("the time was too short");
+        return Err(check_failed(format!("no request succeeded: {reason}")));
     }
-    let ops = all.len() as f64;
+    let ops = all_samples.len() as f64;
     let [server_us, client_us] = [0, 1].map(|side| (cpu_after[side] - cpu_before[side]) / ops);
-    let mut report = Latencies::new(all).to_json();
+    let mut report = Latencies::new(all_samples).to_json();
     for (kind, samples) in by_kind {
         report["by_kind"][kind] = Latencies::new(samples).to_json();
     }
@@ -117,14 +118,14 @@ pub async fn measure(
 }
 
 /// The CPU time of these processes so far, with a resolution of 10 ms.
-fn cpu_micros(processes: &[u32]) -> f64 {
+fn cpu_micros(pids: &[u32]) -> f64 {
     /// The unit of `/proc/PID/stat`, whatever the kernel's own tick is.
     const TICK_MICROS: f64 = 10_000.0;
-    let ticks = |id: &u32| -> Option<f64> {
-        let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
+    let ticks = |pid: &u32| -> Option<f64> {
+        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         // User and system time. The name in parentheses before them may contain anything.
         let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
         times.map(|ticks| ticks.parse::<f64>().ok()).sum()
     };
-    processes.iter().filter_map(ticks).sum::<f64>() * TICK_MICROS
+    pids.iter().filter_map(ticks).sum::<f64>() * TICK_MICROS
 }

@@ -5,22 +5,22 @@ pub mod measure;
 use std::{collections::BTreeMap, path::Path, rc::Rc, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use lockmgr::{Mode, Name, Session, Terms, Want};
+use lockmgr::{LockSpec, Mode, Name, OwnerOptions, Session};
 use measure::measure;
-use net::Tcp;
+use net::TcpNetwork;
 use protocol::Rng;
 use serde_json::{Value, json};
 use shardkv::ShardMap;
 use tokio::task::JoinSet;
-use txn2pc::{AckAt, Body, Op};
+use txn2pc::{AckAt, MiniTransaction, Op};
 
 use crate::{
-    cli::{Bench, Commit, Format, Mix, StoreKind, value_name},
-    failure::{Exit, Failure},
-    print,
+    cli::{BenchFlags, CommitProtocol, Format, StoreKind, WorkloadKind, value_name},
+    error::{CliError, Exit},
+    output,
     processes::{Processes, REPLICAS, Topology},
     store::{Client, Connections},
-    trial::{cluster, failed, supervise, verdict},
+    testbed::{check_failed, cluster, supervise, verdict},
 };
 
 /// The most requests that a server takes from one connection at a time.
@@ -33,56 +33,57 @@ const DEFAULT_GROUPS: u32 = 3;
 const ZIPF_EXPONENT: f64 = 0.99;
 
 /// Runs the benchmark. Fails if any request does.
-pub async fn run(flags: &Bench, (store, format): (StoreKind, Format)) -> Result<(), Failure> {
+pub async fn run(flags: &BenchFlags, (store, format): (StoreKind, Format)) -> Result<(), CliError> {
     let topology = topology(flags, store)?;
     supervise(None, async |dir| {
         let is_sharded = matches!(topology, Topology::Sharded(_));
         let mut report = run_workload(flags, topology, dir).await?;
         let settings = json!({
-            "verdict": verdict::word(report["errors"] == 0), "seed": flags.seed, "checks": {},
+            "verdict": verdict::pass_or_fail(report["errors"] == 0), "seed": flags.seed, "checks": {},
             "unknown": report["errors"], "max_unavailable_ms": report["max_ms"],
-            "mix": value_name(&flags.mix), "clients": flags.clients, "size": flags.size,
+            "mix": value_name(&flags.workload), "clients": flags.clients, "size": flags.size,
             "store": value_name(if is_sharded { &StoreKind::Shard } else { &store }),
             "keys": flags.keys, "colocated": flags.colocated, "in_memory": flags.in_memory,
-            "cross": flags.cross, "commit": value_name(&flags.commit.unwrap_or(Commit::Votes)),
+            "cross": flags.cross, "commit": value_name(&flags.commit.unwrap_or(CommitProtocol::Votes)),
             "round_trip_ms": flags.round_trip.as_secs_f64() * 1e3,
         });
         for (name, value) in settings.as_object().into_iter().flatten() {
             report[name] = value.clone();
         }
-        print::line(if format == Format::Json {
+        output::print_line(if format == Format::Json {
             report.to_string()
         } else {
-            text(flags, &report)
+            format_report(flags, &report)
         })?;
         let first_error = report["first_error"].as_str();
-        first_error.map_or(Ok(()), |why| Err(failed(format!("requests failed; the first: {why}"))))
+        first_error.map_or(Ok(()), |error| Err(check_failed(format!("requests failed; the first: {error}"))))
     })
     .await
 }
 
 /// The cluster that the flags describe. Refuses flags that would have no effect.
-fn topology(flags: &Bench, store: StoreKind) -> Result<Topology, Failure> {
-    let is_txn = matches!(flags.mix, Mix::Txn | Mix::Bank | Mix::Contended);
+fn topology(flags: &BenchFlags, store: StoreKind) -> Result<Topology, CliError> {
+    let is_txn =
+        matches!(flags.workload, WorkloadKind::Txn | WorkloadKind::Bank | WorkloadKind::Contended);
     let is_sharded =
         store == StoreKind::Shard || is_txn || flags.groups.is_some() || flags.colocated;
-    let (is_pair, is_lock) = (store == StoreKind::Pb, flags.mix == Mix::Lock);
-    let can_cross = matches!(flags.mix, Mix::Txn | Mix::Bank);
-    let mistakes = [
-        (is_pair && is_sharded, "a primary/backup store has no groups and no transactions"),
-        (is_pair && flags.peers.is_some(), "--store pb starts its own nodes: omit --peers"),
-        (is_lock && (is_pair || is_sharded), "the lock workload takes no --store and no groups"),
-        (flags.in_memory && !is_pair, "--in-memory needs --store pb"),
+    let (is_pb, is_lock) = (store == StoreKind::Pb, flags.workload == WorkloadKind::Lock);
+    let can_cross = matches!(flags.workload, WorkloadKind::Txn | WorkloadKind::Bank);
+    let conflicts = [
+        (is_pb && is_sharded, "a primary/backup store has no groups and no transactions"),
+        (is_pb && flags.peers.is_some(), "--store pb starts its own nodes: omit --peers"),
+        (is_lock && (is_pb || is_sharded), "the lock workload takes no --store and no groups"),
+        (flags.in_memory && !is_pb, "--in-memory needs --store pb"),
         (flags.commit.is_some() && !is_txn, "--commit needs a workload of transactions"),
         (flags.cross.is_some() && !can_cross, "--cross needs the workload txn or bank"),
         (flags.cross > Some(0) && flags.groups == Some(1), "--cross needs two groups or more"),
     ];
-    if let Some((_, why)) = mistakes.iter().find(|(is_made, _)| *is_made) {
-        return Err(Failure::new(Exit::Usage, why));
+    if let Some((_, message)) = conflicts.iter().find(|(applies, _)| *applies) {
+        return Err(CliError::new(Exit::Usage, message));
     }
     let groups = 1..=flags.groups.unwrap_or(DEFAULT_GROUPS);
     Ok(match store {
-        StoreKind::Pb => Topology::Pair { durable: !flags.in_memory },
+        StoreKind::Pb => Topology::PrimaryBackup { durable: !flags.in_memory },
         _ if is_lock => Topology::Locks,
         _ if flags.colocated => Topology::Sharded(vec![groups.collect()]),
         _ if is_sharded => Topology::Sharded(groups.map(|gid| vec![gid]).collect()),
@@ -90,8 +91,12 @@ fn topology(flags: &Bench, store: StoreKind) -> Result<Topology, Failure> {
     })
 }
 
-async fn run_workload(flags: &Bench, topology: Topology, dir: &Path) -> Result<Value, Failure> {
-    let mut nodes = Processes::of(topology, dir, REPLICAS, flags.cluster)?;
+async fn run_workload(
+    flags: &BenchFlags,
+    topology: Topology,
+    dir: &Path,
+) -> Result<Value, CliError> {
+    let mut nodes = Processes::with_topology(topology, dir, REPLICAS, flags.cluster)?;
     if !flags.round_trip.is_zero() {
         nodes.use_proxy(flags.round_trip)?;
     }
@@ -99,53 +104,57 @@ async fn run_workload(flags: &Bench, topology: Topology, dir: &Path) -> Result<V
         cluster::start(&mut nodes, flags.groups.unwrap_or(DEFAULT_GROUPS)).await?;
     }
     let endpoints = flags.peers.clone().unwrap_or_else(|| nodes.endpoints());
-    let count = flags.connections.unwrap_or(flags.clients.div_ceil(CLIENTS_PER_CONNECTION));
-    let seeds = (0..count.max(1)).map(|number| flags.seed ^ u64::from(number));
-    let (numbers, times) = (0..u64::from(flags.clients), (flags.warmup, flags.seconds));
-    if flags.mix == Mix::Lock {
+    let connection_count =
+        flags.connections.unwrap_or(flags.clients.div_ceil(CLIENTS_PER_CONNECTION));
+    let seeds = (0..connection_count.max(1)).map(|number| flags.seed ^ u64::from(number));
+    let (client_numbers, durations) = (0..u64::from(flags.clients), (flags.warmup, flags.seconds));
+    if flags.workload == WorkloadKind::Lock {
         let (cluster, mut clients) = (flags.cluster, Vec::new());
-        let connect =
-            |seed| lockmgr::Connections::to_any(Arc::new(Tcp), cluster, endpoints.0.clone(), seed);
+        let connect = |seed| {
+            lockmgr::Connections::new(Arc::new(TcpNetwork), cluster, endpoints.0.clone(), seed)
+        };
         let connections: Vec<_> = seeds.map(connect).collect();
-        for (number, connections) in numbers.zip(connections.into_iter().cycle()) {
-            let (mut rng, names) = (Rng::new(flags.seed).fork(number), flags.keys);
-            let terms = Terms::session(REQUEST_TIMEOUT);
+        for (number, connections) in client_numbers.zip(connections.into_iter().cycle()) {
+            let (mut rng, lock_count) = (Rng::new(flags.seed).fork(number), flags.keys);
+            let options = OwnerOptions::session(REQUEST_TIMEOUT);
             let session =
-                Session::open(connections, terms, REQUEST_TIMEOUT, rng.next_u64()).await?;
+                Session::open(connections, options, REQUEST_TIMEOUT, rng.next_u64()).await?;
             clients.push(async move || {
-                let name = Name(key(Mix::Lock, rng.below(names)));
-                session.acquire(vec![Want::new(name.clone(), Mode::X)], REQUEST_TIMEOUT).await?;
+                let name = Name(key(WorkloadKind::Lock, rng.below(lock_count)));
+                session
+                    .acquire(vec![LockSpec::new(name.clone(), Mode::X)], REQUEST_TIMEOUT)
+                    .await?;
                 session.release(name, None).await?;
                 Ok("lock")
             });
         }
-        return measure(clients, times, &nodes.ids()).await;
+        return measure(clients, durations, &nodes.pids()).await;
     }
-    let site = cluster::site(&nodes, endpoints);
-    let connections: Vec<_> = seeds.map(|seed| site.connections(seed)).collect();
+    let store_addr = cluster::store_addr(&nodes, endpoints);
+    let connections: Vec<_> = seeds.map(|seed| store_addr.connect(seed)).collect();
     let map = match &connections[0] {
         Connections::Shard(store) => Some(cluster::shard_map(store).await?),
         _ => None,
     };
     let workload = Rc::new(Workload::new(flags, map)?);
-    let mut preparing = JoinSet::new();
-    for (number, connections) in numbers.zip(connections.iter().cycle()) {
+    let mut setup_tasks = JoinSet::new();
+    for (number, connections) in client_numbers.zip(connections.iter().cycle()) {
         let (workload, mut rng) = (Rc::clone(&workload), Rng::new(flags.seed).fork(number));
         let mut client = Client::new(connections, rng.next_u64(), REQUEST_TIMEOUT);
-        preparing.spawn_local(async move {
+        setup_tasks.spawn_local(async move {
             workload.prepare(&mut client, number).await?;
             Ok(async move || workload.request(&mut client, &mut rng).await)
         });
     }
-    let clients = preparing.join_all().await.into_iter().collect::<Result<_, Failure>>()?;
-    let mut report = measure(clients, times, &nodes.ids()).await?;
+    let clients = setup_tasks.join_all().await.into_iter().collect::<Result<_, CliError>>()?;
+    let mut report = measure(clients, durations, &nodes.pids()).await?;
     report["groups"] = workload.map.as_ref().map_or(1, |map| map.groups.len()).into();
     Ok(report)
 }
 
 /// The requests of all clients of a store.
 struct Workload {
-    flags: Bench,
+    flags: BenchFlags,
     value: Bytes,
     map: Option<ShardMap>,
     /// With `--cross`: the numbers of each group's keys.
@@ -155,24 +164,24 @@ struct Workload {
 }
 
 /// Each workload has its own keys: `bank` cannot add to the values of `put`.
-fn key(mix: Mix, number: u64) -> Bytes {
-    Bytes::from(format!("synod-bench/{}/{number}", mix as u8))
+fn key(kind: WorkloadKind, number: u64) -> Bytes {
+    Bytes::from(format!("synod-bench/{}/{number}", kind as u8))
 }
 
 impl Workload {
-    fn new(flags: &Bench, map: Option<ShardMap>) -> Result<Self, Failure> {
+    fn new(flags: &BenchFlags, map: Option<ShardMap>) -> Result<Self, CliError> {
         let mut by_group = BTreeMap::<_, Vec<_>>::new();
         if let (Some(map), Some(cross)) = (&map, flags.cross) {
             for number in 0..flags.keys {
-                let gid = map.owner(map.shard_of(&key(flags.mix, number)));
+                let gid = map.owner(map.shard_of(&key(flags.workload, number)));
                 by_group.entry(gid).or_default().push(number);
             }
             if cross > 0 && by_group.len() < 2 {
-                return Err(Failure::new(Exit::Usage, "--cross needs keys in two groups or more"));
+                return Err(CliError::new(Exit::Usage, "--cross needs keys in two groups or more"));
             }
         }
         let mut weights = Vec::new();
-        for rank in (1..=flags.keys).take_while(|_| flags.mix == Mix::Contended) {
+        for rank in (1..=flags.keys).take_while(|_| flags.workload == WorkloadKind::Contended) {
             weights.push(weights.last().unwrap_or(&0.0) + (rank as f64).powf(-ZIPF_EXPONENT));
         }
         let (value, keys_by_group) =
@@ -181,30 +190,40 @@ impl Workload {
     }
 
     /// Configures and connects a client. Writes its share of the keys if the workload reads them.
-    async fn prepare(&self, client: &mut Client, number: u64) -> Result<(), Failure> {
-        let Bench { mix, keys, clients, commit, .. } = self.flags;
-        if let (Client::Shard(client), Some(Commit::Classic)) = (&mut *client, commit) {
-            client.ack_at = AckAt::HomeSettled;
+    async fn prepare(&self, client: &mut Client, number: u64) -> Result<(), CliError> {
+        let BenchFlags { workload, keys, clients, commit, .. } = self.flags;
+        if let (Client::Shard(client), Some(CommitProtocol::Classic)) = (&mut *client, commit) {
+            client.ack_at = AckAt::DecisionLogged;
         }
-        if matches!(mix, Mix::Get | Mix::Mixed) {
+        if matches!(workload, WorkloadKind::Get | WorkloadKind::Mixed) {
             for number in (number..keys).step_by(clients.into()) {
-                client.put(key(mix, number), self.value.clone()).await?;
+                client.put(key(workload, number), self.value.clone()).await?;
             }
         }
-        client.get(key(mix, 0)).await.map(drop)
+        client.get(key(workload, 0)).await.map(drop)
     }
 
     /// Sends one request and returns its kind.
-    async fn request(&self, client: &mut Client, rng: &mut Rng) -> Result<&'static str, Failure> {
-        let (mix, value) = (self.flags.mix, self.value.clone());
-        if let (Client::Shard(client), Mix::Txn | Mix::Bank | Mix::Contended) = (&*client, mix) {
+    async fn request(&self, client: &mut Client, rng: &mut Rng) -> Result<&'static str, CliError> {
+        let (kind, value) = (self.flags.workload, self.value.clone());
+        if let (
+            Client::Shard(client),
+            WorkloadKind::Txn | WorkloadKind::Bank | WorkloadKind::Contended,
+        ) = (&*client, kind)
+        {
             return Box::pin(self.transaction(client, rng)).await;
         }
-        let key = key(mix, rng.below(self.flags.keys));
-        match mix {
-            Mix::Append => client.append(key, value).await.map(|_| "append"),
-            Mix::Get | Mix::Mixed if mix == Mix::Get || rng.chance(500) => {
-                client.get(key).await?.map(|_| "get").ok_or_else(|| failed("a key is missing"))
+        let key = key(kind, rng.below(self.flags.keys));
+        match kind {
+            WorkloadKind::Append => client.append(key, value).await.map(|_| "append"),
+            WorkloadKind::Get | WorkloadKind::Mixed
+                if kind == WorkloadKind::Get || rng.chance(500) =>
+            {
+                client
+                    .get(key)
+                    .await?
+                    .map(|_| "get")
+                    .ok_or_else(|| check_failed("a key is missing"))
             }
             _ => client.put(key, value).await.map(|_| "put"),
         }
@@ -214,9 +233,9 @@ impl Workload {
         &self,
         client: &txn2pc::Client,
         rng: &mut Rng,
-    ) -> Result<&'static str, Failure> {
-        let keys = &self.draw_two(rng).map(|number| key(self.flags.mix, number));
-        if self.flags.mix == Mix::Contended {
+    ) -> Result<&'static str, CliError> {
+        let keys = &self.pick_two_keys(rng).map(|number| key(self.flags.workload, number));
+        if self.flags.workload == WorkloadKind::Contended {
             let update = |txn: txn2pc::Txn| async move {
                 for key in keys {
                     txn.get_for_update(key.clone()).await?;
@@ -226,19 +245,19 @@ impl Workload {
             };
             client.run(update).await?;
         } else {
-            let ops = [-1, 1].map(|delta| match self.flags.mix {
-                Mix::Bank => Op::Add { delta, min: i64::MIN, max: i64::MAX },
+            let ops = [-1, 1].map(|delta| match self.flags.workload {
+                WorkloadKind::Bank => Op::Add { delta, min: i64::MIN, max: i64::MAX },
                 _ => Op::Put(self.value.clone()),
             });
             let ops = keys.iter().cloned().zip(ops).collect();
-            client.txn(Body { conds: Vec::new(), ops }).await?;
+            client.txn(MiniTransaction { compares: Vec::new(), ops }).await?;
         }
         let owner = |key: &Bytes| self.map.as_ref().map(|map| map.owner(map.shard_of(key)));
         Ok(if owner(&keys[0]) == owner(&keys[1]) { "one_group" } else { "cross_group" })
     }
 
     /// Draws the numbers of a transaction's keys.
-    fn draw_two(&self, rng: &mut Rng) -> [u64; 2] {
+    fn pick_two_keys(&self, rng: &mut Rng) -> [u64; 2] {
         if let Some(total) = self.weights.last() {
             let points = [(); 2].map(|()| rng.next_u64() as f64 / u64::MAX as f64 * total);
             return points.map(|point| self.weights.partition_point(|sum| *sum < point) as u64);
@@ -257,15 +276,15 @@ impl Workload {
 }
 
 /// The report for a terminal.
-fn text(flags: &Bench, report: &Value) -> String {
+fn format_report(flags: &BenchFlags, report: &Value) -> String {
     let [rate, p50, p90, p99, max] = ["per_second", "p50_ms", "p90_ms", "p99_ms", "max_ms"]
         .map(|name| report[name].as_f64().unwrap_or_default());
     let [servers, client] = ["server_cpu_us_per_op", "client_cpu_us_per_op"]
         .map(|name| report[name].as_f64().map_or("unknown".into(), |us| format!("{us:.1} us")));
-    let (mix, Bench { clients, size, .. }, errors) =
-        (value_name(&flags.mix), flags, &report["errors"]);
+    let (kind, BenchFlags { clients, size, .. }, errors) =
+        (value_name(&flags.workload), flags, &report["errors"]);
     format!(
-        "{mix}: {rate:.0}/s with {clients} clients of {size} bytes; p50 {p50:.2} ms, p90 {p90:.2}, \
+        "{kind}: {rate:.0}/s with {clients} clients of {size} bytes; p50 {p50:.2} ms, p90 {p90:.2}, \
          p99 {p99:.2}, max {max:.2}; {errors} errors\n\
          processor time per operation: servers {servers}, client {client}"
     )

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use humantime::parse_duration;
-use lockmgr::{Mode, Rule};
+use lockmgr::{Mode, Policy};
 
-use crate::settings::Addresses;
+use crate::config::Addresses;
 
 /// `synod lock`
 #[derive(Args)]
-pub struct Lock {
+pub struct LockFlags {
     /// The subcommand.
     #[command(subcommand)]
     pub command: LockCommand,
@@ -20,30 +20,30 @@ pub struct Lock {
 #[derive(Subcommand)]
 pub enum LockCommand {
     /// Run a replica of a lock service.
-    #[command(after_help = SERVE)]
-    Serve(LockServe),
+    #[command(after_help = SERVE_HELP)]
+    Serve(ServeFlags),
     /// Run a command while holding a lock.
-    #[command(after_help = WITH)]
-    With(LockWith),
+    #[command(after_help = WITH_HELP)]
+    With(WithFlags),
     /// List the first 256 locks with their holders and waiters.
     #[command(after_help = "Example:\n  synod lock view --locks 1=127.0.0.1:7200")]
-    View(Locks),
+    List(LockEndpoints),
 }
 
 /// `synod lock serve`
 #[derive(Args)]
-pub struct LockServe {
+pub struct ServeFlags {
     /// The replica.
     #[command(flatten)]
-    pub replica: super::Replica,
+    pub replica: super::ReplicaFlags,
     /// The deadlock policy of a new service: detect, wound-wait or wait-die.
     #[arg(long, env = "SYNOD_POLICY", default_value = "detect")]
-    pub policy: Rule,
+    pub policy: Policy,
 }
 
 /// How a lock service is reached.
 #[derive(Args)]
-pub struct Locks {
+pub struct LockEndpoints {
     /// The replicas of the lock service: 1=HOST:PORT,2=...
     #[arg(long, env = "SYNOD_LOCKS")]
     pub locks: Addresses,
@@ -57,7 +57,7 @@ pub struct Locks {
 
 /// `synod lock with`
 #[derive(Args)]
-pub struct LockWith {
+pub struct WithFlags {
     /// The name of the lock.
     pub name: String,
     /// X for an exclusive lock, S for a shared one.
@@ -68,31 +68,31 @@ pub struct LockWith {
     pub lease: Duration,
     /// How long the lock stays blocked after its lease has expired.
     #[arg(long, env = "SYNOD_DELAY", default_value = "0s", value_parser = parse_duration)]
-    pub delay: Duration,
+    pub lock_delay: Duration,
     /// How long to wait for the lock; 0s fails at once if it is taken.
     #[arg(long, env = "SYNOD_WAIT", default_value = "10s", value_parser = parse_duration)]
     pub wait: Duration,
     /// The lock service.
     #[command(flatten)]
-    pub at: Locks,
+    pub endpoints: LockEndpoints,
     /// The command and its arguments.
     #[arg(last = true, required = true)]
     pub command: Vec<String>,
 }
 
-pub(super) const LOCK: &str = "\
+pub(super) const LOCK_HELP: &str = "\
 Examples:
   synod lock serve --id 1 --peers 1=127.0.0.1:7200 --data data/locks --bootstrap
   synod lock with nightly-backup --locks 1=127.0.0.1:7200 -- ./backup.sh";
 
-const SERVE: &str = "\
+const SERVE_HELP: &str = "\
 Example:
   synod lock serve --id 1 --data data/locks-1 --peers 1=127.0.0.1:7201,2=127.0.0.1:7202,3=127.0.0.1:7203
 
 Locks, sessions and tokens survive restarts. A service of three replicas stays available while one is
 down. A replica runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
 
-const WITH: &str = "\
+const WITH_HELP: &str = "\
 Example:
   synod lock with printer --mode S --wait 5m --locks 1=127.0.0.1:7200 -- lp letter.ps
 

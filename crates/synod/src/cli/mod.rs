@@ -7,30 +7,34 @@ mod lock;
 mod node;
 mod sharded;
 mod store;
-mod trial;
+mod testbed;
 mod txn;
 
 use clap::{
     Args, Command, CommandFactory, Parser, Subcommand, ValueEnum, builder::FalseyValueParser,
 };
 
-pub use lock::{Lock, LockCommand, LockServe, LockWith, Locks};
-pub use node::{Init, Node, Pb, Replica, Shard, View};
-pub use sharded::{Cluster, ClusterWhat, Scheme};
+pub use lock::{LockCommand, LockEndpoints, LockFlags, ServeFlags, WithFlags};
+pub use node::{InitFlags, NodeFlags, PbFlags, ReplicaFlags, ShardFlags, ViewFlags};
+pub use sharded::{ClusterCommand, ClusterFlags, Scheme};
 pub use store::{
-    ClientFlags, Expected, KvCommand, Load, On, Scan, Servers, Shape, Shell, StoreKind, Write,
+    CasCondition, ClientFlags, InputFormat, KeyValue, KvCommand, LoadFlags, ScanFlags, ShellFlags,
+    StoreFlags, StoreKind, WithStore,
 };
-pub use trial::{Bench, Chaos, Check, CheckWhat, Commit, Demo, Mix, RunFlags, value_name};
-pub use txn::{Txn, TxnWhat};
+pub use testbed::{
+    BenchFlags, ChaosFlags, CheckCommand, CheckFlags, CommitProtocol, DemoFlags, TestbedFlags,
+    WorkloadKind, value_name,
+};
+pub use txn::{TxnCommand, TxnFlags};
 
-use crate::{logtool::LogTool, snapshottool::SnapshotTool};
+use crate::{logtool::WalFlags, snapshottool::SnapshotFlags};
 
 /// Builds the definition of the whole command line.
 #[must_use]
 pub fn command() -> Command {
-    let servers = Servers::augment_args(Command::default());
+    let store_flags = StoreFlags::augment_args(Command::default());
     Cli::command().mut_subcommands(|command| match KvCommand::has_subcommand(command.get_name()) {
-        true => command.args(servers.get_arguments()),
+        true => command.args(store_flags.get_arguments()),
         false => command,
     })
 }
@@ -61,7 +65,7 @@ pub struct Cli {
     pub config: Option<std::path::PathBuf>,
     /// What to do.
     #[command(subcommand)]
-    pub verb: Verb,
+    pub command: CliCommand,
 }
 
 /// How results are printed.
@@ -77,68 +81,68 @@ pub enum Format {
 
 /// What to do.
 #[derive(Subcommand)]
-pub enum Verb {
+pub enum CliCommand {
     /// See it work: shards that move, a kill, a verdict.
-    #[command(after_help = trial::DEMO)]
-    Demo(Demo),
+    #[command(after_help = testbed::DEMO_HELP)]
+    Demo(DemoFlags),
     /// Create the directory of a new node, once.
-    #[command(after_help = node::INIT)]
-    Init(Init),
+    #[command(after_help = node::INIT_HELP)]
+    Init(InitFlags),
     /// Run one node of a key/value store.
-    #[command(after_help = node::KV)]
-    Kv(Replica),
+    #[command(after_help = node::KV_HELP)]
+    Kv(ReplicaFlags),
     /// Run the service that says which server is primary and which is backup.
-    #[command(after_help = node::VIEW)]
-    View(View),
+    #[command(after_help = node::VIEW_HELP)]
+    View(ViewFlags),
     /// Run one server of a primary/backup store.
-    #[command(after_help = node::PB)]
-    Pb(Pb),
+    #[command(after_help = node::PB_HELP)]
+    Pb(PbFlags),
     /// Run a replica of a sharded store's shardmaster.
-    #[command(after_help = node::MASTER)]
-    Master(Replica),
+    #[command(after_help = node::MASTER_HELP)]
+    Master(ReplicaFlags),
     /// Run a replica of one group of a sharded store, or of several.
-    #[command(after_help = node::SHARD)]
-    Shard(Shard),
+    #[command(after_help = node::SHARD_HELP)]
+    Shard(ShardFlags),
     /// Groups of a sharded store: who is there, who serves what, and changes of both.
-    Cluster(Cluster),
+    Cluster(ClusterFlags),
     /// Run a lock service, take locks from one, or look at it.
-    #[command(after_help = lock::LOCK)]
-    Lock(Lock),
-    /// Read or write keys. [`command`] adds the flags of [`Servers`] to these.
+    #[command(after_help = lock::LOCK_HELP)]
+    Lock(LockFlags),
+    /// Read or write keys. [`command`] adds the flags of [`StoreFlags`] to these.
     #[command(flatten)]
-    Keys(KvCommand),
+    KeyValue(KvCommand),
     /// Several things at one moment, or nothing of it, wherever the keys are in a sharded store.
-    Txn(Txn),
+    Txn(TxnFlags),
     /// The same verbs at a prompt, with history and completion, or from a script.
-    #[command(after_help = store::SHELL)]
-    Shell(On<Shell>),
+    #[command(after_help = store::SHELL_HELP)]
+    Shell(WithStore<ShellFlags>),
     /// Load keys and values from a file.
-    #[command(after_help = store::LOAD)]
-    Load(On<Load>),
+    #[command(after_help = store::LOAD_HELP)]
+    Load(WithStore<LoadFlags>),
     /// How the nodes are doing.
-    #[command(after_help = store::STATUS)]
-    Status(Servers),
+    #[command(after_help = store::STATUS_HELP)]
+    Status(StoreFlags),
     /// Look at a node's log.
-    Wal(LogTool),
+    Wal(WalFlags),
     /// Save the state of a store to a file, and make new clusters from it.
-    Snapshot(SnapshotTool),
+    Snapshot(SnapshotFlags),
     /// Check what was recorded.
-    #[command(after_help = trial::CHECK)]
-    Check(Check),
+    #[command(after_help = testbed::CHECK_HELP)]
+    Check(CheckFlags),
     /// Measure a store.
-    #[command(after_help = trial::BENCH)]
-    Bench(Bench),
+    #[command(after_help = testbed::BENCH_HELP)]
+    Bench(BenchFlags),
     /// Kill replicas at random under load, as processes, and judge what remains.
-    #[command(after_help = trial::CHAOS)]
-    Chaos(Chaos),
+    #[command(after_help = testbed::CHAOS_HELP)]
+    Chaos(ChaosFlags),
     /// What your shell needs to complete these commands.
-    #[command(after_help = COMPLETIONS)]
+    #[command(after_help = COMPLETIONS_HELP)]
     Completions {
         /// The shell.
         shell: clap_complete::Shell,
     },
     /// Which program this is.
-    #[command(after_help = VERSION)]
+    #[command(after_help = VERSION_HELP)]
     Version {
         /// Formats, limits and how it was built, too.
         #[arg(long, env = "SYNOD_VERBOSE", value_parser = FalseyValueParser::new())]
@@ -146,13 +150,13 @@ pub enum Verb {
     },
 }
 
-const COMPLETIONS: &str = "\
+const COMPLETIONS_HELP: &str = "\
 Examples:
   synod completions bash > ~/.local/share/bash-completion/completions/synod
   synod completions zsh > \"${fpath[1]}/_synod\"
   synod completions fish > ~/.config/fish/completions/synod.fish";
 
-const VERSION: &str = "\
+const VERSION_HELP: &str = "\
 Examples:
   synod version
   synod version --verbose -o json";

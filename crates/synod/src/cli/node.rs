@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use clap::{Args, builder::FalseyValueParser};
 
-use crate::settings::{Addresses, Place};
+use crate::config::{Addresses, HostPort};
 
 /// `synod init`
 #[derive(Args)]
-pub struct Init {
+pub struct InitFlags {
     /// This node's number; 0 for a view service.
     #[arg(long, env = "SYNOD_ID")]
     pub id: u16,
@@ -22,7 +22,7 @@ pub struct Init {
 
 /// The flags that every role has.
 #[derive(Args)]
-pub struct Node {
+pub struct NodeFlags {
     /// This node's directory, created by `synod init` or --bootstrap.
     #[arg(long, env = "SYNOD_DATA", value_name = "DIR")]
     pub data: Option<PathBuf>,
@@ -36,7 +36,7 @@ pub struct Node {
 
 /// The flags of every role that is replicated by Paxos.
 #[derive(Args)]
-pub struct Replica {
+pub struct ReplicaFlags {
     /// This node's number, unique in its installation.
     #[arg(long, env = "SYNOD_ID")]
     pub id: u16,
@@ -45,7 +45,7 @@ pub struct Replica {
     pub peers: Addresses,
     /// The directory and the installation.
     #[command(flatten)]
-    pub node: Node,
+    pub node: NodeFlags,
     /// Take a snapshot after this many bytes of commands.
     #[arg(long, env = "SYNOD_SNAPSHOT_BYTES", value_name = "BYTES")]
     pub snapshot_bytes: Option<u64>,
@@ -53,10 +53,10 @@ pub struct Replica {
 
 /// `synod shard`
 #[derive(Args)]
-pub struct Shard {
+pub struct ShardFlags {
     /// This node and its peers.
     #[command(flatten)]
-    pub replica: Replica,
+    pub replica: ReplicaFlags,
     /// The groups that this node is a replica of: 1,2. They share its log.
     #[arg(long, env = "SYNOD_GROUPS", required = true, value_delimiter = ',')]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=paxosrsm::storage::MAX_GROUP.0.into()))]
@@ -68,43 +68,43 @@ pub struct Shard {
 
 /// `synod view`
 #[derive(Args)]
-pub struct View {
+pub struct ViewFlags {
     /// The address to listen on: HOST:PORT.
     #[arg(long, env = "SYNOD_LISTEN", value_name = "ADDR")]
-    pub listen: Place,
+    pub listen: HostPort,
     /// The directory and the installation.
     #[command(flatten)]
-    pub node: Node,
+    pub node: NodeFlags,
 }
 
 /// `synod pb`
 #[derive(Args)]
-pub struct Pb {
+pub struct PbFlags {
     /// This server's number, from 1 on.
     #[arg(long, env = "SYNOD_ID", value_parser = clap::value_parser!(u16).range(1..))]
     pub id: u16,
     /// The view service: HOST:PORT.
     #[arg(long, env = "SYNOD_VIEW", value_name = "ADDR")]
-    pub view: Place,
+    pub view: HostPort,
     /// The address to listen on: HOST:PORT.
     #[arg(long, env = "SYNOD_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:0")]
-    pub listen: Place,
+    pub listen: HostPort,
     /// The address that other nodes and clients use, if it differs; needed with 0.0.0.0 and ::.
     #[arg(long, env = "SYNOD_ADVERTISE", value_name = "ADDR")]
-    pub advertise: Option<Place>,
+    pub advertise: Option<HostPort>,
     /// Sync every write to the directory of --data before replying.
     #[arg(long, env = "SYNOD_DURABLE", value_parser = FalseyValueParser::new())]
     pub durable: bool,
     /// The directory and the installation.
     #[command(flatten)]
-    pub node: Node,
+    pub node: NodeFlags,
 }
 
-pub(super) const INIT: &str = "\
+pub(super) const INIT_HELP: &str = "\
 Example:
   synod init --id 1 --data data/1";
 
-pub(super) const KV: &str = "\
+pub(super) const KV_HELP: &str = "\
 Examples:
   synod kv --id 1 --data data/1 --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
   synod kv --config node-1.toml
@@ -119,7 +119,7 @@ A settings file:
 
 It runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
 
-pub(super) const MASTER: &str = "\
+pub(super) const MASTER_HELP: &str = "\
 Examples:
   synod init --id 1 --data data/master-1
   synod master --id 1 --data data/master-1 --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
@@ -127,7 +127,7 @@ Examples:
 It says which group serves which part of the keys. While it is away everything is served as it was, and
 nothing can be changed. It runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
 
-pub(super) const SHARD: &str = "\
+pub(super) const SHARD_HELP: &str = "\
 Examples:
   synod init --id 11 --data data/11
   synod shard --id 11 --groups 1 --data data/11 --peers 11=127.0.0.1:7011,12=127.0.0.1:7012,13=127.0.0.1:7013 \\
@@ -136,7 +136,7 @@ Examples:
 A group serves nothing until `synod cluster join` has let it in. It runs until SIGTERM or Ctrl-C, or until
 its disk fails (exit code 7).";
 
-pub(super) const VIEW: &str = "\
+pub(super) const VIEW_HELP: &str = "\
 Examples:
   synod init --id 0 --data data/view
   synod view --listen 127.0.0.1:7100 --data data/view
@@ -146,7 +146,7 @@ It is node 0 of its installation and keeps every view on disk, so that it can be
 again at any time: it goes on where it was. While it is away no server takes another's place. It
 runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
 
-pub(super) const PB: &str = "\
+pub(super) const PB_HELP: &str = "\
 Examples:
   synod pb --id 1 --view 127.0.0.1:7100
   synod init --id 2 --data data/2

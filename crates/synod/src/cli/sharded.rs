@@ -6,15 +6,15 @@ use clap::{
 };
 
 use super::ClientFlags;
-use crate::settings::Addresses;
+use crate::config::Addresses;
 
 /// `synod cluster`: who is there, and who serves what.
 #[derive(Args, Clone, Debug)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
-pub struct Cluster {
+pub struct ClusterFlags {
     /// What to do.
     #[command(subcommand)]
-    pub what: ClusterWhat,
+    pub command: ClusterCommand,
     /// The store's shardmaster: 1=127.0.0.1:7001,2=...
     #[arg(long, global = true, env = "SYNOD_MASTER")]
     pub master: Option<Addresses>,
@@ -25,12 +25,12 @@ pub struct Cluster {
 
 /// What can be done about the groups of a store.
 #[derive(Clone, Debug, Subcommand)]
-pub enum ClusterWhat {
+pub enum ClusterCommand {
     /// Who is there, how much each group has, and how far it is.
-    #[command(after_help = MEMBERS)]
+    #[command(after_help = MEMBERS_HELP)]
     Members,
     /// Let a group in: it takes its share of the keys.
-    #[command(after_help = JOIN)]
+    #[command(after_help = JOIN_HELP)]
     Join {
         /// The group's number. Several groups come at once if this and --peers are given for each.
         #[arg(long, env = "SYNOD_GROUP", required = true)]
@@ -43,21 +43,21 @@ pub enum ClusterWhat {
         wait: bool,
     },
     /// Send a group away: the others take what it has.
-    #[command(after_help = LEAVE)]
+    #[command(after_help = LEAVE_HELP)]
     Leave {
         /// The group's number; may be given again for others that go with it.
         #[arg(long, env = "SYNOD_GROUP", required = true)]
         group: Vec<u32>,
         /// Let it go although nobody is left: no key is served then, until a group joins.
         #[arg(long, env = "SYNOD_LAST", value_parser = FalseyValueParser::new())]
-        last: bool,
+        allow_empty: bool,
         /// Return only when others have everything that it had: then its nodes may be stopped for ever, and must
         /// be before others get their numbers.
         #[arg(long, env = "SYNOD_DRAIN", value_parser = FalseyValueParser::new())]
         drain: bool,
     },
     /// Give one part of the keys to another group.
-    #[command(after_help = MOVE)]
+    #[command(after_help = MOVE_HELP)]
     Move {
         /// Which part of the keys, by its number.
         #[arg(long, env = "SYNOD_SHARD", conflicts_with = "key", required_unless_present = "key")]
@@ -73,14 +73,14 @@ pub enum ClusterWhat {
         wait: bool,
     },
     /// Who serves what, now or earlier.
-    #[command(after_help = CONFIG)]
+    #[command(after_help = CONFIG_HELP)]
     Config {
         /// Which configuration; the newest, if none is named.
         #[arg(long, env = "SYNOD_NUMBER")]
         number: Option<u64>,
     },
     /// Move work from groups that have much to those that have little.
-    #[command(after_help = REBALANCE)]
+    #[command(after_help = REBALANCE_HELP)]
     Rebalance {
         /// Only say what would be moved.
         #[arg(
@@ -94,11 +94,11 @@ pub enum ClusterWhat {
         automatic: Option<bool>,
     },
     /// Decide into how many parts the keys are split. Only before the first group joins.
-    #[command(after_help = FOUND)]
-    Found {
+    #[command(after_help = INIT_HELP)]
+    Init {
         /// Into so many parts. More make a finer balance.
         #[arg(
-            long, env = "SYNOD_SHARDS", default_value_t = shardmaster::SHARDS,
+            long, env = "SYNOD_SHARDS", default_value_t = shardmaster::DEFAULT_SHARDS,
             value_parser = clap::value_parser!(u16).range(1..=i64::from(shardmaster::MAX_SHARDS))
         )]
         shards: u16,
@@ -108,7 +108,7 @@ pub enum ClusterWhat {
     },
 }
 
-const MEMBERS: &str = "\
+const MEMBERS_HELP: &str = "\
 Examples:
   synod cluster members --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
   SYNOD_MASTER=1=127.0.0.1:7001 synod cluster members -o json
@@ -116,13 +116,13 @@ Examples:
 HAS is the latest configuration of which a group has everything; WORK its operations a second. A group that
 has left stays on the list for as long as others need it.";
 
-const JOIN: &str = "\
+const JOIN_HELP: &str = "\
 Example:
   synod cluster join --group 1 --peers 11=127.0.0.1:7011,12=127.0.0.1:7012,13=127.0.0.1:7013 --wait
 
 A group that cannot be reached is not let in.";
 
-const LEAVE: &str = "\
+const LEAVE_HELP: &str = "\
 Example:
   synod cluster leave --group 1 --drain
 
@@ -130,19 +130,19 @@ Without --drain it returns at once, and the group's nodes are still needed for a
 interrupted while it waited may give the same command again; if it says then that there is no such group,
 nobody needs it any more.";
 
-const MOVE: &str = "\
+const MOVE_HELP: &str = "\
 Examples:
   synod cluster move --shard 7 --group 2 --wait
   synod cluster move --key user/ada --group 2
 
 A later join or leave may move it again.";
 
-const CONFIG: &str = "\
+const CONFIG_HELP: &str = "\
 Examples:
   synod cluster config
   synod cluster config --number 3 -o json";
 
-const REBALANCE: &str = "\
+const REBALANCE_HELP: &str = "\
 Examples:
   synod cluster rebalance --dry-run
   synod cluster rebalance
@@ -155,12 +155,12 @@ half a minute, at most every half minute, and none back to where it was within f
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Scheme {
     /// By a checksum of the key, or of its {tag}: keys with one tag stay together.
-    Tagged,
+    HashTag,
     /// By the key's first byte.
     FirstByte,
 }
 
-const FOUND: &str = "\
+const INIT_HELP: &str = "\
 Example:
   synod cluster found --shards 1024
 

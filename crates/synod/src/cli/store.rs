@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand, ValueEnum, builder::FalseyValueParser};
 
-use crate::settings::{Addresses, Place};
+use crate::config::{Addresses, HostPort};
 
 /// What a store is made of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -19,13 +19,13 @@ pub enum StoreKind {
 
 /// Which store to talk to.
 #[derive(Args, Clone, Debug)]
-pub struct Servers {
+pub struct StoreFlags {
     /// The nodes of the store: 1=127.0.0.1:7001,2=...
     #[arg(long, global = true, env = "SYNOD_PEERS")]
     pub peers: Option<Addresses>,
     /// The view service of the store, with --store pb: HOST:PORT.
     #[arg(long, global = true, env = "SYNOD_VIEW", value_name = "ADDR")]
-    pub view: Option<Place>,
+    pub view: Option<HostPort>,
     /// The shardmaster of the store, with --store shard: 1=127.0.0.1:7001,2=...
     #[arg(long, global = true, env = "SYNOD_MASTER")]
     pub master: Option<Addresses>,
@@ -45,26 +45,26 @@ pub struct ClientFlags {
     pub timeout: u64,
 }
 
-impl Servers {
+impl StoreFlags {
     /// How long to try.
     #[must_use]
-    pub fn budget(&self) -> Duration {
+    pub fn timeout(&self) -> Duration {
         Duration::from_millis(self.client.timeout)
     }
 }
 
 /// Something to do, and the store to do it on.
 #[derive(Args, Clone, Debug)]
-pub struct On<T: Args> {
+pub struct WithStore<T: Args> {
     /// What to do.
     #[command(flatten)]
-    pub what: T,
+    pub flags: T,
     /// Which store.
     #[command(flatten)]
-    pub servers: Servers,
+    pub store_flags: StoreFlags,
 }
 
-pub(super) const STATUS: &str = "\
+pub(super) const STATUS_HELP: &str = "\
 Examples:
   synod status --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
   SYNOD_PEERS=1=127.0.0.1:7001 synod status -o json
@@ -79,53 +79,53 @@ docs/tools.md explains the columns of a primary/backup store.";
 #[derive(Subcommand)]
 pub enum KvCommand {
     /// Set a key.
-    #[command(after_help = PUT)]
-    Put(Write),
+    #[command(after_help = PUT_HELP)]
+    Put(KeyValue),
     /// Add to the end of a key's value.
-    #[command(after_help = APPEND)]
-    Append(Write),
+    #[command(after_help = APPEND_HELP)]
+    Append(KeyValue),
     /// Show a key's value.
-    #[command(after_help = GET)]
+    #[command(after_help = GET_HELP)]
     Get {
         /// The key.
         key: String,
     },
     /// Forget a key.
-    #[command(after_help = DELETE)]
+    #[command(after_help = DELETE_HELP)]
     Delete {
         /// The key.
         key: String,
     },
     /// Set a key if its value is what you expect.
-    #[command(after_help = CAS)]
+    #[command(after_help = CAS_HELP)]
     Cas {
         /// The key and its new value.
         #[command(flatten)]
-        write: Write,
+        pair: KeyValue,
         /// What must be there.
         #[command(flatten)]
-        expected: Expected,
+        condition: CasCondition,
     },
     /// Show several keys' values, all of one moment.
-    #[command(after_help = MGET)]
+    #[command(after_help = MGET_HELP)]
     Mget {
         /// The keys.
         #[arg(required = true, value_name = "KEY")]
         keys: Vec<String>,
     },
     /// Set several keys at once, or none of them.
-    #[command(after_help = MSET)]
+    #[command(after_help = MSET_HELP)]
     Mset {
         /// Keys and values, in turn.
         #[arg(required = true, num_args = 2.., value_names = ["KEY", "VALUE"], allow_negative_numbers = true)]
         pairs: Vec<String>,
     },
     /// Show every key, or those that begin alike.
-    #[command(after_help = SCAN)]
-    ScanAll(Scan),
+    #[command(after_help = SCAN_HELP)]
+    Scan(ScanFlags),
 }
 
-const GET: &str = "\
+const GET_HELP: &str = "\
 Examples:
   synod get greeting
   synod get greeting -o json           with its version, for cas --if-version
@@ -133,13 +133,13 @@ Examples:
 
 Piped, the value is written as it is, with a line's end behind it.";
 
-const DELETE: &str = "\
+const DELETE_HELP: &str = "\
 Example:
   synod delete greeting                ends with 3 if it was not there";
 
 /// A key and a value.
 #[derive(Args, Clone, Debug)]
-pub struct Write {
+pub struct KeyValue {
     /// The key.
     pub key: String,
     /// The value; `-` reads it from standard input.
@@ -147,7 +147,7 @@ pub struct Write {
     pub value: String,
 }
 
-const PUT: &str = "\
+const PUT_HELP: &str = "\
 Examples:
   synod put greeting \"good morning\"
   synod put picture - < picture.png
@@ -155,13 +155,13 @@ Examples:
 What it prints is the key's new version; a primary/backup store has none. A value that begins with a dash and is no number stands
 behind --, as in: synod put greeting -- --hello--";
 
-const APPEND: &str = "\
+const APPEND_HELP: &str = "\
 Example:
   synod append greeting \", all\"
 
 Repeating it after exit code 5 may add it twice: look first, with synod get.";
 
-const MGET: &str = "\
+const MGET_HELP: &str = "\
 Examples:
   synod mget user/1 user/2
   synod mget user/1 user/2 -o json
@@ -169,7 +169,7 @@ Examples:
 All values are of one moment. Piped, each is a line of key, tab, value. A key that is not there is
 named on standard error, and the exit code is 3.";
 
-const MSET: &str = "\
+const MSET_HELP: &str = "\
 Example:
   synod mset user/1 ada user/2 grace
 
@@ -178,7 +178,7 @@ What begins with a dash and is no number stands behind --.";
 
 /// `synod scan-all`
 #[derive(Args, Clone, Debug)]
-pub struct Scan {
+pub struct ScanFlags {
     /// Only keys that begin so.
     #[arg(long, env = "SYNOD_PREFIX", default_value = "", hide_default_value = true)]
     pub prefix: String,
@@ -190,7 +190,7 @@ pub struct Scan {
     pub keys_only: bool,
 }
 
-const SCAN: &str = "\
+const SCAN_HELP: &str = "\
 Examples:
   synod scan-all --prefix user/ --limit 10
   synod scan-all -o json > dump.jsonl          then: synod load dump.jsonl --format json
@@ -202,19 +202,19 @@ value; JSON keeps apart what holds tabs or line ends.";
 /// What a compare-and-set expects: one of these.
 #[derive(Args, Clone, Debug)]
 #[group(required = true, multiple = false)]
-pub struct Expected {
+pub struct CasCondition {
     /// The value you expect.
     #[arg(long, env = "SYNOD_EXPECT", value_name = "OLD", allow_hyphen_values = true)]
-    pub expect: Option<String>,
+    pub if_value: Option<String>,
     /// The version you expect.
     #[arg(long = "if-version", id = "version", env = "SYNOD_IF_VERSION")]
-    pub version: Option<u64>,
+    pub if_version: Option<u64>,
     /// You expect nothing there.
     #[arg(long, env = "SYNOD_ABSENT", value_parser = FalseyValueParser::new())]
-    pub absent: bool,
+    pub if_absent: bool,
 }
 
-const CAS: &str = "\
+const CAS_HELP: &str = "\
 Examples:
   synod cas lock mine --absent         only if nobody holds it
   synod cas greeting hello --expect \"good morning\"
@@ -224,7 +224,7 @@ It ends with 4 if something else was there: then nothing was done.";
 
 /// The form of what is loaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Shape {
+pub enum InputFormat {
     /// Lines of key, tab, value. Nothing is escaped: the first tab ends the key.
     Tsv,
     /// Lines of {"key": ..., "value": ...}, as `scan-all -o json` writes them.
@@ -233,19 +233,19 @@ pub enum Shape {
 
 /// `synod load`
 #[derive(Args, Clone, Debug)]
-pub struct Load {
+pub struct LoadFlags {
     /// The file; `-` is standard input.
     pub file: PathBuf,
     /// What its lines are.
     #[arg(long, env = "SYNOD_FORMAT", default_value = "tsv")]
-    pub format: Shape,
+    pub format: InputFormat,
     /// The number of concurrent clients.
     #[arg(long, short, env = "SYNOD_CLIENTS", default_value_t = 8)]
     #[arg(value_parser = clap::value_parser!(u8).range(1..=64))]
     pub clients: u8,
 }
 
-pub(super) const LOAD: &str = "\
+pub(super) const LOAD_HELP: &str = "\
 Examples:
   synod load dump.jsonl --format json --clients 16
   zcat pairs.tsv.gz | synod load -
@@ -255,7 +255,7 @@ client writes these keys.";
 
 /// `synod shell`
 #[derive(Args, Clone, Debug)]
-pub struct Shell {
+pub struct ShellFlags {
     /// Where what was typed is kept; by default synod/history in $XDG_STATE_HOME or
     /// ~/.local/state. /dev/null keeps nothing.
     #[arg(long, env = "SYNOD_HISTORY_FILE", value_name = "FILE")]
@@ -265,7 +265,7 @@ pub struct Shell {
     pub keep_going: bool,
 }
 
-pub(super) const SHELL: &str = "\
+pub(super) const SHELL_HELP: &str = "\
 Examples:
   synod shell                          help lists the commands, Tab completes, Ctrl-D leaves
   synod shell < script                 a command a line; the first failure ends it

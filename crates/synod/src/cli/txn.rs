@@ -4,25 +4,25 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use super::Servers;
+use super::StoreFlags;
 
 /// `synod txn`: several things at one moment, in a sharded store.
 #[derive(Args, Clone, Debug)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
-pub struct Txn {
+pub struct TxnFlags {
     /// What to do.
     #[command(subcommand)]
-    pub what: TxnWhat,
+    pub command: TxnCommand,
     /// The store.
     #[command(flatten)]
-    pub servers: Servers,
+    pub store_flags: StoreFlags,
 }
 
 /// What can be done with transactions.
 #[derive(Clone, Debug, Subcommand)]
-pub enum TxnWhat {
+pub enum TxnCommand {
     /// Do several things at one moment, or nothing of it.
-    #[command(after_help = RUN)]
+    #[command(after_help = RUN_HELP)]
     Run {
         /// The steps, a word each in quotes; without any they come from --file or standard input.
         #[arg(value_name = "STEP")]
@@ -32,23 +32,23 @@ pub enum TxnWhat {
         file: Option<PathBuf>,
     },
     /// How did a transaction end?
-    #[command(after_help = STATUS)]
+    #[command(after_help = STATUS_HELP)]
     Status {
         /// What was printed when nobody knew how it ended: 17.4@3,77, or 17.4 alone.
-        name: txn2pc::Receipt,
+        handle: txn2pc::TxnHandle,
     },
     /// Bring a transaction to its end: where it is not prepared, it never will be.
-    #[command(after_help = RESOLVE)]
+    #[command(after_help = RESOLVE_HELP)]
     Resolve {
         /// What was printed when nobody knew how it ended: 17.4@3,77, or 17.4 alone.
-        name: txn2pc::Receipt,
+        handle: txn2pc::TxnHandle,
     },
     /// What is prepared, which keys it keeps, and who waits for it.
-    #[command(after_help = PENDING)]
+    #[command(after_help = PENDING_HELP)]
     Pending,
 }
 
-const RUN: &str = "\
+const RUN_HELP: &str = "\
 Examples:
   synod txn run 'add account/ada -5 0' 'add account/bob 5'
   synod txn run 'if lock absent' 'put lock mine' 'get queue'
@@ -66,20 +66,20 @@ Conditions: if KEY is VALUE, if KEY version NUMBER, if KEY exists, if KEY absent
 The keys may be anywhere in the store. If a condition does not hold and there is no else, nothing is done
 and it ends with 4.";
 
-const STATUS: &str = "\
+const STATUS_HELP: &str = "\
 Example:
   synod txn status 17.4@3,77
 
 It ends with 0 if it was committed, with 4 if it certainly was not, with 5 if it is still open, and with 3
 if nobody knows it: it was never prepared, or it is over and forgotten.";
 
-const RESOLVE: &str = "\
+const RESOLVE_HELP: &str = "\
 Example:
   synod txn resolve 17.4@3,77
 
 It ends as synod txn status does. Whoever waits for the transaction need not do this: the store does it.";
 
-const PENDING: &str = "\
+const PENDING_HELP: &str = "\
 Example:
   synod txn pending --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
 

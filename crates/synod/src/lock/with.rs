@@ -3,14 +3,14 @@
 use std::{os::unix::process::ExitStatusExt, process::Command, time::Duration};
 
 use anyhow::Context;
-use lockmgr::{Error, Loss, Session, Terms, Token, Want};
+use lockmgr::{Error, LockLoss, LockSpec, OwnerOptions, Session, Token};
 use serde_json::json;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::{
-    cli::{Format, LockWith},
-    failure::{Exit, Failure},
-    print,
+    cli::{Format, WithFlags},
+    error::{CliError, Exit},
+    output,
 };
 
 /// SIGTERM and Ctrl-C. They are caught so that a request or a lock is not left behind for a lease.
@@ -28,40 +28,45 @@ impl Signals {
     }
 
     /// Awaits `call`, unless a signal comes first.
-    async fn race<T>(
+    async fn interruptible<T>(
         &mut self,
         call: impl Future<Output = Result<T, Error>>,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, CliError> {
         tokio::select! {
             result = call => Ok(result?),
-            exit = self.next() => Err(Failure::new(exit, "stopped while waiting for the lock service")),
+            exit = self.next() => Err(CliError::new(exit, "stopped while waiting for the lock service")),
         }
     }
 }
 
-pub(super) async fn run(flags: &LockWith, format: Format) -> Result<(), Failure> {
+pub(super) async fn run(flags: &WithFlags, format: Format) -> Result<(), CliError> {
     let (terminate, interrupt) = (SignalKind::terminate(), SignalKind::interrupt());
     let mut signals = Signals { terminate: signal(terminate)?, interrupt: signal(interrupt)? };
-    let terms = Terms { delay: flags.delay, ..Terms::session(flags.lease) };
-    let (budget, seed) = (Duration::from_millis(flags.at.timeout), std::process::id().into());
-    let session =
-        signals.race(Session::open(super::connect(&flags.at), terms, budget, seed)).await?;
+    let options =
+        OwnerOptions { lock_delay: flags.lock_delay, ..OwnerOptions::session(flags.lease) };
+    let (timeout, seed) =
+        (Duration::from_millis(flags.endpoints.timeout), std::process::id().into());
+    let session = signals
+        .interruptible(Session::open(super::connect(&flags.endpoints), options, timeout, seed))
+        .await?;
     let (name, outcome) = (&flags.name, run_locked(&session, flags, &mut signals).await);
-    if signals.race(session.close()).await.is_err() {
+    if signals.interruptible(session.close()).await.is_err() {
         eprintln!(
             "synod: cannot close the session: `{name}` may be locked until its lease expires"
         );
     }
     let (code, loss) = outcome?;
     if format == Format::Json {
-        print::json(&json!({"name": name, "exit": code, "held_throughout": loss.is_none()}))?;
+        output::print_json(
+            &json!({"name": name, "exit": code, "held_throughout": loss.is_none()}),
+        )?;
     }
-    if let Some(why) = loss {
-        let why = format!("the command may have run without the lock on `{name}`: {why}");
+    if let Some(reason) = loss {
+        let message = format!("the command may have run without the lock on `{name}`: {reason}");
         if code == 0 {
-            return Err(Failure::new(Exit::Unknown, why));
+            return Err(CliError::new(Exit::Unknown, message));
         }
-        eprintln!("synod: {why}");
+        eprintln!("synod: {message}");
     }
     if code == 0 { Ok(()) } else { std::process::exit(code) }
 }
@@ -69,14 +74,14 @@ pub(super) async fn run(flags: &LockWith, format: Format) -> Result<(), Failure>
 /// Returns the command's exit code, and the reason if the lock may not have been held throughout.
 async fn run_locked(
     session: &Session,
-    flags: &LockWith,
+    flags: &WithFlags,
     signals: &mut Signals,
-) -> Result<(i32, Option<String>), Failure> {
+) -> Result<(i32, Option<String>), CliError> {
     let (name, program) = (flags.name.as_str(), &flags.command[0]);
-    let wants = vec![Want::new(name, flags.mode)];
+    let locks = vec![LockSpec::new(name, flags.mode)];
     let grants = match flags.wait {
-        Duration::ZERO => signals.race(session.try_acquire(wants)).await?,
-        wait => signals.race(session.acquire(wants, wait)).await?,
+        Duration::ZERO => signals.interruptible(session.try_acquire(locks)).await?,
+        wait => signals.interruptible(session.acquire(locks, wait)).await?,
     };
     let token = grants.first().and_then(|grant| grant.token).unwrap_or(Token(0));
     // From here on, SIGHUP must not stop the renewals either.
@@ -93,23 +98,23 @@ async fn run_locked(
     let status = loop {
         let loss = tokio::select! {
             status = &mut exited => break status.map_err(std::io::Error::from)??,
-            loss = session.lost(), if reported.is_none() => loss,
-            loss = session.surely_lost(), if reported == Some(Loss::Silent) => loss,
+            loss = session.wait_for_loss(), if reported.is_none() => loss,
+            loss = session.wait_for_confirmed_loss(), if reported == Some(LockLoss::Unconfirmed) => loss,
             _ = signals.next() => {
                 eprintln!("synod: `{name}` stays locked until the command ends");
                 continue;
             }
         };
-        let state = if loss == Loss::Silent { "may be lost" } else { "is LOST" };
+        let state = if loss == LockLoss::Unconfirmed { "may be lost" } else { "is LOST" };
         eprintln!("synod: the lock on `{name}` {state}, and the command keeps running: {loss}");
         reported = Some(loss);
     };
     // A successful release by token proves that the lock was held throughout.
-    let doubt = session.loss().map(|loss| loss.to_string());
+    let suspected_loss = session.loss().map(|loss| loss.to_string());
     let loss = match session.release(name.into(), Some(token)).await {
         Ok(()) => None,
-        Err(Error::Refused(why)) => Some(why.to_string()),
-        Err(_) => doubt,
+        Err(Error::Refused(refusal)) => Some(refusal.to_string()),
+        Err(_) => suspected_loss,
     };
     if reported.is_some() && loss.is_none() {
         eprintln!("synod: the lock on `{name}` was held throughout after all");

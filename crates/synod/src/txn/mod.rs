@@ -6,167 +6,204 @@ use anyhow::Context;
 use bytes::Bytes;
 use serde_json::{Value, json};
 use shardkv::{
-    Answer, Question, Seen,
-    clerk::{Parcel, Said},
+    Query, QueryResult, ReadResult,
+    clerk::{ShardReply, ShardRequest},
 };
-use txn2pc::{Body, Client, Cond, Error, Op, Out, Ruling, Txn};
+use txn2pc::{Client, Compare, Error, GlobalTxnStatus, MiniTransaction, Op, OpResult, Txn};
 
 use crate::{
-    cli::{self, Format, StoreKind, TxnWhat},
-    failure::{Exit, Failure},
-    print::{self, row},
-    store::Site,
+    cli::{self, Format, StoreKind, TxnCommand},
+    error::{CliError, Exit},
+    output::{self, row},
+    store::StoreAddr,
 };
 
 use script::Script;
 
-pub(crate) async fn run(flags: &cli::Txn, format: Format) -> Result<(), Failure> {
-    let client = Site::of(StoreKind::Shard, &flags.servers)?.client(flags.servers.budget());
-    let client = client.sharded()?;
-    match &flags.what {
-        TxnWhat::Run { steps, file } => {
+pub(crate) async fn run(flags: &cli::TxnFlags, format: Format) -> Result<(), CliError> {
+    let client = StoreAddr::from_flags(StoreKind::Shard, &flags.store_flags)?
+        .client(flags.store_flags.timeout());
+    let client = client.txn_client()?;
+    match &flags.command {
+        TxnCommand::Run { steps, file } => {
             let text = match file.as_ref().filter(|file| file.as_os_str() != "-") {
                 Some(file) => std::fs::read_to_string(file).context(file.display().to_string())?,
                 None if steps.is_empty() => std::io::read_to_string(std::io::stdin())?,
                 None => steps.join("\n"),
             };
-            let result = perform(client, &text, format).await;
+            let result = execute(client, &text, format).await;
             // The participants keep their locks until they learn the decision.
-            client.quiet().await;
+            client.drain().await;
             result
         }
-        TxnWhat::Status { name } => told(name, client.status(name).await?, format),
-        TxnWhat::Resolve { name } => told(name, client.resolve(name).await?, format),
-        TxnWhat::Pending => pending(client, format).await,
+        TxnCommand::Status { handle } => print_status(handle, client.status(handle).await?, format),
+        TxnCommand::Resolve { handle } => {
+            print_status(handle, client.resolve(handle).await?, format)
+        }
+        TxnCommand::Pending => print_pending(client, format).await,
     }
 }
 
 /// Runs the transaction that `text` describes, one step per line, and prints its results.
-pub(crate) async fn perform(client: &Client, text: &str, format: Format) -> Result<(), Failure> {
+pub(crate) async fn execute(client: &Client, text: &str, format: Format) -> Result<(), CliError> {
     let script = &Script::parse(text)?;
-    let ended = match &script.otherwise {
+    let outcome = match &script.else_ops {
         None => {
-            let body = Body { conds: script.conds.clone(), ops: script.then.clone() };
-            client.txn(body).await.map(|outs| (true, outs))
+            let body =
+                MiniTransaction { compares: script.compares.clone(), ops: script.then_ops.clone() };
+            client.txn(body).await.map(|results| (true, results))
         }
-        Some(otherwise) => client.run(|txn| either(txn, script, otherwise)).await,
+        Some(else_ops) => client.run(|txn| run_if_else(txn, script, else_ops)).await,
     };
-    let (held, outs) = ended?;
-    let steps = if held { &script.then } else { script.otherwise.as_ref().unwrap_or(&script.then) };
-    show(held, steps, &outs, format)
+    let (conditions_held, results) = outcome?;
+    let steps = if conditions_held {
+        &script.then_ops
+    } else {
+        script.else_ops.as_ref().unwrap_or(&script.then_ops)
+    };
+    print_results(conditions_held, steps, &results, format)
 }
 
 /// Looks whether the conditions hold, and does what belongs to that. If somebody changes what they are
 /// about before it is done, all of it is done again.
-async fn either(
+async fn run_if_else(
     txn: Txn,
     script: &Script,
-    otherwise: &[(Bytes, Op)],
-) -> Result<(bool, Vec<Out>), Error> {
-    let mut held = true;
-    for (key, cond) in &script.conds {
+    else_ops: &[(Bytes, Op)],
+) -> Result<(bool, Vec<OpResult>), Error> {
+    let mut conditions_held = true;
+    for (key, compare) in &script.compares {
         // Nothing is written yet, so this is what is stored.
-        held &= match cond {
-            Cond::Version(version) => txn.stored(key.clone()).await?.version == *version,
-            Cond::Value(value) => txn.get(key.clone()).await?.as_ref() == Some(value),
-            Cond::Exists => txn.get(key.clone()).await?.is_some(),
-            Cond::Absent => txn.get(key.clone()).await?.is_none(),
+        conditions_held &= match compare {
+            Compare::Version(version) => txn.get_stored(key.clone()).await?.version == *version,
+            Compare::Value(value) => txn.get(key.clone()).await?.as_ref() == Some(value),
+            Compare::Exists => txn.get(key.clone()).await?.is_some(),
+            Compare::Absent => txn.get(key.clone()).await?.is_none(),
         };
     }
-    let steps = if held { &script.then[..] } else { otherwise };
-    let mut outs = Vec::with_capacity(steps.len());
+    let steps = if conditions_held { &script.then_ops[..] } else { else_ops };
+    let mut results = Vec::with_capacity(steps.len());
     for (key, op) in steps {
-        let mut out = Out::Written(kvpaxos::Version(0));
+        let mut result = OpResult::Written(kvpaxos::Version(0));
         match op {
             Op::Put(value) => txn.put(key.clone(), value.clone()),
-            Op::Append(tail) => txn.append(key.clone(), tail.clone()),
+            Op::Append(suffix) => txn.append(key.clone(), suffix.clone()),
             Op::Token(token) => txn.token(key.clone(), *token),
             Op::Get => {
                 let value = txn.get(key.clone()).await?;
-                out = Out::Seen(Seen { value, version: kvpaxos::Version(0) });
+                result = OpResult::Read(ReadResult { value, version: kvpaxos::Version(0) });
             }
             Op::Delete => {
-                out = Out::Deleted(txn.get(key.clone()).await?.is_some());
+                result = OpResult::Deleted(txn.get(key.clone()).await?.is_some());
                 txn.delete(key.clone());
             }
             Op::Add { delta, min, max } => {
                 txn.add(key.clone(), *delta, (*min, *max));
                 let sum = txn.get(key.clone()).await?.unwrap_or_default();
-                out = Out::Sum(String::from_utf8_lossy(&sum).parse().unwrap_or_default());
+                result = OpResult::Sum(String::from_utf8_lossy(&sum).parse().unwrap_or_default());
             }
         }
-        outs.push(out);
+        results.push(result);
     }
-    Ok((held, outs))
+    Ok((conditions_held, results))
 }
 
-fn show(held: bool, steps: &[(Bytes, Op)], outs: &[Out], format: Format) -> Result<(), Failure> {
+fn print_results(
+    conditions_held: bool,
+    steps: &[(Bytes, Op)],
+    results: &[OpResult],
+    format: Format,
+) -> Result<(), CliError> {
     if format == Format::Json {
-        let results: Vec<Value> =
-            steps.iter().zip(outs).map(|((key, _), out)| object(key, out)).collect();
-        return print::json(&json!({"committed": true, "held": held, "results": results}));
+        let results: Vec<Value> = steps
+            .iter()
+            .zip(results)
+            .map(|((key, _), result)| result_to_json(key, result))
+            .collect();
+        return output::print_json(
+            &json!({"committed": true, "held": conditions_held, "results": results}),
+        );
     }
     if format == Format::Table {
-        print::line(if held { "ok, committed" } else { "ok, committed the else branch" })?;
+        output::print_line(if conditions_held {
+            "ok, committed"
+        } else {
+            "ok, committed the else branch"
+        })?;
     }
-    for ((key, _), out) in steps.iter().zip(outs) {
-        let value = match out {
-            Out::Seen(Seen { value: Some(value), .. }) => print::cell(value),
-            Out::Seen(_) if format == Format::Table => "(not there)".into(),
-            Out::Sum(sum) => sum.to_string(),
+    for ((key, _), result) in steps.iter().zip(results) {
+        let value = match result {
+            OpResult::Read(ReadResult { value: Some(value), .. }) => output::escape_cell(value),
+            OpResult::Read(_) if format == Format::Table => "(not there)".into(),
+            OpResult::Sum(sum) => sum.to_string(),
             _ => continue,
         };
-        print::line(format!("{}\t{value}", print::cell(key)))?;
+        output::print_line(format!("{}\t{value}", output::escape_cell(key)))?;
     }
     Ok(())
 }
 
-fn object(key: &Bytes, out: &Out) -> Value {
-    let mut object = json!({"key": histcheck::spell(key)});
-    match out {
-        Out::Seen(seen) => {
+fn result_to_json(key: &Bytes, result: &OpResult) -> Value {
+    let mut object = json!({"key": histcheck::bytes_to_json(key)});
+    match result {
+        OpResult::Read(read) => {
             object["value"] =
-                seen.value.as_ref().map_or(Value::Null, |value| histcheck::spell(value));
+                read.value.as_ref().map_or(Value::Null, |value| histcheck::bytes_to_json(value));
         }
-        Out::Written(_) => object["written"] = json!(true),
-        Out::Deleted(existed) => object["deleted"] = json!(existed),
-        Out::Sum(sum) => object["sum"] = json!(sum.to_string()),
+        OpResult::Written(_) => object["written"] = json!(true),
+        OpResult::Deleted(existed) => object["deleted"] = json!(existed),
+        OpResult::Sum(sum) => object["sum"] = json!(sum.to_string()),
     }
     object
 }
 
-fn told(name: &txn2pc::Receipt, ruling: Option<Ruling>, format: Format) -> Result<(), Failure> {
-    let (word, exit) = match ruling {
-        Some(Ruling::Done) => ("committed", Exit::Ok),
-        Some(Ruling::NotDone) => ("aborted", Exit::Refused),
-        Some(Ruling::Open) => ("open", Exit::Unknown),
-        Some(Ruling::Forgotten) | None => ("unknown", Exit::NotFound),
+fn print_status(
+    handle: &txn2pc::TxnHandle,
+    status: Option<GlobalTxnStatus>,
+    format: Format,
+) -> Result<(), CliError> {
+    let (label, exit) = match status {
+        Some(GlobalTxnStatus::Committed) => ("committed", Exit::Ok),
+        Some(GlobalTxnStatus::Aborted) => ("aborted", Exit::Refused),
+        Some(GlobalTxnStatus::Undecided) => ("open", Exit::Unknown),
+        Some(GlobalTxnStatus::Forgotten) | None => ("unknown", Exit::NotFound),
     };
-    print::result(format, &json!({"transaction": name.to_string(), "is": word}), word, word)?;
-    if exit == Exit::Ok { Ok(()) } else { Err(Failure::told(exit)) }
+    output::print_result(
+        format,
+        &json!({"transaction": handle.to_string(), "is": label}),
+        label,
+        label,
+    )?;
+    if exit == Exit::Ok { Ok(()) } else { Err(CliError::silent(exit)) }
 }
 
 /// What is prepared in each group.
-async fn pending(client: &Client, format: Format) -> Result<(), Failure> {
+async fn print_pending(client: &Client, format: Format) -> Result<(), CliError> {
     let store = client.store();
     let mut rows = Vec::new();
-    for gid in store.newest_map().await?.groups.into_keys() {
-        let parcel = Parcel::AskGroup(gid, Question::Intents);
-        let Said::Answer(Answer::Intents(all)) = store.bring(parcel).await? else { continue };
-        for it in all {
-            let name = txn2pc::Receipt { id: it.id, participants: it.participants }.to_string();
-            let cells = |keys: &[Bytes]| Vec::from_iter(keys.iter().map(|key| print::cell(key)));
-            let (writes, reads) = (cells(&it.writes), cells(&it.reads));
-            let waits = Vec::from_iter(it.waits.iter().map(ToString::to_string));
+    for gid in store.latest_map().await?.groups.into_keys() {
+        let request = ShardRequest::GroupQuery(gid, Query::PreparedTxns);
+        let ShardReply::QueryResult(QueryResult::PreparedTxns(prepared)) =
+            store.request(request).await?
+        else {
+            continue;
+        };
+        for txn in prepared {
+            let handle =
+                txn2pc::TxnHandle { id: txn.id, participants: txn.participants }.to_string();
+            let cells =
+                |keys: &[Bytes]| Vec::from_iter(keys.iter().map(|key| output::escape_cell(key)));
+            let (writes, reads) = (cells(&txn.writes), cells(&txn.reads));
+            let blocked = Vec::from_iter(txn.waiters.iter().map(ToString::to_string));
             let object = json!({
-                "transaction": name, "group": gid.0, "writes": writes, "reads": reads, "waits": waits,
+                "transaction": handle, "group": gid.0, "writes": writes, "reads": reads, "waits": blocked,
             });
-            print::result(format, &object, "", "")?;
-            rows.push(row![name, gid.0, writes.join(" "), reads.join(" "), waits.join(" ")]);
+            output::print_result(format, &object, "", "")?;
+            rows.push(row![handle, gid.0, writes.join(" "), reads.join(" "), blocked.join(" ")]);
         }
     }
     match format {
         Format::Json => Ok(()),
-        _ => print::table(&["TRANSACTION", "GROUP", "WRITES", "READS", "BLOCKS"], &rows),
+        _ => output::print_table(&["TRANSACTION", "GROUP", "WRITES", "READS", "BLOCKS"], &rows),
     }
 }

@@ -5,12 +5,12 @@ use std::{path::Path, time::Duration};
 use serde_json::{Value, json};
 use synod::{
     bench::measure::{Latencies, measure},
-    trial::failed,
+    testbed::check_failed,
 };
 
 use crate::{
-    demo::{assert_nothing_is_left, passed, run},
-    tool::{Cluster, refused, stderr, tempdir},
+    demo::{assert_cleaned_up, assert_passed, run},
+    harness::{TestCluster, assert_fails, stderr, tempdir},
 };
 
 /// The report of a short run. On a busy machine it is repeated for longer, until it has `ops`.
@@ -22,8 +22,8 @@ fn bench(arguments: &str, ops: u64) -> Value {
         if stderr(&output).contains("the time was too short") {
             continue;
         }
-        let report = passed(&output);
-        assert_nothing_is_left(dir.path());
+        let report = assert_passed(&output);
+        assert_cleaned_up(dir.path());
         if report["ops"].as_u64() >= Some(ops) {
             return report;
         }
@@ -36,18 +36,19 @@ fn kinds(report: &Value) -> Vec<&String> {
 }
 
 #[test]
-fn single_key_workloads_run_on_an_existing_store() {
-    let store = Cluster::kv();
-    for (mix, expected) in
+fn single_key_workloads_run_on_existing_store() {
+    let store = TestCluster::kv();
+    for (workload, expected) in
         [("get", &["get"][..]), ("append", &["append"]), ("mixed", &["get", "put"])]
     {
-        let report = bench(&format!("{mix} --keys 20 --connections 2 --peers {}", store.peers), 20);
+        let report =
+            bench(&format!("{workload} --keys 20 --connections 2 --peers {}", store.peers), 20);
         assert_eq!(kinds(&report), expected);
     }
 }
 
 #[test]
-fn pair_and_lock_service_are_measured() {
+fn primary_backup_and_lock_workloads_run() {
     for (arguments, kind) in [
         ("put --store pb", "put"),
         ("put --store pb --in-memory", "put"),
@@ -60,7 +61,7 @@ fn pair_and_lock_service_are_measured() {
 }
 
 #[test]
-fn cross_selects_the_transactions_that_span_groups() {
+fn cross_flag_sets_share_of_cross_group_transactions() {
     let report = bench("bank --groups 2 --cross 50", 20);
     assert_eq!(report["groups"], 2);
     assert_eq!(kinds(&report), ["cross_group", "one_group"]);
@@ -74,18 +75,18 @@ fn contended_transactions_commit() {
 
 /// A round of consensus takes two round trips: client to leader, and leader to followers.
 #[test]
-fn votes_take_two_round_trips_and_classic_commit_four() {
-    for (commit, least_micros) in [("votes", 40_000), ("classic", 80_000)] {
+fn commit_takes_two_round_trips_or_four_if_classic() {
+    for (commit, min_micros) in [("votes", 40_000), ("classic", 80_000)] {
         let flags = "--groups 2 --colocated --cross 100 --round-trip 20ms";
         let report = bench(&format!("txn {flags} --commit {commit}"), 8);
         assert_eq!(kinds(&report), ["cross_group"]);
-        assert!(report["histogram_us"][0][0].as_u64() >= Some(least_micros), "{report}");
+        assert!(report["histogram_us"][0][0].as_u64() >= Some(min_micros), "{report}");
     }
 }
 
 #[test]
 fn flags_without_effect_are_refused() {
-    for (arguments, why) in [
+    for (arguments, message) in [
         ("txn --store pb", "no transactions"),
         ("lock --groups 2", "no groups"),
         ("put --in-memory", "needs --store pb"),
@@ -95,7 +96,7 @@ fn flags_without_effect_are_refused() {
         ("put --peers 1=host:1 --round-trip 2ms", "cannot be used with"),
         ("put --seconds NaN", "expected 0 to"),
     ] {
-        refused(&run(Path::new("/"), &format!("bench {arguments}")), 2, why);
+        assert_fails(&run(Path::new("/"), &format!("bench {arguments}")), 2, message);
     }
 }
 
@@ -109,16 +110,16 @@ fn histogram_rounds_up_to_two_digits() {
 }
 
 #[tokio::test]
-async fn request_that_fails_after_the_end_is_an_error() {
-    let (time, mut is_first) = (Duration::from_secs(1), true);
+async fn failure_after_measurement_window_counts_as_error() {
+    let (duration, mut is_first) = (Duration::from_secs(1), true);
     let client = async move || {
         if std::mem::take(&mut is_first) {
             return Ok("put");
         }
-        tokio::time::sleep(time * 3 / 2).await;
-        Err(failed("timeout"))
+        tokio::time::sleep(duration * 3 / 2).await;
+        Err(check_failed("timeout"))
     };
-    let measuring = measure(vec![client], (Duration::ZERO, time), &[]);
+    let measuring = measure(vec![client], (Duration::ZERO, duration), &[]);
     let report = tokio::task::LocalSet::new().run_until(measuring).await.expect("a report");
     assert_eq!([&report["ops"], &report["errors"]], [1, 1]);
 }

@@ -4,36 +4,40 @@ use std::process::Stdio;
 
 use serde_json::json;
 
-use crate::tool::{
-    Background, Cluster, NODES, code, objects, ok, program, refused, run, stderr, stdout,
+use crate::harness::{
+    BackgroundProcess, NODES, TestCluster, assert_fails, assert_ok, exit_code, json_lines, program,
+    run, stderr, stdout,
 };
 
 #[test]
 fn commands_print_plain_text_and_json() {
-    let store = Cluster::kv();
-    let first: u64 = store.ok("put a -1").parse().unwrap();
+    let store = TestCluster::kv();
+    let first: u64 = store.run_ok("put a -1").parse().unwrap();
     let version = |writes: u64| (first + writes).to_string();
-    assert_eq!(store.json("append a 2")["version"], version(1));
-    assert_eq!(store.ok("get a"), "-12");
-    assert_eq!(store.json("get a"), json!({"key": "a", "value": "-12", "version": version(1)}));
-    refused(&store.run("cas a 4 --expect x"), 4, "the comparison failed");
-    refused(&store.run("cas a 4 --absent"), 4, "the comparison failed");
-    assert_eq!(store.ok("cas a 4 --expect -12"), version(2));
-    assert_eq!(store.ok(&format!("cas a 5 --if-version {}", version(2))), version(3));
-    assert_eq!(store.json("cas b 6 --absent")["version"], version(4));
-    assert_eq!(store.ok("mset c 7 d 8"), format!("{}\n{}", version(5), version(6)));
-    assert_eq!(store.json("mset c 'ö\n\x1b[2J' d 9"), json!({"key": "d", "version": version(8)}));
-    refused(&store.run("mset a 1 b"), 2, "has no value");
-    assert_eq!(store.ok("mget d a"), "d\t9\na\t5");
-    assert_eq!(store.json("mget d a")["value"], "5");
-    assert!(store.ok("mget c -o table").starts_with(r"c = ö\n\u{1b}[2J "));
+    assert_eq!(store.run_json("append a 2")["version"], version(1));
+    assert_eq!(store.run_ok("get a"), "-12");
+    assert_eq!(store.run_json("get a"), json!({"key": "a", "value": "-12", "version": version(1)}));
+    assert_fails(&store.run("cas a 4 --expect x"), 4, "the comparison failed");
+    assert_fails(&store.run("cas a 4 --absent"), 4, "the comparison failed");
+    assert_eq!(store.run_ok("cas a 4 --expect -12"), version(2));
+    assert_eq!(store.run_ok(&format!("cas a 5 --if-version {}", version(2))), version(3));
+    assert_eq!(store.run_json("cas b 6 --absent")["version"], version(4));
+    assert_eq!(store.run_ok("mset c 7 d 8"), format!("{}\n{}", version(5), version(6)));
+    assert_eq!(
+        store.run_json("mset c 'ö\n\x1b[2J' d 9"),
+        json!({"key": "d", "version": version(8)})
+    );
+    assert_fails(&store.run("mset a 1 b"), 2, "has no value");
+    assert_eq!(store.run_ok("mget d a"), "d\t9\na\t5");
+    assert_eq!(store.run_json("mget d a")["value"], "5");
+    assert!(store.run_ok("mget c -o table").starts_with(r"c = ö\n\u{1b}[2J "));
     let missing = store.run("mget x a y -o json");
-    refused(&missing, 3, r#"no key "x", "y""#);
-    assert_eq!(objects(&stdout(&missing))[0], json!({"key": "x", "value": null}));
-    assert_eq!(store.ok("scan-all --prefix b"), "b\t6");
-    assert_eq!(store.ok("scan-all --limit 2 --keys-only").len(), "a\nb".len());
-    assert_eq!(store.ok("delete a"), "");
-    assert_eq!(store.json("delete b")["deleted"], true);
+    assert_fails(&missing, 3, r#"no key "x", "y""#);
+    assert_eq!(json_lines(&stdout(&missing))[0], json!({"key": "x", "value": null}));
+    assert_eq!(store.run_ok("scan-all --prefix b"), "b\t6");
+    assert_eq!(store.run_ok("scan-all --limit 2 --keys-only").len(), "a\nb".len());
+    assert_eq!(store.run_ok("delete a"), "");
+    assert_eq!(store.run_json("delete b")["deleted"], true);
     check_limits(&store, kvpaxos::MAX_VALUE);
 
     // As in `synod scan-all | head`: a closed pipe is no failure.
@@ -41,67 +45,72 @@ fn commands_print_plain_text_and_json() {
     let mut scan = scan.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     drop(scan.stdout.take());
     let output = scan.wait_with_output().unwrap();
-    assert_eq!((code(&output), stderr(&output)), (0, String::new()));
+    assert_eq!((exit_code(&output), stderr(&output)), (0, String::new()));
 }
 
 /// Checks what every store refuses. The key `a` must not exist.
-pub(crate) fn check_limits(store: &Cluster, max_value: usize) {
-    refused(&store.run("get a"), 3, "there is no key");
-    refused(&store.run("delete a"), 3, "there is no key");
+pub(crate) fn check_limits(store: &TestCluster, max_value: usize) {
+    assert_fails(&store.run("get a"), 3, "there is no key");
+    assert_fails(&store.run("delete a"), 3, "there is no key");
     for (excess, exit) in [(0, 0), (1, 4)] {
-        assert_eq!(code(&store.run(&format!("put {} v", "k".repeat(1024 + excess)))), exit);
-        assert_eq!(code(&store.pipe("put long -", "v".repeat(max_value + excess))), exit);
+        assert_eq!(exit_code(&store.run(&format!("put {} v", "k".repeat(1024 + excess)))), exit);
+        assert_eq!(
+            exit_code(&store.run_with_stdin("put long -", "v".repeat(max_value + excess))),
+            exit
+        );
     }
-    refused(&store.run("append long v"), 4, "it did not happen");
-    refused(&store.run("put long v --cluster 9 --timeout 300"), 6, "it did not happen");
-    assert_eq!(store.ok("get long").len(), max_value);
+    assert_fails(&store.run("append long v"), 4, "it did not happen");
+    assert_fails(&store.run("put long v --cluster 9 --timeout 300"), 6, "it did not happen");
+    assert_eq!(store.run_ok("get long").len(), max_value);
 }
 
 #[test]
-fn status_is_coloured_only_on_a_terminal_that_allows_it() {
-    let store = Cluster::kv();
-    store.await_status("leads, 3 of 3 nodes up, 1 more can fail");
-    let (text, json) = (store.ok("status"), objects(&store.ok("status -o json")));
+fn status_is_colored_only_if_terminal_allows() {
+    let store = TestCluster::kv();
+    store.wait_for_status("leads, 3 of 3 nodes up, 1 more can fail");
+    let (text, json) = (store.run_ok("status"), json_lines(&store.run_ok("status -o json")));
     assert!(text.starts_with("healthy: node ") && text.lines().count() == 5, "{text}");
     assert!(json[2]["replica"]["me"] == 3 && json[3]["healthy"] == true, "{json:?}");
     for variable in [("NO_COLOR", ""), ("NO_COLOR", "1"), ("TERM", "dumb")] {
         let line = format!("status --peers {}", store.peers);
-        let Some(terminal) = Background::terminal(&line, &[variable]) else { return };
-        let (exit, shown) = terminal.ends();
-        assert_eq!((exit, shown.contains('\x1b')), (0, variable.1.is_empty()), "{shown:?}");
+        let Some(terminal) = BackgroundProcess::start_on_terminal(&line, &[variable]) else {
+            return;
+        };
+        let (exit, output) = terminal.wait_for_exit();
+        assert_eq!((exit, output.contains('\x1b')), (0, variable.1.is_empty()), "{output:?}");
     }
 }
 
 #[test]
-fn group_without_a_leader_is_not_healthy() {
-    let mut store = Cluster::kv();
+fn group_without_leader_is_unhealthy() {
+    let mut store = TestCluster::kv();
     let _nodes = store.isolate("kv", NODES);
-    store.await_status("not serving: no leader, 3 of 3 nodes up");
-    assert_eq!(store.json("status")["healthy"], false);
+    store.wait_for_status("not serving: no leader, 3 of 3 nodes up");
+    assert_eq!(store.run_json("status")["healthy"], false);
 }
 
 #[test]
 fn consecutive_numbers_are_printed_as_ranges() {
-    assert_eq!(synod::print::ranges([0, 1, 2, 5, 7, 8]), "0-2,5,7-8");
-    assert_eq!(synod::print::ranges([]), "");
+    assert_eq!(synod::output::format_ranges([0, 1, 2, 5, 7, 8]), "0-2,5,7-8");
+    assert_eq!(synod::output::format_ranges([]), "");
 }
 
 #[test]
 fn version_and_completions_need_no_store() {
-    assert_eq!(ok(&run("version")), env!("CARGO_PKG_VERSION"));
-    assert!(ok(&run("version --verbose")).contains("log_format"));
-    assert_eq!(objects(&ok(&run("version -o json")))[0]["longest_key"], 1024);
+    assert_eq!(assert_ok(&run("version")), env!("CARGO_PKG_VERSION"));
+    assert!(assert_ok(&run("version --verbose")).contains("log_format"));
+    assert_eq!(json_lines(&assert_ok(&run("version -o json")))[0]["longest_key"], 1024);
     for shell in ["bash", "zsh", "fish"] {
-        let script = ok(&run(&format!("completions {shell}")));
+        let script = assert_ok(&run(&format!("completions {shell}")));
         assert!(["scan-all", "snapshot-bytes"].iter().all(|word| script.contains(word)), "{shell}");
     }
-    let check = ["-c", r#""$0" completions bash | bash -n"#, crate::tool::SYNOD];
-    ok(&program("bash").args(check).output().unwrap());
+    let check = ["-c", r#""$0" completions bash | bash -n"#, crate::harness::SYNOD];
+    assert_ok(&program("bash").args(check).output().unwrap());
 }
 
 #[test]
 fn invalid_command_lines_are_usage_errors() {
-    for (line, words) in [
+    for (line, message) in [
         ("--nonsense", "--nonsense"),
         ("put k v", "--peers is missing"),
         ("put k v --store pb", "--view is missing"),
@@ -120,18 +129,22 @@ fn invalid_command_lines_are_usage_errors() {
         ("pb --view h:1 --id 1 --listen 0.0.0.0:0", "set --advertise"),
         ("pb --view h:1 --id 1 --advertise [::]:7101", "set --advertise"),
     ] {
-        refused(&run(line), 2, words);
+        assert_fails(&run(line), 2, message);
     }
 }
 
 #[test]
-fn check_draws_a_history_with_its_faults() {
-    let host = Cluster::plan(synod::processes::Topology::Kv, 1);
+fn check_renders_history_and_faults_as_html() {
+    let host = TestCluster::unstarted(synod::processes::Topology::Kv, 1);
     let history = r#"{"mark":"killed replica 2","at":2,"until":9,"kind":"kill"}
 {"id":1,"client":1,"call":1,"return":2,"op":"put","key":"a","value":"x","outcome":"ok"}
 {"id":2,"client":1,"call":3,"return":4,"op":"get","key":"a","outcome":"ok","result":null}"#;
-    assert_eq!(code(&host.pipe("check history /dev/stdin --html page", history)), 1);
+    assert_eq!(exit_code(&host.run_with_stdin("check history /dev/stdin --html page", history)), 1);
     let page = std::fs::read_to_string(host.dir.path().join("page")).unwrap();
     assert!(page.contains("killed replica 2") && page.contains("no order explains"));
-    refused(&host.pipe("check history /dev/stdin --html absent/page", history), 6, "absent/page");
+    assert_fails(
+        &host.run_with_stdin("check history /dev/stdin --html absent/page", history),
+        6,
+        "absent/page",
+    );
 }

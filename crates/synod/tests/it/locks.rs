@@ -8,107 +8,121 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use lockmgr::{Connections, Mode, Session, Terms, Want};
-use net::Tcp;
+use lockmgr::{Connections, LockSpec, Mode, OwnerOptions, Session};
+use net::TcpNetwork;
 use rustix::process::Signal;
 use serde_json::json;
 use synod::processes::Topology;
 use tokio::time::sleep;
 
-use crate::tool::{Background, Cluster, PATIENCE, code, objects, refused, signal, until};
+use crate::harness::{
+    BackgroundProcess, TIMEOUT, TestCluster, assert_fails, exit_code, json_lines, signal,
+    wait_until,
+};
 
 /// Starts `synod lock with`, whose command reads its own exit code, and waits until that runs.
-fn hold(service: &Cluster, arguments: &str) -> Background {
+fn start_holder(service: &TestCluster, arguments: &str) -> BackgroundProcess {
     let line = format!("lock with {arguments} -- sh -c 'echo started; read code; exit $code'");
-    let mut holder = Background::start(&mut service.command(&line));
-    holder.shows("started");
+    let mut holder = BackgroundProcess::start(&mut service.command(&line));
+    holder.wait_for_output("started");
     holder
 }
 
-fn finish(mut holder: Background, exit: i32) -> (i32, String) {
-    holder.types(&format!("{exit}\n"));
-    holder.ends()
+fn finish_holder(mut holder: BackgroundProcess, exit: i32) -> (i32, String) {
+    holder.send_input(&format!("{exit}\n"));
+    holder.wait_for_exit()
 }
 
-fn enqueue(service: &Cluster) -> Background {
-    let waiter = Background::start(&mut service.command("lock with k --mode S --wait 1m -- true"));
-    until("the request waits", || service.ok("lock view").contains("waits S"));
+fn start_waiter(service: &TestCluster) -> BackgroundProcess {
+    let waiter =
+        BackgroundProcess::start(&mut service.command("lock with k --mode S --wait 1m -- true"));
+    wait_until("the request waits", || service.run_ok("lock view").contains("waits S"));
     waiter
 }
 
 #[test]
-fn with_passes_on_the_token_and_the_exit_code_and_always_releases() {
-    let service = Cluster::launch(Topology::Locks);
-    assert_eq!(service.ok("lock with k -- printenv SYNOD_LOCK_NAME SYNOD_LOCK_TOKEN"), "k\n1");
+fn lock_with_forwards_token_and_exit_code_and_releases() {
+    let service = TestCluster::launch(Topology::Locks);
+    assert_eq!(service.run_ok("lock with k -- printenv SYNOD_LOCK_NAME SYNOD_LOCK_TOKEN"), "k\n1");
     let report = json!({"name": "k", "exit": 0, "held_throughout": true});
-    assert_eq!(objects(&service.ok("lock with k -o json -- true"))[0], report);
-    assert_eq!(code(&service.run("lock with k -- sh -c 'exit 7'")), 7);
-    assert_eq!(code(&service.run("lock with k --delay 1h -- sh -c 'kill -9 $$'")), 128 + 9);
-    refused(&service.run("lock with k -- /no/such/program"), 6, "cannot run");
-    refused(&service.run("lock with '' -- true"), 4, "1 to 1024 bytes");
-    refused(&service.run("lock with k --lease 2h -- true"), 4, "up to one hour");
-    refused(&service.run("lock with k --lease 30 -- true"), 2, "--lease");
-    refused(&service.run("lock with k --mode U -- true"), 2, "give S or X");
-    refused(&service.run("lock serve --policy fair"), 2, "is not a policy");
-    refused(&service.run("lock view --locks 1=127.0.0.1:1 --timeout 100"), 6, "could be reached");
-    assert_eq!(service.ok("lock view -o table"), "locks: 0, waiting requests: 0, policy: detect");
+    assert_eq!(json_lines(&service.run_ok("lock with k -o json -- true"))[0], report);
+    assert_eq!(exit_code(&service.run("lock with k -- sh -c 'exit 7'")), 7);
+    assert_eq!(exit_code(&service.run("lock with k --delay 1h -- sh -c 'kill -9 $$'")), 128 + 9);
+    assert_fails(&service.run("lock with k -- /no/such/program"), 6, "cannot run");
+    assert_fails(&service.run("lock with '' -- true"), 4, "1 to 1024 bytes");
+    assert_fails(&service.run("lock with k --lease 2h -- true"), 4, "up to one hour");
+    assert_fails(&service.run("lock with k --lease 30 -- true"), 2, "--lease");
+    assert_fails(&service.run("lock with k --mode U -- true"), 2, "give S or X");
+    assert_fails(&service.run("lock serve --policy fair"), 2, "is not a policy");
+    assert_fails(
+        &service.run("lock view --locks 1=127.0.0.1:1 --timeout 100"),
+        6,
+        "could be reached",
+    );
+    assert_eq!(
+        service.run_ok("lock view -o table"),
+        "locks: 0, waiting requests: 0, policy: detect"
+    );
 }
 
 #[test]
-fn waiter_is_listed_and_leaves_the_queue_on_a_timeout_or_a_signal() {
-    let service = Cluster::launch(Topology::Locks);
-    let holder = hold(&service, "k");
+fn waiter_is_listed_until_timeout_or_signal() {
+    let service = TestCluster::launch(Topology::Locks);
+    let holder = start_holder(&service, "k");
     signal(holder.child.id(), Signal::TERM);
     signal(holder.child.id(), Signal::HUP);
-    refused(&service.run("lock with k --wait 0s -- true"), 4, "`k` is taken by");
-    refused(&service.run("lock with k --wait 50ms -- true"), 4, "not free for as long");
+    assert_fails(&service.run("lock with k --wait 0s -- true"), 4, "`k` is taken by");
+    assert_fails(&service.run("lock with k --wait 50ms -- true"), 4, "not free for as long");
     for (stop, exit) in [(Signal::TERM, 143), (Signal::INT, 130)] {
-        let waiter = enqueue(&service);
-        let lock = &objects(&service.ok("lock view -o json"))[0];
+        let waiter = start_waiter(&service);
+        let lock = &json_lines(&service.run_ok("lock view -o json"))[0];
         assert_eq!(lock["waiting"][0]["behind"], json!([lock["holders"][0]["session"]]));
         signal(waiter.child.id(), stop);
-        assert_eq!(waiter.ends().0, exit);
-        assert!(service.ok("lock view").ends_with("holds X 1 -"));
+        assert_eq!(waiter.wait_for_exit().0, exit);
+        assert!(service.run_ok("lock view").ends_with("holds X 1 -"));
     }
-    let waiter = enqueue(&service);
-    assert_eq!((finish(holder, 0).0, waiter.ends().0), (0, 0));
+    let waiter = start_waiter(&service);
+    assert_eq!((finish_holder(holder, 0).0, waiter.wait_for_exit().0), (0, 0));
 }
 
 #[test]
-fn paused_holder_reports_the_loss_and_its_lock_delay_blocks_others() {
-    let service = Cluster::launch(Topology::Locks);
+fn paused_holder_loses_lock_and_lock_delay_applies() {
+    let service = TestCluster::launch(Topology::Locks);
     let holders = [(0, 5), (3, 3)].map(|(exit, expected)| {
-        let holder = hold(&service, &format!("k{exit} --lease 2s --delay 1h"));
+        let holder = start_holder(&service, &format!("k{exit} --lease 2s --delay 1h"));
         signal(holder.child.id(), Signal::STOP);
         (holder, exit, expected)
     });
-    until("both leases expire", || service.ok("lock view").matches("expired").count() == 2);
+    wait_until("both leases expire", || {
+        service.run_ok("lock view").matches("expired").count() == 2
+    });
     for (mut holder, exit, expected) in holders {
         signal(holder.child.id(), Signal::CONT);
-        holder.shows("is LOST, and the command keeps running");
-        let (code, output) = finish(holder, exit);
+        holder.wait_for_output("is LOST, and the command keeps running");
+        let (code, output) = finish_holder(holder, exit);
         assert!(
             code == expected && output.contains("may have run without the lock"),
             "{code}: {output}"
         );
     }
-    refused(&service.run("lock with k0 --wait 0s -- true"), 4, "lock-delay period");
+    assert_fails(&service.run("lock with k0 --wait 0s -- true"), 4, "lock-delay period");
 }
 
 /// Each replica is killed in turn, then all at once, while 64 clients compete for eight locks.
 #[tokio::test]
 async fn locks_stay_exclusive_and_tokens_grow_under_sigkill() {
-    let mut service = Cluster::launch(Topology::Locks);
-    let holder = hold(&service, "kept");
-    let connections = Connections::to_any(Arc::new(Tcp), 1, service.peers.0.clone(), 0);
+    let mut service = TestCluster::launch(Topology::Locks);
+    let holder = start_holder(&service, "kept");
+    let connections = Connections::new(Arc::new(TcpNetwork), 1, service.peers.0.clone(), 0);
     let (tokens, is_done) = (&RefCell::new(BTreeSet::new()), &Cell::new(false));
     let (latest, connections) = (&[const { Cell::new(None) }; 8], &connections);
     let client = |seed: u64| async move {
-        let session = Session::open(connections.clone(), Terms::session(PATIENCE), PATIENCE, seed);
+        let session =
+            Session::open(connections.clone(), OwnerOptions::session(TIMEOUT), TIMEOUT, seed);
         let session = session.await.expect("a session");
         let (name, latest) = (format!("k{}", seed % 8), &latest[seed as usize % 8]);
         while !is_done.get() {
-            let grants = session.acquire(vec![Want::new(&*name, Mode::X)], PATIENCE).await;
+            let grants = session.acquire(vec![LockSpec::new(&*name, Mode::X)], TIMEOUT).await;
             let token = grants.expect("a grant")[0].token;
             assert!(
                 latest.replace(token) < token && tokens.borrow_mut().insert(token),
@@ -132,5 +146,5 @@ async fn locks_stay_exclusive_and_tokens_grow_under_sigkill() {
         is_done.set(true);
     };
     tokio::join!(join_all((0..64).map(client)), faults);
-    assert_eq!(finish(holder, 0).0, 0);
+    assert_eq!(finish_holder(holder, 0).0, 0);
 }

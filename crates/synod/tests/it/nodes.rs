@@ -14,17 +14,22 @@ use serde_json::json;
 use synod::{cli, processes::Topology};
 use tokio::sync::oneshot;
 
-use crate::tool::{Background, Cluster, NODES, code, command, ok, program, refused, run, signal};
+use crate::harness::{
+    BackgroundProcess, NODES, TestCluster, assert_fails, assert_ok, command, exit_code, program,
+    run, signal,
+};
 
 #[test]
-fn every_role_refuses_a_wrong_directory_and_a_taken_port() {
+fn every_role_rejects_wrong_directory_and_busy_port() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = taken.local_addr().unwrap().to_string();
-    let host = Cluster::plan(Topology::Kv, 1);
-    let letter = host.dir.path().join("foreign/letter");
-    fs::create_dir(letter.parent().unwrap()).and_then(|()| fs::write(&letter, "text")).unwrap();
-    let made = host.json("init --id 2 --data other");
-    assert_eq!(made, json!({"node": 2, "cluster": "1", "data": "other"}));
+    let host = TestCluster::unstarted(Topology::Kv, 1);
+    let unrelated_file = host.dir.path().join("foreign/letter");
+    fs::create_dir(unrelated_file.parent().unwrap())
+        .and_then(|()| fs::write(&unrelated_file, "text"))
+        .unwrap();
+    let created = host.run_json("init --id 2 --data other");
+    assert_eq!(created, json!({"node": 2, "cluster": "1", "data": "other"}));
     for (role, flags) in [
         ("kv", "--id 1 --peers 1="),
         ("master", "--id 1 --peers 1="),
@@ -34,17 +39,17 @@ fn every_role_refuses_a_wrong_directory_and_a_taken_port() {
         ("pb", "--id 1 --view 127.0.0.1:1 --durable --listen "),
     ] {
         let start = |data: &str| host.run(&format!("{role} {flags}{addr} --data {data}"));
-        refused(&start("absent"), 6, "synod init");
-        refused(&start("foreign"), 6, "foreign");
-        refused(&start("other"), 6, "belongs");
-        refused(&start(&format!("{role} --bootstrap")), 6, &addr);
-        refused(&start(&format!("{role} --bootstrap")), 6, "already holds a node");
-        refused(&start(&format!("{role} --cluster 9")), 6, "belongs");
+        assert_fails(&start("absent"), 6, "synod init");
+        assert_fails(&start("foreign"), 6, "foreign");
+        assert_fails(&start("other"), 6, "belongs");
+        assert_fails(&start(&format!("{role} --bootstrap")), 6, &addr);
+        assert_fails(&start(&format!("{role} --bootstrap")), 6, "already holds a node");
+        assert_fails(&start(&format!("{role} --cluster 9")), 6, "belongs");
     }
-    assert_eq!(fs::read(letter).unwrap(), b"text");
-    refused(&host.run("kv --id 1 --data kv"), 6, "cannot change whom it votes with");
+    assert_eq!(fs::read(unrelated_file).unwrap(), b"text");
+    assert_fails(&host.run("kv --id 1 --data kv"), 6, "cannot change whom it votes with");
     for data in ["master", "lock", "pb"] {
-        refused(&host.run(&format!("kv --id 1 --peers 1={addr} --data {data}")), 6, "belongs");
+        assert_fails(&host.run(&format!("kv --id 1 --peers 1={addr} --data {data}")), 6, "belongs");
     }
     // The small files of a new node hold its identity.
     for file in fs::read_dir(host.dir.path().join("other")).unwrap().flatten() {
@@ -52,70 +57,70 @@ fn every_role_refuses_a_wrong_directory_and_a_taken_port() {
             fs::write(file.path(), vec![0x55; length as usize]).unwrap();
         }
     }
-    refused(&host.run("kv --id 2 --data other"), 7, "other");
+    assert_fails(&host.run("kv --id 2 --data other"), 7, "other");
 }
 
 #[test]
-fn flags_override_variables_which_override_the_file() {
-    let host = Cluster::plan(Topology::Kv, 1);
-    let (file, data) = (host.dir.path().join("node.toml"), host.data(NODES[0]));
+fn flags_override_environment_which_overrides_config_file() {
+    let host = TestCluster::unstarted(Topology::Kv, 1);
+    let (file, data) = (host.dir.path().join("node.toml"), host.data_dir(NODES[0]));
     let with_file = |line: &str| command(&format!("{line} --config {file:?}"));
     // The second start uses another address, which a replica may do.
     for (addr, bootstrap) in host.peers.0.values().zip([true, false]) {
         let node = format!("id = 1\ndata = {data:?}\nbootstrap = {bootstrap}\ncluster = 7");
         fs::write(&file, format!("{node}\noutput = 'table'\ngroups = [1]\npeers.1 = '{addr}'"))
             .unwrap();
-        let node = Background::start(&mut with_file("kv"));
-        assert!(ok(&with_file("append k v").output().unwrap()).starts_with("ok, version"));
-        let get = |line| ok(&with_file(line).env("SYNOD_OUTPUT", "json").output().unwrap());
+        let node = BackgroundProcess::start(&mut with_file("kv"));
+        assert!(assert_ok(&with_file("append k v").output().unwrap()).starts_with("ok, version"));
+        let get = |line| assert_ok(&with_file(line).env("SYNOD_OUTPUT", "json").output().unwrap());
         assert!(get("get k").starts_with('{'));
         assert_eq!(get("-o plain get k"), if bootstrap { "v" } else { "vv" });
-        ok(&command("get -- k").env("SYNOD_CONFIG", &file).output().unwrap());
+        assert_ok(&command("get -- k").env("SYNOD_CONFIG", &file).output().unwrap());
         let cas = |line| command(line).env("SYNOD_CONFIG", &file).output().unwrap();
-        refused(&cas("cas k w --expect"), 2, "a value is required");
-        refused(&cas("cas k w --expect --"), 4, "the comparison failed");
+        assert_fails(&cas("cas k w --expect"), 2, "a value is required");
+        assert_fails(&cas("cas k w --expect --"), 4, "the comparison failed");
         signal(node.child.id(), if bootstrap { Signal::TERM } else { Signal::INT });
-        assert_eq!(node.ends().0, 0);
+        assert_eq!(node.wait_for_exit().0, 0);
     }
     fs::write(&file, "master = '1=127.0.0.1:1'").unwrap();
     for line in ["cluster --timeout 50 members", "txn run 'get k' --timeout 50"] {
-        refused(&with_file(line).output().unwrap(), 6, "it did not happen");
+        assert_fails(&with_file(line).output().unwrap(), 6, "it did not happen");
     }
-    for (text, words) in [("idd = 1", "`idd`"), ("id =", "line 1"), ("groups = [1, 0]", "'0'")] {
+    for (text, message) in [("idd = 1", "`idd`"), ("id =", "line 1"), ("groups = [1, 0]", "'0'")] {
         fs::write(&file, text).unwrap();
-        refused(&with_file("shard").output().unwrap(), 2, words);
+        assert_fails(&with_file("shard").output().unwrap(), 2, message);
     }
-    refused(&run("kv --config absent.toml"), 6, "absent.toml");
+    assert_fails(&run("kv --config absent.toml"), 6, "absent.toml");
 }
 
 #[test]
-fn writes_survive_the_crash_of_all_nodes_and_a_wiped_node_does_not_vote() {
-    let mut store = Cluster::kv();
-    store.ok("append k a");
-    refused(&store.run("kv --id 1 --data node-1"), 6, "in use by another process");
-    refused(&store.run("init --id 1 --data node-1"), 6, "in use by another process");
-    store.ok("append k b");
+fn writes_survive_full_crash_and_wiped_node_cannot_vote() {
+    let mut store = TestCluster::kv();
+    store.run_ok("append k a");
+    assert_fails(&store.run("kv --id 1 --data node-1"), 6, "in use by another process");
+    assert_fails(&store.run("init --id 1 --data node-1"), 6, "in use by another process");
+    store.run_ok("append k b");
     NODES.iter().for_each(|node| store.kill(*node).unwrap());
     let start = Instant::now();
-    refused(&store.run("append k never --timeout 500"), 6, "it did not happen");
+    assert_fails(&store.run("append k never --timeout 500"), 6, "it did not happen");
     assert!(start.elapsed() >= Duration::from_millis(500), "the client gave up early");
-    refused(&store.run("status"), 6, "cannot reach");
+    assert_fails(&store.run("status"), 6, "cannot reach");
 
-    let wiped = store.data(NODES[1]);
+    let wiped = store.data_dir(NODES[1]);
     fs::remove_dir_all(&wiped).and_then(|()| fs::create_dir(&wiped)).unwrap();
     store.start_all().unwrap();
-    assert_eq!(store.await_exit(NODES[1]), Some(6));
-    refused(&store.run("kv --id 2 --data node-2"), 6, "holds no node");
-    assert!(fs::read_dir(wiped).unwrap().flatten().all(|it| it.metadata().unwrap().len() == 0));
-    assert_eq!(store.ok("get k"), "ab");
+    assert_eq!(store.wait_for_exit(NODES[1]), Some(6));
+    assert_fails(&store.run("kv --id 2 --data node-2"), 6, "holds no node");
+    assert!(fs::read_dir(wiped).unwrap().flatten().all(|file| file.metadata().unwrap().len() == 0));
+    assert_eq!(store.run_ok("get k"), "ab");
     store.kill(NODES[2]).unwrap();
-    assert_ne!(code(&store.run("put k w --timeout 1000")), 0);
-    store.await_status("not serving: no majority, 1 of 3 nodes up");
+    assert_ne!(exit_code(&store.run("put k w --timeout 1000")), 0);
+    store.wait_for_status("not serving: no majority, 1 of 3 nodes up");
 }
 
 #[test]
-fn hostile_bytes_do_not_disturb_a_node() {
-    let store = Cluster::kv();
+fn node_survives_malformed_network_input() {
+    let store = TestCluster::kv();
     let fixed: [&[u8]; 6] =
         [b"GET / HTTP/1.1\r\n\r\n", &[0xFF; 64], &[0; 64], &[0xFF; 4], b"\0\0\0\x10short", b""];
     sim::seeds(4, |seed| {
@@ -128,56 +133,63 @@ fn hostile_bytes_do_not_disturb_a_node() {
                 let _ = TcpStream::connect(addr.as_str()).unwrap().write_all(&bytes);
             }
         }
-        store.ok(&format!("append {seed} v"));
-        assert_eq!(store.ok(&format!("get {seed}")), "v");
-        store.await_status("3 of 3 nodes up");
+        store.run_ok(&format!("append {seed} v"));
+        assert_eq!(store.run_ok(&format!("get {seed}")), "v");
+        store.wait_for_status("3 of 3 nodes up");
     });
 }
 
 #[test]
-fn full_disk_stops_the_node_and_loses_nothing() {
-    let mut store = Cluster::kv();
+fn full_disk_stops_node_without_data_loss() {
+    let mut store = TestCluster::kv();
     let value = "v".repeat(100_000);
-    store.ok(&format!("put 0 {value}"));
+    store.run_ok(&format!("put 0 {value}"));
     // Every later write needs node 1, and node 1 alone has it at the end.
     store.kill(NODES[2]).unwrap();
-    store.limit_files(NODES[0], 600_000);
+    store.limit_file_size(NODES[0], 600_000);
     let mut acknowledged = vec![0];
     for key in 1..100 {
-        match code(&store.run(&format!("put {key} {value} --timeout 1500"))) {
+        match exit_code(&store.run(&format!("put {key} {value} --timeout 1500"))) {
             0 => acknowledged.push(key),
-            _ if store.ended(NODES[0]).is_some() => break,
+            _ if store.exit_status(NODES[0]).is_some() => break,
             _ => {}
         }
     }
-    assert_eq!(store.await_exit(NODES[0]), Some(7));
+    assert_eq!(store.wait_for_exit(NODES[0]), Some(7));
     assert!(store.log(NODES[0]).contains("nothing acknowledged is lost"));
     store.kill(NODES[1]).unwrap();
     store.start(NODES[0]).and_then(|()| store.start(NODES[2])).unwrap();
     for key in acknowledged {
-        assert!(store.ok(&format!("get {key}")) == value, "{key}");
+        assert!(store.run_ok(&format!("get {key}")) == value, "{key}");
     }
 }
 
 #[test]
-fn directory_keeps_its_service_and_voters_but_not_their_addresses() {
-    let dir = crate::tool::tempdir();
-    let keep = |what, peers: &str| synod::company::keep(dir.path(), what, &peers.parse().unwrap());
+fn directory_pins_service_and_voters_but_not_addresses() {
+    let dir = crate::harness::tempdir();
+    let claim = |service, peers: &str| {
+        synod::membership::claim_replica(dir.path(), service, &peers.parse().unwrap())
+    };
     let all = "1=h:1,2=h:2,3=h:3";
-    keep("map", all).and_then(|()| keep("map", "3=x:1,2=h:2,1=h:9")).unwrap();
-    for (what, peers) in [("map", "1=h:1"), ("map", "1=h:1,2=h:2,4=h:3"), ("shardmaster", all)] {
-        assert!(keep(what, peers).unwrap_err().why.contains("a map of the nodes 1, 2, 3, and not"));
+    claim("map", all).and_then(|()| claim("map", "3=x:1,2=h:2,1=h:9")).unwrap();
+    for (service, peers) in [("map", "1=h:1"), ("map", "1=h:1,2=h:2,4=h:3"), ("shardmaster", all)] {
+        assert!(
+            claim(service, peers)
+                .unwrap_err()
+                .message
+                .contains("a map of the nodes 1, 2, 3, and not")
+        );
     }
 }
 
 /// Turns this process into a node whose stop blocks its thread or fails.
-async fn run_node_with_faulty_stop(hangs: bool) {
+async fn run_node_with_faulty_shutdown(hangs: bool) {
     let (mut tasks, (alive, stopped)) = (net::Tasks::default(), oneshot::channel::<()>());
     tasks.spawn(async move {
         let _alive = alive;
         pending::<()>().await;
     });
-    tasks.spawn_to_end(Box::pin(async move {
+    tasks.spawn_uncancelled(Box::pin(async move {
         let _ = stopped.await;
         eprintln!("stopping");
         if hangs {
@@ -187,30 +199,31 @@ async fn run_node_with_faulty_stop(hangs: bool) {
         }
         Err(std::io::Error::other("no space"))
     }));
-    let server = net::Running { door: (), addr: net::Addr::any(), counters: Arc::default(), tasks };
-    let node = cli::Node { data: Some("data/1".into()), bootstrap: false, cluster: 1 };
-    let failure = node.run_until_signal(1, server, cli::Format::Plain).await.unwrap_err();
-    failure.tell();
-    std::process::exit(failure.exit as i32);
+    let server =
+        net::RunningNode { handle: (), addr: net::Addr::any(), counters: Arc::default(), tasks };
+    let node = cli::NodeFlags { data: Some("data/1".into()), bootstrap: false, cluster: 1 };
+    let error = node.run_until_signal(1, server, cli::Format::Plain).await.unwrap_err();
+    error.report();
+    std::process::exit(error.exit as i32);
 }
 
 #[tokio::test]
-async fn stop_reports_a_log_failure_and_ends_at_a_second_signal() {
+async fn shutdown_reports_log_failure_and_second_signal_forces_exit() {
     if let Ok(hangs) = std::env::var("SYNOD_STOP_HANGS") {
-        return run_node_with_faulty_stop(hangs == "true").await;
+        return run_node_with_faulty_shutdown(hangs == "true").await;
     }
     let mut this_test = program(std::env::current_exe().unwrap().to_str().unwrap());
     this_test.args(["nodes::stop_reports_a_log_failure", "--nocapture"]);
     for (second, exit) in [(None, 7), (Some(Signal::TERM), 143), (Some(Signal::INT), 130)] {
         let hangs = second.is_some().to_string();
-        let mut node = Background::start(this_test.env("SYNOD_STOP_HANGS", hangs));
-        node.shows("serves on");
+        let mut node = BackgroundProcess::start(this_test.env("SYNOD_STOP_HANGS", hangs));
+        node.wait_for_output("serves on");
         signal(node.child.id(), Signal::TERM);
-        node.shows("stopping");
+        node.wait_for_output("stopping");
         match second {
             Some(second) => signal(node.child.id(), second),
-            None => node.shows("the log in data/1 failed (no space)"),
+            None => node.wait_for_output("the log in data/1 failed (no space)"),
         }
-        assert_eq!(node.ends().0, exit);
+        assert_eq!(node.wait_for_exit().0, exit);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use crate::tool::{SYNOD, ok, program, tempdir};
+use crate::harness::{SYNOD, assert_ok, program, tempdir};
 
 /// Runs a session in an empty directory with free ports, and checks that it prints `expected`.
 #[track_caller]
@@ -21,7 +21,7 @@ fn assert_prints(session: &str, expected: &str) -> String {
     let (dir, bin) = (tempdir(), Path::new(SYNOD).parent().unwrap());
     let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
     let output = program("bash").args(["-c", &script]).current_dir(&dir).env("PATH", path).output();
-    let printed = ok(&output.unwrap());
+    let printed = assert_ok(&output.unwrap());
     assert!(printed.contains(expected), "{printed}");
     printed
 }

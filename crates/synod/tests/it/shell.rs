@@ -2,29 +2,37 @@
 
 use std::{fs, os::unix::fs::PermissionsExt};
 
-use crate::tool::{Background, Cluster, objects, ok, refused, stderr, until};
+use crate::harness::{
+    BackgroundProcess, TestCluster, assert_fails, assert_ok, json_lines, stderr, wait_until,
+};
 
 #[test]
-fn script_stops_at_its_first_failure() {
-    let store = Cluster::kv();
-    let script = |text: &str| store.pipe("shell", text);
-    ok(&script("# it's a script\nput 'a b' \"one\ntwo\"\n\nmset k - \\\n l -2\nquit\nput k 9"));
-    assert_eq!(ok(&script("get a\\ b\nmget k l")), "one\ntwo\nk\t-\nl\t-2");
+fn script_stops_at_first_failure() {
+    let store = TestCluster::kv();
+    let script = |text: &str| store.run_with_stdin("shell", text);
+    assert_ok(&script(
+        "# it's a script\nput 'a b' \"one\ntwo\"\n\nmset k - \\\n l -2\nquit\nput k 9",
+    ));
+    assert_eq!(assert_ok(&script("get a\\ b\nmget k l")), "one\ntwo\nk\t-\nl\t-2");
     for (line, value) in [("shell", "2"), ("shell --keep-going", "3")] {
-        refused(&store.pipe(line, "put k 2\n\nget x\nput k 3\n"), 3, "line 3: there is no key");
-        assert_eq!(store.ok("get k"), value);
+        assert_fails(
+            &store.run_with_stdin(line, "put k 2\n\nget x\nput k 3\n"),
+            3,
+            "line 3: there is no key",
+        );
+        assert_eq!(store.run_ok("get k"), value);
     }
-    for (text, exit, words) in [
+    for (text, exit, message) in [
         ("put k\n", 2, "line 1: the following required arguments"),
         ("fly\n", 2, "line 1: unrecognized subcommand 'fly'"),
         ("get k\nput k \"open", 2, "line 2: a quote is not closed"),
         ("txn 'get k'", 2, "only a sharded store"),
         ("cas k x --expect y\n", 4, "line 1: not applied"),
     ] {
-        refused(&script(text), exit, words);
+        assert_fails(&script(text), exit, message);
     }
-    refused(&store.pipe("shell", b"put l 1\nget \xFF\n"), 2, "UTF-8");
-    let json = objects(&ok(&script("output json\nget k\n\\status\n")));
+    assert_fails(&store.run_with_stdin("shell", b"put l 1\nget \xFF\n"), 2, "UTF-8");
+    let json = json_lines(&assert_ok(&script("output json\nget k\n\\status\n")));
     assert!(json[0]["value"] == "3" && json[4]["healthy"] == true, "{json:?}");
     let help = stderr(&script("help\nhelp put\n"));
     assert!(["scan-all", "timing", "The value"].iter().all(|word| help.contains(word)), "{help}");
@@ -32,8 +40,8 @@ fn script_stops_at_its_first_failure() {
 
 #[test]
 fn quoted_values_arrive_unchanged() {
-    let store = Cluster::kv();
-    let mut shell = Background::start(&mut store.command("shell -o json"));
+    let store = TestCluster::kv();
+    let mut shell = BackgroundProcess::start(&mut store.command("shell -o json"));
     // This many lines take minutes if each one causes all earlier ones to be split again.
     let long = "\n".repeat(8000);
     for (typed, value) in [
@@ -43,14 +51,14 @@ fn quoted_values_arrive_unchanged() {
         ("'a\r\nb\\\nc'\r", "a\r\nb\\\nc"),
         (&format!("'{long}'"), &long),
     ] {
-        shell.types(&format!("put k {typed}\nget k\n"));
-        shell.shows(&format!(r#""value":{}"#, serde_json::json!(value)));
+        shell.send_input(&format!("put k {typed}\nget k\n"));
+        shell.wait_for_output(&format!(r#""value":{}"#, serde_json::json!(value)));
     }
 }
 
 #[test]
-fn prompt_completes_keeps_a_history_and_survives_mistakes() {
-    let store = Cluster::kv();
+fn prompt_completes_saves_history_and_survives_errors() {
+    let store = TestCluster::kv();
     let history = store.dir.path().join("state/history");
     let first = [
         ("put user/1 ada\r", "ok, version "),
@@ -68,39 +76,42 @@ fn prompt_completes_keeps_a_history_and_survives_mistakes() {
     // Arrow up recalls the last saved command of the first session.
     for session in [&first[..], &[("\x1b[A\r", "\r\n1\r\n"), ("quit\r", "")]] {
         let line = format!("shell --peers {} --history-file {history:?}", store.peers);
-        let Some(mut terminal) = Background::terminal(&line, &[]) else { return };
+        let Some(mut terminal) = BackgroundProcess::start_on_terminal(&line, &[]) else { return };
         for (input, output) in session {
-            terminal.shows("synod> ");
-            terminal.types(input);
-            terminal.shows(output);
+            terminal.wait_for_output("synod> ");
+            terminal.send_input(input);
+            terminal.wait_for_output(output);
         }
-        assert_eq!(terminal.ends().0, 0);
+        assert_eq!(terminal.wait_for_exit().0, 0);
         let saved = fs::read_to_string(&history).unwrap();
         let (header, entries) = saved.split_once('\n').unwrap();
         assert!(entries.lines().count() <= 1000);
         let older: String = (0..1000).map(|key| format!("get {key}\n")).collect();
         fs::write(&history, format!("{header}\n{older}{entries}")).unwrap();
     }
-    assert_eq!(store.ok("mget user/1 user/2"), "user/1\tada\nuser/2\tgrace\nhopper");
+    assert_eq!(store.run_ok("mget user/1 user/2"), "user/1\tada\nuser/2\tgrace\nhopper");
     let saved = fs::read_to_string(&history).unwrap();
     assert!(!saved.contains("wrong") && !saved.contains("1234"), "{saved}");
     assert_eq!(fs::metadata(history).unwrap().permissions().mode() & 0o777, 0o600);
 }
 
 #[test]
-fn ctrl_c_stops_the_command_and_not_the_shell() {
-    let Some(mut shell) = Background::terminal("shell --peers 1=127.0.0.1:1", &[]) else { return };
-    shell.shows("synod> ");
-    shell.types("put a 1\r");
-    shell.shows("\r\n");
-    until("the command is interrupted", || {
-        shell.types("\x03");
+fn ctrl_c_interrupts_command_but_not_shell() {
+    let Some(mut shell) = BackgroundProcess::start_on_terminal("shell --peers 1=127.0.0.1:1", &[])
+    else {
+        return;
+    };
+    shell.wait_for_output("synod> ");
+    shell.send_input("put a 1\r");
+    shell.wait_for_output("\r\n");
+    wait_until("the command is interrupted", || {
+        shell.send_input("\x03");
         shell.output().contains("interrupted: ")
     });
     // The terminal discards what is typed right after Ctrl-C.
-    until("the shell ends", || {
-        shell.types("quit\r");
+    wait_until("the shell ends", || {
+        shell.send_input("quit\r");
         shell.child.try_wait().unwrap().is_some()
     });
-    assert_eq!(shell.ends().0, 0);
+    assert_eq!(shell.wait_for_exit().0, 0);
 }

@@ -1,17 +1,17 @@
 //! What a store that only looks serializable lets through (Martin Kleppmann's
 //! *Hermitage* names the cases). Two transactions go step by step, in the order in which it would show.
 
-use txn2pc::{Body, Client, Error, Failure, Op, OpenTxn, Txn};
+use txn2pc::{AbortReason, Client, Error, MiniTransaction, Op, OpenTxn, Txn};
 
-use crate::{served::town, town::b};
+use crate::{end_to_end::start_cluster, test_cluster::b};
 
 /// Whether a commit was refused because of the other one.
-fn lost(ended: Result<Vec<txn2pc::Out>, Error>) -> bool {
-    match ended {
+fn is_conflict(result: Result<Vec<txn2pc::OpResult>, Error>) -> bool {
+    match result {
         Ok(_) => false,
-        Err(Error::Aborted(Failure::Condition(..) | Failure::Conflict(_) | Failure::Stopped)) => {
-            true
-        }
+        Err(Error::Aborted(
+            AbortReason::CompareFailed(..) | AbortReason::Conflict(_) | AbortReason::Preempted,
+        )) => true,
         other => panic!("it ended with {other:?}"),
     }
 }
@@ -22,7 +22,7 @@ async fn value(txn: &Txn, key: &'static str) -> String {
 }
 
 /// Keys of different groups, each with 10.
-async fn fresh(client: &Client) {
+async fn reset_keys(client: &Client) {
     let set = |txn: Txn| async move {
         ["x", "k"].into_iter().for_each(|key| txn.put(key, "10"));
         txn.delete("z");
@@ -32,115 +32,119 @@ async fn fresh(client: &Client) {
 }
 
 /// Resets the keys and begins a transaction for each client.
-async fn begin(one: &Client, two: &Client) -> (OpenTxn, OpenTxn) {
-    fresh(one).await;
-    (one.begin(), two.begin())
+async fn begin(client1: &Client, client2: &Client) -> (OpenTxn, OpenTxn) {
+    reset_keys(client1).await;
+    (client1.begin(), client2.begin())
 }
 
 /// Whoever reads for update keeps others from being faster.
-async fn first_come_first_served(one: &Client, two: &Client) {
-    let (a, b_) = begin(one, two).await;
-    a.get_for_update("x").await.expect("it can be read");
-    let late = tokio::spawn(async move {
-        let seen = b_.get_for_update("x").await.expect("it can be read");
-        b_.put("x", "second");
-        (seen, b_.commit().await)
+async fn check_read_for_update(client1: &Client, client2: &Client) {
+    let (t1, t2) = begin(client1, client2).await;
+    t1.get_for_update("x").await.expect("it can be read");
+    let waiter = tokio::spawn(async move {
+        let read = t2.get_for_update("x").await.expect("it can be read");
+        t2.put("x", "second");
+        (read, t2.commit().await)
     });
-    a.put("x", "first");
-    assert!(!lost(a.commit().await), "it had the key for itself");
-    let (seen, ended) = late.await.expect("no panic");
-    assert_eq!((seen, lost(ended)), (Some(b("first")), false));
+    t1.put("x", "first");
+    assert!(!is_conflict(t1.commit().await), "it had the key for itself");
+    let (read, result) = waiter.await.expect("no panic");
+    assert_eq!((read, is_conflict(result)), (Some(b("first")), false));
 }
 
 /// Read skew with a write in place of the second read: what it overwrites is newer than what it has seen.
-async fn skewed_by_a_write(one: &Client, two: &Client) {
-    let (a, b_) = begin(one, two).await;
-    assert_eq!(value(&a, "x").await, "10");
-    ["x", "k"].into_iter().for_each(|key| b_.put(key, "20"));
-    assert!(!lost(b_.commit().await));
-    a.delete("k");
-    assert!(lost(a.commit().await), "it saw x before the other one, and deleted k after it");
-    let left = one.get_many(vec![b("x"), b("k")]).await.expect("both");
-    assert!(left.iter().all(|seen| seen.value == Some(b("20"))), "{left:?}");
+async fn check_read_skew_with_delete(client1: &Client, client2: &Client) {
+    let (t1, t2) = begin(client1, client2).await;
+    assert_eq!(value(&t1, "x").await, "10");
+    ["x", "k"].into_iter().for_each(|key| t2.put(key, "20"));
+    assert!(!is_conflict(t2.commit().await));
+    t1.delete("k");
+    assert!(
+        is_conflict(t1.commit().await),
+        "it saw x before the other one, and deleted k after it"
+    );
+    let values = client1.get_many(vec![b("x"), b("k")]).await.expect("both");
+    assert!(values.iter().all(|read| read.value == Some(b("20"))), "{values:?}");
 }
 
 /// G2 with somebody who only looks: he sees one of two writers, and that settles who was first.
-async fn seen_in_between(one: &Client, two: &Client) {
-    let (a, b_) = begin(one, two).await;
-    assert_eq!((value(&a, "x").await, value(&a, "k").await), ("10".into(), "10".into()));
-    b_.put("k", "20");
-    assert!(!lost(b_.commit().await));
-    let seen = two.get_many(vec![b("x"), b("k")]).await.expect("both");
-    assert_eq!((&seen[0].value, &seen[1].value), (&Some(b("10")), &Some(b("20"))));
-    a.put("x", "-11");
-    assert!(lost(a.commit().await), "it saw k as it was before, and x was seen without it");
+async fn check_read_only_anomaly(client1: &Client, client2: &Client) {
+    let (t1, t2) = begin(client1, client2).await;
+    assert_eq!((value(&t1, "x").await, value(&t1, "k").await), ("10".into(), "10".into()));
+    t2.put("k", "20");
+    assert!(!is_conflict(t2.commit().await));
+    let read = client2.get_many(vec![b("x"), b("k")]).await.expect("both");
+    assert_eq!((&read[0].value, &read[1].value), (&Some(b("10")), &Some(b("20"))));
+    t1.put("x", "-11");
+    assert!(is_conflict(t1.commit().await), "it saw k as it was before, and x was seen without it");
 }
 
 #[tokio::test]
-async fn no_anomaly_gets_through() {
-    let town = town().await;
-    let (one, two) = (Client::new(town.connections(1), 1), Client::new(town.connections(2), 2));
-    let map = one.store().newest_map().await.expect("a map");
+async fn isolation_anomalies_are_prevented() {
+    let cluster = start_cluster().await;
+    let (client1, client2) =
+        (Client::new(cluster.connections(1), 1), Client::new(cluster.connections(2), 2));
+    let map = client1.store().latest_map().await.expect("a map");
     assert_ne!(map.owner(map.shard_of(&b("x"))), map.owner(map.shard_of(&b("k"))));
 
     // P4, lost update: both read x and write what follows from it.
-    let (a, b_) = begin(&one, &two).await;
-    assert_eq!((value(&a, "x").await, value(&b_, "x").await), ("10".into(), "10".into()));
-    a.put("x", "11");
-    b_.put("x", "11");
-    let ended = [lost(a.commit().await), lost(b_.commit().await)];
-    assert_eq!(ended, [false, true], "lost update");
+    let (t1, t2) = begin(&client1, &client2).await;
+    assert_eq!((value(&t1, "x").await, value(&t2, "x").await), ("10".into(), "10".into()));
+    t1.put("x", "11");
+    t2.put("x", "11");
+    let result = [is_conflict(t1.commit().await), is_conflict(t2.commit().await)];
+    assert_eq!(result, [false, true], "lost update");
 
     // G-single, read skew: one reads x, the other changes both, one reads k.
-    let (a, b_) = begin(&one, &two).await;
-    assert_eq!(value(&a, "x").await, "10");
-    b_.put("x", "12");
-    b_.put("k", "18");
-    assert!(!lost(b_.commit().await));
-    one.quiet().await;
-    two.quiet().await;
-    assert_eq!(value(&a, "k").await, "18");
-    assert!(lost(a.commit().await), "read skew, although it only looked");
+    let (t1, t2) = begin(&client1, &client2).await;
+    assert_eq!(value(&t1, "x").await, "10");
+    t2.put("x", "12");
+    t2.put("k", "18");
+    assert!(!is_conflict(t2.commit().await));
+    client1.drain().await;
+    client2.drain().await;
+    assert_eq!(value(&t1, "k").await, "18");
+    assert!(is_conflict(t1.commit().await), "read skew, although it only looked");
 
     // G-single with a dependent write: the same, and it writes because of what it saw.
-    let (a, b_) = begin(&one, &two).await;
-    assert_eq!(value(&a, "x").await, "10");
-    b_.put("x", "12");
-    assert!(!lost(b_.commit().await));
-    a.put("k", "because x is 10");
-    assert!(lost(a.commit().await), "read skew with a write");
+    let (t1, t2) = begin(&client1, &client2).await;
+    assert_eq!(value(&t1, "x").await, "10");
+    t2.put("x", "12");
+    assert!(!is_conflict(t2.commit().await));
+    t1.put("k", "because x is 10");
+    assert!(is_conflict(t1.commit().await), "read skew with a write");
 
     // PMP, a predicate in disguise: one sees that z is not there, the other makes it.
-    let (a, b_) = begin(&one, &two).await;
-    assert_eq!(value(&a, "z").await, "");
-    b_.put("z", "now");
-    assert!(!lost(b_.commit().await));
-    a.put("x", "z is not there");
-    assert!(lost(a.commit().await), "what was not there has come");
+    let (t1, t2) = begin(&client1, &client2).await;
+    assert_eq!(value(&t1, "z").await, "");
+    t2.put("z", "now");
+    assert!(!is_conflict(t2.commit().await));
+    t1.put("x", "z is not there");
+    assert!(is_conflict(t1.commit().await), "what was not there has come");
 
     // What came and went between a look and the commit has changed nothing: it can have been before.
-    fresh(&one).await;
-    let a = one.begin();
-    assert_eq!(value(&a, "z").await, "");
-    let comes_and_goes = [("z", Op::Put(b("here"))), ("z", Op::Delete)];
-    for (key, op) in comes_and_goes {
-        two.txn(Body::one(b(key), op)).await.expect("it comes, and goes");
+    reset_keys(&client1).await;
+    let t1 = client1.begin();
+    assert_eq!(value(&t1, "z").await, "");
+    let insert_then_delete = [("z", Op::Put(b("here"))), ("z", Op::Delete)];
+    for (key, op) in insert_then_delete {
+        client2.txn(MiniTransaction::single(b(key), op)).await.expect("it comes, and goes");
     }
-    a.put("x", "z was never there");
-    assert!(!lost(a.commit().await), "it is not there");
+    t1.put("x", "z was never there");
+    assert!(!is_conflict(t1.commit().await), "it is not there");
 
     // G2-item, write skew: each reads both and writes one.
-    let (a, b_) = begin(&one, &two).await;
-    for txn in [&a, &b_] {
+    let (t1, t2) = begin(&client1, &client2).await;
+    for txn in [&t1, &t2] {
         assert_eq!((value(txn, "x").await, value(txn, "k").await), ("10".into(), "10".into()));
     }
-    a.put("x", "0");
-    b_.put("k", "0");
-    let ended = [lost(a.commit().await), lost(b_.commit().await)];
-    assert_eq!(ended, [false, true], "write skew");
+    t1.put("x", "0");
+    t2.put("k", "0");
+    let result = [is_conflict(t1.commit().await), is_conflict(t2.commit().await)];
+    assert_eq!(result, [false, true], "write skew");
 
-    skewed_by_a_write(&one, &two).await;
-    seen_in_between(&one, &two).await;
-    first_come_first_served(&one, &two).await;
-    town.close().await;
+    check_read_skew_with_delete(&client1, &client2).await;
+    check_read_only_anomaly(&client1, &client2).await;
+    check_read_for_update(&client1, &client2).await;
+    cluster.shutdown().await;
 }

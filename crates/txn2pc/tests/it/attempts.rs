@@ -1,108 +1,130 @@
 //! A finished attempt stays finished, whichever of its requests arrives late.
 
-use shardkv::{Command, clerk::Parcel, command::Settle};
-use txn2pc::{AckAt, Birth, Body, Cond, Coordinator, Driven, Errand, Op, Outcome, ShardId};
+use shardkv::{Command, clerk::ShardRequest, command::Decision};
+use txn2pc::{
+    AckAt, Compare, Coordinator, MiniTransaction, Op, Outcome, OutgoingRequest, RequestDriver,
+    ShardId, StartTimestamp,
+};
 
 use crate::{
-    direct::{each, id},
-    stage::Stage,
-    town::b,
+    direct::{id, on_each_key},
+    harness::Harness,
+    test_cluster::b,
 };
 
 const KEYS: [&str; 2] = ["0a", "1b"];
 
-fn append(text: &str) -> Body {
-    each(&KEYS, Op::Append(b(text)))
+fn append(text: &str) -> MiniTransaction {
+    on_each_key(&KEYS, Op::Append(b(text)))
 }
 
 /// Runs an attempt, and delivers `late` before and after each of its requests. Returns its
 /// requests and its outcome.
-fn attempt(stage: &mut Stage, seq: u64, body: Body, late: &[Parcel]) -> (Vec<Parcel>, Outcome) {
-    let mut one = Coordinator::new(id(1, seq), Birth(1), body, stage.master.newest(), AckAt::Votes);
-    let (mut errands, mut sent) = (one.begin(&|shards| stage.sorted(shards)), Vec::new());
+fn attempt(
+    harness: &mut Harness,
+    seq: u64,
+    body: MiniTransaction,
+    late: &[ShardRequest],
+) -> (Vec<ShardRequest>, Outcome) {
+    let mut coordinator = Coordinator::new(
+        id(1, seq),
+        StartTimestamp(1),
+        body,
+        harness.master.latest(),
+        AckAt::Votes,
+    );
+    let (mut requests, mut sent) =
+        (coordinator.start(&|shards| harness.group_by_owner(shards)), Vec::new());
     loop {
-        late.iter().for_each(|parcel| drop(stage.bring(parcel.clone())));
-        if one.is_over() {
-            return (sent, one.outcome().expect("it has ended").clone());
+        late.iter().for_each(|request| drop(harness.route(request.clone())));
+        if coordinator.is_finished() {
+            return (sent, coordinator.outcome().expect("it has ended").clone());
         }
-        let Errand { no, parcel, .. } = errands.remove(0);
-        sent.push(parcel.clone());
-        let heard = stage.bring(parcel);
-        errands.extend(one.heard(no, heard, &|shards| stage.sorted(shards)));
+        let OutgoingRequest { request_id, request, .. } = requests.remove(0);
+        sent.push(request.clone());
+        let result = harness.route(request);
+        requests.extend(
+            coordinator.on_result(request_id, result, &|shards| harness.group_by_owner(shards)),
+        );
     }
 }
 
-fn assert_settled(stage: &Stage, value: &str) {
-    assert_eq!(KEYS.map(|key| stage.value(key)), [Some(b(value)), Some(b(value))]);
-    assert!(stage.groups.values().all(|group| group.prepared().is_empty()));
+fn assert_unlocked_with_value(harness: &Harness, value: &str) {
+    assert_eq!(KEYS.map(|key| harness.value(key)), [Some(b(value)), Some(b(value))]);
+    assert!(harness.groups.values().all(|group| group.prepared().is_empty()));
 }
 
 #[test]
-fn what_is_late_from_one_attempt_does_nothing_to_the_next() {
-    let mut stage = Stage::new(4, &[1, 2]);
-    let refused = Body { conds: vec![(b("0a"), Cond::Exists)], ..append("first") };
-    let (late, first) = attempt(&mut stage, 1, refused, &[]);
-    let (_, second) = attempt(&mut stage, 2, append("second"), &late);
+fn late_requests_do_not_affect_next_attempt() {
+    let mut harness = Harness::new(4, &[1, 2]);
+    let refused = MiniTransaction { compares: vec![(b("0a"), Compare::Exists)], ..append("first") };
+    let (late, first) = attempt(&mut harness, 1, refused, &[]);
+    let (_, second) = attempt(&mut harness, 2, append("second"), &late);
     assert!(matches!((first, second), (Outcome::Aborted(_), Outcome::Committed(_))));
-    assert_settled(&stage, "second");
+    assert_unlocked_with_value(&harness, "second");
 }
 
 #[test]
-fn letting_go_of_an_unknown_attempt_is_harmless() {
-    let mut stage = Stage::new(4, &[1, 2]);
-    attempt(&mut stage, 5, append("x"), &[]);
+fn decision_for_unknown_attempt_is_harmless() {
+    let mut harness = Harness::new(4, &[1, 2]);
+    attempt(&mut harness, 5, append("x"), &[]);
     let participants = [ShardId(0), ShardId(1)];
     for id in [id(1, 4), id(1, 5), id(1, 6), id(77, 1)] {
         for shard in participants {
-            for done in [false, true] {
-                let settle = Settle { id, shard, done, participants: participants.into() };
-                stage.bring(Parcel::Tell(vec![shard], Command::Settle(vec![settle])));
-                stage.bring(Parcel::Tell(vec![shard], Command::Forget(vec![(id, shard)])));
+            for commit in [false, true] {
+                let decision = Decision { id, shard, commit, participants: participants.into() };
+                harness.route(ShardRequest::Command(vec![shard], Command::Decide(vec![decision])));
+                harness
+                    .route(ShardRequest::Command(vec![shard], Command::Forget(vec![(id, shard)])));
             }
         }
     }
-    assert_settled(&stage, "x");
-    attempt(&mut stage, 7, append("y"), &[]);
-    assert_settled(&stage, "xy");
+    assert_unlocked_with_value(&harness, "x");
+    attempt(&mut harness, 7, append("y"), &[]);
+    assert_unlocked_with_value(&harness, "xy");
 }
 
 #[test]
-fn a_number_that_was_used_for_something_else_is_answered_as_before() {
-    let mut stage = Stage::new(4, &[1, 2]);
-    let (_, first) = attempt(&mut stage, 1, append("first"), &[]);
-    let (_, again) = attempt(&mut stage, 1, append("again"), &[]);
+fn reused_transaction_id_returns_original_outcome() {
+    let mut harness = Harness::new(4, &[1, 2]);
+    let (_, first) = attempt(&mut harness, 1, append("first"), &[]);
+    let (_, again) = attempt(&mut harness, 1, append("again"), &[]);
     assert!(matches!(first, Outcome::Committed(_)) && first == again, "{first:?} {again:?}");
-    let (_, alone) = attempt(&mut stage, 1, each(&["0a"], Op::Delete), &[]);
-    assert!(matches!(alone, Outcome::Committed(_)), "{alone:?}");
-    assert_settled(&stage, "first");
+    let (_, single_group) = attempt(&mut harness, 1, on_each_key(&["0a"], Op::Delete), &[]);
+    assert!(matches!(single_group, Outcome::Committed(_)), "{single_group:?}");
+    assert_unlocked_with_value(&harness, "first");
 }
 
 #[test]
-fn classic_commit_is_acknowledged_once_the_first_participant_has_logged_it() {
-    let mut stage = Stage::new(4, &[1, 2]);
-    let map = stage.master.newest();
-    let mut one = Coordinator::new(id(1, 1), Birth(1), append("x"), map, AckAt::HomeSettled);
-    let mut errands = one.begin(&|shards| stage.sorted(shards));
+fn classic_commit_is_acknowledged_after_decision_is_logged() {
+    let mut harness = Harness::new(4, &[1, 2]);
+    let map = harness.master.latest();
+    let mut coordinator =
+        Coordinator::new(id(1, 1), StartTimestamp(1), append("x"), map, AckAt::DecisionLogged);
+    let mut requests = coordinator.start(&|shards| harness.group_by_owner(shards));
     for (pending, acknowledged) in [(2, false), (1, false), (1, false), (1, true)] {
-        assert_eq!((errands.len(), one.outcome().is_some()), (pending, acknowledged));
-        let Errand { no, parcel, .. } = errands.remove(0);
-        let heard = stage.bring(parcel);
-        errands.extend(one.heard(no, heard, &|shards| stage.sorted(shards)));
+        assert_eq!((requests.len(), coordinator.outcome().is_some()), (pending, acknowledged));
+        let OutgoingRequest { request_id, request, .. } = requests.remove(0);
+        let result = harness.route(request);
+        requests.extend(
+            coordinator.on_result(request_id, result, &|shards| harness.group_by_owner(shards)),
+        );
     }
-    assert_settled(&stage, "x");
+    assert_unlocked_with_value(&harness, "x");
 }
 
 #[test]
-fn blocked_read_of_several_keys_asks_to_be_repeated_as_a_transaction() {
-    let mut stage = Stage::new(4, &[1, 2]);
-    let map = stage.master.newest().clone();
-    let mut writer = Coordinator::new(id(1, 1), Birth(1), append("x"), &map, AckAt::Votes);
-    for prepare in writer.begin(&|shards| stage.sorted(shards)) {
-        stage.bring(prepare.parcel);
+fn blocked_multi_key_read_reports_contention() {
+    let mut harness = Harness::new(4, &[1, 2]);
+    let map = harness.master.latest().clone();
+    let mut writer = Coordinator::new(id(1, 1), StartTimestamp(1), append("x"), &map, AckAt::Votes);
+    for prepare in writer.start(&|shards| harness.group_by_owner(shards)) {
+        harness.route(prepare.request);
     }
-    let mut read = txn2pc::Snapshot::new(vec![b("0a"), b("0c")], &map);
-    let Errand { no, parcel, .. } = read.begin(&|shards| stage.sorted(shards)).remove(0);
-    let heard = stage.bring(parcel);
-    read.heard(no, heard, &|shards| stage.sorted(shards));
-    assert_eq!(read.look(), Some(&txn2pc::Look::Restless));
+    let mut read = txn2pc::SnapshotRead::new(vec![b("0a"), b("0c")], &map);
+    let OutgoingRequest { request_id, request, .. } =
+        read.start(&|shards| harness.group_by_owner(shards)).remove(0);
+    let result = harness.route(request);
+    read.on_result(request_id, result, &|shards| harness.group_by_owner(shards));
+    assert_eq!(read.result(), Some(&txn2pc::SnapshotReadResult::Contended));
 }

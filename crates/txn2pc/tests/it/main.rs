@@ -7,29 +7,29 @@ mod attempts;
 
 mod direct;
 
-mod schedules;
+mod model_check;
 
 mod scripts;
 
-mod served;
+mod end_to_end;
 
 /// The same store that its own tests have.
-#[path = "../../../shardkv/tests/it/town.rs"]
+#[path = "../../../shardkv/tests/it/test_cluster.rs"]
 #[allow(dead_code, reason = "its own tests use the rest")]
-mod town;
+mod test_cluster;
 
-#[path = "../../../shardkv/tests/it/stage.rs"]
-mod stage;
+#[path = "../../../shardkv/tests/it/harness.rs"]
+mod harness;
 
-#[path = "../../examples/tour.rs"]
-mod tour;
+#[path = "../../examples/quickstart.rs"]
+mod quickstart;
 
 #[test]
-fn the_tour_runs() {
-    tour::main().expect("the tour succeeds");
+fn quickstart_runs() {
+    quickstart::main().expect("the quickstart succeeds");
 }
 
-sim::planted_bugs! {
+sim::mutants! {
     "schedules::resolver_races_with_the_coordinator" => [
         takes_absent_for_no,
         aborts_alone_after_a_yes,
@@ -37,7 +37,7 @@ sim::planted_bugs! {
     ],
     "schedules::participant_votes_no_and_the_client_moves_on" => [
         no_vote_not_recorded,
-        floor_lets_late_prepares_in,
+        accepts_closed_requests,
     ],
     "schedules::client_expires_and_is_forgotten" => [
         expiry_drops_finished_records,

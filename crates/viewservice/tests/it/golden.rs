@@ -6,17 +6,17 @@ use protocol::record::{decode, encode};
 use protocol::{NodeId, Rng};
 use sim::golden::Golden;
 use viewservice::{
-    Incarnation, Join, Joined, Member, Ping, Pong, Record, Refused, Reply, Request, Role, Safety,
-    Server, ServerStatus, Status, Stuck, View, ViewNum,
+    Incarnation, Join, JoinReply, Member, Outage, Ping, PingReply, Record, Reply, Request,
+    RequestError, Role, Server, ServerStatus, Status, View, ViewNum, ViewState,
 };
 
-pub(crate) const REFUSALS: [Refused; 6] = [
-    Refused::Unproven,
-    Refused::Superseded { by: Incarnation(300) },
-    Refused::Unknown,
-    Refused::Taken,
-    Refused::TooMany,
-    Refused::TooLong,
+pub(crate) const REQUEST_ERRORS: [RequestError; 6] = [
+    RequestError::NodeMismatch,
+    RequestError::Superseded { by: Incarnation(300) },
+    RequestError::NeverIssued,
+    RequestError::NodeIdInUse,
+    RequestError::TooManyServers,
+    RequestError::TooLarge,
 ];
 
 fn server(node: u16, incarnation: u64) -> Server {
@@ -28,29 +28,33 @@ fn view() -> View {
     View { number: ViewNum(300), primary: Some(server(1, 7)), backup: Some(server(2, 70_000)) }
 }
 
-fn alone() -> View {
+fn view_without_backup() -> View {
     View { number: ViewNum(1), primary: Some(server(1, 7)), backup: None }
 }
 
 #[test]
 fn golden_bytes_of_every_record() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/records.txt");
-    golden.about("a version byte, then the record");
-    let whole =
-        Safety { issued: Incarnation(70_000), view: view(), adopted: true, acknowledged: false };
+    golden.section("a version byte, then the record");
+    let state = ViewState {
+        last_incarnation: Incarnation(70_000),
+        view: view(),
+        is_adopted: true,
+        is_acknowledged: false,
+    };
     let values = [
-        Record::Issued(Incarnation(7)),
-        Record::Viewed(alone()),
-        Record::Viewed(view()),
-        Record::Acked { view: ViewNum(300), acknowledged: false },
-        Record::Acked { view: ViewNum(300), acknowledged: true },
-        Record::Checkpoint(Safety::default()),
-        Record::Checkpoint(whole),
+        Record::IncarnationIssued(Incarnation(7)),
+        Record::NewView(view_without_backup()),
+        Record::NewView(view()),
+        Record::ViewAdopted { view: ViewNum(300), is_acknowledged: false },
+        Record::ViewAdopted { view: ViewNum(300), is_acknowledged: true },
+        Record::Checkpoint(ViewState::default()),
+        Record::Checkpoint(state),
     ];
     let variants = sim::variants!(Record:
-        "issued" => Record::Issued(_),
-        "viewed" => Record::Viewed(_),
-        "acked" => Record::Acked { .. },
+        "issued" => Record::IncarnationIssued(_),
+        "viewed" => Record::NewView(_),
+        "acked" => Record::ViewAdopted { .. },
         "checkpoint" => Record::Checkpoint(_),
     );
     let bytes_of = |record: &Record| {
@@ -58,9 +62,8 @@ fn golden_bytes_of_every_record() {
         encode(record, &mut bytes);
         bytes
     };
-    golden
-        .hold_all(&values, variants, bytes_of, |bytes| decode::<Record>(bytes).expect("a record"));
-    golden.end();
+    golden.add_all(&values, variants, bytes_of, |bytes| decode::<Record>(bytes).expect("a record"));
+    golden.finish();
     for record in &values {
         let mut bytes = bytes_of(record);
         for end in 0..bytes.len() {
@@ -77,51 +80,51 @@ fn golden_bytes_of_every_record() {
 
 /// Spoilt bytes mean something else or nothing; they never hurt, and what they mean has one form.
 #[test]
-fn spoilt_records_are_read_or_refused() {
+fn corrupt_records_round_trip_or_fail_to_decode() {
     let mut rng = Rng::new(8117);
-    let mut sound = Vec::new();
-    encode(&Record::Viewed(view()), &mut sound);
-    let mut meant = 0;
+    let mut valid = Vec::new();
+    encode(&Record::NewView(view()), &mut valid);
+    let mut decoded = 0;
     for _ in 0..100_000 {
-        let mut bytes = sound.clone();
+        let mut bytes = valid.clone();
         for _ in 0..=rng.below(3) {
-            let at = rng.below(bytes.len() as u64) as usize;
-            bytes[at] = rng.next_u64() as u8;
+            let index = rng.below(bytes.len() as u64) as usize;
+            bytes[index] = rng.next_u64() as u8;
         }
         if rng.chance(100) {
             bytes.truncate(rng.range(1, bytes.len() as u64) as usize);
         }
         if let Ok(record) = decode::<Record>(&bytes) {
-            let mut again = Vec::new();
-            encode(&record, &mut again);
-            assert_eq!(decode::<Record>(&again).expect("its own bytes"), record);
-            meant += 1;
+            let mut reencoded = Vec::new();
+            encode(&record, &mut reencoded);
+            assert_eq!(decode::<Record>(&reencoded).expect("its own bytes"), record);
+            decoded += 1;
         }
     }
-    assert!(meant > 1_000, "most changes of a letter in an address mean another address");
+    assert!(decoded > 1_000, "most changes of a letter in an address mean another address");
 }
 
 #[test]
 fn golden_bytes_of_every_message() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/calls.txt");
-    let quiet = Ping {
+    let minimal = Ping {
         server: server(2, 70_000),
         view: ViewNum(0),
-        installed: false,
-        heir: Vec::new(),
-        lost_backup: false,
+        is_backup_synced: false,
+        inherited: Vec::new(),
+        is_backup_lost: false,
     };
     let full = Ping {
         view: ViewNum(300),
-        installed: true,
-        heir: vec![Incarnation(3), Incarnation(400)],
-        lost_backup: true,
-        ..quiet.clone()
+        is_backup_synced: true,
+        inherited: vec![Incarnation(3), Incarnation(400)],
+        is_backup_lost: true,
+        ..minimal.clone()
     };
-    golden.about("requests");
+    golden.section("requests");
     let requests = [
         Request::Join(Join { node: NodeId(2) }),
-        Request::Ping(quiet),
+        Request::Ping(minimal),
         Request::Ping(full),
         Request::Get,
         Request::Status,
@@ -132,55 +135,70 @@ fn golden_bytes_of_every_message() {
         "get" => Request::Get,
         "status" => Request::Status,
     );
-    golden.hold_messages(&requests, variants);
-    golden.about("replies");
+    golden.add_messages(&requests, variants);
+    golden.section("replies");
     let variants = sim::variants!(Reply:
-        "joined" => Reply::Joined(Ok(_)),
-        "not joined" => Reply::Joined(Err(_)),
-        "pong" => Reply::Pong(Ok(_)),
-        "no pong" => Reply::Pong(Err(_)),
+        "joined" => Reply::Join(Ok(_)),
+        "not joined" => Reply::Join(Err(_)),
+        "pong" => Reply::Ping(Ok(_)),
+        "no pong" => Reply::Ping(Err(_)),
         "view" => Reply::View(_),
         "world" => Reply::Status(_),
     );
-    golden.hold_messages(&replies(), variants);
-    golden.end();
+    golden.add_messages(&replies(), variants);
+    golden.finish();
 }
 
-fn status(stuck: Option<Stuck>) -> Reply {
-    let silent = Duration::from_millis(1_500);
-    let heard = ServerStatus {
+fn status(outage: Option<Outage>) -> Reply {
+    let since_last_ping = Duration::from_millis(1_500);
+    let primary = ServerStatus {
         server: server(1, 7),
-        silent,
-        pinged: Some(ViewNum(300)),
+        since_last_ping,
+        reported_view: Some(ViewNum(300)),
         role: Role::Primary,
     };
-    let unheard =
-        ServerStatus { server: server(2, 70_000), silent, pinged: None, role: Role::Backup };
-    let idle = ServerStatus { server: server(3, 9), silent, pinged: None, role: Role::Idle };
+    let backup = ServerStatus {
+        server: server(2, 70_000),
+        since_last_ping,
+        reported_view: None,
+        role: Role::Backup,
+    };
+    let idle = ServerStatus {
+        server: server(3, 9),
+        since_last_ping,
+        reported_view: None,
+        role: Role::Idle,
+    };
     Reply::Status(Status {
         view: view(),
-        adopted: true,
-        acknowledged: true,
-        since: Duration::new(3, 5),
-        issued: Incarnation(70_001),
-        servers: vec![heard, unheard, idle],
-        stuck,
+        is_adopted: true,
+        is_acknowledged: true,
+        view_age: Duration::new(3, 5),
+        last_incarnation: Incarnation(70_001),
+        servers: vec![primary, backup, idle],
+        outage,
     })
 }
 
 fn replies() -> Vec<Reply> {
     let (view_num, primary) = (ViewNum(300), server(1, 7));
     let unacknowledged =
-        Stuck::Unacknowledged { view: view_num, primary: primary.clone(), empty: true };
-    let deserted =
-        Stuck::Deserted { view: view_num, primary, backup: Some(server(2, 9)), empty: false };
+        Outage::Unacknowledged { view: view_num, primary: primary.clone(), has_lost_state: true };
+    let no_live_backup = Outage::NoLiveBackup {
+        view: view_num,
+        primary,
+        backup: Some(server(2, 9)),
+        has_lost_state: false,
+    };
     let mut replies = vec![
-        Reply::Joined(Ok(Joined { incarnation: Incarnation(300) })),
-        Reply::Joined(Err(Refused::Taken)),
-        Reply::Pong(Ok(Pong { view: view() })),
+        Reply::Join(Ok(JoinReply { incarnation: Incarnation(300) })),
+        Reply::Join(Err(RequestError::NodeIdInUse)),
+        Reply::Ping(Ok(PingReply { view: view() })),
     ];
-    replies.extend(REFUSALS.map(|refused| Reply::Pong(Err(refused))));
-    replies.push(Reply::View(alone()));
-    replies.extend([None, Some(Stuck::Nobody), Some(unacknowledged), Some(deserted)].map(status));
+    replies.extend(REQUEST_ERRORS.map(|error| Reply::Ping(Err(error))));
+    replies.push(Reply::View(view_without_backup()));
+    replies.extend(
+        [None, Some(Outage::NoServers), Some(unacknowledged), Some(no_live_backup)].map(status),
+    );
     replies
 }

@@ -3,18 +3,18 @@
 
 mod checkpoints;
 mod golden;
-mod hostile;
-mod node;
+mod harness;
+mod invalid_messages;
+mod model_check;
 mod pinger;
 mod scenarios;
-mod scene;
 mod scripts;
-mod search;
+mod server;
 
-#[path = "../../examples/tour.rs"]
-mod tour;
+#[path = "../../examples/quickstart.rs"]
+mod quickstart;
 
 #[test]
-fn tour_runs() {
-    tour::main();
+fn quickstart_runs() {
+    quickstart::main();
 }

@@ -5,84 +5,87 @@
 use std::io;
 
 use super::Writer;
-use crate::format::{Kind, RECORD_HEADER, RecordHeader, SEGMENT_HEADER};
+use crate::format::{RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN};
 
 impl Writer {
     /// Frees what is free, and copies forward while there are too many segments and copying pays.
     pub(super) fn reclaim(&mut self) -> io::Result<()> {
-        self.free();
+        self.release_unneeded_segments();
         // At most one copy for each segment there was: more would only chase its own tail.
-        for _ in 0..self.live.len() {
-            if self.live.len() <= self.config.max_segments || !self.pays() {
+        for _ in 0..self.segments.len() {
+            if self.segments.len() <= self.config.max_segments || !self.is_worth_compacting() {
                 break;
             }
-            self.copy_oldest()?;
-            self.free();
+            self.compact_oldest_segment()?;
+            self.release_unneeded_segments();
         }
         Ok(())
     }
 
     /// Gives back the oldest segments while nobody needs a record in them. What nobody needs is
     /// judged by the keeps that the log itself says durably, never by those in memory.
-    fn free(&mut self) {
-        while self.live.len() > 1 {
+    fn release_unneeded_segments(&mut self) {
+        while self.segments.len() > 1 {
             let streams = &self.streams;
-            let oldest = &self.live[0];
-            let needed = |(stream, highest): (&u32, &u64)| {
-                streams[*stream as usize].durable_keep <= *highest
+            let oldest = &self.segments[0];
+            let is_needed = |(stream, highest): (&u32, &u64)| {
+                streams[*stream as usize].durable_first_needed <= *highest
             };
-            if oldest.highest.iter().any(needed) {
+            if oldest.highest_lsns.iter().any(is_needed) {
                 break;
             }
-            if let Some(old) = self.live.pop_front() {
-                self.shelf.give_back(old.number, old.len, old.file);
+            if let Some(old) = self.segments.pop_front() {
+                self.pool.release(old.number, old.len, old.file);
             }
         }
     }
 
     /// Whether less than half of what the segments hold is alive: then each copy frees more than
     /// it fills. Otherwise the log is simply that long.
-    fn pays(&self) -> bool {
-        let alive: u64 = self
+    fn is_worth_compacting(&self) -> bool {
+        let live_bytes: u64 = self
             .streams
             .iter()
-            .map(|s| s.live_bytes + (s.lengths.len() * (RECORD_HEADER + 8)) as u64)
+            .map(|s| s.live_bytes + (s.lengths.len() * (RECORD_HEADER_LEN + 8)) as u64)
             .sum();
-        alive * 2 < self.live.iter().map(|live| live.len - SEGMENT_HEADER as u64).sum::<u64>()
+        live_bytes * 2
+            < self.segments.iter().map(|live| live.len - SEGMENT_HEADER_LEN as u64).sum::<u64>()
     }
 
     /// Writes every live record of the oldest segment again. On replay the last copy counts.
-    fn copy_oldest(&mut self) -> io::Result<()> {
-        let oldest = &self.live[0];
-        let (number, file, end) = (oldest.number, oldest.file.clone(), self.live[1].first);
-        let mut position = oldest.first;
-        let highest = oldest.highest.clone();
+    fn compact_oldest_segment(&mut self) -> io::Result<()> {
+        let oldest = &self.segments[0];
+        let (number, file, end) =
+            (oldest.number, oldest.file.clone(), self.segments[1].first_position);
+        let mut position = oldest.first_position;
+        let highest_lsns = oldest.highest_lsns.clone();
         let mut bytes = vec![0; oldest.len as usize];
         file.read_at(0, &mut bytes)?;
-        let mut offset = SEGMENT_HEADER;
+        let mut offset = SEGMENT_HEADER_LEN;
         while position < end {
-            let rest = &bytes[offset..];
-            let Some((header, _)) = RecordHeader::decode(rest)
+            let remaining = &bytes[offset..];
+            let Some((header, _)) = RecordHeader::decode(remaining)
                 .filter(|(header, _)| (header.segment, header.position) == (number, position))
             else {
-                return Err(Self::spoilt(number));
+                return Err(Self::corrupt_segment(number));
             };
-            let frame = rest.get(..header.frame()).ok_or_else(|| Self::spoilt(number))?;
-            let alive = header.kind == Kind::Data
-                && highest.contains_key(&header.stream)
-                && self.streams[header.stream as usize].keep <= header.lsn;
-            if alive {
-                if crc32c::crc32c(&frame[RECORD_HEADER..]) != header.payload_crc {
-                    return Err(Self::spoilt(number));
+            let frame =
+                remaining.get(..header.frame_len()).ok_or_else(|| Self::corrupt_segment(number))?;
+            let is_live = header.kind == RecordKind::Data
+                && highest_lsns.contains_key(&header.stream)
+                && self.streams[header.stream as usize].first_needed <= header.lsn;
+            if is_live {
+                if crc32c::crc32c(&frame[RECORD_HEADER_LEN..]) != header.payload_crc {
+                    return Err(Self::corrupt_segment(number));
                 }
-                self.add(Kind::Data, header.stream, header.lsn, frame, header.len)?;
+                self.buffer_record(RecordKind::Data, header.stream, header.lsn, frame, header.len)?;
             }
             offset += frame.len();
             position += 1;
         }
-        self.log_keeps()?;
+        self.buffer_truncations()?;
         self.flush()?;
-        self.live[0].highest.clear();
+        self.segments[0].highest_lsns.clear();
         Ok(())
     }
 }

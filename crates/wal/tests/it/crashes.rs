@@ -3,27 +3,27 @@
 use std::io;
 
 use protocol::{Log, Lsn, Rng};
-use wal::simdisk::{Call, Fault, Trouble};
-use wal::suite::await_durable;
-use wal::survey::read_records;
-use wal::{FileLog, Recovered, SimDisk, StreamId, Wal};
+use wal::conformance::await_durable;
+use wal::inspect::read_records;
+use wal::sim_disk::{DiskOp, Fault, FaultKind};
+use wal::{FileLog, RecoveredStream, SimDisk, StreamId, Wal};
 
-use super::{open_sim, tiny, try_open_sim};
-use Step::{Forget, Large, Push, Reopen, Rotate, Small};
+use super::{open_sim, tiny_config, try_open_sim};
+use Step::{AppendLarge, AppendSmall, Reopen, Rotate, Submit, Truncate};
 
 /// One step of a workload.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     /// Appends a record of a few bytes to stream 0.
-    Small,
+    AppendSmall,
     /// Appends a record of several sectors to stream 1.
-    Large,
+    AppendLarge,
     /// Pushes both streams and waits until they are durable.
-    Push,
+    Submit,
     /// Begins a new segment.
     Rotate,
     /// The stream forgets all durable records but the last.
-    Forget(usize),
+    Truncate(usize),
     /// Restarts the process without a power cut.
     Reopen,
 }
@@ -32,23 +32,27 @@ enum Step {
 #[derive(Clone, Default)]
 pub(super) struct Model {
     /// Every record that was pushed.
-    pub(super) pushed: Vec<Vec<u8>>,
+    pub(super) submitted: Vec<Vec<u8>>,
     /// How many of them must survive.
     pub(super) durable: u64,
     /// Records below this one may be gone.
-    pub(super) keep: u64,
+    pub(super) first_needed: u64,
 }
 
 /// Asserts that the recovered streams agree with their models.
-pub(super) fn check(recovered: &[Recovered], models: &[Model]) {
+pub(super) fn assert_matches_models(recovered: &[RecoveredStream], models: &[Model]) {
     assert!(recovered.iter().all(|found| (found.stream.0 as usize) < models.len()));
-    for (id, Model { pushed, durable, keep }) in (0..).zip(models) {
+    for (id, Model { submitted, durable, first_needed }) in (0..).zip(models) {
         let found = recovered.iter().find(|found| found.stream == StreamId(id));
-        let (first, records) = found.map_or((1, &[][..]), |found| (found.first.0, &found.records));
+        let (first, records) =
+            found.map_or((1, &[][..]), |found| (found.first_lsn.0, &found.records));
         let last = first + records.len() as u64 - 1;
         assert!(last >= *durable, "stream {id}: {durable} records were durable, {last} came back");
-        assert!(first <= 1.max(*keep), "stream {id} begins at {first}, but {keep} was kept");
-        let written = pushed.get(first as usize - 1..last as usize);
+        assert!(
+            first <= 1.max(*first_needed),
+            "stream {id} begins at {first}, but {first_needed} was kept"
+        );
+        let written = submitted.get(first as usize - 1..last as usize);
         assert!(written == Some(records), "stream {id} has records that were never written");
     }
 }
@@ -67,19 +71,23 @@ struct Workload {
 impl Workload {
     fn new() -> Self {
         let mut workload = Self::default();
-        drop(open_sim(&workload.disk, tiny()));
+        drop(open_sim(&workload.disk, tiny_config()));
         workload.reopen();
         workload
     }
 
     fn reopen(&mut self) {
         (self.wal, self.logs, self.queued) = Default::default();
-        let (wal, recovered) = try_open_sim(&self.disk, tiny()).expect("a crash is no corruption");
-        check(&recovered, &self.models);
+        let (wal, recovered) =
+            try_open_sim(&self.disk, tiny_config()).expect("a crash is no corruption");
+        assert_matches_models(&recovered, &self.models);
         for (id, model) in (0..).map(StreamId).zip(&mut self.models) {
             // What was recovered must survive from now on, and the rest is gone for good.
-            model.durable = recovered.iter().find(|it| it.stream == id).map_or(0, |it| it.last().0);
-            model.pushed.truncate(model.durable as usize);
+            model.durable = recovered
+                .iter()
+                .find(|found| found.stream == id)
+                .map_or(0, |found| found.last_lsn().0);
+            model.submitted.truncate(model.durable as usize);
             self.logs.push(wal.stream(id));
         }
         self.wal = Some(wal);
@@ -95,23 +103,23 @@ impl Workload {
 
     fn step(&mut self, step: Step) -> io::Result<()> {
         match step {
-            Small => self.append(0, 20),
-            Large => self.append(1, 1500),
-            Push => {
+            AppendSmall => self.append(0, 20),
+            AppendLarge => self.append(1, 1500),
+            Submit => {
                 for (id, model) in self.models.iter_mut().enumerate() {
                     if !self.queued[id].is_empty() {
-                        model.pushed.append(&mut self.queued[id]);
-                        self.logs[id].push();
-                        let count = Lsn(model.pushed.len() as u64);
+                        model.submitted.append(&mut self.queued[id]);
+                        self.logs[id].submit();
+                        let count = Lsn(model.submitted.len() as u64);
                         model.durable = await_durable(&mut self.logs[id], count)?.0;
                     }
                 }
             }
             Rotate => self.wal.iter().for_each(Wal::rotate),
-            Forget(id) => {
-                self.models[id].keep = self.models[id].durable.max(1);
-                self.logs[id].forget(Lsn(self.models[id].keep));
-                self.wal.iter().for_each(Wal::settle);
+            Truncate(id) => {
+                self.models[id].first_needed = self.models[id].durable.max(1);
+                self.logs[id].truncate_prefix(Lsn(self.models[id].first_needed));
+                self.wal.iter().for_each(Wal::flush_mark);
             }
             Reopen => self.reopen(),
         }
@@ -122,9 +130,9 @@ impl Workload {
         steps.iter().for_each(|step| self.step(*step).expect("no fault"));
     }
 
-    /// Runs `step` and checks up to `bound` crash images after each of its changes to the disk. On
+    /// Runs `step` and checks up to `max_images` crash images after each of its changes to the disk. On
     /// one image in sixteen, recovery is crashed too. Returns the number of images.
-    fn crash_during(&mut self, step: Step, bound: usize, rng: &mut Rng) -> u64 {
+    fn crash_during(&mut self, step: Step, max_images: usize, rng: &mut Rng) -> u64 {
         let before = self.models.clone();
         self.disk.start_trace();
         self.run(&[step]);
@@ -132,24 +140,25 @@ impl Workload {
         let during =
             [0, 1].map(|id| Model { durable: before[id].durable, ..self.models[id].clone() });
         let mut images = 0;
-        trace.walk(0, bound, &mut Rng::new(rng.next_u64()), |point, image| {
+        trace.for_each_crash_image(0, max_images, &mut Rng::new(rng.next_u64()), |point, image| {
             let models = if point == trace.len() { &self.models } else { &during };
-            check(&read_records(image).expect("a crash is no corruption"), models);
-            images += 1 + if rng.below(16) == 0 { crash_recovery(image, models, rng) } else { 0 };
+            assert_matches_models(&read_records(image).expect("a crash is no corruption"), models);
+            images +=
+                1 + if rng.below(16) == 0 { crash_during_recovery(image, models, rng) } else { 0 };
         });
         images
     }
 }
 
 /// Opens the log on a crash image and crashes again after each change that this makes.
-fn crash_recovery(image: &SimDisk, models: &[Model], rng: &mut Rng) -> u64 {
+fn crash_during_recovery(image: &SimDisk, models: &[Model], rng: &mut Rng) -> u64 {
     image.start_trace();
-    let (_wal, recovered) = try_open_sim(image, tiny()).expect("a crash is no corruption");
-    check(&recovered, models);
+    let (_wal, recovered) = try_open_sim(image, tiny_config()).expect("a crash is no corruption");
+    assert_matches_models(&recovered, models);
     let (trace, mut images) = (image.take_trace().expect("a recording"), 0);
-    trace.walk(1, 2, rng, |point, again| {
-        let found = read_records(again).expect("a second crash is no corruption");
-        check(&found, models);
+    trace.for_each_crash_image(1, 2, rng, |point, second_image| {
+        let found = read_records(second_image).expect("a second crash is no corruption");
+        assert_matches_models(&found, models);
         // Once opening has returned, the owner may have acted on its result.
         assert!(point < trace.len() || found == recovered, "a second crash changed the result");
         images += 1;
@@ -159,29 +168,32 @@ fn crash_recovery(image: &SimDisk, models: &[Model], rng: &mut Rng) -> u64 {
 
 #[test]
 fn every_small_workload_survives_every_crash() {
-    const STEPS: [Step; 6] = [Small, Large, Push, Rotate, Forget(0), Reopen];
-    let (longest, bound, least) = if sim::is_soak() { (4, 24, 100_000) } else { (3, 6, 5_000) };
+    const STEPS: [Step; 6] = [AppendSmall, AppendLarge, Submit, Rotate, Truncate(0), Reopen];
+    let (max_steps, max_images, min_images) =
+        if sim::is_soak() { (4, 24, 100_000) } else { (3, 6, 5_000) };
     let (mut rng, mut images) = (Rng::new(0), 0);
-    for length in 1..=longest {
+    for length in 1..=max_steps {
         for number in 0..STEPS.len().pow(length) {
-            let step = |at| STEPS[number / STEPS.len().pow(at) % STEPS.len()];
+            let step = |index| STEPS[number / STEPS.len().pow(index) % STEPS.len()];
             let earlier: Vec<Step> = (1..length).map(step).collect();
             println!("{earlier:?}, then a crash during {:?}", step(0));
             let mut workload = Workload::new();
-            workload.run(&[Small, Large, Push]);
+            workload.run(&[AppendSmall, AppendLarge, Submit]);
             workload.run(&earlier);
-            images += workload.crash_during(step(0), bound, &mut rng);
+            images += workload.crash_during(step(0), max_images, &mut rng);
         }
     }
-    assert!(images >= least, "only {images} images");
+    assert!(images >= min_images, "only {images} images");
 }
 
 #[test]
-fn rotation_recycling_and_copying_forward_survive_every_crash() {
+fn rotation_recycling_and_compaction_survive_every_crash() {
     sim::seeds(1, |seed| {
         let (mut workload, mut rng) = (Workload::new(), Rng::new(seed));
-        workload.run(&[Small, Push]);
-        for step in [Large, Push, Large, Push, Large, Push, Forget(1)].repeat(15) {
+        workload.run(&[AppendSmall, Submit]);
+        for step in
+            [AppendLarge, Submit, AppendLarge, Submit, AppendLarge, Submit, Truncate(1)].repeat(15)
+        {
             workload.crash_during(step, 6, &mut rng);
         }
         let segments = workload.wal.expect("open").stats().segments;
@@ -191,20 +203,22 @@ fn rotation_recycling_and_copying_forward_survive_every_crash() {
 
 /// The pages of a failed sync look clean, so a second sync succeeds without writing them.
 #[test]
-fn a_failed_sync_is_never_believed() {
+fn failed_sync_is_never_reported_durable() {
     sim::seeds(8, |seed| {
         for after in 0..24 {
             let mut workload = Workload::new();
-            let (call, trouble) = (Some(Call::Sync), Trouble::Eio);
-            workload.disk.fail(Fault { call, after, trouble, forever: false });
+            let (op, kind) = (Some(DiskOp::Sync), FaultKind::Eio);
+            workload.disk.inject_fault(Fault { op, after, kind, is_permanent: false });
             let mut has_failed = false;
-            for step in [Small, Push, Large, Push, Rotate, Small, Push].repeat(4) {
+            for step in
+                [AppendSmall, Submit, AppendLarge, Submit, Rotate, AppendSmall, Submit].repeat(4)
+            {
                 let durable = |it: &Workload| it.models[0].durable + it.models[1].durable;
                 let before = durable(&workload);
                 has_failed |= workload.step(step).is_err();
                 assert!(!has_failed || durable(&workload) == before, "a failed log reported again");
             }
-            workload.disk.heal();
+            workload.disk.clear_faults();
             if has_failed && seed % 2 == 0 {
                 workload.reopen();
             }
@@ -216,14 +230,14 @@ fn a_failed_sync_is_never_believed() {
 
 /// All records have one size, so an old record lies exactly where the next one would be.
 #[test]
-fn old_records_of_a_reused_segment_are_ignored() {
+fn stale_records_in_recycled_segment_are_ignored() {
     let mut workload = Workload::new();
     for round in 0..200u64 {
         workload.append(0, 200);
-        workload.run(&[Push]);
-        workload.models[0].keep = round.saturating_sub(5).max(1);
-        workload.logs[0].forget(Lsn(workload.models[0].keep));
-        let opened = try_open_sim(&workload.disk.image(round), tiny());
-        check(&opened.expect("a crash is no corruption").1, &workload.models);
+        workload.run(&[Submit]);
+        workload.models[0].first_needed = round.saturating_sub(5).max(1);
+        workload.logs[0].truncate_prefix(Lsn(workload.models[0].first_needed));
+        let opened = try_open_sim(&workload.disk.crash_image(round), tiny_config());
+        assert_matches_models(&opened.expect("a crash is no corruption").1, &workload.models);
     }
 }

@@ -3,134 +3,142 @@
 use std::sync::Arc;
 
 use protocol::{Log, Lsn};
-use wal::simdisk::{Call, Fault, Trouble};
-use wal::suite::await_durable;
-use wal::{SimDisk, Snapshots, StreamId, Verdict, verify};
+use wal::conformance::await_durable;
+use wal::sim_disk::{DiskOp, Fault, FaultKind};
+use wal::{SimDisk, SnapshotStore, StreamId, Verdict, verify};
 
-use super::{inline, open_sim, snapshot_image, try_open_sim};
+use super::{inline_config, open_sim, snapshot_image, try_open_sim};
 
-const CALLS: [Option<Call>; 10] = [
+const FAULT_TARGETS: [Option<DiskOp>; 10] = [
     None,
-    Some(Call::List),
-    Some(Call::Open),
-    Some(Call::Create),
-    Some(Call::Read),
-    Some(Call::Write),
-    Some(Call::Sync),
-    Some(Call::Rename),
-    Some(Call::Remove),
-    Some(Call::SyncDir),
+    Some(DiskOp::List),
+    Some(DiskOp::Open),
+    Some(DiskOp::Create),
+    Some(DiskOp::Read),
+    Some(DiskOp::Write),
+    Some(DiskOp::Sync),
+    Some(DiskOp::Rename),
+    Some(DiskOp::Remove),
+    Some(DiskOp::SyncDir),
 ];
 
 /// What a workload was told.
 #[derive(Default)]
-struct Told {
+struct Observed {
     /// Records handed over and reported durable, of each stream.
-    handed: [u64; 2],
+    submitted: [u64; 2],
     durable: [u64; 2],
     /// The newest snapshot that was reported saved.
     snapshot: u64,
     /// Whether anything failed.
-    failed: bool,
+    has_failed: bool,
 }
 
 /// Two lives of two streams: records, segments, forgetting, snapshots. A log that has failed is
 /// tried on, and must refuse.
-fn workload(disk: &SimDisk) -> Told {
-    let mut told = Told::default();
-    let snapshots = Snapshots::new(Arc::new(disk.clone()));
+fn run_workload(disk: &SimDisk) -> Observed {
+    let mut observed = Observed::default();
+    let snapshots = SnapshotStore::new(Arc::new(disk.clone()));
     for _ in 0..2 {
-        let Ok((wal, _)) = try_open_sim(disk, inline()) else {
-            told.failed = true;
+        let Ok((wal, _)) = try_open_sim(disk, inline_config()) else {
+            observed.has_failed = true;
             continue;
         };
         let mut logs = [wal.stream(StreamId(0)), wal.stream(StreamId(1))];
         // What a life finds is where it goes on.
-        told.handed = told.durable;
-        let mut poisoned = false;
+        observed.submitted = observed.durable;
+        let mut is_poisoned = false;
         for round in 0..14u64 {
             for (id, log) in logs.iter_mut().enumerate() {
-                told.handed[id] += 1;
-                log.append(&vec![told.handed[id] as u8; 600 + 500 * id]);
-                log.push();
-                match await_durable(log, Lsn(told.handed[id])) {
+                observed.submitted[id] += 1;
+                log.append(&vec![observed.submitted[id] as u8; 600 + 500 * id]);
+                log.submit();
+                match await_durable(log, Lsn(observed.submitted[id])) {
                     Ok(durable) => {
-                        assert!(!poisoned, "a log that had failed reported again");
-                        told.durable[id] = durable.0;
+                        assert!(!is_poisoned, "a log that had failed reported again");
+                        observed.durable[id] = durable.0;
                     }
-                    Err(_) => (poisoned, told.failed) = (true, true),
+                    Err(_) => (is_poisoned, observed.has_failed) = (true, true),
                 }
-                log.forget(Lsn(told.durable[id].saturating_sub(3).max(1)));
+                log.truncate_prefix(Lsn(observed.durable[id].saturating_sub(3).max(1)));
             }
-            if round % 5 == 4 && !poisoned {
+            if round % 5 == 4 && !is_poisoned {
                 wal.rotate();
-                wal.settle();
-                let index = told.durable[0];
+                wal.flush_mark();
+                let index = observed.durable[0];
                 let saved = snapshots.save(StreamId(0), index, snapshot_image(index));
                 match saved.is_ok() {
-                    true => told.snapshot = index,
-                    false => told.failed = true,
+                    true => observed.snapshot = index,
+                    false => observed.has_failed = true,
                 }
                 // An old snapshot that stays is no loss.
-                told.failed |= snapshots.remove_below(StreamId(0), told.snapshot).is_err();
+                observed.has_failed |=
+                    snapshots.remove_below(StreamId(0), observed.snapshot).is_err();
             }
-            if poisoned {
-                return told;
+            if is_poisoned {
+                return observed;
             }
         }
     }
-    told
+    observed
 }
 
-fn recovered_right(disk: &SimDisk, told: &Told, case: &str) {
-    let (wal, recovered) = open_sim(disk, inline());
+fn assert_recovers(disk: &SimDisk, observed: &Observed, case: &str) {
+    let (wal, recovered) = open_sim(disk, inline_config());
     for id in 0..2 {
         let found = recovered.iter().find(|found| found.stream.0 as usize == id);
-        let (first, last) = found.map_or((1, 0), |found| (found.first.0, found.last().0));
-        let (durable, handed) = (told.durable[id], told.handed[id]);
-        assert!(durable <= last && last <= handed, "{case}: {durable} <= {last} <= {handed}");
+        let (first, last) = found.map_or((1, 0), |found| (found.first_lsn.0, found.last_lsn().0));
+        let (durable, submitted) = (observed.durable[id], observed.submitted[id]);
+        assert!(durable <= last && last <= submitted, "{case}: {durable} <= {last} <= {submitted}");
         assert!(first <= durable.saturating_sub(3).max(1), "{case}: begins at {first}");
         for (lsn, record) in (first..).zip(found.iter().flat_map(|found| &found.records)) {
             assert_eq!(*record, vec![lsn as u8; 600 + 500 * id], "{case}");
         }
     }
-    let newest = Snapshots::new(Arc::new(disk.clone())).newest(StreamId(0)).expect("no fault");
-    let there = newest.found.map_or(0, |(snapshot, payload)| {
+    let newest = SnapshotStore::new(Arc::new(disk.clone())).newest(StreamId(0)).expect("no fault");
+    let recovered_index = newest.snapshot.map_or(0, |(snapshot, payload)| {
         assert_eq!(payload, snapshot_image(snapshot.index), "{case}");
         snapshot.index
     });
-    assert!(there >= told.snapshot, "{case}: snapshot {} was saved", told.snapshot);
+    assert!(
+        recovered_index >= observed.snapshot,
+        "{case}: snapshot {} was saved",
+        observed.snapshot
+    );
     drop(wal);
     assert_eq!(verify(disk).expect("readable").verdict, Verdict::Clean, "{case}");
 }
 
 /// The n-th call of each kind fails in each way, for every n until the workload ends untouched.
 #[test]
-fn each_kind_of_call_that_fails_in_each_way_loses_nothing() {
+fn no_disk_error_loses_durable_data() {
     let (mut cases, mut failed) = (0u64, 0u64);
     // `None` already fails each call once. The others add a lasting failure of one kind of call.
-    for call in CALLS.into_iter().filter(|call| call.is_none() || sim::is_soak()) {
-        for trouble in [Trouble::Eio, Trouble::Enospc, Trouble::Short] {
-            for forever in [false, true] {
+    for op in FAULT_TARGETS.into_iter().filter(|op| op.is_none() || sim::is_soak()) {
+        for kind in [FaultKind::Eio, FaultKind::Enospc, FaultKind::ShortWrite] {
+            for is_permanent in [false, true] {
                 for after in 0.. {
                     let disk = SimDisk::new();
-                    drop(open_sim(&disk, inline()));
-                    disk.fail(Fault { call, after, trouble, forever });
-                    let told = workload(&disk);
-                    let met = disk.met();
-                    let case = format!("{call:?} {after} {trouble:?} forever {forever}");
-                    disk.heal();
+                    drop(open_sim(&disk, inline_config()));
+                    disk.inject_fault(Fault { op, after, kind, is_permanent });
+                    let observed = run_workload(&disk);
+                    let has_fault_fired = disk.has_fault_fired();
+                    let case = format!("{op:?} {after} {kind:?} forever {is_permanent}");
+                    disk.clear_faults();
                     // Half of the cases, the process comes back without a power cut first.
                     if after % 2 == 1 {
-                        recovered_right(&disk, &told, &case);
+                        assert_recovers(&disk, &observed, &case);
                     }
                     disk.crash(after);
-                    recovered_right(&disk, &told, &case);
+                    assert_recovers(&disk, &observed, &case);
                     cases += 1;
-                    failed += u64::from(told.failed);
-                    assert!(met || !told.failed, "{case}: nothing failed, and yet it did");
-                    if !met {
-                        assert_eq!(told.durable, [28, 28], "{case}");
+                    failed += u64::from(observed.has_failed);
+                    assert!(
+                        has_fault_fired || !observed.has_failed,
+                        "{case}: nothing failed, and yet it did"
+                    );
+                    if !has_fault_fired {
+                        assert_eq!(observed.durable, [28, 28], "{case}");
                         break;
                     }
                 }

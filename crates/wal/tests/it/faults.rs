@@ -3,23 +3,23 @@
 use std::io;
 
 use protocol::{Log, Lsn};
-use wal::simdisk::{Call, Fault, Trouble};
-use wal::suite::await_durable;
+use wal::conformance::await_durable;
+use wal::sim_disk::{DiskOp, Fault, FaultKind};
 use wal::{Disk, OpenError, SimDisk, StreamId, Verdict, verify};
 
-use super::{inline, open_sim, try_open_sim};
+use super::{inline_config, open_sim, try_open_sim};
 
-const FIRST: StreamId = StreamId(0);
+const STREAM: StreamId = StreamId(0);
 
 /// The records of one stream, each synced on its own, the last one without a mark behind it.
-fn five_batches() -> (SimDisk, Vec<Vec<u8>>) {
+fn log_with_five_batches() -> (SimDisk, Vec<Vec<u8>>) {
     let disk = SimDisk::new();
-    let (wal, _) = open_sim(&disk, inline());
-    let mut log = wal.stream(FIRST);
+    let (wal, _) = open_sim(&disk, inline_config());
+    let mut log = wal.stream(STREAM);
     let records: Vec<Vec<u8>> = (1..=5u8).map(|n| vec![n; 30 * usize::from(n)]).collect();
     for (record, lsn) in records.iter().zip(1..) {
         log.append(record);
-        log.push();
+        log.submit();
         await_durable(&mut log, Lsn(lsn)).expect("no fault");
     }
     (disk, records)
@@ -27,10 +27,10 @@ fn five_batches() -> (SimDisk, Vec<Vec<u8>>) {
 
 /// The newest segment, where its last record begins, and where that ends. Frames are 56 bytes of
 /// header and the payload padded to 8.
-fn last_record(disk: &SimDisk) -> (String, u64, u64) {
+fn locate_last_record(disk: &SimDisk) -> (String, u64, u64) {
     let name = disk.list().expect("no fault").into_iter().rfind(|name| {
         let Some(number) = name.strip_prefix("wal-") else { return false };
-        let bytes = wal::disk::read_whole(disk, name).expect("no fault");
+        let bytes = wal::disk::read_file(disk, name).expect("no fault");
         // A spare still shows the number of its last life, or none.
         bytes[40..48] == number.parse::<u64>().expect("a number").to_le_bytes()
     });
@@ -41,14 +41,15 @@ fn last_record(disk: &SimDisk) -> (String, u64, u64) {
 }
 
 #[test]
-fn a_last_write_cut_at_every_byte_is_a_torn_tail() {
-    let (whole, records) = five_batches();
-    let (name, start, end) = last_record(&whole);
+fn partial_last_write_is_torn_tail() {
+    let (intact, records) = log_with_five_batches();
+    let (name, start, end) = locate_last_record(&intact);
     for cut in start..end {
-        let disk = whole.copy();
+        let disk = intact.synced_copy();
         let tail = vec![0; (end - cut) as usize];
         disk.open(&name, false).and_then(|f| f.write_at(cut, &tail)).expect("no fault");
-        let (_, recovered) = try_open_sim(&disk, inline()).unwrap_or_else(|e| panic!("{cut}: {e}"));
+        let (_, recovered) =
+            try_open_sim(&disk, inline_config()).unwrap_or_else(|e| panic!("{cut}: {e}"));
         let found = &recovered[0].records;
         // Padding and a payload's own zeros cannot be told from a cut; anything else can.
         assert!(*found == records[..4] || *found == records, "cut at {cut}");
@@ -57,49 +58,53 @@ fn a_last_write_cut_at_every_byte_is_a_torn_tail() {
 }
 
 #[test]
-fn any_byte_flipped_in_the_tail_ends_the_log_before_it() {
-    let (whole, records) = five_batches();
-    let (name, start, end) = last_record(&whole);
+fn bit_flip_in_last_batch_is_torn_tail() {
+    let (intact, records) = log_with_five_batches();
+    let (name, start, end) = locate_last_record(&intact);
     for offset in start..end {
-        let disk = whole.copy();
-        disk.flip(&name, offset, 1 << (offset % 8));
+        let disk = intact.synced_copy();
+        disk.flip_bits(&name, offset, 1 << (offset % 8));
         let verdict = verify(&disk).expect("readable").verdict;
         assert_eq!(verdict, Verdict::TornTail { file: name.clone(), offset: start });
-        let (_, recovered) = try_open_sim(&disk, inline()).expect("a torn tail opens");
+        let (_, recovered) = try_open_sim(&disk, inline_config()).expect("a torn tail opens");
         assert_eq!(recovered[0].records, records[..4], "byte {offset}");
-        let again = verify(&disk).expect("readable");
-        assert_eq!(again.verdict, Verdict::Clean, "the new life has no torn tail");
+        let report = verify(&disk).expect("readable");
+        assert_eq!(report.verdict, Verdict::Clean, "the new life has no torn tail");
     }
 }
 
 #[test]
-fn a_byte_flipped_in_the_middle_is_corruption_with_an_address() {
-    let (whole, _) = five_batches();
-    let (name, last, _) = last_record(&whole);
+fn bit_flip_before_last_batch_is_corruption() {
+    let (intact, _) = log_with_five_batches();
+    let (name, last, _) = locate_last_record(&intact);
     for offset in 8192..last {
-        let disk = whole.copy();
-        disk.flip(&name, offset, 0x20);
+        let disk = intact.synced_copy();
+        disk.flip_bits(&name, offset, 0x20);
         assert!(matches!(verify(&disk).expect("readable").verdict, Verdict::Corrupt(_)));
-        let Err(OpenError::Corrupt { damage, .. }) = try_open_sim(&disk, inline()) else {
+        let Err(OpenError::Corrupt { corruption, .. }) = try_open_sim(&disk, inline_config())
+        else {
             panic!("byte {offset} of the middle was believed or cut away");
         };
-        assert_eq!(damage.file, name);
-        assert!(damage.offset <= offset && offset < damage.offset + 56 + 120, "{damage}");
+        assert_eq!(corruption.file, name);
+        assert!(
+            corruption.offset <= offset && offset < corruption.offset + 56 + 120,
+            "{corruption}"
+        );
     }
 }
 
 #[test]
-fn a_full_disk_says_so_and_loses_nothing() {
+fn full_disk_fails_log_without_losing_records() {
     let disk = SimDisk::new();
-    let (wal, _) = open_sim(&disk, inline());
+    let (wal, _) = open_sim(&disk, inline_config());
     disk.set_quota(Some(80 << 10));
-    let mut log = wal.stream(FIRST);
+    let mut log = wal.stream(STREAM);
     let mut durable = 0;
     let error = loop {
         log.append(&[durable as u8 + 1; 900]);
-        log.push();
+        log.submit();
         match await_durable(&mut log, Lsn(durable + 1)) {
-            Ok(now) => durable = now.0,
+            Ok(lsn) => durable = lsn.0,
             Err(error) => break error,
         }
     };
@@ -107,21 +112,21 @@ fn a_full_disk_says_so_and_loses_nothing() {
     drop((log, wal));
     disk.crash(3);
     disk.set_quota(None);
-    let (_, recovered) = open_sim(&disk, inline());
-    assert!(recovered[0].last().0 >= durable && durable > 0);
+    let (_, recovered) = open_sim(&disk, inline_config());
+    assert!(recovered[0].last_lsn().0 >= durable && durable > 0);
 }
 
 #[test]
-fn a_failure_reaches_every_stream() {
+fn disk_error_fails_every_stream() {
     let disk = SimDisk::new();
-    let (wal, _) = open_sim(&disk, inline());
-    let (mut one, mut other) = (wal.stream(FIRST), wal.stream(StreamId(1)));
-    let (call, trouble) = (Some(Call::Write), Trouble::Short);
-    disk.fail(Fault { call, after: 0, trouble, forever: false });
+    let (wal, _) = open_sim(&disk, inline_config());
+    let (mut one, mut other) = (wal.stream(STREAM), wal.stream(StreamId(1)));
+    let (op, kind) = (Some(DiskOp::Write), FaultKind::ShortWrite);
+    disk.inject_fault(Fault { op, after: 0, kind, is_permanent: false });
     one.append(b"x");
-    one.push();
+    one.submit();
     assert!(await_durable(&mut one, Lsn(1)).is_err());
     other.append(b"y");
-    other.push();
+    other.submit();
     assert!(await_durable(&mut other, Lsn(1)).is_err());
 }

@@ -6,9 +6,9 @@ use protocol::NodeId;
 use wal::disk::RealDisk;
 use wal::{ClusterId, Config, Disk, Identity, OpenError, SimDisk, Wal, init, init_dir, verify_dir};
 
-use super::{CLUSTER, NODE, inline, open_dir, open_sim};
+use super::{CLUSTER, NODE, inline_config, open_dir, open_sim};
 
-fn refused(dir: &std::path::Path) -> OpenError {
+fn open_error(dir: &std::path::Path) -> OpenError {
     match Wal::open_dir(dir, CLUSTER, NODE, Config::small()) {
         Err(error) => {
             let text = error.to_string();
@@ -20,80 +20,80 @@ fn refused(dir: &std::path::Path) -> OpenError {
 }
 
 #[test]
-fn two_owners_cannot_open_one_directory() {
+fn directory_cannot_be_opened_twice() {
     let dir = tempfile::tempdir().expect("a directory");
     let (wal, _) = open_dir(dir.path(), Config::small());
-    assert!(matches!(refused(dir.path()), OpenError::Locked { .. }));
+    assert!(matches!(open_error(dir.path()), OpenError::Locked { .. }));
     verify_dir(dir.path()).expect("looking is allowed");
     drop(wal);
     drop(open_dir(dir.path(), Config::small()));
 }
 
 #[test]
-fn empty_absent_and_half_created_directories_are_refused() {
+fn empty_missing_or_partially_initialized_directory_is_rejected() {
     let dir = tempfile::tempdir().expect("a directory");
-    assert!(matches!(refused(&dir.path().join("absent")), OpenError::Empty { .. }));
-    assert!(matches!(refused(dir.path()), OpenError::Empty { .. }));
+    assert!(matches!(open_error(&dir.path().join("absent")), OpenError::Empty { .. }));
+    assert!(matches!(open_error(dir.path()), OpenError::Empty { .. }));
     init_dir(dir.path(), CLUSTER, NODE, &Config::small()).expect("an empty directory");
-    let again = init_dir(dir.path(), CLUSTER, NODE, &Config::small());
-    assert!(matches!(again, Err(OpenError::AlreadyInitialised { .. })));
+    let second_init = init_dir(dir.path(), CLUSTER, NODE, &Config::small());
+    assert!(matches!(second_init, Err(OpenError::AlreadyInitialized { .. })));
 
     // A log without an identity, and an identity without a log.
     let identity = fs::read(dir.path().join("identity")).expect("a file");
     fs::remove_file(dir.path().join("identity")).expect("a file");
-    assert!(matches!(refused(dir.path()), OpenError::HalfCreated { .. }));
-    let again = init_dir(dir.path(), CLUSTER, NODE, &Config::small());
-    assert!(matches!(again, Err(OpenError::HalfCreated { .. })));
+    assert!(matches!(open_error(dir.path()), OpenError::PartiallyInitialized { .. }));
+    let second_init = init_dir(dir.path(), CLUSTER, NODE, &Config::small());
+    assert!(matches!(second_init, Err(OpenError::PartiallyInitialized { .. })));
     fs::write(dir.path().join("identity"), &identity).expect("a file");
     fs::remove_file(dir.path().join("wal-000000000001")).expect("a file");
-    assert!(matches!(refused(dir.path()), OpenError::HalfCreated { .. }));
+    assert!(matches!(open_error(dir.path()), OpenError::PartiallyInitialized { .. }));
 }
 
 #[test]
-fn a_foreign_or_damaged_identity_is_refused() {
+fn foreign_or_corrupt_identity_is_rejected() {
     let dir = tempfile::tempdir().expect("a directory");
     init_dir(dir.path(), CLUSTER, NodeId(2), &Config::small()).expect("an empty directory");
-    assert!(matches!(refused(dir.path()), OpenError::Foreign { .. }));
+    assert!(matches!(open_error(dir.path()), OpenError::WrongOwner { .. }));
 
     let path = dir.path().join("identity");
-    let good = fs::read(&path).expect("a file");
-    for byte in 0..good.len() {
-        let mut rotten = good.clone();
-        rotten[byte] ^= 4;
-        fs::write(&path, rotten).expect("a file");
-        let error = refused(dir.path());
-        let version = (8..12).contains(&byte);
+    let intact = fs::read(&path).expect("a file");
+    for byte in 0..intact.len() {
+        let mut corrupted = intact.clone();
+        corrupted[byte] ^= 4;
+        fs::write(&path, corrupted).expect("a file");
+        let error = open_error(dir.path());
+        let is_in_version = (8..12).contains(&byte);
         assert!(
-            matches!(error, OpenError::DamagedIdentity { .. }) && !version
-                || matches!(error, OpenError::UnknownVersion { .. }) && version,
+            matches!(error, OpenError::CorruptIdentity { .. }) && !is_in_version
+                || matches!(error, OpenError::UnknownVersion { .. }) && is_in_version,
             "byte {byte}: {error}"
         );
     }
-    for len in 0..good.len() {
-        fs::write(&path, &good[..len]).expect("a file");
-        assert!(matches!(refused(dir.path()), OpenError::DamagedIdentity { .. }));
+    for len in 0..intact.len() {
+        fs::write(&path, &intact[..len]).expect("a file");
+        assert!(matches!(open_error(dir.path()), OpenError::CorruptIdentity { .. }));
     }
 }
 
 #[test]
-fn a_segment_of_another_node_or_format_is_refused() {
-    let [ours, theirs] = [0, 1].map(|_| tempfile::tempdir().expect("a directory"));
-    init_dir(ours.path(), CLUSTER, NODE, &Config::small()).expect("an empty directory");
-    init_dir(theirs.path(), ClusterId(5), NODE, &Config::small()).expect("an empty directory");
+fn segment_of_other_node_or_version_is_rejected() {
+    let [own, foreign] = [0, 1].map(|_| tempfile::tempdir().expect("a directory"));
+    init_dir(own.path(), CLUSTER, NODE, &Config::small()).expect("an empty directory");
+    init_dir(foreign.path(), ClusterId(5), NODE, &Config::small()).expect("an empty directory");
     let segment = "wal-000000000001";
-    let good = fs::read(ours.path().join(segment)).expect("a file");
-    fs::copy(theirs.path().join(segment), ours.path().join(segment)).expect("a copy");
-    assert!(matches!(refused(ours.path()), OpenError::Foreign { .. }));
-    let mut newer = good;
+    let intact = fs::read(own.path().join(segment)).expect("a file");
+    fs::copy(foreign.path().join(segment), own.path().join(segment)).expect("a copy");
+    assert!(matches!(open_error(own.path()), OpenError::WrongOwner { .. }));
+    let mut newer = intact;
     newer[8] = 9;
-    fs::write(ours.path().join(segment), newer).expect("a file");
-    assert!(matches!(refused(ours.path()), OpenError::UnknownVersion { found: 9, .. }));
+    fs::write(own.path().join(segment), newer).expect("a file");
+    assert!(matches!(open_error(own.path()), OpenError::UnknownVersion { found: 9, .. }));
 }
 
 #[test]
-fn the_incarnation_rises_at_every_open_and_survives_a_crash() {
+fn every_open_durably_increments_incarnation() {
     let disk = SimDisk::new();
-    drop(open_sim(&disk, inline()));
+    drop(open_sim(&disk, inline_config()));
     let mut last = Identity::peek(&disk).expect("an identity").incarnation;
     for seed in 0..20 {
         let identity = Identity::open(&disk, CLUSTER, NODE).expect("an identity");
@@ -105,25 +105,25 @@ fn the_incarnation_rises_at_every_open_and_survives_a_crash() {
 }
 
 #[test]
-fn a_crash_while_a_node_is_created_leaves_all_of_it_or_a_refusal() {
+fn interrupted_init_is_complete_or_detected() {
     let disk = SimDisk::new();
     disk.start_trace();
-    init(&disk, CLUSTER, NODE, &inline()).expect("an empty disk");
+    init(&disk, CLUSTER, NODE, &inline_config()).expect("an empty disk");
     let trace = disk.take_trace().expect("a recording");
     let mut outcomes = [0; 3];
-    trace.walk(0, 40, &mut protocol::Rng::new(1), |_, image| {
-        match super::try_open_sim(image, inline()) {
+    trace.for_each_crash_image(0, 40, &mut protocol::Rng::new(1), |_, image| {
+        match super::try_open_sim(image, inline_config()) {
             Ok(_) => outcomes[0] += 1,
             Err(OpenError::Empty { .. }) => outcomes[1] += 1,
-            Err(OpenError::HalfCreated { .. }) => outcomes[2] += 1,
+            Err(OpenError::PartiallyInitialized { .. }) => outcomes[2] += 1,
             Err(other) => panic!("{other}"),
         }
     });
-    assert!(outcomes.iter().all(|seen| *seen > 0), "{outcomes:?}");
+    assert!(outcomes.iter().all(|count| *count > 0), "{outcomes:?}");
 }
 
 #[test]
-fn a_directory_opened_to_read_refuses_to_write() {
+fn read_only_disk_rejects_writes() {
     let dir = tempfile::tempdir().expect("a directory");
     let disk = RealDisk::read_only(dir.path());
     assert!(disk.open("a", true).is_err());

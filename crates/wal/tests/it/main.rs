@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use protocol::{Log, Lsn, NodeId};
-use wal::{ClusterId, Config, Disk, Identity, OpenError, Recovered, SimDisk, Wal, init};
+use wal::{ClusterId, Config, Disk, Identity, OpenError, RecoveredStream, SimDisk, Wal, init};
 
 mod corruption;
 
@@ -12,7 +12,7 @@ mod crashes;
 
 mod disk_errors;
 
-mod durable;
+mod durability;
 
 mod faults;
 
@@ -22,25 +22,25 @@ mod format;
 
 mod sample_logs;
 
-mod recycling;
+mod reclaim;
 
-mod seams;
+mod conformance;
 
 mod snapshots;
 
-mod spoilt;
+mod corrupt_segments;
 
-mod survey;
+mod inspect;
 
-mod simdisk;
+mod sim_disk;
 
 const CLUSTER: ClusterId = ClusterId(0xC1);
 const NODE: NodeId = NodeId(1);
 
 /// A log in a directory, created at the first call.
-fn open_dir(dir: &Path, config: Config) -> (Wal, Vec<Recovered>) {
+fn open_dir(dir: &Path, config: Config) -> (Wal, Vec<RecoveredStream>) {
     match wal::init_dir(dir, CLUSTER, NODE, &config) {
-        Ok(_) | Err(OpenError::AlreadyInitialised { .. }) => {}
+        Ok(_) | Err(OpenError::AlreadyInitialized { .. }) => {}
         Err(error) => panic!("{error}"),
     }
     Wal::open_dir(dir, CLUSTER, NODE, config).unwrap_or_else(|error| panic!("{error}"))
@@ -51,52 +51,52 @@ fn log_with_record(dir: &Path, record: &[u8]) -> (Wal, wal::FileLog) {
     let (wal, _) = open_dir(dir, Config::small());
     let mut log = wal.stream(wal::StreamId(0));
     log.append(record);
-    log.push();
-    wal::suite::await_durable(&mut log, Lsn(1)).expect("a healthy disk");
+    log.submit();
+    wal::conformance::await_durable(&mut log, Lsn(1)).expect("a healthy disk");
     (wal, log)
 }
 
 /// A log on a simulated disk, created before.
-fn try_open_sim(disk: &SimDisk, config: Config) -> Result<(Wal, Vec<Recovered>), OpenError> {
+fn try_open_sim(disk: &SimDisk, config: Config) -> Result<(Wal, Vec<RecoveredStream>), OpenError> {
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
     let identity = Identity::open(&*shared, CLUSTER, NODE)?;
     Wal::open(shared, &identity, config)
 }
 
-fn open_sim(disk: &SimDisk, config: Config) -> (Wal, Vec<Recovered>) {
+fn open_sim(disk: &SimDisk, config: Config) -> (Wal, Vec<RecoveredStream>) {
     match init(disk, CLUSTER, NODE, &config) {
-        Ok(_) | Err(OpenError::AlreadyInitialised { .. }) => {}
+        Ok(_) | Err(OpenError::AlreadyInitialized { .. }) => {}
         Err(error) => panic!("{error}"),
     }
     try_open_sim(disk, config).unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// Small segments and no threads: the same disk calls every time.
-fn inline() -> Config {
+fn inline_config() -> Config {
     Config { segment_bytes: 16 << 10, max_segments: 3, inline: true, ..Config::default() }
 }
 
 /// Segments so small that a few records fill one.
-fn tiny() -> Config {
-    Config { segment_bytes: 12 << 10, ..inline() }
+fn tiny_config() -> Config {
+    Config { segment_bytes: 12 << 10, ..inline_config() }
 }
 
 /// A snapshot whose payload depends on its index.
 fn snapshot_image(index: u64) -> Vec<u8> {
-    wal::snapshots::Header { index, exported_from: None }.seal(&[&[index as u8; 1200]])
+    wal::snapshots::Header { index, exported_from: None }.encode(&[&[index as u8; 1200]])
 }
 
-sim::planted_bugs! {
+sim::mutants! {
     "it::crashes::every_small_workload_survives_every_crash" => [no_directory_sync],
     "it::crashes::a_failed_sync_is_never_believed" => [fsync_failure_believed],
     "it::crashes::old_records_of_a_reused_segment_are_ignored" => [stale_records_of_recycled_segment],
     "it::faults::a_byte_flipped_in_the_middle_is_corruption_with_an_address" => [mid_log_rot_as_torn_tail],
 }
 
-#[path = "../../examples/tour.rs"]
-mod tour;
+#[path = "../../examples/quickstart.rs"]
+mod quickstart;
 
 #[test]
-fn the_tour_runs() {
-    tour::main().unwrap();
+fn quickstart_example_runs() {
+    quickstart::main().unwrap();
 }

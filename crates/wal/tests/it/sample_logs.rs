@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use protocol::{Log, Lsn, Rng};
-use wal::disk::read_whole;
-use wal::format::{Front, RECORD_HEADER, SEGMENT_HEADER, SegmentHeader, segment_number};
-use wal::survey::{What, read_records};
-use wal::{Disk, FileLog, Recovered, SimDisk, StreamId, Wal, survey};
+use wal::disk::read_file;
+use wal::format::{
+    DecodedHeader, RECORD_HEADER_LEN, SEGMENT_HEADER_LEN, SegmentHeader, segment_number,
+};
+use wal::inspect::{RecordBody, read_records};
+use wal::{Disk, FileLog, RecoveredStream, SimDisk, StreamId, Wal, inspect};
 
-use super::crashes::{Model, check};
-use super::{open_sim, tiny};
+use super::crashes::{Model, assert_matches_models};
+use super::{open_sim, tiny_config};
 
 /// Streams of such a log.
 const STREAMS: usize = 3;
@@ -22,102 +24,117 @@ pub(super) const SHAPES: u64 = 4;
 pub(super) type Files = BTreeMap<String, Vec<u8>>;
 
 /// A log, undamaged, and all that is true of it.
-pub(super) struct Truth {
+pub(super) struct SampleLog {
     pub(super) disk: SimDisk,
     pub(super) files: Files,
     /// Every record ever written, stream by stream.
-    handed: Vec<Vec<Vec<u8>>>,
+    submitted: Vec<Vec<Vec<u8>>>,
     /// What comes back of the undamaged log.
-    pub(super) whole: Vec<Recovered>,
+    pub(super) expected: Vec<RecoveredStream>,
     /// For each stream, the position at which each record was written first.
     positions: Vec<BTreeMap<u64, u64>>,
     /// Where something stands that proves a position durable: file, bytes, position.
     proofs: Vec<(String, Range<usize>, u64)>,
 }
 
-impl Truth {
+impl SampleLog {
     /// A log of one of the [`SHAPES`]: several segments, several streams, and what its kind has
     /// besides. Everything random is drawn from `seed`.
     pub(super) fn new(shape: u64, seed: u64) -> Self {
         let (disk, mut rng) = (SimDisk::new(), Rng::new(seed).fork(shape));
-        let mut handed = vec![Vec::new(); STREAMS];
+        let mut submitted = vec![Vec::new(); STREAMS];
         // A log that was opened again has written its tail down twice.
-        let lives = if shape == 2 { 4 } else { 1 };
-        for life in 0..lives {
-            let (wal, _) = open_sim(&disk, tiny());
-            write(&wal, &mut handed, shape, life, &mut rng);
+        let incarnations = if shape == 2 { 4 } else { 1 };
+        for incarnation in 0..incarnations {
+            let (wal, _) = open_sim(&disk, tiny_config());
+            write_records(&wal, &mut submitted, shape, incarnation, &mut rng);
             if shape == 0 {
-                wal.settle();
+                wal.flush_mark();
             }
         }
-        let read = |name: String| (name.clone(), read_whole(&disk, &name).expect("no fault"));
+        let read = |name: String| (name.clone(), read_file(&disk, &name).expect("no fault"));
         let files: Files = disk.list().expect("no fault").into_iter().map(read).collect();
         let mut positions = vec![BTreeMap::new(); STREAMS];
         let mut proofs = Vec::new();
-        survey(&disk, &mut |entry| {
-            let at = entry.offset as usize;
-            proofs.push((entry.file.to_owned(), at..at + RECORD_HEADER, entry.mark));
-            if let What::Data { stream, lsn, .. } = entry.what {
+        inspect(&disk, &mut |entry| {
+            let offset = entry.offset as usize;
+            proofs.push((
+                entry.file.to_owned(),
+                offset..offset + RECORD_HEADER_LEN,
+                entry.durable_mark,
+            ));
+            if let RecordBody::Data { stream, lsn, .. } = entry.body {
                 positions[stream.0 as usize].entry(lsn.0).or_insert(entry.position);
             }
         })
         .expect("no fault");
         for (name, bytes) in &files {
-            if let (Some(number), Front::Begun(header)) =
+            if let (Some(number), DecodedHeader::Valid(header)) =
                 (segment_number(name), SegmentHeader::decode(bytes))
                 && header.segment == number
             {
-                proofs.push((name.clone(), 0..SEGMENT_HEADER, header.first - 1));
+                proofs.push((name.clone(), 0..SEGMENT_HEADER_LEN, header.first_position - 1));
             }
         }
-        let whole = read_records(&disk).expect("the undamaged log opens");
-        Self { disk, files, handed, whole, positions, proofs }
+        let expected = read_records(&disk).expect("the undamaged log opens");
+        Self { disk, files, submitted, expected, positions, proofs }
     }
 
-    /// Asserts that `found` has every record that an intact part of the log proves to be durable,
-    /// and none that was never written. `damaged` has the files that were changed.
-    pub(super) fn check(&self, damaged: &Files, found: &[Recovered]) {
+    /// Asserts that `recovered` has every record that an intact part of the log proves to be durable,
+    /// and none that was never written. `corrupted` has the files that were changed.
+    pub(super) fn assert_valid_recovery(&self, corrupted: &Files, recovered: &[RecoveredStream]) {
         let intact = self.proofs.iter().filter(|(name, bytes, _)| {
             let original = self.files[name].get(bytes.clone());
-            damaged.get(name).is_none_or(|file| file.get(bytes.clone()) == original)
+            corrupted.get(name).is_none_or(|file| file.get(bytes.clone()) == original)
         });
         let proven = intact.map(|(.., position)| *position).max().unwrap_or(0);
         let mut models = vec![Model::default(); STREAMS];
-        for whole in &self.whole {
-            let id = whole.stream.0 as usize;
-            let is_proven = |lsn: &u64| self.positions[id].get(lsn).is_none_or(|at| *at <= proven);
-            let durable = (1..=whole.last().0).rfind(is_proven).unwrap_or(0);
-            models[id] = Model { pushed: self.handed[id].clone(), durable, keep: whole.first.0 };
+        for expected in &self.expected {
+            let id = expected.stream.0 as usize;
+            let is_proven =
+                |lsn: &u64| self.positions[id].get(lsn).is_none_or(|position| *position <= proven);
+            let durable = (1..=expected.last_lsn().0).rfind(is_proven).unwrap_or(0);
+            models[id] = Model {
+                submitted: self.submitted[id].clone(),
+                durable,
+                first_needed: expected.first_lsn.0,
+            };
         }
-        check(found, &models);
+        assert_matches_models(recovered, &models);
     }
 }
 
 /// One life of a log.
-fn write(wal: &Wal, handed: &mut [Vec<Vec<u8>>], shape: u64, life: u64, rng: &mut Rng) {
+fn write_records(
+    wal: &Wal,
+    submitted: &mut [Vec<Vec<u8>>],
+    shape: u64,
+    incarnation: u64,
+    rng: &mut Rng,
+) {
     let mut logs: Vec<FileLog> = (0..STREAMS as u32).map(|id| wal.stream(StreamId(id))).collect();
     // Stream 2 falls silent after its first records, so that they are copied forward.
     let rounds = [30, 120, 16, 24][shape as usize];
     for round in 0..rounds {
         for (id, log) in logs.iter_mut().enumerate() {
-            if id == 2 && (round > 2 || life > 0) || rng.chance(300) {
+            if id == 2 && (round > 2 || incarnation > 0) || rng.chance(300) {
                 continue;
             }
             let size = match shape {
                 3 if rng.chance(150) => 4000 + rng.below(3000),
                 _ => 8 + rng.below(500),
             };
-            let number = handed[id].len() as u64 + 1;
+            let number = submitted[id].len() as u64 + 1;
             let mut record = vec![number as u8; size as usize];
             record[..8].copy_from_slice(&(number << 8 | id as u64).to_le_bytes());
             log.append(&record);
-            handed[id].push(record);
+            submitted[id].push(record);
         }
-        for (log, handed) in logs.iter_mut().zip(handed.iter()) {
-            log.push();
+        for (log, submitted) in logs.iter_mut().zip(submitted.iter()) {
+            log.submit();
             // Of two kinds, so that segments come back into use with old bytes in them.
-            if shape % 2 == 1 && !handed.is_empty() && rng.chance(400) {
-                log.forget(Lsn((handed.len() as u64).saturating_sub(5).max(1)));
+            if shape % 2 == 1 && !submitted.is_empty() && rng.chance(400) {
+                log.truncate_prefix(Lsn((submitted.len() as u64).saturating_sub(5).max(1)));
             }
         }
         if shape == 0 && round % 9 == 8 {
@@ -126,7 +143,7 @@ fn write(wal: &Wal, handed: &mut [Vec<Vec<u8>>], shape: u64, life: u64, rng: &mu
     }
     // A last batch that no mark covers.
     let record = vec![0xEE; 100];
-    handed[0].push(record.clone());
+    submitted[0].push(record.clone());
     logs[0].append(&record);
-    logs[0].push();
+    logs[0].submit();
 }

@@ -2,55 +2,55 @@
 
 use std::sync::Arc;
 
-use wal::simdisk::{Fault, Trouble};
+use wal::sim_disk::{Fault, FaultKind};
 use wal::snapshots::Header;
-use wal::{Disk, SimDisk, Snapshot, Snapshots, StreamId};
+use wal::{Disk, SimDisk, SnapshotId, SnapshotStore, StreamId};
 
 use super::snapshot_image;
 
 const STREAM: StreamId = StreamId(0);
 
-fn store(disk: &SimDisk) -> Snapshots {
-    Snapshots::new(Arc::new(disk.clone()))
+fn store(disk: &SimDisk) -> SnapshotStore {
+    SnapshotStore::new(Arc::new(disk.clone()))
 }
 
 #[test]
-fn the_newest_is_found_whole_and_in_pieces() {
+fn newest_snapshot_is_readable_whole_and_in_chunks() {
     let disk = SimDisk::new();
     let snapshots = store(&disk);
-    assert!(snapshots.newest(STREAM).expect("no fault").found.is_none());
+    assert!(snapshots.newest(STREAM).expect("no fault").snapshot.is_none());
     let payload = snapshot_image(10);
     snapshots.save(STREAM, 9, snapshot_image(9)).expect("no fault");
     snapshots.save(StreamId(5), 99, snapshot_image(99)).expect("no fault");
     let saved = snapshots.save(STREAM, 10, payload.clone()).expect("no fault");
     let newest = snapshots.newest(STREAM).expect("no fault");
-    assert_eq!(newest.found, Some((saved, payload.clone())));
-    for (offset, piece) in [(0, &payload[..900]), (900, &payload[900..]), (u64::MAX, &[])] {
-        let read = snapshots.chunk(&saved, offset, 900).expect("no fault");
-        assert_eq!(read, (payload.len() as u64, piece.to_vec()));
+    assert_eq!(newest.snapshot, Some((saved, payload.clone())));
+    for (offset, chunk) in [(0, &payload[..900]), (900, &payload[900..]), (u64::MAX, &[])] {
+        let read = snapshots.read_chunk(&saved, offset, 900).expect("no fault");
+        assert_eq!(read, (payload.len() as u64, chunk.to_vec()));
     }
     snapshots.remove_below(STREAM, 10).expect("no fault");
     assert_eq!(snapshots.list(STREAM).expect("no fault"), [saved]);
 }
 
 #[test]
-fn a_damaged_newest_gives_way_to_the_one_before_and_is_reported() {
+fn corrupt_snapshot_is_skipped_and_reported() {
     let disk = SimDisk::new();
     let snapshots = store(&disk);
     let older = snapshots.save(STREAM, 1, snapshot_image(1)).expect("no fault");
     let newer = snapshots.save(STREAM, 2, snapshot_image(2)).expect("no fault");
     for byte in 0..snapshot_image(2).len() as u64 {
         assert!(Header::verify(&snapshot_image(2)[..byte as usize]).is_err(), "cut at {byte}");
-        let rotten = disk.copy();
-        rotten.flip(&newer.file(), byte, 2);
-        let newest = store(&rotten).newest(STREAM).expect("no fault");
-        assert_eq!(newest.found, Some((older, snapshot_image(1))), "byte {byte}");
-        assert_eq!(newest.damaged.len(), 1, "byte {byte}");
+        let corrupted = disk.synced_copy();
+        corrupted.flip_bits(&newer.file_name(), byte, 2);
+        let newest = store(&corrupted).newest(STREAM).expect("no fault");
+        assert_eq!(newest.snapshot, Some((older, snapshot_image(1))), "byte {byte}");
+        assert_eq!(newest.skipped.len(), 1, "byte {byte}");
     }
 }
 
 #[test]
-fn a_crash_at_any_point_leaves_the_old_or_the_new_snapshot() {
+fn crash_during_save_leaves_old_or_new_snapshot() {
     let disk = SimDisk::new();
     let snapshots = store(&disk);
     snapshots.save(STREAM, 1, snapshot_image(1)).expect("no fault");
@@ -59,40 +59,40 @@ fn a_crash_at_any_point_leaves_the_old_or_the_new_snapshot() {
     let saved = disk.trace_len();
     snapshots.remove_below(STREAM, 2).expect("no fault");
     let trace = disk.take_trace().expect("a recording");
-    trace.walk(0, 200, &mut protocol::Rng::new(2), |point, image| {
+    trace.for_each_crash_image(0, 200, &mut protocol::Rng::new(2), |point, image| {
         let newest = store(image).newest(STREAM).expect("no fault");
-        let (snapshot, payload) = newest.found.expect("one of them is whole");
+        let (snapshot, payload) = newest.snapshot.expect("one of them is whole");
         assert_eq!(payload, snapshot_image(snapshot.index));
-        assert!(newest.damaged.is_empty(), "a name is given only to a whole file");
+        assert!(newest.skipped.is_empty(), "a name is given only to a whole file");
         assert!(point < saved || snapshot.index == 2, "a saved snapshot was lost");
     });
 }
 
 #[test]
-fn a_snapshot_that_cannot_be_written_leaves_the_old_one() {
+fn failed_save_preserves_old_snapshot() {
     for after in 0..10 {
         let disk = SimDisk::new();
         let snapshots = store(&disk);
         snapshots.save(STREAM, 1, snapshot_image(1)).expect("no fault");
-        disk.fail(Fault { call: None, after, trouble: Trouble::Enospc, forever: true });
+        disk.inject_fault(Fault { op: None, after, kind: FaultKind::Enospc, is_permanent: true });
         let saved = snapshots.save(STREAM, 2, snapshot_image(2));
-        disk.heal();
+        disk.clear_faults();
         disk.crash(after);
-        let (snapshot, _) = store(&disk).newest(STREAM).expect("no fault").found.expect("one");
+        let (snapshot, _) = store(&disk).newest(STREAM).expect("no fault").snapshot.expect("one");
         assert!(snapshot.index == 2 || saved.is_err(), "call {after}");
         store(&disk).save(STREAM, 2, snapshot_image(2)).expect("what is left over is no obstacle");
     }
 }
 
 #[test]
-fn a_snapshot_under_another_name_is_refused() {
+fn renamed_snapshot_file_is_rejected() {
     for (stream, index) in [(0, 1), (4, 1), (5, 2)] {
         let disk = SimDisk::new();
         let saved = store(&disk).save(StreamId(5), 1, snapshot_image(1)).expect("no fault");
         let image = store(&disk).read(&saved).expect("its own name");
         assert_eq!(Header::verify(&image), Header::verify(&snapshot_image(1)));
-        let other = Snapshot { stream: StreamId(stream), index };
-        disk.rename(&saved.file(), &other.file()).expect("no fault");
+        let other = SnapshotId { stream: StreamId(stream), index };
+        disk.rename(&saved.file_name(), &other.file_name()).expect("no fault");
         assert!(store(&disk).read(&other).is_err(), "{other:?}");
     }
 }

@@ -1,25 +1,25 @@
 //! Connects the shipped clerk of the replicated store to the simulated clients.
 
 use bytes::Bytes;
-use histcheck::{Action, Answer, Outcome};
-use kvpaxos::{Command, Expect, Found, Question, Response};
+use histcheck::{Action, OpResult, Outcome};
+use kvpaxos::{Command, Expect, Query, QueryResult, Response};
 use paxosrsm::{
-    Coded, Refused,
-    clerk::{Heard, Next, Try},
+    Codec, RequestError,
+    clerk::{Attempt, AttemptResult, NextStep},
     message::Request,
 };
 
 use super::Node;
 use crate::{
-    clients::{Attempt, Clerk, Step},
-    history::Ending,
-    rare::Rare,
+    clients::{Clerk, RpcResult, Step},
+    code_probes::CodeProbes,
+    history::OperationResult,
 };
 
 impl Clerk<Node> for paxosrsm::Clerk {
     fn begin(&mut self, action: Action) -> Step<Node> {
         let command = match action {
-            Action::Get { key } => return send(self.query(Question::Get(key.into()).to_bytes())),
+            Action::Get { key } => return send(self.query(Query::Get(key.into()).to_bytes())),
             Action::Put { key, value } => Command::Put(key.into(), value.into()),
             Action::Append { key, value } => Command::Append(key.into(), value.into()),
             Action::Delete { key } => Command::Delete(key.into()),
@@ -32,48 +32,58 @@ impl Clerk<Node> for paxosrsm::Clerk {
         send(self.submit(command.to_bytes()))
     }
 
-    fn on_result(&mut self, action: &Action, result: Attempt<Node>, rare: &mut Rare) -> Step<Node> {
-        let heard = match result {
-            Attempt::Reply(reply) => reply.into(),
-            Attempt::Unreachable => Heard::Unreachable,
-            Attempt::Timeout => Heard::Silence,
+    fn on_result(
+        &mut self,
+        action: &Action,
+        result: RpcResult<Node>,
+        probes: &mut CodeProbes,
+    ) -> Step<Node> {
+        let attempt_result = match result {
+            RpcResult::Reply(reply) => reply.into(),
+            RpcResult::Unreachable => AttemptResult::Unreachable,
+            RpcResult::Timeout => AttemptResult::NoReply,
         };
-        match heard {
-            Heard::Refused(Refused::Busy) => rare.saw("refused as busy"),
-            Heard::Refused(Refused::Unknown) => rare.saw("leader deposed with commands in flight"),
+        match attempt_result {
+            AttemptResult::Error(RequestError::Busy) => probes.hit("refused as busy"),
+            AttemptResult::Error(RequestError::Unknown) => {
+                probes.hit("leader deposed with commands in flight")
+            }
             _ => {}
         }
-        match self.heard(heard) {
-            Next::Try(next) => send(next),
-            Next::Done(bytes) => Step::End(decode(action, &bytes)),
-            Next::Refused(_) => Step::End((Outcome::Fail, None)),
-            Next::Unknown => {
-                rare.saw("session expired, outcome unknown");
+        match self.on_result(attempt_result) {
+            NextStep::Retry(next) => send(next),
+            NextStep::Done(bytes) => Step::End(decode(action, &bytes)),
+            NextStep::Error(_) => Step::End((Outcome::Fail, None)),
+            NextStep::Unknown => {
+                probes.hit("session expired, outcome unknown");
                 Step::End((Outcome::Unknown, None))
             }
         }
     }
 
     fn abandon(&mut self) {
-        self.give_up();
+        self.abandon();
     }
 }
 
-fn send(next: Try) -> Step<Node> {
-    Step::Send(next.after, next.to, Request::Ask(next.ask))
+fn send(next: Attempt) -> Step<Node> {
+    Step::Send(next.delay, next.to, Request::Client(next.request))
 }
 
-fn decode(action: &Action, bytes: &Bytes) -> Ending {
+fn decode(action: &Action, bytes: &Bytes) -> OperationResult {
     if let Action::Get { .. } = action {
-        let Some(Found::One(found)) = Found::decode(bytes) else { panic!("a get found {bytes:?}") };
+        let Some(QueryResult::One(found)) = QueryResult::decode(bytes) else {
+            panic!("a get found {bytes:?}")
+        };
         let (value, version) = found.map(|(value, version)| (value.to_vec(), version.0)).unzip();
-        return (Outcome::Ok(Answer::Value(value)), version);
+        return (Outcome::Ok(OpResult::Value(value)), version);
     }
-    let done = if let Action::Cas { .. } = action { Answer::Swapped(true) } else { Answer::Done };
+    let answer =
+        if let Action::Cas { .. } = action { OpResult::Swapped(true) } else { OpResult::Done };
     match Response::decode(bytes).expect("a response") {
-        Response::Written(version) => (Outcome::Ok(done), Some(version.0)),
-        Response::Deleted(_) => (Outcome::Ok(done), None),
-        Response::Differs(_) => (Outcome::Ok(Answer::Swapped(false)), None),
+        Response::Written(version) => (Outcome::Ok(answer), Some(version.0)),
+        Response::Deleted(_) => (Outcome::Ok(answer), None),
+        Response::CompareFailed(_) => (Outcome::Ok(OpResult::Swapped(false)), None),
         Response::TooLarge => (Outcome::Fail, None),
     }
 }

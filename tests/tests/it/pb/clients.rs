@@ -1,62 +1,75 @@
 //! Connects the shipped clerk of the primary/backup store to the simulated clients.
 
-use histcheck::{Action, Answer, Outcome};
+use histcheck::{Action, OpResult, Outcome};
 use pbservice::{
-    Change, Done, Refused, Reply, Request,
-    clerk::{Ask, Heard, Next, Try},
+    Command, Reply, Request, RequestError, Response,
+    clerk::{Attempt, AttemptResult, NextStep, Target},
 };
 use viewservice::SERVICE_NODE;
 
 use super::Node;
 use crate::{
-    clients::{Attempt, Clerk, Step},
-    rare::Rare,
+    clients::{Clerk, RpcResult, Step},
+    code_probes::CodeProbes,
 };
 
 impl Clerk<Node> for pbservice::Clerk {
     fn begin(&mut self, action: Action) -> Step<Node> {
         send(match action {
             Action::Get { key } => self.get(key.into()),
-            Action::Put { key, value } => self.change(Change::Put(key.into(), value.into())),
-            Action::Append { key, value } => self.change(Change::Append(key.into(), value.into())),
-            Action::Delete { key } => self.change(Change::Delete(key.into())),
+            Action::Put { key, value } => self.submit(Command::Put(key.into(), value.into())),
+            Action::Append { key, value } => self.submit(Command::Append(key.into(), value.into())),
+            Action::Delete { key } => self.submit(Command::Delete(key.into())),
             other => unreachable!("this store has no {other:?}"),
         })
     }
 
-    fn on_result(&mut self, _: &Action, result: Attempt<Node>, rare: &mut Rare) -> Step<Node> {
-        let heard = match result {
-            Attempt::Reply(Reply::Client(reply)) => {
-                reply.map_or_else(Heard::Refused, Heard::Answer)
+    fn on_result(
+        &mut self,
+        _: &Action,
+        result: RpcResult<Node>,
+        probes: &mut CodeProbes,
+    ) -> Step<Node> {
+        let attempt_result = match result {
+            RpcResult::Reply(Reply::Client(reply)) => {
+                reply.map_or_else(AttemptResult::Error, AttemptResult::Reply)
             }
-            Attempt::Reply(Reply::View(viewservice::Reply::View(view))) => Heard::View(view),
-            Attempt::Reply(other) => panic!("a client received {other:?}"),
-            Attempt::Unreachable => Heard::Unreachable,
-            Attempt::Timeout => Heard::Silence,
+            RpcResult::Reply(Reply::View(viewservice::Reply::View(view))) => {
+                AttemptResult::View(view)
+            }
+            RpcResult::Reply(other) => panic!("a client received {other:?}"),
+            RpcResult::Unreachable => AttemptResult::Unreachable,
+            RpcResult::Timeout => AttemptResult::NoReply,
         };
-        match heard {
-            Heard::Refused(Refused::Interrupted) => rare.saw("client interrupted"),
-            Heard::Refused(Refused::NotPrimary(_)) => rare.saw("refused as not primary"),
+        match attempt_result {
+            AttemptResult::Error(RequestError::Interrupted) => probes.hit("client interrupted"),
+            AttemptResult::Error(RequestError::NotPrimary(_)) => {
+                probes.hit("refused as not primary")
+            }
             _ => {}
         }
-        let outcome = match self.heard(heard) {
-            Next::Try(next) => return send(next),
-            Next::Done(Done::TooLarge) | Next::Refused(_) => Outcome::Fail,
-            Next::Done(Done::Written | Done::Deleted(_)) => Outcome::Ok(Answer::Done),
-            Next::Value(value) => Outcome::Ok(Answer::Value(value.map(Vec::from))),
-            Next::Unknown => Outcome::Unknown,
+        let outcome = match self.on_result(attempt_result) {
+            NextStep::Retry(next) => return send(next),
+            NextStep::Applied(Response::TooLarge) | NextStep::Error(_) => Outcome::Fail,
+            NextStep::Applied(Response::Written | Response::Deleted(_)) => {
+                Outcome::Ok(OpResult::Done)
+            }
+            NextStep::Value(value) => Outcome::Ok(OpResult::Value(value.map(Vec::from))),
+            NextStep::Unknown => Outcome::Unknown,
         };
         Step::End((outcome, None))
     }
 
     fn abandon(&mut self) {
-        self.give_up();
+        self.abandon();
     }
 }
 
-fn send(Try { after, ask }: Try) -> Step<Node> {
-    match ask {
-        Ask::View => Step::Send(after, SERVICE_NODE, Request::View(viewservice::Request::Get)),
-        Ask::Server(server, request) => Step::Send(after, server.member.node, request),
+fn send(Attempt { delay, target }: Attempt) -> Step<Node> {
+    match target {
+        Target::ViewService => {
+            Step::Send(delay, SERVICE_NODE, Request::View(viewservice::Request::Get))
+        }
+        Target::Server(server, request) => Step::Send(delay, server.member.node, request),
     }
 }

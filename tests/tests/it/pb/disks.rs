@@ -14,36 +14,36 @@ use super::node::{Node, Record};
 
 /// One disk.
 #[derive(Debug)]
-struct Shadow {
+struct ShadowDisk {
     upto: Lsn,
     state: State,
 }
 
 /// The disks of all servers.
 #[derive(Debug, Default)]
-pub struct Disks {
-    shadows: BTreeMap<NodeId, Shadow>,
+pub struct ShadowDisks {
+    shadows: BTreeMap<NodeId, ShadowDisk>,
 }
 
-impl Disks {
+impl ShadowDisks {
     /// Follows what has become durable at `node`.
-    pub(super) fn follow(&mut self, node: NodeId, durable: &[Numbered<Node>]) {
+    pub(super) fn apply_durable(&mut self, node: NodeId, durable: &[Numbered<Node>]) {
         let shadow = self
             .shadows
             .entry(node)
-            .or_insert_with(|| Shadow { upto: Lsn(0), state: State::nothing() });
-        let news = durable.partition_point(|(lsn, _)| *lsn <= shadow.upto);
-        for (lsn, record) in &durable[news..] {
+            .or_insert_with(|| ShadowDisk { upto: Lsn(0), state: State::missing() });
+        let first_new = durable.partition_point(|(lsn, _)| *lsn <= shadow.upto);
+        for (lsn, record) in &durable[first_new..] {
             shadow.upto = *lsn;
             match record {
-                Record::Server(pbservice::Record::Fresh(_)) => shadow.state = State::fresh(),
-                Record::Server(pbservice::Record::Wiped(_)) => shadow.state = State::nothing(),
+                Record::Server(pbservice::Record::Initialized(_)) => shadow.state = State::empty(),
+                Record::Server(pbservice::Record::Wiped(_)) => shadow.state = State::missing(),
                 Record::Server(pbservice::Record::Items(items)) => {
                     for item in items {
                         shadow.state.apply(item);
                     }
                 }
-                Record::Server(pbservice::Record::Checkpoint(_) | pbservice::Record::Born(_))
+                Record::Server(pbservice::Record::Checkpoint(_) | pbservice::Record::Joined(_))
                 | Record::Service(_) => {}
             }
         }
@@ -55,9 +55,10 @@ impl Disks {
     }
 
     /// P4: a server recovers the state on its disk, however its log was shortened.
-    pub(super) fn recovered(&self, node: NodeId, state: &State) {
-        let kept = &self.shadows[&node].state;
-        let is_equal = kept.is_whole() == state.is_whole() && (!kept.is_whole() || kept == state);
+    pub(super) fn assert_recovered(&self, node: NodeId, state: &State) {
+        let on_disk = &self.shadows[&node].state;
+        let is_equal = on_disk.is_complete() == state.is_complete()
+            && (!on_disk.is_complete() || on_disk == state);
         assert!(is_equal, "P4 durable: {node} recovers another state than its disk had");
     }
 }

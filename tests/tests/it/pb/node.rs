@@ -1,7 +1,7 @@
 //! The view service and the servers as machines of one kind, so that one world can hold them all.
 
-use pbservice::{Pb, Reply, Request};
-use protocol::{Core, Effects, Event, Time, Wrap};
+use pbservice::{Replica, Reply, Request};
+use protocol::{Core, Effects, Input, MessageMap, Time};
 use viewservice::{View, ViewService};
 
 /// The view service or a server, as shipped.
@@ -10,7 +10,7 @@ pub enum Node {
     /// Who is primary now.
     Service(Box<ViewService>),
     /// A server of the store.
-    Server(Box<Pb>),
+    Server(Box<Replica>),
 }
 
 /// What either must never forget.
@@ -39,12 +39,15 @@ impl From<pbservice::Output> for Output {
 
 impl Node {
     /// Recovers a server from its records.
-    pub fn server(config: pbservice::Config, records: Vec<(protocol::Lsn, Record)>) -> Self {
+    pub fn recover_server(
+        config: pbservice::Config,
+        records: Vec<(protocol::Lsn, Record)>,
+    ) -> Self {
         let records = records.into_iter().filter_map(|(lsn, record)| match record {
             Record::Server(record) => Some((lsn, record)),
             Record::Service(_) => None,
         });
-        Self::Server(Box::new(Pb::recover(config, records)))
+        Self::Server(Box::new(Replica::recover(config, records)))
     }
 }
 
@@ -54,29 +57,32 @@ impl Core for Node {
     type Record = Record;
     type Output = Output;
 
-    fn step(&mut self, now: Time, event: Event<Self>, fx: &mut Effects<Self>) {
+    fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
         match self {
             Self::Service(service) => {
-                let wrap = Wrap {
+                let map = MessageMap {
                     request: Request::View,
                     reply: Reply::View,
                     record: Record::Service,
                     output: Output::Service,
                 };
-                let Some(event) = for_service(event) else { return };
-                let free = fx.nest(wrap, |fx| service.step(now, event, fx));
-                assert!(free.is_empty(), "the view service announces nothing before it is saved");
+                let Some(input) = service_input(input) else { return };
+                let immediate = fx.nest(map, |fx| service.step(now, input, fx));
+                assert!(
+                    immediate.is_empty(),
+                    "the view service announces nothing before it is saved"
+                );
             }
             Self::Server(server) => {
-                let wrap = Wrap {
+                let map = MessageMap {
                     request: |request| request,
                     reply: |reply| reply,
                     record: Record::Server,
                     output: Output::Server,
                 };
-                let event = for_server(event);
-                for output in fx.nest(wrap, |fx| server.step(now, event, fx)) {
-                    fx.output_free(output);
+                let input = server_input(input);
+                for output in fx.nest(map, |fx| server.step(now, input, fx)) {
+                    fx.output_immediately(output);
                 }
             }
         }
@@ -92,23 +98,23 @@ impl Core for Node {
 
 /// The same event for a view service; nothing if it is none of its business: it calls nobody, and
 /// whoever asks it for a value gets no answer.
-fn for_service(event: Event<Node>) -> Option<Event<ViewService>> {
-    match event {
-        Event::Request { caller, request: Request::View(request) } => {
-            Some(Event::Request { caller, request })
+fn service_input(input: Input<Node>) -> Option<Input<ViewService>> {
+    match input {
+        Input::Request { responder, request: Request::View(request) } => {
+            Some(Input::Request { responder, request })
         }
-        Event::Request { .. } | Event::Reply(_) | Event::Failed { .. } => None,
-        Event::DiskHealthy(healthy) => Some(Event::DiskHealthy(healthy)),
-        Event::Wake => Some(Event::Wake),
+        Input::Request { .. } | Input::Reply(_) | Input::CallFailed { .. } => None,
+        Input::DiskHealthy(healthy) => Some(Input::DiskHealthy(healthy)),
+        Input::Wake => Some(Input::Wake),
     }
 }
 
-fn for_server(event: Event<Node>) -> Event<Pb> {
-    match event {
-        Event::Request { caller, request } => Event::Request { caller, request },
-        Event::Reply(heard) => Event::Reply(heard),
-        Event::Failed { to, call } => Event::Failed { to, call },
-        Event::DiskHealthy(healthy) => Event::DiskHealthy(healthy),
-        Event::Wake => Event::Wake,
+fn server_input(input: Input<Node>) -> Input<Replica> {
+    match input {
+        Input::Request { responder, request } => Input::Request { responder, request },
+        Input::Reply(reply) => Input::Reply(reply),
+        Input::CallFailed { to, call } => Input::CallFailed { to, call },
+        Input::DiskHealthy(healthy) => Input::DiskHealthy(healthy),
+        Input::Wake => Input::Wake,
     }
 }

@@ -5,169 +5,172 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvpaxos::Command;
 use paxosrsm::{
-    ClientId, Coded, RequestNo,
+    ClientId, Codec, SeqNum,
     message::{Reply, Request},
     sessions,
 };
 
 use super::{kv_store, scenario_on};
 use crate::{
-    kv::{replay, scene::Scene},
-    scene::{append, get, put, scenario, tokens},
+    kv::{replay, script::KvCluster},
+    sim_cluster::{append, count_tokens, get, put, scenario},
 };
 
 #[test]
-fn what_is_written_at_one_is_seen_at_all() {
-    scenario_on(10, kv_store(3), |scene, _| {
-        let clients = [scene.client(&[1]), scene.client(&[2]), scene.client(&[3])];
+fn write_is_visible_through_every_replica() {
+    scenario_on(10, kv_store(3), |cluster, _| {
+        let clients =
+            [cluster.add_client(&[1]), cluster.add_client(&[2]), cluster.add_client(&[3])];
         for round in 0..10 {
             let writer = clients[round % 3];
-            scene.ask(writer, put("a", format!("{round}")));
-            scene.ask(clients[(round + 1) % 3], append("a", "+"));
+            cluster.execute(writer, put("a", format!("{round}")));
+            cluster.execute(clients[(round + 1) % 3], append("a", "+"));
             for reader in clients {
-                let seen = scene.get(reader, "a");
-                let wanted = Some(format!("{round}+").into_bytes());
-                assert!(seen == wanted, "round {round}: {seen:?}");
+                let value = cluster.get(reader, "a");
+                let expected = Some(format!("{round}+").into_bytes());
+                assert!(value == expected, "round {round}: {value:?}");
             }
         }
-        let absent = scene.get(clients[0], "nobody wrote this");
+        let absent = cluster.get(clients[0], "nobody wrote this");
         assert!(absent.is_none(), "{absent:?}");
     });
 }
 
 /// Fifteen clients write one key at servers of their own, twenty times; everybody agrees after
 /// each round.
-fn rounds(seed: u64, loss: u64) {
-    let mut scene = Scene::lossy(3, seed, loss);
+fn run_concurrent_puts(seed: u64, loss: u64) {
+    let mut cluster = KvCluster::lossy(3, seed, loss);
     let clients: Vec<usize> =
-        (0..15).map(|n| scene.client(&[1 + (n + (seed % 3) as u16) % 3])).collect();
+        (0..15).map(|n| cluster.add_client(&[1 + (n + (seed % 3) as u16) % 3])).collect();
     for round in 0..20 {
         for client in &clients {
-            scene.begin(*client, put("a", format!("{round}.{client}")));
+            cluster.submit(*client, put("a", format!("{round}.{client}")));
         }
-        scene.finish(&clients, Duration::from_secs(60));
+        cluster.wait_until_idle(&clients, Duration::from_secs(60));
         for client in &clients[..3] {
-            scene.begin(*client, get("a"));
+            cluster.submit(*client, get("a"));
         }
-        scene.finish(&clients[..3], Duration::from_secs(60));
-        let seen = |client: usize| scene.last_read(client);
-        let equal = seen(clients[0]) == seen(clients[1]) && seen(clients[1]) == seen(clients[2]);
-        assert!(equal, "round {round}: the servers differ");
+        cluster.wait_until_idle(&clients[..3], Duration::from_secs(60));
+        let read = |client: usize| cluster.last_read(client);
+        let is_equal = read(clients[0]) == read(clients[1]) && read(clients[1]) == read(clients[2]);
+        assert!(is_equal, "round {round}: the servers differ");
     }
-    scene.end();
+    cluster.quiesce_and_verify();
 }
 
 #[test]
-fn fifteen_clients_agree_after_each_round() {
-    scenario(10, |seed| rounds(seed, [0, 0, 200][(seed % 3) as usize]));
+fn reads_agree_after_concurrent_puts() {
+    scenario(10, |seed| run_concurrent_puts(seed, [0, 0, 200][(seed % 3) as usize]));
 }
 
 #[test]
-fn lossy_links_repeat_and_lose_nothing() {
+fn appends_apply_exactly_once_on_lossy_links() {
     scenario(10, |seed| {
-        let mut scene = Scene::lossy(3, seed, 150);
-        let one = scene.client(&[1, 2, 3]);
-        scene.ask(one, put("a", "x"));
-        scene.ask(one, append("a", "y"));
-        assert_eq!(scene.get(one, "a"), Some(b"xy".to_vec()));
+        let mut cluster = KvCluster::lossy(3, seed, 150);
+        let main_client = cluster.add_client(&[1, 2, 3]);
+        cluster.execute(main_client, put("a", "x"));
+        cluster.execute(main_client, append("a", "y"));
+        assert_eq!(cluster.get(main_client, "a"), Some(b"xy".to_vec()));
         // Each of five clients has a key of its own, and all have one together.
-        let five = scene.clients(5, &[1, 2, 3]);
+        let clients = cluster.add_clients(5, &[1, 2, 3]);
         for round in 0..6 {
-            for client in &five {
+            for client in &clients {
                 let key = format!("own{client}");
-                let before = scene.get(*client, &key);
+                let before = cluster.get(*client, &key);
                 for n in 0..3 {
-                    scene.ask(*client, append(&key, format!("[{round}.{n}]")));
+                    cluster.execute(*client, append(&key, format!("[{round}.{n}]")));
                 }
-                scene.pass(Duration::from_millis(5));
+                cluster.run_for(Duration::from_millis(5));
                 for _ in 0..2 {
-                    let after = scene.get(*client, &key);
-                    let grown = tokens(before.as_ref()) + 3 == tokens(after.as_ref());
-                    assert!(grown, "{before:?} became {after:?}");
+                    let after = cluster.get(*client, &key);
+                    let has_grown =
+                        count_tokens(before.as_ref()) + 3 == count_tokens(after.as_ref());
+                    assert!(has_grown, "{before:?} became {after:?}");
                 }
             }
         }
-        for n in 0..5 {
-            for client in &five {
-                scene.begin(*client, append("shared", format!("[{client}.{n}]")));
-            }
-            scene.finish(&five, Duration::from_secs(60));
-        }
-        let seen = scene.get(one, "shared");
-        assert!(tokens(seen.as_ref()) == 25, "{seen:?}");
-        scene.end();
-    });
-}
-
-#[test]
-fn twenty_five_clients_append_to_one_key() {
-    scenario(10, |seed| {
-        let mut scene = Scene::lossy(3, seed, 200 * (seed % 2));
-        let clients = scene.clients(25, &[1, 2, 3]);
         for n in 0..5 {
             for client in &clients {
-                scene.begin(*client, append("a", format!("[{client}.{n}]")));
+                cluster.submit(*client, append("shared", format!("[{client}.{n}]")));
             }
-            scene.finish(&clients, Duration::from_secs(60));
+            cluster.wait_until_idle(&clients, Duration::from_secs(60));
         }
-        let seen = scene.get(clients[0], "a");
-        assert!(tokens(seen.as_ref()) == 125, "{seen:?}");
-        scene.end();
+        let value = cluster.get(main_client, "shared");
+        assert!(count_tokens(value.as_ref()) == 25, "{value:?}");
+        cluster.quiesce_and_verify();
     });
 }
 
 #[test]
-fn an_append_costs_the_log_its_argument_only() {
+fn concurrent_appends_to_one_key_all_apply() {
+    scenario(10, |seed| {
+        let mut cluster = KvCluster::lossy(3, seed, 200 * (seed % 2));
+        let clients = cluster.add_clients(25, &[1, 2, 3]);
+        for n in 0..5 {
+            for client in &clients {
+                cluster.submit(*client, append("a", format!("[{client}.{n}]")));
+            }
+            cluster.wait_until_idle(&clients, Duration::from_secs(60));
+        }
+        let value = cluster.get(clients[0], "a");
+        assert!(count_tokens(value.as_ref()) == 125, "{value:?}");
+        cluster.quiesce_and_verify();
+    });
+}
+
+#[test]
+fn append_logs_only_its_argument() {
     // A handful of seeds: each moves a megabyte a hundred times through the machine.
-    scenario_on(1, kv_store(3), |scene, _| {
-        let client = scene.client(&[1, 2, 3]);
-        scene.ask(client, put("a", vec![b'x'; (1 << 20) - 2000]));
-        let bytes = |scene: &Scene| replay(&scene.world.subject).0.count("command byte");
-        let before = bytes(scene);
+    scenario_on(1, kv_store(3), |cluster, _| {
+        let client = cluster.add_client(&[1, 2, 3]);
+        cluster.execute(client, put("a", vec![b'x'; (1 << 20) - 2000]));
+        let bytes = |cluster: &KvCluster| replay(&cluster.world.system).0.count("command byte");
+        let before = bytes(cluster);
         for _ in 0..100 {
-            scene.ask(client, append("a", "0123456789"));
+            cluster.execute(client, append("a", "0123456789"));
         }
-        let whole = scene.get(client, "a").map_or(0, |value| value.len());
-        assert!(whole == (1 << 20) - 1000, "{whole} bytes are there");
-        let grown = bytes(scene) - before;
-        assert!(grown < 64 << 10, "100 appends cost {grown} bytes");
+        let len = cluster.get(client, "a").map_or(0, |value| value.len());
+        assert!(len == (1 << 20) - 1000, "{len} bytes are there");
+        let growth = bytes(cluster) - before;
+        assert!(growth < 64 << 10, "100 appends cost {growth} bytes");
     });
 }
 
 #[test]
-fn an_answer_means_decided_and_applied() {
-    scenario_on(10, kv_store(3), |scene, _| {
-        let clients = [scene.client(&[1]), scene.client(&[2]), scene.client(&[3])];
+fn acknowledged_write_is_committed_and_applied() {
+    scenario_on(10, kv_store(3), |cluster, _| {
+        let clients =
+            [cluster.add_client(&[1]), cluster.add_client(&[2]), cluster.add_client(&[3])];
         for n in 1..=10 {
-            scene.ask(clients[n % 3], append("counter", format!("[{n}]")));
-            let leader = scene.leader_of(&[1, 2, 3]);
-            let there = scene.held(leader, "counter");
-            assert!(tokens(there.as_ref()) == n, "{n}: {there:?} at the leader");
-            scene.level(Duration::from_millis(200));
+            cluster.execute(clients[n % 3], append("counter", format!("[{n}]")));
+            let leader = cluster.wait_for_leader(&[1, 2, 3]);
+            let local = cluster.local_value(leader, "counter");
+            assert!(count_tokens(local.as_ref()) == n, "{n}: {local:?} at the leader");
+            cluster.wait_until_caught_up(Duration::from_millis(200));
             for node in 1..=3 {
-                let there = scene.held(node, "counter");
-                let equal = tokens(there.as_ref()) == n;
-                assert!(equal, "{n}: {there:?} at {node}");
-                let read = scene.get(clients[usize::from(node) - 1], "counter");
-                assert!(tokens(read.as_ref()) == n, "{n}: read {read:?}");
+                let local = cluster.local_value(node, "counter");
+                let is_equal = count_tokens(local.as_ref()) == n;
+                assert!(is_equal, "{n}: {local:?} at {node}");
+                let read = cluster.get(clients[usize::from(node) - 1], "counter");
+                assert!(count_tokens(read.as_ref()) == n, "{n}: read {read:?}");
             }
         }
     });
 }
 
 #[test]
-fn fifty_at_once_are_applied_once_each() {
-    scenario_on(10, kv_store(3), |scene, _| {
-        scene.leader_of(&[1, 2, 3]);
-        let clients: Vec<usize> = (0..50).map(|n| scene.client(&[1 + n % 3])).collect();
+fn concurrent_appends_apply_once_on_every_replica() {
+    scenario_on(10, kv_store(3), |cluster, _| {
+        cluster.wait_for_leader(&[1, 2, 3]);
+        let clients: Vec<usize> = (0..50).map(|n| cluster.add_client(&[1 + n % 3])).collect();
         for client in &clients {
-            scene.begin(*client, append("counter", format!("[{client}]")));
+            cluster.submit(*client, append("counter", format!("[{client}]")));
         }
-        scene.finish(&clients, Duration::from_secs(5));
-        scene.level(Duration::from_secs(1));
+        cluster.wait_until_idle(&clients, Duration::from_secs(5));
+        cluster.wait_until_caught_up(Duration::from_secs(1));
         for node in 1..=3 {
-            let there = scene.held(node, "counter");
-            assert!(tokens(there.as_ref()) == 50, "{there:?} at {node}");
+            let local = cluster.local_value(node, "counter");
+            assert!(count_tokens(local.as_ref()) == 50, "{local:?} at {node}");
         }
     });
 }
@@ -175,28 +178,28 @@ fn fifty_at_once_are_applied_once_each() {
 fn raw_append(client: u64, request: u64, token: &str) -> Bytes {
     let command =
         Command::Append(Bytes::from_static(b"counter"), Bytes::copy_from_slice(token.as_bytes()));
-    let (client, request) = (ClientId(client), RequestNo(request));
-    sessions::Command::Do { client, request, command }.to_bytes()
+    let (client, seq) = (ClientId(client), SeqNum(request));
+    sessions::Command::Execute { client, seq, command }.to_bytes()
 }
 
 #[test]
-fn identity_is_the_number_and_not_the_contents() {
+fn duplicates_are_detected_by_sequence_number() {
     scenario(10, |seed| {
-        let mut scene = Scene::calm(3, seed);
-        let leader = scene.leader_of(&[1, 2, 3]);
+        let mut cluster = KvCluster::reliable(3, seed);
+        let leader = cluster.wait_for_leader(&[1, 2, 3]);
         let register = sessions::Command::<Command>::Register.to_bytes();
-        scene.ask_raw(leader, Request::command(register));
+        cluster.call_raw(leader, Request::command(register));
         // Two numbers, equal contents; then the second number again, at another replica, twice.
         let other = 1 + leader % 3;
-        for (node, number) in [(leader, 1), (other, 2), (other, 2), (leader, 2)] {
-            let reply = scene.ask_raw(node, Request::command(raw_append(1, number, "[x]")));
+        for (node, seq) in [(leader, 1), (other, 2), (other, 2), (leader, 2)] {
+            let reply = cluster.call_raw(node, Request::command(raw_append(1, seq, "[x]")));
             assert!(matches!(reply, Reply::Done(_)), "{reply:?}");
         }
-        scene.level(Duration::from_secs(1));
-        let there = scene.held(leader, "counter");
-        assert!(tokens(there.as_ref()) == 2, "{there:?}");
+        cluster.wait_until_caught_up(Duration::from_secs(1));
+        let local = cluster.local_value(leader, "counter");
+        assert!(count_tokens(local.as_ref()) == 2, "{local:?}");
         assert_eq!(
-            replay(&scene.world.subject).0.count("retry answered from the session"),
+            replay(&cluster.world.system).0.count("retry answered from the session"),
             0,
             "a retry reached the log"
         );

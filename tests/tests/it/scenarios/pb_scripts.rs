@@ -7,28 +7,28 @@ use crate::pb::Node;
 use bytes::Bytes;
 use goldenscript::{Command, Context, Runner};
 use pbservice::{
-    Change, Config, Request, RequestNo, SessionId,
-    message::{self, Ignored, Rebuff},
+    Config, Request, SeqNum, SessionId,
+    message::{self, ForwardError, Ignored},
 };
 use protocol::NodeId;
-use sim::Stage;
+use sim::ScriptRunner;
 use viewservice::{SERVICE_NODE, ViewNum, ViewService};
 
 mod forged;
 mod words;
 
-type Failure = Box<dyn Error>;
+type ScriptError = Box<dyn Error>;
 
-struct Play {
-    stage: Stage<Node>,
+struct PbRunner {
+    runner: ScriptRunner<Node>,
     /// From whom nothing reaches whom.
-    cuts: BTreeSet<(NodeId, NodeId)>,
+    cut_links: BTreeSet<(NodeId, NodeId)>,
     /// Forwards stay on their way until the script says what becomes of them.
-    held: bool,
+    is_holding_forwards: bool,
 }
 
 /// Pings go on in every script; what comes of them is what is adopted.
-fn hidden(text: &str) -> bool {
+fn is_hidden(text: &str) -> bool {
     text.starts_with("View(") || text.starts_with("Service(")
 }
 
@@ -36,134 +36,142 @@ fn is_forward(_: NodeId, _: NodeId, text: &str) -> bool {
     text.starts_with("Forward(")
 }
 
-impl Play {
+impl PbRunner {
     fn new() -> Self {
-        let mut play = Self { stage: Stage::new(hidden), cuts: BTreeSet::new(), held: false };
-        play.stage.silent(true);
-        play.stage.enter(SERVICE_NODE, |_| {
+        let mut this = Self {
+            runner: ScriptRunner::new(is_hidden),
+            cut_links: BTreeSet::new(),
+            is_holding_forwards: false,
+        };
+        this.runner.set_silent(true);
+        this.runner.start_node(SERVICE_NODE, |_| {
             Node::Service(Box::new(ViewService::recover([]).expect("no records")))
         });
-        play
+        this
     }
 
-    fn start(&mut self, server: u16, durable: bool) {
+    fn start(&mut self, server: u16, is_durable: bool) {
         let config = Config::new(NodeId(server), format!("h{server}"));
-        let config = if durable { config.durable() } else { config };
-        self.stage.enter(NodeId(server), |records| Node::server(config, records));
-        self.settle();
+        let config = if is_durable { config.durable() } else { config };
+        self.runner.start_node(NodeId(server), |records| Node::recover_server(config, records));
+        self.run_until_idle();
     }
 
     /// Everything that is due or on its way happens, except across a cut and but for forwards that
     /// are held.
-    fn settle(&mut self) {
+    fn run_until_idle(&mut self) {
         loop {
-            self.stage.wake_due();
-            let cuts = &self.cuts;
-            self.stage.lose(true, |from, to, _| cuts.contains(&(from, to)));
-            let held = self.held;
-            if !self.stage.deliver(|from, to, text| !(held && is_forward(from, to, text))) {
+            self.runner.wake_due();
+            let cut_links = &self.cut_links;
+            self.runner.drop_messages(true, |from, to, _| cut_links.contains(&(from, to)));
+            let is_holding_forwards = self.is_holding_forwards;
+            if !self
+                .runner
+                .deliver(|from, to, text| !(is_holding_forwards && is_forward(from, to, text)))
+            {
                 return;
             }
         }
     }
 
-    fn ask(&mut self, command: &Command) -> Result<(), Failure> {
+    fn send_request(&mut self, command: &Command) -> Result<(), ScriptError> {
         let mut args = command.consume_args();
         let session = args.take_key("session").unwrap_or("1").parse()?;
-        let number = args.take_key("number").map(str::parse).transpose()?;
-        let mut word =
-            || -> Result<&str, Failure> { Ok(args.next_pos().ok_or("a word is missing")?) };
-        let server = NodeId(word()?.parse()?);
-        let what = word()?;
-        let mut bytes = || word().and_then(spelled);
-        let change = match what {
+        let seq = args.take_key("number").map(str::parse).transpose()?;
+        let mut next_arg =
+            || -> Result<&str, ScriptError> { Ok(args.next_pos().ok_or("a word is missing")?) };
+        let server = NodeId(next_arg()?.parse()?);
+        let operation = next_arg()?;
+        let mut bytes = || next_arg().and_then(parse_bytes);
+        let change = match operation {
             "open" => None,
             "get" => {
                 let key = bytes()?;
-                self.stage.ask(server, Request::Get(message::Get { key }));
+                self.runner.submit(server, Request::Get(message::Get { key }));
                 args.reject_next()?;
-                self.settle();
+                self.run_until_idle();
                 return Ok(());
             }
-            "put" => Some(Change::Put(bytes()?, bytes()?)),
-            "append" => Some(Change::Append(bytes()?, bytes()?)),
-            "delete" => Some(Change::Delete(bytes()?)),
+            "put" => Some(pbservice::Command::Put(bytes()?, bytes()?)),
+            "append" => Some(pbservice::Command::Append(bytes()?, bytes()?)),
+            "delete" => Some(pbservice::Command::Delete(bytes()?)),
             other => return Err(format!("nobody asks for {other}").into()),
         };
         args.reject_next()?;
         let request = match change {
-            None => Request::Open(message::Open),
-            Some(change) => {
-                let number = RequestNo(number.unwrap_or(1));
+            None => Request::OpenSession(message::OpenSession),
+            Some(command) => {
+                let seq = SeqNum(seq.unwrap_or(1));
                 let session = SessionId(session);
-                Request::Submit(message::Submit { session, number, change })
+                Request::Submit(message::Submit { session, seq, command })
             }
         };
-        self.stage.ask(server, request);
-        self.settle();
+        self.runner.submit(server, request);
+        self.run_until_idle();
         Ok(())
     }
 
     /// The forward that is held arrives: `pass`, `twice`, or and its answer is lost: `unheard`. What
     /// follows it is held again.
-    fn let_go(&mut self, command: &Command) -> Result<(), Failure> {
+    fn deliver_forward(&mut self, command: &Command) -> Result<(), ScriptError> {
         let arrived = match command.name.as_str() {
-            "twice" => self.stage.repeat(is_forward) && self.stage.deliver(is_forward),
-            _ => self.stage.deliver(is_forward),
+            "twice" => self.runner.deliver_copy(is_forward) && self.runner.deliver(is_forward),
+            _ => self.runner.deliver(is_forward),
         };
         if !arrived {
             return Err("no forward is on its way".into());
         }
         if command.name == "unheard" {
-            self.stage.lose(true, |_, _, text| text.starts_with("Forwarded("));
+            self.runner.drop_messages(true, |_, _, text| text.starts_with("Forwarded("));
         }
-        self.settle();
+        self.run_until_idle();
         command.consume_args().reject_next()
     }
 
-    fn run_one(&mut self, command: &Command) -> Result<(), Failure> {
+    fn run_command(&mut self, command: &Command) -> Result<(), ScriptError> {
         match command.name.as_str() {
-            "ask" => return self.ask(command),
+            "ask" => return self.send_request(command),
             "forge" => return self.forge(command),
-            "pass" | "twice" | "unheard" => return self.let_go(command),
+            "pass" | "twice" | "unheard" => return self.deliver_forward(command),
             _ => {}
         }
         let mut args = command.consume_args();
-        let mut number = || -> Result<u16, Failure> {
+        let mut next_number = || -> Result<u16, ScriptError> {
             Ok(args.next_pos().ok_or("a number is missing")?.parse()?)
         };
         match command.name.as_str() {
             "hold" | "release" => {
-                self.held = command.name == "hold";
-                self.settle();
+                self.is_holding_forwards = command.name == "hold";
+                self.run_until_idle();
             }
-            "status" => self.status(),
-            "start" => self.start(number()?, false),
-            "start-durable" => self.start(number()?, true),
+            "status" => self.print_status(),
+            "start" => self.start(next_number()?, false),
+            "start-durable" => self.start(next_number()?, true),
             "wait" => {
-                for _ in 0..number()? / 10 {
-                    self.stage.wake(SERVICE_NODE, Duration::from_millis(10));
-                    self.settle();
+                for _ in 0..next_number()? / 10 {
+                    self.runner.wake(SERVICE_NODE, Duration::from_millis(10));
+                    self.run_until_idle();
                 }
             }
-            "crash" => self.stage.crash(NodeId(number()?), usize::MAX),
+            "crash" => self.runner.crash(NodeId(next_number()?), usize::MAX),
             "cut" | "heal" => {
-                let (one, other) = (NodeId(number()?), NodeId(number()?));
-                for pair in [(one, other), (other, one)] {
+                let (a, b) = (NodeId(next_number()?), NodeId(next_number()?));
+                for pair in [(a, b), (b, a)] {
                     if command.name == "cut" {
-                        self.cuts.insert(pair);
+                        self.cut_links.insert(pair);
                     } else {
-                        self.cuts.remove(&pair);
+                        self.cut_links.remove(&pair);
                     }
                 }
             }
             "duty" => {
                 for server in 1..=3 {
-                    let Some(Node::Server(pb)) = self.stage.core(NodeId(server)) else { continue };
-                    let (duty, keys, whole) = (pb.duty(), pb.state().len(), pb.state().is_whole());
+                    let Some(Node::Server(pb)) = self.runner.core(NodeId(server)) else { continue };
+                    let (role, keys, is_complete) =
+                        (pb.role(), pb.state().len(), pb.state().is_complete());
                     let view = pb.view().number;
-                    self.stage.remark(&format!(
-                        "n{server}: view {view}, {duty:?}, {keys} keys, whole: {whole}"
+                    self.runner.print(&format!(
+                        "n{server}: view {view}, {role:?}, {keys} keys, whole: {is_complete}"
                     ));
                 }
             }
@@ -174,53 +182,60 @@ impl Play {
 }
 
 /// `abc`, or `v*131072` for as many letters.
-fn spelled(text: &str) -> Result<Bytes, Failure> {
+fn parse_bytes(text: &str) -> Result<Bytes, ScriptError> {
     let Some((letter, times)) = text.split_once('*') else {
         return Ok(Bytes::from(text.to_owned()));
     };
     Ok(Bytes::from(letter.repeat(times.parse()?)))
 }
 
-impl Runner for Play {
+impl Runner for PbRunner {
     type Command = Command;
 
-    fn run(&mut self, command: &Command, context: &Context) -> Result<String, Failure> {
-        self.stage.silent(context.silent);
-        self.run_one(command)?;
-        Ok(words::plain(&self.stage.printed()))
+    fn run(&mut self, command: &Command, context: &Context) -> Result<String, ScriptError> {
+        self.runner.set_silent(context.silent);
+        self.run_command(command)?;
+        Ok(words::abbreviate(&self.runner.take_output()))
     }
 }
 
 /// Whatever a server may leave unheeded or turn away occurs in a script, where a reader finds what
 /// leads to it.
 #[test]
-fn scripts_play_as_written_and_show_every_rejection() {
-    let played = sim::run_scripts("tests/scripts", Play::new);
+fn golden_scripts_match_and_cover_every_rejection() {
+    let output = sim::run_scripts("tests/scripts", PbRunner::new);
     let ignored = [
         Ignored::OldView,
-        Ignored::LateAnswer,
-        Ignored::Boast,
-        Ignored::Repeated,
+        Ignored::StaleReply,
+        Ignored::InvalidAck,
+        Ignored::Duplicate,
         Ignored::Gap,
-        Ignored::Misplaced,
+        Ignored::WrongService,
     ];
-    for why in ignored {
+    for reason in ignored {
         // No other: whoever adds a reason adds it to the list.
-        match why {
-            Ignored::OldView | Ignored::LateAnswer | Ignored::Boast => {}
-            Ignored::Repeated | Ignored::Gap | Ignored::Misplaced => {}
+        match reason {
+            Ignored::OldView | Ignored::StaleReply | Ignored::InvalidAck => {}
+            Ignored::Duplicate | Ignored::Gap | Ignored::WrongService => {}
         }
-        assert!(played.contains(&format!("Ignored({why:?})")), "{why:?} occurs in no script");
+        assert!(output.contains(&format!("Ignored({reason:?})")), "{reason:?} occurs in no script");
     }
-    let (stale, known) = (ViewNum(1), ViewNum(2));
-    let rebuffs =
-        [Rebuff::Stale { stale, known }, Rebuff::NotBackup, Rebuff::Stranger, Rebuff::Malformed];
-    for why in rebuffs {
-        match why {
-            Rebuff::Stale { .. } | Rebuff::NotBackup | Rebuff::Stranger | Rebuff::Malformed => {}
+    let (stale, known_view) = (ViewNum(1), ViewNum(2));
+    let errors = [
+        ForwardError::StaleView { stale, known: known_view },
+        ForwardError::NotBackup,
+        ForwardError::NotFromPrimary,
+        ForwardError::Malformed,
+    ];
+    for reason in errors {
+        match reason {
+            ForwardError::StaleView { .. }
+            | ForwardError::NotBackup
+            | ForwardError::NotFromPrimary
+            | ForwardError::Malformed => {}
         }
-        let name = format!("{why:?}");
+        let name = format!("{reason:?}");
         let (name, _) = name.split_once(' ').unwrap_or((&name, ""));
-        assert!(played.contains(&format!("refused: {name}")), "{name} occurs in no script");
+        assert!(output.contains(&format!("refused: {name}")), "{name} occurs in no script");
     }
 }

@@ -4,25 +4,25 @@ use std::time::Duration;
 
 use histcheck::Outcome;
 use protocol::{NodeId, Rng, Time};
-use sim::{Fault, Plan};
+use sim::{Fault, FaultPlan};
 
 use super::{scenario_on, shard_store, txn_store};
 use crate::{
-    scene::{append, get, put, scenario},
     shard::{
-        Shape,
-        scene::{KEYS, Town, keys},
+        Params,
+        script::{KEYS, ShardedCluster, keys},
     },
+    sim_cluster::{append, get, put, scenario},
 };
 
 /// Asks for all ten keys at once and demands that exactly those are answered that `alive` serves.
-fn answered_by(town: &mut Town, clients: &[usize], alive: &[u32]) {
+fn assert_served_only_by(cluster: &mut ShardedCluster, clients: &[usize], alive: &[u32]) {
     for (client, key) in clients.iter().zip(KEYS) {
-        town.begin(*client, get(key));
+        cluster.submit(*client, get(key));
     }
-    town.pass(Duration::from_secs(10));
+    cluster.run_for(Duration::from_secs(10));
     for (client, key) in clients.iter().zip(KEYS) {
-        let (answered, owner) = (!town.busy(*client), town.owner(key));
+        let (answered, owner) = (!cluster.is_busy(*client), cluster.owner(key));
         assert!(
             answered == alive.contains(&owner),
             "{key} is with group {owner}, answered: {answered}"
@@ -31,175 +31,176 @@ fn answered_by(town: &mut Town, clients: &[usize], alive: &[u32]) {
 }
 
 #[test]
-fn a_dead_group_takes_its_own_keys_along_and_no_others() {
-    scenario_on(10, shard_store(2, 0), |town, seed| {
-        town.join(&[1, 2]);
-        let clients = town.fill(10);
-        let dead = 1 + (seed % 2) as u32;
-        town.stop(dead);
-        answered_by(town, &clients, &[3 - dead]);
-        town.start(dead);
-        town.finish(&clients, Duration::from_secs(10));
+fn stopped_group_blocks_only_its_own_keys() {
+    scenario_on(10, shard_store(2, 0), |cluster, seed| {
+        cluster.join(&[1, 2]);
+        let clients = cluster.populate(10);
+        let stopped = 1 + (seed % 2) as u32;
+        cluster.stop_group(stopped);
+        assert_served_only_by(cluster, &clients, &[3 - stopped]);
+        cluster.start_group(stopped);
+        cluster.wait_until_idle(&clients, Duration::from_secs(10));
     });
 }
 
 #[test]
-fn a_shard_that_moved_does_not_need_its_old_group() {
-    scenario_on(10, shard_store(2, 0), |town, seed| {
-        town.join(&[1]);
-        let clients = town.fill(10);
-        town.join(&[2]);
+fn migrated_shard_is_served_without_previous_owner() {
+    scenario_on(10, shard_store(2, 0), |cluster, seed| {
+        cluster.join(&[1]);
+        let clients = cluster.populate(10);
+        cluster.join(&[2]);
         if seed % 2 == 1 {
             let mut rng = Rng::new(seed);
             for shard in 0..10 {
-                town.shift(shard, 1 + rng.below(2) as u32);
+                cluster.move_shard(shard, 1 + rng.below(2) as u32);
             }
         }
-        town.installed();
-        town.stop(1);
-        answered_by(town, &clients, &[2]);
-        town.start(1);
-        town.finish(&clients, Duration::from_secs(10));
-        town.exact(&clients, &keys(10), str::to_owned);
+        cluster.wait_until_installed();
+        cluster.stop_group(1);
+        assert_served_only_by(cluster, &clients, &[2]);
+        cluster.start_group(1);
+        cluster.wait_until_idle(&clients, Duration::from_secs(10));
+        cluster.assert_values(&clients, &keys(10), str::to_owned);
     });
 }
 
 #[test]
-fn everybody_limps_and_leavers_are_killed_at_once() {
-    scenario_on(10, shard_store(3, 0), |town, seed| {
+fn migration_succeeds_with_one_replica_down_per_group() {
+    scenario_on(10, shard_store(3, 0), |cluster, seed| {
         // One replica of each group, and of the shardmaster, is dead from the beginning.
         for gid in 0..=3 {
-            town.crash(10 * gid + 1 + (seed % 3) as u16);
+            cluster.crash(10 * gid + 1 + (seed % 3) as u16);
         }
-        town.join(&[1]);
-        let (clients, keys) = (town.guests(10), keys(20));
-        town.each(&clients, &keys, |key| put(key, key));
-        for (comes, goes) in [(2, 1), (3, 2)] {
-            town.join(&[comes]);
-            town.exact(&clients, &keys, str::to_owned);
-            town.drain(&[goes]);
-            town.stop(goes);
-            town.exact(&clients, &keys, str::to_owned);
+        cluster.join(&[1]);
+        let (clients, keys) = (cluster.add_clients(10), keys(20));
+        cluster.execute_per_key(&clients, &keys, |key| put(key, key));
+        for (joining, leaving) in [(2, 1), (3, 2)] {
+            cluster.join(&[joining]);
+            cluster.assert_values(&clients, &keys, str::to_owned);
+            cluster.drain(&[leaving]);
+            cluster.stop_group(leaving);
+            cluster.assert_values(&clients, &keys, str::to_owned);
         }
     });
 }
 
 /// Clients append and look in turn while anybody moves any shard; each client must be done in time.
-fn rounds(
+fn run_rounds(
     (seed, loss): (u64, u64),
     (clients, rounds): (usize, usize),
-    mut between: impl FnMut(&mut Town, &mut Rng),
+    mut reconfigure: impl FnMut(&mut ShardedCluster, &mut Rng),
 ) {
-    let mut town = Town::town(3, 3, seed, loss);
-    town.join(&[1, 2, 3]);
-    let (clients, mut rng) = (town.guests(clients), Rng::new(seed));
+    let mut cluster = ShardedCluster::with_groups(3, 3, seed, loss);
+    cluster.join(&[1, 2, 3]);
+    let (clients, mut rng) = (cluster.add_clients(clients), Rng::new(seed));
     for round in 0..rounds {
         for client in &clients {
-            town.begin(*client, append(KEYS[client % 10], format!("[{client}.{round}]")));
+            cluster.submit(*client, append(KEYS[client % 10], format!("[{client}.{round}]")));
         }
-        between(&mut town, &mut rng);
-        town.finish(&clients, Duration::from_secs(30));
+        reconfigure(&mut cluster, &mut rng);
+        cluster.wait_until_idle(&clients, Duration::from_secs(30));
         for client in &clients {
-            town.begin(*client, get(KEYS[client % 10]));
+            cluster.submit(*client, get(KEYS[client % 10]));
         }
-        town.finish(&clients, Duration::from_secs(30));
+        cluster.wait_until_idle(&clients, Duration::from_secs(30));
     }
-    town.ordered();
-    let unknown = town.history().iter();
+    cluster.wait_for_admins();
+    let unknown = cluster.history().iter();
     let unknown = unknown.filter(|operation| operation.outcome == Outcome::Unknown).count();
     assert!(unknown == 0, "{unknown} outcomes are unknown");
-    town.end();
+    cluster.quiesce_and_verify();
 }
 
-fn any_move(town: &mut Town, rng: &mut Rng) {
-    town.shift(rng.below(10) as u16, 1 + rng.below(3) as u32);
-}
-
-#[test]
-fn eleven_clients_and_random_moves() {
-    scenario(10, |seed| rounds((seed, 100 * (seed % 2)), (11, 3), any_move));
+fn random_move(cluster: &mut ShardedCluster, rng: &mut Rng) {
+    cluster.move_shard(rng.below(10) as u16, 1 + rng.below(3) as u32);
 }
 
 #[test]
-fn a_hundred_clients_and_five_waves() {
+fn concurrent_appends_survive_random_moves() {
+    scenario(10, |seed| run_rounds((seed, 100 * (seed % 2)), (11, 3), random_move));
+}
+
+#[test]
+fn many_clients_survive_leaves_and_joins() {
     scenario(10, |seed| {
-        let mut wave = 0;
-        rounds((seed, 0), (100, 5), |town, _| {
-            wave += 1;
-            let goes = 1 + wave % 3;
-            town.leave(&[goes]);
-            town.join(&[goes]);
+        let mut round = 0;
+        run_rounds((seed, 0), (100, 5), |cluster, _| {
+            round += 1;
+            let leaving = 1 + round % 3;
+            cluster.leave(&[leaving]);
+            cluster.join(&[leaving]);
         })
     });
 }
 
 #[test]
-fn one_hot_key_moves_hundreds_of_times() {
-    scenario_on(1, txn_store(3, 150), |town, _| {
-        let clients = town.guests(5);
+fn hot_key_survives_hundreds_of_migrations() {
+    scenario_on(1, txn_store(3, 150), |cluster, _| {
+        let clients = cluster.add_clients(5);
         for number in 0..if sim::is_soak() { 1000_u32 } else { 250 } {
             for client in &clients {
-                if !town.busy(*client) {
+                if !cluster.is_busy(*client) {
                     let token = format!("[{number}.{client}]");
                     let action = if (number + *client as u32).is_multiple_of(4) {
                         append("7", token)
                     } else {
                         get("7")
                     };
-                    town.begin(*client, action);
+                    cluster.submit(*client, action);
                 }
             }
-            town.shift(5, 1 + number % 3);
+            cluster.move_shard(5, 1 + number % 3);
             if number % 10 == 9 {
-                town.installed();
+                cluster.wait_until_installed();
             }
         }
-        town.finish(&clients, Duration::from_secs(30));
+        cluster.wait_until_idle(&clients, Duration::from_secs(30));
     });
 }
 
-/// Runs the random workload, and asserts that no client waits as long as `limit`.
-fn long_day(shape: Shape, plan: Plan, limit: Duration) {
-    let length = plan.storm_until.since(Time::ZERO);
-    let mut town = Town::new(shape, plan);
-    town.pass(length);
-    town.end();
-    assert!(town.longest_wait() < limit, "a client waited {:?}", town.longest_wait());
+/// Runs the random workload, and asserts that no client waits as long as `max_latency`.
+fn assert_latency_below(params: Params, plan: FaultPlan, max_latency: Duration) {
+    let duration = plan.fault_phase_end.since(Time::ZERO);
+    let mut cluster = ShardedCluster::new(params, plan);
+    cluster.run_for(duration);
+    cluster.quiesce_and_verify();
+    assert!(cluster.max_latency() < max_latency, "a client waited {:?}", cluster.max_latency());
 }
 
 /// Five clients with a short pause after each thing they do.
-fn five(loss: u64) -> Shape {
-    let mut shape = Shape::plain(3, 3, 10);
-    (shape.load.clients, shape.load.mix.keys, shape.load.think) =
+fn five_client_params(loss: u64) -> Params {
+    let mut params = Params::new(3, 3, 10);
+    (params.load.clients, params.load.mix.keys, params.load.max_think_time) =
         (5, 10, Duration::from_millis(100));
-    (shape.load.loss, shape.steady) = (loss, true);
-    shape
+    (params.load.loss, params.has_fixed_groups) = (loss, true);
+    params
 }
 
 #[test]
-fn fifty_seconds_of_constant_movement() {
+fn latency_is_bounded_under_constant_migration() {
     scenario(2, |seed| {
-        let mut shape = five(200 * (seed % 2));
-        shape.changes = Some(Duration::from_secs(2));
-        let mut plan = Plan::calm(seed, Duration::from_secs(50));
-        plan.climate.loss = shape.load.loss;
-        if shape.load.loss > 0 {
+        let mut params = five_client_params(200 * (seed % 2));
+        params.change_interval = Some(Duration::from_secs(2));
+        let mut plan = FaultPlan::fault_free(seed, Duration::from_secs(50));
+        plan.profile.loss = params.load.loss;
+        if params.load.loss > 0 {
             // Where much gets lost nobody waits long before he says it again.
-            plan.climate.patience = Duration::from_millis(20);
-            shape.load.patience = Duration::from_millis(80);
+            plan.profile.call_timeout = Duration::from_millis(20);
+            params.load.timeout = Duration::from_millis(80);
         }
-        long_day(shape, plan, Duration::from_secs(4))
+        assert_latency_below(params, plan, Duration::from_secs(4))
     });
 }
 
 #[test]
-fn fifty_seconds_with_another_replica_dead_every_two() {
+fn latency_is_bounded_under_rolling_crashes() {
     scenario(2, |seed| {
-        let mut shape = five(0);
-        shape.changes = Some(Duration::from_secs(4));
-        let (mut plan, mut rng) = (Plan::calm(seed, Duration::from_secs(50)), Rng::new(seed));
-        for turn in 1..24 {
-            let at = Time::ZERO.plus(Duration::from_secs(2 * turn));
+        let mut params = five_client_params(0);
+        params.change_interval = Some(Duration::from_secs(4));
+        let (mut plan, mut rng) =
+            (FaultPlan::fault_free(seed, Duration::from_secs(50)), Rng::new(seed));
+        for round in 1..24 {
+            let at = Time::ZERO.plus(Duration::from_secs(2 * round));
             for gid in 0..=3 {
                 let node = NodeId(10 * gid + 1 + rng.below(3) as u16);
                 plan.faults.push((at, Fault::Crash(node)));
@@ -207,6 +208,6 @@ fn fifty_seconds_with_another_replica_dead_every_two() {
             }
         }
         plan.faults.sort_by_key(|(at, _)| *at);
-        long_day(shape, plan, Duration::from_secs(2))
+        assert_latency_below(params, plan, Duration::from_secs(2))
     });
 }

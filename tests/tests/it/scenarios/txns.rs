@@ -3,98 +3,111 @@
 use std::time::Duration;
 
 use protocol::NodeId;
-use shardkv::{Body, Op};
+use shardkv::{MiniTransaction, Op};
 use sim::Fault;
 use txn2pc::Outcome;
 
 use super::{scenario_on, txn_store};
 use crate::{
-    scene::scenario,
     shard::{
-        market::{Value, grow, ops, set},
-        scene::{KEYS, Town},
+        script::{KEYS, ShardedCluster},
+        txn_script::{Value, append_op, put_op, txn_of},
     },
+    sim_cluster::scenario,
 };
 
 /// Values as they are shown; nothing where there is none.
-pub(crate) fn some(all: &[&str]) -> Vec<Value> {
-    all.iter().map(|text| (!text.is_empty()).then(|| (*text).to_owned())).collect()
+pub(crate) fn expected_values(texts: &[&str]) -> Vec<Value> {
+    texts.iter().map(|text| (!text.is_empty()).then(|| (*text).to_owned())).collect()
 }
 
 #[test]
-fn all_kinds_of_commands_over_one_group_and_two() {
+fn all_operations_work_within_and_across_groups() {
     scenario(4, |seed| {
-        let mut town = Town::market(1 + (seed % 2) as u32, seed, 0);
-        let one = town.traders(1)[0];
-        town.commit(one, &ops(&[("0", set("a")), ("1", set("b")), ("2", set("c"))]));
-        assert_eq!(town.view(one, &["0", "1", "2", "3"]), some(&["a", "b", "c", ""]));
-        town.commit(one, &ops(&[("1", grow("+")), ("3", grow("new"))]));
-        town.swap(one, "0", "1");
-        town.commit(one, &ops(&[("2", Op::Delete)]));
-        town.swap(one, "2", "3");
-        town.swap(one, "3", "4");
-        town.swap(one, "2", "2");
+        let mut cluster = ShardedCluster::with_joined_groups(1 + (seed % 2) as u32, seed, 0);
+        let client = cluster.add_txn_clients(1)[0];
+        cluster
+            .commit(client, &txn_of(&[("0", put_op("a")), ("1", put_op("b")), ("2", put_op("c"))]));
         assert_eq!(
-            town.commit(one, &ops(&[("4", set("x")), ("0", Op::Get), ("4", Op::Get)])),
-            some(&["b+", "x"])
+            cluster.snapshot_read(client, &["0", "1", "2", "3"]),
+            expected_values(&["a", "b", "c", ""])
         );
-        assert_eq!(town.view(one, &["0", "1", "2", "3", "4"]), some(&["b+", "a", "new", "", "x"]));
-        town.end();
+        cluster.commit(client, &txn_of(&[("1", append_op("+")), ("3", append_op("new"))]));
+        cluster.swap(client, "0", "1");
+        cluster.commit(client, &txn_of(&[("2", Op::Delete)]));
+        cluster.swap(client, "2", "3");
+        cluster.swap(client, "3", "4");
+        cluster.swap(client, "2", "2");
+        assert_eq!(
+            cluster.commit(client, &txn_of(&[("4", put_op("x")), ("0", Op::Get), ("4", Op::Get)])),
+            expected_values(&["b+", "x"])
+        );
+        assert_eq!(
+            cluster.snapshot_read(client, &["0", "1", "2", "3", "4"]),
+            expected_values(&["b+", "a", "new", "", "x"])
+        );
+        cluster.quiesce_and_verify();
     });
 }
 
 #[test]
-fn groups_that_cannot_reach_each_other_commit_nothing_together() {
+fn transaction_across_partition_blocks_until_healing() {
     // The client that reaches both could commit: so the coordinator lives on a node of one of them.
-    scenario_on(4, txn_store(2, 0), |town, _| {
-        let [one, two] = [11, 21].map(|node| town.world.subject.add_client(Some(NodeId(node))));
-        town.commit(one, &ops(&[("0", set("a")), ("1", set("a"))]));
-        town.commit(two, &ops(&[("1", set("a"))]));
-        let all = |from: &[u16]| from.iter().map(|node| NodeId(*node)).collect::<Vec<_>>();
-        let groups = vec![all(&[1, 11, 12, 13]), all(&[2, 3, 21, 22, 23])];
-        town.strike(Fault::Partition(groups));
-        let mine = |town: &Town, gid| KEYS.into_iter().find(|key| town.owner(key) == gid);
-        let (first, second) = (mine(town, 1).unwrap_or("0"), mine(town, 2).unwrap_or("1"));
-        let both = town.deal(one, ops(&[(first, set("both")), (second, set("both"))]));
-        town.pass(Duration::from_secs(5));
-        assert!(!town.is_told(both), "it has an end without the other group");
-        let alone = town.deal(two, ops(&[(second, grow("!"))]));
-        town.dealt(&[alone], Duration::from_secs(2));
-        town.strike(Fault::Heal);
-        town.dealt(&[both], Duration::from_secs(10));
-        let seen = town.view(two, &[first, second]);
-        let fits = match town.outcome(both) {
-            Some(Outcome::Committed(_)) => seen[0] == Some("both".into()),
-            _ => seen[0] == Some("a".into()) && seen[1] == Some("a!".into()),
+    scenario_on(4, txn_store(2, 0), |cluster, _| {
+        let [client1, client2] =
+            [11, 21].map(|node| cluster.world.system.add_client(Some(NodeId(node))));
+        cluster.commit(client1, &txn_of(&[("0", put_op("a")), ("1", put_op("a"))]));
+        cluster.commit(client2, &txn_of(&[("1", put_op("a"))]));
+        let nodes = |from: &[u16]| from.iter().map(|node| NodeId(*node)).collect::<Vec<_>>();
+        let groups = vec![nodes(&[1, 11, 12, 13]), nodes(&[2, 3, 21, 22, 23])];
+        cluster.inject_link_fault(Fault::Partition(groups));
+        let key_in =
+            |cluster: &ShardedCluster, gid| KEYS.into_iter().find(|key| cluster.owner(key) == gid);
+        let (first, second) =
+            (key_in(cluster, 1).unwrap_or("0"), key_in(cluster, 2).unwrap_or("1"));
+        let cross_group = cluster
+            .submit_txn(client1, txn_of(&[(first, put_op("both")), (second, put_op("both"))]));
+        cluster.run_for(Duration::from_secs(5));
+        assert!(!cluster.has_outcome(cross_group), "it has an end without the other group");
+        let single_group = cluster.submit_txn(client2, txn_of(&[(second, append_op("!"))]));
+        cluster.wait_for_outcomes(&[single_group], Duration::from_secs(2));
+        cluster.inject_link_fault(Fault::Heal);
+        cluster.wait_for_outcomes(&[cross_group], Duration::from_secs(10));
+        let values = cluster.snapshot_read(client2, &[first, second]);
+        let is_consistent = match cluster.outcome(cross_group) {
+            Some(Outcome::Committed(_)) => values[0] == Some("both".into()),
+            _ => values[0] == Some("a".into()) && values[1] == Some("a!".into()),
         };
-        assert!(fits, "{:?}, and then {seen:?}", town.outcome(both));
+        assert!(is_consistent, "{:?}, and then {values:?}", cluster.outcome(cross_group));
     });
 }
 
 #[test]
-fn what_is_written_together_is_read_together() {
-    scenario_on(4, txn_store(3, 0), |town, _| {
-        let all = town.traders(8);
-        let mut looked = 0;
-        town.commit(all[0], &ops(&KEYS.map(|key| (key, set("start")))));
+fn snapshot_reads_never_see_partial_transactions() {
+    scenario_on(4, txn_store(3, 0), |cluster, _| {
+        let clients = cluster.add_txn_clients(8);
+        let mut reads = 0;
+        cluster.commit(clients[0], &txn_of(&KEYS.map(|key| (key, put_op("start")))));
         for round in 0..25 {
-            let mut orders = Vec::new();
-            for (at, trader) in all.iter().enumerate() {
-                let value = format!("{round}.{at}");
-                orders.push(match at % 2 {
-                    0 => town.deal(*trader, ops(&KEYS.map(|key| (key, set(&value))))),
-                    _ => town.glance(*trader, &KEYS),
+            let mut txn_ids = Vec::new();
+            for (index, client) in clients.iter().enumerate() {
+                let value = format!("{round}.{index}");
+                txn_ids.push(match index % 2 {
+                    0 => {
+                        cluster.submit_txn(*client, txn_of(&KEYS.map(|key| (key, put_op(&value)))))
+                    }
+                    _ => cluster.submit_snapshot_read(*client, &KEYS),
                 });
             }
-            town.dealt(&orders, Duration::from_secs(10));
-            for order in orders {
-                let Some(seen) = town.seen(order) else { continue };
-                let same = seen.iter().all(|value| *value == seen[0]);
-                assert!(same, "half of a transaction: {seen:?}");
-                looked += 1;
+            cluster.wait_for_outcomes(&txn_ids, Duration::from_secs(10));
+            for txn in txn_ids {
+                let Some(values) = cluster.values_read(txn) else { continue };
+                let is_equal = values.iter().all(|value| *value == values[0]);
+                assert!(is_equal, "half of a transaction: {values:?}");
+                reads += 1;
             }
         }
-        assert!(looked > 50, "only {looked} looks showed anything");
+        assert!(reads > 50, "only {reads} looks showed anything");
     });
 }
 
@@ -102,113 +115,126 @@ fn what_is_written_together_is_read_together() {
 /// nobody waits for ever, and everybody gets on. All groups are asked at once, so the order in which
 /// somebody gets his keys is the order in which his words arrive, and differs each time.
 #[test]
-fn four_keys_in_any_order_and_everybody_has_his_turn() {
-    scenario_on(4, txn_store(3, 0), |town, _| {
-        let traders = town.traders(10);
-        let begun = town.world.now();
-        let mut open: Vec<(usize, u64)> = Vec::new();
-        let mut done = std::collections::BTreeMap::new();
-        while done.len() < traders.len() {
-            for trader in &traders {
-                if open.iter().all(|(whose, _)| whose != trader) {
-                    let all = [0, 1, 2, 3].map(|at| (KEYS[at], grow(".")));
-                    open.push((*trader, town.deal(*trader, ops(&all))));
+fn contending_clients_all_commit_eventually() {
+    scenario_on(4, txn_store(3, 0), |cluster, _| {
+        let clients = cluster.add_txn_clients(10);
+        let start = cluster.world.now();
+        let mut pending: Vec<(usize, u64)> = Vec::new();
+        let mut commits = std::collections::BTreeMap::new();
+        while commits.len() < clients.len() {
+            for client in &clients {
+                if pending.iter().all(|(owner, _)| owner != client) {
+                    let appends = [0, 1, 2, 3].map(|index| (KEYS[index], append_op(".")));
+                    pending.push((*client, cluster.submit_txn(*client, txn_of(&appends))));
                 }
             }
-            town.pass(Duration::from_millis(2));
-            for (trader, order) in &open {
-                if let Some(Outcome::Committed(_)) = town.outcome(*order) {
-                    *done.entry(*trader).or_insert(0) += 1;
+            cluster.run_for(Duration::from_millis(2));
+            for (client, txn) in &pending {
+                if let Some(Outcome::Committed(_)) = cluster.outcome(*txn) {
+                    *commits.entry(*client).or_insert(0) += 1;
                 }
             }
-            open.retain(|(_, order)| !town.is_told(*order));
-            let waited = town.world.now().since(begun);
-            assert!(waited < Duration::from_secs(10), "{done:?} after {waited:?}");
+            pending.retain(|(_, txn)| !cluster.has_outcome(*txn));
+            let waited = cluster.world.now().since(start);
+            assert!(waited < Duration::from_secs(10), "{commits:?} after {waited:?}");
         }
     });
 }
 
 #[test]
-fn a_transaction_that_is_tried_again_happens_once() {
-    scenario_on(10, txn_store(2, 200), |town, _| {
-        let one = town.traders(1)[0];
-        let mut wanted = [String::new(), String::new()];
+fn retried_transaction_is_applied_once() {
+    scenario_on(10, txn_store(2, 200), |cluster, _| {
+        let client = cluster.add_txn_clients(1)[0];
+        let mut expected = [String::new(), String::new()];
         for round in 0..12 {
             let tail = format!("[{round}]");
-            let order = town.deal(one, ops(&[("0", grow(&tail)), ("1", grow(&tail))]));
+            let txn = cluster
+                .submit_txn(client, txn_of(&[("0", append_op(&tail)), ("1", append_op(&tail))]));
             match round % 4 {
-                1 => town.shift(0, 1 + (round / 4) % 2).0,
+                1 => cluster.move_shard(0, 1 + (round / 4) % 2).0,
                 2 => {
-                    let leader = town.leader(1).unwrap_or(NodeId(11)).0;
-                    town.crash(leader);
-                    town.pass(Duration::from_millis(5));
-                    town.restart(leader);
+                    let leader = cluster.leader(1).unwrap_or(NodeId(11)).0;
+                    cluster.crash(leader);
+                    cluster.run_for(Duration::from_millis(5));
+                    cluster.restart(leader);
                     0
                 }
                 _ => 0,
             };
-            town.dealt(&[order], Duration::from_secs(10));
-            if let Some(Outcome::Committed(_)) = town.outcome(order) {
-                wanted.iter_mut().for_each(|value| value.push_str(&tail));
+            cluster.wait_for_outcomes(&[txn], Duration::from_secs(10));
+            if let Some(Outcome::Committed(_)) = cluster.outcome(txn) {
+                expected.iter_mut().for_each(|value| value.push_str(&tail));
             }
         }
-        let committed = wanted[0].matches('[').count();
+        let committed = expected[0].matches('[').count();
         assert!(committed >= 6, "{committed} of 12 were committed");
-        let seen = town.view(one, &["0", "1"]);
-        let fits = seen.iter().zip(&wanted).all(|(a, b)| a.as_deref().unwrap_or("") == b);
-        assert!(fits, "{seen:?} instead of {wanted:?}");
+        let values = cluster.snapshot_read(client, &["0", "1"]);
+        let is_consistent =
+            values.iter().zip(&expected).all(|(a, b)| a.as_deref().unwrap_or("") == b);
+        assert!(is_consistent, "{values:?} instead of {expected:?}");
     });
 }
 
 /// Slots that each group has applied.
-fn applied(town: &Town) -> Vec<u64> {
-    let view = town.world.view();
-    let of = |gid: u16| {
+fn applied(cluster: &ShardedCluster) -> Vec<u64> {
+    let view = cluster.world.view();
+    let applied_by = |gid: u16| {
         let cores = view.cores().filter(move |(node, _)| node.0 / 10 == gid);
         cores.map(|(_, core)| core.applied().0).max().unwrap_or_default()
     };
-    (1..=2).map(of).collect()
+    (1..=2).map(applied_by).collect()
 }
 
 /// Looking at several groups costs no entry in any log. It does cost messages, more than an entry would:
 /// each leader asks twice whether it still leads.
 #[test]
-fn one_group_needs_one_entry_and_looking_needs_none() {
-    scenario_on(2, txn_store(2, 0), |town, _| {
-        let one = town.traders(1)[0];
-        let mine: Vec<&str> = KEYS.into_iter().filter(|key| town.owner(key) == 1).take(2).collect();
-        let theirs = KEYS.into_iter().find(|key| town.owner(key) == 2).unwrap_or("1");
-        town.commit(one, &ops(&[(mine[0], set("a")), (theirs, set("a"))]));
-        town.pass(Duration::from_millis(50));
+fn transactions_use_minimal_log_entries() {
+    scenario_on(2, txn_store(2, 0), |cluster, _| {
+        let client = cluster.add_txn_clients(1)[0];
+        let group1_keys: Vec<&str> =
+            KEYS.into_iter().filter(|key| cluster.owner(key) == 1).take(2).collect();
+        let group2_key = KEYS.into_iter().find(|key| cluster.owner(key) == 2).unwrap_or("1");
+        cluster
+            .commit(client, &txn_of(&[(group1_keys[0], put_op("a")), (group2_key, put_op("a"))]));
+        cluster.run_for(Duration::from_millis(50));
         // Among twenty times is one at which nobody else had anything to say.
-        let sent = |town: &mut Town, body: &Body| -> u64 {
-            let mut least = u64::MAX;
+        let min_messages = |cluster: &mut ShardedCluster, body: &MiniTransaction| -> u64 {
+            let mut min = u64::MAX;
             for _ in 0..20 {
-                let before = town.world.messages;
-                town.commit(one, body);
-                least = least.min(town.world.messages - before);
+                let before = cluster.world.messages;
+                cluster.commit(client, body);
+                min = min.min(cluster.world.messages - before);
             }
-            least
+            min
         };
-        let (plain, whole) = (
-            sent(town, &ops(&[(mine[0], set("a"))])),
-            sent(town, &ops(&[(mine[0], set("a")), (mine[1], set("a"))])),
+        let (one_key, two_keys) = (
+            min_messages(cluster, &txn_of(&[(group1_keys[0], put_op("a"))])),
+            min_messages(
+                cluster,
+                &txn_of(&[(group1_keys[0], put_op("a")), (group1_keys[1], put_op("a"))]),
+            ),
         );
-        assert!(whole <= plain, "{whole} messages, {plain} for a put");
-        let entries = |town: &mut Town, body| -> Vec<u64> {
-            let before = applied(town);
+        assert!(two_keys <= one_key, "{two_keys} messages, {one_key} for a put");
+        let entries = |cluster: &mut ShardedCluster, body| -> Vec<u64> {
+            let before = applied(cluster);
             match body {
-                Some(body) => drop(town.commit(one, &body)),
-                None => drop(town.view(one, &[mine[0], theirs])),
+                Some(body) => drop(cluster.commit(client, &body)),
+                None => drop(cluster.snapshot_read(client, &[group1_keys[0], group2_key])),
             }
-            town.pass(Duration::from_millis(50));
-            applied(town).iter().zip(before).map(|(now, then)| now - then).collect()
+            cluster.run_for(Duration::from_millis(50));
+            applied(cluster).iter().zip(before).map(|(new, old)| new - old).collect()
         };
-        let single = entries(town, Some(ops(&[(mine[0], set("b")), (mine[1], set("b"))])));
+        let single = entries(
+            cluster,
+            Some(txn_of(&[(group1_keys[0], put_op("b")), (group1_keys[1], put_op("b"))])),
+        );
         assert!(single == [1, 0], "one group: {single:?}");
-        let looked = entries(town, None);
-        assert!(looked == [0, 0], "looking: {looked:?}");
-        let both = entries(town, Some(ops(&[(mine[0], set("c")), (theirs, set("c"))])));
-        assert!(both == [2, 2], "two groups: {both:?}");
+        let read_only = entries(cluster, None);
+        assert!(read_only == [0, 0], "looking: {read_only:?}");
+        let cross_group = entries(
+            cluster,
+            Some(txn_of(&[(group1_keys[0], put_op("c")), (group2_key, put_op("c"))])),
+        );
+        assert!(cross_group == [2, 2], "two groups: {cross_group:?}");
     });
 }

@@ -5,124 +5,132 @@ use std::time::Duration;
 
 use protocol::{Rng, Time};
 
-use super::{scenario_on, txn_store, txns_faults::at_once};
+use super::{scenario_on, txn_store, txns_faults::poll_until};
 use crate::{
-    scene::scenario,
-    shard::scene::{KEYS, Town, keys},
+    shard::script::{KEYS, ShardedCluster, keys},
+    sim_cluster::scenario,
 };
 
 /// Five clients with random keys for so long.
-fn busy(seed: u64, loss: u64, moves: bool) {
-    let mut town = Town::market(3, seed, loss);
-    let (traders, mut rng, all) = (town.traders(5), Rng::new(seed), keys(100));
-    let (mut open, mut longest) = (Vec::<(usize, u64, Time, Vec<&str>)>::new(), Duration::ZERO);
-    let (begun, mut marks) = (town.world.now(), Vec::new());
-    let mut moved = begun;
-    while town.world.now().since(begun) < Duration::from_secs(50) {
-        for trader in &traders {
-            if open.iter().any(|(whose, ..)| whose == trader) {
+fn run_random_transactions(seed: u64, loss: u64, has_moves: bool) {
+    let mut cluster = ShardedCluster::with_joined_groups(3, seed, loss);
+    let (clients, mut rng, all_keys) = (cluster.add_txn_clients(5), Rng::new(seed), keys(100));
+    let (mut pending, mut max_latency) =
+        (Vec::<(usize, u64, Time, Vec<&str>)>::new(), Duration::ZERO);
+    let (start, mut txns) = (cluster.world.now(), Vec::new());
+    let mut last_move = start;
+    while cluster.world.now().since(start) < Duration::from_secs(50) {
+        for client in &clients {
+            if pending.iter().any(|(owner, ..)| owner == client) {
                 continue;
             }
-            let keys = [0; 3].map(|_| all[rng.below(100) as usize].as_str());
-            let now = town.world.now();
+            let keys = [0; 3].map(|_| all_keys[rng.below(100) as usize].as_str());
+            let now = cluster.world.now();
             if rng.chance(333) {
-                open.push((*trader, town.glance(*trader, &keys), now, keys.to_vec()));
+                pending.push((
+                    *client,
+                    cluster.submit_snapshot_read(*client, &keys),
+                    now,
+                    keys.to_vec(),
+                ));
             } else {
-                marks.push(town.mark(*trader, &keys));
-                open.push((*trader, marks.last().map_or(0, |mark| mark.order), now, Vec::new()));
+                txns.push(cluster.submit_tagged(*client, &keys));
+                pending.push((*client, txns.last().map_or(0, |txn| txn.id), now, Vec::new()));
             }
         }
-        town.pass(Duration::from_millis(20));
-        let now = town.world.now();
-        for (_, order, since, _) in &open {
+        cluster.run_for(Duration::from_millis(20));
+        let now = cluster.world.now();
+        for (_, id, since, _) in &pending {
             if now.since(*since) > Duration::from_secs(4) {
-                panic!("order {order} takes too long\n{}", town.world.report());
+                panic!("order {id} takes too long\n{}", cluster.world.report());
             }
         }
-        for (_, order, since, keys) in open.extract_if(.., |(_, order, ..)| town.is_told(*order)) {
-            longest = longest.max(now.since(since));
+        for (_, id, since, keys) in pending.extract_if(.., |(_, id, ..)| cluster.has_outcome(*id)) {
+            max_latency = max_latency.max(now.since(since));
             // There are thousands of marks by and by: some of the looks are enough.
-            let seen = town.seen(order).filter(|_| !keys.is_empty() && rng.chance(100));
-            if let Some(seen) = seen {
-                town.whole(&keys, &seen, &marks);
+            let values = cluster.values_read(id).filter(|_| !keys.is_empty() && rng.chance(100));
+            if let Some(values) = values {
+                cluster.assert_atomic(&keys, &values, &txns);
             }
         }
-        if moves && now.since(moved) >= Duration::from_secs(4) {
-            moved = now;
+        if has_moves && now.since(last_move) >= Duration::from_secs(4) {
+            last_move = now;
             let to = 1 + rng.below(3) as u32;
-            town.shift(rng.below(10) as u16, to);
+            cluster.move_shard(rng.below(10) as u16, to);
         }
     }
-    let open: Vec<u64> = open.into_iter().map(|(_, order, ..)| order).collect();
-    longest = longest.max(town.dealt(&open, Duration::from_secs(4)));
-    assert!(longest < Duration::from_secs(4), "somebody waited {longest:?}");
-    let committed = town.marked(traders[0], &marks);
-    assert!(committed * 2 > marks.len(), "{committed} of {} are committed", marks.len());
-    town.end();
+    let pending: Vec<u64> = pending.into_iter().map(|(_, id, ..)| id).collect();
+    max_latency = max_latency.max(cluster.wait_for_outcomes(&pending, Duration::from_secs(4)));
+    assert!(max_latency < Duration::from_secs(4), "somebody waited {max_latency:?}");
+    let committed = cluster.verify_tagged(clients[0], &txns);
+    assert!(committed * 2 > txns.len(), "{committed} of {} are committed", txns.len());
+    cluster.quiesce_and_verify();
 }
 
 #[test]
-fn random_keys_for_fifty_seconds_and_nobody_waits_long() {
-    scenario(2, |seed| busy(seed, 200 * (seed % 2), false));
+fn random_transactions_have_bounded_latency() {
+    scenario(2, |seed| run_random_transactions(seed, 200 * (seed % 2), false));
 }
 
 #[test]
-fn the_same_while_shards_move() {
-    scenario(2, |seed| busy(seed, 200, true));
+fn random_transactions_have_bounded_latency_during_migration() {
+    scenario(2, |seed| run_random_transactions(seed, 200, true));
 }
 
 /// The design has migration that does not wait: what is prepared moves with its shard.
 #[test]
-fn a_shard_moves_while_a_transaction_is_prepared_on_it() {
+fn prepared_transaction_migrates_with_its_shard() {
     let moved = sim::seeds(10, |seed| {
-        let mut town = Town::market(3, seed, 0);
-        let traders = town.traders(12);
-        let (mut longest, mut marks) = (Duration::ZERO, Vec::new());
+        let mut cluster = ShardedCluster::with_joined_groups(3, seed, 0);
+        let clients = cluster.add_txn_clients(12);
+        let (mut max_latency, mut txns) = (Duration::ZERO, Vec::new());
         for round in 0..4 {
-            let mut orders = Vec::new();
-            for (at, trader) in traders.iter().enumerate().skip(round) {
-                let suffix = if at == round { " alone" } else { "" };
-                let [one, other] = [at, at + 1].map(|at| format!("{}{suffix}", KEYS[at % 10]));
-                marks.push(town.mark(*trader, &[&one, &other]));
-                orders.extend(marks.last().map(|mark| mark.order));
+            let mut txn_ids = Vec::new();
+            for (index, client) in clients.iter().enumerate().skip(round) {
+                let suffix = if index == round { " alone" } else { "" };
+                let [first, second] =
+                    [index, index + 1].map(|index| format!("{}{suffix}", KEYS[index % 10]));
+                txns.push(cluster.submit_tagged(*client, &[&first, &second]));
+                txn_ids.extend(txns.last().map(|txn| txn.id));
             }
             // A client dies after its prepares, just before the shards move. No other transaction wants
             // its keys, so they stay locked until the warden's timeout.
-            at_once(&mut town, |town| town.has_begun(orders[0]));
-            town.pass(Duration::from_micros(300 + 50 * (seed * 7 % 20)));
-            town.world.subject.kill(traders[round], |_| true);
-            let begun = town.world.now();
+            poll_until(&mut cluster, |cluster| cluster.has_begun(txn_ids[0]));
+            cluster.run_for(Duration::from_micros(300 + 50 * (seed * 7 % 20)));
+            cluster.world.system.kill_client(clients[round], |_| true);
+            let start = cluster.world.now();
             for shard in 0..10 {
-                town.shift(shard, 1 + (u32::from(shard) + round as u32) % 3);
+                cluster.move_shard(shard, 1 + (u32::from(shard) + round as u32) % 3);
             }
-            town.installed();
-            longest = longest.max(town.world.now().since(begun));
-            town.dealt(&orders[1..], Duration::from_secs(10));
+            cluster.wait_until_installed();
+            max_latency = max_latency.max(cluster.world.now().since(start));
+            cluster.wait_for_outcomes(&txn_ids[1..], Duration::from_secs(10));
         }
-        assert!(longest < Duration::from_secs(2), "the moves took {longest:?}");
-        town.marked(traders[11], &marks);
-        town.end().count("prepared transaction moved")
+        assert!(max_latency < Duration::from_secs(2), "the moves took {max_latency:?}");
+        cluster.verify_tagged(clients[11], &txns);
+        cluster.quiesce_and_verify().count("prepared transaction moved")
     });
-    let enough = sim::is_replay() || moved.iter().sum::<u64>() > 0;
-    assert!(enough, "nothing was ever prepared on a shard that moved");
+    let is_covered = sim::is_replay() || moved.iter().sum::<u64>() > 0;
+    assert!(is_covered, "nothing was ever prepared on a shard that moved");
 }
 
 /// The design has whoever is in the way of another wait by age instead of being refused at once. So of
 /// those who want the same, all but the few who would wait for each other get it at the first try.
 #[test]
-fn a_prepare_that_conflicts_waits_for_its_turn() {
-    scenario_on(10, txn_store(2, 0), |town, seed| {
-        let traders = town.traders(8);
-        let mine = |town: &Town, gid| KEYS.into_iter().find(|key| town.owner(key) == gid);
-        let both = [1, 2].map(|gid| mine(town, gid).unwrap_or("0"));
-        let mut marks = Vec::new();
-        for trader in &traders {
-            marks.push(town.mark(*trader, &both));
-            town.pass(Duration::from_micros(100 * (seed % 4)));
+fn conflicting_prepare_waits_instead_of_aborting() {
+    scenario_on(10, txn_store(2, 0), |cluster, seed| {
+        let clients = cluster.add_txn_clients(8);
+        let key_in =
+            |cluster: &ShardedCluster, gid| KEYS.into_iter().find(|key| cluster.owner(key) == gid);
+        let hot_keys = [1, 2].map(|gid| key_in(cluster, gid).unwrap_or("0"));
+        let mut txns = Vec::new();
+        for client in &clients {
+            txns.push(cluster.submit_tagged(*client, &hot_keys));
+            cluster.run_for(Duration::from_micros(100 * (seed % 4)));
         }
-        let orders: Vec<u64> = marks.iter().map(|mark| mark.order).collect();
-        town.dealt(&orders, Duration::from_secs(2));
-        let committed = town.marked(traders[0], &marks);
+        let txn_ids: Vec<u64> = txns.iter().map(|txn| txn.id).collect();
+        cluster.wait_for_outcomes(&txn_ids, Duration::from_secs(2));
+        let committed = cluster.verify_tagged(clients[0], &txns);
         assert!(committed >= 5, "{committed} of 8 had their turn");
     });
 }

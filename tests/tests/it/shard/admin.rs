@@ -3,101 +3,109 @@
 use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
-use paxosrsm::{Clerk, Coded};
+use paxosrsm::{Clerk, Codec};
 use protocol::{Gid, Time};
-use shardmaster::{Change, Command, Members, Question, ShardId};
+use shardmaster::{Change, Command, Members, Query, ShardId};
 
-use super::{Callback, Io, Shape, Sharded, post::PATIENCE};
+use super::{Callback, Io, Params, ShardedStore, network::SHARDMASTER_TIMEOUT};
 
 /// What an administrator says to the shardmaster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum AdminRequest {
     /// Something to do, once.
-    Tell(Command),
+    Command(Command),
     /// Something to answer.
-    Ask(Question),
+    Query(Query),
 }
 
 pub struct Admin {
     /// `None` while a request is under way.
     clerk: Option<Clerk>,
-    pub orders: VecDeque<Order>,
+    pub queue: VecDeque<AdminRequest>,
     /// The answer to the latest order, if one came.
-    pub answer: Option<Bytes>,
+    pub last_reply: Option<Bytes>,
 }
 
 impl Admin {
-    pub fn is_done(&self) -> bool {
-        self.orders.is_empty() && self.clerk.is_some()
+    pub fn is_idle(&self) -> bool {
+        self.queue.is_empty() && self.clerk.is_some()
     }
 }
 
-impl Sharded {
+impl ShardedStore {
     /// Adds an administrator. The first one also makes the random changes.
-    pub fn hire(&mut self) -> usize {
-        let clerk = Some(Clerk::new(self.shape.members(Gid::NONE), self.rng.next_u64()));
-        self.admins.push(Admin { clerk, orders: VecDeque::new(), answer: None });
+    pub fn add_admin(&mut self) -> usize {
+        let clerk = Some(Clerk::new(self.params.members(Gid::NONE), self.rng.next_u64()));
+        self.admins.push(Admin { clerk, queue: VecDeque::new(), last_reply: None });
         self.admins.len() - 1
     }
 
     pub fn run_admins(&mut self, io: &mut Io) {
-        if self.admins[0].is_done()
+        if self.admins[0].is_idle()
             && let Some(change) = self.random_change(io.now)
         {
-            self.admins[0].orders.push_back(Order::Tell(Command::Change(change)));
+            self.admins[0].queue.push_back(AdminRequest::Command(Command::Change(change)));
         }
         // A script needs every answer.
-        let deadline = io.now.plus(PATIENCE * if self.shape.changes.is_some() { 1 } else { 20 });
-        for number in 0..self.admins.len() {
-            let Admin { clerk, orders, .. } = &mut self.admins[number];
-            let Some(mut clerk) = clerk.take_if(|_| !orders.is_empty()) else { continue };
-            let first = match orders.pop_front().expect("an order") {
-                Order::Tell(command) => clerk.submit(command),
-                Order::Ask(question) => clerk.query(question.to_bytes()),
+        let deadline = io
+            .now
+            .plus(SHARDMASTER_TIMEOUT * if self.params.change_interval.is_some() { 1 } else { 20 });
+        for index in 0..self.admins.len() {
+            let Admin { clerk, queue, .. } = &mut self.admins[index];
+            let Some(mut clerk) = clerk.take_if(|_| !queue.is_empty()) else { continue };
+            let first = match queue.pop_front().expect("an order") {
+                AdminRequest::Command(command) => clerk.submit(command),
+                AdminRequest::Query(query) => clerk.query(query.to_bytes()),
             };
-            let then: Callback<_> = Box::new(move |store, _, (clerk, answer)| {
-                (store.admins[number].clerk, store.admins[number].answer) = (Some(clerk), answer);
+            let callback: Callback<_> = Box::new(move |store, _, (clerk, last_reply)| {
+                (store.admins[index].clerk, store.admins[index].last_reply) =
+                    (Some(clerk), last_reply);
             });
-            self.retry(io, None, (first, clerk), deadline, then);
+            self.retry(io, None, (first, clerk), deadline, callback);
         }
     }
 
     /// The groups that are not in the newest configuration.
-    pub fn absent(&self) -> Vec<Gid> {
+    pub fn absent_groups(&self) -> Vec<Gid> {
         let newest = self.maps.values().next_back();
-        self.shape
+        self.params
             .gids()
-            .filter(|gid| newest.is_none_or(|it| !it.groups.contains_key(gid)))
+            .filter(|gid| newest.is_none_or(|map| !map.groups.contains_key(gid)))
             .collect()
     }
 
     /// The next change, if one is due. When the faults have ended, all groups join.
     fn random_change(&mut self, now: Time) -> Option<Change> {
-        let (pause, absent, shape) = (self.shape.changes?, self.absent(), &self.shape);
-        if now >= self.storm_until || shape.steady && !absent.is_empty() {
-            return (!absent.is_empty()).then(|| joining(shape, &absent));
+        let (interval, absent, params) =
+            (self.params.change_interval?, self.absent_groups(), &self.params);
+        if now >= self.fault_phase_end || params.has_fixed_groups && !absent.is_empty() {
+            return (!absent.is_empty()).then(|| join_change(params, &absent));
         }
         if now < self.next_change {
             return None;
         }
-        self.next_change = now.plus(self.rng.between(Duration::ZERO, pause * 2));
-        let gid = Gid(1 + self.rng.below(shape.groups.into()) as u32);
-        Some(if absent.len() < shape.groups as usize && (shape.steady || self.rng.chance(500)) {
-            Change::Move(ShardId(self.rng.below(shape.shards.into()) as u16), gid)
-        } else if absent.contains(&gid) {
-            joining(shape, &[gid])
-        } else {
-            Change::Leave([gid].into())
-        })
+        self.next_change = now.plus(self.rng.between(Duration::ZERO, interval * 2));
+        let gid = Gid(1 + self.rng.below(params.groups.into()) as u32);
+        Some(
+            if absent.len() < params.groups as usize
+                && (params.has_fixed_groups || self.rng.chance(500))
+            {
+                Change::Move(ShardId(self.rng.below(params.shards.into()) as u16), gid)
+            } else if absent.contains(&gid) {
+                join_change(params, &[gid])
+            } else {
+                Change::Leave([gid].into())
+            },
+        )
     }
 }
 
 /// The replicas of a group, as the shardmaster is told.
-pub fn members(shape: &Shape, gid: Gid) -> Members {
-    shape.members(gid).into_iter().map(|node| (node, format!("node:{}", node.0))).collect()
+pub fn members(params: &Params, gid: Gid) -> Members {
+    params.members(gid).into_iter().map(|node| (node, format!("node:{}", node.0))).collect()
 }
 
 /// These groups come.
-pub fn joining(shape: &Shape, gids: &[Gid]) -> Change {
-    Change::Join(gids.iter().map(|gid| (*gid, members(shape, *gid))).collect())
+pub fn join_change(params: &Params, gids: &[Gid]) -> Change {
+    Change::Join(gids.iter().map(|gid| (*gid, members(params, *gid))).collect())
 }

@@ -2,21 +2,22 @@
 
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
-use paxosrsm::{Ask, Coded, clerk::Try, sessions};
+use paxosrsm::{ClientRequest, Codec, clerk::Attempt, sessions};
 use protocol::{Gid, NodeId};
 use shardkv::{
-    Birth, Body, Clerk, Failure, Out,
-    clerk::{Job, Step, Why},
+    AbortReason, Clerk, MiniTransaction, OpResult, StartTimestamp,
+    clerk::{PendingRequest, RefusalReason, Step},
 };
-use shardmaster::{Answer, Command, Question, Response};
+use shardmaster::{Command, Query, QueryResult, Response};
 use txn2pc::{
-    AckAt, Coordinator, Driven, Errand, ErrandNo, Heard, Look, Outcome, Receipt, Snapshot,
+    AckAt, Coordinator, Outcome, OutgoingRequest, RequestDriver, RequestId, RequestResult,
+    SnapshotRead, SnapshotReadResult, TxnHandle,
 };
 
 use super::{
-    Callback, Io, Sharded,
-    post::{PATIENCE, command, query},
-    tower::bare,
+    Callback, Io, ShardedStore,
+    network::{SHARDMASTER_TIMEOUT, command, query},
+    node::idempotent,
 };
 
 /// A client of the sharded store.
@@ -33,22 +34,23 @@ pub struct Client {
     sent: Vec<u64>,
 }
 
-type Condition = Box<dyn Fn(&Sharded, &mut Io) -> bool>;
+type Condition = Box<dyn Fn(&ShardedStore, &mut Io) -> bool>;
 
 /// One request of a client, over all its attempts.
 pub struct Call {
     pub client: usize,
-    pub job: Job,
+    pub request: PendingRequest,
     /// Evaluated before each attempt.
-    pub gives_up: Condition,
+    pub should_give_up: Condition,
     /// Gets the last step: a final one, or the one at which the client gave up.
-    pub then: Callback<Step>,
+    pub callback: Callback<Step>,
 }
 
 /// Handles the result of a request, and returns the next requests.
-pub type Handler = Rc<dyn Fn(&mut Sharded, &mut Io, ErrandNo, Heard) -> Vec<Errand>>;
+pub type Handler =
+    Rc<dyn Fn(&mut ShardedStore, &mut Io, RequestId, RequestResult) -> Vec<OutgoingRequest>>;
 
-impl Sharded {
+impl ShardedStore {
     /// Adds a client. One on a `node` reaches only what that node reaches.
     pub fn add_client(&mut self, node: Option<NodeId>) -> usize {
         self.clients.push(Client {
@@ -65,54 +67,66 @@ impl Sharded {
 
     /// Kills a client. `is_lost` selects, by their order from 0, the unanswered requests that never
     /// arrive. Returns how many were lost.
-    pub fn kill(&mut self, client: usize, is_lost: impl Fn(usize) -> bool) -> usize {
-        let it = &mut self.clients[client];
-        it.is_dead = true;
-        it.sent.retain(|ticket| self.post.waiting.contains_key(ticket));
-        let open = it.sent.iter().enumerate();
-        open.filter(|(at, ticket)| is_lost(*at) && self.post.in_transit.remove(*ticket)).count()
+    pub fn kill_client(&mut self, client: usize, is_lost: impl Fn(usize) -> bool) -> usize {
+        let state = &mut self.clients[client];
+        state.is_dead = true;
+        state.sent.retain(|request_id| self.pending.callbacks.contains_key(request_id));
+        let unanswered = state.sent.iter().enumerate();
+        unanswered
+            .filter(|(index, request_id)| {
+                is_lost(*index) && self.pending.in_transit.remove(*request_id)
+            })
+            .count()
     }
 
     /// Continues `call` with `step`. An attempt is delayed by `pause`.
-    pub fn step(&mut self, io: &mut Io, mut call: Call, step: Step, pause: Duration) {
+    pub fn advance_call(
+        &mut self,
+        io: &mut Io,
+        mut call: Call,
+        advance_call: Step,
+        pause: Duration,
+    ) {
         let client = call.client;
-        match step {
+        match advance_call {
             _ if self.clients[client].is_dead => {}
-            Step::Done(_) | Step::Unknown | Step::Refused(_) => (call.then)(self, io, step),
-            _ if (call.gives_up)(self, io) => {
-                self.clients[client].clerk.give_up(&call.job);
-                (call.then)(self, io, step);
+            Step::Done(_) | Step::Unknown | Step::Refused(_) => {
+                (call.callback)(self, io, advance_call)
             }
-            Step::Send(it) => {
-                let ask = Ask { bytes: it.bytes, changes: it.changes };
-                let attempt = Try { to: it.to, after: pause + it.after, ask };
-                let then: Callback<_> = Box::new(move |store, io, heard| {
-                    let step = store.clients[client].clerk.heard(&mut call.job, heard);
-                    store.step(io, call, step, Duration::ZERO);
+            _ if (call.should_give_up)(self, io) => {
+                self.clients[client].clerk.abandon(&call.request);
+                (call.callback)(self, io, advance_call);
+            }
+            Step::Send(send) => {
+                let request = ClientRequest { bytes: send.bytes, is_command: send.is_command };
+                let attempt = Attempt { to: send.to, delay: pause + send.delay, request };
+                let callback: Callback<_> = Box::new(move |store, io, result| {
+                    let step = store.clients[client].clerk.on_result(&mut call.request, result);
+                    store.advance_call(io, call, step, Duration::ZERO);
                 });
-                let ticket = self.send(io, self.clients[client].node, attempt, then);
-                self.clients[client].sent.push(ticket);
+                let request_id = self.send(io, self.clients[client].node, attempt, callback);
+                self.clients[client].sent.push(request_id);
             }
-            Step::Map(known, pause) => {
-                self.rare.add("client used an old map", (known.0 > 0).into());
+            Step::FetchMap(known_config, pause) => {
+                self.probes.add("client used an old map", (known_config.0 > 0).into());
                 self.clients[client].parked.push(call);
                 self.fetch_map(io, client, pause);
             }
-            Step::Name(old) if self.clients[client].clerk.client() != old => {
+            Step::Register(old) if self.clients[client].clerk.client_id() != old => {
                 self.resume(io, vec![call])
             }
-            Step::Name(old) => {
-                self.rare.add("client expired", old.is_some().into());
+            Step::Register(old) => {
+                self.probes.add("client expired", old.is_some().into());
                 self.clients[client].parked.push(call);
-                self.register(io, client);
+                self.register_client(io, client);
             }
         }
     }
 
     fn resume(&mut self, io: &mut Io, calls: Vec<Call>) {
         for mut call in calls {
-            let step = self.clients[call.client].clerk.step(&mut call.job);
-            self.step(io, call, step, Duration::ZERO);
+            let step = self.clients[call.client].clerk.step(&mut call.request);
+            self.advance_call(io, call, step, Duration::ZERO);
         }
     }
 
@@ -120,135 +134,151 @@ impl Sharded {
         if std::mem::replace(&mut self.clients[client].is_fetching_map, true) {
             return;
         }
-        let ask = query(Question::Map(None).to_bytes());
-        self.after(io, pause, move |store, io| {
-            store.call(io, (None, Gid::NONE), ask, PATIENCE, move |store, io, answer| {
-                let it = &mut store.clients[client];
-                it.is_fetching_map = false;
-                if let Some(Answer::Map(map)) = answer.as_ref().and_then(Coded::decode) {
-                    it.clerk.learn(map);
-                }
-                let parked = std::mem::take(&mut it.parked);
-                store.resume(io, parked);
-            });
+        let client_request = query(Query::Map(None).to_bytes());
+        self.schedule(io, pause, move |store, io| {
+            store.call(
+                io,
+                (None, Gid::NONE),
+                client_request,
+                SHARDMASTER_TIMEOUT,
+                move |store, io, reply| {
+                    let state = &mut store.clients[client];
+                    state.is_fetching_map = false;
+                    if let Some(QueryResult::Map(map)) = reply.as_ref().and_then(Codec::decode) {
+                        state.clerk.update_map(map);
+                    }
+                    let parked = std::mem::take(&mut state.parked);
+                    store.resume(io, parked);
+                },
+            );
         });
     }
 
     /// Gets a new id for `client`.
-    pub fn register(&mut self, io: &mut Io, client: usize) {
+    pub fn register_client(&mut self, io: &mut Io, client: usize) {
         if std::mem::replace(&mut self.clients[client].is_registering, true) {
             return;
         }
-        let ask = command(bare(Command::Register));
-        self.call(io, (None, Gid::NONE), ask, PATIENCE, move |store, io, answer| {
-            let it = &mut store.clients[client];
-            it.is_registering = false;
-            let response = answer.as_ref().and_then(Coded::decode);
-            if let Some(sessions::Response::Done(Response::Registered(id))) = response {
-                it.clerk.name(id);
-            }
-            let parked = std::mem::take(&mut it.parked);
-            store.resume(io, parked);
-        });
+        let client_request = command(idempotent(Command::Register));
+        self.call(
+            io,
+            (None, Gid::NONE),
+            client_request,
+            SHARDMASTER_TIMEOUT,
+            move |store, io, reply| {
+                let state = &mut store.clients[client];
+                state.is_registering = false;
+                let response = reply.as_ref().and_then(Codec::decode);
+                if let Some(sessions::Response::Done(Response::Registered(id))) = response {
+                    state.clerk.set_client_id(id);
+                }
+                let parked = std::mem::take(&mut state.parked);
+                store.resume(io, parked);
+            },
+        );
     }
 
     /// Whether `client` can begin a transaction. If not, it requests the map and the id that it lacks.
     pub fn prepare_client(&mut self, io: &mut Io, client: usize) -> bool {
         let clerk = &self.clients[client].clerk;
-        let (has_map, has_id) = (clerk.map().is_some(), clerk.client().is_some());
+        let (has_map, has_id) = (clerk.map().is_some(), clerk.client_id().is_some());
         if !has_map {
             self.fetch_map(io, client, Duration::ZERO);
         }
         if !has_id {
-            self.register(io, client);
+            self.register_client(io, client);
         }
         has_map && has_id
     }
 
-    /// Sends `errands`, and all that `handler` returns for their results.
+    /// Sends `requests`, and all that `handler` returns for their results.
     pub fn send_all(
         &mut self,
         io: &mut Io,
         client: usize,
-        errands: Vec<Errand>,
+        requests: Vec<OutgoingRequest>,
         handler: &Handler,
     ) {
-        let patience = Duration::from_secs(if self.clients[client].node.is_some() { 2 } else { 5 });
-        for Errand { no, after, parcel } in errands {
-            let (deadline, handler) = (io.now.plus(after + patience), Rc::clone(handler));
-            let (job, step) = self.clients[client].clerk.bring(parcel);
-            let then: Callback<Step> = Box::new(move |store, io, step| {
-                let heard = match step {
-                    Step::Done(said) => Heard::Said(said),
-                    Step::Refused(Why::Spread) => Heard::Spread,
-                    Step::Refused(Why::TooLarge) => Heard::TooLarge,
-                    _ => Heard::Nothing,
+        let timeout = Duration::from_secs(if self.clients[client].node.is_some() { 2 } else { 5 });
+        for OutgoingRequest { request_id, delay, request } in requests {
+            let (deadline, handler) = (io.now.plus(delay + timeout), Rc::clone(handler));
+            let (request, step) = self.clients[client].clerk.submit(request);
+            let callback: Callback<Step> = Box::new(move |store, io, step| {
+                let result = match step {
+                    Step::Done(reply) => RequestResult::Reply(reply),
+                    Step::Refused(RefusalReason::MultipleGroups) => RequestResult::MultipleGroups,
+                    Step::Refused(RefusalReason::TooLarge) => RequestResult::TooLarge,
+                    _ => RequestResult::Timeout,
                 };
-                let errands = handler(store, io, no, heard);
-                store.send_all(io, client, errands, &handler);
+                let requests = handler(store, io, request_id, result);
+                store.send_all(io, client, requests, &handler);
             });
-            let gives_up: Condition = Box::new(move |_, io| io.now >= deadline);
-            self.step(io, Call { client, job, gives_up, then }, step, after);
+            let should_give_up: Condition = Box::new(move |_, io| io.now >= deadline);
+            self.advance_call(io, Call { client, request, should_give_up, callback }, step, delay);
         }
     }
 
-    /// Runs `driver` to its end. `poll` follows each of its steps, and `then` gets its first result.
-    pub fn drive<D: Driven + 'static, T: 'static>(
+    /// Runs `driver` to its end. `poll` follows each of its steps, and `callback` gets its first result.
+    pub fn drive<D: RequestDriver + 'static, T: 'static>(
         &mut self,
         io: &mut Io,
         client: usize,
         mut driver: D,
-        then: Callback<T>,
+        callback: Callback<T>,
         poll: fn(&D, &mut Clerk) -> Option<T>,
     ) {
-        let errands = driver.begin(&|shards| self.clients[client].clerk.sorted(shards));
-        let state = RefCell::new((driver, Some(then)));
-        let handler: Handler = Rc::new(move |store, io, no, heard| {
-            let (driver, then) = &mut *state.borrow_mut();
-            if driver.is_over() {
+        let requests = driver.start(&|shards| self.clients[client].clerk.group_by_owner(shards));
+        let state = RefCell::new((driver, Some(callback)));
+        let handler: Handler = Rc::new(move |store, io, request_id, result| {
+            let (driver, callback) = &mut *state.borrow_mut();
+            if driver.is_finished() {
                 return Vec::new();
             }
             let clerk = &mut store.clients[client].clerk;
-            let errands = driver.heard(no, heard, &|shards| clerk.sorted(shards));
+            let requests =
+                driver.on_result(request_id, result, &|shards| clerk.group_by_owner(shards));
             if let Some(result) = poll(driver, clerk)
-                && let Some(then) = then.take()
+                && let Some(callback) = callback.take()
             {
-                then(store, io, result);
+                callback(store, io, result);
             }
-            errands
+            requests
         });
-        self.send_all(io, client, errands, &handler);
+        self.send_all(io, client, requests, &handler);
     }
 
-    /// Begins a transaction of a prepared client. Without `ack_at` it reads the keys of `body` without
+    /// Begins a transaction of a prepared client. Without `ack_at` it reads the keys of `txn` without
     /// votes and has no receipt; if such a read fails, it counts as aborted.
-    pub fn transact(
+    pub fn begin_txn(
         &mut self,
         io: &mut Io,
         client: usize,
-        (birth, body, ack_at): (Birth, Body, Option<AckAt>),
-        then: Callback<Outcome>,
-    ) -> Option<Receipt> {
+        (start_ts, txn, ack_at): (StartTimestamp, MiniTransaction, Option<AckAt>),
+        callback: Callback<Outcome>,
+    ) -> Option<TxnHandle> {
         let clerk = &mut self.clients[client].clerk;
         let Some(ack_at) = ack_at else {
-            let read = Snapshot::new(body.keys().cloned().collect(), clerk.map().expect("a map"));
-            self.drive(io, client, read, then, |read, _| {
-                Some(match read.look()?.clone() {
-                    Look::Seen(all) => Outcome::Committed(all.into_iter().map(Out::Seen).collect()),
-                    _ => Outcome::Aborted(Failure::Stopped),
+            let read =
+                SnapshotRead::new(txn.keys().cloned().collect(), clerk.map().expect("a map"));
+            self.drive(io, client, read, callback, |read, _| {
+                Some(match read.result()?.clone() {
+                    SnapshotReadResult::Values(reads) => {
+                        Outcome::Committed(reads.into_iter().map(OpResult::Read).collect())
+                    }
+                    _ => Outcome::Aborted(AbortReason::Preempted),
                 })
             });
             return None;
         };
-        let id = clerk.open().expect("an id");
-        let coordinator = Coordinator::new(id, birth, body, clerk.map().expect("a map"), ack_at);
+        let id = clerk.open_txn().expect("an id");
+        let coordinator = Coordinator::new(id, start_ts, txn, clerk.map().expect("a map"), ack_at);
         let participants = coordinator.participants().to_vec();
-        self.drive(io, client, coordinator, then, |coordinator, clerk| {
-            if coordinator.is_over() {
-                clerk.close(coordinator.id());
+        self.drive(io, client, coordinator, callback, |coordinator, clerk| {
+            if coordinator.is_finished() {
+                clerk.close_txn(coordinator.id());
             }
             coordinator.outcome().cloned()
         });
-        Some(Receipt { id, participants })
+        Some(TxnHandle { id, participants })
     }
 }

@@ -3,88 +3,108 @@
 
 use std::time::Duration;
 
-use histcheck::{Action, Answer, Outcome};
+use histcheck::{Action, Outcome};
 use shardkv::{
-    Birth, Body, Cond, Failure, Op, Out, Response, Version,
-    clerk::{Said, Step},
-    session::Told,
+    AbortReason, Compare, MiniTransaction, Op, OpResult, Response, StartTimestamp, Version,
+    clerk::{ShardReply, Step},
+    session::RequestOutcome,
 };
 
-use super::{Callback, Io, Sharded, clerks::Call};
-use crate::history::Ending;
+use super::{Callback, Io, ShardedStore, clerks::Call};
+use crate::history::OperationResult;
 
-impl Sharded {
+impl ShardedStore {
     /// Lets `client` run one more operation at a time. The history sees each lane as a client.
-    pub fn add_lane(&mut self, client: usize) -> usize {
-        self.lanes.push(client);
+    pub fn add_stream(&mut self, client: usize) -> usize {
+        self.stream_clients.push(client);
         self.workload.history.add_client()
     }
 
     /// Begins the next operation of a lane, if it has one.
-    pub fn begin(&mut self, io: &mut Io, lane: usize) {
-        let Some(action) = self.workload.begin(lane, io.now, &mut io.rng) else { return };
-        let client = self.lanes[lane];
+    pub fn begin_operation(&mut self, io: &mut Io, stream: usize) {
+        let Some(action) = self.workload.begin(stream, io.now, &mut io.rng) else { return };
+        let client = self.stream_clients[stream];
         let clerk = &mut self.clients[client].clerk;
-        let (job, step) = match action.clone() {
+        let (request, step) = match action.clone() {
             // One get in eight goes through the log.
-            Action::Get { key } if !self.workload.history.begun.is_multiple_of(8) => {
+            Action::Get { key } if !self.workload.history.started.is_multiple_of(8) => {
                 clerk.read(vec![key.into()])
             }
-            action => clerk.exec(body(action), Birth(io.now.0 / 1000)),
+            action => clerk.exec(to_txn(action), StartTimestamp(io.now.0 / 1000)),
         };
-        let gives_up = Box::new(move |store: &Self, io: &mut Io| {
-            store.workload.is_overdue(lane, io.now, Duration::from_millis(200))
-                && io.rng.chance(store.shape.load.hasty)
+        let should_give_up = Box::new(move |store: &Self, io: &mut Io| {
+            store.workload.is_overdue(stream, io.now, Duration::from_millis(200))
+                && io.rng.chance(store.params.load.abandon_rate)
         });
-        let then: Callback<Step> = Box::new(move |store, io, step| {
-            let ending = match step {
-                Step::Done(done) => decode(&action, done),
+        let callback: Callback<Step> = Box::new(move |store, io, step| {
+            let result = match step {
+                Step::Done(reply) => decode(&action, reply),
                 Step::Refused(_) => (Outcome::Fail, None),
                 step => {
                     let gave_up = !matches!(step, Step::Unknown);
-                    store.rare.saw(if gave_up { "client gave up" } else { "outcome unknown" });
+                    store.probes.hit(if gave_up { "client gave up" } else { "outcome unknown" });
                     (Outcome::Unknown, None)
                 }
             };
-            store.workload.history.end(lane, io.now.0, ending);
-            store.within(io, store.shape.load.think, move |store, io| store.begin(io, lane));
+            store.workload.history.end(stream, io.now.0, result);
+            store.schedule_within(io, store.params.load.max_think_time, move |store, io| {
+                store.begin_operation(io, stream)
+            });
         });
-        self.step(io, Call { client, job, gives_up, then }, step, Duration::ZERO);
+        self.advance_call(
+            io,
+            Call { client, request, should_give_up, callback },
+            step,
+            Duration::ZERO,
+        );
     }
 }
 
-fn body(action: Action) -> Body {
+fn to_txn(action: Action) -> MiniTransaction {
     match action {
-        Action::Get { key } => Body::one(key.into(), Op::Get),
-        Action::Put { key, value } => Body::one(key.into(), Op::Put(value.into())),
-        Action::Append { key, value } => Body::one(key.into(), Op::Append(value.into())),
-        Action::Delete { key } => Body::one(key.into(), Op::Delete),
+        Action::Get { key } => MiniTransaction::single(key.into(), Op::Get),
+        Action::Put { key, value } => MiniTransaction::single(key.into(), Op::Put(value.into())),
+        Action::Append { key, value } => {
+            MiniTransaction::single(key.into(), Op::Append(value.into()))
+        }
+        Action::Delete { key } => MiniTransaction::single(key.into(), Op::Delete),
         Action::Cas { key, expect, value } => {
-            let cond = expect.map_or(Cond::Absent, |value| Cond::Value(value.into()));
-            Body { conds: vec![(key.clone().into(), cond)], ..body(Action::Put { key, value }) }
+            let compare = expect.map_or(Compare::Absent, |value| Compare::Value(value.into()));
+            MiniTransaction {
+                compares: vec![(key.clone().into(), compare)],
+                ..to_txn(Action::Put { key, value })
+            }
         }
         Action::Txn { .. } => unreachable!("transactions have clients of their own"),
     }
 }
 
-fn decode(action: &Action, done: Said) -> Ending {
-    let read = |seen: shardkv::Seen| {
-        let version = seen.value.is_some().then_some(seen.version.0);
-        (Outcome::Ok(Answer::Value(seen.value.map(Vec::from))), version)
+fn decode(action: &Action, reply: ShardReply) -> OperationResult {
+    let read = |result: shardkv::ReadResult| {
+        let version = result.value.is_some().then_some(result.version.0);
+        (Outcome::Ok(histcheck::OpResult::Value(result.value.map(Vec::from))), version)
     };
     let is_cas = matches!(action, Action::Cas { .. });
-    let written = Outcome::Ok(if is_cas { Answer::Swapped(true) } else { Answer::Done });
-    match done {
-        Said::Answer(shardkv::Answer::Read(mut found)) => read(found.remove(0)),
-        Said::Response(Response::Told(Told::Done(mut outs))) => match outs.remove(0) {
-            Out::Seen(seen) => read(seen),
-            Out::Written(Version(version)) => (written, Some(version)),
-            _ => (written, None),
-        },
-        Said::Response(Response::Told(Told::Failed(Failure::Condition(..)))) if is_cas => {
-            (Outcome::Ok(Answer::Swapped(false)), None)
+    let written = Outcome::Ok(if is_cas {
+        histcheck::OpResult::Swapped(true)
+    } else {
+        histcheck::OpResult::Done
+    });
+    match reply {
+        ShardReply::QueryResult(shardkv::QueryResult::Read(mut found)) => read(found.remove(0)),
+        ShardReply::Response(Response::Outcome(RequestOutcome::Committed(mut results))) => {
+            match results.remove(0) {
+                OpResult::Read(result) => read(result),
+                OpResult::Written(Version(version)) => (written, Some(version)),
+                _ => (written, None),
+            }
         }
-        Said::Response(Response::Told(Told::Failed(_))) => (Outcome::Fail, None),
+        ShardReply::Response(Response::Outcome(RequestOutcome::Aborted(
+            AbortReason::CompareFailed(..),
+        ))) if is_cas => (Outcome::Ok(histcheck::OpResult::Swapped(false)), None),
+        ShardReply::Response(Response::Outcome(RequestOutcome::Aborted(_))) => {
+            (Outcome::Fail, None)
+        }
         other => panic!("{action:?} is answered with {other:?}"),
     }
 }

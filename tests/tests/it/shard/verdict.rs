@@ -1,21 +1,21 @@
 //! The end of the day for a sharded store: has everybody come to rest, and is what was heard one story?
 
 use bytes::Bytes;
-use histcheck::{Serial, serializable};
+use histcheck::{TxnVerdict, check_serializable};
 use shardkv::Group;
 use shardmaster::ShardMap;
-use sim::{Checked, View, World};
+use sim::{CheckResult, View, World};
 
-use super::{Node, Sharded};
+use super::{Node, ShardedStore};
 use crate::{
-    history::{acknowledged, assert_appended_once, assert_linearizable},
-    rare::Rare,
+    code_probes::CodeProbes,
+    history::{assert_appended_once, assert_linearizable, count_acknowledged},
 };
 
 /// Checks that every shard is with its group and no transaction is prepared.
-pub(super) fn at_rest(view: &View<'_, Node>, newest: Option<&ShardMap>) -> Checked {
+pub(super) fn check_quiescent(view: &View<'_, Node>, newest: Option<&ShardMap>) -> CheckResult {
     for group in view.cores().filter_map(|(_, core)| core.machine().group()) {
-        newest.map_or(Ok(()), |newest| settled(group, newest))?;
+        newest.map_or(Ok(()), |newest| check_migrations_done(group, newest))?;
         if let Some(id) = group.prepared().first() {
             return Err(format!("{}: transaction {id} is still prepared", group.gid()));
         }
@@ -23,56 +23,57 @@ pub(super) fn at_rest(view: &View<'_, Node>, newest: Option<&ShardMap>) -> Check
     Ok(())
 }
 
-fn settled(group: &Group, newest: &ShardMap) -> Checked {
+fn check_migrations_done(group: &Group, newest: &ShardMap) -> CheckResult {
     let (gid, map) = (group.gid(), group.map());
     // Nobody tells a group anything that left and is not needed any more.
     if map.num != newest.num && newest.members(gid).is_some() {
         return Err(format!("{gid} is at {}, the newest is {}", map.num, newest.num));
     }
-    if let Some((shard, held)) =
-        group.held().find(|(_, held)| held.phase != shardkv::core::Phase::Serving)
+    if let Some((shard, owned)) =
+        group.owned().find(|(_, owned)| owned.phase != shardkv::state_machine::Phase::Serving)
     {
-        return Err(format!("{gid} has {shard} {:?}", held.phase));
+        return Err(format!("{gid} has {shard} {:?}", owned.phase));
     }
-    if let Some((shard, at, _)) = group.left().next() {
+    if let Some((shard, at, _)) = group.retired().next() {
         return Err(format!("{gid} still has {shard}, which {at} gave away"));
     }
-    let (serving, owning) = (group.held().count(), map.shards_of(gid).count());
-    if serving != owning {
-        return Err(format!("{gid} serves {serving} shards, and the map gives it {owning}"));
+    let (serving, assigned) = (group.owned().count(), map.shards_of(gid).count());
+    if serving != assigned {
+        return Err(format!("{gid} serves {serving} shards, and the map gives it {assigned}"));
     }
     Ok(())
 }
 
 /// The value that the store has under a key, wherever it is.
-pub(super) fn value(world: &World<Sharded>, key: &[u8]) -> Bytes {
+pub(super) fn final_value(world: &World<ShardedStore>, key: &[u8]) -> Bytes {
     let view = world.view();
     let groups = view.cores().filter_map(|(_, core)| core.machine().group());
-    let mut serving = groups.filter_map(|group| group.serving(key));
+    let mut serving = groups.filter_map(|group| group.shard_for_key(key));
     serving.next().and_then(|shard| shard.get(key).0.cloned()).unwrap_or_default()
 }
 
 /// Asserts that operations are linearizable and transactions serializable.
-pub(super) fn verify(world: &World<Sharded>) -> Rare {
-    let (store, traders) = (&world.subject, &world.subject.traders);
+pub(super) fn verify(world: &World<ShardedStore>) -> CodeProbes {
+    let (store, txns) = (&world.system, &world.system.txn_workload);
     let mut operations = store.workload.history.operations();
-    operations.retain(|it| it.key().is_none_or(|key| !store.orders.written.contains(key)));
-    assert_appended_once(&operations, &|key| Some(value(world, key)));
+    operations
+        .retain(|op| op.key().is_none_or(|key| !store.scripted_txns.written_keys.contains(key)));
+    assert_appended_once(&operations, &|key| Some(final_value(world, key)));
     assert_linearizable(&operations);
-    if let Err(why) = traders.counted(&value(world, b"counter")) {
-        panic!("{why}");
+    if let Err(reason) = txns.check_counter(&final_value(world, b"counter")) {
+        panic!("{reason}");
     }
-    if let Serial::Illegal(why) = serializable(&traders.history) {
-        panic!("T1 serializability: {why}");
+    if let TxnVerdict::Illegal(reason) = check_serializable(&txns.history) {
+        panic!("T1 serializability: {reason}");
     }
-    let mut rare = store.rare.clone();
+    let mut probes = store.probes.clone();
     for group in store.groups.values() {
-        rare.add("value chosen by a second leader", group.judge.takeovers);
+        probes.add("value chosen by a second leader", group.paxos_checker.takeovers);
     }
-    for group in world.view().cores().filter_map(|(_, core)| core.machine().witnessed()) {
-        rare.add("retry answered after a move", group.asked_again);
-        rare.add("prepared transaction moved", group.came_prepared);
+    for group in world.view().cores().filter_map(|(_, core)| core.machine().observed()) {
+        probes.add("retry answered after a move", group.retries_after_migration);
+        probes.add("prepared transaction moved", group.installed_with_prepared);
     }
-    rare.add("acknowledged", acknowledged(&traders.history) + traders.committed);
-    rare
+    probes.add("acknowledged", count_acknowledged(&txns.history) + txns.committed);
+    probes
 }

@@ -42,9 +42,9 @@ fn same_seed_gives_same_hash_when_traced_in_another_environment() {
     assert_ne!(hashes.first(), hashes.get(1), "the hash must depend on the run");
 }
 
-sim::planted_bugs! {
+sim::mutants! {
     "servers_and_clients_survive_faults" => [
-        speak_before_sync,
+        send_before_sync,
         deposed_leader_reads,
         retries_under_a_new_number,
         snapshot_forgets_sessions,

@@ -3,146 +3,147 @@
 use bytes::Bytes;
 use protocol::Rng;
 
-use super::{b, wants};
+use super::{apply_item, b};
 use crate::{
-    change::{Change, Done, MAX_VALUE, SessionId},
-    item::{Item, PIECE},
-    state::{Covered, Outcome, State},
+    command::{Command, MAX_VALUE, Response, SessionId},
+    item::{Item, MAX_CHUNK_BYTES},
+    state::{Outcome, State, TransferProgress},
 };
 
 /// What a primary might sequence next: few keys and sessions, so that they meet.
-fn chance(rng: &mut Rng, state: &State) -> Item {
+fn random_item(rng: &mut Rng, state: &State) -> Item {
     let (opened, _) = state.sessions().counters();
     if opened == 0 || rng.chance(100) {
         // Now and then somebody must go for it, whoever it is.
-        let known = state.sessions().len() > 3;
-        let evict = known.then(|| SessionId(1 + rng.below(opened)));
-        return Item::Open { evict };
+        let should_evict = state.sessions().len() > 3;
+        let evict = should_evict.then(|| SessionId(1 + rng.below(opened)));
+        return Item::OpenSession { evict };
     }
     let key = Bytes::from(vec![b'a' + rng.below(6) as u8; rng.below(3) as usize]);
     let value = Bytes::from(vec![b'A' + rng.below(26) as u8; rng.below(9) as usize]);
-    let change = match rng.below(3) {
-        0 => Change::Put(key, value),
-        1 => Change::Append(key, value),
-        _ => Change::Delete(key),
+    let command = match rng.below(3) {
+        0 => Command::Put(key, value),
+        1 => Command::Append(key, value),
+        _ => Command::Delete(key),
     };
-    wants(1 + rng.below(opened), rng.below(50), change)
+    apply_item(1 + rng.below(opened), rng.below(50), command)
 }
 
 /// A walk with tiny pieces over a state that goes on changing, at random places.
-fn travel(seed: u64) -> usize {
+fn run_transfer(seed: u64) -> usize {
     let mut rng = Rng::new(seed);
-    let mut source = State::fresh();
+    let mut source = State::empty();
     for _ in 0..rng.below(60) {
-        let item = chance(&mut rng, &source);
+        let item = random_item(&mut rng, &source);
         source.apply(&item);
     }
     // What somebody had before is of no use, and in nobody's way.
-    let mut target = if rng.chance(500) { State::nothing() } else { half_of_something(&mut rng) };
+    let mut target = if rng.chance(500) { State::missing() } else { partial_state(&mut rng) };
     let (bytes, rows) = (1 + rng.below(40) as usize, 1 + rng.below(3) as usize);
-    target.apply(&source.begin());
-    let (mut covered, mut pieces) = (Covered::nothing(), 0);
-    while covered != Covered::Whole {
-        assert!(!target.is_whole() && target.digest() != source.digest());
+    target.apply(&source.begin_transfer());
+    let (mut progress, mut chunks) = (TransferProgress::start(), 0);
+    while progress != TransferProgress::Complete {
+        assert!(!target.is_complete() && target.digest() != source.digest());
         for _ in 0..rng.below(4) {
-            let item = chance(&mut rng, &source);
-            let (here, there) = (source.apply(&item), target.apply(&item));
-            let known = there == here || there == Outcome::Nothing;
-            assert!(known, "{item:?} came to {here:?} and {there:?}");
+            let item = random_item(&mut rng, &source);
+            let (at_source, at_target) = (source.apply(&item), target.apply(&item));
+            let is_consistent = at_target == at_source || at_target == Outcome::NoResponse;
+            assert!(is_consistent, "{item:?} came to {at_source:?} and {at_target:?}");
         }
-        let (piece, next) = source.piece_of(&covered, bytes, rows);
-        assert!(piece.fits());
-        target.apply(&piece);
-        (covered, pieces) = (next, pieces + 1);
-        assert_eq!(target.covered(), &covered);
+        let (chunk, next) = source.next_chunk_with_limits(&progress, bytes, rows);
+        assert!(chunk.is_within_limits());
+        target.apply(&chunk);
+        (progress, chunks) = (next, chunks + 1);
+        assert_eq!(target.progress(), &progress);
     }
     assert_eq!(target, source);
     for _ in 0..10 {
-        let item = chance(&mut rng, &source);
+        let item = random_item(&mut rng, &source);
         assert_eq!(source.apply(&item), target.apply(&item));
     }
     assert_eq!(target, source);
     assert_eq!(target.digest(), source.digest());
-    pieces
+    chunks
 }
 
 /// A transfer that was cut somewhere.
-fn half_of_something(rng: &mut Rng) -> State {
-    let (mut other, mut half) = (State::fresh(), State::nothing());
+fn partial_state(rng: &mut Rng) -> State {
+    let (mut other, mut partial) = (State::empty(), State::missing());
     for _ in 0..30 {
-        let item = chance(rng, &other);
+        let item = random_item(rng, &other);
         other.apply(&item);
     }
-    half.apply(&other.begin());
-    let (piece, _) = other.piece_of(&Covered::nothing(), 20, 1);
-    half.apply(&piece);
-    half
+    partial.apply(&other.begin_transfer());
+    let (chunk, _) = other.next_chunk_with_limits(&TransferProgress::start(), 20, 1);
+    partial.apply(&chunk);
+    partial
 }
 
 #[test]
-fn operations_between_the_pieces_reach_the_other_side_once() {
-    let pieces: usize = sim::seeds(2_000, travel).iter().sum();
-    assert!(pieces > 10_000 || sim::is_replay(), "only {pieces} pieces");
+fn operations_between_chunks_take_effect_once() {
+    let chunks: usize = sim::seeds(2_000, run_transfer).iter().sum();
+    assert!(chunks > 10_000 || sim::is_replay(), "only {chunks} pieces");
 }
 
 #[test]
-fn an_operation_behind_the_cursor_is_left_out_and_comes_in_its_piece() {
-    let mut source = State::fresh();
-    source.apply(&Item::Open { evict: None });
-    for (number, key) in ["b", "m", "y"].into_iter().enumerate() {
-        source.apply(&wants(1, number as u64 + 1, Change::Put(b(key), b("1"))));
+fn write_to_uncovered_key_arrives_in_later_chunk() {
+    let mut source = State::empty();
+    source.apply(&Item::OpenSession { evict: None });
+    for (seq, key) in ["b", "m", "y"].into_iter().enumerate() {
+        source.apply(&apply_item(1, seq as u64 + 1, Command::Put(b(key), b("1"))));
     }
-    let mut target = State::nothing();
-    target.apply(&source.begin());
-    let (piece, covered) = source.piece_of(&Covered::nothing(), 1, 1);
-    assert_eq!(covered, Covered::Keys(b("m")));
-    target.apply(&piece);
+    let mut target = State::missing();
+    target.apply(&source.begin_transfer());
+    let (chunk, progress) = source.next_chunk_with_limits(&TransferProgress::start(), 1, 1);
+    assert_eq!(progress, TransferProgress::Keys(b("m")));
+    target.apply(&chunk);
     // One before the cursor, one behind it, and one that begins to be where it stands.
-    for (number, key) in ["b", "y", "m"].into_iter().enumerate() {
-        let item = wants(1, number as u64 + 4, Change::Append(b(key), b("2")));
-        let expected = if key == "b" { Outcome::Done(Done::Written) } else { Outcome::Nothing };
+    for (seq, key) in ["b", "y", "m"].into_iter().enumerate() {
+        let item = apply_item(1, seq as u64 + 4, Command::Append(b(key), b("2")));
+        let expected =
+            if key == "b" { Outcome::Applied(Response::Written) } else { Outcome::NoResponse };
         source.apply(&item);
         assert_eq!(target.apply(&item), expected, "{key}");
     }
     assert_eq!(target.get(b"b"), Some(&b("12")));
     assert_eq!(target.get(b"m"), None);
-    let mut covered = covered;
-    while covered != Covered::Whole {
-        let (piece, next) = source.piece_of(&covered, 1, 1);
-        target.apply(&piece);
-        covered = next;
+    let mut progress = progress;
+    while progress != TransferProgress::Complete {
+        let (chunk, next) = source.next_chunk_with_limits(&progress, 1, 1);
+        target.apply(&chunk);
+        progress = next;
     }
     assert_eq!(target, source);
 }
 
 #[test]
-fn a_piece_is_bounded_by_its_bytes_and_one_pair() {
-    let mut state = State::fresh();
-    state.apply(&Item::Open { evict: None });
+fn chunk_exceeds_limit_by_at_most_one_pair() {
+    let mut state = State::empty();
+    state.apply(&Item::OpenSession { evict: None });
     for key in 0..400_u32 {
         let key = Bytes::from(format!("{key:04}"));
-        state.apply(&wants(1, 1, Change::Put(key, Bytes::from(vec![0; 1_000]))));
+        state.apply(&apply_item(1, 1, Command::Put(key, Bytes::from(vec![0; 1_000]))));
     }
     let huge = Bytes::from(vec![0; MAX_VALUE]);
-    state.apply(&wants(1, 2, Change::Put(b("0000"), huge)));
-    let (mut covered, mut keys) = (Covered::nothing(), 0);
-    while matches!(covered, Covered::Keys(_)) {
-        let (piece, next) = state.piece(&covered);
-        let Item::Keys { pairs, .. } = &piece else { panic!("{piece:?}") };
+    state.apply(&apply_item(1, 2, Command::Put(b("0000"), huge)));
+    let (mut progress, mut keys) = (TransferProgress::start(), 0);
+    while matches!(progress, TransferProgress::Keys(_)) {
+        let (chunk, next) = state.next_chunk(&progress);
+        let Item::Keys { pairs, .. } = &chunk else { panic!("{chunk:?}") };
         let last = pairs.last().map_or(0, |(key, value)| key.len() + value.len());
-        assert!(piece.bytes() - last < PIECE + 100 && piece.fits());
+        assert!(chunk.size() - last < MAX_CHUNK_BYTES + 100 && chunk.is_within_limits());
         keys += pairs.len();
-        covered = next;
+        progress = next;
     }
     assert_eq!(keys, 400);
 }
 
 #[test]
-fn bytes_are_counted_as_they_come_and_go() {
+fn byte_count_matches_contents() {
     let mut rng = Rng::new(7);
-    let mut state = State::fresh();
+    let mut state = State::empty();
     for _ in 0..5_000 {
-        let item = chance(&mut rng, &state);
+        let item = random_item(&mut rng, &state);
         state.apply(&item);
         let counted: usize = state.iter().map(|(key, value)| key.len() + value.len()).sum();
         assert_eq!(state.bytes(), counted);
@@ -150,36 +151,36 @@ fn bytes_are_counted_as_they_come_and_go() {
 }
 
 #[test]
-fn an_append_stops_at_the_limit_and_changes_nothing_beyond_it() {
-    let mut state = State::fresh();
-    state.apply(&Item::Open { evict: None });
+fn append_beyond_value_limit_has_no_effect() {
+    let mut state = State::empty();
+    state.apply(&Item::OpenSession { evict: None });
     let almost = Bytes::from(vec![b'v'; MAX_VALUE - 1]);
-    state.apply(&wants(1, 1, Change::Put(b("k"), almost)));
-    for (number, tail, expected, length) in [
-        (2, "vv", Done::TooLarge, MAX_VALUE - 1),
-        (3, "v", Done::Written, MAX_VALUE),
-        (4, "v", Done::TooLarge, MAX_VALUE),
-        (5, "", Done::Written, MAX_VALUE),
+    state.apply(&apply_item(1, 1, Command::Put(b("k"), almost)));
+    for (seq, suffix, expected, length) in [
+        (2, "vv", Response::TooLarge, MAX_VALUE - 1),
+        (3, "v", Response::Written, MAX_VALUE),
+        (4, "v", Response::TooLarge, MAX_VALUE),
+        (5, "", Response::Written, MAX_VALUE),
     ] {
-        let outcome = state.apply(&wants(1, number, Change::Append(b("k"), b(tail))));
-        assert_eq!(outcome, Outcome::Done(expected), "{tail}");
+        let outcome = state.apply(&apply_item(1, seq, Command::Append(b("k"), b(suffix))));
+        assert_eq!(outcome, Outcome::Applied(expected), "{suffix}");
         assert_eq!(state.get(b"k").map(Bytes::len), Some(length));
     }
 }
 
 #[test]
-fn whoever_has_everything_takes_no_piece() {
-    let mut state = State::fresh();
-    state.apply(&Item::Open { evict: None });
-    state.apply(&wants(1, 1, Change::Put(b("k"), b("v"))));
+fn complete_state_ignores_chunks() {
+    let mut state = State::empty();
+    state.apply(&Item::OpenSession { evict: None });
+    state.apply(&apply_item(1, 1, Command::Put(b("k"), b("v"))));
     let before = state.clone();
     for item in [
-        Item::Begin { opened: 9, uses: 9 },
-        Item::Keys { pairs: vec![(b("k"), b("other"))], upto: None },
-        Item::Sessions { rows: Vec::new(), upto: None },
+        Item::Begin { sessions_opened: 9, clock: 9 },
+        Item::Keys { pairs: vec![(b("k"), b("other"))], up_to: None },
+        Item::Sessions { rows: Vec::new(), up_to: None },
         Item::Probe,
     ] {
-        assert_eq!(state.apply(&item), Outcome::Nothing);
+        assert_eq!(state.apply(&item), Outcome::NoResponse);
         assert_eq!(state, before, "{item:?}");
     }
 }

@@ -2,224 +2,230 @@
 
 use super::*;
 use crate::{
-    Duty, MAX_KEY, MAX_VALUE,
-    change::Done,
-    config::{QUEUE_BYTES, QUEUE_ITEMS, WAITING, WAITING_BYTES},
+    MAX_KEY, MAX_VALUE, ServerRole,
+    command::Response,
+    config::{MAX_PENDING_BYTES, MAX_PENDING_REPLIES, MAX_QUEUE_BYTES, MAX_QUEUE_ITEMS},
 };
 
-fn sized(bytes: usize) -> Bytes {
+fn bytes_of_len(bytes: usize) -> Bytes {
     Bytes::from(vec![b'x'; bytes])
 }
 
 #[test]
-fn only_the_primary_serves() {
-    let mut idle = Trial::new(life(3));
-    let refused = |number| Err(Refused::NotPrimary(ViewNum(number)));
-    for request in [Request::Open(Open), wants(1, put("k", "v")), get("k")] {
-        assert_eq!(idle.hears(request), refused(0));
+fn only_primary_serves_clients() {
+    let mut idle = Harness::new(member(3));
+    let not_primary = |number| Err(RequestError::NotPrimary(ViewNum(number)));
+    for request in [Request::OpenSession(OpenSession), submit(1, put("k", "v")), get("k")] {
+        assert_eq!(idle.call(request), not_primary(0));
     }
-    idle.told(view(2, &[life(1), life(2)]));
-    assert_eq!(idle.hears(get("k")), refused(2));
-    assert_eq!(backup().hears(wants(1, put("k", "v"))), refused(2));
+    idle.deliver_view(view(2, &[member(1), member(2)]));
+    assert_eq!(idle.call(get("k")), not_primary(2));
+    assert_eq!(synced_backup().call(submit(1, put("k", "v"))), not_primary(2));
 }
 
 #[test]
-fn keys_and_values_have_a_limit_that_is_kept_to_the_byte() {
-    let mut alone = alone();
-    for (number, change, fits) in [
-        (1, Change::Put(sized(MAX_KEY - 1), b("v")), true),
-        (2, Change::Put(sized(MAX_KEY), b("v")), true),
-        (3, Change::Put(sized(MAX_KEY + 1), b("v")), false),
-        (3, Change::Delete(sized(MAX_KEY + 1)), false),
-        (3, Change::Append(sized(MAX_KEY + 1), b("v")), false),
-        (4, Change::Put(b("k"), sized(MAX_VALUE - 1)), true),
-        (5, Change::Put(b("k"), sized(MAX_VALUE)), true),
-        (6, Change::Put(b("k"), sized(MAX_VALUE + 1)), false),
-        (6, Change::Append(b("new"), sized(MAX_VALUE + 1)), false),
+fn key_and_value_limits_are_exact() {
+    let mut primary = lone_primary();
+    for (seq, command, fits) in [
+        (1, Command::Put(bytes_of_len(MAX_KEY - 1), b("v")), true),
+        (2, Command::Put(bytes_of_len(MAX_KEY), b("v")), true),
+        (3, Command::Put(bytes_of_len(MAX_KEY + 1), b("v")), false),
+        (3, Command::Delete(bytes_of_len(MAX_KEY + 1)), false),
+        (3, Command::Append(bytes_of_len(MAX_KEY + 1), b("v")), false),
+        (4, Command::Put(b("k"), bytes_of_len(MAX_VALUE - 1)), true),
+        (5, Command::Put(b("k"), bytes_of_len(MAX_VALUE)), true),
+        (6, Command::Put(b("k"), bytes_of_len(MAX_VALUE + 1)), false),
+        (6, Command::Append(b("new"), bytes_of_len(MAX_VALUE + 1)), false),
     ] {
-        let before = alone.core().state().clone();
-        let heard = alone.hears(wants(number, change));
+        let before = primary.core().state().clone();
+        let result = primary.call(submit(seq, command));
         if fits {
-            assert_eq!(heard, Ok(Answer::Done(Done::Written)));
+            assert_eq!(result, Ok(ClientReply::Applied(Response::Written)));
         } else {
-            assert_eq!(heard, Err(Refused::TooLarge));
-            assert_eq!(alone.core().state(), &before, "nothing has changed");
+            assert_eq!(result, Err(RequestError::TooLarge));
+            assert_eq!(primary.core().state(), &before, "nothing has changed");
         }
     }
     // A number that was refused was not used.
-    assert_eq!(alone.hears(wants(6, put("k", "v"))), Ok(Answer::Done(Done::Written)));
+    assert_eq!(primary.call(submit(6, put("k", "v"))), Ok(ClientReply::Applied(Response::Written)));
     // An append that would make too much of what is there is done, and came to nothing.
-    assert_eq!(alone.hears(wants(7, Change::Append(b("k"), sized(MAX_VALUE)))), {
-        Ok(Answer::Done(Done::TooLarge))
+    assert_eq!(primary.call(submit(7, Command::Append(b("k"), bytes_of_len(MAX_VALUE)))), {
+        Ok(ClientReply::Applied(Response::TooLarge))
     });
-    assert_eq!(alone.hears(get("k")), Ok(Answer::Value(Some(b("v")))));
+    assert_eq!(primary.call(get("k")), Ok(ClientReply::Value(Some(b("v")))));
 }
 
 #[test]
-fn a_repetition_is_answered_and_not_done_again() {
-    let mut alone = alone();
-    let done = Ok(Answer::Done(Done::Written));
+fn duplicate_request_returns_stored_response() {
+    let mut primary = lone_primary();
+    let done = Ok(ClientReply::Applied(Response::Written));
     for _ in 0..3 {
-        assert_eq!(alone.hears(wants(1, append("k", "a"))), done);
+        assert_eq!(primary.call(submit(1, append("k", "a"))), done);
     }
-    assert_eq!(alone.hears(wants(2, append("k", "b"))), done);
-    assert_eq!(alone.hears(wants(1, append("k", "a"))), Err(Refused::Late));
-    let (session, number) = (SessionId(9), RequestNo(1));
-    let change = append("k", "x");
-    let stranger = Request::Submit(Submit { session, number, change });
-    assert_eq!(alone.hears(stranger), Err(Refused::Expired));
-    assert_eq!(alone.hears(get("k")), Ok(Answer::Value(Some(b("ab")))));
-    assert_eq!(alone.hears(get("missing")), Ok(Answer::Value(None)));
+    assert_eq!(primary.call(submit(2, append("k", "b"))), done);
+    assert_eq!(primary.call(submit(1, append("k", "a"))), Err(RequestError::StaleRequest));
+    let (session, seq) = (SessionId(9), SeqNum(1));
+    let command = append("k", "x");
+    let unknown_session = Request::Submit(Submit { session, seq, command });
+    assert_eq!(primary.call(unknown_session), Err(RequestError::SessionExpired));
+    assert_eq!(primary.call(get("k")), Ok(ClientReply::Value(Some(b("ab")))));
+    assert_eq!(primary.call(get("missing")), Ok(ClientReply::Value(None)));
 }
 
 #[test]
-fn nobody_is_answered_before_the_backup_has_it() {
-    let mut paired = paired();
-    let write = paired.ask(wants(1, put("k", "v")));
-    let again = paired.ask(wants(1, put("k", "v")));
-    let late = paired.ask(wants(0, put("k", "v")));
-    let read = paired.ask(get("k"));
-    let open = paired.ask(Request::Open(Open));
-    let all = [write, again, late, read, open];
-    assert!(all.iter().all(|it| paired.answer(*it).is_none()));
+fn replies_wait_for_backup_ack() {
+    let mut primary = paired_primary();
+    let write = primary.send(submit(1, put("k", "v")));
+    let retry = primary.send(submit(1, put("k", "v")));
+    let stale = primary.send(submit(0, put("k", "v")));
+    let read = primary.send(get("k"));
+    let open = primary.send(Request::OpenSession(OpenSession));
+    let all = [write, retry, stale, read, open];
+    assert!(all.iter().all(|id| primary.reply_to(*id).is_none()));
     // The first forward took the write alone; the answer to that releases nobody else.
-    let (call, forward) = paired.forward();
+    let (call, forward) = primary.take_forward();
     assert_eq!(forward.items.len(), 1);
-    paired.backup_says(call, Ok(Forwarded { view: forward.view, upto: forward.first }));
-    assert_eq!(paired.answer(write), Some(Ok(Answer::Done(Done::Written))));
-    assert!(all[1..].iter().all(|it| paired.answer(*it).is_none()));
-    paired.backup_takes_all();
-    assert_eq!(paired.answer(again), Some(Ok(Answer::Done(Done::Written))));
-    assert_eq!(paired.answer(late), Some(Err(Refused::Late)));
-    assert_eq!(paired.answer(read), Some(Ok(Answer::Value(Some(b("v"))))));
-    assert_eq!(paired.answer(open), Some(Ok(Answer::Opened(SessionId(2)))));
+    primary
+        .deliver_forward_reply(call, Ok(ForwardReply { view: forward.view, up_to: forward.first }));
+    assert_eq!(primary.reply_to(write), Some(Ok(ClientReply::Applied(Response::Written))));
+    assert!(all[1..].iter().all(|id| primary.reply_to(*id).is_none()));
+    primary.ack_all_forwards();
+    assert_eq!(primary.reply_to(retry), Some(Ok(ClientReply::Applied(Response::Written))));
+    assert_eq!(primary.reply_to(stale), Some(Err(RequestError::StaleRequest)));
+    assert_eq!(primary.reply_to(read), Some(Ok(ClientReply::Value(Some(b("v"))))));
+    assert_eq!(primary.reply_to(open), Some(Ok(ClientReply::SessionOpened(SessionId(2)))));
 }
 
 /// A get waits for a forward that left after the get came: an answer to an earlier one says nothing
 /// of what the backup has become since.
 #[test]
-fn a_get_waits_for_a_forward_that_left_behind_it() {
-    let mut paired = paired();
-    paired.ask(wants(1, put("k", "v")));
-    let (call, forward) = paired.forward();
-    let read = paired.ask(get("k"));
-    paired.backup_says(call, Ok(Forwarded { view: forward.view, upto: forward.first }));
-    assert_eq!(paired.answer(read), None);
-    let (_, probe) = paired.forward();
+fn get_waits_for_forward_sent_after_it() {
+    let mut primary = paired_primary();
+    primary.send(submit(1, put("k", "v")));
+    let (call, forward) = primary.take_forward();
+    let read = primary.send(get("k"));
+    primary
+        .deliver_forward_reply(call, Ok(ForwardReply { view: forward.view, up_to: forward.first }));
+    assert_eq!(primary.reply_to(read), None);
+    let (_, probe) = primary.take_forward();
     assert_eq!(probe.items, [Item::Probe]);
-    paired.forwards.push((NodeId(2), call, probe));
-    let (_, probe) = paired.forward();
+    primary.forwards.push((NodeId(2), call, probe));
+    let (_, probe) = primary.take_forward();
     // The old call is over, whatever still comes of it.
-    paired.ignored();
-    paired.backup_says(call, Ok(Forwarded { view: probe.view, upto: probe.first }));
-    assert_eq!(paired.ignored(), [Ignored::LateAnswer]);
-    assert_eq!(paired.answer(read), None);
+    primary.take_ignored();
+    primary.deliver_forward_reply(call, Ok(ForwardReply { view: probe.view, up_to: probe.first }));
+    assert_eq!(primary.take_ignored(), [Ignored::StaleReply]);
+    assert_eq!(primary.reply_to(read), None);
 }
 
 /// A forward that failed may have arrived. What goes out again goes behind the get.
 #[test]
-fn a_get_behind_a_forward_that_failed_waits_for_the_next() {
-    let mut paired = paired();
-    paired.ask(wants(1, put("k", "v")));
-    let (call, first) = paired.forward();
-    paired.driver.desk.failed(paired.driver.now, NodeId(2), call);
-    let read = paired.ask(get("k"));
-    assert!(paired.forwards.is_empty(), "a moment's pause");
-    paired.pass(crate::config::FORWARD_PAUSE);
-    let (again, second) = paired.forward();
-    assert_ne!(call, again);
+fn get_after_failed_forward_waits_for_retry() {
+    let mut primary = paired_primary();
+    primary.send(submit(1, put("k", "v")));
+    let (call, first) = primary.take_forward();
+    primary.driver.raw_node.on_call_failed(primary.driver.now, NodeId(2), call);
+    let read = primary.send(get("k"));
+    assert!(primary.forwards.is_empty(), "a moment's pause");
+    primary.advance(crate::config::FORWARD_BACKOFF);
+    let (retry, second) = primary.take_forward();
+    assert_ne!(call, retry);
     assert_eq!((second.first, &second.items), (first.first, &first.items), "no probe is needed");
-    paired.backup_says(again, Ok(Forwarded { view: second.view, upto: second.first }));
-    assert_eq!(paired.answer(read), Some(Ok(Answer::Value(Some(b("v"))))));
+    primary
+        .deliver_forward_reply(retry, Ok(ForwardReply { view: second.view, up_to: second.first }));
+    assert_eq!(primary.reply_to(read), Some(Ok(ClientReply::Value(Some(b("v"))))));
 }
 
 #[test]
-fn too_many_that_wait_are_refused_and_those_who_wait_are_answered() {
-    let mut paired = paired();
-    let reads: Vec<u64> = (0..WAITING).map(|_| paired.ask(get("k"))).collect();
-    assert_eq!(paired.hears(get("k")), Err(Refused::Busy));
-    assert_eq!(paired.hears(wants(1, put("k", "v"))), Err(Refused::Busy));
-    paired.backup_takes_all();
-    assert!(reads.iter().all(|it| paired.answer(*it) == Some(Ok(Answer::Value(None)))));
-    let write = paired.ask(wants(1, put("k", "v")));
-    paired.backup_takes_all();
-    assert_eq!(paired.answer(write), Some(Ok(Answer::Done(Done::Written))));
-    assert_eq!(paired.core().held_bytes(), 2);
+fn pending_reply_count_is_bounded() {
+    let mut primary = paired_primary();
+    let reads: Vec<u64> = (0..MAX_PENDING_REPLIES).map(|_| primary.send(get("k"))).collect();
+    assert_eq!(primary.call(get("k")), Err(RequestError::Busy));
+    assert_eq!(primary.call(submit(1, put("k", "v"))), Err(RequestError::Busy));
+    primary.ack_all_forwards();
+    assert!(reads.iter().all(|id| primary.reply_to(*id) == Some(Ok(ClientReply::Value(None)))));
+    let write = primary.send(submit(1, put("k", "v")));
+    primary.ack_all_forwards();
+    assert_eq!(primary.reply_to(write), Some(Ok(ClientReply::Applied(Response::Written))));
+    assert_eq!(primary.core().memory_bytes(), 2);
 }
 
 /// Few answers may be large: their bytes are bounded, too, with one more among them.
 #[test]
-fn too_much_that_waits_is_refused_and_whoever_waits_is_answered() {
+fn pending_reply_bytes_are_bounded() {
     for missing in [0, 1] {
-        let value = sized(MAX_VALUE - missing);
-        let mut alone = alone();
-        alone.hears(wants(1, Change::Put(b("k"), value.clone()))).expect("there is room");
-        let mut paired = pair(alone);
-        let most = WAITING_BYTES / MAX_VALUE + missing;
-        let reads: Vec<u64> = (0..most).map(|_| paired.ask(get("k"))).collect();
-        assert!(reads.iter().all(|it| paired.answer(*it).is_none()), "{missing}: they wait");
-        assert_eq!(paired.hears(get("k")), Err(Refused::Busy), "{missing}");
-        assert_eq!(paired.hears(wants(2, put("k", "v"))), Err(Refused::Busy), "{missing}");
-        paired.backup_takes_all();
-        let value = Some(Ok(Answer::Value(Some(value))));
-        assert!(reads.iter().all(|it| paired.answer(*it) == value));
-        assert_eq!(paired.core().held_bytes(), 1 + MAX_VALUE - missing);
+        let value = bytes_of_len(MAX_VALUE - missing);
+        let mut primary = lone_primary();
+        primary.call(submit(1, Command::Put(b("k"), value.clone()))).expect("there is room");
+        let mut primary = add_backup(primary);
+        let max = MAX_PENDING_BYTES / MAX_VALUE + missing;
+        let reads: Vec<u64> = (0..max).map(|_| primary.send(get("k"))).collect();
+        assert!(reads.iter().all(|id| primary.reply_to(*id).is_none()), "{missing}: they wait");
+        assert_eq!(primary.call(get("k")), Err(RequestError::Busy), "{missing}");
+        assert_eq!(primary.call(submit(2, put("k", "v"))), Err(RequestError::Busy), "{missing}");
+        primary.ack_all_forwards();
+        let value = Some(Ok(ClientReply::Value(Some(value))));
+        assert!(reads.iter().all(|id| primary.reply_to(*id) == value));
+        assert_eq!(primary.core().memory_bytes(), 1 + MAX_VALUE - missing);
     }
 }
 
 #[test]
-fn a_transfer_that_stands_still_takes_no_more_than_its_queue() {
-    let mut primary = alone();
-    primary.told(view(2, &[life(1), life(2)]));
+fn stalled_transfer_bounds_queued_items() {
+    let mut primary = lone_primary();
+    primary.deliver_view(view(2, &[member(1), member(2)]));
     // The beginning and the first piece are in it.
-    let room = QUEUE_ITEMS as u64 - 2;
-    for number in 1..=room {
-        assert!(primary.hears(wants(number, put("k", "v"))).is_ok(), "{number}");
+    let capacity = MAX_QUEUE_ITEMS as u64 - 2;
+    for seq in 1..=capacity {
+        assert!(primary.call(submit(seq, put("k", "v"))).is_ok(), "{seq}");
     }
     let before = primary.core().state().clone();
-    for request in [wants(room + 1, put("k", "w")), Request::Open(Open), wants(room, put("k", "v"))]
-    {
-        assert_eq!(primary.hears(request), Err(Refused::Busy));
+    for request in [
+        submit(capacity + 1, put("k", "w")),
+        Request::OpenSession(OpenSession),
+        submit(capacity, put("k", "v")),
+    ] {
+        assert_eq!(primary.call(request), Err(RequestError::Busy));
     }
     assert_eq!(primary.core().state(), &before, "nothing has changed");
-    assert_eq!(primary.core().duty(), Duty::Installing);
-    assert_eq!(primary.hears(get("k")), Ok(Answer::Value(Some(b("v")))), "gets cost nothing");
-    primary.backup_takes_all();
-    assert_eq!(primary.core().duty(), Duty::Paired);
+    assert_eq!(primary.core().role(), ServerRole::Transferring);
+    assert_eq!(primary.call(get("k")), Ok(ClientReply::Value(Some(b("v")))), "gets cost nothing");
+    primary.ack_all_forwards();
+    assert_eq!(primary.core().role(), ServerRole::Paired);
 }
 
 #[test]
-fn a_pair_that_stands_still_takes_no_more_bytes_than_its_queue() {
-    let mut paired = paired();
-    let large = |number| wants(number, Change::Put(b("k"), sized(MAX_VALUE)));
+fn stalled_backup_bounds_queued_bytes() {
+    let mut primary = paired_primary();
+    let large = |seq| submit(seq, Command::Put(b("k"), bytes_of_len(MAX_VALUE)));
     // What an item costs beside its value makes it so many and no more.
-    let most = (QUEUE_BYTES / MAX_VALUE) as u64;
-    let writes: Vec<u64> = (1..=most).map(|number| paired.ask(large(number))).collect();
-    assert!(writes.iter().all(|it| paired.answer(*it).is_none()), "they wait");
-    assert_eq!(paired.hears(wants(most + 1, put("k", "v"))), Err(Refused::Busy));
-    let read = paired.ask(get("k"));
-    assert_eq!(paired.answer(read), None, "a get waits and is not refused");
-    paired.backup_takes_all();
-    for ticket in writes {
-        assert_eq!(paired.answer(ticket), Some(Ok(Answer::Done(Done::Written))));
+    let max = (MAX_QUEUE_BYTES / MAX_VALUE) as u64;
+    let writes: Vec<u64> = (1..=max).map(|seq| primary.send(large(seq))).collect();
+    assert!(writes.iter().all(|id| primary.reply_to(*id).is_none()), "they wait");
+    assert_eq!(primary.call(submit(max + 1, put("k", "v"))), Err(RequestError::Busy));
+    let read = primary.send(get("k"));
+    assert_eq!(primary.reply_to(read), None, "a get waits and is not refused");
+    primary.ack_all_forwards();
+    for request_id in writes {
+        assert_eq!(primary.reply_to(request_id), Some(Ok(ClientReply::Applied(Response::Written))));
     }
-    assert_eq!(paired.answer(read), Some(Ok(Answer::Value(Some(sized(MAX_VALUE))))));
+    assert_eq!(primary.reply_to(read), Some(Ok(ClientReply::Value(Some(bytes_of_len(MAX_VALUE))))));
 }
 
 #[test]
-fn whose_disk_is_ill_lets_nobody_in() {
-    let mut alone = alone();
-    alone.driver.desk.disk_healthy(alone.driver.now, false);
-    assert_eq!(alone.hears(get("k")), Err(Refused::Busy));
-    alone.driver.desk.disk_healthy(alone.driver.now, true);
-    assert_eq!(alone.hears(get("k")), Ok(Answer::Value(None)));
+fn stalled_disk_rejects_requests_as_busy() {
+    let mut primary = lone_primary();
+    primary.driver.raw_node.on_disk_health(primary.driver.now, false);
+    assert_eq!(primary.call(get("k")), Err(RequestError::Busy));
+    primary.driver.raw_node.on_disk_health(primary.driver.now, true);
+    assert_eq!(primary.call(get("k")), Ok(ClientReply::Value(None)));
 }
 
 #[test]
-fn a_question_for_the_view_service_is_misplaced() {
-    let mut alone = alone();
-    alone.ignored();
-    let ticket = alone.ask(Request::View(viewservice::Request::Get));
-    assert!(alone.driver.replies.iter().all(|(it, _)| *it != ticket));
-    assert_eq!(alone.ignored(), [Ignored::Misplaced]);
+fn view_service_request_is_ignored() {
+    let mut primary = lone_primary();
+    primary.take_ignored();
+    let request_id = primary.send(Request::View(viewservice::Request::Get));
+    assert!(primary.driver.replies.iter().all(|(id, _)| *id != request_id));
+    assert_eq!(primary.take_ignored(), [Ignored::WrongService]);
 }

@@ -1,10 +1,10 @@
 //! What a stage prints, made short.
 
 /// Of so many equal letters only the number is shown.
-const LONG_RUN: usize = 32;
+const MAX_RUN_LENGTH: usize = 32;
 
 /// Short forms of what Rust prints.
-pub fn plain(text: &str) -> String {
+pub fn abbreviate(text: &str) -> String {
     let mut text = text.replace("-> n0  ", "-> service  ");
     for (long, short) in [
         ("Forward(Forward { ", "Forward { "),
@@ -32,13 +32,13 @@ pub fn plain(text: &str) -> String {
         // A number in brackets is a number.
         while let Some(at) = line.find('(')
             && let Some(end) = line[at..].find(')')
-            && line[at + 1..at + end].chars().all(|it| it.is_ascii_digit())
+            && line[at + 1..at + end].chars().all(|c| c.is_ascii_digit())
         {
             let gap = if line[..at].ends_with(char::is_alphabetic) { " " } else { "" };
             line.replace_range(at + end..=at + end, "");
             line.replace_range(at..=at, gap);
         }
-        while let Some(run) = long_run(&line) {
+        while let Some(run) = find_long_run(&line) {
             let (letter, length) = (line[run.clone()].chars().next(), run.len());
             line.replace_range(run, &format!("{}*{length}", letter.unwrap_or(' ')));
         }
@@ -54,14 +54,14 @@ pub fn plain(text: &str) -> String {
 }
 
 /// Where the same letter stands more often in a row than anybody wants to read.
-fn long_run(line: &str) -> Option<std::ops::Range<usize>> {
+fn find_long_run(line: &str) -> Option<std::ops::Range<usize>> {
     let bytes = line.as_bytes();
     let mut from = 0;
     for at in 1..=bytes.len() {
         if at < bytes.len() && bytes[at] == bytes[from] {
             continue;
         }
-        if at - from > LONG_RUN && bytes[from].is_ascii_alphanumeric() {
+        if at - from > MAX_RUN_LENGTH && bytes[from].is_ascii_alphanumeric() {
             return Some(from..at);
         }
         from = at;

@@ -1,0 +1,64 @@
+//! A list one can leave and re-enter: what makes trying and taking back cost the same.
+
+/// The end of a list.
+const NONE: u32 = u32::MAX;
+
+/// A doubly linked list over the numbers `0..n`. Members leave in any order and come back in the
+/// opposite one.
+#[derive(Clone, Debug)]
+pub(crate) struct DancingLinks {
+    /// Slot `n` stands before the first and after the last member.
+    next: Vec<u32>,
+    prev: Vec<u32>,
+    is_member: Vec<bool>,
+}
+
+impl DancingLinks {
+    /// A list of `members`, in this order, out of `0..n`.
+    pub(crate) fn new(n: usize, members: impl IntoIterator<Item = u32>) -> Self {
+        let head = n as u32;
+        let mut links =
+            Self { next: vec![head; n + 1], prev: vec![head; n + 1], is_member: vec![false; n] };
+        let mut last = head;
+        for member in members {
+            links.link(last, member);
+            links.is_member[member as usize] = true;
+            last = member;
+        }
+        links.link(last, NONE);
+        links
+    }
+
+    /// The first member.
+    pub(crate) fn first(&self) -> Option<u32> {
+        self.successor(self.is_member.len() as u32)
+    }
+
+    /// The member after `index`.
+    pub(crate) fn successor(&self, index: u32) -> Option<u32> {
+        let next = self.next[index as usize];
+        (next != NONE).then_some(next)
+    }
+
+    /// Takes `index` out, if it ever was a member.
+    pub(crate) fn remove(&mut self, index: u32) {
+        if self.is_member[index as usize] {
+            self.link(self.prev[index as usize], self.next[index as usize]);
+        }
+    }
+
+    /// Puts the member that left last back where it was.
+    pub(crate) fn restore(&mut self, index: u32) {
+        if self.is_member[index as usize] {
+            self.link(self.prev[index as usize], index);
+            self.link(index, self.next[index as usize]);
+        }
+    }
+
+    /// Makes `next` the successor of `prev`.
+    fn link(&mut self, prev: u32, next: u32) {
+        self.next[prev as usize] = next;
+        let next = if next == NONE { self.is_member.len() } else { next as usize };
+        self.prev[next] = prev;
+    }
+}

@@ -1,0 +1,54 @@
+//! The slow judge: every order of every choice of unknown operations, on a plain map.
+
+use histcheck::{Action, ByteString, OpResult, Operation, Outcome};
+
+/// Whether some order explains `history`, which touches one key only. Takes factorial time.
+pub(crate) fn is_linearizable(history: &[Operation]) -> bool {
+    let mut remaining: Vec<&Operation> =
+        history.iter().filter(|op| op.outcome != Outcome::Fail).collect();
+    can_linearize(&mut remaining, None)
+}
+
+fn can_linearize(remaining: &mut Vec<&Operation>, value: Option<&ByteString>) -> bool {
+    if remaining.iter().all(|op| op.outcome == Outcome::Unknown) {
+        return true;
+    }
+    (0..remaining.len()).any(|index| {
+        let next = remaining[index];
+        if remaining.iter().any(|other| precedes(other, next)) {
+            return false;
+        }
+        let Some(after) = apply(next, value) else { return false };
+        remaining.remove(index);
+        let found = can_linearize(remaining, after.as_ref());
+        remaining.insert(index, next);
+        found
+    })
+}
+
+/// Only what was answered can have ended. One client's operations never overlap.
+fn precedes(a: &Operation, b: &Operation) -> bool {
+    let Some(return_time) = a.return_time.filter(|_| matches!(a.outcome, Outcome::Ok(_))) else {
+        return false;
+    };
+    return_time < b.call_time || return_time == b.call_time && a.client == b.client && a.id < b.id
+}
+
+/// The value afterwards; `None` if the answer contradicts it.
+fn apply(operation: &Operation, value: Option<&ByteString>) -> Option<Option<ByteString>> {
+    let (after, result) = match &operation.action {
+        Action::Get { .. } => (value.cloned(), OpResult::Value(value.cloned())),
+        Action::Put { value, .. } => (Some(value.clone()), OpResult::Done),
+        Action::Append { value: suffix, .. } => {
+            (Some([value.map_or(&[][..], Vec::as_slice), suffix].concat()), OpResult::Done)
+        }
+        Action::Delete { .. } => (None, OpResult::Done),
+        Action::Cas { expect, value: to, .. } => {
+            let swaps = value == expect.as_ref();
+            (if swaps { Some(to.clone()) } else { value.cloned() }, OpResult::Swapped(swaps))
+        }
+        Action::Txn { .. } => return None,
+    };
+    let agrees = operation.outcome == Outcome::Unknown || operation.outcome == Outcome::Ok(result);
+    agrees.then_some(after)
+}

@@ -1,0 +1,33 @@
+//! Each acknowledged append is in the final value exactly once.
+
+use histcheck::{Action, OpResult, Operation, Outcome, exactly_once::check_appends};
+
+fn append(id: u64, token: &str, outcome: Outcome) -> Operation {
+    let action = Action::Append { key: b"k".to_vec(), value: token.into() };
+    Operation { id, client: id, call_time: id, return_time: None, action, outcome, version: None }
+}
+
+#[test]
+fn append_count_must_match_its_outcome() {
+    let ops = [
+        append(1, "a]", Outcome::Ok(OpResult::Done)),
+        append(2, "b]", Outcome::Unknown),
+        append(3, "c]", Outcome::Fail),
+    ];
+    let ops: Vec<&Operation> = ops.iter().collect();
+    for valid in ["a]", "a]b]", "b]a]"] {
+        assert_eq!(check_appends(valid.as_bytes(), b']', &ops), Ok(()), "{valid}");
+    }
+    for (invalid, reason) in [
+        ("", "0 times"),
+        ("b]", "0 times"),
+        ("a]a]", "2 times"),
+        ("a]b]b]", "2 times"),
+        ("a]c]", "1 times"),
+        ("a]d]", "nobody appended d]"),
+        ("a]b", "nobody appended b"),
+    ] {
+        let message = check_appends(invalid.as_bytes(), b']', &ops).expect_err(invalid);
+        assert!(message.contains(reason), "{invalid}: {message}");
+    }
+}

@@ -1,0 +1,185 @@
+//! An atomic store asked by clients at the same time, and the chance that drives it.
+
+use std::collections::BTreeMap;
+
+use histcheck::{Action, ByteString, OpResult, Operation};
+
+/// A small seeded generator (splitmix64); this crate depends on nothing of ours.
+pub(crate) struct Rng(u64);
+
+impl Rng {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self(seed)
+    }
+
+    pub(crate) fn next(&mut self) -> u64 {
+        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        let mut z = self.0;
+        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        z ^ (z >> 31)
+    }
+
+    pub(crate) fn below(&mut self, bound: usize) -> usize {
+        (self.next() % bound as u64) as usize
+    }
+
+    pub(crate) fn pick<'a, T>(&mut self, from: &'a [T]) -> Option<&'a T> {
+        (!from.is_empty()).then(|| &from[self.below(from.len())])
+    }
+}
+
+/// What clients do, and how often: one part per `weights` entry.
+#[derive(Clone, Copy)]
+pub(crate) struct Workload {
+    pub(crate) operations: usize,
+    pub(crate) clients: usize,
+    pub(crate) keys: usize,
+    /// Of a thousand operations, how many are abandoned.
+    pub(crate) abandoned_per_mille: usize,
+    /// Whether answers name versions.
+    pub(crate) has_versions: bool,
+    /// How often: get, put, append, delete, compare-and-swap.
+    pub(crate) weights: [usize; 5],
+}
+
+impl Workload {
+    /// Everything a client can do.
+    pub(crate) const ALL: Self = Self {
+        operations: 300,
+        clients: 8,
+        keys: 4,
+        abandoned_per_mille: 30,
+        has_versions: false,
+        weights: [4, 3, 3, 1, 2],
+    };
+    /// Values that only grow.
+    pub(crate) const APPENDS: Self = Self { weights: [1, 0, 1, 0, 0], ..Self::ALL };
+    /// A register.
+    pub(crate) const PUTS: Self = Self { weights: [1, 1, 0, 0, 0], ..Self::ALL };
+}
+
+/// A client's open request.
+struct PendingOperation {
+    operation: Operation,
+    result: Option<(OpResult, Option<u64>)>,
+}
+
+/// One value of the store.
+#[derive(Default)]
+struct Register {
+    value: Option<ByteString>,
+    version: u64,
+}
+
+impl Register {
+    fn apply(&mut self, action: &Action) -> (OpResult, Option<u64>) {
+        match action {
+            Action::Get { .. } => {
+                let version = self.value.as_ref().map(|_| self.version);
+                return (OpResult::Value(self.value.clone()), version);
+            }
+            Action::Put { value, .. } => self.value = Some(value.clone()),
+            Action::Append { value, .. } => {
+                self.value.get_or_insert_default().extend_from_slice(value);
+            }
+            Action::Delete { .. } => self.value = None,
+            Action::Cas { expect, value, .. } => {
+                if self.value != *expect {
+                    return (OpResult::Swapped(false), None);
+                }
+                self.value = Some(value.clone());
+            }
+            Action::Txn { .. } => unreachable!("this store knows no transactions"),
+        }
+        self.version += 1;
+        let swapped = matches!(action, Action::Cas { .. });
+        let result = if swapped { OpResult::Swapped(true) } else { OpResult::Done };
+        (result, Some(self.version))
+    }
+}
+
+/// A history of an honest store: each operation takes effect at one instant between its call and
+/// its answer; an abandoned one then, later or never.
+pub(crate) fn generate_history(workload: Workload, seed: u64) -> Vec<Operation> {
+    let mut rng = Rng::new(seed);
+    let mut registers: BTreeMap<usize, Register> = BTreeMap::new();
+    let mut last_read: BTreeMap<usize, Option<ByteString>> = BTreeMap::new();
+    let mut clients: Vec<Option<PendingOperation>> = (0..workload.clients).map(|_| None).collect();
+    let mut delayed: Vec<Action> = Vec::new();
+    let mut history = Vec::new();
+    let (mut invoked, mut next_client_id, mut clock) = (0usize, workload.clients as u64, 0u64);
+    let mut client_ids: Vec<u64> = (0..workload.clients as u64).collect();
+    while invoked < workload.operations || clients.iter().any(Option::is_some) {
+        clock += rng.below(3) as u64;
+        if rng.below(20) == 0 && !delayed.is_empty() {
+            let action = delayed.swap_remove(rng.below(delayed.len()));
+            registers.entry(key_of(&action)).or_default().apply(&action);
+        }
+        let index = rng.below(workload.clients);
+        match clients[index].take() {
+            None if invoked < workload.operations => {
+                let action = random_action(&workload, &mut rng, invoked, &last_read);
+                let operation =
+                    Operation::invoked(invoked as u64, client_ids[index], clock, action);
+                clients[index] = Some(PendingOperation { operation, result: None });
+                invoked += 1;
+            }
+            None => {}
+            Some(pending) if rng.below(1000) < workload.abandoned_per_mille => {
+                if pending.result.is_none() {
+                    delayed.push(pending.operation.action.clone());
+                }
+                history.push(pending.operation);
+                client_ids[index] = next_client_id;
+                next_client_id += 1;
+            }
+            Some(PendingOperation { operation, result: None }) => {
+                let key = key_of(&operation.action);
+                let result = registers.entry(key).or_default().apply(&operation.action);
+                if let OpResult::Value(observed) = &result.0 {
+                    last_read.insert(key, observed.clone());
+                }
+                clients[index] = Some(PendingOperation { operation, result: Some(result) });
+            }
+            Some(PendingOperation { operation, result: Some((result, version)) }) => {
+                let finished = operation.completed(clock, result);
+                history.push(match version.filter(|_| workload.has_versions) {
+                    Some(version) => finished.with_version(version),
+                    None => finished,
+                });
+            }
+        }
+    }
+    history
+}
+
+fn key_of(action: &Action) -> usize {
+    let operation = Operation::invoked(0, 0, 0, action.clone());
+    usize::from(operation.key().expect("one key")[0]) << 8
+        | usize::from(operation.key().expect("one key")[1])
+}
+
+fn random_action(
+    workload: &Workload,
+    rng: &mut Rng,
+    id: usize,
+    last_read: &BTreeMap<usize, Option<ByteString>>,
+) -> Action {
+    let number = rng.below(workload.keys);
+    let key = vec![(number >> 8) as u8, number as u8];
+    let value = format!("{id};").into_bytes();
+    let mut remaining = rng.below(workload.weights.iter().sum());
+    let kind = workload.weights.iter().position(|weight| {
+        let is_selected = remaining < *weight;
+        remaining = remaining.saturating_sub(*weight);
+        is_selected
+    });
+    match kind {
+        Some(0) => Action::Get { key },
+        Some(1) => Action::Put { key, value },
+        Some(2) => Action::Append { key, value },
+        Some(3) => Action::Delete { key },
+        _ => Action::Cas { expect: last_read.get(&number).cloned().flatten(), key, value },
+    }
+}

@@ -1,0 +1,59 @@
+//! Three servers and a client in one process, on the memory network: the leader is lost, the
+//! values are not.
+//!
+//! ```text
+//! cargo run -p kvpaxos --example quickstart
+//! ```
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::Bytes;
+use kvpaxos::{Client, Connections, Expect, server};
+use net::{Addr, MemoryNetwork, Network};
+use paxosrsm::{
+    Config,
+    consensus::{MultiPaxos, NetworkConfig},
+    storage::Storage,
+};
+use protocol::NodeId;
+
+#[tokio::main(flavor = "current_thread", start_paused = true)]
+pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
+    let ids = (1..=3).map(NodeId);
+    let addrs: BTreeMap<NodeId, Addr> =
+        ids.clone().map(|id| (id, Addr::from(format!("server {id}")))).collect();
+    let mut servers = BTreeMap::new();
+    for me in ids.clone() {
+        let engine = MultiPaxos::new(me, ids.clone().collect());
+        let network_config = NetworkConfig::new(&network, 1, me, addrs.clone());
+        let storage = Storage::in_memory(u64::from(me.0));
+        servers.insert(me, server::open(engine, Config::new(me), storage, network_config).await?);
+    }
+    let connections = Connections::new(network, 1, addrs, 1);
+    let mut client = Client::new(connections.clone(), 1);
+
+    let key = Bytes::from("greeting");
+    let version = client.put(key.clone(), Bytes::from("good")).await?;
+    println!("put: version {}", version.0);
+    let version = client.append(key.clone(), Bytes::from(" morning")).await?;
+    println!("append: version {}", version.0);
+    let result = client.cas(key.clone(), Expect::Absent, Bytes::from("lost")).await?;
+    println!("set it if it is absent: {result:?}");
+
+    let status = connections.status(NodeId(1)).await?.replica;
+    let leader = status.consensus.leader.ok_or("somebody leads")?;
+    println!("{leader} leads and is stopped");
+    if let Some(server) = servers.remove(&leader) {
+        server.shutdown().await?;
+    }
+    let value = client.get(key.clone()).await?;
+    println!("get, from those who are left: {value:?}");
+    let suffix = Bytes::from(" to you");
+    println!("append: version {}", client.append(key.clone(), suffix).await?.0);
+    println!("get: {:?}", client.get(key).await?);
+    for (_, server) in servers {
+        server.shutdown().await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,215 @@
+//! The store: a map that a log of commands builds.
+
+#![deny(clippy::disallowed_methods)]
+
+use std::hash::{BuildHasherDefault, DefaultHasher};
+
+use bytes::Bytes;
+use indexmap::IndexMap;
+use paxosrsm::state_machine::{LazySnapshot, Reader, StateMachine, put_bytes};
+
+use crate::{
+    command::{Command, Expect, MAX_VALUE, Response, Version},
+    question::{
+        Cursor, Entry, MAX_RESULT_BYTES, MAX_SCAN_BYTES, MAX_SCAN_KEYS, Page, Projection, Query,
+        QueryResult,
+    },
+};
+
+/// Keeps keys in a row that only insertions and deletions decide, whatever the hashes are, so equal
+/// logs build equal rows; half of a replica's time went into the comparisons of a sorted map.
+type Entries = IndexMap<Bytes, (Bytes, Version), BuildHasherDefault<DefaultHasher>>;
+
+/// A value of so many bytes is most of its batch, which has 1 MiB unless it is all of it.
+const MIN_SHARED_VALUE_BYTES: usize = 512 << 10;
+
+/// A map from keys to values, each with the version of its last write.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub struct Store {
+    entries: Entries,
+    writes: u64,
+}
+
+impl Store {
+    /// How many keys it has.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Whether it has none.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// The value of `key` and its version.
+    #[must_use]
+    pub fn get(&self, key: &[u8]) -> Option<&(Bytes, Version)> {
+        self.entries.get(key)
+    }
+
+    /// Key and value are slices of a whole batch; keeping them would keep the batch, so both are
+    /// copied: over the old value where it has the same size and nobody looks at it. Only a value
+    /// that is most of its batch is shared with the log, which would hold a second copy of it.
+    fn write(&mut self, key: &Bytes, value: &Bytes) -> Response {
+        self.writes += 1;
+        let version = Version(self.writes);
+        match self.entries.get_mut(key) {
+            Some((old, old_version)) => {
+                *old_version = version;
+                let same_size = old.len() == value.len() && !old.is_empty();
+                *old = match std::mem::take(old).try_into_mut() {
+                    _ if value.len() >= MIN_SHARED_VALUE_BYTES => value.clone(),
+                    Ok(mut owned) if same_size => {
+                        owned.copy_from_slice(value);
+                        owned.freeze()
+                    }
+                    _ => Bytes::copy_from_slice(value),
+                };
+            }
+            None => {
+                let is_shared = value.len() >= MIN_SHARED_VALUE_BYTES;
+                let stored = if is_shared { value.clone() } else { Bytes::copy_from_slice(value) };
+                let entry = (stored, version);
+                self.entries.insert(Bytes::copy_from_slice(key), entry);
+            }
+        }
+        Response::Written(version)
+    }
+
+    fn append(&mut self, key: &Bytes, suffix: &Bytes) -> Response {
+        let Some((value, version)) = self.entries.get_mut(key) else {
+            return self.write(key, suffix);
+        };
+        if value.len() + suffix.len() > MAX_VALUE {
+            return Response::TooLarge;
+        }
+        self.writes += 1;
+        *version = Version(self.writes);
+        // Grown in place unless a snapshot or a reader still looks at the old bytes.
+        let mut grown = match std::mem::take(value).try_into_mut() {
+            Ok(owned) => owned,
+            Err(shared) => shared.as_ref().into(),
+        };
+        grown.extend_from_slice(suffix);
+        *value = grown.freeze();
+        Response::Written(*version)
+    }
+
+    fn cas(&mut self, key: &Bytes, expect: &Expect, value: &Bytes) -> Response {
+        let current = self.entries.get(key);
+        let is_match = match (expect, current) {
+            (Expect::Absent, None) => true,
+            (Expect::Value(value), Some((current, _))) => value == current,
+            (Expect::Version(version), Some((_, current))) => version == current,
+            _ => false,
+        };
+        if is_match {
+            return self.write(key, value);
+        }
+        Response::CompareFailed(current.map(|(_, version)| *version))
+    }
+
+    fn get_many(&self, keys: &[Bytes]) -> QueryResult {
+        let mut remaining = MAX_RESULT_BYTES;
+        let mut values = Vec::with_capacity(keys.len());
+        for key in keys {
+            let entry = self.entries.get(key);
+            let size = entry.map_or(0, |(value, _)| value.len());
+            let Some(left) = remaining.checked_sub(size) else { return QueryResult::TooLarge };
+            remaining = left;
+            values.push(entry.cloned());
+        }
+        QueryResult::Many(values)
+    }
+
+    /// See [`Cursor`] for the order.
+    fn scan(&self, prefix: &[u8], cursor: Cursor, projection: Projection) -> Page {
+        let start = usize::try_from(cursor.0).unwrap_or(usize::MAX).min(self.entries.len());
+        let stop = start.saturating_sub(MAX_SCAN_KEYS);
+        let (mut entries, mut bytes, mut index) = (Vec::new(), 0, start);
+        while index > stop && bytes < MAX_SCAN_BYTES {
+            index -= 1;
+            let Some((key, (value, version))) = self.entries.get_index(index) else { break };
+            if !key.starts_with(prefix) {
+                continue;
+            }
+            let value = (projection == Projection::Values).then(|| value.clone());
+            bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
+            entries.push(Entry { key: key.clone(), version: *version, value });
+        }
+        Page { entries, next: (index > 0).then_some(Cursor(index as u64)) }
+    }
+}
+
+impl StateMachine for Store {
+    type Command = Command;
+    type Response = Response;
+    type Query = Query;
+    type QueryResult = QueryResult;
+    type Scheduler = ();
+
+    fn apply(&mut self, command: Command) -> Response {
+        if !command.is_within_limits() {
+            return Response::TooLarge;
+        }
+        match &command {
+            Command::Put(key, value) => self.write(key, value),
+            Command::Append(key, suffix) => self.append(key, suffix),
+            Command::Delete(key) => {
+                let existed = self.entries.swap_remove(key).is_some();
+                self.writes += u64::from(existed);
+                Response::Deleted(existed)
+            }
+            Command::Cas(key, expect, value) => self.cas(key, expect, value),
+            Command::PutMany(pairs) => {
+                let mut last = Response::TooLarge; // Unless there is a pair, and there is.
+                for (key, value) in pairs {
+                    last = self.write(key, value);
+                }
+                last
+            }
+        }
+    }
+
+    fn query(&self, query: Query) -> QueryResult {
+        match query {
+            _ if !query.is_within_limits() => QueryResult::TooLarge,
+            Query::Get(key) => QueryResult::One(self.entries.get(&key).cloned()),
+            Query::GetMany(keys) => self.get_many(&keys),
+            Query::Scan { prefix, cursor, projection } => {
+                QueryResult::Page(self.scan(&prefix, cursor, projection))
+            }
+        }
+    }
+
+    fn snapshot(&self) -> LazySnapshot {
+        let store = self.clone(); // Keys and values are shared, not copied.
+        LazySnapshot::new(move || {
+            let mut snapshot = Vec::new();
+            snapshot.extend_from_slice(&store.writes.to_le_bytes());
+            snapshot.extend_from_slice(&(store.entries.len() as u64).to_le_bytes());
+            // In the order of the row, so that a restored store has the same one.
+            for (key, (value, version)) in &store.entries {
+                put_bytes(&mut snapshot, key);
+                snapshot.extend_from_slice(&version.0.to_le_bytes());
+                put_bytes(&mut snapshot, value);
+            }
+            snapshot
+        })
+    }
+
+    fn restore(snapshot: &Bytes) -> Option<Self> {
+        let mut reader = Reader::new(snapshot);
+        let (writes, count) = (reader.u64()?, reader.u64()?);
+        let mut entries = Entries::default();
+        for _ in 0..count {
+            let key = Bytes::copy_from_slice(&reader.bytes()?);
+            let version = Version(reader.u64()?);
+            let value = Bytes::copy_from_slice(&reader.bytes()?);
+            entries.insert(key, (value, version));
+        }
+        reader.finish(Self { entries, writes })
+    }
+}

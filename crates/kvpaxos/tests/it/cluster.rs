@@ -1,0 +1,227 @@
+//! A group of servers in one process, and what its clients may expect of it.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use kvpaxos::{Client, Connections, Expect, server, service::NodeStatus};
+use net::{Addr, MemoryNetwork, Network};
+use paxosrsm::{
+    Config,
+    consensus::{MultiPaxos, NetworkConfig},
+    server::ReplicaNode,
+    storage::{LogConfig, Storage},
+};
+use protocol::NodeId;
+use tempfile::TempDir;
+
+use crate::b;
+
+const CLUSTER: u64 = 7;
+
+/// Three servers on the memory network, some of them running.
+pub(crate) struct TestCluster {
+    network: Arc<dyn Network>,
+    pub(crate) addrs: BTreeMap<NodeId, Addr>,
+    /// Holds their directories. Without it their logs are in memory.
+    data_dir: Option<TempDir>,
+    snapshot_bytes: u64,
+    pub(crate) running: BTreeMap<NodeId, ReplicaNode<MultiPaxos>>,
+}
+
+pub(crate) async fn in_memory() -> TestCluster {
+    TestCluster::launch(None, u64::MAX).await
+}
+
+pub(crate) async fn on_disk(snapshot_bytes: u64) -> TestCluster {
+    TestCluster::launch(Some(TempDir::new().expect("a directory")), snapshot_bytes).await
+}
+
+impl TestCluster {
+    async fn launch(data_dir: Option<TempDir>, snapshot_bytes: u64) -> Self {
+        let addrs = (1..=3).map(|id| (NodeId(id), Addr::from(format!("server {id}")))).collect();
+        let network = Arc::new(MemoryNetwork::new());
+        let mut cluster =
+            Self { network, addrs, data_dir, snapshot_bytes, running: BTreeMap::new() };
+        cluster.start_all().await;
+        cluster
+    }
+
+    fn storage(&self, id: NodeId) -> Storage {
+        let Some(data_dir) = &self.data_dir else { return Storage::in_memory(u64::from(id.0)) };
+        let dir = data_dir.path().join(id.to_string());
+        if !dir.exists() {
+            Storage::init(&dir, CLUSTER, id, &LogConfig::small()).expect("a new directory");
+        }
+        Storage::open(&dir, CLUSTER, id, LogConfig::small()).expect("its own directory")
+    }
+
+    async fn start(&mut self, me: NodeId) {
+        let (storage, addrs) = (self.storage(me), self.addrs.clone());
+        let engine = MultiPaxos {
+            trailing_slots: 0,
+            ..MultiPaxos::new(me, addrs.keys().copied().collect())
+        };
+        let network = Arc::clone(&self.network);
+        let network_config =
+            NetworkConfig { network, cluster: CLUSTER, me, addrs, seed: storage.seed };
+        let config = Config { me, snapshot_bytes: self.snapshot_bytes };
+        let node = server::open(engine, config, storage, network_config).await;
+        self.running.insert(me, node.expect("the replica starts"));
+    }
+
+    pub(crate) async fn start_all(&mut self) {
+        for id in self.addrs.clone().into_keys() {
+            self.start(id).await;
+        }
+    }
+
+    pub(crate) async fn stop(&mut self, id: NodeId) {
+        let node = self.running.remove(&id).expect("it runs");
+        node.shutdown().await.expect("its log is sound");
+    }
+
+    pub(crate) async fn stop_all(&mut self) {
+        for id in self.running.keys().copied().collect::<Vec<_>>() {
+            self.stop(id).await;
+        }
+    }
+
+    pub(crate) fn connections(&self) -> Connections {
+        Connections::new(Arc::clone(&self.network), CLUSTER, self.addrs.clone(), 1)
+    }
+
+    pub(crate) fn client(&self, seed: u64) -> Client {
+        let mut client = Client::new(self.connections(), seed);
+        client.timeout = Duration::from_secs(20);
+        client
+    }
+
+    pub(crate) async fn status(&self, id: NodeId) -> NodeStatus {
+        self.connections().status(id).await.expect("it runs")
+    }
+
+    /// Who leads, once somebody does.
+    pub(crate) async fn leader(&self) -> NodeId {
+        let mut found = None;
+        wait_until("somebody leads", async || {
+            for id in self.running.keys() {
+                let leader = self.status(*id).await.replica.consensus.leader;
+                found = leader.filter(|leader| leader == id).or(found);
+            }
+            found.is_some()
+        })
+        .await;
+        found.expect("just found")
+    }
+}
+
+/// Waits until something is so.
+pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let wait = async {
+        while !condition().await {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    };
+    if tokio::time::timeout(Duration::from_secs(20), wait).await.is_err() {
+        panic!("it never came true: {description}");
+    }
+}
+
+/// Everything one client can do, and what it hears. The same on every kind of store.
+async fn check_basic_operations(client: &mut Client) {
+    assert_eq!(client.get(b("k")).await, Ok(None));
+    let first = client.put(b("k"), b("a")).await.expect("put");
+    let second = client.append(b("k"), b("b")).await.expect("append");
+    assert!(second > first);
+    assert_eq!(client.get(b("k")).await, Ok(Some((b("ab"), second))));
+    let swapped = client.cas(b("k"), Expect::Version(first), b("x")).await;
+    assert_eq!(swapped, Ok(Err(Some(second))));
+    let third = client.cas(b("k"), Expect::Value(b("ab")), b("c")).await.expect("cas");
+    assert_eq!(client.get(b("k")).await.expect("get"), Some((b("c"), third.expect("equal"))));
+    assert_eq!(client.delete(b("k")).await, Ok(true));
+    assert_eq!(client.delete(b("k")).await, Ok(false));
+    assert_eq!(client.get(b("k")).await, Ok(None));
+    client.put(b("kept"), b("for later")).await.expect("put");
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_are_visible_to_all_clients() {
+    let cluster = in_memory().await;
+    check_basic_operations(&mut cluster.client(1)).await;
+    for seed in 2..6 {
+        let mut client = cluster.client(seed);
+        let actual = client.get(b("kept")).await.expect("get").expect("it was put");
+        assert_eq!(actual.0, "for later");
+        client.append(b("log"), b(&seed.to_string())).await.expect("append");
+    }
+    let log = cluster.client(9).get(b("log")).await.expect("get").expect("it was appended to");
+    assert_eq!(log.0, "2345");
+}
+
+#[tokio::test(start_paused = true)]
+async fn replicas_report_consistent_status_and_digest() {
+    let cluster = in_memory().await;
+    cluster.client(1).put(b("k"), b("v")).await.expect("put");
+    let leader = cluster.leader().await;
+    let connections = cluster.connections();
+    wait_until("all have applied everything", async || {
+        let mut hashes = Vec::new();
+        for id in cluster.addrs.keys() {
+            let status = connections.status(*id).await.expect("it runs");
+            assert_eq!(status.replica.me, *id);
+            assert!(status.log.is_none(), "it has no log on disk");
+            hashes.push((status.replica.applied, status.replica.applied_hash));
+        }
+        hashes.windows(2).all(|pair| pair[0] == pair[1])
+    })
+    .await;
+    let status = connections.status(leader).await.expect("it runs").replica;
+    assert_eq!((status.consensus.role.as_str(), status.consensus.leader), ("leader", Some(leader)));
+    let mut digests = Vec::new();
+    for id in cluster.addrs.keys() {
+        digests.push(connections.digest(*id).await.expect("it runs"));
+    }
+    assert!(digests.windows(2).all(|pair| pair[0] == pair[1]), "{digests:?}");
+}
+
+/// A server that was away while the others forgot what it lacks pulls their snapshot over the
+/// network, keeps it, and begins its next life from it.
+#[tokio::test]
+async fn lagging_replica_installs_snapshot_over_network() {
+    let mut cluster = on_disk(2000).await;
+    let lagging = NodeId(3);
+    cluster.stop(lagging).await;
+    let mut client = cluster.client(1);
+    let value = Bytes::from(vec![7; 3000]);
+    for number in 0..60 {
+        client.put(b(&format!("k{number}")), value.clone()).await.expect("put");
+    }
+    for id in [NodeId(1), NodeId(2)] {
+        // A snapshot is written beside the work, and may be late.
+        wait_until("it forgot what a snapshot covers", async || {
+            cluster.status(id).await.replica.consensus.floor.0 > 0
+        })
+        .await;
+    }
+    cluster.start(lagging).await;
+    let wait_for_catch_up = async |cluster: &TestCluster| {
+        wait_until("it has caught up", async || {
+            let leader = cluster.leader().await;
+            let (ahead, behind) = (cluster.status(leader).await, cluster.status(lagging).await);
+            behind.replica.applied == ahead.replica.applied
+                && behind.replica.applied_hash == ahead.replica.applied_hash
+        })
+        .await;
+    };
+    wait_for_catch_up(&cluster).await;
+    let status = cluster.status(lagging).await.replica;
+    assert!(status.snapshot.0 > 0 && status.commands < 60, "{status:?}");
+    let digest = cluster.connections().digest(lagging).await.expect("it runs");
+    assert_eq!(digest, cluster.connections().digest(cluster.leader().await).await.expect("runs"));
+    let log = cluster.status(NodeId(1)).await.log.expect("it has one on disk");
+    assert!(log.syncs > 0 && log.records > 0 && log.live_bytes > 0, "{log:?}");
+    // And again from its own disk.
+    cluster.stop(lagging).await;
+    cluster.start(lagging).await;
+    wait_for_catch_up(&cluster).await;
+}

@@ -1,0 +1,36 @@
+//! One call for each implementation of a seam.
+
+use bytes::Bytes;
+use kvpaxos::{Command, Cursor, Expect, Projection, Query, Store, Version};
+use paxosrsm::conformance;
+
+use crate::b;
+
+fn commands() -> Vec<Command> {
+    vec![
+        Command::Put(b("k"), b("a")),
+        Command::Append(b("k"), b("b")),
+        Command::PutMany(vec![(b("i"), b("1")), (b("j"), b("2")), (b("i"), b("3"))]),
+        Command::Put(b("j"), b("same size")),
+        Command::Put(b("j"), b("same-size")),
+        Command::Cas(b("k"), Expect::Value(b("ab")), b("c")),
+        Command::Cas(b("k"), Expect::Version(Version(1)), b("d")),
+        Command::Delete(b("j")),
+        Command::Cas(b("j"), Expect::Absent, b("")),
+        Command::Append(b("j"), b("tail")),
+        Command::Put(b(""), b("")),
+    ]
+}
+
+fn queries() -> Vec<Query> {
+    let keys = ["k", "j", "", "i", "never written"].map(b);
+    let scan = |projection| Query::Scan { prefix: Bytes::new(), cursor: Cursor::START, projection };
+    let mut all: Vec<Query> = keys.iter().cloned().map(Query::Get).collect();
+    all.extend([Query::GetMany(keys.to_vec()), scan(Projection::Keys), scan(Projection::Values)]);
+    all
+}
+
+#[test]
+fn store_passes_state_machine_suite() {
+    conformance::state_machine(Store::default, &commands(), &queries());
+}

@@ -1,0 +1,136 @@
+//! Forms in bytes: they lie in logs and snapshots, so they must stay as they are for ever.
+
+use bytes::Bytes;
+use kvpaxos::{
+    Command, Cursor, Entry, Expect, Page, Projection, Query, QueryResult, Response, Store, Version,
+};
+use paxosrsm::{Codec, StateMachine, conformance::assert_canonical_encoding};
+use protocol::Rng;
+
+use crate::b;
+
+fn commands() -> Vec<Command> {
+    vec![
+        Command::Put(b("k"), b("value")),
+        Command::Append(b(""), b("v")),
+        Command::Delete(b("k")),
+        Command::Cas(b("k"), Expect::Absent, b("v")),
+        Command::Cas(b("k"), Expect::Value(b("w")), b("v")),
+        Command::Cas(b("k"), Expect::Version(Version(0x0102)), b("")),
+        Command::PutMany(vec![(b("a"), b("x")), (b("b"), b(""))]),
+    ]
+}
+
+fn queries() -> Vec<Query> {
+    vec![
+        Query::Get(b("k")),
+        Query::GetMany(vec![b("k"), b("")]),
+        Query::Scan { prefix: b("p"), cursor: Cursor::START, projection: Projection::Keys },
+        Query::Scan { prefix: b(""), cursor: Cursor(0x0102), projection: Projection::Values },
+    ]
+}
+
+fn query_results() -> Vec<QueryResult> {
+    let entry = |value| Entry { key: b("k"), version: Version(3), value };
+    vec![
+        QueryResult::One(None),
+        QueryResult::One(Some((b("v"), Version(3)))),
+        QueryResult::Many(vec![None, Some((b("v"), Version(3)))]),
+        QueryResult::Page(Page { entries: vec![entry(None), entry(Some(b("v")))], next: None }),
+        QueryResult::Page(Page { entries: vec![], next: Some(Cursor(7)) }),
+        QueryResult::TooLarge,
+    ]
+}
+
+fn responses() -> Vec<Response> {
+    vec![
+        Response::Written(Version(0x0102)),
+        Response::Deleted(false),
+        Response::Deleted(true),
+        Response::CompareFailed(Some(Version(9))),
+        Response::CompareFailed(None),
+        Response::TooLarge,
+    ]
+}
+
+#[test]
+fn decoding_random_bytes_never_panics() {
+    sim::seeds(50_000, |seed| {
+        let mut rng = Rng::new(seed);
+        let length = rng.below(40);
+        // Small bytes, so that kinds and lengths are often in range.
+        let random_bytes: Vec<u8> =
+            (0..length).map(|_| (rng.next_u64() as u8) >> rng.below(9).min(7)).collect();
+        let random_bytes = Bytes::from(random_bytes);
+        assert_round_trips::<Command>(&random_bytes);
+        assert_round_trips::<Response>(&random_bytes);
+        assert_round_trips::<Query>(&random_bytes);
+        assert_round_trips::<QueryResult>(&random_bytes);
+        // An image is sealed, so this never happens; it must be harmless all the same.
+        drop(Store::restore(&random_bytes));
+    });
+    assert!(Store::restore(&Bytes::from(vec![0xFF; 16])).is_none(), "a count is not believed");
+}
+
+/// What is understood is understood in one way only.
+fn assert_round_trips<T: Codec>(random_bytes: &Bytes) {
+    if let Some(decoded) = T::decode(random_bytes) {
+        assert_eq!(decoded.to_bytes(), random_bytes);
+    }
+}
+
+/// The encoding of a value, checked against each of its prefixes.
+fn encode<T: Codec>(value: &T) -> Vec<u8> {
+    assert_canonical_encoding::<T>(&value.to_bytes());
+    value.to_bytes().into()
+}
+
+fn decode<T: Codec>(bytes: &[u8]) -> T {
+    T::decode(&bytes.to_vec().into()).expect("a valid encoding")
+}
+
+#[test]
+fn encodings_match_golden_bytes() {
+    let mut golden = sim::golden::Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/forms.txt");
+    golden.section("commands, as they lie in the log inside a session's request");
+    let variants = sim::variants!(Command:
+        "put" => Command::Put(..),
+        "append" => Command::Append(..),
+        "delete" => Command::Delete(_),
+        "cas absent" => Command::Cas(_, Expect::Absent, _),
+        "cas value" => Command::Cas(_, Expect::Value(_), _),
+        "cas version" => Command::Cas(_, Expect::Version(_), _),
+        "put many" => Command::PutMany(_),
+    );
+    golden.add_all(&commands(), variants, encode, decode);
+    golden.section("responses, as sessions in snapshots remember them");
+    let variants = sim::variants!(Response:
+        "written" => Response::Written(_),
+        "deleted" => Response::Deleted(_),
+        "differs" => Response::CompareFailed(_),
+        "too large" => Response::TooLarge,
+    );
+    golden.add_all(&responses(), variants, encode, decode);
+    golden.section("questions, as clients ask them");
+    let variants = sim::variants!(Query:
+        "get" => Query::Get(_),
+        "get many" => Query::GetMany(_),
+        "scan" => Query::Scan { .. },
+    );
+    golden.add_all(&queries(), variants, encode, decode);
+    golden.section("what they are told");
+    let variants = sim::variants!(QueryResult:
+        "one" => QueryResult::One(_),
+        "many" => QueryResult::Many(_),
+        "page" => QueryResult::Page(_),
+        "too much" => QueryResult::TooLarge,
+    );
+    golden.add_all(&query_results(), variants, encode, decode);
+    golden.section("the image of a store: writes, keys, then each key, its version and its value");
+    let mut store = Store::default();
+    for command in commands() {
+        store.apply(command);
+    }
+    golden.add("image", &store.snapshot().into_bytes());
+    golden.finish();
+}

@@ -1,0 +1,86 @@
+//! Several keys in one call, over the network.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use kvpaxos::{Client, Cursor, Error, MAX_KEYS_PER_CALL, MAX_RESULT_BYTES, MAX_VALUE, Projection};
+
+use crate::{b, cluster::in_memory};
+
+#[tokio::test(start_paused = true)]
+async fn get_many_returns_values_of_put_many() {
+    let cluster = in_memory().await;
+    let mut client = cluster.client(1);
+    assert_eq!(client.put_many(Vec::new()).await, Ok(Vec::new()));
+    assert_eq!(client.get_many(Vec::new()).await, Ok(Vec::new()));
+    let first = client.put(b("a"), b("old")).await.expect("put");
+    let pairs = vec![(b("a"), b("1")), (b("b"), b("2")), (b("c"), b("3"))];
+    let versions = client.put_many(pairs).await.expect("put");
+    assert_eq!(versions.len(), 3);
+    assert!(first < versions[0] && versions.windows(2).all(|pair| pair[0] < pair[1]));
+    let mut other = cluster.client(2);
+    let actual = other.get_many(vec![b("c"), b("nobody"), b("a")]).await.expect("get");
+    let expected = [Some((b("3"), versions[2])), None, Some((b("1"), versions[0]))];
+    assert_eq!(actual, expected);
+    assert_eq!(other.get(b("b")).await, Ok(Some((b("2"), versions[1]))));
+}
+
+/// The largest of each call passes every frame between client, server and leader; a little more is
+/// refused in words, before anything is logged.
+#[tokio::test(start_paused = true)]
+async fn calls_succeed_at_size_limit_and_fail_above() {
+    let cluster = in_memory().await;
+    let mut clients: Vec<Client> = (1..=3).map(|seed| cluster.client(seed)).collect();
+    let third = Bytes::from(vec![7; MAX_RESULT_BYTES / 3]);
+    let keys: Vec<Bytes> = (0..4).map(|n| b(&format!("large{n}"))).collect();
+    for key in &keys {
+        clients[0].put(key.clone(), third.clone()).await.expect("put");
+    }
+    // Whatever server each of them asks first: the answer fits on both legs.
+    for client in &mut clients {
+        let actual = client.get_many(keys[..3].to_vec()).await.expect("three fit");
+        assert!(actual.iter().flatten().all(|(value, _)| *value == third), "three values");
+        assert_eq!(client.get_many(keys.clone()).await, Err(Error::ReplyTooLarge));
+    }
+    let client = &mut clients[0];
+    let many = |count: usize| (0..count).map(|n| b(&format!("m{n}"))).collect::<Vec<_>>();
+    let pairs = |count: usize| many(count).into_iter().map(|key| (key, b("v"))).collect();
+    client.put_many(pairs(MAX_KEYS_PER_CALL)).await.expect("so many fit");
+    let actual = client.get_many(many(MAX_KEYS_PER_CALL)).await.expect("so many fit");
+    assert_eq!(actual.iter().flatten().count(), MAX_KEYS_PER_CALL);
+    assert_eq!(client.put_many(pairs(MAX_KEYS_PER_CALL + 1)).await, Err(Error::TooLarge));
+    assert_eq!(client.get_many(many(MAX_KEYS_PER_CALL + 1)).await, Err(Error::TooLarge));
+    let halves = |size: usize| vec![(b("x"), Bytes::from(vec![1; size])); 2];
+    client.put_many(halves(MAX_VALUE / 2)).await.expect("together as much as one value");
+    assert_eq!(client.put_many(halves(MAX_VALUE)).await, Err(Error::TooLarge));
+}
+
+/// The place of a scan means the same at the next leader.
+#[tokio::test(start_paused = true)]
+async fn scan_continues_after_leader_change() {
+    let mut cluster = in_memory().await;
+    let mut client = cluster.client(1);
+    let mut expected = BTreeSet::new();
+    for n in 0..30 {
+        let key = b(&format!("k{n}"));
+        // Four of them fill a page.
+        client.put(key.clone(), Bytes::from(vec![0; 300_000])).await.expect("put");
+        expected.insert(key);
+    }
+    let (mut found, mut from, mut pages) = (BTreeSet::new(), Some(Cursor::START), 0);
+    while let Some(cursor) = from {
+        let page = client.scan(b("k"), cursor, Projection::Values).await.expect("a page");
+        found.extend(page.entries.into_iter().map(|entry| entry.key));
+        from = page.next;
+        pages += 1;
+        if pages == 3 {
+            let leader = cluster.leader().await;
+            cluster.stop(leader).await;
+            let deleted = b("k0");
+            client.delete(deleted.clone()).await.expect("a majority is left");
+            expected.remove(&deleted);
+        }
+    }
+    assert!(pages >= 7, "{pages} pages");
+    assert!(found.is_superset(&expected), "{found:?}");
+}

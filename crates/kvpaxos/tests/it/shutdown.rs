@@ -1,0 +1,113 @@
+//! What is stopped answers everybody who waits, and leaves nothing behind.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kvpaxos::{Command, Error};
+use paxosrsm::{
+    ClientId, Codec, SeqNum,
+    client_service::RetryingClient,
+    message::{Reply, Request},
+    sessions,
+};
+use tokio::{runtime::Handle, time::Instant};
+
+use crate::{
+    b,
+    cluster::{in_memory, on_disk, wait_until},
+};
+
+fn alive_tasks() -> usize {
+    Handle::current().metrics().num_alive_tasks()
+}
+
+fn register() -> Bytes {
+    sessions::Command::<Command>::Register.to_bytes()
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_fails_all_pending_requests() {
+    let mut cluster = in_memory().await;
+    cluster.client(1).put(b("k"), b("v")).await.expect("put");
+    let leader = cluster.leader().await;
+    // Nothing is decided any more, so everybody waits.
+    for id in cluster.addrs.clone().into_keys().filter(|id| *id != leader) {
+        cluster.stop(id).await;
+    }
+    let handle = cluster.running[&leader].handle.clone();
+    let submits: Vec<_> = (0..100)
+        .map(|_| {
+            let handle = handle.clone();
+            tokio::spawn(async move { handle.request(None, Request::command(register())).await })
+        })
+        .collect();
+    let clients: Vec<_> = (0..20)
+        .map(|seed| {
+            let mut client = cluster.client(seed);
+            client.timeout = Duration::from_millis(900);
+            tokio::spawn(async move { client.put(b("k"), b("w")).await })
+        })
+        .collect();
+    for _ in 0..100 {
+        tokio::task::yield_now().await;
+    }
+    // Asked behind all of them: they have reached the core.
+    assert!(matches!(handle.request(None, Request::Status).await, Ok(Reply::Status(_))));
+    let waiting = submits.iter().filter(|submit| !submit.is_finished()).count();
+    assert_eq!(waiting, 100);
+    let start = Instant::now();
+    cluster.stop(leader).await;
+    for submit in submits {
+        assert!(submit.await.expect("no panic").is_err(), "nothing was decided");
+    }
+    let elapsed = start.elapsed();
+    for client in clients {
+        let error = client.await.expect("no panic").expect_err("nothing was decided");
+        assert!(matches!(error, Error::OutcomeUnknown | Error::Unreachable(_)), "{error}");
+    }
+    assert!(elapsed < Duration::from_secs(1), "it took {elapsed:?}");
+}
+
+#[tokio::test]
+async fn shutdown_releases_resources_and_keeps_data() {
+    let before = alive_tasks();
+    let mut cluster = on_disk(1000).await;
+    for round in 1..=2 {
+        let mut client = cluster.client(round);
+        for _ in 0..20 {
+            client.append(b("k"), Bytes::from(vec![7; 500])).await.expect("append");
+        }
+        let (value, _) = client.get(b("k")).await.expect("get").expect("it exists");
+        assert_eq!(value.len() as u64, round * 20 * 500);
+        let handles: Vec<_> = cluster.running.values().map(|node| node.handle.clone()).collect();
+        cluster.stop_all().await;
+        for handle in handles {
+            assert!(handle.request(None, Request::command(register())).await.is_err());
+        }
+        // Fails if a snapshot worker still holds the lock of a directory.
+        cluster.start_all().await;
+    }
+    cluster.stop_all().await;
+    wait_until("no task is left", async || alive_tasks() == before).await;
+}
+
+#[tokio::test]
+async fn request_retried_after_restart_is_applied_once() {
+    let mut cluster = on_disk(u64::MAX).await;
+    cluster.client(1).put(b("k"), b("a")).await.expect("put");
+    // The first client of a new group has the name 1.
+    let (client, seq) = (ClientId(1), SeqNum(2));
+    let append =
+        sessions::Command::Execute { client, seq, command: Command::Append(b("k"), b("b")) };
+    for _ in 0..2 {
+        cluster.stop_all().await;
+        cluster.start_all().await;
+        let mut client = RetryingClient::new(cluster.connections(), 1);
+        client
+            .submit_without_session(append.to_bytes(), Duration::from_secs(20))
+            .await
+            .expect("a response");
+    }
+    let (value, _) = cluster.client(2).get(b("k")).await.expect("get").expect("it exists");
+    assert_eq!(value, "ab");
+}

@@ -1,0 +1,69 @@
+//! What is refused, and that nothing is logged for it.
+
+use bytes::Bytes;
+use kvpaxos::{Command, Connections, Error, Expect, MAX_KEY, MAX_VALUE, Query};
+use paxosrsm::{
+    ClientId, ClientRequest, Codec, RequestError, SeqNum, clerk::AttemptResult, sessions,
+};
+use protocol::NodeId;
+
+use crate::{b, cluster::in_memory};
+
+/// Sends a request without the checks of a client, and returns why it was refused.
+async fn expect_error(connections: &Connections, is_command: bool, bytes: Bytes) -> RequestError {
+    match connections.attempt(NodeId(1), ClientRequest { is_command, bytes }).await {
+        (AttemptResult::Error(error), _) => error,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn request(command: Command) -> Bytes {
+    let (client, seq) = (ClientId(1), SeqNum(1));
+    sessions::Command::Execute { client, seq, command }.to_bytes()
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalid_requests_are_rejected_before_logging() {
+    let cluster = in_memory().await;
+    cluster.client(1).put(b("k"), b("v")).await.expect("put");
+    let (leader, connections) = (cluster.leader().await, cluster.connections());
+    let batches = cluster.status(leader).await.replica.consensus.batches;
+    let bytes_of_len = |size: usize| Bytes::from(vec![b'x'; size]);
+    for command in [
+        Command::Put(bytes_of_len(MAX_KEY + 1), b("v")),
+        Command::Put(b("k"), bytes_of_len(MAX_VALUE + 1)),
+        Command::Append(bytes_of_len(MAX_KEY + 1), b("v")),
+        Command::Cas(b("k"), Expect::Value(bytes_of_len(MAX_VALUE + 1)), b("v")),
+        Command::Delete(bytes_of_len(MAX_KEY + 1)),
+        // Each value is within its limit, but not the whole command.
+        Command::Cas(b("k"), Expect::Value(bytes_of_len(MAX_VALUE)), bytes_of_len(MAX_VALUE)),
+        // More than a frame is never sent.
+        Command::Delete(bytes_of_len(5 << 20)),
+    ] {
+        assert_eq!(
+            expect_error(&connections, true, request(command)).await,
+            RequestError::TooLarge
+        );
+    }
+    let get = Query::Get(bytes_of_len(MAX_KEY + 1)).to_bytes();
+    assert_eq!(expect_error(&connections, false, get).await, RequestError::TooLarge);
+    let valid = request(Command::Put(b("k"), b("v")));
+    let longer = [&valid[..], b"x"].concat().into();
+    let without_session = sessions::Command::Idempotent(Command::Append(b("k"), b("x"))).to_bytes();
+    for bytes in (0..valid.len()).map(|cut| valid.slice(..cut)).chain([longer, without_session]) {
+        assert_eq!(expect_error(&connections, true, bytes).await, RequestError::Malformed);
+    }
+    for bytes in [&b""[..], b"\xFF", b"\x05\0\0\0abc"] {
+        assert_eq!(expect_error(&connections, false, bytes.into()).await, RequestError::Malformed);
+    }
+    // Nothing was proposed, so nothing was logged anywhere.
+    assert_eq!(cluster.status(leader).await.replica.consensus.batches, batches);
+    // A client knows without asking; at the limit everything works.
+    let mut client = cluster.client(2);
+    assert_eq!(client.put(bytes_of_len(MAX_KEY + 1), b("v")).await, Err(Error::TooLarge));
+    assert_eq!(client.get(bytes_of_len(MAX_KEY + 1)).await, Err(Error::TooLarge));
+    client.put(bytes_of_len(MAX_KEY), bytes_of_len(MAX_VALUE)).await.expect("both at their limit");
+    assert_eq!(client.append(bytes_of_len(MAX_KEY), b("x")).await, Err(Error::TooLarge));
+    let stored = client.get(bytes_of_len(MAX_KEY)).await.expect("get").expect("there");
+    assert_eq!(stored.0.len(), MAX_VALUE);
+}

@@ -1,0 +1,139 @@
+//! The lock table as a replicated state machine.
+
+#![deny(clippy::disallowed_methods)]
+
+use bytes::Bytes;
+use paxosrsm::{LazySnapshot, StateMachine, state_machine};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Command, LockEvent, Policy, Refusal, Reply, State,
+    leader::LockScheduler,
+    message::{Entry, Query, ServiceReply},
+};
+
+/// The most deadlock victims that one answer reports.
+const MAX_VICTIMS: usize = 16;
+
+/// The state of one replica of the lock service.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LockStateMachine {
+    pub(crate) state: State,
+    /// The number of [`Entry::NewEpoch`] applied.
+    pub(crate) epoch: u64,
+    /// The number of all entries applied, by which the leader's timers notice that they missed one.
+    pub(crate) applied: u64,
+}
+
+/// One command and its effects.
+#[derive(Clone, Debug)]
+pub struct Applied {
+    /// The command.
+    pub command: Command,
+    /// The reply to it.
+    pub reply: Reply,
+    /// Its effects on other requests.
+    pub events: Vec<LockEvent>,
+}
+
+/// The result of an [`Entry`]. It is encoded as its answer alone.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Response {
+    /// The answer for the caller.
+    pub reply: ServiceReply,
+    /// The commands of the entry, for the leader's timers.
+    #[serde(skip)]
+    pub applied: Vec<Applied>,
+}
+
+paxosrsm::impl_codec!(Response);
+
+impl Default for LockStateMachine {
+    fn default() -> Self {
+        Self { state: State::new(Policy::default(), true), epoch: 0, applied: 0 }
+    }
+}
+
+impl LockStateMachine {
+    /// The holders and queues.
+    #[must_use]
+    pub fn state(&self) -> &State {
+        &self.state
+    }
+
+    fn execute(&mut self, command: Command) -> Applied {
+        let mut events = Vec::new();
+        let reply = self.state.apply(&command, &mut events);
+        Applied { command, reply, events }
+    }
+}
+
+impl StateMachine for LockStateMachine {
+    type Command = Entry;
+    type Response = Response;
+    type Query = Query;
+    type QueryResult = ServiceReply;
+    type Scheduler = LockScheduler;
+
+    fn apply(&mut self, entry: Entry) -> Response {
+        self.applied = self.applied.wrapping_add(1);
+        let mut applied = Vec::new();
+        let reply = match entry {
+            Entry::Client(command) => {
+                applied.push(self.execute(command));
+                ServiceReply::Outcome(applied[0].reply.clone())
+            }
+            Entry::NewEpoch(policy) => {
+                if self.epoch == 0 {
+                    self.state.set_policy(policy);
+                }
+                self.epoch = self.epoch.saturating_add(1);
+                ServiceReply::Policy(self.state.policy())
+            }
+            Entry::Timeouts { epoch, commands } => {
+                if epoch == self.epoch {
+                    applied.extend(commands.into_iter().map(|command| self.execute(command)));
+                }
+                let victims =
+                    applied.iter().flat_map(|effects| &effects.events).filter_map(|event| {
+                        match event {
+                            LockEvent::Refused(_, refusal @ Refusal::Deadlock(_)) => {
+                                Some((event.owner(), refusal.clone()))
+                            }
+                            _ => None,
+                        }
+                    });
+                ServiceReply::Victims(victims.take(MAX_VICTIMS).collect())
+            }
+        };
+        Response { reply, applied }
+    }
+
+    fn query(&self, query: Query) -> ServiceReply {
+        match query {
+            Query::Renew(owner) => match self.state.revoked_up_to(owner) {
+                Ok(revoked_up_to) => ServiceReply::Renewed { revoked_up_to },
+                Err(refusal) => ServiceReply::Outcome(Reply::Refused(refusal)),
+            },
+            Query::Outcome(request_id) | Query::AwaitOutcome(request_id) => {
+                ServiceReply::Outcome(self.state.outcome_of(request_id))
+            }
+            Query::Inspect(name) => ServiceReply::Lock(self.state.inspect(&name)),
+            Query::View => ServiceReply::View(self.state.view()),
+        }
+    }
+
+    fn snapshot(&self) -> LazySnapshot {
+        let snapshot = Self { state: self.state.without_index(), ..*self };
+        LazySnapshot::new(move || {
+            let mut bytes = Vec::new();
+            state_machine::encode(&snapshot, &mut bytes);
+            bytes
+        })
+    }
+
+    fn restore(bytes: &Bytes) -> Option<Self> {
+        let snapshot: Self = state_machine::decode(bytes)?;
+        Some(Self { state: snapshot.state.with_index()?, ..snapshot })
+    }
+}

@@ -1,0 +1,98 @@
+//! Deadlock detection on the waits-for graph.
+//!
+//! The graph is derived from holders and queues during each search, so it cannot be out of date.
+//! Only a request that starts to wait can close a cycle, so one search for each such request
+//! finds every deadlock.
+
+use std::{
+    collections::{BTreeMap, VecDeque, btree_map::Entry},
+    ops::Bound,
+};
+
+use protocol::mutants;
+
+use super::{
+    lock::{Blocker, QueuePosition},
+    state::State,
+};
+use crate::{
+    Discipline, LockEvent, MAX_REPORTED_EDGES, Mode, Name, Owner, Refusal, RequestId, WaitEdge,
+};
+
+/// For each name, the last exclusive request that a search has visited. That request waits for all
+/// holders and all requests before it, so the search need not scan those again.
+type Scanned<'a> = BTreeMap<&'a Name, QueuePosition>;
+
+impl State {
+    /// The edges from the waiting request of this ticket's owner.
+    #[must_use]
+    pub fn edges_of(&self, request_id: RequestId) -> Vec<WaitEdge> {
+        self.unscanned_edges(request_id.owner, &mut Scanned::new())
+    }
+
+    fn unscanned_edges<'a>(&'a self, owner: Owner, scanned: &mut Scanned<'a>) -> Vec<WaitEdge> {
+        let mut edges = Vec::new();
+        let Some(state) = self.owners.get(&owner).filter(|waiter| waiter.is_waiting()) else {
+            return edges;
+        };
+        for (claim, lock) in self.contended(&state.claims) {
+            if mutants::is_enabled("newer-edge-overwrites") {
+                edges.clear();
+            }
+            let edge = |blocker: Blocker| WaitEdge {
+                waiter: RequestId { owner, seq: state.seq },
+                name: claim.name.clone(),
+                requested_mode: claim.mode,
+                blocker: blocker.owner,
+                blocker_mode: blocker.mode,
+                is_holder: blocker.is_holder,
+            };
+            match scanned.get(&claim.name) {
+                None => edges.extend(lock.blockers(claim.position, claim.mode).map(edge)),
+                Some(&last) if last < claim.position => {
+                    let unscanned = (Bound::Included(last), Bound::Excluded(claim.position));
+                    edges.extend(lock.conflicts(unscanned, claim.mode).map(edge));
+                }
+                Some(_) => continue,
+            }
+            if claim.mode == Mode::X {
+                scanned.insert(&claim.name, claim.position);
+            }
+        }
+        edges
+    }
+
+    /// The shortest cycle through `start`. Each link's blocker is the next link's waiter.
+    pub(super) fn find_cycle(&self, start: Owner) -> Option<Vec<WaitEdge>> {
+        let mut reached_by: BTreeMap<Owner, WaitEdge> = BTreeMap::new();
+        let mut scanned = Scanned::new();
+        // The first scan skips `start` among the holders, so it must not count as done.
+        let mut edges = VecDeque::from(self.unscanned_edges(start, &mut Scanned::new()));
+        while let Some(edge) = edges.pop_front() {
+            if edge.blocker == start {
+                let previous = |next: &WaitEdge| reached_by.remove(&next.waiter.owner);
+                let mut cycle: Vec<_> = std::iter::successors(Some(edge), previous).collect();
+                cycle.reverse();
+                return Some(cycle);
+            }
+            if let Entry::Vacant(entry) = reached_by.entry(edge.blocker) {
+                edges.extend(self.unscanned_edges(edge.blocker, &mut scanned));
+                entry.insert(edge);
+            }
+        }
+        None
+    }
+
+    pub(super) fn break_deadlocks(&mut self, start: Owner, events: &mut Vec<LockEvent>) {
+        while let Some(mut cycle) = self.find_cycle(start) {
+            let youngest = cycle.iter().map(|edge| self.priority(edge.blocker)).max();
+            let victim = youngest.expect("a cycle has links").owner;
+            cycle.truncate(MAX_REPORTED_EDGES);
+            let refusal = Refusal::Deadlock(cycle);
+            match self.owners[&victim].options.discipline {
+                Discipline::Unrestricted => self.refuse(victim, &refusal, events),
+                Discipline::TwoPhase => self.abort(victim, &refusal, events),
+            }
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! Golden bytes of log entries, queries, answers and a snapshot.
+
+use lockmgr::{
+    CancelReason, Command, LockStateMachine, MAX_DURATION, Owner, OwnerOptions, Policy,
+    message::{Entry, Query, ServiceReply},
+};
+use paxosrsm::StateMachine;
+use sim::{golden::Golden, variants};
+
+use crate::commands::{acquire, exclusive, release, request_id};
+
+#[test]
+fn golden_bytes_are_unchanged() {
+    let [one, two] = [1, 2].map(Owner::session);
+    let open = Command::Open(OwnerOptions::session(MAX_DURATION));
+    let timeouts = vec![
+        Command::BreakDeadlocks(two),
+        Command::Cancel { request_id: request_id(2, 2), reason: CancelReason::TimedOut },
+        Command::Expire(vec![Owner::session(3)]),
+        Command::EndLockDelay(Owner::session(3)),
+    ];
+    let entries = [
+        Entry::NewEpoch(Policy::Detect),
+        Entry::Client(open.clone()),
+        Entry::Client(open),
+        Entry::Client(acquire(1, 1, exclusive("a"))),
+        Entry::Client(acquire(2, 1, exclusive("b"))),
+        Entry::Client(acquire(1, 2, exclusive("b"))),
+        Entry::Client(acquire(2, 2, exclusive("a"))),
+        Entry::Timeouts { epoch: 1, commands: timeouts },
+        Entry::Client(release(2, 3, "a")),
+        Entry::Client(Command::Cancel {
+            request_id: request_id(2, 4),
+            reason: CancelReason::Requested,
+        }),
+        Entry::Client(Command::Close(Owner::session(3))),
+    ];
+    let queries = [
+        Query::Renew(one),
+        Query::Outcome(request_id(1, 1)),
+        Query::AwaitOutcome(request_id(1, 2)),
+        Query::Inspect("b".into()),
+        Query::View,
+    ];
+    let mut locks = LockStateMachine::default();
+    let mut replies = entries.clone().map(|entry| locks.apply(entry).reply).to_vec();
+    replies.extend(queries.clone().map(|query| locks.query(query)));
+
+    let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/formats.txt");
+    golden.section("Log entries");
+    let names = variants!(Entry: "client" => Entry::Client(_), "new epoch" => Entry::NewEpoch(_),
+        "timeouts" => Entry::Timeouts { .. });
+    golden.add_messages(&entries, names);
+    golden.section("Queries");
+    let names = variants!(Query: "renew" => Query::Renew(_), "outcome" => Query::Outcome(_),
+        "await outcome" => Query::AwaitOutcome(_), "look" => Query::Inspect(_), "view" => Query::View);
+    golden.add_messages(&queries, names);
+    golden.section("The answers to both");
+    let names = variants!(ServiceReply: "reply" => ServiceReply::Outcome(_), "renewed" => ServiceReply::Renewed { .. },
+        "lock" => ServiceReply::Lock(_), "table" => ServiceReply::View(_), "policy" => ServiceReply::Policy(_),
+        "victims" => ServiceReply::Victims(_));
+    golden.add_messages(&replies, names);
+    golden.section("The resulting state");
+    golden.add("snapshot", &locks.snapshot().into_bytes());
+    golden.finish();
+}

@@ -1,0 +1,390 @@
+//! A naive lock table. It has no index and no queues, and recomputes every conflict from the owners.
+
+use std::collections::BTreeMap;
+
+use lockmgr::{
+    Acquire, CancelReason, Command, Discipline, Grant, LockEvent, LockSpec, Mode, Name, Owner,
+    OwnerOptions, Policy, Refusal, Release, Reply, RequestId, SeqNum, StartTimestamp, Token,
+    WaitEdge, WaitPolicy, state_machine::Applied,
+};
+use protocol::Time;
+
+#[derive(Clone, PartialEq)]
+pub(crate) enum Phase {
+    Active,
+    Shrinking,
+    Prepared,
+    Aborted(Refusal),
+    Expired,
+}
+
+pub(crate) struct ModelOwner {
+    start_ts: StartTimestamp,
+    pub(crate) options: OwnerOptions,
+    pub(crate) phase: Phase,
+    /// When its lease or its lock delay began.
+    pub(crate) timer_start: Time,
+    pub(crate) held: BTreeMap<Name, Grant>,
+    held_before: BTreeMap<Name, Grant>,
+    pub(crate) request_id: RequestId,
+    pub(crate) reply: Reply,
+    specs: Vec<LockSpec>,
+    arrival: u64,
+    pub(crate) wait_policy: WaitPolicy,
+    pub(crate) requested_at: Time,
+}
+
+impl ModelOwner {
+    /// What it waits for and does not hold strongly enough.
+    fn needs(&self) -> impl Iterator<Item = &LockSpec> {
+        let lacks =
+            |spec: &LockSpec| self.held.get(&spec.name).is_none_or(|grant| grant.mode < spec.mode);
+        self.specs.iter().filter(move |spec| self.reply == Reply::Waiting && lacks(spec))
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Model {
+    pub(crate) policy: Policy,
+    pub(crate) now: Time,
+    pub(crate) owners: BTreeMap<Owner, ModelOwner>,
+    sessions: u64,
+    arrivals: u64,
+    tokens: u64,
+    events: Vec<LockEvent>,
+    /// The table's grants in this command. The model takes their order, which is not specified.
+    grant_order: Vec<Owner>,
+}
+
+impl Model {
+    /// Applies the command, and returns the reply and the news that the table should have produced.
+    pub(crate) fn apply(&mut self, actual: &Applied) -> (Reply, Vec<LockEvent>) {
+        let granted = |event: &LockEvent| {
+            if let LockEvent::Granted(id, _) = event { Some(id.owner) } else { None }
+        };
+        self.grant_order = actual.events.iter().filter_map(granted).collect();
+        let reply = self.execute(actual).unwrap_or_else(Reply::Refused);
+        self.grant_all();
+        (reply, std::mem::take(&mut self.events))
+    }
+
+    fn execute(&mut self, actual: &Applied) -> Result<Reply, Refusal> {
+        match &actual.command {
+            Command::Open(options) => {
+                self.sessions += 1;
+                self.register(
+                    Owner::session(self.sessions),
+                    StartTimestamp(self.sessions),
+                    *options,
+                );
+                return Ok(Reply::Opened(Owner::session(self.sessions)));
+            }
+            Command::Register { owner, start_ts, options } => {
+                self.register(*owner, *start_ts, *options)
+            }
+            Command::Acquire(acquire) => {
+                return self.request(acquire.request_id, |model| model.acquire(acquire));
+            }
+            Command::Release(release) => {
+                return self.request(release.request_id, |model| model.release(release));
+            }
+            Command::Cancel { request_id, reason } => self.cancel(*request_id, reason),
+            Command::Prepare(owner) => match self.live_owner(*owner)? {
+                ModelOwner { phase: Phase::Aborted(refusal), .. } => return Err(refusal.clone()),
+                state if state.reply == Reply::Waiting => {
+                    return Err(Refusal::StillWaiting(state.request_id));
+                }
+                state => state.phase = Phase::Prepared,
+            },
+            Command::Close(owner) => {
+                if self.live_owner(*owner).is_ok() {
+                    self.refuse(*owner, Refusal::Cancelled);
+                    self.owners.remove(owner);
+                }
+            }
+            Command::Expire(owners) => owners.iter().for_each(|owner| self.expire(*owner)),
+            Command::EndLockDelay(owner) => _ = self.owners.remove(owner),
+            Command::BreakDeadlocks(_) => {
+                for event in &actual.events {
+                    if let LockEvent::Refused(_, Refusal::Deadlock(cycle)) = event {
+                        self.break_cycle(cycle);
+                    }
+                }
+            }
+        }
+        Ok(Reply::Done)
+    }
+
+    fn get(&mut self, owner: Owner) -> &mut ModelOwner {
+        self.owners.get_mut(&owner).expect("a known owner")
+    }
+
+    pub(crate) fn live_owner(&mut self, owner: Owner) -> Result<&mut ModelOwner, Refusal> {
+        let state = self.owners.get_mut(&owner).filter(|state| state.phase != Phase::Expired);
+        state.ok_or(Refusal::UnknownOwner(owner))
+    }
+
+    fn register(&mut self, owner: Owner, start_ts: StartTimestamp, options: OwnerOptions) {
+        self.owners.entry(owner).or_insert(ModelOwner {
+            start_ts,
+            options,
+            phase: Phase::Active,
+            timer_start: self.now,
+            held: BTreeMap::new(),
+            held_before: BTreeMap::new(),
+            request_id: RequestId { owner, seq: SeqNum(0) },
+            reply: Reply::Refused(Refusal::Cancelled),
+            specs: Vec::new(),
+            arrival: 0,
+            wait_policy: WaitPolicy::NoWait,
+            requested_at: self.now,
+        });
+    }
+
+    fn request(
+        &mut self,
+        request_id: RequestId,
+        execute: impl FnOnce(&mut Self) -> Result<Reply, Refusal>,
+    ) -> Result<Reply, Refusal> {
+        self.live_owner(request_id.owner)?.timer_start = self.now;
+        match &self.owners[&request_id.owner] {
+            ModelOwner { phase: Phase::Aborted(refusal), .. } => return Err(refusal.clone()),
+            state if request_id < state.request_id => {
+                return Err(Refusal::StaleRequest(request_id));
+            }
+            state if request_id == state.request_id => return Ok(state.reply.clone()),
+            _ => {}
+        }
+        self.cancel(request_id, &CancelReason::Requested);
+        self.grant_all();
+        self.get(request_id.owner).request_id = request_id;
+        let reply = execute(self).unwrap_or_else(Reply::Refused);
+        self.get(request_id.owner).reply = reply.clone();
+        // The outcome of the request itself is its reply, not news.
+        self.events
+            .retain(|event| !matches!(event, LockEvent::Refused(id, _) if *id == request_id));
+        Ok(reply)
+    }
+
+    fn acquire(&mut self, acquire: &Acquire) -> Result<Reply, Refusal> {
+        let owner = acquire.request_id.owner;
+        if self.get(owner).phase == Phase::Shrinking {
+            self.abort(owner, Refusal::Shrinking(owner));
+        }
+        if self.get(owner).phase != Phase::Active {
+            return Err(Refusal::Shrinking(owner));
+        }
+        self.arrivals += 1;
+        let (arrival, now) = (self.arrivals, self.now);
+        let state = self.get(owner);
+        (state.arrival, state.requested_at, state.wait_policy) =
+            (arrival, now, acquire.wait_policy);
+        (state.reply, state.specs) = (Reply::Waiting, acquire.specs.clone());
+        let (ahead, behind) = (self.edges(owner), self.forbidden_edges_to(owner));
+        if acquire.wait_policy == WaitPolicy::NoWait {
+            let others = ahead.iter().map(|edge| (edge.name.clone(), edge.blocker));
+            match others
+                .chain(behind.iter().map(|edge| (edge.name.clone(), edge.waiter.owner)))
+                .next()
+            {
+                Some((name, by)) if self.live_owner(by).is_err() => {
+                    return Err(Refusal::LockDelay(name));
+                }
+                Some((name, by)) => return Err(Refusal::Conflict { name, by }),
+                None => {}
+            }
+        }
+        // The edges for which the new request yields come first.
+        let edges = if self.policy == Policy::WaitDie { [ahead, behind] } else { [behind, ahead] };
+        for edge in edges.concat() {
+            let (waiter, name) = (edge.waiter.owner, edge.name.clone());
+            if self.is_allowed(&edge) || !self.edges(waiter).contains(&edge) {
+                continue;
+            }
+            match self.policy {
+                Policy::WaitDie => self.refuse(waiter, Refusal::Died { name, by: edge.blocker }),
+                _ => self.abort(edge.blocker, Refusal::Wounded { name, by: waiter }),
+            }
+        }
+        if self.is_grantable(owner) {
+            self.grant(owner);
+        }
+        Ok(self.get(owner).reply.clone())
+    }
+
+    fn release(&mut self, Release { request_id, name, token }: &Release) -> Result<Reply, Refusal> {
+        let state = self.get(request_id.owner);
+        let is_held =
+            state.held.get(name).is_some_and(|grant| token.is_none() || grant.token == *token);
+        if !is_held || state.phase == Phase::Prepared {
+            return Err(Refusal::NotHeld(name.clone()));
+        }
+        state.held.remove(name);
+        if state.options.discipline == Discipline::TwoPhase {
+            state.phase = Phase::Shrinking;
+        }
+        Ok(Reply::Done)
+    }
+
+    fn cancel(&mut self, request_id: RequestId, reason: &CancelReason) {
+        let Ok(state) = self.live_owner(request_id.owner) else { return };
+        if *reason == CancelReason::TimedOut && request_id == state.request_id {
+            self.refuse(request_id.owner, Refusal::TimedOut);
+        } else if *reason == CancelReason::Requested
+            && request_id >= state.request_id
+            && state.phase != Phase::Prepared
+        {
+            self.refuse(request_id.owner, Refusal::Cancelled);
+            let state = self.get(request_id.owner);
+            if request_id == state.request_id {
+                let Reply::Granted(_) = state.reply else { return };
+                state.held = state.held_before.clone();
+            }
+            (state.request_id, state.reply) = (request_id, Reply::Refused(Refusal::Cancelled));
+        }
+    }
+
+    fn expire(&mut self, owner: Owner) {
+        if self.live_owner(owner).is_ok() {
+            self.refuse(owner, Refusal::UnknownOwner(owner));
+            self.events.push(LockEvent::LocksLost(owner, Refusal::UnknownOwner(owner)));
+            self.get(owner).timer_start = self.now;
+            self.get(owner).phase = Phase::Expired;
+            if self.get(owner).held.is_empty() || self.get(owner).options.lock_delay.is_zero() {
+                self.owners.remove(&owner);
+            }
+        }
+    }
+
+    fn break_cycle(&mut self, cycle: &[WaitEdge]) {
+        for (edge, next) in cycle.iter().zip(cycle.iter().cycle().skip(1)) {
+            assert!(self.edges(edge.waiter.owner).contains(edge), "not an edge: {edge}");
+            assert_eq!(edge.blocker, next.waiter.owner, "not a cycle: {cycle:?}");
+        }
+        let (_, victim) =
+            cycle.iter().map(|edge| self.priority(edge.blocker)).max().expect("a link");
+        match self.get(victim).options.discipline {
+            Discipline::Unrestricted => self.refuse(victim, Refusal::Deadlock(cycle.to_vec())),
+            Discipline::TwoPhase => self.abort(victim, Refusal::Deadlock(cycle.to_vec())),
+        }
+    }
+
+    fn refuse(&mut self, owner: Owner, refusal: Refusal) {
+        if self.get(owner).reply == Reply::Waiting {
+            self.get(owner).reply = Reply::Refused(refusal.clone());
+            self.events.push(LockEvent::Refused(self.owners[&owner].request_id, refusal));
+        }
+    }
+
+    fn abort(&mut self, owner: Owner, refusal: Refusal) {
+        self.refuse(owner, refusal.clone());
+        self.events.push(LockEvent::LocksLost(owner, refusal.clone()));
+        let state = self.get(owner);
+        state.held.clear();
+        if matches!(state.reply, Reply::Granted(_)) {
+            state.reply = Reply::Refused(refusal.clone());
+        }
+        if state.options.discipline == Discipline::TwoPhase {
+            state.phase = Phase::Aborted(refusal);
+        }
+    }
+
+    fn is_grantable(&self, owner: Owner) -> bool {
+        self.owners[&owner].reply == Reply::Waiting && self.edges(owner).is_empty()
+    }
+
+    fn grant(&mut self, owner: Owner) -> Vec<Grant> {
+        let state = self.owners.get_mut(&owner).expect("a known owner");
+        state.held_before = state.held.clone();
+        let needs: Vec<_> = state.needs().cloned().collect();
+        for LockSpec { name, mode } in needs {
+            self.tokens += 1;
+            state.held.insert(name.clone(), Grant { name, mode, token: Some(Token(self.tokens)) });
+        }
+        let grants: Vec<_> =
+            state.specs.iter().map(|spec| state.held[&spec.name].clone()).collect();
+        state.reply = Reply::Granted(grants.clone());
+        grants
+    }
+
+    fn grant_all(&mut self) {
+        loop {
+            let mut candidates = self.grant_order.iter().chain(self.owners.keys());
+            let Some(&owner) = candidates.find(|it| self.is_grantable(**it)) else { return };
+            let grants = self.grant(owner);
+            self.events.push(LockEvent::Granted(self.owners[&owner].request_id, grants));
+        }
+    }
+
+    fn priority(&self, owner: Owner) -> (StartTimestamp, Owner) {
+        (self.owners[&owner].start_ts, owner)
+    }
+
+    /// Whether the policy allows this wait.
+    pub(crate) fn is_allowed(&self, edge: &WaitEdge) -> bool {
+        let is_older = self.priority(edge.waiter.owner) < self.priority(edge.blocker);
+        let is_immune =
+            matches!(self.owners[&edge.blocker].phase, Phase::Prepared | Phase::Expired);
+        match self.policy {
+            Policy::WoundWait => !is_older || is_immune,
+            Policy::WaitDie => is_older,
+            Policy::Detect => true,
+        }
+    }
+
+    pub(crate) fn holders(&self, name: &Name) -> Vec<(Owner, Mode)> {
+        self.owners
+            .iter()
+            .filter_map(|(owner, state)| Some((*owner, state.held.get(name)?.mode)))
+            .collect()
+    }
+
+    pub(crate) fn queue(&self, name: &Name) -> Vec<(Owner, Mode)> {
+        let mut queue = Vec::new();
+        for (owner, state) in &self.owners {
+            queue.extend(
+                state.needs().filter(|spec| spec.name == *name).map(|spec| (*owner, spec.mode)),
+            );
+        }
+        queue.sort_by_key(|(owner, _)| {
+            let (state, by_age) = (&self.owners[owner], self.policy != Policy::Detect);
+            (!state.held.contains_key(name), by_age.then(|| self.priority(*owner)), state.arrival)
+        });
+        queue
+    }
+
+    /// All that `owner` waits for.
+    pub(crate) fn edges(&self, owner: Owner) -> Vec<WaitEdge> {
+        let (mut edges, waiter) = (Vec::new(), self.owners[&owner].request_id);
+        for LockSpec { name, mode } in self.owners[&owner].needs() {
+            let holders = self.holders(name).into_iter().map(|holder| (holder, true));
+            let ahead = self.queue(name).into_iter().take_while(|(other, _)| *other != owner);
+            for ((blocker, blocker_mode), is_holder) in
+                holders.chain(ahead.map(|queued| (queued, false)))
+            {
+                if blocker != owner && (*mode, blocker_mode) != (Mode::S, Mode::S) {
+                    let (name, requested_mode) = (name.clone(), *mode);
+                    edges.push(WaitEdge {
+                        waiter,
+                        name,
+                        requested_mode,
+                        blocker,
+                        blocker_mode,
+                        is_holder,
+                    });
+                }
+            }
+        }
+        edges
+    }
+
+    fn forbidden_edges_to(&self, owner: Owner) -> Vec<WaitEdge> {
+        let mut edges = Vec::new();
+        for LockSpec { name, .. } in self.owners[&owner].needs() {
+            let all = self.queue(name).into_iter().flat_map(|(waiter, _)| self.edges(waiter));
+            edges.extend(all.filter(|edge| edge.name == *name && edge.blocker == owner));
+        }
+        edges.retain(|edge| !self.is_allowed(edge));
+        edges
+    }
+}

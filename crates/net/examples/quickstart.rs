@@ -1,0 +1,47 @@
+//! A service on a network inside this process: a call, a cut, a heal.
+//!
+//! `cargo run -p net --example quickstart`
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use net::{
+    Addr, ConnectionLimits, FaultInjector, Hello, MemoryNetwork, Network, PeerTransport, Peers,
+    PeersConfig, RpcService, Server,
+};
+use protocol::NodeId;
+
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn main() -> std::io::Result<()> {
+    let (faults, memory) = (FaultInjector::new(), Arc::new(MemoryNetwork::new()));
+    let (n1, n2) = (NodeId(1), NodeId(2));
+
+    let service = RpcService::from_fn(ConnectionLimits::PEER, |peer, name: String| async move {
+        let from = peer.map_or("a client".into(), |node| node.to_string());
+        Ok(format!("hello {name}, I hear you from {from}"))
+    });
+    let listener = faults.wrap(memory.clone(), "n1").listen(&Addr::any()).await?;
+    let addrs = BTreeMap::from([(n1, listener.addr())]);
+    let server = Server::new(7, n1).mount("greeter", service).start(listener);
+
+    let config = PeersConfig {
+        hello: Hello { cluster: 7, node: Some(n2), service: "greeter".into() },
+        addrs,
+        limits: ConnectionLimits::PEER,
+        call_timeout: |_: &String| Duration::from_millis(300),
+        seed: 1,
+    };
+    let peers = Peers::<String, String>::new(Arc::new(faults.wrap(memory, "n2")), config);
+
+    println!("fine:   {:?}", peers.call(n1, "world".into()).await);
+    faults.isolate("n1");
+    println!("cut:    {:?}", peers.call(n1, "anybody".into()).await);
+    faults.rejoin("n1");
+    println!("healed: {:?}", peers.call(n1, "again".into()).await);
+
+    server.shutdown().await?;
+    println!(
+        "stopped; {} task left",
+        tokio::runtime::Handle::current().metrics().num_alive_tasks()
+    );
+    Ok(())
+}

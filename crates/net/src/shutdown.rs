@@ -1,0 +1,106 @@
+//! The lifecycle of every server: its tasks run together, fail together and stop together.
+
+use std::{io, panic::AssertUnwindSafe, sync::Arc};
+
+use futures_util::{FutureExt, future::BoxFuture};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::{Addr, Counters};
+
+/// A running node. Dropping it aborts its tasks; [`stop`](Self::stop) also waits for them.
+pub struct RunningNode<D = ()> {
+    /// Local access to the node, usually the [`Inbox`](crate::Inbox) of its core.
+    pub handle: D,
+    /// The address it listens on.
+    pub addr: Addr,
+    /// Statistics of its connections.
+    pub counters: Arc<Counters>,
+    /// Its listener, drivers and background work.
+    pub tasks: Tasks,
+}
+
+impl RunningNode {
+    pub(crate) fn new(addr: Addr, counters: Arc<Counters>) -> Self {
+        Self { handle: (), addr, counters, tasks: Tasks::default() }
+    }
+}
+
+impl<D> RunningNode<D> {
+    /// Replaces [`handle`](Self::handle). `with_handle(())` gives all kinds of node the same type.
+    pub fn with_handle<T>(self, handle: T) -> RunningNode<T> {
+        RunningNode { handle, addr: self.addr, counters: self.counters, tasks: self.tasks }
+    }
+
+    /// Waits until the node ends by itself, as after a failure of its log, and returns the error.
+    /// Everything acknowledged is safe. The future may be dropped without losing the error.
+    pub fn wait(&mut self) -> BoxFuture<'_, io::Result<()>> {
+        self.tasks.join()
+    }
+
+    /// Stops the node and waits until its tasks, sockets and files are released. Returns the error
+    /// of a failed task, unless [`wait`](Self::wait) has returned it.
+    pub fn shutdown(self) -> BoxFuture<'static, io::Result<()>> {
+        self.tasks.shutdown()
+    }
+}
+
+/// The tasks of one node. An error in one stops all; a panic in one aborts the process, because the
+/// node's state is then unknown.
+#[derive(Default)]
+pub struct Tasks {
+    pub(crate) token: CancellationToken,
+    set: JoinSet<io::Result<()>>,
+}
+
+impl Tasks {
+    /// Runs `task` until it ends or the node stops.
+    pub fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_fallible(Box::pin(task.map(Ok)));
+    }
+
+    /// Like [`spawn`](Self::spawn), for work whose error stops the node.
+    pub fn spawn_fallible(&mut self, task: BoxFuture<'static, io::Result<()>>) {
+        let token = self.token.clone();
+        self.spawn_uncancelled(Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = token.cancelled() => Ok(()),
+                result = task => result,
+            }
+        }));
+    }
+
+    /// Runs `task` without cancelling it at a stop. It must end once the other tasks have ended.
+    pub fn spawn_uncancelled(&mut self, task: BoxFuture<'static, io::Result<()>>) {
+        let token = self.token.clone();
+        self.set.spawn(async move {
+            let Ok(result) = AssertUnwindSafe(task).catch_unwind().await else {
+                eprintln!("a task panicked; the process ends, since the node's state is unknown");
+                std::process::abort();
+            };
+            result.inspect_err(|_| token.cancel())
+        });
+    }
+
+    /// Waits for the next error, or for the end of all tasks.
+    fn join(&mut self) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async {
+            while let Some(result) = self.set.join_next().await {
+                result??;
+            }
+            Ok(())
+        })
+    }
+
+    fn shutdown(mut self) -> BoxFuture<'static, io::Result<()>> {
+        Box::pin(async move {
+            self.token.cancel();
+            let mut result = Ok(());
+            while !self.set.is_empty() {
+                result = result.and(self.join().await);
+            }
+            result
+        })
+    }
+}

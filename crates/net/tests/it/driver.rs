@@ -1,0 +1,210 @@
+//! What the driver does with a core: nothing leaves before the disk has it, and everything that is
+//! there is taken in at once.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{FutureExt, future::join_all};
+use net::{DriverConfig, FaultInjector, InboxClosed, MemoryNetwork, NoPeers, drive, inbox};
+use protocol::NodeId;
+use tokio::{sync::oneshot, time::Instant};
+
+use crate::{
+    echo_service::{CountersExt, wait_until},
+    pending_replies::{MIN_SWEEP, PendingReplies},
+    test_node::{ManualLog, N1, N2, Node, Register, Reply, Request, start_pair},
+};
+
+async fn single_node() -> Node {
+    Node::start(&MemoryNetwork::new(), N1, NoPeers).await
+}
+
+#[tokio::test]
+async fn reply_waits_until_record_is_durable() {
+    let node = single_node().await;
+    let mut saving = Box::pin(node.handle.request(None, Request::Save(7)));
+    assert!((&mut saving).now_or_never().is_none());
+    wait_until("the record is pushed", || node.log.submits() == [1]).await;
+    // The same question asked twice: nothing is saved for it, and yet it must wait.
+    let mut reading = Box::pin(node.handle.request(None, Request::Last));
+    for _ in 0..10 {
+        tokio::task::yield_now().await;
+        assert!((&mut saving).now_or_never().is_none() && (&mut reading).now_or_never().is_none());
+    }
+    node.log.sync();
+    assert_eq!(saving.await, Ok(Reply::Saved(7)));
+    assert_eq!(reading.await, Ok(Reply::Last(7)));
+}
+
+#[tokio::test]
+async fn concurrent_requests_share_one_log_submit() {
+    let node = single_node().await;
+    let saves = (1..=100).map(|n| node.handle.request(None, Request::Save(n)));
+    let sync = async {
+        wait_until("all are appended", || node.log.records().len() == 100).await;
+        node.log.sync();
+    };
+    let (replies, ()) = tokio::join!(join_all(saves), sync);
+    assert_eq!(replies, (1..=100).map(|n| Ok(Reply::Saved(n))).collect::<Vec<_>>());
+    assert_eq!(node.log.records(), (1..=100).collect::<Vec<_>>());
+    assert_eq!(node.log.submits(), [100], "one push for one turn");
+}
+
+#[tokio::test]
+async fn past_deadline_fires_after_inbox_is_drained() {
+    let node = single_node().await;
+    wait_until("the first event of its life", || node.outputs() == ["born"]).await;
+    let batch = (1..=100).map(|n| node.handle.request(None, Request::Batch(n)));
+    let sync = async {
+        wait_until("the batch is appended", || !node.log.records().is_empty()).await;
+        node.log.sync();
+    };
+    let (replies, ()) = tokio::join!(join_all(batch), sync);
+    assert_eq!(replies.len(), 100);
+    assert_eq!(node.log.records(), [100], "one record for all of them");
+}
+
+#[tokio::test(start_paused = true)]
+async fn timer_fires_once_at_most_recently_set_deadline() {
+    let node = single_node().await;
+    let start = Instant::now();
+    // Put off, brought forward, and put off again: the last word counts.
+    for millis in [50, 500, 20, 300] {
+        node.handle.send(Request::Alarm(Duration::from_millis(millis))).await;
+        tokio::task::yield_now().await;
+    }
+    wait_until("the alarm", || node.outputs().contains(&"alarm")).await;
+    let elapsed = start.elapsed();
+    assert!(
+        elapsed >= Duration::from_millis(300) && elapsed <= Duration::from_millis(303),
+        "{elapsed:?}"
+    );
+    assert_eq!(node.outputs().iter().filter(|output| **output == "alarm").count(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn disk_stall_and_recovery_are_reported() {
+    let node = single_node().await;
+    node.handle.send(Request::Save(1)).await;
+    tokio::time::sleep(Duration::from_millis(499)).await;
+    assert_eq!(node.outputs(), ["born"]);
+    tokio::time::sleep(Duration::from_millis(3)).await;
+    assert_eq!(node.outputs(), ["born", "ill"]);
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    node.log.sync();
+    wait_until("it is well again", || node.outputs() == ["born", "ill", "well"]).await;
+}
+
+#[tokio::test]
+async fn log_failure_stops_node() {
+    let mut node = single_node().await;
+    let saving = node.handle.request(None, Request::Save(1));
+    let fail = async {
+        wait_until("the record is pushed", || !node.log.submits().is_empty()).await;
+        node.log.fail();
+    };
+    let (reply, ()) = tokio::join!(saving, fail);
+    assert_eq!(reply, Err(InboxClosed), "nothing was promised");
+    let error = node.running.wait().await.unwrap_err();
+    assert_eq!(error.to_string(), "the disk is gone");
+    node.running.wait().await.expect("the listener ends without being stopped");
+}
+
+#[test]
+fn sweep_frees_only_abandoned_reply_channels() {
+    let (mut pending, mut waiting) = (PendingReplies::new(), Vec::new());
+    let mut request_ids = Vec::new();
+    for n in 0..10 * MIN_SWEEP {
+        let (reply_tx, reply) = oneshot::channel();
+        request_ids.push(pending.insert(Some(reply_tx)));
+        waiting.extend((n % 5 == 0).then_some((n, reply)));
+        assert!(pending.waiting.len() <= MIN_SWEEP.max(2 * waiting.len()), "after {n}");
+    }
+    request_ids.into_iter().zip(0..).for_each(|(request_id, n)| pending.reply(request_id, n));
+    assert!(pending.waiting.is_empty());
+    for (n, mut reply) in waiting {
+        assert_eq!(reply.try_recv(), Ok(n));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_disk_stays_stalled_while_syncs_are_slow() {
+    let node = single_node().await;
+    for (sync_ms, outputs) in [(200, 1), (700, 2), (200, 3)] {
+        for _ in 0..5 {
+            // The next record is always appended before the sync of the last one is reported.
+            node.handle.send(Request::Save(1)).await;
+            node.log.sync();
+            tokio::time::sleep(Duration::from_millis(sync_ms)).await;
+        }
+        assert_eq!(node.outputs(), ["born", "ill", "well"][..outputs]);
+    }
+}
+
+#[tokio::test]
+async fn inbox_is_bounded_and_dropping_it_stops_driver() {
+    let (sender, inbox_rx) = inbox(2);
+    let accepted = [1, 2, 3].map(|n| sender.send(Request::Save(n)).now_or_never().is_some());
+    assert_eq!(accepted, [true, true, false]);
+    drop(sender);
+    let (core, log, saved) = (Register::default(), ManualLog::default(), protocol::Lsn(0));
+    let config = DriverConfig {
+        me: N1,
+        core,
+        saved,
+        log: log.clone(),
+        transport: NoPeers,
+        inbox_rx,
+        on_output: drop,
+    };
+    drive(config).await.unwrap();
+    assert_eq!(log.records(), [1, 2]);
+}
+
+#[tokio::test]
+async fn shutdown_fails_pending_requests() {
+    let node = single_node().await;
+    let unanswered = node.handle.request(None, Request::NoReply);
+    let sender = node.handle.clone();
+    let (reply, stopped) = tokio::join!(unanswered, node.running.shutdown());
+    stopped.unwrap();
+    assert_eq!(reply, Err(InboxClosed));
+    assert_eq!(sender.request(None, Request::Last).await, Err(InboxClosed));
+}
+
+#[tokio::test]
+async fn core_reads_durable_value_from_peer() {
+    let memory = Arc::new(MemoryNetwork::new());
+    let (n1, n2) = start_pair(memory.clone(), &*memory).await;
+    let saving = n2.handle.request(None, Request::Save(9));
+    let relayed = n1.handle.request(None, Request::LastOf(N2));
+    let sync = async {
+        wait_until("the record is pushed", || !n2.log.submits().is_empty()).await;
+        n2.log.sync();
+    };
+    let (_, received, ()) = tokio::join!(saving, relayed, sync);
+    assert_eq!(received, Ok(Reply::Last(9)));
+    assert_eq!(n2.running.count("accepted"), 1, "the bulk lane was never needed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_to_stopped_or_partitioned_peer_fails() {
+    let (faults, memory) = (FaultInjector::new(), Arc::new(MemoryNetwork::new()));
+    let networks = [faults.wrap(memory.clone(), "n1"), faults.wrap(memory, "n2")].map(Arc::new);
+    let [local, remote] = networks;
+    let (n1, n2) = start_pair(local, &*remote).await;
+    let call_n2 = || n1.handle.request(None, Request::LastOf(N2));
+    assert_eq!(call_n2().await, Ok(Reply::Last(0)));
+    assert_eq!(
+        n1.handle.request(None, Request::LastOf(NodeId(77))).await,
+        Ok(Reply::Unreachable),
+        "nobody knows n77"
+    );
+
+    faults.isolate("n2");
+    assert_eq!(call_n2().await, Ok(Reply::Unreachable));
+    faults.rejoin("n2");
+    assert_eq!(call_n2().await, Ok(Reply::Last(0)));
+
+    n2.running.shutdown().await.unwrap();
+    assert_eq!(call_n2().await, Ok(Reply::Unreachable));
+}

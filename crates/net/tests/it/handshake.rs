@@ -1,0 +1,204 @@
+//! Who may come in, and what the others are told.
+
+use std::{sync::Arc, time::Duration};
+
+use net::{
+    Addr, CallError, Connection, ConnectionLimits, ConnectionRefusal, Hello, MemoryNetwork,
+    Network, PeerStatus, Server,
+    handshake::{self, HandshakeError},
+    limits::HANDSHAKE_TIMEOUT,
+};
+use protocol::NodeId;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::echo_service::{self, CLUSTER, CountersExt, Request, SERVER};
+
+async fn start_server(network: &MemoryNetwork) -> net::RunningNode {
+    let server = Server::new(CLUSTER, SERVER)
+        .mount("toy", echo_service::service(ConnectionLimits::CLIENT))
+        .mount(
+            "members",
+            echo_service::service(ConnectionLimits::PEER).members([NodeId(1), NodeId(3)]),
+        )
+        .max_connections(2);
+    echo_service::serve_with(network, &Addr::any(), server).await
+}
+
+async fn try_handshake(
+    network: &MemoryNetwork,
+    server: &net::RunningNode,
+    hello: &Hello,
+) -> Result<NodeId, HandshakeError> {
+    let mut stream = network.connect(&server.addr).await.unwrap();
+    handshake::client_handshake(&mut stream, hello).await
+}
+
+/// Connects and sends `bytes` instead of a handshake.
+async fn send_raw(network: &MemoryNetwork, server: &net::RunningNode, bytes: &[u8]) -> Connection {
+    let mut stream = network.connect(&server.addr).await.unwrap();
+    stream.write_all(bytes).await.unwrap();
+    stream
+}
+
+#[track_caller]
+fn expect_refusal(result: Result<NodeId, HandshakeError>) -> ConnectionRefusal {
+    match result {
+        Err(HandshakeError::Refused(refusal)) => refusal,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn refusals_carry_reason_and_are_counted() {
+    let network = MemoryNetwork::new();
+    let server = start_server(&network).await;
+    let valid = echo_service::hello();
+
+    let wrong = Hello { cluster: 7, ..valid.clone() };
+    let refusal = expect_refusal(try_handshake(&network, &server, &wrong).await);
+    assert_eq!(refusal, ConnectionRefusal::WrongCluster { expected: CLUSTER });
+
+    let wrong = Hello { service: "nothing".into(), ..valid.clone() };
+    assert_eq!(
+        expect_refusal(try_handshake(&network, &server, &wrong).await),
+        ConnectionRefusal::UnknownService
+    );
+
+    let members = Hello { service: "members".into(), ..valid.clone() };
+    assert_eq!(
+        expect_refusal(try_handshake(&network, &server, &members).await),
+        ConnectionRefusal::NotAMember
+    );
+    let client = Hello { node: None, ..members.clone() };
+    assert_eq!(
+        expect_refusal(try_handshake(&network, &server, &client).await),
+        ConnectionRefusal::NotAMember
+    );
+    let member = Hello { node: Some(NodeId(3)), ..members };
+    assert_eq!(try_handshake(&network, &server, &member).await.unwrap(), SERVER);
+
+    server.wait_for_count("refused_cluster", 1).await;
+    server.wait_for_count("refused_service", 1).await;
+    server.wait_for_count("refused_member", 2).await;
+}
+
+#[tokio::test]
+async fn server_reports_its_version_on_mismatch() {
+    let network = MemoryNetwork::new();
+    let server = start_server(&network).await;
+    let mut stream = send_raw(&network, &server, b"SYNODnet\x00\x09\x00\x03abc").await;
+    let mut header = [0; 12];
+    stream.read_exact(&mut header).await.unwrap();
+    assert_eq!(&header[..10], b"SYNODnet\x00\x02");
+    server.wait_for_count("refused_version", 1).await;
+}
+
+/// A server of the future, as our client sees it.
+#[tokio::test]
+async fn client_reports_server_version_on_mismatch() {
+    let network = MemoryNetwork::new();
+    let mut listener = network.listen(&Addr::any()).await.unwrap();
+    let mut stream = network.connect(&listener.addr()).await.unwrap();
+    let mut accepted = listener.accept().await.unwrap();
+    accepted.write_all(b"SYNODnet\x00\x09\x00\x01?").await.unwrap();
+    let refusal =
+        expect_refusal(handshake::client_handshake(&mut stream, &echo_service::hello()).await);
+    assert_eq!(refusal, ConnectionRefusal::WrongVersion { expected: 9 });
+}
+
+#[tokio::test]
+async fn full_server_refuses_connections_until_one_closes() {
+    let network = MemoryNetwork::new();
+    let server = start_server(&network).await;
+    let mut connections: Vec<Connection> = Vec::new();
+    for _ in 0..2 {
+        let mut stream = network.connect(&server.addr).await.unwrap();
+        handshake::client_handshake(&mut stream, &echo_service::hello()).await.unwrap();
+        connections.push(stream);
+    }
+    assert_eq!(
+        expect_refusal(try_handshake(&network, &server, &echo_service::hello()).await),
+        ConnectionRefusal::TooManyConnections
+    );
+    server.wait_for_count("refused_too_many", 1).await;
+    connections.pop();
+    server.wait_for_count("open", 1).await;
+    assert_eq!(try_handshake(&network, &server, &echo_service::hello()).await.unwrap(), SERVER);
+}
+
+#[tokio::test]
+async fn invalid_handshake_gets_no_reply() {
+    let network = MemoryNetwork::new();
+    let server = start_server(&network).await;
+    let mut stream = send_raw(&network, &server, b"GET / HTTP/1.1\r\n\r\n").await;
+    let mut received = Vec::new();
+    stream.read_to_end(&mut received).await.unwrap();
+    assert!(received.is_empty());
+    server.wait_for_count("foreign", 1).await;
+
+    for bad in [&b"SYNODnet\x00\x02\x10\x01"[..], b"SYNODnet\x00\x02\x00\x02\xff\xff"] {
+        let mut stream = send_raw(&network, &server, bad).await;
+        stream.read_to_end(&mut received).await.unwrap();
+        assert!(received.is_empty());
+    }
+    server.wait_for_count("bad_hello", 2).await;
+    let long = Hello { service: "x".repeat(65), ..echo_service::hello() };
+    assert!(matches!(try_handshake(&network, &server, &long).await, Err(HandshakeError::Io(_))));
+    let longest = Hello { service: "x".repeat(64), ..echo_service::hello() };
+    assert_eq!(
+        expect_refusal(try_handshake(&network, &server, &longest).await),
+        ConnectionRefusal::UnknownService
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn incomplete_handshake_times_out() {
+    let network = MemoryNetwork::new();
+    let server = start_server(&network).await;
+    let mut silent = network.connect(&server.addr).await.unwrap();
+    let mut slow = network.connect(&server.addr).await.unwrap();
+    slow.write_all(b"SYNOD").await.unwrap();
+    tokio::time::sleep(HANDSHAKE_TIMEOUT - Duration::from_millis(10)).await;
+    assert_eq!((server.count("open"), server.count("slow_hello")), (2, 0));
+    tokio::time::sleep(Duration::from_millis(20)).await;
+    let mut received = Vec::new();
+    silent.read_to_end(&mut received).await.unwrap();
+    slow.read_to_end(&mut received).await.unwrap();
+    assert!(received.is_empty());
+    assert_eq!((server.count("open"), server.count("slow_hello")), (0, 2));
+}
+
+#[tokio::test]
+async fn refusal_appears_in_call_error_and_peer_status() {
+    let network = Arc::new(MemoryNetwork::new());
+    let server = start_server(&network).await;
+    let wrong_cluster = Hello { cluster: 7, ..echo_service::hello() };
+    let peers = echo_service::peers_with(network, &server.addr, wrong_cluster);
+    let refused = echo_service::call(&peers, Request::WhoAmI).await;
+    assert!(matches!(
+        refused,
+        Err(CallError::NotConnected(Some(ConnectionRefusal::WrongCluster { expected: CLUSTER })))
+    ));
+    let PeerStatus::Down { failures: 1, last_error: Some(reason) } = &peers.status()[&SERVER]
+    else {
+        panic!("{:?}", peers.status());
+    };
+    assert!(reason.contains("cluster 42"), "{reason}");
+}
+
+#[tokio::test]
+async fn peer_with_wrong_node_id_is_rejected() {
+    let network = Arc::new(MemoryNetwork::new());
+    let server = echo_service::serve_with(
+        &*network,
+        &Addr::any(),
+        Server::new(CLUSTER, NodeId(9))
+            .mount("toy", echo_service::service(ConnectionLimits::CLIENT)),
+    )
+    .await;
+    let peers = echo_service::peers(network, &server.addr);
+    assert!(matches!(
+        echo_service::call(&peers, Request::WhoAmI).await,
+        Err(CallError::NotConnected(None))
+    ));
+}

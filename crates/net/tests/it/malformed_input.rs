@@ -1,0 +1,269 @@
+//! Bytes that mean harm: they cost their sender one connection, and nobody else anything.
+
+use std::{sync::Arc, time::Duration};
+
+use net::{
+    Addr, CallError, Connection, ConnectionLimits, MemoryNetwork, Network, Server, TcpNetwork,
+    context_until, handshake,
+    limits::{FRAME_TIMEOUT, MAX_DEADLINE},
+};
+use tarpc::{ClientMessage, Request as Call};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    time::Instant,
+};
+
+use crate::echo_service::{self, CLUSTER, CountersExt, EchoClient, Reply, Request, SERVER};
+
+struct Fixture {
+    network: Arc<MemoryNetwork>,
+    server: net::RunningNode,
+    /// Calls beside the attack, all the time.
+    healthy_client: EchoClient,
+}
+
+impl Fixture {
+    async fn new(limits: ConnectionLimits) -> Self {
+        let network = Arc::new(MemoryNetwork::new());
+        let builder = Server::new(CLUSTER, SERVER).mount("toy", echo_service::service(limits));
+        let server = echo_service::serve_with(&*network, &Addr::any(), builder).await;
+        let healthy_client = echo_service::peers(network.clone(), &server.addr);
+        echo_service::echo(&healthy_client, "before").await;
+        Self { network, server, healthy_client }
+    }
+
+    async fn connect(&self) -> Connection {
+        let mut stream = self.network.connect(&self.server.addr).await.unwrap();
+        handshake::client_handshake(&mut stream, &echo_service::hello()).await.unwrap();
+        stream
+    }
+
+    /// Sends `bytes` on a new connection and ends it; the server must close it for `reason`.
+    async fn assert_rejected(&self, bytes: &[u8], reason: &str) {
+        let before = self.server.count(reason);
+        let mut stream = self.connect().await;
+        // The server may hang up before it has read everything.
+        let _ = stream.write_all(bytes).await;
+        let _ = stream.shutdown().await;
+        let _ = stream.read_to_end(&mut Vec::new()).await;
+        self.server.wait_for_count(reason, before + 1).await;
+        echo_service::echo(&self.healthy_client, "still here").await;
+    }
+}
+
+impl Drop for Fixture {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            assert_eq!(self.server.count("panics"), 0, "no bytes may make a task panic");
+        }
+    }
+}
+
+fn framed(payload: &[u8]) -> Vec<u8> {
+    let mut frame = (payload.len() as u32).to_be_bytes().to_vec();
+    frame.extend_from_slice(payload);
+    frame
+}
+
+/// An honest request's frame.
+fn request(message: Request) -> Vec<u8> {
+    let context = context_until(std::time::Instant::now() + Duration::from_secs(5));
+    let call = ClientMessage::Request(Call { context, id: 1, message });
+    framed(&protocol::codec::encode(&call, 1 << 20).unwrap())
+}
+
+#[tokio::test]
+async fn garbage_is_malformed() {
+    let fixture = Fixture::new(ConnectionLimits::CLIENT).await;
+    fixture.assert_rejected(&framed(b""), "malformed").await;
+    fixture.assert_rejected(&framed(&[0xff; 100]), "malformed").await;
+    // A deadline whose nanoseconds overflow its seconds.
+    let overflow = (0u8, u64::MAX, u32::MAX, tarpc::trace::Context::default(), 1u64, 1u8);
+    fixture
+        .assert_rejected(&framed(&protocol::codec::encode(&overflow, 1024).unwrap()), "malformed")
+        .await;
+    let mut trailing = request(Request::WhoAmI);
+    trailing[3] += 1;
+    trailing.push(0);
+    fixture.assert_rejected(&trailing, "malformed").await;
+    // Every single byte of an honest request replaced; whatever it then means, nobody else suffers.
+    let valid = request(Request::Echo("text".into()));
+    for at in 4..valid.len() {
+        for byte in [0x00, 0x7f, 0xfb, 0xfc, 0xfd, 0xff] {
+            let mut bytes = valid.clone();
+            bytes[at] = byte;
+            let mut stream = fixture.connect().await;
+            stream.write_all(&bytes).await.unwrap();
+            stream.shutdown().await.unwrap();
+            let _ = stream.read_to_end(&mut Vec::new()).await;
+        }
+    }
+    echo_service::echo(&fixture.healthy_client, "still here").await;
+}
+
+#[tokio::test]
+async fn every_frame_prefix_counts_as_truncated() {
+    let fixture = Fixture::new(ConnectionLimits::CLIENT).await;
+    let frame = request(Request::WhoAmI);
+    for cut in 1..frame.len() {
+        fixture.assert_rejected(&frame[..cut], "truncated").await;
+    }
+}
+
+#[tokio::test]
+async fn length_prefix_above_limit_is_rejected() {
+    let limits = ConnectionLimits { max_frame: 1000, ..ConnectionLimits::CLIENT };
+    let fixture = Fixture::new(limits).await;
+    fixture.assert_rejected(&1001u32.to_be_bytes(), "oversize").await;
+    fixture.assert_rejected(&u32::MAX.to_be_bytes(), "oversize").await;
+    fixture.assert_rejected(&1000u32.to_be_bytes(), "truncated").await;
+    fixture.assert_rejected(&999u32.to_be_bytes(), "truncated").await;
+}
+
+#[tokio::test]
+async fn forged_length_inside_message_is_rejected() {
+    let fixture = Fixture::new(ConnectionLimits::CLIENT).await;
+    let mut forged = request(Request::Echo("text".into()));
+    let last = forged.len();
+    // The byte string's own length: a varint of eight bytes saying 2^63.
+    forged.truncate(last - 5);
+    forged.extend_from_slice(&[0xfd, 0, 0, 0, 0, 0, 0, 0, 0x80]);
+    let forged = framed(&forged[4..]);
+    fixture.assert_rejected(&forged, "malformed").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn extreme_request_deadlines_are_clamped() {
+    let fixture = Fixture::new(ConnectionLimits::CLIENT).await;
+    let trace = tarpc::trace::Context::default();
+    for (secs, nanos) in [(0u64, 0u32), (u64::MAX, 999_999_999), (i64::MAX as u64, 0), (1 << 33, 0)]
+    {
+        // Request, deadline, trace context, id; the message is the last of the service's calls
+        // but one, which never answers.
+        let payload =
+            protocol::codec::encode(&((0u8, secs, nanos), trace, 1u64, 3u8), 1024).unwrap();
+        let closed = fixture.server.count("closed");
+        let mut stream = fixture.connect().await;
+        stream.write_all(&framed(&payload)).await.unwrap();
+        stream.shutdown().await.unwrap();
+        let start = Instant::now();
+        // No answer; the connection ends when the request's time is up, however long he asked for.
+        assert_eq!(stream.read_to_end(&mut Vec::new()).await.unwrap(), 0);
+        assert!(start.elapsed() <= MAX_DEADLINE + Duration::from_secs(1), "{:?}", start.elapsed());
+        fixture.server.wait_for_count("closed", closed + 1).await;
+        echo_service::echo_eventually(&fixture.healthy_client).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slowly_sent_frame_times_out() {
+    let fixture = Fixture::new(ConnectionLimits::CLIENT).await;
+    let frame = framed(&vec![0; 1 << 20]);
+    let mut stream = fixture.connect().await;
+    let start = Instant::now();
+    for chunk in frame.chunks(1024) {
+        if stream.write_all(chunk).await.is_err() {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    assert_eq!(fixture.server.count("slow_frame"), 1);
+    let elapsed = start.elapsed();
+    assert!(
+        elapsed >= FRAME_TIMEOUT && elapsed < FRAME_TIMEOUT + Duration::from_secs(1),
+        "{elapsed:?}"
+    );
+    echo_service::echo_eventually(&fixture.healthy_client).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_time_does_not_count_toward_frame_timeout() {
+    let fixture = Fixture::new(ConnectionLimits::CLIENT).await;
+    let mut stream = fixture.connect().await;
+    for _ in 0..3 {
+        tokio::time::sleep(10 * FRAME_TIMEOUT).await;
+        let frame = request(Request::WhoAmI);
+        let (first, rest) = frame.split_at(7);
+        stream.write_all(first).await.unwrap();
+        tokio::time::sleep(FRAME_TIMEOUT / 2).await;
+        stream.write_all(rest).await.unwrap();
+        let mut header = [0; 4];
+        stream.read_exact(&mut header).await.unwrap();
+        let mut reply = vec![0; u32::from_be_bytes(header) as usize];
+        stream.read_exact(&mut reply).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn oversized_reply_fails_only_its_call() {
+    let limits = ConnectionLimits { max_frame: 1000, ..ConnectionLimits::CLIENT };
+    let fixture = Fixture::new(limits).await;
+    // Response: id, Ok, variant, length: one byte each, three for a length over 250.
+    for (count, fits) in [(993, true), (994, true), (995, false)] {
+        let result = echo_service::call(&fixture.healthy_client, Request::Zeros(count)).await;
+        match result {
+            Ok(Reply::Bytes(bytes)) => assert!(fits && bytes.len() == count),
+            Err(CallError::Remote(reason)) => {
+                assert!(!fits && reason.contains("fit a frame"), "{reason}")
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+    assert_eq!(fixture.server.count("accepted"), 1, "all on the same connection");
+}
+
+#[tokio::test]
+async fn oversized_request_fails_only_its_call() {
+    let fixture = Fixture::new(ConnectionLimits::CLIENT).await;
+    let hanging = tokio::spawn({
+        let peers = fixture.healthy_client.clone();
+        async move { echo_service::call(&peers, Request::Hang).await }
+    });
+    let big = Request::Echo(vec![0; ConnectionLimits::CLIENT.max_frame].into());
+    assert!(matches!(
+        echo_service::call(&fixture.healthy_client, big).await,
+        Err(CallError::TooLarge)
+    ));
+    echo_service::echo(&fixture.healthy_client, "fits").await;
+    assert!(
+        matches!(hanging.await.unwrap(), Err(CallError::TimedOut)),
+        "not lost with the other one"
+    );
+    assert_eq!(fixture.server.count("accepted"), 1, "all on the same connection");
+}
+
+#[tokio::test]
+async fn requests_above_in_flight_limit_are_throttled() {
+    let limits = ConnectionLimits { max_in_flight: 3, ..ConnectionLimits::CLIENT };
+    let fixture = Fixture::new(limits).await;
+    // One less, just as many, one more.
+    for (calls, excess) in [(2, 0), (3, 0), (4, 1)] {
+        let hanging =
+            (0..calls).map(|_| echo_service::call(&fixture.healthy_client, Request::Hang));
+        let results = futures_util::future::join_all(hanging).await;
+        let throttled = |result: &&Result<Reply, CallError>| matches!(result, Err(CallError::Remote(reason)) if reason.contains("throttled"));
+        assert_eq!(results.iter().filter(throttled).count(), excess, "{results:?}");
+        let timeouts =
+            results.iter().filter(|result| matches!(result, Err(CallError::TimedOut))).count();
+        assert_eq!(timeouts, calls - excess, "{results:?}");
+        echo_service::echo_eventually(&fixture.healthy_client).await;
+    }
+}
+
+#[tokio::test]
+async fn handler_panic_closes_connection_and_is_counted() {
+    let network: Arc<dyn Network> = Arc::new(TcpNetwork);
+    let server = echo_service::serve(&*network).await;
+    let healthy_client = echo_service::peers(Arc::clone(&network), &server.addr);
+    echo_service::echo(&healthy_client, "before").await;
+    let victim = echo_service::peers(network, &server.addr);
+    let result = echo_service::call(&victim, Request::Panic).await;
+    assert!(
+        matches!(result, Err(CallError::ConnectionLost)),
+        "heard at once, not at the deadline: {result:?}"
+    );
+    server.wait_for_count("panics", 1).await;
+    assert_eq!(server.count("accepted"), 2);
+    echo_service::echo(&healthy_client, "still here").await;
+    echo_service::echo_eventually(&victim).await;
+}

@@ -1,0 +1,111 @@
+//! What is stopped leaves nothing behind.
+
+use std::sync::Arc;
+
+use net::{FaultInjector, Network, TcpNetwork};
+use tokio::runtime::Handle;
+
+use crate::{
+    echo_service::{self, Request, wait_until},
+    test_node::{self, N2},
+};
+
+fn alive_tasks() -> usize {
+    Handle::current().metrics().num_alive_tasks()
+}
+
+#[tokio::test]
+async fn stopped_server_and_clients_leak_no_tasks() {
+    let faults = FaultInjector::new();
+    let remote = faults.wrap(Arc::new(TcpNetwork), "n1");
+    let local: Arc<dyn Network> = Arc::new(faults.wrap(Arc::new(TcpNetwork), "n2"));
+    let before = alive_tasks();
+    let server = echo_service::serve(&remote).await;
+    let clients: Vec<_> =
+        (0..10).map(|_| echo_service::peers(Arc::clone(&local), &server.addr)).collect();
+    for peers in &clients {
+        echo_service::echo(peers, "hello").await;
+    }
+    // With calls on their way, whose connections then seem alive and are not.
+    let hanging = clients.iter().map(|peers| {
+        let peers = peers.clone();
+        tokio::spawn(async move { echo_service::call(&peers, Request::Hang).await })
+    });
+    let hanging: Vec<_> = hanging.collect();
+    tokio::task::yield_now().await;
+    faults.isolate("n2");
+    let counters = Arc::clone(&server.counters);
+    server.shutdown().await.unwrap();
+    assert_eq!((counters.snapshot()["open"], counters.snapshot()["panics"]), (0, 0));
+    for call in hanging {
+        assert!(call.await.unwrap().is_err());
+    }
+    drop(clients);
+    wait_until("nothing is left", || alive_tasks() == before).await;
+}
+
+#[tokio::test]
+async fn peers_dropped_during_partition_leak_no_tasks() {
+    let faults = FaultInjector::new();
+    let server = echo_service::serve(&faults.wrap(Arc::new(TcpNetwork), "n1")).await;
+    let before = alive_tasks();
+    let peers =
+        echo_service::peers(Arc::new(faults.wrap(Arc::new(TcpNetwork), "n2")), &server.addr);
+    echo_service::echo(&peers, "hello").await;
+    faults.isolate("n2");
+    let big = echo_service::call(&peers, Request::Echo(vec![0; 1 << 20].into()));
+    let result = tokio::time::timeout(std::time::Duration::from_millis(20), big).await;
+    assert!(result.is_err(), "a cut connection takes nothing");
+    // Another attempt hangs as well.
+    let connecting =
+        echo_service::peers(Arc::new(faults.wrap(Arc::new(TcpNetwork), "n2")), &server.addr);
+    let attempt = tokio::time::timeout(
+        std::time::Duration::from_millis(20),
+        echo_service::call(&connecting, Request::WhoAmI),
+    );
+    assert!(attempt.await.is_err());
+    drop((peers, connecting));
+    // The server's side of the cut connection is still there: it has not heard.
+    wait_until("the callers' side is gone", || alive_tasks() == before + 1).await;
+    faults.clear();
+    wait_until("and now the server's", || alive_tasks() == before).await;
+}
+
+#[tokio::test]
+async fn stopped_node_leaks_no_tasks() {
+    let before = alive_tasks();
+    let (local, remote) = test_node::start_pair(Arc::new(TcpNetwork), &TcpNetwork).await;
+    let reply = local.handle.request(None, test_node::Request::LastOf(N2)).await;
+    assert_eq!(reply, Ok(test_node::Reply::Last(0)));
+    local.running.shutdown().await.unwrap();
+    remote.running.shutdown().await.unwrap();
+    wait_until("nothing is left", || alive_tasks() == before).await;
+}
+
+#[tokio::test]
+async fn dropping_server_and_client_aborts_their_tasks() {
+    let before = alive_tasks();
+    let server = echo_service::serve(&TcpNetwork).await;
+    let peers = echo_service::peers(Arc::new(TcpNetwork), &server.addr);
+    echo_service::echo(&peers, "hello").await;
+    drop((server, peers));
+    wait_until("nothing is left", || alive_tasks() == before).await;
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn shutdown_closes_all_server_sockets() {
+    #[tokio::main(flavor = "current_thread")]
+    async fn test() {
+        let descriptors = || std::fs::read_dir("/proc/self/fd").unwrap().count();
+        let before = descriptors();
+        let server = echo_service::serve(&TcpNetwork).await;
+        let _silent = TcpNetwork.connect(&server.addr).await.unwrap();
+        let mut established = TcpNetwork.connect(&server.addr).await.unwrap();
+        net::handshake::client_handshake(&mut established, &echo_service::hello()).await.unwrap();
+        assert_eq!(descriptors(), before + 5);
+        server.shutdown().await.unwrap();
+        assert_eq!(descriptors(), before + 2, "only the clients' sockets remain");
+    }
+    sim::in_own_process(test);
+}

@@ -1,0 +1,254 @@
+//! A core of five requests, a log whose disk is a test's hand, and their service.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{Arc, Mutex},
+    task::{Context, Poll, Waker},
+    time::Duration,
+};
+
+use net::{
+    Addr, ClassifiedTransport, ConnectionClass, ConnectionLimits, DriverConfig, Hello, Inbox,
+    Network, NoPeers, PeerTransport, PeersConfig, RpcService, RunningNode, Server, drive, inbox,
+    limits::INBOX_CAPACITY,
+};
+use protocol::{CallId, Core, Effects, Input, Log, Lsn, NodeId, Responder, Time};
+use serde::{Deserialize, Serialize};
+
+use crate::echo_service::CLUSTER;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Request {
+    /// Remember a number.
+    Save(u32),
+    /// Remember it together with all others that came at the same time.
+    Batch(u32),
+    /// What was remembered last.
+    Last,
+    /// What another node remembered last.
+    LastOf(NodeId),
+    /// Announce when so much time has passed.
+    Alarm(Duration),
+    /// Never answered.
+    NoReply,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
+pub enum Reply {
+    Saved(u32),
+    Last(u32),
+    Unreachable,
+}
+
+#[derive(Default)]
+pub struct Register {
+    last: u32,
+    batch: Vec<(Responder, u32)>,
+    relayed: BTreeMap<CallId, Responder>,
+    alarm: Option<Time>,
+}
+
+impl Core for Register {
+    type Request = Request;
+    type Reply = Reply;
+    type Record = u32;
+    type Output = &'static str;
+
+    fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
+        match input {
+            Input::Request { responder, request } => match request {
+                Request::Save(n) => {
+                    self.last = n;
+                    fx.save(n);
+                    fx.reply(responder, Reply::Saved(n));
+                }
+                Request::Batch(n) => self.batch.push((responder, n)),
+                Request::Last => fx.reply(responder, Reply::Last(self.last)),
+                Request::LastOf(node) => {
+                    let call = fx.send(node, Request::Last);
+                    self.relayed.insert(call, responder);
+                }
+                Request::Alarm(after) => self.alarm = Some(now.plus(after)),
+                Request::NoReply => {}
+            },
+            Input::Reply(peer_reply) => {
+                if let Some(responder) = self.relayed.remove(&peer_reply.call()) {
+                    fx.reply(responder, peer_reply.split().1);
+                }
+            }
+            Input::CallFailed { call, .. } => {
+                if let Some(responder) = self.relayed.remove(&call) {
+                    fx.reply(responder, Reply::Unreachable);
+                }
+            }
+            Input::DiskHealthy(is_healthy) => {
+                fx.output_immediately(Label(if is_healthy { "well" } else { "ill" }))
+            }
+            Input::Wake => {
+                if self.alarm.is_none() && self.batch.is_empty() {
+                    fx.output_immediately(Label("born"));
+                }
+                if self.alarm.is_some_and(|at| at <= now) {
+                    self.alarm = None;
+                    fx.output_immediately(Label("alarm"));
+                }
+                if let Some((_, n)) = self.batch.last() {
+                    self.last = *n;
+                    fx.save(*n);
+                }
+                for (responder, n) in self.batch.drain(..) {
+                    fx.reply(responder, Reply::Saved(n));
+                }
+            }
+        }
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        if self.batch.is_empty() { self.alarm } else { Some(Time::ZERO) }
+    }
+}
+
+pub struct Label(&'static str);
+
+impl protocol::Immediate for Label {
+    const SAFE_BECAUSE: &'static str = "tests want to see it at once";
+}
+
+impl From<Label> for &'static str {
+    fn from(label: Label) -> Self {
+        label.0
+    }
+}
+
+/// A log whose disk does only what it is told.
+#[derive(Clone, Default)]
+pub struct ManualLog(Arc<Mutex<LogState>>);
+
+#[derive(Default)]
+struct LogState {
+    records: Vec<Vec<u8>>,
+    submitted: Vec<usize>,
+    durable: u64,
+    reported: u64,
+    has_failed: bool,
+    waker: Option<Waker>,
+}
+
+impl ManualLog {
+    /// Everything pushed so far is on disk.
+    pub fn sync(&self) {
+        self.change(|state| state.durable = state.submitted.last().map_or(0, |n| *n as u64));
+    }
+
+    pub fn fail(&self) {
+        self.change(|state| state.has_failed = true);
+    }
+
+    fn change(&self, change: impl FnOnce(&mut LogState)) {
+        let mut state = self.0.lock().unwrap();
+        change(&mut state);
+        if let Some(waker) = state.waker.take() {
+            waker.wake();
+        }
+    }
+
+    pub fn records(&self) -> Vec<u32> {
+        let state = self.0.lock().unwrap();
+        state.records.iter().map(|r| protocol::record::decode(r).unwrap()).collect()
+    }
+
+    /// How many records each push found.
+    pub fn submits(&self) -> Vec<usize> {
+        self.0.lock().unwrap().submitted.clone()
+    }
+}
+
+impl Log for ManualLog {
+    fn append(&mut self, record: &[u8]) {
+        self.0.lock().unwrap().records.push(record.to_vec());
+    }
+
+    fn submit(&mut self) {
+        let mut state = self.0.lock().unwrap();
+        let count = state.records.len();
+        state.submitted.push(count);
+    }
+
+    fn poll_durable(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Lsn>> {
+        let mut state = self.0.lock().unwrap();
+        if state.has_failed {
+            return Poll::Ready(Err(io::Error::other("the disk is gone")));
+        }
+        if state.durable > state.reported {
+            state.reported = state.durable;
+            return Poll::Ready(Ok(Lsn(state.durable)));
+        }
+        state.waker = Some(cx.waker().clone());
+        Poll::Pending
+    }
+
+    fn truncate_prefix(&mut self, _first_needed: Lsn) {}
+}
+
+pub const N1: NodeId = NodeId(1);
+pub const N2: NodeId = NodeId(2);
+
+/// Two nodes, of which the first can call the second.
+pub async fn start_pair(local: Arc<dyn Network>, remote: &dyn Network) -> (Node, Node) {
+    let n2 = Node::start(remote, N2, NoPeers).await;
+    let hello = Hello { cluster: CLUSTER, node: Some(N1), service: "keep".into() };
+    let addrs = BTreeMap::from([(N2, n2.running.addr.clone())]);
+    let call_timeout = |_: &Request| Duration::from_secs(1);
+    let config =
+        PeersConfig { hello, addrs, limits: ConnectionLimits::PEER, call_timeout, seed: 7 };
+    (
+        Node::start(
+            &*local,
+            N1,
+            ClassifiedTransport::new(&local, config, |_| ConnectionClass::Control),
+        )
+        .await,
+        n2,
+    )
+}
+
+pub struct Node {
+    pub handle: Inbox<Request, Reply>,
+    pub log: ManualLog,
+    pub outputs: Arc<Mutex<Vec<&'static str>>>,
+    pub running: RunningNode,
+}
+
+impl Node {
+    pub async fn start(
+        network: &dyn Network,
+        me: NodeId,
+        transport: impl PeerTransport<Request, Reply>,
+    ) -> Self {
+        let (handle, inbox_rx) = inbox(INBOX_CAPACITY);
+        let service = RpcService::from_inbox(ConnectionLimits::PEER, handle.clone());
+        let listener = network.listen(&Addr::any()).await.unwrap();
+        let mut running =
+            Server::new(CLUSTER, me).mount_classified("keep", service).start(listener);
+        let (core, log) = (Register::default(), ManualLog::default());
+        let outputs = Arc::new(Mutex::new(Vec::new()));
+        let sink = Arc::clone(&outputs);
+        let on_output = move |label| sink.lock().unwrap().push(label);
+        let config = DriverConfig {
+            me,
+            core,
+            saved: Lsn(0),
+            log: log.clone(),
+            transport,
+            inbox_rx,
+            on_output,
+        };
+        running.tasks.spawn_fallible(Box::pin(drive(config)));
+        Self { handle, log, outputs, running }
+    }
+
+    pub fn outputs(&self) -> Vec<&'static str> {
+        self.outputs.lock().unwrap().clone()
+    }
+}

@@ -1,0 +1,87 @@
+//! Three nodes of this crate alone, on loopback sockets: callers name the slots, and whoever is
+//! asked, the answer is the same.
+//!
+//! ```text
+//! cargo run -p paxos --example quickstart_node
+//! ```
+
+use std::{collections::BTreeMap, error::Error, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use net::{Addr, Network, TcpNetwork};
+use paxos::server::{NodeOptions, PaxosServer};
+use paxos::{Config, Fate, LocalReply, Output, Reply, Request, Slot};
+use protocol::NodeId;
+use wal::Storage;
+
+/// Asks a node, as its own process does.
+async fn call(node: &PaxosServer, request: Request) -> Result<LocalReply, Box<dyn Error>> {
+    match node.handle.request(None, request).await? {
+        Reply::LocalReply(reply) => Ok(reply),
+        other => Err(format!("{other:?} is no answer to the own process").into()),
+    }
+}
+
+/// Asks until the answer is `predicate`.
+async fn poll_until(
+    node: &PaxosServer,
+    request: Request,
+    predicate: fn(&LocalReply) -> bool,
+) -> Result<LocalReply, Box<dyn Error>> {
+    loop {
+        let reply = call(node, request.clone()).await?;
+        if predicate(&reply) {
+            return Ok(reply);
+        }
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
+    let network: Arc<dyn Network> = Arc::new(TcpNetwork);
+    let members: Vec<NodeId> = (1..=3).map(NodeId).collect();
+    let (mut addrs, mut listeners) = (BTreeMap::new(), Vec::new());
+    for id in &members {
+        let listener = network.listen(&Addr::any()).await?;
+        addrs.insert(*id, listener.addr());
+        listeners.push(listener);
+    }
+    drop(listeners);
+    let mut nodes = Vec::new();
+    for me in &members {
+        let options = NodeOptions {
+            network: Arc::clone(&network),
+            cluster: 1,
+            addrs: addrs.clone(),
+            storage: Storage::in_memory(u64::from(me.0)),
+        };
+        let output = |_: Output| (); // decisions, in order, for a layer above
+        nodes.push(
+            paxos::server::open(Config::explicit(*me, members.clone()), options, Slot(0), output)
+                .await?,
+        );
+    }
+    let slot = Slot(4);
+    for (node, value) in nodes.iter().zip(["red", "green", "blue"]) {
+        let reply = call(node, Request::Start(slot, Bytes::from(value))).await?;
+        println!("{} is asked for {value} in slot {slot}: {reply:?}", node.addr);
+    }
+    for node in &nodes {
+        let is_decided = |reply: &LocalReply| matches!(reply, LocalReply::Fate(Fate::Decided(_)));
+        println!(
+            "{} knows: {:?}",
+            node.addr,
+            poll_until(node, Request::Fate(slot), is_decided).await?
+        );
+        call(node, Request::Done(slot)).await?;
+    }
+    let has_min_advanced =
+        |reply: &LocalReply| !matches!(reply, LocalReply::Bounds { min: Slot(0), .. });
+    let bounds = poll_until(&nodes[0], Request::Bounds, has_min_advanced).await?;
+    println!("all are done with it, so it is forgotten: {bounds:?}");
+    for node in nodes {
+        node.shutdown().await?;
+    }
+    Ok(())
+}

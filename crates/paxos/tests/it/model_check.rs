@@ -1,0 +1,362 @@
+//! Every order of events in a small world, on the shipped core.
+//!
+//! A world is never copied: a state is the list of choices that led to it, and is built again
+//! from the beginning. Two states count as one if votes, roles, messages on their way, answers,
+//! the time left on every timer, and how often each went off are the same.
+
+use std::{
+    cell::Cell,
+    collections::BTreeMap,
+    hash::{DefaultHasher, Hash, Hasher},
+};
+
+use bytes::Bytes;
+use paxos::{Config, LocalReply, Output, Paxos, Reply, Request, Slot, core::Role};
+use protocol::{Action, CallId, Lsn, NodeId, RawNode, Time};
+
+const NODES: usize = 3;
+/// States that one search checks.
+const MAX_STATES: usize = 12_000;
+
+enum Payload {
+    Request(Request),
+    Reply(Reply),
+}
+
+struct Envelope {
+    from: usize,
+    to: usize,
+    call: CallId,
+    payload: Payload,
+}
+
+/// What may happen next.
+#[derive(Clone, Copy, Debug)]
+enum Choice {
+    /// The message that has been on its way for longer than so many others arrives.
+    Deliver(usize),
+    /// The next timer of this node goes off.
+    Wake(usize),
+    /// The second command is asked for here.
+    AppendSecond(usize),
+}
+
+/// Three nodes, and what is on its way between those that can talk.
+struct World {
+    raw_nodes: Vec<RawNode<Paxos>>,
+    now: Time,
+    in_flight: Vec<Envelope>,
+    /// Who waits for an answer: the caller and its call, by ticket.
+    pending_calls: BTreeMap<u64, (usize, CallId)>,
+    last_request_id: u64,
+    local_replies: BTreeMap<u64, LocalReply>,
+    logs: Vec<Vec<(Slot, String)>>,
+    /// This node is cut off: connections to it break.
+    isolated: usize,
+    /// Calls that broke, and whose caller has not heard of it.
+    failed_calls: Vec<(usize, NodeId, CallId)>,
+    has_second_command: bool,
+    /// How often each node's timer went off.
+    wake_counts: [u32; NODES],
+}
+
+/// Answers to the commands carry these tickets.
+const FIRST: u64 = 1;
+const SECOND: u64 = 2;
+
+impl World {
+    fn new() -> Self {
+        let members: Vec<NodeId> = (1..=NODES as u16).map(NodeId).collect();
+        let raw_node = |me: &NodeId| {
+            let config = Config::new(*me, members.clone());
+            let core = Paxos::recover(config, u64::from(me.0), Slot(0), []).expect("sound knobs");
+            RawNode::new(*me, core, Lsn(0))
+        };
+        let mut world = Self {
+            raw_nodes: members.iter().map(raw_node).collect(),
+            now: Time::ZERO,
+            in_flight: Vec::new(),
+            pending_calls: BTreeMap::new(),
+            last_request_id: 100,
+            local_replies: BTreeMap::new(),
+            logs: vec![Vec::new(); NODES],
+            isolated: NODES,
+            failed_calls: Vec::new(),
+            has_second_command: false,
+            wake_counts: [0; NODES],
+        };
+        // The first node wins office; the timers of the others stand still.
+        while !is_leader(&world, 0) {
+            world.wake(0);
+            while !world.in_flight.is_empty() {
+                world.deliver(0);
+            }
+        }
+        world
+    }
+
+    /// Carries out everything a node wants until it wants nothing more now. Its disk is quick.
+    fn process_actions(&mut self, node: usize) {
+        loop {
+            let records = self.raw_nodes[node].drain_records().count();
+            if records > 0 {
+                let saved = self.raw_nodes[node].saved_lsn();
+                self.raw_nodes[node].on_durable(self.now, saved);
+            }
+            let Some(action) = self.raw_nodes[node].next_action() else {
+                let is_own_call = |(caller, ..): &(usize, NodeId, CallId)| *caller == node;
+                if let Some(index) = self.failed_calls.iter().position(is_own_call) {
+                    let (_, to, call) = self.failed_calls.remove(index);
+                    self.raw_nodes[node].on_call_failed(self.now, to, call);
+                    continue;
+                }
+                if self.raw_nodes[node].deadline().is_some_and(|deadline| deadline <= self.now) {
+                    self.raw_nodes[node].wake(self.now);
+                    continue;
+                }
+                if records == 0 {
+                    return;
+                }
+                continue;
+            };
+            match action {
+                Action::Send { to, call, request } => {
+                    self.send(node, usize::from(to.0) - 1, call, Payload::Request(request));
+                }
+                Action::Reply { request_id, reply } => match self.pending_calls.remove(&request_id)
+                {
+                    Some((caller, call)) => self.send(node, caller, call, Payload::Reply(reply)),
+                    None => {
+                        if let Reply::LocalReply(local_reply) = reply {
+                            self.local_replies.insert(request_id, local_reply);
+                        }
+                    }
+                },
+                Action::Output(Output::Decided { slot, value, .. }) => {
+                    self.logs[node].push((slot, format!("{value:?}")));
+                }
+                Action::Output(_) | Action::TruncateLog(_) => {}
+            }
+        }
+    }
+
+    fn send(&mut self, from: usize, to: usize, call: CallId, payload: Payload) {
+        if from != self.isolated && to != self.isolated {
+            self.in_flight.push(Envelope { from, to, call, payload });
+        } else if matches!(payload, Payload::Request(_)) {
+            self.failed_calls.push((from, NodeId(to as u16 + 1), call));
+        }
+    }
+
+    fn deliver(&mut self, index: usize) {
+        let Envelope { from, to, call, payload } = self.in_flight.remove(index);
+        let peer = NodeId(from as u16 + 1);
+        match payload {
+            Payload::Request(request) => {
+                self.last_request_id += 1;
+                self.pending_calls.insert(self.last_request_id, (from, call));
+                self.raw_nodes[to].on_request(self.now, self.last_request_id, Some(peer), request);
+            }
+            Payload::Reply(reply) => self.raw_nodes[to].on_reply(self.now, peer, call, reply),
+        }
+        self.process_actions(to);
+    }
+
+    fn wake(&mut self, node: usize) {
+        let Some(deadline) = self.raw_nodes[node].deadline() else { return };
+        self.wake_counts[node] += 1;
+        self.now = self.now.max(deadline);
+        self.raw_nodes[node].wake(self.now);
+        self.process_actions(node);
+    }
+
+    fn append(&mut self, node: usize, request_id: u64, command: &'static str) {
+        let command = Bytes::from_static(command.as_bytes());
+        self.raw_nodes[node].on_request(self.now, request_id, None, Request::Append(command));
+        self.process_actions(node);
+    }
+
+    fn isolate(&mut self, isolated: usize) {
+        self.isolated = isolated;
+        self.in_flight.retain(|message| message.from != isolated && message.to != isolated);
+    }
+
+    fn apply(&mut self, choice: Choice) {
+        match choice {
+            Choice::Deliver(index) => self.deliver(index),
+            Choice::Wake(node) => self.wake(node),
+            Choice::AppendSecond(node) => {
+                self.has_second_command = true;
+                self.append(node, SECOND, "second");
+            }
+        }
+    }
+
+    /// Where the command with this ticket was chosen, as its asker was told.
+    fn slot(&self, request_id: u64) -> Option<Slot> {
+        match self.local_replies.get(&request_id) {
+            Some(LocalReply::Appended(slot)) => Some(*slot),
+            _ => None,
+        }
+    }
+
+    fn key(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        for raw_node in &self.raw_nodes {
+            raw_node.core().acceptor().hash(&mut hasher);
+            raw_node.core().role().hash(&mut hasher);
+            raw_node
+                .deadline()
+                .map(|deadline| deadline.0.saturating_sub(self.now.0))
+                .hash(&mut hasher);
+        }
+        let messages = self.in_flight.iter().map(|message| match &message.payload {
+            Payload::Request(request) => format!("{} {} {request:?}", message.from, message.to),
+            Payload::Reply(reply) => format!("{} {} {reply:?}", message.from, message.to),
+        });
+        let mut messages: Vec<String> = messages.collect();
+        messages.sort_unstable();
+        messages.hash(&mut hasher);
+        format!("{:?}", self.local_replies).hash(&mut hasher);
+        (self.has_second_command, self.isolated, self.wake_counts, &self.logs).hash(&mut hasher);
+        hasher.finish()
+    }
+
+    /// S1 and more: one value to a slot, one order everywhere, and who was told is right.
+    fn check(&self) -> Result<(), String> {
+        let mut chosen = BTreeMap::new();
+        for raw_node in &self.raw_nodes {
+            for (slot, entry) in raw_node.core().acceptor().entries_from(Slot(0)) {
+                if entry.is_chosen && *chosen.entry(slot).or_insert(&entry.value) != &entry.value {
+                    return Err(format!("S1 agreement: two values in slot {slot}"));
+                }
+            }
+        }
+        let longest = self.logs.iter().max_by_key(|log| log.len()).expect("nodes");
+        if self.logs.iter().any(|log| !longest.starts_with(log)) {
+            return Err("S12 order: two logs differ".into());
+        }
+        let (first, second) = (self.slot(FIRST), self.slot(SECOND));
+        if second.is_some_and(|second| first.is_none_or(|first| second <= first)) {
+            return Err(format!("the second command is in {second:?}, the first in {first:?}"));
+        }
+        for (slot, command) in [(first, "first"), (second, "second")] {
+            let is_in_log = slot.is_none_or(|slot| {
+                longest
+                    .iter()
+                    .any(|(logged_slot, value)| *logged_slot == slot && value.contains(command))
+            });
+            if !is_in_log {
+                return Err(format!("{command} was acknowledged and is not in its slot"));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_leader(world: &World, node: usize) -> bool {
+    matches!(world.raw_nodes[node].core().role(), Role::Leader(_))
+}
+
+/// Where a search begins, what may happen, and where it ends.
+struct Search<'a> {
+    root: &'a dyn Fn() -> World,
+    choices: fn(&World) -> Vec<Choice>,
+    goal: fn(&World) -> bool,
+    /// How many more states may be checked before the search stops going deeper.
+    budget: Cell<usize>,
+}
+
+struct State<'a> {
+    search: &'a Search<'a>,
+    path: Vec<Choice>,
+    world: World,
+}
+
+impl sim::Model for State<'_> {
+    type Action = Choice;
+
+    fn actions(&self) -> Vec<Choice> {
+        let is_over = self.search.budget.get() == 0 || (self.search.goal)(&self.world);
+        if is_over { Vec::new() } else { (self.search.choices)(&self.world) }
+    }
+
+    fn successor(&self, choice: &Choice) -> Self {
+        let path = [self.path.as_slice(), &[*choice]].concat();
+        Self { search: self.search, world: replay((self.search.root)(), &path), path }
+    }
+
+    fn key(&self) -> impl Hash {
+        self.world.key()
+    }
+}
+
+fn replay(mut world: World, path: &[Choice]) -> World {
+    path.iter().for_each(|choice| world.apply(*choice));
+    world
+}
+
+/// Checks the states nearest to `root`; none may be a dead end short of the goal. Returns a
+/// shortest path to the goal, and whether every state was checked.
+fn search(
+    root: &dyn Fn() -> World,
+    choices: fn(&World) -> Vec<Choice>,
+    goal: fn(&World) -> bool,
+) -> (Vec<Choice>, bool) {
+    let search = Search { root, choices, goal, budget: Cell::new(MAX_STATES) };
+    let start = State { search: &search, path: Vec::new(), world: root() };
+    let mut shortest_path = None;
+    let result = sim::explore(start, usize::MAX, |State { world, path, .. }| {
+        search.budget.update(|left| left.saturating_sub(1));
+        if goal(world) {
+            shortest_path.get_or_insert_with(|| path.clone());
+        } else if choices(world).is_empty() {
+            return Err("a dead end".into());
+        }
+        world.check()
+    });
+    let states = result.expect("every invariant holds");
+    (shortest_path.expect("the goal is reached"), states < MAX_STATES)
+}
+
+fn deliveries(world: &World) -> Vec<Choice> {
+    (0..world.in_flight.len()).map(Choice::Deliver).collect()
+}
+
+/// The first node leads, the third is away: the first command, asked for and on its way.
+fn first_command_in_flight() -> World {
+    let mut world = World::new();
+    world.isolate(2);
+    world.append(0, FIRST, "first");
+    world
+}
+
+#[test]
+fn overlapping_majorities_agree_in_every_interleaving() {
+    // Without timers: in every order of messages the majority decides.
+    let (path, is_exhaustive) =
+        search(&first_command_in_flight, deliveries, |world| world.slot(FIRST).is_some());
+    assert!(is_exhaustive);
+    // The second follows it at the same leader, whatever of the first is still on its way.
+    let after_first = || replay(first_command_in_flight(), &path);
+    let same_leader = || replay(after_first(), &[Choice::AppendSecond(0)]);
+    let (_, is_exhaustive) = search(&same_leader, deliveries, |world| world.slot(SECOND).is_some());
+    assert!(is_exhaustive);
+    // With timers: the leader is cut off, and the other two must find out, choose a leader and
+    // keep what only one of them has voted for.
+    let leader_isolated = || {
+        let mut world = after_first();
+        world.isolate(0);
+        world
+    };
+    let one_timer = |world: &World| [deliveries(world), vec![Choice::Wake(1)]].concat();
+    let (path, _) = search(&leader_isolated, one_timer, |world| is_leader(world, 1));
+    let timers = |world: &World| {
+        let mut choices = deliveries(world);
+        choices.extend((1..NODES).map(Choice::Wake));
+        let can_append = |node: &usize| !world.has_second_command && is_leader(world, *node);
+        choices.extend((1..NODES).filter(can_append).map(Choice::AppendSecond));
+        choices
+    };
+    search(&|| replay(leader_isolated(), &path), timers, |world| world.slot(SECOND).is_some());
+}

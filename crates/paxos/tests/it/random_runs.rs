@@ -1,0 +1,111 @@
+//! Random days, judged after every step, each repeatable from its seed.
+
+use std::time::Duration;
+
+use paxos::{Mode, RoleChangeReason, Value};
+use sim::{FaultPlan, World};
+
+use crate::sim_cluster::{SimCluster, check_logs};
+
+/// Random runs of each mode.
+const SEEDS: u64 = 200;
+/// What must have happened on some day of a log: a sunny week proves nothing.
+const RARE_STATES: [&str; 7] = [
+    "a value was chosen by a second leader",
+    "a hole was filled by a no-op",
+    "a promise came in pages",
+    "a nack taught an outcome",
+    "a leader was stuck",
+    "somebody caught up by fetching",
+    "a campaign was given up",
+];
+
+fn plan(seed: u64) -> FaultPlan {
+    FaultPlan::random(seed, &new_cluster(seed, Mode::Append).nodes, Duration::from_secs(4))
+}
+
+fn new_cluster(seed: u64, mode: Mode) -> SimCluster {
+    let count = [1, 3, 3, 3, 5][(seed % 5) as usize];
+    let mut cluster = SimCluster::new(count, mode);
+    cluster.remaining_commands = 300;
+    // Every other group is jumpy: leaders change often, half-done work is taken over.
+    let has_short_timeout = (seed / 5) % 2 == 1;
+    cluster.election_timeout =
+        has_short_timeout.then(|| Duration::from_millis(20 << (seed / 10 % 4)));
+    if seed.is_multiple_of(3) {
+        // Promises in many pages, and leaders that lose patience with what they cannot fetch.
+        cluster.configure = |config| {
+            config.max_page_bytes = 40;
+            config.stall_timeout = Duration::from_millis(8);
+        };
+    }
+    cluster
+}
+
+/// One run with faults. Every invariant is checked after every step.
+fn run(seed: u64, mode: Mode) -> World<SimCluster> {
+    let mut world = new_cluster(seed, mode).into_world(plan(seed));
+    world.run(Duration::from_secs(30)).expect("every invariant holds");
+    check_validity(&world);
+    if mode == Mode::Append {
+        check_logs(&world);
+    }
+    world
+}
+
+/// S2 where callers name the slots: each chosen value was proposed for its slot.
+pub fn check_validity(world: &World<SimCluster>) {
+    let cluster = &world.system;
+    for (slot, value) in cluster.checker.decisions().filter(|_| cluster.mode == Mode::Explicit) {
+        let Value::Data(bytes) = value else { panic!("a no-op in slot {slot}") };
+        assert!(cluster.started.contains(&(slot, bytes.clone())), "{value:?} in slot {slot}");
+    }
+}
+
+/// Whether most runs did enough to prove something.
+fn are_mostly_busy(runs: &[bool]) -> bool {
+    sim::is_replay() || 2 * runs.iter().filter(|is_busy| **is_busy).count() >= runs.len()
+}
+
+#[test]
+fn log_survives_random_faults() {
+    let mut missing = RARE_STATES.map(Some);
+    let runs = sim::seeds(SEEDS, |seed| {
+        let World { system: cluster, events, .. } = run(seed, Mode::Append);
+        let has_role_change =
+            |reason| cluster.role_changes.iter().any(|(_, actual)| *actual == reason);
+        let reached = [
+            cluster.checker.takeovers > 0,
+            cluster.checker.decisions().any(|(_, value)| *value == Value::Noop),
+            cluster.paged_promises > 0,
+            cluster.nacks_with_value > 0,
+            has_role_change(RoleChangeReason::CatchUpStalled),
+            cluster.successful_fetches > 0,
+            has_role_change(RoleChangeReason::CampaignFailed),
+        ];
+        for (state, is_reached) in missing.iter_mut().zip(reached) {
+            state.take_if(|_| is_reached);
+        }
+        events >= 2000 && cluster.acknowledged.len() >= 50
+    });
+    assert!(are_mostly_busy(&runs));
+    assert!(
+        !sim::is_soak() || sim::is_replay() || missing == [None; 7],
+        "never reached: {missing:?}"
+    );
+}
+
+#[test]
+fn instances_survive_random_faults() {
+    assert!(are_mostly_busy(&sim::seeds(SEEDS, |seed| run(seed, Mode::Explicit).events >= 2000)));
+}
+
+/// Fails if a core reads a clock or iterates over a hash map.
+#[test]
+fn same_seed_gives_same_run() {
+    sim::seeds(5, |seed| {
+        for mode in [Mode::Append, Mode::Explicit] {
+            assert_eq!(run(seed, mode).hash(), run(seed, mode).hash(), "{mode:?}");
+        }
+    });
+}

@@ -1,0 +1,98 @@
+//! Quorums, ballots and slots, exhaustively where that is small, against a naive version.
+
+use std::collections::BTreeMap;
+
+use protocol::Rng;
+
+use super::*;
+use paxos::{
+    Slots,
+    batch::{pack, unpack},
+};
+
+/// Any two quorums share a node, and a quorum is as small as that allows.
+#[test]
+fn candidate_wins_with_smallest_majority() {
+    for count in 2..=9_u16 {
+        let config = Config::new(N1, (1..=count).map(NodeId).collect());
+        let mut node = Harness::recover(config, Vec::new());
+        let ballot = node.campaign();
+        for (promises, peer) in (2..).zip((2..=count).rev()) {
+            let promise =
+                Promise { ballot, committed: Slot(0), accepted: Vec::new(), next_page: None };
+            node.reply(NodeId(peer), |r| matches!(r, Request::Prepare(_)), promise);
+            assert_eq!(node.core().is_leader(), 2 * promises > count, "{promises} of {count}");
+        }
+    }
+}
+
+/// Ballots are ordered by round, then node; two nodes never share one.
+#[test]
+fn ballots_are_ordered_by_round_then_node() {
+    let all: Vec<Ballot> =
+        (0..5).flat_map(|round| (0..5).map(move |node| ballot(round, NodeId(node)))).collect();
+    for (i, a) in all.iter().enumerate() {
+        for (j, b) in all.iter().enumerate() {
+            assert_eq!(a.cmp(b), i.cmp(&j));
+        }
+    }
+    assert_eq!(all[0], Ballot::NONE);
+}
+
+/// Rows with a tree behind them do what a tree alone would.
+#[test]
+fn slots_behave_like_btree_map() {
+    sim::seeds(200, |seed| {
+        let mut rng = Rng::new(seed);
+        let (mut slots, mut model, mut base) = (Slots::default(), BTreeMap::new(), 0);
+        for step in 0..300 {
+            let span = [8, 1500, 5000][rng.below(3) as usize];
+            let index = base + rng.below(span);
+            match rng.below(8) {
+                0..4 => assert_eq!(slots.insert(Slot(index), step), model.insert(index, step)),
+                4 => assert_eq!(slots.remove(Slot(index)), model.remove(&index)),
+                5 if rng.chance(300) => {
+                    base = index;
+                    slots.truncate_below(Slot(index));
+                    model = model.split_off(&index);
+                }
+                5 => {
+                    if let Some(value) = slots.get_mut(Slot(index)) {
+                        *value += 1;
+                        *model.get_mut(&index).expect("it is there too") += 1;
+                    }
+                }
+                6 => {
+                    let from = base.saturating_sub(5) + rng.below(span);
+                    let all = model.range(from..).map(|(slot, value)| (Slot(*slot), value));
+                    assert!(slots.iter_from(Slot(from)).eq(all), "step {step}");
+                }
+                _ => assert_eq!(slots.get(Slot(index)), model.get(&index), "step {step}"),
+            }
+            assert_eq!(slots.base(), Slot(base));
+            assert_eq!(slots.last(), model.last_key_value().map(|(slot, _)| Slot(*slot)));
+            assert_eq!(slots.count(), model.len());
+        }
+        let mut rebuilt = Slots::default();
+        rebuilt.truncate_below(Slot(base));
+        for (slot, value) in model {
+            rebuilt.insert(Slot(slot), value);
+        }
+        assert_eq!(slots, rebuilt, "equal whatever they have been through");
+    });
+}
+
+#[test]
+fn batch_round_trips_through_pack_and_unpack() {
+    let commands = [Bytes::from_static(b"a"), Bytes::new(), Bytes::from_static(b"ccc")];
+    assert_eq!(unpack(&pack(commands.iter())).unwrap(), commands);
+}
+
+#[test]
+fn unpack_rejects_malformed_batch() {
+    let batch = pack([Bytes::from_static(b"abc")].iter());
+    for cut in 0..batch.len() {
+        assert_eq!(unpack(&batch.slice(..cut)), None, "cut at {cut}");
+    }
+    assert_eq!(unpack(&Bytes::from_static(&[255; 8])), None);
+}

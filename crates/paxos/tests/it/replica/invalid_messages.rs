@@ -1,0 +1,171 @@
+//! Bytes from a socket may say anything: no panic, no endless loop, no promise in another's name.
+
+use super::*;
+use paxos::{FetchReply, Forward, ForwardReply, Heartbeat, HeartbeatReply, Ignored};
+
+const EXTREME_VALUES: [u64; 6] = [0, 1, 1 << 48, 1 << 62, u64::MAX - 1, u64::MAX];
+
+fn extreme_watermark(number: u64) -> Watermark {
+    let slot = Slot(number);
+    Watermark {
+        start: slot,
+        end: slot,
+        ranges: vec![(Slot(0), slot), (slot, slot), (slot, Slot(0))],
+    }
+}
+
+/// Everything a peer can ask, with numbers from the ends of their types.
+fn requests(number: u64) -> Vec<Request> {
+    let (message_ballot, slot) = (ballot(number, N2), Slot(number));
+    let (watermark, done) = (extreme_watermark(number), vec![(N1, slot), (N2, slot), (N3, slot)]);
+    let huge = Value::Data(Bytes::from(vec![0; 5 << 20]));
+    vec![
+        Request::Prepare(Prepare { ballot: message_ballot, from: slot }),
+        Request::Prepare(Prepare { ballot: ballot(7, N1), from: slot }),
+        Request::Accept(Accept {
+            ballot: message_ballot,
+            slot,
+            value: value("x"),
+            watermark: watermark.clone(),
+        }),
+        Request::Accept(Accept {
+            ballot: message_ballot,
+            slot,
+            value: huge,
+            watermark: watermark.clone(),
+        }),
+        Request::Heartbeat(Heartbeat { ballot: message_ballot, watermark, read_seq: number, done }),
+        Request::Fetch(paxos::Fetch { from: slot }),
+        Request::Forward(Forward { slot, value: value("x") }),
+    ]
+}
+
+fn replies(number: u64) -> Vec<Reply> {
+    let (message_ballot, slot) = (ballot(number, N2), Slot(number));
+    let committed = slot;
+    let done = vec![(N2, slot)];
+    let accepted = vec![accepted_value(number, message_ballot, "x")];
+    vec![
+        Promise { ballot: message_ballot, committed, accepted: accepted.clone(), next_page: None }
+            .into(),
+        Promise { ballot: message_ballot, committed: Slot(0), accepted, next_page: Some(slot) }
+            .into(),
+        paxos::Accepted { ballot: message_ballot, slot, committed }.into(),
+        HeartbeatReply {
+            ballot: message_ballot,
+            read_seq: number,
+            committed,
+            is_disk_healthy: false,
+            done,
+        }
+        .into(),
+        Nack { promised: Ballot::NONE, committed, chosen: Some((slot, value("x"))) }.into(),
+        Nack { promised: message_ballot, committed, chosen: None }.into(),
+        ProbeReply { ballot: message_ballot, healthy_leader: Some(message_ballot), committed }
+            .into(),
+        FetchReply {
+            chosen: vec![(slot, value("x"))],
+            committed,
+            floor: slot,
+            snapshot: Some(slot),
+        }
+        .into(),
+        ForwardReply::Chosen(slot, value("x")).into(),
+        ForwardReply::Forgotten(slot).into(),
+    ]
+}
+
+#[test]
+fn extreme_numbers_cause_no_panic_or_hang() {
+    for mode in [Mode::Append, Mode::Explicit] {
+        for number in EXTREME_VALUES {
+            for is_leader in [false, true] {
+                let mut node = Harness::new(mode);
+                if is_leader {
+                    node.become_leader(vec![accepted_value(3, ballot(1, N3), "x")]);
+                }
+                for request in requests(number) {
+                    node.call(Some(N2), request);
+                }
+                for reply in replies(number) {
+                    let call = node.driver.sent.last().map_or(CallId(1), |(_, call, _)| *call);
+                    node.driver.raw_node.on_reply(node.driver.now, N2, call, reply);
+                    node.drain();
+                }
+                for _ in 0..20 {
+                    node.wake(Duration::from_millis(100));
+                }
+                node.call(None, Request::Start(Slot(number), Bytes::new()));
+                node.call(None, Request::Done(Slot(number)));
+                node.call(None, Request::Fate(Slot(number)));
+                node.wake(Duration::from_millis(100));
+            }
+        }
+    }
+}
+
+/// S4: a ballot belongs to one node. A prepare, accept or heartbeat in another's name is not heard.
+#[test]
+fn ballot_of_another_node_is_ignored() {
+    let mut node = Harness::new(Mode::Append);
+    assert_eq!(node.call(Some(N2), prepare(ballot(9, N1))), None);
+    assert_eq!(node.call(Some(N2), accept(ballot(9, N3), 0, "x")), None);
+    assert_eq!(node.call(None, prepare(ballot(9, N3))), None);
+    assert_eq!(node.ignored(), [Ignored::Invalid; 3]);
+    assert_eq!(node.core().acceptor().promised(), Ballot::NONE);
+}
+
+/// A promise whose pages never end is not asked for more, and ends no campaign of the others.
+#[test]
+fn promise_page_without_progress_is_not_followed() {
+    let mut node = Harness::new(Mode::Append);
+    let ballot = node.campaign();
+    let sent_before = node.driver.sent.len();
+    for next_page in [Slot(0), Slot(7)] {
+        let page = Promise {
+            ballot,
+            committed: Slot(0),
+            accepted: Vec::new(),
+            next_page: Some(next_page),
+        };
+        node.reply(N2, |r| matches!(r, Request::Prepare(_)), page.clone());
+    }
+    assert!(node.driver.sent.len() <= sent_before + 1, "an empty page was followed for ever");
+    let promise = Promise { ballot, committed: Slot(0), accepted: Vec::new(), next_page: None };
+    node.reply(N3, |r| matches!(r, Request::Prepare(_)), promise);
+    assert!(node.core().is_leader());
+}
+
+/// A vote so far out that a log could never be filled up to it: the node does not lead, and does
+/// not try to remember a desert.
+#[test]
+fn candidate_gives_up_on_huge_log_gap() {
+    let mut node = Harness::new(Mode::Append);
+    let ballot = node.campaign();
+    let accepted = vec![accepted_value(1 << 60, super::ballot(1, N3), "x")];
+    let promise = Promise { ballot, committed: Slot(0), accepted, next_page: None };
+    node.reply(N2, |r| matches!(r, Request::Prepare(_)), promise);
+    assert!(!node.core().is_leader() && node.core().role().ballot().is_none());
+}
+
+/// The network may repeat a page; one copy is followed, or the pages under way would double with
+/// each repetition.
+#[test]
+fn duplicate_promise_page_is_followed_once() {
+    let mut node = Harness::new(Mode::Explicit);
+    let ballot = node.campaign();
+    let call = node
+        .driver
+        .sent
+        .iter()
+        .rfind(|(to, _, request)| *to == N2 && matches!(request, Request::Prepare(_)));
+    let (call, sent_before) = (call.expect("it was asked").1, node.driver.sent.len());
+    let accepted = vec![accepted_value(3, super::ballot(1, N3), "x")];
+    let page = Promise { ballot, committed: Slot(0), accepted, next_page: Some(Slot(4)) };
+    for _ in 0..3 {
+        node.driver.raw_node.on_reply(node.driver.now, N2, call, page.clone().into());
+        node.drain();
+    }
+    assert_eq!(node.driver.sent.len(), sent_before + 1, "one next page was asked for");
+    assert_eq!(node.ignored(), [Ignored::Duplicate; 2]);
+}

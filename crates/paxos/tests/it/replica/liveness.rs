@@ -1,0 +1,90 @@
+//! Nobody waits for ever, and nobody asks without pause.
+
+use super::*;
+use paxos::{Fetch, FetchReply, Forward, ForwardReply, Heartbeat, RoleChangeReason};
+
+fn fetch_count(node: &Harness) -> usize {
+    node.driver.sent.iter().filter(|(_, _, request)| matches!(request, Request::Fetch(_))).count()
+}
+
+/// A page that brings nothing new is not asked for again at once, however full it is.
+#[test]
+fn fetch_without_new_values_backs_off() {
+    let mut node = Harness::new(Mode::Append);
+    let watermark = Watermark { start: Slot(0), end: Slot(5), ranges: Vec::new() };
+    let heartbeat = Heartbeat { ballot: ballot(1, N2), watermark, read_seq: 0, done: Vec::new() };
+    node.call(Some(N2), Request::Heartbeat(heartbeat));
+    node.wake(Duration::ZERO);
+    node.wake(Duration::from_millis(10));
+    let page = FetchReply {
+        chosen: vec![(Slot(3), value("later"))],
+        committed: Slot(0),
+        floor: Slot(0),
+        snapshot: None,
+    };
+    for _ in 0..50 {
+        let (to, call, request) = node.driver.sent.last().cloned().expect("it asked");
+        if matches!(request, Request::Fetch(Fetch { .. })) {
+            node.driver.raw_node.on_reply(node.driver.now, to, call, page.clone().into());
+            node.drain();
+        }
+        node.wake(Duration::ZERO);
+    }
+    assert!(fetch_count(&node) <= 3, "{} fetches in no time", fetch_count(&node));
+}
+
+/// A start that waits must not cut the own campaign short: slow disks need their time to promise.
+#[test]
+fn pending_start_does_not_shorten_campaign() {
+    let mut node = Harness::new(Mode::Explicit);
+    node.call(None, Request::Start(Slot(0), Bytes::from_static(b"v")));
+    node.campaign();
+    for _ in 0..40 {
+        node.wake(Duration::from_millis(10));
+    }
+    let is_campaign_failure = |o: &Output| {
+        matches!(o, Output::RoleChanged { reason: RoleChangeReason::CampaignFailed, .. })
+    };
+    assert!(
+        !node.driver.outputs.iter().any(is_campaign_failure),
+        "it gave up before a slow disk could answer"
+    );
+}
+
+/// What everybody is done with is not waited for any more: not by peers, not by the leader.
+#[test]
+fn forward_is_answered_when_slot_is_forgotten() {
+    let mut node = Harness::new(Mode::Explicit);
+    node.become_leader(Vec::new());
+    let forward = Forward { slot: Slot(4), value: value("v") };
+    assert_eq!(node.call(Some(N2), Request::Forward(forward)), None);
+    let forward_id = node.last_request_id;
+    assert_eq!(node.core().status().undecided, 1);
+    let leader_ballot = node.core().role().ballot().expect("it leads");
+    node.wake(Duration::from_millis(100));
+    let done = vec![(N1, Slot(9)), (N2, Slot(9)), (N3, Slot(9))];
+    let (read_seq, committed) = (0, Slot(0));
+    let reply = paxos::HeartbeatReply {
+        ballot: leader_ballot,
+        read_seq,
+        committed,
+        is_disk_healthy: true,
+        done,
+    };
+    node.reply(N2, |r| matches!(r, Request::Heartbeat(_)), reply);
+    assert_eq!(node.reply_to(forward_id), Some(ForwardReply::Forgotten(Slot(9)).into()));
+    assert_eq!(node.core().status().undecided, 0, "nothing is left open below the floor");
+}
+
+/// A deposed leader does not follow itself when its own late words come round.
+#[test]
+fn deposed_leader_does_not_follow_itself() {
+    let mut node = Harness::new(Mode::Append);
+    let old_ballot = node.become_leader(Vec::new());
+    node.wake(Duration::from_millis(100));
+    let nack = Nack { promised: ballot(9, N3), committed: Slot(0), chosen: None };
+    node.reply(N2, |r| matches!(r, Request::Heartbeat(_)), nack);
+    assert!(!node.core().is_leader());
+    node.call(Some(N1), accept(old_ballot, 0, "late"));
+    assert_eq!(node.core().leader(), None);
+}

@@ -1,0 +1,210 @@
+//! Nodes by themselves, over real sockets and real files: the door `Instances` from outside.
+
+use std::{
+    collections::BTreeMap,
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use net::{
+    Addr, MemoryNetwork, Network, TcpNetwork,
+    conformance::{free_addrs, open_when_free},
+};
+use paxos::{
+    Config, Fate, LocalReply, Output, Reply, Request, RequestError, Slot, Value,
+    server::{NodeOptions, PaxosServer},
+};
+use protocol::NodeId;
+use tempfile::TempDir;
+use wal::{OpenError, Storage};
+
+const CLUSTER: u64 = 3;
+/// How long anything may take on a busy machine.
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Three nodes that keep their records in files.
+struct TestCluster {
+    network: Arc<dyn Network>,
+    dir: TempDir,
+    addrs: BTreeMap<NodeId, Addr>,
+    running: BTreeMap<NodeId, PaxosServer>,
+}
+
+fn config(me: NodeId) -> Config {
+    Config {
+        heartbeat_interval: Duration::from_millis(40),
+        election_timeout: Duration::from_millis(250),
+        probe_timeout: Duration::from_millis(60),
+        ..Config::explicit(me, (1..=3).map(NodeId).collect())
+    }
+}
+
+/// Opens the log of a node, created at the first call.
+fn storage(dir: &Path, me: NodeId) -> Storage {
+    if !dir.exists() {
+        Storage::init(dir, CLUSTER, me, &wal::Config::small()).expect("a new directory");
+    }
+    Storage::open(dir, CLUSTER, me, wal::Config::small()).expect("its own directory")
+}
+
+impl TestCluster {
+    async fn new(network: Arc<dyn Network>) -> Self {
+        let addrs = free_addrs(&*network, &[1, 2, 3].map(NodeId)).await;
+        let dir = TempDir::new().expect("a directory");
+        Self { network, dir, addrs, running: BTreeMap::new() }
+    }
+
+    async fn start(&mut self, me: NodeId) {
+        let open = || {
+            let options = NodeOptions {
+                network: Arc::clone(&self.network),
+                cluster: CLUSTER,
+                addrs: self.addrs.clone(),
+                storage: storage(&self.dir.path().join(me.to_string()), me),
+            };
+            paxos::server::open(config(me), options, Slot(0), |_: Output| ())
+        };
+        let opened = open_when_free(open, |error| matches!(error, OpenError::Listen { .. })).await;
+        self.running.insert(me, opened.unwrap_or_else(|error| panic!("{me}: {error}")));
+    }
+
+    async fn start_all(&mut self) {
+        for me in self.addrs.clone().into_keys() {
+            self.start(me).await;
+        }
+    }
+
+    async fn stop(&mut self, me: NodeId) {
+        self.running.remove(&me).expect("it runs").shutdown().await.expect("its log is sound");
+    }
+
+    async fn call(&self, node: u16, request: Request) -> LocalReply {
+        match self.running[&NodeId(node)].handle.request(None, request).await {
+            Ok(Reply::LocalReply(reply)) => reply,
+            other => panic!("n{node} answered {other:?}"),
+        }
+    }
+
+    async fn start_instance(&self, node: u16, slot: u64, value: &'static str) {
+        let reply = self.call(node, Request::Start(Slot(slot), Bytes::from(value))).await;
+        assert_eq!(reply, LocalReply::Started);
+    }
+
+    async fn fate(&self, node: u16, slot: u64) -> Fate {
+        match self.call(node, Request::Fate(Slot(slot))).await {
+            LocalReply::Fate(fate) => fate,
+            other => panic!("n{node} answered {other:?}"),
+        }
+    }
+
+    async fn bounds(&self, node: u16) -> (u64, Option<u64>) {
+        match self.call(node, Request::Bounds).await {
+            LocalReply::Bounds { min, max } => (min.0, max.map(|slot| slot.0)),
+            other => panic!("n{node} answered {other:?}"),
+        }
+    }
+
+    /// The value that every running node reports for this slot, once all do.
+    async fn wait_decided(&self, slot: u64) -> Bytes {
+        let mut values = Vec::new();
+        wait_until(&format!("slot {slot} is decided everywhere"), async || {
+            values.clear();
+            for node in self.running.keys() {
+                if let Fate::Decided(Value::Data(value)) = self.fate(node.0, slot).await {
+                    values.push(value);
+                }
+            }
+            values.len() == self.running.len()
+        })
+        .await;
+        assert!(values.windows(2).all(|pair| pair[0] == pair[1]), "slot {slot}: {values:?}");
+        values.swap_remove(0)
+    }
+}
+
+async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    while !condition().await {
+        assert!(Instant::now() < deadline, "it never came true: {description}");
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+}
+
+/// Start, status, done, min and max, with nodes that are stopped and come back in the middle.
+async fn check_instance_api(network: Arc<dyn Network>) {
+    let mut cluster = TestCluster::new(network).await;
+    cluster.start_all().await;
+    assert_eq!(cluster.bounds(1).await, (0, None), "nothing was heard of yet");
+    assert_eq!(cluster.fate(2, 0).await, Fate::Pending, "and nothing is decided");
+
+    // Out of order, at whoever, and once by all three: one of them wins.
+    cluster.start_instance(2, 7, "seven").await;
+    cluster.start_instance(3, 0, "zero").await;
+    for (node, value) in [(1, "by one"), (2, "by two"), (3, "by three")] {
+        cluster.start_instance(node, 1, value).await;
+    }
+    assert_eq!(cluster.wait_decided(7).await, "seven");
+    assert_eq!(cluster.wait_decided(0).await, "zero");
+    let winner = cluster.wait_decided(1).await;
+    assert!(["by one", "by two", "by three"].contains(&&*String::from_utf8_lossy(&winner)));
+    assert_eq!(cluster.fate(1, 3).await, Fate::Pending, "nobody started this one");
+    for node in 1..=3 {
+        assert_eq!(cluster.bounds(node).await, (0, Some(7)), "n{node}");
+    }
+    // Too late: the slot has its value.
+    cluster.start_instance(1, 7, "another").await;
+    assert_eq!(cluster.wait_decided(7).await, "seven");
+    let reply = cluster.call(1, Request::Append(Bytes::from("where?"))).await;
+    let is_rejected =
+        matches!(reply, LocalReply::Error(RequestError::Malformed | RequestError::NotLeader(_)));
+    assert!(is_rejected, "callers name the slots here: {reply:?}");
+
+    // A majority decides without the third, which learns of it when it is back.
+    cluster.stop(NodeId(3)).await;
+    cluster.start_instance(1, 2, "by a majority").await;
+    assert_eq!(cluster.wait_decided(2).await, "by a majority");
+    cluster.start(NodeId(3)).await;
+    assert_eq!(cluster.wait_decided(2).await, "by a majority");
+
+    // What everybody is done with is forgotten, and not before.
+    for node in 1..=2 {
+        assert_eq!(cluster.call(node, Request::Done(Slot(1))).await, LocalReply::Ack);
+    }
+    assert_eq!(cluster.wait_decided(0).await, "zero", "the third still needs it");
+    assert_eq!(cluster.call(3, Request::Done(Slot(2))).await, LocalReply::Ack);
+    wait_until("the first two slots are forgotten", async || {
+        let mut floors = Vec::new();
+        for node in 1..=3 {
+            floors.push(cluster.bounds(node).await.0);
+        }
+        floors == [2, 2, 2]
+    })
+    .await;
+    assert_eq!(cluster.fate(1, 1).await, Fate::Forgotten);
+
+    // All go, and come back from their files.
+    for node in (1..=3).map(NodeId) {
+        cluster.stop(node).await;
+    }
+    cluster.start_all().await;
+    assert_eq!(cluster.wait_decided(7).await, "seven");
+    assert_eq!(cluster.wait_decided(2).await, "by a majority");
+    assert_eq!(cluster.fate(2, 1).await, Fate::Forgotten, "also after a restart");
+    cluster.start_instance(3, 8, "after all that").await;
+    assert_eq!(cluster.wait_decided(8).await, "after all that");
+    for node in (1..=3).map(NodeId) {
+        cluster.stop(node).await;
+    }
+}
+
+#[tokio::test]
+async fn instance_api_works_over_tcp() {
+    check_instance_api(Arc::new(TcpNetwork)).await;
+}
+
+#[tokio::test]
+async fn instance_api_works_over_memory_network() {
+    check_instance_api(Arc::new(MemoryNetwork::new())).await;
+}

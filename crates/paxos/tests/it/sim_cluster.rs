@@ -1,0 +1,259 @@
+//! A group of Paxos nodes in the weather, its users, and everything that must be true of it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use paxos::{
+    Config, Fate, LocalReply, Mode, Output, Paxos, Record, Reply, Request, RoleChangeReason, Slot,
+    Value, batch,
+    invariants::{InvariantChecker, check_reply_is_durable, check_request_is_durable},
+};
+use protocol::{Action, Lsn, NodeId};
+use sim::{CheckResult, FaultPlan, Io, SystemUnderTest, View, World};
+
+/// A group and its users.
+pub struct SimCluster {
+    pub nodes: Vec<NodeId>,
+    pub mode: Mode,
+    pub checker: InvariantChecker,
+    /// What was handed out at each node, in order (`Append`).
+    pub logs: BTreeMap<NodeId, Vec<(Slot, Value)>>,
+    pub started: BTreeSet<(Slot, Bytes)>,
+    pub proposed: BTreeSet<Bytes>,
+    pub acknowledged: BTreeSet<Bytes>,
+    pub elections: u64,
+    pub role_changes: Vec<(NodeId, RoleChangeReason)>,
+    pub replies: BTreeMap<u64, LocalReply>,
+    pending_appends: BTreeMap<u64, Bytes>,
+    /// Commands still to be appended by the workload, and how often.
+    pub remaining_commands: u64,
+    pub mean_interval: Duration,
+    /// Promises with a next page, nacks with an outcome, fetches with an answer: seen leaving.
+    pub paged_promises: u64,
+    pub nacks_with_value: u64,
+    pub successful_fetches: u64,
+    violation: Option<String>,
+    /// Announced in the event under way; judged when its disks have been read.
+    unchecked_decisions: Vec<(NodeId, Slot, Value)>,
+    incarnations: BTreeMap<NodeId, u64>,
+    pub configure: fn(&mut Config),
+    /// Another election timeout than the default; short ones make for many elections.
+    pub election_timeout: Option<Duration>,
+}
+
+impl SimCluster {
+    pub fn new(count: u16, mode: Mode) -> Self {
+        Self {
+            nodes: (1..=count).map(NodeId).collect(),
+            mode,
+            checker: InvariantChecker::new(usize::from(count)),
+            logs: BTreeMap::new(),
+            started: BTreeSet::new(),
+            proposed: BTreeSet::new(),
+            acknowledged: BTreeSet::new(),
+            elections: 0,
+            role_changes: Vec::new(),
+            replies: BTreeMap::new(),
+            pending_appends: BTreeMap::new(),
+            remaining_commands: 0,
+            mean_interval: Duration::from_millis(10),
+            paged_promises: 0,
+            nacks_with_value: 0,
+            successful_fetches: 0,
+            violation: None,
+            unchecked_decisions: Vec::new(),
+            incarnations: BTreeMap::new(),
+            configure: |_| {},
+            election_timeout: None,
+        }
+    }
+
+    pub fn into_world(self, plan: FaultPlan) -> World<Self> {
+        let nodes = self.nodes.clone();
+        World::new(self, &nodes, plan)
+    }
+}
+
+impl SystemUnderTest for SimCluster {
+    type Core = Paxos;
+
+    fn recover(&mut self, node: NodeId, seed: u64, records: Vec<(Lsn, Record)>) -> Paxos {
+        self.checker.on_crash(node);
+        *self.incarnations.entry(node).or_default() += 1;
+        let mut config = match self.mode {
+            Mode::Append => Config::new(node, self.nodes.clone()),
+            Mode::Explicit => Config::explicit(node, self.nodes.clone()),
+        };
+        (self.configure)(&mut config);
+        if let Some(timeout) = self.election_timeout {
+            config.election_timeout = timeout;
+            config.heartbeat_interval = timeout / 7;
+            config.probe_timeout = timeout / 4;
+        }
+        self.logs.insert(node, Vec::new());
+        Paxos::recover(config, seed, Slot(0), records).expect("a sound configuration")
+    }
+
+    fn on_output(&mut self, node: NodeId, output: Output, _: &mut Io<Paxos>) {
+        match output {
+            Output::Decided { slot, value, .. } => {
+                self.unchecked_decisions.push((node, slot, value.clone()));
+                self.logs.entry(node).or_default().push((slot, value));
+            }
+            Output::RoleChanged { reason, .. } => {
+                self.role_changes.push((node, reason));
+                self.elections += u64::from(reason == RoleChangeReason::Elected);
+            }
+            Output::Ignored(paxos::Ignored::Contradiction) => {
+                self.violation.get_or_insert(format!("{node} heard a contradiction"));
+            }
+            _ => {}
+        }
+    }
+
+    fn on_reply(&mut self, request_id: u64, reply: Reply, _: &mut Io<Paxos>) {
+        let Reply::LocalReply(local_reply) = reply else { return };
+        if let Some(command) = self.pending_appends.remove(&request_id)
+            && matches!(local_reply, LocalReply::Appended(_))
+        {
+            self.acknowledged.insert(command);
+        }
+        self.replies.insert(request_id, local_reply);
+    }
+
+    fn on_timer(&mut self, _: u64, io: &mut Io<Paxos>) {
+        if self.remaining_commands == 0 {
+            return;
+        }
+        self.remaining_commands -= 1;
+        let node = self.nodes[io.rng.below(self.nodes.len() as u64) as usize];
+        let number = self.remaining_commands;
+        let command = Bytes::from(format!("c{number}"));
+        self.proposed.insert(command.clone());
+        match self.mode {
+            Mode::Append => {
+                self.pending_appends.insert(number + 1, command.clone());
+                io.request(Duration::ZERO, node, number + 1, Request::Append(command));
+            }
+            Mode::Explicit => {
+                // A moving front, so that most starts meet rivals and few come too late.
+                let slot = Slot((300 - number.min(300)) / 4 + io.rng.below(8));
+                self.started.insert((slot, command.clone()));
+                io.request(Duration::ZERO, node, number + 1, Request::Start(slot, command));
+            }
+        }
+        let pause = io.rng.between(Duration::ZERO, self.mean_interval * 2);
+        io.set_timer(pause, 0);
+    }
+
+    fn check_action(
+        &mut self,
+        node: NodeId,
+        action: &Action<Paxos>,
+        durable: &[(Lsn, Record)],
+    ) -> CheckResult {
+        match action {
+            Action::Reply { reply, .. } => {
+                match reply {
+                    Reply::Promise(promise) => {
+                        self.paged_promises += u64::from(promise.next_page.is_some())
+                    }
+                    Reply::Nack(nack) => self.nacks_with_value += u64::from(nack.chosen.is_some()),
+                    Reply::FetchReply(page) => {
+                        self.successful_fetches += u64::from(!page.chosen.is_empty())
+                    }
+                    _ => {}
+                }
+                check_reply_is_durable(node, reply, durable)
+            }
+            Action::Send { request, .. } => {
+                if let Request::Prepare(prepare) = request {
+                    let incarnation = self.incarnations.get(&node).copied().unwrap_or_default();
+                    self.checker.check_prepare(node, incarnation, prepare.ballot)?;
+                }
+                check_request_is_durable(node, request, durable)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_invariants(&mut self, node: NodeId, view: &View<'_, Paxos>) -> CheckResult {
+        if let Some(violation) = self.violation.take() {
+            return Err(violation);
+        }
+        if let Some(core) = view.core(node) {
+            self.checker.check_node(node, core, view.durable(node))?;
+        }
+        for (node, slot, value) in self.unchecked_decisions.drain(..) {
+            self.checker.check_decision(node, slot, &value)?;
+        }
+        Ok(())
+    }
+
+    fn check_quiescent(&self, view: &View<'_, Paxos>) -> CheckResult {
+        if self.remaining_commands > 0 {
+            return Err("the workload is not done".into());
+        }
+        let leaders = view.cores().filter(|(_, core)| core.is_leader()).count();
+        if leaders != 1 {
+            return Err(format!("{leaders} leaders"));
+        }
+        match self.mode {
+            Mode::Append => {
+                let committed: BTreeSet<Slot> =
+                    view.cores().map(|(_, core)| core.acceptor().committed()).collect();
+                if committed.len() != 1 {
+                    return Err(format!("settled differs: {committed:?}"));
+                }
+            }
+            Mode::Explicit => {
+                let slots: BTreeSet<Slot> = self.started.iter().map(|(slot, _)| *slot).collect();
+                for slot in slots {
+                    for (node, core) in view.cores() {
+                        let is_known = core.acceptor().chosen(slot).is_some();
+                        if !is_known
+                            && slot >= core.acceptor().floor()
+                            && self.checker.value(slot).is_some()
+                        {
+                            return Err(format!("{node} does not know slot {slot}"));
+                        }
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Every acknowledged command is in every log, once; nothing unproposed is (S2); logs are equal.
+pub fn check_logs(world: &World<SimCluster>) {
+    let cluster = &world.system;
+    let mut commands = BTreeMap::<Bytes, u64>::new();
+    for (_, value) in cluster.checker.decisions() {
+        if let Value::Data(bytes) = value {
+            for command in batch::unpack(bytes).expect("a batch") {
+                *commands.entry(command).or_default() += 1;
+            }
+        }
+    }
+    for command in commands.keys() {
+        assert!(cluster.proposed.contains(command), "S2 validity: nobody proposed {command:?}");
+    }
+    for command in &cluster.acknowledged {
+        assert_eq!(commands.get(command), Some(&1), "{command:?} was acknowledged");
+    }
+}
+
+/// The fate of `slot` at `node`, asked of its core.
+pub fn fate(world: &World<SimCluster>, node: u16, slot: u64) -> Fate {
+    let view = world.view();
+    let core = view.core(NodeId(node)).expect("it is up");
+    match core.acceptor().chosen(Slot(slot)) {
+        _ if Slot(slot) < core.acceptor().floor() => Fate::Forgotten,
+        Some(value) => Fate::Decided(value.clone()),
+        None => Fate::Pending,
+    }
+}

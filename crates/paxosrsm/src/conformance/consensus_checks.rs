@@ -1,0 +1,208 @@
+//! The promises of an agreement, one function each.
+
+use bytes::Bytes;
+use protocol::NodeId;
+
+use super::{MAX_TRAILING_SLOTS, harness::Harness};
+use crate::{
+    agreement::{Consensus, RequestError},
+    message::{Reply, Request},
+};
+
+/// More than any command may have.
+const TOO_LARGE: usize = 3 << 20;
+
+fn command(number: u64) -> Bytes {
+    Bytes::from(format!("command {number}"))
+}
+
+/// Does the commands of this range, and checks the place of each.
+fn commit_each<A: Consensus>(harness: &mut Harness<'_, A>, numbers: std::ops::Range<u64>) {
+    let reachable: Vec<_> =
+        harness.ids.iter().copied().filter(|id| Some(*id) != harness.isolated).collect();
+    for number in numbers {
+        let length = harness.retry_until_done(&reachable, &Request::command(command(number)));
+        assert_eq!(length, number + 1, "command {number} is at another place");
+    }
+}
+
+/// The length of the tape, as a query at this member sees it.
+fn query_count<A: Consensus>(harness: &mut Harness<'_, A>, id: NodeId) -> u64 {
+    harness.retry_until_done(&[id], &Request::query(Bytes::new()))
+}
+
+/// The member that leads.
+fn find_leader<A: Consensus>(harness: &Harness<'_, A>) -> NodeId {
+    let is_leader = |id: &NodeId| harness.replica(*id).consensus().leader() == Some(*id);
+    harness.ids.iter().copied().find(is_leader).expect("somebody leads by now")
+}
+
+/// Does the commands of this range all at once, behind one that finds the leader.
+fn commit_burst<A: Consensus>(harness: &mut Harness<'_, A>, numbers: std::ops::Range<u64>) {
+    commit_each(harness, numbers.start..numbers.start + 1);
+    let leader = find_leader(harness);
+    let request_ids: Vec<u64> = (numbers.start + 1..numbers.end)
+        .map(|number| harness.submit(leader, command(number)))
+        .collect();
+    harness.run_steps(10);
+    for request_id in request_ids {
+        let reply = harness.wait_for_reply(request_id);
+        assert!(matches!(reply, Reply::Done(_)), "{reply:?}");
+    }
+}
+
+/// All members end with exactly these commands, in this order.
+fn assert_converges<A: Consensus>(harness: &mut Harness<'_, A>, count: u64) {
+    let expected: Vec<Bytes> = (0..count).map(command).collect();
+    harness.run_until("everybody has everything", |harness| {
+        harness.ids.iter().all(|id| harness.applied_commands(*id).len() as u64 >= count)
+    });
+    for id in harness.ids.clone() {
+        assert_eq!(harness.applied_commands(id), expected, "the tape of {id}");
+    }
+}
+
+pub(super) fn commands_are_applied_once_in_order<A: Consensus>(mut harness: Harness<'_, A>) {
+    commit_each(&mut harness, 0..20);
+    assert_converges(&mut harness, 20);
+    // Many at once: the order is theirs to find, but it is one order, and nothing is lost.
+    commit_burst(&mut harness, 20..60);
+    harness.run_until("everybody has everything", |harness| {
+        harness.ids.iter().all(|id| harness.applied_commands(*id).len() == 60)
+    });
+    let leader = find_leader(&harness);
+    let first = harness.applied_commands(leader).to_vec();
+    for id in harness.ids.clone() {
+        assert_eq!(harness.applied_commands(id), first, "two members disagree");
+        assert_eq!(harness.replica(id).applied_hash(), harness.replica(leader).applied_hash());
+    }
+    for number in 0..60 {
+        let count = first.iter().filter(|applied| **applied == command(number)).count();
+        assert_eq!(count, 1, "command {number} was decided {count} times");
+    }
+}
+
+pub(super) fn reply_waits_for_durability<A: Consensus>(mut harness: Harness<'_, A>) {
+    commit_each(&mut harness, 0..3);
+    let leader = find_leader(&harness);
+    harness.is_disk_stalled = true;
+    let request_id = harness.submit(leader, command(3));
+    harness.run_steps(20);
+    assert!(!harness.replies.contains_key(&request_id), "answered while no disk had it");
+    harness.is_disk_stalled = false;
+    harness.wait_for_reply(request_id);
+}
+
+pub(super) fn query_sees_all_acknowledged_commands<A: Consensus>(mut harness: Harness<'_, A>) {
+    for number in 0..20 {
+        commit_each(&mut harness, number..number + 1);
+        // Each in turn is the first that is asked: a member that lags behind must not answer from
+        // what it has.
+        let id = harness.ids[number as usize % harness.ids.len()];
+        let seen = query_count(&mut harness, id);
+        assert!(seen > number, "command {number} was acknowledged, and {id} shows {seen}");
+    }
+}
+
+pub(super) fn restart_replays_committed_commands<A: Consensus>(mut harness: Harness<'_, A>) {
+    for incarnation in 0..4 {
+        commit_each(&mut harness, incarnation * 10..(incarnation + 1) * 10);
+        harness.restart_all(u64::MAX);
+        for id in harness.ids.clone() {
+            assert_eq!(
+                query_count(&mut harness, id),
+                (incarnation + 1) * 10,
+                "{id} in life {incarnation}"
+            );
+        }
+    }
+    assert_converges(&mut harness, 40);
+}
+
+/// Five lives with a snapshot every few commands: the log stays short, and nothing is lost.
+pub(super) fn snapshot_replaces_truncated_log<A: Consensus>(mut harness: Harness<'_, A>) {
+    for incarnation in 0..5 {
+        harness.restart_all(64);
+        // In bursts, so that much is applied between taking a snapshot and its being durable.
+        for burst in 0..4 {
+            let from = incarnation * 60 + burst * 15;
+            commit_burst(&mut harness, from..from + 15);
+        }
+        assert_converges(&mut harness, (incarnation + 1) * 60);
+        for id in harness.ids.clone() {
+            // A snapshot is taken when as much was applied as the last one was large: the log
+            // never holds much more than half of everything.
+            let (records, limit) = (harness.logs[&id].len(), 20 + 40 * (incarnation as usize + 1));
+            assert!(records < limit, "{id} keeps {records} records in life {incarnation}");
+        }
+    }
+    for id in harness.ids.clone() {
+        assert!(harness.newest_snapshot(id).is_some(), "{id} never took a snapshot");
+    }
+    harness.restart_all(64);
+    assert_converges(&mut harness, 300);
+}
+
+/// Without its snapshots a member whose log was shortened must not begin: it would call what is
+/// left the whole.
+pub(super) fn recovery_fails_on_gap_before_log<A: Consensus>(mut harness: Harness<'_, A>) {
+    harness.restart_all(64);
+    commit_each(&mut harness, 0..60);
+    let first = harness.ids[0];
+    harness.run_until("a shorter log", |harness| {
+        harness.replica(first).consensus().status().floor.0 > 0
+    });
+    harness.run_steps(10);
+    harness.snapshots.remove(&first);
+    assert!(harness.restart(first, 64).is_err(), "it began although its past has a hole");
+}
+
+pub(super) fn oversized_command_is_rejected<A: Consensus>(mut harness: Harness<'_, A>) {
+    commit_each(&mut harness, 0..2);
+    let leader = find_leader(&harness);
+    let request_id = harness.submit(leader, Bytes::from(vec![7; TOO_LARGE]));
+    let reply = harness.wait_for_reply(request_id);
+    assert!(matches!(reply, Reply::Error(RequestError::TooLarge)), "{reply:?}");
+    commit_each(&mut harness, 2..4);
+}
+
+pub(super) fn lagging_replica_installs_snapshot<A: Consensus>(mut harness: Harness<'_, A>) {
+    harness.restart_all(64);
+    commit_each(&mut harness, 0..5);
+    assert_converges(&mut harness, 5);
+    let leader = find_leader(&harness);
+    let lagging = harness.ids.iter().copied().find(|id| *id != leader).expect("several members");
+    harness.isolated = Some(lagging);
+    commit_each(&mut harness, 5..5 + 20 * MAX_TRAILING_SLOTS);
+    harness.isolated = None;
+    assert_converges(&mut harness, 5 + 20 * MAX_TRAILING_SLOTS);
+    commit_each(&mut harness, 5 + 20 * MAX_TRAILING_SLOTS..10 + 20 * MAX_TRAILING_SLOTS);
+    assert_converges(&mut harness, 10 + 20 * MAX_TRAILING_SLOTS);
+}
+
+/// A life that ends between writing a snapshot and shortening the log leaves an agreement that
+/// knows of the older snapshot only. The replica must tell it of the newer one, or whoever needs
+/// it asks for ever for one that is gone.
+pub(super) fn catch_up_survives_crash_before_truncation<A: Consensus>(mut harness: Harness<'_, A>) {
+    let (lagging, others) = harness
+        .ids
+        .split_last()
+        .map(|(last, rest)| (*last, rest.to_vec()))
+        .expect("several members");
+    harness.isolated = Some(lagging);
+    harness.restart_all(64);
+    commit_each(&mut harness, 0..20 * MAX_TRAILING_SLOTS);
+    harness.is_snapshot_ack_lost = true;
+    let before: Vec<_> = others.iter().map(|id| (*id, harness.newest_snapshot(*id))).collect();
+    let mut count = 20 * MAX_TRAILING_SLOTS;
+    while before.iter().any(|(id, newest)| harness.newest_snapshot(*id) <= *newest) {
+        commit_each(&mut harness, count..count + 1);
+        count += 1;
+    }
+    harness.run_steps(100);
+    // No further snapshot mends it by chance.
+    harness.is_snapshot_ack_lost = false;
+    harness.restart_all(u64::MAX);
+    harness.isolated = None;
+    assert_converges(&mut harness, count);
+}

@@ -1,0 +1,207 @@
+//! The bench on which an agreement is tried: replicas of a tape, their disks in memory, and a
+//! clock that jumps to whatever is due next.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use protocol::{Action, CallId, Core, Lsn, NodeId, RawNode, Time};
+
+use super::CommandRecorder;
+use crate::{
+    Codec, Config, Consensus, Index, Replica, RequestError, Restored,
+    message::{Output, Reply, Request},
+};
+
+/// Bytes in a piece of a snapshot: few, so that a transfer takes several.
+const CHUNK_BYTES: usize = 100;
+
+type Records<A> = Vec<(Lsn, <A as Core>::Record)>;
+type Recover<'a, A> = &'a dyn Fn(NodeId, u64, Index, Records<A>) -> Result<A, String>;
+
+pub(super) struct Harness<'a, A: Consensus> {
+    recover: Recover<'a, A>,
+    pub(super) ids: Vec<NodeId>,
+    raw_nodes: BTreeMap<NodeId, RawNode<Replica<A, CommandRecorder>>>,
+    /// The durable records of each member.
+    pub(super) logs: BTreeMap<NodeId, Records<A>>,
+    pub(super) snapshots: BTreeMap<NodeId, BTreeMap<Index, Bytes>>,
+    now: Time,
+    last_request_id: u64,
+    /// The calls between members that are not answered yet, by ticket.
+    calls: BTreeMap<u64, (NodeId, CallId)>,
+    pub(super) replies: BTreeMap<u64, Reply<A::Reply>>,
+    /// Nothing becomes durable while this is set.
+    pub(super) is_disk_stalled: bool,
+    /// Snapshots are written, but not reported as durable.
+    pub(super) is_snapshot_ack_lost: bool,
+    /// Calls from and to this member fail.
+    pub(super) isolated: Option<NodeId>,
+}
+
+impl<'a, A: Consensus> Harness<'a, A> {
+    pub(super) fn new(ids: &[NodeId], recover: Recover<'a, A>) -> Self {
+        let mut harness = Self {
+            recover,
+            ids: ids.to_vec(),
+            raw_nodes: BTreeMap::new(),
+            logs: BTreeMap::new(),
+            snapshots: BTreeMap::new(),
+            now: Time::ZERO,
+            last_request_id: 0,
+            calls: BTreeMap::new(),
+            replies: BTreeMap::new(),
+            is_disk_stalled: false,
+            is_snapshot_ack_lost: false,
+            isolated: None,
+        };
+        harness.restart_all(u64::MAX);
+        harness
+    }
+
+    /// Crashes a member and recovers it from what is durable.
+    pub(super) fn restart(&mut self, me: NodeId, snapshot_bytes: u64) -> Result<(), String> {
+        let restored = match self.snapshots.entry(me).or_default().last_key_value() {
+            Some((_, snapshot)) => Restored::from_snapshot(snapshot).expect("a durable snapshot"),
+            None => Restored::initial(CommandRecorder::default()),
+        };
+        let records = self.logs.entry(me).or_default().clone();
+        let saved = records.last().map_or(Lsn(0), |(lsn, _)| *lsn);
+        let seed = u64::from(me.0) << 32 | self.last_request_id;
+        let consensus = (self.recover)(me, seed, restored.applied, records)?;
+        let replica = Replica::new(Config { me, snapshot_bytes }, consensus, restored);
+        let mut raw_node = RawNode::new(me, replica, saved);
+        raw_node.wake(self.now);
+        self.raw_nodes.insert(me, raw_node);
+        self.calls.retain(|_, (caller, _)| *caller != me);
+        Ok(())
+    }
+
+    pub(super) fn restart_all(&mut self, snapshot_bytes: u64) {
+        for id in self.ids.clone() {
+            self.restart(id, snapshot_bytes).expect("recovery from an intact disk");
+        }
+    }
+
+    fn raw_node(&mut self, id: NodeId) -> &mut RawNode<Replica<A, CommandRecorder>> {
+        self.raw_nodes.get_mut(&id).expect("a member")
+    }
+
+    pub(super) fn replica(&self, id: NodeId) -> &Replica<A, CommandRecorder> {
+        self.raw_nodes[&id].core()
+    }
+
+    pub(super) fn applied_commands(&self, id: NodeId) -> &[Bytes] {
+        &self.replica(id).machine().0
+    }
+
+    pub(super) fn newest_snapshot(&self, id: NodeId) -> Option<Index> {
+        self.snapshots[&id].keys().next_back().copied()
+    }
+
+    fn deliver(&mut self, from: Option<NodeId>, to: NodeId, request: Request<A::Request>) -> u64 {
+        self.last_request_id += 1;
+        let (request_id, now) = (self.last_request_id, self.now);
+        self.raw_node(to).on_request(now, request_id, from, request);
+        request_id
+    }
+
+    pub(super) fn submit(&mut self, id: NodeId, command: Bytes) -> u64 {
+        self.deliver(None, id, Request::command(command))
+    }
+
+    /// Runs until the request with this ticket is answered.
+    pub(super) fn wait_for_reply(&mut self, request_id: u64) -> Reply<A::Reply> {
+        self.run_until("an answer", |harness| harness.replies.contains_key(&request_id));
+        self.replies[&request_id].clone()
+    }
+
+    /// Asks these members in turn until one does it. Returns the length of the tape at that time.
+    pub(super) fn retry_until_done(
+        &mut self,
+        members: &[NodeId],
+        request: &Request<A::Request>,
+    ) -> u64 {
+        for id in members.iter().cycle().take(1000) {
+            let request_id = self.deliver(None, *id, request.clone());
+            match self.wait_for_reply(request_id) {
+                Reply::Done(done) => return u64::decode(&done.bytes).expect("a length"),
+                Reply::Error(RequestError::NotLeader(_) | RequestError::Busy) => self.run_steps(50),
+                other => panic!("unexpected without faults: {other:?}"),
+            }
+        }
+        panic!("no leader was elected")
+    }
+
+    pub(super) fn run_steps(&mut self, steps: u32) {
+        (0..steps).for_each(|_| self.step());
+    }
+
+    pub(super) fn run_until(&mut self, description: &str, condition: impl Fn(&Self) -> bool) {
+        for _ in 0..100_000 {
+            if condition(self) {
+                return;
+            }
+            self.step();
+        }
+        panic!("it never happened: {description}")
+    }
+
+    /// Syncs the logs and delivers all messages. Without any, the clock jumps to the next deadline.
+    fn step(&mut self) {
+        self.now = self.now.plus(Duration::from_micros(50));
+        let mut actions = Vec::new();
+        for (id, raw_node) in &mut self.raw_nodes {
+            if raw_node.deadline().is_some_and(|at| at <= self.now) {
+                raw_node.wake(self.now);
+            }
+            while !self.is_disk_stalled && raw_node.durable_lsn() < raw_node.saved_lsn() {
+                let lsns = (raw_node.durable_lsn().0 + 1..).map(Lsn);
+                self.logs.entry(*id).or_default().extend(lsns.zip(raw_node.drain_records()));
+                raw_node.on_durable(self.now, raw_node.saved_lsn());
+            }
+            actions.extend(std::iter::from_fn(|| Some((*id, raw_node.next_action()?))));
+        }
+        if actions.is_empty() {
+            let due = self.raw_nodes.values().filter_map(RawNode::deadline).min();
+            self.now = due.map_or(self.now, |due| due.max(self.now));
+        }
+        actions.into_iter().for_each(|(id, action)| self.perform(id, action));
+    }
+
+    fn perform(&mut self, id: NodeId, action: Action<Replica<A, CommandRecorder>>) {
+        let (now, snapshots) = (self.now, self.snapshots.entry(id).or_default());
+        match action {
+            Action::Send { to, call, .. } if [Some(id), Some(to)].contains(&self.isolated) => {
+                self.raw_node(id).on_call_failed(now, to, call);
+            }
+            Action::Send { to, call, request } => {
+                let request_id = self.deliver(Some(id), to, request);
+                self.calls.insert(request_id, (id, call));
+            }
+            Action::Reply { request_id, reply } => match self.calls.remove(&request_id) {
+                Some((caller, call)) => self.raw_node(caller).on_reply(now, id, call, reply),
+                None => drop(self.replies.insert(request_id, reply)),
+            },
+            Action::TruncateLog(first_needed) => {
+                self.logs.entry(id).or_default().retain(|(lsn, _)| *lsn >= first_needed)
+            }
+            Action::Output(Output::SaveSnapshot { upto, snapshot }) => {
+                snapshots.insert(upto, Bytes::from(snapshot.into_bytes()));
+                if snapshots.len() > 2 {
+                    snapshots.pop_first();
+                }
+                if !self.is_snapshot_ack_lost {
+                    self.deliver(None, id, Request::SnapshotSaved { upto, is_durable: true });
+                }
+            }
+            Action::Output(Output::LoadChunk { load_id, request }) => {
+                let chunk = snapshots.get(&request.upto).map(|snapshot| {
+                    let rest = snapshot.iter().skip(request.offset as usize);
+                    (snapshot.len() as u64, rest.take(CHUNK_BYTES).copied().collect())
+                });
+                self.deliver(None, id, Request::ChunkLoaded { load_id, chunk });
+            }
+            Action::Output(_) => {}
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! State machines that break a promise.
+
+use std::{
+    cell::Cell,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
+
+use bytes::Bytes;
+use paxosrsm::{
+    StateMachine, conformance,
+    state_machine::{LazySnapshot, Reader, put_bytes},
+};
+
+const SNAPSHOT_OMITS_COUNT: u8 = 0;
+const SNAPSHOT_OMITS_LAST_WORD: u8 = 1;
+const SNAPSHOT_ORDER_VARIES: u8 = 2;
+const USES_GLOBAL_STATE: u8 = 3;
+const SNAPSHOT_SHARES_STATE: u8 = 4;
+const QUERY_MUTATES_STATE: u8 = 5;
+const ACCEPTS_TRUNCATED_SNAPSHOT: u8 = 6;
+pub(crate) const NO_FLAW: u8 = u8::MAX;
+
+/// Remembers words, and answers how many it was told. One of these flaws, or none.
+#[derive(Default)]
+pub(crate) struct WordList<const FLAW: u8> {
+    words: Arc<Mutex<Vec<Bytes>>>,
+    /// How many; some images forget it.
+    count: u64,
+    /// The last word, for queries; some images forget it.
+    last: Bytes,
+    query_count: Cell<u64>,
+}
+
+/// What no machine may rest on: something outside of it.
+static GLOBAL_COUNTER: AtomicU64 = AtomicU64::new(0);
+
+impl<const FLAW: u8> StateMachine for WordList<FLAW> {
+    type Command = Bytes;
+    type Response = u64;
+    type Query = Bytes;
+    type QueryResult = Bytes;
+    type Scheduler = ();
+
+    fn apply(&mut self, word: Bytes) -> u64 {
+        self.count += 1;
+        self.last = word.clone();
+        self.words.lock().expect("nobody panics").push(word);
+        match FLAW {
+            USES_GLOBAL_STATE => GLOBAL_COUNTER.fetch_add(1, Relaxed),
+            QUERY_MUTATES_STATE => self.count + self.query_count.get(),
+            _ => self.count,
+        }
+    }
+
+    fn query(&self, _: Bytes) -> Bytes {
+        self.query_count.set(self.query_count.get() + 1);
+        self.last.clone()
+    }
+
+    fn snapshot(&self) -> LazySnapshot {
+        let count = if FLAW == SNAPSHOT_OMITS_COUNT { 0 } else { self.count };
+        let last = if FLAW == SNAPSHOT_OMITS_LAST_WORD { Bytes::new() } else { self.last.clone() };
+        let shared = Arc::clone(&self.words);
+        let words = shared.lock().expect("nobody panics").clone();
+        LazySnapshot::new(move || {
+            let mut words = match FLAW {
+                SNAPSHOT_SHARES_STATE => shared.lock().expect("nobody panics").clone(),
+                _ => words,
+            };
+            if FLAW == SNAPSHOT_ORDER_VARIES {
+                let rotation = GLOBAL_COUNTER.fetch_add(1, Relaxed) as usize % words.len().max(1);
+                words.rotate_left(rotation);
+            }
+            let mut snapshot = count.to_le_bytes().to_vec();
+            put_bytes(&mut snapshot, &last);
+            snapshot.extend_from_slice(&(words.len() as u64).to_le_bytes());
+            words.iter().for_each(|word| put_bytes(&mut snapshot, word));
+            if FLAW == ACCEPTS_TRUNCATED_SNAPSHOT {
+                snapshot.extend_from_slice(b"a seal that nobody looks at");
+            }
+            snapshot
+        })
+    }
+
+    fn restore(snapshot: &Bytes) -> Option<Self> {
+        let mut reader = Reader::new(snapshot);
+        let (count, last) = (reader.u64()?, reader.bytes()?);
+        let words = (0..reader.u64()?).map(|_| reader.bytes()).collect::<Option<Vec<_>>>()?;
+        let machine =
+            Self { words: Arc::new(Mutex::new(words)), count, last, query_count: Cell::new(0) };
+        if FLAW == ACCEPTS_TRUNCATED_SNAPSHOT { Some(machine) } else { reader.finish(machine) }
+    }
+}
+
+fn run_suite<const FLAW: u8>() {
+    let words = ["", "a", "b", "a", "a longer one", "c", "d", "e", "f", "g", "h", "i", "j", "k"];
+    let commands = words.map(Bytes::from);
+    conformance::state_machine(WordList::<FLAW>::default, &commands, &[Bytes::new()]);
+}
+
+#[test]
+fn suite_detects_each_state_machine_flaw() {
+    let flaws: [(&str, fn(), &str); 7] = [
+        ("loses a count", run_suite::<SNAPSHOT_OMITS_COUNT>, "restored after"),
+        ("loses the last word", run_suite::<SNAPSHOT_OMITS_LAST_WORD>, "it shows another state"),
+        ("no order", run_suite::<SNAPSHOT_ORDER_VARIES>, "equal machines have different images"),
+        ("beside itself", run_suite::<USES_GLOBAL_STATE>, "answer one command differently"),
+        ("writes later", run_suite::<SNAPSHOT_SHARES_STATE>, "an image changed after its moment"),
+        ("counts queries", run_suite::<QUERY_MUTATES_STATE>, "a query left a trace"),
+        ("half an image", run_suite::<ACCEPTS_TRUNCATED_SNAPSHOT>, "it reads as the whole"),
+    ];
+    for (flaw, suite, expected) in flaws {
+        let message = sim::runner::panic_message(flaw, suite);
+        assert!(message.contains(expected), "{flaw}: {message}");
+    }
+}
+
+/// The flaws are in the flaws: without one the same machine passes.
+#[test]
+fn suite_passes_without_flaw() {
+    run_suite::<NO_FLAW>();
+}

@@ -1,0 +1,79 @@
+//! One call for each implementation of a seam.
+
+use bytes::Bytes;
+use paxos::Config;
+use paxosrsm::{
+    ClientId, Index, SeqNum, Sessions, SingleNode,
+    conformance::{self, CommandRecorder, MAX_TRAILING_SLOTS},
+    consensus::{ConsensusEngine, SingleNodeEngine},
+    sessions::Command,
+};
+use protocol::{Lsn, NodeId};
+
+pub(crate) fn members(count: u16) -> Vec<NodeId> {
+    (1..=count).map(NodeId).collect()
+}
+
+pub(crate) fn paxos_factory(
+    members: &[NodeId],
+    max_batch_commands: usize,
+) -> impl Fn(NodeId, u64, Index, Vec<(Lsn, paxos::Record)>) -> Result<paxos::Paxos, String> {
+    move |me, seed, applied, records| {
+        let config = Config {
+            trailing_slots: MAX_TRAILING_SLOTS,
+            max_batch_commands,
+            ..Config::new(me, members.to_vec())
+        };
+        config.recover(seed, applied, records)
+    }
+}
+
+#[test]
+fn single_node_passes_consensus_suite() {
+    conformance::consensus(
+        &members(1),
+        |me, seed, applied, records| -> Result<SingleNode, String> {
+            SingleNodeEngine(me).recover(seed, applied, records)
+        },
+    );
+}
+
+#[test]
+fn one_paxos_replica_passes_consensus_suite() {
+    conformance::consensus(&members(1), paxos_factory(&members(1), 1024));
+}
+
+#[test]
+fn three_paxos_replicas_pass_consensus_suite() {
+    conformance::consensus(&members(3), paxos_factory(&members(3), 1024));
+}
+
+#[test]
+fn command_recorder_passes_state_machine_suite() {
+    let words = ["", "a", "b", "a", "a longer one"];
+    let commands = words.map(Bytes::from);
+    conformance::state_machine(CommandRecorder::default, &commands, &[Bytes::new()]);
+}
+
+#[test]
+fn sessions_pass_state_machine_suite() {
+    let execute = |client, request, command: &'static str| Command::Execute {
+        client: ClientId(client),
+        seq: SeqNum(request),
+        command: Bytes::from_static(command.as_bytes()),
+    };
+    let commands = [
+        execute(1, 1, "too early"),
+        Command::Register,
+        execute(1, 1, "a"),
+        Command::Register,
+        execute(2, 1, "b"),
+        execute(2, 1, "b"),
+        Command::Register,
+        execute(1, 2, "expired by the third"),
+        execute(3, 9, "c"),
+        execute(3, 8, "stale"),
+    ];
+    let initial = || Sessions::with_limit(CommandRecorder::default(), 2);
+    conformance::state_machine(initial, &commands, &[Bytes::new()]);
+}

@@ -1,0 +1,43 @@
+//! Queries with large answers, many of them confirmed at once.
+
+use bytes::Bytes;
+use paxos::{Paxos, Slot};
+use protocol::{Lsn, NodeId, RawNode, Time};
+
+use paxosrsm::{
+    core::{Config, Replica, Restored},
+    message::{Reply, Request},
+    state_machine::StateMachine,
+};
+
+use super::broken::state_machines::{NO_FLAW, WordList};
+
+const ME: NodeId = NodeId(1);
+const MIB: usize = 1 << 20;
+
+/// One check frees them all; a step that answered them all would keep a leader silent for too long.
+#[test]
+fn large_query_results_are_spread_over_steps() {
+    const QUERIES: u64 = 16;
+    let paxos = paxos::Config::new(ME, vec![ME]);
+    let paxos = Paxos::recover(paxos, 1, Slot(0), []).expect("sound knobs");
+    // Every query returns the last word.
+    let mut words = WordList::<NO_FLAW>::default();
+    words.apply(Bytes::from(vec![b'.'; MIB]));
+    let replica = Replica::new(Config::new(ME), paxos, Restored::initial(words));
+    let mut node = sim::Driver::new(RawNode::new(ME, replica, Lsn(0)));
+    node.run_until(Time::ZERO.plus(std::time::Duration::from_secs(5)));
+    for _ in 0..QUERIES {
+        node.submit(None, Request::query(Bytes::new()));
+    }
+    let mut answered = Vec::new();
+    for _ in 0..QUERIES {
+        node.run_until(node.now.max(node.raw_node.deadline().expect("a leader has a timer")));
+        assert!(node.replies.len() <= 4, "{} MiB were answered in one step", node.replies.len());
+        for (request_id, reply) in node.replies.drain(..) {
+            assert!(matches!(reply, Reply::Done(done) if done.bytes.len() == MIB));
+            answered.push(request_id);
+        }
+    }
+    assert_eq!(answered, (1..=QUERIES).collect::<Vec<_>>(), "each once, in order");
+}

@@ -1,0 +1,119 @@
+//! Which requests a node accepts from the network, and which of its calls share a connection.
+
+use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use net::{
+    Addr, ConnectionLimits, Hello, MemoryNetwork, Network, PeerTransport, Peers, PeersConfig,
+    RpcService, Server,
+};
+use paxos::{Ballot, Fetch, Heartbeat, Watermark};
+use paxosrsm::{
+    Config, Index, RequestError,
+    client_service::{self, RequestValidator, ServiceReply},
+    conformance::CommandRecorder,
+    consensus::{MultiPaxos, NetworkConfig},
+    message::{Reply, Request},
+    server::{self, GroupRequest, ReplicaNode},
+    single_node,
+    storage::Storage,
+};
+use protocol::{Gid, NodeId, codec};
+use tokio::{sync::mpsc, time::timeout};
+
+const CLUSTER: u64 = 7;
+const ME: NodeId = NodeId(1);
+const LEADER: NodeId = NodeId(2);
+
+struct AcceptAll;
+
+impl RequestValidator for AcceptAll {
+    const SERVICE: &'static str = "tape";
+
+    fn validate_command(_: Option<NodeId>, _: &Bytes) -> Result<(), RequestError> {
+        Ok(())
+    }
+
+    fn validate_query(_: Option<NodeId>, _: &Bytes) -> Result<(), RequestError> {
+        Ok(())
+    }
+}
+
+/// Starts one replica of three.
+async fn open(network: Arc<dyn Network>, leader: Addr) -> ReplicaNode<MultiPaxos> {
+    let engine = MultiPaxos::new(ME, vec![ME, LEADER, NodeId(3)]);
+    let addrs = BTreeMap::from([(LEADER, leader)]);
+    let network_config = NetworkConfig { network, cluster: CLUSTER, me: ME, addrs, seed: 1 };
+    let (config, storage) = (Config::new(ME), Storage::in_memory(1));
+    let opened = server::open(
+        engine,
+        config,
+        storage,
+        network_config,
+        CommandRecorder::default(),
+        |server, handles| client_service::mount::<MultiPaxos, AcceptAll>(server, handles, None),
+    );
+    opened.await.expect("it opens")
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_service_refuses_consensus_requests() {
+    let network = Arc::new(MemoryNetwork::new());
+    let node = open(network.clone(), Addr::any()).await;
+    let hello = Hello { cluster: CLUSTER, node: Some(LEADER), service: AcceptAll::SERVICE.into() };
+    let addrs = [(ME, node.addr.clone())].into();
+    let call_timeout = |_: &GroupRequest<MultiPaxos>| Duration::from_secs(30);
+    let config =
+        PeersConfig { hello, addrs, limits: ConnectionLimits::CLIENT, call_timeout, seed: 1 };
+    let client: Peers<_, ServiceReply> = Peers::new(network, config);
+    let fetch = Request::Consensus(Fetch { from: Index(0) }.into());
+    let reply = client.call(ME, (Gid::NONE, fetch)).await.expect("a reply");
+    assert_eq!(reply, Reply::Error(RequestError::Malformed));
+}
+
+/// A forged `Durable` would acknowledge commands that are not on disk.
+#[test]
+fn single_node_requests_cannot_be_decoded() {
+    for variant in 0..2 {
+        assert!(codec::decode::<single_node::SingleNodeRequest>(&[variant, 9], 100).is_err());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_forwarded_requests_do_not_delay_consensus() {
+    let network = Arc::new(MemoryNetwork::new());
+    let listener = network.listen(&Addr::any()).await.expect("an address");
+    let (request_tx, mut request_rx) = mpsc::unbounded_channel();
+    let never_replies = RpcService::from_fn(
+        ConnectionLimits::PEER,
+        move |_, (_, request): GroupRequest<MultiPaxos>| {
+            let _ = request_tx.send(request);
+            pending::<Result<(), _>>()
+        },
+    );
+    let leader = Server::new(CLUSTER, LEADER)
+        .mount_classified(server::SERVICE, never_replies)
+        .start(listener);
+    let node = open(network, leader.addr.clone()).await;
+    let send_heartbeat = async |end| {
+        let watermark = Watermark { end, ..Watermark::default() };
+        let ballot = Ballot { round: 1, node: LEADER };
+        let heartbeat = Heartbeat { ballot, watermark, read_seq: 0, done: Vec::new() };
+        node.handle
+            .request(Some(LEADER), Request::Consensus(heartbeat.into()))
+            .await
+            .expect("it runs");
+    };
+    let fetched = async {
+        send_heartbeat(Index(0)).await;
+        for _ in 0..ConnectionLimits::PEER.max_in_flight {
+            node.handle.send(Request::query(Bytes::new())).await;
+            while !matches!(request_rx.recv().await, Some(Request::Client(_))) {}
+        }
+        send_heartbeat(Index(1)).await;
+        while !matches!(request_rx.recv().await, Some(Request::Consensus(paxos::Request::Fetch(_))))
+        {
+        }
+    };
+    timeout(Duration::from_millis(500), fetched).await.expect("the missing slot is fetched");
+}

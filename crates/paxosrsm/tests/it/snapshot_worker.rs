@@ -1,0 +1,74 @@
+//! Snapshots that are written on a task of the runtime, not on a thread.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use net::{Addr, MemoryNetwork};
+use paxosrsm::{
+    conformance::CommandRecorder,
+    consensus::{NetworkConfig, SingleNodeEngine},
+    core::Config,
+    message::{ReplicaStatus, Reply, Request},
+    storage::{SnapshotExecutor, Storage},
+};
+use protocol::NodeId;
+use tokio::time::Instant;
+
+/// How long the disk of this test takes for a snapshot.
+const SYNC_LATENCY: Duration = Duration::from_secs(40);
+
+#[tokio::test(start_paused = true)]
+async fn snapshot_is_reported_only_when_durable() {
+    let syncs = Arc::new(AtomicU64::new(0));
+    let executor = {
+        let syncs = Arc::clone(&syncs);
+        SnapshotExecutor::Task(Arc::new(move || {
+            syncs.fetch_add(1, Relaxed);
+            Box::pin(tokio::time::sleep(SYNC_LATENCY))
+        }))
+    };
+    let me = NodeId(1);
+    let storage = Storage { snapshot_executor: executor, ..Storage::in_memory(1) };
+    let network_config = NetworkConfig {
+        network: Arc::new(MemoryNetwork::new()),
+        cluster: 7,
+        me,
+        addrs: BTreeMap::from([(me, Addr::any())]),
+        seed: 1,
+    };
+    let config = Config { me, snapshot_bytes: 100 };
+    let node = paxosrsm::server::open(
+        SingleNodeEngine(me),
+        config,
+        storage,
+        network_config,
+        CommandRecorder::default(),
+        |server, _| server,
+    )
+    .await
+    .expect("a group of one in memory");
+    let start = Instant::now();
+    let status = async || -> ReplicaStatus {
+        match node.handle.request(None, Request::Status).await {
+            Ok(Reply::Status(status)) => status.replica,
+            other => panic!("{other:?}"),
+        }
+    };
+    while syncs.load(Relaxed) == 0 {
+        let command = Bytes::from_static(b"a word for the tape");
+        node.handle.request(None, Request::command(command)).await.expect("it lives");
+    }
+    assert_eq!(status().await.snapshot.0, 0, "nobody may hear of it before it is durable");
+    while status().await.snapshot.0 == 0 {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    assert!(start.elapsed() >= SYNC_LATENCY, "it counted after {:?}", start.elapsed());
+    node.shutdown().await.expect("its log is sound");
+}

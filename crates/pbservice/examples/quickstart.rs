@@ -1,0 +1,74 @@
+//! A view service and three servers in one process, on the memory network: the primary is lost,
+//! the value is not.
+//!
+//! ```text
+//! cargo run -p pbservice --example quickstart
+//! ```
+
+use std::{collections::BTreeMap, error::Error, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use net::{Addr, MemoryNetwork, Network};
+use pbservice::{Client, Config, Connections, Node, NodeOptions, Storage};
+use protocol::NodeId;
+use viewservice::{SERVICE_NODE, server};
+
+/// The number that every node of this installation shares.
+const CLUSTER: u64 = 1;
+
+/// A server with nothing but its memory.
+async fn start_server(
+    network: Arc<dyn Network>,
+    view_addr: Addr,
+    me: NodeId,
+) -> Result<Node, Box<dyn Error>> {
+    let storage = Storage::in_memory(u64::from(me.0));
+    let options = NodeOptions { network, cluster: CLUSTER, addr: Addr::any(), view_addr, storage };
+    // No address of its own to tell the others: that on which it listens will do.
+    Ok(pbservice::server::open(Config::new(me, ""), options).await?)
+}
+
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
+    let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
+    let view_service = server::open(server::NodeOptions {
+        network: Arc::clone(&network),
+        cluster: CLUSTER,
+        me: SERVICE_NODE,
+        addr: Addr::any(),
+        storage: Storage::in_memory(0),
+    })
+    .await?;
+    let mut servers = BTreeMap::new();
+    for me in (1..=3).map(NodeId) {
+        servers
+            .insert(me, start_server(Arc::clone(&network), view_service.addr.clone(), me).await?);
+    }
+    let connections = Connections::new(network, CLUSTER, view_service.addr.clone(), 1);
+    let mut client = Client::new(connections.clone(), 1);
+
+    let key = Bytes::from("greeting");
+    client.put(key.clone(), Bytes::from("good")).await?;
+    println!("put, in {}", client.view());
+    // Until the backup has everything, its primary must not be lost: then nobody else has it.
+    let view = loop {
+        let status = connections.view_status().await?;
+        if status.is_acknowledged && status.view.backup.is_some() {
+            break status.view;
+        }
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    };
+    println!("{view}: the backup has everything");
+    client.append(key.clone(), Bytes::from(" morning")).await?;
+
+    let primary = view.primary.ok_or("somebody is primary")?.member;
+    println!("{primary} is gone");
+    drop(servers.remove(&primary.node));
+    println!("get: {:?}, in {}", client.get(key.clone()).await?, client.view());
+    client.append(key.clone(), Bytes::from(" to you")).await?;
+    println!("get: {:?}", client.get(key).await?);
+    for (_, server) in servers {
+        server.shutdown().await?;
+    }
+    Ok(view_service.shutdown().await?)
+}

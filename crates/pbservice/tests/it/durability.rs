@@ -1,0 +1,242 @@
+//! Servers with disks: what was acknowledged outlives the loss of power, of one or of all.
+
+use std::{path::Path, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use net::{MemoryNetwork, Network, TcpNetwork};
+use pbservice::{Record, ServerRole, Storage};
+use protocol::{NodeId, Rng};
+use tempfile::TempDir;
+use tokio::{task::JoinSet, time::Instant};
+use viewservice::{SERVICE_NODE, View};
+use wal::{ClusterId, Config as LogConfig, Disk, RealDisk, SimDisk};
+
+use super::{
+    recorder::{Recorder, RecordingClient},
+    test_cluster::{CLUSTER, TestCluster, b, wait_until},
+};
+
+/// Who comes back after the power was gone, one after the other.
+type RestartOrder = &'static [u16];
+
+/// The primary and the backup in both orders, and each by itself.
+const RESTART_ORDERS: [RestartOrder; 4] = [&[1, 2], &[2, 1], &[1], &[2]];
+
+fn init(disk: &dyn Disk, node: NodeId) {
+    wal::init(disk, ClusterId(u128::from(CLUSTER)), node, &LogConfig::small())
+        .expect("an empty disk");
+}
+
+fn view_storage(disk: Arc<dyn Disk>) -> Storage {
+    Storage::open_on(disk, CLUSTER, SERVICE_NODE, LogConfig::small()).expect("a sound disk")
+}
+
+fn server_storage(disk: Arc<dyn Disk>, id: u16) -> Storage {
+    Storage::open_on(disk, CLUSTER, NodeId(id), LogConfig::small()).expect("a sound disk")
+}
+
+/// A view service and servers 1 and 2, each on a simulated disk, on one network.
+struct DurablePair {
+    disks: [SimDisk; 3],
+    cluster: TestCluster,
+}
+
+impl DurablePair {
+    async fn new(network: Arc<dyn Network>) -> Self {
+        let disks = [SimDisk::new(), SimDisk::new(), SimDisk::new()];
+        for (node, disk) in (0..).map(NodeId).zip(&disks) {
+            init(disk, node);
+        }
+        let cluster =
+            TestCluster::with_storage(network, view_storage(Arc::new(disks[0].clone()))).await;
+        let mut pair = Self { disks, cluster };
+        // Small enough for the state to be written down again, and the rest to be forgotten, all
+        // the time.
+        pair.cluster.checkpoint_bytes = 4 << 10;
+        pair.start(1).await;
+        pair.cluster.wait_for_view("somebody is primary", |view| view.number.0 == 1).await;
+        pair.start(2).await;
+        pair
+    }
+
+    async fn start(&mut self, id: u16) {
+        let disk = Arc::new(self.disks[usize::from(id)].clone());
+        self.cluster.start_on(id, server_storage(disk, id)).await;
+    }
+
+    /// The power goes everywhere at once, and comes back at the view service first. What was
+    /// written and not synced is there or not.
+    async fn power_cut(&mut self, rng: &mut Rng) {
+        // Nobody else runs between these lines: whatever was answered was answered before.
+        self.disks = std::array::from_fn(|index| self.disks[index].crash_image(rng.next_u64()));
+        self.cluster.running.clear();
+        self.cluster.service = None;
+        let network = self.cluster.network("anybody");
+        let view = self.cluster.view_addr.clone();
+        wait_until("the view service is gone", async || network.connect(&view).await.is_err())
+            .await;
+        self.cluster.start_service(view_storage(Arc::new(self.disks[0].clone()))).await;
+    }
+}
+
+/// Appends until the time is up, and puts so much besides that its servers write their state down
+/// again and again.
+async fn run_workload(mut client: RecordingClient, client_id: u64, end: Instant) {
+    let filler = Bytes::from(vec![b'f'; 200]);
+    for step in 0_u64.. {
+        if Instant::now() >= end {
+            return;
+        }
+        let value = b(&format!("{client_id}.{step};"));
+        client.append(&b("log"), &value).await.expect("append");
+        client.put(&b(&format!("k{client_id}.{}", step % 8)), &filler).await.expect("put");
+        if step.is_multiple_of(16) {
+            client.get(&b("log")).await.expect("get");
+        }
+    }
+}
+
+/// A pair at work loses power; its clients wait, and go on when it is back.
+async fn run_with_power_cut(seed: u64) -> u64 {
+    let mut rng = Rng::new(seed);
+    let mut pair = DurablePair::new(Arc::new(MemoryNetwork::new())).await;
+    let recorder = Recorder::new();
+    let mut clients = JoinSet::new();
+    let end = Instant::now() + Duration::from_secs(3);
+    for client_id in 1..=3 {
+        clients.spawn(run_workload(recorder.wrap(pair.cluster.client(client_id)), client_id, end));
+    }
+    if rng.chance(700) {
+        // Otherwise the power may go in the middle of the transfer.
+        pair.cluster.wait_for_members(1, Some(2)).await;
+    }
+    tokio::time::sleep(rng.between(Duration::ZERO, Duration::from_millis(300))).await;
+    let status = pair.cluster.view_status().await;
+    let order = RESTART_ORDERS[seed as usize % RESTART_ORDERS.len()];
+    let before = recorder.stats().0;
+    pair.power_cut(&mut rng).await;
+    // Of a view that was not acknowledged only the primary is known to have everything.
+    let needs_primary = order == [2] && !(status.is_acknowledged && status.view.backup.is_some());
+    for id in if needs_primary { RESTART_ORDERS[1] } else { order } {
+        pair.start(*id).await;
+        tokio::time::sleep(rng.between(Duration::ZERO, Duration::from_millis(800))).await;
+    }
+    clients.join_all().await;
+    let after = recorder.stats().0;
+    assert!(after > before, "order {order:?}: it never came back: {before} answers, {after} after");
+    let mut last = recorder.wrap(pair.cluster.client(9));
+    last.get(&b("log")).await.expect("get");
+    recorder.assert_linearizable();
+    pair.cluster.shutdown().await;
+    before
+}
+
+#[test]
+fn simultaneous_power_loss_keeps_acknowledged_writes() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.expect("a runtime");
+    sim::seeds(1, |seed| {
+        // Sixteen runs at once, because each mostly waits.
+        let runs = runtime.block_on(join_all((16 * seed..16 * (seed + 1)).map(run_with_power_cut)));
+        let acknowledged: u64 = runs.into_iter().sum();
+        assert!(acknowledged > 100, "there was something to lose: {acknowledged}");
+    });
+}
+
+fn directory(root: &Path, id: u16) -> Arc<dyn Disk> {
+    Arc::new(RealDisk::open(&root.join(id.to_string())).expect("its own directory"))
+}
+
+/// The same in directories, over real sockets: both are ended hard and opened again, in both
+/// orders.
+#[tokio::test]
+async fn pair_recovers_from_directories_in_either_order() {
+    for order in &RESTART_ORDERS[..2] {
+        let root = TempDir::new().expect("a directory");
+        for id in 0..3 {
+            let path = root.path().join(id.to_string());
+            wal::init_dir(&path, ClusterId(u128::from(CLUSTER)), NodeId(id), &LogConfig::small())
+                .expect("a new directory");
+        }
+        let storage = view_storage(directory(root.path(), 0));
+        let mut cluster = TestCluster::with_storage(Arc::new(TcpNetwork), storage).await;
+        for id in [1, 2] {
+            cluster.start_on(id, server_storage(directory(root.path(), id), id)).await;
+            cluster
+                .wait_for_view("it is a member", |view| view.member_of(NodeId(id)).is_some())
+                .await;
+        }
+        let mut client = cluster.client(1);
+        let mut expected = String::new();
+        for round in 0..3 {
+            let view = cluster.wait_for_view("a pair", |view| view.backup.is_some()).await;
+            for step in 0..20 {
+                let value = format!("{round}.{step};");
+                client.append(b("log"), b(&value)).await.expect("append");
+                expected += &value;
+            }
+            let (one, two) = (cluster.status(1).await, cluster.status(2).await);
+            assert!(one.is_complete && two.is_complete, "both have everything in {view}");
+            cluster.kill(1);
+            cluster.kill(2);
+            for id in *order {
+                let path = root.path().join(id.to_string());
+                let is_unlocked = async || RealDisk::open(&path).is_ok();
+                wait_until("the directory is free", is_unlocked).await;
+                cluster.start_on(*id, server_storage(directory(root.path(), *id), *id)).await;
+            }
+            assert_eq!(client.get(b("log")).await, Ok(Some(b(&expected))), "{order:?}");
+        }
+        cluster.shutdown().await;
+    }
+}
+
+/// A backup whose disk is new again is nobody's heir: it gets everything once more, and what it
+/// does not have yet is not served without the primary.
+#[tokio::test]
+async fn backup_with_replaced_disk_receives_full_state() {
+    let mut pair = DurablePair::new(Arc::new(MemoryNetwork::new())).await;
+    pair.cluster.wait_for_members(1, Some(2)).await;
+    let mut client = pair.cluster.client(1);
+    client.put(b("k"), b("v")).await.expect("put");
+    pair.cluster.kill(2);
+    pair.disks[2] = SimDisk::new();
+    init(&pair.disks[2], NodeId(2));
+    pair.start(2).await;
+    // Its earlier life is over, and it is the only one who can take that life's place.
+    let has_rejoined = |view: &View| view.number.0 > 2 && view.member_of(NodeId(2)).is_some();
+    let view = pair.cluster.wait_for_view("the new life has everything", has_rejoined).await;
+    assert_eq!(view.primary.expect("a pair").member.node, NodeId(1));
+    pair.cluster.kill(1);
+    pair.cluster.wait_for_members(2, None).await;
+    assert_eq!(client.get(b("k")).await, Ok(Some(b("v"))));
+    assert_eq!(pair.cluster.status(2).await.role, ServerRole::Alone);
+    pair.cluster.shutdown().await;
+}
+
+/// What a server has written into its log so far.
+fn records(disk: &SimDisk, id: u16) -> Vec<Record> {
+    let storage = server_storage(Arc::new(disk.crash_image(0)), id);
+    let read = |bytes: &Vec<u8>| protocol::record::decode(bytes).expect("its own record");
+    storage.recovered.1.iter().map(read).collect()
+}
+
+/// A disk on which nothing ever began hears once that its state is whole and empty, though its
+/// server has two reasons to say so: it is born, and it is the first primary.
+#[tokio::test]
+async fn first_primary_logs_initialization_once() {
+    let mut pair = DurablePair::new(Arc::new(MemoryNetwork::new())).await;
+    pair.cluster.wait_for_members(1, Some(2)).await;
+    let count_inits = |records: &[Record]| records.iter().filter(|it| is_init(it)).count();
+    let first = records(&pair.disks[1], 1);
+    assert_eq!((count_inits(&first), is_init(&first[0])), (1, true), "{first:?}");
+    // The backup is given a state, and forgets that it had an empty one.
+    let second = records(&pair.disks[2], 2);
+    assert!(!second.iter().any(is_init), "{second:?}");
+    pair.cluster.shutdown().await;
+}
+
+fn is_init(record: &Record) -> bool {
+    matches!(record, Record::Initialized(_))
+}

@@ -1,0 +1,285 @@
+//! What comes from outside and is no honest request: it is refused with a reason, and nobody but
+//! its sender notices.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use net::{
+    CallError, Connection, ConnectionLimits, ConnectionRefusal, Hello, MemoryNetwork, Network,
+    PeerTransport, Peers, PeersConfig, handshake,
+    limits::{MAX_CLIENT_FRAME, MAX_PEER_FRAME},
+};
+use pbservice::{
+    Command, ForwardError, Item, MAX_KEY, MAX_VALUE, Position, Reply, Request, RequestError,
+    SeqNum, ServerRole, SessionId,
+    config::MAX_BATCH_ITEMS,
+    message::{Forward, ForwardReply, Submit},
+    server::{PEER_SERVICE, SERVICE},
+};
+use protocol::NodeId;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use viewservice::{Incarnation, Member, ViewNum};
+
+use super::test_cluster::{CLUSTER, TestCluster, b, wait_until};
+
+/// A pair, and a client that must go on undisturbed.
+struct Fixture {
+    network: Arc<MemoryNetwork>,
+    cluster: TestCluster,
+    client: pbservice::Client,
+    appends: usize,
+}
+
+impl Fixture {
+    async fn new() -> Self {
+        let network = Arc::new(MemoryNetwork::new());
+        let cluster = TestCluster::pair(network.clone()).await;
+        let mut client = cluster.client(1);
+        client.put(b("k"), b("")).await.expect("put");
+        Self { network, cluster, client, appends: 0 }
+    }
+
+    /// Nothing that happened so far did any harm.
+    async fn assert_healthy(&mut self) {
+        self.client.append(b("k"), b("x")).await.expect("append");
+        self.appends += 1;
+        let all = b(&"x".repeat(self.appends));
+        assert_eq!(self.client.get(b("k")).await, Ok(Some(all)));
+        for (id, role) in [(1, ServerRole::Paired), (2, ServerRole::Backup)] {
+            assert_eq!(self.cluster.status(id).await.role, role);
+            let counters = self.cluster.running[&id].counters.snapshot();
+            assert_eq!((counters["panics"], counters["decoder_panics"]), (0, 0));
+        }
+    }
+
+    fn hello(&self, node: Option<u16>, service: &str) -> Hello {
+        Hello { cluster: CLUSTER, node: node.map(NodeId), service: service.to_owned() }
+    }
+
+    async fn handshake(&self, id: u16, node: Option<u16>, service: &str) -> Connection {
+        let addr = &self.cluster.running[&id].addr;
+        let mut stream = self.network.connect(addr).await.expect("it listens");
+        handshake::client_handshake(&mut stream, &self.hello(node, service))
+            .await
+            .expect("it is polite");
+        stream
+    }
+
+    /// Sends bytes to a server, which must hang up and count them under this reason.
+    async fn send_garbage(&mut self, service: &str, bytes: &[u8], reason: &'static str) {
+        let before = self.cluster.running[&1].counters.snapshot()[reason];
+        let mut stream = self.handshake(1, Some(2), service).await;
+        // The server may hang up before it has read everything.
+        let _ = stream.write_all(bytes).await;
+        let _ = stream.shutdown().await;
+        let _ = stream.read_to_end(&mut Vec::new()).await;
+        wait_until(reason, async || {
+            self.cluster.running[&1].counters.snapshot()[reason] == before + 1
+        })
+        .await;
+        self.assert_healthy().await;
+    }
+
+    /// Connections of `node` to both servers.
+    fn connect_as_peer(&self, node: Option<u16>) -> FakePrimary {
+        self.connect(node, PEER_SERVICE)
+    }
+
+    fn connect(&self, node: Option<u16>, service: &str) -> FakePrimary {
+        let addr = |id: u16| (NodeId(id), self.cluster.running[&id].addr.clone());
+        let config = PeersConfig {
+            hello: self.hello(node, service),
+            addrs: [addr(1), addr(2)].into(),
+            limits: ConnectionLimits::PEER,
+            call_timeout: |_| Duration::from_secs(5),
+            seed: 1,
+        };
+        FakePrimary(Peers::new(self.network.clone(), config))
+    }
+}
+
+/// Somebody who forwards.
+struct FakePrimary(Peers<Request, Reply>);
+
+impl FakePrimary {
+    async fn call(
+        &self,
+        to: NodeId,
+        forward: Forward,
+    ) -> Result<Result<ForwardReply, ForwardError>, CallError> {
+        match self.0.call(to, Request::Forward(forward)).await? {
+            Reply::Forward(reply) => Ok(reply),
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+fn framed(payload: &[u8]) -> Vec<u8> {
+    let mut frame = u32::try_from(payload.len()).expect("small").to_be_bytes().to_vec();
+    frame.extend_from_slice(payload);
+    frame
+}
+
+#[tokio::test(start_paused = true)]
+async fn garbage_closes_only_offending_connection() {
+    let mut fixture = Fixture::new().await;
+    for (service, limit) in [(SERVICE, MAX_CLIENT_FRAME), (PEER_SERVICE, MAX_PEER_FRAME)] {
+        fixture.send_garbage(service, &framed(b"nonsense"), "malformed").await;
+        fixture.send_garbage(service, &framed(&[0xFF; 4096]), "malformed").await;
+        fixture.send_garbage(service, &framed(&[]), "malformed").await;
+        let announced = u32::try_from(limit + 1).expect("it fits").to_be_bytes();
+        fixture.send_garbage(service, &announced, "oversize").await;
+        fixture.send_garbage(service, &u32::MAX.to_be_bytes(), "oversize").await;
+        fixture.send_garbage(service, &[0, 0, 1], "truncated").await;
+    }
+    // Every part of an honest request is none.
+    let command = Command::Put(b("key"), b("value"));
+    let submit = Submit { session: SessionId(1), seq: SeqNum(1), command };
+    let valid = protocol::codec::encode(&Request::Submit(submit), 100).expect("small");
+    for cut in 0..valid.len() {
+        assert!(protocol::codec::decode::<Request>(&valid[..cut], 100).is_err(), "cut at {cut}");
+    }
+    // Whoever does not even greet.
+    for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0; 64], &[0xFF; 64]] {
+        let addr = fixture.cluster.running[&1].addr.clone();
+        let mut stream = fixture.network.connect(&addr).await.expect("it listens");
+        let _ = stream.write_all(bytes).await;
+        let _ = stream.shutdown().await;
+        let _ = stream.read_to_end(&mut Vec::new()).await;
+        fixture.assert_healthy().await;
+    }
+    fixture.cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn oversized_request_is_rejected_without_effect() {
+    let mut fixture = Fixture::new().await;
+    let config = PeersConfig {
+        hello: fixture.hello(None, SERVICE),
+        addrs: [(NodeId(1), fixture.cluster.running[&1].addr.clone())].into(),
+        limits: ConnectionLimits::CLIENT,
+        call_timeout: |_: &Request| Duration::from_secs(5),
+        seed: 1,
+    };
+    let peers = Peers::<Request, Reply>::new(fixture.network.clone(), config);
+    let bytes_of_len = |size: usize| Bytes::from(vec![b'x'; size]);
+    let before = fixture.cluster.status(1).await;
+    for command in [
+        Command::Put(bytes_of_len(MAX_KEY + 1), b("v")),
+        Command::Put(b("k"), bytes_of_len(MAX_VALUE + 1)),
+        Command::Put(b("k"), bytes_of_len(3 << 20)),
+        Command::Append(bytes_of_len(MAX_KEY + 1), b("v")),
+        Command::Append(b("k"), bytes_of_len(MAX_VALUE + 1)),
+        Command::Delete(bytes_of_len(MAX_KEY + 1)),
+    ] {
+        // A client would not have sent it. Session 1 is the bystander's.
+        let submit = Submit { session: SessionId(1), seq: SeqNum(1_000), command };
+        let result = peers.call(NodeId(1), Request::Submit(submit)).await;
+        assert!(matches!(result, Ok(Reply::Client(Err(RequestError::TooLarge)))), "{result:?}");
+    }
+    // More than a frame never leaves.
+    let command = Command::Put(b("k"), bytes_of_len(MAX_CLIENT_FRAME));
+    let submit = Submit { session: SessionId(1), seq: SeqNum(1_000), command };
+    let result = peers.call(NodeId(1), Request::Submit(submit)).await;
+    assert!(matches!(result, Err(CallError::TooLarge)), "{result:?}");
+    // Nor does a session that was never given out do anything.
+    let command = Command::Put(b("k"), b("v"));
+    let submit = Submit { session: SessionId(77), seq: SeqNum(1), command };
+    let result = peers.call(NodeId(1), Request::Submit(submit)).await;
+    assert!(matches!(result, Ok(Reply::Client(Err(RequestError::SessionExpired)))), "{result:?}");
+    let after = fixture.cluster.status(1).await;
+    assert_eq!((after.bytes, after.sessions), (before.bytes, before.sessions));
+    fixture.assert_healthy().await;
+    fixture.cluster.shutdown().await;
+}
+
+/// Forwards that do not come from the primary of the view, or that no primary would send.
+#[tokio::test(start_paused = true)]
+async fn forged_forward_is_rejected() {
+    let mut fixture = Fixture::new().await;
+    let view = fixture.cluster.view_status().await.view;
+    let primary = view.primary.as_ref().expect("a pair").member;
+    let position = fixture.cluster.status(2).await.last;
+    let put = Item::Apply {
+        session: SessionId(1),
+        seq: SeqNum(1_000),
+        command: Command::Put(b("k"), b("forged")),
+    };
+    let forged = Forward {
+        view: view.number,
+        from: primary,
+        first: Position(position.0 + 1),
+        items: vec![put.clone()],
+    };
+    let n2 = NodeId(2);
+
+    // The service for clients ignores the node in the handshake.
+    let as_client = fixture.connect(Some(1), SERVICE).call(n2, forged.clone()).await;
+    assert_eq!(as_client.expect("it answers"), Err(ForwardError::NotFromPrimary));
+    // A client is not let in; another server is, and is not believed to be the primary.
+    let anonymous = fixture.connect_as_peer(None).call(n2, forged.clone()).await;
+    assert!(
+        matches!(anonymous, Err(CallError::NotConnected(Some(ConnectionRefusal::NotAMember)))),
+        "{anonymous:?}"
+    );
+    let other = fixture.connect_as_peer(Some(3));
+    let result = other.call(n2, forged.clone()).await.expect("it answers");
+    assert_eq!(result, Err(ForwardError::NotFromPrimary));
+    let other_member = Member { node: NodeId(3), incarnation: Incarnation(9) };
+    let forward = Forward { from: other_member, ..forged.clone() };
+    assert_eq!(
+        other.call(n2, forward).await.expect("it answers"),
+        Err(ForwardError::NotFromPrimary)
+    );
+    // Under the primary's own name, but of another life or another view of it.
+    let as_primary = fixture.connect_as_peer(Some(1));
+    let other_incarnation = Member { incarnation: Incarnation(99), ..primary };
+    let forward = Forward { from: other_incarnation, ..forged.clone() };
+    assert_eq!(
+        as_primary.call(n2, forward).await.expect("it answers"),
+        Err(ForwardError::NotFromPrimary)
+    );
+    let (stale, known) = (ViewNum(view.number.0 - 1), view.number);
+    let forward = Forward { view: stale, ..forged.clone() };
+    let result = as_primary.call(n2, forward).await.expect("it answers");
+    assert_eq!(result, Err(ForwardError::StaleView { stale, known }));
+    let forward = Forward { view: known.next(), ..forged.clone() };
+    assert_eq!(
+        as_primary.call(n2, forward).await.expect("it answers"),
+        Err(ForwardError::NotBackup)
+    );
+    // The backup to its primary, as if it were the other way round.
+    let backup = view.backup.as_ref().expect("a pair").member;
+    let forward = Forward { from: backup, ..forged.clone() };
+    let result = fixture.connect_as_peer(Some(2)).call(NodeId(1), forward).await;
+    assert_eq!(result.expect("it answers"), Err(ForwardError::NotBackup));
+
+    // From the primary's name, in the right place, and more than a forward may be.
+    let large = |command| Item::Apply { session: SessionId(1), seq: SeqNum(1_000), command };
+    let bytes_of_len = |size: usize| Bytes::from(vec![b'x'; size]);
+    for items in [
+        vec![put.clone(); MAX_BATCH_ITEMS + 1],
+        vec![large(Command::Put(b("k"), bytes_of_len(MAX_VALUE + 1)))],
+        vec![large(Command::Put(bytes_of_len(MAX_KEY + 1), b("v")))],
+        vec![large(Command::Put(b("k"), bytes_of_len(MAX_VALUE))); 3],
+        vec![Item::Keys { pairs: vec![(b("k"), bytes_of_len(MAX_VALUE + 1))], up_to: None }],
+    ] {
+        let forward = Forward { items, ..forged.clone() };
+        assert_eq!(
+            as_primary.call(n2, forward).await.expect("it answers"),
+            Err(ForwardError::Malformed)
+        );
+    }
+    let forward = Forward { first: Position(0), ..forged.clone() };
+    assert_eq!(
+        as_primary.call(n2, forward).await.expect("it answers"),
+        Err(ForwardError::Malformed)
+    );
+    // One that leaves out a place tells where the stream ends, and changes nothing.
+    let forward = Forward { first: Position(position.0 + 9), ..forged };
+    let result =
+        as_primary.call(n2, forward).await.expect("it answers").expect("it is the primary's");
+    assert_eq!(result, ForwardReply { view: known, up_to: fixture.cluster.status(2).await.last });
+    fixture.assert_healthy().await;
+    fixture.cluster.shutdown().await;
+}

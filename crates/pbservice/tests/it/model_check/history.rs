@@ -1,0 +1,75 @@
+//! What clients asked and heard, and what one honest value would have answered.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What a client wants of the one key there is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Op {
+    /// A session, before anything else. It changes nothing that another client could see.
+    Open,
+    /// Add this to the end.
+    Append(char),
+    /// What is there?
+    Get,
+}
+
+/// What it is told.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum OpResult {
+    Opened(u64),
+    Done,
+    Value(String),
+}
+
+/// One linearization of the history: the value, and the results of the pending operations that
+/// have taken effect in it, by client.
+type Linearization = (String, BTreeMap<usize, OpResult>);
+
+/// The pending operations, and every linearization of what the clients have seen.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(crate) struct History {
+    pending: BTreeMap<usize, Op>,
+    possible: BTreeSet<Linearization>,
+}
+
+impl History {
+    pub(crate) fn new() -> Self {
+        Self { pending: BTreeMap::new(), possible: [Linearization::default()].into() }
+    }
+
+    pub(crate) fn is_linearizable(&self) -> bool {
+        !self.possible.is_empty()
+    }
+
+    /// A client's request arrives somewhere for the first time.
+    pub(crate) fn on_invoke(&mut self, client: usize, op: Op) {
+        if op != Op::Open {
+            self.pending.insert(client, op);
+        }
+    }
+
+    /// A client gets its result. Any other pending operations may have taken effect before.
+    pub(crate) fn on_return(&mut self, client: usize, observed: OpResult) {
+        if matches!(observed, OpResult::Opened(_)) {
+            return;
+        }
+        let mut frontier = std::mem::take(&mut self.possible);
+        while let Some((value, mut results)) = frontier.pop_first() {
+            if let Some(result) = results.remove(&client) {
+                self.possible.extend((result == observed).then_some((value, results)));
+                continue;
+            }
+            for (next, op) in self.pending.iter().filter(|(it, _)| !results.contains_key(it)) {
+                let (value, result) = match op {
+                    Op::Append(suffix) => (format!("{value}{suffix}"), OpResult::Done),
+                    Op::Get | Op::Open => (value.clone(), OpResult::Value(value.clone())),
+                };
+                frontier.insert((
+                    value,
+                    results.clone().into_iter().chain([(*next, result)]).collect(),
+                ));
+            }
+        }
+        self.pending.remove(&client);
+    }
+}

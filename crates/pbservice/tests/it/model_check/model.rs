@@ -1,0 +1,274 @@
+//! A world, handed to the checker: what may happen next, and what must hold.
+
+use std::hash::Hash;
+
+use pbservice::ServerRole::{Backup, Fenced, Idle};
+use sim::Model;
+
+use super::{actors::Endpoint, random_walk::ActionPicker, sim_cluster::SimCluster};
+
+/// No limit.
+pub(crate) const UNLIMITED: u8 = u8::MAX;
+
+/// How often each thing that need not happen may still happen.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Budget {
+    /// A request is asked for so many times.
+    pub(crate) attempts: u8,
+    /// A ping interval passes somewhere.
+    pub(crate) ticks: u8,
+    /// The view service hears some of the servers only, and takes the others for dead.
+    pub(crate) suspicions: u8,
+    /// So many at a time.
+    pub(crate) max_suspected: u8,
+    /// Something arrives and is going to arrive again.
+    pub(crate) duplicates: u8,
+    /// A forward is given up.
+    pub(crate) failed_forwards: u8,
+    /// A primary finds that its backup takes too long.
+    pub(crate) backup_timeouts: u8,
+    /// A server ends, and another life of it begins with nothing.
+    pub(crate) restarts: u8,
+    /// Another life of a server begins while the first goes on.
+    pub(crate) twins: u8,
+    /// The view service ends and begins again.
+    pub(crate) service_restarts: u8,
+    /// The primary of the view is cut off from everybody, for good.
+    pub(crate) isolations: u8,
+}
+
+fn spend(budget: &mut u8) -> bool {
+    match *budget {
+        0 => return false,
+        UNLIMITED => {}
+        _ => *budget -= 1,
+    }
+    true
+}
+
+/// What happens next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Action {
+    /// A client's request arrives at this process.
+    SendRequest(usize, usize),
+    /// The one that the client had before arrives there, late.
+    SendStaleRequest(usize, usize),
+    /// This flight arrives, at this process if it matters.
+    Deliver(usize, usize),
+    /// It does, and stays on its way.
+    Duplicate(usize, usize),
+    FailForward(usize),
+    EndBackoff(usize),
+    Tick(usize),
+    BackupTimeout(usize),
+    /// The view service hears only these processes, a bit for each.
+    SuspectAllExcept(u8),
+    Restart(usize),
+    StartTwin(usize),
+    RestartService,
+    IsolatePrimary,
+}
+
+/// A world, and the last view that the search follows.
+#[derive(Clone)]
+pub(crate) struct ModelCheck {
+    pub(crate) cluster: SimCluster,
+    last_view: u64,
+}
+
+/// What should be possible, and when it has come about.
+pub(crate) type Goal = (&'static str, fn(&SimCluster) -> bool);
+
+/// Nothing goes wrong; and if it may, one server at a time falls silent.
+pub(crate) const NO_FAULTS: Budget = Budget {
+    attempts: 0,
+    ticks: 0,
+    suspicions: 0,
+    max_suspected: 1,
+    duplicates: 0,
+    failed_forwards: 0,
+    backup_timeouts: 0,
+    restarts: 0,
+    twins: 0,
+    service_restarts: 0,
+    isolations: 0,
+};
+
+impl Model for ModelCheck {
+    type Action = Action;
+
+    fn actions(&self) -> Vec<Action> {
+        let (cluster, mut actions) = (&self.cluster, Vec::new());
+        // Nobody is left who could be told anything wrong.
+        if cluster.is_done() || cluster.view().number.0 > self.last_view {
+            return actions;
+        }
+        let is_up = |index: &usize| cluster.processes[*index].is_up;
+        let running: Vec<usize> = (0..cluster.processes.len()).filter(is_up).collect();
+        let node = |index: usize| cluster.processes[index].node;
+        let budget = &cluster.budget;
+        for (index, message) in cluster.messages.iter().enumerate() {
+            let targets: Vec<usize> = match message.to {
+                Endpoint::Server(to) => {
+                    running.iter().copied().filter(|it| node(*it) == to).collect()
+                }
+                _ => vec![0],
+            };
+            for target in targets {
+                actions.push(Action::Deliver(index, target));
+                if budget.duplicates > 0 {
+                    actions.push(Action::Duplicate(index, target));
+                }
+            }
+        }
+        for (index, client) in cluster.clients.iter().enumerate() {
+            // Who does not lead refuses, and nothing comes of that.
+            let is_primary = |index: &usize| {
+                let is_primary =
+                    !matches!(cluster.processes[*index].core().role(), Idle | Backup | Fenced);
+                is_primary && cluster.isolated != Some(node(*index))
+            };
+            for process in running.iter().copied().filter(is_primary) {
+                if !client.is_done() && client.attempts < budget.attempts {
+                    actions.push(Action::SendRequest(index, process));
+                }
+                if client.completed > 0 && budget.duplicates > 0 {
+                    actions.push(Action::SendStaleRequest(index, process));
+                }
+            }
+        }
+        if budget.suspicions > 0 {
+            let joined = |index: &&usize| {
+                let joined = cluster.processes[**index].core().member().is_some();
+                joined && cluster.isolated != Some(node(**index))
+            };
+            let joined = running.iter().filter(joined).fold(0u8, |bits, index| bits | 1 << index);
+            let subsets =
+                (1..=joined).filter(|pinging| pinging & joined == *pinging).filter(|pinging| {
+                    let suspected = running.len() - pinging.count_ones() as usize;
+                    (1..=usize::from(budget.max_suspected)).contains(&suspected)
+                });
+            actions.extend(subsets.map(Action::SuspectAllExcept));
+        }
+        for index in running {
+            let process = &cluster.processes[index];
+            let mut push_if = |allowed: bool, action| allowed.then(|| actions.push(action));
+            push_if(
+                budget.failed_forwards > 0 && process.is_forwarding(),
+                Action::FailForward(index),
+            );
+            push_if(process.is_backing_off(), Action::EndBackoff(index));
+            push_if(budget.ticks > 0, Action::Tick(index));
+            push_if(
+                budget.backup_timeouts > 0 && process.is_forwarding(),
+                Action::BackupTimeout(index),
+            );
+            push_if(budget.restarts > 0, Action::Restart(index));
+            push_if(budget.twins > 0, Action::StartTwin(index));
+        }
+        let mut push_if = |allowed: bool, action| allowed.then(|| actions.push(action));
+        push_if(budget.service_restarts > 0, Action::RestartService);
+        push_if(budget.isolations > 0, Action::IsolatePrimary);
+        actions
+    }
+
+    fn successor(&self, &action: &Action) -> Self {
+        let mut cluster = self.cluster.clone();
+        let budget = &mut cluster.budget;
+        let allowed = match action {
+            Action::Duplicate(..) | Action::SendStaleRequest(..) => spend(&mut budget.duplicates),
+            Action::FailForward(_) => spend(&mut budget.failed_forwards),
+            Action::Tick(_) => spend(&mut budget.ticks),
+            Action::BackupTimeout(_) => spend(&mut budget.backup_timeouts),
+            Action::SuspectAllExcept(_) => spend(&mut budget.suspicions),
+            Action::Restart(_) => spend(&mut budget.restarts),
+            Action::StartTwin(_) => spend(&mut budget.twins),
+            Action::RestartService => spend(&mut budget.service_restarts),
+            Action::IsolatePrimary => spend(&mut budget.isolations),
+            Action::SendRequest(..) | Action::Deliver(..) | Action::EndBackoff(_) => true,
+        };
+        assert!(allowed, "{action:?} was offered");
+        match action {
+            Action::SendRequest(client, process) => {
+                let op_index = cluster.clients[client].completed;
+                cluster.send_request(client, op_index, process);
+            }
+            Action::SendStaleRequest(client, process) => {
+                let op_index = cluster.clients[client].completed - 1;
+                cluster.send_request(client, op_index, process);
+            }
+            Action::Deliver(message, process) => {
+                let message = cluster.messages.remove(message);
+                cluster.deliver(&message, process);
+            }
+            Action::Duplicate(message, process) => {
+                let message = cluster.messages[message].clone();
+                cluster.deliver(&message, process);
+            }
+            Action::FailForward(process) => cluster.fail_forward(process),
+            Action::EndBackoff(process) => cluster.end_backoff(process),
+            Action::Tick(process) => cluster.tick(process),
+            Action::BackupTimeout(process) => cluster.time_out_backup(process),
+            Action::SuspectAllExcept(pinging) => {
+                let bits = 0..cluster.processes.len();
+                let pinging: Vec<usize> = bits.filter(|index| pinging & 1 << index != 0).collect();
+                cluster.suspect_all_except(&pinging);
+            }
+            Action::Restart(process) => {
+                cluster.kill(process);
+                cluster.start_new_incarnation(cluster.processes[process].node);
+            }
+            Action::StartTwin(process) => {
+                cluster.start_new_incarnation(cluster.processes[process].node)
+            }
+            Action::RestartService => cluster.restart_service(),
+            Action::IsolatePrimary => cluster.isolated = cluster.primary(),
+        }
+        cluster.canonicalize();
+        Self { cluster, last_view: self.last_view }
+    }
+
+    fn key(&self) -> impl Hash {
+        self.cluster.digest
+    }
+}
+
+impl ModelCheck {
+    /// Follows at most `view_changes` view changes from `world`.
+    pub(crate) fn new(cluster: SimCluster, view_changes: u64) -> Self {
+        Self { last_view: cluster.view().number.0.saturating_add(view_changes), cluster }
+    }
+
+    pub(crate) fn check(&self) -> Result<(), String> {
+        let violation = match &self.cluster {
+            cluster if !cluster.history.is_linearizable() => "the history is not linearizable",
+            cluster if cluster.has_lost_session => "a client's session was lost",
+            cluster if cluster.has_stateless_primary => "a server without the state became primary",
+            _ => return Ok(()),
+        };
+        Err(format!("{violation}: {}", self.cluster.describe()))
+    }
+
+    /// Checks every state within `depth` steps. Each goal must hold in one of them.
+    pub(crate) fn explore(self, depth: usize, goals: &[Goal]) {
+        let mut missing = goals.to_vec();
+        let explored = sim::explore(self, depth, |state| {
+            missing.retain(|(_, is_reached)| !is_reached(&state.cluster));
+            state.check()
+        });
+        println!("{} states", explored.expect("every invariant holds"));
+        assert!(missing.is_empty(), "never reached: {missing:?}");
+    }
+
+    /// Takes up to `steps` random steps, and checks each state.
+    pub(crate) fn random_walk(mut self, seed: u64, steps: usize) -> Self {
+        let mut picker = ActionPicker::new(seed);
+        for _ in 0..steps {
+            let actions = self.actions();
+            let Some(action) = actions.get(picker.choose(&self.cluster, &actions)) else { break };
+            self = self.successor(action);
+            self.check().expect("every invariant holds");
+        }
+        self
+    }
+}

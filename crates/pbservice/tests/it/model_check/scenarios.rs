@@ -1,0 +1,217 @@
+//! Where the searches begin, and what they must reach.
+
+use pbservice::Request;
+use protocol::NodeId;
+
+use super::{
+    actors::{Payload, Reductions},
+    history::Op::{Append, Get, Open},
+    model::{Budget, Goal, ModelCheck, NO_FAULTS, UNLIMITED},
+    sim_cluster::SimCluster,
+};
+
+/// Talk with the view service is quick, and words that do nothing are swept away: that they do
+/// nothing is shown by the unit tests, and looked at by the walks.
+const ALL_REDUCTIONS: Reductions =
+    Reductions { instant_pings: true, drop_stale_replies: true, drop_stale_forwards: true };
+/// The same, except that a forward arrives also when it brings nothing.
+const KEEP_STALE_FORWARDS: Reductions = Reductions { drop_stale_forwards: false, ..ALL_REDUCTIONS };
+
+/// Steps of one walk, at most.
+const MAX_WALK_STEPS: usize = 1_000;
+/// Steps in every order, with any number of view changes.
+const MAX_DEPTH: usize = 7;
+
+/// Whatever can go wrong without anybody's death.
+const UNLIMITED_FAULTS: Budget = Budget {
+    attempts: UNLIMITED,
+    ticks: UNLIMITED,
+    suspicions: UNLIMITED,
+    max_suspected: 2,
+    duplicates: UNLIMITED,
+    failed_forwards: UNLIMITED,
+    backup_timeouts: UNLIMITED,
+    service_restarts: UNLIMITED,
+    ..NO_FAULTS
+};
+
+/// A world from which a search begins.
+fn configure(mut cluster: SimCluster, reductions: Reductions, budget: Budget) -> SimCluster {
+    (cluster.reductions, cluster.budget) = (reductions, budget);
+    cluster.canonicalize();
+    cluster
+}
+
+/// Whether a forward of the first append alone is on its way.
+fn is_first_forward_in_flight(cluster: &SimCluster) -> bool {
+    cluster.messages.iter().any(|it| match &*it.payload {
+        Payload::Request(Request::Forward(forward)) => forward.items.len() == 1,
+        _ => false,
+    })
+}
+
+/// The primary has forwarded one client's append, heard nothing, and forwarded it again with the
+/// other client's behind it. Both forwards are on their way.
+fn two_forwards() -> SimCluster {
+    let mut cluster = SimCluster::new(2, &[&[Append('a'), Get], &[Append('b')]]).paired();
+    cluster.send_request(0, 0, 0);
+    cluster.canonicalize();
+    cluster.send_request(1, 0, 0);
+    cluster.canonicalize();
+    cluster.fail_forward(0);
+    cluster
+}
+
+/// The second forward arrives first, or is the only one that arrives.
+#[test]
+#[ignore = "runs in soak"]
+fn reordered_forwards_stay_linearizable() {
+    let budget = Budget { attempts: 2, ticks: 1, suspicions: 1, ..NO_FAULTS };
+    let goals: &[Goal] = &[("everybody is answered", SimCluster::is_done)];
+    ModelCheck::new(configure(two_forwards(), KEEP_STALE_FORWARDS, budget.clone()), 1)
+        .explore(usize::MAX, goals);
+
+    let mut cluster = two_forwards();
+    let is_second = |payload: &Payload| matches!(payload, Payload::Request(Request::Forward(it)) if it.items.len() == 2);
+    let second =
+        cluster.messages.iter().position(|it| is_second(&it.payload)).expect("it has left");
+    let second = cluster.messages.remove(second);
+    cluster.deliver(&second, 1);
+    let goals: &[Goal] = &[
+        ("all is done, and the first has arrived behind the second", |cluster| {
+            cluster.is_done() && !is_first_forward_in_flight(cluster)
+        }),
+        ("all is done, and the first has not arrived", |cluster| {
+            cluster.is_done() && is_first_forward_in_flight(cluster)
+        }),
+    ];
+    ModelCheck::new(configure(cluster, KEEP_STALE_FORWARDS, budget), 1).explore(usize::MAX, goals);
+}
+
+/// What a primary committed alone reaches the backup that joins later, and is
+/// not lost with the primary, however soon that is cut off.
+#[test]
+#[ignore = "runs in soak"]
+fn promoted_backup_has_writes_from_before_transfer() {
+    let mut cluster = SimCluster::new(1, &[&[Append('a')], &[Append('b'), Get]]).alone();
+    cluster.send_request(0, 0, 0);
+    let mut cluster = cluster.run_until(|cluster| cluster.clients[0].is_done());
+    cluster.start(NodeId(2));
+    let budget = Budget {
+        attempts: 2,
+        ticks: 2,
+        suspicions: 1,
+        failed_forwards: 1,
+        isolations: 1,
+        ..NO_FAULTS
+    };
+    let goals: &[Goal] = &[
+        ("the backup alone answers with both", |cluster| {
+            cluster.isolated == Some(NodeId(1))
+                && cluster.clients[1].last_read.as_deref() == Some("ab")
+        }),
+        ("cut off before its backup had everything, and nobody is answered", |cluster| {
+            let stuck = cluster.isolated == Some(NodeId(1)) && !cluster.is_acknowledged();
+            stuck && cluster.view().backup.is_some() && cluster.clients[1].completed == 0
+        }),
+    ];
+    ModelCheck::new(configure(cluster, ALL_REDUCTIONS, budget), 2).explore(usize::MAX, goals);
+}
+
+#[test]
+#[ignore = "runs in soak"]
+fn one_client_with_one_server_is_linearizable() {
+    let program: &[_] = &[Open, Append('a'), Append('b'), Get];
+    let cluster = SimCluster::new(1, &[program]).run_until(SimCluster::is_acknowledged);
+    let budget = Budget { attempts: 3, ticks: UNLIMITED, duplicates: 2, ..NO_FAULTS };
+    let cluster = configure(cluster, Reductions::default(), budget);
+    let goals: &[Goal] = &[("everything is done", has_read_ab)];
+    ModelCheck::new(cluster, u64::MAX).explore(usize::MAX, goals);
+}
+
+fn has_read_ab(cluster: &SimCluster) -> bool {
+    cluster.clients[0].last_read.as_deref() == Some("ab")
+}
+
+/// With no view change, with one, and with any number.
+#[test]
+#[ignore = "runs in soak"]
+fn one_client_with_three_servers_is_linearizable() {
+    let start = |program, budget| {
+        configure(SimCluster::new(3, &[program]).paired(), ALL_REDUCTIONS, budget)
+    };
+    let long: &[_] = &[Append('a'), Append('b'), Get];
+    let short: &[_] = &[Append('a'), Get];
+    let done: Goal = ("everything is done", SimCluster::is_done);
+    let failed_over: Goal = ("another primary answers", |cluster| {
+        cluster.is_done() && cluster.primary() != Some(NodeId(1))
+    });
+
+    let budget =
+        Budget { attempts: 2, ticks: UNLIMITED, failed_forwards: 2, duplicates: 1, ..NO_FAULTS };
+    let goals: &[Goal] = &[done];
+    ModelCheck::new(start(long, budget), 0).explore(usize::MAX, goals);
+
+    let budget = Budget {
+        attempts: 2,
+        ticks: UNLIMITED,
+        suspicions: 1,
+        failed_forwards: 1,
+        duplicates: 1,
+        ..NO_FAULTS
+    };
+    let goals: &[Goal] = &[done, failed_over];
+    ModelCheck::new(start(long, budget), 1).explore(usize::MAX, goals);
+
+    let budget =
+        Budget { attempts: 2, ticks: UNLIMITED, suspicions: 1, backup_timeouts: 1, ..NO_FAULTS };
+    let goals: &[Goal] = &[
+        done,
+        failed_over,
+        ("with another backup", |cluster| {
+            let backup = cluster.view().backup.as_ref();
+            cluster.is_done() && backup.is_some_and(|it| it.member.node == NodeId(3))
+        }),
+    ];
+    ModelCheck::new(start(short, budget), 1).explore(usize::MAX, goals);
+
+    let budget = Budget {
+        attempts: 2,
+        ticks: UNLIMITED,
+        suspicions: UNLIMITED,
+        failed_forwards: 1,
+        ..NO_FAULTS
+    };
+    let goals: &[Goal] = &[done, failed_over];
+    ModelCheck::new(start(short, budget), u64::MAX).explore(MAX_DEPTH, goals);
+}
+
+fn two_clients(budget: Budget) -> ModelCheck {
+    let programs: [&[_]; 2] = [&[Append('a'), Append('b'), Get], &[Append('x'), Append('y'), Get]];
+    ModelCheck::new(
+        configure(SimCluster::new(3, &programs).paired(), Reductions::default(), budget),
+        u64::MAX,
+    )
+}
+
+#[test]
+#[ignore = "runs in soak"]
+fn random_walks_with_two_clients_are_linearizable() {
+    for budget in [UNLIMITED_FAULTS, Budget { restarts: 2, twins: 1, ..UNLIMITED_FAULTS }] {
+        let done_after_many_views = sim::seeds(50, |seed| {
+            let cluster = two_clients(budget.clone()).random_walk(seed, MAX_WALK_STEPS).cluster;
+            cluster.is_done() && cluster.view().number.0 > 10
+        });
+        assert!(sim::is_replay() || done_after_many_views.contains(&true));
+    }
+}
+
+#[test]
+#[ignore = "runs in soak"]
+fn all_clients_finish_after_faults_end() {
+    sim::seeds(100, |seed| {
+        let mut model = two_clients(UNLIMITED_FAULTS).random_walk(seed, 60);
+        assert!(model.cluster.run_to_completion(), "{}", model.cluster.describe());
+        model.check().expect("every invariant holds");
+    });
+}

@@ -1,0 +1,379 @@
+//! A small world: the view service, servers, what is on its way between them, and clients that
+//! ask whomever they like.
+//!
+//! Each server has a clock of its own, and nothing is known of how fast they go: what is safe must
+//! not rest on it. A client does not look for the primary; any server may be asked at any time,
+//! again and again, under the same number.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use pbservice::{
+    ClientReply, Command, Output, Replica, Reply, Request, RequestError, SeqNum, SessionId,
+    config::{BACKUP_TIMEOUT, FORWARD_BACKOFF},
+    message::{Get, OpenSession, Submit},
+};
+use protocol::{Action, CallId, Lsn, NodeId, RawNode, Time};
+use viewservice::{PING_INTERVAL, SERVICE_NODE, ViewService};
+
+use super::{
+    actors::{Client, Endpoint, Message, Payload, Process, Reductions},
+    canonical::CanonicalState,
+    history::{History, Op, OpResult},
+    model::{Budget, UNLIMITED},
+};
+
+/// So often, and at such a pace, the view service hears those who go on until it takes all others
+/// for dead.
+const SUSPICION_ROUNDS: (u32, Duration) = (3, Duration::from_millis(250));
+/// After so long a name may be taken by another life.
+const REJOIN_DELAY: Duration = Duration::from_millis(150);
+/// The one key of these worlds.
+const KEY: &[u8] = b"k";
+/// Marks the request of a peer, which is answered within the step.
+const PEER_REQUEST_ID: u64 = u64::MAX;
+/// Marks a client that opens its session before the search begins.
+const SETUP_REQUEST_ID: u64 = u64::MAX - 1;
+/// Requests of one client, at most.
+const MAX_PROGRAM_LEN: usize = 100;
+
+/// The whole.
+#[derive(Clone)]
+pub(crate) struct SimCluster {
+    pub(crate) service: Arc<ViewService>,
+    service_now: Time,
+    /// Worked out when the world is tidied.
+    service_digest: Option<u64>,
+    pub(crate) processes: Vec<Process>,
+    pub(crate) messages: Vec<Message>,
+    pub(crate) clients: Vec<Client>,
+    pub(crate) history: History,
+    /// Somebody was told to lead and has nothing to lead with.
+    pub(crate) has_stateless_primary: bool,
+    /// A client was told that its session, or its request, is none of the latest.
+    pub(crate) has_lost_session: bool,
+    /// Nothing comes from or to this server any more.
+    pub(crate) isolated: Option<NodeId>,
+    /// What is left out, for a search to come to an end.
+    pub(crate) reductions: Reductions,
+    /// What else may still go wrong.
+    pub(crate) budget: Budget,
+    pub(crate) digest: u64,
+}
+
+impl SimCluster {
+    /// So many servers that begin now, and clients with these errands. Nothing has happened yet.
+    pub(crate) fn new(servers: u16, programs: &[&[Op]]) -> Self {
+        let client = |(index, program): (usize, &&[Op])| Client {
+            program: Arc::from(*program),
+            session: index as u64 + 1,
+            completed: 0,
+            attempts: 0,
+            last_read: None,
+        };
+        let mut cluster = Self {
+            service: Arc::new(ViewService::recover([]).expect("nothing is a sound log")),
+            service_now: Time::ZERO,
+            service_digest: None,
+            processes: Vec::new(),
+            messages: Vec::new(),
+            clients: programs.iter().enumerate().map(client).collect(),
+            history: History::new(),
+            has_stateless_primary: false,
+            has_lost_session: false,
+            isolated: None,
+            reductions: Reductions::default(),
+            budget: Budget::default(),
+            digest: 0,
+        };
+        cluster.start_service();
+        for node in 1..=servers {
+            cluster.start(NodeId(node));
+        }
+        cluster.canonicalize();
+        cluster
+    }
+
+    /// Another life of the server begins, when its name is free.
+    pub(crate) fn start_new_incarnation(&mut self, node: NodeId) {
+        self.advance_service(REJOIN_DELAY);
+        self.start(node);
+    }
+
+    /// A process begins to run the server `node`.
+    pub(crate) fn start(&mut self, node: NodeId) {
+        let index = self.processes.len();
+        self.processes.push(Process::new(node, format!("a{index}")));
+        self.run_until_idle(index, None);
+    }
+
+    /// The view service begins again, with what it has on disk.
+    pub(crate) fn restart_service(&mut self) {
+        let checkpoint = viewservice::Record::Checkpoint(self.service.state().clone());
+        let service = ViewService::recover([(Lsn(1), checkpoint)]);
+        self.service = Arc::new(service.expect("its own words"));
+        self.start_service();
+    }
+
+    fn start_service(&mut self) {
+        let mut raw_node = RawNode::new(SERVICE_NODE, (*self.service).clone(), Lsn(0));
+        raw_node.wake(self.service_now);
+        self.store_service(&raw_node);
+    }
+
+    /// For a long time the view service hears only these processes, again and again, and they
+    /// hear only its last word, if that.
+    pub(crate) fn suspect_all_except(&mut self, pinging: &[usize]) {
+        let mut pings = Vec::new();
+        for process in pinging {
+            self.tick(*process);
+            let ping = |message: &Message| {
+                (message.from, message.to) == (Endpoint::Process(*process), Endpoint::Service)
+            };
+            let index = self.messages.iter().rposition(ping).expect("it has just pinged");
+            pings.push(self.messages.remove(index));
+        }
+        let mut replies = Vec::new();
+        for _ in 0..SUSPICION_ROUNDS.0 {
+            self.advance_service(SUSPICION_ROUNDS.1);
+            replies.clear();
+            for ping in &pings {
+                let before = self.messages.len();
+                self.deliver(ping, 0);
+                replies.extend(self.messages.drain(before..));
+            }
+        }
+        self.messages.append(&mut replies);
+    }
+
+    fn store_service(&mut self, raw_node: &RawNode<ViewService>) {
+        self.service = Arc::new(raw_node.core().clone());
+        self.service_digest = None;
+    }
+
+    /// Equal for equal states of the view service.
+    pub(crate) fn service_digest(&mut self) -> u64 {
+        let (service, now) = (&self.service, self.service_now);
+        *self.service_digest.get_or_insert_with(|| CanonicalState::new(service, now).digest)
+    }
+
+    /// Time passes at the view service.
+    pub(crate) fn advance_service(&mut self, duration: Duration) {
+        self.service_now = self.service_now.plus(duration);
+        self.service_digest = None;
+    }
+
+    /// The view service hears something, and answers at once: its disk is quick.
+    fn call_service(&mut self, process: usize, call: CallId, request: viewservice::Request) {
+        let mut raw_node = RawNode::new(SERVICE_NODE, (*self.service).clone(), Lsn(0));
+        let node = self.processes[process].node;
+        raw_node.on_request(self.service_now, PEER_REQUEST_ID, Some(node), request);
+        let records = raw_node.drain_records().count();
+        raw_node.on_durable(self.service_now, Lsn(records as u64));
+        while let Some(action) = raw_node.next_action() {
+            if let Action::Reply { reply, .. } = action {
+                let payload = Payload::Reply(Reply::View(reply));
+                self.messages.push(Message::new(
+                    Endpoint::Service,
+                    Endpoint::Process(process),
+                    call,
+                    payload,
+                ));
+            }
+        }
+        self.store_service(&raw_node);
+    }
+
+    /// The client's request `number` arrives at a process.
+    pub(crate) fn send_request(&mut self, client: usize, op_index: usize, process: usize) {
+        let op = self.clients[client].program[op_index];
+        if op_index == self.clients[client].completed {
+            if self.clients[client].attempts == 0 {
+                self.history.on_invoke(client, op);
+            }
+            let attempts = &mut self.clients[client].attempts;
+            *attempts = if self.budget.attempts == UNLIMITED { 1 } else { *attempts + 1 };
+        }
+        let key = Bytes::from_static(KEY);
+        let request = match op {
+            Op::Open => Request::OpenSession(OpenSession),
+            Op::Get => Request::Get(Get { key }),
+            Op::Append(suffix) => Request::Submit(Submit {
+                session: SessionId(self.clients[client].session),
+                seq: SeqNum(op_index as u64 + 1),
+                command: Command::Append(key, Bytes::from(suffix.to_string())),
+            }),
+        };
+        let request_id = (client * MAX_PROGRAM_LEN + op_index) as u64;
+        self.step(process, None, |raw_node, now| {
+            raw_node.on_request(now, request_id, None, request)
+        });
+    }
+
+    /// The clients open their sessions at a process that leads.
+    pub(crate) fn open_sessions(&mut self, process: usize) {
+        for _ in 0..self.clients.len() {
+            let open = Request::OpenSession(OpenSession);
+            self.step(process, None, |raw_node, now| {
+                raw_node.on_request(now, SETUP_REQUEST_ID, None, open)
+            });
+        }
+    }
+
+    /// So much time passes at a process.
+    fn advance(&mut self, process: usize, duration: Duration) {
+        let state = &mut self.processes[process];
+        state.now = state.now.plus(duration);
+        self.run_until_idle(process, None);
+    }
+
+    /// A ping interval passes at a process.
+    pub(crate) fn tick(&mut self, process: usize) {
+        self.advance(process, PING_INTERVAL);
+    }
+
+    /// A primary that waited a moment tries to reach its backup again.
+    pub(crate) fn end_backoff(&mut self, process: usize) {
+        self.advance(process, FORWARD_BACKOFF);
+    }
+
+    /// A primary waits for its backup for so long that it reports it lost.
+    pub(crate) fn time_out_backup(&mut self, process: usize) {
+        self.advance(process, BACKUP_TIMEOUT + PING_INTERVAL);
+    }
+
+    /// The forward under way is given up. It may arrive all the same.
+    pub(crate) fn fail_forward(&mut self, process: usize) {
+        let Some(call) = self.processes[process].canonical().forward else { return };
+        let backup = self.processes[process].core().view().backup.clone();
+        let to = backup.map_or(SERVICE_NODE, |server| server.member.node);
+        self.step(process, None, |raw_node, now| raw_node.on_call_failed(now, to, call));
+        self.advance(process, FORWARD_BACKOFF);
+    }
+
+    /// A process ends without a word.
+    pub(crate) fn kill(&mut self, process: usize) {
+        self.processes[process].is_up = false;
+    }
+
+    /// What is on its way arrives, at this process if several run the server.
+    pub(crate) fn deliver(&mut self, message: &Message, process: usize) {
+        let Message { from, call, payload, .. } = message;
+        let (from, call) = (*from, *call);
+        match (&**payload, from, message.to) {
+            (Payload::Request(Request::View(request)), Endpoint::Process(sender), _) => {
+                self.call_service(sender, call, request.clone());
+            }
+            (Payload::Request(request), Endpoint::Process(sender), _) => {
+                let (node, request) = (self.processes[sender].node, request.clone());
+                self.step(process, Some((sender, call)), |raw_node, now| {
+                    raw_node.on_request(now, PEER_REQUEST_ID, Some(node), request);
+                });
+            }
+            (Payload::Reply(reply), _, Endpoint::Process(to)) => {
+                let node = match from {
+                    Endpoint::Process(sender) => self.processes[sender].node,
+                    _ => SERVICE_NODE,
+                };
+                self.step(to, None, |raw_node, now| {
+                    raw_node.on_reply(now, node, call, reply.clone())
+                });
+            }
+            (Payload::ClientReply(op_index, result), _, Endpoint::Client(client)) => {
+                if self.clients[client].completed == *op_index {
+                    self.history.on_return(client, result.clone());
+                    let client = &mut self.clients[client];
+                    (client.completed, client.attempts) = (op_index + 1, 0);
+                    match result {
+                        OpResult::Opened(session) => client.session = *session,
+                        OpResult::Value(value) => client.last_read = Some(value.clone()),
+                        OpResult::Done => {}
+                    }
+                }
+            }
+            (payload, from, to) => panic!("{from:?} says {payload:?} to {to:?}"),
+        }
+    }
+
+    /// Something happens to the desk of a process.
+    fn step(
+        &mut self,
+        process: usize,
+        caller: Option<(usize, CallId)>,
+        input: impl FnOnce(&mut RawNode<Replica>, Time),
+    ) {
+        let state = &mut self.processes[process];
+        input(&mut Arc::make_mut(&mut state.raw_node).0, state.now);
+        self.run_until_idle(process, caller);
+    }
+
+    /// Everything that a process has to say is on its way, and it has nothing to do by itself
+    /// before time passes.
+    fn run_until_idle(&mut self, index: usize, caller: Option<(usize, CallId)>) {
+        let mut actions = Vec::new();
+        let process = &mut self.processes[index];
+        process.canonical = None;
+        loop {
+            let is_due = process.deadline() <= process.now;
+            let raw_node = &mut Arc::make_mut(&mut process.raw_node).0;
+            while let Some(action) = raw_node.next_action() {
+                actions.push(action);
+            }
+            if !is_due {
+                break;
+            }
+            raw_node.wake(process.now);
+        }
+        for action in actions {
+            self.dispatch(index, caller, action);
+        }
+    }
+
+    fn dispatch(&mut self, index: usize, caller: Option<(usize, CallId)>, action: Action<Replica>) {
+        let from = Endpoint::Process(index);
+        match action {
+            Action::Send { to, call, request } => {
+                let to = if to == SERVICE_NODE { Endpoint::Service } else { Endpoint::Server(to) };
+                self.messages.push(Message::new(from, to, call, Payload::Request(request)));
+            }
+            Action::Reply { request_id: PEER_REQUEST_ID, reply } => {
+                let (caller, call) = caller.expect("a peer is answered within the step");
+                let to = Endpoint::Process(caller);
+                self.messages.push(Message::new(from, to, call, Payload::Reply(reply)));
+            }
+            Action::Reply { request_id: SETUP_REQUEST_ID, .. } => {}
+            Action::Reply { request_id, reply } => {
+                let (client, op_index) =
+                    (request_id as usize / MAX_PROGRAM_LEN, request_id as usize % MAX_PROGRAM_LEN);
+                let result = match reply {
+                    Reply::Client(Ok(ClientReply::Applied(_))) => OpResult::Done,
+                    Reply::Client(Ok(ClientReply::Value(value))) => {
+                        let value = value.unwrap_or_default();
+                        OpResult::Value(String::from_utf8_lossy(&value).into_owned())
+                    }
+                    Reply::Client(Ok(ClientReply::SessionOpened(session))) => {
+                        OpResult::Opened(session.0)
+                    }
+                    Reply::Client(Err(
+                        RequestError::SessionExpired | RequestError::StaleRequest,
+                    )) => {
+                        self.has_lost_session |= op_index == self.clients[client].completed;
+                        return;
+                    }
+                    // After another refusal a client asks on.
+                    _ => return,
+                };
+                let payload = Payload::ClientReply(op_index, result);
+                self.messages.push(Message::new(
+                    from,
+                    Endpoint::Client(client),
+                    CallId(0),
+                    payload,
+                ));
+            }
+            Action::Output(Output::Superseded(_)) => self.processes[index].is_up = false,
+            Action::Output(Output::MissingState(_)) => self.has_stateless_primary = true,
+            Action::Output(_) | Action::TruncateLog(_) => {}
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! What clients did and heard, for the judge.
+
+use std::{
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use histcheck::{Action, OpResult, Operation, check};
+use pbservice::{Client, Error};
+use tokio::time::Instant;
+
+/// Longer than the judge takes.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The operations of all clients, on one clock.
+#[derive(Clone)]
+pub struct Recorder(Arc<Shared>);
+
+struct Shared {
+    start: Instant,
+    next_id: AtomicU64,
+    history: Mutex<Vec<Operation>>,
+}
+
+/// A client whose every word is written down.
+pub struct RecordingClient {
+    client: Client,
+    recorder: Recorder,
+    /// Under which number the judge knows it; another one after each request that nobody knows
+    /// the end of.
+    client_id: u64,
+}
+
+impl Recorder {
+    pub fn new() -> Self {
+        let start = Instant::now();
+        Self(Arc::new(Shared { start, next_id: AtomicU64::new(1), history: Mutex::default() }))
+    }
+
+    pub fn wrap(&self, client: Client) -> RecordingClient {
+        RecordingClient { client, recorder: self.clone(), client_id: self.next_id() }
+    }
+
+    fn next_id(&self) -> u64 {
+        self.0.next_id.fetch_add(1, Relaxed)
+    }
+
+    fn now(&self) -> u64 {
+        u64::try_from(self.0.start.elapsed().as_nanos()).expect("less than centuries")
+    }
+
+    fn record(&self, operation: Operation) {
+        self.0.history.lock().unwrap_or_else(PoisonError::into_inner).push(operation);
+    }
+
+    /// How many operations were answered, and the longest that one took.
+    pub fn stats(&self) -> (u64, Duration) {
+        let history = self.0.history.lock().unwrap_or_else(PoisonError::into_inner);
+        let latencies = history.iter().filter_map(|it| Some(it.return_time? - it.call_time));
+        (latencies.clone().count() as u64, Duration::from_nanos(latencies.max().unwrap_or(0)))
+    }
+
+    /// Asks the judge.
+    ///
+    /// # Panics
+    ///
+    /// If the history is not linearizable, or there was nothing to contradict it.
+    pub fn assert_linearizable(&self) {
+        let history = self.0.history.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let report = check(&history, CHECK_TIMEOUT);
+        assert!(report.passed(), "{report}");
+    }
+}
+
+impl RecordingClient {
+    pub async fn get(&mut self, key: &Bytes) -> Result<Option<Bytes>, Error> {
+        let operation = self.begin(Action::Get { key: key.to_vec() });
+        let result = self.client.get(key.clone()).await;
+        let outcome = result.clone().map(|value| OpResult::Value(value.map(|it| it.to_vec())));
+        self.finish(operation, outcome);
+        result
+    }
+
+    pub async fn put(&mut self, key: &Bytes, value: &Bytes) -> Result<(), Error> {
+        let operation = self.begin(Action::Put { key: key.to_vec(), value: value.to_vec() });
+        let result = self.client.put(key.clone(), value.clone()).await;
+        self.finish(operation, result.clone().map(|()| OpResult::Done));
+        result
+    }
+
+    pub async fn append(&mut self, key: &Bytes, value: &Bytes) -> Result<(), Error> {
+        let operation = self.begin(Action::Append { key: key.to_vec(), value: value.to_vec() });
+        let result = self.client.append(key.clone(), value.clone()).await;
+        self.finish(operation, result.clone().map(|()| OpResult::Done));
+        result
+    }
+
+    pub async fn delete(&mut self, key: &Bytes) -> Result<bool, Error> {
+        let operation = self.begin(Action::Delete { key: key.to_vec() });
+        let result = self.client.delete(key.clone()).await;
+        self.finish(operation, result.clone().map(|_| OpResult::Done));
+        result
+    }
+
+    fn begin(&self, action: Action) -> Operation {
+        Operation::invoked(self.recorder.next_id(), self.client_id, self.recorder.now(), action)
+    }
+
+    fn finish(&mut self, operation: Operation, result: Result<OpResult, Error>) {
+        let now = self.recorder.now();
+        self.recorder.record(match result {
+            Ok(reply) => operation.completed(now, reply),
+            Err(Error::OutcomeUnknown) => {
+                self.client_id = self.recorder.next_id();
+                operation
+            }
+            Err(_) => operation.failed(now),
+        });
+    }
+}

@@ -1,0 +1,296 @@
+//! Forwards that no primary would send, from whoever stole a primary's name: they are refused
+//! whole, whatever is in them.
+
+use protocol::Rng;
+
+use super::*;
+use crate::{
+    MAX_KEY, MAX_VALUE,
+    command::Response,
+    config::{MAX_BATCH_BYTES, MAX_BATCH_ITEMS},
+    item::{MAX_CHUNK_BYTES, MAX_CHUNK_ROWS, SessionRow},
+    state::TransferProgress,
+};
+
+fn bytes_of_len(bytes: usize) -> Bytes {
+    Bytes::from(vec![b'x'; bytes])
+}
+
+fn apply_item(command: Command) -> Item {
+    Item::Apply { session: SessionId(1), seq: SeqNum(1), command }
+}
+
+fn row(session: u64) -> SessionRow {
+    let (session, seq) = (SessionId(session), SeqNum(1));
+    SessionRow { session, seq, response: Response::Written, last_used: session.0 }
+}
+
+/// The backup of view 2 that has so many items: the beginning, no keys, no sessions, and what follows.
+fn backup_at(count: usize) -> Harness {
+    let mut harness = Harness::new(member(2));
+    harness.deliver_view(view(2, &[member(1), member(2)]));
+    let begin = Item::Begin { sessions_opened: 0, clock: 0 };
+    let keys = Item::Keys { pairs: Vec::new(), up_to: None };
+    let sessions = Item::Sessions { rows: Vec::new(), up_to: None };
+    let all = [begin, keys, sessions, Item::OpenSession { evict: None }];
+    for (position, item) in (1..).zip(all).take(count) {
+        assert_eq!(harness.deliver_items(position, vec![item]), Ok(Position(position)));
+    }
+    harness
+}
+
+#[test]
+fn out_of_range_positions_are_rejected() {
+    let mut backup = synced_backup();
+    for first in [0, u64::MAX, u64::MAX - 1] {
+        let two = vec![Item::Probe, Item::Probe];
+        assert_eq!(backup.deliver_items(first, two), Err(ForwardError::Malformed), "{first}");
+    }
+    assert_eq!(backup.deliver_items(u64::MAX, vec![]), Err(ForwardError::Malformed));
+    assert_eq!(
+        backup.deliver_items(u64::MAX - 9, vec![Item::Probe]),
+        Ok(Position(4)),
+        "a gap, no more"
+    );
+    assert_eq!(backup.take_ignored(), [Ignored::Gap]);
+    assert_eq!(backup.deliver_items(5, vec![Item::Probe]), Ok(Position(5)));
+}
+
+#[test]
+fn stream_must_start_with_begin() {
+    let mut backup = synced_backup();
+    let keys = Item::Keys { pairs: Vec::new(), up_to: None };
+    for items in [vec![], vec![Item::Probe], vec![keys], vec![Item::OpenSession { evict: None }]] {
+        assert_eq!(
+            backup.deliver_items(1, items.clone()),
+            Err(ForwardError::Malformed),
+            "{items:?}"
+        );
+    }
+}
+
+/// The parts of a state in another order than they are cut in: there would be a hole in it that
+/// nobody sees, or a part of it twice.
+#[test]
+fn out_of_order_chunks_are_rejected() {
+    let keys = |keys: &[&str], up_to: Option<&str>| Item::Keys {
+        pairs: keys.iter().map(|key| (b(key), b("v"))).collect(),
+        up_to: up_to.map(b),
+    };
+    let rows = |sessions: &[u64], up_to: Option<u64>| Item::Sessions {
+        rows: sessions.iter().copied().map(row).collect(),
+        up_to: up_to.map(SessionId),
+    };
+    let begin = || Item::Begin { sessions_opened: 9, clock: 9 };
+    let steps = [
+        // First the keys, in order, from the first to below where the piece ends.
+        (begin(), vec![keys(&[], None), rows(&[], None), Item::Probe]),
+        (
+            keys(&["b", "d"], Some("m")),
+            vec![
+                begin(),
+                rows(&[1], None),
+                keys(&["d", "b"], Some("m")),
+                keys(&["b", "b"], Some("m")),
+                keys(&["b", "m"], Some("m")),
+                keys(&[], Some("")),
+            ],
+        ),
+        // Each piece from where the last one ended.
+        (
+            keys(&["m", "p"], None),
+            vec![
+                begin(),
+                rows(&[1], None),
+                keys(&["b", "d"], Some("m")),
+                keys(&["l", "p"], None),
+                keys(&[], Some("m")),
+            ],
+        ),
+        // Then the sessions, in the same way.
+        (
+            rows(&[1, 2], Some(5)),
+            vec![
+                begin(),
+                keys(&["q"], None),
+                rows(&[2, 1], Some(5)),
+                rows(&[2, 2], Some(5)),
+                rows(&[2, 5], Some(5)),
+                rows(&[], Some(0)),
+            ],
+        ),
+        (rows(&[5], None), vec![begin(), rows(&[4], None), rows(&[], Some(5)), keys(&[], None)]),
+        // Whoever has everything gets no piece any more.
+        (Item::Probe, vec![begin(), keys(&[], None), rows(&[], None)]),
+    ];
+    let mut backup = backup_at(0);
+    for (position, (valid, invalid)) in (1..).zip(steps) {
+        let before = backup.core().state().clone();
+        for chunk in invalid {
+            assert_eq!(
+                backup.deliver_items(position, vec![chunk.clone()]),
+                Err(ForwardError::Malformed),
+                "{chunk:?}"
+            );
+            assert_eq!(backup.core().state(), &before, "{chunk:?}: nothing has changed");
+        }
+        assert_eq!(
+            backup.deliver_items(position, vec![valid.clone()]),
+            Ok(Position(position)),
+            "{valid:?}"
+        );
+    }
+    assert!(backup.core().state().is_complete());
+    assert_eq!((backup.core().state().len(), backup.core().state().sessions().len()), (4, 3));
+}
+
+#[test]
+fn forward_limits_are_exact() {
+    let pair = |key, value| (bytes_of_len(key), bytes_of_len(value));
+    let keys = |pairs| Item::Keys { pairs, up_to: None };
+    let rows = |count: u64| Item::Sessions { rows: (1..=count).map(row).collect(), up_to: None };
+    let probes = |count| vec![Item::Probe; count];
+    // Probes that fill a forward to the last byte before the last item.
+    let full = MAX_BATCH_BYTES / Item::Probe.size();
+    assert!(full > MAX_BATCH_ITEMS, "so many never stand in one forward");
+    let half = apply_item(Command::Put(b("k"), bytes_of_len(MAX_BATCH_BYTES / 2)));
+    let remaining = MAX_BATCH_BYTES - half.size() - Item::Probe.size();
+    let filler = |bytes: usize| apply_item(Command::Put(b("k"), bytes_of_len(bytes - 1)));
+    // Where in the stream it may stand.
+    let (at_start, in_keys, in_sessions, after_transfer) = (0, 1, 2, 4);
+    for (position, limit, good, bad) in [
+        (after_transfer, "items", probes(MAX_BATCH_ITEMS), probes(MAX_BATCH_ITEMS + 1)),
+        (
+            after_transfer,
+            "bytes before the last item",
+            vec![
+                half.clone(),
+                filler(remaining - 1),
+                apply_item(Command::Put(b("k"), bytes_of_len(MAX_VALUE))),
+            ],
+            vec![half, filler(remaining), Item::Probe],
+        ),
+        (
+            after_transfer,
+            "a key",
+            vec![apply_item(Command::Put(bytes_of_len(MAX_KEY), b("v")))],
+            vec![apply_item(Command::Put(bytes_of_len(MAX_KEY + 1), b("v")))],
+        ),
+        (
+            after_transfer,
+            "a value",
+            vec![apply_item(Command::Append(b("k"), bytes_of_len(MAX_VALUE)))],
+            vec![apply_item(Command::Append(b("k"), bytes_of_len(MAX_VALUE + 1)))],
+        ),
+        (
+            after_transfer,
+            "a key that is deleted",
+            vec![apply_item(Command::Delete(bytes_of_len(MAX_KEY)))],
+            vec![apply_item(Command::Delete(bytes_of_len(MAX_KEY + 1)))],
+        ),
+        (
+            in_keys,
+            "a pair of a piece",
+            vec![keys(vec![pair(MAX_KEY, MAX_VALUE)])],
+            vec![keys(vec![pair(MAX_KEY, MAX_VALUE + 1)])],
+        ),
+        (
+            in_keys,
+            "the bytes of a piece before its last pair",
+            vec![keys(vec![pair(1, MAX_CHUNK_BYTES - 18), pair(2, MAX_VALUE)])],
+            vec![keys(vec![pair(1, MAX_CHUNK_BYTES - 17), pair(2, 1)])],
+        ),
+        (
+            in_sessions,
+            "rows",
+            vec![rows(MAX_CHUNK_ROWS as u64)],
+            vec![rows(MAX_CHUNK_ROWS as u64 + 1)],
+        ),
+        (
+            at_start,
+            "uses",
+            vec![Item::Begin { sessions_opened: 1, clock: u64::MAX / 2 }],
+            vec![Item::Begin { sessions_opened: 1, clock: u64::MAX / 2 + 1 }],
+        ),
+        (
+            at_start,
+            "openings",
+            vec![Item::Begin { sessions_opened: u64::MAX / 2, clock: 1 }],
+            vec![Item::Begin { sessions_opened: u64::MAX, clock: 1 }],
+        ),
+    ] {
+        let mut backup = backup_at(position);
+        let (before, next) = (backup.core().state().clone(), position as u64 + 1);
+        assert_eq!(backup.deliver_items(next, bad), Err(ForwardError::Malformed), "{limit}");
+        assert_eq!(backup.core().state(), &before, "{limit}: nothing has changed");
+        let up_to = Position(position as u64 + good.len() as u64);
+        assert_eq!(backup.deliver_items(next, good), Ok(up_to), "{limit}");
+    }
+}
+
+#[test]
+fn one_invalid_item_rejects_entire_forward() {
+    let mut backup = synced_backup();
+    let bad = apply_item(Command::Put(bytes_of_len(MAX_KEY + 1), b("v")));
+    let items = vec![apply_item(put("k", "v")), bad, apply_item(put("k", "w"))];
+    assert_eq!(backup.deliver_items(5, items), Err(ForwardError::Malformed));
+    assert_eq!(backup.core().state().get(b"k"), None);
+    assert_eq!(backup.core().positions().0, Position(4));
+}
+
+/// Any forward at all: it may be taken or refused, and the server goes on.
+#[test]
+fn random_forwards_never_crash_backup() {
+    sim::seeds(300, |seed| {
+        let mut rng = Rng::new(seed);
+        let mut backup = Harness::new(member(2));
+        backup.deliver_view(view(2, &[member(1), member(2)]));
+        for _ in 0..40 {
+            let (next, before) = (backup.core().positions().0.0 + 1, backup.core().state().clone());
+            let near = next.saturating_sub(2) + rng.below(5);
+            let first = [near, next, 1, rng.next_u64()][rng.below(4) as usize];
+            let items = (0..rng.below(5)).map(|_| random_item(&mut rng)).collect();
+            match backup.deliver_items(first, items) {
+                Ok(_) => {}
+                Err(ForwardError::Malformed) => assert_eq!(backup.core().state(), &before),
+                Err(other) => panic!("{other:?}"),
+            }
+        }
+        // Its own primary can still give it the state, in a new view.
+        backup.deliver_view(view(3, &[member(1), member(2)]));
+        assert_eq!(backup.core().state().progress(), &TransferProgress::start());
+    });
+}
+
+fn random_item(rng: &mut Rng) -> Item {
+    let edge_value = |rng: &mut Rng| [0, 1, 2, u64::MAX / 2, u64::MAX][rng.below(5) as usize];
+    let key = |rng: &mut Rng| bytes_of_len(rng.below(4) as usize);
+    match rng.below(7) {
+        0 => Item::Probe,
+        1 => Item::OpenSession { evict: rng.chance(500).then(|| SessionId(edge_value(rng))) },
+        2 => Item::Begin { sessions_opened: edge_value(rng), clock: edge_value(rng) },
+        3 => {
+            let pairs = (0..rng.below(4)).map(|_| (key(rng), key(rng))).collect();
+            Item::Keys { pairs, up_to: rng.chance(500).then(|| key(rng)) }
+        }
+        4 => {
+            let row = |rng: &mut Rng| SessionRow {
+                session: SessionId(edge_value(rng)),
+                seq: SeqNum(edge_value(rng)),
+                response: Response::Written,
+                last_used: edge_value(rng),
+            };
+            let rows = (0..rng.below(4)).map(|_| row(rng)).collect();
+            Item::Sessions { rows, up_to: rng.chance(500).then(|| SessionId(edge_value(rng))) }
+        }
+        _ => {
+            let (session, seq) = (SessionId(edge_value(rng)), SeqNum(edge_value(rng)));
+            let command = match rng.below(3) {
+                0 => Command::Put(key(rng), key(rng)),
+                1 => Command::Append(key(rng), key(rng)),
+                _ => Command::Delete(key(rng)),
+            };
+            Item::Apply { session, seq, command }
+        }
+    }
+}

@@ -1,0 +1,239 @@
+//! What a server with a disk can rely on when it begins again.
+
+use std::collections::BTreeMap;
+
+use protocol::Rng;
+
+use super::*;
+use crate::{command::Response, state::State};
+
+/// A log that is written down again after so many bytes.
+const CHECKPOINT_BYTES: usize = 64 << 10;
+
+/// What was true when an event had saved its last record.
+struct StateHistory(BTreeMap<Lsn, State>);
+
+impl StateHistory {
+    /// Before its first view a server has nothing; its disk has the empty state of a store to which
+    /// nothing has happened, should it be the first primary and never know.
+    fn new(harness: &Harness) -> Self {
+        let first = harness.disk.last().expect("it has a name").0;
+        Self(BTreeMap::from([(first, State::empty())]))
+    }
+
+    fn record(&mut self, harness: &Harness) {
+        let lsn = harness.disk.last().map_or(Lsn(0), |(lsn, _)| *lsn);
+        self.0.insert(lsn, harness.core().state().clone());
+    }
+
+    /// What is true when exactly these records are durable. An event saves what happened first;
+    /// the pieces of a checkpoint that follow say nothing new.
+    fn state_at(&self, up_to: Lsn) -> &State {
+        self.0.range(up_to..).next().expect("every event was noted").1
+    }
+}
+
+/// The records up to `up_to`, but for what was forgotten when they were durable.
+fn retained(harness: &Harness, up_to: Lsn) -> Vec<(Lsn, Record)> {
+    let durable = |(durable_at, _): &&(Lsn, Lsn)| *durable_at <= up_to;
+    let first_needed =
+        harness.truncations.iter().filter(durable).map(|(_, first_needed)| *first_needed).max();
+    let all = harness.disk.iter().filter(|(lsn, _)| Some(*lsn) >= first_needed && *lsn <= up_to);
+    all.cloned().collect()
+}
+
+/// From the records up to any place comes the state that was true at that place, whether or not
+/// what may be forgotten is still there.
+fn assert_every_prefix_recovers(harness: &Harness, history: &StateHistory) {
+    for (index, (up_to, _)) in harness.disk.iter().enumerate() {
+        let truncated = retained(harness, *up_to);
+        for records in [&truncated, &harness.disk[..=index]] {
+            let restarted = Replica::recover(harness.config.clone(), records.iter().cloned());
+            let is_equal = restarted.state() == history.state_at(*up_to);
+            assert!(is_equal, "{} records up to {}", records.len(), up_to.0);
+        }
+    }
+}
+
+/// How many places in the log are inside a checkpoint: the state is being written down again.
+fn records_in_checkpoints(harness: &Harness) -> u64 {
+    harness.truncations.iter().map(|(durable_at, first_needed)| durable_at.0 - first_needed.0).sum()
+}
+
+fn is_chunk(record: &Record) -> bool {
+    matches!(record, Record::Items(items) if items.iter().all(Item::is_chunk))
+}
+
+fn random_command(rng: &mut Rng) -> Command {
+    let key = format!("{}", rng.below(24));
+    match rng.below(4) {
+        0 => Command::Delete(b(&key)),
+        1 => append(&key, &"a".repeat(rng.below(300) as usize)),
+        _ => put(&key, &"p".repeat(rng.below(16_000) as usize)),
+    }
+}
+
+/// The first primary works alone for a while.
+fn run_workload(seed: u64, operations: u64) -> (Harness, StateHistory, BTreeMap<Lsn, u64>) {
+    let mut rng = Rng::new(seed);
+    let mut harness = Harness::durable(member(1), CHECKPOINT_BYTES, Vec::new());
+    let (mut history, mut acked) = (StateHistory::new(&harness), BTreeMap::new());
+    harness.deliver_view(view(1, &[member(1)]));
+    history.record(&harness);
+    harness.call(Request::OpenSession(OpenSession)).expect("it leads");
+    history.record(&harness);
+    for seq in 1..=operations {
+        let result = harness.call(submit(seq, random_command(&mut rng)));
+        assert!(matches!(
+            result,
+            Ok(ClientReply::Applied(Response::Written | Response::Deleted(_)))
+        ));
+        history.record(&harness);
+        acked.insert(harness.disk.last().expect("it saves").0, seq);
+    }
+    (harness, history, acked)
+}
+
+#[test]
+fn every_primary_log_prefix_recovers_matching_state() {
+    let (mut checkpoints, mut records) = (0, 0);
+    let is_split = sim::seeds(6, |seed| {
+        let (harness, history, acked) = run_workload(seed, 250);
+        assert_every_prefix_recovers(&harness, &history);
+        // Whatever was answered is there, and the next life knows that it was done.
+        for (up_to, seq) in acked {
+            let restarted =
+                Harness::durable(member(1), CHECKPOINT_BYTES, retained(&harness, up_to));
+            let status = restarted.core().state().classify(SessionId(1), SeqNum(seq));
+            assert!(matches!(status, crate::sessions::RequestStatus::Duplicate(_)));
+        }
+        (checkpoints, records) =
+            (checkpoints + harness.truncations.len(), records + records_in_checkpoints(&harness));
+        let chunks = harness.disk.iter().filter(|(_, it)| is_chunk(it)).count();
+        chunks > 3 * harness.truncations.len()
+    });
+    let small = is_split.iter().filter(|is_split| !**is_split).count();
+    assert!(6 * small < is_split.len() || sim::is_replay(), "{small} states fitted one piece");
+    assert!(records > 60 || sim::is_replay(), "{records} places inside {checkpoints} checkpoints");
+}
+
+#[test]
+fn checkpoints_bound_log_size() {
+    let (harness, ..) = run_workload(1, 1_500);
+    let all = retained(&harness, harness.disk.last().expect("records").0);
+    let bytes = |record: &Record| match record {
+        Record::Items(items) => items.iter().map(Item::size).sum(),
+        _ => 0,
+    };
+    let retained: usize = all.iter().map(|(_, record)| bytes(record)).sum();
+    let written: usize = harness.disk.iter().map(|(_, record)| bytes(record)).sum();
+    let state = harness.core().state().transfer_bytes();
+    // What is kept is the threshold or twice the state, the pieces of a walk, and what happened
+    // meanwhile; what is written is not much more than what clients gave.
+    assert!(retained < 4 * CHECKPOINT_BYTES.max(2 * state), "{retained} bytes for {state}");
+    assert!(written > 10 * retained, "{written} bytes were written, {retained} are kept");
+    assert!(harness.truncations.len() > 3);
+}
+
+/// The backup of view 2 receives a state in pieces, and operations between them.
+#[test]
+fn every_backup_log_prefix_recovers_matching_state() {
+    sim::seeds(4, |seed| {
+        let (mut primary, ..) = run_workload(seed, 120);
+        primary.deliver_view(view(2, &[member(1), member(2)]));
+        let mut backup = Harness::durable(member(2), CHECKPOINT_BYTES, Vec::new());
+        let mut history = StateHistory::new(&backup);
+        backup.deliver_view(view(2, &[member(1), member(2)]));
+        history.record(&backup);
+        let mut rng = Rng::new(seed);
+        for seq in 121..=400 {
+            primary.send(submit(seq, random_command(&mut rng)));
+            if let Some((_, call, forward)) = primary.forwards.pop() {
+                let up_to = backup.deliver_forward(Some(NodeId(1)), forward).expect("its backup");
+                history.record(&backup);
+                primary.deliver_forward_reply(call, Ok(ForwardReply { view: ViewNum(2), up_to }));
+            }
+        }
+        assert!(backup.core().state().is_complete() && primary.core().is_backup_synced());
+        assert_every_prefix_recovers(&backup, &history);
+    });
+}
+
+/// Who has everything says whose life it carries on; who has a part says nothing.
+#[test]
+fn only_complete_state_is_inherited() {
+    let (harness, ..) = run_workload(1, 30);
+    let restarted = Member { incarnation: Incarnation(7), ..member(1) };
+    for (up_to, _) in &harness.disk {
+        let inherited = Harness::durable(restarted, CHECKPOINT_BYTES, retained(&harness, *up_to))
+            .last_ping()
+            .inherited;
+        assert_eq!(inherited, [Incarnation(1)], "records up to {}", up_to.0);
+    }
+    assert_eq!(
+        Harness::durable(restarted, CHECKPOINT_BYTES, Vec::new()).last_ping().inherited,
+        [],
+        "nothing was there"
+    );
+    // A server without a disk inherits nothing, whatever it is given.
+    let diskless =
+        Harness::start(Config::new(NodeId(1), "here"), restarted, harness.disk.clone()).join();
+    assert_eq!(diskless.last_ping().inherited, []);
+    // A backup that has a part.
+    let mut backup = Harness::durable(member(2), CHECKPOINT_BYTES, Vec::new());
+    backup.deliver_view(view(2, &[member(1), member(2)]));
+    backup
+        .deliver_items(1, vec![Item::Begin { sessions_opened: 1, clock: 1 }])
+        .expect("its backup");
+    let partial = retained(&backup, backup.disk.last().expect("records").0);
+    let restarted = Member { incarnation: Incarnation(7), ..member(2) };
+    assert_eq!(Harness::durable(restarted, CHECKPOINT_BYTES, partial).last_ping().inherited, []);
+    let keys = Item::Keys { pairs: Vec::new(), up_to: None };
+    let sessions = Item::Sessions { rows: Vec::new(), up_to: None };
+    backup.deliver_items(2, vec![keys, sessions]).expect("its backup");
+    let complete = retained(&backup, backup.disk.last().expect("records").0);
+    let inherited = Harness::durable(restarted, CHECKPOINT_BYTES, complete).last_ping().inherited;
+    assert_eq!(inherited, [Incarnation(2)]);
+}
+
+/// A life that is told to be backup has nothing any more, also for its later lives.
+#[test]
+fn becoming_backup_durably_discards_old_state() {
+    let (harness, ..) = run_workload(1, 30);
+    let second = Member { incarnation: Incarnation(7), ..member(1) };
+    let mut backup = Harness::durable(second, CHECKPOINT_BYTES, harness.disk.clone());
+    backup.deliver_view(view(9, &[member(2), second]));
+    let disk = backup.disk.clone();
+    let third = Member { incarnation: Incarnation(8), ..member(1) };
+    let restarted = Harness::durable(third, CHECKPOINT_BYTES, disk);
+    assert!(!restarted.core().state().is_complete() && restarted.last_ping().inherited.is_empty());
+    assert!(backup.truncations.len() == 1, "and the log is short again");
+}
+
+/// An answer and a ping never stand on what is not on the disk.
+#[test]
+fn pings_and_replies_wait_for_durability() {
+    let config = Config::new(NodeId(1), "here").durable();
+    let mut raw_node = RawNode::new(NodeId(1), Replica::recover(config, []), Lsn(0));
+    raw_node.wake(Time::ZERO);
+    let Some(Action::Send { call, .. }) = raw_node.next_action() else {
+        panic!("it asks for a name")
+    };
+    let joined = Ok(JoinReply { incarnation: Incarnation(1) });
+    let joined = Reply::View(viewservice::Reply::Join(joined));
+    raw_node.on_reply(Time::ZERO, SERVICE_NODE, call, joined);
+    raw_node.wake(Time::ZERO);
+    assert!(raw_node.next_action().is_none(), "a life that is not on disk does not ping");
+    raw_node.on_durable(Time::ZERO, raw_node.saved_lsn());
+    let Some(Action::Send { call, .. }) = raw_node.next_action() else { panic!("it pings") };
+    let reply = viewservice::Reply::Ping(Ok(PingReply { view: view(1, &[member(1)]) }));
+    raw_node.on_reply(Time::ZERO, SERVICE_NODE, call, Reply::View(reply));
+    raw_node.on_request(Time::ZERO, 5, None, Request::OpenSession(OpenSession));
+    while let Some(action) = raw_node.next_action() {
+        assert!(matches!(action, Action::Output(_)), "{action:?}");
+    }
+    raw_node.on_durable(Time::ZERO, raw_node.saved_lsn());
+    let has_replied = std::iter::from_fn(|| raw_node.next_action())
+        .any(|action| matches!(action, Action::Reply { request_id: 5, .. }));
+    assert!(has_replied);
+}

@@ -1,0 +1,268 @@
+//! The primary's side: who is answered by whom, and how a primary finds out that it is none.
+
+use super::*;
+use crate::{
+    ServerRole,
+    command::Response,
+    config::{BACKUP_TIMEOUT, FORWARD_BACKOFF},
+    message::NodeStatus,
+    state::{State, TransferProgress},
+};
+
+#[test]
+fn only_first_primary_may_start_without_state() {
+    let mut first = Harness::new(member(1));
+    first.deliver_view(view(1, &[member(1)]));
+    assert_eq!((first.core().role(), first.core().state()), (ServerRole::Alone, &State::empty()));
+    assert!(first.last_ping().is_backup_synced);
+    // A view later, somebody has data, and it is not this one.
+    let mut empty = Harness::new(member(3));
+    empty.driver.outputs.clear();
+    empty.deliver_view(view(2, &[member(3)]));
+    assert!(empty.driver.outputs.contains(&Output::MissingState(ViewNum(2))));
+    assert_eq!(empty.call(get("k")), Err(RequestError::NotPrimary(ViewNum(2))));
+    assert!(!empty.last_ping().is_backup_synced);
+}
+
+#[test]
+fn last_chunk_gates_replies_and_view_acknowledgment() {
+    let mut primary = lone_primary();
+    let done = Some(Ok(ClientReply::Applied(Response::Written)));
+    primary.deliver_view(view(2, &[member(1), member(2)]));
+    assert!(!primary.last_ping().is_backup_synced);
+    // The beginning and all keys are on their way. Nobody waits for them.
+    let (call, forward) = primary.take_forward();
+    assert!(matches!(forward.items[..], [Item::Begin { .. }, Item::Keys { up_to: None, .. }]));
+    assert_eq!(primary.call(submit(1, put("k", "a"))), Ok(ClientReply::Applied(Response::Written)));
+    assert_eq!(primary.core().role(), ServerRole::Transferring);
+    primary.deliver_forward_reply(call, Ok(ForwardReply { view: ViewNum(2), up_to: Position(2) }));
+    // Behind that put goes the last piece. From now on everybody waits.
+    let (call, forward) = primary.take_forward();
+    assert!(matches!(forward.items[..], [Item::Apply { .. }, Item::Sessions { up_to: None, .. }]));
+    let write = primary.send(submit(2, append("k", "b")));
+    let read = primary.send(get("k"));
+    assert_eq!((primary.reply_to(write), primary.reply_to(read)), (None, None));
+    assert!(!primary.core().is_backup_synced());
+    // What was done alone has arrived, the last piece has not.
+    primary.deliver_forward_reply(call, Ok(ForwardReply { view: ViewNum(2), up_to: Position(3) }));
+    assert!(!primary.core().is_backup_synced());
+    let (call, forward) = primary.take_forward();
+    assert_eq!(forward.first, Position(4));
+    let pings = primary.pings.len();
+    primary.deliver_view(view(2, &[member(1), member(2)]));
+    primary.deliver_forward_reply(call, Ok(ForwardReply { view: ViewNum(2), up_to: Position(4) }));
+    assert_eq!(primary.core().role(), ServerRole::Paired);
+    assert!(
+        primary.pings.len() > pings && primary.last_ping().is_backup_synced,
+        "it says so at once"
+    );
+    assert_eq!((primary.reply_to(write), primary.reply_to(read)), (None, None));
+    primary.ack_all_forwards();
+    assert_eq!(primary.reply_to(write), done);
+    assert_eq!(primary.reply_to(read), Some(Ok(ClientReply::Value(Some(b("ab"))))));
+}
+
+#[test]
+fn stale_primary_is_fenced_and_fails_pending_requests() {
+    let mut primary = paired_primary();
+    let write = primary.send(submit(1, put("k", "v")));
+    let read = primary.send(get("k"));
+    primary.deliver_view(view(2, &[member(1), member(2)]));
+    let pings = primary.pings.len();
+    let (call, _) = primary.take_forward();
+    let stale = ForwardError::StaleView { stale: ViewNum(2), known: ViewNum(3) };
+    primary.deliver_forward_reply(call, Err(stale));
+    for request_id in [write, read] {
+        assert_eq!(primary.reply_to(request_id), Some(Err(RequestError::Interrupted)));
+    }
+    assert_eq!(primary.core().role(), ServerRole::Fenced);
+    // It asks who is primary, acknowledges nothing, forwards nothing and serves nobody.
+    assert!(primary.pings.len() > pings && !primary.last_ping().is_backup_synced);
+    assert_eq!(primary.call(get("k")), Err(RequestError::NotPrimary(ViewNum(3))));
+    primary.advance(Duration::from_secs(2));
+    assert!(primary.forwards.is_empty() && !primary.last_ping().is_backup_lost);
+    // What it had goes with its place.
+    primary.deliver_view(view(3, &[member(2)]));
+    assert_eq!(primary.core().role(), ServerRole::Idle);
+    assert_eq!(primary.core().state(), &State::missing());
+}
+
+/// The view service knew better: the backup was given up, and its primary goes on with another.
+#[test]
+fn fenced_primary_resumes_if_still_primary() {
+    let mut primary = paired_primary();
+    primary.send(submit(1, put("k", "v")));
+    let (call, _) = primary.take_forward();
+    let stale = ForwardError::StaleView { stale: ViewNum(2), known: ViewNum(3) };
+    primary.deliver_forward_reply(call, Err(stale));
+    primary.deliver_view(view(3, &[member(1), member(3)]));
+    assert_eq!(primary.call(get("k")), Ok(ClientReply::Value(Some(b("v")))));
+    // The repetition of what was interrupted: it had happened.
+    assert_eq!(primary.call(submit(1, put("k", "v"))), Ok(ClientReply::Applied(Response::Written)));
+    let (_, forward) = primary.take_forward();
+    assert_eq!((forward.view, forward.first), (ViewNum(3), Position(1)));
+}
+
+#[test]
+fn non_fencing_error_is_retried_after_backoff() {
+    for error in [
+        ForwardError::NotBackup,
+        ForwardError::NotFromPrimary,
+        ForwardError::Malformed,
+        // It knows no more than this primary does.
+        ForwardError::StaleView { stale: ViewNum(2), known: ViewNum(2) },
+        ForwardError::StaleView { stale: ViewNum(1), known: ViewNum(1) },
+    ] {
+        let mut primary = paired_primary();
+        let write = primary.send(submit(1, put("k", "v")));
+        let (call, first) = primary.take_forward();
+        primary.deliver_forward_reply(call, Err(error));
+        assert_eq!((primary.core().role(), primary.reply_to(write)), (ServerRole::Paired, None));
+        assert!(primary.forwards.is_empty(), "{error:?}: not at once");
+        primary.advance(FORWARD_BACKOFF);
+        let (_, retry) = primary.take_forward();
+        assert_eq!(retry, first, "{error:?}");
+    }
+}
+
+#[test]
+fn out_of_range_ack_is_ignored() {
+    for up_to in [6, 99, u64::MAX, 0, 2] {
+        let mut primary = paired_primary();
+        let positions = primary.core().positions();
+        let write = primary.send(submit(1, put("k", "v")));
+        let (call, forward) = primary.take_forward();
+        assert_eq!(forward.first, Position(4), "three pieces are there");
+        primary.take_ignored();
+        primary.deliver_forward_reply(
+            call,
+            Ok(ForwardReply { view: ViewNum(2), up_to: Position(up_to) }),
+        );
+        assert_eq!(primary.take_ignored(), [Ignored::InvalidAck], "{up_to}");
+        assert_eq!(primary.reply_to(write), None);
+        assert_eq!(primary.core().positions().1, positions.1);
+        // It is asked again, and may come to its senses.
+        primary.advance(FORWARD_BACKOFF);
+        primary.ack_all_forwards();
+        assert_eq!(primary.reply_to(write), Some(Ok(ClientReply::Applied(Response::Written))));
+    }
+}
+
+#[test]
+fn reply_of_wrong_view_or_type_is_ignored() {
+    let mut primary = paired_primary();
+    let write = primary.send(submit(1, put("k", "v")));
+    let (call, forward) = primary.take_forward();
+    primary.take_ignored();
+    primary
+        .deliver_forward_reply(call, Ok(ForwardReply { view: ViewNum(1), up_to: forward.first }));
+    assert_eq!(primary.take_ignored(), [Ignored::StaleReply]);
+    primary.advance(FORWARD_BACKOFF);
+    let (call, _) = primary.take_forward();
+    let server = primary.core().status();
+    let status = Reply::Status(Box::new(NodeStatus { server, log: None, connections: 0 }));
+    for wrong in [Reply::Client(Ok(ClientReply::Applied(Response::Written))), status] {
+        primary.driver.raw_node.on_reply(primary.driver.now, NodeId(2), call, wrong);
+        primary.run_until_idle();
+        assert_eq!(primary.take_ignored(), [Ignored::StaleReply]);
+    }
+    assert_eq!(primary.reply_to(write), None);
+    // Whoever speaks like that is no backup: its primary reports it as it would a silent one.
+    primary.advance(BACKUP_TIMEOUT + Duration::from_millis(200));
+    assert!(primary.last_ping().is_backup_lost);
+}
+
+#[test]
+fn backup_is_reported_lost_only_without_progress() {
+    let mut primary = paired_primary();
+    primary.send(submit(1, put("k", "a")));
+    for seq in 2..10 {
+        primary.send(submit(seq, put("k", "a")));
+        primary.advance(BACKUP_TIMEOUT - Duration::from_millis(200));
+        assert!(!primary.last_ping().is_backup_lost);
+        let (call, forward) = primary.take_forward();
+        primary.deliver_forward_reply(
+            call,
+            Ok(ForwardReply { view: ViewNum(2), up_to: forward.first }),
+        );
+    }
+    primary.advance(BACKUP_TIMEOUT + Duration::from_millis(100));
+    assert!(primary.last_ping().is_backup_lost);
+    let pending = primary.send(get("k"));
+    // The view service gives it up, and whoever waited for it is answered.
+    primary.deliver_view(view(3, &[member(1)]));
+    assert_eq!(primary.reply_to(pending), Some(Ok(ClientReply::Value(Some(b("a"))))));
+    assert!(!primary.last_ping().is_backup_lost && primary.last_ping().is_backup_synced);
+    // Nothing of that stream is heard of again.
+    let forwards = std::mem::take(&mut primary.forwards);
+    primary.take_ignored();
+    for (_, call, forward) in forwards {
+        primary.deliver_forward_reply(
+            call,
+            Ok(ForwardReply { view: forward.view, up_to: forward.first }),
+        );
+    }
+    assert_eq!(primary.take_ignored().first(), Some(&Ignored::StaleReply));
+}
+
+#[test]
+fn older_view_is_ignored() {
+    let mut primary = paired_primary();
+    primary.take_ignored();
+    primary.deliver_view(view(1, &[member(2)]));
+    assert_eq!(primary.take_ignored(), [Ignored::OldView]);
+    primary.deliver_view(view(2, &[member(2)]));
+    assert_eq!(primary.take_ignored(), [], "a number stands for one view");
+    assert_eq!(primary.core().role(), ServerRole::Paired);
+}
+
+#[test]
+fn view_service_errors_become_outputs() {
+    let mut idle = Harness::new(member(3));
+    let (call, _) = *idle.pings.last().expect("it pings");
+    let error = viewservice::RequestError::Superseded { by: Incarnation(9) };
+    idle.driver.outputs.clear();
+    idle.deliver_view_reply(call, viewservice::Reply::Ping(Err(error)));
+    let successor = Member { incarnation: Incarnation(9), ..member(3) };
+    assert!(idle.driver.outputs.contains(&Output::Superseded(successor)));
+    let other = viewservice::RequestError::TooManyServers;
+    idle.deliver_view_reply(call, viewservice::Reply::Ping(Err(other)));
+    assert!(idle.driver.outputs.contains(&Output::Rejected(other)));
+}
+
+/// What was cut off half-way goes on where it was, with what has happened since.
+#[test]
+fn transfer_resumes_after_lost_replies() {
+    let mut primary = lone_primary();
+    for seq in 1..=80 {
+        let (key, value) = (format!("{seq:02}"), "v".repeat(10_000));
+        primary.call(submit(seq, put(&key, &value))).expect("there is room");
+    }
+    primary.deliver_view(view(2, &[member(1), member(2)]));
+    let mut backup = Harness::new(member(2));
+    backup.deliver_view(view(2, &[member(1), member(2)]));
+    let (mut seq, mut forwards) = (80, 0);
+    while primary.core().role() == ServerRole::Transferring {
+        let (call, forward) = primary.take_forward();
+        // The answer to every other forward is lost; and the store goes on changing.
+        seq += 1;
+        let key = format!("{:02}", 1 + seq * 7 % 80);
+        primary.send(submit(seq, append(&key, "+")));
+        let result = backup.deliver_forward(Some(NodeId(1)), forward);
+        forwards += 1;
+        if forwards % 2 == 0 {
+            let up_to = result.expect("it is the backup");
+            primary.deliver_forward_reply(call, Ok(ForwardReply { view: ViewNum(2), up_to }));
+        } else {
+            primary.driver.raw_node.on_call_failed(primary.driver.now, NodeId(2), call);
+            primary.advance(FORWARD_BACKOFF);
+        }
+    }
+    assert!(forwards > 6, "{forwards} forwards");
+    assert_eq!(backup.core().state().progress(), &TransferProgress::Complete);
+    while let Some((_, call, forward)) = primary.forwards.pop() {
+        let up_to = backup.deliver_forward(Some(NodeId(1)), forward).expect("it is the backup");
+        primary.deliver_forward_reply(call, Ok(ForwardReply { view: ViewNum(2), up_to }));
+    }
+    assert_eq!(backup.core().state(), primary.core().state());
+}

@@ -1,0 +1,270 @@
+//! What clients may expect of servers, on both networks.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use net::{FaultInjector, MemoryNetwork, Network, TcpNetwork};
+use pbservice::{Client, Error, MAX_KEY, MAX_VALUE, ServerRole};
+use protocol::Rng;
+use tokio::time::Instant;
+
+use super::{
+    recorder::{Recorder, RecordingClient},
+    test_cluster::{TestCluster, VIEW_LABEL, b, wait_until},
+};
+
+/// A primary, a backup, and a client that has set `k` to `a`.
+async fn pair_with_value() -> (TestCluster, Client) {
+    let cluster = TestCluster::pair(Arc::new(MemoryNetwork::new())).await;
+    let mut client = cluster.client(1);
+    client.put(b("k"), b("a")).await.expect("put");
+    (cluster, client)
+}
+
+/// Everything one client can do, and what it hears.
+async fn exercise_client(client: &mut Client) {
+    assert_eq!(client.get(b("k")).await, Ok(None));
+    client.put(b("k"), b("a")).await.expect("put");
+    client.append(b("k"), b("b")).await.expect("append");
+    assert_eq!(client.get(b("k")).await, Ok(Some(b("ab"))));
+    assert_eq!(client.delete(b("k")).await, Ok(true));
+    assert_eq!(client.delete(b("k")).await, Ok(false));
+    assert_eq!(client.get(b("k")).await, Ok(None));
+    client.append(b("new"), b("from nothing")).await.expect("append");
+    assert_eq!(client.get(b("new")).await, Ok(Some(b("from nothing"))));
+    client.put(b("kept"), b("for later")).await.expect("put");
+    let bytes_of_len = |size: usize| Bytes::from(vec![b'x'; size]);
+    client.put(bytes_of_len(MAX_KEY), bytes_of_len(MAX_VALUE)).await.expect("both at their limit");
+    assert_eq!(
+        client.get(bytes_of_len(MAX_KEY)).await.expect("get").map(|it| it.len()),
+        Some(MAX_VALUE)
+    );
+    assert_eq!(client.append(bytes_of_len(MAX_KEY), b("x")).await, Err(Error::TooLarge));
+    assert_eq!(client.put(bytes_of_len(MAX_KEY + 1), b("v")).await, Err(Error::TooLarge));
+    assert_eq!(client.put(b("k"), bytes_of_len(MAX_VALUE + 1)).await, Err(Error::TooLarge));
+    assert_eq!(client.get(bytes_of_len(MAX_KEY + 1)).await, Err(Error::TooLarge));
+}
+
+/// Alone, then with a backup, then with what was the backup: the same answers.
+async fn serve_through_view_changes(network: Arc<dyn Network>) {
+    let mut cluster = TestCluster::new(network).await;
+    let mut early = cluster.client(1);
+    early.timeout = Duration::from_millis(100);
+    let error = early.put(b("k"), b("v")).await.expect_err("there is no server");
+    assert_eq!(
+        error.to_string(),
+        "it did not happen: no responsible server could be reached in time: there is no primary yet"
+    );
+    cluster.start(1).await;
+    cluster.wait_for_members(1, None).await;
+    let mut client = cluster.client(2);
+    exercise_client(&mut client).await;
+    cluster.start(2).await;
+    cluster.wait_for_members(1, Some(2)).await;
+    assert_eq!(client.delete(b("new")).await, Ok(true));
+    exercise_client(&mut cluster.client(3)).await;
+    cluster.start(3).await;
+    cluster.kill(1);
+    cluster.wait_for_members(2, Some(3)).await;
+    assert_eq!(client.get(b("kept")).await, Ok(Some(b("for later"))));
+    assert_eq!(client.delete(b("new")).await, Ok(true));
+    exercise_client(&mut client).await;
+    let (primary, backup) = (cluster.status(2).await, cluster.status(3).await);
+    assert_eq!((primary.role, backup.role), (ServerRole::Paired, ServerRole::Backup));
+    assert_eq!((primary.keys, primary.bytes), (backup.keys, backup.bytes));
+    assert_eq!(primary.sessions, backup.sessions);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn serves_through_view_changes_in_memory() {
+    serve_through_view_changes(Arc::new(MemoryNetwork::new())).await;
+}
+
+#[tokio::test]
+async fn serves_through_view_changes_over_tcp() {
+    serve_through_view_changes(Arc::new(TcpNetwork)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn status_reports_role_and_contents() {
+    let mut cluster = TestCluster::pair(Arc::new(MemoryNetwork::new())).await;
+    cluster.client(1).put(b("key"), b("value")).await.expect("put");
+    let connections = cluster.connections("people");
+    let view = connections.view_status().await.expect("it runs").view;
+    for (server, role) in [(&view.primary, ServerRole::Paired), (&view.backup, ServerRole::Backup)]
+    {
+        let member = server.as_ref().expect("a pair").member;
+        let status = connections.status(member.node).await.expect("it runs");
+        assert_eq!(status.server.member, Some(member));
+        assert_eq!((status.server.role, status.server.is_complete), (role, true));
+        assert_eq!((status.server.keys, status.server.bytes, status.server.sessions), (1, 8, 1));
+        assert_eq!(status.server.view, view);
+        assert!(status.log.is_none(), "it has no log on disk");
+        assert!(status.connections > 0);
+    }
+    cluster.shutdown().await;
+}
+
+/// The primary loses its way to everybody and lives on: who asks it is given up soon, and who
+/// knows better is served; when it comes back, it is nobody's primary.
+#[tokio::test(start_paused = true)]
+async fn client_quickly_abandons_isolated_primary() {
+    let (mut cluster, mut client) = pair_with_value().await;
+    cluster.faults.isolate("n1");
+    let start = Instant::now();
+    client.append(b("k"), b("b")).await.expect("the backup takes over");
+    let elapsed = start.elapsed();
+    // Half a second until the view service takes it for dead, a ping until the backup hears that,
+    // and a glance until the client does.
+    assert!(elapsed < Duration::from_millis(900), "it took {elapsed:?}");
+    cluster.faults.rejoin("n1");
+    let view = cluster.wait_for_members(2, Some(1)).await;
+    assert_eq!(client.get(b("k")).await, Ok(Some(b("ab"))));
+    assert_eq!(cluster.status(1).await.view, view);
+    cluster.shutdown().await;
+}
+
+/// While the view service is away nothing changes, and those who know each other go on.
+#[tokio::test(start_paused = true)]
+async fn pair_serves_without_view_service() {
+    let (mut cluster, mut client) = pair_with_value().await;
+    let before = cluster.view_status().await.view;
+    cluster.faults.isolate(VIEW_LABEL);
+    for _ in 0..20 {
+        client.append(b("k"), b("b")).await.expect("append");
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+    cluster.faults.rejoin(VIEW_LABEL);
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert_eq!(cluster.view_status().await.view, before, "nobody was missed");
+    assert_eq!(client.get(b("k")).await, Ok(Some(b(&format!("a{}", "b".repeat(20))))));
+    cluster.shutdown().await;
+}
+
+/// The two servers are cut off from each other, and from nobody else: the primary goes on without
+/// its backup, which is tried again now and then, and has everything when the cut is over.
+#[tokio::test(start_paused = true)]
+async fn partitioned_pair_keeps_serving_and_resyncs() {
+    let (mut cluster, mut client) = pair_with_value().await;
+    for (from, to) in [("n1", "n2"), ("n2", "n1")] {
+        cluster.faults.cut(from, to);
+    }
+    let start = Instant::now();
+    client.append(b("k"), b("b")).await.expect("the primary is left");
+    let elapsed = start.elapsed();
+    assert!(elapsed < Duration::from_millis(2500), "it took {elapsed:?}");
+    let first = cluster.view_status().await.view.number.0;
+    let mut longest = Duration::ZERO;
+    for _ in 0..200 {
+        let start = Instant::now();
+        client.append(b("k"), b("+")).await.expect("append");
+        longest = longest.max(start.elapsed());
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    // A backup that has not begun to receive anything holds nobody up.
+    assert!(longest < Duration::from_millis(100), "one took {longest:?}");
+    let views = cluster.view_status().await.view.number.0 - first;
+    assert!(views < 20, "{views} views in twenty seconds");
+    cluster.faults.clear();
+    cluster.wait_for_members(1, Some(2)).await;
+    cluster.kill(1);
+    assert_eq!(client.get(b("k")).await, Ok(Some(b(&format!("ab{}", "+".repeat(200))))));
+    cluster.shutdown().await;
+}
+
+/// A transfer is cut off in the middle, for a moment and for long. Nothing is lost, and the backup
+/// has everything in the end.
+#[tokio::test(start_paused = true)]
+async fn interrupted_transfer_completes_later() {
+    let mut cluster = TestCluster::new(Arc::new(MemoryNetwork::new())).await;
+    cluster.start(1).await;
+    cluster.wait_for_members(1, None).await;
+    let mut client = cluster.client(1);
+    let value = Bytes::from(vec![7; 100 << 10]);
+    for number in 0..100 {
+        client.put(b(&format!("k{number:02}")), value.clone()).await.expect("put");
+    }
+    // Slow enough to be met on its way.
+    for (from, to) in [("n1", "n2"), ("n2", "n1")] {
+        cluster.faults.delay(from, to, Duration::from_millis(5));
+    }
+    cluster.start(2).await;
+    for outage in [200, 5_000] {
+        wait_until("the transfer has begun", async || {
+            let status = cluster.status(2).await;
+            assert!(!status.is_complete, "it was done before it could be cut");
+            status.keys > 5
+        })
+        .await;
+        for toggle_link in [FaultInjector::cut, FaultInjector::heal] {
+            toggle_link(&cluster.faults, "n1", "n2");
+            client.append(b("log"), b("x")).await.expect("the primary may serve alone");
+            tokio::time::sleep(Duration::from_millis(outage)).await;
+        }
+    }
+    cluster.wait_for_members(1, Some(2)).await;
+    let (primary, backup) = (cluster.status(1).await, cluster.status(2).await);
+    assert_eq!((primary.keys, primary.bytes), (backup.keys, backup.bytes));
+    cluster.kill(1);
+    assert_eq!(client.get(b("log")).await, Ok(Some(b("xxxx"))));
+    assert_eq!(client.get(b("k99")).await, Ok(Some(value)));
+    cluster.shutdown().await;
+}
+
+/// Three clients at work while one server after the other is lost and comes back empty.
+#[tokio::test(start_paused = true)]
+async fn history_is_linearizable_across_repeated_crashes() {
+    let mut cluster = TestCluster::new(Arc::new(MemoryNetwork::new())).await;
+    for id in 1..=3 {
+        cluster.start(id).await;
+    }
+    cluster.wait_for_view("there is a backup", |view| view.backup.is_some()).await;
+    let recorder = Recorder::new();
+    let deadline = Instant::now() + Duration::from_secs(20);
+    let clients: Vec<_> = (1..=3)
+        .map(|number| {
+            let client = recorder.wrap(cluster.client(number));
+            tokio::spawn(run_workload(client, number, deadline))
+        })
+        .collect();
+    let mut rng = Rng::new(11);
+    while Instant::now() < deadline {
+        let all: Vec<u16> = cluster.running.keys().copied().collect();
+        let victim = all[rng.below(all.len() as u64) as usize];
+        cluster.kill(victim);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        cluster.start(victim).await;
+        // Whoever loses both servers with the state before a third one has it has lost the state.
+        cluster.wait_for_view("there is a backup", |view| view.backup.is_some()).await;
+        tokio::time::sleep(Duration::from_millis(rng.below(1000))).await;
+    }
+    for client in clients {
+        client.await.expect("no panic");
+    }
+    let (completed, longest) = recorder.stats();
+    assert!(completed > 1_000, "{completed} answers");
+    assert!(longest < Duration::from_secs(5), "one took {longest:?}");
+    recorder.assert_linearizable();
+    assert!(cluster.view_status().await.view.number.0 > 8, "views changed");
+    cluster.shutdown().await;
+}
+
+async fn run_workload(mut client: RecordingClient, number: u64, deadline: Instant) {
+    let mut rng = Rng::new(number);
+    for step in 0.. {
+        if Instant::now() >= deadline {
+            return;
+        }
+        let key = b(&format!("k{}", rng.below(3)));
+        let value = b(&format!("{number}.{step};"));
+        // A budget of seconds is enough for whatever happens here.
+        match rng.below(10) {
+            0 => client.put(&key, &value).await.expect("put"),
+            1 => drop(client.delete(&key).await.expect("delete")),
+            2..=5 => client.append(&key, &value).await.expect("append"),
+            _ => drop(client.get(&key).await.expect("get")),
+        }
+        tokio::time::sleep(Duration::from_millis(rng.below(20))).await;
+    }
+}

@@ -1,0 +1,144 @@
+//! What ends leaves nothing behind, and tells whoever must know.
+
+use std::{sync::Arc, time::Duration};
+
+use net::{Addr, MemoryNetwork, Network, TcpNetwork};
+use pbservice::{Client, Config, Error, NodeOptions, OpenError, Request, Storage, Superseded};
+use protocol::NodeId;
+use tokio::runtime::Handle;
+use viewservice::Role;
+
+use super::test_cluster::{CLUSTER, TestCluster, b, label, wait_until};
+
+fn alive_tasks() -> usize {
+    Handle::current().metrics().num_alive_tasks()
+}
+
+/// Killed and stopped servers alike: no task, no socket, no client that waits for ever.
+async fn assert_no_leaks(network: Arc<dyn Network>) {
+    let before = alive_tasks();
+    for _ in 0..2 {
+        let mut cluster = TestCluster::pair(Arc::clone(&network)).await;
+        cluster.start(3).await;
+        let mut client = cluster.client(1);
+        client.put(b("k"), b("v")).await.expect("put");
+        let addrs: Vec<Addr> = cluster.running.values().map(|node| node.addr.clone()).collect();
+        let handles: Vec<_> = cluster.running.values().map(|node| node.handle.clone()).collect();
+        cluster.kill(1);
+        cluster.shutdown().await;
+        for handle in handles {
+            wait_until("the core is gone", async || {
+                handle.request(None, Request::Status).await.is_err()
+            })
+            .await;
+        }
+        for addr in &addrs {
+            wait_until("the door is shut", async || network.connect(addr).await.is_err()).await;
+        }
+        client.timeout = Duration::from_millis(300);
+        let error = client.put(b("k"), b("w")).await.expect_err("nobody is there");
+        assert!(matches!(error, Error::Unreachable(_) | Error::OutcomeUnknown), "{error}");
+        drop((client, cluster));
+        wait_until("no task is left", async || alive_tasks() == before).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_leaks_nothing_in_memory() {
+    assert_no_leaks(Arc::new(MemoryNetwork::new())).await;
+}
+
+#[tokio::test]
+async fn shutdown_leaks_nothing_over_tcp() {
+    assert_no_leaks(Arc::new(TcpNetwork)).await;
+}
+
+/// A second server under a name that is taken changes nothing while the first one lives; when the
+/// first one is silent, the second takes over the name, and the first one ends when it hears that.
+#[tokio::test(start_paused = true)]
+async fn newer_incarnation_supersedes_silent_older_one() {
+    let mut cluster = TestCluster::pair(Arc::new(MemoryNetwork::new())).await;
+    cluster.start(3).await;
+    let mut client = cluster.client(1);
+    client.put(b("k"), b("v")).await.expect("put");
+    let before = cluster.view_status().await.view;
+    let twin = cluster.open(2, "double", Storage::in_memory(9)).await;
+    for _ in 0..20 {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        client.append(b("k"), b("+")).await.expect("append");
+    }
+    assert_eq!(cluster.view_status().await.view, before, "the name is taken");
+    let Ok(pbservice::Reply::Status(status)) = twin.handle.request(None, Request::Status).await
+    else {
+        panic!("it lives, and waits for the name")
+    };
+    assert_eq!(status.server.member, None);
+
+    // The first one is not heard for a while. The name is given away, and it hears of it.
+    cluster.faults.isolate(&label(2));
+    wait_until("the second has the name", async || {
+        let view_status = cluster.view_status().await;
+        view_status.servers.iter().any(|it| it.server.addr == twin.addr.as_str())
+    })
+    .await;
+    cluster.faults.rejoin(&label(2));
+    let error = cluster.running.get_mut(&2).expect("it runs").wait().await.expect_err("superseded");
+    let Some(Superseded(by)) = error.get_ref().and_then(|it| it.downcast_ref()) else {
+        panic!("{error}")
+    };
+    assert_eq!(by.node, NodeId(2));
+    assert_eq!(
+        error.to_string(),
+        format!("{by} has taken over the name of this server, whose time is over")
+    );
+    let network = cluster.network("anybody");
+    let addr = cluster.running[&2].addr.clone();
+    wait_until("its door is shut", async || network.connect(&addr).await.is_err()).await;
+    cluster.running.remove(&2).expect("it was there").shutdown().await.expect("it has no log");
+
+    let view = cluster.wait_for_view("there is a backup", |view| view.backup.is_some()).await;
+    assert_eq!(view.role(view.member_of(NodeId(1)).expect("n1")), Role::Primary);
+    assert_eq!(client.get(b("k")).await, Ok(Some(b(&format!("v{}", "+".repeat(20))))));
+    twin.shutdown().await.expect("it has no log");
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn invalid_config_fails_to_open() {
+    let cluster = TestCluster::new(Arc::new(MemoryNetwork::new())).await;
+    let options = |addr: &Addr| NodeOptions {
+        network: cluster.network("n"),
+        cluster: CLUSTER,
+        addr: addr.clone(),
+        view_addr: cluster.view_addr.clone(),
+        storage: Storage::in_memory(1),
+    };
+    let open_error =
+        async |config: Config, addr: &Addr| match pbservice::server::open(config, options(addr))
+            .await
+        {
+            Ok(_) => panic!("it was opened"),
+            Err(error) => error,
+        };
+    let error = open_error(Config::new(NodeId(0), ""), &Addr::any()).await;
+    assert!(error.to_string().contains("n0 is the view service's name"), "{error}");
+    let error = open_error(Config::new(NodeId(1), "a".repeat(257)), &Addr::any()).await;
+    assert!(error.to_string().contains("the address has 257 bytes"), "{error}");
+    let error = open_error(Config::new(NodeId(1), ""), &cluster.view_addr).await;
+    assert!(matches!(error, OpenError::Listen { .. }), "{error}");
+}
+
+/// A server that hears nobody answers nobody: there is no primary but by a view.
+#[tokio::test(start_paused = true)]
+async fn new_server_does_not_serve_without_view_service() {
+    let mut cluster = TestCluster::new(Arc::new(MemoryNetwork::new())).await;
+    cluster.service = None;
+    cluster.start(1).await;
+    let connections = cluster.connections("c");
+    let mut client = Client::new(connections, 1);
+    client.timeout = Duration::from_secs(2);
+    let error = client.put(b("k"), b("v")).await.expect_err("nobody serves");
+    let Error::Unreachable(reason) = &error else { panic!("{error}") };
+    assert!(reason.starts_with(": the view service: not connected"), "{reason}");
+    cluster.shutdown().await;
+}

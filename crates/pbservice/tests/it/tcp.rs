@@ -1,0 +1,153 @@
+//! Scenarios on real sockets. What they assert about time, they assert of a median or of what is
+//! many times longer than it takes.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use net::{Addr, ConnectionLimits, Hello, Network, PeerTransport, Peers, PeersConfig, TcpNetwork};
+use pbservice::{
+    Reply, Request, RequestError,
+    message::{ClientReply, Get},
+    server::SERVICE,
+};
+use protocol::NodeId;
+
+use super::{
+    recorder::Recorder,
+    test_cluster::{CLUSTER, TestCluster, VIEW_LABEL, b, wait_until},
+};
+
+/// A connection of somebody who waits longer than any client would, and asks only `n1`.
+fn connect_to_n1(network: Arc<dyn Network>, addr: &Addr) -> Peers<Request, Reply> {
+    let hello = Hello { cluster: CLUSTER, node: None, service: SERVICE.to_owned() };
+    let addrs = [(NodeId(1), addr.clone())].into();
+    let call_timeout = |_: &Request| Duration::from_secs(10);
+    Peers::new(
+        network,
+        PeersConfig { hello, addrs, limits: ConnectionLimits::CLIENT, call_timeout, seed: 1 },
+    )
+}
+
+#[tokio::test]
+async fn timing_backup_takes_over_within_one_second() {
+    let rounds = if sim::is_soak() { 5 } else { 3 };
+    let mut elapsed = Vec::new();
+    for _ in 0..rounds {
+        let mut cluster = TestCluster::pair(Arc::new(TcpNetwork)).await;
+        let mut client = cluster.client(1);
+        for number in 0..20 {
+            client.put(b(&format!("k{number}")), b("v")).await.expect("put");
+            client.append(b("log"), b(&format!("{number};"))).await.expect("append");
+        }
+        cluster.kill(1);
+        let start = Instant::now();
+        let view = cluster.wait_for_members(2, None).await;
+        elapsed.push(start.elapsed());
+        assert_eq!(view.number.0, 3, "one step after the pair's view");
+        for number in 0..20 {
+            assert_eq!(client.get(b(&format!("k{number}"))).await, Ok(Some(b("v"))));
+        }
+        let log: String = (0..20).map(|number| format!("{number};")).collect();
+        assert_eq!(client.get(b("log")).await, Ok(Some(b(&log))));
+        client.append(b("log"), b("on")).await.expect("it serves alone");
+        cluster.shutdown().await;
+    }
+    elapsed.sort_unstable();
+    let median = elapsed[rounds / 2];
+    assert!(median < Duration::from_millis(1000), "ten intervals; it took {median:?}");
+}
+
+#[tokio::test]
+async fn delayed_get_to_old_primary_is_not_stale() {
+    let mut cluster = TestCluster::pair(Arc::new(TcpNetwork)).await;
+    let recorder = Recorder::new();
+    let mut one = recorder.wrap(cluster.client(1));
+    let mut two = recorder.wrap(cluster.client(2));
+    let key = b("k");
+    one.put(&key, &b("1")).await.expect("put");
+    let direct = connect_to_n1(cluster.network("late"), &cluster.running[&1].addr);
+    let get = |key| Request::Get(Get { key });
+    // It is connected before the path becomes slow.
+    let before = direct.call(NodeId(1), get(key.clone())).await;
+    assert!(matches!(before, Ok(Reply::Client(Ok(ClientReply::Value(Some(_)))))), "{before:?}");
+    for client in ["c1", "late"] {
+        cluster.faults.delay(client, "n1", Duration::from_secs(4));
+    }
+    // S1 still reaches its backup, its clients are slow, and the view service does not hear it.
+    cluster.faults.cut("n1", VIEW_LABEL);
+    cluster.faults.cut(VIEW_LABEL, "n1");
+    let start = Instant::now();
+    let direct_get = tokio::spawn(direct.call(NodeId(1), get(key.clone())));
+    let delayed = {
+        let key = key.clone();
+        tokio::spawn(async move { (one.get(&key).await, one) })
+    };
+    cluster.wait_for_members(2, None).await;
+    two.put(&key, &b("111")).await.expect("the new primary serves");
+    // A client that was served by the old primary goes elsewhere after one try, and may have been
+    // served before the change.
+    let (seen, mut one) = delayed.await.expect("no panic");
+    assert!(matches!(&seen, Ok(Some(value)) if value == "1" || value == "111"), "{seen:?}");
+    assert_eq!(one.get(&key).await, Ok(Some(b("111"))));
+    // One that waits for the old primary, whatever it takes, hears that it is no primary.
+    let result = direct_get.await.expect("no panic");
+    let elapsed = start.elapsed();
+    match result {
+        Ok(Reply::Client(Err(RequestError::NotPrimary(_) | RequestError::Interrupted))) => {}
+        other => panic!("the old primary said {other:?}"),
+    }
+    assert!(elapsed > Duration::from_secs(4), "it arrived behind the change: {elapsed:?}");
+    assert!(elapsed < Duration::from_secs(10), "it took {elapsed:?}");
+    // The old primary found out by asking its backup, since nobody else could tell it.
+    let fenced = cluster.status(1).await;
+    assert_eq!((fenced.view.number.0, fenced.role), (2, pbservice::ServerRole::Fenced));
+    cluster.faults.clear();
+    wait_until("the old primary waits to be needed", async || {
+        cluster.status(1).await.view.number.0 > 2
+    })
+    .await;
+    recorder.assert_linearizable();
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn saturating_clients_do_not_starve_pings() {
+    const CLIENTS: u64 = 10;
+    let duration = Duration::from_secs(if sim::is_soak() { 10 } else { 2 });
+    let mut cluster = TestCluster::pair(Arc::new(TcpNetwork)).await;
+    let before = cluster.view_status().await.view;
+    let recorder = Recorder::new();
+    let end = tokio::time::Instant::now() + duration;
+    let connections = cluster.connections("clients");
+    let clients: Vec<_> = (0..CLIENTS)
+        .map(|number| {
+            let client = pbservice::Client::new(connections.clone(), number);
+            let mut client = recorder.wrap(client);
+            tokio::spawn(async move {
+                // A key of its own, and one of all.
+                let (own_key, shared_key) = (b(&format!("own {number}")), b("all"));
+                let mut step = 0_u64;
+                while tokio::time::Instant::now() < end {
+                    let value = b(&format!("{number}.{step}"));
+                    client.put(&own_key, &value).await.expect("put");
+                    assert_eq!(client.get(&own_key).await, Ok(Some(value.clone())));
+                    if step.is_multiple_of(8) {
+                        client.put(&shared_key, &value).await.expect("put");
+                        client.get(&shared_key).await.expect("get");
+                    }
+                    step += 1;
+                }
+            })
+        })
+        .collect();
+    for client in clients {
+        client.await.expect("no panic");
+    }
+    assert_eq!(cluster.view_status().await.view, before, "nobody was taken for dead");
+    let (acknowledged, _) = recorder.stats();
+    assert!(acknowledged > 10 * CLIENTS, "{acknowledged}");
+    recorder.assert_linearizable();
+    cluster.shutdown().await;
+}

@@ -1,0 +1,74 @@
+//! A core of twenty lines behind a desk: what it says, and when it may be heard.
+//!
+//! ```text
+//! cargo run -p protocol --example quickstart
+//! ```
+
+use protocol::{Action, Core, Effects, Immediate, Input, Lsn, NodeId, RawNode, Time};
+
+/// Gives out numbers, each once, also across its lives.
+#[derive(Default)]
+struct IdAllocator {
+    allocated: u64,
+}
+
+#[derive(Clone, Debug)]
+enum Request {
+    Allocate,
+    Count,
+}
+
+/// An answer that no record needs to stand behind.
+struct Estimate(u64);
+impl Immediate for Estimate {
+    const SAFE_BECAUSE: &'static str = "it is a guess, and called one";
+}
+impl From<Estimate> for String {
+    fn from(Estimate(count): Estimate) -> Self {
+        format!("about {count} were given out")
+    }
+}
+
+impl Core for IdAllocator {
+    type Request = Request;
+    type Reply = String;
+    type Record = u64;
+    type Output = ();
+
+    fn step(&mut self, _now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
+        match input {
+            Input::Request { responder, request: Request::Allocate } => {
+                self.allocated += 1;
+                fx.save(self.allocated);
+                // `reply_immediately` would not compile: a `String` is not `Immediate`.
+                fx.reply(responder, format!("{} is yours", self.allocated));
+            }
+            Input::Request { responder, request: Request::Count } => {
+                fx.reply_immediately(responder, Estimate(self.allocated));
+            }
+            Input::Reply(_) | Input::CallFailed { .. } | Input::DiskHealthy(_) | Input::Wake => {}
+        }
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        None
+    }
+}
+
+pub(crate) fn main() {
+    let mut node = RawNode::new(NodeId(1), IdAllocator::default(), Lsn(0));
+    for (request_id, request) in
+        [(1, Request::Allocate), (2, Request::Allocate), (3, Request::Count)]
+    {
+        println!("caller {request_id} asks {request:?}");
+        node.on_request(Time::ZERO, request_id, None, request);
+    }
+    println!("to be saved: {:?}", node.drain_records().collect::<Vec<_>>());
+    for durable in 0..=2 {
+        node.on_durable(Time::ZERO, Lsn(durable));
+        println!("{durable} records are durable; {} words still wait", node.held_count());
+        while let Some(Action::Reply { request_id, reply }) = node.next_action() {
+            println!("  caller {request_id} hears {reply:?}");
+        }
+    }
+}

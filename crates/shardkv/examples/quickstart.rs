@@ -1,0 +1,81 @@
+//! A shardmaster and two groups in one process, one replica each: a client goes on while the keys go
+//! from one group to the other.
+//!
+//! ```text
+//! cargo run -p shardkv --example quickstart
+//! ```
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use net::{Addr, MemoryNetwork, Network};
+use paxosrsm::{
+    Config,
+    consensus::{MultiPaxos, NetworkConfig},
+    storage::Storage,
+};
+use protocol::{Gid, NodeId};
+use shardkv::{Client, Connections, server::NodeOptions};
+use shardmaster::{Members, Scheme, ShardMaster};
+
+/// Runs the quickstart.
+#[tokio::main(flavor = "current_thread")]
+pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
+    let address = |node: u16| BTreeMap::from([(NodeId(node), Addr::from(format!("node {node}")))]);
+    let network_config = |node: u16| NetworkConfig::new(&network, 1, NodeId(node), address(node));
+    let single_node = |node: u16| MultiPaxos::new(NodeId(node), vec![NodeId(node)]);
+    let config = Config::new(NodeId(1));
+    let initial = ShardMaster::new(Scheme::HashTag, 8);
+    let master = shardmaster::server::open(
+        single_node(1),
+        config,
+        Storage::in_memory(1),
+        network_config(1),
+        initial,
+    )
+    .await?;
+    let connections = Connections::new(Arc::clone(&network), 1, address(1), 1);
+    let mut nodes = BTreeMap::new();
+    for gid in [1_u16, 2] {
+        let storage = Storage { group: Gid(u32::from(gid)), ..Storage::in_memory(u64::from(gid)) };
+        let (network_config, master) = (network_config(10 * gid), connections.master().clone());
+        let options = NodeOptions {
+            network_config,
+            master,
+            snapshot_bytes: 1 << 20,
+            resolver: Arc::new(shardkv::NoResolver),
+        };
+        nodes.insert(
+            gid,
+            shardkv::server::open(options, vec![(single_node(10 * gid), storage)]).await?,
+        );
+    }
+    let mut admin = shardmaster::Client::new(connections.master().clone(), 1);
+    let members = |gid: u16| Members::from([(NodeId(10 * gid), format!("node {}", 10 * gid))]);
+    admin.join(Gid(1), members(1)).await?;
+
+    let client = Client::new(connections, 1);
+    let key = |number: u32| Bytes::from(format!("key {number}"));
+    for number in 0..20 {
+        client.put(key(number), Bytes::from("first")).await?;
+    }
+    println!("20 keys, all with group 1");
+    admin.join(Gid(2), members(2)).await?;
+    let num = admin.leave(Gid(1)).await?;
+    for number in 0..20 {
+        client.append(key(number), Bytes::from(", second")).await?;
+    }
+    println!("20 appends, wherever each key was at that moment");
+    let installed = admin.wait_until_installed(num, Duration::from_secs(10)).await?;
+    println!("group 2 has everything: {installed}; group 1 is stopped for ever");
+    if let Some(node) = nodes.remove(&1) {
+        node.shutdown().await?;
+    }
+    println!("key 7: {:?}", client.get(key(7)).await?);
+    for (_, node) in nodes {
+        node.shutdown().await?;
+    }
+    master.shutdown().await?;
+    Ok(())
+}

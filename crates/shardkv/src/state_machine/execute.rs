@@ -1,0 +1,289 @@
+//! Requests: done here and at once, or voted about.
+
+use bytes::Bytes;
+use kvpaxos::Version;
+use lockmgr::StartTimestamp;
+use paxosrsm::SeqNum;
+use protocol::codec;
+use shardmaster::ShardId;
+
+use super::{Group, OwnedShard};
+use crate::{
+    AbortReason, Map, MiniTransaction, OpResult, TxnId,
+    command::{Decision, Response},
+    plan::{Plan, StoredValue, plan},
+    session::{RequestOutcome, RequestRecord},
+    shard::Intent,
+    txn::{MAX_BYTES_PER_GROUP, MAX_PARTICIPANTS},
+    votes::{TxnStatus, Vote},
+};
+
+/// What is prepared in one shard has at most so many bytes: it moves with the shard in one command.
+const MAX_INTENT_BYTES: u64 = MAX_BYTES_PER_GROUP as u64 + (4 << 10);
+
+impl Group {
+    /// Does all of it, or nothing, and remembers which.
+    pub(super) fn exec(
+        &mut self,
+        id: TxnId,
+        first_incomplete: SeqNum,
+        body: &MiniTransaction,
+    ) -> Response {
+        let shards = self.map.shards_of_keys(body.keys());
+        if shards.len() > MAX_PARTICIPANTS {
+            return Response::Refused;
+        }
+        if let Some(wrong_group) = self.wrong_group(&shards) {
+            return Response::WrongGroup(wrong_group);
+        }
+        if self.expired.contains(id.client) {
+            return Response::ClientExpired;
+        }
+        if let Some(response) = self.recorded_response(id, body, &shards) {
+            return response;
+        }
+        if shards.iter().any(|shard| self.owned[shard].shard.sessions.is_full(id, first_incomplete))
+        {
+            return Response::SessionFull;
+        }
+        if let Some(blocker) = self.conflict(id, body, &shards) {
+            return Response::Blocked(blocker);
+        }
+        let planned = plan(body, |key| self.stored(key));
+        let outcome = match planned {
+            Ok(plan) => RequestOutcome::Committed(self.apply_plan(body, plan)),
+            Err(reason) => RequestOutcome::Aborted(reason),
+        };
+        for shard in &shards {
+            let outcome = self.outcome_for_shard(&outcome, body, *shard, shards.len() == 1);
+            if let Some(shard) = self.serving_mut(*shard) {
+                shard.op_count.increment();
+                shard.sessions.close_below(id.client, first_incomplete);
+                shard
+                    .sessions
+                    .set(id, RequestRecord::Finished { outcome, participants: Vec::new() });
+            }
+        }
+        Response::Outcome(outcome)
+    }
+
+    /// A prepared transaction that has locked a key of `body`, whose shards are `shards`.
+    fn conflict(&self, id: TxnId, body: &MiniTransaction, shards: &[ShardId]) -> Option<TxnId> {
+        if shards.iter().all(|shard| self.owned[shard].shard.intents.is_empty()) {
+            return None;
+        }
+        body.accesses()
+            .find_map(|(key, writes)| self.shard_for_key(key)?.conflicting_txn(key, writes, id))
+    }
+
+    /// What one shard remembers of an answer: what its own operations were told.
+    fn outcome_for_shard(
+        &self,
+        outcome: &RequestOutcome,
+        body: &MiniTransaction,
+        shard: ShardId,
+        is_only_shard: bool,
+    ) -> RequestOutcome {
+        match outcome {
+            RequestOutcome::Committed(results) if !is_only_shard => {
+                let local = body.ops.iter().zip(results);
+                let local = local.filter(|((key, _), _)| self.map.shard_of(key) == shard);
+                RequestOutcome::Committed(local.map(|(_, result)| result.clone()).collect())
+            }
+            outcome => outcome.clone(),
+        }
+    }
+
+    fn stored(&self, key: &Bytes) -> StoredValue<'_> {
+        self.shard_for_key(key).map_or((None, Version(0)), |shard| shard.get(key))
+    }
+
+    /// What is known of a request that may have come before, here or where its shards were then.
+    fn recorded_response(
+        &self,
+        id: TxnId,
+        body: &MiniTransaction,
+        shards: &[ShardId],
+    ) -> Option<Response> {
+        let (mut results_by_shard, mut failed, mut is_closed) = (Map::default(), None, false);
+        for shard in shards {
+            let sessions = &self.owned[shard].shard.sessions;
+            match sessions.record(id) {
+                Some(RequestRecord::Prepared) => return Some(Response::Undecided),
+                Some(RequestRecord::Finished {
+                    outcome: RequestOutcome::Committed(results),
+                    ..
+                }) => {
+                    results_by_shard.insert(*shard, results.iter());
+                }
+                Some(RequestRecord::Finished { outcome, .. }) => failed = Some(outcome.clone()),
+                None => is_closed |= sessions.is_closed(id),
+            }
+        }
+        if let Some(outcome) = failed {
+            return Some(Response::Outcome(outcome));
+        }
+        if results_by_shard.is_empty() {
+            return is_closed.then_some(Response::Closed);
+        }
+        // Each shard has what its own operations were told.
+        let results = body.ops.iter().map(|(key, _)| {
+            results_by_shard.get_mut(&self.map.shard_of(key)).and_then(Iterator::next).cloned()
+        });
+        let merged: Option<Vec<OpResult>> = results.collect();
+        Some(merged.map_or(Response::Undecided, |results| {
+            Response::Outcome(RequestOutcome::Committed(results))
+        }))
+    }
+
+    fn apply_plan(&mut self, body: &MiniTransaction, plan: Plan) -> Vec<OpResult> {
+        let Plan { writes, mut results } = plan;
+        for (key, write) in writes {
+            let shard = self.map.shard_of(&key);
+            if let Some(shard) = self.serving_mut(shard) {
+                shard.write(&key, write);
+            }
+        }
+        for (result, (key, _)) in results.iter_mut().zip(&body.ops) {
+            if let (OpResult::Written(version), Some(shard)) = (result, self.shard_for_key(key)) {
+                *version = shard.get(key).1;
+            }
+        }
+        results
+    }
+
+    /// Casts one vote for each shard of `body`.
+    pub(super) fn prepare(
+        &mut self,
+        id: TxnId,
+        first_incomplete: SeqNum,
+        body: &MiniTransaction,
+        (participants, start_ts): (&[ShardId], StartTimestamp),
+    ) -> Response {
+        let shards = self.map.shards_of_keys(body.keys());
+        // A shard that is not there could never be asked for its vote.
+        let all_exist = participants.iter().all(|shard| self.map.assignment(*shard).is_some());
+        if !all_exist || !shards.iter().all(|shard| participants.binary_search(shard).is_ok()) {
+            return Response::Refused;
+        }
+        if let Some(wrong_group) = self.reject_if_none_served(&shards) {
+            return wrong_group;
+        }
+        let is_expired = self.expired.contains(id.client);
+        // What was cast already needs no room.
+        let is_full = |shard: &ShardId| {
+            self.owned.get(shard).is_some_and(|OwnedShard { shard, .. }| {
+                shard.existing_vote(id, is_expired).is_none()
+                    && shard.sessions.is_full(id, first_incomplete)
+            })
+        };
+        if shards.iter().any(is_full) {
+            return Response::SessionFull;
+        }
+        let mut votes = Vec::with_capacity(shards.len());
+        let mut yet_to_vote = Vec::new();
+        for shard in shards {
+            let vote = match self.serving_mut(shard) {
+                Some(state) => state.existing_vote(id, is_expired),
+                None => Some(Vote::WrongGroup),
+            };
+            match vote {
+                Some(vote) => votes.push((shard, vote)),
+                None => yet_to_vote.push(shard),
+            }
+        }
+        let has_no_vote = votes.iter().any(|(_, vote)| matches!(vote, Vote::No(_)));
+        let planned = if has_no_vote {
+            Err(AbortReason::Preempted)
+        } else {
+            self.plan_part(id, body, &yet_to_vote)
+        };
+        let intents = planned.and_then(|(body, plan)| {
+            self.build_intents(&yet_to_vote, &body, &plan, (participants, start_ts))
+        });
+        for (index, shard) in yet_to_vote.into_iter().enumerate() {
+            let Some(state) = self.serving_mut(shard) else { continue };
+            state.op_count.increment();
+            state.sessions.close_below(id.client, first_incomplete);
+            let vote = match &intents {
+                Ok(intents) => state.vote_yes(id, intents[index].clone()),
+                Err(reason) => state.vote_no(id, reason.clone(), participants),
+            };
+            votes.insert(votes.partition_point(|(voter, _)| *voter < shard), (shard, vote));
+        }
+        Response::Votes(votes)
+    }
+
+    /// The part of a transaction that is in these shards, and what it would do.
+    fn plan_part(
+        &self,
+        id: TxnId,
+        body: &MiniTransaction,
+        shards: &[ShardId],
+    ) -> Result<(MiniTransaction, Plan), AbortReason> {
+        let is_local = |key: &Bytes| shards.binary_search(&self.map.shard_of(key)).is_ok();
+        let compares = body.compares.iter().filter(|(key, _)| is_local(key)).cloned().collect();
+        let ops = body.ops.iter().filter(|(key, _)| is_local(key)).cloned().collect();
+        let body = MiniTransaction { compares, ops };
+        if let Some(blocker) = self.conflict(id, &body, shards) {
+            return Err(AbortReason::Conflict(blocker));
+        }
+        let plan = plan(&body, |key| self.stored(key))?;
+        Ok((body, plan))
+    }
+
+    /// What each of these shards keeps of it until it is settled.
+    fn build_intents(
+        &self,
+        shards: &[ShardId],
+        body: &MiniTransaction,
+        plan: &Plan,
+        (participants, start_ts): (&[ShardId], StartTimestamp),
+    ) -> Result<Vec<Intent>, AbortReason> {
+        let intent = |shard: &ShardId| {
+            let is_local = |key: &Bytes| self.map.shard_of(key) == *shard;
+            let writes: Vec<_> =
+                plan.writes.iter().filter(|(key, _)| is_local(key)).cloned().collect();
+            let reads = body.keys().filter(|key| is_local(key)).cloned();
+            let reads = reads.filter(|key| writes.iter().all(|(written, _)| written != key));
+            let results = body.ops.iter().zip(&plan.results).filter(|((key, _), _)| is_local(key));
+            Intent {
+                participants: participants.to_vec(),
+                start_ts,
+                reads: reads.collect(),
+                results: results.map(|(_, result)| result.clone()).collect(),
+                writes,
+            }
+        };
+        let intents: Vec<Intent> = shards.iter().map(intent).collect();
+        let is_within_limit = intents.iter().all(|intent| codec::size(intent) <= MAX_INTENT_BYTES);
+        if is_within_limit { Ok(intents) } else { Err(AbortReason::TooLarge) }
+    }
+
+    pub(super) fn decide(&mut self, decision: &Decision) -> TxnStatus {
+        let Decision { id, shard, commit, participants } = decision;
+        let is_expired = self.expired.contains(id.client);
+        let shard = self.serving_mut(*shard);
+        shard.map_or(TxnStatus::WrongGroup, |state| {
+            state.decide(*id, *commit, participants, is_expired)
+        })
+    }
+
+    pub(super) fn fence(
+        &mut self,
+        id: TxnId,
+        shard: ShardId,
+        participants: &[ShardId],
+    ) -> TxnStatus {
+        let is_expired = self.expired.contains(id.client);
+        self.serving_mut(shard)
+            .map_or(TxnStatus::WrongGroup, |state| state.fence(id, participants, is_expired))
+    }
+
+    pub(super) fn forget(&mut self, id: TxnId, shard: ShardId) {
+        let is_expired = self.expired.contains(id.client);
+        if let Some(state) = self.serving_mut(shard) {
+            state.forget(id, is_expired);
+        }
+    }
+}

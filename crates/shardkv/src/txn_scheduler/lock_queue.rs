@@ -1,0 +1,309 @@
+//! The queues themselves: what the table of locks is told, and who may go in then.
+
+use std::{collections::VecDeque, time::Duration};
+
+use bytes::Bytes;
+use lockmgr::{
+    Acquire, CancelReason, Command as Lock, Discipline, LockEvent, LockSpec, Mode, Name, Owner,
+    OwnerOptions, Refusal, Reply, RequestId, SeqNum as Number, StartTimestamp, WaitPolicy,
+};
+use paxosrsm::{ClientId, Scheduled, SeqNum};
+use protocol::{Responder, Time};
+use shardmaster::ShardId;
+
+use super::{
+    ABANDON_TIMEOUT, LOCK_LEASE, MAX_CHECK_INTERVAL, MAX_LISTED_WAITERS, MAX_QUEUED_BYTES,
+    MIN_CHECK_INTERVAL, PROPOSAL_TIMEOUT, QUEUE_TIMEOUT, QueuedRequest, RequestKind, StuckTxn,
+    TrackedTxn, TxnScheduler,
+};
+use crate::{Group, MiniTransaction, TxnId};
+
+pub(super) fn lock_owner(id: TxnId) -> Owner {
+    Owner { client: id.client.0, number: id.seq.0 }
+}
+
+/// What a key is called in the table, which has no empty names.
+fn lock_name(key: &Bytes) -> Name {
+    Name(if key.is_empty() { Bytes::from_static(b"\0") } else { key.clone() })
+}
+
+/// How a request wants its keys, each once.
+pub(super) fn lock_specs(body: &MiniTransaction) -> Vec<LockSpec> {
+    merge_specs(body.accesses().map(|(key, writes)| (key, if writes { Mode::X } else { Mode::S })))
+}
+
+pub(super) fn merge_specs<'a>(accesses: impl Iterator<Item = (&'a Bytes, Mode)>) -> Vec<LockSpec> {
+    let mut specs = crate::Map::default();
+    for (key, mode) in accesses {
+        let strongest = specs.entry(lock_name(key)).or_insert(mode);
+        if mode == Mode::X {
+            *strongest = mode;
+        }
+    }
+    specs.into_iter().map(|(name, mode)| LockSpec { name, mode }).collect()
+}
+
+impl TxnScheduler {
+    /// Whether nobody can be in anybody's way.
+    pub(super) fn is_idle(&self) -> bool {
+        self.table.state().entry_count() == 0
+    }
+
+    /// Tells the table something, after what time has brought; whoever may go in now gets his turn.
+    pub(super) fn step_table(&mut self, command: Option<Lock>) -> Reply {
+        let mut events = Vec::new();
+        self.table.advance(self.now, &mut events);
+        let reply = command.map(|command| self.table.apply(self.now, command, &mut events));
+        let mut events = VecDeque::from(events);
+        while let Some(event) = events.pop_front() {
+            let mut new_events = Vec::new();
+            match event {
+                LockEvent::Granted(request_id, _) => {
+                    if let Some(request) = self.dequeue(request_id) {
+                        let QueuedRequest { id, responder, bytes, kind, .. } = request;
+                        self.ready.push_back(match kind {
+                            RequestKind::ReadForUpdate => Scheduled::Query(responder, bytes),
+                            _ => Scheduled::Propose(responder, bytes),
+                        });
+                        self.on_admitted(id, kind, &mut new_events);
+                    }
+                }
+                LockEvent::Refused(request_id, _) => {
+                    if let Some(request) = self.dequeue(request_id) {
+                        self.reject(request.responder);
+                        // Other transactions keep their earlier locks until their lease expires.
+                        if matches!(request.kind, RequestKind::Exec) {
+                            self.table.apply(
+                                self.now,
+                                Lock::Close(lock_owner(request.id)),
+                                &mut new_events,
+                            );
+                        }
+                    }
+                }
+                // It may still commit, if nothing that it read has changed.
+                LockEvent::LocksLost(..) => {}
+            }
+            events.extend(new_events);
+        }
+        reply.unwrap_or(Reply::Done)
+    }
+
+    fn dequeue(&mut self, request_id: RequestId) -> Option<QueuedRequest> {
+        let request = self.queued.swap_remove(&request_id)?;
+        self.queued_by_txn.swap_remove(&request.id);
+        self.queued_bytes -= request.bytes.len();
+        Some(request)
+    }
+
+    /// Somebody who has all his locks goes in.
+    pub(super) fn on_admitted(
+        &mut self,
+        id: TxnId,
+        kind: RequestKind,
+        events: &mut Vec<LockEvent>,
+    ) {
+        match kind {
+            // Whoever reads what it had taken should see what it does.
+            RequestKind::Exec if self.executing.contains(&id) => {}
+            // Whoever waits behind it goes in behind it.
+            RequestKind::Exec => {
+                self.table.apply(self.now, Lock::Close(lock_owner(id)), events);
+            }
+            RequestKind::Prepare(participants, start_ts) => {
+                self.table.apply(self.now, Lock::Prepare(lock_owner(id)), events);
+                self.track_prepared(id, participants, start_ts);
+            }
+            RequestKind::ReadForUpdate => {}
+        }
+    }
+
+    pub(super) fn reject(&mut self, responder: Responder) {
+        self.ready.push_back(Scheduled::Reject(responder));
+    }
+
+    pub(super) fn track_prepared(
+        &mut self,
+        id: TxnId,
+        participants: Vec<ShardId>,
+        start_ts: StartTimestamp,
+    ) {
+        let (since, check_interval) = (self.now, MIN_CHECK_INTERVAL);
+        let next_check = since.plus(check_interval);
+        self.checks.insert((next_check, id));
+        let txn = TrackedTxn { participants, start_ts, since, check_interval, next_check };
+        if let Some(previous) = self.prepared.insert(id, txn)
+            && previous.next_check != next_check
+        {
+            self.checks.remove(&(previous.next_check, id));
+        }
+    }
+
+    pub(super) fn acquire(
+        &mut self,
+        id: TxnId,
+        start_ts: StartTimestamp,
+        specs: Vec<LockSpec>,
+    ) -> (RequestId, Reply) {
+        self.last_request = self.last_request.wrapping_add(1).max(1);
+        let request_id =
+            RequestId { owner: lock_owner(id), seq: Number(u64::from(self.last_request)) };
+        let (discipline, lease) = (Discipline::TwoPhase, Some(LOCK_LEASE));
+        let options = OwnerOptions { discipline, lease, lock_delay: Duration::ZERO };
+        self.step_table(Some(Lock::Register { owner: lock_owner(id), start_ts, options }));
+        let wait_policy = WaitPolicy::Timeout(QUEUE_TIMEOUT);
+        let acquire = Acquire { request_id, specs, wait_policy };
+        (request_id, self.step_table(Some(Lock::Acquire(acquire))))
+    }
+
+    /// Lets a request in if everything that it touches is free for it; otherwise it waits.
+    pub(super) fn admit_or_queue(
+        &mut self,
+        (id, start_ts): (TxnId, StartTimestamp),
+        specs: Vec<LockSpec>,
+        (responder, bytes, kind): (Responder, Bytes, RequestKind),
+    ) -> Option<(Responder, Bytes)> {
+        if self.prepared.contains_key(&id) {
+            return Some((responder, bytes));
+        }
+        if let Some(request_id) = self.queued_by_txn.get(&id).copied()
+            && let Some(request) = self.queued.get_mut(&request_id)
+        {
+            if std::mem::discriminant(&request.kind) != std::mem::discriminant(&kind) {
+                // Its client has given that up, and wants something else under the same number.
+                self.step_table(Some(Lock::Cancel { request_id, reason: CancelReason::TimedOut }));
+            } else if request.specs != specs {
+                // Another part of the same transaction, from before its shards came together here.
+                return Some((responder, bytes));
+            } else {
+                // It comes again because nobody answered: whoever asked first has gone.
+                let previous = std::mem::replace(&mut request.responder, responder);
+                self.reject(previous);
+                return None;
+            }
+        }
+        if matches!(kind, RequestKind::Exec) && self.table.held_by(lock_owner(id)).next().is_some()
+        {
+            self.executing.insert(id);
+        }
+        let (mut request_id, mut reply) = self.acquire(id, start_ts, specs.clone());
+        if let Reply::Refused(Refusal::Wounded { .. } | Refusal::Shrinking(_)) = reply {
+            // It had taken something, and an older one took that away. It begins anew.
+            self.step_table(Some(Lock::Close(lock_owner(id))));
+            (request_id, reply) = self.acquire(id, start_ts, specs.clone());
+        }
+        match reply {
+            Reply::Waiting if self.queued_bytes + bytes.len() > MAX_QUEUED_BYTES => {
+                self.step_table(Some(Lock::Close(lock_owner(id))));
+                self.reject(responder);
+                None
+            }
+            Reply::Waiting => {
+                self.queued_bytes += bytes.len();
+                self.queued_by_txn.insert(id, request_id);
+                self.queued.insert(request_id, QueuedRequest { id, responder, bytes, specs, kind });
+                None
+            }
+            Reply::Granted(_) => {
+                match kind {
+                    RequestKind::Exec if !self.executing.contains(&id) => {
+                        self.step_table(Some(Lock::Close(lock_owner(id))));
+                    }
+                    kind => self.on_admitted(id, kind, &mut Vec::new()),
+                }
+                Some((responder, bytes))
+            }
+            // The table is full, or makes nothing of it: then the log decides alone.
+            _ => {
+                self.step_table(Some(Lock::Close(lock_owner(id))));
+                Some((responder, bytes))
+            }
+        }
+    }
+
+    /// A transaction was prepared before this replica led, or without its knowledge.
+    pub(super) fn adopt_prepared(&mut self, group: &Group, id: TxnId) {
+        if self.prepared.contains_key(&id) || self.is_being_decided(id) {
+            return;
+        }
+        let intents: Vec<_> = group.intents(id).collect();
+        let Some(first) = intents.first() else { return };
+        let (participants, start_ts) = (first.participants.clone(), first.start_ts);
+        let writes =
+            intents.iter().flat_map(|intent| &intent.writes).map(|(key, _)| (key, Mode::X));
+        let reads = intents.iter().flat_map(|intent| &intent.reads).map(|key| (key, Mode::S));
+        let specs = merge_specs(writes.chain(reads));
+        if let (_, Reply::Granted(_)) = self.acquire(id, start_ts, specs) {
+            self.step_table(Some(Lock::Prepare(lock_owner(id))));
+        } else {
+            // Somebody else is taken to have it. The log will tell.
+            self.step_table(Some(Lock::Close(lock_owner(id))));
+        }
+        self.track_prepared(id, participants, start_ts);
+    }
+
+    fn is_being_decided(&self, id: TxnId) -> bool {
+        self.deciding.get(&id).is_some_and(|until| *until > self.now)
+    }
+
+    /// Whether a transaction is prepared here, and nothing that has gone in will end that.
+    pub(super) fn is_still_prepared(&self, group: &Group, id: TxnId) -> bool {
+        !self.is_being_decided(id) && group.intents(id).next().is_some()
+    }
+
+    /// Pairs of a lock holder and a request that waits for it. A read appears as [`TxnId::NONE`].
+    pub(super) fn wait_edges(&self) -> Vec<(TxnId, TxnId)> {
+        let state = self.table.state();
+        let mut edges = Vec::new();
+        for (request_id, request) in self.queued.iter().take(MAX_LISTED_WAITERS) {
+            for edge in state.edges_of(*request_id).iter().filter(|edge| edge.is_holder) {
+                let (client, seq) = (ClientId(edge.blocker.client), SeqNum(edge.blocker.number));
+                edges.push((TxnId { client, seq }, request.id));
+            }
+        }
+        edges.extend(
+            self.readers
+                .iter()
+                .take(MAX_LISTED_WAITERS)
+                .map(|reader| (reader.blocker, TxnId::NONE)),
+        );
+        edges
+    }
+
+    /// A transaction keeps nothing here any more, or will not as soon as what went in is decided.
+    pub(super) fn release(&mut self, id: TxnId) {
+        self.prepared.swap_remove(&id);
+        self.step_table(Some(Lock::Close(lock_owner(id))));
+    }
+
+    /// What a transaction was told is carried out here, in some or in all shards.
+    pub(super) fn on_decided(&mut self, group: &Group, id: TxnId) {
+        self.deciding.swap_remove(&id);
+        if self.prepared.contains_key(&id) && group.intents(id).next().is_none() {
+            self.release(id);
+        }
+        self.wake_readers(group, id);
+    }
+
+    pub(super) fn check_if_stuck(&mut self, group: &Group, (at, id): (Time, TxnId)) {
+        let Some(txn) = self.prepared.get_mut(&id).filter(|txn| txn.next_check == at) else {
+            return;
+        };
+        let age = self.now.since(txn.since);
+        if group.intents(id).next().is_none() && age >= PROPOSAL_TIMEOUT {
+            self.release(id);
+            return self.wake_readers(group, id);
+        }
+        let waiter = self.table.state().oldest_waiter_behind(lock_owner(id));
+        let blocks_read = self.readers.iter().any(|reader| reader.blocker == id);
+        let should_fence =
+            age >= ABANDON_TIMEOUT || waiter.is_some_and(|next| next.start_ts < txn.start_ts);
+        if should_fence || waiter.is_some() || blocks_read {
+            let participants = txn.participants.clone();
+            self.notifications.push_back(StuckTxn { id, participants, should_fence });
+            txn.check_interval = (txn.check_interval * 2).min(MAX_CHECK_INTERVAL);
+        }
+        txn.next_check = self.now.plus(txn.check_interval);
+        self.checks.insert((txn.next_check, id));
+    }
+}

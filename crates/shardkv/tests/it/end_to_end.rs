@@ -1,0 +1,290 @@
+//! A store over real bytes and real files: groups that come and go under its clients.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use futures_util::FutureExt;
+use kvpaxos::{Expect, MAX_VALUE};
+use net::TcpNetwork;
+use protocol::NodeId;
+use shardkv::{
+    Client, Command, Error, Gid, MiniTransaction, Op, ShardId, TxnId, clerk::ShardRequest,
+    command::Decision, txn_scheduler::QUEUE_TIMEOUT,
+};
+
+use crate::{
+    fixture::{append, prepare_command},
+    test_cluster::{SHARDS, TestCluster, b},
+};
+
+#[tokio::test]
+async fn keys_stay_available_as_groups_join_and_leave() {
+    let cluster = TestCluster::with_network(Arc::new(TcpNetwork), &[&[1, 2], &[3]]).await;
+    let client = cluster.client(1);
+    cluster.join(1).await;
+    for number in 0..50 {
+        let key = b(&format!("key/{number}"));
+        client.put(key.clone(), b(&format!("v{number}"))).await.expect("put");
+        client.append(key, b("+")).await.expect("append");
+    }
+    let first = client.map().expect("it has one");
+    cluster.join(2).await;
+    cluster.join(3).await;
+    for number in 0..50 {
+        let found = client.get(b(&format!("key/{number}"))).await.expect("get");
+        assert_eq!(found.map(|(value, _)| value), Some(b(&format!("v{number}+"))));
+    }
+    let current = client.latest_map().await.expect("a map");
+    assert!(current.num > first.num);
+    assert!((5..=6).contains(&current.shards_of(Gid(1)).count()));
+    let keys = |text: &str| (0..20).map(|number| b(&format!("{text}{number}"))).collect::<Vec<_>>();
+    assert_eq!(
+        client.get_many(keys("key/")).await,
+        Err(Error::Refused(shardkv::client::MultipleGroups))
+    );
+    for key in keys("{7}/") {
+        client.put(key, b("v")).await.expect("put");
+    }
+    let found = client.get_many(keys("{7}/")).await.expect("one group has all");
+    assert!(found.iter().all(Option::is_some));
+    let mut count = 0;
+    for shard in (0..SHARDS).map(ShardId) {
+        let (page, next) = client.scan(shard, b("{7}"), None).await.expect("a page");
+        assert_eq!(next, None);
+        count += page.len();
+    }
+    assert_eq!(count, 20);
+    cluster.leave(1).await;
+    let key = b("key/7");
+    let (_, version) = client.get(key.clone()).await.expect("get").expect("it is there");
+    let swapped = client.cas(key.clone(), Expect::Version(version), b("new")).await;
+    assert!(swapped.expect("cas").is_ok());
+    let again = client.cas(key.clone(), Expect::Version(version), b("newer")).await.expect("cas");
+    assert!(again.is_err_and(|current| current > Some(version)));
+    assert_eq!(client.delete(key.clone()).await, Ok(true));
+    assert_eq!(client.cas(key, Expect::Value(b("new")), b("x")).await, Ok(Err(None)));
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn concurrent_appends_apply_exactly_once_during_migration() {
+    let cluster = TestCluster::new(&[&[1], &[2]]).await;
+    cluster.join(1).await;
+    let client = cluster.client(1);
+    let append = |number: u32| {
+        let client = client.clone();
+        async move { client.append(b(&format!("k{}", number % 8)), b(&format!("[{number}]"))).await }
+    };
+    let mut tasks = tokio::task::JoinSet::new();
+    (0..200).for_each(|number| drop(tasks.spawn(append(number))));
+    cluster.join(2).await;
+    while let Some(result) = tasks.join_next().await {
+        result.expect("no panic").expect("appended");
+    }
+    for key in 0..8 {
+        let (value, _) = client.get(b(&format!("k{key}"))).await.expect("get").expect("there");
+        let text = String::from_utf8_lossy(&value);
+        for number in (0..200).filter(|number| number % 8 == key) {
+            assert_eq!(text.matches(&format!("[{number}]")).count(), 1, "{number} in {text}");
+        }
+    }
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn data_survives_restart_of_all_groups() {
+    let mut cluster = TestCluster::new(&[&[1, 2]]).await;
+    cluster.join(1).await;
+    let client = cluster.client(1);
+    for number in 0..40 {
+        client.put(b(&format!("k{number}")), b("v")).await.expect("put");
+    }
+    cluster.join(2).await;
+    let nodes = [11, 12, 13].map(NodeId);
+    for node in nodes {
+        cluster.stop(node).await;
+    }
+    let mut short_timeout = cluster.client(2);
+    short_timeout.timeout = Duration::from_millis(300);
+    assert!(matches!(short_timeout.get(b("k1")).await, Err(Error::Unreachable(_))));
+    for node in nodes {
+        cluster.start(node).await;
+    }
+    for number in 0..40 {
+        assert!(client.get(b(&format!("k{number}"))).await.expect("get").is_some());
+    }
+    cluster.shutdown().await;
+}
+
+/// The first page is read where the shard was, and the others where it went.
+#[tokio::test]
+async fn scan_finds_every_key_despite_migration() {
+    let cluster = TestCluster::new(&[&[1, 2]]).await;
+    cluster.join(1).await;
+    cluster.join(2).await;
+    let client = cluster.client(1);
+    let map = client.latest_map().await.expect("a map");
+    let shard = map.shard_of(b"{7}");
+    for batch in 0..10 {
+        let pair = |number| (b(&format!("{{7}}/{number}")), Op::Put(b("v")));
+        let ops = (batch * 1000..(batch + 1) * 1000).map(pair).collect();
+        client
+            .exec(MiniTransaction { compares: Vec::new(), ops })
+            .await
+            .expect("a reply")
+            .expect("applied");
+    }
+    let (mut found, mut next) = (BTreeSet::new(), None);
+    for moves in 0.. {
+        let (page, cursor) = client.scan(shard, b("{7}"), next).await.expect("a page");
+        found.extend(page.into_iter().map(|(key, _)| key));
+        next = cursor;
+        if next.is_none() {
+            break;
+        }
+        if moves < 2 {
+            let mut master = cluster.master();
+            let to = Gid(3 - master.map(None).await.expect("a map").owner(shard).0);
+            let num = master.move_shard(shard, to).await.expect("it is moved");
+            assert_eq!(master.wait_until_installed(num, Duration::from_secs(20)).await, Ok(true));
+        }
+    }
+    assert_eq!(found.len(), 10_000);
+    cluster.shutdown().await;
+}
+
+/// Prepares an append of `x` to `a`. Returns its id and the request that commits it.
+async fn lock_a(client: &Client) -> (TxnId, ShardRequest) {
+    let id = client.open_txn().await.expect("a number");
+    let shard = client.map().expect("a map").shard_of(b"a");
+    let prepare = prepare_command(id, append("a", "x"), &[shard.0]);
+    client.request(ShardRequest::Command(vec![shard], prepare)).await.expect("a vote");
+    let decision = Decision { id, shard, commit: true, participants: vec![shard] };
+    (id, ShardRequest::Command(vec![shard], Command::Decide(vec![decision])))
+}
+
+#[tokio::test]
+async fn blocked_read_falls_back_to_command_then_read() {
+    let cluster = TestCluster::new(&[&[1]]).await;
+    cluster.join(1).await;
+    let mut client = cluster.client(1);
+    client.timeout = Duration::from_secs(30);
+    let large = b(&"v".repeat(MAX_VALUE / 16));
+    client.put(b("b"), large.clone()).await.expect("put");
+    // Twenty copies fit into the answer to a read, but not into the response to a command.
+    for (copies, committed) in [(1, "x"), (20, "xx")] {
+        let (id, commit) = lock_a(&client).await;
+        let keys = [vec![b("a")], vec![b("b"); copies]].concat();
+        let (found, _) = tokio::join!(client.get_many(keys), async {
+            // The command shows as a gap in the client's request numbers.
+            for next in id.seq.0 + 1.. {
+                if client.open_txn().await.expect("a number").seq.0 != next {
+                    break;
+                }
+                tokio::time::sleep(Duration::from_millis(10)).await;
+                assert!(next < 2000, "the read was never repeated");
+            }
+            client.request(commit).await
+        });
+        let values = found.expect("the values").into_iter().flatten().map(|(value, _)| value);
+        assert!(values.eq([vec![b(committed)], vec![large.clone(); copies]].concat()));
+    }
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn blocked_read_succeeds_while_shardmaster_is_down() {
+    let mut cluster = TestCluster::new(&[&[1]]).await;
+    cluster.join(1).await;
+    let (writer, mut reader) = (cluster.client(1), cluster.client(2));
+    reader.timeout = Duration::from_secs(6);
+    assert_eq!(reader.get(b("a")).await, Ok(None));
+    let (_, commit) = lock_a(&writer).await;
+    cluster.stop_masters().await;
+    let (found, _) = tokio::join!(reader.get_many(vec![b("a"), b("b")]), async {
+        tokio::time::sleep(2 * QUEUE_TIMEOUT).await;
+        writer.request(commit).await
+    });
+    assert_eq!(found, Ok(vec![Some((b("x"), shardkv::Version(1))), None]));
+    cluster.shutdown().await;
+}
+
+async fn skip_minutes(minutes: u64) {
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(60 * minutes)).await;
+    tokio::time::resume();
+}
+
+#[tokio::test]
+async fn client_id_renewal_waits_out_shardmaster_outage() {
+    let mut cluster = TestCluster::new(&[&[1]]).await;
+    cluster.join(1).await;
+    let client = cluster.client(1);
+    let current_id = async || client.open_txn().await.expect("a number").client;
+    let first = current_id().await;
+    cluster.stop_masters().await;
+    skip_minutes(40).await;
+    client.put(b("k"), b("v")).await.expect("put");
+    assert_eq!(current_id().await, first);
+    for node in 1..=3 {
+        cluster.start_master(NodeId(node)).await;
+    }
+    for tries in 0.. {
+        skip_minutes(10).await;
+        if current_id().await != first {
+            break;
+        }
+        assert!(tries < 20, "the id was never renewed");
+    }
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn active_client_renews_id_in_background() {
+    let cluster = TestCluster::new(&[&[1]]).await;
+    cluster.join(1).await;
+    let client = cluster.client(1);
+    let current_id = async || client.open_txn().await.expect("a number").client;
+    let first = current_id().await;
+    skip_minutes(16).await;
+    assert_eq!(current_id().await, first);
+    for tries in 0.. {
+        // Each call waits behind the renewal, which fails if the shardmaster is slow.
+        for _ in 0..2 {
+            let _ = client.latest_map().await;
+        }
+        if current_id().await != first {
+            break;
+        }
+        assert!(tries < 20, "the id was never renewed");
+        skip_minutes(1).await;
+        assert!(!client.is_stale());
+        current_id().await;
+    }
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn reply_polled_after_deadline_is_returned() {
+    let cluster = TestCluster::new(&[&[1]]).await;
+    cluster.join(1).await;
+    let client = cluster.client(1);
+    client.put(b("k"), b("v")).await.expect("it has an id and a connection");
+    let mut late = client.clone();
+    for tries in 1.. {
+        late.timeout = Duration::from_millis(50 * tries);
+        let key = b(&format!("k{tries}"));
+        // The first poll sends the request, and the next one comes after the deadline.
+        let mut put = Box::pin(late.put(key.clone(), b("v")));
+        let early = (&mut put).now_or_never();
+        tokio::time::sleep(late.timeout).await;
+        let applied = client.get(key).await.expect("get").is_some();
+        match if let Some(result) = early { result } else { put.await } {
+            Ok(_) => break,
+            Err(error) => {
+                assert!(!applied || error == Error::OutcomeUnknown, "applied, but: {error}")
+            }
+        }
+        assert!(tries < 20, "no reply was returned");
+    }
+    cluster.shutdown().await;
+}

@@ -1,0 +1,109 @@
+//! A sharded store without a network or replicas: each request is applied by a function call.
+
+use std::collections::BTreeMap;
+
+use paxosrsm::StateMachine;
+use protocol::NodeId;
+use shardkv::{
+    Gid, Group, Response,
+    migrator::{Migrator, MigratorReply, MigratorRequest},
+};
+use shardmaster::{Change, Command, Members, Query, QueryResult, Scheme, ShardMaster};
+
+/// A shardmaster and its groups. A key belongs to the shard that its first digit names.
+#[derive(Clone)]
+pub struct Harness {
+    pub master: ShardMaster,
+    pub groups: BTreeMap<Gid, Group>,
+}
+
+/// The replicas of a group: 11, 12 and 13 for the first.
+pub fn members(gid: u32) -> Members {
+    (1..=3).map(|index| (NodeId(gid as u16 * 10 + index), format!("host-{gid}:{index}"))).collect()
+}
+
+pub fn joining(gids: &[u32]) -> Change {
+    Change::Join(gids.iter().map(|gid| (Gid(*gid), members(*gid))).collect())
+}
+
+impl Harness {
+    /// Creates a store whose shards are dealt out to `gids` in turn.
+    pub fn new(shards: u16, gids: &[u32]) -> Self {
+        let master = ShardMaster::new(Scheme::FirstByte, shards);
+        let mut harness = Self { master, groups: BTreeMap::new() };
+        if !gids.is_empty() {
+            harness.change(joining(gids));
+            harness.migrate();
+        }
+        harness
+    }
+
+    /// Returns a group, which is created on first use.
+    pub fn group(&mut self, gid: u32) -> &mut Group {
+        self.groups.entry(Gid(gid)).or_insert_with(|| Group::new(Gid(gid)))
+    }
+
+    /// Creates the next configuration. No group knows it yet.
+    pub fn change(&mut self, change: Change) {
+        let response = self.master.apply(Command::Change(change));
+        assert!(matches!(response, shardmaster::Response::Changed(_)), "{response:?}");
+        for gid in self.master.latest().groups.clone().keys() {
+            self.group(gid.0);
+        }
+    }
+
+    /// Runs the movers of all groups for long enough to finish a few configurations.
+    pub fn migrate(&mut self) {
+        let mut migrators: Vec<_> =
+            self.groups.keys().map(|gid| (*gid, Migrator::new(*gid))).collect();
+        for _ in 0..16 {
+            for (gid, migrator) in &mut migrators {
+                drive(migrator, |request| self.run(*gid, request));
+            }
+        }
+    }
+
+    /// Carries out a request of the mover of group `local`.
+    pub fn run(&mut self, local: Gid, request: MigratorRequest) -> MigratorReply {
+        let query_master = |query| match self.master.query(query) {
+            QueryResult::NextConfig(map, expired) => MigratorReply::NextConfig(map, expired),
+            QueryResult::Installed(installed) => MigratorReply::Installed(installed),
+            other => panic!("unexpected answer: {other:?}"),
+        };
+        match request {
+            MigratorRequest::LocalQuery(query) => {
+                MigratorReply::QueryResult(self.group(local.0).query(query))
+            }
+            MigratorRequest::RemoteQuery(gid, _, query) => {
+                MigratorReply::QueryResult(self.group(gid.0).query(query))
+            }
+            MigratorRequest::LocalCommand(command) => {
+                MigratorReply::Response(self.group(local.0).apply(command))
+            }
+            MigratorRequest::RemoteCommand(gid, _, command) => {
+                MigratorReply::Response(self.group(gid.0).apply(command))
+            }
+            MigratorRequest::NextConfig(gid, current) => {
+                query_master(Query::NextConfig { gid, current })
+            }
+            MigratorRequest::Installed(groups) => query_master(Query::Installed(groups)),
+            MigratorRequest::LatestConfig => {
+                MigratorReply::LatestConfig(self.master.latest().clone())
+            }
+            MigratorRequest::Report(report) => {
+                self.master.apply(Command::Report(report));
+                MigratorReply::Response(Response::Ok)
+            }
+        }
+    }
+}
+
+/// Wakes `migrator` at its deadline and passes its requests to `run` until it has to wait.
+pub fn drive(migrator: &mut Migrator, mut run: impl FnMut(MigratorRequest) -> MigratorReply) {
+    let now = migrator.deadline();
+    let mut requests = migrator.tick(now, true);
+    while !requests.is_empty() {
+        let (id, request) = requests.remove(0);
+        requests.extend(migrator.on_reply(now, id, run(request)));
+    }
+}

@@ -1,0 +1,348 @@
+//! What the mover of a group goes for, and what it makes of the answers.
+
+use std::collections::BTreeMap;
+
+use protocol::Time;
+use shardmaster::{GroupInfo, Report};
+
+use shardkv::{
+    Command, ConfigNum, Gid, Query, QueryResult, Response, ShardId, ShardMap, Version,
+    command::{IncomingShard, PendingMigrations},
+    migrator::{
+        MAX_PULLS_PER_GROUP, Migrator, MigratorReply, MigratorRequest, POLL_INTERVAL, RequestId,
+        Requests,
+    },
+    transfer::{Cursor, Item, TransferChunk},
+};
+
+use crate::{
+    fixture::{b, expired},
+    harness::members,
+};
+
+/// A moment after the first look, and before the next.
+const NOW: Time = Time(1);
+
+/// A shard that comes with the second configuration, and has not begun to.
+fn incoming(shard: u16, from: u32) -> IncomingShard {
+    let (shard, config, from, members) = (ShardId(shard), ConfigNum(2), Gid(from), members(from));
+    IncomingShard { shard, config, from, members, cursor: Cursor::Start }
+}
+
+fn waiting_for(incoming: Vec<IncomingShard>) -> PendingMigrations {
+    PendingMigrations { config: ConfigNum(2), incoming, ..PendingMigrations::default() }
+}
+
+/// It looks, and finds these duties: what it goes for then.
+fn poll(migrator: &mut Migrator, migrations: &PendingMigrations) -> Requests {
+    let now = migrator.deadline();
+    let (id, request) = only(migrator.tick(now, true));
+    assert_eq!(request, MigratorRequest::LocalQuery(Query::PendingMigrations));
+    migrator.on_reply(
+        now,
+        id,
+        MigratorReply::QueryResult(QueryResult::PendingMigrations(Box::new(migrations.clone()))),
+    )
+}
+
+fn only(mut requests: Requests) -> (RequestId, MigratorRequest) {
+    assert_eq!(requests.len(), 1, "{requests:?}");
+    requests.remove(0)
+}
+
+/// What is wanted of other groups.
+fn fetches(requests: Requests) -> Requests {
+    let is_fetch = |request: &MigratorRequest| matches!(request, MigratorRequest::RemoteQuery(..));
+    requests.into_iter().filter(|(_, request)| is_fetch(request)).collect()
+}
+
+fn ok() -> MigratorReply {
+    MigratorReply::Response(Response::Ok)
+}
+
+fn fetch(from: Cursor) -> MigratorRequest {
+    let query = Query::Chunk { shard: ShardId(0), config: ConfigNum(2), from };
+    MigratorRequest::RemoteQuery(Gid(1), members(1), query)
+}
+
+fn install(from: Cursor, chunk: &TransferChunk) -> MigratorRequest {
+    let (shard, config, chunk) = (ShardId(0), ConfigNum(2), chunk.clone());
+    MigratorRequest::LocalCommand(Command::Install { shard, config, from, chunk })
+}
+
+fn freeze() -> MigratorRequest {
+    let freeze = Command::Freeze { shard: ShardId(0), config: ConfigNum(2) };
+    MigratorRequest::RemoteCommand(Gid(1), members(1), freeze)
+}
+
+/// Every key, and nothing more until something is written.
+fn caught_up_chunk() -> TransferChunk {
+    let items = vec![Item::Key(b("0a"), b("v"), Version(3))];
+    TransferChunk {
+        items,
+        next: Cursor::Changes(Version(3)),
+        is_caught_up: true,
+        ..TransferChunk::default()
+    }
+}
+
+#[test]
+fn migrator_is_idle_unless_replica_is_leader() {
+    let mut migrator = Migrator::new(Gid(2));
+    assert!(migrator.tick(Time::ZERO, false).is_empty());
+    let next = Time::ZERO.plus(POLL_INTERVAL);
+    assert_eq!(migrator.deadline(), next);
+    assert!(migrator.tick(NOW, true).is_empty(), "it is too early");
+    let (id, request) = only(migrator.tick(next, true));
+    assert_eq!(request, MigratorRequest::LocalQuery(Query::PendingMigrations));
+    assert!(migrator.tick(next.plus(POLL_INTERVAL), true).is_empty(), "it looks already");
+    // Whoever leads now goes on from what the group knows.
+    assert!(migrator.tick(next.plus(2 * POLL_INTERVAL), false).is_empty());
+    let late =
+        MigratorReply::QueryResult(QueryResult::PendingMigrations(Box::new(waiting_for(vec![
+            incoming(0, 1),
+        ]))));
+    assert!(migrator.on_reply(next.plus(2 * POLL_INTERVAL), id, late).is_empty());
+}
+
+#[test]
+fn migrator_polls_group_then_requests_next_configuration() {
+    let mut migrator = Migrator::new(Gid(2));
+    let migrations = PendingMigrations {
+        config: ConfigNum(3),
+        expired: expired(4),
+        can_reconfigure: true,
+        ..PendingMigrations::default()
+    };
+    let (ids, requests): (Vec<_>, Vec<_>) = poll(&mut migrator, &migrations).into_iter().unzip();
+    let report = Report { gid: Gid(2), installed: ConfigNum(3), load: Vec::new() };
+    assert_eq!(
+        requests,
+        [MigratorRequest::NextConfig(Gid(2), ConfigNum(3)), MigratorRequest::Report(report)]
+    );
+    let map = ShardMap { num: ConfigNum(4), ..ShardMap::default() };
+    let expired = expired(5);
+    let reply = MigratorReply::NextConfig(Some(map.clone()), expired);
+    let (ids, requests): (Vec<_>, Vec<_>) =
+        migrator.on_reply(NOW, ids[0], reply).into_iter().unzip();
+    let expected = [Command::ExpireClients(expired), Command::Reconfigure(Box::new(map))]
+        .map(MigratorRequest::LocalCommand);
+    assert_eq!(requests, expected);
+    assert!(poll(&mut migrator, &migrations).is_empty(), "it asks for no more before it is there");
+    for id in ids {
+        assert!(migrator.on_reply(NOW, id, ok()).is_empty());
+    }
+    assert_eq!(migrator.deadline(), NOW, "it looks at once");
+    // Whoever still waits for a shard may not go on, and hears only who is gone.
+    let migrations = PendingMigrations { can_reconfigure: false, ..migrations };
+    let (id, request) = only(poll(&mut migrator, &migrations));
+    assert_eq!(request, MigratorRequest::NextConfig(Gid(2), ConfigNum(u64::MAX)));
+    assert!(
+        migrator.on_reply(NOW, id, MigratorReply::NextConfig(None, migrations.expired)).is_empty(),
+        "nothing new"
+    );
+}
+
+#[test]
+fn old_owner_is_frozen_once_copy_catches_up() {
+    let mut migrator = Migrator::new(Gid(2));
+    let requests = poll(&mut migrator, &waiting_for(vec![incoming(0, 1)]));
+    let (id, request) = only(fetches(requests));
+    assert_eq!(request, fetch(Cursor::Start));
+    let (id, request) = only(migrator.on_reply(
+        NOW,
+        id,
+        MigratorReply::QueryResult(QueryResult::Chunk(caught_up_chunk())),
+    ));
+    assert_eq!(request, install(Cursor::Start, &caught_up_chunk()));
+    let (id, request) = only(migrator.on_reply(NOW, id, ok()));
+    assert_eq!(request, freeze());
+    let (id, request) = only(migrator.on_reply(NOW, id, ok()));
+    assert_eq!(request, fetch(caught_up_chunk().next));
+    let items = vec![Item::Clocks(Version(3), Version(0))];
+    let last =
+        TransferChunk { items, next: Cursor::End, is_caught_up: false, ..TransferChunk::default() };
+    let (id, request) = only(migrator.on_reply(
+        NOW,
+        id,
+        MigratorReply::QueryResult(QueryResult::Chunk(last.clone())),
+    ));
+    assert_eq!(request, install(caught_up_chunk().next, &last));
+    assert!(migrator.on_reply(NOW, id, ok()).is_empty());
+    assert_eq!(migrator.deadline(), NOW, "there may be more to do");
+}
+
+#[test]
+fn next_chunk_is_prefetched_during_install() {
+    let mut migrator = Migrator::new(Gid(2));
+    let (id, _) = only(fetches(poll(&mut migrator, &waiting_for(vec![incoming(0, 1)]))));
+    let half = Cursor::Keys(1, Version(3));
+    let first = TransferChunk { next: half, is_caught_up: false, ..caught_up_chunk() };
+    let requests =
+        migrator.on_reply(NOW, id, MigratorReply::QueryResult(QueryResult::Chunk(first.clone())));
+    let (ids, requests): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
+    assert_eq!(requests, [install(Cursor::Start, &first), fetch(half)]);
+    let early = migrator.on_reply(
+        NOW,
+        ids[1],
+        MigratorReply::QueryResult(QueryResult::Chunk(caught_up_chunk())),
+    );
+    assert!(early.is_empty(), "one after the other: {early:?}");
+    let (last, request) = only(migrator.on_reply(NOW, ids[0], ok()));
+    assert_eq!(request, install(half, &caught_up_chunk()));
+    assert_eq!(only(migrator.on_reply(NOW, last, ok())).1, freeze());
+}
+
+#[test]
+fn chunk_of_abandoned_pull_is_ignored() {
+    let mut migrator = Migrator::new(Gid(2));
+    let migrations = waiting_for(vec![incoming(0, 1)]);
+    let (id, _) = only(fetches(poll(&mut migrator, &migrations)));
+    let half = Cursor::Keys(1, Version(3));
+    let first = TransferChunk { next: half, is_caught_up: false, ..caught_up_chunk() };
+    let in_flight =
+        migrator.on_reply(NOW, id, MigratorReply::QueryResult(QueryResult::Chunk(first.clone())));
+    assert!(
+        migrator
+            .on_reply(NOW, in_flight[0].0, MigratorReply::Response(Response::Refused))
+            .is_empty()
+    );
+    let (again, request) = only(fetches(poll(&mut migrator, &migrations)));
+    assert_eq!(request, fetch(Cursor::Start));
+    // What is asked for now begins where the late piece does. Meanwhile a key may have gone from there to
+    // a row that the first piece had shown before.
+    let restarted = migrator.on_reply(
+        NOW,
+        again,
+        MigratorReply::QueryResult(QueryResult::Chunk(first.clone())),
+    );
+    let requests: Vec<_> = restarted.iter().map(|(_, request)| request.clone()).collect();
+    assert_eq!(requests, [install(Cursor::Start, &first), fetch(half)]);
+    let late = TransferChunk { items: vec![Item::Deleted(b("0b"))], ..caught_up_chunk() };
+    assert!(
+        migrator
+            .on_reply(NOW, in_flight[1].0, MigratorReply::QueryResult(QueryResult::Chunk(late)))
+            .is_empty()
+    );
+    assert!(
+        migrator.on_reply(NOW, restarted[0].0, ok()).is_empty(),
+        "the late one is not taken in"
+    );
+    let (_, request) = only(migrator.on_reply(
+        NOW,
+        restarted[1].0,
+        MigratorReply::QueryResult(QueryResult::Chunk(caught_up_chunk())),
+    ));
+    assert_eq!(request, install(half, &caught_up_chunk()));
+}
+
+#[test]
+fn old_owner_without_changes_is_frozen_immediately() {
+    let mut migrator = Migrator::new(Gid(2));
+    let caught_up = IncomingShard { cursor: caught_up_chunk().next, ..incoming(0, 1) };
+    let (id, request) = only(fetches(poll(&mut migrator, &waiting_for(vec![caught_up]))));
+    assert_eq!(request, fetch(caught_up_chunk().next));
+    let empty = TransferChunk { items: Vec::new(), ..caught_up_chunk() };
+    let (_, request) =
+        only(migrator.on_reply(NOW, id, MigratorReply::QueryResult(QueryResult::Chunk(empty))));
+    assert_eq!(request, freeze());
+}
+
+/// Whatever goes wrong, the group knows how far its copy is.
+#[test]
+fn failed_pull_restarts_at_next_poll() {
+    for (steps, failure) in [
+        (0, MigratorReply::QueryResult(QueryResult::ConfigNotReached)),
+        (0, MigratorReply::QueryResult(QueryResult::NoSuchShard)),
+        (1, MigratorReply::Response(Response::Refused)),
+        (2, MigratorReply::Response(Response::ConfigNotReached)),
+    ] {
+        let mut migrator = Migrator::new(Gid(2));
+        let migrations = waiting_for(vec![incoming(0, 1)]);
+        let (mut id, _) = only(fetches(poll(&mut migrator, &migrations)));
+        for good in [MigratorReply::QueryResult(QueryResult::Chunk(caught_up_chunk())), ok()]
+            .into_iter()
+            .take(steps)
+        {
+            (id, _) = only(migrator.on_reply(NOW, id, good));
+        }
+        assert!(migrator.on_reply(NOW, id, failure).is_empty());
+        assert_eq!(only(fetches(poll(&mut migrator, &migrations))).1, fetch(Cursor::Start));
+    }
+}
+
+#[test]
+fn timeout_refreshes_addresses_from_latest_map() {
+    let mut migrator = Migrator::new(Gid(2));
+    let migrations = waiting_for(vec![incoming(0, 1), incoming(1, 1)]);
+    let lost = fetches(poll(&mut migrator, &migrations));
+    let (latest, request) = only(migrator.on_reply(NOW, lost[0].0, MigratorReply::Timeout));
+    assert_eq!(request, MigratorRequest::LatestConfig);
+    assert!(migrator.on_reply(NOW, lost[1].0, MigratorReply::Timeout).is_empty(), "once is enough");
+    let moved = GroupInfo { members: members(9), ..GroupInfo::default() };
+    let map = ShardMap { groups: BTreeMap::from([(Gid(1), moved)]), ..ShardMap::default() };
+    assert!(migrator.on_reply(NOW, latest, MigratorReply::LatestConfig(map)).is_empty());
+    let again = fetches(poll(&mut migrator, &migrations));
+    let moved = |request: &MigratorRequest| matches!(request, MigratorRequest::RemoteQuery(_, addrs, _) if *addrs == members(9));
+    assert!(again.len() == 2 && again.iter().all(|(_, request)| moved(request)), "{again:?}");
+}
+
+#[test]
+fn concurrent_pulls_are_limited_per_group() {
+    let mut migrator = Migrator::new(Gid(2));
+    let many = (0..20).map(|shard| incoming(shard, 1));
+    let migrations = waiting_for(many.chain((20..23).map(|shard| incoming(shard, 3))).collect());
+    let requests = fetches(poll(&mut migrator, &migrations));
+    let count_from = |gid| {
+        let from = |request: &MigratorRequest| matches!(request, MigratorRequest::RemoteQuery(source, ..) if *source == Gid(gid));
+        requests.iter().filter(|(_, request)| from(request)).count()
+    };
+    assert_eq!(
+        [count_from(1), count_from(3)],
+        [MAX_PULLS_PER_GROUP, 3],
+        "one that has much does not hold up another"
+    );
+    assert!(fetches(poll(&mut migrator, &migrations)).is_empty(), "they are under way");
+    migrator.on_reply(NOW, requests[0].0, MigratorReply::QueryResult(QueryResult::NoSuchShard));
+    assert_eq!(fetches(poll(&mut migrator, &migrations)).len(), 1);
+}
+
+#[test]
+fn shard_is_dropped_only_after_new_owner_installs() {
+    let mut migrator = Migrator::new(Gid(1));
+    let frozen = [(0, 2, 2), (1, 3, 3)];
+    let frozen =
+        frozen.map(|(shard, config, to)| (ShardId(shard), ConfigNum(config), Gid(to))).to_vec();
+    let requests =
+        poll(&mut migrator, &PendingMigrations { frozen, ..PendingMigrations::default() });
+    let query = MigratorRequest::Installed(vec![(Gid(2), ConfigNum(2)), (Gid(3), ConfigNum(3))]);
+    let found = requests.into_iter().find(|(_, request)| *request == query);
+    let (id, _) = found.expect("it asks whether they have it");
+    let (_, request) =
+        only(migrator.on_reply(NOW, id, MigratorReply::Installed(vec![false, true])));
+    assert_eq!(
+        request,
+        MigratorRequest::LocalCommand(Command::Drop { shard: ShardId(1), config: ConfigNum(3) })
+    );
+}
+
+#[test]
+fn dropped_shard_is_freed_in_sequential_steps() {
+    let mut migrator = Migrator::new(Gid(1));
+    let (shard, config) = (ShardId(0), ConfigNum(2));
+    let migrations =
+        PendingMigrations { dropped: vec![(shard, config)], ..PendingMigrations::default() };
+    let commands = |requests: Requests| -> Requests {
+        requests
+            .into_iter()
+            .filter(|(_, request)| matches!(request, MigratorRequest::LocalCommand(_)))
+            .collect()
+    };
+    let in_flight = commands(poll(&mut migrator, &migrations));
+    let free = MigratorRequest::LocalCommand(Command::FreeDropped { shard, config });
+    let expected = [free.clone()];
+    assert!(in_flight.iter().map(|(_, request)| request).eq(&expected), "{in_flight:?}");
+    assert!(commands(poll(&mut migrator, &migrations)).is_empty());
+    assert!(migrator.on_reply(NOW, in_flight[0].0, ok()).is_empty());
+    assert_eq!(only(commands(poll(&mut migrator, &migrations))).1, free);
+}

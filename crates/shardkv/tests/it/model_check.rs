@@ -1,0 +1,264 @@
+//! Moves, searched: a shardmaster, groups and their movers, and clients who ask any group. Whatever
+//! anybody ever said may arrive at any later time, any number of times, or never; and a mover may be
+//! replaced by another that knows nothing after every word. So every crash of a leader, every repeated
+//! or late message and every old map is among what happens.
+//!
+//! All of it is the shipped code. A group stands here for its log: that replicas agree is shown
+//! elsewhere.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    hash::Hash,
+    rc::Rc,
+};
+
+use bytes::Bytes;
+use paxosrsm::{
+    ClientId, Codec, SeqNum,
+    state_machine::{encode, fingerprint},
+};
+use protocol::Rng;
+use shardkv::{
+    Command, Group, MiniTransaction, Op, Response, TxnId,
+    migrator::{Migrator, MigratorReply, MigratorRequest},
+    session::RequestOutcome,
+    state_machine::Phase,
+};
+use shardmaster::{Change, Gid, ShardId};
+use sim::{Model, explore};
+
+use crate::harness::{Harness, drive, joining};
+
+/// A request that changes something, and the group whose mover sent it or that a client sent it to.
+type Message = Rc<(Gid, MigratorRequest)>;
+
+/// What is looked at.
+#[derive(Clone, Copy, Debug)]
+struct Scenario<'a> {
+    /// Groups there are. The first has joined and serves everything.
+    groups: u32,
+    /// Shards.
+    shards: u16,
+    /// Clients, each with one request at a time.
+    clients: u8,
+    /// Requests of each.
+    requests: u8,
+    /// What the administrator does, in this order.
+    changes: &'a [Change],
+}
+
+#[derive(Clone)]
+struct State<'a> {
+    scenario: Scenario<'a>,
+    harness: Harness,
+    /// Everything that was ever said.
+    sent: BTreeMap<u64, Message>,
+    /// What the movers send in this state.
+    latest: Vec<Message>,
+    acknowledged: BTreeSet<u8>,
+    changes_applied: usize,
+}
+
+impl<'a> State<'a> {
+    fn new(scenario: Scenario<'a>) -> Self {
+        let harness = Harness::new(scenario.shards, &[1]);
+        let (sent, latest, acknowledged) = Default::default();
+        let mut state = Self { scenario, harness, sent, latest, acknowledged, changes_applied: 0 };
+        for gid in 1..=scenario.groups {
+            state.harness.group(gid);
+        }
+        for client in 0..scenario.clients {
+            state.send_append(client, 1);
+        }
+        state
+    }
+
+    /// A client asks everybody, since its map may be of any age.
+    fn send_append(&mut self, client: u8, seq: u8) {
+        let token = b'a' + client * self.scenario.requests + seq - 1;
+        let key = Bytes::from(vec![b'0' + (client + seq) % self.scenario.shards as u8]);
+        let id = TxnId { client: ClientId(u64::from(client) + 1), seq: SeqNum(u64::from(seq)) };
+        let body = MiniTransaction::single(key, Op::Append(Bytes::from(vec![token])));
+        for gid in self.harness.groups.keys().copied().collect::<Vec<_>>() {
+            let exec = crate::fixture::exec_command(id, id.seq.0, body.clone());
+            self.send(Rc::new((gid, MigratorRequest::LocalCommand(exec))));
+        }
+    }
+
+    fn send(&mut self, message: Message) {
+        let (to, bytes) = match &*message {
+            (gid, MigratorRequest::LocalCommand(command))
+            | (_, MigratorRequest::RemoteCommand(gid, _, command)) => (*gid, command.to_bytes()),
+            (_, report) => (Gid::NONE, format!("{report:?}").into()),
+        };
+        self.sent.insert(fingerprint(to.0.into(), &bytes), message);
+    }
+
+    /// Starts a new mover for each group. Its queries are answered, its commands only sent.
+    fn run_migrators(&mut self) {
+        self.latest.clear();
+        for gid in (1..=self.scenario.groups).map(Gid) {
+            drive(&mut Migrator::new(gid), |request| match request {
+                MigratorRequest::LocalCommand(_)
+                | MigratorRequest::RemoteCommand(..)
+                | MigratorRequest::Report(_) => {
+                    self.latest.push(Rc::new((gid, request)));
+                    MigratorReply::Timeout
+                }
+                query => self.harness.run(gid, query),
+            });
+        }
+        self.latest.clone().into_iter().for_each(|message| self.send(message));
+    }
+
+    fn deliver(&mut self, (gid, request): &(Gid, MigratorRequest)) {
+        if let MigratorReply::Response(Response::Outcome(RequestOutcome::Committed(_))) =
+            self.harness.run(*gid, request.clone())
+            && let MigratorRequest::LocalCommand(Command::Exec { id, .. }) = request
+        {
+            let (client, seq) = (id.client.0 as u8 - 1, id.seq.0 as u8);
+            let is_new = self.acknowledged.insert(b'a' + client * self.scenario.requests + seq - 1);
+            if is_new && seq < self.scenario.requests {
+                self.send_append(client, seq + 1);
+            }
+        }
+    }
+
+    /// Each shard is served by one group at most and is somewhere; each append is there once.
+    fn check(&self) -> Result<(), String> {
+        for shard in (0..self.scenario.shards).map(ShardId) {
+            let serving: Vec<&Group> = self
+                .harness
+                .groups
+                .values()
+                .filter(|group| {
+                    group
+                        .owned()
+                        .any(|(shard_id, owned)| shard_id == shard && owned.phase.is_serving())
+                })
+                .collect();
+            if serving.len() > 1 {
+                return Err(format!("M1 one owner: {shard} has {}", serving.len()));
+            }
+            let kept = self.harness.groups.values().any(|group| {
+                group
+                    .retired()
+                    .any(|(shard_id, _, retired)| shard_id == shard && !retired.is_dropped)
+            });
+            if serving.is_empty() && !kept {
+                return Err(format!("M8 nothing lost: {shard} is nowhere"));
+            }
+            let key = [b'0' + shard.0 as u8];
+            let Some(served) = serving.first().and_then(|group| group.shard_for_key(&key)) else {
+                continue;
+            };
+            let value = served.get(&key).0.cloned().unwrap_or_default();
+            self.check_exactly_once(shard, &value)?;
+        }
+        Ok(())
+    }
+
+    fn check_exactly_once(&self, shard: ShardId, value: &[u8]) -> Result<(), String> {
+        for client in 0..self.scenario.clients {
+            for seq in 1..=self.scenario.requests {
+                let token = b'a' + client * self.scenario.requests + seq - 1;
+                let count = value.iter().filter(|byte| **byte == token).count();
+                let is_in_shard = (client + seq) % self.scenario.shards as u8 == shard.0 as u8;
+                if count > 1 || count == 0 && is_in_shard && self.acknowledged.contains(&token) {
+                    let (token, value) = (char::from(token), String::from_utf8_lossy(value));
+                    return Err(format!("M7 once: {token:?} is {count} times in {value:?}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn is_complete(&self) -> bool {
+        let total = usize::from(self.scenario.clients * self.scenario.requests);
+        let latest = self.harness.master.latest();
+        let is_up_to_date = |group: &Group| {
+            let is_member = latest.groups.contains_key(&group.gid());
+            group.retired().next().is_none()
+                && (!is_member || group.map().num == latest.num)
+                && group.owned().count() == latest.shards_of(group.gid()).count()
+                && group.owned().all(|(_, owned)| owned.phase == Phase::Serving)
+        };
+        self.changes_applied == self.scenario.changes.len()
+            && self.acknowledged.len() == total
+            && self.harness.groups.values().all(is_up_to_date)
+    }
+}
+
+impl Model for State<'_> {
+    /// The message that arrives, or `None` for the next change of the configuration.
+    type Action = Option<Message>;
+
+    fn actions(&self) -> Vec<Self::Action> {
+        self.sent.values().cloned().map(Some).chain([None]).collect()
+    }
+
+    fn successor(&self, action: &Self::Action) -> Self {
+        let mut next = self.clone();
+        if let Some(message) = action {
+            next.deliver(message);
+        } else if let Some(change) = self.scenario.changes.get(self.changes_applied) {
+            next.changes_applied += 1;
+            next.harness.change(change.clone());
+        }
+        next.run_migrators();
+        next
+    }
+
+    fn key(&self) -> impl Hash {
+        let mut bytes = Vec::new();
+        encode(&(&self.harness.master, &self.harness.groups), &mut bytes);
+        (bytes, self.sent.keys().collect::<Vec<_>>(), &self.acknowledged, self.changes_applied)
+    }
+}
+
+fn search(scenario: Scenario<'_>, depth: usize) {
+    let mut complete = false;
+    let states = explore(State::new(scenario), depth, |state| {
+        complete |= state.is_complete();
+        state.check()
+    });
+    assert!(states.unwrap_or_else(|path| panic!("{path}")) >= 1000);
+    assert!(complete, "no path leads to the end of all moves");
+}
+
+#[test]
+#[ignore = "runs in soak"]
+fn invariants_hold_while_groups_join_and_leave() {
+    let changes = [joining(&[2]), Change::Leave([Gid(1)].into())];
+    search(Scenario { groups: 2, shards: 1, clients: 1, requests: 2, changes: &changes }, 20);
+}
+
+#[test]
+#[ignore = "runs in soak"]
+fn invariants_hold_with_two_clients_during_migration() {
+    let changes = [joining(&[2]), Change::Move(ShardId(0), Gid(2))];
+    search(Scenario { groups: 2, shards: 2, clients: 2, requests: 1, changes: &changes }, 19);
+}
+
+#[test]
+#[ignore = "runs in soak"]
+fn invariants_hold_on_long_random_walks() {
+    let (leave, reassign) = (Change::Leave([Gid(1)].into()), Change::Move(ShardId(0), Gid(2)));
+    let changes = [joining(&[2]), joining(&[3]), leave, reassign, joining(&[1])];
+    let scenario = Scenario { groups: 3, shards: 2, clients: 4, requests: 3, changes: &changes };
+    let walks = sim::seeds(2, |seed| {
+        let (mut rng, mut state) = (Rng::new(seed), State::new(scenario));
+        for _ in 0..1000 {
+            let messages: Vec<_> = match rng.chance(500) && !state.latest.is_empty() {
+                true => state.latest.iter().collect(),
+                false => state.sent.values().collect(),
+            };
+            let message = messages[rng.below(messages.len() as u64) as usize];
+            state = state.successor(&(!rng.chance(10)).then(|| Rc::clone(message)));
+            assert_eq!(state.check(), Ok(()));
+        }
+        usize::from(state.is_complete())
+    });
+    let complete: usize = walks.iter().sum();
+    assert!(sim::is_replay() || 4 * complete >= walks.len(), "{complete} walks finished all moves");
+}

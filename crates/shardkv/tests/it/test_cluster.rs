@@ -1,0 +1,184 @@
+//! A whole sharded store in one process: a shardmaster and nodes that host groups, over real bytes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use net::{Addr, MemoryNetwork, Network};
+use paxosrsm::{
+    Config,
+    consensus::{MultiPaxos, NetworkConfig},
+    storage::{LogConfig, Storage},
+};
+use protocol::{Gid, NodeId};
+use shardkv::{Client, Connections, IntentResolver, NoResolver, server::NodeOptions};
+use shardmaster::{Members, Scheme, ShardMaster};
+use tempfile::TempDir;
+
+pub const CLUSTER: u64 = 9;
+/// Shards of the store.
+pub const SHARDS: u16 = 16;
+
+/// Which nodes host which groups: those of one row are hosted by three nodes of their own.
+pub type Placement = &'static [&'static [u32]];
+
+pub struct TestCluster {
+    pub network: Arc<dyn Network>,
+    pub masters: BTreeMap<NodeId, Addr>,
+    pub running_masters: BTreeMap<NodeId, net::RunningNode>,
+    /// By node: its groups, and every node that shares them.
+    hosts: BTreeMap<NodeId, (BTreeSet<Gid>, BTreeMap<NodeId, Addr>)>,
+    pub running: BTreeMap<NodeId, net::RunningNode>,
+    resolver: Arc<dyn IntentResolver>,
+    dir: TempDir,
+}
+
+fn engine(me: NodeId, members: impl IntoIterator<Item = NodeId>) -> MultiPaxos {
+    MultiPaxos {
+        heartbeat_interval: Duration::from_millis(40),
+        election_timeout: Duration::from_millis(250),
+        probe_timeout: Duration::from_millis(60),
+        ..MultiPaxos::new(me, members.into_iter().collect())
+    }
+}
+
+impl TestCluster {
+    /// Everybody is up, and nobody has joined.
+    pub async fn new(placement: Placement) -> Self {
+        Self::with_network(Arc::new(MemoryNetwork::new()), placement).await
+    }
+
+    pub async fn with_network(network: Arc<dyn Network>, placement: Placement) -> Self {
+        Self::with_resolver(network, placement, Arc::new(NoResolver)).await
+    }
+
+    pub async fn with_resolver(
+        network: Arc<dyn Network>,
+        placement: Placement,
+        resolver: Arc<dyn IntentResolver>,
+    ) -> Self {
+        let dir = TempDir::new().expect("a directory");
+        let masters = addresses(&network, [1, 2, 3]).await;
+        let mut hosts = BTreeMap::new();
+        for (row, gids) in (1..).zip(placement) {
+            let addrs = addresses(&network, (1..=3).map(|node| row * 10 + node)).await;
+            let gids: BTreeSet<Gid> = gids.iter().map(|gid| Gid(*gid)).collect();
+            hosts.extend(addrs.keys().map(|node| (*node, (gids.clone(), addrs.clone()))));
+        }
+        let (running_masters, running) = (BTreeMap::new(), BTreeMap::new());
+        let mut cluster = Self { network, masters, running_masters, hosts, running, resolver, dir };
+        for node in cluster.masters.keys().chain(cluster.hosts.keys()) {
+            let dir = cluster.dir.path().join(node.to_string());
+            Storage::init(&dir, CLUSTER, *node, &LogConfig::small()).expect("a new directory");
+        }
+        for node in cluster.masters.clone().into_keys() {
+            cluster.start_master(node).await;
+        }
+        for node in cluster.hosts.clone().into_keys() {
+            cluster.start(node).await;
+        }
+        cluster
+    }
+
+    fn network_config(&self, me: NodeId, addrs: &BTreeMap<NodeId, Addr>) -> NetworkConfig {
+        let (network, addrs) = (Arc::clone(&self.network), addrs.clone());
+        NetworkConfig { network, cluster: CLUSTER, me, addrs, seed: u64::from(me.0) }
+    }
+
+    pub async fn start_master(&mut self, me: NodeId) {
+        let dir = self.dir.path().join(me.to_string());
+        let storage = Storage::open(&dir, CLUSTER, me, LogConfig::small()).expect("its own");
+        let initial = ShardMaster::new(Scheme::HashTag, SHARDS);
+        let network_config = self.network_config(me, &self.masters);
+        let engine = engine(me, self.masters.keys().copied());
+        let server =
+            shardmaster::server::open(engine, Config::new(me), storage, network_config, initial)
+                .await;
+        self.running_masters.insert(me, server.unwrap_or_else(|error| panic!("{me}: {error}")));
+    }
+
+    pub async fn start(&mut self, me: NodeId) {
+        let (gids, addrs) = self.hosts[&me].clone();
+        let dir = self.dir.path().join(me.to_string());
+        let storages = Storage::open_shared(&dir, CLUSTER, me, LogConfig::small(), &gids);
+        let members = addrs.keys().copied();
+        let groups = storages.expect("its own").into_iter();
+        let groups = groups.map(|storage| (engine(me, members.clone()), storage)).collect();
+        let network_config = self.network_config(me, &addrs);
+        let master = self.connections(u64::from(me.0)).master().clone();
+        let resolver = Arc::clone(&self.resolver);
+        let options = NodeOptions { network_config, master, snapshot_bytes: 1 << 20, resolver };
+        let node = shardkv::server::open(options, groups).await;
+        self.running.insert(me, node.unwrap_or_else(|error| panic!("{me}: {error}")));
+    }
+
+    pub async fn stop(&mut self, node: NodeId) {
+        let node = self.running.remove(&node).expect("it runs");
+        node.shutdown().await.expect("its log is sound");
+    }
+
+    pub fn connections(&self, seed: u64) -> Connections {
+        Connections::new(Arc::clone(&self.network), CLUSTER, self.masters.clone(), seed)
+    }
+
+    pub fn client(&self, seed: u64) -> Client {
+        Client::new(self.connections(seed), seed)
+    }
+
+    pub fn master(&self) -> shardmaster::Client {
+        shardmaster::Client::new(self.connections(77).master().clone(), 77)
+    }
+
+    pub fn members(&self, gid: u32) -> Members {
+        let hosts = self.hosts.iter().filter(|(_, (gids, _))| gids.contains(&Gid(gid)));
+        hosts.map(|(node, (_, addrs))| (*node, addrs[node].to_string())).collect()
+    }
+
+    pub async fn join(&self, gid: u32) {
+        let mut master = self.master();
+        let num = master.join(Gid(gid), self.members(gid)).await.expect("it joins");
+        let installed = master.wait_until_installed(num, Duration::from_secs(20)).await;
+        assert_eq!(installed, Ok(true), "group {gid} has got its shards");
+    }
+
+    pub async fn leave(&self, gid: u32) {
+        let mut master = self.master();
+        let num = master.leave(Gid(gid)).await.expect("it leaves");
+        let installed = master.wait_until_installed(num, Duration::from_secs(20)).await;
+        assert_eq!(installed, Ok(true), "others have what group {gid} had");
+    }
+
+    pub async fn shutdown(mut self) {
+        for node in self.running.keys().copied().collect::<Vec<_>>() {
+            self.stop(node).await;
+        }
+        self.stop_masters().await;
+    }
+
+    pub async fn stop_masters(&mut self) {
+        for (_, master) in std::mem::take(&mut self.running_masters) {
+            master.shutdown().await.expect("its log is sound");
+        }
+    }
+}
+
+async fn addresses(
+    network: &Arc<dyn Network>,
+    nodes: impl IntoIterator<Item = u16>,
+) -> BTreeMap<NodeId, Addr> {
+    let mut addrs = BTreeMap::new();
+    let mut listeners = Vec::new();
+    for node in nodes {
+        let listener = network.listen(&Addr::any()).await.expect("a free port");
+        addrs.insert(NodeId(node), listener.addr());
+        listeners.push(listener);
+    }
+    addrs
+}
+
+pub fn b(text: &str) -> Bytes {
+    Bytes::copy_from_slice(text.as_bytes())
+}

@@ -1,0 +1,108 @@
+//! Reads and commands that wait at the leader for a prepared transaction.
+
+use paxosrsm::{
+    Codec, Config, Replica, Restored, SingleNode,
+    message::{Reply, Request},
+};
+use protocol::{Lsn, NodeId, RawNode};
+use shardkv::{
+    Command, Group, Query, QueryResult, ReadResult, ShardId, Version, command::Decision,
+    txn_scheduler::QUEUE_TIMEOUT,
+};
+use sim::Driver;
+
+use crate::{
+    fixture::{append, b, exec_command, id, prepare_command, value},
+    harness::Harness,
+};
+
+struct Leader(Driver<Replica<SingleNode, Group>>);
+
+impl Leader {
+    /// A leader at which transaction 1 has prepared a write of `0a`.
+    fn new() -> Self {
+        let (me, restored) = (NodeId(1), Restored::initial(Harness::new(1, &[1]).group(1).clone()));
+        let consensus = SingleNode::recover(me, restored.applied, []).expect("an empty log");
+        let replica = Replica::new(Config::new(me), consensus, restored);
+        let mut leader = Self(Driver::new(RawNode::new(me, replica, Lsn(0))));
+        leader.prepare(1, "0a");
+        leader
+    }
+
+    fn send(&mut self, command: &Command) {
+        self.0.call(None, Request::command(command.to_bytes()));
+    }
+
+    fn prepare(&mut self, txn: u64, key: &str) {
+        self.send(&prepare_command(id(1, txn), append(key, "x"), &[0]));
+    }
+
+    fn commit(&mut self, txn: u64) {
+        let shard = ShardId(0);
+        let decision = Decision { id: id(1, txn), shard, commit: true, participants: vec![shard] };
+        self.send(&Command::Decide(vec![decision]));
+    }
+
+    fn read(&mut self, keys: &[&str]) -> u64 {
+        let read = Query::Read(keys.iter().copied().map(b).collect());
+        self.0.submit(None, Request::query(read.to_bytes()))
+    }
+
+    fn take_result(&mut self, read: u64) -> Option<QueryResult> {
+        let Reply::Done(done) = self.0.take_reply(read)? else { panic!("the read was refused") };
+        QueryResult::decode(&done.bytes)
+    }
+}
+
+#[test]
+fn blocked_reads_run_between_decision_and_next_prepare() {
+    let mut leader = Leader::new();
+    leader.prepare(2, "0a");
+    let reads = [(); 50].map(|()| leader.read(&["0a"]));
+    leader.commit(1);
+    assert_eq!(leader.0.core().machine().prepared(), [id(1, 2)].into());
+    let found = ReadResult { value: Some(b("x")), version: Version(1) };
+    for read in reads {
+        assert_eq!(leader.take_result(read), Some(QueryResult::Read(vec![found.clone()])));
+    }
+}
+
+#[test]
+fn read_returns_blocked_after_four_decisions_or_timeout() {
+    let mut leader = Leader::new();
+    let read = leader.read(&["0a", "0b"]);
+    for (txn, next_key) in (1..).zip(["0b", "0a", "0b", "0a"]) {
+        assert_eq!(leader.take_result(read), None);
+        leader.prepare(txn + 1, next_key);
+        leader.commit(txn);
+    }
+    assert_eq!(leader.take_result(read), Some(QueryResult::Blocked(id(1, 5))));
+    let read = leader.read(&["0a"]);
+    leader.0.run_until(leader.0.now.plus(QUEUE_TIMEOUT));
+    assert_eq!(leader.take_result(read), Some(QueryResult::Blocked(id(1, 5))));
+}
+
+#[test]
+fn retried_write_goes_before_younger_writes() {
+    let mut leader = Leader::new();
+    let old = exec_command(id(3, 2), 1, append("0a", " old"));
+    leader.send(&old);
+    leader.0.run_until(leader.0.now.plus(2 * QUEUE_TIMEOUT));
+    leader.send(&exec_command(id(2, 3), 1, append("0a", " young")));
+    leader.send(&old);
+    leader.commit(1);
+    assert_eq!(value(leader.0.core().machine(), "0a"), Some(b("x old young")));
+}
+
+#[test]
+fn blocked_reads_beyond_byte_limit_are_still_answered() {
+    let mut leader = Leader::new();
+    leader.send(&exec_command(id(2, 1), 1, append("0b", &"v".repeat(kvpaxos::MAX_VALUE))));
+    let reads = [(); 6].map(|()| leader.read(&["0a", "0b"]));
+    leader.commit(1);
+    for read in reads {
+        let Some(QueryResult::Read(found)) = leader.take_result(read) else { panic!("no values") };
+        assert_eq!(found[0].value, Some(b("x")));
+        assert_eq!(found[1].value.as_ref().map(|value| value.len()), Some(kvpaxos::MAX_VALUE));
+    }
+}

@@ -1,0 +1,66 @@
+//! Three replicas of a shardmaster in one process: groups come, a shard moves, and every configuration
+//! stays what it was, whoever leads.
+//!
+//! ```text
+//! cargo run -p shardmaster --example quickstart
+//! ```
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use net::{Addr, MemoryNetwork, Network};
+use paxosrsm::{
+    Config,
+    consensus::{MultiPaxos, NetworkConfig},
+    storage::Storage,
+};
+use protocol::{Gid, NodeId};
+use shardmaster::{
+    Client, Connections, Members, Scheme, ShardId, ShardMaster, state_machine::shards_by_group,
+};
+
+/// Runs the quickstart.
+#[tokio::main(flavor = "current_thread")]
+pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
+    let ids = (1..=3).map(NodeId);
+    let addrs: BTreeMap<NodeId, Addr> =
+        ids.clone().map(|id| (id, Addr::from(format!("master {id}")))).collect();
+    let mut servers = BTreeMap::new();
+    for me in ids.clone() {
+        let engine = MultiPaxos {
+            heartbeat_interval: Duration::from_millis(20),
+            election_timeout: Duration::from_millis(100),
+            probe_timeout: Duration::from_millis(30),
+            ..MultiPaxos::new(me, ids.clone().collect())
+        };
+        let network_config = NetworkConfig::new(&network, 1, me, addrs.clone());
+        let (storage, initial) =
+            (Storage::in_memory(network_config.seed), ShardMaster::new(Scheme::HashTag, 12));
+        let server =
+            shardmaster::server::open(engine, Config::new(me), storage, network_config, initial)
+                .await?;
+        servers.insert(me, server);
+    }
+    let mut master = Client::new(Connections::new(network, 1, addrs, 1), 1);
+
+    for gid in 1..=3 {
+        let members = Members::from([(NodeId(gid * 10), format!("127.0.0.1:70{gid}0"))]);
+        let num = master.join(Gid(u32::from(gid)), members).await?;
+        println!("{num}: {:?}", shards_by_group(&master.map(None).await?));
+    }
+    let num = master.move_shard(ShardId(0), Gid(3)).await?;
+    println!("{num}: shard 0 is with {} now", master.map(None).await?.owner(ShardId(0)));
+    match master.leave(Gid(9)).await {
+        Err(error) => println!("group 9 leaves: {error}"),
+        Ok(num) => println!("group 9 left with {num}?"),
+    }
+    if let Some(server) = servers.remove(&NodeId(1)) {
+        server.shutdown().await?;
+        println!("a replica is gone; the second configuration is still what it was:");
+    }
+    println!("  {:?}", shards_by_group(&master.map(Some(shardmaster::ConfigNum(2))).await?));
+    for (_, server) in servers {
+        server.shutdown().await?;
+    }
+    Ok(())
+}

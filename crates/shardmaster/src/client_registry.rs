@@ -1,0 +1,67 @@
+//! Client ids and their expiry.
+//!
+//! A group remembers a client's responses until the client acknowledges them, which a crashed client
+//! never does. So every id expires a fixed time after it was issued, and a running client takes a new
+//! one after half of that time. Ids are issued in order, so one number tells which have expired. A
+//! group that has this number in its log refuses all lower ids and can forget their responses.
+//!
+//! Time is counted in ticks of the shardmaster's log: no id expires while the shardmaster is down.
+
+use std::collections::VecDeque;
+
+use paxosrsm::ClientId;
+use serde::{Deserialize, Serialize};
+
+/// The most ids that remain valid after a tick. Beyond it, the oldest expire early.
+pub const MAX_CLIENTS: u64 = 131_072;
+/// For how many whole ticks an id is valid: 30 minutes.
+pub const LIFETIME_TICKS: u32 = 180;
+
+/// The client ids that have expired. A greater value includes every smaller one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ExpiredClients {
+    /// All ids below this one have expired.
+    pub below: ClientId,
+}
+
+impl ExpiredClients {
+    /// Whether this id has expired.
+    #[must_use]
+    pub fn contains(self, client: ClientId) -> bool {
+        client < self.below
+    }
+}
+
+/// Issues client ids and lets them expire.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ClientRegistry {
+    issued: u64,
+    /// The value of `issued` at each of the last [`LIFETIME_TICKS`] ticks.
+    history: VecDeque<u64>,
+    /// How many ids have expired.
+    expired: u64,
+}
+
+impl ClientRegistry {
+    pub(crate) fn expired(&self) -> ExpiredClients {
+        // Zero until the first id expires, so that a new group has nothing to log.
+        ExpiredClients { below: ClientId(if self.expired == 0 { 0 } else { self.expired + 1 }) }
+    }
+
+    /// How many ids are valid.
+    pub(crate) fn valid_count(&self) -> u64 {
+        self.issued - self.expired
+    }
+
+    pub(crate) fn register(&mut self) -> ClientId {
+        self.issued += 1;
+        ClientId(self.issued)
+    }
+
+    pub(crate) fn tick(&mut self) {
+        let is_full = self.history.len() >= LIFETIME_TICKS as usize;
+        let too_old = if is_full { self.history.pop_front().unwrap_or(0) } else { 0 };
+        self.history.push_back(self.issued);
+        self.expired = self.expired.max(too_old).max(self.issued.saturating_sub(MAX_CLIENTS));
+    }
+}

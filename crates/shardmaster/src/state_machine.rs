@@ -1,0 +1,347 @@
+//! The shardmaster: configurations that a log of commands makes, one after the other.
+
+#![deny(clippy::disallowed_methods)]
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use paxosrsm::state_machine::{LazySnapshot, StateMachine, decode};
+use protocol::{NodeId, codec};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Change, Command, ConfigNum, Gid, GroupInfo, MAX_ADDRESS_LEN, MAX_GROUPS, MAX_GROUPS_PER_CHANGE,
+    MAX_MEMBERS, MAX_SHARDS, Members, Overview, Query, QueryResult, Refusal, Report, Response,
+    Scheme, ShardAssignment, ShardId, ShardMap, balance, client_registry::ClientRegistry,
+    rebalance::LoadBalancer,
+};
+
+/// The most configurations that are kept for a lagging group. Then only a leave makes a new one.
+pub const MAX_CONFIGS: usize = 4096;
+/// How many of the newest configurations are kept although no group needs them.
+pub const MIN_RETAINED_CONFIGS: usize = 100;
+
+/// Bytes of one configuration, at most: groups carry it in their logs.
+const MAX_CONFIG_BYTES: u64 = 512 << 10;
+
+/// How an image is written, its first byte.
+const FORMAT_VERSION: u8 = 2;
+
+/// Which group serves which shard, configuration by configuration.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardMaster {
+    /// All that are kept, without a gap; never empty.
+    maps: VecDeque<ShardMap>,
+    /// Up to which configuration each group has everything.
+    installed: BTreeMap<Gid, ConfigNum>,
+    clients: ClientRegistry,
+    load: LoadBalancer,
+    is_auto_rebalance_on: bool,
+    /// How often time has passed.
+    ticks: u64,
+}
+
+impl ShardMaster {
+    /// A shardmaster whose keys are spread by `scheme` over so many shards, for ever.
+    #[must_use]
+    pub fn new(scheme: Scheme, shards: u16) -> Self {
+        let first = ShardMap::initial(scheme, shards.clamp(1, MAX_SHARDS));
+        Self {
+            maps: VecDeque::from([first]),
+            installed: BTreeMap::new(),
+            clients: ClientRegistry::default(),
+            load: LoadBalancer::default(),
+            is_auto_rebalance_on: false,
+            ticks: 0,
+        }
+    }
+
+    /// The newest configuration.
+    #[must_use]
+    pub fn latest(&self) -> &ShardMap {
+        self.maps.back().expect("there is always one")
+    }
+
+    /// The oldest configuration that is kept.
+    #[must_use]
+    pub fn oldest(&self) -> ConfigNum {
+        self.maps[0].num
+    }
+
+    /// The configuration of this number, if it was made and not forgotten.
+    #[must_use]
+    pub fn map(&self, num: ConfigNum) -> Option<&ShardMap> {
+        let index = num.0.checked_sub(self.maps[0].num.0)?;
+        self.maps.get(usize::try_from(index).ok()?)
+    }
+
+    fn apply_change(&mut self, change: Change) -> Result<ConfigNum, Refusal> {
+        let latest = self.latest();
+        // A full table must not keep the lagging group itself from leaving.
+        if self.maps.len() >= MAX_CONFIGS
+            && !matches!(change, Change::Leave(_))
+            && let Some((_, gid)) = self.slowest_group()
+        {
+            return Err(Refusal::HistoryFull(gid));
+        }
+        let mut owners: Vec<Gid> =
+            latest.assignments.iter().map(|assignment| assignment.gid).collect();
+        let mut groups = latest.groups.clone();
+        match change {
+            Change::Join(joining) => {
+                let draining = latest.draining_groups(&self.installed);
+                let since = |gid| latest.since(gid).filter(|_| draining.contains(&gid));
+                let joined_at = latest.num.next();
+                let has_changed_members = |(gid, members): (&Gid, &Members)| {
+                    let before = latest.members(*gid).filter(|_| draining.contains(gid));
+                    before.is_some_and(|before| !before.keys().eq(members.keys()))
+                };
+                if let Some((gid, _)) = joining.iter().find(|it| has_changed_members(*it)) {
+                    return Err(Refusal::MembersChanged(*gid));
+                }
+                join(&mut groups, joining, |gid| (since(gid).unwrap_or(joined_at), joined_at))?;
+                balance(&mut owners, &groups.keys().copied().collect());
+            }
+            Change::Leave(leaving) => {
+                if !(1..=MAX_GROUPS_PER_CHANGE).contains(&leaving.len()) {
+                    return Err(Refusal::InvalidGroupCount);
+                }
+                for gid in leaving {
+                    groups.remove(&gid).ok_or(Refusal::NoSuchGroup(gid))?;
+                }
+                balance(&mut owners, &groups.keys().copied().collect());
+            }
+            Change::Move(shard, to) => {
+                let owner =
+                    owners.get_mut(usize::from(shard.0)).ok_or(Refusal::NoSuchShard(shard))?;
+                if !groups.contains_key(&to) {
+                    return Err(Refusal::NoSuchGroup(to));
+                }
+                if *owner == to {
+                    return Err(Refusal::AlreadyOwned(shard, to));
+                }
+                *owner = to;
+            }
+            Change::SetSharding(scheme, shards) => {
+                let is_unused = latest
+                    .assignments
+                    .iter()
+                    .all(|assignment| *assignment == ShardAssignment::default());
+                if !is_unused || !groups.is_empty() || !(1..=MAX_SHARDS).contains(&shards) {
+                    return Err(Refusal::ShardingFixed);
+                }
+                let num = latest.num.next();
+                self.maps.push_back(ShardMap { num, ..ShardMap::initial(scheme, shards) });
+                return Ok(num);
+            }
+            Change::Rebalance => {
+                let moves = self.load.plan(latest, self.ticks).map_err(Refusal::NoRebalance)?;
+                moves.iter().for_each(|(shard, to)| owners[usize::from(shard.0)] = *to);
+                let before = self.latest().clone();
+                self.load.on_moved(&before, &moves, self.ticks);
+            }
+        }
+        self.append_config(&owners, groups)
+    }
+
+    /// Appends the configuration with these owners and groups.
+    fn append_config(
+        &mut self,
+        owners: &[Gid],
+        groups: BTreeMap<Gid, GroupInfo>,
+    ) -> Result<ConfigNum, Refusal> {
+        let latest = self.latest();
+        let next = latest.next(owners, groups, &latest.draining_groups(&self.installed));
+        // Whoever comes anew has nothing, whatever somebody of its number once had.
+        let keep_known = |(gid, num): (&Gid, &ConfigNum)| {
+            let is_known = next.since(*gid).is_some_and(|since| since < next.num);
+            is_known.then_some((*gid, *num))
+        };
+        let installed = self.installed.iter().filter_map(keep_known).collect();
+        if codec::size(&next) > MAX_CONFIG_BYTES {
+            return Err(Refusal::InvalidGroupCount);
+        }
+        self.installed = installed;
+        let num = next.num;
+        self.maps.push_back(next);
+        Ok(num)
+    }
+
+    /// The group that is furthest behind and its configuration. Groups that have left count while
+    /// they are needed.
+    fn slowest_group(&self) -> Option<(ConfigNum, Gid)> {
+        let latest = self.latest();
+        let progress = |gid: &Gid| {
+            (self.installed.get(gid).copied().max(latest.since(*gid)).unwrap_or_default(), *gid)
+        };
+        latest.groups.keys().chain(&latest.draining_groups(&self.installed)).map(progress).min()
+    }
+
+    /// Drops the configurations that no group needs, except the newest [`MIN_RETAINED_CONFIGS`].
+    fn discard_old_configs(&mut self) {
+        while self.maps.len() > MIN_RETAINED_CONFIGS
+            && self.slowest_group().is_none_or(|(needed, _)| self.oldest() < needed)
+        {
+            self.maps.pop_front();
+        }
+    }
+
+    fn on_report(&mut self, report: &Report) {
+        let Report { gid, installed, load } = report;
+        let latest = self.latest();
+        if latest.members(*gid).is_none() || *installed > latest.num {
+            return; // Nobody whom we know, or from a future that is not ours.
+        }
+        let map = self.maps.back().expect("there is always one");
+        self.load.on_report(map, (*gid, self.ticks), load);
+        let recorded = self.installed.entry(*gid).or_default();
+        *recorded = (*recorded).max(*installed);
+    }
+
+    fn tick(&mut self) {
+        self.ticks += 1;
+        self.clients.tick();
+        self.load.tick(self.maps.back().expect("there is always one"), self.ticks);
+        if self.is_auto_rebalance_on {
+            // If there is nothing to do, nothing is done.
+            let _ = self.apply_change(Change::Rebalance);
+        }
+    }
+
+    /// The configuration that a group must follow when it has come to `has`: the next one, or the one
+    /// with which it came. Nothing is for a group that is not known.
+    fn next_config(&self, gid: Gid, current: ConfigNum) -> Option<&ShardMap> {
+        let since = self.latest().since(gid)?;
+        // It had more once. If it began anew, its keys would seem not to be there.
+        if self
+            .installed
+            .get(&gid)
+            .is_some_and(|installed| *installed >= since && *installed > current)
+        {
+            return None;
+        }
+        self.map(current.next().max(since))
+    }
+
+    /// Whether a group has everything that `num` gave it, or is not needed for that any more.
+    fn has_installed(&self, gid: Gid, num: ConfigNum) -> bool {
+        let is_installed =
+            self.installed.get(&gid).is_some_and(|is_installed| *is_installed >= num);
+        // Who is not known any more was let go because nobody needed it; who came anew likewise.
+        is_installed || gid.is_some() && self.latest().since(gid).is_none_or(|since| since > num)
+    }
+
+    fn overview(&self) -> Overview {
+        let map = self.latest().clone();
+        Overview {
+            oldest: self.oldest(),
+            installed: self.installed.clone(),
+            load: self.load.group_loads(&map),
+            rebalance_plan: self.load.plan(&map, self.ticks),
+            is_auto_rebalance_on: self.is_auto_rebalance_on,
+            clients: self.clients.valid_count(),
+            map,
+        }
+    }
+}
+
+/// One that left and is still needed is the same as before: it goes on where it is. `since` says from
+/// where, and when it came last.
+fn join(
+    groups: &mut BTreeMap<Gid, GroupInfo>,
+    joining: BTreeMap<Gid, Members>,
+    join_configs: impl Fn(Gid) -> (ConfigNum, ConfigNum),
+) -> Result<(), Refusal> {
+    if !(1..=MAX_GROUPS_PER_CHANGE).contains(&joining.len())
+        || groups.len() + joining.len() > MAX_GROUPS
+    {
+        return Err(Refusal::InvalidGroupCount);
+    }
+    for (gid, members) in joining {
+        let is_valid = gid.is_some()
+            && (1..=MAX_MEMBERS).contains(&members.len())
+            && members.values().all(|addr| (1..=MAX_ADDRESS_LEN).contains(&addr.len()));
+        if !is_valid {
+            return Err(Refusal::InvalidGroup(gid));
+        }
+        let has_conflict = |(node, addr): &(&NodeId, &String)| {
+            let has_other_addr =
+                |group: &GroupInfo| group.members.get(node).is_some_and(|it| it != *addr);
+            groups.values().any(has_other_addr)
+        };
+        if let Some((node, _)) = members.iter().find(has_conflict) {
+            return Err(Refusal::DuplicateNodeId(*node));
+        }
+        let (since, joined_at) = join_configs(gid);
+        if groups.insert(gid, GroupInfo { since, joined_at, members }).is_some() {
+            return Err(Refusal::GroupExists(gid));
+        }
+    }
+    Ok(())
+}
+
+impl StateMachine for ShardMaster {
+    type Command = Command;
+    type Response = Response;
+    type Query = Query;
+    type QueryResult = QueryResult;
+    type Scheduler = ();
+
+    fn apply(&mut self, command: Command) -> Response {
+        let mut response = Response::Ok;
+        match command {
+            Command::Change(change) => {
+                response =
+                    self.apply_change(change).map_or_else(Response::Refused, Response::Changed);
+            }
+            Command::Register => response = Response::Registered(self.clients.register()),
+            Command::SetAutoRebalance(is_enabled) => self.is_auto_rebalance_on = is_enabled,
+            Command::Report(report) => self.on_report(&report),
+            Command::Tick => self.tick(),
+        }
+        self.discard_old_configs();
+        response
+    }
+
+    fn query(&self, query: Query) -> QueryResult {
+        match query {
+            Query::Map(num) => {
+                let latest = self.latest();
+                let num = num.map_or(latest.num, |num| num.min(latest.num));
+                self.map(num).map_or_else(
+                    || QueryResult::ConfigDiscarded(self.oldest()),
+                    |map| QueryResult::Map(map.clone()),
+                )
+            }
+            Query::NextConfig { gid, current } => QueryResult::NextConfig(
+                self.next_config(gid, current).cloned(),
+                self.clients.expired(),
+            ),
+            Query::Installed(groups) => QueryResult::Installed(
+                groups.into_iter().map(|(gid, num)| self.has_installed(gid, num)).collect(),
+            ),
+            Query::Overview => QueryResult::Overview(self.overview()),
+        }
+    }
+
+    fn snapshot(&self) -> LazySnapshot {
+        LazySnapshot::from_serde(FORMAT_VERSION, self.clone())
+    }
+
+    fn restore(snapshot: &Bytes) -> Option<Self> {
+        let (version, payload) = snapshot.split_first()?;
+        let master: Self = decode(payload).filter(|_| *version == FORMAT_VERSION)?;
+        let pairs = master.maps.iter().zip(master.maps.iter().skip(1));
+        let is_contiguous =
+            pairs.into_iter().all(|(previous, next)| previous.num.next() == next.num);
+        let has_shards = master.maps.front().is_some_and(|map| !map.assignments.is_empty());
+        (has_shards && is_contiguous).then_some(master)
+    }
+}
+
+/// How many shards each group has.
+#[must_use]
+pub fn shards_by_group(map: &ShardMap) -> BTreeMap<Gid, Vec<ShardId>> {
+    let entry = |gid: &Gid| (*gid, map.shards_of(*gid).collect());
+    map.groups.keys().map(entry).collect()
+}

@@ -1,0 +1,282 @@
+//! Joining, leaving, moving; what is refused; what is forgotten.
+
+use std::collections::BTreeMap;
+
+use paxosrsm::StateMachine;
+use protocol::Gid;
+
+use crate::fixture::{assert_applied, assert_refused, join, leave, members, report};
+use shardmaster::{
+    Change, ConfigNum, Members, Query, QueryResult, Refusal, Scheme, ShardId, ShardMap,
+    ShardMaster,
+    state_machine::{MAX_CONFIGS, MIN_RETAINED_CONFIGS},
+};
+
+#[test]
+fn invalid_change_creates_no_configuration() {
+    let mut master = ShardMaster::new(Scheme::HashTag, 10);
+    assert_applied(&mut master, join(&[1, 2]));
+    assert_refused(&mut master, join(&[2]), Refusal::GroupExists(Gid(2)));
+    assert_refused(&mut master, join(&[3, 2]), Refusal::GroupExists(Gid(2)));
+    assert_refused(&mut master, join(&[0]), Refusal::InvalidGroup(Gid(0)));
+    assert_refused(&mut master, join(&[]), Refusal::InvalidGroupCount);
+    assert_refused(&mut master, join(&(3..68).collect::<Vec<_>>()), Refusal::InvalidGroupCount);
+    assert_refused(&mut master, leave(&[3]), Refusal::NoSuchGroup(Gid(3)));
+    assert_refused(&mut master, leave(&[1, 3]), Refusal::NoSuchGroup(Gid(3)));
+    assert_refused(&mut master, leave(&[]), Refusal::InvalidGroupCount);
+    let owner = master.latest().owner(ShardId(0));
+    assert_refused(
+        &mut master,
+        Change::Move(ShardId(0), owner),
+        Refusal::AlreadyOwned(ShardId(0), owner),
+    );
+    assert_refused(&mut master, Change::Move(ShardId(0), Gid(9)), Refusal::NoSuchGroup(Gid(9)));
+    assert_refused(&mut master, Change::Move(ShardId(0), Gid(0)), Refusal::NoSuchGroup(Gid(0)));
+    assert_refused(
+        &mut master,
+        Change::Move(ShardId(10), Gid(1)),
+        Refusal::NoSuchShard(ShardId(10)),
+    );
+    let no_members = Change::Join(BTreeMap::from([(Gid(3), Members::new())]));
+    assert_refused(&mut master, no_members, Refusal::InvalidGroup(Gid(3)));
+}
+
+#[test]
+fn configuration_records_previous_owners() {
+    let mut master = ShardMaster::new(Scheme::HashTag, 4);
+    let first = assert_applied(&mut master, join(&[1]));
+    assert!(
+        first
+            .assignments
+            .iter()
+            .all(|assignment| assignment.gid == Gid(1) && !assignment.previous_owner.is_some())
+    );
+    let moved = assert_applied(&mut master, join(&[2]));
+    let reassigned: Vec<_> =
+        moved.assignments.iter().filter(|assignment| assignment.gid == Gid(2)).collect();
+    assert_eq!(reassigned.len(), 2);
+    assert!(
+        reassigned
+            .iter()
+            .all(|assignment| assignment.previous_owner == Gid(1)
+                && assignment.since == ConfigNum(2))
+    );
+    // Nobody is there: each shard remembers who had it last, and that group is still needed.
+    let no_groups = assert_applied(&mut master, leave(&[1, 2]));
+    assert!(
+        no_groups.groups.is_empty()
+            && no_groups.assignments.iter().all(|assignment| !assignment.gid.is_some())
+    );
+    assert_eq!(no_groups.removed.keys().collect::<Vec<_>>(), [&Gid(1), &Gid(2)]);
+    let third = assert_applied(&mut master, join(&[3]));
+    assert!(
+        third
+            .assignments
+            .iter()
+            .all(|assignment| assignment.gid == Gid(3) && assignment.previous_owner.is_some())
+    );
+    assert_eq!(third.members(Gid(1)), Some(&members(1)));
+    // Once the third has everything, those who left are forgotten with the next change.
+    assert_eq!(assert_applied(&mut master, join(&[4])).removed.len(), 2);
+    report(&mut master, 3, 5, &[]);
+    report(&mut master, 4, 5, &[]);
+    assert!(assert_applied(&mut master, join(&[5])).removed.is_empty());
+}
+
+fn next_config(master: &ShardMaster, gid: u32, current: u64) -> Option<u64> {
+    let query = Query::NextConfig { gid: Gid(gid), current: ConfigNum(current) };
+    let QueryResult::NextConfig(map, _) = master.query(query) else {
+        panic!("it is asked for news")
+    };
+    map.map(|map| map.num.0)
+}
+
+fn is_installed(master: &ShardMaster, num: u64) -> bool {
+    let QueryResult::Overview(overview) = master.query(Query::Overview) else {
+        panic!("it is asked")
+    };
+    overview.is_installed(ConfigNum(num))
+}
+
+#[test]
+fn group_receives_each_configuration_since_joining() {
+    let mut master = ShardMaster::new(Scheme::HashTag, 4);
+    assert_applied(&mut master, join(&[1]));
+    assert_applied(&mut master, join(&[2]));
+    assert_eq!(
+        [next_config(&master, 1, 0), next_config(&master, 1, 1), next_config(&master, 1, 2)],
+        [Some(1), Some(2), None]
+    );
+    assert_eq!([next_config(&master, 2, 0), next_config(&master, 3, 0)], [Some(2), None]);
+    // Who left and is still needed goes on as before, also when it comes back.
+    assert_applied(&mut master, leave(&[1]));
+    assert_eq!([next_config(&master, 1, 0), next_config(&master, 1, 2)], [Some(1), Some(3)]);
+    assert_applied(&mut master, join(&[1]));
+    assert_eq!([next_config(&master, 1, 0), next_config(&master, 1, 2)], [Some(1), Some(3)]);
+    // Who left, was needed no more and comes again begins anew: what it once had, others have.
+    report(&mut master, 1, 4, &[]);
+    report(&mut master, 2, 4, &[]);
+    assert_applied(&mut master, leave(&[1]));
+    report(&mut master, 2, 5, &[]);
+    assert!(assert_applied(&mut master, join(&[3])).removed.is_empty());
+    assert_applied(&mut master, join(&[1]));
+    assert_eq!([next_config(&master, 1, 0), next_config(&master, 1, 4)], [Some(7), Some(7)]);
+    assert!(!is_installed(&master, 7), "it has nothing yet, whatever it once had");
+}
+
+#[test]
+fn group_with_only_copy_keeps_draining() {
+    let mut master = ShardMaster::new(Scheme::HashTag, 1);
+    assert_applied(&mut master, join(&[1]));
+    report(&mut master, 1, 1, &[]);
+    assert!(is_installed(&master, 1));
+    // Nobody is left to give it to.
+    assert_applied(&mut master, leave(&[1]));
+    report(&mut master, 1, 2, &[]);
+    assert!(!is_installed(&master, 2));
+    // The second leaves before it has got the shard: the third will have it from the second, and the
+    // second must have it from the first.
+    assert_applied(&mut master, join(&[2]));
+    assert!(!is_installed(&master, 2), "the second has come, and has nothing yet");
+    assert_applied(&mut master, join(&[3]));
+    assert_applied(&mut master, leave(&[2]));
+    report(&mut master, 3, 4, &[]);
+    assert!(
+        !is_installed(&master, 3) && !is_installed(&master, 4),
+        "the second still waits for it"
+    );
+    assert_applied(&mut master, join(&[4]));
+    assert!(master.latest().removed.contains_key(&Gid(1)), "and the first is not forgotten");
+    report(&mut master, 2, 5, &[]);
+    report(&mut master, 3, 6, &[]);
+    report(&mut master, 4, 6, &[]);
+    assert!(is_installed(&master, 3) && is_installed(&master, 6));
+}
+
+/// A number stands for a machine, and a group that others still need stands for its machines.
+#[test]
+fn conflicting_node_or_group_identity_is_refused() {
+    let mut master = ShardMaster::new(Scheme::HashTag, 10);
+    assert_applied(&mut master, join(&[1, 2]));
+    (1..=2).for_each(|gid| report(&mut master, gid, 1, &[]));
+    let (node, _) = members(1).pop_first().expect("three");
+    let join_with =
+        |gid: u32, members: Members| Change::Join(BTreeMap::from([(Gid(gid), members)]));
+    let duplicate = Members::from([(node, "another:1".to_owned())]);
+    assert_refused(&mut master, join_with(3, duplicate), Refusal::DuplicateNodeId(node));
+    assert_applied(&mut master, leave(&[1]));
+    assert_refused(&mut master, join_with(1, members(7)), Refusal::MembersChanged(Gid(1)));
+    report(&mut master, 2, 2, &[]);
+    assert_applied(&mut master, join_with(1, members(7)));
+}
+
+/// Its disks were replaced. What it is to serve it would show as empty.
+#[test]
+fn group_that_lost_state_gets_no_configuration() {
+    let mut master = ShardMaster::new(Scheme::HashTag, 10);
+    assert_applied(&mut master, join(&[1]));
+    assert_eq!(next_config(&master, 1, 0), Some(1));
+    report(&mut master, 1, 1, &[]);
+    assert_applied(&mut master, join(&[2]));
+    assert_eq!((next_config(&master, 1, 1), next_config(&master, 1, 0)), (Some(2), None));
+}
+
+/// The shard of the first is to go to the second, which is away, leaves, and comes again.
+#[test]
+fn rejoining_does_not_complete_pending_migration() {
+    let mut master = ShardMaster::new(Scheme::HashTag, 1);
+    assert_applied(&mut master, join(&[1, 2, 3]));
+    let owner = master.latest().owner(ShardId(0)).0;
+    (1..=3).for_each(|gid| report(&mut master, gid, 1, &[]));
+    assert_applied(&mut master, leave(&[owner]));
+    let left_at = master.latest().num.0;
+    let successor = master.latest().owner(ShardId(0)).0;
+    let others = (1..=3).filter(|gid| ![owner, successor].contains(gid));
+    others.for_each(|gid| report(&mut master, gid, left_at, &[]));
+    assert_applied(&mut master, leave(&[successor]));
+    assert_applied(&mut master, join(&[successor]));
+    assert!(!is_installed(&master, left_at), "only the one that left has the shard");
+}
+
+/// Moves shard 0 between the groups 1 and 2 until configuration `num` exists.
+fn move_until(master: &mut ShardMaster, num: usize) {
+    while master.latest().num.0 < num as u64 {
+        let to = Gid(3 - master.latest().owner(ShardId(0)).0);
+        assert_applied(master, Change::Move(ShardId(0), to));
+    }
+}
+
+#[test]
+fn old_configuration_is_dropped_once_no_group_needs_it() {
+    let mut master = ShardMaster::new(Scheme::HashTag, 4);
+    assert_applied(&mut master, join(&[3]));
+    assert_applied(&mut master, join(&[1, 2]));
+    assert_applied(&mut master, leave(&[3]));
+    move_until(&mut master, MIN_RETAINED_CONFIGS + 9);
+    assert_eq!(master.oldest(), ConfigNum(1), "group 3 has left, but has the only copy");
+    for (gid, installed, oldest) in [(3, 3, 2), (1, 50, 2), (2, 5, 5), (2, 50, 10)] {
+        report(&mut master, gid, installed, &[]);
+        assert_eq!(master.oldest(), ConfigNum(oldest), "after group {gid} reached {installed}");
+    }
+    assert_eq!(
+        master.query(Query::Map(Some(ConfigNum(9)))),
+        QueryResult::ConfigDiscarded(ConfigNum(10))
+    );
+}
+
+#[test]
+fn published_configurations_never_change() {
+    let mut master = ShardMaster::new(Scheme::HashTag, 10);
+    let mut history: BTreeMap<ConfigNum, ShardMap> = BTreeMap::new();
+    for gid in 1..=6 {
+        let map = assert_applied(&mut master, join(&[gid]));
+        history.insert(map.num, map);
+        for (num, map) in &history {
+            assert_eq!(master.query(Query::Map(Some(*num))), QueryResult::Map(map.clone()));
+        }
+    }
+    let latest = QueryResult::Map(master.latest().clone());
+    for num in [None, Some(ConfigNum(6)), Some(ConfigNum(7)), Some(ConfigNum(u64::MAX))] {
+        assert_eq!(master.query(Query::Map(num)), latest);
+    }
+}
+
+#[test]
+fn invalid_and_stale_reports_are_ignored() {
+    let mut master = ShardMaster::new(Scheme::HashTag, 4);
+    assert_applied(&mut master, join(&[1]));
+    let before = master.clone();
+    report(&mut master, 9, 1, &[(0, 7)]);
+    report(&mut master, 1, 2, &[(0, 7)]);
+    assert_eq!(master, before, "a stranger, and a configuration that is not there yet");
+    report(&mut master, 1, 1, &[]);
+    report(&mut master, 1, 0, &[]);
+    let QueryResult::Overview(overview) = master.query(Query::Overview) else {
+        panic!("it is asked")
+    };
+    assert!(overview.is_installed(ConfigNum(1)), "nobody goes back");
+    assert!(!overview.is_installed(ConfigNum(2)));
+}
+
+#[test]
+fn configuration_history_is_bounded() {
+    let mut master = ShardMaster::new(Scheme::HashTag, 2);
+    assert_applied(&mut master, join(&[1, 2]));
+    move_until(&mut master, MAX_CONFIGS);
+    assert_refused(&mut master, join(&[3]), Refusal::HistoryFull(Gid(1)));
+    assert_applied(&mut master.clone(), leave(&[1]));
+    (1..=2).for_each(|gid| report(&mut master, gid, 5, &[]));
+    assert_applied(&mut master, join(&[3]));
+}
+
+#[test]
+fn sharding_is_fixed_after_first_join() {
+    let mut master = ShardMaster::new(Scheme::HashTag, 256);
+    assert_refused(&mut master, Change::SetSharding(Scheme::FirstByte, 0), Refusal::ShardingFixed);
+    let map = assert_applied(&mut master, Change::SetSharding(Scheme::FirstByte, 10));
+    assert_eq!((map.assignments.len(), map.scheme), (10, Scheme::FirstByte));
+    assert_applied(&mut master, join(&[1]));
+    assert_refused(&mut master, Change::SetSharding(Scheme::HashTag, 16), Refusal::ShardingFixed);
+    assert_applied(&mut master, leave(&[1]));
+    assert_refused(&mut master, Change::SetSharding(Scheme::HashTag, 16), Refusal::ShardingFixed);
+}

@@ -1,0 +1,127 @@
+//! Moving work, and the three dampers.
+
+use paxosrsm::StateMachine;
+use protocol::Gid;
+
+use crate::fixture::{apply, assert_applied, join, report};
+use shardmaster::{
+    Change, Command, NoRebalance, Query, QueryResult, Refusal, Response, Scheme, ShardId,
+    ShardMaster,
+};
+
+/// Two groups, of which the first has all the work.
+fn imbalanced_master() -> ShardMaster {
+    let mut master = ShardMaster::new(Scheme::HashTag, 8);
+    assert_applied(&mut master, join(&[1, 2]));
+    let load: Vec<(u16, u32)> = master
+        .latest()
+        .shards_of(Gid(1))
+        .map(|shard| (shard.0, 100 + u32::from(shard.0)))
+        .collect();
+    report(&mut master, 1, 1, &load);
+    master
+}
+
+/// Time passes, and all groups live.
+fn advance(master: &mut ShardMaster, ticks: u64) {
+    for _ in 0..ticks {
+        (1..=2).for_each(|gid| report(master, gid, 0, &[]));
+        assert_eq!(master.apply(Command::Tick), Response::Ok);
+    }
+}
+
+fn no_rebalance(reason: NoRebalance) -> Response {
+    Response::Refused(Refusal::NoRebalance(reason))
+}
+
+#[test]
+fn sustained_imbalance_moves_planned_shards() {
+    let mut master = imbalanced_master();
+    assert_eq!(
+        apply(&mut master, Change::Rebalance),
+        no_rebalance(NoRebalance::ImbalanceTooRecent)
+    );
+    advance(&mut master, 3);
+    let QueryResult::Overview(overview) = master.query(Query::Overview) else {
+        panic!("it is asked")
+    };
+    let plan = overview.rebalance_plan.expect("it is time");
+    let before = master.latest().clone();
+    let after = assert_applied(&mut master, Change::Rebalance);
+    let moved: Vec<(ShardId, Gid)> = after
+        .shards()
+        .filter(|(shard, assignment)| before.owner(*shard) != assignment.gid)
+        .map(|(shard, assignment)| (shard, assignment.gid))
+        .collect();
+    assert_eq!((moved.len(), plan.len()), (2, 2), "half of it went, as was foretold");
+    assert!(plan.iter().all(|planned| moved.contains(planned)));
+    assert_eq!(apply(&mut master, Change::Rebalance), no_rebalance(NoRebalance::Balanced));
+}
+
+#[test]
+fn rebalance_avoids_reverse_and_useless_moves() {
+    let mut master = imbalanced_master();
+    advance(&mut master, 3);
+    let after = assert_applied(&mut master, Change::Rebalance);
+    // Now the second group has all the work: with what it was just given.
+    let shards_of = |gid| after.shards_of(Gid(gid)).map(|shard| shard.0);
+    let moved: Vec<u16> = shards_of(2)
+        .filter(|shard| after.assignments[usize::from(*shard)].previous_owner == Gid(1))
+        .collect();
+    let idle: Vec<(u16, u32)> = shards_of(1).map(|shard| (shard, 0)).collect();
+    let hot: Vec<(u16, u32)> = moved.iter().map(|shard| (*shard, 500)).collect();
+    report(&mut master, 1, 2, &idle);
+    report(&mut master, 2, 2, &hot);
+    assert_eq!(
+        apply(&mut master, Change::Rebalance),
+        no_rebalance(NoRebalance::ImbalanceTooRecent)
+    );
+    advance(&mut master, 2);
+    assert_eq!(
+        apply(&mut master, Change::Rebalance),
+        no_rebalance(NoRebalance::ImbalanceTooRecent)
+    );
+    advance(&mut master, 1);
+    assert_eq!(
+        apply(&mut master, Change::Rebalance),
+        no_rebalance(NoRebalance::NoUsefulMove),
+        "they would go back"
+    );
+    advance(&mut master, 30);
+    assert!(matches!(apply(&mut master, Change::Rebalance), Response::Changed(_)));
+    // One shard that has all the work helps nobody by being elsewhere.
+    let mut master = imbalanced_master();
+    let load: Vec<(u16, u32)> =
+        master.latest().shards_of(Gid(1)).zip([900, 0, 0, 0]).map(|(s, w)| (s.0, w)).collect();
+    report(&mut master, 1, 1, &load);
+    advance(&mut master, 5);
+    assert_eq!(apply(&mut master, Change::Rebalance), no_rebalance(NoRebalance::NoUsefulMove));
+}
+
+#[test]
+fn missing_report_blocks_rebalance() {
+    let mut master = imbalanced_master();
+    advance(&mut master, 3);
+    for _ in 0..2 {
+        report(&mut master, 1, 1, &[]);
+        master.apply(Command::Tick);
+    }
+    assert_eq!(
+        apply(&mut master, Change::Rebalance),
+        no_rebalance(NoRebalance::NoRecentReport(Gid(2)))
+    );
+    report(&mut master, 2, 1, &[]);
+    assert!(matches!(apply(&mut master, Change::Rebalance), Response::Changed(_)));
+}
+
+#[test]
+fn auto_rebalance_runs_only_when_enabled() {
+    let mut master = imbalanced_master();
+    advance(&mut master, 10);
+    assert_eq!(master.latest().num.0, 1, "nobody asked");
+    assert_eq!(master.apply(Command::SetAutoRebalance(true)), Response::Ok);
+    advance(&mut master, 1);
+    assert_eq!(master.latest().num.0, 2);
+    advance(&mut master, 20);
+    assert_eq!(master.latest().num.0, 2, "once was enough");
+}

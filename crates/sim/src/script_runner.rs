@@ -1,0 +1,409 @@
+//! A stage for golden scripts: a few nodes, and nothing happens unless the script says so.
+//!
+//! Every line the stage prints is something a reader can follow: who saves what, who says what to
+//! whom, what is lost, what is put out. Saves are printed, so save-before-speak is *seen*.
+
+use std::{collections::BTreeMap, fmt::Write as _, time::Duration};
+
+use protocol::{Action, CallId, Core, Lsn, NodeId, RawNode, Time};
+
+use crate::world::Record;
+
+/// A message on its way.
+struct Envelope<C: Core> {
+    from: NodeId,
+    to: NodeId,
+    incarnation: u64,
+    call: CallId,
+    request_id: u64,
+    message: Message<C>,
+}
+
+enum Message<C: Core> {
+    Request(C::Request),
+    Reply(C::Reply),
+}
+
+struct ScriptNode<C: Core> {
+    raw_node: Option<RawNode<C>>,
+    durable: Vec<Record<C>>,
+    pending: Vec<Record<C>>,
+    saved: Lsn,
+    incarnation: u64,
+    /// Records become durable as soon as they are saved.
+    auto_sync: bool,
+}
+
+/// A few nodes on a stage.
+pub struct ScriptRunner<C: Core> {
+    nodes: BTreeMap<NodeId, ScriptNode<C>>,
+    in_flight: Vec<Envelope<C>>,
+    now: Time,
+    peer_requests: BTreeMap<u64, (NodeId, NodeId, u64, CallId)>,
+    last_request_id: u64,
+    output: String,
+    is_silent: bool,
+    /// Words that are not printed, such as heartbeats in a script about something else.
+    is_hidden: fn(&str) -> bool,
+}
+
+impl<C: Core> ScriptRunner<C> {
+    /// An empty stage. Messages whose text `is_hidden` says yes to are delivered but not printed.
+    #[must_use]
+    pub fn new(is_hidden: fn(&str) -> bool) -> Self {
+        Self {
+            nodes: BTreeMap::new(),
+            in_flight: Vec::new(),
+            now: Time::ZERO,
+            peer_requests: BTreeMap::new(),
+            last_request_id: 1000,
+            output: String::new(),
+            is_silent: false,
+            is_hidden,
+        }
+    }
+
+    /// Everything printed since the last call.
+    pub fn take_output(&mut self) -> String {
+        std::mem::take(&mut self.output)
+    }
+
+    /// Whether what happens is printed.
+    pub fn set_silent(&mut self, set_silent: bool) {
+        self.is_silent = set_silent;
+    }
+
+    /// Hides other words from now on.
+    pub fn set_hidden(&mut self, is_hidden: fn(&str) -> bool) {
+        self.is_hidden = is_hidden;
+    }
+
+    /// A line of the script's own.
+    pub fn print(&mut self, line: &str) {
+        self.print_line(line.to_owned());
+    }
+
+    /// Brings a node on stage with what its disk kept; `recover` makes its core.
+    pub fn start_node(&mut self, node: NodeId, recover: impl FnOnce(Vec<Record<C>>) -> C) {
+        let state = self.nodes.entry(node).or_insert_with(|| ScriptNode {
+            raw_node: None,
+            durable: Vec::new(),
+            pending: Vec::new(),
+            saved: Lsn(0),
+            incarnation: 0,
+            auto_sync: true,
+        });
+        let core = recover(state.durable.clone());
+        state.saved = state.durable.last().map_or(Lsn(0), |(lsn, _)| *lsn);
+        state.raw_node = Some(RawNode::new(node, core, state.saved));
+        self.process_actions(node);
+    }
+
+    /// The core of `node`.
+    #[must_use]
+    pub fn core(&self, node: NodeId) -> Option<&C> {
+        self.nodes.get(&node)?.raw_node.as_ref().map(RawNode::core)
+    }
+
+    /// Whether records of `node` become durable at once (`true`) or wait for [`sync`](Self::sync).
+    pub fn set_auto_sync(&mut self, node: NodeId, auto_sync: bool) {
+        if let Some(state) = self.nodes.get_mut(&node) {
+            state.auto_sync = auto_sync;
+        }
+    }
+
+    /// Everything that `node` saved becomes durable.
+    pub fn sync(&mut self, node: NodeId) {
+        let now = self.now;
+        let Some(state) = self.nodes.get_mut(&node) else { return };
+        state.durable.append(&mut state.pending);
+        let upto = state.saved;
+        self.print_line(format!("{node} has synced up to {}", upto.0));
+        if let Some(raw_node) = self.nodes.get_mut(&node).and_then(|state| state.raw_node.as_mut())
+        {
+            raw_node.on_durable(now, upto);
+        }
+        self.process_actions(node);
+    }
+
+    /// The node's own process or a client asks it something.
+    pub fn submit(&mut self, node: NodeId, request: C::Request) {
+        let now = self.now;
+        self.last_request_id += 1;
+        let request_id = self.last_request_id;
+        if let Some(raw_node) = self.nodes.get_mut(&node).and_then(|state| state.raw_node.as_mut())
+        {
+            raw_node.on_request(now, request_id, None, request);
+        }
+        self.process_actions(node);
+    }
+
+    /// A stranger, or a peer of the script's choosing, says something to `node`.
+    pub fn inject_request(&mut self, from: NodeId, node: NodeId, request: C::Request) {
+        let now = self.now;
+        self.last_request_id += 1;
+        let request_id = self.last_request_id;
+        self.print_line(format!("{from} -> {node}  {request:?}"));
+        if let Some(raw_node) = self.nodes.get_mut(&node).and_then(|state| state.raw_node.as_mut())
+        {
+            raw_node.on_request(now, request_id, Some(from), request);
+        }
+        self.process_actions(node);
+    }
+
+    /// A reply of the script's choosing reaches `node`.
+    pub fn inject_reply(&mut self, from: NodeId, node: NodeId, call: CallId, reply: C::Reply) {
+        let now = self.now;
+        self.print_line(format!("{from} -> {node}  {reply:?}"));
+        if let Some(raw_node) = self.nodes.get_mut(&node).and_then(|state| state.raw_node.as_mut())
+        {
+            raw_node.on_reply(now, from, call, reply);
+        }
+        self.process_actions(node);
+    }
+
+    /// Time passes; `node` wakes if it is due.
+    pub fn wake(&mut self, node: NodeId, after: Duration) {
+        self.now = self.now.plus(after);
+        let now = self.now;
+        if let Some(raw_node) = self.nodes.get_mut(&node).and_then(|state| state.raw_node.as_mut())
+            && raw_node.deadline().is_some_and(|at| at <= now)
+        {
+            raw_node.wake(now);
+        }
+        self.process_actions(node);
+    }
+
+    /// Wakes whoever is due without letting time pass, delivers everything on its way, and goes on
+    /// until nothing moves.
+    pub fn deliver_all(&mut self) {
+        loop {
+            self.wake_due();
+            if self.in_flight.is_empty() {
+                return;
+            }
+            self.deliver_one(0);
+        }
+    }
+
+    /// Delivers the first message on its way that `filter` says yes to, if any.
+    pub fn deliver(&mut self, filter: impl Fn(NodeId, NodeId, &str) -> bool) -> bool {
+        let found = self.in_flight.iter().position(|envelope| {
+            let text = format_message(&envelope.message);
+            filter(envelope.from, envelope.to, &text)
+        });
+        if let Some(index) = found {
+            self.deliver_one(index);
+        }
+        found.is_some()
+    }
+
+    /// Delivers the first request on its way that `filter` says yes to, and leaves a second copy
+    /// of it behind.
+    pub fn deliver_copy(&mut self, filter: impl Fn(NodeId, NodeId, &str) -> bool) -> bool {
+        let found = self.in_flight.iter().position(|envelope| {
+            let is_request = matches!(envelope.message, Message::Request(_));
+            is_request && filter(envelope.from, envelope.to, &format_message(&envelope.message))
+        });
+        let Some(index) = found else { return false };
+        let (first, Message::Request(request)) =
+            (&self.in_flight[index], &self.in_flight[index].message)
+        else {
+            return false;
+        };
+        let (from, to, incarnation, call) = (first.from, first.to, first.incarnation, first.call);
+        let message = Message::Request(request.clone());
+        self.last_request_id += 1;
+        let request_id = self.last_request_id;
+        self.peer_requests.insert(request_id, (from, to, incarnation, call));
+        self.in_flight
+            .insert(index + 1, Envelope { from, to, incarnation, call, request_id, message });
+        self.deliver_one(index);
+        true
+    }
+
+    /// The first call on its way that `filter` says yes to is answered with `reply` and arrives
+    /// nowhere: words that the one who was called never said.
+    pub fn forge_reply(
+        &mut self,
+        filter: impl Fn(NodeId, NodeId, &str) -> bool,
+        reply: C::Reply,
+    ) -> bool {
+        let found = self.in_flight.iter().position(|envelope| {
+            let is_request = matches!(envelope.message, Message::Request(_));
+            is_request && filter(envelope.from, envelope.to, &format_message(&envelope.message))
+        });
+        let Some(index) = found else { return false };
+        let envelope = self.in_flight.remove(index);
+        self.inject_reply(envelope.to, envelope.from, envelope.call, reply);
+        true
+    }
+
+    /// Loses every message on its way that `filter` says yes to; their callers hear of it if
+    /// `notify_caller`.
+    pub fn drop_messages(
+        &mut self,
+        notify_caller: bool,
+        filter: impl Fn(NodeId, NodeId, &str) -> bool,
+    ) {
+        let in_flight = std::mem::take(&mut self.in_flight);
+        for envelope in in_flight {
+            let description = format_message(&envelope.message);
+            if !filter(envelope.from, envelope.to, &description) {
+                self.in_flight.push(envelope);
+                continue;
+            }
+            if !(self.is_hidden)(&description) {
+                self.print_line(format!(
+                    "{} -> {}  {description}   LOST",
+                    envelope.from, envelope.to
+                ));
+            }
+            let (caller, callee) = match envelope.message {
+                Message::Request(_) => (envelope.from, envelope.to),
+                Message::Reply(_) => (envelope.to, envelope.from),
+            };
+            let now = self.now;
+            if notify_caller
+                && let Some(state) = self.nodes.get_mut(&caller)
+                && state.incarnation == envelope.incarnation
+                && let Some(raw_node) = state.raw_node.as_mut()
+            {
+                raw_node.on_call_failed(now, callee, envelope.call);
+                self.process_actions(caller);
+            }
+        }
+    }
+
+    /// The node loses power; `keep` of its unsynced records happen to be on the disk.
+    pub fn crash(&mut self, node: NodeId, keep: usize) {
+        if let Some(state) = self.nodes.get_mut(&node) {
+            state.raw_node = None;
+            let kept = keep.min(state.pending.len());
+            state.durable.extend(state.pending.drain(..kept));
+            state.pending.clear();
+            state.incarnation += 1;
+        }
+        self.print_line(format!("{node} loses power"));
+    }
+
+    /// Lets every node that is due at this instant wake.
+    pub fn wake_due(&mut self) {
+        let nodes: Vec<NodeId> = self.nodes.keys().copied().collect();
+        for node in nodes {
+            let now = self.now;
+            while let Some(raw_node) =
+                self.nodes.get_mut(&node).and_then(|state| state.raw_node.as_mut())
+                && raw_node.deadline().is_some_and(|at| at <= now)
+            {
+                raw_node.wake(now);
+                self.process_actions(node);
+            }
+        }
+    }
+
+    fn deliver_one(&mut self, index: usize) {
+        let envelope = self.in_flight.remove(index);
+        let now = self.now;
+        let (from, to) = (envelope.from, envelope.to);
+        let description = format_message(&envelope.message);
+        if !(self.is_hidden)(&description) {
+            self.print_line(format!("{from} -> {to}  {description}"));
+        }
+        let Some(state) = self.nodes.get_mut(&to) else { return };
+        let Some(raw_node) = state.raw_node.as_mut() else { return };
+        match envelope.message {
+            Message::Request(request) => {
+                raw_node.on_request(now, envelope.request_id, Some(from), request)
+            }
+            Message::Reply(reply) if state.incarnation == envelope.incarnation => {
+                raw_node.on_reply(now, from, envelope.call, reply);
+            }
+            Message::Reply(_) => return,
+        }
+        self.process_actions(to);
+    }
+
+    fn process_actions(&mut self, node: NodeId) {
+        loop {
+            let Some(state) = self.nodes.get_mut(&node) else { return };
+            let Some(raw_node) = state.raw_node.as_mut() else { return };
+            let records: Vec<C::Record> = raw_node.drain_records().collect();
+            let has_records = !records.is_empty();
+            for record in records {
+                state.saved.0 += 1;
+                let line = format!("{node} saves {record:?}");
+                state.pending.push((state.saved, record));
+                if !self.is_silent {
+                    let _ = writeln!(self.output, "{line}");
+                }
+            }
+            if state.auto_sync && has_records {
+                state.durable.append(&mut state.pending);
+                raw_node.on_durable(self.now, state.saved);
+                continue;
+            }
+            let incarnation = state.incarnation;
+            let Some(action) = raw_node.next_action() else { return };
+            self.execute(node, incarnation, action);
+        }
+    }
+
+    fn execute(&mut self, node: NodeId, incarnation: u64, action: Action<C>) {
+        match action {
+            Action::Send { to, call, request } => {
+                self.last_request_id += 1;
+                let request_id = self.last_request_id;
+                self.peer_requests.insert(request_id, (node, to, incarnation, call));
+                let message = Message::Request(request);
+                self.in_flight.push(Envelope {
+                    from: node,
+                    to,
+                    incarnation,
+                    call,
+                    request_id,
+                    message,
+                });
+            }
+            Action::Reply { request_id, reply } => match self.peer_requests.remove(&request_id) {
+                Some((caller, _, incarnation, call)) => {
+                    let message = Message::Reply(reply);
+                    self.in_flight.push(Envelope {
+                        from: node,
+                        to: caller,
+                        incarnation,
+                        call,
+                        request_id,
+                        message,
+                    });
+                }
+                None => self.print_line(format!("{node} answers {reply:?}")),
+            },
+            Action::Output(output) => {
+                let description = format!("{output:?}");
+                if !(self.is_hidden)(&description) {
+                    self.print_line(format!("{node} puts out {description}"));
+                }
+            }
+            Action::TruncateLog(first_needed) => {
+                if let Some(state) = self.nodes.get_mut(&node) {
+                    state.durable.retain(|(lsn, _)| *lsn >= first_needed);
+                }
+                self.print_line(format!("{node} forgets its records below {}", first_needed.0));
+            }
+        }
+    }
+
+    fn print_line(&mut self, print_line: String) {
+        if !self.is_silent {
+            let _ = writeln!(self.output, "{print_line}");
+        }
+    }
+}
+
+fn format_message<C: Core>(message: &Message<C>) -> String {
+    match message {
+        Message::Request(request) => format!("{request:?}"),
+        Message::Reply(reply) => format!("{reply:?}"),
+    }
+}

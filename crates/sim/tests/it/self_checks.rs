@@ -1,0 +1,210 @@
+//! The checks that the world makes of itself and of its cores, on cores made to fail them.
+
+use std::{
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
+
+use protocol::{Action, Core, Effects, Input, Lsn, NodeId, Time};
+
+use super::Count;
+use sim::{
+    CheckResult, Fault, FaultPlan, Io, SystemUnderTest, View, WATCHDOG_TIMEOUT, World,
+    world::Record,
+};
+
+/// What the cores of these tests must not look at: it differs from core to core.
+static NEXT_INSTANCE_ID: AtomicU64 = AtomicU64::new(0);
+
+/// How a core is made to fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Defect {
+    /// It does not.
+    None,
+    /// It answers with something that it was not told.
+    Nondeterministic,
+    /// What is declared harmless counts twice if it comes twice.
+    NotIdempotent,
+}
+
+/// Adds up what it is told.
+#[derive(Debug)]
+struct Adder {
+    defect: Defect,
+    instance_id: u64,
+    sum: u64,
+}
+
+impl Core for Adder {
+    type Request = u64;
+    type Reply = Count;
+    type Record = u64;
+    type Output = ();
+
+    fn step(&mut self, _: Time, input: Input<Self>, fx: &mut Effects<Self>) {
+        let Input::Request { responder, request } = input else { return };
+        match self.defect {
+            Defect::NotIdempotent => self.sum += request,
+            Defect::Nondeterministic | Defect::None => self.sum = self.sum.max(request),
+        }
+        if request > 0 {
+            fx.send(NodeId(1 + (request % 3) as u16), request / 2);
+        }
+        let leak = if self.defect == Defect::Nondeterministic { self.instance_id } else { 0 };
+        fx.reply(responder, Count(self.sum + leak));
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        None
+    }
+}
+
+struct AdderSystem {
+    defect: Defect,
+    requests: u64,
+    is_stuck: bool,
+}
+
+impl SystemUnderTest for AdderSystem {
+    type Core = Adder;
+
+    fn recover(&mut self, _: NodeId, _: u64, _: Vec<Record<Adder>>) -> Adder {
+        Adder {
+            defect: self.defect,
+            instance_id: NEXT_INSTANCE_ID.fetch_add(1, Ordering::Relaxed),
+            sum: 0,
+        }
+    }
+
+    fn recover_twin(&self, _: NodeId, _: u64, _: Vec<Record<Adder>>) -> Option<Adder> {
+        Some(Adder {
+            defect: self.defect,
+            instance_id: NEXT_INSTANCE_ID.fetch_add(1, Ordering::Relaxed),
+            sum: 0,
+        })
+    }
+
+    fn is_idempotent(&self, _: &u64) -> bool {
+        true
+    }
+
+    fn idempotent_state(&self, core: &Adder) -> String {
+        core.sum.to_string()
+    }
+
+    fn describe(&self, _: NodeId, core: &Adder) -> String {
+        format!("an adder at {}", core.sum)
+    }
+
+    fn pending_work(&self, _: Time) -> Vec<String> {
+        vec!["somebody for the end".into()]
+    }
+
+    fn on_output(&mut self, _: NodeId, (): (), _: &mut Io<Adder>) {}
+
+    fn on_reply(&mut self, _: u64, _: Count, _: &mut Io<Adder>) {}
+
+    fn on_timer(&mut self, _: u64, io: &mut Io<Adder>) {
+        self.requests += 1;
+        if self.requests < 2000 {
+            io.request(Duration::ZERO, NodeId(1 + (self.requests % 3) as u16), 1, self.requests);
+            io.set_timer(Duration::from_millis(1), 0);
+        }
+    }
+
+    fn check_action(&mut self, _: NodeId, _: &Action<Adder>, _: &[(Lsn, u64)]) -> CheckResult {
+        Ok(())
+    }
+
+    fn check_invariants(&mut self, _: NodeId, _: &View<'_, Adder>) -> CheckResult {
+        Ok(())
+    }
+
+    fn check_quiescent(&self, _: &View<'_, Adder>) -> CheckResult {
+        if self.is_stuck { Err("it never is".into()) } else { Ok(()) }
+    }
+}
+
+fn world(seed: u64, defect: Defect, is_stuck: bool) -> World<AdderSystem> {
+    let nodes: Vec<NodeId> = (1..=3).map(NodeId).collect();
+    let mut plan = FaultPlan::fault_free(seed, Duration::from_secs(2));
+    // Each life may have a twin: so there are many.
+    for at in (20..1900).step_by(20) {
+        let (at, node) =
+            (Time::ZERO.plus(Duration::from_millis(at)), NodeId(1 + (at / 20 % 3) as u16));
+        plan.faults.push((at, Fault::Crash(node)));
+        plan.faults.push((at, Fault::Restart(node)));
+    }
+    World::new(AdderSystem { defect, requests: 0, is_stuck }, &nodes, plan)
+}
+
+/// How many of twenty seeds find something, and what.
+fn count_violations(defect: Defect) -> (usize, String) {
+    let violations =
+        (0..20).filter_map(|seed| world(seed, defect, false).run(WATCHDOG_TIMEOUT).err());
+    let messages: Vec<String> = violations.map(|violation| violation.message).collect();
+    (messages.len(), messages.first().cloned().unwrap_or_default())
+}
+
+#[test]
+fn nondeterministic_core_is_detected() {
+    assert_eq!(count_violations(Defect::None).0, 0, "a sound core is left alone");
+    let (count, message) = count_violations(Defect::Nondeterministic);
+    assert!(count >= 15 && message.contains("determinism"), "{count}: {message}");
+}
+
+#[test]
+fn non_idempotent_request_is_detected() {
+    let (count, message) = count_violations(Defect::NotIdempotent);
+    assert!(count >= 10 && message.contains("repeated"), "{count}: {message}");
+}
+
+#[test]
+fn watchdog_reports_node_states_without_quiescence() {
+    let mut world = world(1, Defect::None, true);
+    let violation = world.run(Duration::MAX).expect_err("it never rests");
+    assert!(
+        violation.at.since(Time::ZERO) <= WATCHDOG_TIMEOUT + Duration::from_secs(3),
+        "{}",
+        violation.at
+    );
+    for expected in ["never came to rest", "an adder at", "records durable", "somebody for the end"]
+    {
+        assert!(
+            violation.message.contains(expected),
+            "{expected} is not in:\n{}",
+            violation.message
+        );
+    }
+}
+
+/// A hundred requests in one instant are a crowd; a million without any time passing are a loop.
+#[test]
+fn watchdog_stops_loop_at_single_instant() {
+    struct Loop(AdderSystem);
+    impl SystemUnderTest for Loop {
+        type Core = Adder;
+        fn recover(&mut self, node: NodeId, seed: u64, records: Vec<Record<Adder>>) -> Adder {
+            self.0.recover(node, seed, records)
+        }
+        fn on_output(&mut self, _: NodeId, (): (), _: &mut Io<Adder>) {}
+        fn on_reply(&mut self, _: u64, _: Count, _: &mut Io<Adder>) {}
+        fn on_timer(&mut self, _: u64, io: &mut Io<Adder>) {
+            io.set_timer(Duration::ZERO, 0);
+        }
+        fn check_action(&mut self, _: NodeId, _: &Action<Adder>, _: &[(Lsn, u64)]) -> CheckResult {
+            Ok(())
+        }
+        fn check_invariants(&mut self, _: NodeId, _: &View<'_, Adder>) -> CheckResult {
+            Ok(())
+        }
+        fn check_quiescent(&self, _: &View<'_, Adder>) -> CheckResult {
+            Ok(())
+        }
+    }
+    let system = AdderSystem { defect: Defect::None, requests: 0, is_stuck: false };
+    let mut world =
+        World::new(Loop(system), &[NodeId(1)], FaultPlan::fault_free(1, Duration::from_secs(1)));
+    let violation = world.run(WATCHDOG_TIMEOUT).expect_err("time stands still");
+    assert!(violation.message.starts_with("time stands still"), "{}", violation.message);
+}

@@ -1,0 +1,51 @@
+//! The parts of the demo: three replicas as processes, recorded clients, a killed leader, and a
+//! check of the history.
+//!
+//! ```text
+//! cargo run -p synod --example quickstart
+//! ```
+
+use std::{error::Error, path::Path, process::ExitCode};
+
+use histcheck::{Action, check};
+use synod::{
+    processes::Processes,
+    store::Connections,
+    testbed::{Recorder, RecordingClient, cluster},
+};
+
+#[cfg_attr(test, allow(dead_code, reason = "the test calls `quickstart`"))]
+fn main() -> Result<ExitCode, Box<dyn Error>> {
+    // The replicas are copies of this program, started with the arguments of `synod`.
+    if std::env::args_os().len() > 1 {
+        return Ok(synod::main());
+    }
+    quickstart(&std::env::current_exe()?).map(|()| ExitCode::SUCCESS)
+}
+
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn quickstart(synod: &Path) -> Result<(), Box<dyn Error>> {
+    let dir = tempfile::tempdir()?;
+    let mut nodes = Processes::new(dir.path(), 3, 1)?.with_program(synod);
+    println!("{}", cluster::start(&mut nodes, 1).await?);
+    let (connections, recorder) = (cluster::connect(&nodes, 1), Recorder::new());
+    let [mut first, mut second] =
+        [1, 2].map(|seed| RecordingClient::new(&recorder, &connections, seed));
+
+    // Two concurrent appends: either may come first.
+    let append = |suffix: &str| Action::Append { key: b"list".to_vec(), value: suffix.into() };
+    let (a, b) = tokio::join!(first.execute(append("a")), second.execute(append("b")));
+    println!("both clients append: {:?}, {:?}", a.0, b.0);
+
+    let Connections::Kv(group) = &connections else { return Err("expected one group".into()) };
+    nodes.kill(cluster::wait_for_leader(group, None).await?)?;
+    println!("the leader is killed; one client appends: {:?}", first.execute(append("c")).await.0);
+    let list =
+        second.get_with_retries(b"list", cluster::TIMEOUT).await.flatten().unwrap_or_default();
+    println!("the other reads: {}", list.escape_ascii());
+
+    let report = check(&recorder.operations(), cluster::TIMEOUT);
+    println!("{report}");
+    assert!(report.passed());
+    Ok(())
+}

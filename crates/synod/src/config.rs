@@ -1,0 +1,139 @@
+//! The settings of every command: flags over environment variables over a TOML file.
+
+use std::{collections::BTreeMap, ffi::OsString, path::PathBuf, str::FromStr};
+
+use anyhow::Context;
+use clap::{Arg, ArgMatches, Command, parser::ValueSource};
+use net::Addr;
+use protocol::NodeId;
+use toml::{Table, Value};
+
+use crate::error::CliError;
+
+/// Where one node is: `127.0.0.1:7100`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HostPort(pub Addr);
+
+impl FromStr for HostPort {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let text = text.trim();
+        match text.rsplit_once(':') {
+            Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
+                Ok(Self(Addr::from(text)))
+            }
+            _ => Err(format!("{text:?} is no address: write HOST:PORT")),
+        }
+    }
+}
+
+/// Nodes and their addresses: `1=127.0.0.1:7001,2=127.0.0.1:7002`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Addresses(pub BTreeMap<NodeId, Addr>);
+
+impl FromStr for Addresses {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mut addresses = BTreeMap::new();
+        for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
+            let (id, addr) = part.split_once('=').ok_or_else(|| {
+                format!("{part:?} is not ID=ADDRESS, for example 1=127.0.0.1:7001")
+            })?;
+            let id: u16 = id
+                .trim()
+                .parse()
+                .map_err(|_| format!("{id:?} is no node id: a number from 0 to {}", u16::MAX))?;
+            let HostPort(addr) = addr.parse()?;
+            if addresses.insert(NodeId(id), addr).is_some() {
+                return Err(format!("node {id} is named twice"));
+            }
+        }
+        if addresses.is_empty() {
+            return Err("no node is named: write ID=HOST:PORT,...".to_owned());
+        }
+        Ok(Self(addresses))
+    }
+}
+
+impl std::fmt::Display for Addresses {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let parts: Vec<String> =
+            self.0.iter().map(|(id, addr)| format!("{}={addr}", id.0)).collect();
+        f.write_str(&parts.join(","))
+    }
+}
+
+/// Parses a command line, or exits with a usage error.
+///
+/// The keys of the `--config` file are the names of flags. A key is added to the command line if
+/// the command has that flag and neither the flag nor its variable is set. So clap checks all
+/// three sources alike, and one file can serve a node and its clients.
+pub(crate) fn parse(mut root: Command, mut args: Vec<OsString>) -> Result<ArgMatches, CliError> {
+    let mut lenient = root.clone().ignore_errors(true);
+    let mut preview =
+        |args: &[OsString]| lenient.try_get_matches_from_mut(args).unwrap_or_default();
+    let matches = preview(&args);
+    if let Ok(Some(path)) = matches.try_get_one::<PathBuf>("config") {
+        let name = path.display();
+        let text = std::fs::read_to_string(path).context(format!("cannot read {name}"))?;
+        let file: Table =
+            text.parse().map_err(|error| CliError::usage(format!("{name}: {error}")))?;
+        root.build();
+        let (command, matches) = leaf_subcommand(&root, &matches);
+        // Directly after the command's name, a setting cannot become the value of another flag.
+        let end = (1..args.len())
+            .find(|end| std::ptr::eq(leaf_subcommand(&root, &preview(&args[..*end])).0, command))
+            .unwrap_or(args.len());
+        for (key, value) in &file {
+            let Some(value) = flag_value(value).filter(|_| is_setting(&root, key)) else {
+                return Err(CliError::usage(format!("{name}: `{key}` is not a valid setting")));
+            };
+            let Some(flag) = find_setting(command, key) else { continue };
+            if matches.value_source(flag.get_id().as_str()) > Some(ValueSource::DefaultValue) {
+                continue;
+            }
+            match (flag.get_action().takes_values(), &value[..]) {
+                (false, "false") => {}
+                (false, "true") => args.insert(end, format!("--{key}").into()),
+                _ => args.insert(end, format!("--{key}={value}").into()),
+            }
+        }
+    }
+    Ok(root.get_matches_from(args))
+}
+
+/// Returns the last subcommand of a command line, and its flags.
+fn leaf_subcommand<'a>(
+    command: &'a Command,
+    matches: &'a ArgMatches,
+) -> (&'a Command, &'a ArgMatches) {
+    let Some((name, flags)) = matches.subcommand() else { return (command, matches) };
+    leaf_subcommand(command.find_subcommand(name).unwrap_or(command), flags)
+}
+
+/// Finds a flag. One without a variable, such as `bench --peers`, must be typed and is no setting.
+fn find_setting<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
+    command.get_arguments().find(|flag| flag.get_long() == Some(key) && flag.get_env().is_some())
+}
+
+fn is_setting(command: &Command, key: &str) -> bool {
+    find_setting(command, key).is_some()
+        || command.get_subcommands().any(|subcommand| is_setting(subcommand, key))
+}
+
+/// Writes a value as its flag expects it: an array as `1,2`, a table as `1=a,2=b`.
+fn flag_value(value: &Value) -> Option<String> {
+    let parts: Option<Vec<String>> = match value {
+        Value::String(text) => return Some(text.clone()),
+        Value::Integer(number) => return Some(number.to_string()),
+        Value::Boolean(is_set) => return Some(is_set.to_string()),
+        Value::Float(_) | Value::Datetime(_) => None,
+        Value::Array(items) => items.iter().map(flag_value).collect(),
+        Value::Table(table) => {
+            table.iter().map(|(key, value)| Some(format!("{key}={}", flag_value(value)?))).collect()
+        }
+    };
+    Some(parts?.join(","))
+}

@@ -1,0 +1,154 @@
+//! Results to stdout, in the form that was asked for; narration to stderr.
+//!
+//! Whoever reads our results may stop reading: `synod scan-all | head` is a whole command, not a
+//! failure. So whatever prints a result says whether anybody still listens, and a verb that nobody
+//! listens to ends, with success and without a word.
+
+use std::io::{self, IsTerminal, Write};
+
+use serde_json::Value;
+
+use crate::{
+    cli::Format,
+    error::{CliError, Exit},
+};
+
+/// The form that results take: as asked, else a table for a person and plain for a pipe.
+#[must_use]
+pub fn resolve_format(requested: Option<Format>) -> Format {
+    requested
+        .unwrap_or_else(|| if io::stdout().is_terminal() { Format::Table } else { Format::Plain })
+}
+
+/// Builds a table row from values that can be displayed.
+macro_rules! row {
+    ($($cell:expr),* $(,)?) => { vec![$($cell.to_string()),*] };
+}
+pub(crate) use row;
+
+/// Joins items with commas.
+pub(crate) fn comma_separated(items: impl Iterator<Item = impl ToString>) -> String {
+    Vec::from_iter(items.map(|item| item.to_string())).join(", ")
+}
+
+/// Formats ascending numbers as in `0-2,5`.
+pub fn format_ranges(numbers: impl IntoIterator<Item = u16>) -> String {
+    let numbers = Vec::from_iter(numbers);
+    let format_ranges = numbers.chunk_by(|a, b| a + 1 == *b).map(|run| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => run[0].to_string(),
+    });
+    Vec::from_iter(format_ranges).join(",")
+}
+
+/// Prints the form of a result that `format` selects. An empty text prints no line.
+pub(crate) fn print_result(
+    format: Format,
+    object: &Value,
+    plain: &str,
+    table: &str,
+) -> Result<(), CliError> {
+    match format {
+        Format::Json => print_json(object),
+        Format::Plain if !plain.is_empty() => print_line(plain),
+        Format::Table if !table.is_empty() => print_line(table),
+        _ => Ok(()),
+    }
+}
+
+fn stdout_error(error: io::Error) -> CliError {
+    match error.kind() {
+        io::ErrorKind::BrokenPipe => CliError::silent(Exit::Ok),
+        _ => {
+            let message =
+                format!("cannot write to standard output: {error}; what was done is done");
+            CliError::new(Exit::Environment, message)
+        }
+    }
+}
+
+/// A line of text or bytes, at once.
+///
+/// # Errors
+///
+/// If nobody reads it, or it cannot be written.
+pub fn print_line(bytes: impl AsRef<[u8]>) -> Result<(), CliError> {
+    io::stdout().write_all(&[bytes.as_ref(), b"\n"].concat()).map_err(stdout_error)
+}
+
+/// One object a line.
+///
+/// # Errors
+///
+/// If nobody reads it, or it cannot be written.
+pub fn print_json(value: &Value) -> Result<(), CliError> {
+    print_line(value.to_string())
+}
+
+/// Bytes as text: themselves where they are UTF-8, else replaced piece by piece.
+#[must_use]
+pub fn lossy_text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+/// Bytes as one cell of a table: text, in which nothing can end the line or move the cursor.
+#[must_use]
+pub fn escape_cell(bytes: &[u8]) -> String {
+    let mut cell = String::new();
+    for c in String::from_utf8_lossy(bytes).chars() {
+        if c.is_control() { cell.extend(c.escape_default()) } else { cell.push(c) }
+    }
+    cell
+}
+
+/// Rows under a heading, in columns as wide as they need.
+///
+/// # Errors
+///
+/// If nobody reads it, or it cannot be written.
+pub fn print_table(heading: &[&str], rows: &[Vec<String>]) -> Result<(), CliError> {
+    let mut widths: Vec<usize> = heading.iter().map(|cell| cell.len()).collect();
+    for row in rows {
+        for (width, cell) in widths.iter_mut().zip(row) {
+            *width = (*width).max(cell.chars().count());
+        }
+    }
+    let heading: Vec<String> = heading.iter().map(|cell| (*cell).to_owned()).collect();
+    for row in std::iter::once(&heading).chain(rows) {
+        let padded: Vec<String> =
+            row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
+        print_line(padded.join("  ").trim_end())?;
+    }
+    Ok(())
+}
+
+/// What colour may say, and words say as well.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Color {
+    /// Green: as it should be.
+    Green,
+    /// Red: not as it should be.
+    Red,
+}
+
+/// `text` in the colour of its mood, if `stream` is a terminal and nobody minds: `NO_COLOR` that
+/// is not empty, or a terminal that says it is dumb, leaves the text as it is.
+#[must_use]
+pub fn colorize(stream: &impl IsTerminal, color: Color, text: &str) -> String {
+    if !supports_color(stream) {
+        return text.to_owned();
+    }
+    let code = match color {
+        Color::Green => 32,
+        Color::Red => 31,
+    };
+    format!("\u{1b}[{code}m{text}\u{1b}[0m")
+}
+
+/// Whether a stream takes colours.
+#[must_use]
+pub fn supports_color(stream: &impl IsTerminal) -> bool {
+    let is_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    let is_dumb = std::env::var_os("TERM").is_none_or(|term| term == "dumb");
+    stream.is_terminal() && !is_disabled && !is_dumb
+}

@@ -1,0 +1,366 @@
+//! The transactional workload: transfers between accounts, audits of their sum, and transactions
+//! on append-only lists, whose history is checked for strict serializability.
+
+use std::{
+    cell::{Cell, RefCell},
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use histcheck::{Operation, StepKind, TxnStep, TxnVerdict, check_serializable};
+use protocol::Rng;
+use serde_json::{Value, json};
+use shardkv::{
+    Command, Query, QueryResult, ReadResult,
+    clerk::{ShardReply, ShardRequest},
+};
+use tokio::task::JoinSet;
+use txn2pc::{Client, Error, GlobalTxnStatus, MiniTransaction, Op, OpResult, Txn, TxnHandle};
+
+use super::{
+    Recorder, check_failed,
+    cluster::{TIMEOUT, wait_for},
+    verdict::Check,
+};
+use crate::error::CliError;
+
+/// What every account has in the beginning.
+const INITIAL_BALANCE: i64 = 100;
+/// Accounts are kept in so many branches, each in a shard of its own: a transaction touches 64 at most,
+/// and the auditor looks at all of them.
+const HASH_TAGS: u64 = 30;
+/// The share of transfers that are interactive transactions.
+const INTERACTIVE_PER_MILLE: u64 = 250;
+/// The append-only lists.
+const LISTS: u64 = 8;
+/// The longest a teller thinks between two transfers.
+const MAX_THINK_TIME: Duration = Duration::from_millis(6);
+/// How long the auditor rests.
+const AUDIT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The state that tellers and auditor share.
+#[derive(Default)]
+struct SharedState {
+    is_stopped: Cell<bool>,
+    transfers: Cell<u64>,
+    /// How many of the acknowledged transfers were interactive transactions.
+    interactive_transfers: Cell<u64>,
+    audits: Cell<u64>,
+    /// The first sum of all accounts that was wrong.
+    wrong_sum: Cell<Option<i64>>,
+    history: RefCell<Vec<Operation>>,
+    /// Transactions with an unknown outcome; those on lists have an index into `history`.
+    in_doubt: RefCell<Vec<(TxnHandle, Option<usize>)>>,
+}
+
+impl SharedState {
+    /// Looks up every unknown outcome, and waits until no transaction is prepared.
+    async fn resolve_in_doubt(&self, client: &Client) -> Result<(), CliError> {
+        for (handle, index) in self.in_doubt.take() {
+            let is_committed = match client.resolve(&handle).await {
+                Ok(Some(GlobalTxnStatus::Committed)) => true,
+                Ok(Some(GlobalTxnStatus::Aborted)) => false,
+                // The client's session has expired.
+                Ok(Some(GlobalTxnStatus::Forgotten) | None) => continue,
+                other => return Err(check_failed(format!("cannot resolve {handle}: {other:?}"))),
+            };
+            match index {
+                Some(index) => record_resolved(&mut self.history.borrow_mut()[index], is_committed),
+                None => self.transfers.update(|count| count + u64::from(is_committed)),
+            }
+        }
+        let poll = async || has_no_prepared_txns(client).await.then_some(());
+        wait_for("prepared transactions to end", poll).await
+    }
+
+    /// Adds up all accounts in one consistent read.
+    async fn audit(&self, client: &Client, accounts: u64) -> Result<(), CliError> {
+        let balances = client.get_many((0..accounts).map(account_key).collect()).await?;
+        let sum =
+            Some(balances.iter().map(|read| parse_balance(read.value.as_deref())).sum::<i64>());
+        self.wrong_sum
+            .update(|first| first.or(sum.filter(|sum| *sum != accounts as i64 * INITIAL_BALANCE)));
+        self.audits.update(|count| count + 1);
+        Ok(())
+    }
+}
+
+/// It was done, at some time up to now, or was not. What it saw nobody heard.
+fn record_resolved(operation: &mut Operation, is_committed: bool) {
+    if let histcheck::Action::Txn { steps } = &mut operation.action {
+        steps.retain(|step| step.kind != StepKind::Read);
+    }
+    operation.outcome = match is_committed {
+        true => histcheck::Outcome::Ok(histcheck::OpResult::Done),
+        false => histcheck::Outcome::Fail,
+    };
+    operation.return_time = Some(u64::MAX);
+}
+
+/// A bank at work.
+pub(crate) struct Bank {
+    accounts: u64,
+    connections: shardkv::Connections,
+    seed: u64,
+    shared: Rc<SharedState>,
+    tasks: JoinSet<()>,
+}
+
+fn account_key(number: u64) -> Bytes {
+    Bytes::from(format!("{{branch/{}}}/{number}", number % HASH_TAGS))
+}
+
+fn parse_balance(value: Option<&[u8]>) -> i64 {
+    value.and_then(|value| str::from_utf8(value).ok()?.parse().ok()).unwrap_or_default()
+}
+
+/// A client for requests whose failure ends the run.
+fn long_timeout_client(connections: &shardkv::Connections, seed: u64) -> Client {
+    let mut store = shardkv::Client::new(connections.clone(), seed);
+    store.timeout = TIMEOUT;
+    Client::from_store(store, seed)
+}
+
+impl Bank {
+    /// Opens so many accounts, and lets everybody begin, in the present `LocalSet`.
+    ///
+    /// # Errors
+    ///
+    /// If the accounts cannot be opened.
+    pub(crate) async fn start(
+        recorder: &Rc<Recorder>,
+        connections: &shardkv::Connections,
+        seed: u64,
+        accounts: u64,
+        workers: u64,
+    ) -> Result<Self, CliError> {
+        let client = long_timeout_client(connections, seed ^ 0xBA4C);
+        let numbers: Vec<u64> = (0..accounts).collect();
+        for chunk in numbers.chunks(200) {
+            let create = |number: &u64| {
+                (account_key(*number), Op::Put(Bytes::from(INITIAL_BALANCE.to_string())))
+            };
+            client
+                .txn(MiniTransaction {
+                    compares: Vec::new(),
+                    ops: chunk.iter().map(create).collect(),
+                })
+                .await?;
+        }
+        let (shared, mut tasks) = (Rc::new(SharedState::default()), JoinSet::new());
+        for number in 0..workers {
+            let worker = TxnWorker {
+                client: Client::new(connections.clone(), seed ^ (number * 6151 + 3)),
+                rng: Rng::new(seed).fork(0x7E11 + number),
+                recorder: Rc::clone(recorder),
+                shared: Rc::clone(&shared),
+                accounts,
+                number,
+                list_txns: 0,
+            };
+            tasks.spawn_local(worker.run());
+        }
+        let auditor = Client::new(connections.clone(), seed ^ 0xA0D1);
+        tasks.spawn_local(run_auditor(auditor, accounts, Rc::clone(&shared)));
+        Ok(Self { accounts, connections: connections.clone(), seed, shared, tasks })
+    }
+
+    /// Prepares a transfer and never decides it. Returns how long a read of its account then takes.
+    pub(crate) async fn abandon_transfer(&self) -> Result<Duration, CliError> {
+        let client = long_timeout_client(&self.connections, self.seed ^ 0xDEAD);
+        let store = client.store();
+        let id = store.open_txn().await?;
+        let map = store.latest_map().await?;
+        let from = account_key(0);
+        let to =
+            (1..self.accounts).map(account_key).find(|to| map.shard_of(to) != map.shard_of(&from));
+        let to = to.ok_or_else(|| check_failed("all accounts are in one shard"))?;
+        let mut participants = vec![map.shard_of(&from), map.shard_of(&to)];
+        participants.sort();
+        for (key, delta) in [(from, -1), (to, 1)] {
+            let shard = map.shard_of(&key);
+            let body =
+                MiniTransaction::single(key, Op::Add { delta, min: i64::MIN, max: i64::MAX });
+            let (first_incomplete, start_ts, participants) =
+                (id.seq, client.store().start_timestamp(), participants.clone());
+            let prepare = Command::Prepare { id, first_incomplete, body, participants, start_ts };
+            store.request(ShardRequest::Command(vec![shard], prepare)).await?;
+        }
+        let started = Instant::now();
+        long_timeout_client(&self.connections, self.seed ^ 0x100C)
+            .store()
+            .get(account_key(0))
+            .await?;
+        Ok(started.elapsed())
+    }
+
+    /// The numbers of committed transfers, of the interactive ones among them, and of audits.
+    pub(super) fn counts(&self) -> [u64; 3] {
+        [&self.shared.transfers, &self.shared.interactive_transfers, &self.shared.audits]
+            .map(Cell::get)
+    }
+
+    /// Stops the bank's clients and checks what they saw.
+    pub(super) async fn stop_and_check(&mut self) -> Vec<Check> {
+        let shared = &self.shared;
+        shared.is_stopped.set(true);
+        std::mem::take(&mut self.tasks).join_all().await;
+        let client = long_timeout_client(&self.connections, self.seed ^ 0xC105E);
+        let audits_under_load = shared.audits.get();
+        let last_audit = shared.audit(&client, self.accounts).await;
+        let conserved = match shared.wrong_sum.get() {
+            Some(sum) => Err(check_failed(format!("{} accounts added up to {sum}", self.accounts))),
+            None if audits_under_load == 0 => Err(check_failed("no audit succeeded under load")),
+            None => last_audit,
+        };
+        let resolved = shared.resolve_in_doubt(&client).await;
+        let serializable = match check_serializable(&shared.history.borrow()) {
+            TxnVerdict::Ok(0) => Err(check_failed("no transaction on lists was answered")),
+            TxnVerdict::Ok(_) => Ok(()),
+            TxnVerdict::Illegal(violation) => Err(check_failed(violation)),
+        };
+        vec![
+            ("conserved", "every audit found all the money", conserved),
+            ("serializable", "one order explains all transactions", serializable),
+            ("settled", "no transaction is left prepared, and nothing is locked", resolved),
+        ]
+    }
+}
+
+async fn has_no_prepared_txns(client: &Client) -> bool {
+    let Ok(map) = client.store().latest_map().await else { return false };
+    for gid in map.groups.into_keys() {
+        let reply =
+            client.store().request(ShardRequest::GroupQuery(gid, Query::PreparedTxns)).await;
+        if !matches!(reply, Ok(ShardReply::QueryResult(QueryResult::PreparedTxns(prepared))) if prepared.is_empty())
+        {
+            return false;
+        }
+    }
+    true
+}
+
+async fn run_auditor(client: Client, accounts: u64, shared: Rc<SharedState>) {
+    while !shared.is_stopped.get() {
+        // A timeout during a fault is no violation.
+        let _ = shared.audit(&client, accounts).await;
+        tokio::time::sleep(AUDIT_INTERVAL).await;
+    }
+    client.drain().await;
+}
+
+struct TxnWorker {
+    client: Client,
+    rng: Rng,
+    recorder: Rc<Recorder>,
+    shared: Rc<SharedState>,
+    accounts: u64,
+    number: u64,
+    list_txns: u64,
+}
+
+impl TxnWorker {
+    async fn run(mut self) {
+        while !self.shared.is_stopped.get() {
+            match self.rng.below(8) {
+                0 | 1 => self.run_list_txn().await,
+                _ => self.transfer().await,
+            }
+            tokio::time::sleep(self.rng.between(Duration::ZERO, MAX_THINK_TIME)).await;
+        }
+        self.client.drain().await;
+    }
+
+    async fn transfer(&mut self) {
+        let (from, to) = (self.rng.below(self.accounts), self.rng.below(self.accounts));
+        let amount = 1 + self.rng.below(20) as i64;
+        let changes = [(account_key(from), -amount), (account_key(to), amount)];
+        let result = if self.rng.chance(INTERACTIVE_PER_MILLE) {
+            let result = self.client.run(|txn| interactive_transfer(txn, &changes)).await;
+            self.shared
+                .interactive_transfers
+                .update(|count| count + u64::from(matches!(result, Ok(true))));
+            result
+        } else {
+            let ops = changes.map(|(key, delta)| (key, Op::Add { delta, min: 0, max: i64::MAX }));
+            self.client
+                .txn(MiniTransaction { compares: Vec::new(), ops: ops.into() })
+                .await
+                .map(|_| true)
+        };
+        match result {
+            Ok(is_paid) => self.shared.transfers.update(|count| count + u64::from(is_paid)),
+            Err(Error::Unknown(handle)) => self.shared.in_doubt.borrow_mut().push((handle, None)),
+            // There was not enough, or nobody could be reached: nothing happened.
+            Err(_) => {}
+        }
+    }
+
+    /// Reads and writes a few lists, and puts on record what was seen.
+    async fn run_list_txn(&mut self) {
+        self.list_txns += 1;
+        let steps = (0..1 + self.rng.below(4)).map(|index| {
+            let key = format!("ledger/{}", self.rng.below(LISTS)).into_bytes();
+            match self.rng.chance(500) {
+                true => TxnStep { kind: StepKind::Read, key, value: json!([]) },
+                false => {
+                    let item = format!("{}.{}.{index}", self.number, self.list_txns);
+                    TxnStep { kind: StepKind::Append, key, value: json!(item) }
+                }
+            }
+        });
+        let mut steps: Vec<TxnStep> = steps.collect();
+        let op = |step: &TxnStep| {
+            let key = Bytes::copy_from_slice(&step.key);
+            match &step.value {
+                Value::String(item) => (key, Op::Append(Bytes::from(format!("{item};")))),
+                _ => (key, Op::Get),
+            }
+        };
+        let body = MiniTransaction { compares: Vec::new(), ops: steps.iter().map(op).collect() };
+        let invoked_at = self.recorder.now();
+        let outcome = self.client.txn(body).await;
+        let now = self.recorder.now();
+        if let Ok(results) = &outcome {
+            for (step, result) in steps.iter_mut().zip(results) {
+                if let OpResult::Read(read) = result {
+                    step.value = parse_list(read);
+                }
+            }
+        }
+        let operation = self.recorder.new_txn(invoked_at, steps);
+        let operation = match outcome {
+            Ok(_) => operation.completed(now, histcheck::OpResult::Done),
+            Err(Error::Unknown(handle)) => {
+                let index = self.shared.history.borrow().len();
+                self.shared.in_doubt.borrow_mut().push((handle, Some(index)));
+                operation
+            }
+            Err(Error::Forgotten(_)) => operation,
+            Err(_) => operation.failed(now),
+        };
+        self.recorder.record(operation.clone());
+        self.shared.history.borrow_mut().push(operation);
+    }
+}
+
+/// An interactive transfer: reads the payer optimistically and the payee under a lock.
+/// Returns whether the payer had enough.
+async fn interactive_transfer(txn: Txn, changes: &[(Bytes, i64); 2]) -> Result<bool, Error> {
+    let [(from, debit), (to, credit)] = changes;
+    let remaining = parse_balance(txn.get(from.clone()).await?.as_deref()) + debit;
+    if remaining >= 0 {
+        txn.put(from.clone(), Bytes::from(remaining.to_string()));
+        let balance = parse_balance(txn.get_for_update(to.clone()).await?.as_deref()) + credit;
+        txn.put(to.clone(), Bytes::from(balance.to_string()));
+    }
+    Ok(remaining >= 0)
+}
+
+/// `a;b;` as a list.
+fn parse_list(read: &ReadResult) -> Value {
+    let text = read.value.as_ref().map(|value| String::from_utf8_lossy(value).into_owned());
+    let text = text.unwrap_or_default();
+    Value::Array(text.split_terminator(';').map(|item| json!(item)).collect())
+}

@@ -1,0 +1,241 @@
+//! Starts a local cluster, changes its configuration, and waits for the states of its nodes.
+
+use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
+
+use net::{Network, TcpNetwork};
+use paxosrsm::{
+    Codec,
+    client_service::{self, RetryingClient},
+};
+use pbservice::ServerRole;
+use protocol::NodeId;
+use shardkv::{Gid, Query, QueryResult, ShardMap};
+use shardmaster::Change;
+use tokio::time::timeout;
+use viewservice::{SERVICE_NODE, ViewNum};
+
+use super::check_failed;
+use crate::{
+    config::Addresses,
+    error::CliError,
+    processes::{Processes, Topology},
+    store::{Connections, StoreAddr},
+};
+
+/// The longest wait for any event: a start, an election, a reconfiguration.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest wait for the status of one node, which may be unreachable.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause between two polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Polls until there is a result, at most for [`TIMEOUT`].
+pub async fn wait_for<T>(
+    event: &str,
+    mut poll: impl AsyncFnMut() -> Option<T>,
+) -> Result<T, CliError> {
+    let polling = async {
+        loop {
+            match poll().await {
+                Some(result) => return result,
+                None => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        }
+    };
+    let result = timeout(TIMEOUT, Box::pin(polling)).await;
+    result.map_err(|_| check_failed(format!("timed out after {TIMEOUT:?} waiting for {event}")))
+}
+
+/// Waits until all running nodes listen. Fails if one has exited by itself.
+pub async fn wait_until_up(nodes: &mut Processes) -> Result<(), CliError> {
+    for node in nodes.running() {
+        let poll = async || match nodes.exit_status(node) {
+            Some(status) => Some(Err(check_failed(format!("node {} ended with {status}", node.0)))),
+            None => TcpNetwork.connect(nodes.addr(node)).await.is_ok().then_some(Ok(())),
+        };
+        wait_for(&format!("node {} to listen", node.0), poll).await??;
+    }
+    Ok(())
+}
+
+/// Opens connections to the store that these nodes run.
+#[must_use]
+pub fn connect(nodes: &Processes, seed: u64) -> Connections {
+    store_addr(nodes, nodes.endpoints()).connect(seed)
+}
+
+/// A store of the same kind as these nodes run, at `peers`.
+pub(crate) fn store_addr(nodes: &Processes, peers: Addresses) -> StoreAddr {
+    let cluster = nodes.cluster;
+    match nodes.topology {
+        Topology::Sharded(_) => StoreAddr::Shard { master: peers, cluster },
+        Topology::PrimaryBackup { .. } => {
+            StoreAddr::Pb { view: peers.0[&SERVICE_NODE].clone(), cluster }
+        }
+        _ => StoreAddr::Kv { peers, cluster },
+    }
+}
+
+/// Starts a store, waits until it serves, and describes it. In a sharded one, `groups` groups join.
+pub async fn start(nodes: &mut Processes, groups: u32) -> Result<String, CliError> {
+    nodes.start_all()?;
+    wait_until_up(nodes).await?;
+    if nodes.topology == Topology::Locks {
+        return Ok("a lock service".to_owned());
+    }
+    Ok(match &connect(nodes, 0) {
+        Connections::Kv(group) => format!("node {} leads", wait_for_leader(group, None).await?.0),
+        Connections::Pb(store) => wait_for_healthy_view(store, None).await?.to_string(),
+        Connections::Shard(store) => {
+            describe_shard_counts(&reconfigure(store, join_change(nodes, 1..=groups)).await?)
+        }
+    })
+}
+
+/// Waits until a replica other than `except` leads the group.
+pub async fn wait_for_leader<P>(
+    group: &client_service::Connections<P>,
+    except: Option<NodeId>,
+) -> Result<NodeId, CliError> {
+    let poll = async || {
+        for node in group.servers().iter().filter(|node| Some(**node) != except) {
+            if let Ok(Ok(status)) = timeout(STATUS_TIMEOUT, group.status(*node)).await
+                && status.replica.consensus.role == "leader"
+            {
+                return Some(*node);
+            }
+        }
+        None
+    };
+    wait_for("a leader", poll).await
+}
+
+/// A view whose backup has the complete state.
+pub(crate) struct HealthyView {
+    view: ViewNum,
+    pub(crate) primary: NodeId,
+    pub(crate) backup: NodeId,
+}
+
+impl std::fmt::Display for HealthyView {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { view, primary, backup } = self;
+        write!(f, "view {view}: node {} is primary, node {} is backup", primary.0, backup.0)
+    }
+}
+
+/// Waits for a primary and an up-to-date backup, neither of which is `except`.
+pub(crate) async fn wait_for_healthy_view(
+    store: &pbservice::Connections,
+    except: Option<NodeId>,
+) -> Result<HealthyView, CliError> {
+    let poll = async || {
+        let view = store.view_status().await.ok().filter(|views| views.is_acknowledged)?.view;
+        let (primary, backup) = (view.primary?.member.node, view.backup?.member.node);
+        if except == Some(primary) || except == Some(backup) {
+            return None;
+        }
+        // Both may have died without the view service knowing yet.
+        let status = timeout(STATUS_TIMEOUT, store.status(primary)).await.ok()?.ok()?.server;
+        let is_current = status.view.number == view.number && status.role == ServerRole::Paired;
+        is_current.then_some(HealthyView { view: view.number, primary, backup })
+    };
+    wait_for("a primary with a backup", poll).await
+}
+
+fn master_client(store: &shardkv::Connections) -> shardmaster::Client {
+    let mut client = shardmaster::Client::new(store.master().clone(), 0x5A4D);
+    client.timeout = TIMEOUT;
+    client
+}
+
+/// The newest configuration.
+pub(crate) async fn shard_map(store: &shardkv::Connections) -> Result<ShardMap, CliError> {
+    Ok(master_client(store).map(None).await?)
+}
+
+/// Describes how the shards are distributed.
+pub(crate) fn describe_shard_counts(map: &ShardMap) -> String {
+    let count = |gid: &Gid| format!("{gid} has {}", map.shards_of(*gid).count());
+    let counts: Vec<_> = map.groups.keys().map(count).collect();
+    format!("{} shards: {}", map.assignments.len(), counts.join(", "))
+}
+
+/// The change that adds these groups.
+pub(crate) fn join_change(nodes: &Processes, groups: RangeInclusive<u32>) -> Change {
+    let members = |gid| nodes.members(gid).0.into_iter().map(|(id, addr)| (id, addr.to_string()));
+    Change::Join(groups.map(|gid| (Gid(gid), members(Gid(gid)).collect())).collect())
+}
+
+/// Changes the configuration and waits until all groups have installed it.
+pub(crate) async fn reconfigure(
+    store: &shardkv::Connections,
+    change: Change,
+) -> Result<ShardMap, CliError> {
+    let mut master = master_client(store);
+    let num = master.change(change).await?;
+    if !master.wait_until_installed(num, TIMEOUT).await? {
+        return Err(check_failed(format!("{num} was not installed within {TIMEOUT:?}")));
+    }
+    shard_map(store).await
+}
+
+/// Waits until the replicas have applied the same commands, and checks that their states are equal.
+pub(super) async fn check_replicas_equal(connections: &Connections) -> Result<(), CliError> {
+    let poll = async || match connections {
+        Connections::Kv(group) => has_equal_states(group).await,
+        Connections::Pb(store) => {
+            let HealthyView { view, primary, backup } =
+                wait_for_healthy_view(store, None).await.ok()?;
+            let (of_primary, of_backup) =
+                (store.digest(primary).await.ok()?, store.digest(backup).await.ok()?);
+            let is_current = [&of_primary, &of_backup]
+                .iter()
+                .all(|digest| digest.view == view && digest.is_complete);
+            (is_current && of_primary.last == of_backup.last)
+                .then_some(of_primary.state == of_backup.state)
+        }
+        Connections::Shard(store) => {
+            let (map, mut is_equal) = (shard_map(store).await.ok()?, true);
+            for gid in map.groups.keys() {
+                is_equal &= has_equal_states(&store.group(*gid, &map)).await?;
+            }
+            Some(is_equal)
+        }
+    };
+    let is_equal = wait_for("all replicas to catch up", poll).await?;
+    if is_equal { Ok(()) } else { Err(check_failed("the same commands led to different states")) }
+}
+
+/// Compares the replicas' states. `None` while one lags behind or does not answer.
+async fn has_equal_states<P>(group: &client_service::Connections<P>) -> Option<bool> {
+    let mut digests = Vec::new();
+    for node in group.servers() {
+        digests.push(group.digest(*node).await.ok()?);
+    }
+    let is_caught_up = digests.iter().all(|digest| digest.applied == digests[0].applied);
+    is_caught_up.then(|| digests.iter().all(|digest| digest.state_hash == digests[0].state_hash))
+}
+
+/// Checks that exactly one group serves each shard.
+pub(super) async fn check_one_owner(store: &shardkv::Connections) -> Result<(), CliError> {
+    let (map, mut owners) = (shard_map(store).await?, BTreeMap::new());
+    for gid in map.groups.keys() {
+        let mut client = RetryingClient::new(store.group(*gid, &map), 1);
+        let reply = client.query(Query::Overview.to_bytes(), TIMEOUT).await;
+        let Some(QueryResult::Overview(overview)) =
+            reply.ok().and_then(|bytes| QueryResult::decode(&bytes))
+        else {
+            return Err(check_failed(format!("{gid} did not report its shards")));
+        };
+        for (shard, _) in overview.serving {
+            if let Some(other) = owners.insert(shard, *gid) {
+                return Err(check_failed(format!("{shard} is served by {other} and by {gid}")));
+            }
+        }
+    }
+    match map.shards().find(|(shard, _)| !owners.contains_key(shard)) {
+        Some((shard, _)) => Err(check_failed(format!("no group serves {shard}"))),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,226 @@
+//! A test run on real processes: recorded clients, injected faults, and a verdict.
+//!
+//! `synod demo` and `synod chaos` differ only in the faults that they inject into a [`Testbed`].
+
+pub(crate) mod bank;
+pub mod cluster;
+pub mod proxy;
+mod recorder;
+pub mod verdict;
+mod workload;
+
+use std::{
+    fmt::Display,
+    path::Path,
+    pin::Pin,
+    rc::Rc,
+    time::{Duration, Instant, SystemTime},
+};
+
+use bytes::Bytes;
+use histcheck::MarkKind;
+use protocol::{Gid, NodeId};
+pub use recorder::{Recorder, RecordingClient};
+use tokio::signal::unix::{SignalKind, signal};
+pub use workload::Workload;
+
+use crate::{
+    cli::{StoreKind, TestbedFlags},
+    error::{CliError, Exit},
+    processes::{Processes, REPLICAS, Topology},
+    store::{Client, Connections},
+};
+
+/// The groups of a sharded store for which a testbed has nodes.
+pub(crate) const GROUPS: u32 = 4;
+
+/// A failure with the exit code of a failed check.
+pub fn check_failed(message: impl Display) -> CliError {
+    CliError::new(Exit::CheckFailed, message)
+}
+
+/// Runs `work` in a `LocalSet` with a directory for its nodes, until it ends or a signal arrives.
+///
+/// Without `dir` the directory is temporary, and is kept only if `work` fails.
+pub async fn supervise(
+    dir: Option<&Path>,
+    work: impl AsyncFnOnce(&Path) -> Result<(), CliError>,
+) -> Result<(), CliError> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut hangup = signal(SignalKind::hangup())?;
+    let mut temporary = None;
+    let dir = match dir {
+        Some(dir) => dir.to_owned(),
+        None => temporary.insert(tempfile::TempDir::with_prefix("synod-")?).path().to_owned(),
+    };
+    std::fs::create_dir_all(&dir)?;
+    let has_files = || dir.read_dir().is_ok_and(|mut files| files.next().is_some());
+    if has_files() {
+        let message = format!("{} is not empty: name a new directory", dir.display());
+        return Err(CliError::new(Exit::Environment, message));
+    }
+    let work: Pin<Box<dyn Future<Output = _>>> = Box::pin(work(&dir));
+    let local = tokio::task::LocalSet::new();
+    let interrupted = |exit| Err(CliError::new(exit, "interrupted"));
+    let result = tokio::select! {
+        // Ctrl-C also reaches the nodes, whose end must not count as a failure.
+        biased;
+        _ = interrupt.recv() => return interrupted(Exit::Interrupted),
+        _ = terminate.recv() => return interrupted(Exit::Terminated),
+        _ = hangup.recv() => return interrupted(Exit::HungUp),
+        result = local.run_until(work) => result,
+    };
+    if result.as_ref().is_err_and(|error| error.exit != Exit::Ok) && has_files() {
+        let _ = temporary.map(tempfile::TempDir::keep);
+        eprintln!("the nodes' logs and data are in {}", dir.display());
+    }
+    result
+}
+
+/// A cluster under test, and the faults that were injected so far.
+pub struct Testbed {
+    pub(crate) nodes: Processes,
+    pub(crate) connections: Connections,
+    pub(crate) recorder: Rc<Recorder>,
+    pub(crate) seed: u64,
+    pub(crate) bank: Option<bank::Bank>,
+    pub(crate) moves: usize,
+    flags: TestbedFlags,
+    kills: usize,
+    /// The time from each kill of a leader until its group answered again.
+    failovers: Vec<Duration>,
+}
+
+impl Testbed {
+    /// Plans a cluster in `dir`. Partitions need a proxy.
+    pub(crate) fn new(
+        store: StoreKind,
+        flags: &TestbedFlags,
+        dir: &Path,
+        has_proxy: bool,
+    ) -> Result<Self, CliError> {
+        let (topology, roles) = match store {
+            StoreKind::Kv => (Topology::Kv, "3 replicas"),
+            StoreKind::Pb => {
+                (Topology::PrimaryBackup { durable: true }, "a view service and 3 servers")
+            }
+            StoreKind::Shard => {
+                let sets = vec![vec![1, 2], vec![3], vec![GROUPS]];
+                (Topology::Sharded(sets), "a shardmaster of 3 and 9 nodes for groups")
+            }
+        };
+        let clock = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let (seed, recorder) =
+            (flags.seed.unwrap_or(clock.subsec_micros().into()), Recorder::new());
+        recorder.log(&format!("seed {seed}, {roles}, each a process, data in {}", dir.display()));
+        let mut nodes = Processes::with_topology(topology, dir, REPLICAS, 1)?;
+        if has_proxy {
+            nodes.use_proxy(Duration::ZERO)?;
+        }
+        let (connections, flags) = (cluster::connect(&nodes, seed), flags.clone());
+        let failovers = Vec::new();
+        Ok(Self {
+            nodes,
+            connections,
+            recorder,
+            seed,
+            bank: None,
+            moves: 0,
+            flags,
+            kills: 0,
+            failovers,
+        })
+    }
+
+    /// Starts nodes and clients. A sharded store gets `groups` groups and a bank with `accounts`.
+    pub(crate) async fn start(&mut self, groups: u32, accounts: u64) -> Result<Workload, CliError> {
+        let (recorder, clients) = (&self.recorder, u64::from(self.flags.clients));
+        recorder.log(&cluster::start(&mut self.nodes, groups).await?);
+        if let Connections::Shard(store) = &self.connections {
+            let txn_clients = clients.div_ceil(2);
+            self.bank =
+                Some(bank::Bank::start(recorder, store, self.seed, accounts, txn_clients).await?);
+            recorder.log(&format!(
+                "{accounts} accounts with 100 each, {txn_clients} tellers, an auditor"
+            ));
+        }
+        recorder.log(&format!("{clients} clients read and write single keys"));
+        Ok(Workload::start(recorder, &self.connections, self.seed, clients))
+    }
+
+    /// Waits for a leader or primary other than `except`. Only a sharded store uses `gid`.
+    pub(crate) async fn wait_for_leader(
+        &self,
+        gid: Gid,
+        except: Option<NodeId>,
+    ) -> Result<NodeId, CliError> {
+        match &self.connections {
+            Connections::Kv(group) => cluster::wait_for_leader(group, except).await,
+            Connections::Pb(store) => {
+                Ok(cluster::wait_for_healthy_view(store, except).await?.primary)
+            }
+            Connections::Shard(store) => {
+                cluster::wait_for_leader(
+                    &store.group(gid, &cluster::shard_map(store).await?),
+                    except,
+                )
+                .await
+            }
+        }
+    }
+
+    /// Kills nodes with SIGKILL. Fails if one has exited by itself before.
+    pub(crate) fn kill(&mut self, nodes: &[NodeId], role: &str) -> Result<(), CliError> {
+        self.recorder.mark(MarkKind::Kill, format!("killed {}, {role}", node_names(nodes)));
+        for node in nodes {
+            if let Some(status) = self.nodes.exit_status(*node) {
+                return Err(check_failed(format!("node {} ended with {status}", node.0)));
+            }
+            self.nodes.kill(*node)?;
+            self.kills += 1;
+        }
+        Ok(())
+    }
+
+    /// Kills a leader or primary, and measures the time until its group answers a read again.
+    pub(crate) async fn kill_leader(&mut self, gid: Gid) -> Result<NodeId, CliError> {
+        cluster::wait_until_up(&mut self.nodes).await?;
+        let mut keys = (0..u16::MAX).map(|number| Bytes::from(format!("probe/{number}")));
+        let (key, role) = match &self.connections {
+            Connections::Kv(_) => (keys.next(), "the leader".to_owned()),
+            Connections::Pb(_) => (keys.next(), "the primary".to_owned()),
+            Connections::Shard(store) => {
+                let map = cluster::shard_map(store).await?;
+                let key = keys.find(|key| map.owner(map.shard_of(key)) == gid);
+                (key, format!("the leader of {gid}"))
+            }
+        };
+        let key = key.ok_or_else(|| check_failed(format!("{gid} has no shard")))?;
+        let mut probe = Client::new(&self.connections, self.seed, cluster::TIMEOUT);
+        probe.get(key.clone()).await?;
+        let (leader, killed_at) = (self.wait_for_leader(gid, None).await?, Instant::now());
+        self.kill(&[leader], &role)?;
+        probe.get(key).await.map_err(|error| check_failed(format!("no failover: {error}")))?;
+        let elapsed = killed_at.elapsed();
+        self.failovers.push(elapsed);
+        let new_leader = self.wait_for_leader(gid, Some(leader)).await?.0;
+        let text =
+            format!("node {new_leader} took over and answered after {} ms", elapsed.as_millis());
+        self.recorder.mark(MarkKind::Leader, text);
+        Ok(leader)
+    }
+
+    /// Restarts killed nodes and waits until they listen.
+    pub(crate) async fn restart(&mut self, nodes: &[NodeId]) -> Result<(), CliError> {
+        nodes.iter().try_for_each(|node| self.nodes.start(*node))?;
+        cluster::wait_until_up(&mut self.nodes).await?;
+        self.recorder.end_mark(&format!("killed {},", node_names(nodes)));
+        self.recorder.mark(MarkKind::Back, format!("restarted {}", node_names(nodes)));
+        Ok(())
+    }
+}
+
+fn node_names(nodes: &[NodeId]) -> String {
+    nodes.iter().map(|node| format!("node {}", node.0)).collect::<Vec<_>>().join(" and ")
+}

@@ -1,0 +1,222 @@
+//! What every client asked and heard, on one clock.
+
+use std::{
+    cell::{Cell, Ref, RefCell},
+    error::Error,
+    fs::File,
+    io::BufWriter,
+    path::Path,
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use histcheck::{Action, Header, Mark, MarkKind, OpResult, Operation, Outcome, TxnStep, Writer};
+use kvpaxos::{Expect, Version};
+
+use crate::{
+    error::{CliError, Exit},
+    store::{Client, Connections},
+};
+
+/// How long one operation is tried for. Longer than any silence that the trial provokes, so that
+/// most outcomes are known.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Everything that was asked and heard.
+pub struct Recorder {
+    start: Instant,
+    operations: RefCell<Vec<Operation>>,
+    /// When each acknowledgement came, in nanoseconds, in order.
+    ack_times: RefCell<Vec<u64>>,
+    /// What was done to the replicas.
+    marks: RefCell<Vec<Mark>>,
+    next_id: Cell<u64>,
+    next_client: Cell<u64>,
+}
+
+impl Recorder {
+    /// An empty record whose clock begins now.
+    #[must_use]
+    pub fn new() -> Rc<Self> {
+        Rc::new(Self {
+            start: Instant::now(),
+            operations: RefCell::default(),
+            ack_times: RefCell::default(),
+            marks: RefCell::default(),
+            next_id: Cell::new(1),
+            next_client: Cell::new(1),
+        })
+    }
+
+    /// Nanoseconds since the beginning.
+    #[must_use]
+    pub fn now(&self) -> u64 {
+        self.start.elapsed().as_nanos() as u64
+    }
+
+    /// Everything recorded so far.
+    pub fn operations(&self) -> Ref<'_, Vec<Operation>> {
+        self.operations.borrow()
+    }
+
+    /// When each acknowledgement came, in order.
+    pub fn ack_times(&self) -> Ref<'_, Vec<u64>> {
+        self.ack_times.borrow()
+    }
+
+    /// Prints a line of narration with the seconds since the start.
+    pub(crate) fn log(&self, text: &str) {
+        eprintln!("{:>6.2} s  {text}", self.start.elapsed().as_secs_f64());
+    }
+
+    /// Prints an event and records it for the timeline.
+    pub(crate) fn mark(&self, kind: MarkKind, mark: String) {
+        self.log(&mark);
+        self.marks.borrow_mut().push(Mark { mark, at: self.now(), until: None, kind });
+    }
+
+    /// Records the end of the latest event whose text starts with `prefix`.
+    pub(crate) fn end_mark(&self, prefix: &str) {
+        let mut marks = self.marks.borrow_mut();
+        if let Some(mark) = marks.iter_mut().rfind(|mark| mark.mark.starts_with(prefix)) {
+            mark.until = Some(self.now());
+        }
+    }
+
+    fn allocate_id(counter: &Cell<u64>) -> u64 {
+        counter.replace(counter.get() + 1)
+    }
+
+    /// A transaction that was asked at this time. Each counts as a client of its own: several are under
+    /// way at once.
+    #[must_use]
+    pub fn new_txn(&self, invoked_at: u64, steps: Vec<TxnStep>) -> Operation {
+        let (id, client) = (Self::allocate_id(&self.next_id), Self::allocate_id(&self.next_client));
+        Operation::invoked(id, client, invoked_at, Action::Txn { steps })
+    }
+
+    /// Puts something on record that has ended just now.
+    pub fn record(&self, operation: Operation) {
+        if let Outcome::Ok(_) = operation.outcome {
+            self.ack_times.borrow_mut().push(self.now());
+        }
+        self.operations.borrow_mut().push(operation);
+    }
+
+    /// Writes everything recorded so far to `path`.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be written.
+    pub fn save(&self, path: &Path, seed: u64, command: &str) -> Result<(), Box<dyn Error>> {
+        let file = File::create(path)?;
+        let header = Header {
+            version: Some(env!("CARGO_PKG_VERSION").to_owned()),
+            seed: Some(seed),
+            command: Some(command.to_owned()),
+            ..Header::default()
+        };
+        let mut writer = Writer::new(BufWriter::new(file), &header)?;
+        for mark in self.marks.borrow().iter() {
+            writer.mark(mark)?;
+        }
+        for operation in self.operations().iter() {
+            writer.record(operation)?;
+        }
+        writer.finish()?;
+        Ok(())
+    }
+}
+
+/// A client under oath: whatever it asks and hears is on record.
+pub struct RecordingClient {
+    client: Client,
+    recorder: Rc<Recorder>,
+    client_id: u64,
+}
+
+impl RecordingClient {
+    /// A client over these connections.
+    #[must_use]
+    pub fn new(recorder: &Rc<Recorder>, connections: &Connections, seed: u64) -> Self {
+        let client = Client::new(connections, seed, OPERATION_TIMEOUT);
+        let client_id = Recorder::allocate_id(&recorder.next_client);
+        Self { client, recorder: Rc::clone(recorder), client_id }
+    }
+
+    /// Asks, records, and tells what was heard; the failure is there for people to read.
+    pub async fn execute(&mut self, action: Action) -> (Outcome, Option<CliError>) {
+        let id = Recorder::allocate_id(&self.recorder.next_id);
+        let pending = Operation::invoked(id, self.client_id, self.recorder.now(), action);
+        let result = self.send(&pending.action).await;
+        let now = self.recorder.now();
+        let (operation, error) = match result {
+            Ok((answer, version)) => {
+                let version = version.map(|version| version.0);
+                (Operation { version, ..pending.completed(now, answer) }, None)
+            }
+            Err(error) if error.exit == Exit::Unknown => {
+                // It may still happen: whoever goes on from here is somebody else, or it would
+                // seem to have two requests open.
+                self.client_id = Recorder::allocate_id(&self.recorder.next_client);
+                (pending, Some(error))
+            }
+            Err(error) => (pending.failed(now), Some(error)),
+        };
+        let outcome = operation.outcome.clone();
+        self.recorder.record(operation);
+        (outcome, error)
+    }
+
+    /// The value of a key, asked until it is known or `timeout` is over.
+    pub async fn get_with_retries(
+        &mut self,
+        key: &[u8],
+        timeout: Duration,
+    ) -> Option<Option<Vec<u8>>> {
+        let deadline = Instant::now() + timeout;
+        loop {
+            let (outcome, _) = self.execute(Action::Get { key: key.to_vec() }).await;
+            if let Outcome::Ok(OpResult::Value(value)) = outcome {
+                return Some(value);
+            }
+            if Instant::now() >= deadline {
+                return None;
+            }
+        }
+    }
+
+    async fn send(&mut self, action: &Action) -> Result<(OpResult, Option<Version>), CliError> {
+        let bytes = |text: &[u8]| Bytes::copy_from_slice(text);
+        let client = &mut self.client;
+        match action {
+            Action::Get { key } => {
+                let found = client.get(bytes(key)).await?;
+                let version = found.as_ref().and_then(|(_, version)| *version);
+                Ok((OpResult::Value(found.map(|(value, _)| value.to_vec())), version))
+            }
+            Action::Put { key, value } => {
+                Ok((OpResult::Done, client.put(bytes(key), bytes(value)).await?))
+            }
+            Action::Append { key, value } => {
+                Ok((OpResult::Done, client.append(bytes(key), bytes(value)).await?))
+            }
+            Action::Delete { key } => {
+                client.delete(bytes(key)).await?;
+                Ok((OpResult::Done, None))
+            }
+            Action::Cas { key, expect, value } => {
+                let expect = match expect {
+                    Some(expect) => Expect::Value(bytes(expect)),
+                    None => Expect::Absent,
+                };
+                match client.cas(bytes(key), expect, bytes(value)).await? {
+                    Ok(version) => Ok((OpResult::Swapped(true), Some(version))),
+                    Err(_) => Ok((OpResult::Swapped(false), None)),
+                }
+            }
+            Action::Txn { .. } => unreachable!("no client here asks for a transaction"),
+        }
+    }
+}

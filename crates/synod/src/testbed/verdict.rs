@@ -1,0 +1,179 @@
+//! The checks at the end of a run, and their report.
+
+use std::{collections::BTreeMap, ops::Range, rc::Rc};
+
+use histcheck::{Outcome, Verdict};
+use serde_json::json;
+
+use super::{
+    Recorder, RecordingClient, Testbed, Workload, check_failed,
+    cluster::{self, TIMEOUT},
+    workload::{SHARED_KEYS, private_key, shared_key},
+};
+use crate::{
+    bench::measure::Latencies,
+    cli::Format,
+    error::{CliError, Exit},
+    output::{self, Color},
+    store::Connections,
+};
+
+/// The name of a check, the property that it checks, and its result.
+pub type Check = (&'static str, &'static str, Result<(), CliError>);
+
+/// Reads every key of a stopped [`Workload`], and checks the history and the replicas.
+pub async fn run_checks(
+    recorder: &Rc<Recorder>,
+    connections: &Connections,
+    clients: u64,
+) -> Vec<Check> {
+    let durable = check_durable(recorder, connections, clients).await;
+    let equal = cluster::check_replicas_equal(connections).await;
+    let mut checks = vec![
+        ("linearizable", "one order explains every answer", check_linearizable(recorder).await),
+        ("durable", "every acknowledged write is there, exactly once", durable),
+        ("replicas_equal", "all replicas hold the same state", equal),
+    ];
+    if let Connections::Shard(store) = connections {
+        let result = cluster::check_one_owner(store).await;
+        checks.push(("one_owner", "every shard is served by one group", result));
+    }
+    checks
+}
+
+/// Counts the appends in each client's own key. Their order is a matter of linearizability.
+async fn check_durable(
+    recorder: &Rc<Recorder>,
+    connections: &Connections,
+    clients: u64,
+) -> Result<(), CliError> {
+    let mut reader = RecordingClient::new(recorder, connections, 0xFEED);
+    let mut read = async |key: &[u8]| {
+        reader
+            .get_with_retries(key, TIMEOUT)
+            .await
+            .ok_or_else(|| check_failed("the final reads timed out"))
+    };
+    for key in (0..SHARED_KEYS).map(shared_key) {
+        read(&key).await?;
+    }
+    for key in (0..clients).map(private_key) {
+        let value = read(&key).await?.unwrap_or_default();
+        let operations = recorder.operations();
+        let appends: Vec<_> = operations.iter().filter(|op| op.key() == Some(&key)).collect();
+        histcheck::exactly_once::check_appends(&value, b';', &appends).map_err(check_failed)?;
+    }
+    Ok(())
+}
+
+async fn check_linearizable(recorder: &Recorder) -> Result<(), CliError> {
+    let operations = recorder.operations().clone();
+    // On another thread, so that signals are still handled.
+    let search = tokio::task::spawn_blocking(move || histcheck::check(&operations, TIMEOUT));
+    let report = search.await.map_err(check_failed)?;
+    match &report.verdict {
+        Verdict::Illegal(violation) => Err(check_failed(violation)),
+        Verdict::Unknown(_) => Err(check_failed("the checker timed out")),
+        Verdict::Ok if report.is_vacuous() => Err(check_failed("the history has nothing to check")),
+        Verdict::Ok => Ok(()),
+    }
+}
+
+/// The longest interval within `period` that contains none of these ascending times.
+#[must_use]
+pub fn longest_gap(times: &[u64], period: &Range<u64>) -> u64 {
+    let mut last = period.start;
+    let ends = times.iter().copied().filter(|time| period.contains(time)).chain([period.end]);
+    ends.map(|time| time - std::mem::replace(&mut last, time)).max().unwrap_or_default()
+}
+
+impl Testbed {
+    /// Stops the clients, runs all checks and prints the verdict. Fails if a check does.
+    pub(crate) async fn finish(
+        &mut self,
+        workload: Workload,
+        command: &str,
+        format: Format,
+    ) -> Result<(), CliError> {
+        let (recorder, seed, clients) = (&self.recorder, self.seed, self.flags.clients);
+        let command = format!("synod {command} --clients {clients} --seed {seed}");
+        let period = workload.stop().await;
+        recorder.log("the clients have stopped; checking");
+        cluster::wait_until_up(&mut self.nodes).await?;
+        let bank_checks = match &mut self.bank {
+            Some(bank) => bank.stop_and_check().await,
+            None => Vec::new(),
+        };
+        let mut checks = run_checks(recorder, &self.connections, clients.into()).await;
+        checks.extend(bank_checks);
+        for (name, _, result) in &checks {
+            if let Err(error) = result {
+                eprintln!("{name}: {error}");
+            }
+        }
+        if let Some(path) = &self.flags.history {
+            recorder.save(path, seed, &command).map_err(|error| {
+                CliError::new(
+                    Exit::Environment,
+                    format!("cannot write {}: {error}", path.display()),
+                )
+            })?;
+        }
+        let has_passed = checks.iter().all(|(_, _, result)| result.is_ok());
+        let [transfers, interactive, audits] =
+            self.bank.as_ref().map_or([None; 3], |bank| bank.counts().map(Some));
+        let operations = recorder.operations();
+        let unknown = operations.iter().filter(|op| op.outcome == Outcome::Unknown).count();
+        let gap_ms = longest_gap(&recorder.ack_times(), &period) as f64 / 1e6;
+        let (ops, seconds) = (operations.len(), (period.end - period.start) as f64 / 1e9);
+        let (kills, leader_kills) = (self.kills, self.failovers.len());
+        let failovers = Latencies::new(self.failovers.clone());
+        let [p50, p99, max] = [0.5, 0.99, 1.0].map(|quantile| failovers.quantile_ms(quantile));
+        let mut lines = Vec::new();
+        if format == Format::Json {
+            let checks: BTreeMap<_, _> = checks
+                .iter()
+                .map(|(name, _, result)| (*name, pass_or_fail(result.is_ok())))
+                .collect();
+            let report = json!({
+                "verdict": pass_or_fail(has_passed), "seed": seed, "ops": ops, "unknown": unknown,
+                "max_unavailable_ms": gap_ms, "checks": checks, "seconds": seconds,
+                "clients": clients, "kills": kills, "leader_kills": leader_kills,
+                "failover_ms": { "p50": p50, "p99": p99, "max": max },
+                "transfers": transfers, "interactive_transfers": interactive, "audits": audits,
+                "moves": self.moves, "repeat": command,
+                "dir": (self.flags.dir.is_some() || !has_passed).then(|| self.nodes.dir.to_string_lossy()),
+            });
+            lines.push(report.to_string());
+        } else {
+            for (name, property, result) in &checks {
+                let (name, result) = (name.replace('_', " "), colored_verdict(result.is_ok()));
+                lines.push(format!("  {name:<16}{result}  {property}"));
+            }
+            if let Some((transfers, audits)) = transfers.zip(audits) {
+                lines.push(format!("  {transfers} transfers between accounts, {audits} audits"));
+            }
+            let times =
+                p50.zip(max).map(|(p50, max)| format!(": p50 {p50:.0} ms, max {max:.0} ms"));
+            let times = times.unwrap_or_default();
+            lines.push(format!("  kills: {kills}; failovers: {leader_kills}{times}"));
+            lines.push(format!("  again: {command}"));
+            lines.push(format!(
+                "{}: {ops} operations of {clients} clients in {seconds:.1} s, {unknown} unknown, \
+                 never unavailable for more than {gap_ms:.0} ms (seed {seed})",
+                colored_verdict(has_passed)
+            ));
+        }
+        let printed = output::print_line(lines.join("\n"));
+        if has_passed { printed } else { Err(CliError::silent(Exit::CheckFailed)) }
+    }
+}
+
+pub(crate) fn pass_or_fail(has_passed: bool) -> &'static str {
+    if has_passed { "pass" } else { "fail" }
+}
+
+fn colored_verdict(has_passed: bool) -> String {
+    let color = if has_passed { Color::Green } else { Color::Red };
+    output::colorize(&std::io::stdout(), color, pass_or_fail(has_passed))
+}

@@ -1,0 +1,131 @@
+//! Clients that put, get, append, delete and, where the store can, compare-and-set until they are
+//! told to stop.
+//!
+//! Half of what they write goes to a few keys that all of them share, so that they get into each
+//! other's way; the rest is added to a key of each client's own, where every token must be found
+//! at the end.
+
+use std::{cell::Cell, ops::Range, rc::Rc, time::Duration};
+
+use histcheck::{Action, OpResult, Outcome};
+use protocol::Rng;
+use tokio::task::JoinSet;
+
+use super::{Recorder, RecordingClient};
+use crate::store::Connections;
+
+/// Keys that all clients share.
+pub(super) const SHARED_KEYS: u64 = 64;
+
+/// The longest a client thinks between an answer and its next question.
+const MAX_THINK_TIME: Duration = Duration::from_millis(4);
+
+/// Clients at work. They go on until they are told to stop.
+pub struct Workload {
+    is_stopped: Rc<Cell<bool>>,
+    clients: JoinSet<()>,
+    recorder: Rc<Recorder>,
+    started_at: u64,
+}
+
+impl Workload {
+    /// Sends so many clients to work, in the present `LocalSet`.
+    #[must_use]
+    pub fn start(
+        recorder: &Rc<Recorder>,
+        connections: &Connections,
+        seed: u64,
+        clients: u64,
+    ) -> Self {
+        let is_stopped = Rc::new(Cell::new(false));
+        let rng = Rng::new(seed);
+        let mut tasks = JoinSet::new();
+        for index in 0..clients {
+            let worker = Worker {
+                index,
+                rng: rng.fork(index + 1),
+                client: RecordingClient::new(recorder, connections, seed ^ (index * 7919 + 1)),
+                values_generated: 0,
+                last_seen: vec![None; SHARED_KEYS as usize],
+                has_cas: !matches!(connections, Connections::Pb(_)),
+            };
+            tasks.spawn_local(worker.run(Rc::clone(&is_stopped)));
+        }
+        Self {
+            is_stopped,
+            clients: tasks,
+            recorder: Rc::clone(recorder),
+            started_at: recorder.now(),
+        }
+    }
+
+    /// Lets every client finish what it asked, and tells from when to when they worked.
+    pub async fn stop(self) -> Range<u64> {
+        self.is_stopped.set(true);
+        // What is still asked may last; being told to stop is the end of the work.
+        let stopped_at = self.recorder.now();
+        self.clients.join_all().await;
+        self.started_at..stopped_at
+    }
+}
+
+/// The key to which only this client appends.
+pub(super) fn private_key(client: u64) -> Vec<u8> {
+    format!("client/{client:03}").into_bytes()
+}
+
+/// One of the keys that all clients use.
+pub(super) fn shared_key(number: u64) -> Vec<u8> {
+    format!("shared/{number:02}").into_bytes()
+}
+
+struct Worker {
+    index: u64,
+    rng: Rng,
+    client: RecordingClient,
+    /// How many values it has written: each is different.
+    values_generated: u64,
+    /// What it last saw under each shared key.
+    last_seen: Vec<Option<Vec<u8>>>,
+    /// Whether the store can compare and set; if not, it puts instead.
+    has_cas: bool,
+}
+
+impl Worker {
+    async fn run(mut self, is_stopped: Rc<Cell<bool>>) {
+        while !is_stopped.get() {
+            self.run_operation().await;
+            tokio::time::sleep(self.rng.between(Duration::ZERO, MAX_THINK_TIME)).await;
+        }
+    }
+
+    async fn run_operation(&mut self) {
+        let key_index = self.rng.below(SHARED_KEYS);
+        let key = shared_key(key_index);
+        let value = self.unique_value();
+        let action = match self.rng.below(100) {
+            0..30 => Action::Get { key },
+            30..50 => Action::Put { key, value },
+            50..65 => Action::Append { key, value },
+            65..70 => Action::Delete { key },
+            70..80 if !self.has_cas => Action::Put { key, value },
+            70..80 => {
+                Action::Cas { key, expect: self.last_seen[key_index as usize].clone(), value }
+            }
+            _ => Action::Append { key: private_key(self.index), value },
+        };
+        let (outcome, _) = self.client.execute(action.clone()).await;
+        let last_seen = &mut self.last_seen[key_index as usize];
+        match (action, outcome) {
+            (Action::Get { .. }, Outcome::Ok(OpResult::Value(value))) => *last_seen = value,
+            (Action::Put { value, .. }, Outcome::Ok(_)) => *last_seen = Some(value),
+            (Action::Delete { .. }, Outcome::Ok(_)) => *last_seen = None,
+            _ => {}
+        }
+    }
+
+    fn unique_value(&mut self) -> Vec<u8> {
+        self.values_generated += 1;
+        format!("{}.{};", self.index, self.values_generated).into_bytes()
+    }
+}

@@ -1,0 +1,299 @@
+//! The harness: runs the binary, starts clusters, and waits for conditions.
+
+use std::{
+    fs,
+    io::{Seek, Write},
+    ops::{Deref, DerefMut},
+    path::{Path, PathBuf},
+    process::{Child, ChildStdin, Command, Output, Stdio},
+    time::{Duration, Instant},
+};
+
+use protocol::NodeId;
+use rustix::process::{Pid, Resource, Rlimit, Signal};
+use serde_json::Value;
+use synod::processes::{Processes, Topology};
+use tempfile::{NamedTempFile, TempDir};
+
+/// The binary under test.
+pub(crate) const SYNOD: &str = env!("CARGO_BIN_EXE_synod");
+/// The longest wait for anything that must happen.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+/// The nodes of a store with one group.
+pub(crate) const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+/// The free space that a file system in memory needs for the tests to use it.
+const MIN_TMPFS_BYTES: u64 = 8 << 30;
+
+/// Where nodes keep their data: in memory if there is room, but on disk in a soak round.
+///
+/// Each new node syncs 64 MiB of zeros, which on a disk stalls the nodes of all other tests.
+/// What survives SIGKILL is the same in both places.
+fn scratch_dir() -> PathBuf {
+    let free = rustix::fs::statvfs("/dev/shm").map_or(0, |fs| fs.f_bavail * fs.f_frsize);
+    if free < MIN_TMPFS_BYTES || sim::is_soak() { std::env::temp_dir() } else { "/dev/shm".into() }
+}
+
+pub(crate) fn tempdir() -> TempDir {
+    TempDir::with_prefix_in("synod-test-", scratch_dir()).unwrap()
+}
+
+/// Prepares a program so that the caller's settings do not reach it and calls do not time out.
+pub(crate) fn program(name: &str) -> Command {
+    let mut command = Command::new(name);
+    for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("SYNOD_")) {
+        command.env_remove(name);
+    }
+    command.env("SYNOD_TIMEOUT", TIMEOUT.as_millis().to_string());
+    command.env("TMPDIR", scratch_dir()).env("SYNOD_HISTORY_FILE", "/dev/null");
+    command
+}
+
+/// Prepares `synod` with arguments that are written as in a shell.
+pub(crate) fn command(line: &str) -> Command {
+    let mut command = program(SYNOD);
+    command.args(shlex::split(line).unwrap());
+    command
+}
+
+/// Runs `synod` to its end.
+pub(crate) fn run(line: &str) -> Output {
+    command(line).output().unwrap()
+}
+
+pub(crate) fn exit_code(output: &Output) -> i32 {
+    output.status.code().expect("it ended by itself")
+}
+
+pub(crate) fn stdout(output: &Output) -> String {
+    String::from_utf8_lossy(&output.stdout).trim_end().to_owned()
+}
+
+pub(crate) fn stderr(output: &Output) -> String {
+    String::from_utf8_lossy(&output.stderr).trim_end().to_owned()
+}
+
+/// Asserts that a command succeeded, and returns its standard output.
+#[track_caller]
+pub(crate) fn assert_ok(output: &Output) -> String {
+    assert_eq!(exit_code(output), 0, "{}\n{}", stderr(output), stdout(output));
+    stdout(output)
+}
+
+/// Parses one JSON object per line.
+pub(crate) fn json_lines(text: &str) -> Vec<Value> {
+    text.lines().map(|line| serde_json::from_str(line).expect(line)).collect()
+}
+
+/// Asserts that a command failed with this code and one line that contains `message`.
+#[track_caller]
+pub(crate) fn assert_fails(output: &Output, expected: i32, message: &str) {
+    let errors = stderr(output);
+    assert_eq!(exit_code(output), expected, "{errors}");
+    assert!(errors.contains(message), "{errors:?} does not say {message:?}");
+    assert!(!errors.contains("panicked"), "{errors}");
+    assert!(expected == 2 || errors.lines().count() == 1, "more than one line: {errors}");
+}
+
+/// Polls a condition until it holds or [`TIMEOUT`] is over.
+fn eventually(condition: &mut dyn FnMut() -> bool) -> bool {
+    let start = Instant::now();
+    while start.elapsed() < TIMEOUT {
+        if condition() {
+            return true;
+        }
+        std::thread::sleep(Duration::from_millis(10) + start.elapsed() / 8);
+    }
+    false
+}
+
+#[track_caller]
+pub(crate) fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    assert!(eventually(&mut condition), "timed out waiting until {description}");
+}
+
+fn pid(id: u32) -> Pid {
+    Pid::from_raw(id.try_into().unwrap()).unwrap()
+}
+
+pub(crate) fn signal(id: u32, signal: Signal) {
+    rustix::process::kill_process(pid(id), signal).unwrap();
+}
+
+/// Nodes in a temporary directory, and commands that are addressed to them and run there.
+pub(crate) struct TestCluster {
+    nodes: Processes,
+    pub(crate) dir: TempDir,
+}
+
+impl TestCluster {
+    /// Plans a cluster with three nodes in each replica set, and starts none.
+    pub(crate) fn unstarted(topology: Topology, cluster: u64) -> Self {
+        let dir = tempdir();
+        let nodes = Processes::with_topology(topology, dir.path(), 3, cluster).unwrap();
+        Self { nodes: nodes.with_program(Path::new(SYNOD)), dir }
+    }
+
+    /// Starts a cluster and waits until all its nodes listen.
+    pub(crate) fn launch(topology: Topology) -> Self {
+        let mut cluster = Self::unstarted(topology, 1);
+        cluster.start_all().unwrap();
+        for node in cluster.running() {
+            wait_until("the node listens", || cluster.log(node).contains("serves on"));
+        }
+        cluster
+    }
+
+    pub(crate) fn kv() -> Self {
+        Self::launch(Topology::Kv)
+    }
+
+    pub(crate) fn command(&self, line: &str) -> Command {
+        let endpoints = self.endpoints().to_string();
+        let (store, variable, address) = match self.topology {
+            Topology::Kv => ("kv", "SYNOD_PEERS", endpoints),
+            Topology::Locks => ("kv", "SYNOD_LOCKS", endpoints),
+            Topology::Sharded(_) => ("shard", "SYNOD_MASTER", endpoints),
+            Topology::PrimaryBackup { .. } => {
+                ("pb", "SYNOD_VIEW", self.addr(NodeId(0)).to_string())
+            }
+        };
+        let mut command = command(line);
+        command.env("SYNOD_STORE", store).env(variable, address).current_dir(&self.dir);
+        command
+    }
+
+    pub(crate) fn run(&self, line: &str) -> Output {
+        self.command(line).output().unwrap()
+    }
+
+    /// Runs a command with this standard input.
+    pub(crate) fn run_with_stdin(&self, line: &str, input: impl AsRef<[u8]>) -> Output {
+        let mut file = tempfile::tempfile_in(&self.dir).unwrap();
+        file.write_all(input.as_ref()).and_then(|()| file.rewind()).unwrap();
+        self.command(line).stdin(file).output().unwrap()
+    }
+
+    #[track_caller]
+    pub(crate) fn run_ok(&self, line: &str) -> String {
+        assert_ok(&self.run(line))
+    }
+
+    /// Runs a command that must succeed, and returns the last object that it prints.
+    #[track_caller]
+    pub(crate) fn run_json(&self, line: &str) -> Value {
+        json_lines(&self.run_ok(&format!("{line} -o json"))).pop().unwrap()
+    }
+
+    /// Waits until the output of `status` contains `message`.
+    #[track_caller]
+    pub(crate) fn wait_for_status(&self, message: &str) {
+        let status = || stdout(&self.run("status"));
+        assert!(eventually(&mut || status().contains(message)), "no {message:?} in {}", status());
+    }
+
+    /// Waits until a node ends by itself, and returns its exit code.
+    #[track_caller]
+    pub(crate) fn wait_for_exit(&mut self, node: NodeId) -> Option<i32> {
+        wait_until("the node ends", || self.exit_status(node).is_some());
+        self.exit_status(node)?.code()
+    }
+
+    /// Restarts replicas in their `role` with wrong addresses for each other.
+    pub(crate) fn isolate(&mut self, role: &str, nodes: [NodeId; 3]) -> [BackgroundProcess; 3] {
+        nodes.map(|node| {
+            self.kill(node).unwrap();
+            let addr = |peer| if peer == node { self.addr(node).as_str() } else { "127.0.0.1:1" };
+            let peers = nodes.map(|peer| format!("{}={}", peer.0, addr(peer))).join(",");
+            let line = format!("{role} --id {0} --data node-{0} --peers {peers}", node.0);
+            BackgroundProcess::start(&mut self.command(&line))
+        })
+    }
+
+    /// Everything that a node has printed.
+    pub(crate) fn log(&self, node: NodeId) -> String {
+        fs::read_to_string(self.data_dir(node).with_extension("log")).unwrap()
+    }
+
+    /// Makes a node's writes fail beyond this offset in any file, as on a full disk.
+    pub(crate) fn limit_file_size(&self, node: NodeId, bytes: u64) {
+        let limit = Rlimit { current: Some(bytes), maximum: Some(bytes) };
+        rustix::process::prlimit(Some(pid(self.pid(node).unwrap())), Resource::Fsize, limit)
+            .unwrap();
+    }
+}
+
+impl Deref for TestCluster {
+    type Target = Processes;
+
+    fn deref(&self) -> &Processes {
+        &self.nodes
+    }
+}
+
+impl DerefMut for TestCluster {
+    fn deref_mut(&mut self) -> &mut Processes {
+        &mut self.nodes
+    }
+}
+
+/// A program that runs beside the test, which types its input and reads its output. Dropping
+/// it kills the program.
+pub(crate) struct BackgroundProcess {
+    pub(crate) child: Child,
+    input: ChildStdin,
+    output: NamedTempFile,
+    /// The end of the last match in the output.
+    position: usize,
+}
+
+impl BackgroundProcess {
+    pub(crate) fn start(command: &mut Command) -> Self {
+        let output = NamedTempFile::new_in(scratch_dir()).unwrap();
+        let file = || output.as_file().try_clone().unwrap();
+        let child = command.stdin(Stdio::piped()).stdout(file()).stderr(file()).spawn();
+        let mut child = child.unwrap();
+        Self { input: child.stdin.take().unwrap(), child, output, position: 0 }
+    }
+
+    /// Starts `synod` on a terminal. Returns `None` if the program `script` is not installed.
+    pub(crate) fn start_on_terminal(line: &str, variables: &[(&str, &str)]) -> Option<Self> {
+        let version = Command::new("script").arg("--version").output();
+        version.inspect_err(|_| eprintln!("skipped: `script` is not installed")).ok()?;
+        let mut script = program("script");
+        script.args(["-qefc", &format!("exec '{SYNOD}' {line}"), "/dev/null"]);
+        script.env("TERM", "xterm").env_remove("NO_COLOR").env("SHELL", "/bin/sh");
+        Some(Self::start(script.envs(variables.iter().copied())))
+    }
+
+    /// Types text. It is lost if the program has ended.
+    pub(crate) fn send_input(&mut self, text: &str) {
+        let _ = self.input.write_all(text.as_bytes());
+    }
+
+    /// Standard output and standard error so far.
+    pub(crate) fn output(&self) -> String {
+        String::from_utf8_lossy(&fs::read(&self.output).unwrap()).into_owned()
+    }
+
+    /// Waits until `message` appear after the previous match.
+    #[track_caller]
+    pub(crate) fn wait_for_output(&mut self, message: &str) {
+        let find = || self.output()[self.position..].find(message);
+        assert!(eventually(&mut || find().is_some()), "no {message:?} in {:?}", self.output());
+        self.position += find().unwrap() + message.len();
+    }
+
+    /// Waits for the program's end, and returns its exit code and output.
+    #[track_caller]
+    pub(crate) fn wait_for_exit(mut self) -> (i32, String) {
+        let has_ended = eventually(&mut || self.child.try_wait().unwrap().is_some());
+        assert!(has_ended, "the program does not end: {:?}", self.output());
+        (self.child.wait().unwrap().code().expect("it ended by itself"), self.output())
+    }
+}
+
+impl Drop for BackgroundProcess {
+    fn drop(&mut self) {
+        let _ = (self.child.kill(), self.child.wait());
+    }
+}

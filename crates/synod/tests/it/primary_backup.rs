@@ -1,0 +1,267 @@
+//! A primary/backup store: its commands, and its nodes under SIGKILL.
+
+use std::{
+    sync::atomic::{AtomicU32, Ordering},
+    time::Duration,
+};
+
+use net::Network;
+use protocol::NodeId;
+use rustix::process::Signal;
+use serde_json::json;
+use synod::processes::Topology;
+use tokio::task::spawn_blocking;
+use viewservice::{
+    Incarnation, MAX_SERVERS, Member, Reply, Request, RequestError, Role, SERVICE_NODE, Server,
+    ServerStatus, Status, View,
+    server::{LIMITS, SERVICE},
+};
+
+use crate::{
+    commands::check_limits,
+    harness::{
+        BackgroundProcess, NODES, TestCluster, assert_fails, assert_ok, command, json_lines, run,
+        signal, wait_until,
+    },
+};
+
+const NODE_1: NodeId = NodeId(1);
+const NODE_2: NodeId = NodeId(2);
+const NODE_3: NodeId = NodeId(3);
+
+/// Starts a view service and servers 1 and 2, and waits until one is the backup of the other.
+pub(crate) fn start_pb_store(durable: bool) -> TestCluster {
+    let mut store = TestCluster::unstarted(Topology::PrimaryBackup { durable }, 1);
+    store.start(SERVICE_NODE).and_then(|()| store.start(NODE_1)).unwrap();
+    store.wait_for_status("node 1 is primary");
+    store.start(NODE_2).unwrap();
+    store.wait_for_status("healthy");
+    store
+}
+
+fn view_number(store: &TestCluster) -> u64 {
+    store.run_json("status")["view"]["number"].as_u64().unwrap()
+}
+
+/// Runs a scenario on new pairs in view 2, with server 1 as primary, until it returns `Some`.
+///
+/// On a busy machine a server can miss its pings, and is then rightly replaced. So a scenario
+/// returns `None` if it sees a view change that it did not cause. Its assertions hold in every run.
+fn retry_on_spurious_view_change(attempts: u32, scenario: fn(TestCluster) -> Option<()>) {
+    let attempt =
+        |store| wait_for_view(&store, 2, NODE_1, "healthy").and_then(|()| scenario(store));
+    assert!(
+        (0..attempts).any(|_| attempt(start_pb_store(false)).is_some()),
+        "every run had an extra view"
+    );
+}
+
+/// Waits until the status of this view contains `message`. Returns `None` if another view forms.
+fn wait_for_view(store: &TestCluster, number: u64, primary: NodeId, message: &str) -> Option<()> {
+    let mut is_expected = false;
+    wait_until(message, || {
+        let status = store.run_json("status");
+        let (view, summary) = (&status["view"], status["summary"].as_str().unwrap());
+        is_expected = view["number"] == number && view["primary"]["member"]["node"] == primary.0;
+        if is_expected {
+            summary.contains(message)
+        } else {
+            view["number"].as_u64() >= Some(number)
+        }
+    });
+    is_expected.then_some(())
+}
+
+#[test]
+fn pb_store_supports_only_basic_commands() {
+    let store = start_pb_store(false);
+    assert_eq!(store.run_ok("put a 1"), "");
+    assert_eq!(store.run_ok("append a 2 -o table"), "ok");
+    assert_eq!(store.run_json("get a"), json!({"key": "a", "value": "12"}));
+    assert_eq!(store.run_ok("delete a -o table"), "ok, deleted");
+    assert_eq!(store.run_ok("status").lines().count(), 4);
+    wait_until("the servers report their duties", || {
+        let status = json_lines(&store.run_ok("status -o json"));
+        ["Paired", "Backup"]
+            .iter()
+            .all(|role| status.iter().any(|node| node["server"]["duty"] == *role))
+    });
+    check_limits(&store, pbservice::MAX_VALUE);
+    for line in ["cas k v --absent", "mget k", "mset k v", "scan-all", "load f", "snapshot save f"]
+    {
+        assert_fails(&store.run(line), 2, "a primary/backup store has no");
+    }
+}
+
+#[test]
+fn in_memory_data_survives_one_crash_but_not_two() {
+    retry_on_spurious_view_change(5, |mut store| {
+        for (killed, survivor, next) in [(NODE_1, NODE_2, 3), (NODE_2, NODE_1, 5)] {
+            store.run_ok("append k a");
+            store.kill(killed).unwrap();
+            let client = BackgroundProcess::start(&mut store.command("append k b"));
+            wait_for_view(&store, next, survivor, "must not fail: it has no backup")?;
+            assert_eq!(client.wait_for_exit(), (0, String::new()));
+            store.start(killed).unwrap();
+            wait_for_view(&store, next + 1, survivor, "healthy")?;
+        }
+        assert_eq!(store.run_ok("get k"), "abab");
+        store.kill(NODE_1).and_then(|()| store.kill(NODE_2)).unwrap();
+        NODES.iter().for_each(|node| store.start(*node).unwrap());
+        store.wait_for_status("came back empty");
+        assert_fails(&store.run("get k --timeout 1000"), 6, "it did not happen");
+        store.wait_for_status("stuck: view ");
+        assert_eq!(store.run_json("status")["healthy"], false);
+        Some(())
+    });
+}
+
+#[test]
+fn durable_store_survives_crash_of_all_nodes() {
+    let mut store = start_pb_store(true);
+    let rounds = if sim::is_soak() { 3 } else { 1 };
+    for round in 0..rounds {
+        store.run_ok(&format!("append k {round}"));
+        store.kill(NODE_1).and_then(|()| store.kill(NODE_2)).unwrap();
+        store.wait_for_status("stuck: view ");
+        let before = view_number(&store);
+        if round == rounds / 2 {
+            store.kill(SERVICE_NODE).and_then(|()| store.start(SERVICE_NODE)).unwrap();
+        }
+        // An empty server is there first and must not become primary.
+        store.start(NODE_3).unwrap();
+        wait_until("server 3 has registered", || {
+            store
+                .log(NODE_3)
+                .split("serves on")
+                .nth(round + 1)
+                .is_some_and(|log| log.contains("Idle"))
+        });
+        store.wait_for_status("stuck: view ");
+        assert_fails(&store.run("get k --timeout 1000"), 6, "it did not happen");
+        assert_eq!(view_number(&store), before);
+        // It must still be empty in the next round.
+        if round + 1 < rounds {
+            store.kill(NODE_3).unwrap();
+        }
+        store.start(NODE_1).and_then(|()| store.start(NODE_2)).unwrap();
+        assert_eq!(store.run_ok("get k"), "012"[..=round]);
+        store.wait_for_status("healthy");
+    }
+}
+
+#[test]
+fn view_survives_view_service_restart() {
+    retry_on_spurious_view_change(5, |mut store| {
+        let mut client = BackgroundProcess::start(&mut store.command("shell --timeout 10000"));
+        // After an extra view change, the client needs the view service and gives up.
+        let mut write = |value: u32| {
+            client.send_input(&format!("put k v{value}\nget k\n"));
+            let is_done = || client.output().ends_with(&format!("v{value}\n"));
+            wait_until("the client has a result", || {
+                is_done() || client.output().contains("synod:")
+            });
+            is_done().then_some(())
+        };
+        write(0)?;
+        for downtime in [200, 1500] {
+            store.kill(SERVICE_NODE).unwrap();
+            assert_fails(
+                &store.run(&format!("status --timeout {downtime}")),
+                6,
+                "cannot reach the view",
+            );
+            write(downtime)?;
+            store.start(SERVICE_NODE).unwrap();
+            wait_until("both servers have pinged", || {
+                let status = store.run_json("status");
+                (0..2).all(|server| !status["servers"][server]["pinged"].is_null())
+            });
+            wait_for_view(&store, 2, NODE_1, "healthy")?;
+        }
+        Some(())
+    });
+}
+
+#[test]
+fn duplicate_server_waits_until_original_hangs() {
+    // A ping that is 50 ms late already frees the id.
+    retry_on_spurious_view_change(20, |mut store| {
+        let first = store.pid(NODE_2).unwrap();
+        let second = BackgroundProcess::start(&mut store.command("pb --id 2"));
+        let has_printed = |message| second.output().contains(message);
+        wait_until("it has tried to register", || {
+            has_printed("this id is alive") || has_printed("server 2 is")
+        });
+        (!has_printed("server 2 is") && view_number(&store) == 2).then_some(())?;
+        signal(first, Signal::STOP);
+        wait_for_view(&store, 3, NODE_1, "healthy")?;
+        wait_until("it has replaced the first", || {
+            has_printed("is Backup") || has_printed("is Paired")
+        });
+        signal(first, Signal::CONT);
+        assert_eq!(store.wait_for_exit(NODE_2), Some(6));
+        assert!(store.log(NODE_2).contains("a newer server with --id 2"));
+        store.run_ok("put k v");
+        signal(second.child.id(), Signal::TERM);
+        assert_eq!(second.wait_for_exit().0, 0);
+        Some(())
+    });
+}
+
+/// Starts a view service that lists servers 1 to `count` and registers no other. It fails the first
+/// three requests for its status.
+async fn fake_view_service(count: usize) -> net::RunningNode {
+    let (view_age, last_incarnation) = (Duration::ZERO, Incarnation(1));
+    let servers = (1..).map(NodeId).take(count).map(|node| {
+        let server =
+            Server { member: Member { node, incarnation: last_incarnation }, addr: "h:1".into() };
+        ServerStatus { server, since_last_ping: view_age, reported_view: None, role: Role::Idle }
+    });
+    let (view, servers, status_requests) = (View::default(), servers.collect(), AtomicU32::new(0));
+    let status = Status {
+        view,
+        is_adopted: true,
+        is_acknowledged: true,
+        view_age,
+        last_incarnation,
+        servers,
+        outage: None,
+    };
+    let mount = net::RpcService::from_fn(LIMITS, move |_, request: Request| {
+        let is_ready = matches!(request, Request::Status)
+            && status_requests.fetch_add(1, Ordering::Relaxed) >= 3;
+        let refusal = Reply::Join(Err(RequestError::NodeIdInUse));
+        std::future::ready(Ok(if is_ready { Reply::Status(status.clone()) } else { refusal }))
+    });
+    let listener = net::TcpNetwork.listen(&"127.0.0.1:0".into()).await.unwrap();
+    net::Server::new(1, SERVICE_NODE).mount(SERVICE, mount).start(listener)
+}
+
+#[tokio::test]
+async fn unregistered_server_reports_reason() {
+    let check = async |count, reason: &'static str| {
+        let service = fake_view_service(count).await;
+        let line = format!("pb --id {} --view {}", MAX_SERVERS + 1, service.addr);
+        let mut server = BackgroundProcess::start(&mut command(&line));
+        let reasons = ["waits: cannot reach the view service", reason];
+        spawn_blocking(move || reasons.iter().for_each(|text| server.wait_for_output(text)))
+            .await
+            .unwrap();
+    };
+    tokio::join!(
+        check(MAX_SERVERS - 1, "waits: the view service has not replied yet"),
+        check(MAX_SERVERS, "waits: 64 servers are known, and no more may be; stop an idle one"),
+        check(MAX_SERVERS + 1, "waits: another server with this id is alive at h:1"),
+    );
+}
+
+#[tokio::test]
+async fn status_retries_view_service_until_timeout() {
+    let service = fake_view_service(0).await;
+    let line = format!("status --store pb --view {}", service.addr);
+    // While this thread is blocked, the service hangs.
+    assert_fails(&run(&format!("{line} --timeout 100")), 6, "cannot reach the view service");
+    let output = spawn_blocking(move || run(&line)).await.unwrap();
+    assert!(assert_ok(&output).starts_with("not serving: no server has registered yet"));
+}

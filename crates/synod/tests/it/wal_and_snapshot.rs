@@ -1,0 +1,134 @@
+//! `synod wal` and `synod snapshot`.
+
+use std::{fs, os::unix::fs::FileExt};
+
+use protocol::NodeId;
+use synod::processes::Topology;
+
+use crate::harness::{NODES, TestCluster, assert_fails, json_lines, stdout, wait_until};
+
+#[test]
+fn dump_decodes_log_of_every_service() {
+    let check = |cluster: TestCluster, command: &str| {
+        cluster.run_ok(command);
+        let dump = |node| cluster.run_ok(&format!("wal dump {:?} -o json", cluster.data_dir(node)));
+        let dumps: String = cluster.running().into_iter().map(dump).collect();
+        assert!(
+            dumps.matches("colour").count() >= 2 && !dumps.contains("not understood"),
+            "{dumps}"
+        );
+    };
+    check(TestCluster::kv(), "put colour green");
+    check(crate::primary_backup::start_pb_store(true), "put colour green");
+    check(TestCluster::launch(Topology::Locks), "lock with colour -- true");
+    check(crate::sharded::start_two_groups(), "put colour green");
+}
+
+#[test]
+fn tools_reject_missing_or_unrelated_files() {
+    let host = TestCluster::unstarted(Topology::Kv, 1);
+    fs::write(host.dir.path().join("letter"), "text").unwrap();
+    for command in ["wal dump", "wal verify", "snapshot save s --from"] {
+        assert_fails(&host.run(&format!("{command} .")), 6, "holds no node");
+        assert_fails(&host.run(&format!("{command} absent")), 6, "holds no node");
+    }
+    assert_fails(&host.run("snapshot info letter"), 6, "is no saved snapshot");
+    assert_fails(&host.run("snapshot info absent"), 6, "No such file");
+    assert_fails(&crate::harness::run("snapshot save s"), 2, "--peers");
+}
+
+#[test]
+fn verify_distinguishes_corruption_from_torn_tail() {
+    let mut store = TestCluster::kv();
+    let data = store.data_dir(NODES[0]);
+    let (verify, dump) = (format!("wal verify {data:?}"), format!("wal dump {data:?} -o json"));
+    wait_until("the log has several synced batches", || {
+        store.run_ok("put k v");
+        store.run_json(&verify)["durable"].as_u64() > Some(5)
+    });
+    NODES.iter().for_each(|node| store.kill(*node).unwrap());
+    let records = json_lines(&store.run_ok(&dump));
+    let (name, last) = (records[1]["file"].as_str().unwrap(), records.last().unwrap());
+    let intact = fs::read(data.join(name)).unwrap();
+    let file = fs::File::options().write(true).open(data.join(name)).unwrap();
+    file.write_all_at(b"damage", records[1]["offset"].as_u64().unwrap()).unwrap();
+    assert_fails(&store.run(&verify), 1, "is corrupt");
+    assert_fails(&store.run(&dump), 1, name);
+    let output = store.run(&format!("{verify} -o json"));
+    assert_fails(&output, 1, "is corrupt");
+    assert_eq!(json_lines(&stdout(&output))[0]["verdict"], "corrupt");
+
+    file.write_all_at(&intact, 0).unwrap();
+    file.write_all_at(b"torn", last["offset"].as_u64().unwrap()).unwrap();
+    assert!(store.run_ok(&verify).contains("torn tail"));
+    store.start(NODES[0]).and_then(|()| store.start(NODES[1])).unwrap();
+    assert_eq!(store.run_ok("get k"), "v");
+}
+
+#[test]
+fn saved_store_is_restored_as_new_cluster() {
+    let old = TestCluster::kv();
+    // The snapshot needs two pieces.
+    let part = "x".repeat(100_000);
+    (0..7).for_each(|_| drop(old.run_ok(&format!("append large {part}"))));
+    old.run_ok("put k v");
+    assert_eq!(old.run_json("snapshot save saved")["keys"], 2);
+    assert_fails(&old.run("snapshot save saved"), 4, "--force");
+    old.run_ok("put later 1");
+    old.run_ok("snapshot save other --node 2");
+    assert!(old.run_ok("snapshot info other").contains("3 keys"));
+    let from = old.data_dir(NodeId(2));
+    assert_eq!(
+        old.run_json(&format!("wal verify {from:?}"))["streams"][0]["snapshots"][0]["state"],
+        "sound"
+    );
+    wait_until("--from applies the log behind the snapshot", || {
+        old.run_ok("put last 1");
+        old.run_json(&format!("snapshot save other --force --from {from:?}"))["keys"] == 4
+    });
+
+    let intact = fs::read(old.dir.path().join("saved")).unwrap();
+    let mut flipped = intact.clone();
+    flipped[500_000] ^= 4;
+    for (bytes, message) in [(&intact[..1000], "its end is missing"), (&flipped, "do not match")] {
+        fs::write(old.dir.path().join("damaged"), bytes).unwrap();
+        assert_fails(&old.run("snapshot restore damaged --id 1 --data never"), 7, message);
+        assert!(!old.dir.path().join("never").exists());
+    }
+
+    let derive = |file: &str, id: u16| -> i64 {
+        let restored =
+            old.run_json(&format!("snapshot restore {file} --id {id} --data derived/{id}"));
+        restored["cluster"].as_str().unwrap().parse().expect("it fits into a settings file")
+    };
+    let derived = derive("saved", 1);
+    assert!(derived == derive("saved", 2) && derived != derive("other", 3));
+
+    let mut new = TestCluster::unstarted(Topology::Kv, 77);
+    for node in NODES {
+        let flags = format!("--id {} --data {:?}", node.0, new.data_dir(node));
+        let restore = |cluster| format!("snapshot restore saved {flags} --cluster {cluster}");
+        assert_fails(&old.run(&restore(1)), 4, "must never meet");
+        old.run_ok(&restore(77));
+        assert_fails(&old.run(&restore(77)), 4, "is not empty");
+        assert_fails(&old.run(&format!("kv {flags}")), 6, "belongs");
+    }
+    new.start_all().unwrap();
+    assert_eq!(new.run_ok("get large --cluster 77"), part.repeat(7));
+    assert_fails(&new.run("get later --cluster 77"), 3, "no key");
+    new.run_ok("append k w --cluster 77");
+    assert_eq!([old.run_ok("get k"), new.run_ok("get k --cluster 77")], ["v", "vw"]);
+    wait_until("a client of the old cluster is refused", || {
+        crate::harness::stderr(&new.run("get k --timeout 300")).contains("cluster 77")
+    });
+
+    // The snapshot is saved even if the log is unreadable.
+    new.kill(NODES[0]).unwrap();
+    let from = new.data_dir(NODES[0]);
+    for file in fs::read_dir(&from).unwrap().flatten() {
+        if file.file_name().to_string_lossy().starts_with("wal-") {
+            fs::write(file.path(), "").unwrap();
+        }
+    }
+    assert_eq!(new.run_json(&format!("snapshot save rescued --from {from:?}"))["keys"], 2);
+}

@@ -1,0 +1,73 @@
+//! Money goes from one group to another in one process: a transfer, and an audit.
+//!
+//! ```text
+//! cargo run -p txn2pc --example quickstart
+//! ```
+
+use std::{collections::BTreeMap, sync::Arc, time::Instant};
+
+use net::{Addr, MemoryNetwork, Network};
+use paxosrsm::{
+    Config,
+    consensus::{MultiPaxos, NetworkConfig},
+    storage::Storage,
+};
+use protocol::{Gid, NodeId};
+use shardkv::{Connections, server::NodeOptions};
+use shardmaster::{Change, Members, Scheme, ShardMaster};
+use txn2pc::{Client, MiniTransaction, Op, Txn, TxnRecovery};
+
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
+    let address = |node: u16| BTreeMap::from([(NodeId(node), Addr::from(format!("node {node}")))]);
+    let network_config = |node: u16| NetworkConfig::new(&network, 1, NodeId(node), address(node));
+    let single_node = |node: u16| MultiPaxos::new(NodeId(node), vec![NodeId(node)]);
+    let initial = ShardMaster::new(Scheme::HashTag, 8);
+    let (config, storage) = (Config::new(NodeId(1)), Storage::in_memory(1));
+    let _master =
+        shardmaster::server::open(single_node(1), config, storage, network_config(1), initial)
+            .await?;
+    let connections = Connections::new(Arc::clone(&network), 1, address(1), 1);
+    let (mut nodes, mut groups) = (Vec::new(), BTreeMap::new());
+    for gid in [1_u16, 2] {
+        let storage = Storage { group: Gid(u32::from(gid)), ..Storage::in_memory(u64::from(gid)) };
+        let (network_config, master) = (network_config(10 * gid), connections.master().clone());
+        let resolver = Arc::new(TxnRecovery);
+        let options = NodeOptions { network_config, master, snapshot_bytes: 1 << 20, resolver };
+        nodes.push(shardkv::server::open(options, vec![(single_node(10 * gid), storage)]).await?);
+        let members = Members::from([(NodeId(10 * gid), format!("node {}", 10 * gid))]);
+        groups.insert(Gid(u32::from(gid)), members);
+    }
+    let mut admin = shardmaster::Client::new(connections.master().clone(), 1);
+    admin.change(Change::Join(groups)).await?;
+
+    let bank = Client::new(connections, 1);
+    let accounts = ["ada", "bob", "eve", "joe"];
+    let open = |txn: Txn| async move {
+        accounts.into_iter().for_each(|account| txn.put(account, "100"));
+        Ok(())
+    };
+    bank.run(open).await?;
+    let started = Instant::now();
+    bank.run(|txn| async move {
+        txn.add("ada", -30, (0, i64::MAX));
+        txn.add("bob", 30, (0, i64::MAX));
+        Ok(())
+    })
+    .await?;
+    println!("30 from ada to bob, committed in {:?}", started.elapsed());
+    let overdraft = Op::Add { delta: -90, min: 0, max: i64::MAX };
+    let result = bank.txn(MiniTransaction::single("ada".into(), overdraft)).await;
+    println!(
+        "90 more from ada: {}",
+        result.err().map_or("done".into(), |reason| reason.to_string())
+    );
+    for (account, read) in
+        accounts.iter().zip(bank.get_many(accounts.map(Into::into).into()).await?)
+    {
+        println!("{account} has {:?}", read.value);
+    }
+    bank.drain().await;
+    Ok(())
+}

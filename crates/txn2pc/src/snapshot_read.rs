@@ -1,0 +1,194 @@
+//! Reading keys of several groups as of one moment, without a lock and without the disk. Pure.
+//!
+//! ```text
+//!   read all ──▶ are they still the same? ──▶ yes: so they were at one moment between the two
+//!                   ▲               └───▶ no, they are so now ─┐
+//!                   └──────────────────────────────────────────┘ at most so often; then a transaction
+//!                                                                that reads
+//! ```
+//!
+//! A transaction that was committed before that moment had let go of its keys before the second round,
+//! or that round would have met it; and it had not written them between the rounds, or they would not be
+//! the same. So it was seen by the first round. One that was committed later wrote later.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use protocol::mutants;
+use shardkv::{
+    Query, QueryResult, ReadResult, ShardId, ShardMap,
+    clerk::{ShardReply, ShardRequest},
+};
+
+use crate::{
+    OutgoingRequest, RequestId, RequestResult,
+    message::{GroupByOwner, PendingRequests, RequestDriver},
+};
+
+/// So often keys may change between the rounds before it gives up.
+const MAX_ROUNDS: u32 = 2;
+
+/// How it ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SnapshotReadResult {
+    /// All keys as of one moment.
+    Values(Vec<ReadResult>),
+    /// Somebody writes them all the time: read them in a transaction.
+    Contended,
+    /// They are too much for one answer.
+    TooLarge,
+    /// Nobody answered in time.
+    Timeout,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub struct SnapshotRead {
+    keys: Vec<Bytes>,
+    key_shards: Vec<ShardId>,
+    values: BTreeMap<usize, ReadResult>,
+    round: u32,
+    /// Whether a key has changed in this round.
+    has_changed: bool,
+    /// The round of each request, and the indexes of its keys.
+    pending: PendingRequests<(u32, Vec<usize>)>,
+    result: Option<SnapshotReadResult>,
+    /// What it began with must be confirmed; new values are of no use.
+    is_validation_only: bool,
+    /// No group has all that the map gives it: each shard is asked for by itself.
+    is_per_shard: bool,
+}
+
+impl SnapshotRead {
+    /// A look at these keys.
+    #[must_use]
+    pub fn new(keys: Vec<Bytes>, map: &ShardMap) -> Self {
+        let key_shards = keys.iter().map(|key| map.shard_of(key)).collect();
+        Self { keys, key_shards, ..Self::default() }
+    }
+
+    /// A look at keys that were read one after the other: whether all of that was so at one moment.
+    #[must_use]
+    pub fn validate(reads: BTreeMap<Bytes, ReadResult>, map: &ShardMap) -> Self {
+        let (keys, reads): (Vec<_>, Vec<_>) = reads.into_iter().unzip();
+        let values = reads.into_iter().enumerate().collect();
+        Self { values, is_validation_only: true, ..Self::new(keys, map) }
+    }
+
+    /// How it ended, if it has.
+    #[must_use]
+    pub fn result(&self) -> Option<&SnapshotReadResult> {
+        self.result.as_ref()
+    }
+
+    fn finish(&mut self, result: SnapshotReadResult) -> Vec<OutgoingRequest> {
+        self.result = Some(result);
+        Vec::new()
+    }
+
+    /// Whether every key was read, so that the requests only validate.
+    fn is_validating(&self) -> bool {
+        self.values.len() == self.keys.len()
+    }
+
+    /// Asks each group for its keys, or whether they are unchanged.
+    fn send_queries(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+        if self.round > if self.is_validation_only { 1 } else { MAX_ROUNDS } {
+            return self.finish(SnapshotReadResult::Contended);
+        }
+        self.has_changed = false;
+        let mut shards = self.key_shards.clone();
+        shards.sort();
+        shards.dedup();
+        let parts = if self.is_per_shard {
+            shards.iter().map(|shard| vec![*shard]).collect()
+        } else {
+            by_owner(&shards)
+        };
+        let send = |part: Vec<ShardId>| {
+            let is_in_part = |index: &usize| part.binary_search(&self.key_shards[*index]).is_ok();
+            let indexes: Vec<usize> = (0..self.keys.len()).filter(is_in_part).collect();
+            let key = |index: &usize| self.keys[*index].clone();
+            let expected = |index| {
+                (key(index), self.values[index].value.is_some(), self.values[index].version)
+            };
+            let query = if self.is_validating() {
+                Query::Validate(indexes.iter().map(expected).collect())
+            } else {
+                Query::Read(indexes.iter().map(key).collect())
+            };
+            self.pending.issue(
+                (self.round, indexes),
+                Duration::ZERO,
+                ShardRequest::Query(part, query),
+            )
+        };
+        parts.into_iter().map(send).collect()
+    }
+
+    fn read_again(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+        self.values.clear();
+        self.start(by_owner)
+    }
+}
+
+impl RequestDriver for SnapshotRead {
+    /// Begins the next round.
+    fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+        self.round += 1;
+        self.send_queries(by_owner)
+    }
+
+    fn on_result(
+        &mut self,
+        request_id: RequestId,
+        result: RequestResult,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        let current = self
+            .pending
+            .take(request_id)
+            .filter(|purpose| purpose.0 == self.round && !self.is_finished());
+        let Some((round, indexes)) = current else { return Vec::new() };
+        let (validating, one_group) = (self.is_validating(), indexes.len() == self.keys.len());
+        match result {
+            RequestResult::Reply(ShardReply::QueryResult(QueryResult::Unchanged)) if validating => {
+            }
+            RequestResult::Reply(ShardReply::QueryResult(QueryResult::Read(reads)))
+                if reads.len() == indexes.len() =>
+            {
+                self.values.extend(indexes.into_iter().zip(reads));
+                self.has_changed |= validating;
+            }
+            // What has changed is too large to be shown with the rest.
+            RequestResult::Reply(ShardReply::QueryResult(QueryResult::TooLarge)) if validating => {
+                return self.read_again(by_owner);
+            }
+            RequestResult::Reply(ShardReply::QueryResult(QueryResult::TooLarge)) => {
+                return self.finish(SnapshotReadResult::TooLarge);
+            }
+            RequestResult::Reply(ShardReply::QueryResult(QueryResult::Blocked(_))) => {
+                return self.finish(SnapshotReadResult::Contended);
+            }
+            RequestResult::MultipleGroups => {
+                self.is_per_shard = true;
+                return self.read_again(by_owner);
+            }
+            _ => return self.finish(SnapshotReadResult::Timeout),
+        }
+        if self.pending.any(|purpose| purpose.0 == round) {
+            Vec::new()
+        } else if self.has_changed {
+            self.start(by_owner)
+        } else if validating || one_group || mutants::is_enabled("snapshot-read-skips-validation") {
+            let values = std::mem::take(&mut self.values);
+            self.finish(SnapshotReadResult::Values(values.into_values().collect()))
+        } else {
+            self.send_queries(by_owner)
+        }
+    }
+
+    fn is_finished(&self) -> bool {
+        self.result.is_some()
+    }
+}

@@ -1,0 +1,423 @@
+//! Transactions over real bytes and real files, while groups come, and after their clients have gone.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use net::MemoryNetwork;
+use protocol::NodeId;
+use shardkv::{
+    Command, Query, QueryResult, ShardId, StartTimestamp,
+    clerk::{ShardReply, ShardRequest},
+    txn_scheduler::QUEUE_TIMEOUT,
+    votes::TxnStatus,
+};
+use tokio::{sync::Barrier, time::Instant};
+use txn2pc::{
+    AbortReason, AckAt, Client, Compare, Error, GlobalTxnStatus, MiniTransaction, Op, OpResult,
+    TxnHandle, TxnRecovery,
+};
+
+use crate::test_cluster::{TestCluster, b};
+
+pub async fn start_cluster() -> TestCluster {
+    let cluster = TestCluster::with_resolver(
+        Arc::new(MemoryNetwork::new()),
+        &[&[1, 2], &[3]],
+        Arc::new(TxnRecovery),
+    )
+    .await;
+    cluster.join(1).await;
+    cluster.join(2).await;
+    cluster
+}
+
+fn account(number: u64) -> Bytes {
+    b(&format!("account/{number}"))
+}
+
+fn transfer(from: u64, to: u64, amount: i64) -> MiniTransaction {
+    let add = |delta| Op::Add { delta, min: 0, max: i64::MAX };
+    MiniTransaction {
+        compares: Vec::new(),
+        ops: vec![(account(from), add(-amount)), (account(to), add(amount))],
+    }
+}
+
+fn number(value: Option<Bytes>) -> i64 {
+    value.map_or(0, |value| String::from_utf8_lossy(&value).parse().expect("a number"))
+}
+
+async fn total(client: &Client) -> i64 {
+    let read = client.get_many((0..10).map(account).collect()).await.expect("all accounts");
+    read.into_iter().map(|read| number(read.value)).sum()
+}
+
+#[tokio::test]
+async fn transfers_conserve_total_while_group_joins() {
+    let cluster = start_cluster().await;
+    let bank = Client::new(cluster.connections(1), 1);
+    let open = (0..10).map(|number| (account(number), Op::Put(b("100"))));
+    bank.txn(MiniTransaction { compares: Vec::new(), ops: open.collect() })
+        .await
+        .expect("ten accounts");
+    let mut workers = tokio::task::JoinSet::new();
+    for worker in 0..6_u64 {
+        let mut client = Client::new(cluster.connections(10 + worker), 10 + worker);
+        client.ack_at = [AckAt::Votes, AckAt::DecisionLogged][worker as usize % 2];
+        workers.spawn(async move {
+            for round in 0..40 {
+                let (from, to) = ((worker + round) % 10, (worker * 3 + round * 7) % 10);
+                match client.txn(transfer(from, to, 7)).await {
+                    Ok(_) | Err(Error::Aborted(AbortReason::OutOfBounds(_))) => {}
+                    other => panic!("a transfer ended so: {other:?}"),
+                }
+            }
+            client.drain().await;
+        });
+    }
+    for _ in 0..10 {
+        assert_eq!(total(&bank).await, 1000);
+    }
+    cluster.join(3).await;
+    while let Some(worker) = workers.join_next().await {
+        worker.expect("no panic");
+        assert_eq!(total(&bank).await, 1000);
+    }
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn concurrent_increments_lose_no_update() {
+    let cluster = start_cluster().await;
+    let mut workers = tokio::task::JoinSet::new();
+    for worker in 0..6_u64 {
+        let client = Client::new(cluster.connections(worker), worker);
+        workers.spawn(async move {
+            for _ in 0..10 {
+                let counted = client.run(|txn| async move {
+                    let read = number(txn.get("counter").await?);
+                    let mirror = number(txn.get("mirror").await?);
+                    assert_eq!(number(txn.get("counter").await?), read);
+                    txn.put("counter", (read + 1).to_string());
+                    txn.put("mirror", (mirror - 1).to_string());
+                    assert_eq!(number(txn.get("counter").await?), read + 1);
+                    Ok(read)
+                });
+                counted.await.expect("its turn comes");
+            }
+            client.drain().await;
+        });
+    }
+    workers.join_all().await;
+    let client = Client::new(cluster.connections(99), 99);
+    let read = client.get_many(vec![b("counter"), b("mirror")]).await.expect("both");
+    let read: Vec<i64> = read.into_iter().map(|read| number(read.value)).collect();
+    assert_eq!(read, [60, -60]);
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn canceled_calls_conserve_total_and_release_session() {
+    let cluster = start_cluster().await;
+    let bank = Client::new(cluster.connections(1), 1);
+    let open = (0..10).map(|number| (account(number), Op::Put(b("100"))));
+    bank.txn(MiniTransaction { compares: Vec::new(), ops: open.collect() })
+        .await
+        .expect("ten accounts");
+    for round in 0..300_u64 {
+        let timeout = Duration::from_micros(round * 37 % 3000);
+        let transfer = transfer(round % 10, round * 7 % 10, 1);
+        let _ = tokio::time::timeout(timeout, bank.txn(transfer)).await;
+    }
+    bank.drain().await;
+    assert_eq!(total(&bank).await, 1000);
+    // A shard remembers 1,024 answers for one client; what nobody waits for is none of them.
+    for round in 0..1100_u32 {
+        let put = bank.store().put(account(0), Bytes::from(round.to_string()));
+        put.await.expect("there is room for one more");
+    }
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn timing_crashed_client_leaves_nothing_locked() {
+    let cluster = start_cluster().await;
+    let client = Client::new(cluster.connections(1), 1);
+    client.txn(transfer(0, 0, 0)).await.expect("it has a map and a name");
+    let store = client.store();
+    let map = store.latest_map().await.expect("a map");
+    let shard = |number| map.shard_of(&account(number));
+    let other = (1..10).find(|number| map.owner(shard(*number)) != map.owner(shard(0)));
+    let other = other.expect("not all accounts are in one group");
+    let mut participants: Vec<ShardId> = vec![shard(0), shard(other)];
+    participants.sort();
+    for prepared in [1, 2] {
+        let id = store.open_txn().await.expect("a number");
+        for number in [0, other].into_iter().take(prepared) {
+            let body = MiniTransaction::single(account(number), Op::Put(b("7")));
+            let (first_incomplete, participants) = (id.seq, participants.clone());
+            let prepare = Command::Prepare {
+                id,
+                first_incomplete,
+                body,
+                participants,
+                start_ts: StartTimestamp(1),
+            };
+            store
+                .request(ShardRequest::Command(vec![shard(number)], prepare))
+                .await
+                .expect("a vote");
+        }
+        // Now its client is gone. Whoever comes next finds it in the way.
+        let started = Instant::now();
+        let read = client.store().get(account(0)).await.expect("it is free again");
+        let took = started.elapsed();
+        println!("{prepared} of 2 prepared: free again after {took:?}");
+        assert!(took < Duration::from_secs(3), "{took:?}");
+        let expected = if prepared == 2 { "7" } else { "0" };
+        assert_eq!(read.map(|(value, _)| value), Some(b(expected)));
+        let handle = TxnHandle { id, participants: Vec::new() };
+        let status =
+            if prepared == 2 { GlobalTxnStatus::Committed } else { GlobalTxnStatus::Aborted };
+        assert_eq!(client.status(&handle).await, Ok(Some(status)));
+        assert_eq!(client.resolve(&handle).await, Ok(Some(status)));
+    }
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn failed_transaction_leaves_no_writes_or_locks() {
+    let cluster = start_cluster().await;
+    let client = Client::new(cluster.connections(1), 1);
+    let put = |key: &str, value: &str| (b(key), Op::Put(b(value)));
+    client
+        .txn(MiniTransaction { compares: Vec::new(), ops: vec![put("a", "x"), put("b", "y")] })
+        .await
+        .expect("ok");
+    let compare = |key: &str, compare| MiniTransaction {
+        compares: vec![(b(key), compare)],
+        ops: vec![put("a", "no"), put("b", "no")],
+    };
+    let failed = client.txn(compare("c", Compare::Exists)).await;
+    assert_eq!(failed, Err(Error::Aborted(AbortReason::CompareFailed(b("c"), None))));
+    let add = Op::Add { delta: 1, min: 0, max: 9 };
+    let ops = vec![(b("a"), add), put("b", "no"), put("c", "no")];
+    let failed = client.txn(MiniTransaction { compares: Vec::new(), ops }).await;
+    assert_eq!(failed, Err(Error::Aborted(AbortReason::NotANumber(b("a")))));
+    assert_eq!(client.txn(MiniTransaction::default()).await, Err(Error::TooLarge));
+    let many = (0..1025).map(|number| (b(&format!("k{number}")), Op::Get));
+    assert_eq!(
+        client.txn(MiniTransaction { compares: Vec::new(), ops: many.collect() }).await,
+        Err(Error::TooLarge)
+    );
+    let long = Bytes::from(vec![b'x'; 1025]);
+    let ops = vec![(long, Op::Get), put("a", "no")];
+    assert_eq!(
+        client.txn(MiniTransaction { compares: Vec::new(), ops }).await,
+        Err(Error::TooLarge)
+    );
+    let ops = ["a", "b"].map(|key| (b(key), Op::Get)).into();
+    let read =
+        client.txn(MiniTransaction { compares: Vec::new(), ops }).await.expect("nothing is locked");
+    let read = read.into_iter().map(|result| match result {
+        OpResult::Read(read) => read.value,
+        other => panic!("{other:?}"),
+    });
+    assert_eq!(read.collect::<Vec<_>>(), [Some(b("x")), Some(b("y"))]);
+    let unknown =
+        TxnHandle { id: "99.1".parse::<TxnHandle>().expect("a name").id, participants: vec![] };
+    assert_eq!(client.resolve(&unknown).await, Ok(None));
+    cluster.shutdown().await;
+}
+
+/// One who took a key and then wants too much at once, and one who finds that there is nothing to do.
+#[tokio::test]
+async fn timing_oversized_or_canceled_transaction_releases_locks() {
+    let cluster = start_cluster().await;
+    let (client1, client2) =
+        (Client::new(cluster.connections(1), 1), Client::new(cluster.connections(2), 2));
+    let large = Bytes::from(vec![7; 900_000]);
+    for _ in 0..3 {
+        let txn = client1.begin();
+        txn.get_for_update("first").await.expect("it can be read");
+        ["first", "second", "third"].into_iter().for_each(|key| txn.put(key, large.clone()));
+        assert_eq!(txn.commit().await, Err(Error::TooLarge));
+        let started = Instant::now();
+        client2
+            .txn(MiniTransaction::single(b("first"), Op::Put(b("free"))))
+            .await
+            .expect("it is free");
+        assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
+    }
+    let canceled = client1.run(|txn| async move {
+        let read = txn.get_for_update("first").await?;
+        txn.put("first", "changed");
+        txn.cancel();
+        Ok(read)
+    });
+    assert_eq!(canceled.await, Ok(Some(b("free"))));
+    let read = client2.store().get(b("first")).await.expect("get").expect("it is there");
+    assert_eq!(read.0, b("free"));
+    cluster.shutdown().await;
+}
+
+/// Each of two transactions locks one key, and then wants the other's key in another group.
+#[tokio::test]
+async fn transactions_that_wait_for_each_other_both_commit() {
+    let cluster = start_cluster().await;
+    let client = Client::new(cluster.connections(1), 1);
+    let map = client.store().latest_map().await.expect("a map");
+    assert_ne!(map.owner(map.shard_of(b"x")), map.owner(map.shard_of(b"k")));
+    let barrier = Barrier::new(2);
+    let increment = |first: &'static str, second: &'static str| {
+        let mut barrier = Some(&barrier);
+        client.run(move |txn| {
+            let first_attempt = barrier.take();
+            async move {
+                txn.put(first, (number(txn.get_for_update(first).await?) + 1).to_string());
+                if let Some(barrier) = first_attempt {
+                    barrier.wait().await;
+                }
+                txn.put(second, (number(txn.get_for_update(second).await?) + 1).to_string());
+                Ok(())
+            }
+        })
+    };
+    for _ in 0..4 {
+        assert_eq!(tokio::join!(increment("x", "k"), increment("k", "x")), (Ok(()), Ok(())));
+    }
+    let read = client.get_many(vec![b("x"), b("k")]).await.expect("both");
+    assert!(read.iter().all(|read| read.value == Some(b("8"))), "{read:?}");
+    cluster.shutdown().await;
+}
+
+const MAJORITY: [NodeId; 2] = [NodeId(11), NodeId(12)];
+
+/// Stops the shardmaster and [`MAJORITY`], and lets `count` writes end with an unknown outcome.
+async fn time_out_writes(
+    cluster: &mut TestCluster,
+    client: &Client,
+    count: usize,
+) -> Vec<TxnHandle> {
+    cluster.stop_masters().await;
+    for node in MAJORITY {
+        cluster.stop(node).await;
+    }
+    let mut impatient = client.clone();
+    impatient.timeout = Duration::ZERO;
+    let write =
+        async |_| match impatient.txn(MiniTransaction::single(account(0), Op::Put(b("1")))).await {
+            Err(Error::Unknown(handle)) => handle,
+            other => panic!("{other:?}"),
+        };
+    join_all((0..count).map(write)).await
+}
+
+async fn wait_until(what: &str, holds: impl AsyncFn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while !holds().await {
+        assert!(Instant::now() < deadline, "timed out: {what}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+#[tokio::test]
+async fn only_oldest_unknown_outcome_beyond_limit_is_forgotten() {
+    let mut cluster = start_cluster().await;
+    let mut store = cluster.client(1);
+    store.put(account(0), b("0")).await.expect("it has a map and an id");
+    store.timeout = Duration::from_secs(1);
+    let client = Client::from_store(store.clone(), 1);
+    let mut handles = time_out_writes(&mut cluster, &client, txn2pc::client::MAX_UNKNOWN + 1).await;
+    handles.sort_by_key(|handle| handle.id);
+    for node in MAJORITY {
+        cluster.start(node).await;
+    }
+    let status = async |index: usize| {
+        let (id, shard) = (handles[index].id, handles[index].participants[0]);
+        let _ = store.put(account(0), b("0")).await; // It carries the client's floor.
+        match store.request(ShardRequest::Query(vec![shard], Query::TxnStatus(id, shard))).await {
+            Ok(ShardReply::QueryResult(QueryResult::TxnStatus(status))) => Some(status),
+            _ => None,
+        }
+    };
+    wait_until("the oldest is forgotten", async || status(0).await == Some(TxnStatus::Closed))
+        .await;
+    let is_kept =
+        async || matches!(status(1).await, Some(TxnStatus::Committed | TxnStatus::Aborted));
+    wait_until("the next is kept", is_kept).await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn unknown_outcome_can_be_queried_after_outage() {
+    let mut cluster = start_cluster().await;
+    let client = Client::new(cluster.connections(1), 1);
+    client.txn(transfer(0, 1, 0)).await.expect("it has a map and a name");
+    let (store, handle) =
+        (client.store(), time_out_writes(&mut cluster, &client, 1).await.remove(0));
+    // This call waits behind the rename at the deadline, so that has failed too.
+    store.latest_map().await.expect_err("the shardmaster is down");
+    for node in 1..=3 {
+        cluster.start_master(NodeId(node)).await;
+    }
+    wait_until("the shardmaster is back", async || store.latest_map().await.is_ok()).await;
+    for node in MAJORITY {
+        cluster.start(node).await;
+    }
+    let has_new_id = async || store.open_txn().await.is_ok_and(|id| id.client != handle.id.client);
+    wait_until("a new id", has_new_id).await;
+    client.resolve(&handle).await.expect("the groups are back");
+    client.drain().await;
+    client.txn(transfer(0, 1, 0)).await.expect("nothing is locked");
+    let status = if total(&client).await == 1 {
+        GlobalTxnStatus::Committed
+    } else {
+        GlobalTxnStatus::Aborted
+    };
+    assert_eq!(client.status(&handle).await, Ok(Some(status)));
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn write_with_stale_fencing_token_is_aborted() {
+    let cluster = start_cluster().await;
+    let client = Client::new(cluster.connections(1), 1);
+    let write = |token| {
+        let add = Op::Add { delta: 1, min: 0, max: i64::MAX };
+        let ops = vec![(b("lock"), Op::Token(txn2pc::Token(token))), (account(0), add)];
+        client.txn(MiniTransaction { compares: Vec::new(), ops })
+    };
+    write(2).await.expect("the newest token");
+    assert_eq!(write(1).await, Err(Error::Aborted(AbortReason::StaleToken(b("lock")))));
+    assert_eq!(total(&client).await, 1);
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn blocked_read_too_large_for_transaction_is_retried() {
+    // Without a resolver, the key stays locked until the test resolves the transaction.
+    let cluster = TestCluster::new(&[&[1]]).await;
+    cluster.join(1).await;
+    let client = Client::from_store(cluster.client(1), 1);
+    let (store, large) = (client.store(), b(&"v".repeat(64 << 10)));
+    let id = store.open_txn().await.expect("a number");
+    let shards = vec![store.map().expect("a map").shard_of(b"a")];
+    let (body, participants) =
+        (MiniTransaction::single(b("a"), Op::Put(large.clone())), shards.clone());
+    let prepare = Command::Prepare {
+        id,
+        first_incomplete: id.seq,
+        body,
+        participants,
+        start_ts: store.start_timestamp(),
+    };
+    store.request(ShardRequest::Command(shards.clone(), prepare)).await.expect("a vote");
+    let (read, _) = tokio::join!(client.get_many(vec![b("a"); 20]), async {
+        tokio::time::sleep(2 * QUEUE_TIMEOUT).await;
+        client.resolve(&TxnHandle { id, participants: shards }).await
+    });
+    assert!(read.expect("the values").into_iter().map(|it| it.value).eq(vec![Some(large); 20]));
+    cluster.shutdown().await;
+}

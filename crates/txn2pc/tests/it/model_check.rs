@@ -1,0 +1,353 @@
+//! Searches every schedule of one transaction over two groups, with the shipped coordinator,
+//! resolver and groups.
+//!
+//! In every search, requests arrive in any order, and each command that was ever sent may arrive
+//! again at any time. In every state the coordinator may stop: a resolver must then finish the
+//! transaction alone. [`Limits`] adds further events.
+
+use std::{collections::BTreeMap, fmt::Debug, hash::Hash, rc::Rc};
+
+use paxosrsm::{
+    Codec, StateMachine,
+    state_machine::{encode, fingerprint},
+};
+use shardkv::{Command, Group, Query, QueryResult, clerk::ShardRequest, votes::TxnStatus};
+use sim::{Model, explore};
+use txn2pc::{
+    AckAt, Compare, Coordinator, GlobalTxnStatus, MiniTransaction, Op, Outcome, OutgoingRequest,
+    RequestDriver, RequestResult, Resolver, ShardId, StartTimestamp, TxnId,
+};
+
+use crate::{
+    direct::{deliver, expire, id, on_each_key, shards_of, value},
+    harness::Harness,
+    test_cluster::b,
+};
+
+const ID: TxnId = id(1, 1);
+/// One key in each group. A group's index is the number of its only shard.
+const KEYS: [&str; 2] = ["0", "1"];
+/// The key whose absence makes the second group vote no.
+const GUARD: &str = "1 guard";
+
+/// What may still happen.
+#[derive(Clone, Copy, Debug, Default, Hash)]
+struct Limits {
+    /// Lost messages.
+    losses: u8,
+    /// Restarts of a group, each of which loses all requests to it.
+    crashes: u8,
+    /// Resolvers that run step by step beside the coordinator, one after the other.
+    resolvers: u8,
+    /// The second group votes no until another client writes [`GUARD`].
+    refusal: bool,
+    /// Each group may learn that the client has expired.
+    expiry: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Sender {
+    Coordinator,
+    Resolver,
+}
+
+#[derive(Clone, Debug)]
+enum Action {
+    /// The sender's pending request with this index is answered.
+    Deliver(Sender, usize),
+    /// It times out. Together with `Redeliver`, only its reply is lost.
+    Lose(Sender, usize),
+    /// A copy of a command arrives, and the reply is dropped.
+    Redeliver(Rc<ShardRequest>),
+    Crash(usize),
+    Expire(usize),
+    StartResolver(Rc<Resolver>),
+    /// A resolver runs to its end in one step.
+    Resolve(Rc<Resolver>),
+}
+
+/// A coordinator or resolver that has not finished. States share it until it changes.
+struct Active<D> {
+    driver: D,
+    pending: Vec<OutgoingRequest>,
+    hash: u64,
+}
+
+#[derive(Clone, Default)]
+struct World {
+    groups: Vec<Rc<Group>>,
+    coordinator: Option<Rc<Active<Coordinator>>>,
+    resolver: Option<Rc<Active<Resolver>>>,
+    /// Every command that was sent, by its hash.
+    sent: BTreeMap<u64, Rc<ShardRequest>>,
+    limits: Limits,
+    /// Whether the client, a resolver or a shard ever took the transaction as committed.
+    committed: bool,
+    /// The same for aborted.
+    aborted: bool,
+    /// Whether a coordinator or resolver has finished it.
+    finished: bool,
+}
+
+fn one_group_per_shard(shards: &[ShardId]) -> Vec<Vec<ShardId>> {
+    shards.iter().map(|shard| vec![*shard]).collect()
+}
+
+fn group_of(request: &ShardRequest) -> usize {
+    shards_of(request)[0].0.into()
+}
+
+impl World {
+    fn new(ack_at: AckAt, limits: Limits) -> Self {
+        let Harness { master, groups } = Harness::new(2, &[1, 2]);
+        let groups = groups.into_values().map(Rc::new).collect();
+        let mut world = Self { groups, limits, ..Self::default() };
+        let mut body = on_each_key(&KEYS, Op::Append(b("x")));
+        if limits.refusal {
+            body.compares.push((b(GUARD), Compare::Exists));
+            world.send_exec(1, id(2, 1), on_each_key(&[GUARD], Op::Put(b(""))));
+        }
+        let mut coordinator =
+            Coordinator::new(ID, StartTimestamp(1), body, master.latest(), ack_at);
+        let pending = coordinator.start(&one_group_per_shard);
+        world.coordinator = world.activate(coordinator, pending);
+        world
+    }
+
+    fn send(&mut self, request: &ShardRequest) {
+        if let ShardRequest::Command(_, command) = request {
+            let hash = fingerprint(0, &command.to_bytes());
+            self.sent.entry(hash).or_insert_with(|| Rc::new(request.clone()));
+        }
+    }
+
+    fn send_exec(&mut self, shard: u16, id: TxnId, body: MiniTransaction) {
+        let exec =
+            Command::Exec { id, first_incomplete: id.seq, body, start_ts: StartTimestamp(0) };
+        self.send(&ShardRequest::Command(vec![ShardId(shard)], exec));
+    }
+
+    fn activate<D: RequestDriver + Debug>(
+        &mut self,
+        driver: D,
+        pending: Vec<OutgoingRequest>,
+    ) -> Option<Rc<Active<D>>> {
+        pending.iter().for_each(|outgoing| self.send(&outgoing.request));
+        let hash = fingerprint(0, format!("{driver:?}").as_bytes());
+        (!driver.is_finished()).then(|| Rc::new(Active { driver, pending, hash }))
+    }
+
+    fn deliver(&mut self, request: ShardRequest) -> RequestResult {
+        let shard = shards_of(&request)[0];
+        let group = Rc::make_mut(&mut self.groups[group_of(&request)]);
+        let result = deliver(group, request);
+        let status = group.query(Query::TxnStatus(ID, shard));
+        self.committed |= status == QueryResult::TxnStatus(TxnStatus::Committed);
+        self.aborted |= status == QueryResult::TxnStatus(TxnStatus::Aborted);
+        result
+    }
+
+    fn pending(&self, sender: Sender) -> &[OutgoingRequest] {
+        match sender {
+            Sender::Coordinator => self.coordinator.as_ref().map_or(&[], |active| &active.pending),
+            Sender::Resolver => self.resolver.as_ref().map_or(&[], |active| &active.pending),
+        }
+    }
+
+    /// Ends a pending request with its reply, or with a timeout.
+    fn complete(&mut self, sender: Sender, index: usize, answered: bool) {
+        let mut pending = self.pending(sender).to_vec();
+        let OutgoingRequest { request_id, request, .. } = pending.remove(index);
+        let result = if answered { self.deliver(request) } else { RequestResult::Timeout };
+        if sender == Sender::Resolver {
+            let mut resolver = self.resolver.take().expect("it is active").driver.clone();
+            pending.extend(resolver.on_result(request_id, result, &one_group_per_shard));
+            self.record_status(&resolver);
+            self.resolver = self.activate(resolver, pending);
+            return;
+        }
+        let mut coordinator = self.coordinator.take().expect("it is active").driver.clone();
+        pending.extend(coordinator.on_result(request_id, result, &one_group_per_shard));
+        let outcome = coordinator.outcome();
+        self.committed |= matches!(outcome, Some(Outcome::Committed(_)));
+        self.aborted |= matches!(outcome, Some(Outcome::Aborted(_) | Outcome::ClientExpired));
+        if coordinator.is_finished() {
+            // The client's next requests raise its floor, so that the shards forget this one.
+            for (shard, key) in (0..).zip(KEYS) {
+                self.send_exec(shard, id(1, 2), on_each_key(&[key], Op::Get));
+            }
+            self.finished = true;
+        }
+        self.coordinator = self.activate(coordinator, pending);
+    }
+
+    fn record_status(&mut self, resolver: &Resolver) {
+        self.committed |= resolver.status() == Some(GlobalTxnStatus::Committed);
+        self.aborted |= resolver.status() == Some(GlobalTxnStatus::Aborted);
+    }
+
+    fn resolve(&mut self, mut resolver: Resolver) {
+        let mut pending = resolver.start(&one_group_per_shard);
+        for _ in 0..100 {
+            let Some(OutgoingRequest { request_id, request, .. }) = pending.pop() else { break };
+            if matches!(request, ShardRequest::Command(_, Command::Forget(_))) {
+                self.send(&request); // Each group forgets at a time of its own.
+            } else {
+                pending.extend(resolver.on_result(
+                    request_id,
+                    self.deliver(request),
+                    &one_group_per_shard,
+                ));
+            }
+        }
+        assert!(pending.is_empty(), "the resolver does not end: {resolver:?}");
+        self.record_status(&resolver);
+        self.finished = true;
+    }
+
+    fn crash(&mut self, group: usize) {
+        let snapshot = Rc::make_mut(&mut self.groups[group]).snapshot().into_bytes();
+        self.groups[group] = Rc::new(Group::restore(&snapshot.into()).expect("its own snapshot"));
+        for sender in [Sender::Coordinator, Sender::Resolver] {
+            for index in (0..self.pending(sender).len()).rev() {
+                if self
+                    .pending(sender)
+                    .get(index)
+                    .is_some_and(|outgoing| group_of(&outgoing.request) == group)
+                {
+                    self.complete(sender, index, false);
+                }
+            }
+        }
+    }
+
+    fn check(&self) -> Result<(), String> {
+        if self.committed && self.aborted {
+            return Err("the transaction is both committed and aborted".into());
+        }
+        for (group, key) in self.groups.iter().zip(KEYS) {
+            let times = value(group, key).map_or(0, |value| value.len());
+            let expected = usize::from(self.committed);
+            if times > expected || self.finished && times < expected {
+                return Err(format!("key {key} was written {times} times instead of {expected}"));
+            }
+            if self.finished && !group.prepared().is_empty() {
+                return Err(format!("key {key} is locked after the transaction has finished"));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Model for World {
+    type Action = Action;
+
+    fn actions(&self) -> Vec<Action> {
+        let Limits { losses, crashes, resolvers, expiry, .. } = self.limits;
+        let mut actions: Vec<_> = self.sent.values().cloned().map(Action::Redeliver).collect();
+        for sender in [Sender::Coordinator, Sender::Resolver] {
+            for index in 0..self.pending(sender).len() {
+                actions.push(Action::Deliver(sender, index));
+                actions.extend((losses > 0).then_some(Action::Lose(sender, index)));
+            }
+        }
+        let mut candidates = vec![Resolver::new(ID, vec![ShardId(0), ShardId(1)], true)];
+        for (index, group) in self.groups.iter().enumerate() {
+            actions.extend((crashes > 0).then_some(Action::Crash(index)));
+            actions.extend(expiry.then_some(Action::Expire(index)));
+            if let QueryResult::OrphanedTxns(orphans) = group.query(Query::OrphanedTxns) {
+                candidates.extend(orphans.into_iter().map(Resolver::for_expired_client));
+            }
+        }
+        for resolver in candidates.into_iter().map(Rc::new) {
+            if resolvers > 0 && self.resolver.is_none() {
+                actions.push(Action::StartResolver(Rc::clone(&resolver)));
+            }
+            actions.push(Action::Resolve(resolver));
+        }
+        actions
+    }
+
+    fn successor(&self, action: &Action) -> Self {
+        let mut next = self.clone();
+        match action {
+            Action::Deliver(sender, index) => next.complete(*sender, *index, true),
+            Action::Lose(sender, index) => {
+                next.limits.losses -= 1;
+                next.complete(*sender, *index, false);
+            }
+            Action::Redeliver(request) => drop(next.deliver(ShardRequest::clone(request))),
+            Action::Crash(group) => {
+                next.limits.crashes -= 1;
+                next.crash(*group);
+            }
+            Action::Expire(group) => expire(Rc::make_mut(&mut next.groups[*group]), ID.client),
+            Action::StartResolver(resolver) => {
+                next.limits.resolvers -= 1;
+                let mut resolver = Resolver::clone(resolver);
+                let pending = resolver.start(&one_group_per_shard);
+                next.resolver = next.activate(resolver, pending);
+            }
+            Action::Resolve(resolver) => next.resolve(Resolver::clone(resolver)),
+        }
+        next
+    }
+
+    fn key(&self) -> impl Hash {
+        let mut groups = Vec::new();
+        self.groups.iter().for_each(|group| encode(&**group, &mut groups));
+        let coordinator = self.coordinator.as_ref().map(|active| active.hash);
+        let resolver = self.resolver.as_ref().map(|active| active.hash);
+        let sent: Vec<_> = self.sent.keys().collect();
+        let flags = [self.committed, self.aborted, self.finished];
+        (groups, coordinator, resolver, sent, self.limits, flags)
+    }
+}
+
+/// Searches all schedules within `limits`. Some must commit, and some must abort.
+fn search(ack_at: AckAt, limits: Limits) {
+    let (mut commits, mut aborts) = (false, false);
+    let states = explore(World::new(ack_at, limits), usize::MAX, |world| {
+        commits |= world.coordinator.is_none() && world.committed;
+        aborts |= world.coordinator.is_none() && world.aborted;
+        world.check()
+    });
+    let states = states.unwrap_or_else(|path| panic!("{path}"));
+    println!("{ack_at:?}, {limits:?}: {states} states");
+    assert!(commits && aborts);
+}
+
+#[test]
+fn resolver_races_with_the_coordinator() {
+    for ack_at in [AckAt::Votes, AckAt::DecisionLogged] {
+        search(ack_at, Limits { resolvers: 1, ..Limits::default() });
+    }
+}
+
+#[test]
+fn message_is_lost_or_participant_crashes_at_every_step() {
+    for ack_at in [AckAt::Votes, AckAt::DecisionLogged] {
+        search(ack_at, Limits { losses: 1, ..Limits::default() });
+        search(ack_at, Limits { crashes: 1 + u8::from(sim::is_soak()), ..Limits::default() });
+    }
+}
+
+#[test]
+fn participant_votes_no_and_the_client_moves_on() {
+    let resolvers = sim::is_soak().into();
+    search(AckAt::Votes, Limits { refusal: true, resolvers, ..Limits::default() });
+}
+
+#[test]
+fn client_expires_and_is_forgotten() {
+    let resolvers = sim::is_soak().into();
+    search(AckAt::Votes, Limits { expiry: true, resolvers, ..Limits::default() });
+}
+
+#[test]
+#[ignore = "runs in soak"]
+fn faults_during_resolution_and_expiry() {
+    search(AckAt::Votes, Limits { losses: 1, resolvers: 1, ..Limits::default() });
+    search(AckAt::Votes, Limits { crashes: 1, resolvers: 1, ..Limits::default() });
+    search(AckAt::Votes, Limits { losses: 1, expiry: true, ..Limits::default() });
+}

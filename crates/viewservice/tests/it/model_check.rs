@@ -1,0 +1,125 @@
+//! Every order of events in a small world, on the shipped rules.
+//!
+//! Three servers, and a service whose disk may lag and which may die at any moment. Whatever was
+//! ever said may be heard at any later time, any number of times, or never. Who is believed dead
+//! and who is appointed is up to chance: every belief is tried at every ping.
+//!
+//! Beside the rules about views there is a store, as small as can be: the number of the newest
+//! write that somebody was told is done. Whoever could answer a client must have it.
+
+mod sim_cluster;
+
+use std::{collections::BTreeSet, hash::Hash};
+
+use protocol::NodeId;
+use sim_cluster::{NO_LOST_WRITES, NODES, Options, SimCluster, Step};
+use viewservice::{Member, Server, ViewNum, core::Suspicions};
+
+impl sim::Model for SimCluster {
+    type Action = Step;
+
+    fn actions(&self) -> Vec<Step> {
+        let mut steps = Vec::new();
+        self.steps(&mut steps);
+        steps.retain(|step| match step {
+            Step::DeliverPing { ping, beliefs: suspicions } => {
+                !self.memory.clone().on_ping(ping, suspicions).is_empty()
+            }
+            _ => true,
+        });
+        steps
+    }
+
+    fn successor(&self, step: &Step) -> Self {
+        let mut next = self.clone();
+        next.apply(step.clone());
+        next
+    }
+
+    fn key(&self) -> impl Hash {
+        self
+    }
+}
+
+/// View 2 with n1 as primary and n2 as backup, acknowledged, and n3 idle.
+fn pair(options: Options) -> SimCluster {
+    let mut cluster = SimCluster::empty(options);
+    for node in 1..=NODES {
+        cluster.apply(Step::Join { node });
+        cluster.apply(Step::Sync);
+    }
+    let deliver_ping = |cluster: &mut SimCluster, node: u16, candidate: Option<u16>| {
+        let server = |node: u16| {
+            let incarnation = cluster.servers[usize::from(node) - 1].incarnation.expect("named");
+            Server { member: Member { node: NodeId(node), incarnation }, addr: String::new() }
+        };
+        let last = cluster
+            .sent_pings
+            .iter()
+            .rfind(|ping| ping.member() == server(node).member)
+            .expect("it spoke");
+        let suspicions = Suspicions { candidate: candidate.map(server), ..Suspicions::default() };
+        let ping = last.clone();
+        cluster.apply(Step::DeliverPing { ping, beliefs: suspicions });
+        cluster.apply(Step::Sync);
+    };
+    let adopt = |cluster: &mut SimCluster, node| {
+        let view = cluster.memory.view.clone();
+        cluster.apply(Step::Adopt { node, view })
+    };
+    deliver_ping(&mut cluster, 1, None);
+    adopt(&mut cluster, 1);
+    deliver_ping(&mut cluster, 1, Some(2));
+    adopt(&mut cluster, 1);
+    adopt(&mut cluster, 2);
+    cluster.apply(Step::Transfer { primary: 1, backup: 2 });
+    deliver_ping(&mut cluster, 1, None);
+    assert!(
+        cluster.memory.is_acknowledged && cluster.memory.view.number == ViewNum(2),
+        "{cluster:?}"
+    );
+    cluster
+}
+
+/// No order of events breaks a rule, and each two servers are primary and backup in some order.
+fn check(start: SimCluster) {
+    let mut pairs = BTreeSet::new();
+    let explored = sim::explore(start, if sim::is_soak() { 12 } else { 10 }, |cluster| {
+        if let (Some(primary), Some(backup)) =
+            (&cluster.disk.view.primary, &cluster.disk.view.backup)
+        {
+            pairs.insert((primary.member.node, backup.member.node));
+        }
+        cluster.violations.first().map_or(Ok(()), |invariant| Err(format!("broken: {invariant}")))
+    });
+    explored.expect("every rule holds");
+    assert_eq!(pairs.len(), 6, "{pairs:?}");
+}
+
+#[test]
+fn invariants_hold_from_empty_cluster() {
+    for has_slow_disk in [false, true] {
+        check(SimCluster::empty(Options { has_slow_disk, ..Options::default() }));
+    }
+}
+
+#[test]
+fn invariants_hold_from_acknowledged_pair() {
+    check(pair(Options { has_slow_disk: true, ..Options::default() }));
+}
+
+/// A search that never found anything proves nothing: two classic mistakes of servers, which no
+/// view service can make good.
+#[test]
+fn model_check_detects_data_loss_by_faulty_servers() {
+    let early_ack = Options { acks_early: true, ..Options::default() };
+    let reused_incarnation = Options { reuses_incarnation: true, ..Options::default() };
+    for options in [early_ack, reused_incarnation] {
+        let mut violations = BTreeSet::new();
+        let explored = sim::explore(pair(options), 6, |cluster| {
+            violations.extend(cluster.violations.iter().copied());
+            Ok(())
+        });
+        assert_eq!(violations, [NO_LOST_WRITES].into(), "{options:?}, {explored:?} states");
+    }
+}

@@ -1,0 +1,288 @@
+//! The service on sockets and in memory, with pingers of the shipped kind; its own death.
+
+use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
+
+use net::{
+    Addr, CallError, Hello, MemoryNetwork, Network, PeerTransport, Peers, PeersConfig, TcpNetwork,
+};
+use protocol::{CallId, NodeId, Time};
+use tokio::time::{Instant, sleep, timeout};
+use viewservice::{
+    Incarnation, Join, Member, NodeOptions, Ping, Pinger, PingerEvent, Reply, Request,
+    SERVICE_NODE, Server, Service, Status, Storage, View, ViewClient, ViewNum,
+    client::connect,
+    server::{LIMITS, SERVICE},
+};
+use wal::SimDisk;
+
+const CLUSTER: u64 = 7;
+
+/// How long anything may take on a busy machine before it counts as stuck.
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
+
+async fn open(network: Arc<dyn Network>, addr: &Addr, storage: Storage) -> Service {
+    let addr = addr.clone();
+    let options = NodeOptions { network, cluster: CLUSTER, me: SERVICE_NODE, addr, storage };
+    viewservice::server::open(options).await.expect("it opens")
+}
+
+/// The storage of a service whose earlier life may not have quite ended.
+async fn storage(dir: &Path) -> Storage {
+    let start = Instant::now();
+    loop {
+        match Storage::open(dir, CLUSTER, SERVICE_NODE, wal::Config::small()) {
+            Ok(storage) => return storage,
+            Err(wal::OpenError::Locked { .. }) if start.elapsed() < TEST_TIMEOUT => {
+                sleep(Duration::from_millis(5)).await;
+            }
+            Err(error) => panic!("{error}"),
+        }
+    }
+}
+
+/// A server that pings for ever and believes what it is told; as primary its backup is always
+/// filled at once.
+struct TestServer {
+    peers: Peers<Request, Reply>,
+    pinger: Pinger,
+    view: View,
+    call: u64,
+    start: Instant,
+    errors: Vec<String>,
+}
+
+impl TestServer {
+    fn new(network: &Arc<dyn Network>, service: &Addr, node: u16) -> Self {
+        let network = Arc::clone(network);
+        let peers = connect(network, CLUSTER, Some(NodeId(node)), service.clone(), node.into());
+        let pinger = Pinger::new(NodeId(node), format!("host{node}"), Vec::new());
+        let (view, start) = (View::default(), Instant::now());
+        Self { peers, pinger, view, call: 0, start, errors: Vec::new() }
+    }
+
+    fn now(&self) -> Time {
+        Time::ZERO.plus(self.start.elapsed())
+    }
+
+    /// Makes the call that is due, if any, and waits for its answer for as long as a pinger does.
+    async fn step(&mut self) {
+        let Some(request) = self.pinger.poll(self.now(), self.view.number, true, false) else {
+            return;
+        };
+        self.call += 1;
+        let call = CallId(self.call);
+        self.pinger.on_sent(call);
+        let reply = self.peers.call(SERVICE_NODE, request);
+        match timeout(viewservice::PING_INTERVAL, reply).await {
+            Ok(Ok(reply)) => match self.pinger.on_reply(self.now(), call, reply) {
+                PingerEvent::View(view) if view.number > self.view.number => self.view = view,
+                PingerEvent::Error(error) => self.errors.push(error.to_string()),
+                _ => {}
+            },
+            _ => self.pinger.on_failed(self.now(), call),
+        }
+    }
+}
+
+impl TestServer {
+    /// These two ping for so long.
+    async fn ping_both_for(&mut self, other: &mut Self, duration: Duration) {
+        let start = Instant::now();
+        while start.elapsed() < duration {
+            self.step().await;
+            other.step().await;
+            sleep(Duration::from_millis(7)).await;
+        }
+    }
+}
+
+/// All of them ping until `is_done` says so of what a bystander sees.
+async fn ping_until(
+    client: &ViewClient,
+    servers: &mut [&mut TestServer],
+    is_done: impl Fn(&Status) -> bool,
+) -> View {
+    let start = Instant::now();
+    loop {
+        for server in servers.iter_mut() {
+            server.step().await;
+        }
+        if let Ok(status) = client.status().await
+            && is_done(&status)
+        {
+            assert_eq!(client.get().await.expect("it answers"), status.view);
+            return status.view;
+        }
+        assert!(
+            start.elapsed() < TEST_TIMEOUT,
+            "it never came to that: {:?}",
+            client.status().await
+        );
+        sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// The view, and whether it is acknowledged.
+fn summary(status: &Status) -> (u64, u16, u16, bool) {
+    let view = &status.view;
+    let node = |server: &Option<Server>| server.as_ref().map_or(0, |it| it.member.node.0);
+    (view.number.0, node(&view.primary), node(&view.backup), status.is_acknowledged)
+}
+
+#[tokio::test]
+async fn connections_are_counted_and_closed_on_shutdown() {
+    let network: Arc<dyn Network> = Arc::new(TcpNetwork);
+    let service = open(Arc::clone(&network), &Addr::any(), Storage::in_memory(0)).await;
+    let (addr, counters) = (service.addr.clone(), Arc::clone(&service.counters));
+    let accepted = || counters.snapshot()["accepted"];
+    assert_eq!(accepted(), 0);
+    let client = ViewClient::new(Arc::clone(&network), CLUSTER, addr.clone());
+    let mut first = TestServer::new(&network, &addr, 1);
+    let mut second = TestServer::new(&network, &addr, 2);
+    let view = ping_until(&client, &mut [&mut first, &mut second], |status| {
+        summary(status) == (2, 1, 2, true)
+    })
+    .await;
+    assert_eq!(accepted(), 3, "a bystander and two servers, one connection each");
+    ping_until(&client, &mut [&mut first, &mut second], |status| status.view == view).await;
+    assert_eq!(accepted(), 3, "and no more for more calls");
+    for _ in 0..5 {
+        let new_client = ViewClient::new(Arc::clone(&network), CLUSTER, addr.clone());
+        new_client.status().await.expect("it answers");
+    }
+    assert_eq!(accepted(), 8);
+
+    let tasks = tokio::runtime::Handle::current().metrics();
+    let before = tasks.num_alive_tasks();
+    service.shutdown().await.expect("its log is in memory");
+    let join = Request::Join(Join { node: NodeId(1) });
+    // The first call may find out that the connection is gone; from then on there is none.
+    let first_error = first.peers.call(SERVICE_NODE, join.clone()).await.expect_err("nobody");
+    let second_error = first.peers.call(SERVICE_NODE, join).await.expect_err("nobody");
+    assert!(!matches!(first_error, CallError::TimedOut), "{first_error}");
+    assert!(matches!(second_error, CallError::NotConnected(_)), "{second_error}");
+    drop((first, second, client));
+    let start = Instant::now();
+    while tasks.num_alive_tasks() > 0 && start.elapsed() < TEST_TIMEOUT {
+        sleep(Duration::from_millis(5)).await;
+    }
+    assert_eq!(tasks.num_alive_tasks(), 0, "of {before} tasks none is left");
+    assert_eq!(counters.snapshot()["open"], 0);
+}
+
+/// Starts two servers and waits until they are an acknowledged pair.
+async fn form_pair(
+    network: &Arc<dyn Network>,
+    addr: &Addr,
+) -> (ViewClient, TestServer, TestServer) {
+    let client = ViewClient::new(Arc::clone(network), CLUSTER, addr.clone());
+    let [mut first, mut second] = [1, 2].map(|node| TestServer::new(network, addr, node));
+    ping_until(&client, &mut [&mut first, &mut second], |status| {
+        summary(status) == (2, 1, 2, true)
+    })
+    .await;
+    (client, first, second)
+}
+
+/// Killed without a word and opened again in its directory, behind the same address: the view, its
+/// acknowledgement and the issued numbers are there.
+#[tokio::test]
+async fn killed_service_recovers_view_and_incarnations() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("view");
+    Storage::init(&path, CLUSTER, SERVICE_NODE, &wal::Config::small()).expect("it is new");
+    let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
+    let service = open(Arc::clone(&network), &Addr::any(), storage(&path).await).await;
+    let addr = service.addr.clone();
+    let (client, mut first, mut second) = form_pair(&network, &addr).await;
+    let before = client.status().await.expect("it answers");
+    // As with kill -9: nothing of it is told to end well.
+    drop(service);
+    let service = open(Arc::clone(&network), &addr, storage(&path).await).await;
+    let all_reconnected = |status: &Status| {
+        status.servers.iter().all(|server| server.reported_view == Some(ViewNum(2)))
+    };
+    ping_until(&client, &mut [&mut first, &mut second], all_reconnected).await;
+    let after = client.status().await.expect("it answers");
+    assert_eq!((after.view, after.last_incarnation), (before.view, before.last_incarnation));
+    assert!(after.is_adopted && after.is_acknowledged);
+    service.shutdown().await.expect("its log is sound");
+    let Err(error) = Storage::open(&path, CLUSTER + 1, SERVICE_NODE, wal::Config::small()) else {
+        panic!("it belongs to another installation");
+    };
+    assert!(error.to_string().contains("belongs to"), "{error}");
+}
+
+/// The power fails ten times, for longer or shorter; nobody who lives ever loses his place.
+#[tokio::test(start_paused = true)]
+async fn service_outage_causes_no_view_change() {
+    let disk = SimDisk::new();
+    let config = wal::Config { inline: true, ..wal::Config::small() };
+    let cluster = wal::ClusterId(u128::from(CLUSTER));
+    wal::init(&disk, cluster, SERVICE_NODE, &config).expect("it is new");
+    let storage = || {
+        Storage::open_on(Arc::new(disk.clone()), CLUSTER, SERVICE_NODE, config)
+            .expect("a sound disk")
+    };
+    let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
+    let mut service = open(Arc::clone(&network), &Addr::any(), storage()).await;
+    let addr = service.addr.clone();
+    let (client, mut first, mut second) = form_pair(&network, &addr).await;
+    let before = client.status().await.expect("it answers");
+    for round in 1..=10 {
+        disk.crash(round);
+        drop(service);
+        first.ping_both_for(&mut second, Duration::from_millis(137 * round * round)).await;
+        service = open(Arc::clone(&network), &addr, storage()).await;
+        // Long enough for everybody to be taken for dead.
+        first.ping_both_for(&mut second, Duration::from_secs(3)).await;
+        let after = client.status().await.expect("it answers");
+        assert_eq!(
+            (after.view, after.last_incarnation),
+            (before.view.clone(), before.last_incarnation),
+            "{round}"
+        );
+        assert!(after.is_adopted && after.is_acknowledged && after.outage.is_none());
+    }
+    // A real death is noticed all the same.
+    ping_until(&client, &mut [&mut second], |status| summary(status) == (3, 2, 0, true)).await;
+    assert!(first.errors.is_empty() && second.errors.is_empty());
+    service.shutdown().await.expect("its log is sound");
+}
+
+/// Every way in of the service, over a connection of each kind: a server speaks for itself only.
+#[tokio::test]
+async fn request_must_match_node_of_handshake() {
+    let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
+    let service = open(Arc::clone(&network), &Addr::any(), Storage::in_memory(0)).await;
+    for (node, is_match) in [(None, false), (Some(NodeId(2)), false), (Some(NodeId(1)), true)] {
+        let hello = Hello { cluster: CLUSTER, node, service: SERVICE.to_owned() };
+        let addrs = [(SERVICE_NODE, service.addr.clone())].into();
+        let call_timeout = |_: &Request| TEST_TIMEOUT;
+        let config = PeersConfig { hello, addrs, limits: LIMITS, call_timeout, seed: 1 };
+        let peers = Peers::<Request, Reply>::new(Arc::clone(&network), config);
+        let call = |request| peers.call(SERVICE_NODE, request);
+        let joined = call(Request::Join(Join { node: NodeId(1) })).await.expect("it answers");
+        assert_eq!(matches!(joined, Reply::Join(Ok(_))), is_match, "{node:?}: {joined:?}");
+        let member = Member { node: NodeId(1), incarnation: Incarnation(1) };
+        let server = Server { member, addr: "here".to_owned() };
+        let view = ViewNum(0);
+        let ping = Ping {
+            server,
+            view,
+            is_backup_synced: false,
+            inherited: Vec::new(),
+            is_backup_lost: false,
+        };
+        let reply = call(Request::Ping(ping)).await.expect("it answers");
+        assert_eq!(matches!(reply, Reply::Ping(Ok(_))), is_match, "{node:?}: {reply:?}");
+        let number = u64::from(is_match);
+        let Reply::View(view) = call(Request::Get).await.expect("it answers") else {
+            panic!("no view");
+        };
+        assert_eq!(view.number, ViewNum(number));
+    }
+    let counters: BTreeMap<&str, u64> = service.counters.snapshot();
+    assert_eq!(counters["panics"] + counters["malformed"], 0);
+    service.shutdown().await.expect("its log is in memory");
+}

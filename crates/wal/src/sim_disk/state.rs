@@ -1,0 +1,201 @@
+//! What a simulated disk holds, and what may be left of it after a power cut.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Bytes that reach the platter together, or half of them, or not at all.
+pub const SECTOR_LEN: usize = 512;
+
+/// How many unsynced versions of one sector are remembered; older ones never survive.
+const MAX_VERSIONS: usize = 2;
+
+/// A change to the disk. A trace is a row of these.
+#[derive(Clone, Debug)]
+pub(super) enum Change {
+    Create { name: String },
+    Write { inode: u64, offset: usize, data: Arc<[u8]> },
+    Sync { inode: u64 },
+    FailedSync { inode: u64 },
+    Rename { from: String, to: String },
+    Remove { name: String },
+    SyncDir,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct PendingSector {
+    versions: Vec<Vec<u8>>,
+    /// False after a failed sync: the system believes the page clean and never writes it again.
+    is_dirty: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Inode {
+    /// What reads show.
+    pub(super) cached: Vec<u8>,
+    /// What is certainly on the platter; a whole number of sectors.
+    pub(super) durable: Vec<u8>,
+    durable_len: usize,
+    pending: BTreeMap<usize, PendingSector>,
+}
+
+#[derive(Clone, Debug)]
+enum DirChange {
+    Create { name: String, inode: u64 },
+    Rename { from: String, to: String, inode: u64 },
+    Remove { name: String },
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct DiskState {
+    pub(super) inodes: BTreeMap<u64, Inode>,
+    pub(super) names: BTreeMap<String, u64>,
+    durable_names: BTreeMap<String, u64>,
+    pending_dir_changes: Vec<DirChange>,
+    next_inode: u64,
+}
+
+impl Inode {
+    fn write(&mut self, offset: usize, data: &[u8]) {
+        let end = offset + data.len();
+        if self.cached.len() < end {
+            self.cached.resize(end, 0);
+        }
+        self.cached[offset..end].copy_from_slice(data);
+        for sector in offset / SECTOR_LEN..end.div_ceil(SECTOR_LEN) {
+            let start = sector * SECTOR_LEN;
+            let stop = (start + SECTOR_LEN).min(self.cached.len());
+            let mut bytes = self.cached[start..stop].to_vec();
+            bytes.resize(SECTOR_LEN, 0);
+            let pending = self.pending.entry(sector).or_default();
+            if pending.versions.len() == MAX_VERSIONS {
+                pending.versions.remove(0);
+            }
+            pending.versions.push(bytes);
+            pending.is_dirty = true;
+        }
+    }
+
+    fn sync(&mut self) {
+        self.durable_len = self.cached.len();
+        self.durable.resize(self.durable_len.div_ceil(SECTOR_LEN) * SECTOR_LEN, 0);
+        let durable = &mut self.durable;
+        self.pending.retain(|sector, pending| {
+            if pending.is_dirty {
+                let last = pending.versions.last().expect("a pending sector has a version");
+                durable[sector * SECTOR_LEN..][..SECTOR_LEN].copy_from_slice(last);
+            }
+            !pending.is_dirty
+        });
+    }
+
+    /// What is left of this file. `choose(n)` picks one of `n` fates; 0 is always the old one.
+    fn crash_image(&self, choose: &mut dyn FnMut(usize) -> usize) -> Self {
+        let has_grown = self.durable_len != self.cached.len();
+        let len = if has_grown && choose(2) == 1 { self.cached.len() } else { self.durable_len };
+        let mut bytes = self.durable.clone();
+        bytes.resize(len.div_ceil(SECTOR_LEN) * SECTOR_LEN, 0);
+        for (sector, pending) in &self.pending {
+            let start = sector * SECTOR_LEN;
+            if start >= len {
+                break;
+            }
+            let versions = pending.versions.len();
+            let old = &mut bytes[start..start + SECTOR_LEN];
+            let last = &pending.versions[versions - 1];
+            match choose(versions + 3) {
+                0 => {}
+                n if n <= versions => old.copy_from_slice(&pending.versions[n - 1]),
+                n if n == versions + 1 => {
+                    old[..SECTOR_LEN / 2].copy_from_slice(&last[..SECTOR_LEN / 2]);
+                }
+                _ => old[SECTOR_LEN / 2..].copy_from_slice(&last[SECTOR_LEN / 2..]),
+            }
+        }
+        Self {
+            cached: bytes[..len].to_vec(),
+            durable: bytes,
+            durable_len: len,
+            pending: BTreeMap::new(),
+        }
+    }
+}
+
+impl DiskState {
+    /// Makes the change. The caller has checked that names exist.
+    pub(super) fn apply(&mut self, change: &Change) {
+        match change {
+            Change::Create { name } => {
+                self.next_inode += 1;
+                let inode = self.next_inode;
+                self.inodes.insert(inode, Inode::default());
+                self.names.insert(name.clone(), inode);
+                self.pending_dir_changes.push(DirChange::Create { name: name.clone(), inode });
+            }
+            Change::Write { inode, offset, data } => self.inode(*inode).write(*offset, data),
+            Change::Sync { inode } => self.inode(*inode).sync(),
+            Change::FailedSync { inode } => {
+                self.inode(*inode).pending.values_mut().for_each(|p| p.is_dirty = false);
+            }
+            Change::Rename { from, to } => {
+                let inode = self.names.remove(from).expect("checked before");
+                self.names.insert(to.clone(), inode);
+                let (from, to) = (from.clone(), to.clone());
+                self.pending_dir_changes.push(DirChange::Rename { from, to, inode });
+            }
+            Change::Remove { name } => {
+                self.names.remove(name);
+                self.pending_dir_changes.push(DirChange::Remove { name: name.clone() });
+            }
+            Change::SyncDir => {
+                self.pending_dir_changes.clear();
+                self.durable_names = self.names.clone();
+                // A file without a name may still be open, so inodes are kept until a crash.
+            }
+        }
+    }
+
+    pub(super) fn inode(&mut self, inode: u64) -> &mut Inode {
+        self.inodes.get_mut(&inode).expect("inodes live until a crash")
+    }
+
+    /// One thing a power cut may leave behind; `choose(n)` picks one of `n` fates at each fork.
+    pub(super) fn crash_image(&self, choose: &mut dyn FnMut(usize) -> usize) -> Self {
+        let mut names = self.durable_names.clone();
+        for change in &self.pending_dir_changes {
+            if choose(2) == 0 {
+                continue;
+            }
+            match change {
+                DirChange::Create { name, inode } => {
+                    names.insert(name.clone(), *inode);
+                }
+                DirChange::Rename { from, to, inode } => {
+                    if names.get(from) == Some(inode) {
+                        names.remove(from);
+                    }
+                    names.insert(to.clone(), *inode);
+                }
+                DirChange::Remove { name } => {
+                    names.remove(name);
+                }
+            }
+        }
+        let mut inodes = BTreeMap::new();
+        for inode in names.values() {
+            if let (false, Some(old)) = (inodes.contains_key(inode), self.inodes.get(inode)) {
+                inodes.insert(*inode, old.crash_image(choose));
+            }
+        }
+        Self {
+            inodes,
+            durable_names: names.clone(),
+            names,
+            pending_dir_changes: Vec::new(),
+            next_inode: self.next_inode,
+        }
+    }
+
+    pub(super) fn used_bytes(&self) -> u64 {
+        self.names.values().filter_map(|i| self.inodes.get(i)).map(|i| i.cached.len() as u64).sum()
+    }
+}

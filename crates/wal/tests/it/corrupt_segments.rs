@@ -1,0 +1,73 @@
+//! Damaged or missing segments.
+
+use protocol::{Log, Lsn};
+use wal::conformance::await_durable;
+use wal::{OpenError, SimDisk, StreamId, Verdict, verify};
+
+use super::{inline_config, open_sim, try_open_sim};
+
+/// Sixty records over several segments, all kept, the last one covered by a mark.
+fn log_with_several_segments() -> SimDisk {
+    let disk = SimDisk::new();
+    let (wal, _) = open_sim(&disk, inline_config());
+    let mut log = wal.stream(StreamId(0));
+    for lsn in 1..=60u64 {
+        log.append(&[lsn as u8; 700]);
+        log.submit();
+        await_durable(&mut log, Lsn(lsn)).expect("no fault");
+    }
+    wal.flush_mark();
+    disk.synced_copy()
+}
+
+fn started_segments(disk: &SimDisk) -> Vec<String> {
+    let mut names = wal::Disk::list(disk).expect("no fault");
+    names.retain(|name| {
+        name.starts_with("wal-") && wal::disk::read_file(disk, name).expect("no fault")[0] != 0
+    });
+    names
+}
+
+#[test]
+fn bit_flip_in_finished_segment_is_corruption() {
+    let intact = log_with_several_segments();
+    let names = started_segments(&intact);
+    assert!(names.len() > 4);
+    for name in &names[..names.len() - 1] {
+        for offset in (8192..8192 + 700 * 8).step_by(29) {
+            let disk = intact.synced_copy();
+            disk.flip_bits(name, offset, 1 << (offset % 8));
+            match try_open_sim(&disk, inline_config()) {
+                Err(OpenError::Corrupt { corruption, .. }) => assert_eq!(corruption.file, *name),
+                Err(other) => panic!("{name} byte {offset}: {other}"),
+                Ok(_) => panic!("{name} byte {offset}: believed"),
+            }
+        }
+    }
+}
+
+#[test]
+fn missing_older_segment_is_corruption() {
+    let intact = log_with_several_segments();
+    let names = started_segments(&intact);
+    for name in &names[..names.len() - 1] {
+        let disk = intact.synced_copy();
+        wal::Disk::remove(&disk, name).expect("no fault");
+        assert!(
+            matches!(try_open_sim(&disk, inline_config()), Err(OpenError::Corrupt { .. })),
+            "{name}"
+        );
+        assert!(matches!(verify(&disk).expect("readable").verdict, Verdict::Corrupt(_)));
+    }
+}
+
+#[test]
+fn newest_segment_zeroed_except_last_record_is_corruption() {
+    let (disk, mut last) = (log_with_several_segments(), None);
+    wal::inspect(&disk, &mut |entry| last = Some((entry.file.to_owned(), entry.offset)))
+        .expect("no fault");
+    let (name, offset) = last.expect("a record");
+    let file = wal::Disk::open(&disk, &name, false).expect("no fault");
+    file.write_at(0, &vec![0; offset as usize]).expect("no fault");
+    assert!(matches!(try_open_sim(&disk, inline_config()), Err(OpenError::Corrupt { .. })));
+}

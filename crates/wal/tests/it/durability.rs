@@ -1,0 +1,239 @@
+//! What is durable is there, through every handle and every crash.
+
+use std::io;
+use std::sync::{Arc, Condvar, Mutex};
+use std::task::{Context, Waker};
+use std::time::Instant;
+
+use protocol::{Log, Lsn};
+use wal::conformance::{await_durable, check_log};
+use wal::{
+    Config, Disk, DiskFile, FileLog, Identity, MemoryLog, RecoveredStream, SimDisk, StreamId, Wal,
+};
+
+use super::{CLUSTER, NODE, inline_config, log_with_record, open_dir, open_sim};
+
+/// The part of a log that `check_log` looks at; the log itself lives as long as its stream.
+fn stream_under_test(
+    (wal, recovered): (Wal, Vec<RecoveredStream>),
+) -> (FileLog, Lsn, Vec<Vec<u8>>) {
+    let log = wal.stream(StreamId(3));
+    let found = recovered.into_iter().find(|found| found.stream == StreamId(3));
+    let (first, records) = found.map_or((Lsn(1), Vec::new()), |f| (f.first_lsn, f.records));
+    (log, first, records)
+}
+
+#[test]
+fn file_log_conforms_on_real_disk() {
+    let dir = tempfile::tempdir().expect("a directory");
+    check_log(|| stream_under_test(open_dir(dir.path(), Config::small())), true);
+}
+
+#[test]
+fn file_log_conforms_on_simulated_disk() {
+    let disk = SimDisk::new();
+    check_log(|| stream_under_test(open_sim(&disk, Config::small())), true);
+    let disk = SimDisk::new();
+    check_log(|| stream_under_test(open_sim(&disk, inline_config())), true);
+    // Killed and cut from power between its lives.
+    let disk = SimDisk::new();
+    let mut seed = 0;
+    check_log(
+        || {
+            disk.crash(seed);
+            seed += 1;
+            stream_under_test(open_sim(&disk, Config::small()))
+        },
+        true,
+    );
+}
+
+#[test]
+fn memory_log_passes_conformance_suite() {
+    check_log(|| (MemoryLog::default(), Lsn(1), Vec::new()), false);
+}
+
+/// A disk whose syncs wait until they are let through.
+struct GatedDisk {
+    disk: SimDisk,
+    gate: Arc<(Mutex<bool>, Condvar)>,
+}
+
+struct GatedFile(Arc<dyn DiskFile>, Arc<(Mutex<bool>, Condvar)>);
+
+impl Disk for GatedDisk {
+    fn location(&self) -> String {
+        self.disk.location()
+    }
+    fn list(&self) -> io::Result<Vec<String>> {
+        self.disk.list()
+    }
+    fn open(&self, name: &str, create: bool) -> io::Result<Arc<dyn DiskFile>> {
+        Ok(Arc::new(GatedFile(self.disk.open(name, create)?, self.gate.clone())))
+    }
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.disk.rename(from, to)
+    }
+    fn remove(&self, name: &str) -> io::Result<()> {
+        self.disk.remove(name)
+    }
+    fn sync_dir(&self) -> io::Result<()> {
+        self.disk.sync_dir()
+    }
+}
+
+impl DiskFile for GatedFile {
+    fn size(&self) -> io::Result<u64> {
+        self.0.size()
+    }
+    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
+        self.0.read_at(offset, into)
+    }
+    fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.0.write_at(offset, data)
+    }
+    fn sync(&self) -> io::Result<()> {
+        let (open, changed) = &*self.1;
+        let guard = open.lock().expect("nobody panics here");
+        drop(changed.wait_while(guard, |open| !*open).expect("nobody panics here"));
+        self.0.sync()
+    }
+}
+
+/// However the threads are scheduled: what comes while a sync is under way needs one more.
+#[test]
+fn records_submitted_during_sync_share_next_sync() {
+    let (disk, gate) = (SimDisk::new(), Arc::new((Mutex::new(true), Condvar::new())));
+    drop(open_sim(&disk, Config::small()));
+    let shared: Arc<dyn Disk> = Arc::new(GatedDisk { disk, gate: gate.clone() });
+    let identity = Identity::open(&*shared, CLUSTER, NODE).expect("its own");
+    let (wal, _) = Wal::open(shared, &identity, Config::small()).expect("a sound log");
+    let mut logs: Vec<FileLog> = (0..65).map(|id| wal.stream(StreamId(id))).collect();
+    let before = wal.stats();
+    let set_gate = |open: bool| {
+        *gate.0.lock().expect("nobody panics here") = open;
+        gate.1.notify_all();
+    };
+    set_gate(false);
+    for log in &mut logs {
+        log.append(&[7; 256]);
+        log.submit();
+    }
+    assert!(logs[0].poll_durable(&mut Context::from_waker(Waker::noop())).is_pending());
+    set_gate(true);
+    for log in &mut logs {
+        await_durable(log, Lsn(1)).expect("a healthy disk");
+    }
+    let after = wal.stats();
+    assert_eq!(after.records - before.records, 65);
+    // The one that was under way with what it had, the one for all the others, and a mark.
+    assert!(after.syncs - before.syncs <= 4, "{} syncs", after.syncs - before.syncs);
+}
+
+#[test]
+fn timing_recovers_100_mib_within_two_seconds() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = Config::default();
+    let (wal, _) = open_dir(dir.path(), config);
+    let mut log = wal.stream(StreamId(0));
+    let record = [0x5A; 1024];
+    let count = 100 << 10;
+    for number in 1..=count {
+        log.append(&record);
+        if number % 512 == 0 {
+            log.submit();
+        }
+    }
+    await_durable(&mut log, Lsn(count)).expect("a healthy disk");
+    drop((log, wal));
+    let started = Instant::now();
+    let (_wal, recovered) = open_dir(dir.path(), config);
+    let elapsed = started.elapsed();
+    println!("{} records of 1 KiB recovered in {elapsed:?}", recovered[0].records.len());
+    assert_eq!(recovered[0].records.len() as u64, count);
+    assert!(elapsed.as_secs_f64() < 2.0, "{elapsed:?}");
+}
+
+#[test]
+fn record_may_exceed_segment_size_but_not_limit() {
+    let disk = SimDisk::new();
+    let (wal, _) = open_sim(&disk, inline_config());
+    let mut log = wal.stream(StreamId(0));
+    for size in [100, 100_000, 100] {
+        log.append(&vec![size as u8; size]);
+        log.submit();
+    }
+    await_durable(&mut log, Lsn(3)).expect("large records get a large segment");
+    drop((log, wal));
+    let (wal, recovered) = open_sim(&disk, inline_config());
+    let sizes: Vec<usize> = recovered[0].records.iter().map(Vec::len).collect();
+    assert_eq!(sizes, [100, 100_000, 100]);
+    let mut log = wal.stream(StreamId(0));
+    log.append(&vec![0; wal::MAX_RECORD_LEN]);
+    log.submit();
+    await_durable(&mut log, Lsn(4)).expect("exactly the limit");
+    log.append(&vec![0; wal::MAX_RECORD_LEN + 1]);
+    log.submit();
+    let error = await_durable(&mut log, Lsn(5)).expect_err("beyond the limit");
+    assert_eq!(error.kind(), io::ErrorKind::InvalidInput);
+}
+
+#[test]
+fn dropping_last_handle_flushes_and_stops_threads() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (wal, _) = open_dir(dir.path(), Config::small());
+    let mut log = wal.stream(StreamId(0));
+    for _ in 0..100 {
+        log.append(&[3; 100]);
+        log.submit();
+    }
+    drop(wal);
+    drop(log);
+    // The lock is held until the writer has gone, so opening at once proves that it went.
+    let (wal, recovered) = open_dir(dir.path(), Config::small());
+    assert_eq!(recovered[0].records.len(), 100);
+    assert_eq!(recovered[0].last_lsn(), Lsn(100));
+    assert_eq!(wal.stats().live_bytes, 10_000);
+}
+
+#[test]
+fn full_queue_loses_no_records_or_wakeups() {
+    let disk = SimDisk::new();
+    let (wal, _) = open_sim(&disk, Config { segment_bytes: 4 << 20, ..Config::small() });
+    let mut logs: Vec<FileLog> = (0..4).map(|id| wal.stream(StreamId(id))).collect();
+    std::thread::scope(|scope| {
+        for log in &mut logs {
+            // More pushes than the queue has places, by owners who do not wait in between.
+            scope.spawn(move || {
+                for number in 1..=5000u64 {
+                    log.append(&number.to_le_bytes());
+                    log.submit();
+                }
+                await_durable(log, Lsn(5000)).expect("a healthy disk");
+            });
+        }
+    });
+    drop((wal, logs));
+    disk.crash(4);
+    let (_, recovered) = open_sim(&disk, Config::small());
+    assert_eq!(recovered.len(), 4);
+    for found in recovered {
+        for (record, number) in found.records.iter().zip(1u64..) {
+            assert_eq!(*record, number.to_le_bytes());
+        }
+        assert_eq!(found.last_lsn(), Lsn(5000));
+    }
+}
+
+#[test]
+fn idle_log_writes_durable_mark() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (wal, _log) = log_with_record(dir.path(), b"alone");
+    // The record and then its mark, 20 ms later: two syncs. Asking is how we notice.
+    let deadline = Instant::now() + std::time::Duration::from_secs(30);
+    while wal.stats().syncs < 2 {
+        assert!(Instant::now() < deadline, "no mark was written: {:?}", wal.stats());
+        std::thread::yield_now();
+    }
+    assert_eq!(wal.stats().records, 1);
+}

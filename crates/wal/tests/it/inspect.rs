@@ -1,0 +1,176 @@
+//! Looking at a log: what is there, without touching it, while somebody writes it.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use protocol::{Log, Lsn};
+use wal::conformance::await_durable;
+use wal::inspect::RecordBody;
+use wal::{Config, OpenError, SimDisk, StreamId, Verdict, inspect, inspect_dir};
+
+use super::{inline_config, log_with_record, open_dir, open_sim};
+
+fn read_files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
+    let entry = |entry: Result<fs::DirEntry, _>| {
+        let entry = entry.expect("an entry");
+        let bytes = fs::read(entry.path()).expect("readable");
+        (entry.file_name().into_string().expect("text"), bytes)
+    };
+    fs::read_dir(dir).expect("a directory").map(entry).collect()
+}
+
+#[test]
+fn inspection_visits_all_records_and_matches_stats() {
+    let disk = SimDisk::new();
+    let (wal, _) = open_sim(&disk, inline_config());
+    let (mut small, mut large) = (wal.stream(StreamId(0)), wal.stream(StreamId(7)));
+    for lsn in 1..=30u64 {
+        small.append(&[lsn as u8; 100]);
+        large.append(&[lsn as u8; 700]);
+        small.submit();
+        large.submit();
+        await_durable(&mut large, Lsn(lsn)).expect("no fault");
+    }
+    small.truncate_prefix(Lsn(11));
+    large.truncate_prefix(Lsn(29));
+    wal.flush_mark();
+    let (mut last, mut marks, mut truncations) = (BTreeMap::new(), 0, BTreeMap::new());
+    let mut last_position = 0;
+    let report = inspect(&disk, &mut |entry| {
+        assert_eq!(entry.position, last_position.max(entry.position - 1) + 1, "in order");
+        last_position = entry.position;
+        match entry.body {
+            RecordBody::Data { stream, lsn, payload } => {
+                assert!(payload.iter().all(|byte| u64::from(*byte) == lsn.0));
+                last.insert(stream, lsn);
+            }
+            RecordBody::Truncate { stream, first_needed } => {
+                drop(truncations.insert(stream, first_needed))
+            }
+            RecordBody::Mark => marks += 1,
+        }
+    })
+    .expect("readable");
+    assert_eq!(report.verdict, Verdict::Clean);
+    assert_eq!(last, BTreeMap::from([(StreamId(0), Lsn(30)), (StreamId(7), Lsn(30))]));
+    assert_eq!(truncations, BTreeMap::from([(StreamId(0), Lsn(11)), (StreamId(7), Lsn(29))]));
+    assert!(marks > 0);
+    let live: Vec<_> = report.streams.iter().map(|s| (s.stream, s.live_bytes)).collect();
+    assert_eq!(live, [(StreamId(0), 20 * 100), (StreamId(7), 2 * 700)]);
+    assert_eq!(report.live_bytes(), wal.stats().live_bytes);
+    assert_eq!(report.segments as u64, wal.stats().segments);
+    // The mark itself says that all before it is safe; nothing yet says so of the mark.
+    assert_eq!((report.position, report.durable_mark), (last_position, last_position - 1));
+}
+
+/// Small segments, three streams, rotation and recycling at full speed, and looks all the time.
+#[test]
+fn concurrent_writes_are_never_reported_as_corruption() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = Config { segment_bytes: 256 << 10, max_segments: 4, ..Config::default() };
+    let (wal, _) = open_dir(dir.path(), config);
+    let done = AtomicBool::new(false);
+    let (inspections, torn, visited) = std::thread::scope(|scope| {
+        for id in 0..3 {
+            let (mut log, done) = (wal.stream(StreamId(id)), &done);
+            scope.spawn(move || {
+                let mut lsn = 0;
+                while !done.load(Ordering::Relaxed) {
+                    for _ in 0..16 {
+                        lsn += 1;
+                        log.append(&vec![lsn as u8; 40 + (lsn % 7 * 300) as usize]);
+                    }
+                    log.submit();
+                    await_durable(&mut log, Lsn(lsn)).expect("a healthy disk");
+                    log.truncate_prefix(Lsn(lsn.saturating_sub(40).max(1)));
+                }
+            });
+        }
+        let (mut torn, mut visited, mut inspections) = (0u64, 0u64, 0u64);
+        let mut inconclusive = 0u64;
+        let target = if sim::is_soak() { 300 } else { 100 };
+        while inspections < target {
+            let mut last = 0;
+            let result = inspect_dir(dir.path(), &mut |entry| {
+                assert!(entry.position > last, "each record once");
+                last = entry.position;
+                visited += 1;
+            });
+            inspections += 1;
+            match result {
+                Ok(report) => match report.verdict {
+                    Verdict::Clean => {}
+                    Verdict::TornTail { .. } => torn += 1,
+                    Verdict::Corrupt(corruption) => panic!("look {inspections}: {corruption}"),
+                },
+                Err(OpenError::Io { source, .. }) if source.to_string().contains("faster") => {
+                    inconclusive += 1;
+                }
+                Err(error) => panic!("look {inspections}: {error}"),
+            }
+        }
+        done.store(true, Ordering::Relaxed);
+        assert!(
+            inconclusive * 10 < inspections,
+            "{inconclusive} of {inspections} looks came to no end"
+        );
+        (inspections, torn, visited)
+    });
+    println!("{inspections} looks at {visited} records; {torn} met a batch that was being written");
+    assert!(wal.stats().segments > 0 && visited > 0);
+}
+
+#[test]
+fn inspection_takes_no_lock_and_modifies_nothing() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (wal, log) = log_with_record(dir.path(), b"mine");
+    inspect_dir(dir.path(), &mut |_| ()).expect("a log in use may be looked at");
+    drop((log, wal));
+    let before = read_files(dir.path());
+    let report = inspect_dir(dir.path(), &mut |_| ()).expect("readable");
+    assert_eq!(report.verdict, Verdict::Clean);
+    assert_eq!(read_files(dir.path()), before);
+    let missing = dir.path().join("none");
+    assert!(matches!(inspect_dir(&missing, &mut |_| ()), Err(OpenError::Empty { .. })));
+    assert!(!missing.exists(), "looking creates nothing");
+}
+
+#[test]
+fn inspection_visits_records_up_to_corruption() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (wal, _) = open_dir(dir.path(), Config::small());
+    let mut log = wal.stream(StreamId(0));
+    for lsn in 1..=9u64 {
+        log.append(&[lsn as u8; 64]);
+        log.submit();
+        await_durable(&mut log, Lsn(lsn)).expect("a healthy disk");
+    }
+    drop((log, wal));
+    let newest = fs::read_dir(dir.path())
+        .expect("a directory")
+        .map(|entry| entry.expect("an entry").path())
+        .filter(|path| {
+            let bytes = fs::read(path).expect("readable");
+            bytes.len() > 9000 && bytes[8192..9000].iter().any(|byte| *byte != 0)
+        })
+        .max()
+        .expect("a segment with records");
+    let mut bytes = fs::read(&newest).expect("readable");
+    bytes[8192 + 4 * 120 + 70] ^= 1; // In the payload of the fifth record.
+    fs::write(&newest, bytes).expect("written");
+    let mut visited = Vec::new();
+    let report = inspect_dir(dir.path(), &mut |entry| {
+        if let RecordBody::Data { lsn, .. } = entry.body {
+            visited.push(lsn.0);
+        }
+    })
+    .expect("readable");
+    let Verdict::Corrupt(corruption) = report.verdict else { panic!("{:?}", report.verdict) };
+    assert_eq!(
+        corruption.record.map(|(_, lsn)| lsn),
+        Some(visited.len() as u64 + 1),
+        "{corruption}"
+    );
+}

@@ -1,0 +1,67 @@
+//! Segments: rotated, reused, copied forward.
+
+use protocol::{Log, Lsn};
+use wal::conformance::await_durable;
+use wal::{Config, SimDisk, StreamId};
+
+use super::{inline_config, open_dir, open_sim};
+
+#[test]
+fn idle_stream_does_not_pin_old_segments() {
+    let disk = SimDisk::new();
+    let (wal, _) = open_sim(&disk, inline_config());
+    let (mut idle, mut busy) = (wal.stream(StreamId(0)), wal.stream(StreamId(1)));
+    idle.append(b"remember me");
+    idle.append(b"and me");
+    idle.submit();
+    for lsn in 1..=500u64 {
+        assert_eq!(wal::verify(&disk).expect("no fault").verdict, wal::Verdict::Clean);
+        busy.append(&[lsn as u8; 500]);
+        busy.submit();
+        await_durable(&mut busy, Lsn(lsn)).expect("no fault");
+        busy.truncate_prefix(Lsn(lsn));
+    }
+    let stats = wal.stats();
+    assert!(stats.segments <= 4, "{stats:?}");
+    assert_eq!(stats.live_bytes, 17 + 500, "{stats:?}");
+    drop((wal, idle, busy));
+    disk.crash(9);
+    let (_, recovered) = open_sim(&disk, inline_config());
+    assert_eq!(recovered[0].records, [b"remember me".to_vec(), b"and me".to_vec()]);
+    assert_eq!(recovered[0].first_lsn, Lsn(1));
+    assert_eq!(recovered[1].last_lsn(), Lsn(500));
+}
+
+#[test]
+fn repeated_reopening_does_not_grow_log() {
+    let disk = SimDisk::new();
+    let (wal, _) = open_sim(&disk, inline_config());
+    let mut log = wal.stream(StreamId(0));
+    log.append(b"still here");
+    log.submit();
+    drop((log, wal));
+    for incarnation in 0..30 {
+        let (wal, recovered) = open_sim(&disk, inline_config());
+        assert_eq!(recovered[0].records, [b"still here".to_vec()], "life {incarnation}");
+        assert!(wal.stats().segments <= 4, "life {incarnation}: {:?}", wal.stats());
+    }
+}
+
+#[test]
+fn truncation_survives_clean_shutdown() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (wal, _) = open_dir(dir.path(), Config::small());
+    let mut log = wal.stream(StreamId(0));
+    (0..10u8).for_each(|n| log.append(&[n]));
+    log.submit();
+    await_durable(&mut log, Lsn(10)).expect("a healthy disk");
+    log.truncate_prefix(Lsn(9));
+    drop((log, wal));
+    let (wal, recovered) = open_dir(dir.path(), Config::small());
+    assert_eq!((recovered[0].first_lsn, recovered[0].last_lsn()), (Lsn(9), Lsn(10)));
+    let mut log = wal.stream(StreamId(0));
+    log.truncate_prefix(Lsn(11));
+    drop((log, wal));
+    let (_, recovered) = open_dir(dir.path(), Config::small());
+    assert_eq!((recovered[0].first_lsn, recovered[0].last_lsn()), (Lsn(11), Lsn(10)));
+}

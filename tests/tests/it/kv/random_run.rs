@@ -1,0 +1,105 @@
+//! Draws the settings and faults of a random run of the replicated store.
+
+use std::time::Duration;
+
+use protocol::{Rng, Time};
+use sim::{Fault, FaultPlan, fault_plan::random_partition};
+
+use super::Params;
+use crate::workload::WorkloadParams;
+
+/// How long faults occur.
+const FAULT_PHASE: Duration = Duration::from_millis(2500);
+
+pub fn setup(seed: u64) -> (Params, FaultPlan) {
+    let mut rng = Rng::new(seed).fork(0x05_4A_9E);
+    let has_churn = rng.chance(350);
+    let params = random_params(&mut rng, has_churn);
+    let mut plan = FaultPlan::random(seed, &params.nodes(), FAULT_PHASE);
+    if params.max_sessions < 1000 {
+        // If its first attempt finds the session expired, a clerk concludes that nothing was applied.
+        // That assumes that a call is delivered at most once, as it is over a socket.
+        plan.profile.duplication = 0;
+    }
+    if has_churn {
+        add_leader_churn(seed, &params, &mut plan);
+    }
+    (params, plan)
+}
+
+fn random_params(rng: &mut Rng, has_churn: bool) -> Params {
+    let replicas = [1, 3, 3, 3, 3, 3, 5, 5][rng.below(8) as usize];
+    let mut params = Params { load: WorkloadParams::random(rng, 12, 8), ..Params::new(replicas) };
+    params.load.mix.padding = (200, 600);
+    params.group.max_in_flight_batches = 1 + rng.below(8) as usize;
+    params.group.max_batch_commands = 1 << rng.below(7);
+    if has_churn {
+        params.group.replicas = replicas.max(3);
+        params.group.election_timeout = Some(Duration::from_millis(20));
+        params.group.max_in_flight_batches = 8;
+        params.group.max_batch_commands = 1 + rng.below(2) as usize;
+    } else if rng.chance(500) {
+        params.group.election_timeout = Some(Duration::from_millis(20 << rng.below(4)));
+    }
+    if rng.chance(850) {
+        params.group.snapshot_bytes = 200 << rng.below(9);
+        params.group.trailing_slots = rng.below(51) * rng.below(2);
+    }
+    if rng.chance(150) {
+        params.group.max_queue_commands = 1 + rng.below(3) as usize;
+    }
+    params.group.max_page_bytes = 64 << rng.below(10);
+    if rng.chance(200) {
+        params.max_sessions = 2.max(params.load.clients / 2 + rng.below(3) as usize);
+    }
+    params.pinned_rate = [0, 300, 1000][rng.below(3) as usize];
+    params.group.chunk_bytes = 32 << rng.below(8);
+    params.group.max_write_time = Duration::from_millis(1 << rng.below(8));
+    if rng.chance(200) {
+        params.group.write_failure_rate = 1 << rng.below(8);
+    }
+    params
+}
+
+/// Turns a plan into that of a day on which nobody stays in office: many short faults, and disks
+/// that hang now and then while all else is quick. So a vote may reach a leader that has lost and
+/// regained its office since it asked for it, and what was left half done is somebody else's.
+fn add_leader_churn(seed: u64, params: &Params, plan: &mut FaultPlan) {
+    let mut rng = Rng::new(seed).fork(0x3D_71_4F);
+    plan.profile.delay.1 = Duration::from_micros(400 + rng.below(3000));
+    plan.profile.stragglers = 200;
+    plan.profile.loss = rng.below(300);
+    plan.profile.stalls = rng.below(120);
+    plan.profile.sync_latency.1 = Duration::from_millis(1);
+    plan.faults.clear();
+    let nodes = params.nodes();
+    let interval = Duration::from_millis(20 << rng.below(2));
+    let kinds = [1, 3, 4][rng.below(3) as usize];
+    let mut at = Time::ZERO.plus(Duration::from_millis(100));
+    while at < plan.fault_phase_end {
+        let mut random_node = || nodes[rng.below(nodes.len() as u64) as usize];
+        let (node, other) = (random_node(), random_node());
+        let duration = rng.between(Duration::from_millis(5), interval);
+        let repair = match rng.below(kinds) {
+            0 => {
+                plan.faults.push((at, Fault::Pause(node, duration)));
+                None
+            }
+            1 => {
+                plan.faults.push((at, Fault::Cut(node, other)));
+                Some(Fault::Heal)
+            }
+            2 => {
+                plan.faults.push((at, Fault::Partition(random_partition(&mut rng, &nodes))));
+                Some(Fault::Heal)
+            }
+            _ => {
+                plan.faults.push((at, Fault::Crash(node)));
+                Some(Fault::Restart(node))
+            }
+        };
+        plan.faults.extend(repair.map(|repair| (at.plus(duration), repair)));
+        at = at.plus(rng.between(Duration::from_millis(5), 2 * interval));
+    }
+    plan.faults.sort_by_key(|(at, _)| *at);
+}

@@ -1,0 +1,87 @@
+//! What scripts do with the replicated store.
+
+use std::time::Duration;
+
+use protocol::NodeId;
+use sim::Fault;
+
+use super::{KvStore, Params};
+use crate::sim_cluster::lossy_plan;
+
+pub type KvCluster = crate::sim_cluster::SimCluster<KvStore>;
+
+impl KvCluster {
+    pub fn reliable(replicas: u16, seed: u64) -> Self {
+        Self::lossy(replicas, seed, 0)
+    }
+
+    /// Replicas with default settings. Of all messages, `loss` per mille are lost.
+    pub fn lossy(replicas: u16, seed: u64, loss: u64) -> Self {
+        let mut params = Params::new(replicas);
+        params.load.loss = loss;
+        Self::new(params, lossy_plan(seed, loss))
+    }
+
+    /// Adds a client of these servers.
+    pub fn add_client(&mut self, servers: &[u16]) -> usize {
+        self.world.system.add_client(servers.iter().copied().map(NodeId).collect())
+    }
+
+    pub fn leader(&self) -> Option<u16> {
+        self.world.system.group.leader(&self.world.view()).map(|node| node.0)
+    }
+
+    /// Clients of these servers.
+    pub fn add_clients(&mut self, count: usize, servers: &[u16]) -> Vec<usize> {
+        (0..count).map(|_| self.add_client(servers)).collect()
+    }
+
+    /// Links work within each group only, from now on.
+    pub fn partition(&mut self, groups: &[&[u16]]) {
+        let group = |group: &&[u16]| group.iter().map(|node| NodeId(*node)).collect();
+        self.inject(Fault::Partition(groups.iter().map(group).collect()));
+    }
+
+    /// All links work again.
+    pub fn heal(&mut self) {
+        self.inject(Fault::Heal);
+    }
+
+    /// Everybody loses power and comes back with what their disks kept.
+    pub fn restart_all(&mut self) {
+        self.inject(Fault::CrashAll);
+        for node in 1..=self.world.system.params.group.replicas {
+            self.restart(node);
+        }
+    }
+
+    /// Waits for a leader among `nodes`.
+    pub fn wait_for_leader(&mut self, nodes: &[u16]) -> u16 {
+        self.wait_until(Duration::from_secs(10), "a leader", |cluster| {
+            cluster.leader().is_some_and(|leader| nodes.contains(&leader))
+        });
+        self.leader().expect("the leader is gone")
+    }
+
+    /// What the machine at `node` holds under `key`, whether it is up to date or not.
+    pub fn local_value(&self, node: u16, key: &str) -> Option<Vec<u8>> {
+        let view = self.world.view();
+        let core = view.core(NodeId(node))?;
+        core.machine().machine().get(key.as_bytes()).map(|(value, _)| value.to_vec())
+    }
+
+    /// How many slots the replica at `node` has applied; none if it is down.
+    pub fn applied(&self, node: u16) -> Option<u64> {
+        self.world.view().core(NodeId(node)).map(|core| core.applied().0)
+    }
+
+    /// Waits until every replica that is up has applied equally much.
+    pub fn wait_until_caught_up(&mut self, timeout: Duration) -> Duration {
+        self.wait_until(timeout, "equally much applied everywhere", |cluster| {
+            let view = cluster.world.view();
+            let mut applied = view.cores().map(|(_, core)| core.applied());
+            let first = applied.next();
+            applied.all(|other| Some(other) == first)
+        })
+    }
+}

@@ -1,0 +1,133 @@
+//! Draws the faults of a random run of the primary/backup store.
+
+use std::time::Duration;
+
+use protocol::{NodeId, Rng, Time};
+use sim::{
+    Fault, FaultPlan,
+    fault_plan::{LONG_DELAY, SLOWDOWN, random_partition},
+};
+use viewservice::SERVICE_NODE;
+
+use super::Params;
+
+/// How long the storm of a random day lasts.
+pub const FAULT_PHASE: Duration = Duration::from_millis(3000);
+
+/// Kinds of fault that an intriguing day may have.
+const FAULT_KINDS: u64 = 11;
+
+/// Whether this seed's day is made for view changes: faults that last about as long as it takes
+/// until somebody is given up.
+pub fn targets_view_changes(seed: u64) -> bool {
+    Rng::new(seed).fork(0x0017_7164).chance(650)
+}
+
+/// The plan of this seed's day.
+pub fn random_plan(seed: u64, params: &Params) -> FaultPlan {
+    let mut plan = FaultPlan::random(seed, &params.nodes(), FAULT_PHASE);
+    if targets_view_changes(seed) {
+        plan.faults.clear();
+        add_view_change_faults(seed, params, &mut plan);
+    }
+    if !params.is_durable {
+        // What nobody has written down does not survive that, and a day without data is a quiet
+        // one; a few will do.
+        plan.faults.retain(|(_, fault)| *fault != Fault::CrashAll || seed.is_multiple_of(8));
+    }
+    plan
+}
+
+/// Fills a plan with faults long enough that somebody is taken for dead, and short enough that he
+/// comes back and has to find out.
+fn add_view_change_faults(seed: u64, params: &Params, plan: &mut FaultPlan) {
+    let mut rng = Rng::new(seed).fork(0x0017_7165);
+    let (servers, nodes) = (params.servers(), params.nodes());
+    let enabled_kinds = rng.next_u64() | 1 << rng.below(FAULT_KINDS);
+    let duration_range = (Duration::from_millis(20 << rng.below(5)), Duration::from_millis(1200));
+    let pause = Duration::from_millis(50 << rng.below(5));
+    plan.profile.call_timeout = Duration::from_millis([300, 300, 500, 1000][rng.below(4) as usize]);
+    let mut at = Time::ZERO.plus(Duration::from_millis(100 + rng.below(700)));
+    while at < plan.fault_phase_end {
+        let mut random_server = || servers[rng.below(servers.len() as u64) as usize];
+        let (server, other) = (random_server(), random_server());
+        let kind = rng.below(FAULT_KINDS);
+        let duration = rng.between(duration_range.0, duration_range.1);
+        let end = at.plus(duration);
+        if enabled_kinds & 1 << kind != 0 {
+            let is_bidirectional = !rng.chance(300);
+            add_fault(&mut rng, kind, (at, end), (server, other), is_bidirectional, &nodes, plan);
+            // Somebody else may be hit while that lasts.
+            at = if rng.chance(300) { at } else { end };
+        }
+        at = at.plus(rng.between(Duration::from_millis(10), pause * 2));
+    }
+    plan.faults.sort_by_key(|(at, _)| *at);
+}
+
+/// One fault and its end.
+fn add_fault(
+    rng: &mut Rng,
+    kind: u64,
+    (at, end): (Time, Time),
+    (server, other): (NodeId, NodeId),
+    is_bidirectional: bool,
+    nodes: &[NodeId],
+    plan: &mut FaultPlan,
+) {
+    let cut = |from, to| {
+        let reverse = is_bidirectional.then_some((at, Fault::Cut(to, from)));
+        [(at, Fault::Cut(from, to)), (end, Fault::Heal)].into_iter().chain(reverse)
+    };
+    match kind {
+        0 => {
+            let is_outbound = rng.chance(500);
+            let (from, to) =
+                if is_outbound { (server, SERVICE_NODE) } else { (SERVICE_NODE, server) };
+            plan.faults.extend(cut(from, to));
+            if rng.chance(500) {
+                // And a word of its backup takes so long that the view may have changed since.
+                let max_delay = Duration::from_millis(20 << rng.below(5));
+                let slow = |from, to| (at, Fault::Delay(from, to, (max_delay / 4, max_delay)));
+                plan.faults.extend([slow(server, other), slow(other, server)]);
+            }
+        }
+        1 => plan.faults.extend(cut(server, other)),
+        2 => plan.faults.extend([(at, Fault::Crash(server)), (end, Fault::Restart(server))]),
+        3 => {
+            plan.faults.push((at, Fault::Crash(SERVICE_NODE)));
+            plan.faults.push((end, Fault::Restart(SERVICE_NODE)));
+        }
+        4 => plan.faults.push((at, Fault::Pause(server, end.since(at)))),
+        5 => {
+            plan.faults.push((at, Fault::Slow(server, SLOWDOWN)));
+            plan.faults.push((end, Fault::RestoreSpeed(server)));
+        }
+        6 => plan.faults.push((at, Fault::SlowDisk(server, end.since(at)))),
+        7 => {
+            plan.faults.push((at, Fault::Partition(random_partition(rng, nodes))));
+            plan.faults.push((end, Fault::Heal));
+        }
+        8 => {
+            plan.faults.push((at, Fault::CrashAll));
+            for node in nodes {
+                let up = at.plus(rng.between(Duration::ZERO, end.since(at)));
+                plan.faults.push((up, Fault::Restart(*node)));
+            }
+        }
+        9 => {
+            // Until the other is given up; what was sent arrives when it may be back in its place.
+            let end =
+                at.plus(rng.between(Duration::from_millis(1100), Duration::from_millis(2200)));
+            plan.faults.push((at, Fault::Delay(server, other, LONG_DELAY)));
+            plan.faults.push((end, Fault::Heal));
+        }
+        _ => {
+            // One is taken for dead, and another loses power meanwhile and comes back in time.
+            plan.faults.extend(cut(server, SERVICE_NODE));
+            let down = at.plus(rng.between(Duration::ZERO, Duration::from_millis(400)));
+            let up = down.plus(rng.between(Duration::from_millis(20), Duration::from_millis(300)));
+            plan.faults.extend([(down, Fault::Crash(other)), (up, Fault::Restart(other))]);
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! What primaries send their backups, and whether both make the same of it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    hash::{DefaultHasher, Hash, Hasher},
+};
+
+use pbservice::{
+    Item, Position, Replica, SeqNum, ServerRole, SessionId, State,
+    config::{MAX_PENDING_BYTES, MAX_QUEUE_BYTES, MAX_QUEUE_ITEMS},
+    message::Forward,
+    state::TransferProgress,
+};
+use protocol::NodeId;
+use sim::{CheckResult, View};
+use viewservice::{Role, ViewNum};
+
+use super::is_last_chunk;
+use crate::{code_probes::CodeProbes, pb::node::Node};
+
+/// What may be in a queue beyond its limit: whatever one event adds to it.
+const SLACK_ITEMS: u64 = 4;
+const SLACK_BYTES: usize = 4 << 20;
+
+/// What stands at a place: its fingerprint, and the request that it does.
+type StreamEntry = (u64, Option<(SessionId, SeqNum)>);
+
+/// Every stream there was.
+#[derive(Debug, Default)]
+pub(super) struct Streams {
+    entries: BTreeMap<(ViewNum, Position), StreamEntry>,
+    last_chunks: BTreeMap<ViewNum, Position>,
+    /// Forwards with a piece in them, by their first place.
+    chunk_forwards: BTreeSet<(ViewNum, Position)>,
+    /// Of all items sent.
+    pub(super) bytes: u64,
+}
+
+impl Streams {
+    /// A primary sends this.
+    pub(super) fn check_forward(
+        &mut self,
+        forward: &Forward,
+        probes: &mut CodeProbes,
+    ) -> CheckResult {
+        let view = forward.view;
+        for (position, item) in (forward.first.0..).map(Position).zip(&forward.items) {
+            self.bytes += item.size() as u64;
+            let mut hasher = DefaultHasher::new();
+            item.hash(&mut hasher);
+            let request = match item {
+                Item::Apply { session, seq, .. } => Some((*session, *seq)),
+                _ => None,
+            };
+            let entry = (hasher.finish(), request);
+            if *self.entries.entry((view, position)).or_insert(entry) != entry {
+                return Err(format!("P3 stream: at {position:?} of view {view} is now {item:?}"));
+            }
+            if is_last_chunk(item) {
+                self.last_chunks.insert(view, position);
+            }
+        }
+        if forward.items.iter().any(Item::is_chunk)
+            && !self.chunk_forwards.insert((view, forward.first))
+        {
+            probes.hit("transfer cut and resumed");
+        }
+        Ok(())
+    }
+
+    /// Where the last piece of the state stands in the stream of this view, once it was sent.
+    pub(super) fn last_chunk(&self, view: ViewNum) -> Option<Position> {
+        self.last_chunks.get(&view).copied()
+    }
+
+    /// The last request done at or before a place.
+    pub(super) fn last_request(
+        &self,
+        view: ViewNum,
+        upto: Position,
+    ) -> Option<(SessionId, SeqNum)> {
+        let before = self.entries.range((view, Position(0))..=(view, upto));
+        before.rev().find_map(|(_, (_, request))| *request)
+    }
+}
+
+/// P6: nothing that waits at a server grows without end.
+pub(super) fn check_queue_bounds(node: NodeId, server: &Replica) -> CheckResult {
+    let (last, forwarded) = server.positions();
+    let queued = server.memory_bytes() - server.state().bytes();
+    if last.0 - forwarded.0 > MAX_QUEUE_ITEMS as u64 + SLACK_ITEMS {
+        return Err(format!("P6 bounds: {} places wait at {node}", last.0 - forwarded.0));
+    }
+    if queued > MAX_QUEUE_BYTES + MAX_PENDING_BYTES + SLACK_BYTES {
+        return Err(format!("P6 bounds: {queued} bytes wait at {node}"));
+    }
+    Ok(())
+}
+
+/// P3: a primary and its backup, in the same view.
+pub(super) fn check_pair_agrees(
+    node: NodeId,
+    server: &Replica,
+    view: &View<'_, Node>,
+) -> CheckResult {
+    let Some(member) = server.member() else { return Ok(()) };
+    let current = server.view();
+    let other = match current.role(member) {
+        Role::Primary => &current.backup,
+        Role::Backup => &current.primary,
+        Role::Idle => return Ok(()),
+    };
+    let Some(other) = other.as_ref().map(|server| server.member) else { return Ok(()) };
+    let Some(Node::Server(peer)) = view.core(other.node) else { return Ok(()) };
+    if peer.member() != Some(other) || peer.view().number != current.number {
+        return Ok(());
+    }
+    let (primary, backup) =
+        if current.role(member) == Role::Primary { (server, &**peer) } else { (&**peer, server) };
+    if matches!(primary.role(), ServerRole::Fenced) {
+        return Ok(());
+    }
+    let ((at_primary, _), (at_backup, _)) = (primary.positions(), backup.positions());
+    if at_backup > at_primary {
+        return Err(format!(
+            "P3 stream: in view {} the backup has {at_backup:?}, the primary {at_primary:?}",
+            current.number
+        ));
+    }
+    if at_backup < at_primary || at_backup == Position(0) {
+        return Ok(());
+    }
+    check_states_match(primary.state(), backup.state()).map_err(|reason| {
+        format!("P3 stream: at {at_primary:?} of view {}, seen at {node}, {reason}", current.number)
+    })
+}
+
+/// Whether a backup has exactly the part of its primary's state that it should have.
+fn check_states_match(primary: &State, backup: &State) -> CheckResult {
+    if backup.is_complete() {
+        let is_equal = primary == backup;
+        return if is_equal { Ok(()) } else { Err("the two states differ".into()) };
+    }
+    let upto = match backup.progress() {
+        TransferProgress::Keys(upto) => Some(upto),
+        TransferProgress::Sessions(_) | TransferProgress::Complete => None,
+    };
+    let transferred = primary.iter().take_while(|(key, _)| upto.is_none_or(|upto| *key < upto));
+    let is_equal = transferred.eq(backup.iter());
+    if is_equal { Ok(()) } else { Err("the part that has travelled differs".into()) }
+}

@@ -1,0 +1,158 @@
+//! How one view follows another.
+
+use protocol::Lsn;
+use sim::{CheckResult, View};
+use viewservice::{Incarnation, Server, ViewNum, ViewState};
+
+use super::{Node, PbChecker};
+use crate::{code_probes::CodeProbes, pb::node::Record};
+
+impl PbChecker {
+    /// The view service tells somebody of a view: it is on its disk.
+    ///
+    /// # Errors
+    ///
+    /// V1 or V4.
+    pub(in crate::pb) fn check_announced_view(
+        &mut self,
+        view: &viewservice::View,
+        durable: &[(Lsn, Record)],
+    ) -> CheckResult {
+        let on_disk = durable.iter().rev().find_map(|(_, record)| match record {
+            Record::Service(viewservice::Record::NewView(view)) => Some(view.number),
+            Record::Service(viewservice::Record::Checkpoint(checkpoint)) => {
+                Some(checkpoint.view.number)
+            }
+            _ => None,
+        });
+        if view.number > on_disk.unwrap_or_default() {
+            return Err(format!(
+                "V4 durable: the service tells of {view}, its disk has {on_disk:?}"
+            ));
+        }
+        if view.number == ViewNum(0) {
+            return Ok(());
+        }
+        self.views.entry(view.number).or_insert_with(|| view.clone());
+        self.check_view_is_unique(view)
+    }
+
+    /// The view service issues an incarnation.
+    ///
+    /// # Errors
+    ///
+    /// V3 or V4.
+    pub(in crate::pb) fn check_issued_incarnation(
+        &mut self,
+        incarnation: Incarnation,
+        durable: &[(Lsn, Record)],
+    ) -> CheckResult {
+        let on_disk = durable.iter().rev().find_map(|(_, record)| match record {
+            Record::Service(viewservice::Record::IncarnationIssued(issued)) => Some(*issued),
+            Record::Service(viewservice::Record::Checkpoint(checkpoint)) => {
+                Some(checkpoint.last_incarnation)
+            }
+            _ => None,
+        });
+        if incarnation > on_disk.unwrap_or_default() {
+            return Err(format!("V4 durable: {incarnation} is issued, the disk has {on_disk:?}"));
+        }
+        if incarnation <= self.issued {
+            return Err(format!("V3 issue: {incarnation} is issued after {}", self.issued));
+        }
+        self.issued = incarnation;
+        Ok(())
+    }
+
+    /// What the view service has become.
+    pub(super) fn check_service(
+        &mut self,
+        state: &ViewState,
+        view: &View<'_, Node>,
+        probes: &mut CodeProbes,
+    ) -> CheckResult {
+        let announced = self.views.last_key_value().map_or(ViewNum(0), |(number, _)| *number);
+        if state.view.number < announced || state.last_incarnation < self.issued {
+            return Err(format!(
+                "V1 views: the service is at {} and {} issued, after it told of view {announced} and {}",
+                state.view, state.last_incarnation, self.issued
+            ));
+        }
+        if self.views.contains_key(&state.view.number) {
+            self.check_view_is_unique(&state.view)?;
+        }
+        let before = self.view_state.replace(state.clone());
+        match before {
+            Some(before) if before.view != state.view => {
+                self.check_succession(&before, state, view, probes)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// V2: one view follows another.
+    fn check_succession(
+        &self,
+        before: &ViewState,
+        after: &ViewState,
+        view: &View<'_, Node>,
+        probes: &mut CodeProbes,
+    ) -> CheckResult {
+        let violation = |reason: &str| {
+            Err(format!("V2 succession: {} after {}: {reason}", after.view, before.view))
+        };
+        let members = |view: &viewservice::View| {
+            (view.primary.as_ref().map(member), view.backup.as_ref().map(member))
+        };
+        let ((old, old_backup), (new, new_backup)) = (members(&before.view), members(&after.view));
+        if after.view.number != before.view.number.next() {
+            return violation("a number is left out");
+        }
+        if (old, old_backup) == (new, new_backup) {
+            return violation("nothing is different");
+        }
+        let (Some(new), Some(old)) = (new, old) else {
+            return if new.is_none() { violation("nobody is primary") } else { Ok(()) };
+        };
+        if new == old {
+            let primary =
+                self.servers.get(&old.node).filter(|observed| observed.member == Some(old));
+            return match primary {
+                Some(observed) if observed.view < before.view.number => {
+                    violation("its primary knew it not")
+                }
+                _ => Ok(()),
+            };
+        }
+        if new.supersedes(old) {
+            probes.hit("primary resumed with its disk");
+            return if self.is_durable { Ok(()) } else { violation("there is nothing to inherit") };
+        }
+        if !before.is_acknowledged {
+            return violation("it was not acknowledged");
+        }
+        match old_backup {
+            Some(backup) if new == backup => {
+                let has_restarted = match view.core(old.node) {
+                    Some(Node::Server(server)) => {
+                        server.member().is_some_and(|member| member.supersedes(old))
+                    }
+                    _ => false,
+                };
+                if has_restarted && !self.is_durable {
+                    probes.hit("primary came back empty, backup promoted");
+                }
+                Ok(())
+            }
+            Some(backup) if new.supersedes(backup) && self.is_durable => {
+                probes.hit("backup back with its disk took over");
+                Ok(())
+            }
+            _ => violation("its primary was neither primary nor backup before"),
+        }
+    }
+}
+
+fn member(server: &Server) -> viewservice::Member {
+    server.member
+}

@@ -1,0 +1,131 @@
+//! Periodic work: the mover and the warden beside each replica, and the shardmaster's clock.
+
+use std::{rc::Rc, time::Duration};
+
+use paxosrsm::Codec;
+use protocol::{Gid, NodeId};
+use shardkv::migrator::{Migrator, MigratorReply, MigratorRequest, Requests};
+use shardmaster::{Command, Query, client_registry::LIFETIME_TICKS};
+use txn2pc::{GroupByOwner, RecoveryManager};
+
+use super::{
+    Io, ShardedStore,
+    clerks::Handler,
+    network::{SHARDMASTER_TIMEOUT, command, query},
+    node::{gid_of, idempotent},
+};
+
+/// How often movers and scripts look whether there is something to do.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long a mover retries a request.
+const MIGRATOR_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// What runs beside a replica of a group until its node crashes.
+pub struct BackgroundTasks {
+    pub migrator: Migrator,
+    pub recovery_manager: RecoveryManager,
+    /// The warden's client. It differs in each life of the node.
+    pub client: usize,
+}
+
+impl ShardedStore {
+    pub fn poll(&mut self, io: &mut Io) {
+        while let Some(&stream) = self.workload.scripted.keys().next() {
+            self.begin_operation(io, stream);
+        }
+        self.run_admins(io);
+        self.begin_scripted_txns(io);
+        // The clock stops with the faults, so that the store can become idle.
+        if io.now >= self.next_tick && io.now < self.fault_phase_end {
+            self.next_tick = io.now.plus(self.params.tick_interval);
+            self.call(
+                io,
+                (None, Gid::NONE),
+                command(idempotent(Command::Tick)),
+                SHARDMASTER_TIMEOUT,
+                |_, _, _| {},
+            );
+            // On average after half of an id's lifetime.
+            if self.params.expiring_client_rate > 0
+                && io.rng.below((LIFETIME_TICKS / 2).into()) == 0
+            {
+                self.renewing_clients
+                    .clone()
+                    .into_iter()
+                    .for_each(|client| self.register_client(io, client));
+            }
+        }
+        for node in self.tasks.keys().copied().collect::<Vec<_>>() {
+            let (is_leader, now) = (self.leaders.contains(&node), io.now);
+            if self.hosts.remaining_pause(node, now).is_none() {
+                let requests =
+                    self.tasks.get_mut(&node).expect("it runs").migrator.tick(now, is_leader);
+                self.run_migrator(io, node, requests);
+                self.run_recovery_manager(io, node, |recovery_manager, _| {
+                    recovery_manager.tick(now, is_leader)
+                });
+            }
+        }
+        self.schedule(io, POLL_INTERVAL, Self::poll);
+    }
+
+    pub fn run_recovery_manager(
+        &mut self,
+        io: &mut Io,
+        node: NodeId,
+        step: impl FnOnce(&mut RecoveryManager, GroupByOwner<'_>) -> Vec<txn2pc::OutgoingRequest>,
+    ) {
+        let Some(tasks) = self.tasks.get_mut(&node) else { return };
+        let client = tasks.client;
+        let requests = step(&mut tasks.recovery_manager, &|shards| {
+            self.clients[client].clerk.group_by_owner(shards)
+        });
+        let handler: Handler = Rc::new(move |store, _, request_id, result| {
+            let recovery_manager =
+                &mut store.tasks.get_mut(&node).expect("its client is alive").recovery_manager;
+            let requests = recovery_manager.on_result(request_id, result, &|shards| {
+                store.clients[client].clerk.group_by_owner(shards)
+            });
+            store
+                .probes
+                .add("transaction ended by others", std::mem::take(&mut recovery_manager.resolved));
+            requests
+        });
+        self.send_all(io, client, requests, &handler);
+    }
+
+    fn run_migrator(&mut self, io: &mut Io, node: NodeId, requests: Requests) {
+        let incarnation = self.tasks[&node].client;
+        let query_master = |master_query: Query| (Gid::NONE, query(master_query.to_bytes()));
+        for (request_id, request) in requests {
+            if let MigratorRequest::RemoteQuery(gid, members, _)
+            | MigratorRequest::RemoteCommand(gid, members, _) = &request
+            {
+                assert!(members.keys().eq(&self.params.members(*gid)), "{request:?}");
+            }
+            let (to, encoded) = match request {
+                MigratorRequest::LocalQuery(inner) => (gid_of(node), query(inner.to_bytes())),
+                MigratorRequest::LocalCommand(inner) => (gid_of(node), command(inner.to_bytes())),
+                MigratorRequest::RemoteQuery(gid, _, inner) => (gid, query(inner.to_bytes())),
+                MigratorRequest::RemoteCommand(gid, _, inner) => (gid, command(inner.to_bytes())),
+                MigratorRequest::NextConfig(gid, current) => {
+                    query_master(Query::NextConfig { gid, current })
+                }
+                MigratorRequest::Installed(shards) => query_master(Query::Installed(shards)),
+                MigratorRequest::LatestConfig => query_master(Query::Map(None)),
+                MigratorRequest::Report(inner) => {
+                    (Gid::NONE, command(idempotent(Command::Report(inner))))
+                }
+            };
+            self.call(io, (Some(node), to), encoded, MIGRATOR_TIMEOUT, move |store, io, reply| {
+                let tasks = store.tasks.get_mut(&node).filter(|tasks| tasks.client == incarnation);
+                let Some(BackgroundTasks { migrator, .. }) = tasks else { return };
+                let result = reply.map_or(MigratorReply::Timeout, |bytes| {
+                    migrator.decode_reply(request_id, &bytes)
+                });
+                let requests = migrator.on_reply(io.now, request_id, result);
+                store.run_migrator(io, node, requests);
+            });
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! Letters from outside a node's own log: from clients, and from movers to other groups. They take
+//! time, get lost, and stop at a cut like everything else.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use paxosrsm::{
+    Clerk, ClientRequest,
+    clerk::{Attempt, AttemptResult, NextStep},
+    message::{Reply, Request},
+};
+use protocol::{Gid, NodeId, Time};
+use sim::Fault;
+
+use super::{Callback, Io, ShardedStore};
+
+/// How long a client tries to reach the shardmaster.
+pub const SHARDMASTER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The shortest time that a late letter takes, and how often that may double: up to two seconds and a half.
+const STRAGGLER_LATENCY: (Duration, u64) = (Duration::from_micros(300), 14);
+
+/// How long a letter travels.
+const LATENCY: (Duration, Duration) = (Duration::from_micros(50), Duration::from_micros(300));
+
+/// The requests under way, by their tickets.
+#[derive(Default)]
+pub struct PendingRequests {
+    last_id: u64,
+    pub callbacks: BTreeMap<u64, Callback<AttemptResult>>,
+    /// The requests that have not arrived yet. One that is removed from here is lost.
+    pub in_transit: BTreeSet<u64>,
+}
+
+pub fn command(bytes: Bytes) -> ClientRequest {
+    ClientRequest { is_command: true, bytes }
+}
+
+pub fn query(bytes: Bytes) -> ClientRequest {
+    ClientRequest { is_command: false, bytes }
+}
+
+impl ShardedStore {
+    /// How long a letter travels. When the storm is over nothing is on its way any more.
+    fn random_latency(&self, io: &mut Io) -> Duration {
+        if io.now < self.fault_phase_end && io.rng.chance(self.link_profile.stragglers) {
+            return (STRAGGLER_LATENCY.0 * (1 << io.rng.below(STRAGGLER_LATENCY.1)))
+                .min(self.fault_phase_end.since(io.now));
+        }
+        io.rng.between(LATENCY.0, LATENCY.1)
+    }
+
+    /// Sends one attempt from a node, or from a client if `from` is `None`. Returns its ticket.
+    pub fn send(
+        &mut self,
+        io: &mut Io,
+        from: Option<NodeId>,
+        attempt: Attempt,
+        callback: Callback<AttemptResult>,
+    ) -> u64 {
+        self.pending.last_id += 1;
+        let request_id = self.pending.last_id;
+        self.pending.callbacks.insert(request_id, callback);
+        self.pending.in_transit.insert(request_id);
+        self.complete(
+            io,
+            attempt.delay + self.params.load.timeout,
+            request_id,
+            AttemptResult::NoReply,
+        );
+        let is_duplicated =
+            io.now < self.fault_phase_end && io.rng.chance(self.link_profile.duplication);
+        for copy in 0..=u8::from(is_duplicated) {
+            let (delay, attempt) = (attempt.delay + self.random_latency(io), attempt.clone());
+            self.schedule(io, delay, move |store, io| {
+                if copy > 0 || store.pending.in_transit.remove(&request_id) {
+                    store.deliver(io, from, attempt, request_id);
+                }
+            });
+        }
+        request_id
+    }
+
+    fn deliver(
+        &mut self,
+        io: &mut Io,
+        from: Option<NodeId>,
+        Attempt { to, request, .. }: Attempt,
+        request_id: u64,
+    ) {
+        let is_cut = from.is_some_and(|from| self.is_cut(from, to, io.now));
+        if is_cut || io.rng.chance(self.params.load.loss) {
+            return;
+        }
+        if self.hosts.down.contains(&to) {
+            return self.complete(io, LATENCY.1, request_id, AttemptResult::Unreachable);
+        }
+        let message = if request.is_command {
+            Request::command(request.bytes)
+        } else {
+            Request::query(request.bytes)
+        };
+        io.request(Duration::ZERO, to, request_id, message);
+    }
+
+    pub fn on_reply(&mut self, io: &mut Io, request_id: u64, reply: Reply<paxos::Reply>) {
+        let result = match reply {
+            _ if io.rng.chance(self.params.load.loss) => return,
+            Reply::Done(done) => AttemptResult::Done(done.bytes, done.leader_hint),
+            Reply::Error(error) => AttemptResult::Error(error),
+            _ => return,
+        };
+        let delay = io.rng.between(LATENCY.0, LATENCY.1);
+        self.complete(io, delay, request_id, result);
+    }
+
+    /// Ends an attempt after `delay`, unless it has ended by then.
+    fn complete(&mut self, io: &mut Io, delay: Duration, request_id: u64, result: AttemptResult) {
+        self.schedule(io, delay, move |store, io| {
+            if let Some(callback) = store.pending.callbacks.remove(&request_id) {
+                callback(store, io, result);
+            }
+        });
+    }
+
+    /// Lets `clerk` retry until `deadline`. `callback` gets the clerk back, and the answer if one came.
+    pub fn retry(
+        &mut self,
+        io: &mut Io,
+        from: Option<NodeId>,
+        (attempt, mut clerk): (Attempt, Clerk),
+        deadline: Time,
+        callback: Callback<(Clerk, Option<Bytes>)>,
+    ) {
+        let on_result: Callback<AttemptResult> =
+            Box::new(move |store, io, result| match clerk.on_result(result) {
+                NextStep::Retry(next) if io.now < deadline => {
+                    store.retry(io, from, (next, clerk), deadline, callback)
+                }
+                NextStep::Retry(_) => {
+                    clerk.abandon();
+                    callback(store, io, (clerk, None));
+                }
+                NextStep::Done(bytes) => callback(store, io, (clerk, Some(bytes))),
+                NextStep::Unknown | NextStep::Error(_) => callback(store, io, (clerk, None)),
+            });
+        self.send(io, from, attempt, on_result);
+    }
+
+    /// Sends a request that may be applied twice to a group, or to the shardmaster.
+    pub fn call(
+        &mut self,
+        io: &mut Io,
+        (from, to): (Option<NodeId>, Gid),
+        request: ClientRequest,
+        timeout: Duration,
+        callback: impl FnOnce(&mut Self, &mut Io, Option<Bytes>) + 'static,
+    ) {
+        let mut clerk = Clerk::new(self.params.members(to), io.rng.next_u64());
+        let first = if request.is_command {
+            clerk.submit_without_session(request.bytes)
+        } else {
+            clerk.query(request.bytes)
+        };
+        let deadline = io.now.plus(timeout);
+        self.retry(
+            io,
+            from,
+            (first, clerk),
+            deadline,
+            Box::new(|store, io, result| callback(store, io, result.1)),
+        );
+    }
+
+    /// Whether nothing gets from one node to another now. The world knows, and does not say.
+    fn is_cut(&self, from: NodeId, to: NodeId, now: Time) -> bool {
+        if from == to || now >= self.fault_phase_end {
+            return false;
+        }
+        let mut cut = false;
+        for (_, fault) in self.hosts.faults.iter().take_while(|(at, _)| *at <= now) {
+            match fault {
+                Fault::Heal => cut = false,
+                Fault::Reconnect(node) => cut &= *node != from && *node != to,
+                Fault::Cut(source, target) => cut |= (*source, *target) == (from, to),
+                Fault::Deaf(node) => cut |= *node == to,
+                Fault::Partition(groups) => {
+                    cut |= !groups.iter().any(|group| group.contains(&from) && group.contains(&to));
+                }
+                _ => {}
+            }
+        }
+        cut
+    }
+}

@@ -1,0 +1,296 @@
+//! What stands on the nodes of a sharded store: on some a shardmaster, on the others a group. One type
+//! for both, so that one world can have all of them.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use paxosrsm::{
+    ClientId, Codec, LazySnapshot, Scheduled, Scheduler, Sessions, StateMachine, sessions,
+    state_machine::fingerprint,
+};
+use protocol::{Gid, NodeId, Responder, Time};
+use shardkv::{
+    Command, ConfigNum, Group, ShardId, TxnId, shard::Shard, txn_scheduler::TxnScheduler,
+};
+use shardmaster::ShardMaster;
+
+/// Words that are passed on as they are.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Raw(pub Bytes);
+
+impl Codec for Raw {
+    fn encode(&self, into: &mut Vec<u8>) {
+        into.extend_from_slice(&self.0);
+    }
+
+    fn decode(bytes: &Bytes) -> Option<Self> {
+        Some(Self(bytes.clone()))
+    }
+}
+
+/// A shardmaster in its coat, or a group.
+#[derive(Debug)]
+pub enum Machine {
+    /// See [`Master`].
+    Master(Box<Sessions<ShardMaster>>),
+    /// See [`Group`].
+    Group(Box<ObservedGroup>),
+}
+
+/// A group, and what each shard was at the very moment when it stopped or began to be served.
+#[derive(Debug)]
+pub struct ObservedGroup {
+    group: Group,
+    /// Shards given away, by which configuration, and a fingerprint of what was in them.
+    pub frozen: Vec<(ShardId, ConfigNum, u64)>,
+    /// The same of shards that came.
+    pub installed: Vec<(ShardId, ConfigNum, u64)>,
+    /// Requests that were answered before their shards came.
+    migrated_requests: BTreeSet<TxnId>,
+    /// How many of them were asked again here.
+    pub retries_after_migration: u64,
+    /// Shards that came with a transaction that was prepared on them.
+    pub installed_with_prepared: u64,
+}
+
+impl ObservedGroup {
+    /// A group of which nothing was seen yet.
+    pub fn new(group: Group) -> Self {
+        let (frozen, installed, migrated_requests) = (Vec::new(), Vec::new(), BTreeSet::new());
+        Self {
+            group,
+            frozen,
+            installed,
+            migrated_requests,
+            retries_after_migration: 0,
+            installed_with_prepared: 0,
+        }
+    }
+
+    fn apply(&mut self, bytes: &Bytes) -> Raw {
+        let migration = match Command::decode(bytes) {
+            Some(Command::Exec { id, .. }) => {
+                self.retries_after_migration += u64::from(self.migrated_requests.contains(&id));
+                None
+            }
+            Some(Command::Freeze { shard, config } | Command::Install { shard, config, .. }) => {
+                Some((shard, config, self.is_serving(shard)))
+            }
+            _ => None,
+        };
+        let response = apply(&mut self.group, bytes);
+        if let Some((shard, at, was_serving)) = migration {
+            let retired =
+                self.group.retired().find(|(id, config, _)| (*id, *config) == (shard, at));
+            let owned = self.group.owned().find(|(id, _)| *id == shard);
+            match (was_serving, self.is_serving(shard), retired, owned) {
+                (true, false, Some((.., retired)), _) => {
+                    self.frozen.push((shard, at, digest(&retired.shard)));
+                }
+                (false, true, _, Some((_, owned))) => {
+                    self.installed.push((shard, at, digest(&owned.shard)));
+                    self.installed_with_prepared +=
+                        u64::from(owned.shard.intents().next().is_some());
+                    let clients = owned.shard.sessions.iter_after(ClientId(0));
+                    self.migrated_requests.extend(clients.flat_map(|(client, session)| {
+                        session.records.iter().map(move |(seq, _)| TxnId { client, seq: *seq })
+                    }));
+                }
+                _ => {}
+            }
+        }
+        response
+    }
+
+    fn is_serving(&self, shard: ShardId) -> bool {
+        self.group.owned().any(|(id, owned)| id == shard && owned.phase.is_serving())
+    }
+}
+
+/// What a shard holds, in an order that its owners share.
+fn digest(shard: &Shard) -> u64 {
+    fingerprint(0, shard.debug_dump().as_bytes())
+}
+
+impl Machine {
+    /// The shardmaster, if it is one.
+    pub fn master(&self) -> Option<&ShardMaster> {
+        match self {
+            Self::Master(master) => Some(master.machine()),
+            Self::Group(_) => None,
+        }
+    }
+
+    /// The group, if it is one.
+    pub fn group(&self) -> Option<&Group> {
+        self.observed().map(|observed| &observed.group)
+    }
+
+    /// The group with what was seen of its shards, if it is one.
+    pub fn observed(&self) -> Option<&ObservedGroup> {
+        match self {
+            Self::Group(group) => Some(group),
+            Self::Master(_) => None,
+        }
+    }
+}
+
+/// Does what the bytes mean to `machine`; nothing if they mean nothing, which no client sends.
+fn apply<M: StateMachine>(machine: &mut M, bytes: &Bytes) -> Raw {
+    let command = M::Command::decode(bytes).expect("a command of this machine");
+    Raw(machine.apply(command).to_bytes())
+}
+
+fn query<M: StateMachine>(machine: &M, bytes: &Bytes) -> Raw {
+    let decoded = M::Query::decode(bytes).expect("a question of this machine");
+    Raw(machine.query(decoded).to_bytes())
+}
+
+impl StateMachine for Machine {
+    type Command = Raw;
+    type Response = Raw;
+    type Query = Raw;
+    type QueryResult = Raw;
+    type Scheduler = MachineScheduler;
+
+    fn apply(&mut self, Raw(bytes): Raw) -> Raw {
+        match self {
+            Self::Master(master) => apply(&mut **master, &bytes),
+            Self::Group(group) => group.apply(&bytes),
+        }
+    }
+
+    fn query(&self, Raw(bytes): Raw) -> Raw {
+        match self {
+            Self::Master(master) => query(&**master, &bytes),
+            Self::Group(group) => query(&group.group, &bytes),
+        }
+    }
+
+    fn take_freed_bytes(&mut self) -> u64 {
+        match self {
+            Self::Master(master) => master.take_freed_bytes(),
+            Self::Group(group) => group.group.take_freed_bytes(),
+        }
+    }
+
+    fn snapshot(&self) -> LazySnapshot {
+        let (tag, snapshot) = match self {
+            Self::Master(master) => (0, master.snapshot()),
+            Self::Group(group) => (1, group.group.snapshot()),
+        };
+        LazySnapshot::new(move || {
+            let mut bytes = vec![tag];
+            bytes.extend(snapshot.into_bytes());
+            bytes
+        })
+    }
+
+    fn restore(snapshot: &Bytes) -> Option<Self> {
+        let payload = snapshot.slice(1..);
+        Some(match snapshot[0] {
+            0 => Self::Master(Box::new(Sessions::restore(&payload)?)),
+            _ => Self::Group(Box::new(ObservedGroup::new(Group::restore(&payload)?))),
+        })
+    }
+}
+
+/// Who lets others in: a group's own, behind words that are passed on as they are.
+#[derive(Debug, Default)]
+pub struct MachineScheduler(TxnScheduler);
+
+impl Scheduler<Machine> for MachineScheduler {
+    fn tick(&mut self, now: Time, machine: &Machine) {
+        machine.group().into_iter().for_each(|group| self.0.tick(now, group));
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        self.0.deadline()
+    }
+
+    fn on_leader_start(&mut self, machine: &Machine) {
+        machine.group().into_iter().for_each(|group| self.0.on_leader_start(group));
+    }
+
+    fn on_leader_stop(&mut self) -> Vec<Responder> {
+        self.0.on_leader_stop()
+    }
+
+    fn on_command(
+        &mut self,
+        machine: &Machine,
+        responder: Responder,
+        command: Bytes,
+    ) -> Option<(Responder, Bytes)> {
+        match machine.group() {
+            Some(group) => self.0.on_command(group, responder, command),
+            None => Some((responder, command)),
+        }
+    }
+
+    fn on_applied(
+        &mut self,
+        machine: &Machine,
+        responder: Responder,
+        command: &Bytes,
+        response: Raw,
+    ) -> Option<(Responder, Raw)> {
+        let Some(group) = machine.group() else { return Some((responder, response)) };
+        let decoded = shardkv::Response::decode(&response.0).expect("a group's response");
+        let released = self.0.on_applied(group, responder, command, decoded);
+        released.map(|(responder, decoded)| (responder, Raw(decoded.to_bytes())))
+    }
+
+    fn on_query(
+        &mut self,
+        machine: &Machine,
+        responder: Responder,
+        query: Bytes,
+    ) -> Option<(Responder, Bytes)> {
+        match machine.group() {
+            Some(group) => self.0.on_query(group, responder, query),
+            None => Some((responder, query)),
+        }
+    }
+
+    fn on_query_result(
+        &mut self,
+        machine: &Machine,
+        responder: Responder,
+        query: &Bytes,
+        result: Raw,
+    ) -> Option<(Responder, Raw)> {
+        let Some(group) = machine.group() else { return Some((responder, result)) };
+        let decoded = shardkv::QueryResult::decode(&result.0).expect("a group's answer");
+        let released = self.0.on_query_result(group, responder, query, decoded);
+        released.map(|(responder, decoded)| (responder, Raw(decoded.to_bytes())))
+    }
+
+    fn has_scheduled(&self) -> bool {
+        self.0.has_scheduled()
+    }
+
+    fn next_scheduled(&mut self) -> Option<Scheduled> {
+        self.0.next_scheduled()
+    }
+
+    fn next_notification(&mut self) -> Option<Bytes> {
+        self.0.next_notification()
+    }
+}
+
+/// A command of the shardmaster that is harmless the second time.
+pub fn idempotent(command: shardmaster::Command) -> Bytes {
+    sessions::Command::Idempotent(command).to_bytes()
+}
+
+/// The group of a node: the shardmaster's have no number.
+pub fn gid_of(node: NodeId) -> Gid {
+    Gid(u32::from(node.0 / 10))
+}
+
+/// The replicas of a group.
+pub fn replicas(gid: Gid, count: u16) -> Vec<NodeId> {
+    let first = u16::try_from(gid.0).expect("a few groups") * 10;
+    (1..=count).map(|number| NodeId(first + number)).collect()
+}

@@ -1,0 +1,276 @@
+//! Clients with transactions: lists that only grow, accounts whose sum never changes, looks at many keys, a
+//! number that each reads and makes one larger; some die in the middle.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use histcheck::{Action, Operation, Outcome, StepKind, TxnStep};
+use serde_json::{Value, json};
+use shardkv::{Compare, MiniTransaction, Op, OpResult, ReadResult, StartTimestamp};
+use txn2pc::{
+    AbortReason, AckAt, GlobalTxnStatus, Outcome as Told, RequestDriver, Resolver, TxnHandle,
+};
+
+use super::{Callback, Io, ShardedStore};
+use sim::CheckResult;
+
+const ACCOUNTS: u64 = 6;
+const COUNTER: &str = "counter";
+
+/// How far an account may be in debt, so that money is sometimes missing.
+const MIN_BALANCE: i64 = -20;
+
+/// A number that goes from nothing to the one below this, and then is deleted.
+const COUNTER_MODULUS: u64 = 5;
+
+#[derive(Clone, Copy, Debug)]
+pub enum TxnKind {
+    /// Reads and appends to lists. It has this index in the history.
+    Lists(usize),
+    Transfer,
+    /// Adds up all accounts.
+    Audit,
+    ReadCounter,
+    /// Increments the counter if it is unchanged since the client read it.
+    Increment,
+}
+
+#[derive(Default)]
+pub struct TxnWorkload {
+    /// Every transaction on lists. Its outcome is unknown until it ends.
+    pub history: Vec<Operation>,
+    /// Committed transfers and audits.
+    pub committed: u64,
+    /// The clients that have finished their last transaction.
+    pub finished_clients: usize,
+    /// The transactions under way, by client and birth.
+    pub pending: BTreeMap<(usize, StartTimestamp), TxnKind>,
+    /// Transactions whose clients died.
+    in_doubt: Vec<(TxnKind, TxnHandle)>,
+    /// How often the number was made larger, and how often perhaps.
+    increments: (u64, u64),
+}
+
+impl TxnWorkload {
+    /// Whether the number is what those who made it larger say.
+    pub(crate) fn check_counter(&self, value: &[u8]) -> CheckResult {
+        let number: u64 = String::from_utf8_lossy(value).parse().unwrap_or_default();
+        let (committed, unknown) = self.increments;
+        if (number + COUNTER_MODULUS - committed % COUNTER_MODULUS) % COUNTER_MODULUS <= unknown {
+            return Ok(());
+        }
+        Err(format!(
+            "T3 lost update: {committed} counted, {unknown} perhaps, and the number is {number}"
+        ))
+    }
+}
+
+impl ShardedStore {
+    /// Draws a transaction, and whether it needs votes. The last one reads all lists.
+    fn random_txn(&mut self, io: &mut Io, is_last: bool) -> (TxnKind, MiniTransaction, bool) {
+        let (rng, lists) = (&mut io.rng, self.params.load.mix.keys.clamp(2, 8));
+        let index = self.txn_workload.history.len();
+        let step = |kind, list, value| TxnStep { kind, key: format!("list {list}").into(), value };
+        let txn_of = |ops| MiniTransaction { compares: Vec::new(), ops };
+        let (steps, needs_votes): (Vec<_>, _) = match rng.below(20) {
+            _ if is_last => {
+                ((0..lists).map(|list| step(StepKind::Read, list, json!([]))).collect(), true)
+            }
+            0..6 => {
+                let amount = 1 + rng.below(15) as i64;
+                let add = |delta| Op::Add { delta, min: MIN_BALANCE, max: i64::MAX };
+                let ops =
+                    [-amount, amount].map(|delta| (account_key(rng.below(ACCOUNTS)), add(delta)));
+                return (TxnKind::Transfer, txn_of(ops.into()), true);
+            }
+            6 => {
+                let gets = (0..ACCOUNTS).map(|number| (account_key(number), Op::Get));
+                return (TxnKind::Audit, txn_of(gets.collect()), false);
+            }
+            7 => {
+                return (
+                    TxnKind::ReadCounter,
+                    MiniTransaction::single(COUNTER.into(), Op::Get),
+                    false,
+                );
+            }
+            choice => {
+                let needs_votes = choice >= 10;
+                let steps =
+                    (0..1 + rng.below(5)).map(|position| match needs_votes && rng.chance(600) {
+                        true => step(
+                            StepKind::Append,
+                            rng.below(lists),
+                            json!(format!("{index}.{position}")),
+                        ),
+                        false => step(StepKind::Read, rng.below(lists), json!([])),
+                    });
+                (steps.collect(), needs_votes)
+            }
+        };
+        let (txn, id) = (list_txn(&steps), index as u64 + 1);
+        self.txn_workload.history.push(Operation::invoked(id, id, io.now.0, Action::Txn { steps }));
+        (TxnKind::Lists(index), txn, needs_votes)
+    }
+
+    /// Schedules the next transaction of `client`: an increment, if it has just read the `counter`.
+    pub fn schedule_txn(&mut self, io: &mut Io, client: usize, counter: Option<ReadResult>) {
+        self.schedule_within(io, self.params.load.max_think_time, move |store, io| {
+            store.begin_random_txn(io, client, counter)
+        });
+    }
+
+    fn begin_random_txn(&mut self, io: &mut Io, client: usize, counter: Option<ReadResult>) {
+        if !self.prepare_client(io, client) {
+            return self.schedule_txn(io, client, counter);
+        }
+        let is_last = io.now >= self.fault_phase_end;
+        if is_last && let Some((kind, handle)) = self.txn_workload.in_doubt.pop() {
+            return self.resolve(io, client, kind, handle);
+        }
+        let (kind, txn, needs_votes) = match counter.filter(|_| !is_last) {
+            Some(read) => (TxnKind::Increment, increment_txn(&read), true),
+            None => self.random_txn(io, is_last),
+        };
+        let ack_at = if io.rng.chance(500) { AckAt::Votes } else { AckAt::DecisionLogged };
+        let start_ts = StartTimestamp(io.now.0 / 1000);
+        self.txn_workload.pending.insert((client, start_ts), kind);
+        let callback: Callback<Told> = Box::new(move |store, io, outcome| {
+            store.txn_workload.pending.remove(&(client, start_ts));
+            if matches!(outcome, Told::ClientExpired | Told::Forgotten) {
+                store.probes.hit("client expired");
+                store.register_client(io, client);
+            }
+            let counter = store.record_outcome(io.now.0, kind, outcome);
+            if is_last {
+                store.txn_workload.finished_clients += 1
+            } else {
+                store.schedule_txn(io, client, counter)
+            }
+        });
+        let handle =
+            self.begin_txn(io, client, (start_ts, txn, needs_votes.then_some(ack_at)), callback);
+        if is_last || !io.rng.chance(self.params.txn_crash_rate) {
+            return;
+        }
+        self.schedule_within(io, Duration::from_millis(3), move |store, io| {
+            if store.txn_workload.pending.remove(&(client, start_ts)).is_some() {
+                store.kill_client(client, |_| false);
+                store.probes.hit("client died in a transaction");
+                // Transfers are left to the wardens.
+                let handle = handle.filter(|_| !matches!(kind, TxnKind::Transfer));
+                store.txn_workload.in_doubt.extend(handle.map(|handle| (kind, handle)));
+                let successor = store.add_client(None);
+                store.schedule_txn(io, successor, None);
+            }
+        });
+    }
+
+    /// Finds out how the transaction of a dead client ended.
+    fn resolve(&mut self, io: &mut Io, client: usize, kind: TxnKind, handle: TxnHandle) {
+        let callback: Callback<GlobalTxnStatus> = Box::new(move |store, io, status| {
+            let (outcome, label) = match status {
+                GlobalTxnStatus::Committed => {
+                    (Told::Committed(Vec::new()), "unknown outcome told later: done")
+                }
+                GlobalTxnStatus::Aborted => {
+                    (Told::Aborted(AbortReason::Preempted), "unknown outcome told later: not done")
+                }
+                GlobalTxnStatus::Undecided | GlobalTxnStatus::Forgotten => {
+                    (Told::Forgotten, "outcome unknown")
+                }
+            };
+            store.probes.hit(label);
+            store.record_outcome(io.now.0, kind, outcome);
+            store.schedule_txn(io, client, None);
+        });
+        let resolver = Resolver::new(handle.id, handle.participants, true);
+        self.drive(io, client, resolver, callback, |resolver, _| {
+            resolver.status().filter(|_| resolver.is_finished())
+        });
+    }
+
+    /// Records an outcome. Returns the counter, if the transaction has read it.
+    fn record_outcome(&mut self, now: u64, kind: TxnKind, outcome: Told) -> Option<ReadResult> {
+        let workload = &mut self.txn_workload;
+        match (kind, outcome) {
+            (TxnKind::Lists(index), Told::Aborted(_) | Told::ClientExpired) => {
+                let operation = &mut workload.history[index];
+                (operation.return_time, operation.outcome) = (Some(now), Outcome::Fail);
+            }
+            (TxnKind::Lists(index), Told::Committed(results)) => {
+                let operation = &mut workload.history[index];
+                (operation.return_time, operation.outcome) =
+                    (Some(now), Outcome::Ok(histcheck::OpResult::Done));
+                let Action::Txn { steps } = &mut operation.action else { unreachable!() };
+                // A resolver does not learn what the reads returned.
+                steps.retain(|step| step.kind != StepKind::Read || !results.is_empty());
+                let reads = steps.iter_mut().filter(|step| step.kind == StepKind::Read);
+                reads
+                    .zip(reads_of(results))
+                    .for_each(|(step, read)| step.value = parse_list(read.value.as_ref()));
+            }
+            (TxnKind::Transfer | TxnKind::Audit, Told::Committed(results)) => {
+                let sum: i64 = reads_of(results).map(|read| parse_number(&read)).sum();
+                assert!(sum == 0, "T2 conserved: an audit found {sum} at {now} ns");
+                workload.committed += 1;
+            }
+            (TxnKind::Transfer, Told::Aborted(AbortReason::Conflict(_))) => {
+                self.probes.hit("transactions conflicted")
+            }
+            (TxnKind::ReadCounter, Told::Committed(results)) => return reads_of(results).next(),
+            (TxnKind::Increment, Told::Committed(_)) => workload.increments.0 += 1,
+            (TxnKind::Increment, Told::Forgotten) => workload.increments.1 += 1,
+            _ => {}
+        }
+        None
+    }
+}
+
+/// The results of the gets among `results`.
+pub fn reads_of(results: Vec<OpResult>) -> impl Iterator<Item = ReadResult> {
+    results
+        .into_iter()
+        .filter_map(|result| if let OpResult::Read(read) = result { Some(read) } else { None })
+}
+
+fn parse_number(read: &ReadResult) -> i64 {
+    read.value.as_ref().map_or(0, |value| String::from_utf8_lossy(value).parse().expect("a number"))
+}
+
+fn account_key(number: u64) -> Bytes {
+    Bytes::from(format!("account {number}"))
+}
+
+/// `[1][2]` as a list.
+fn parse_list(value: Option<&Bytes>) -> Value {
+    let text = String::from_utf8_lossy(value.map_or(&[][..], |value| value)).into_owned();
+    let items = text.split_inclusive(']').map(|item| json!(item.trim_matches(['[', ']'])));
+    Value::Array(items.collect())
+}
+
+/// The next number, if nobody was faster.
+fn increment_txn(read: &ReadResult) -> MiniTransaction {
+    let compare = match &read.value {
+        Some(_) => Compare::Version(read.version),
+        None => Compare::Absent,
+    };
+    let next = parse_number(read) as u64 + 1;
+    let op =
+        if next == COUNTER_MODULUS { Op::Delete } else { Op::Put(Bytes::from(next.to_string())) };
+    let key = Bytes::from(COUNTER);
+    MiniTransaction { compares: vec![(key.clone(), compare)], ops: vec![(key, op)] }
+}
+
+fn list_txn(steps: &[TxnStep]) -> MiniTransaction {
+    let op = |step: &TxnStep| {
+        let key = Bytes::copy_from_slice(&step.key);
+        match (step.kind, &step.value) {
+            (StepKind::Append, Value::String(item)) => {
+                (key, Op::Append(Bytes::from(format!("[{item}]"))))
+            }
+            _ => (key, Op::Get),
+        }
+    };
+    MiniTransaction { compares: Vec::new(), ops: steps.iter().map(op).collect() }
+}

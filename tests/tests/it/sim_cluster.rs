@@ -1,0 +1,263 @@
+//! Drives one simulated store. Each method panics if an invariant is violated or a wait times out.
+
+use std::time::Duration;
+
+use histcheck::{Action, OpResult, Operation, Outcome};
+use protocol::{Core, NodeId, Rng, Time};
+use sim::{Fault, FaultPlan, SystemUnderTest, World};
+
+use crate::{
+    clients::Clients, code_probes::CodeProbes, history::count_acknowledged, workload::Workload,
+};
+
+/// How long a store may take to become idle after the faults have ended.
+const QUIESCENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a script waits for a reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A simulated store with its clients.
+pub trait SimStore: SystemUnderTest + Sized {
+    /// Its sizes and settings.
+    type Params: Clone + std::fmt::Debug;
+
+    fn new_world(params: Self::Params, plan: FaultPlan) -> World<Self>;
+    fn workload(&self) -> &Workload;
+    fn workload_mut(&mut self) -> &mut Workload;
+    /// Ends the faults that the world does not control.
+    fn on_heal_all(&mut self, _now: Time) {}
+    /// Asserts that the history agrees with the final state, and returns the counts of the run.
+    fn verify(world: &World<Self>) -> CodeProbes;
+}
+
+pub struct SimCluster<S: SimStore> {
+    pub world: World<S>,
+    /// How many operations the script has ordered.
+    submitted: u64,
+}
+
+impl<S: SimStore> SimCluster<S> {
+    /// Starts all nodes.
+    pub fn new(params: S::Params, plan: FaultPlan) -> Self {
+        let mut world = S::new_world(params, plan);
+        world.start();
+        Self { world, submitted: 0 }
+    }
+
+    pub fn run_for(&mut self, duration: Duration) {
+        if let Err(violation) = self.world.run_until(self.world.now().plus(duration)) {
+            panic!("{}\nat {} on {}", violation.message, violation.at, violation.node);
+        }
+    }
+
+    /// Waits until `is_met`, and returns how long that took.
+    pub fn wait_until(
+        &mut self,
+        timeout: Duration,
+        description: &str,
+        is_met: impl Fn(&Self) -> bool,
+    ) -> Duration {
+        let mut waited = Duration::ZERO;
+        while !is_met(self) {
+            assert!(
+                waited < timeout,
+                "not within {timeout:?}: {description}\n{}",
+                self.world.report()
+            );
+            self.run_for(Duration::from_millis(1));
+            waited += Duration::from_millis(1);
+        }
+        waited
+    }
+
+    /// Does something to the world.
+    pub fn inject(&mut self, inject: Fault) {
+        self.world.inject(&inject);
+    }
+
+    /// A node loses power.
+    pub fn crash(&mut self, node: u16) {
+        self.inject(Fault::Crash(NodeId(node)));
+    }
+
+    /// It comes back.
+    pub fn restart(&mut self, node: u16) {
+        self.inject(Fault::Restart(NodeId(node)));
+    }
+
+    /// Orders an operation of an idle client, and does not wait.
+    pub fn submit(&mut self, client: usize, action: Action) {
+        assert!(!self.is_busy(client), "client {client} is busy");
+        self.submitted += 1;
+        self.world.system.workload_mut().scripted.insert(client, action);
+    }
+
+    /// Orders an operation of each idle client. `next` gets the client and a unique number.
+    pub fn submit_if_idle(
+        &mut self,
+        clients: &[usize],
+        next: &mut dyn FnMut(usize, u64) -> Action,
+    ) {
+        for client in clients {
+            if !self.is_busy(*client) {
+                self.submit(*client, next(*client, self.submitted));
+            }
+        }
+    }
+
+    /// Keeps the clients busy for `time`.
+    pub fn run_workload(
+        &mut self,
+        clients: &[usize],
+        duration: Duration,
+        next: &mut dyn FnMut(usize, u64) -> Action,
+    ) {
+        for _ in 0..duration.as_millis().div_ceil(20) {
+            self.submit_if_idle(clients, next);
+            self.run_for(Duration::from_millis(20));
+        }
+    }
+
+    pub fn is_busy(&self, client: usize) -> bool {
+        let workload = self.world.system.workload();
+        workload.pending(client).is_some() || workload.scripted.contains_key(&client)
+    }
+
+    /// Waits until the clients are idle.
+    pub fn wait_until_idle(&mut self, clients: &[usize], timeout: Duration) -> Duration {
+        self.wait_until(timeout, "clients done", |cluster| {
+            !clients.iter().any(|client| cluster.is_busy(*client))
+        })
+    }
+
+    /// Orders an operation and waits for its end.
+    pub fn execute(&mut self, client: usize, action: Action) {
+        self.submit(client, action);
+        self.wait_until_idle(&[client], REPLY_TIMEOUT);
+    }
+
+    pub fn get(&mut self, client: usize, key: &str) -> Option<Vec<u8>> {
+        self.execute(client, get(key));
+        self.last_read(client)
+    }
+
+    /// The value that the latest operation of `client`, a get, returned.
+    pub fn last_read(&self, client: usize) -> Option<Vec<u8>> {
+        match &self.world.system.workload().history.clients[client].last_outcome {
+            Some(Outcome::Ok(OpResult::Value(value))) => value.clone(),
+            other => panic!("a get ended with {other:?}"),
+        }
+    }
+
+    /// The operations that have ended.
+    pub fn history(&self) -> &[Operation] {
+        &self.world.system.workload().history.completed
+    }
+
+    pub fn max_latency(&self) -> Duration {
+        let operations = self.world.system.workload().history.operations();
+        let latencies =
+            operations.iter().map(|op| op.return_time.unwrap_or(self.world.now().0) - op.call_time);
+        Duration::from_nanos(latencies.max().unwrap_or_default())
+    }
+
+    /// Sends a request without a clerk, and waits for the reply.
+    pub fn call_raw(
+        &mut self,
+        node: u16,
+        request: <S::Core as Core>::Request,
+    ) -> <S::Core as Core>::Reply
+    where
+        S: AsMut<Clients<S::Core>>,
+    {
+        let now = self.world.now();
+        let request_id =
+            self.world.system.as_mut().add_pending(None, NodeId(node), now, request.clone());
+        self.world.submit(NodeId(node), request_id, request);
+        let reply = (0..REPLY_TIMEOUT.as_millis()).find_map(|_| {
+            self.run_for(Duration::from_millis(1));
+            self.world.system.as_mut().raw_reply.take()
+        });
+        reply.expect("a reply")
+    }
+
+    /// Ends all faults, waits until the store is idle, verifies the run and returns its counts.
+    pub fn quiesce_and_verify(&mut self) -> CodeProbes {
+        let now = self.world.now();
+        self.world.system.on_heal_all(now);
+        self.world.heal_all();
+        while let Err(reason) = self.world.system.check_quiescent(&self.world.view()) {
+            assert!(
+                self.world.now().since(now) < QUIESCENCE_TIMEOUT,
+                "never idle: {reason}\n{}",
+                self.world.report()
+            );
+            self.run_for(Duration::from_millis(20));
+        }
+        let (mut probes, stats) = (S::verify(&self.world), self.world.stats);
+        probes.add("event", self.world.events);
+        probes.add("acknowledged", count_acknowledged(self.history()));
+        probes.add("message lost", stats.lost);
+        probes.add("message lost between three groups", stats.cut_in_three_way_partition);
+        probes.add("message missed by a deaf node", stats.dropped_by_deaf_node);
+        probes.add("message on a path of 4-5 s", stats.delayed);
+        probes.add("write torn by a power cut", stats.torn_writes);
+        probes.add("event waited at a slow node", stats.slowed);
+        probes.add("start refused without a disk", stats.refused_starts);
+        probes.add("state compared with a twin's", stats.twin_comparisons);
+        probes.add("repeated message changed nothing", stats.repeated_requests);
+        probes
+    }
+}
+
+/// Runs a script with `count` seeds. Unlike `sim::seeds` it is compiled once for all scripts.
+pub fn scenario(count: u64, script: fn(u64)) {
+    sim::seeds(count, script);
+}
+
+/// A plan without faults that outlasts any script.
+pub fn reliable_plan(seed: u64) -> FaultPlan {
+    FaultPlan::fault_free(seed, Duration::from_secs(3600))
+}
+
+/// Like `calm`, but `loss` per mille of the messages between nodes are lost.
+pub fn lossy_plan(seed: u64, loss: u64) -> FaultPlan {
+    let mut plan = reliable_plan(seed);
+    plan.profile.loss = loss;
+    plan
+}
+
+/// Look at this key.
+pub fn get(key: &str) -> Action {
+    Action::Get { key: key.into() }
+}
+
+/// Make the value of this key this one.
+pub fn put(key: &str, value: impl Into<Vec<u8>>) -> Action {
+    Action::Put { key: key.into(), value: value.into() }
+}
+
+/// Add this to the value of this key.
+pub fn append(key: &str, value: impl Into<Vec<u8>>) -> Action {
+    Action::Append { key: key.into(), value: value.into() }
+}
+
+/// How many appended tokens a value holds.
+pub fn count_tokens(value: Option<&Vec<u8>>) -> usize {
+    value.map_or(0, |value| value.iter().filter(|byte| **byte == b']').count())
+}
+
+/// A get, append or put on one of `keys` shared keys.
+pub fn random_action(rng: &mut Rng, keys: u64, number: u64) -> Action {
+    let key = format!("k{}", rng.below(keys));
+    match rng.below(3) {
+        0 => get(&key),
+        1 => append(&key, format!("[{number}]")),
+        _ => put(&key, format!("({number})")),
+    }
+}
+
+/// A get or append on a key that only `client` uses.
+pub fn own_key_action(rng: &mut Rng, client: usize, number: u64) -> Action {
+    let key = format!("own{client}");
+    if rng.chance(333) { get(&key) } else { append(&key, format!("[{number}]")) }
+}
