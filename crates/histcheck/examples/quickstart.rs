@@ -1,12 +1,12 @@
-//! A quickstart of the judge: one honest history, one with a lie, one in which nobody looked.
+//! Checks three histories: a linearizable one, one with a stale read, and one without reads.
 //!
-//! Run it with `cargo run -p histcheck --example quickstart`.
+//! Run with `cargo run -p histcheck --example quickstart`.
 
 use std::time::Duration;
 
 use histcheck::{Action, Header, OpResult, Operation, Verdict, Writer, check, read};
 
-/// Longer than any of these takes.
+/// Time limit of each check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn main() -> Result<(), histcheck::Error> {
@@ -15,8 +15,8 @@ pub(crate) fn main() -> Result<(), histcheck::Error> {
     let get = || Action::Get { key: key() };
     let returned = |value: &str| OpResult::Value(Some(value.into()));
 
-    // Client 1 writes red; client 2 writes blue and never hears whether it arrived; client 3 reads
-    // twice. The second write may come as late as it likes, so red and then blue is no lie.
+    // Client 1 writes red. Client 2 writes blue and gets no reply, so its write may take effect at
+    // any later time. Client 3 can therefore read red and then blue.
     let valid = vec![
         Operation::invoked(1, 1, 100, put("red")).completed(200, OpResult::Done),
         Operation::invoked(2, 2, 150, put("blue")),
@@ -24,7 +24,7 @@ pub(crate) fn main() -> Result<(), histcheck::Error> {
         Operation::invoked(4, 3, 400, get()).completed(450, returned("blue")),
     ];
 
-    // A history travels as one line of JSON per operation.
+    // A history file has one line of JSON per operation.
     let mut writer = Writer::new(Vec::new(), &Header::default())?;
     for operation in &valid {
         writer.record(operation)?;
@@ -36,16 +36,16 @@ pub(crate) fn main() -> Result<(), histcheck::Error> {
     println!("as recorded: {report}\n");
     assert!(report.passed());
 
-    // The same with a fifth answer: red again, after blue had been seen.
+    // Reading red again after blue is a stale read.
     let mut invalid = valid.clone();
     invalid.push(Operation::invoked(5, 1, 500, get()).completed(550, returned("red")));
     let report = check(&invalid, CHECK_TIMEOUT);
-    println!("with a lie: {report}\n");
+    println!("with a stale read: {report}\n");
     assert!(matches!(report.verdict, Verdict::Illegal(_)));
 
-    // The same with nobody looking: nothing is wrong, and nothing was checked.
+    // Without reads there is nothing to check, which does not count as a pass.
     let report = check(&valid[..2], CHECK_TIMEOUT);
-    println!("with nobody looking: {report}");
+    println!("without reads: {report}");
     assert!(!report.passed());
     Ok(())
 }

@@ -1,20 +1,19 @@
-//! A list one can leave and re-enter: what makes trying and taking back cost the same.
+//! A linked list with constant-time removal and undo, for backtracking (Knuth's dancing links).
 
 /// The end of a list.
 const NONE: u32 = u32::MAX;
 
-/// A doubly linked list over the numbers `0..n`. Members leave in any order and come back in the
-/// opposite one.
+/// A doubly linked list over a subset of `0..n`. Removals must be undone in reverse order.
 #[derive(Clone, Debug)]
 pub(crate) struct DancingLinks {
-    /// Slot `n` stands before the first and after the last member.
+    /// Index `n` is the sentinel before the first and after the last member.
     next: Vec<u32>,
     prev: Vec<u32>,
     is_member: Vec<bool>,
 }
 
 impl DancingLinks {
-    /// A list of `members`, in this order, out of `0..n`.
+    /// Creates a list of `members`, in order. Each must be less than `n`.
     pub(crate) fn new(n: usize, members: impl IntoIterator<Item = u32>) -> Self {
         let head = n as u32;
         let mut links =
@@ -29,25 +28,25 @@ impl DancingLinks {
         links
     }
 
-    /// The first member.
+    /// Returns the first member.
     pub(crate) fn first(&self) -> Option<u32> {
         self.successor(self.is_member.len() as u32)
     }
 
-    /// The member after `index`.
+    /// Returns the member after `index`.
     pub(crate) fn successor(&self, index: u32) -> Option<u32> {
         let next = self.next[index as usize];
         (next != NONE).then_some(next)
     }
 
-    /// Takes `index` out, if it ever was a member.
+    /// Removes `index`. Does nothing if it was never a member.
     pub(crate) fn remove(&mut self, index: u32) {
         if self.is_member[index as usize] {
             self.link(self.prev[index as usize], self.next[index as usize]);
         }
     }
 
-    /// Puts the member that left last back where it was.
+    /// Undoes the most recent removal, which must be that of `index`.
     pub(crate) fn restore(&mut self, index: u32) {
         if self.is_member[index as usize] {
             self.link(self.prev[index as usize], index);

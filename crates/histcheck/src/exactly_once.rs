@@ -1,16 +1,18 @@
-//! Exactly once, seen from the end: what became of appends that can be told apart.
+//! Checks exactly-once semantics by counting unique appends in a key's final value.
 
 use std::collections::BTreeMap;
 
 use crate::{Action, Operation, Outcome};
 
-/// Whether `value`, to which nothing but these appends was ever written, holds each acknowledged
-/// one once, each unknown one at most once, those that failed not at all, and nobody else's. Each
-/// append wrote one piece that ends with the byte `delimiter`, and no two wrote the same.
+/// Checks that `value` contains each acknowledged append exactly once, each append of unknown
+/// outcome at most once, and nothing else.
+///
+/// Each append must write a unique token that ends with `delimiter`, and the key must have no other
+/// writes.
 ///
 /// # Errors
 ///
-/// The append that is missing or there too often, or the piece that is nobody's.
+/// A description of the first missing, duplicated or unexpected token.
 pub fn check_appends(value: &[u8], delimiter: u8, appends: &[&Operation]) -> Result<(), String> {
     let mut counts = BTreeMap::<&[u8], u64>::new();
     for token in value.split_inclusive(|byte| *byte == delimiter) {
@@ -25,11 +27,11 @@ pub fn check_appends(value: &[u8], delimiter: u8, appends: &[&Operation]) -> Res
             Outcome::Fail => count == 0,
         };
         if !is_allowed {
-            return Err(format!("exactly once: {append} is there {count} times"));
+            return Err(format!("exactly-once violation: {append} appears {count} times"));
         }
     }
     match counts.keys().next() {
-        Some(unexpected) => Err(format!("nobody appended {}", unexpected.escape_ascii())),
+        Some(unexpected) => Err(format!("no operation appended {}", unexpected.escape_ascii())),
         None => Ok(()),
     }
 }

@@ -1,4 +1,4 @@
-//! From *there is no order* to the few operations a person should look at.
+//! Shrinks a non-linearizable history to a small counterexample.
 
 use std::time::{Duration, Instant};
 
@@ -9,27 +9,25 @@ use crate::{
     search::{Budget, SearchResult, search},
 };
 
-/// Choices for one question asked while explaining. What a few operations prove is found out with
-/// few; a question that needs more is better replaced by the next.
+/// Search budget for one shrinking step. A step that needs more is skipped.
 const MAX_SHRINK_CHOICES: u64 = 20_000;
 
-/// The same while looking for the earliest answer that breaks the history: all else builds on it.
+/// Search budget for one bisection step. It is larger because all shrinking builds on the result.
 const MAX_BISECT_CHOICES: u64 = 500_000;
 
-/// The longest an explanation may take; what is left of the deadline bounds it as well.
+/// Time limit for shrinking. The deadline of the whole check also applies.
 const SHRINK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Explains why `entries`, the operations of `key` by call, cannot be ordered.
+/// Shrinks the non-linearizable history of `key`, sorted by call time, to a small counterexample.
 ///
-/// First the earliest answer that breaks the history: what is linearizable is so at every moment
-/// before, so halving finds it. Then, of everything up to it, as little as possible: whatever can
-/// be distrusted (it may have happened, it may have heard something else) without an order
-/// appearing is no part of the reason.
+/// Every prefix of a linearizable history is linearizable, so bisection finds the first result that
+/// makes the history illegal. Then ever smaller chunks of operations are treated as having an
+/// unknown outcome. If the history stays illegal, the chunk is left out of the counterexample.
 pub(crate) fn shrink_violation(key: &[u8], entries: &[Entry<'_>], deadline: Instant) -> Violation {
     let deadline = deadline.min(Instant::now() + SHRINK_TIMEOUT);
     let mut current = shortest_illegal_prefix(entries, deadline);
     let culprit = last_to_return(&current);
-    // That something else was there is rarely the reason, and hard to search with.
+    // Try without the failed compare-and-swaps first: they rarely matter and slow the search down.
     let mut candidate = current.clone();
     for (index, entry) in candidate.iter_mut().enumerate() {
         entry.is_trusted &=
@@ -63,7 +61,7 @@ pub(crate) fn shrink_violation(key: &[u8], entries: &[Entry<'_>], deadline: Inst
     }
 }
 
-/// The shortest beginning of the history, by answers, that has no order.
+/// Returns the shortest prefix of the history, by return time, that is proven not linearizable.
 fn shortest_illegal_prefix<'a>(entries: &[Entry<'a>], deadline: Instant) -> Vec<Entry<'a>> {
     let end =
         |entry: &Entry<'_>| (entry.operation.return_time.unwrap_or(u64::MAX), entry.operation.id);
@@ -90,11 +88,11 @@ fn is_proven_illegal(entries: &[Entry<'_>], deadline: Instant, max_choices: u64)
     search(&Problem::new(entries), limit) == SearchResult::NotLinearizable
 }
 
-/// Which item's answer came last.
+/// Returns the index of the trusted entry that returned last.
 fn last_to_return(entries: &[Entry<'_>]) -> usize {
     let trusted = (0..entries.len()).filter(|index| entries[*index].is_trusted);
     let end = |index: &usize| {
         (entries[*index].operation.return_time.unwrap_or(u64::MAX), entries[*index].operation.id)
     };
-    trusted.max_by_key(end).expect("only a trusted answer can contradict an order")
+    trusted.max_by_key(end).expect("an illegal history has a trusted entry")
 }

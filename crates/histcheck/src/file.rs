@@ -1,5 +1,4 @@
-//! The history file: one operation per line of JSON, so that it can be read by eye, cut by line
-//! and written by anything. Lines with a `mark` say what was done to the servers.
+//! The history file format: JSON Lines, with an optional header and one operation or mark per line.
 
 use std::io::{BufRead, Read, Write};
 
@@ -10,40 +9,40 @@ use thiserror::Error;
 
 use crate::history::{Action, ByteString, OpResult, Operation, Outcome, StepKind, TxnStep};
 
-/// The format this crate reads and writes.
+/// The format version that this crate reads and writes.
 pub const FORMAT_VERSION: u64 = 1;
 
-/// The longest line a reader accepts, in bytes: a value of 1 MiB in any spelling fits many times.
+/// Maximum line length in bytes. Ample for 1 MiB values in any encoding.
 pub const MAX_LINE_LEN: usize = 64 << 20;
 
-/// Why a history file could not be read or written.
+/// An error from reading or writing a history file.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// The file itself.
+    /// The underlying reader or writer failed.
     #[error("the history could not be read or written: {0}")]
     Io(#[from] std::io::Error),
-    /// One of its lines.
+    /// A line is malformed.
     #[error("line {line}: {reason}")]
     Line {
-        /// Counted from one.
+        /// Line number, starting at 1.
         line: usize,
-        /// What is wrong with it.
+        /// Description of the problem.
         reason: String,
     },
 }
 
-/// The optional first line: where a history comes from.
+/// The optional first line, which describes how the history was recorded.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
-    /// The file format, [`FORMAT_VERSION`].
+    /// The format version, [`FORMAT_VERSION`].
     pub synod_history: u64,
-    /// The version of the program that recorded it.
+    /// Version of the recording program.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// The seed that replays it.
+    /// Seed that reproduces the run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seed: Option<u64>,
-    /// The command that recorded it.
+    /// Command line of the run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub command: Option<String>,
     /// The commit the program was built from.
@@ -51,55 +50,54 @@ pub struct Header {
     pub commit: Option<String>,
 }
 
-/// A whole file.
+/// The contents of a history file.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct History {
-    /// Its first line, if it has one.
+    /// The first line, if it is a header.
     pub header: Option<Header>,
-    /// What clients asked and heard, in the order of the file.
+    /// Client operations, in file order.
     pub operations: Vec<Operation>,
-    /// What was done to the servers, in the order of the file. No verdict rests on it.
+    /// Cluster events, in file order. They do not affect the verdict.
     pub marks: Vec<Mark>,
 }
 
-/// Something that was done to the servers or happened to them, for people to see beside what
-/// clients heard.
+/// A cluster event, such as a crash, that the timeline shows next to the operations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
-    /// What, in a few words: `killed replica 2`.
+    /// Short description, such as `killed replica 2`.
     pub mark: String,
-    /// When it was or began, on the clock of the operations.
+    /// Start time in nanoseconds, on the same clock as the operations.
     pub at: u64,
-    /// When it ended, if it lasted.
+    /// End time, if the event has a duration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<u64>,
-    /// Of which kind it is.
+    /// Category, which selects the color in the timeline.
     #[serde(default)]
     pub kind: MarkKind,
 }
 
-/// Of which kind a mark is.
+/// The category of a [`Mark`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MarkKind {
     /// A server stopped.
     Kill,
-    /// It is back.
+    /// A server restarted.
     Back,
-    /// Servers cannot hear each other, or can again.
+    /// A network partition started or healed.
     Cut,
-    /// Another server leads.
+    /// The leader changed.
     Leader,
-    /// Anything else.
+    /// Any other event.
     #[default]
     Note,
 }
 
-/// Reads a whole history. Blank lines are skipped; a malformed one ends with its number.
+/// Reads a history, skipping blank lines.
 ///
 /// # Errors
 ///
-/// [`Error::Line`] for the first line that is no operation, [`Error::Io`] if reading fails.
+/// [`Error::Line`] for the first malformed line, or [`Error::Io`] if reading fails.
 pub fn read(mut from: impl BufRead) -> Result<History, Error> {
     let mut history = History::default();
     let mut line = Vec::new();
@@ -132,28 +130,24 @@ pub fn read(mut from: impl BufRead) -> Result<History, Error> {
     Ok(history)
 }
 
-/// The header in a first line, if it is one.
+/// Parses the first line. Returns `None` if it is not a header.
 fn parse_header(line: &[u8]) -> Result<Option<Header>, String> {
     let Ok(value) = serde_json::from_slice::<Value>(line) else { return Ok(None) };
     let Some(format) = value.get("synod_history") else { return Ok(None) };
     if format != FORMAT_VERSION {
-        return Err(format!("format {format} is not known here, only {FORMAT_VERSION}"));
+        return Err(format!("unsupported format {format}, expected {FORMAT_VERSION}"));
     }
     serde_json::from_value(value).map(Some).map_err(|e| e.to_string())
 }
 
-/// Writes a history line by line, as its operations end.
+/// Writes a history file line by line.
 #[derive(Debug)]
 pub struct Writer<W> {
     output: W,
 }
 
 impl<W: Write> Writer<W> {
-    /// A writer to `to`, whose first line is `header`.
-    ///
-    /// # Errors
-    ///
-    /// If `to` cannot be written.
+    /// Creates a writer and writes `header` as the first line.
     pub fn new(output: W, header: &Header) -> Result<Self, Error> {
         let mut writer = Self { output };
         writer.write_line(&Header { synod_history: FORMAT_VERSION, ..header.clone() })?;
@@ -165,36 +159,24 @@ impl<W: Write> Writer<W> {
         Ok(self.output.write_all(b"\n")?)
     }
 
-    /// Adds one operation.
-    ///
-    /// # Errors
-    ///
-    /// If the line cannot be written.
+    /// Writes one operation.
     pub fn record(&mut self, operation: &Operation) -> Result<(), Error> {
         self.write_line(&JsonOperation::from_operation(operation))
     }
 
-    /// Adds one mark.
-    ///
-    /// # Errors
-    ///
-    /// If the line cannot be written.
+    /// Writes one mark.
     pub fn mark(&mut self, mark: &Mark) -> Result<(), Error> {
         self.write_line(mark)
     }
 
-    /// Hands back what was written to, flushed.
-    ///
-    /// # Errors
-    ///
-    /// If the last bytes cannot be written.
+    /// Flushes and returns the underlying writer.
     pub fn finish(mut self) -> Result<W, Error> {
         self.output.flush()?;
         Ok(self.output)
     }
 }
 
-/// One line as it is spelled: every field of every kind of operation.
+/// The JSON form of an operation, with the fields of all actions.
 #[derive(Serialize, Deserialize)]
 struct JsonOperation {
     id: u64,
@@ -247,8 +229,7 @@ enum JsonOutcome {
     Unknown,
 }
 
-/// Bytes as the file spells them: a string where they are UTF-8, `{"b64":"..."}` where not. For
-/// whoever shows bytes in JSON, so that there is one spelling.
+/// Encodes bytes as in a history file: a string if they are UTF-8, otherwise `{"b64":"..."}`.
 #[must_use]
 pub fn bytes_to_json(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
@@ -257,7 +238,7 @@ pub fn bytes_to_json(bytes: &[u8]) -> Value {
     }
 }
 
-/// The bytes that [`bytes_to_json`] spelt; `None` for anything it would not have written.
+/// Decodes the output of [`bytes_to_json`]. Returns `None` for any other JSON value.
 #[must_use]
 pub fn bytes_from_json(value: &Value) -> Option<ByteString> {
     match value {
@@ -269,14 +250,14 @@ pub fn bytes_from_json(value: &Value) -> Option<ByteString> {
     }
 }
 
-/// Tells a field that is `null` from one that is not there.
+/// Distinguishes a `null` field, `Some(None)`, from an absent one.
 fn deserialize_present<'de, D: Deserializer<'de>>(
     from: D,
 ) -> Result<Option<Option<JsonBytes>>, D::Error> {
     Option::<JsonBytes>::deserialize(from).map(Some)
 }
 
-/// Bytes: a string where they are UTF-8, `{"b64":"..."}` where not.
+/// Bytes that serialize as in [`bytes_to_json`].
 struct JsonBytes(ByteString);
 
 impl Serialize for JsonBytes {
@@ -293,7 +274,7 @@ impl<'de> Deserialize<'de> for JsonBytes {
         let value = Value::deserialize(from)?;
         bytes_from_json(&value)
             .map(Self)
-            .ok_or_else(|| de::Error::custom("bytes are a string or {\"b64\":\"...\"}"))
+            .ok_or_else(|| de::Error::custom("expected a string or {\"b64\":\"...\"}"))
     }
 }
 
@@ -338,12 +319,12 @@ impl JsonOperation {
     }
 
     fn into_operation(self) -> Result<Operation, String> {
-        let missing_field = |field: &str| format!("lacks the field \"{field}\"");
+        let missing_field = |field: &str| format!("missing field \"{field}\"");
         if self.outcome == JsonOutcome::Ok && self.return_time.is_none() {
-            return Err("an answer that arrived has a time in \"return\"".into());
+            return Err("the outcome \"ok\" requires a \"return\" time".into());
         }
         if self.return_time.is_some_and(|return_time| return_time < self.call) {
-            return Err("the answer came before the question".into());
+            return Err("\"return\" is earlier than \"call\"".into());
         }
         let result = match self.op {
             JsonAction::Get => {
@@ -384,7 +365,7 @@ impl JsonOperation {
     }
 }
 
-/// How each verb is spelled.
+/// The name of each step kind in the file.
 const STEP_KIND_NAMES: [(&str, StepKind); 5] = [
     ("r", StepKind::Read),
     ("append", StepKind::Append),
@@ -402,10 +383,10 @@ fn step_to_json(step: &TxnStep) -> Value {
 fn step_from_json(value: &Value) -> Result<TxnStep, String> {
     let parts = value.as_array().map(Vec::as_slice);
     let Some([name, key, step_value]) = parts else {
-        return Err("a step of a transaction has three parts".into());
+        return Err("a transaction step must be [kind, key, value]".into());
     };
     let kind = STEP_KIND_NAMES.iter().find(|(known, _)| name == known).map(|(_, kind)| *kind);
-    let kind = kind.ok_or_else(|| format!("a transaction cannot {name}"))?;
-    let key = bytes_from_json(key).ok_or("the key of a step is no bytes")?;
+    let kind = kind.ok_or_else(|| format!("unknown step kind {name}"))?;
+    let key = bytes_from_json(key).ok_or("invalid key in a transaction step")?;
     Ok(TxnStep { kind, key, value: step_value.clone() })
 }

@@ -1,67 +1,69 @@
-//! What clients asked, when, and what they heard: the only evidence a checker accepts.
+//! The operations of a history: each client request with its timing and outcome.
 
 use std::fmt;
 
-/// A key or a value: any bytes at all.
+/// A key or value.
 pub type ByteString = Vec<u8>;
 
 /// One request of one client, finished or abandoned.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Operation {
-    /// Names this operation within its history. A client numbers its own upwards.
+    /// Unique id within the history. Each client's ids must increase.
     pub id: u64,
-    /// Who asked. A client has one request open at a time; one that gave up on an unknown outcome
-    /// goes on under a new number.
+    /// Client id. A client has one pending request at a time, and takes a new id after an unknown
+    /// outcome.
     pub client: u64,
-    /// When the request left, in nanoseconds of one monotonic clock.
+    /// Time at which the request was sent, in nanoseconds on a monotonic clock shared by all
+    /// clients.
     pub call_time: u64,
-    /// When the answer arrived; `None` if none did.
+    /// Time at which the reply arrived, if it did.
     pub return_time: Option<u64>,
-    /// What was asked.
+    /// The request.
     pub action: Action,
-    /// What was heard.
+    /// The outcome that the client observed.
     pub outcome: Outcome,
-    /// The version of the key that an answer named.
+    /// The key's version, if the reply included it.
     pub version: Option<u64>,
 }
 
-/// What was asked.
+/// A client's request to the store.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// The value, please.
+    /// Reads a value.
     Get {
-        /// Of this key.
+        /// Key to read.
         key: ByteString,
     },
-    /// Make the value this one.
+    /// Sets a value.
     Put {
-        /// Of this key.
+        /// Key to write.
         key: ByteString,
         /// The new value.
         value: ByteString,
     },
-    /// Add to the end; a missing key counts as empty.
+    /// Appends to a value. A missing key counts as empty.
     Append {
-        /// To this key.
+        /// Key to append to.
         key: ByteString,
-        /// What is added.
+        /// Bytes to append.
         value: ByteString,
     },
-    /// Make the key missing.
+    /// Removes a key.
     Delete {
-        /// This key.
+        /// Key to remove.
         key: ByteString,
     },
-    /// Make the value this one if it still is what I believe.
+    /// Compare-and-swap: sets a value if the current one equals `expect`.
     Cas {
-        /// Of this key.
+        /// Key to write.
         key: ByteString,
-        /// What I believe; `None`: that the key is missing.
+        /// Expected value, or `None` to expect a missing key.
         expect: Option<ByteString>,
         /// The new value.
         value: ByteString,
     },
-    /// Several steps at once. Kept as recorded; not checked here.
+    /// Executes several steps atomically. Only [`check_serializable`](crate::check_serializable)
+    /// checks these.
     Txn {
         /// The steps in order.
         steps: Vec<TxnStep>,
@@ -71,31 +73,31 @@ pub enum Action {
 /// One step of a transaction.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TxnStep {
-    /// What it does.
+    /// Type of the step.
     pub kind: StepKind,
-    /// To which key.
+    /// Key that the step accesses.
     pub key: ByteString,
-    /// With what, or what it saw, exactly as recorded.
+    /// The step's argument, or the result of a read.
     pub value: serde_json::Value,
 }
 
-/// What a step of a transaction does.
+/// The type of a transaction step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StepKind {
-    /// Sees the value.
+    /// Reads the value.
     Read,
-    /// Adds to the end.
+    /// Appends to the value.
     Append,
     /// Replaces the value.
     Write,
     /// Adds a number to a decimal string.
     Add,
-    /// Demands that something holds.
+    /// Requires a condition to hold.
     Condition,
 }
 
 impl StepKind {
-    /// Whether the step may change its key.
+    /// Returns whether the step may modify its key.
     #[must_use]
     pub fn is_write(self) -> bool {
         match self {
@@ -105,30 +107,30 @@ impl StepKind {
     }
 }
 
-/// What was heard.
+/// The outcome of an operation, as observed by the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It happened, and this is the answer.
+    /// The operation took effect and returned this result.
     Ok(OpResult),
-    /// It certainly had no effect and never will.
+    /// The operation had no effect and never will.
     Fail,
-    /// It may have happened, may still happen, or never.
+    /// The operation may take effect at any time after its call, or never.
     Unknown,
 }
 
-/// The answer to an operation that happened.
+/// The result of a successful operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OpResult {
-    /// To everything that only changes something.
+    /// A put, append, delete or transaction completed.
     Done,
-    /// To a get: the value, or that the key is missing.
+    /// A get returned this value, or `None` for a missing key.
     Value(Option<ByteString>),
-    /// To a compare-and-swap: whether it swapped.
+    /// A compare-and-swap completed; `true` if it swapped.
     Swapped(bool),
 }
 
 impl Operation {
-    /// A request that has just left: its outcome is unknown until somebody hears more.
+    /// Creates a pending operation, whose outcome is unknown.
     #[must_use]
     pub fn invoked(id: u64, client: u64, call_time: u64, action: Action) -> Self {
         Self {
@@ -142,25 +144,25 @@ impl Operation {
         }
     }
 
-    /// The same request, answered at `return_time`.
+    /// Marks the operation as successful at `return_time`.
     #[must_use]
     pub fn completed(self, return_time: u64, result: OpResult) -> Self {
         Self { return_time: Some(return_time), outcome: Outcome::Ok(result), ..self }
     }
 
-    /// The same request, refused at `return_time`: it certainly had no effect.
+    /// Marks the operation as having failed, without effect, at `return_time`.
     #[must_use]
     pub fn failed(self, return_time: u64) -> Self {
         Self { return_time: Some(return_time), outcome: Outcome::Fail, ..self }
     }
 
-    /// The same answer, naming the key's version.
+    /// Sets the key version that the reply included.
     #[must_use]
     pub fn with_version(self, version: u64) -> Self {
         Self { version: Some(version), ..self }
     }
 
-    /// The one key it touches; `None` for a transaction.
+    /// Returns the accessed key, or `None` for a transaction.
     #[must_use]
     pub fn key(&self) -> Option<&[u8]> {
         match &self.action {
@@ -174,10 +176,10 @@ impl Operation {
     }
 }
 
-/// Bytes of a key or value that a line of narration has room for.
+/// Maximum number of bytes of a key or value to show in a message.
 const MAX_QUOTED_BYTES: usize = 48;
 
-/// How a key or value looks in a sentence: quoted, escaped, cut in the middle if it is long.
+/// Quotes and escapes a key or value, eliding the middle of a long one.
 pub(crate) fn quote(bytes: &[u8]) -> String {
     if bytes.len() <= MAX_QUOTED_BYTES {
         return format!("\"{}\"", bytes.escape_ascii());
@@ -187,13 +189,13 @@ pub(crate) fn quote(bytes: &[u8]) -> String {
     format!("\"{}…{}\" ({} bytes)", head.escape_ascii(), tail.escape_ascii(), bytes.len())
 }
 
-/// The same for what may be missing.
+/// Quotes a value, or returns "nothing" for a missing one.
 pub(crate) fn quote_optional(bytes: Option<&ByteString>) -> String {
     bytes.map_or_else(|| "nothing".into(), |bytes| quote(bytes))
 }
 
 impl Operation {
-    /// What was asked and heard, without who and when.
+    /// Describes the action and outcome, without the client and times.
     pub(crate) fn summary(&self) -> String {
         Summary(self).to_string()
     }
@@ -220,7 +222,7 @@ impl fmt::Display for Summary<'_> {
             }
             Outcome::Ok(OpResult::Swapped(true)) => write!(f, " -> swapped")?,
             Outcome::Ok(OpResult::Swapped(false)) => write!(f, " -> not swapped")?,
-            Outcome::Fail => write!(f, " -> refused")?,
+            Outcome::Fail => write!(f, " -> failed")?,
             Outcome::Unknown => write!(f, " -> unknown")?,
         }
         match self.0.version {

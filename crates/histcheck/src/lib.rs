@@ -1,55 +1,49 @@
-//! The judge: could an honest store have given these answers?
+//! Checks recorded histories of a key/value store for linearizability and strict serializability.
 //!
-//! # What it promises
+//! ```
+//! use std::time::Duration;
 //!
-//! [`check`] says *illegal* only if no order of the recorded operations explains what every client
-//! heard, key by key, and then names a few operations that already contradict each other. It says
-//! *ok* only if it found such an order. When time or memory runs out it says *unknown*, which is
-//! neither. It never panics on what [`read`] accepts, and [`read`] accepts or refuses any bytes.
+//! use histcheck::{Action, OpResult, Operation, Verdict, check};
 //!
-//! # What it assumes
-//!
-//! All times of a history come from one monotonic clock. A client has one request open at a time.
-//! Keys start missing. Checking is fast when written values are unique, and merely correct when
-//! they are not.
-//!
-//! # The idea in one picture
-//!
-//! ```text
-//!   client 1   |---- put a ----|
-//!   client 2        |---- put b ----|
-//!   client 3                   |- get: b -|  |- get: a -|
-//!                                                 ✗ a cannot come back: b was there after it
-//!
-//!   an order exists  ⟺  each operation can be shrunk to one instant within its bar
-//!                       so that a plain map, asked in that order, gives the same answers
+//! let put = Action::Put { key: "k".into(), value: "v".into() };
+//! let get = Action::Get { key: "k".into() };
+//! // The put returns at time 20, but a get called at time 30 finds no value.
+//! let history = [
+//!     Operation::invoked(1, 1, 10, put).completed(20, OpResult::Done),
+//!     Operation::invoked(2, 2, 30, get).completed(40, OpResult::Value(None)),
+//! ];
+//! let report = check(&history, Duration::from_secs(10));
+//! assert!(matches!(report.verdict, Verdict::Illegal(_)));
 //! ```
 //!
-//! Keys do not influence each other, so each is a puzzle of its own ([linearizability is local]).
-//! One puzzle is searched for an order, remembering every situation already met. The value of the
-//! key is only followed as far as some answer still to come could tell: a place in the tree of all
-//! values anybody saw.
+//! # Guarantees
 //!
-//! [linearizability is local]: https://doi.org/10.1145/78969.78972
+//! - [`check`] returns [`Verdict::Ok`] only if it found a linearization: a sequential order that
+//!   respects real time and produces every recorded result.
+//! - It returns [`Verdict::Illegal`] only if none exists, and includes a small counterexample.
+//! - If time or memory runs out, it returns [`Verdict::Unknown`]. Neither that nor a history with
+//!   nothing to check counts as [passed](Report::passed).
+//! - [`read`] does not panic on any input, and [`check`] does not panic on any history that
+//!   [`read`] accepts.
 //!
-//! # Invariants
+//! # Assumptions
 //!
-//! * An order that is found respects real time: what ended before another began comes first.
-//! * An operation of unknown outcome takes effect once after its call, or never; a refused one
-//!   never does.
-//! * Distrusting an answer never turns a legal history into an illegal one.
-//! * A search that gave up is never a violation, and a check of nothing is never a pass.
+//! - All timestamps come from one monotonic clock.
+//! - Each client has at most one pending request.
+//! - All keys are initially missing.
 //!
-//! # What was left out
+//! # Limits
 //!
-//! Transactions that do anything but read lists and append to them are kept, and left unchecked.
-//! Sequential consistency and other weaker promises are nobody's here.
+//! Checking is always correct, but fast only if written values are unique. [`check_serializable`]
+//! supports only transactions that read lists and append to them. Weaker consistency models are not
+//! supported.
 //!
-//! # Reading order
+//! # Where to start reading
 //!
-//! [`history`], [`mod@file`], [`linearizable`], then `problem` (what is asked), `search_state` and
-//! `search` (the answer), `prefix_tree`, `write_order` and `dancing_links` (what makes it fast) and `explain`; [`exactly_once`] is
-//! a judge of its own, as is [`mod@serializable`] for transactions, and [`mod@timeline`] the picture.
+//! [`history`] for the input and [`linearizable`] for the verdict. `problem.rs` preprocesses one
+//! key's operations, and `search.rs` looks for a linearization. [`serializable`] and
+//! [`exactly_once`] are independent checkers. [`mod@file`] stores a history and [`mod@timeline`]
+//! renders it.
 
 pub mod history;
 

@@ -1,4 +1,7 @@
-//! Is there an order, key by key, that explains what every client heard?
+//! The linearizability check, its report, and the shrinking of counterexamples.
+//!
+//! Each key is checked separately, because [linearizability is
+//! local](https://doi.org/10.1145/78969.78972).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,102 +16,102 @@ use crate::{
     search::{Budget, SearchResult, search},
 };
 
-/// Choices spent on each key before any key gets more: a hard key must not hide an illegal one.
+/// Search budget per key in the first round, so that a hard key cannot use up the time before an
+/// illegal one is tried.
 const FIRST_ROUND_CHOICES: u64 = 200_000;
 
-/// Operations of a violation that are printed: those nearest to its culprit.
+/// Maximum number of operations printed for a violation. The latest ones are kept.
 const MAX_PRINTED_OPERATIONS: usize = 24;
 
-/// What came out, and how much was looked at.
+/// The result of [`check`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct Report {
-    /// What came out.
+    /// Whether the history is linearizable.
     pub verdict: Verdict,
-    /// How much was looked at. A verdict over nothing is worth nothing.
+    /// Statistics on how much was checked.
     pub counts: Counts,
 }
 
-/// What came out of a check.
+/// The conclusion of a linearizability check.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Verdict {
-    /// An order explains every answer of every key.
+    /// The history of every checked key is linearizable.
     Ok,
-    /// No order does, for at least this key.
+    /// The history of at least one key is not linearizable.
     Illegal(Box<Violation>),
-    /// Nobody knows. Never to be reported as a violation, nor as a pass.
+    /// The search exceeded a limit. This is neither a pass nor a violation.
     Unknown(LimitExceeded),
 }
 
-/// Why a check came to no verdict.
+/// The limit that stopped a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LimitExceeded {
-    /// The deadline passed with these keys open.
+    /// The timeout expired.
     Deadline {
-        /// How many keys.
+        /// Number of keys without a verdict.
         keys: usize,
     },
-    /// The search for one key met more situations than it may remember.
+    /// A search exceeded the maximum number of visited states.
     Memory {
-        /// How many keys.
+        /// Number of keys without a verdict.
         keys: usize,
     },
 }
 
-/// Answers of one key that no order explains.
+/// Evidence that one key's history is not linearizable.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Violation {
-    /// The key.
+    /// The affected key.
     pub key: Vec<u8>,
-    /// The operation whose answer made it so: up to the moment before, some order explained all.
+    /// The operation whose result first made the history non-linearizable.
     pub culprit: Operation,
-    /// A few operations, in the order of their calls, that cannot be ordered even if every other
-    /// one may or may not have happened. The culprit is one of them.
+    /// Operations that cannot be linearized even if all others have an unknown outcome. Sorted by
+    /// call time; includes the culprit.
     pub counterexample: Vec<Operation>,
 }
 
-/// How much was looked at.
+/// Statistics on a checked history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Operations given, transactions included.
+    /// All operations, including transactions.
     pub operations: usize,
     /// Keys with at least one operation.
     pub keys: usize,
-    /// Operations that happened.
+    /// Operations that succeeded.
     pub ok: usize,
-    /// Operations that certainly had no effect.
+    /// Operations that failed without effect.
     pub failed: usize,
-    /// Operations that may have happened.
+    /// Operations with an unknown outcome.
     pub unknown: usize,
-    /// Answers that the order of writes could have contradicted: reads and compare-and-swaps of
-    /// keys that somebody wrote.
+    /// Results that could reveal a violation: completed gets and compare-and-swaps on keys with at
+    /// least one write.
     pub checked_reads: usize,
-    /// Those of the constrained ones that overlapped another client's operation on their key.
+    /// Checked reads that overlapped another client's operation on the same key.
     pub contended_reads: usize,
-    /// Transactions: not checked here.
+    /// Transactions, which [`check`] skips.
     pub transactions: usize,
-    /// Keys that transactions change as well, so that their histories are not complete here and
-    /// they are not checked.
+    /// Keys that were skipped because transactions also write them.
     pub skipped_keys: usize,
 }
 
 impl Report {
-    /// Whether nothing was checked: no answer could have been wrong.
+    /// Returns whether the history had no result that could reveal a violation.
     #[must_use]
     pub fn is_vacuous(&self) -> bool {
         self.counts.checked_reads == 0
     }
 
-    /// Whether an order was found *and* there was something to contradict it.
+    /// Returns whether the history is linearizable and the check was not vacuous.
     #[must_use]
     pub fn passed(&self) -> bool {
         self.verdict == Verdict::Ok && !self.is_vacuous()
     }
 }
 
-/// Checks the history of each key for linearizability, in at most about `timeout`.
+/// Checks each key's history for linearizability, giving up after about `timeout`.
 ///
-/// Operations of unknown outcome may take effect at any time after their call, or never. Refused
-/// ones have no effect. Where answers name versions, writes must have rising ones.
+/// An operation of unknown outcome may take effect at any time after its call, or never. A failed
+/// one has no effect. If replies include versions, these must increase with every write.
 #[must_use]
 pub fn check(history: &[Operation], timeout: Duration) -> Report {
     let now = Instant::now();
@@ -148,7 +151,7 @@ pub fn check(history: &[Operation], timeout: Duration) -> Report {
     Report { verdict, counts }
 }
 
-/// The counts that need no look at keys.
+/// Counts the operations by outcome.
 fn count_outcomes(history: &[Operation]) -> Counts {
     let count =
         |predicate: &dyn Fn(&Operation) -> bool| history.iter().filter(|op| predicate(op)).count();
@@ -162,7 +165,7 @@ fn count_outcomes(history: &[Operation]) -> Counts {
     }
 }
 
-/// The operations of each key that can be checked.
+/// Groups operations by key, skipping keys that transactions write.
 fn partition_by_key<'a>(
     history: &'a [Operation],
     counts: &mut Counts,
@@ -189,13 +192,13 @@ fn partition_by_key<'a>(
     keys
 }
 
-/// Counts the answers of one key that could have been wrong.
+/// Adds one key's checked and contended reads to `counts`.
 fn count_checked_reads(entries: &[Entry<'_>], counts: &mut Counts) {
     let problem = Problem::new(entries);
     if !problem.ops.iter().any(|op| is_write(op.effect)) {
         return;
     }
-    // The latest end so far, and the latest of any other client than that one's.
+    // The latest return time so far with its client, and the latest among all other clients.
     let mut latest: Option<(u64, u64)> = None;
     let mut latest_other = 0u64;
     let mut overlaps = vec![false; problem.ops.len()];
@@ -241,7 +244,7 @@ impl fmt::Display for Report {
         writeln!(f, "{}", self.verdict)?;
         write!(f, "{}", self.counts)?;
         if self.is_vacuous() {
-            write!(f, "\nvacuous: no answer could have been wrong, so nothing was checked")?;
+            write!(f, "\nvacuous: no result could have revealed a violation")?;
         }
         Ok(())
     }
@@ -253,10 +256,10 @@ impl fmt::Display for Verdict {
             Self::Ok => write!(f, "linearizable"),
             Self::Illegal(violation) => write!(f, "NOT linearizable: {violation}"),
             Self::Unknown(LimitExceeded::Deadline { keys }) => {
-                write!(f, "no verdict: the deadline passed with {keys} keys open")
+                write!(f, "no verdict: timed out with {keys} keys unchecked")
             }
             Self::Unknown(LimitExceeded::Memory { keys }) => {
-                write!(f, "no verdict: {keys} keys need more memory than a check may use")
+                write!(f, "no verdict: {keys} keys exceeded the memory limit")
             }
         }
     }
@@ -264,15 +267,15 @@ impl fmt::Display for Verdict {
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "no order explains these answers for key {}", quote(&self.key))?;
+        writeln!(f, "no order explains these results for key {}", quote(&self.key))?;
         let hidden = self.counterexample.len().saturating_sub(MAX_PRINTED_OPERATIONS);
         if hidden > 0 {
-            writeln!(f, "  ({hidden} earlier ones, which could not be ruled out in time)")?;
+            writeln!(f, "  ({hidden} earlier operations omitted)")?;
         }
         for operation in &self.counterexample[hidden..] {
             writeln!(f, "  {operation}")?;
         }
-        write!(f, "until #{} was answered there was one", self.culprit.id)
+        write!(f, "the history was linearizable until #{} returned", self.culprit.id)
     }
 }
 
@@ -280,8 +283,8 @@ impl fmt::Display for Counts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} operations on {} keys: {} ok, {} failed, {} unknown; {} answers could have been \
-             wrong, {} of them under contention",
+            "{} operations on {} keys: {} ok, {} failed, {} unknown; {} reads checked, {} of them \
+             under contention",
             self.operations,
             self.keys,
             self.ok,
@@ -293,7 +296,7 @@ impl fmt::Display for Counts {
         if self.transactions > 0 {
             write!(
                 f,
-                "; {} transactions and {} keys they change not checked here",
+                "; skipped {} transactions and {} keys that they write",
                 self.transactions, self.skipped_keys
             )?;
         }

@@ -1,30 +1,29 @@
-//! The tree of everything anybody ever saw under one key.
+//! A radix tree of all values observed for one key.
 //!
-//! A search for an order does not need the value of a key, only whether some answer still to come
-//! can be explained from it. So a value is a *place* in the tree of all values that answers name:
-//! appending walks down, putting starts at the root, and whoever leaves the tree has a value that
-//! nobody ever saw. Places are exact: no hash stands in for bytes.
+//! The search only needs to know whether the current value can still become an observed one, so it
+//! represents a value as a position in this tree. An append descends, a put restarts at the root,
+//! and a value outside the tree is unobserved. Positions are exact; no hashing is involved.
 
-/// A value that is a prefix of something somebody saw: this many bytes, ending in this node.
+/// A prefix of an observed value: `depth` bytes long, and ending on the edge into `node`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Prefix {
     node: u32,
     depth: u32,
 }
 
-/// The empty value, a prefix of all.
+/// The empty value.
 pub(crate) const EMPTY_PREFIX: Prefix = Prefix { node: 0, depth: 0 };
 
 #[derive(Debug, Default)]
 struct Node<'a> {
     parent: u32,
-    /// The bytes between the parent and here.
+    /// Bytes on the edge from the parent.
     label: &'a [u8],
-    /// Bytes from the root to here.
+    /// Number of bytes from the root to this node.
     depth: u32,
-    /// First byte of each child's label.
+    /// The first byte of each child's label, and the child's index.
     children: Vec<(u8, u32)>,
-    /// This node and everything below it are numbered `enter..exit`.
+    /// The subtree of this node has the preorder numbers `enter..exit`.
     enter: u32,
     exit: u32,
 }
@@ -35,16 +34,16 @@ impl Node<'_> {
     }
 }
 
-/// A prefix tree with bytes on its edges.
+/// A prefix tree with byte strings on its edges.
 #[derive(Debug)]
 pub(crate) struct PrefixTree<'a> {
     nodes: Vec<Node<'a>>,
 }
 
 impl<'a> PrefixTree<'a> {
-    /// The tree of these values.
+    /// Builds the tree of the `observed` values.
     pub(crate) fn new(mut observed: Vec<&'a [u8]>) -> Self {
-        // Longest first: then a prefix of another value ends inside an edge and costs no node.
+        // Insert long values first, so that their prefixes need no extra nodes.
         observed.sort_unstable_by(|a, b| b.len().cmp(&a.len()).then_with(|| a.cmp(b)));
         observed.dedup();
         let mut tree = Self { nodes: vec![Node::default()] };
@@ -79,7 +78,7 @@ impl<'a> PrefixTree<'a> {
         self.nodes[parent as usize].children.push((label[0], node));
     }
 
-    /// Puts a new node into the edge above `lower`, `offset` bytes down.
+    /// Splits the edge into `lower` after `offset` bytes, and returns the new node.
     fn split(&mut self, lower: u32, offset: usize) -> u32 {
         let middle = to_u32(self.nodes.len());
         let Node { parent, label, .. } = self.nodes[lower as usize];
@@ -103,7 +102,7 @@ impl<'a> PrefixTree<'a> {
         middle
     }
 
-    /// Numbers the nodes so that *is below* becomes a comparison.
+    /// Numbers the nodes in preorder, so that an ancestor test takes constant time.
     fn number_nodes(&mut self) {
         let mut next = 0u32;
         let mut stack = vec![(0u32, 0usize)];
@@ -120,7 +119,7 @@ impl<'a> PrefixTree<'a> {
         }
     }
 
-    /// The value at `from` with `suffix` added; `None` if nobody ever saw its like.
+    /// Appends `suffix` to `from`. Returns `None` if no observed value starts with the result.
     pub(crate) fn extend(&self, from: Prefix, mut suffix: &[u8]) -> Option<Prefix> {
         let Prefix { mut node, mut depth } = from;
         while let Some(first) = suffix.first() {
@@ -141,7 +140,7 @@ impl<'a> PrefixTree<'a> {
         Some(Prefix { node, depth })
     }
 
-    /// Whether the value at `short` is a prefix of the one at `long`, or the same.
+    /// Returns whether `short` is a prefix of `long` or equal to it.
     pub(crate) fn is_prefix(&self, short: Prefix, long: Prefix) -> bool {
         let (ancestor, descendant) =
             (&self.nodes[short.node as usize], &self.nodes[long.node as usize]);
@@ -150,7 +149,7 @@ impl<'a> PrefixTree<'a> {
             && descendant.enter < ancestor.exit
     }
 
-    /// All places from `from` up to the root that share an edge, as ranges from short to long.
+    /// Returns all prefixes of `from`, as one inclusive range per edge on the path to the root.
     pub(crate) fn ancestor_ranges(
         &self,
         from: Prefix,
@@ -166,17 +165,17 @@ impl<'a> PrefixTree<'a> {
     }
 }
 
-/// How many leading bytes two texts share.
+/// Returns the length of the longest common prefix.
 fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     let length = a.len().min(b.len());
-    // Comparing whole slices is many times faster than byte by byte, and most are equal.
+    // Fast path: most slices are equal, and a slice comparison is much faster than a loop.
     if a[..length] == b[..length] {
         return length;
     }
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
-/// Nodes and depths are bounded by the bytes of one history file's lines, far below 4 GiB.
+/// Converts a node index or depth. Both are bounded by the size of the observed values.
 fn to_u32(length: usize) -> u32 {
-    u32::try_from(length).expect("the answers under one key have less than 4 GiB")
+    u32::try_from(length).expect("one key's observed values total less than 4 GiB")
 }

@@ -1,4 +1,12 @@
-//! The puzzle of one key, prepared: what must be ordered, and what each piece does to the value.
+//! Preprocesses one key's operations for the linearization search.
+//!
+//! A value is *observed* if a get returned it or a compare-and-swap expected it. Each operation is
+//! reduced to its effect on a [`KeyState`], which tracks the value only while it can still become
+//! an observed one.
+//!
+//! If no written value is a prefix of another, each observed value splits into writes in only one
+//! way. Those writes must be adjacent in any linearization, so much of the order is known before
+//! the search: see [`WriteOrder`].
 
 use std::collections::BTreeMap;
 
@@ -8,52 +16,52 @@ use crate::{
     write_order::{Inference, WriteOrder, WrittenValue, infer_write_order},
 };
 
-/// The value of a key, as far as any answer can tell.
+/// A key's value, to the extent that any operation can distinguish it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum KeyState {
-    /// There is none.
+    /// The key does not exist.
     Missing,
-    /// This one, which is a prefix of something somebody saw.
+    /// The value is an observed value or a prefix of one.
     Prefix(Prefix),
-    /// One that nobody ever saw, nor anything that begins with it.
+    /// The value is not a prefix of any observed value.
     Unobserved,
 }
 
-/// What a piece demands of the value and does to it.
+/// An operation's precondition and effect on the key.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Effect<'a> {
-    /// It saw this.
+    /// Requires this state.
     Read(KeyState),
-    /// The value is now this.
+    /// Overwrites the value.
     Set(KeyState),
-    /// These bytes are now at its end.
+    /// Appends these bytes.
     Append(&'a [u8]),
-    /// It was `expect` and is now `to`.
+    /// Requires `expect` and replaces it with `to`.
     Swap { expect: KeyState, to: KeyState },
-    /// It was something else than this.
+    /// Requires any state other than this one.
     FailedSwap(KeyState),
-    /// If it was `expect` it is now `to`. Nobody heard.
+    /// A compare-and-swap of unknown outcome. Acts as `Swap` if it takes effect.
     MaybeSwap { expect: KeyState, to: KeyState },
 }
 
-/// One operation as a piece of the puzzle.
+/// An operation in the form that the search uses.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Op<'a> {
-    /// Which operation it is, among those given.
+    /// Index of the [`Entry`] that this was derived from.
     pub(crate) entry_index: usize,
     pub(crate) call_time: u64,
-    /// The end of time for those that never ended.
+    /// `u64::MAX` if the outcome is unknown.
     pub(crate) return_time: u64,
-    /// Whether it happened; otherwise it may have.
+    /// Whether every linearization must include the operation. `false` if its outcome is unknown.
     pub(crate) is_required: bool,
     pub(crate) effect: Effect<'a>,
     pub(crate) version: Option<u64>,
-    /// A piece of the same client that ended at the very instant this one began.
+    /// The same client's previous operation, if it returned exactly at this one's call time.
     pub(crate) predecessor: Option<u32>,
 }
 
 impl Op<'_> {
-    /// What the value must be for this piece to come next, if it demands one.
+    /// Returns the state that must precede this operation, if it requires a specific one.
     pub(crate) fn required_state(&self) -> Option<KeyState> {
         match self.effect {
             Effect::Read(required) | Effect::Swap { expect: required, .. } => Some(required),
@@ -61,7 +69,7 @@ impl Op<'_> {
         }
     }
 
-    /// What the value becomes, whatever it was, if this piece settles that.
+    /// Returns the new state if this operation replaces the whole value.
     fn overwrites_with(&self) -> Option<KeyState> {
         match self.effect {
             Effect::Set(to) | Effect::Swap { to, .. } | Effect::MaybeSwap { to, .. } => Some(to),
@@ -70,8 +78,10 @@ impl Op<'_> {
     }
 }
 
-/// One operation and whether to believe that it happened and what it heard. An operation that is
-/// not trusted counts as one of unknown outcome: that only ever makes a history easier to explain.
+/// A recorded operation, and whether its result constrains the search.
+///
+/// An untrusted entry counts as having an unknown outcome, which never makes a linearizable history
+/// illegal. Shrinking relies on this.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Entry<'a> {
     pub(crate) operation: &'a Operation,
@@ -84,24 +94,24 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// Everything about one key, in the order of the calls.
+/// The input of the search for one key.
 #[derive(Debug)]
 pub(crate) struct Problem<'a> {
+    /// Sorted by call time.
     pub(crate) ops: Vec<Op<'a>>,
     pub(crate) tree: PrefixTree<'a>,
-    /// Pieces that set the value whatever it was, by what they set it to.
+    /// Indexes of the operations that replace the whole value, by resulting state.
     overwrites: BTreeMap<KeyState, Vec<u32>>,
     has_appends: bool,
-    /// Some piece demands that the value *differs* from something.
     pub(crate) has_failed_swap: bool,
-    /// What the answers prove about neighbours, if written values can be told apart.
+    /// `None` if the written values are ambiguous.
     pub(crate) write_order: Option<WriteOrder>,
-    /// The answers contradict each other before any search.
+    /// Whether preprocessing already proved the history illegal.
     pub(crate) is_contradictory: bool,
 }
 
 impl<'a> Problem<'a> {
-    /// The puzzle of these operations, which all touch the same key.
+    /// Preprocesses `entries`, which must all access the same key.
     pub(crate) fn new(entries: &[Entry<'a>]) -> Self {
         let tree = PrefixTree::new(entries.iter().filter_map(observed_value).collect());
         let mut ops: Vec<Op<'a>> =
@@ -126,7 +136,7 @@ impl<'a> Problem<'a> {
         Self { ops, tree, overwrites, has_appends, has_failed_swap, write_order, is_contradictory }
     }
 
-    /// Whether `index` makes the value one that nobody sees, whatever it was before.
+    /// Returns whether no operation observes the value that operation `index` writes.
     pub(crate) fn is_unobserved_write(&self, index: u32) -> bool {
         match self.ops[index as usize].effect {
             Effect::Set(to) => to == KeyState::Unobserved,
@@ -138,7 +148,7 @@ impl<'a> Problem<'a> {
         }
     }
 
-    /// The value after `piece` takes effect on `state`; `None` if it cannot.
+    /// Returns the state after `op`, or `None` if `state` violates its precondition.
     pub(crate) fn apply(&self, op: &Op<'_>, state: KeyState) -> Option<KeyState> {
         Some(match op.effect {
             Effect::Read(required) => (state == required).then_some(state)?,
@@ -159,7 +169,7 @@ impl<'a> Problem<'a> {
         self.tree.extend(from, suffix).map_or(KeyState::Unobserved, KeyState::Prefix)
     }
 
-    /// Whether appending alone might turn `state` into `required`.
+    /// Returns whether appends alone might turn `state` into `required`.
     pub(crate) fn can_reach_by_appends(&self, state: KeyState, required: KeyState) -> bool {
         state == required
             || self.has_appends
@@ -172,15 +182,15 @@ impl<'a> Problem<'a> {
                 }
     }
 
-    /// Whether a piece that is still `is_pending` and was called by `latest` could set the value to
-    /// something from which appending leads to `required`.
+    /// Returns whether a pending overwrite called no later than `latest`, followed by appends,
+    /// might produce `required`.
     pub(crate) fn can_reach_by_overwrite(
         &self,
         required: KeyState,
         latest: u64,
         is_pending: impl Fn(u32) -> bool,
     ) -> bool {
-        // Pieces of one kind end roughly in the order of their calls: the open ones come last.
+        // Search backwards: the most recently called operations are the most likely to be pending.
         let any_pending = |ops: &Vec<u32>| {
             let called = ops.partition_point(|index| self.ops[*index as usize].call_time <= latest);
             ops[..called].iter().rev().any(|index| is_pending(*index))
@@ -199,7 +209,7 @@ impl<'a> Problem<'a> {
     }
 }
 
-/// The value an operation names as having been there.
+/// Returns the value that a get returned or a compare-and-swap expected.
 fn observed_value<'a>(entry: &Entry<'a>) -> Option<&'a [u8]> {
     match (&entry.operation.action, &entry.operation.outcome) {
         (Action::Cas { expect, .. }, Outcome::Ok(_) | Outcome::Unknown) => expect.as_deref(),
@@ -210,7 +220,7 @@ fn observed_value<'a>(entry: &Entry<'a>) -> Option<&'a [u8]> {
     }
 }
 
-/// The piece an operation is, or `None` if it can be left out without changing anything.
+/// Converts an entry, or returns `None` if it cannot affect the verdict.
 fn to_op<'a>(tree: &PrefixTree<'a>, entry_index: usize, entry: &Entry<'a>) -> Option<Op<'a>> {
     let Entry { operation, is_trusted } = *entry;
     if operation.outcome == Outcome::Fail {
@@ -237,8 +247,8 @@ fn to_op<'a>(tree: &PrefixTree<'a>, entry_index: usize, entry: &Entry<'a>) -> Op
         }
         (Action::Get { .. } | Action::Txn { .. }, _) => return None,
     };
-    // A version is checked where it certainly names the newest write: a missing key or a delete
-    // may name the one before.
+    // Check a version only if it must be that of the latest write. A delete, or a read of a missing
+    // key, may report an earlier one.
     let has_exact_version = match effect {
         Effect::Read(observed) => observed != KeyState::Missing,
         Effect::Set(_) => !matches!(operation.action, Action::Delete { .. }),
@@ -260,7 +270,7 @@ fn to_op<'a>(tree: &PrefixTree<'a>, entry_index: usize, entry: &Entry<'a>) -> Op
     })
 }
 
-/// What pieces write, what certain answers name as having been there, and what others name.
+/// Written values, values that the key certainly had, and values that it may have had.
 type Values<'a> = (Vec<WrittenValue<'a>>, Vec<&'a [u8]>, Vec<&'a [u8]>);
 
 fn collect_values<'a>(ops: &[Op<'a>], entries: &[Entry<'a>]) -> Values<'a> {
@@ -287,13 +297,13 @@ fn collect_values<'a>(ops: &[Op<'a>], entries: &[Entry<'a>]) -> Values<'a> {
     (written, observed_values, maybe_observed)
 }
 
-/// Whether a piece can change the value.
+/// Returns whether the effect can change the value.
 pub(crate) fn is_write(effect: Effect<'_>) -> bool {
     !matches!(effect, Effect::Read(_) | Effect::FailedSwap(_))
 }
 
-/// Two operations of one client never overlap, even where a coarse clock shows one instant for the
-/// end of the first and the start of the second.
+/// Orders a client's consecutive operations when a coarse clock gives the first's return and the
+/// second's call the same timestamp.
 fn add_program_order(ops: &mut [Op<'_>], entries: &[Entry<'_>]) {
     let mut last: BTreeMap<u64, u32> = BTreeMap::new();
     for index in 0..ops.len() {

@@ -1,11 +1,12 @@
-//! The search for an order that explains every answer.
+//! The linearization search: Wing and Gong's algorithm with Lowe's memoization.
 //!
-//! The method is Wing and Gong's with Lowe's memory: take any piece that nothing unfinished
-//! precedes, if the value allows it; on a dead end take back the last free choice; never enter the
-//! same situation (set of pieces taken, value) twice. Three observations keep it near one step per
-//! piece. A piece that fits and changes nothing may be taken at once. A value that nobody saw may
-//! be set just before the next one is. And the answer that must be explained next tells which
-//! values are worth having: one that can neither grow into it nor be replaced is a dead end.
+//! The search repeatedly linearizes a *minimal* operation, one that no remaining operation
+//! precedes, and backtracks at a dead end. It never visits the same pair of linearized set and
+//! value twice. Three optimizations keep it close to one step per operation:
+//!
+//! - An operation that is valid now and leaves the state unchanged is linearized without branching.
+//! - Unobserved writes are linearized just before the next overwrite, which hides them.
+//! - A state is pruned if the next read's value cannot be reached from it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,70 +18,68 @@ use crate::{
     search_state::SearchState,
 };
 
-/// Situations one search remembers before it gives up: about 100 MB.
+/// Maximum number of memoized states per search, about 100 MB.
 const MAX_VISITED_STATES: usize = 2_000_000;
 
-/// Choices between two looks at the clock.
+/// Number of choices between reads of the clock.
 const CHOICES_PER_DEADLINE_CHECK: u64 = 256;
 
-/// How a search ended.
+/// The outcome of a search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SearchResult {
-    /// An order.
+    /// A linearization was found.
     Linearizable,
-    /// That there is none.
+    /// No linearization exists.
     NotLinearizable,
-    /// Nothing yet, when its time or its steps were used up.
+    /// The [`Budget`] was exhausted.
     OutOfTime,
-    /// Nothing yet, when its memory was full.
+    /// [`MAX_VISITED_STATES`] was reached.
     OutOfMemory,
 }
 
-/// How long to search.
+/// The limits of one search.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Budget {
-    /// Not longer than this.
     pub(crate) deadline: Instant,
-    /// Not more choices than this.
     pub(crate) max_choices: u64,
 }
 
-/// A free choice that can be taken back.
+/// A choice point on the backtracking stack.
 struct Frame {
-    /// How much of the path was settled before it.
+    /// Length of the path before this choice.
     path_len: usize,
-    /// Its alternatives still untried: `choices[from..]` up to the next frame, last one first.
+    /// Start of this frame's untried alternatives in `Search::choices`. The last is tried first.
     first_choice: usize,
-    /// Whether the pieces that need not happen are among them already.
+    /// Whether operations of unknown outcome were already added to the alternatives.
     has_optional_ops: bool,
 }
 
-/// Which pieces may change the value now.
+/// The writes that may be linearized next.
 #[derive(Clone, Copy)]
 enum AllowedWrite {
-    /// Any.
+    /// Any write.
     Any,
-    /// This one: some answer saw its text directly after the present value.
+    /// Only this append, which an observed value shows directly after the current value.
     Only(u32),
-    /// The one that demands the present value and replaces it.
+    /// Only the compare-and-swap that expects the current value.
     Swap,
-    /// None: somebody has yet to see the present value, and cannot.
+    /// No write, because another operation still needs the current value.
     Blocked,
 }
 
-/// What a search takes for granted.
+/// The simplifying assumptions of a search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
-    /// Nothing: its answer is exact.
+    /// Assumes nothing, so both verdicts are reliable.
     Exact,
-    /// That a value nobody sees can be set early. Exact where no piece demands that the value
-    /// differs from something; elsewhere only an order that it finds counts.
+    /// Linearizes unobserved writes early. A failed compare-and-swap may need such a write later,
+    /// so if there is one, only `Linearizable` is reliable.
     Eager,
-    /// The same, and no piece demands that: then *no order* counts.
+    /// Like `Eager`, and also ignores failed compare-and-swaps. Only `NotLinearizable` is reliable.
     Relaxed,
 }
 
-/// Searches for an order of `problem`.
+/// Searches for a linearization, trying the faster modes first.
 pub(crate) fn search(problem: &Problem<'_>, budget: Budget) -> SearchResult {
     if problem.is_contradictory || has_duplicate_write_version(problem) {
         return SearchResult::NotLinearizable;
@@ -95,7 +94,7 @@ pub(crate) fn search(problem: &Problem<'_>, budget: Budget) -> SearchResult {
     }
 }
 
-/// Versions rise with every write: no order explains two writes of the same one.
+/// Returns whether two writes reported the same version, which no order allows.
 fn has_duplicate_write_version(problem: &Problem<'_>) -> bool {
     let mut versions = BTreeSet::new();
     let writes = problem.ops.iter().filter(|op| is_write(op.effect));
@@ -106,7 +105,7 @@ struct Search<'p, 'a> {
     problem: &'p Problem<'a>,
     mode: Mode,
     current: SearchState<'p, 'a>,
-    /// Situations in which no order was found.
+    /// Explored states, as the hash of the linearized set and the key's state.
     visited: BTreeSet<(u128, KeyState)>,
     frames: Vec<Frame>,
     /// The alternatives of all frames.
@@ -153,8 +152,8 @@ impl<'p, 'a> Search<'p, 'a> {
         }
     }
 
-    /// A piece that may be taken at once without losing an order: it can come next, fits, and
-    /// changes nothing.
+    /// Returns a minimal operation that is valid now and changes nothing. Linearizing it cannot
+    /// rule out a solution.
     fn find_neutral_op(&self) -> Option<u32> {
         let can_hide_writes =
             self.current.state == KeyState::Unobserved && self.mode != Mode::Exact;
@@ -167,14 +166,14 @@ impl<'p, 'a> Search<'p, 'a> {
         })
     }
 
-    /// Which pieces may change the value now.
+    /// Returns the writes that may be linearized next.
     fn allowed_write(&self) -> AllowedWrite {
         let (Some(order), KeyState::Prefix(prefix)) =
             (&self.problem.write_order, self.current.state)
         else {
             return AllowedWrite::Any;
         };
-        // Where values can be told apart, a value that has gone never comes back.
+        // Written values are unique, so a replaced value never recurs.
         let waiters = self.current.waiters.get(&self.current.state).copied().unwrap_or_default();
         let next_write = order
             .next_write
@@ -188,7 +187,8 @@ impl<'p, 'a> Search<'p, 'a> {
         }
     }
 
-    /// The value after `index`, if the piece may change it now and that serves a purpose.
+    /// Returns the state after operation `index`, or `None` if it is not allowed now, or is
+    /// optional and has no visible effect.
     fn try_apply(&self, allowed: AllowedWrite, index: u32) -> Option<KeyState> {
         let op = &self.problem.ops[index as usize];
         let is_allowed = match allowed {
@@ -209,7 +209,7 @@ impl<'p, 'a> Search<'p, 'a> {
         (op.is_required || !(is_hidden || after == self.current.state)).then_some(after)
     }
 
-    /// Whether the answer that is due next can still come about.
+    /// Returns whether the pending read with the earliest return time can still get its value.
     fn is_feasible(&self) -> bool {
         if matches!(self.allowed_write(), AllowedWrite::Blocked) {
             return false;
@@ -223,7 +223,7 @@ impl<'p, 'a> Search<'p, 'a> {
             })
     }
 
-    /// Opens a choice between the certain pieces that can come next, the most promising last.
+    /// Pushes a choice point over the minimal required operations, the most promising last.
     fn push_frame(&mut self) {
         let (first_choice, allowed) = (self.choices.len(), self.allowed_write());
         let ops = &self.problem.ops;
@@ -243,7 +243,8 @@ impl<'p, 'a> Search<'p, 'a> {
                     .is_none_or(|(required, _)| self.problem.can_reach_by_appends(next, required));
                 let must_precede =
                     required.is_some_and(|(_, call_time)| op.return_time < call_time);
-                // What is overwritten anyway goes first, while there is nothing to lose.
+                // If the next read needs an overwrite anyway, first try the writes that must
+                // precede it.
                 let rank = match (is_reachable_now, is_reachable_after, must_precede) {
                     (false, false, true) => 0,
                     (_, true, _) => 1,
@@ -262,8 +263,8 @@ impl<'p, 'a> Search<'p, 'a> {
         });
     }
 
-    /// Of several pieces that do the same, keeps the one that must end first: in any order that
-    /// takes another one now, the two can change places.
+    /// Among overwrites with the same effect, keeps the one that returns first. In any
+    /// linearization that picks another, the two can be swapped.
     fn remove_equivalent_choices(&self, ranked: &mut Vec<(u8, u64, u32)>) {
         let mut first: BTreeMap<KeyState, u64> = BTreeMap::new();
         for (_, return_time, index) in ranked.iter() {
@@ -272,13 +273,14 @@ impl<'p, 'a> Search<'p, 'a> {
                 *earliest = (*earliest).min(*return_time);
             }
         }
-        // Of those that end at one instant all stay: some client may go on right then.
+        // Keep all ties: any of them may be the `predecessor` of an operation called at that
+        // instant.
         ranked.retain(|(_, return_time, index)| {
             self.unversioned_overwrite(*index).is_none_or(|to| first.get(&to) == Some(return_time))
         });
     }
 
-    /// What a piece makes of the value, if that is all one can tell of it.
+    /// Returns the state that operation `index` sets, if it is an overwrite without a version.
     fn unversioned_overwrite(&self, index: u32) -> Option<KeyState> {
         let op = &self.problem.ops[index as usize];
         match op.effect {
@@ -287,7 +289,8 @@ impl<'p, 'a> Search<'p, 'a> {
         }
     }
 
-    /// Goes back to the last choice that has an alternative, and names it.
+    /// Backtracks to the latest choice point with an untried alternative, and returns that
+    /// alternative.
     fn next_choice(&mut self) -> Option<u32> {
         loop {
             let frame = self.frames.last()?;
@@ -307,7 +310,8 @@ impl<'p, 'a> Search<'p, 'a> {
         }
     }
 
-    /// Adds the pieces that need not happen to the choice: last resort, since most never matter.
+    /// Adds operations of unknown outcome to the current choice point. They are tried last, since
+    /// most never matter.
     fn add_optional_choices(&mut self) {
         let ops = &self.problem.ops;
         let allowed = self.allowed_write();
@@ -319,7 +323,7 @@ impl<'p, 'a> Search<'p, 'a> {
             earliest_return = earliest_return.min(ops[index as usize].return_time);
             next = self.current.required.successor(index);
         }
-        // Of several that do the same, the first called can stand in for all.
+        // Among overwrites with the same effect, trying the earliest called is enough.
         let mut offered = BTreeSet::new();
         let mut next = self.current.optional.first();
         while let Some(index) =
@@ -341,11 +345,11 @@ impl<'p, 'a> Search<'p, 'a> {
         }
     }
 
-    /// Takes a piece of the current choice.
+    /// Linearizes the chosen operation.
     fn choose(&mut self, index: u32) {
         let op = &self.problem.ops[index as usize];
         if matches!(op.effect, Effect::Set(_)) && self.mode != Mode::Exact {
-            // Values that nobody sees are set just before this one hides them.
+            // Linearize unobserved writes first, so that this overwrite hides them.
             let next_unobserved = |search: &Self| {
                 search
                     .current
@@ -357,7 +361,6 @@ impl<'p, 'a> Search<'p, 'a> {
             }
         }
         let next = self.problem.apply(op, self.current.state);
-        self.current
-            .linearize(index, next.expect("a choice is offered only where it can be taken"));
+        self.current.linearize(index, next.expect("only applicable operations are offered"));
     }
 }

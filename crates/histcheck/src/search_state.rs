@@ -1,4 +1,4 @@
-//! Where a search stands: what is taken, what is left, and the value so far.
+//! The state of a search.
 
 use std::collections::BTreeMap;
 
@@ -7,39 +7,41 @@ use crate::{
     problem::{Effect, KeyState, Op, Problem, is_write},
 };
 
-/// Everything that taking a piece changes, and taking it back restores.
+/// A partial linearization and the remaining operations, with support for undo.
 pub(crate) struct SearchState<'p, 'a> {
     pub(crate) problem: &'p Problem<'a>,
-    /// Certain pieces not taken, by call.
+    /// Remaining required operations, by call time.
     pub(crate) required: DancingLinks,
-    /// Those that need not happen, by call.
+    /// Remaining operations of unknown outcome, by call time.
     pub(crate) optional: DancingLinks,
-    /// Certain pieces not taken that demand a value, by finish.
+    /// Remaining reads and successful compare-and-swaps, by return time.
     pub(crate) pending_reads: DancingLinks,
-    /// Certain writes not taken, and certain reads, by the version they named.
+    /// Remaining writes that reported a version, by version.
     pub(crate) versioned_writes: DancingLinks,
+    /// Remaining reads that reported a version, by version.
     pub(crate) versioned_reads: DancingLinks,
     pub(crate) is_linearized: Vec<bool>,
     pub(crate) state: KeyState,
-    /// The set of pieces taken, as the sum of their random names.
+    /// Sum of [`op_hash`] over the linearized operations.
     pub(crate) linearized_hash: u128,
-    /// Pieces taken, and the value before each.
+    /// Linearized operations in order, each with the state before it.
     pub(crate) path: Vec<(u32, KeyState)>,
-    /// Which pieces an order could contradict, and how many of them are not taken.
+    /// Whether each operation has a result or version that depends on the order.
     pub(crate) is_constrained: Vec<bool>,
+    /// Number of constrained operations that remain. The search succeeds at zero.
     pub(crate) constrained_left: usize,
-    /// How many certain pieces not taken want each value: to see it, and to swap it.
+    /// The remaining operations that need each state.
     pub(crate) waiters: BTreeMap<KeyState, Waiters>,
 }
 
-/// How many pieces want a value.
+/// The number of reads and compare-and-swaps that need a given state.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Waiters {
     pub(crate) reads: u32,
     pub(crate) swaps: u32,
 }
 
-/// The random name of a piece: 128 bits, so that two sets never share a sum by accident.
+/// Hashes an operation's index to 128 bits, which makes collisions between sums negligible.
 fn op_hash(op: u32) -> u128 {
     let mix = |mut z: u64| {
         z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -50,7 +52,7 @@ fn op_hash(op: u32) -> u128 {
     u128::from(mix(seed)) << 64 | u128::from(mix(seed ^ 0xD1B5_4A32_D192_ED03))
 }
 
-/// The value a certain piece demands, and whether it replaces it.
+/// Returns the state that a required operation needs, and whether the operation is a swap.
 fn awaited_state(op: &Op<'_>) -> Option<(KeyState, bool)> {
     let state = op.required_state().filter(|_| op.is_required)?;
     Some((state, matches!(op.effect, Effect::Swap { .. })))
@@ -62,7 +64,7 @@ fn adjust_waiters(waiters: &mut Waiters, is_swap: bool, delta: i32) {
 }
 
 impl<'p, 'a> SearchState<'p, 'a> {
-    /// Nothing taken.
+    /// Creates the initial state, with nothing linearized.
     pub(crate) fn new(problem: &'p Problem<'a>) -> Self {
         let ops = &problem.ops;
         let sorted = |key: &dyn Fn(u32) -> Option<u64>| {
@@ -110,7 +112,7 @@ impl<'p, 'a> SearchState<'p, 'a> {
         }
     }
 
-    /// Certain pieces that nothing unfinished precedes, by call.
+    /// Returns the required operations that no remaining operation must precede, by call time.
     pub(crate) fn minimal_ops(&self) -> impl Iterator<Item = u32> + '_ {
         let mut next = self.required.first();
         let mut earliest_return = u64::MAX;
@@ -130,7 +132,7 @@ impl<'p, 'a> SearchState<'p, 'a> {
         })
     }
 
-    /// Whether neither its own client nor a version holds this piece back.
+    /// Returns whether program order and version order allow operation `index` next.
     fn is_unblocked(&self, index: u32) -> bool {
         let op = &self.problem.ops[index as usize];
         if op.predecessor.is_some_and(|predecessor| !self.is_linearized[predecessor as usize]) {
@@ -142,7 +144,7 @@ impl<'p, 'a> SearchState<'p, 'a> {
         };
         let write = lowest(&self.versioned_writes);
         if is_write(op.effect) {
-            // A read of a lower version has to come first, as has a lower write.
+            // All reads and writes of lower versions must come first.
             write == Some(version)
                 && lowest(&self.versioned_reads).is_none_or(|read| read >= version)
         } else {
@@ -150,7 +152,7 @@ impl<'p, 'a> SearchState<'p, 'a> {
         }
     }
 
-    /// Takes the piece `index`, after which the value is `next`.
+    /// Appends operation `index` to the linearization, with `next` as the resulting state.
     pub(crate) fn linearize(&mut self, index: u32, next: KeyState) {
         self.path.push((index, self.state));
         self.state = next;
@@ -165,7 +167,7 @@ impl<'p, 'a> SearchState<'p, 'a> {
         }
     }
 
-    /// Takes back what was taken last.
+    /// Undoes the last `linearize`.
     pub(crate) fn undo(&mut self) {
         let Some((index, before)) = self.path.pop() else { return };
         self.state = before;

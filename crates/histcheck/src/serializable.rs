@@ -1,64 +1,63 @@
-//! Strict serializability: did every transaction happen at one moment between its call and its answer?
+//! The strict serializability check for list-append transactions.
 //!
-//! The transactions append to lists and read them. Nobody appends the same thing twice, so a list that
-//! somebody read tells in which order its writers came (Kingsbury and Alvaro, *Elle*, 2020). From that
-//! follows who came before whom:
+//! Appended elements are unique, so each list that was read reveals the order of its writers
+//! (Kingsbury and Alvaro, *Elle*, 2020). This gives four ways in which T1 must precede T2:
 //!
 //! ```text
-//!   wrote before      T1 appended 3, T2 appended 5, and somebody saw [3 5]
-//!   was seen by       T1 appended 3, T2 saw [3]
-//!   did not see       T1 saw [3], T2 appended 5 behind it
-//!   ended before      T1 was answered before T2 was asked
+//! write-write   T1 appended 3, T2 appended 5, and a read returned [3 5]
+//! write-read    T1 appended 3, and T2 read [3]
+//! read-write    T1 read [3], and T2 appended 5 after the 3
+//! real-time     T1 returned before T2 was called
 //! ```
 //!
-//! If these arrows go round in a circle, no order explains the history; if they do not, sorting along
-//! them is one.
+//! A cycle of these dependencies is a violation. Without one, a topological sort gives a serial
+//! order.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::{Action, Operation, Outcome, StepKind, history::quote};
 
-/// How one transaction must have come before another.
+/// The reason why a transaction T1 must precede a transaction T2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Dependency {
-    /// Its append stands before the other's.
+    /// T1's append precedes T2's in a list.
     WriteWrite,
-    /// The other saw what it appended last.
+    /// T2 read a list that ends with T1's append.
     WriteRead,
-    /// It did not see what the other appended.
+    /// T1 read a list without T2's append (an anti-dependency).
     ReadWrite,
-    /// It was answered before the other was asked.
+    /// T1 returned before T2 was called.
     RealTime,
 }
 
-/// What a check found.
+/// The result of [`check_serializable`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TxnVerdict {
-    /// There is an order, over so many transactions that were answered.
+    /// The history is strictly serializable. Holds the number of committed transactions checked.
     Ok(usize),
-    /// There is none, and why.
+    /// The history is not strictly serializable. Holds a description of the anomaly.
     Illegal(String),
 }
 
 type Key<'a> = &'a [u8];
 type Element = String;
 
-/// One append.
+/// The origin of a list element.
 #[derive(Clone, Copy, Debug)]
 struct Append {
     txn: usize,
-    /// Whether the same transaction appended more to the same key afterwards.
+    /// Whether the same transaction appended to the same key again afterwards.
     is_intermediate: bool,
 }
 
 #[derive(Default)]
 struct Checker<'a> {
     txns: Vec<&'a Operation>,
-    /// Who appended what.
+    /// The origin of each element of each key.
     appends: BTreeMap<(Key<'a>, Element), Append>,
-    /// What each key has, as the longest read shows it.
+    /// The longest list read from each key.
     lists: BTreeMap<Key<'a>, Vec<Element>>,
-    /// What was there before a transaction did something, as it saw it.
+    /// Each read's transaction, key and result, without that transaction's own appends.
     reads: Vec<(usize, Key<'a>, Vec<Element>)>,
 }
 
@@ -78,8 +77,8 @@ fn parse_element(value: &serde_json::Value) -> Option<Element> {
     }
 }
 
-/// Looks for an order of all transactions that append to lists and read them. Other operations, and
-/// transactions with other steps, are left out.
+/// Checks the transactions that consist of list reads and appends for strict serializability.
+/// Ignores all other operations.
 #[must_use]
 pub fn check_serializable(history: &[Operation]) -> TxnVerdict {
     match try_check(history) {
@@ -171,14 +170,15 @@ impl<'a> Checker<'a> {
         Ok(())
     }
 
-    /// Every read must be the beginning of the longest one, and made of what was really written.
+    /// Checks that each read is a prefix of the longest one, and shows no intermediate, aborted,
+    /// duplicate or unwritten element.
     fn check_reads(&self) -> Result<(), String> {
         for (txn, key, observed) in &self.reads {
             let (reader, list) = (self.txns[*txn], &self.lists[key]);
             if !list.starts_with(observed) {
                 let key = quote(key);
                 return Err(format!(
-                    "{reader} saw {key} as {observed:?}, somebody else as {list:?}"
+                    "{reader} read {key} as {observed:?}, which is not a prefix of {list:?}"
                 ));
             }
             if let Some(last) = observed.last()
@@ -187,20 +187,18 @@ impl<'a> Checker<'a> {
                     .get(&(*key, last.clone()))
                     .is_some_and(|append| append.is_intermediate)
             {
-                return Err(format!("{reader} saw a part of another transaction: {observed:?}"));
+                return Err(format!("{reader} read an intermediate state: {observed:?}"));
             }
         }
         for (key, list) in &self.lists {
             for (index, element) in list.iter().enumerate() {
                 let key_name = quote(key);
                 let Some(append) = self.appends.get(&(*key, element.clone())) else {
-                    return Err(format!("{key_name} has {element}, which nobody appended"));
+                    return Err(format!("{key_name} has {element}, which was never appended"));
                 };
                 let writer = self.txns[append.txn];
                 if writer.outcome == Outcome::Fail {
-                    return Err(format!(
-                        "{key_name} has {element} of {writer}, which did not happen"
-                    ));
+                    return Err(format!("{key_name} has {element} of {writer}, which aborted"));
                 }
                 if list[..index].contains(element) {
                     return Err(format!("{key_name} has {element} twice: {writer}"));
@@ -210,11 +208,12 @@ impl<'a> Checker<'a> {
         Ok(())
     }
 
-    /// All arrows, and how many nodes there are: transactions, then moments at which one ended.
+    /// Returns the adjacency lists and the number of nodes. The transactions come first, then one
+    /// node per return time.
     fn dependency_graph(&self) -> (Vec<Vec<(usize, Dependency)>>, usize) {
         let count = self.txns.len();
         let mut edges = vec![Vec::new(); count];
-        // Appends that nobody saw, and that happened: behind all that somebody saw.
+        // Committed appends that no read observed must follow all observed ones.
         let mut unobserved: BTreeMap<Key<'_>, Vec<usize>> = BTreeMap::new();
         for ((key, element), append) in &self.appends {
             let is_committed = matches!(self.txns[append.txn].outcome, Outcome::Ok(_));
@@ -253,7 +252,8 @@ impl<'a> Checker<'a> {
         (edges, nodes)
     }
 
-    /// Who ended before whom, with one node for each end instead of an arrow for each pair.
+    /// Adds the real-time order and returns the number of nodes. A chain with one node per return
+    /// time avoids a quadratic number of edges.
     fn add_real_time_edges(&self, edges: &mut Vec<Vec<(usize, Dependency)>>) -> usize {
         let is_committed = |txn: &usize| matches!(self.txns[*txn].outcome, Outcome::Ok(_));
         let ends = (0..self.txns.len()).filter(is_committed);
@@ -297,13 +297,14 @@ impl<'a> Checker<'a> {
     }
 }
 
-/// The shortest circle through some transaction, if there is any: each with its arrow to the next.
+/// Returns a short cycle, if one is found, as nodes with their outgoing edges.
 fn find_cycle(
     edges: &[Vec<(usize, Dependency)>],
     nodes: usize,
     txns: usize,
 ) -> Option<Vec<(usize, Dependency)>> {
-    // What can be taken away because nothing leads to it is on no circle.
+    // Repeatedly remove nodes without incoming edges, which cannot be on a cycle (Kahn's
+    // algorithm).
     let mut into = vec![0_u32; nodes];
     edges.iter().flatten().for_each(|(to, _)| into[*to] += 1);
     let mut sources: Vec<usize> = (0..nodes).filter(|node| into[*node] == 0).collect();
@@ -327,7 +328,7 @@ fn find_cycle(
         .min_by_key(Vec::len)
 }
 
-/// The shortest way from a transaction back to itself.
+/// Returns the shortest cycle through `start`, by breadth-first search.
 fn shortest_cycle_through(
     edges: &[Vec<(usize, Dependency)>],
     start: usize,

@@ -1,8 +1,7 @@
-//! A history as a picture: one page of HTML that needs nothing else.
+//! Renders a history as an interactive timeline in a self-contained HTML page.
 //!
-//! Each key has a row for each client that used it, and each operation is a bar from its call to
-//! its answer. What was done to the servers stands above. Where the history is illegal, the page
-//! opens at the answers that contradict each other.
+//! Each key has one row per client, and each operation is a bar from its call to its return. Marks
+//! appear above the rows. If the history is illegal, the page opens at the counterexample.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,26 +13,27 @@ use crate::{
     linearizable::{Report, Verdict},
 };
 
-/// Operations on one page. More are left out, those furthest from what matters first.
+/// Maximum number of operations on a page. Those closest to the violation are kept, or else the
+/// latest.
 pub const MAX_DISPLAYED_OPERATIONS: usize = 60_000;
 
-/// The page around the data.
+/// The page's markup, styles and script.
 const TEMPLATE: &str = include_str!("timeline/page.html");
 
-/// Where the data goes.
+/// The text in the template that the JSON data replaces.
 const DATA_PLACEHOLDER: &str = "/*DATA*/";
 
-/// What operations without a key of their own are listed under.
+/// Heading for transactions, which have no single key.
 const TRANSACTIONS_LABEL: &str = "transactions";
 
-/// The history as a page of HTML that stands alone: no file beside it, nothing from a network.
-/// `report` is what [`check`](crate::check) said about the same operations.
+/// Returns an HTML page for `history` that loads no external resources. `report` must be the result
+/// of [`check`](crate::check) on the same operations.
 #[must_use]
 pub fn timeline(history: &History, report: &Report) -> String {
-    // A `<` could end the script that the data stands in.
+    // Escape `<` so that the data cannot close its script element.
     let data = page_data(history, report).to_string().replace('<', "\\u003c");
     let (before, after) =
-        TEMPLATE.split_once(DATA_PLACEHOLDER).expect("the page has a place for the data");
+        TEMPLATE.split_once(DATA_PLACEHOLDER).expect("the template has a placeholder");
     [before, &data, after].concat()
 }
 
@@ -80,9 +80,7 @@ fn page_data(history: &History, report: &Report) -> Value {
     let hidden = history.operations.len() - selected.len();
     let note = match hidden {
         0 => String::new(),
-        hidden => format!(
-            "{hidden} operations are not shown: a page has room for {MAX_DISPLAYED_OPERATIONS}."
-        ),
+        hidden => format!("{hidden} operations omitted (limit: {MAX_DISPLAYED_OPERATIONS})."),
     };
     json!({
         "verdict": {"kind": kind, "words": verdict_text},
@@ -98,7 +96,7 @@ fn page_data(history: &History, report: &Report) -> Value {
     })
 }
 
-/// The operations that are shown: all, or those nearest to the violation, or else the last.
+/// Returns up to [`MAX_DISPLAYED_OPERATIONS`] operations, sorted by call time.
 fn select_operations<'a>(
     operations: &'a [Operation],
     culprit: Option<u64>,
@@ -118,7 +116,7 @@ fn select_operations<'a>(
     selected
 }
 
-/// The key, as the bytes it is; what has none comes first.
+/// Returns the operation's key. Transactions get the empty key, which sorts first.
 fn key_of(operation: &Operation) -> Vec<u8> {
     operation.key().map_or_else(Vec::new, <[u8]>::to_vec)
 }
@@ -127,7 +125,8 @@ fn key_label(key: &[u8]) -> String {
     if key.is_empty() { TRANSACTIONS_LABEL.to_owned() } else { quote(key) }
 }
 
-/// One bar: id, client, call, return, key, kind, outcome, part of the violation, words.
+/// Encodes an operation as the array that `page.html` expects. `highlight` is 2 for the culprit, 1
+/// for the rest of the counterexample, and otherwise 0.
 fn operation_to_json(operation: &Operation, key_index: usize, highlight: u8) -> Value {
     let kind = if matches!(operation.action, Action::Get { .. }) { "r" } else { "w" };
     let outcome = match operation.outcome {
@@ -157,7 +156,7 @@ fn mark(mark: &Mark) -> Value {
     value
 }
 
-/// What there is, and where it comes from.
+/// Returns the page's summary line: the counts and the recording command.
 fn summary(history: &History, report: &Report) -> String {
     let mut summary = report.counts.to_string();
     if let Some(header) = &history.header {

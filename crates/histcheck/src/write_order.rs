@@ -1,9 +1,4 @@
-//! What answers prove about neighbours: which append came directly after which write.
-//!
-//! Where no written value is the beginning of another (unique values of one shape never are), a
-//! value that somebody saw can be cut into the writes that made it in one way only. Then each of
-//! its writes came directly after the one before it, with no other change between, and most of the
-//! order is no longer a search but a fact.
+//! Infers the order of writes from observed values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,38 +7,38 @@ use crate::{
     problem::KeyState,
 };
 
-/// A write as the tree's values may contain it.
+/// The bytes that one operation writes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WrittenValue<'a> {
     pub(crate) bytes: &'a [u8],
     pub(crate) op: u32,
-    /// Whether it adds to the end; otherwise it replaces all.
+    /// Whether the write appends to the value instead of replacing it.
     pub(crate) is_append: bool,
 }
 
-/// What the answers prove.
+/// Constraints on the order of writes, inferred from observed values.
 #[derive(Debug, Default)]
 pub(crate) struct WriteOrder {
-    /// The piece that came directly after the value at a place.
+    /// For each observed prefix, the write that directly followed it.
     pub(crate) next_write: BTreeMap<Prefix, u32>,
-    /// The value to which an append was added, for those that were seen.
+    /// For each observed append, the state that it was applied to.
     pub(crate) append_base: BTreeMap<u32, KeyState>,
-    /// Appends that a doubtful answer might name; others without a home were never seen at all.
+    /// Writes contained in the expected value of a failed or unknown compare-and-swap.
     pub(crate) maybe_observed: BTreeSet<u32>,
 }
 
-/// What cutting all answers into writes gave.
+/// The result of [`infer_write_order`].
 #[derive(Debug)]
 pub(crate) enum Inference {
-    /// Facts.
+    /// Every observed value splits into writes in exactly one way.
     WriteOrder(WriteOrder),
-    /// Some value can be cut in several ways, so nothing is certain.
+    /// A written value is empty or a prefix of another, so nothing can be inferred.
     Ambiguous,
-    /// An answer cannot be made of these writes, or two contradict each other.
+    /// An observed value cannot be built from the writes, or two values imply different orders.
     Contradictory,
 }
 
-/// Cuts the values that must have been there, and those that only may have, into writes.
+/// Splits the observed values into the writes that produced them.
 pub(crate) fn infer_write_order<'a>(
     tree: &PrefixTree<'a>,
     mut written: Vec<WrittenValue<'a>>,
@@ -79,7 +74,8 @@ pub(crate) fn infer_write_order<'a>(
 }
 
 impl WriteOrder {
-    /// Notes who follows whom in one value. False if that contradicts what is known.
+    /// Records that `writes` were consecutive. Returns `false` if this contradicts an earlier
+    /// sequence.
     fn record_sequence(
         &mut self,
         tree: &PrefixTree<'_>,
@@ -110,7 +106,7 @@ impl WriteOrder {
     }
 }
 
-/// Those texts that are not the beginning of another.
+/// Returns the values that are not a prefix of another.
 fn maximal_values(mut values: Vec<&[u8]>) -> Vec<&[u8]> {
     values.sort_unstable();
     let next = |index: usize| values.get(index + 1).copied();
@@ -120,8 +116,7 @@ fn maximal_values(mut values: Vec<&[u8]>) -> Vec<&[u8]> {
         .collect()
 }
 
-/// The writes whose texts, one after the other, are `bytes`. There is at most one way, and each
-/// write can be used at most once.
+/// Splits `bytes` into distinct writes, if possible. `written` must be sorted and prefix-free.
 fn split_into_writes<'a>(
     mut bytes: &[u8],
     written: &[WrittenValue<'a>],
@@ -129,7 +124,8 @@ fn split_into_writes<'a>(
     let mut writes = Vec::new();
     let mut used = BTreeSet::new();
     while !bytes.is_empty() {
-        // Of texts none of which begins another, only the last one not above can begin this one.
+        // In a sorted prefix-free set, only the greatest value `<= bytes` can be a prefix of
+        // `bytes`.
         let upper_bound = written.partition_point(|write| write.bytes <= bytes);
         let write = written[..upper_bound].last().filter(|write| bytes.starts_with(write.bytes))?;
         if !used.insert(write.op) {

@@ -1,5 +1,4 @@
-//! Three servers and a client in one process, on the memory network: the leader is lost, the
-//! values are not.
+//! Runs three servers and a client in one process, stops the leader, and reads the data back.
 //!
 //! ```text
 //! cargo run -p kvpaxos --example quickstart
@@ -39,16 +38,16 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let version = client.append(key.clone(), Bytes::from(" morning")).await?;
     println!("append: version {}", version.0);
     let result = client.cas(key.clone(), Expect::Absent, Bytes::from("lost")).await?;
-    println!("set it if it is absent: {result:?}");
+    println!("cas, expecting no value: {result:?}");
 
     let status = connections.status(NodeId(1)).await?.replica;
-    let leader = status.consensus.leader.ok_or("somebody leads")?;
-    println!("{leader} leads and is stopped");
+    let leader = status.consensus.leader.ok_or("no leader")?;
+    println!("stopping the leader, {leader}");
     if let Some(server) = servers.remove(&leader) {
         server.shutdown().await?;
     }
     let value = client.get(key.clone()).await?;
-    println!("get, from those who are left: {value:?}");
+    println!("get after failover: {value:?}");
     let suffix = Bytes::from(" to you");
     println!("append: version {}", client.append(key.clone(), suffix).await?.0);
     println!("get: {:?}", client.get(key).await?);

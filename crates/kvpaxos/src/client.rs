@@ -1,4 +1,4 @@
-//! The client of a store: finds the leader, repeats itself safely, and says what it knows.
+//! The async client of the store.
 
 use std::time::Duration;
 
@@ -14,49 +14,39 @@ use crate::{
     state_machine::Store,
 };
 
-/// Connections to the servers of a store, shared by as many clients as wanted.
+/// Connections to the servers of a store, which any number of clients can share.
 pub type Connections = client_service::Connections<Store>;
 
-/// Why an operation failed, and whether it may have been applied.
+/// The error of an operation, which tells whether the operation may have been applied.
 pub type Error = net::ClientError;
 
-/// One client of a store, with one request under way at a time.
+/// A client with one request in flight. It finds the leader and retries without applying a write
+/// twice.
 pub struct Client {
     inner: RetryingClient,
-    /// How long an operation is tried for before it is given up.
+    /// The time limit of an operation, including all retries. Default: 5 seconds.
     pub timeout: Duration,
 }
 
 impl Client {
-    /// A client over these connections. `seed` should differ from client to client.
+    /// Creates a client. `seed` should be different for each client.
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
         Self { inner: RetryingClient::new(connections, seed), timeout: Duration::from_secs(5) }
     }
 
-    /// Sets `key` to `value`.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`]: each variant says whether it may have happened.
+    /// Sets `key` to `value` and returns the new version.
     pub async fn put(&mut self, key: Bytes, value: Bytes) -> Result<Version, Error> {
         self.write(Command::Put(key, value)).await
     }
 
-    /// Adds `suffix` to the end of what `key` has.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
+    /// Appends `suffix` to the value of `key`, creating the key if necessary. Returns the new
+    /// version.
     pub async fn append(&mut self, key: Bytes, suffix: Bytes) -> Result<Version, Error> {
         self.write(Command::Append(key, suffix)).await
     }
 
-    /// Forgets `key`. Whether there was anything.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
+    /// Deletes `key` and returns whether it existed.
     pub async fn delete(&mut self, key: Bytes) -> Result<bool, Error> {
         match self.submit(Command::Delete(key)).await? {
             Response::Deleted(existed) => Ok(existed),
@@ -64,11 +54,10 @@ impl Client {
         }
     }
 
-    /// Sets `key` to `value` if it is as expected: the new version, or the one that is there.
+    /// Sets `key` to `value` if the key's current state matches `expect`.
     ///
-    /// # Errors
-    ///
-    /// See [`Error`]. That something else was there is no error.
+    /// The inner result is `Ok` with the new version, or `Err` with the current version (`None` for
+    /// an absent key) if the comparison failed.
     pub async fn cas(
         &mut self,
         key: Bytes,
@@ -82,11 +71,7 @@ impl Client {
         }
     }
 
-    /// The value of `key` and its version, as of some moment during the call.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
+    /// Returns the value and version of `key`. The read is linearizable.
     pub async fn get(&mut self, key: Bytes) -> Result<Option<Value>, Error> {
         match self.query(&Query::Get(key)).await? {
             QueryResult::One(value) => Ok(value),
@@ -94,31 +79,26 @@ impl Client {
         }
     }
 
-    /// Sets every key to its value: all of them at one moment, or none. The versions are those of
-    /// the pairs, in their order; of a key that comes twice the later value stays. At most
-    /// [`MAX_KEYS_PER_CALL`](crate::MAX_KEYS_PER_CALL) pairs of [`MAX_COMMAND`](crate::MAX_COMMAND) bytes, eight for each pair included; without
-    /// pairs nothing is asked of anybody.
+    /// Writes all pairs atomically and returns their versions in order.
     ///
-    /// # Errors
-    ///
-    /// See [`Error`].
+    /// If a key occurs twice, the later value wins. The limits are
+    /// [`MAX_KEYS_PER_CALL`](crate::MAX_KEYS_PER_CALL) pairs and
+    /// [`MAX_COMMAND`](crate::MAX_COMMAND) bytes, counting 8 bytes of overhead per pair. An empty
+    /// list sends no request.
     pub async fn put_many(&mut self, pairs: Vec<(Bytes, Bytes)>) -> Result<Vec<Version>, Error> {
         let count = pairs.len() as u64;
         if count == 0 {
             return Ok(Vec::new());
         }
-        // Each pair was a write of its own, and none came between.
+        // The pairs received consecutive versions, and the response has the last one.
         let Version(last) = self.write(Command::PutMany(pairs)).await?;
         Ok((0..count).rev().map(|offset| Version(last.saturating_sub(offset))).collect())
     }
 
-    /// The values of these keys and their versions, in their order and all as of one moment during
-    /// the call. At most [`MAX_KEYS_PER_CALL`](crate::MAX_KEYS_PER_CALL) keys, whose values have at most [`MAX_RESULT_BYTES`](crate::MAX_RESULT_BYTES) bytes
-    /// together; without keys nothing is asked of anybody.
+    /// Reads all keys atomically and returns their values and versions in order.
     ///
-    /// # Errors
-    ///
-    /// See [`Error`].
+    /// The limits are [`MAX_KEYS_PER_CALL`](crate::MAX_KEYS_PER_CALL) keys and
+    /// [`MAX_RESULT_BYTES`](crate::MAX_RESULT_BYTES) of values. An empty list sends no request.
     pub async fn get_many(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Value>>, Error> {
         if keys.is_empty() {
             return Ok(Vec::new());
@@ -130,14 +110,11 @@ impl Client {
         }
     }
 
-    /// A page of the keys that begin with `prefix`. Begin with [`Cursor::START`] and go on with
-    /// what each page names as next, until one names nothing. A key that is there from the first
-    /// call to the last is found at least once; one that came or went meanwhile may be found or
-    /// not, and any may be found again. A page may be empty and not the last.
+    /// Returns one page of the keys that start with `prefix`.
     ///
-    /// # Errors
-    ///
-    /// See [`Error`].
+    /// Pass [`Cursor::START`] first, then [`Page::next`] until it is `None`; an empty page does not
+    /// end the scan. A key that exists throughout the scan is returned at least once. A key that is
+    /// created or deleted during the scan may be missed.
     pub async fn scan(
         &mut self,
         prefix: Bytes,

@@ -1,71 +1,75 @@
-//! What a store can be told, and what it says to that.
+//! The store's commands and queries, with their results, limits and encodings.
+//!
+//! Queries run on the task that applies commands, so each is bounded in the keys it visits and the
+//! bytes it returns.
 
 use bytes::Bytes;
 use paxosrsm::state_machine::{Codec, Reader, put_bytes};
 use serde::{Deserialize, Serialize};
 
-/// The longest key, in bytes.
+/// The maximum size of a key in bytes.
 pub const MAX_KEY: usize = 1 << 10;
-/// The longest value, in bytes.
+/// The maximum size of a value in bytes.
 pub const MAX_VALUE: usize = 1 << 20;
-/// The longest command, in bytes of its encoded form: room for the longest value under the longest
-/// key, and for its session's words within what one slot may hold.
+/// The maximum size of an encoded command in bytes, enough for the largest key and value.
 pub const MAX_COMMAND: usize = MAX_VALUE + (8 << 10);
-/// The most keys in one call.
+/// The maximum number of keys in one multi-key operation.
 pub const MAX_KEYS_PER_CALL: usize = 1024;
 
-const _: () =
-    assert!(MAX_COMMAND + (1 << 10) <= paxosrsm::single_node::MAX_COMMAND, "and a session's words");
+const _: () = assert!(
+    MAX_COMMAND + (1 << 10) <= paxosrsm::single_node::MAX_COMMAND,
+    "a command and its session header must fit in one slot"
+);
 
-/// How often the store had been written when a value was last written. Rises over the whole
-/// store, so a key's versions rise too, across deletion as well.
+/// The store's write counter at the time a key was last written.
+///
+/// The counter is shared by all keys, so a key's version increases even across deletion.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Version(pub u64);
 
-/// What changes the store.
+/// A write to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Set `key` to `value`.
+    /// Sets a key to a value.
     Put(Bytes, Bytes),
-    /// Add `value` to the end of what `key` has, or to nothing.
+    /// Appends to a key's value. An absent key counts as empty.
     Append(Bytes, Bytes),
-    /// Forget `key`.
+    /// Deletes a key.
     Delete(Bytes),
-    /// Set `key` to the value if it is what is expected.
+    /// Sets a key to a value if the condition holds.
     Cas(Bytes, Expect, Bytes),
-    /// Set each key to its value, in this order and all at once. A key that comes twice has the
-    /// later value. At least one pair, at most [`MAX_KEYS_PER_CALL`].
+    /// Writes 1 to [`MAX_KEYS_PER_CALL`] pairs atomically, in order.
     PutMany(Vec<(Bytes, Bytes)>),
 }
 
-/// What a compare-and-set expects to find.
+/// The condition of a compare-and-set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Expect {
-    /// Nothing.
+    /// The key does not exist.
     Absent,
-    /// This value.
+    /// The key has this value.
     Value(Bytes),
-    /// Anything of this version.
+    /// The key has this version.
     Version(Version),
 }
 
-/// What a change answers.
+/// The result of a [`Command`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Response {
-    /// Written: the key has this version now.
+    /// The key was written and has this version. For `PutMany` it is the version of the last pair.
     Written(Version),
-    /// Deleted: whether there was anything.
+    /// The key is now absent. The flag tells whether it existed.
     Deleted(bool),
-    /// Not what was expected. The version it has, if it is there.
+    /// Not applied: the condition is false. Contains the key's version if the key exists.
     CompareFailed(Option<Version>),
-    /// A key or a value is beyond its limit, or would be. Nothing happened.
+    /// Not applied: the command or the resulting value exceeds a size limit.
     TooLarge,
 }
 
 impl Command {
-    /// Whether every part of it, and the whole, is within the limits.
+    /// Returns whether each key and value, and the command as a whole, is within its size limit.
     #[must_use]
     pub fn is_within_limits(&self) -> bool {
         let is_valid_pair =
@@ -74,6 +78,7 @@ impl Command {
             Self::Put(key, value) | Self::Append(key, value) => is_valid_pair(key, value),
             Self::Delete(key) => key.len() <= MAX_KEY,
             Self::Cas(key, Expect::Value(old), value) => {
+                // The overhead is two tags and three lengths.
                 let size = 14 + key.len() + old.len() + value.len();
                 is_valid_pair(key, value) && old.len() <= MAX_VALUE && size <= MAX_COMMAND
             }
@@ -187,7 +192,7 @@ impl Codec for Response {
     }
 }
 
-/// A count from one to [`MAX_KEYS_PER_CALL`], and as many things.
+/// Reads a count between 1 and [`MAX_KEYS_PER_CALL`], followed by that many items.
 pub(crate) fn read_list<T>(
     reader: &mut Reader<'_>,
     mut read_item: impl FnMut(&mut Reader<'_>) -> Option<T>,

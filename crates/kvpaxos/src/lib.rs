@@ -1,60 +1,46 @@
-//! One replicated map.
+//! A linearizable key/value store, replicated by one Paxos group.
 //!
-//! # What it promises
+//! Keys and values are byte strings. Start each replica with [`server::open`], then use a
+//! [`Client`]; `examples/quickstart.rs` does both in one process.
 //!
-//! Keys and values are bytes. A [`Client`] puts, appends, deletes, compares and sets, and gets;
-//! whatever it was told is done is on the disks of a majority, and every later get, at any server,
-//! sees it. Many keys can be put at once, all or none of them, and many be got as they were at one
-//! moment; a scan goes over all keys page by page and finds each that is there all the while.
-//! Each operation takes effect at most once, however often it had to be repeated. An
-//! [`Error`] always says which of two things is the case: it certainly did not happen, or nobody
-//! can know. What is beyond a limit is refused before anything is logged.
+//! ```
+//! use kvpaxos::{Client, Connections, Error};
 //!
-//! # What it assumes
-//!
-//! That `paxosrsm` applies the same commands in the same order everywhere, each request at most
-//! once, and that the map fits in memory. Clients are friends: anybody who reaches the port may
-//! write, and a request is believed about whose it is.
-//!
-//! # The idea in one picture
-//!
-//! ```text
-//!   Client ─ Clerk ─ Connections ──▶ Kv service ── admit: does it fit? ──▶ replica
-//!     put, append,     finds the       (any server)                          │
-//!     delete, cas      leader                               order, log, quorum│
-//!     get ───────────────────────────▶ leader asks its quorum                 ▼
-//!                                      whether it leads ──▶  Sessions( Store ): a map
+//! async fn greet(connections: Connections) -> Result<(), Error> {
+//!     let mut client = Client::new(connections, 1);
+//!     let version = client.put("greeting".into(), "hello".into()).await?;
+//!     assert_eq!(client.get("greeting".into()).await?, Some(("hello".into(), version)));
+//!     Ok(())
+//! }
 //! ```
 //!
-//! The log holds what was asked, not what came of it: an append of ten bytes to a large value
-//! costs ten bytes. Each write stamps its key with the next [`Version`] of the whole store, so a
-//! key's version rises even when it is deleted and made again, and a compare-and-set by version
-//! cannot be fooled by a value that came back.
+//! # Guarantees
 //!
-//! The map keeps its keys in a row: new ones at its end, the last in place of a deleted one. The
-//! log decides that row, and snapshots keep it, so a place in it means the same at every replica,
-//! and a [`Cursor`] that walks towards the beginning misses nothing. That is a
-//! scan without an index.
+//! - **Linearizable and durable.** An acknowledged write is on the disks of a majority, and every
+//!   later read sees it.
+//! - **At most once.** Retries never apply a write twice. An [`Error`] means either *not applied*
+//!   or *outcome unknown*.
+//! - **Atomic batches.** [`Client::put_many`] and [`Client::get_many`] are atomic.
+//! - **Unique versions.** Each write gets a higher [`Version`] than all earlier writes, so a
+//!   compare-and-set by version has no ABA problem.
+//! - **Complete scans.** A scan returns every key that exists throughout it, even if the leader
+//!   changes.
 //!
-//! # Invariants
+//! # Assumptions
 //!
-//! * A key has at most [`MAX_KEY`] bytes and a value at most [`MAX_VALUE`], after an append too.
-//! * Versions only rise; two writes never share one.
-//! * Every form in bytes means one thing, and bytes that mean nothing are refused, not guessed.
-//! * Stores that equal logs built have equal images, byte for byte, and keys in the same row.
-//! * No command and no question takes longer than its limits in keys and bytes allow.
+//! - `paxosrsm` applies the same commands in the same order on all replicas.
+//! - Clients are trusted: there is no authentication or encryption.
 //!
-//! # What was left out
+//! # Limits
 //!
-//! Ranges in order, watches, conditions on several keys (a transaction layer's work), expiry,
-//! encryption, and any limit on how many keys there are but memory. A compare-and-set that carries
-//! two values of a mebibyte is larger than one command may be, and is refused as too large. A scan
-//! is no picture of one moment: a key that comes or goes meanwhile may be found or not, and one
-//! that is there may be found twice.
+//! The data must fit in memory. Keys, values and commands are limited by [`MAX_KEY`], [`MAX_VALUE`]
+//! and [`MAX_COMMAND`]. Scans are unordered, are not atomic, and may repeat keys. There are no
+//! watches, key expiry or multi-key conditions.
 //!
-//! # Reading order
+//! # Where to start reading
 //!
-//! [`command`], [`question`], [`state_machine`](mod@state_machine), [`service`], [`server`], [`client`].
+//! [`command`] for the operations, [`state_machine`] for the map, then [`server`] and [`client`].
+//! `docs/kvpaxos.md` explains the design.
 
 pub mod command;
 

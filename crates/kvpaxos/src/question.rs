@@ -8,92 +8,92 @@ use paxosrsm::state_machine::{Codec, Reader, put_bytes};
 
 use crate::command::{MAX_KEY, MAX_KEYS_PER_CALL, Version, read_list};
 
-/// The most bytes of keys and values that one answer shows; a client's frame holds more.
+/// The maximum total size of the values in one query result, which must fit in a client frame.
 pub const MAX_RESULT_BYTES: usize = 3 << 20;
-/// Keys that one page of a scan looks at, at most, whether they have the prefix or not.
+/// The maximum number of keys that one scan page visits, including those without the prefix.
 pub const MAX_SCAN_KEYS: usize = 2048;
-/// A page of a scan ends when its keys and values have this many bytes.
+/// The total size of keys and values at which a scan page ends.
 pub const MAX_SCAN_BYTES: usize = 1 << 20;
 
 /// A value and the version of its last write.
 pub type Value = (Bytes, Version);
 
-/// What only looks.
+/// A read of the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Query {
-    /// The value of this key.
+    /// Reads one key.
     Get(Bytes),
-    /// The values of these keys, all of one moment.
+    /// Reads several keys atomically.
     GetMany(Vec<Bytes>),
-    /// A page of the keys that begin with `prefix`.
+    /// Reads one page of the keys that start with `prefix`.
     Scan {
-        /// How they begin.
+        /// The prefix to match. An empty prefix matches all keys.
         prefix: Bytes,
-        /// Where to go on.
+        /// The position at which the page starts.
         cursor: Cursor,
-        /// How much of them.
+        /// The fields to return.
         projection: Projection,
     },
 }
 
-/// How far a scan has come.
+/// The position of a scan.
 ///
-/// Keys lie in a row: new ones come to its end, and when one is deleted the last takes its place.
-/// A scan goes from the end to the beginning, so that a key which it has not seen yet can only
-/// move to where it will still come. The row is the same on all replicas, after a restart and
-/// after a snapshot too, so any of them can go on with what another began.
+/// The store keeps its keys in an array. A new key is appended, and a deleted key is replaced by
+/// the last one, so keys only move toward the front. A scan runs from back to front and therefore
+/// cannot miss an unvisited key. The array is the same on all replicas and in snapshots, so a
+/// cursor stays valid after a restart or a change of leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Cursor(pub u64);
 
 impl Cursor {
-    /// Nothing was seen yet.
+    /// The position before the first page.
     pub const START: Self = Self(u64::MAX);
 }
 
-/// How much of what it finds a scan shows.
+/// The fields that a scan returns for each key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Projection {
     /// Keys and versions.
     Keys,
-    /// Values as well.
+    /// Keys, versions and values.
     Values,
 }
 
 /// One page of a scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
-    /// What was found, in no order that means anything. May be empty although more is to come.
+    /// The matching keys, unordered. May be empty even if more pages follow.
     pub entries: Vec<Entry>,
-    /// Where to go on; `None` when the scan has seen everything.
+    /// The cursor of the next page, or `None` if the scan is complete.
     pub next: Option<Cursor>,
 }
 
-/// A key that a scan found.
+/// A key returned by a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// The key.
     pub key: Bytes,
-    /// The version of its last write.
+    /// The version of the key's last write.
     pub version: Version,
-    /// Its value, if values were asked for.
+    /// The value, if the scan used [`Projection::Values`].
     pub value: Option<Bytes>,
 }
 
-/// What a question is answered.
+/// The result of a [`Query`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QueryResult {
-    /// To a get: the value, if the key is there.
+    /// The result of [`Query::Get`]: the value, if the key exists.
     One(Option<Value>),
-    /// To a get of many: the values, in the order of the question.
+    /// The result of [`Query::GetMany`], in the order of the keys.
     Many(Vec<Option<Value>>),
-    /// To a scan.
+    /// The result of [`Query::Scan`].
     Page(Page),
-    /// Together the values have more than [`MAX_RESULT_BYTES`] bytes.
+    /// The values exceed [`MAX_RESULT_BYTES`] in total, or the query itself exceeds a limit.
     TooLarge,
 }
 
 impl Query {
-    /// Whether its keys are within their limits.
+    /// Returns whether the number and the sizes of the keys are within their limits.
     #[must_use]
     pub fn is_within_limits(&self) -> bool {
         match self {

@@ -1,4 +1,4 @@
-//! The shell of a store: a group of replicas, and the service that clients use.
+//! Starts a replica of the store and validates the requests of its clients.
 
 use paxosrsm::{
     Sessions, client_service,
@@ -10,11 +10,11 @@ use paxosrsm::{
 
 use crate::state_machine::Store;
 
-/// Opens this node's replica of a store.
+/// Recovers and starts this node's replica of the store.
 ///
 /// # Errors
 ///
-/// If its past cannot be read, or its address cannot be listened on.
+/// If recovery fails, or the listen address is not available.
 pub async fn open<E: ConsensusEngine>(
     engine: E,
     config: Config,

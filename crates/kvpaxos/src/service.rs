@@ -8,7 +8,7 @@ use crate::{command::Command, question::Query, state_machine::Store};
 
 pub use paxosrsm::client_service::{LogStatus, NodeStatus};
 
-/// What is not within its limits, or makes no sense, is refused before anything is logged.
+/// Rejects oversized and malformed requests, and writes without a session, before they are logged.
 impl RequestValidator for Store {
     const SERVICE: &'static str = "kv";
 

@@ -1,4 +1,4 @@
-//! The store: a map that a log of commands builds.
+//! The key/value state machine.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -16,11 +16,12 @@ use crate::{
     },
 };
 
-/// Keeps keys in a row that only insertions and deletions decide, whatever the hashes are, so equal
-/// logs build equal rows; half of a replica's time went into the comparisons of a sorted map.
+/// The order of an `IndexMap` depends only on insertions and deletions, so it is the same on all
+/// replicas. With a sorted map, key comparisons took half of a replica's CPU time.
 type Entries = IndexMap<Bytes, (Bytes, Version), BuildHasherDefault<DefaultHasher>>;
 
-/// A value of so many bytes is most of its batch, which has 1 MiB unless it is all of it.
+/// The size from which a value shares the buffer of its log batch instead of being copied. Batches
+/// are limited to about 1 MiB, so such a value makes up most of its batch.
 const MIN_SHARED_VALUE_BYTES: usize = 512 << 10;
 
 /// A map from keys to values, each with the version of its last write.
@@ -31,27 +32,29 @@ pub struct Store {
 }
 
 impl Store {
-    /// How many keys it has.
+    /// Returns the number of keys.
     #[must_use]
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether it has none.
+    /// Returns whether the store has no keys.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// The value of `key` and its version.
+    /// Returns the value and version of `key`.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<&(Bytes, Version)> {
         self.entries.get(key)
     }
 
-    /// Key and value are slices of a whole batch; keeping them would keep the batch, so both are
-    /// copied: over the old value where it has the same size and nobody looks at it. Only a value
-    /// that is most of its batch is shared with the log, which would hold a second copy of it.
+    /// Stores a value under the next version.
+    ///
+    /// `key` and `value` are slices of a log batch and would keep the whole batch alive, so all but
+    /// large values are copied. The old value's buffer is reused if it has the same size and is not
+    /// shared.
     fn write(&mut self, key: &Bytes, value: &Bytes) -> Response {
         self.writes += 1;
         let version = Version(self.writes);
@@ -87,7 +90,7 @@ impl Store {
         }
         self.writes += 1;
         *version = Version(self.writes);
-        // Grown in place unless a snapshot or a reader still looks at the old bytes.
+        // Grow in place unless a snapshot or a reader shares the buffer.
         let mut grown = match std::mem::take(value).try_into_mut() {
             Ok(owned) => owned,
             Err(shared) => shared.as_ref().into(),
@@ -124,7 +127,7 @@ impl Store {
         QueryResult::Many(values)
     }
 
-    /// See [`Cursor`] for the order.
+    /// Returns one page, walking the map backward; [`Cursor`] explains why.
     fn scan(&self, prefix: &[u8], cursor: Cursor, projection: Projection) -> Page {
         let start = usize::try_from(cursor.0).unwrap_or(usize::MAX).min(self.entries.len());
         let stop = start.saturating_sub(MAX_SCAN_KEYS);
@@ -164,7 +167,7 @@ impl StateMachine for Store {
             }
             Command::Cas(key, expect, value) => self.cas(key, expect, value),
             Command::PutMany(pairs) => {
-                let mut last = Response::TooLarge; // Unless there is a pair, and there is.
+                let mut last = Response::TooLarge; // Always overwritten: `pairs` is not empty.
                 for (key, value) in pairs {
                     last = self.write(key, value);
                 }
@@ -190,7 +193,7 @@ impl StateMachine for Store {
             let mut snapshot = Vec::new();
             snapshot.extend_from_slice(&store.writes.to_le_bytes());
             snapshot.extend_from_slice(&(store.entries.len() as u64).to_le_bytes());
-            // In the order of the row, so that a restored store has the same one.
+            // Keep the order of the map, so that cursors stay valid after a restore.
             for (key, (value, version)) in &store.entries {
                 put_bytes(&mut snapshot, key);
                 snapshot.extend_from_slice(&version.0.to_le_bytes());

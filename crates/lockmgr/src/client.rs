@@ -1,4 +1,4 @@
-//! Connections to a lock service. Retries and the search for the leader are those of `paxosrsm`.
+//! Connections to a lock service. Retries and leader discovery come from `paxosrsm`.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -16,7 +16,7 @@ use crate::{
     table::LockView,
 };
 
-/// Why a call failed.
+/// The error of a call to the lock service.
 pub type Error = ClientError<Refusal>;
 
 /// Connections to the replicas of one lock service, shared by any number of sessions.
@@ -28,7 +28,8 @@ pub struct Connections {
 }
 
 impl Connections {
-    /// Connects on first use to a service with these replicas, of which there must be at least one.
+    /// Creates connections to the replicas at `addrs`, which must not be empty. Connects on first
+    /// use.
     #[must_use]
     pub fn new(
         network: Arc<dyn Network>,
@@ -41,11 +42,11 @@ impl Connections {
         Self { calls, polls: client_service::Connections::new(network, cluster, addrs, !seed) }
     }
 
-    /// Returns one lock, if it is held or requested.
+    /// Returns the holders and waiters of a lock, or `None` if it has neither.
     ///
     /// # Errors
     ///
-    /// If no leader answers within `timeout`.
+    /// If no leader replies within `timeout`.
     pub async fn inspect(&self, name: Name, timeout: Duration) -> Result<Option<LockView>, Error> {
         match Client::new(&self.calls, 0).query(Query::Inspect(name), timeout).await? {
             ServiceReply::Lock(lock) => Ok(lock),
@@ -57,7 +58,7 @@ impl Connections {
     ///
     /// # Errors
     ///
-    /// If no leader answers within `timeout`.
+    /// If no leader replies within `timeout`.
     pub async fn view(&self, timeout: Duration) -> Result<View, Error> {
         match Client::new(&self.calls, 0).query(Query::View, timeout).await? {
             ServiceReply::View(view) => Ok(view),
@@ -66,7 +67,7 @@ impl Connections {
     }
 }
 
-/// Makes one call at a time, and retries it until it is answered or its budget is spent.
+/// Makes one call at a time, and retries it until it gets a reply or times out.
 pub(crate) struct Client(RetryingClient);
 
 impl Client {

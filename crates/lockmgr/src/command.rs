@@ -1,4 +1,4 @@
-//! What the table is told, and what it says.
+//! The types of the lock table's interface: names, owners, commands, replies and events.
 
 use std::time::Duration;
 
@@ -6,47 +6,48 @@ use serde::{Deserialize, Serialize};
 
 use crate::{LockSpec, MAX_LOCKS_PER_REQUEST, Mode, Name, Owner, RequestId, StartTimestamp, Token};
 
-/// The longest lease, wait and lock delay that anybody can ask for.
+/// The maximum length of a lease, a wait or a lock delay.
 pub const MAX_DURATION: Duration = Duration::from_secs(3_600);
 
-/// The table as a whole has at most so many owners.
+/// The maximum number of owners in a table.
 pub const MAX_OWNERS: usize = 131_072;
 
-/// The most holds and queue entries in a table, over all names and owners.
+/// The maximum number of holds and queue entries in a table, over all names and owners.
 pub const MAX_ENTRIES: usize = 1 << 20;
 
-/// The chain of a deadlock is told up to so many links.
+/// The maximum number of edges in the report of a deadlock.
 pub const MAX_REPORTED_EDGES: usize = 64;
 
-/// What an owner may do with its locks.
+/// The locking protocol that an owner follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Discipline {
-    /// Takes and gives back as it likes: a session of the lock service. A victim of a deadlock loses
-    /// the one request.
+    /// For sessions: acquires and releases in any order. The victim of a detected deadlock keeps
+    /// its locks; only its request fails.
     Unrestricted,
-    /// Takes, then gives back, and never takes again (Eswaran and others, *The Notions of
-    /// Consistency and Predicate Locks*, 1976): a transaction. A victim loses everything.
+    /// For transactions: two-phase locking (Eswaran et al., 1976), with no acquire after the first
+    /// release. A deadlock victim loses all its locks.
     TwoPhase,
 }
 
-/// The terms under which an owner comes.
+/// The options of a new owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnerOptions {
-    /// What it may do.
+    /// The locking protocol.
     pub discipline: Discipline,
-    /// How long it may be silent before all it has is taken away. `None`: for ever.
+    /// The time without a renewal after which the owner loses its locks. `None` never expires.
     pub lease: Option<Duration>,
-    /// How long after that nobody gets what it held, for resources that cannot check tokens
-    /// (*Chubby*, 2.4: lock-delay). An estimate of how long its last words may be under way.
+    /// The time for which the locks stay blocked after the lease expires (Chubby, section 2.4).
+    ///
+    /// Protects resources that cannot check tokens. Should cover the owner's last writes in flight.
     pub lock_delay: Duration,
 }
 
 impl OwnerOptions {
-    /// A transaction in a leader's memory: two phases, no lease.
+    /// The options of a transaction: two-phase locking without a lease.
     pub const TRANSACTION: Self =
         Self { discipline: Discipline::TwoPhase, lease: None, lock_delay: Duration::ZERO };
 
-    /// A session of the lock service, with this lease.
+    /// Returns the options of a session with this lease and no lock delay.
     #[must_use]
     pub const fn session(lease: Duration) -> Self {
         Self {
@@ -57,12 +58,12 @@ impl OwnerOptions {
     }
 }
 
-/// How long a request waits if it cannot be granted at once.
+/// The behavior of a request that cannot be granted immediately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WaitPolicy {
-    /// Not at all. Then it also pushes nobody aside.
+    /// Fail immediately, without wounding another owner.
     NoWait,
-    /// So long.
+    /// Wait for at most this time.
     Timeout(Duration),
 }
 
@@ -75,74 +76,76 @@ impl WaitPolicy {
     }
 }
 
-/// A request for locks: all of them, or none. It cancels the owner's previous request if that waits.
+/// A request to acquire a set of locks atomically. Cancels the owner's previous request if that is
+/// still waiting.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acquire {
-    /// Who asks, by which number. Asked again under the same number it is the same request.
+    /// The id of the request. A retry uses the same id.
     pub request_id: RequestId,
-    /// What is wanted. A name that is held already is made stronger if need be.
+    /// The locks to acquire. A lock that the owner already holds is upgraded if necessary.
     pub specs: Vec<LockSpec>,
-    /// How long it waits.
+    /// The behavior on a conflict.
     pub wait_policy: WaitPolicy,
 }
 
-/// A request to give one name back.
+/// A request to release one lock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Release {
-    /// Who asks, by which number.
+    /// The id of the request. A retry uses the same id.
     pub request_id: RequestId,
-    /// What is given back.
+    /// The lock to release.
     pub name: Name,
-    /// Only if it is held by this token.
+    /// If set, the lock is released only if it is held with this token.
     pub token: Option<Token>,
 }
 
-/// Why a waiting request is taken back.
+/// The reason for cancelling a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CancelReason {
     /// The owner withdraws it. If it has been granted meanwhile, the grant is undone.
     Requested,
-    /// It has waited as long as it said.
+    /// The request's wait timeout has elapsed.
     TimedOut,
 }
 
-/// What changes the table. Nothing else does: also what time brings is a command, so that a log of
-/// commands is the table.
+/// A change to the table. Timeouts are commands too, so the sequence of commands determines the
+/// state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// A new session, named and aged by the table.
+    /// Opens a session. The table assigns its id and start timestamp.
     Open(OwnerOptions),
-    /// An owner that brings its name and age. Said twice, it is said once. That it is not said again
-    /// after the owner has left is the home's duty, which gives numbers that grow and refuses old ones:
-    /// the table remembers nobody who left.
+    /// Adds an owner whose id and start timestamp the caller chooses. Does nothing if the owner
+    /// exists.
+    ///
+    /// The table does not remember closed owners, so the caller must never register one again.
     Register {
-        /// Who.
+        /// The new owner.
         owner: Owner,
-        /// How old.
+        /// The start timestamp, which determines the owner's priority.
         start_ts: StartTimestamp,
-        /// Under which terms.
+        /// The owner's options.
         options: OwnerOptions,
     },
-    /// Locks are wanted.
+    /// Acquires locks.
     Acquire(Acquire),
-    /// A lock is given back.
+    /// Releases a lock.
     Release(Release),
-    /// A request that waits is taken back.
+    /// Cancels an acquire request.
     Cancel {
-        /// Which.
+        /// The request to cancel.
         request_id: RequestId,
-        /// Why.
+        /// The reason, which determines whether a grant is undone.
         reason: CancelReason,
     },
-    /// This owner can no longer yield: it is prepared, and others decide about it. Its lease never
-    /// ends from here on.
+    /// Marks a transaction as prepared. From then on it cannot be wounded and its lease cannot
+    /// expire.
     Prepare(Owner),
-    /// An owner is done, well or not: all it has is given back.
+    /// Removes an owner and releases all its locks.
     Close(Owner),
-    /// These owners were silent longer than their leases. All of them at once: nothing that one of
-    /// them had is granted to another.
+    /// Expires the leases of these owners in one step, so that no freed lock is granted to one of
+    /// them.
     Expire(Vec<Owner>),
-    /// The lock delay of this expired owner is over: its locks are released.
+    /// Ends the lock delay of an expired owner and releases its locks.
     EndLockDelay(Owner),
     /// Breaks every waits-for cycle through this owner by refusing the cycle's youngest member.
     BreakDeadlocks(Owner),
@@ -184,102 +187,105 @@ impl Command {
 /// One lock of a granted request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
-    /// What.
+    /// The name of the lock.
     pub name: Name,
-    /// How it is held now: as wanted, or stronger if it was held before.
+    /// The mode now held. May be stronger than requested if the owner already held the lock.
     pub mode: Mode,
-    /// What the resource should check. Only a table that outlives its process gives one.
+    /// The fencing token, if the table issues tokens.
     pub token: Option<Token>,
 }
 
-/// One step of a chain of owners that wait for each other: `waiter` wants `name`, which `blocker`
-/// has, or wants and comes first.
+/// An edge of the waits-for graph: `waiter` requests `name`, which `blocker` holds or is queued for
+/// first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WaitEdge {
-    /// Which request waits.
+    /// The waiting request.
     pub waiter: RequestId,
-    /// For what.
+    /// The contended lock.
     pub name: Name,
-    /// How it wants it.
+    /// The mode that the waiter requests.
     pub requested_mode: Mode,
-    /// For whom it waits.
+    /// The conflicting owner.
     pub blocker: Owner,
-    /// How that one has it, or wants it.
+    /// The mode that the blocker holds or requests.
     pub blocker_mode: Mode,
-    /// Whether that one holds it, or only waits in front.
+    /// Whether the blocker holds the lock, rather than preceding the waiter in the queue.
     pub is_holder: bool,
 }
 
 impl std::fmt::Display for WaitEdge {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { waiter, name, requested_mode, blocker, blocker_mode, is_holder } = self;
-        let relation = if *is_holder { "held" } else { "wanted earlier" };
+        let relation = if *is_holder { "held" } else { "requested earlier" };
         write!(
             f,
-            "{waiter} wants `{name}` in {requested_mode}, {relation} in {blocker_mode} by {blocker}"
+            "{waiter} requests `{name}` in {requested_mode}, {relation} in {blocker_mode} by \
+             {blocker}"
         )
     }
 }
 
-/// Why something is not granted, or no longer.
+/// The reason why a request failed or an owner lost its locks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// It is not free, and the request or the policy would not wait.
-    #[error("`{name}` is taken by {by}")]
+    /// A [`WaitPolicy::NoWait`] request conflicts with a holder or a queued request.
+    #[error("`{name}` is held or requested by {by}")]
     Conflict {
-        /// What.
+        /// The contended lock.
         name: Name,
-        /// By whom.
+        /// The conflicting owner.
         by: Owner,
     },
-    /// Its last owner expired, and the delay is not over.
+    /// A [`WaitPolicy::NoWait`] request conflicts with an expired owner whose lock delay is not
+    /// over.
     #[error("`{0}` is in its lock-delay period: the previous owner's lease expired")]
     LockDelay(Name),
-    /// An older owner is in the way, and the policy lets nobody wait for an older one.
-    #[error("`{name}` is wanted or held by {by}, which is older")]
+    /// Under wait-die, the request would have to wait for an older owner.
+    #[error("`{name}` is held or requested by the older owner {by}")]
     Died {
-        /// What.
+        /// The contended lock.
         name: Name,
-        /// Who is in the way.
+        /// The older owner.
         by: Owner,
     },
-    /// An older owner needed what this one had.
-    #[error("{by}, which is older, needed `{name}`")]
+    /// Under wound-wait, an older owner requested a conflicting lock. This owner has lost all its
+    /// locks.
+    #[error("wounded by the older owner {by}, which requested `{name}`")]
     Wounded {
-        /// What.
+        /// The contended lock.
         name: Name,
-        /// By whom.
+        /// The older owner.
         by: Owner,
     },
-    /// It was the youngest of a circle that waited for itself.
+    /// The owner was the youngest member of this waits-for cycle.
     #[error("deadlock: {}", format_cycle(.0))]
     Deadlock(Vec<WaitEdge>),
-    /// It waited as long as it had said.
-    #[error("it was not free for as long as the request would wait")]
+    /// The wait timeout elapsed before the request could be granted.
+    #[error("timed out waiting for the lock")]
     TimedOut,
-    /// Its owner took it back.
-    #[error("the request was taken back")]
+    /// The owner cancelled the request, made a newer one, or was closed.
+    #[error("the request was cancelled")]
     Cancelled,
-    /// The owner is not known: its lease ran out, it left, or it never was.
-    #[error("{0} has no locks and can get none: its lease ran out, or it left: open a new session")]
+    /// The owner has expired, was closed or never existed. It holds no locks.
+    #[error("session {0} has expired or was closed: open a new session")]
     UnknownOwner(Owner),
     /// The owner has made a newer request. This copy of an older one is not applied.
     #[error("request {0} is outdated: its owner has made a newer one")]
     StaleRequest(RequestId),
-    /// A transaction gave something back and wanted more.
-    #[error("{0} has given locks back: a transaction takes none after that")]
+    /// A transaction requested a lock after it released one or was prepared.
+    #[error("two-phase locking: {0} cannot acquire locks after a release or prepare")]
     Shrinking(Owner),
-    /// The owner cannot be pinned while this request waits.
+    /// The owner cannot be prepared while this request waits.
     #[error("request {0} is still waiting")]
     StillWaiting(RequestId),
-    /// What is to be given back is not held, or not by that token.
-    #[error("`{0}` is not held so by who gives it back")]
+    /// A release failed: the owner does not hold the lock with that token, or is prepared.
+    #[error("cannot release `{0}`: not held by this owner, or held with another token")]
     NotHeld(Name),
-    /// A name, a number or a time that cannot be.
+    /// The command failed validation and was not applied.
     #[error("{0}")]
     Invalid(InvalidCommand),
-    /// A table is full.
-    #[error("there are too many {0} already: try again later")]
+    /// The table has reached a size limit.
+    #[error("too many {0}: try again later")]
     TableFull(TableLimit),
 }
 
@@ -287,21 +293,21 @@ fn format_cycle(edges: &[WaitEdge]) -> String {
     edges.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
-/// What cannot be asked.
+/// The part of a command that failed validation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum InvalidCommand {
-    /// A name of no bytes, or of too many.
-    #[error("a name has 1 to 1024 bytes")]
+    /// A name is empty or longer than [`MAX_NAME_LEN`].
+    #[error("a lock name must have 1 to 1024 bytes")]
     Name,
-    /// No name, too many, or one twice.
-    #[error("a request wants 1 to 1024 names, each once")]
+    /// A request has no locks, too many, or a duplicate.
+    #[error("a request must name 1 to 1024 distinct locks")]
     LockList,
-    /// A lease, wait or delay that is too long, or a lease of nothing.
-    #[error("a lease lasts up to one hour and more than nothing; a wait or delay up to one hour")]
+    /// A lease is zero, or a lease, wait or lock delay exceeds [`MAX_DURATION`].
+    #[error("a lease, wait or lock delay may last up to one hour, and a lease must not be zero")]
     Duration,
 }
 
-/// Which table is full.
+/// The size limit that a table has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TableLimit {
     /// See [`MAX_OWNERS`].
@@ -312,29 +318,29 @@ pub enum TableLimit {
     Entries,
 }
 
-/// What the author of a command is told.
+/// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// A session has this name.
+    /// A session with this id was opened.
     Opened(Owner),
-    /// All that was wanted is held.
+    /// The owner now holds all requested locks.
     Granted(Vec<Grant>),
-    /// Not yet: a [`LockEvent`] will tell.
+    /// The request is queued. A later [`LockEvent`] reports its outcome.
     Waiting,
-    /// It is done.
+    /// The command was applied and has no result.
     Done,
-    /// No, and nothing has changed but what the refusal says.
+    /// The command was refused.
     Refused(Refusal),
 }
 
-/// What others are told: it came about through a command that was not theirs.
+/// A side effect of a command on a queued request or on an owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LockEvent {
-    /// A request that waited has all it wanted.
+    /// A queued request was granted all its locks.
     Granted(RequestId, Vec<Grant>),
-    /// A request that waited will not be granted.
+    /// A queued request was refused and has left the queues.
     Refused(RequestId, Refusal),
-    /// An owner lost what it held.
+    /// An owner was aborted or has expired, and holds no locks any more.
     LocksLost(Owner, Refusal),
 }
 

@@ -1,12 +1,13 @@
-//! What only the leader keeps: the timers, and the calls that wait for a lock.
+//! The leader's in-memory state: timers, and long polls that wait for a lock.
 //!
-//! Leases work as in etcd: their deadlines are in the leader's memory, and only an expiry is logged.
-//! Three rules ensure that an acknowledged renewal lasts for a whole lease.
+//! Leases work as in etcd: their deadlines are in the leader's memory, and only an expiry is
+//! logged. Three rules ensure that an acknowledged renewal lasts for a whole lease.
 //!
 //! 1. A renewal is a linearizable read, so a deposed leader cannot acknowledge one.
 //! 2. Once a lease's timer has fired, the leader acknowledges no renewal of it.
-//! 3. A leader acknowledges none before it has logged [`Entry::NewEpoch`]. That restarts every lease
-//!    and invalidates the expiries of earlier leaders, which Paxos may still decide later.
+//! 3. A leader acknowledges no renewal before it has logged [`Entry::NewEpoch`]. That entry
+//!    restarts every lease and invalidates the expiries of earlier leaders, which may still be
+//!    chosen later.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -26,7 +27,8 @@ use crate::{
     table::{RETRY_INTERVAL, Timers},
 };
 
-/// How long an answer to [`Query::AwaitOutcome`] is held back: less than a client waits for a replica.
+/// The longest delay of a reply to [`Query::AwaitOutcome`]. Shorter than a client's attempt
+/// timeout.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// A longer gap between two steps means that the process was paused and may have unread renewals.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
@@ -37,18 +39,19 @@ const NEXT_STEP: Duration = Duration::from_micros(1);
 enum Role {
     #[default]
     Follower,
-    /// Leads, and proposes a new epoch at this time unless one has begun.
+    /// Leader without an epoch of its own. Proposes one at this time.
     Starting(Time),
-    /// Leads, with timers that have seen `applied` entries.
+    /// Leader whose timers reflect the first `applied` entries.
     Active { timers: Timers, applied: u64 },
 }
 
-/// The leader's part of the lock service. Its notices are entries that the server must submit.
+/// The leader's part of the lock service. Its notifications are entries that the server must
+/// submit.
 #[derive(Debug, Default)]
 pub struct LockScheduler {
     now: Time,
     role: Role,
-    /// At most one held call for each session, with its deadline.
+    /// At most one long poll for each session, with its deadline.
     polls: BTreeMap<Owner, (Time, RequestId, Responder)>,
     poll_deadlines: BTreeSet<(Time, Owner)>,
     // The replica empties both queues in each step.
@@ -57,7 +60,8 @@ pub struct LockScheduler {
 }
 
 impl LockScheduler {
-    /// The timers, if they have seen exactly `entries` entries. Otherwise they are discarded.
+    /// Returns the timers if they reflect exactly `entries` entries. Otherwise discards them and
+    /// starts a new epoch.
     fn timers(&mut self, entries: u64) -> Option<&mut Timers> {
         if matches!(self.role, Role::Active { applied, .. } if applied != entries) {
             self.start_epoch();
@@ -136,7 +140,7 @@ impl Scheduler<LockStateMachine> for LockScheduler {
         responder: Responder,
         entry: Bytes,
     ) -> Option<(Responder, Bytes)> {
-        // Clients retry until the policy is fixed.
+        // Clients retry until the first epoch has set the policy.
         if machine.epoch == 0 && matches!(Entry::decode(&entry), Some(Entry::Client(_))) {
             self.scheduled.push_back(Scheduled::Reject(responder));
             return None;
@@ -176,7 +180,7 @@ impl Scheduler<LockStateMachine> for LockScheduler {
         responder: Responder,
         query: Bytes,
     ) -> Option<(Responder, Bytes)> {
-        // A renewal also counts on arrival, so that a slow disk or peer does not cost a lease.
+        // Also renew on arrival, so that a slow disk or peer does not cause the lease to expire.
         if let Some(Query::Renew(owner)) = Query::decode(&query) {
             self.renew(machine, owner);
         }

@@ -1,20 +1,56 @@
-//! A lock table with deadlock handling, and a replicated lock service with leases and fencing tokens.
+//! A lock table with deadlock handling, and a replicated lock service with leases and fencing
+//! tokens.
 //!
-//! # What it promises
+//! An *owner*, which is a session or a transaction, holds named locks in shared or exclusive mode.
+//! Use a [`Table`] within one process, or a [`Session`] to call the replicated service.
 //!
-//! An owner, which is a session or a transaction, holds a name in shared or exclusive mode until it
-//! releases the name, its lease expires or the deadlock policy aborts it. A request gets all of its
-//! names or none, has a timeout, and takes effect at most once. Deadlocks are prevented or broken.
-//! The service keeps locks and queues across failovers and restarts, never shortens a lease, and
-//! gives each grant a token that is larger than all earlier ones.
+//! ```
+//! use std::time::Duration;
 //!
-//! # What it assumes
+//! use lockmgr::*;
+//! use protocol::Time;
 //!
-//! A client whose lease has expired may still be running. Only a resource that checks tokens is
-//! safe from it; for others there is the lock delay, which is an estimate. Clocks run at about the
-//! same rate. The table fits in memory.
+//! let mut table = Table::with_tokens(Policy::Detect);
+//! let mut apply = |command| table.apply(Time::ZERO, command, &mut Vec::new());
 //!
-//! # The idea in one picture
+//! let options = OwnerOptions::session(Duration::from_secs(10));
+//! let Reply::Opened(owner) = apply(Command::Open(options)) else { panic!() };
+//! let reply = apply(Command::Acquire(Acquire {
+//!     request_id: RequestId { owner, seq: SeqNum(1) },
+//!     specs: vec![LockSpec::new("backups", Mode::X)],
+//!     wait_policy: WaitPolicy::NoWait,
+//! }));
+//! assert!(matches!(reply, Reply::Granted(grants) if grants[0].token == Some(Token(1))));
+//! ```
+//!
+//! # Guarantees
+//!
+//! - **Mutual exclusion.** An exclusive holder is the only holder. An owner keeps a lock until it
+//!   releases it, its lease expires or the deadlock [`Policy`] aborts it.
+//! - **Atomic, at most once.** A request gets all of its locks or none. Duplicates and the late
+//!   requests of an ended session change nothing.
+//! - **Ordered.** A request is granted by the command that unblocks it, and never before a
+//!   conflicting request that precedes it in a queue. Deadlocks are prevented or broken.
+//! - **Durable and fenced.** The service keeps locks and queues across failovers and restarts,
+//!   never shortens a lease, and gives each grant a [`Token`] larger than all earlier ones.
+//! - **Bounded.** Owners, holds, queue entries and waiting times have limits.
+//!
+//! # Assumptions
+//!
+//! - The protected resource checks tokens, because a client whose lease has expired may still be
+//!   running. For other resources, the lock delay gives best-effort protection.
+//! - Clocks run at about the same rate.
+//! - A client does not use another client's session: sessions are not authenticated.
+//!
+//! # Limits
+//!
+//! The table must fit in memory. An owner has one outstanding request. There are no range,
+//! intention or update locks.
+//!
+//! # Where to start reading
+//!
+//! [`command`] and [`table`] for the table, [`state_machine`] and [`leader`] for the service,
+//! [`session`] for the client. `docs/lockmgr.md` explains the design.
 //!
 //! ```text
 //!   Session ── acquire, release ──▶ replicated log ──▶ State, on every replica
@@ -23,26 +59,6 @@
 //!      │                                 │               ▼
 //!      └────── renew (not logged) ─────▶ Timers, on the leader only
 //! ```
-//!
-//! [`Table`] is the same state with the same timers in one process, without a log.
-//!
-//! # Invariants
-//!
-//! * An exclusive holder is the only holder.
-//! * A request is granted by the command that unblocks it.
-//! * No request is granted before a conflicting one that precedes it in a queue.
-//! * A session that has ended never returns, and its late requests change nothing.
-//! * Owners, holds and queue entries are bounded.
-//!
-//! # What was left out
-//!
-//! Range, intention and update locks. Several outstanding requests of one owner. Authentication:
-//! any client that knows a session's id can act for it.
-//!
-//! # Reading order
-//!
-//! The table: [`noun`], [`command`], [`policy`], [`table`]. The service: [`message`], [`state_machine`],
-//! [`leader`], [`server`]. Its client: [`client`], [`session`].
 
 pub mod client;
 pub mod command;

@@ -1,4 +1,4 @@
-//! The log entries, queries and answers of the lock service.
+//! The log entries, queries and replies of the lock service.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,13 +11,13 @@ use crate::{
 pub enum Entry {
     /// A client's command. A repeated `Open` opens another session; all others apply at most once.
     Client(Command),
-    /// A leader restarts all timers. The first such entry fixes the deadlock policy.
+    /// A leader restarts all timers. The first such entry sets the deadlock policy permanently.
     NewEpoch(Policy),
     /// Timers have fired at the leader. Ignored if a newer epoch has begun.
     Timeouts {
         /// The epoch in which the timers ran.
         epoch: u64,
-        /// Their commands.
+        /// The commands of the fired timers.
         commands: Vec<Command>,
     },
 }
@@ -29,22 +29,22 @@ pub enum Query {
     Renew(Owner),
     /// Returns the current outcome of a request.
     Outcome(RequestId),
-    /// Like `Outcome`, but the leader holds the answer back for a while if the request is waiting.
+    /// Like `Outcome`, but a long poll: the leader delays the reply while the request is waiting.
     AwaitOutcome(RequestId),
-    /// Returns one lock.
+    /// Returns the holders and waiters of one lock.
     Inspect(Name),
     /// Returns an overview of the table.
     View,
 }
 
-/// The answer to an [`Entry`] or a [`Query`].
+/// The reply to an [`Entry`] or a [`Query`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServiceReply {
     /// The outcome of a client's command, or the refusal to renew a session that has ended.
     Outcome(Reply),
-    /// The session lives for at least its lease, counted from when the renewal was sent.
+    /// The session stays valid for at least its lease, counted from when the renewal was sent.
     Renewed {
-        /// The session's grants up to this token were lost to a wound.
+        /// The session's grants up to this token were revoked when it was wounded.
         revoked_up_to: Token,
     },
     /// One lock, if it is held or requested.

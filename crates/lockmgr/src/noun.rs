@@ -5,19 +5,18 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// A name is at most so long (bytes).
+/// The maximum length of a lock name, in bytes.
 pub const MAX_NAME_LEN: usize = 1 << 10;
 
-/// One request wants at most so many names.
+/// The maximum number of locks in one request.
 pub const MAX_LOCKS_PER_REQUEST: usize = 1_024;
 
-/// What is locked: any bytes. The table knows nothing of what they mean, and a name that nobody
-/// holds or waits for takes no room.
+/// The name of a lock: opaque bytes. A lock without holders or waiters uses no memory.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Name(pub Bytes);
 
 impl Name {
-    /// Whether it can be locked: it says something, and is not too long.
+    /// Returns whether the name has 1 to [`MAX_NAME_LEN`] bytes.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         !self.0.is_empty() && self.0.len() <= MAX_NAME_LEN
@@ -38,19 +37,17 @@ impl fmt::Display for Name {
 
 protocol::debug_as_display!(Name);
 
-/// Who locks. A session of the lock service is number 0 of its client; a transaction is named by
-/// its client and its number there. The same owner never comes back: what expired or left must
-/// not be taken for somebody new.
+/// The id of a session or transaction. Never reused, so a late request cannot affect a new owner.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Owner {
-    /// Whose it is.
+    /// The session id, or the id of the transaction's client.
     pub client: u64,
-    /// Which one of that client's.
+    /// The transaction's number within its client, or 0 for a session.
     pub number: u64,
 }
 
 impl Owner {
-    /// The session of this number.
+    /// Returns the owner for a session id.
     #[must_use]
     pub const fn session(client: u64) -> Self {
         Self { client, number: 0 }
@@ -68,21 +65,23 @@ impl fmt::Display for Owner {
 
 protocol::debug_as_display!(Owner);
 
-/// How old an owner is: the smaller, the older. A transaction that is tried again keeps it, so
-/// that it is the oldest one day. Equals are told apart by their owners.
+/// The start timestamp of an owner. Smaller is older, and owner ids break ties.
+///
+/// A retried transaction keeps its timestamp, so it eventually becomes the oldest and cannot
+/// starve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct StartTimestamp(pub u64);
 
-/// The number of a request. Each request of an owner has a larger one than the last, starting at 1.
+/// The sequence number of a request. Starts at 1 and increases with each request of an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SeqNum(pub u64);
 
-/// One request of one owner.
+/// The id of a request, displayed as `owner#seq`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RequestId {
-    /// Whose.
+    /// The requesting owner.
     pub owner: Owner,
-    /// Which.
+    /// The sequence number within that owner.
     pub seq: SeqNum,
 }
 
@@ -94,13 +93,15 @@ impl fmt::Display for RequestId {
 
 protocol::debug_as_display!(RequestId);
 
-/// The fencing token of a grant: each is larger than all that the table gave before, over all
-/// names and all lives. A resource that refuses tokens smaller than the largest it has seen is
-/// safe from an owner that was taken for dead (Burrows, *The Chubby lock service*, 2.4).
+/// The fencing token of a grant. Tokens increase across all names, and in the service also across
+/// restarts.
+///
+/// A resource that rejects tokens below the largest it has seen is safe from owners whose lease has
+/// expired (Burrows, *The Chubby lock service*, section 2.4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Token(pub u64);
 
-/// How a name is held or requested. `X` is the stronger mode.
+/// A lock mode. `X` is stronger than `S`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Mode {
     /// Shared with other readers.
@@ -110,7 +111,7 @@ pub enum Mode {
 }
 
 impl Mode {
-    /// Whether two owners cannot hold one name in these modes.
+    /// Returns whether two owners cannot hold the same lock in these modes.
     #[must_use]
     pub fn conflicts_with(self, other: Self) -> bool {
         self == Self::X || other == Self::X
@@ -130,22 +131,22 @@ impl std::str::FromStr for Mode {
         match text {
             "S" | "s" => Ok(Self::S),
             "X" | "x" => Ok(Self::X),
-            _ => Err(format!("`{text}` is not a lock mode: give S or X")),
+            _ => Err(format!("`{text}` is not a lock mode: use S or X")),
         }
     }
 }
 
-/// A name, and how it is wanted.
+/// A lock to acquire.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockSpec {
-    /// What.
+    /// The name of the lock.
     pub name: Name,
-    /// How.
+    /// The requested mode.
     pub mode: Mode,
 }
 
 impl LockSpec {
-    /// This name in this mode.
+    /// Creates a spec for `name` in `mode`.
     #[must_use]
     pub fn new(name: impl Into<Name>, mode: Mode) -> Self {
         Self { name: name.into(), mode }

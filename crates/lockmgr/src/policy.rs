@@ -1,4 +1,4 @@
-//! How a lock table deals with deadlocks.
+//! Deadlock policies: wound-wait, wait-die and detection.
 
 use std::{fmt, time::Duration};
 
@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Owner, StartTimestamp};
 
-/// How long a request waits before the table searches for a cycle. Most waits end sooner.
+/// The time that a request waits before the table searches for a cycle. Most waits end sooner.
 pub const DEADLOCK_SEARCH_DELAY: Duration = Duration::from_millis(20);
 
-/// An owner with its age. The older of two parties is the smaller.
+/// An owner's priority in a conflict. The smaller value is the older owner, which wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Priority {
     /// The owner's start timestamp.
@@ -60,6 +60,6 @@ impl std::str::FromStr for Policy {
     fn from_str(text: &str) -> Result<Self, String> {
         let policy = POLICIES.into_iter().find(|policy| policy.to_string() == text);
         policy
-            .ok_or_else(|| format!("`{text}` is not a policy: give detect, wound-wait or wait-die"))
+            .ok_or_else(|| format!("`{text}` is not a policy: use detect, wound-wait or wait-die"))
     }
 }

@@ -18,7 +18,7 @@ use crate::{
     message::{Entry, Query, ServiceReply},
 };
 
-/// The most entries of the leader that are submitted at once.
+/// The maximum number of the leader's own entries that are submitted concurrently.
 const MAX_PROPOSALS: usize = 256;
 
 impl RequestValidator for LockStateMachine {
@@ -75,7 +75,7 @@ pub async fn open<E: ConsensusEngine>(
     Ok(node)
 }
 
-/// Submits an entry of the leader, which repeats the entry if it is not applied.
+/// Submits an entry from the scheduler. Errors are ignored, because the scheduler retries.
 async fn propose<E: ConsensusEngine>(handle: &ReplicaHandle<E>, entry: Bytes, policy: Policy) {
     let entry = match Entry::decode(&entry) {
         Some(Entry::NewEpoch(_)) => Entry::NewEpoch(policy).to_bytes(),
@@ -89,9 +89,7 @@ async fn propose<E: ConsensusEngine>(handle: &ReplicaHandle<E>, entry: Bytes, po
 fn log_warnings(reply: &Bytes, configured: Policy) {
     match ServiceReply::decode(reply) {
         Some(ServiceReply::Policy(policy)) if policy != configured => {
-            tracing::warn!(
-                "the policy stays {policy}, as at the first start, and not {configured}"
-            );
+            tracing::warn!("ignoring policy {configured}: the service was created with {policy}");
         }
         Some(ServiceReply::Victims(victims)) => {
             for (session, deadlock) in victims {

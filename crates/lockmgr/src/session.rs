@@ -15,12 +15,12 @@ use crate::{
     message::{Query, ServiceReply},
 };
 
-/// The budget of one renewal or cancellation that the session makes by itself.
+/// The timeout of a background renewal or cancellation.
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause before such a call is repeated.
+/// The delay before a failed background call is retried.
 const BACKGROUND_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Why a session can no longer rely on a lock.
+/// The reason why a session can no longer rely on a lock.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LockLoss {
     /// The lease may have expired. A later renewal can show that it has not.
@@ -29,14 +29,14 @@ pub enum LockLoss {
     /// The session has ended, and all its locks are lost.
     #[error("the session's lease has expired")]
     Expired,
-    /// The deadlock policy took this lock away. Reported until it is released or acquired again.
-    #[error("`{0}` was taken away in favor of another session")]
+    /// The deadlock policy revoked this lock. Reported until it is released or acquired again.
+    #[error("`{0}` was revoked in favor of another session")]
     Revoked(Name),
 }
 
-/// What the client knows about its session.
+/// The client's view of its session.
 struct Status {
-    /// One lease after the last acknowledged renewal was sent.
+    /// The send time of the last acknowledged renewal, plus the lease.
     valid_until: Instant,
     is_expired: bool,
     held: BTreeMap<Name, Token>,
@@ -61,7 +61,7 @@ struct Requests {
     calls: Client,
     polls: Client,
     latest: RequestId,
-    /// The command that settles the latest request if its outcome is unknown.
+    /// The command that cancels or completes the latest request if its outcome is unknown.
     cleanup: Option<Command>,
 }
 
@@ -71,7 +71,7 @@ impl Requests {
         if let Err(Error::OutcomeUnknown | Error::Unreachable(_)) =
             self.calls.submit(command, timeout).await
         {
-            return Err(Error::Unreachable(": an earlier request is still unsettled".to_owned()));
+            return Err(Error::Unreachable(": an earlier request is still unresolved".to_owned()));
         }
         self.cleanup = None;
         Ok(())
@@ -93,7 +93,8 @@ impl Requests {
     }
 }
 
-/// The right to make a request. If it is dropped with the request unsettled, a task cleans up.
+/// Exclusive access to [`Requests`]. If dropped while the outcome is unknown, wakes the cleanup
+/// task.
 struct RequestGuard<'a> {
     requests: MutexGuard<'a, Requests>,
     abandoned: &'a Notify,
@@ -107,7 +108,7 @@ impl Drop for RequestGuard<'_> {
     }
 }
 
-/// What a session shares with its two tasks.
+/// The state that a session shares with its renewal and cleanup tasks.
 struct Shared {
     owner: Owner,
     lease: Duration,
@@ -118,7 +119,7 @@ struct Shared {
 }
 
 impl Shared {
-    /// Records what the answer to a call that began at `sent_at` says about the session.
+    /// Updates the session's status from the reply to a call that started at `sent_at`.
     fn on_reply(&self, sent_at: Instant, reply: &Result<ServiceReply, Error>) {
         self.status.send_modify(|status| match reply {
             Ok(ServiceReply::Renewed { revoked_up_to }) => {
@@ -179,12 +180,13 @@ impl Shared {
 pub struct Session {
     shared: Arc<Shared>,
     tasks: JoinSet<()>,
-    /// How long a request is retried, in addition to the time that it may wait for its locks.
+    /// The time for which a request is retried, in addition to the time that it may wait for its
+    /// locks.
     pub timeout: Duration,
 }
 
 impl Session {
-    /// Opens a session. Its terms must have a lease.
+    /// Opens a session. `options` must have a lease.
     ///
     /// # Errors
     ///
@@ -225,13 +227,13 @@ impl Session {
         Self { shared, tasks, timeout }
     }
 
-    /// The session's id.
+    /// Returns the session's id.
     #[must_use]
     pub fn owner(&self) -> Owner {
         self.shared.owner
     }
 
-    /// The token of a lock that it holds, unless the lock is lost or the lease is in doubt.
+    /// Returns the token of a held lock, unless the lock is lost or the lease may have expired.
     #[must_use]
     pub fn token(&self, name: &Name) -> Option<Token> {
         let status = self.shared.status.borrow();
@@ -291,7 +293,7 @@ impl Session {
         self.request(guard, release.clone(), release, Duration::ZERO).await.map(drop)
     }
 
-    /// Settles the previous request and takes the next number.
+    /// Cleans up the previous request and allocates the next sequence number.
     async fn next_request(&self) -> Result<RequestGuard<'_>, Error> {
         let mut requests = self.shared.requests.lock().await;
         requests.clean_up(self.timeout).await?;
@@ -315,7 +317,8 @@ impl Session {
             Ok(ServiceReply::Outcome(Reply::Waiting)) => {
                 requests.await_outcome(limit.saturating_sub(sent_at.elapsed())).await
             }
-            // The session has forgotten the lock already, and its renewals would keep it forever.
+            // Keep retrying in the background: the session no longer tracks the lock, and its
+            // renewals would otherwise keep it held forever.
             Err(Error::Unreachable(_)) if is_release => Err(Error::OutcomeUnknown),
             reply => reply,
         };
@@ -346,13 +349,13 @@ impl Session {
         requests.calls.submit(Command::Close(self.owner()), self.timeout).await.map(drop)
     }
 
-    /// Why a lock is lost or in doubt, if one is.
+    /// Returns the reason if a lock is lost or may be lost.
     #[must_use]
     pub fn loss(&self) -> Option<LockLoss> {
         self.shared.status.borrow().loss()
     }
 
-    /// Waits until a lock is lost or in doubt.
+    /// Waits until a lock is lost or may be lost.
     pub async fn wait_for_loss(&self) -> LockLoss {
         self.wait_for_loss_matching(|_| true).await
     }

@@ -12,7 +12,7 @@ use crate::{
     message::{Entry, Query, ServiceReply},
 };
 
-/// The most deadlock victims that one answer reports.
+/// The maximum number of deadlock victims in one reply.
 const MAX_VICTIMS: usize = 16;
 
 /// The state of one replica of the lock service.
@@ -21,7 +21,7 @@ pub struct LockStateMachine {
     pub(crate) state: State,
     /// The number of [`Entry::NewEpoch`] applied.
     pub(crate) epoch: u64,
-    /// The number of all entries applied, by which the leader's timers notice that they missed one.
+    /// The number of entries applied. The leader uses it to detect that its timers missed an entry.
     pub(crate) applied: u64,
 }
 
@@ -30,16 +30,16 @@ pub struct LockStateMachine {
 pub struct Applied {
     /// The command.
     pub command: Command,
-    /// The reply to it.
+    /// The command's result.
     pub reply: Reply,
-    /// Its effects on other requests.
+    /// The side effects on other requests and owners.
     pub events: Vec<LockEvent>,
 }
 
-/// The result of an [`Entry`]. It is encoded as its answer alone.
+/// The result of an [`Entry`]. Only `reply` is serialized.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Response {
-    /// The answer for the caller.
+    /// The reply for the caller.
     pub reply: ServiceReply,
     /// The commands of the entry, for the leader's timers.
     #[serde(skip)]
@@ -55,7 +55,7 @@ impl Default for LockStateMachine {
 }
 
 impl LockStateMachine {
-    /// The holders and queues.
+    /// Returns the holders and queues.
     #[must_use]
     pub fn state(&self) -> &State {
         &self.state

@@ -1,8 +1,8 @@
 //! The lock table: holders, queues and deadlines.
 //!
-//! [`State`] changes only through commands and knows no time, so it can be replicated. [`Timers`]
-//! holds the deadlines and turns each one that passes into a command. [`Table`] combines the two for
-//! use in one process.
+//! [`State`] changes only through commands and has no clock, so it can be replicated. [`Timers`]
+//! holds the deadlines and turns each one that passes into a command. [`Table`] combines the two
+//! for use in one process.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -29,25 +29,25 @@ pub struct Table {
 }
 
 impl Table {
-    /// An empty table without fencing tokens, which its successor would repeat after a restart.
+    /// Creates an empty table that issues no fencing tokens.
     #[must_use]
     pub fn without_tokens(policy: Policy) -> Self {
         Self { state: State::new(policy, false), timers: Timers::default() }
     }
 
-    /// An empty table with fencing tokens. They are valid only as long as the table lives.
+    /// Creates an empty table that issues fencing tokens. Each new table starts again at token 1.
     #[must_use]
     pub fn with_tokens(policy: Policy) -> Self {
         Self { state: State::new(policy, true), timers: Timers::default() }
     }
 
-    /// The holders and queues.
+    /// Returns the holders and queues.
     #[must_use]
     pub fn state(&self) -> &State {
         &self.state
     }
 
-    /// When to call [`advance`](Self::advance) next.
+    /// Returns the time at which to call [`advance`](Self::advance).
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
         self.timers.deadline()
@@ -62,13 +62,13 @@ impl Table {
         }
     }
 
-    /// Advances to `now` and applies `command`. Its effects on other requests are added to `events`.
+    /// Advances to `now` and applies `command`. Appends its side effects to `events`.
     pub fn apply(&mut self, now: Time, command: Command, events: &mut Vec<LockEvent>) -> Reply {
         self.advance(now, events);
         self.execute(now, &command, events)
     }
 
-    /// The locks of `owner`, ordered by name.
+    /// Returns the locks of `owner`, ordered by name.
     pub fn held_by(&self, owner: Owner) -> impl Iterator<Item = Grant> {
         self.state.held_by(owner)
     }

@@ -1,4 +1,4 @@
-//! A service on a network inside this process: a call, a cut, a heal.
+//! Calls a service over an in-process network before, during and after a partition.
 //!
 //! `cargo run -p net --example quickstart`
 
@@ -17,7 +17,7 @@ pub(crate) async fn main() -> std::io::Result<()> {
 
     let service = RpcService::from_fn(ConnectionLimits::PEER, |peer, name: String| async move {
         let from = peer.map_or("a client".into(), |node| node.to_string());
-        Ok(format!("hello {name}, I hear you from {from}"))
+        Ok(format!("hello {name}, called by {from}"))
     });
     let listener = faults.wrap(memory.clone(), "n1").listen(&Addr::any()).await?;
     let addrs = BTreeMap::from([(n1, listener.addr())]);
@@ -32,15 +32,15 @@ pub(crate) async fn main() -> std::io::Result<()> {
     };
     let peers = Peers::<String, String>::new(Arc::new(faults.wrap(memory, "n2")), config);
 
-    println!("fine:   {:?}", peers.call(n1, "world".into()).await);
+    println!("connected:   {:?}", peers.call(n1, "world".into()).await);
     faults.isolate("n1");
-    println!("cut:    {:?}", peers.call(n1, "anybody".into()).await);
+    println!("partitioned: {:?}", peers.call(n1, "world".into()).await);
     faults.rejoin("n1");
-    println!("healed: {:?}", peers.call(n1, "again".into()).await);
+    println!("healed:      {:?}", peers.call(n1, "again".into()).await);
 
     server.shutdown().await?;
     println!(
-        "stopped; {} task left",
+        "tasks alive after shutdown: {}",
         tokio::runtime::Handle::current().metrics().num_alive_tasks()
     );
     Ok(())

@@ -1,13 +1,13 @@
-//! How tarpc's messages become frames, and how a stranger's bytes are kept from doing harm.
+//! Encodes tarpc messages as frames, and decodes frames from untrusted input.
 //!
-//! A frame is a length (4 bytes, big-endian, itself not counted) and that many bytes of
-//! [`protocol::codec`]. The bytes are tarpc's own message types, with one difference on the way
-//! in: tarpc adds a request's time left to the clock *while it decodes*, which panics for a time
-//! no clock can hold. So requests are decoded into a mirror of its types that holds the time left
-//! as a duration, cut to [`MAX_DEADLINE`], and only then become tarpc's.
+//! A frame is a 4-byte big-endian payload length, followed by a tarpc message in
+//! [`protocol::codec`] format.
 //!
-//! tarpc carries every service's messages as [`Outgoing`] and [`Incoming`], which hide their type.
-//! So tarpc and the transport are compiled once, here, and a service adds only its serde code.
+//! tarpc's own deserializer adds a request's remaining time to the clock, which panics on overflow.
+//! The server therefore decodes the header itself and clamps that time to [`MAX_DEADLINE`].
+//!
+//! The messages of all services are type-erased as [`Outgoing`] and [`Incoming`], so tarpc and the
+//! transport are compiled only once.
 
 use std::{
     any::Any,
@@ -30,34 +30,35 @@ use crate::{
     rpc::context_until,
 };
 
-/// Bytes of a frame's length.
+/// The size of the length prefix in bytes.
 const HEADER_LEN: usize = 4;
 
-/// Why a connection's bytes were not understood. Each of them ends that connection.
+/// An error from reading or writing a frame. A read error closes the connection.
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
-    /// The stream itself broke.
-    #[error("the stream broke: {0}")]
+    /// The underlying stream failed.
+    #[error("I/O error: {0}")]
     Io(#[from] io::Error),
-    /// The head of a frame announces more than is allowed.
-    #[error("a frame of {announced} bytes was announced, the limit is {limit}")]
+    /// The length prefix exceeds the limit.
+    #[error("frame length {announced} exceeds the limit of {limit} bytes")]
     Oversize {
-        /// Bytes announced.
+        /// The value of the length prefix.
         announced: usize,
-        /// Bytes allowed.
+        /// The maximum length in bytes.
         limit: usize,
     },
     /// The stream ended inside a frame.
     #[error("the stream ended inside a frame")]
     Truncated,
-    /// A frame's bytes mean nothing.
+    /// The payload could not be encoded or decoded.
     #[error(transparent)]
     Malformed(#[from] Malformed),
-    /// A decoder panicked over a frame's bytes.
+    /// Deserializing the payload panicked.
     #[error("a decoder panicked")]
     Panicked,
-    /// A frame was begun and not finished in time.
-    #[error("a frame was not finished in time")]
+    /// A frame was still incomplete [`FRAME_TIMEOUT`](crate::limits::FRAME_TIMEOUT) after its first
+    /// byte.
+    #[error("timed out waiting for the rest of a frame")]
     TimedOut,
 }
 
@@ -92,7 +93,7 @@ where
 pub struct Outgoing(Pin<Box<dyn Message>>);
 
 impl Outgoing {
-    /// Hides the type of `message`.
+    /// Erases the type of `message`.
     pub fn new(message: impl Serialize + Send + 'static) -> Self {
         Self(Box::pin(MaybeDone::<Pending<_>>::Done(Ok(message))))
     }
@@ -148,18 +149,18 @@ impl RequestName for Incoming {
     }
 }
 
-/// One end of a connection.
+/// The codec for one end of a connection. Use it as [`ServerCodec`] or [`ClientCodec`].
 pub struct Codec<const IS_SERVER: bool>(Framer, Decode);
 
 impl<const IS_SERVER: bool> Codec<IS_SERVER> {
-    /// A codec for frames of at most `limit` bytes.
+    /// Creates a codec for frames of at most `limit` bytes.
     #[must_use]
     pub fn new(limit: usize, decode: Decode) -> Self {
         Self(Framer::new(limit), decode)
     }
 }
 
-/// A server's end: requests in, answers out.
+/// Decodes requests and encodes replies.
 pub type ServerCodec = Codec<true>;
 
 impl Decoder for ServerCodec {
@@ -191,8 +192,8 @@ impl Decoder for ServerCodec {
 impl Encoder<Response<Outgoing>> for ServerCodec {
     type Error = FrameError;
 
-    /// An answer too big for a frame becomes an error of its call: tarpc would end the whole
-    /// connection, and with it every other call on it.
+    /// Replaces an oversized reply with an error reply. Returning an error here would make tarpc
+    /// close the connection and fail all of its calls.
     fn encode(
         &mut self,
         response: Response<Outgoing>,
@@ -201,7 +202,7 @@ impl Encoder<Response<Outgoing>> for ServerCodec {
         let header = |message| Response { request_id: response.request_id, message };
         let written = response.message.and_then(|reply| {
             self.0.write_frame(&header(Ok(())), reply.0.body()?, into).map_err(|error| {
-                let detail = format!("the answer does not fit a frame: {error}");
+                let detail = format!("the reply does not fit a frame: {error}");
                 ServerError::new(io::ErrorKind::InvalidData, detail)
             })
         });
@@ -209,7 +210,7 @@ impl Encoder<Response<Outgoing>> for ServerCodec {
     }
 }
 
-/// A client's end: requests out, answers in.
+/// Encodes requests and decodes replies.
 pub type ClientCodec = Codec<false>;
 
 impl Decoder for ClientCodec {
@@ -231,7 +232,7 @@ impl Decoder for ClientCodec {
 impl Encoder<ClientMessage<Outgoing>> for ClientCodec {
     type Error = FrameError;
 
-    /// A request too big for a frame is an error; tarpc fails that call and goes on.
+    /// Returns an error for an oversized request. tarpc then fails only that call.
     fn encode(
         &mut self,
         outgoing: ClientMessage<Outgoing>,
@@ -252,11 +253,10 @@ impl Encoder<ClientMessage<Outgoing>> for ClientCodec {
     }
 }
 
-/// Frames of any content.
+/// Length-prefixed framing.
 struct Framer {
     limit: usize,
-    /// Encoded here first, since a length is written before what it measures. Kept from frame to
-    /// frame.
+    /// A reusable buffer for the payload, whose length must be known before the frame is written.
     scratch: Vec<u8>,
 }
 
@@ -265,7 +265,7 @@ impl Framer {
         Self { limit, scratch: Vec::new() }
     }
 
-    /// Adds a frame to `into`; adds nothing on error.
+    /// Appends a frame to `dst`. Appends nothing on error.
     fn write_frame(
         &mut self,
         header: &dyn Encode,
@@ -276,20 +276,20 @@ impl Framer {
         header.encode(self.limit as u64, &mut self.scratch)?;
         body.encode((self.limit - self.scratch.len()) as u64, &mut self.scratch)?;
         let needed = HEADER_LEN + self.scratch.len();
-        into.reserve(needed); // Which also shows how much there was all along.
+        into.reserve(needed); // May reclaim consumed space, which `capacity` then includes.
         if into.is_empty() && into.capacity() > 4 * FLUSH_THRESHOLD.max(needed) {
-            *into = BytesMut::with_capacity(needed); // An earlier frame was big; this one is not.
+            *into = BytesMut::with_capacity(needed); // Shrink after an earlier large frame.
         }
         into.put_u32(u32::try_from(self.scratch.len()).unwrap_or(u32::MAX));
         into.put_slice(&self.scratch);
         if self.scratch.capacity() > READ_BUFFER_SIZE {
-            // A thousand connections that once sent something big must not hold on to it.
+            // Otherwise every connection would retain a buffer as large as its largest frame.
             self.scratch = Vec::new();
         }
         Ok(())
     }
 
-    /// Takes the first frame out of `from`, if all of it is there.
+    /// Removes and decodes the first frame of `src`, if it is complete.
     fn read_frame<T>(
         &self,
         src: &mut BytesMut,
@@ -302,7 +302,7 @@ impl Framer {
         }
         let frame_len = HEADER_LEN + length;
         let Some(frame) = src.get(HEADER_LEN..frame_len) else {
-            // Room grows with what really came, not with what a stranger announced.
+            // Grow with the bytes received, because the length prefix is untrusted.
             src.reserve((frame_len - src.len()).min(src.len().max(READ_BUFFER_SIZE)));
             return Ok(None);
         };

@@ -1,4 +1,4 @@
-//! What every [`Network`] must do. An implementation's test is one call of [`network`].
+//! The conformance suite for [`Network`] implementations, and helpers for test addresses.
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
@@ -10,11 +10,10 @@ use tokio::{
 
 use crate::{Addr, Connection, Listener, Network, Retries};
 
-/// Time after which something that should happen counts as not happening.
+/// The time limit for each operation in the suite.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Bytes sent to see that a slow reader holds its writer back and nothing is lost: more than any
-/// buffer on the way.
+/// The number of bytes in the backpressure check. Larger than any buffer in the network.
 const LARGE_TRANSFER: usize = 16 * 1024 * 1024;
 
 /// Finds a free address for each node of a test cluster.
@@ -26,8 +25,10 @@ pub async fn free_addrs(network: &dyn Network, nodes: &[NodeId]) -> BTreeMap<Nod
     listeners.iter().map(|(node, listener)| (*node, listener.addr())).collect()
 }
 
-/// Starts a server on one of the [`free_addrs`]. Retries for a minute while the error `is_addr_in_use`:
-/// an outgoing connection of another test may use the port for a moment.
+/// Starts a server on one of the [`free_addrs`].
+///
+/// Retries for a minute while `is_addr_in_use` matches the error, because an outgoing connection of
+/// another test may briefly occupy the port.
 ///
 /// # Errors
 ///
@@ -47,11 +48,11 @@ pub async fn open_when_free<T, E, F: Future<Output = Result<T, E>>>(
     }
 }
 
-/// Checks everything a network promises.
+/// Runs the conformance suite against `network`.
 ///
 /// # Panics
 ///
-/// If it breaks a promise.
+/// If a check fails.
 pub async fn network(network: Arc<dyn Network>) {
     port_zero_allocates_free_port(&*network).await;
     bytes_arrive_in_order_both_ways(&*network).await;
@@ -67,25 +68,24 @@ pub async fn network(network: Arc<dyn Network>) {
 async fn with_timeout<T>(operation: &str, future: impl Future<Output = T>) -> T {
     match timeout(TIMEOUT, future).await {
         Ok(value) => value,
-        Err(_) => panic!("did not happen: {operation}"),
+        Err(_) => panic!("timed out: {operation}"),
     }
 }
 
 async fn listen(network: &dyn Network) -> Box<dyn Listener> {
-    with_timeout("listening", network.listen(&Addr::any())).await.expect("a free port")
+    with_timeout("listen", network.listen(&Addr::any())).await.expect("a free port")
 }
 
-/// Both ends of a new connection.
+/// Returns the client and server ends of a new connection.
 async fn connect_pair(
     network: &dyn Network,
     listener: &mut dyn Listener,
 ) -> (Connection, Connection) {
     let addr = listener.addr();
-    let (client, server) = with_timeout("connecting", async {
-        tokio::join!(network.connect(&addr), listener.accept())
-    })
-    .await;
-    (client.expect("somebody listens"), server.expect("somebody connects"))
+    let (client, server) =
+        with_timeout("connect", async { tokio::join!(network.connect(&addr), listener.accept()) })
+            .await;
+    (client.expect("connect"), server.expect("accept"))
 }
 
 async fn port_zero_allocates_free_port(network: &dyn Network) {
@@ -100,13 +100,13 @@ async fn bytes_arrive_in_order_both_ways(network: &dyn Network) {
     for round in 0..100u8 {
         let sent = [round; 10];
         let mut received = [0; 10];
-        client.write_all(&sent).await.expect("open");
-        client.flush().await.expect("open");
-        with_timeout("hearing", server.read_exact(&mut received)).await.expect("open");
+        client.write_all(&sent).await.expect("write");
+        client.flush().await.expect("flush");
+        with_timeout("read", server.read_exact(&mut received)).await.expect("read");
         assert_eq!(received, sent);
-        server.write_all(&received).await.expect("open");
-        server.flush().await.expect("open");
-        with_timeout("hearing", client.read_exact(&mut received)).await.expect("open");
+        server.write_all(&received).await.expect("write");
+        server.flush().await.expect("flush");
+        with_timeout("read", client.read_exact(&mut received)).await.expect("read");
         assert_eq!(received, sent);
     }
 }
@@ -116,40 +116,40 @@ async fn connect_without_listener_is_refused(network: &dyn Network) {
     let addr = listener.addr();
     drop(listener);
     let refused =
-        with_timeout("being refused", network.connect(&addr)).await.err().expect("nobody");
+        with_timeout("refusal", network.connect(&addr)).await.err().expect("must be refused");
     assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
 }
 
 async fn address_cannot_be_bound_twice(network: &dyn Network) {
     let listener = listen(network).await;
-    let rebound = with_timeout("listening", network.listen(&listener.addr())).await;
-    assert_eq!(rebound.err().expect("taken").kind(), io::ErrorKind::AddrInUse);
+    let rebound = with_timeout("listen", network.listen(&listener.addr())).await;
+    assert_eq!(rebound.err().expect("must be in use").kind(), io::ErrorKind::AddrInUse);
 }
 
 async fn dropped_listener_frees_its_address(network: &dyn Network) {
     let listener = listen(network).await;
     let addr = listener.addr();
     drop(listener);
-    assert!(with_timeout("being refused", network.connect(&addr)).await.is_err());
-    let mut rebound = with_timeout("listening", network.listen(&addr)).await.expect("free again");
+    assert!(with_timeout("refusal", network.connect(&addr)).await.is_err());
+    let mut rebound = with_timeout("listen", network.listen(&addr)).await.expect("a free address");
     connect_pair(network, &mut *rebound).await;
 }
 
 async fn eof_follows_last_byte(network: &dyn Network) {
     let mut listener = listen(network).await;
     let (mut client, mut server) = connect_pair(network, &mut *listener).await;
-    client.write_all(b"last words").await.expect("open");
-    client.shutdown().await.expect("open");
+    client.write_all(b"request").await.expect("write");
+    client.shutdown().await.expect("shutdown");
     let mut received = Vec::new();
-    with_timeout("the end", server.read_to_end(&mut received)).await.expect("an orderly end");
-    assert_eq!(received, b"last words");
+    with_timeout("read to EOF", server.read_to_end(&mut received)).await.expect("read");
+    assert_eq!(received, b"request");
     // The other direction is still open.
-    server.write_all(b"heard").await.expect("half open");
-    server.flush().await.expect("half open");
+    server.write_all(b"reply").await.expect("write after half-close");
+    server.flush().await.expect("flush after half-close");
     drop(server);
     received.clear();
-    with_timeout("the end", client.read_to_end(&mut received)).await.expect("an orderly end");
-    assert_eq!(received, b"heard");
+    with_timeout("read to EOF", client.read_to_end(&mut received)).await.expect("read");
+    assert_eq!(received, b"reply");
 }
 
 async fn slow_reader_applies_backpressure(network: &dyn Network) {
@@ -157,15 +157,15 @@ async fn slow_reader_applies_backpressure(network: &dyn Network) {
     let (mut client, mut server) = connect_pair(network, &mut *listener).await;
     let sent: Vec<u8> = (0..LARGE_TRANSFER).map(|n| (n % 251) as u8).collect();
     let write = async {
-        client.write_all(&sent).await.expect("open");
-        client.shutdown().await.expect("open");
+        client.write_all(&sent).await.expect("write");
+        client.shutdown().await.expect("shutdown");
     };
     let mut write = std::pin::pin!(write);
-    // Until somebody reads, the writer cannot get rid of it all.
+    // The write must block until the other side reads.
     assert!(timeout(Duration::from_millis(50), &mut write).await.is_err(), "unbounded buffer");
     let mut received = Vec::with_capacity(LARGE_TRANSFER);
-    let read = async { server.read_to_end(&mut received).await.expect("an orderly end") };
-    with_timeout("all of it", async { tokio::join!(write, read) }).await;
+    let read = async { server.read_to_end(&mut received).await.expect("read") };
+    with_timeout("transfer", async { tokio::join!(write, read) }).await;
     assert!(received == sent, "bytes were lost or changed");
 }
 
@@ -176,22 +176,22 @@ async fn concurrent_connections_are_independent(network: &dyn Network) {
         pairs.push(connect_pair(network, &mut *listener).await);
     }
     for (n, (client, _)) in (0u8..).zip(&mut pairs) {
-        client.write_all(&[n; 3]).await.expect("open");
-        client.flush().await.expect("open");
+        client.write_all(&[n; 3]).await.expect("write");
+        client.flush().await.expect("flush");
     }
     for (n, (_, server)) in (0u8..).zip(&mut pairs) {
         let mut received = [0; 3];
-        with_timeout("hearing", server.read_exact(&mut received)).await.expect("open");
+        with_timeout("read", server.read_exact(&mut received)).await.expect("read");
         assert_eq!(received, [n; 3]);
     }
 }
 
 async fn accept_is_cancel_safe(network: &dyn Network) {
     let mut listener = listen(network).await;
-    assert!(timeout(Duration::from_millis(1), listener.accept()).await.is_err(), "nobody is there");
+    assert!(timeout(Duration::from_millis(1), listener.accept()).await.is_err(), "no client yet");
     let addr = listener.addr();
     for _ in 0..8 {
-        // Given up again and again while somebody is on the way.
+        // Cancel `accept` repeatedly while a client is connecting.
         let accept = async {
             loop {
                 if let Ok(server) = timeout(Duration::from_millis(1), listener.accept()).await {
@@ -200,7 +200,7 @@ async fn accept_is_cancel_safe(network: &dyn Network) {
             }
         };
         let both = async { tokio::join!(network.connect(&addr), accept) };
-        let (client, server) = with_timeout("connecting", both).await;
-        drop((client.expect("somebody listens"), server.expect("somebody connects")));
+        let (client, server) = with_timeout("connect", both).await;
+        drop((client.expect("connect"), server.expect("accept")));
     }
 }

@@ -1,5 +1,4 @@
-//! What happened to a server's connections, in numbers. One per server, never global: many nodes
-//! live in one process.
+//! Connection statistics. They are kept per server, because one process may run many nodes.
 
 use std::{
     collections::BTreeMap,
@@ -11,15 +10,14 @@ use crate::{codec::FrameError, handshake::ConnectionRefusal, handshake::Handshak
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// What happened to a server's max_connections. Every closed serve_connection was closed for a
-        /// reason that is counted server.
+        /// The connection statistics of a server, including the reason for each closed connection.
         #[derive(Debug, Default)]
         pub struct Counters {
             $($(#[$doc])* pub $name: AtomicU64,)*
         }
 
         impl Counters {
-            /// All counters delay name, as they are now.
+            /// Returns the current value of each counter by name.
             #[must_use]
             pub fn snapshot(&self) -> BTreeMap<&'static str, u64> {
                 BTreeMap::from([$((stringify!($name), self.$name.load(Relaxed)),)*])
@@ -29,45 +27,45 @@ macro_rules! counters {
 }
 
 counters! {
-    /// Connections taken from the listener.
+    /// Connections accepted from the listener.
     accepted,
-    /// Connections open now, those that are just being refused included.
+    /// Connections currently open, including those that are being refused.
     open,
-    /// Connections whose service ended without complaint.
+    /// Connections that ended without an error.
     closed,
-    /// Accepts that failed.
+    /// Failed `accept` calls.
     accept_errors,
-    /// Dropped unheard: even those who refuse were busy.
+    /// Dropped without a handshake, because too many connections were already being refused.
     dropped,
-    /// Refused: of another cluster.
+    /// Refused: wrong cluster id.
     refused_cluster,
-    /// Refused: of another version.
+    /// Refused: wrong protocol version.
     refused_version,
-    /// Refused: asked for what is not served.
+    /// Refused: unknown service.
     refused_service,
     /// Refused: too many connections.
     refused_too_many,
     /// Refused: not a member.
     refused_member,
-    /// Did not begin as one of ours.
+    /// Closed: the stream did not start with the magic bytes.
     foreign,
-    /// The greeting was malformed or the stream ended in it.
+    /// Closed: the handshake was malformed or truncated.
     bad_hello,
-    /// The greeting did not come in time.
+    /// Closed: the handshake timed out.
     slow_hello,
-    /// A frame meant nothing.
+    /// Closed: a frame could not be decoded.
     malformed,
-    /// A frame announced more than its limit.
+    /// Closed: a length prefix exceeded the limit.
     oversize,
-    /// The stream ended inside a frame.
+    /// Closed: the stream ended inside a frame.
     truncated,
-    /// A frame was not finished in time.
+    /// Closed: a partly received frame timed out.
     slow_frame,
-    /// The stream broke.
+    /// Closed: an I/O error occurred.
     broken,
-    /// A decoder panicked over a frame; the bytes are hostile or a message type has a bug.
+    /// Closed: a decoder panicked, because of malicious input or a bug in a message type.
     decoder_panics,
-    /// A handler or another part of a connection's task panicked. Always a bug of ours.
+    /// Closed: a handler or another part of the connection's task panicked. Always a bug.
     panics,
 }
 

@@ -1,8 +1,7 @@
-//! The driver: one task that owns a core and carries its words to the disk and to the others.
+//! The driver: a task that owns a core and connects it to its inbox, log, peers and timer.
 //!
-//! A turn has four parts: records to the log, words to whom they are for, the timer, and then one
-//! wait for everything that can happen. Whatever is there by then is taken in at once, so a busy
-//! core works in batches that nobody had to plan.
+//! Each iteration submits new records to the log, carries out the released actions, and waits for
+//! input. All inputs that are ready are handled together, so batches grow with the load.
 
 use std::{
     io,
@@ -21,13 +20,14 @@ use crate::{
     pending_replies::PendingReplies, sync_monitor::SyncMonitor,
 };
 
-/// A buffer for records longer than this is given back after use, in bytes.
+/// The record buffer is freed after use if its capacity exceeds this many bytes.
 const MAX_RETAINED_BUFFER: usize = 256 << 10;
 
-/// How a driver reaches the other nodes. [`Peers`](crate::Peers) does so over a network,
-/// [`NoPeers`] has nobody to reach.
+/// Sends requests of type `Q` to other nodes and receives replies of type `R`.
+///
+/// [`Peers`](crate::Peers) implements this over a network.
 pub trait PeerTransport<Q, R>: Send + 'static {
-    /// Calls `to`. The future must not borrow `self`: it is kept among many others until it ends.
+    /// Calls `to`. The future does not borrow `self`, so the driver can store it.
     fn call(
         &self,
         to: NodeId,
@@ -35,7 +35,7 @@ pub trait PeerTransport<Q, R>: Send + 'static {
     ) -> impl Future<Output = Result<R, CallError>> + Send + use<Self, Q, R>;
 }
 
-/// Nobody to call: every call fails.
+/// The transport of a core without peers. Every call fails.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoPeers;
 
@@ -49,33 +49,34 @@ impl<Q, R: Send> PeerTransport<Q, R> for NoPeers {
     }
 }
 
-/// Everything one core needs to live.
+/// The arguments of [`drive`].
 pub struct DriverConfig<C: Core, L, W, S> {
-    /// Which node this is.
+    /// The id of this node.
     pub me: NodeId,
     /// The core, as recovered from its records.
     pub core: C,
-    /// How many records it was recovered from. The log counts on from there.
+    /// The LSN of the last recovered record.
     pub saved: Lsn,
-    /// Where its records go.
+    /// The log for new records.
     pub log: L,
-    /// How the others are reached.
+    /// The transport for calls to peers.
     pub transport: W,
-    /// Where its requests come from.
+    /// The source of requests.
     pub inbox_rx: InboxReceiver<C::Request, C::Reply>,
-    /// What happens to its outputs, in order. Called in the driver's task: it must not block.
+    /// Called with each output, in order. Runs in the driver's task and must not block.
     pub on_output: S,
 }
 
-/// Drives a core until the last [`Inbox`](crate::Inbox) is
-/// dropped. Aborting the task is as good: a turn has no await in it. In each case the desk is
-/// dropped; what it held back was never said, so the core must be recovered, not continued.
+/// Runs a core until the last [`Inbox`] is dropped.
 ///
-/// A panic of the core is not caught here. Servers run this among their [`Tasks`](crate::Tasks).
+/// The future can also be dropped safely: it never yields in the middle of a batch. Either way the
+/// core and its held actions are discarded, as in a crash.
+///
+/// Panics of the core are not caught. Servers run this in their [`Tasks`](crate::Tasks).
 ///
 /// # Errors
 ///
-/// If the log failed. The core is ahead of the disk then, and the process must end.
+/// If the log fails. The core is then ahead of the disk, and the process must exit.
 pub async fn drive<C, L, W, S>(config: DriverConfig<C, L, W, S>) -> io::Result<()>
 where
     C: Core<Record: Serialize>,
@@ -116,7 +117,7 @@ where
     }
 }
 
-/// A call on its way.
+/// The peer, id and result of an outgoing call.
 type CompletedCall<R> = (NodeId, CallId, Result<R, CallError>);
 
 struct Driver<C: Core, L, S> {
@@ -127,14 +128,14 @@ struct Driver<C: Core, L, S> {
     pending: PendingReplies<C::Reply>,
     clock: Clock,
     sync_monitor: SyncMonitor,
-    /// Empty between turns; kept for its room.
+    /// A reusable buffer for one batch of requests.
     envelopes: Vec<Envelope<C::Request, C::Reply>>,
-    /// One encoded record; kept for its room.
+    /// A reusable buffer for one encoded record.
     record_buf: Vec<u8>,
 }
 
 impl<C: Core<Record: Serialize>, L: Log, S> Driver<C, L, S> {
-    /// Hands the records of this turn to the log.
+    /// Appends the core's new records to the log and submits them as one batch.
     fn submit_records(&mut self) {
         let mut has_records = false;
         for record in self.node.drain_records() {
@@ -151,7 +152,8 @@ impl<C: Core<Record: Serialize>, L: Log, S> Driver<C, L, S> {
         }
     }
 
-    /// Takes in everything that is there, once; waits if there is nothing.
+    /// Passes the available inputs to the core. Returns `Pending` if there are none, and `Break` if
+    /// the inbox is closed.
     fn poll<F>(
         &mut self,
         cx: &mut Context<'_>,
@@ -200,7 +202,7 @@ impl<C: Core<Record: Serialize>, L: Log, S> Driver<C, L, S> {
             if has_input {
                 return Poll::Ready(Ok(ControlFlow::Continue(())));
             }
-            // Nothing at all. The clock may still say that there is something by now.
+            // No input: wait for the next deadline, or loop if it has passed in the meantime.
             let deadline =
                 self.node.deadline().into_iter().chain(self.sync_monitor.deadline()).min();
             ready!(self.clock.poll(cx, deadline));
@@ -208,12 +210,12 @@ impl<C: Core<Record: Serialize>, L: Log, S> Driver<C, L, S> {
     }
 }
 
-/// The core's clock and the one timer behind it.
+/// The core's clock and timer.
 struct Clock {
     start: Instant,
     timer: Option<Pin<Box<Sleep>>>,
-    /// When the timer goes off. It may be earlier than needed, never later: a core that puts its
-    /// deadline off with every message must not pay for a timer each time.
+    /// The time at which the timer fires. It is only ever moved earlier, so a core that postpones
+    /// its deadline on every message does not pay for a timer reset each time.
     armed_for: Time,
 }
 
@@ -226,10 +228,10 @@ impl Clock {
         Time::ZERO.plus(self.start.elapsed())
     }
 
-    /// Ready when the timer went off, be it early; sets it to `deadline` at the latest.
+    /// Becomes ready at `deadline` or earlier.
     fn poll(&mut self, cx: &mut Context<'_>, deadline: Option<Time>) -> Poll<()> {
         let Some(deadline) = deadline else { return Poll::Pending };
-        // A deadline beyond the end of the clock's own time is none.
+        // A deadline that overflows `Instant` never fires.
         let Some(at) = self.start.checked_add(deadline.since(Time::ZERO)) else {
             return Poll::Pending;
         };

@@ -1,4 +1,7 @@
-//! The weather between nodes: which way bytes get through, how late, and which connections break.
+//! Fault injection for any [`Network`]: partitions, delays and connection resets.
+//!
+//! The connecting end applies the faults of both directions, so each fault affects a connection
+//! exactly once.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,12 +17,11 @@ use tokio::sync::watch;
 
 use crate::{Addr, Connection, FaultyNetwork, Network};
 
-/// Connections kept whose end cannot be told to the other side because of a cut. More than that
-/// are closed at once.
+/// The maximum number of dropped connections kept open during a partition. Further ones close
+/// immediately.
 const MAX_DEFERRED_CLOSES: usize = 1024;
 
-/// A handle on the weather between any number of nodes, each known by a label. Clones are the same
-/// weather. It begins fine.
+/// Controls the faults between nodes, which are identified by labels. Clones share their state.
 #[derive(Clone)]
 pub struct FaultInjector {
     state: Arc<Mutex<FaultState>>,
@@ -31,7 +33,8 @@ struct FaultState {
     labels: BTreeMap<Addr, String>,
     cuts: BTreeSet<(String, String)>,
     isolated: BTreeSet<String>,
-    /// Dropped while cut off: the other side must not hear of it before the cut is healed.
+    /// Connections dropped during a partition. The other side must not see them close until it
+    /// heals.
     deferred_closes: Vec<(Arc<Link>, Connection)>,
 }
 
@@ -39,13 +42,12 @@ struct FaultState {
 #[derive(Default)]
 pub(crate) struct Link {
     is_cut: AtomicBool,
-    /// In nanoseconds.
     delay_nanos: AtomicU64,
     resets: AtomicU64,
     wakers: Mutex<Vec<Weak<StreamWakers>>>,
 }
 
-/// The two ends of a stream that may be waiting for better weather.
+/// The wakers of a stream's reader and writer, woken whenever the faults change.
 #[derive(Default)]
 pub(crate) struct StreamWakers {
     pub(crate) reader: AtomicWaker,
@@ -64,7 +66,7 @@ impl Default for FaultInjector {
 }
 
 impl FaultInjector {
-    /// Fine weather.
+    /// Creates an injector with no active faults.
     #[must_use]
     pub fn new() -> Self {
         let state = FaultState {
@@ -77,29 +79,30 @@ impl FaultInjector {
         Self { state: Arc::new(Mutex::new(state)), changes: watch::Sender::new(0) }
     }
 
-    /// `network` as the node called `label` sees it in this weather.
+    /// Returns the view of `network` for the node called `label`.
     #[must_use]
     pub fn wrap(&self, network: Arc<dyn Network>, label: &str) -> FaultyNetwork {
         FaultyNetwork::new(network, label, self.clone())
     }
 
-    /// Nothing gets from `from` to `to` any more, nor does a new connection between them; existing
-    /// connections hang. The other direction is not touched.
+    /// Blocks all bytes from `from` to `to`, and new connections between the two.
+    ///
+    /// Existing connections stay open and still deliver bytes in the other direction.
     pub fn cut(&self, from: &str, to: &str) {
         self.change(|state| state.cuts.insert((from.into(), to.into())));
     }
 
-    /// Bytes get from `from` to `to` again, those included that were waiting.
+    /// Undoes [`cut`](Self::cut). The blocked bytes are delivered.
     pub fn heal(&self, from: &str, to: &str) {
         self.change(|state| state.cuts.remove(&(from.into(), to.into())));
     }
 
-    /// Cuts `label` off from everybody, both ways.
+    /// Cuts all links to and from `label`.
     pub fn isolate(&self, label: &str) {
         self.change(|state| state.isolated.insert(label.into()));
     }
 
-    /// Ends [`isolate`](Self::isolate).
+    /// Undoes [`isolate`](Self::isolate).
     pub fn rejoin(&self, label: &str) {
         self.change(|state| state.isolated.remove(label));
     }
@@ -115,13 +118,13 @@ impl FaultInjector {
         });
     }
 
-    /// Bytes from `from` to `to` take this much longer from now on, without overtaking.
+    /// Sets the added latency from `from` to `to`. Bytes stay in order.
     pub fn delay(&self, from: &str, to: &str, delay: Duration) {
         let nanos = u64::try_from(delay.as_nanos()).unwrap_or(u64::MAX);
         self.change(|state| state.link(from, to).delay_nanos.store(nanos, Ordering::Release));
     }
 
-    /// Breaks every connection between the two. New ones are not affected.
+    /// Resets all existing connections between `a` and `b`.
     pub fn reset(&self, a: &str, b: &str) {
         self.change(|state| {
             for link in [state.link(a, b), state.link(b, a)] {
@@ -135,7 +138,7 @@ impl FaultInjector {
         change(&mut state);
         let released = state.update_links();
         drop(state);
-        // Outside the lock: closing a stream may come back to us.
+        // Dropping a stream may take the lock again.
         drop(released);
         self.changes.send_modify(|count| *count += 1);
     }
@@ -144,7 +147,7 @@ impl FaultInjector {
         lock(&self.state).labels.insert(addr, label.into());
     }
 
-    /// The two directions between `label` and whoever lives at `addr`.
+    /// Returns the outbound and inbound links between `label` and the node at `addr`.
     pub(crate) fn links(&self, label: &str, addr: &Addr) -> (Arc<Link>, Arc<Link>) {
         let mut state = lock(&self.state);
         let remote = state.labels.get(addr).cloned().unwrap_or_else(|| addr.to_string());
@@ -181,7 +184,8 @@ impl FaultState {
             || self.isolated.contains(&pair.1)
     }
 
-    /// Tells every link and every stream on it; returns the dead that may now be buried.
+    /// Applies the current cuts to all links and wakes their streams. Returns the deferred
+    /// connections that can now be closed.
     fn update_links(&mut self) -> Vec<(Arc<Link>, Connection)> {
         for (pair, link) in &self.links {
             link.is_cut.store(self.is_cut(pair), Ordering::Release);

@@ -23,13 +23,13 @@ use crate::{
     fault_injection::{Link, StreamWakers},
 };
 
-/// Bytes that may be on their way in one direction of a delayed connection.
+/// The number of delayed bytes in one direction at which backpressure starts.
 const MAX_BYTES_IN_TRANSIT: usize = 1024 * 1024;
 
-/// Bytes taken from a delayed stream at once.
+/// The size of one read from a delayed stream, in bytes.
 const READ_SIZE: usize = 16 * 1024;
 
-/// A network as one node sees it through the weather.
+/// One node's view of a network with injected faults. Created by [`FaultInjector::wrap`].
 #[derive(Clone)]
 pub struct FaultyNetwork {
     network: Arc<dyn Network>,
@@ -56,7 +56,7 @@ impl Network for FaultyNetwork {
         Box::pin(async move {
             let mut changes = self.faults.subscribe();
             let (outbound, inbound) = self.faults.links(&self.label, addr);
-            // The first packet needs an answer: a cut either way is enough.
+            // Connecting takes a round trip, so a cut in either direction blocks it.
             while outbound.is_cut() || inbound.is_cut() {
                 if changes.changed().await.is_err() {
                     return Err(io::ErrorKind::TimedOut.into());
@@ -88,12 +88,13 @@ impl Network for FaultyNetwork {
     }
 }
 
+/// The connecting end of a connection. Applies the faults of both directions.
 struct FaultyStream {
-    /// Taken only when dropped.
+    /// `None` only during `drop`.
     inner: Option<Connection>,
     outbound: Arc<Link>,
     inbound: Arc<Link>,
-    /// Resets before this connection was made.
+    /// The link's reset count when this connection was opened. A later reset breaks the connection.
     resets: u64,
     wakers: Arc<StreamWakers>,
     send_queue: DelayQueue,
@@ -101,7 +102,7 @@ struct FaultyStream {
     faults: FaultInjector,
 }
 
-/// Bytes on their way in one direction, each with the time of its arrival.
+/// Bytes in transit in one direction, with their arrival times.
 #[derive(Default)]
 struct DelayQueue {
     queue: VecDeque<(Instant, Bytes)>,
@@ -116,7 +117,7 @@ impl DelayQueue {
         self.queue.push_back((due, bytes));
     }
 
-    /// Ready when the first bytes have arrived; pending for ever if there are none.
+    /// Returns the first chunk once it is due. Registers no waker if the queue is empty.
     fn poll_arrival(&mut self, cx: &mut Context<'_>) -> Poll<&mut Bytes> {
         let Some((due, bytes)) = self.queue.front_mut() else { return Poll::Pending };
         if *due > Instant::now() {
@@ -129,7 +130,7 @@ impl DelayQueue {
         Poll::Ready(bytes)
     }
 
-    /// The first `count` bytes are gone.
+    /// Removes `count` bytes from the first chunk.
     fn consume(&mut self, count: usize) {
         self.queued_bytes -= count;
         if let Some((_, bytes)) = self.queue.front_mut() {
@@ -149,7 +150,7 @@ impl FaultyStream {
         self.inner.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
 
-    /// Hands on what has been on its way long enough; ready when nothing is left.
+    /// Writes the delayed bytes that are due. Becomes ready when the send queue is empty.
     fn poll_deliver(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.inner()?;
         while !self.send_queue.queue.is_empty() {
@@ -167,7 +168,7 @@ impl FaultyStream {
         Poll::Ready(Ok(()))
     }
 
-    /// Takes what the other side has sent and lets it be late.
+    /// Moves the available bytes from the inner stream into the receive queue.
     fn fill_recv_queue(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         while self.recv_queue.queued_bytes < MAX_BYTES_IN_TRANSIT && !self.recv_queue.is_eof {
             let mut storage = vec![0; READ_SIZE];

@@ -1,11 +1,11 @@
-//! The first frame of each connection, in which both sides say who they are.
+//! The handshake, in which both ends of a new connection identify themselves.
 //!
 //! ```text
 //!   magic (8) | version (2, big-endian) | length (2, big-endian) | payload
 //! ```
 //!
-//! The head never changes, so that versions which cannot talk can still say so. A stranger who
-//! does not begin with the magic is not answered at all.
+//! The header is the same in all versions, so incompatible versions can report the mismatch. A
+//! connection that does not start with the magic bytes is closed without a reply.
 
 use std::io;
 
@@ -18,85 +18,84 @@ use crate::limits::{MAX_HELLO_FRAME, MAX_SERVICE_NAME};
 /// The first bytes of every connection.
 pub const MAGIC: [u8; 8] = *b"SYNODnet";
 
-/// The version this crate speaks.
+/// The version of the wire protocol.
 pub const VERSION: u16 = 2;
 
-/// Bytes before the payload.
+/// The size of magic, version and length in bytes.
 const HEADER_LEN: usize = 12;
 
-/// What a caller says of himself.
+/// The first message from the connecting side.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The number every node of one installation shares, so that nodes of two never mix.
+    /// The cluster id, which keeps the nodes of different installations apart.
     pub cluster: u64,
-    /// Which node calls; `None` for a client.
+    /// The connecting node, or `None` for a client.
     pub node: Option<NodeId>,
-    /// What he wants to talk to.
+    /// The name of the requested service.
     pub service: String,
 }
 
-/// Why a connection is not wanted.
+/// The reason why a server refused a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ConnectionRefusal {
-    /// He belongs to another installation.
-    #[error("this node belongs to cluster {expected}")]
+    /// The server belongs to another cluster.
+    #[error("the server belongs to cluster {expected}")]
     WrongCluster {
-        /// The one he reached.
+        /// The server's cluster id.
         expected: u64,
     },
-    /// He speaks another version.
-    #[error("this node speaks version {expected} of the protocol")]
+    /// The server uses another protocol version.
+    #[error("the server uses protocol version {expected}")]
     WrongVersion {
-        /// The one spoken here.
+        /// The server's version.
         expected: u16,
     },
-    /// Nothing of that name is served here.
-    #[error("no such service here")]
+    /// The server has no service with the requested name.
+    #[error("the server does not provide this service")]
     UnknownService,
-    /// The server has as many connections as it may have.
+    /// The server has reached its connection limit.
     #[error("too many connections")]
     TooManyConnections,
-    /// The service is for members, and he is none.
+    /// The service accepts only member nodes, and the caller is not one.
     #[error("not a member")]
     NotAMember,
 }
 
-/// Why two sides did not come together.
+/// An error from the handshake.
 #[derive(Debug, thiserror::Error)]
 pub enum HandshakeError {
-    /// The stream broke or ended.
-    #[error("the stream broke: {0}")]
+    /// The stream failed or ended.
+    #[error("connection failed: {0}")]
     Io(#[from] io::Error),
-    /// Whoever is there does not speak this protocol.
-    #[error("that is no Synod node or client")]
+    /// The other side does not use this protocol, or is not the expected node.
+    #[error("the other side is not the expected Synod node or client")]
     UnexpectedPeer,
-    /// The payload is longer than a greeting may be, or means nothing.
-    #[error("a malformed greeting")]
+    /// The payload is too long or cannot be decoded.
+    #[error("malformed handshake")]
     Malformed,
-    /// The other side speaks another version.
-    #[error("the other side speaks version {version}")]
+    /// The other side uses another protocol version.
+    #[error("the other side uses protocol version {version}")]
     VersionMismatch {
-        /// Which one.
+        /// The other side's version.
         version: u16,
     },
-    /// The other side does not want us.
+    /// The server refused the connection.
     #[error("refused: {0}")]
     Refused(ConnectionRefusal),
 }
 
-/// What a server says: who it is, or why not.
+/// The server's reply to a [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum HelloReply {
     Accepted(NodeId),
     Refused(ConnectionRefusal),
 }
 
-/// The client's side of the greeting: says hello, returns who answered.
+/// Sends `hello` and returns the server's node id. The caller must apply a timeout.
 ///
 /// # Errors
 ///
-/// If the stream breaks, the other side is something else, or it refuses. The caller sets the
-/// time limit.
+/// If the stream fails, the reply is invalid, or the server refuses the connection.
 pub async fn client_handshake<S>(stream: &mut S, hello: &Hello) -> Result<NodeId, HandshakeError>
 where
     S: AsyncRead + AsyncWrite + Unpin + ?Sized,
@@ -112,11 +111,11 @@ where
     }
 }
 
-/// The server's first half: hears who calls.
+/// Reads the client's [`Hello`]. The caller must apply a timeout.
 ///
 /// # Errors
 ///
-/// If the stream breaks or what comes is no greeting. The caller sets the time limit.
+/// If the stream fails or the message is invalid.
 pub async fn read_hello<S: AsyncRead + Unpin + ?Sized>(
     stream: &mut S,
 ) -> Result<Hello, HandshakeError> {
@@ -124,11 +123,11 @@ pub async fn read_hello<S: AsyncRead + Unpin + ?Sized>(
     if hello.service.len() > MAX_SERVICE_NAME { Err(HandshakeError::Malformed) } else { Ok(hello) }
 }
 
-/// The server's second half: accepts or refuses.
+/// Completes the server's side of the handshake by sending its node id or a refusal.
 ///
 /// # Errors
 ///
-/// If the stream breaks.
+/// If the stream fails.
 pub async fn write_reply<S>(
     stream: &mut S,
     result: Result<NodeId, ConnectionRefusal>,
@@ -161,7 +160,8 @@ where
     Ok(())
 }
 
-/// Reads exactly one greeting and not a byte more: what follows belongs to the service.
+/// Reads exactly one handshake frame. Unbuffered, because the following bytes belong to the
+/// service.
 async fn read_frame<S, T>(stream: &mut S) -> Result<T, HandshakeError>
 where
     S: AsyncRead + Unpin + ?Sized,

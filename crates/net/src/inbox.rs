@@ -3,31 +3,30 @@
 use protocol::NodeId;
 use tokio::sync::{mpsc, oneshot};
 
-/// One request, and who waits for its answer.
+/// A request with its sender and reply channel.
 pub(crate) struct Envelope<Q, R> {
     pub(crate) peer: Option<NodeId>,
     pub(crate) request: Q,
-    /// `None` if nobody wants to know.
+    /// `None` if the sender does not wait for the reply.
     pub(crate) reply_tx: Option<oneshot::Sender<R>>,
 }
 
-/// The core behind an inbox is gone, or it forgot the one who asked. The request may have had its
-/// effect.
+/// The driver stopped before it replied. The request may have taken effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the core is gone")]
+#[error("outcome unknown: the node has stopped")]
 pub struct InboxClosed;
 
-/// The way in. Cheap to clone; when the last clone is dropped, the core's driver ends.
+/// A bounded queue of requests to a core. Cheap to clone; dropping the last clone stops the driver.
 pub struct Inbox<Q, R> {
     envelopes: mpsc::Sender<Envelope<Q, R>>,
 }
 
-/// The core's side of an [`Inbox`], for [`drive`](crate::drive()).
+/// The receiving half of an [`Inbox`], for [`drive`].
 pub struct InboxReceiver<Q, R> {
     pub(crate) envelopes: mpsc::Receiver<Envelope<Q, R>>,
 }
 
-/// An inbox with `capacity` for so many waiting requests, usually
+/// Creates an inbox for up to `capacity` queued requests, usually
 /// [`INBOX_CAPACITY`](crate::limits::INBOX_CAPACITY).
 #[must_use]
 pub fn inbox<Q, R>(capacity: usize) -> (Inbox<Q, R>, InboxReceiver<Q, R>) {
@@ -36,11 +35,12 @@ pub fn inbox<Q, R>(capacity: usize) -> (Inbox<Q, R>, InboxReceiver<Q, R>) {
 }
 
 impl<Q, R> Inbox<Q, R> {
-    /// Asks and waits for the answer.
+    /// Sends a request and waits for the reply. Dropping the future does not withdraw a queued
+    /// request.
     ///
     /// # Errors
     ///
-    /// If the core is gone. Give up by dropping the future: the answer then finds nobody.
+    /// If the driver has stopped.
     pub async fn request(&self, peer: Option<NodeId>, request: Q) -> Result<R, InboxClosed> {
         let (reply_tx, reply_rx) = oneshot::channel();
         let envelope = Envelope { peer, request, reply_tx: Some(reply_tx) };
@@ -48,11 +48,9 @@ impl<Q, R> Inbox<Q, R> {
         reply_rx.await.map_err(|_| InboxClosed)
     }
 
-    /// Tells the core something and does not wait for its answer, only for room. Nothing happens
-    /// if the core is gone.
+    /// Queues a request without waiting for the reply. Does nothing if the driver has stopped.
     pub async fn send(&self, request: Q) {
         let envelope = Envelope { peer: None, request, reply_tx: None };
-        // A core that is gone has nobody to tell.
         let _ = self.envelopes.send(envelope).await;
     }
 
@@ -60,7 +58,7 @@ impl<Q, R> Inbox<Q, R> {
     pub async fn request_or_hang(&self, peer: Option<NodeId>, request: Q) -> R {
         match self.request(peer, request).await {
             Ok(reply) => reply,
-            // Nothing true can be said; the caller's deadline tells him.
+            // The outcome is unknown, which the remote caller learns from its timeout.
             Err(InboxClosed) => std::future::pending().await,
         }
     }

@@ -7,7 +7,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{CallError, Hello, Network, PeerTransport, Peers, PeersConfig, RpcService, Server};
 
-/// Which connection a request takes.
+/// A class of traffic with its own connection, so that a heartbeat never queues behind a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectionClass {
     /// Small and urgent: heartbeats, elections.
@@ -28,13 +28,13 @@ pub struct ClassifiedTransport<Q, R> {
     classify: fn(&Q) -> ConnectionClass,
 }
 
-/// The name of the service behind [`ConnectionClass::Control`].
+/// Returns the service name that [`ConnectionClass::Control`] connects to.
 fn control_service_name(service: &str) -> String {
     format!("{service}-control")
 }
 
 impl<Q, R: DeserializeOwned + Send + 'static> ClassifiedTransport<Q, R> {
-    /// Connections to each peer of a service that is mounted with [`Server::mount_classified`].
+    /// Creates the transport for a service that is mounted with [`Server::mount_classified`].
     pub fn new(
         network: &Arc<dyn Network>,
         config: PeersConfig<Q>,
@@ -53,7 +53,7 @@ impl<Q, R: DeserializeOwned + Send + 'static> ClassifiedTransport<Q, R> {
 }
 
 impl Server {
-    /// Serves `mount` under `name`, for peers that call it over [`ClassifiedTransport`].
+    /// Serves `service` under `name` to peers that use a [`ClassifiedTransport`].
     #[must_use]
     pub fn mount_classified(self, name: &str, service: RpcService) -> Self {
         self.mount(&control_service_name(name), service.clone()).mount(name, service)

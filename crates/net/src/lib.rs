@@ -1,65 +1,68 @@
-//! The network: the only crate that opens sockets, and the driver that lets a core live among them.
+//! RPC between nodes and clients, and the driver that runs a [`Core`](protocol::Core) on tokio.
 //!
-//! # What it promises
+//! This is the only crate that opens sockets. A [`Network`] provides plain byte streams, so tests
+//! use the real handshake and codec, and inject faults below them.
 //!
-//! A [`Core`](protocol::Core) with serializable messages and a [`Log`](protocol::Log) make a
-//! node: requests reach the core one at a time and in batches, its words leave when its disk allows
-//! it, calls to other nodes are made, given up and made again, and every one of them ends in a
-//! reply or in a failure by its deadline. No bytes from outside can panic a node, make it hold more
-//! memory than its limits say, or hurt another connection than their own. What is stopped leaves no
-//! task and no socket behind.
+//! ```
+//! use std::{sync::Arc, time::Duration};
 //!
-//! # What it assumes
+//! use net::*;
+//! use protocol::NodeId;
 //!
-//! A network may lose connections, delay bytes for as long as it likes and hang for ever; it does
-//! not change them or let them overtake each other. A node is who its greeting says: there is no
-//! encryption and no proof of identity yet, so only loopback or a network of friends is safe. One
-//! current-thread runtime per node is what this is measured on.
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let (network, limits) = (Arc::new(MemoryNetwork::new()), ConnectionLimits::CLIENT);
+//! let service = RpcService::from_fn(limits, |_peer, n: u32| async move { Ok(2 * n) });
+//! let listener = network.listen(&Addr::any()).await?;
+//! let server = Server::new(7, NodeId(1)).mount("double", service).start(listener);
 //!
-//! # The idea in one picture
-//!
-//! ```text
-//!             another node                                this node
-//!   ┌──────────────────────────────┐        ┌────────────────────────────────────┐
-//!   │ drive ─ Calls ─ Peers ─ Pool │        │ Server ─ Mount ─ handler ─ Inbox   │
-//!   │                      │       │        │    ▲                         │     │
-//!   │              tarpc client    │        │ tarpc server              drive    │
-//!   │                   codec      │        │  codec                   ┌───┴───┐ │
-//!   └─────────────────────┬────────┘        └────┬─────────────────────│  Desk │─┘
-//!                         │  hello, then frames  │                     │ Core  │─▶ Log
-//!                         └───── Connection ─────┘                     └───────┘
-//!                       Network: Tcp, Memory, Faulty
+//! let client = Peers::<u32, u32>::new(network, PeersConfig {
+//!     hello: Hello { cluster: 7, node: None, service: "double".into() },
+//!     addrs: [(NodeId(1), server.addr.clone())].into(),
+//!     limits,
+//!     call_timeout: |_| Duration::from_secs(10),
+//!     seed: 0,
+//! });
+//! assert_eq!(client.call(NodeId(1), 21).await?, 42);
+//! server.shutdown().await?;
+//! # Ok(())
+//! # }
 //! ```
 //!
-//! A [`Network`] gives byte streams and knows nothing else, so the real codec runs in every test,
-//! and faults are made below it. The first frame of each connection is a [`Hello`]; what it proved
-//! is what a handler is told. A handler holds nothing but an [`Inbox`]: it asks and waits, and may
-//! be dropped at any await. [`drive`](drive()) owns the core: each turn it hands the records to the log,
-//! carries the words away, and takes in everything that has happened meanwhile, at once.
+//! # Guarantees
 //!
-//! # Invariants
+//! - **Every call completes** by its deadline with a reply or an error, even if the peer has
+//!   stopped reading. A request gets at most one reply, and only its caller receives it.
+//! - **Connections are reopened** on demand, with backoff. A [`Peers`] has at most one connection
+//!   or connection attempt per node.
+//! - **Bad input affects only its own connection.** It cannot crash a node or make it exceed its
+//!   [`limits`]. [`Counters`] records why each connection was closed. An oversized outgoing message
+//!   fails only its call.
+//! - **Only the driver accesses a core.** Handlers use an [`Inbox`] and can be dropped at any
+//!   await.
+//! - **Shutdown is complete:** no task or socket remains.
 //!
-//! * Nobody but its driver touches a core, and the driver never waits inside a turn.
-//! * A request is answered at most once, and never to another caller than its own.
-//! * Every call ends by its deadline, also behind a peer that reads nothing.
-//! * Between two nodes and for one service there is at most one connection and one attempt to make
-//!   one.
-//! * Every closed connection is counted under one reason in [`Counters`].
-//! * A frame that is too big fails one call when it leaves, and one connection when it arrives.
+//! # Assumptions
 //!
-//! # What was left out
+//! - The network may break connections and delay bytes indefinitely, but does not corrupt or
+//!   reorder the bytes of a connection.
+//! - The network is trusted. There is no encryption, and the node id in a [`Hello`] is not
+//!   authenticated.
 //!
-//! Encryption and proof of identity; they belong between [`Network`] and the greeting. An idle
-//! connection is kept for ever, as peers need it, and so is one whose owner reads no answers: it
-//! holds its place among the thousand and the answers to its own requests. tarpc's own limits stay
-//! visible: calls may overtake each other, and there are no one-way messages.
+//! # Limits
 //!
-//! # Reading order
+//! Idle connections stay open and count toward the connection limit, as do those whose client reads
+//! no replies. Calls may be reordered, and there are no one-way messages. Performance is measured
+//! with one current-thread runtime per node.
 //!
-//! [`network`], [`tcp`], [`memory`], [`fault_injection`], [`faulty`], [`conformance`]; then a connection's life:
-//! [`limits`], [`handshake`], [`codec`], [`rpc`], [`mount`], [`server`], [`counters`]; the other end:
-//! [`peers`], [`lanes`]; and what it is all for: [`inbox`](mod@inbox), [`drive`](mod@drive),
-//! [`shutdown`].
+//! # Where to start reading
+//!
+//! Follow a request: [`peers`] sends it, [`server`] receives it, and [`driver`] passes it to the
+//! core. [`handshake`] and [`codec`] define the wire format.
+//!
+//! ```text
+//! driver ─▶ Peers ─▶ Network ─▶ Server ─▶ RpcService ─▶ Inbox ─▶ driver ─▶ RawNode ─▶ Log
+//! ```
 
 pub mod network;
 

@@ -11,13 +11,13 @@ use tokio::{io::DuplexStream, sync::mpsc};
 
 use crate::{Addr, Connection, Listener, Network};
 
-/// Bytes a pipe holds in each direction before its writer must wait.
+/// The buffer size of an in-memory connection in each direction, in bytes.
 const PIPE_CAPACITY: usize = 256 * 1024;
 
-/// Connections that wait for a slow listener before further ones must wait outside.
+/// The number of unaccepted in-memory connections at which `connect` blocks.
 const BACKLOG: usize = 128;
 
-/// A network inside one process. Clones are the same network; two networks never meet.
+/// An in-process network. Clones share their listeners; separately created networks are isolated.
 #[derive(Clone, Default)]
 pub struct MemoryNetwork {
     table: Arc<Mutex<ListenerTable>>,
@@ -30,14 +30,14 @@ struct ListenerTable {
 }
 
 impl MemoryNetwork {
-    /// A network on which nobody listens yet.
+    /// Creates a network without listeners.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
     fn table(&self) -> MutexGuard<'_, ListenerTable> {
-        // Nobody panics while holding it; if somebody did, the book is still whole.
+        // A panic cannot leave the table inconsistent, so poisoning is ignored.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -51,7 +51,7 @@ impl MemoryNetwork {
             None => requested.clone(),
         };
         if table.listeners.contains_key(&addr) {
-            return Err(io::Error::new(io::ErrorKind::AddrInUse, format!("{addr} is taken")));
+            return Err(io::Error::new(io::ErrorKind::AddrInUse, format!("{addr} is in use")));
         }
         let (sender, incoming) = mpsc::channel(BACKLOG);
         table.listeners.insert(addr.clone(), sender);
@@ -69,7 +69,7 @@ impl Network for MemoryNetwork {
     fn connect<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Connection>> {
         Box::pin(async move {
             let refused = || {
-                let reason = format!("nobody listens at {addr}");
+                let reason = format!("no listener at {addr}");
                 io::Error::new(io::ErrorKind::ConnectionRefused, reason)
             };
             let sender = self.table().listeners.get(addr).cloned().ok_or_else(refused)?;
@@ -95,7 +95,7 @@ impl Listener for MemoryListener {
         Box::pin(async move {
             match self.incoming.recv().await {
                 Some(stream) => Ok(Box::new(stream) as Connection),
-                // The book holds a sender as long as this door exists.
+                // Cannot happen: the table holds a sender while this listener exists.
                 None => Err(io::ErrorKind::NotConnected.into()),
             }
         })

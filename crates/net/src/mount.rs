@@ -29,29 +29,29 @@ use crate::{
     },
 };
 
-/// What one connection of a service may ask for.
+/// The limits of one connection to a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionLimits {
-    /// Bytes of a frame, in and out.
+    /// The maximum frame size in either direction, in bytes.
     pub max_frame: usize,
-    /// Requests at once on one connection. A client that sends more is told so, request by
-    /// request; nothing is queued for it.
+    /// The maximum number of concurrent requests. The server rejects further requests instead of
+    /// queueing them.
     pub max_in_flight: usize,
 }
 
 impl ConnectionLimits {
-    /// For whoever comes.
+    /// The limits for client connections.
     pub const CLIENT: Self =
         Self { max_frame: MAX_CLIENT_FRAME, max_in_flight: MAX_CLIENT_IN_FLIGHT };
 
-    /// For the other nodes.
+    /// The limits for connections between nodes.
     pub const PEER: Self = Self { max_frame: MAX_PEER_FRAME, max_in_flight: MAX_PEER_IN_FLIGHT };
 }
 
 type HandlerFn = dyn Fn(Option<NodeId>, Incoming) -> Handler + Send + Sync;
 type AdmitFn = dyn Fn(&Hello) -> Result<(), ConnectionRefusal> + Send + Sync;
 
-/// One service of a [`Server`](crate::Server): whom it admits and how it serves a connection.
+/// A service of a [`Server`]: a request handler, connection limits and an admission check.
 #[derive(Clone)]
 pub struct RpcService {
     limits: ConnectionLimits,
@@ -61,8 +61,8 @@ pub struct RpcService {
 }
 
 impl RpcService {
-    /// A service whose requests are `Q` and whose replies are `R`. `answer` is told which node
-    /// asks, if the connection proved one.
+    /// Creates a service from a handler, which receives the caller's node id (`None` for a client)
+    /// and the request.
     pub fn from_fn<Q, R, F, H>(limits: ConnectionLimits, handle: H) -> Self
     where
         Q: DeserializeOwned + Send + 'static,
@@ -75,7 +75,7 @@ impl RpcService {
         Self { limits, decode: Incoming::decode::<Q>, handler, admit: Arc::new(|_| Ok(())) }
     }
 
-    /// A service whose requests go to the core behind `inbox` as they are.
+    /// Creates a service that forwards all requests to a core's inbox.
     pub fn from_inbox<Q, R>(limits: ConnectionLimits, inbox: Inbox<Q, R>) -> Self
     where
         Q: DeserializeOwned + Send + 'static,
@@ -87,7 +87,7 @@ impl RpcService {
         })
     }
 
-    /// The same service, for those only whom `admit` lets in.
+    /// Restricts the service to connections that `admit` accepts.
     #[must_use]
     pub fn admit(
         mut self,
@@ -97,7 +97,7 @@ impl RpcService {
         self
     }
 
-    /// The same service, for these nodes only.
+    /// Restricts the service to these nodes.
     #[must_use]
     pub fn members(self, members: impl IntoIterator<Item = NodeId>) -> Self {
         let members: std::collections::BTreeSet<NodeId> = members.into_iter().collect();
@@ -112,9 +112,10 @@ impl RpcService {
     }
 }
 
-/// Answers the requests of one connection until it ends. Handlers live inside this future, not in
-/// tasks of their own: who drops it, drops them, and a handler that panics takes the connection
-/// with it, so that its caller hears at once instead of at his deadline.
+/// Serves the requests of one connection until it ends.
+///
+/// Handlers run inside this future rather than in separate tasks, so dropping it cancels them. A
+/// panicking handler closes the connection, and its caller fails immediately instead of timing out.
 pub(crate) async fn serve_requests(
     service: RpcService,
     peer: Option<NodeId>,
@@ -122,13 +123,13 @@ pub(crate) async fn serve_requests(
 ) -> Result<(), FrameError> {
     let RpcService { limits, decode, handler, .. } = service;
     let handler = |_, request| handler(peer, request).reply();
-    // An answer must never wait for room: its handler would keep a finished request in flight.
+    // One buffer slot per request, so that a finished handler never waits to queue its reply.
     let config = server::Config { pending_response_buffer: limits.max_in_flight };
     let channel = BaseChannel::new(config, ServerTransport::new(stream, limits.max_frame, decode));
     let mut requests = pin!(channel.max_concurrent_requests(limits.max_in_flight).requests());
     let mut handlers = FuturesUnordered::new();
     std::future::poll_fn(|cx| {
-        // Handlers that were answered since, first: all their answers then share one write.
+        // Poll the existing handlers first, so that their replies share one write.
         poll_all(&mut handlers, cx);
         loop {
             match requests.as_mut().poll_next(cx) {
@@ -140,7 +141,7 @@ pub(crate) async fn serve_requests(
                 Poll::Pending => break,
             }
         }
-        // The new ones; whoever can answer at once wakes this task by doing so.
+        // Start the new handlers. One that finishes immediately wakes this task to send its reply.
         poll_all(&mut handlers, cx);
         Poll::Pending
     })
@@ -168,9 +169,9 @@ fn into_frame_error(error: ChannelError<FrameError>) -> Result<(), FrameError> {
 /// A server's end of a connection, with a limit on the time a frame may take to arrive.
 struct ServerTransport {
     framed: Framed<Connection, ServerCodec>,
-    /// When the unfinished frame in the buffer was first seen.
+    /// The time at which the incomplete frame in the read buffer was first seen.
     frame_start: Option<Instant>,
-    /// Set lazily and never reset early: a busy connection ends most of its reads inside a frame.
+    /// Not reset for each frame, because most reads on a busy connection end inside a frame.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -182,7 +183,7 @@ impl ServerTransport {
         Self { framed, frame_start: None, timer: None }
     }
 
-    /// Whether the frame that is being received has taken too long.
+    /// Becomes ready when the incomplete frame has exceeded [`FRAME_TIMEOUT`].
     fn poll_frame_timeout(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.framed.read_buffer().is_empty() {
             self.frame_start = None;
@@ -197,7 +198,7 @@ impl ServerTransport {
             if Instant::now() >= due {
                 return Poll::Ready(());
             }
-            // It was set for an earlier frame.
+            // The timer was set for an earlier frame.
             self.timer = None;
         }
     }

@@ -1,24 +1,24 @@
-//! The seam below everything: two ways to get a stream of bytes, and nothing about what is in it.
+//! The [`Network`] trait, which provides byte streams, and its TCP and in-memory implementations.
 
 use std::{fmt, io};
 
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// Where somebody listens, in words that only its [`Network`] understands.
+/// A listening address, such as `host:port`. Each [`Network`] defines its own syntax.
 ///
-/// An address that ends in `:0` asks for a free port; [`Listener::addr`] then says which one.
+/// An address that ends in `:0` requests a free port, which [`Listener::addr`] then reports.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Addr(String);
 
 impl Addr {
-    /// The free loopback port every test listens on.
+    /// Returns the address that requests any free loopback port.
     #[must_use]
     pub fn any() -> Self {
         Self("127.0.0.1:0".into())
     }
 
-    /// The address as text.
+    /// Returns the address as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -43,29 +43,29 @@ impl fmt::Display for Addr {
     }
 }
 
-/// Bytes in order, both ways, until one side is gone.
+/// An ordered, bidirectional byte stream.
 pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> ByteStream for T {}
 
-/// A byte stream of any network. Boxed, since a virtual call is lost beside the system call or the
-/// copy below it, and one type keeps every signature above short.
+/// A byte stream of any network. Dynamic dispatch is negligible next to the underlying system call
+/// or copy.
 pub type Connection = Box<dyn ByteStream>;
 
-/// Somebody who can be connected to. Dropping it refuses everybody who comes later.
+/// A source of incoming connections. Once it is dropped, connection attempts are refused.
 pub trait Listener: Send {
-    /// Where it really listens.
+    /// Returns the bound address, with the actual port.
     fn addr(&self) -> Addr;
 
-    /// Waits for the next connection. Dropping the future loses none.
+    /// Waits for the next connection. Cancel safe: dropping the future loses no connection.
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Connection>>;
 }
 
-/// A way to reach others: sockets, pipes inside one process, or either in bad weather.
+/// A provider of connections, over TCP or in memory.
 pub trait Network: Send + Sync + 'static {
-    /// Starts listening.
+    /// Starts listening on `addr`.
     fn listen<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Box<dyn Listener>>>;
 
-    /// Connects to whoever listens at `addr`; refused if nobody does.
+    /// Connects to `addr`. Fails with `ConnectionRefused` if there is no listener.
     fn connect<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Connection>>;
 }

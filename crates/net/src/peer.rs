@@ -14,17 +14,17 @@ use crate::{
     limits::{FLUSH_THRESHOLD, MAX_BACKOFF, MIN_BACKOFF, MIN_STABLE_UPTIME, READ_BUFFER_SIZE},
 };
 
-/// How one peer is doing, for people to look at.
+/// The state of the connection to a peer, for diagnostics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerStatus {
-    /// Nobody has called it yet, or the last attempt failed: so many in a row, and why.
+    /// The peer has not been called yet, the connection was lost, or the last attempt failed.
     Down {
-        /// Attempts that failed in a row.
+        /// The number of consecutive failed connection attempts.
         failures: u32,
-        /// What the last one failed with, if anything has failed yet.
+        /// The error of the last attempt, if it failed.
         last_error: Option<String>,
     },
-    /// An attempt is being made.
+    /// A connection attempt is in progress.
     Connecting,
     /// Connected.
     Up,
@@ -43,11 +43,10 @@ pub(crate) enum PeerState {
     Up(Arc<ClientConnection>),
 }
 
-/// One good connection.
+/// An established connection to a peer.
 pub(crate) struct ClientConnection {
     pub(crate) client: client::Channel<Outgoing, Incoming>,
     pub(crate) connected_at: Instant,
-    /// Calls in a row that ran out of time.
     pub(crate) consecutive_timeouts: AtomicU32,
     /// The task that owns the connection.
     dispatch: AbortOnDropHandle<()>,
@@ -77,14 +76,15 @@ impl ClientConnection {
         self.dispatch.is_finished()
     }
 
-    /// Closes the connection at once. tarpc alone would wait for ever on a peer that reads nothing.
+    /// Closes the connection immediately. tarpc would wait forever for a peer that has stopped
+    /// reading.
     pub(crate) fn close(&self) {
         self.dispatch.abort();
     }
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Held for a few instructions that do not panic; were it otherwise, the state is still whole.
+    // A panic cannot leave the state inconsistent, so poisoning is ignored.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -97,7 +97,7 @@ impl Peer {
     pub(crate) fn on_connected(&mut self, connection: Arc<ClientConnection>) {
         if let PeerState::Connecting { waiters, .. } = &mut self.state {
             for waiter in waiters.drain(..) {
-                // Some may have run out of time while they waited.
+                // The waiting call may have timed out.
                 let _ = waiter.send(Arc::clone(&connection));
             }
         }
@@ -105,8 +105,8 @@ impl Peer {
         self.state = PeerState::Up(connection);
     }
 
-    /// A connection ended. One that hardly lived counts as a failed attempt, or a server that
-    /// hangs up on everybody would be dialled without pause.
+    /// Handles a lost connection. A short-lived one counts as a failed attempt, to avoid a busy
+    /// loop against a server that closes every connection.
     pub(crate) fn on_disconnected(&mut self, connection: &ClientConnection, rng: &mut Rng) {
         if connection.connected_at.elapsed() >= MIN_STABLE_UPTIME {
             self.failures = 0;
@@ -121,7 +121,7 @@ impl Peer {
         self.back_off(rng);
     }
 
-    /// Twice as long each time, and never in step with the others.
+    /// Delays the next attempt by exponential backoff with jitter.
     pub(crate) fn back_off(&mut self, rng: &mut Rng) {
         let backoff = MIN_BACKOFF.saturating_mul(1 << self.failures.min(16)).min(MAX_BACKOFF);
         self.failures = self.failures.saturating_add(1);

@@ -1,15 +1,15 @@
-//! Connections to the other nodes, made when needed and made again when lost.
+//! Outgoing connections, opened on demand and reopened after failures.
 //!
 //! ```text
-//!            call               greeted
-//!   Down ──────────▶ Dialing ────────────▶ Up
-//!    ▲                  │ failed            │ lost, or three calls late in a row
-//!    └── pause, then ◀──┴───────────────────┘
+//!          call                 handshake
+//!   Down ────────▶ Connecting ─────────────▶ Up
+//!    ▲                 │ failed              │ lost, or three consecutive timeouts
+//!    └──── backoff ◀───┴─────────────────────┘
 //! ```
 //!
-//! A call while the peer is up goes out at once. A call while it is down fails at once, so that
-//! the core hears of it while it still matters, and starts the next attempt if that is due. Only
-//! the first attempt after a good connection is waited for: it most likely succeeds.
+//! A call to a peer that is down fails immediately, so that the core can react. It also starts a
+//! connection attempt if the backoff has elapsed. Calls wait for an attempt only if none has failed
+//! since the last stable connection, because it is then likely to succeed.
 
 use std::{
     collections::BTreeMap,
@@ -36,17 +36,17 @@ use crate::{
     peer::{ClientConnection, Peer, PeerState, lock},
 };
 
-/// How the others are reached, and by whom.
+/// The configuration of [`Peers`].
 pub struct PeersConfig<Q> {
-    /// What we say first on each connection; names the service.
+    /// The handshake message, which names the caller and the service.
     pub hello: Hello,
-    /// Who is where. More can be added later with [`ConnectionPool::set_addr`].
+    /// The initial addresses. [`ConnectionPool::set_addr`] adds or changes one.
     pub addrs: BTreeMap<NodeId, Addr>,
-    /// Limits of a connection. Those of the service's own mount.
+    /// The connection limits, which should match those of the service.
     pub limits: ConnectionLimits,
-    /// How long a request may take.
+    /// Returns the timeout for a request.
     pub call_timeout: fn(&Q) -> Duration,
-    /// For the jitter of the pauses between attempts.
+    /// The seed for backoff jitter.
     pub seed: u64,
 }
 
@@ -78,7 +78,7 @@ struct PeerTable {
     is_closed: bool,
 }
 
-/// Which way a call goes.
+/// The connection for a new call: open, being opened, or unavailable.
 enum Route {
     Up(Arc<ClientConnection>),
     Wait(oneshot::Receiver<Arc<ClientConnection>>),
@@ -129,7 +129,7 @@ impl<Q: Serialize + Send + 'static, R: 'static> PeerTransport<Q, R> for Peers<Q,
 }
 
 impl ConnectionPool {
-    /// From now on `node` is at `addr`. A connection to another address is given up.
+    /// Sets the address of `node`, and closes any connection to its old address.
     pub fn set_addr(&self, node: NodeId, addr: Addr) {
         let mut table = lock(&self.shared.table);
         if table.peers.get(&node).is_some_and(|peer| peer.addr == addr) {
@@ -140,20 +140,20 @@ impl ConnectionPool {
         }
     }
 
-    /// From now on there is no `node`.
+    /// Removes `node` and closes its connection.
     pub fn remove(&self, node: NodeId) {
         if let Some(old) = lock(&self.shared.table).peers.remove(&node) {
             old.close();
         }
     }
 
-    /// How everybody is doing.
+    /// Returns the connection state of each peer.
     #[must_use]
     pub fn status(&self) -> BTreeMap<NodeId, PeerStatus> {
         lock(&self.shared.table).peers.iter().map(|(node, peer)| (*node, peer.status())).collect()
     }
 
-    /// Ends every connection and every attempt. Later calls fail.
+    /// Closes all connections and aborts all connection attempts. Later calls fail.
     pub fn close(&self) {
         let mut table = lock(&self.shared.table);
         table.is_closed = true;
@@ -162,7 +162,7 @@ impl ConnectionPool {
         }
     }
 
-    /// Boxed, since each calling crate would otherwise compile the future again.
+    /// Sends a request. The future is boxed so that it is not compiled again in each calling crate.
     fn send(
         &self,
         to: NodeId,
@@ -182,8 +182,8 @@ impl ConnectionPool {
                 },
                 Route::Down(reason) => return Err(CallError::NotConnected(reason)),
             };
-            // tarpc watches the deadline of what it has sent, but not of what still waits for room
-            // behind a peer that reads nothing.
+            // tarpc enforces the deadline only after it has sent the request, which never happens
+            // if the peer has stopped reading.
             let call = connection.client.call(context_until(deadline.into_std()), request);
             let result =
                 timeout_at(deadline, call).await.unwrap_or(Err(RpcError::DeadlineExceeded));
@@ -197,7 +197,7 @@ impl Shared {
         lock(&self.table).peers.get(&node).and_then(Peer::refusal)
     }
 
-    /// What became of a call, and what that says about the connection.
+    /// Converts the result of a call, and closes the connection if it appears to be dead.
     fn on_call_result(
         &self,
         to: NodeId,
@@ -230,7 +230,7 @@ impl Shared {
         Err(error)
     }
 
-    /// `connection` is of no use any more; others may have noticed before.
+    /// Closes `connection` and marks the peer as down, unless another call has already done so.
     fn disconnect(&self, node: NodeId, connection: &Arc<ClientConnection>) {
         connection.close();
         let mut table = lock(&self.table);
@@ -251,7 +251,7 @@ impl Shared {
             if !connection.is_closed() {
                 return Route::Up(Arc::clone(connection));
             }
-            // Noticed before anything was sent, so this call need not suffer for it.
+            // Nothing has been sent yet, so this call can still use a new connection.
             let connection = Arc::clone(connection);
             connection.close();
             peer.on_disconnected(&connection, rng);
@@ -272,12 +272,12 @@ impl Shared {
         }
     }
 
-    /// One attempt to reach `node`.
+    /// Makes one attempt to connect to `node`.
     async fn connect(self: Arc<Self>, node: NodeId, addr: Addr) {
         let connected = timeout(CONNECT_TIMEOUT, async {
             let mut stream = self.network.connect(&addr).await?;
             let remote = handshake::client_handshake(&mut stream, &self.hello).await?;
-            // Behind that address somebody else lives now.
+            // Another node may have taken over the address.
             if remote == node { Ok(stream) } else { Err(HandshakeError::UnexpectedPeer) }
         })
         .await
@@ -291,7 +291,7 @@ impl Shared {
                 peer.on_connected(Arc::new(ClientConnection::new(stream, self.limits, self.decode)))
             }
             Err(error) => {
-                tracing::debug!(%node, %addr, %error, "cannot reach");
+                tracing::debug!(%node, %addr, %error, "cannot connect to peer");
                 peer.on_connect_failed(error, rng);
             }
         }

@@ -1,13 +1,14 @@
-//! The callers that wait for a core's reply.
+//! The reply channels of requests that a core has not replied to yet.
 
 use std::collections::BTreeMap;
 
 use tokio::sync::oneshot;
 
-/// Below this many callers, those that gave up are not searched for.
+/// The minimum number of channels before closed ones are removed by a sweep.
 pub(crate) const MIN_SWEEP: usize = 1024;
 
-/// Reply channels by ticket. No ticket is issued twice, so a late reply reaches no other caller.
+/// Reply channels by request id. Ids are never reused, so a late reply cannot reach the wrong
+/// caller.
 pub(crate) struct PendingReplies<R> {
     pub(crate) waiting: BTreeMap<u64, oneshot::Sender<R>>,
     last_request_id: u64,

@@ -7,14 +7,14 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::ClientError;
 
-/// The deadline of one operation, and why its latest attempt failed.
+/// The deadline for all attempts of one operation, and the cause of the latest failure.
 pub struct Retries {
     deadline: Instant,
     cause: String,
 }
 
 impl Retries {
-    /// Starts an operation that may take `timeout`.
+    /// Starts an operation that may take up to `timeout`.
     #[must_use]
     pub fn new(timeout: Duration) -> Self {
         Self { deadline: Instant::now() + timeout, cause: String::new() }
@@ -28,7 +28,8 @@ impl Retries {
         Instant::now() < self.deadline
     }
 
-    /// Runs `call`, which returns a result and perhaps a cause of failure. `None` at the deadline.
+    /// Runs `call`, which yields a result and an optional cause of failure. Returns `None` if the
+    /// deadline passes first.
     pub fn attempt<T>(
         &mut self,
         call: impl Future<Output = (T, Option<String>)>,
@@ -42,7 +43,7 @@ impl Retries {
         })
     }
 
-    /// The error to return after the deadline.
+    /// Returns the error for an operation whose deadline has passed.
     #[must_use]
     pub fn timed_out(self, may_be_applied: bool) -> ClientError {
         if may_be_applied {

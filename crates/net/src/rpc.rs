@@ -1,12 +1,12 @@
-//! Deadlines and errors of calls.
+//! Deadlines and errors of single calls, and of client operations that retry them.
 
 use std::{io, sync::OnceLock, time::Instant};
 
 use crate::handshake::ConnectionRefusal;
 
-/// The context of a call that is given up at `deadline`.
+/// Returns a tarpc context with the given deadline.
 ///
-/// tarpc's own constructor looks for a tracing span each time; this one copies.
+/// Copies a cached context, because tarpc's constructor looks up the tracing span each time.
 #[must_use]
 pub fn context_until(deadline: Instant) -> tarpc::context::Context {
     static TEMPLATE: OnceLock<tarpc::context::Context> = OnceLock::new();
@@ -15,35 +15,39 @@ pub fn context_until(deadline: Instant) -> tarpc::context::Context {
     context
 }
 
-/// What a node says to a call for a group that it is no member of: nothing was done.
+/// Returns the error for a call to a group that this node does not host. The call was not applied.
 #[must_use]
 pub fn no_such_group() -> tarpc::ServerError {
-    tarpc::ServerError::new(io::ErrorKind::NotFound, "no such group here".to_owned())
+    tarpc::ServerError::new(io::ErrorKind::NotFound, "this node does not host the group".to_owned())
 }
 
-/// Why a call came to nothing, as far as its caller knows: it may still have been carried out,
-/// except for [`NotConnected`](Self::NotConnected) and [`TooLarge`](Self::TooLarge).
+/// The error of a single call.
+///
+/// The peer may have executed the request, except after [`NotConnected`](Self::NotConnected) and
+/// [`TooLarge`](Self::TooLarge).
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// Not connected, and the next attempt is not due or not done yet. Nothing was sent.
+    /// There is no connection, so nothing was sent. Contains the server's refusal, if there was
+    /// one.
     #[error("not connected{}", .0.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default())]
     NotConnected(Option<ConnectionRefusal>),
     /// The request does not fit a frame. Nothing was sent.
     #[error("the request does not fit a frame")]
     TooLarge,
-    /// The connection ended before the answer came.
+    /// The connection ended before the reply arrived.
     #[error("the connection was lost")]
     ConnectionLost,
-    /// The answer did not come in time.
-    #[error("no answer in time")]
+    /// No reply arrived before the deadline.
+    #[error("the call timed out")]
     TimedOut,
-    /// The other side is alive and will not or cannot answer, in its words: too many requests at
-    /// once, or an answer that does not fit a frame. Words only, since tarpc writes the kind of
-    /// such an error as a signed integer and reads it as an unsigned one, which our variable-length
-    /// integers do not forgive: every kind arrives as another.
-    #[error("the other side failed the call: {0}")]
+    /// The server returned an error, for example for too many concurrent requests or an oversized
+    /// reply.
+    ///
+    /// Only the message is kept. tarpc writes the error kind as a signed integer and reads it as an
+    /// unsigned one, which garbles it under variable-length encoding.
+    #[error("the server returned an error: {0}")]
     Remote(String),
-    /// The other side answered something that is no answer to this request.
-    #[error("an answer of the wrong kind")]
+    /// The reply's variant does not match the request.
+    #[error("the reply does not match the request")]
     UnexpectedReply,
 }

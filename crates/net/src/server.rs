@@ -1,4 +1,4 @@
-//! A server: takes connections, hears who they are, and hands each to the service it asked for.
+//! The RPC server: accepts connections, runs the handshake and dispatches requests to services.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +20,7 @@ use crate::{
     mount::serve_requests,
 };
 
-/// Services by name, behind one or more listeners.
+/// A set of named services that share a listener.
 pub struct Server {
     cluster: u64,
     me: NodeId,
@@ -30,7 +30,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// A server of node `me` in `cluster` that serves nothing yet.
+    /// Creates a server without services for node `me` of `cluster`.
     #[must_use]
     pub fn new(cluster: u64, me: NodeId) -> Self {
         Self {
@@ -42,27 +42,27 @@ impl Server {
         }
     }
 
-    /// Serves `mount` under `name`.
+    /// Serves `service` under `name`.
     #[must_use]
     pub fn mount(mut self, name: &str, service: RpcService) -> Self {
         self.services.insert(name.to_owned(), service);
         self
     }
 
-    /// Allows this many connections instead of [`MAX_CONNECTIONS`].
+    /// Sets the connection limit. The default is [`MAX_CONNECTIONS`].
     #[must_use]
     pub fn max_connections(mut self, limit: usize) -> Self {
         self.max_connections = limit;
         self
     }
 
-    /// What happened to its connections.
+    /// Returns the connection statistics.
     #[must_use]
     pub fn counters(&self) -> Arc<Counters> {
         Arc::clone(&self.counters)
     }
 
-    /// Serves whoever comes to `listener` until stopped. Everything it starts ends with it.
+    /// Serves connections from `listener` until the returned node is shut down or dropped.
     #[must_use]
     pub fn start(self, mut listener: Box<dyn Listener>) -> RunningNode {
         let mut running = RunningNode::new(listener.addr(), self.counters());
@@ -70,7 +70,7 @@ impl Server {
         running.tasks.spawn_uncancelled(Box::pin(async move {
             let (server, mut tasks) = (Arc::new(self), JoinSet::new());
             token.run_until_cancelled(accept_loop(&server, &mut *listener, &mut tasks)).await;
-            // New callers are refused from here on; those inside are told by the closing socket.
+            // Refuse new connections first, then close the existing ones.
             drop(listener);
             tasks.shutdown().await;
             Ok(())
@@ -110,14 +110,14 @@ async fn accept_loop(server: &Arc<Server>, listener: &mut dyn Listener, tasks: &
     }
 }
 
-/// Waits while the process is out of something; other errors concern one connection only. Returns
-/// the next pause.
+/// Sleeps if a resource is exhausted, and returns the next backoff. Other errors affect only one
+/// connection.
 async fn on_accept_error(error: &io::Error, backoff: Duration) -> Duration {
-    /// File descriptors of the process, of the system, and memory.
+    /// `EMFILE`, `ENFILE` and `ENOMEM`.
     const EXHAUSTED: [i32; 3] = [24, 23, 12];
     let is_exhausted = error.raw_os_error().is_some_and(|code| EXHAUSTED.contains(&code));
     if !is_exhausted {
-        // Not even a listener that fails for ever may starve the other tasks.
+        // A listener that keeps failing must not starve the other tasks.
         tokio::task::yield_now().await;
         return MIN_ACCEPT_BACKOFF;
     }
@@ -159,7 +159,7 @@ async fn server_handshake(
 ) -> Result<(Hello, RpcService), HandshakeError> {
     let received = handshake::read_hello(stream).await;
     let result = match received {
-        // Even he who only wants to be told no must say who he is: that bounds what he costs.
+        // An excess connection is refused only after its `Hello` has been read.
         _ if !is_within_limit => Err(ConnectionRefusal::TooManyConnections),
         Ok(hello) => server.find_service(&hello).map(|service| (hello, service)),
         Err(HandshakeError::VersionMismatch { .. }) => {

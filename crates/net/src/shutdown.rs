@@ -8,15 +8,15 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{Addr, Counters};
 
-/// A running node. Dropping it aborts its tasks; [`stop`](Self::stop) also waits for them.
+/// A running node. Dropping it aborts its tasks; [`shutdown`](Self::shutdown) also waits for them.
 pub struct RunningNode<D = ()> {
     /// Local access to the node, usually the [`Inbox`](crate::Inbox) of its core.
     pub handle: D,
-    /// The address it listens on.
+    /// The listening address.
     pub addr: Addr,
-    /// Statistics of its connections.
+    /// The connection statistics.
     pub counters: Arc<Counters>,
-    /// Its listener, drivers and background work.
+    /// The accept loop, drivers and background tasks.
     pub tasks: Tasks,
 }
 
@@ -27,13 +27,14 @@ impl RunningNode {
 }
 
 impl<D> RunningNode<D> {
-    /// Replaces [`handle`](Self::handle). `with_handle(())` gives all kinds of node the same type.
+    /// Replaces [`handle`](Self::handle). Pass `()` to give different kinds of node the same type.
     pub fn with_handle<T>(self, handle: T) -> RunningNode<T> {
         RunningNode { handle, addr: self.addr, counters: self.counters, tasks: self.tasks }
     }
 
-    /// Waits until the node ends by itself, as after a failure of its log, and returns the error.
-    /// Everything acknowledged is safe. The future may be dropped without losing the error.
+    /// Waits until a task fails, for example after a log error, or until all tasks have ended.
+    ///
+    /// Cancel safe: dropping the future does not lose the error.
     pub fn wait(&mut self) -> BoxFuture<'_, io::Result<()>> {
         self.tasks.join()
     }
@@ -54,12 +55,12 @@ pub struct Tasks {
 }
 
 impl Tasks {
-    /// Runs `task` until it ends or the node stops.
+    /// Runs `task` until it ends or the node shuts down.
     pub fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
         self.spawn_fallible(Box::pin(task.map(Ok)));
     }
 
-    /// Like [`spawn`](Self::spawn), for work whose error stops the node.
+    /// Like [`spawn`](Self::spawn), for a task whose error stops the node.
     pub fn spawn_fallible(&mut self, task: BoxFuture<'static, io::Result<()>>) {
         let token = self.token.clone();
         self.spawn_uncancelled(Box::pin(async move {
@@ -71,12 +72,15 @@ impl Tasks {
         }));
     }
 
-    /// Runs `task` without cancelling it at a stop. It must end once the other tasks have ended.
+    /// Runs a task that shutdown waits for but does not cancel. It must end once the other tasks
+    /// have ended.
     pub fn spawn_uncancelled(&mut self, task: BoxFuture<'static, io::Result<()>>) {
         let token = self.token.clone();
         self.set.spawn(async move {
             let Ok(result) = AssertUnwindSafe(task).catch_unwind().await else {
-                eprintln!("a task panicked; the process ends, since the node's state is unknown");
+                eprintln!(
+                    "a task panicked; aborting the process because the node's state is unknown"
+                );
                 std::process::abort();
             };
             result.inspect_err(|_| token.cancel())

@@ -4,6 +4,7 @@ use protocol::{Lsn, Time};
 
 use crate::limits::DISK_STALL_TIMEOUT;
 
+/// Detects a stalled disk by timing one unsynced record at a time.
 #[derive(Default)]
 pub(crate) struct SyncMonitor {
     /// The record being timed, and when it is overdue.
@@ -26,7 +27,7 @@ impl SyncMonitor {
         (self.is_stalled != was_stalled).then_some(was_stalled)
     }
 
-    /// When to call [`update`](Self::update) at the latest.
+    /// Returns the latest time at which to call [`update`](Self::update).
     pub(crate) fn deadline(&self) -> Option<Time> {
         self.timed.filter(|_| !self.is_stalled).map(|(_, due)| due)
     }

@@ -8,8 +8,8 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::{Addr, Connection, Listener, Network};
 
-/// The network of the operating system. Every socket has Nagle's delay off: we batch by ourselves
-/// and a held-back segment would cost a round trip.
+/// TCP sockets. Nagle's algorithm is disabled: messages are already batched, and a delayed segment
+/// would cost a round trip.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TcpNetwork;
 
@@ -42,8 +42,8 @@ impl Listener for TcpAcceptor {
     }
 }
 
-/// Silence after which the system asks whether the other side is still there: one that lost its power says
-/// nothing, and would keep its place for ever.
+/// The idle time before TCP keepalive probes start. Without them, a peer that lost power would
+/// occupy a connection slot forever.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 
 fn configure_socket(stream: TcpStream) -> io::Result<Connection> {

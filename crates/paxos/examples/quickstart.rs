@@ -1,5 +1,7 @@
-//! Three nodes on a stage, with neither network nor clock: one is elected, a value reaches a
-//! minority, the leader loses power, and the next one finishes what it had begun.
+//! A leader change among three nodes, without a network or a clock.
+//!
+//! The leader crashes before any node learns that its last value was chosen. The next leader
+//! recovers that value.
 //!
 //! ```text
 //! cargo run -p paxos --example quickstart
@@ -12,20 +14,22 @@ use paxos::{Config, Paxos, Request, Slot};
 use protocol::NodeId;
 use sim::ScriptRunner;
 
-/// What is not printed: signs of life, and hints.
+/// Returns whether a message is left out of the trace: heartbeats, probes and diagnostics.
 fn is_hidden(text: &str) -> bool {
-    ["Heartbeat", "Beat(", "Probe", "Pulse", "Role", "Ignored"].iter().any(|w| text.starts_with(w))
+    ["Heartbeat", "HeartbeatReply", "Probe", "ProbeReply", "Role", "Ignored"]
+        .iter()
+        .any(|w| text.starts_with(w))
 }
 
-/// A node with what its disk kept.
+/// Starts a node from its durable records.
 fn start_node(runner: &mut ScriptRunner<Paxos>, me: NodeId, incarnation: u64) {
     let config = Config::new(me, (1..=3).map(NodeId).collect());
     runner.start_node(me, |records| {
-        Paxos::recover(config, incarnation, Slot(0), records).expect("a sound past")
+        Paxos::recover(config, incarnation, Slot(0), records).expect("valid configuration")
     });
 }
 
-/// Time passes for this node alone until it campaigns; then it may talk to everybody.
+/// Advances time for `me` alone until it campaigns, then delivers all messages.
 fn elect(runner: &mut ScriptRunner<Paxos>, me: NodeId) {
     while runner.core(me).is_some_and(|core| core.role().ballot().is_none()) {
         runner.wake(me, Duration::from_millis(1));
@@ -48,22 +52,22 @@ pub(crate) fn main() {
 
     propose(&mut runner, n1, "bread");
     runner.deliver_all();
-    println!("{}-- chosen: a majority voted, n1 among them --", runner.take_output());
+    println!("{}-- chosen: a majority accepted the value --", runner.take_output());
 
-    // Saved by n1 and n2, and nobody has heard that it is: it is chosen, and no one knows.
+    // n1 and n2 accept the value, but n2's reply is lost: it is chosen, and no node knows.
     propose(&mut runner, n1, "milk");
     runner.drop_messages(false, |_, to, _| to == n3);
     runner.deliver(|_, to, text| to == n2 && text.starts_with("Accept"));
     runner.drop_messages(false, |_, _, _| true);
     runner.crash(n1, 0);
-    println!("{}-- n1 is gone --", runner.take_output());
+    println!("{}-- n1 has crashed --", runner.take_output());
 
     elect(&mut runner, n3);
-    println!("-- n3 asked n2, which had voted for milk: nothing else may stand there --");
+    println!("-- n2's promise reported milk, so n3 had to propose it again --");
 
     start_node(&mut runner, n1, 2);
     propose(&mut runner, n3, "honey");
-    // A few heartbeats, so that everybody hears what is chosen.
+    // Heartbeats tell the followers which slots are chosen.
     for _ in 0..40 {
         runner.deliver_all();
         runner.wake(n3, Duration::from_millis(5));
@@ -71,7 +75,7 @@ pub(crate) fn main() {
     println!("{}-- n1 is back --", runner.take_output());
     for node in [n1, n2, n3] {
         let committed = runner.core(node).map(|core| core.status().committed);
-        println!("{node} knows all below {committed:?}");
+        println!("{node} has committed all slots below {committed:?}");
         assert_eq!(committed, Some(Slot(3)));
     }
 }

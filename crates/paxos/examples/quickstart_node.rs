@@ -1,5 +1,4 @@
-//! Three nodes of this crate alone, on loopback sockets: callers name the slots, and whoever is
-//! asked, the answer is the same.
+//! Three standalone nodes over loopback TCP propose different values for one slot and agree on one.
 //!
 //! ```text
 //! cargo run -p paxos --example quickstart_node
@@ -14,15 +13,15 @@ use paxos::{Config, Fate, LocalReply, Output, Reply, Request, Slot};
 use protocol::NodeId;
 use wal::Storage;
 
-/// Asks a node, as its own process does.
+/// Sends a local request to `node` and returns its reply.
 async fn call(node: &PaxosServer, request: Request) -> Result<LocalReply, Box<dyn Error>> {
     match node.handle.request(None, request).await? {
         Reply::LocalReply(reply) => Ok(reply),
-        other => Err(format!("{other:?} is no answer to the own process").into()),
+        other => Err(format!("expected a local reply, got {other:?}").into()),
     }
 }
 
-/// Asks until the answer is `predicate`.
+/// Repeats `request` until the reply satisfies `predicate`.
 async fn poll_until(
     node: &PaxosServer,
     request: Request,
@@ -56,7 +55,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
             addrs: addrs.clone(),
             storage: Storage::in_memory(u64::from(me.0)),
         };
-        let output = |_: Output| (); // decisions, in order, for a layer above
+        let output = |_: Output| (); // An application would receive the decisions here.
         nodes.push(
             paxos::server::open(Config::explicit(*me, members.clone()), options, Slot(0), output)
                 .await?,
@@ -65,12 +64,12 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let slot = Slot(4);
     for (node, value) in nodes.iter().zip(["red", "green", "blue"]) {
         let reply = call(node, Request::Start(slot, Bytes::from(value))).await?;
-        println!("{} is asked for {value} in slot {slot}: {reply:?}", node.addr);
+        println!("{} proposes {value} for slot {slot}: {reply:?}", node.addr);
     }
     for node in &nodes {
         let is_decided = |reply: &LocalReply| matches!(reply, LocalReply::Fate(Fate::Decided(_)));
         println!(
-            "{} knows: {:?}",
+            "{} learned: {:?}",
             node.addr,
             poll_until(node, Request::Fate(slot), is_decided).await?
         );
@@ -79,7 +78,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let has_min_advanced =
         |reply: &LocalReply| !matches!(reply, LocalReply::Bounds { min: Slot(0), .. });
     let bounds = poll_until(&nodes[0], Request::Bounds, has_min_advanced).await?;
-    println!("all are done with it, so it is forgotten: {bounds:?}");
+    println!("all nodes are done with the slot, so it is forgotten: {bounds:?}");
     for node in nodes {
         node.shutdown().await?;
     }

@@ -1,4 +1,4 @@
-//! The doors of a node: everything it can be asked, everything it answers and announces.
+//! The requests, replies and outputs of a Paxos node.
 
 use bytes::Bytes;
 use protocol::{Immediate, NodeId, Responder};
@@ -9,257 +9,266 @@ use crate::{
     Nack, Prepare, Probe, ProbeReply, Promise, Slot, Value,
 };
 
-/// Why a local request was not done.
+/// The reason a local request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum RequestError {
-    /// Certainly not done: this node does not lead.
-    #[error("this node does not lead")]
+    /// Not applied: this node is not the leader. Contains a leader hint, if there is one.
+    #[error("not applied: this node is not the leader; retry at the leader")]
     NotLeader(Option<NodeId>),
-    /// Certainly not done: too much is waiting already.
-    #[error("too much is waiting already: try again later")]
+    /// Not applied: the request queue is full.
+    #[error("not applied: too many requests are pending; retry later")]
     Busy,
-    /// Perhaps done, perhaps not: leadership was lost while it was under way.
-    #[error("leadership was lost on the way: it may or may not have happened")]
+    /// Outcome unknown: the leader changed after the command was proposed, so it may still be
+    /// committed.
+    #[error("outcome unknown: the leader changed while the request was in progress")]
     Unknown,
-    /// Certainly not done: the value, or the number of its slot, is larger than the limit.
-    #[error("the value is too large")]
+    /// Not applied: the value or the slot number exceeds its limit.
+    #[error("not applied: the value is too large")]
     TooLarge,
     /// Not applied: the request cannot be decoded, or does not fit the mode of this group.
-    #[error("the request is not valid for this group")]
+    #[error("not applied: the request is not valid for this group")]
     Malformed,
 }
 impl Immediate for RequestError {
-    const SAFE_BECAUSE: &'static str = "nothing was done, or nothing is claimed";
+    const SAFE_BECAUSE: &'static str = "an error makes no claim about durable state";
 }
 
-/// What became of an instance (door `Instances`).
+/// The state of an instance on one node, in `Explicit` mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fate {
     /// This value was chosen.
     Decided(Value),
-    /// Nothing is known to be chosen here.
+    /// This node knows of no chosen value.
     Pending,
-    /// Everybody was done with it.
+    /// All members are done with the slot, and its value was discarded.
     Forgotten,
 }
 
-/// What `status` shows of one node.
+/// A summary of a node's state, for monitoring.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    /// This node.
+    /// The id of this node.
     pub me: NodeId,
     /// `leader`, `candidate` or `follower`.
     pub role: String,
-    /// Its ballot if it leads or campaigns, else the one it follows.
+    /// The ballot of this leader or candidate, or the ballot that this follower follows.
     pub ballot: Ballot,
-    /// Whom it believes to lead.
+    /// The last known leader.
     pub leader: Option<NodeId>,
     /// The highest ballot promised.
     pub promised: Ballot,
-    /// Every slot below is known chosen.
+    /// The end (exclusive) of the committed prefix.
     pub committed: Slot,
-    /// Every slot below was handed to the layer above.
+    /// The first slot not yet delivered to the application.
     pub delivered: Slot,
-    /// Every slot below is gone from the log.
+    /// The first slot that has not been truncated.
     pub floor: Slot,
-    /// Slots proposed and not yet chosen.
+    /// The number of slots proposed and not yet chosen.
     pub undecided: u64,
-    /// Commands waiting for a slot.
+    /// The number of commands waiting for a slot.
     pub queued: u64,
-    /// How far each peer is, as a leader last heard: node and its settled slot.
+    /// On a leader, the end of each peer's committed prefix.
     pub peers: Vec<(NodeId, Slot)>,
-    /// Campaigns this node began in this life.
+    /// The number of campaigns since startup.
     pub campaigns: u64,
-    /// Batches and commands proposed in this life.
+    /// The numbers of batches and commands proposed since startup.
     pub batches: (u64, u64),
 }
 
-/// What a node can be asked. What has no form on the wire cannot be asked from outside; it comes
-/// last, since the wire counts the others.
+/// A request to a node, from a peer or from the local application.
+///
+/// Local requests cannot be serialized, so a peer cannot send them. They must stay last, because
+/// the wire format numbers variants by position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// From peers.
+    /// Phase 1a, from a candidate.
     Prepare(Prepare),
-    /// From peers.
+    /// Phase 2a, from a leader.
     Accept(Accept),
-    /// From peers.
+    /// A heartbeat from a leader.
     Heartbeat(Heartbeat),
-    /// From peers.
+    /// A health check or pre-vote from a follower.
     Probe(Probe),
-    /// From peers.
+    /// A request for chosen values from a lagging peer.
     Fetch(Fetch),
-    /// From peers.
+    /// A value that was started on a follower.
     Forward(Forward),
-    /// Own process, door `Log`: get this command chosen; answered [`LocalReply::Appended`].
+    /// Appends a command to the log. The reply is [`LocalReply::Appended`].
     #[serde(skip)]
     Append(Bytes),
-    /// The layer above: get this command chosen; its caller comes back in [`Output::Decided`].
+    /// Appends a command to the log. The application gets the responder in [`Output::Decided`] and
+    /// replies itself.
     #[serde(skip)]
     Propose(Bytes),
-    /// Own process, door `Log`: answered [`LocalReply::ReadReady`] once every command that was
-    /// acknowledged anywhere before this was asked has been handed out here.
+    /// Waits until every command acknowledged before this request has been delivered on this node.
+    /// The reply is [`LocalReply::ReadReady`].
     #[serde(skip)]
     ReadBarrier,
-    /// The layer above: as `ReadBarrier`, but its caller and these bytes come back in
-    /// [`Output::ReadReady`].
+    /// Waits like `ReadBarrier`. The application gets the responder and this query in
+    /// [`Output::ReadReady`] and replies itself.
     #[serde(skip)]
     ReadIndex(Bytes),
-    /// Own process, door `Instances`: begin agreement on this value in this slot.
+    /// Starts agreement on a value in a slot (`Explicit` mode). The reply is
+    /// [`LocalReply::Started`].
     #[serde(skip)]
     Start(Slot, Bytes),
-    /// Own process, door `Instances`: what became of this slot; answered [`LocalReply::Fate`].
+    /// Looks up the local state of a slot (`Explicit` mode). The reply is [`LocalReply::Fate`].
     #[serde(skip)]
     Fate(Slot),
-    /// Own process, door `Instances`: slots up to and including this one are not needed any more.
+    /// Declares that the application no longer needs this slot or earlier ones (`Explicit` mode).
     #[serde(skip)]
     Done(Slot),
-    /// Own process, door `Instances`: answered [`LocalReply::Bounds`].
+    /// Looks up Min and Max (`Explicit` mode). The reply is [`LocalReply::Bounds`].
     #[serde(skip)]
     Bounds,
-    /// The layer above has a durable snapshot of everything below this slot.
+    /// Reports that the application has a durable snapshot of all slots below this one.
     #[serde(skip)]
     Compact(Slot),
-    /// The layer above installed a durable snapshot of everything below this slot.
+    /// Reports that the application has durably installed a peer's snapshot of all slots below this
+    /// one.
     #[serde(skip)]
     Install(Slot),
-    /// Own process: answered [`LocalReply::Status`].
+    /// Looks up the node's state. The reply is [`LocalReply::Status`].
     #[serde(skip)]
     Status,
 }
 
-/// What it answers.
+/// The reply to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// To `Prepare`.
+    /// Phase 1b: the reply to `Prepare`.
     Promise(Promise),
-    /// To `Prepare`, `Accept` and `Heartbeat`.
+    /// The rejection of a `Prepare`, `Accept` or `Heartbeat`.
     Nack(Nack),
-    /// To `Accept`.
+    /// Phase 2b: the reply to `Accept`.
     Accepted(Accepted),
-    /// To `Heartbeat`.
+    /// The reply to `Heartbeat`.
     HeartbeatReply(HeartbeatReply),
-    /// To `Probe`.
+    /// The reply to `Probe`.
     ProbeReply(ProbeReply),
-    /// To `Fetch`.
+    /// The reply to `Fetch`.
     FetchReply(FetchReply),
-    /// To `Forward`.
+    /// The reply to `Forward`.
     ForwardReply(ForwardReply),
-    /// To the own process.
+    /// The reply to a local request.
     #[serde(skip)]
     LocalReply(LocalReply),
 }
 
-/// Answers to the own process.
+/// The reply to a request from the local application.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LocalReply {
-    /// Chosen in this slot, and so is everything before it.
+    /// The command was committed in this slot.
     Appended(Slot),
-    /// Everything below this slot has been handed out.
+    /// The read may proceed. All slots below this one have been delivered.
     ReadReady(Slot),
-    /// Not done, and why.
+    /// The request failed.
     Error(RequestError),
-    /// Begun, joined, or known already.
+    /// Agreement on the slot has started, or was already in progress or complete.
     Started,
-    /// What became of a slot.
+    /// The local state of the slot.
     Fate(Fate),
-    /// The lowest slot that is not forgotten, and the highest ever heard of.
+    /// The range of slots that this node knows.
     Bounds {
-        /// One more than the slot that everybody is done with.
+        /// The lowest slot that is not forgotten.
         min: Slot,
-        /// The highest slot this node has heard of.
+        /// The highest slot this node has seen.
         max: Option<Slot>,
     },
-    /// How this node is doing.
+    /// The node's state.
     Status(Box<Status>),
-    /// Noted.
+    /// A `Done`, `Compact` or `Install` request was processed.
     Ack,
 }
 impl Immediate for LocalReply {
     const SAFE_BECAUSE: &'static str =
-        "what is chosen is durable at a quorum; the rest is a look at memory";
+        "chosen values are durable on a quorum; other replies claim no durability";
 }
 
-/// What a node announces unasked.
+/// A notification from a node to the application.
 #[derive(Debug)]
 pub enum Output {
-    /// A value is chosen. With door `Log`: in slot order, gapless, each once.
+    /// A value was chosen. In `Append` mode, each incarnation outputs slots once, in order and
+    /// without gaps.
     Decided {
         /// The slot.
         slot: Slot,
-        /// Its value, for ever.
+        /// The chosen value.
         value: Value,
-        /// Whose `Propose` it carries, in batch order; ends behind the last one, so it is empty
-        /// unless proposed here.
+        /// The responders of this node's `Propose` requests, indexed by position in the batch.
+        /// Trailing `None`s are omitted.
         responders: Vec<Option<Responder>>,
     },
-    /// An `ReadIndex` may be answered from what has been handed out so far.
+    /// A `ReadIndex` request can now be answered from the values delivered so far.
     ReadReady {
-        /// Who asked.
+        /// The responder of the request.
         responder: Responder,
-        /// What, in the words of the layer above.
+        /// The query, unchanged.
         query: Bytes,
     },
-    /// This node lacks slots that nobody keeps any more; this peer has a snapshot up to there.
+    /// A peer has truncated slots that this node lacks. The application should install that peer's
+    /// snapshot.
     NeedSnapshot {
-        /// Whom to ask.
+        /// The peer that has the snapshot.
         from: NodeId,
-        /// What its snapshot covers: everything below.
+        /// The snapshot covers all slots below this one.
         upto: Slot,
     },
-    /// This node follows or leads another ballot now.
+    /// This node changed its role or follows a different ballot.
     RoleChanged {
-        /// The ballot; [`Ballot::NONE`] when nobody is followed.
+        /// The new ballot, or [`Ballot::NONE`] if no leader is known.
         ballot: Ballot,
-        /// Whether this node leads it.
+        /// Whether this node is now the leader.
         is_leader: bool,
-        /// Why it came to this.
+        /// The cause of the change.
         reason: RoleChangeReason,
     },
-    /// A message was ignored, and why.
+    /// A message was ignored. For diagnostics only.
     Ignored(Ignored),
 }
 impl Immediate for Output {
-    const SAFE_BECAUSE: &'static str = "what is decided is durable at a quorum; the rest are hints";
+    const SAFE_BECAUSE: &'static str =
+        "chosen values are durable on a quorum; other outputs claim no durability";
 }
 
-/// Why a node changed its role.
+/// The cause of a role change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoleChangeReason {
-    /// It won: a quorum promised.
+    /// A quorum promised this node's ballot.
     Elected,
-    /// It began a campaign.
+    /// The node became a candidate.
     CampaignStarted,
-    /// It heard of a higher ballot.
+    /// A leader or candidate saw a higher ballot.
     HigherBallot,
-    /// It heard from a leader.
+    /// A follower learned of a new leader or candidate.
     LeaderDiscovered,
-    /// Its campaign came to nothing.
+    /// The campaign timed out, or there were too many slots to recover.
     CampaignFailed,
-    /// It led, but cannot reach what was settled before it.
+    /// A new leader could not fetch the slots committed before its election.
     CatchUpStalled,
 }
 
-/// Why a message was ignored: a closed list, each with a golden script.
+/// The reason a message was ignored. Each variant has a golden script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Ignored {
-    /// An answer to a ballot this node no longer campaigns or leads with.
+    /// The reply is for a ballot that this node no longer uses.
     StaleBallot,
-    /// An answer that was counted already.
+    /// The reply was already counted.
     Duplicate,
-    /// A vote for a slot that is chosen already.
+    /// The vote is for a slot that is already chosen.
     AlreadyChosen,
-    /// An answer to a question nobody remembers.
+    /// The reply matches no pending call, or the `Forward` is not valid for this group.
     Unsolicited,
-    /// A value that contradicts a chosen one; whoever sent it is broken.
+    /// The value conflicts with a chosen value or a vote at the same ballot. The sender is faulty.
     Contradiction,
-    /// A message from a node that is not a member.
+    /// The sender is not a member of the group.
     NotAMember,
-    /// A number or a name that no sound node would say.
+    /// A number or size is out of range, or the ballot does not belong to the sender.
     Invalid,
 }
 
 impl Ignored {
-    /// Every reason, so that the scripts can be counted.
+    /// All variants, so that a test can check that each has a golden script.
     pub const ALL: [Self; 7] = [
         Self::StaleBallot,
         Self::Duplicate,

@@ -1,4 +1,4 @@
-//! Ballot and slot: the two numbers of Multi-Paxos, and what stands in a slot.
+//! Slots, ballots and values.
 
 use std::fmt;
 
@@ -6,16 +6,15 @@ use bytes::Bytes;
 use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// A place in the sequence of decisions; each holds one value, independently of the others.
-/// Numbered from 0.
+/// The number of a Paxos instance, starting at 0. Each slot is decided independently.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Slot(pub u64);
 
 impl Slot {
-    /// The highest slot that anybody may name: there is always room to count on from it.
+    /// The highest valid slot. It is far enough below `u64::MAX` that increments cannot overflow.
     pub const MAX: Self = Self(1 << 62);
 
-    /// The slot behind this one.
+    /// Returns the following slot.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0 + 1)
@@ -25,19 +24,20 @@ impl Slot {
 protocol::debug_as_display!(Slot);
 protocol::display_newtype!(Slot, "{}");
 
-/// A proposal number (PMS 2.2). Ordered by round, then by node, so two nodes never share one and
-/// ballots never tie. A node uses each of its rounds once, across restarts too: it promises its
-/// own ballot durably before it asks anybody else to.
+/// A proposal number (*Paxos Made Simple*, section 2.2), ordered by round and then by node.
+///
+/// Two nodes never share a ballot. A node never reuses one, even after a restart, because its own
+/// promise is durable before it sends `Prepare`.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Ballot {
-    /// Counts campaigns.
+    /// The round. A candidate picks one above every round it has seen.
     pub round: u64,
-    /// Who campaigns.
+    /// The node that owns this ballot.
     pub node: NodeId,
 }
 
 impl Ballot {
-    /// Below every ballot that anybody uses.
+    /// A ballot lower than any that a candidate uses.
     pub const NONE: Self = Self { round: 0, node: NodeId(0) };
 }
 
@@ -53,17 +53,17 @@ impl fmt::Display for Ballot {
     }
 }
 
-/// What stands in a slot.
+/// The value of a slot.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Value {
-    /// Nothing, on purpose: how a new leader closes a gap in a log (PMS 3).
+    /// A placeholder with which a new leader fills a gap in the log.
     Noop,
-    /// What somebody started or appended. Opaque here.
+    /// Application data: a started value, or a [batch](crate::batch) of commands.
     Data(Bytes),
 }
 
 impl Value {
-    /// Its size in bytes, for limits.
+    /// Returns the size in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         match self {
@@ -72,8 +72,8 @@ impl Value {
         }
     }
 
-    /// Whether the two are equal; at once if they are the very same bytes in memory, as they are
-    /// wherever a node meets its own proposal again.
+    /// Compares like `==`, but skips the bytes if both values share a buffer, as copies of a
+    /// leader's own proposal do.
     pub(crate) fn fast_eq(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Data(left), Self::Data(right)) => {
@@ -83,14 +83,14 @@ impl Value {
         }
     }
 
-    /// Whether it holds no bytes.
+    /// Returns whether the value has no bytes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
-/// Short values print as text, short batches as a list of texts, long ones as their size.
+/// Prints short values as text, short batches as lists, and anything else as its size.
 impl fmt::Debug for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,11 +1,12 @@
-//! Many commands in one slot: encoded once, handed to everybody as slices of the same bytes.
+//! Encoding of several commands into the value of one slot.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// Most commands a batch may claim to hold; more means the bytes are not ours.
+/// The maximum command count in a batch header. A higher count means the batch is malformed.
 const MAX_COMMANDS: u32 = 1 << 20;
 
-/// Packs `commands` behind one another: a count, then each length and its bytes (little endian).
+/// Encodes `commands` as a count followed by each command's length and bytes. Numbers are
+/// little-endian `u32`s.
 #[must_use]
 pub fn pack<'a>(commands: impl ExactSizeIterator<Item = &'a Bytes> + Clone) -> Bytes {
     let size: usize = commands.clone().map(|c| 4 + c.len()).sum();
@@ -18,7 +19,7 @@ pub fn pack<'a>(commands: impl ExactSizeIterator<Item = &'a Bytes> + Clone) -> B
     packed.freeze()
 }
 
-/// The commands of a batch, each a slice of it. `None` where the bytes are not a batch.
+/// Returns the commands of `batch` without copying them, or `None` if it is malformed.
 #[must_use]
 pub fn unpack(batch: &Bytes) -> Option<Vec<Bytes>> {
     let mut offset = 0;

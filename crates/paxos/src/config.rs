@@ -1,75 +1,82 @@
-//! The knobs: plain fields, each with its unit, its default and one sentence.
+//! Options and limits of a Paxos node.
 
 use std::time::Duration;
 
 use protocol::NodeId;
 
-/// The most members a group may have: votes are bits of one word.
+/// The maximum group size. Votes are counted in a 16-bit set.
 pub const MAX_MEMBERS: usize = 15;
 
-/// The largest single value or command, in bytes; a little above 1 MiB so that a command around a
-/// 1 MiB value fits.
+/// The maximum size of a value or command, in bytes: 1 MiB of data plus 16 KiB for its encoding.
 pub const MAX_VALUE: usize = (1 << 20) + (16 << 10);
 
-/// Who names the slots.
+/// The way values are assigned to slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// The caller names the slot; holes stay open until somebody starts them (door `Instances`).
+    /// Independent instances: the caller picks each slot, and unused slots stay undecided.
     Explicit,
-    /// The leader names the slot; a new leader closes holes with no-ops (door `Log`).
+    /// A replicated log: the leader picks each slot, and a new leader fills gaps with no-ops.
     Append,
 }
 
-/// How one node of a group behaves.
+/// The configuration of one node.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// This node.
+    /// The id of this node.
     pub me: NodeId,
-    /// All voters, this node among them; at most [`MAX_MEMBERS`].
+    /// All voters, including this node. At most [`MAX_MEMBERS`].
     pub members: Vec<NodeId>,
-    /// Who names the slots. Default: `Append`.
+    /// The way values are assigned to slots. Default: `Append`.
     pub mode: Mode,
-    /// Between two heartbeats of a leader, and two probes of a follower. Default 75 ms.
+    /// The interval between a leader's heartbeats, and between a follower's probes. Default: 75 ms.
     pub heartbeat_interval: Duration,
-    /// How old the last sign of a healthy leader may become before it is suspected: T_e, drawn
-    /// anew from [1, 1.5) times this. Default 500 ms; syncs stall for up to 230 ms on some disks.
+    /// The time without contact to a healthy leader after which a follower starts a pre-vote.
+    ///
+    /// Each timeout is randomized to between 1 and 1.5 times this value. Default: 500 ms, because a
+    /// sync can take 230 ms on some disks.
     pub election_timeout: Duration,
-    /// How long a canvass waits for stragglers, and the least time a call is given. Default 150 ms.
+    /// The time a pre-vote waits for replies. A campaign waits four times as long. Default: 150 ms.
     pub probe_timeout: Duration,
-    /// How old an undecided proposal may become before its leader calls itself unhealthy. Default 1 s.
+    /// The time a proposal may stay undecided before the leader reports itself unhealthy. Default:
+    /// 1 s.
     pub stall_timeout: Duration,
-    /// How long a leader waits for a next Accept to carry its watermark. Default 5 ms.
+    /// The time a leader waits for an `Accept` to carry a new watermark before it sends a heartbeat
+    /// instead.
+    ///
+    /// A node also waits this long for a missing value before it fetches it. Default: 5 ms.
     pub commit_linger: Duration,
-    /// Undecided batches in flight when the leader names the slots. Default 2: one on its way while
-    /// the next fills. With 4 the same load made batches half as large, and at 256 clients a
-    /// sixth more processor time per command.
+    /// The maximum number of undecided batches in `Append` mode.
+    ///
+    /// Default: 2. With 4, the same load produced batches half as large and, at 256 clients, took a
+    /// sixth more CPU time per command.
     pub max_in_flight_batches: usize,
-    /// Undecided slots when callers name them; in a log, how far the window may run ahead of its
-    /// oldest undecided slot. Default 1,024.
+    /// The maximum number of undecided slots in `Explicit` mode. In `Append` mode, the maximum
+    /// distance between a new proposal and the oldest undecided one. Default: 1,024.
     pub max_undecided_slots: usize,
-    /// Accept calls in flight to one peer. Default 8; 64 is sensible for `Explicit`.
+    /// The maximum number of unanswered `Accept` calls to one peer. Default: 8, or 64 in `Explicit`
+    /// mode.
     pub max_in_flight_per_peer: usize,
-    /// Commands in one slot. Default 1,024.
+    /// The maximum number of commands in a batch. Default: 1,024.
     pub max_batch_commands: usize,
-    /// Bytes in one slot, unless a single command is larger. Default 1 MiB.
+    /// The maximum size of a batch, unless its only command is larger. Default: 1 MiB.
     pub max_batch_bytes: usize,
-    /// Commands waiting for a slot before the leader says Busy, and reads waiting for their check.
-    /// Default 16,384.
+    /// The maximum number of queued commands, and separately of pending reads. Further requests get
+    /// `Busy`. Default: 16,384.
     pub max_queue_commands: usize,
-    /// Bytes of those commands, and of those reads, before the leader says Busy. Default 32 MiB.
+    /// The maximum total size of queued commands, and separately of pending reads. Default: 32 MiB.
     pub max_queue_bytes: usize,
-    /// Bytes of values in one Promise page or one Fetched page, unless one value is larger.
-    /// Default 1 MiB.
+    /// The maximum total size of the values in a `Promise` or `FetchReply`, unless its only value
+    /// is larger. Default: 1 MiB.
     pub max_page_bytes: usize,
-    /// Settled slots kept behind a snapshot, so that a short absence is mended by entries.
-    /// Default 1,024.
+    /// The number of slots kept after compaction, so that a slightly lagging peer needs no
+    /// snapshot. Default: 1,024.
     pub trailing_slots: u64,
-    /// Bytes of the values in them: whichever is less is kept. Default 16 MiB.
+    /// The maximum total size of the values in those slots. Default: 16 MiB.
     pub trailing_bytes: usize,
 }
 
 impl Config {
-    /// The defaults for one node of a group.
+    /// Returns the default configuration for [`Mode::Append`].
     #[must_use]
     pub fn new(me: NodeId, members: Vec<NodeId>) -> Self {
         Self {
@@ -94,17 +101,17 @@ impl Config {
         }
     }
 
-    /// The same with the caller naming the slots.
+    /// Returns the default configuration for [`Mode::Explicit`].
     #[must_use]
     pub fn explicit(me: NodeId, members: Vec<NodeId>) -> Self {
         Self { mode: Mode::Explicit, max_in_flight_per_peer: 64, ..Self::new(me, members) }
     }
 
-    /// Whether these knobs make sense together.
+    /// Checks that the options are consistent.
     ///
     /// # Errors
     ///
-    /// One sentence that names the knob.
+    /// Returns the first problem found.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let mut sorted = self.members.clone();
         sorted.sort_unstable();
@@ -135,24 +142,26 @@ impl Config {
     }
 }
 
-/// Knobs that cannot work.
+/// An invalid [`Config`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// A member is named twice.
-    #[error("a member is named twice: name each node once")]
+    /// `members` contains a node twice.
+    #[error("a member is listed twice: list each node once")]
     DuplicateMember,
-    /// This node is not among the members.
-    #[error("{0} is not among the members: add it, or start another node")]
+    /// `members` does not contain this node.
+    #[error("{0} is not among the members: add it, or use a member's id")]
     NotAMember(NodeId),
-    /// More members than votes can be counted for.
-    #[error("{0} members are too many: at most {MAX_MEMBERS}")]
+    /// There are more than [`MAX_MEMBERS`] members.
+    #[error("too many members: {0}, but the maximum is {MAX_MEMBERS}")]
     TooManyMembers(usize),
-    /// A window, a batch or a pause of zero.
+    /// A limit or interval that must be positive is zero.
     #[error(
-        "window, undecided, peer_window, batch_commands, heartbeat and probe_timeout must not be 0"
+        "max_in_flight_batches, max_undecided_slots, max_in_flight_per_peer, max_batch_commands, \
+         heartbeat_interval and probe_timeout must not be 0"
     )]
     ZeroValue,
-    /// Fewer than four heartbeats per election timeout.
-    #[error("election_timeout must be at least four heartbeats, or calm looks like death")]
+    /// The election timeout is shorter than four heartbeat intervals, so followers would suspect a
+    /// healthy leader.
+    #[error("election_timeout must be at least four times heartbeat_interval")]
     ElectionTimeoutTooShort,
 }

@@ -1,5 +1,8 @@
-//! Paxos: dispatch only, the roles side by side. Each role has a file; safety and liveness have
-//! different ones.
+//! The I/O-free Paxos core: its state, its recovery, and the dispatch of inputs to handlers.
+//!
+//! Safety depends on the modules `quorum`, `acceptor`, `proposer` and `learner`. `election` and
+//! `replication` provide liveness. `read_index` implements linearizable reads, and `instances` the
+//! API of [`Mode::Explicit`](crate::Mode::Explicit).
 
 #![deny(clippy::disallowed_methods)]
 
@@ -34,19 +37,19 @@ use read_index::ReadIndex;
 use record_index::RecordIndex;
 use replication::{Replication, Waiter};
 
-/// What a node is to the others at the moment.
+/// The role of a node. In every role, the node is also an acceptor and a learner.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
-    /// It votes and learns.
+    /// The node has no ballot of its own.
     Follower,
-    /// It has promised itself a ballot and asks for promises.
+    /// The node is collecting promises for its ballot (phase 1).
     Candidate(Candidate),
-    /// A quorum has promised: it proposes.
+    /// A quorum has promised the node's ballot, so it may propose (phase 2).
     Leader(Leader),
 }
 
 impl Role {
-    /// The ballot of its own that it campaigns or leads with.
+    /// Returns the node's own ballot, or `None` for a follower.
     #[must_use]
     pub fn ballot(&self) -> Option<crate::Ballot> {
         match self {
@@ -72,23 +75,24 @@ pub struct Paxos {
     catch_up: CatchUp,
     instances: Instances,
     record_index: RecordIndex,
-    /// Slots below were handed to the layer above.
+    /// All slots below this one were delivered to the application.
     delivered: Slot,
-    /// Empty between steps; kept for its room.
+    /// A scratch buffer, empty between steps, that saves an allocation per watermark.
     newly_chosen: Vec<Slot>,
-    /// The snapshot that the layer above has, and what it covers.
+    /// The end (exclusive) of the application's latest snapshot.
     snapshot: Option<Slot>,
     is_started: bool,
 }
 
 impl Paxos {
-    /// A node with the memory of its earlier lives: every record it saved and was not told to
-    /// forget, in order, each with its number. `applied` is what the layer above already has
-    /// (from its snapshot): decisions start there. `seed` must differ from life to life.
+    /// Recovers a node from the `records` of its log, oldest first. A new node has none.
+    ///
+    /// `applied` is the first slot that the application's snapshot does not cover; delivery resumes
+    /// there. `seed` randomizes timeouts and must differ between incarnations.
     ///
     /// # Errors
     ///
-    /// If the configuration cannot work.
+    /// If `config` is invalid.
     pub fn recover(
         config: Config,
         seed: u64,
@@ -114,7 +118,7 @@ impl Paxos {
         acceptor.advance_committed();
         let members = Members::new(config.members.clone());
         let delivered = applied.max(acceptor.floor);
-        // The layer above may have finished its snapshot just before the crash, untold here.
+        // The node may have crashed after the application saved a snapshot but before `Compact`.
         let snapshot = snapshot.max((applied > Slot(0)).then_some(applied));
         Ok(Self {
             members,
@@ -134,37 +138,37 @@ impl Paxos {
         })
     }
 
-    /// The safety state, to check and to hash.
+    /// Returns the acceptor's state, for invariant checks and model checks.
     #[must_use]
     pub fn acceptor(&self) -> &AcceptorState {
         &self.acceptor
     }
 
-    /// What this node is at the moment.
+    /// Returns the current role.
     #[must_use]
     pub fn role(&self) -> &Role {
         &self.role
     }
 
-    /// Slots below were handed to the layer above.
+    /// Returns the first slot not yet delivered to the application.
     #[must_use]
     pub fn delivered(&self) -> Slot {
         self.delivered
     }
 
-    /// Whether this node leads, as far as it knows.
+    /// Returns whether this node considers itself the leader. A newer leader may exist.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         matches!(self.role, Role::Leader(_))
     }
 
-    /// Whom this node believes to lead.
+    /// Returns the last known leader.
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         self.election.leader()
     }
 
-    /// How this node is doing.
+    /// Returns a summary of the node's state for monitoring.
     #[must_use]
     pub fn status(&self) -> Status {
         let role = match self.role {
@@ -227,7 +231,7 @@ impl Paxos {
         if !self.is_started {
             self.is_started = true;
             if self.delivered > self.acceptor.committed {
-                // The snapshot covers slots that were not known chosen here, or not durably so.
+                // The snapshot covers slots that the recovered log does not mark as committed.
                 self.truncate_log(self.delivered, fx);
             }
             self.start_election_timer(now, fx);
@@ -248,7 +252,7 @@ impl Paxos {
     }
 }
 
-/// The effects of one step, which every handler adds to.
+/// The effects of one step.
 type Fx = Effects<Paxos>;
 
 impl Core for Paxos {

@@ -1,6 +1,6 @@
-//! The properties, checkable on any run: an omniscient judge that sees every disk.
+//! Checks of the Paxos safety invariants, for simulations that can see every node's disk.
 //!
-//! The numbers are those of the tower's table of invariants (`docs/architecture.md`).
+//! Labels such as S1 refer to the table of invariants in `docs/architecture.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use protocol::{Lsn, NodeId};
 
 use crate::{Ballot, Paxos, Record, Reply, Request, Slot, Value, core::Role};
 
-/// Sees every disk and every decision, and remembers them all.
+/// Derives the chosen values from all durable votes, and checks each node against them.
 #[derive(Debug, Default)]
 pub struct InvariantChecker {
     majority: usize,
@@ -17,11 +17,12 @@ pub struct InvariantChecker {
     chosen: BTreeMap<Slot, (Ballot, Value)>,
     campaigns: BTreeMap<Ballot, u64>,
     nodes: BTreeMap<NodeId, NodeState>,
-    /// Slots chosen by a second leader's ballot after an earlier vote: a rare state worth counting.
+    /// The number of slots chosen after a vote at a lower ballot. Tests use it to confirm that they
+    /// exercised recovery.
     pub takeovers: u64,
 }
 
-/// How far a node was when it was last looked at.
+/// The state of a node at its previous check.
 #[derive(Debug, Default, Clone)]
 struct NodeState {
     promised: Ballot,
@@ -31,39 +32,40 @@ struct NodeState {
 }
 
 impl InvariantChecker {
-    /// A judge over a group of so many voters.
+    /// Returns a checker for a group with `members` voters.
     #[must_use]
     pub fn new(members: usize) -> Self {
         Self { majority: members / 2 + 1, ..Self::default() }
     }
 
-    /// How many slots are chosen.
+    /// Returns the number of chosen slots.
     #[must_use]
     pub fn chosen_count(&self) -> usize {
         self.chosen.len()
     }
 
-    /// What is chosen in `slot`.
+    /// Returns the value chosen in `slot`.
     #[must_use]
     pub fn value(&self, slot: Slot) -> Option<&Value> {
         self.chosen.get(&slot).map(|(_, value)| value)
     }
 
-    /// Every chosen slot and its value.
+    /// Returns all chosen slots with their values.
     pub fn decisions(&self) -> impl Iterator<Item = (Slot, &Value)> {
         self.chosen.iter().map(|(slot, (_, value))| (*slot, value))
     }
 
-    /// A node lost power: what it had only in memory may be less now.
+    /// Forgets the last checked state of `node`, because a crash may roll back what was not
+    /// durable.
     pub fn on_crash(&mut self, node: NodeId) {
         self.nodes.remove(&node);
     }
 
-    /// A node asks others to promise it a ballot, in its life of this number.
+    /// Checks a `Prepare` that `node` sends.
     ///
     /// # Errors
     ///
-    /// S4: the ballot was used in another life, or is another node's.
+    /// If the ballot belongs to another node or incarnation (S4).
     pub fn check_prepare(
         &mut self,
         node: NodeId,
@@ -73,33 +75,35 @@ impl InvariantChecker {
         if ballot.node != node
             || *self.campaigns.entry(ballot).or_insert(incarnation) != incarnation
         {
-            return Err(format!("S4 ballot ownership: {node} asks for {ballot} again"));
+            return Err(format!("S4 ballot ownership: {node} reuses ballot {ballot}"));
         }
         Ok(())
     }
 
-    /// A node announced a decision.
+    /// Checks a decision that `node` outputs.
     ///
     /// # Errors
     ///
-    /// S1, S7: no quorum of durable votes stands behind it, or behind another value.
+    /// If a different value is chosen (S1), or none is (S7).
     pub fn check_decision(&self, node: NodeId, slot: Slot, value: &Value) -> Result<(), String> {
         match self.chosen.get(&slot) {
             Some((_, chosen)) if chosen == value => Ok(()),
             Some((ballot, chosen)) => Err(format!(
-                "S1 agreement: {node} holds {value:?} for chosen in slot {slot}, but {chosen:?} is, at {ballot}"
+                "S1 agreement: {node} decided {value:?} in slot {slot}, but {chosen:?} was chosen \
+                 at {ballot}"
             )),
             None => Err(format!(
-                "S7 quorum-chosen: {node} holds {value:?} for chosen in slot {slot}, without a quorum of durable votes"
+                "S7 quorum: {node} decided {value:?} in slot {slot} without a quorum of durable \
+                 votes"
             )),
         }
     }
 
-    /// Looks at one node and its disk after an event.
+    /// Checks the state and the durable records of `node` after a step.
     ///
     /// # Errors
     ///
-    /// The invariant that is broken, by number and name.
+    /// Describes the violated invariant.
     pub fn check_node(
         &mut self,
         node: NodeId,
@@ -116,13 +120,15 @@ impl InvariantChecker {
         };
         let previous = self.nodes.entry(node).or_insert_with(|| current.clone());
         if current.promised < previous.promised {
-            return Err(format!("S5 promise monotone: {node} fell to {}", current.promised));
+            return Err(format!("S5 monotonic promise: {node} regressed to {}", current.promised));
         }
         let has_regressed = current.committed < previous.committed
             || current.floor < previous.floor
             || current.delivered < previous.delivered;
         if has_regressed {
-            return Err(format!("S11 stability: {node} fell from {previous:?} to {current:?}"));
+            return Err(format!(
+                "S11 stability: {node} regressed from {previous:?} to {current:?}"
+            ));
         }
         if current.floor > current.committed
             || current.delivered > current.committed.max(current.floor)
@@ -131,8 +137,7 @@ impl InvariantChecker {
         }
         *previous = current;
         if let Role::Leader(leader) = paxos.role() {
-            // What lies below `start` is settled elsewhere; the end of the watermark is enough to
-            // check, since it moved one slot at a time.
+            // The watermark advances slot by slot, so only its last slot is checked.
             if leader.chosen_end > leader.start {
                 let last = Slot(leader.chosen_end.0 - 1);
                 let vote_count =
@@ -148,7 +153,7 @@ impl InvariantChecker {
         Ok(())
     }
 
-    /// Reads what became durable at `node` since it was last read.
+    /// Checks the records that became durable on `node` since the previous call.
     fn check_new_records(&mut self, node: NodeId, durable: &[(Lsn, Record)]) -> Result<(), String> {
         let last_checked = self.last_checked.get(&node).copied().unwrap_or_default();
         let new =
@@ -159,7 +164,7 @@ impl InvariantChecker {
                 self.check_vote(node, *slot, *ballot, value)?;
             }
         }
-        // A crash may have taken records that were never durable: their numbers are used again.
+        // A crash drops records that were not durable, and their LSNs are reused.
         if let Some((last, _)) = durable.last() {
             self.last_checked.insert(node, *last);
         }
@@ -200,7 +205,8 @@ impl InvariantChecker {
                     .find(|(_, (other, _))| other != value);
                 if let Some(((_, other_ballot), (other, _))) = conflict {
                     return Err(format!(
-                        "S8 higher ballots agree: slot {slot} became {value:?} at {ballot} beside {other:?} at {other_ballot}"
+                        "S8 higher ballots agree: slot {slot} chose {value:?} at {ballot} despite \
+                         a vote for {other:?} at {other_ballot}"
                     ));
                 }
                 self.chosen.insert(slot, (ballot, value.clone()));
@@ -211,11 +217,11 @@ impl InvariantChecker {
     }
 }
 
-/// S6, S9: may these words leave a node whose disk holds `durable`?
+/// Checks that the promise or vote in `reply` is among the sender's `durable` records.
 ///
 /// # Errors
 ///
-/// What was spoken before it was saved.
+/// If the reply was sent too early (S9).
 pub fn check_reply_is_durable(
     node: NodeId,
     reply: &Reply,
@@ -236,29 +242,30 @@ pub fn check_reply_is_durable(
     if is_durable {
         Ok(())
     } else {
-        Err(format!("S9 gate discipline: {node} spoke before it saved: {reply:?}"))
+        Err(format!("S9 persist before send: {node} sent {reply:?} before it was durable"))
     }
 }
 
-/// As [`check_reply_is_durable`], for what a node asks.
+/// Checks that a candidate's own promise is durable when it sends `Prepare`.
 ///
 /// # Errors
 ///
-/// What was spoken before it was saved.
+/// If the request was sent too early (S9).
 pub fn check_request_is_durable(
     node: NodeId,
     request: &Request,
     durable: &[(Lsn, Record)],
 ) -> Result<(), String> {
     match request {
-        Request::Prepare(prepare) if durable_promise(durable) < prepare.ballot => {
-            Err(format!("S9 gate discipline: {node} asks for promises before its own is saved"))
-        }
+        Request::Prepare(prepare) if durable_promise(durable) < prepare.ballot => Err(format!(
+            "S9 persist before send: {node} sent Prepare before its own promise was durable"
+        )),
         _ => Ok(()),
     }
 }
 
-/// The promise on a disk. Ballots never fall along it, so the last one counts.
+/// Returns the promise in `durable`. Ballots never decrease along the log, so it is the last
+/// ballot.
 fn durable_promise(durable: &[(Lsn, Record)]) -> Ballot {
     let ballot = durable.iter().rev().find_map(|(_, record)| match record {
         Record::Promised { ballot } | Record::Accepted { ballot, .. } => Some(*ballot),

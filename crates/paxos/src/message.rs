@@ -1,24 +1,24 @@
-//! What nodes ask each other, and what they answer.
+//! Messages between peers, requests and outputs for the application, and log records.
 //!
-//! Beside each word that may overtake the disk stands why ([`Immediate`]). `Promise`, `Accepted` and
-//! `Nack` must never be among them: the first two are votes, and a nack reveals a promise.
+//! A message that implements [`Immediate`] may be sent before the node's records are durable.
+//! [`Promise`], [`Accepted`] and [`Nack`] must never implement it: they report a promise or vote
+//! that a crash could otherwise undo.
 
 use protocol::{Immediate, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::{Ballot, Slot, Value};
 
-/// Phase 1a (PMS 2.2): promise to accept nothing below `ballot`, in any slot, and report what was
-/// accepted from `from` on.
+/// Phase 1a: asks an acceptor to reject lower ballots in all slots and to report its votes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prepare {
     /// The candidate's ballot. Its own promise is durable before this is sent.
     pub ballot: Ballot,
-    /// Report from here. The promise covers every slot all the same.
+    /// The first slot to report. The promise still covers all slots.
     pub from: Slot,
 }
 
-/// One slot in a promise.
+/// An acceptor's latest vote in one slot, as reported in a [`Promise`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcceptedValue {
     /// The slot.
@@ -31,181 +31,184 @@ pub struct AcceptedValue {
     pub is_chosen: bool,
 }
 
-/// Phase 1b (PMS 2.2): the promise, and what was accepted before it. Large reports come in pages.
+/// Phase 1b: a durable promise, with one page of the acceptor's votes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Promise {
     /// The ballot promised.
     pub ballot: Ballot,
-    /// Every slot below is settled for this acceptor: a candidate must not propose there.
+    /// The end of the acceptor's committed prefix. The candidate must not propose below it.
     pub committed: Slot,
-    /// What was accepted, in slot order, from the asked slot or `committed` on.
+    /// The votes in slot order, starting at the requested slot or at `committed`, whichever is
+    /// higher.
     pub accepted: Vec<AcceptedValue>,
-    /// Where the next page starts, if this is not the last.
+    /// The first slot of the next page, or `None` on the last page.
     pub next_page: Option<Slot>,
 }
 
-/// What a leader says is chosen. Built only from its own tallies at its own ballot.
+/// The slots that were chosen at a leader's own ballot. It plays the role of Raft's commit index.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watermark {
-    /// Everything below is settled somewhere; who lacks it must fetch it by value.
+    /// Earlier slots are committed, but possibly at other ballots. A node that lacks them must
+    /// fetch their values.
     pub start: Slot,
-    /// Everything in `start..end` was chosen at this leader's ballot.
+    /// All slots in `start..end` were chosen at this leader's ballot.
     pub end: Slot,
-    /// Further runs chosen at this ballot above `end`, as first and end; at most [`MAX_RANGES`].
+    /// Further half-open ranges chosen at this ballot, in `Explicit` mode. At most [`MAX_RANGES`].
     pub ranges: Vec<(Slot, Slot)>,
 }
 
-/// Most runs above the watermark in one message.
+/// The maximum number of ranges in one [`Watermark`].
 pub const MAX_RANGES: usize = 128;
 
-/// Phase 2a (PMS 2.2): vote for `value` in `slot`.
+/// Phase 2a: asks an acceptor to vote for `value` in `slot`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Accept {
     /// The leader's ballot.
     pub ballot: Ballot,
     /// The slot.
     pub slot: Slot,
-    /// The only value this ballot will ever propose there.
+    /// The only value that this ballot ever proposes for the slot.
     pub value: Value,
-    /// What is chosen so far, riding along.
+    /// The slots chosen so far, piggybacked to save a message.
     pub watermark: Watermark,
 }
 impl Immediate for Accept {
     const SAFE_BECAUSE: &'static str =
-        "the leader's own vote waits in its own log; proposing needs no vote";
+        "a proposal is not a vote; the leader's own vote still waits for its log";
 }
 
-/// Phase 2b (PMS 2.2): a durable vote.
+/// Phase 2b: a durable vote.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Accepted {
-    /// The ballot voted in.
+    /// The ballot of the proposal.
     pub ballot: Ballot,
-    /// The slot voted on.
+    /// The slot of the proposal.
     pub slot: Slot,
-    /// Every slot below is settled for this acceptor.
+    /// The end of the acceptor's committed prefix.
     pub committed: Slot,
 }
 
-/// No: a higher ballot was promised, or the slot is settled here.
+/// A rejection: the acceptor has promised a higher ballot, or the slot is already decided.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Nack {
     /// The highest ballot promised.
     pub promised: Ballot,
-    /// Every slot below is settled for this acceptor.
+    /// The end of the acceptor's committed prefix.
     pub committed: Slot,
-    /// The outcome of the slot that was asked about, if it is known.
+    /// The requested slot and its chosen value, if known.
     pub chosen: Option<(Slot, Value)>,
 }
 
-/// A leader's sign of life: what is chosen, and the number of its latest leadership check.
+/// A leader's periodic message, which announces chosen slots and confirms its leadership for reads.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
     /// The leader's ballot.
     pub ballot: Ballot,
-    /// What is chosen so far.
+    /// The slots chosen so far.
     pub watermark: Watermark,
-    /// A number that only rises within one ballot: its echo confirms reads that came before it.
+    /// The read sequence number, which never decreases within a ballot. Replies confirm the reads
+    /// of this round and earlier ones.
     pub read_seq: u64,
-    /// What each node is done with (door `Instances`).
+    /// The first slot that each member still needs (`Explicit` mode).
     pub done: Vec<(NodeId, Slot)>,
 }
 impl Immediate for Heartbeat {
-    const SAFE_BECAUSE: &'static str =
-        "a watermark rests on a quorum of votes that are durable already";
+    const SAFE_BECAUSE: &'static str = "a watermark is based on votes that are already durable";
 }
 
-/// The echo of a heartbeat: nothing higher was promised here when it came.
+/// Confirms that the sender had promised no higher ballot when the [`Heartbeat`] arrived.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatReply {
     /// The ballot of the heartbeat.
     pub ballot: Ballot,
-    /// Its number.
+    /// The read sequence number of the heartbeat.
     pub read_seq: u64,
-    /// Every slot below is settled for this node.
+    /// The end of the sender's committed prefix.
     pub committed: Slot,
-    /// Whether this node's disk keeps up.
+    /// Whether the sender's disk completes its syncs in time.
     pub is_disk_healthy: bool,
-    /// What each node is done with, as far as this node knows.
+    /// The first slot that each member still needs, as far as the sender knows.
     pub done: Vec<(NodeId, Slot)>,
 }
 impl Immediate for HeartbeatReply {
-    const SAFE_BECAUSE: &'static str = "it denies a higher promise; no crash can make that untrue";
+    const SAFE_BECAUSE: &'static str =
+        "it reports the absence of a higher promise, which a crash cannot change";
 }
 
-/// Are you there, and is all well with the leader? Raises no ballot, changes no state.
+/// Asks a peer whether it knows a healthy leader. Changes no state on the peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Probe {
-    /// Whether the asker is about to campaign and asks everybody first.
+    /// Whether this is a pre-vote rather than a follower's periodic check of its leader.
     pub is_pre_vote: bool,
 }
 impl Immediate for Probe {
-    const SAFE_BECAUSE: &'static str = "it only asks";
+    const SAFE_BECAUSE: &'static str = "the request carries no state";
 }
 
-/// The answer to a probe.
+/// The reply to a [`Probe`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeReply {
-    /// The highest ballot seen.
+    /// The highest ballot that the sender has promised.
     pub ballot: Ballot,
-    /// The ballot of the leader that this node is content with: its own if it leads and is
-    /// healthy, else one whose owner answered it lately and called itself healthy.
+    /// The leader's ballot, if the sender is a healthy leader or has recently probed one.
     pub healthy_leader: Option<Ballot>,
-    /// Every slot below is settled for this node.
+    /// The end of the sender's committed prefix.
     pub committed: Slot,
 }
 impl Immediate for ProbeReply {
-    const SAFE_BECAUSE: &'static str = "contentment is a hint; elections are safe whatever it says";
+    const SAFE_BECAUSE: &'static str = "it only affects when elections start, not their safety";
 }
 
-/// Tell me what is chosen from here on.
+/// Requests one page of chosen values.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fetch {
-    /// Everything chosen from this slot on, as far as one page goes.
+    /// The first slot requested.
     pub from: Slot,
 }
 impl Immediate for Fetch {
-    const SAFE_BECAUSE: &'static str = "it only asks";
+    const SAFE_BECAUSE: &'static str = "the request carries no state";
 }
 
-/// Chosen values, by value.
+/// The reply to a [`Fetch`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FetchReply {
-    /// Chosen slots in order, one page of them.
+    /// One page of chosen values, in slot order.
     pub chosen: Vec<(Slot, Value)>,
-    /// Everything below is settled here.
+    /// The end of the sender's committed prefix.
     pub committed: Slot,
-    /// Nothing below can be had by entries.
+    /// The first slot that the sender has not truncated.
     pub floor: Slot,
-    /// The snapshot that replaces it.
+    /// The end (exclusive) of the sender's snapshot, if it has one.
     pub snapshot: Option<Slot>,
 }
 impl Immediate for FetchReply {
-    const SAFE_BECAUSE: &'static str = "chosen values rest on a quorum of durable votes";
+    const SAFE_BECAUSE: &'static str = "chosen values are durable on a quorum";
 }
 
-/// Please get this value chosen, or tell me what was.
+/// Asks the leader to propose a value that was started on a follower (`Explicit` mode).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forward {
-    /// The slot its starter named.
+    /// The slot.
     pub slot: Slot,
-    /// The value it started.
+    /// The value to propose if the slot is still free.
     pub value: Value,
 }
 impl Immediate for Forward {
-    const SAFE_BECAUSE: &'static str = "it hands on what a caller said";
+    const SAFE_BECAUSE: &'static str = "it only relays a caller's request";
 }
 
-/// The answer to a forward.
+/// The reply to a [`Forward`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ForwardReply {
-    /// This is chosen there.
+    /// This value was chosen in the slot. It may differ from the forwarded one.
     Chosen(Slot, Value),
-    /// Everything below this slot was forgotten by everybody.
+    /// All members are done with the slots below this one, including the requested slot.
     Forgotten(Slot),
-    /// This node does not lead; perhaps that one does.
+    /// The sender is not the leader or has no capacity, so the follower must retry. May contain a
+    /// leader hint.
     NotLeader(Option<NodeId>),
 }
 impl Immediate for ForwardReply {
     const SAFE_BECAUSE: &'static str =
-        "an outcome rests on a quorum of durable votes; a redirect on nothing";
+        "chosen values are durable on a quorum; a redirect is only a hint";
 }

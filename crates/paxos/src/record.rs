@@ -1,49 +1,51 @@
-//! What an acceptor must never forget.
+//! The records in an acceptor's log.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{Ballot, Slot, Value};
 
-/// One line of an acceptor's memory. Ballots never fall along the stream, so replay is *the last
-/// record for a slot wins*.
+/// A record in an acceptor's log. Ballots never decrease along the log, so on replay the last
+/// record of a slot wins.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Record {
-    /// Nothing below this ballot will be accepted any more (PMS 2.2, phase 1b).
+    /// A promise to reject lower ballots (phase 1b).
     Promised {
         /// The ballot promised.
         ballot: Ballot,
     },
-    /// A vote (PMS 2.2, phase 2b). It carries its ballot, so it is a promise as well.
+    /// A vote (phase 2b). It also counts as a promise of its ballot.
     Accepted {
-        /// The ballot voted in.
+        /// The ballot of the proposal.
         ballot: Ballot,
-        /// The slot voted on.
+        /// The slot of the proposal.
         slot: Slot,
         /// The value voted for.
         value: Value,
-        /// All slots below were known chosen, with their values, when this was written. A hint
-        /// that spares a restarted node the asking.
+        /// The end of the committed prefix at the time of the vote. After a restart, the node need
+        /// not fetch those slots.
         committed: Slot,
     },
-    /// A chosen value heard from somebody else. Not a vote; losing it in a crash is harmless.
+    /// A chosen value that this node did not vote for. Losing this record in a crash is harmless.
     Learned {
         /// The slot.
         slot: Slot,
-        /// Its value, for ever.
+        /// The chosen value.
         value: Value,
     },
-    /// Everything that the records before it are still needed for, but for slots from `floor` on.
+    /// Written before the log is truncated. Replaces all earlier records except those of slots from
+    /// `floor` on.
     Checkpoint {
-        /// The promise in force.
+        /// The highest ballot promised.
         promised: Ballot,
-        /// Slots below are settled: chosen, and covered by a snapshot or forgotten by everybody.
+        /// The first retained slot. Earlier ones are in a snapshot, or all members are done with
+        /// them.
         floor: Slot,
-        /// All slots below are known chosen.
+        /// The end of the committed prefix.
         committed: Slot,
-        /// The snapshot that covers everything below itself, if the layer above takes them.
+        /// The end (exclusive) of the application's snapshot, if it has one.
         snapshot: Option<Slot>,
     },
 }
 
-/// Largest record on disk, in bytes: a value of 1 MiB plus a batch's frame and the numbers.
+/// The maximum size of an encoded record, in bytes.
 pub const MAX_RECORD: u64 = 4 << 20;

@@ -1,4 +1,4 @@
-//! The shell: a node's service and its calls to the others. No decision is made here.
+//! Runs a standalone Paxos node over a network and a write-ahead log.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -11,10 +11,11 @@ use wal::{OpenError, Storage};
 
 use crate::{Config, Output, Paxos, Reply, Request, Slot};
 
-/// Under this name the nodes of a group talk.
+/// The service name that peers send in the handshake.
 pub const SERVICE: &str = "paxos";
 
-/// Which connection to a peer a request takes.
+/// Returns the connection class for `request`. Elections and heartbeats must not queue behind large
+/// values.
 #[must_use]
 pub fn connection_class(request: &Request) -> ConnectionClass {
     match request {
@@ -23,7 +24,7 @@ pub fn connection_class(request: &Request) -> ConnectionClass {
     }
 }
 
-/// How long an answer is waited for. Votes wait for a disk, and disks stall.
+/// Returns the RPC timeout for `request`. Requests that wait for a disk get more time.
 #[must_use]
 pub fn call_timeout(request: &Request) -> Duration {
     match request {
@@ -35,19 +36,19 @@ pub fn call_timeout(request: &Request) -> Duration {
     }
 }
 
-/// Where a stand-alone node lives.
+/// The network and storage of a standalone node.
 pub struct NodeOptions {
-    /// How others are reached.
+    /// The network that connects the members.
     pub network: Arc<dyn Network>,
-    /// The number that every node of this installation shares.
+    /// The cluster id, which all members must share.
     pub cluster: u64,
-    /// Every member and where it listens.
+    /// The listen address of each member.
     pub addrs: BTreeMap<NodeId, Addr>,
-    /// Its log.
+    /// The node's log and recovered records.
     pub storage: Storage,
 }
 
-/// A running node, for programs that use this crate alone. Local requests go to its `handle`.
+/// A running standalone node. Send local requests to its `handle`.
 pub type PaxosServer = RunningNode<Inbox<Request, Reply>>;
 
 /// Recovers a node from its log and starts it. `on_output` receives its outputs in order and must not

@@ -1,4 +1,4 @@
-//! One thing per slot, for slots that are mostly dense: rows of them, with a tree for the far ones.
+//! A map keyed by slot, optimized for consecutive slots.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -7,21 +7,22 @@ use std::{
 
 use crate::Slot;
 
-/// How far beyond the last dense slot an entry may lie and still extend the rows, in slots. One
-/// that lies farther goes to the tree, so that a single distant slot cannot allocate a desert.
+/// The maximum distance, in slots, by which one insertion extends the rows. Entries further ahead
+/// go into the sparse map, which bounds the allocation.
 const MAX_DENSE_GAP: u64 = 1024;
 
-/// Slots in a row. Rows are allocated one by one and never moved, so that a long log grows without
-/// being copied; a row that was released serves again as the next one.
+/// The number of slots per row. Rows are allocated separately, so a growing log is never copied.
 const ROW_LEN: usize = 64;
 
-/// One `T` per slot from [`base`](Self::base) up. Dense slots live in rows, far ones in a tree.
+/// A map from slots to `T` whose prefix can be truncated.
+///
+/// Consecutive slots are stored in fixed-size rows, and distant ones in a B-tree.
 #[derive(Clone, Debug)]
 pub struct Slots<T> {
     base: u64,
-    /// Behind the last dense slot.
+    /// The end (exclusive) of the dense range.
     end: u64,
-    /// The rows from the one that holds `base` to the one that holds the slot before `end`.
+    /// The rows that cover `base..end`.
     rows: VecDeque<Box<[Option<T>]>>,
     spare_row: Option<Box<[Option<T>]>>,
     sparse: BTreeMap<u64, T>,
@@ -33,7 +34,7 @@ impl<T> Default for Slots<T> {
     }
 }
 
-/// Equal if they hold the same things in the same slots, whatever their rows have been through.
+/// Compares the base and the entries, regardless of how they are stored.
 impl<T: PartialEq> PartialEq for Slots<T> {
     fn eq(&self, other: &Self) -> bool {
         self.base == other.base && self.iter_from(Slot(0)).eq(other.iter_from(Slot(0)))
@@ -52,13 +53,13 @@ impl<T: Hash> Hash for Slots<T> {
 }
 
 impl<T> Slots<T> {
-    /// The first slot that can be held.
+    /// Returns the first slot that has not been truncated.
     #[must_use]
     pub fn base(&self) -> Slot {
         Slot(self.base)
     }
 
-    /// Row and place of a dense slot; `None` for a released or a far one.
+    /// Returns the row and column of `slot`, or `None` if it is outside the dense range.
     #[inline]
     fn position(&self, slot: u64) -> Option<(usize, usize)> {
         if slot < self.base || slot >= self.end {
@@ -68,7 +69,7 @@ impl<T> Slots<T> {
         Some((row as usize, (slot % ROW_LEN as u64) as usize))
     }
 
-    /// What stands at `slot`.
+    /// Returns the value at `slot`.
     #[must_use]
     #[inline]
     pub fn get(&self, slot: Slot) -> Option<&T> {
@@ -78,7 +79,7 @@ impl<T> Slots<T> {
         }
     }
 
-    /// What stands at `slot`, to change it.
+    /// Returns a mutable reference to the value at `slot`.
     #[inline]
     pub fn get_mut(&mut self, slot: Slot) -> Option<&mut T> {
         match self.position(slot.0) {
@@ -87,25 +88,24 @@ impl<T> Slots<T> {
         }
     }
 
-    /// Puts `value` at `slot` and returns what stood there.
+    /// Stores `value` at `slot` and returns the previous value.
     ///
     /// # Panics
     ///
-    /// If `slot` was released.
+    /// If `slot` was truncated.
     pub fn insert(&mut self, slot: Slot, value: T) -> Option<T> {
-        assert!(slot.0 >= self.base, "slot {slot} was released: the base is {}", self.base);
+        assert!(slot.0 >= self.base, "slot {slot} was truncated: the base is {}", self.base);
         if slot.0 - self.base >= self.end - self.base + MAX_DENSE_GAP {
             return self.sparse.insert(slot.0, value);
         }
         if slot.0 >= self.end {
             self.extend(slot.0 + 1);
         }
-        let (row, column) =
-            self.position(slot.0).expect("the rows reach as far as was just seen to");
+        let (row, column) = self.position(slot.0).expect("the rows were extended to this slot");
         self.rows[row][column].replace(value)
     }
 
-    /// Takes out what stands at `slot`.
+    /// Removes and returns the value at `slot`.
     pub fn remove(&mut self, slot: Slot) -> Option<T> {
         match self.position(slot.0) {
             Some((row, column)) => self.rows[row][column].take(),
@@ -113,13 +113,13 @@ impl<T> Slots<T> {
         }
     }
 
-    /// Lets go of everything below `slot`; the base never moves back.
+    /// Discards all entries below `slot`. The base never decreases.
     pub fn truncate_below(&mut self, slot: Slot) {
         if slot.0 <= self.base {
             return;
         }
         let (first_row, new) = (self.base / ROW_LEN as u64, slot.0 / ROW_LEN as u64);
-        // Rows that are wholly below; emptied before they serve again.
+        // Drop the rows that lie entirely below `slot`, keeping one for reuse.
         for _ in first_row..new {
             let Some(mut row) = self.rows.pop_front() else { break };
             if self.spare_row.is_none() {
@@ -139,7 +139,7 @@ impl<T> Slots<T> {
         }
     }
 
-    /// Everything from `from` on, in order.
+    /// Returns the entries of `from` and later slots, in order.
     pub fn iter_from(&self, from: Slot) -> impl Iterator<Item = (Slot, &T)> {
         let from = from.0.max(self.base);
         let dense = (from..self.end).filter_map(|slot| {
@@ -149,7 +149,7 @@ impl<T> Slots<T> {
         dense.chain(self.sparse.range(from..).map(|(slot, value)| (Slot(*slot), value)))
     }
 
-    /// The highest slot that holds anything.
+    /// Returns the highest occupied slot.
     #[must_use]
     pub fn last(&self) -> Option<Slot> {
         if let Some((slot, _)) = self.sparse.last_key_value() {
@@ -158,13 +158,13 @@ impl<T> Slots<T> {
         (self.base..self.end).rev().map(Slot).find(|slot| self.get(*slot).is_some())
     }
 
-    /// How many slots hold something. Linear in the dense part.
+    /// Returns the number of entries. Takes linear time.
     #[must_use]
     pub fn count(&self) -> usize {
         self.iter_from(Slot(0)).count()
     }
 
-    /// Makes the rows reach up to `end`.
+    /// Extends the dense range to `end`.
     fn extend(&mut self, end: u64) {
         self.end = end;
         let rows = (end.div_ceil(ROW_LEN as u64) - self.base / ROW_LEN as u64) as usize;
@@ -175,7 +175,7 @@ impl<T> Slots<T> {
         self.move_sparse_to_rows();
     }
 
-    /// Moves far entries that the rows now cover into them.
+    /// Moves the sparse entries that now lie in the dense range into the rows.
     fn move_sparse_to_rows(&mut self) {
         while let Some(entry) = self.sparse.first_entry() {
             let slot = *entry.key();
@@ -183,7 +183,7 @@ impl<T> Slots<T> {
                 return;
             }
             let value = entry.remove();
-            let (row, column) = self.position(slot).expect("it is covered");
+            let (row, column) = self.position(slot).expect("the slot is in the dense range");
             self.rows[row][column] = Some(value);
         }
     }

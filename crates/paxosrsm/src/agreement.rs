@@ -9,20 +9,29 @@ use paxos::{LocalReply, Paxos, Reply};
 pub use paxos::{Output, Request, RequestError, Slot as Index, Status};
 use protocol::{Core, NodeId};
 
-/// Agreement on an order of commands: Multi-Paxos, or one node alone.
+/// A consensus core that orders commands, such as [`Paxos`] or [`SingleNode`].
 ///
-/// A replica makes four requests: [`Request::Propose`], [`Request::Ask`], [`Request::Compact`] and
-/// [`Request::Install`]. It acts on three outputs: [`Output::Decided`], whose value is a
-/// [`paxos::batch`], [`Output::ReadReady`] and [`Output::NeedSnapshot`]. The messages between peers
-/// and the log records are the implementation's own.
+/// A replica makes four requests: [`Request::Propose`], [`Request::ReadIndex`],
+/// [`Request::Compact`] and [`Request::Install`]. It acts on three outputs: [`Output::Decided`],
+/// whose value is a [`paxos::batch`], [`Output::ReadReady`] and [`Output::NeedSnapshot`]. The
+/// implementation defines its own peer messages and log records.
+///
+/// # Contract
+///
+/// [`conformance::consensus`](crate::conformance::consensus) tests these rules.
+///
+/// - Committed entries are output in order, without gaps, each once.
+/// - All outputs use `output_immediately`, so that the replica receives them in the same step.
+/// - A proposal may be lost, or be committed without a reply to its proposer.
+/// - A read is ready only after every command acknowledged before it has been output.
 pub trait Consensus: Core<Request: From<Request>, Output = Output> {
-    /// The reason, if this reply refuses a request of the replica.
+    /// Returns the error if `reply` reports that one of the replica's requests failed.
     fn request_error(reply: &Self::Reply) -> Option<RequestError>;
 
-    /// The leader, as far as this node knows.
+    /// Returns the leader known to this node, which may be out of date.
     fn leader(&self) -> Option<NodeId>;
 
-    /// The figures that `synod status` shows.
+    /// Returns the state and counters that `synod status` shows.
     fn status(&self) -> Status;
 }
 

@@ -1,5 +1,7 @@
-//! What a client does about silence, redirects and expired sessions: the same request again, to
-//! somebody else, under the same number, until it is answered. Pure: no socket, no clock.
+//! The client's retry logic, without I/O.
+//!
+//! A [`Clerk`] follows redirects, backs off and renews expired sessions. It retries a command with
+//! the same sequence number, so that the replicas can detect the duplicate.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,30 +15,30 @@ use crate::{
     state_machine::Codec,
 };
 
-/// How long to wait before the next try, at first and at most.
+/// The initial and the maximum backoff between attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
 
-/// What to send next.
+/// One attempt to deliver a request, for the caller of the clerk to carry out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attempt {
-    /// To whom.
+    /// The server to call.
     pub to: NodeId,
-    /// After this pause.
+    /// The time to wait before the call.
     pub delay: Duration,
     /// The command or query.
     pub request: ClientRequest,
 }
 
-/// How a call to a server ended.
+/// The result of an [`Attempt`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AttemptResult {
-    /// It answered; and who leads, if it had to ask him.
+    /// The server returned this result, and the leader's id if it forwarded the request.
     Done(Bytes, Option<NodeId>),
-    /// It refused.
+    /// The server returned an error.
     Error(RequestError),
-    /// No connection: certainly nothing was sent.
+    /// There was no connection, so the request was not sent.
     Unreachable,
-    /// Sent, and not answered: anything may have happened.
+    /// The request was sent but no reply arrived. It may have been applied.
     NoReply,
 }
 
@@ -50,20 +52,21 @@ impl<R> From<Reply<R>> for AttemptResult {
     }
 }
 
-/// What to do now.
+/// The clerk's decision after an attempt: retry, or finish the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NextStep {
-    /// Try again like this.
+    /// The request needs another attempt.
     Retry(Attempt),
-    /// The machine's response or answer.
+    /// The request succeeded with this encoded response or query result.
     Done(Bytes),
-    /// It may have happened, and nobody will ever tell: the session expired meanwhile.
+    /// Outcome unknown: an earlier attempt may have been applied, and then the session expired or a
+    /// retry failed permanently.
     Unknown,
-    /// It certainly did not happen, and trying again will not help.
+    /// Not applied, and a retry would fail as well.
     Error(RequestError),
 }
 
-/// How the current request is wrapped, and so how its response is unwrapped.
+/// The kind of the current request, which determines how its response is decoded.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum RequestKind {
     Session,
@@ -72,27 +75,30 @@ enum RequestKind {
     Query,
 }
 
-/// So many hints to somebody who could not be reached are not followed: others may reach him.
+/// The number of leader hints to ignore after a call to that leader has failed.
 const HINTS_TO_IGNORE: u32 = 256;
 
-/// Whom to believe about who leads.
+/// A filter that drops leader hints to nodes that this client recently failed to reach.
+///
+/// In a partial partition a follower can still forward to a leader that the client cannot reach.
+/// Following each hint would then cost one timeout per request.
 #[derive(Clone, Debug, Default)]
 pub struct LeaderHints(BTreeMap<NodeId, u32>);
 
 impl LeaderHints {
-    /// This one could not be reached, or said nothing.
+    /// Records that `node` was unreachable or did not reply.
     pub fn on_unreachable(&mut self, node: NodeId) {
         self.0.insert(node, HINTS_TO_IGNORE);
     }
 
-    /// This one has answered.
+    /// Records a reply from `node`, so that hints to it are followed again.
     pub fn on_reply(&mut self, node: NodeId) {
         if !self.0.is_empty() {
             self.0.remove(&node);
         }
     }
 
-    /// Somebody says who leads: whom to ask from now on, if it is worth a try.
+    /// Returns the hint if the client should follow it, and otherwise counts it as ignored.
     pub fn filter(&mut self, leader: Option<NodeId>) -> Option<NodeId> {
         let leader = leader?;
         match self.0.get_mut(&leader) {
@@ -105,17 +111,18 @@ impl LeaderHints {
     }
 }
 
-/// A client: its name, its numbers, whom it asks.
+/// The session, leader hint and retry state of one client, which has one request in flight.
 #[derive(Clone, Debug)]
 pub struct Clerk {
     servers: Vec<NodeId>,
+    /// The index in `servers` of the server to try next.
     leader_hint: usize,
     client: Option<ClientId>,
     seq: SeqNum,
     kind: RequestKind,
     /// The current request, encoded once for all attempts.
     bytes: Bytes,
-    /// Whether a command of this number was sent under this session and may have arrived.
+    /// Whether an attempt of the current command ended with an unknown outcome.
     may_have_applied: bool,
     backoff: Duration,
     rng: Rng,
@@ -123,14 +130,14 @@ pub struct Clerk {
 }
 
 impl Clerk {
-    /// A client of these servers. `seed` spreads its first choice and its pauses.
+    /// Creates a clerk. `seed` determines the first server to try and the backoff jitter.
     ///
     /// # Panics
     ///
-    /// Without servers.
+    /// If `servers` is empty.
     #[must_use]
     pub fn new(servers: Vec<NodeId>, seed: u64) -> Self {
-        assert!(!servers.is_empty(), "a client needs somebody to ask");
+        assert!(!servers.is_empty(), "a clerk needs at least one server");
         let mut rng = Rng::new(seed);
         let leader_hint = rng.below(servers.len() as u64) as usize;
         Self {
@@ -147,44 +154,44 @@ impl Clerk {
         }
     }
 
-    /// Whom it would ask now.
+    /// Returns the server that the next attempt goes to.
     #[must_use]
     pub fn leader_hint(&self) -> NodeId {
         self.servers[self.leader_hint]
     }
 
-    /// Whether the command under way may have had an effect already.
+    /// Returns whether the current command may already have been applied.
     #[must_use]
     pub fn may_have_applied(&self) -> bool {
         self.may_have_applied
     }
 
-    /// Begins a command, encoded as the machine's own. One at a time.
+    /// Starts a command that is applied at most once, registering a session first if necessary.
     pub fn submit(&mut self, command: impl Codec) -> Attempt {
         self.seq.0 += 1;
         let (client, seq) = (self.client.unwrap_or_default(), self.seq);
         self.start(RequestKind::Session, Command::Execute { client, seq, command }.to_bytes())
     }
 
-    /// Begins a command without a session. It is repeated like any other, and every try may take
-    /// effect: only for commands that are harmless the second time. One at a time.
+    /// Starts a command that bypasses deduplication. Every attempt may be applied, so the command
+    /// must be safe to repeat.
     pub fn submit_idempotent(&mut self, command: impl Codec) -> Attempt {
         self.start(RequestKind::Idempotent, Command::Idempotent(command).to_bytes())
     }
 
-    /// Begins a command of a machine that wears no coat of sessions. It is repeated like any other,
-    /// and whether it takes effect more than once is between its words and the machine. One at a time.
+    /// Starts a command for a state machine that is not wrapped in [`Sessions`](crate::Sessions).
+    /// The state machine must detect retries itself.
     pub fn submit_without_session(&mut self, command: Bytes) -> Attempt {
         self.start(RequestKind::WithoutSession, command)
     }
 
-    /// Begins a query. One at a time.
+    /// Starts a query.
     pub fn query(&mut self, query: Bytes) -> Attempt {
         self.start(RequestKind::Query, query)
     }
 
-    /// Gives the errand up. A later command takes the next number, so nothing of this one can be
-    /// mistaken for it.
+    /// Abandons the current request. The next command gets a new sequence number, so it cannot be
+    /// mistaken for a retry.
     pub fn abandon(&mut self) {
         self.bytes = Bytes::new();
         self.may_have_applied = false;
@@ -213,7 +220,7 @@ impl Clerk {
         }
     }
 
-    /// Puts the current session and request number in front of the encoded command.
+    /// Updates the client id and sequence number in the encoded command.
     fn rewrite_header(&mut self) {
         if let Some(Command::Execute { command, .. }) = Command::<Bytes>::decode(&self.bytes) {
             let (client, seq) = (self.client.unwrap_or_default(), self.seq);
@@ -221,8 +228,9 @@ impl Clerk {
         }
     }
 
-    /// What the last try led to, and what to do now. A try is heard of once, before the next one:
-    /// what still comes of a try that was given up must not be told here.
+    /// Handles the result of the latest attempt and returns what to do next.
+    ///
+    /// Call it once per attempt. Late replies to earlier or abandoned attempts must be discarded.
     pub fn on_result(&mut self, result: AttemptResult) -> NextStep {
         match result {
             AttemptResult::Done(bytes, leader) => {
@@ -296,7 +304,7 @@ impl Clerk {
         }
     }
 
-    /// A refusal is about one attempt; an earlier attempt may have been applied.
+    /// Ends the request. An error covers one attempt only; an earlier one may have been applied.
     fn fail(&mut self, error: RequestError) -> NextStep {
         self.finish(if self.may_have_applied { NextStep::Unknown } else { NextStep::Error(error) })
     }
@@ -306,7 +314,6 @@ impl Clerk {
         outcome
     }
 
-    /// The next server, after a pause that grows.
     fn try_next_server(&mut self) -> NextStep {
         self.leader_hint = (self.leader_hint + 1) % self.servers.len();
         let delay = self.next_backoff();

@@ -1,7 +1,6 @@
-//! What clients reach: one service for every replicated machine, whatever it is.
+//! The RPC service for clients, which is the same for every state machine.
 //!
-//! A machine adds nothing but its words and a doorkeeper, who refuses what makes no sense before
-//! anything is logged.
+//! A state machine supplies a [`RequestValidator`], so that invalid requests never reach the log.
 
 mod connections;
 
@@ -28,29 +27,24 @@ pub use crate::message::{LogStatus, NodeStatus};
 pub use connections::{Connections, ServiceReply, ServiceRequest};
 pub use errand::RetryingClient;
 
-/// A machine whose replicas have a service for clients.
+/// The service name, connection limits and request validation of a state machine.
 pub trait RequestValidator: 'static {
-    /// Under this name clients talk to it.
+    /// The service name that clients send in the handshake.
     const SERVICE: &'static str;
     /// The limits of one client connection.
     const LIMITS: ConnectionLimits = ConnectionLimits::CLIENT;
 
-    /// Whether a command makes sense and is within its limits. `node` is who asks, if it is a node.
+    /// Checks that an encoded command is well-formed and within its limits.
     ///
-    /// # Errors
-    ///
-    /// Why it is refused. Nothing is logged then.
+    /// `node` is the sender's id if the sender is a node. An error is returned to the sender, and
+    /// the command is not logged.
     fn validate_command(node: Option<NodeId>, command: &Bytes) -> Result<(), RequestError>;
 
-    /// The same for a question.
-    ///
-    /// # Errors
-    ///
-    /// Why it is refused.
+    /// Checks that an encoded query is well-formed and within its limits.
     fn validate_query(node: Option<NodeId>, query: &Bytes) -> Result<(), RequestError>;
 }
 
-/// Serves the clients of a node's replicas.
+/// Adds the client service for the replicas in `handles` to `server`. `log` is used for statistics.
 pub fn mount<E: ConsensusEngine, P: RequestValidator>(
     server: Server,
     handles: &ReplicaHandles<E>,
@@ -66,7 +60,7 @@ pub fn mount<E: ConsensusEngine, P: RequestValidator>(
     server.mount(P::SERVICE, mount)
 }
 
-/// What a status looks at besides the replica.
+/// The node-wide statistics that the service adds to a replica's status.
 struct ClientService {
     log: Option<Arc<Wal>>,
     counters: Arc<Counters>,
@@ -74,8 +68,10 @@ struct ClientService {
 }
 
 impl ClientService {
-    /// What a client is told. It speaks of no agreement, so that it need not know which one it is;
-    /// the bytes are the same.
+    /// Validates a request and passes it to the replica of its group.
+    ///
+    /// The reply is never [`Reply::Consensus`], so clients can decode it without knowing the
+    /// consensus protocol.
     async fn on_request<E: ConsensusEngine, P: RequestValidator>(
         &self,
         node: Option<NodeId>,

@@ -1,5 +1,4 @@
-//! What every [`Consensus`] and every [`StateMachine`] must do. The test of an implementation is
-//! one call.
+//! Conformance suites for implementations of [`Consensus`] and [`StateMachine`].
 
 mod harness;
 
@@ -18,18 +17,19 @@ use crate::{
     state_machine::{Codec, StateMachine},
 };
 
-/// How many settled positions an agreement under test may keep behind a snapshot, at most: the
-/// suite must be able to leave a member further behind than that.
+/// The maximum number of slots that the implementation under test may keep behind a snapshot. The
+/// suite relies on it to force snapshot transfers.
 pub const MAX_TRAILING_SLOTS: u64 = 8;
 
-/// Checks everything an agreement promises, with `members` driven side by side, deterministically
-/// and without a clock. `recover` is the agreement of one member: its seed, what the layer above
-/// has applied already, and the records of its earlier lives. It must keep at most [`MAX_TRAILING_SLOTS`]
-/// positions behind a snapshot, and refuse a past that does not reach back to what was applied.
+/// Tests a [`Consensus`] implementation in a deterministic simulation of the group `members`.
+///
+/// `recover` builds one member's core from its id, a seed, the applied index and its log records.
+/// It must fail if the log starts after the applied index. The core must keep at most
+/// [`MAX_TRAILING_SLOTS`] slots behind a snapshot.
 ///
 /// # Panics
 ///
-/// If a promise is broken.
+/// If the implementation violates the contract.
 pub fn consensus<A: Consensus>(
     members: &[NodeId],
     recover: impl Fn(NodeId, u64, Index, Vec<(Lsn, A::Record)>) -> Result<A, String>,
@@ -48,13 +48,14 @@ pub fn consensus<A: Consensus>(
     }
 }
 
-/// Checks everything a machine promises, on a run of `commands` applied to `initial`, with all of
-/// `queries` asked now and then. What neither of them shows is not checked: the suite is as good as
-/// what it is given.
+/// Tests that a [`StateMachine`] is deterministic and that its snapshots and encodings round-trip.
+///
+/// The suite applies `commands` to states from `initial` and runs `queries` in between. It covers
+/// only the behavior that these exercise.
 ///
 /// # Panics
 ///
-/// If a promise is broken.
+/// If a check fails.
 pub fn state_machine<M: StateMachine>(
     initial: impl Fn() -> M,
     commands: &[M::Command],
@@ -71,7 +72,7 @@ pub fn state_machine<M: StateMachine>(
 }
 
 fn apply_all<M: StateMachine>(machine: &mut M, commands: &[Bytes]) -> Vec<Bytes> {
-    let decode = |command| M::Command::decode(command).expect("an encoded command");
+    let decode = |command| M::Command::decode(command).expect("the command decodes");
     commands.iter().map(|command| machine.apply(decode(command)).to_bytes()).collect()
 }
 
@@ -79,10 +80,10 @@ fn snapshot<M: StateMachine>(machine: &M) -> Bytes {
     Bytes::from(machine.snapshot().into_bytes())
 }
 
-/// What the machine shows to all these queries.
+/// Returns the encoded result of each query.
 fn query_all<M: StateMachine>(machine: &M, queries: &[M::Query]) -> Vec<Bytes> {
     let run_query = |query: &M::Query| {
-        let query = M::Query::decode(&query.to_bytes()).expect("a form has a meaning");
+        let query = M::Query::decode(&query.to_bytes()).expect("the query decodes");
         machine.query(query).to_bytes()
     };
     queries.iter().map(run_query).collect()
@@ -96,10 +97,10 @@ fn equal_commands_give_equal_snapshots<M: StateMachine>(
     for command in commands {
         let command = std::slice::from_ref(command);
         let (expected, actual) = (apply_all(&mut first, command), apply_all(&mut second, command));
-        assert_eq!(expected, actual, "equal machines answer one command differently");
+        assert_eq!(expected, actual, "equal states gave different responses");
         assert_canonical_encoding::<M::Response>(&expected[0]);
     }
-    assert_eq!(snapshot(&first), snapshot(&second), "equal machines have different images");
+    assert_eq!(snapshot(&first), snapshot(&second), "equal states gave different snapshots");
 }
 
 fn restored_machine_behaves_like_original<M: StateMachine>(
@@ -112,21 +113,25 @@ fn restored_machine_behaves_like_original<M: StateMachine>(
         let mut original = initial();
         apply_all(&mut original, before);
         let bytes = snapshot(&original);
-        let mut restored = M::restore(&bytes).expect("an image is an image");
-        assert_eq!(snapshot(&restored), bytes, "restored after {cut}: another image");
+        let mut restored = M::restore(&bytes).expect("the snapshot is valid");
+        assert_eq!(snapshot(&restored), bytes, "restored after {cut} commands: snapshots differ");
         let expected = query_all(&original, queries);
         assert_eq!(
             query_all(&restored, queries),
             expected,
-            "restored after {cut}: it shows another state"
+            "restored after {cut} commands: query results differ"
         );
         expected.iter().for_each(assert_canonical_encoding::<M::QueryResult>);
         assert_eq!(
             apply_all(&mut restored, after),
             apply_all(&mut original, after),
-            "restored after {cut}"
+            "restored after {cut} commands: responses differ"
         );
-        assert_eq!(snapshot(&restored), snapshot(&original), "restored after {cut}, then the rest");
+        assert_eq!(
+            snapshot(&restored),
+            snapshot(&original),
+            "restored after {cut} commands: final states differ"
+        );
     }
 }
 
@@ -142,10 +147,10 @@ fn queries_do_not_change_state<M: StateMachine>(
         assert_eq!(
             apply_all(&mut queried, command),
             apply_all(&mut control, command),
-            "a query left a trace"
+            "a query changed the state"
         );
     }
-    assert_eq!(snapshot(&queried), snapshot(&control), "a query left a trace");
+    assert_eq!(snapshot(&queried), snapshot(&control), "a query changed the state");
 }
 
 fn snapshot_ignores_later_commands<M: StateMachine>(initial: &impl Fn() -> M, commands: &[Bytes]) {
@@ -155,7 +160,7 @@ fn snapshot_ignores_later_commands<M: StateMachine>(initial: &impl Fn() -> M, co
     let (eager, lazy) = (machine.snapshot(), machine.snapshot());
     let eager = eager.into_bytes();
     apply_all(&mut machine, after);
-    assert_eq!(lazy.into_bytes(), eager, "an image changed after its moment");
+    assert_eq!(lazy.into_bytes(), eager, "later commands changed a snapshot");
 }
 
 fn truncated_snapshot_is_not_taken_as_complete<M: StateMachine>(
@@ -166,25 +171,29 @@ fn truncated_snapshot_is_not_taken_as_complete<M: StateMachine>(
     apply_all(&mut machine, commands);
     let complete = snapshot(&machine);
     for cut in 0..complete.len() {
-        // Whatever a part means, reading it is harmless, and it does not mean the whole.
+        // A prefix may be a valid snapshot of another state, but not of the same state.
         if let Some(truncated) = M::restore(&complete.slice(..cut)) {
-            assert_ne!(snapshot(&truncated), complete, "cut at {cut}, and it reads as the whole");
+            assert_ne!(
+                snapshot(&truncated),
+                complete,
+                "the first {cut} bytes restore the complete state"
+            );
         }
     }
 }
 
-/// Checks that `encoded` is a form of a `T`, and that none of its beginnings is taken for it.
+/// Checks that `encoded`, and each of its prefixes that decodes as a `T`, re-encodes to the same
+/// bytes.
 ///
 /// # Panics
 ///
-/// If it is not so.
+/// If the bytes differ, or `encoded` does not decode.
 pub fn assert_canonical_encoding<T: Codec>(encoded: &Bytes) {
-    let value = T::decode(encoded).expect("a form has a meaning");
-    assert_eq!(value.to_bytes(), encoded, "it was read and written again: other bytes");
+    let value = T::decode(encoded).expect("the encoding is valid");
+    assert_eq!(value.to_bytes(), encoded, "re-encoding changed the bytes");
     for cut in 0..encoded.len() {
-        // A beginning may mean something of its own, but then exactly that.
         if let Some(truncated) = T::decode(&encoded.slice(..cut)) {
-            assert_eq!(truncated.to_bytes(), encoded.slice(..cut), "cut at {cut}");
+            assert_eq!(truncated.to_bytes(), encoded.slice(..cut), "prefix of {cut} bytes");
         }
     }
 }

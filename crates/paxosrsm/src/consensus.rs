@@ -1,4 +1,8 @@
-//! How a group gets its agreement: Multi-Paxos among many, or one node alone.
+//! The interface between a replica and its consensus protocol.
+//!
+//! [`Consensus`] is the I/O-free core that orders commands. A [`ConsensusEngine`] recovers such a
+//! core and tells the server how to send its messages. Both are implemented for Multi-Paxos and for
+//! a single node.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -13,16 +17,16 @@ use crate::{
     single_node::SingleNode,
 };
 
-/// Multi-Paxos among many, as an engine: its knobs.
+/// The options of Multi-Paxos, which also serve as its [`ConsensusEngine`].
 pub use paxos::Config as MultiPaxos;
 
-/// The records of an engine's agreement, with their numbers.
+/// The records read back from the log of an engine's consensus core, with their LSNs.
 pub type RecoveredRecords<E> =
     Vec<(Lsn, <<E as ConsensusEngine>::Consensus as protocol::Core>::Record)>;
 
-/// What a group needs to know of the engine that orders its commands.
+/// A factory for a [`Consensus`] core, together with the network settings of its messages.
 pub trait ConsensusEngine: Sized + Send + 'static {
-    /// The pure part.
+    /// The I/O-free core.
     type Consensus: Consensus<
             Request: Serialize + DeserializeOwned + Send + 'static,
             Reply: Serialize + DeserializeOwned + Send + 'static,
@@ -30,11 +34,12 @@ pub trait ConsensusEngine: Sized + Send + 'static {
         > + Send
         + 'static;
 
-    /// The agreement as it was, for a machine that was restored up to `applied`.
+    /// Rebuilds the core from its log, for a state machine that was restored up to `applied`.
     ///
     /// # Errors
     ///
-    /// One sentence.
+    /// A description of the problem if the options are invalid or entries from `applied` on are
+    /// missing.
     fn recover(
         &self,
         seed: u64,
@@ -42,19 +47,20 @@ pub trait ConsensusEngine: Sized + Send + 'static {
         records: RecoveredRecords<Self>,
     ) -> Result<Self::Consensus, String>;
 
-    /// Which connection to a peer a request takes.
+    /// Returns the connection that carries `request` to a peer.
     fn connection_class(
         _request: &<Self::Consensus as protocol::Core>::Request,
     ) -> ConnectionClass {
         ConnectionClass::Bulk
     }
 
-    /// How long a peer's answer is waited for.
+    /// Returns how long to wait for a peer's reply to `request`.
     fn call_timeout(_request: &<Self::Consensus as protocol::Core>::Request) -> Duration {
         Duration::from_secs(2)
     }
 
-    /// Recovers the agreements of a node and starts it. Implementations keep the default.
+    /// Recovers the consensus cores of a node and starts it. Implementations need not override
+    /// this.
     fn start(
         setup: NodeSetup<Self>,
         mount_services: MountServices<'_, Self>,
@@ -63,23 +69,23 @@ pub trait ConsensusEngine: Sized + Send + 'static {
     }
 }
 
-/// Who else there is, and how to get to them.
+/// A node's identity, its network, and the addresses of its peers.
 #[derive(Clone)]
 pub struct NetworkConfig {
-    /// How others are reached.
+    /// The network to listen on and connect through.
     pub network: Arc<dyn Network>,
-    /// The number that every node of this installation shares.
+    /// The cluster id, which all nodes of a deployment share.
     pub cluster: u64,
-    /// This node.
+    /// This node's id.
     pub me: NodeId,
-    /// Every node that shares a group with this one, this one among them, and where it listens.
+    /// The listen addresses of this node and of every node that shares a group with it.
     pub addrs: BTreeMap<NodeId, Addr>,
-    /// For the jitter of reconnecting.
+    /// The seed for the jitter of the reconnect backoff.
     pub seed: u64,
 }
 
 impl NetworkConfig {
-    /// For node `me`, whose id serves as the seed.
+    /// Creates the settings of node `me`, using its id as the seed.
     #[must_use]
     pub fn new(
         network: &Arc<dyn Network>,
@@ -105,7 +111,7 @@ impl ConsensusEngine for paxos::Config {
         let floor = paxos.acceptor().floor();
         if floor > applied {
             return Err(format!(
-                "the log begins at slot {floor}, but the newest sound snapshot ends at {}",
+                "the log starts at slot {floor}, but the newest intact snapshot ends at {}",
                 applied.0
             ));
         }
@@ -120,7 +126,7 @@ impl ConsensusEngine for paxos::Config {
         paxos::server::call_timeout(request)
     }
 
-    /// Repeats the default, so that the server is compiled here and not in each crate above.
+    /// Repeats the default, so that the server is compiled here and not in each dependent crate.
     #[inline(never)]
     fn start(
         setup: NodeSetup<Self>,
@@ -130,7 +136,7 @@ impl ConsensusEngine for paxos::Config {
     }
 }
 
-/// A group of one, as an engine.
+/// The [`ConsensusEngine`] of [`SingleNode`].
 #[derive(Clone, Copy, Debug)]
 pub struct SingleNodeEngine(pub NodeId);
 

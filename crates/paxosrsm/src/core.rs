@@ -1,4 +1,7 @@
-//! The replica: an agreement feeding a machine.
+//! The replica: proposes commands, applies the committed ones, and replies to clients.
+//!
+//! A request enters at `on_client_request`. The consensus core then outputs a command to `apply`,
+//! and a query to `on_read_ready`.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -25,78 +28,76 @@ pub(crate) use application::{Application, TypedApplication};
 use read_queue::ReadQueue;
 use snapshots::SnapshotState;
 
-/// Requests handed to the leader that wait for its answer, at most, and their bytes.
+/// The maximum number of forwarded requests that wait for the leader's reply.
 const MAX_FORWARDED: usize = 4096;
 const MAX_FORWARDED_BYTES: usize = 64 << 20;
 
-/// The knobs of a replica.
+/// The options of a replica.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// This node.
+    /// This node's id.
     pub me: NodeId,
-    /// A snapshot is taken when this many bytes of commands were applied since the last one, or
-    /// as many as the last one was large, whichever is more. Default 64 MiB.
+    /// The minimum number of applied command bytes between two snapshots. Default: 64 MiB.
+    ///
+    /// If the latest snapshot is larger than this, its size is the threshold instead.
     pub snapshot_bytes: u64,
 }
 
 impl Config {
-    /// The defaults for one node.
+    /// Returns the default options for node `me`.
     #[must_use]
     pub fn new(me: NodeId) -> Self {
         Self { me, snapshot_bytes: 64 << 20 }
     }
 }
 
-/// One replica of a machine.
+/// An I/O-free replica of the state machine `M` over the consensus core `A`.
 pub type Replica<A, M> = ReplicaCore<A, TypedApplication<M>>;
 
-/// A [`Replica`], or the same with the type of its state machine erased, as servers run it.
+/// The implementation of [`Replica`]. Servers use it with a trait object as `S`.
 #[derive(Debug)]
 pub struct ReplicaCore<A, S: ?Sized> {
     config: Config,
     consensus: A,
     application: Box<S>,
-    /// Everything below was applied.
+    /// The next index to apply.
     applied: Index,
     applied_hash: u64,
     applied_commands: u64,
     snapshots: SnapshotState,
-    /// Requests of ours that a leader has.
+    /// Requests forwarded to the leader that have no reply yet.
     forwarded: BTreeMap<CallId, Forwarded>,
     forwarded_bytes: usize,
-    /// Queries that may be answered, more than one step may hold.
     read_queue: ReadQueue,
-    /// Whether it led at the end of the last step.
+    /// Whether this replica was the leader at the end of the last step.
     was_leader: bool,
-    /// When those go in whose turn has come.
+    /// The time at which deferred scheduled requests run.
     scheduled_due: Option<Time>,
 }
 
-/// A request that a leader has.
+/// A client request that was forwarded to the leader.
 #[derive(Debug)]
 struct Forwarded {
-    /// Whom to tell.
     responder: Responder,
-    /// Whether it may have changed something.
     is_command: bool,
     bytes: usize,
 }
 
-/// What a snapshot restored: the machine and where it stood.
+/// A state machine and the log position it reflects, usually restored from a snapshot.
 #[derive(Debug)]
 pub struct Restored<M> {
-    /// The machine.
+    /// The state machine.
     pub machine: M,
-    /// Everything below was applied.
+    /// The next index to apply.
     pub applied: Index,
-    /// The fingerprint of everything applied.
+    /// The hash chain over all applied entries.
     pub applied_hash: u64,
     /// The size of the snapshot, in bytes.
     pub size: u64,
 }
 
 impl<M> Restored<M> {
-    /// A machine that nothing was applied to.
+    /// Returns `machine` as the state before the first log entry.
     pub fn initial(machine: M) -> Self {
         Self { machine, applied: Index(0), applied_hash: 0, size: 0 }
     }
@@ -108,13 +109,12 @@ impl<M> Restored<M> {
 }
 
 impl<A: Consensus, M: StateMachine> Replica<A, M> {
-    /// A replica that goes on from what was restored, over an agreement that was recovered with
-    /// the same index.
+    /// Creates a replica. `consensus` must have been recovered with the index `restored.applied`.
     pub fn new(config: Config, consensus: A, restored: Restored<M>) -> Self {
         Self::with_application(config, consensus, restored.map(TypedApplication::boxed))
     }
 
-    /// The machine inside.
+    /// Returns the state machine.
     #[must_use]
     pub fn machine(&self) -> &M {
         &self.application.machine
@@ -144,19 +144,19 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
         }
     }
 
-    /// The agreement below.
+    /// Returns the consensus core.
     #[must_use]
     pub fn consensus(&self) -> &A {
         &self.consensus
     }
 
-    /// Everything below was applied.
+    /// Returns the next index to apply. All lower indexes have been applied.
     #[must_use]
     pub fn applied(&self) -> Index {
         self.applied
     }
 
-    /// A fingerprint of everything applied, in order.
+    /// Returns the hash chain over all applied entries.
     #[must_use]
     pub fn applied_hash(&self) -> u64 {
         self.applied_hash
@@ -173,13 +173,13 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
         }
     }
 
-    /// Runs the agreement's step, then acts on what it announced.
+    /// Steps the consensus core and handles its outputs.
     fn step_consensus(&mut self, now: Time, input: Input<A>, fx: &mut Effects<Self>) {
         let map = MessageMap {
             request: Request::Consensus,
             reply: wrap_reply::<A>,
             record: |record| record,
-            output: |_| unreachable!("an agreement's announcements are free"),
+            output: |_| unreachable!("a consensus core must use `output_immediately`"),
         };
         let outputs = fx.nest(map, |fx| self.consensus.step(now, input, fx));
         for output in outputs {
@@ -207,7 +207,8 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
         self.step_consensus(now, Input::Request { responder, request: converted }, fx);
     }
 
-    /// Applies what was decided, in order, and answers those who asked here.
+    /// Applies a committed batch, and replies to the clients that sent its commands to this
+    /// replica.
     fn apply(
         &mut self,
         index: Index,
@@ -217,7 +218,7 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
     ) {
         assert!(
             index == self.applied || mutants::is_enabled("commits-across-a-gap"),
-            "{index:?} was decided, but {:?} is next: the agreement left a gap",
+            "consensus left a gap: it committed {index:?}, but {:?} is next",
             self.applied
         );
         self.applied = Index(index.0 + 1);
@@ -355,13 +356,13 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
                 self.step_consensus(now, Input::Reply(from.map(|()| reply)), fx)
             }
             (from, Reply::Chunk(piece)) => self.on_chunk(from.from(), from.call(), piece, fx),
-            // An answer to a request whose asker has been told something already.
+            // A late or duplicate reply to a forwarded request that is already complete.
             _ => {}
         }
     }
 }
 
-/// An agreement's reply, in the words of a replica: a refusal of a wish is a client's business.
+/// Wraps a reply of the consensus core. Errors become [`Reply::Error`], which clients can decode.
 fn wrap_reply<A: Consensus>(reply: A::Reply) -> Reply<A::Reply> {
     A::request_error(&reply).map_or(Reply::Consensus(reply), Reply::Error)
 }

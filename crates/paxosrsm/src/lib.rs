@@ -1,64 +1,71 @@
-//! The same commands in the same order everywhere, each at most once.
+//! Replicates a deterministic state machine over a consensus log.
 //!
-//! # What it promises
+//! Implement [`StateMachine`], and every replica applies the same commands in the same order. Wrap
+//! it in [`Sessions`], and clients may retry: a repeated request takes effect once.
 //!
-//! Whoever has a deterministic [`StateMachine`] gets a replicated one. Every replica applies the
-//! same commands in the same order, without a gap; an answer is given only after its command was
-//! decided and applied; a query is answered from a state that holds everything acknowledged before
-//! it was asked. In the coat of [`Sessions`] a request that is repeated, by its client or by the
-//! network, takes effect at most once, also across restarts and snapshots; only a bare command,
-//! which bears no name because it does no harm a second time, is applied as often as it comes. What
-//! is refused was certainly not done; what is *unknown* says so.
+//! ```
+//! use bytes::Bytes;
+//! use paxosrsm::{Codec, LazySnapshot, StateMachine, conformance};
 //!
-//! # What it assumes
+//! struct Counter(u64);
 //!
-//! Of the machine: equal machines given equal commands stay equal. A clock, chance or a hash map's
-//! order inside it breaks everything above, and [`conformance::state_machine`] is there to notice. Of the
-//! [`Consensus`] below: decisions come in order, gapless, each once; [`conformance::consensus`] checks
-//! that. Of a client: one request under way at a time, under a name that is its own. Nothing proves
-//! whose name a request bears, so a client that lies about it hurts the one it names.
+//! impl StateMachine for Counter {
+//!     type Command = u64;
+//!     type Response = u64;
+//!     type Query = Bytes;
+//!     type QueryResult = u64;
+//!     type Scheduler = ();
 //!
-//! # The idea in one picture
+//!     fn apply(&mut self, amount: u64) -> u64 {
+//!         self.0 = self.0.wrapping_add(amount);
+//!         self.0
+//!     }
+//!     fn query(&self, _: Bytes) -> u64 {
+//!         self.0
+//!     }
+//!     fn snapshot(&self) -> LazySnapshot {
+//!         let count = self.0;
+//!         LazySnapshot::new(move || count.to_bytes().into())
+//!     }
+//!     fn restore(snapshot: &Bytes) -> Option<Self> {
+//!         u64::decode(snapshot).map(Self)
+//!     }
+//! }
 //!
-//! ```text
-//!   clerk ─── Ask ────▶ replica that leads ── Propose ──▶ Agreement ══ quorum of logs
-//!     ▲                    ▲    (others hand on)              │
-//!     │                    │                                  │ Decided, in order
-//!     │                  query                                ▼
-//!     └──── Done ──────────┴───────── Sessions( machine ).apply(command)
-//!                                           │ enough bytes since the last?
-//!                                           ▼
-//!                            snapshot ──▶ durable ──▶ the log may be shortened
+//! conformance::state_machine(|| Counter(0), &[1, 2, 3], &[Bytes::new()]);
 //! ```
 //!
-//! A [`Replica`] is a core around a core: it runs its agreement's step, applies what was decided
-//! and answers those who asked here. A request that reaches a replica that does not lead is handed
-//! to the one that does, once. Snapshots are written and read by a thread of their own; whoever
-//! lacks what every log has forgotten pulls one, piece by piece, and checks the seal before it is
-//! written, and has it durable before it replaces the machine.
+//! [`server::open`] then runs a replica of it on a network.
 //!
-//! # Invariants
+//! # Guarantees
 //!
-//! * Commands are applied in the order of their [`Index`], without a gap, each once.
-//! * Replicas with equal [`Index`] have equal machines, equal images and equal fingerprints.
-//! * A request number of a session has one effect and one response, and a forgotten session none.
-//! * The log loses nothing that no durable snapshot covers.
-//! * Every table is bounded: sessions, requests handed on, questions, pieces being read, one
-//!   transfer.
+//! - **Linearizable.** A command is answered after it was committed and applied. A query sees every
+//!   command that was acknowledged before the query was sent.
+//! - **At most once.** With [`Sessions`], a retry returns the cached response, also after restarts
+//!   and snapshots. A failed request is reported as *not applied* or as *outcome unknown*.
+//! - **Identical replicas.** Replicas at the same [`Index`] have the same state and snapshot bytes.
+//! - **Durable.** The log is truncated only up to a durable snapshot.
+//! - **Bounded.** Sessions, forwarded requests, queued reads and snapshot transfers have limits.
 //!
-//! # What was left out
+//! # Assumptions
 //!
-//! Reads at a replica that does not lead: they are handed to the leader, which asks for no disk.
-//! Sessions with several requests under way (a client opens several); expiry by time (only the
-//! count evicts, so that no clock is needed); machines larger than memory; changes of a group's
-//! members; installing by difference instead of whole snapshots. A session's answer is remembered
-//! whole, however large: a machine with large responses wants a smaller limit.
+//! - The state machine is deterministic: no clock, randomness or hash order.
+//!   [`conformance::state_machine`] tests this.
+//! - The [`Consensus`] implementation commits entries in order and without gaps.
+//!   [`conformance::consensus`] tests this.
+//! - A client does not use another client's session: sessions are not authenticated.
 //!
-//! # Reading order
+//! # Limits
 //!
-//! [`state_machine`], [`scheduler`], [`sessions`], [`agreement`], [`single_node`], [`message`], [`core`](mod@core), [`conformance`];
-//! the other end: [`clerk`]; then the shell: [`consensus`], [`storage`], [`server`],
-//! and [`client_service`] for clients.
+//! The state must fit in memory, and snapshots are not incremental. Group membership is fixed. Only
+//! the leader evaluates queries. A session has one request in flight; a client that needs more
+//! opens more sessions.
+//!
+//! # Where to start reading
+//!
+//! [`state_machine`] for the traits to implement, [`core`](mod@core) for the replica, [`sessions`]
+//! for deduplication, [`clerk`] for the client's retries. `docs/paxosrsm.md` follows one request
+//! through all of them.
 
 pub mod state_machine;
 

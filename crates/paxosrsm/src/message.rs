@@ -1,4 +1,4 @@
-//! What a replica can be asked, what it answers, what it announces.
+//! The requests, replies and outputs of a replica.
 
 use bytes::Bytes;
 use protocol::{Immediate, NodeId};
@@ -10,226 +10,227 @@ use crate::{
     state_machine::LazySnapshot,
 };
 
-/// The largest piece of a snapshot in one message, in bytes.
+/// The maximum size of a snapshot chunk.
 pub const MAX_CHUNK_BYTES: usize = 512 << 10;
 
-/// What a replica can be asked. `Q` is what its agreement can be asked. What has no form on the wire
-/// cannot be asked from outside; it comes last, since the wire counts the others.
+/// A request to a replica. `Q` is the request type of its consensus core.
+///
+/// Local variants are not serialized, so they cannot arrive from the network. They must come last,
+/// because the encoding numbers variants by position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request<Q> {
-    /// For the agreement below, from peers.
+    /// A peer's message to the consensus core.
     Consensus(Q),
-    /// A command or a query of a client, directly or forwarded by a follower.
+    /// A client's command or query, sent directly or forwarded by a follower.
     Client(ClientRequest),
-    /// A piece of a snapshot.
+    /// Asks for a chunk of a snapshot.
     Chunk(ChunkRequest),
-    /// A durable snapshot of at least this much, please.
+    /// Asks for a durable snapshot, and starts one if necessary.
     Snapshot {
-        /// Everything below must be in it.
+        /// The snapshot must include all entries below this index.
         covering: Index,
     },
-    /// How are you?
+    /// Asks for the replica's status.
     Status,
-    /// A fingerprint of the whole state.
+    /// Asks for a hash of the entire state.
     Digest,
-    /// Own process: this snapshot is durable, or could not be written.
+    /// Local: the snapshot worker has finished an [`Output::SaveSnapshot`].
     #[serde(skip)]
     SnapshotSaved {
-        /// What it covers: everything below.
+        /// The index of the snapshot.
         upto: Index,
-        /// Whether it was written.
+        /// Whether the write succeeded.
         is_durable: bool,
     },
-    /// Own process: the piece that [`Output::LoadChunk`] asked for.
+    /// Local: the snapshot worker has finished an [`Output::LoadChunk`].
     #[serde(skip)]
     ChunkLoaded {
-        /// Which question.
+        /// The id from the output.
         load_id: u64,
-        /// The size of the whole, and the piece; `None` if that snapshot is gone.
+        /// The snapshot's total size and the chunk, or `None` if the read failed.
         chunk: Option<(u64, Bytes)>,
     },
 }
 
-/// No request and no reply: what a client has to say to an agreement, and hears from it.
+/// An uninhabited type that stands in for consensus messages, which clients never send or receive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Never {}
 
-/// An encoded command or query. It has this form from the client to the leader's core.
+/// An encoded command or query, which passes unchanged from the client to the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientRequest {
-    /// Whether it is a command, which goes through the log.
+    /// True for a command, false for a query.
     pub is_command: bool,
     /// The command or query in the state machine's encoding.
     pub bytes: Bytes,
 }
 impl Immediate for ClientRequest {
-    const SAFE_BECAUSE: &'static str = "it hands on what a client said";
+    const SAFE_BECAUSE: &'static str = "it only forwards a client's request";
 }
 
 impl<Q> Request<Q> {
-    /// A request to apply this encoded command.
+    /// Creates a request to apply an encoded command.
     pub fn command(bytes: Bytes) -> Self {
         Self::Client(ClientRequest { is_command: true, bytes })
     }
 
-    /// A request to answer this encoded query from a state with every acknowledged command.
+    /// Creates a request to run an encoded query.
     pub fn query(bytes: Bytes) -> Self {
         Self::Client(ClientRequest { is_command: false, bytes })
     }
 }
 
-/// A piece of a snapshot is wanted.
+/// A request for a chunk of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkRequest {
-    /// Which snapshot.
+    /// The index of the snapshot.
     pub upto: Index,
-    /// From which byte on.
+    /// The byte offset of the chunk.
     pub offset: u64,
 }
 impl Immediate for ChunkRequest {
-    const SAFE_BECAUSE: &'static str = "it only asks";
+    const SAFE_BECAUSE: &'static str = "a read request depends on no log record";
 }
 
-/// What a replica answers. `R` is what its agreement answers.
+/// A reply of a replica. `R` is the reply type of its consensus core.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply<R> {
-    /// The agreement's answer.
+    /// The consensus core's reply to a peer.
     Consensus(R),
-    /// The machine's response or answer, encoded.
+    /// The command was applied, or the query was evaluated.
     Done(ClientReply),
-    /// Not done, and why.
+    /// The request failed. The error tells whether it may have been applied.
     Error(RequestError),
-    /// A piece of a snapshot.
+    /// The reply to [`Request::Chunk`].
     Chunk(SnapshotChunk),
-    /// The snapshot that was asked for.
+    /// The reply to [`Request::Snapshot`].
     Snapshot(SnapshotReply),
-    /// How this replica is doing.
+    /// The reply to [`Request::Status`].
     Status(Box<NodeStatus>),
-    /// The fingerprint of the state, and what it covers.
+    /// The reply to [`Request::Digest`].
     Digest(Digest),
 }
 
-/// The machine's response or answer, encoded.
+/// The result of a successful [`ClientRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientReply {
-    /// What it says.
+    /// The encoded response or query result.
     pub bytes: Bytes,
-    /// Who leads, if the request was handed on to him: to ask him next time saves the way.
+    /// The leader, if the request was forwarded. The client can save a hop by calling it directly.
     pub leader_hint: Option<NodeId>,
 }
 
 impl ClientReply {
-    /// Done by the replica that was asked.
+    /// Creates the reply to a request that this replica did not forward.
     #[must_use]
     pub fn local(bytes: Bytes) -> Self {
         Self { bytes, leader_hint: None }
     }
 }
 impl Immediate for ClientReply {
-    const SAFE_BECAUSE: &'static str =
-        "it rests on decisions, and those on a quorum of durable votes";
+    const SAFE_BECAUSE: &'static str = "committed entries are already durable on a quorum";
 }
 
-/// A piece of a snapshot.
+/// A byte range of a snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotChunk {
-    /// Of which snapshot.
+    /// The index of the snapshot.
     pub upto: Index,
-    /// From which byte on.
+    /// The byte offset of the chunk.
     pub offset: u64,
-    /// The size of the whole, in bytes; 0 if that snapshot is not there any more.
+    /// The size of the whole snapshot in bytes, or 0 if the replica cannot serve it.
     pub total: u64,
-    /// The bytes.
+    /// The contents of the chunk.
     pub bytes: Bytes,
 }
 impl Immediate for SnapshotChunk {
-    const SAFE_BECAUSE: &'static str = "a snapshot is durable before anybody hears of it";
+    const SAFE_BECAUSE: &'static str = "only durable snapshots are served";
 }
 
-/// The newest durable snapshot, if it covers what was asked for; otherwise one is being written,
-/// or what it must cover is not applied here yet: ask again.
+/// The index of the latest durable snapshot, if it covers the requested entries.
+///
+/// `None` means that the snapshot is being written or the entries are not yet applied: ask again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotReply(pub Option<Index>);
 impl Immediate for SnapshotReply {
-    const SAFE_BECAUSE: &'static str = "a snapshot is durable before anybody hears of it";
+    const SAFE_BECAUSE: &'static str = "only durable snapshots are reported";
 }
 
-/// How a replica is doing.
+/// The status of a replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaStatus {
-    /// Which.
+    /// The id of the replica's node.
     pub me: NodeId,
-    /// How its agreement is doing.
+    /// The status of the consensus core.
     pub consensus: Status,
-    /// Everything below was applied.
+    /// The next index to apply.
     pub applied: Index,
-    /// A fingerprint of everything applied, in order.
+    /// The hash chain over all applied entries.
     pub applied_hash: u64,
-    /// The latest durable snapshot covers everything below.
+    /// The index of the latest durable snapshot, which includes all lower entries.
     pub snapshot: Index,
-    /// Commands applied in this life.
+    /// The number of commands applied since the process started.
     pub commands: u64,
 }
 
-/// How one node is doing. A replica knows only of itself; its service adds the rest.
+/// The status of a node. The replica fills in `replica`, and the client service adds the rest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// Its replica.
+    /// The status of the addressed replica.
     pub replica: ReplicaStatus,
-    /// Its log; absent if it has none on disk.
+    /// Statistics of the write-ahead log, or `None` if the log is in memory.
     pub log: Option<LogStatus>,
-    /// Connections it took, and requests refused before they reached the log.
+    /// The number of accepted connections, and the number of requests that failed validation.
     pub connections: (u64, u64),
 }
 impl Immediate for Box<NodeStatus> {
-    const SAFE_BECAUSE: &'static str = "a look at memory, for people";
+    const SAFE_BECAUSE: &'static str = "it is diagnostic and promises nothing";
 }
 
-/// The fingerprint of a state, and what it covers.
+/// A hash of a replica's state, for comparing replicas at the same index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest {
-    /// Everything below was applied.
+    /// The next index to apply.
     pub applied: Index,
-    /// The fingerprint of the whole state, sessions included.
+    /// The hash of the entire state, including sessions.
     pub state_hash: u64,
 }
 impl Immediate for Digest {
-    const SAFE_BECAUSE: &'static str = "a look at memory, for people";
+    const SAFE_BECAUSE: &'static str = "it is diagnostic and promises nothing";
 }
 
-/// What a replica announces to its own process.
+/// A job or event that a replica outputs to its own process.
 #[derive(Debug)]
 pub enum Output {
-    /// Write this snapshot down durably, then say [`Request::SnapshotSaved`].
+    /// Asks the process to write a snapshot durably, and then to send [`Request::SnapshotSaved`].
     SaveSnapshot {
-        /// What it covers: everything below.
+        /// The index of the snapshot, which includes all lower entries.
         upto: Index,
-        /// What to write.
+        /// The contents of the snapshot file.
         snapshot: LazySnapshot,
     },
-    /// Read a piece of a snapshot, then say [`Request::ChunkLoaded`].
+    /// Asks the process to read a snapshot chunk, and then to send [`Request::ChunkLoaded`].
     LoadChunk {
-        /// The number to give back.
+        /// The id to return with the chunk.
         load_id: u64,
-        /// Which piece; at most [`MAX_CHUNK_BYTES`] bytes.
+        /// The position from which to read at most [`MAX_CHUNK_BYTES`].
         request: ChunkRequest,
     },
-    /// Commands were applied: what, and how many in all. For tests and narration.
+    /// A log entry was applied. Tests use this to compare replicas.
     Applied {
-        /// Where.
+        /// The index of the entry.
         index: Index,
-        /// The fingerprint of everything applied so far.
+        /// The hash chain up to and including the entry.
         applied_hash: u64,
     },
-    /// A snapshot of somebody else took the place of what this replica had.
+    /// A snapshot downloaded from a peer has replaced this replica's state.
     SnapshotInstalled(Index),
-    /// The usher at the leader wants somebody to see to something, in words of his machine. It may be
-    /// lost; he says it again.
+    /// An encoded message from the leader's scheduler to another task in this process. It may be
+    /// dropped, so the scheduler must repeat it.
     Notification(Bytes),
 }
 impl Immediate for Output {
-    const SAFE_BECAUSE: &'static str =
-        "what is applied is chosen; the rest are wishes to the own process";
+    const SAFE_BECAUSE: &'static str = "outputs report committed entries or start local work";
 }
 
 macro_rules! impl_from {

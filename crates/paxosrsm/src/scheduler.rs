@@ -1,9 +1,9 @@
-//! The usher: at the leader he lets commands into the agreement, or has them wait outside.
+//! Leader-side scheduling of conflicting requests.
 //!
-//! Some commands are in each other's way. Decided at once, the later one would be refused, and would
-//! come again and again, each time through everybody's log. Whoever knows the machine can see that
-//! beforehand and let it in when its turn has come. What an usher knows dies with the leadership:
-//! nothing that is safe rests on it, and whoever waited asks the next leader.
+//! When two conflicting commands are proposed concurrently, the second is rejected and retried, and
+//! every retry costs a log entry on every replica. A [`Scheduler`] knows the state machine and
+//! queues such a command at the leader until it can succeed. Safety does not depend on it: the
+//! queue is kept in memory and dropped when the leader steps down.
 
 use std::fmt;
 
@@ -12,23 +12,24 @@ use protocol::{Responder, Time};
 
 use crate::state_machine::StateMachine;
 
-/// What is to be done with somebody who waited.
+/// A request that the scheduler has released, and what the leader does with it.
 #[derive(Debug)]
 pub enum Scheduled {
-    /// Let this command in.
+    /// Propose this command.
     Propose(Responder, Bytes),
-    /// Let this question in, as if it had just come.
+    /// Start this query as if it had just arrived: the leader confirms its leadership first.
     Query(Responder, Bytes),
-    /// Answer this question now: it had been let in, and could not be answered.
+    /// Answer this query from the current state. Leadership was confirmed when it was first
+    /// admitted.
     AnswerNow(Responder, Bytes),
-    /// Sends this encoded answer to a query that was held back in [`Scheduler::on_query_result`].
+    /// Send this encoded result, which the scheduler has already computed.
     Reply(Responder, Bytes),
-    /// It has waited too long, or there are too many.
+    /// Reply `Busy`: the request waited too long, or the queue is full.
     Reject(Responder),
 }
 
 impl Scheduled {
-    /// Whose it is.
+    /// Returns the responder of the request.
     pub fn into_responder(self) -> Responder {
         match self {
             Self::Propose(responder, _)
@@ -40,32 +41,33 @@ impl Scheduled {
     }
 }
 
-/// Lets commands and questions in at the leader. Most machines have nobody there: `()`.
+/// Decides at the leader when a command or query enters consensus.
 ///
-/// Whatever is handed over is the usher's until he gives it back: by returning it, or with a
-/// [`Scheduled`]. Only [`tick`](Self::tick) tells him the time.
+/// The scheduler owns each request passed to it until it returns the request, either from the same
+/// call or later as [`Scheduled`]. The unit type `()` admits every request at once.
 pub trait Scheduler<M: StateMachine>: fmt::Debug + Default + Send + 'static {
-    /// It is so late. Called before anything else in each step.
+    /// Advances the scheduler's clock. Called first in each step.
     fn tick(&mut self, now: Time, machine: &M) {
         let _ = (now, machine);
     }
 
-    /// When to call [`tick`](Self::tick) at the latest.
+    /// Returns the latest time at which [`tick`](Self::tick) must be called again.
     fn deadline(&self) -> Option<Time> {
         None
     }
 
-    /// This replica leads from now on.
+    /// Called when this replica becomes the leader.
     fn on_leader_start(&mut self, machine: &M) {
         let _ = machine;
     }
 
-    /// It leads no longer. Everybody who waits, to be sent to the next one.
+    /// Called when this replica stops leading. Returns all queued requests; their clients are
+    /// redirected.
     fn on_leader_stop(&mut self) -> Vec<Responder> {
         Vec::new()
     }
 
-    /// A command comes. What is returned goes in now.
+    /// Called for each new command. Returns it to propose it now, or `None` if it was queued.
     fn on_command(
         &mut self,
         machine: &M,
@@ -76,8 +78,8 @@ pub trait Scheduler<M: StateMachine>: fmt::Debug + Default + Send + 'static {
         Some((responder, command))
     }
 
-    /// A command that was let in had this response. What is returned is told to its caller; if
-    /// nothing is, the command will come in once more.
+    /// Called when an admitted command was applied. Returns the response for the client, or `None`
+    /// if the request was queued again.
     fn on_applied(
         &mut self,
         machine: &M,
@@ -89,7 +91,7 @@ pub trait Scheduler<M: StateMachine>: fmt::Debug + Default + Send + 'static {
         Some((responder, response))
     }
 
-    /// A question comes. What is returned goes in now.
+    /// Called for each new query. Returns it to start it now, or `None` if it was queued.
     fn on_query(
         &mut self,
         machine: &M,
@@ -100,7 +102,8 @@ pub trait Scheduler<M: StateMachine>: fmt::Debug + Default + Send + 'static {
         Some((responder, query))
     }
 
-    /// A question has this answer. What is returned is told; if nothing is, it will be asked again.
+    /// Called when a query was evaluated. Returns the result for the client, or `None` if the query
+    /// was queued again.
     fn on_query_result(
         &mut self,
         machine: &M,
@@ -112,21 +115,21 @@ pub trait Scheduler<M: StateMachine>: fmt::Debug + Default + Send + 'static {
         Some((responder, result))
     }
 
-    /// Whether somebody's turn has come.
+    /// Returns whether [`next_scheduled`](Self::next_scheduled) would return a request.
     fn has_scheduled(&self) -> bool {
         false
     }
 
-    /// Whose turn has come, one after the other. Commands go in in this order.
+    /// Removes the next released request. Commands are proposed in this order.
     fn next_scheduled(&mut self) -> Option<Scheduled> {
         None
     }
 
-    /// Something that others in this process should see to: see [`Output::Notification`](crate::message::Output::Notification).
+    /// Removes the next message to emit as an
+    /// [`Output::Notification`](crate::message::Output::Notification).
     fn next_notification(&mut self) -> Option<Bytes> {
         None
     }
 }
 
-/// Nobody waits.
 impl<M: StateMachine> Scheduler<M> for () {}

@@ -1,5 +1,4 @@
-//! The one way to open a group: recover the machine and its agreement, mount what peers ask,
-//! drive the replica. Layers above name neither the engine's crate nor the log's.
+//! Starts a node: recovers its replicas, serves their peers, and runs their drivers.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -23,27 +22,23 @@ use crate::{
     state_machine::StateMachine,
 };
 
-/// Notices of one replica that may wait to be received.
+/// The capacity of a replica's notification channel.
 const MAX_PENDING_NOTIFICATIONS: usize = 256;
 
-/// Under this name replicas talk.
+/// The name of the RPC service between replicas.
 pub const SERVICE: &str = "replica";
 
-/// What an engine's agreement is asked.
+/// The request type of an engine's consensus core.
 pub type ConsensusRequest<E> = <<E as ConsensusEngine>::Consensus as Core>::Request;
-/// What it answers.
+/// The reply type of an engine's consensus core.
 pub type ConsensusReply<E> = <<E as ConsensusEngine>::Consensus as Core>::Reply;
-/// The way into a group's replica on this node.
+/// A handle for sending requests to a replica on this node.
 pub type ReplicaHandle<E> = Inbox<Request<ConsensusRequest<E>>, Reply<ConsensusReply<E>>>;
 
-/// Every group of a node, and the way in.
+/// The handles of all replicas on this node, by group.
 pub type ReplicaHandles<E> = BTreeMap<Gid, ReplicaHandle<E>>;
 
-/// The replica's answer to a submit or a query, in the words of a service.
-///
-/// # Errors
-///
-/// What it refused.
+/// Converts the reply to a command or query into a `Result`.
 pub fn into_result<R>(reply: Reply<R>) -> Result<ClientReply, RequestError> {
     match reply {
         Reply::Done(done) => Ok(done),
@@ -52,12 +47,12 @@ pub fn into_result<R>(reply: Reply<R>) -> Result<ClientReply, RequestError> {
     }
 }
 
-/// What one node asks another: of which group, and what.
+/// A request between nodes, and the group that it addresses.
 pub type GroupRequest<E> = (Gid, Request<ConsensusRequest<E>>);
-/// Connections to the other nodes, for all groups of this one.
+/// Connections to the peers, shared by all groups on this node.
 type PeerConnections<E> = ClassifiedTransport<GroupRequest<E>, Reply<ConsensusReply<E>>>;
 
-/// How other replicas of a group are reached.
+/// One group's transport, which adds the group id to each request.
 struct ReplicaTransport<E: ConsensusEngine> {
     group: Gid,
     connections: PeerConnections<E>,
@@ -75,7 +70,6 @@ impl<E: ConsensusEngine> PeerTransport<Request<ConsensusRequest<E>>, Reply<Conse
     }
 }
 
-/// Which connection to a node a call takes.
 fn connection_class<E: ConsensusEngine>((_, request): &GroupRequest<E>) -> ConnectionClass {
     match request {
         Request::Consensus(request) => E::connection_class(request),
@@ -83,7 +77,6 @@ fn connection_class<E: ConsensusEngine>((_, request): &GroupRequest<E>) -> Conne
     }
 }
 
-/// How long an answer of another replica is waited for.
 fn call_timeout<E: ConsensusEngine>((_, request): &GroupRequest<E>) -> Duration {
     match request {
         Request::Consensus(request) => E::call_timeout(request),
@@ -97,20 +90,21 @@ pub type ReplicaNode<E> = RunningNode<ReplicaHandle<E>>;
 
 /// One of the running replicas of a node.
 pub struct RunningReplica<E: ConsensusEngine> {
-    /// Its group.
+    /// The id of the replica's group.
     pub group: Gid,
-    /// Its inbox.
+    /// The handle for local requests.
     pub handle: ReplicaHandle<E>,
-    /// What its usher wants to be handled outside the replica.
+    /// The scheduler's notifications; see [`Output::Notification`].
     pub notifications: mpsc::Receiver<Bytes>,
 }
 
-/// Recovers and starts a node with one replica. `initial` is the state machine before any command;
-/// `mount_services` adds the services for clients.
+/// Recovers and starts a node with one replica.
+///
+/// `initial` is the state before the first command. `mount_services` adds the services for clients.
 ///
 /// # Errors
 ///
-/// If the replica cannot be recovered, or the address is not available.
+/// If the replica cannot be recovered, or the listen address is not available.
 pub async fn open<E: ConsensusEngine, M: StateMachine + Send + 'static>(
     engine: E,
     config: Config,
@@ -124,11 +118,12 @@ pub async fn open<E: ConsensusEngine, M: StateMachine + Send + 'static>(
     Ok(node.with_handle(replicas.remove(0).handle))
 }
 
-/// Like [`open`], for replicas of several groups. They share the listener and the connections.
+/// Like [`open`], for replicas of several groups, which share the listener and the connections.
 ///
 /// # Errors
 ///
-/// If a replica cannot be recovered, or the address is not available. No replica has run then.
+/// If a replica cannot be recovered, or the listen address is not available. No replica is started
+/// in that case.
 pub async fn open_all<E: ConsensusEngine, M: StateMachine + Send + 'static>(
     groups: Vec<(E, Storage, M)>,
     config: Config,
@@ -153,14 +148,14 @@ pub(crate) type MountServices<'a, E> =
 pub(crate) type StartFuture<'a, E> =
     BoxFuture<'a, Result<(RunningNode, Vec<RunningReplica<E>>), OpenError>>;
 
-/// A node whose state machines are restored, for [`Engine::start`].
+/// The input of [`ConsensusEngine::start`]: a node's options and restored state machines.
 pub struct NodeSetup<E> {
     groups: Vec<(E, Storage, Restored<BoxedApplication>)>,
     config: Config,
     network_config: NetworkConfig,
 }
 
-/// The part of [`open_all`] that is the same for all state machines.
+/// Runs the part of [`open_all`] that does not depend on the type of the state machine.
 pub(crate) async fn start<E: ConsensusEngine>(
     NodeSetup { groups, config, network_config }: NodeSetup<E>,
     mount_services: MountServices<'_, E>,
@@ -196,7 +191,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
             SnapshotWorker::new(stream, snapshots, snapshot_executor, handle.clone());
         let (notification_tx, notifications) = mpsc::channel(MAX_PENDING_NOTIFICATIONS);
         let on_output = move |output: Output| match output {
-            // The usher repeats a notice that is lost.
+            // Dropping is safe: the scheduler repeats its notifications.
             Output::Notification(notification) => drop(notification_tx.try_send(notification)),
             output => jobs.submit(output),
         };
@@ -216,13 +211,13 @@ pub(crate) async fn start<E: ConsensusEngine>(
     let mut node = mount_services(server, &handles).start(listener);
     for (driver, worker) in tasks {
         node.tasks.spawn_fallible(driver);
-        // The directory is in use until a snapshot that is being written is complete.
+        // Shutdown waits for the worker, which uses the data directory until its write ends.
         node.tasks.spawn_uncancelled(worker);
     }
     Ok((node, replicas))
 }
 
-/// The state machine in the newest intact snapshot, or `initial` if there is none.
+/// Restores the state machine from the newest intact snapshot, or returns `initial` without one.
 fn restore<M: StateMachine>(
     snapshots: &SnapshotStore,
     stream: StreamId,
@@ -230,11 +225,11 @@ fn restore<M: StateMachine>(
 ) -> Result<Restored<M>, OpenError> {
     let newest = snapshots.newest(stream).map_err(OpenError::Snapshots)?;
     for corruption in &newest.skipped {
-        tracing::error!(%corruption, "a snapshot is damaged; an older one is used");
+        tracing::error!(%corruption, "skipping a corrupt snapshot");
     }
     let Some((_, snapshot)) = newest.snapshot else { return Ok(Restored::initial(initial)) };
-    let reason = "the newest snapshot was written by another version of this program, or is of \
-               another machine: run the version that wrote it";
+    let reason = "the newest snapshot belongs to another version of this program or another type of state \
+         machine: run the version that wrote it";
     Restored::from_snapshot(&Bytes::from(snapshot))
         .ok_or_else(|| OpenError::Recovery(reason.to_owned()))
 }

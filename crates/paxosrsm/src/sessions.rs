@@ -1,13 +1,11 @@
-//! A coat for any machine: each request takes effect at most once.
+//! Client sessions, which make each request take effect at most once (Raft thesis, section 6.3).
 //!
-//! A client registers once and gets its name from the log itself, so which names exist, and which
-//! has gone unused the longest, is the same on every replica. It numbers its requests and has one
-//! under way at a time. A request that comes again is answered from memory; nothing happens twice.
+//! A client registers through the log, so all replicas agree on its id. It numbers its commands and
+//! has one in flight at a time. A duplicate receives the cached response.
 //!
-//! The table is bounded. When it is full a new client takes the place of the one that was silent
-//! longest; that one hears *expired* if it ever comes back, and never has a request run again
-//! unawares. The table travels in the snapshot: a replica restored without it would run old
-//! requests a second time.
+//! When the table is full, a new session evicts the least recently used one. The evicted client
+//! then receives [`Response::Expired`], so its retries are never applied. The table is part of the
+//! snapshot; without it a restored replica would apply retries again.
 
 use bytes::Bytes;
 use hashlink::LruCache;
@@ -16,53 +14,52 @@ use serde::{Deserialize, Serialize};
 
 use crate::state_machine::{Codec, LazySnapshot, Reader, StateMachine, put_bytes};
 
-/// The most clients remembered.
+/// The default capacity of the session table.
 pub const MAX_SESSIONS: usize = 131_072;
 
-/// Names beyond this one are never reached by counting; an image that claims them is not ours.
+/// A bound that counting never reaches. A snapshot with a higher id is invalid.
 const MAX_CLIENT_ID: u64 = 1 << 62;
 
-/// A client, named by the log.
+/// A client's id, which is assigned through the log and never reused.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct ClientId(pub u64);
 
-/// The requests of one client, counted from 1.
+/// The sequence number of a client's command, starting at 1.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct SeqNum(pub u64);
 
-/// What goes into the log.
+/// A command of [`Sessions`]. `C` is the command type of the wrapped state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command<C> {
-    /// A new client asks for a name.
+    /// Opens a session and returns its client id.
     Register,
-    /// A request of a client.
+    /// Applies a command unless it is a duplicate.
     Execute {
-        /// Whose.
+        /// The client's id.
         client: ClientId,
-        /// Which of its requests. It must not begin another before this one is answered.
+        /// The sequence number, which is the same in every retry.
         seq: SeqNum,
-        /// What it wants done.
+        /// The command to apply.
         command: C,
     },
-    /// A request without a name: nothing is remembered of it, and it is applied as often as it
-    /// arrives. Only for commands that are harmless the second time by what they say themselves.
+    /// Applies a command without deduplication. The command must be safe to repeat.
     Idempotent(C),
 }
 
-/// What comes out.
+/// A response of [`Sessions`]. `R` is the response type of the wrapped state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Response<R> {
-    /// The client's name.
+    /// A session was opened with this client id.
     Registered(ClientId),
-    /// Done, now or at an earlier try of the same request.
+    /// The command was applied, by this attempt or an earlier one.
     Done(R),
-    /// This client is not remembered: whether an earlier try had an effect is not known.
+    /// The session does not exist. This attempt was not applied, but an earlier one may have been.
     Expired,
-    /// A later request of this client was done already; the answer to this one is gone.
+    /// A later command of this client was already applied, so this attempt was ignored.
     Stale,
 }
 
@@ -133,7 +130,7 @@ impl<R: Codec> Codec for Response<R> {
     }
 }
 
-/// The last request of a client that was applied (0 before the first), and its response.
+/// The sequence number and response of a client's last applied command. Initially 0 and `None`.
 #[derive(Debug)]
 struct Session<R> {
     seq: SeqNum,
@@ -146,42 +143,43 @@ impl<R> Session<R> {
     }
 }
 
-/// A machine in its coat.
+/// A state machine that wraps `M` and deduplicates its commands.
 #[derive(Debug)]
 pub struct Sessions<M: StateMachine> {
     machine: M,
-    /// Ordered by last use, which the log alone decides; the hashes have no influence on it.
+    /// Ordered by last use. The order depends only on the log, not on hash values.
     sessions: LruCache<ClientId, Session<M::Response>>,
-    /// The next name to give.
     next_client_id: u64,
 }
 
 impl<M: StateMachine> Sessions<M> {
-    /// `machine` in a new coat that remembers [`MAX_SESSIONS`] clients.
+    /// Wraps `machine` with a table of [`MAX_SESSIONS`] sessions.
     #[must_use]
     pub fn new(machine: M) -> Self {
         Self::with_limit(machine, MAX_SESSIONS)
     }
 
-    /// `machine` in a new coat that remembers `limit` clients, one at least.
+    /// Wraps `machine` with a table of `limit` sessions, but at least one.
+    ///
+    /// Each session caches a full response, so large responses call for a small limit.
     #[must_use]
     pub fn with_limit(machine: M, limit: usize) -> Self {
         Self { machine, sessions: LruCache::new(limit.max(1)), next_client_id: 1 }
     }
 
-    /// The machine inside.
+    /// Returns the wrapped state machine.
     #[must_use]
     pub fn machine(&self) -> &M {
         &self.machine
     }
 
-    /// How many clients are remembered.
+    /// Returns the number of sessions.
     #[must_use]
     pub fn len(&self) -> usize {
         self.sessions.len()
     }
 
-    /// Whether none is.
+    /// Returns whether there are no sessions.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -233,7 +231,7 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         let Command::Execute { client, seq, .. } = Command::<Bytes>::decode(command)? else {
             return None;
         };
-        // `peek` leaves the order of eviction alone: the other replicas do not see this request.
+        // `peek` keeps the eviction order unchanged, because other replicas do not see this lookup.
         let session = self.sessions.peek(&client).filter(|session| session.is_duplicate(seq))?;
         session.response.clone().map(Response::Done)
     }
@@ -285,14 +283,14 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
             let client = ClientId(reader.u64()?);
             let seq = SeqNum(reader.u64()?);
             let cached = reader.bytes()?;
-            // A response is never empty bytes only if its code says so; no request yet means none.
+            // A response may encode to zero bytes, so `seq` tells whether there is one.
             let response = match seq {
                 SeqNum(0) => None,
                 _ => Some(M::Response::decode(&cached)?),
             };
             let is_issued = (1..next_client_id).contains(&client.0);
             if !is_issued || sessions.insert(client, Session { seq, response }).is_some() {
-                return None; // A name that was never given, or given twice.
+                return None; // The id was never issued, or occurs twice.
             }
         }
         let machine = M::restore(&reader.remaining())?;

@@ -1,7 +1,7 @@
-//! Agreement among one: for study, for swapping, and for tests of what stands above.
+//! Consensus for a group of one node: the smallest implementation of [`Consensus`].
 //!
-//! A command is saved, and a note to oneself is held by the desk until it is durable; when the
-//! note comes back the command is decided. That is the whole protocol.
+//! The node logs a command and sends itself a message. `RawNode` holds that message until the
+//! record is durable, so its arrival means that the command is committed.
 
 use std::collections::VecDeque;
 
@@ -12,31 +12,31 @@ use serde::{Deserialize, Serialize};
 
 use crate::agreement::{Consensus, Index, RequestError, Status};
 
-/// The largest command, in bytes: the same as in a group of many, so that one can stand in for the
-/// other.
+/// The maximum size of a command in bytes. It matches Multi-Paxos, so the two are interchangeable.
 pub const MAX_COMMAND: usize = paxos::config::MAX_VALUE;
 
-/// A group of one.
+/// A consensus core that commits a command as soon as it is durable locally.
 #[derive(Debug)]
 pub struct SingleNode {
     me: NodeId,
-    /// Saved, in order, not yet handed out; the first stands at `committed`.
+    /// Commands that are logged but not yet output. The first has the index `committed`.
     pending: VecDeque<(Bytes, Option<Responder>)>,
     committed: Index,
     next: Index,
+    /// The first index that has not been truncated.
     floor: Index,
-    /// The record of each command from the floor on.
+    /// The LSN of each command from `floor` on.
     records: VecDeque<(Index, Lsn)>,
     has_started: bool,
 }
 
-/// What it can be asked. None of it may come from the network.
+/// A request to a [`SingleNode`]. No variant can be decoded from the network.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum SingleNodeRequest {
-    /// By a replica.
+    /// A request from the replica.
     #[serde(skip)]
     Local(Request),
-    /// By itself, held until everything saved before is durable: hand out up to here.
+    /// A loopback message, which arrives once all commands below this index are durable.
     #[serde(skip)]
     Durable(Index),
 }
@@ -47,22 +47,21 @@ impl From<Request> for SingleNodeRequest {
     }
 }
 
-/// What it remembers.
+/// A log record of a [`SingleNode`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SingleNodeRecord {
     /// The command at this index.
     Command(Index, Bytes),
-    /// Everything below is in a snapshot.
+    /// All commands below this index are in a snapshot.
     Floor(Index),
 }
 
 impl SingleNode {
-    /// A node with the memory of its earlier lives; `applied` is what the layer above has already.
+    /// Rebuilds the core from its log, for a state machine that was restored up to `applied`.
     ///
     /// # Errors
     ///
-    /// If commands between `applied` and the log's beginning, or inside the log, are missing: what
-    /// is left would be taken for the whole.
+    /// If a command from `applied` on is missing, which would otherwise be silent data loss.
     pub fn recover(
         me: NodeId,
         applied: Index,
@@ -87,7 +86,7 @@ impl SingleNode {
                     if index != node.next {
                         let (next, index) = (node.next.0, index.0);
                         return Err(format!(
-                            "command {next} is missing: the log goes on at {index}"
+                            "command {next} is missing: the log continues at {index}"
                         ));
                     }
                     node.next.0 += 1;
@@ -99,7 +98,8 @@ impl SingleNode {
         if node.floor > applied {
             let (floor, applied) = (node.floor.0, applied.0);
             return Err(format!(
-                "the log begins at command {floor}, but the newest sound snapshot ends at {applied}"
+                "the log starts at command {floor}, but the newest intact snapshot ends at \
+                 {applied}"
             ));
         }
         Ok(node)
@@ -124,7 +124,7 @@ impl SingleNode {
                 self.pending.push_back((command, Some(responder)));
                 fx.send(self.me, SingleNodeRequest::Durable(self.next));
             }
-            // Everything acknowledged was handed out before it was acknowledged.
+            // Reads need not wait: every acknowledged command has already been output.
             Request::ReadIndex(query) => {
                 fx.output_immediately(Output::ReadReady { responder, query })
             }

@@ -1,4 +1,4 @@
-//! Writing and reading snapshots, beside the replica: disks are slow, and it never waits for one.
+//! The background worker that writes and reads snapshot files, so that the replica never blocks.
 
 use std::{io, sync::Arc};
 
@@ -13,8 +13,8 @@ use crate::{
     message::{MAX_CHUNK_BYTES, Output, Request},
 };
 
-/// Jobs waiting to be done, at most. A replica has one snapshot being written and at most
-/// sixteen pieces being read, so this is never full.
+/// The queue does not fill up: a replica has at most two writes and sixteen chunk reads
+/// outstanding.
 const QUEUE_CAPACITY: usize = 64;
 
 /// The job queue of the snapshot worker. Once it is dropped, the worker finishes its jobs and ends.
@@ -50,16 +50,16 @@ impl SnapshotWorker {
         (Self(queue), Box::pin(worker))
     }
 
-    /// Hands on a job, if the output is one.
+    /// Queues `output` if it is a snapshot job, and ignores it otherwise.
     pub(crate) fn submit(&self, output: Output) {
         if matches!(output, Output::SaveSnapshot { .. } | Output::LoadChunk { .. }) {
-            // Full or gone: the job is lost as if the disk had failed, and is asked for again.
+            // Fails only if the worker has stopped; see `QUEUE_CAPACITY`.
             drop(self.0.try_send(output));
         }
     }
 }
 
-/// Does one job; what to report, if there was one.
+/// Runs one job and returns the request that reports its result to the replica.
 fn run_job<Q>(stream: StreamId, snapshots: &SnapshotStore, job: Output) -> Option<Request<Q>> {
     match job {
         Output::SaveSnapshot { upto, snapshot } => {
@@ -76,17 +76,17 @@ fn run_job<Q>(stream: StreamId, snapshots: &SnapshotStore, job: Output) -> Optio
     }
 }
 
-/// Writes a snapshot, then removes all but it and the one before.
+/// Writes a snapshot and removes all but the two newest. Returns whether the snapshot is durable.
 fn save(stream: StreamId, snapshots: &SnapshotStore, upto: Index, snapshot: Vec<u8>) -> bool {
     if let Err(error) = snapshots.save(stream, upto.0, snapshot) {
-        tracing::error!(%error, upto = upto.0, "a snapshot could not be written; the log stays long");
+        tracing::error!(%error, upto = upto.0, "failed to write a snapshot; log not truncated");
         return false;
     }
     let stored = snapshots.list(stream).unwrap_or_default();
     if let Some(previous) = stored.get(1) {
         let removed = snapshots.remove_below(stream, previous.index);
         if let Err(error) = removed {
-            tracing::warn!(%error, "an old snapshot could not be removed");
+            tracing::warn!(%error, "failed to remove an old snapshot");
         }
     }
     true

@@ -1,4 +1,4 @@
-//! What is replicated: a machine that turns commands into responses, the same ones everywhere.
+//! The [`StateMachine`] trait, and the encoding of its commands and snapshots.
 
 use std::fmt;
 
@@ -8,25 +8,26 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::scheduler::Scheduler;
 
-/// A value that has a form in bytes of its own. Decoding is total: whatever a stranger sent, it
-/// answers `None` rather than panic, and keeps slices of the bytes it was given instead of copies.
+/// A value with a binary encoding.
+///
+/// Decoding must not panic on any input. It should keep slices of the input instead of copies.
 pub trait Codec: Sized {
-    /// Adds its bytes to `into`.
+    /// Appends the encoding to `buf`.
     fn encode(&self, into: &mut Vec<u8>);
 
-    /// The value that exactly these bytes mean.
+    /// Decodes a value. Returns `None` unless `bytes` is exactly one valid encoding.
     fn decode(bytes: &Bytes) -> Option<Self>;
 
-    /// Its bytes.
+    /// Returns the encoding in a new buffer.
     fn to_bytes(&self) -> Bytes {
-        // Room for the small ones, which are most, in one piece.
+        // Most values fit without a reallocation.
         let mut bytes = Vec::with_capacity(32);
         self.encode(&mut bytes);
         Bytes::from(bytes)
     }
 }
 
-/// Bytes that are encoded already.
+/// Passes already encoded bytes through unchanged.
 impl Codec for Bytes {
     fn encode(&self, into: &mut Vec<u8>) {
         into.extend_from_slice(self);
@@ -37,25 +38,24 @@ impl Codec for Bytes {
     }
 }
 
-/// Adds the bytes that the codec makes of a value, however many. See [`impl_codec!`](crate::impl_codec).
+/// Appends the serde encoding of `value` to `buf`, without a size limit.
 ///
 /// # Panics
 ///
-/// If a part of it does not know its own length, which no part of a machine may.
+/// If `value` contains a sequence or map of unknown length.
 pub fn encode<T: Serialize>(value: &T, into: &mut Vec<u8>) {
-    codec::encode_into(value, u64::MAX, into).expect("every part knows its length");
+    codec::encode_into(value, u64::MAX, into).expect("all sequences have a known length");
 }
 
-/// The value that exactly these bytes mean to the codec, if they mean any. See
-/// [`impl_codec!`](crate::impl_codec).
+/// Reverses [`encode`]. Returns `None` unless `bytes` is exactly one valid encoding.
 #[must_use]
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    // Nothing in them can be longer than they are.
+    // The limit keeps a forged length from causing a large allocation.
     codec::decode(bytes, bytes.len() as u64).ok()
 }
 
-/// Gives types that serde knows the form of the codec: for machines whose words are many and whose
-/// commands are not counted by the hundred thousand.
+/// Implements [`Codec`] for serde types. A hand-written implementation is faster, because it can
+/// avoid copies.
 #[macro_export]
 macro_rules! impl_codec {
     ($($word:ty),* $(,)?) => {
@@ -73,57 +73,60 @@ macro_rules! impl_codec {
 
 impl_codec!(u64);
 
-/// A deterministic machine. Equal machines given equal commands stay equal and answer equally:
-/// no clock, no chance, no order that differs from run to run, no failure that is not a response.
+/// A deterministic state machine: the same commands produce the same state and responses.
+///
+/// It must not depend on a clock, randomness or hash order, and must report failures as responses.
 pub trait StateMachine: Sized {
-    /// What changes it.
+    /// A request that may change the state. Commands go through the log.
     type Command: Codec;
-    /// What a change answers.
+    /// The result of a command.
     type Response: Codec + Clone;
-    /// What only looks at it.
+    /// A read-only request. Queries are not logged.
     type Query: Codec;
-    /// What a look shows.
+    /// The result of a query.
     type QueryResult: Codec;
-    /// Who lets commands in at the leader; `()` where none is ever in another's way.
+    /// The leader's [`Scheduler`] for conflicting requests, or `()` to admit all requests at once.
     type Scheduler: Scheduler<Self>;
 
-    /// Changes the machine. Total: a command that makes no sense has a response that says so.
+    /// Applies a committed command. An invalid command must produce a response, not a panic.
     fn apply(&mut self, command: Self::Command) -> Self::Response;
 
-    /// The final response to this encoded command, if it was applied before. A replica returns it
-    /// without proposing the command again.
+    /// Returns the response to this encoded command if it was applied before. The replica then
+    /// replies without proposing the command again.
     fn cached_response(&self, _command: &Bytes) -> Option<Self::Response> {
         None
     }
 
-    /// Looks at it.
+    /// Evaluates a query on the current state.
     fn query(&self, query: Self::Query) -> Self::QueryResult;
 
-    /// A view of the state as it is now, to be written down later and elsewhere.
+    /// Captures the current state, to be serialized later on another thread.
     fn snapshot(&self) -> LazySnapshot;
 
-    /// Bytes that commands have freed since this was asked last, as far as it is worth telling: the
-    /// latest snapshot may still hold them. Whoever frees much at once wants them gone from the disk
-    /// too, even if nobody asks anything of it any more.
+    /// Returns an estimate of the bytes that commands have freed since the last call.
+    ///
+    /// Freed bytes count toward the next snapshot, so a large deletion releases its disk space even
+    /// if no further commands arrive.
     fn take_freed_bytes(&mut self) -> u64 {
         0
     }
 
-    /// The machine that was frozen into these bytes; `None` if they are not an image of it.
+    /// Rebuilds the state machine from a snapshot. Returns `None` if the snapshot is invalid.
     fn restore(snapshot: &Bytes) -> Option<Self>;
 }
 
-/// A state as it was at one moment, not yet written out: the slow part runs on another thread.
+/// A point-in-time view of a state whose serialization is deferred to the snapshot worker.
 pub struct LazySnapshot(Box<dyn FnOnce() -> Vec<u8> + Send>);
 
 impl LazySnapshot {
-    /// An image that `write` will produce. It must not depend on anything that changes later.
+    /// Creates a snapshot from a closure, whose result must not depend on later changes of the
+    /// state.
     #[must_use]
     pub fn new(serialize: impl FnOnce() -> Vec<u8> + Send + 'static) -> Self {
         Self(Box::new(serialize))
     }
 
-    /// An image of `state` in the codec's encoding, after the byte `format`.
+    /// Creates a snapshot that consists of the byte `format` and the serde encoding of `state`.
     pub fn from_serde(format: u8, state: impl Serialize + Send + 'static) -> Self {
         Self::new(move || {
             let mut snapshot = vec![format];
@@ -132,7 +135,7 @@ impl LazySnapshot {
         })
     }
 
-    /// Its bytes. Equal states have equal bytes.
+    /// Serializes the snapshot. Equal states must produce equal bytes.
     #[must_use]
     pub fn into_bytes(self) -> Vec<u8> {
         (self.0)()
@@ -145,15 +148,14 @@ impl fmt::Debug for LazySnapshot {
     }
 }
 
-/// A 64-bit fingerprint of bytes, chained onto `previous`. Not for secrets; equal replicas have equal
-/// ones, and unequal ones differ but for an accident in 2^64.
+/// Returns a non-cryptographic 64-bit hash of `bytes`, chained onto the hash `previous`.
 #[must_use]
 pub fn fingerprint(previous: u64, bytes: &[u8]) -> u64 {
     const MIX: u64 = 0x9E37_79B9_7F4A_7C15;
     let word = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().unwrap_or_default());
     let mix = |hash: u64, word: u64| (hash.rotate_left(29) ^ word).wrapping_mul(MIX);
-    // Four chains side by side: every replica does this to every byte of every command, and one
-    // chain would wait for its own multiplications.
+    // Every replica hashes every command. Four independent lanes let the CPU overlap the
+    // multiplications.
     let seed = (previous ^ bytes.len() as u64).wrapping_mul(MIX);
     let mut lanes = [seed, seed.rotate_left(16), seed.rotate_left(32), seed.rotate_left(48)];
     let mut blocks = bytes.chunks_exact(32);
@@ -169,7 +171,7 @@ pub fn fingerprint(previous: u64, bytes: &[u8]) -> u64 {
     hash ^ (hash >> 32)
 }
 
-/// Reads fields off the front of bytes. Every step is checked: what is not there is `None`.
+/// A cursor that reads fields from a buffer. A read past the end returns `None`.
 #[derive(Debug)]
 pub struct Reader<'a> {
     bytes: &'a Bytes,
@@ -177,20 +179,20 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// A reader at the first byte.
+    /// Creates a reader at the start of `bytes`.
     #[must_use]
     pub fn new(bytes: &'a Bytes) -> Self {
         Self { bytes, position: 0 }
     }
 
-    /// One byte.
+    /// Reads one byte.
     pub fn u8(&mut self) -> Option<u8> {
         let byte = *self.bytes.get(self.position)?;
         self.position += 1;
         Some(byte)
     }
 
-    /// A number of eight bytes, little endian.
+    /// Reads a little-endian `u64`.
     pub fn u64(&mut self) -> Option<u64> {
         let end = self.position.checked_add(8)?;
         let field = self.bytes.get(self.position..end)?;
@@ -198,7 +200,7 @@ impl<'a> Reader<'a> {
         Some(u64::from_le_bytes(field.try_into().ok()?))
     }
 
-    /// A length of four bytes and as many bytes: a slice of what is read, not a copy.
+    /// Reads a byte string written by [`put_bytes`], without copying it.
     pub fn bytes(&mut self) -> Option<Bytes> {
         let start = self.position.checked_add(4)?;
         let length =
@@ -208,25 +210,25 @@ impl<'a> Reader<'a> {
         Some(self.bytes.slice(start..end))
     }
 
-    /// Everything that is left.
+    /// Returns the unread bytes.
     #[must_use]
     pub fn remaining(self) -> Bytes {
         self.bytes.slice(self.position..)
     }
 
-    /// `value`, if nothing is left over.
+    /// Returns `value` if all bytes were read.
     pub fn finish<T>(self, value: T) -> Option<T> {
         (self.position == self.bytes.len()).then_some(value)
     }
 }
 
-/// Adds a length of four bytes and the bytes.
+/// Appends `bytes` to `buf`, preceded by their length as a little-endian `u32`.
 ///
 /// # Panics
 ///
-/// If they are 4 GiB or more; the limits of every layer lie far below.
+/// If `bytes` is 4 GiB or longer, which is far above the limits of every layer.
 pub fn put_bytes(into: &mut Vec<u8>, bytes: &[u8]) {
-    let length = u32::try_from(bytes.len()).expect("no field comes near 4 GiB");
+    let length = u32::try_from(bytes.len()).expect("a field is smaller than 4 GiB");
     into.extend_from_slice(&length.to_le_bytes());
     into.extend_from_slice(bytes);
 }

@@ -1,5 +1,5 @@
-//! A view service and three servers in one process, on the memory network: the primary is lost,
-//! the value is not.
+//! Runs a view service and three servers in one process, kills the primary, and reads the value
+//! back.
 //!
 //! ```text
 //! cargo run -p pbservice --example quickstart
@@ -13,10 +13,10 @@ use pbservice::{Client, Config, Connections, Node, NodeOptions, Storage};
 use protocol::NodeId;
 use viewservice::{SERVICE_NODE, server};
 
-/// The number that every node of this installation shares.
+/// The cluster id, shared by all nodes.
 const CLUSTER: u64 = 1;
 
-/// A server with nothing but its memory.
+/// Starts a server without a disk.
 async fn start_server(
     network: Arc<dyn Network>,
     view_addr: Addr,
@@ -24,7 +24,7 @@ async fn start_server(
 ) -> Result<Node, Box<dyn Error>> {
     let storage = Storage::in_memory(u64::from(me.0));
     let options = NodeOptions { network, cluster: CLUSTER, addr: Addr::any(), view_addr, storage };
-    // No address of its own to tell the others: that on which it listens will do.
+    // An empty address makes the server advertise its listen address.
     Ok(pbservice::server::open(Config::new(me, ""), options).await?)
 }
 
@@ -50,7 +50,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let key = Bytes::from("greeting");
     client.put(key.clone(), Bytes::from("good")).await?;
     println!("put, in {}", client.view());
-    // Until the backup has everything, its primary must not be lost: then nobody else has it.
+    // Until the view is acknowledged, the primary may have the only copy.
     let view = loop {
         let status = connections.view_status().await?;
         if status.is_acknowledged && status.view.backup.is_some() {
@@ -58,11 +58,11 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     };
-    println!("{view}: the backup has everything");
+    println!("{view}: the backup is synced");
     client.append(key.clone(), Bytes::from(" morning")).await?;
 
-    let primary = view.primary.ok_or("somebody is primary")?.member;
-    println!("{primary} is gone");
+    let primary = view.primary.ok_or("the view has no primary")?.member;
+    println!("killing {primary}");
     drop(servers.remove(&primary.node));
     println!("get: {:?}, in {}", client.get(key.clone()).await?, client.view());
     client.append(key.clone(), Bytes::from(" to you")).await?;

@@ -1,5 +1,7 @@
-//! What a client does about silence, refusals and new views: the same request again, to whoever is
-//! primary now, under the same number, until it is answered. Pure: no socket, no clock.
+//! The client's retry logic, without I/O.
+//!
+//! A request is resent to the current primary, with the same sequence number, until it gets a final
+//! reply.
 
 use std::time::Duration;
 
@@ -12,63 +14,61 @@ use crate::{
     message::{ClientReply, Get, OpenSession, Request, RequestError, Submit},
 };
 
-/// How long to wait before the next try, at first and at most.
+/// The bounds of the exponential backoff between attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(50));
 
-/// How long a try at a server may go unanswered before the view service is asked beside it who is
-/// primary, and how long between two such questions. A server that hangs costs its clients little
-/// more than the view service needs to notice; one that is only slow is not given up for it.
 pub const VIEW_POLL: (Duration, Duration) =
     (Duration::from_millis(150), Duration::from_millis(100));
 
-/// What to ask next.
+/// The next call to make.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attempt {
-    /// After this pause.
+    /// The time to wait before the call.
     pub delay: Duration,
-    /// Whom, and what.
+    /// The recipient and the request.
     pub target: Target,
 }
 
-/// Whom to ask, and what.
+/// The recipient of an attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// The view service: who is primary?
+    /// Fetch the current view.
     ViewService,
-    /// This server.
+    /// Send this request to this server.
     Server(Server, Request),
 }
 
-/// How a call ended.
+/// The result of an attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AttemptResult {
-    /// The view service said this.
+    /// The view service returned this view.
     View(View),
-    /// The server answered.
+    /// The request succeeded.
     Reply(ClientReply),
-    /// The server refused.
+    /// The server returned an error.
     Error(RequestError),
-    /// No connection: certainly nothing was sent.
+    /// There was no connection, so nothing was sent.
     Unreachable,
-    /// Sent, and not answered: anything may have happened.
+    /// The request was sent but not answered. It may have been applied.
     NoReply,
-    /// Sent, and not answered yet; and this view, of which the view service was asked meanwhile,
-    /// [leads elsewhere](Clerk::has_new_primary). The try is given up: anything may have happened.
+    /// The attempt was abandoned because this view [has a new primary](Clerk::has_new_primary). It
+    /// may have been applied.
     PrimaryChanged(View),
 }
 
-/// What to do now.
+/// The clerk's decision after an attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NextStep {
-    /// Try again like this.
+    /// Make another attempt.
     Retry(Attempt),
-    /// The change was made, and this came of it.
+    /// The command was applied, with this response.
     Applied(Response),
-    /// The value.
+    /// The get returned this value.
     Value(Option<Bytes>),
-    /// It may have happened, and nobody will ever tell: the session was forgotten meanwhile.
+    /// The outcome is unknown: an attempt went unanswered and a retry failed permanently, typically
+    /// because the session expired.
     Unknown,
-    /// It certainly did not happen, and trying again will not help.
+    /// The command was not applied, and retrying will not help.
     Error(RequestError),
 }
 
@@ -78,25 +78,25 @@ enum Operation {
     Get(Bytes),
 }
 
-/// A client: its session, its numbers, and the view it believes in.
+/// A client's session, cached view and current operation. Runs one operation at a time.
 #[derive(Clone, Debug)]
 pub struct Clerk {
     view: View,
     session: Option<SessionId>,
     seq: SeqNum,
     operation: Option<Operation>,
-    /// Whether a change of this number was sent and may have arrived.
+    /// Whether an earlier attempt may have applied the current command.
     may_have_applied: bool,
-    /// Whether the try under way carries the change.
+    /// Whether the attempt in flight carries the command.
     is_submitting: bool,
-    /// Whether the try under way asks the view service.
+    /// Whether the attempt in flight goes to the view service.
     is_fetching_view: bool,
     backoff: Duration,
     rng: Rng,
 }
 
 impl Clerk {
-    /// A client that knows nobody yet. `seed` spreads its pauses.
+    /// Creates a clerk without a view or session. `seed` determines the backoff jitter.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
@@ -112,38 +112,36 @@ impl Clerk {
         }
     }
 
-    /// Whether the change under way may have been made already.
+    /// Returns whether the current command may already have been applied.
     #[must_use]
     pub fn may_have_applied(&self) -> bool {
         self.may_have_applied
     }
 
-    /// The view it believes in.
+    /// Returns the cached view.
     #[must_use]
     pub fn view(&self) -> &View {
         &self.view
     }
 
-    /// Whether `view` is newer than the one it believes in, and another server is primary in it:
-    /// whoever waits for the old one waits in vain.
+    /// Returns whether `view` is newer than the cached view and has a different primary.
     #[must_use]
     pub fn has_new_primary(&self, view: &View) -> bool {
         view.number > self.view.number && view.primary != self.view.primary
     }
 
-    /// Begins a change. One errand at a time.
+    /// Starts a command and returns its first attempt.
     pub fn submit(&mut self, command: Command) -> Attempt {
         self.seq.0 += 1;
         self.begin(Operation::Command(command))
     }
 
-    /// Begins a get. One errand at a time.
+    /// Starts a get and returns its first attempt.
     pub fn get(&mut self, key: Bytes) -> Attempt {
         self.begin(Operation::Get(key))
     }
 
-    /// Gives the errand up. A later change takes the next number, so nothing of this one can be
-    /// mistaken for it.
+    /// Abandons the current operation. Its sequence number is not reused.
     pub fn abandon(&mut self) {
         self.operation = None;
         self.may_have_applied = false;
@@ -173,8 +171,9 @@ impl Clerk {
         Attempt { delay, target: Target::Server(primary.clone(), request) }
     }
 
-    /// What the last try led to, and what to do now. A try is heard of once, before the next one:
-    /// what still comes of a try that was given up must not be told here.
+    /// Handles the result of the latest attempt.
+    ///
+    /// Call this once for each attempt. Never pass the late result of an abandoned attempt.
     pub fn on_result(&mut self, result: AttemptResult) -> NextStep {
         match result {
             AttemptResult::View(view) => {
@@ -182,7 +181,7 @@ impl Clerk {
                 if is_newer {
                     self.view = view;
                 }
-                // Whoever answers with what is known already is not asked without a pause.
+                // Back off if the view is unchanged, to avoid a busy loop.
                 let delay = if is_newer { Duration::ZERO } else { self.next_backoff() };
                 NextStep::Retry(self.attempt(delay))
             }
@@ -199,18 +198,18 @@ impl Clerk {
                 self.view = view;
                 NextStep::Retry(self.attempt(Duration::ZERO))
             }
-            // The view service is away. Those who know each other go on without it.
+            // The view service is down, but the cached primary may still be serving.
             AttemptResult::Unreachable if self.is_fetching_view => {
                 let delay = self.next_backoff();
                 NextStep::Retry(self.attempt(delay))
             }
-            // Whoever is busy may have been replaced because of what keeps it busy.
+            // A busy primary may have been replaced, for example because its disk stalled.
             AttemptResult::Error(RequestError::NotPrimary(_) | RequestError::Busy)
             | AttemptResult::Unreachable => self.fetch_view(),
             AttemptResult::Error(RequestError::SessionExpired) => {
                 self.session = None;
                 if self.may_have_applied {
-                    // An earlier try may have been done before the session was forgotten.
+                    // An earlier attempt may have been applied before the session was evicted.
                     self.operation = None;
                     return NextStep::Unknown;
                 }
@@ -218,7 +217,7 @@ impl Clerk {
             }
             AttemptResult::Error(reason) => {
                 self.operation = None;
-                // It speaks of this try; an earlier one may have been done.
+                // The error covers only this attempt; an earlier one may have been applied.
                 if self.may_have_applied { NextStep::Unknown } else { NextStep::Error(reason) }
             }
         }
@@ -240,7 +239,7 @@ impl Clerk {
                 self.abandon();
                 NextStep::Value(value)
             }
-            // An answer of another kind than the question: it says nothing.
+            // Treat a reply of the wrong type like a lost reply.
             _ => {
                 self.mark_may_have_applied();
                 self.fetch_view()
@@ -248,7 +247,7 @@ impl Clerk {
         }
     }
 
-    /// What was just tried may have been done.
+    /// Records that the outcome of the latest attempt is unknown.
     fn mark_may_have_applied(&mut self) {
         self.may_have_applied |= self.is_submitting;
         if mutants::is_enabled("repeats-under-a-new-number") {
@@ -256,8 +255,8 @@ impl Clerk {
         }
     }
 
-    /// The view that is known is no good: another one is asked for. At once, since a pause follows
-    /// if there is none; but not if it was the view service itself that said nothing.
+    /// Schedules a call to the view service. Backs off only if the failed attempt was also such a
+    /// call.
     fn fetch_view(&mut self) -> NextStep {
         let delay = if self.is_fetching_view { self.next_backoff() } else { Duration::ZERO };
         (self.is_submitting, self.is_fetching_view) = (false, true);

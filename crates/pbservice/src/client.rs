@@ -1,4 +1,4 @@
-//! The client of a store: finds the primary, repeats itself safely, and says what it knows.
+//! The async client. Performs the attempts that a [`Clerk`] schedules.
 
 use std::{
     collections::BTreeMap,
@@ -23,12 +23,12 @@ use crate::{
     server::{AddressBook, SERVICE},
 };
 
-/// How long one try may take, at a server or at the view service: a server that hangs costs its
-/// client no more than it costs the view service to notice.
+/// The timeout of one attempt. Equal to the view service's failure timeout, so a hung server delays
+/// clients no longer than a failover does.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Connections to the view service and to the servers of a store, shared by as many clients as
-/// wanted. Where servers are is taken from the views.
+/// Connections to the view service and the servers, shareable between clients. Server addresses are
+/// learned from views.
 #[derive(Clone)]
 pub struct Connections {
     view_service: Peers<viewservice::Request, viewservice::Reply>,
@@ -36,7 +36,7 @@ pub struct Connections {
     known: Arc<Mutex<KnownServers>>,
 }
 
-/// What the views have said so far.
+/// The newest view number seen, and the server addresses learned so far.
 #[derive(Default)]
 struct KnownServers {
     view: ViewNum,
@@ -44,7 +44,8 @@ struct KnownServers {
 }
 
 impl Connections {
-    /// To the store whose view service is at `view`; dialled when first needed.
+    /// Creates connections to the store whose view service is at `view_addr`. They are established
+    /// on first use.
     #[must_use]
     pub fn new(network: Arc<dyn Network>, cluster: u64, view_addr: Addr, seed: u64) -> Self {
         let hello = |service: &str| Hello { cluster, node: None, service: service.to_owned() };
@@ -69,11 +70,11 @@ impl Connections {
         }
     }
 
-    /// The view in force. Its servers can be called from now on.
+    /// Fetches the current view and learns its servers' addresses.
     ///
     /// # Errors
     ///
-    /// If the view service cannot be reached.
+    /// Fails if the view service is unreachable.
     pub async fn view(&self) -> Result<View, CallError> {
         match self.view_service.call(SERVICE_NODE, viewservice::Request::Get).await? {
             viewservice::Reply::View(view) => {
@@ -84,11 +85,11 @@ impl Connections {
         }
     }
 
-    /// How the view service sees the world.
+    /// Fetches the view service's status.
     ///
     /// # Errors
     ///
-    /// If it cannot be reached.
+    /// Fails if the view service is unreachable.
     pub async fn view_status(&self) -> Result<viewservice::Status, CallError> {
         match self.view_service.call(SERVICE_NODE, viewservice::Request::Status).await? {
             viewservice::Reply::Status(status) => {
@@ -99,12 +100,12 @@ impl Connections {
         }
     }
 
-    /// How this server is doing. It must have been primary or backup in a view that was seen here;
-    /// [`add_server`](Self::add_server) makes any other one known.
+    /// Fetches the status of `server`, whose address must be known from a view or
+    /// [`add_server`](Self::add_server).
     ///
     /// # Errors
     ///
-    /// If it cannot be reached.
+    /// Fails if the server is unknown or unreachable.
     pub async fn status(&self, server: NodeId) -> Result<NodeStatus, CallError> {
         match self.servers.call(server, Request::Status).await? {
             Reply::Status(status) => Ok(*status),
@@ -112,11 +113,11 @@ impl Connections {
         }
     }
 
-    /// The fingerprint of what this server has. It must be known, as for [`status`](Self::status).
+    /// Fetches a hash of the state of `server`.
     ///
     /// # Errors
     ///
-    /// If it cannot be reached.
+    /// See [`status`](Self::status).
     pub async fn digest(&self, server: NodeId) -> Result<Digest, CallError> {
         match self.servers.call(server, Request::Digest).await? {
             Reply::Digest(digest) => Ok(digest),
@@ -124,19 +125,19 @@ impl Connections {
         }
     }
 
-    /// From now on `server` can be called, though no view has named it yet.
+    /// Registers the address of a server that is not in the view.
     pub fn add_server(&self, server: &Server) {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         known.addresses.update(&self.servers, server);
     }
 
-    /// Ends every connection.
+    /// Closes all connections.
     pub fn close(&self) {
         self.view_service.close();
         self.servers.close();
     }
 
-    /// Takes the addresses of a view, unless a newer one was seen.
+    /// Learns the addresses in `view`, unless a newer view was seen.
     fn update_addresses(&self, view: &View) {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         if view.number > known.view {
@@ -148,25 +149,25 @@ impl Connections {
     }
 }
 
-/// Why an operation failed, and whether it may have been applied.
+/// A failed operation. The variant tells whether it may have been applied.
 pub type Error = net::ClientError;
 
-/// One client of a store, with one request under way at a time.
+/// A client of the store. Runs one operation at a time.
 pub struct Client {
     clerk: Clerk,
     connections: Connections,
-    /// How long an operation is tried for before it is given up.
+    /// The time limit for an operation, including all retries.
     pub timeout: Duration,
 }
 
 impl Client {
-    /// A client over these connections. `seed` should differ from client to client.
+    /// Creates a client. `seed` determines the backoff jitter and should differ between clients.
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
         Self { clerk: Clerk::new(seed), connections, timeout: Duration::from_secs(5) }
     }
 
-    /// The view it believes in.
+    /// Returns the cached view.
     #[must_use]
     pub fn view(&self) -> &View {
         self.clerk.view()
@@ -176,12 +177,12 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// See [`Error`]: each variant says whether it may have happened.
+    /// See [`Error`].
     pub async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), Error> {
         self.submit(Command::Put(key, value)).await.map(|_| ())
     }
 
-    /// Adds `suffix` to the end of what `key` has.
+    /// Appends `suffix` to the value of `key`, creating the key if needed.
     ///
     /// # Errors
     ///
@@ -190,7 +191,7 @@ impl Client {
         self.submit(Command::Append(key, suffix)).await.map(|_| ())
     }
 
-    /// Forgets `key`. Whether there was anything.
+    /// Removes `key` and returns whether it existed.
     ///
     /// # Errors
     ///
@@ -199,7 +200,7 @@ impl Client {
         Ok(self.submit(Command::Delete(key)).await? == Response::Deleted(true))
     }
 
-    /// The value of `key`, as of some moment during the call.
+    /// Returns the value of `key`. The read is linearizable.
     ///
     /// # Errors
     ///
@@ -211,7 +212,7 @@ impl Client {
         let first = self.clerk.get(key);
         match self.run(first).await? {
             ClientReply::Value(value) => Ok(value),
-            // A clerk ends an errand only with an answer of its kind.
+            // Cannot occur: the clerk retries after a reply of the wrong type.
             ClientReply::Applied(_) | ClientReply::SessionOpened(_) => Err(Error::OutcomeUnknown),
         }
     }
@@ -228,7 +229,7 @@ impl Client {
         }
     }
 
-    /// Tries until there is an answer or the time is up.
+    /// Retries until the operation completes or times out.
     async fn run(&mut self, mut attempt: Attempt) -> Result<ClientReply, Error> {
         let mut retries = Retries::new(self.timeout);
         while retries.back_off(attempt.delay).await {
@@ -238,8 +239,8 @@ impl Client {
                 NextStep::Applied(response) => return Ok(ClientReply::Applied(response)),
                 NextStep::Value(value) => return Ok(ClientReply::Value(value)),
                 NextStep::Error(RequestError::TooLarge) => return Err(Error::TooLarge),
-                // What else a server can refuse for good makes no sense for a clerk's requests;
-                // whoever hears nonsense knows nothing.
+                // A correct server gives a clerk no other permanent error, so assume nothing about
+                // the outcome.
                 NextStep::Unknown | NextStep::Error(_) => return Err(Error::OutcomeUnknown),
             }
         }
@@ -248,7 +249,7 @@ impl Client {
         Err(error)
     }
 
-    /// What one try came to, and what was in its way, in words.
+    /// Performs one attempt. Also returns the cause of a failure, for the timeout message.
     async fn send(&self, target: Target) -> (AttemptResult, Option<String>) {
         match target {
             Target::ViewService => match self.connections.view().await {
@@ -274,7 +275,7 @@ impl Client {
         let reply = match select(call, pin!(self.wait_for_new_primary())).await {
             Either::Left((reply, _)) => reply,
             Either::Right((view, _)) => {
-                return (AttemptResult::PrimaryChanged(view), describe(&"it is primary no more"));
+                return (AttemptResult::PrimaryChanged(view), describe(&"no longer the primary"));
             }
         };
         match reply {
@@ -292,8 +293,10 @@ impl Client {
         }
     }
 
-    /// Looks now and then, beside a try that is not answered, who is primary. Ends when that is
-    /// somebody else.
+    /// Polls the view service until it reports a different primary.
+    ///
+    /// This lets the client leave a hung primary right after a failover, without abandoning one
+    /// that is merely slow.
     async fn wait_for_new_primary(&self) -> View {
         tokio::time::sleep(VIEW_POLL.0).await;
         loop {

@@ -3,48 +3,48 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// The longest key, in bytes.
+/// The maximum key length, in bytes.
 pub const MAX_KEY: usize = 1 << 10;
-/// The longest value, in bytes.
+/// The maximum value length, in bytes.
 pub const MAX_VALUE: usize = 1 << 20;
 
-/// One client's record of requests. The store gives the names out and never gives one twice, so
-/// what comes late under a forgotten name is known to be late.
+/// Identifies a client session. Ids are never reused, so a request from an evicted session is
+/// always detected.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct SessionId(pub u64);
 
-/// The number of a request within its session. Rises with each new request; a repetition keeps it.
+/// A request's sequence number within its session. A retry keeps the number.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct SeqNum(pub u64);
 
-/// What changes the store.
+/// A write to the store.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Command {
-    /// Set the key to the value.
+    /// Sets the key to the value.
     Put(Bytes, Bytes),
-    /// Add the value to the end of what the key has, or to nothing.
+    /// Appends to the key's value, creating the key if needed.
     Append(Bytes, Bytes),
-    /// Forget the key.
+    /// Removes the key.
     Delete(Bytes),
 }
 
-/// What came of a change.
+/// The result of applying a [`Command`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Response {
-    /// Written.
+    /// The put or append took effect.
     Written,
-    /// Deleted: whether there was anything.
+    /// The key is now absent. Holds whether it existed.
     Deleted(bool),
-    /// The value would have been longer than [`MAX_VALUE`]. Nothing happened.
+    /// The append would have exceeded [`MAX_VALUE`]. The value is unchanged.
     TooLarge,
 }
 
 impl Command {
-    /// The key it is about.
+    /// Returns the key that the command writes.
     #[must_use]
     pub fn key(&self) -> &Bytes {
         match self {
@@ -52,7 +52,7 @@ impl Command {
         }
     }
 
-    /// How many bytes it carries.
+    /// Returns the combined length of key and value, in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         match self {
@@ -61,7 +61,7 @@ impl Command {
         }
     }
 
-    /// Whether every part of it is within the limits.
+    /// Returns whether the command respects [`MAX_KEY`] and [`MAX_VALUE`].
     #[must_use]
     pub fn is_within_limits(&self) -> bool {
         match self {

@@ -1,59 +1,59 @@
-//! The knobs of a server, and every bound that is not one.
+//! Server configuration, limits and timeouts.
 
 use std::time::Duration;
 
 use protocol::NodeId;
 
-/// Items of one forward.
+/// The maximum number of items in a forward.
 pub const MAX_BATCH_ITEMS: usize = 1_024;
-/// Bytes of the items of one forward; one item more may stand in it.
+/// The size at which a forward is full. Its last item may exceed the limit.
 pub const MAX_BATCH_BYTES: usize = 128 << 10;
-/// Bytes a second of the slowest link over which a backup is given the state.
+/// The slowest supported link for a state transfer, in bytes per second.
 pub const MIN_BANDWIDTH: usize = 64 << 10;
-/// Items that wait for the backup, sent or not.
+/// The maximum number of items that the backup has not acknowledged.
 pub const MAX_QUEUE_ITEMS: usize = 16_384;
-/// Bytes of the items that wait for the backup.
+/// The maximum size of the items that the backup has not acknowledged.
 pub const MAX_QUEUE_BYTES: usize = 32 << 20;
-/// Pieces of the state among them.
+/// The maximum number of unacknowledged state chunks.
 pub const MAX_QUEUE_CHUNKS: usize = 16;
-/// Answers that wait for the backup.
+/// The maximum number of client replies that wait for the backup.
 pub const MAX_PENDING_REPLIES: usize = 16_384;
-/// Bytes of values in answers that wait for the backup.
+/// The maximum size of the values in replies that wait for the backup.
 pub const MAX_PENDING_BYTES: usize = 32 << 20;
-/// Pause before a backup that was not ready is asked again.
+/// The delay before a failed forward is retried.
 pub const FORWARD_BACKOFF: Duration = Duration::from_millis(10);
-/// Time without progress after which a backup is reported lost. Longer than a disk hangs now and
-/// then, since the price of being wrong is to send it the whole state again.
+/// The time without progress after which the primary reports its backup lost.
+///
+/// Longer than a typical disk stall, because a false report costs a full state transfer.
 pub const BACKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long so many bytes may be on their way: as long as until the backup counts as lost, and what
-/// they take on the slowest link.
+/// Returns the timeout for a forward of `bytes`: [`BACKUP_TIMEOUT`] plus the transmission time at
+/// [`MIN_BANDWIDTH`].
 #[must_use]
 pub fn forward_timeout(bytes: usize) -> Duration {
     BACKUP_TIMEOUT + Duration::from_millis(bytes as u64 * 1_000 / MIN_BANDWIDTH as u64)
 }
 
-/// Bytes of a log from which on the state is written down again; twice the state if that is more.
+/// The default for [`Config::checkpoint_bytes`].
 pub const CHECKPOINT_BYTES: usize = 64 << 20;
 
-/// What a server must know of itself.
+/// The configuration of one server.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Config {
-    /// Its name.
+    /// This server's node id.
     pub me: NodeId,
-    /// Where it is reached.
+    /// The address advertised to clients and other servers.
     pub addr: String,
-    /// The name of the view service.
+    /// The node id of the view service.
     pub view_service: NodeId,
-    /// Whether it writes down what it has before it answers.
+    /// Whether the server logs each write before replying.
     pub is_durable: bool,
-    /// Bytes of its log from which on it writes its state down again, usually
-    /// [`CHECKPOINT_BYTES`].
+    /// The log size that triggers a checkpoint. Twice the state's size is used if that is larger.
     pub checkpoint_bytes: usize,
 }
 
 impl Config {
-    /// A server with nothing but its memory, reached at `addr`.
+    /// Returns the configuration of an in-memory server that is reachable at `addr`.
     #[must_use]
     pub fn new(me: NodeId, addr: impl Into<String>) -> Self {
         Self {
@@ -65,7 +65,7 @@ impl Config {
         }
     }
 
-    /// The same with a disk.
+    /// Enables the log.
     #[must_use]
     pub fn durable(self) -> Self {
         Self { is_durable: true, ..self }

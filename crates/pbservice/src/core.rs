@@ -1,7 +1,7 @@
-//! The server: what it does as primary, as backup, and while it waits.
+//! The protocol core of a server: dispatch, view changes and timers.
 //!
-//! `views`, `primary`, `stream`, `backup` and `persistence` are what safety rests on; `timing` only
-//! decides when something is tried.
+//! `primary` orders requests and queues them in a `stream`, `backup` applies that stream, and
+//! `persistence` logs it on both sides. Timers affect only liveness.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -32,18 +32,16 @@ use crate::{
 use persistence::Persister;
 use primary::Primary;
 
-/// What a server is in the newest view it knows.
+/// The state specific to a server's role in its current view.
 #[derive(Debug, PartialEq, Eq, Hash)]
 enum RoleState {
-    /// Nothing.
     Idle,
-    /// The primary.
     Primary(Primary),
-    /// The backup: it has the stream of its view up to here.
+    /// Holds the last stream position received.
     Backup(Position),
 }
 
-/// One server of a primary/backup pair, or one that waits to be needed.
+/// The I/O-free core of a server, which is the primary, the backup or idle.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub struct Replica {
     config: Config,
@@ -52,30 +50,30 @@ pub struct Replica {
     role: RoleState,
     state: State,
     persister: Persister,
-    /// The disk takes too long: nothing more is taken in.
+    /// While set, client requests are rejected as busy.
     is_disk_stalled: bool,
 }
 
 impl Replica {
-    /// Who it is, once the view service has given it a number.
+    /// Returns this server's identity, once it has joined.
     #[must_use]
     pub fn member(&self) -> Option<Member> {
         self.pinger.member()
     }
 
-    /// The newest view it knows.
+    /// Returns the newest view that this server has adopted.
     #[must_use]
     pub fn view(&self) -> &View {
         &self.view
     }
 
-    /// The state it has, whole or not.
+    /// Returns the replicated state, which may be incomplete.
     #[must_use]
     pub fn state(&self) -> &State {
         &self.state
     }
 
-    /// What it does in its view.
+    /// Returns this server's role.
     #[must_use]
     pub fn role(&self) -> ServerRole {
         match &self.role {
@@ -85,8 +83,8 @@ impl Replica {
         }
     }
 
-    /// Whether it is primary, and would tell the view service that nobody is missing anything: it
-    /// has no backup, or its backup has everything. Whoever does not serve acknowledges nothing.
+    /// Returns whether this server may acknowledge its view: it is an unfenced primary whose
+    /// backup, if any, has the full state.
     #[must_use]
     pub fn is_backup_synced(&self) -> bool {
         match &self.role {
@@ -95,7 +93,7 @@ impl Replica {
         }
     }
 
-    /// The last place of the stream of its view that it knows, and the last that its backup has.
+    /// Returns the last stream position at this server, and the last one known to be at the backup.
     #[must_use]
     pub fn positions(&self) -> (Position, Position) {
         match &self.role {
@@ -105,7 +103,7 @@ impl Replica {
         }
     }
 
-    /// Bytes it holds on to: keys, values, what waits for the backup, and answers.
+    /// Returns the approximate size of keys, values, queued items and pending replies.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         let pending = match &self.role {
@@ -115,7 +113,7 @@ impl Replica {
         self.state.bytes() + pending
     }
 
-    /// How it is doing.
+    /// Returns a status report.
     #[must_use]
     pub fn status(&self) -> Status {
         let (last, acked) = self.positions();
@@ -132,7 +130,7 @@ impl Replica {
         }
     }
 
-    /// What it has, in a word.
+    /// Returns a hash of the state, with the view and position that it reflects.
     #[must_use]
     pub fn digest(&self) -> Digest {
         let (last, _) = self.positions();
@@ -170,7 +168,7 @@ impl Replica {
                     None => self.on_client_request(now, responder, on_request, fx),
                 }
             }
-            // Nobody may ask this: the caller hears nothing.
+            // A server only sends such requests. Drop it without a reply.
             Request::View(_) => ignore(Ignored::WrongService, fx),
         }
     }
@@ -187,8 +185,8 @@ impl Replica {
                 }
                 PingerEvent::Error(reason) => {
                     if reason == viewservice::RequestError::NeverIssued {
-                        // It is not the service that this server's view is of: whoever it makes
-                        // primary knows nothing of this one.
+                        // A different view service now runs at this address. It may appoint a
+                        // primary without regard to this one.
                         self.fence(now, self.view.number, fx);
                     }
                     fx.output_immediately(Output::Rejected(reason));
@@ -216,8 +214,8 @@ impl Core for Replica {
                 self.on_reply(now, peer_reply.call(), reply, fx);
             }
             Input::CallFailed { to, call } => self.on_call_failed(now, to, call),
-            // Answers and pings wait for the disk by themselves: whose disk hangs for too long is
-            // taken for dead. Meanwhile nobody is let in whose answer would only wait with them.
+            // Pings wait for the log, so a long stall leads to a view change. Until then, reject
+            // requests whose replies would only pile up.
             Input::DiskHealthy(is_healthy) => self.is_disk_stalled = !is_healthy,
             Input::Wake => self.on_timer(now, fx),
         }

@@ -5,84 +5,83 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::{Command, MAX_KEY, MAX_VALUE, Response, SeqNum, SessionId};
 
-/// Bytes of keys and values from which on a piece is full; one pair more may stand in it.
+/// The size at which a chunk of keys is full. Its last pair may exceed the limit.
 pub const MAX_CHUNK_BYTES: usize = 128 << 10;
-/// Rows of sessions in one piece.
+/// The maximum number of sessions in a chunk.
 pub const MAX_CHUNK_ROWS: usize = 2_048;
-/// What a pair costs beside its bytes, in bytes: an upper bound.
+/// An upper bound on the encoding overhead of a key/value pair, in bytes.
 pub const PAIR_OVERHEAD: usize = 16;
-/// What an item or a row costs beside the bytes it carries, in bytes: an upper bound.
+/// An upper bound on the encoding overhead of an item or session row, in bytes.
 pub const ITEM_OVERHEAD: usize = 48;
-/// A store that was used so often is a lie: the half of what the counter can count.
+/// The largest counter value accepted from a peer. Leaves enough headroom to rule out overflow.
 const MAX_CLOCK: u64 = u64::MAX / 2;
 
-/// A place in the stream of one view, counted from 1. Zero is before the first.
+/// A position in the replication stream of one view, starting at 1.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Position(pub u64);
 
-/// What stands at one place of the stream.
+/// An element of the replication stream and of the log: an operation or a chunk of the state.
 ///
-/// The state travels in the same stream as the operations, in pieces. Each piece is cut from the
-/// live state at its place, so whoever applies the items in order has, at every place, exactly the
-/// part of the sender's state that the pieces so far have covered.
+/// Each chunk is read from the live state at its position. A receiver that applies the items in
+/// order therefore always matches the sender on the range that the chunks have covered.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Item {
-    /// Nothing. Whoever has it had not left the view when it came.
+    /// A no-op. Its acknowledgment proves that the backup was still in the view.
     Probe,
-    /// A session begins; this one, the least recently used, makes room for it.
+    /// Opens the next session.
     OpenSession {
-        /// Forgotten from here on.
+        /// The least recently used session, if the table is full.
         evict: Option<SessionId>,
     },
-    /// A request that was not done before.
+    /// Applies a command that is not a duplicate.
     Apply {
-        /// Whose.
+        /// The client's session.
         session: SessionId,
-        /// Which of his.
+        /// The sequence number within the session.
         seq: SeqNum,
-        /// What he wants.
+        /// The command.
         command: Command,
     },
-    /// The state begins anew: nothing is covered, and these are its counters.
+    /// Starts a state transfer or checkpoint.
     Begin {
-        /// Sessions opened so far.
+        /// The number of sessions opened so far.
         sessions_opened: u64,
-        /// Requests and openings so far.
+        /// The session table's logical clock.
         clock: u64,
     },
-    /// All keys from where the last piece ended up to a bound.
+    /// A chunk of keys that starts where the previous chunk ended.
     Keys {
-        /// In order.
+        /// The key/value pairs, in key order.
         pairs: Vec<(Bytes, Bytes)>,
-        /// Every key below it is covered now; `None`: every key.
+        /// The exclusive upper bound; `None` in the last chunk of keys.
         up_to: Option<Bytes>,
     },
-    /// All sessions from where the last piece ended up to a bound. They come behind the keys.
+    /// A chunk of sessions that starts where the previous chunk ended. Sessions follow all keys.
     Sessions {
-        /// In order.
+        /// The sessions, in id order.
         rows: Vec<SessionRow>,
-        /// Every session below it is covered now; `None`: the state is whole.
+        /// The exclusive upper bound; `None` in the last chunk, which completes the state.
         up_to: Option<SessionId>,
     },
 }
 
-/// What is remembered of one session.
+/// One entry of the session table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SessionRow {
-    /// Whose.
+    /// The session id.
     pub session: SessionId,
-    /// His latest request; 0 before the first.
+    /// The latest applied sequence number; 0 before the first command.
     pub seq: SeqNum,
-    /// What came of it.
+    /// The response to that command.
     pub response: Response,
-    /// When he last did something, in uses of the whole store.
+    /// The table's logical clock at the session's last use.
     pub last_used: u64,
 }
 
 impl Item {
-    /// About how many bytes it takes, in a frame or in memory.
+    /// Returns the approximate size in bytes, encoded or in memory.
     #[must_use]
     pub fn size(&self) -> usize {
         ITEM_OVERHEAD
@@ -96,19 +95,19 @@ impl Item {
             }
     }
 
-    /// Whether it carries a part of the state rather than an operation.
+    /// Returns whether this is part of a state transfer rather than an operation.
     #[must_use]
     pub fn is_chunk(&self) -> bool {
         matches!(self, Self::Begin { .. } | Self::Keys { .. } | Self::Sessions { .. })
     }
 
-    /// Whether it changes nothing that must be remembered.
+    /// Returns whether this is a probe, which need not be logged.
     #[must_use]
     pub fn is_probe(&self) -> bool {
         matches!(self, Self::Probe)
     }
 
-    /// Whether every part of it is within its limit: what a primary sends always is.
+    /// Returns whether the item respects all limits. Items from a correct primary always do.
     #[must_use]
     pub fn is_within_limits(&self) -> bool {
         match self {

@@ -1,69 +1,52 @@
-//! A primary, a backup, no split brain.
+//! A key/value store replicated on a primary and a backup.
 //!
-//! # What it promises
+//! The [`viewservice`] assigns the roles. The primary applies each operation, forwards it, and
+//! replies once the backup has acknowledged it. A new backup receives the state in chunks between
+//! the operations, so the primary keeps serving.
 //!
-//! Keys and values are bytes. A client puts, appends, deletes and gets; whatever it was told is
-//! done is at the primary and at its backup, and every later get sees it. Each change takes effect
-//! at most once, however often it had to be repeated, also by the server that takes the primary's
-//! place. There are never two primaries that answer: not while the view service, the clients, or
-//! the two servers are cut off from each other, in whatever pairs. With [`durable`] servers an
-//! acknowledged change is on the disks of both, and survives that both lose power at once.
+//! ```no_run
+//! use std::sync::Arc;
+//! use pbservice::{Client, Connections};
 //!
-//! # What it assumes
-//!
-//! That the view service gives out one view after the other and that a view is left only as it
-//! says. Without disks, that of the servers which had the whole state one was always alive. A
-//! server that stopped stays stopped: its next life comes under a new number. The state fits in
-//! memory.
-//!
-//! # The idea in one picture
-//!
-//! ```text
-//!             who is primary?
-//!   client ───────────────────▶ view service ◀── ping: "I know view 7, and my backup has all"
-//!      │                                      ──▶ "view 7: n1, backup n2"
-//!      │ append k "x"
-//!      ▼            Forward(view 7, from place 12: append k "x", ...)
-//!     n1 ──────────────────────────────────────────▶ n2   applies in order, then answers
-//!     n1 ◀────────────────── has up to 12 ──────────  n2
-//!      │
-//!      ▼ only now
-//!   client: done
+//! # async fn example(network: Arc<dyn net::Network>) -> Result<(), pbservice::Error> {
+//! let (cluster, seed) = (1, 42);
+//! let connections = Connections::new(network, cluster, "127.0.0.1:4000".into(), seed);
+//! let mut client = Client::new(connections, seed);
+//! client.put("greeting".into(), "hello".into()).await?;
+//! assert_eq!(client.get("greeting".into()).await?, Some("hello".into()));
+//! # Ok(())
+//! # }
 //! ```
 //!
-//! Each view with a backup has one stream of items. The state itself travels in it: pieces are cut
-//! from the live state, one by one, between the operations, and an operation on a part that has not
-//! travelled yet is left out by the backup, since that part will come as it was afterwards. So the
-//! primary never stops and never copies its state, and what is cut half-way goes on where it was
-//! cut. A disk is written in the same words, and what was written is read back as a transfer would
-//! be.
+//! `examples/quickstart.rs` also starts the servers.
 //!
-//! A get changes nothing and still waits for a word of the backup: the backup may be primary of a
-//! newer view by now, and then it says so. That is how a primary that was left behind finds out.
+//! # Guarantees
 //!
-//! # Invariants
+//! - **Linearizable.** A get sees every write acknowledged before it. A backup is promoted only if
+//!   it has all of them.
+//! - **No split brain.** Gets also wait for the backup, so a deposed primary cannot serve under any
+//!   network partition.
+//! - **At most once.** A retried command takes effect once, also across failovers. Sessions are
+//!   replicated with the data.
+//! - **Optionally durable.** With [`Config::durable`], acknowledged writes survive simultaneous
+//!   power loss on both servers.
+//! - **Bounded.** Queues, batches, chunks and the session table have limits.
 //!
-//! * Nothing is answered that the backup of an acknowledged view does not have.
-//! * A view is acknowledged only when its backup has everything that was answered without it.
-//! * Only a server with the whole state serves, and what is dropped from a view is never the whole
-//!   state again.
-//! * A backup takes the places of the stream in order, each once, from its own view's primary only.
-//! * The table of sessions travels with the state: who has one has the other.
-//! * Every queue and table is bounded: places that wait for the backup, answers, sessions, batches,
-//!   pieces.
+//! # Assumptions
 //!
-//! # What was left out
+//! - The view service keeps its guarantees, and a restarted server joins as a new incarnation.
+//! - Without disks, at least one server with the complete state stays alive.
 //!
-//! More than one backup, reading from the backup, and a view service that is itself replicated: that
-//! is what the Paxos layers are for. If the only server with the whole state is lost for ever, the
-//! store stays shut rather than invent answers.
+//! # Limits
 //!
-//! # Reading order
+//! The state must fit in memory. There is one backup, and it serves no reads. If the only complete
+//! copy is lost, the store stays unavailable.
 //!
-//! [`command`], [`item`], [`sessions`], [`state`], [`message`], [`config`], [`core`](mod@core),
-//! [`clerk`]; then the shell: [`server`], [`client`].
+//! # Where to start reading
 //!
-//! [`durable`]: Config::durable
+//! [`message`] for the protocol, `core/primary.rs` and `core/backup.rs` for the two roles,
+//! [`state`] for state transfer, [`clerk`] for the client's retries. `docs/pbservice.md` explains
+//! each rule.
 
 pub mod command;
 

@@ -1,5 +1,4 @@
-//! What a server can be asked, by clients, by its primary and, through it, the view service; and
-//! what is answered.
+//! Commands, stream items, requests, replies, outputs and log records.
 
 use bytes::Bytes;
 use protocol::Immediate;
@@ -12,115 +11,114 @@ use crate::{
     item::{Item, Position},
 };
 
-/// A client asks for a session.
+/// A client's request for a new session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct OpenSession;
 
-/// A client asks for a change.
+/// A client's request to apply a command.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Submit {
-    /// Its session.
+    /// The client's session.
     pub session: SessionId,
-    /// The number of this request; a repetition keeps it.
+    /// The sequence number, unchanged in a retry.
     pub seq: SeqNum,
-    /// What it wants.
+    /// The command.
     pub command: Command,
 }
 
-/// A client asks for a value.
+/// A client's request to read a key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Get {
-    /// Of this key.
+    /// The key to read.
     pub key: Bytes,
 }
 
-/// A primary hands its backup the next part of the stream. One such call is under way at a time.
+/// A batch of the replication stream, sent by the primary to its backup.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Forward {
-    /// The stream of this view.
+    /// The view that the stream belongs to.
     pub view: ViewNum,
-    /// Who sends it: that view's primary.
+    /// The primary of that view.
     pub from: Member,
-    /// The place of the first item.
+    /// The position of the first item.
     pub first: Position,
-    /// In order.
+    /// The items, at consecutive positions.
     pub items: Vec<Item>,
 }
 
 impl Immediate for Forward {
-    const SAFE_BECAUSE: &'static str = "the backup may know more than the primary's disk: nobody is answered \
-                               before both have it, and a primary that comes back sends its own \
-                               state anew";
+    const SAFE_BECAUSE: &'static str = "the backup may be ahead of the primary's disk: replies wait for both, and a restarted \
+         primary transfers its state again";
 }
 
-/// The backup has the stream of this view up to here, on its disk if it has one.
+/// The backup's cumulative acknowledgment. A durable backup sends it after syncing its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ForwardReply {
-    /// Which stream.
+    /// The view that the stream belongs to.
     pub view: ViewNum,
-    /// The last place it has.
+    /// The last position that the backup has.
     pub up_to: Position,
 }
 
-/// Why a server did not take what a primary forwarded.
+/// The reason why a forward was rejected. None of its items were applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
 pub enum ForwardError {
-    /// It knows a newer view: whoever sends this is no primary any more, or will hear of a new
-    /// view of its own.
-    #[error("view {} is over: this server knows view {}", .stale.0, .known.0)]
+    /// The receiver is in a newer view. The sender must stop serving in its own.
+    #[error("view {} is stale: this server is in view {}", .stale.0, .known.0)]
     StaleView {
         /// The view of the forward.
         stale: ViewNum,
-        /// The one that is known here.
+        /// The receiver's view.
         known: ViewNum,
     },
-    /// It does not know that view yet, or is not the backup of it.
+    /// The receiver has not adopted the view yet, or is not its backup.
     #[error("this server is not, or not yet, the backup of that view")]
     NotBackup,
-    /// The connection does not prove that it comes from that view's primary.
-    #[error("that forward comes from nobody who is primary of its view")]
+    /// The sender is not the view's primary, or does not match the connection's handshake.
+    #[error("the sender is not the primary of that view")]
     NotFromPrimary,
-    /// It carries more than one call may, or a key or value beyond its limit, or does not begin
-    /// where a stream begins, or has parts of the state out of their order.
-    #[error("that forward is malformed or too large")]
+    /// The forward exceeds a limit, starts a stream without [`Item::Begin`], or has chunks out of
+    /// order.
+    #[error("the forward is malformed or too large")]
     Malformed,
 }
 
-/// What a client's request came to.
+/// The reply to a successful client request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ClientReply {
-    /// The name of the new session.
+    /// The session was opened with this id.
     SessionOpened(SessionId),
-    /// What came of the change.
+    /// The command was applied, now or by an earlier attempt.
     Applied(Response),
-    /// The value, if the key is there.
+    /// The value read, or `None` if the key is absent.
     Value(Option<Bytes>),
 }
 
-/// Why a server did not do what a client asked.
+/// The reason why a client request failed. It describes this attempt only; an earlier attempt may
+/// have been applied.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
 pub enum RequestError {
-    /// It is not the primary, as far as it knows. Certainly not done by this try.
-    #[error("this server is not the primary; view {} is the newest it knows", .0.0)]
+    /// Not applied: the server is not the primary. Holds the newest view number that it knows.
+    #[error("not applied: this server is not the primary of view {}", .0.0)]
     NotPrimary(ViewNum),
-    /// It was the primary when it took the request and is not any more. May have been done.
-    #[error("this server lost its place as primary meanwhile; it may have been done")]
+    /// Outcome unknown: the server stopped being primary while the request was pending.
+    #[error("outcome unknown: the primary stepped down; retry at the new primary")]
     Interrupted,
-    /// Too much is waiting here. Certainly not done by this try.
-    #[error("too many requests wait at this server")]
+    /// Not applied: a queue is full or the disk is stalled.
+    #[error("not applied: the server is busy; retry later")]
     Busy,
-    /// A key or a value is beyond its limit. Certainly not done.
-    #[error("a key or a value is too large")]
+    /// Not applied: the key or value exceeds its limit.
+    #[error("not applied: the key or value is too large")]
     TooLarge,
-    /// The session is not remembered: an earlier try may have been done, this one was not.
-    #[error("this session is forgotten")]
+    /// Not applied: the session was evicted or never opened.
+    #[error("the session has expired; open a new one")]
     SessionExpired,
-    /// A later request of the same session was done: nobody should wait for this one.
-    #[error("a later request of this session was done")]
+    /// Not applied: the session has already applied a higher sequence number.
+    #[error("stale request: the session has applied a newer one")]
     StaleRequest,
 }
 
-/// A refusal that says nothing of what happened here: certainly nothing, by this try.
+/// A rejection that may be sent without waiting for the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EarlyRejection {
     /// [`RequestError::NotPrimary`].
@@ -130,7 +128,7 @@ pub enum EarlyRejection {
 }
 
 impl Immediate for EarlyRejection {
-    const SAFE_BECAUSE: &'static str = "it claims nothing but that nothing was done";
+    const SAFE_BECAUSE: &'static str = "it only reports that this attempt was not applied";
 }
 
 impl From<EarlyRejection> for Reply {
@@ -142,87 +140,86 @@ impl From<EarlyRejection> for Reply {
     }
 }
 
-/// What a server does in its view.
+/// A server's role, with the primary's replication phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ServerRole {
-    /// Nothing: it waits to be needed.
+    /// Not in the view, or appointed primary without the state.
     Idle,
-    /// It answers clients by itself; there is no backup.
+    /// A primary without a backup.
     Alone,
-    /// It answers clients by itself while its backup receives the state.
+    /// A primary that is sending its state to a new backup.
     Transferring,
-    /// It answers clients when its backup has what they asked for.
+    /// A primary with a synced backup. Every reply waits for the backup.
     Paired,
-    /// It was told by its backup that its view is over.
+    /// A primary that has learned that its view has ended. It rejects all client requests.
     Fenced,
-    /// It receives, or has, the state of its primary.
+    /// A backup, synced or still receiving the state.
     Backup,
 }
 
-/// How a server is doing, for people.
+/// The status of a server's core.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    /// Who it is, once it has an incarnation.
+    /// The server's identity, once it has joined.
     pub member: Option<Member>,
-    /// The newest view it knows.
+    /// The newest view that it has adopted.
     pub view: View,
-    /// What it does in it.
+    /// Its role in that view.
     pub role: ServerRole,
-    /// Whether it has the whole state.
+    /// Whether it has the complete state.
     pub is_complete: bool,
-    /// Keys here.
+    /// The number of keys.
     pub keys: u64,
-    /// Bytes of keys and values here.
+    /// The total size of keys and values.
     pub bytes: u64,
-    /// Sessions remembered here.
+    /// The number of sessions.
     pub sessions: u64,
-    /// The last place of the stream: sequenced, if it is primary, or received.
+    /// The last stream position, assigned (primary) or received (backup).
     pub last: Position,
-    /// The last place that the backup is known to have.
+    /// The last position that the backup has acknowledged.
     pub acked: Position,
 }
 
-/// How one server is doing, for people. Its core knows only of itself; the shell adds the rest.
+/// The status of a running server, with log and network statistics.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// What it is and has.
+    /// The status of the core.
     pub server: Status,
-    /// Its log; absent if it keeps everything in memory only.
+    /// Log statistics; `None` for an in-memory server.
     pub log: Option<LogStatus>,
-    /// Connections it took, in this life.
+    /// The number of connections accepted since startup.
     pub connections: u64,
 }
 
-/// What a server has, in a word, so that it can be compared with what another has.
+/// A hash of a server's state, for comparing primary and backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest {
-    /// The newest view it knows.
+    /// The newest view that the server has adopted.
     pub view: ViewNum,
-    /// The last place of the stream: sequenced, if it is primary, or received.
+    /// The last stream position, assigned (primary) or received (backup).
     pub last: Position,
-    /// Whether it has the whole state.
+    /// Whether the server has the complete state.
     pub is_complete: bool,
     /// See [`State::digest`](crate::State::digest).
     pub state: u64,
 }
 
-/// Everything a server can be asked, and everything it asks.
+/// A request that a server receives or sends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// By a client: a session. Asked again, it is another one.
+    /// Opens a session. A retry opens another one.
     OpenSession(OpenSession),
-    /// By a client: do this. Safe to repeat as it is.
+    /// Applies a command. Safe to retry.
     Submit(Submit),
-    /// By a client: the value of a key, as it is after everything acknowledged before.
+    /// Reads a key linearizably.
     Get(Get),
-    /// By people.
+    /// Reads the [`NodeStatus`].
     Status,
-    /// By tests and trials: it takes a walk over everything that the server has.
+    /// Hashes the entire state. Meant for tests.
     Digest,
-    /// By a primary, over a connection that proves which: the next part of the stream of a view. Safe
-    /// to repeat, to lose and to be overtaken.
+    /// Replicates a batch to the backup. Safe to duplicate, drop and reorder.
     Forward(Forward),
-    /// Of the view service. Never asked of a server.
+    /// An outgoing request to the view service.
     #[serde(skip)]
     View(viewservice::Request),
 }
@@ -233,73 +230,72 @@ impl From<Forward> for Request {
     }
 }
 
-/// Everything a server answers, and everything it is answered.
+/// A reply that a server sends or receives.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// To a client.
+    /// The reply to a client's `OpenSession`, `Submit` or `Get`.
     Client(Result<ClientReply, RequestError>),
-    /// To people.
+    /// The reply to [`Request::Status`].
     Status(Box<NodeStatus>),
-    /// To whoever compares.
+    /// The reply to [`Request::Digest`].
     Digest(Digest),
-    /// To a primary.
+    /// The reply to [`Request::Forward`].
     Forward(Result<ForwardReply, ForwardError>),
-    /// By the view service.
+    /// An incoming reply from the view service.
     #[serde(skip)]
     View(viewservice::Reply),
 }
 
-/// What a server announces to its own process.
+/// An event that the core reports to its own process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// It adopted this view: here are the addresses of whom it may have to call.
+    /// The server adopted this view and may now call its backup.
     ViewAdopted(View),
-    /// Another life of the same name took its place: this one must end.
+    /// This newer incarnation has taken over the node id. The server must shut down.
     Superseded(Member),
-    /// The view service does not take its word, and why.
+    /// The view service rejected a join or ping.
     Rejected(viewservice::RequestError),
-    /// It is told to be primary of this view and does not have the whole state: it refuses to serve.
+    /// The server was appointed primary of this view without the matching state, and does not
+    /// serve.
     MissingState(ViewNum),
-    /// It left something unanswered or unheeded.
+    /// A message was ignored, entirely or in part.
     Ignored(Ignored),
 }
 
 impl Immediate for Output {
     const SAFE_BECAUSE: &'static str =
-        "it repeats the view service, or tells people what was not done";
+        "outputs only relay the view service's decisions or report diagnostics";
 }
 
-/// Why something that came changed nothing.
+/// The reason why a message was ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Ignored {
-    /// A view that is not newer than the one that is known.
+    /// The view is older than the current one.
     OldView,
-    /// An answer to a forward that was given up, or of another view.
+    /// The reply belongs to an abandoned call or another view, or has the wrong type.
     StaleReply,
-    /// A backup says that it has what nobody sent it.
+    /// The backup acknowledged a position outside the primary's queue.
     InvalidAck,
-    /// Places of the stream that are here already.
+    /// The forward contains items that were already applied.
     Duplicate,
-    /// A forward that leaves out places of the stream.
+    /// The forward starts beyond the next expected position.
     Gap,
-    /// A question that is not for servers.
+    /// The request is meant for the view service.
     WrongService,
 }
 
-/// What a server must never forget, if it has a disk.
+/// A log record of a durable server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Record {
-    /// This life has the state that is here, and what the lives before it had. It is durable before
-    /// anybody hears of this life, so what a life that was heard of had is known for certain.
+    /// This incarnation inherits the logged state. The record is durable before its first ping.
     Joined(Incarnation),
-    /// From this life on there is a whole state, and it begins empty.
+    /// This incarnation starts with a complete, empty state.
     Initialized(Incarnation),
-    /// This life is a backup: the state of its primary is going to come, and what is written
-    /// before this is void.
+    /// This incarnation became a backup and discarded its state. Earlier records are obsolete.
     Wiped(Incarnation),
-    /// The state as it is from here on is written down again, in pieces between the operations.
-    /// These lives have had it, or less of it.
+    /// A checkpoint begins; its chunks follow between the operations. Lists the incarnations whose
+    /// state it includes.
     Checkpoint(Vec<Incarnation>),
-    /// These happened, in order.
+    /// These items were applied, in order.
     Items(Vec<Item>),
 }

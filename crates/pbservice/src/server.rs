@@ -1,5 +1,4 @@
-//! The shell of a server: how it is reached, whom it reaches, who drives it. No decision is made
-//! here.
+//! Runs a [`Replica`] with a log, RPC services and outgoing connections.
 
 mod transport;
 
@@ -25,44 +24,46 @@ use crate::{
 pub(crate) use transport::AddressBook;
 use transport::{BackupConnections, ReplicaTransport};
 
-/// Under this name clients reach a server.
+/// The service name that clients connect to.
 pub const SERVICE: &str = "pb";
 
-/// Under this name a primary reaches its backup.
+/// The service name that a primary connects to on its backup.
 pub const PEER_SERVICE: &str = "pb-peer";
 
-/// The way into a server on this node.
+/// A handle for sending requests to the local replica.
 pub type ReplicaHandle = Inbox<Request, Reply>;
 
-/// Where a server lives.
+/// The options for [`open`].
 pub struct NodeOptions {
-    /// How it is reached, and reaches others.
+    /// The network for incoming and outgoing connections.
     pub network: Arc<dyn Network>,
-    /// The number that every node of this installation shares.
+    /// The cluster id, shared by all nodes.
     pub cluster: u64,
-    /// Where it listens.
+    /// The address to listen on.
     pub addr: Addr,
-    /// Where the view service is.
+    /// The address of the view service.
     pub view_addr: Addr,
-    /// Its memory. With a log in it the server is durable.
+    /// The log and its recovered records. The server is durable if the log is on disk.
     pub storage: Storage,
 }
 
-/// Another process has taken over this server's name. [`RunningNode::ended`] returns this inside its
-/// [`io::Error`].
+/// Another process has taken over this server's node id. [`RunningNode::wait`] returns this inside
+/// its [`io::Error`].
 #[derive(Debug, thiserror::Error)]
-#[error("{0} has taken over the name of this server, whose time is over")]
+#[error("this server was superseded by {0}, which has the same node id")]
 pub struct Superseded(pub Member);
 
-/// One running server of a store.
+/// A running server.
 pub type Node = RunningNode<ReplicaHandle>;
 
-/// Recovers a server from its log and starts it. An empty [`Config::addr`] becomes the address it
-/// listens on; [`Config::is_durable`] is set if its storage has a log on disk.
+/// Recovers a server from its log and starts it.
+///
+/// An empty [`Config::addr`] is replaced by the listen address. [`Config::is_durable`] is set if
+/// the log is on disk.
 ///
 /// # Errors
 ///
-/// If the log cannot be decoded, or the name or the address cannot be used.
+/// Fails if the log cannot be decoded, or the node id or address is unusable.
 pub async fn open(mut config: Config, options: NodeOptions) -> Result<Node, OpenError> {
     let NodeOptions {
         network,
@@ -73,7 +74,7 @@ pub async fn open(mut config: Config, options: NodeOptions) -> Result<Node, Open
     } = options;
     let me = config.me;
     if me == config.view_service {
-        let reason = format!("{me} is the view service's name; servers are numbered from 1");
+        let reason = format!("{me} is reserved for the view service; servers are numbered from 1");
         return Err(OpenError::Config(reason));
     }
     let listener = network.listen(&addr).await.map_err(OpenError::listen(&addr))?;
@@ -82,8 +83,7 @@ pub async fn open(mut config: Config, options: NodeOptions) -> Result<Node, Open
     }
     let length = config.addr.len();
     if length > MAX_ADDR_LEN {
-        let reason =
-            format!("the address has {length} bytes; the view service takes {MAX_ADDR_LEN}");
+        let reason = format!("the address has {length} bytes; the limit is {MAX_ADDR_LEN}");
         return Err(OpenError::Config(reason));
     }
     config.is_durable = wal.is_some();
@@ -112,7 +112,7 @@ pub async fn open(mut config: Config, options: NodeOptions) -> Result<Node, Open
     Ok(node.with_handle(handle))
 }
 
-/// What a status looks at besides the core.
+/// The sources of the status fields that the core does not know.
 struct StatusSources {
     wal: Option<Arc<Wal>>,
     counters: Arc<Counters>,
@@ -128,7 +128,7 @@ fn client_service(handle: &ReplicaHandle, sources: StatusSources) -> RpcService 
                     Reply::Status(Box::new(shared.1.status(status.server)))
                 }
                 Ok(reply) => reply,
-                // The core is gone, and what it did before that nobody here knows.
+                // The core has stopped, possibly after applying the request.
                 Err(net::InboxClosed) => Reply::Client(Err(RequestError::Interrupted)),
             })
         }
@@ -143,14 +143,16 @@ impl StatusSources {
 }
 
 fn peer_service(handle: &ReplicaHandle) -> RpcService {
-    // Which of the servers is primary only the core knows.
+    // Admit any server. The core checks that it is the primary.
     let require_node_id =
         |hello: &Hello| hello.node.map(|_| ()).ok_or(ConnectionRefusal::NotAMember);
     RpcService::from_inbox(ConnectionLimits::PEER, handle.clone()).admit(require_node_id)
 }
 
-/// What happens to what a core announces. It comes in the order in which it was said, so an
-/// address is known before anything is sent there.
+/// Returns the handler for the core's outputs.
+///
+/// Outputs and sends are processed in order, so a backup's address is registered before the first
+/// forward to it.
 fn output_handler(
     backups: BackupConnections,
     superseded: mpsc::Sender<Member>,
@@ -158,7 +160,7 @@ fn output_handler(
     let (mut addresses, mut last_rejection) = (AddressBook::default(), None);
     move |output| match output {
         Output::ViewAdopted(view) => {
-            tracing::info!(%view, "a new view");
+            tracing::info!(%view, "view changed");
             let View { backup, .. } = &view;
             if let Some(backup) = backup {
                 addresses.update(&backups, backup);
@@ -166,24 +168,24 @@ fn output_handler(
             last_rejection = None;
         }
         Output::Superseded(by) => {
-            tracing::error!(%by, "another life has taken over this server's name: it ends");
-            // Told once is enough: the first to take over is as good a reason as the next.
+            tracing::error!(%by, "superseded by a newer incarnation; shutting down");
+            // If the channel is full, shutdown has already been requested.
             let _ = superseded.try_send(by);
         }
         Output::Rejected(reason) => {
-            // Said at each ping, ten times a second; worth a line when it is new, and not even that
-            // if a name is not free yet: it is as soon as its last life has been silent for a moment.
+            // Rejections repeat with every ping, so warn only about a new reason. `NodeIdInUse` is
+            // normal just after a restart.
             if last_rejection.replace(reason) == Some(reason)
                 || reason == viewservice::RequestError::NodeIdInUse
             {
-                tracing::debug!(%reason, "the view service refuses this server");
+                tracing::debug!(%reason, "the view service rejected this server");
             } else {
-                tracing::warn!(%reason, "the view service refuses this server");
+                tracing::warn!(%reason, "the view service rejected this server");
             }
         }
         Output::MissingState(view) => tracing::error!(
             %view,
-            "told to be primary without having the state: it refuses to serve"
+            "appointed primary without the matching state; not serving"
         ),
         Output::Ignored(reason) => tracing::debug!(?reason, "ignored"),
     }

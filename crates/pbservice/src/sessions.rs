@@ -1,4 +1,4 @@
-//! At most once: what is remembered of each client's latest request.
+//! The session table, which makes commands take effect at most once.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -7,23 +7,23 @@ use crate::{
     item::SessionRow,
 };
 
-/// The most sessions that are remembered. One more, and the least recently used is forgotten.
+/// The maximum number of sessions. Opening another evicts the least recently used.
 pub const MAX_SESSIONS: usize = 131_072;
 
-/// What a request is, beside what was done before it.
+/// The status of a request relative to its session's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestStatus {
-    /// Not done before.
+    /// The request has not been applied.
     New,
-    /// Done before, and this came of it.
+    /// The request was already applied, with this response.
     Duplicate(Response),
-    /// Overtaken by a later request of the same session; nobody waits for it any more.
+    /// The session has applied a newer request, so the client no longer waits for this one.
     StaleRequest,
-    /// Of a session that is not remembered: whether it was done, nobody can tell.
+    /// The session is unknown, and so is whether the request was applied.
     SessionExpired,
 }
 
-/// What is remembered of one session.
+/// A session's latest request and response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Session {
     seq: SeqNum,
@@ -31,12 +31,14 @@ struct Session {
     last_used: u64,
 }
 
-/// The table. Equal streams build equal tables.
+/// The session table. Deterministic: the same items produce the same table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Sessions {
     rows: BTreeMap<SessionId, Session>,
+    /// The sessions by `last_used`.
     lru: BTreeMap<u64, SessionId>,
     sessions_opened: u64,
+    /// A logical clock that advances with each command and each opened session.
     clock: u64,
 }
 
@@ -48,30 +50,30 @@ impl Session {
 }
 
 impl Sessions {
-    /// An empty table whose counters go on from these.
+    /// Creates an empty table that continues from the given counters.
     pub(crate) fn with_counters(sessions_opened: u64, clock: u64) -> Self {
         Self { sessions_opened, clock, ..Self::default() }
     }
 
-    /// How many sessions are remembered.
+    /// Returns the number of sessions.
     #[must_use]
     pub fn len(&self) -> usize {
         self.rows.len()
     }
 
-    /// Whether none is.
+    /// Returns whether there are no sessions.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
-    /// Sessions opened so far, and requests and openings so far.
+    /// Returns the number of sessions ever opened, and the logical clock.
     #[must_use]
     pub fn counters(&self) -> (u64, u64) {
         (self.sessions_opened, self.clock)
     }
 
-    /// What this request is.
+    /// Returns whether a request is new, a duplicate, stale or from an expired session.
     #[must_use]
     pub fn classify(&self, session: SessionId, seq: SeqNum) -> RequestStatus {
         match self.rows.get(&session) {
@@ -82,7 +84,7 @@ impl Sessions {
         }
     }
 
-    /// Which session must go before one more can be opened.
+    /// Returns the least recently used session if the table is full.
     pub(crate) fn eviction_candidate(&self) -> Option<SessionId> {
         if self.rows.len() < MAX_SESSIONS {
             return None;
@@ -90,7 +92,8 @@ impl Sessions {
         self.lru.first_key_value().map(|(_, session)| *session)
     }
 
-    /// Opens the next session; it is remembered if this part of the table is `is_covered`.
+    /// Opens the next session. During a transfer it is stored only if `is_covered`; otherwise a
+    /// later chunk brings it.
     pub(crate) fn open(
         &mut self,
         evict: Option<SessionId>,
@@ -115,13 +118,13 @@ impl Sessions {
         session
     }
 
-    /// One more request or opening; its number.
+    /// Advances the logical clock and returns its new value.
     pub(crate) fn tick(&mut self) -> u64 {
         self.clock += 1;
         self.clock
     }
 
-    /// What came of a request. A session that is not there stays so.
+    /// Stores the response to a request. Does nothing for an unknown session.
     pub(crate) fn record(
         &mut self,
         session: SessionId,
@@ -142,7 +145,7 @@ impl Sessions {
         self.lru.insert(last_used, session);
     }
 
-    /// Up to `max_rows` rows from `from` on, and where the next one is.
+    /// Returns up to `max_rows` rows starting at `from`, and the id of the next row.
     pub(crate) fn rows_from(
         &self,
         from: SessionId,

@@ -1,4 +1,4 @@
-//! The map, the table of sessions, and how much of both is here.
+//! The replicated state (keys and sessions) and its transfer in chunks.
 
 use std::{
     collections::BTreeMap,
@@ -15,31 +15,32 @@ use crate::{
     sessions::{RequestStatus, Sessions},
 };
 
-/// How much of the state is here. The keys come first, in order, then the sessions, in order.
+/// The part of the state that a transfer has covered. Keys are sent first, then sessions, each in
+/// order.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum TransferProgress {
     /// The keys below this one.
     Keys(Bytes),
     /// All keys, and the sessions below this one.
     Sessions(SessionId),
-    /// Everything.
+    /// All keys and sessions.
     Complete,
 }
 
 impl TransferProgress {
-    /// Nothing.
+    /// Returns the progress before the first chunk.
     #[must_use]
     pub const fn start() -> Self {
         Self::Keys(Bytes::new())
     }
 
-    /// What is covered behind this item of a stream, if it may follow: the pieces come in order, each
-    /// goes on where the last one ended, and gets on.
+    /// Returns the progress after `item`, or `None` if it is a chunk that does not continue the
+    /// transfer.
     #[must_use]
     pub fn advance(self, item: &Item) -> Option<Self> {
         match item {
             Item::Probe | Item::OpenSession { .. } | Item::Apply { .. } => Some(self),
-            // With it a stream begins; where one goes on, it does not stand.
+            // Valid only as the first item of a stream.
             Item::Begin { .. } => None,
             Item::Keys { pairs, up_to } => {
                 let Self::Keys(from) = self else { return None };
@@ -73,7 +74,7 @@ impl TransferProgress {
     }
 }
 
-/// Whether these are in order, each once, none before `from`, all below `up_to`, and that is further.
+/// Returns whether `from..up_to` is non-empty and `values` are strictly ascending within it.
 fn is_ascending_within<'a, T: Ord + 'a>(
     from: &T,
     values: impl Iterator<Item = &'a T> + Clone,
@@ -87,29 +88,29 @@ fn is_ascending_within<'a, T: Ord + 'a>(
         && values.is_sorted_by(|previous, next| previous < next)
 }
 
-/// What an item came to.
+/// The result of [`State::apply`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// A session was opened.
     SessionOpened(SessionId),
-    /// A change was made.
+    /// A command was applied.
     Applied(Response),
-    /// Nothing that anybody waits for, or it concerns a part that is not here.
+    /// The item was a probe, a chunk, or a command for a key that is not covered yet.
     NoResponse,
 }
 
-/// The state of a server, or the part of it that has arrived.
+/// A server's keys and sessions. Incomplete during a transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct State {
     values: BTreeMap<Bytes, Bytes>,
     sessions: Sessions,
     progress: TransferProgress,
-    /// Of keys and values.
+    /// The total size of keys and values.
     bytes: usize,
 }
 
 impl State {
-    /// A state of which nothing is here.
+    /// Returns an incomplete state of which nothing has been received.
     #[must_use]
     pub fn missing() -> Self {
         Self {
@@ -120,73 +121,73 @@ impl State {
         }
     }
 
-    /// The whole state of a store to which nothing has happened.
+    /// Returns the complete state of a new store.
     #[must_use]
     pub fn empty() -> Self {
         Self { progress: TransferProgress::Complete, ..Self::missing() }
     }
 
-    /// Whether nothing has ever happened to it.
+    /// Returns whether no operation was ever applied.
     #[must_use]
     pub fn is_unused(&self) -> bool {
         self.values.is_empty() && self.sessions.counters() == (0, 0)
     }
 
-    /// Whether everything is here.
+    /// Returns whether all keys and sessions are present.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.progress == TransferProgress::Complete
     }
 
-    /// How much is here.
+    /// Returns the part of the state that is present.
     #[must_use]
     pub fn progress(&self) -> &TransferProgress {
         &self.progress
     }
 
-    /// The value of `key`.
+    /// Returns the value of `key`.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<&Bytes> {
         self.values.get(key)
     }
 
-    /// Every key and its value, in order.
+    /// Iterates over the key/value pairs in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
         self.values.iter()
     }
 
-    /// How many keys it has.
+    /// Returns the number of keys.
     #[must_use]
     pub fn len(&self) -> usize {
         self.values.len()
     }
 
-    /// Whether it has none.
+    /// Returns whether there are no keys.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.values.is_empty()
     }
 
-    /// The bytes of all keys and values.
+    /// Returns the total size of keys and values.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// About how many bytes a walk over all of it takes.
+    /// Returns the approximate size of a full transfer or checkpoint.
     #[must_use]
     pub fn transfer_bytes(&self) -> usize {
         self.bytes + PAIR_OVERHEAD * self.values.len() + ITEM_OVERHEAD * self.sessions.len()
     }
 
-    /// The table of sessions.
+    /// Returns the session table.
     #[must_use]
     pub fn sessions(&self) -> &Sessions {
         &self.sessions
     }
 
-    /// A hash of the keys, values and sessions, comparable between servers of the same build.
-    /// It reads the whole state, so it is meant for tests.
+    /// Returns a hash of the keys, values and sessions, comparable between servers of the same
+    /// build. Reads the entire state, so it is meant for tests.
     #[must_use]
     pub fn digest(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
@@ -194,14 +195,16 @@ impl State {
         hasher.finish()
     }
 
-    /// What this request is, beside what was done before it.
+    /// See [`Sessions::classify`].
     #[must_use]
     pub fn classify(&self, session: SessionId, seq: SeqNum) -> RequestStatus {
         self.sessions.classify(session, seq)
     }
 
-    /// What stands at the next place of the stream happens to the part that is here; the rest will
-    /// come in a piece that was cut after it. Total: what makes no sense changes nothing.
+    /// Applies the next item of a stream or log.
+    ///
+    /// An operation affects only the covered part of the state. Its other effects arrive in a later
+    /// chunk.
     pub fn apply(&mut self, item: &Item) -> Outcome {
         match item {
             Item::Probe => Outcome::NoResponse,
@@ -222,8 +225,7 @@ impl State {
                 }
                 Outcome::Applied(response)
             }
-            // In its own log a server finds the pieces of its checkpoints, which it has no use for
-            // while it has everything.
+            // Log replay encounters checkpoint chunks, which a complete state does not need.
             Item::Begin { .. } | Item::Keys { .. } | Item::Sessions { .. }
                 if self.is_complete() =>
             {
@@ -257,21 +259,23 @@ impl State {
         }
     }
 
-    /// The first piece of a walk over this state.
+    /// Returns the first item of a transfer or checkpoint.
     #[must_use]
     pub fn begin_transfer(&self) -> Item {
         let (sessions_opened, clock) = self.sessions.counters();
         Item::Begin { sessions_opened, clock }
     }
 
-    /// The piece behind what is covered by then, and what is covered with it. To be applied behind
-    /// everything that has happened to this state so far and before anything else does.
+    /// Returns the chunk that follows `progress`, and the new progress.
+    ///
+    /// The receiver must apply it after all operations applied here so far, and before any later
+    /// one.
     #[must_use]
     pub fn next_chunk(&self, progress: &TransferProgress) -> (Item, TransferProgress) {
         self.next_chunk_with_limits(progress, MAX_CHUNK_BYTES, MAX_CHUNK_ROWS)
     }
 
-    /// The same, with so many bytes of keys and values or so many rows in it.
+    /// Like [`next_chunk`](Self::next_chunk), with explicit size limits.
     pub(crate) fn next_chunk_with_limits(
         &self,
         progress: &TransferProgress,

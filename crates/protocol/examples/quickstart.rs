@@ -1,4 +1,4 @@
-//! A core of twenty lines behind a desk: what it says, and when it may be heard.
+//! A minimal core in a `RawNode`. Shows which replies wait for the log and which do not.
 //!
 //! ```text
 //! cargo run -p protocol --example quickstart
@@ -6,7 +6,7 @@
 
 use protocol::{Action, Core, Effects, Immediate, Input, Lsn, NodeId, RawNode, Time};
 
-/// Gives out numbers, each once, also across its lives.
+/// Allocates ids, and logs each one so that it is not reused after a restart.
 #[derive(Default)]
 struct IdAllocator {
     allocated: u64,
@@ -18,14 +18,14 @@ enum Request {
     Count,
 }
 
-/// An answer that no record needs to stand behind.
+/// An approximate count, which need not be durable.
 struct Estimate(u64);
 impl Immediate for Estimate {
-    const SAFE_BECAUSE: &'static str = "it is a guess, and called one";
+    const SAFE_BECAUSE: &'static str = "the count is only an estimate";
 }
 impl From<Estimate> for String {
     fn from(Estimate(count): Estimate) -> Self {
-        format!("about {count} were given out")
+        format!("about {count} ids are allocated")
     }
 }
 
@@ -40,8 +40,8 @@ impl Core for IdAllocator {
             Input::Request { responder, request: Request::Allocate } => {
                 self.allocated += 1;
                 fx.save(self.allocated);
-                // `reply_immediately` would not compile: a `String` is not `Immediate`.
-                fx.reply(responder, format!("{} is yours", self.allocated));
+                // `reply_immediately` would not compile: `String` is not `Immediate`.
+                fx.reply(responder, format!("allocated id {}", self.allocated));
             }
             Input::Request { responder, request: Request::Count } => {
                 fx.reply_immediately(responder, Estimate(self.allocated));
@@ -60,15 +60,15 @@ pub(crate) fn main() {
     for (request_id, request) in
         [(1, Request::Allocate), (2, Request::Allocate), (3, Request::Count)]
     {
-        println!("caller {request_id} asks {request:?}");
+        println!("request {request_id}: {request:?}");
         node.on_request(Time::ZERO, request_id, None, request);
     }
-    println!("to be saved: {:?}", node.drain_records().collect::<Vec<_>>());
+    println!("records for the log: {:?}", node.drain_records().collect::<Vec<_>>());
     for durable in 0..=2 {
         node.on_durable(Time::ZERO, Lsn(durable));
-        println!("{durable} records are durable; {} words still wait", node.held_count());
+        println!("durable records: {durable}, held actions: {}", node.held_count());
         while let Some(Action::Reply { request_id, reply }) = node.next_action() {
-            println!("  caller {request_id} hears {reply:?}");
+            println!("  reply to request {request_id}: {reply:?}");
         }
     }
 }

@@ -1,19 +1,18 @@
-//! How values become bytes: bincode 1.3.3 with fixed options and a limit, named nowhere else.
+//! Serialization for network frames and log records: bincode with fixed options and a size limit.
 //!
-//! Integers are variable-length, bytes left over are refused, and no length that a stranger wrote
-//! is believed beyond the limit. The frames of the network and the payloads on disk use the same
-//! options, so a record can be read by whoever can read a frame.
+//! Integers have variable length, trailing bytes are rejected, and lengths in the input are not
+//! trusted.
 
 use bincode::Options;
 use serde::{Serialize, de::DeserializeOwned};
 
-/// Bytes that do not mean what they should.
+/// An encoding or decoding error.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot decode {type_name}: {reason}")]
 pub struct Malformed {
-    /// The type that was expected.
+    /// The expected type.
     pub type_name: &'static str,
-    /// What was wrong with the bytes.
+    /// The error message from bincode.
     pub reason: String,
 }
 
@@ -21,20 +20,20 @@ fn options(limit: u64) -> impl Options {
     bincode::DefaultOptions::new().with_limit(limit)
 }
 
-/// The bytes of `value`.
+/// Encodes `value`.
 ///
 /// # Errors
 ///
-/// If they would be more than `limit`.
+/// If the encoding exceeds `limit` bytes.
 pub fn encode<T: Serialize>(value: &T, limit: u64) -> Result<Vec<u8>, Malformed> {
     options(limit).serialize(value).map_err(|e| malformed::<T>(&e))
 }
 
-/// Adds the bytes of `value` to `into`.
+/// Appends the encoding of `value` to `buf`.
 ///
 /// # Errors
 ///
-/// If they would be more than `limit`; `into` may then hold a part of them.
+/// If the encoding exceeds `limit` bytes. `buf` may then contain a part of it.
 pub fn encode_into<T: Serialize>(
     value: &T,
     limit: u64,
@@ -43,26 +42,26 @@ pub fn encode_into<T: Serialize>(
     options(limit).serialize_into(into, value).map_err(|e| malformed::<T>(&e))
 }
 
-/// How many bytes `value` would be.
+/// Returns the encoded size of `value` in bytes.
 #[must_use]
 pub fn size<T: Serialize>(value: &T) -> u64 {
     options(u64::MAX).serialized_size(value).unwrap_or(u64::MAX)
 }
 
-/// The value that `bytes` mean, all of them.
+/// Decodes exactly one value.
 ///
 /// # Errors
 ///
-/// If they mean nothing, or more than the value, or claim lengths beyond `limit`.
+/// If the input is invalid, is truncated or has trailing bytes.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8], limit: u64) -> Result<T, Malformed> {
     options(limit).deserialize(bytes).map_err(|e| malformed::<T>(&e))
 }
 
-/// Decodes one value from the front of `bytes`, and leaves the rest there.
+/// Decodes one value from the front of `bytes` and advances the slice past it.
 ///
 /// # Errors
 ///
-/// If the bytes do not begin with such a value.
+/// If the input does not start with a valid value.
 pub fn decode_prefix<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, Malformed> {
     options(bytes.len() as u64).deserialize_from(bytes).map_err(|e| malformed::<T>(&e))
 }

@@ -1,56 +1,59 @@
-//! What a deciding machine is: four nouns, one verb, one question.
+//! The [`Core`] trait with its inputs, effects and actions.
 
 use std::fmt::Debug;
 
 use crate::{CallId, Effects, NodeId, Time};
 
-/// A machine that decides. Four nouns and one verb.
+/// The deterministic, I/O-free logic of one participant in a protocol.
 ///
-/// Recovery is not part of the trait: each core has a pure constructor from its records. The
-/// driver or simulator sends one [`Input::Wake`] as the first event of every life.
+/// Recovery is not part of the trait: each core has a constructor that takes its records. The first
+/// input of every incarnation is [`Input::Wake`].
 pub trait Core: Sized {
-    /// What this core can be asked, by a peer, by itself or by its own process.
+    /// A request from a peer, a client, the local process or the core itself.
     type Request: Clone + Debug;
-    /// What it answers.
+    /// The reply to a request.
     type Reply: Clone + Debug;
-    /// What it must never forget.
+    /// A log record: state that must survive a crash.
     type Record: Clone + Debug;
-    /// What it announces unasked to the layer above.
+    /// A notification for the layer above.
     type Output: Debug;
 
-    /// Changes the core and says what must be done. Total, deterministic, never waits.
+    /// Handles one input and appends its effects to `fx`. Must accept any input and must not block.
     fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>);
 
-    /// When to send [`Input::Wake`]. A time already past means: once the inbox has been emptied.
+    /// Returns the time of the next [`Input::Wake`]. A time in the past fires after the current
+    /// batch of requests.
     fn deadline(&self) -> Option<Time>;
 }
 
-/// What can happen to a core.
+/// An input to [`Core::step`].
 pub enum Input<C: Core> {
-    /// Somebody asks. Answer `responder` now, later or never; at most once.
+    /// A request arrived. The core may reply now, later or never.
     Request {
-        /// The right to answer.
+        /// The handle for replying.
         responder: Responder,
-        /// What is asked.
+        /// The request.
         request: C::Request,
     },
-    /// A node answered a call of ours. Its words rest on its disk, ours included.
+    /// A peer or this node itself replied to a call. The state that the reply depends on is durable
+    /// at the sender.
     Reply(PeerReply<C::Reply>),
-    /// A call of ours came to nothing as far as we know. A hint, never a fact.
+    /// A call got no reply. The peer may still have executed it, or may do so later.
     CallFailed {
-        /// Whom we had called.
+        /// The peer that was called.
         to: NodeId,
-        /// Which call.
+        /// The failed call.
         call: CallId,
     },
-    /// The oldest unsaved record is overdue (`false`), or the log caught up again (`true`).
+    /// A record has waited too long for its sync (`false`), or the disk has recovered (`true`).
     DiskHealthy(bool),
-    /// Time is up: do everything that is due. Also the first event of every life.
+    /// The deadline has passed, or the core has just started. After this step, the deadline must
+    /// not be due.
     Wake,
 }
 
-/// The right to answer one request, once: not `Clone`, and only a [`RawNode`](crate::RawNode) makes one.
-#[must_use = "a caller that is dropped is never answered"]
+/// A single-use handle for replying to a request. Only a [`RawNode`](crate::RawNode) creates one.
+#[must_use = "dropping a responder leaves its request unanswered"]
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub struct Responder(pub(crate) Origin);
 
@@ -61,8 +64,8 @@ pub(crate) enum Origin {
 }
 
 impl Responder {
-    /// The node that asked: proved by its connection, or this node itself. `None` for a client or
-    /// the own process.
+    /// Returns the node that sent the request, which may be this one. Returns `None` for a client
+    /// or the local process.
     #[must_use]
     pub fn peer(&self) -> Option<NodeId> {
         match self.0 {
@@ -72,9 +75,10 @@ impl Responder {
     }
 }
 
-/// A reply that really came from `from`. Only a [`RawNode`](crate::RawNode) makes one, and a node's
-/// reply to itself passes its own log first, so a tally that takes `&PeerReply<_>` cannot count an
-/// unsaved vote.
+/// A reply together with its sender.
+///
+/// Only a [`RawNode`](crate::RawNode) creates one, and a node's reply to itself waits for its log.
+/// A quorum count that requires a `&PeerReply<_>` therefore sees only durable votes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerReply<R> {
     pub(crate) from: NodeId,
@@ -83,43 +87,42 @@ pub struct PeerReply<R> {
 }
 
 impl<R> PeerReply<R> {
-    /// Who answered.
+    /// Returns the sender.
     #[must_use]
     pub fn from(&self) -> NodeId {
         self.from
     }
 
-    /// Which call of ours is answered.
+    /// Returns the id of the call that this reply belongs to.
     #[must_use]
     pub fn call(&self) -> CallId {
         self.call
     }
 
-    /// What was answered.
+    /// Returns the payload.
     #[must_use]
     pub fn reply(&self) -> &R {
         &self.reply
     }
 
-    /// The same answer in the words of another layer.
+    /// Converts the payload, keeping the sender and the call id.
     #[must_use]
     pub fn map<T>(self, f: impl FnOnce(R) -> T) -> PeerReply<T> {
         PeerReply { from: self.from, call: self.call, reply: f(self.reply) }
     }
 
-    /// Splits the answer from who gave it, so that a core can move it instead of cloning it. The
-    /// returned [`PeerReply`] of nothing still proves where it came from.
+    /// Moves the payload out. The remaining `PeerReply<()>` still proves that the sender replied.
     #[must_use]
     pub fn split(self) -> (PeerReply<()>, R) {
         (PeerReply { from: self.from, call: self.call, reply: () }, self.reply)
     }
 }
 
-/// A word that may leave before the records saved beside it are durable, and why that is safe.
+/// Marks a message that may be sent before the pending records are durable.
 ///
-/// Implemented next to the message. A promise or a vote must never have it; `cargo xtask tidy`
-/// compares the list of implementations with the one in the design.
+/// A promise or a vote must never implement this. `cargo xtask tidy` checks all implementations
+/// against a reviewed list.
 pub trait Immediate {
-    /// Why nothing in this word rests on an unsaved record.
+    /// The reason why the message does not depend on any record that could still be lost.
     const SAFE_BECAUSE: &'static str;
 }

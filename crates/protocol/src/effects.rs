@@ -8,33 +8,34 @@ use crate::{
     raw_node::{HeldAction, Loopback},
 };
 
-/// What steps want done. A core can only add to it: it can neither look at, reorder nor drop what
-/// it has already said.
+/// The records and actions that a core's steps have produced.
+///
+/// A core can only append effects; it cannot inspect, reorder or remove them.
 pub struct Effects<C: Core> {
     pub(crate) me: NodeId,
     pub(crate) records: Vec<C::Record>,
-    /// What waits for the disk, in order. The desk knows how long.
+    /// Actions that wait for the log, oldest first.
     pub(crate) held: VecDeque<HeldAction<C>>,
-    /// How many of those the step under way has said: their gate is known when it ends, since a
-    /// record saved after a word holds that word too.
+    /// The number of actions that the current step added to `held`. Their barrier is set when the
+    /// step ends, because they also wait for records saved later in the same step.
     pub(crate) held_in_step: usize,
-    /// What may leave now.
+    /// Released actions, for the driver.
     pub(crate) ready: VecDeque<Action<C>>,
-    /// What the node said to itself and may hear now.
+    /// Released messages from this node to itself.
     pub(crate) loopback: VecDeque<Loopback<C>>,
     pub(crate) saved: Lsn,
     pub(crate) last_call_id: u64,
 }
 
-/// How an inner core's words are worded by the core around it.
+/// Conversions from the messages of an inner core `I` to those of the enclosing core `C`.
 pub struct MessageMap<I: Core, C: Core> {
-    /// A call the inner core makes.
+    /// Converts an outgoing request.
     pub request: fn(I::Request) -> C::Request,
-    /// An answer it gives.
+    /// Converts a reply.
     pub reply: fn(I::Reply) -> C::Reply,
-    /// A record it saves.
+    /// Converts a log record.
     pub record: fn(I::Record) -> C::Record,
-    /// An output that must wait for the disk.
+    /// Converts an output that waits for the log.
     pub output: fn(I::Output) -> C::Output,
 }
 
@@ -52,8 +53,8 @@ impl<C: Core> Effects<C> {
         }
     }
 
-    /// Writes a record behind all earlier ones. Its number is of use for [`truncate_log`](Self::truncate_log)
-    /// only.
+    /// Appends a record to the log and returns its LSN, for a later
+    /// [`truncate_log`](Self::truncate_log).
     pub fn save(&mut self, record: C::Record) -> Lsn {
         self.records.push(record);
         self.saved.0 += 1;
@@ -67,22 +68,22 @@ impl<C: Core> Effects<C> {
         call
     }
 
-    /// Answers once every record saved in this step and in all earlier ones is durable.
+    /// Replies once every record saved in this step and in all earlier ones is durable.
     pub fn reply(&mut self, responder: Responder, reply: C::Reply) {
         self.hold(HeldAction::Reply { request_id: responder, reply });
     }
 
-    /// Announces once every record saved in this step and in all earlier ones is durable.
+    /// Emits `output` once every record saved in this step and in all earlier ones is durable.
     pub fn output(&mut self, output: C::Output) {
         self.hold(HeldAction::Output(output));
     }
 
-    /// Records below `first_needed` will not be needed again, once everything saved so far is durable.
+    /// Discards the records below `first_needed` once every record saved so far is durable.
     pub fn truncate_log(&mut self, first_needed: Lsn) {
         self.hold(HeldAction::TruncateLog(first_needed));
     }
 
-    /// Calls `to` at once.
+    /// Calls `to` without waiting for the log.
     pub fn send_immediately<M: Immediate + Into<C::Request>>(
         &mut self,
         to: NodeId,
@@ -93,7 +94,7 @@ impl<C: Core> Effects<C> {
         call
     }
 
-    /// Answers at once.
+    /// Replies without waiting for the log.
     pub fn reply_immediately<M: Immediate + Into<C::Reply>>(
         &mut self,
         responder: Responder,
@@ -102,13 +103,15 @@ impl<C: Core> Effects<C> {
         self.release(HeldAction::Reply { request_id: responder, reply: reply.into() });
     }
 
-    /// Announces at once.
+    /// Emits `output` without waiting for the log.
     pub fn output_immediately<M: Immediate + Into<C::Output>>(&mut self, output: M) {
         self.release(HeldAction::Output(output.into()));
     }
 
-    /// Runs an inner core's step inside ours. Its records and words become ours with their gates;
-    /// its free outputs are handed back, to be acted on at once: they rest on nothing unsaved.
+    /// Runs a step of an inner core and adds its effects to these. Held actions stay held.
+    ///
+    /// Returns the inner core's immediate outputs. They depend only on durable records, so the
+    /// caller can act on them in the current step.
     pub fn nest<I: Core>(
         &mut self,
         map: MessageMap<I, C>,
@@ -138,7 +141,7 @@ impl<C: Core> Effects<C> {
         self.held_in_step += 1;
     }
 
-    /// Lets a word go: out into the world, or back to the node itself.
+    /// Queues an action for the driver, or for loopback delivery if it is addressed to this node.
     #[inline]
     pub(crate) fn release(&mut self, action: HeldAction<C>) {
         match action {

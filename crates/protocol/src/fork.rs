@@ -6,32 +6,34 @@
 
 use crate::{Core, Effects, RawNode, Responder};
 
-/// The proof that the copy will live in another world. Only [`RawNode::fork`] makes one.
+/// Permission to copy a [`Responder`]. Only [`RawNode::fork`] creates one.
 pub struct ForkToken(());
 
-/// A core that a search can copy.
+/// A core that a model checker can copy in order to try several inputs on the same state.
+///
+/// A core that owns [`Responder`]s cannot be `Clone`, because it could then reply twice to one
+/// request. Forking is safe because each copy belongs to a separate execution.
 pub trait Fork: Core {
-    /// The same core in another world.
+    /// Copies the core for a separate execution.
     fn fork(&self, token: &ForkToken) -> Self;
 }
 
 impl Responder {
-    /// The same caller in another world.
+    /// Copies the responder for a separate execution.
     pub fn fork(&self, _token: &ForkToken) -> Self {
         Self(self.0.clone())
     }
 }
 
 impl<C: Fork> RawNode<C> {
-    /// The same desk in another world. To be called when everything it saved is durable and
-    /// everything it said was taken out.
+    /// Copies the node for a separate execution.
     ///
     /// # Panics
     ///
-    /// If it still holds something.
+    /// If the node still has records or actions, whether held or released.
     #[must_use]
     pub fn fork(&self) -> Self {
-        assert!(self.is_drained(), "a desk with words or records on it is copied");
+        assert!(self.is_drained(), "cannot fork a node with pending records or actions");
         let mut fx = Effects::new(self.me, self.fx.saved);
         fx.last_call_id = self.fx.last_call_id;
         let barriers = self.barriers.clone();

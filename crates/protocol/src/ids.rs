@@ -1,10 +1,10 @@
-//! The five numbers everybody shares, each its own type so that none can stand in for another.
+//! Identifiers, log positions and time, as distinct types shared by all crates.
 
 use std::{fmt, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-/// One member of a group of machines. Small on purpose: it is part of every ballot.
+/// The id of a node. Kept small because every ballot contains one.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -12,19 +12,17 @@ pub struct NodeId(pub u16);
 
 crate::display_newtype!(NodeId, "n{}");
 
-/// A group of machines. One process may be a member of several, which share its log and its
-/// connections and are told apart by this.
+/// The id of a replica group. A node may host several groups, which share its log and connections.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Gid(pub u32);
 
 impl Gid {
-    /// No group in particular: the only one there is, or, where it is said who does something,
-    /// nobody.
+    /// No group, as for an unassigned shard. Also the id of the only group of an unsharded service.
     pub const NONE: Self = Self(0);
 
-    /// Whether it is a group that has a number.
+    /// Returns whether this is not [`NONE`](Self::NONE).
     #[must_use]
     pub fn is_some(self) -> bool {
         self != Self::NONE
@@ -33,22 +31,22 @@ impl Gid {
 
 crate::display_newtype!(Gid, "group {}");
 
-/// Nanoseconds since the driver was born. Monotonic, and never a wall clock.
+/// Monotonic time in nanoseconds since the driver started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Time(pub u64);
 
 impl Time {
-    /// The instant before every other: a deadline of `ZERO` means *as soon as the inbox is empty*.
+    /// The earliest time. As a deadline, it fires right after the current batch of requests.
     pub const ZERO: Self = Self(0);
 
-    /// This instant and `duration` later; saturates at the end of time.
+    /// Adds `duration`, saturating on overflow.
     #[must_use]
     pub fn plus(self, duration: Duration) -> Self {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         Self(self.0.saturating_add(nanos))
     }
 
-    /// How long ago `earlier` was; zero if it is not earlier.
+    /// Returns the time elapsed since `earlier`, saturating at zero.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
@@ -61,12 +59,13 @@ impl fmt::Display for Time {
     }
 }
 
-/// How many records one core has saved, up to and including one of them. One stream, one count:
-/// never comparable between two cores.
+/// A log sequence number: the position of a record in one core's log, counted from 1.
+///
+/// LSNs of different cores are not comparable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Lsn(pub u64);
 
-/// A call this core made. It comes back in the [`PeerReply`](crate::PeerReply) reply or in
+/// The id of an outgoing call, returned in its [`PeerReply`](crate::PeerReply) or
 /// [`Input::CallFailed`](crate::Input::CallFailed).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId(pub u64);

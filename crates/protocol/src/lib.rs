@@ -1,51 +1,64 @@
-//! The mould: decide here, do it elsewhere.
+//! A framework for I/O-free protocol cores that log their state before they send messages.
 //!
-//! # What it promises
+//! A [`Core`] turns each [`Input`] into [`Effects`]: log records, requests, replies and outputs. A
+//! [`RawNode`] holds the messages back until the records are durable, then hands them to a driver
+//! as [`Action`]s. The same core runs in a server, in the simulator and in a model checker.
 //!
-//! A machine cast in this mould *cannot* speak before it has written down what its words rest on.
-//! It touches no disk, socket, clock or random number, so the same events give the same decisions
-//! on a real machine, in the simulator and in a model checker.
+//! ```
+//! use protocol::{Action, Core, Effects, Input, Lsn, NodeId, RawNode, Time};
 //!
-//! # What it assumes
+//! struct Journal;
 //!
-//! Whoever drives a [`RawNode`] hands every record to a log in order, and reports durability
-//! truthfully. Nothing else is asked of the layer below.
+//! impl Core for Journal {
+//!     type Request = u32;
+//!     type Reply = ();
+//!     type Record = u32;
+//!     type Output = ();
 //!
-//! # The idea in one picture
+//!     fn step(&mut self, _now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
+//!         if let Input::Request { responder, request } = input {
+//!             fx.save(request);
+//!             fx.reply(responder, ());
+//!         }
+//!     }
 //!
-//! ```text
-//!   event ──▶ Core::step ──▶ Effects ──▶ Desk ──┬──▶ records ──▶ Log (the disk)
-//!                (decides)   (append-only)      │                  │ durable up to n
-//!                                               └── held words ◀───┘
-//!                                                      │ now they may leave
-//!                                                      ▼
-//!                                               Word: send, answer, output
+//!     fn deadline(&self) -> Option<Time> {
+//!         None
+//!     }
+//! }
+//!
+//! let mut node = RawNode::new(NodeId(1), Journal, Lsn(0));
+//! node.on_request(Time::ZERO, 1, None, 42);
+//! assert!(node.drain_records().eq([42]));
+//! assert!(node.next_action().is_none()); // The reply waits for the log.
+//! node.on_durable(Time::ZERO, Lsn(1));
+//! assert!(matches!(node.next_action(), Some(Action::Reply { request_id: 1, .. })));
 //! ```
 //!
-//! A [`Core`] decides and touches nothing. It writes what it wants into [`Effects`], which it can
-//! only add to. The [`RawNode`] keeps every word until *all* records that the core has ever saved are
-//! durable; a duplicate request saves nothing and must still not be answered before the original
-//! is on disk. Words that need not wait say so by their *type*, [`Immediate`], with the reason beside
-//! the message. A node sends itself the same request as the others; its answer passes its own log
-//! and comes back as a [`PeerReply`], which only a desk can make. So no tally can count an unsaved
-//! vote.
+//! # Guarantees
 //!
-//! # Invariants
+//! - **Write-ahead.** An action is released only when the records of its step and of all earlier
+//!   steps are durable. Earlier steps matter because a duplicate request saves nothing, yet its
+//!   reply depends on the original's record. Only message types marked [`Immediate`] are exempt.
+//! - **Ordered.** Held actions are released in order. Immediate actions may overtake them.
+//! - **No shortcut for local votes.** A node's reply to itself also waits for the log, so a quorum
+//!   of [`PeerReply`]s contains only durable votes.
+//! - **At most one reply** per request: replying consumes the [`Responder`].
 //!
-//! * A held word never leaves before every record saved so far is durable.
-//! * Held words never overtake each other; free words may overtake held ones.
-//! * Each [`Responder`] is answered at most once.
-//! * After [`Input::Wake`] a core is no longer due.
+//! # Assumptions
 //!
-//! # What was left out
+//! - The core is deterministic: it uses no disk, socket or clock, and no randomness except [`Rng`].
+//! - The driver appends all records in order, and reports them as durable only when they are.
 //!
-//! Membership of the world (who the peers are) belongs to each core's own configuration. Reading
-//! old records back while running is an output and a later local request, not a new effect.
+//! # Limits
 //!
-//! # Reading order
+//! Membership is part of each core's own configuration. There is no effect for reading from disk: a
+//! core emits an output and receives the data in a later local request.
 //!
-//! [`ids`], [`core`], [`effects`], [`raw_node`], [`log`], then [`rng`], [`codec`], [`record`],
-//! [`fork`] and [`mutants`].
+//! # Where to start reading
+//!
+//! [`core`](crate::core) for the trait and its effects, then [`raw_node`] for the write-ahead rule.
+//! The production driver is `net::driver`.
 
 #![deny(clippy::disallowed_methods)]
 

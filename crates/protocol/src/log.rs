@@ -1,23 +1,24 @@
-//! The driver's side of a log. It lives here because both the driver and the log need it.
+//! The interface between a driver and its write-ahead log.
 
 use std::{io, task};
 
 use crate::Lsn;
 
-/// One stream of records, already encoded. The file log and the memory log of `wal` implement it.
+/// An append-only stream of encoded records. The `wal` crate implements it on disk and in memory.
 pub trait Log {
-    /// Queues a record behind all earlier ones. Never waits and cannot fail: trouble shows in
+    /// Buffers a record without blocking. Errors are reported by
     /// [`poll_durable`](Self::poll_durable).
     fn append(&mut self, record: &[u8]);
 
-    /// Hands what was queued to the writer. Called once a turn.
+    /// Submits the buffered records to the writer. Called once per batch.
     fn submit(&mut self);
 
-    /// How many records are durable, when that is more than was last reported. An error is final:
-    /// the disk failed, and the process must stop.
+    /// Returns the LSN of the last durable record, once it has advanced since the previous result.
+    ///
+    /// An error is permanent: the disk has failed, and the process must stop.
     fn poll_durable(&mut self, cx: &mut task::Context<'_>) -> task::Poll<io::Result<Lsn>>;
 
-    /// Records below `first_needed` are not needed any more; their space may be used again.
+    /// Allows the log to discard the records below `first_needed` and reuse their space.
     fn truncate_prefix(&mut self, first_needed: Lsn);
 }
 

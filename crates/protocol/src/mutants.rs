@@ -1,14 +1,13 @@
-//! Deliberate bugs, which prove that the tests can fail.
+//! Mutants: deliberate bugs that show whether the tests can fail.
 //!
-//! Each bug has a name, checked at the place where the mistake would be made. Builds with debug
-//! assertions contain all of them, and the environment variable [`ENV_VAR`] activates one:
-//! `cargo xtask mutants` demands that some test catches it. In release builds [`is`] is constantly
-//! false, so neither the bugs nor their names are in the binary.
+//! Each mutant is guarded by [`is_enabled`] at the place where the mistake would be made. Builds
+//! with debug assertions contain all mutants, and [`ENV_VAR`] enables one. `cargo xtask mutants`
+//! checks that a test catches each. Release builds contain neither the mutants nor their names.
 
-/// The environment variable that names the active bug.
+/// The environment variable that names the enabled mutant.
 pub const ENV_VAR: &str = "SYNOD_MUTANT";
 
-/// Whether the bug `name` is active. Always false without debug assertions.
+/// Returns whether the mutant `name` is enabled. Always false without debug assertions.
 #[cfg(not(debug_assertions))]
 #[inline(always)]
 #[must_use]
@@ -16,7 +15,7 @@ pub fn is_enabled(_name: &str) -> bool {
     false
 }
 
-/// Whether the bug `name` is active.
+/// Returns whether the mutant `name` is enabled.
 #[cfg(debug_assertions)]
 #[must_use]
 pub fn is_enabled(name: &str) -> bool {

@@ -1,4 +1,4 @@
-//! A core, and everything it has said but may not say yet.
+//! [`RawNode`] steps a core and holds its actions until its records are durable.
 
 use std::collections::VecDeque;
 
@@ -7,31 +7,31 @@ use crate::{
     core::Origin, mutants,
 };
 
-/// What a core wants done, before the desk has decided when.
+/// An action that has not been released yet. A reply still carries its [`Responder`].
 pub(crate) type HeldAction<C> = Action<C, Responder>;
 
-/// What may leave now. All a driver ever gets to see. `T` identifies the receiver of an answer.
+/// Work that the driver must carry out. `T` identifies the recipient of a reply.
 #[derive(Debug)]
 pub enum Action<C: Core, T = u64> {
-    /// Call a peer; report back with [`RawNode::reply`] or [`RawNode::on_call_failed`].
+    /// Call a peer, and pass the result to [`RawNode::on_reply`] or [`RawNode::on_call_failed`].
     Send {
-        /// Whom to call.
+        /// The peer to call.
         to: NodeId,
-        /// The name of this call.
+        /// The id to pass back with the result.
         call: CallId,
-        /// What to ask.
+        /// The request to send.
         request: C::Request,
     },
-    /// Tell the one who waits behind `request_id`.
+    /// Reply to a pending request.
     Reply {
-        /// The number given to [`RawNode::request`].
+        /// The id that was passed to [`RawNode::on_request`].
         request_id: T,
-        /// The answer.
+        /// The reply to send.
         reply: C::Reply,
     },
-    /// Hand this to the layer above.
+    /// Deliver this output to the layer above.
     Output(C::Output),
-    /// Tell the log that records below this one are not needed any more.
+    /// Discard the log records below this LSN.
     TruncateLog(Lsn),
 }
 
@@ -50,7 +50,7 @@ impl<I: Core, T> Action<I, T> {
     }
 }
 
-/// What a node says to itself travels without a network but not without its disk.
+/// A message from a node to itself. Bypasses the network, but waits for the log like any other.
 pub(crate) enum Loopback<C: Core> {
     Request { call: CallId, request: C::Request },
     Reply { call: CallId, reply: C::Reply },
@@ -67,64 +67,66 @@ impl<I: Core> Loopback<I> {
     }
 }
 
-/// A core, and everything it has said but may not say yet.
+/// A core and its pending effects, without any I/O. The counterpart of `RawNode` in etcd/raft.
 ///
-/// Put events in with [`request`](Self::request), [`reply`](Self::reply) and the others; take
-/// [`records`](Self::records) out and give them to the log; take out with
-/// [`next_action`](Self::next_action) what may leave now.
+/// A driver repeats three steps:
+///
+/// 1. Pass inputs to the `on_*` methods and to [`wake`](Self::wake).
+/// 2. Append the records from [`drain_records`](Self::drain_records) to the log.
+/// 3. Carry out each [`next_action`](Self::next_action).
 pub struct RawNode<C: Core> {
     pub(crate) me: NodeId,
     pub(crate) core: C,
     pub(crate) fx: Effects<C>,
     pub(crate) durable: Lsn,
-    /// What must be durable before how many of the words that the effects hold, in order.
+    /// An entry `(lsn, n)` holds back the next `n` actions of `fx.held` until `lsn` is durable.
     pub(crate) barriers: VecDeque<(Lsn, usize)>,
 }
 
 impl<C: Core> RawNode<C> {
-    /// A desk for `core`. `saved` is the number of records it was recovered from: all of them are
-    /// durable.
+    /// Wraps a recovered core. `saved` is the LSN of its last record, which must be durable.
     pub fn new(me: NodeId, core: C, saved: Lsn) -> Self {
         Self { me, core, fx: Effects::new(me, saved), durable: saved, barriers: VecDeque::new() }
     }
 
-    /// The machine behind the desk, to look at.
+    /// Returns the core for inspection.
     #[must_use]
     pub fn core(&self) -> &C {
         &self.core
     }
 
-    /// When to call [`wake`](Self::wake).
+    /// Returns the time at which to call [`wake`](Self::wake).
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
         self.core.deadline()
     }
 
-    /// How many records the core has saved in all.
+    /// Returns the LSN of the last record that the core saved, durable or not.
     #[must_use]
     pub fn saved_lsn(&self) -> Lsn {
         self.fx.saved
     }
 
-    /// How many of them are durable.
+    /// Returns the LSN of the last durable record.
     #[must_use]
     pub fn durable_lsn(&self) -> Lsn {
         self.durable
     }
 
-    /// Words that wait for the disk.
+    /// Returns the number of actions that wait for the log.
     #[must_use]
     pub fn held_count(&self) -> usize {
         self.fx.held.len()
     }
 
-    /// Whether nothing waits on it: no record for the log, no word held or free.
+    /// Returns whether the driver has taken all records and actions, and no action is held.
     pub(crate) fn is_drained(&self) -> bool {
         self.held_count() == 0 && self.fx.records.is_empty() && self.fx.ready.is_empty()
     }
 
-    /// Somebody asks. `request_id` names the one who waits and comes back in [`Action::Reply`]; `peer`
-    /// is what the connection proved.
+    /// Delivers a request. Its [`Action::Reply`] will carry `request_id`.
+    ///
+    /// `peer` is the sender's id from the handshake, or `None` for a client or the local process.
     pub fn on_request(
         &mut self,
         now: Time,
@@ -136,50 +138,51 @@ impl<C: Core> RawNode<C> {
         self.step(now, Input::Request { responder, request });
     }
 
-    /// A peer answered.
+    /// Delivers a peer's reply to `call`.
     pub fn on_reply(&mut self, now: Time, from: NodeId, call: CallId, reply: C::Reply) {
         self.step(now, Input::Reply(PeerReply { from, call, reply }));
     }
 
-    /// A call failed, timed out, or its connection broke.
+    /// Reports that `call` failed, timed out or lost its connection.
     pub fn on_call_failed(&mut self, now: Time, to: NodeId, call: CallId) {
         self.step(now, Input::CallFailed { to, call });
     }
 
-    /// The log fell behind (`false`) or caught up (`true`).
+    /// Reports that the disk has stalled or recovered.
     pub fn on_disk_health(&mut self, now: Time, is_healthy: bool) {
         self.step(now, Input::DiskHealthy(is_healthy));
     }
 
-    /// The deadline has come.
+    /// Runs the core's timers. Call this once at startup, and whenever the deadline has passed.
     ///
     /// # Panics
     ///
-    /// If the core is still due afterwards: it would never sleep again.
+    /// If the core's deadline is still due afterwards, which would make the driver spin.
     pub fn wake(&mut self, now: Time) {
         self.core.step(now, Input::Wake, &mut self.fx);
         let is_due = self.core.deadline().is_some_and(|at| at <= now);
-        assert!(!is_due, "a core that was woken still wants to be woken");
+        assert!(!is_due, "the core's deadline is still due after `Input::Wake`");
         self.deliver_loopback(now);
     }
 
-    /// Every record up to `lsn` is durable.
+    /// Reports that all records up to `lsn` are durable, and releases the actions that waited for
+    /// them.
     ///
     /// # Panics
     ///
-    /// If the log claims records that were never saved.
+    /// If `lsn` is beyond the last saved record.
     pub fn on_durable(&mut self, now: Time, lsn: Lsn) {
         assert!(lsn <= self.fx.saved, "the log reports records that were never saved");
         self.durable = self.durable.max(lsn);
         self.deliver_loopback(now);
     }
 
-    /// The records saved since the last call, in order, for the log.
+    /// Removes and returns the records saved since the last call, in log order.
     pub fn drain_records(&mut self) -> std::vec::Drain<'_, C::Record> {
         self.fx.records.drain(..)
     }
 
-    /// The next word that may leave now.
+    /// Removes and returns the next action that is safe to carry out.
     pub fn next_action(&mut self) -> Option<Action<C>> {
         self.fx.ready.pop_front()
     }
@@ -189,8 +192,7 @@ impl<C: Core> RawNode<C> {
         self.deliver_loopback(now);
     }
 
-    /// Sorts what was just said into *may leave* and *must wait*, and carries what the node said
-    /// to itself, until nothing moves.
+    /// Releases actions and delivers the node's messages to itself, until no more are ready.
     fn deliver_loopback(&mut self, now: Time) {
         self.release_durable();
         while let Some(message) = self.fx.loopback.pop_front() {
@@ -208,7 +210,8 @@ impl<C: Core> RawNode<C> {
         }
     }
 
-    /// Gives what a step has said its gate, and lets go of everything whose gate is open.
+    /// Adds a barrier for the last step's actions, then releases all actions whose barrier is
+    /// durable.
     fn release_durable(&mut self) {
         if self.fx.held_in_step > 0 {
             let barrier =
@@ -220,7 +223,7 @@ impl<C: Core> RawNode<C> {
             self.barriers.pop_front_if(|(barrier, _)| *barrier <= self.durable)
         {
             for _ in 0..count {
-                let action = self.fx.held.pop_front().expect("every gate holds so many words");
+                let action = self.fx.held.pop_front().expect("barriers count only held actions");
                 self.fx.release(action);
             }
         }

@@ -6,18 +6,18 @@ use crate::{Lsn, codec};
 
 const VERSION: u8 = 1;
 
-/// Why a record cannot be decoded.
+/// An error from decoding a record.
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
-    /// Another version of this program wrote it.
+    /// The record has an unsupported format version.
     #[error("a record of version {0}; this program reads version {VERSION}")]
     Version(u8),
-    /// Its bytes are not a record of the expected type.
+    /// The bytes are not a record of the expected type.
     #[error(transparent)]
     Malformed(#[from] codec::Malformed),
 }
 
-/// Appends the bytes of `record` to `into`. The log enforces the size limit.
+/// Appends the encoding of `record` to `buf`. The log enforces the size limit.
 ///
 /// # Panics
 ///

@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
-/// A small seeded generator (splitmix64). Same seed, same numbers, on every machine and for ever;
-/// not for secrets.
+/// A splitmix64 generator. A seed yields the same sequence on all platforms and in all versions.
+/// Not cryptographically secure.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
 impl Rng {
-    /// A generator for `seed`.
+    /// Creates a generator from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// A generator for one `purpose` within the same seed, so that removing one use of chance does
-    /// not shift all others.
+    /// Derives an independent generator for `purpose`, so that drawing from one does not shift the
+    /// sequence of another.
     #[must_use]
     pub fn fork(&self, purpose: u64) -> Self {
         let mut mixed = Self(self.0 ^ purpose.wrapping_mul(0xD6E8_FEB8_6659_FD93));
@@ -23,7 +23,7 @@ impl Rng {
         mixed
     }
 
-    /// The next number, uniform over all of them.
+    /// Returns a uniformly distributed number.
     pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
@@ -32,23 +32,23 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// A number below `bound`; zero if `bound` is zero.
+    /// Returns a number in `0..bound`, or zero if `bound` is zero.
     pub fn below(&mut self, bound: u64) -> u64 {
         // Multiply-shift: the bias is under 2^-32 for the bounds used here.
         ((u128::from(self.next_u64()) * u128::from(bound)) >> 64) as u64
     }
 
-    /// A number in `low..high`; `low` if the range is empty.
+    /// Returns a number in `low..high`, or `low` if the range is empty.
     pub fn range(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high.saturating_sub(low))
     }
 
-    /// True in `per_mille` of a thousand cases.
+    /// Returns true with probability `per_mille / 1000`.
     pub fn chance(&mut self, per_mille: u64) -> bool {
         self.below(1000) < per_mille
     }
 
-    /// A duration in `low..high`.
+    /// Returns a duration in `low..high`.
     pub fn between(&mut self, low: Duration, high: Duration) -> Duration {
         Duration::from_nanos(self.range(low.as_nanos() as u64, high.as_nanos() as u64))
     }

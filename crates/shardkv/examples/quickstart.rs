@@ -1,5 +1,5 @@
-//! A shardmaster and two groups in one process, one replica each: a client goes on while the keys go
-//! from one group to the other.
+//! Runs a shardmaster and two single-replica groups in one process, and migrates all keys from one
+//! group to the other while a client writes.
 //!
 //! ```text
 //! cargo run -p shardkv --example quickstart
@@ -18,7 +18,7 @@ use protocol::{Gid, NodeId};
 use shardkv::{Client, Connections, server::NodeOptions};
 use shardmaster::{Members, Scheme, ShardMaster};
 
-/// Runs the quickstart.
+/// Runs the example.
 #[tokio::main(flavor = "current_thread")]
 pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
@@ -60,15 +60,15 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
     for number in 0..20 {
         client.put(key(number), Bytes::from("first")).await?;
     }
-    println!("20 keys, all with group 1");
+    println!("wrote 20 keys to group 1");
     admin.join(Gid(2), members(2)).await?;
     let num = admin.leave(Gid(1)).await?;
     for number in 0..20 {
         client.append(key(number), Bytes::from(", second")).await?;
     }
-    println!("20 appends, wherever each key was at that moment");
+    println!("appended to 20 keys during the migration");
     let installed = admin.wait_until_installed(num, Duration::from_secs(10)).await?;
-    println!("group 2 has everything: {installed}; group 1 is stopped for ever");
+    println!("migration complete: {installed}; shutting down group 1");
     if let Some(node) = nodes.remove(&1) {
         node.shutdown().await?;
     }

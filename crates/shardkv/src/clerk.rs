@@ -1,8 +1,7 @@
-//! What a client does about a map that is old, groups that do not serve, leaders that are not: the same
-//! request again, to somebody else, under the same number. Pure: no socket, no clock.
+//! The client's routing and retry logic, without I/O.
 //!
-//! A [`Clerk`] has any number of requests under way. What they share is in it: the map, the client's
-//! name, its numbers, and who leads which group.
+//! The [`Clerk`] routes each request by its cached shard map. After a stale map, a migration or a
+//! leader change it resends the request under the same id, so the request is applied at most once.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -19,95 +18,96 @@ use crate::{
     TxnId, command::WrongGroup,
 };
 
-/// How long to wait before the next try, at first and at most.
+/// The minimum and maximum delay between retries.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
 
-/// How often one request goes to an old owner because the new one has not got the shard yet.
+/// How many times one request is redirected to the old owner of a migrating shard.
 const MAX_REDIRECTS: u32 = 8;
 
-/// What to do now.
+/// The next thing that the caller must do for a request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
-    /// Send this, and say what came of it.
+    /// Send this attempt and pass its result to [`Clerk::on_result`].
     Send(Attempt),
-    /// A newer map than this one is needed, after a pause. Ask the shardmaster, then go on.
+    /// Wait for the delay, fetch a map newer than this configuration, then call [`Clerk::step`].
     FetchMap(ConfigNum, Duration),
-    /// The client needs a name, in place of this one. Ask the shardmaster, then go on.
+    /// Register with the shardmaster to replace this client id, then call [`Clerk::step`].
     Register(Option<ClientId>),
-    /// It is over.
+    /// The request completed with this reply.
     Done(ShardReply),
-    /// It may have happened, and nobody will ever tell.
+    /// The request may have been applied, and its outcome can no longer be learned.
     Unknown,
-    /// It certainly did not happen, and never will.
+    /// The request was not applied and will not be retried.
     Refused(RefusalReason),
 }
 
-/// A request for one group.
+/// One attempt to send a request to one replica.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Attempt {
-    /// Which group,
+    /// The target group.
     pub gid: Gid,
-    /// and which of its replicas.
+    /// The target replica.
     pub to: NodeId,
-    /// After this pause.
+    /// How long to wait before sending.
     pub delay: Duration,
-    /// A command, or a question.
+    /// The encoded command or query.
     pub bytes: Bytes,
-    /// Whether it is a command.
+    /// Whether `bytes` is a command rather than a query.
     pub is_command: bool,
 }
 
-/// A request for the one group that serves all its shards. It may arrive twice. An `Exec` or a `Read`
-/// is routed by its keys, and need not name its shards.
+/// A request for the group that serves all its shards.
+///
+/// It may be delivered more than once. [`Command::Exec`] and [`Query::Read`] are routed by their
+/// keys, so their shard list may be empty.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ShardRequest {
-    /// Do this. Its floor is set when it is sent, to what the client may still ask about.
+    /// A command for these shards. The clerk sets its `first_incomplete` before each attempt.
     Command(Vec<ShardId>, Command),
-    /// Answer this.
+    /// A query for these shards.
     Query(Vec<ShardId>, Query),
-    /// Answer this, whatever shards the group has.
+    /// A query for a specific group, whichever shards it serves.
     GroupQuery(Gid, Query),
 }
 
-/// What a group said to a [`ShardRequest`].
+/// A group's reply to a [`ShardRequest`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum ShardReply {
-    /// To a command.
+    /// The reply to a command.
     Response(Response),
-    /// To a question.
+    /// The reply to a query.
     QueryResult(QueryResult),
 }
 
-/// Why something certainly did not happen.
+/// The reason why a request was not applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RefusalReason {
-    /// Its keys are with several groups.
+    /// The keys belong to more than one group.
     MultipleGroups,
-    /// A key, a value or the whole is too large.
+    /// A key, a value or the whole request exceeds a limit.
     TooLarge,
-    /// The servers did not understand it.
+    /// The request was invalid, or the reply could not be decoded.
     Malformed,
 }
 
-/// One request under way.
+/// The retry state of one request.
 #[derive(Clone, Debug)]
 pub struct PendingRequest {
     request: ShardRequest,
-    /// Whether the clerk numbers this request itself, and may give it a new number.
+    /// Whether the clerk assigns this request's id, and may therefore replace it.
     can_renumber: bool,
-    /// Sent, and perhaps done.
     may_have_applied: bool,
     backoff: Duration,
-    /// Tries in vain since the map was last looked at.
+    /// Attempts that ended without a result or a usable leader hint.
     failed_attempts: usize,
-    /// Times that it was sent to an old owner.
+    /// How many times the request was redirected to an old owner.
     redirects: u32,
     gid: Gid,
     to: NodeId,
 }
 
 impl PendingRequest {
-    /// The id of a request that the clerk numbers; [`TxnId::NONE`] while it has none.
+    /// Returns the request's id if the clerk assigns it. The id is [`TxnId::NONE`] until assigned.
     fn own_id(&mut self) -> Option<&mut TxnId> {
         match &mut self.request {
             ShardRequest::Command(_, Command::Exec { id, .. }) if self.can_renumber => Some(id),
@@ -115,30 +115,31 @@ impl PendingRequest {
         }
     }
 
-    /// Whether it may have had an effect already.
+    /// Returns whether an earlier attempt may have been applied.
     #[must_use]
     pub fn may_have_applied(&self) -> bool {
         self.may_have_applied
     }
 }
 
-/// What the requests of one client share.
+/// The routing and session state shared by all concurrent requests of one client.
 #[derive(Clone, Debug)]
 pub struct Clerk {
     map: Option<ShardMap>,
     client: Option<ClientId>,
     last_seq: SeqNum,
-    /// What is not over, under each name that it has had.
+    /// Unfinished requests, including those under earlier client ids.
     open_txns: BTreeSet<TxnId>,
     leader_hints: Map<Gid, NodeId>,
     hints: LeaderHints,
-    /// Shards that are on their way: whom to ask meanwhile.
+    /// Overrides of the map: the old owners that still serve migrating shards.
     redirects: Map<ShardId, Gid>,
     rng: Rng,
 }
 
 impl Clerk {
-    /// A client that knows nothing yet. `seed` spreads its first choices and its pauses.
+    /// Creates a clerk without a map or client id. `seed` drives the choice of replicas and the
+    /// backoff jitter.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
@@ -153,19 +154,19 @@ impl Clerk {
         }
     }
 
-    /// The map that it goes by.
+    /// Returns the cached shard map.
     #[must_use]
     pub fn map(&self) -> Option<&ShardMap> {
         self.map.as_ref()
     }
 
-    /// Its name.
+    /// Returns the current client id.
     #[must_use]
     pub fn client_id(&self) -> Option<ClientId> {
         self.client
     }
 
-    /// The shardmaster has shown a map. An older one than is known changes nothing.
+    /// Caches `map` if it is newer than the cached map.
     pub fn update_map(&mut self, map: ShardMap) {
         if self.map.as_ref().is_none_or(|known| known.num < map.num) {
             self.map = Some(map);
@@ -173,12 +174,13 @@ impl Clerk {
         }
     }
 
-    /// The shardmaster has given a name. Numbers go on: those under way keep theirs.
+    /// Sets the client id for new requests. Open requests keep their ids, and sequence numbers
+    /// continue.
     pub fn set_client_id(&mut self, client: ClientId) {
         self.client = Some(client);
     }
 
-    /// Begins a request within one group, under a number that the clerk chooses.
+    /// Starts a single-group transaction under an id that the clerk assigns.
     pub fn exec(
         &mut self,
         body: MiniTransaction,
@@ -188,19 +190,19 @@ impl Clerk {
         self.begin(ShardRequest::Command(Vec::new(), exec), true)
     }
 
-    /// Begins to read keys of one group. Several keys that are never unlocked together are answered
+    /// Starts a read of keys in one group. A multi-key read whose keys are never all unlocked ends
     /// with [`QueryResult::Blocked`].
     pub fn read(&mut self, keys: Vec<Bytes>) -> (PendingRequest, Step) {
         self.submit(ShardRequest::Query(Vec::new(), Query::Read(keys)))
     }
 
-    /// Begins a query, or a command whose number the caller has [opened](Self::open).
+    /// Starts a query, or a command whose id comes from [`open_txn`](Self::open_txn).
     pub fn submit(&mut self, request: ShardRequest) -> (PendingRequest, Step) {
         self.begin(request, false)
     }
 
-    /// Takes the next number for something that is more than one request. It is not over before it is
-    /// [closed](Self::close_txn). `None` without a name.
+    /// Allocates a transaction id, or returns `None` if there is no client id yet. Shards keep the
+    /// transaction's records until [`close_txn`](Self::close_txn) is called.
     pub fn open_txn(&mut self) -> Option<TxnId> {
         let client = self.client?;
         self.last_seq.0 += 1;
@@ -209,12 +211,13 @@ impl Clerk {
         Some(id)
     }
 
-    /// Nobody will ever ask about this number again, and it is over in every shard.
+    /// Allows the shards to forget a transaction. Call this only after every participant has
+    /// applied the decision.
     pub fn close_txn(&mut self, id: TxnId) {
         self.open_txns.remove(&id);
     }
 
-    /// These shards, sorted by the group that has them now.
+    /// Partitions `shards` by the group believed to serve them.
     #[must_use]
     pub fn group_by_owner(&self, shards: &[ShardId]) -> Vec<Vec<ShardId>> {
         let Some(map) = &self.map else { return vec![shards.to_vec()] };
@@ -245,7 +248,7 @@ impl Clerk {
         (pending, step)
     }
 
-    /// Gives a request up. Nothing of it is mistaken for a later one.
+    /// Stops retrying a request, and closes its id if the clerk assigned it.
     pub fn abandon(&mut self, pending: &PendingRequest) {
         if pending.can_renumber
             && let ShardRequest::Command(_, Command::Exec { id, .. }) = &pending.request
@@ -259,7 +262,8 @@ impl Clerk {
         step
     }
 
-    /// Ends a request whose last try was refused. An earlier try may still have been applied.
+    /// Ends a request whose last attempt was refused. An earlier attempt may still have been
+    /// applied.
     fn refuse(&mut self, pending: &PendingRequest, reason: RefusalReason) -> Step {
         self.finish(
             pending,
@@ -267,7 +271,7 @@ impl Clerk {
         )
     }
 
-    /// What to do next for a request, with the map and the name that there are.
+    /// Returns the next step for a request, using the current map and client id.
     pub fn step(&mut self, pending: &mut PendingRequest) -> Step {
         self.attempt(pending, Duration::ZERO)
     }
@@ -280,11 +284,11 @@ impl Clerk {
             _ => shards.first().map_or(Gid::NONE, |shard| self.owner(map, *shard)),
         };
         if shards.iter().skip(1).any(|shard| self.owner(map, *shard) != gid) {
-            // A detour may be out of date.
+            // A redirect may be stale.
             if self.clear_redirects(&shards) {
                 return self.attempt(pending, delay);
             }
-            // A caller that numbers its request can safely repeat it shard by shard.
+            // A caller that assigns its own id can safely repeat the request shard by shard.
             return if pending.can_renumber {
                 self.refuse(pending, RefusalReason::MultipleGroups)
             } else {
@@ -296,7 +300,7 @@ impl Clerk {
         }
         let members = map.members(gid).filter(|members| !members.is_empty());
         let Some(members) = members else {
-            // Nobody serves it: perhaps a later configuration says who does.
+            // The shard is unassigned. A later configuration may assign it.
             return Step::FetchMap(map.num, delay.max(BACKOFF.1));
         };
         let known =
@@ -315,7 +319,7 @@ impl Clerk {
                 if let Command::Exec { id, first_incomplete, .. }
                 | Command::Prepare { id, first_incomplete, .. } = command
                 {
-                    // The lowest open number under the same client id.
+                    // The lowest open sequence number under the same client id.
                     let mut open = self.open_txns.range(TxnId { seq: SeqNum(0), ..*id }..=*id);
                     *first_incomplete = open.next().map_or(id.seq, |first| first.seq);
                 }
@@ -329,7 +333,7 @@ impl Clerk {
         Step::Send(Attempt { gid, to, delay, bytes, is_command })
     }
 
-    /// What the last try led to, and what to do now.
+    /// Handles the result of the last attempt and returns the next step.
     pub fn on_result(&mut self, pending: &mut PendingRequest, result: AttemptResult) -> Step {
         match result {
             AttemptResult::Done(bytes, leader) => {
@@ -384,8 +388,8 @@ impl Clerk {
     fn on_response(&mut self, pending: &mut PendingRequest, bytes: &Bytes) -> Step {
         match Response::decode(bytes) {
             Some(Response::WrongGroup(wrong_group)) => self.on_wrong_group(pending, wrong_group),
-            // No try was applied, so the request can begin again under a new client id. In every
-            // other case it keeps its id, also if the client has taken a new one meanwhile.
+            // No attempt was applied, so the request can restart under a new client id. In all
+            // other cases it keeps its id, even if the client has a new one.
             Some(Response::ClientExpired | Response::SessionFull)
                 if pending.can_renumber && !pending.may_have_applied =>
             {
@@ -404,7 +408,7 @@ impl Clerk {
         }
     }
 
-    /// The same once more, a little later.
+    /// Retries the request after a backoff.
     fn retry(&mut self, pending: &mut PendingRequest) -> Step {
         let delay = self.next_backoff(pending);
         self.attempt(pending, delay)
@@ -429,31 +433,32 @@ impl Clerk {
         }
     }
 
-    /// Routes these shards by the map again. Returns whether one of them had a detour.
+    /// Routes these shards by the map again. Returns whether any of them was redirected.
     fn clear_redirects(&mut self, shards: &[ShardId]) -> bool {
         shards.iter().filter_map(|shard| self.redirects.swap_remove(shard)).count() > 0
     }
 
-    /// Who has a shard. A detour to somebody whom the map does not know any more is none.
+    /// Returns the group to contact for `shard`, ignoring redirects to groups that are no longer in
+    /// the map.
     fn owner(&self, map: &ShardMap, shard: ShardId) -> Gid {
         let redirect = self.redirects.get(&shard).filter(|gid| map.members(**gid).is_some());
         redirect.copied().unwrap_or_else(|| map.owner(shard))
     }
 
-    /// The group does not serve it: it has gone, or it is not there yet.
+    /// Reroutes a request whose shard has left the group or has not arrived yet.
     fn on_wrong_group(&mut self, pending: &mut PendingRequest, wrong_group: WrongGroup) -> Step {
         let known = self.map.as_ref().map_or(ConfigNum(0), |map| map.num);
         let shards = self.shards_of(pending);
         let was_redirected =
             shards.iter().any(|shard| self.redirects.get(shard) == Some(&pending.gid));
         if was_redirected {
-            // It has left the old owner by now, so the new one has it, or will in a moment.
+            // The old owner has frozen the shard, so the new owner serves it now or soon.
             self.clear_redirects(&shards);
-            // Commands about votes are answered shard by shard.
+            // Two-phase commit commands are answered shard by shard.
             let is_divisible = matches!(&pending.request, ShardRequest::Command(_, command) if !matches!(command, Command::Exec { .. }));
             if shards.len() > 1 && !is_divisible && !pending.may_have_applied {
-                // Perhaps one has come and another has not: then nobody has both. Whoever can asks for each
-                // by itself.
+                // Some shards may have migrated and others not, so that no group serves them all.
+                // Let the caller split the request.
                 return self.finish(pending, Step::Refused(RefusalReason::MultipleGroups));
             }
             let jitter = self.rng.between(Duration::ZERO, BACKOFF.0);
@@ -472,11 +477,12 @@ impl Clerk {
         {
             return Step::FetchMap(known, self.next_backoff(pending));
         }
-        // The group has not heard of the map that we go by.
+        // The group is behind the cached map, or still waits for the shard.
         self.retry(pending)
     }
 
-    /// Another replica of the same group; when all were tried in vain, perhaps another map.
+    /// Tries the hinted leader or the next replica. Refreshes the map after all replicas have
+    /// failed.
     fn try_other_replica(&mut self, pending: &mut PendingRequest, leader: Option<NodeId>) -> Step {
         let Some(map) = &self.map else { return self.retry(pending) };
         let Some(members) = map.members(pending.gid) else { return self.retry(pending) };
@@ -495,7 +501,7 @@ impl Clerk {
         pending.failed_attempts += 1;
         let known = map.num;
         let is_redirected = self.redirects.values().any(|gid| *gid == pending.gid);
-        // An old owner that is not there is perhaps gone for ever.
+        // Give up sooner on an old owner: it may have been shut down for good.
         let max_attempts = if is_redirected { members.len() } else { 2 * members.len() };
         let delay = self.next_backoff(pending);
         if pending.failed_attempts.is_multiple_of(max_attempts) {
@@ -505,8 +511,8 @@ impl Clerk {
         self.attempt(pending, delay)
     }
 
-    /// Nobody of a group answers: if it has not got its shards yet, who had them before still serves
-    /// them.
+    /// Falls back to the previous owners when a group is unreachable. They still serve any shard
+    /// that the group has not pulled yet.
     fn redirect_to_old_owners(&mut self, pending: &PendingRequest) {
         for shard in self.shards_of(pending) {
             let assignment = self.map.as_ref().and_then(|map| map.assignment(shard));

@@ -1,5 +1,4 @@
-//! The client of a sharded store: any number of requests at once, each routed by the map, repeated
-//! safely, and answered with what is known.
+//! The async client: runs the [`Clerk`] over real connections and renews the client id.
 
 use std::{
     collections::BTreeMap,
@@ -24,31 +23,31 @@ use crate::{
     session::RequestOutcome,
 };
 
-/// How long the shardmaster may take to answer once.
+/// The timeout of one call to the shardmaster.
 const MASTER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long to wait before the shardmaster is asked once more.
+/// The delay after a failed call to the shardmaster.
 const MASTER_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A client takes a new id after half of the old one's lifetime.
 const RENEW_AFTER: Duration = TICK_INTERVAL.saturating_mul(LIFETIME_TICKS / 2);
-/// The pause between two attempts at that while the shardmaster is down.
+/// The interval between renewal attempts while the shardmaster is down.
 const RENEW_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// An id whose renewal is overdue by this much may expire during the next request.
 const STALE_AFTER: Duration = TICK_INTERVAL.saturating_mul(LIFETIME_TICKS / 4);
 
-/// Why an operation failed, and whether it may have been applied.
+/// The error of an operation. Each variant states whether the operation may have been applied.
 pub type Error = net::ClientError<MultipleGroups>;
 
 /// The keys of an operation belong to several groups.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "it did not happen: these keys are in several groups; what belongs together has the same tag, \
-     as in {{7}}/name and {{7}}/age"
+    "not applied: the keys belong to several groups; give related keys the same hash tag, as in \
+     {{7}}/name and {{7}}/age"
 )]
 pub struct MultipleGroups;
 
-/// Connections to a sharded store, shared by as many clients as wanted.
+/// Connections to a sharded store, which any number of clients can share.
 #[derive(Clone)]
 pub struct Connections {
     groups: client_service::Connections<Group>,
@@ -56,7 +55,8 @@ pub struct Connections {
 }
 
 impl Connections {
-    /// To the store whose shardmaster has these replicas. Everybody else is found on its map.
+    /// Creates connections to the store whose shardmaster replicas are `master`. The groups'
+    /// addresses come from the shard map.
     #[must_use]
     pub fn new(
         network: Arc<dyn Network>,
@@ -70,7 +70,7 @@ impl Connections {
         Self { groups, master }
     }
 
-    /// Those of a node, which may ask what clients may not.
+    /// Wraps a node's connections, which may send requests that clients may not.
     pub(crate) fn for_node(
         groups: client_service::Connections<Group>,
         master: shardmaster::Connections,
@@ -78,13 +78,13 @@ impl Connections {
         Self { groups, master }
     }
 
-    /// The shardmaster.
+    /// Returns the connections to the shardmaster.
     #[must_use]
     pub fn master(&self) -> &shardmaster::Connections {
         &self.master
     }
 
-    /// The replicas of a group that may not be on any map yet.
+    /// Returns connections to the group at `addrs`, which need not have joined yet.
     #[must_use]
     pub fn group_at(
         &self,
@@ -94,40 +94,39 @@ impl Connections {
         self.groups.to_group(gid, &addrs)
     }
 
-    /// The replicas of one group, as a map says where they are.
+    /// Returns connections to a group at the addresses listed in `map`.
     #[must_use]
     pub fn group(&self, gid: Gid, map: &ShardMap) -> client_service::Connections<Group> {
         self.groups.to_group(gid, &map.members(gid).map(addrs).unwrap_or_default())
     }
 }
 
-/// One client of a sharded store. It may have any number of requests under way; clones are the same
-/// client.
+/// A client of a sharded store. Requests may run concurrently, and clones share one session.
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
-    /// How long an operation is tried for before it is given up.
+    /// How long an operation is retried before it fails. The default is 5 seconds.
     pub timeout: Duration,
 }
 
 struct Shared {
     clerk: Mutex<Clerk>,
     connections: Connections,
-    /// One who asks the shardmaster is enough: the others wait for what he hears.
+    /// Locked for a whole call, so that concurrent requests share its result.
     master: tokio::sync::Mutex<shardmaster::Client>,
     renew_at: Mutex<Instant>,
 }
 
-/// What a client needs from the shardmaster.
+/// A request from the client to the shardmaster.
 #[derive(Clone, Copy)]
 enum MasterRequest {
-    /// A newer map than this one.
+    /// Fetch a map newer than this configuration.
     Map(ConfigNum),
-    /// A client id in place of this one.
+    /// Replace this client id.
     Id(Option<ClientId>),
 }
 
-/// A request under way. Whoever drops it has given it up.
+/// Abandons a pending request when its future is dropped.
 struct RequestGuard<'a> {
     shared: &'a Shared,
     pending: PendingRequest,
@@ -144,14 +143,14 @@ impl Shared {
         self.clerk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// When to take a new client id.
+    /// Locks the time at which the client id is due for renewal.
     fn renew_at(&self) -> MutexGuard<'_, Instant> {
         self.renew_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Client {
-    /// A client over these connections. `seed` should differ from client to client.
+    /// Creates a client. Each client should have a different `seed`.
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
         let mut master = shardmaster::Client::new(connections.master.clone(), seed ^ 0x3A57);
@@ -165,22 +164,22 @@ impl Client {
         Self { shared: Arc::new(shared), timeout: Duration::from_secs(5) }
     }
 
-    /// The map that it goes by, if it has needed one.
+    /// Returns the cached shard map, if one has been fetched.
     #[must_use]
     pub fn map(&self) -> Option<ShardMap> {
         self.shared.clerk().map().cloned()
     }
 
-    /// Sets `key` to `value`.
+    /// Sets `key` to `value` and returns the new version.
     ///
     /// # Errors
     ///
-    /// See [`Error`]: each variant says whether it may have happened.
+    /// See [`Error`].
     pub async fn put(&self, key: Bytes, value: Bytes) -> Result<Version, Error> {
         written_version(self.exec_single(key, Op::Put(value)).await?)
     }
 
-    /// Adds `tail` to the end of what `key` has.
+    /// Appends `tail` to the value of `key` and returns the new version.
     ///
     /// # Errors
     ///
@@ -189,7 +188,7 @@ impl Client {
         written_version(self.exec_single(key, Op::Append(tail)).await?)
     }
 
-    /// Forgets `key`. Whether there was anything.
+    /// Deletes `key` and returns whether it existed.
     ///
     /// # Errors
     ///
@@ -201,11 +200,12 @@ impl Client {
         }
     }
 
-    /// Sets `key` to `value` if it is as expected: the new version, or the one that is there.
+    /// Sets `key` to `value` if it matches `expect`. The inner result holds the new version, or the
+    /// current version on a mismatch.
     ///
     /// # Errors
     ///
-    /// See [`Error`]. That something else was there is no error.
+    /// See [`Error`].
     pub async fn cas(
         &self,
         key: Bytes,
@@ -226,11 +226,12 @@ impl Client {
         }
     }
 
-    /// Does all of it, or nothing: the conditions and operations are on keys of one group.
+    /// Executes `body` atomically. The inner result holds the operations' results, or the reason
+    /// for the abort.
     ///
     /// # Errors
     ///
-    /// See [`Error`]. That a condition does not hold, or a value does not fit, is no error.
+    /// [`MultipleGroups`] unless one group serves all keys. See also [`Error`].
     pub async fn exec(
         &self,
         body: MiniTransaction,
@@ -248,7 +249,7 @@ impl Client {
         }
     }
 
-    /// The value of `key` and its version, as of some moment during the call.
+    /// Returns the value and version of `key`. The read is linearizable.
     ///
     /// # Errors
     ///
@@ -258,12 +259,11 @@ impl Client {
         found.and_then(|mut found| found.pop()).map(value_and_version).ok_or(Error::Malformed)
     }
 
-    /// The values of these keys and their versions, in their order and all as of one moment during
-    /// the call. They are in one group.
+    /// Reads `keys` atomically and returns their values and versions in the same order.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// [`MultipleGroups`] unless one group serves all keys. See also [`Error`].
     pub async fn get_many(&self, keys: Vec<Bytes>) -> Result<Vec<Option<(Bytes, Version)>>, Error> {
         if keys.is_empty() {
             return Ok(Vec::new());
@@ -273,8 +273,8 @@ impl Client {
             if let Some(found) = self.read(keys.clone(), deadline).await? {
                 return Ok(found.into_iter().map(value_and_version).collect());
             }
-            // A command queues for all keys. It has lower limits than a read and needs a client id,
-            // so its failure is not the result: the remaining time is for further reads.
+            // Unlike a read, a command queues for all its keys. But it has lower limits and needs a
+            // client id, so if it fails, keep reading until the deadline.
             if std::mem::take(&mut can_queue) {
                 let ops = keys.iter().map(|key| (key.clone(), Op::Get)).collect();
                 let command = self.exec(MiniTransaction { compares: Vec::new(), ops });
@@ -307,9 +307,11 @@ impl Client {
         }
     }
 
-    /// A page of the keys of one shard that begin with `prefix`, and where the next one begins. A key
-    /// that is there all the while is found. If the shard moves meanwhile it is looked through from the
-    /// beginning, and keys may come twice.
+    /// Returns one page of the keys in `shard` that start with `prefix`, and the cursor of the next
+    /// page.
+    ///
+    /// Every key that exists throughout the scan is returned. If the shard migrates, the scan
+    /// restarts and may return keys twice.
     ///
     /// # Errors
     ///
@@ -329,23 +331,22 @@ impl Client {
         }
     }
 
-    /// Brings a parcel to the group that has its shards, again and again until it is answered or this
-    /// client's [`timeout`](Self::timeout) is used up. It may have arrived all the same.
+    /// Sends `request` to the group that serves its shards, retrying until it is answered or the
+    /// [`timeout`](Self::timeout) expires.
     ///
     /// # Errors
     ///
-    /// [`MultipleGroups`] if its shards are with several groups now; see [`Error`].
+    /// [`MultipleGroups`] unless one group serves all shards. See also [`Error`].
     pub async fn request(&self, request: ShardRequest) -> Result<ShardReply, Error> {
         let started = self.shared.clerk().submit(request);
         self.run(started, self.deadline()).await
     }
 
-    /// The next number, for something that is more than one request. It is to be
-    /// [closed](Self::close_txn) when it is over in every shard, and not before.
+    /// Allocates a transaction id, to be released with [`close_txn`](Self::close_txn).
     ///
     /// # Errors
     ///
-    /// If the shardmaster cannot be reached in time.
+    /// If the shardmaster is needed and cannot be reached in time.
     pub async fn open_txn(&self) -> Result<TxnId, Error> {
         self.renew_id_if_due().await;
         let deadline = self.deadline();
@@ -367,12 +368,13 @@ impl Client {
         }
     }
 
-    /// Nobody will ask about this number again, and it is over in every shard.
+    /// Allows the shards to forget a transaction. Call this only after every participant has
+    /// applied the decision.
     pub fn close_txn(&self, id: TxnId) {
         self.shared.clerk().close_txn(id);
     }
 
-    /// These shards, sorted by the group that has them now, as far as is known.
+    /// Partitions `shards` by the group believed to serve them.
     #[must_use]
     pub fn group_by_owner(&self, shards: &[ShardId]) -> Vec<Vec<ShardId>> {
         self.shared.clerk().group_by_owner(shards)
@@ -388,20 +390,21 @@ impl Client {
         result.map_err(Error::Unreachable)
     }
 
-    /// The start time of a request that begins now, in microseconds. It only orders waiting requests.
+    /// Returns the start timestamp for a new request: Unix time in microseconds. It only orders
+    /// waiting requests.
     #[must_use]
     pub fn start_timestamp(&self) -> StartTimestamp {
         StartTimestamp(UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64))
     }
 
-    /// Whether the client was idle for so long that its id may have expired.
+    /// Returns whether the client has been idle for so long that its id may have expired.
     #[must_use]
     pub fn is_stale(&self) -> bool {
         self.shared.renew_at().elapsed() >= STALE_AFTER
     }
 
-    /// Takes a new id if that is due. Only a stale client waits for it. While the shardmaster is down
-    /// the client keeps its id, which cannot expire then.
+    /// Renews the client id in the background; only a stale client waits for the result. While the
+    /// shardmaster is down the old id stays valid, because only the shardmaster expires ids.
     async fn renew_id_if_due(&self) {
         let now = Instant::now();
         if now < *self.shared.renew_at() {
@@ -417,7 +420,7 @@ impl Client {
         *renew_at = (*renew_at).max(now + RENEW_RETRY_INTERVAL);
     }
 
-    /// The newest map.
+    /// Fetches the latest shard map.
     ///
     /// # Errors
     ///
@@ -428,7 +431,7 @@ impl Client {
         self.map().ok_or(Error::Malformed)
     }
 
-    /// The deadline of an operation that begins now.
+    /// Returns the deadline of an operation that starts now.
     fn deadline(&self) -> Instant {
         Instant::now() + self.timeout
     }
@@ -441,7 +444,8 @@ impl Client {
         }
     }
 
-    /// Retries until there is an answer or the time is up. Boxed, so that it is compiled only here.
+    /// Retries until there is a reply or the deadline passes. Boxed, so that it is compiled only in
+    /// this crate.
     #[inline(never)]
     fn run(
         &self,
@@ -467,7 +471,7 @@ impl Client {
                 }
                 Step::Refused(RefusalReason::TooLarge) => return Err(Error::TooLarge),
                 Step::Refused(RefusalReason::Malformed) => return Err(Error::Malformed),
-                // Only after the final steps: a request whose reply comes late has been applied.
+                // Checked after the final steps, so that a late reply is still returned.
                 _ if Instant::now() >= deadline => {
                     let may_have_applied = guard.pending.may_have_applied();
                     return Err(if may_have_applied {
@@ -517,7 +521,8 @@ impl Client {
         result.unwrap_or((clerk::AttemptResult::NoReply, None))
     }
 
-    /// Gets what the clerk needs, unless another request just did. After a timeout the error is empty.
+    /// Fetches a map or client id, unless a concurrent request just did. The error text is empty
+    /// after a timeout.
     #[inline(never)]
     fn call_master(
         &self,
@@ -545,7 +550,7 @@ impl Client {
         Box::pin(async move {
             if let Err(error) = timeout_at(deadline, call).await.map_err(|_| String::new())? {
                 sleep(MASTER_RETRY_DELAY).await;
-                return Err(format!(": asking the shardmaster: {error}"));
+                return Err(format!(": shardmaster request failed: {error}"));
             }
             Ok(())
         })

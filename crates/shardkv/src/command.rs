@@ -1,4 +1,4 @@
-//! What a group can be told and asked, and what it says to that.
+//! The commands and queries of a group, and their results.
 
 use bytes::Bytes;
 use kvpaxos::Version;
@@ -15,118 +15,123 @@ use crate::{
     votes::{TxnStatus, Vote},
 };
 
-/// What changes a group. The first is from clients; the next four are about transactions over several
-/// groups; the rest move shards, and come from the groups themselves.
+/// A change to a group's state.
+///
+/// `Exec` is a client request, `Prepare` to `Forget` implement two-phase commit, and the rest come
+/// from [migrators](crate::migrator).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Do this, all of it within this group.
+    /// Executes a transaction whose keys are all in this group.
     Exec {
-        /// Which request of which client.
+        /// The request id, the same in every retry.
         id: TxnId,
-        /// The client will not ask about anything below again.
+        /// The client's lowest unfinished sequence number. Records below it can be discarded.
         first_incomplete: SeqNum,
-        /// What.
+        /// The compares and operations.
         body: MiniTransaction,
-        /// When the client began it, the same in every retry. Older requests get contended keys first.
+        /// The start timestamp, the same in every retry. Older requests get contended keys first.
         start_ts: StartTimestamp,
     },
-    /// Vote about the part of a transaction that is here.
+    /// Phase 1: each shard that `body` touches votes on the transaction.
     Prepare {
-        /// Which.
+        /// The transaction.
         id: TxnId,
-        /// The client will not ask about anything below again.
+        /// The client's lowest unfinished sequence number. Records below it can be discarded.
         first_incomplete: SeqNum,
-        /// What is here of it.
+        /// This group's part of the transaction.
         body: MiniTransaction,
-        /// Every shard that it touches anywhere, in order.
+        /// All shards of the transaction, sorted.
         participants: Vec<ShardId>,
-        /// How old it is.
+        /// The start timestamp, for wound-wait.
         start_ts: StartTimestamp,
     },
-    /// These are decided.
+    /// Phase 2: applies commit or abort decisions and releases the locks.
     Decide(Vec<Decision>),
-    /// If this shard knows nothing of it, it will never be prepared there.
+    /// Records a no vote if the shard has not voted yet, so that a late `Prepare` cannot succeed.
     Fence {
-        /// Which.
+        /// The transaction.
         id: TxnId,
-        /// Where.
+        /// The shard to fence.
         shard: ShardId,
-        /// Every shard that it touches anywhere, in order.
+        /// All shards of the transaction, sorted.
         participants: Vec<ShardId>,
     },
-    /// These are settled everywhere, and their clients are gone for ever.
+    /// Discards the records of expired clients' transactions. Sent after every participant has
+    /// applied the decision.
     Forget(Vec<(TxnId, ShardId)>),
-    /// The next configuration.
+    /// Advances the group to the next configuration.
     Reconfigure(Box<ShardMap>),
     /// These client ids have expired: the group refuses them and forgets their responses.
     ExpireClients(ExpiredClients),
-    /// Stop serving this shard: its new owner has nearly all of it.
+    /// Stops serving an outgoing shard. The new owner sends this when its copy is nearly complete.
     Freeze {
-        /// Which.
+        /// The migrating shard.
         shard: ShardId,
-        /// Which configuration gave it away.
+        /// The configuration that reassigned the shard.
         config: ConfigNum,
     },
-    /// A piece of a shard that comes here.
+    /// Adds a chunk to an incoming shard. After the last chunk the shard is served.
     Install {
-        /// Which.
+        /// The migrating shard.
         shard: ShardId,
-        /// Which configuration gave it to this group.
+        /// The configuration that reassigned the shard.
         config: ConfigNum,
-        /// How far the copy must be for this piece to fit.
+        /// The start of the chunk, which must equal the copy's current cursor.
         from: Cursor,
-        /// What.
+        /// The data to add.
         chunk: TransferChunk,
     },
-    /// The new owner has all of it: the shardmaster says so.
+    /// Marks a frozen shard for deletion. Sent after the shardmaster confirms that the new owner
+    /// has installed it.
     Drop {
-        /// Which.
+        /// The migrated shard.
         shard: ShardId,
-        /// Which configuration gave it away.
+        /// The configuration that reassigned the shard.
         config: ConfigNum,
     },
-    /// Free a part of what was dropped.
+    /// Frees one batch of keys of a dropped shard.
     FreeDropped {
-        /// Which.
+        /// The dropped shard.
         shard: ShardId,
-        /// Which configuration gave it away.
+        /// The configuration that reassigned the shard.
         config: ConfigNum,
     },
 }
 
-/// A transaction is over in one shard.
+/// A transaction's commit or abort decision, addressed to one shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decision {
-    /// Which.
+    /// The transaction.
     pub id: TxnId,
-    /// Where.
+    /// The shard that applies the decision.
     pub shard: ShardId,
-    /// Whether it is done.
+    /// `true` to commit, `false` to abort.
     pub commit: bool,
-    /// Every shard that it touches anywhere, in order.
+    /// All shards of the transaction, sorted.
     pub participants: Vec<ShardId>,
 }
 
 impl Command {
-    /// Whether these bytes are a request for one group: most are, and need not be looked into.
+    /// Returns whether `bytes` encode an `Exec`, without decoding them.
     #[must_use]
     pub fn is_exec(bytes: &Bytes) -> bool {
         bytes.first() == Some(&0)
     }
 
-    /// Whether these bytes are about keys that somebody may keep. Pieces of shards are not, and are large.
+    /// Returns whether `bytes` encode an `Exec`, `Prepare`, `Decide` or `Fence`. This lets the
+    /// scheduler skip large chunks without decoding them.
     #[must_use]
     pub fn affects_locks(bytes: &Bytes) -> bool {
         bytes.first().is_some_and(|variant| *variant <= 3)
     }
 
-    /// Whether its parts are within the limits.
+    /// Returns whether the command's ids, participant list and sizes are valid.
     #[must_use]
     pub fn is_within_limits(&self) -> bool {
         let is_valid_set = |shards: &[ShardId]| {
             (1..=MAX_PARTICIPANTS).contains(&shards.len()) && shards.is_sorted_by(|a, b| a < b)
         };
-        // Clients are named from 1 on, and count from 1 on.
+        // Client ids and sequence numbers start at 1.
         let is_valid_id = |id: &TxnId| id.client.0 > 0 && id.seq.0 > 0;
         match self {
             Self::Exec { id, first_incomplete, body, .. } => {
@@ -147,176 +152,183 @@ impl Command {
     }
 }
 
-/// What a command answers.
+/// The result of a [`Command`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
-    /// How a request ended, now or at an earlier try.
+    /// The outcome of an `Exec`, from this attempt or an earlier one.
     Outcome(RequestOutcome),
-    /// Nothing was done: this group does not serve all of that.
+    /// Not applied: this group does not serve a shard that the command needs.
     WrongGroup(WrongGroup),
-    /// Nothing was done: a transaction that is prepared is in the way.
+    /// Not applied: this prepared transaction holds a conflicting lock.
     Blocked(TxnId),
-    /// Nothing was done now: the client is gone for ever. An earlier try may have been.
+    /// The client id has expired. This attempt was not applied, but an earlier one may have been.
     ClientExpired,
-    /// Nothing was done now: the client has said that it will not ask this again.
+    /// The sequence number is below the client's `first_incomplete`. This attempt was not applied.
     Closed,
-    /// It was prepared as a part of something larger, and that is not decided yet.
+    /// The same id was prepared for two-phase commit and is not yet decided in all its shards.
     Undecided,
-    /// Nothing was done: too many answers to this client are remembered already.
+    /// Not applied: a shard holds the maximum number of records for this client.
     SessionFull,
-    /// Each shard's vote.
+    /// Each shard's vote on a `Prepare`.
     Votes(Vec<(ShardId, Vote)>),
-    /// What each shard knows of a transaction now.
+    /// The transaction's status in each shard after a `Decide` or `Fence`.
     TxnStatus(Vec<TxnStatus>),
-    /// It is so.
+    /// The command was applied, or had nothing left to do.
     Ok,
-    /// Not yet: this group has not come to that configuration.
+    /// Not applied: the group has not reached the command's configuration yet.
     ConfigNotReached,
-    /// It makes no sense, or comes too late. Nothing was done.
+    /// Not applied: the command is invalid or outdated.
     Refused,
 }
 
-/// Why a shard is not served.
+/// Routing hints from a group that does not serve a requested shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WrongGroup {
-    /// The configuration that the group has come to.
+    /// The group's current configuration.
     pub config: ConfigNum,
-    /// If it is on its way here, who has it still and may serve it.
+    /// For an incoming shard, the old owner, which may still serve it. Otherwise [`Gid::NONE`].
     pub previous_owner: Gid,
 }
 
-/// What a group can be asked.
+/// A read-only request to a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
-    /// These keys, all as of one moment.
+    /// Reads these keys atomically.
     Read(Vec<Bytes>),
-    /// A page of a shard's keys that begin so, from this place in its row down; `None`: from its end.
+    /// Reads one page of a shard's keys with this prefix. The cursor comes from the previous page,
+    /// or is `None` for the first.
     Scan(ShardId, Bytes, Option<u64>),
-    /// What is known of a transaction in a shard?
+    /// Returns a transaction's status in a shard.
     TxnStatus(TxnId, ShardId),
-    /// A piece of a shard that was given away, please.
+    /// Reads the next chunk of an outgoing shard. Only nodes may send this.
     Chunk {
-        /// Which.
+        /// The migrating shard.
         shard: ShardId,
-        /// Which configuration gave it away.
+        /// The configuration that reassigned the shard.
         config: ConfigNum,
-        /// How far the copy is.
+        /// The position that the copy has reached.
         from: Cursor,
     },
-    /// What is to be done about shards on their way?
+    /// Returns the work that the group's migrator has to do.
     PendingMigrations,
-    /// Who serves what, for people and tests.
+    /// Lists the served shards, for operators and tests.
     Overview,
-    /// These keys, as for [`Read`](Self::Read), and nobody else should write them for a while: this
-    /// transaction will. It may be lost, and then costs a second try. Of no key: it lets go of all.
+    /// Reads these keys and locks them at the leader. An empty list releases the transaction's
+    /// locks.
+    ///
+    /// The locks are not replicated. Losing them costs at most a retry.
     ReadForUpdate(TxnId, StartTimestamp, Vec<Bytes>),
-    /// Are these keys still as they were seen: there or not, and of this version?
+    /// Checks that each `(key, exists, version)` is still current.
     Validate(Vec<(Bytes, bool, Version)>),
-    /// Which shards does this transaction touch, if any here knows it?
+    /// Returns a transaction's participants, if any shard of this group has a record of it.
     Participants(TxnId),
-    /// How did transactions end whose clients are gone for ever? For its own process.
+    /// Lists decided transactions of expired clients whose records are still stored. Only nodes may
+    /// send this.
     OrphanedTxns,
-    /// What is prepared here? For people.
+    /// Lists the prepared transactions, for operators.
     PreparedTxns,
 }
 
-/// What it answers.
+/// The result of a [`Query`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueryResult {
-    /// The keys.
+    /// The values, in the order of the requested keys.
     Read(Vec<ReadResult>),
-    /// A page: keys, values and versions, and the place to go on from, if that was not all.
+    /// One page of a scan, and the cursor of the next page if there is one.
     Page(Vec<(Bytes, ReadResult)>, Option<u64>),
-    /// It cannot be said here: this group does not serve all of that.
+    /// This group does not serve a shard that the query needs.
     WrongGroup(WrongGroup),
-    /// It cannot be said now: a transaction that is prepared will write one of them.
+    /// This prepared transaction holds a write lock on a requested key.
     Blocked(TxnId),
-    /// More than one answer may hold: ask for fewer keys at a time.
+    /// The result exceeds the size limit. Request fewer keys.
     TooLarge,
-    /// What is known of the transaction.
+    /// The transaction's status in the shard.
     TxnStatus(TxnStatus),
-    /// The piece.
+    /// The requested chunk.
     Chunk(TransferChunk),
-    /// Not yet: this group has not come to that configuration.
+    /// The group has not reached the query's configuration yet.
     ConfigNotReached,
-    /// That shard is not here, any more or at all.
+    /// The group has dropped the requested shard, or never had it.
     NoSuchShard,
-    /// What is to be done.
+    /// The migrator's outstanding work.
     PendingMigrations(Box<PendingMigrations>),
-    /// Who serves what.
+    /// The served shards.
     Overview(Overview),
-    /// All of them are. If not, the answer is as to [`Query::Read`].
+    /// Validation succeeded. A failed validation returns the current values as
+    /// [`Read`](Self::Read).
     Unchanged,
-    /// Its shards, in order.
+    /// The transaction's shards, sorted, or `None` if it is unknown here.
     Participants(Option<Vec<ShardId>>),
-    /// As it would be settled once more.
+    /// The decisions to deliver again before the records can be discarded.
     OrphanedTxns(Vec<Decision>),
-    /// What is prepared.
+    /// The prepared transactions.
     PreparedTxns(Vec<PreparedTxn>),
 }
 
-/// A transaction that is prepared, for people.
+/// A summary of a prepared transaction, for operators. The key and waiter lists may be truncated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PreparedTxn {
-    /// Which.
+    /// The transaction.
     pub id: TxnId,
-    /// How old it is.
+    /// The start timestamp.
     pub start_ts: StartTimestamp,
-    /// Every shard that it touches anywhere.
+    /// All shards of the transaction.
     pub participants: Vec<ShardId>,
-    /// What it will write here.
+    /// The keys that it has write-locked in this group.
     pub writes: Vec<Bytes>,
-    /// What else it keeps others from writing.
+    /// The keys that it has read-locked in this group.
     pub reads: Vec<Bytes>,
-    /// Who waits for it at the leader.
+    /// The requests that wait for it at the leader. A read appears as [`TxnId::NONE`].
     pub waiters: Vec<TxnId>,
 }
 
-/// What is to be done about shards on their way.
+/// A group's migration state, as polled by its migrator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingMigrations {
-    /// The configuration that the group has come to.
+    /// The group's current configuration.
     pub config: ConfigNum,
     /// The client ids that the group knows to have expired.
     pub expired: ExpiredClients,
-    /// It may go on to the next configuration.
+    /// Whether the group may advance to the next configuration.
     pub can_reconfigure: bool,
-    /// Shards that come here.
+    /// The shards to pull.
     pub incoming: Vec<IncomingShard>,
-    /// Shards that others have now, by which configuration. What is here may go when all of it is there.
+    /// Frozen shards that await dropping, each with the configuration that reassigned it and its
+    /// new owner.
     pub frozen: Vec<(ShardId, ConfigNum, Gid)>,
-    /// Shards that were dropped and take up room.
+    /// Dropped shards whose memory has not been freed yet.
     pub dropped: Vec<(ShardId, ConfigNum)>,
-    /// Operations on each shard that is served, in this life of the replica.
+    /// The number of operations on each served shard since this replica started.
     pub op_counts: Vec<(ShardId, u64)>,
 }
 
-/// A shard that comes here.
+/// A shard that is migrating to this group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IncomingShard {
-    /// Which.
+    /// The shard.
     pub shard: ShardId,
-    /// Which configuration gave it to this group.
+    /// The configuration that reassigned the shard.
     pub config: ConfigNum,
-    /// From whom.
+    /// The old owner.
     pub from: Gid,
-    /// Where they are, even if they have left since.
+    /// The old owner's replicas, known even if it has left the cluster.
     pub members: Members,
-    /// How much of it is there.
+    /// The position that the copy has reached.
     pub cursor: Cursor,
 }
 
-/// Who serves what, for people and tests.
+/// A group's configuration and served shards, for operators and tests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Overview {
-    /// The configuration that the group has come to.
+    /// The group's current configuration.
     pub config: ConfigNum,
-    /// Shards that it serves, and how many keys each has.
+    /// The served shards with their key counts.
     pub serving: Vec<(ShardId, u64)>,
 }
 
 impl Query {
-    /// Whether it reads several keys, which transactions can keep locked in turns for ever.
+    /// Returns whether the query reads several keys, which overlapping transactions could keep
+    /// locked indefinitely.
     pub(crate) fn can_starve(&self) -> bool {
         match self {
             Self::Read(keys) => keys.len() > 1,
@@ -325,7 +337,8 @@ impl Query {
         }
     }
 
-    /// Whether these bytes are a [`ReadForUpdate`](Self::ReadForUpdate): only those wait before they are asked.
+    /// Returns whether `bytes` encode a [`ReadForUpdate`](Self::ReadForUpdate), without decoding
+    /// them.
     #[must_use]
     pub fn is_read_for_update(bytes: &Bytes) -> bool {
         bytes.first() == Some(&6)

@@ -1,52 +1,43 @@
-//! One map over many groups, with shards that move while clients write.
+//! A key/value store sharded over many replica groups, with live shard migration.
 //!
-//! # What it promises
-//!
-//! Every key is linearizable, wherever it is and while it moves. Each request happens at most once,
-//! also if it is sent again to another group than before. Exactly one group serves a shard, and only
-//! what moves ever waits. A group that everything has left can be stopped for ever. The votes of
-//! transactions over several groups are part of what moves.
-//!
-//! # What it assumes
-//!
-//! Of the shardmaster: one row of configurations that never change. It may be away for as long as it
-//! likes; then nothing moves, and everything is served. Of `paxosrsm`: the same commands in the same
-//! order on all replicas of a group.
-//!
-//! # The idea in one picture
-//!
-//! ```text
-//!               group 1 (its log)                     group 2 (its log)
-//!   configuration 5: shard 3 goes to group 2
-//!                                          ┌───────── reaches 5: shard 3 is to arrive
-//!      serves shard 3, asks and writes ◀───┤ asks for a copy, piece by piece, piece by piece
-//!      and notes what changes meanwhile    │
-//!   Freeze ◀────────────────────────────── │ and now stop
-//!      "wrong group" from here on  ──────▶ │ what had changed since
-//!                                          └───────▶ Install: serves shard 3, sessions and votes too
-//!   Drop ◀────────────── the shardmaster heard from group 2 that it has all
+//! ```
+//! # async fn example(connections: shardkv::Connections) -> Result<(), shardkv::Error> {
+//! let client = shardkv::Client::new(connections, 1);
+//! let version = client.put("color".into(), "blue".into()).await?;
+//! assert_eq!(client.get("color".into()).await?, Some(("blue".into(), version)));
+//! # Ok(())
+//! # }
 //! ```
 //!
-//! Whoever moves something holds nothing: a [`migrator`] at the leader looks at what its group's own log
-//! says and does what comes next. If it dies at any point another one goes on.
+//! `examples/quickstart.rs` also starts the servers.
 //!
-//! # Invariants
+//! # Guarantees
 //!
-//! * A group serves a shard if its log says so, and never because of what a map says.
-//! * At most one group serves a shard; what was served is somewhere until its successor has it durably.
-//! * A shard is installed whole, with its sessions and votes, in one entry, or not at all.
-//! * A group goes from one configuration to the next, and none is left out.
-//! * Reads pass the same gate as writes.
+//! - **Linearizable**, including while a key's shard migrates.
+//! - **At most once.** A retry takes effect once, even if it reaches a different group.
+//! - **One owner.** At most one group serves a shard. The old owner keeps its copy until the new
+//!   owner has durably installed it, and can then be shut down.
+//! - **Complete migration.** Sessions, locks and prepared transactions move with their shard. Other
+//!   shards stay available meanwhile.
 //!
-//! # What was left out
+//! # Assumptions
 //!
-//! Transactions over several groups are driven from above; here are only the votes. Ordered scans.
-//! Serving reads from a shard that is still on its way.
+//! - The shardmaster provides one sequence of immutable configurations. While it is down, no
+//!   migration starts and the groups keep serving.
+//! - All replicas of a group apply the same commands in the same order (`paxosrsm`).
 //!
-//! # Reading order
+//! # Limits
 //!
-//! [`txn`], [`command`], [`shard`], [`session`], [`votes`], [`plan`], [`state_machine`](mod@state_machine), [`transfer`],
-//! [`txn_scheduler`], [`migrator`], [`clerk`]; then the shell: [`service`], [`server`], [`client`].
+//! This crate is only the participant in cross-group transactions; `txn2pc` coordinates them. Scans
+//! are unordered. A migrating shard is unavailable between its freeze and its last chunk.
+//!
+//! # Where to start reading
+//!
+//! - A request: [`txn`], [`command`], [`clerk`], [`state_machine`], [`shard`], [`session`].
+//! - A migration: [`migrator`], `state_machine/migration.rs`, [`transfer`].
+//! - A cross-group transaction: [`votes`], [`txn_scheduler`].
+//!
+//! [`client`] and [`server`] add the I/O. `docs/shardkv.md` explains the design.
 
 pub mod txn;
 

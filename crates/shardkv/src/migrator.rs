@@ -1,17 +1,18 @@
-//! The mover: it sees to it that a group gets what the configurations give it, and gives up what they
-//! take away. Pure: it says what to ask whom, and is told what came of it.
+//! Drives a group through configurations: pulls incoming shards and drops outgoing ones. Does no
+//! I/O.
 //!
-//! Every replica of a group has one, and the one beside the leader works. It keeps nothing that must
-//! not be lost: how far a shard has come is in the group's log, so that any other goes on from there.
-//! Whatever it asks may be asked twice, by itself or by another who believes that it leads.
+//! Every replica has a [`Migrator`], but only the leader's is active. Progress is stored in the
+//! group's log, so a new leader resumes where the old one stopped. All requests are idempotent, so
+//! a deposed leader's migrator does no harm.
 //!
 //! ```text
-//!   look: duties? ─┬─▶ what comes next? ──▶ follow        (shardmaster, own group)
-//!        ▲         ├─▶ image ─▶ install ─▶ image ... ─▶ freeze ─▶ image ─▶ install: served here
-//!        └─────────┤   (old owner)  (own group)          (old owner)
-//!                  ├─▶ have they got what we gave? ──▶ drop   (shardmaster, own group)
-//!                  └─▶ sweep, report
+//!   poll the group ─┬─▶ get the next configuration ─▶ Reconfigure
+//!                   ├─▶ incoming: (Chunk ─▶ Install)* ─▶ Freeze ─▶ (Chunk ─▶ Install)*
+//!                   ├─▶ frozen: installed by the new owner? ─▶ Drop ─▶ FreeDropped*
+//!                   └─▶ report progress and load to the shardmaster
 //! ```
+//!
+//! `Chunk` and `Freeze` go to the old owner. The other commands go to the migrator's own group.
 
 mod pull;
 
@@ -29,73 +30,74 @@ use crate::{
 };
 use pull::{PullId, ShardPull};
 
-/// How long it rests when there is nothing to do.
+/// How often an idle migrator polls its group.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Shards that it fetches at a time from each group.
+/// The maximum number of shards pulled concurrently from one group.
 pub const MAX_PULLS_PER_GROUP: usize = 16;
-/// How often it says how far it is, if that has not changed.
+/// How often the migrator reports to the shardmaster while its progress is unchanged.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// Operations are counted over no less than this.
+/// The shortest period over which operation rates are measured.
 const MIN_RATE_WINDOW: Duration = Duration::from_secs(1);
 
-/// What the mover wants to know or have done.
+/// A request that the server sends on behalf of the migrator.
 #[derive(Clone, Debug, PartialEq)]
 pub enum MigratorRequest {
-    /// Ask the own group.
+    /// A query to the migrator's own group.
     LocalQuery(Query),
-    /// Tell the own group.
+    /// A command to the migrator's own group.
     LocalCommand(Command),
-    /// Ask another group.
+    /// A query to another group.
     RemoteQuery(Gid, Members, Query),
-    /// Tell another group.
+    /// A command to another group.
     RemoteCommand(Gid, Members, Command),
-    /// Ask the shardmaster what comes next for a group that has come to this configuration.
+    /// Asks the shardmaster for this group's next configuration after the given one.
     NextConfig(Gid, ConfigNum),
-    /// Ask it whether each of these groups has everything that this configuration gave it.
+    /// Asks the shardmaster whether each group has installed the given configuration.
     Installed(Vec<(Gid, ConfigNum)>),
-    /// Ask it for the newest configuration: somebody may have moved.
+    /// Asks the shardmaster for the latest configuration, to refresh addresses.
     LatestConfig,
-    /// Tell it how far the group is.
+    /// Reports the group's progress and load to the shardmaster.
     Report(Report),
 }
 
-/// What came of an errand.
+/// The result of a [`MigratorRequest`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum MigratorReply {
-    /// A group answered.
+    /// A group answered a query.
     QueryResult(QueryResult),
-    /// A group did it, or says why not.
+    /// A group responded to a command, or the shardmaster received a report.
     Response(Response),
     /// The next configuration, if there is one, and the client ids that have expired.
     NextConfig(Option<ShardMap>, ExpiredClients),
-    /// Whether each group has what it was given, in their order.
+    /// Whether each group has installed its configuration, in request order.
     Installed(Vec<bool>),
-    /// The newest configuration.
+    /// The latest configuration.
     LatestConfig(ShardMap),
-    /// Nobody answered in time. It may have been done.
+    /// No usable reply arrived in time. The request may have been applied.
     Timeout,
 }
 
-/// Names an errand until it is heard of.
+/// Matches a [`MigratorReply`] to its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// What to go for now.
+/// The requests to send now.
 pub type Requests = Vec<(RequestId, MigratorRequest)>;
 
-/// One move of one shard.
+/// A shard and the configuration that reassigned it.
 type MigrationId = (ShardId, ConfigNum);
 
+/// The context needed to handle the reply to a request in flight.
 #[derive(Clone, Debug, PartialEq)]
 enum Purpose {
     Poll,
-    /// With the expired ids that the group knows already.
+    /// Carries the expired client ids that the group already knows.
     NextConfig(ExpiredClients),
     LatestConfig,
     Installed(Vec<MigrationId>),
     Reconfigure,
     Fetch(PullId),
-    /// Up to this place, and whether that is enough for the old owner to stop.
+    /// Carries the cursor after the chunk, and whether to freeze the old owner next.
     Install(PullId, Cursor, bool),
     Freeze(PullId),
     Report,
@@ -103,7 +105,7 @@ enum Purpose {
     FreeDropped(MigrationId),
 }
 
-/// See the module.
+/// The migration driver of one replica.
 #[derive(Debug, Default)]
 pub struct Migrator {
     gid: Gid,
@@ -115,31 +117,30 @@ pub struct Migrator {
     latest_map: ShardMap,
     reported: Option<ConfigNum>,
     next_report: Time,
-    /// Operations on each shard when they were last counted, and when.
+    /// The time of the last measurement, and each shard's operation count at that time.
     last_counts: Option<(Time, Map<ShardId, u64>)>,
-    /// Operations a second on each, evened out.
+    /// Smoothed operations per second for each shard.
     rates: Map<ShardId, u32>,
 }
 
 impl Migrator {
-    /// The mover of a replica of `gid`.
+    /// Creates the migrator for a replica of `gid`.
     #[must_use]
     pub fn new(gid: Gid) -> Self {
         Self { gid, ..Self::default() }
     }
 
-    /// When to call [`tick`](Self::tick).
+    /// Returns when [`tick`](Self::tick) must be called next.
     #[must_use]
     pub fn deadline(&self) -> Time {
         self.next_poll
     }
 
-    /// Looks at the duties again at once.
     fn poll_now(&mut self, now: Time) {
         self.next_poll = self.next_poll.min(now);
     }
 
-    /// Time to look. `is_leader` says whether the replica beside it leads; if not, it rests.
+    /// Polls the group if that is due and the local replica is the leader.
     pub fn tick(&mut self, now: Time, is_leader: bool) -> Requests {
         let mut requests = Requests::new();
         if now < self.next_poll {
@@ -147,7 +148,7 @@ impl Migrator {
         }
         self.next_poll = now.plus(POLL_INTERVAL);
         if !is_leader {
-            // Whoever leads now knows as much as is needed.
+            // Drop all state: the new leader resumes from the group's log.
             *self =
                 Self { last_id: self.last_id, next_poll: self.next_poll, ..Self::new(self.gid) };
         } else if !self.in_flight.values().any(|purpose| *purpose == Purpose::Poll) {
@@ -160,7 +161,7 @@ impl Migrator {
         requests
     }
 
-    /// An errand has come to its end. What to go for next.
+    /// Handles a reply and returns the next requests to send.
     pub fn on_reply(&mut self, now: Time, id: RequestId, reply: MigratorReply) -> Requests {
         let mut requests = Requests::new();
         let Some(purpose) = self.in_flight.swap_remove(&id) else { return requests };
@@ -219,7 +220,7 @@ impl Migrator {
             (Purpose::Freeze((migration, _)), MigratorReply::Response(Response::Ok)) => {
                 self.fetch(migration, &mut requests);
             }
-            // The old owner is not so far, or cannot be reached: it is asked again by and by.
+            // A step failed. Abandon the pull; a later poll restarts it.
             (
                 Purpose::Fetch(pull_id) | Purpose::Install(pull_id, ..) | Purpose::Freeze(pull_id),
                 reply,
@@ -231,15 +232,15 @@ impl Migrator {
                     self.send(Purpose::LatestConfig, MigratorRequest::LatestConfig, &mut requests);
                 }
             }
-            // People wait for that.
+            // Report again soon: old owners and operators wait for this.
             (Purpose::Report, MigratorReply::Timeout) => self.reported = None,
-            // The next look at the duties repeats what is still needed.
+            // The next poll repeats whatever is still needed.
             _ => {}
         }
         requests
     }
 
-    /// What the bytes mean that an errand came back with.
+    /// Decodes the reply to request `id`. An undecodable reply counts as a timeout.
     #[must_use]
     pub fn decode_reply(&self, id: RequestId, bytes: &Bytes) -> MigratorReply {
         use shardmaster::QueryResult as Told;
@@ -257,7 +258,7 @@ impl Migrator {
                     _ => None,
                 }
             }
-            // Whatever the shardmaster says to that, it has heard it.
+            // Any reply means that the report arrived.
             Some(Purpose::Report) => Some(MigratorReply::Response(Response::Ok)),
             Some(_) => Response::decode(bytes).map(MigratorReply::Response),
             None => None,
@@ -272,7 +273,7 @@ impl Migrator {
         requests.push((id, request));
     }
 
-    /// Everything that there is to do and is not done already.
+    /// Starts all outstanding work that is not already in flight.
     fn on_pending_migrations(
         &mut self,
         now: Time,
@@ -308,7 +309,7 @@ impl Migrator {
         let is_in_flight =
             |purpose: &Purpose| matches!(purpose, Purpose::NextConfig(_) | Purpose::Reconfigure);
         if !self.in_flight.values().any(is_in_flight) {
-            // Whoever is not free to go on still hears who is gone.
+            // A group that cannot advance still needs the expired client ids.
             let from =
                 if migrations.can_reconfigure { migrations.config } else { ConfigNum(u64::MAX) };
             let from =
@@ -328,8 +329,8 @@ impl Migrator {
         }
     }
 
-    /// Operations a second on each shard, the latest count and what was before to equal parts: a burst
-    /// should not move anybody. Of shards that were not counted before nothing is said.
+    /// Returns operations per second for each shard that was measured before. Each rate is averaged
+    /// with the previous one, so that a burst does not trigger a rebalance.
     fn update_rates(&mut self, now: Time, op_counts: Vec<(ShardId, u64)>) -> Vec<(ShardId, u32)> {
         if self
             .last_counts

@@ -10,34 +10,34 @@ use serde::{Deserialize, Serialize};
 
 use crate::{AbortReason, Compare, MiniTransaction, Op, OpResult, ReadResult};
 
-/// What will become of a key.
+/// The net effect of a transaction on one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Write {
-    /// It has this value.
+    /// Sets the value.
     Set(Bytes),
-    /// What it has grows by this.
+    /// Appends to the stored value.
     Append(Bytes),
-    /// It is gone.
+    /// Deletes the key.
     Delete,
 }
 
-/// What a transaction would write, one write a key, and what it would be told.
+/// The writes and results that a transaction produces if it commits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// In the order of the first operation on each key.
+    /// One write per key, in the order in which the keys were first written.
     pub writes: Vec<(Bytes, Write)>,
-    /// In the order of the operations. What was written has no version yet.
+    /// One result per operation. Written versions are still 0.
     pub results: Vec<OpResult>,
 }
 
-/// A key as it is stored: its value, if it is there, and its version.
+/// A key's stored value, if any, and its version.
 pub type StoredValue<'a> = (Option<&'a Bytes>, Version);
 
-/// Finds out what `body` would do to keys that are as `lookup` says.
+/// Evaluates `body` against the values that `lookup` returns, without writing anything.
 ///
 /// # Errors
 ///
-/// Why it would do nothing.
+/// If a compare or an operation fails.
 pub fn plan<'a>(
     body: &MiniTransaction,
     lookup: impl Fn(&Bytes) -> StoredValue<'a>,
@@ -62,15 +62,15 @@ pub fn plan<'a>(
     Ok(builder.plan)
 }
 
-/// What a transaction reads of one group has at most so many bytes, sixteen for each key included:
-/// the answer is remembered, and moves with the shard in one command.
+/// The maximum bytes that a transaction reads in one group, counting 16 extra per key. The results
+/// are stored in the session and must fit into one `Install` command.
 const MAX_READ_BYTES: usize = MAX_VALUE + (4 << 10);
 
-/// A plan in the making.
+/// Builds a [`Plan`] one operation at a time.
 #[derive(Default)]
 struct PlanBuilder {
     plan: Plan,
-    /// Where the write of each key stands in the plan.
+    /// The index of each key in `plan.writes`.
     write_index: BTreeMap<Bytes, usize>,
     bytes_read: usize,
 }
@@ -80,7 +80,7 @@ impl PlanBuilder {
         self.write_index.get(key).map(|index| &self.plan.writes[*index].1)
     }
 
-    /// What will become of the key so far, to be changed and put back.
+    /// Takes the key's pending write, leaving a placeholder that the caller must overwrite.
     fn take_write(&mut self, key: &Bytes) -> Option<Write> {
         let index = *self.write_index.get(key)?;
         Some(std::mem::replace(&mut self.plan.writes[index].1, Write::Delete))
@@ -96,7 +96,7 @@ impl PlanBuilder {
         }
     }
 
-    /// The value that the key has now, within the transaction.
+    /// Returns the key's value including this transaction's earlier writes.
     fn value(&self, key: &Bytes, stored: Option<&Bytes>) -> Option<Bytes> {
         match self.pending_write(key) {
             None => stored.cloned(),
@@ -190,7 +190,7 @@ pub(crate) fn append_bytes(value: Bytes, tail: &[u8]) -> Bytes {
     }
 }
 
-/// Decimal digits, with a sign if need be; what is not there is 0.
+/// Parses a signed decimal integer. A missing value counts as 0.
 fn parse_number(value: Option<&Bytes>) -> Option<i64> {
     value.map_or(Some(0), |value| std::str::from_utf8(value).ok()?.parse().ok())
 }

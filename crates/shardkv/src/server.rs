@@ -1,4 +1,5 @@
-//! The shell: a node that hosts replicas of one group or of several, and a mover for each.
+//! Runs a node that hosts replicas of one or more groups, each with a migrator and an intent
+//! resolver.
 
 mod moving;
 mod resolver;
@@ -22,23 +23,23 @@ use crate::{Connections, Group};
 pub(crate) use moving::addrs;
 pub use resolver::{IntentResolver, NoResolver, ResolverContext};
 
-/// Everything that a node needs to know to host its groups.
+/// The options of a node, shared by all groups that it hosts.
 pub struct NodeOptions {
-    /// This node, every node that shares a group with it, and where they listen.
+    /// The network, and the addresses of this node and its peers.
     pub network_config: NetworkConfig,
     /// Connections to the shardmaster.
     pub master: shardmaster::Connections,
-    /// A group takes a snapshot after so many bytes of commands.
+    /// The bytes of applied commands after which a group takes a snapshot.
     pub snapshot_bytes: u64,
-    /// Who sees to transactions that are stuck.
+    /// The resolver for stuck transactions.
     pub resolver: Arc<dyn IntentResolver>,
 }
 
-/// Opens the node's replica of each group, all on one log, behind one address.
+/// Starts this node's replica of each group. The replicas share one log and one address.
 ///
 /// # Errors
 ///
-/// If the past of one cannot be read, or the address cannot be listened on.
+/// If a replica cannot be recovered or the address cannot be bound.
 pub async fn open<E: ConsensusEngine>(
     options: NodeOptions,
     groups: Vec<(E, Storage)>,

@@ -6,8 +6,8 @@ use protocol::NodeId;
 
 use crate::{Command, Group, Query, txn::MAX_OPERATIONS};
 
-/// Whoever may change a group from outside: clients do things and vote; other nodes may also take over
-/// a shard. The rest comes from the group's own movers, who need no service.
+/// Clients may send transaction commands, and other nodes may also copy and freeze a shard. All
+/// other commands come from the local migrator, which bypasses this service.
 impl RequestValidator for Group {
     const SERVICE: &'static str = "shards";
 

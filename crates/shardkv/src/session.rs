@@ -1,9 +1,8 @@
-//! What a shard remembers of clients, so that each request happens once: also when it comes again
-//! after the shard has moved.
+//! Per-shard client sessions, which apply each request at most once, even across migrations.
 //!
-//! There is one table for single operations and for transactions. A client says with each request
-//! which of its numbers it may still ask about (its *floor*); what lies below is forgotten, and
-//! refused if it ever comes again.
+//! One table holds the records of single operations and of two-phase commits. Each request carries
+//! the client's lowest unfinished sequence number, `first_incomplete`. Requests below it are
+//! *closed*: their records are discarded, and late duplicates are refused.
 
 use std::collections::BTreeMap;
 
@@ -14,47 +13,47 @@ use shardmaster::{ExpiredClients, ShardId};
 
 use crate::{AbortReason, OpResult, TxnId};
 
-/// Answers that a shard remembers of one client, at most. Whoever has so many requests open that
-/// nothing can be forgotten must wait for the oldest.
+/// The maximum number of records per client in one shard. At the limit, new requests are refused
+/// until the client closes its oldest.
 pub const MAX_RECORDS: usize = 1024;
 
-/// How a request ended in a shard.
+/// The final outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RequestOutcome {
-    /// It was done. What the operations in this shard were told.
+    /// The request was applied, with these results.
     Committed(Vec<OpResult>),
-    /// It was not, and never will be.
+    /// The request was not applied and never will be.
     Aborted(AbortReason),
 }
 
 impl RequestOutcome {
-    /// Whether it was done.
+    /// Returns whether the request was applied.
     #[must_use]
     pub fn is_committed(&self) -> bool {
         matches!(self, Self::Committed(_))
     }
 }
 
-/// What is known of one request.
+/// A shard's record of one request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RequestRecord {
-    /// It voted yes and waits for the others.
+    /// The shard voted yes and waits for the decision.
     Prepared,
-    /// It is over.
+    /// The request was committed or aborted.
     Finished {
-        /// How.
+        /// The outcome, with the results of this shard's operations only.
         outcome: RequestOutcome,
-        /// Every shard of the transaction; empty if it was done at once, in one group.
+        /// All shards of a two-phase commit. Empty for a single-group request.
         participants: Vec<ShardId>,
     },
 }
 
-/// One client, as one shard knows it.
+/// One client's records in one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// Nothing below will be asked again.
+    /// The lowest sequence number that the client may still retry.
     pub first_incomplete: SeqNum,
-    /// In the order of their numbers; a handful.
+    /// The records, sorted by sequence number. Usually only a few.
     pub records: Vec<(SeqNum, RequestRecord)>,
 }
 
@@ -64,20 +63,20 @@ impl Session {
     }
 }
 
-/// Every client that a shard knows.
+/// The sessions of all clients of one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sessions(BTreeMap<ClientId, Session>);
 
 impl Sessions {
-    /// What is known of a request.
+    /// Returns the record of a request.
     #[must_use]
     pub fn record(&self, id: TxnId) -> Option<&RequestRecord> {
         let session = self.0.get(&id.client)?;
         session.find(id.seq).ok().map(|index| &session.records[index].1)
     }
 
-    /// Whether nothing more can be remembered of a client that will not ask again below `first_incomplete`. The
-    /// oldest that it may ask about always has room: the others wait for it.
+    /// Returns whether a record for `id` would exceed [`MAX_RECORDS`]. The client's oldest open
+    /// request is always accepted, because the session cannot shrink until it finishes.
     #[must_use]
     pub fn is_full(&self, id: TxnId, first_incomplete: SeqNum) -> bool {
         id.seq > first_incomplete
@@ -88,22 +87,22 @@ impl Sessions {
             })
     }
 
-    /// The same for what says only that something will never happen. That must find room when
-    /// nothing else does: whoever waits for it cannot go on without.
+    /// Returns whether even an abort cannot be recorded. Aborts have a higher limit, so that a full
+    /// session does not block the resolution of a transaction.
     #[must_use]
     pub fn is_full_for_aborts(&self, client: ClientId) -> bool {
         self.0.get(&client).is_some_and(|session| session.records.len() >= 2 * MAX_RECORDS)
     }
 
-    /// Whether the client has said that it is done with this request.
+    /// Returns whether the request is below its client's `first_incomplete`.
     #[must_use]
     pub fn is_closed(&self, id: TxnId) -> bool {
         let below = self.0.get(&id.client).is_some_and(|session| id.seq < session.first_incomplete);
         below && !mutants::is_enabled("accepts-closed-requests")
     }
 
-    /// The client will not ask about anything below `first_incomplete` again. What is prepared stays until it
-    /// is settled, whatever its client says.
+    /// Raises the client's `first_incomplete` and discards the records below it. Prepared
+    /// transactions are kept until they are decided.
     pub fn close_below(&mut self, client: ClientId, first_incomplete: SeqNum) {
         let session = self.0.entry(client).or_default();
         if first_incomplete > session.first_incomplete {
@@ -114,12 +113,12 @@ impl Sessions {
         }
     }
 
-    /// Remembers a request, in place of what was known of it.
+    /// Inserts or replaces the record of a request.
     pub fn set(&mut self, id: TxnId, record: RequestRecord) {
         let session = self.0.entry(id.client).or_default();
         let is_closed = id.seq < session.first_incomplete && record != RequestRecord::Prepared;
         match session.find(id.seq) {
-            // Settled after its client had said that it needs no answer.
+            // The client has already closed the request, so the outcome is not needed.
             Ok(index) if is_closed => drop(session.records.remove(index)),
             Ok(index) => session.records[index].1 = record,
             Err(_) if is_closed => {}
@@ -127,7 +126,7 @@ impl Sessions {
         }
     }
 
-    /// Forgets a request; it was settled below its client's floor, or its client is gone.
+    /// Discards the record of a request.
     pub fn remove(&mut self, id: TxnId) {
         if let Some(session) = self.0.get_mut(&id.client)
             && let Ok(index) = session.find(id.seq)
@@ -136,8 +135,8 @@ impl Sessions {
         }
     }
 
-    /// Forgets clients that are gone for ever. Transactions over several shards stay until everybody
-    /// has settled them: another shard may still ask how they ended.
+    /// Discards the records of expired clients. Two-phase commit records are kept, because another
+    /// participant may still need the decision.
     pub fn expire(&mut self, expired: ExpiredClients) {
         let mut emptied = Vec::new();
         for (client, session) in self.0.range_mut(..expired.below) {
@@ -155,13 +154,13 @@ impl Sessions {
         }
     }
 
-    /// Clients behind `after`, in order.
+    /// Returns the sessions of the clients with ids above `after`, in order.
     pub fn iter_after(&self, after: ClientId) -> impl Iterator<Item = (ClientId, &Session)> {
         use std::ops::Bound::{Excluded, Unbounded};
         self.0.range((Excluded(after), Unbounded)).map(|(client, session)| (*client, session))
     }
 
-    /// A client as another owner of the shard knew it, or a part of that.
+    /// Adds session state copied from the shard's old owner.
     pub fn install(
         &mut self,
         client: ClientId,

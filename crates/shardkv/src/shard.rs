@@ -1,6 +1,6 @@
-//! One shard: its keys, its clocks, what it remembers of clients, and what is prepared on it.
+//! The state of one shard: keys, versions, sessions, prepared transactions and their locks.
 //!
-//! Everything here moves with the shard. Nothing here knows which group has it.
+//! All of it migrates together and is independent of the owning group.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,44 +20,43 @@ use crate::{
     session::Sessions,
 };
 
-/// A prepared part of a transaction: it waits for the others, and keeps everybody else away from what
-/// it touches.
+/// One shard's part of a prepared transaction. Its keys stay locked until the decision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Intent {
-    /// Every shard of the transaction, in order.
+    /// All shards of the transaction, sorted.
     pub participants: Vec<ShardId>,
-    /// How old the transaction is.
+    /// The start timestamp, for wound-wait.
     pub start_ts: StartTimestamp,
-    /// What it will write here.
+    /// The writes to apply on commit. Their keys are locked exclusively.
     pub writes: Vec<(Bytes, Write)>,
-    /// What else it touches here: nobody may change it.
+    /// The keys that are only read or compared. They have shared locks.
     pub reads: Vec<Bytes>,
-    /// What it was told when it was prepared.
+    /// The operations' results, computed at prepare time.
     pub results: Vec<OpResult>,
 }
 
-/// Who keeps a key.
+/// The lock that prepared transactions hold on a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum KeyLock {
-    /// Will write it: nobody else may even look.
+    /// A write lock, which blocks other reads and writes.
     Exclusive(TxnId),
-    /// Have looked at it: nobody may write it.
+    /// Read locks, which block other writes.
     Shared(BTreeSet<TxnId>),
 }
 
-/// What has changed since somebody began to copy the shard.
+/// The keys written or deleted since the shard began to migrate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ChangeTracker {
-    /// The clock when the copying began.
+    /// The shard's clock when tracking began.
     pub(crate) since: Version,
-    /// Keys by their latest change.
+    /// The changed keys, by the version of their last change.
     pub(crate) by_version: BTreeMap<Version, Bytes>,
-    /// Keys that are gone, and when they went.
+    /// The deleted keys, with the version of their deletion.
     deleted: Map<Bytes, Version>,
 }
 
-/// Keys that are gone and noted, at most, beyond as many as are there. A copier that is away for so
-/// long begins again.
+/// How far the number of tracked deletions may exceed the number of live keys. Beyond this the
+/// tracker is reset and the copy restarts.
 const MAX_TRACKED_DELETIONS: usize = 65_536;
 
 impl ChangeTracker {
@@ -78,8 +77,8 @@ impl ChangeTracker {
     }
 }
 
-/// Operations on a shard in this life of its replica. No part of the state: it goes nowhere, and all
-/// are equal.
+/// Counts a shard's operations since the replica started. It is not replicated state, so all
+/// counters compare equal.
 #[derive(Debug, Default)]
 pub(crate) struct OpCounter(AtomicU64);
 
@@ -107,17 +106,17 @@ impl PartialEq for OpCounter {
 
 impl Eq for OpCounter {}
 
-/// One shard.
+/// One partition of the key space, and the unit of migration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shard {
     #[serde(with = "indexmap::map::serde_seq")]
     pub(crate) entries: Map<Bytes, (Bytes, Version)>,
-    /// How often it was written, wherever it was.
+    /// The number of writes under all owners, which is also the latest version.
     pub(crate) clock: Version,
-    /// The clock when a key was last deleted: what is not there has this version, so that what came
-    /// and went between two looks is noticed.
+    /// The version of every missing key. It lets validation notice a key that was created and
+    /// deleted between two reads.
     pub(crate) last_deletion: Version,
-    /// What it remembers of clients.
+    /// The records that deduplicate requests and store votes.
     pub sessions: Sessions,
     pub(crate) intents: BTreeMap<TxnId, Intent>,
     locks: BTreeMap<Bytes, KeyLock>,
@@ -127,30 +126,30 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// How many keys it has.
+    /// Returns the number of keys.
     #[must_use]
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// How often it was written, wherever it was.
+    /// Returns the version of the latest write.
     #[must_use]
     pub fn clock(&self) -> Version {
         self.clock
     }
 
-    /// Whether it has no key.
+    /// Returns whether the shard has no keys.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// Transactions that are prepared here.
+    /// Returns the prepared transactions.
     pub fn intents(&self) -> impl Iterator<Item = (&TxnId, &Intent)> {
         self.intents.iter()
     }
 
-    /// Everything that moves with it, in an order that two owners share: for tests.
+    /// Formats all migrating state in a canonical order, so that tests can compare two copies.
     #[must_use]
     #[inline] // Compiled only into the tests that call it.
     pub fn debug_dump(&self) -> String {
@@ -159,7 +158,7 @@ impl Shard {
         format!("{clock:?} {last_deletion:?} {entries:?} {sessions:?} {intents:?} {locks:?}")
     }
 
-    /// A key as it is.
+    /// Returns the value and version of `key`, ignoring locks.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> StoredValue<'_> {
         self.entries
@@ -167,7 +166,7 @@ impl Shard {
             .map_or((None, self.last_deletion), |(value, version)| (Some(value), *version))
     }
 
-    /// Writes a key and moves the clock. What is not there cannot be deleted.
+    /// Applies a write and advances the clock. Deleting a missing key has no effect.
     pub(crate) fn write(&mut self, key: &Bytes, write: Write) {
         let new_version = Version(self.clock.0 + 1);
         let is_deleted = write == Write::Delete;
@@ -201,12 +200,12 @@ impl Shard {
         }
     }
 
-    /// From now on what changes is noted, for whoever copies the shard.
+    /// Starts or restarts tracking changes for a migration.
     pub(crate) fn track_changes(&mut self) {
         self.changes = Some(ChangeTracker { since: self.clock, ..ChangeTracker::default() });
     }
 
-    /// Who would be in the way of somebody who wants to write (or only read) this key.
+    /// Returns a transaction other than `id` whose lock conflicts with this access to `key`.
     pub(crate) fn conflicting_txn(&self, key: &Bytes, is_write: bool, id: TxnId) -> Option<TxnId> {
         if mutants::is_enabled("reads-ignore-locks") && !is_write {
             return None;
@@ -219,7 +218,7 @@ impl Shard {
         }
     }
 
-    /// A transaction that is prepared and will write a key that begins so.
+    /// Returns a transaction that holds a write lock on a key that starts with `prefix`.
     pub(crate) fn writer_of_prefix(&self, prefix: &[u8]) -> Option<TxnId> {
         self.locks.iter().find_map(|(key, lock)| match lock {
             KeyLock::Exclusive(id) if key.starts_with(prefix) => Some(*id),
@@ -227,7 +226,7 @@ impl Shard {
         })
     }
 
-    /// A transaction is prepared: it keeps what it touches.
+    /// Stores an intent and locks its keys.
     pub(crate) fn prepare(&mut self, id: TxnId, intent: Intent) {
         for (key, _) in &intent.writes {
             self.locks.insert(key.clone(), KeyLock::Exclusive(id));
@@ -237,7 +236,7 @@ impl Shard {
         for key in reads {
             match self.locks.get_mut(key) {
                 Some(KeyLock::Shared(holders)) => drop(holders.insert(id)),
-                // What it will write it may read as well.
+                // The transaction's own write lock covers the read.
                 Some(KeyLock::Exclusive(_)) => {}
                 None => drop(self.locks.insert(key.clone(), KeyLock::Shared([id].into()))),
             }
@@ -245,7 +244,7 @@ impl Shard {
         self.intents.insert(id, intent);
     }
 
-    /// A prepared transaction is over: it lets go of everything, and of its intent.
+    /// Removes a transaction's intent and releases its locks.
     pub(crate) fn release(&mut self, id: TxnId) -> Option<Intent> {
         let intent = self.intents.remove(&id)?;
         for key in intent.writes.iter().map(|(key, _)| key).chain(&intent.reads) {
@@ -264,7 +263,7 @@ impl Shard {
         Some(intent)
     }
 
-    /// For the mutant of a replica that forgets what it has voted for.
+    /// Discards all prepared transactions. Used only by a mutant.
     pub(crate) fn forget_prepared(&mut self) {
         for id in std::mem::take(&mut self.intents).into_keys() {
             self.sessions.remove(id);
@@ -272,7 +271,7 @@ impl Shard {
         self.locks.clear();
     }
 
-    /// Frees a part of what it has, so that no step is long. How many bytes that were.
+    /// Frees up to `max_keys` keys and returns the bytes freed.
     pub(crate) fn free(&mut self, max_keys: usize) -> u64 {
         self.changes = None;
         let remaining = self.entries.len().saturating_sub(max_keys);

@@ -1,4 +1,7 @@
-//! A group: the shards that its own log says it serves, and those on their way.
+//! The replicated state of a group: shard ownership, command dispatch and queries.
+//!
+//! A group serves a shard only if its own log says so, and reads pass the same ownership check as
+//! writes. `execute.rs` applies transactions, and `migration.rs` changes ownership.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -23,78 +26,79 @@ use crate::{
     txn_scheduler::TxnScheduler,
 };
 
-/// How an image is written, its first byte.
+/// The format version, stored in the first byte of a snapshot.
 const SNAPSHOT_VERSION: u8 = 1;
 
-/// What a group does with a shard that is here.
+/// The migration phase of an owned shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
-    /// Serves it.
+    /// The shard is served and is not migrating.
     Serving,
-    /// Serves it, while its next owner copies it.
+    /// The shard is still served while its new owner copies it.
     Outgoing {
-        /// To whom.
+        /// The new owner.
         to: Gid,
-        /// By which configuration.
+        /// The configuration that reassigned the shard.
         config: ConfigNum,
     },
-    /// Does not serve it yet: not all of it is here.
+    /// The shard is being copied from its old owner and is not served here yet.
     Incoming {
-        /// From whom.
+        /// The old owner.
         from: Gid,
-        /// By which configuration.
+        /// The configuration that reassigned the shard.
         config: ConfigNum,
-        /// How much is here.
+        /// The position that the copy has reached.
         cursor: Cursor,
-        /// As of which clock the last piece was read.
+        /// The shard's clock when the last installed chunk was read.
         as_of: Version,
     },
 }
 
 impl Phase {
-    /// Whether it is served.
+    /// Returns whether the shard is served in this phase.
     #[must_use]
     pub fn is_serving(&self) -> bool {
         !matches!(self, Self::Incoming { .. })
     }
 }
 
-/// A shard that is here, or comes here.
+/// A shard that this group serves or is receiving.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnedShard {
-    /// What is done with it.
+    /// The migration phase.
     pub phase: Phase,
-    /// What is in it.
+    /// The shard's data.
     pub shard: Shard,
 }
 
-/// A shard that this group does not serve any more.
+/// A frozen shard, kept until its new owner has installed it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetiredShard {
-    /// Who has it now; nobody, if there was no group to give it to.
+    /// The new owner, or [`Gid::NONE`] while the shard is unassigned.
     pub to: Gid,
-    /// What was in it when it was served last.
+    /// The shard's data when it was frozen.
     pub shard: Shard,
-    /// Its new owner has all of it; what is here may go.
+    /// Whether the new owner has installed the shard, so that this copy can be freed.
     pub is_dropped: bool,
 }
 
-/// A group of a sharded store.
+/// The state machine of one replica group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
     gid: Gid,
     map: ShardMap,
     expired: ExpiredClients,
     owned: BTreeMap<ShardId, OwnedShard>,
-    /// By the configuration that gave it away: it may have come back and gone again meanwhile.
+    /// Also keyed by configuration, because a shard can return and leave again before its old copy
+    /// is freed.
     retired: BTreeMap<(ShardId, ConfigNum), RetiredShard>,
-    /// Bytes freed of what was given away, until somebody wants to know.
+    /// Bytes freed from dropped shards since the last call of `take_freed_bytes`.
     #[serde(skip)]
     freed_bytes: u64,
 }
 
 impl Group {
-    /// A group that has heard of no configuration.
+    /// Creates a group with no shards, at the initial configuration.
     #[must_use]
     pub fn new(gid: Gid) -> Self {
         Self {
@@ -107,30 +111,30 @@ impl Group {
         }
     }
 
-    /// Which one.
+    /// Returns the group's id.
     #[must_use]
     pub fn gid(&self) -> Gid {
         self.gid
     }
 
-    /// The configuration that it has come to.
+    /// Returns the group's current configuration.
     #[must_use]
     pub fn map(&self) -> &ShardMap {
         &self.map
     }
 
-    /// Every shard that is here or comes here.
+    /// Returns the shards that the group serves or is receiving.
     pub fn owned(&self) -> impl Iterator<Item = (ShardId, &OwnedShard)> {
         self.owned.iter().map(|(shard, owned)| (*shard, owned))
     }
 
-    /// Every shard that it does not serve any more and still has, and which configuration gave it
-    /// away.
+    /// Returns the frozen shards that are not freed yet, each with the configuration that
+    /// reassigned it.
     pub fn retired(&self) -> impl Iterator<Item = (ShardId, ConfigNum, &RetiredShard)> {
         self.retired.iter().map(|((shard, config), retired)| (*shard, *config, retired))
     }
 
-    /// The shard that a key belongs to, if this group serves it.
+    /// Returns the shard of `key`, if this group serves it.
     #[must_use]
     pub fn shard_for_key(&self, key: &[u8]) -> Option<&Shard> {
         let owned = self.owned.get(&self.map.shard_of(key))?;
@@ -146,7 +150,7 @@ impl Group {
         self.owned.get(&shard).is_some_and(|owned| owned.phase.is_serving())
     }
 
-    /// Says so if none of these shards is served here: then it is another group's business.
+    /// Returns a `WrongGroup` response if none of `shards` is served here.
     fn reject_if_none_served(&self, shards: &[ShardId]) -> Option<Response> {
         if shards.iter().any(|shard| self.is_serving(*shard)) {
             return None;
@@ -154,7 +158,7 @@ impl Group {
         self.wrong_group(shards).map(Response::WrongGroup)
     }
 
-    /// Says so if one of these shards is not served here.
+    /// Returns routing hints if any of `shards` is not served here.
     fn wrong_group(&self, shards: &[ShardId]) -> Option<WrongGroup> {
         let missing = shards.iter().find(|shard| !self.is_serving(**shard))?;
         let previous_owner = match self.owned.get(missing).map(|owned| owned.phase) {

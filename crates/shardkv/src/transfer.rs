@@ -1,15 +1,14 @@
-//! A shard on its way from one group to another, in pieces.
+//! Copies a shard in chunks while it is being written.
 //!
 //! ```text
-//!   old owner serves on          ┌── freeze: a log entry; from here on it serves nobody
-//!   Row ── Row ── Changes ── Changes ──┴── Changes ── Clients ── Intents ── End
-//!   every key, from the   what was written         what it remembers, what is
-//!   last to the first     meanwhile                prepared, its clocks
+//!   ◀── the old owner serves ──▶ Freeze ◀────────── no group serves ──────────▶
+//!   Start ── Keys ── Changes ──────┴────── Changes ── Sessions ── Intents ── End
 //! ```
 //!
-//! Keys are walked from the end of their row to its beginning. A deletion puts the last key in the
-//! place of the one that went, so what the walk has not met only ever moves towards it: nothing is
-//! missed. What changed meanwhile comes again, by the shard's own clock.
+//! The keys are stored in an array and copied from the last index to the first. A deletion moves
+//! the last key into the gap, so keys only move to lower indexes and the copy misses none. Keys
+//! written or deleted during the copy are sent again as changes, in version order. Sessions and
+//! prepared transactions are copied after the freeze, when they can no longer change.
 
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -26,67 +25,68 @@ use crate::{
     shard::{Intent, Shard},
 };
 
-/// Bytes of a piece, at most; a single larger item is a piece of its own. Everybody who writes to the group
-/// that takes it in waits for the disk behind it, so it is small: with pieces of 256 KiB others got on a
-/// third slower while a shard moved.
+/// The maximum size of a chunk. A larger item gets a chunk of its own.
+///
+/// Client writes to the receiving group wait for the disk behind each chunk. With 256 KiB chunks
+/// they were a third slower during a migration.
 pub const MAX_CHUNK_BYTES: usize = 64 << 10;
-/// No shard is ever written so often.
+/// The largest valid version. No shard is written this often.
 const MAX_VERSION: u64 = 1 << 62;
-/// What an item costs beside its key and value, roughly.
+/// The approximate encoded size of an item in bytes, excluding its key and value.
 const ITEM_OVERHEAD: usize = 24;
 
-/// How far a copy has come.
+/// The position that a copy has reached. Each variant implies that the earlier stages are complete.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Cursor {
-    /// Nothing is there yet.
+    /// Nothing has been copied.
     #[default]
     Start,
-    /// Keys are there from the end of the row down to this place. What was written behind this version
-    /// comes again.
+    /// The keys at this index and above are copied. Changes after this version will be sent again.
     Keys(u64, Version),
-    /// So is everything written up to this version.
+    /// Changes up to this version are copied.
     Changes(Version),
-    /// And clients up to this request of this one.
+    /// Session records up to this client and sequence number are copied.
     Sessions(ClientId, SeqNum),
-    /// And what is prepared, up to this transaction.
+    /// Intents up to this transaction are copied.
     Intents(Option<TxnId>),
-    /// All of it is there.
+    /// The copy is complete.
     End,
 }
 
-/// A part of a shard.
+/// One entry of a [`TransferChunk`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Item {
     /// A key, its value and version.
     Key(Bytes, Bytes, Version),
-    /// A key that is gone.
+    /// A key that was deleted during the copy.
     Deleted(Bytes),
-    /// A client: what it will not ask again, and one of its requests.
+    /// A client, its `first_incomplete`, and optionally one of its request records.
     Session(ClientId, SeqNum, Option<(SeqNum, RequestRecord)>),
     /// A prepared transaction.
     Intent(TxnId, Intent),
-    /// The clock, and when a key was last deleted.
+    /// The shard's clock and the version of its last deletion.
     Clocks(Version, Version),
 }
 
-/// A piece of a shard.
+/// A part of a shard, installed with one log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransferChunk {
-    /// What is in it.
+    /// The entries to install.
     pub items: Vec<Item>,
-    /// How far the copy is with it.
+    /// The cursor after this chunk. [`Cursor::Start`] tells the receiver to discard its copy.
     pub next: Cursor,
-    /// The clock of the shard when it was read. Two pieces from one place and as of one clock are the same.
+    /// The shard's clock when the chunk was read. Chunks with the same start and clock hold the
+    /// same keys.
     pub as_of: Version,
-    /// There is no more until something is written, or until the old owner stops serving.
+    /// Whether nothing is left to copy until the next write or the freeze.
     pub is_caught_up: bool,
     /// The clients that the old owner refuses, and whose responses the shard may lack.
     pub expired: ExpiredClients,
 }
 
 impl Shard {
-    /// What comes behind `from`. `is_frozen` says that nothing will change any more: without it there
-    /// is nothing behind the changes.
+    /// Returns the chunk that starts at `from`. Only a frozen shard can be copied beyond
+    /// [`Cursor::Changes`].
     #[must_use]
     pub fn chunk(&self, from: Cursor, is_frozen: bool, expired: ExpiredClients) -> TransferChunk {
         let mut writer = ChunkWriter {
@@ -95,7 +95,7 @@ impl Shard {
             is_full: false,
             is_caught_up: false,
         };
-        // Without notes nothing has changed since: the shard was frozen before anybody came.
+        // A shard without a tracker was frozen before the copy began, so nothing has changed.
         let tracked_since = self.changes.as_ref().map_or(self.clock, |changes| changes.since);
         let is_outdated = match from {
             Cursor::Keys(_, since) => since != tracked_since,
@@ -103,7 +103,7 @@ impl Shard {
             _ => false,
         };
         if is_outdated {
-            // Too much was written to be noted: the copy is worth nothing any more.
+            // The tracker overflowed and was reset, so the copy must restart.
             return TransferChunk {
                 next: Cursor::Start,
                 as_of: self.clock,
@@ -175,7 +175,7 @@ impl Shard {
             return Cursor::Intents(None);
         }
         let mut last_copied = (after, seq);
-        // The client that the last piece ended with may have more requests.
+        // The last client of the previous chunk may have more records.
         for (client, session) in self.sessions.iter_after(ClientId(after.0.saturating_sub(1))) {
             if client > after {
                 if !writer.try_push(0, || Item::Session(client, session.first_incomplete, None)) {
@@ -211,8 +211,7 @@ impl Shard {
         Cursor::End
     }
 
-    /// Takes a piece in. `owns_key` says whether a key belongs to this shard.
-    /// Returns false, and takes nothing, if the piece is invalid.
+    /// Applies a chunk. Returns `false` and changes nothing if any item is invalid.
     pub(crate) fn install_chunk(
         &mut self,
         chunk: &TransferChunk,
@@ -265,17 +264,16 @@ fn encoded_size<T: Serialize>(value: &T) -> usize {
     usize::try_from(codec::size(value)).unwrap_or(usize::MAX)
 }
 
-/// A piece in the making.
+/// Collects items up to [`MAX_CHUNK_BYTES`].
 struct ChunkWriter {
     items: Vec<Item>,
-    /// Bytes that may still be added.
     bytes_left: usize,
     is_full: bool,
     is_caught_up: bool,
 }
 
 impl ChunkWriter {
-    /// Adds an item if there is room for it; the first always fits. Whether it was added.
+    /// Adds an item if it fits, and returns whether it did. The first item always fits.
     fn try_push(&mut self, size: usize, item: impl FnOnce() -> Item) -> bool {
         let size = size + ITEM_OVERHEAD;
         self.is_full = size > self.bytes_left && !self.items.is_empty();

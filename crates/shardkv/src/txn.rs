@@ -1,4 +1,6 @@
-//! The nouns: transactions by name, what they ask, what they are told.
+//! Transactions: ids, operations, results, and their evaluation into a [`Plan`].
+//!
+//! A transaction is evaluated completely before anything is written, which makes it all-or-nothing.
 
 use std::fmt;
 
@@ -8,26 +10,26 @@ use lockmgr::Token;
 use paxosrsm::{ClientId, SeqNum};
 use serde::{Deserialize, Serialize};
 
-/// Operations and conditions in one transaction, at most.
+/// The maximum number of compares and operations in one transaction.
 pub const MAX_OPERATIONS: usize = 1024;
-/// Shards that one transaction touches, at most.
+/// The maximum number of shards in one transaction.
 pub const MAX_PARTICIPANTS: usize = 64;
-/// What one group is asked to write in a transaction, and what it reads for it, have at most so many
-/// bytes each.
+/// The maximum size of one group's part of a transaction.
 pub const MAX_BYTES_PER_GROUP: usize = MAX_COMMAND;
 
-/// One attempt of one client to do one thing, whether a single put or a transaction over many
-/// groups. The same name never means another thing: who tries something else takes the next one.
+/// Identifies one attempt at a transaction, from a single put to a cross-group commit.
+///
+/// A resent request keeps its id. A new attempt after an abort takes a new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TxnId {
-    /// Whose.
+    /// The client that issued it.
     pub client: ClientId,
-    /// Which of its requests.
+    /// The client's sequence number.
     pub seq: SeqNum,
 }
 
 impl TxnId {
-    /// The id of no request: client ids begin at 1.
+    /// A placeholder that matches no request, because client ids start at 1.
     pub const NONE: Self = Self { client: ClientId(0), seq: SeqNum(0) };
 }
 
@@ -37,33 +39,33 @@ impl fmt::Display for TxnId {
     }
 }
 
-/// What is done to one key.
+/// An operation on one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Op {
-    /// Show it.
+    /// Reads the value.
     Get,
-    /// Set it.
+    /// Sets the value.
     Put(Bytes),
-    /// Add to its end, or to nothing.
+    /// Appends to the value. A missing key counts as empty.
     Append(Bytes),
-    /// Forget it.
+    /// Deletes the key.
     Delete,
-    /// Add to the number that it is, or to 0; a result outside the bounds fails the whole.
+    /// Adds to a decimal integer. A missing key counts as 0, and a sum outside the bounds aborts
+    /// the transaction.
     Add {
-        /// How much.
+        /// The amount to add.
         delta: i64,
-        /// The least that it may be then.
+        /// The smallest allowed sum.
         min: i64,
-        /// The most.
+        /// The largest allowed sum.
         max: i64,
     },
-    /// Remember the token of the lock under which this is done. If somebody has been here under a later
-    /// one, the lock was lost, and the whole fails.
+    /// Stores a fencing token. Aborts the transaction if the key already holds a larger one.
     Token(Token),
 }
 
 impl Op {
-    /// Whether it leaves everything as it is.
+    /// Returns whether the operation never writes.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
         matches!(self, Self::Get)
@@ -77,49 +79,50 @@ impl Op {
     }
 }
 
-/// What must be true of a key before anything is done.
+/// A precondition on one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Compare {
-    /// It has this version. Of a key that is not there: that of the shard's latest deletion.
+    /// The key has this version. A missing key has the version of its shard's last deletion.
     Version(Version),
-    /// It has this value.
+    /// The key has this value.
     Value(Bytes),
-    /// It is there.
+    /// The key exists.
     Exists,
-    /// It is not there.
+    /// The key does not exist.
     Absent,
 }
 
-/// A minitransaction: if all conditions hold, all operations happen, in order and at one moment;
-/// otherwise none does (Aguilera and others, *Sinfonia*, 2007).
+/// Operations that are applied atomically and in order if all compares hold.
+///
+/// See Aguilera et al., *Sinfonia*, 2007.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MiniTransaction {
-    /// The conditions.
+    /// The preconditions, by key.
     pub compares: Vec<(Bytes, Compare)>,
-    /// The operations.
+    /// The operations, by key.
     pub ops: Vec<(Bytes, Op)>,
 }
 
 impl MiniTransaction {
-    /// One operation, without a condition.
+    /// Creates a transaction with one operation and no compares.
     #[must_use]
     pub fn single(key: Bytes, op: Op) -> Self {
         Self { compares: Vec::new(), ops: vec![(key, op)] }
     }
 
-    /// Every key that it names, as often as it names it.
+    /// Returns the keys of the compares, then those of the operations, including duplicates.
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
         let compares = self.compares.iter().map(|(key, _)| key);
         compares.chain(self.ops.iter().map(|(key, _)| key))
     }
 
-    /// The same keys, each with whether it is written.
+    /// Like [`keys`](Self::keys), but pairs each key with whether it is written.
     pub(crate) fn accesses(&self) -> impl Iterator<Item = (&Bytes, bool)> {
         let compares = self.compares.iter().map(|(key, _)| (key, false));
         compares.chain(self.ops.iter().map(|(key, op)| (key, !op.is_read_only())))
     }
 
-    /// Whether every part of it, and the whole, is within the limits.
+    /// Returns whether the transaction is non-empty and within all size limits.
     #[must_use]
     pub fn is_within_limits(&self) -> bool {
         let count = self.compares.len() + self.ops.len();
@@ -129,7 +132,7 @@ impl MiniTransaction {
         };
         let size: usize = self.compares.iter().map(compare).sum::<usize>()
             + self.ops.iter().map(|(key, op)| key.len() + op.size()).sum::<usize>()
-            // Room for what says how long each is.
+            // An allowance for length prefixes.
             + 16 * count;
         (1..=MAX_OPERATIONS).contains(&count)
             && size <= MAX_BYTES_PER_GROUP
@@ -138,53 +141,53 @@ impl MiniTransaction {
     }
 }
 
-/// A key as it is.
+/// A key's value and version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadResult {
-    /// What it has; `None` if it is not there.
+    /// The value, or `None` if the key does not exist.
     pub value: Option<Bytes>,
-    /// When its shard was last written there; of a key that is not there, when something was last
-    /// deleted from its shard. [`Version`] 0 is what the transaction itself is about to write.
+    /// The version of the key's last write, or of the shard's last deletion if the key is missing.
+    /// A transaction's own uncommitted write has version 0.
     pub version: Version,
 }
 
-/// What came of one operation.
+/// The result of one [`Op`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OpResult {
-    /// What a get showed.
+    /// The value that a `Get` read.
     Read(ReadResult),
-    /// Written. The version is 0 until the whole is settled.
+    /// The key's new version. It is 0 in two-phase commit, where results are computed before the
+    /// write.
     Written(Version),
-    /// Deleted: whether there was anything.
+    /// Whether the deleted key existed.
     Deleted(bool),
-    /// The sum.
+    /// The value after an `Add`.
     Sum(i64),
 }
 
-/// Why nothing of a transaction was done, and nothing ever will be.
+/// The reason why a transaction was aborted. None of its operations was or will be applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum AbortReason {
-    /// A condition does not hold: on which key, and the version that it has, if it is there.
+    /// A compare on this key failed. Carries the key's version, if it exists.
     #[error("a condition on `{}` does not hold", .0.escape_ascii())]
     CompareFailed(Bytes, Option<Version>),
-    /// A value would be longer than its limit, or the whole reads or writes too much.
-    #[error(
-        "a value would have more than {MAX_VALUE} bytes, or all of them more than {MAX_BYTES_PER_GROUP}"
-    )]
+    /// A value would exceed its size limit, or the transaction reads or writes too much.
+    #[error("a value would exceed {MAX_VALUE} bytes, or the total {MAX_BYTES_PER_GROUP} bytes")]
     TooLarge,
-    /// What should be added to is no number.
-    #[error("`{}` is no whole number", .0.escape_ascii())]
+    /// An `Add` or `Token` found a value that is not a decimal integer.
+    #[error("`{}` is not an integer", .0.escape_ascii())]
     NotANumber(Bytes),
-    /// The sum would be outside its bounds.
+    /// The sum of an `Add` would be outside its bounds.
     #[error("`{}` would leave its bounds", .0.escape_ascii())]
     OutOfBounds(Bytes),
-    /// Another transaction has what this one needs.
-    #[error("transaction {0} is in the way")]
+    /// Another prepared transaction holds a conflicting lock.
+    #[error("conflict with transaction {0}")]
     Conflict(TxnId),
-    /// Somebody else saw to it that it does not happen: it was taken for dead.
-    #[error("it was stopped before it was prepared")]
+    /// The transaction timed out, lost to a concurrent transaction, or was aborted in another
+    /// shard. A new attempt may succeed.
+    #[error("the transaction was preempted by a timeout or a concurrent transaction")]
     Preempted,
-    /// Somebody has been there under a later token.
-    #[error("the lock was lost: `{}` has seen a later token", .0.escape_ascii())]
+    /// The key holds a larger fencing token, so the client has lost its lock.
+    #[error("the lock was lost: `{}` holds a newer fencing token", .0.escape_ascii())]
     StaleToken(Bytes),
 }

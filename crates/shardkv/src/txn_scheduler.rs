@@ -1,21 +1,37 @@
-//! The leader's admission queue: whoever would be in the way of a prepared transaction waits here, and
-//! not in everybody's log.
+//! Leader-side queueing of requests that conflict with a prepared transaction.
+//!
+//! Without a queue, such a request would be rejected and retried, and each retry would cost a log
+//! entry on every replica.
 //!
 //! ```text
-//!   put a ────────────────┐ nobody keeps `a`: straight in
-//!   T1: prepare a, b ─────┤ in, and keeps a and b ──────────── T1: settle ──▶ lets go ─┐
-//!   put b ── waits ───────┼───────────────────────────────────────────────────────────▶│ in, right
-//!   T2: prepare b ── waits┘ the oldest first                                           ▼ behind it
+//!   put a              `a` is unlocked: proposed at once
+//!   T1: prepare a, b   proposed; T1 locks `a` and `b`
+//!   put b              queued
+//!   T2: prepare b      queued
+//!   T1: decide         proposed; the queued requests follow it into the log, oldest first
 //! ```
 //!
-//! A request enters the queues of all its keys at once and goes in when it can have all of them, so
-//! nothing waits in a circle within a group. Over several groups it might: an older transaction may
-//! wait here for a younger one that waits for it elsewhere. So whoever is prepared and in somebody's
-//! way for long is named in a [`StuckTxn`], for an [`IntentResolver`](crate::IntentResolver) to see to. The
-//! younger transaction then gives way (wound-wait), so no cycle of waiting transactions lasts.
+//! # Deadlocks
 //!
-//! All of this is the leader's memory. If it is lost, what was prepared is read off the state again, and
-//! who meets it there is told no, not something wrong.
+//! A request asks for all its locks at once, so requests cannot deadlock within a group. Across
+//! groups they can. The scheduler therefore reports a prepared transaction that blocks others as a
+//! [`StuckTxn`] to the [`IntentResolver`](crate::IntentResolver). If the waiter is older, the
+//! blocker is aborted unless it is already prepared everywhere (wound-wait).
+//!
+//! # Reads
+//!
+//! A read takes no lock. A blocked read is evaluated again as soon as the blocker's decision is
+//! applied, before the next command can lock the key. This is linearizable: leadership was
+//! confirmed before the first evaluation, and every later state is committed too.
+//!
+//! A multi-key read may never find all its keys unlocked. It then returns [`QueryResult::Blocked`],
+//! and the client repeats it as a transaction, which queues with the writers.
+//!
+//! # Leader changes
+//!
+//! Safety does not depend on the scheduler, because the state machine checks its own replicated
+//! locks. The queue is kept in memory, and a new leader rebuilds the lock table from the prepared
+//! transactions.
 
 mod lock_queue;
 mod readers;
@@ -36,49 +52,51 @@ use lock_queue::{lock_owner, lock_specs, merge_specs};
 
 use crate::{Command, Group, Map, Query, QueryResult, Response, TxnId, votes::Vote};
 
-/// How long a request waits before its caller is asked to come again: less than he waits for an answer.
+/// How long a request stays queued before the client is told to retry. Shorter than the client's
+/// timeout for one attempt.
 pub const QUEUE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a transaction may be in somebody's way before it is looked after.
+/// The delay before a prepared transaction is first checked for blocking other requests.
 pub const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
-/// A transaction that has been prepared for so long was abandoned: most last a few milliseconds.
+/// The age at which a prepared transaction is considered abandoned. Most last a few milliseconds.
 pub const ABANDON_TIMEOUT: Duration = Duration::from_millis(300);
-/// How long a client may be silent and still keep what it has taken for itself.
+/// How long an idle client keeps the locks of a [`Query::ReadForUpdate`].
 pub const LOCK_LEASE: Duration = Duration::from_secs(3);
-/// The longest pause between two notices about one transaction.
+/// The longest interval between two checks of one transaction.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// A prepare that has gone in and left no trace in the state for so long was refused, or lost.
+/// A proposed prepare or decision that has had no effect for this long is considered refused or
+/// lost.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_millis(100);
-/// How often the leader looks for what was prepared without its knowledge: it came with a shard.
+/// How often the leader looks for prepared transactions that arrived with a migrated shard.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
-/// Requests that are looked at to say who waits for whom, at most.
+/// The maximum number of queued requests, and of blocked reads, listed as waiters.
 const MAX_LISTED_WAITERS: usize = 64;
-/// Questions that wait for a transaction to be settled, at most.
+/// The maximum number of blocked reads.
 const MAX_READERS: usize = 16_384;
-/// What waits outside has at most so many bytes.
+/// The maximum total size of queued requests and blocked reads.
 const MAX_QUEUED_BYTES: usize = 32 << 20;
 
-/// Somebody should see to this transaction: it is prepared here and does not come to its end.
+/// A notification that a prepared transaction blocks other requests or seems abandoned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StuckTxn {
-    /// Which.
+    /// The transaction.
     pub id: TxnId,
-    /// Every shard of it, in order.
+    /// All shards of the transaction, sorted.
     pub participants: Vec<ShardId>,
-    /// It was abandoned, or is in the way of an older one: where it is not prepared yet, it should
-    /// never be.
+    /// Whether to abort it on shards that have not voted yet. Set if it seems abandoned or blocks
+    /// an older transaction.
     pub should_fence: bool,
 }
 
 impl_codec!(StuckTxn);
 
-/// What waits outside, and what it will do inside.
+/// The kind of a queued request, which determines how long it holds its locks.
 #[derive(Debug)]
 enum RequestKind {
-    /// All at once: whoever comes next goes in right behind it.
+    /// Releases its locks when it is proposed: the log orders the next request after it.
     Exec,
-    /// It keeps what it touches until it is settled.
+    /// Holds its locks until the decision. Carries the participants and the start timestamp.
     Prepare(Vec<ShardId>, StartTimestamp),
-    /// A question whose asker keeps the keys for a while.
+    /// Holds its locks until the client commits, releases them, or exceeds [`LOCK_LEASE`].
     ReadForUpdate,
 }
 
@@ -91,18 +109,18 @@ struct QueuedRequest {
     kind: RequestKind,
 }
 
-/// A waiting read.
+/// A read that waits for the decision of a prepared transaction.
 #[derive(Debug)]
 struct BlockedRead {
     responder: Responder,
     query: Bytes,
     blocker: TxnId,
     deadline: Time,
-    /// For how many decisions it has waited.
+    /// The number of decisions it has waited for so far.
     decisions: u32,
 }
 
-/// A transaction that keeps something here.
+/// A transaction whose prepare has been proposed or applied in this group.
 #[derive(Debug)]
 struct TrackedTxn {
     participants: Vec<ShardId>,
@@ -112,7 +130,7 @@ struct TrackedTxn {
     next_check: Time,
 }
 
-/// See the module.
+/// The [`Scheduler`] of a [`Group`]: queues conflicting requests by key, oldest first.
 #[derive(Debug)]
 pub struct TxnScheduler {
     now: Time,
@@ -122,16 +140,17 @@ pub struct TxnScheduler {
     queued_bytes: usize,
     queued_by_txn: Map<TxnId, RequestId>,
     prepared: Map<TxnId, TrackedTxn>,
-    /// When to look at which of them.
+    /// When to check each prepared transaction for being stuck.
     checks: BTreeSet<(Time, TxnId)>,
-    /// Transactions whose end has gone in and is not decided yet, and until when that is believed: they
-    /// keep nothing from whoever goes in behind it.
+    /// Transactions whose decision is proposed but not yet applied, and when to consider it lost.
+    /// They do not block requests that are proposed after the decision.
     deciding: Map<TxnId, Time>,
-    /// While it leads.
+    /// `None` unless this replica is the leader.
     next_sweep: Option<Time>,
-    /// Requests that have gone in and keep what their client had taken, until they are carried out.
+    /// Proposed `Exec` commands that hold the locks of an earlier read for update until they are
+    /// applied.
     executing: BTreeSet<TxnId>,
-    /// In the order of their deadlines.
+    /// Sorted by deadline.
     readers: VecDeque<BlockedRead>,
     ready: VecDeque<Scheduled>,
     notifications: VecDeque<StuckTxn>,
@@ -257,7 +276,8 @@ impl Scheduler<Group> for TxnScheduler {
                 self.adopt_prepared(group, *blocker);
                 let is_still_blocked = self.is_still_prepared(group, *blocker);
                 return match self.on_command(group, responder, command.clone()) {
-                    // The table does not know of it, and the log would say the same once more.
+                    // The lock table does not know the blocker, and proposing again would fail
+                    // again.
                     Some((responder, _)) if is_still_blocked => Some((responder, response)),
                     Some((responder, command)) => {
                         self.ready.push_back(Scheduled::Propose(responder, command));

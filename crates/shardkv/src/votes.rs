@@ -1,17 +1,19 @@
-//! The vote of one shard about one transaction: cast once, never changed, remembered until nobody can
-//! ask about it any more.
+//! The participant's side of two-phase commit: each shard votes once and never changes its vote.
 //!
 //! ```text
-//!            yes                    settle: done
-//!  Absent ────────▶ Prepared ─────────────────────▶ Finished (done)
-//!    │ no              │ settle: not done                │ the client's floor passes it,
-//!    │ fence           ▼                                 ▼ or the client is gone and it is forgotten
-//!    └────────────▶ Finished (not done) ─────────────▶ Over: refused for ever
+//!           vote yes             commit
+//!  Absent ───────────▶ Prepared ────────▶ Committed ─┐
+//!    │                    │ abort                    ├─▶ Closed or ClientExpired
+//!    │ vote no, fence     ▼                          │   (record discarded,
+//!    └───────────────▶ Aborted ──────────────────────┘    late prepares refused)
 //! ```
 //!
-//! A transaction is done exactly when all its shards have voted yes, and is not when one of them has
-//! said no (Gray and Lamport, *Consensus on Transaction Commit*, 2004). So a no is written down before
-//! it is told to anybody, and *absent* is no answer: only a fence makes a promise of it.
+//! A transaction is committed exactly when all its shards have voted yes (Gray and Lamport,
+//! *Consensus on Transaction Commit*, 2004). A no vote is therefore recorded before it is returned.
+//! `Absent` is not a no, because the prepare may still arrive; only a fence turns it into one.
+//!
+//! Votes are part of the [`Shard`], so a prepared transaction migrates with it and is decided at
+//! the new owner.
 
 use protocol::mutants;
 use serde::{Deserialize, Serialize};
@@ -23,47 +25,48 @@ use crate::{
     shard::{Intent, Shard},
 };
 
-/// A shard's answer to *prepare*.
+/// A shard's reply to a prepare.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Vote {
-    /// Prepared: it will be done if all others say so too. What its operations here were told.
+    /// The transaction is prepared. Carries the results of this shard's operations.
     Yes(Vec<OpResult>),
-    /// It is not done and never will be; this is written down.
+    /// The transaction is aborted, and the shard has recorded that.
     No(AbortReason),
-    /// It was done already. What its operations here were told.
+    /// The transaction has already committed. Carries the results of this shard's operations.
     Committed(Vec<OpResult>),
-    /// No vote: the client is gone for ever. Nothing of this request will be done here from now on;
-    /// whether something was is not known.
+    /// Not a vote: the client id has expired. The shard will not prepare the transaction, but may
+    /// have committed and forgotten it.
     ClientExpired,
-    /// No vote: its client has said that it needs no answer. It was settled everywhere.
+    /// Not a vote: the client closed the transaction after every participant applied the decision.
     Closed,
-    /// No vote: this group does not serve the shard.
+    /// Not a vote: this group does not serve the shard.
     WrongGroup,
 }
 
-/// What a shard knows of a transaction.
+/// A transaction's status in one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum TxnStatus {
-    /// Nothing. It may still be prepared.
+    /// The shard has no record, and may still vote yes.
     Absent,
-    /// It voted yes.
+    /// The shard voted yes and waits for the decision.
     Prepared,
-    /// It is done.
+    /// The shard has applied the writes.
     Committed,
-    /// It is not done and never will be.
+    /// The shard voted no, was fenced, or applied an abort.
     Aborted,
-    /// Nothing, and it will never be prepared: its client is gone for ever.
+    /// The shard has no record and refuses a prepare, because the client id has expired.
     ClientExpired,
-    /// Nothing any more: it was settled everywhere, and forgotten.
+    /// The shard has no record and refuses a prepare, because the client has closed the
+    /// transaction.
     Closed,
     /// This group does not serve the shard.
     WrongGroup,
 }
 
-/// These are the rules; who calls them has seen to it that the shard is served here. `is_expired` says
-/// whether the client of the transaction is gone for ever.
+/// The voting rules. The caller must check that the shard is served. `is_expired` is whether the
+/// transaction's client id has expired.
 impl Shard {
-    /// What is known of `id`.
+    /// Returns the status of transaction `id`.
     #[must_use]
     pub fn txn_status(&self, id: TxnId, is_expired: bool) -> TxnStatus {
         match self.sessions.record(id) {
@@ -78,7 +81,7 @@ impl Shard {
         }
     }
 
-    /// The vote that was cast already, or that there can be none; `None` if it is still to be cast.
+    /// Returns the reply to a repeated or outdated prepare, or `None` if the shard has yet to vote.
     #[must_use]
     pub fn existing_vote(&self, id: TxnId, is_expired: bool) -> Option<Vote> {
         Some(match self.sessions.record(id) {
@@ -97,7 +100,7 @@ impl Shard {
         })
     }
 
-    /// Votes yes.
+    /// Records a yes vote and locks the intent's keys.
     pub fn vote_yes(&mut self, id: TxnId, intent: Intent) -> Vote {
         let results = intent.results.clone();
         self.prepare(id, intent);
@@ -105,7 +108,7 @@ impl Shard {
         Vote::Yes(results)
     }
 
-    /// Votes no, and writes it down: a later try must not hear yes.
+    /// Records a no vote, so that a retry cannot get a yes.
     pub fn vote_no(&mut self, id: TxnId, reason: AbortReason, participants: &[ShardId]) -> Vote {
         if !mutants::is_enabled("no-vote-not-recorded") {
             self.finish(id, RequestOutcome::Aborted(reason.clone()), participants);
@@ -113,8 +116,7 @@ impl Shard {
         Vote::No(reason)
     }
 
-    /// All shards have voted yes, or one has said no: the transaction is over here as well. What is
-    /// known of it then.
+    /// Applies a commit or abort decision, releases the locks, and returns the resulting status.
     pub fn decide(
         &mut self,
         id: TxnId,
@@ -123,7 +125,7 @@ impl Shard {
         is_expired: bool,
     ) -> TxnStatus {
         match self.txn_status(id, is_expired) {
-            // Somebody errs about who has a say in it. Nothing follows from that.
+            // The decision was derived from the wrong set of votes, so ignore it.
             TxnStatus::Prepared
                 if self
                     .intents
@@ -151,17 +153,17 @@ impl Shard {
                 self.finish(id, outcome, participants);
                 if commit { TxnStatus::Committed } else { TxnStatus::Aborted }
             }
-            // Whoever prepares it later must hear no.
+            // Record the abort, so that a late prepare gets a no.
             TxnStatus::Absent if !commit && !self.sessions.is_full_for_aborts(id.client) => {
                 self.finish(id, RequestOutcome::Aborted(AbortReason::Preempted), participants);
                 TxnStatus::Aborted
             }
-            // That all voted yes cannot be: this one did not. Nothing is believed.
+            // Ignore a duplicate, and a commit that this shard never voted for.
             status => status,
         }
     }
 
-    /// Makes a promise of *absent*: it will never be prepared here.
+    /// Records a no vote if the transaction is `Absent`, and returns the resulting status.
     pub fn fence(&mut self, id: TxnId, participants: &[ShardId], is_expired: bool) -> TxnStatus {
         let status = self.txn_status(id, is_expired);
         if status != TxnStatus::Absent || self.sessions.is_full_for_aborts(id.client) {
@@ -173,8 +175,8 @@ impl Shard {
         TxnStatus::Aborted
     }
 
-    /// Forgets how a transaction ended, if nothing can come of that: its client is gone for ever, so
-    /// nobody can prepare it again. Whether nothing is known of it then.
+    /// Discards a decided transaction's record if its client has expired, which rules out a late
+    /// prepare. Returns whether no record remains.
     pub fn forget(&mut self, id: TxnId, is_expired: bool) -> bool {
         let can_forget = is_expired || mutants::is_enabled("forgets-before-expiry");
         if can_forget && matches!(self.sessions.record(id), Some(RequestRecord::Finished { .. })) {

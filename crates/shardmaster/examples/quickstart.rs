@@ -1,5 +1,4 @@
-//! Three replicas of a shardmaster in one process: groups come, a shard moves, and every configuration
-//! stays what it was, whoever leads.
+//! Runs three shardmaster replicas in one process: groups join, a shard moves, and a replica stops.
 //!
 //! ```text
 //! cargo run -p shardmaster --example quickstart
@@ -18,7 +17,7 @@ use shardmaster::{
     Client, Connections, Members, Scheme, ShardId, ShardMaster, state_machine::shards_by_group,
 };
 
-/// Runs the quickstart.
+/// Runs the example.
 #[tokio::main(flavor = "current_thread")]
 pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
@@ -49,14 +48,14 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("{num}: {:?}", shards_by_group(&master.map(None).await?));
     }
     let num = master.move_shard(ShardId(0), Gid(3)).await?;
-    println!("{num}: shard 0 is with {} now", master.map(None).await?.owner(ShardId(0)));
+    println!("{num}: shard 0 now belongs to {}", master.map(None).await?.owner(ShardId(0)));
     match master.leave(Gid(9)).await {
-        Err(error) => println!("group 9 leaves: {error}"),
-        Ok(num) => println!("group 9 left with {num}?"),
+        Err(error) => println!("removing group 9: {error}"),
+        Ok(num) => println!("unexpected: group 9 left in {num}"),
     }
     if let Some(server) = servers.remove(&NodeId(1)) {
         server.shutdown().await?;
-        println!("a replica is gone; the second configuration is still what it was:");
+        println!("one replica is stopped; configuration 2 is unchanged:");
     }
     println!("  {:?}", shards_by_group(&master.map(Some(shardmaster::ConfigNum(2))).await?));
     for (_, server) in servers {

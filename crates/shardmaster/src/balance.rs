@@ -10,9 +10,11 @@ use protocol::mutants;
 
 use crate::Gid;
 
-/// Gives every shard to one of `groups` so that no group has two more than another, and moves as few
-/// as that takes. `owners` is by shard. The same arguments give the same owners on every machine:
-/// ties go by number. Without groups all shards are nobody's.
+/// Assigns every shard to one of `groups` with the fewest moves, so that shard counts differ by at
+/// most one.
+///
+/// `owners` is indexed by shard. Ties are broken by id, so all replicas compute the same result.
+/// Without groups, every owner becomes [`Gid::NONE`].
 pub fn balance(owners: &mut [Gid], groups: &BTreeSet<Gid>) {
     let mut counts: BTreeMap<Gid, usize> = groups.iter().map(|gid| (*gid, 0)).collect();
     let mut unassigned = Vec::new();
@@ -51,11 +53,11 @@ fn assign(owners: &mut [Gid], shard: usize, to: Gid, counts: &mut BTreeMap<Gid, 
     *counts.entry(to).or_default() += 1;
 }
 
-/// Of those with the fewest, the one with the lowest number.
+/// Returns the group with the fewest shards, preferring the lowest id.
 fn smallest_group(counts: &BTreeMap<Gid, usize>) -> Gid {
     let smallest = counts.iter().min_by_key(|(gid, count)| (**count, **gid));
     if mutants::is_enabled("replicas-balance-differently") {
-        // What iterating a hash map would do: two runs of one command differ.
+        // Imitates the iteration order of a hash map, which differs between runs.
         static RUNS: AtomicU64 = AtomicU64::new(0);
         let fewest = counts.values().min();
         let mut tied = counts.iter().filter(|it| Some(it.1) == fewest).map(|(gid, _)| *gid);
@@ -65,7 +67,7 @@ fn smallest_group(counts: &BTreeMap<Gid, usize>) -> Gid {
     smallest.map_or(Gid::NONE, |(gid, _)| *gid)
 }
 
-/// Of those with the most, the one with the lowest number.
+/// Returns the group with the most shards, preferring the lowest id.
 fn largest_group(counts: &BTreeMap<Gid, usize>) -> Gid {
     let largest = counts.iter().max_by_key(|(gid, count)| (**count, Reverse(**gid)));
     largest.map_or(Gid::NONE, |(gid, _)| *gid)

@@ -1,4 +1,4 @@
-//! The client of a shardmaster: for people, groups, and clients of the sharded store.
+//! The async client of the shardmaster, used by operators and by clients of the sharded store.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,34 +13,30 @@ use crate::{
     ShardId, ShardMap,
 };
 
-/// Connections to the replicas of a shardmaster, shared by as many clients as wanted.
+/// Connections to the replicas of a shardmaster, which any number of clients can share.
 pub type Connections = client_service::Connections<crate::ShardMaster>;
 
-/// How often somebody who waits looks whether it has come.
+/// The polling interval of [`Client::wait_until_installed`].
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Why an operation failed, and whether it may have been applied.
+/// The error of an operation, which tells whether the operation may have been applied.
 pub type Error = ClientError<Refusal>;
 
-/// One client of a shardmaster, with one request under way at a time.
+/// A shardmaster client with one request in flight.
 pub struct Client {
     inner: RetryingClient,
-    /// How long something is tried for before it is given up.
+    /// The time limit of an operation, including all retries. Default: 5 seconds.
     pub timeout: Duration,
 }
 
 impl Client {
-    /// A client over these connections. `seed` should differ from client to client.
+    /// Creates a client. `seed` should be different for each client.
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
         Self { inner: RetryingClient::new(connections, seed), timeout: Duration::from_secs(5) }
     }
 
-    /// Changes who serves what: the number of the new configuration.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
+    /// Applies a change at most once, and returns the number of the new configuration.
     pub async fn change(&mut self, change: Change) -> Result<ConfigNum, Error> {
         let command = Command::Change(change).to_bytes();
         let response =
@@ -52,40 +48,30 @@ impl Client {
         }
     }
 
-    /// One group comes.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
+    /// Adds a group and assigns it its share of the shards.
     pub async fn join(&mut self, gid: Gid, members: Members) -> Result<ConfigNum, Error> {
         self.change(Change::Join(BTreeMap::from([(gid, members)]))).await
     }
 
-    /// One group goes. It is still needed until [`wait_until_installed`](Self::wait_until_installed) says otherwise.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
+    /// Removes a group. It must keep running until
+    /// [`wait_until_installed`](Self::wait_until_installed) returns true for the new configuration.
     pub async fn leave(&mut self, gid: Gid) -> Result<ConfigNum, Error> {
         self.change(Change::Leave([gid].into())).await
     }
 
-    /// One shard goes to another group.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
+    /// Assigns one shard to another group.
     pub async fn move_shard(&mut self, shard: ShardId, to: Gid) -> Result<ConfigNum, Error> {
         self.change(Change::Move(shard, to)).await
     }
 
-    /// Waits until every group has everything that `num` gives it: whoever left before may be
-    /// stopped for ever. Whether that came true in time. A shardmaster that is away for a while is
-    /// waited for: what is decided goes on without it.
+    /// Waits until all groups have installed configuration `num`. Returns false on timeout.
+    ///
+    /// After it returns true, groups that left in or before `num` can be shut down permanently.
     ///
     /// # Errors
     ///
-    /// If the servers do not understand it.
+    /// If the servers cannot decode the query. An unreachable shardmaster is retried until
+    /// `timeout`.
     pub async fn wait_until_installed(
         &mut self,
         num: ConfigNum,
@@ -105,11 +91,11 @@ impl Client {
         }
     }
 
-    /// The configuration of this number; the newest without one, or if there is none of it yet.
+    /// Returns configuration `num`, or the latest one if `num` is `None` or does not exist yet.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// [`Refusal::ConfigDiscarded`] if the configuration is no longer retained.
     pub async fn map(&mut self, num: Option<ConfigNum>) -> Result<ShardMap, Error> {
         match self.query(&Query::Map(num)).await? {
             QueryResult::Map(map) => Ok(map),
@@ -118,11 +104,7 @@ impl Client {
         }
     }
 
-    /// Who is there, and how far everybody is.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
+    /// Returns the latest configuration with the progress and load of each group.
     pub async fn overview(&mut self) -> Result<Overview, Error> {
         match self.query(&Query::Overview).await? {
             QueryResult::Overview(overview) => Ok(overview),
@@ -130,11 +112,7 @@ impl Client {
         }
     }
 
-    /// A name for a client of the sharded store, which nobody ever had.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
+    /// Returns a new, unique id for a client of the sharded store.
     pub async fn register(&mut self) -> Result<ClientId, Error> {
         match self.submit_idempotent(&Command::Register).await? {
             Response::Registered(client) => Ok(client),
@@ -142,16 +120,12 @@ impl Client {
         }
     }
 
-    /// From now on work is balanced by itself, or no longer.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
+    /// Turns automatic load-based rebalancing on or off.
     pub async fn set_auto_rebalance(&mut self, is_enabled: bool) -> Result<(), Error> {
         self.submit_idempotent(&Command::SetAutoRebalance(is_enabled)).await.map(drop)
     }
 
-    /// Commands that may be carried out twice.
+    /// Submits a command that is safe to apply twice, without a session.
     async fn submit_idempotent(&mut self, command: &Command) -> Result<Response, Error> {
         let response = self.inner.submit_idempotent(command.to_bytes(), self.timeout).await;
         Response::decode(&response.map_err(ClientError::widen)?).ok_or(Error::Malformed)

@@ -12,12 +12,12 @@ use std::collections::VecDeque;
 use paxosrsm::ClientId;
 use serde::{Deserialize, Serialize};
 
-/// The most ids that remain valid after a tick. Beyond it, the oldest expire early.
+/// The maximum number of ids that remain valid after a tick. Beyond it, the oldest expire early.
 pub const MAX_CLIENTS: u64 = 131_072;
-/// For how many whole ticks an id is valid: 30 minutes.
+/// The lifetime of an id in whole ticks: 30 minutes.
 pub const LIFETIME_TICKS: u32 = 180;
 
-/// The client ids that have expired. A greater value includes every smaller one.
+/// The set of expired client ids, represented by its upper bound.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ExpiredClients {
     /// All ids below this one have expired.
@@ -25,20 +25,20 @@ pub struct ExpiredClients {
 }
 
 impl ExpiredClients {
-    /// Whether this id has expired.
+    /// Returns whether `client` has expired.
     #[must_use]
     pub fn contains(self, client: ClientId) -> bool {
         client < self.below
     }
 }
 
-/// Issues client ids and lets them expire.
+/// Issues and expires client ids.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClientRegistry {
     issued: u64,
     /// The value of `issued` at each of the last [`LIFETIME_TICKS`] ticks.
     history: VecDeque<u64>,
-    /// How many ids have expired.
+    /// The number of expired ids.
     expired: u64,
 }
 
@@ -48,7 +48,6 @@ impl ClientRegistry {
         ExpiredClients { below: ClientId(if self.expired == 0 { 0 } else { self.expired + 1 }) }
     }
 
-    /// How many ids are valid.
     pub(crate) fn valid_count(&self) -> u64 {
         self.issued - self.expired
     }

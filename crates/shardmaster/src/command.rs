@@ -1,4 +1,4 @@
-//! What a shardmaster can be told and asked, and what it says to that.
+//! The shardmaster's commands and queries, with their results.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,181 +8,181 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ConfigNum, ExpiredClients, Gid, Members, Scheme, ShardAssignment, ShardId, ShardMap};
 
-/// A change of who serves what. Each that is carried out makes one configuration.
+/// A change to the assignment of shards. Each accepted change creates one configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// These groups are there from now on, and take their share.
+    /// Adds these groups and evens out the shard counts.
     Join(BTreeMap<Gid, Members>),
-    /// These groups give all they have to the others.
+    /// Removes these groups and assigns their shards to the others.
     Leave(BTreeSet<Gid>),
-    /// This shard goes to this group. A later join or leave may move it again.
+    /// Assigns a shard to a group. A later change may move it again.
     Move(ShardId, Gid),
-    /// Keys are spread like this over so many shards. Only before the first group joins.
+    /// Sets the partitioning scheme and the number of shards. Valid only before the first join.
     SetSharding(Scheme, u16),
-    /// Up to four shards go from groups with much work to those with little, if it is worth it.
+    /// Moves up to four shards from busy groups to idle ones; see [`rebalance`](crate::rebalance).
     Rebalance,
 }
 
-/// What changes a shardmaster.
+/// A command in the shardmaster's log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Makes the next configuration.
+    /// Creates the next configuration.
     Change(Change),
-    /// Work is balanced by itself from now on, or no longer.
+    /// Turns automatic load-based rebalancing on or off.
     SetAutoRebalance(bool),
-    /// A group says how far it is.
+    /// Records a group's progress and load.
     Report(Report),
-    /// A client wants a name.
+    /// Issues a new client id.
     Register,
-    /// [`TICK_INTERVAL`](crate::TICK_INTERVAL) has passed.
+    /// Advances the replicated clock by [`TICK_INTERVAL`](crate::TICK_INTERVAL).
     Tick,
 }
 
-/// How far a group is.
+/// A group's report of its migration progress and load.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// Which.
+    /// The reporting group.
     pub gid: Gid,
-    /// It has everything that this configuration gives it.
+    /// The latest configuration for which the group has received all its shards.
     pub installed: ConfigNum,
-    /// Operations a second on its shards, lately.
+    /// The recent operations per second on each of the group's shards.
     pub load: Vec<(ShardId, u32)>,
 }
 
-/// What a command answers.
+/// The result of a [`Command`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
-    /// There is a new configuration.
+    /// The change was applied and created this configuration.
     Changed(ConfigNum),
-    /// Nothing was done, and nothing will be.
+    /// The change was not applied.
     Refused(Refusal),
-    /// It is noted.
+    /// The command was applied and has no result.
     Ok,
-    /// The client's name.
+    /// This client id was issued.
     Registered(ClientId),
 }
 
-/// Why a command was not carried out.
+/// The reason why the shardmaster refused a request. A refusal creates no configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// It is there already.
-    #[error("{0} is there already")]
+    /// A joining group is already in the configuration.
+    #[error("{0} has already joined")]
     GroupExists(Gid),
-    /// There is no such group.
-    #[error("there is no {0}: see who is there with `members`")]
+    /// The group is not in the configuration.
+    #[error("there is no {0}: list the groups with `cluster members`")]
     NoSuchGroup(Gid),
-    /// There is no such shard.
+    /// The shard id is out of range.
     #[error("there is no {0}")]
     NoSuchShard(ShardId),
-    /// The shard is with that group already.
-    #[error("{0} is with {1} already")]
+    /// The target of a move already owns the shard.
+    #[error("{0} already belongs to {1}")]
     AlreadyOwned(ShardId, Gid),
-    /// The store has begun already.
-    #[error("the number of shards is decided before the first group joins, and stays")]
+    /// [`Change::SetSharding`] came after the first join, or its shard count is out of range.
+    #[error("the number of shards (1 to 4096) can only be set before the first group joins")]
     ShardingFixed,
-    /// A group's number or members cannot be.
-    #[error("{0} cannot be: a group has a number from 1 on, and 1 to 9 replicas with addresses")]
+    /// A joining group has an invalid id, replica count or address.
+    #[error("{0} is invalid: a group needs an id of at least 1 and 1 to 9 replicas with addresses")]
     InvalidGroup(Gid),
-    /// Nobody is named, or too many are.
-    #[error("name 1 to 64 groups at once, and no more than 1024 in all")]
+    /// The change names no group or too many, or the configuration would become too large.
+    #[error("a change must name 1 to 64 groups, and a cluster can have at most 1024")]
     InvalidGroupCount,
-    /// The table of configurations is full, and a group needs the oldest.
-    #[error("there are too many configurations that {0} has not seen yet: is it running?")]
+    /// The configuration history is full, and this group still needs its oldest entry.
+    #[error("{0} is too many configurations behind: check that it is running")]
     HistoryFull(Gid),
-    /// Work is not moved now.
-    #[error("nothing is moved: {0}")]
+    /// [`Change::Rebalance`] moved no shard.
+    #[error("no shards moved: {0}")]
     NoRebalance(NoRebalance),
-    /// Another node has the same number.
+    /// A joining node's id is in use with a different address.
     #[error(
-        "node {} is known under another address: each node of a store has a number of its own; if it has \
-         moved, all its groups leave and come again together", .0.0
+        "node {} is already registered with another address: choose an unused id, or, if the node \
+         has moved, let all its groups leave and join again together", .0.0
     )]
     DuplicateNodeId(NodeId),
-    /// It has left, and others still need it where it was.
-    #[error(
-        "{0} has left, and is still needed where it was: let it join with the same nodes, or wait"
-    )]
+    /// A group that is still draining tried to rejoin with different nodes.
+    #[error("{0} is still draining: rejoin with the same nodes, or wait until it has finished")]
     MembersChanged(Gid),
-    /// The requested configuration was discarded; this is the oldest one that is kept.
-    #[error("that configuration was forgotten: {0} is the oldest there is")]
+    /// The requested configuration was discarded. Contains the oldest retained one.
+    #[error("the requested configuration was discarded: the oldest available is {0}")]
     ConfigDiscarded(ConfigNum),
 }
 
-/// Why work is left where it is. See [`load`](crate::rebalance).
+/// The reason why load-based rebalancing moves no shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum NoRebalance {
-    /// No group has much more than the others.
-    #[error("no group has more than 1.25 times the work of the average")]
+    /// No group has more than 1.25 times the average load.
+    #[error("no group has more than 1.25 times the average load")]
     Balanced,
-    /// It has not been so for long.
-    #[error("one group has more work than the others, but not for half a minute yet")]
+    /// The imbalance has not lasted long enough.
+    #[error("the load has been uneven for less than 30 seconds")]
     ImbalanceTooRecent,
-    /// The last moves were a moment ago.
-    #[error("shards were moved less than half a minute ago")]
+    /// The previous rebalance was too recent.
+    #[error("shards were moved less than 30 seconds ago")]
     Cooldown,
-    /// No move would help.
-    #[error("no shard can be moved that would lower the most work that a group has")]
+    /// No permitted move would lower the highest load.
+    #[error("no move would lower the load of the busiest group")]
     NoUsefulMove,
-    /// One may be dead.
-    #[error("{0} has not said lately what it does: is it running?")]
+    /// This group has not reported recently and may be down.
+    #[error("{0} has not reported its load recently: check that it is running")]
     NoRecentReport(Gid),
 }
 
-/// What a shardmaster can be asked.
+/// A read of the shardmaster's state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
-    /// This configuration; the newest if none is named or there is none of that number yet.
+    /// Returns this configuration, or the latest one if the number is `None` or does not exist yet.
     Map(Option<ConfigNum>),
-    /// A group has come so far: what comes next?
+    /// Returns the configuration that a group must adopt next.
     NextConfig {
-        /// Which group.
+        /// The group that asks.
         gid: Gid,
-        /// The configuration that it has come to.
+        /// The group's current configuration.
         current: ConfigNum,
     },
-    /// Has each of these groups everything that this configuration gave it?
+    /// Returns for each pair whether the group has installed the configuration.
     Installed(Vec<(Gid, ConfigNum)>),
-    /// Who is there, and how far is everybody?
+    /// Returns an [`Overview`].
     Overview,
 }
 
-/// What it answers.
+/// The result of a [`Query`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueryResult {
-    /// The configuration.
+    /// The requested configuration.
     Map(ShardMap),
-    /// That configuration was forgotten; this is the oldest there is.
+    /// The requested configuration was discarded. Contains the oldest retained one.
     ConfigDiscarded(ConfigNum),
     /// The next configuration, if there is one, and the client ids that have expired.
     NextConfig(Option<ShardMap>, ExpiredClients),
-    /// Whether each has, in their order.
+    /// The result of [`Query::Installed`], in the order of the pairs.
     Installed(Vec<bool>),
-    /// Who is there, and how far.
+    /// The result of [`Query::Overview`].
     Overview(Overview),
 }
 
-/// Who is there, and how far.
+/// The latest configuration, with the progress and load of each group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Overview {
-    /// The newest configuration.
+    /// The latest configuration.
     pub map: ShardMap,
-    /// The oldest that is kept.
+    /// The oldest retained configuration.
     pub oldest: ConfigNum,
-    /// Up to which configuration each group has everything, if it ever said so.
+    /// The latest configuration that each group has reported as installed.
     pub installed: BTreeMap<Gid, ConfigNum>,
-    /// Operations a second on each group, lately.
+    /// The recent operations per second of each group.
     pub load: BTreeMap<Gid, u64>,
-    /// What a rebalance would do now, or why nothing.
+    /// The moves that a rebalance would make now, or the reason why there are none.
     pub rebalance_plan: Result<Vec<(ShardId, Gid)>, NoRebalance>,
-    /// Whether work is balanced by itself.
+    /// Whether load is rebalanced automatically.
     pub is_auto_rebalance_on: bool,
-    /// How many client ids are valid.
+    /// The number of valid client ids.
     pub clients: u64,
 }
 
 impl Overview {
-    /// Whether everything is where `num` wants it: whoever left with it or before may be stopped for
-    /// ever. False as long as a shard waits for a group.
+    /// Returns whether all migrations up to configuration `num` are complete.
+    ///
+    /// If so, groups that left in or before `num` can be shut down permanently. The result is false
+    /// while a shard has lost its owner and has no new one.
     #[must_use]
     pub fn is_installed(&self, num: ConfigNum) -> bool {
         let has_installed =
@@ -193,11 +193,11 @@ impl Overview {
         let has_left = |gid: &Gid| self.map.removed.get(gid).is_some_and(|it| it.left_at <= num);
         self.map.groups.iter().all(|(gid, group)| group.joined_at > num || has_installed(gid))
             && !self.map.assignments.iter().any(is_orphaned)
-            // Who came later has nothing yet, and may have to ask one of them for it.
+            // A group that joined later may still have to fetch shards from a draining group.
             && !self.map.draining_groups(&self.installed).iter().any(|gid| has_left(gid) || !has_installed(gid))
     }
 
-    /// The groups that have left, and that others still need.
+    /// Returns the groups that have left but may still have to hand over shards.
     #[must_use]
     pub fn draining_groups(&self) -> BTreeSet<Gid> {
         self.map.draining_groups(&self.installed)

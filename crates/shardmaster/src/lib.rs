@@ -1,55 +1,49 @@
-//! Which group serves which shard, configuration by configuration.
+//! Assigns shards to replica groups in a replicated, numbered sequence of configurations.
 //!
-//! # What it promises
+//! Each join, leave or move creates the next [`ShardMap`]. The groups poll for it and migrate the
+//! data themselves. Start each replica with [`server::open`], then use a [`Client`];
+//! `examples/quickstart.rs` does both in one process.
 //!
-//! There is one row of configurations, numbered without a gap, and everybody who asks for one of
-//! them by its number is told the same, for ever or until all groups have passed it. Shards are
-//! spread as evenly as can be, with as few moves as can be, by a function that gives the same on
-//! every replica. A change that is asked twice happens once. A client id is issued once, and
-//! expires for all groups after 30 minutes.
+//! ```
+//! use shardmaster::{Client, Error, Gid, Members};
 //!
-//! # What it assumes
-//!
-//! That `paxosrsm` applies the same commands in the same order everywhere. Of the groups: they go
-//! from one configuration to the next, and say so when they have everything that one gives them.
-//! Nothing here moves a key, and nothing that moves keys waits for this: while a shardmaster is
-//! away, everything stays where it is and is served.
-//!
-//! # The idea in one picture
-//!
-//! ```text
-//!   join, leave, move ──▶ log ──▶ Master ──▶ 0: nobody
-//!     (people)                      ▲  │      1: a a a a a a a a
-//!                                   │  │      2: a a a a b b b b     join b: four shards move
-//!   reached 2, work ────────────────┘  │      3: a a b a b b b b     move shard 2 to b
-//!     (groups)                         └────▶ 4: ...
-//!                                             what comes behind 2? ◀── groups, one by one
+//! async fn add_group(client: &mut Client, members: Members) -> Result<(), Error> {
+//!     let num = client.join(Gid(1), members).await?;
+//!     let map = client.map(Some(num)).await?;
+//!     println!("{} serves the key", map.owner(map.shard_of(b"greeting")));
+//!     Ok(())
+//! }
 //! ```
 //!
-//! A [`ShardAssignment`] says of a shard not only who serves it but since when, and who had it before: that is
-//! whose image the new owner must have first. A group that left stays on the map as long as somebody
-//! may need what only it has.
+//! # Guarantees
 //!
-//! # Invariants
+//! - **Immutable history.** Configurations are numbered without gaps and never change. One is
+//!   discarded only after all current and draining groups have passed it.
+//! - **At most once.** An accepted change creates exactly one configuration, even if it is retried.
+//!   A refused change creates none.
+//! - **Balanced.** After a join or leave, shard counts differ by at most one, and as few shards as
+//!   possible have moved.
+//! - **Unique client ids.** An id is issued once, and expires for all groups after 30 minutes.
+//! - **Bounded.** Configurations, groups, members and client ids have limits.
 //!
-//! * No group has two shards more than another after a join or a leave.
-//! * Each command that changes something makes exactly one configuration; one that is refused makes
-//!   none.
-//! * A configuration is forgotten only when every group, gone ones that are still needed among them,
-//!   has everything that the next one gives it.
-//! * A client's name is never given twice, and who is gone stays gone.
-//! * Every table is bounded: configurations, groups, members, clients.
+//! # Assumptions
 //!
-//! # What was left out
+//! - `paxosrsm` applies the same commands in the same order on all replicas.
+//! - Groups adopt configurations in order, and report one as *installed* only when they have
+//!   received all shards that it assigns to them.
+//! - A group that has left keeps running while it is *draining*: until no other group needs its
+//!   data.
 //!
-//! Splitting and merging shards: their number is fixed when a shardmaster begins, and load is
-//! relieved by moving them. A shard that is pinned to a group. Whether a group that joins can be
-//! reached is for whoever lets it join to find out.
+//! # Limits
 //!
-//! # Reading order
+//! The number of shards is fixed once a group has joined. Shards cannot be split, merged or pinned
+//! to a group. The shardmaster does not check that a joining group is reachable. While it is down,
+//! groups keep serving their shards, but no new migration starts.
 //!
-//! [`noun`], [`partition`], [`shard_map`], [`mod@balance`], [`command`], [`rebalance`], [`client_registry`],
-//! [`state_machine`](mod@state_machine); then the shell: [`service`], [`server`], [`client`].
+//! # Where to start reading
+//!
+//! [`shard_map`] for one configuration, [`command`] for the operations, [`state_machine`] for their
+//! rules, [`rebalance`] for the choice of shards. `docs/shardmaster.md` explains the design.
 
 pub mod noun;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// A part of all keys: the smallest that moves.
+/// The id of a shard: a subset of the keys, and the unit of migration.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -13,14 +13,14 @@ pub struct ShardId(pub u16);
 
 protocol::display_newtype!(ShardId, "shard {}");
 
-/// Counts configurations from 0, which has no groups.
+/// The number of a configuration. Configuration 0 has no groups.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct ConfigNum(pub u64);
 
 impl ConfigNum {
-    /// The one behind it. No group ever skips one.
+    /// Returns the number of the following configuration.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0.saturating_add(1))
@@ -29,18 +29,18 @@ impl ConfigNum {
 
 protocol::display_newtype!(ConfigNum, "configuration {}");
 
-/// The replicas of a group, and where each listens: `HOST:PORT`.
+/// The replicas of a group and their addresses as `HOST:PORT`.
 pub type Members = BTreeMap<NodeId, String>;
 
-/// Replicas of one group, at most.
+/// The maximum number of replicas in a group.
 pub const MAX_MEMBERS: usize = 9;
-/// The longest address, in bytes.
+/// The maximum length of an address in bytes.
 pub const MAX_ADDRESS_LEN: usize = 255;
-/// Groups at a time, at most.
+/// The maximum number of groups in a configuration.
 pub const MAX_GROUPS: usize = 1024;
-/// Groups that one command may bring or send away, at most.
+/// The maximum number of groups in one join or leave.
 pub const MAX_GROUPS_PER_CHANGE: usize = 64;
-/// Shards, at most.
+/// The maximum number of shards.
 pub const MAX_SHARDS: u16 = 4096;
-/// Shards, unless somebody wants another number.
+/// The default number of shards.
 pub const DEFAULT_SHARDS: u16 = 256;

@@ -1,25 +1,25 @@
-//! Which shard a key belongs to: the seam below which keys are spread.
+//! The mapping from keys to shards.
 
 use serde::{Deserialize, Serialize};
 
 use crate::ShardId;
 
-/// Spreads keys over shards. Whoever asks, whenever, must hear the same: a key whose shard changes
-/// is lost.
+/// Maps keys to shards. The mapping must never change, or stored keys become unreachable.
 pub trait Partitioner {
-    /// The shard of `key` among so many, of which there is one at least.
+    /// Returns the shard of `key`, in `0..shards`. `shards` is at least 1.
     fn shard(&self, key: &[u8], shards: u16) -> ShardId;
 }
 
-/// The partitioners in the tree. Part of every configuration, so that clients and groups cannot
-/// disagree.
+/// The built-in partitioners. Every configuration names one, so clients and groups cannot disagree.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Scheme {
-    /// By CRC-32C of the key, or of what stands between its first `{` and the `}` behind that if
-    /// there is anything: keys with the same tag are always together.
+    /// Partitions by the CRC-32C of the key's hash tag, or of the whole key if it has none.
+    ///
+    /// The tag is the non-empty text between the first `{` and the next `}`. Keys with the same tag
+    /// are in the same shard.
     #[default]
     HashTag,
-    /// By the key's first byte, as courses do it.
+    /// Partitions by the key's first byte, as the MIT 6.824 labs do.
     FirstByte,
 }
 
@@ -30,12 +30,12 @@ impl Partitioner for Scheme {
             Self::HashTag => crc32c::crc32c(hash_tag(key)),
             Self::FirstByte => u32::from(key.first().copied().unwrap_or_default()),
         };
-        // Smaller than the number of shards, which has sixteen bits.
+        // The remainder fits in a `u16`, because the shard count does.
         ShardId((hash % shards) as u16)
     }
 }
 
-/// What decides where a key belongs.
+/// Returns the key's hash tag, or the whole key if it has none.
 fn hash_tag(key: &[u8]) -> &[u8] {
     let inside = key.iter().position(|byte| *byte == b'{').map(|open| &key[open + 1..]);
     let tag = inside.and_then(|rest| rest.split(|byte| *byte == b'}').next().zip(Some(rest)));
@@ -45,11 +45,11 @@ fn hash_tag(key: &[u8]) -> &[u8] {
     }
 }
 
-/// What every partitioner must do, for whoever writes one.
+/// Tests that a partitioner is deterministic and returns only valid shard ids.
 ///
 /// # Errors
 ///
-/// What yours does not.
+/// A description of the first violation.
 pub fn conformance(partitioner: &impl Partitioner) -> Result<(), String> {
     let keys = (0..2000_u32).map(|number| match number % 4 {
         0 => number.to_le_bytes().to_vec(),
@@ -61,10 +61,10 @@ pub fn conformance(partitioner: &impl Partitioner) -> Result<(), String> {
         for shards in [1, 2, 7, 256, u16::MAX] {
             let shard = partitioner.shard(&key, shards);
             if shard.0 >= shards {
-                return Err(format!("{key:?} is in {shard}, and there are {shards}"));
+                return Err(format!("{key:?} maps to {shard}, out of range for {shards} shards"));
             }
             if partitioner.shard(&key, shards) != shard {
-                return Err(format!("{key:?} is not always in {shard}"));
+                return Err(format!("{key:?} does not always map to {shard}"));
             }
         }
     }

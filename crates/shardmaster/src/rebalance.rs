@@ -1,9 +1,8 @@
-//! Moving work: which shards to move so that no group has much more to do than the others, and when
-//! to leave them alone.
+//! Chooses the shards to move: by shard count after a join or leave, and by load on a rebalance.
 //!
-//! Three dampers keep shards from going to and fro. Work is moved only when one group has had more
-//! than 1.25 times the average for half a minute; then everybody is left in peace for half a minute;
-//! and no shard goes back to where it was within five minutes.
+//! Three rules keep load-based moves from oscillating. A group must exceed 1.25 times the average
+//! load for 30 seconds. Rebalances are at least 30 seconds apart. A shard does not return to its
+//! previous owner within five minutes.
 
 use std::collections::BTreeMap;
 
@@ -11,34 +10,34 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Gid, NoRebalance, ShardId, ShardMap};
 
-/// Shards moved at a time, at most.
+/// The maximum number of shards that one rebalance moves.
 pub const MAX_MOVES: usize = 4;
-/// Ticks for which one group must have had too much before anything is moved.
+/// The time for which an imbalance must last before shards move.
 const MIN_IMBALANCE_TICKS: u64 = 3;
-/// Ticks after which a group that says nothing may be dead. They count every half tick.
+/// The time without a report after which a group may be down. Groups report twice per tick.
 const REPORT_TIMEOUT_TICKS: u64 = 2;
-/// Ticks between two times that shards are moved.
+/// The minimum time between two rebalances.
 const COOLDOWN_TICKS: u64 = 3;
-/// Ticks for which a shard does not go back.
+/// The time for which a moved shard does not return to its previous owner.
 const NO_RETURN_TICKS: u64 = 30;
 
-/// The work on each shard, and what was done about it.
+/// The load of each shard and the history of recent moves. All times are in ticks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LoadBalancer {
-    /// Operations a second.
+    /// Operations per second.
     load: BTreeMap<ShardId, u32>,
-    /// When each group counted last.
+    /// The time of each group's latest report.
     last_report: BTreeMap<Gid, u64>,
-    /// For how many ticks one group has had too much.
+    /// The duration of the current imbalance.
     imbalanced_ticks: u64,
-    /// The tick of the latest moves.
+    /// The time of the latest rebalance.
     last_move: Option<u64>,
-    /// Where a shard was before its latest move, and when it left.
+    /// The previous owner of each recently moved shard, and the time of the move.
     previous_owners: BTreeMap<ShardId, (Gid, u64)>,
 }
 
 impl LoadBalancer {
-    /// A group has counted.
+    /// Records a group's load, ignoring shards that it does not own.
     pub(crate) fn on_report(
         &mut self,
         map: &ShardMap,
@@ -51,7 +50,7 @@ impl LoadBalancer {
         self.load.extend(owned.copied());
     }
 
-    /// The work of each group.
+    /// Returns the total load of each group.
     pub(crate) fn group_loads(&self, map: &ShardMap) -> BTreeMap<Gid, u64> {
         let mut groups: BTreeMap<Gid, u64> = map.groups.keys().map(|gid| (*gid, 0)).collect();
         for (shard, load) in &self.load {
@@ -62,14 +61,14 @@ impl LoadBalancer {
         groups
     }
 
-    /// Time passes.
+    /// Updates the duration of the imbalance and expires old moves.
     pub(crate) fn tick(&mut self, map: &ShardMap, now: u64) {
         self.imbalanced_ticks =
             if is_imbalanced(&self.group_loads(map)) { self.imbalanced_ticks + 1 } else { 0 };
         self.previous_owners.retain(|_, (_, moved_at)| *moved_at + NO_RETURN_TICKS > now);
     }
 
-    /// What to move now.
+    /// Returns the shards to move now, each with its new owner.
     pub(crate) fn plan(
         &self,
         map: &ShardMap,
@@ -82,7 +81,7 @@ impl LoadBalancer {
         if self.imbalanced_ticks < MIN_IMBALANCE_TICKS {
             return Err(NoRebalance::ImbalanceTooRecent);
         }
-        // Nothing can be fetched from one that is dead, and whoever tries can do nothing else.
+        // A migration from or to a dead group would keep the other group from reconfiguring.
         let is_overdue = |gid: &Gid| {
             self.last_report
                 .get(gid)
@@ -101,7 +100,7 @@ impl LoadBalancer {
             let idlest = groups.iter().min_by_key(|(gid, load)| (**load, **gid));
             let (Some((from, max_load)), Some((to, min_load))) = (busiest, idlest) else { break };
             let (from, max_load, to, min_load) = (*from, *max_load, *to, *min_load);
-            // The largest piece that leaves the receiver with less than the giver had.
+            // Choose the busiest shard that keeps the receiver below the sender's current load.
             let best = self
                 .load
                 .iter()
@@ -126,7 +125,7 @@ impl LoadBalancer {
         if moves.is_empty() { Err(NoRebalance::NoUsefulMove) } else { Ok(moves) }
     }
 
-    /// These were moved.
+    /// Records that `moves` were applied to the configuration `before`.
     pub(crate) fn on_moved(&mut self, before: &ShardMap, moves: &[(ShardId, Gid)], now: u64) {
         self.last_move = Some(now);
         self.imbalanced_ticks = 0;
@@ -136,7 +135,7 @@ impl LoadBalancer {
     }
 }
 
-/// Whether one group has more than 1.25 times the average.
+/// Returns whether a group has more than 1.25 times the average load.
 fn is_imbalanced(groups: &BTreeMap<Gid, u64>) -> bool {
     let sum: u64 = groups.values().sum();
     let max_load = groups.values().max().copied().unwrap_or_default();

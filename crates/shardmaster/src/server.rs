@@ -1,4 +1,4 @@
-//! The shell: a replica of the shardmaster, its service, and its clock.
+//! Starts a shardmaster replica, drives its replicated clock, and validates requests.
 
 use std::time::Duration;
 
@@ -16,15 +16,15 @@ use protocol::NodeId;
 
 use crate::{Command, ShardMaster};
 
-/// How often the replica that leads says that time has passed. Nothing but patience rests on it.
+/// The interval at which the leader proposes [`Command::Tick`]. Safety does not depend on it.
 pub const TICK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Opens this node's replica. `initial` is the shardmaster before anything was said to it; it is
-/// the same on all nodes.
+/// Recovers and starts this node's replica. `initial` is the state before the first command, and
+/// must be the same on all nodes.
 ///
 /// # Errors
 ///
-/// If its past cannot be read, or its address cannot be listened on.
+/// If recovery fails, or the listen address is not available.
 pub async fn open<E: ConsensusEngine>(
     engine: E,
     config: Config,
@@ -47,14 +47,14 @@ pub async fn open<E: ConsensusEngine>(
     Ok(node.with_handle(()))
 }
 
-/// Says that time has passed, as long as this replica leads.
+/// Proposes a tick every [`TICK_INTERVAL`] while this replica is the leader.
 async fn propose_ticks<E: ConsensusEngine>(me: NodeId, handle: ReplicaHandle<E>) {
     let tick = sessions::Command::Idempotent(Command::Tick).to_bytes();
     loop {
         tokio::time::sleep(TICK_INTERVAL).await;
         let Ok(Reply::Status(status)) = handle.request(None, Request::Status).await else { return };
         if status.replica.consensus.leader == Some(me) {
-            // If it comes to nothing, the next one will do.
+            // A lost tick only delays expiry and rebalancing.
             let _ = handle.request(None, Request::command(tick.clone())).await;
         }
     }

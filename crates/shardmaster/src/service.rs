@@ -6,7 +6,7 @@ use protocol::NodeId;
 
 use crate::{Command, Query, ShardMaster};
 
-/// Longest command, in bytes: many groups that join at once.
+/// The maximum size of a command in bytes, enough for a join of many groups.
 pub const MAX_COMMAND: usize = 256 << 10;
 
 impl RequestValidator for ShardMaster {
@@ -19,8 +19,8 @@ impl RequestValidator for ShardMaster {
         let command = match sessions::Command::<Command>::decode(bytes) {
             Some(sessions::Command::Register) => return Ok(()),
             Some(sessions::Command::Execute { command, .. }) => command,
-            // What may happen twice: a name that is not used costs nothing, the rest says how
-            // things are.
+            // Only changes need deduplication. A repeated `Register` merely wastes an id, and the
+            // other commands are idempotent.
             Some(sessions::Command::Idempotent(command))
                 if !matches!(command, Command::Change(_)) =>
             {
@@ -28,7 +28,7 @@ impl RequestValidator for ShardMaster {
             }
             _ => return Err(RequestError::Malformed),
         };
-        // Time comes from the replicas themselves.
+        // Clients must not advance the clock.
         if command == Command::Tick { Err(RequestError::Malformed) } else { Ok(()) }
     }
 

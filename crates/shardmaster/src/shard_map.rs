@@ -1,4 +1,4 @@
-//! The shard map: who serves what, in one configuration.
+//! One configuration, a [`ShardMap`], with its ids and limits.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,68 +10,70 @@ use crate::{
     partition::{Partitioner, Scheme},
 };
 
-/// Where one shard is, and how it came there.
+/// The current and the previous owner of a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ShardAssignment {
-    /// Who serves it.
+    /// The owner, or [`Gid::NONE`] if there are no groups.
     pub gid: Gid,
-    /// Since which configuration.
+    /// The configuration in which the owner last changed.
     pub since: ConfigNum,
-    /// Which group had it before: whose image the new one must have. Nobody if none ever did; the
-    /// same group if it is back after nobody was there.
+    /// The group from which the owner must fetch the shard, or [`Gid::NONE`] for the first owner.
+    ///
+    /// It equals `gid` if the group regained the shard after a period without any groups.
     pub previous_owner: Gid,
 }
 
-/// A group that is there.
+/// The replicas of a group, and when it joined.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct GroupInfo {
-    /// What was before this configuration does not concern it: it came with it.
+    /// The first configuration that the group must adopt.
     pub since: ConfigNum,
-    /// The configuration with which it came last. It may have left in between, and been needed still.
+    /// The configuration of the latest join. Later than `since` if the group rejoined while
+    /// draining.
     pub joined_at: ConfigNum,
-    /// Its replicas.
+    /// The group's replicas.
     pub members: Members,
 }
 
-/// A group that left, and that somebody may still need.
+/// A group that has left but may still be draining.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RemovedGroup {
-    /// What it was.
+    /// The group's entry at the time it left.
     pub info: GroupInfo,
-    /// The configuration with which it left.
+    /// The configuration in which the group left.
     pub left_at: ConfigNum,
 }
 
-/// Who serves which shard. Once made it never changes; a change is the next one.
+/// A configuration: an immutable, numbered assignment of shards to groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ShardMap {
-    /// Its number.
+    /// The configuration's number.
     pub num: ConfigNum,
-    /// How keys are spread over shards.
+    /// The mapping from keys to shards.
     pub scheme: Scheme,
-    /// Each shard's place, by its number.
+    /// The assignment of each shard, indexed by shard id.
     pub assignments: Vec<ShardAssignment>,
-    /// Every group.
+    /// The current groups.
     pub groups: BTreeMap<Gid, GroupInfo>,
-    /// Groups that left, as long as somebody may need something that only they have.
+    /// The groups that have left but may still have to hand over shards.
     pub removed: BTreeMap<Gid, RemovedGroup>,
 }
 
 impl ShardMap {
-    /// The first configuration: no groups, and every shard with nobody.
+    /// Returns configuration 0, which has no groups and no assigned shards.
     #[must_use]
     pub fn initial(scheme: Scheme, shards: u16) -> Self {
         let assignments = vec![ShardAssignment::default(); usize::from(shards.max(1))];
         Self { scheme, assignments, ..Self::default() }
     }
 
-    /// The shard that `key` belongs to.
+    /// Returns the shard that `key` belongs to.
     #[must_use]
     pub fn shard_of(&self, key: &[u8]) -> ShardId {
         self.scheme.shard(key, u16::try_from(self.assignments.len()).unwrap_or(u16::MAX))
     }
 
-    /// The shards that these keys belong to, in order and each once.
+    /// Returns the shards of `keys`, sorted and without duplicates.
     pub fn shards_of_keys<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> Vec<ShardId> {
         let mut shards = Vec::new();
         for shard in keys.into_iter().map(|key| self.shard_of(key)) {
@@ -82,48 +84,48 @@ impl ShardMap {
         shards
     }
 
-    /// Where a shard is; `None` if there is no such shard.
+    /// Returns the assignment of `shard`, or `None` if the id is out of range.
     #[must_use]
     pub fn assignment(&self, shard: ShardId) -> Option<ShardAssignment> {
         self.assignments.get(usize::from(shard.0)).copied()
     }
 
-    /// Who serves a shard: [`Gid::NONE`] if nobody does, or it does not exist.
+    /// Returns the owner of `shard`, or [`Gid::NONE`] if it is unassigned or out of range.
     #[must_use]
     pub fn owner(&self, shard: ShardId) -> Gid {
         self.assignment(shard).map_or(Gid::NONE, |assignment| assignment.gid)
     }
 
-    /// Every shard and its place.
+    /// Iterates over all shards and their assignments.
     pub fn shards(&self) -> impl Iterator<Item = (ShardId, ShardAssignment)> {
         (0..).map(ShardId).zip(self.assignments.iter().copied())
     }
 
-    /// The shards of one group.
+    /// Iterates over the shards of one group.
     pub fn shards_of(&self, gid: Gid) -> impl Iterator<Item = ShardId> {
         self.shards().filter(move |(_, assignment)| assignment.gid == gid).map(|(shard, _)| shard)
     }
 
-    /// A group that is there, or that left and may still be needed.
+    /// Looks up a current or draining group.
     fn group_info(&self, gid: Gid) -> Option<&GroupInfo> {
         let removed = || self.removed.get(&gid).map(|removed| &removed.info);
         self.groups.get(&gid).or_else(removed)
     }
 
-    /// The replicas of a group that is there, or that left and may still be needed.
+    /// Returns the replicas of a current or draining group.
     #[must_use]
     pub fn members(&self, gid: Gid) -> Option<&Members> {
         self.group_info(gid).map(|group| &group.members)
     }
 
-    /// With which configuration a group came that is there, or that left and may still be needed.
+    /// Returns the first configuration that a current or draining group must adopt.
     #[must_use]
     pub fn since(&self, gid: Gid) -> Option<ConfigNum> {
         self.group_info(gid).map(|group| group.since)
     }
 
-    /// The next configuration, in which these groups serve these shards. Of those who left before, only
-    /// who is `needed` is still on it.
+    /// Returns the next configuration, with these owners and groups. Groups that left earlier stay
+    /// listed only if they are in `draining`.
     #[must_use]
     pub(crate) fn next(
         &self,
@@ -151,17 +153,17 @@ impl ShardMap {
         Self { num, scheme: self.scheme, assignments, groups, removed }
     }
 
-    /// The groups that left and are still needed. `installed` says up to which configuration each has
-    /// everything.
+    /// Returns the groups that have left but may still have to hand over shards.
     ///
-    /// A shard that one had last is not whole anywhere else yet; or somebody who is needed himself has
-    /// not come as far as its leaving, and may find that he must ask it for something.
+    /// A removed group is draining if a shard that it owned last is not yet installed elsewhere. It
+    /// is also draining if a current or draining group has not installed the configuration in which
+    /// it left, because that group may still fetch from it.
     #[must_use]
     pub(crate) fn draining_groups(&self, installed: &BTreeMap<Gid, ConfigNum>) -> BTreeSet<Gid> {
         let has_installed = |gid: Gid, num: ConfigNum| {
             installed.get(&gid).is_some_and(|installed| *installed >= num)
         };
-        // Who came later, when nobody else was there, was given what had been left behind.
+        // A group that joined an empty cluster inherits the shards of groups that left before.
         let may_need = |gid: Gid, joined_at: ConfigNum, left_at: ConfigNum| {
             !has_installed(gid, left_at.max(joined_at))
         };
@@ -179,6 +181,7 @@ impl ShardMap {
             .filter(|(gid, it)| is_needed_directly(gid, it.left_at))
             .map(|(gid, _)| gid)
             .collect();
+        // Draining groups can depend on each other, so iterate to a fixed point.
         loop {
             let count = draining.len();
             for (removed_gid, it) in removed() {

@@ -1,4 +1,4 @@
-//! The shardmaster: configurations that a log of commands makes, one after the other.
+//! The shardmaster's state machine, which creates, retains and discards configurations.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -16,33 +16,34 @@ use crate::{
     rebalance::LoadBalancer,
 };
 
-/// The most configurations that are kept for a lagging group. Then only a leave makes a new one.
+/// The maximum number of configurations retained for a lagging group. At this limit, only
+/// [`Change::Leave`] is accepted.
 pub const MAX_CONFIGS: usize = 4096;
-/// How many of the newest configurations are kept although no group needs them.
+/// The number of recent configurations that are retained even if no group needs them.
 pub const MIN_RETAINED_CONFIGS: usize = 100;
 
-/// Bytes of one configuration, at most: groups carry it in their logs.
+/// The maximum encoded size of a configuration, which must fit in a log entry of each group.
 const MAX_CONFIG_BYTES: u64 = 512 << 10;
 
-/// How an image is written, its first byte.
+/// The first byte of a snapshot.
 const FORMAT_VERSION: u8 = 2;
 
-/// Which group serves which shard, configuration by configuration.
+/// The history of configurations, the progress of the groups, and the issued client ids.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardMaster {
-    /// All that are kept, without a gap; never empty.
+    /// The retained configurations, consecutive and never empty.
     maps: VecDeque<ShardMap>,
-    /// Up to which configuration each group has everything.
+    /// The latest configuration that each group has reported as installed.
     installed: BTreeMap<Gid, ConfigNum>,
     clients: ClientRegistry,
     load: LoadBalancer,
     is_auto_rebalance_on: bool,
-    /// How often time has passed.
+    /// The replicated clock: the number of [`Command::Tick`]s applied.
     ticks: u64,
 }
 
 impl ShardMaster {
-    /// A shardmaster whose keys are spread by `scheme` over so many shards, for ever.
+    /// Creates a shardmaster without groups that partitions keys into `shards` shards by `scheme`.
     #[must_use]
     pub fn new(scheme: Scheme, shards: u16) -> Self {
         let first = ShardMap::initial(scheme, shards.clamp(1, MAX_SHARDS));
@@ -56,19 +57,19 @@ impl ShardMaster {
         }
     }
 
-    /// The newest configuration.
+    /// Returns the latest configuration.
     #[must_use]
     pub fn latest(&self) -> &ShardMap {
-        self.maps.back().expect("there is always one")
+        self.maps.back().expect("the history is never empty")
     }
 
-    /// The oldest configuration that is kept.
+    /// Returns the number of the oldest retained configuration.
     #[must_use]
     pub fn oldest(&self) -> ConfigNum {
         self.maps[0].num
     }
 
-    /// The configuration of this number, if it was made and not forgotten.
+    /// Returns configuration `num`, if it exists and is retained.
     #[must_use]
     pub fn map(&self, num: ConfigNum) -> Option<&ShardMap> {
         let index = num.0.checked_sub(self.maps[0].num.0)?;
@@ -77,7 +78,7 @@ impl ShardMaster {
 
     fn apply_change(&mut self, change: Change) -> Result<ConfigNum, Refusal> {
         let latest = self.latest();
-        // A full table must not keep the lagging group itself from leaving.
+        // A full history must not keep the lagging group itself from leaving.
         if self.maps.len() >= MAX_CONFIGS
             && !matches!(change, Change::Leave(_))
             && let Some((_, gid)) = self.slowest_group()
@@ -152,7 +153,7 @@ impl ShardMaster {
     ) -> Result<ConfigNum, Refusal> {
         let latest = self.latest();
         let next = latest.next(owners, groups, &latest.draining_groups(&self.installed));
-        // Whoever comes anew has nothing, whatever somebody of its number once had.
+        // A new group starts without progress, even if an earlier group had the same id.
         let keep_known = |(gid, num): (&Gid, &ConfigNum)| {
             let is_known = next.since(*gid).is_some_and(|since| since < next.num);
             is_known.then_some((*gid, *num))
@@ -167,8 +168,7 @@ impl ShardMaster {
         Ok(num)
     }
 
-    /// The group that is furthest behind and its configuration. Groups that have left count while
-    /// they are needed.
+    /// Returns the current or draining group that is furthest behind, and its configuration.
     fn slowest_group(&self) -> Option<(ConfigNum, Gid)> {
         let latest = self.latest();
         let progress = |gid: &Gid| {
@@ -177,7 +177,7 @@ impl ShardMaster {
         latest.groups.keys().chain(&latest.draining_groups(&self.installed)).map(progress).min()
     }
 
-    /// Drops the configurations that no group needs, except the newest [`MIN_RETAINED_CONFIGS`].
+    /// Discards the configurations that no group needs, except the latest [`MIN_RETAINED_CONFIGS`].
     fn discard_old_configs(&mut self) {
         while self.maps.len() > MIN_RETAINED_CONFIGS
             && self.slowest_group().is_none_or(|(needed, _)| self.oldest() < needed)
@@ -190,9 +190,9 @@ impl ShardMaster {
         let Report { gid, installed, load } = report;
         let latest = self.latest();
         if latest.members(*gid).is_none() || *installed > latest.num {
-            return; // Nobody whom we know, or from a future that is not ours.
+            return; // The group or the configuration is unknown.
         }
-        let map = self.maps.back().expect("there is always one");
+        let map = self.maps.back().expect("the history is never empty");
         self.load.on_report(map, (*gid, self.ticks), load);
         let recorded = self.installed.entry(*gid).or_default();
         *recorded = (*recorded).max(*installed);
@@ -201,18 +201,20 @@ impl ShardMaster {
     fn tick(&mut self) {
         self.ticks += 1;
         self.clients.tick();
-        self.load.tick(self.maps.back().expect("there is always one"), self.ticks);
+        self.load.tick(self.maps.back().expect("the history is never empty"), self.ticks);
         if self.is_auto_rebalance_on {
-            // If there is nothing to do, nothing is done.
+            // A refusal only means that no shard should move now.
             let _ = self.apply_change(Change::Rebalance);
         }
     }
 
-    /// The configuration that a group must follow when it has come to `has`: the next one, or the one
-    /// with which it came. Nothing is for a group that is not known.
+    /// Returns the configuration that a group must adopt after `current`.
+    ///
+    /// A new group starts with the configuration in which it joined. An unknown group gets none.
     fn next_config(&self, gid: Gid, current: ConfigNum) -> Option<&ShardMap> {
         let since = self.latest().since(gid)?;
-        // It had more once. If it began anew, its keys would seem not to be there.
+        // The group is behind its own report, so it has lost state. If it started over, it would
+        // serve its shards as empty.
         if self
             .installed
             .get(&gid)
@@ -223,11 +225,11 @@ impl ShardMaster {
         self.map(current.next().max(since))
     }
 
-    /// Whether a group has everything that `num` gave it, or is not needed for that any more.
+    /// Returns whether a group has installed configuration `num`, or no longer needs to.
     fn has_installed(&self, gid: Gid, num: ConfigNum) -> bool {
         let is_installed =
             self.installed.get(&gid).is_some_and(|is_installed| *is_installed >= num);
-        // Who is not known any more was let go because nobody needed it; who came anew likewise.
+        // A group is forgotten, or its id reused, only after it has finished draining.
         is_installed || gid.is_some() && self.latest().since(gid).is_none_or(|since| since > num)
     }
 
@@ -245,8 +247,10 @@ impl ShardMaster {
     }
 }
 
-/// One that left and is still needed is the same as before: it goes on where it is. `since` says from
-/// where, and when it came last.
+/// Validates the `joining` groups and adds them to `groups`.
+///
+/// `join_configs` returns a group's [`GroupInfo::since`] and [`GroupInfo::joined_at`]. They differ
+/// if the group rejoins while it is draining.
 fn join(
     groups: &mut BTreeMap<Gid, GroupInfo>,
     joining: BTreeMap<Gid, Members>,
@@ -339,7 +343,7 @@ impl StateMachine for ShardMaster {
     }
 }
 
-/// How many shards each group has.
+/// Returns the shards of each group.
 #[must_use]
 pub fn shards_by_group(map: &ShardMap) -> BTreeMap<Gid, Vec<ShardId>> {
     let entry = |gid: &Gid| (*gid, map.shards_of(*gid).collect());

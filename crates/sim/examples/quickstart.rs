@@ -1,5 +1,4 @@
-//! A core of a few lines on a bad day: power cuts, lost messages, and a witness that compares every
-//! word with the speaker's disk.
+//! Simulates a counter under random faults, and catches a variant that replies without saving.
 //!
 //! ```text
 //! cargo run -p sim --example quickstart
@@ -10,7 +9,7 @@ use std::time::Duration;
 use protocol::{Action, Core, Effects, Input, Lsn, NodeId, Time};
 use sim::{FaultPlan, Io, SystemUnderTest, View, World, world::Record};
 
-/// Counts up, and answers with the count. A sloppy one forgets to save it.
+/// A core that increments its count for each request and replies with it.
 struct Counter(u64, bool);
 
 impl Core for Counter {
@@ -35,7 +34,7 @@ impl Core for Counter {
 
 type CheckResult = Result<(), String>;
 
-/// A client that asks a hundred times; how often it was answered; whether counters are sloppy.
+/// A client that sends 100 requests and checks each reply against the node's disk.
 struct CounterSystem(u64, u64, bool);
 
 impl SystemUnderTest for CounterSystem {
@@ -61,13 +60,13 @@ impl SystemUnderTest for CounterSystem {
     ) -> CheckResult {
         let saved = disk.last().map_or(0, |(_, count)| *count);
         let Action::Reply { reply, .. } = action else { return Ok(()) };
-        if *reply <= saved { Ok(()) } else { Err(format!("it said {reply}; its disk has {saved}")) }
+        if *reply <= saved { Ok(()) } else { Err(format!("replied {reply}, but saved {saved}")) }
     }
     fn check_invariants(&mut self, _: NodeId, _: &View<'_, Counter>) -> CheckResult {
         Ok(())
     }
     fn check_quiescent(&self, _: &View<'_, Counter>) -> CheckResult {
-        if self.0 == 100 { Ok(()) } else { Err("still asking".into()) }
+        if self.0 == 100 { Ok(()) } else { Err("requests remain".into()) }
     }
 }
 
@@ -78,7 +77,7 @@ pub(crate) fn main() {
         let mut world = World::new(CounterSystem(0, 0, skips_save), &nodes, plan);
         let result = world.run(Duration::from_secs(5));
         let (run, crashes, replies) = (world.hash(), world.crashes, world.system.1);
-        println!("seed {seed}, run {run:x}: {crashes} power cuts, {replies} answers: {result:?}");
+        println!("seed {seed}, run {run:x}: {crashes} crashes, {replies} replies: {result:?}");
         assert_eq!(result.is_err(), skips_save);
     }
 }

@@ -1,13 +1,13 @@
-//! Drives one core by hand, with a log in memory.
+//! Steps a single core from a test, with an in-memory log.
 
 use protocol::{Action, CallId, Core, Lsn, NodeId, RawNode, Time};
 
-/// One core, and everything that it saved, sent, answered and put out.
+/// A core together with the records, messages and outputs it has produced.
 ///
-/// Give events to [`raw_node`](Self::raw_node), then call [`sync`](Self::sync), or
-/// [`collect`](Self::collect) to keep the disk waiting.
+/// Pass inputs to [`raw_node`](Self::raw_node), then call [`sync`](Self::sync). Call
+/// [`collect`](Self::collect) instead to model a sync that has not finished.
 pub struct Driver<C: Core> {
-    /// The core.
+    /// The node under test.
     pub raw_node: RawNode<C>,
     /// The current time.
     pub now: Time,
@@ -17,15 +17,15 @@ pub struct Driver<C: Core> {
     pub first_needed: Lsn,
     /// Calls to other nodes.
     pub sent: Vec<(NodeId, CallId, C::Request)>,
-    /// Replies that were not taken yet, each with the number of its request.
+    /// Replies not yet taken, with their request ids.
     pub replies: Vec<(u64, C::Reply)>,
-    /// Outputs for the layer above.
+    /// Outputs for the application.
     pub outputs: Vec<C::Output>,
     last_request_id: u64,
 }
 
 impl<C: Core> Driver<C> {
-    /// Starts at time zero.
+    /// Returns a driver whose clock starts at zero.
     pub fn new(raw_node: RawNode<C>) -> Self {
         Self {
             raw_node,
@@ -39,12 +39,12 @@ impl<C: Core> Driver<C> {
         }
     }
 
-    /// The core, to look at.
+    /// Returns the core.
     pub fn core(&self) -> &C {
         self.raw_node.core()
     }
 
-    /// Takes new records and whatever may leave, without making anything durable.
+    /// Collects new records and released actions without making anything durable.
     pub fn collect(&mut self) {
         self.records.extend(self.raw_node.drain_records());
         while let Some(action) = self.raw_node.next_action() {
@@ -65,7 +65,8 @@ impl<C: Core> Driver<C> {
         self.collect();
     }
 
-    /// Delivers a request from a peer or a client, without a sync. Returns its number, from 1.
+    /// Delivers a request from a peer or client without syncing. Returns its request id; ids start
+    /// at 1.
     pub fn submit(&mut self, from: Option<NodeId>, request: C::Request) -> u64 {
         self.last_request_id += 1;
         self.raw_node.on_request(self.now, self.last_request_id, from, request);
@@ -73,20 +74,20 @@ impl<C: Core> Driver<C> {
         self.last_request_id
     }
 
-    /// Removes the reply to the request with this number, if it has come.
+    /// Removes and returns the reply to `request_id`, if there is one.
     pub fn take_reply(&mut self, request_id: u64) -> Option<C::Reply> {
         let index = self.replies.iter().position(|(id, _)| *id == request_id)?;
         Some(self.replies.remove(index).1)
     }
 
-    /// Delivers a request and syncs. Returns the reply, unless the core keeps the caller waiting.
+    /// Delivers a request and syncs. Returns the reply, or `None` if the core has not replied yet.
     pub fn call(&mut self, from: Option<NodeId>, request: C::Request) -> Option<C::Reply> {
         let request_id = self.submit(from, request);
         self.sync();
         self.take_reply(request_id)
     }
 
-    /// Lets time pass until `end`, waking the core and syncing at each of its deadlines.
+    /// Advances time to `end`, waking the core and syncing at each of its deadlines.
     pub fn run_until(&mut self, end: Time) {
         while let Some(deadline) = self.raw_node.deadline().filter(|deadline| *deadline <= end) {
             self.now = self.now.max(deadline);

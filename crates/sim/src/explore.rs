@@ -1,4 +1,4 @@
-//! Breadth-first search of all states of a small model.
+//! A breadth-first model checker for small state spaces.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -8,21 +8,22 @@ use std::{
 
 /// One state of a model that [`explore`] searches.
 pub trait Model: Sized {
-    /// One thing that can happen.
+    /// A state transition.
     type Action: Clone + Debug;
 
-    /// What can happen in this state.
+    /// Returns the actions enabled in this state.
     fn actions(&self) -> Vec<Self::Action>;
 
-    /// The state after `action`.
+    /// Returns the state after `action`.
     fn successor(&self, action: &Self::Action) -> Self;
 
-    /// What identifies this state. Of states with equal keys only the first is checked and
-    /// searched, so it must cover everything that the check reads.
+    /// Returns the identity of this state. Only the first state with each key is checked and
+    /// expanded, so the key must cover everything that the check reads.
     fn key(&self) -> impl Hash;
 }
 
-/// Calls `check` for every state within `max_depth` actions of `start`. Returns how many there are.
+/// Calls `check` on every state within `max_depth` actions of `start`. Returns the number of
+/// states.
 ///
 /// # Errors
 ///

@@ -1,35 +1,35 @@
-//! What goes wrong, and when: a seed expands into a plan, and the plan is carried out.
+//! Fault plans: their generation from a seed, and the shrinking of failing ones.
 
 use std::time::Duration;
 
 use protocol::{NodeId, Rng, Time};
 
-/// How links and disks behave between the big events.
+/// The baseline behavior of the network and the disks during a run.
 #[derive(Clone, Debug)]
 pub struct LinkProfile {
-    /// Messages lost, per mille, each way.
+    /// The rate of message loss in each direction, per mille.
     pub loss: u64,
-    /// Messages delivered twice, per mille.
+    /// The rate of message duplication, per mille.
     pub duplication: u64,
-    /// The shortest and longest time a message travels.
+    /// The minimum and maximum message delay.
     pub delay: (Duration, Duration),
-    /// Messages that travel ten times as long, per mille.
+    /// The rate of messages with ten times the delay, per mille.
     pub stragglers: u64,
-    /// The shortest and longest time a sync takes.
+    /// The minimum and maximum duration of a sync.
     pub sync_latency: (Duration, Duration),
-    /// Syncs that hang for up to two seconds, per mille.
+    /// The rate of syncs that stall for up to two seconds, per mille.
     pub stalls: u64,
-    /// How long a caller waits before it gives a call up.
+    /// The time after which an unanswered call fails.
     pub call_timeout: Duration,
 }
 
-/// How long a delayed path takes.
+/// The delay range of [`Fault::Delay`] in random plans.
 pub const LONG_DELAY: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(5));
-/// How many times slower than usual a slow node is.
+/// The slowdown factor of [`Fault::Slow`] in random plans.
 pub const SLOWDOWN: u32 = 10;
 
 impl LinkProfile {
-    /// A local network and a quiet disk.
+    /// Returns the profile of a lossless local network and fast disks.
     #[must_use]
     pub fn reliable() -> Self {
         Self {
@@ -44,66 +44,67 @@ impl LinkProfile {
     }
 }
 
-/// One thing that happens to the world.
+/// A fault to inject, or the end of one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// A node loses power.
+    /// The node loses power, and with it some of its unsynced records.
     Crash(NodeId),
-    /// It comes back with what its disk kept.
+    /// The node restarts from its durable records.
     Restart(NodeId),
-    /// Everybody loses power at once.
+    /// All nodes crash at the same time.
     CrashAll,
-    /// Messages from the first to the second are lost until healed.
+    /// Messages from the first node to the second are dropped until `Heal`.
     Cut(NodeId, NodeId),
-    /// Nobody's calls reach this node until healed; its own calls are answered.
+    /// Requests to the node are dropped until `Heal`. Replies to its own calls still arrive.
     Deaf(NodeId),
-    /// Messages to and from this node get lost, per mille each way, until healed.
+    /// Messages to and from the node are dropped at this rate, per mille, until `Heal`.
     Lossy(NodeId, u64),
-    /// Messages flow within each group only, until healed.
+    /// Messages between different groups are dropped until `Heal`. Replaces all earlier cuts.
     Partition(Vec<Vec<NodeId>>),
-    /// Messages from the first to the second take so long, until healed.
+    /// Messages from the first node to the second get a delay in this range until `Heal`.
     Delay(NodeId, NodeId, (Duration, Duration)),
-    /// All links work again.
+    /// Ends all network faults.
     Heal,
-    /// The links of this node are not cut any more.
+    /// Restores all cut links to and from the node.
     Reconnect(NodeId),
-    /// A node does nothing for so long, then goes on as if no time had passed.
+    /// The node is suspended for this duration. Its inputs wait until it resumes.
     Pause(NodeId, Duration),
-    /// A node's syncs take this long until the time is over.
+    /// For this duration, each sync of the node takes up to 1.5 seconds longer.
     SlowDisk(NodeId, Duration),
-    /// A node works so many times slower than usual, and its clock runs as slowly.
+    /// The node's processing, disk and clock slow down by this factor.
     Slow(NodeId, u32),
-    /// A slow node is as quick as usual again; its clock stays behind.
+    /// Ends `Slow`. The node's clock stays behind.
     RestoreSpeed(NodeId),
-    /// A node loses power and its disk is not there any more: it refuses to start.
+    /// The node crashes and loses access to its disk, so it refuses to restart.
     LoseDisk(NodeId),
-    /// The disk is there again, with what was on it.
+    /// Ends `LoseDisk`. The disk's contents are intact.
     RestoreDisk(NodeId),
 }
 
-/// A whole bad day.
+/// The faults of one simulation run.
 #[derive(Clone, Debug)]
 pub struct FaultPlan {
-    /// Everything else that is random is drawn from this.
+    /// The seed for all other random choices in the run.
     pub seed: u64,
-    /// How links and disks behave.
+    /// The baseline behavior of the network and the disks.
     pub profile: LinkProfile,
-    /// What happens, in order of time.
+    /// The faults, ordered by time.
     pub faults: Vec<(Time, Fault)>,
-    /// When the storm ends: everything is healed and must come to rest.
+    /// The time at which all faults are healed. The system must then reach quiescence.
     pub fault_phase_end: Time,
 }
 
 impl FaultPlan {
-    /// No faults at all, until `fault_phase_end`.
+    /// Returns a plan with a reliable network and no faults.
     #[must_use]
     pub fn fault_free(seed: u64, fault_phase_end: Duration) -> Self {
         let fault_phase_end = Time::ZERO.plus(fault_phase_end);
         Self { seed, profile: LinkProfile::reliable(), faults: Vec::new(), fault_phase_end }
     }
 
-    /// The day of this seed: which classes of fault occur, how often and how badly are drawn from
-    /// it. One seed in twenty has no faults, one in twenty has a single class.
+    /// Returns a plan whose fault classes, frequency and severity are derived from `seed`.
+    ///
+    /// One seed in twenty has no faults, and one in twenty has a single class.
     #[must_use]
     pub fn random(seed: u64, nodes: &[NodeId], duration: Duration) -> Self {
         let mut rng = Rng::new(seed).fork(0x57_0A_4D);
@@ -130,7 +131,7 @@ impl FaultPlan {
             profile.sync_latency.1 = Duration::from_micros(400 << rng.below(8));
             profile.stalls = rng.below(4);
         }
-        // Some days have a fault a second, some one every few milliseconds, and last as briefly.
+        // The interval between faults, and their duration, average from 30 ms to about 1 s.
         let mean_interval = Duration::from_millis(30 << rng.below(6));
         let mut at = Time::ZERO.plus(rng.between(Duration::from_millis(100), duration / 4));
         let end = Time::ZERO.plus(duration);
@@ -146,8 +147,8 @@ impl FaultPlan {
         plan
     }
 
-    /// On some days, what is rarer: a path that is delayed, a node that is deaf, one that is slow,
-    /// one that cannot find its disk for a while.
+    /// Sometimes adds one rare fault: a delayed link, a deaf or slow node, a lost disk, or
+    /// staggered isolation.
     fn add_rare_fault(&mut self, seed: u64, nodes: &[NodeId], duration: Duration) {
         let mut rng = Rng::new(seed).fork(0x0D_D1_7E);
         let mut random_node = || nodes[rng.below(nodes.len() as u64) as usize];
@@ -160,7 +161,7 @@ impl FaultPlan {
             2 => (Fault::Slow(node, SLOWDOWN), Fault::RestoreSpeed(node)),
             3 => {
                 self.faults.push((end, Fault::RestoreDisk(node)));
-                // Somebody tries in vain in the meantime.
+                // This restart must be refused, because the disk is still missing.
                 self.faults.push((at.plus(Duration::from_millis(50)), Fault::Restart(node)));
                 (Fault::LoseDisk(node), Fault::Restart(node))
             }
@@ -171,8 +172,8 @@ impl FaultPlan {
         self.faults.push((end, recovery));
     }
 
-    /// Some nodes are cut off one after the other, and come back in another order: each sees its own
-    /// majority for a while.
+    /// Isolates some nodes one by one and reconnects them in a different order, so that the
+    /// majority keeps changing.
     fn add_staggered_isolation(
         &mut self,
         rng: &mut Rng,
@@ -191,7 +192,7 @@ impl FaultPlan {
         }
     }
 
-    /// One fault of a class that is on today, and its end.
+    /// Picks a fault class and, if it is enabled in `classes`, adds a fault and its recovery.
     fn add_fault(
         &mut self,
         rng: &mut Rng,
@@ -236,7 +237,7 @@ impl FaultPlan {
     }
 }
 
-/// Two or three groups, at random.
+/// Splits `nodes` randomly into two or three groups, some of which may be empty.
 pub fn random_partition(rng: &mut Rng, nodes: &[NodeId]) -> Vec<Vec<NodeId>> {
     let count = 2 + rng.below(2) as usize;
     let mut groups = vec![Vec::new(); count];

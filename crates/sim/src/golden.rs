@@ -1,18 +1,18 @@
-//! Bytes held still: each form on disk and on the wire beside its name in a file that people read.
+//! Golden-byte tests, which detect changes to wire and disk formats.
 //!
-//! A line is `name: hex`, with a run of many zeros written as `00*N`; a line that begins with `#`
-//! says what follows. `cargo xtask golden` rewrites the files from what the code does now
-//! (`UPDATE_GOLDENFILES=1`); whoever does that signs that old bytes are still understood.
+//! A golden file has lines of the form `name: hex`, and comments that start with `#`. Long runs of
+//! zeros are written as `00*N`. `cargo xtask golden` regenerates the files; before committing a
+//! change, make sure that the old bytes can still be read.
 
 use std::{fmt::Write as _, fs, path::PathBuf};
 
 use protocol::codec;
 use serde::{Serialize, de::DeserializeOwned};
 
-/// Zeros in a row from which on they are counted instead of written.
+/// The shortest run of zero bytes that is abbreviated.
 const MIN_ZERO_RUN: usize = 16;
 
-/// One golden file, and what a test says must be in it.
+/// Collects named encodings and compares them with a golden file.
 pub struct Golden {
     path: PathBuf,
     text: String,
@@ -20,38 +20,39 @@ pub struct Golden {
 }
 
 impl Golden {
-    /// The file at `path`; `manifest` is the `CARGO_MANIFEST_DIR` of the crate under test.
+    /// Starts a check of the file at `path`, relative to `manifest`, the crate's
+    /// `CARGO_MANIFEST_DIR`.
     #[must_use]
     pub fn new(manifest: &str, path: &str) -> Self {
         let path = PathBuf::from(manifest).join(path);
         Self { path, text: String::new(), names: Vec::new() }
     }
 
-    /// Says what follows.
+    /// Starts a section with `comment` as its heading.
     pub fn section(&mut self, comment: &str) {
         let gap = if self.text.is_empty() { "" } else { "\n" };
         // Writing to a string cannot fail.
         let _ = writeln!(self.text, "{gap}# {comment}");
     }
 
-    /// This name has these bytes.
+    /// Adds `bytes` under `name`.
     ///
     /// # Panics
     ///
     /// If the name was used before.
     pub fn add(&mut self, name: &str, bytes: &[u8]) {
-        assert!(!self.names.iter().any(|used| used == name), "{name} is there twice");
+        assert!(!self.names.iter().any(|used| used == name), "duplicate name {name}");
         self.names.push(name.to_owned());
         let _ = writeln!(self.text, "{name}: {}", hex(bytes));
     }
 
-    /// Each of `values` has the bytes that `encode` makes of it, under the name of its variant,
-    /// numbered where it comes more than once; `decode` gives the same value back. `variants` is
-    /// what [`variants!`](crate::variants) made: each of them must be among the values.
+    /// Adds the encoding of each value under the name of its variant, numbering repeated variants.
+    ///
+    /// Build the second argument with [`variants!`](crate::variants).
     ///
     /// # Panics
     ///
-    /// If a variant has no value, or a value does not come back as it was.
+    /// If a variant has no value, or a value does not survive a round trip.
     pub fn add_all<T: PartialEq + std::fmt::Debug>(
         &mut self,
         values: &[T],
@@ -61,11 +62,11 @@ impl Golden {
     ) {
         for variant in all {
             let is_covered = values.iter().any(|value| name(value) == *variant);
-            assert!(is_covered, "{variant} has no golden bytes: add a value of it");
+            assert!(is_covered, "{variant} has no golden bytes: add a sample value");
         }
         for (index, value) in values.iter().enumerate() {
             let bytes = encode(value);
-            assert_eq!(decode(&bytes), *value, "its bytes mean something else");
+            assert_eq!(decode(&bytes), *value, "the value changed in a round trip");
             let earlier = values[..index].iter().filter(|other| name(other) == name(value)).count();
             match earlier {
                 0 => self.add(name(value), &bytes),
@@ -74,26 +75,26 @@ impl Golden {
         }
     }
 
-    /// The same for what goes over the wire.
+    /// Calls [`add_all`](Self::add_all) with the wire codec.
     ///
     /// # Panics
     ///
-    /// As [`add_all`](Self::add_all), and if a value has no form on the wire.
+    /// If `add_all` panics or a value cannot be encoded.
     pub fn add_messages<T>(&mut self, values: &[T], variants: (fn(&T) -> &'static str, &[&str]))
     where
         T: PartialEq + std::fmt::Debug + Serialize + DeserializeOwned,
     {
-        let encode = |value: &T| codec::encode(value, u64::MAX).expect("it has a form");
+        let encode = |value: &T| codec::encode(value, u64::MAX).expect("the value encodes");
         self.add_all(values, variants, encode, |bytes| {
-            codec::decode(bytes, u64::MAX).expect("it means something")
+            codec::decode(bytes, u64::MAX).expect("the bytes decode")
         });
     }
 
-    /// Compares with the file, or rewrites it if that was asked for.
+    /// Compares the collected lines with the file, or rewrites it if `UPDATE_GOLDENFILES` is set.
     ///
     /// # Panics
     ///
-    /// With the first line that differs.
+    /// If the file is missing or differs.
     pub fn finish(self) {
         if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
             if let Some(dir) = self.path.parent() {
@@ -103,15 +104,19 @@ impl Golden {
         }
         let path = self.path.display();
         let expected = fs::read_to_string(&self.path)
-            .unwrap_or_else(|error| panic!("{path}: {error}; `cargo xtask golden` makes it"));
+            .unwrap_or_else(|error| panic!("{path}: {error}; create it with `cargo xtask golden`"));
         for (expected, actual) in expected.lines().zip(self.text.lines()) {
             assert_eq!(
                 expected, actual,
-                "{path} says otherwise: whoever changes these bytes has changed a format, and \
-                 must raise its version"
+                "{path} differs: the format has changed; revert the change or raise the format \
+                 version"
             );
         }
-        assert_eq!(expected.lines().count(), self.text.lines().count(), "{path} has more or less");
+        assert_eq!(
+            expected.lines().count(),
+            self.text.lines().count(),
+            "{path} has a different number of lines"
+        );
     }
 }
 
@@ -131,8 +136,10 @@ fn hex(bytes: &[u8]) -> String {
     text.trim().to_owned()
 }
 
-/// The names of an enum's variants: a function that names a value, and the list of all. A variant
-/// that is not listed does not compile; a listed one must have golden bytes.
+/// Names the variants of an enum for [`Golden::add_all`].
+///
+/// Expands to a function that names a value, and the list of all names. An unlisted variant is a
+/// compile error.
 #[macro_export]
 macro_rules! variants {
     ($type:ty: $($name:literal => $pattern:pat),+ $(,)?) => {{

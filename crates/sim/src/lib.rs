@@ -1,43 +1,52 @@
-//! The weather: a thousand bad days in a second, each exactly repeatable.
+//! Deterministic simulation and other test tools for I/O-free protocol cores.
 //!
-//! # What it promises
+//! A [`World`] runs real cores over a simulated network, disks and clock. A [`FaultPlan`] schedules
+//! crashes and partitions, and a [`SystemUnderTest`] supplies the workload and the invariants:
 //!
-//! The cores that run here are the shipped ones, behind the shipped [`RawNode`](protocol::RawNode). Same
-//! seed, same binary: the same events in the same order, to the last draw of chance. After every
-//! single event the subject's invariants are checked; after the storm the world is healed and must
-//! come to rest. A failing seed prints the command that replays it, and shrinks.
+//! ```
+//! use std::time::Duration;
 //!
-//! # What it assumes
+//! use protocol::NodeId;
+//! use sim::{FaultPlan, SystemUnderTest, World};
 //!
-//! That a core is pure. A core that reads a clock or iterates a hash map makes two runs of one
-//! seed differ, and the test that runs seeds twice says so.
-//!
-//! # The idea in one picture
-//!
-//! ```text
-//!   seed ──▶ Plan: faults with times ──▶ World ─┬─ heap of (time, number, what)
-//!                                               ├─ nodes: Desk + disk (durable, pending)
-//!   Subject: clients, outputs, invariants ◀─────┴─ weather: loss, delay, cuts
+//! fn check_under_faults<S: SystemUnderTest>(new_system: fn() -> S) {
+//!     let nodes = [1, 2, 3].map(NodeId);
+//!     sim::seeds(100, |seed| {
+//!         let plan = FaultPlan::random(seed, &nodes, Duration::from_secs(4));
+//!         let mut world = World::new(new_system(), &nodes, plan);
+//!         world.run(Duration::from_secs(30)).expect("no violation");
+//!     });
+//! }
 //! ```
 //!
-//! A node's disk is what it saved and what is durable of that. A sync covers what was pending when
-//! it began, so group commit is modelled. A crash keeps what is durable and a random prefix of the
-//! rest. The witness compares every word that leaves with the speaker's disk at that instant.
+//! `examples/quickstart.rs` has a complete system.
 //!
-//! # Invariants
+//! # Guarantees
 //!
-//! * No tokio, no thread, no clock, no randomness but the seed's.
-//! * An answer to an earlier life of a node is never delivered to a later one.
+//! - **Deterministic.** The same binary and seed produce the same events in the same order. A
+//!   failing seed prints the command that replays it.
+//! - **Checked at every step.** Invariants are checked after each event on a node, and each
+//!   outgoing message is checked against the sender's durable records.
+//! - **Checked for liveness.** After the fault phase, all faults are healed and the system must
+//!   reach quiescence.
+//! - **Realistic crashes.** A crash keeps the durable records and a random prefix of the others. A
+//!   reply to an earlier incarnation is never delivered to a later one.
 //!
-//! # What was left out
+//! # Assumptions
 //!
-//! Bytes: frames, codecs and the real log are under the tests of `net` and `wal`, and under those
-//! of whole processes.
+//! Cores are deterministic: they read no clock and do not depend on hash order.
+//! [`SystemUnderTest::recover_twin`] enables a check of this.
 //!
-//! # Reading order
+//! # Limits
 //!
-//! [`world`], [`fault_plan`], [`mod@shrink`], [`script_runner`] for the golden scripts, [`golden`] for bytes,
-//! [`runner`] for seeds and mutants, [`Driver`] for one core, [`explore()`] for searches.
+//! Messages and records are never encoded. Framing and the real log are covered by the tests of
+//! `net` and `wal`, and by the process tests.
+//!
+//! # Where to start reading
+//!
+//! [`world`] for the simulator and [`fault_plan`] for its faults. The other tools are independent
+//! of it: [`script_runner`] for golden scripts, [`golden`] for golden bytes, [`runner`] for seeds
+//! and mutants, [`Driver`] for a single core, and [`explore()`] for model checks.
 
 pub mod world;
 

@@ -1,7 +1,7 @@
-//! Runs a test with many seeds, with a mutant, or in a process of its own.
+//! Runs a test with many seeds, with a mutant enabled, or in a separate process.
 //!
-//! Tests are ordinary `#[test]` functions. `cargo xtask soak` and `cargo xtask replay` steer them
-//! through three environment variables.
+//! Tests are ordinary `#[test]` functions. `cargo xtask soak` and `cargo xtask replay` control them
+//! through environment variables.
 
 use std::{
     env,
@@ -13,7 +13,7 @@ use std::{
 
 use protocol::mutants;
 
-/// The number of the soak round. Each round has seeds of its own.
+/// The number of the soak round. Each round uses different seeds.
 const SOAK: &str = "SYNOD_SOAK";
 /// The only seed to run.
 const SEED: &str = "SYNOD_SEED";
@@ -22,7 +22,7 @@ const TRACE: &str = "SYNOD_TRACE";
 /// Set in the process that [`in_own_process`] starts.
 const CHILD: &str = "SYNOD_TEST_CHILD";
 
-/// How many times more seeds a soak round runs than `cargo test`.
+/// The factor by which a soak round multiplies the number of seeds.
 const SOAK_FACTOR: u64 = 20;
 
 fn env_number(variable: &str) -> Option<u64> {
@@ -30,25 +30,26 @@ fn env_number(variable: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{variable} must be a number, not {text:?}")))
 }
 
-/// Whether this is a soak round, in which searches go deeper and rare states are demanded.
+/// Returns whether this is a soak round, in which model checks go deeper and rare states must be
+/// reached.
 #[must_use]
 pub fn is_soak() -> bool {
     env_number(SOAK).is_some()
 }
 
-/// Whether a single seed is replayed. Assertions over all seeds do not apply then.
+/// Returns whether a single seed is being replayed. Assertions across all seeds do not apply then.
 #[must_use]
 pub fn is_replay() -> bool {
     env_number(SEED).is_some()
 }
 
-/// Whether simulations print every event.
+/// Returns whether simulations print every event.
 #[must_use]
 pub fn is_tracing() -> bool {
     env::var_os(TRACE).is_some()
 }
 
-/// The path of the running test, after which the test harness names its thread.
+/// Returns the path of the running test, which the test harness uses as the thread name.
 fn test_name() -> String {
     thread::current().name().expect("called from the test's own thread").to_owned()
 }
@@ -61,12 +62,13 @@ fn seed_range(count: u64) -> Range<u64> {
     }
 }
 
-/// Calls `run` with `count` seeds, or twenty times as many in a soak round, and returns its results.
+/// Calls `run` with `count` seeds, or twenty times as many in a soak round, and returns its
+/// results.
 ///
 /// # Panics
 ///
-/// If `run` panics. The message has the command that replays the seed. A soak round goes on to its
-/// last seed and names every one that failed.
+/// If `run` panics. The message contains the command that replays the seed. A soak round runs all
+/// its seeds and lists every failure.
 pub fn seeds<T>(count: u64, mut run: impl FnMut(u64) -> T) -> Vec<T> {
     let (mut results, mut failures) = (Vec::new(), Vec::new());
     for seed in seed_range(count) {
@@ -99,7 +101,7 @@ pub fn run_test(test: &str, variable: &str, value: &str) -> (bool, String) {
         .env(variable, value)
         .env("RUST_BACKTRACE", "0");
     if variable == mutants::ENV_VAR {
-        // The everyday seeds must suffice, and a bug must never write a golden file.
+        // The default seeds must catch the mutant, and it must never rewrite a golden file.
         command.env_remove(SOAK).env_remove(SEED).env_remove("UPDATE_GOLDENFILES");
     }
     let output = command.output().expect("the test program starts");
@@ -134,7 +136,7 @@ pub fn panic_message(flaw: &str, suite: impl FnOnce()) -> String {
     text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default()
 }
 
-/// Asserts that `test` fails while the mutant `mutant` is active, and prints how it failed.
+/// Asserts that `test` fails with `mutant` enabled, and prints the failure.
 ///
 /// # Panics
 ///
@@ -148,10 +150,10 @@ pub fn assert_caught(mutant: &str, test: &str) {
     println!("caught {mutant}: {test}{}: {:.120}", seed.unwrap_or(""), reason.unwrap_or(""));
 }
 
-/// Declares which test catches which mutants: `"module::test" => [bug_name, ...], ...`.
+/// Declares which test catches which mutants: `"module::test" => [mutant_name, ...], ...`.
 ///
-/// Each bug becomes a test `mutants::bug_name`, which runs the named test of the same program
-/// with the bug `mutant-name` active and demands that it fails.
+/// Each mutant becomes a test `mutants::mutant_name`, which runs the named test with `mutant-name`
+/// enabled and asserts that it fails.
 #[macro_export]
 macro_rules! mutants {
     ($($test:literal => [$($bug:ident),+ $(,)?]),+ $(,)?) => {

@@ -1,7 +1,8 @@
-//! A stage for golden scripts: a few nodes, and nothing happens unless the script says so.
+//! Golden scripts: tests that control every delivery, timer and crash, and compare the trace with a
+//! file.
 //!
-//! Every line the stage prints is something a reader can follow: who saves what, who says what to
-//! whom, what is lost, what is put out. Saves are printed, so save-before-speak is *seen*.
+//! The trace shows saved records as well as messages and outputs, so a reader can see that a node
+//! saves before it sends.
 
 use std::{collections::BTreeMap, fmt::Write as _, time::Duration};
 
@@ -9,7 +10,7 @@ use protocol::{Action, CallId, Core, Lsn, NodeId, RawNode, Time};
 
 use crate::world::Record;
 
-/// A message on its way.
+/// A message in flight.
 struct Envelope<C: Core> {
     from: NodeId,
     to: NodeId,
@@ -30,11 +31,13 @@ struct ScriptNode<C: Core> {
     pending: Vec<Record<C>>,
     saved: Lsn,
     incarnation: u64,
-    /// Records become durable as soon as they are saved.
+    /// Whether records become durable as soon as they are saved.
     auto_sync: bool,
 }
 
-/// A few nodes on a stage.
+/// A set of nodes that advance only when a script tells them to.
+///
+/// A message `filter` receives the sender, the receiver and the message's `Debug` text.
 pub struct ScriptRunner<C: Core> {
     nodes: BTreeMap<NodeId, ScriptNode<C>>,
     in_flight: Vec<Envelope<C>>,
@@ -43,12 +46,13 @@ pub struct ScriptRunner<C: Core> {
     last_request_id: u64,
     output: String,
     is_silent: bool,
-    /// Words that are not printed, such as heartbeats in a script about something else.
+    /// Selects messages and outputs to leave out of the trace, such as heartbeats.
     is_hidden: fn(&str) -> bool,
 }
 
 impl<C: Core> ScriptRunner<C> {
-    /// An empty stage. Messages whose text `is_hidden` says yes to are delivered but not printed.
+    /// Returns a runner without nodes. Messages that match `is_hidden` are delivered but not
+    /// printed.
     #[must_use]
     pub fn new(is_hidden: fn(&str) -> bool) -> Self {
         Self {
@@ -63,27 +67,27 @@ impl<C: Core> ScriptRunner<C> {
         }
     }
 
-    /// Everything printed since the last call.
+    /// Returns the trace printed since the previous call.
     pub fn take_output(&mut self) -> String {
         std::mem::take(&mut self.output)
     }
 
-    /// Whether what happens is printed.
+    /// Suppresses or resumes printing.
     pub fn set_silent(&mut self, set_silent: bool) {
         self.is_silent = set_silent;
     }
 
-    /// Hides other words from now on.
+    /// Replaces the predicate that hides messages.
     pub fn set_hidden(&mut self, is_hidden: fn(&str) -> bool) {
         self.is_hidden = is_hidden;
     }
 
-    /// A line of the script's own.
+    /// Adds `line` to the trace.
     pub fn print(&mut self, line: &str) {
         self.print_line(line.to_owned());
     }
 
-    /// Brings a node on stage with what its disk kept; `recover` makes its core.
+    /// Starts or restarts `node`. `recover` builds its core from its durable records.
     pub fn start_node(&mut self, node: NodeId, recover: impl FnOnce(Vec<Record<C>>) -> C) {
         let state = self.nodes.entry(node).or_insert_with(|| ScriptNode {
             raw_node: None,
@@ -99,20 +103,21 @@ impl<C: Core> ScriptRunner<C> {
         self.process_actions(node);
     }
 
-    /// The core of `node`.
+    /// Returns the core of `node`, if it is up.
     #[must_use]
     pub fn core(&self, node: NodeId) -> Option<&C> {
         self.nodes.get(&node)?.raw_node.as_ref().map(RawNode::core)
     }
 
-    /// Whether records of `node` become durable at once (`true`) or wait for [`sync`](Self::sync).
+    /// Sets whether the records of `node` become durable immediately, or only on
+    /// [`sync`](Self::sync).
     pub fn set_auto_sync(&mut self, node: NodeId, auto_sync: bool) {
         if let Some(state) = self.nodes.get_mut(&node) {
             state.auto_sync = auto_sync;
         }
     }
 
-    /// Everything that `node` saved becomes durable.
+    /// Makes all records of `node` durable.
     pub fn sync(&mut self, node: NodeId) {
         let now = self.now;
         let Some(state) = self.nodes.get_mut(&node) else { return };
@@ -126,7 +131,7 @@ impl<C: Core> ScriptRunner<C> {
         self.process_actions(node);
     }
 
-    /// The node's own process or a client asks it something.
+    /// Delivers a client request to `node`.
     pub fn submit(&mut self, node: NodeId, request: C::Request) {
         let now = self.now;
         self.last_request_id += 1;
@@ -138,7 +143,7 @@ impl<C: Core> ScriptRunner<C> {
         self.process_actions(node);
     }
 
-    /// A stranger, or a peer of the script's choosing, says something to `node`.
+    /// Delivers `request` to `node` as if `from` had sent it. The reply is only printed.
     pub fn inject_request(&mut self, from: NodeId, node: NodeId, request: C::Request) {
         let now = self.now;
         self.last_request_id += 1;
@@ -151,7 +156,7 @@ impl<C: Core> ScriptRunner<C> {
         self.process_actions(node);
     }
 
-    /// A reply of the script's choosing reaches `node`.
+    /// Delivers `reply` to `node` as if `from` had sent it.
     pub fn inject_reply(&mut self, from: NodeId, node: NodeId, call: CallId, reply: C::Reply) {
         let now = self.now;
         self.print_line(format!("{from} -> {node}  {reply:?}"));
@@ -162,7 +167,7 @@ impl<C: Core> ScriptRunner<C> {
         self.process_actions(node);
     }
 
-    /// Time passes; `node` wakes if it is due.
+    /// Advances the clock by `after`, and wakes `node` if its deadline has passed.
     pub fn wake(&mut self, node: NodeId, after: Duration) {
         self.now = self.now.plus(after);
         let now = self.now;
@@ -174,8 +179,7 @@ impl<C: Core> ScriptRunner<C> {
         self.process_actions(node);
     }
 
-    /// Wakes whoever is due without letting time pass, delivers everything on its way, and goes on
-    /// until nothing moves.
+    /// Wakes due nodes and delivers messages until none are in flight. The clock does not advance.
     pub fn deliver_all(&mut self) {
         loop {
             self.wake_due();
@@ -186,7 +190,7 @@ impl<C: Core> ScriptRunner<C> {
         }
     }
 
-    /// Delivers the first message on its way that `filter` says yes to, if any.
+    /// Delivers the oldest message that matches `filter`. Returns whether there was one.
     pub fn deliver(&mut self, filter: impl Fn(NodeId, NodeId, &str) -> bool) -> bool {
         let found = self.in_flight.iter().position(|envelope| {
             let text = format_message(&envelope.message);
@@ -198,8 +202,8 @@ impl<C: Core> ScriptRunner<C> {
         found.is_some()
     }
 
-    /// Delivers the first request on its way that `filter` says yes to, and leaves a second copy
-    /// of it behind.
+    /// Delivers the oldest request that matches `filter` and leaves a duplicate in flight. Returns
+    /// whether there was one.
     pub fn deliver_copy(&mut self, filter: impl Fn(NodeId, NodeId, &str) -> bool) -> bool {
         let found = self.in_flight.iter().position(|envelope| {
             let is_request = matches!(envelope.message, Message::Request(_));
@@ -222,8 +226,8 @@ impl<C: Core> ScriptRunner<C> {
         true
     }
 
-    /// The first call on its way that `filter` says yes to is answered with `reply` and arrives
-    /// nowhere: words that the one who was called never said.
+    /// Intercepts the oldest request that matches `filter` and answers it with `reply`. Returns
+    /// whether there was one.
     pub fn forge_reply(
         &mut self,
         filter: impl Fn(NodeId, NodeId, &str) -> bool,
@@ -239,8 +243,8 @@ impl<C: Core> ScriptRunner<C> {
         true
     }
 
-    /// Loses every message on its way that `filter` says yes to; their callers hear of it if
-    /// `notify_caller`.
+    /// Drops all messages that match `filter`. With `notify_caller`, each caller is told that its
+    /// call failed.
     pub fn drop_messages(
         &mut self,
         notify_caller: bool,
@@ -275,7 +279,7 @@ impl<C: Core> ScriptRunner<C> {
         }
     }
 
-    /// The node loses power; `keep` of its unsynced records happen to be on the disk.
+    /// Crashes `node`. The first `keep` of its unsynced records survive.
     pub fn crash(&mut self, node: NodeId, keep: usize) {
         if let Some(state) = self.nodes.get_mut(&node) {
             state.raw_node = None;
@@ -287,7 +291,7 @@ impl<C: Core> ScriptRunner<C> {
         self.print_line(format!("{node} loses power"));
     }
 
-    /// Lets every node that is due at this instant wake.
+    /// Wakes every node whose deadline has passed.
     pub fn wake_due(&mut self) {
         let nodes: Vec<NodeId> = self.nodes.keys().copied().collect();
         for node in nodes {

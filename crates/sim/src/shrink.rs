@@ -2,8 +2,9 @@
 
 use crate::FaultPlan;
 
-/// The smallest plan found that still fails: faults are left out in ever smaller runs as long as
-/// `still_fails` says the same trouble remains. At most `max_runs` runs.
+/// Minimizes a failing plan by removing ever smaller chunks of faults while `still_fails` holds.
+///
+/// Calls `still_fails` at most `max_runs` times.
 pub fn shrink(
     mut plan: FaultPlan,
     mut max_runs: usize,

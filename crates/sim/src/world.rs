@@ -1,4 +1,4 @@
-//! Nodes, links, disks and a clock that jumps from event to event.
+//! The simulator's event loop. Virtual time jumps from one scheduled event to the next.
 
 mod events;
 
@@ -27,14 +27,14 @@ pub(crate) use node::SimNode;
 pub use report::WATCHDOG_TIMEOUT;
 pub use system::{CheckResult, Io, Output, Record, Reply, SystemUnderTest, View};
 
-/// Something is wrong.
+/// A violated invariant, or a run that stopped making progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// When.
+    /// The virtual time of the violation.
     pub at: Time,
-    /// Where.
+    /// The node on which it was detected, or `NodeId(0)` for a liveness violation.
     pub node: NodeId,
-    /// What: an invariant by name, or what a node said too early, or what never came to rest.
+    /// A description of the violation.
     pub message: String,
 }
 
@@ -53,7 +53,7 @@ enum Event<C: Core> {
 struct ScheduledEvent<C: Core> {
     at: Time,
     seq: u64,
-    /// It has waited its turn at a slow node already.
+    /// Whether the event has already been delayed by a slow node.
     is_slowed: bool,
     event: Event<C>,
 }
@@ -75,14 +75,14 @@ impl<C: Core> Ord for ScheduledEvent<C> {
     }
 }
 
-/// A ticket that a peer's call was given, so that its answer finds the way back.
+/// Request ids above this one identify calls from peers; the others belong to the workload.
 const PEER_REQUEST_BASE: u64 = 1 << 63;
-/// A sync that takes longer makes its node report a sick disk.
+/// The duration of a sync after which the node is told that its disk has stalled.
 const DISK_STALL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Nodes, links, disks and a clock.
+/// A simulated cluster: nodes, network, disks and a virtual clock.
 pub struct World<S: SystemUnderTest> {
-    /// What is simulated.
+    /// The system under test.
     pub system: S,
     nodes: BTreeMap<NodeId, SimNode<S::Core>>,
     plan: FaultPlan,
@@ -91,38 +91,38 @@ pub struct World<S: SystemUnderTest> {
     seq: u64,
     rng: Rng,
     io_rng: Rng,
-    /// What is checked when must not change what happens.
+    /// A separate generator, so that twin checks do not change the course of the run.
     twin_rng: Rng,
     cuts: BTreeSet<(NodeId, NodeId)>,
-    /// How many groups the nodes are in, if they are.
+    /// The number of groups in the current partition, or 0 if there is none.
     partition_count: usize,
     deaf: BTreeSet<NodeId>,
-    /// Nodes whose messages get lost, per mille.
+    /// The message loss rate of each lossy node, per mille.
     lossy: BTreeMap<NodeId, u64>,
-    /// Paths on which messages take so long.
+    /// The delay range of each delayed link.
     delayed: BTreeMap<(NodeId, NodeId), (Duration, Duration)>,
-    /// Calls by peers that wait for an answer: ticket -> caller, its life, call, and who answers.
+    /// The caller, its incarnation and the call id of each delivered peer request, by request id.
     peer_requests: BTreeMap<u64, (NodeId, u64, CallId)>,
     last_request_id: u64,
-    /// Calls that wait for an answer: caller, its life, call -> whom, and since when.
+    /// The callee and send time of each unanswered call, by caller, incarnation and call id.
     outstanding: BTreeMap<(NodeId, u64, CallId), (NodeId, Time)>,
-    /// Events in a row without any time passing.
+    /// The number of events since time last advanced.
     events_at_instant: u64,
     hash: u64,
-    /// Events so far.
+    /// The number of events processed.
     pub events: u64,
-    /// Messages put on links so far.
+    /// The number of messages sent between nodes.
     pub messages: u64,
-    /// Times a node lost power.
+    /// The number of node crashes.
     pub crashes: u64,
-    /// What was really done to the world.
+    /// The effects that faults have had.
     pub stats: FaultStats,
     /// Whether every event is printed.
     is_tracing: bool,
 }
 
 impl<S: SystemUnderTest> World<S> {
-    /// A world of `nodes`, all down until [`start`](Self::start).
+    /// Returns a world whose `nodes` are down until [`start`](Self::start).
     pub fn new(system: S, nodes: &[NodeId], plan: FaultPlan) -> Self {
         let rng = Rng::new(plan.seed);
         let mut world = Self {
@@ -157,25 +157,25 @@ impl<S: SystemUnderTest> World<S> {
         world
     }
 
-    /// A number that two runs share only if the same things happened in the same order.
+    /// Returns a hash of the events so far, for checking that two runs are identical.
     #[must_use]
     pub fn hash(&self) -> u64 {
         self.hash
     }
 
-    /// The virtual time.
+    /// Returns the virtual time.
     #[must_use]
     pub fn now(&self) -> Time {
         self.now
     }
 
-    /// A look at all nodes.
+    /// Returns a read-only view of all nodes.
     #[must_use]
     pub fn view(&self) -> View<'_, S::Core> {
         View { nodes: &self.nodes, now: self.now }
     }
 
-    /// Brings every node to life and starts the subject.
+    /// Starts all nodes and the workload.
     pub fn start(&mut self) {
         for node in self.nodes.keys().copied().collect::<Vec<_>>() {
             self.restart(node);
@@ -183,12 +183,13 @@ impl<S: SystemUnderTest> World<S> {
         self.schedule(Duration::ZERO, Event::Timer(0));
     }
 
-    /// Runs the storm, then heals the world and demands rest within `timeout`, which is at most
-    /// [`WATCHDOG_TIMEOUT`].
+    /// Runs the fault phase, heals all faults, and waits up to `timeout` for quiescence.
+    ///
+    /// `timeout` is capped at [`WATCHDOG_TIMEOUT`].
     ///
     /// # Errors
     ///
-    /// The first trouble.
+    /// The first violation.
     pub fn run(&mut self, timeout: Duration) -> Result<(), Violation> {
         self.start();
         self.run_until(self.plan.fault_phase_end)?;
@@ -198,14 +199,16 @@ impl<S: SystemUnderTest> World<S> {
             match self.system.check_quiescent(&self.view()) {
                 Ok(()) => return Ok(()),
                 Err(message) if self.now >= deadline => {
-                    return Err(self.liveness_violation(&format!("never came to rest: {message}")));
+                    return Err(
+                        self.liveness_violation(&format!("quiescence not reached: {message}"))
+                    );
                 }
                 Err(_) => self.run_until(self.now.plus(Duration::from_millis(50)))?,
             }
         }
     }
 
-    /// Everything is healed: links, disks, pauses, dead nodes. A disk that was lost is found.
+    /// Ends all faults, cancels the scheduled ones, and restarts crashed nodes.
     pub fn heal_all(&mut self) {
         self.queue.retain(|Reverse(entry)| !matches!(entry.event, Event::Fault(_)));
         self.plan.profile = crate::LinkProfile::reliable();
@@ -230,7 +233,7 @@ impl<S: SystemUnderTest> World<S> {
     ///
     /// # Errors
     ///
-    /// The first trouble.
+    /// The first violation.
     pub fn run_until(&mut self, end: Time) -> Result<(), Violation> {
         while self.queue.peek().is_some_and(|Reverse(entry)| entry.at <= end) {
             if let Some(Reverse(entry)) = self.queue.pop() {
@@ -242,12 +245,12 @@ impl<S: SystemUnderTest> World<S> {
         Ok(())
     }
 
-    /// Asks `node` something now, as its own process would.
+    /// Schedules a client request to `node` at the current time.
     pub fn submit(&mut self, node: NodeId, request_id: u64, request: <S::Core as Core>::Request) {
         self.schedule(Duration::ZERO, Event::Local { node, request_id, request });
     }
 
-    /// How many records are durable at `node`.
+    /// Returns the number of durable records on `node`.
     #[must_use]
     pub fn durable_count(&self, node: NodeId) -> usize {
         self.nodes.get(&node).map_or(0, |state| state.durable.len())

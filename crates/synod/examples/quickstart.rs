@@ -1,5 +1,5 @@
-//! The parts of the demo: three replicas as processes, recorded clients, a killed leader, and a
-//! check of the history.
+//! Starts three replicas as processes, kills the leader while two clients append, and checks the
+//! recorded history for linearizability.
 //!
 //! ```text
 //! cargo run -p synod --example quickstart
@@ -39,10 +39,13 @@ pub(crate) async fn quickstart(synod: &Path) -> Result<(), Box<dyn Error>> {
 
     let Connections::Kv(group) = &connections else { return Err("expected one group".into()) };
     nodes.kill(cluster::wait_for_leader(group, None).await?)?;
-    println!("the leader is killed; one client appends: {:?}", first.execute(append("c")).await.0);
+    println!(
+        "killed the leader; the first client appends: {:?}",
+        first.execute(append("c")).await.0
+    );
     let list =
         second.get_with_retries(b"list", cluster::TIMEOUT).await.flatten().unwrap_or_default();
-    println!("the other reads: {}", list.escape_ascii());
+    println!("the second client reads: {}", list.escape_ascii());
 
     let report = check(&recorder.operations(), cluster::TIMEOUT);
     println!("{report}");

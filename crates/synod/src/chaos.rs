@@ -15,13 +15,13 @@ use crate::{
     testbed::{GROUPS, Recorder, Testbed, cluster, supervise},
 };
 
-/// The time from one kill to the next, in milliseconds, if the killed node is back by then.
+/// The range of the time between two kills, in milliseconds. A slow restart extends it.
 const KILL_INTERVAL_MS: (u64, u64) = (1000, 3000);
-/// How long a killed node stays down, in milliseconds.
+/// The range of a killed node's downtime, in milliseconds.
 const DOWNTIME_MS: (u64, u64) = (200, 1500);
-/// The time from one shard move to the next, if the first is complete by then.
+/// The time between two shard moves. A slow migration extends it.
 const MOVE_INTERVAL: Duration = Duration::from_secs(2);
-/// The accounts of the bank in a sharded store: few, so that transfers conflict.
+/// The number of accounts in the bank workload. It is small so that transfers conflict.
 const ACCOUNTS: u64 = 10;
 /// The share of kills that are aimed at a leader.
 const LEADER_KILLS_PER_MILLE: u64 = 500;
@@ -72,7 +72,8 @@ async fn kill_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliError>
     }
 }
 
-/// Moves shards one after another until `end`, if the store has any. Returns their number.
+/// Moves random shards until `end` and returns the number of moves. Does nothing unless the store
+/// is sharded.
 async fn move_shards(
     connections: &Connections,
     recorder: &Recorder,

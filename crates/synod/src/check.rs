@@ -1,4 +1,4 @@
-//! `synod check`: a verdict over what was recorded.
+//! `synod check`: checks a recorded history for linearizability and strict serializability.
 
 use std::{fs::File, io::BufReader, path::Path, time::Duration};
 
@@ -11,20 +11,16 @@ use crate::{
     output,
 };
 
-/// How long a history may be pondered.
+/// The time limit for the linearizability search.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// `synod check history FILE [--html OUT]`
-///
-/// # Errors
-///
-/// If the file cannot be read or drawn, or what it records is not linearizable.
+/// Checks the history in `file`, prints the verdict, and optionally writes a timeline to `html`.
 pub fn check_history(file: &Path, html: Option<&Path>, format: Format) -> Result<(), CliError> {
     let input = File::open(file).map_err(|error| {
         CliError::new(Exit::Environment, format!("cannot read {}: {error}", file.display()))
     })?;
     let history = histcheck::read(BufReader::new(input)).map_err(|error| {
-        CliError::new(Exit::Usage, format!("{} is no history: {error}", file.display()))
+        CliError::new(Exit::Usage, format!("{} is not a valid history: {error}", file.display()))
     })?;
     let report = histcheck::check(&history.operations, CHECK_TIMEOUT);
     if let Some(html) = html {
@@ -42,7 +38,7 @@ pub fn check_history(file: &Path, html: Option<&Path>, format: Format) -> Result
     let serializable = match &txn_verdict {
         TxnVerdict::Ok(_) => "pass",
         TxnVerdict::Illegal(violation) => {
-            eprintln!("the transactions have no order: {violation}");
+            eprintln!("the transactions are not serializable: {violation}");
             "fail"
         }
     };
@@ -50,7 +46,9 @@ pub fn check_history(file: &Path, html: Option<&Path>, format: Format) -> Result
         eprintln!("{violation}");
     }
     if report.is_vacuous() && txn_verdict == TxnVerdict::Ok(0) {
-        eprintln!("nothing in this history could have been wrong: the verdict is worth nothing");
+        eprintln!(
+            "the check is vacuous: no result in this history depends on the order of operations"
+        );
     }
     match format {
         Format::Json => output::print_json(&json!({
@@ -60,7 +58,8 @@ pub fn check_history(file: &Path, html: Option<&Path>, format: Format) -> Result
             "checks": {"linearizable": verdict, "serializable": serializable},
         }))?,
         Format::Table | Format::Plain => output::print_line(format!(
-            "linearizable: {verdict} ({} operations on {} keys, {} unknown, {} could have been wrong){}",
+            "linearizable: {verdict} ({} operations on {} keys, {} unknown, {} constrain the \
+             order){}",
             counts.operations,
             counts.keys,
             counts.unknown,
@@ -78,9 +77,8 @@ pub fn check_history(file: &Path, html: Option<&Path>, format: Format) -> Result
     match report.verdict {
         Verdict::Ok if report.passed() => Ok(()),
         Verdict::Ok | Verdict::Illegal(_) => Err(CliError::silent(Exit::CheckFailed)),
-        Verdict::Unknown(_) => Err(CliError::new(
-            Exit::CheckFailed,
-            "the check came to no end in its time: no verdict, neither good nor bad",
-        )),
+        Verdict::Unknown(_) => {
+            Err(CliError::new(Exit::CheckFailed, "the check timed out without a verdict"))
+        }
     }
 }

@@ -20,7 +20,7 @@ use crate::{
     status::{self, PROBE_TIMEOUT, RETRY_INTERVAL},
 };
 
-/// How long `--wait` and `--drain` wait, unless `--timeout` is longer.
+/// The time limit for `--wait` and `--drain`, unless `--timeout` is longer.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) async fn run(flags: cli::ClusterFlags, format: Format) -> Result<(), CliError> {
@@ -47,7 +47,7 @@ pub(crate) async fn run(flags: cli::ClusterFlags, format: Format) -> Result<(), 
                 })?;
                 let members = peers.0.iter().map(|(node, addr)| (*node, addr.to_string()));
                 if joining.insert(gid, members.collect()).is_some() {
-                    return Err(CliError::usage(format!("{gid} is named twice")));
+                    return Err(CliError::usage(format!("{gid} is listed twice")));
                 }
             }
             admin.reconfigure(Change::Join(joining), wait).await
@@ -57,8 +57,8 @@ pub(crate) async fn run(flags: cli::ClusterFlags, format: Format) -> Result<(), 
             let groups = admin.master.map(None).await?.groups;
             if !allow_empty && !groups.is_empty() && groups.keys().all(|gid| leaving.contains(gid))
             {
-                let message =
-                    "not applied: no group would be left; join another first, or add --last";
+                let message = "not applied: no group would be left; join another first, or add \
+                     --allow-empty";
                 return Err(CliError::new(Exit::Refused, message));
             }
             admin.reconfigure(Change::Leave(leaving), drain).await
@@ -94,6 +94,7 @@ pub(crate) async fn run(flags: cli::ClusterFlags, format: Format) -> Result<(), 
     }
 }
 
+/// The connections and the output format that the subcommands share.
 struct Admin {
     store: shardkv::Connections,
     master: Client,
@@ -120,14 +121,14 @@ impl Admin {
                 .await?
         {
             let message =
-                format!("{num} is decided but not yet installed: see synod cluster members");
+                format!("{num} is committed but not yet installed: see synod cluster members");
             return Err(CliError::new(Exit::Unknown, message));
         }
         if !draining.is_empty() {
             let overview = self.master.overview().await?;
             let mut needed = overview.map.groups.keys().copied().chain(overview.draining_groups());
             if let Some(gid) = needed.find(|gid| draining.contains(gid)) {
-                let message = format!("{gid} has joined again meanwhile: keep its nodes running");
+                let message = format!("{gid} has rejoined in the meantime: keep its nodes running");
                 return Err(CliError::new(Exit::Refused, message));
             }
         }
@@ -136,7 +137,8 @@ impl Admin {
         output::print_result(self.format, &object, &num.0.to_string(), &text)
     }
 
-    /// Finds the configuration by which all these groups had left, for a repeated `leave --drain`.
+    /// Returns the configuration in which the last of these groups left, so that a repeated
+    /// `leave --drain` can wait for it.
     async fn find_leave_config(
         &mut self,
         gids: &BTreeSet<Gid>,
@@ -155,7 +157,8 @@ impl Admin {
         })
     }
 
-    /// Checks that a group serves, consists of `peers`, and follows no other shardmaster.
+    /// Checks that a group has a leader, consists of `peers`, and does not belong to another
+    /// shardmaster.
     async fn check_can_join(&mut self, gid: Gid, peers: &Addresses) -> Result<(), CliError> {
         let (group, timeout) = (self.store.group_at(gid, peers.0.clone()), self.master.timeout);
         let deadline = Instant::now() + timeout;
@@ -180,7 +183,7 @@ impl Admin {
             let voters = output::comma_separated(voters.iter().map(|node| node.0));
             return Err(CliError::new(
                 Exit::Environment,
-                format!("--peers must name nodes {voters}"),
+                format!("--peers must list nodes {voters}"),
             ));
         }
         let mut client = RetryingClient::new(group, u64::from(gid.0));
@@ -193,7 +196,7 @@ impl Admin {
         if overview.config > self.master.map(None).await?.num {
             let cause = "it belongs to another shardmaster, or this one has lost its data";
             let message =
-                format!("it follows {}, which does not exist here; {cause}", overview.config);
+                format!("it is at {}, which does not exist here; {cause}", overview.config);
             return Err(CliError::new(Exit::Refused, message));
         }
         Ok(())
@@ -210,14 +213,14 @@ impl Admin {
                 Vec::from_iter(nodes.map(|(id, addr)| format!("{}={addr}", id.0))).join(",");
             let (shards, has_left) = (map.shards_of(gid).count(), !map.groups.contains_key(&gid));
             let object = json!({
-                "group": gid.0, "shards": shards, "left": has_left, "has": installed, "work": ops_per_second, "nodes": nodes,
+                "group": gid.0, "shards": shards, "left": has_left, "installed_config": installed, "ops_per_second": ops_per_second, "nodes": nodes,
             });
             output::print_result(self.format, &object, "", "")?;
             rows.push(row![gid.0, shards, has_left, installed, ops_per_second, nodes]);
         }
         if self.format != Format::Json {
             return output::print_table(
-                &["GROUP", "SHARDS", "LEFT", "HAS", "WORK", "NODES"],
+                &["GROUP", "SHARDS", "LEFT", "INSTALLED", "OPS/S", "NODES"],
                 &rows,
             );
         }
@@ -230,7 +233,7 @@ impl Admin {
     async fn print_config(&mut self, num: Option<ConfigNum>) -> Result<(), CliError> {
         let map = self.master.map(num).await?;
         if let Some(num) = num.filter(|num| *num > map.num) {
-            let message = format!("there is no {num} yet: {} is the newest", map.num);
+            let message = format!("{num} does not exist yet: {} is the latest", map.num);
             return Err(CliError::new(Exit::NotFound, message));
         }
         let groups = Vec::from_iter(map.groups.keys().map(|gid| gid.0));

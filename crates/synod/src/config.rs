@@ -1,4 +1,5 @@
-//! The settings of every command: flags over environment variables over a TOML file.
+//! Parses settings and addresses. Flags override environment variables, which override the TOML
+//! file.
 
 use std::{collections::BTreeMap, ffi::OsString, path::PathBuf, str::FromStr};
 
@@ -10,7 +11,7 @@ use toml::{Table, Value};
 
 use crate::error::CliError;
 
-/// Where one node is: `127.0.0.1:7100`.
+/// The address of one node: `127.0.0.1:7100`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPort(pub Addr);
 
@@ -23,7 +24,7 @@ impl FromStr for HostPort {
             Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
                 Ok(Self(Addr::from(text)))
             }
-            _ => Err(format!("{text:?} is no address: write HOST:PORT")),
+            _ => Err(format!("invalid address {text:?}: expected HOST:PORT")),
         }
     }
 }
@@ -41,17 +42,16 @@ impl FromStr for Addresses {
             let (id, addr) = part.split_once('=').ok_or_else(|| {
                 format!("{part:?} is not ID=ADDRESS, for example 1=127.0.0.1:7001")
             })?;
-            let id: u16 = id
-                .trim()
-                .parse()
-                .map_err(|_| format!("{id:?} is no node id: a number from 0 to {}", u16::MAX))?;
+            let id: u16 = id.trim().parse().map_err(|_| {
+                format!("invalid node id {id:?}: expected a number from 0 to {}", u16::MAX)
+            })?;
             let HostPort(addr) = addr.parse()?;
             if addresses.insert(NodeId(id), addr).is_some() {
-                return Err(format!("node {id} is named twice"));
+                return Err(format!("node {id} is listed twice"));
             }
         }
         if addresses.is_empty() {
-            return Err("no node is named: write ID=HOST:PORT,...".to_owned());
+            return Err("the list of nodes is empty: expected ID=HOST:PORT,...".to_owned());
         }
         Ok(Self(addresses))
     }
@@ -82,7 +82,8 @@ pub(crate) fn parse(mut root: Command, mut args: Vec<OsString>) -> Result<ArgMat
             text.parse().map_err(|error| CliError::usage(format!("{name}: {error}")))?;
         root.build();
         let (command, matches) = leaf_subcommand(&root, &matches);
-        // Directly after the command's name, a setting cannot become the value of another flag.
+        // Insert settings right after the command name, where they cannot become another flag's
+        // value.
         let end = (1..args.len())
             .find(|end| std::ptr::eq(leaf_subcommand(&root, &preview(&args[..*end])).0, command))
             .unwrap_or(args.len());
@@ -113,7 +114,8 @@ fn leaf_subcommand<'a>(
     leaf_subcommand(command.find_subcommand(name).unwrap_or(command), flags)
 }
 
-/// Finds a flag. One without a variable, such as `bench --peers`, must be typed and is no setting.
+/// Finds the flag for a config key. Flags without an environment variable, such as `bench --peers`,
+/// cannot be set from the file.
 fn find_setting<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
     command.get_arguments().find(|flag| flag.get_long() == Some(key) && flag.get_env().is_some())
 }
@@ -123,7 +125,7 @@ fn is_setting(command: &Command, key: &str) -> bool {
         || command.get_subcommands().any(|subcommand| is_setting(subcommand, key))
 }
 
-/// Writes a value as its flag expects it: an array as `1,2`, a table as `1=a,2=b`.
+/// Formats a TOML value as a flag value: an array as `1,2`, a table as `1=a,2=b`.
 fn flag_value(value: &Value) -> Option<String> {
     let parts: Option<Vec<String>> = match value {
         Value::String(text) => return Some(text.clone()),

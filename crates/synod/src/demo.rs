@@ -24,7 +24,7 @@ use crate::{
     },
 };
 
-/// The accounts of the bank in a sharded store.
+/// The number of accounts in the bank workload.
 const ACCOUNTS: u64 = 1_000;
 
 /// Runs the demo. Fails if it is interrupted or a check fails.
@@ -104,7 +104,8 @@ impl Demo<'_> {
         let primary = self.record_view(cluster::wait_for("a new view", poll).await?).primary;
         self.heal().await;
 
-        // The view service still hears the primary, so the view stays and the clients wait.
+        // The view service still receives the primary's pings, so the view stays and the clients
+        // wait.
         self.partition(Partition::FromClients(primary), "the primary from the clients");
         self.heal().await;
         self.record_view(cluster::wait_for_healthy_view(store, None).await?);
@@ -135,7 +136,8 @@ impl Demo<'_> {
         if let Some(bank) = &self.testbed.bank {
             let elapsed_ms = bank.abandon_transfer().await?.as_millis();
             self.testbed.recorder.log(&format!(
-                "a client died between prepare and commit; its account was free after {elapsed_ms} ms"
+                "a coordinator crashed between prepare and commit; its keys were unlocked after \
+                 {elapsed_ms} ms"
             ));
             self.pause().await;
         }

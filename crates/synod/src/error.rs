@@ -1,4 +1,4 @@
-//! How the program ends: a number for scripts, one sentence for people.
+//! Exit codes, and the mapping of each layer's errors to them.
 
 use std::fmt;
 
@@ -10,58 +10,58 @@ use crate::output::{self, Color};
 /// The exit code of the program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// Done.
+    /// The command succeeded.
     Ok = 0,
-    /// A check that was asked for failed.
+    /// A requested check failed.
     CheckFailed = 1,
-    /// The command line makes no sense.
+    /// The command line or the input is invalid.
     Usage = 2,
-    /// What was asked for is not there.
+    /// The requested key or object does not exist.
     NotFound = 3,
-    /// Certainly not done: refused, or something else was there.
+    /// Not applied: the request was refused, or its condition did not hold.
     Refused = 4,
-    /// It may have happened: nobody answered in time.
+    /// Outcome unknown: the request timed out and may have been applied.
     Unknown = 5,
-    /// Certainly nothing was done: a port in use, nobody reachable, a wrong directory.
+    /// Not applied because of the environment, such as a busy port, unreachable nodes or a wrong
+    /// directory.
     Environment = 6,
-    /// The disk failed, or what it holds is damaged.
+    /// The disk failed or holds corrupt data.
     Storage = 7,
-    /// SIGHUP ended it, and nothing is left of what it was at. This and the next are as a shell has
-    /// them: 128 and the number of the signal.
+    /// SIGHUP stopped the command. As in a shell, the code is 128 plus the signal number.
     HungUp = 129,
-    /// Ctrl-C did.
+    /// SIGINT (Ctrl-C) stopped the command.
     Interrupted = 130,
-    /// SIGTERM did.
+    /// SIGTERM stopped the command.
     Terminated = 143,
 }
 
-/// Why the program ends with something other than success.
+/// An error that ends a command.
 #[derive(Debug)]
 pub struct CliError {
-    /// The number for scripts.
+    /// The exit code.
     pub exit: Exit,
-    /// The sentence for people; empty if everything was said already.
+    /// The message for standard error. Empty if the error has already been reported.
     pub message: String,
 }
 
 impl CliError {
-    /// A failure that is said in one sentence.
+    /// Creates an error with a one-line message.
     pub fn new(exit: Exit, message: impl fmt::Display) -> Self {
         Self { exit, message: message.to_string() }
     }
 
-    /// An error in the command line or in other input from the user.
+    /// Creates an error for an invalid command line or invalid input.
     pub fn usage(message: impl fmt::Display) -> Self {
         Self::new(Exit::Usage, message)
     }
 
-    /// A failure that was told already; only the number is left to say.
+    /// Creates an error that sets the exit code but prints nothing.
     #[must_use]
     pub fn silent(exit: Exit) -> Self {
         Self { exit, message: String::new() }
     }
 
-    /// Says why on standard error, unless that was done.
+    /// Prints the message, if any, to standard error.
     pub fn report(&self) {
         if !self.message.is_empty() {
             let prefix = output::colorize(&std::io::stderr(), Color::Red, "synod:");
@@ -93,16 +93,16 @@ impl From<wal::OpenError> for CliError {
     }
 }
 
-/// Whether the disk, or what we may use of it, is full.
+/// Returns whether the disk is full, or a quota or file size limit was reached.
 fn is_disk_full(kind: std::io::ErrorKind) -> bool {
     use std::io::ErrorKind as K;
     matches!(kind, K::StorageFull | K::QuotaExceeded | K::FileTooLarge)
 }
 
-/// A log that is whole and makes no sense to whoever opened it.
+/// Returns the error for an intact log whose records this service cannot decode or replay.
 fn undecodable_log(error: &dyn std::error::Error) -> CliError {
     let message = format!(
-        "{error}; is this the directory of a node of another kind? synod wal dump shows what it holds"
+        "{error}; the directory may belong to another service: inspect it with synod wal dump"
     );
     CliError::new(Exit::Storage, message)
 }
@@ -110,11 +110,11 @@ fn undecodable_log(error: &dyn std::error::Error) -> CliError {
 fn cannot_listen(addr: &str, error: &std::io::Error) -> CliError {
     CliError::new(
         Exit::Environment,
-        format!("cannot listen on {addr} ({error}): stop what uses it, or name another address"),
+        format!("cannot listen on {addr} ({error}): free the port, or choose another address"),
     )
 }
 
-/// The failure for a client's error. `is_not_found` picks the refusals that mean a missing object.
+/// Converts a client error. `is_not_found` selects the refusals that mean a missing object.
 fn from_client_error<R: std::error::Error>(
     error: &ClientError<R>,
     is_not_found: fn(&R) -> bool,
@@ -128,12 +128,13 @@ fn from_client_error<R: std::error::Error>(
     CliError::new(exit, error)
 }
 
-/// The same for a key/value store, with its limits if one was exceeded.
+/// Converts a key/value client's error, and adds the size limits if one was exceeded.
 fn from_store_error<R: std::error::Error>(error: &ClientError<R>) -> CliError {
     let mut cli_error = from_client_error(error, |_| false);
     if matches!(error, ClientError::TooLarge) {
         cli_error.message += &format!(
-            ": a key may have {MAX_KEY} bytes and a value {MAX_VALUE}, after an append too; one call may have {MAX_KEYS_PER_CALL} keys and about as many bytes as one value"
+            "; the limits are {MAX_KEY} bytes per key, {MAX_VALUE} bytes per value (including \
+             appends), and {MAX_KEYS_PER_CALL} keys and about {MAX_VALUE} bytes per request"
         );
     }
     cli_error
@@ -172,14 +173,14 @@ impl From<shardmaster::Error> for CliError {
     }
 }
 
-/// Of a session that nobody named: that it is no more only means that nothing was done.
+/// An expired session maps to `Refused`, not `NotFound`, because the user never names a session.
 impl From<lockmgr::Error> for CliError {
     fn from(error: lockmgr::Error) -> Self {
         from_client_error(&error, |refusal| matches!(refusal, lockmgr::Refusal::NotHeld(_)))
     }
 }
 
-/// Everything else is trouble with the surroundings: files, threads, sockets.
+/// All other errors come from the environment: files, threads or sockets.
 impl From<anyhow::Error> for CliError {
     fn from(error: anyhow::Error) -> Self {
         match error.downcast::<Self>() {

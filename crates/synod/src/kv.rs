@@ -95,7 +95,7 @@ pub(crate) async fn execute(
 
 fn not_found(keys: &[String]) -> CliError {
     let keys = output::comma_separated(keys.iter().map(|key| format!("{key:?}")));
-    CliError::new(Exit::NotFound, format!("there is no key {keys}"))
+    CliError::new(Exit::NotFound, format!("key not found: {keys}"))
 }
 
 fn print_written(key: &str, version: Option<Version>, format: Format) -> Result<(), CliError> {
@@ -138,7 +138,9 @@ async fn scan(client: &mut Client, flags: ScanFlags, format: Format) -> Result<(
     };
     client.scan(flags.prefix.into(), projection, &mut on_page).await?;
     if ambiguous > 0 && format == Format::Plain {
-        eprintln!("{ambiguous} entries contain tabs or line ends: use -o json to read them back");
+        eprintln!(
+            "{ambiguous} entries contain tabs or newlines: use -o json for unambiguous output"
+        );
     }
     Ok(())
 }

@@ -1,56 +1,38 @@
-//! The roof: the one binary, whose verbs start nodes, talk to them, break them and judge them.
-//!
-//! # What it promises
-//!
-//! Each verb ends with a number that says whether anything may have happened, and a failure with
-//! one sentence that names the next step. A verdict is *pass* only if every acknowledged write is
-//! there exactly once, the recorded history is linearizable and all replicas hold the same state.
-//! Whatever a verb started is gone when it ends.
-//!
-//! # What it assumes
-//!
-//! A directory on a disk whose sync means it, and the loopback device. It knows the layers below
-//! only by their doors; nothing here decides what is chosen, applied or durable.
-//!
-//! # The idea in one picture
+//! The `synod` binary: runs nodes, sends client requests, and tests local clusters under faults.
 //!
 //! ```text
-//!   put get mget scan-all load shell      demo   chaos   bench
-//!              │                            │ ▲      │
-//!              ▼                            ▼ │      ▼ kill, cut, heal
-//!        store::Client            trial: witnesses   nodes: processes
-//!              │                            │              │
-//!              └────────── TCP ─────────────┴──────▶ node: paxosrsm on a wal
-//!                                           │        view, pb: a view service and servers
-//!                                           │        master, shard: a shardmaster and groups
-//!                                           ▼ everything asked and heard
-//!                                       histcheck ──▶ verdict
+//! synod kv --id 1 --peers 1=127.0.0.1:7001 --data data/1 --bootstrap &
+//! synod put greeting hello --peers 1=127.0.0.1:7001
 //! ```
 //!
-//! # Invariants
+//! # Guarantees
 //!
-//! * Results go to standard output, narration to standard error; when nobody reads the results any
-//!   more, the verb ends, and that is no failure.
-//! * Every flag is a variable of the same name, and every command takes a format.
-//! * What a client was not told is recorded as unknown, never as failed, and whoever goes on from
-//!   there counts as another client.
-//! * An unknown verdict is no pass, and neither is a verdict over nothing.
-//! * No node outlives the command that started it, even if that command is killed.
+//! - **Explicit outcomes.** The [exit code](error::Exit) says whether a request was applied, was
+//!   not applied, or has an unknown outcome.
+//! - **Scriptable.** Results go to standard output, as a table, plain text or JSON. Progress and
+//!   errors go to standard error. A closed output pipe is not an error.
+//! - **Strict verdicts.** `demo` and `chaos` pass only if the history is linearizable, every
+//!   acknowledged write was applied exactly once, and all replicas hold the same state. A check
+//!   that times out or has nothing to check fails.
+//! - **No orphans.** A node never outlives the command that started it, even after SIGKILL.
 //!
-//! # What was left out
+//! # Assumptions
 //!
-//! A primary/backup store has only the verbs that its layer has. There is no daemon mode and no remote control of nodes: the system's own
-//! tools start and stop processes.
+//! The disk honors `fsync`, and local clusters can use the loopback interface.
 //!
-//! # Reading order
+//! # Limits
 //!
-//! [`cli`], [`config`], `dispatch` and [`error`] lead from the command line to the exit code.
-//! `node` and `pb` run servers. [`store`] is the client behind `kv`, `txn`, `load` and `shell`.
-//! [`testbed`] and [`processes`] are the testbed of `demo`, `chaos` and [`mod@bench`]. Each other
-//! command has a module of its own.
+//! A primary/backup store supports only put, append, get, delete and status. There is no daemon
+//! mode: use a service manager to start and stop nodes.
+//!
+//! # Where to start reading
+//!
+//! [`cli`] lists the commands, and `dispatch` calls their modules in [`commands`].
+//! [`commands::node`] runs servers, and [`store`] is the client for all kinds of store. [`testbed`]
+//! runs the local clusters of `demo`, `chaos` and `bench`. This crate contains no protocol logic.
 
-/// Says something on standard error. Whoever speaks to a terminal that is gone goes on all the same: the
-/// macro of this name in the standard library would end the program there.
+/// Replaces `std::eprintln!`, which panics if standard error is closed. This version ignores the
+/// error.
 macro_rules! eprintln {
     ($($words:tt)*) => {{
         use std::io::Write as _;
@@ -88,7 +70,7 @@ mod version;
 
 pub use dispatch::main;
 
-/// What the README shows is compiled.
+/// Compiles the README's Rust example as a doctest.
 #[cfg(doctest)]
 #[doc = include_str!("../../../README.md")]
 mod readme {}

@@ -11,10 +11,9 @@ use rustyline::{
     validate::{ValidationContext, ValidationResult, Validator},
 };
 
-/// The most entries in the history.
 const MAX_HISTORY_ENTRIES: usize = 1000;
 
-/// Splits text into commands and these into words, as a POSIX shell does.
+/// Splits text into commands, and each command into words, as a POSIX shell does.
 ///
 /// Returns `None` if the text ends inside quotes or with a backslash.
 pub(crate) fn split_commands(text: &str) -> Option<Vec<Vec<String>>> {
@@ -24,7 +23,8 @@ pub(crate) fn split_commands(text: &str) -> Option<Vec<Vec<String>>> {
     pending.is_empty().then_some(commands)
 }
 
-/// Adds a line to the `pending` start of a command, and returns its words once it is complete.
+/// Appends a line to the incomplete command in `pending`. Returns the command's words once it is
+/// complete.
 pub(crate) fn add_line(pending: &mut String, line: &str) -> Option<Vec<String>> {
     let text = line.lines().next().unwrap_or_default();
     pending.push_str(text);
@@ -32,7 +32,7 @@ pub(crate) fn add_line(pending: &mut String, line: &str) -> Option<Vec<String>> 
     if words.is_some() {
         pending.clear();
     } else if pending.strip_suffix('\\').and_then(shlex::split).is_some() {
-        // `shlex` would take a continuation between two spaces for an empty word.
+        // `shlex` would parse a line continuation between two spaces as an empty word.
         pending.pop();
     } else {
         pending.push_str(&line[text.len()..]);
@@ -63,7 +63,7 @@ impl LineEditor {
         // The editor restricts the file's permissions, which it must not do to /dev/null.
         let history = history.filter(|path| path.is_file() || !path.exists());
         if let Some(path) = &history {
-            // The file may not exist yet. `read` reports it if it cannot be written.
+            // The file may not exist yet. `read` reports write errors later.
             path.parent().map(std::fs::create_dir_all);
             let _ = editor.load_history(path);
         }

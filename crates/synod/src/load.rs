@@ -23,13 +23,12 @@ use crate::{
     store::{self, Client, StoreAddr},
 };
 
-/// The most lines in a batch.
 const MAX_BATCH_LINES: usize = 256;
-/// The most bytes of keys and values in a batch of several lines.
+/// The size limit for the keys and values of a batch. A larger line is sent on its own.
 const MAX_BATCH_BYTES: usize = 256 << 10;
-/// The most batches that wait for one client.
+/// The capacity of each client's queue.
 const MAX_QUEUED_BATCHES: usize = 2;
-/// The longest line: the largest key and value as JSON, with every byte escaped.
+/// Enough for the largest key and value as JSON, with every byte escaped.
 const MAX_LINE_BYTES: usize = 6 * (MAX_KEY + MAX_VALUE) + 1024;
 
 type Batch = Vec<(Bytes, Bytes)>;

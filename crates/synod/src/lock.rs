@@ -57,7 +57,7 @@ fn print_locks(
             output::print_line(format!(
                 "locks: {names}, waiting requests: {waiting}, policy: {policy}"
             ))?;
-            let heading = ["NAME", "SESSION", "STATE", "MODE", "TOKEN", "BEHIND"];
+            let heading = ["NAME", "SESSION", "STATE", "MODE", "TOKEN", "BLOCKED-BY"];
             if rows.is_empty() { Ok(()) } else { output::print_table(&heading, &rows) }
         }
     }
@@ -89,7 +89,7 @@ fn lock_to_json(lock: &LockView) -> Value {
     });
     let queue = lock.queue.iter().map(|waiter| {
         let blockers: Value = waiter.blockers.iter().map(ToString::to_string).collect();
-        json!({"session": waiter.owner.to_string(), "mode": waiter.mode, "behind": blockers})
+        json!({"session": waiter.owner.to_string(), "mode": waiter.mode, "blocked_by": blockers})
     });
     json!({"name": output::lossy_text(&lock.name.0), "holders": Value::from_iter(holders),
         "waiting": Value::from_iter(queue)})

@@ -1,5 +1,4 @@
-//! `synod wal`: looking at a node's log. Read only, without a lock: a running server is neither
-//! hindered nor a hindrance.
+//! `synod wal`: inspects a node's log. It only reads and takes no lock, so the node may be running.
 
 use std::{
     path::{Path, PathBuf},
@@ -19,45 +18,40 @@ use crate::{
     membership, output, records,
 };
 
-/// Characters of a record that `dump` prints, except as JSON.
+/// The length at which `dump` truncates a record, except in JSON output.
 const MAX_RECORD_CHARS: usize = 400;
 
-/// `synod wal`
+/// The arguments of `synod wal`.
 #[derive(Args, Clone, Debug)]
 pub struct WalFlags {
-    /// What to look at.
     #[command(subcommand)]
     pub command: WalCommand,
 }
 
-/// What can be done with a log.
+/// The subcommands of `synod wal`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum WalCommand {
-    /// Show every record, in order.
+    /// Print every record in log order.
     #[command(after_help = "Example:\n  synod wal dump data/1 -o json")]
     Dump {
-        /// The directory of a node; its server may be running.
+        /// Read this data directory. The node may be running.
         #[arg(env = "SYNOD_DATA")]
         dir: PathBuf,
-        /// Only the records of this stream.
+        /// Print only the records of this stream.
         #[arg(long, env = "SYNOD_STREAM")]
         stream: Option<u32>,
     },
-    /// Check the log and list its streams and snapshots. Exits with 1 if the log is corrupt; a torn
-    /// last batch is no error.
+    /// Check the log and list its streams and snapshots. Exits with 1 on corruption; a torn tail is
+    /// not an error.
     #[command(after_help = "Example:\n  synod wal verify data/1")]
     Verify {
-        /// The directory of a node; its server may be running.
+        /// Read this data directory. The node may be running.
         #[arg(env = "SYNOD_DATA")]
         dir: PathBuf,
     },
 }
 
-/// `synod wal`
-///
-/// # Errors
-///
-/// If there is no log, or it is corrupt or cannot be read.
+/// Runs a subcommand of `synod wal`. Fails if the log is missing, unreadable or corrupt.
 pub fn run(flags: &WalFlags, format: Format) -> Result<(), CliError> {
     match &flags.command {
         WalCommand::Dump { dir, stream } => dump(dir, *stream, format),
@@ -65,13 +59,14 @@ pub fn run(flags: &WalFlags, format: Format) -> Result<(), CliError> {
     }
 }
 
-/// What is wrong with a directory, for somebody who only wanted to look.
+/// Converts an error from read-only access, where the usual advice to run `synod init` would
+/// mislead.
 pub(crate) fn inspect_error(dir: &Path, error: OpenError) -> CliError {
     match error {
         OpenError::Empty { .. } => {
             let dir = dir.display();
             let message =
-                format!("{dir} holds no node: name a directory that `synod init --data` made");
+                format!("{dir} holds no node: pass a data directory created by `synod init`");
             CliError::new(Exit::Environment, message)
         }
         error @ OpenError::PartiallyInitialized { .. } => CliError::new(Exit::Environment, error),
@@ -79,7 +74,7 @@ pub(crate) fn inspect_error(dir: &Path, error: OpenError) -> CliError {
     }
 }
 
-/// Returns the verdict in words, or the failure if the log is corrupt.
+/// Returns the verdict as text, or an error if the log is corrupt.
 fn describe_verdict(dir: &Path, report: &Report) -> Result<String, CliError> {
     match &report.verdict {
         Verdict::Clean => Ok("clean".to_owned()),
@@ -99,7 +94,7 @@ fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
     let Report { identity, segments, unused_segments, position, durable_mark, .. } = report;
     let (node, cluster, incarnation) = (identity.node.0, identity.cluster.0, identity.incarnation);
     let mut lines = vec![
-        format!("node {node} of cluster {cluster}, life {incarnation}"),
+        format!("node {node} of cluster {cluster}, incarnation {incarnation}"),
         format!("segments: {segments} in use, {unused_segments} spare"),
         format!("positions: written up to {position}, proven durable up to {durable_mark}"),
     ];
@@ -113,7 +108,7 @@ fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
         let mut snapshots = Vec::new();
         for snapshot in store.list(stream)? {
             let state =
-                store.read(&snapshot).map_or_else(|error| error.to_string(), |_| "sound".into());
+                store.read(&snapshot).map_or_else(|error| error.to_string(), |_| "intact".into());
             lines.push(format!("  snapshot below slot {}: {state}", snapshot.index));
             snapshots.push(json!({"below": snapshot.index, "state": state}));
         }
@@ -135,7 +130,7 @@ fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
         }
     };
     output::print_json(
-        &json!({"verdict": verdict, "place": location, "node": node, "life": incarnation,
+        &json!({"verdict": verdict, "location": location, "node": node, "incarnation": incarnation,
         "cluster": cluster.to_string(), "segments": segments, "spare": unused_segments, "durable": durable_mark,
         "position": position, "live_bytes": report.live_bytes(), "streams": streams}),
     )?;
@@ -147,16 +142,14 @@ fn dump(dir: &Path, stream_filter: Option<u32>, format: Format) -> Result<(), Cl
     let print_entry = |&Entry { file, offset, position, durable_mark, body }: &Entry<'_>| {
         let (stream, length, content) = match body {
             RecordBody::Data { stream, lsn, payload } => {
-                let raw = || format!("not understood: {}", payload.escape_ascii());
+                let raw = || format!("undecodable: {}", payload.escape_ascii());
                 let record = records::format_record(&service, payload).unwrap_or_else(raw);
                 (Some(stream.0), payload.len(), format!("{stream} record {}: {record}", lsn.0))
             }
-            RecordBody::Truncate { stream, first_needed } => (
-                Some(stream.0),
-                0,
-                format!("{stream} needs nothing below record {}", first_needed.0),
-            ),
-            RecordBody::Mark => (None, 0, format!("all up to {durable_mark} is durable")),
+            RecordBody::Truncate { stream, first_needed } => {
+                (Some(stream.0), 0, format!("{stream} truncated below record {}", first_needed.0))
+            }
+            RecordBody::Mark => (None, 0, format!("durable up to position {durable_mark}")),
         };
         match format {
             _ if stream_filter.is_some() && stream != stream_filter => Ok(()),

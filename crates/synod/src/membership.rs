@@ -1,7 +1,7 @@
-//! Whom a replica votes with: written down when it first runs, and the same for ever.
+//! Binds a data directory to one service and one fixed set of voters, at the node's first start.
 //!
-//! A replica that came back with other companions could lead beside the old ones, and both would
-//! acknowledge what the other never sees.
+//! A replica that restarted with different peers could form a second quorum. Two leaders would then
+//! acknowledge conflicting writes.
 
 use std::{
     fs::{self, File},
@@ -16,17 +16,17 @@ use crate::{
     error::{CliError, Exit},
 };
 
-/// The file in a node's directory.
+/// The name of the membership file in a data directory. Part of the disk format.
 const FILE_NAME: &str = "company";
-/// In that file, the text between the service and its members.
+/// The text between the service name and the node ids in the membership file.
 const MEMBERS_SEPARATOR: &str = " of the nodes ";
 
-/// Notes who the replicas in this directory vote with, or demands that it is as it was noted. `service` is
-/// the kind of store. Where they listen may change.
+/// Records the service and the ids of `peers` in `dir`, or checks them against the existing record.
+/// Addresses may change between starts.
 ///
 /// # Errors
 ///
-/// If the directory belongs to others, or the file cannot be read or written.
+/// Fails if the service or the ids differ, or the file cannot be read or written.
 pub fn claim_replica(dir: &Path, service: &str, peers: &Addresses) -> Result<(), CliError> {
     let nodes: Vec<String> = peers.0.keys().map(|NodeId(node)| node.to_string()).collect();
     claim(dir, &format!("{service}{MEMBERS_SEPARATOR}{}", nodes.join(", ")))
@@ -42,7 +42,7 @@ pub(crate) fn read_service(dir: &Path) -> String {
 pub(crate) fn claim(dir: &Path, service: &str) -> Result<(), CliError> {
     let expected = format!("a {service}");
     let io_error = |error: io::Error| {
-        let message = format!("cannot note in {} who its node votes with: {error}", dir.display());
+        let message = format!("cannot access the membership file in {}: {error}", dir.display());
         CliError::new(Exit::Environment, message)
     };
     match fs::read_to_string(dir.join(FILE_NAME)) {
@@ -50,7 +50,8 @@ pub(crate) fn claim(dir: &Path, service: &str) -> Result<(), CliError> {
         Ok(recorded) => Err(CliError::new(
             Exit::Environment,
             format!(
-                "{} belongs to {}, and not to {expected}: a node cannot change whom it votes with or what it serves; use the same command and --peers, or another --data",
+                "{} belongs to \"{}\", not \"{expected}\": a node cannot change its service or \
+                 its voters; use the original command and --peers, or another --data",
                 dir.display(),
                 recorded.trim_end()
             ),
@@ -62,7 +63,7 @@ pub(crate) fn claim(dir: &Path, service: &str) -> Result<(), CliError> {
     }
 }
 
-/// There for good when this returns, and whole whenever it is there.
+/// Writes the membership file atomically and durably.
 fn write_atomically(dir: &Path, contents: &str) -> io::Result<()> {
     let temporary = dir.join(format!("{FILE_NAME}.new"));
     let mut file = File::create(&temporary)?;

@@ -1,4 +1,4 @@
-//! Starts a node in one of its roles and runs it until a signal arrives.
+//! The commands that create and run a node: `init`, `kv`, `master`, `shard`, `view` and `pb`.
 
 use std::{path::Path, sync::Arc};
 
@@ -38,7 +38,7 @@ pub(crate) fn init(flags: &cli::InitFlags, format: Format) -> Result<(), CliErro
 impl cli::NodeFlags {
     /// Returns the node's directory, after creating it if `--bootstrap` is set.
     pub(crate) fn data_dir(&self, id: NodeId) -> Result<&Path, CliError> {
-        let missing = || CliError::usage("--data is missing: name the node's directory");
+        let missing = || CliError::usage("--data is missing: pass the node's data directory");
         let data = self.data.as_deref().ok_or_else(missing)?;
         if self.bootstrap {
             create_data_dir(data, self.cluster, id)?;
@@ -46,7 +46,8 @@ impl cli::NodeFlags {
         Ok(data)
     }
 
-    /// Runs a server until SIGTERM or SIGINT, or until it fails. A second signal ends it at once.
+    /// Runs a server until it fails or receives SIGTERM or SIGINT. A second signal exits
+    /// immediately.
     pub async fn run_until_signal(
         &self,
         id: u16,
@@ -63,15 +64,15 @@ impl cli::NodeFlags {
                 _ = interrupt.recv() => Exit::Interrupted,
             }
         };
-        eprintln!("node {id} serves on {}", server.addr);
+        eprintln!("node {id} is listening on {}", server.addr);
         let serving = json!({"event": "serving", "node": id, "addr": server.addr.as_str()});
         // A closed standard output does not stop a node.
         let _ = output::print_result(format, &serving, "", "");
         let result = tokio::select! {
             result = server.wait() => result,
             _ = next_signal() => {
-                // Closing a log on a hung disk blocks this thread, so another one waits for the
-                // second signal. The node also stops without it.
+                // Closing the log on a stalled disk blocks this thread, so another thread waits for
+                // the second signal. Shutdown proceeds even if that thread cannot be spawned.
                 let _ = std::thread::Builder::new().spawn(move || {
                     if let Ok(runtime) = Builder::new_current_thread().enable_all().build() {
                         std::process::exit(runtime.block_on(next_signal()) as i32);
@@ -109,7 +110,8 @@ impl cli::ReplicaFlags {
         NetworkConfig { network: Arc::new(TcpNetwork), cluster, me: NodeId(self.id), addrs, seed }
     }
 
-    /// Opens the directory of a node with one group, and returns what its server is built from.
+    /// Opens the data directory of a single-group node and returns the arguments for starting its
+    /// server.
     pub(crate) fn open(
         &self,
         service: &str,

@@ -1,8 +1,7 @@
-//! Results to stdout, in the form that was asked for; narration to stderr.
+//! Prints results to standard output in the requested format.
 //!
-//! Whoever reads our results may stop reading: `synod scan-all | head` is a whole command, not a
-//! failure. So whatever prints a result says whether anybody still listens, and a verb that nobody
-//! listens to ends, with success and without a word.
+//! A closed pipe, as in `synod scan | head`, is not a failure. The print functions then return a
+//! silent error with exit code 0, which ends the command.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -13,7 +12,7 @@ use crate::{
     error::{CliError, Exit},
 };
 
-/// The form that results take: as asked, else a table for a person and plain for a pipe.
+/// Returns the requested format. The default is a table on a terminal, otherwise plain text.
 #[must_use]
 pub fn resolve_format(requested: Option<Format>) -> Format {
     requested
@@ -41,7 +40,7 @@ pub fn format_ranges(numbers: impl IntoIterator<Item = u16>) -> String {
     Vec::from_iter(format_ranges).join(",")
 }
 
-/// Prints the form of a result that `format` selects. An empty text prints no line.
+/// Prints `object`, `plain` or `table`, depending on `format`. An empty string prints no line.
 pub(crate) fn print_result(
     format: Format,
     object: &Value,
@@ -60,38 +59,31 @@ fn stdout_error(error: io::Error) -> CliError {
     match error.kind() {
         io::ErrorKind::BrokenPipe => CliError::silent(Exit::Ok),
         _ => {
-            let message =
-                format!("cannot write to standard output: {error}; what was done is done");
+            let message = format!(
+                "cannot write to standard output: {error}; completed requests remain applied"
+            );
             CliError::new(Exit::Environment, message)
         }
     }
 }
 
-/// A line of text or bytes, at once.
-///
-/// # Errors
-///
-/// If nobody reads it, or it cannot be written.
+/// Prints `bytes` and a newline in a single write.
 pub fn print_line(bytes: impl AsRef<[u8]>) -> Result<(), CliError> {
     io::stdout().write_all(&[bytes.as_ref(), b"\n"].concat()).map_err(stdout_error)
 }
 
-/// One object a line.
-///
-/// # Errors
-///
-/// If nobody reads it, or it cannot be written.
+/// Prints a JSON value on one line.
 pub fn print_json(value: &Value) -> Result<(), CliError> {
     print_line(value.to_string())
 }
 
-/// Bytes as text: themselves where they are UTF-8, else replaced piece by piece.
+/// Converts bytes to text, replacing invalid UTF-8.
 #[must_use]
 pub fn lossy_text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Bytes as one cell of a table: text, in which nothing can end the line or move the cursor.
+/// Converts bytes to a table cell, escaping control characters.
 #[must_use]
 pub fn escape_cell(bytes: &[u8]) -> String {
     let mut cell = String::new();
@@ -101,11 +93,7 @@ pub fn escape_cell(bytes: &[u8]) -> String {
     cell
 }
 
-/// Rows under a heading, in columns as wide as they need.
-///
-/// # Errors
-///
-/// If nobody reads it, or it cannot be written.
+/// Prints a heading and rows in aligned columns.
 pub fn print_table(heading: &[&str], rows: &[Vec<String>]) -> Result<(), CliError> {
     let mut widths: Vec<usize> = heading.iter().map(|cell| cell.len()).collect();
     for row in rows {
@@ -122,17 +110,16 @@ pub fn print_table(heading: &[&str], rows: &[Vec<String>]) -> Result<(), CliErro
     Ok(())
 }
 
-/// What colour may say, and words say as well.
+/// A terminal color. The colored text must also make sense without it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Color {
-    /// Green: as it should be.
+    /// Success.
     Green,
-    /// Red: not as it should be.
+    /// Failure.
     Red,
 }
 
-/// `text` in the colour of its mood, if `stream` is a terminal and nobody minds: `NO_COLOR` that
-/// is not empty, or a terminal that says it is dumb, leaves the text as it is.
+/// Returns `text` in `color`, or unchanged if `stream` does not support color.
 #[must_use]
 pub fn colorize(stream: &impl IsTerminal, color: Color, text: &str) -> String {
     if !supports_color(stream) {
@@ -145,7 +132,7 @@ pub fn colorize(stream: &impl IsTerminal, color: Color, text: &str) -> String {
     format!("\u{1b}[{code}m{text}\u{1b}[0m")
 }
 
-/// Whether a stream takes colours.
+/// Returns whether `stream` is a terminal and neither `NO_COLOR` nor `TERM` disables color.
 #[must_use]
 pub fn supports_color(stream: &impl IsTerminal) -> bool {
     let is_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());

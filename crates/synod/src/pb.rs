@@ -14,9 +14,10 @@ use crate::{
     error::CliError,
 };
 
-/// How often the server's role is checked for a change.
+/// The interval at which a primary/backup server's role is polled for changes.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
-/// How long registration may take unreported. After a crash the id is taken for part of this time.
+/// The delay before a pending registration is reported. After a crash, the previous incarnation
+/// briefly keeps the id.
 const REGISTRATION_GRACE: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(flags: &cli::PbFlags, format: Format) -> Result<(), CliError> {
@@ -59,7 +60,9 @@ async fn report_role_changes(flags: &cli::PbFlags, handle: ReplicaHandle) -> Inf
         let text = match status.server.member {
             Some(_) => format!("is {:?} in {}", status.server.role, status.server.view),
             None if start.elapsed() < REGISTRATION_GRACE => continue,
-            None => format!("waits: {}", unregistered_reason(NodeId(flags.id), &connections).await),
+            None => {
+                format!("is waiting: {}", unregistered_reason(NodeId(flags.id), &connections).await)
+            }
         };
         if text != last_text {
             eprintln!("server {} {text}", flags.id);

@@ -21,11 +21,12 @@ use crate::{
     testbed::proxy::{Partition, Proxy},
 };
 
-/// The replicas of a group, or the servers of a primary/backup store.
+/// The number of replicas in a group, and of servers in a primary/backup store.
 pub const REPLICAS: u16 = 3;
-/// The difference between the node numbers of consecutive replica sets.
+/// The offset between the node ids of consecutive replica sets.
 const NODE_ID_STRIDE: u16 = 10;
-/// Set for a node whose standard input is a pipe that its parent holds open.
+/// The environment variable that makes a child exit when its standard input, a pipe from the
+/// parent, closes.
 const EXIT_WITH_PARENT_VAR: &str = "SYNOD_EXIT_WITH_PARENT";
 
 /// The roles of a cluster's nodes.
@@ -40,11 +41,12 @@ pub enum Topology {
         /// Whether the servers write a log. The view service always does.
         durable: bool,
     },
-    /// A shardmaster on nodes 1 to 3, and the groups that nodes 11 to 13, 21 to 23 and so on host.
+    /// A shardmaster on nodes 1 to 3, and replica sets on nodes 11 to 13, 21 to 23, and so on. Each
+    /// element lists the groups that one replica set hosts.
     Sharded(Vec<Vec<u32>>),
 }
 
-/// A cluster of child processes. They end when it is dropped or this process dies.
+/// A cluster of child processes. The children exit when this value is dropped or this process dies.
 pub struct Processes {
     program: PathBuf,
     pub(crate) dir: PathBuf,
@@ -58,12 +60,13 @@ pub struct Processes {
 }
 
 impl Processes {
-    /// Plans a key/value store of `count` replicas.
+    /// Configures a key/value store with `count` replicas. Starts no node.
     pub fn new(dir: &Path, count: u16, cluster: u64) -> io::Result<Self> {
         Self::with_topology(Topology::Kv, dir, count, cluster)
     }
 
-    /// Plans a cluster with `count` nodes in each replica set and its data in `dir`. Starts no node.
+    /// Configures a cluster with `count` nodes in each replica set and its data in `dir`. Starts no
+    /// node.
     pub fn with_topology(
         topology: Topology,
         dir: &Path,
@@ -103,19 +106,19 @@ impl Processes {
         self.proxy.as_ref().expect("partitions need a proxy").partition.send_replace(partition);
     }
 
-    /// The data directory of a node.
+    /// Returns the data directory of a node.
     #[must_use]
     pub fn data_dir(&self, node: NodeId) -> PathBuf {
         self.dir.join(format!("node-{}", node.0))
     }
 
-    /// The address on which a node of this cluster listens.
+    /// Returns the address on which a node listens.
     #[must_use]
     pub fn addr(&self, node: NodeId) -> &Addr {
         &self.peers.0[&node]
     }
 
-    /// The addresses at which clients and other nodes reach the selected nodes.
+    /// Returns the addresses at which clients and peers reach the selected nodes.
     fn advertised(&self, is_selected: &dyn Fn(NodeId) -> bool) -> Addresses {
         let mut addresses =
             self.proxy.as_ref().map_or(&self.peers, |proxy| &proxy.addresses).clone();
@@ -123,13 +126,14 @@ impl Processes {
         addresses
     }
 
-    /// The addresses that a client needs: the shardmaster of a sharded store, otherwise all nodes.
+    /// Returns the addresses that a client needs: the shardmaster of a sharded store, otherwise all
+    /// nodes.
     #[must_use]
     pub fn endpoints(&self) -> Addresses {
         self.advertised(&|node| node.0 < NODE_ID_STRIDE)
     }
 
-    /// The replicas of a group.
+    /// Returns the replicas of a group.
     #[must_use]
     pub fn members(&self, gid: Gid) -> Addresses {
         self.advertised(&|node| self.groups_of(node).contains(&gid.0))
@@ -142,7 +146,7 @@ impl Processes {
         }
     }
 
-    /// The subcommand that runs a node, with the flags of its role.
+    /// Returns the subcommand and flags that run a node in its role.
     fn role_arguments(&self, node: NodeId) -> String {
         let (id, listen, endpoints) = (node.0, self.addr(node), self.endpoints());
         let mut peers = self.advertised(&|other| other.0 / NODE_ID_STRIDE == id / NODE_ID_STRIDE);
@@ -196,7 +200,7 @@ impl Processes {
         self.peers.0.clone().into_keys().try_for_each(|node| self.start(node))
     }
 
-    /// Kills a node with SIGKILL and waits for its end.
+    /// Kills a node with SIGKILL and waits for it to exit.
     pub fn kill(&mut self, node: NodeId) -> io::Result<()> {
         if let Some(mut child) = self.running.remove(&node) {
             child.kill()?;
@@ -205,24 +209,24 @@ impl Processes {
         Ok(())
     }
 
-    /// The exit status of a node that has ended by itself.
+    /// Returns the exit status of a node that has exited on its own.
     pub fn exit_status(&mut self, node: NodeId) -> Option<ExitStatus> {
         self.running.get_mut(&node)?.try_wait().ok().flatten()
     }
 
-    /// The nodes that were started and not killed.
+    /// Returns the nodes that were started and not killed.
     #[must_use]
     pub fn running(&self) -> Vec<NodeId> {
         self.running.keys().copied().collect()
     }
 
-    /// The process id of a running node.
+    /// Returns the process id of a running node.
     #[must_use]
     pub fn pid(&self, node: NodeId) -> Option<u32> {
         self.running.get(&node).map(Child::id)
     }
 
-    /// The process ids of all running nodes.
+    /// Returns the process ids of all running nodes.
     #[must_use]
     pub fn pids(&self) -> Vec<u32> {
         self.running.values().map(Child::id).collect()
@@ -250,8 +254,8 @@ pub(crate) fn exit_with_parent() {
 
 /// Finds a free loopback address for each node.
 ///
-/// Each call uses its own IP address where the system allows it. So neither an outgoing connection
-/// nor another cluster takes a port while its node is down.
+/// Each call uses its own IP address where the system allows it. This keeps outgoing connections
+/// and other clusters from taking a port while its node is down.
 pub fn free_addresses(nodes: impl IntoIterator<Item = u16>) -> io::Result<Addresses> {
     static CALLS: AtomicU8 = AtomicU8::new(0);
     let [.., high, low] = std::process::id().to_be_bytes();

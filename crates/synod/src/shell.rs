@@ -21,9 +21,9 @@ use crate::{
     txn,
 };
 
-/// How long `status` waits for a node.
+/// The time limit for a node's reply to `status`.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The longest command of a script: enough for the largest value, quoted.
+/// The size limit for a command in a script: enough for the largest value, quoted.
 const MAX_COMMAND_BYTES: usize = 4 << 20;
 
 #[derive(Parser)]
@@ -33,7 +33,7 @@ enum ShellCommand {
     KeyValue(KvCommand),
     /// Run a transaction: txn 'if lock absent' 'put lock mine' 'get queue'.
     Txn {
-        /// The steps, as for `synod txn run`.
+        /// Run these steps, as in `synod txn run`.
         steps: Vec<String>,
     },
     /// Show the state of the nodes.
@@ -42,12 +42,13 @@ enum ShellCommand {
     Timing,
     /// Change the output format.
     Output { format: Format },
-    /// Leave the shell, as Ctrl-D does.
+    /// Exit the shell, as Ctrl-D does.
     #[command(alias = "exit")]
     Quit,
 }
 
-/// Runs the shell. A script fails with its first failed command, a prompt only with its terminal.
+/// Runs the shell. A script fails at its first failed command; an interactive session fails only on
+/// terminal errors.
 pub(crate) async fn run(
     flags: &cli::ShellFlags,
     store_flags: &StoreFlags,
@@ -76,12 +77,13 @@ async fn blocking<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) 
     tokio::task::spawn_blocking(read).await.expect("reading does not panic")
 }
 
-/// Reads lines from standard input until they form a command. Returns no text at the end.
+/// Reads lines from standard input until they form a command. Returns an empty string at end of
+/// input.
 fn read_command() -> Result<String, CliError> {
     let (mut text, mut input) =
         (String::new(), std::io::stdin().lock().take(MAX_COMMAND_BYTES as u64));
     let mut pending = String::new();
-    // Exit code 6 would deny the commands that have already run.
+    // Report a usage error: exit code 6 means "not applied", but earlier commands have already run.
     while let length @ 1.. = input.read_line(&mut text).map_err(CliError::usage)?
         && add_line(&mut pending, &text[text.len() - length..]).is_none()
     {}

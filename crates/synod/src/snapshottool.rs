@@ -1,4 +1,4 @@
-//! `synod snapshot`: a store's whole state as one file, and new clusters made from it.
+//! `synod snapshot`: saves a store's state to a file, and restores new clusters from it.
 
 use std::{
     fs::{self, File},
@@ -32,52 +32,51 @@ use crate::{
     logtool, membership, output, store,
 };
 
-/// How often a node that is writing a snapshot is asked whether it is done.
+/// The delay before polling a node again for a snapshot or a chunk.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// How often a snapshot may be replaced by a newer one while it is pulled.
+/// The limit on download attempts. A download restarts when the node replaces its snapshot.
 const MAX_DOWNLOAD_ATTEMPTS: usize = 5;
 
-/// `synod snapshot`
+/// The arguments of `synod snapshot`.
 #[derive(Args, Clone, Debug)]
 pub struct SnapshotFlags {
-    /// What to do.
     #[command(subcommand)]
     pub command: SnapshotCommand,
 }
 
-/// What can be done with snapshots.
+/// The subcommands of `synod snapshot`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum SnapshotCommand {
-    /// Save the state of a running store to a file: everything that was acknowledged before.
+    /// Save a running store to a file, including all writes acknowledged so far.
     #[command(after_help = "Example:\n  synod snapshot save store.snapshot")]
     Save(SaveFlags),
-    /// Make the directory of one node of a new cluster from such a file. Do it once for each
-    /// node, from the same file.
+    /// Create a data directory for a new cluster from a snapshot file. Run it once per node, with
+    /// the same file.
     #[command(after_help = "Example:\n  synod snapshot restore store.snapshot --id 1 --data new/1")]
     Restore(RestoreFlags),
-    /// What is in such a file, and whether it is whole.
+    /// Verify a snapshot file and print a summary.
     #[command(after_help = "Example:\n  synod snapshot info store.snapshot")]
     Info {
-        /// The file.
+        /// Read this file.
         file: PathBuf,
     },
 }
 
-/// `synod snapshot save`
+/// The flags of `synod snapshot save`.
 #[derive(Args, Clone, Debug)]
 pub struct SaveFlags {
-    /// The file to write.
+    /// Write the snapshot to this file.
     pub file: PathBuf,
-    /// The nodes of the store: 1=127.0.0.1:7001,2=...
+    /// Connect to these replicas: 1=127.0.0.1:7001,2=...
     #[arg(long, env = "SYNOD_PEERS")]
     pub peers: Option<Addresses>,
-    /// The number that all nodes of one installation share.
+    /// Use this cluster id, which all nodes and clients must share.
     #[arg(long, env = "SYNOD_CLUSTER", default_value_t = 1)]
     pub cluster: u64,
-    /// How long to wait for the nodes, and for each step of the transfer, in milliseconds.
+    /// Wait this many milliseconds for the nodes, and for each step of the transfer.
     #[arg(long, env = "SYNOD_TIMEOUT", default_value_t = 30_000)]
     pub timeout: u64,
-    /// Take it from this node instead of the leader.
+    /// Take the snapshot from this node instead of the leader.
     #[arg(long, env = "SYNOD_NODE")]
     pub node: Option<u16>,
     /// Read this stopped node's directory instead: its newest snapshot, and the commands after it
@@ -89,29 +88,24 @@ pub struct SaveFlags {
     pub force: bool,
 }
 
-/// `synod snapshot restore`
+/// The flags of `synod snapshot restore`.
 #[derive(Args, Clone, Debug)]
 pub struct RestoreFlags {
-    /// The file that `synod snapshot save` wrote.
+    /// Read this file, as written by `synod snapshot save`.
     pub file: PathBuf,
-    /// The node's new directory.
+    /// Create this data directory.
     #[arg(long, env = "SYNOD_DATA")]
     pub data: PathBuf,
-    /// The node's number.
+    /// Set the node id.
     #[arg(long, env = "SYNOD_ID")]
     pub id: u16,
-    /// The number of the new cluster. By default one that follows from the file, so that nodes
-    /// restored from different files never meet; the variable of other commands is not asked, since
-    /// it names the old cluster.
+    /// Set the id of the new cluster. The default is derived from the file, so nodes restored from
+    /// different files cannot connect. SYNOD_CLUSTER is ignored, because it names the old cluster.
     #[arg(long)]
     pub cluster: Option<u64>,
 }
 
-/// `synod snapshot`
-///
-/// # Errors
-///
-/// Each exit code says what was done.
+/// Runs a subcommand of `synod snapshot`.
 pub async fn run(
     flags: &SnapshotFlags,
     (store, format): (StoreKind, Format),
@@ -139,7 +133,7 @@ struct SnapshotExport {
 }
 
 fn corruption_error(source: impl std::fmt::Display, reason: &str) -> CliError {
-    CliError::new(Exit::Storage, format!("{source} is damaged ({reason}): use another copy of it"))
+    CliError::new(Exit::Storage, format!("{source} is corrupt ({reason}): use another copy"))
 }
 
 fn io_error(action: &str, path: &Path) -> impl Fn(io::Error) -> CliError {
@@ -171,7 +165,7 @@ impl SnapshotExport {
         let file = file.display();
         if !image.starts_with(&MAGIC) {
             let message =
-                format!("{file} is no saved snapshot: name a file of `synod snapshot save`");
+                format!("{file} is not a snapshot file: create one with `synod snapshot save`");
             return Err(CliError::new(Exit::Environment, message));
         }
         Self::new(&image.into(), None).map_err(|reason| corruption_error(file, reason))
@@ -195,9 +189,7 @@ impl SnapshotExport {
                 "keys": keys, "sessions": sessions, "checksum": checksum}));
         }
         output::print_line(format!("{path}: cluster {cluster}, checksum {checksum}"))?;
-        output::print_line(format!(
-            "everything below slot {slot}: {keys} keys, {sessions} sessions"
-        ))
+        output::print_line(format!("state below slot {slot}: {keys} keys, {sessions} sessions"))
     }
 }
 
@@ -205,15 +197,15 @@ async fn save(flags: &SaveFlags, format: Format) -> Result<(), CliError> {
     let file = &flags.file;
     if !flags.force && file.exists() {
         let message =
-            format!("{} exists already: choose another name, or use --force", file.display());
+            format!("{} already exists: choose another name, or use --force", file.display());
         return Err(CliError::new(Exit::Refused, message));
     }
     let (cluster, image) = match (&flags.from, &flags.peers) {
         (Some(dir), _) => read_directory(dir)?,
         (None, Some(peers)) => (ClusterId(flags.cluster.into()), download(flags, peers).await?),
         (None, None) => {
-            let message =
-                "say where from: --peers names a running store, --from a node's directory";
+            let message = "no source given: pass --peers for a running store, or --from for a data \
+                 directory";
             return Err(CliError::new(Exit::Usage, message));
         }
     };
@@ -236,10 +228,10 @@ fn read_directory(dir: &Path) -> Result<(ClusterId, Vec<u8>), CliError> {
     let missing = OpenError::Empty { dir: dir.display().to_string() };
     let identity = if dir.is_dir() { wal::Identity::peek(&*disk) } else { Err(missing) };
     let identity = identity.map_err(|error| logtool::inspect_error(dir, error))?;
-    let log =
-        wal::inspect::read_records(&*disk).inspect_err(|error| eprintln!("passed over: {error}"));
+    let log = wal::inspect::read_records(&*disk)
+        .inspect_err(|error| eprintln!("skipped the log: {error}"));
     let newest = SnapshotStore::new(disk).newest(StreamId(0))?;
-    newest.skipped.iter().for_each(|error| eprintln!("passed over: {error}"));
+    newest.skipped.iter().for_each(|error| eprintln!("skipped a snapshot: {error}"));
     let mut state = match newest.snapshot {
         Some((_, image)) => State::from_snapshot(&image.into())
             .ok_or_else(|| corruption_error(dir.display(), NOT_A_KV_STORE))?,
@@ -257,7 +249,7 @@ fn read_directory(dir: &Path) -> Result<(ClusterId, Vec<u8>), CliError> {
     Ok((identity.cluster, state.to_snapshot()))
 }
 
-/// Applies the slots that `log` marks as chosen. A vote alone does not prove a choice.
+/// Applies the slots that `log` marks as chosen. A value that was only accepted may not be chosen.
 fn apply_chosen(state: &mut State, log: wal::RecoveredStream, id: NodeId) -> Result<(), OpenError> {
     let (paxos, _) = record::replay((log.first_lsn, log.records), |records| {
         Paxos::recover(paxos::Config::new(id, vec![id]), 0, state.applied, records)
@@ -273,12 +265,12 @@ fn apply_chosen(state: &mut State, log: wal::RecoveredStream, id: NodeId) -> Res
     }
     let omitted = paxos.acceptor().entries_from(state.applied).count();
     if omitted > 0 {
-        eprintln!("left out: {omitted} later slots of the log, which may hold acknowledged writes");
+        eprintln!("omitted {omitted} later slots of the log, which may hold acknowledged writes");
     }
     Ok(())
 }
 
-/// Has a running node take a snapshot of at least everything acknowledged so far, and pulls it.
+/// Asks a running node for a snapshot that covers all acknowledged writes, and downloads it.
 async fn download(flags: &SaveFlags, peers: &Addresses) -> Result<Vec<u8>, CliError> {
     let connections = Connections::new(
         Arc::new(TcpNetwork),
@@ -289,7 +281,7 @@ async fn download(flags: &SaveFlags, peers: &Addresses) -> Result<Vec<u8>, CliEr
     let timeout = Duration::from_millis(flags.timeout);
     let mut client = Client::new(connections.clone(), u64::from(std::process::id()));
     client.timeout = timeout;
-    // Answered by a leader that a majority has just confirmed: it has applied all there is.
+    // After a linearizable read, the leader has applied every acknowledged write.
     client.get(Bytes::new()).await?;
     let (node, min_index) = choose_source(flags, &connections).await?;
     for _ in 0..MAX_DOWNLOAD_ATTEMPTS {
@@ -299,7 +291,10 @@ async fn download(flags: &SaveFlags, peers: &Addresses) -> Result<Vec<u8>, CliEr
                 Ok(Some(upto)) => break upto,
                 _ if Instant::now() < deadline => tokio::time::sleep(RETRY_INTERVAL).await,
                 Ok(None) => {
-                    return Err(download_error(node, "took no snapshot in time; see what it logs"));
+                    return Err(download_error(
+                        node,
+                        "did not take a snapshot in time; check its log output",
+                    ));
                 }
                 Err(error) => {
                     return Err(download_error(node, &format!("cannot be reached ({error})")));
@@ -314,14 +309,17 @@ async fn download(flags: &SaveFlags, peers: &Addresses) -> Result<Vec<u8>, CliEr
             return Ok(payload);
         }
     }
-    Err(download_error(node, "replaces its snapshots faster than they can be pulled; try again"))
+    Err(download_error(
+        node,
+        "replaces its snapshots faster than they can be downloaded; try again",
+    ))
 }
 
 fn download_error(node: NodeId, reason: &str) -> CliError {
     CliError::new(Exit::Environment, format!("nothing was saved: node {} {reason}", node.0))
 }
 
-/// Which node to take it from, and what the snapshot must cover.
+/// Returns the node to download from, and the index that the snapshot must reach.
 async fn choose_source(
     flags: &SaveFlags,
     connections: &Connections,
@@ -339,7 +337,7 @@ async fn choose_source(
     if let Some(requested) =
         requested.filter(|requested| !connections.servers().contains(requested))
     {
-        let message = format!("--peers does not name node {}", requested.0);
+        let message = format!("--peers does not list node {}", requested.0);
         return Err(CliError::new(Exit::Usage, message));
     }
     let unreachable =
@@ -347,7 +345,7 @@ async fn choose_source(
     Ok((requested.or(node).ok_or_else(unreachable)?, min_index))
 }
 
-/// All of a snapshot, piece by piece; `None` if it is gone there.
+/// Downloads a snapshot chunk by chunk. Returns `None` if the node no longer has it.
 async fn download_chunks(
     connections: &Connections,
     node: NodeId,
@@ -377,23 +375,23 @@ async fn download_chunks(
     }
 }
 
-/// Builds the directory under a temporary name, so that it appears complete or not at all.
+/// Restores a data directory. Builds it under a temporary name, so that it appears atomically.
 fn restore(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
     let (export, dir, id) = (SnapshotExport::load(&flags.file)?, &flags.data, flags.id);
     let is_old = |cluster: u64| ClusterId(cluster.into()) == export.cluster;
-    // An integer in a settings file has at most 63 bits.
+    // The id must fit into a TOML integer, which is signed.
     let derived = export.checksum() >> 1;
     let cluster = flags.cluster.unwrap_or(if is_old(derived) { derived ^ 1 } else { derived });
     if is_old(cluster) {
         let reason =
-            "a restored node has forgotten its promises and must never meet its old cluster";
+            "a restored node has lost its Paxos promises and must not rejoin its old cluster";
         return Err(CliError::new(Exit::Refused, format!("{reason}: choose another --cluster")));
     }
     let data = dir.display();
     if fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(CliError::new(
             Exit::Refused,
-            format!("{data} is not empty: name a new --data"),
+            format!("{data} is not empty: choose another --data"),
         ));
     }
     let temporary =
@@ -411,7 +409,8 @@ fn restore(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Writes the snapshot, and a checkpoint without a promise that marks its slots as chosen.
+/// Writes the snapshot, and a checkpoint that marks the snapshot's slots as committed and holds no
+/// promise.
 fn write_initial_state(mut storage: Storage, floor: Slot, image: Vec<u8>) -> io::Result<()> {
     storage.snapshots.save(StreamId(0), floor.0, image)?;
     let checkpoint = Record::Checkpoint {

@@ -17,21 +17,21 @@ use crate::{
     store::{Connections, StoreAddr},
 };
 
-/// The pause before a node that may be starting is asked again.
+/// The delay before retrying a node that may still be starting.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// How long to wait for a node that is likely to be down.
+/// The time limit for a reply from a node that may be down.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 const REPLICA_COLUMNS: &str =
-    "GROUP NODE ROLE BALLOT CHOSEN APPLIED FLOOR LAG SNAPSHOT SYNCS BATCH SYNC-US STATE";
+    "GROUP NODE ROLE BALLOT COMMITTED APPLIED TRUNCATED LAG SNAPSHOT SYNCS BATCH SYNC-US HASH";
 const PB_COLUMNS: &str =
-    "NODE INCARNATION ADDRESS HEARD DUTY VIEW KEYS BYTES SESSIONS LAST FORWARDED SYNCS";
+    "NODE INCARNATION ADDRESS LAST-PING ROLE VIEW KEYS BYTES SESSIONS LAST FORWARDED SYNCS";
 
-/// A sentence about a store, which is `Ok` if the store is healthy.
+/// A one-line summary of a store: `Ok` if it is healthy, otherwise `Err`.
 type Health = Result<String, String>;
-/// The replicas of a group, each with its status or the reason why it has none.
+/// The replicas of a group, each with its status or the error from requesting it.
 type ReplicaStatuses = Vec<(NodeId, Result<NodeStatus, String>)>;
-/// A node as a JSON object and as a table row.
+/// A node's status, as a JSON object and as a table row.
 type NodeReport = (Value, Vec<String>);
 
 pub(crate) async fn run(
@@ -42,7 +42,7 @@ pub(crate) async fn run(
         .await
 }
 
-/// Prints the status of a store. Each node has `time_limit` to reply.
+/// Prints the status of a store. Waits up to `time_limit` for each node.
 pub(crate) async fn print_status(
     store_addr: &StoreAddr,
     time_limit: Duration,
@@ -130,7 +130,8 @@ fn count_up(nodes: &ReplicaStatuses) -> usize {
     nodes.iter().filter(|(_, status)| status.is_ok()).count()
 }
 
-/// Returns the leader of a group and how many more replicas can fail, or what the group lacks.
+/// Returns the leader of a group and the number of further failures it tolerates, or the reason it
+/// is unavailable.
 pub(crate) fn check_quorum(nodes: &ReplicaStatuses) -> Result<(&NodeStatus, usize), &'static str> {
     let tolerated = count_up(nodes).checked_sub(nodes.len() / 2 + 1).ok_or("no majority")?;
     let leader = nodes.iter().flat_map(|(_, status)| status).find(|status| is_leader(status));
@@ -154,12 +155,12 @@ fn sharded_health(
     let (moving, mut tolerated) = (format!("shards moving: {moving}"), usize::MAX);
     for (gid, nodes) in groups {
         let name = if gid.is_some() { &gid.to_string() } else { "the shardmaster" };
-        let unhealthy = |reason| format!("not serving everything: {name} has {reason}; {moving}");
+        let unhealthy = |reason| format!("degraded: {name} has {reason}; {moving}");
         tolerated = tolerated.min(check_quorum(nodes).map_err(unhealthy)?.1);
     }
     match map.shards_of(Gid::NONE).count() {
         0 => Ok(format!("healthy: in each group {tolerated} more can fail; {moving}")),
-        count => Err(format!("not serving everything: {count} shards have no group")),
+        count => Err(format!("degraded: {count} shards have no group")),
     }
 }
 
@@ -180,7 +181,7 @@ fn pb_health(status: &viewservice::Status) -> Health {
     }
 }
 
-/// Describes every replica. `unnumbered` is the name in the table of the group without a number.
+/// Returns a report for each replica. `unnumbered` is the table label for `Gid::NONE`.
 fn replica_reports(groups: &[(Gid, ReplicaStatuses)], unnumbered: &str) -> Vec<NodeReport> {
     let mut reports = Vec::new();
     for (gid, nodes) in groups {
@@ -230,15 +231,16 @@ async fn pb_reports(
     reports
 }
 
-/// Adds to a node's first cells what it replied, or why it did not.
+/// Builds a node's report from its identifying cells and its reply or error.
 fn node_report(
     node: NodeId,
     first_cells: Vec<String>,
     details: Result<NodeReport, &String>,
 ) -> NodeReport {
     let is_up = details.is_ok();
-    let (mut object, row) = details
-        .unwrap_or_else(|reason| (json!({"why": reason}), row![format!("unreachable: {reason}")]));
+    let (mut object, row) = details.unwrap_or_else(|reason| {
+        (json!({"error": reason}), row![format!("unreachable: {reason}")])
+    });
     (object["node"], object["up"]) = (json!(node.0), json!(is_up));
     (object, [first_cells, row].concat())
 }

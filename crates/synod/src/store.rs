@@ -1,5 +1,4 @@
-//! A store of any kind, as its clients meet it: sharded, replicated by Paxos, or a primary and a
-//! backup.
+//! One client interface for all three kinds of store: single-group, primary/backup and sharded.
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
@@ -19,38 +18,34 @@ const MISSING_PEERS: &str = "--peers is missing: give 1=HOST:PORT,2=..., or choo
 const MISSING_VIEW: &str = "--view is missing: give the view service as HOST:PORT";
 pub(crate) const MISSING_MASTER: &str = "--master is missing: give 1=HOST:PORT,2=...";
 
-/// A store and where it is.
+/// The kind and address of a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoreAddr {
-    /// Replicated by Paxos.
+    /// A single Paxos group.
     Kv {
-        /// Its nodes.
+        /// The replicas.
         peers: Addresses,
-        /// The number that all of them share.
+        /// The cluster id.
         cluster: u64,
     },
-    /// A primary and a backup.
+    /// A primary/backup store.
     Pb {
-        /// Where it is said who is which.
+        /// The address of the view service.
         view: Addr,
-        /// The number that all nodes share.
+        /// The cluster id.
         cluster: u64,
     },
-    /// Sharded over groups.
+    /// A sharded store.
     Shard {
-        /// Its shardmaster.
+        /// The shardmaster's replicas.
         master: Addresses,
-        /// The number that all nodes share.
+        /// The cluster id.
         cluster: u64,
     },
 }
 
 impl StoreAddr {
-    /// The store that these flags name.
-    ///
-    /// # Errors
-    ///
-    /// If they do not say where it is.
+    /// Reads the address from the flags. Fails if the flag for this kind of store is missing.
     pub fn from_flags(kind: StoreKind, flags: &StoreFlags) -> Result<Self, CliError> {
         let StoreFlags { peers, view, master, client } = flags.clone();
         let cluster = client.cluster;
@@ -66,7 +61,7 @@ impl StoreAddr {
         store_addr.map_err(CliError::usage)
     }
 
-    /// Connections to it. `seed` differs from client to client.
+    /// Creates connections to the store. `seed` should be different for each client.
     #[must_use]
     pub fn connect(&self, seed: u64) -> Connections {
         let tcp = Arc::new(TcpNetwork);
@@ -83,10 +78,11 @@ impl StoreAddr {
         }
     }
 
-    /// A client of it that tries for so long.
+    /// Creates a client that retries each request for up to `timeout`.
     #[must_use]
     pub fn client(&self, timeout: Duration) -> Client {
-        // Differs from call to call, so that one command does not always ask the same node first.
+        // Seed with the process id, so that repeated commands do not always try the same node
+        // first.
         let seed = u64::from(std::process::id());
         Client::new(&self.connect(seed), seed, timeout)
     }
@@ -102,46 +98,49 @@ impl fmt::Display for StoreAddr {
     }
 }
 
-/// What a sharded store says to a verb that only one group could have.
+/// Returns the usage error for a feature that requires a single-group store.
 #[must_use]
 pub fn unsupported_by_sharded(feature: &str) -> CliError {
-    let message = format!("a sharded store has no {feature}: it is for a store of one group");
+    let message = format!("a sharded store does not support {feature}: only --store kv does");
     CliError::new(Exit::Usage, message)
 }
 
-/// What a primary/backup store says to a verb that it does not have.
+/// Returns the usage error for a feature that a primary/backup store lacks.
 #[must_use]
 pub fn unsupported_by_pb(feature: &str) -> CliError {
     let message = format!(
-        "a primary/backup store has no {feature}: it has put, append, get, delete and status"
+        "a primary/backup store does not support {feature}: only put, append, get, delete and \
+             status"
     );
     CliError::new(Exit::Usage, message)
 }
 
-/// Connections to a store, shared by as many clients as wanted.
+/// Connections to a store. Any number of clients can share them.
 #[derive(Clone)]
 pub enum Connections {
-    /// Replicated by Paxos.
+    /// Connections to a single Paxos group.
     Kv(kvpaxos::Connections),
-    /// A primary and a backup.
+    /// Connections to a primary/backup store.
     Pb(pbservice::Connections),
-    /// Sharded over groups.
+    /// Connections to a sharded store.
     Shard(shardkv::Connections),
 }
 
-/// One client of a store, with one request under way at a time.
+/// A client of a store, with one request in flight at a time.
+///
+/// A request that fails with [`Exit::Unknown`] may have been applied. After any other error it was
+/// not applied.
 pub enum Client {
-    /// Replicated by Paxos.
+    /// A client of a single Paxos group.
     Kv(kvpaxos::Client),
-    /// A primary and a backup.
+    /// A client of a primary/backup store.
     Pb(pbservice::Client),
-    /// Sharded over groups, with transactions over all of them.
+    /// A client of a sharded store, with cross-group transactions.
     Shard(txn2pc::Client),
 }
 
-/// Each failure's exit code says whether it may have happened.
 impl Client {
-    /// A client over these connections that tries for so long.
+    /// Creates a client that retries each request for up to `timeout`.
     #[must_use]
     pub fn new(connections: &Connections, seed: u64, timeout: Duration) -> Self {
         match connections {
@@ -163,11 +162,9 @@ impl Client {
         }
     }
 
-    /// Sets a key if it is as expected: its new version, or the one that is there.
+    /// Sets a key if it matches `expect`.
     ///
-    /// # Errors
-    ///
-    /// If it was refused, or nobody knows. That something else was there is no failure.
+    /// The inner result holds the new version, or the current one if the comparison failed.
     pub async fn cas(
         &mut self,
         key: Bytes,
@@ -181,11 +178,7 @@ impl Client {
         })
     }
 
-    /// The values of these keys and their versions, all of one moment.
-    ///
-    /// # Errors
-    ///
-    /// If nobody answered.
+    /// Reads the values and versions of several keys atomically.
     pub async fn get_many(
         &mut self,
         keys: Vec<Bytes>,
@@ -200,19 +193,16 @@ impl Client {
         })
     }
 
-    /// To be called before the process ends: nobody should wait for what it has left behind.
+    /// Waits for pending transaction decisions to be delivered. Call it before exiting, so that no
+    /// keys stay locked.
     pub async fn drain(&self) {
         if let Self::Shard(client) = self {
             client.drain().await;
         }
     }
 
-    /// Sets every key to its value, all of them at one moment or none: their new versions, where one
-    /// group has all of them and so could say.
-    ///
-    /// # Errors
-    ///
-    /// If it was refused, or nobody knows.
+    /// Sets several keys atomically. Returns their new versions, which are known only if all keys
+    /// are in one group.
     pub async fn put_many(
         &mut self,
         pairs: Vec<(Bytes, Bytes)>,
@@ -232,11 +222,8 @@ impl Client {
         })
     }
 
-    /// Sets every key to its value, not atomically. The pairs must fit into one command.
-    ///
-    /// # Errors
-    ///
-    /// If some may not have been set.
+    /// Sets several keys, not atomically: after an error, some may be set. The pairs must fit into
+    /// one command.
     pub async fn put_batch(&mut self, pairs: Vec<(Bytes, Bytes)>) -> Result<(), CliError> {
         let Self::Shard(client) = self else { return self.put_many(pairs).await.map(drop) };
         let map = match client.store().map() {
@@ -257,7 +244,7 @@ impl Client {
         Ok(())
     }
 
-    /// The client for transactions, which only a sharded store has.
+    /// Returns the transaction client. Fails unless the store is sharded.
     pub(crate) fn txn_client(&self) -> Result<&txn2pc::Client, CliError> {
         match self {
             Self::Shard(client) => Ok(client),
@@ -295,16 +282,12 @@ impl Client {
                     (shard, from) = (shard + u16::from(next.is_none()), next);
                 }
             }
-            Self::Pb(_) => return Err(unsupported_by_pb("scan-all")),
+            Self::Pb(_) => return Err(unsupported_by_pb("scan")),
         }
         Ok(())
     }
 
-    /// The value of a key, and its version in a store that has them.
-    ///
-    /// # Errors
-    ///
-    /// If nobody answered.
+    /// Returns the value of a key, and its version if the store has versions.
     pub async fn get(&mut self, key: Bytes) -> Result<Option<(Bytes, Option<Version>)>, CliError> {
         Ok(match self {
             Self::Kv(client) => {
@@ -317,11 +300,7 @@ impl Client {
         })
     }
 
-    /// Sets a key: its new version, in a store that has them.
-    ///
-    /// # Errors
-    ///
-    /// If it was refused, or nobody knows.
+    /// Sets a key. Returns its new version if the store has versions.
     pub async fn put(&mut self, key: Bytes, value: Bytes) -> Result<Option<Version>, CliError> {
         Ok(match self {
             Self::Kv(client) => Some(client.put(key, value).await?),
@@ -330,11 +309,7 @@ impl Client {
         })
     }
 
-    /// Adds to the end of what a key has: its new version, in a store that has them.
-    ///
-    /// # Errors
-    ///
-    /// If it was refused, or nobody knows.
+    /// Appends to a key's value. Returns its new version if the store has versions.
     pub async fn append(&mut self, key: Bytes, suffix: Bytes) -> Result<Option<Version>, CliError> {
         Ok(match self {
             Self::Kv(client) => Some(client.append(key, suffix).await?),
@@ -343,11 +318,7 @@ impl Client {
         })
     }
 
-    /// Forgets a key. Whether there was anything.
-    ///
-    /// # Errors
-    ///
-    /// If nobody knows.
+    /// Deletes a key. Returns whether it existed.
     pub async fn delete(&mut self, key: Bytes) -> Result<bool, CliError> {
         Ok(match self {
             Self::Kv(client) => client.delete(key).await?,

@@ -15,7 +15,7 @@ pub(crate) fn run(is_verbose: bool, format: Format) -> Result<(), CliError> {
         "build": if cfg!(debug_assertions) { "debug" } else { "release" },
         "system": format!("{} {}", std::env::consts::OS, std::env::consts::ARCH),
         "log_format": wal::format::VERSION, "wire_format": net::handshake::VERSION,
-        "longest_key": kvpaxos::MAX_KEY, "longest_value": kvpaxos::MAX_VALUE,
+        "max_key_bytes": kvpaxos::MAX_KEY, "max_value_bytes": kvpaxos::MAX_VALUE,
     });
     match format {
         Format::Json => output::print_json(&info),

@@ -1,4 +1,5 @@
-//! Money goes from one group to another in one process: a transfer, and an audit.
+//! Runs two groups in one process, transfers money between accounts, and reads all balances
+//! atomically.
 //!
 //! ```text
 //! cargo run -p txn2pc --example quickstart

@@ -1,4 +1,4 @@
-//! The client: transactions that are tried until they are done or the time is up.
+//! The async client: runs coordinators and retries conflicting transactions until a timeout.
 //!
 //! The large futures are boxed, so that their code is generated here and not in each calling crate.
 
@@ -26,42 +26,48 @@ use crate::{
     SnapshotReadResult, TxnHandle, server::send_request,
 };
 
-/// A transaction has at most so many bytes, over all groups.
+/// The maximum size of a transaction's keys and values over all groups.
 pub const MAX_BYTES: usize = 2 << 20;
-/// How long after its time is up a transaction may take to be stopped.
+/// How long the caller waits past the deadline for the transaction to be resolved.
 const ABORT_GRACE: Duration = Duration::from_secs(1);
-/// How long to wait before the next attempt, at first and at most.
+/// The minimum and maximum delay between attempts.
 pub(crate) const BACKOFF: (Duration, Duration) =
     (Duration::from_millis(1), Duration::from_millis(64));
-/// For how many finished transactions with an unknown outcome a client keeps the number open.
+/// The number of transactions that ended with [`Error::Unknown`] whose outcomes a client keeps
+/// available for [`Client::status`].
 pub const MAX_UNKNOWN: usize = 64;
-/// How often a client tries to replace its id when such a transaction has finished.
+/// How many times the client tries to replace its id after an unknown outcome.
 const REPLACE_ID_ATTEMPTS: u32 = 3;
-/// How long [`Client::drain`] waits at most.
+/// The longest time that [`Client::drain`] waits.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a client could not say *done*.
+/// The reason why a transaction was not confirmed as committed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// It may have happened, or may still.
-    #[error("it may or may not have happened: no answer came in time; ask how {0} ended")]
+    /// Outcome unknown: the transaction timed out and may still commit. Pass the handle to
+    /// [`Client::status`] or [`Client::resolve`].
+    #[error("outcome unknown: no reply before the timeout; query the status of transaction {0}")]
     Unknown(TxnHandle),
-    /// It is over, and how is forgotten: its client was taken for dead meanwhile.
-    #[error("{0} is over, and forgotten: its client id has expired")]
-    Forgotten(TxnHandle),
-    /// It certainly did not happen, and why.
-    #[error("it did not happen: {0}")]
-    Aborted(AbortReason),
-    /// It certainly did not happen: others were in the way for as long as it was tried.
-    #[error("it did not happen: others were in the way for the whole time; try again later")]
-    Contended,
-    /// It certainly did not happen: it is too large.
+    /// Outcome unknown: the client id expired, and the shards have discarded the transaction's
+    /// records.
     #[error(
-        "it did not happen: a transaction has 1 to {MAX_OPERATIONS} conditions and operations over at \
-         most {MAX_PARTICIPANTS} shards, and at most {MAX_BYTES} bytes, half of them in one group"
+        "outcome unknown: transaction {0} was forgotten because its client id expired; read the \
+         keys to check"
+    )]
+    Forgotten(TxnHandle),
+    /// Not applied: the transaction was aborted.
+    #[error("not applied: {0}")]
+    Aborted(AbortReason),
+    /// Not applied: every attempt before the timeout conflicted with another transaction.
+    #[error("not applied: conflicts with other transactions until the timeout; try again later")]
+    Contended,
+    /// Not applied: the transaction is empty or exceeds a limit.
+    #[error(
+        "not applied: a transaction is limited to 1 to {MAX_OPERATIONS} conditions and \
+         operations, {MAX_PARTICIPANTS} shards and {MAX_BYTES} bytes (half of that per group)"
     )]
     TooLarge,
-    /// It certainly did not happen: the store could not be reached.
+    /// Not applied: a request to the store failed.
     #[error(transparent)]
     Store(shardkv::Error),
 }
@@ -75,21 +81,21 @@ impl From<shardkv::Error> for Error {
     }
 }
 
-/// One client of a sharded store that does several things at one moment. It may have any number of
-/// transactions under way; clones are the same client.
+/// A client for transactions across groups. Transactions may run concurrently, and clones share one
+/// session.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) store: shardkv::Client,
     shared: Arc<Shared>,
-    /// How long a transaction is tried for before it is given up.
+    /// How long a transaction is retried before it fails.
     pub timeout: Duration,
-    /// When it is acknowledged.
+    /// The point at which a cross-group commit is acknowledged.
     pub ack_at: AckAt,
 }
 
 struct Shared {
     rng: Mutex<Rng>,
-    /// How many transactions are being brought to their end.
+    /// The number of running coordinator tasks.
     unfinished: watch::Sender<usize>,
     /// Finished transactions whose callers may have got [`Error::Unknown`].
     unknown: Mutex<BTreeSet<TxnId>>,
@@ -105,13 +111,13 @@ pub(crate) fn spawn(task: BoxFuture<'static, ()>) {
 }
 
 impl Client {
-    /// A client over these connections. `seed` should differ from client to client.
+    /// Creates a client. Each client should have a different `seed`.
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
         Self::from_store(shardkv::Client::new(connections, seed), seed)
     }
 
-    /// The same client as `store`, under the same name.
+    /// Creates a client that shares the session and connections of `store`.
     #[must_use]
     pub fn from_store(store: shardkv::Client, seed: u64) -> Self {
         let shared = Shared {
@@ -123,23 +129,23 @@ impl Client {
         Self { store, shared: Arc::new(shared), timeout, ack_at: AckAt::default() }
     }
 
-    /// For single operations, by the same client.
+    /// Returns the underlying client for single-group operations.
     #[must_use]
     pub fn store(&self) -> &shardkv::Client {
         &self.store
     }
 
-    /// Does all of `body` at one moment, wherever its keys are; or nothing of it. What each operation
-    /// was told.
+    /// Executes `body` atomically across any groups and returns the operations' results. Conflicts
+    /// are retried until the timeout.
     ///
     /// # Errors
     ///
-    /// See [`Error`]: each variant says whether it may have happened.
+    /// See [`Error`]: each variant states whether the transaction may have committed.
     pub async fn txn(&self, body: MiniTransaction) -> Result<Vec<OpResult>, Error> {
         self.txn_started_at(self.store.start_timestamp(), body).await
     }
 
-    /// The same for one that was born earlier.
+    /// Like [`txn`](Self::txn), with a given start timestamp.
     fn txn_started_at(
         &self,
         start_ts: StartTimestamp,
@@ -159,7 +165,7 @@ impl Client {
         })
     }
 
-    /// Waits for a random time that grows with each call. Fails if `deadline` leaves no room for it.
+    /// Sleeps for a random, growing delay. Fails if the delay could pass `deadline`.
     pub(crate) async fn back_off(
         &self,
         backoff: &mut Duration,
@@ -174,7 +180,7 @@ impl Client {
         Ok(())
     }
 
-    /// One attempt, under its own number or this one.
+    /// Runs one attempt, under `id` if given and under a new id otherwise.
     pub(crate) async fn attempt(
         &self,
         body: MiniTransaction,
@@ -211,7 +217,7 @@ impl Client {
                 Ok(Ok(Outcome::Aborted(AbortReason::TooLarge))) => Err(Error::TooLarge),
                 Ok(Ok(Outcome::Aborted(reason))) => Err(Error::Aborted(reason)),
                 Ok(Ok(Outcome::Forgotten)) => {
-                    let _ = self.store.replace_id(txn_id.client).await; // The next one tries again.
+                    let _ = self.store.replace_id(txn_id.client).await; // Best effort.
                     Err(Error::Forgotten(handle))
                 }
                 Ok(Ok(Outcome::ClientExpired)) => {
@@ -230,7 +236,7 @@ impl Client {
         }
     }
 
-    /// Whether one transaction may touch all of these keys.
+    /// Returns whether one transaction may touch all of `keys`.
     pub(crate) async fn fits_in_txn(
         &self,
         keys: impl ExactSizeIterator<Item = &Bytes>,
@@ -240,7 +246,7 @@ impl Client {
         Ok(count <= MAX_OPERATIONS && shards.len() <= MAX_PARTICIPANTS)
     }
 
-    /// Brings a transaction to its end, whoever still waits for it.
+    /// Runs a coordinator to completion, even if the caller stops waiting.
     async fn drive(
         self,
         mut coordinator: Coordinator,
@@ -267,8 +273,8 @@ impl Client {
                 Some((request_id, result)) = in_flight.next() => coordinator.on_result(request_id, result, &by_owner),
                 () = sleep_until(deadline), if !is_past_deadline => {
                     is_past_deadline = true;
-                    // As long as this is not over, nothing is forgotten that was done later under the
-                    // same name, and there is only so much room for that.
+                    // While this transaction is open, shards keep all later records of its client
+                    // id. Switch to a new id before the sessions fill up.
                     let store = store.clone();
                     spawn(Box::pin(async move { drop(store.replace_id(id.client).await) }));
                     coordinator.on_deadline(&by_owner)
@@ -283,7 +289,7 @@ impl Client {
         self.shared.unfinished.send_modify(|unfinished| *unfinished -= 1);
     }
 
-    /// Leaves the number of a finished transaction open, so that its caller can query the outcome.
+    /// Leaves a finished transaction's id open, so that the caller can query its outcome.
     async fn keep_outcome(self, id: TxnId) {
         {
             let mut unknown = lock(&self.shared.unknown);
@@ -294,8 +300,8 @@ impl Client {
                 self.store.close_txn(oldest);
             }
         }
-        // The floor of this client id cannot rise any more. The rename at the deadline may have
-        // failed, or was skipped because the last reply was ready at the same time.
+        // The `first_incomplete` of this client id is now stuck. Replacing the id at the deadline
+        // may have failed, or been skipped because the last reply was ready at the same time.
         for _ in 0..REPLACE_ID_ATTEMPTS {
             if self.store.replace_id(id.client).await.is_ok() {
                 break;
@@ -303,19 +309,20 @@ impl Client {
         }
     }
 
-    /// Waits until everything that was begun is over in every shard, or for five seconds: whoever ends
-    /// his process after that leaves nothing behind that others must wait for.
+    /// Waits up to five seconds for all decisions to reach their participants. Call this before
+    /// exiting, so that no locks are left for recovery to release.
     pub async fn drain(&self) {
         let mut unfinished = self.shared.unfinished.subscribe();
-        // If a group cannot be reached, the others see to what is left.
+        // After the timeout, the groups' recovery managers resolve what is left.
         let _ =
             tokio::time::timeout(DRAIN_TIMEOUT, unfinished.wait_for(|unfinished| *unfinished == 0))
                 .await;
     }
 
-    /// The values of these keys, in their order, all as of one moment during the call, wherever they are.
-    /// While others write them they are read in a transaction; if they are too large for one, the
-    /// read is repeated.
+    /// Reads `keys` atomically across any groups and returns their values in the same order.
+    ///
+    /// Under write contention this falls back to a read-only transaction, or keeps retrying if the
+    /// read is too large for one.
     ///
     /// # Errors
     ///
@@ -364,7 +371,7 @@ impl Client {
         snapshot.result().cloned().unwrap_or(SnapshotReadResult::Timeout)
     }
 
-    /// Goes for everything that somebody wants, until there is nothing left.
+    /// Sends the requests of `driver` until it finishes.
     async fn run_driver(&self, driver: &mut (dyn RequestDriver + Send)) {
         let by_owner = |shards: &[ShardId]| self.store.group_by_owner(shards);
         let mut in_flight = FuturesUnordered::new();
@@ -377,8 +384,8 @@ impl Client {
         }
     }
 
-    /// How a transaction ended, if it has. `None`: no shard knows it: it was never prepared, and may
-    /// still be, or everybody has forgotten it.
+    /// Returns a transaction's status without forcing a decision. `None` means that its
+    /// participants were not found: it is not prepared yet, or has been forgotten.
     ///
     /// # Errors
     ///
@@ -387,7 +394,8 @@ impl Client {
         self.run_resolver(handle, false).await
     }
 
-    /// The same, and it is brought to its end: where it is not prepared, it never will be.
+    /// Resolves a transaction: commits it if every participant voted yes, and otherwise aborts it.
+    /// Returns the same values as [`status`](Self::status).
     ///
     /// # Errors
     ///
@@ -402,7 +410,7 @@ impl Client {
         should_fence: bool,
     ) -> BoxFuture<'a, Result<Option<GlobalTxnStatus>, Error>> {
         Box::pin(async move {
-            // Whoever says himself which shards have a say in it may err.
+            // Prefer the recorded participants: the caller's list may be wrong.
             let given = Some(&handle.participants).filter(|given| !given.is_empty()).cloned();
             let participants = match self.find_participants(handle.id).await {
                 Ok(found) => found.or(given),
@@ -415,12 +423,12 @@ impl Client {
             }
             let mut resolver = Resolver::new(handle.id, participants, should_fence);
             let run = tokio::time::timeout(self.timeout, self.run_driver(&mut resolver));
-            let _ = run.await; // It may know already, and not have told everybody.
+            let _ = run.await; // The status may be known even if delivering it timed out.
             Ok(Some(resolver.status().unwrap_or(GlobalTxnStatus::Undecided)))
         })
     }
 
-    /// The shards of a transaction, if any group knows it.
+    /// Returns a transaction's participants, if any group has a record of it.
     async fn find_participants(&self, id: TxnId) -> Result<Option<Vec<ShardId>>, Error> {
         let groups = self.store.latest_map().await?.groups.into_keys();
         let query =
@@ -440,7 +448,7 @@ impl Client {
     }
 }
 
-/// What a transaction says, in bytes.
+/// Returns the total size of the keys and values in `body`.
 fn payload_bytes(body: &MiniTransaction) -> usize {
     let ops = body.ops.iter().map(|(key, op)| match op {
         Op::Put(value) | Op::Append(value) => key.len() + value.len(),

@@ -1,16 +1,14 @@
-//! The coordinator: brings one transaction to its end. Pure: it says what to ask whom, and is told what
-//! came of it.
+//! The coordinator of one transaction: collects the votes and distributes the decision. Does no
+//! I/O.
 //!
-//! It holds nothing that must not be lost. What counts are the shards' votes, which are in their groups'
-//! logs and name each other; if the coordinator dies at any point, a [`Resolver`] at one of the shards
-//! comes to the same end.
+//! The coordinator has no log. Each vote is stored in its group's log with the list of
+//! participants, so after a crash any [`Resolver`] reaches the same decision.
 //!
 //! ```text
-//!   one group:       exec ───────────────▶ done
-//!   several groups:  prepare ─┬─▶ yes ─┐
-//!                    prepare ─┼─▶ yes ─┴▶ committed: told now ──▶ settle, settle
-//!                             └─▶ no ───▶ aborted: told now ────▶ settle, settle
-//!                    nobody answers ────▶ a resolver finds out, and stops it where it is not prepared
+//!   one group:       Exec ────────────────▶ reply
+//!   several groups:  Prepare ─┬─ all yes ─▶ reply committed ─▶ Decide
+//!                             ├─ any no ──▶ reply aborted ───▶ Decide
+//!                             └─ timeout ─▶ resolve, fencing shards that have not voted
 //! ```
 
 use std::{collections::BTreeMap, time::Duration};
@@ -29,43 +27,44 @@ use crate::{
     message::{GroupByOwner, PendingRequests, RequestDriver},
 };
 
+/// The context needed to handle the result of a pending request.
 #[derive(Clone, Debug)]
 enum Purpose {
     Exec,
     Prepare(Vec<ShardId>),
-    /// Which resolver's, and what it calls the errand.
+    /// Carries the resolver's generation and its own id for the request.
     Resolve(u32, RequestId),
 }
 
-/// See the module.
+/// Drives one attempt at a transaction to commit or abort.
 #[derive(Clone, Debug)]
 pub struct Coordinator {
     id: TxnId,
     start_ts: StartTimestamp,
     ack_at: AckAt,
     body: MiniTransaction,
-    /// The shard of each condition, then of each operation.
+    /// The shard of each compare, then of each operation.
     key_shards: Vec<ShardId>,
     participants: Vec<ShardId>,
-    /// What each shard that voted yes told its operations.
+    /// The results from each shard that voted yes.
     votes: BTreeMap<ShardId, Vec<OpResult>>,
     pending: PendingRequests<Purpose>,
-    /// Resolvers so far: a late answer to one is none to the next.
+    /// Counts the resolvers started, so that late replies to an earlier one are ignored.
     resolver_generation: u32,
-    /// Distributes the decision. If a vote is missing, it first finds the decision out.
+    /// Distributes the decision, after determining it if a vote is missing.
     resolver: Option<Resolver>,
     outcome: Option<Outcome>,
-    /// Some group does not take its part.
+    /// Whether a group refused its part as too large.
     is_too_large: bool,
-    /// Some shard says that the client is gone for ever.
+    /// Whether a shard reported that the client id has expired.
     is_client_expired: bool,
-    /// Some shard has forgotten what its operations were told.
+    /// Whether a shard may have discarded its results.
     is_forgotten: bool,
 }
 
 impl Coordinator {
-    /// A coordinator for `body`. The number must be the client's next, and stay open until this is
-    /// [over](RequestDriver::is_finished).
+    /// Creates a coordinator for `body`. `id` must be unused, and must stay open until the
+    /// coordinator is [finished](RequestDriver::is_finished).
     #[must_use]
     pub fn new(
         id: TxnId,
@@ -96,19 +95,19 @@ impl Coordinator {
         }
     }
 
-    /// Which transaction.
+    /// Returns the transaction's id.
     #[must_use]
     pub fn id(&self) -> TxnId {
         self.id
     }
 
-    /// Every shard of it, in order.
+    /// Returns all shards of the transaction, sorted.
     #[must_use]
     pub fn participants(&self) -> &[ShardId] {
         &self.participants
     }
 
-    /// How it ended, once its client may be told.
+    /// Returns the outcome once it may be reported to the client.
     #[must_use]
     pub fn outcome(&self) -> Option<&Outcome> {
         self.outcome
@@ -116,7 +115,8 @@ impl Coordinator {
             .filter(|_| !self.resolver.as_ref().is_some_and(Resolver::is_logging_decision))
     }
 
-    /// It has taken too long: where it is not prepared yet, it never will be.
+    /// Stops waiting for votes and resolves the transaction, which aborts unless every shard has
+    /// voted yes.
     pub fn on_deadline(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
         if self.is_voting() { self.resolve(by_owner) } else { Vec::new() }
     }
@@ -125,7 +125,7 @@ impl Coordinator {
         self.resolver.is_none() && self.outcome.is_none()
     }
 
-    /// What of it is in these shards.
+    /// Returns the compares and operations that belong to `shards`.
     fn body_for(&self, shards: &[ShardId]) -> MiniTransaction {
         let (compares, ops) = self.key_shards.split_at(self.body.compares.len());
         let is_included = |shard: &ShardId| shards.binary_search(shard).is_ok();
@@ -172,7 +172,8 @@ impl Coordinator {
             RequestResult::Reply(ShardReply::Response(Response::ClientExpired)) => {
                 Outcome::ClientExpired
             }
-            // It may have been done before its shards went different ways: then they remember it.
+            // A migration split the shards. If the `Exec` was applied first, the votes will report
+            // that.
             RequestResult::MultipleGroups => {
                 return self.prepare(&self.participants.clone(), by_owner);
             }
@@ -192,7 +193,7 @@ impl Coordinator {
             RequestResult::MultipleGroups => return self.prepare(&shards, by_owner),
             _ => return self.resolve(by_owner),
         };
-        // Whoever is not named in the answer has not been asked.
+        // A shard missing from the reply has not voted and must be asked again.
         let has_replied = |shard: &ShardId| votes.iter().any(|(voter, _)| voter == shard);
         let mut moved: Vec<ShardId> =
             shards.into_iter().filter(|shard| !has_replied(shard)).collect();
@@ -225,7 +226,7 @@ impl Coordinator {
         Vec::new()
     }
 
-    /// What every operation was told, in their order.
+    /// Merges the per-shard results into operation order.
     fn results(&self) -> Vec<OpResult> {
         let mut by_shard: BTreeMap<_, _> =
             self.votes.iter().map(|(shard, results)| (*shard, results.iter())).collect();
@@ -234,11 +235,11 @@ impl Coordinator {
         key_shards.iter().filter_map(next).collect()
     }
 
-    /// All shards have voted yes, or one has voted no.
+    /// Records the outcome and starts phase 2.
     fn decide(&mut self, outcome: Outcome, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
         let commit = matches!(outcome, Outcome::Committed(_));
         self.outcome = Some(outcome);
-        // An abort is in a log already.
+        // An abort is already logged as a no vote.
         let log_first = commit && self.ack_at == AckAt::DecisionLogged;
         self.start_resolver(
             Resolver::decided(self.id, self.participants.clone(), commit, log_first),
@@ -246,8 +247,7 @@ impl Coordinator {
         )
     }
 
-    /// Somebody did not answer. Everybody is asked what he knows, and who knows nothing will never
-    /// prepare it.
+    /// Determines the decision from the participants' statuses, fencing those that have not voted.
     fn resolve(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
         self.start_resolver(Resolver::new(self.id, self.participants.clone(), true), by_owner)
     }
@@ -299,7 +299,7 @@ impl Coordinator {
         self.resolver = None;
         match status {
             _ if self.outcome.is_some() => Vec::new(),
-            // It is committed, and what some operations were told got lost: the shards know it still.
+            // Committed, but some results were lost. A repeated prepare returns the recorded ones.
             Some(GlobalTxnStatus::Committed) => {
                 let mut missing = self.participants.clone();
                 missing.retain(|shard| !self.votes.contains_key(shard));
@@ -312,7 +312,7 @@ impl Coordinator {
 }
 
 impl RequestDriver for Coordinator {
-    /// Begins. If one group has all of it, that one does it at once.
+    /// Sends the prepares, or a single `Exec` if one group serves all shards.
     fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
         if by_owner(&self.participants).len() > 1 {
             return self.prepare(&self.participants.clone(), by_owner);
@@ -340,7 +340,7 @@ impl RequestDriver for Coordinator {
             Some(Purpose::Prepare(shards)) if self.is_voting() => {
                 self.on_prepare_result(shards, result, by_owner)
             }
-            // What comes after the decision changes nothing.
+            // A late reply cannot change the decision.
             _ => Vec::new(),
         }
     }

@@ -1,7 +1,7 @@
-//! Transactions that go step by step: read, think, write, and commit at the end.
+//! Interactive transactions with optimistic concurrency control.
 //!
-//! Nothing is written before the commit, which is a transaction like any other: if what was read is still
-//! the same, write this. So whoever is too late loses a try and nothing else.
+//! Reads go to the store, and writes are buffered in the client. The commit is one minitransaction
+//! that applies the writes if all reads are still current. A conflict therefore costs only a retry.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,13 +24,13 @@ use crate::{
     client::{BACKOFF, lock, spawn},
 };
 
-/// Attempts after which what is read is kept from others as well.
+/// The number of failed attempts after which [`Client::run`] locks every key that it reads.
 const OPTIMISTIC_ATTEMPTS: u32 = 2;
 
-/// A transaction under way: what it reads, and what it is about to do.
+/// A running transaction, which tracks its reads and buffers its writes.
 pub struct Txn(Arc<Inner>);
 
-/// One that its owner ends himself. Whoever drops it has written nothing.
+/// A transaction that the caller commits explicitly. Dropping it aborts it.
 pub struct OpenTxn(Txn);
 
 impl std::ops::Deref for OpenTxn {
@@ -45,36 +45,34 @@ struct Inner {
     client: Client,
     start_ts: StartTimestamp,
     deadline: Option<Instant>,
-    /// Keeps what it reads from being written by others.
+    /// Whether every read locks its key.
     is_pessimistic: bool,
     state: Mutex<TxnState>,
 }
 
-/// What one has done so far.
+/// The reads, locks and buffered writes of a transaction.
 #[derive(Default)]
 struct TxnState {
     id: Option<TxnId>,
     locked_shards: BTreeSet<ShardId>,
-    /// What others are kept from.
     locked_keys: BTreeSet<Bytes>,
     read_set: BTreeMap<Bytes, ReadResult>,
-    /// Keys whose versions were looked at, also where there is nothing.
+    /// Keys whose version the caller has seen. They are validated by version even if missing.
     version_checked: BTreeSet<Bytes>,
     ops: Vec<(Bytes, Op)>,
-    /// It has seen something that is not so any more.
+    /// Whether an earlier read is known to be outdated.
     is_stale: bool,
-    /// Its owner has decided that nothing is to be written.
+    /// Whether the buffered writes are discarded at commit.
     is_canceled: bool,
-    /// Committed or given up; whoever still has it in his hands comes too late.
+    /// Whether the transaction has been committed or aborted.
     is_finished: bool,
 }
 
-/// What is said to whoever comes too late.
+/// The error for a transaction that has outdated reads or has already finished.
 const PREEMPTED: Error = Error::Aborted(AbortReason::Preempted);
 
 impl Client {
-    /// Begins a transaction that goes step by step. However long that takes, its commit has as much time
-    /// as any other transaction.
+    /// Begins an interactive transaction. The client's timeout starts at the commit.
     #[must_use]
     pub fn begin(&self) -> OpenTxn {
         self.begin_with(self.store.start_timestamp(), None, false)
@@ -90,13 +88,14 @@ impl Client {
         OpenTxn(Txn(Arc::new(Inner { client, start_ts, deadline, is_pessimistic, state })))
     }
 
-    /// Does `work` in a transaction and commits it; if somebody else was faster, all of it again, from
-    /// new reads. It keeps its age, and after a few tries it keeps others away from what it reads, so
-    /// that its turn comes. Whoever finds that there is nothing to do calls [`Txn::cancel`].
+    /// Runs `body` in a transaction and commits it, running it again after a conflict.
+    ///
+    /// To prevent starvation, retries keep the original start timestamp, and later attempts lock
+    /// the keys that they read. Call [`Txn::cancel`] to finish without writing.
     ///
     /// # Errors
     ///
-    /// Those of `work`, which end it at once, and those of the commit: see [`Error`].
+    /// Any error of `body` that was not caused by an outdated read, or the error of the commit.
     pub async fn run<T, Fut>(&self, mut body: impl FnMut(Txn) -> Fut) -> Result<T, Error>
     where
         Fut: Future<Output = Result<T, Error>>,
@@ -112,7 +111,7 @@ impl Client {
                     txn.abort();
                     Err(PREEMPTED)
                 }
-                // What it was told because of what it had read counts only if all of that was so.
+                // The abort may result from inconsistent reads, so report it only if they validate.
                 Err(error @ Error::Aborted(_)) => match txn.abort_and_validate().await {
                     Ok(()) => return Err(error),
                     Err(Error::Aborted(_)) => Err(PREEMPTED),
@@ -136,40 +135,38 @@ impl Client {
 }
 
 impl Txn {
-    /// The value of `key`, with what this transaction is about to do to it.
+    /// Returns the value of `key`, including this transaction's buffered writes.
     ///
     /// # Errors
     ///
-    /// If nobody who serves it answers in time.
+    /// If the key's group does not answer in time.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
         self.read(key.into(), self.0.is_pessimistic).await
     }
 
-    /// The same for a key that is about to be written: nobody else should write it first. It costs less
-    /// where many want the same key, and is lost if the transaction is silent for long; then another
-    /// may be faster all the same.
+    /// Like [`get`](Self::get), but also locks the key, which avoids retries under contention. The
+    /// lock is best effort and expires if the transaction is idle.
     ///
     /// # Errors
     ///
-    /// If nobody who serves it answers in time, or if it has read the key before and somebody has written
-    /// it since.
+    /// If the key's group does not answer in time, or the key has changed since this transaction
+    /// first read it.
     pub async fn get_for_update(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
         self.read(key.into(), true).await
     }
 
-    /// The value and the version that `key` has in the store, without what this transaction is about to
-    /// do to it.
+    /// Returns the stored value and version of `key`, ignoring this transaction's buffered writes.
     ///
     /// # Errors
     ///
-    /// If nobody who serves it answers in time.
+    /// If the key's group does not answer in time.
     pub async fn get_stored(&self, key: impl Into<Bytes>) -> Result<ReadResult, Error> {
         let key = key.into();
         self.state().version_checked.insert(key.clone());
         self.read_cached(&key, self.0.is_pessimistic).await
     }
 
-    /// What this transaction has seen of `key`: the same every time.
+    /// Reads `key` through the read set, so that repeated reads return the same value.
     fn read_cached<'a>(
         &'a self,
         key: &'a Bytes,
@@ -194,11 +191,11 @@ impl Txn {
             };
             let mut state = self.state();
             let read = state.read_set.entry(key.clone()).or_insert_with(|| fresh.clone()).clone();
-            // Where there is nothing, the version tells of other keys as well.
+            // A missing key's version changes with any deletion in its shard, so ignore it.
             let is_unchanged = read.value == fresh.value
                 && (read.value.is_none() || read.version == fresh.version);
             if for_update && !is_unchanged {
-                // It has read this before, and cannot be committed any more.
+                // The earlier read is outdated, so the commit would fail.
                 state.is_stale = true;
                 return Err(PREEMPTED);
             }
@@ -241,7 +238,7 @@ impl Txn {
         self.0.read_one(request).await
     }
 
-    /// Reads a key, and keeps others from writing it for a while.
+    /// Reads a key and locks it at its group's leader.
     async fn fetch_for_update(&self, key: &Bytes) -> Result<ReadResult, Error> {
         let client = &self.0.client;
         let shard = client.map().await?.shard_of(key);
@@ -257,7 +254,7 @@ impl Txn {
             id
         };
         if existing.is_none() && id != Some(opened) {
-            client.store.close_txn(opened); // Another read was faster, or the whole is over.
+            client.store.close_txn(opened); // A concurrent read set the id, or the transaction ended.
         }
         let query = Query::ReadForUpdate(id.ok_or(PREEMPTED)?, self.0.start_ts, vec![key.clone()]);
         self.0.read_one(ShardRequest::Query(vec![shard], query)).await
@@ -267,61 +264,61 @@ impl Txn {
         self.state().ops.push((key.into(), op));
     }
 
-    /// Will set `key` to `value`.
+    /// Sets `key` to `value` at commit.
     pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         self.buffer(key, Op::Put(value.into()));
     }
 
-    /// Will add `tail` to what `key` has then, without a look at it.
+    /// Appends `tail` to `key` at commit, without reading the key.
     pub fn append(&self, key: impl Into<Bytes>, tail: impl Into<Bytes>) {
         self.buffer(key, Op::Append(tail.into()));
     }
 
-    /// Will add to the number that `key` is then, without a look at it; a sum outside the bounds fails
-    /// the whole.
+    /// Adds `delta` to the integer at `key` at commit, without reading the key. A sum outside
+    /// `min..=max` aborts the transaction.
     pub fn add(&self, key: impl Into<Bytes>, delta: i64, (min, max): (i64, i64)) {
         self.buffer(key, Op::Add { delta, min, max });
     }
 
-    /// Will remember at `key` the token of the lock under which this is done; the whole fails if
-    /// somebody has been there under a later one.
+    /// Stores a fencing token at `key` at commit. The transaction aborts if the key holds a larger
+    /// one.
     pub fn token(&self, key: impl Into<Bytes>, token: Token) {
         self.buffer(key, Op::Token(token));
     }
 
-    /// Nothing of it will be written, whatever else it was about to do: what [`Client::run`] is told
-    /// then counts all the same, and rests on what was so at one moment.
+    /// Discards all writes. The reads are still validated, so the result of [`Client::run`]
+    /// reflects a consistent state.
     pub fn cancel(&self) {
         self.state().is_canceled = true;
     }
 
-    /// Will forget `key`.
+    /// Deletes `key` at commit.
     pub fn delete(&self, key: impl Into<Bytes>) {
         self.buffer(key, Op::Delete);
     }
 }
 
 impl OpenTxn {
-    /// Gives up what it was about to do. Whether all that it has read was so at one moment.
+    /// Discards the writes and checks that the reads were consistent.
     async fn abort_and_validate(self) -> Result<(), Error> {
         let state = self.0.0.finish();
         self.0.0.release_locks(state.id, state.locked_shards);
         self.0.0.validate(state.read_set).await
     }
 
-    /// Makes everything happen at one moment, if all that was read is still the same. What each write
-    /// was told, in their order.
+    /// Applies the buffered writes atomically if all reads are still current. Returns the writes'
+    /// results, in order.
     ///
     /// # Errors
     ///
-    /// [`Error::Aborted`] if it is not; see [`Error`].
+    /// [`Error::Aborted`] if a read is outdated. See also [`Error`].
     pub fn commit(self) -> BoxFuture<'static, Result<Vec<OpResult>, Error>> {
         Box::pin(async move {
             let TxnState { id, locked_shards, read_set, version_checked, ops, is_canceled, .. } =
                 self.0.0.finish();
             let inner = &self.0.0;
             let ops = if is_canceled { Vec::new() } else { ops };
-            // Whoever was too late a few times has his turn among those who write.
+            // A read-only transaction that keeps failing validation queues with the writers.
             let needs_locks = inner.is_pessimistic
                 && read_set.len() > 1
                 && inner.client.fits_in_txn(read_set.keys()).await?;
@@ -329,7 +326,7 @@ impl OpenTxn {
                 inner.release_locks(id, locked_shards);
                 return inner.validate(read_set).await.map(|()| Vec::new());
             }
-            // Where there is nothing, the version tells of other keys as well.
+            // A missing key's version changes with any deletion in its shard, so prefer `Absent`.
             let to_compare = |(key, read): (Bytes, ReadResult)| match read.value {
                 None if !version_checked.contains(&key) => (key, Compare::Absent),
                 _ => (key, Compare::Version(read.version)),
@@ -339,13 +336,13 @@ impl OpenTxn {
             let deadline = inner.deadline.unwrap_or_else(|| Instant::now() + inner.client.timeout);
             let result = inner.client.attempt(body, inner.start_ts, deadline, id).await;
             if result == Err(Error::TooLarge) {
-                inner.release_locks(id, locked_shards); // No shard has heard of its end.
+                inner.release_locks(id, locked_shards); // No decision was sent.
             }
             result
         })
     }
 
-    /// Writes nothing, and lets go of everything.
+    /// Discards the writes and releases all locks.
     pub fn abort(self) {}
 }
 
@@ -359,7 +356,7 @@ impl Inner {
         }
     }
 
-    /// Whether everything that was read was so at one moment.
+    /// Checks that all reads were current at one point in time.
     fn validate(&self, read_set: BTreeMap<Bytes, ReadResult>) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             if read_set.len() < 2 {
@@ -374,7 +371,7 @@ impl Inner {
         })
     }
 
-    /// Takes the work done so far. A [`Txn`] that outlives this call takes no more locks.
+    /// Takes the transaction's state. A [`Txn`] that outlives this call acquires no more locks.
     fn finish(&self) -> TxnState {
         std::mem::replace(
             &mut *lock(&self.state),
@@ -382,16 +379,16 @@ impl Inner {
         )
     }
 
-    /// Others may write what it had taken.
+    /// Releases the locks of reads for update in the background, then closes the id.
     fn release_locks(&self, id: Option<TxnId>, locked_shards: BTreeSet<ShardId>) {
         let Some(id) = id else { return };
         let (client, start_ts) = (self.client.clone(), self.start_ts);
         if tokio::runtime::Handle::try_current().is_err() {
-            return client.store.close_txn(id); // What was taken is free again after a while.
+            return client.store.close_txn(id); // The locks expire with their lease.
         }
         spawn(Box::pin(async move {
             for shard in locked_shards {
-                // Where it is not heard, what was taken is free again after a while.
+                // If this request fails, the locks expire with their lease.
                 let request = ShardRequest::Query(
                     vec![shard],
                     Query::ReadForUpdate(id, start_ts, Vec::new()),

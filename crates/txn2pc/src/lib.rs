@@ -1,53 +1,48 @@
-//! All groups commit, or none.
+//! Atomic transactions across the groups of a `shardkv` store, using two-phase commit.
 //!
-//! # What it promises
-//!
-//! A transaction over any number of shards happens at one moment, or not at all, and everybody sees it
-//! so: transactions are strictly serializable. Who is told *committed* or *aborted* is told the truth for
-//! ever; who cannot be told is given a name under which to ask later. Whatever its client does, nothing
-//! stays locked. A transaction survives its client, its coordinator, any minority of every group, and the
-//! moves of its shards.
-//!
-//! # What it assumes
-//!
-//! Of `shardkv`: a shard votes about a transaction once, remembers it, and takes its votes along when it
-//! moves. Clocks only say who is older when two are in each other's way; if they are wrong, somebody
-//! waits longer.
-//!
-//! # The idea in one picture
-//!
-//! ```text
-//!   client                  shard 3 (group 1)        shard 7 (group 2)
-//!     │── prepare ────────────▶ yes: in its log
-//!     │── prepare ───────────────────────────────────▶ yes: in its log
-//!     │◀──────────── yes ───────────┴───────────────────────┘
-//!   committed: all have voted yes, whoever knows it
-//!     │── settle ─────────────▶ done ─────────────────▶ done        (in the background)
-//!
-//!   the client is silent:     who is in the way here? ──▶ ask all shards ──▶ the same end
+//! ```
+//! # async fn example(connections: txn2pc::Connections) -> Result<(), txn2pc::Error> {
+//! let client = txn2pc::Client::new(connections, 1);
+//! let transfer = |txn: txn2pc::Txn| async move {
+//!     txn.add("ada", -30, (0, i64::MAX)); // Aborts if the balance would fall below 0.
+//!     txn.add("bob", 30, (0, i64::MAX));
+//!     Ok(())
+//! };
+//! client.run(transfer).await
+//! # }
 //! ```
 //!
-//! The votes are the decision (Gray and Lamport, *Consensus on Transaction Commit*, 2004): no
-//! coordinator's log, and one round of consensus until the client hears of it. The [`Coordinator`] only
-//! asks and adds up, and any [`Resolver`] can do the same.
+//! A transaction is committed exactly when all its shards have logged a yes vote (Gray and Lamport,
+//! *Consensus on Transaction Commit*, 2004). The coordinator needs no log, and the client gets its
+//! reply after one round of consensus.
 //!
-//! # Invariants
+//! # Guarantees
 //!
-//! * Committed is exactly what every one of its shards has voted for.
-//! * *Aborted* is said only if a shard has written down that it is so.
-//! * A number is used for one attempt and never for another; it is closed when every shard has settled it.
-//! * What a transaction has read is locked or unchanged at the moment when it is committed.
-//! * Whoever waits for a transaction that is stuck brings it to its end.
+//! - **Strictly serializable.** Everything that a transaction read is locked or unchanged when it
+//!   commits.
+//! - **Final outcomes.** *Committed* and *aborted* never change. After a timeout the client gets a
+//!   [`TxnHandle`] to query the outcome.
+//! - **Non-blocking.** If the coordinator fails, the participants resolve the transaction and
+//!   release its locks.
+//! - **Fault tolerant.** A transaction survives shard migrations and the loss of a minority of each
+//!   group.
 //!
-//! # What was left out
+//! # Assumptions
 //!
-//! Reading the past: there is one version of each key. Transactions that hold locks while people think:
-//! what they have read is checked at the end. Ranges.
+//! - A shard votes once, and its votes migrate with it ([`shardkv::votes`]).
+//! - Every node runs [`TxnRecovery`].
+//! - Clocks only set priorities in conflicts. A wrong clock affects waiting times, not safety.
 //!
-//! # Reading order
+//! # Limits
 //!
-//! [`message`], [`coordinator`], [`resolver`], [`snapshot_read`], [`recovery`]; then the shell:
-//! [`server`], [`client`], and [`interactive`] for transactions that go step by step.
+//! Each key has one version, so there are no historical reads. There are no range operations.
+//! Interactive transactions are optimistic and can fail validation at commit.
+//!
+//! # Where to start reading
+//!
+//! [`message`] for the types, [`coordinator`] for the normal case, [`recovery`] for coordinator
+//! failures, then [`snapshot_read`] and [`interactive`]. [`client`] and [`server`] add the I/O.
+//! `docs/txn2pc.md` explains the design.
 
 pub mod message;
 

@@ -1,4 +1,5 @@
-//! The nouns: how a transaction ends, when its client hears of it, what is asked of whom on the way.
+//! Transaction outcomes, and the requests and results that the I/O-free drivers exchange with their
+//! caller.
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -7,39 +8,41 @@ use shardkv::{
     clerk::{ShardReply, ShardRequest},
 };
 
-/// How a transaction ended.
+/// The outcome of one attempt at a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// All of it happened at one moment. What its operations were told, in their order.
+    /// All operations were applied atomically. Carries their results, in order.
     Committed(Vec<OpResult>),
-    /// Nothing of it happened, and nothing ever will: this is written down.
+    /// No operation was or will be applied.
     Aborted(AbortReason),
-    /// Nothing of it happened: its client was taken for dead before, and needs another name.
+    /// Not applied: the client id had expired. The client can retry under a new id.
     ClientExpired,
-    /// It is over, and everybody has forgotten how: its client was taken for dead meanwhile.
+    /// Outcome unknown: the client id expired, and the shards have discarded their records.
     Forgotten,
 }
 
-/// When a client is told that its transaction over several groups is committed. It is so from the
-/// last vote on, whatever is chosen here.
+/// The point at which a cross-group commit is acknowledged. In both modes, the last yes vote
+/// commits the transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AckAt {
     /// As soon as every shard has voted yes: after one round of consensus (Gray and Lamport,
     /// *Consensus on Transaction Commit*, 2004, section 4).
     #[default]
     Votes,
-    /// When the first of its shards has written down that it is committed: two rounds, as in
-    /// two-phase commit with a logged decision (Gray, *Notes on Data Base Operating Systems*, 1978).
+    /// After the first participant has logged the decision. This takes two rounds, like classic
+    /// two-phase commit (Gray, *Notes on Data Base Operating Systems*, 1978).
     DecisionLogged,
 }
 
-/// Under which name to ask how a transaction ended: `17.4@3,77` is the fourth request of client 17, and
-/// touches the shards 3 and 77. Without shards those who know it are looked for.
+/// Identifies a transaction, so that its outcome can be queried later.
+///
+/// The text form `17.4@3,77` means request 4 of client 17, on shards 3 and 77. The shard list is
+/// optional.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TxnHandle {
-    /// Which.
+    /// The transaction.
     pub id: TxnId,
-    /// Every shard that it touches, in order.
+    /// All shards of the transaction, sorted. Empty if unknown.
     pub participants: Vec<ShardId>,
 }
 
@@ -72,63 +75,63 @@ impl FromStr for TxnHandle {
                 participants.dedup();
                 Ok(Self { id, participants })
             }
-            _ => Err(format!(
-                "`{text}` names no transaction: give what was printed, as in 17.4@3,77"
-            )),
+            _ => {
+                Err(format!("`{text}` is not a transaction handle; expected a form like 17.4@3,77"))
+            }
         }
     }
 }
 
-/// What is known of a transaction by whoever asks the shards.
+/// A transaction's overall status, derived from its status in each participant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GlobalTxnStatus {
-    /// It is committed.
+    /// Every participant voted yes.
     Committed,
-    /// It is aborted.
+    /// A participant voted no or can no longer vote.
     Aborted,
-    /// It is not decided.
+    /// A participant has not voted yet or did not answer.
     Undecided,
-    /// It is over, and forgotten.
+    /// No participant has a record, and none will accept a prepare.
     Forgotten,
 }
 
-/// Names an errand until it is heard of.
+/// Matches a [`RequestResult`] to its request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestId(pub u64);
 
-/// Something to be brought to whoever has its shards.
+/// A request that the caller of a [`RequestDriver`] must send.
 #[derive(Clone, Debug, PartialEq)]
 pub struct OutgoingRequest {
-    /// By which number its answer is told apart.
+    /// The id to pass back with the result.
     pub request_id: RequestId,
-    /// After this pause.
+    /// How long to wait before sending.
     pub delay: Duration,
-    /// What.
+    /// The command or query, and its shards.
     pub request: ShardRequest,
 }
 
-/// What came of an errand.
+/// The result of an [`OutgoingRequest`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum RequestResult {
-    /// A group has said something.
+    /// The group replied.
     Reply(ShardReply),
-    /// No single group has these shards any more: sort them again.
+    /// The shards no longer belong to one group, so the request must be split.
     MultipleGroups,
-    /// Nobody answered in time. It may have been done.
+    /// No usable reply arrived in time. The request may have been applied.
     Timeout,
-    /// It certainly was not done: it is larger than its group takes.
+    /// Not applied: the request exceeds a size limit.
     TooLarge,
 }
 
-/// Sorts shards by the group that has them now, as far as is known.
+/// A function that partitions shards by the group believed to serve them.
 pub type GroupByOwner<'a> = &'a dyn Fn(&[ShardId]) -> Vec<Vec<ShardId>>;
 
-/// Whoever sends errands, and hears what came of them. It keeps no time: pauses are in the errands.
+/// A protocol that issues requests and consumes their results, without I/O or a clock.
 pub trait RequestDriver {
     /// Returns the first requests to send.
     fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest>;
 
-    /// An errand has come to its end. What to go for next.
+    /// Handles the result of a request and returns the next requests to send.
     fn on_result(
         &mut self,
         request_id: RequestId,
@@ -136,11 +139,11 @@ pub trait RequestDriver {
         by_owner: GroupByOwner<'_>,
     ) -> Vec<OutgoingRequest>;
 
-    /// Whether there is nothing left to do.
+    /// Returns whether the driver has nothing left to do.
     fn is_finished(&self) -> bool;
 }
 
-/// Errands under way, and what each is for.
+/// The requests in flight, each with its purpose `P`.
 #[derive(Clone, Debug)]
 pub(crate) struct PendingRequests<P> {
     last_id: u64,
@@ -170,7 +173,7 @@ impl<P> PendingRequests<P> {
         self.purposes.remove(&request_id)
     }
 
-    /// Renumbers the requests of a nested driver. `purpose` keeps each one's original number.
+    /// Assigns new ids to the requests of a nested driver. `purpose` receives each original id.
     pub(crate) fn nest(
         &mut self,
         requests: Vec<OutgoingRequest>,

@@ -1,9 +1,25 @@
-//! The warden: beside each replica, one who sees to transactions that their clients have left behind.
-//! Pure.
+//! Resolves transactions whose coordinator has failed. Does no I/O.
 //!
-//! The leader's admission queue says which of them are in somebody's way, or were prepared too long ago;
-//! for each a [`Resolver`] finds out how it ends. Now and then it also looks for what is remembered of
-//! clients that are gone for ever.
+//! The [`RecoveryManager`] at a group's leader starts a [`Resolver`] for each transaction that the
+//! scheduler reports as stuck. It also cleans up the records of expired clients. Votes never
+//! change, so any number of resolvers can safely run alongside the coordinator.
+//!
+//! A resolver queries every participant and applies the first rule that matches:
+//!
+//! | statuses | result |
+//! |---|---|
+//! | any `Committed` | commit |
+//! | any `Aborted` | abort |
+//! | any `Absent` | fence those shards if allowed, otherwise undecided |
+//! | any reply missing | undecided |
+//! | all `Prepared` | commit |
+//! | none `Prepared` | forgotten |
+//! | some `Prepared`, the rest `ClientExpired` or `Closed` | recheck, then abort |
+//!
+//! In the last case, a shard without a record either never voted or has already forgotten the
+//! decision. Records are discarded only after every participant has applied the decision. So if a
+//! shard is still `Prepared` when it is queried again, nothing was forgotten: the others never
+//! voted, and never will.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,35 +35,37 @@ use crate::{
     message::{GroupByOwner, PendingRequests, RequestDriver},
 };
 
-/// Transactions that it sees to at once, at most; whoever is left out is named again.
+/// The maximum number of concurrent resolvers. A transaction that is skipped is reported again
+/// later.
 pub const MAX_RESOLVERS: usize = 256;
-/// How often it looks for what is remembered of clients that are gone.
+/// How often the leader looks for transaction records of expired clients.
 pub const ORPHAN_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 enum Purpose {
-    /// Which case, counted, and what its resolver calls the errand.
+    /// Carries the transaction, the resolver's generation, and the resolver's own id for the
+    /// request.
     Resolve(TxnId, u64, RequestId),
     OrphanScan,
 }
 
-/// See the module.
+/// Runs resolvers for the stuck and orphaned transactions of one replica.
 #[derive(Debug)]
 pub struct RecoveryManager {
     gid: Gid,
-    /// By how many came before it: a late answer to one is none to the next.
+    /// Each resolver has a generation, so that late replies to an earlier one are ignored.
     resolvers: BTreeMap<TxnId, (u64, Resolver)>,
     last_generation: u64,
     pending: PendingRequests<Purpose>,
     next_scan: Time,
-    /// There may be more that is remembered of clients that are gone.
+    /// Whether the last scan found orphans, so that the next one should follow without delay.
     has_more_orphans: bool,
-    /// How many transactions it has brought to an end.
+    /// The number of resolvers that ran to completion.
     pub resolved: u64,
 }
 
 impl RecoveryManager {
-    /// The warden of a replica of `gid`.
+    /// Creates the recovery manager for a replica of `gid`.
     #[must_use]
     pub fn new(gid: Gid) -> Self {
         Self {
@@ -61,13 +79,13 @@ impl RecoveryManager {
         }
     }
 
-    /// When to call [`tick`](Self::tick).
+    /// Returns when [`tick`](Self::tick) must be called next.
     #[must_use]
     pub fn deadline(&self) -> Time {
         self.next_scan
     }
 
-    /// A transaction is stuck.
+    /// Starts a resolver for a stuck transaction, unless one is running or the limit is reached.
     pub fn on_stuck(
         &mut self,
         stuck: StuckTxn,
@@ -80,7 +98,7 @@ impl RecoveryManager {
         self.start_resolver(id, Resolver::new(id, participants, should_fence), by_owner)
     }
 
-    /// Time to look. `is_leader` says whether the replica beside it leads; if not, another one looks.
+    /// Starts an orphan scan if one is due and the local replica is the leader.
     pub fn tick(&mut self, now: Time, is_leader: bool) -> Vec<OutgoingRequest> {
         if now < self.next_scan {
             return Vec::new();
@@ -115,8 +133,8 @@ impl RecoveryManager {
     ) -> Vec<OutgoingRequest> {
         let entry = self.resolvers.get_mut(&id).filter(|(current, _)| *current == generation);
         let Some((_, resolver)) = entry else { return Vec::new() };
-        // A group that is away is no reason to have no time for others: it hears the ruling when somebody
-        // there comes upon it.
+        // An unreachable group must not tie up a resolver. When it returns, its own recovery
+        // manager determines the decision.
         let timed_out = matches!(result, RequestResult::Timeout);
         let requests = resolver.on_result(request_id, result, by_owner);
         let (is_finished, has_status) = (resolver.is_finished(), resolver.status().is_some());

@@ -29,7 +29,7 @@ use crate::{
     message::{GroupByOwner, PendingRequests, RequestDriver},
 };
 
-/// The pause before a request that had no effect is sent again.
+/// The delay before a request that had no effect is sent again.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Debug)]
@@ -39,28 +39,29 @@ enum Purpose {
     Forget,
 }
 
-/// See the module.
+/// Determines one transaction's decision from its participants and delivers it to all of them.
 #[derive(Clone, Debug)]
 pub struct Resolver {
     id: TxnId,
     participants: Vec<ShardId>,
-    /// Whether what is not prepared yet may be stopped.
+    /// Whether shards that have not voted are fenced, which aborts the transaction.
     should_fence: bool,
     statuses: BTreeMap<ShardId, TxnStatus>,
-    /// How often it has tried to stop it where it is not prepared.
+    /// How many times fences have been sent.
     fence_rounds: u32,
-    /// Whether those that are prepared were asked a second time.
+    /// Whether the prepared shards were queried a second time. See the module documentation.
     has_rechecked: bool,
-    /// Its client is gone for ever, and nobody needs to remember it.
+    /// Whether to discard the records after the decision is delivered.
     should_forget: bool,
     status: Option<GlobalTxnStatus>,
-    /// Only the first participant is sent the decision until it has logged it.
+    /// While set, only the first participant is sent the decision.
     is_logging_decision: bool,
     pending: PendingRequests<Purpose>,
 }
 
 impl Resolver {
-    /// A resolver of this transaction, which touches these shards.
+    /// Creates a resolver for transaction `id`. Without `should_fence`, a transaction with missing
+    /// votes stays undecided.
     #[must_use]
     pub fn new(id: TxnId, participants: Vec<ShardId>, should_fence: bool) -> Self {
         Self {
@@ -77,8 +78,8 @@ impl Resolver {
         }
     }
 
-    /// One that sees to it that a transaction is forgotten: a shard knows how it ended, and its client
-    /// is gone for ever.
+    /// Creates a resolver that delivers the decision of an expired client's transaction, then tells
+    /// the participants to forget it.
     #[must_use]
     pub fn for_expired_client(decision: Decision) -> Self {
         Self {
@@ -99,13 +100,12 @@ impl Resolver {
         self.is_logging_decision
     }
 
-    /// What it has found out, if it has.
+    /// Returns the transaction's status once it has been determined.
     #[must_use]
     pub fn status(&self) -> Option<GlobalTxnStatus> {
         self.status
     }
 
-    /// Whether its client is gone for ever, and everybody is to forget it.
     pub(crate) fn is_for_expired_client(&self) -> bool {
         self.should_forget
     }
@@ -118,9 +118,9 @@ impl Resolver {
         shards.iter().map(query).collect()
     }
 
-    /// Makes a promise of each *nothing*.
+    /// Asks `shards` to record a no vote unless they have voted meanwhile.
     fn fence(&mut self, shards: &[ShardId]) -> Vec<OutgoingRequest> {
-        // One that has no room for the promise may have some in a while.
+        // A fence fails while the client's session is full, so wait before repeating it.
         let delay = if self.fence_rounds == 0 { Duration::ZERO } else { RETRY_DELAY };
         self.fence_rounds += 1;
         let send = |shard: &ShardId| {
@@ -162,6 +162,7 @@ impl Resolver {
         matching.map(|(shard, _)| *shard).collect()
     }
 
+    /// Applies the rules in the module documentation to the statuses received so far.
     fn evaluate(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
         let any_is = |wanted: TxnStatus| self.statuses.values().any(|status| *status == wanted);
         if any_is(TxnStatus::Committed) {
@@ -203,6 +204,7 @@ impl Resolver {
         self.conclude(GlobalTxnStatus::Aborted, by_owner)
     }
 
+    /// Records the status, and starts delivering it if it is a commit or an abort.
     fn conclude(
         &mut self,
         status: GlobalTxnStatus,
@@ -269,7 +271,7 @@ impl Resolver {
         if !self.should_forget || !self.is_finished() {
             return Vec::new();
         }
-        // Whoever has not heard that the client is gone keeps it, and somebody will come again.
+        // A group that has not learned of the expiry keeps its record until a later orphan scan.
         let forget = |part: Vec<ShardId>| {
             let txns = part.iter().map(|shard| (self.id, *shard)).collect();
             self.pending.issue(

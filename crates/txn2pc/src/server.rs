@@ -1,4 +1,4 @@
-//! Runs a [`RecoveryManager`] beside each replica of a group.
+//! Runs a [`RecoveryManager`] for each replica of a group.
 
 use std::time::Duration;
 
@@ -9,10 +9,11 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::{OutgoingRequest, RecoveryManager, RequestId, RequestResult};
 
-/// How long an errand may take. Whoever is stuck is named again.
+/// The timeout of one recovery request. A transaction that stays stuck is reported again.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Sees to transactions that are stuck. Hand it to every node that hosts groups.
+/// The [`IntentResolver`] that resolves stuck transactions. Set it in the options of every node
+/// that hosts groups.
 #[derive(Clone, Copy, Debug)]
 pub struct TxnRecovery;
 
@@ -45,7 +46,7 @@ async fn run_recovery(mut context: ResolverContext) {
     }
 }
 
-/// Goes for an errand, and says what came of it.
+/// Sends a request after its delay and returns its result.
 pub(crate) async fn send_request(
     store: &shardkv::Client,
     outgoing: OutgoingRequest,

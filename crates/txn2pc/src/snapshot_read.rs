@@ -1,15 +1,15 @@
-//! Reading keys of several groups as of one moment, without a lock and without the disk. Pure.
+//! Consistent reads across groups, without locks or log entries. Does no I/O.
 //!
 //! ```text
-//!   read all ──▶ are they still the same? ──▶ yes: so they were at one moment between the two
-//!                   ▲               └───▶ no, they are so now ─┐
-//!                   └──────────────────────────────────────────┘ at most so often; then a transaction
-//!                                                                that reads
+//!   read all keys ─▶ validate ─┬─ unchanged ─▶ done
+//!                       ▲      └─ changed: keep the new values ─┐
+//!                       └───────────────────────────────────────┘ (`Contended` after MAX_ROUNDS)
 //! ```
 //!
-//! A transaction that was committed before that moment had let go of its keys before the second round,
-//! or that round would have met it; and it had not written them between the rounds, or they would not be
-//! the same. So it was seen by the first round. One that was committed later wrote later.
+//! If validation succeeds, the values were all current at a point between the read and the
+//! validation. A transaction committed before that point has released its locks, or validation
+//! would have been blocked. It did not write after the read, or validation would have failed. So
+//! the read saw its writes. A transaction committed after that point wrote after the read.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -25,23 +25,23 @@ use crate::{
     message::{GroupByOwner, PendingRequests, RequestDriver},
 };
 
-/// So often keys may change between the rounds before it gives up.
+/// The number of failed validations after which the read gives up.
 const MAX_ROUNDS: u32 = 2;
 
-/// How it ended.
+/// The result of a [`SnapshotRead`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotReadResult {
-    /// All keys as of one moment.
+    /// The values of all keys at one point in time, in request order.
     Values(Vec<ReadResult>),
-    /// Somebody writes them all the time: read them in a transaction.
+    /// The keys kept changing or stayed locked. Read them in a transaction instead.
     Contended,
-    /// They are too much for one answer.
+    /// The values of one group do not fit into a reply.
     TooLarge,
-    /// Nobody answered in time.
+    /// A group did not answer in time.
     Timeout,
 }
 
-/// See the module.
+/// Drives a consistent read of keys in any groups.
 #[derive(Debug, Default)]
 pub struct SnapshotRead {
     keys: Vec<Bytes>,
@@ -53,21 +53,21 @@ pub struct SnapshotRead {
     /// The round of each request, and the indexes of its keys.
     pending: PendingRequests<(u32, Vec<usize>)>,
     result: Option<SnapshotReadResult>,
-    /// What it began with must be confirmed; new values are of no use.
+    /// Whether to fail on a changed key instead of continuing with its new value.
     is_validation_only: bool,
-    /// No group has all that the map gives it: each shard is asked for by itself.
+    /// Whether to query each shard separately, because a migration has split a group's shards.
     is_per_shard: bool,
 }
 
 impl SnapshotRead {
-    /// A look at these keys.
+    /// Creates a read of `keys`.
     #[must_use]
     pub fn new(keys: Vec<Bytes>, map: &ShardMap) -> Self {
         let key_shards = keys.iter().map(|key| map.shard_of(key)).collect();
         Self { keys, key_shards, ..Self::default() }
     }
 
-    /// A look at keys that were read one after the other: whether all of that was so at one moment.
+    /// Creates a read that only checks that earlier `reads` are still current.
     #[must_use]
     pub fn validate(reads: BTreeMap<Bytes, ReadResult>, map: &ShardMap) -> Self {
         let (keys, reads): (Vec<_>, Vec<_>) = reads.into_iter().unzip();
@@ -75,7 +75,7 @@ impl SnapshotRead {
         Self { values, is_validation_only: true, ..Self::new(keys, map) }
     }
 
-    /// How it ended, if it has.
+    /// Returns the result once the read has finished.
     #[must_use]
     pub fn result(&self) -> Option<&SnapshotReadResult> {
         self.result.as_ref()
@@ -86,7 +86,7 @@ impl SnapshotRead {
         Vec::new()
     }
 
-    /// Whether every key was read, so that the requests only validate.
+    /// Returns whether every key has been read, so that further requests only validate.
     fn is_validating(&self) -> bool {
         self.values.len() == self.keys.len()
     }
@@ -160,7 +160,7 @@ impl RequestDriver for SnapshotRead {
                 self.values.extend(indexes.into_iter().zip(reads));
                 self.has_changed |= validating;
             }
-            // What has changed is too large to be shown with the rest.
+            // Validation failed, and the new values do not fit into the reply.
             RequestResult::Reply(ShardReply::QueryResult(QueryResult::TooLarge)) if validating => {
                 return self.read_again(by_owner);
             }

@@ -1,5 +1,6 @@
-//! A view service and three servers on a stage, with neither network nor clock: a primary, a
-//! backup, a primary that falls silent, and the service itself losing power between two views.
+//! Steps a view service through a failover, without a network or a real clock.
+//!
+//! Three servers join, the service restarts, and the backup replaces a silent primary.
 //!
 //! ```text
 //! cargo run -p viewservice --example quickstart
@@ -14,17 +15,19 @@ use viewservice::{
     ViewService,
 };
 
-/// The service, with what its disk kept.
+/// Starts the service from the records on its simulated disk.
 fn start_service(runner: &mut ScriptRunner<ViewService>) {
-    runner.start_node(SERVICE_NODE, |records| ViewService::recover(records).expect("a sound past"));
+    runner.start_node(SERVICE_NODE, |records| {
+        ViewService::recover(records).expect("the log is consistent")
+    });
 }
 
-/// A server asks for a name for its new life.
+/// Requests a new incarnation for `node`.
 fn join(runner: &mut ScriptRunner<ViewService>, node: u16) {
     runner.inject_request(NodeId(node), SERVICE_NODE, Request::Join(Join { node: NodeId(node) }));
 }
 
-/// A server that has adopted `view` gives a sign of life.
+/// Sends a ping from a server that has adopted `view`.
 fn ping(
     runner: &mut ScriptRunner<ViewService>,
     node: u16,
@@ -50,23 +53,23 @@ pub(crate) fn main() {
 
     join(&mut runner, 1);
     ping(&mut runner, 1, 1, 0, false);
-    print_step(&mut runner, "the first server that comes is primary");
+    print_step(&mut runner, "the first server to ping becomes primary");
 
     join(&mut runner, 2);
     ping(&mut runner, 2, 2, 0, false);
-    print_step(&mut runner, "the second waits: the primary has not said yet that it knows view 1");
+    print_step(&mut runner, "the second server is idle until the primary adopts view 1");
 
     ping(&mut runner, 1, 1, 1, false);
     ping(&mut runner, 1, 1, 2, true);
-    print_step(&mut runner, "now it has a backup, and soon the backup has everything");
+    print_step(&mut runner, "the primary gets a backup and reports that it is synced");
 
     runner.crash(SERVICE_NODE, 0);
     start_service(&mut runner);
     ping(&mut runner, 2, 2, 2, false);
-    print_step(&mut runner, "the service lost power: nothing it said is forgotten");
+    print_step(&mut runner, "the service crashed and recovered the view from its log");
 
     join(&mut runner, 3);
-    // For a second after its own start nobody is taken for dead; then five pings are enough.
+    // Wait out the restart grace period (1 s) and the failure timeout (500 ms).
     for _ in 0..15 {
         ping(&mut runner, 2, 2, 2, false);
         runner.wake(SERVICE_NODE, PING_INTERVAL);
@@ -75,10 +78,10 @@ pub(crate) fn main() {
     runner.wake(SERVICE_NODE, Duration::from_millis(10));
     runner.take_output();
     ping(&mut runner, 2, 2, 2, false);
-    print_step(&mut runner, "the primary was silent for long enough: the backup takes over");
+    print_step(&mut runner, "the primary timed out, so the backup takes over");
 
     ping(&mut runner, 1, 1, 2, true);
-    print_step(&mut runner, "the old primary comes back and is told");
-    let view = runner.core(SERVICE_NODE).expect("it is up").view();
+    print_step(&mut runner, "the old primary returns and learns the new view");
+    let view = runner.core(SERVICE_NODE).expect("the service is running").view();
     assert_eq!(view.to_string(), "view 3 {n2#2 at host2:4000, n3#3 at host3:4000}");
 }

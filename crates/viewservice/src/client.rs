@@ -1,4 +1,4 @@
-//! The other end of the wire: for servers a way to make their calls, for people a look.
+//! Connections to the view service, and a read-only client.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -11,8 +11,10 @@ use crate::{
     view::{SERVICE_NODE, View},
 };
 
-/// How long an answer is waited for. A sign of life is soon followed by the next: three that are
-/// late in a row end the connection, and a new one is tried before the server is taken for dead.
+/// Returns the RPC timeout for `request`.
+///
+/// Pings time out quickly. Three timeouts in a row close the connection, and the server must
+/// reconnect before the service suspects it.
 #[must_use]
 pub fn call_timeout(request: &Request) -> Duration {
     match request {
@@ -21,8 +23,10 @@ pub fn call_timeout(request: &Request) -> Duration {
     }
 }
 
-/// The way of `node`, or of a client that is none, to the view service at `addr`, which greets as
-/// [`SERVICE_NODE`]. Dialled when first needed.
+/// Returns a connection to the view service at `addr`, established on first use.
+///
+/// `node` is the calling server, or `None` for a client. The service must identify itself as
+/// [`SERVICE_NODE`].
 #[must_use]
 pub fn connect(
     network: Arc<dyn Network>,
@@ -36,24 +40,24 @@ pub fn connect(
     Peers::new(network, PeersConfig { hello, addrs, limits: LIMITS, call_timeout, seed })
 }
 
-/// Somebody who only looks. Cheap to clone; looking never changes a view.
+/// A read-only client of the view service. Cheap to clone.
 #[derive(Clone)]
 pub struct ViewClient {
     peers: Peers<Request, Reply>,
 }
 
 impl ViewClient {
-    /// A client of the view service at `addr`.
+    /// Creates a client of the view service at `addr`.
     #[must_use]
     pub fn new(network: Arc<dyn Network>, cluster: u64, addr: Addr) -> Self {
         Self { peers: connect(network, cluster, None, addr, 0) }
     }
 
-    /// The view in force.
+    /// Returns the current view.
     ///
     /// # Errors
     ///
-    /// If the service cannot be reached; at once if it was tried in vain a moment ago.
+    /// Fails if the service is unreachable; immediately during the reconnect backoff.
     pub async fn get(&self) -> Result<View, CallError> {
         match self.peers.call(SERVICE_NODE, Request::Get).await? {
             Reply::View(view) => Ok(view),
@@ -61,11 +65,11 @@ impl ViewClient {
         }
     }
 
-    /// How the world looks from there.
+    /// Returns the current view and the status of every known server.
     ///
     /// # Errors
     ///
-    /// As [`get`](Self::get).
+    /// See [`get`](Self::get).
     pub async fn status(&self) -> Result<Status, CallError> {
         match self.peers.call(SERVICE_NODE, Request::Status).await? {
             Reply::Status(status) => Ok(status),

@@ -1,7 +1,7 @@
-//! The view service: who is primary now.
+//! The protocol core of the view service: request dispatch, recovery and checkpoints.
 //!
-//! `safety` says which view may follow, `roll` who seems to live; this file
-//! only lets the one ask the other.
+//! `succession` decides which view may follow (safety). `failure_detector` estimates which servers
+//! are alive (liveness).
 
 #![deny(clippy::disallowed_methods)]
 
@@ -21,29 +21,30 @@ pub use succession::{ReplayError, Suspicions, ViewState};
 
 use failure_detector::FailureDetector;
 
-/// After so many records everything is written down anew, and what lies before is forgotten.
+/// The number of log records after which the service writes a checkpoint and truncates its log.
 pub const CHECKPOINT_INTERVAL: u64 = 1_000;
 
-/// The view service. It has no timer: a view changes only when somebody pings, since a view that
-/// nobody is there to hear of helps nobody.
+/// The I/O-free core of the view service.
+///
+/// There is no timer. A view changes only while a ping is handled, so a live server is there to
+/// receive it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ViewService {
     state: ViewState,
     detector: FailureDetector,
-    /// When the view came into force, in this life.
+    /// The time of the last view change or restart.
     view_started_at: Time,
-    /// Records since the last checkpoint.
     records_since_checkpoint: u64,
-    /// Whether anything has happened in this life yet.
+    /// Whether the first input has arrived. The core does not know the time before that.
     is_started: bool,
 }
 
 impl ViewService {
-    /// A service with the memory of its earlier lives.
+    /// Rebuilds the service from its log.
     ///
     /// # Errors
     ///
-    /// If the records do not fit together.
+    /// Fails if a record is inconsistent with the preceding ones.
     pub fn recover(records: impl IntoIterator<Item = (Lsn, Record)>) -> Result<Self, ReplayError> {
         let mut state = ViewState::default();
         let mut since_checkpoint = 0;
@@ -64,13 +65,13 @@ impl ViewService {
         })
     }
 
-    /// What is never forgotten.
+    /// Returns the persistent state.
     #[must_use]
     pub fn state(&self) -> &ViewState {
         &self.state
     }
 
-    /// The view in force.
+    /// Returns the current view.
     #[must_use]
     pub fn view(&self) -> &View {
         &self.state.view
@@ -130,8 +131,9 @@ impl ViewService {
         Status { view, is_adopted, is_acknowledged, view_age, last_incarnation, servers, outage }
     }
 
-    /// Saves what one event led to. The checkpoint is a picture of what came of all of it, so it
-    /// stands behind the last of these records and never between them.
+    /// Saves the records of one request, then a checkpoint if one is due.
+    ///
+    /// The checkpoint already reflects all of `records`, so it must follow the last of them.
     fn save(&mut self, records: Vec<Record>, fx: &mut Effects<Self>) {
         self.records_since_checkpoint += records.len() as u64;
         for record in records {
@@ -149,10 +151,10 @@ impl Core for ViewService {
     type Request = Request;
     type Reply = Reply;
     type Record = Record;
-    /// A view that has come into force and is durable.
+    /// A new view, emitted once it is durable.
     type Output = View;
 
-    /// No answer is free: each may rest on a record, if only one that an earlier step saved.
+    /// Every reply waits for the log, because it may depend on a record from an earlier step.
     fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
         if !self.is_started {
             self.is_started = true;

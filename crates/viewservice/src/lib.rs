@@ -1,59 +1,60 @@
-//! Who is primary now.
+//! Decides which server is the primary and which is the backup.
 //!
-//! # What it promises
+//! A [`View`] is a numbered primary/backup assignment. Servers ping the service every 100 ms and
+//! receive the current view. A server that misses five pings is suspected dead and replaced, if
+//! that is safe.
 //!
-//! There is one sequence of views, numbered from 1 without a gap, and each number stands for one
-//! view for ever: through any crash of the service, restarts included. Each view's primary was
-//! primary or backup of the view before, or is a later life of one of the two with its disk; so
-//! data goes from view to view with a server that has it. Nobody becomes primary in place of
-//! another before the other has *acknowledged* its view: said that its backup has everything. An
-//! idle server, or one that came back empty, never becomes primary. No incarnation is issued twice.
+//! ```
+//! use std::sync::Arc;
+//! use viewservice::{NodeOptions, SERVICE_NODE, Storage, ViewClient, server};
 //!
-//! # What it assumes
-//!
-//! A primary says [`is_backup_synced`](Ping::is_backup_synced) only when its backup has everything that anybody
-//! was told is done, and from then on tells nobody anything that its backup does not have. A server
-//! that says whose [`heir`](Ping::heir) it is has on its disk what each life that it names had.
-//! Nodes are who their connections prove them to be. The service is one process: while it is away
-//! no view changes, and servers go on in the view they have.
-//!
-//! # The idea in one picture
-//!
-//! ```text
-//!   server ── Join ───────────────────────▶ view service   a name for this life: incarnation 7
-//!   server ── Ping(n2#7, view 0) ─────────▶                n2#7 is idle: it could be appointed
-//!   primary ─ Ping(n1#1, view 4) ─────────▶                adopted: view 4 may get another backup
-//!           ◀──────────── Pong(view 5) ────                view 5 {n1#1, n2#7}
-//!   primary ═ everything ═▶ n2#7
-//!   primary ─ Ping(n1#1, view 5, installed) ▶              acknowledged: n2#7 may take over
-//!           ...silence...
-//!   backup ── Ping(n2#7, view 5) ─────────▶                view 6 {n2#7, -}
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let network = Arc::new(net::MemoryNetwork::new());
+//! let service = server::open(NodeOptions {
+//!     network: network.clone(),
+//!     cluster: 1,
+//!     me: SERVICE_NODE,
+//!     addr: net::Addr::any(),
+//!     storage: Storage::memory(0),
+//! })
+//! .await?;
+//! let client = ViewClient::new(network, 1, service.addr.clone());
+//! assert_eq!(client.get().await?.primary, None); // No server has pinged yet.
+//! # Ok(())
+//! # }
 //! ```
 //!
-//! Servers ping ten times a second. Whoever was not heard for five intervals is taken for dead,
-//! which may be wrong, so nothing rests on it but when a view changes. A view changes only inside
-//! a ping: there is no timer, and no view that nobody has heard of. What was said and issued is on
-//! disk before anybody is told.
+//! # Guarantees
 //!
-//! # Invariants
+//! - **One sequence of views.** Views are numbered from 1 without gaps, and consecutive views have
+//!   different members.
+//! - **The primary has the data.** Each primary after the first was primary or backup of the
+//!   previous view, possibly restarted with its disk.
+//! - **No early promotion.** A backup is promoted only after the primary has *acknowledged* the
+//!   view by reporting that the backup is synced.
+//! - **Restarts are detected.** Each server process gets a unique [`Incarnation`], which supersedes
+//!   older ones of the same node.
+//! - **Durable.** Replies wait for the log, so no view number or incarnation is reused after a
+//!   crash.
 //!
-//! * Consecutive views differ in more than their number, and the number is one more.
-//! * A view is not replaced before its primary adopted it, unless by that primary's own heir.
-//! * A primary is replaced by another server only after it acknowledged.
-//! * Of two lives of one server only the later is listened to.
-//! * An answer leaves when everything it rests on is durable.
+//! # Assumptions
 //!
-//! # What was left out
+//! - A primary sets [`Ping::is_backup_synced`] only when its backup has every acknowledged write.
+//!   From then on it waits for the backup before each reply.
+//! - A server's disk holds the state of every incarnation in [`Ping::inherited`].
+//! - The node id in a connection's handshake is genuine.
 //!
-//! Replication of the service itself: if its machine is gone, no view changes any more. A primary
-//! that dies before it acknowledged and loses its disk leaves the service stuck for ever, since
-//! nobody else has its data; [`Status`] says so. More than one backup.
+//! # Limits
 //!
-//! # Reading order
+//! The service is not replicated. While it is down, servers continue in their current view and
+//! there is no failover. If the only server with the data loses its disk, no new primary is
+//! appointed; [`Status`] reports this. A view has at most one backup.
 //!
-//! [`view`], [`message`], [`record`]; then [`core`](mod@core): `safety`, which is all there is to
-//! understand, and `roll`, which only judges who lives; [`pinger`] is the other end. Around them
-//! [`server`] and [`client`].
+//! # Where to start reading
+//!
+//! [`view`] and [`message`] for the types, `core/succession.rs` for the safety rules, [`pinger`]
+//! for the server's side. `docs/viewservice.md` explains each rule.
 
 pub mod view;
 

@@ -1,4 +1,4 @@
-//! What servers and clients ask the view service, and what it answers.
+//! Requests, replies and log records of the view service.
 
 use std::{fmt, time::Duration};
 
@@ -7,82 +7,82 @@ use serde::{Deserialize, Serialize};
 
 use crate::view::{Incarnation, MAX_ADDR_LEN, MAX_INHERITED, Member, Role, Server, View, ViewNum};
 
-/// A server that has just begun to live wants a name for this life. Its answer burns a number and
-/// does nothing else; only a [`Ping`] under that number makes the life known.
+/// A starting server's request for an incarnation. The server is not registered until its first
+/// [`Ping`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Join {
-    /// Which server; its connection must have proved it.
+    /// The sender. Must match the connection's handshake.
     pub node: NodeId,
 }
 
-/// The name of a life.
+/// The reply to a [`Join`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct JoinReply {
-    /// Issued to nobody before, and to nobody again.
+    /// The sender's new incarnation, never issued before or again.
     pub incarnation: Incarnation,
 }
 
-/// "I live, and this is where I stand." Sent once each [`PING_INTERVAL`](crate::PING_INTERVAL),
-/// and at once when there is news. Safe to repeat, to lose and to be overtaken.
+/// A server's heartbeat, sent every [`PING_INTERVAL`](crate::PING_INTERVAL) and when its role
+/// changes. Safe to duplicate, drop and reorder.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Ping {
-    /// Who pings, and where it is reached.
+    /// The sender and its address.
     pub server: Server,
-    /// The newest view it has adopted; 0 if none.
+    /// The newest view that the sender has adopted; 0 if none.
     pub view: ViewNum,
-    /// From the primary of that view: my backup has everything, and I answer nobody without it any
-    /// more; or there is no backup. Whoever says this may be replaced.
+    /// Set by a primary that has no backup, or whose backup has the full state and now gates every
+    /// reply. Acknowledges the view.
     pub is_backup_synced: bool,
-    /// Earlier lives of this server whose state I have: the disk that I have is the one that they
-    /// had, and what any of them had acknowledged is on it. Each of them is named, at most
-    /// [`MAX_INHERITED`], since a life in between may have been lived elsewhere: without a disk, or
-    /// with another. Empty if I began empty.
+    /// The sender's previous incarnations whose acknowledged writes are on its disk; at most
+    /// [`MAX_INHERITED`].
+    ///
+    /// Each is listed, because an incarnation in between may have run with another disk or none.
+    /// Empty if the sender started without state.
     pub inherited: Vec<Incarnation>,
-    /// From the primary of that view: my backup has not answered me for too long.
+    /// Set by a primary whose backup has timed out.
     pub is_backup_lost: bool,
 }
 
 impl Ping {
-    /// Who pings.
+    /// Returns the sender.
     #[must_use]
     pub fn member(&self) -> Member {
         self.server.member
     }
 
-    /// Whether what `earlier` had is on this life's disk: it is an earlier life of the same server,
-    /// and one of those that it is [`heir`](Self::heir) of.
+    /// Returns whether `earlier` is a previous incarnation of the sender whose state is on the
+    /// sender's disk.
     #[must_use]
     pub fn inherits_from(&self, earlier: Member) -> bool {
         self.member().supersedes(earlier) && self.inherited.contains(&earlier.incarnation)
     }
 }
 
-/// Printed without what is not so.
+/// Omits fields that are false or empty.
 impl fmt::Debug for Ping {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Ping {{ {} in {}", self.server, self.view)?;
         if self.is_backup_synced {
-            write!(f, ", installed")?;
+            write!(f, ", backup synced")?;
         }
         for (index, incarnation) in self.inherited.iter().enumerate() {
-            write!(f, "{} {incarnation}", if index == 0 { ", heir of" } else { " and" })?;
+            write!(f, "{} {incarnation}", if index == 0 { ", inherits" } else { " and" })?;
         }
         if self.is_backup_lost {
-            write!(f, ", lost its backup")?;
+            write!(f, ", backup lost")?;
         }
         write!(f, " }}")
     }
 }
 
-/// The view in force.
+/// The reply to a [`Ping`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PingReply {
-    /// The newest view there is.
+    /// The current view.
     pub view: View,
 }
 
-/// Why a server is not listened to. Nothing has changed, except that a life known to be over is
-/// none.
+/// The reason why a join or ping was rejected. The persistent state is unchanged.
 #[derive(
     Clone,
     Copy,
@@ -97,141 +97,141 @@ pub struct PingReply {
     thiserror::Error,
 )]
 pub enum RequestError {
-    /// The connection did not prove that it is that server's.
-    #[error("the connection did not prove to be that server's")]
+    /// The request names a different node than the connection's handshake.
+    #[error("the request's node id does not match the connection's handshake")]
     NodeMismatch,
-    /// A later life of the same server has been heard: this one must end.
-    #[error("a later life of this server, incarnation {by}, has taken over its name")]
+    /// A newer incarnation of the same node has pinged. The sender must shut down.
+    #[error("this server was superseded by incarnation {by} with the same node id")]
     Superseded {
-        /// The later one.
+        /// The newer incarnation.
         by: Incarnation,
     },
-    /// It names an incarnation or a view that was never issued.
+    /// The ping names an incarnation or view that this service never issued.
     #[error(
-        "it names an incarnation or a view that this service never issued: is it another service?"
+        "this view service never issued that incarnation or view; check its address and data \
+         directory"
     )]
     NeverIssued,
-    /// Another life under this name was heard a moment ago.
-    #[error("another server under this name is alive")]
+    /// Another incarnation of this node pinged recently. The sender may retry.
+    #[error("another running server has this node id")]
     NodeIdInUse,
-    /// As many servers are known as may be.
-    #[error("{MAX_SERVERS} servers are known, and no more may be")]
+    /// The service already tracks [`MAX_SERVERS`] servers.
+    #[error("the limit of {MAX_SERVERS} servers is reached")]
     TooManyServers,
-    /// The address has more than [`MAX_ADDR_LEN`] bytes, or it names more than [`MAX_INHERITED`] lives.
+    /// The ping exceeds [`MAX_ADDR_LEN`] or [`MAX_INHERITED`].
     #[error(
-        "the address is longer than {MAX_ADDR_LEN} bytes, or it is heir of more than {MAX_INHERITED} lives"
+        "the ping exceeds {MAX_ADDR_LEN} address bytes or {MAX_INHERITED} inherited incarnations"
     )]
     TooLarge,
 }
 
-/// How many servers are known at once, at most.
+/// The maximum number of servers that the service tracks.
 pub const MAX_SERVERS: usize = 64;
 
-/// How the service sees the world, for people.
+/// A status report for operators.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Status {
-    /// The view in force.
+    /// The current view.
     pub view: View,
-    /// Its primary knows it.
+    /// Whether the primary has pinged with this view's number.
     pub is_adopted: bool,
-    /// Its primary says that its backup has everything, or has none: it may be replaced.
+    /// Whether the primary has adopted the view and its backup, if any, is synced.
     pub is_acknowledged: bool,
-    /// How long the view has been in force, as far as this life of the service knows.
+    /// The time since the last view change or service restart.
     pub view_age: Duration,
     /// The highest incarnation issued so far.
     pub last_incarnation: Incarnation,
-    /// Every server known, in order of their nodes.
+    /// All known servers, ordered by node id.
     pub servers: Vec<ServerStatus>,
-    /// Why nobody serves and who could change that, if so.
+    /// The reason why no server can act as primary, if any.
     pub outage: Option<Outage>,
 }
 
-/// One server, as the service sees it.
+/// The status of one server, as seen by the view service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ServerStatus {
-    /// Who and where.
+    /// The server and its address.
     pub server: Server,
-    /// How long it has not been heard.
+    /// The time since its last ping.
     pub since_last_ping: Duration,
-    /// The view it named in its last ping; `None` if it is a member of the view and was not heard
-    /// in this life of the service.
+    /// The view number in its last ping; `None` for a view member that has not pinged since the
+    /// service started.
     pub reported_view: Option<ViewNum>,
-    /// What it is.
+    /// Its role in the current view.
     pub role: Role,
 }
 
-/// Why nobody serves. Its text says who has to come back.
+/// The reason why no server can act as primary. Displays as advice for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Outage {
-    /// No server has come yet.
+    /// No server has pinged yet.
     NoServers,
-    /// The primary is gone, and had not said that its backup has everything: only it has.
+    /// The primary failed before acknowledging the view, so the backup may be incomplete.
     Unacknowledged {
-        /// The view that waits.
+        /// The current view.
         view: ViewNum,
-        /// For whom.
+        /// The failed primary.
         primary: Server,
-        /// A later life of it came, and without its data.
+        /// Whether the primary has restarted without its data.
         has_lost_state: bool,
     },
-    /// The primary is gone, and there is no backup that could take over.
+    /// The primary has failed, and the backup has failed too or does not exist.
     NoLiveBackup {
-        /// The view that waits.
+        /// The current view.
         view: ViewNum,
-        /// For whom.
+        /// The failed primary.
         primary: Server,
-        /// Or for whom.
+        /// The failed backup, if any.
         backup: Option<Server>,
-        /// A later life of the primary came, and without its data.
+        /// Whether the primary has restarted without its data.
         has_lost_state: bool,
     },
 }
 
 impl fmt::Display for Outage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let condition =
-            |has_lost_state: &bool| if *has_lost_state { "came back empty" } else { "is silent" };
+        let condition = |has_lost_state: &bool| {
+            if *has_lost_state { "came back empty" } else { "is unreachable" }
+        };
         match self {
-            Self::NoServers => return write!(f, "no server has come yet: start one"),
+            Self::NoServers => return write!(f, "no server has joined yet: start one"),
             Self::Unacknowledged { view, primary, has_lost_state } => write!(
                 f,
-                "view {view} waits for {primary}: it {}, and it had not said yet that its backup \
-                 has everything, so its data is nowhere else; ",
+                "view {view} is waiting for primary {primary}, which {} and had not reported a \
+                 synced backup.\x20",
                 condition(has_lost_state)
             )?,
             Self::NoLiveBackup { view, primary, backup: None, has_lost_state } => write!(
                 f,
-                "view {view} waits for {primary}: it {}, and there was no backup, so its data is \
-                 nowhere else; ",
+                "view {view} is waiting for primary {primary}, which {} and had no backup.\x20",
                 condition(has_lost_state)
             )?,
             Self::NoLiveBackup { view, primary, backup: Some(backup), has_lost_state } => write!(
                 f,
-                "view {view} waits for {primary}, which {}, or for its backup {backup}, which is \
-                 gone too; ",
+                "view {view} is waiting for primary {primary}, which {}, or for backup {backup}, \
+                 which has also failed.\x20",
                 condition(has_lost_state)
             )?,
         }
-        // Whether a server had a disk nobody here knows.
+        // The service does not know whether the servers have disks, so cover every case.
         write!(
             f,
-            "if one that has the data still runs, let it be heard again; if it ended, start it \
-             again with its disk; if it had no disk, the data is lost: begin a new store, with a \
-             new directory for the view service"
+            "Reconnect a server that has the data, or restart it with its disk. If it had no \
+             disk, the data is lost: create a new store with a new view service directory"
         )
     }
 }
 
-/// What the view service can be asked.
+/// A request to the view service.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Request {
-    /// A name for a new life, please. A server's connection only.
+    /// Requests a new incarnation. Servers only.
     Join(Join),
-    /// A sign of life, with what is new. A server's connection only.
+    /// Reports that the sender is alive. Servers only.
     Ping(Ping),
-    /// The view, please. Changes nothing: who only looks does not volunteer.
+    /// Reads the current view.
     Get,
-    /// How does the world look from there? Changes nothing.
+    /// Reads the [`Status`].
     Status,
 }
 
@@ -246,16 +246,16 @@ impl fmt::Debug for Request {
     }
 }
 
-/// What it answers.
+/// A reply from the view service.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Reply {
-    /// To a join.
+    /// The reply to [`Request::Join`].
     Join(Result<JoinReply, RequestError>),
-    /// To a ping.
+    /// The reply to [`Request::Ping`].
     Ping(Result<PingReply, RequestError>),
-    /// To a get.
+    /// The reply to [`Request::Get`].
     View(View),
-    /// To a status.
+    /// The reply to [`Request::Status`].
     Status(Status),
 }
 
@@ -263,7 +263,7 @@ impl fmt::Debug for Reply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Join(Ok(reply)) => write!(f, "{reply:?}"),
-            Self::Ping(Ok(reply)) => write!(f, "Pong {{ {} }}", reply.view),
+            Self::Ping(Ok(reply)) => write!(f, "PingReply {{ {} }}", reply.view),
             Self::Join(Err(error)) | Self::Ping(Err(error)) => {
                 write!(f, "Refused({error:?})")
             }

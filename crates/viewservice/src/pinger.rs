@@ -1,6 +1,6 @@
-//! A server's side of the conversation: ask for a name, then ping for ever.
+//! A server's side of the protocol: join once, then ping periodically.
 //!
-//! Liveness only: whatever this loses, repeats or sends late, the service decides the same.
+//! Only liveness depends on this module. The service tolerates lost, duplicated and late pings.
 
 use std::time::Duration;
 
@@ -11,72 +11,71 @@ use crate::{
     view::{Incarnation, Member, Role, Server, View, ViewNum},
 };
 
-/// A server pings once each so often.
+/// The interval between a server's pings.
 pub const PING_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The part of a server's core that talks to the view service. Pure: whoever embeds it sends what
-/// [`poll`](Self::poll) gives out, and reports what became of it.
+/// Schedules a server's joins and pings, without I/O.
+///
+/// The embedding core sends the requests that [`poll`](Self::poll) returns and reports their
+/// results.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Pinger {
     node: NodeId,
     addr: String,
     inherited: Vec<Incarnation>,
     incarnation: Option<Incarnation>,
-    /// When the next call is due, if none is under way.
+    /// The time of the next request, unless one is in flight.
     next_due: Time,
     in_flight: Option<InFlight>,
 }
 
-/// The call that an answer is hoped for.
+/// A call that awaits its reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct InFlight {
-    /// Its name, once it has one.
+    /// `None` until [`Pinger::on_sent`] is called.
     call: Option<CallId>,
-    /// When hope is given up.
+    /// The time at which the call is abandoned.
     expires_at: Time,
 }
 
-/// What an answer brought.
+/// The effect of a reply from the view service.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum PingerEvent {
-    /// Nothing.
+    /// The reply needs no action.
     Ignored,
-    /// This life has a name now: the first ping under it is due. Whoever keeps its state on disk
-    /// writes the name down durably before that ping.
+    /// The server has received its incarnation. A server with a disk must make it durable before
+    /// the first ping.
     Joined(Incarnation),
-    /// A view that was in force when the service answered. Answers overtake each other: whoever
-    /// knows a newer one takes no notice.
+    /// The service sent this view. Replies can be reordered, so ignore it if a newer one is known.
     View(View),
-    /// The service does not listen to this server, and why. After
-    /// [`Superseded`](RequestError::Superseded) this life is over; the others may pass.
+    /// The service rejected the request. [`Superseded`](RequestError::Superseded) is final; other
+    /// errors may be temporary.
     Error(RequestError),
 }
 
 impl Pinger {
-    /// A new life of `node`, reached at `addr`, without a name yet. `inherited` names its own earlier
-    /// lives whose state this one has, as a [`Ping`] says them; it is empty for one that begins
-    /// empty.
+    /// Creates the pinger of a starting server that is reachable at `addr`. For `inherited`, see
+    /// [`Ping::inherited`].
     #[must_use]
     pub fn new(node: NodeId, addr: String, inherited: Vec<Incarnation>) -> Self {
         Self { node, addr, inherited, incarnation: None, next_due: Time::ZERO, in_flight: None }
     }
 
-    /// When to ask [`poll`](Self::poll) again: at once at birth, then when the next ping is due or
-    /// the call under way is given up.
+    /// Returns the time at which [`poll`](Self::poll) must be called next.
     #[must_use]
     pub fn deadline(&self) -> Time {
         self.in_flight.map_or(self.next_due, |call| call.expires_at)
     }
 
-    /// There is news: ping at the next chance, which is now, or when the call under way has ended.
+    /// Makes the next ping due as soon as no call is in flight.
     pub fn ping_soon(&mut self) {
         self.next_due = Time::ZERO;
     }
 
-    /// The call that is due, if none is under way: a join until this life has a name, then a ping
-    /// each [`PING_INTERVAL`]. The three facts are those of [`Ping`]. A call that was not answered
-    /// for so long is given up, and the next one goes out; if its answer comes after all, it is
-    /// news still.
+    /// Returns the request to send now, if any: a [`Join`] until the server has an incarnation,
+    /// then a [`Ping`].
+    ///
+    /// A call is abandoned after [`PING_INTERVAL`], but its late reply is still processed.
     pub fn poll(
         &mut self,
         now: Time,
@@ -101,19 +100,18 @@ impl Pinger {
         })
     }
 
-    /// What `poll` gave out was sent under this name.
+    /// Records the call id of the request that [`poll`](Self::poll) just returned.
     pub fn on_sent(&mut self, call: CallId) {
         if let Some(in_flight) = &mut self.in_flight {
             in_flight.call = Some(call);
         }
     }
 
-    /// The service answered `call`.
+    /// Handles the reply to `call`.
     pub fn on_reply(&mut self, _now: Time, call: CallId, reply: Reply) -> PingerEvent {
         self.finish_call(call);
         match reply {
-            // A join that was given up and answered after all, or a second one: its number is
-            // burned, and that is all.
+            // A late reply to another join attempt. Its incarnation stays unused.
             Reply::Join(_) if self.incarnation.is_some() => PingerEvent::Ignored,
             Reply::Join(Ok(joined)) => {
                 self.incarnation = Some(joined.incarnation);
@@ -122,8 +120,8 @@ impl Pinger {
                 PingerEvent::Joined(joined.incarnation)
             }
             Reply::Ping(Ok(reply)) => {
-                // Once this life is a member itself it inherits nothing any more, and a backup is
-                // about to give up what it had.
+                // Once in the view, this incarnation must stop claiming older state: as a backup it
+                // is about to discard that state.
                 if self.member().is_some_and(|member| reply.view.role(member) != Role::Idle) {
                     self.inherited.clear();
                 }
@@ -135,12 +133,12 @@ impl Pinger {
         }
     }
 
-    /// `call` came to nothing; it is made again when the next one is due.
+    /// Handles the failure of `call`. The next attempt follows at the regular time.
     pub fn on_failed(&mut self, _now: Time, call: CallId) {
         self.finish_call(call);
     }
 
-    /// Who this is, once it has a name.
+    /// Returns this server's identity, once it has joined.
     #[must_use]
     pub fn member(&self) -> Option<Member> {
         self.incarnation.map(|incarnation| Member { node: self.node, incarnation })

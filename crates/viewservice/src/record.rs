@@ -7,20 +7,20 @@ use crate::{
     view::{Incarnation, View, ViewNum},
 };
 
-/// One line of its memory.
+/// A log record of the view service.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Record {
-    /// This number is used up, one more than the last.
+    /// The next incarnation was issued.
     IncarnationIssued(Incarnation),
-    /// This view is in force, with the number behind the last one's.
+    /// The next view became current.
     NewView(View),
-    /// The view in force was adopted by its primary, and perhaps acknowledged too.
+    /// The primary adopted the current view.
     ViewAdopted {
-        /// Which view.
+        /// The adopted view.
         view: ViewNum,
-        /// Whether it may be replaced.
+        /// Whether the primary also acknowledged it.
         is_acknowledged: bool,
     },
-    /// Everything that the records before it are still needed for.
+    /// The full state. Earlier records may be truncated.
     Checkpoint(ViewState),
 }

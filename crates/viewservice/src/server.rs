@@ -1,5 +1,4 @@
-//! The shell: where the service keeps its memory, whom it answers, who drives it. No decision is
-//! made here.
+//! Runs the view service's core with a log and an RPC listener.
 
 use std::sync::Arc;
 
@@ -17,24 +16,24 @@ use crate::{
     view::View,
 };
 
-/// Under this name the view service is reached.
+/// The service name in the handshake.
 pub const SERVICE: &str = "view";
 
-/// What one connection may ask for: its words are short.
+/// The limits for each connection. All messages are small.
 pub const LIMITS: ConnectionLimits =
     ConnectionLimits { max_frame: 64 << 10, max_in_flight: limits::MAX_CLIENT_IN_FLIGHT };
 
-/// Where a view service lives.
+/// The options for [`open`].
 pub struct NodeOptions {
-    /// How it is reached.
+    /// The network to listen on.
     pub network: Arc<dyn Network>,
-    /// The number that every node of this installation shares.
+    /// The cluster id, shared by all nodes.
     pub cluster: u64,
-    /// The node it greets with; [`SERVICE_NODE`](crate::SERVICE_NODE) by convention.
+    /// The service's node id; [`SERVICE_NODE`](crate::SERVICE_NODE) by convention.
     pub me: NodeId,
-    /// Where it listens.
+    /// The address to listen on.
     pub addr: Addr,
-    /// Its memory.
+    /// The log and its recovered records.
     pub storage: Storage,
 }
 
@@ -55,7 +54,7 @@ pub async fn open(options: NodeOptions) -> Result<Service, OpenError> {
     let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
     let mount = RpcService::from_inbox(LIMITS, handle.clone());
     let mut service = Server::new(cluster, me).mount(SERVICE, mount).start(listener);
-    let on_output = |view: View| tracing::info!(%view, "a new view");
+    let on_output = |view: View| tracing::info!(%view, "view changed");
     let driver = DriverConfig { me, core, saved, log, transport: NoPeers, inbox_rx, on_output };
     service.tasks.spawn_fallible(Box::pin(drive(driver)));
     Ok(service.with_handle(handle))

@@ -1,26 +1,25 @@
-//! The nouns of this layer: a life of a server, a view, and who is what in it.
+//! Views, their members, and incarnations.
 
 use std::fmt;
 
 use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// By convention the node that the view service itself greets with; servers are numbered from 1.
+/// The conventional node id of the view service. Servers are numbered from 1.
 pub const SERVICE_NODE: NodeId = NodeId(0);
 
-/// The longest address of a server, in bytes.
+/// The maximum length of a server's address, in bytes.
 pub const MAX_ADDR_LEN: usize = 256;
 
-/// The most earlier lives that one life can be the heir of.
+/// The maximum number of inherited incarnations in a ping.
 pub const MAX_INHERITED: usize = 64;
 
-/// The number of a view. 0 stands before the first view, when nobody is primary; each further view
-/// has the number of the one before and one more.
+/// A view number. View 0 has no primary, and each view change adds one.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ViewNum(pub u64);
 
 impl ViewNum {
-    /// The number of the view that replaces this one.
+    /// Returns the following view number.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0 + 1)
@@ -30,28 +29,29 @@ impl ViewNum {
 protocol::debug_as_display!(ViewNum);
 protocol::display_newtype!(ViewNum, "{}");
 
-/// One life of one server. The view service issues these from 1 on, never one twice, over all
-/// servers and across its own restarts; so of two lives of one server the later has the higher.
+/// Identifies one run of a server process.
+///
+/// The view service issues incarnations in increasing order from 1. They are unique across servers
+/// and service restarts.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Incarnation(pub u64);
 
 protocol::debug_as_display!(Incarnation);
 protocol::display_newtype!(Incarnation, "{}");
 
-/// A server in one of its lives: the unit that can be primary or backup. A server that lost its
-/// memory comes back as another member, so nobody takes it for the one that had the data.
+/// One incarnation of a server, displayed as `n2#7` (node 2, incarnation 7).
 ///
-/// Printed as `n2#7`: node 2, incarnation 7.
+/// A restarted server is a new member, so it is never mistaken for the process that had the data.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Member {
-    /// Which server.
+    /// The node id, stable across restarts.
     pub node: NodeId,
-    /// Which of its lives.
+    /// The incarnation, new after each restart.
     pub incarnation: Incarnation,
 }
 
 impl Member {
-    /// Whether this is a later life of the same server.
+    /// Returns whether this is a newer incarnation of the same node.
     #[must_use]
     pub fn supersedes(self, other: Self) -> bool {
         self.node == other.node && self.incarnation > other.incarnation
@@ -66,14 +66,12 @@ impl fmt::Display for Member {
     }
 }
 
-/// A member, and where the others and clients reach it.
-///
-/// Printed as `n2#7 at 127.0.0.1:4002`.
+/// A member and its address, displayed as `n2#7 at 127.0.0.1:4002`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Server {
-    /// Who it is.
+    /// The server's identity.
     pub member: Member,
-    /// Where it is, at most [`MAX_ADDR_LEN`] bytes. Opaque to the view service.
+    /// The address, at most [`MAX_ADDR_LEN`] bytes. Opaque to the view service.
     pub addr: String,
 }
 
@@ -85,14 +83,14 @@ impl fmt::Display for Server {
     }
 }
 
-/// What a member is in a view.
+/// A member's role in a view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Role {
-    /// It answers clients.
+    /// Serves clients.
     Primary,
-    /// It keeps a copy of everything, ready to take over.
+    /// Replicates the primary's state in order to take over.
     Backup,
-    /// It waits to be needed.
+    /// Not in the view; may be appointed backup.
     Idle,
 }
 
@@ -106,21 +104,21 @@ impl fmt::Display for Role {
     }
 }
 
-/// Who is primary and who is backup, under a number. A number stands for one view for ever.
+/// A numbered assignment of primary and backup.
 ///
-/// Printed as `view 3 {n1#1 at a, n2#7 at b}`; nobody is `-`.
+/// Displayed as `view 3 {n1#1 at a, n2#7 at b}`, with `-` for a vacant role.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct View {
-    /// Its number.
+    /// The view number, never reused for other members.
     pub number: ViewNum,
-    /// Who answers clients; nobody in view 0 only.
+    /// The primary; `None` only in view 0.
     pub primary: Option<Server>,
-    /// Who has, or is being given, a copy.
+    /// The backup, which may still be receiving the state.
     pub backup: Option<Server>,
 }
 
 impl View {
-    /// What `member` is in this view. Another life of the same server is another member.
+    /// Returns the role of `member`. Both node id and incarnation must match.
     #[must_use]
     pub fn role(&self, member: Member) -> Role {
         let is_member =
@@ -132,12 +130,12 @@ impl View {
         }
     }
 
-    /// The primary and the backup, as far as there are any.
+    /// Returns the primary and the backup, if present.
     pub fn servers(&self) -> impl Iterator<Item = &Server> {
         self.primary.iter().chain(&self.backup)
     }
 
-    /// The life of `node` that is primary or backup.
+    /// Returns the primary or backup that runs on `node`.
     #[must_use]
     pub fn member_of(&self, node: NodeId) -> Option<Member> {
         self.servers().map(|server| server.member).find(|member| member.node == node)

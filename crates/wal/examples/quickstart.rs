@@ -1,6 +1,6 @@
-//! A log in a temporary directory: written, abandoned without a goodbye, opened again.
+//! Writes two streams to a log in a temporary directory, then reopens it and recovers them.
 //!
-//! `cargo run -p wal --example quickstart`
+//! Run with `cargo run -p wal --example quickstart`.
 
 use std::error::Error;
 
@@ -12,7 +12,7 @@ pub(crate) fn main() -> Result<(), Box<dyn Error>> {
     let dir = std::env::temp_dir().join(format!("wal-quickstart-{}", std::process::id()));
     let (cluster, node) = (ClusterId(0x5EED), NodeId(1));
 
-    // A directory becomes a node's once, on purpose. Opening an empty one is refused.
+    // A directory must be initialized explicitly, so a lost disk is not mistaken for a new node.
     std::fs::create_dir_all(&dir)?;
     if let Err(error) = Wal::open_dir(&dir, cluster, node, Config::small()) {
         println!("before init:   {error}");
@@ -33,10 +33,10 @@ pub(crate) fn main() -> Result<(), Box<dyn Error>> {
         let stats = wal.stats();
         println!("durable:       {} votes, with {} syncs for both streams", durable.0, stats.syncs);
 
-        // The first 990 votes are in a snapshot somewhere; their space may be used again.
+        // Suppose a snapshot covers the first 990 votes: their space can be reused.
         votes.truncate_prefix(Lsn(991));
-        // Queued and never pushed: nobody was told that it is safe, and it is not.
-        votes.append(b"a vote nobody pushed");
+        // This record is never submitted, so it is neither reported durable nor recovered.
+        votes.append(b"unsubmitted vote");
     }
 
     println!("on disk:       {:?}", verify_dir(&dir)?.verdict);
@@ -47,7 +47,7 @@ pub(crate) fn main() -> Result<(), Box<dyn Error>> {
         println!("recovered:     {} has {first} to {last}, the last is {text:?}", stream.stream);
     }
     if let Err(error) = Wal::open_dir(&dir, cluster, node, Config::small()) {
-        println!("a second time: {error}");
+        println!("second open:   {error}");
     }
     drop(wal);
     std::fs::remove_dir_all(&dir)?;

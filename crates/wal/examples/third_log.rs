@@ -1,15 +1,15 @@
-//! A third `Log`: one plain file, written and synced by whoever pushes. It promises what the seam
-//! asks for: a record that was reported outlives a power cut, in its place; counts are dense; a log
-//! that failed once says so for ever.
+//! A custom `Log` that appends to one plain file and syncs inside `submit`.
 //!
-//! What `wal`'s own log does and this one does not:
-//! - it has one stream and no identity, so nobody notices a file that belongs to another node;
-//! - a push waits for the disk, and with it everybody who shares the thread;
-//! - space is freed only when the log is opened again, by writing all of it anew;
-//! - it ends at the first record that does not verify. A torn tail and rotten bytes look the same
-//!   to it, so a disk that rots may take acknowledged records, silently.
+//! `PlainLog` passes the conformance suite: durable records survive power loss in order, and LSNs
+//! have no gaps. It is simpler than `wal::FileLog` in four ways:
 //!
-//! `cargo run -p wal --example third_log`
+//! - It has one stream and no node identity, so it accepts another node's file.
+//! - `submit` blocks the calling thread until the sync completes.
+//! - Space is reclaimed only by rewriting the whole file when it is opened.
+//! - Recovery stops at the first invalid record. It cannot distinguish corruption from a torn tail,
+//!   so a bad disk can silently lose acknowledged records.
+//!
+//! Run with `cargo run -p wal --example third_log`.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -24,10 +24,10 @@ const MAGIC: [u8; 8] = *b"PLAINLOG";
 const RECORD: u8 = 0;
 const TRUNCATE: u8 = 1;
 
-/// One plain file of frames: a length, a kind, bytes, and a checksum of everything up to here.
+/// A file of frames, each with a length, a kind, a payload and a running checksum.
 pub(crate) struct PlainLog {
     file: Arc<dyn DiskFile>,
-    _disk: Arc<dyn Disk>, // for its lock
+    _disk: Arc<dyn Disk>, // Holds the directory lock.
     checksum: u32,
     queued: Vec<u8>,
     appended: Lsn,
@@ -38,7 +38,7 @@ pub(crate) struct PlainLog {
 
 fn write_frame(checksum: &mut u32, kind: u8, payload: &[u8], into: &mut Vec<u8>) {
     let start = into.len();
-    let length = u32::try_from(payload.len()).expect("no record comes near 4 GiB");
+    let length = u32::try_from(payload.len()).expect("records are smaller than 4 GiB");
     into.extend_from_slice(&length.to_le_bytes());
     into.push(kind);
     into.extend_from_slice(payload);
@@ -46,7 +46,7 @@ fn write_frame(checksum: &mut u32, kind: u8, payload: &[u8], into: &mut Vec<u8>)
     into.extend_from_slice(&checksum.to_le_bytes());
 }
 
-/// The next whole frame, if there is one: its kind, its payload, and where it ends.
+/// Returns the kind, payload and end offset of the frame at `offset`, if it is valid.
 fn read_frame<'a>(
     bytes: &'a [u8],
     offset: usize,
@@ -63,14 +63,17 @@ fn read_frame<'a>(
 }
 
 impl PlainLog {
-    /// Opens the log, created if there is none; with the number of the first record, and all.
+    /// Opens or creates the log. Also returns the first retained LSN and the records from there on.
     pub(crate) fn open(disk: Arc<dyn Disk>) -> io::Result<(Self, Lsn, Vec<Vec<u8>>)> {
         let old = match read_file(&*disk, FILE_NAME) {
             Err(error) if error.kind() == ErrorKind::NotFound => MAGIC.to_vec(),
             read => read?,
         };
         if !old.starts_with(&MAGIC) {
-            return Err(io::Error::new(ErrorKind::InvalidData, "this is no plain log"));
+            return Err(io::Error::new(
+                ErrorKind::InvalidData,
+                "not a plain log: wrong magic bytes",
+            ));
         }
         let (mut records, mut first, mut first_needed) = (Vec::new(), 1, 1);
         let (mut offset, mut checksum) = (MAGIC.len(), 0);
@@ -84,14 +87,14 @@ impl PlainLog {
                 }
                 _ => records.push(payload.to_vec()),
             }
-            // In front of all records it says where they begin.
+            // A truncation frame before the first record gives that record's LSN.
             first = if records.is_empty() { first_needed } else { first };
             offset = end;
         }
         let truncated = (first_needed - first).min(records.len() as u64);
         records.drain(..truncated as usize);
         first += truncated;
-        // Written anew, so that nothing of a torn tail can ever be taken for a record.
+        // Rewrite the file so that leftovers of a torn tail can never be parsed as a record.
         let (mut contents, mut checksum) = (MAGIC.to_vec(), 0);
         write_frame(&mut checksum, TRUNCATE, &first.to_le_bytes(), &mut contents);
         records.iter().for_each(|record| write_frame(&mut checksum, RECORD, record, &mut contents));
@@ -111,7 +114,7 @@ impl Log for PlainLog {
     }
 
     fn submit(&mut self) {
-        // After one failure nobody knows what is on the disk: nothing more is written or reported.
+        // After an error the file's contents are unknown, so nothing more is written.
         if self.queued.is_empty() || self.failure.is_some() {
             return;
         }
@@ -124,7 +127,7 @@ impl Log for PlainLog {
     }
 
     fn poll_durable(&mut self, _: &mut Context<'_>) -> Poll<io::Result<Lsn>> {
-        // Nobody is woken: news comes out of `push` alone, and the owner looks after each.
+        // No waker is needed: only `submit` changes the result, and the caller polls after it.
         match self.failure {
             Some(kind) => Poll::Ready(Err(kind.into())),
             None if self.durable == self.reported => Poll::Pending,
@@ -136,23 +139,23 @@ impl Log for PlainLog {
     }
 
     fn truncate_prefix(&mut self, first_needed: Lsn) {
-        // It leaves with the next push, and may be lost: then more is kept than was needed.
+        // Written with the next `submit`. Losing it only retains more records than needed.
         write_frame(&mut self.checksum, TRUNCATE, &first_needed.0.to_le_bytes(), &mut self.queued);
     }
 }
 
 fn main() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
-    let open_disk = || RealDisk::open(dir.path()).expect("nobody else has it");
-    conformance::check_log(|| PlainLog::open(Arc::new(open_disk())).expect("a sound log"), true);
-    println!("in a directory: every rule holds");
+    let open_disk = || RealDisk::open(dir.path()).expect("lock directory");
+    conformance::check_log(|| PlainLog::open(Arc::new(open_disk())).expect("open log"), true);
+    println!("real disk: conformance suite passed");
     let (disk, mut crashes) = (SimDisk::new(), 0);
     let mut crash_and_reopen = || {
         disk.crash(crashes);
         crashes += 1;
-        PlainLog::open(Arc::new(disk.clone())).expect("a sound log")
+        PlainLog::open(Arc::new(disk.clone())).expect("open log")
     };
     conformance::check_log(&mut crash_and_reopen, true);
-    println!("on a simulated disk: every rule holds across {crashes} power cuts");
+    println!("simulated disk: conformance suite passed across {crashes} crashes");
     Ok(())
 }

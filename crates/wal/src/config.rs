@@ -1,38 +1,39 @@
-//! The knobs of a log.
+//! Options and limits of the log.
 
 use crate::OpenError;
 use crate::format::{MAX_RECORD_LEN, RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
 
-/// Milliseconds without a new record after which the durable mark is written on its own.
+/// Idle time, in milliseconds, after which the writer appends a record that only carries the
+/// durable mark.
 pub const IDLE_MARK_DELAY_MS: u64 = 20;
 
-/// Bytes the writer takes from the queue for one write and one sync.
+/// Batch size, in bytes, at which the writer stops draining its queue and syncs.
 pub const MAX_BATCH_BYTES: usize = 1 << 20;
 
-/// Orders that may wait for the writer; a stream that finds the queue full keeps its records and
-/// tries again when it is woken.
+/// Capacity of the writer's queue. When it is full, a stream buffers its records and retries when
+/// woken.
 pub const MAX_QUEUED_COMMANDS: usize = 1024;
 
-/// The smallest segment, in bytes: the header and room for some records.
+/// Minimum segment size in bytes: the header and space for a few records.
 pub const MIN_SEGMENT_BYTES: u64 = 12 * 1024;
 
-/// The largest segment, in bytes.
+/// Maximum segment size in bytes.
 pub const MAX_SEGMENT_BYTES: u64 = 1 << 30;
 
-/// The knobs of a [`Wal`](crate::Wal).
+/// Options of a [`Wal`](crate::Wal).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// Size of one segment file in bytes, header included. Default 32 MiB. A record that does not
-    /// fit in it gets a larger file of its own.
+    /// Segment file size in bytes, including the header. A segment is extended for a larger record.
+    /// Default: 32 MiB.
     pub segment_bytes: u64,
-    /// Segments in use above which the writer copies live records forward to free the oldest.
-    /// Default 16. It is exceeded only while more than half of what they hold is live.
+    /// Number of segments above which the writer compacts the oldest one. The log grows further
+    /// only while at least half of its contents are live. Default: 16.
     pub max_segments: usize,
-    /// Segments kept for reuse, besides those in use. Default 4, about what one snapshot frees;
-    /// more are removed.
+    /// Maximum number of free segments kept for reuse. Default: 4, about as many as one snapshot
+    /// frees.
     pub pool_segments: usize,
-    /// Run the writer inside `push` instead of on a thread of its own: no threads, no timer, the
-    /// same disk calls in the same order every time. For simulations. Default off.
+    /// Whether the writer runs inside `submit`, without threads or a timer. This makes disk
+    /// operations deterministic, for simulations. Default: `false`.
     pub inline: bool,
 }
 
@@ -43,21 +44,22 @@ impl Default for Config {
 }
 
 impl Config {
-    /// A small log for tests: 64 KiB segments, four of them.
+    /// Returns a configuration for tests, with four segments of 64 KiB.
     #[must_use]
     pub fn small() -> Self {
         Self { segment_bytes: 64 << 10, max_segments: 4, ..Self::default() }
     }
 
-    /// Checks every knob.
+    /// Checks that every option is in range.
     ///
     /// # Errors
     ///
-    /// [`OpenError::Config`] with the knob and its range.
+    /// [`OpenError::Config`], naming the option and its range.
     pub fn validate(&self) -> Result<(), OpenError> {
         if !(MIN_SEGMENT_BYTES..=MAX_SEGMENT_BYTES).contains(&self.segment_bytes) {
             return Err(OpenError::Config(format!(
-                "segment_bytes is {}, and must lie between {MIN_SEGMENT_BYTES} and {MAX_SEGMENT_BYTES}",
+                "segment_bytes is {}, but must be between {MIN_SEGMENT_BYTES} and \
+                 {MAX_SEGMENT_BYTES}",
                 self.segment_bytes
             )));
         }
@@ -67,7 +69,7 @@ impl Config {
         Ok(())
     }
 
-    /// The size of a segment that can take a record frame of `frame_len` bytes.
+    /// Returns the segment size needed for a record frame of `frame_len` bytes.
     pub(crate) fn segment_len_for(&self, frame_len: usize) -> u64 {
         debug_assert!(frame_len <= MAX_RECORD_LEN + RECORD_HEADER_LEN + 8);
         self.segment_bytes.max((SEGMENT_HEADER_LEN + frame_len) as u64)

@@ -1,4 +1,4 @@
-//! Conformance tests for any implementation of [`Log`](protocol::Log) or [`Disk`](crate::Disk).
+//! Conformance suites for implementations of [`Log`] and [`Disk`].
 
 mod log;
 

@@ -1,5 +1,5 @@
-//! The disk as the log sees it: a flat directory of files. The seam below the log, with two
-//! implementations: [`RealDisk`] and [`SimDisk`](crate::SimDisk).
+//! The file system interface of the log, implemented by [`RealDisk`] and
+//! [`SimDisk`](crate::SimDisk).
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
@@ -9,87 +9,67 @@ use std::sync::Arc;
 
 use crate::OpenError;
 
-/// The file whose lock says that a process owns the directory. Never listed.
+/// Name of the file that the owning process locks. [`Disk::list`] omits it.
 pub const LOCK_FILE: &str = "lock";
 
 /// A flat directory of files.
 pub trait Disk: Send + Sync {
-    /// Where this is, for messages: "directory /var/lib/synod".
+    /// Describes the disk for error messages, such as "directory /var/lib/synod".
     fn location(&self) -> String;
 
-    /// The names of all files, sorted.
-    ///
-    /// # Errors
-    ///
-    /// When the directory cannot be read.
+    /// Returns the names of all files, sorted.
     fn list(&self) -> io::Result<Vec<String>>;
 
-    /// Opens `name` to read and write; with `create` it must not exist yet, without it must.
+    /// Opens an existing file for reading and writing, or with `create`, a new one.
     ///
     /// # Errors
     ///
-    /// `NotFound`, `AlreadyExists`, `StorageFull`, or whatever the system says.
+    /// `NotFound` if the file is missing, or with `create`, `AlreadyExists` if it exists.
     fn open(&self, name: &str, create: bool) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Gives the file `from` the name `to`, whose old file (if any) is gone. Atomic.
-    ///
-    /// # Errors
-    ///
-    /// Whatever the system says.
+    /// Atomically renames `from` to `to`, replacing any existing file.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
-    /// Removes the name.
-    ///
-    /// # Errors
-    ///
-    /// Whatever the system says.
+    /// Removes the file's directory entry.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Makes all creations, renames and removals so far durable.
+    /// Makes all earlier creations, renames and removals durable.
     ///
     /// # Errors
     ///
-    /// Whatever the system says. None of them may then be relied on.
+    /// After an error, none of them can be assumed durable.
     fn sync_dir(&self) -> io::Result<()>;
 }
 
-/// An open file. It stays the same file when its name changes.
+/// An open file. The handle remains valid when the file is renamed.
 pub trait DiskFile: Send + Sync {
-    /// The length in bytes.
-    ///
-    /// # Errors
-    ///
-    /// Whatever the system says.
+    /// Returns the length in bytes.
     fn size(&self) -> io::Result<u64>;
 
-    /// Fills `into` from `offset`.
+    /// Fills `buffer` with the bytes at `offset`.
     ///
     /// # Errors
     ///
-    /// `UnexpectedEof` when the file is too short, or whatever the system says.
+    /// `UnexpectedEof` if the file is too short.
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()>;
 
-    /// Writes all of `data` at `offset`, longer than the file if need be.
+    /// Writes all of `data` at `offset`, extending the file if necessary.
     ///
     /// # Errors
     ///
-    /// Whatever the system says. Any part of the data may then be in the file.
+    /// After an error, any part of `data` may have been written.
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()>;
 
-    /// Makes the bytes and the length durable.
+    /// Makes the file's contents and length durable.
     ///
     /// # Errors
     ///
-    /// Whatever the system says. Nothing written since the last success may then be relied on,
-    /// now or after another try.
+    /// After an error, nothing written since the last successful sync can be assumed durable, even
+    /// if a retry succeeds.
     fn sync(&self) -> io::Result<()>;
 }
 
-/// The whole of the file `name`.
-///
-/// # Errors
-///
-/// Those of opening and reading.
+/// Reads the entire file `name`.
 pub fn read_file(disk: &dyn Disk, name: &str) -> io::Result<Vec<u8>> {
     let file = disk.open(name, false)?;
     let size = usize::try_from(file.size()?).map_err(io::Error::other)?;
@@ -98,12 +78,13 @@ pub fn read_file(disk: &dyn Disk, name: &str) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Replaces the file `name` by `bytes`, all or nothing: a temporary file is written, synced
-/// and read back, takes the name, and the name is synced.
+/// Atomically and durably replaces the contents of the file `name`.
+///
+/// Writes, syncs and reads back a temporary file, renames it, and syncs the directory.
 ///
 /// # Errors
 ///
-/// Those of the disk. Before the renaming the old content stands.
+/// After an error, the file has either its old or its new contents.
 pub fn write_atomically(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result<()> {
     let temporary = format!("{name}.tmp");
     match disk.remove(&temporary) {
@@ -113,7 +94,7 @@ pub fn write_atomically(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result
     let file = disk.open(&temporary, true)?;
     file.write_at(0, bytes)?;
     file.sync()?;
-    // A lost write is noticed now, while the data that this file replaces still exists.
+    // Detect a lost write now, while the data that this file replaces still exists.
     if read_file(disk, &temporary)? != bytes {
         return Err(io::Error::other("the file differs from what was written to it"));
     }
@@ -121,21 +102,20 @@ pub fn write_atomically(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result
     disk.sync_dir()
 }
 
-/// A directory of the real file system, locked for this process while the value lives.
+/// A directory in the file system, locked against other processes until this value is dropped.
 #[derive(Debug)]
 pub struct RealDisk {
     dir: PathBuf,
-    // Held for its lock, which the system lets go of when the process dies, however it dies.
+    // `None` if read-only. The operating system releases the lock if the process dies.
     _lock: Option<File>,
 }
 
 impl RealDisk {
-    /// Takes the existing directory `dir`.
+    /// Opens and locks the existing directory `dir`.
     ///
     /// # Errors
     ///
-    /// [`OpenError::Empty`] when it does not exist, [`OpenError::Locked`] when another process
-    /// has it, [`OpenError::Io`] otherwise.
+    /// [`OpenError::Empty`] if it does not exist, [`OpenError::Locked`] if it is already locked.
     pub fn open(dir: &Path) -> Result<Self, OpenError> {
         let location = dir.display().to_string();
         if !dir.is_dir() {
@@ -156,15 +136,11 @@ impl RealDisk {
         }
     }
 
-    /// Creates `dir` and its parents where they are missing, then takes it.
-    ///
-    /// # Errors
-    ///
-    /// As [`open`](Self::open).
+    /// Creates `dir` and any missing parents, then calls [`open`](Self::open).
     pub fn create(dir: &Path) -> Result<Self, OpenError> {
         let location = dir.display().to_string();
         fs::create_dir_all(dir).map_err(OpenError::io(&location, "create the directory"))?;
-        // The name of a new directory is durable only when its parent says so.
+        // A new directory is durable only once its parent is synced.
         if let Some(parent) = dir.parent().filter(|p| !p.as_os_str().is_empty()) {
             File::open(parent)
                 .and_then(|p| p.sync_all())
@@ -173,7 +149,7 @@ impl RealDisk {
         Self::open(dir)
     }
 
-    /// Looks at `dir` without locking it, for tools that only read. Writing through it is refused.
+    /// Opens `dir` without locking it. All writes fail.
     #[must_use]
     pub fn read_only(dir: &Path) -> Self {
         Self { dir: dir.to_owned(), _lock: None }
@@ -183,7 +159,7 @@ impl RealDisk {
         if self._lock.is_some() {
             return Ok(());
         }
-        Err(io::Error::new(io::ErrorKind::PermissionDenied, "this directory was opened to read"))
+        Err(io::Error::new(io::ErrorKind::PermissionDenied, "the directory was opened read-only"))
     }
 }
 
@@ -199,7 +175,7 @@ impl Disk for RealDisk {
             if !entry.file_type()?.is_file() {
                 continue;
             }
-            // A name that is not text is not one of ours.
+            // This crate creates only UTF-8 names, so other files are ignored.
             if let Ok(name) = entry.file_name().into_string()
                 && name != LOCK_FILE
             {

@@ -1,61 +1,64 @@
-//! Every reason why a log, an identity or a snapshot does not open, each in one sentence that
-//! names the directory or file and the next step.
+//! Errors from opening a node's data directory.
 
 use std::io;
 
-/// Why a directory, or the server on it, did not open. Nothing was acknowledged and nothing was destroyed.
+/// An error from opening a data directory or starting a server on it. No stored records were
+/// modified.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Nothing is there: a first start, or a lost disk, and only a person can know which.
+    /// The directory is missing or uninitialized. Only an operator can tell a new node from one
+    /// that lost its disk.
     #[error(
         "{dir} holds no node yet: run `synod init` once if this is a new node; if it had data, its disk is lost and it must not vote"
     )]
     Empty {
-        /// The directory.
+        /// Data directory.
         dir: String,
     },
-    /// Some files of a node are there, but not all that `init` writes.
+    /// The directory has only some of the files that `init` creates.
     #[error(
-        "{dir} is half created ({reason}): if this node never ran, empty the directory and run `synod init`; otherwise restore the missing file"
+        "{dir} is partially initialized ({reason}): if this node never ran, empty the directory \
+         and run `synod init`; otherwise restore the missing file"
     )]
     PartiallyInitialized {
-        /// The directory.
+        /// Data directory.
         dir: String,
-        /// What is missing, or what is there that should not be.
+        /// Description of the missing part.
         reason: String,
     },
-    /// `init` was asked to create a node where one lives already.
+    /// `init` was called on a directory that already holds a node.
     #[error(
         "{dir} already holds a node ({file}): start it without `synod init`, or choose another directory"
     )]
     AlreadyInitialized {
-        /// The directory.
+        /// Data directory.
         dir: String,
-        /// The file that proves it.
+        /// Name of the existing file.
         file: String,
     },
-    /// The data belongs to somebody else.
+    /// A file belongs to another node or cluster.
     #[error(
         "{file} in {dir} belongs to {found}, not to {expected}: start the node that owns it, or choose another directory"
     )]
     WrongOwner {
-        /// The directory.
+        /// Data directory.
         dir: String,
-        /// The file that says so.
+        /// File name.
         file: String,
-        /// Whose it is.
+        /// Owner recorded in the file.
         found: String,
-        /// Who asked.
+        /// Node that tried to open the file.
         expected: String,
     },
-    /// The identity file does not verify.
+    /// The identity file is malformed or fails its checksum.
     #[error(
-        "the identity in {dir} is damaged ({reason}): restore it from a copy, or replace the node; it must not vote as it is"
+        "the identity file in {dir} is corrupt ({reason}): restore it from a backup, or replace \
+         the node; until then it must not vote"
     )]
     CorruptIdentity {
-        /// The directory.
+        /// Data directory.
         dir: String,
-        /// What did not fit.
+        /// The check that failed.
         reason: String,
     },
     /// Another process has the directory open.
@@ -63,39 +66,40 @@ pub enum OpenError {
         "{dir} is in use by another process: stop that process first, or choose another directory"
     )]
     Locked {
-        /// The directory.
+        /// Data directory.
         dir: String,
     },
-    /// A file of a format this program does not know.
+    /// A file has an unsupported format version.
     #[error(
         "{file} in {dir} has format version {found} and this program reads version {supported}: use the version of synod that wrote it"
     )]
     UnknownVersion {
-        /// The directory.
+        /// Data directory.
         dir: String,
-        /// The file.
+        /// File name.
         file: String,
-        /// The version found.
+        /// Version of the file.
         found: u32,
-        /// The version known.
+        /// Version that this build reads.
         supported: u32,
     },
-    /// Acknowledged data is missing or spoilt. Nothing was truncated.
+    /// Acknowledged records are corrupt or missing. The log was not truncated.
     #[error(
         "acknowledged data is corrupt in {dir}: {corruption}; nothing was changed: run `synod wal verify`, then restore the file or replace the node"
     )]
     Corrupt {
-        /// The directory.
+        /// Data directory.
         dir: String,
-        /// Where, and what.
+        /// Location and cause.
         corruption: Corruption,
     },
-    /// A knob is out of its range.
-    #[error("the configuration is wrong: {0}")]
+    /// An option is out of range.
+    #[error("invalid configuration: {0}")]
     Config(String),
-    /// The log has records of a group that this node was not told to host.
+    /// The log has records of a group that this node is not configured to host.
     #[error(
-        "the directory also holds {0}, which is not named: name it too, or its other members wait for this node in vain"
+        "the directory also holds {0}, which is not configured: add it to this node's groups, \
+         because its other replicas depend on this one"
     )]
     UnlistedGroup(protocol::Gid),
     /// A record is intact, but another service or version wrote it.
@@ -107,38 +111,38 @@ pub enum OpenError {
     /// The disk failed while the snapshots were read.
     #[error("the snapshots cannot be read: {0}")]
     Snapshots(io::Error),
-    /// The server's address is in use or is not one of this machine.
+    /// The server's address is in use or is not local.
     #[error("cannot listen on {addr}: {reason}")]
     Listen {
-        /// The address.
+        /// Listen address.
         addr: String,
-        /// The network's error.
+        /// Underlying error.
         reason: io::Error,
     },
-    /// The disk refused. The kind of the source is kept.
+    /// A disk operation failed.
     #[error("cannot {operation} in {dir}: {source}")]
     Io {
-        /// The directory.
+        /// Data directory.
         dir: String,
-        /// What was tried.
+        /// The operation that failed.
         operation: String,
-        /// What the system said.
+        /// Underlying error.
         source: io::Error,
     },
 }
 
-/// Where acknowledged data is spoilt.
+/// The location and cause of corruption in a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Corruption {
     /// The segment's file name.
     pub file: String,
-    /// Bytes from the start of the file.
+    /// Byte offset in the file.
     pub offset: u64,
-    /// The position (the count over all streams) of the record that should be there.
+    /// Position of the expected record, counted across all streams.
     pub position: u64,
-    /// The stream and the record's number in it, where they could still be read.
+    /// Stream id and LSN of the record, if known.
     pub record: Option<(u32, u64)>,
-    /// What did not fit.
+    /// The check that failed.
     pub reason: String,
 }
 
@@ -153,7 +157,7 @@ impl std::fmt::Display for Corruption {
 }
 
 impl OpenError {
-    /// Converts the error of listening on `addr`.
+    /// Returns a `map_err` adapter for a failure to listen on `addr`.
     pub fn listen(addr: &impl ToString) -> impl FnOnce(io::Error) -> Self {
         |reason| Self::Listen { addr: addr.to_string(), reason }
     }

@@ -1,5 +1,7 @@
-//! The bytes on disk, field by field, little endian. Ours alone: no serializer decides them, and
-//! golden tests hold them still.
+//! The on-disk format of segments and records.
+//!
+//! Integers are little-endian. The encoding is written by hand so that no dependency can change it,
+//! and `tests/golden/disk.txt` pins it. A record's header and padded payload form a *frame*.
 //!
 //! ```text
 //! segment   header (8 KiB) | record | record | ...
@@ -10,63 +12,70 @@ use protocol::NodeId;
 
 use crate::identity::ClusterId;
 
-/// The format of segments, records and their headers.
+/// Format version of segments and records.
 pub const VERSION: u32 = 1;
 
-/// Bytes of a segment's header, its table of streams included.
+/// Length of a segment header in bytes, including the stream table.
 pub const SEGMENT_HEADER_LEN: usize = 8192;
 
-/// Bytes of a record's header.
+/// Length of a record header in bytes.
 pub const RECORD_HEADER_LEN: usize = 56;
 
-/// The longest payload of one record, in bytes.
+/// Maximum payload length of a record in bytes.
 pub const MAX_RECORD_LEN: usize = 16 << 20;
 
-/// How many streams can share one log: their ids are below this.
+/// Maximum number of streams in one log.
 pub const MAX_STREAMS: usize = 256;
 
 const MAGIC: [u8; 8] = *b"SYNODWAL";
 const STREAM_TABLE_OFFSET: usize = 128;
 
-/// One stream of records in a log that several share. Below [`MAX_STREAMS`].
+/// Identifies a stream, an independently numbered sequence of records in a shared log. Must be less
+/// than [`MAX_STREAMS`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamId(pub u32);
 
 protocol::display_newtype!(StreamId, "stream {}");
 
-/// What a record is.
+/// The type of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RecordKind {
-    /// A stream's record; `lsn` is its number there.
+    /// Carries the payload of the stream's record `lsn`.
     Data = 1,
-    /// The stream needs nothing below `lsn` any more.
+    /// Truncates the stream's records below `lsn`.
     Truncate = 2,
-    /// Says nothing but its durable mark.
+    /// Carries only the durable mark in its header.
     Mark = 3,
 }
 
-/// The header of one record.
+/// The header of a record, with these byte offsets:
 ///
 /// ```text
-///  0 u32 checksum of bytes 4..56      16 u32 stream       32 u64 position
-///  4 u32 checksum of payload and pad  20 u32 chain        40 u64 segment
-///  8 u32 payload length               24 u64 lsn          48 u64 durable mark
+///  0 u32 checksum of bytes 4..56   16 u32 stream          32 u64 position
+///  4 u32 payload_crc               20 u32 prev_checksum   40 u64 segment
+///  8 u32 len                       24 u64 lsn             48 u64 durable_mark
 /// 12 u8 kind, 13..16 zero
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RecordHeader {
+    /// Checksum of the payload and its padding.
     pub(crate) payload_crc: u32,
+    /// Payload length in bytes, without padding.
     pub(crate) len: u32,
     pub(crate) kind: RecordKind,
     pub(crate) stream: u32,
+    /// Header checksum of the previous record.
     pub(crate) prev_checksum: u32,
+    /// Sequence number within the stream.
     pub(crate) lsn: u64,
+    /// Sequence number across all streams.
     pub(crate) position: u64,
     pub(crate) segment: u64,
+    /// Highest position that was synced when this record was written.
     pub(crate) durable_mark: u64,
 }
 
-/// The bytes of a payload of `len` bytes with its padding.
+/// Rounds a payload length up to a multiple of 8 bytes.
 pub(crate) fn padded_len(len: usize) -> usize {
     len.div_ceil(8) * 8
 }
@@ -84,8 +93,8 @@ fn write_field(bytes: &mut [u8], offset: usize, value: &[u8]) {
 }
 
 impl RecordHeader {
-    /// Writes the header into the first bytes of `into` and returns its checksum, which is the
-    /// chain value of the next record.
+    /// Encodes the header at the start of `buffer`. Returns its checksum, the next record's
+    /// `prev_checksum`.
     pub(crate) fn encode(&self, into: &mut [u8]) -> u32 {
         let into = &mut into[..RECORD_HEADER_LEN];
         into.fill(0);
@@ -103,8 +112,8 @@ impl RecordHeader {
         crc
     }
 
-    /// The header at the start of `bytes` and its checksum, if it verifies. The payload is not
-    /// looked at.
+    /// Returns the header at the start of `bytes` and its checksum, if it is valid. Does not check
+    /// the payload.
     pub(crate) fn decode(bytes: &[u8]) -> Option<(Self, u32)> {
         let bytes = bytes.get(..RECORD_HEADER_LEN)?;
         let crc = u32_at(bytes, 0);
@@ -133,60 +142,59 @@ impl RecordHeader {
         is_in_range.then_some((header, crc))
     }
 
-    /// Header and padded payload together, in bytes.
+    /// Returns the length of the header and padded payload in bytes.
     pub(crate) fn frame_len(&self) -> usize {
         RECORD_HEADER_LEN + padded_len(self.len as usize)
     }
 }
 
-/// The segment number that a record at the start of `bytes` would claim: a quick look before the
-/// checksum is worth computing.
+/// Reads a record header's segment number without validation, as a cheap filter before decoding.
 pub(crate) fn peek_segment_number(bytes: &[u8]) -> u64 {
     u64_at(bytes, 40)
 }
 
-/// What a stream keeps and what comes next, as a segment's header says it. Zeros: not a stream yet.
+/// A stream's range of retained LSNs. Both fields are zero if the stream was never used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StreamBounds {
     pub(crate) first_needed: u64,
     pub(crate) next_lsn: u64,
 }
 
-/// The header of one segment.
+/// The header of a segment, with these byte offsets. Unused bytes are zero.
 ///
 /// ```text
-///  0 "SYNODWAL"        16 u128 cluster          40 u64 segment     64 u64 first position
-///  8 u32 version       32 u16 node, zeros       48 u64 previous    72 u32 chain, zeros
-/// 12 u32 checksum of all else                   56 u64 oldest      80 u64 incarnation
-///                                                                  88 u64 length of the file
-/// 128 table: for each of 256 streams u64 keep, u64 next; zeros to the end
+///  0 "SYNODWAL"                  40 u64 segment             80 u64 incarnation
+///  8 u32 version                 48 u64 previous_segment    88 u64 len
+/// 12 u32 checksum of the rest    56 u64 oldest_segment     128 for each of 256 streams:
+/// 16 u128 cluster                64 u64 first_position         u64 first_needed
+/// 32 u16 node                    72 u32 prev_checksum          u64 next_lsn
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
     pub(crate) segment: u64,
-    /// The segment before this one; zero for the first of all.
+    /// Zero if this segment has no predecessor.
     pub(crate) previous_segment: u64,
-    /// The oldest segment that was needed when this one began.
+    /// Oldest segment that was still needed when this one was started.
     pub(crate) oldest_segment: u64,
-    /// The position of the first record here. What an older segment holds from there on is void.
+    /// Position of the first record. Records of older segments at or after it are superseded.
     pub(crate) first_position: u64,
     pub(crate) prev_checksum: u32,
     pub(crate) incarnation: u64,
-    /// The length of the file when it began; it was filled and synced before. Zero: not said.
+    /// Preallocated and synced file length in bytes, or zero if not recorded.
     pub(crate) len: u64,
     pub(crate) streams: Vec<StreamBounds>,
 }
 
-/// What the first bytes of a segment's file turn out to be.
+/// The result of decoding a segment header.
 #[derive(Debug)]
 pub(crate) enum DecodedHeader {
-    /// A header that verifies.
+    /// The magic bytes, version and checksum match.
     Valid(Box<SegmentHeader>),
-    /// Zeros, or a header that was being written when the power went.
+    /// The header is unwritten, torn or corrupt.
     Invalid,
-    /// One of ours, of a format we do not know.
+    /// The magic bytes match, but the format version is unsupported.
     UnknownVersion(u32),
 }
 
@@ -251,12 +259,12 @@ fn header_crc(bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..])
 }
 
-/// The file name of a segment.
+/// Returns the file name of a segment.
 pub(crate) fn segment_name(segment: u64) -> String {
     format!("wal-{segment:012}")
 }
 
-/// The segment number in a file name, if it is a segment's.
+/// Parses the segment number from a file name. Returns `None` for other files.
 pub(crate) fn segment_number(name: &str) -> Option<u64> {
     let digits = name.strip_prefix("wal-")?;
     if digits.len() != 12 || !digits.bytes().all(|b| b.is_ascii_digit()) {
@@ -265,8 +273,9 @@ pub(crate) fn segment_number(name: &str) -> Option<u64> {
     digits.parse().ok()
 }
 
-/// Whether `bytes` begin with a possibly damaged record header for this place: at least two of its
-/// three fields match. The old contents of a reused file can match one by chance.
+/// Returns whether `bytes` start with a possibly torn record header with the given fields.
+///
+/// Two of the three must match, because stale data in a recycled file can match one by chance.
 pub(crate) fn was_written_for(
     bytes: &[u8],
     prev_checksum: u32,

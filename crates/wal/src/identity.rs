@@ -1,4 +1,7 @@
-//! Who a directory belongs to. Written once, by `init`; a wiped disk is not a new node.
+//! The identity file, which binds a data directory to one node of one cluster.
+//!
+//! Only [`init`] creates it. A node whose disk was wiped therefore fails to start, instead of
+//! voting without its earlier promises.
 
 use std::path::Path;
 
@@ -8,14 +11,14 @@ use crate::disk::{read_file, write_atomically};
 use crate::format::segment_number;
 use crate::{Config, Disk, OpenError, RealDisk, recovery};
 
-/// The file that says whose directory this is.
+/// Name of the identity file.
 pub const IDENTITY_FILE: &str = "identity";
 
 const MAGIC: [u8; 8] = *b"SYNODIDN";
 const VERSION: u32 = 1;
 const ENCODED_LEN: usize = 48;
 
-/// The name of one cluster: random, chosen once.
+/// Identifies a cluster. Chosen once, when the cluster is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClusterId(pub u128);
 
@@ -25,14 +28,14 @@ impl std::fmt::Display for ClusterId {
     }
 }
 
-/// Who lives in a directory, and in which life.
+/// The owner of a data directory and its current incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster.
+    /// Cluster that the node belongs to.
     pub cluster: ClusterId,
-    /// The member of it.
+    /// Node that owns the directory.
     pub node: NodeId,
-    /// How often the directory was opened, this time included: it rises durably at every open.
+    /// Number of times the directory was opened. Each open increments it durably.
     pub incarnation: u64,
 }
 
@@ -60,7 +63,7 @@ impl Identity {
             reason: reason.to_owned(),
         };
         if bytes.len() < 16 || bytes[..8] != MAGIC {
-            return Err(corrupt("it does not begin like an identity"));
+            return Err(corrupt("wrong magic bytes"));
         }
         let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
         let version = u32::from_le_bytes(bytes[8..12].try_into().expect("4 bytes"));
@@ -74,14 +77,14 @@ impl Identity {
             });
         }
         if bytes.len() != ENCODED_LEN {
-            return Err(corrupt("its length is wrong"));
+            return Err(corrupt("wrong length"));
         }
         let mut without_checksum = bytes.to_vec();
         without_checksum[12..16].fill(0);
         if crc32c::crc32c(&without_checksum).to_le_bytes() != bytes[12..16] {
-            return Err(corrupt("its checksum does not match"));
+            return Err(corrupt("checksum mismatch"));
         }
-        let node = u16::try_from(u64_at(32)).map_err(|_| corrupt("its node is no node"))?;
+        let node = u16::try_from(u64_at(32)).map_err(|_| corrupt("node id out of range"))?;
         Ok(Self {
             cluster: ClusterId(u128::from_le_bytes(bytes[16..32].try_into().expect("16 bytes"))),
             node: NodeId(node),
@@ -89,12 +92,12 @@ impl Identity {
         })
     }
 
-    /// Reads whose disk this is, without changing anything.
+    /// Reads the identity without modifying the disk.
     ///
     /// # Errors
     ///
-    /// [`OpenError::Empty`], [`OpenError::PartiallyInitialized`], [`OpenError::CorruptIdentity`],
-    /// [`OpenError::UnknownVersion`] or [`OpenError::Io`].
+    /// Fails if the directory is not fully initialized, or the file is corrupt or has an unknown
+    /// version.
     pub fn peek(disk: &dyn Disk) -> Result<Self, OpenError> {
         let dir = disk.location();
         let names = disk.list().map_err(OpenError::io(&dir, "list the files"))?;
@@ -115,11 +118,11 @@ impl Identity {
         Self::decode(&bytes, dir)
     }
 
-    /// Checks that this disk belongs to `node` of `cluster` and begins its next life.
+    /// Checks that the disk belongs to `node` of `cluster`, and durably increments the incarnation.
     ///
     /// # Errors
     ///
-    /// Those of [`peek`](Self::peek), and [`OpenError::WrongOwner`] when somebody else lives here.
+    /// [`OpenError::WrongOwner`], or any error of [`peek`](Self::peek).
     pub fn open(disk: &dyn Disk, cluster: ClusterId, node: NodeId) -> Result<Self, OpenError> {
         let dir = disk.location();
         let found = Self::peek(disk)?;
@@ -135,18 +138,19 @@ impl Identity {
         }
         let next = Self { incarnation: found.incarnation + 1, ..found };
         write_atomically(disk, IDENTITY_FILE, &next.encode())
-            .map_err(OpenError::io(&dir, "raise the incarnation"))?;
+            .map_err(OpenError::io(&dir, "increment the incarnation"))?;
         Ok(next)
     }
 }
 
-/// Creates a node on an empty disk: its log first and its identity last, so that an identity is
-/// never there without a log.
+/// Initializes an empty disk for a new node.
+///
+/// The identity is written last, so a crash never leaves an identity without a log.
 ///
 /// # Errors
 ///
-/// [`OpenError::AlreadyInitialized`] where an identity is, [`OpenError::PartiallyInitialized`] where a log
-/// without one is, [`OpenError::Config`] or [`OpenError::Io`].
+/// [`OpenError::AlreadyInitialized`] or [`OpenError::PartiallyInitialized`] if the disk has a log
+/// or an identity.
 pub fn init(
     disk: &dyn Disk,
     cluster: ClusterId,
@@ -171,12 +175,7 @@ pub fn init(
     Ok(identity)
 }
 
-/// [`init`] in a directory of the real file system, created where it is missing and locked while
-/// this runs.
-///
-/// # Errors
-///
-/// Those of [`init`], [`RealDisk::create`] and its lock.
+/// Creates `dir` if it is missing, locks it, and calls [`init`] on it.
 pub fn init_dir(
     dir: &Path,
     cluster: ClusterId,

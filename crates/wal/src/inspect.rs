@@ -1,11 +1,9 @@
-//! Looking at a log without changing it and without getting in anybody's way: what is in it, and
-//! whether it is whole.
+//! Read-only inspection and verification of a log.
 //!
-//! No lock is taken, so a log may be looked at while a server writes it. Such a look sees a moment
-//! of each file, not one moment of all: it may meet the second half of a batch without the first,
-//! or miss a segment that was given a new name. So nobody is told bad news of a directory before
-//! a second look has found the very same: what was only being written stands there complete by
-//! then, since a record is written before the sync that any later record's mark speaks of.
+//! No lock is taken, so a server may be writing concurrently. A scan can then see part of a batch,
+//! or miss a renamed segment. [`inspect_dir`] therefore reports a failure only when two consecutive
+//! scans agree on it. A record that was merely being written is complete by the second scan,
+//! because it was written before any durable mark that covers it.
 
 use std::path::Path;
 use std::thread;
@@ -17,24 +15,24 @@ use crate::error::Corruption;
 use crate::scan::Scan;
 use crate::{Disk, Identity, OpenError, RealDisk, RecoveredStream, StreamId};
 
-/// How often a log is looked at before it is said to change too fast.
+/// Maximum number of scans of a log that keeps changing.
 const MAX_ATTEMPTS: usize = 20;
 
-/// The pause between two looks.
+/// Pause between scans.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What a look at a log found.
+/// The result of inspecting a log. If the log is corrupt, only `identity` and `verdict` are set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// Whose log it is.
+    /// Owner of the log.
     pub identity: Identity,
-    /// Whether it is whole.
+    /// Integrity of the log.
     pub verdict: Verdict,
-    /// Segments that are needed, the current one included.
+    /// Number of segments in use, including the current one.
     pub segments: usize,
-    /// Segment files that are not part of the log: prepared for use, or no longer needed.
+    /// Number of segment files that are preallocated or no longer needed.
     pub unused_segments: usize,
-    /// The position (the count over all streams) of the last record that verifies.
+    /// Position of the last valid record, counted across all streams.
     pub position: u64,
     /// The highest position that the log itself proves to be durable.
     pub durable_mark: u64,
@@ -42,89 +40,88 @@ pub struct Report {
     pub streams: Vec<StreamReport>,
 }
 
-/// What one stream keeps.
+/// A summary of one stream's retained records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamReport {
-    /// Which.
+    /// Id of the stream.
     pub stream: StreamId,
-    /// Its first record; everything below was forgotten.
+    /// LSN of the first retained record. Earlier records were truncated.
     pub first_lsn: Lsn,
-    /// How many records it keeps.
+    /// Number of retained records.
     pub records: u64,
-    /// The bytes of their payloads: the number that [`Stats`](crate::Stats) reports while the log
-    /// runs.
+    /// Total payload bytes of the retained records.
     pub live_bytes: u64,
 }
 
 impl Report {
-    /// Payload bytes that are not forgotten, over all streams.
+    /// Returns the retained payload bytes of all streams, as [`Stats`](crate::Stats) does for an
+    /// open log.
     #[must_use]
     pub fn live_bytes(&self) -> u64 {
         self.streams.iter().map(|stream| stream.live_bytes).sum()
     }
 }
 
-/// Whether a log is whole.
+/// The integrity of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Every record verifies, up to the end.
+    /// Every record is valid.
     Clean,
-    /// The last batch was torn by a crash, or is being written right now. Nobody was told that it
-    /// was safe; nothing is lost.
+    /// The last batch was torn by a crash or is still being written. It was never reported durable.
     TornTail {
         /// The last segment's file name.
         file: String,
-        /// Where the first incomplete record begins, in bytes.
+        /// Byte offset of the first incomplete record.
         offset: u64,
     },
-    /// Acknowledged data is missing or spoilt.
+    /// Acknowledged records are corrupt or missing.
     Corrupt(Corruption),
 }
 
-/// One record that verifies, whether it is still needed or not.
+/// A valid record on disk, which its stream may already have truncated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry<'a> {
     /// The segment's file name.
     pub file: &'a str,
-    /// Where it begins there, in bytes.
+    /// Byte offset in the file.
     pub offset: u64,
-    /// Its number over all streams.
+    /// Sequence number across all streams.
     pub position: u64,
-    /// The highest position that was known to be durable when it was written.
+    /// Highest position that was synced when this record was written.
     pub durable_mark: u64,
-    /// What it says.
+    /// Contents of the record.
     pub body: RecordBody<'a>,
 }
 
-/// What a record says.
+/// The contents of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordBody<'a> {
-    /// A record of a stream, or another copy of one.
+    /// A record appended to a stream, or a copy made by compaction.
     Data {
-        /// Whose.
+        /// Id of the stream.
         stream: StreamId,
-        /// Its number there.
+        /// Sequence number within the stream.
         lsn: Lsn,
-        /// Its bytes.
+        /// The appended bytes.
         payload: &'a [u8],
     },
-    /// A stream needs nothing below `first_needed` any more.
+    /// A truncation of a stream's prefix.
     Truncate {
-        /// Which.
+        /// Id of the stream.
         stream: StreamId,
-        /// The first record it keeps.
+        /// LSN of the first retained record.
         first_needed: Lsn,
     },
-    /// Only the durable mark.
+    /// A record that only carries the durable mark.
     Mark,
 }
 
-/// Reads the whole log on `disk` once, shows every record to `visit`, and judges it. Changes
-/// nothing. Holds the records that streams keep in memory while it reads.
+/// Scans the log on `disk` once, calling `visit` for each valid record. Holds all retained records
+/// in memory.
 ///
 /// # Errors
 ///
-/// Those of opening, except corruption, which is a verdict here.
+/// Fails like [`Wal::open`](crate::Wal::open), except that corruption is returned as a [`Verdict`].
 pub fn inspect(disk: &dyn Disk, visit: &mut dyn FnMut(&Entry<'_>)) -> Result<Report, OpenError> {
     let identity = Identity::peek(disk)?;
     let scan = match Scan::read_with_visitor(disk, &identity, visit) {
@@ -166,13 +163,13 @@ pub fn inspect(disk: &dyn Disk, visit: &mut dyn FnMut(&Entry<'_>)) -> Result<Rep
     })
 }
 
-/// Looks at a directory of the real file system without locking it, as often as it takes to be
-/// sure; safe while a server writes there. `visit` is shown each record once, in the order of
-/// positions, those before the damage too.
+/// Inspects the log in `dir`, which a running server may be writing.
+///
+/// Calls `visit` once for each record, in log order, up to any corruption.
 ///
 /// # Errors
 ///
-/// Those of [`inspect`].
+/// Fails like [`inspect`], or if the log changes too fast for a consistent scan.
 pub fn inspect_dir(dir: &Path, visit: &mut dyn FnMut(&Entry<'_>)) -> Result<Report, OpenError> {
     let disk = RealDisk::read_only(dir);
     if !dir.is_dir() {
@@ -202,29 +199,22 @@ pub fn inspect_dir(dir: &Path, visit: &mut dyn FnMut(&Entry<'_>)) -> Result<Repo
     Err(OpenError::io(&disk.location(), "read the log")(source))
 }
 
-/// [`inspect`] for its verdict alone.
-///
-/// # Errors
-///
-/// Those of [`inspect`].
+/// Calls [`inspect`] without a visitor.
 pub fn verify(disk: &dyn Disk) -> Result<Report, OpenError> {
     inspect(disk, &mut |_| ())
 }
 
-/// [`inspect_dir`] for its verdict alone.
-///
-/// # Errors
-///
-/// Those of [`inspect_dir`].
+/// Calls [`inspect_dir`] without a visitor.
 pub fn verify_dir(dir: &Path) -> Result<Report, OpenError> {
     inspect_dir(dir, &mut |_| ())
 }
 
-/// Returns the records that opening the log would recover, without changing the disk.
+/// Returns the records that opening the log would recover, without modifying the disk.
 ///
 /// # Errors
 ///
-/// Those of opening. On a log that is being written they may be transient.
+/// Fails like [`Wal::open`](crate::Wal::open). Errors may be transient while the log is being
+/// written.
 pub fn read_records(disk: &dyn Disk) -> Result<Vec<RecoveredStream>, OpenError> {
     Ok(Scan::read(disk, &Identity::peek(disk)?)?.recovered_streams())
 }

@@ -1,67 +1,59 @@
-//! Records on disk that survive a crash.
+//! A crash-safe write-ahead log with group commit, and storage for snapshots.
 //!
-//! # What it promises
+//! A node has one [`Wal`]. Each of its replicas appends to its own *stream*, and one sync covers
+//! the pending records of all streams.
 //!
-//! A record reported durable is still there after the machine has lost its power at any moment,
-//! and it comes back in its place: every stream is a dense row of records, without a gap, a
-//! stranger or a half record in it. What the disk has spoiled is reported as spoilt, by file,
-//! offset and number; it is never skipped and never cut away. A log whose disk has failed once
-//! says so for ever.
+//! ```
+//! use protocol::{Log, Lsn, NodeId};
+//! use wal::{ClusterId, Config, StreamId, Wal, conformance::await_durable};
 //!
-//! # What it assumes
+//! let (dir, cluster, node) = (tempfile::tempdir()?, ClusterId(1), NodeId(1));
+//! wal::init_dir(dir.path(), cluster, node, &Config::small())?;
 //!
-//! A sync that succeeds has put the file's bytes (or the directory's names) where a power cut
-//! cannot reach them. Nothing is assumed of a sync that fails, of writes that were not synced
-//! (each sector of 512 bytes may be old, new or half of each, in any order), or of names that were
-//! not synced. One process at a time owns the directory; a lock sees to it.
+//! let (wal, _) = Wal::open_dir(dir.path(), cluster, node, Config::small())?;
+//! let mut log = wal.stream(StreamId(0));
+//! log.append(b"vote");
+//! log.submit();
+//! await_durable(&mut log, Lsn(1))?; // Blocks. Async code calls `poll_durable`.
+//! drop((log, wal));
 //!
-//! # The idea in one picture
-//!
-//! ```text
-//!   stream 0 ─ append, push ─┐                      ┌─ wal-3   records of every stream, and
-//!   stream 1 ─ append, push ─┼─▶ writer: one write, ┼─ wal-4   at the front of each segment a
-//!   stream 7 ─ append, push ─┘   one sync for all   └─ wal-5   table: what each stream keeps
-//!        ▲                            │
-//!        └── durable up to n, wake ◀──┘    wal-6 is ready: filled with zeros and synced
+//! let (_wal, recovered) = Wal::open_dir(dir.path(), cluster, node, Config::small())?;
+//! assert_eq!(recovered[0].records, [b"vote"]);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! One log per node is shared by all its streams, because a sync costs the same for one record as
-//! for a thousand. Each record says three things about its place: which segment it was written
-//! for, its *position* (exactly one more than the record before it, over all streams), and a
-//! *chain* (the checksum of the record before it). So what an earlier life left behind in a reused
-//! file can never continue the story. And each record carries the *mark*: the highest position
-//! that was known to be synced when it was written. The mark tells a torn tail from rot. A record
-//! that does not verify, and that some later record's mark covers, was acknowledged: that is
-//! corruption, and the log refuses to open. A record that no mark covers was the last batch, torn
-//! by the crash, and nobody was told that it was safe.
+//! # Guarantees
 //!
-//! # Invariants
+//! - **Durable.** A record that was reported durable survives power loss at any moment.
+//! - **Ordered.** Each stream is recovered in order, without gaps, partial records or stale data.
+//! - **Corruption is reported**, with file and offset, and the log does not open. Only a *torn
+//!   tail* is dropped: the incomplete last batch, which was never reported durable.
+//! - **Fail-stop.** After a failed write or sync, or on a full disk, every stream returns an error
+//!   until the log is reopened.
 //!
-//! * A count is reported durable only after a sync that covers it has succeeded.
-//! * At most one batch is not yet synced; a new segment begins only when the old one is synced.
-//! * A segment's file is filled, synced and named durably before its first byte of use.
-//! * A new life begins a new segment: it writes down again what it found behind the last mark,
-//!   syncs that, and only then the header that makes it count. No byte is destroyed on the
-//!   strength of a verdict; the new header says where the old segment ends.
-//! * A segment is reused only when no stream needs a record in it and a newer segment says so
-//!   durably.
-//! * Opening writes nothing before the whole log has been read and judged.
+//! # Assumptions
 //!
-//! # What was left out
+//! - Data and directory entries survive power loss once a sync has succeeded. A failed sync
+//!   guarantees nothing.
+//! - After a crash, each unsynced 512-byte sector may be old, new or half of each.
+//! - One process at a time uses the directory. A file lock enforces this.
 //!
-//! Reading old records while running (a stream's owner has them in memory or in a snapshot),
-//! repair from peers (the layers above know the peers; this one only says exactly what is
-//! missing), and encryption. A full disk fails the log like any other error, because a log that
-//! refuses some records and takes others is a second protocol. Two risks remain and are stated.
-//! Rot inside the very last batch, together with a crash before the next record or the mark that
-//! follows after [`IDLE_MARK_DELAY_MS`] milliseconds, looks like a torn tail. And whoever removes the newest
-//! segment by hand leaves a log that looks whole and is shorter.
+//! # Limits
 //!
-//! # Reading order
+//! Records are read back only when the log is opened. There is no repair from peers and no
+//! encryption. Two kinds of loss go undetected:
 //!
-//! [`disk`] and [`sim_disk`], then [`format`](mod@format), `scan`, `recovery`, `writer`, `segment_pool`, [`log`];
-//! beside them [`mod@inspect`], [`identity`], [`snapshots`], [`memory_log`], [`storage`],
-//! and the conformance tests in [`conformance`].
+//! - Corruption of the last batch looks like a torn tail if the node crashed before writing
+//!   anything else. An idle log closes this window after [`IDLE_MARK_DELAY_MS`].
+//! - Deleting the newest segment file leaves a shorter log that appears intact.
+//!
+//! # Where to start reading
+//!
+//! [`log`] for the API, [`format`](mod@format) for the bytes, `writer.rs` for group commit,
+//! `scan.rs` and `recovery.rs` for restarts. `docs/wal.md` explains the design.
+//!
+//! Servers receive their log through [`Storage`]. To replace the log, implement [`protocol::Log`],
+//! test it with [`conformance::check_log`], and put it in [`Storage::log`].
 
 pub mod error;
 

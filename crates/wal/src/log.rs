@@ -1,4 +1,7 @@
-//! The log's door: [`Wal`] opens it, [`FileLog`] is one stream of it.
+//! The log's API: [`Wal`] opens the log, and [`FileLog`] appends to one of its streams.
+//!
+//! A stream buffers records and sends them to the writer thread on `submit`. After each sync, the
+//! writer publishes the stream's durable LSN and wakes its task.
 
 use std::io;
 use std::path::Path;
@@ -21,29 +24,30 @@ mod file;
 
 pub use file::FileLog;
 
-/// A recycled buffer longer than this is let go, in bytes.
+/// Maximum capacity, in bytes, of a buffer that is returned to its stream for reuse.
 const MAX_RETAINED_BUFFER: usize = 1 << 20;
 
-/// The log of one node, shared by all its streams. The writer lives until this and every
-/// [`FileLog`] are dropped; the last one to go waits until all that was pushed is written.
+/// A node's write-ahead log, shared by all its streams.
+///
+/// The writer runs until this value and every [`FileLog`] are dropped. The last drop blocks until
+/// all submitted records are written.
 pub struct Wal {
     inner: Arc<Inner>,
 }
 
-/// What one stream had kept when the log was opened.
+/// The records of one stream that were found when the log was opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoveredStream {
-    /// The stream.
+    /// Id of the stream.
     pub stream: StreamId,
-    /// The number of the first record; everything below was forgotten.
+    /// LSN of the first retained record. Earlier records were truncated.
     pub first_lsn: Lsn,
-    /// The records from `first` on, without a gap.
+    /// Consecutive records, starting at `first_lsn`.
     pub records: Vec<Vec<u8>>,
 }
 
 impl RecoveredStream {
-    /// The number of the last record the stream ever held, forgotten or not: what a
-    /// [`RawNode`](protocol::RawNode) is told was saved.
+    /// Returns the LSN of the stream's last record, even if that record was truncated.
     #[must_use]
     pub fn last_lsn(&self) -> Lsn {
         Lsn(self.first_lsn.0 + self.records.len() as u64 - 1)
@@ -51,12 +55,12 @@ impl RecoveredStream {
 }
 
 impl Wal {
-    /// Opens the log on `disk`, which belongs to `identity`, and returns it with what every
-    /// stream had kept. Nothing is written before everything has been read and judged.
+    /// Opens the log of `identity` on `disk` and returns the records of every stream.
     ///
     /// # Errors
     ///
-    /// [`OpenError::Corrupt`] names what is spoilt; the others say what to do.
+    /// [`OpenError::Corrupt`] if acknowledged records are corrupt or missing. The whole log is
+    /// verified before anything is written.
     pub fn open(
         disk: Arc<dyn Disk>,
         identity: &Identity,
@@ -77,11 +81,11 @@ impl Wal {
         Ok((Self { inner: Arc::new(Inner { shared, handle }) }, recovered))
     }
 
-    /// Locks `dir`, checks whose it is, raises its incarnation and opens its log.
+    /// Locks `dir`, checks its owner, increments the incarnation and opens the log.
     ///
     /// # Errors
     ///
-    /// Those of [`RealDisk::open`], [`Identity::open`] and [`open`](Self::open).
+    /// Any error of [`RealDisk::open`], [`Identity::open`] or [`open`](Self::open).
     pub fn open_dir(
         dir: &Path,
         cluster: ClusterId,
@@ -93,20 +97,19 @@ impl Wal {
         Self::open(disk, &identity, config)
     }
 
-    /// The handle of one stream. Its count goes on where [`RecoveredStream::last_lsn`] ends; a stream that
-    /// was not recovered begins with record 1.
+    /// Returns the handle of a stream. Its LSNs continue after [`RecoveredStream::last_lsn`], or
+    /// start at 1 for a new stream.
     ///
     /// # Panics
     ///
-    /// If the id is not below [`MAX_STREAMS`], or the stream has a handle already: two owners of
-    /// one count are a bug.
+    /// If `id` is not less than [`MAX_STREAMS`], or the stream already has a handle.
     #[must_use]
     pub fn stream(&self, id: StreamId) -> FileLog {
-        assert!((id.0 as usize) < MAX_STREAMS, "{id} is beyond the {MAX_STREAMS} of one log");
+        assert!((id.0 as usize) < MAX_STREAMS, "{id} exceeds the limit of {MAX_STREAMS} streams");
         let shared_stream = &self.inner.shared.streams[id.0 as usize];
         assert!(
             !shared_stream.has_handle.swap(true, Ordering::AcqRel),
-            "{id} has an owner already"
+            "{id} already has a handle"
         );
         FileLog {
             reported_lsn: shared_stream.durable_lsn.load(Ordering::Acquire),
@@ -119,7 +122,7 @@ impl Wal {
         }
     }
 
-    /// What the log has done so far.
+    /// Returns the current statistics.
     #[must_use]
     pub fn stats(&self) -> Stats {
         let shared = &self.inner.shared;
@@ -130,21 +133,22 @@ impl Wal {
         shared.counters.read(live_bytes.sum())
     }
 
-    /// Begins a new segment although the current one is not full. For tests and tools.
+    /// Starts a new segment even if the current one is not full. For tests and tools.
     pub fn rotate(&self) {
         self.inner.send(WriterCommand::Rotate);
     }
 
-    /// Writes the durable mark now, and what streams have forgotten, instead of after
-    /// [`IDLE_MARK_DELAY_MS`] of quiet. An inline log has no timer, so its owner calls this.
+    /// Writes the durable mark and pending truncations without waiting for [`IDLE_MARK_DELAY_MS`].
+    ///
+    /// An inline log has no timer, so its owner must call this.
     pub fn flush_mark(&self) {
         self.inner.send(WriterCommand::FlushMark);
     }
 }
 
-/// What a stream, or the log's owner, wants of the writer.
+/// A request to the writer.
 pub(crate) enum WriterCommand {
-    /// Frames with empty headers, payload lengths filled in.
+    /// Appends record frames whose headers are zero except for the payload length.
     Append {
         stream: u32,
         frames: Vec<u8>,
@@ -166,23 +170,22 @@ impl WriterCommand {
     }
 }
 
-/// What writer and streams share.
+/// State shared by the writer and the stream handles.
 pub(crate) struct Shared {
     pub(crate) streams: Vec<SharedStream>,
     pub(crate) counters: Counters,
     failure: OnceLock<(io::ErrorKind, String)>,
 }
 
-/// One stream's mailbox.
+/// The part of [`Shared`] for one stream.
 #[derive(Default)]
 pub(crate) struct SharedStream {
-    /// How many of the stream's records are durable.
     pub(crate) durable_lsn: AtomicU64,
     live_bytes: AtomicU64,
     waker: Mutex<Option<Waker>>,
-    /// An empty buffer on its way back to the stream, so that pushing allocates nothing.
+    /// An empty buffer returned by the writer, so that `submit` need not allocate.
     spare_buffer: Mutex<Vec<u8>>,
-    /// The stream found the queue full.
+    /// Whether the stream is waiting for space in the writer's queue.
     is_blocked: AtomicBool,
     has_handle: AtomicBool,
 }
@@ -203,9 +206,9 @@ impl SharedStream {
 }
 
 impl Shared {
-    /// The log has failed, for ever. Tells everybody.
+    /// Fails the log permanently and wakes all streams.
     pub(crate) fn poison(&self, error: &io::Error) {
-        // Only the first failure is the reason; what follows is its consequence.
+        // Keep the first error: it is the root cause.
         let _ = self.failure.set((error.kind(), format!("the log has failed: {error}")));
         self.streams.iter().for_each(SharedStream::wake);
     }
@@ -237,7 +240,7 @@ impl Shared {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // What these mutexes guard is whole at every moment, even if a holder panicked.
+    // The guarded data stays consistent even if a holder panicked.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -252,17 +255,17 @@ enum WriterHandle {
 }
 
 impl Inner {
-    /// Gives an order and waits for room in the queue if it must.
+    /// Sends a command, blocking while the queue is full.
     fn send(&self, command: WriterCommand) {
         match &self.handle {
-            // A writer that is gone has left its reason in `failure`.
+            // Sending fails only if the writer has stopped, and then the log is already poisoned.
             WriterHandle::Thread(Some((sender, _))) => drop(sender.send(command)),
             WriterHandle::Thread(None) => {}
             WriterHandle::Inline(_) => drop(self.try_send(command)),
         }
     }
 
-    /// Gives an order, or returns it when the queue is full.
+    /// Sends a command, or returns it if the queue is full.
     fn try_send(&self, command: WriterCommand) -> Result<(), WriterCommand> {
         match &self.handle {
             WriterHandle::Thread(Some((sender, _))) => match sender.try_send(command) {
@@ -286,7 +289,7 @@ impl Drop for Inner {
             WriterHandle::Thread(thread) => {
                 if let Some((sender, thread)) = thread.take() {
                     drop(sender);
-                    // A panic there has poisoned the log and shown its own message.
+                    // A panic in the writer was already printed and has poisoned the log.
                     let _ = thread.join();
                 }
             }
@@ -295,7 +298,7 @@ impl Drop for Inner {
     }
 }
 
-/// Poisons the log if the writer's thread ends by a panic.
+/// Poisons the log if the writer thread panics.
 struct PoisonOnPanic(Arc<Shared>);
 
 impl Drop for PoisonOnPanic {
@@ -306,7 +309,8 @@ impl Drop for PoisonOnPanic {
     }
 }
 
-/// The writer's thread: block, take everything that waits, write it, sync once.
+/// Runs the group commit loop: waits for a command, drains the queue, and writes it all as one
+/// batch.
 fn run_writer(mut writer: Writer, queue: &Receiver<WriterCommand>) {
     let _guard = PoisonOnPanic(writer.shared.clone());
     let mut batch = Vec::new();
@@ -334,6 +338,6 @@ fn run_writer(mut writer: Writer, queue: &Receiver<WriterCommand>) {
             return;
         }
     }
-    // A clean end leaves a mark, so that the next opening finds nothing in doubt.
+    // A final durable mark proves to recovery that the last batch was synced.
     writer.flush_mark();
 }

@@ -1,12 +1,12 @@
-//! A log that forgets everything when the process ends: the trivial implementation of the seam.
+//! A [`Log`] without persistence, for tests and servers without a disk.
 
 use std::io;
 use std::task::{Context, Poll};
 
 use protocol::{Log, Lsn};
 
-/// Counts records and reports them as durable once they are pushed. It keeps none, since only a
-/// restart would read them. For tests, and for servers without a disk.
+/// A log that reports records as durable as soon as they are submitted. It discards them, since
+/// only a restart would read them.
 #[derive(Debug, Default)]
 pub struct MemoryLog {
     appended: u64,
@@ -25,7 +25,7 @@ impl Log for MemoryLog {
 
     fn poll_durable(&mut self, _cx: &mut Context<'_>) -> Poll<io::Result<Lsn>> {
         if self.reported == self.submitted {
-            // Only `submit` changes this, and the owner polls again after it.
+            // No waker is needed: only `submit` changes this, and the caller polls after it.
             return Poll::Pending;
         }
         self.reported = self.submitted;

@@ -1,5 +1,9 @@
-//! From what is on disk to a writer that goes on: read and judge everything, then write down
-//! again what no mark vouches for, in a new segment, and only then speak.
+//! Recovery: scans the log, then resumes writing in a new segment.
+//!
+//! Records after the last durable mark, the *tail*, may exist only in the page cache. If an earlier
+//! sync failed, syncing them again would not write them. Recovery therefore copies the tail into
+//! the new segment before returning it. The new header records where the old segment ends, so no
+//! file is truncated.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -40,7 +44,7 @@ pub(crate) fn create_first_segment(
     file.sync()
 }
 
-/// Recovers the log on `disk` and makes its writer.
+/// Recovers the log on `disk`. Returns its writer and the records of every stream.
 pub(crate) fn recover(
     disk: &Arc<dyn Disk>,
     identity: &Identity,
@@ -50,7 +54,7 @@ pub(crate) fn recover(
     let dir = disk.location();
     let mut scan = Scan::read(&**disk, identity)?;
     let writer = resume_in_new_segment(disk, identity, config, &mut scan)
-        .map_err(OpenError::io(&dir, "begin a new segment of the log"))?;
+        .map_err(OpenError::io(&dir, "start a new log segment"))?;
     let mut recovered = Vec::new();
     for (stream, state) in scan.used_streams() {
         let shared_stream = &writer.shared.streams[stream.0 as usize];
@@ -69,15 +73,15 @@ pub(crate) fn recover(
     Ok((writer, recovered))
 }
 
-/// The writer behind `scan`, in a new segment. The first thing that writes.
+/// Copies the tail into a new segment and returns a writer that continues there.
 fn resume_in_new_segment(
     disk: &Arc<dyn Disk>,
     identity: &Identity,
     config: &Config,
     scan: &mut Scan,
 ) -> io::Result<Writer> {
-    // First of all, so that a full disk has room for the new segment. They are not part of the
-    // log, whether their removal lasts or not; one that cannot be removed is tried again.
+    // Remove unused files first, to make space on a full disk. They are not part of the log, so a
+    // failed removal is harmless and is retried at the next open.
     for orphan in scan.unused_files.drain(..) {
         let _ = disk.remove(&orphan);
     }
@@ -93,8 +97,8 @@ fn resume_in_new_segment(
             highest_lsns: segment.highest_lsns,
         });
     }
-    // A last segment of which no mark covers anything may itself be no more than a picture in the
-    // page cache, its header included: the new segment takes its whole place.
+    // If no durable mark covers any record of the last segment, even its header may exist only in
+    // the page cache. The new segment then replaces it entirely.
     let unproven_segment = segments
         .pop_back_if(|last: &mut LiveSegment| last.first_position == scan.tail.first_position);
     let mut writer = Writer {
@@ -115,8 +119,8 @@ fn resume_in_new_segment(
     let segment_len =
         config.segment_bytes.max((SEGMENT_HEADER_LEN + scan.tail.frames.len()) as u64);
     let FreeSegment { len, file, .. } = create_segment(&**disk, number, segment_len)?;
-    // The header must not count before the tail it replaces is safe: records first, then the
-    // header, each with its own sync.
+    // The new header supersedes the old tail, so the copy must be synced before the header is
+    // written.
     let header =
         writer.segment_header(number, len, scan.tail.first_position, scan.tail.prev_checksum);
     let highest_lsns = writer.rewrite_tail(number, &mut scan.tail.frames);
@@ -139,7 +143,7 @@ fn resume_in_new_segment(
         writer.pool.release(replaced.number, replaced.len, replaced.file);
     }
     if !writer.write_batch(&mut Vec::new()) {
-        return Err(writer.shared.failure().unwrap_or_else(|| io::Error::other("no reason")));
+        return Err(writer.shared.failure().unwrap_or_else(|| io::Error::other("unknown error")));
     }
     writer.pool.replenish();
     Ok(writer)
@@ -159,8 +163,8 @@ fn stream_state(stream: &crate::scan::ScannedStream) -> StreamState {
 }
 
 impl Writer {
-    /// Gives the records of the old tail their place in segment `number`: same position, same
-    /// content. Returns the highest record of each stream among them.
+    /// Re-encodes the tail's headers for segment `number`, keeping positions and payloads. Returns
+    /// each stream's highest LSN in the tail.
     fn rewrite_tail(&mut self, number: u64, frames: &mut [u8]) -> BTreeMap<u32, u64> {
         let mut highest_lsns = BTreeMap::new();
         let mut offset = 0;

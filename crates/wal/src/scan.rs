@@ -1,5 +1,9 @@
-//! Reading a log without changing it: which records there are, and whether what does not verify
-//! is a torn tail or rot.
+//! Reads a log without modifying it, and distinguishes a torn tail from corruption.
+//!
+//! Every record carries the *durable mark*: the highest position that was synced when the record
+//! was written. An invalid record that a later durable mark covers may have been acknowledged, so
+//! it is corruption. Otherwise it belongs to the last batch, which a crash interrupted, and is
+//! dropped.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,54 +22,57 @@ mod link;
 
 use link::{link_segments, read_segment_header};
 
-/// One segment that is part of the log.
+/// A segment that is part of the log.
 pub(crate) struct ScannedSegment {
     pub(crate) header: SegmentHeader,
     pub(crate) len: u64,
-    /// The highest record of each stream in it.
+    /// Highest LSN of each stream in this segment.
     pub(crate) highest_lsns: BTreeMap<u32, u64>,
 }
 
-/// One stream, as far as it was read.
+/// The records of one stream scanned so far.
 #[derive(Default)]
 pub(crate) struct ScannedStream {
     pub(crate) first_needed: u64,
     pub(crate) next_lsn: u64,
-    /// Records from `first_needed` on. A hole is a record whose copy is yet to come.
+    /// Records from `first_needed` on. `None` stands for a record that compaction moved to a later
+    /// segment.
     pub(crate) records: VecDeque<Option<Vec<u8>>>,
 }
 
-/// The records behind the last mark, which may or may not be on the platter.
+/// The valid records after the last durable mark. They may not have been synced.
 #[derive(Default)]
 pub(crate) struct Tail {
-    /// The first position of the tail, and the chain value before it.
     pub(crate) first_position: u64,
+    /// Header checksum of the record before the tail.
     pub(crate) prev_checksum: u32,
-    /// The raw frames, one after the other.
+    /// Concatenated record frames.
     pub(crate) frames: Vec<u8>,
 }
 
-/// Everything a log says.
+/// The result of scanning a log.
 pub(crate) struct Scan {
     /// Oldest first; never empty.
     pub(crate) segments: Vec<ScannedSegment>,
     pub(crate) streams: Vec<ScannedStream>,
     pub(crate) tail: Tail,
-    /// Segment files that are not part of the log any more, or not yet.
+    /// Segment files that are preallocated or no longer needed.
     pub(crate) unused_files: Vec<String>,
     pub(crate) highest_segment: u64,
+    /// File name and offset of a partially written record at the end of the log.
     pub(crate) torn_tail: Option<(String, usize)>,
-    /// The last position that verifies, and the highest that is known to be durable.
+    /// Position of the last valid record.
     pub(crate) position: u64,
+    /// Highest position that is proven durable.
     pub(crate) durable_mark: u64,
 }
 
-/// Who is shown every record that verifies, in the order of positions.
+/// A callback for each valid record, in log order.
 pub(crate) type Visitor<'a> = &'a mut dyn FnMut(&Entry<'_>);
 
-/// Where reading a segment ended.
+/// The location of the next record to read in a segment.
 struct Cursor {
-    /// The checksum of the last record before it.
+    /// Header checksum of the previous record.
     prev_checksum: u32,
     offset: usize,
     position: u64,
@@ -77,7 +84,7 @@ impl Scan {
         Self::read_with_visitor(disk, identity, &mut |_| ())
     }
 
-    /// The same, and shows each record to `visit` on the way.
+    /// Reads the log, calling `visit` for each valid record.
     pub(crate) fn read_with_visitor(
         disk: &dyn Disk,
         identity: &Identity,
@@ -114,12 +121,12 @@ impl Scan {
         Ok(scan)
     }
 
-    /// The streams that ever held a record.
+    /// Returns the streams that ever held a record.
     pub(crate) fn used_streams(&self) -> impl Iterator<Item = (StreamId, &ScannedStream)> {
         (0u32..).map(StreamId).zip(&self.streams).filter(|(_, stream)| stream.next_lsn > 0)
     }
 
-    /// What every stream kept. For readers that do not open the log.
+    /// Returns a copy of every stream's retained records.
     pub(crate) fn recovered_streams(&self) -> Vec<RecoveredStream> {
         self.used_streams()
             .map(|(stream, state)| RecoveredStream {
@@ -141,13 +148,13 @@ impl Scan {
         let name = segment_name(header.segment);
         let bytes = read_file(disk, &name).map_err(OpenError::io(&dir, format!("read {name}")))?;
         if (bytes.len() as u64) < header.len {
-            // Filled and synced before it began: no crash makes it shorter.
+            // The file's length was synced before its header, so a crash cannot have shortened it.
             let end = Cursor {
                 offset: bytes.len(),
                 position: header.first_position,
                 prev_checksum: header.prev_checksum,
             };
-            let reason = format!("it had {} bytes, its end is missing", header.len);
+            let reason = format!("the file is shorter than its original {} bytes", header.len);
             return Err(OpenError::Corrupt {
                 dir,
                 corruption: corruption_at(&name, &bytes, &end, &reason),
@@ -155,8 +162,8 @@ impl Scan {
         }
         let is_oldest = self.segments.is_empty();
         for (stream, bounds) in self.streams.iter_mut().zip(&header.streams) {
-            // Only the oldest table says what comes next; later ones may count records of a tail
-            // that was written down again.
+            // Take `next_lsn` only from the oldest header. A header written by recovery already
+            // counts the copied tail that follows it.
             if is_oldest && bounds.next_lsn > 0 {
                 stream.next_lsn = bounds.next_lsn;
                 stream.first_needed = bounds.first_needed;
@@ -174,7 +181,7 @@ impl Scan {
         self.position = end.position - 1;
         if let Some((first_position, _)) = boundary {
             if end.position != first_position {
-                let reason = "it belongs to a finished segment and does not verify";
+                let reason = "invalid record in a finished segment";
                 return Err(corrupt(corruption_at(&name, &bytes, &end, reason)));
             }
         } else {
@@ -184,7 +191,8 @@ impl Scan {
         Ok(())
     }
 
-    /// Reads records until one does not verify, or up to the position `until`.
+    /// Reads records up to the first invalid one, or up to `boundary`: the next segment's
+    /// `first_position` and `prev_checksum`.
     fn scan_records(
         &mut self,
         bytes: &[u8],
@@ -206,7 +214,7 @@ impl Scan {
                 if end.prev_checksum == boundary_checksum {
                     return Ok(end);
                 }
-                let reason = "the next segment continues another story";
+                let reason = "the checksum chain does not continue in the next segment";
                 return Err(corruption_at(name, bytes, &end, reason));
             }
             let expected = ExpectedRecord {
@@ -252,7 +260,7 @@ impl Scan {
         }
     }
 
-    /// Decides about the end of the last segment: a clean end, a torn tail, or rot.
+    /// Classifies the end of the last segment as clean, torn or corrupt, and extracts the tail.
     fn classify_tail(
         &mut self,
         bytes: &[u8],
@@ -270,11 +278,11 @@ impl Scan {
         if was_written_for(&bytes[end.offset..], end.prev_checksum, end.position, segment) {
             self.torn_tail = Some((name.to_owned(), end.offset));
         }
-        // The tail: everything behind the mark. A second walk finds where it begins.
+        // Skip the records that the durable mark covers. The remaining ones are the tail.
         let (mut offset, mut prev_checksum) = (SEGMENT_HEADER_LEN, scanned.header.prev_checksum);
         let mut position = scanned.header.first_position;
         while position <= self.durable_mark && offset < end.offset {
-            let (header, crc) = RecordHeader::decode(&bytes[offset..]).expect("read before");
+            let (header, crc) = RecordHeader::decode(&bytes[offset..]).expect("verified earlier");
             (offset, prev_checksum, position) = (offset + header.frame_len(), crc, position + 1);
         }
         let frames = bytes[offset..end.offset].to_vec();
@@ -282,7 +290,8 @@ impl Scan {
         Ok(())
     }
 
-    /// Every stream must hold all it keeps: a hole is a record that was acknowledged and is gone.
+    /// Checks that every stream has all its retained records. A gap means an acknowledged record
+    /// was lost.
     fn check_no_gaps(&self, dir: &str) -> Result<(), OpenError> {
         for (id, stream) in self.used_streams() {
             if let Some(gap) = stream.records.iter().position(Option::is_none) {
@@ -302,7 +311,8 @@ impl Scan {
 }
 
 impl ScannedStream {
-    /// Takes record `lsn`: the next one, or another copy of an old one. False if there is a gap.
+    /// Stores the stream's next record, or a copy of an earlier one. Returns `false` if `lsn` would
+    /// leave a gap.
     fn insert(&mut self, lsn: u64, payload: &[u8]) -> bool {
         if self.next_lsn == 0 {
             (self.first_needed, self.next_lsn) = (1, 1);
@@ -327,14 +337,15 @@ impl ScannedStream {
     }
 }
 
-/// Where a record must belong to be believed.
+/// Header fields that the next record must have. They rule out stale records in a recycled segment.
 struct ExpectedRecord {
     segment: u64,
     position: u64,
     prev_checksum: u32,
 }
 
-/// The record at the start of `bytes`, if all of it verifies and it belongs to `place`.
+/// Returns the header and checksum of the record at the start of `bytes`, if it is intact and
+/// matches `expected`.
 fn verify_record(bytes: &[u8], expected: &ExpectedRecord) -> Option<(RecordHeader, u32)> {
     let (header, crc) = RecordHeader::decode(bytes)?;
     let is_expected = (header.segment, header.position, header.prev_checksum)
@@ -346,7 +357,7 @@ fn verify_record(bytes: &[u8], expected: &ExpectedRecord) -> Option<(RecordHeade
     (crc32c::crc32c(payload) == header.payload_crc).then_some((header, crc))
 }
 
-/// The offset of a record behind `from` whose mark says that `position` was durable.
+/// Returns the offset of a record at or after `from` whose durable mark covers `position`.
 fn find_durability_proof(bytes: &[u8], from: usize, segment: u64, position: u64) -> Option<usize> {
     let last = bytes.len().checked_sub(RECORD_HEADER_LEN)?;
     (from..=last).step_by(8).find(|offset| {

@@ -1,6 +1,8 @@
-//! Segments ready for use: filled and named durably ahead of time, by a thread of their own, so
-//! that the writer neither waits for a new file nor finds out in the middle of a batch that the
-//! disk is full.
+//! Preallocation and recycling of segment files.
+//!
+//! A background thread fills each new file with zeros and syncs it and its directory entry. The
+//! writer therefore rarely waits for a file, and does not run out of space in the middle of a
+//! write.
 
 use std::collections::VecDeque;
 use std::io;
@@ -18,15 +20,16 @@ use crate::{Config, Disk, DiskFile};
 /// Bytes of zeros written and synced at once.
 const FILL_CHUNK_BYTES: usize = 256 << 10;
 
-/// Pause between two pieces of zeros. A segment that is prepared at full speed keeps the device so
-/// busy that the log's own syncs take ten times as long; at this pace a segment of 32 MiB is ready
-/// in less than a second, and a log in a hurry does not wait for the pauses.
+/// Pause between chunks of zeros, skipped while the writer is waiting.
+///
+/// Filling at full speed makes the log's own syncs ten times slower. At this rate a 32 MiB segment
+/// takes less than a second.
 const FILL_INTERVAL: Duration = Duration::from_millis(4);
 
-/// Jobs and answers that may wait. The writer asks for a handful at a time.
+/// Capacity of the job and result channels. Only a few jobs are pending at a time.
 const MAX_JOBS: usize = 64;
 
-/// A segment's file that has not begun.
+/// A preallocated or recycled segment file that is ready for use.
 pub(crate) struct FreeSegment {
     pub(crate) number: u64,
     pub(crate) len: u64,
@@ -34,43 +37,44 @@ pub(crate) struct FreeSegment {
 }
 
 enum Job {
-    /// Create segment `number` of `len` bytes.
+    /// Creates segment `number` with `len` bytes.
     Create { number: u64, len: u64 },
-    /// Give the file of a segment that nobody needs a new number.
+    /// Renames a released segment to its new number.
     Recycle { old_number: u64, segment: FreeSegment },
-    /// Remove a file that is not needed.
+    /// Removes a file.
     Remove { name: String },
 }
 
-/// The shelf.
+/// The pool of free segments.
 pub(crate) struct SegmentPool {
     disk: Arc<dyn Disk>,
     config: Config,
     ready: VecDeque<io::Result<FreeSegment>>,
-    /// Segments ordered and not yet received.
+    /// Number of segments requested from the preallocator and not yet received.
     in_progress: usize,
     next_number: u64,
+    /// `None` for an inline log, which runs jobs synchronously.
     preallocator: Option<Preallocator>,
 }
 
-/// The thread that prepares; without it, jobs are done at once by whoever asks.
+/// The background thread that runs jobs.
 struct Preallocator {
     jobs: Sender<Job>,
     results: Receiver<io::Result<FreeSegment>>,
     thread: JoinHandle<()>,
-    /// The writer waits for a segment: no more pauses until it has it.
+    /// Disables throttling while the writer waits for a segment.
     is_urgent: Arc<AtomicBool>,
 }
 
 impl SegmentPool {
-    /// A shelf whose next segment is `next_number`.
+    /// Creates an empty pool that numbers its segments from `next_number`.
     pub(crate) fn new(disk: Arc<dyn Disk>, config: Config, next_number: u64) -> io::Result<Self> {
         let preallocator =
             if config.inline { None } else { Some(Preallocator::start(disk.clone())?) };
         Ok(Self { disk, config, ready: VecDeque::new(), in_progress: 0, next_number, preallocator })
     }
 
-    /// Sees to it that one segment is ready, or will be soon.
+    /// Requests a new segment unless one is ready or in progress.
     pub(crate) fn replenish(&mut self) {
         if self.len() == 0 {
             let (number, len) = (self.allocate_number(), self.config.segment_bytes);
@@ -78,12 +82,12 @@ impl SegmentPool {
         }
     }
 
-    /// Segments ready or ordered.
+    /// Returns the number of segments that are ready or in progress.
     pub(crate) fn len(&self) -> usize {
         self.ready.len() + self.in_progress
     }
 
-    /// The next segment, with room for `len` bytes. Waits for it if it must.
+    /// Returns the next free segment, extended to at least `len` bytes. Blocks until one is ready.
     pub(crate) fn take(&mut self, len: u64) -> io::Result<FreeSegment> {
         self.replenish();
         let mut segment = match (self.ready.pop_front(), &self.preallocator) {
@@ -93,9 +97,9 @@ impl SegmentPool {
                 preallocator.is_urgent.store(true, Ordering::Relaxed);
                 let segment = preallocator.results.recv();
                 preallocator.is_urgent.store(false, Ordering::Relaxed);
-                segment.map_err(|_| io::Error::other("the preparing thread died"))??
+                segment.map_err(|_| io::Error::other("the preallocator thread panicked"))??
             }
-            (None, None) => unreachable!("without a thread, a job is done when it is ordered"),
+            (None, None) => unreachable!("an inline pool runs jobs synchronously"),
         };
         if segment.len < len {
             fill_with_zeros(&*segment.file, segment.len, len, None)?;
@@ -105,7 +109,8 @@ impl SegmentPool {
         Ok(segment)
     }
 
-    /// Takes back a segment that nobody needs: to be reused, or removed when there are enough.
+    /// Recycles a segment that is no longer needed, or removes it if the pool is full or its size
+    /// differs.
     pub(crate) fn release(&mut self, old_number: u64, len: u64, file: Arc<dyn DiskFile>) {
         if self.len() < self.config.pool_segments && len == self.config.segment_bytes {
             let segment = FreeSegment { number: self.allocate_number(), len, file };
@@ -115,7 +120,7 @@ impl SegmentPool {
         }
     }
 
-    /// Removes a file, sooner or later. If that fails, the next opening tries again.
+    /// Schedules the removal of a file.
     pub(crate) fn remove(&mut self, name: String) {
         self.submit(Job::Remove { name });
     }
@@ -134,7 +139,7 @@ impl SegmentPool {
                     self.in_progress -= 1;
                     self.ready.push_back(segment);
                 }
-                // Only a thread that died does not take the job; `take` says so.
+                // Sending fails only if the thread panicked, which `take` reports.
                 let _ = preallocator.jobs.send(job);
             }
         }
@@ -146,7 +151,7 @@ impl Drop for SegmentPool {
         if let Some(Preallocator { jobs, results, thread, is_urgent }) = self.preallocator.take() {
             is_urgent.store(true, Ordering::Relaxed);
             drop((jobs, results));
-            // A panic there was already reported by its own message.
+            // A panic in the thread was already printed.
             let _ = thread.join();
         }
     }
@@ -158,15 +163,16 @@ impl Preallocator {
         let (result_sender, results) = bounded(MAX_JOBS);
         let is_urgent = Arc::new(AtomicBool::new(false));
         let thread_is_urgent = Arc::clone(&is_urgent);
-        let thread = thread::Builder::new().name("wal-shelf".to_owned()).spawn(move || {
-            for job in job_receiver {
-                if let Some(segment) = run_job(&*disk, job, Some(&thread_is_urgent))
-                    && result_sender.send(segment).is_err()
-                {
-                    return;
+        let thread =
+            thread::Builder::new().name("wal-preallocate".to_owned()).spawn(move || {
+                for job in job_receiver {
+                    if let Some(segment) = run_job(&*disk, job, Some(&thread_is_urgent))
+                        && result_sender.send(segment).is_err()
+                    {
+                        return;
+                    }
                 }
-            }
-        })?;
+            })?;
         Ok(Self { jobs, results, thread, is_urgent })
     }
 }
@@ -184,14 +190,14 @@ fn run_job(
                 .map(|()| segment),
         ),
         Job::Remove { name } => {
-            // A file that stays is found again, and is not part of the log, at the next opening.
+            // A leftover file is harmless, and recovery retries the removal.
             let _ = disk.remove(&name);
             None
         }
     }
 }
 
-/// Creates segment `number`: zeros, synced, and its name synced. Not begun.
+/// Durably creates the zero-filled segment `number`, without throttling.
 pub(crate) fn create_segment(disk: &dyn Disk, number: u64, len: u64) -> io::Result<FreeSegment> {
     preallocate(disk, number, len, None)
 }
@@ -205,7 +211,7 @@ fn preallocate(
     let name = segment_name(number);
     let file = disk.open(&name, true)?;
     if let Err(error) = fill_with_zeros(&*file, 0, len, is_urgent).and_then(|()| file.sync()) {
-        // A full disk is kinder to others without half a segment on it.
+        // Do not leave a partial file on a disk that may be full.
         let _ = disk.remove(&name);
         return Err(error);
     }
@@ -220,8 +226,8 @@ fn sync_directory(disk: &dyn Disk) -> io::Result<()> {
     disk.sync_dir()
 }
 
-/// Writes zeros from `from` up to `to`, so that later writes change no metadata. With pauses between
-/// the pieces unless there is nobody to wait for, or somebody who waits.
+/// Writes zeros to `from..to`, so that later writes change no file metadata. Throttles itself only
+/// while `is_urgent` is present and false.
 fn fill_with_zeros(
     file: &dyn DiskFile,
     from: u64,
@@ -235,7 +241,7 @@ fn fill_with_zeros(
         file.write_at(offset, &zeros[..chunk_len])?;
         let is_throttled = is_urgent.is_some_and(|is_urgent| !is_urgent.load(Ordering::Relaxed));
         if is_throttled && offset + (chunk_len as u64) < to {
-            // Piece by piece: one flush of a whole segment would hold up the log's own syncs.
+            // Sync each chunk: flushing a whole segment at once would delay the log's own syncs.
             file.sync()?;
             thread::sleep(FILL_INTERVAL);
         }

@@ -1,8 +1,10 @@
-//! A disk in memory that fails on request, and loses what was not synced when it crashes.
+//! An in-memory disk with fault injection and simulated power loss.
 //!
-//! It is as unkind as a real one may be: after a crash each unsynced sector is old, new or half of
-//! each, whatever its neighbours are; each unsynced name change happened or did not; and a sync
-//! that failed once leaves pages that look written and are not.
+//! A *crash image* is one state that the disk can have after power loss:
+//!
+//! - Each unsynced sector is independently old, new or half of each.
+//! - Each unsynced creation, rename or removal is independently kept or lost.
+//! - Pages of a failed sync stay readable, but later syncs skip them, as on Linux.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,50 +20,50 @@ pub use images::Trace;
 pub use state::SECTOR_LEN;
 use state::{Change, DiskState};
 
-/// A kind of disk call, for faults that hit only that kind.
+/// A kind of disk operation that a fault can target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskOp {
-    /// Listing the names.
+    /// Listing the directory.
     List,
-    /// Opening a file that is there.
+    /// Opening an existing file.
     Open,
     /// Creating a file.
     Create,
-    /// Reading bytes, or a length.
+    /// Reading a file's contents or length.
     Read,
     /// Writing bytes.
     Write,
     /// Syncing a file.
     Sync,
-    /// Renaming.
+    /// Renaming a file.
     Rename,
-    /// Removing.
+    /// Removing a file.
     Remove,
     /// Syncing the directory.
     SyncDir,
 }
 
-/// What goes wrong.
+/// The way in which an operation fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultKind {
-    /// The device fails (EIO). A sync that fails so marks its pages clean.
+    /// An I/O error (`EIO`).
     Eio,
     /// No space is left (ENOSPC).
     Enospc,
-    /// Half of the bytes are written, then an error. For other calls the same as `Eio`.
+    /// Half of the bytes are written before an error. Acts as `Eio` for other operations.
     ShortWrite,
 }
 
-/// One planned failure.
+/// A fault to inject.
 #[derive(Clone, Copy, Debug)]
 pub struct Fault {
-    /// The kind of call it hits; `None` counts all calls.
+    /// Targeted operation, or `None` for all operations.
     pub op: Option<DiskOp>,
-    /// How many such calls from now on still succeed before it.
+    /// Number of targeted operations that succeed before the fault fires.
     pub after: u64,
-    /// What goes wrong.
+    /// The error to produce.
     pub kind: FaultKind,
-    /// Whether every later call of the kind fails as well.
+    /// Whether all later targeted operations fail too.
     pub is_permanent: bool,
 }
 
@@ -71,12 +73,12 @@ struct Inner {
     trace: Option<Trace>,
     faults: Vec<Fault>,
     quota: Option<u64>,
-    /// Whether a planned failure has hit a call.
     has_fault_fired: bool,
+    /// Number of crashes so far. File handles of earlier generations are invalid.
     generation: u64,
 }
 
-/// A simulated disk. Clones share it.
+/// A simulated disk. Clones refer to the same disk.
 #[derive(Clone, Debug, Default)]
 pub struct SimDisk(Arc<Mutex<Inner>>);
 
@@ -87,7 +89,7 @@ struct SimFile {
 }
 
 impl SimDisk {
-    /// An empty disk without faults.
+    /// Creates an empty disk.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -101,8 +103,8 @@ impl SimDisk {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The power goes: what was not synced survives or not, as `seed` decides. Handles opened
-    /// before fail from now on; planned faults and the recording end.
+    /// Simulates power loss, with `seed` deciding which unsynced changes survive. Invalidates open
+    /// files and discards injected faults and the trace.
     pub fn crash(&self, seed: u64) {
         let image = self.crash_image(seed);
         let mut inner = self.inner();
@@ -115,14 +117,14 @@ impl SimDisk {
         };
     }
 
-    /// The disk that a power cut now would leave, as `seed` decides; this one goes on.
+    /// Returns the crash image that `seed` selects as a new disk, leaving this one unchanged.
     #[must_use]
     pub fn crash_image(&self, seed: u64) -> Self {
         let mut rng = Rng::new(seed);
         let is_all_or_nothing = rng.chance(300);
         let survivors = 1000 * rng.below(2);
         let image = self.inner().state.crash_image(&mut |n| match is_all_or_nothing {
-            // Now and then the extremes: everything is lost, or everything is there.
+            // Independent choices would rarely lose everything or keep everything.
             true if survivors == 0 => 0,
             true => n.saturating_sub(if n > 2 { 3 } else { 1 }),
             false => rng.below(n as u64) as usize,
@@ -130,62 +132,62 @@ impl SimDisk {
         Self::from_state(image)
     }
 
-    /// Records every change from now on.
+    /// Starts recording changes in a [`Trace`].
     pub fn start_trace(&self) {
         let mut inner = self.inner();
         inner.trace = Some(Trace { base: inner.state.clone(), changes: Vec::new() });
     }
 
-    /// How many changes the recording holds.
+    /// Returns the number of changes recorded so far.
     #[must_use]
     pub fn trace_len(&self) -> usize {
         self.inner().trace.as_ref().map_or(0, Trace::len)
     }
 
-    /// Ends the recording and returns it; nothing if none was started.
+    /// Stops recording and returns the trace, if one was started.
     #[must_use]
     pub fn take_trace(&self) -> Option<Trace> {
         self.inner().trace.take()
     }
 
-    /// Plans a failure.
+    /// Schedules a fault.
     pub fn inject_fault(&self, fault: Fault) {
         self.inner().faults.push(fault);
     }
 
-    /// Forgets all planned failures.
+    /// Removes all injected faults.
     pub fn clear_faults(&self) {
         self.inner().faults.clear();
     }
 
-    /// Whether a planned failure has hit a call since the last crash.
+    /// Returns whether an injected fault has fired since the last crash.
     #[must_use]
     pub fn has_fault_fired(&self) -> bool {
         self.inner().has_fault_fired
     }
 
-    /// Limits the bytes of all files together; a write beyond fails for lack of space.
+    /// Limits the total size of all files. Writes beyond the limit fail with `ENOSPC`.
     pub fn set_quota(&self, bytes: Option<u64>) {
         self.inner().quota = bytes;
     }
 
-    /// Rot: inverts the bits of `mask` in one byte, for good.
+    /// Corrupts the byte at `offset` by durably inverting the bits in `mask`.
     ///
     /// # Panics
     ///
-    /// If there is no such byte.
+    /// If the file does not exist or is too short.
     pub fn flip_bits(&self, name: &str, offset: u64, mask: u8) {
         let mut inner = self.inner();
-        let inode = *inner.state.names.get(name).expect("rot needs a file that exists");
+        let inode = *inner.state.names.get(name).expect("the file must exist");
         let file = inner.state.inode(inode);
-        let index = usize::try_from(offset).expect("an offset inside the file");
+        let index = usize::try_from(offset).expect("offset fits in usize");
         file.cached[index] ^= mask;
         if let Some(byte) = file.durable.get_mut(index) {
             *byte ^= mask;
         }
     }
 
-    /// A second disk with the same files, all synced, and no faults.
+    /// Returns an independent copy of the disk, with everything synced and no faults.
     #[must_use]
     pub fn synced_copy(&self) -> Self {
         let mut state = self.inner().state.clone();
@@ -205,7 +207,7 @@ fn enospc() -> io::Error {
 }
 
 impl Inner {
-    /// Counts the call and says what goes wrong with it, if anything.
+    /// Counts the operation against the injected faults and returns the one that fires, if any.
     fn next_fault(&mut self, op: DiskOp) -> Option<FaultKind> {
         let mut fired = None;
         self.faults.retain_mut(|fault| {
@@ -297,7 +299,7 @@ impl SimFile {
         if inner.generation == self.generation {
             return Ok(inner);
         }
-        Err(io::Error::other("this file was opened before the simulated power cut"))
+        Err(io::Error::other("the file was opened before the simulated crash"))
     }
 }
 

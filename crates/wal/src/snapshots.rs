@@ -20,15 +20,15 @@ const VERSION: u32 = 2;
 const HEADER_LEN: usize = 49;
 const ORIGIN: Range<usize> = 33..HEADER_LEN;
 
-/// The longest snapshot, in bytes.
+/// Maximum length of a snapshot in bytes.
 pub const MAX_SNAPSHOT_LEN: u64 = 4 << 30;
 
-/// What a snapshot says about itself.
+/// The metadata at the start of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     /// The snapshot covers all slots below this one.
     pub index: u64,
-    /// The cluster that it was exported from; `None` within a cluster.
+    /// Source cluster of an exported snapshot, otherwise `None`.
     pub exported_from: Option<ClusterId>,
 }
 
@@ -50,11 +50,11 @@ impl Header {
         image
     }
 
-    /// Verifies every byte of a snapshot, and returns its header and its payload.
+    /// Verifies a snapshot's format and checksum, and returns its header and payload.
     ///
     /// # Errors
     ///
-    /// What is wrong with the snapshot.
+    /// A description of the check that failed.
     pub fn verify(image: &[u8]) -> Result<(Self, &[u8]), &'static str> {
         let (header, payload) = image.split_at_checked(HEADER_LEN).ok_or("its end is missing")?;
         let u64_at = |offset: usize| {
@@ -82,17 +82,17 @@ fn set_checksum(image: &mut [u8]) {
     image[12..16].copy_from_slice(&checksum.to_le_bytes());
 }
 
-/// One snapshot file.
+/// Identifies a snapshot file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SnapshotId {
-    /// The stream whose records it replaces.
+    /// The stream whose records the snapshot replaces.
     pub stream: StreamId,
-    /// It covers all slots below this one.
+    /// The snapshot covers all slots below this one.
     pub index: u64,
 }
 
 impl SnapshotId {
-    /// The name of its file.
+    /// Returns the snapshot's file name.
     #[must_use]
     pub fn file_name(&self) -> String {
         format!("snap-{:03}-{:020}", self.stream.0, self.index)
@@ -109,33 +109,33 @@ impl SnapshotId {
     }
 }
 
-/// The newest snapshot that verifies, and those newer ones that do not.
+/// The result of [`SnapshotStore::newest`].
 #[derive(Debug, Default)]
 pub struct NewestSnapshot {
-    /// The snapshot and its bytes, if there is one.
+    /// Id and contents of the newest valid snapshot, if any.
     pub snapshot: Option<(SnapshotId, Vec<u8>)>,
-    /// For each newer one, its file and why it cannot be read.
+    /// An error message for each newer snapshot that could not be read.
     pub skipped: Vec<String>,
 }
 
-/// The snapshots on one disk.
+/// The snapshot files of all streams on one disk.
 pub struct SnapshotStore {
     disk: Arc<dyn Disk>,
 }
 
 impl SnapshotStore {
-    /// The snapshots on `disk`.
+    /// Creates a store that keeps its files on `disk`.
     #[must_use]
     pub fn new(disk: Arc<dyn Disk>) -> Self {
         Self { disk }
     }
 
-    /// Writes an image from [`Header::encode`] atomically, with `stream` as its origin. Older
-    /// snapshots stay until [`remove_below`](Self::remove_below).
+    /// Atomically saves an image from [`Header::encode`], with `stream` as its origin. Older
+    /// snapshots remain until [`remove_below`](Self::remove_below).
     ///
     /// # Errors
     ///
-    /// If the image is too long or has no header, or the disk fails. Older snapshots are untouched.
+    /// Fails if the image is too long or has no header, or on a disk error.
     pub fn save(&self, stream: StreamId, index: u64, mut image: Vec<u8>) -> io::Result<SnapshotId> {
         if image.len() as u64 > MAX_SNAPSHOT_LEN
             || image.len() < HEADER_LEN
@@ -151,11 +151,7 @@ impl SnapshotStore {
         write_atomically(&*self.disk, &snapshot.file_name(), &image).map(|()| snapshot)
     }
 
-    /// The snapshots of a stream, newest first. They are not read.
-    ///
-    /// # Errors
-    ///
-    /// When the directory cannot be listed.
+    /// Lists a stream's snapshots, newest first, without verifying them.
     pub fn list(&self, stream: StreamId) -> io::Result<Vec<SnapshotId>> {
         let all = self
             .disk
@@ -166,11 +162,11 @@ impl SnapshotStore {
         Ok(all.filter(|snapshot| snapshot.stream == stream).collect())
     }
 
-    /// The newest snapshot that verifies. Damaged newer ones are passed over and reported.
+    /// Returns the newest valid snapshot, skipping and reporting unreadable ones.
     ///
     /// # Errors
     ///
-    /// When the directory cannot be listed.
+    /// Fails only if the directory cannot be listed.
     pub fn newest(&self, stream: StreamId) -> io::Result<NewestSnapshot> {
         let mut skipped = Vec::new();
         for snapshot in self.list(stream)? {
@@ -187,10 +183,6 @@ impl SnapshotStore {
     }
 
     /// Reads and verifies a whole snapshot file.
-    ///
-    /// # Errors
-    ///
-    /// If the file is missing or damaged, or the disk fails.
     pub fn read(&self, snapshot: &SnapshotId) -> io::Result<Vec<u8>> {
         let image = read_file(&*self.disk, &snapshot.file_name())?;
         let (header, _) = Header::verify(&image).map_err(io::Error::other)?;
@@ -201,12 +193,9 @@ impl SnapshotStore {
         Ok(image)
     }
 
-    /// Returns the length of a snapshot file and at most `len` of its bytes from `offset`. They are
-    /// not verified: the receiver verifies the whole.
+    /// Returns a snapshot file's total length and up to `len` bytes from `offset`.
     ///
-    /// # Errors
-    ///
-    /// If the file is missing or the disk fails.
+    /// The chunk is not verified: the receiver verifies the assembled snapshot.
     pub fn read_chunk(
         &self,
         snapshot: &SnapshotId,
@@ -221,12 +210,12 @@ impl SnapshotStore {
         Ok((total, bytes))
     }
 
-    /// Removes the snapshots of a stream below `index`, durably, and what attempts to save them
-    /// have left behind.
+    /// Durably removes a stream's snapshots below `index`, including temporary files from failed
+    /// saves.
     ///
     /// # Errors
     ///
-    /// Whatever the disk says; some may then be gone and others not.
+    /// After an error, only some of them may have been removed.
     pub fn remove_below(&self, stream: StreamId, index: u64) -> io::Result<()> {
         for name in self.disk.list()? {
             let found = SnapshotId::from_file_name(name.strip_suffix(".tmp").unwrap_or(&name));

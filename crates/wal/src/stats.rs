@@ -1,28 +1,28 @@
-//! What a log has done, in numbers that cost next to nothing to keep.
+//! Log statistics.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The numbers of one log since it was opened.
+/// Statistics of a log since it was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stats {
-    /// Successful syncs of records.
+    /// Number of batches synced.
     pub syncs: u64,
-    /// Records of streams written, copies not counted.
+    /// Number of records appended, excluding copies made by compaction.
     pub records: u64,
-    /// Segments that are needed, the current one included.
+    /// Number of segments in use, including the current one.
     pub segments: u64,
-    /// Payload bytes that are not forgotten, without headers, padding and copies.
+    /// Total payload bytes of the records that are not truncated.
     pub live_bytes: u64,
-    /// Microseconds the last sync took.
+    /// Time to write and sync the last batch, in microseconds.
     pub last_sync_us: u64,
-    /// Microseconds the slowest sync took.
+    /// Time to write and sync the slowest batch, in microseconds.
     pub max_sync_us: u64,
 }
 
-/// The writer's side of [`Stats`]. Only the writer writes, so relaxed loads and stores do.
+/// The counters behind [`Stats`]. Only the writer updates them, so relaxed ordering suffices.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) syncs: AtomicU64,

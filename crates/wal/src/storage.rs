@@ -1,4 +1,4 @@
-//! Where a server's records and snapshots are kept: in a directory, or in memory.
+//! A replica's storage: its log stream, recovered records and snapshots, on disk or in memory.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,43 +14,43 @@ use crate::{
 };
 pub use crate::{Config as LogConfig, Disk, Wal};
 
-/// Where a server writes and reads its snapshots.
+/// The executor for a server's snapshot I/O.
 #[derive(Clone)]
 pub enum SnapshotExecutor {
-    /// On a thread for blocking work.
+    /// A thread for blocking work.
     Thread,
-    /// On the runtime itself, for simulations, whose clock no thread follows. A job counts as done
-    /// when the future that this returns is.
+    /// An async task, for simulations in virtual time. Each job completes when the future returned
+    /// by this function does.
     Task(Arc<dyn Fn() -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync>),
 }
 
-/// The highest number of a group that can share a log.
+/// The highest group id that a log can store. A group's id is its stream id.
 pub const MAX_GROUP: Gid = Gid(crate::MAX_STREAMS as u32 - 1);
 
-/// What a server or one of its groups writes to, and what was kept of its earlier lives.
+/// The storage of one replica, and the records recovered from its previous incarnations.
 pub struct Storage {
-    /// Which of the node's groups this is for.
+    /// Group that the replica belongs to.
     pub group: Gid,
-    /// Where records go.
+    /// Log for new records.
     pub log: Box<dyn Log + Send>,
-    /// The number of the first record kept, and all of them in order.
+    /// The first retained LSN, and the records from there on.
     pub recovered: (Lsn, Vec<Vec<u8>>),
-    /// Where snapshots go.
+    /// Snapshot store, shared by the node's replicas.
     pub snapshots: Arc<SnapshotStore>,
-    /// Where the work on snapshots is done.
+    /// Executor for snapshot I/O.
     pub snapshot_executor: SnapshotExecutor,
-    /// Differs from life to life.
+    /// Random seed that differs for each incarnation.
     pub seed: u64,
-    /// The log of the whole node, to keep it open and to look at.
+    /// The node's whole log, if it is on disk. Keeps it open and provides statistics.
     pub wal: Option<Arc<Wal>>,
 }
 
 impl Storage {
-    /// Creates the directory of a node, once.
+    /// Initializes the data directory of a new node.
     ///
     /// # Errors
     ///
-    /// If it holds a node already or cannot be made.
+    /// Fails if the directory already holds a node or cannot be created.
     pub fn init(
         path: &Path,
         cluster: u64,
@@ -60,12 +60,11 @@ impl Storage {
         crate::init_dir(path, ClusterId(u128::from(cluster)), node, config).map(|_| ())
     }
 
-    /// The directory of a node that `init` has made.
+    /// Opens the data directory of a node that hosts a single group.
     ///
     /// # Errors
     ///
-    /// If it is not there, is somebody else's, is in use, or is damaged: one sentence with the
-    /// next step.
+    /// Fails if the directory is uninitialized, locked, corrupt or owned by another node.
     pub fn open(
         path: &Path,
         cluster: u64,
@@ -75,11 +74,8 @@ impl Storage {
         Self::open_on(Arc::new(RealDisk::open(path)?), cluster, node, config)
     }
 
-    /// The same on any disk that holds a node already.
-    ///
-    /// # Errors
-    ///
-    /// As [`open`](Self::open).
+    /// Opens the storage of a single group on an initialized `disk`. Fails like
+    /// [`open`](Self::open).
     pub fn open_on(
         disk: Arc<dyn Disk>,
         cluster: u64,
@@ -91,11 +87,8 @@ impl Storage {
         Ok(storages.remove(0))
     }
 
-    /// The directory of a node that `init` has made, for several groups: see [`open_shared_on`](Self::open_shared_on).
-    ///
-    /// # Errors
-    ///
-    /// As [`open_shared_on`](Self::open_shared_on).
+    /// Opens the data directory of a node that hosts several groups. See
+    /// [`open_shared_on`](Self::open_shared_on).
     pub fn open_shared(
         path: &Path,
         cluster: u64,
@@ -106,16 +99,17 @@ impl Storage {
         Self::open_shared_on(Arc::new(RealDisk::open(path)?), cluster, node, config, groups)
     }
 
-    /// One log for all these groups, in their order: a sync costs the same for one as for all.
+    /// Opens one storage for each group, in order. They share one log, so one sync serves all of
+    /// them.
     ///
     /// # Errors
     ///
-    /// As [`open`](Self::open); or if the disk holds something of a group that is not named: its
-    /// members would wait for this node in vain.
+    /// [`OpenError::UnlistedGroup`] if the log has records of another group, or any error of
+    /// [`open`](Self::open).
     ///
     /// # Panics
     ///
-    /// If a group's number is beyond the streams of a log; [`MAX_GROUP`] is the highest.
+    /// If a group id exceeds [`MAX_GROUP`].
     pub fn open_shared_on(
         disk: Arc<dyn Disk>,
         cluster: u64,
@@ -149,7 +143,7 @@ impl Storage {
         }
     }
 
-    /// Nothing outlives the process: for tests and demonstrations that say so.
+    /// Creates storage that is lost when the process exits, for tests and demos.
     #[must_use]
     pub fn in_memory(seed: u64) -> Self {
         Self {

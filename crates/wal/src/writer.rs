@@ -1,7 +1,12 @@
-//! The writer: takes what all streams have queued, writes it in one piece, syncs once, reports.
+//! Group commit, segment rotation and space reclamation.
 //!
-//! A plain struct without a thread. `log` loops over it on a thread of its own, or calls it
-//! directly where the same disk calls in the same order are wanted.
+//! The writer combines the queued records of all streams into one write and one sync, then notifies
+//! the streams. At most one batch is unsynced at a time. `log.rs` runs the writer on a thread, or
+//! inline for simulations.
+//!
+//! The oldest segment is released once all its records are truncated. If there are too many
+//! segments, *compaction* copies its live records to the end of the log, so that an idle stream
+//! cannot pin it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -22,7 +27,7 @@ use crate::{Config, DiskFile, Identity};
 
 mod reclaim;
 
-/// A write buffer longer than this is given back after use, in bytes.
+/// Maximum capacity, in bytes, that the write buffer keeps between batches.
 const MAX_RETAINED_BUFFER: usize = 4 << 20;
 
 /// A segment in use.
@@ -30,22 +35,25 @@ pub(crate) struct LiveSegment {
     pub(crate) number: u64,
     pub(crate) len: u64,
     pub(crate) file: Arc<dyn DiskFile>,
-    /// The position of its first record.
     pub(crate) first_position: u64,
-    /// The highest record of each stream in it that has no copy in a newer segment.
+    /// Highest LSN of each stream in this segment. Cleared when compaction has copied the records.
     pub(crate) highest_lsns: BTreeMap<u32, u64>,
 }
 
-/// What the writer knows of one stream.
+/// The writer's state for one stream.
 #[derive(Default)]
 pub(crate) struct StreamState {
+    /// LSN of the first record that is not truncated.
     pub(crate) first_needed: u64,
+    /// Zero until the stream's first record is appended.
     pub(crate) next_lsn: u64,
-    /// `first_needed` as the log says it, and as it says it durably.
+    /// Latest `first_needed` that was added to the log, possibly unsynced.
     pub(crate) logged_first_needed: u64,
+    /// Latest `first_needed` that was synced.
     pub(crate) durable_first_needed: u64,
-    /// The payload lengths of the records from `first_needed` on, and their sum.
+    /// Payload lengths of the records from `first_needed` on.
     pub(crate) lengths: VecDeque<u32>,
+    /// Sum of `lengths`.
     pub(crate) live_bytes: u64,
 }
 
@@ -58,36 +66,38 @@ pub(crate) struct Writer {
     /// Oldest first; the last one is written to. Never empty.
     pub(crate) segments: VecDeque<LiveSegment>,
     pub(crate) pool: SegmentPool,
-    /// Where the next write to the current segment goes.
+    /// Offset of the next write in the current segment.
     pub(crate) offset: usize,
     /// Framed records that are not written yet.
     pub(crate) buffer: Vec<u8>,
-    /// The position of the last record, and its checksum.
+    /// Position of the last record, which may still be in `buffer`.
     pub(crate) position: u64,
+    /// Header checksum of the last record.
     pub(crate) prev_checksum: u32,
     /// The highest position that is synced.
     pub(crate) durable_mark: u64,
-    /// Whether records were synced that no mark on disk covers yet, or keeps wait to be logged.
+    /// Whether some record is not covered by a durable mark on disk, or a truncation is not yet
+    /// logged.
     pub(crate) needs_mark: bool,
-    /// Recycled when empty: the frames of orders under work.
+    /// Streams with records in the current batch.
     pub(crate) streams_to_notify: Vec<u32>,
 }
 
 impl Writer {
-    /// Does everything in `batch`: one write and one sync, unless a segment fills up. False when
-    /// the log has failed; everybody has then been told.
+    /// Executes `batch` with one write and one sync, unless a segment fills up. On an error,
+    /// poisons the log and returns `false`.
     pub(crate) fn write_batch(&mut self, batch: &mut Vec<WriterCommand>) -> bool {
         let result = self.try_write_batch(batch);
         self.finish(result)
     }
 
-    /// Writes the durable mark, and what streams have forgotten, if that is not on disk yet.
+    /// Writes the durable mark and pending truncations, if needed. Returns `false` on an error.
     pub(crate) fn flush_mark(&mut self) -> bool {
         let result = self.try_flush_mark();
         self.finish(result)
     }
 
-    /// Whether `flush_mark` has something to do.
+    /// Returns whether `flush_mark` would write anything.
     pub(crate) fn needs_mark(&self) -> bool {
         self.needs_mark
     }
@@ -137,7 +147,7 @@ impl Writer {
         self.reclaim()
     }
 
-    /// Adds the records of one push: frames with empty headers, lengths filled in.
+    /// Assigns LSNs to a stream's submitted frames and buffers them.
     fn append(&mut self, stream: u32, frames: &[u8]) -> io::Result<()> {
         let mut remaining = frames;
         while !remaining.is_empty() {
@@ -164,7 +174,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Adds one record to the buffer, in the next segment if this one is full.
+    /// Completes a frame's header and buffers it, rotating first if the segment is full.
     fn buffer_record(
         &mut self,
         kind: RecordKind,
@@ -202,10 +212,10 @@ impl Writer {
 
     fn truncate_prefix(&mut self, stream: u32, first_needed: u64) {
         let state = &mut self.streams[stream as usize];
-        // Nobody can forget what was not yet written.
+        // Records that were not yet appended cannot be truncated.
         let first_needed = first_needed.min(state.next_lsn);
         while state.first_needed < first_needed {
-            let len = state.lengths.pop_front().expect("one length a live record");
+            let len = state.lengths.pop_front().expect("every live record has a length");
             state.live_bytes -= u64::from(len);
             state.first_needed += 1;
             self.needs_mark = true;
@@ -213,7 +223,7 @@ impl Writer {
         self.shared.set_live_bytes(stream, state.live_bytes);
     }
 
-    /// Adds a record for every stream whose keep the log does not say yet.
+    /// Buffers a `Truncate` record for each truncation that is not yet logged.
     fn buffer_truncations(&mut self) -> io::Result<()> {
         for stream in 0..self.streams.len() {
             let state = &mut self.streams[stream];
@@ -232,7 +242,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the buffer, syncs, and reports.
+    /// Writes and syncs the buffer, then reports its records as durable.
     fn flush(&mut self) -> io::Result<()> {
         if self.buffer.is_empty() {
             return Ok(());
@@ -257,13 +267,13 @@ impl Writer {
 
     fn sync(&self, file: &dyn DiskFile) -> io::Result<()> {
         match file.sync() {
-            // The classic mistake: the second try finds clean pages and succeeds at nothing.
+            // Retrying is unsafe: a failed sync marks the pages clean, so the retry writes nothing.
             Err(_) if mutants::is_enabled("fsync-failure-believed") => file.sync(),
             result => result,
         }
     }
 
-    /// Tells each stream in this batch how many of its records are synced.
+    /// Publishes the durable LSN of each stream in the batch.
     fn notify_streams(&mut self) {
         let mut streams_to_notify = mem::take(&mut self.streams_to_notify);
         for stream in streams_to_notify.drain(..) {
@@ -278,10 +288,10 @@ impl Writer {
         shared_stream.wake();
     }
 
-    /// Begins the next segment, with room for a record of `frame` bytes. Everything before it is
-    /// synced; its header is synced before any record follows.
+    /// Starts a new segment with space for at least `frame_len` bytes. Its header is synced after
+    /// all earlier records and before any later one.
     fn rotate(&mut self, frame_len: usize) -> io::Result<()> {
-        debug_assert!(self.buffer.is_empty(), "a new segment begins only behind a sync");
+        debug_assert!(self.buffer.is_empty(), "flush before rotating");
         let FreeSegment { number, len, file } =
             self.pool.take(self.config.segment_len_for(frame_len))?;
         let header = self.segment_header(number, len, self.position + 1, self.prev_checksum);
@@ -304,7 +314,7 @@ impl Writer {
         Ok(())
     }
 
-    /// The header of a segment that begins now.
+    /// Returns the header for a segment that follows the current one.
     pub(crate) fn segment_header(
         &self,
         segment: u64,
@@ -338,9 +348,9 @@ impl Writer {
         self.segments.back_mut().expect("a segment is always in use")
     }
 
-    /// The name of a segment in a message.
+    /// Returns the error for corruption found during compaction.
     fn corrupt_segment(number: u64) -> io::Error {
         let name = segment_name(number);
-        io::Error::new(io::ErrorKind::InvalidData, format!("{name} has rotted while in use"))
+        io::Error::new(io::ErrorKind::InvalidData, format!("{name} was corrupted while in use"))
     }
 }

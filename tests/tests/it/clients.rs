@@ -1,4 +1,4 @@
-//! The clients of an unsharded store: shipped clerks on links that lose and delay messages.
+//! Simulated clients of an unsharded store: real clerks on links that lose and delay messages.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,15 +13,15 @@ use crate::{
     workload::{Workload, WorkloadParams},
 };
 
-/// The usual latency between a client and a node.
+/// The usual latency range between a client and a node.
 const LATENCY: (Duration, Duration) = (Duration::from_micros(50), Duration::from_micros(300));
-/// The latency of a straggler.
+/// The latency range of the few messages that are badly delayed.
 const STRAGGLER_LATENCY: (Duration, Duration) =
     (Duration::from_millis(200), Duration::from_secs(5));
-/// How often scripted clients look for orders.
+/// How often scripted clients check for submitted operations.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Translates between the actions of a history and the shipped clerk of a store.
+/// Translates between the actions of a history and the clerk of a store.
 pub trait Clerk<C: Core> {
     fn begin(&mut self, action: Action) -> Step<C>;
     fn on_result(
@@ -33,21 +33,22 @@ pub trait Clerk<C: Core> {
     fn abandon(&mut self);
 }
 
-/// What a clerk does next.
+/// A clerk's next step.
 pub enum Step<C: Core> {
-    /// It sends a request after a pause.
+    /// Send a request to this node after a delay.
     Send(Duration, NodeId, C::Request),
+    /// The operation has completed.
     End(OperationResult),
 }
 
-/// How an attempt ended.
+/// The result of one attempt.
 pub enum RpcResult<C: Core> {
     Reply(C::Reply),
     Unreachable,
     Timeout,
 }
 
-/// A client and the number of its attempt.
+/// A client's index and the number of its attempt.
 type AttemptId = (usize, u64);
 
 enum Event<C: Core> {
@@ -57,7 +58,7 @@ enum Event<C: Core> {
     Result(AttemptId, RpcResult<C>),
 }
 
-/// A request that has arrived at a node and is not answered yet.
+/// A request that has arrived at a node and has no reply yet.
 pub struct PendingRequest<C: Core> {
     /// `None` if a script sent it without a clerk.
     attempt_id: Option<AttemptId>,
@@ -69,12 +70,13 @@ pub struct PendingRequest<C: Core> {
 pub struct Client<C: Core> {
     clerk: Box<dyn Clerk<C>>,
     attempt: u64,
-    /// After how long it abandons an operation while faults occur.
+    /// During the fault phase, the client abandons an operation that takes longer than this.
     abandon_after: Duration,
+    /// How long the client waits for a reply before it retries.
     pub timeout: Duration,
-    /// The latency of its requests to some nodes.
+    /// Overrides the latency range of requests to these nodes.
     pub delays: BTreeMap<NodeId, (Duration, Duration)>,
-    /// Whether all replies to it are lost.
+    /// Whether all replies to this client are lost.
     pub is_dropping_replies: bool,
 }
 
@@ -84,7 +86,7 @@ pub struct Clients<C: Core> {
     pub pending: BTreeMap<u64, PendingRequest<C>>,
     /// The reply to the latest request that a script sent without a clerk.
     pub raw_reply: Option<C::Reply>,
-    /// Messages to and from these nodes that are lost, per mille.
+    /// Overrides the loss rate of messages to and from these nodes, per mille.
     pub loss_by_node: BTreeMap<NodeId, u64>,
     pub rng: Rng,
     last_request_id: u64,
@@ -122,7 +124,7 @@ impl<C: Core> Clients<C> {
         self.workload.history.add_client()
     }
 
-    /// Notes that a request arrives at a node, and returns its ticket.
+    /// Records that a request has arrived at a node, and returns its id.
     pub fn add_pending(
         &mut self,
         attempt_id: Option<AttemptId>,
@@ -136,7 +138,8 @@ impl<C: Core> Clients<C> {
         self.last_request_id
     }
 
-    /// Handles a timer of the clients and ignores others. Returns the request that it delivered.
+    /// Handles a timer if it belongs to the clients. Returns the request that was delivered, if
+    /// any.
     pub fn on_timer(
         &mut self,
         token: u64,

@@ -1,4 +1,4 @@
-//! Counts by label what happened in a run, so that a test can demand rare states.
+//! Code probes: labeled counters with which a test verifies that its runs reached rare states.
 
 use std::collections::BTreeMap;
 

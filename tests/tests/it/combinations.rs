@@ -1,8 +1,8 @@
-//! One test over every way to stack the tower: who agrees, where records go, how bytes travel.
+//! Runs real servers with each combination of consensus, storage and network.
 //!
-//! Another implementation of a seam is another argument in one line at the end. The test
-//! itself opens a group the one way there is, lets clients work on it at the same time, takes
-//! servers away and brings them back where something was kept, and judges what the clients heard.
+//! The test runs concurrent clients, restarts the servers if their storage is persistent, and
+//! checks that the history is linearizable. To cover a new implementation, add a line to the test
+//! at the end of this file.
 
 use std::{
     cell::RefCell,
@@ -28,7 +28,7 @@ use protocol::{NodeId, Rng};
 use tempfile::TempDir;
 use wal::{ClusterId, RealDisk, SimDisk, SnapshotStore};
 
-/// The third log of the examples, as it stands there.
+/// The custom log from the examples of `wal`.
 #[allow(dead_code, reason = "an example has a `main` of its own")]
 #[path = "../../../crates/wal/examples/third_log.rs"]
 mod third_log;
@@ -42,24 +42,24 @@ use crate::{
 
 const CLUSTER: u64 = 11;
 const CLIENTS: u64 = 4;
-/// Operations of one client in one life of the group.
+/// The number of operations that each client performs in one round.
 const OPERATIONS_PER_ROUND: u64 = 30;
 const ROUNDS: u64 = 3;
 const MIX: OperationMix = OperationMix { keys: 3, read_rate: 250, ..OperationMix::DEFAULT };
-/// So few bytes that each life takes several snapshots.
+/// Small enough that each round takes several snapshots.
 const SNAPSHOT_BYTES: u64 = 1500;
-/// How long anything may take on a busy machine.
+/// Generous, because the test may run on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where a group's records and snapshots go.
+/// The storage for a group's records and snapshots.
 enum StorageBackend {
-    /// Nowhere: nothing outlives its process.
+    /// Memory only: a restart loses everything.
     Memory,
-    /// In files below this directory.
+    /// One write-ahead log per node, below this directory.
     Files(TempDir),
-    /// In one plain file each, below this directory.
+    /// One `PlainLog` per node, below this directory.
     PlainLogs(TempDir),
-    /// On simulated disks, whose power is cut under running servers.
+    /// Simulated disks, which lose power while their servers run.
     SimDisks(BTreeMap<NodeId, SimDisk>),
 }
 
@@ -104,8 +104,8 @@ impl StorageBackend {
             }
             Self::PlainLogs(root) => {
                 let dir = root.path().join(id.to_string());
-                let disk = Arc::new(RealDisk::open(&dir).expect("nobody else has it"));
-                let (log, first, records) = PlainLog::open(disk.clone()).expect("a sound log");
+                let disk = Arc::new(RealDisk::open(&dir).expect("the directory is not locked"));
+                let (log, first, records) = PlainLog::open(disk.clone()).expect("a valid log");
                 return Storage {
                     log: Box::new(log),
                     recovered: (first, records),
@@ -125,7 +125,7 @@ impl StorageBackend {
     }
 }
 
-/// A tower, some of its servers running.
+/// A group of real servers that can be stopped and restarted.
 struct TestCluster<E: ConsensusEngine> {
     new_runtime: fn(NodeId, &[NodeId]) -> E,
     backend: StorageBackend,
@@ -140,7 +140,7 @@ fn single_node(me: NodeId, _: &[NodeId]) -> SingleNodeEngine {
     SingleNodeEngine(me)
 }
 
-/// Multi-Paxos with short patience.
+/// Configures Multi-Paxos with short timeouts.
 fn multi_paxos(me: NodeId, members: &[NodeId]) -> MultiPaxos {
     MultiPaxos {
         heartbeat_interval: Duration::from_millis(40),
@@ -203,16 +203,16 @@ impl<E: ConsensusEngine> TestCluster<E> {
         }
     }
 
-    /// Stops a server; if its disk is a simulated one, by cutting its power.
+    /// Stops a server. On a simulated disk, cuts the power first.
     async fn stop(&mut self, id: NodeId) {
         let Some(group) = self.running.remove(&id) else { return };
         if let StorageBackend::SimDisks(disks) = &self.backend {
             self.power_cuts += 1;
             disks[&id].crash(self.power_cuts);
-            // Whether it noticed, or was idle, does not matter: it is gone.
+            // The server reports an error only if it used the disk after the power cut.
             let _ = group.shutdown().await;
         } else {
-            group.shutdown().await.expect("its log is sound");
+            group.shutdown().await.expect("a clean shutdown");
         }
     }
 
@@ -229,7 +229,7 @@ impl<E: ConsensusEngine> TestCluster<E> {
 
     async fn wait_for_equal_digests(&self) {
         let connections = self.connections();
-        wait_until("all servers hold the same", async || {
+        wait_until("equal digests on all servers", async || {
             let mut digests = Vec::new();
             for id in self.addrs.keys() {
                 digests.extend(connections.digest(*id).await);
@@ -243,7 +243,7 @@ impl<E: ConsensusEngine> TestCluster<E> {
 async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = Instant::now() + TEST_TIMEOUT;
     while !condition().await {
-        assert!(Instant::now() < deadline, "it never came true: {description}");
+        assert!(Instant::now() < deadline, "timed out waiting for {description}");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
@@ -296,7 +296,8 @@ async fn test_combination<E: ConsensusEngine>(
         let victim = NodeId(1 + round as u16 % count);
         let restart = async {
             if cluster.backend.is_persistent() {
-                wait_until("work is under way", async || completed() >= restart_threshold).await;
+                wait_until("a third of the operations", async || completed() >= restart_threshold)
+                    .await;
                 cluster.stop(victim).await;
                 cluster.start(victim).await;
             }

@@ -23,40 +23,35 @@ use crate::{
 use invariants::ReplicaChecker;
 use snapshots::{DiskCompletion, SimSnapshots};
 
-/// The ticket of `Request::SnapshotSaved` is this plus what the snapshot covers.
+/// The request id of `Request::SnapshotSaved` is this base plus the snapshot's index.
 const SAVED_REQUEST_ID_BASE: u64 = 1 << 40;
 
 type Node<M> = Replica<Paxos, M>;
 
-/// The settings of a replica group.
+/// The parameters of a replica group. Those without a comment are fields of `paxos::Config`.
 #[derive(Clone, Debug)]
 pub struct GroupParams {
-    /// Replicas.
+    /// The number of replicas.
     pub replicas: u16,
-    /// Another election timeout than the default; short ones make for many leaders.
+    /// Overrides the default election timeout. A short one causes frequent leader changes.
     pub election_timeout: Option<Duration>,
-    /// A replica takes a snapshot after so many bytes.
+    /// The bytes that a replica applies between two snapshots.
     pub snapshot_bytes: u64,
-    /// Slots kept behind a snapshot.
     pub trailing_slots: u64,
-    /// Batches in flight.
     pub max_in_flight_batches: usize,
-    /// Commands in one batch.
     pub max_batch_commands: usize,
-    /// Commands that may wait at a leader.
     pub max_queue_commands: usize,
-    /// Bytes in one page of a promise or of fetched values.
     pub max_page_bytes: usize,
-    /// Bytes of a snapshot read at a time.
+    /// The size of a snapshot chunk.
     pub chunk_bytes: usize,
-    /// The longest time a snapshot takes to be written.
+    /// The maximum time to write a snapshot.
     pub max_write_time: Duration,
-    /// Snapshots that cannot be written, per mille.
+    /// The share of snapshot writes that fail, per mille.
     pub write_failure_rate: u64,
 }
 
 impl GroupParams {
-    /// The defaults of every layer.
+    /// Returns the production defaults.
     pub fn new(replicas: u16) -> Self {
         Self {
             replicas,
@@ -73,7 +68,6 @@ impl GroupParams {
         }
     }
 
-    /// The configuration of one node's Paxos.
     pub fn paxos_config(&self, me: NodeId, members: Vec<NodeId>) -> paxos::Config {
         let mut config = paxos::Config::new(me, members);
         if let Some(election_timeout) = self.election_timeout {
@@ -89,7 +83,6 @@ impl GroupParams {
         config
     }
 
-    /// The configuration of one replica.
     pub fn replica_config(&self, me: NodeId) -> paxosrsm::Config {
         let mut config = paxosrsm::Config::new(me);
         config.snapshot_bytes = self.snapshot_bytes;
@@ -97,6 +90,7 @@ impl GroupParams {
     }
 }
 
+/// The snapshot storage and invariant checkers of one group. The simulator owns the replicas.
 #[derive(Debug)]
 pub struct ReplicaGroup {
     params: GroupParams,
@@ -140,10 +134,11 @@ impl ReplicaGroup {
             applied,
             records,
         )
-        .expect("the configuration is sound");
+        .expect("a valid configuration");
         assert!(
             paxos.acceptor().floor() <= applied,
-            "S12 order: {node} comes back with a floor of {}, but its snapshot covers {applied}",
+            "snapshot before truncation: {node} recovered a log that starts at {}, but its \
+             snapshot ends at {applied}",
             paxos.acceptor().floor()
         );
         Replica::new(self.params.replica_config(node), paxos, restored)
@@ -197,7 +192,7 @@ impl ReplicaGroup {
             return;
         }
         match hosts.remaining_pause(node, io.now) {
-            // If the node crashed during its pause, the world would deliver this after the restart.
+            // The simulator would deliver this even if the node crashed during the pause.
             Some(pause) => self.timers.schedule(io, pause, completion),
             None => {
                 let request = self.snapshots.complete(completion, probes);
@@ -262,7 +257,8 @@ impl ReplicaGroup {
         }
     }
 
-    /// Checks the invariants after an event at `node`. Returns the leader that it has just replaced.
+    /// Checks the invariants after an event at `node`. If `node` has just become the leader,
+    /// returns the previous one.
     pub fn check<M: StateMachine>(
         &mut self,
         node: NodeId,
@@ -277,7 +273,7 @@ impl ReplicaGroup {
         Ok(deposed)
     }
 
-    /// The leader with the highest ballot among the replicas that are up.
+    /// Returns the leader with the highest ballot among the running replicas.
     pub fn leader<M: StateMachine>(&self, view: &View<'_, Node<M>>) -> Option<NodeId> {
         let leaders = view
             .cores()
@@ -294,14 +290,14 @@ impl ReplicaGroup {
             let core = view.core(*node).ok_or("a replica is down")?;
             let status = core.consensus().status();
             if status.undecided + status.queued > 0 {
-                return Err(format!("{node} has commands under way"));
+                return Err(format!("{node} has pending commands"));
             }
             if Consensus::leader(core.consensus()) != id || core.applied() != leader.applied() {
                 return Err(format!("{node} has not caught up with the leader"));
             }
             assert!(
                 state(core) == state(leader),
-                "S16 apply determinism: {node} has another state"
+                "deterministic apply: the state of {node} differs from the leader's"
             );
         }
         Ok(())

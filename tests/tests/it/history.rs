@@ -1,4 +1,4 @@
-//! Chooses, records and checks the operations of clients. The tests in virtual time use it too.
+//! Generates, records and checks client operations. Shared with `tests/virtual`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,16 +12,16 @@ use protocol::Rng;
 /// The time limit of the checker, which needs a few milliseconds.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How an operation ended, and the version of the key if the store reported one.
+/// The outcome of an operation, and the version of the key if the store reported one.
 pub type OperationResult = (Outcome, Option<u64>);
 
 /// The distribution of random operations.
 #[derive(Clone, Copy, Debug)]
 pub struct OperationMix {
     pub keys: u64,
-    /// Gets, per mille.
+    /// The share of gets, per mille.
     pub read_rate: u64,
-    /// Values that are padded, per mille, and by how many bytes at most.
+    /// The share of values that are padded, per mille, and the maximum padding in bytes.
     pub padding: (u64, u64),
     /// Whether the store has compare-and-swap.
     pub has_cas: bool,
@@ -35,15 +35,14 @@ impl OperationMix {
     }
 }
 
-/// What is recorded of a client, which has one operation under way at a time.
+/// The recorded state of a client, which has at most one pending operation.
 #[derive(Debug, Default)]
 pub struct ClientHistory {
-    /// Its name in the history, which changes after each unknown outcome.
+    /// The client's id in the history. It changes after each unknown outcome.
     id: u64,
     pub pending: Option<Operation>,
-    /// The outcome of its latest operation that ended.
     pub last_outcome: Option<Outcome>,
-    /// The value that it last read or put under each key.
+    /// The value that the client last read or put under each key.
     pub last_values: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
 
@@ -51,9 +50,9 @@ pub struct ClientHistory {
 #[derive(Debug, Default)]
 pub struct History {
     pub clients: Vec<ClientHistory>,
-    /// The operations that ended, in that order.
+    /// The completed operations, in order of completion.
     pub completed: Vec<Operation>,
-    /// How many operations began.
+    /// The number of operations started.
     pub started: u64,
     last_client_id: u64,
 }
@@ -100,7 +99,7 @@ impl History {
 
     pub fn end(&mut self, client: usize, now: u64, (outcome, version): OperationResult) {
         let client = &mut self.clients[client];
-        let pending = client.pending.take().expect("an operation is under way");
+        let pending = client.pending.take().expect("a pending operation");
         match (&pending.action, &outcome) {
             (Action::Get { key }, Outcome::Ok(OpResult::Value(value))) => {
                 client.last_values.insert(key.clone(), value.clone());
@@ -119,7 +118,7 @@ impl History {
         self.completed.push(Operation { return_time, outcome, version, ..pending });
     }
 
-    /// All operations. Those under way have an unknown outcome.
+    /// Returns all operations. Pending ones have an unknown outcome.
     pub fn operations(&self) -> Vec<Operation> {
         let pending = self.clients.iter().filter_map(|client| client.pending.as_ref());
         self.completed.iter().chain(pending).cloned().collect()
@@ -130,8 +129,10 @@ pub fn count_acknowledged(operations: &[Operation]) -> u64 {
     operations.iter().filter(|op| matches!(op.outcome, Outcome::Ok(_))).count() as u64
 }
 
-/// Asserts that a key that was only appended to holds each acknowledged append once, and each
-/// with an unknown outcome at most once. `value` returns the final value of a key.
+/// Asserts that append-only keys contain each acknowledged append exactly once, and each append
+/// with an unknown outcome at most once.
+///
+/// `value` returns the final value of a key.
 pub fn assert_appended_once(operations: &[Operation], value: &dyn Fn(&[u8]) -> Option<Bytes>) {
     let mut appends = BTreeMap::<&[u8], Vec<&Operation>>::new();
     let mut overwritten = BTreeSet::new();
@@ -153,7 +154,7 @@ pub fn assert_linearizable(operations: &[Operation]) {
     if let Verdict::Illegal(violation) = &report.verdict {
         let lines: Vec<String> =
             violation.counterexample.iter().map(Operation::to_string).collect();
-        panic!("S17 linearizability: these contradict each other:\n{}", lines.join("\n"));
+        panic!("linearizability: these operations have no valid order:\n{}", lines.join("\n"));
     }
     assert!(report.verdict == Verdict::Ok, "the checker gave up: {report}");
     // A short history may consist of writes only.

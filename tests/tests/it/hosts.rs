@@ -1,4 +1,4 @@
-//! What a simulated store tracks beside its nodes: which are up or paused, and its timers.
+//! Timers of a simulated store, and the state of its hosts: running, down or paused.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +18,7 @@ pub struct Timers<E> {
 }
 
 impl<E> Timers<E> {
-    /// Timers whose tokens differ from those of any other `owner`.
+    /// Creates timers whose tokens differ from those of any other `owner`.
     pub fn new(owner: u32) -> Self {
         Self { last_token: u64::from(owner) << 40, pending: BTreeMap::new() }
     }
@@ -30,6 +30,7 @@ impl<E> Timers<E> {
     }
 }
 
+/// Mirrors the fault state of the nodes, which the simulator does not expose.
 #[derive(Debug)]
 pub struct Hosts {
     /// How often each node has started.
@@ -58,7 +59,7 @@ impl Hosts {
         self.down.remove(&node);
     }
 
-    /// How long `node` still stands still; the world does not tell its subject.
+    /// Returns how much longer `node` is paused, or `None` if it is not paused.
     pub fn remaining_pause(&self, node: NodeId, now: Time) -> Option<Duration> {
         let latest = self.faults.iter().rev().find_map(|(at, fault)| match fault {
             Fault::Pause(paused, length) if *paused == node && *at <= now => Some(at.plus(*length)),
@@ -68,7 +69,6 @@ impl Hosts {
         (until > now).then(|| until.since(now))
     }
 
-    /// Whether the disk of `node` is slow today at this time.
     pub fn has_slow_disk(&self, node: NodeId, now: Time) -> bool {
         self.faults.iter().any(|(at, fault)| {
             matches!(fault, Fault::SlowDisk(slow, length)

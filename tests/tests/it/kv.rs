@@ -32,14 +32,14 @@ pub type Node = Replica<Paxos, Sessions<Store>>;
 pub struct Params {
     pub group: GroupParams,
     pub load: WorkloadParams,
-    /// The limit of the session table.
+    /// The capacity of the session table.
     pub max_sessions: usize,
-    /// Clients that use a single server, per mille.
+    /// The share of clients that contact only one server, per mille.
     pub pinned_rate: u64,
 }
 
 impl Params {
-    /// Default settings, and scripted clients only.
+    /// Returns the defaults, with scripted clients only.
     pub fn new(replicas: u16) -> Self {
         Self {
             group: GroupParams::new(replicas),
@@ -170,7 +170,8 @@ impl SystemUnderTest for KvStore {
         Some(self.group.recover(node, seed, records, self.params.new_machine()))
     }
 
-    /// Whoever writes an image tells its replica how long it is.
+    /// A replica learns the size of a snapshot when it is serialized, so the twin's is serialized
+    /// too.
     fn on_twin_output(&self, output: Output) {
         if let Output::SaveSnapshot { snapshot, .. } = output {
             drop(snapshot.into_bytes());
@@ -185,7 +186,6 @@ impl SystemUnderTest for KvStore {
         format!("{:?} {:?} {}", core.consensus().acceptor(), core.applied(), core.applied_hash())
     }
 
-    /// What nodes ask each other about agreement may come any number of times.
     fn is_idempotent(&self, request: &Request<paxos::Request>) -> bool {
         matches!(
             request,

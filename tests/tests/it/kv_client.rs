@@ -1,4 +1,4 @@
-//! Performs the actions of a history with the shipped client of the replicated store.
+//! Performs the actions of a history with the real client of the replicated store.
 
 use histcheck::{Action, OpResult, Outcome};
 use kvpaxos::{Client, Error, Expect, Version};

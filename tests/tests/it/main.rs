@@ -1,12 +1,12 @@
 //! Deterministic simulations of the replicated store (`kv`), the primary/backup store (`pb`) and
 //! the sharded store (`shard`).
 //!
-//! They run the shipped cores and clerks. Invariants are checked after every event. When the faults
-//! end, the store must become idle and the history of its clients must be linearizable. A seed
-//! that fails prints the command that replays it.
+//! The simulations run the production cores and clerks and check invariants after every event.
+//! After the fault phase, the store must reach quiescence and its clients' history must be
+//! linearizable. A failing seed prints the command that replays it.
 //!
-//! `random_runs` draws sizes, workload and faults from the seed; `scenarios` follow a script. Both
-//! drive a `scene::Scene`.
+//! Start reading at `sim_cluster`, which drives a store. The tests are in `random_runs`, where the
+//! seed determines sizes, workload and faults, and in `scenarios`, which follow scripts.
 #![allow(unreachable_pub, reason = "a test program exports nothing")]
 
 mod clients;

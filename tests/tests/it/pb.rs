@@ -1,5 +1,4 @@
-//! A view service, a primary, a backup and those who wait, with their disks and their clients, as a
-//! subject of the simulator.
+//! The simulated primary/backup store: a view service, servers, their disks and clients.
 
 mod clients;
 
@@ -37,22 +36,17 @@ use crate::{
 };
 use node::{Output, Record};
 
-/// Whoever has lost the only data must have been silent for so long.
+/// If the last copy of the data is lost, the run ends once no request has succeeded for this long.
 const DATA_LOSS_QUIET_PERIOD: Duration = Duration::from_secs(2);
 
-/// The store and everything around it.
+/// The clients and checkers of the store. The simulator owns the nodes.
 pub struct PbStore {
-    /// What kind of day it is.
     pub params: Params,
-    /// Who asks.
     pub clients: Clients<Node>,
-    /// What is on which disk.
     pub disks: ShadowDisks,
-    /// Who sees everything.
     pub checker: PbChecker,
-    /// What hardly ever happens.
     pub probes: CodeProbes,
-    /// Requests that reached the view service, by servers and by clients.
+    /// The number of requests that servers and clients have made to the view service.
     pub view_service_requests: u64,
     hosts: Hosts,
 }
@@ -63,20 +57,20 @@ impl PbStore {
         self.clients.add(Box::new(clerk))
     }
 
-    /// A node's next life, from its disk.
+    /// Rebuilds a node from its durable records.
     fn recover_node(&self, node: NodeId, records: Vec<Numbered<Node>>) -> Node {
         if node == SERVICE_NODE {
             let records = records.into_iter().filter_map(|(lsn, record)| match record {
                 Record::Service(record) => Some((lsn, record)),
                 Record::Server(_) => None,
             });
-            let service = ViewService::recover(records).expect("its own records");
+            let service = ViewService::recover(records).expect("valid records");
             return Node::Service(Box::new(service));
         }
         Node::recover_server(self.params.server_config(node), records)
     }
 
-    /// Whether the only data is lost for ever, and nobody has answered for a while.
+    /// Returns whether the last copy of the data is permanently lost.
     pub fn is_data_lost(&self, view: &View<'_, Node>) -> bool {
         self.checker.is_data_lost(view, &self.disks)
     }
@@ -190,7 +184,6 @@ impl SystemUnderTest for PbStore {
         }
     }
 
-    /// What a primary hands on may come any number of times; so may questions.
     fn is_idempotent(&self, request: &Request) -> bool {
         matches!(
             request,
@@ -202,11 +195,14 @@ impl SystemUnderTest for PbStore {
         match core {
             Node::Service(service) => format!("{:?}", service.state()),
             Node::Server(server) => {
-                let name = server.member().map_or("nobody".into(), |member| member.to_string());
+                let name = server
+                    .member()
+                    .map_or("an unregistered server".into(), |member| member.to_string());
                 let (last, forwarded) = server.positions();
-                let completeness = if server.state().is_complete() { "whole" } else { "not whole" };
+                let completeness =
+                    if server.state().is_complete() { "complete" } else { "incomplete" };
                 format!(
-                    "{name} is {:?} in {}, {completeness}; at {} of its stream, {} with its backup",
+                    "{name} is {:?} in {}, state {completeness}; stream at {}, backup at {}",
                     server.role(),
                     server.view(),
                     last.0,
@@ -256,7 +252,7 @@ impl SystemUnderTest for PbStore {
         action: &Action<Node>,
         durable: &[Numbered<Node>],
     ) -> CheckResult {
-        // Before anything of it is forgotten.
+        // This action may truncate the log, so read the records first.
         self.disks.apply_durable(node, durable);
         match action {
             Action::Send { request: Request::Forward(forward), .. } => {
@@ -308,22 +304,26 @@ impl SystemUnderTest for PbStore {
 
     fn check_quiescent(&self, view: &View<'_, Node>) -> CheckResult {
         if !view.are_all_up() {
-            return Err("somebody is down".into());
+            return Err("a node is down".into());
         }
         if self.is_data_lost(view) {
-            // Whoever still answers has invented the answer; that takes no time.
+            // The clients can never finish. Run on for a while to catch a server that replies
+            // without the data.
             let is_quiet = view.now.since(self.checker.last_reply_at) >= DATA_LOSS_QUIET_PERIOD;
-            return if is_quiet { Ok(()) } else { Err("the only data is lost".into()) };
+            return if is_quiet { Ok(()) } else { Err("the last copy of the data is lost".into()) };
         }
         self.clients.workload.check_quiescent()?;
         quiescent_primary(view).map(drop)
     }
 }
 
-/// One primary that everybody knows, with a backup that is equal to it if there is anybody for it.
+/// Returns the primary if the store is quiescent.
+///
+/// All servers must know the current view. Unless there is only one server, the view must have a
+/// backup with the same state as the primary.
 fn quiescent_primary<'a>(view: &'a View<'_, Node>) -> Result<&'a Replica, String> {
     let Some(Node::Service(service)) = view.core(SERVICE_NODE) else {
-        return Err("there is no view service".into());
+        return Err("the view service is down".into());
     };
     let state = service.state();
     let servers: Vec<&Replica> = view
@@ -341,10 +341,10 @@ fn quiescent_primary<'a>(view: &'a View<'_, Node>) -> Result<&'a Replica, String
         servers.iter().find(|server| server.member() == Some(expected)).copied()
     };
     let Some(primary) = find(&state.view.primary) else {
-        return Err(format!("the primary of {} is not there", state.view));
+        return Err(format!("the primary of {} is not running", state.view));
     };
     if servers.iter().any(|server| server.view() != &state.view) {
-        return Err(format!("not everybody knows {}", state.view));
+        return Err(format!("a server has not adopted {}", state.view));
     }
     let role = if state.view.backup.is_some() { ServerRole::Paired } else { ServerRole::Alone };
     if primary.role() != role {
@@ -352,14 +352,14 @@ fn quiescent_primary<'a>(view: &'a View<'_, Node>) -> Result<&'a Replica, String
     }
     if state.view.backup.is_some() {
         let Some(backup) = find(&state.view.backup) else {
-            return Err(format!("the backup of {} is not there", state.view));
+            return Err(format!("the backup of {} is not running", state.view));
         };
         let (last, forwarded) = primary.positions();
         if last != forwarded || backup.positions().0 != last {
-            return Err("the backup has not everything".into());
+            return Err("the backup has not caught up".into());
         }
         if backup.state() != primary.state() {
-            return Err("P3 stream: primary and backup differ at rest".into());
+            return Err("stream agreement: primary and backup differ at quiescence".into());
         }
     }
     Ok(primary)

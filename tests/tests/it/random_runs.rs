@@ -20,7 +20,7 @@ use crate::{
 /// How many runs may be spent on shrinking a failed plan.
 const MAX_SHRINK_RUNS: usize = 300;
 
-// The rare states that a soak round must reach: in every simulation, and in each of the four.
+// The code probes that a soak round must hit.
 const COMMON_PROBES: &[&str] = &[
     "log shortened",
     "all nodes down at once and back",
@@ -99,10 +99,10 @@ const TXN_PROBES: &[&str] = &[
     "shard came back to an earlier owner",
 ];
 
-/// The counts of a run, and the hash of its events.
+/// The probe counts of a run, and the hash of its events.
 type RunSummary = (CodeProbes, u64);
 
-/// Runs a plan. If a replay fails, it prints the fewest faults that cause the same failure.
+/// Runs a fault plan. When replaying a failure, also prints a minimal plan that reproduces it.
 fn run<S: SimStore>(params: &S::Params, plan: FaultPlan) -> RunSummary {
     let attempt = |plan: &FaultPlan| {
         panic::catch_unwind(AssertUnwindSafe(|| {
@@ -130,13 +130,13 @@ fn shrink(plan: FaultPlan, violation: &dyn Fn(&FaultPlan) -> Option<String>) {
     let original = violation(&plan);
     let plan = sim::shrink(plan, MAX_SHRINK_RUNS, |plan| violation(plan) == original);
     panic::set_hook(hook);
-    println!("{:?}\nit fails the same way with these faults alone:", plan.profile);
+    println!("{:?}\nthese faults suffice to reproduce the failure:", plan.profile);
     for (at, fault) in &plan.faults {
         println!("{:>12}  {fault:?}", at.to_string());
     }
 }
 
-/// Runs `count` seeds, and asserts that they did enough work to prove something.
+/// Runs `count` seeds, and asserts that the runs did enough work to be meaningful.
 fn run_seeds(count: u64, run: fn(u64) -> RunSummary, required_probes: &[&str]) -> Vec<RunSummary> {
     let runs = sim::seeds(count, run);
     if sim::is_replay() {
@@ -194,7 +194,7 @@ fn transactions_survive_faults() {
     run_seeds(150, run_transactions, TXN_PROBES);
 }
 
-/// A plan in which nodes do little but lose power, often all of them at once.
+/// Draws a plan of frequent power cuts, some of which hit all nodes at once.
 fn power_cut_plan(seed: u64, nodes: &[NodeId]) -> FaultPlan {
     let mut rng = Rng::new(seed).fork(0x8909);
     let mut plan = FaultPlan::fault_free(seed, Duration::from_secs(3));

@@ -25,7 +25,7 @@ use crate::{
 /// Builds a store from a seed.
 type Setup<S> = Box<dyn Fn(u64) -> S>;
 
-/// For each of `count` seeds: builds a store, runs `script` with it and the seed, verifies the run.
+/// Runs `script` on a new cluster for each of `count` seeds, and verifies each run.
 fn scenario_on<S: SimStore>(
     count: u64,
     setup: Setup<SimCluster<S>>,
@@ -42,27 +42,27 @@ fn kv_store(replicas: u16) -> Setup<KvScene> {
     Box::new(move |seed| KvScene::reliable(replicas, seed))
 }
 
-/// Servers that have no view yet.
+/// Sets up servers that have no view yet.
 fn pb_servers(servers: u16) -> Setup<PbScene> {
     Box::new(move |seed| PbScene::reliable(servers, seed))
 }
 
-/// Server 1 is primary and server 2 is backup.
+/// Sets up servers with server 1 as the primary and server 2 as the backup.
 fn pb_pair(servers: u16) -> Setup<PbScene> {
     Box::new(move |seed| PbScene::paired(crate::pb::Params::new(servers), reliable_plan(seed)))
 }
 
-/// Groups that have not joined yet. `loss` per mille of the messages are lost.
+/// Sets up groups that have not joined yet. `loss` is the message loss rate, per mille.
 fn shard_store(groups: u32, loss: u64) -> Setup<SimCluster<ShardedStore>> {
     Box::new(move |seed| SimCluster::with_groups(groups, 3, seed, loss))
 }
 
-/// Like `shard_store`, but all groups have joined.
+/// Sets up groups that have all joined and installed their shards.
 fn txn_store(groups: u32, loss: u64) -> Setup<SimCluster<ShardedStore>> {
     Box::new(move |seed| SimCluster::with_joined_groups(groups, seed, loss))
 }
 
-/// Like `shard_store`, without loss and with these settings for log compaction.
+/// Sets up groups that have not joined yet, with reliable links and custom log compaction.
 fn compacting_store(
     groups: u32,
     snapshot_bytes: u64,

@@ -1,8 +1,8 @@
-//! A sharded store, its shardmaster, their disks, movers, clients and administrator, as a subject of the
-//! simulator.
+//! The simulated sharded store: a shardmaster, replica groups, migrators, clients and
+//! administrators.
 //!
-//! Everything outside the nodes runs on callbacks: a timer or a request carries the code that
-//! continues when it ends.
+//! Everything outside the nodes runs on callbacks: each timer and request carries the code to run
+//! when it completes.
 
 pub mod admin;
 mod background;
@@ -42,7 +42,7 @@ use crate::{
 };
 use node::{Machine, ObservedGroup, gid_of};
 
-/// One node: a shardmaster or a group, replicated over Multi-Paxos.
+/// A Multi-Paxos replica of the shardmaster or of a group.
 pub type Node = Replica<Paxos, Machine>;
 
 type Io = sim::Io<Node>;
@@ -50,16 +50,16 @@ type Io = sim::Io<Node>;
 /// Continues with the result of a request.
 type Callback<T> = Box<dyn FnOnce(&mut ShardedStore, &mut Io, T)>;
 
-/// The store and everything around it.
+/// The clients, background tasks and checkers of the store. The simulator owns the nodes.
 pub struct ShardedStore {
     pub params: Params,
     pub probes: CodeProbes,
     rng: Rng,
     admins: Vec<Admin>,
     clients: Vec<clerks::Client>,
-    /// The clients that take a new id before theirs expires.
+    /// The clients that register a new id before the old one expires.
     renewing_clients: Vec<usize>,
-    /// The client of each lane.
+    /// The client that runs each stream of sequential operations.
     stream_clients: Vec<usize>,
     workload: Workload,
     txn_workload: txn_workload::TxnWorkload,
@@ -67,7 +67,7 @@ pub struct ShardedStore {
     groups: BTreeMap<Gid, ReplicaGroup>,
     tasks: BTreeMap<NodeId, background::BackgroundTasks>,
     migration_checker: invariants::MigrationChecker,
-    /// Every map that the shardmaster made, as its furthest replica knows them.
+    /// Every configuration that any shardmaster replica has created.
     maps: BTreeMap<shardkv::ConfigNum, shardmaster::ShardMap>,
     leaders: BTreeSet<NodeId>,
     pending: network::PendingRequests,
@@ -80,7 +80,6 @@ pub struct ShardedStore {
 }
 
 impl ShardedStore {
-    /// A store of this shape on the day of `plan`.
     pub fn new(params: Params, plan: &FaultPlan) -> Self {
         let group = |gid| (Gid(gid), ReplicaGroup::new(&params.group, params.members(Gid(gid))));
         let mut store = Self {
@@ -144,13 +143,13 @@ impl ShardedStore {
         self.schedule(io, delay, callback);
     }
 
-    /// The size of a replica's newest image, in bytes.
+    /// Returns the size of a replica's newest snapshot.
     pub fn snapshot_bytes(&self, node: NodeId) -> u64 {
         let newest = self.groups[&gid_of(node)].snapshots.newest(node);
         newest.map_or(0, |(_, snapshot)| snapshot.len() as u64)
     }
 
-    /// A node's next life, from its disk.
+    /// Rebuilds a node from its snapshot and durable records.
     fn recover_node(&self, node: NodeId, seed: u64, records: Vec<Record<Node>>) -> Node {
         let gid = gid_of(node);
         let empty = if gid.is_some() {
@@ -162,7 +161,8 @@ impl ShardedStore {
         self.groups[&gid].recover(node, seed, records, empty)
     }
 
-    /// Looks at a shard's way after a replica has applied something.
+    /// Checks the migration invariants at a group's replica, or records a shardmaster's new
+    /// configurations.
     fn check_migration(&mut self, node: NodeId, core: &Node) -> CheckResult {
         let (gid, upto) = (gid_of(node), core.applied());
         if let Some(master) = core.machine().master() {

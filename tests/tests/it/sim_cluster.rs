@@ -17,21 +17,22 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A simulated store with its clients.
 pub trait SimStore: SystemUnderTest + Sized {
-    /// Its sizes and settings.
+    /// The sizes and settings of the store.
     type Params: Clone + std::fmt::Debug;
 
     fn new_world(params: Self::Params, plan: FaultPlan) -> World<Self>;
     fn workload(&self) -> &Workload;
     fn workload_mut(&mut self) -> &mut Workload;
-    /// Ends the faults that the world does not control.
+    /// Ends the faults that the store injects itself, outside the simulator.
     fn on_heal_all(&mut self, _now: Time) {}
-    /// Asserts that the history agrees with the final state, and returns the counts of the run.
+    /// Asserts that the history agrees with the final state, and returns the probe counts.
     fn verify(world: &World<Self>) -> CodeProbes;
 }
 
+/// A running simulation of a store. Clients are identified by their index.
 pub struct SimCluster<S: SimStore> {
     pub world: World<S>,
-    /// How many operations the script has ordered.
+    /// The number of operations that the script has submitted.
     submitted: u64,
 }
 
@@ -60,7 +61,7 @@ impl<S: SimStore> SimCluster<S> {
         while !is_met(self) {
             assert!(
                 waited < timeout,
-                "not within {timeout:?}: {description}\n{}",
+                "timed out after {timeout:?} waiting for {description}\n{}",
                 self.world.report()
             );
             self.run_for(Duration::from_millis(1));
@@ -69,29 +70,28 @@ impl<S: SimStore> SimCluster<S> {
         waited
     }
 
-    /// Does something to the world.
     pub fn inject(&mut self, inject: Fault) {
         self.world.inject(&inject);
     }
 
-    /// A node loses power.
+    /// Cuts the power of `node`.
     pub fn crash(&mut self, node: u16) {
         self.inject(Fault::Crash(NodeId(node)));
     }
 
-    /// It comes back.
+    /// Restarts `node` from its disk.
     pub fn restart(&mut self, node: u16) {
         self.inject(Fault::Restart(NodeId(node)));
     }
 
-    /// Orders an operation of an idle client, and does not wait.
+    /// Submits an operation for an idle client without waiting for it.
     pub fn submit(&mut self, client: usize, action: Action) {
         assert!(!self.is_busy(client), "client {client} is busy");
         self.submitted += 1;
         self.world.system.workload_mut().scripted.insert(client, action);
     }
 
-    /// Orders an operation of each idle client. `next` gets the client and a unique number.
+    /// Submits an operation for each idle client. `next` receives the client and a unique number.
     pub fn submit_if_idle(
         &mut self,
         clients: &[usize],
@@ -104,7 +104,7 @@ impl<S: SimStore> SimCluster<S> {
         }
     }
 
-    /// Keeps the clients busy for `time`.
+    /// Keeps the clients busy for `duration`.
     pub fn run_workload(
         &mut self,
         clients: &[usize],
@@ -124,12 +124,12 @@ impl<S: SimStore> SimCluster<S> {
 
     /// Waits until the clients are idle.
     pub fn wait_until_idle(&mut self, clients: &[usize], timeout: Duration) -> Duration {
-        self.wait_until(timeout, "clients done", |cluster| {
+        self.wait_until(timeout, "the clients to finish", |cluster| {
             !clients.iter().any(|client| cluster.is_busy(*client))
         })
     }
 
-    /// Orders an operation and waits for its end.
+    /// Submits an operation and waits until it completes.
     pub fn execute(&mut self, client: usize, action: Action) {
         self.submit(client, action);
         self.wait_until_idle(&[client], REPLY_TIMEOUT);
@@ -140,7 +140,7 @@ impl<S: SimStore> SimCluster<S> {
         self.last_read(client)
     }
 
-    /// The value that the latest operation of `client`, a get, returned.
+    /// Returns the value read by the latest operation of `client`, which must be a get.
     pub fn last_read(&self, client: usize) -> Option<Vec<u8>> {
         match &self.world.system.workload().history.clients[client].last_outcome {
             Some(Outcome::Ok(OpResult::Value(value))) => value.clone(),
@@ -148,7 +148,7 @@ impl<S: SimStore> SimCluster<S> {
         }
     }
 
-    /// The operations that have ended.
+    /// Returns the completed operations.
     pub fn history(&self) -> &[Operation] {
         &self.world.system.workload().history.completed
     }
@@ -180,7 +180,7 @@ impl<S: SimStore> SimCluster<S> {
         reply.expect("a reply")
     }
 
-    /// Ends all faults, waits until the store is idle, verifies the run and returns its counts.
+    /// Ends all faults, waits for quiescence, verifies the run and returns its probe counts.
     pub fn quiesce_and_verify(&mut self) -> CodeProbes {
         let now = self.world.now();
         self.world.system.on_heal_all(now);
@@ -188,7 +188,7 @@ impl<S: SimStore> SimCluster<S> {
         while let Err(reason) = self.world.system.check_quiescent(&self.world.view()) {
             assert!(
                 self.world.now().since(now) < QUIESCENCE_TIMEOUT,
-                "never idle: {reason}\n{}",
+                "no quiescence: {reason}\n{}",
                 self.world.report()
             );
             self.run_for(Duration::from_millis(20));
@@ -214,39 +214,36 @@ pub fn scenario(count: u64, script: fn(u64)) {
     sim::seeds(count, script);
 }
 
-/// A plan without faults that outlasts any script.
+/// Returns a fault-free plan that outlasts any script.
 pub fn reliable_plan(seed: u64) -> FaultPlan {
     FaultPlan::fault_free(seed, Duration::from_secs(3600))
 }
 
-/// Like `calm`, but `loss` per mille of the messages between nodes are lost.
+/// Returns a plan whose only fault is the loss of `loss` per mille of the messages between nodes.
 pub fn lossy_plan(seed: u64, loss: u64) -> FaultPlan {
     let mut plan = reliable_plan(seed);
     plan.profile.loss = loss;
     plan
 }
 
-/// Look at this key.
 pub fn get(key: &str) -> Action {
     Action::Get { key: key.into() }
 }
 
-/// Make the value of this key this one.
 pub fn put(key: &str, value: impl Into<Vec<u8>>) -> Action {
     Action::Put { key: key.into(), value: value.into() }
 }
 
-/// Add this to the value of this key.
 pub fn append(key: &str, value: impl Into<Vec<u8>>) -> Action {
     Action::Append { key: key.into(), value: value.into() }
 }
 
-/// How many appended tokens a value holds.
+/// Counts the appended tokens, such as `[7]`, in a value.
 pub fn count_tokens(value: Option<&Vec<u8>>) -> usize {
     value.map_or(0, |value| value.iter().filter(|byte| **byte == b']').count())
 }
 
-/// A get, append or put on one of `keys` shared keys.
+/// Draws a get, append or put on one of `keys` shared keys.
 pub fn random_action(rng: &mut Rng, keys: u64, number: u64) -> Action {
     let key = format!("k{}", rng.below(keys));
     match rng.below(3) {
@@ -256,7 +253,7 @@ pub fn random_action(rng: &mut Rng, keys: u64, number: u64) -> Action {
     }
 }
 
-/// A get or append on a key that only `client` uses.
+/// Draws a get or append on a key that only `client` uses.
 pub fn own_key_action(rng: &mut Rng, client: usize, number: u64) -> Action {
     let key = format!("own{client}");
     if rng.chance(333) { get(&key) } else { append(&key, format!("[{number}]")) }

@@ -1,4 +1,4 @@
-//! Decides what the simulated clients of any store do next: at random, or as a script orders.
+//! Supplies the operations of simulated clients, at random or from a script.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,17 +11,17 @@ use sim::CheckResult;
 
 use crate::history::{History, OperationMix};
 
-/// The settings of the clients.
+/// The parameters of the clients.
 #[derive(Clone, Copy, Debug)]
 pub struct WorkloadParams {
-    /// Clients that perform random operations.
+    /// The number of clients that perform random operations.
     pub clients: usize,
     pub mix: OperationMix,
     /// The longest pause between two operations of a client.
     pub max_think_time: Duration,
-    /// Requests and replies that are lost, per mille each.
+    /// The share of requests and of replies that are lost, per mille.
     pub loss: u64,
-    /// Requests and replies that take up to five seconds, per mille.
+    /// The share of requests and replies that take up to five seconds, per mille.
     pub stragglers: u64,
     /// How long a client waits for a reply before it retries.
     pub timeout: Duration,
@@ -41,7 +41,7 @@ impl WorkloadParams {
         abandon_rate: 0,
     };
 
-    /// Draws settings with at most so many clients and keys.
+    /// Draws parameters with at most `clients` clients and `keys` keys.
     pub fn random(rng: &mut Rng, clients: u64, keys: u64) -> Self {
         Self {
             clients: 1 + rng.below(clients) as usize,
@@ -63,15 +63,15 @@ impl WorkloadParams {
 pub struct Workload {
     pub params: WorkloadParams,
     pub history: History,
-    /// What a script has ordered and the client has not begun.
+    /// The operations that a script has submitted and that have not begun, by client.
     pub scripted: BTreeMap<usize, Action>,
-    /// The clients that have random operations left. The last is a get after the faults have ended.
+    /// The clients that have random operations left. Each ends with a get after the fault phase.
     pub random_clients: BTreeSet<usize>,
     pub fault_phase_end: Time,
 }
 
 impl Workload {
-    /// A workload in which the first `random` clients perform random operations.
+    /// Creates a workload in which the first `random_count` clients perform random operations.
     pub fn new(params: WorkloadParams, random_count: usize, fault_phase_end: Time) -> Self {
         let (history, scripted) = Default::default();
         Self {
@@ -101,13 +101,14 @@ impl Workload {
         self.history.clients[client].pending.as_ref()
     }
 
-    /// Whether faults still occur and the operation of `client` has taken longer than `limit`.
+    /// Returns whether the operation of `client` has exceeded `limit`. Always false after the fault
+    /// phase.
     pub fn is_overdue(&self, client: usize, now: Time, limit: Duration) -> bool {
         now < self.fault_phase_end
             && self.pending(client).is_some_and(|op| now.since(Time(op.call_time)) > limit)
     }
 
-    /// The operations under way, for the report of a run that is stuck.
+    /// Describes the pending operations, for the report of a stuck run.
     pub fn describe_pending(&self) -> Vec<String> {
         let pending = self.history.clients.iter().filter_map(|client| client.pending.as_ref());
         pending.map(Operation::to_string).collect()

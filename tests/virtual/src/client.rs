@@ -1,4 +1,4 @@
-//! Hosts that run the shipped client.
+//! Simulated hosts that run the real client.
 
 use std::{
     cell::{Cell, RefCell},
@@ -33,12 +33,11 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest pause between two operations or polls.
 const MAX_PAUSE: Duration = Duration::from_millis(20);
 
-/// The name of a client host.
 pub fn host_name(number: u64) -> String {
     format!("c{number}")
 }
 
-/// What the clients of all hosts share.
+/// The state shared by the clients of all hosts.
 #[derive(Default)]
 pub struct Clients {
     pub history: RefCell<History>,

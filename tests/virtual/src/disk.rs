@@ -1,10 +1,11 @@
-//! A disk that takes its time.
+//! A simulated disk with sync latency and power cuts.
 //!
-//! The log's writer has no thread here and may not wait, so it sees each change at once, as in a
-//! page cache that is ahead of its device. The device follows in the same order: a write counts
-//! when it was issued, a sync only after it took its time, and what was issued behind a sync that
-//! is not over has not been issued yet. When the power goes, the device is where it is, and what
-//! was not synced there is old, new or half of each, sector by sector.
+//! The log writer runs inline here and cannot block, so each operation takes effect in a cache
+//! immediately. The device replays the operations in order: a sync takes time and delays everything
+//! queued behind it.
+//!
+//! A power cut discards the cache and the queue. Each unsynced sector of the device is then old,
+//! new or torn.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -19,35 +20,33 @@ use wal::{DiskFile, SimDisk};
 
 use crate::event_log::{now, record};
 
-/// How long a sync takes on most disks.
+/// The sync latency range of a normal disk.
 const SYNC_LATENCY: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(5));
-/// How long it takes on a slow one.
+/// The sync latency range of a slow disk.
 const SLOW_SYNC_LATENCY: (Duration, Duration) =
     (Duration::from_millis(5), Duration::from_millis(40));
-/// In so many of a thousand cases a disk is slow.
+/// The share of disks that are slow, per mille.
 const SLOW_DISK_RATE: u64 = 250;
 
-/// One host's disk. Clones are the same disk.
+/// A shared handle to one host's disk.
 #[derive(Clone)]
 pub(crate) struct VirtualDisk(Arc<Mutex<Inner>>);
 
 struct Inner {
     host: String,
     rng: Rng,
-    /// How long a sync takes.
     sync_latency: (Duration, Duration),
-    /// What the host sees.
+    /// The contents as the host sees them.
     cache: SimDisk,
-    /// Where the device is.
+    /// The contents after the operations that the device has completed.
     device: SimDisk,
-    /// The open files, as the device knows them.
+    /// The files that are open on the device.
     files: BTreeMap<u64, Arc<dyn DiskFile>>,
     next_file: u64,
-    /// What the device has not done yet, and when each will be.
+    /// The operations that the device has yet to complete, with their completion times.
     queue: VecDeque<(Duration, DeviceOp)>,
-    /// When the last of it will be.
+    /// The completion time of the last queued operation.
     busy_until: Duration,
-    /// Power cuts that found a sync under way.
     interrupted_syncs: u64,
 }
 
@@ -69,7 +68,7 @@ struct VirtualFile {
 }
 
 impl VirtualDisk {
-    /// An empty disk of `host`.
+    /// Creates an empty disk for `host`.
     pub(crate) fn new(host: &str, mut rng: Rng) -> Self {
         let sync_latency =
             if rng.chance(SLOW_DISK_RATE) { SLOW_SYNC_LATENCY } else { SYNC_LATENCY };
@@ -91,29 +90,29 @@ impl VirtualDisk {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// When everything asked for so far will be done.
+    /// Returns the time at which all queued operations will have completed.
     pub(crate) fn busy_until(&self) -> Duration {
         self.inner().busy_until
     }
 
-    /// Waits until everything asked for so far is done.
+    /// Waits until the operations queued so far have completed.
     pub(crate) fn wait_until_idle(&self) -> BoxFuture<'static, ()> {
         let busy_until = self.busy_until();
         Box::pin(async move {
-            // The clock may tick while a timer is on its way.
+            // The timer may fire slightly before the simulation's clock reaches the deadline.
             while now() < busy_until {
                 tokio::time::sleep(busy_until.saturating_sub(now())).await;
             }
         })
     }
 
-    /// From `at` on, nothing is done for so long.
+    /// Stalls the device for `duration`, starting at `at` or when its queue has drained.
     pub(crate) fn stall(&self, at: Duration, duration: Duration) {
         let mut inner = self.inner();
         inner.busy_until = inner.busy_until.max(at) + duration;
     }
 
-    /// The power goes at `at`.
+    /// Simulates a power cut at time `at`.
     pub(crate) fn cut_power(&self, at: Duration) {
         let mut inner = self.inner();
         inner.advance_to(at);
@@ -129,19 +128,18 @@ impl VirtualDisk {
         inner.busy_until = at;
     }
 
-    /// Power cuts that found a sync under way.
+    /// Returns the number of power cuts that interrupted a sync.
     pub(crate) fn interrupted_syncs(&self) -> u64 {
         self.inner().interrupted_syncs
     }
 }
 
 impl Inner {
-    /// The device does what it will have done at `at`.
+    /// Applies the queued operations that complete by `at` to the device.
     fn advance_to(&mut self, at: Duration) {
         while self.queue.front().is_some_and(|(completes_at, _)| *completes_at <= at) {
             let Some((_, op)) = self.queue.pop_front() else { return };
-            // The host saw it succeed.
-            self.apply(op).expect("the device does what the host saw");
+            self.apply(op).expect("the operation succeeded in the cache");
         }
     }
 
@@ -161,7 +159,7 @@ impl Inner {
         Ok(())
     }
 
-    /// The host asks for a change that it has seen happen.
+    /// Queues an operation that was already applied to the cache.
     fn enqueue(&mut self, op: DeviceOp) {
         let at = now();
         self.advance_to(at);
@@ -220,7 +218,7 @@ impl wal::Disk for VirtualDisk {
         let mut inner = self.inner();
         wal::Disk::sync_dir(&inner.cache)?;
         inner.enqueue(DeviceOp::SyncDir);
-        inner.trace(format_args!("syncs its names by {:?}", inner.busy_until), &[]);
+        inner.trace(format_args!("syncs its directory by {:?}", inner.busy_until), &[]);
         Ok(())
     }
 }
@@ -254,7 +252,7 @@ impl DiskFile for VirtualFile {
 
 impl Drop for VirtualFile {
     fn drop(&mut self) {
-        // A power cut has closed the files that were open then.
+        // Skip files that a power cut has already closed.
         if self.cache.size().is_ok() {
             self.disk.inner().enqueue(DeviceOp::Close { file: self.file });
         }

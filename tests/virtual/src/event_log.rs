@@ -13,7 +13,7 @@ pub static HASH: AtomicU64 = AtomicU64::new(0);
 /// Whether each event is printed.
 pub static IS_TRACING: AtomicBool = AtomicBool::new(false);
 
-/// The virtual time on the calling host; zero outside of a host.
+/// Returns the virtual time on the calling host, or zero outside of a host.
 pub fn now() -> Duration {
     turmoil::sim_elapsed().unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! What goes wrong in a run, and when: all of it from the seed.
+//! Draws the fault plan of a run from its seed.
 
 use std::time::Duration;
 
@@ -6,33 +6,33 @@ use protocol::{NodeId, Rng};
 
 use crate::{client, server};
 
-/// The storm ends so long after the start, and everything is mended.
+/// The time by which all faults are repaired.
 pub(crate) const FAULTS_END: Duration = Duration::from_secs(20);
 
-/// Nothing goes wrong before.
+/// The earliest time of a fault.
 const FAULTS_START: Duration = Duration::from_secs(2);
 
-/// Something that happens to hosts, links or disks.
+/// A fault of hosts, links or disks, or its repair.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// Nothing passes between the two sides, and what is on its way is lost.
+    /// Drops all traffic between two sets of hosts, including messages in flight.
     Partition(Vec<String>, Vec<String>),
-    /// Nothing passes from the first to the second.
+    /// Drops all traffic from the first set to the second.
     PartitionOneWay(Vec<String>, Vec<String>),
-    /// What is sent between the two sides waits.
+    /// Delays all traffic between the two sets until `Heal`.
     Hold(Vec<String>, Vec<String>),
-    /// Every link between these is whole again, and what was held arrives.
+    /// Restores the links between the two sets and delivers held messages.
     Heal(Vec<String>, Vec<String>),
-    /// The power of these nodes goes.
+    /// Cuts the power of these nodes.
     Crash(Vec<NodeId>),
-    /// It comes back.
+    /// Restarts these nodes from their disks.
     Restart(Vec<NodeId>),
-    /// A node's disk does nothing for so long.
+    /// Stalls a node's disk for this long.
     StallDisk(NodeId, Duration),
 }
 
-/// The events of a run in their order. Those of links never overlap each other; nodes crash
-/// whatever the links do.
+/// Draws the faults of a run, sorted by time. Link faults never overlap each other, but crashes may
+/// overlap them.
 pub(crate) fn random_plan(rng: &mut Rng) -> Vec<(Duration, Fault)> {
     let mut faults = Vec::new();
     add_link_and_disk_faults(&mut rng.fork(1), &mut faults);
@@ -49,7 +49,6 @@ fn random_node(rng: &mut Rng) -> NodeId {
     NodeId(1 + rng.below(u64::from(server::NODES)) as u16)
 }
 
-/// One thing after the other goes wrong with links and disks.
 fn add_link_and_disk_faults(rng: &mut Rng, faults: &mut Vec<(Duration, Fault)>) {
     let mut at = FAULTS_START + random_millis(rng, 0, 2000);
     while at < FAULTS_END {
@@ -58,7 +57,7 @@ fn add_link_and_disk_faults(rng: &mut Rng, faults: &mut Vec<(Duration, Fault)>) 
         let mut minority = vec![server::host_name(victim)];
         let mut majority: Vec<String> =
             server::nodes().filter(|node| *node != victim).map(server::host_name).collect();
-        // Clients see one side, the other, or both.
+        // Each client host reaches the minority, the majority or both.
         for client in 0..client::HOSTS {
             match rng.below(3) {
                 0 => minority.push(client::host_name(client)),
@@ -81,7 +80,7 @@ fn add_link_and_disk_faults(rng: &mut Rng, faults: &mut Vec<(Duration, Fault)>) 
     }
 }
 
-/// Nodes lose their power: one, two, or all at once, now and then again while they recover.
+/// Adds power cuts of one, two or all nodes. Some nodes crash again during recovery.
 fn add_power_cuts(rng: &mut Rng, faults: &mut Vec<(Duration, Fault)>) {
     let mut at = FAULTS_START + random_millis(rng, 0, 3000);
     while at < FAULTS_END {

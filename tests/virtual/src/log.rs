@@ -1,8 +1,8 @@
-//! The log of a host: the shipped writer, and a twin of its thread.
+//! The real write-ahead log, with its writer thread emulated in virtual time.
 //!
-//! The shipped writer runs inside `submit` (`inline`), and the twin does what the thread does: while
-//! the disk is busy with one batch it lets records gather, it reports a batch only when the disk
-//! has done it, and after some quiet it has the mark written.
+//! The writer runs inline in `submit`. This wrapper restores the thread's timing: it batches
+//! records while the disk is busy, reports a batch once the disk has completed it, and flushes the
+//! durability mark when idle.
 
 use std::{
     io,
@@ -18,27 +18,27 @@ use wal::{FileLog, IDLE_MARK_DELAY_MS, Wal};
 
 use crate::{disk::VirtualDisk, event_log::now};
 
-/// One stream of a log on a disk that takes its time.
+/// One stream of a log on a `VirtualDisk`.
 pub(crate) struct VirtualLog {
     wal: Arc<Wal>,
     stream: FileLog,
     disk: VirtualDisk,
-    /// Records wait for the disk.
+    /// Whether submitted records are waiting for the next batch.
     has_submitted: bool,
-    /// When the disk has done the batch it is busy with, and a timer for it.
+    /// The completion time of the current batch, and a timer for it.
     in_flight: Option<(Duration, Pin<Box<Sleep>>)>,
-    /// When to write the mark.
+    /// Fires when the durability mark is due.
     idle_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl VirtualLog {
-    /// The stream of `wal`, which lies on `disk`.
+    /// Wraps a stream of `wal`, which must be stored on `disk`.
     pub(crate) fn new(wal: &Arc<Wal>, stream: FileLog, disk: &VirtualDisk) -> Self {
         let (wal, disk) = (Arc::clone(wal), disk.clone());
         Self { wal, stream, disk, has_submitted: false, in_flight: None, idle_timer: None }
     }
 
-    /// Gives the disk what has gathered, unless it is busy.
+    /// Writes the submitted records, unless a batch is in flight.
     fn start_batch(&mut self) {
         if self.has_submitted && self.in_flight.is_none() {
             self.has_submitted = false;

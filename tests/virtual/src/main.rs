@@ -1,6 +1,7 @@
-//! Runs the shipped servers and clients in virtual time, on simulated hosts, links and disks.
+//! Runs the real servers and clients in virtual time, on simulated hosts, links and disks.
 //!
-//! Each seed needs a process of its own; see `docs/architecture.md`.
+//! Each seed needs its own process, because a run overrides the process's clock and randomness.
+//! Start reading at `run`.
 #![allow(unreachable_pub, reason = "a binary exports nothing")]
 
 mod client;

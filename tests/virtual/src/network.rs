@@ -1,4 +1,4 @@
-//! The simulated network behind the seam of `net`: every byte that is sent or heard is told.
+//! Implements `net::Network` on turmoil's TCP, and records all traffic in the event log.
 
 use std::{
     io,
@@ -68,7 +68,7 @@ impl Listener for VirtualListener {
     }
 }
 
-/// A stream that tells what passes.
+/// A stream that records its reads and writes in the event log.
 struct TracedStream {
     stream: TcpStream,
     name: String,
@@ -89,7 +89,7 @@ impl AsyncRead for TracedStream {
         let before = into.filled().len();
         let result = Pin::new(&mut self.stream).poll_read(cx, into);
         match &result {
-            Poll::Ready(Ok(())) => self.trace("hears", &into.filled()[before..]),
+            Poll::Ready(Ok(())) => self.trace("reads", &into.filled()[before..]),
             Poll::Ready(Err(error)) => self.trace(&format!("breaks ({:?})", error.kind()), &[]),
             Poll::Pending => {}
         }
@@ -105,7 +105,7 @@ impl AsyncWrite for TracedStream {
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write(cx, bytes);
         match &result {
-            Poll::Ready(Ok(written)) => self.trace("says", &bytes[..*written]),
+            Poll::Ready(Ok(written)) => self.trace("writes", &bytes[..*written]),
             Poll::Ready(Err(error)) => self.trace(&format!("fails ({:?})", error.kind()), &[]),
             Poll::Pending => {}
         }

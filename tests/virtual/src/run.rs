@@ -1,4 +1,4 @@
-//! One run: hosts, links and disks from a seed, the weather over them, and the verdict.
+//! Runs one seed: builds the hosts, injects the faults and checks the history.
 
 use std::{
     collections::BTreeSet,
@@ -23,14 +23,14 @@ use crate::{
     server::{self, ServerHost},
 };
 
-/// A step of the simulation. Whole milliseconds: below that the hosts' clocks and the simulation's
-/// drift apart.
+/// The simulation step. With fractions of a millisecond, the hosts' clocks drift from the
+/// simulation's.
 const TICK: Duration = Duration::from_millis(1);
-/// How long anything is on its way.
+/// The range of network latency.
 const LATENCY: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(5));
-/// After the weather has cleared everybody must be served again and all must agree within this.
+/// After the fault phase, clients must finish and replicas must converge within this time.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
-/// Bytes on their way on one connection, in segments.
+/// The maximum number of segments in flight on one connection.
 const TCP_CAPACITY: usize = 4096;
 
 /// Runs and checks one seed, and prints a summary. It seeds the randomness of the whole process.
@@ -61,17 +61,20 @@ struct World {
     plan: std::vec::IntoIter<(Duration, Fault)>,
 }
 
-/// What every run begins with: that the clock and the randomness of the C library are the
-/// simulation's. Should an update break that, no two runs would be alike, and this says why.
+/// Checks that the simulation controls the C library's clock, and adds a sample of its randomness
+/// to the run's hash.
+///
+/// If a dependency update breaks these overrides, this reveals why runs are no longer
+/// deterministic.
 async fn check_overrides() -> Result<(), Box<dyn Error>> {
     let start = (Instant::now(), tokio::time::Instant::now().into_std());
     tokio::time::sleep(Duration::from_millis(7)).await;
     let elapsed = (start.0.elapsed(), start.1.elapsed());
     if start.0 != start.1 || elapsed.0 != elapsed.1 || elapsed.0 != Duration::from_millis(7) {
-        return Err(format!("the real clock shows through: {start:?}, {elapsed:?}").into());
+        return Err(format!("the clock is not simulated: {start:?}, {elapsed:?}").into());
     }
     let hash = std::hash::RandomState::new().hash_one(0_u64);
-    record(now(), format_args!("chance begins with {hash:016x}"), &[]);
+    record(now(), format_args!("first random hash is {hash:016x}"), &[]);
     Ok(())
 }
 
@@ -110,7 +113,7 @@ impl World {
         Ok(Self { sim, clients, servers, down: BTreeSet::new(), plan })
     }
 
-    /// Until all clients are content.
+    /// Steps the simulation until all clients have finished.
     fn run_to_completion(&mut self) -> Result<(), Box<dyn Error>> {
         loop {
             let at = self.sim.elapsed();
@@ -139,7 +142,7 @@ impl World {
                 self.for_each_link(&a, &b, |sim, a, b| sim.partition_oneway(a, b));
             }
             Fault::Hold(a, b) => self.for_each_link(&a, &b, |sim, a, b| sim.hold(a, b)),
-            // To release is to repair as well.
+            // In turmoil, `release` also repairs partitions.
             Fault::Heal(a, b) => self.for_each_link(&a, &b, |sim, a, b| sim.release(a, b)),
             Fault::StallDisk(node, pause) => {
                 self.server(node).disk.stall(at, pause);
@@ -147,7 +150,7 @@ impl World {
             Fault::Crash(nodes) => {
                 for node in nodes {
                     if self.down.insert(node) {
-                        // The disk first: no destructor may write what a power cut would not.
+                        // Cut the disk first, so that destructors cannot write to it.
                         self.server(node).disk.cut_power(at);
                         self.sim.crash(server::host_name(node));
                     }

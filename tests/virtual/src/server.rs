@@ -1,4 +1,4 @@
-//! A host that runs the shipped server.
+//! A simulated host that runs the real server.
 
 use std::{collections::BTreeMap, error::Error, sync::Arc};
 
@@ -13,38 +13,35 @@ use wal::{ClusterId, Identity, SnapshotStore, StreamId, Wal};
 
 use crate::{disk::VirtualDisk, log::VirtualLog, network::VirtualNetwork};
 
-/// How many replicas there are.
+/// The number of replicas.
 pub(crate) const NODES: u16 = 3;
-/// Where servers listen.
 const PORT: u16 = 7000;
-/// The stream of the group.
+/// The log stream of the only group.
 const STREAM: StreamId = StreamId(0);
-/// Bytes of commands after which a snapshot is taken: often, so that segments are used again.
+/// Small, so that snapshots are frequent and log segments are reused.
 const SNAPSHOT_BYTES: u64 = 16 << 10;
-/// Slots kept behind a snapshot: few, so that who was away needs the snapshot.
+/// Small, so that a replica that was down needs a snapshot to catch up.
 const TRAILING_SLOTS: u64 = 64;
 
-/// The name of a node's host.
 pub(crate) fn host_name(node: NodeId) -> String {
     format!("n{}", node.0)
 }
 
-/// Every node.
 pub(crate) fn nodes() -> impl Iterator<Item = NodeId> {
     (1..=NODES).map(NodeId)
 }
 
-/// Every node and where it listens.
+/// Returns the listen address of every node.
 pub(crate) fn addrs() -> BTreeMap<NodeId, Addr> {
     nodes().map(|node| (node, Addr::from(format!("{}:{PORT}", host_name(node))))).collect()
 }
 
-/// Small segments, and no thread for the writer.
+/// Configures small segments and a writer without a thread.
 fn log_config() -> LogConfig {
     LogConfig { inline: true, segment_bytes: 32 << 10, max_segments: 4, ..LogConfig::default() }
 }
 
-/// What a node's host is made of. It outlives the power.
+/// The identity and disk of a server, which survive power cuts.
 #[derive(Clone)]
 pub(crate) struct ServerHost {
     pub(crate) me: NodeId,
@@ -53,23 +50,19 @@ pub(crate) struct ServerHost {
 }
 
 impl ServerHost {
-    /// Makes the node's identity, once.
-    ///
-    /// # Errors
-    ///
-    /// If the disk is not empty.
+    /// Writes the node's identity to its disk, which must be empty.
     pub(crate) fn init(&self) -> Result<(), wal::OpenError> {
         let cluster = ClusterId(u128::from(self.cluster));
         wal::init(&self.disk, cluster, self.me, &log_config()).map(|_| ())
     }
 
-    /// What the host's disk kept, and where the group writes from now on.
+    /// Recovers the log and opens the snapshot store.
     async fn open_storage(&self) -> Result<Storage, Box<dyn Error>> {
         let disk: Arc<dyn wal::Disk> = Arc::new(self.disk.clone());
         let cluster = ClusterId(u128::from(self.cluster));
         let identity = Identity::open(&*disk, cluster, self.me)?;
         let (wal, recovered) = Wal::open(Arc::clone(&disk), &identity, log_config())?;
-        // The number of this life must be on the disk before anybody is told anything.
+        // The new incarnation must be durable before the node sends anything.
         self.disk.wait_until_idle().await;
         let recovered = recovered
             .into_iter()
@@ -92,11 +85,7 @@ impl ServerHost {
         })
     }
 
-    /// The host's software, from power on.
-    ///
-    /// # Errors
-    ///
-    /// If it ends by itself.
+    /// Runs the server until the simulator crashes the host. Returns only on failure.
     pub(crate) async fn run(self) -> Result<(), Box<dyn Error>> {
         let storage = self.open_storage().await?;
         let network: Arc<dyn Network> = Arc::new(VirtualNetwork(host_name(self.me)));
@@ -114,6 +103,6 @@ impl ServerHost {
         let config = Config { snapshot_bytes: SNAPSHOT_BYTES, ..Config::new(self.me) };
         let mut group = kvpaxos::server::open(runtime, config, storage, peer_config).await?;
         group.wait().await?;
-        Err(format!("{} ended by itself", self.me).into())
+        Err(format!("{} stopped unexpectedly", self.me).into())
     }
 }

@@ -1,4 +1,4 @@
-//! One planted defect at a time: the history with it is illegal, the same without it is legal.
+//! Injects one anomaly at a time into linearizable histories, and expects the checker to find it.
 
 use std::time::Duration;
 
@@ -6,16 +6,16 @@ use histcheck::{Action, ByteString, OpResult, Operation, Outcome, Verdict, check
 
 use super::generator::{Rng, Workload, generate_history};
 
-/// Histories tried for each kind of defect.
+/// Number of histories per anomaly.
 const SEEDS: u64 = 60;
 
-/// Of those, how many must have a place where the defect can be planted.
+/// Minimum number of histories in which the injection must succeed.
 const MIN_INJECTED: usize = 40;
 
-/// A way to break a history. `None` if this one has no place for it.
+/// Returns a copy of the history with an anomaly, or `None` if it has no suitable operations.
 type Injector = fn(&[Operation], &mut Rng) -> Option<Vec<Operation>>;
 
-/// Plants `inject` into histories of `workload` and demands that each is found out.
+/// Asserts that generated histories pass, and are illegal after `inject`.
 fn assert_detected(workload: Workload, inject: Injector) {
     let (mut injected, mut oversized) = (0, Vec::new());
     sim::seeds(SEEDS, |seed| {
@@ -23,21 +23,18 @@ fn assert_detected(workload: Workload, inject: Injector) {
         let report = check(&valid, Duration::from_secs(60));
         assert!(report.passed(), "seed {seed}: {report}");
         let Some(broken) = inject(&valid, &mut Rng::new(seed)) else { return };
-        assert_ne!(valid, broken, "seed {seed}: the defect changed nothing");
+        assert_ne!(valid, broken, "seed {seed}: the injection changed nothing");
         let report = check(&broken, Duration::from_secs(60));
         let Verdict::Illegal(violation) = &report.verdict else {
-            panic!("seed {seed} not found out: {report}");
+            panic!("seed {seed}: anomaly not detected: {report}");
         };
         oversized
             .extend((violation.counterexample.len() > 6).then(|| format!("seed {seed}: {report}")));
         injected += 1;
     });
-    // Shortening an explanation is a heuristic: one in a hundred may stay long.
-    assert!(100 * oversized.len() <= injected, "too long to read: {oversized:#?}");
-    assert!(
-        sim::is_replay() || injected >= MIN_INJECTED,
-        "only {injected} histories had a place for it"
-    );
+    // Shrinking is a heuristic, so 1% of the counterexamples may stay long.
+    assert!(100 * oversized.len() <= injected, "long counterexamples: {oversized:#?}");
+    assert!(sim::is_replay() || injected >= MIN_INJECTED, "only {injected} injections succeeded");
 }
 
 fn is_ok(op: &Operation) -> bool {
@@ -80,7 +77,8 @@ fn value_written(op: &Operation) -> Option<&ByteString> {
     }
 }
 
-/// All (a, b) with `a` before `b` that the two tests accept.
+/// Returns all pairs `(a, b)` on one key where `a` matches `first`, `b` matches `second`, and `a`
+/// precedes `b`.
 fn ordered_pairs(
     ops: &[Operation],
     first: fn(&Operation) -> bool,
@@ -92,7 +90,7 @@ fn ordered_pairs(
         .collect()
 }
 
-/// The history with another answer for the operation `id`.
+/// Returns a copy of the history in which the get `id` returns `observed`.
 fn with_read_result(ops: &[Operation], id: u64, observed: Option<ByteString>) -> Vec<Operation> {
     let mut ops = ops.to_vec();
     for op in ops.iter_mut().filter(|op| op.id == id) {
@@ -101,7 +99,7 @@ fn with_read_result(ops: &[Operation], id: u64, observed: Option<ByteString>) ->
     ops
 }
 
-/// The history with a get that returns the value of a put which was replaced before the get began.
+/// Makes a get return a value that was replaced before the get was called.
 fn inject_stale_read(
     ops: &[Operation],
     rng: &mut Rng,
@@ -235,7 +233,7 @@ fn duplicate_version_is_detected() {
         let puts: Vec<usize> = (0..ops.len()).filter(|index| is_put(&ops[*index])).collect();
         let same_key = puts.iter().skip(1).find(|index| ops[**index].key() == ops[puts[0]].key());
         let version = ops[puts[0]].version;
-        ops[*same_key.expect("many puts on few keys")].version = version;
+        ops[*same_key.expect("two puts share a key")].version = version;
         let report = check(&ops, Duration::from_secs(60));
         assert!(matches!(report.verdict, Verdict::Illegal(_)), "seed {seed}: {report}");
     });

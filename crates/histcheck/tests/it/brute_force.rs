@@ -1,8 +1,9 @@
-//! The slow judge: every order of every choice of unknown operations, on a plain map.
+//! A reference checker that tries every order, with every subset of the operations of unknown
+//! outcome.
 
 use histcheck::{Action, ByteString, OpResult, Operation, Outcome};
 
-/// Whether some order explains `history`, which touches one key only. Takes factorial time.
+/// Returns whether a single-key history is linearizable. Takes factorial time.
 pub(crate) fn is_linearizable(history: &[Operation]) -> bool {
     let mut remaining: Vec<&Operation> =
         history.iter().filter(|op| op.outcome != Outcome::Fail).collect();
@@ -26,7 +27,7 @@ fn can_linearize(remaining: &mut Vec<&Operation>, value: Option<&ByteString>) ->
     })
 }
 
-/// Only what was answered can have ended. One client's operations never overlap.
+/// Returns whether `a` must be linearized before `b`, by real time or program order.
 fn precedes(a: &Operation, b: &Operation) -> bool {
     let Some(return_time) = a.return_time.filter(|_| matches!(a.outcome, Outcome::Ok(_))) else {
         return false;
@@ -34,7 +35,7 @@ fn precedes(a: &Operation, b: &Operation) -> bool {
     return_time < b.call_time || return_time == b.call_time && a.client == b.client && a.id < b.id
 }
 
-/// The value afterwards; `None` if the answer contradicts it.
+/// Returns the value after `operation`, or `None` if its recorded result contradicts `value`.
 fn apply(operation: &Operation, value: Option<&ByteString>) -> Option<Option<ByteString>> {
     let (after, result) = match &operation.action {
         Action::Get { .. } => (value.cloned(), OpResult::Value(value.cloned())),

@@ -1,4 +1,4 @@
-//! On small histories the checker and the slow judge agree, legal or not.
+//! Compares the checker with the brute-force reference on small histories.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use super::{
     generator::{Rng, Workload, generate_history},
 };
 
-/// Tiny histories compared; enough that each kind of verdict occurs thousands of times.
+/// Number of histories per test, enough for each verdict to occur over a thousand times.
 const HISTORIES: u64 = 10_000;
 
-/// A history in which everything is possible: few values, random answers, random times.
+/// Generates a history with few distinct values, and random results and times.
 fn arbitrary_history(rng: &mut Rng) -> Vec<Operation> {
     let text = |rng: &mut Rng| -> ByteString { ["a", "b", "ab", ""][rng.below(4)].into() };
     let observed = |rng: &mut Rng| (rng.below(4) > 0).then(|| text(rng));
@@ -33,7 +33,7 @@ fn arbitrary_history(rng: &mut Rng) -> Vec<Operation> {
                 _ => OpResult::Done,
             };
             let call_time = rng.below(span) as u64;
-            // Every operation its own client: then one instant for end and start means overlap.
+            // Each operation has its own client, so equal timestamps mean overlap.
             let operation = Operation::invoked(id, id, call_time, action);
             match rng.below(10) {
                 0 => operation,
@@ -44,7 +44,7 @@ fn arbitrary_history(rng: &mut Rng) -> Vec<Operation> {
         .collect()
 }
 
-/// A history of a store with unique values in which up to two answers have been made up.
+/// Generates a linearizable history with unique values, then randomizes up to two results.
 fn perturbed_history(rng: &mut Rng) -> Vec<Operation> {
     let weights =
         [[3, 2, 2, 1, 1], [2, 1, 2, 0, 0], [3, 2, 0, 1, 2], [2, 3, 1, 1, 0]][rng.below(4)];
@@ -94,7 +94,7 @@ fn assert_agrees_with_brute_force(generate: fn(&mut Rng) -> Vec<Operation>) {
         assert_eq!(report.verdict == Verdict::Ok, is_legal, "{history:#?}\n{report}");
         verdict_counts[usize::from(is_legal)] += 1;
         if let Verdict::Illegal(violation) = &report.verdict {
-            // The window must be a proof by itself, with everything else doubted.
+            // The counterexample must stay illegal when all other outcomes are unknown.
             let is_in_counterexample =
                 |op: &Operation| violation.counterexample.iter().any(|kept| kept.id == op.id);
             let weakened: Vec<Operation> =

@@ -24,8 +24,8 @@ fn append_count_must_match_its_outcome() {
         ("a]a]", "2 times"),
         ("a]b]b]", "2 times"),
         ("a]c]", "1 times"),
-        ("a]d]", "nobody appended d]"),
-        ("a]b", "nobody appended b"),
+        ("a]d]", "no operation appended d]"),
+        ("a]b", "no operation appended b"),
     ] {
         let message = check_appends(invalid.as_bytes(), b']', &ops).expect_err(invalid);
         assert!(message.contains(reason), "{invalid}: {message}");

@@ -1,4 +1,4 @@
-//! The history file: what is written is what is read, and nothing else is accepted.
+//! The history file format: round trips and rejection of malformed input.
 
 use histcheck::{
     Action, Error, Header, OpResult, Operation, Outcome, StepKind, TxnStep, Writer, read,
@@ -6,7 +6,7 @@ use histcheck::{
 
 use super::generator::{Rng, Workload, generate_history};
 
-/// One operation of each kind and spelling, in the format's own words.
+/// A history with every kind of operation and byte encoding.
 const GOLDEN: &str = include_str!("../data/golden.jsonl");
 
 fn serialize(header: &Header, operations: &[Operation]) -> String {
@@ -20,7 +20,7 @@ fn serialize(header: &Header, operations: &[Operation]) -> String {
 #[test]
 fn golden_file_round_trips_byte_for_byte() {
     let history = read(GOLDEN.as_bytes()).expect("the golden file is well formed");
-    let header = history.header.clone().expect("it begins with a header");
+    let header = history.header.clone().expect("the golden file has a header");
     assert_eq!(header.seed, Some(42));
     assert_eq!(serialize(&header, &history.operations), GOLDEN);
 
@@ -73,24 +73,24 @@ fn malformed_line_is_reported_by_number() {
         good.replace(from, to)
     };
     let bad = [
-        ("no JSON", "nonsense".into()),
-        ("not UTF-8", change("\"k\"", "{\"b64\":\"?\"}")),
+        ("not JSON", "nonsense".into()),
+        ("invalid base64", change("\"k\"", "{\"b64\":\"?\"}")),
         ("a number for a key", change("\"k\"", "7")),
         ("no key", change(",\"key\":\"k\"", "")),
         ("no client", change("\"client\":1,", "")),
         ("negative time", change("\"call\":1", "\"call\":-1")),
-        ("answered before asked", change("\"call\":1", "\"call\":3")),
-        ("answered at no time", change("\"return\":2", "\"return\":null")),
-        ("unheard-of outcome", change("\"ok\"", "\"maybe\"")),
-        ("unheard-of operation", change("delete", "destroy")),
+        ("return before call", change("\"call\":1", "\"call\":3")),
+        ("ok without return time", change("\"return\":2", "\"return\":null")),
+        ("invalid outcome", change("\"ok\"", "\"maybe\"")),
+        ("invalid operation", change("delete", "destroy")),
         ("a get without result", change("delete", "get")),
         ("a put without value", change("delete", "put")),
         ("a cas without expect", change("\"delete\"", "\"cas\",\"value\":\"x\",\"swapped\":true")),
-        ("a cas without answer", change("\"delete\"", "\"cas\",\"value\":\"x\",\"expect\":null")),
+        ("a cas without result", change("\"delete\"", "\"cas\",\"value\":\"x\",\"expect\":null")),
         ("a transaction without steps", change("delete", "txn")),
         ("a step of two parts", change("\"delete\"", "\"txn\",\"ops\":[[\"r\",\"k\"]]")),
-        ("an unknown verb", change("\"delete\"", "\"txn\",\"ops\":[[\"x\",\"k\",1]]")),
-        ("a header further down", "{\"synod_history\":1}".into()),
+        ("invalid step kind", change("\"delete\"", "\"txn\",\"ops\":[[\"x\",\"k\",1]]")),
+        ("a header after line 1", "{\"synod_history\":1}".into()),
     ];
     for (case, line) in bad {
         let text = format!("{good}\n{line}\n{good}\n");
@@ -99,7 +99,7 @@ fn malformed_line_is_reported_by_number() {
             other => panic!("{case}: {other:?}"),
         }
     }
-    let newer = read("{\"synod_history\":2}\n".as_bytes()).expect_err("a format of the future");
+    let newer = read("{\"synod_history\":2}\n".as_bytes()).expect_err("unsupported version");
     assert!(newer.to_string().contains("format 2"), "{newer}");
 }
 

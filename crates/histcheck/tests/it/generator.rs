@@ -1,10 +1,11 @@
-//! An atomic store asked by clients at the same time, and the chance that drives it.
+//! Generates linearizable histories by simulating concurrent clients of a correct store.
 
 use std::collections::BTreeMap;
 
 use histcheck::{Action, ByteString, OpResult, Operation};
 
-/// A small seeded generator (splitmix64); this crate depends on nothing of ours.
+/// A SplitMix64 generator, defined here to keep the checker independent of the crates that it
+/// checks.
 pub(crate) struct Rng(u64);
 
 impl Rng {
@@ -29,22 +30,22 @@ impl Rng {
     }
 }
 
-/// What clients do, and how often: one part per `weights` entry.
+/// The parameters of a generated history.
 #[derive(Clone, Copy)]
 pub(crate) struct Workload {
     pub(crate) operations: usize,
     pub(crate) clients: usize,
     pub(crate) keys: usize,
-    /// Of a thousand operations, how many are abandoned.
+    /// Chance, per 1,000 steps of a pending operation, that its client gives up.
     pub(crate) abandoned_per_mille: usize,
-    /// Whether answers name versions.
+    /// Whether replies include versions.
     pub(crate) has_versions: bool,
-    /// How often: get, put, append, delete, compare-and-swap.
+    /// Relative frequencies of get, put, append, delete and compare-and-swap.
     pub(crate) weights: [usize; 5],
 }
 
 impl Workload {
-    /// Everything a client can do.
+    /// All kinds of operations.
     pub(crate) const ALL: Self = Self {
         operations: 300,
         clients: 8,
@@ -53,19 +54,19 @@ impl Workload {
         has_versions: false,
         weights: [4, 3, 3, 1, 2],
     };
-    /// Values that only grow.
+    /// Gets and appends only.
     pub(crate) const APPENDS: Self = Self { weights: [1, 0, 1, 0, 0], ..Self::ALL };
-    /// A register.
+    /// Gets and puts only.
     pub(crate) const PUTS: Self = Self { weights: [1, 1, 0, 0, 0], ..Self::ALL };
 }
 
-/// A client's open request.
+/// A client's pending request, with its result and version once the store has applied it.
 struct PendingOperation {
     operation: Operation,
     result: Option<(OpResult, Option<u64>)>,
 }
 
-/// One value of the store.
+/// The state of one key.
 #[derive(Default)]
 struct Register {
     value: Option<ByteString>,
@@ -90,7 +91,7 @@ impl Register {
                 }
                 self.value = Some(value.clone());
             }
-            Action::Txn { .. } => unreachable!("this store knows no transactions"),
+            Action::Txn { .. } => unreachable!("the generator creates no transactions"),
         }
         self.version += 1;
         let swapped = matches!(action, Action::Cas { .. });
@@ -99,8 +100,8 @@ impl Register {
     }
 }
 
-/// A history of an honest store: each operation takes effect at one instant between its call and
-/// its answer; an abandoned one then, later or never.
+/// Generates a history in which each operation takes effect atomically between its call and return.
+/// An abandoned operation may take effect later, or never.
 pub(crate) fn generate_history(workload: Workload, seed: u64) -> Vec<Operation> {
     let mut rng = Rng::new(seed);
     let mut registers: BTreeMap<usize, Register> = BTreeMap::new();

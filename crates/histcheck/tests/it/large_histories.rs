@@ -1,4 +1,4 @@
-//! Large histories are checked, not given up on.
+//! The checker reaches a verdict on large and highly concurrent histories.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use histcheck::{Outcome, Verdict, check};
 
 use super::generator::{Workload, generate_history};
 
-/// Far more than any of these takes; a check that needs it has lost its pruning.
+/// A generous limit: reaching it means that the search's pruning is broken.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
@@ -51,7 +51,7 @@ fn finds_one_wrong_read_among_many_clients() {
         let get = |op: &&mut histcheck::Operation| {
             matches!(&op.outcome, Outcome::Ok(histcheck::OpResult::Value(Some(_))))
         };
-        let wrong = ops.iter_mut().filter(get).nth(100).expect("many reads");
+        let wrong = ops.iter_mut().filter(get).nth(100).expect("enough reads");
         wrong.outcome = Outcome::Ok(histcheck::OpResult::Value(None));
         let report = check(&ops, CHECK_TIMEOUT);
         if weights[3] == 0 {

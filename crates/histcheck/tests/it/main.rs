@@ -1,4 +1,4 @@
-//! Histories of an honest store are legal, broken ones are not, and the checker knows both.
+//! Tests of the history checkers, the file format and the timeline.
 
 mod anomalies;
 mod brute_force;

@@ -9,9 +9,9 @@ fn prefixes_behave_like_byte_strings() {
     let prefixes: Vec<&[u8]> =
         observed.iter().flat_map(|text| (0..=text.len()).map(|end| &text[..end])).collect();
     for short in &prefixes {
-        let from = tree.extend(EMPTY_PREFIX, short).expect("a prefix has a place");
+        let from = tree.extend(EMPTY_PREFIX, short).expect("prefix is in the tree");
         for long in &prefixes {
-            let to = tree.extend(EMPTY_PREFIX, long).expect("a prefix has a place");
+            let to = tree.extend(EMPTY_PREFIX, long).expect("prefix is in the tree");
             assert_eq!(from == to, short == long, "{short:?} {long:?}");
             assert_eq!(tree.is_prefix(from, to), long.starts_with(short), "{short:?} {long:?}");
             if let Some(suffix) = long.strip_prefix(*short) {

@@ -6,7 +6,8 @@ use histcheck::{
     Action, OpResult, Operation, Outcome, StepKind, TxnStep, TxnVerdict, check_serializable,
 };
 
-/// `r x 1 2` reads x as [1 2]; `a x 3` appends 3 to it.
+/// Builds a committed transaction. The step `r x 1 2` reads `x` as `[1, 2]`, and `a x 3` appends 3
+/// to `x`.
 fn txn(id: u64, (call_time, return_time): (u64, u64), steps: &[&str]) -> Operation {
     let step = |text: &&str| {
         let mut words = text.split(' ');
@@ -25,7 +26,7 @@ fn assert_illegal(history: &[Operation], expected: &str) {
         TxnVerdict::Illegal(message) => {
             assert!(message.contains(expected), "{expected}: {message}")
         }
-        TxnVerdict::Ok(_) => panic!("{expected}: nothing was noticed"),
+        TxnVerdict::Ok(_) => panic!("anomaly not detected: {expected}"),
     }
 }
 
@@ -78,13 +79,16 @@ fn lost_update_and_stale_read_are_detected() {
 fn aborted_intermediate_and_inconsistent_reads_are_detected() {
     let mut failed = txn(1, (0, 5), &["a x 1"]);
     failed.outcome = Outcome::Fail;
-    assert_illegal(&[failed, txn(2, (6, 9), &["r x 1"])], "did not happen");
-    assert_illegal(&[txn(1, (0, 9), &["a x 1", "a x 2"]), txn(2, (0, 9), &["r x 1"])], "a part of");
-    assert_illegal(&[txn(1, (0, 9), &["r x 7"])], "nobody appended");
+    assert_illegal(&[failed, txn(2, (6, 9), &["r x 1"])], "which aborted");
+    assert_illegal(
+        &[txn(1, (0, 9), &["a x 1", "a x 2"]), txn(2, (0, 9), &["r x 1"])],
+        "intermediate state",
+    );
+    assert_illegal(&[txn(1, (0, 9), &["r x 7"])], "never appended");
     assert_illegal(&[txn(1, (0, 9), &["a x 1", "r x"])], "its own appends");
     let writers = [txn(1, (0, 9), &["a x 1"]), txn(2, (0, 9), &["a x 2"])];
     let readers = [txn(3, (0, 9), &["r x 1 2"]), txn(4, (0, 9), &["r x 2"])];
     let [a, b] = writers;
     let [c, d] = readers;
-    assert_illegal(&[a, b, c, d], "somebody else as");
+    assert_illegal(&[a, b, c, d], "not a prefix of");
 }

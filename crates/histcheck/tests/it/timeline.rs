@@ -12,11 +12,11 @@ fn put(key: &str, value: &str) -> Action {
     Action::Put { key: key.into(), value: value.into() }
 }
 
-/// The data in a page, as a browser would read it.
+/// Extracts the JSON data from a page.
 fn embedded_data(page: &str) -> serde_json::Value {
     let (_, after_tag) =
         page.split_once("<script id=\"data\" type=\"application/json\">").expect("data");
-    let (data, _) = after_tag.split_once("</script>").expect("its end");
+    let (data, _) = after_tag.split_once("</script>").expect("closing tag");
     serde_json::from_str(data).expect("JSON")
 }
 
@@ -37,9 +37,9 @@ fn page_is_self_contained_and_highlights_violation() {
     let report = check(&history.operations, CHECK_TIMEOUT);
     let page = timeline(&history, &report);
     for reference in ["http:", "https:", "src=", "href=", "url(", "@import", "import("] {
-        assert!(!page.contains(reference), "the page asks for {reference}");
+        assert!(!page.contains(reference), "external reference: {reference}");
     }
-    assert_eq!(page.matches("</script>").count(), 2, "data ended the script it stands in");
+    assert_eq!(page.matches("</script>").count(), 2, "the data closed its script element");
     let data = embedded_data(&page);
     assert_eq!(data["verdict"]["kind"], "illegal");
     assert!(
@@ -50,8 +50,8 @@ fn page_is_self_contained_and_highlights_violation() {
     assert_eq!(data["marks"][1]["until"], 60);
     let highlights: Vec<_> =
         data["operations"].as_array().expect("bars").iter().map(|op| &op[7]).collect();
-    assert_eq!(highlights, [1, 1, 0, 2], "the first put, the second, a bystander, the culprit");
-    assert!(data["operations"][2][3].is_null(), "never answered");
+    assert_eq!(highlights, [1, 1, 0, 2], "two puts, an unrelated put, the culprit");
+    assert!(data["unknown outcome has a return time"][2][3].is_null(), "never answered");
 
     history.operations.pop();
     let report = check(&history.operations, CHECK_TIMEOUT);

@@ -1,4 +1,4 @@
-//! What a report says, and what it refuses to say.
+//! Verdicts, counts and counterexamples for hand-written histories.
 
 use std::time::{Duration, Instant};
 
@@ -36,7 +36,7 @@ fn vacuous_check_does_not_pass() {
     assert!(all_unknown.is_vacuous() && !all_unknown.passed());
     assert_eq!(all_unknown.counts.unknown, 9);
 
-    // Nobody wrote, so a read could not have been wrong; only writes, so nobody looked.
+    // A history with only reads, or only writes, is vacuous too.
     let only_reads = check(&[get(1, 1, 1).completed(2, OpResult::Value(None))], CHECK_TIMEOUT);
     assert!(only_reads.is_vacuous());
     let only_writes = check(&[put(1, 1, 1, "x").completed(2, OpResult::Done)], CHECK_TIMEOUT);
@@ -79,7 +79,7 @@ fn counterexample_omits_irrelevant_operations() {
     ops.push(put(1001, 91, end, "first").completed(end + 1, OpResult::Done));
     ops.push(put(1002, 92, end + 2, "second").completed(end + 3, OpResult::Done));
     ops.push(get(1003, 93, end + 4).completed(end + 5, returned("first")));
-    // The same key as the history's: the checker must not mistake the crowd for the reason.
+    // Move all operations to one key, so that shrinking has to discard the generated ones.
     for op in &mut ops {
         if let Action::Put { key, .. } | Action::Get { key } = &mut op.action {
             *key = b"k".to_vec();
@@ -130,8 +130,8 @@ fn keys_written_by_transactions_are_skipped_and_counted() {
     assert!(matches!(report.verdict, Verdict::Illegal(_)));
 }
 
-/// The hardest question for any checker: forty compare-and-swaps and writes at the same time, few
-/// values, and an answer at the end that none of the many orders gives.
+/// Returns a history with a huge search space: 60 concurrent compare-and-swaps on four values, then
+/// an impossible read.
 fn hard_history() -> Vec<Operation> {
     let mut rng = Rng::new(4);
     let mut ops: Vec<Operation> = (0..60)

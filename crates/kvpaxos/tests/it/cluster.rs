@@ -1,4 +1,4 @@
-//! A group of servers in one process, and what its clients may expect of it.
+//! A three-server test cluster, and end-to-end tests that use it.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -18,11 +18,11 @@ use crate::b;
 
 const CLUSTER: u64 = 7;
 
-/// Three servers on the memory network, some of them running.
+/// Three servers on an in-memory network, which tests can stop and restart.
 pub(crate) struct TestCluster {
     network: Arc<dyn Network>,
     pub(crate) addrs: BTreeMap<NodeId, Addr>,
-    /// Holds their directories. Without it their logs are in memory.
+    /// The parent of the data directories, or `None` to keep the logs in memory.
     data_dir: Option<TempDir>,
     snapshot_bytes: u64,
     pub(crate) running: BTreeMap<NodeId, ReplicaNode<MultiPaxos>>,
@@ -52,7 +52,7 @@ impl TestCluster {
         if !dir.exists() {
             Storage::init(&dir, CLUSTER, id, &LogConfig::small()).expect("a new directory");
         }
-        Storage::open(&dir, CLUSTER, id, LogConfig::small()).expect("its own directory")
+        Storage::open(&dir, CLUSTER, id, LogConfig::small()).expect("the directory opens")
     }
 
     async fn start(&mut self, me: NodeId) {
@@ -76,8 +76,8 @@ impl TestCluster {
     }
 
     pub(crate) async fn stop(&mut self, id: NodeId) {
-        let node = self.running.remove(&id).expect("it runs");
-        node.shutdown().await.expect("its log is sound");
+        let node = self.running.remove(&id).expect("the node is running");
+        node.shutdown().await.expect("clean shutdown");
     }
 
     pub(crate) async fn stop_all(&mut self) {
@@ -97,13 +97,13 @@ impl TestCluster {
     }
 
     pub(crate) async fn status(&self, id: NodeId) -> NodeStatus {
-        self.connections().status(id).await.expect("it runs")
+        self.connections().status(id).await.expect("status")
     }
 
-    /// Who leads, once somebody does.
+    /// Waits until a node reports itself as the leader, and returns it.
     pub(crate) async fn leader(&self) -> NodeId {
         let mut found = None;
-        wait_until("somebody leads", async || {
+        wait_until("a leader is elected", async || {
             for id in self.running.keys() {
                 let leader = self.status(*id).await.replica.consensus.leader;
                 found = leader.filter(|leader| leader == id).or(found);
@@ -111,11 +111,11 @@ impl TestCluster {
             found.is_some()
         })
         .await;
-        found.expect("just found")
+        found.expect("a leader")
     }
 }
 
-/// Waits until something is so.
+/// Polls `condition` until it holds, and panics after 20 seconds.
 pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let wait = async {
         while !condition().await {
@@ -123,11 +123,11 @@ pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut
         }
     };
     if tokio::time::timeout(Duration::from_secs(20), wait).await.is_err() {
-        panic!("it never came true: {description}");
+        panic!("timed out waiting until {description}");
     }
 }
 
-/// Everything one client can do, and what it hears. The same on every kind of store.
+/// Runs each single-key operation and checks its result. Leaves the key `kept` in the store.
 async fn check_basic_operations(client: &mut Client) {
     assert_eq!(client.get(b("k")).await, Ok(None));
     let first = client.put(b("k"), b("a")).await.expect("put");
@@ -150,11 +150,11 @@ async fn writes_are_visible_to_all_clients() {
     check_basic_operations(&mut cluster.client(1)).await;
     for seed in 2..6 {
         let mut client = cluster.client(seed);
-        let actual = client.get(b("kept")).await.expect("get").expect("it was put");
+        let actual = client.get(b("kept")).await.expect("get").expect("the key exists");
         assert_eq!(actual.0, "for later");
         client.append(b("log"), b(&seed.to_string())).await.expect("append");
     }
-    let log = cluster.client(9).get(b("log")).await.expect("get").expect("it was appended to");
+    let log = cluster.client(9).get(b("log")).await.expect("get").expect("the key exists");
     assert_eq!(log.0, "2345");
 }
 
@@ -164,28 +164,28 @@ async fn replicas_report_consistent_status_and_digest() {
     cluster.client(1).put(b("k"), b("v")).await.expect("put");
     let leader = cluster.leader().await;
     let connections = cluster.connections();
-    wait_until("all have applied everything", async || {
+    wait_until("all replicas have caught up", async || {
         let mut hashes = Vec::new();
         for id in cluster.addrs.keys() {
-            let status = connections.status(*id).await.expect("it runs");
+            let status = connections.status(*id).await.expect("status");
             assert_eq!(status.replica.me, *id);
-            assert!(status.log.is_none(), "it has no log on disk");
+            assert!(status.log.is_none(), "the log is in memory");
             hashes.push((status.replica.applied, status.replica.applied_hash));
         }
         hashes.windows(2).all(|pair| pair[0] == pair[1])
     })
     .await;
-    let status = connections.status(leader).await.expect("it runs").replica;
+    let status = connections.status(leader).await.expect("status").replica;
     assert_eq!((status.consensus.role.as_str(), status.consensus.leader), ("leader", Some(leader)));
     let mut digests = Vec::new();
     for id in cluster.addrs.keys() {
-        digests.push(connections.digest(*id).await.expect("it runs"));
+        digests.push(connections.digest(*id).await.expect("digest"));
     }
     assert!(digests.windows(2).all(|pair| pair[0] == pair[1]), "{digests:?}");
 }
 
-/// A server that was away while the others forgot what it lacks pulls their snapshot over the
-/// network, keeps it, and begins its next life from it.
+/// A server is down while its peers truncate their logs. It downloads their snapshot, and later
+/// restarts from it.
 #[tokio::test]
 async fn lagging_replica_installs_snapshot_over_network() {
     let mut cluster = on_disk(2000).await;
@@ -197,15 +197,15 @@ async fn lagging_replica_installs_snapshot_over_network() {
         client.put(b(&format!("k{number}")), value.clone()).await.expect("put");
     }
     for id in [NodeId(1), NodeId(2)] {
-        // A snapshot is written beside the work, and may be late.
-        wait_until("it forgot what a snapshot covers", async || {
+        // Snapshots are written in the background.
+        wait_until("the log is truncated", async || {
             cluster.status(id).await.replica.consensus.floor.0 > 0
         })
         .await;
     }
     cluster.start(lagging).await;
     let wait_for_catch_up = async |cluster: &TestCluster| {
-        wait_until("it has caught up", async || {
+        wait_until("the replica has caught up", async || {
             let leader = cluster.leader().await;
             let (ahead, behind) = (cluster.status(leader).await, cluster.status(lagging).await);
             behind.replica.applied == ahead.replica.applied
@@ -216,11 +216,11 @@ async fn lagging_replica_installs_snapshot_over_network() {
     wait_for_catch_up(&cluster).await;
     let status = cluster.status(lagging).await.replica;
     assert!(status.snapshot.0 > 0 && status.commands < 60, "{status:?}");
-    let digest = cluster.connections().digest(lagging).await.expect("it runs");
-    assert_eq!(digest, cluster.connections().digest(cluster.leader().await).await.expect("runs"));
-    let log = cluster.status(NodeId(1)).await.log.expect("it has one on disk");
+    let digest = cluster.connections().digest(lagging).await.expect("digest");
+    assert_eq!(digest, cluster.connections().digest(cluster.leader().await).await.expect("digest"));
+    let log = cluster.status(NodeId(1)).await.log.expect("the log is on disk");
     assert!(log.syncs > 0 && log.records > 0 && log.live_bytes > 0, "{log:?}");
-    // And again from its own disk.
+    // Restart from the installed snapshot.
     cluster.stop(lagging).await;
     cluster.start(lagging).await;
     wait_for_catch_up(&cluster).await;

@@ -1,4 +1,4 @@
-//! One call for each implementation of a seam.
+//! Runs the state machine conformance suite on the store.
 
 use bytes::Bytes;
 use kvpaxos::{Command, Cursor, Expect, Projection, Query, Store, Version};

@@ -1,4 +1,4 @@
-//! Forms in bytes: they lie in logs and snapshots, so they must stay as they are for ever.
+//! Golden bytes of all encodings. They are stored in logs and snapshots, so they must not change.
 
 use bytes::Bytes;
 use kvpaxos::{
@@ -58,7 +58,7 @@ fn decoding_random_bytes_never_panics() {
     sim::seeds(50_000, |seed| {
         let mut rng = Rng::new(seed);
         let length = rng.below(40);
-        // Small bytes, so that kinds and lengths are often in range.
+        // Prefer small bytes, so that tags and lengths are often valid.
         let random_bytes: Vec<u8> =
             (0..length).map(|_| (rng.next_u64() as u8) >> rng.below(9).min(7)).collect();
         let random_bytes = Bytes::from(random_bytes);
@@ -66,20 +66,20 @@ fn decoding_random_bytes_never_panics() {
         assert_round_trips::<Response>(&random_bytes);
         assert_round_trips::<Query>(&random_bytes);
         assert_round_trips::<QueryResult>(&random_bytes);
-        // An image is sealed, so this never happens; it must be harmless all the same.
+        // A checksum protects snapshots, but `restore` must still tolerate any input.
         drop(Store::restore(&random_bytes));
     });
-    assert!(Store::restore(&Bytes::from(vec![0xFF; 16])).is_none(), "a count is not believed");
+    assert!(Store::restore(&Bytes::from(vec![0xFF; 16])).is_none(), "a forged count is rejected");
 }
 
-/// What is understood is understood in one way only.
+/// Checks that any input that decodes re-encodes to the same bytes.
 fn assert_round_trips<T: Codec>(random_bytes: &Bytes) {
     if let Some(decoded) = T::decode(random_bytes) {
         assert_eq!(decoded.to_bytes(), random_bytes);
     }
 }
 
-/// The encoding of a value, checked against each of its prefixes.
+/// Encodes a value, and checks that the encoding is canonical.
 fn encode<T: Codec>(value: &T) -> Vec<u8> {
     assert_canonical_encoding::<T>(&value.to_bytes());
     value.to_bytes().into()
@@ -92,7 +92,7 @@ fn decode<T: Codec>(bytes: &[u8]) -> T {
 #[test]
 fn encodings_match_golden_bytes() {
     let mut golden = sim::golden::Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/forms.txt");
-    golden.section("commands, as they lie in the log inside a session's request");
+    golden.section("commands, as logged inside a session command");
     let variants = sim::variants!(Command:
         "put" => Command::Put(..),
         "append" => Command::Append(..),
@@ -103,34 +103,34 @@ fn encodings_match_golden_bytes() {
         "put many" => Command::PutMany(_),
     );
     golden.add_all(&commands(), variants, encode, decode);
-    golden.section("responses, as sessions in snapshots remember them");
+    golden.section("responses, as cached in the session table of a snapshot");
     let variants = sim::variants!(Response:
         "written" => Response::Written(_),
         "deleted" => Response::Deleted(_),
-        "differs" => Response::CompareFailed(_),
+        "compare failed" => Response::CompareFailed(_),
         "too large" => Response::TooLarge,
     );
     golden.add_all(&responses(), variants, encode, decode);
-    golden.section("questions, as clients ask them");
+    golden.section("queries");
     let variants = sim::variants!(Query:
         "get" => Query::Get(_),
         "get many" => Query::GetMany(_),
         "scan" => Query::Scan { .. },
     );
     golden.add_all(&queries(), variants, encode, decode);
-    golden.section("what they are told");
+    golden.section("query results");
     let variants = sim::variants!(QueryResult:
         "one" => QueryResult::One(_),
         "many" => QueryResult::Many(_),
         "page" => QueryResult::Page(_),
-        "too much" => QueryResult::TooLarge,
+        "result too large" => QueryResult::TooLarge,
     );
     golden.add_all(&query_results(), variants, encode, decode);
-    golden.section("the image of a store: writes, keys, then each key, its version and its value");
+    golden.section("snapshot: write count, key count, then each key with its version and value");
     let mut store = Store::default();
     for command in commands() {
         store.apply(command);
     }
-    golden.add("image", &store.snapshot().into_bytes());
+    golden.add("snapshot", &store.snapshot().into_bytes());
     golden.finish();
 }

@@ -1,4 +1,4 @@
-//! The store by itself, and groups of three replicas with their clients.
+//! Tests of the state machine alone, and of three-replica clusters with clients.
 
 mod cluster;
 mod conformance;

@@ -1,4 +1,4 @@
-//! What sessions and the log cost in memory. Each test measures a process of its own.
+//! The memory use of sessions and replicas. Each test runs in its own process.
 #![cfg(target_os = "linux")]
 
 use bytes::Bytes;
@@ -10,7 +10,6 @@ use crate::{
     cluster::{on_disk, wait_until},
 };
 
-/// The resident bytes of this process.
 fn resident_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").expect("the process status");
     let mut words = status.split_whitespace().skip_while(|word| *word != "VmRSS:");
@@ -56,7 +55,7 @@ async fn replicas_need_at_most_twice_their_data() {
         client.put(key.clone(), value.clone()).await.expect("put");
         assert!(client.get(key).await.expect("get").is_some_and(|(read, _)| read == value));
     }
-    // Snapshots may still be under way, and one that is due starts only with the next command.
+    // Snapshots may still be in progress, and a due snapshot starts only with the next command.
     wait_until("memory is within the bound", async || {
         client.put(b("s"), b("s")).await.expect("put");
         resident_bytes() <= bound

@@ -1,4 +1,4 @@
-//! Many keys at once, and scans among changes: against a plain map.
+//! Multi-key operations and scans on the state machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ fn get_many(store: &Store, keys: &[&str]) -> QueryResult {
 fn scan(store: &Store, prefix: &str, cursor: Cursor, projection: Projection) -> Page {
     match store.query(Query::Scan { prefix: b(prefix), cursor, projection }) {
         QueryResult::Page(page) => page,
-        other => panic!("a scan is answered with a page, and not with {other:?}"),
+        other => panic!("expected a page, got {other:?}"),
     }
 }
 
@@ -32,12 +32,11 @@ fn put_many_writes_pairs_in_order() {
     let pairs = pairs.iter().map(|(key, value)| (b(key), b(value))).collect();
     assert_eq!(store.apply(Command::PutMany(pairs)), Response::Written(Version(5)));
     let present = |value: &str, version| Some((b(value), Version(version)));
-    let actual = get_many(&store, &["b", "nobody", "a", "old", "b"]);
+    let actual = get_many(&store, &["b", "missing", "a", "old", "b"]);
     let expected = vec![present("2", 3), None, present("3", 5), present("n", 4), present("2", 3)];
     assert_eq!(actual, QueryResult::Many(expected));
 }
 
-/// One pair that is too large, and none of them is written.
 #[test]
 fn invalid_put_many_writes_nothing() {
     let mut store = Store::default();
@@ -81,7 +80,7 @@ fn scan_page_is_bounded_in_keys_and_bytes() {
     let page = scan(&store, "z", Cursor(MAX_SCAN_KEYS as u64), Projection::Keys);
     assert_eq!((page.entries.len(), page.next), (0, None));
     assert_eq!(scan(&store, "", Cursor(0), Projection::Keys), Page::default());
-    // Values: the one that fills the page is its last.
+    // The page ends with the value that reaches the byte limit.
     for n in 0..4 {
         store.apply(Command::Put(b(&format!("l{n}")), Bytes::from(vec![0; MAX_SCAN_BYTES / 2])));
     }
@@ -91,7 +90,7 @@ fn scan_page_is_bounded_in_keys_and_bytes() {
     assert_eq!(scan(&store, "l", Cursor::START, Projection::Keys).entries.len(), 4);
 }
 
-/// A random change, made to a store and to a plain map, which must agree on what came of it.
+/// Applies a random command to the store and to a reference model, and checks that they agree.
 fn apply_random_command(
     store: &mut Store,
     model: &mut BTreeMap<Bytes, Bytes>,
@@ -100,7 +99,7 @@ fn apply_random_command(
 ) {
     let key = |rng: &mut Rng| b(&format!("k{}", rng.below(keys)));
     let mut value = rng.next_u64().to_string().into_bytes();
-    value.resize(4000, b'.'); // So that a few hundred of them fill a page.
+    value.resize(4000, b'.'); // A few hundred of these values fill a page.
     let value = Bytes::from(value);
     let target = key(rng);
     match rng.below(8) {
@@ -126,8 +125,8 @@ fn apply_random_command(
     }
 }
 
-/// A key that is there all the while is found, whatever else comes and goes, whether or not the
-/// next page comes from a store that was restored from a snapshot of the first.
+/// Between pages, other keys are created and deleted, and the store may be restored from a
+/// snapshot.
 #[test]
 fn scan_returns_every_key_present_throughout() {
     let (mut repeated, mut pages) = (0, 0);
@@ -144,31 +143,38 @@ fn scan_returns_every_key_present_throughout() {
         while let Some(cursor) = from {
             let page = scan(&store, "k", cursor, Projection::Values);
             for entry in page.entries {
-                assert_eq!(model.get(&entry.key), entry.value.as_ref(), "a value");
+                assert_eq!(model.get(&entry.key), entry.value.as_ref(), "wrong value");
                 repeated += u64::from(!found.insert(entry.key));
             }
             pages += 1;
-            assert!(page.next < Some(cursor), "a scan must come to an end");
+            assert!(page.next < Some(cursor), "the cursor must advance");
             from = page.next;
             for _ in 0..rng.below(300) {
                 apply_random_command(&mut store, &mut model, &mut rng, keys);
                 always_present.retain(|key| model.contains_key(key));
             }
             if rng.chance(300) {
-                store =
-                    Store::restore(&Bytes::from(store.snapshot().into_bytes())).expect("an image");
+                store = Store::restore(&Bytes::from(store.snapshot().into_bytes()))
+                    .expect("a valid snapshot");
             }
         }
         let missed: Vec<_> = always_present.difference(&found).collect();
-        assert!(missed.is_empty(), "{missed:?} was there all the while");
+        assert!(missed.is_empty(), "the scan missed {missed:?}");
         let expected: BTreeMap<_, _> = model.iter().collect();
         let snapshot = Bytes::from(store.snapshot().into_bytes());
-        let restored = Store::restore(&snapshot).expect("an image");
+        let restored = Store::restore(&snapshot).expect("a valid snapshot");
         assert!(
             expected.iter().all(|(key, value)| restored.get(key).is_some_and(|it| it.0 == *value))
         );
-        assert_eq!(restored.snapshot().into_bytes(), snapshot, "the row is kept");
+        assert_eq!(
+            restored.snapshot().into_bytes(),
+            snapshot,
+            "a restore keeps the order of the keys"
+        );
     });
     let is_varied = pages > 2 * runs.len() && repeated > 0;
-    assert!(is_varied || sim::is_replay(), "{pages} pages, {repeated} repeated: too easy");
+    assert!(
+        is_varied || sim::is_replay(),
+        "weak coverage: {pages} pages, {repeated} repeated keys"
+    );
 }

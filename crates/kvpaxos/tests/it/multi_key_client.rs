@@ -1,4 +1,4 @@
-//! Several keys in one call, over the network.
+//! Multi-key operations and scans through the client.
 
 use std::collections::BTreeSet;
 
@@ -19,14 +19,13 @@ async fn get_many_returns_values_of_put_many() {
     assert_eq!(versions.len(), 3);
     assert!(first < versions[0] && versions.windows(2).all(|pair| pair[0] < pair[1]));
     let mut other = cluster.client(2);
-    let actual = other.get_many(vec![b("c"), b("nobody"), b("a")]).await.expect("get");
+    let actual = other.get_many(vec![b("c"), b("missing"), b("a")]).await.expect("get");
     let expected = [Some((b("3"), versions[2])), None, Some((b("1"), versions[0]))];
     assert_eq!(actual, expected);
     assert_eq!(other.get(b("b")).await, Ok(Some((b("2"), versions[1]))));
 }
 
-/// The largest of each call passes every frame between client, server and leader; a little more is
-/// refused in words, before anything is logged.
+/// The largest valid calls must fit the frames between client, follower and leader.
 #[tokio::test(start_paused = true)]
 async fn calls_succeed_at_size_limit_and_fail_above() {
     let cluster = in_memory().await;
@@ -36,26 +35,25 @@ async fn calls_succeed_at_size_limit_and_fail_above() {
     for key in &keys {
         clients[0].put(key.clone(), third.clone()).await.expect("put");
     }
-    // Whatever server each of them asks first: the answer fits on both legs.
+    // The clients start at different servers, so the result must also fit when forwarded.
     for client in &mut clients {
-        let actual = client.get_many(keys[..3].to_vec()).await.expect("three fit");
+        let actual = client.get_many(keys[..3].to_vec()).await.expect("three values fit");
         assert!(actual.iter().flatten().all(|(value, _)| *value == third), "three values");
         assert_eq!(client.get_many(keys.clone()).await, Err(Error::ReplyTooLarge));
     }
     let client = &mut clients[0];
     let many = |count: usize| (0..count).map(|n| b(&format!("m{n}"))).collect::<Vec<_>>();
     let pairs = |count: usize| many(count).into_iter().map(|key| (key, b("v"))).collect();
-    client.put_many(pairs(MAX_KEYS_PER_CALL)).await.expect("so many fit");
-    let actual = client.get_many(many(MAX_KEYS_PER_CALL)).await.expect("so many fit");
+    client.put_many(pairs(MAX_KEYS_PER_CALL)).await.expect("at the limit");
+    let actual = client.get_many(many(MAX_KEYS_PER_CALL)).await.expect("at the limit");
     assert_eq!(actual.iter().flatten().count(), MAX_KEYS_PER_CALL);
     assert_eq!(client.put_many(pairs(MAX_KEYS_PER_CALL + 1)).await, Err(Error::TooLarge));
     assert_eq!(client.get_many(many(MAX_KEYS_PER_CALL + 1)).await, Err(Error::TooLarge));
     let halves = |size: usize| vec![(b("x"), Bytes::from(vec![1; size])); 2];
-    client.put_many(halves(MAX_VALUE / 2)).await.expect("together as much as one value");
+    client.put_many(halves(MAX_VALUE / 2)).await.expect("two half-size values fit");
     assert_eq!(client.put_many(halves(MAX_VALUE)).await, Err(Error::TooLarge));
 }
 
-/// The place of a scan means the same at the next leader.
 #[tokio::test(start_paused = true)]
 async fn scan_continues_after_leader_change() {
     let mut cluster = in_memory().await;
@@ -63,7 +61,7 @@ async fn scan_continues_after_leader_change() {
     let mut expected = BTreeSet::new();
     for n in 0..30 {
         let key = b(&format!("k{n}"));
-        // Four of them fill a page.
+        // Four of these values fill a page.
         client.put(key.clone(), Bytes::from(vec![0; 300_000])).await.expect("put");
         expected.insert(key);
     }

@@ -1,4 +1,4 @@
-//! What is stopped answers everybody who waits, and leaves nothing behind.
+//! Shutdown and restart of servers.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ async fn shutdown_fails_all_pending_requests() {
     let mut cluster = in_memory().await;
     cluster.client(1).put(b("k"), b("v")).await.expect("put");
     let leader = cluster.leader().await;
-    // Nothing is decided any more, so everybody waits.
+    // Without a quorum, all requests stay pending.
     for id in cluster.addrs.clone().into_keys().filter(|id| *id != leader) {
         cluster.stop(id).await;
     }
@@ -51,21 +51,21 @@ async fn shutdown_fails_all_pending_requests() {
     for _ in 0..100 {
         tokio::task::yield_now().await;
     }
-    // Asked behind all of them: they have reached the core.
+    // The inbox is FIFO, so this reply shows that all commands have reached the core.
     assert!(matches!(handle.request(None, Request::Status).await, Ok(Reply::Status(_))));
     let waiting = submits.iter().filter(|submit| !submit.is_finished()).count();
     assert_eq!(waiting, 100);
     let start = Instant::now();
     cluster.stop(leader).await;
     for submit in submits {
-        assert!(submit.await.expect("no panic").is_err(), "nothing was decided");
+        assert!(submit.await.expect("no panic").is_err(), "nothing was committed");
     }
     let elapsed = start.elapsed();
     for client in clients {
-        let error = client.await.expect("no panic").expect_err("nothing was decided");
+        let error = client.await.expect("no panic").expect_err("nothing was committed");
         assert!(matches!(error, Error::OutcomeUnknown | Error::Unreachable(_)), "{error}");
     }
-    assert!(elapsed < Duration::from_secs(1), "it took {elapsed:?}");
+    assert!(elapsed < Duration::from_secs(1), "shutdown took {elapsed:?}");
 }
 
 #[tokio::test]
@@ -77,7 +77,7 @@ async fn shutdown_releases_resources_and_keeps_data() {
         for _ in 0..20 {
             client.append(b("k"), Bytes::from(vec![7; 500])).await.expect("append");
         }
-        let (value, _) = client.get(b("k")).await.expect("get").expect("it exists");
+        let (value, _) = client.get(b("k")).await.expect("get").expect("the key exists");
         assert_eq!(value.len() as u64, round * 20 * 500);
         let handles: Vec<_> = cluster.running.values().map(|node| node.handle.clone()).collect();
         cluster.stop_all().await;
@@ -95,7 +95,7 @@ async fn shutdown_releases_resources_and_keeps_data() {
 async fn request_retried_after_restart_is_applied_once() {
     let mut cluster = on_disk(u64::MAX).await;
     cluster.client(1).put(b("k"), b("a")).await.expect("put");
-    // The first client of a new group has the name 1.
+    // The first client of a new group has id 1.
     let (client, seq) = (ClientId(1), SeqNum(2));
     let append =
         sessions::Command::Execute { client, seq, command: Command::Append(b("k"), b("b")) };
@@ -108,6 +108,6 @@ async fn request_retried_after_restart_is_applied_once() {
             .await
             .expect("a response");
     }
-    let (value, _) = cluster.client(2).get(b("k")).await.expect("get").expect("it exists");
+    let (value, _) = cluster.client(2).get(b("k")).await.expect("get").expect("the key exists");
     assert_eq!(value, "ab");
 }

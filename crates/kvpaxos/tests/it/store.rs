@@ -1,4 +1,4 @@
-//! What each command does, and what is too much.
+//! The semantics and size limits of the state machine's commands.
 
 use bytes::Bytes;
 use kvpaxos::{
@@ -38,24 +38,22 @@ fn get_reflects_put_append_and_delete() {
     assert_eq!(store.len(), 1);
 }
 
-/// A value that was read does not change under the reader, whatever is written over it.
 #[test]
 fn overwrite_leaves_earlier_reads_and_snapshots_intact() {
     let mut store = Store::default();
     put(&mut store, "k", "one");
     let QueryResult::One(Some((read, _))) = store.query(Query::Get(b("k"))) else {
-        panic!("it is there")
+        panic!("expected a value")
     };
     let snapshot = store.snapshot();
     put(&mut store, "k", "two");
     store.apply(Command::Append(b("k"), b("three")));
     put(&mut store, "k", "four4444");
     assert_eq!(read, "one");
-    let old = Store::restore(&Bytes::from(snapshot.into_bytes())).expect("an image");
+    let old = Store::restore(&Bytes::from(snapshot.into_bytes())).expect("a valid snapshot");
     assert_eq!(old.get(b"k"), Some(&(b("one"), Version(1))));
 }
 
-/// An empty value is a value, and no value is not an empty one.
 #[test]
 fn empty_value_differs_from_absent_key() {
     let mut store = Store::default();
@@ -91,13 +89,15 @@ fn cas_compares_value_version_or_absence() {
     assert_eq!(store.query(Query::Get(b("k"))), QueryResult::One(Some((b("c"), Version(3)))));
 }
 
-/// A value that went and came back has another version: nobody is fooled by it.
+/// A key that is deleted and recreated with the same value must fail a compare-and-set by version.
 #[test]
 fn versions_increase_across_deletion() {
     let mut store = Store::default();
     put(&mut store, "k", "a");
     store.apply(Command::Delete(b("k")));
-    let Response::Written(new_version) = put(&mut store, "k", "a") else { panic!("written") };
+    let Response::Written(new_version) = put(&mut store, "k", "a") else {
+        panic!("the put failed")
+    };
     assert!(new_version > Version(1));
     assert_eq!(
         cas(&mut store, "k", Expect::Version(Version(1)), "x"),
@@ -125,9 +125,9 @@ fn key_and_value_limits_are_exact() {
             Command::Cas(bytes_of_len(size), Expect::Absent, b("v")),
             Command::Delete(bytes_of_len(size)),
         ] {
-            assert_eq!(command.is_within_limits(), is_valid, "a key of {size}");
+            assert_eq!(command.is_within_limits(), is_valid, "a key of {size} bytes");
             let is_refused = Store::default().apply(command) == Response::TooLarge;
-            assert_eq!(is_refused, !is_valid, "a key of {size}");
+            assert_eq!(is_refused, !is_valid, "a key of {size} bytes");
         }
     }
     for (size, is_valid) in [(MAX_VALUE - 1, true), (MAX_VALUE, true), (MAX_VALUE + 1, false)] {
@@ -137,39 +137,35 @@ fn key_and_value_limits_are_exact() {
             Command::Cas(b("k"), Expect::Absent, bytes_of_len(size)),
             Command::Cas(b("k"), Expect::Value(bytes_of_len(size)), b("v")),
         ] {
-            assert_eq!(command.is_within_limits(), is_valid, "a value of {size}");
+            assert_eq!(command.is_within_limits(), is_valid, "a value of {size} bytes");
             let is_refused = Store::default().apply(command) == Response::TooLarge;
-            assert_eq!(is_refused, !is_valid, "a value of {size}");
+            assert_eq!(is_refused, !is_valid, "a value of {size} bytes");
         }
         let mut store = Store::default();
         store.apply(Command::Put(b("k"), bytes_of_len(MAX_VALUE - 10)));
         let suffix = bytes_of_len(size + 10 - MAX_VALUE);
         let is_refused = store.apply(Command::Append(b("k"), suffix)) == Response::TooLarge;
-        assert_eq!(is_refused, !is_valid, "an append that makes {size}");
+        assert_eq!(is_refused, !is_valid, "an append that results in {size} bytes");
         let length = store.get(b"k").map(|(value, _)| value.len());
         assert_eq!(length, Some(if is_valid { size } else { MAX_VALUE - 10 }));
     }
 }
 
-/// Two values that fit one by one may be more than one command may be.
+/// Two values that are each within the limit can exceed the command limit together.
 #[test]
 fn total_command_size_is_limited() {
     let bytes_of_len = |size: usize| Bytes::from(vec![b'x'; size]);
-    let overhead = 14 + 1; // Kind, lengths and kind of expectation; and a key of one byte.
+    let overhead = 14 + 1; // Two tags and three lengths, plus a one-byte key.
     for (size, is_valid) in [(MAX_COMMAND - 1, true), (MAX_COMMAND, true), (MAX_COMMAND + 1, false)]
     {
         let old = bytes_of_len(MAX_VALUE / 2);
         let new = bytes_of_len(size - overhead - old.len());
         let cas = Command::Cas(b("k"), Expect::Value(old), new);
-        assert_eq!((cas.to_bytes().len(), cas.is_within_limits()), (size, is_valid), "a cas");
+        assert_eq!((cas.to_bytes().len(), cas.is_within_limits()), (size, is_valid), "Cas");
         let half = bytes_of_len(MAX_VALUE / 2);
         let rest = bytes_of_len(size - 9 - 16 - 2 - half.len());
         let many = Command::PutMany(vec![(b("a"), half), (b("b"), rest)]);
-        assert_eq!(
-            (many.to_bytes().len(), many.is_within_limits()),
-            (size, is_valid),
-            "a put of many"
-        );
+        assert_eq!((many.to_bytes().len(), many.is_within_limits()), (size, is_valid), "PutMany");
     }
     let both = Expect::Value(bytes_of_len(MAX_VALUE));
     assert!(!Command::Cas(b("k"), both, bytes_of_len(MAX_VALUE)).is_within_limits());

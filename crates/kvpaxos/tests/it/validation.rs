@@ -1,4 +1,4 @@
-//! What is refused, and that nothing is logged for it.
+//! Validation of requests by the server and the client.
 
 use bytes::Bytes;
 use kvpaxos::{Command, Connections, Error, Expect, MAX_KEY, MAX_VALUE, Query};
@@ -9,7 +9,7 @@ use protocol::NodeId;
 
 use crate::{b, cluster::in_memory};
 
-/// Sends a request without the checks of a client, and returns why it was refused.
+/// Sends a request without client-side validation, and returns the server's error.
 async fn expect_error(connections: &Connections, is_command: bool, bytes: Bytes) -> RequestError {
     match connections.attempt(NodeId(1), ClientRequest { is_command, bytes }).await {
         (AttemptResult::Error(error), _) => error,
@@ -37,7 +37,7 @@ async fn invalid_requests_are_rejected_before_logging() {
         Command::Delete(bytes_of_len(MAX_KEY + 1)),
         // Each value is within its limit, but not the whole command.
         Command::Cas(b("k"), Expect::Value(bytes_of_len(MAX_VALUE)), bytes_of_len(MAX_VALUE)),
-        // More than a frame is never sent.
+        // A request larger than a frame is not even sent.
         Command::Delete(bytes_of_len(5 << 20)),
     ] {
         assert_eq!(
@@ -58,12 +58,15 @@ async fn invalid_requests_are_rejected_before_logging() {
     }
     // Nothing was proposed, so nothing was logged anywhere.
     assert_eq!(cluster.status(leader).await.replica.consensus.batches, batches);
-    // A client knows without asking; at the limit everything works.
+    // The client checks the limits itself, and accepts sizes exactly at the limit.
     let mut client = cluster.client(2);
     assert_eq!(client.put(bytes_of_len(MAX_KEY + 1), b("v")).await, Err(Error::TooLarge));
     assert_eq!(client.get(bytes_of_len(MAX_KEY + 1)).await, Err(Error::TooLarge));
-    client.put(bytes_of_len(MAX_KEY), bytes_of_len(MAX_VALUE)).await.expect("both at their limit");
+    client
+        .put(bytes_of_len(MAX_KEY), bytes_of_len(MAX_VALUE))
+        .await
+        .expect("key and value are at their limits");
     assert_eq!(client.append(bytes_of_len(MAX_KEY), b("x")).await, Err(Error::TooLarge));
-    let stored = client.get(bytes_of_len(MAX_KEY)).await.expect("get").expect("there");
+    let stored = client.get(bytes_of_len(MAX_KEY)).await.expect("get").expect("the key exists");
     assert_eq!(stored.0.len(), MAX_VALUE);
 }

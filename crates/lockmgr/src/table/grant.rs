@@ -11,7 +11,7 @@ use crate::{
     RequestId, TableLimit, Token, WaitPolicy,
 };
 
-/// A name, and the other owner in a conflict over it.
+/// A contended lock and the conflicting owner.
 type Conflict = (Name, Owner);
 
 impl State {
@@ -62,7 +62,7 @@ impl State {
         specs.iter().map(claim).collect()
     }
 
-    /// The claims that other owners may conflict with, each with its lock.
+    /// Returns the claims that other owners may conflict with, each with its lock.
     pub(super) fn contended<'a>(
         &'a self,
         claims: &'a [Claim],
@@ -80,13 +80,14 @@ impl State {
         self.policy.allows_wait(self.priority(waiter), self.priority(blocker))
     }
 
-    /// Whether the queue's order ensures that the policy allows every wait between this claim and
-    /// the other requests, except upgrades. A long queue then need not be scanned.
+    /// Returns whether the claim is queued by age under wound-wait. Apart from upgrades, all
+    /// requests ahead of it are then older and all behind it younger, so the queue need not be
+    /// scanned.
     fn is_ordered_by_age(&self, claim: &Claim) -> bool {
         self.policy == Policy::WoundWait && claim.position.is_new
     }
 
-    /// The blockers of these claims that the policy forbids waiting for.
+    /// Returns the blockers of these claims that the policy forbids waiting for.
     fn forbidden_blockers<'a>(
         &'a self,
         owner: Owner,
@@ -100,7 +101,7 @@ impl State {
         })
     }
 
-    /// The queued requests that these claims would block, although the policy forbids that wait.
+    /// Returns the queued requests that would wait for these claims in violation of the policy.
     fn forbidden_waiters(&self, owner: Owner, claims: &[Claim]) -> Vec<Conflict> {
         let mut overtaken = Vec::new();
         if self.policy == Policy::Detect {
@@ -117,7 +118,8 @@ impl State {
         overtaken
     }
 
-    /// Removes the waits that the policy forbids. If the new request has to yield, no other does.
+    /// Refuses or aborts owners until no wait violates the policy. If the new request itself is
+    /// refused, no other owner is affected.
     fn prevent_deadlock(
         &mut self,
         owner: Owner,
@@ -177,9 +179,10 @@ impl State {
         grants
     }
 
-    /// Grants the queued requests that are no longer blocked. Every command ends with this.
+    /// Grants the queued requests that are no longer blocked. Runs at the end of every command.
     ///
-    /// One pass suffices: a granted request blocks as a holder all that it blocked in the queue.
+    /// One pass suffices, because a grant unblocks nothing: the new holder conflicts with the same
+    /// requests as it did in the queue.
     pub(super) fn grant_unblocked(&mut self, events: &mut Vec<LockEvent>) {
         while let Some(name) = self.freed.pop_first() {
             let mut after = Bound::Unbounded;

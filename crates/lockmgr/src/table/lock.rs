@@ -1,4 +1,4 @@
-//! The holders and the queue of each name.
+//! The holders and the queue of each lock.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -24,7 +24,7 @@ pub(super) struct Blocker {
     pub(super) is_holder: bool,
 }
 
-/// One name.
+/// The holders and waiters of one name.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Lock {
     pub(super) holders: BTreeMap<Owner, Mode>,
@@ -32,7 +32,7 @@ pub(super) struct Lock {
 }
 
 impl Lock {
-    /// The conflicting holders, then the conflicting requests before `position`.
+    /// Returns the conflicting holders, then the conflicting requests before `position`.
     pub(super) fn blockers(
         &self,
         position: QueuePosition,
@@ -47,7 +47,7 @@ impl Lock {
         others.chain(self.conflicts((Bound::Unbounded, Bound::Excluded(position)), mode))
     }
 
-    /// The requests in a part of the queue that conflict with `mode`.
+    /// Returns the requests in a range of the queue that conflict with `mode`.
     pub(super) fn conflicts(
         &self,
         range: (Bound<QueuePosition>, Bound<QueuePosition>),

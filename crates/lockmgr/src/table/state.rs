@@ -22,7 +22,8 @@ pub(super) enum Phase {
     Shrinking,
     /// A prepared transaction: it is never wounded and never expires.
     Prepared,
-    /// A transaction that has lost its locks. It stays until it leaves, so that it learns why.
+    /// A transaction that has lost its locks. Kept until it is closed, so that its requests get the
+    /// reason.
     Aborted(Refusal),
     /// The lease is over. The holds remain for the lock delay, only to block others.
     Expired,
@@ -34,24 +35,24 @@ pub(super) struct Hold {
     pub(super) token: Option<Token>,
 }
 
-/// One name of a request.
+/// The part of an acquire request that concerns one lock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Claim {
     pub(super) name: Name,
     pub(super) mode: Mode,
     pub(super) position: QueuePosition,
-    /// How the owner held the name before the request.
+    /// The owner's hold on this lock before the request.
     pub(super) prior_hold: Option<Hold>,
 }
 
 impl Claim {
-    /// The earlier hold, if it is strong enough.
+    /// Returns the prior hold if it is at least as strong as the requested mode.
     pub(super) fn covered_by(&self) -> Option<Hold> {
         self.prior_hold.filter(|hold| hold.mode >= self.mode)
     }
 }
 
-/// The claims that need a new or stronger hold.
+/// Returns the claims that need a new or stronger hold.
 pub(super) fn uncovered(claims: &[Claim]) -> impl Iterator<Item = &Claim> {
     claims.iter().filter(|claim| claim.covered_by().is_none())
 }
@@ -62,9 +63,9 @@ pub(super) struct OwnerState {
     pub(super) options: OwnerOptions,
     pub(super) phase: Phase,
     pub(super) held: BTreeMap<Name, Hold>,
-    /// The owner's grants up to this token were lost to a wound.
+    /// The owner's grants up to this token were revoked when it was aborted.
     pub(super) revoked_up_to: Token,
-    /// The number of the latest request, which the remaining fields describe.
+    /// The sequence number of the latest request, which the remaining fields describe.
     pub(super) seq: SeqNum,
     pub(super) reply: Reply,
     pub(super) claims: Vec<Claim>,
@@ -106,13 +107,13 @@ impl State {
         }
     }
 
-    /// A copy of the serialized fields.
+    /// Returns a copy of only the serialized fields.
     pub(crate) fn without_index(&self) -> Self {
         let (locks, freed) = Default::default();
         Self { owners: self.owners.clone(), locks, freed, ..*self }
     }
 
-    /// Completes a deserialized state. Returns `None` if it is inconsistent.
+    /// Rebuilds the index of a deserialized state. Returns `None` if the state is inconsistent.
     pub(crate) fn with_index(mut self) -> Option<Self> {
         for (&owner, state) in &self.owners {
             for (name, hold) in &state.held {
@@ -132,7 +133,7 @@ impl State {
         Some(self)
     }
 
-    /// Applies any command. Its effects on other requests are added to `events`.
+    /// Applies a command and appends its side effects to `events`.
     pub(crate) fn apply(&mut self, command: &Command, events: &mut Vec<LockEvent>) -> Reply {
         let reply = self.execute(command, events).unwrap_or_else(Reply::Refused);
         self.grant_unblocked(events);
@@ -338,7 +339,7 @@ impl State {
         self.owners.remove(&owner);
     }
 
-    /// Takes away all locks of an owner. A transaction is aborted; a session may acquire again.
+    /// Revokes all locks of an owner. A transaction is aborted; a session may acquire again.
     pub(super) fn abort(&mut self, owner: Owner, refusal: &Refusal, events: &mut Vec<LockEvent>) {
         self.refuse(owner, refusal, events);
         self.release_all(owner);

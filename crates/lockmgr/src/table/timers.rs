@@ -17,8 +17,9 @@ use crate::{
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of timers after which [`Timers::fire`] stops, so that its commands fit into a log entry.
 const MAX_FIRED: usize = 32_768;
-/// The most deadlock searches in one [`Timers::fire`]; the others are postponed by [`RETRY_INTERVAL`]. A search
-/// may visit every waiter, and all searches are due together after [`Timers::start`].
+/// The maximum number of deadlock searches in one [`Timers::fire`]; the others are postponed by
+/// [`RETRY_INTERVAL`]. A search may visit every waiter, and all searches are due together after
+/// [`Timers::start`].
 const MAX_SEARCHES: usize = 64;
 
 /// The deadlines of one owner.
@@ -40,7 +41,8 @@ impl Deadlines {
     }
 }
 
-/// The deadlines that belong to a [`State`]. They must see every command that it applies.
+/// The deadlines of a [`State`]. Call [`on_applied`](Self::on_applied) for every command that it
+/// applies.
 #[derive(Debug, Default)]
 pub struct Timers {
     owners: BTreeMap<Owner, Deadlines>,
@@ -57,7 +59,7 @@ impl Timers {
         timers
     }
 
-    /// When to call [`fire`](Self::fire) next.
+    /// Returns the time at which to call [`fire`](Self::fire).
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
         self.by_deadline.first().map(|(at, _)| *at)

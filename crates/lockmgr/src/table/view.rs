@@ -5,11 +5,11 @@ use serde::{Deserialize, Serialize};
 use super::{lock::QueuePosition, state::State};
 use crate::{Grant, Mode, Name, Owner, Policy, Refusal, Reply, RequestId, Token, policy::Priority};
 
-/// The most locks in a view. With the two limits below, a view fits into one frame.
+/// The maximum number of locks in a view. Chosen so that a view fits in one frame.
 pub const MAX_LOCKS_SHOWN: usize = 256;
-/// The most holders shown for one lock, and the most waiters.
+/// The maximum number of holders, and of waiters, shown for one lock.
 const MAX_OWNERS_SHOWN: usize = 64;
-/// The most blockers shown for one waiter.
+/// The maximum number of blockers shown for one waiter.
 const MAX_BLOCKERS_SHOWN: usize = 8;
 
 /// A holder of a lock.
@@ -17,9 +17,9 @@ const MAX_BLOCKERS_SHOWN: usize = 8;
 pub struct HolderView {
     /// The holder.
     pub owner: Owner,
-    /// The mode that it holds.
+    /// The held mode.
     pub mode: Mode,
-    /// Its fencing token.
+    /// The fencing token.
     pub token: Option<Token>,
     /// Whether its lease has expired, and only its lock delay still blocks others.
     pub is_expired: bool,
@@ -30,20 +30,20 @@ pub struct HolderView {
 pub struct WaiterView {
     /// The waiter.
     pub owner: Owner,
-    /// The mode that it requests.
+    /// The requested mode.
     pub mode: Mode,
-    /// The first owners that it waits for.
+    /// The owners that the request waits for. Long lists are truncated.
     pub blockers: Vec<Owner>,
 }
 
-/// One lock.
+/// The holders and waiters of one lock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockView {
-    /// Its name.
+    /// The name of the lock.
     pub name: Name,
-    /// Its first holders.
+    /// The holders. Long lists are truncated.
     pub holders: Vec<HolderView>,
-    /// The front of its queue.
+    /// The waiters in queue order. Long lists are truncated.
     pub queue: Vec<WaiterView>,
 }
 
@@ -61,7 +61,7 @@ pub struct View {
 }
 
 impl State {
-    /// An overview of the table.
+    /// Returns an overview of the table.
     #[must_use]
     pub fn view(&self) -> View {
         let names = self.locks.by_name.keys();
@@ -73,7 +73,7 @@ impl State {
         }
     }
 
-    /// One lock, if it is held or requested.
+    /// Returns the holders and waiters of a lock, or `None` if it has neither.
     #[must_use]
     pub fn inspect(&self, name: &Name) -> Option<LockView> {
         let lock = self.locks.by_name.get(name)?;
@@ -96,19 +96,19 @@ impl State {
         })
     }
 
-    /// The locks of `owner`, ordered by name.
+    /// Returns the locks of `owner`, ordered by name.
     pub fn held_by(&self, owner: Owner) -> impl Iterator<Item = Grant> {
         let held = self.live_owner(owner).into_iter().flat_map(|state| &state.held);
         held.map(|(name, hold)| Grant { name: name.clone(), mode: hold.mode, token: hold.token })
     }
 
-    /// The number of holds and queue entries.
+    /// Returns the number of holds and queue entries.
     #[must_use]
     pub fn entry_count(&self) -> usize {
         self.locks.entries
     }
 
-    /// The oldest owner that is first in the queue of a lock that `owner` holds.
+    /// Returns the oldest of the waiters that are first in the queues of `owner`'s locks.
     #[must_use]
     pub fn oldest_waiter_behind(&self, owner: Owner) -> Option<Priority> {
         let names = self.owners.get(&owner)?.held.keys();
@@ -120,7 +120,7 @@ impl State {
         self.policy
     }
 
-    /// The current outcome of a request that the table has seen.
+    /// Returns the current outcome of a request that the table has seen.
     pub(crate) fn outcome_of(&self, request_id: RequestId) -> Reply {
         match self.live_owner(request_id.owner) {
             Ok(state) if state.seq == request_id.seq => state.reply.clone(),
@@ -129,7 +129,7 @@ impl State {
         }
     }
 
-    /// The token up to which `owner` has lost its grants to wounds.
+    /// Returns the token up to which the grants of `owner` were revoked.
     pub(crate) fn revoked_up_to(&self, owner: Owner) -> Result<Token, Refusal> {
         Ok(self.live_owner(owner)?.revoked_up_to)
     }

@@ -24,7 +24,7 @@ use crate::{
 type Scanned<'a> = BTreeMap<&'a Name, QueuePosition>;
 
 impl State {
-    /// The edges from the waiting request of this ticket's owner.
+    /// Returns the outgoing edges of the request that `request_id.owner` is currently waiting with.
     #[must_use]
     pub fn edges_of(&self, request_id: RequestId) -> Vec<WaitEdge> {
         self.unscanned_edges(request_id.owner, &mut Scanned::new())
@@ -62,11 +62,11 @@ impl State {
         edges
     }
 
-    /// The shortest cycle through `start`. Each link's blocker is the next link's waiter.
+    /// Returns the shortest cycle through `start`. Each edge's blocker is the next edge's waiter.
     pub(super) fn find_cycle(&self, start: Owner) -> Option<Vec<WaitEdge>> {
         let mut reached_by: BTreeMap<Owner, WaitEdge> = BTreeMap::new();
         let mut scanned = Scanned::new();
-        // The first scan skips `start` among the holders, so it must not count as done.
+        // The first scan skips `start` among the holders, so it must not be recorded in `scanned`.
         let mut edges = VecDeque::from(self.unscanned_edges(start, &mut Scanned::new()));
         while let Some(edge) = edges.pop_front() {
             if edge.blocker == start {
@@ -86,7 +86,7 @@ impl State {
     pub(super) fn break_deadlocks(&mut self, start: Owner, events: &mut Vec<LockEvent>) {
         while let Some(mut cycle) = self.find_cycle(start) {
             let youngest = cycle.iter().map(|edge| self.priority(edge.blocker)).max();
-            let victim = youngest.expect("a cycle has links").owner;
+            let victim = youngest.expect("a cycle has edges").owner;
             cycle.truncate(MAX_REPORTED_EDGES);
             let refusal = Refusal::Deadlock(cycle);
             match self.owners[&victim].options.discipline {

@@ -1,4 +1,4 @@
-//! Short ways to write commands.
+//! Helpers that build commands.
 
 use lockmgr::{
     Acquire, Command, LockSpec, MAX_DURATION, Mode, Owner, Release, RequestId, SeqNum, WaitPolicy,

@@ -1,4 +1,4 @@
-//! Golden bytes of log entries, queries, answers and a snapshot.
+//! Golden bytes of log entries, queries, replies and a snapshot.
 
 use lockmgr::{
     CancelReason, Command, LockStateMachine, MAX_DURATION, Owner, OwnerOptions, Policy,

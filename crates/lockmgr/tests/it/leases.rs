@@ -56,13 +56,13 @@ impl Harness {
         node
     }
 
-    /// The holder of `k` and its token.
+    /// Returns the holder of `k` and its token.
     fn holder(&self) -> (u64, Option<Token>) {
         let lock = self.0.core().machine().state().inspect(&"k".into()).expect("it is held");
         (lock.holders[0].owner.client, lock.holders[0].token)
     }
 
-    /// Lets time pass, and returns what the leader has proposed.
+    /// Advances the clock and returns the leader's proposals.
     fn advance(&mut self, time: Duration) -> Vec<Entry> {
         self.0.run_until(self.0.now.plus(time));
         let proposal = |output| {
@@ -76,7 +76,7 @@ impl Harness {
         self.submit(&entry).expect("the entry is applied");
     }
 
-    /// Returns `None` if the caller is told to retry.
+    /// Sends an entry or a query. Returns `None` if the client must retry.
     fn call(&mut self, is_entry: bool, bytes: Bytes) -> Option<ServiceReply> {
         let request = if is_entry { Request::command(bytes) } else { Request::query(bytes) };
         let call = self.0.submit(None, request);
@@ -174,7 +174,8 @@ fn first_leader_sets_policy_before_serving_clients() {
     }
 }
 
-/// The holder renews after a third of its lease, by its own clock.
+/// The holder renews after a third of its lease, by a clock that is ten times fast, exact, or ten
+/// times slow.
 #[test]
 fn client_with_skewed_clock_keeps_lock_or_is_fenced() {
     for (period, holder) in [(LEASE / 30, 1), (LEASE / 3, 1), (LEASE * 10 / 3, 2)] {
@@ -212,7 +213,8 @@ fn long_poll_ends_on_timeout_or_next_poll() {
     assert_eq!(ServiceReply::decode(&done.bytes), Some(ServiceReply::Outcome(Reply::Waiting)));
 }
 
-/// A leader that applies another leader's new epoch, without a caller, right after its own entry.
+/// A leader that applies its own `NewEpoch` and then another leader's, which its scheduler does not
+/// see.
 #[derive(Default)]
 struct OverlappingLeaders(LockScheduler, LockStateMachine);
 
@@ -252,6 +254,6 @@ fn leader_renews_nothing_in_another_leaders_epoch() {
     assert_eq!(driver.call(None, Entry::NewEpoch(Policy::Detect)), RENEWED);
     assert!(
         driver.core().0.deadline().is_some_and(|at| at < Time::ZERO.plus(TICK)),
-        "it starts its own epoch"
+        "the leader must start a new epoch"
     );
 }

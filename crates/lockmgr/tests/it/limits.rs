@@ -71,7 +71,10 @@ fn full_table_refuses_requests_until_owner_closes() {
     assert_eq!(table.state().entry_count(), MAX_ENTRIES);
     let reply = apply(&mut table, acquire(1, 2, exclusive("k")));
     assert_eq!(reply, Reply::Refused(Refusal::TableFull(TableLimit::Entries)));
-    assert!(matches!(apply(&mut table, acquire(2, 2, specs)), Reply::Granted(_)), "they are held");
+    assert!(
+        matches!(apply(&mut table, acquire(2, 2, specs)), Reply::Granted(_)),
+        "held locks need no new entries"
+    );
     apply(&mut table, Command::Close(Owner::session(2)));
     assert!(matches!(apply(&mut table, OPEN), Reply::Opened(_)));
     let reply = apply(&mut table, acquire(1, 3, exclusive("k")));

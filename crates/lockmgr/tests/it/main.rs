@@ -17,7 +17,7 @@ fn quickstart_runs() {
 }
 
 sim::mutants! {
-    "random::table_agrees_with_the_naive_model" => [
+    "random::table_matches_reference_model" => [
         upgrade_ignores_holders,
         reader_overtakes_queued_writer,
         never_wakes_after_a_cancel,

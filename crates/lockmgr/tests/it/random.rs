@@ -1,4 +1,4 @@
-//! Random commands, timers and restarts, compared with the naive model after every command.
+//! Random commands, timers and restarts, compared with the reference model after every command.
 
 use std::{collections::BTreeSet, fmt::Debug, time::Duration};
 
@@ -21,7 +21,7 @@ const OWNERS: u64 = 7;
 fn table_matches_reference_model() {
     let refusals = sim::seeds(60, |seed| Run::new(seed, 600).refusals);
     let refusals: BTreeSet<_> = refusals.into_iter().flatten().collect();
-    // `Unsound` and `Full` are tested with the limits.
+    // `Invalid` and `TableFull` are covered in `limits.rs`.
     assert!(sim::is_replay() || refusals.len() == 12, "only these refusals occurred: {refusals:?}");
 }
 
@@ -152,7 +152,8 @@ impl Run {
         }
     }
 
-    /// Lets time pass. Exactly the timers that are due fire, and no deadlock outlives its search.
+    /// Advances the clock. Asserts that exactly the due timers fire and that searches leave no
+    /// deadlock.
     fn advance(&mut self) {
         let elapsed = Duration::from_millis(self.pick(&[0, 1, 5, 20, 25, 60, 200]));
         self.model.now = self.model.now.plus(elapsed);
@@ -165,7 +166,7 @@ impl Run {
         assert_eq!(sorted(&timeouts), sorted(&self.expected_timeouts()));
         assert!(
             !fired.iter().skip(1).any(|command| matches!(command, Command::Expire(_))),
-            "it goes first"
+            "`Expire` must come first"
         );
         fired.into_iter().for_each(|command| self.apply(command));
         assert!(self.timers.deadline().is_none_or(|at| at > self.model.now));
@@ -218,7 +219,7 @@ impl Run {
     fn restart(&mut self) {
         let restored = LockStateMachine::restore(&self.locks.snapshot().into_bytes().into())
             .expect("a snapshot");
-        assert!(restored == self.locks, "the snapshot restores another state");
+        assert!(restored == self.locks, "the restored state differs");
         self.locks = restored;
         self.timers = Timers::start(self.locks.state(), self.model.now);
         for modeled in self.model.owners.values_mut() {
@@ -226,7 +227,7 @@ impl Run {
         }
     }
 
-    /// A random owner. Waiting and unknown owners are picked less often.
+    /// Picks an owner. Waiting and unknown owners are picked less often.
     fn random_owner(&mut self) -> Owner {
         let mut owners = vec![Owner::session(u64::MAX)];
         for (&owner, modeled) in &self.model.owners {

@@ -1,4 +1,4 @@
-//! A naive lock table. It has no index and no queues, and recomputes every conflict from the owners.
+//! A reference model of the lock table. Has no index or queues, and recomputes every conflict.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ pub(crate) struct ModelOwner {
     start_ts: StartTimestamp,
     pub(crate) options: OwnerOptions,
     pub(crate) phase: Phase,
-    /// When its lease or its lock delay began.
+    /// The start of the current lease or lock delay.
     pub(crate) timer_start: Time,
     pub(crate) held: BTreeMap<Name, Grant>,
     held_before: BTreeMap<Name, Grant>,
@@ -35,7 +35,7 @@ pub(crate) struct ModelOwner {
 }
 
 impl ModelOwner {
-    /// What it waits for and does not hold strongly enough.
+    /// Returns the locks of the waiting request that are not yet held in a sufficient mode.
     fn needs(&self) -> impl Iterator<Item = &LockSpec> {
         let lacks =
             |spec: &LockSpec| self.held.get(&spec.name).is_none_or(|grant| grant.mode < spec.mode);
@@ -52,12 +52,14 @@ pub(crate) struct Model {
     arrivals: u64,
     tokens: u64,
     events: Vec<LockEvent>,
-    /// The table's grants in this command. The model takes their order, which is not specified.
+    /// The order of the real table's grants in this command. It is unspecified, so the model copies
+    /// it.
     grant_order: Vec<Owner>,
 }
 
 impl Model {
-    /// Applies the command, and returns the reply and the news that the table should have produced.
+    /// Applies the command, and returns the reply and the events that the table should have
+    /// produced.
     pub(crate) fn apply(&mut self, actual: &Applied) -> (Reply, Vec<LockEvent>) {
         let granted = |event: &LockEvent| {
             if let LockEvent::Granted(id, _) = event { Some(id.owner) } else { None }
@@ -160,7 +162,7 @@ impl Model {
         self.get(request_id.owner).request_id = request_id;
         let reply = execute(self).unwrap_or_else(Reply::Refused);
         self.get(request_id.owner).reply = reply.clone();
-        // The outcome of the request itself is its reply, not news.
+        // The request's own outcome is reported in its reply, not as an event.
         self.events
             .retain(|event| !matches!(event, LockEvent::Refused(id, _) if *id == request_id));
         Ok(reply)
@@ -194,7 +196,7 @@ impl Model {
                 None => {}
             }
         }
-        // The edges for which the new request yields come first.
+        // First handle the edges that cause the new request itself to be refused.
         let edges = if self.policy == Policy::WaitDie { [ahead, behind] } else { [behind, ahead] };
         for edge in edges.concat() {
             let (waiter, name) = (edge.waiter.owner, edge.name.clone());
@@ -262,7 +264,7 @@ impl Model {
             assert_eq!(edge.blocker, next.waiter.owner, "not a cycle: {cycle:?}");
         }
         let (_, victim) =
-            cycle.iter().map(|edge| self.priority(edge.blocker)).max().expect("a link");
+            cycle.iter().map(|edge| self.priority(edge.blocker)).max().expect("an edge");
         match self.get(victim).options.discipline {
             Discipline::Unrestricted => self.refuse(victim, Refusal::Deadlock(cycle.to_vec())),
             Discipline::TwoPhase => self.abort(victim, Refusal::Deadlock(cycle.to_vec())),
@@ -320,7 +322,7 @@ impl Model {
         (self.owners[&owner].start_ts, owner)
     }
 
-    /// Whether the policy allows this wait.
+    /// Returns whether the policy allows this wait.
     pub(crate) fn is_allowed(&self, edge: &WaitEdge) -> bool {
         let is_older = self.priority(edge.waiter.owner) < self.priority(edge.blocker);
         let is_immune =
@@ -353,7 +355,7 @@ impl Model {
         queue
     }
 
-    /// All that `owner` waits for.
+    /// Returns the outgoing waits-for edges of `owner`.
     pub(crate) fn edges(&self, owner: Owner) -> Vec<WaitEdge> {
         let (mut edges, waiter) = (Vec::new(), self.owners[&owner].request_id);
         for LockSpec { name, mode } in self.owners[&owner].needs() {

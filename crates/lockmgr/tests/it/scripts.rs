@@ -22,7 +22,7 @@ struct Script {
 }
 
 impl Script {
-    /// Parses a line such as `ask 1 k=X j=S for=5`. Times are in seconds.
+    /// Parses a line such as `acquire 1 k=X j=S wait=5`. Times are in seconds.
     fn command(&mut self, line: &Line) -> Result<Command, Box<dyn Error>> {
         let mut args = line.consume_args();
         let mut number = |key| args.take_key(key).map(str::parse::<u64>).transpose();
@@ -31,18 +31,19 @@ impl Script {
             let lock_delay = Duration::from_secs(number("delay")?.unwrap_or(0));
             return Ok(Command::Open(OwnerOptions { lock_delay, ..OwnerOptions::session(lease) }));
         }
-        let (seq, wait, token) = (number("number")?, number("for")?, number("token")?);
-        self.requests += u64::from(matches!(&*line.name, "ask" | "release") && seq.is_none());
+        let (seq, wait, token) = (number("seq")?, number("wait")?, number("token")?);
+        self.requests += u64::from(matches!(&*line.name, "acquire" | "release") && seq.is_none());
         let owner = args.next_pos().ok_or("missing owner")?;
         let (client, attempt) = owner.split_once('.').unwrap_or((owner, "0"));
         let owner = Owner { client: client.parse()?, number: attempt.parse()? };
         let request_id = RequestId { owner, seq: SeqNum(seq.unwrap_or(self.requests)) };
         let command = match &*line.name {
-            "enter" => {
-                let start_ts = StartTimestamp(args.next_pos().ok_or("missing birth")?.parse()?);
+            "register" => {
+                let start_ts =
+                    StartTimestamp(args.next_pos().ok_or("missing start timestamp")?.parse()?);
                 Command::Register { owner, start_ts, options: OwnerOptions::TRANSACTION }
             }
-            "ask" => {
+            "acquire" => {
                 let wait_policy =
                     wait.map(Duration::from_secs).map_or(WaitPolicy::NoWait, WaitPolicy::Timeout);
                 let mut specs = Vec::new();
@@ -56,8 +57,8 @@ impl Script {
                 Command::Release(Release { request_id, name, token: token.map(Token) })
             }
             "cancel" => Command::Cancel { request_id, reason: CancelReason::Requested },
-            "pin" => Command::Prepare(owner),
-            "leave" => Command::Close(owner),
+            "prepare" => Command::Prepare(owner),
+            "close" => Command::Close(owner),
             other => return Err(format!("unknown command {other}").into()),
         };
         args.reject_next()?;
@@ -71,8 +72,8 @@ impl Runner for Script {
     fn run(&mut self, line: &Line, _: &Context) -> Result<String, Box<dyn Error>> {
         let (mut lines, mut events) = (Vec::new(), Vec::new());
         match (&*line.name, line.consume_args().next_pos()) {
-            ("rule", Some(policy)) => self.table = Table::with_tokens(policy.parse()?),
-            ("pass", Some(millis)) => {
+            ("policy", Some(policy)) => self.table = Table::with_tokens(policy.parse()?),
+            ("advance_ms", Some(millis)) => {
                 self.now = self.now.plus(Duration::from_millis(millis.parse()?));
                 self.table.advance(self.now, &mut events);
             }
@@ -89,7 +90,7 @@ impl Runner for Script {
                 format!("to {to}: {}", describe(Reply::Refused(reason)))
             }
             LockEvent::LocksLost(to, reason) => {
-                format!("to {to}: lost all: {}: {reason}", variant_name(&reason))
+                format!("to {to}: lost all locks: {}: {reason}", variant_name(&reason))
             }
         }));
         Ok(lines.join("\n"))
@@ -98,7 +99,7 @@ impl Runner for Script {
 
 fn describe(reply: Reply) -> String {
     let grant = |Grant { name, mode, token }| {
-        format!("{name} in {mode} by token {}", token.map_or(0, |token| token.0))
+        format!("{name} in {mode} with token {}", token.map_or(0, |token| token.0))
     };
     match reply {
         Reply::Opened(owner) => format!("session {owner}"),
@@ -106,7 +107,7 @@ fn describe(reply: Reply) -> String {
             format!("granted {}", grants.into_iter().map(grant).collect::<Vec<_>>().join(", "))
         }
         Reply::Refused(refusal) => format!("refused: {}: {refusal}", variant_name(&refusal)),
-        Reply::Waiting => "waits".into(),
+        Reply::Waiting => "waiting".into(),
         Reply::Done => "done".into(),
     }
 }

@@ -1,4 +1,4 @@
-//! Three replicas and their clients, on a network in memory and in virtual time.
+//! Three replicas and their clients, on an in-memory network with a paused clock.
 
 use std::{
     cell::{Cell, RefCell},
@@ -69,14 +69,14 @@ impl TestCluster {
         Session::open(self.connect(label), options, WAIT, 0).await.expect("a session")
     }
 
-    /// A session that holds the lock with the name of its network label.
+    /// Opens a session that holds the lock `name`. The session's network label is also `name`.
     async fn holder(&self, name: &str) -> Session {
         let session = self.session(name, OwnerOptions::session(LEASE)).await;
         session.try_acquire(exclusive(name)).await.expect("a free lock");
         session
     }
 
-    /// The holders and waiters of a lock.
+    /// Returns the holders and waiters of a lock.
     async fn owners(&self, name: &str) -> Vec<Owner> {
         let lock = self.connect("observer").inspect(name.into(), WAIT).await.expect("an answer");
         let holders = lock.iter().flat_map(|lock| &lock.holders).map(|holder| holder.owner);
@@ -214,7 +214,7 @@ async fn dropped_and_unanswered_requests_leak_no_locks() {
     sleep(SECOND).await;
     assert_eq!(cluster.owners("a").await, [a.owner()]);
 
-    // First the grant and then the release is applied, but its answer comes too late.
+    // The acquire and the release below are both applied, but their replies arrive too late.
     b.timeout = SECOND / 4;
     NODES.iter().for_each(|node| cluster.faults.delay(&node.to_string(), "b", SECOND / 2));
     assert_eq!(
@@ -235,7 +235,7 @@ async fn dropped_and_unanswered_requests_leak_no_locks() {
 async fn failed_requests_are_cleaned_up_after_outage() {
     let cluster = TestCluster::start(Policy::Detect).await;
     let (mut a, mut b) = (cluster.holder("a").await, cluster.holder("b").await);
-    // Without a budget, a request is certainly not sent.
+    // With a zero timeout, a request is never sent.
     (a.timeout, b.timeout) = (Duration::ZERO, SECOND);
     let (waited, ()) = tokio::join!(b.acquire(exclusive("a"), LEASE), async {
         sleep(SECOND).await;
@@ -303,7 +303,7 @@ async fn waiting_session_learns_of_wound_immediately() {
     assert_eq!(younger.loss(), Some(LockLoss::Revoked("b".into())));
     older.close().await.expect("it closes");
     younger.try_acquire(exclusive("b")).await.expect("a free lock");
-    younger.renew().await.expect("the session lives");
+    younger.renew().await.expect("the session is still open");
     assert_eq!((younger.loss(), younger.token(&"b".into())), (None, Some(Token(4))));
 }
 

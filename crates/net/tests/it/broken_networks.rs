@@ -1,4 +1,4 @@
-//! Ways to break a network, each of which its suite must see.
+//! Defective networks, each of which the conformance suite must reject.
 
 use std::{
     io,
@@ -26,7 +26,7 @@ enum Defect {
     AcceptNotCancelSafe,
 }
 
-/// A network of pipes with one flaw.
+/// An in-memory network with one defect.
 struct BrokenNetwork {
     memory: MemoryNetwork,
     defect: Defect,
@@ -71,7 +71,7 @@ impl Listener for BrokenListener {
         Box::pin(async move {
             let stream = self.inner.accept().await?;
             if self.defect == Defect::AcceptNotCancelSafe {
-                // Whoever drops this future now drops the connection with it.
+                // Cancelling the future here drops the accepted connection.
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
             Ok(with_defect(stream, self.defect))
@@ -97,7 +97,7 @@ impl Drop for BrokenListener {
     }
 }
 
-/// More than anybody sends in the suite.
+/// More bytes than the suite ever sends.
 const HUGE_BUFFER: usize = 64 << 20;
 
 fn with_defect(mut stream: Connection, defect: Defect) -> Connection {
@@ -112,7 +112,6 @@ fn with_defect(mut stream: Connection, defect: Defect) -> Connection {
 struct BrokenStream {
     stream: Connection,
     defect: Defect,
-    /// Taken from a writer and not passed on.
     unflushed: Vec<u8>,
 }
 
@@ -169,25 +168,25 @@ impl AsyncWrite for BrokenStream {
     }
 }
 
-/// On a paused clock, so that what never happens is known at once.
+/// Uses a paused clock, so that the suite's timeouts take no real time.
 #[tokio::test(start_paused = true)]
 async fn conformance_suite_detects_each_defect() {
     let defects = [
-        (Defect::BindsAddressTwice, "taken"),
+        (Defect::BindsAddressTwice, "must be in use"),
         (Defect::ReportsPortZero, "left != right"),
-        (Defect::HangsWithoutListener, "did not happen: being refused"),
-        (Defect::ListensAfterDrop, "nobody"),
+        (Defect::HangsWithoutListener, "timed out: refusal"),
+        (Defect::ListensAfterDrop, "must be refused"),
         (Defect::SkipsFlushOnShutdown, "left == right"),
-        (Defect::NoHalfClose, "half open"),
+        (Defect::NoHalfClose, "after half-close"),
         (Defect::NoBackpressure, "unbounded buffer"),
         (Defect::SwapsBytes, "left == right"),
-        (Defect::AcceptNotCancelSafe, "did not happen: connecting"),
+        (Defect::AcceptNotCancelSafe, "timed out: connect"),
     ];
     for (defect, expected) in defects {
         let network = Arc::new(BrokenNetwork { memory: MemoryNetwork::new(), defect });
         let Err(panic) = AssertUnwindSafe(conformance::network(network)).catch_unwind().await
         else {
-            panic!("the suite let it pass: {defect:?}")
+            panic!("the suite did not detect {defect:?}")
         };
         let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
         let message = text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default();

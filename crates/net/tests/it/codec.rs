@@ -12,7 +12,7 @@ use net::{
 use tarpc::{ClientMessage, Request, trace};
 use tokio_util::codec::{Decoder, Encoder};
 
-/// A request without a trace or any time left, whose bytes are therefore always the same.
+/// Returns a request with a deterministic encoding: no trace context and no remaining time.
 pub fn request(message: impl Into<Bytes>) -> ClientMessage<Outgoing> {
     let mut context = context_until(Instant::now());
     context.trace_context = trace::Context::default();

@@ -1,5 +1,4 @@
-//! What the driver does with a core: nothing leaves before the disk has it, and everything that is
-//! there is taken in at once.
+//! Tests of the driver: durability before replies, batching, timers, disk stalls and peer calls.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,8 +22,8 @@ async fn reply_waits_until_record_is_durable() {
     let node = single_node().await;
     let mut saving = Box::pin(node.handle.request(None, Request::Save(7)));
     assert!((&mut saving).now_or_never().is_none());
-    wait_until("the record is pushed", || node.log.submits() == [1]).await;
-    // The same question asked twice: nothing is saved for it, and yet it must wait.
+    wait_until("the record is submitted", || node.log.submits() == [1]).await;
+    // A read saves no record, but must still wait for the earlier write.
     let mut reading = Box::pin(node.handle.request(None, Request::Last));
     for _ in 0..10 {
         tokio::task::yield_now().await;
@@ -46,13 +45,13 @@ async fn concurrent_requests_share_one_log_submit() {
     let (replies, ()) = tokio::join!(join_all(saves), sync);
     assert_eq!(replies, (1..=100).map(|n| Ok(Reply::Saved(n))).collect::<Vec<_>>());
     assert_eq!(node.log.records(), (1..=100).collect::<Vec<_>>());
-    assert_eq!(node.log.submits(), [100], "one push for one turn");
+    assert_eq!(node.log.submits(), [100], "one submit for the whole batch");
 }
 
 #[tokio::test]
 async fn past_deadline_fires_after_inbox_is_drained() {
     let node = single_node().await;
-    wait_until("the first event of its life", || node.outputs() == ["born"]).await;
+    wait_until("the core has started", || node.outputs() == ["started"]).await;
     let batch = (1..=100).map(|n| node.handle.request(None, Request::Batch(n)));
     let sync = async {
         wait_until("the batch is appended", || !node.log.records().is_empty()).await;
@@ -67,7 +66,7 @@ async fn past_deadline_fires_after_inbox_is_drained() {
 async fn timer_fires_once_at_most_recently_set_deadline() {
     let node = single_node().await;
     let start = Instant::now();
-    // Put off, brought forward, and put off again: the last word counts.
+    // Move the deadline later, earlier and later again. Only the last one counts.
     for millis in [50, 500, 20, 300] {
         node.handle.send(Request::Alarm(Duration::from_millis(millis))).await;
         tokio::task::yield_now().await;
@@ -86,12 +85,13 @@ async fn disk_stall_and_recovery_are_reported() {
     let node = single_node().await;
     node.handle.send(Request::Save(1)).await;
     tokio::time::sleep(Duration::from_millis(499)).await;
-    assert_eq!(node.outputs(), ["born"]);
+    assert_eq!(node.outputs(), ["started"]);
     tokio::time::sleep(Duration::from_millis(3)).await;
-    assert_eq!(node.outputs(), ["born", "ill"]);
+    assert_eq!(node.outputs(), ["started", "stalled"]);
     tokio::time::sleep(Duration::from_secs(5)).await;
     node.log.sync();
-    wait_until("it is well again", || node.outputs() == ["born", "ill", "well"]).await;
+    wait_until("the disk has recovered", || node.outputs() == ["started", "stalled", "healthy"])
+        .await;
 }
 
 #[tokio::test]
@@ -99,14 +99,14 @@ async fn log_failure_stops_node() {
     let mut node = single_node().await;
     let saving = node.handle.request(None, Request::Save(1));
     let fail = async {
-        wait_until("the record is pushed", || !node.log.submits().is_empty()).await;
+        wait_until("the record is submitted", || !node.log.submits().is_empty()).await;
         node.log.fail();
     };
     let (reply, ()) = tokio::join!(saving, fail);
-    assert_eq!(reply, Err(InboxClosed), "nothing was promised");
+    assert_eq!(reply, Err(InboxClosed), "the write must not be acknowledged");
     let error = node.running.wait().await.unwrap_err();
-    assert_eq!(error.to_string(), "the disk is gone");
-    node.running.wait().await.expect("the listener ends without being stopped");
+    assert_eq!(error.to_string(), "disk failure");
+    node.running.wait().await.expect("the accept loop ends without a shutdown");
 }
 
 #[test]
@@ -136,7 +136,7 @@ async fn busy_disk_stays_stalled_while_syncs_are_slow() {
             node.log.sync();
             tokio::time::sleep(Duration::from_millis(sync_ms)).await;
         }
-        assert_eq!(node.outputs(), ["born", "ill", "well"][..outputs]);
+        assert_eq!(node.outputs(), ["started", "stalled", "healthy"][..outputs]);
     }
 }
 
@@ -178,12 +178,16 @@ async fn core_reads_durable_value_from_peer() {
     let saving = n2.handle.request(None, Request::Save(9));
     let relayed = n1.handle.request(None, Request::LastOf(N2));
     let sync = async {
-        wait_until("the record is pushed", || !n2.log.submits().is_empty()).await;
+        wait_until("the record is submitted", || !n2.log.submits().is_empty()).await;
         n2.log.sync();
     };
     let (_, received, ()) = tokio::join!(saving, relayed, sync);
     assert_eq!(received, Ok(Reply::Last(9)));
-    assert_eq!(n2.running.count("accepted"), 1, "the bulk lane was never needed");
+    assert_eq!(
+        n2.running.count("only the control connection is opened"),
+        1,
+        "the bulk lane was never needed"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -197,7 +201,7 @@ async fn call_to_stopped_or_partitioned_peer_fails() {
     assert_eq!(
         n1.handle.request(None, Request::LastOf(NodeId(77))).await,
         Ok(Reply::Unreachable),
-        "nobody knows n77"
+        "n77 has no address"
     );
 
     faults.isolate("n2");

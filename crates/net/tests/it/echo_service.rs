@@ -1,4 +1,4 @@
-//! A service of five calls, and everything needed to serve and to call it.
+//! An echo service for tests, with helpers to serve and call it.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -71,7 +71,7 @@ pub async fn serve(network: &dyn Network) -> RunningNode {
     serve_at(network, &Addr::any()).await
 }
 
-/// A server `n1` and a connected caller `n2`, with fault injection between them.
+/// Starts server `n1` and a connected client `n2`, with fault injection between them.
 pub async fn connected(network: impl Network) -> (FaultInjector, RunningNode, EchoClient) {
     let (faults, network) = (FaultInjector::new(), Arc::new(network));
     let server = serve(&faults.wrap(network.clone(), "n1")).await;
@@ -108,13 +108,13 @@ pub async fn call(peers: &EchoClient, request: Request) -> Result<Reply, CallErr
     peers.call(SERVER, request).await
 }
 
-/// A call that must succeed.
+/// Makes an echo call and asserts that it succeeds.
 pub async fn echo(peers: &EchoClient, text: &'static str) {
     let reply = call(peers, Request::Echo(text.into())).await.unwrap();
     assert_eq!(reply, Reply::Bytes(text.into()));
 }
 
-/// Calls until one succeeds; each failure must be one that leaves hope.
+/// Retries an echo call until it succeeds. Panics after ten seconds.
 pub async fn echo_eventually(peers: &EchoClient) {
     let retry = async {
         while call(peers, Request::Echo("hello".into())).await.is_err() {
@@ -124,7 +124,7 @@ pub async fn echo_eventually(peers: &EchoClient) {
     tokio::time::timeout(Duration::from_secs(10), retry).await.expect("reachable again");
 }
 
-/// Waits for a condition; fails if it does not come true in ten seconds.
+/// Waits until `condition` holds. Panics after ten seconds.
 pub async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let wait = async {
         while !condition() {
@@ -132,6 +132,6 @@ pub async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) 
         }
     };
     if tokio::time::timeout(Duration::from_secs(10), wait).await.is_err() {
-        panic!("did not come true: {description}");
+        panic!("timed out waiting for: {description}");
     }
 }

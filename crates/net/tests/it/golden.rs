@@ -1,4 +1,4 @@
-//! The bytes that nodes of two versions must both understand.
+//! Golden bytes of the handshake and of frames.
 
 use net::{
     codec::Outgoing,
@@ -16,7 +16,7 @@ use crate::codec::{self, request, server};
 #[tokio::test]
 async fn handshakes_and_frames_match_golden_bytes() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/wire.txt");
-    golden.section("what a caller says first: magic, version, length, then cluster, node, service");
+    golden.section("Hello: magic, version, length, cluster, node, service");
     let client = Hello { cluster: 7, node: None, service: "kv".to_owned() };
     let node = Hello { cluster: u64::MAX, node: Some(NodeId(3)), service: "paxos".to_owned() };
     let accepted = encode_reply(Ok(NodeId(2))).await;
@@ -24,10 +24,10 @@ async fn handshakes_and_frames_match_golden_bytes() {
         let mut stream = tokio::io::join(&accepted[..], Vec::new());
         assert_eq!(client_handshake(&mut stream, &hello).await.expect("accepted"), NodeId(2));
         let (_, bytes) = stream.into_inner();
-        assert_eq!(read_hello(&mut &bytes[..]).await.expect("a greeting"), hello);
+        assert_eq!(read_hello(&mut &bytes[..]).await.expect("a valid hello"), hello);
         golden.add(name, &bytes);
     }
-    golden.section("what it hears: the server's node, or why not");
+    golden.section("Handshake replies: the server's node id or a refusal");
     golden.add("accepted", &accepted);
     let (name, all) = sim::variants!(ConnectionRefusal:
         "wrong cluster" => ConnectionRefusal::WrongCluster { .. },
@@ -51,7 +51,7 @@ async fn handshakes_and_frames_match_golden_bytes() {
         assert!(matches!(received, Err(HandshakeError::Refused(reason)) if reason == refusal));
         golden.add(name(&refusal), &bytes);
     }
-    golden.section("a call, length first: variant, time left, trace, number, message");
+    golden.section("Frames. A request has length, variant, time left, trace, id, message");
     let mut bytes = bytes::BytesMut::new();
     codec::client().encode(request("hi"), &mut bytes).unwrap();
     golden.add("request", &bytes.split());
@@ -70,6 +70,6 @@ async fn handshakes_and_frames_match_golden_bytes() {
 
 async fn encode_reply(result: Result<NodeId, ConnectionRefusal>) -> Vec<u8> {
     let mut bytes = Vec::new();
-    write_reply(&mut bytes, result).await.expect("memory");
+    write_reply(&mut bytes, result).await.expect("writing to memory");
     bytes
 }

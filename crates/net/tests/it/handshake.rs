@@ -1,4 +1,4 @@
-//! Who may come in, and what the others are told.
+//! Tests of the handshake: refusals, version mismatches, connection limit and timeout.
 
 use std::{sync::Arc, time::Duration};
 
@@ -93,7 +93,6 @@ async fn server_reports_its_version_on_mismatch() {
     server.wait_for_count("refused_version", 1).await;
 }
 
-/// A server of the future, as our client sees it.
 #[tokio::test]
 async fn client_reports_server_version_on_mismatch() {
     let network = MemoryNetwork::new();

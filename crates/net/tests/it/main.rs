@@ -1,5 +1,4 @@
-//! The whole crate at work: servers, peers and drivers on every network, and what hostile bytes,
-//! broken connections and bad weather do to them.
+//! Integration tests of servers, clients and drivers, including malformed input and network faults.
 
 #![allow(unreachable_pub, reason = "modules of one test binary; nothing is reachable from outside")]
 

@@ -1,4 +1,4 @@
-//! Bytes that mean harm: they cost their sender one connection, and nobody else anything.
+//! Malformed, oversized and slow input must affect only the sender's own connection.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,7 +18,7 @@ use crate::echo_service::{self, CLUSTER, CountersExt, EchoClient, Reply, Request
 struct Fixture {
     network: Arc<MemoryNetwork>,
     server: net::RunningNode,
-    /// Calls beside the attack, all the time.
+    /// A well-behaved client whose calls must keep succeeding.
     healthy_client: EchoClient,
 }
 
@@ -38,11 +38,12 @@ impl Fixture {
         stream
     }
 
-    /// Sends `bytes` on a new connection and ends it; the server must close it for `reason`.
+    /// Sends `bytes` on a new connection, and asserts that the server increments the counter
+    /// `reason`.
     async fn assert_rejected(&self, bytes: &[u8], reason: &str) {
         let before = self.server.count(reason);
         let mut stream = self.connect().await;
-        // The server may hang up before it has read everything.
+        // The server may close the connection before it has read everything.
         let _ = stream.write_all(bytes).await;
         let _ = stream.shutdown().await;
         let _ = stream.read_to_end(&mut Vec::new()).await;
@@ -54,7 +55,11 @@ impl Fixture {
 impl Drop for Fixture {
     fn drop(&mut self) {
         if !std::thread::panicking() {
-            assert_eq!(self.server.count("panics"), 0, "no bytes may make a task panic");
+            assert_eq!(
+                self.server.count("a server task panicked"),
+                0,
+                "no bytes may make a task panic"
+            );
         }
     }
 }
@@ -65,7 +70,7 @@ fn framed(payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// An honest request's frame.
+/// Encodes a valid request frame.
 fn request(message: Request) -> Vec<u8> {
     let context = context_until(std::time::Instant::now() + Duration::from_secs(5));
     let call = ClientMessage::Request(Call { context, id: 1, message });
@@ -86,7 +91,7 @@ async fn garbage_is_malformed() {
     trailing[3] += 1;
     trailing.push(0);
     fixture.assert_rejected(&trailing, "malformed").await;
-    // Every single byte of an honest request replaced; whatever it then means, nobody else suffers.
+    // Corrupt each byte of a valid request in turn. The other client must be unaffected.
     let valid = request(Request::Echo("text".into()));
     for at in 4..valid.len() {
         for byte in [0x00, 0x7f, 0xfb, 0xfc, 0xfd, 0xff] {
@@ -125,7 +130,7 @@ async fn forged_length_inside_message_is_rejected() {
     let fixture = Fixture::new(ConnectionLimits::CLIENT).await;
     let mut forged = request(Request::Echo("text".into()));
     let last = forged.len();
-    // The byte string's own length: a varint of eight bytes saying 2^63.
+    // Replace the length of the byte string with the varint 2^63.
     forged.truncate(last - 5);
     forged.extend_from_slice(&[0xfd, 0, 0, 0, 0, 0, 0, 0, 0x80]);
     let forged = framed(&forged[4..]);
@@ -138,8 +143,7 @@ async fn extreme_request_deadlines_are_clamped() {
     let trace = tarpc::trace::Context::default();
     for (secs, nanos) in [(0u64, 0u32), (u64::MAX, 999_999_999), (i64::MAX as u64, 0), (1 << 33, 0)]
     {
-        // Request, deadline, trace context, id; the message is the last of the service's calls
-        // but one, which never answers.
+        // Variant and deadline, trace context, id, message. Message 3 is `Request::Hang`.
         let payload =
             protocol::codec::encode(&((0u8, secs, nanos), trace, 1u64, 3u8), 1024).unwrap();
         let closed = fixture.server.count("closed");
@@ -147,7 +151,7 @@ async fn extreme_request_deadlines_are_clamped() {
         stream.write_all(&framed(&payload)).await.unwrap();
         stream.shutdown().await.unwrap();
         let start = Instant::now();
-        // No answer; the connection ends when the request's time is up, however long he asked for.
+        // There is no reply, and the connection closes at the clamped deadline.
         assert_eq!(stream.read_to_end(&mut Vec::new()).await.unwrap(), 0);
         assert!(start.elapsed() <= MAX_DEADLINE + Duration::from_secs(1), "{:?}", start.elapsed());
         fixture.server.wait_for_count("closed", closed + 1).await;
@@ -227,7 +231,7 @@ async fn oversized_request_fails_only_its_call() {
     echo_service::echo(&fixture.healthy_client, "fits").await;
     assert!(
         matches!(hanging.await.unwrap(), Err(CallError::TimedOut)),
-        "not lost with the other one"
+        "the concurrent call is unaffected"
     );
     assert_eq!(fixture.server.count("accepted"), 1, "all on the same connection");
 }
@@ -236,7 +240,7 @@ async fn oversized_request_fails_only_its_call() {
 async fn requests_above_in_flight_limit_are_throttled() {
     let limits = ConnectionLimits { max_in_flight: 3, ..ConnectionLimits::CLIENT };
     let fixture = Fixture::new(limits).await;
-    // One less, just as many, one more.
+    // Below, at and above the limit.
     for (calls, excess) in [(2, 0), (3, 0), (4, 1)] {
         let hanging =
             (0..calls).map(|_| echo_service::call(&fixture.healthy_client, Request::Hang));
@@ -260,7 +264,7 @@ async fn handler_panic_closes_connection_and_is_counted() {
     let result = echo_service::call(&victim, Request::Panic).await;
     assert!(
         matches!(result, Err(CallError::ConnectionLost)),
-        "heard at once, not at the deadline: {result:?}"
+        "expected an immediate failure: {result:?}"
     );
     server.wait_for_count("panics", 1).await;
     assert_eq!(server.count("accepted"), 2);

@@ -1,4 +1,4 @@
-//! Each network keeps the promises of the suite, and a service works over each.
+//! Runs the conformance suite and a service over each network implementation.
 
 use std::{sync::Arc, time::Duration};
 
@@ -46,7 +46,7 @@ async fn service_replies_over_every_network() {
         assert_eq!(
             me,
             Reply::PeerId(Some(echo_service::CLIENT)),
-            "the handler knows what was proved"
+            "the handler sees the id from the handshake"
         );
         let zeros = echo_service::call(&peers, Request::Zeros(3 << 20)).await.unwrap();
         assert_eq!(zeros, Reply::Bytes(vec![0; 3 << 20].into()));

@@ -1,4 +1,4 @@
-//! Peers that go away and come back.
+//! Tests of reconnection and backoff after restarts, partitions and resets.
 
 use std::{sync::Arc, time::Duration};
 
@@ -44,9 +44,9 @@ async fn calls_fail_fast_while_reconnects_back_off() {
     let PeerStatus::Down { failures, last_error: Some(reason) } = &peers.status()[&SERVER] else {
         panic!("{:?}", peers.status());
     };
-    // 20, 40, ... 640 ms, then a second each, all with jitter down to a half.
+    // The backoff is 20, 40, ... 640 ms, then 1 s. Jitter shortens each by up to half.
     assert!((12..=30).contains(failures), "{failures}");
-    assert!(reason.contains("nobody listens"), "{reason}");
+    assert!(reason.contains("no listener"), "{reason}");
 
     let _server = echo_service::serve_at(&*network, &addr).await;
     let restarted_at = Instant::now();
@@ -86,7 +86,7 @@ async fn partition_causes_timeouts_then_fast_failures_until_healed() {
     let (faults, server, peers) = echo_service::connected(MemoryNetwork::new()).await;
 
     faults.isolate("n1");
-    // The connection looks alive; three calls in a row must be late before it is given up.
+    // The connection is closed only after three consecutive timeouts.
     for _ in 0..3 {
         assert!(matches!(
             echo_service::call(&peers, Request::Hang).await,
@@ -94,7 +94,7 @@ async fn partition_causes_timeouts_then_fast_failures_until_healed() {
         ));
     }
     assert!(matches!(peers.status()[&SERVER], PeerStatus::Down { .. }));
-    // A new one cannot be made: the first attempt is waited for, the others are not.
+    // Reconnecting fails. Calls wait for the first attempt, but not for later ones.
     assert!(matches!(
         echo_service::call(&peers, Request::WhoAmI).await,
         Err(CallError::NotConnected(_))
@@ -106,7 +106,11 @@ async fn partition_causes_timeouts_then_fast_failures_until_healed() {
         Err(CallError::NotConnected(_))
     ));
     assert!(sent_at.elapsed() <= Duration::from_millis(1), "{:?}", sent_at.elapsed());
-    assert_eq!(server.count("open"), 1, "the other side has not heard of the end");
+    assert_eq!(
+        server.count("the server has not seen the close"),
+        1,
+        "the other side has not heard of the end"
+    );
 
     faults.rejoin("n1");
     echo_service::echo_eventually(&peers).await;
@@ -142,8 +146,8 @@ async fn connection_reset_fails_call_immediately() {
     echo_service::echo_eventually(&peers).await;
 }
 
-/// Behind a peer that reads nothing, a call may not even get into tarpc's hands; its deadline holds
-/// all the same, and the connection is given up.
+/// If the peer stops reading, tarpc may never send a request. The call must still time out, and the
+/// connection must be replaced.
 #[tokio::test(start_paused = true)]
 async fn unsent_request_still_times_out() {
     let (faults, server, peers) = echo_service::connected(MemoryNetwork::new()).await;

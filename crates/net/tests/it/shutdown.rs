@@ -1,4 +1,4 @@
-//! What is stopped leaves nothing behind.
+//! Shutdown must leak no tasks or sockets.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ async fn stopped_server_and_clients_leak_no_tasks() {
     for peers in &clients {
         echo_service::echo(peers, "hello").await;
     }
-    // With calls on their way, whose connections then seem alive and are not.
+    // Shut down during a partition, with calls in flight.
     let hanging = clients.iter().map(|peers| {
         let peers = peers.clone();
         tokio::spawn(async move { echo_service::call(&peers, Request::Hang).await })
@@ -41,7 +41,7 @@ async fn stopped_server_and_clients_leak_no_tasks() {
         assert!(call.await.unwrap().is_err());
     }
     drop(clients);
-    wait_until("nothing is left", || alive_tasks() == before).await;
+    wait_until("all tasks have ended", || alive_tasks() == before).await;
 }
 
 #[tokio::test]
@@ -55,8 +55,8 @@ async fn peers_dropped_during_partition_leak_no_tasks() {
     faults.isolate("n2");
     let big = echo_service::call(&peers, Request::Echo(vec![0; 1 << 20].into()));
     let result = tokio::time::timeout(std::time::Duration::from_millis(20), big).await;
-    assert!(result.is_err(), "a cut connection takes nothing");
-    // Another attempt hangs as well.
+    assert!(result.is_err(), "the call hangs during the partition");
+    // A new connection attempt hangs as well.
     let connecting =
         echo_service::peers(Arc::new(faults.wrap(Arc::new(TcpNetwork), "n2")), &server.addr);
     let attempt = tokio::time::timeout(
@@ -65,10 +65,10 @@ async fn peers_dropped_during_partition_leak_no_tasks() {
     );
     assert!(attempt.await.is_err());
     drop((peers, connecting));
-    // The server's side of the cut connection is still there: it has not heard.
-    wait_until("the callers' side is gone", || alive_tasks() == before + 1).await;
+    // The partition hides the close from the server, so its connection task remains.
+    wait_until("the client tasks have ended", || alive_tasks() == before + 1).await;
     faults.clear();
-    wait_until("and now the server's", || alive_tasks() == before).await;
+    wait_until("the server's connection task has ended", || alive_tasks() == before).await;
 }
 
 #[tokio::test]
@@ -79,7 +79,7 @@ async fn stopped_node_leaks_no_tasks() {
     assert_eq!(reply, Ok(test_node::Reply::Last(0)));
     local.running.shutdown().await.unwrap();
     remote.running.shutdown().await.unwrap();
-    wait_until("nothing is left", || alive_tasks() == before).await;
+    wait_until("all tasks have ended", || alive_tasks() == before).await;
 }
 
 #[tokio::test]
@@ -89,7 +89,7 @@ async fn dropping_server_and_client_aborts_their_tasks() {
     let peers = echo_service::peers(Arc::new(TcpNetwork), &server.addr);
     echo_service::echo(&peers, "hello").await;
     drop((server, peers));
-    wait_until("nothing is left", || alive_tasks() == before).await;
+    wait_until("all tasks have ended", || alive_tasks() == before).await;
 }
 
 #[cfg(target_os = "linux")]

@@ -1,4 +1,4 @@
-//! A core of five requests, a log whose disk is a test's hand, and their service.
+//! A test node: a core that stores one number, and a log that the test syncs manually.
 
 use std::{
     collections::BTreeMap,
@@ -20,17 +20,16 @@ use crate::echo_service::CLUSTER;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// Remember a number.
+    /// Stores a number.
     Save(u32),
-    /// Remember it together with all others that came at the same time.
+    /// Stores a number, with one record for all requests of a batch.
     Batch(u32),
-    /// What was remembered last.
+    /// Reads the last stored number.
     Last,
-    /// What another node remembered last.
+    /// Reads the last stored number of another node.
     LastOf(NodeId),
-    /// Announce when so much time has passed.
+    /// Emits the output `alarm` after this time.
     Alarm(Duration),
-    /// Never answered.
     NoReply,
 }
 
@@ -83,11 +82,11 @@ impl Core for Register {
                 }
             }
             Input::DiskHealthy(is_healthy) => {
-                fx.output_immediately(Label(if is_healthy { "well" } else { "ill" }))
+                fx.output_immediately(Label(if is_healthy { "healthy" } else { "stalled" }))
             }
             Input::Wake => {
                 if self.alarm.is_none() && self.batch.is_empty() {
-                    fx.output_immediately(Label("born"));
+                    fx.output_immediately(Label("started"));
                 }
                 if self.alarm.is_some_and(|at| at <= now) {
                     self.alarm = None;
@@ -112,7 +111,7 @@ impl Core for Register {
 pub struct Label(&'static str);
 
 impl protocol::Immediate for Label {
-    const SAFE_BECAUSE: &'static str = "tests want to see it at once";
+    const SAFE_BECAUSE: &'static str = "only tests observe it";
 }
 
 impl From<Label> for &'static str {
@@ -121,7 +120,7 @@ impl From<Label> for &'static str {
     }
 }
 
-/// A log whose disk does only what it is told.
+/// A log whose records become durable only when the test calls `sync`.
 #[derive(Clone, Default)]
 pub struct ManualLog(Arc<Mutex<LogState>>);
 
@@ -136,7 +135,7 @@ struct LogState {
 }
 
 impl ManualLog {
-    /// Everything pushed so far is on disk.
+    /// Makes all submitted records durable.
     pub fn sync(&self) {
         self.change(|state| state.durable = state.submitted.last().map_or(0, |n| *n as u64));
     }
@@ -158,7 +157,7 @@ impl ManualLog {
         state.records.iter().map(|r| protocol::record::decode(r).unwrap()).collect()
     }
 
-    /// How many records each push found.
+    /// Returns the length of the log at each `submit`.
     pub fn submits(&self) -> Vec<usize> {
         self.0.lock().unwrap().submitted.clone()
     }
@@ -178,7 +177,7 @@ impl Log for ManualLog {
     fn poll_durable(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Lsn>> {
         let mut state = self.0.lock().unwrap();
         if state.has_failed {
-            return Poll::Ready(Err(io::Error::other("the disk is gone")));
+            return Poll::Ready(Err(io::Error::other("disk failure")));
         }
         if state.durable > state.reported {
             state.reported = state.durable;
@@ -194,10 +193,10 @@ impl Log for ManualLog {
 pub const N1: NodeId = NodeId(1);
 pub const N2: NodeId = NodeId(2);
 
-/// Two nodes, of which the first can call the second.
+/// Starts two nodes, of which the first can call the second.
 pub async fn start_pair(local: Arc<dyn Network>, remote: &dyn Network) -> (Node, Node) {
     let n2 = Node::start(remote, N2, NoPeers).await;
-    let hello = Hello { cluster: CLUSTER, node: Some(N1), service: "keep".into() };
+    let hello = Hello { cluster: CLUSTER, node: Some(N1), service: "register".into() };
     let addrs = BTreeMap::from([(N2, n2.running.addr.clone())]);
     let call_timeout = |_: &Request| Duration::from_secs(1);
     let config =
@@ -230,7 +229,7 @@ impl Node {
         let service = RpcService::from_inbox(ConnectionLimits::PEER, handle.clone());
         let listener = network.listen(&Addr::any()).await.unwrap();
         let mut running =
-            Server::new(CLUSTER, me).mount_classified("keep", service).start(listener);
+            Server::new(CLUSTER, me).mount_classified("register", service).start(listener);
         let (core, log) = (Register::default(), ManualLog::default());
         let outputs = Arc::new(Mutex::new(Vec::new()));
         let sink = Arc::clone(&outputs);

@@ -1,5 +1,7 @@
-//! SAFETY: promise and accept. The acceptor of *Paxos Made Simple*, section 2.2, with one promise
-//! that covers every slot.
+//! The acceptor: promises, votes, and their recovery from the log. Safety-critical.
+//!
+//! This is the acceptor of *Paxos Made Simple*, section 2.2, with one promise that covers all
+//! slots. A *vote* is an accepted proposal.
 
 use protocol::{Responder, Time, mutants};
 
@@ -9,26 +11,26 @@ use crate::{
     Value,
 };
 
-/// What became of a vote that was asked for.
+/// The acceptor's response to a proposal.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum VoteResult {
-    /// A higher ballot was promised.
+    /// Rejected: a higher ballot was promised.
     HigherBallot,
-    /// The slot is below the floor.
+    /// Rejected: the slot was truncated from the log.
     Truncated,
-    /// This very vote was cast before.
+    /// The same proposal was accepted before.
     Duplicate,
-    /// Cast now: save it.
+    /// Accepted. The caller must save the vote.
     New,
-    /// Another value is known to be chosen there: whoever asks was deposed and does not know it.
+    /// Rejected: a different value is chosen, so the sender is a deposed leader.
     OtherValueChosen,
-    /// The value contradicts the same ballot's earlier one. Cannot happen among sound nodes.
+    /// The same ballot already proposed a different value. Only a faulty node does this.
     Contradiction,
 }
 
 impl AcceptorState {
-    /// Phase 1b: promise unless something higher was promised (PMS 2.2, P1b). Whether the promise
-    /// is new, or `None` if it is refused.
+    /// Phase 1b: promises `ballot` unless a higher one was promised. Returns whether the promise is
+    /// new, or `None` if it is rejected.
     pub(crate) fn promise(&mut self, ballot: Ballot) -> Option<bool> {
         if ballot < self.promised {
             return None;
@@ -38,8 +40,11 @@ impl AcceptorState {
         Some(new)
     }
 
-    /// What was accepted from `from` on, one page of it, and where the next page starts. Slots
-    /// below `committed` are not reported: they are settled, and the promise says so.
+    /// Returns one page of the values accepted in `from` and later slots, and the start of the next
+    /// page.
+    ///
+    /// Committed slots are omitted: [`Promise::committed`] keeps the candidate from proposing
+    /// there.
     pub(crate) fn accepted_page(
         &self,
         from: Slot,
@@ -58,7 +63,7 @@ impl AcceptorState {
         (page, None)
     }
 
-    /// Phase 2b: accept unless a higher ballot was promised (PMS 2.2, P1a).
+    /// Phase 2b: accepts the proposal unless a higher ballot was promised (rule P1a).
     pub(crate) fn vote(&mut self, ballot: Ballot, slot: Slot, value: &Value) -> VoteResult {
         if ballot < self.promised && !mutants::is_enabled("accepts-below-promise") {
             return VoteResult::HigherBallot;
@@ -84,7 +89,8 @@ impl AcceptorState {
 }
 
 impl Paxos {
-    /// Phase 1b. The answer waits for the promise, and for every vote it reports, to be durable.
+    /// Handles `Prepare`. `fx.reply` holds the reply until the promise and all reported votes are
+    /// durable.
     pub(super) fn on_prepare(
         &mut self,
         now: Time,
@@ -113,7 +119,8 @@ impl Paxos {
         fx.reply(responder, Promise { ballot, committed, accepted, next_page }.into());
     }
 
-    /// Phase 2b. The answer waits for the vote to be durable; so does a repeated one.
+    /// Handles `Accept`. `fx.reply` holds the reply until the vote is durable, also for a
+    /// duplicate.
     pub(super) fn on_accept(
         &mut self,
         now: Time,
@@ -147,8 +154,8 @@ impl Paxos {
         self.on_watermark(ballot, &watermark, fx);
     }
 
-    /// A refusal, with the outcome of the slot that was asked about if it is known: this is how a
-    /// deposed leader learns.
+    /// Builds a rejection. It includes the chosen value of `slot`, if known, so that a deposed
+    /// leader learns it.
     pub(super) fn nack(&self, slot: Option<Slot>) -> Nack {
         let chosen = slot.and_then(|slot| Some((slot, self.acceptor.chosen(slot)?.clone())));
         Nack { promised: self.acceptor.promised, committed: self.acceptor.committed, chosen }

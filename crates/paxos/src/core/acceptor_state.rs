@@ -4,10 +4,10 @@ use protocol::mutants;
 
 use crate::{Ballot, Record, Slot, Slots, Value};
 
-/// What a node knows of one slot.
+/// An acceptor's state for one slot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Entry {
-    /// The ballot of this node's latest vote here; [`Ballot::NONE`] if it never voted.
+    /// The ballot of the latest vote, or [`Ballot::NONE`] if the value was only learned.
     pub ballot: Ballot,
     /// The value voted for, or the chosen one.
     pub value: Value,
@@ -15,59 +15,58 @@ pub struct Entry {
     pub is_chosen: bool,
 }
 
-/// The safety state of a node: one promise for all slots, and what is known of each.
+/// The state of an acceptor: one promise for all slots, and an entry per slot.
 ///
-/// Free of time and chance, so that a model checker may hash it. Its rules live in `acceptor` and
-/// `learner`; what may be proposed lives in `leader`.
+/// It contains no time or randomness, so model checks can hash it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct AcceptorState {
-    /// No ballot below this is accepted any more.
+    /// The highest ballot promised. Lower ballots are rejected.
     pub(crate) promised: Ballot,
-    /// Slots below are gone: covered by a snapshot, or forgotten by everybody.
+    /// The first retained slot. Earlier ones are in a snapshot, or all members are done with them.
     pub(crate) floor: Slot,
-    /// Slots below are known chosen; those from the floor on with their values.
+    /// The end of the committed prefix: all slots below it are chosen.
     pub(crate) committed: Slot,
-    /// What is known of each slot from the floor on.
+    /// The entries from `floor` on.
     pub(crate) slots: Slots<Entry>,
 }
 
 impl AcceptorState {
-    /// The highest ballot promised.
+    /// Returns the highest ballot promised.
     #[must_use]
     pub fn promised(&self) -> Ballot {
         self.promised
     }
 
-    /// Slots below are gone.
+    /// Returns the first slot that has not been truncated.
     #[must_use]
     pub fn floor(&self) -> Slot {
         self.floor
     }
 
-    /// Slots below are known chosen.
+    /// Returns the end (exclusive) of the committed prefix.
     #[must_use]
     pub fn committed(&self) -> Slot {
         self.committed
     }
 
-    /// What is known of `slot`.
+    /// Returns the entry of `slot`.
     #[must_use]
     pub fn entry(&self, slot: Slot) -> Option<&Entry> {
         self.slots.get(slot)
     }
 
-    /// Everything known from `from` on, in slot order.
+    /// Returns the entries of `from` and later slots, in order.
     pub fn entries_from(&self, from: Slot) -> impl Iterator<Item = (Slot, &Entry)> {
         self.slots.iter_from(from)
     }
 
-    /// The value chosen in `slot`, if it is known and still kept.
+    /// Returns the chosen value of `slot`, if it is known and not truncated.
     #[must_use]
     pub fn chosen(&self, slot: Slot) -> Option<&Value> {
         self.entry(slot).filter(|entry| entry.is_chosen).map(|entry| &entry.value)
     }
 
-    /// Reads one record of the own past. Records are replayed in the order they were saved.
+    /// Applies one record during recovery. Records must be replayed in log order.
     pub(crate) fn replay(&mut self, record: &Record) {
         match record {
             Record::Promised { ballot } => self.promised = self.promised.max(*ballot),
@@ -100,7 +99,7 @@ impl AcceptorState {
         }
     }
 
-    /// Marks every slot below `committed` that is present without a gap as chosen.
+    /// Marks the slots below `committed` as chosen, stopping at the first missing entry.
     fn commit_up_to(&mut self, committed: Slot) {
         while self.committed < committed {
             let Some(entry) = self.slots.get_mut(self.committed) else { return };
@@ -109,7 +108,7 @@ impl AcceptorState {
         }
     }
 
-    /// Moves `committed` over everything chosen behind it.
+    /// Advances `committed` over consecutive chosen slots.
     pub(crate) fn advance_committed(&mut self) {
         while self.slots.get(self.committed).is_some_and(|entry| entry.is_chosen) {
             self.committed = self.committed.next();
@@ -121,8 +120,7 @@ impl AcceptorState {
         }
     }
 
-    /// Lets go of everything below `floor`. The floor never falls, and whatever is below it is
-    /// settled.
+    /// Discards all slots below `floor` and treats them as committed. The floor never decreases.
     pub(crate) fn truncate_below(&mut self, floor: Slot) {
         if floor > self.floor {
             self.floor = floor;

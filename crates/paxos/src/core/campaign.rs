@@ -11,8 +11,10 @@ use super::{
 use crate::{Ballot, Ignored, Output, Prepare, Promise, Record, RoleChangeReason, Slot};
 
 impl Paxos {
-    /// Phase 1a: a ballot of our own, above all we have heard of. Our promise of it is saved first
-    /// and the desk holds the Prepare until it is durable, so no later life can use it again.
+    /// Phase 1a: becomes a candidate with a ballot above all that this node has seen.
+    ///
+    /// The node saves its own promise first, and `fx.send` holds each `Prepare` until that record
+    /// is durable. No later incarnation can therefore reuse the ballot.
     pub(super) fn campaign(&mut self, now: Time, fx: &mut Fx) {
         let mut round = self.election.highest_round.max(self.acceptor.promised.round) + 1;
         if mutants::is_enabled("ballot-reused-after-restart") {
@@ -20,7 +22,7 @@ impl Paxos {
         }
         let ballot = Ballot { round, node: self.config.me };
         if round > MAX_ROUND {
-            // Only a broken node can have used the rounds up; this one keeps voting.
+            // Only a faulty peer can exhaust the rounds. This node remains an acceptor.
             self.election.timeout_at = now.plus(self.config.election_timeout);
             return;
         }
@@ -53,7 +55,7 @@ impl Paxos {
         self.election.pending_prepares.push((call, to, from));
     }
 
-    /// A promise came, or a page of one.
+    /// Handles one page of a promise.
     pub(super) fn on_promise(
         &mut self,
         now: Time,
@@ -69,19 +71,19 @@ impl Paxos {
             self.election.pending_prepares.iter().position(|(call, _, _)| *call == origin.call());
         let from = position.map(|index| self.election.pending_prepares.swap_remove(index).2);
         if promise.ballot == ballot && from.is_none() {
-            // A copy of a page that was counted, or of one that is asked for again. Following it
-            // would double the pages under way, and each copy of those would double them again.
+            // This page was already handled or has been requested again. Requesting the next page
+            // for every duplicate would multiply the pages in flight.
             return self.ignore(Ignored::Duplicate, fx);
         }
         let last_covered = promise.accepted.last().map(|accepted| accepted.slot).max(from);
         if promise.next_page.is_some_and(|next| last_covered.is_none_or(|from| next <= from)) {
-            return self.ignore(Ignored::Invalid, fx); // Its pages lead nowhere.
+            return self.ignore(Ignored::Invalid, fx); // Paging would never end.
         }
         self.catch_up.observe_committed(origin.from(), promise.committed);
         match candidate.on_promise(&self.members, origin, promise, self.config.mode) {
             PromiseResult::Ignore(reason) => self.ignore(reason, fx),
             PromiseResult::NextPage(next) => {
-                // It is getting somewhere: a long report must not end the campaign.
+                // Extend the timeout, so that a promise with many pages can complete.
                 self.election.timeout_at = now.plus(self.config.probe_timeout * 4);
                 self.send_prepare(origin.from(), ballot, next, fx);
             }
@@ -94,7 +96,7 @@ impl Paxos {
         }
     }
 
-    /// Takes office with what the promises oblige to.
+    /// Turns the candidate into a leader after a quorum has promised.
     fn become_leader(&mut self, now: Time, fx: &mut Fx) {
         let Role::Candidate(candidate) = std::mem::replace(&mut self.role, Role::Follower) else {
             return;
@@ -106,7 +108,7 @@ impl Paxos {
         self.replication.batches = batches;
         self.catch_up.target = self.catch_up.target.max(start);
         self.election.following = Some(ballot);
-        // Nothing to suspect while it leads; when that ends, the moment is counted from then.
+        // A leader has no election timeout.
         self.election.timeout_at = Time(u64::MAX);
         self.election.last_commit_progress = (self.acceptor.committed, now);
         self.role = Role::Leader(leader);

@@ -5,26 +5,26 @@ use protocol::{CallId, NodeId, Time};
 use super::{Fx, Paxos};
 use crate::{Fetch, Mode, Slot};
 
-/// What a node knows that it does not know.
+/// The state of fetching chosen values that this node has missed, one page at a time.
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
-    /// Everything below is settled somewhere.
+    /// Some member has committed all slots below this one.
     pub(super) target: Slot,
-    /// A slot above that is known to be chosen, and the end of its run (door `Instances`).
+    /// A chosen range above `target` whose first value is missing here (`Explicit` mode only).
     pub(super) missing_range: Option<(Slot, Slot)>,
     in_flight: Option<CallId>,
-    /// Something was already lacking at the last wake.
+    /// Whether a value was already missing at the previous tick.
     is_armed: bool,
-    /// Not before this time.
+    /// The earliest time for the next fetch.
     not_before: Time,
-    /// Counts fruitless questions: each goes to another member.
+    /// The number of unsuccessful fetches. It selects the peer to try next.
     rotations: usize,
-    /// Who said how far it is.
+    /// The end of each member's committed prefix, as last reported.
     peer_committed: Vec<(NodeId, Slot)>,
 }
 
 impl CatchUp {
-    /// A member said how far it is.
+    /// Records how far `node` has committed.
     pub(super) fn observe_committed(&mut self, node: NodeId, committed: Slot) {
         match self.peer_committed.iter_mut().find(|(member, _)| *member == node) {
             Some((_, highest)) => *highest = committed.max(*highest),
@@ -32,7 +32,7 @@ impl CatchUp {
         }
     }
 
-    /// Whether this answers our question.
+    /// Clears the fetch in flight if it is `call`, and returns whether it was.
     pub(super) fn finish_fetch(&mut self, call: CallId) -> bool {
         let is_pending = self.in_flight == Some(call);
         if is_pending {
@@ -41,19 +41,19 @@ impl CatchUp {
         is_pending
     }
 
-    /// There may be more: ask as soon as the inbox is empty.
+    /// Allows the next fetch as soon as the inbox is empty.
     pub(super) fn skip_delay(&mut self) {
         self.not_before = Time::ZERO;
     }
 
-    /// The one we asked was of no help.
+    /// Directs the next fetch to a different peer.
     pub(super) fn rotate_peer(&mut self) {
         self.rotations += 1;
     }
 }
 
 impl Paxos {
-    /// The first slot that is known to be chosen and not known here.
+    /// Returns the first chosen slot whose value this node lacks.
     fn first_missing(&self) -> Option<Slot> {
         if self.acceptor.committed < self.catch_up.target {
             return Some(self.acceptor.committed);
@@ -63,20 +63,20 @@ impl Paxos {
         missing_range.map(|(slot, _)| slot).filter(|slot| self.acceptor.chosen(*slot).is_none())
     }
 
-    /// When to ask, if anything is lacking.
+    /// Returns when `tick_catch_up` must run next.
     pub(super) fn fetch_deadline(&self) -> Option<Time> {
         if self.catch_up.in_flight.is_some() {
             return None;
         }
         match (self.first_missing(), self.catch_up.is_armed) {
             (Some(_), true) => Some(self.catch_up.not_before),
-            // Something began or ceased to be lacking: look at it once the inbox is empty.
+            // `is_armed` is out of date: update it as soon as the inbox is empty.
             (Some(_), false) | (None, true) => Some(Time::ZERO),
             (None, false) => None,
         }
     }
 
-    /// Asks for what is lacking: whoever leads first, then the others in turn.
+    /// Fetches missing values, first from the leader and then from each peer in turn.
     pub(super) fn tick_catch_up(&mut self, now: Time, fx: &mut Fx) {
         if self.fetch_deadline().is_none_or(|at| at > now) {
             return;
@@ -89,7 +89,7 @@ impl Paxos {
             return;
         };
         if !self.catch_up.is_armed {
-            // Calls may overtake each other: what is lacking may be on its way.
+            // Messages can be reordered, so the missing `Accept` may still arrive.
             self.catch_up.is_armed = true;
             self.catch_up.not_before = now.plus(self.config.commit_linger);
             if self.catch_up.not_before > now {
@@ -116,7 +116,7 @@ impl Paxos {
         peers.max_by_key(|(_, committed)| *committed).map(|(node, _)| *node)
     }
 
-    /// The question got lost.
+    /// Switches to another peer if `call` was the fetch in flight.
     pub(super) fn on_fetch_failed(&mut self, call: CallId) {
         if self.catch_up.finish_fetch(call) {
             self.catch_up.rotate_peer();

@@ -1,10 +1,12 @@
-//! LIVENESS ONLY: who should try to lead (PMS 2.4). Nothing here can make two values chosen.
+//! Leader election: failure detection, pre-vote and heartbeats. Agreement does not depend on it.
 //!
-//! A follower probes its leader; only calls that it made itself and that were answered count as
-//! contact, so a leader that can speak but not hear is replaced. A leader says whether it is
-//! healthy; one that lost its quorum or whose disk hangs says no. Who suspects first canvasses:
-//! it asks everybody, and campaigns only if a quorum answers and nobody is content with a leader.
-//! So a node that comes back from a partition raises no ballot and disturbs nobody.
+//! A follower probes its leader. Only replies to these probes count as contact, so a leader that
+//! can send but not receive is replaced. So is a leader that reports itself unhealthy because it
+//! lost its quorum or its disk stalled.
+//!
+//! On a timeout, a follower first runs a pre-vote (Raft thesis, section 9.6). It campaigns only if
+//! a quorum replies and no reply names a healthy leader. A node that returns from a partition
+//! therefore does not depose the leader.
 
 use std::time::Duration;
 
@@ -13,50 +15,54 @@ use protocol::{CallId, NodeId, PeerReply, Responder, Rng, Time};
 use super::{Fx, Paxos, Role, validate::MAX_ROUND};
 use crate::{Ballot, Config, Output, Probe, ProbeReply, RoleChangeReason, Slot};
 
-/// A broken connection to the leader is suspicious at once; this spreads the suspicion.
+/// The range of the election timeout when there is evidence that the leader is gone, such as a
+/// broken connection.
 const SHORT_TIMEOUT: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(150));
 
-/// Canvasses in a row that one broken connection is reason for.
+/// The number of pre-votes retried with the short timeout after the connection to the leader broke.
 const MAX_FAST_RETRIES: u8 = 3;
 
-/// How often a new ballot puts off suspicion before one of their owners has answered a probe. Two
-/// nodes that can speak but not hear would otherwise depose each other for ever, and nobody else
-/// would ever find the time to suspect them.
+/// The number of new ballots that may reset the election timeout before a leader has answered a
+/// probe.
+///
+/// Without a limit, two nodes that can send but not receive could depose each other forever, and no
+/// other node would time out.
 const MAX_TIMEOUT_RESETS: u8 = 3;
 
-/// What a node believes about leaders. All of it may be wrong.
+/// Election timers and this node's view of the leader, which may be stale.
 #[derive(Debug)]
 pub(super) struct Election {
     rng: Rng,
-    /// The highest round heard of.
+    /// The highest round seen in any message.
     pub(super) highest_round: u64,
     pub(super) following: Option<Ballot>,
-    /// When the leader last answered a probe of ours and called itself healthy.
+    /// The last time the leader answered a probe and reported itself healthy.
     pub(super) last_leader_contact: Option<Time>,
-    /// When the leader becomes suspect; for a candidate, when it gives up.
+    /// The time at which a follower starts a pre-vote, or a candidate gives up.
     pub(super) timeout_at: Time,
-    /// Ballots that may still put suspicion off before contact.
+    /// Counts down from [`MAX_TIMEOUT_RESETS`].
     timeout_resets_left: u8,
-    /// Canvasses left for which a broken connection to the leader is reason enough: the others
-    /// may notice a moment later that theirs broke too.
+    /// Counts down from [`MAX_FAST_RETRIES`]. The first pre-vote can fail because peers notice the
+    /// leader's failure slightly later.
     fast_retries_left: u8,
     pub(super) probe_at: Time,
     pending_probe: Option<(CallId, Time)>,
     pub(super) pre_vote: Option<PreVote>,
-    /// Promises to be asked for again at the next tick.
+    /// Failed `Prepare` calls, to be sent again at the next tick.
     pub(super) prepares_to_retry: Vec<(NodeId, Slot)>,
     pub(super) pending_prepares: Vec<(CallId, NodeId, Slot)>,
     pub(super) is_disk_healthy: bool,
     pub(super) campaigns: u64,
-    /// When a leader that still misses what was settled before it last got further.
+    /// The end of a new leader's committed prefix, and when it last advanced. Detects a stalled
+    /// catch-up.
     pub(super) last_commit_progress: (Slot, Time),
 }
 
-/// Everybody is being asked whether a campaign is wanted.
+/// A pre-vote in progress.
 #[derive(Debug)]
 pub(super) struct PreVote {
     pending_calls: Vec<CallId>,
-    /// Members that answered, this one included.
+    /// The number of members that replied, including this node.
     replies: usize,
     has_healthy_leader: bool,
     deadline: Time,
@@ -83,22 +89,22 @@ impl Election {
         }
     }
 
-    /// A ballot was heard of: ours, if we campaign, will be higher.
+    /// Records `ballot`, so that this node's next campaign uses a higher one.
     pub(super) fn observe_ballot(&mut self, ballot: Ballot) {
         self.highest_round = self.highest_round.max(ballot.round.min(MAX_ROUND));
     }
 
-    /// Whom this node believes to lead.
+    /// Returns the last known leader.
     pub(super) fn leader(&self) -> Option<NodeId> {
         self.following.map(|ballot| ballot.node)
     }
 
-    /// The ballot it follows.
+    /// Returns the ballot of the last known leader.
     pub(super) fn following(&self) -> Option<Ballot> {
         self.following
     }
 
-    /// There is reason to suspect that nobody leads: do not wait for the whole timeout.
+    /// Shortens the election timeout because there is probably no leader.
     pub(super) fn shorten_timeout(&mut self, now: Time) {
         let soon = now.plus(self.rng.between(SHORT_TIMEOUT.0, SHORT_TIMEOUT.1));
         self.timeout_at = self.timeout_at.min(soon);
@@ -109,7 +115,7 @@ impl Election {
         self.rng.between(timeout, timeout + timeout / 2)
     }
 
-    /// A moment for something that everybody may want to do, spread so that few collide.
+    /// Returns a random delay, which keeps nodes from acting at the same time.
     pub(super) fn jitter(&mut self, min_millis: u64, max_millis: u64) -> Duration {
         self.rng.between(Duration::from_millis(min_millis), Duration::from_millis(max_millis))
     }
@@ -129,7 +135,8 @@ impl Election {
 }
 
 impl Paxos {
-    /// The first event of a life: wait a moment for a leader to show itself.
+    /// Gives an existing leader a short time to make contact after startup. The only member of a
+    /// group campaigns immediately.
     pub(super) fn start_election_timer(&mut self, now: Time, fx: &mut Fx) {
         self.election.observe_ballot(self.acceptor.promised);
         if self.members.len() > 1 {
@@ -139,7 +146,7 @@ impl Paxos {
         }
     }
 
-    /// The ballot of the leader this node is content with, if any.
+    /// Returns the leader's ballot if this node has recent evidence that the leader is healthy.
     pub(super) fn healthy_leader(&self, now: Time) -> Option<Ballot> {
         match &self.role {
             Role::Leader(leader) => self.is_healthy_leader(now).then_some(leader.ballot),
@@ -152,13 +159,13 @@ impl Paxos {
         }
     }
 
-    /// Somebody leads, or is about to, with this ballot.
+    /// Becomes a follower of the leader or candidate that owns `ballot`.
     pub(super) fn follow(&mut self, now: Time, ballot: Ballot, fx: &mut Fx) {
         if self.role.ballot() == Some(ballot) || self.election.following == Some(ballot) {
             return;
         }
         if ballot.node == self.config.me {
-            return; // A late word of a leadership that is over; nobody follows himself.
+            return; // A delayed message from this node's own earlier leadership.
         }
         if self.election.following.is_some_and(|followed| followed > ballot) {
             return;
@@ -183,14 +190,14 @@ impl Paxos {
         fx.output_immediately(Output::RoleChanged { ballot, is_leader: false, reason });
     }
 
-    /// A higher ballot was promised: whatever this node led or tried to lead is over.
+    /// Steps down and follows `ballot`, which was just promised, unless it is this node's own.
     pub(super) fn on_higher_ballot(&mut self, now: Time, ballot: Ballot, fx: &mut Fx) {
         if ballot.node != self.config.me {
             self.follow(now, ballot, fx);
         }
     }
 
-    /// Back to following. Whoever waits is told that nothing is certain.
+    /// Becomes a follower and fails all pending requests.
     pub(super) fn step_down(&mut self, reason: RoleChangeReason, fx: &mut Fx) {
         if self.role.ballot().is_none() {
             return;
@@ -208,11 +215,11 @@ impl Paxos {
         });
     }
 
-    /// What is due for a node that does not lead.
+    /// Handles the election timers of the current role.
     pub(super) fn tick_election(&mut self, now: Time, fx: &mut Fx) {
         match &self.role {
             Role::Leader(leader) => {
-                // NB: a leader has no deadline of its own here; its heartbeat wakes it.
+                // A leader has no election deadline; this check runs with its heartbeats.
                 let is_behind = self.acceptor.committed < leader.start;
                 if self.election.last_commit_progress.0 != self.acceptor.committed || !is_behind {
                     self.election.last_commit_progress = (self.acceptor.committed, now);
@@ -259,7 +266,7 @@ impl Paxos {
         }
     }
 
-    /// Asks everybody before it raises a ballot.
+    /// Asks all peers whether they have a healthy leader.
     fn start_pre_vote(&mut self, now: Time, fx: &mut Fx) {
         if !self.election.is_disk_healthy {
             self.election.timeout_at = now.plus(self.config.election_timeout);
@@ -276,7 +283,7 @@ impl Paxos {
         }
     }
 
-    /// Everybody answered, or had the time to.
+    /// Decides whether to campaign, once all peers have replied or the pre-vote has timed out.
     fn finish_pre_vote(&mut self, now: Time, fx: &mut Fx) {
         let Some(pre_vote) = self.election.pre_vote.take() else { return };
         if pre_vote.has_healthy_leader {
@@ -292,10 +299,10 @@ impl Paxos {
         }
     }
 
-    /// Somebody asks how things are.
+    /// Replies with this node's view of the leader.
     pub(super) fn on_probe(&mut self, now: Time, responder: Responder, fx: &mut Fx) {
         let sender = responder.peer();
-        // Being content with the asker itself is no reason for it not to campaign.
+        // The sender's own earlier leadership must not keep it from campaigning.
         let healthy_leader = self.healthy_leader(now).filter(|ballot| Some(ballot.node) != sender);
         let ballot = self.acceptor.promised;
         fx.reply_immediately(
@@ -304,7 +311,7 @@ impl Paxos {
         );
     }
 
-    /// A probe or a canvass was answered.
+    /// Handles the reply to a leader probe or a pre-vote.
     pub(super) fn on_probe_reply(
         &mut self,
         now: Time,
@@ -340,7 +347,7 @@ impl Paxos {
         }
     }
 
-    /// A call of the election failed. A quick failure of a probe means a broken connection.
+    /// Handles a failed `Probe` or `Prepare` call.
     pub(super) fn on_election_call_failed(
         &mut self,
         now: Time,
@@ -353,7 +360,7 @@ impl Paxos {
         {
             self.election.pending_probe = None;
             if now.since(sent_at) < self.config.probe_timeout / 2 {
-                // Refused or reset: whatever it said before, it is not there now.
+                // A fast failure means that the connection was refused or reset.
                 self.election.last_leader_contact = None;
                 self.election.fast_retries_left = MAX_FAST_RETRIES;
                 self.election.shorten_timeout(now);

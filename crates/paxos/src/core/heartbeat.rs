@@ -9,7 +9,7 @@ use super::{
 use crate::{Heartbeat, HeartbeatReply, Ignored};
 
 impl Paxos {
-    /// Tells every peer that we are here, what is chosen, and the number of the latest check.
+    /// Sends the watermark and the current read sequence number to every peer.
     pub(super) fn broadcast_heartbeat(&mut self, now: Time, fx: &mut Fx) {
         let watermark =
             next_watermark(&self.role, &mut self.replication.ranges_from, self.config.mode);
@@ -24,7 +24,7 @@ impl Paxos {
         self.replication.announce_at = None;
     }
 
-    /// A heartbeat from the leader of `ballot`.
+    /// Follows the sender and applies its watermark, unless a higher ballot was promised.
     pub(super) fn on_heartbeat(
         &mut self,
         now: Time,
@@ -49,7 +49,7 @@ impl Paxos {
         );
     }
 
-    /// A peer echoed a heartbeat of ours.
+    /// Updates the peer's progress, confirms reads, and resumes replication to it.
     pub(super) fn on_heartbeat_reply(
         &mut self,
         now: Time,
@@ -75,7 +75,7 @@ impl Paxos {
         self.send_missing_accepts(origin.from(), fx);
     }
 
-    /// A call to `to` came to nothing. It gets heartbeats only until it answers one.
+    /// Pauses replication to `to` after a failed `Accept`, until the peer replies again.
     pub(super) fn on_accept_failed(&mut self, to: NodeId, call: CallId, fx: &mut Fx) {
         let Some(peer) = self.replication.progress_mut(to) else { return };
         let before = peer.in_flight.len();
@@ -93,8 +93,10 @@ impl Paxos {
         }
     }
 
-    /// Whether this leader should be let alone: a quorum answers it, its disk works, and what it
-    /// proposes gets chosen unless the others' disks are the trouble.
+    /// Returns whether this leader should keep leading.
+    ///
+    /// A quorum must be replying and the leader's disk must work. Proposals must also get chosen in
+    /// time, unless the followers' disks cause the delay: a new leader would not help then.
     pub(super) fn is_healthy_leader(&self, now: Time) -> bool {
         let is_active =
             |peer: &&Progress| now.since(peer.last_reply_at) < self.config.election_timeout;

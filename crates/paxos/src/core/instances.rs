@@ -1,8 +1,8 @@
-//! The door `Instances`: the caller names the slot (start, status, done, max, min).
+//! Independent Paxos instances ([`Mode::Explicit`]): Start, Status, Done, Min and Max of the 6.824
+//! lab.
 //!
-//! Whoever is asked to start an instance and does not lead hands it to the leader; the leader's
-//! answer is the outcome. A slot that nobody starts stays open for ever: filling it would choose
-//! a value that nobody proposed.
+//! A follower forwards a started value to the leader, which replies with the chosen value. A slot
+//! that is never started stays undecided: filling it would choose a value that no caller proposed.
 
 use std::collections::BTreeMap;
 
@@ -15,16 +15,16 @@ use crate::{
     config::MAX_VALUE,
 };
 
-/// What is under way at this door.
+/// The state of the instance API.
 #[derive(Debug, Default)]
 pub(super) struct Instances {
-    /// The highest slot heard of.
+    /// The highest slot seen.
     max: Option<Slot>,
-    /// Started here and not known to be chosen.
+    /// Instances started on this node and not known to be chosen.
     pending: BTreeMap<Slot, PendingStart>,
-    /// Peers that wait for an outcome.
+    /// `Forward` requests that wait for their slot to be chosen.
     forward_responders: BTreeMap<Slot, Vec<Responder>>,
-    /// Each member's first slot that it still needs.
+    /// The first slot that each member still needs.
     done: BTreeMap<NodeId, Slot>,
 }
 
@@ -40,7 +40,7 @@ impl Instances {
         self.max = self.max.max(Some(slot));
     }
 
-    /// Everybody's `done`, as far as it is known, for the others.
+    /// Returns the first slot that each member still needs, as far as this node knows.
     pub(super) fn done(&self) -> Vec<(NodeId, Slot)> {
         self.done.iter().map(|(node, slot)| (*node, *slot)).collect()
     }
@@ -52,7 +52,7 @@ impl Instances {
 }
 
 impl Paxos {
-    /// `start`: begin agreement on `value` in `slot`. Returns at once.
+    /// Starts agreement on `value` in `slot`, and replies without waiting for the decision.
     pub(super) fn on_start(
         &mut self,
         now: Time,
@@ -87,7 +87,7 @@ impl Paxos {
         fx.reply_immediately(responder, reply);
     }
 
-    /// What became of `slot`, as far as this node knows.
+    /// Replies with the local state of `slot`.
     pub(super) fn on_fate(&mut self, responder: Responder, slot: Slot, fx: &mut Fx) {
         let fate = match self.acceptor.chosen(slot) {
             _ if slot < self.acceptor.floor => Fate::Forgotten,
@@ -97,7 +97,7 @@ impl Paxos {
         fx.reply_immediately(responder, LocalReply::Fate(fate));
     }
 
-    /// The lowest slot not forgotten, and the highest heard of.
+    /// Replies with Min and Max.
     pub(super) fn on_bounds(&mut self, responder: Responder, fx: &mut Fx) {
         fx.reply_immediately(
             responder,
@@ -105,7 +105,7 @@ impl Paxos {
         );
     }
 
-    /// The own process does not need slots up to `slot` any more.
+    /// Records that the application no longer needs slots up to and including `slot`.
     pub(super) fn on_done(&mut self, responder: Responder, slot: Slot, fx: &mut Fx) {
         if self.config.mode == Mode::Explicit {
             let me = self.config.me;
@@ -116,9 +116,10 @@ impl Paxos {
         }
     }
 
-    /// Somebody told what everybody is done with. The whole vector travels, since in a group
-    /// around a leader two followers may never talk to each other. Each entry only rises, so order
-    /// and repetition do not matter.
+    /// Merges `done` into the local vector and forgets the slots that no member needs.
+    ///
+    /// Heartbeats carry the whole vector because followers may never contact each other. Entries
+    /// only increase, so reordering and duplication are harmless.
     pub(super) fn merge_done(&mut self, done: &[(NodeId, Slot)], fx: &mut Fx) {
         if self.config.mode != Mode::Explicit {
             return;
@@ -136,7 +137,7 @@ impl Paxos {
         }
     }
 
-    /// Moves what was started here: proposes it, or hands it to the leader.
+    /// Proposes pending instances, or forwards them to the leader.
     pub(super) fn tick_instances(&mut self, now: Time, fx: &mut Fx) {
         let is_due =
             |pending: &PendingStart| pending.forward_call.is_none() && pending.retry_at <= now;
@@ -158,14 +159,14 @@ impl Paxos {
                     pending.forward_call =
                         Some(fx.send_immediately(leader, Forward { slot, value }));
                 }
-                // A campaign has its own patience; hurrying it would end it before the disks answer.
+                // A shorter timeout could end the campaign before the acceptors have synced.
                 (Role::Candidate(_), _) => {}
                 (Role::Follower, _) => self.election.shorten_timeout(now),
             }
         }
     }
 
-    /// A peer wants this value chosen, or to hear what was.
+    /// Proposes a forwarded value if its slot is free, and replies once the slot is chosen.
     pub(super) fn on_forward(
         &mut self,
         now: Time,
@@ -197,7 +198,7 @@ impl Paxos {
         self.instances.forward_responders.entry(slot).or_default().push(responder);
     }
 
-    /// What became of a value that was handed to the leader.
+    /// Learns the result of a forwarded value, or schedules a retry.
     pub(super) fn on_forward_reply(
         &mut self,
         now: Time,
@@ -229,7 +230,7 @@ impl Paxos {
         }
     }
 
-    /// A slot's value is known: whoever waited for it hears.
+    /// Stops retrying `slot` and sends its chosen value to the waiting peers.
     pub(super) fn on_instance_decided(&mut self, slot: Slot, value: &Value, fx: &mut Fx) {
         self.instances.pending.remove(&slot);
         for responder in self.instances.forward_responders.remove(&slot).unwrap_or_default() {
@@ -237,7 +238,7 @@ impl Paxos {
         }
     }
 
-    /// Slots below `floor` were forgotten by everybody: nobody can be told more than that.
+    /// Drops instances below `floor` and replies `Forgotten` to the peers that wait for them.
     pub(super) fn forget_instances(&mut self, floor: Slot, fx: &mut Fx) {
         self.instances.pending = self.instances.pending.split_off(&floor);
         let kept = self.instances.forward_responders.split_off(&floor);
@@ -247,7 +248,7 @@ impl Paxos {
         }
     }
 
-    /// Leadership is over: peers that waited must ask whoever leads next.
+    /// Replies `NotLeader` to all waiting peers when this node steps down.
     pub(super) fn fail_forwards(&mut self, fx: &mut Fx) {
         for responder in
             std::mem::take(&mut self.instances.forward_responders).into_values().flatten()

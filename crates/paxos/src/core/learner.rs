@@ -1,8 +1,8 @@
-//! SAFETY: what is chosen, who may say so, and what may be forgotten (PMS 2.3).
+//! The learner: marks values as chosen, delivers them, and truncates the log. Safety-critical.
 //!
-//! A watermark speaks for its own ballot only. A node may conclude that its vote in a slot is the
-//! chosen value if that vote was cast at the watermark's ballot or above; from a lower vote it may
-//! conclude nothing, and asks for the value.
+//! A [`Watermark`] names chosen slots but not their values. A node's own vote holds the chosen
+//! value if it was cast at the watermark's ballot or higher. An older vote may hold a different
+//! value, so the node fetches that slot instead.
 
 use protocol::{NodeId, PeerReply, Responder, mutants};
 
@@ -11,22 +11,22 @@ use crate::{
     Ballot, Fetch, FetchReply, Ignored, LocalReply, Mode, Output, Record, Slot, Value, Watermark,
 };
 
-/// What a chosen value that somebody told us meant to us.
+/// The result of learning a chosen value.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum LearnResult {
-    /// Known before.
+    /// The slot was already marked as chosen, or was truncated.
     AlreadyKnown,
-    /// It is what we voted for: nothing to write.
+    /// The value matches this node's vote, so it needs no new record.
     Confirmed,
-    /// New to us: write it down.
+    /// The value is new to this node. The caller must save it.
     New,
-    /// Another value is chosen already. Cannot happen among sound nodes.
+    /// A different value is already chosen. Only a faulty node causes this.
     Contradiction,
 }
 
 impl AcceptorState {
-    /// `start..upto` was chosen at `ballot`: marks every slot in it whose vote is as high. The
-    /// slots that could be marked are added to `newly_chosen`.
+    /// Marks the slots in `start..end` as chosen if their vote is at `ballot` or higher, and
+    /// appends them to `newly_chosen`.
     pub(crate) fn mark_chosen(
         &mut self,
         ballot: Ballot,
@@ -37,7 +37,7 @@ impl AcceptorState {
         let first = newly_chosen.len();
         let is_covered =
             |entry: &Entry| entry.ballot >= ballot || mutants::is_enabled("unscoped-watermark");
-        // Over what is here, not over what a peer claims: its numbers may be anything.
+        // Iterate over stored slots, because the range comes from a peer and may be huge.
         newly_chosen.extend(
             self.slots
                 .iter_from(start.max(self.committed))
@@ -53,7 +53,7 @@ impl AcceptorState {
         self.advance_committed();
     }
 
-    /// `value` is chosen in `slot`, somebody who knows says.
+    /// Records that `value` is chosen in `slot`.
     pub(crate) fn learn(&mut self, slot: Slot, value: &Value) -> LearnResult {
         if slot < self.floor {
             return LearnResult::AlreadyKnown;
@@ -81,7 +81,7 @@ impl AcceptorState {
         result
     }
 
-    /// The first slot of `first..end` that is still to be learned.
+    /// Returns the first slot in `first..end` whose chosen value is not known.
     fn first_unknown(&self, first: Slot, end: Slot) -> Option<Slot> {
         let mut slot = first.max(self.committed);
         while slot < end && self.chosen(slot).is_some() {
@@ -92,7 +92,7 @@ impl AcceptorState {
 }
 
 impl Paxos {
-    /// A leader's watermark came.
+    /// Applies a leader's watermark, and records which values must be fetched.
     pub(super) fn on_watermark(&mut self, ballot: Ballot, watermark: &Watermark, fx: &mut Fx) {
         let mut newly_chosen = std::mem::take(&mut self.newly_chosen);
         self.acceptor.mark_chosen(ballot, watermark.start, watermark.end, &mut newly_chosen);
@@ -108,7 +108,7 @@ impl Paxos {
         self.newly_chosen = newly_chosen;
     }
 
-    /// A chosen value came by itself.
+    /// Records a chosen value, saves it if it is new, and delivers it.
     pub(super) fn learn(&mut self, slot: Slot, value: &Value, fx: &mut Fx) {
         self.instances.observe_slot(slot);
         match self.acceptor.learn(slot, value) {
@@ -123,8 +123,8 @@ impl Paxos {
         self.deliver(&[slot], fx);
     }
 
-    /// Hands what is newly chosen to whoever waits for it. In a log strictly in order: nothing is
-    /// handed out past a gap.
+    /// Outputs newly chosen values to the application. In `Append` mode, delivery is in slot order
+    /// and stops at a gap.
     pub(super) fn deliver(&mut self, newly_chosen: &[Slot], fx: &mut Fx) {
         match self.config.mode {
             Mode::Append => {
@@ -134,7 +134,7 @@ impl Paxos {
                     let Some(value) = self.acceptor.chosen(slot).cloned() else {
                         assert!(
                             mutants::is_enabled("commits-across-a-gap"),
-                            "slot {slot} is settled but its value is not known"
+                            "slot {slot} is committed but its value is unknown"
                         );
                         continue;
                     };
@@ -157,7 +157,7 @@ impl Paxos {
         }
     }
 
-    /// Somebody lacks chosen values that we have.
+    /// Replies with one page of chosen values.
     pub(super) fn on_fetch(&mut self, responder: Responder, fetch: &Fetch, fx: &mut Fx) {
         let mut chosen = Vec::new();
         let mut bytes = 0;
@@ -176,7 +176,7 @@ impl Paxos {
         fx.reply_immediately(responder, FetchReply { chosen, committed, floor, snapshot });
     }
 
-    /// A page of chosen values came.
+    /// Learns a page of chosen values and schedules the next fetch.
     pub(super) fn on_fetch_reply(
         &mut self,
         origin: &PeerReply<()>,
@@ -201,12 +201,12 @@ impl Paxos {
         if has_new_values {
             self.catch_up.skip_delay();
         } else {
-            // It knows no more than we do, whatever it sent: somebody else, and not at once.
+            // This peer has nothing new: try another one after the usual delay.
             self.catch_up.rotate_peer();
         }
     }
 
-    /// The slots we lack are gone there: forgotten by everybody, or covered by a snapshot.
+    /// Handles a peer that has already truncated the missing slots.
     fn on_peer_truncated(&mut self, from: NodeId, reply: &FetchReply, fx: &mut Fx) {
         match (self.config.mode, reply.snapshot) {
             (Mode::Explicit, _) => self.truncate_log(reply.floor, fx),
@@ -217,8 +217,8 @@ impl Paxos {
         }
     }
 
-    /// The layer above has a durable snapshot of everything below `upto`: the log may shrink, but
-    /// for what is kept to mend short absences.
+    /// Truncates the log after the application saved a snapshot of all slots below `upto`. Keeps
+    /// some trailing slots for lagging peers.
     pub(super) fn on_compact(&mut self, responder: Responder, upto: Slot, fx: &mut Fx) {
         if upto <= self.delivered && self.snapshot.is_none_or(|current| current < upto) {
             self.snapshot = Some(upto);
@@ -227,7 +227,7 @@ impl Paxos {
         fx.reply_immediately(responder, LocalReply::Ack);
     }
 
-    /// The first slot that is kept behind a snapshot of everything below `upto`.
+    /// Returns the first slot to keep when compacting up to `upto`.
     fn first_trailing_slot(&self, upto: Slot) -> Slot {
         let lowest =
             Slot(upto.0.saturating_sub(self.config.trailing_slots)).max(self.acceptor.floor);
@@ -241,8 +241,8 @@ impl Paxos {
         floor.max(lowest)
     }
 
-    /// The layer above installed a durable snapshot: whatever it covers is settled here now. The
-    /// promise and the votes from `upto` on stay as they are.
+    /// Commits all slots below `upto` after the application installed a snapshot of them. The
+    /// promise and later votes are kept.
     pub(super) fn on_install(&mut self, responder: Responder, upto: Slot, fx: &mut Fx) {
         if upto > self.delivered {
             self.snapshot = Some(upto);
@@ -254,7 +254,8 @@ impl Paxos {
         fx.reply_immediately(responder, LocalReply::Ack);
     }
 
-    /// Forgets everything below `floor`. The checkpoint is durable before the log lets go.
+    /// Discards all slots below `floor`. Their records are deleted only after the checkpoint is
+    /// durable.
     pub(super) fn truncate_log(&mut self, floor: Slot, fx: &mut Fx) {
         self.acceptor.truncate_below(floor);
         self.record_index.truncate_below(floor);

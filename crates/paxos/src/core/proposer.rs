@@ -1,4 +1,7 @@
-//! SAFETY: what may be proposed, and when it is chosen (PMS 2.2 P2c, and 3 for the gaps).
+//! The proposer: ballots, the choice of values, and the counting of votes. Safety-critical.
+//!
+//! A [`Candidate`] runs phase 1 and a [`Leader`] runs phase 2. See *Paxos Made Simple*: section 2.2
+//! for rule P2c, and section 3 for gaps in the log.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,36 +13,39 @@ use crate::{
     message::MAX_RANGES,
 };
 
-/// The widest gap between what is settled and the highest vote reported that a new leader of a log
-/// takes on, in slots. Sound nodes stay far below; a larger number is a broken peer's, and would
-/// oblige us to fill a desert. No single report is ever left out: it might be the only trace of a
-/// chosen value. Who cannot honour all of them does not lead.
+/// The maximum number of slots that a new leader recovers in `Append` mode.
+///
+/// Only a faulty peer reports a vote further ahead, and filling that gap with no-ops could exhaust
+/// memory. Ignoring the vote would be unsafe, because it might be the only trace of a chosen value.
+/// The candidate gives up instead.
 const MAX_RECOVERY_SLOTS: u64 = 1 << 20;
 
-/// A node that has promised itself a ballot and asks the others to.
+/// The state of a node that is collecting promises.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Candidate {
-    /// Its ballot.
+    /// The candidate's ballot.
     pub ballot: Ballot,
-    /// Reports are asked from here: everything below is settled for the candidate itself.
+    /// The first slot for which votes are requested. The candidate has committed all earlier ones.
     pub from: Slot,
     promises: Votes,
+    /// The end of the longest committed prefix reported so far.
     start: Slot,
+    /// The highest vote reported for each slot: its ballot, whether it is chosen, and its value.
     highest_accepted: BTreeMap<Slot, (Ballot, bool, Value)>,
 }
 
-/// What a page of a promise led to.
+/// The result of handling one page of a promise.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum PromiseResult {
-    /// It was for another ballot, or counted before.
+    /// The page is for another ballot, or the acceptor was already counted.
     Ignore(Ignored),
-    /// This acceptor has more to report, from there on.
+    /// The acceptor has another page, which starts at this slot.
     NextPage(Slot),
-    /// Not a quorum yet.
+    /// The acceptor was counted, but there is no quorum yet.
     Pending,
-    /// A quorum has promised and reported completely.
+    /// A quorum has promised and reported all its votes.
     Won,
-    /// A quorum has promised, but the reports oblige to more than can be done.
+    /// A quorum has promised, but recovery would exceed [`MAX_RECOVERY_SLOTS`].
     GapTooLarge,
 }
 
@@ -54,7 +60,7 @@ impl Candidate {
         }
     }
 
-    /// Takes one page of a promise. An acceptor counts when its last page is here.
+    /// Merges one page of a promise. An acceptor counts toward the quorum only with its last page.
     pub(crate) fn on_promise(
         &mut self,
         members: &Members,
@@ -67,8 +73,8 @@ impl Candidate {
         }
         self.start = self.start.max(promise.committed);
         for AcceptedValue { slot, ballot, value, is_chosen } in promise.accepted {
-            // P2c: of all votes reported for a slot, the one with the highest ballot binds us. A
-            // chosen value outranks them all; it is the same value anyway.
+            // P2c: adopt the value of the highest-ballot vote. A value known to be chosen takes
+            // precedence, since the highest vote of a quorum would have the same value.
             let is_higher = match self.highest_accepted.get(&slot) {
                 Some(_) if mutants::is_enabled("adopts-first-reported") => false,
                 Some((best_ballot, is_best_chosen, _)) => {
@@ -97,9 +103,10 @@ impl Candidate {
         }
     }
 
-    /// Takes office, with the proposals that the promises oblige it to make: bound values, and in
-    /// a log a no-op for every gap between them. Slots below the highest `committed` reported are
-    /// settled elsewhere and never proposed in.
+    /// Returns a leader that will propose every adopted value and, in `Append` mode, a no-op for
+    /// each gap.
+    ///
+    /// The leader never proposes in a slot that an acceptor reported as committed.
     pub(crate) fn into_leader(mut self, mode: Mode) -> Leader {
         let start = self.start;
         self.highest_accepted = self.highest_accepted.split_off(&start);
@@ -136,25 +143,26 @@ impl Candidate {
     }
 }
 
-/// A node that a quorum has promised to: it proposes at most one value per slot at its ballot.
+/// The state of a node whose ballot a quorum has promised. It proposes at most one value per slot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Leader {
-    /// Its ballot.
+    /// The leader's ballot.
     pub ballot: Ballot,
-    /// Everything below is settled elsewhere: it proposes nothing there.
+    /// The first slot in which this leader may propose. Some member has committed all earlier ones.
     pub start: Slot,
-    /// The takeover ends here: reads wait until everything below is chosen.
+    /// The end of the slots recovered from earlier leaders. Reads wait until all of them are
+    /// chosen.
     pub recovery_end: Slot,
-    /// The next slot of a log.
+    /// The slot for the next batch in `Append` mode.
     pub next_slot: Slot,
-    /// Everything in `start..chosen_end` was chosen at this ballot.
+    /// All slots in `start..chosen_end` were chosen at this ballot.
     pub chosen_end: Slot,
-    /// What the promises oblige it to propose and it has not proposed yet, in slot order.
+    /// Adopted values and no-ops that remain to be proposed, in slot order.
     recovery_proposals: VecDeque<(Slot, Value)>,
     tallies: Slots<Tally>,
 }
 
-/// One proposal of this ballot.
+/// A proposal of this ballot and the votes for it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Tally {
     pub(crate) value: Value,
@@ -163,15 +171,15 @@ pub(crate) struct Tally {
 }
 
 impl Leader {
-    /// Is any value as good as another for `slot`? Not where something is settled, was proposed
-    /// already, or is bound by what the promises reported (P2c).
+    /// Returns whether `slot` is free for any value: it is not committed, has no proposal at this
+    /// ballot, and has no adopted value (P2c).
     pub(crate) fn can_propose(&self, slot: Slot) -> bool {
         let needs_recovery =
             self.recovery_proposals.binary_search_by_key(&slot, |(slot, _)| *slot).is_ok();
         slot >= self.chosen_end && self.tallies.get(slot).is_none() && !needs_recovery
     }
 
-    /// The next proposal that the promises oblige to, unless its slot was settled meanwhile.
+    /// Removes the next recovery proposal, skipping slots that were committed in the meantime.
     pub(crate) fn next_recovery_proposal(&mut self) -> Option<(Slot, Value)> {
         while let Some((slot, value)) = self.recovery_proposals.pop_front() {
             if slot >= self.chosen_end {
@@ -181,14 +189,13 @@ impl Leader {
         None
     }
 
-    /// Whether it owes proposals.
     pub(crate) fn has_recovery_proposals(&self) -> bool {
         !self.recovery_proposals.is_empty()
     }
 
-    /// Proposes `value` in `slot`: the only value of this ballot there.
+    /// Records `value` as this ballot's only proposal for `slot`.
     pub(crate) fn propose(&mut self, members: &Members, slot: Slot, value: Value) {
-        assert!(self.can_propose(slot), "slot {slot} was proposed in already");
+        assert!(self.can_propose(slot), "slot {slot} is not free for a new proposal");
         let mut tally = Tally { value, votes: Votes::default(), is_chosen: false };
         if mutants::is_enabled("counts-own-vote-unsaved") {
             tally.votes.insert_unchecked(members, self.ballot.node);
@@ -197,7 +204,7 @@ impl Leader {
         self.next_slot = self.next_slot.max(slot.next());
     }
 
-    /// Counts a durable vote. `Ok(true)` when it made the slot chosen.
+    /// Counts a durable vote. Returns `Ok(true)` if it completes a quorum.
     pub(crate) fn count_vote(
         &mut self,
         members: &Members,
@@ -220,7 +227,7 @@ impl Leader {
         Ok(tally.is_chosen)
     }
 
-    /// Moves the watermark over everything tallied as chosen at this ballot, and lets go of it.
+    /// Advances `chosen_end` over consecutive chosen slots and drops their tallies.
     pub(crate) fn advance_watermark(&mut self) {
         while self.tallies.get(self.chosen_end).is_some_and(|tally| tally.is_chosen) {
             self.chosen_end = self.chosen_end.next();
@@ -228,8 +235,8 @@ impl Leader {
         self.tallies.truncate_below(self.chosen_end);
     }
 
-    /// An acceptor says that everything below `committed` is settled: nothing there is ours to
-    /// propose, nor to claim.
+    /// Moves `start` past slots that an acceptor has committed. They may hold another leader's
+    /// values, so the watermark must not cover them.
     pub(crate) fn skip_committed(&mut self, committed: Slot) {
         if committed > self.chosen_end {
             self.start = committed;
@@ -241,24 +248,24 @@ impl Leader {
         }
     }
 
-    /// Whether `slot` was chosen at this ballot: its value is the one proposed here.
+    /// Returns whether this leader's own proposal was chosen in `slot`.
     pub(crate) fn has_chosen(&self, slot: Slot) -> bool {
         let is_in_watermark = slot >= self.start && slot < self.chosen_end;
         is_in_watermark || self.tallies.get(slot).is_some_and(|tally| tally.is_chosen)
     }
 
-    /// The tally of `slot`, while it is open or above the watermark.
+    /// Returns the tally of `slot`, unless `chosen_end` has passed it.
     pub(crate) fn tally(&self, slot: Slot) -> Option<&Tally> {
         self.tallies.get(slot)
     }
 
-    /// The proposals that are not chosen yet, in slot order.
+    /// Returns the proposals that are not yet chosen, in slot order.
     pub(crate) fn undecided(&self) -> impl Iterator<Item = (Slot, &Tally)> {
         self.tallies.iter_from(self.chosen_end).filter(|(_, tally)| !tally.is_chosen)
     }
 
-    /// What may be said to be chosen: own tallies at this ballot, nothing else. Runs above the
-    /// watermark are listed from `from` on, as many as fit.
+    /// Returns the slots chosen at this ballot. In `Explicit` mode, includes up to [`MAX_RANGES`]
+    /// ranges beyond `chosen_end`, starting at `from`.
     pub(crate) fn watermark(&self, mode: Mode, from: Slot) -> Watermark {
         let mut ranges: Vec<(Slot, Slot)> = Vec::new();
         if mode == Mode::Explicit {

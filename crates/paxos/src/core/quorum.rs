@@ -1,17 +1,19 @@
-//! Any two quorums share a node.
+//! Majority quorums. Safety depends on any two quorums having a node in common.
 
 use protocol::{NodeId, PeerReply};
 
-/// The voters of a group, in one order for everybody.
+/// The voters of a group, sorted by id.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Members(Vec<NodeId>);
 
-/// Who voted, one bit a member. Only a [`PeerReply`] adds one: an unsaved vote cannot be counted.
+/// A set of voters, one bit per member.
+///
+/// Adding a voter requires a [`PeerReply`], so a vote cannot be counted before it is durable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Votes(u16);
 
 impl Members {
-    /// The voters named, in order.
+    /// Sorts and deduplicates `members`.
     #[must_use]
     pub fn new(mut members: Vec<NodeId>) -> Self {
         members.sort_unstable();
@@ -19,36 +21,36 @@ impl Members {
         Self(members)
     }
 
-    /// Their place in the order, if they are a member.
+    /// Returns the index of `node`, or `None` if it is not a member.
     #[must_use]
     pub fn position(&self, node: NodeId) -> Option<usize> {
         self.0.iter().position(|member| *member == node)
     }
 
-    /// Each of them.
+    /// Returns the members in order.
     pub fn iter(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.0.iter().copied()
     }
 
-    /// How many they are.
+    /// Returns the number of members.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether nobody votes; never true for a configured group.
+    /// Returns whether there are no members, which a valid configuration rules out.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// How many make a quorum: more than half, so that any two share a node (PMS 2.2).
+    /// Returns the quorum size: more than half of the members.
     #[must_use]
     pub fn majority(&self) -> usize {
         self.0.len() / 2 + 1
     }
 
-    /// Whether these votes are a quorum.
+    /// Returns whether `votes` form a quorum.
     #[must_use]
     pub fn is_quorum(&self, votes: Votes) -> bool {
         votes.count() >= self.majority()
@@ -56,7 +58,7 @@ impl Members {
 }
 
 impl Votes {
-    /// Counts the vote that was heard. False if it was counted before or is no member's.
+    /// Adds the sender of a reply. Returns `false` if it was already counted or is not a member.
     pub fn insert<R>(&mut self, members: &Members, origin: &PeerReply<R>) -> bool {
         let Some(position) = members.position(origin.from()) else { return false };
         let bit = 1 << position;
@@ -65,20 +67,20 @@ impl Votes {
         new
     }
 
-    /// The mistake of counting a vote that nobody has heard; see `protocol::mutants`.
+    /// Adds `node` without a reply. Only a mutant calls this; see `protocol::mutants`.
     pub(crate) fn insert_unchecked(&mut self, members: &Members, node: NodeId) {
         if let Some(position) = members.position(node) {
             self.0 |= 1 << position;
         }
     }
 
-    /// Whether this member's vote was counted.
+    /// Returns whether the member at `position` has voted.
     #[must_use]
     pub fn contains(&self, position: usize) -> bool {
         self.0 & (1 << position) != 0
     }
 
-    /// How many votes.
+    /// Returns the number of votes.
     #[must_use]
     pub fn count(&self) -> usize {
         self.0.count_ones() as usize

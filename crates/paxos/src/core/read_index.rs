@@ -1,9 +1,9 @@
-//! Reads that see every write acknowledged before them, without a disk and without a clock.
+//! Linearizable reads without a log write or a clock (ReadIndex; Raft thesis, section 6.4).
 //!
-//! A read notes how far the log was when it came, then waits for proof that this node still led
-//! *after* it came: a quorum that echoes a leadership check begun later, none of it having
-//! promised a higher ballot. A check has a number of its own that only rises within a ballot; it
-//! is never a request's number, which a late echo of an older check could confirm by mistake.
+//! A read records how far the log is committed when it arrives. It then waits for a quorum to
+//! acknowledge a heartbeat sent *after* its arrival, which proves that no newer leader existed by
+//! then. Each round of heartbeats has a higher `read_seq`, so a delayed reply to an earlier round
+//! cannot confirm a later read.
 
 use std::collections::VecDeque;
 
@@ -13,37 +13,37 @@ use protocol::{Responder, Time};
 use super::{Fx, Paxos, Role};
 use crate::{LocalReply, Mode, Output, RequestError, Slot};
 
-/// One read under way: it may be answered once everything below `read_index` has been handed out.
+/// A read that waits for confirmed leadership and for the delivery of all slots below `read_index`.
 #[derive(Debug)]
 struct PendingRead {
     read_index: Slot,
     responder: Responder,
-    /// The words of the layer above, if the answer is its business.
+    /// The application's query, or `None` for a `ReadBarrier`.
     query: Option<Bytes>,
 }
 
-/// The reads of a leader.
+/// A leader's pending reads. Each moves from `arrived` to `confirming` to `confirmed`.
 #[derive(Debug, Default)]
 pub(super) struct ReadIndex {
-    /// The number of the latest check begun.
+    /// The sequence number of the latest confirmation round.
     pub(super) read_seq: u64,
     arrived: Vec<PendingRead>,
     confirming: VecDeque<(u64, Vec<PendingRead>)>,
     confirmed: VecDeque<PendingRead>,
-    /// How many wait, and the bytes of their words.
+    /// The number of reads in all three queues.
     pending_count: usize,
     pending_bytes: usize,
 }
 
 impl ReadIndex {
-    /// Whether a check should be begun at once: reads have come, and none is under way.
+    /// Returns whether reads have arrived and no confirmation round is in progress.
     pub(super) fn can_start_round(&self) -> bool {
         !self.arrived.is_empty() && self.confirming.is_empty()
     }
 }
 
 impl Paxos {
-    /// A read came, from the own process or the layer above.
+    /// Queues a `ReadIndex` or `ReadBarrier` request.
     pub(super) fn on_read(&mut self, responder: Responder, query: Option<Bytes>, fx: &mut Fx) {
         let bytes = query.as_ref().map_or(0, Bytes::len);
         let is_full = self.reads.pending_count >= self.config.max_queue_commands
@@ -52,8 +52,8 @@ impl Paxos {
             _ if self.config.mode != Mode::Append => RequestError::Malformed,
             Role::Leader(_) if is_full => RequestError::Busy,
             Role::Leader(leader) => {
-                // Everything acknowledged so far lies below: by this leadership below its
-                // watermark, by an earlier one below the end of the takeover.
+                // Commands acknowledged by this leader are below `chosen_end`, and those
+                // acknowledged by earlier leaders are below `recovery_end`.
                 let read_index =
                     leader.chosen_end.max(leader.recovery_end).max(self.acceptor.committed);
                 self.reads.pending_count += 1;
@@ -66,7 +66,7 @@ impl Paxos {
         fx.reply_immediately(responder, LocalReply::Error(error));
     }
 
-    /// Begins a check for all reads that have come: one for many.
+    /// Starts one confirmation round for all reads that have arrived.
     pub(super) fn tick_reads(&mut self, now: Time, fx: &mut Fx) {
         if self.reads.can_start_round() {
             self.reads.read_seq += 1;
@@ -77,8 +77,8 @@ impl Paxos {
         }
     }
 
-    /// A peer echoed a check: reads that came before it began may have a quorum now. This node
-    /// counts itself: while it leads it has promised nothing higher.
+    /// Confirms the reads whose round a quorum has acknowledged. The leader counts itself, because
+    /// promising a higher ballot would have made it step down.
     pub(super) fn confirm_reads(&mut self, fx: &mut Fx) {
         while let Some((read_seq, _)) = self.reads.confirming.front() {
             let acks =
@@ -93,7 +93,7 @@ impl Paxos {
         self.deliver_reads(fx);
     }
 
-    /// Answers confirmed reads whose slots have all been handed out.
+    /// Completes the confirmed reads whose read index has been delivered.
     pub(super) fn deliver_reads(&mut self, fx: &mut Fx) {
         while self.reads.confirmed.front().is_some_and(|read| read.read_index <= self.delivered) {
             let Some(PendingRead { responder, query, .. }) = self.reads.confirmed.pop_front()
@@ -109,7 +109,7 @@ impl Paxos {
         }
     }
 
-    /// Leadership is over: nothing can be confirmed any more.
+    /// Fails all pending reads when this node steps down.
     pub(super) fn fail_reads(&mut self, fx: &mut Fx) {
         let error = RequestError::NotLeader(self.election.leader());
         let ReadIndex { arrived, confirming, confirmed, .. } = std::mem::take(&mut self.reads);

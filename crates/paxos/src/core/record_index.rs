@@ -4,19 +4,18 @@ use protocol::Lsn;
 
 use crate::{Record, Slot, Slots};
 
-/// The latest record of each slot from the floor on.
+/// The LSN of each retained slot's latest record. It determines how far the log can be truncated.
 #[derive(Debug, Default)]
 pub(super) struct RecordIndex(Slots<Lsn>);
 
 impl RecordIndex {
-    /// `slot` stands in record `lsn` now.
     pub(super) fn insert(&mut self, slot: Slot, lsn: Lsn) {
         if slot >= self.0.base() {
             self.0.insert(slot, lsn);
         }
     }
 
-    /// One record of the own past.
+    /// Indexes one record during recovery.
     pub(super) fn replay(&mut self, lsn: Lsn, record: &Record, floor: Slot) {
         match record {
             Record::Accepted { slot, .. } | Record::Learned { slot, .. } => self.insert(*slot, lsn),
@@ -25,12 +24,11 @@ impl RecordIndex {
         }
     }
 
-    /// Slots below `floor` need no record.
     pub(super) fn truncate_below(&mut self, floor: Slot) {
         self.0.truncate_below(floor);
     }
 
-    /// The first record still needed, now that record `lsn` is a checkpoint.
+    /// Returns the first record that recovery needs, given a checkpoint at `lsn`.
     pub(super) fn first_needed(&self, lsn: Lsn) -> Lsn {
         self.0
             .iter_from(Slot(0))

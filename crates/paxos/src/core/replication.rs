@@ -1,8 +1,9 @@
-//! LIVENESS: when a leader proposes, to whom it sends, and what it does about silence.
+//! Replication: batching, flow control, and the catch-up of lagging nodes. Agreement does not
+//! depend on it.
 //!
-//! Batches form by themselves: commands queue while the window is full, and whatever has queued
-//! when a place comes free becomes one value. A slow peer never holds up the others: beyond its
-//! own window it is skipped, and it catches up by asking for what it missed.
+//! Commands queue while the maximum number of batches is in flight, and the queue then becomes the
+//! next batch. A slow peer never delays the others: the leader skips it while its window is full,
+//! and the peer later fetches the values it missed.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,53 +16,54 @@ use crate::{
     Slot, Value, Watermark, batch, message::MAX_RANGES,
 };
 
-/// Who waits for a command.
+/// A client that waits for its command to be committed.
 #[derive(Debug)]
 pub(super) enum Waiter {
-    /// Answered here, with the slot.
+    /// From `Request::Append`: the core replies with the slot.
     Append(Responder),
-    /// Handed to the layer above, with the decision.
+    /// From `Request::Propose`: the responder goes to the application in `Output::Decided`.
     Propose(Responder),
 }
 
-/// What a leader knows of one other member.
+/// The leader's view of one peer.
 #[derive(Debug)]
 pub(super) struct Progress {
     pub(super) node: NodeId,
     position: usize,
     pub(super) in_flight: Vec<(CallId, Slot)>,
-    /// When it last answered a call of ours.
+    /// The time of the peer's latest reply.
     pub(super) last_reply_at: Time,
-    /// The highest leadership check it echoed.
+    /// The highest read sequence number that the peer acknowledged.
     pub(super) read_seq: u64,
     pub(super) committed: Slot,
     pub(super) is_disk_healthy: bool,
-    /// A call to it failed, and nothing has succeeded since: it gets heartbeats only.
+    /// Set when an `Accept` call fails. The peer gets only heartbeats until it replies again.
     pub(super) is_unreachable: bool,
 }
 
-/// What a leader keeps moving. Empty on everybody else.
+/// A leader's queued and in-flight proposals. Empty in the other roles.
 #[derive(Debug, Default)]
 pub(super) struct Replication {
     pub(super) queue: VecDeque<(Bytes, Waiter)>,
     queue_bytes: usize,
     waiters: VecDeque<(Slot, Vec<Waiter>)>,
-    /// Proposals not yet chosen, and when they were made.
+    /// The time at which each undecided slot was proposed.
     pub(super) undecided: BTreeMap<Slot, Time>,
     pub(super) peers: Vec<Progress>,
     pub(super) heartbeat_at: Time,
-    /// When the watermark is told even if nothing follows that could carry it.
+    /// The time to send a new watermark in a heartbeat, unless an `Accept` carries it earlier.
     pub(super) announce_at: Option<Time>,
     pub(super) ranges_from: Slot,
-    /// Behind the highest proposal.
+    /// The slot after the highest proposal.
     next_slot: Slot,
+    /// The numbers of batches and commands proposed since startup.
     pub(super) batches: (u64, u64),
-    /// Commands in the latest batch.
+    /// The number of commands in the latest batch.
     last_batch_len: usize,
 }
 
 impl Replication {
-    /// A fresh leader's: everybody has the benefit of the doubt.
+    /// Returns the state of a new leader, which assumes that all peers are healthy.
     pub(super) fn new(now: Time, config: &Config, members: &Members) -> Self {
         let peers = members
             .iter()
@@ -85,8 +87,10 @@ impl Replication {
         self.peers.iter_mut().find(|peer| peer.node == node)
     }
 
-    /// Proposals that may still be opened. In a log one stuck slot also stops the others after a
-    /// while: nothing behind it can be handed out, and a successor has to fill in between.
+    /// Returns whether another slot may be proposed.
+    ///
+    /// In `Append` mode, one stuck slot eventually blocks new proposals: later slots cannot be
+    /// delivered, and the next leader would have to recover all of them.
     pub(super) fn has_capacity(&self, config: &Config) -> bool {
         match config.mode {
             Mode::Append => {
@@ -101,10 +105,11 @@ impl Replication {
 }
 
 impl Replication {
-    /// Whether what has queued should take a slot now: at once if nothing is under way, else when
-    /// it is at least half of the last batch. A slot costs everybody a message and a share of a
-    /// sync; slots opened for a handful of commands while another is under way only make batches
-    /// smaller for the same load.
+    /// Returns whether to propose the queued commands now: nothing is in flight, or they amount to
+    /// half of the previous batch.
+    ///
+    /// Every slot costs each member a message and part of a sync, so small batches under load waste
+    /// both.
     fn is_batch_ready(&self) -> bool {
         let queued = self.queue.len();
         queued > 0 && (self.undecided.is_empty() || queued * 2 >= self.last_batch_len)
@@ -112,7 +117,7 @@ impl Replication {
 }
 
 impl Paxos {
-    /// A command for the log, from the own process or the layer above.
+    /// Queues a command for the next batch.
     pub(super) fn on_append(&mut self, command: Bytes, waiter: Waiter, fx: &mut Fx) {
         let Role::Leader(_) = &self.role else {
             let error = RequestError::NotLeader(self.election.leader());
@@ -133,14 +138,14 @@ impl Paxos {
         self.replication.queue.push_back((command, waiter));
     }
 
-    /// Whether something waits that could be proposed at once.
+    /// Returns whether a proposal can be made now.
     pub(super) fn has_ready_proposal(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let is_ready = self.replication.is_batch_ready() || leader.has_recovery_proposals();
         is_ready && self.replication.has_capacity(&self.config)
     }
 
-    /// Fills the window: first what the takeover obliges to, then what has queued.
+    /// Proposes as much as the window allows: recovery proposals first, then queued commands.
     pub(super) fn tick_proposals(&mut self, now: Time, fx: &mut Fx) {
         while self.has_ready_proposal() {
             let Role::Leader(leader) = &mut self.role else { return };
@@ -154,7 +159,7 @@ impl Paxos {
         }
     }
 
-    /// Everything that has queued, up to the limits of one slot.
+    /// Removes as many queued commands as fit in one batch.
     fn next_batch(&mut self) -> (Value, Vec<Waiter>) {
         let queue = &mut self.replication.queue;
         let mut bytes = 0;
@@ -175,7 +180,7 @@ impl Paxos {
         (Value::Data(packed), waiters)
     }
 
-    /// Proposes one value and asks everybody to accept it, this node among them.
+    /// Phase 2a: sends `Accept` to this node and to every reachable peer whose window is not full.
     pub(super) fn propose(
         &mut self,
         now: Time,
@@ -205,7 +210,8 @@ impl Paxos {
         self.replication.announce_at = None;
     }
 
-    /// Sends a peer what is open and neither voted for nor under way, as far as its window goes.
+    /// Sends `node` the undecided proposals that it has not voted for and that are not in flight,
+    /// up to its window.
     pub(super) fn send_missing_accepts(&mut self, node: NodeId, fx: &mut Fx) {
         let watermark =
             next_watermark(&self.role, &mut self.replication.ranges_from, self.config.mode);
@@ -227,7 +233,7 @@ impl Paxos {
         }
     }
 
-    /// Phase 2, the votes come in. A quorum of durable ones makes the value chosen (PMS 2.2).
+    /// Counts a vote. A quorum of durable votes makes the value chosen.
     pub(super) fn on_accepted(
         &mut self,
         now: Time,
@@ -254,7 +260,7 @@ impl Paxos {
         }
     }
 
-    /// A slot of ours was chosen: hand it out, move the watermark.
+    /// Delivers this leader's chosen proposal and advances the watermark.
     fn on_chosen(&mut self, now: Time, slot: Slot, fx: &mut Fx) {
         let Role::Leader(leader) = &self.role else { return };
         let Some(value) = leader.tally(slot).map(|tally| tally.value.clone()) else { return };
@@ -267,8 +273,10 @@ impl Paxos {
         self.replication.announce_at = Some(self.replication.announce_at.unwrap_or(at));
     }
 
-    /// Who waited for `slot`, now that it is handed out. Nobody is told *done* unless it was this
-    /// leadership's own proposal that was chosen.
+    /// Replies to the `Append` clients of a committed slot, and returns the responders of its
+    /// `Propose` clients.
+    ///
+    /// All of them get `Unknown` instead unless this leader's own proposal was chosen.
     pub(super) fn complete_waiters(&mut self, slot: Slot, fx: &mut Fx) -> Vec<Option<Responder>> {
         let Some((first, _)) = self.replication.waiters.front() else { return Vec::new() };
         if *first != slot {
@@ -295,7 +303,8 @@ impl Paxos {
         responders
     }
 
-    /// A member refused: it has promised more, or what we proposed is settled there.
+    /// Handles a rejection: steps down for a higher ballot, or skips the slots that the acceptor
+    /// has committed.
     pub(super) fn on_nack(&mut self, now: Time, origin: &PeerReply<()>, nack: &Nack, fx: &mut Fx) {
         self.election.observe_ballot(nack.promised);
         if let Some(peer) = self.replication.progress_mut(origin.from()) {
@@ -316,8 +325,8 @@ impl Paxos {
         }
     }
 
-    /// Gives up everything that a leader kept moving. What was proposed may yet be chosen; what
-    /// only queued certainly was not.
+    /// Fails all commands when this node steps down. Proposed ones may still be chosen and get
+    /// `Unknown`; queued ones get `NotLeader`.
     pub(super) fn fail_proposals(&mut self, fx: &mut Fx) {
         let leader = self.election.leader();
         let replication = std::mem::take(&mut self.replication);
@@ -330,8 +339,8 @@ impl Paxos {
         self.replication.batches = replication.batches;
     }
 
-    /// What was proposed below `start` and is still open was settled by somebody else, perhaps with
-    /// another value: it is not waited for any more.
+    /// Fails the proposals below `start` with `Unknown`: these slots are committed, possibly with
+    /// another leader's values.
     pub(super) fn fail_proposals_below(&mut self, start: Slot, fx: &mut Fx) {
         self.replication.undecided = self.replication.undecided.split_off(&start);
         while self.replication.waiters.front().is_some_and(|(slot, _)| *slot < start) {
@@ -344,7 +353,8 @@ impl Paxos {
     }
 }
 
-/// What a leader may say is chosen, continuing its list of runs where the last one ended.
+/// Returns the leader's watermark. If the ranges do not fit in one message, successive calls cycle
+/// through them.
 pub(super) fn next_watermark(role: &Role, ranges_from: &mut Slot, mode: Mode) -> Watermark {
     let Role::Leader(leader) = role else { return Watermark::default() };
     let watermark = leader.watermark(mode, *ranges_from);
@@ -360,7 +370,7 @@ fn reply_error(waiter: Waiter, error: RequestError, fx: &mut Fx) {
     fx.reply_immediately(responder, LocalReply::Error(error));
 }
 
-/// The commands at the front of the queue, counted, so that they can be packed in one go.
+/// An exact-size iterator over the first commands of the queue, for [`batch::pack`].
 #[derive(Clone)]
 struct BatchIter<'a> {
     queue: std::iter::Take<std::collections::vec_deque::Iter<'a, (Bytes, Waiter)>>,

@@ -1,8 +1,8 @@
-//! SAFETY: what no sound node would say goes no further than here.
+//! Validation of messages from peers. Safety-critical.
 //!
-//! The cores trust that nodes do not lie, but not that bytes from a socket make sense: a number
-//! near the end of its type would overflow, a ballot in another's name would share what must never
-//! be shared. Behind this gate slots and rounds have room to be counted up.
+//! Paxos assumes that nodes are not Byzantine, but decoded messages are still checked. A huge slot
+//! or round would overflow when incremented, and a ballot sent by a node that does not own it could
+//! propose a second value.
 
 use protocol::NodeId;
 
@@ -11,10 +11,10 @@ use crate::{
     Watermark, message::MAX_RANGES, record::MAX_RECORD,
 };
 
-/// The highest round: at a campaign each microsecond it would last nine years.
+/// The highest valid round. At one campaign per microsecond, it is reached after nine years.
 pub(super) const MAX_ROUND: u64 = 1 << 48;
 
-/// What a record adds to its value, at most, in bytes.
+/// The maximum number of bytes that a record adds to its value.
 const MAX_RECORD_OVERHEAD: u64 = 4096;
 
 fn is_valid_ballot(ballot: Ballot) -> bool {
@@ -41,7 +41,8 @@ fn is_valid_done(is_valid_done: &[(NodeId, Slot)]) -> bool {
     is_valid_done.iter().all(|(_, upto)| is_valid_slot(*upto))
 }
 
-/// Whether a sound `sender` could have asked this. Who asks for votes does so in its own name.
+/// Checks that all numbers and sizes in `request` are in range, and that its ballot belongs to
+/// `sender`.
 pub(super) fn validate_request(
     sender: Option<NodeId>,
     validate_request: &Request,
@@ -68,7 +69,7 @@ pub(super) fn validate_request(
     if is_valid { Ok(()) } else { Err(Ignored::Invalid) }
 }
 
-/// Whether a sound node could have answered this.
+/// Checks that all numbers and sizes in `reply` are in range.
 pub(super) fn validate_reply(validate_reply: &Reply) -> Result<(), Ignored> {
     let is_valid = match validate_reply {
         Reply::Promise(Promise { ballot, committed, accepted, next_page }) => {

@@ -1,4 +1,4 @@
-//! The bytes of records and of messages between nodes: written by one version, read by another.
+//! Golden bytes of log records and peer messages, which must stay compatible across versions.
 
 use bytes::Bytes;
 use paxos::{
@@ -116,5 +116,5 @@ fn peer_messages_match_golden_bytes() {
     );
     golden.add_messages(&replies, (name, &all[..replies.len()]));
     golden.finish();
-    assert!(codec::encode(&Request::Bounds, 100).is_err(), "what is local cannot be sent");
+    assert!(codec::encode(&Request::Bounds, 100).is_err(), "local requests must not be encodable");
 }

@@ -1,5 +1,5 @@
-//! All tests of the crate.
-#![allow(unreachable_pub, reason = "a test binary has no outside")]
+//! Integration tests of `paxos`.
+#![allow(unreachable_pub, reason = "a test binary exports nothing")]
 
 mod golden;
 mod model_check;
@@ -29,8 +29,9 @@ fn quickstart_node_runs() {
     quickstart_node::main().expect("the example succeeds");
 }
 
-// The simulations in `tests` hunt the other bugs of this crate. They need hundreds of seeds for these.
+// The workspace's simulations catch this crate's other mutants, but need hundreds of seeds for
+// these two.
 sim::mutants! {
-    "replica::rules::p2c_the_highest_vote_binds" => [adopts_first_reported],
+    "replica::rules::p2c_leader_proposes_value_of_highest_vote" => [adopts_first_reported],
     "replica::rules::votes_at_different_ballots_do_not_add_up" => [counts_mixed_ballots],
 }

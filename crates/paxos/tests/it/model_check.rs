@@ -1,8 +1,7 @@
-//! Every order of events in a small world, on the shipped core.
+//! Model check of the real core: explores the interleavings of messages and timers on three nodes.
 //!
-//! A world is never copied: a state is the list of choices that led to it, and is built again
-//! from the beginning. Two states count as one if votes, roles, messages on their way, answers,
-//! the time left on every timer, and how often each went off are the same.
+//! Cores cannot be cloned, so each state is rebuilt by replaying the choices that led to it.
+//! `World::key` defines which states count as equal.
 
 use std::{
     cell::Cell,
@@ -15,7 +14,7 @@ use paxos::{Config, LocalReply, Output, Paxos, Reply, Request, Slot, core::Role}
 use protocol::{Action, CallId, Lsn, NodeId, RawNode, Time};
 
 const NODES: usize = 3;
-/// States that one search checks.
+/// The maximum number of states in one search.
 const MAX_STATES: usize = 12_000;
 
 enum Payload {
@@ -30,37 +29,37 @@ struct Envelope {
     payload: Payload,
 }
 
-/// What may happen next.
+/// A possible next step.
 #[derive(Clone, Copy, Debug)]
 enum Choice {
-    /// The message that has been on its way for longer than so many others arrives.
+    /// Delivers the message at this index of `in_flight`.
     Deliver(usize),
-    /// The next timer of this node goes off.
+    /// Fires this node's next timer.
     Wake(usize),
-    /// The second command is asked for here.
+    /// Submits the second command to this node.
     AppendSecond(usize),
 }
 
-/// Three nodes, and what is on its way between those that can talk.
+/// Three nodes and the messages in flight between them.
 struct World {
     raw_nodes: Vec<RawNode<Paxos>>,
     now: Time,
     in_flight: Vec<Envelope>,
-    /// Who waits for an answer: the caller and its call, by ticket.
+    /// The caller and call id of each unanswered peer request, by request id.
     pending_calls: BTreeMap<u64, (usize, CallId)>,
     last_request_id: u64,
     local_replies: BTreeMap<u64, LocalReply>,
     logs: Vec<Vec<(Slot, String)>>,
-    /// This node is cut off: connections to it break.
+    /// The index of the node that is cut off, or `NODES` if there is none.
     isolated: usize,
-    /// Calls that broke, and whose caller has not heard of it.
+    /// Failed calls that have not been reported to their caller yet.
     failed_calls: Vec<(usize, NodeId, CallId)>,
     has_second_command: bool,
-    /// How often each node's timer went off.
+    /// The number of timer expirations on each node.
     wake_counts: [u32; NODES],
 }
 
-/// Answers to the commands carry these tickets.
+/// The request ids of the two commands.
 const FIRST: u64 = 1;
 const SECOND: u64 = 2;
 
@@ -69,7 +68,8 @@ impl World {
         let members: Vec<NodeId> = (1..=NODES as u16).map(NodeId).collect();
         let raw_node = |me: &NodeId| {
             let config = Config::new(*me, members.clone());
-            let core = Paxos::recover(config, u64::from(me.0), Slot(0), []).expect("sound knobs");
+            let core =
+                Paxos::recover(config, u64::from(me.0), Slot(0), []).expect("valid configuration");
             RawNode::new(*me, core, Lsn(0))
         };
         let mut world = Self {
@@ -85,7 +85,7 @@ impl World {
             has_second_command: false,
             wake_counts: [0; NODES],
         };
-        // The first node wins office; the timers of the others stand still.
+        // Only the first node's timers fire, so it wins the election.
         while !is_leader(&world, 0) {
             world.wake(0);
             while !world.in_flight.is_empty() {
@@ -95,7 +95,7 @@ impl World {
         world
     }
 
-    /// Carries out everything a node wants until it wants nothing more now. Its disk is quick.
+    /// Executes the actions of `node` until it is idle. Its records become durable immediately.
     fn process_actions(&mut self, node: usize) {
         loop {
             let records = self.raw_nodes[node].drain_records().count();
@@ -192,7 +192,7 @@ impl World {
         }
     }
 
-    /// Where the command with this ticket was chosen, as its asker was told.
+    /// Returns the slot in which the request was acknowledged, if it was.
     fn slot(&self, request_id: u64) -> Option<Slot> {
         match self.local_replies.get(&request_id) {
             Some(LocalReply::Appended(slot)) => Some(*slot),
@@ -222,7 +222,8 @@ impl World {
         hasher.finish()
     }
 
-    /// S1 and more: one value to a slot, one order everywhere, and who was told is right.
+    /// Checks that nodes agree on each slot and on the order, and that acknowledged commands are in
+    /// the log.
     fn check(&self) -> Result<(), String> {
         let mut chosen = BTreeMap::new();
         for raw_node in &self.raw_nodes {
@@ -258,7 +259,7 @@ fn is_leader(world: &World, node: usize) -> bool {
     matches!(world.raw_nodes[node].core().role(), Role::Leader(_))
 }
 
-/// Where a search begins, what may happen, and where it ends.
+/// The initial state, the possible steps and the goal of a search.
 struct Search<'a> {
     root: &'a dyn Fn() -> World,
     choices: fn(&World) -> Vec<Choice>,
@@ -296,8 +297,9 @@ fn replay(mut world: World, path: &[Choice]) -> World {
     world
 }
 
-/// Checks the states nearest to `root`; none may be a dead end short of the goal. Returns a
-/// shortest path to the goal, and whether every state was checked.
+/// Checks the states nearest to `root`. Each must satisfy `goal` or have a next step.
+///
+/// Returns a shortest path to the goal, and whether the search was exhaustive.
 fn search(
     root: &dyn Fn() -> World,
     choices: fn(&World) -> Vec<Choice>,
@@ -311,7 +313,7 @@ fn search(
         if goal(world) {
             shortest_path.get_or_insert_with(|| path.clone());
         } else if choices(world).is_empty() {
-            return Err("a dead end".into());
+            return Err("no step is possible, but the goal is not reached".into());
         }
         world.check()
     });
@@ -323,7 +325,8 @@ fn deliveries(world: &World) -> Vec<Choice> {
     (0..world.in_flight.len()).map(Choice::Deliver).collect()
 }
 
-/// The first node leads, the third is away: the first command, asked for and on its way.
+/// Returns a state in which node 1 leads and has proposed the first command, and node 3 is
+/// isolated.
 fn first_command_in_flight() -> World {
     let mut world = World::new();
     world.isolate(2);
@@ -333,17 +336,17 @@ fn first_command_in_flight() -> World {
 
 #[test]
 fn overlapping_majorities_agree_in_every_interleaving() {
-    // Without timers: in every order of messages the majority decides.
+    // Without timers, the majority decides in every message order.
     let (path, is_exhaustive) =
         search(&first_command_in_flight, deliveries, |world| world.slot(FIRST).is_some());
     assert!(is_exhaustive);
-    // The second follows it at the same leader, whatever of the first is still on its way.
+    // The same leader commits a second command while messages of the first are still in flight.
     let after_first = || replay(first_command_in_flight(), &path);
     let same_leader = || replay(after_first(), &[Choice::AppendSecond(0)]);
     let (_, is_exhaustive) = search(&same_leader, deliveries, |world| world.slot(SECOND).is_some());
     assert!(is_exhaustive);
-    // With timers: the leader is cut off, and the other two must find out, choose a leader and
-    // keep what only one of them has voted for.
+    // With timers and the leader isolated, the other two must elect a leader and keep the command
+    // that only one of them has voted for.
     let leader_isolated = || {
         let mut world = after_first();
         world.isolate(0);

@@ -1,4 +1,4 @@
-//! Random days, judged after every step, each repeatable from its seed.
+//! Seeded simulations with random faults.
 
 use std::time::Duration;
 
@@ -7,17 +7,17 @@ use sim::{FaultPlan, World};
 
 use crate::sim_cluster::{SimCluster, check_logs};
 
-/// Random runs of each mode.
+/// The number of runs per mode.
 const SEEDS: u64 = 200;
-/// What must have happened on some day of a log: a sunny week proves nothing.
+/// States that a soak round must reach, to show that the faults exercise recovery.
 const RARE_STATES: [&str; 7] = [
     "a value was chosen by a second leader",
-    "a hole was filled by a no-op",
-    "a promise came in pages",
-    "a nack taught an outcome",
-    "a leader was stuck",
-    "somebody caught up by fetching",
-    "a campaign was given up",
+    "a gap was filled with a no-op",
+    "a promise had several pages",
+    "a nack carried a chosen value",
+    "a leader's catch-up stalled",
+    "a node caught up by fetching",
+    "a campaign failed",
 ];
 
 fn plan(seed: u64) -> FaultPlan {
@@ -28,12 +28,12 @@ fn new_cluster(seed: u64, mode: Mode) -> SimCluster {
     let count = [1, 3, 3, 3, 5][(seed % 5) as usize];
     let mut cluster = SimCluster::new(count, mode);
     cluster.remaining_commands = 300;
-    // Every other group is jumpy: leaders change often, half-done work is taken over.
+    // Half of the runs use a short election timeout, so leaders often change during replication.
     let has_short_timeout = (seed / 5) % 2 == 1;
     cluster.election_timeout =
         has_short_timeout.then(|| Duration::from_millis(20 << (seed / 10 % 4)));
     if seed.is_multiple_of(3) {
-        // Promises in many pages, and leaders that lose patience with what they cannot fetch.
+        // Provoke paged promises and stalled catch-ups.
         cluster.configure = |config| {
             config.max_page_bytes = 40;
             config.stall_timeout = Duration::from_millis(8);
@@ -42,7 +42,7 @@ fn new_cluster(seed: u64, mode: Mode) -> SimCluster {
     cluster
 }
 
-/// One run with faults. Every invariant is checked after every step.
+/// Runs one simulation, checking the invariants after every step.
 fn run(seed: u64, mode: Mode) -> World<SimCluster> {
     let mut world = new_cluster(seed, mode).into_world(plan(seed));
     world.run(Duration::from_secs(30)).expect("every invariant holds");
@@ -53,7 +53,7 @@ fn run(seed: u64, mode: Mode) -> World<SimCluster> {
     world
 }
 
-/// S2 where callers name the slots: each chosen value was proposed for its slot.
+/// Asserts that in `Explicit` mode each chosen value was started in its slot (S2).
 pub fn check_validity(world: &World<SimCluster>) {
     let cluster = &world.system;
     for (slot, value) in cluster.checker.decisions().filter(|_| cluster.mode == Mode::Explicit) {
@@ -62,7 +62,7 @@ pub fn check_validity(world: &World<SimCluster>) {
     }
 }
 
-/// Whether most runs did enough to prove something.
+/// Returns whether at least half of the runs did enough work to be meaningful.
 fn are_mostly_busy(runs: &[bool]) -> bool {
     sim::is_replay() || 2 * runs.iter().filter(|is_busy| **is_busy).count() >= runs.len()
 }

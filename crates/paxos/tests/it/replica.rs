@@ -1,4 +1,4 @@
-//! The rules of *Paxos Made Simple*, one test each: one real node, its peers played by the test.
+//! Tests of a single core whose peers are played by the test, and their shared harness.
 
 mod data_structures;
 mod invalid_messages;
@@ -43,12 +43,11 @@ fn prepare(ballot: Ballot) -> Request {
     Request::Prepare(Prepare { ballot, from: Slot(0) })
 }
 
-/// Node 1 of three, everything it said, and what its disk holds.
+/// Drives node 1 of a group, and records its messages and log records.
 struct Harness {
     driver: Driver<Paxos>,
-    /// The number of the latest request.
     last_request_id: u64,
-    /// Whether what it saves is durable at once.
+    /// Whether records become durable as soon as they are saved.
     auto_sync: bool,
 }
 
@@ -82,7 +81,7 @@ impl Harness {
         self.drain();
     }
 
-    /// Somebody asks; what was answered at once, if anything.
+    /// Delivers a request, and returns the reply if there already is one.
     fn call(&mut self, from: Option<NodeId>, request: Request) -> Option<Reply> {
         self.last_request_id = self.driver.submit(from, request);
         self.drain();
@@ -96,29 +95,29 @@ impl Harness {
     fn call_local(&mut self, request: Request) -> Option<LocalReply> {
         match self.call(None, request)? {
             Reply::LocalReply(reply) => Some(reply),
-            other => panic!("told {other:?}"),
+            other => panic!("expected a local reply, got {other:?}"),
         }
     }
 
-    /// `from` answers the latest call made to it that `filter` says yes to.
+    /// Delivers `reply` for the latest call to `from` that matches `filter`.
     fn reply(&mut self, from: NodeId, filter: fn(&Request) -> bool, reply: impl Into<Reply>) {
         let call =
             self.driver.sent.iter().rev().find(|(to, _, request)| *to == from && filter(request));
-        let call = call.expect("it was asked").1;
+        let call = call.expect("a matching call was sent").1;
         self.driver.raw_node.on_reply(self.driver.now, from, call, reply.into());
         self.drain();
     }
 
-    /// The latest call to `to` that `filter` says yes to comes to nothing.
+    /// Fails the latest call to `to` that matches `filter`.
     fn fail_call(&mut self, to: NodeId, filter: fn(&Request) -> bool) {
         let call =
             self.driver.sent.iter().rev().find(|(node, _, request)| *node == to && filter(request));
-        let call = call.expect("it was asked").1;
+        let call = call.expect("a matching call was sent").1;
         self.driver.raw_node.on_call_failed(self.driver.now, to, call);
         self.drain();
     }
 
-    /// Makes it ask everybody for promises; its ballot.
+    /// Lets the node time out and pass its pre-vote. Returns its ballot as a candidate.
     fn campaign(&mut self) -> Ballot {
         self.wake(Duration::from_millis(800));
         let reply = ProbeReply { ballot: Ballot::NONE, healthy_leader: None, committed: Slot(0) };
@@ -126,10 +125,10 @@ impl Harness {
         for peer in peers {
             self.reply(peer, |r| matches!(r, Request::Probe(_)), reply.clone());
         }
-        self.core().role().ballot().expect("it campaigns")
+        self.core().role().ballot().expect("the node is a candidate")
     }
 
-    /// Makes it lead: node 2 promises and reports `accepted`.
+    /// Elects the node with a promise from node 2 that reports `accepted`.
     fn become_leader(&mut self, accepted: Vec<AcceptedValue>) -> Ballot {
         let ballot = self.campaign();
         let promise = Promise { ballot, committed: Slot(0), accepted, next_page: None };
@@ -139,7 +138,7 @@ impl Harness {
         ballot
     }
 
-    /// What it asked node 2 to accept, in order.
+    /// Returns the proposals sent to node 2, in order.
     fn proposals(&self) -> Vec<(Slot, Value)> {
         let to_n2 = self.driver.sent.iter().filter(|(to, _, _)| *to == N2);
         to_n2
@@ -169,13 +168,13 @@ fn config(mode: Mode) -> Config {
 fn expect_promise(reply: Option<Reply>) -> Promise {
     match reply {
         Some(Reply::Promise(promise)) => promise,
-        other => panic!("no promise but {other:?}"),
+        other => panic!("expected Promise, got {other:?}"),
     }
 }
 
 fn expect_nack(reply: Option<Reply>) -> Nack {
     match reply {
         Some(Reply::Nack(nack)) => nack,
-        other => panic!("no nack but {other:?}"),
+        other => panic!("expected Nack, got {other:?}"),
     }
 }

@@ -49,7 +49,7 @@ impl Scenario {
     fn call(&mut self, node: u16, request: Request) -> LocalReply {
         let request_id = self.submit(node, request);
         self.run_for(0);
-        self.world.system.replies.get(&request_id).cloned().expect("it was answered at once")
+        self.world.system.replies.get(&request_id).cloned().expect("the reply is immediate")
     }
 
     fn start(&mut self, node: u16, slot: u64, text: &str) {
@@ -71,7 +71,7 @@ impl Scenario {
         self.world.view().cores().map(|(node, _)| node.0).collect()
     }
 
-    /// Who knows what was chosen in `slot`.
+    /// Returns the live nodes that have decided `slot`, with their values.
     fn decided_nodes(&self, slot: u64) -> Vec<(u16, Value)> {
         let decided =
             self.live_nodes().into_iter().filter_map(|node| match fate(&self.world, node, slot) {
@@ -81,7 +81,7 @@ impl Scenario {
         decided.collect()
     }
 
-    /// Waits until `count` nodes know `slot`; everybody who does must agree. What it holds.
+    /// Waits until `count` nodes have decided `slot`, and returns the value they agree on.
     fn wait_decided(&mut self, slot: u64, count: usize, timeout_millis: u64) -> String {
         for _ in 0..=timeout_millis / 10 {
             let decided = self.decided_nodes(slot);
@@ -93,10 +93,10 @@ impl Scenario {
             }
             self.run_for(10);
         }
-        panic!("slot {slot} is known to {:?} only", self.decided_nodes(slot))
+        panic!("timed out: slot {slot} is decided only on {:?}", self.decided_nodes(slot))
     }
 
-    /// As [`wait_decided`](Self::wait_decided), and the value is this one.
+    /// Waits until `count` nodes have decided `value` in `slot`.
     fn expect_decided(&mut self, slot: u64, count: usize, value: &str) {
         let decided = self.wait_decided(slot, count, 10_000);
         assert!(decided == value, "slot {slot} holds {decided}, not {value}");
@@ -110,7 +110,7 @@ impl Scenario {
         self.world.view().core(NodeId(node)).map_or(0, |core| core.acceptor().floor().0)
     }
 
-    /// The bytes of all values that all nodes keep.
+    /// Returns the total size of the values stored on all nodes.
     fn retained_bytes(&self) -> usize {
         let view = self.world.view();
         let value_bytes = |acceptor: &paxos::AcceptorState| -> usize {
@@ -120,7 +120,7 @@ impl Scenario {
     }
 }
 
-/// Plays `body` with many seeds.
+/// Runs `body` on a group of `count` nodes, once per seed.
 fn run_scenario(count: u16, body: impl Fn(&mut Scenario)) {
     sim::seeds(10, |seed| {
         let mut scenario = Scenario::new(seed, count);
@@ -187,12 +187,15 @@ fn deaf_peers_learn_by_their_own_proposals() {
         scenario.start(2, 1, "old");
         scenario.expect_decided(1, 3, "old");
         scenario.run_for(1000);
-        assert!(scenario.decided_nodes(1).len() == 3, "exactly three know");
+        assert!(scenario.decided_nodes(1).len() == 3, "the deaf nodes have not decided");
         for (deaf, decided_count) in [(1, 4), (5, 5)] {
             scenario.start(deaf, 1, &format!("rival {deaf}"));
             scenario.expect_decided(1, decided_count, "old");
             scenario.run_for(1000);
-            assert!(scenario.decided_nodes(1).len() == decided_count, "nobody else learned");
+            assert!(
+                scenario.decided_nodes(1).len() == decided_count,
+                "only the proposer learned the value"
+            );
         }
     });
 }
@@ -329,7 +332,7 @@ fn minority_learns_decision_after_partition_heals() {
         scenario.start(1, 1, "1000");
         scenario.start(5, 1, "1004");
         scenario.run_for(500);
-        assert!(scenario.decided_nodes(1).len() == 3, "the rivals know nothing");
+        assert!(scenario.decided_nodes(1).len() == 3, "the isolated nodes have not decided");
         scenario.inject(&Fault::Heal);
         scenario.expect_decided(1, 5, "111");
     });
@@ -345,8 +348,8 @@ fn switch_partitions(scenario: &mut Scenario, rounds: u64, all_propose: bool) {
             }
         }
         let value = scenario.wait_decided(round, 3, 20_000);
-        assert!(majority.contains(&value), "the majority's value");
-        assert!(scenario.decided_nodes(round).len() <= 3, "at most three know before the switch");
+        assert!(majority.contains(&value), "the value comes from the majority partition");
+        assert!(scenario.decided_nodes(round).len() <= 3, "the minority has not decided yet");
         scenario.partition(&[&[1, 2], &[3, 4, 5]]);
         scenario.wait_decided(round, 5, 20_000);
     }
@@ -367,17 +370,17 @@ fn decision_spreads_when_peer_switches_partitions() {
     });
 }
 
-/// Real time, so the figure is a percentile and the bound generous for what it measures.
+/// Measures wall-clock time, so it checks the 99th percentile against a generous bound.
 #[test]
 fn timing_start_returns_immediately() {
     let members = (1..=5).map(NodeId).collect();
     let config = Config::explicit(NodeId(1), members);
-    let core = Paxos::recover(config, 1, Slot(0), []).expect("sound knobs");
+    let core = Paxos::recover(config, 1, Slot(0), []).expect("valid configuration");
     let mut raw_node = RawNode::new(NodeId(1), core, Lsn(0));
     raw_node.wake(Time(0));
     let mut latencies: Vec<Duration> = (0..1000)
         .map(|slot| {
-            let value = Bytes::from_static(b"nobody is there to hear it");
+            let value = Bytes::from_static(b"a value that stays pending");
             let before = Instant::now();
             raw_node.on_request(Time(slot), slot, None, Request::Start(Slot(slot), value));
             raw_node.on_request(Time(slot), slot + 5000, None, Request::Fate(Slot(slot)));
@@ -386,11 +389,12 @@ fn timing_start_returns_immediately() {
         .collect();
     latencies.sort_unstable();
     let replies = std::iter::from_fn(|| raw_node.next_action()).count() as u64;
-    assert_eq!(replies, 2000, "each is answered in its own step, with all peers gone");
-    assert!(latencies[990] < Duration::from_millis(1), "99 of 100 took up to {:?}", latencies[990]);
+    assert_eq!(replies, 2000, "every request is answered without contacting a peer");
+    assert!(latencies[990] < Duration::from_millis(1), "99th percentile: {:?}", latencies[990]);
 }
 
-/// Rounds of: the leader proposes, then is cut off or loses power before it may have told anybody.
+/// In each round the leader proposes a command, then crashes or is isolated, often before it has
+/// finished replicating.
 fn depose_leaders(scenario: &mut Scenario, rounds: u64) {
     for round in 0..rounds {
         let leader =
@@ -458,7 +462,7 @@ fn chosen_value_survives_leader_changes() {
             scenario.finish();
         });
     }
-    assert!(takeovers > 0 || sim::is_replay(), "no value of an earlier leader was taken over");
+    assert!(takeovers > 0 || sim::is_replay(), "no leader recovered an earlier leader's value");
 }
 
 #[test]
@@ -472,10 +476,10 @@ fn single_node_commits_without_messages() {
         scenario.world.system.proposed.insert(command.clone());
         scenario.submit(1, Request::Append(command));
         scenario.run_for(2);
-        assert!(scenario.world.durable_count(NodeId(1)) == records + 1, "one record each");
+        assert!(scenario.world.durable_count(NodeId(1)) == records + 1, "one record per command");
         let chosen = scenario.world.system.checker.chosen_count();
         assert!(chosen == number + 1, "each command is decided in one local step");
     }
-    assert!(scenario.world.messages == 0, "nobody else is asked");
+    assert!(scenario.world.messages == 0, "a single node sends no messages");
     scenario.finish();
 }

@@ -1,4 +1,4 @@
-//! Golden scripts: a few nodes on a stage, and nothing happens unless the script says so.
+//! The commands of the golden scripts in `tests/scripts`.
 
 use std::{collections::BTreeMap, error::Error, fmt::Write as _, time::Duration};
 
@@ -11,14 +11,15 @@ use paxos::{
 use protocol::{CallId, NodeId};
 use sim::ScriptRunner;
 
-/// Hidden unless a script says `show heartbeats`: they ride along in every script.
+/// Returns whether a message is routine traffic, which is hidden until a script runs
+/// `show heartbeats`.
 fn is_hidden(text: &str) -> bool {
     const PREFIXES: [&str; 7] =
         ["Heartbeat", "Beat(", "Probe", "Pulse", "Ignored(AlreadyChosen)", "Role", "Told(Noted)"];
     PREFIXES.iter().any(|prefix| text.starts_with(prefix))
 }
 
-/// Short forms of what Rust prints.
+/// Shortens `Debug` output for the scripts.
 fn abbreviate(text: &str) -> String {
     let mut text = text.replace("Watermark ", "");
     for (long, short) in [
@@ -69,19 +70,18 @@ impl PaxosScript {
         self.incarnations += 1;
         let seed = self.incarnations;
         self.runner.start_node(node, |records| {
-            Paxos::recover(config, seed, Slot(0), records).expect("sound knobs")
+            Paxos::recover(config, seed, Slot(0), records).expect("valid configuration")
         });
     }
 
-    /// Lets time pass for `node` alone until it campaigns, so that an election happens where the
-    /// script wants it. What it asks `without` before is lost.
+    /// Advances time for `node` alone until it campaigns. Its probes to `without` fail.
     fn campaign(&mut self, node: NodeId, without: Option<NodeId>) {
         for _ in 0..3000 {
             if self.runner.core(node).is_none_or(|core| core.role().ballot().is_some()) {
                 return;
             }
             self.runner.wake(node, Duration::from_millis(1));
-            // Only the words of canvassing travel by themselves.
+            // Only pre-vote messages are delivered automatically.
             self.runner.drop_messages(true, |_, to, text| {
                 text.starts_with("Probe") && Some(to) == without
             });
@@ -123,7 +123,8 @@ impl PaxosScript {
         args.reject_next()
     }
 
-    /// What the own process of a node asks it: `start 1 0 a`, `propose 1 a`, `read 1`.
+    /// Submits a local request: `start NODE SLOT VALUE`, `propose NODE VALUE`, `read NODE`,
+    /// `compact NODE SLOT` or `done NODE SLOT`.
     fn submit(&mut self, command: &Command) -> Result<(), Box<dyn Error>> {
         let mut args = command.consume_args();
         let node = NodeId(next_number(&mut args)? as u16);
@@ -146,7 +147,7 @@ impl PaxosScript {
         args.reject_next()
     }
 
-    /// What happens to a node: time, power, its disk; and a look at what it knows.
+    /// Controls a node's clock, power or disk, or prints its state.
     fn control_node(&mut self, command: &Command) -> Result<(), Box<dyn Error>> {
         let mut args = command.consume_args();
         if command.name == "show" {
@@ -182,7 +183,7 @@ impl PaxosScript {
                         let mut line = format!("{node} promised {}", acceptor.promised());
                         let _ = write!(
                             line,
-                            ", floor {}, settled {}:",
+                            ", floor {}, committed {}:",
                             acceptor.floor(),
                             acceptor.committed()
                         );
@@ -201,7 +202,8 @@ impl PaxosScript {
         args.reject_next()
     }
 
-    /// `deliver`, `deliver Accept from=1 to=2 times=2`, `deliver all`, `drop from=1`.
+    /// Delivers or drops matching messages, as in `deliver Accept from=1 to=2`, `deliver all` or
+    /// `drop from=1`.
     fn deliver_or_drop(&mut self, command: &Command) -> Result<(), Box<dyn Error>> {
         let mut args = command.consume_args();
         let from: Option<u16> = args.take_key("from").map(str::parse).transpose()?;
@@ -225,12 +227,12 @@ impl PaxosScript {
             }
             ("deliver", _) => {
                 if !self.runner.deliver(filter) {
-                    return Err("nothing like that is on its way".into());
+                    return Err("no matching message is in flight".into());
                 }
             }
             _ => self.runner.drop_messages(notify_caller, filter),
         }
-        // A leader proposes as soon as its inbox is empty; everybody else waits for the script.
+        // A leader proposes as soon as its inbox is empty. Other nodes wait for a `wait` command.
         for node in (1..=self.nodes).map(NodeId) {
             if self.runner.core(node).is_some_and(Paxos::is_leader) {
                 self.runner.wake(node, Duration::ZERO);
@@ -239,7 +241,8 @@ impl PaxosScript {
         Ok(())
     }
 
-    /// Words of the script's own choosing: `say 2 1 prepare 9.2`, `reply 2 1 accepted 1.1 0`.
+    /// Injects a message: `send FROM TO KIND BALLOT [SLOT [VALUE]]`, or `reply` with the same
+    /// arguments.
     fn inject(&mut self, command: &Command) -> Result<(), Box<dyn Error>> {
         let mut args = command.consume_args();
         let fields: Vec<&str> = std::iter::from_fn(|| args.next_pos()).collect();
@@ -261,7 +264,7 @@ impl PaxosScript {
                     Promise { ballot, committed: Slot(0), accepted: Vec::new(), next_page: None }
                         .into()
                 }
-                other => return Err(format!("no reply {other}").into()),
+                other => return Err(format!("unknown reply {other}").into()),
             };
             self.runner.inject_reply(from, to, CallId(u64::MAX), reply);
             return Ok(());
@@ -274,7 +277,7 @@ impl PaxosScript {
                 let watermark = Watermark { start: Slot(0), end: slot, ranges: Vec::new() };
                 Heartbeat { ballot, watermark, read_seq: 0, done: Vec::new() }.into()
             }
-            other => return Err(format!("no request {other}").into()),
+            other => return Err(format!("unknown request {other}").into()),
         };
         self.runner.inject_request(from, to, request);
         Ok(())

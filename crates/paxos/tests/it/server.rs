@@ -1,4 +1,4 @@
-//! Nodes by themselves, over real sockets and real files: the door `Instances` from outside.
+//! The instance API on standalone servers with real connections and files.
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +21,7 @@ use tempfile::TempDir;
 use wal::{OpenError, Storage};
 
 const CLUSTER: u64 = 3;
-/// How long anything may take on a busy machine.
+/// The limit for each wait, generous enough for a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Three nodes that keep their records in files.
@@ -41,12 +41,13 @@ fn config(me: NodeId) -> Config {
     }
 }
 
-/// Opens the log of a node, created at the first call.
+/// Opens the log of a node, creating it if necessary.
 fn storage(dir: &Path, me: NodeId) -> Storage {
     if !dir.exists() {
-        Storage::init(dir, CLUSTER, me, &wal::Config::small()).expect("a new directory");
+        Storage::init(dir, CLUSTER, me, &wal::Config::small())
+            .expect("the directory is initialized");
     }
-    Storage::open(dir, CLUSTER, me, wal::Config::small()).expect("its own directory")
+    Storage::open(dir, CLUSTER, me, wal::Config::small()).expect("the log opens")
 }
 
 impl TestCluster {
@@ -77,7 +78,12 @@ impl TestCluster {
     }
 
     async fn stop(&mut self, me: NodeId) {
-        self.running.remove(&me).expect("it runs").shutdown().await.expect("its log is sound");
+        self.running
+            .remove(&me)
+            .expect("the node is running")
+            .shutdown()
+            .await
+            .expect("clean shutdown");
     }
 
     async fn call(&self, node: u16, request: Request) -> LocalReply {
@@ -106,7 +112,7 @@ impl TestCluster {
         }
     }
 
-    /// The value that every running node reports for this slot, once all do.
+    /// Waits until all running nodes have decided `slot`, and returns the value they agree on.
     async fn wait_decided(&self, slot: u64) -> Bytes {
         let mut values = Vec::new();
         wait_until(&format!("slot {slot} is decided everywhere"), async || {
@@ -127,19 +133,19 @@ impl TestCluster {
 async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = Instant::now() + TEST_TIMEOUT;
     while !condition().await {
-        assert!(Instant::now() < deadline, "it never came true: {description}");
+        assert!(Instant::now() < deadline, "timed out waiting until {description}");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 
-/// Start, status, done, min and max, with nodes that are stopped and come back in the middle.
+/// Exercises Start, Fate, Done, Min and Max across node restarts.
 async fn check_instance_api(network: Arc<dyn Network>) {
     let mut cluster = TestCluster::new(network).await;
     cluster.start_all().await;
-    assert_eq!(cluster.bounds(1).await, (0, None), "nothing was heard of yet");
-    assert_eq!(cluster.fate(2, 0).await, Fate::Pending, "and nothing is decided");
+    assert_eq!(cluster.bounds(1).await, (0, None), "no slot was started yet");
+    assert_eq!(cluster.fate(2, 0).await, Fate::Pending, "no slot is decided yet");
 
-    // Out of order, at whoever, and once by all three: one of them wins.
+    // Start slots out of order and on different nodes. All three compete for slot 1.
     cluster.start_instance(2, 7, "seven").await;
     cluster.start_instance(3, 0, "zero").await;
     for (node, value) in [(1, "by one"), (2, "by two"), (3, "by three")] {
@@ -149,30 +155,30 @@ async fn check_instance_api(network: Arc<dyn Network>) {
     assert_eq!(cluster.wait_decided(0).await, "zero");
     let winner = cluster.wait_decided(1).await;
     assert!(["by one", "by two", "by three"].contains(&&*String::from_utf8_lossy(&winner)));
-    assert_eq!(cluster.fate(1, 3).await, Fate::Pending, "nobody started this one");
+    assert_eq!(cluster.fate(1, 3).await, Fate::Pending, "slot 3 was never started");
     for node in 1..=3 {
         assert_eq!(cluster.bounds(node).await, (0, Some(7)), "n{node}");
     }
-    // Too late: the slot has its value.
+    // Starting a decided slot does not change its value.
     cluster.start_instance(1, 7, "another").await;
     assert_eq!(cluster.wait_decided(7).await, "seven");
     let reply = cluster.call(1, Request::Append(Bytes::from("where?"))).await;
     let is_rejected =
         matches!(reply, LocalReply::Error(RequestError::Malformed | RequestError::NotLeader(_)));
-    assert!(is_rejected, "callers name the slots here: {reply:?}");
+    assert!(is_rejected, "Append must fail in Explicit mode: {reply:?}");
 
-    // A majority decides without the third, which learns of it when it is back.
+    // A majority decides without n3, which catches up after its restart.
     cluster.stop(NodeId(3)).await;
     cluster.start_instance(1, 2, "by a majority").await;
     assert_eq!(cluster.wait_decided(2).await, "by a majority");
     cluster.start(NodeId(3)).await;
     assert_eq!(cluster.wait_decided(2).await, "by a majority");
 
-    // What everybody is done with is forgotten, and not before.
+    // A slot is forgotten only once all nodes are done with it.
     for node in 1..=2 {
         assert_eq!(cluster.call(node, Request::Done(Slot(1))).await, LocalReply::Ack);
     }
-    assert_eq!(cluster.wait_decided(0).await, "zero", "the third still needs it");
+    assert_eq!(cluster.wait_decided(0).await, "n3 still needs slot 0", "the third still needs it");
     assert_eq!(cluster.call(3, Request::Done(Slot(2))).await, LocalReply::Ack);
     wait_until("the first two slots are forgotten", async || {
         let mut floors = Vec::new();
@@ -184,14 +190,14 @@ async fn check_instance_api(network: Arc<dyn Network>) {
     .await;
     assert_eq!(cluster.fate(1, 1).await, Fate::Forgotten);
 
-    // All go, and come back from their files.
+    // All nodes restart from their files.
     for node in (1..=3).map(NodeId) {
         cluster.stop(node).await;
     }
     cluster.start_all().await;
     assert_eq!(cluster.wait_decided(7).await, "seven");
     assert_eq!(cluster.wait_decided(2).await, "by a majority");
-    assert_eq!(cluster.fate(2, 1).await, Fate::Forgotten, "also after a restart");
+    assert_eq!(cluster.fate(2, 1).await, Fate::Forgotten, "still forgotten after the restart");
     cluster.start_instance(3, 8, "after all that").await;
     assert_eq!(cluster.wait_decided(8).await, "after all that");
     for node in (1..=3).map(NodeId) {

@@ -1,4 +1,4 @@
-//! A group of Paxos nodes in the weather, its users, and everything that must be true of it.
+//! A simulated Paxos group with its workload and invariant checks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,12 +14,12 @@ use paxos::{
 use protocol::{Action, Lsn, NodeId};
 use sim::{CheckResult, FaultPlan, Io, SystemUnderTest, View, World};
 
-/// A group and its users.
+/// The clients of a simulated group, and all that was observed during the run.
 pub struct SimCluster {
     pub nodes: Vec<NodeId>,
     pub mode: Mode,
     pub checker: InvariantChecker,
-    /// What was handed out at each node, in order (`Append`).
+    /// The decisions that each node delivered since its last start, in order.
     pub logs: BTreeMap<NodeId, Vec<(Slot, Value)>>,
     pub started: BTreeSet<(Slot, Bytes)>,
     pub proposed: BTreeSet<Bytes>,
@@ -28,19 +28,19 @@ pub struct SimCluster {
     pub role_changes: Vec<(NodeId, RoleChangeReason)>,
     pub replies: BTreeMap<u64, LocalReply>,
     pending_appends: BTreeMap<u64, Bytes>,
-    /// Commands still to be appended by the workload, and how often.
+    /// The number of commands that the workload has yet to submit.
     pub remaining_commands: u64,
     pub mean_interval: Duration,
-    /// Promises with a next page, nacks with an outcome, fetches with an answer: seen leaving.
+    /// This counter and the next two show that a run reached rare code paths.
     pub paged_promises: u64,
     pub nacks_with_value: u64,
     pub successful_fetches: u64,
     violation: Option<String>,
-    /// Announced in the event under way; judged when its disks have been read.
+    /// Decisions of the current step, checked once the checker has seen the step's durable records.
     unchecked_decisions: Vec<(NodeId, Slot, Value)>,
     incarnations: BTreeMap<NodeId, u64>,
     pub configure: fn(&mut Config),
-    /// Another election timeout than the default; short ones make for many elections.
+    /// Overrides the default election timeout. A short one causes frequent elections.
     pub election_timeout: Option<Duration>,
 }
 
@@ -94,7 +94,7 @@ impl SystemUnderTest for SimCluster {
             config.probe_timeout = timeout / 4;
         }
         self.logs.insert(node, Vec::new());
-        Paxos::recover(config, seed, Slot(0), records).expect("a sound configuration")
+        Paxos::recover(config, seed, Slot(0), records).expect("valid configuration")
     }
 
     fn on_output(&mut self, node: NodeId, output: Output, _: &mut Io<Paxos>) {
@@ -108,7 +108,7 @@ impl SystemUnderTest for SimCluster {
                 self.elections += u64::from(reason == RoleChangeReason::Elected);
             }
             Output::Ignored(paxos::Ignored::Contradiction) => {
-                self.violation.get_or_insert(format!("{node} heard a contradiction"));
+                self.violation.get_or_insert(format!("{node} received a contradicting value"));
             }
             _ => {}
         }
@@ -139,7 +139,7 @@ impl SystemUnderTest for SimCluster {
                 io.request(Duration::ZERO, node, number + 1, Request::Append(command));
             }
             Mode::Explicit => {
-                // A moving front, so that most starts meet rivals and few come too late.
+                // Pick from a sliding window, so that most starts compete for an undecided slot.
                 let slot = Slot((300 - number.min(300)) / 4 + io.rng.below(8));
                 self.started.insert((slot, command.clone()));
                 io.request(Duration::ZERO, node, number + 1, Request::Start(slot, command));
@@ -206,7 +206,7 @@ impl SystemUnderTest for SimCluster {
                 let committed: BTreeSet<Slot> =
                     view.cores().map(|(_, core)| core.acceptor().committed()).collect();
                 if committed.len() != 1 {
-                    return Err(format!("settled differs: {committed:?}"));
+                    return Err(format!("committed prefixes differ: {committed:?}"));
                 }
             }
             Mode::Explicit => {
@@ -228,7 +228,8 @@ impl SystemUnderTest for SimCluster {
     }
 }
 
-/// Every acknowledged command is in every log, once; nothing unproposed is (S2); logs are equal.
+/// Asserts that every chosen command was proposed (S2) and every acknowledged one was chosen
+/// exactly once.
 pub fn check_logs(world: &World<SimCluster>) {
     let cluster = &world.system;
     let mut commands = BTreeMap::<Bytes, u64>::new();
@@ -240,17 +241,17 @@ pub fn check_logs(world: &World<SimCluster>) {
         }
     }
     for command in commands.keys() {
-        assert!(cluster.proposed.contains(command), "S2 validity: nobody proposed {command:?}");
+        assert!(cluster.proposed.contains(command), "S2 validity: {command:?} was never proposed");
     }
     for command in &cluster.acknowledged {
         assert_eq!(commands.get(command), Some(&1), "{command:?} was acknowledged");
     }
 }
 
-/// The fate of `slot` at `node`, asked of its core.
+/// Returns the fate of `slot` from the acceptor state of `node`.
 pub fn fate(world: &World<SimCluster>, node: u16, slot: u64) -> Fate {
     let view = world.view();
-    let core = view.core(NodeId(node)).expect("it is up");
+    let core = view.core(NodeId(node)).expect("the node is up");
     match core.acceptor().chosen(Slot(slot)) {
         _ if Slot(slot) < core.acceptor().floor() => Fate::Forgotten,
         Some(value) => Fate::Decided(value.clone()),

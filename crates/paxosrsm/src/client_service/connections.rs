@@ -1,4 +1,4 @@
-//! The service from the caller's side: connections that any number of clients share.
+//! The async client of a replicated state machine: shared connections and the retry loop.
 
 use std::{collections::BTreeMap, marker::PhantomData, sync::Arc, time::Duration};
 
@@ -13,12 +13,12 @@ use crate::{
     message::{ChunkRequest, ClientRequest, Digest, Never, Reply, Request, SnapshotChunk},
 };
 
-/// How long one try may take before another server is asked.
+/// The timeout of one attempt, after which the client tries another server.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// What a client asks the replicas of a node: of which group, and what. The only one has no number.
+/// A request to the client service and its target group, which is [`Gid::NONE`] if unsharded.
 pub type ServiceRequest = (Gid, Request<Never>);
-/// What it is told.
+/// A reply of the client service.
 pub type ServiceReply = Reply<Never>;
 
 /// Makes one call. The future is boxed so that the RPC client is compiled here and nowhere else.
@@ -31,7 +31,7 @@ fn call(
     Box::pin(peers.call(to, call))
 }
 
-/// Connections to the nodes of a replicated machine, shared by as many clients as wanted.
+/// Connections to the replicas of a group. Clones share the connections.
 pub struct Connections<P> {
     peers: Peers<ServiceRequest, ServiceReply>,
     group: Gid,
@@ -47,7 +47,7 @@ impl<P> Clone for Connections<P> {
 }
 
 impl<P: RequestValidator> Connections<P> {
-    /// To these servers; dialled when first needed.
+    /// Creates connections to `addrs`, each of which is established on first use.
     #[must_use]
     pub fn new(
         network: Arc<dyn Network>,
@@ -58,7 +58,8 @@ impl<P: RequestValidator> Connections<P> {
         Self::for_node(network, (cluster, None), addrs, seed)
     }
 
-    /// The same for a node, which may ask what clients may not.
+    /// Like [`new`](Self::new), but sends a node id in the handshake. Some services accept certain
+    /// requests only from nodes.
     #[must_use]
     pub fn for_node(
         network: Arc<dyn Network>,
@@ -74,8 +75,7 @@ impl<P: RequestValidator> Connections<P> {
         Self { peers, group: Gid::NONE, servers, service: PhantomData }
     }
 
-    /// The same connections, to another group whose members these are. What is not connected yet is
-    /// dialled when first needed.
+    /// Returns a clone that addresses `group`, whose replicas listen at `addrs`.
     #[must_use]
     pub fn to_group(&self, group: Gid, addrs: &BTreeMap<NodeId, Addr>) -> Self {
         for (node, addr) in addrs {
@@ -87,13 +87,13 @@ impl<P: RequestValidator> Connections<P> {
 }
 
 impl<P> Connections<P> {
-    /// The same connections without the type of their service.
+    /// Erases the type of the service.
     pub(super) fn untyped(self) -> Connections<()> {
         let Self { peers, group, servers, .. } = self;
         Connections { peers, group, servers, service: PhantomData }
     }
 
-    /// The servers, in order.
+    /// Returns the ids of the servers in ascending order.
     #[must_use]
     pub fn servers(&self) -> &[NodeId] {
         &self.servers
@@ -109,32 +109,22 @@ impl<P> Connections<P> {
         extract(reply).ok_or(CallError::UnexpectedReply)
     }
 
-    /// How this server is doing.
-    ///
-    /// # Errors
-    ///
-    /// If it cannot be reached.
+    /// Returns the status of `server`.
     pub async fn status(&self, server: NodeId) -> Result<NodeStatus, CallError> {
         let extract = |reply| if let Reply::Status(it) = reply { Some(*it) } else { None };
         self.request(server, Request::Status, extract).await
     }
 
-    /// The fingerprint of this server's state.
-    ///
-    /// # Errors
-    ///
-    /// If it cannot be reached.
+    /// Returns a hash of the entire state of `server`.
     pub async fn digest(&self, server: NodeId) -> Result<Digest, CallError> {
         let extract = |reply| if let Reply::Digest(it) = reply { Some(it) } else { None };
         self.request(server, Request::Digest, extract).await
     }
 
-    /// Which durable snapshot of this server covers everything below `covering`. `None`: it is
-    /// being written, or what it must cover is not applied there yet; ask again.
+    /// Asks `server` for a durable snapshot of all entries below `covering`, and returns its index.
     ///
-    /// # Errors
-    ///
-    /// If the server cannot be reached.
+    /// Returns `None` if the snapshot is still being written or the server has not yet applied
+    /// these entries. Call again in that case.
     pub async fn snapshot(
         &self,
         server: NodeId,
@@ -144,11 +134,7 @@ impl<P> Connections<P> {
         self.request(server, Request::Snapshot { covering }, extract).await
     }
 
-    /// A piece of a snapshot of this server; its `total` is 0 if that snapshot is gone there.
-    ///
-    /// # Errors
-    ///
-    /// If the server cannot be reached.
+    /// Fetches a snapshot chunk. Its `total` is 0 if `server` cannot serve that snapshot.
     pub async fn snapshot_chunk(
         &self,
         server: NodeId,
@@ -158,7 +144,8 @@ impl<P> Connections<P> {
         self.request(server, Request::Chunk(request), extract).await
     }
 
-    /// One try of a clerk: what came of it, and why a server would not talk, if it said so.
+    /// Carries out one attempt of a clerk. Also returns the reason if the server refused the
+    /// handshake.
     pub async fn attempt(
         &self,
         to: NodeId,
@@ -174,7 +161,7 @@ impl<P> Connections<P> {
         }
     }
 
-    /// Ends every connection.
+    /// Closes all connections, including those of clones.
     pub fn close(&self) {
         self.peers.close();
     }

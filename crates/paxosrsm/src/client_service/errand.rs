@@ -13,25 +13,24 @@ use crate::{
     state_machine::Codec,
 };
 
-/// A client of a replicated machine, with one request under way at a time.
+/// A client that retries one request at a time until it succeeds or times out.
+///
+/// Results are in the state machine's encoding. A [`ClientError`] tells whether the request may
+/// have been applied.
 pub struct RetryingClient {
     clerk: Clerk,
     connections: Connections<()>,
 }
 
 impl RetryingClient {
-    /// A client over these connections. `seed` should differ from client to client.
+    /// Creates a client. `seed` should be different for each client.
     #[must_use]
     pub fn new<P>(connections: Connections<P>, seed: u64) -> Self {
         let connections = connections.untyped();
         Self { clerk: Clerk::new(connections.servers().to_vec(), seed), connections }
     }
 
-    /// Gets a command done, once however often it is tried.
-    ///
-    /// # Errors
-    ///
-    /// See [`ClientError`].
+    /// Submits a command, which is applied at most once despite retries.
     pub async fn submit(
         &mut self,
         command: impl Codec,
@@ -41,11 +40,7 @@ impl RetryingClient {
         self.run(first, timeout).await
     }
 
-    /// Gets a command done that is harmless the second time.
-    ///
-    /// # Errors
-    ///
-    /// See [`ClientError`].
+    /// Submits a command that is safe to repeat, bypassing deduplication.
     pub async fn submit_idempotent(
         &mut self,
         command: impl Codec,
@@ -55,11 +50,7 @@ impl RetryingClient {
         self.run(first, timeout).await
     }
 
-    /// Gets a command done of a machine that wears no coat of sessions.
-    ///
-    /// # Errors
-    ///
-    /// See [`ClientError`].
+    /// Submits a command to a state machine that is not wrapped in [`Sessions`](crate::Sessions).
     pub async fn submit_without_session(
         &mut self,
         command: Bytes,
@@ -69,11 +60,7 @@ impl RetryingClient {
         self.run(first, timeout).await
     }
 
-    /// Gets a question answered.
-    ///
-    /// # Errors
-    ///
-    /// See [`ClientError`].
+    /// Runs a linearizable query.
     pub async fn query(&mut self, query: Bytes, timeout: Duration) -> Result<Bytes, ClientError> {
         let first = self.clerk.query(query);
         self.run(first, timeout).await

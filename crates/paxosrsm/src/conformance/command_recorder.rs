@@ -4,8 +4,9 @@ use bytes::Bytes;
 
 use crate::state_machine::{LazySnapshot, StateMachine, decode, encode};
 
-/// A machine that writes down what it is told: its state is the history of its commands. Every
-/// response and answer is the number of commands so far.
+/// A state machine for tests that records its commands, which exposes any loss or reordering.
+///
+/// Every response and query result is the number of commands applied so far.
 #[derive(Debug, Default)]
 pub struct CommandRecorder(pub Vec<Bytes>);
 

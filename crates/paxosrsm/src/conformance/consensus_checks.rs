@@ -1,4 +1,4 @@
-//! The promises of an agreement, one function each.
+//! The checks of the consensus conformance suite, one function each.
 
 use bytes::Bytes;
 use protocol::NodeId;
@@ -9,35 +9,34 @@ use crate::{
     message::{Reply, Request},
 };
 
-/// More than any command may have.
+/// A size in bytes that exceeds the limit for commands.
 const TOO_LARGE: usize = 3 << 20;
 
 fn command(number: u64) -> Bytes {
     Bytes::from(format!("command {number}"))
 }
 
-/// Does the commands of this range, and checks the place of each.
+/// Commits the numbered commands one at a time, and checks the position of each.
 fn commit_each<A: Consensus>(harness: &mut Harness<'_, A>, numbers: std::ops::Range<u64>) {
     let reachable: Vec<_> =
         harness.ids.iter().copied().filter(|id| Some(*id) != harness.isolated).collect();
     for number in numbers {
         let length = harness.retry_until_done(&reachable, &Request::command(command(number)));
-        assert_eq!(length, number + 1, "command {number} is at another place");
+        assert_eq!(length, number + 1, "command {number} was applied at the wrong position");
     }
 }
 
-/// The length of the tape, as a query at this member sees it.
+/// Returns the number of applied commands that a query to this member sees.
 fn query_count<A: Consensus>(harness: &mut Harness<'_, A>, id: NodeId) -> u64 {
     harness.retry_until_done(&[id], &Request::query(Bytes::new()))
 }
 
-/// The member that leads.
 fn find_leader<A: Consensus>(harness: &Harness<'_, A>) -> NodeId {
     let is_leader = |id: &NodeId| harness.replica(*id).consensus().leader() == Some(*id);
-    harness.ids.iter().copied().find(is_leader).expect("somebody leads by now")
+    harness.ids.iter().copied().find(is_leader).expect("a leader is elected")
 }
 
-/// Does the commands of this range all at once, behind one that finds the leader.
+/// Commits the first command to make sure of a leader, then submits the others concurrently.
 fn commit_burst<A: Consensus>(harness: &mut Harness<'_, A>, numbers: std::ops::Range<u64>) {
     commit_each(harness, numbers.start..numbers.start + 1);
     let leader = find_leader(harness);
@@ -51,23 +50,23 @@ fn commit_burst<A: Consensus>(harness: &mut Harness<'_, A>, numbers: std::ops::R
     }
 }
 
-/// All members end with exactly these commands, in this order.
+/// Waits until all members have applied exactly the first `count` commands, in order.
 fn assert_converges<A: Consensus>(harness: &mut Harness<'_, A>, count: u64) {
     let expected: Vec<Bytes> = (0..count).map(command).collect();
-    harness.run_until("everybody has everything", |harness| {
+    harness.run_until("all members to catch up", |harness| {
         harness.ids.iter().all(|id| harness.applied_commands(*id).len() as u64 >= count)
     });
     for id in harness.ids.clone() {
-        assert_eq!(harness.applied_commands(id), expected, "the tape of {id}");
+        assert_eq!(harness.applied_commands(id), expected, "commands applied by {id}");
     }
 }
 
 pub(super) fn commands_are_applied_once_in_order<A: Consensus>(mut harness: Harness<'_, A>) {
     commit_each(&mut harness, 0..20);
     assert_converges(&mut harness, 20);
-    // Many at once: the order is theirs to find, but it is one order, and nothing is lost.
+    // Concurrent commands may commit in any order, but in the same order on all members.
     commit_burst(&mut harness, 20..60);
-    harness.run_until("everybody has everything", |harness| {
+    harness.run_until("all members to catch up", |harness| {
         harness.ids.iter().all(|id| harness.applied_commands(*id).len() == 60)
     });
     let leader = find_leader(&harness);
@@ -78,7 +77,7 @@ pub(super) fn commands_are_applied_once_in_order<A: Consensus>(mut harness: Harn
     }
     for number in 0..60 {
         let count = first.iter().filter(|applied| **applied == command(number)).count();
-        assert_eq!(count, 1, "command {number} was decided {count} times");
+        assert_eq!(count, 1, "command {number} was committed {count} times");
     }
 }
 
@@ -88,7 +87,7 @@ pub(super) fn reply_waits_for_durability<A: Consensus>(mut harness: Harness<'_, 
     harness.is_disk_stalled = true;
     let request_id = harness.submit(leader, command(3));
     harness.run_steps(20);
-    assert!(!harness.replies.contains_key(&request_id), "answered while no disk had it");
+    assert!(!harness.replies.contains_key(&request_id), "replied before the command was durable");
     harness.is_disk_stalled = false;
     harness.wait_for_reply(request_id);
 }
@@ -96,11 +95,10 @@ pub(super) fn reply_waits_for_durability<A: Consensus>(mut harness: Harness<'_, 
 pub(super) fn query_sees_all_acknowledged_commands<A: Consensus>(mut harness: Harness<'_, A>) {
     for number in 0..20 {
         commit_each(&mut harness, number..number + 1);
-        // Each in turn is the first that is asked: a member that lags behind must not answer from
-        // what it has.
+        // Query each member in turn: a lagging member must not answer from its local state.
         let id = harness.ids[number as usize % harness.ids.len()];
         let seen = query_count(&mut harness, id);
-        assert!(seen > number, "command {number} was acknowledged, and {id} shows {seen}");
+        assert!(seen > number, "stale read: {id} sees {seen} commands after command {number}");
     }
 }
 
@@ -112,28 +110,28 @@ pub(super) fn restart_replays_committed_commands<A: Consensus>(mut harness: Harn
             assert_eq!(
                 query_count(&mut harness, id),
                 (incarnation + 1) * 10,
-                "{id} in life {incarnation}"
+                "{id} lost commands in incarnation {incarnation}"
             );
         }
     }
     assert_converges(&mut harness, 40);
 }
 
-/// Five lives with a snapshot every few commands: the log stays short, and nothing is lost.
+/// Across five restarts with frequent snapshots, the log stays short and no command is lost.
 pub(super) fn snapshot_replaces_truncated_log<A: Consensus>(mut harness: Harness<'_, A>) {
     for incarnation in 0..5 {
         harness.restart_all(64);
-        // In bursts, so that much is applied between taking a snapshot and its being durable.
+        // Bursts apply many commands between the start of a snapshot and its completion.
         for burst in 0..4 {
             let from = incarnation * 60 + burst * 15;
             commit_burst(&mut harness, from..from + 15);
         }
         assert_converges(&mut harness, (incarnation + 1) * 60);
         for id in harness.ids.clone() {
-            // A snapshot is taken when as much was applied as the last one was large: the log
-            // never holds much more than half of everything.
+            // A snapshot is due when the applied bytes reach the size of the previous one, so the
+            // log holds little more than half of all commands.
             let (records, limit) = (harness.logs[&id].len(), 20 + 40 * (incarnation as usize + 1));
-            assert!(records < limit, "{id} keeps {records} records in life {incarnation}");
+            assert!(records < limit, "log not truncated: {id} keeps {records} records");
         }
     }
     for id in harness.ids.clone() {
@@ -143,18 +141,17 @@ pub(super) fn snapshot_replaces_truncated_log<A: Consensus>(mut harness: Harness
     assert_converges(&mut harness, 300);
 }
 
-/// Without its snapshots a member whose log was shortened must not begin: it would call what is
-/// left the whole.
+/// A member that has truncated its log and lost its snapshots must not start with partial state.
 pub(super) fn recovery_fails_on_gap_before_log<A: Consensus>(mut harness: Harness<'_, A>) {
     harness.restart_all(64);
     commit_each(&mut harness, 0..60);
     let first = harness.ids[0];
-    harness.run_until("a shorter log", |harness| {
+    harness.run_until("log truncation", |harness| {
         harness.replica(first).consensus().status().floor.0 > 0
     });
     harness.run_steps(10);
     harness.snapshots.remove(&first);
-    assert!(harness.restart(first, 64).is_err(), "it began although its past has a hole");
+    assert!(harness.restart(first, 64).is_err(), "recovery succeeded despite missing entries");
 }
 
 pub(super) fn oversized_command_is_rejected<A: Consensus>(mut harness: Harness<'_, A>) {
@@ -180,9 +177,9 @@ pub(super) fn lagging_replica_installs_snapshot<A: Consensus>(mut harness: Harne
     assert_converges(&mut harness, 10 + 20 * MAX_TRAILING_SLOTS);
 }
 
-/// A life that ends between writing a snapshot and shortening the log leaves an agreement that
-/// knows of the older snapshot only. The replica must tell it of the newer one, or whoever needs
-/// it asks for ever for one that is gone.
+/// After a crash between writing a snapshot and truncating the log, the log names only the older
+/// snapshot. Recovery must offer the newer one, or a lagging peer keeps requesting a snapshot that
+/// is no longer served.
 pub(super) fn catch_up_survives_crash_before_truncation<A: Consensus>(mut harness: Harness<'_, A>) {
     let (lagging, others) = harness
         .ids
@@ -200,7 +197,7 @@ pub(super) fn catch_up_survives_crash_before_truncation<A: Consensus>(mut harnes
         count += 1;
     }
     harness.run_steps(100);
-    // No further snapshot mends it by chance.
+    // Disable further snapshots, which would hide the bug.
     harness.is_snapshot_ack_lost = false;
     harness.restart_all(u64::MAX);
     harness.isolated = None;

@@ -1,5 +1,4 @@
-//! The bench on which an agreement is tried: replicas of a tape, their disks in memory, and a
-//! clock that jumps to whatever is due next.
+//! The simulated group of the consensus suite: replicas with in-memory disks and a virtual clock.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,7 +11,7 @@ use crate::{
     message::{Output, Reply, Request},
 };
 
-/// Bytes in a piece of a snapshot: few, so that a transfer takes several.
+/// The size of a snapshot chunk, small enough that a transfer takes several.
 const CHUNK_BYTES: usize = 100;
 
 type Records<A> = Vec<(Lsn, <A as Core>::Record)>;
@@ -27,12 +26,12 @@ pub(super) struct Harness<'a, A: Consensus> {
     pub(super) snapshots: BTreeMap<NodeId, BTreeMap<Index, Bytes>>,
     now: Time,
     last_request_id: u64,
-    /// The calls between members that are not answered yet, by ticket.
+    /// The unanswered calls between members, by request id.
     calls: BTreeMap<u64, (NodeId, CallId)>,
     pub(super) replies: BTreeMap<u64, Reply<A::Reply>>,
-    /// Nothing becomes durable while this is set.
+    /// While set, no record becomes durable.
     pub(super) is_disk_stalled: bool,
-    /// Snapshots are written, but not reported as durable.
+    /// While set, snapshots are written but not reported as durable.
     pub(super) is_snapshot_ack_lost: bool,
     /// Calls from and to this member fail.
     pub(super) isolated: Option<NodeId>,
@@ -58,7 +57,7 @@ impl<'a, A: Consensus> Harness<'a, A> {
         harness
     }
 
-    /// Crashes a member and recovers it from what is durable.
+    /// Crashes a member and recovers it from its durable state.
     pub(super) fn restart(&mut self, me: NodeId, snapshot_bytes: u64) -> Result<(), String> {
         let restored = match self.snapshots.entry(me).or_default().last_key_value() {
             Some((_, snapshot)) => Restored::from_snapshot(snapshot).expect("a durable snapshot"),
@@ -109,13 +108,13 @@ impl<'a, A: Consensus> Harness<'a, A> {
         self.deliver(None, id, Request::command(command))
     }
 
-    /// Runs until the request with this ticket is answered.
     pub(super) fn wait_for_reply(&mut self, request_id: u64) -> Reply<A::Reply> {
-        self.run_until("an answer", |harness| harness.replies.contains_key(&request_id));
+        self.run_until("a reply", |harness| harness.replies.contains_key(&request_id));
         self.replies[&request_id].clone()
     }
 
-    /// Asks these members in turn until one does it. Returns the length of the tape at that time.
+    /// Sends `request` to `members` in turn until it succeeds. Returns the number of applied
+    /// commands.
     pub(super) fn retry_until_done(
         &mut self,
         members: &[NodeId],
@@ -124,9 +123,9 @@ impl<'a, A: Consensus> Harness<'a, A> {
         for id in members.iter().cycle().take(1000) {
             let request_id = self.deliver(None, *id, request.clone());
             match self.wait_for_reply(request_id) {
-                Reply::Done(done) => return u64::decode(&done.bytes).expect("a length"),
+                Reply::Done(done) => return u64::decode(&done.bytes).expect("a command count"),
                 Reply::Error(RequestError::NotLeader(_) | RequestError::Busy) => self.run_steps(50),
-                other => panic!("unexpected without faults: {other:?}"),
+                other => panic!("unexpected reply without faults: {other:?}"),
             }
         }
         panic!("no leader was elected")
@@ -143,10 +142,10 @@ impl<'a, A: Consensus> Harness<'a, A> {
             }
             self.step();
         }
-        panic!("it never happened: {description}")
+        panic!("timed out waiting for {description}")
     }
 
-    /// Syncs the logs and delivers all messages. Without any, the clock jumps to the next deadline.
+    /// Syncs the logs and performs all actions. If there are none, advances to the next deadline.
     fn step(&mut self) {
         self.now = self.now.plus(Duration::from_micros(50));
         let mut actions = Vec::new();

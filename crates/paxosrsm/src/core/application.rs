@@ -1,4 +1,4 @@
-//! A state machine and its usher behind an interface of bytes.
+//! A state machine and its scheduler behind an interface that takes encoded requests.
 //!
 //! Servers use it as a trait object, so the replica and its driver are compiled once for all state
 //! machines.
@@ -9,22 +9,22 @@ use protocol::{Responder, Time};
 use super::Restored;
 use crate::{ClientRequest, Codec, Index, LazySnapshot, Scheduled, Scheduler, StateMachine};
 
-/// A caller and its encoded result, which is `None` if its request could not be decoded.
+/// A responder and its encoded result, which is `None` if the request could not be decoded.
 pub(super) type Completion = (Responder, Option<Bytes>);
 
-/// What a replica needs of a [`StateMachine`] and its [`Scheduler`]; the methods are described there.
+/// The type-erased methods of a [`StateMachine`] and its [`Scheduler`], which document them.
 pub trait Application {
     fn cached_response(&self, command: &Bytes) -> Option<Bytes>;
-    /// Returns the request if it may enter the agreement now.
+    /// Returns the request if it can enter consensus now, or `None` if the scheduler queued it.
     fn admit(&mut self, responder: Responder, request: ClientRequest)
     -> Option<(Responder, Bytes)>;
     fn apply(&mut self, responder: Option<Responder>, command: &Bytes) -> Option<Completion>;
     fn query(&mut self, responder: Responder, query: &Bytes) -> Option<Completion>;
     fn snapshot(&self) -> LazySnapshot;
     fn take_freed_bytes(&mut self) -> u64;
-    /// What a snapshot covers, if it is intact and of this state machine.
+    /// Returns the snapshot's index if it is intact and belongs to this type of state machine.
     fn verify_snapshot(&self, snapshot: &Bytes) -> Option<Index>;
-    /// Replaces the state with a snapshot that is ahead of `applied`.
+    /// Replaces the state with `snapshot` if it is valid and ahead of `applied`.
     fn install_snapshot(&mut self, snapshot: &Bytes, applied: Index) -> Option<Restored<()>>;
     fn tick(&mut self, now: Time);
     fn deadline(&self) -> Option<Time>;

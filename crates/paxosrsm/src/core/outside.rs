@@ -11,7 +11,7 @@ use crate::{
     scheduler::Scheduled,
 };
 
-/// How long somebody waits whose turn comes at the end of a wake.
+/// The shortest delay that moves scheduled requests into a later step.
 const NEXT_STEP_DELAY: Duration = Duration::from_micros(1);
 
 impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
@@ -19,7 +19,7 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
         self.consensus.leader() == Some(self.config.me)
     }
 
-    /// If this replica leads no longer, everybody who waits hears of it.
+    /// Notifies the scheduler of a change of leadership, and redirects queued clients on step-down.
     fn check_leadership(&mut self, fx: &mut Effects<Self>) {
         if self.is_leader() == self.was_leader {
             return;
@@ -34,7 +34,7 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
         }
     }
 
-    /// Those whose turn has come go in.
+    /// Runs all requests that the scheduler has released, and outputs its notifications.
     pub(super) fn run_scheduled(&mut self, now: Time, fx: &mut Effects<Self>) {
         self.check_leadership(fx);
         self.scheduled_due = None;
@@ -58,8 +58,10 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
         }
     }
 
-    /// The end of a step that was a wake: whoever has his turn now comes in the next one. An agreement
-    /// that has just gathered what came would want to be woken for him at once.
+    /// Defers requests that were released during a wake-up to the next step.
+    ///
+    /// The consensus core has just proposed its batch. A further proposal would leave its deadline
+    /// due immediately after the wake-up.
     pub(super) fn defer_scheduled(&mut self, now: Time, fx: &mut Effects<Self>) {
         self.check_leadership(fx);
         if self.scheduled_due.is_none() && self.application.has_scheduled() {

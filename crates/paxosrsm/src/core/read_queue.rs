@@ -13,20 +13,23 @@ use protocol::{Effects, Responder, Time};
 use super::{Application, ReplicaCore};
 use crate::{Consensus, RequestError};
 
-/// A step answers no further query after so many bytes of answers.
+/// The number of query result bytes after which a step evaluates no further query.
 const MAX_RESULT_BYTES_PER_STEP: usize = 4 << 20;
-/// Then others have their turn for so long.
+/// The delay before queued reads continue, which lets other inputs run.
 const READ_INTERVAL: Duration = Duration::from_millis(1);
-/// Queries waiting for their turn, at most, and their bytes.
 const MAX_QUEUED_READS: usize = 16_384;
 const MAX_QUEUED_READ_BYTES: usize = 32 << 20;
 
-/// Queries waiting for their turn.
+/// Queries for which leadership is confirmed, waiting to be evaluated.
+///
+/// One confirmation can release thousands of queries with megabytes of results each. Evaluating
+/// them in one step would delay heartbeats until followers start an election. A deferred query sees
+/// a later state, which is still linearizable.
 #[derive(Debug, Default)]
 pub(super) struct ReadQueue {
     waiting: VecDeque<(Responder, Bytes)>,
     waiting_bytes: usize,
-    /// Bytes answered in this step.
+    /// The size of the results produced in the current step.
     result_bytes: usize,
     due: Option<Time>,
 }
@@ -36,14 +39,14 @@ impl ReadQueue {
         self.result_bytes = 0;
     }
 
-    /// When the next of them have their turn.
+    /// Returns the time at which queued reads continue.
     pub(super) fn due(&self) -> Option<Time> {
         self.due
     }
 }
 
 impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
-    /// A query may be answered: now, if this step has not answered enough.
+    /// Evaluates a confirmed query, or queues it if this step has reached its byte limit.
     pub(super) fn on_read_ready(
         &mut self,
         now: Time,
@@ -65,7 +68,7 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
         queue.due.get_or_insert(now.plus(READ_INTERVAL));
     }
 
-    /// The turn of those that wait, as many as one step may answer.
+    /// Evaluates queued reads if they are due, up to the byte limit of one step.
     pub(super) fn run_queued_reads(&mut self, now: Time, fx: &mut Effects<Self>) {
         if self.read_queue.due.is_none_or(|due| due > now) {
             return;
@@ -80,7 +83,7 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
         self.read_queue.due = has_more.then(|| now.plus(READ_INTERVAL));
     }
 
-    /// Answers a query from the state as it is.
+    /// Answers a query from the current state.
     pub(super) fn run_query(
         &mut self,
         responder: Responder,

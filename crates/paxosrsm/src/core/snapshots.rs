@@ -1,8 +1,8 @@
-//! Taking snapshots, handing them out in pieces, and installing somebody else's.
+//! Taking, serving and installing snapshots.
 //!
-//! The log is shortened only when the snapshot that replaces it is durable. A snapshot is pulled,
-//! piece by piece, by whoever lacks it, from any replica that has it; a transfer that breaks goes
-//! on where it stopped. An installed snapshot is durable before the machine is replaced.
+//! The log is truncated only after the snapshot that replaces it is durable. A lagging replica
+//! downloads a snapshot in chunks from any peer that has it, and resumes after a failed call. It
+//! replaces its state only after the downloaded snapshot is durable.
 
 use std::{
     collections::BTreeMap,
@@ -23,32 +23,34 @@ use crate::{
     state_machine::{LazySnapshot, Reader, StateMachine},
 };
 
-/// Pieces being read from disk for peers at a time.
+/// The maximum number of concurrent chunk reads from disk.
 const MAX_CHUNK_LOADS: usize = 16;
 
-/// Where a replica stands with snapshots.
+/// The snapshots that a replica has, is writing, or is transferring.
 #[derive(Debug)]
 pub(super) struct SnapshotState {
-    /// The latest that is durable; what is asked of it; and the one before it.
+    /// The index of the latest durable snapshot.
     durable: Index,
+    /// The index of the snapshot before it, which peers may still be downloading.
     previous: Index,
+    /// The size of the latest durable snapshot, minus the bytes freed since.
     size: u64,
-    /// The size of the one being written, noted by whoever writes it and looked at when it is
-    /// reported durable.
+    /// The size of the snapshot being written. Set by the snapshot worker, read once it is durable.
     written_size: Arc<AtomicU64>,
-    /// One is being written.
+    /// The index of the snapshot being written.
     writing: Option<Index>,
+    /// Bytes applied or freed since the latest snapshot started.
     applied_bytes: u64,
-    /// Bytes freed since the latest one began: it may hold them, and the next one will not.
+    /// Bytes freed since the latest snapshot started, which that snapshot may still contain.
     freed_bytes: u64,
     loads: BTreeMap<u64, (Responder, ChunkRequest)>,
     last_load_id: u64,
     download: Option<Download>,
-    /// Complete, being written: installed when it is durable.
+    /// A downloaded snapshot that will be installed once it is durable.
     installing: Option<(Index, Bytes)>,
 }
 
-/// A transfer under way.
+/// A snapshot download in progress.
 #[derive(Debug)]
 struct Download {
     upto: Index,
@@ -78,11 +80,11 @@ impl SnapshotState {
     }
 }
 
-/// The version of a snapshot's payload, and its first byte. Other versions are refused.
+/// The first byte of a snapshot's payload. Snapshots of other versions are rejected.
 const FORMAT_VERSION: u8 = 2;
 
-/// Builds a snapshot file, whose payload is [`FORMAT_VERSION`], the fingerprint of all applied commands, and
-/// the state machine.
+/// Builds a snapshot file. Its payload is [`FORMAT_VERSION`], the applied hash and the state
+/// machine.
 fn encode_snapshot(applied: Index, applied_hash: u64, machine: LazySnapshot) -> Vec<u8> {
     let index = applied.0 + u64::from(mutants::is_enabled("snapshot-off-by-one"));
     Header { index, exported_from: None }.encode(&[
@@ -98,7 +100,8 @@ impl<M: StateMachine> Restored<M> {
         encode_snapshot(self.applied, self.applied_hash, self.machine.snapshot())
     }
 
-    /// What a snapshot holds; `None` if these bytes are not a whole snapshot of this machine.
+    /// Decodes a snapshot file. Returns `None` if it is corrupt, or of another version or state
+    /// machine.
     #[must_use]
     pub fn from_snapshot(snapshot: &Bytes) -> Option<Self> {
         let (header, payload) = Header::verify(snapshot).ok()?;
@@ -114,15 +117,15 @@ impl<M: StateMachine> Restored<M> {
 }
 
 impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
-    /// So many bytes of commands were applied: time for a snapshot?
+    /// Accounts for `bytes` of applied commands, and starts a snapshot if the threshold is reached.
     pub(super) fn maybe_snapshot(&mut self, bytes: u64, fx: &mut Effects<Self>) {
         let freed = self.application.take_freed_bytes();
         self.snapshots.size = self.snapshots.size.saturating_sub(freed);
         self.snapshots.freed_bytes += freed;
         self.snapshots.applied_bytes += bytes + freed;
         let threshold = self.config.snapshot_bytes.max(self.snapshots.size);
-        // Replicas apply the same bytes; each waits a little longer than its neighbour, so that
-        // they do not all write a snapshot at the same moment.
+        // All replicas apply the same bytes. Staggering the threshold by node id keeps them from
+        // writing their snapshots at the same time.
         let stagger = u64::from(self.config.me.0.wrapping_sub(1) % 4);
         let threshold = threshold.saturating_add(threshold / 8 * stagger);
         if self.snapshots.applied_bytes < threshold || self.snapshots.writing.is_some() {
@@ -131,7 +134,8 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
         self.start_snapshot(fx);
     }
 
-    /// Somebody in this process wants a snapshot of at least so much.
+    /// Replies with the latest durable snapshot if it reaches `covering`, or else tries to start
+    /// one.
     pub(super) fn on_snapshot_request(
         &mut self,
         responder: Responder,
@@ -165,7 +169,7 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
         }
     }
 
-    /// A snapshot is durable now, or could not be written.
+    /// Handles the end of a snapshot write: truncates the log, or installs a downloaded snapshot.
     pub(super) fn on_snapshot_saved(
         &mut self,
         now: Time,
@@ -187,7 +191,8 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
             let (written, freed) = (&self.snapshots.written_size, self.snapshots.freed_bytes);
             self.snapshots.size = written.load(Relaxed).saturating_sub(freed);
             if freed > 0 {
-                // Whoever has freed all that it had may never apply anything again.
+                // Check again now: a group that has dropped all its data may get no further
+                // command.
                 self.maybe_snapshot(0, fx);
             }
             return self.request_consensus(now, responder, paxos::Request::Compact(upto), fx);
@@ -202,7 +207,8 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
         self.request_consensus(now, responder, paxos::Request::Install(upto), fx);
     }
 
-    /// What this replica lacks is gone from every log: pull a snapshot.
+    /// Starts or resumes a download, because the peer has truncated entries that this replica
+    /// needs.
     pub(super) fn on_need_snapshot(&mut self, from: NodeId, upto: Index, fx: &mut Effects<Self>) {
         if upto <= self.applied || self.snapshots.installing.is_some() {
             return;
@@ -220,7 +226,7 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
         }
     }
 
-    /// A piece came.
+    /// Appends a downloaded chunk, then requests the next one or saves the complete snapshot.
     pub(super) fn on_chunk(
         &mut self,
         from: NodeId,
@@ -237,7 +243,8 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
         let is_expected =
             chunk.upto == download.upto && chunk.offset == download.bytes.len() as u64;
         if !is_expected || chunk.bytes.is_empty() || chunk.total > MAX_SNAPSHOT_LEN {
-            // That snapshot is gone there; the agreement will name another.
+            // The peer cannot serve this snapshot. The consensus core will output `NeedSnapshot`
+            // again.
             self.snapshots.download = None;
             return;
         }
@@ -249,7 +256,7 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
         }
         let Some(download) = self.snapshots.download.take() else { return };
         let snapshot = Bytes::from(download.bytes);
-        // Checked before it is written: what was pulled is whole, and ours.
+        // Verify before saving, so that an invalid snapshot never reaches the disk.
         if self.application.verify_snapshot(&snapshot) == Some(upto) {
             self.snapshots.installing = Some((upto, snapshot.clone()));
             let snapshot = LazySnapshot::new(move || snapshot.to_vec());
@@ -257,7 +264,8 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
         }
     }
 
-    /// The transfer's call failed; it goes on where it stopped when it is asked for again.
+    /// Returns whether the failed call belongs to the download, which the next `NeedSnapshot`
+    /// resumes.
     pub(super) fn on_chunk_call_failed(&mut self, call: CallId) -> bool {
         match &mut self.snapshots.download {
             Some(download) if download.call == Some(call) => {
@@ -268,7 +276,7 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
         }
     }
 
-    /// A peer wants a piece.
+    /// Asks the snapshot worker to read a chunk, or replies that it is unavailable.
     pub(super) fn on_chunk_request(
         &mut self,
         responder: Responder,
@@ -286,7 +294,7 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
         fx.output_immediately(Output::LoadChunk { load_id, request });
     }
 
-    /// The piece was read.
+    /// Replies with a chunk that the snapshot worker has read.
     pub(super) fn on_chunk_loaded(
         &mut self,
         load_id: u64,

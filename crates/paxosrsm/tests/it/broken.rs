@@ -1,4 +1,4 @@
-//! Ways to break an implementation of a seam, each of which its suite must see.
+//! Deliberately broken implementations, which the conformance suites must reject.
 
 mod consensus;
 

@@ -1,4 +1,4 @@
-//! What a client does about silence, redirects and expired sessions.
+//! The clerk's handling of timeouts, redirects and expired sessions.
 
 use bytes::Bytes;
 use protocol::NodeId;
@@ -21,11 +21,11 @@ fn reply(response: &Response<u64>) -> AttemptResult {
 fn expect_retry(next: NextStep) -> Attempt {
     match next {
         NextStep::Retry(attempt) => attempt,
-        other => panic!("{other:?} is no further try"),
+        other => panic!("expected a retry, got {other:?}"),
     }
 }
 
-/// The number and session under which a command is sent; `None` for a registration.
+/// Returns the client id and sequence number of a command, or `None` if it has no session.
 fn client_and_seq(attempt: &Attempt) -> Option<(u64, u64)> {
     match Command::<Bytes>::decode(&attempt.request.bytes).expect("a command") {
         Command::Register | Command::Idempotent(_) => None,
@@ -33,7 +33,7 @@ fn client_and_seq(attempt: &Attempt) -> Option<(u64, u64)> {
     }
 }
 
-/// A clerk that has a session, and its first command on the way as number 1.
+/// Returns a clerk with client id 7, and the attempt of its first command.
 fn registered_clerk() -> (Clerk, Attempt) {
     let mut clerk = clerk();
     let first = clerk.submit(Bytes::from_static(b"a"));
@@ -46,18 +46,18 @@ fn registered_clerk() -> (Clerk, Attempt) {
 #[test]
 fn only_usable_redirects_are_followed() {
     let (mut clerk, attempt) = registered_clerk();
-    let leader = (1..=3).map(NodeId).find(|node| *node != attempt.to).expect("another");
+    let leader = (1..=3).map(NodeId).find(|node| *node != attempt.to).expect("another server");
     let next =
         expect_retry(clerk.on_result(AttemptResult::Error(RequestError::NotLeader(Some(leader)))));
     assert_eq!((next.to, client_and_seq(&next)), (leader, Some((7, 1))));
     let next = expect_retry(
         clerk.on_result(AttemptResult::Error(RequestError::NotLeader(Some(NodeId(99))))),
     );
-    assert_ne!(next.to, leader, "it asks somebody else");
+    assert_ne!(next.to, leader, "a hint to an unknown node is ignored");
     let current = next.to;
     let next =
         expect_retry(clerk.on_result(AttemptResult::Error(RequestError::NotLeader(Some(current)))));
-    assert_ne!(next.to, current, "who names itself and refuses is of no help");
+    assert_ne!(next.to, current, "a server's hint to itself is ignored");
     assert!(!clerk.may_have_applied());
 }
 
@@ -108,18 +108,17 @@ fn expired_session_is_replaced_if_nothing_applied() {
     assert_eq!(client_and_seq(&next), Some((8, 1)));
 }
 
-/// An earlier try may have had its effect: under a new name it could have it twice.
+/// The first attempt may have been applied, so a retry in a new session could apply it twice.
 #[test]
 fn expiry_after_unanswered_attempt_is_unknown() {
     let (mut clerk, _) = registered_clerk();
     expect_retry(clerk.on_result(AttemptResult::NoReply));
     assert_eq!(clerk.on_result(reply(&Response::Expired)), NextStep::Unknown);
     let next = clerk.submit(Bytes::from_static(b"b"));
-    assert_eq!(client_and_seq(&next), None, "and the next command begins a new session");
+    assert_eq!(client_and_seq(&next), None, "the next command opens a new session");
 }
 
-/// A refusal says *certainly not done* of one try. After a try that may have been done it must
-/// not be said of the whole.
+/// An error means *not applied* only for that attempt, not for earlier ones.
 #[test]
 fn error_after_unanswered_attempt_is_unknown() {
     for error in [RequestError::TooLarge, RequestError::Malformed] {
@@ -148,7 +147,7 @@ fn abandoned_seq_is_not_reused() {
     assert!(!clerk.may_have_applied());
     let next = clerk.submit(Bytes::from_static(b"b"));
     assert_eq!(client_and_seq(&next), Some((7, 2)));
-    // A query in between takes no number.
+    // A query does not consume a sequence number.
     clerk.abandon();
     assert!(!clerk.query(Bytes::new()).request.is_command);
     assert_eq!(
@@ -166,9 +165,13 @@ fn malformed_response_is_not_returned() {
         assert_eq!(clerk.on_result(result()), NextStep::Error(RequestError::Malformed));
         let (mut clerk, _) = registered_clerk();
         expect_retry(clerk.on_result(AttemptResult::NoReply));
-        assert_eq!(clerk.on_result(result()), NextStep::Unknown, "a try may have been done");
+        assert_eq!(
+            clerk.on_result(result()),
+            NextStep::Unknown,
+            "the first attempt may be applied"
+        );
     }
-    // A name that was not asked for is nobody's.
+    // An unsolicited `Registered` is malformed as well.
     let (mut clerk, _) = registered_clerk();
     let next = clerk.on_result(reply(&Response::Registered(ClientId(9))));
     assert_eq!(next, NextStep::Error(RequestError::Malformed));

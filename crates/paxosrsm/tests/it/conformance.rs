@@ -1,4 +1,4 @@
-//! One call for each implementation of a seam.
+//! Runs the conformance suites on this crate's implementations.
 
 use bytes::Bytes;
 use paxos::Config;
@@ -70,7 +70,7 @@ fn sessions_pass_state_machine_suite() {
         execute(2, 1, "b"),
         execute(2, 1, "b"),
         Command::Register,
-        execute(1, 2, "expired by the third"),
+        execute(1, 2, "evicted by client 3"),
         execute(3, 9, "c"),
         execute(3, 8, "stale"),
     ];

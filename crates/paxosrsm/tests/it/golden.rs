@@ -25,23 +25,23 @@ fn encode<T: Codec>(value: &T) -> Vec<u8> {
 }
 
 fn decode<T: Codec>(bytes: &[u8]) -> T {
-    T::decode(&Bytes::copy_from_slice(bytes)).expect("it means something")
+    T::decode(&Bytes::copy_from_slice(bytes)).expect("a valid encoding")
 }
 
 #[test]
 fn stored_formats_match_golden_bytes() {
     let mut golden = golden_file("forms");
     let (client, seq) = (ClientId(0x0102), SeqNum(3));
-    golden.section("what sessions put into the log; the command inside is the machine's");
+    golden.section("session commands, which wrap a command of the state machine");
     let variants = sim::variants!(Command<Bytes>:
         "register" => Command::Register,
-        "do" => Command::Execute { .. },
-        "bare" => Command::Idempotent(_),
+        "execute" => Command::Execute { .. },
+        "idempotent" => Command::Idempotent(_),
     );
     let execute = Command::Execute { client, seq, command: Bytes::from("hi") };
     let commands = [Command::Register, execute, Command::Idempotent(Bytes::from("hi"))];
     golden.add_all(&commands, variants, encode, decode);
-    golden.section("what comes out");
+    golden.section("session responses");
     let variants = sim::variants!(Response<u64>:
         "registered" => Response::Registered(_),
         "done" => Response::Done(_),
@@ -51,7 +51,7 @@ fn stored_formats_match_golden_bytes() {
     let responses =
         [Response::Registered(client), Response::Done(5), Response::Expired, Response::Stale];
     golden.add_all(&responses, variants, encode, decode);
-    golden.section("records of a group of one");
+    golden.section("log records of a single node");
     let variants = sim::variants!(SingleNodeRecord:
         "command" => SingleNodeRecord::Command(..),
         "floor" => SingleNodeRecord::Floor(_),
@@ -66,20 +66,20 @@ fn stored_formats_match_golden_bytes() {
         bytes
     };
     golden.add_all(&records, variants, encode_record, |bytes| {
-        protocol::record::decode::<SingleNodeRecord>(bytes).expect("a line")
+        protocol::record::decode::<SingleNodeRecord>(bytes).expect("a valid record")
     });
-    golden.section("the table of sessions and the machine, as a snapshot has them");
+    golden.section("snapshot of the session table and the state machine");
     let mut sessions = Sessions::with_limit(CommandRecorder::default(), 4);
     sessions.apply(Command::Register);
     sessions.apply(Command::Register);
     let (client, seq) = (ClientId(1), SeqNum(1));
     sessions.apply(Command::Execute { client, seq, command: Bytes::from("hi") });
     let snapshot = sessions.snapshot().into_bytes();
-    let restored =
-        Sessions::<CommandRecorder>::restore(&Bytes::from(snapshot.clone())).expect("an image");
+    let restored = Sessions::<CommandRecorder>::restore(&Bytes::from(snapshot.clone()))
+        .expect("a valid snapshot");
     assert_eq!(restored.snapshot().into_bytes(), snapshot);
     golden.add("sessions", &snapshot);
-    golden.section("a snapshot file: header, version, fingerprint of the commands, machine");
+    golden.section("snapshot file: header, format version, applied hash, state machine");
     golden.add("snapshot", &super::replica::sample_snapshot());
     golden.finish();
 }
@@ -129,11 +129,11 @@ fn replica_messages_match_golden_bytes() {
         Request::Digest,
     ];
     let (name, all) = sim::variants!(Request<u8>:
-        "engine" => Request::Consensus(_),
-        "ask" => Request::Client(_),
+        "consensus" => Request::Consensus(_),
+        "client" => Request::Client(_),
         "chunk" => Request::Chunk(_),
         "snapshot" => Request::Snapshot { .. },
-        "inspect" => Request::Status,
+        "status" => Request::Status,
         "digest" => Request::Digest,
         "local" => Request::SnapshotSaved { .. } | Request::ChunkLoaded { .. },
     );
@@ -153,23 +153,23 @@ fn replica_messages_match_golden_bytes() {
         Reply::Digest(Digest { applied: Index(9), state_hash: 300 }),
     ];
     let variants = sim::variants!(Reply<u8>:
-        "engine's" => Reply::Consensus(_),
+        "consensus reply" => Reply::Consensus(_),
         "done" => Reply::Done(_),
-        "not leading" => Reply::Error(RequestError::NotLeader(_)),
+        "not leader" => Reply::Error(RequestError::NotLeader(_)),
         "busy" => Reply::Error(RequestError::Busy),
         "unknown" => Reply::Error(RequestError::Unknown),
         "too large" => Reply::Error(RequestError::TooLarge),
         "malformed" => Reply::Error(RequestError::Malformed),
-        "piece" => Reply::Chunk(_),
-        "taken" => Reply::Snapshot(_),
-        "status" => Reply::Status(_),
-        "fingerprint" => Reply::Digest(_),
+        "chunk reply" => Reply::Chunk(_),
+        "snapshot reply" => Reply::Snapshot(_),
+        "status reply" => Reply::Status(_),
+        "digest reply" => Reply::Digest(_),
     );
     golden.add_messages(&replies, variants);
     golden.finish();
 }
 
-/// The fingerprint is part of every snapshot, and compared between replicas of two versions.
+/// The hash is stored in snapshots and compared across program versions, so it must not change.
 #[test]
 fn fingerprints_match_golden_values() {
     let hash = |bytes: &[u8]| fingerprint(7, bytes);
@@ -188,7 +188,7 @@ fn decoding_random_bytes_never_panics() {
         let length = rng.below(40);
         let mut random_bytes: Vec<u8> = (0..length).map(|_| rng.next_u64() as u8).collect();
         if let Some(tag) = random_bytes.first_mut() {
-            *tag %= 6; // Most first bytes would be refused at once.
+            *tag %= 6; // Most other tags are rejected immediately.
         }
         let random_bytes = Bytes::from(random_bytes);
         if let Some(command) = Command::<Bytes>::decode(&random_bytes) {
@@ -197,13 +197,13 @@ fn decoding_random_bytes_never_panics() {
         if let Some(response) = Response::<Bytes>::decode(&random_bytes) {
             assert_eq!(response.to_bytes(), random_bytes);
         }
-        // An image is sealed, so this never happens; it must be harmless all the same.
+        // A checksum protects snapshots, but `restore` must still tolerate any input.
         drop(Sessions::<CommandRecorder>::restore(&random_bytes));
         drop(protocol::record::decode::<SingleNodeRecord>(&random_bytes));
     });
 }
 
-/// A count that a stranger wrote is not believed: nothing is reserved for it.
+/// A forged count must not cause a large allocation.
 #[test]
 fn count_beyond_end_of_input_is_rejected() {
     let mut snapshot = Vec::new();

@@ -1,4 +1,4 @@
-//! The clerk, sessions, the replica, and the conformance suites.
+//! Tests of the clerk, sessions, the replica and the conformance suites.
 
 mod broken;
 mod clerk;

@@ -1,4 +1,4 @@
-//! Queries with large answers, many of them confirmed at once.
+//! The limit on query result bytes per step.
 
 use bytes::Bytes;
 use paxos::{Paxos, Slot};
@@ -15,12 +15,12 @@ use super::broken::state_machines::{NO_FLAW, WordList};
 const ME: NodeId = NodeId(1);
 const MIB: usize = 1 << 20;
 
-/// One check frees them all; a step that answered them all would keep a leader silent for too long.
+/// One leadership check releases all queries. Evaluating them in one step would delay heartbeats.
 #[test]
 fn large_query_results_are_spread_over_steps() {
     const QUERIES: u64 = 16;
     let paxos = paxos::Config::new(ME, vec![ME]);
-    let paxos = Paxos::recover(paxos, 1, Slot(0), []).expect("sound knobs");
+    let paxos = Paxos::recover(paxos, 1, Slot(0), []).expect("valid options");
     // Every query returns the last word.
     let mut words = WordList::<NO_FLAW>::default();
     words.apply(Bytes::from(vec![b'.'; MIB]));
@@ -39,5 +39,9 @@ fn large_query_results_are_spread_over_steps() {
             answered.push(request_id);
         }
     }
-    assert_eq!(answered, (1..=QUERIES).collect::<Vec<_>>(), "each once, in order");
+    assert_eq!(
+        answered,
+        (1..=QUERIES).collect::<Vec<_>>(),
+        "each query is answered once, in order"
+    );
 }

@@ -1,4 +1,4 @@
-//! A replica and its snapshots, on a desk without a disk.
+//! Requests and snapshots of a single replica, driven without I/O.
 
 use bytes::Bytes;
 use paxosrsm::{
@@ -35,7 +35,7 @@ fn submit(node: &mut Node, command: &'static str) {
     assert!(matches!(call(node, Request::command(command.into())), Some(Reply::Done(_))));
 }
 
-/// The snapshot that the replica last wanted written, if any.
+/// Removes the replica's last output, and returns its snapshot if it is a `SaveSnapshot`.
 fn take_pending_snapshot(node: &mut Node) -> Option<(Index, Bytes)> {
     let Output::SaveSnapshot { upto, snapshot } = node.outputs.pop()? else { return None };
     Some((upto, Bytes::from(snapshot.into_bytes())))
@@ -58,13 +58,13 @@ fn duplicate_request_is_answered_without_log_record() {
 pub(super) fn sample_snapshot() -> Bytes {
     let mut node = start(CommandRecorder::default(), 1);
     submit(&mut node, "a");
-    take_pending_snapshot(&mut node).expect("one byte is enough").1
+    take_pending_snapshot(&mut node).expect("the threshold is one byte").1
 }
 
 #[test]
 fn corrupted_or_truncated_snapshot_is_rejected() {
     let snapshot = sample_snapshot();
-    let restored = Restored::<CommandRecorder>::from_snapshot(&snapshot).expect("whole");
+    let restored = Restored::<CommandRecorder>::from_snapshot(&snapshot).expect("a valid snapshot");
     assert_eq!((restored.applied, restored.machine.0.len()), (Index(1), 1));
     assert_eq!(restored.size, snapshot.len() as u64);
     for bit in 0..snapshot.len() * 8 {
@@ -78,23 +78,22 @@ fn corrupted_or_truncated_snapshot_is_rejected() {
     for cut in 0..snapshot.len() {
         assert!(
             Restored::<CommandRecorder>::from_snapshot(&snapshot.slice(..cut)).is_none(),
-            "cut at {cut}"
+            "prefix of {cut} bytes"
         );
     }
 }
 
-/// A disk that refused once must not be the end of all snapshots.
 #[test]
 fn snapshots_continue_after_failed_write() {
     let mut node = start(CommandRecorder::default(), 10);
     submit(&mut node, "0123456789, and twice as much");
-    let (upto, _) = take_pending_snapshot(&mut node).expect("more than enough was applied");
+    let (upto, _) = take_pending_snapshot(&mut node).expect("the threshold was reached");
     submit(&mut node, "0123456789, and twice as much");
-    assert!(take_pending_snapshot(&mut node,).is_none(), "one is being written");
+    assert!(take_pending_snapshot(&mut node,).is_none(), "a write is in progress");
     call(&mut node, Request::SnapshotSaved { upto, is_durable: false });
-    assert_eq!(node.core().consensus().status().floor, Index(0), "nothing was shortened");
+    assert_eq!(node.core().consensus().status().floor, Index(0), "the log is not truncated");
     submit(&mut node, "0123456789, and twice as much");
-    let (upto, _) = take_pending_snapshot(&mut node).expect("the next is due");
+    let (upto, _) = take_pending_snapshot(&mut node).expect("the next snapshot is due");
     call(&mut node, Request::SnapshotSaved { upto, is_durable: true });
     assert_eq!(node.core().consensus().status().floor, Index(3));
 }
@@ -110,7 +109,7 @@ fn stale_snapshot_ack_is_ignored() {
     assert_eq!(node.core().consensus().status().floor, Index(1));
 }
 
-/// Who wants a snapshot gets one that covers what he named, and asking again begins no other.
+/// The snapshot covers the requested index, and a repeated request does not start a second one.
 #[test]
 fn snapshot_is_taken_on_request() {
     let mut node = start(CommandRecorder::default(), u64::MAX);
@@ -121,28 +120,28 @@ fn snapshot_is_taken_on_request() {
             other => panic!("{other:?}"),
         }
     };
-    assert_eq!(request_snapshot(&mut node, 0), Some(Index(0)), "nothing is covered by nothing");
+    assert_eq!(request_snapshot(&mut node, 0), Some(Index(0)), "index 0 needs no snapshot");
     submit(&mut node, "a");
     submit(&mut node, "b");
     assert_eq!(request_snapshot(&mut node, 3), None);
-    assert!(node.outputs.is_empty(), "what is not applied cannot be in it");
+    assert!(node.outputs.is_empty(), "no snapshot starts for unapplied entries");
     assert_eq!(request_snapshot(&mut node, 1), None);
     assert_eq!(request_snapshot(&mut node, 2), None);
-    assert_eq!(node.outputs.len(), 1, "one is being written");
-    let (upto, snapshot) = take_pending_snapshot(&mut node).expect("it was asked for");
-    let restored = Restored::<CommandRecorder>::from_snapshot(&snapshot).expect("whole");
-    assert_eq!((upto, restored.applied), (Index(2), Index(2)), "everything applied is in it");
+    assert_eq!(node.outputs.len(), 1, "only one snapshot starts");
+    let (upto, snapshot) = take_pending_snapshot(&mut node).expect("a snapshot was requested");
+    let restored = Restored::<CommandRecorder>::from_snapshot(&snapshot).expect("a valid snapshot");
+    assert_eq!((upto, restored.applied), (Index(2), Index(2)), "all applied entries are included");
     call(&mut node, Request::SnapshotSaved { upto, is_durable: false });
     assert_eq!(request_snapshot(&mut node, 2), None);
-    let (upto, _) = take_pending_snapshot(&mut node).expect("after a failure it is tried again");
+    let (upto, _) = take_pending_snapshot(&mut node).expect("a failed write is retried");
     call(&mut node, Request::SnapshotSaved { upto, is_durable: true });
     assert_eq!(request_snapshot(&mut node, 2), Some(Index(2)));
     assert_eq!(request_snapshot(&mut node, 1), Some(Index(2)));
-    assert!(node.outputs.is_empty(), "it is there already");
-    assert_eq!(node.core().consensus().status().floor, Index(2), "and the log is shorter");
+    assert!(node.outputs.is_empty(), "the existing snapshot is reused");
+    assert_eq!(node.core().consensus().status().floor, Index(2), "the log is truncated");
 }
 
-/// Nobody may make a replica read its disk for a snapshot that it never had, or without end.
+/// Requests for an unknown snapshot, or beyond the limit, cause no disk read.
 #[test]
 fn concurrent_chunk_loads_are_bounded() {
     let mut node = start(CommandRecorder::default(), 1);
@@ -156,15 +155,15 @@ fn concurrent_chunk_loads_are_bounded() {
     assert!(is_unavailable(&mut node, Index(7)));
     assert!(node.outputs.is_empty());
     for request in 0..16 {
-        assert!(!is_unavailable(&mut node, Index(1)), "asker {request} waits for the disk");
+        assert!(!is_unavailable(&mut node, Index(1)), "request {request} waits for the disk");
     }
-    assert!(is_unavailable(&mut node, Index(1)), "the seventeenth asks again later");
+    assert!(is_unavailable(&mut node, Index(1)), "request 17 exceeds the limit");
     let Some(Output::LoadChunk { load_id, .. }) = node.outputs.pop() else {
-        panic!("a piece is read")
+        panic!("expected a chunk load")
     };
     call(&mut node, Request::ChunkLoaded { load_id, chunk: None });
-    assert!(!is_unavailable(&mut node, Index(1)), "one place is free again");
-    // A report that nobody waits for is nothing.
+    assert!(!is_unavailable(&mut node, Index(1)), "a finished load frees capacity");
+    // An unknown load id is ignored.
     call(&mut node, Request::ChunkLoaded { load_id: 99, chunk: None });
 }
 
@@ -180,8 +179,7 @@ fn replica_keeps_serving_after_oversized_command() {
     assert!(matches!(reply, Some(Reply::Done(_))));
 }
 
-/// A large machine is not written down for every few bytes: it takes as many as the last snapshot
-/// was large. A thousand equal commands double the tape ten times.
+/// The threshold grows with the snapshot size, so a thousand commands cause about ten snapshots.
 #[test]
 fn snapshots_become_rarer_as_state_grows() {
     let mut node = start(CommandRecorder::default(), 10);

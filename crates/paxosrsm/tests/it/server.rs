@@ -1,4 +1,4 @@
-//! Which requests a node accepts from the network, and which of its calls share a connection.
+//! The requests that a node accepts from the network, and the separation of its traffic classes.
 
 use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
 
@@ -28,7 +28,7 @@ const LEADER: NodeId = NodeId(2);
 struct AcceptAll;
 
 impl RequestValidator for AcceptAll {
-    const SERVICE: &'static str = "tape";
+    const SERVICE: &'static str = "test";
 
     fn validate_command(_: Option<NodeId>, _: &Bytes) -> Result<(), RequestError> {
         Ok(())
@@ -53,7 +53,7 @@ async fn open(network: Arc<dyn Network>, leader: Addr) -> ReplicaNode<MultiPaxos
         CommandRecorder::default(),
         |server, handles| client_service::mount::<MultiPaxos, AcceptAll>(server, handles, None),
     );
-    opened.await.expect("it opens")
+    opened.await.expect("the node starts")
 }
 
 #[tokio::test(start_paused = true)]
@@ -102,7 +102,7 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
         node.handle
             .request(Some(LEADER), Request::Consensus(heartbeat.into()))
             .await
-            .expect("it runs");
+            .expect("a reply");
     };
     let fetched = async {
         send_heartbeat(Index(0)).await;

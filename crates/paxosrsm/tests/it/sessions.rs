@@ -1,4 +1,4 @@
-//! Each request at most once, in a table that is bounded and travels in the snapshot.
+//! Deduplication, eviction and snapshots of the session table.
 
 use bytes::Bytes;
 
@@ -27,7 +27,7 @@ fn execute(
 
 fn snapshot_and_restore(sessions: &Sessions<CommandRecorder>) -> Sessions<CommandRecorder> {
     let snapshot = Bytes::from(sessions.snapshot().into_bytes());
-    StateMachine::restore(&snapshot).expect("an image")
+    StateMachine::restore(&snapshot).expect("a valid snapshot")
 }
 
 #[test]
@@ -40,7 +40,6 @@ fn duplicate_request_returns_cached_response() {
     assert_eq!(sessions.machine().0, ["a", "b"]);
 }
 
-/// Identity is by number, not by content.
 #[test]
 fn same_command_with_new_seq_is_applied_again() {
     let mut sessions = Sessions::new(CommandRecorder::default());
@@ -55,7 +54,7 @@ fn older_seq_is_stale_and_not_applied() {
     let client = register(&mut sessions);
     execute(&mut sessions, client, 5, "a");
     assert_eq!(execute(&mut sessions, client, 4, "b"), Response::Stale);
-    // The number 0 is nobody's: a new session has done nothing yet.
+    // Sequence numbers start at 1, so 0 is stale even in a new session.
     let other = register(&mut sessions);
     assert_eq!(execute(&mut sessions, other, 0, "b"), Response::Stale);
     assert_eq!(sessions.machine().0, ["a"]);
@@ -81,26 +80,25 @@ fn full_table_evicts_least_recently_used_session() {
     assert_eq!(sessions.len(), LIMIT);
     assert!(matches!(execute(&mut sessions, clients[0], 1, "a"), Response::Done(_)));
     register(&mut sessions);
-    assert_eq!(sessions.len(), LIMIT, "one more than the limit");
-    // The first was just used; the second was silent longest.
+    assert_eq!(sessions.len(), LIMIT, "a session was evicted");
+    // `clients[0]` was just active, so `clients[1]` was the least recently used.
     assert!(matches!(execute(&mut sessions, clients[0], 2, "b"), Response::Done(_)));
     assert_eq!(execute(&mut sessions, clients[1], 1, "c"), Response::Expired);
     assert!(matches!(execute(&mut sessions, clients[2], 1, "d"), Response::Done(_)));
 }
 
-/// A name is never given twice: a request of the one that was forgotten must not meet the session
-/// of another.
+/// Otherwise a retry of the evicted client could run in another client's session.
 #[test]
 fn evicted_client_id_is_never_reissued() {
     let mut sessions = Sessions::with_limit(CommandRecorder::default(), 2);
     let mut seen = std::collections::BTreeSet::new();
     for _ in 0..50 {
-        assert!(seen.insert(register(&mut sessions)), "a name was given twice");
+        assert!(seen.insert(register(&mut sessions)), "an id was issued twice");
         sessions = snapshot_and_restore(&sessions);
     }
 }
 
-/// What was silent longest is decided by the order of the log alone, before and after a snapshot.
+/// The eviction order depends only on the log, and survives a snapshot.
 #[test]
 fn eviction_is_identical_on_all_replicas() {
     sim::seeds(1, |seed| {
@@ -120,7 +118,7 @@ fn eviction_is_identical_on_all_replicas() {
                     command: Bytes::from("x"),
                 }
             };
-            // Only one replica is asked for cached responses, also of commands that are never logged.
+            // Only one replica looks up cached responses, some for commands that are never logged.
             let cached = first.cached_response(&command.to_bytes());
             if rng.chance(800) {
                 let response = first.apply(command.clone());
@@ -148,7 +146,6 @@ fn snapshot_includes_sessions_and_responses() {
     assert_eq!(restored.machine().0, ["a", "b"]);
 }
 
-/// One answer per client is kept: the next request of a client frees the one before.
 #[test]
 fn session_keeps_only_latest_response() {
     let mut sessions = Sessions::new(CommandRecorder::default());
@@ -158,6 +155,6 @@ fn session_keeps_only_latest_response() {
     for seq in 2..100 {
         execute(&mut sessions, client, seq, "");
     }
-    // Each of the 98 further commands costs the tape one byte for its length.
+    // Each of the 98 further commands adds only its length byte to the recorder.
     assert_eq!(sessions.snapshot().into_bytes().len(), size + 98);
 }

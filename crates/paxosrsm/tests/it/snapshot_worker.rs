@@ -1,4 +1,4 @@
-//! Snapshots that are written on a task of the runtime, not on a thread.
+//! The snapshot worker on a slow simulated disk.
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +21,7 @@ use paxosrsm::{
 use protocol::NodeId;
 use tokio::time::Instant;
 
-/// How long the disk of this test takes for a snapshot.
+/// The time until a written snapshot is durable.
 const SYNC_LATENCY: Duration = Duration::from_secs(40);
 
 #[tokio::test(start_paused = true)]
@@ -53,7 +53,7 @@ async fn snapshot_is_reported_only_when_durable() {
         |server, _| server,
     )
     .await
-    .expect("a group of one in memory");
+    .expect("the node starts");
     let start = Instant::now();
     let status = async || -> ReplicaStatus {
         match node.handle.request(None, Request::Status).await {
@@ -63,12 +63,12 @@ async fn snapshot_is_reported_only_when_durable() {
     };
     while syncs.load(Relaxed) == 0 {
         let command = Bytes::from_static(b"a word for the tape");
-        node.handle.request(None, Request::command(command)).await.expect("it lives");
+        node.handle.request(None, Request::command(command)).await.expect("the replica is running");
     }
-    assert_eq!(status().await.snapshot.0, 0, "nobody may hear of it before it is durable");
+    assert_eq!(status().await.snapshot.0, 0, "the snapshot is not durable yet");
     while status().await.snapshot.0 == 0 {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    assert!(start.elapsed() >= SYNC_LATENCY, "it counted after {:?}", start.elapsed());
-    node.shutdown().await.expect("its log is sound");
+    assert!(start.elapsed() >= SYNC_LATENCY, "reported after only {:?}", start.elapsed());
+    node.shutdown().await.expect("clean shutdown");
 }

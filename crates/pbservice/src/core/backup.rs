@@ -1,4 +1,4 @@
-//! The backup: it takes the stream of its view's primary, in order, and of nobody else.
+//! The backup: applies the stream of its view's primary, in order and exactly once.
 
 use protocol::{Effects, Responder, mutants};
 use viewservice::Server;
@@ -12,7 +12,7 @@ use crate::{
 };
 
 impl Replica {
-    /// A primary hands over the next part of its stream.
+    /// Handles the next batch of the primary's stream.
     pub(super) fn on_forward(
         &mut self,
         responder: Responder,
@@ -38,8 +38,8 @@ impl Replica {
         fx.reply(responder, Reply::Forward(result));
     }
 
-    /// The last place that is here, if this forward comes from the primary of the view in which
-    /// this server is the backup.
+    /// Checks that `forward` comes from this backup's primary in the current view. Returns the last
+    /// position received.
     fn check_sender(
         &mut self,
         responder: &Responder,
@@ -53,7 +53,7 @@ impl Replica {
             return Err(ForwardError::StaleView { stale: forward.view, known });
         }
         if forward.view > known {
-            // It will be heard of at the next ping.
+            // Fetch the newer view without waiting for the ping interval.
             self.pinger.ping_soon();
             return Err(ForwardError::NotBackup);
         }
@@ -67,6 +67,7 @@ impl Replica {
         }
     }
 
+    /// Applies and logs the items after `up_to`. Returns the new last position.
     fn apply_forward(
         &mut self,
         up_to: Position,
@@ -104,17 +105,18 @@ impl Replica {
         Ok(last)
     }
 
-    /// Whether the pieces among these are the next ones of the state. In another order they would
-    /// leave a hole that nobody sees: whoever has the last piece takes itself for whole.
+    /// Returns whether the chunks in `items` continue the transfer without gaps or overlaps.
+    ///
+    /// A gap would otherwise go unnoticed, because the last chunk marks the state as complete.
     fn are_chunks_in_order(&self, up_to: Position, items: &[Item]) -> bool {
-        // With the first item, which [`fits`] has seen, nothing is covered yet: as before it.
+        // Skip the stream's initial `Begin`, which `is_well_formed` has checked.
         let skip = usize::from(up_to == Position(0));
         let progress = self.state.progress().clone();
         items.iter().skip(skip).try_fold(progress, TransferProgress::advance).is_some()
     }
 }
 
-/// Whether one call may carry this: a stream begins with the beginning of a state.
+/// Returns whether a batch is within all limits and, at position 1, starts with [`Item::Begin`].
 fn is_well_formed(first: Position, items: &[Item]) -> bool {
     let bytes: usize = items.iter().map(Item::size).sum();
     let last_bytes = items.last().map_or(0, Item::size);

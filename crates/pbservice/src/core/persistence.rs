@@ -1,4 +1,4 @@
-//! What a server with a disk writes down, when it may forget, and how its next life begins.
+//! Logging, incremental checkpoints and recovery.
 
 use protocol::{Effects, Lsn};
 use viewservice::{Incarnation, MAX_INHERITED, Pinger, View};
@@ -11,25 +11,25 @@ use crate::{
     state::{State, TransferProgress},
 };
 
-/// A piece of a checkpoint follows so many bytes of operations.
+/// The bytes of operations logged between two chunks of a checkpoint.
 const CHUNK_INTERVAL: usize = MAX_CHUNK_BYTES / 4;
 
-/// Writes the records of a server; nothing, if it has no disk.
+/// Writes a server's log records. Does nothing for an in-memory server.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct Persister {
     is_durable: bool,
     checkpoint_bytes: usize,
-    /// The number of this life.
+    /// The current incarnation, once the server has joined.
     incarnation: Option<Incarnation>,
-    /// The lives that have had the state on the disk, or less of it, this one among them.
+    /// The incarnations whose state is in the log, including the current one.
     incarnations: Vec<Incarnation>,
-    /// The last record says that the state is whole and empty.
+    /// Whether the last record is [`Record::Initialized`].
     is_init_logged: bool,
-    /// Bytes since the state was last begun to be written down.
+    /// Bytes logged since the last checkpoint began.
     bytes_since_checkpoint: usize,
-    /// The state is being written down: so far, and from this record on.
+    /// The progress and first record of the running checkpoint.
     checkpoint: Option<(TransferProgress, Lsn)>,
-    /// Bytes of operations since the last piece of that.
+    /// Bytes of operations logged since the checkpoint's last chunk.
     bytes_since_chunk: usize,
 }
 
@@ -47,10 +47,10 @@ impl Persister {
         }
     }
 
-    /// This life has a number. That it has what the disk has is written down before the first ping
-    /// leaves. A disk on which nothing ever began has an empty state from now on: should this life
-    /// end as the very first primary, before it knows that it is, its next one can go on in its
-    /// place.
+    /// Logs the new incarnation. The first ping waits for this record.
+    ///
+    /// A new log is initialized with the empty state. If this server is made the first primary and
+    /// crashes before learning so, its next incarnation can still take over.
     pub(super) fn on_joined(&mut self, incarnation: Incarnation, fx: &mut Effects<Replica>) {
         self.incarnation = Some(incarnation);
         if self.incarnations.is_empty() {
@@ -61,8 +61,7 @@ impl Persister {
         }
     }
 
-    /// The state is whole, and empty. Said once: a disk that was new when this life was
-    /// [`on_joined`](Self::on_joined) has heard it already.
+    /// Logs that the state is complete and empty, unless the last record already says so.
     pub(super) fn log_init(&mut self, fx: &mut Effects<Replica>) {
         if !self.is_init_logged
             && let Some(incarnation) = self.reset()
@@ -72,7 +71,7 @@ impl Persister {
         }
     }
 
-    /// There is no state any more.
+    /// Logs that the state was discarded, and truncates the log.
     pub(super) fn log_wipe(&mut self, fx: &mut Effects<Replica>) {
         if let Some(incarnation) = self.reset() {
             let start_lsn = fx.save(Record::Wiped(incarnation));
@@ -81,7 +80,8 @@ impl Persister {
         }
     }
 
-    /// What the disk has from now on is of this life alone.
+    /// Forgets earlier incarnations and any running checkpoint. Returns the current incarnation, or
+    /// `None` if nothing is to be logged.
     fn reset(&mut self) -> Option<Incarnation> {
         let incarnation = self.incarnation.filter(|_| self.is_durable)?;
         self.incarnations = vec![incarnation];
@@ -89,9 +89,10 @@ impl Persister {
         Some(incarnation)
     }
 
-    /// These happened, and `state` is what came of them. While the state is being written down, a
-    /// piece follows each [`CHUNK_INTERVAL`] bytes of operations: the disk never gets more than a few times
-    /// what clients give it, and pings that wait behind it are not late.
+    /// Logs `items`, which were just applied to `state`, and advances the checkpoint.
+    ///
+    /// One chunk is written per [`CHUNK_INTERVAL`]. This keeps disk writes within a small multiple
+    /// of client writes, so pings that wait for the log stay on time.
     pub(super) fn log_items(&mut self, items: &[Item], state: &State, fx: &mut Effects<Replica>) {
         if !self.is_durable {
             return;
@@ -137,8 +138,10 @@ impl Persister {
     }
 }
 
-/// One more life. Of too many, the second goes: the first was a member, and of those that followed
-/// the newest is most likely the one that the view service has heard of.
+/// Appends `incarnation`, dropping the second-oldest entry if the list is full.
+///
+/// The oldest was a view member, and of the others the newest are the most likely to be known to
+/// the view service.
 fn push_incarnation(incarnations: &mut Vec<Incarnation>, incarnation: Incarnation) {
     if incarnations.len() >= MAX_INHERITED {
         incarnations.remove(1);
@@ -147,7 +150,7 @@ fn push_incarnation(incarnations: &mut Vec<Incarnation>, incarnation: Incarnatio
 }
 
 impl Replica {
-    /// A server's next life, from what its earlier ones have written down; its first, from nothing.
+    /// Rebuilds a server from its log. Pass no records for a new server.
     pub fn recover(config: Config, records: impl IntoIterator<Item = (Lsn, Record)>) -> Self {
         let mut persister = Persister::new(&config);
         let mut state = State::missing();

@@ -1,4 +1,4 @@
-//! The primary: it sequences, applies at once, and answers when its backup has it too.
+//! The primary: orders and applies requests, forwards them, and replies once the backup has them.
 
 use std::collections::VecDeque;
 
@@ -20,24 +20,23 @@ use crate::{
     state::{Outcome, TransferProgress},
 };
 
-/// How a primary stands with its backup.
+/// The state of replication to the backup.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum Phase {
-    /// There is none. Nobody can take this primary's place without its knowing, so it answers by
-    /// itself.
+    /// There is no backup that could be promoted, so replies do not wait.
     Alone,
-    /// It receives the state; so much has been cut. The view is not acknowledged, so nobody can be
-    /// promoted out of it, and the primary answers by itself.
+    /// The state transfer is running. The view is unacknowledged, so the backup cannot be promoted
+    /// and replies do not wait.
     Transferring(TransferProgress),
-    /// The last piece stands at this place. From here on everybody waits for the backup.
+    /// The last chunk is queued at this position. From now on, replies wait for the backup.
     FinishingTransfer(Position),
-    /// It has everything that was answered before it was asked.
+    /// The backup has every write that was acknowledged to a client.
     Paired,
-    /// It knows a newer view. Nobody is answered any more.
+    /// The view has ended, and requests are rejected. Holds the newest known view number.
     Fenced(ViewNum),
 }
 
-/// An answer that waits until the backup has the stream up to a place.
+/// A reply that waits until the backup has acknowledged `position`.
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct PendingReply {
     position: Position,
@@ -54,7 +53,7 @@ impl PendingReply {
     }
 }
 
-/// A primary.
+/// The state of the primary in one view.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub(super) struct Primary {
     pub(super) phase: Phase,
@@ -92,7 +91,7 @@ impl Primary {
         }
     }
 
-    /// Whether the view may be acknowledged: whoever is promoted out of it has everything.
+    /// Returns whether the view may be acknowledged, which allows the backup's promotion.
     pub(super) fn is_backup_synced(&self) -> bool {
         match self.phase {
             Phase::Alone | Phase::Paired => true,
@@ -111,12 +110,12 @@ impl Primary {
         self.stream.bytes() + self.pending_bytes
     }
 
-    /// Whether its backup has made no progress for too long.
+    /// Returns whether the backup has timed out without progress.
     pub(super) fn has_lost_backup(&self, now: Time) -> bool {
         self.stream.has_timed_out(now, matches!(self.phase, Phase::Transferring(_)))
     }
 
-    /// The newest view that its backup spoke of, if that ended this primary's service.
+    /// Returns the newest known view number if this primary is fenced.
     pub(super) fn fenced_by(&self) -> Option<ViewNum> {
         match self.phase {
             Phase::Fenced(known) => Some(known),
@@ -124,34 +123,36 @@ impl Primary {
         }
     }
 
-    /// Whether an answer must wait for the backup.
     fn must_wait_for_backup(&self) -> bool {
         matches!(self.phase, Phase::FinishingTransfer(_) | Phase::Paired)
     }
 
-    /// Whether too much waits already. A get puts nothing but a probe into the stream.
+    /// Returns whether a queue is full. Gets ignore the stream's limit, since they add at most a
+    /// probe.
     fn is_busy(&self, is_write: bool) -> bool {
         self.pending.len() >= MAX_PENDING_REPLIES
             || self.pending_bytes >= MAX_PENDING_BYTES
             || is_write && self.stream.is_full()
     }
 
-    /// What must reach the backup, if there is one that gets the stream.
+    /// Queues `item` for the backup, if there is one.
     fn push(&mut self, now: Time, item: Item) {
         if !matches!(self.phase, Phase::Alone | Phase::Fenced(_)) {
             self.stream.push(now, item);
         }
     }
 
-    /// An answer that changes nothing still waits for a word of the backup that was asked for
-    /// after the request came: the backup may be the primary of a newer view by now.
+    /// Ensures that another forward will be sent.
+    ///
+    /// Even a read must wait for a forward sent after it arrived, because the backup may have been
+    /// promoted.
     fn probe_backup(&mut self, now: Time) {
         if self.must_wait_for_backup() && !self.stream.has_unsent() {
             self.stream.push(now, Item::Probe);
         }
     }
 
-    /// Answers, or waits until it may.
+    /// Replies now, or once the backup has everything queued so far.
     fn reply(
         &mut self,
         responder: Responder,
@@ -167,7 +168,7 @@ impl Primary {
         }
     }
 
-    /// Answers everybody whose place the backup has.
+    /// Sends the pending replies whose position the backup has acknowledged.
     fn release_acked(&mut self, fx: &mut Effects<Replica>) {
         let up_to = self.stream.acked();
         while let Some(pending) = self.pending.pop_front_if(|it| it.position <= up_to) {
@@ -176,15 +177,16 @@ impl Primary {
         }
     }
 
-    /// Answers everybody: the primary goes on in a newer view, out of which nobody can be promoted
-    /// before it says so.
+    /// Sends all pending replies when this server stays primary in a newer view.
+    ///
+    /// This is safe because the new backup cannot be promoted until it has the full state.
     pub(super) fn release_all(self, fx: &mut Effects<Replica>) {
         for pending in self.pending {
             fx.reply(pending.responder, Reply::Client(pending.reply));
         }
     }
 
-    /// Tells everybody who waits that it may have happened.
+    /// Fails all pending requests with an unknown outcome.
     pub(super) fn fail_pending(&mut self, fx: &mut Effects<Replica>) {
         self.pending_bytes = 0;
         for pending in self.pending.drain(..) {
@@ -194,7 +196,7 @@ impl Primary {
 }
 
 impl Replica {
-    /// A client's request, at a primary.
+    /// Handles a client request at the primary.
     pub(super) fn on_client_request(
         &mut self,
         now: Time,
@@ -234,7 +236,7 @@ impl Replica {
         primary.reply(responder, reply, fx);
     }
 
-    /// Gives an operation its place, applies it, and answers when the backup has it.
+    /// Applies and logs `item`, queues it for the backup, and schedules the reply.
     fn apply_and_forward(
         &mut self,
         now: Time,
@@ -246,14 +248,14 @@ impl Replica {
         let reply = match self.state.apply(&item) {
             Outcome::SessionOpened(session) => ClientReply::SessionOpened(session),
             Outcome::Applied(response) => ClientReply::Applied(response),
-            Outcome::NoResponse => unreachable!("a primary has the whole state"),
+            Outcome::NoResponse => unreachable!("a primary has the complete state"),
         };
         self.persister.log_items(std::slice::from_ref(&item), &self.state, fx);
         primary.push(now, item);
         primary.reply(responder, Ok(reply), fx);
     }
 
-    /// What the backup said to a forward.
+    /// Handles the backup's reply to a forward.
     pub(super) fn on_forward_reply(
         &mut self,
         now: Time,
@@ -277,8 +279,8 @@ impl Replica {
                 if let Phase::FinishingTransfer(last) = primary.phase
                     && last <= up_to
                 {
-                    // Everything that was answered without the backup stands before the last
-                    // piece, and the backup has that: now it may take this primary's place.
+                    // Every write acknowledged without the backup precedes the last chunk, so the
+                    // backup may now be promoted.
                     primary.phase = Phase::Paired;
                     self.pinger.ping_soon();
                 }
@@ -295,7 +297,7 @@ impl Replica {
         }
     }
 
-    /// The view is over. Who is primary now, this one cannot know: not a word more.
+    /// Stops serving, because another server may be primary by now.
     pub(super) fn fence(&mut self, now: Time, known: ViewNum, fx: &mut Effects<Self>) {
         let RoleState::Primary(primary) = &mut self.role else { return };
         primary.phase = Phase::Fenced(known);
@@ -303,7 +305,7 @@ impl Replica {
         primary.fail_pending(fx);
     }
 
-    /// The next part of the state goes into the stream behind everything that has happened to it.
+    /// Queues the next chunk of the state, after all operations that it reflects.
     pub(super) fn queue_next_chunk(&mut self, now: Time) {
         let RoleState::Primary(primary) = &mut self.role else { return };
         let Phase::Transferring(progress) = &primary.phase else { return };
@@ -312,9 +314,9 @@ impl Replica {
         }
         let (chunk, progress) = self.state.next_chunk(progress);
         if progress == TransferProgress::Complete && primary.stream.has_chunk() {
-            // From the last piece on everybody waits for the backup: not before it has shown that
-            // it takes what comes. Or each try to reach one that is cut off would cost its clients
-            // as long as it takes to give that up.
+            // Replies wait for the backup once the last chunk is queued, so first let it
+            // acknowledge the others. Otherwise each unreachable backup would block clients until
+            // it times out.
             return;
         }
         primary.stream.push(now, chunk);

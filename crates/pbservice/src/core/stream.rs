@@ -1,4 +1,4 @@
-//! What a primary has for its backup: a queue of items, of which the front part may be on its way.
+//! The replication stream: the primary's queue of items that the backup has not acknowledged.
 
 use std::collections::VecDeque;
 
@@ -12,34 +12,35 @@ use crate::{
     item::{Item, Position},
 };
 
-/// What a backup's word did to the stream.
+/// The result of [`Stream::on_ack`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AckResult {
-    /// It has what it was sent, or some of it.
+    /// The position is in range, and the items up to it were dequeued.
     Valid,
-    /// It claims what nobody sent, or lacks what it once had.
+    /// The position is beyond the stream or before an earlier acknowledgment. Nothing changed.
     Invalid,
 }
 
-/// The stream of one view. One forward is under way at a time; the next goes on from what the
-/// backup says it has.
+/// The replication stream of one view.
+///
+/// At most one forward is in flight. Each starts after the last acknowledged position.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Stream {
-    /// What the backup does not have yet, as far as is known.
+    /// The unacknowledged items.
     queue: VecDeque<Item>,
     bytes: usize,
-    /// The last place that the backup has.
+    /// The last position that the backup has acknowledged.
     acked: Position,
-    /// How many of the queue are on their way.
+    /// The number of items in flight, from the front of the queue.
     sent: usize,
-    /// Items of the queue that carry a part of the state.
+    /// The number of state chunks in the queue.
     chunks: usize,
     in_flight: Option<CallId>,
-    /// Bytes of the forward that is or was last under way.
+    /// The size of the latest forward.
     batch_bytes: usize,
-    /// The backup made progress then, or had everything until then.
+    /// The last time that `acked` advanced or the queue became non-empty.
     last_progress: Time,
-    /// Not before.
+    /// The earliest time for the next forward.
     pub(crate) retry_at: Time,
 }
 
@@ -58,12 +59,11 @@ impl Stream {
         }
     }
 
-    /// The last place there is.
+    /// Returns the position of the newest item.
     pub(crate) fn last(&self) -> Position {
         Position(self.acked.0 + self.queue.len() as u64)
     }
 
-    /// The last place that the backup has.
     pub(crate) fn acked(&self) -> Position {
         self.acked
     }
@@ -72,29 +72,28 @@ impl Stream {
         self.bytes
     }
 
-    /// Whether the backup must catch up before anything more is taken.
+    /// Returns whether writes must be rejected until the backup catches up.
     pub(crate) fn is_full(&self) -> bool {
         self.queue.len() >= MAX_QUEUE_ITEMS || self.bytes >= MAX_QUEUE_BYTES
     }
 
-    /// Whether a part of the state is in it that the backup does not have, as far as is known.
+    /// Returns whether any state chunk is unacknowledged.
     pub(crate) fn has_chunk(&self) -> bool {
         self.chunks > 0
     }
 
-    /// Whether there is room for a part of the state. Each forward that leaves may bring one more
-    /// into the queue, so operations in front of it delay the transfer but never stop it.
+    /// Returns whether another chunk fits. Chunks have their own limit, so client writes can delay
+    /// a transfer but not starve it.
     pub(crate) fn can_queue_chunk(&self) -> bool {
         self.chunks < MAX_QUEUE_CHUNKS
     }
 
-    /// Whether there is something that has not left yet: whoever waits for the last place waits
-    /// for a forward that is still to come.
+    /// Returns whether the newest item will go out in a future forward.
     pub(crate) fn has_unsent(&self) -> bool {
         self.queue.len() > self.sent
     }
 
-    /// The next place.
+    /// Appends `item` at the next position.
     pub(crate) fn push(&mut self, now: Time, item: Item) {
         if self.queue.is_empty() {
             self.last_progress = now;
@@ -104,17 +103,17 @@ impl Stream {
         self.queue.push_back(item);
     }
 
-    /// Whether a forward may leave.
+    /// Returns whether no forward is in flight and the backoff has passed.
     pub(crate) fn can_send(&self, now: Time) -> bool {
         self.in_flight.is_none() && self.retry_at <= now
     }
 
-    /// Whether a forward is under way.
     pub(crate) fn has_call_in_flight(&self) -> bool {
         self.in_flight.is_some()
     }
 
-    /// The next forward's first place and items, if there is anything to send.
+    /// Returns the first position and the items of the next forward, or `None` if the queue is
+    /// empty.
     pub(crate) fn next_batch(&mut self) -> Option<(Position, Vec<Item>)> {
         self.batch_bytes = 0;
         let mut items = Vec::new();
@@ -129,12 +128,12 @@ impl Stream {
         (self.sent > 0).then(|| (Position(self.acked.0 + 1), items))
     }
 
-    /// The forward left under this name.
+    /// Records the call id of the forward just sent.
     pub(crate) fn on_sent(&mut self, call: CallId) {
         self.in_flight = Some(call);
     }
 
-    /// Whether this was the forward under way. It is no more.
+    /// Ends the forward in flight. Returns false, without effect, if `call` is another call.
     pub(crate) fn finish_call(&mut self, call: CallId) -> bool {
         let is_current = self.in_flight == Some(call);
         if is_current {
@@ -144,7 +143,7 @@ impl Stream {
         is_current
     }
 
-    /// The backup has everything up to `up_to`.
+    /// Dequeues the items up to and including `up_to`.
     pub(crate) fn on_ack(&mut self, now: Time, up_to: Position) -> AckResult {
         if up_to < self.acked || up_to > self.last() {
             return AckResult::Invalid;
@@ -159,8 +158,10 @@ impl Stream {
         AckResult::Valid
     }
 
-    /// Whether the backup has made no progress for too long. While nobody waits for it, as when it
-    /// is `is_transferring`, a large value has the time that it needs on a slow link.
+    /// Returns whether the backup has made no progress for too long.
+    ///
+    /// No client waits during a transfer, so the timeout then grows with the batch size to allow
+    /// for slow links.
     pub(crate) fn has_timed_out(&self, now: Time, is_transferring: bool) -> bool {
         let timeout =
             if is_transferring { forward_timeout(self.batch_bytes) } else { BACKUP_TIMEOUT };

@@ -10,7 +10,7 @@ use crate::{
 };
 
 impl Replica {
-    /// When something is to be done.
+    /// Returns the time at which the next ping or forward is due.
     pub(super) fn next_deadline(&self) -> Time {
         let ping_deadline = self.pinger.deadline();
         let RoleState::Primary(primary) = &self.role else { return ping_deadline };
@@ -25,7 +25,7 @@ impl Replica {
         ping_deadline.min(primary.stream.retry_at)
     }
 
-    /// Does everything that is due.
+    /// Sends the ping and the forward, if due.
     pub(super) fn on_timer(&mut self, now: Time, fx: &mut Effects<Self>) {
         let is_backup_lost = match &self.role {
             RoleState::Primary(primary) => primary.has_lost_backup(now),
@@ -35,14 +35,14 @@ impl Replica {
         if let Some(request) =
             self.pinger.poll(now, adopted, self.is_backup_synced(), is_backup_lost)
         {
-            // Held behind everything on its way to the disk: whose disk hangs does not ping.
+            // The ping waits for the log, so a server with a stalled disk is suspected.
             let call = fx.send(self.config.view_service, Request::View(request));
             self.pinger.on_sent(call);
         }
         self.send_forward(now, fx);
     }
 
-    /// Sends the backup what it lacks, unless a forward is under way.
+    /// Sends the next batch to the backup, unless a forward is in flight or backing off.
     fn send_forward(&mut self, now: Time, fx: &mut Effects<Self>) {
         let (RoleState::Primary(primary), Some(from)) = (&self.role, self.pinger.member()) else {
             return;
@@ -59,7 +59,7 @@ impl Replica {
         primary.stream.on_sent(call);
     }
 
-    /// A call came to nothing.
+    /// Handles a failed ping or forward.
     pub(super) fn on_call_failed(&mut self, now: Time, to: NodeId, call: CallId) {
         if to == self.config.view_service {
             self.pinger.on_failed(now, call);

@@ -13,11 +13,11 @@ use crate::{
     state::{State, TransferProgress},
 };
 
-/// The view before which nobody had any state.
+/// The only view whose primary may start without state.
 const FIRST_VIEW: ViewNum = ViewNum(1);
 
 impl Replica {
-    /// The view service says this. Views only go forward.
+    /// Adopts `view` if it is newer than the current one, and switches role.
     pub(super) fn on_view(&mut self, now: Time, view: View, fx: &mut Effects<Self>) {
         if view.number <= self.view.number {
             if view.number < self.view.number {
@@ -33,15 +33,14 @@ impl Replica {
             Role::Primary => self.become_primary(now, old_role, fx),
             Role::Backup => {
                 step_down(old_role, fx);
-                // What is here is of an older view. The primary will send its own.
+                // The local state is from an older view. The primary will send its own.
                 self.state = State::missing();
                 self.persister.log_wipe(fx);
                 self.role = RoleState::Backup(Position(0));
             }
             Role::Idle => {
                 if old_role != RoleState::Idle {
-                    // Others go on without this server: what it has grows old, and must never be
-                    // taken for the state again.
+                    // The state becomes stale from now on and must never be served again.
                     self.state = State::missing();
                 }
                 step_down(old_role, fx);
@@ -55,8 +54,8 @@ impl Replica {
             self.state = State::empty();
             self.persister.log_init(fx);
         }
-        // Whoever has data where nobody can have any is told by another view service than the one
-        // that it served under, and others may have newer data: that is for people to sort out.
+        // Data in the first view must come from a different view service. Other servers may have
+        // newer data, so an operator has to decide.
         let has_foreign_state = self.view.number == FIRST_VIEW && !self.state.is_unused();
         if !self.state.is_complete() || has_foreign_state {
             step_down(old_role, fx);
@@ -71,8 +70,8 @@ impl Replica {
             primary.stream.push(now, self.state.begin_transfer());
         }
         match old_role {
-            // Still primary: nobody else has been meanwhile, and nobody can be until this view is
-            // acknowledged from here.
+            // No other server has been primary in between, and none can be until this server
+            // acknowledges the new view.
             RoleState::Primary(old) => old.release_all(fx),
             RoleState::Idle | RoleState::Backup(_) => {}
         }
@@ -80,7 +79,7 @@ impl Replica {
     }
 }
 
-/// Whoever waits at a server that is primary no more is told that it may have happened.
+/// Fails the pending requests if the server was primary.
 fn step_down(old_role: RoleState, fx: &mut Effects<Replica>) {
     if let RoleState::Primary(mut primary) = old_role {
         primary.fail_pending(fx);

@@ -17,17 +17,17 @@ use crate::{
     message::{Reply, Request},
 };
 
-/// How long a backup's answer is waited for: as long as until the backup counts as lost. Whoever
-/// gave up earlier would only send the same bytes again.
+/// Returns the RPC timeout for a forward. Giving up before the backup counts as lost would only
+/// resend the same bytes.
 fn call_timeout(request: &Request) -> Duration {
     let Request::Forward(forward) = request else { return config::forward_timeout(0) };
     config::forward_timeout(forward.items.iter().map(Item::size).sum())
 }
 
-/// Connections to whoever is backup.
+/// Connections to current and former backups.
 pub(crate) type BackupConnections = Peers<Request, Reply>;
 
-/// Whom a server calls.
+/// Routes a replica's calls to the view service or the backup.
 pub(crate) struct ReplicaTransport {
     view_service: Peers<viewservice::Request, viewservice::Reply>,
     pub(crate) backup: BackupConnections,
@@ -69,13 +69,13 @@ impl PeerTransport<Request, Reply> for ReplicaTransport {
     }
 }
 
-/// Which life of each server the connections lead to.
+/// The incarnation and address behind each node's connection.
 #[derive(Default)]
 pub(crate) struct AddressBook(BTreeMap<NodeId, Server>);
 
 impl AddressBook {
-    /// `server` is wanted. Whatever is known of an earlier life of it, a connection or the pause
-    /// after one that was lost, is of no use.
+    /// Points `peers` at `server`. Drops the connection and reconnect backoff of any previous
+    /// incarnation.
     pub(crate) fn update(&mut self, peers: &ConnectionPool, server: &Server) {
         let node = server.member.node;
         if self.0.get(&node) != Some(server) {

@@ -20,7 +20,7 @@ fn view(number: u64, primary: u16, backup: Option<u16>) -> View {
     View { number: ViewNum(number), primary: Some(server(primary)), backup: backup.map(server) }
 }
 
-/// The request that a clerk puts to this server at once.
+/// Asserts that the clerk calls `node` without delay, and returns the request.
 fn expect_request(next: NextStep, node: u16) -> Request {
     match next {
         NextStep::Retry(Attempt {
@@ -30,11 +30,11 @@ fn expect_request(next: NextStep, node: u16) -> Request {
             assert_eq!(target, server(node));
             request
         }
-        other => panic!("n{node} should be asked at once: {other:?}"),
+        other => panic!("expected an immediate call to n{node}: {other:?}"),
     }
 }
 
-/// A clerk whose append is on its way to n1, primary of view 2 with backup n2, and that append.
+/// Returns a clerk and the append that it has sent to n1, the primary of view 2.
 fn clerk_with_append_in_flight() -> (Clerk, Request) {
     let mut clerk = Clerk::new(1);
     let first = clerk.submit(Command::Append(b("k"), b("v")));
@@ -52,8 +52,8 @@ fn primary_change_redirects_request_in_flight() {
     let newer = view(3, 2, None);
     assert!(clerk.has_new_primary(&newer));
     let retry = expect_request(clerk.on_result(AttemptResult::PrimaryChanged(newer)), 2);
-    assert_eq!(retry, submit, "under the same number");
-    assert!(clerk.may_have_applied(), "the first try may have been done");
+    assert_eq!(retry, submit, "the sequence number is unchanged");
+    assert!(clerk.may_have_applied(), "the first attempt was sent");
     let done = clerk.on_result(AttemptResult::Reply(ClientReply::Applied(Response::Written)));
     assert_eq!(done, NextStep::Applied(Response::Written));
 }
@@ -61,11 +61,11 @@ fn primary_change_redirects_request_in_flight() {
 #[test]
 fn view_without_new_primary_does_not_redirect() {
     let (mut clerk, _) = clerk_with_append_in_flight();
-    // Older, known already, and newer with the same primary.
+    // An older view, the cached view, and newer views with the same primary.
     for other in [view(1, 3, None), view(2, 1, Some(2)), view(3, 1, Some(3)), view(4, 1, None)] {
         assert!(!clerk.has_new_primary(&other), "{other}");
     }
-    // Whoever is told of it all the same takes it for silence.
+    // If such a view is reported anyway, it counts as a lost reply.
     let next = clerk.on_result(AttemptResult::PrimaryChanged(view(2, 1, Some(2))));
     assert_eq!(
         next,

@@ -1,4 +1,4 @@
-//! Servers with disks: what was acknowledged outlives the loss of power, of one or of all.
+//! Durable servers: acknowledged writes survive power loss on one or all nodes.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -17,7 +17,7 @@ use super::{
     test_cluster::{CLUSTER, TestCluster, b, wait_until},
 };
 
-/// Who comes back after the power was gone, one after the other.
+/// The servers that restart after a power cut, in order.
 type RestartOrder = &'static [u16];
 
 /// The primary and the backup in both orders, and each by itself.
@@ -51,11 +51,10 @@ impl DurablePair {
         let cluster =
             TestCluster::with_storage(network, view_storage(Arc::new(disks[0].clone()))).await;
         let mut pair = Self { disks, cluster };
-        // Small enough for the state to be written down again, and the rest to be forgotten, all
-        // the time.
+        // Small enough to cause frequent checkpoints and log truncation.
         pair.cluster.checkpoint_bytes = 4 << 10;
         pair.start(1).await;
-        pair.cluster.wait_for_view("somebody is primary", |view| view.number.0 == 1).await;
+        pair.cluster.wait_for_view("the first view", |view| view.number.0 == 1).await;
         pair.start(2).await;
         pair
     }
@@ -65,23 +64,22 @@ impl DurablePair {
         self.cluster.start_on(id, server_storage(disk, id)).await;
     }
 
-    /// The power goes everywhere at once, and comes back at the view service first. What was
-    /// written and not synced is there or not.
+    /// Cuts the power on all nodes, then restarts the view service. Unsynced writes may or may not
+    /// survive.
     async fn power_cut(&mut self, rng: &mut Rng) {
-        // Nobody else runs between these lines: whatever was answered was answered before.
+        // No await between these lines, so no reply can be sent after the disk images are taken.
         self.disks = std::array::from_fn(|index| self.disks[index].crash_image(rng.next_u64()));
         self.cluster.running.clear();
         self.cluster.service = None;
         let network = self.cluster.network("anybody");
         let view = self.cluster.view_addr.clone();
-        wait_until("the view service is gone", async || network.connect(&view).await.is_err())
+        wait_until("the view service has stopped", async || network.connect(&view).await.is_err())
             .await;
         self.cluster.start_service(view_storage(Arc::new(self.disks[0].clone()))).await;
     }
 }
 
-/// Appends until the time is up, and puts so much besides that its servers write their state down
-/// again and again.
+/// Appends until `end`, with enough filler puts to cause repeated checkpoints.
 async fn run_workload(mut client: RecordingClient, client_id: u64, end: Instant) {
     let filler = Bytes::from(vec![b'f'; 200]);
     for step in 0_u64.. {
@@ -97,7 +95,8 @@ async fn run_workload(mut client: RecordingClient, client_id: u64, end: Instant)
     }
 }
 
-/// A pair at work loses power; its clients wait, and go on when it is back.
+/// Cuts the power under load and checks the history. Returns the number of operations completed
+/// before the cut.
 async fn run_with_power_cut(seed: u64) -> u64 {
     let mut rng = Rng::new(seed);
     let mut pair = DurablePair::new(Arc::new(MemoryNetwork::new())).await;
@@ -108,7 +107,7 @@ async fn run_with_power_cut(seed: u64) -> u64 {
         clients.spawn(run_workload(recorder.wrap(pair.cluster.client(client_id)), client_id, end));
     }
     if rng.chance(700) {
-        // Otherwise the power may go in the middle of the transfer.
+        // In the other runs, the cut may interrupt the transfer.
         pair.cluster.wait_for_members(1, Some(2)).await;
     }
     tokio::time::sleep(rng.between(Duration::ZERO, Duration::from_millis(300))).await;
@@ -116,7 +115,7 @@ async fn run_with_power_cut(seed: u64) -> u64 {
     let order = RESTART_ORDERS[seed as usize % RESTART_ORDERS.len()];
     let before = recorder.stats().0;
     pair.power_cut(&mut rng).await;
-    // Of a view that was not acknowledged only the primary is known to have everything.
+    // In an unacknowledged view, only the primary is known to have all writes.
     let needs_primary = order == [2] && !(status.is_acknowledged && status.view.backup.is_some());
     for id in if needs_primary { RESTART_ORDERS[1] } else { order } {
         pair.start(*id).await;
@@ -124,7 +123,7 @@ async fn run_with_power_cut(seed: u64) -> u64 {
     }
     clients.join_all().await;
     let after = recorder.stats().0;
-    assert!(after > before, "order {order:?}: it never came back: {before} answers, {after} after");
+    assert!(after > before, "order {order:?}: no progress after the cut ({before}, then {after})");
     let mut last = recorder.wrap(pair.cluster.client(9));
     last.get(&b("log")).await.expect("get");
     recorder.assert_linearizable();
@@ -140,16 +139,15 @@ fn simultaneous_power_loss_keeps_acknowledged_writes() {
         // Sixteen runs at once, because each mostly waits.
         let runs = runtime.block_on(join_all((16 * seed..16 * (seed + 1)).map(run_with_power_cut)));
         let acknowledged: u64 = runs.into_iter().sum();
-        assert!(acknowledged > 100, "there was something to lose: {acknowledged}");
+        assert!(acknowledged > 100, "too few operations before the cuts: {acknowledged}");
     });
 }
 
 fn directory(root: &Path, id: u16) -> Arc<dyn Disk> {
-    Arc::new(RealDisk::open(&root.join(id.to_string())).expect("its own directory"))
+    Arc::new(RealDisk::open(&root.join(id.to_string())).expect("open directory"))
 }
 
-/// The same in directories, over real sockets: both are ended hard and opened again, in both
-/// orders.
+/// Uses real directories and TCP, and kills both servers.
 #[tokio::test]
 async fn pair_recovers_from_directories_in_either_order() {
     for order in &RESTART_ORDERS[..2] {
@@ -164,7 +162,9 @@ async fn pair_recovers_from_directories_in_either_order() {
         for id in [1, 2] {
             cluster.start_on(id, server_storage(directory(root.path(), id), id)).await;
             cluster
-                .wait_for_view("it is a member", |view| view.member_of(NodeId(id)).is_some())
+                .wait_for_view("the server is in the view", |view| {
+                    view.member_of(NodeId(id)).is_some()
+                })
                 .await;
         }
         let mut client = cluster.client(1);
@@ -177,13 +177,13 @@ async fn pair_recovers_from_directories_in_either_order() {
                 expected += &value;
             }
             let (one, two) = (cluster.status(1).await, cluster.status(2).await);
-            assert!(one.is_complete && two.is_complete, "both have everything in {view}");
+            assert!(one.is_complete && two.is_complete, "both are complete in {view}");
             cluster.kill(1);
             cluster.kill(2);
             for id in *order {
                 let path = root.path().join(id.to_string());
                 let is_unlocked = async || RealDisk::open(&path).is_ok();
-                wait_until("the directory is free", is_unlocked).await;
+                wait_until("the directory is unlocked", is_unlocked).await;
                 cluster.start_on(*id, server_storage(directory(root.path(), *id), *id)).await;
             }
             assert_eq!(client.get(b("log")).await, Ok(Some(b(&expected))), "{order:?}");
@@ -192,8 +192,6 @@ async fn pair_recovers_from_directories_in_either_order() {
     }
 }
 
-/// A backup whose disk is new again is nobody's heir: it gets everything once more, and what it
-/// does not have yet is not served without the primary.
 #[tokio::test]
 async fn backup_with_replaced_disk_receives_full_state() {
     let mut pair = DurablePair::new(Arc::new(MemoryNetwork::new())).await;
@@ -204,9 +202,9 @@ async fn backup_with_replaced_disk_receives_full_state() {
     pair.disks[2] = SimDisk::new();
     init(&pair.disks[2], NodeId(2));
     pair.start(2).await;
-    // Its earlier life is over, and it is the only one who can take that life's place.
+    // The new incarnation of n2 is the only candidate for backup.
     let has_rejoined = |view: &View| view.number.0 > 2 && view.member_of(NodeId(2)).is_some();
-    let view = pair.cluster.wait_for_view("the new life has everything", has_rejoined).await;
+    let view = pair.cluster.wait_for_view("the new incarnation is synced", has_rejoined).await;
     assert_eq!(view.primary.expect("a pair").member.node, NodeId(1));
     pair.cluster.kill(1);
     pair.cluster.wait_for_members(2, None).await;
@@ -215,15 +213,14 @@ async fn backup_with_replaced_disk_receives_full_state() {
     pair.cluster.shutdown().await;
 }
 
-/// What a server has written into its log so far.
+/// Returns the records in a server's log.
 fn records(disk: &SimDisk, id: u16) -> Vec<Record> {
     let storage = server_storage(Arc::new(disk.crash_image(0)), id);
-    let read = |bytes: &Vec<u8>| protocol::record::decode(bytes).expect("its own record");
+    let read = |bytes: &Vec<u8>| protocol::record::decode(bytes).expect("decode");
     storage.recovered.1.iter().map(read).collect()
 }
 
-/// A disk on which nothing ever began hears once that its state is whole and empty, though its
-/// server has two reasons to say so: it is born, and it is the first primary.
+/// Both joining with a new log and becoming the first primary call for `Record::Initialized`.
 #[tokio::test]
 async fn first_primary_logs_initialization_once() {
     let mut pair = DurablePair::new(Arc::new(MemoryNetwork::new())).await;
@@ -231,7 +228,7 @@ async fn first_primary_logs_initialization_once() {
     let count_inits = |records: &[Record]| records.iter().filter(|it| is_init(it)).count();
     let first = records(&pair.disks[1], 1);
     assert_eq!((count_inits(&first), is_init(&first[0])), (1, true), "{first:?}");
-    // The backup is given a state, and forgets that it had an empty one.
+    // The backup truncated its own record when it discarded its state.
     let second = records(&pair.disks[2], 2);
     assert!(!second.iter().any(is_init), "{second:?}");
     pair.cluster.shutdown().await;

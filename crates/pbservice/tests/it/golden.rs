@@ -1,4 +1,4 @@
-//! The bytes of items, of records and of messages: written by one version, read by another.
+//! Golden bytes of items, records and messages, which must stay compatible across versions.
 
 use pbservice::{
     ClientReply, Command, Digest, ForwardError, Item, Position, Record, Reply, Request,
@@ -16,7 +16,7 @@ fn file(name: &str) -> Golden {
     Golden::new(env!("CARGO_MANIFEST_DIR"), &format!("tests/golden/{name}.txt"))
 }
 
-/// A number of more than one byte.
+/// Large enough to need a multi-byte encoding.
 const SESSION: SessionId = SessionId(300);
 
 fn member() -> Member {

@@ -1,5 +1,4 @@
-//! What comes from outside and is no honest request: it is refused with a reason, and nobody but
-//! its sender notices.
+//! Malformed, oversized and forged messages over the network. They must not affect other clients.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,7 +21,7 @@ use viewservice::{Incarnation, Member, ViewNum};
 
 use super::test_cluster::{CLUSTER, TestCluster, b, wait_until};
 
-/// A pair, and a client that must go on undisturbed.
+/// A running pair and a well-behaved client.
 struct Fixture {
     network: Arc<MemoryNetwork>,
     cluster: TestCluster,
@@ -39,7 +38,7 @@ impl Fixture {
         Self { network, cluster, client, appends: 0 }
     }
 
-    /// Nothing that happened so far did any harm.
+    /// Asserts that the client is still served, the roles are unchanged, and no task has panicked.
     async fn assert_healthy(&mut self) {
         self.client.append(b("k"), b("x")).await.expect("append");
         self.appends += 1;
@@ -61,15 +60,15 @@ impl Fixture {
         let mut stream = self.network.connect(addr).await.expect("it listens");
         handshake::client_handshake(&mut stream, &self.hello(node, service))
             .await
-            .expect("it is polite");
+            .expect("handshake");
         stream
     }
 
-    /// Sends bytes to a server, which must hang up and count them under this reason.
+    /// Sends `bytes` to n1, which must close the connection and increment the counter `reason`.
     async fn send_garbage(&mut self, service: &str, bytes: &[u8], reason: &'static str) {
         let before = self.cluster.running[&1].counters.snapshot()[reason];
         let mut stream = self.handshake(1, Some(2), service).await;
-        // The server may hang up before it has read everything.
+        // The server may close the connection before reading everything.
         let _ = stream.write_all(bytes).await;
         let _ = stream.shutdown().await;
         let _ = stream.read_to_end(&mut Vec::new()).await;
@@ -80,7 +79,7 @@ impl Fixture {
         self.assert_healthy().await;
     }
 
-    /// Connections of `node` to both servers.
+    /// Connects to the peer service of both servers as `node`.
     fn connect_as_peer(&self, node: Option<u16>) -> FakePrimary {
         self.connect(node, PEER_SERVICE)
     }
@@ -98,7 +97,7 @@ impl Fixture {
     }
 }
 
-/// Somebody who forwards.
+/// Sends hand-built forwards.
 struct FakePrimary(Peers<Request, Reply>);
 
 impl FakePrimary {
@@ -127,19 +126,19 @@ async fn garbage_closes_only_offending_connection() {
         fixture.send_garbage(service, &framed(b"nonsense"), "malformed").await;
         fixture.send_garbage(service, &framed(&[0xFF; 4096]), "malformed").await;
         fixture.send_garbage(service, &framed(&[]), "malformed").await;
-        let announced = u32::try_from(limit + 1).expect("it fits").to_be_bytes();
+        let announced = u32::try_from(limit + 1).expect("fits in u32").to_be_bytes();
         fixture.send_garbage(service, &announced, "oversize").await;
         fixture.send_garbage(service, &u32::MAX.to_be_bytes(), "oversize").await;
         fixture.send_garbage(service, &[0, 0, 1], "truncated").await;
     }
-    // Every part of an honest request is none.
+    // No proper prefix of a valid request decodes.
     let command = Command::Put(b("key"), b("value"));
     let submit = Submit { session: SessionId(1), seq: SeqNum(1), command };
     let valid = protocol::codec::encode(&Request::Submit(submit), 100).expect("small");
     for cut in 0..valid.len() {
         assert!(protocol::codec::decode::<Request>(&valid[..cut], 100).is_err(), "cut at {cut}");
     }
-    // Whoever does not even greet.
+    // Garbage instead of a handshake.
     for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0; 64], &[0xFF; 64]] {
         let addr = fixture.cluster.running[&1].addr.clone();
         let mut stream = fixture.network.connect(&addr).await.expect("it listens");
@@ -172,17 +171,17 @@ async fn oversized_request_is_rejected_without_effect() {
         Command::Append(b("k"), bytes_of_len(MAX_VALUE + 1)),
         Command::Delete(bytes_of_len(MAX_KEY + 1)),
     ] {
-        // A client would not have sent it. Session 1 is the bystander's.
+        // Bypass the client's own size check. Session 1 belongs to the fixture's client.
         let submit = Submit { session: SessionId(1), seq: SeqNum(1_000), command };
         let result = peers.call(NodeId(1), Request::Submit(submit)).await;
         assert!(matches!(result, Ok(Reply::Client(Err(RequestError::TooLarge)))), "{result:?}");
     }
-    // More than a frame never leaves.
+    // A request larger than a frame is not sent.
     let command = Command::Put(b("k"), bytes_of_len(MAX_CLIENT_FRAME));
     let submit = Submit { session: SessionId(1), seq: SeqNum(1_000), command };
     let result = peers.call(NodeId(1), Request::Submit(submit)).await;
     assert!(matches!(result, Err(CallError::TooLarge)), "{result:?}");
-    // Nor does a session that was never given out do anything.
+    // A request for an unknown session has no effect either.
     let command = Command::Put(b("k"), b("v"));
     let submit = Submit { session: SessionId(77), seq: SeqNum(1), command };
     let result = peers.call(NodeId(1), Request::Submit(submit)).await;
@@ -216,7 +215,7 @@ async fn forged_forward_is_rejected() {
     // The service for clients ignores the node in the handshake.
     let as_client = fixture.connect(Some(1), SERVICE).call(n2, forged.clone()).await;
     assert_eq!(as_client.expect("it answers"), Err(ForwardError::NotFromPrimary));
-    // A client is not let in; another server is, and is not believed to be the primary.
+    // The peer service rejects clients in the handshake, and other servers in the core.
     let anonymous = fixture.connect_as_peer(None).call(n2, forged.clone()).await;
     assert!(
         matches!(anonymous, Err(CallError::NotConnected(Some(ConnectionRefusal::NotAMember)))),
@@ -231,7 +230,7 @@ async fn forged_forward_is_rejected() {
         other.call(n2, forward).await.expect("it answers"),
         Err(ForwardError::NotFromPrimary)
     );
-    // Under the primary's own name, but of another life or another view of it.
+    // The primary's node id with the wrong incarnation or view.
     let as_primary = fixture.connect_as_peer(Some(1));
     let other_incarnation = Member { incarnation: Incarnation(99), ..primary };
     let forward = Forward { from: other_incarnation, ..forged.clone() };
@@ -248,13 +247,13 @@ async fn forged_forward_is_rejected() {
         as_primary.call(n2, forward).await.expect("it answers"),
         Err(ForwardError::NotBackup)
     );
-    // The backup to its primary, as if it were the other way round.
+    // From the backup to the primary.
     let backup = view.backup.as_ref().expect("a pair").member;
     let forward = Forward { from: backup, ..forged.clone() };
     let result = fixture.connect_as_peer(Some(2)).call(NodeId(1), forward).await;
     assert_eq!(result.expect("it answers"), Err(ForwardError::NotBackup));
 
-    // From the primary's name, in the right place, and more than a forward may be.
+    // The right sender and position, but over a limit.
     let large = |command| Item::Apply { session: SessionId(1), seq: SeqNum(1_000), command };
     let bytes_of_len = |size: usize| Bytes::from(vec![b'x'; size]);
     for items in [
@@ -275,10 +274,9 @@ async fn forged_forward_is_rejected() {
         as_primary.call(n2, forward).await.expect("it answers"),
         Err(ForwardError::Malformed)
     );
-    // One that leaves out a place tells where the stream ends, and changes nothing.
+    // A forward after a gap has no effect and returns the last position.
     let forward = Forward { first: Position(position.0 + 9), ..forged };
-    let result =
-        as_primary.call(n2, forward).await.expect("it answers").expect("it is the primary's");
+    let result = as_primary.call(n2, forward).await.expect("it answers").expect("accepted");
     assert_eq!(result, ForwardReply { view: known, up_to: fixture.cluster.status(2).await.last });
     fixture.assert_healthy().await;
     fixture.cluster.shutdown().await;

@@ -1,9 +1,7 @@
-//! What can happen at all: searches over every order of events in small worlds, on the shipped
-//! cores behind the shipped desks.
+//! Model checks of the production cores in small clusters: exhaustive searches and random walks.
 //!
-//! `sim_cluster` is such a world, `actors` who lives in it, `history` what its clients saw; `canonical` and
-//! `reduction` say which two worlds count as one, `setup` tells about them, `model` hands them to the
-//! checker, and `random_walk` chooses where it walks at random.
+//! Start with `scenarios`. `model` defines the actions and invariants, `sim_cluster` executes them,
+//! and `history` checks linearizability. `canonical` and `reduction` merge equivalent states.
 
 mod actors;
 mod canonical;

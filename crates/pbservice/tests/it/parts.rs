@@ -11,7 +11,7 @@ mod clerk;
 mod sessions;
 mod state;
 
-/// A request that was not done before.
+/// Builds the stream item for a command.
 fn apply_item(session: u64, seq: u64, command: Command) -> Item {
     Item::Apply { session: SessionId(session), seq: SeqNum(seq), command }
 }

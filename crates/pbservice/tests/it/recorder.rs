@@ -1,4 +1,4 @@
-//! What clients did and heard, for the judge.
+//! Records client operations for the linearizability checker.
 
 use std::{
     sync::{
@@ -13,10 +13,10 @@ use histcheck::{Action, OpResult, Operation, check};
 use pbservice::{Client, Error};
 use tokio::time::Instant;
 
-/// Longer than the judge takes.
+/// A generous time limit for the checker.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The operations of all clients, on one clock.
+/// The history of all clients, with timestamps from one clock.
 #[derive(Clone)]
 pub struct Recorder(Arc<Shared>);
 
@@ -26,12 +26,12 @@ struct Shared {
     history: Mutex<Vec<Operation>>,
 }
 
-/// A client whose every word is written down.
+/// A client that records each operation.
 pub struct RecordingClient {
     client: Client,
     recorder: Recorder,
-    /// Under which number the judge knows it; another one after each request that nobody knows
-    /// the end of.
+    /// The id in the history. Replaced after an unknown outcome, since that operation stays pending
+    /// forever.
     client_id: u64,
 }
 
@@ -50,25 +50,21 @@ impl Recorder {
     }
 
     fn now(&self) -> u64 {
-        u64::try_from(self.0.start.elapsed().as_nanos()).expect("less than centuries")
+        u64::try_from(self.0.start.elapsed().as_nanos()).expect("fits in u64")
     }
 
     fn record(&self, operation: Operation) {
         self.0.history.lock().unwrap_or_else(PoisonError::into_inner).push(operation);
     }
 
-    /// How many operations were answered, and the longest that one took.
+    /// Returns the number of completed operations and their maximum latency.
     pub fn stats(&self) -> (u64, Duration) {
         let history = self.0.history.lock().unwrap_or_else(PoisonError::into_inner);
         let latencies = history.iter().filter_map(|it| Some(it.return_time? - it.call_time));
         (latencies.clone().count() as u64, Duration::from_nanos(latencies.max().unwrap_or(0)))
     }
 
-    /// Asks the judge.
-    ///
-    /// # Panics
-    ///
-    /// If the history is not linearizable, or there was nothing to contradict it.
+    /// Asserts that the history is linearizable, and not vacuously so.
     pub fn assert_linearizable(&self) {
         let history = self.0.history.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let report = check(&history, CHECK_TIMEOUT);

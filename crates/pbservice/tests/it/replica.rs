@@ -1,4 +1,5 @@
-//! The rules of a server, one at a time: a desk, and a test that plays everybody else.
+//! A harness for one replica core. The tests play the clients, the view service and the other
+//! server.
 
 use std::time::Duration;
 
@@ -24,12 +25,12 @@ mod primary;
 mod requests;
 mod stream;
 
-/// The life of server `node` that these tests are about, unless they say otherwise.
+/// Returns the default incarnation of `node`.
 fn member(node: u16) -> Member {
     Member { node: NodeId(node), incarnation: Incarnation(node.into()) }
 }
 
-/// A view with these servers, the primary first.
+/// Builds a view. The first member is the primary.
 fn view(number: u64, members: &[Member]) -> View {
     let server = |member: &Member| Server { member: *member, addr: format!("h{}", member.node.0) };
     let mut servers = members.iter().map(server);
@@ -44,7 +45,7 @@ fn append(key: &str, value: &str) -> Command {
     Command::Append(b(key), b(value))
 }
 
-/// A request of session 1.
+/// Builds a request in session 1.
 fn submit(number: u64, command: Command) -> Request {
     let (session, seq) = (SessionId(1), SeqNum(number));
     Request::Submit(Submit { session, seq, command })
@@ -54,20 +55,21 @@ fn get(key: &str) -> Request {
     Request::Get(Get { key: b(key) })
 }
 
-/// A server, and everything it says. Its disk is quick.
+/// Drives one replica and collects its messages. Records are durable immediately.
 struct Harness {
     config: Config,
     driver: Driver<Replica>,
     me: Member,
-    /// Every record, and what is to be kept from which count of durable ones on.
+    /// All records, including truncated ones.
     disk: Vec<(Lsn, Record)>,
+    /// For each truncation: the LSN that must be durable first, and the first LSN to keep.
     truncations: Vec<(Lsn, Lsn)>,
     pings: Vec<(CallId, viewservice::Request)>,
     forwards: Vec<(NodeId, CallId, Forward)>,
 }
 
 impl Harness {
-    /// A server that has no name yet and has asked for one.
+    /// Starts a replica from `disk` and leaves its join unanswered.
     fn start(config: Config, me: Member, disk: Vec<(Lsn, Record)>) -> Self {
         let saved = disk.last().map_or(Lsn(0), |(lsn, _)| *lsn);
         let core = Replica::recover(config.clone(), disk.clone());
@@ -84,25 +86,25 @@ impl Harness {
         harness
     }
 
-    /// A server of this life, without a disk, in no view.
+    /// Starts an in-memory replica that has joined but has no view.
     fn new(me: Member) -> Self {
         Self::start(Config::new(me.node, "here"), me, Vec::new()).join()
     }
 
-    /// The same with a disk, which is written down anew after so many bytes.
+    /// Starts a durable replica from `disk` that has joined but has no view.
     fn durable(me: Member, checkpoint_bytes: usize, disk: Vec<(Lsn, Record)>) -> Self {
         let config = Config { checkpoint_bytes, ..Config::new(me.node, "here").durable() };
         Self::start(config, me, disk).join()
     }
 
     fn join(mut self) -> Self {
-        let (call, _) = self.pings.pop().expect("it has asked for a name");
+        let (call, _) = self.pings.pop().expect("a join was sent");
         let joined = JoinReply { incarnation: self.me.incarnation };
         self.deliver_view_reply(call, viewservice::Reply::Join(Ok(joined)));
         self
     }
 
-    /// The view service answers its last ping with this.
+    /// Answers the last ping with `view`.
     fn deliver_view(&mut self, view: View) {
         let call = self.pings.last().map_or(CallId(u64::MAX), |(call, _)| *call);
         self.deliver_view_reply(call, viewservice::Reply::Ping(Ok(PingReply { view })));
@@ -113,7 +115,6 @@ impl Harness {
         self.run_until_idle();
     }
 
-    /// The newest ping.
     fn last_ping(&self) -> Ping {
         match self.pings.last() {
             Some((_, viewservice::Request::Ping(ping))) => ping.clone(),
@@ -126,14 +127,14 @@ impl Harness {
         self.run_until_idle();
     }
 
-    /// A client asks.
+    /// Sends a client request and returns its id.
     fn send(&mut self, request: Request) -> u64 {
         let request_id = self.driver.submit(None, request);
         self.run_until_idle();
         request_id
     }
 
-    /// What was answered to this, if anything was.
+    /// Returns the reply to a client request, if one was sent.
     fn reply_to(&self, request_id: u64) -> Option<Result<ClientReply, RequestError>> {
         let found = self.driver.replies.iter().find(|(it, _)| *it == request_id);
         found.map(|(_, reply)| match reply {
@@ -142,13 +143,13 @@ impl Harness {
         })
     }
 
-    /// What is answered to this at once.
+    /// Sends a client request that must be answered immediately.
     fn call(&mut self, request: Request) -> Result<ClientReply, RequestError> {
         let request_id = self.send(request);
-        self.reply_to(request_id).expect("it is answered at once")
+        self.reply_to(request_id).expect("an immediate reply")
     }
 
-    /// Somebody forwards. Who proved to be whom?
+    /// Delivers `forward` over a connection from `peer`. Returns the acknowledged position.
     fn deliver_forward(
         &mut self,
         peer: Option<NodeId>,
@@ -166,26 +167,26 @@ impl Harness {
         }
     }
 
-    /// The primary of view 2, n1, forwards.
+    /// Delivers a forward from n1, the primary of view 2.
     fn deliver_items(&mut self, first: u64, items: Vec<Item>) -> Result<Position, ForwardError> {
         let forward = Forward { view: ViewNum(2), from: member(1), first: Position(first), items };
         self.deliver_forward(Some(NodeId(1)), forward)
     }
 
-    /// The forward under way.
+    /// Removes and returns the forward in flight.
     fn take_forward(&mut self) -> (CallId, Forward) {
-        let (_, call, forward) = self.forwards.pop().expect("a forward has left");
-        assert!(self.forwards.is_empty(), "one at a time");
+        let (_, call, forward) = self.forwards.pop().expect("a forward was sent");
+        assert!(self.forwards.is_empty(), "more than one forward is in flight");
         (call, forward)
     }
 
-    /// The backup says this to a forward.
+    /// Delivers the reply of the backup n2.
     fn deliver_forward_reply(&mut self, call: CallId, reply: Result<ForwardReply, ForwardError>) {
         self.driver.raw_node.on_reply(self.driver.now, NodeId(2), call, Reply::Forward(reply));
         self.run_until_idle();
     }
 
-    /// The backup has everything that is forwarded, until nothing is.
+    /// Acknowledges forwards until the primary sends no more.
     fn ack_all_forwards(&mut self) {
         while !self.forwards.is_empty() {
             let (call, forward) = self.take_forward();
@@ -194,7 +195,7 @@ impl Harness {
         }
     }
 
-    /// What was ignored since the last look.
+    /// Drains the outputs and returns the reasons for ignored messages.
     fn take_ignored(&mut self) -> Vec<Ignored> {
         let all = std::mem::take(&mut self.driver.outputs).into_iter();
         all.filter_map(|it| match it {
@@ -204,7 +205,7 @@ impl Harness {
         .collect()
     }
 
-    /// Lets it do everything that is due, and sorts what it saved and sent.
+    /// Fires all due timers and collects the resulting records and messages.
     fn run_until_idle(&mut self) {
         loop {
             self.driver.sync();
@@ -233,7 +234,7 @@ impl Harness {
     }
 }
 
-/// The primary of view 1, with a session.
+/// Returns the primary of view 1, with session 1 open.
 fn lone_primary() -> Harness {
     let mut harness = Harness::new(member(1));
     harness.deliver_view(view(1, &[member(1)]));
@@ -244,22 +245,22 @@ fn lone_primary() -> Harness {
     harness
 }
 
-/// The primary of view 2, whose backup n2 has everything.
+/// Returns the primary of view 2, whose backup n2 is synced.
 fn paired_primary() -> Harness {
     add_backup(lone_primary())
 }
 
-/// The primary of view 1 gets a backup.
+/// Moves the primary of view 1 to view 2 and completes the transfer to n2.
 fn add_backup(mut harness: Harness) -> Harness {
     harness.deliver_view(view(2, &[member(1), member(2)]));
-    // The ping that says so has ended, and the next one may leave.
+    // Answer the ping that adopts view 2, so that the next one can be sent.
     harness.deliver_view(view(2, &[member(1), member(2)]));
     harness.ack_all_forwards();
     assert!(harness.core().is_backup_synced() && harness.last_ping().is_backup_synced);
     harness
 }
 
-/// The backup of view 2, which has everything there is: nothing, and session 1.
+/// Returns the backup of view 2 with a complete state: no keys, and session 1.
 fn synced_backup() -> Harness {
     let mut harness = Harness::new(member(2));
     harness.deliver_view(view(2, &[member(1), member(2)]));

@@ -1,4 +1,4 @@
-//! What clients may expect of servers, on both networks.
+//! End-to-end tests of clients and running servers under crashes and partitions.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ use super::{
     test_cluster::{TestCluster, VIEW_LABEL, b, wait_until},
 };
 
-/// A primary, a backup, and a client that has set `k` to `a`.
+/// Returns a running pair and a client that has set `k` to `a`.
 async fn pair_with_value() -> (TestCluster, Client) {
     let cluster = TestCluster::pair(Arc::new(MemoryNetwork::new())).await;
     let mut client = cluster.client(1);
@@ -21,7 +21,7 @@ async fn pair_with_value() -> (TestCluster, Client) {
     (cluster, client)
 }
 
-/// Everything one client can do, and what it hears.
+/// Runs every client operation, also at the size limits, and checks the results.
 async fn exercise_client(client: &mut Client) {
     assert_eq!(client.get(b("k")).await, Ok(None));
     client.put(b("k"), b("a")).await.expect("put");
@@ -45,7 +45,7 @@ async fn exercise_client(client: &mut Client) {
     assert_eq!(client.get(bytes_of_len(MAX_KEY + 1)).await, Err(Error::TooLarge));
 }
 
-/// Alone, then with a backup, then with what was the backup: the same answers.
+/// Exercises a lone primary, then a pair, then the promoted backup.
 async fn serve_through_view_changes(network: Arc<dyn Network>) {
     let mut cluster = TestCluster::new(network).await;
     let mut early = cluster.client(1);
@@ -90,7 +90,7 @@ async fn serves_through_view_changes_over_tcp() {
 async fn status_reports_role_and_contents() {
     let mut cluster = TestCluster::pair(Arc::new(MemoryNetwork::new())).await;
     cluster.client(1).put(b("key"), b("value")).await.expect("put");
-    let connections = cluster.connections("people");
+    let connections = cluster.connections("operator");
     let view = connections.view_status().await.expect("it runs").view;
     for (server, role) in [(&view.primary, ServerRole::Paired), (&view.backup, ServerRole::Backup)]
     {
@@ -100,14 +100,13 @@ async fn status_reports_role_and_contents() {
         assert_eq!((status.server.role, status.server.is_complete), (role, true));
         assert_eq!((status.server.keys, status.server.bytes, status.server.sessions), (1, 8, 1));
         assert_eq!(status.server.view, view);
-        assert!(status.log.is_none(), "it has no log on disk");
+        assert!(status.log.is_none(), "an in-memory server has no log");
         assert!(status.connections > 0);
     }
     cluster.shutdown().await;
 }
 
-/// The primary loses its way to everybody and lives on: who asks it is given up soon, and who
-/// knows better is served; when it comes back, it is nobody's primary.
+/// The isolated primary keeps running, and later rejoins as the backup.
 #[tokio::test(start_paused = true)]
 async fn client_quickly_abandons_isolated_primary() {
     let (mut cluster, mut client) = pair_with_value().await;
@@ -115,8 +114,7 @@ async fn client_quickly_abandons_isolated_primary() {
     let start = Instant::now();
     client.append(b("k"), b("b")).await.expect("the backup takes over");
     let elapsed = start.elapsed();
-    // Half a second until the view service takes it for dead, a ping until the backup hears that,
-    // and a glance until the client does.
+    // The failure timeout (500 ms), one ping of the backup, and one view poll of the client.
     assert!(elapsed < Duration::from_millis(900), "it took {elapsed:?}");
     cluster.faults.rejoin("n1");
     let view = cluster.wait_for_members(2, Some(1)).await;
@@ -125,7 +123,6 @@ async fn client_quickly_abandons_isolated_primary() {
     cluster.shutdown().await;
 }
 
-/// While the view service is away nothing changes, and those who know each other go on.
 #[tokio::test(start_paused = true)]
 async fn pair_serves_without_view_service() {
     let (mut cluster, mut client) = pair_with_value().await;
@@ -137,13 +134,13 @@ async fn pair_serves_without_view_service() {
     }
     cluster.faults.rejoin(VIEW_LABEL);
     tokio::time::sleep(Duration::from_secs(3)).await;
-    assert_eq!(cluster.view_status().await.view, before, "nobody was missed");
+    assert_eq!(cluster.view_status().await.view, before, "no server was suspected");
     assert_eq!(client.get(b("k")).await, Ok(Some(b(&format!("a{}", "b".repeat(20))))));
     cluster.shutdown().await;
 }
 
-/// The two servers are cut off from each other, and from nobody else: the primary goes on without
-/// its backup, which is tried again now and then, and has everything when the cut is over.
+/// Only the link between the servers is cut. The backup is dropped, retried periodically, and
+/// synced once the link heals.
 #[tokio::test(start_paused = true)]
 async fn partitioned_pair_keeps_serving_and_resyncs() {
     let (mut cluster, mut client) = pair_with_value().await;
@@ -151,7 +148,7 @@ async fn partitioned_pair_keeps_serving_and_resyncs() {
         cluster.faults.cut(from, to);
     }
     let start = Instant::now();
-    client.append(b("k"), b("b")).await.expect("the primary is left");
+    client.append(b("the primary continues alone"), b("b")).await.expect("the primary is left");
     let elapsed = start.elapsed();
     assert!(elapsed < Duration::from_millis(2500), "it took {elapsed:?}");
     let first = cluster.view_status().await.view.number.0;
@@ -162,7 +159,7 @@ async fn partitioned_pair_keeps_serving_and_resyncs() {
         longest = longest.max(start.elapsed());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    // A backup that has not begun to receive anything holds nobody up.
+    // A backup that has acknowledged nothing does not delay clients.
     assert!(longest < Duration::from_millis(100), "one took {longest:?}");
     let views = cluster.view_status().await.view.number.0 - first;
     assert!(views < 20, "{views} views in twenty seconds");
@@ -173,8 +170,7 @@ async fn partitioned_pair_keeps_serving_and_resyncs() {
     cluster.shutdown().await;
 }
 
-/// A transfer is cut off in the middle, for a moment and for long. Nothing is lost, and the backup
-/// has everything in the end.
+/// Covers a short and a long outage.
 #[tokio::test(start_paused = true)]
 async fn interrupted_transfer_completes_later() {
     let mut cluster = TestCluster::new(Arc::new(MemoryNetwork::new())).await;
@@ -185,7 +181,7 @@ async fn interrupted_transfer_completes_later() {
     for number in 0..100 {
         client.put(b(&format!("k{number:02}")), value.clone()).await.expect("put");
     }
-    // Slow enough to be met on its way.
+    // Slow the transfer down so that it can be interrupted.
     for (from, to) in [("n1", "n2"), ("n2", "n1")] {
         cluster.faults.delay(from, to, Duration::from_millis(5));
     }
@@ -193,7 +189,7 @@ async fn interrupted_transfer_completes_later() {
     for outage in [200, 5_000] {
         wait_until("the transfer has begun", async || {
             let status = cluster.status(2).await;
-            assert!(!status.is_complete, "it was done before it could be cut");
+            assert!(!status.is_complete, "the transfer finished too early");
             status.keys > 5
         })
         .await;
@@ -212,7 +208,7 @@ async fn interrupted_transfer_completes_later() {
     cluster.shutdown().await;
 }
 
-/// Three clients at work while one server after the other is lost and comes back empty.
+/// Three clients run while random servers crash and restart without state.
 #[tokio::test(start_paused = true)]
 async fn history_is_linearizable_across_repeated_crashes() {
     let mut cluster = TestCluster::new(Arc::new(MemoryNetwork::new())).await;
@@ -235,7 +231,7 @@ async fn history_is_linearizable_across_repeated_crashes() {
         cluster.kill(victim);
         tokio::time::sleep(Duration::from_secs(1)).await;
         cluster.start(victim).await;
-        // Whoever loses both servers with the state before a third one has it has lost the state.
+        // Wait for a synced backup, or the next crash could destroy the only copy.
         cluster.wait_for_view("there is a backup", |view| view.backup.is_some()).await;
         tokio::time::sleep(Duration::from_millis(rng.below(1000))).await;
     }
@@ -243,7 +239,7 @@ async fn history_is_linearizable_across_repeated_crashes() {
         client.await.expect("no panic");
     }
     let (completed, longest) = recorder.stats();
-    assert!(completed > 1_000, "{completed} answers");
+    assert!(completed > 1_000, "only {completed} operations");
     assert!(longest < Duration::from_secs(5), "one took {longest:?}");
     recorder.assert_linearizable();
     assert!(cluster.view_status().await.view.number.0 > 8, "views changed");
@@ -258,7 +254,7 @@ async fn run_workload(mut client: RecordingClient, number: u64, deadline: Instan
         }
         let key = b(&format!("k{}", rng.below(3)));
         let value = b(&format!("{number}.{step};"));
-        // A budget of seconds is enough for whatever happens here.
+        // The client's timeout outlasts any failover, so every operation succeeds.
         match rng.below(10) {
             0 => client.put(&key, &value).await.expect("put"),
             1 => drop(client.delete(&key).await.expect("delete")),

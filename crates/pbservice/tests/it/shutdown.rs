@@ -1,4 +1,4 @@
-//! What ends leaves nothing behind, and tells whoever must know.
+//! Startup errors, shutdown, and takeover of a node id.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,7 +14,7 @@ fn alive_tasks() -> usize {
     Handle::current().metrics().num_alive_tasks()
 }
 
-/// Killed and stopped servers alike: no task, no socket, no client that waits for ever.
+/// Asserts that killed and stopped servers leave no task, listener or blocked client.
 async fn assert_no_leaks(network: Arc<dyn Network>) {
     let before = alive_tasks();
     for _ in 0..2 {
@@ -27,16 +27,18 @@ async fn assert_no_leaks(network: Arc<dyn Network>) {
         cluster.kill(1);
         cluster.shutdown().await;
         for handle in handles {
-            wait_until("the core is gone", async || {
+            wait_until("the core has stopped", async || {
                 handle.request(None, Request::Status).await.is_err()
             })
             .await;
         }
         for addr in &addrs {
-            wait_until("the door is shut", async || network.connect(addr).await.is_err()).await;
+            wait_until("the listener is closed", async || network.connect(addr).await.is_err())
+                .await;
         }
         client.timeout = Duration::from_millis(300);
-        let error = client.put(b("k"), b("w")).await.expect_err("nobody is there");
+        let error =
+            client.put(b("all servers are down"), b("w")).await.expect_err("nobody is there");
         assert!(matches!(error, Error::Unreachable(_) | Error::OutcomeUnknown), "{error}");
         drop((client, cluster));
         wait_until("no task is left", async || alive_tasks() == before).await;
@@ -53,8 +55,8 @@ async fn shutdown_leaks_nothing_over_tcp() {
     assert_no_leaks(Arc::new(TcpNetwork)).await;
 }
 
-/// A second server under a name that is taken changes nothing while the first one lives; when the
-/// first one is silent, the second takes over the name, and the first one ends when it hears that.
+/// A second process with the same node id waits while the first one pings. Once the first is
+/// silent, the second joins, and the first shuts down when it reconnects.
 #[tokio::test(start_paused = true)]
 async fn newer_incarnation_supersedes_silent_older_one() {
     let mut cluster = TestCluster::pair(Arc::new(MemoryNetwork::new())).await;
@@ -67,16 +69,16 @@ async fn newer_incarnation_supersedes_silent_older_one() {
         tokio::time::sleep(Duration::from_millis(100)).await;
         client.append(b("k"), b("+")).await.expect("append");
     }
-    assert_eq!(cluster.view_status().await.view, before, "the name is taken");
+    assert_eq!(cluster.view_status().await.view, before, "the node id is in use");
     let Ok(pbservice::Reply::Status(status)) = twin.handle.request(None, Request::Status).await
     else {
-        panic!("it lives, and waits for the name")
+        panic!("the twin should be waiting to join")
     };
     assert_eq!(status.server.member, None);
 
-    // The first one is not heard for a while. The name is given away, and it hears of it.
+    // Isolate the first process until the twin has taken over its id.
     cluster.faults.isolate(&label(2));
-    wait_until("the second has the name", async || {
+    wait_until("the twin has joined", async || {
         let view_status = cluster.view_status().await;
         view_status.servers.iter().any(|it| it.server.addr == twin.addr.as_str())
     })
@@ -89,12 +91,12 @@ async fn newer_incarnation_supersedes_silent_older_one() {
     assert_eq!(by.node, NodeId(2));
     assert_eq!(
         error.to_string(),
-        format!("{by} has taken over the name of this server, whose time is over")
+        format!("this server was superseded by {by}, which has the same node id")
     );
     let network = cluster.network("anybody");
     let addr = cluster.running[&2].addr.clone();
-    wait_until("its door is shut", async || network.connect(&addr).await.is_err()).await;
-    cluster.running.remove(&2).expect("it was there").shutdown().await.expect("it has no log");
+    wait_until("the listener is closed", async || network.connect(&addr).await.is_err()).await;
+    cluster.running.remove(&2).expect("n2 was started").shutdown().await.expect("it has no log");
 
     let view = cluster.wait_for_view("there is a backup", |view| view.backup.is_some()).await;
     assert_eq!(view.role(view.member_of(NodeId(1)).expect("n1")), Role::Primary);
@@ -117,18 +119,17 @@ async fn invalid_config_fails_to_open() {
         async |config: Config, addr: &Addr| match pbservice::server::open(config, options(addr))
             .await
         {
-            Ok(_) => panic!("it was opened"),
+            Ok(_) => panic!("open should fail"),
             Err(error) => error,
         };
     let error = open_error(Config::new(NodeId(0), ""), &Addr::any()).await;
-    assert!(error.to_string().contains("n0 is the view service's name"), "{error}");
+    assert!(error.to_string().contains("n0 is reserved for the view service"), "{error}");
     let error = open_error(Config::new(NodeId(1), "a".repeat(257)), &Addr::any()).await;
     assert!(error.to_string().contains("the address has 257 bytes"), "{error}");
     let error = open_error(Config::new(NodeId(1), ""), &cluster.view_addr).await;
     assert!(matches!(error, OpenError::Listen { .. }), "{error}");
 }
 
-/// A server that hears nobody answers nobody: there is no primary but by a view.
 #[tokio::test(start_paused = true)]
 async fn new_server_does_not_serve_without_view_service() {
     let mut cluster = TestCluster::new(Arc::new(MemoryNetwork::new())).await;
@@ -137,7 +138,7 @@ async fn new_server_does_not_serve_without_view_service() {
     let connections = cluster.connections("c");
     let mut client = Client::new(connections, 1);
     client.timeout = Duration::from_secs(2);
-    let error = client.put(b("k"), b("v")).await.expect_err("nobody serves");
+    let error = client.put(b("there is no primary"), b("v")).await.expect_err("nobody serves");
     let Error::Unreachable(reason) = &error else { panic!("{error}") };
     assert!(reason.starts_with(": the view service: not connected"), "{reason}");
     cluster.shutdown().await;

@@ -1,5 +1,4 @@
-//! Scenarios on real sockets. What they assert about time, they assert of a median or of what is
-//! many times longer than it takes.
+//! Scenarios over TCP in real time. Timing assertions use medians or wide margins.
 
 use std::{
     sync::Arc,
@@ -19,7 +18,7 @@ use super::{
     test_cluster::{CLUSTER, TestCluster, VIEW_LABEL, b, wait_until},
 };
 
-/// A connection of somebody who waits longer than any client would, and asks only `n1`.
+/// Connects directly to n1, with a long timeout and no failover.
 fn connect_to_n1(network: Arc<dyn Network>, addr: &Addr) -> Peers<Request, Reply> {
     let hello = Hello { cluster: CLUSTER, node: None, service: SERVICE.to_owned() };
     let addrs = [(NodeId(1), addr.clone())].into();
@@ -45,18 +44,18 @@ async fn timing_backup_takes_over_within_one_second() {
         let start = Instant::now();
         let view = cluster.wait_for_members(2, None).await;
         elapsed.push(start.elapsed());
-        assert_eq!(view.number.0, 3, "one step after the pair's view");
+        assert_eq!(view.number.0, 3, "exactly one view change");
         for number in 0..20 {
             assert_eq!(client.get(b(&format!("k{number}"))).await, Ok(Some(b("v"))));
         }
         let log: String = (0..20).map(|number| format!("{number};")).collect();
         assert_eq!(client.get(b("log")).await, Ok(Some(b(&log))));
-        client.append(b("log"), b("on")).await.expect("it serves alone");
+        client.append(b("append"), b("on")).await.expect("it serves alone");
         cluster.shutdown().await;
     }
     elapsed.sort_unstable();
     let median = elapsed[rounds / 2];
-    assert!(median < Duration::from_millis(1000), "ten intervals; it took {median:?}");
+    assert!(median < Duration::from_millis(1000), "median failover time: {median:?}");
 }
 
 #[tokio::test]
@@ -69,13 +68,13 @@ async fn delayed_get_to_old_primary_is_not_stale() {
     one.put(&key, &b("1")).await.expect("put");
     let direct = connect_to_n1(cluster.network("late"), &cluster.running[&1].addr);
     let get = |key| Request::Get(Get { key });
-    // It is connected before the path becomes slow.
+    // Connect before the link becomes slow.
     let before = direct.call(NodeId(1), get(key.clone())).await;
     assert!(matches!(before, Ok(Reply::Client(Ok(ClientReply::Value(Some(_)))))), "{before:?}");
     for client in ["c1", "late"] {
         cluster.faults.delay(client, "n1", Duration::from_secs(4));
     }
-    // S1 still reaches its backup, its clients are slow, and the view service does not hear it.
+    // n1 loses the view service but still reaches its backup.
     cluster.faults.cut("n1", VIEW_LABEL);
     cluster.faults.cut(VIEW_LABEL, "n1");
     let start = Instant::now();
@@ -86,25 +85,24 @@ async fn delayed_get_to_old_primary_is_not_stale() {
     };
     cluster.wait_for_members(2, None).await;
     two.put(&key, &b("111")).await.expect("the new primary serves");
-    // A client that was served by the old primary goes elsewhere after one try, and may have been
-    // served before the change.
+    // The regular client retries at the new primary, before or after the second put.
     let (seen, mut one) = delayed.await.expect("no panic");
     assert!(matches!(&seen, Ok(Some(value)) if value == "1" || value == "111"), "{seen:?}");
     assert_eq!(one.get(&key).await, Ok(Some(b("111"))));
-    // One that waits for the old primary, whatever it takes, hears that it is no primary.
+    // The direct get reaches the old primary, which must reject it.
     let result = direct_get.await.expect("no panic");
     let elapsed = start.elapsed();
     match result {
         Ok(Reply::Client(Err(RequestError::NotPrimary(_) | RequestError::Interrupted))) => {}
-        other => panic!("the old primary said {other:?}"),
+        other => panic!("the old primary replied {other:?}"),
     }
-    assert!(elapsed > Duration::from_secs(4), "it arrived behind the change: {elapsed:?}");
+    assert!(elapsed > Duration::from_secs(4), "the get was not delayed: {elapsed:?}");
     assert!(elapsed < Duration::from_secs(10), "it took {elapsed:?}");
-    // The old primary found out by asking its backup, since nobody else could tell it.
+    // The old primary learned of the view change from its backup.
     let fenced = cluster.status(1).await;
     assert_eq!((fenced.view.number.0, fenced.role), (2, pbservice::ServerRole::Fenced));
     cluster.faults.clear();
-    wait_until("the old primary waits to be needed", async || {
+    wait_until("the old primary adopts a newer view", async || {
         cluster.status(1).await.view.number.0 > 2
     })
     .await;
@@ -126,7 +124,6 @@ async fn saturating_clients_do_not_starve_pings() {
             let client = pbservice::Client::new(connections.clone(), number);
             let mut client = recorder.wrap(client);
             tokio::spawn(async move {
-                // A key of its own, and one of all.
                 let (own_key, shared_key) = (b(&format!("own {number}")), b("all"));
                 let mut step = 0_u64;
                 while tokio::time::Instant::now() < end {
@@ -145,7 +142,7 @@ async fn saturating_clients_do_not_starve_pings() {
     for client in clients {
         client.await.expect("no panic");
     }
-    assert_eq!(cluster.view_status().await.view, before, "nobody was taken for dead");
+    assert_eq!(cluster.view_status().await.view, before, "no server was suspected");
     let (acknowledged, _) = recorder.stats();
     assert!(acknowledged > 10 * CLIENTS, "{acknowledged}");
     recorder.assert_linearizable();

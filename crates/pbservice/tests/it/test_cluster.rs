@@ -1,5 +1,4 @@
-//! A view service and servers in one process, each on its own network in one weather, and the
-//! clients that use them.
+//! An in-process cluster of real servers with network fault injection.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -14,32 +13,32 @@ use viewservice::{SERVICE_NODE, View, server as views};
 
 pub const CLUSTER: u64 = 7;
 
-/// The label of the view service in the weather.
+/// The view service's label in the fault injector.
 pub const VIEW_LABEL: &str = "view";
 
 pub fn b(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// The label of a server in the weather.
+/// Returns a server's label in the fault injector.
 pub fn label(id: u16) -> String {
     format!("n{id}")
 }
 
-/// A view service, servers, and the weather between them and their clients.
+/// A view service, its servers, and the fault injector between them and their clients.
 pub struct TestCluster {
     network: Arc<dyn Network>,
     pub faults: FaultInjector,
-    /// `None` while it is away.
+    /// `None` while the view service is down.
     pub service: Option<views::Service>,
     pub view_addr: Addr,
     pub running: BTreeMap<u16, Node>,
-    /// Bytes of a log from which on a server writes its state down again.
+    /// The checkpoint threshold for servers started from now on.
     pub checkpoint_bytes: usize,
 }
 
 impl TestCluster {
-    /// A view service with nothing but its memory, and no server yet.
+    /// Starts an in-memory view service without servers.
     pub async fn new(network: Arc<dyn Network>) -> Self {
         Self::with_storage(network, Storage::in_memory(0)).await
     }
@@ -57,12 +56,12 @@ impl TestCluster {
         cluster
     }
 
-    /// The network as `label` sees it.
+    /// Returns the network with the faults that apply to `label`.
     pub fn network(&self, label: &str) -> Arc<dyn Network> {
         Arc::new(self.faults.wrap(Arc::clone(&self.network), label))
     }
 
-    /// Starts the view service; again where it was, if it was there before.
+    /// Starts the view service, on its previous address after a restart.
     pub async fn start_service(&mut self, storage: Storage) {
         let (network, addr) = (self.network(VIEW_LABEL), self.view_addr.clone());
         let options =
@@ -72,7 +71,7 @@ impl TestCluster {
         self.service = Some(service);
     }
 
-    /// Starts a server with nothing but its memory.
+    /// Starts an in-memory server.
     pub async fn start(&mut self, id: u16) {
         self.start_on(id, Storage::in_memory(u64::from(id))).await;
     }
@@ -82,7 +81,7 @@ impl TestCluster {
         self.running.insert(id, node);
     }
 
-    /// A server called `me` in the weather of `label`, not among those that run.
+    /// Starts a server under the fault label `label`, without adding it to `running`.
     pub async fn open(&self, id: u16, label: &str, storage: Storage) -> Node {
         let config =
             Config { checkpoint_bytes: self.checkpoint_bytes, ..Config::new(NodeId(id), "") };
@@ -93,7 +92,7 @@ impl TestCluster {
             .unwrap_or_else(|error| panic!("n{id}: {error}"))
     }
 
-    /// Servers 1 and 2, primary and backup, and the backup has everything.
+    /// Starts a cluster with primary n1 and synced backup n2.
     pub async fn pair(network: Arc<dyn Network>) -> Self {
         let mut cluster = Self::new(network).await;
         cluster.start(1).await;
@@ -103,7 +102,7 @@ impl TestCluster {
         cluster
     }
 
-    /// Ends a server at once, in the middle of whatever it does.
+    /// Stops a server without a graceful shutdown.
     pub fn kill(&mut self, id: u16) {
         drop(self.running.remove(&id).expect("it runs"));
     }
@@ -117,7 +116,7 @@ impl TestCluster {
         }
     }
 
-    /// How the view service sees the world.
+    /// Returns the view service's status.
     pub async fn view_status(&self) -> viewservice::Status {
         let service = self.service.as_ref().expect("it runs");
         match service.handle.request(None, viewservice::Request::Status).await {
@@ -126,7 +125,7 @@ impl TestCluster {
         }
     }
 
-    /// Waits until these two are primary and backup, and the view is acknowledged.
+    /// Waits for an acknowledged view with these members.
     pub async fn wait_for_members(&self, primary: u16, backup: Option<u16>) -> View {
         self.wait_for_view(&format!("n{primary} with {backup:?}"), |view| {
             node(view, 1) == Some(primary) && node(view, 2) == backup
@@ -134,7 +133,7 @@ impl TestCluster {
         .await
     }
 
-    /// Waits until the view in force is as wanted, and acknowledged.
+    /// Waits for an acknowledged view that satisfies `condition`.
     pub async fn wait_for_view(
         &self,
         description: &str,
@@ -150,7 +149,7 @@ impl TestCluster {
         found
     }
 
-    /// How a server sees itself.
+    /// Returns a server's status.
     pub async fn status(&self, id: u16) -> Status {
         match self.running[&id].handle.request(None, Request::Status).await {
             Ok(Reply::Status(status)) => status.server,
@@ -158,12 +157,12 @@ impl TestCluster {
         }
     }
 
-    /// Connections of whoever is called `label` in the weather.
+    /// Returns client connections under the fault label `label`.
     pub fn connections(&self, label: &str) -> Connections {
         Connections::new(self.network(label), CLUSTER, self.view_addr.clone(), 1)
     }
 
-    /// A client called `c1`, `c2` and so on, with patience.
+    /// Returns a client with the fault label `c{number}` and a long timeout.
     pub fn client(&self, number: u64) -> Client {
         let mut client = Client::new(self.connections(&format!("c{number}")), number);
         client.timeout = Duration::from_secs(20);
@@ -171,13 +170,12 @@ impl TestCluster {
     }
 }
 
-/// Who is primary (1) or backup (2) of a view.
 fn node(view: &View, position: usize) -> Option<u16> {
     let server = if position == 1 { &view.primary } else { &view.backup };
     server.as_ref().map(|server| server.member.node.0)
 }
 
-/// Waits until something is so.
+/// Polls `condition` until it holds. Panics after 60 seconds.
 pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let wait = async {
         while !condition().await {
@@ -185,6 +183,6 @@ pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> b
         }
     };
     if tokio::time::timeout(Duration::from_secs(60), wait).await.is_err() {
-        panic!("it never came true: {description}");
+        panic!("timed out waiting for: {description}");
     }
 }

@@ -1,11 +1,11 @@
-//! The rules of the desk, one test each, on a core of twenty lines.
+//! Tests of the write-ahead rule of `RawNode`, nested cores, forking and record replay.
 
 use protocol::{
     Action, Core, Effects, Fork, ForkToken, Immediate, Input, Lsn, MessageMap, NodeId, PeerReply,
     RawNode, Responder, Rng, Time,
 };
 
-/// Counts what it was told to remember; asks itself before it announces.
+/// Saves numbers. On a client's `Vote`, requests its own vote and records the voter.
 #[derive(Debug, Default)]
 struct TestCore {
     waiting: Vec<Responder>,
@@ -27,10 +27,10 @@ enum Reply {
     Yes,
 }
 
-/// An answer that rests on nothing.
+/// A reply that depends on no record.
 struct Redirected;
 impl Immediate for Redirected {
-    const SAFE_BECAUSE: &'static str = "it only says who else might know";
+    const SAFE_BECAUSE: &'static str = "a redirect is only a hint";
 }
 impl From<Redirected> for Reply {
     fn from(_: Redirected) -> Self {
@@ -86,9 +86,9 @@ fn drain_actions(node: &mut RawNode<TestCore>) -> Vec<String> {
     std::iter::from_fn(|| node.next_action())
         .map(|action| match action {
             Action::Send { to, request, .. } => format!("send {to} {request:?}"),
-            Action::Reply { request_id, reply } => format!("answer {request_id} {reply:?}"),
+            Action::Reply { request_id, reply } => format!("reply {request_id} {reply:?}"),
             Action::Output(output) => format!("output {output}"),
-            Action::TruncateLog(first_needed) => format!("forget {}", first_needed.0),
+            Action::TruncateLog(first_needed) => format!("truncate {}", first_needed.0),
         })
         .collect()
 }
@@ -100,10 +100,10 @@ fn reply_waits_for_record_saved_later_in_same_step() {
     assert_eq!(node.drain_records().collect::<Vec<_>>(), [5]);
     assert!(drain_actions(&mut node).is_empty());
     node.on_durable(Time(1), Lsn(1));
-    assert_eq!(drain_actions(&mut node), ["answer 1 Done(5)"]);
+    assert_eq!(drain_actions(&mut node), ["reply 1 Done(5)"]);
 }
 
-/// The classic mistake of gating on the step's own records: a duplicate saves nothing.
+/// A duplicate saves nothing, so waiting only for the records of its own step would be unsafe.
 #[test]
 fn reply_to_duplicate_waits_for_original_record() {
     let mut node = new_node();
@@ -111,7 +111,7 @@ fn reply_to_duplicate_waits_for_original_record() {
     node.on_request(Time(0), 2, None, Request::Duplicate);
     assert!(drain_actions(&mut node).is_empty());
     node.on_durable(Time(1), Lsn(1));
-    assert_eq!(drain_actions(&mut node), ["answer 1 Done(5)", "answer 2 Done(0)"]);
+    assert_eq!(drain_actions(&mut node), ["reply 1 Done(5)", "reply 2 Done(0)"]);
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn immediate_reply_overtakes_held_replies() {
     let mut node = new_node();
     node.on_request(Time(0), 1, None, Request::Save(5));
     node.on_request(Time(0), 2, None, Request::Redirect);
-    assert_eq!(drain_actions(&mut node), ["answer 2 Elsewhere"]);
+    assert_eq!(drain_actions(&mut node), ["reply 2 Redirected"]);
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn own_vote_counts_only_when_durable() {
     let mut node = new_node();
     node.on_request(Time(0), 1, None, Request::Vote);
     assert_eq!(node.drain_records().collect::<Vec<_>>(), [7]);
-    assert!(node.core().voters.is_empty(), "counted before it was saved");
+    assert!(node.core().voters.is_empty(), "the vote was counted before it was durable");
     node.on_durable(Time(1), Lsn(1));
     assert_eq!(node.core().voters, [NodeId(1)]);
     assert_eq!(drain_actions(&mut node), ["output counted"]);
@@ -139,7 +139,7 @@ fn durable_lsn_beyond_saved_records_panics() {
     new_node().on_durable(Time(0), Lsn(1));
 }
 
-/// A core around a clerk: its free answers stay free, its records stay ahead of its words.
+/// Nests a `TestCore` and adds 100 to its records.
 struct OuterCore(TestCore);
 
 impl Core for OuterCore {
@@ -197,7 +197,6 @@ impl Fork for TestCore {
     }
 }
 
-/// Two worlds that were one go on as one would have, each by itself.
 #[test]
 fn forked_node_behaves_like_original() {
     let mut original = RawNode::new(NodeId(1), TestCore::default(), Lsn(0));
@@ -217,9 +216,8 @@ fn forked_node_behaves_like_original() {
     assert_eq!(original.saved_lsn(), copy.saved_lsn());
 }
 
-/// What a desk holds back would be said in both worlds, so it is not copied.
 #[test]
-#[should_panic(expected = "a desk with words or records on it is copied")]
+#[should_panic(expected = "cannot fork a node with pending records or actions")]
 fn forking_undrained_node_panics() {
     let mut node = RawNode::new(NodeId(1), TestCore::default(), Lsn(0));
     node.on_request(Time::ZERO, 9, None, Request::Save(1));

@@ -9,23 +9,24 @@ use crate::{
     transfer::{Cursor, TransferChunk},
 };
 
-/// Pieces of what was written meanwhile, after which the old owner stops serving although there is
-/// more: somebody writes faster than it can be copied.
+/// The number of change chunks after which the old owner is frozen even if the copy has not caught
+/// up. Otherwise fast writers could prolong a migration forever.
 const MAX_CATCH_UP_ROUNDS: u32 = 16;
-/// A part of a journey: of which move, and of which journey. One that was given up may still have
-/// something under way, and a piece that was asked for then does not fit to one that was read since: a key
-/// may have gone from the one to the other.
+/// Identifies one attempt to pull a shard.
+///
+/// Replies to an abandoned attempt must be ignored. Keys may have changed position since, so mixing
+/// chunks of two attempts could lose a key.
 pub(super) type PullId = (MigrationId, u64);
 
-/// A shard that is being fetched.
+/// The progress of pulling one shard from its old owner.
 #[derive(Clone, Debug)]
 pub(super) struct ShardPull {
     pub(super) attempt: u64,
     from: Gid,
     members: Members,
-    /// What was asked for last begins here.
+    /// The start of the most recently requested chunk.
     cursor: Cursor,
-    /// That, if it came while the piece before it was still being taken in.
+    /// A chunk that arrived while the previous one was still being installed.
     prefetched: Option<TransferChunk>,
     is_installing: bool,
     catch_up_rounds: u32,
@@ -38,7 +39,7 @@ impl Migrator {
         let active = self.pulls.values().filter(|pull| pull.from == from).count();
         if active < MAX_PULLS_PER_GROUP && !self.pulls.contains_key(&migration) {
             let members = self.latest_map.members(from).cloned().unwrap_or(members);
-            // No other one has this number: each begins with an errand.
+            // `last_id` is unique per attempt, because every attempt sends a request.
             let pull = ShardPull {
                 attempt: self.last_id,
                 from,
@@ -74,7 +75,7 @@ impl Migrator {
         }
     }
 
-    /// The group takes in what is here, while the next piece is on its way.
+    /// Installs the fetched chunk and prefetches the next one.
     fn install_next(&mut self, migration: MigrationId, requests: &mut Requests) {
         let Some(pull) = self.pulls.get_mut(&migration) else { return };
         let Some(chunk) = pull.prefetched.take() else { return };
@@ -116,7 +117,6 @@ impl Migrator {
         }
     }
 
-    /// Nearly all of it is here.
     fn freeze_old_owner(&mut self, migration: MigrationId, requests: &mut Requests) {
         let Some(pull) = self.pulls.get(&migration) else { return };
         let freeze = Command::Freeze { shard: migration.0, config: migration.1 };

@@ -28,10 +28,10 @@ use crate::{
     migrator::{Migrator, MigratorRequest, RequestId},
 };
 
-/// How long an errand may take.
+/// The timeout of one migrator request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whom a mover can reach.
+/// Sends a migrator's requests to the local replica, other groups and the shardmaster.
 pub(super) struct MigratorTransport<E: ConsensusEngine> {
     pub(super) me: NodeId,
     pub(super) gid: Gid,
@@ -39,11 +39,11 @@ pub(super) struct MigratorTransport<E: ConsensusEngine> {
     pub(super) other_groups: Connections<Group>,
     pub(super) master: Connections<ShardMaster>,
     pub(super) seed: u64,
-    /// Told whenever it is known.
+    /// Updated at each poll, and shared with the [`ResolverContext`].
     pub(super) is_leader: Arc<AtomicBool>,
 }
 
-/// Lets the mover of a replica work until this is dropped, or the replica is gone.
+/// Runs a replica's migrator until the replica stops.
 pub(super) async fn run_migrator<E: ConsensusEngine>(transport: MigratorTransport<E>) {
     let started = Instant::now();
     let now = || Time::ZERO.plus(started.elapsed());
@@ -73,7 +73,7 @@ pub(super) async fn run_migrator<E: ConsensusEngine>(transport: MigratorTranspor
 }
 
 impl<E: ConsensusEngine> MigratorTransport<E> {
-    /// Whether the own replica leads; `None` if it is gone.
+    /// Returns whether the local replica is the leader, or `None` if it has stopped.
     async fn is_leader(&self) -> Option<bool> {
         match self.handle.request(None, Request::Status).await.ok()? {
             Reply::Status(status) => Some(status.replica.consensus.leader == Some(self.me)),
@@ -121,8 +121,8 @@ impl<E: ConsensusEngine> MigratorTransport<E> {
         (id, result)
     }
 
-    /// A group that has left and is not needed any more goes on here, and one of the same number may have
-    /// come elsewhere: what that one is to do is none of our business.
+    /// Returns `false` for a configuration that lists this group id without this node. A removed
+    /// group may still be running while its id is reused on other nodes.
     fn is_for_this_replica(&self, reply: &Bytes) -> bool {
         match QueryResult::decode(reply) {
             Some(QueryResult::NextConfig(Some(map), _)) => {
@@ -146,7 +146,7 @@ impl<E: ConsensusEngine> MigratorTransport<E> {
     }
 }
 
-/// Where the members of a group listen.
+/// Returns the addresses of a group's members.
 pub(crate) fn addrs(members: &Members) -> BTreeMap<NodeId, Addr> {
     members.iter().map(|(node, addr)| (*node, Addr::from(addr.as_str()))).collect()
 }

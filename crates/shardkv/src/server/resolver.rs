@@ -13,14 +13,16 @@ use tokio::sync::mpsc;
 
 use crate::{Connections, txn_scheduler::StuckTxn};
 
-/// Sees to transactions that are prepared and do not come to their end: their client is gone, or each
-/// of two waits for the other. A group knows that one is in somebody's way, and not what to do about it.
+/// Resolves prepared transactions whose coordinator has failed or which are deadlocked.
+///
+/// A group can detect such a transaction but cannot decide it alone. `txn2pc` provides the
+/// implementation.
 pub trait IntentResolver: Send + Sync + 'static {
-    /// Does so beside one replica, for as long as that lives. Dropped when it stops.
+    /// Returns the resolver task for one replica. The task is dropped when the node shuts down.
     fn run(&self, context: ResolverContext) -> BoxFuture<'static, ()>;
 }
 
-/// Nobody: what is stuck stays so until its client comes back.
+/// A resolver that does nothing. A prepared transaction keeps its locks until a client decides it.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoResolver;
 
@@ -30,22 +32,22 @@ impl IntentResolver for NoResolver {
     }
 }
 
-/// The place of a resolver beside a replica.
+/// The identity, connections and notifications that a replica gives its [`IntentResolver`].
 pub struct ResolverContext {
-    /// Which node.
+    /// The local node.
     pub me: NodeId,
-    /// Which group.
+    /// The replica's group.
     pub gid: Gid,
-    /// To every group, and to the shardmaster, as a node.
+    /// Connections to all groups and the shardmaster, with the permissions of a node.
     pub connections: Connections,
-    /// Differs from replica to replica.
+    /// A random seed that differs between replicas.
     pub seed: u64,
     pub(super) notifications: mpsc::Receiver<Bytes>,
     pub(super) is_leader: Arc<AtomicBool>,
 }
 
 impl ResolverContext {
-    /// What it should see to next. `None` when the replica is gone.
+    /// Waits for the next stuck transaction. Returns `None` once the replica has stopped.
     pub async fn next_stuck(&mut self) -> Option<StuckTxn> {
         loop {
             if let Some(stuck) = StuckTxn::decode(&self.notifications.recv().await?) {
@@ -54,7 +56,7 @@ impl ResolverContext {
         }
     }
 
-    /// Whether the replica led a moment ago: one resolver of a group is enough.
+    /// Returns whether the replica was the leader at the last poll.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.is_leader.load(Relaxed)

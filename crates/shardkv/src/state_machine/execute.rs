@@ -1,4 +1,4 @@
-//! Requests: done here and at once, or voted about.
+//! The write path: executes single-group transactions, and prepares and decides cross-group ones.
 
 use bytes::Bytes;
 use kvpaxos::Version;
@@ -18,11 +18,11 @@ use crate::{
     votes::{TxnStatus, Vote},
 };
 
-/// What is prepared in one shard has at most so many bytes: it moves with the shard in one command.
+/// The maximum encoded size of one intent, which must fit into a single `Install` command.
 const MAX_INTENT_BYTES: u64 = MAX_BYTES_PER_GROUP as u64 + (4 << 10);
 
 impl Group {
-    /// Does all of it, or nothing, and remembers which.
+    /// Executes `body` atomically and records the outcome in every shard that it touches.
     pub(super) fn exec(
         &mut self,
         id: TxnId,
@@ -67,7 +67,8 @@ impl Group {
         Response::Outcome(outcome)
     }
 
-    /// A prepared transaction that has locked a key of `body`, whose shards are `shards`.
+    /// Returns a prepared transaction whose locks conflict with `body`. `shards` are the shards of
+    /// `body`.
     fn conflict(&self, id: TxnId, body: &MiniTransaction, shards: &[ShardId]) -> Option<TxnId> {
         if shards.iter().all(|shard| self.owned[shard].shard.intents.is_empty()) {
             return None;
@@ -76,7 +77,7 @@ impl Group {
             .find_map(|(key, writes)| self.shard_for_key(key)?.conflicting_txn(key, writes, id))
     }
 
-    /// What one shard remembers of an answer: what its own operations were told.
+    /// Returns the part of an outcome that `shard` records: the results of its own operations.
     fn outcome_for_shard(
         &self,
         outcome: &RequestOutcome,
@@ -98,7 +99,8 @@ impl Group {
         self.shard_for_key(key).map_or((None, Version(0)), |shard| shard.get(key))
     }
 
-    /// What is known of a request that may have come before, here or where its shards were then.
+    /// Returns the response to a duplicate request, even if a previous owner of the shards executed
+    /// it.
     fn recorded_response(
         &self,
         id: TxnId,
@@ -126,7 +128,7 @@ impl Group {
         if results_by_shard.is_empty() {
             return is_closed.then_some(Response::Closed);
         }
-        // Each shard has what its own operations were told.
+        // Merge the per-shard results back into operation order.
         let results = body.ops.iter().map(|(key, _)| {
             results_by_shard.get_mut(&self.map.shard_of(key)).and_then(Iterator::next).cloned()
         });
@@ -161,7 +163,7 @@ impl Group {
         (participants, start_ts): (&[ShardId], StartTimestamp),
     ) -> Response {
         let shards = self.map.shards_of_keys(body.keys());
-        // A shard that is not there could never be asked for its vote.
+        // A nonexistent participant could never vote, so the transaction could not be resolved.
         let all_exist = participants.iter().all(|shard| self.map.assignment(*shard).is_some());
         if !all_exist || !shards.iter().all(|shard| participants.binary_search(shard).is_ok()) {
             return Response::Refused;
@@ -170,7 +172,7 @@ impl Group {
             return wrong_group;
         }
         let is_expired = self.expired.contains(id.client);
-        // What was cast already needs no room.
+        // Repeating an existing vote needs no new record.
         let is_full = |shard: &ShardId| {
             self.owned.get(shard).is_some_and(|OwnedShard { shard, .. }| {
                 shard.existing_vote(id, is_expired).is_none()
@@ -214,7 +216,7 @@ impl Group {
         Response::Votes(votes)
     }
 
-    /// The part of a transaction that is in these shards, and what it would do.
+    /// Extracts and evaluates the part of `body` that belongs to `shards`.
     fn plan_part(
         &self,
         id: TxnId,
@@ -232,7 +234,7 @@ impl Group {
         Ok((body, plan))
     }
 
-    /// What each of these shards keeps of it until it is settled.
+    /// Splits a plan into one intent per shard.
     fn build_intents(
         &self,
         shards: &[ShardId],

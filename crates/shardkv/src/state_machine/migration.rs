@@ -1,5 +1,7 @@
-//! Shards that come and go. Both the end of serving and its beginning are entries of a log: nothing
-//! here knows a clock.
+//! Ownership changes: reconfigure, freeze, install and drop.
+//!
+//! A group starts and stops serving a shard only through entries in its log, so safety does not
+//! depend on clocks.
 
 use kvpaxos::Version;
 use protocol::mutants;
@@ -12,18 +14,17 @@ use crate::{
     transfer::{Cursor, TransferChunk},
 };
 
-/// Keys that one step frees of a shard that was dropped.
+/// The number of keys that one `FreeDropped` command frees.
 const KEYS_FREED_PER_STEP: usize = 1000;
 
 impl Group {
-    /// Whether everything that the configuration gave it is here, and everything that it took away
-    /// has stopped being served.
+    /// Returns whether all incoming shards are installed and all outgoing shards are frozen.
     pub(super) fn can_reconfigure(&self) -> bool {
         self.owned.values().all(|owned| owned.phase == Phase::Serving)
     }
 
-    /// The next configuration. Whoever has nothing to serve may begin with the one with which it came:
-    /// what was before is no concern of its.
+    /// Advances to the next configuration. A group without shards may skip ahead to the
+    /// configuration in which it joined.
     pub(super) fn reconfigure(&mut self, map: ShardMap) -> Response {
         if map.num <= self.map.num {
             return Response::Ok;
@@ -35,7 +36,8 @@ impl Group {
             return Response::Refused;
         }
         if !is_next {
-            // It was here before and was let go: nobody needs what it still has.
+            // If the group is rejoining, the copies from its earlier membership are no longer
+            // needed.
             self.retired.values_mut().for_each(|retired| retired.is_dropped = true);
         }
         self.map = map;
@@ -47,7 +49,7 @@ impl Group {
         Response::Ok
     }
 
-    /// The new configuration says something else of this shard than the one before.
+    /// Handles a shard whose owner changes in the new configuration.
     fn on_reassigned(&mut self, shard: ShardId, assignment: ShardAssignment) {
         let ShardAssignment { gid: to, since: config, previous_owner } = assignment;
         if to == self.gid {
@@ -55,7 +57,7 @@ impl Group {
                 return;
             }
             let owned = match self.take_unassigned(shard) {
-                // Nobody else had it meanwhile.
+                // No other group has owned the shard since this group froze it.
                 Some(retired) if previous_owner == self.gid => {
                     OwnedShard { phase: Phase::Serving, shard: retired.shard }
                 }
@@ -72,7 +74,7 @@ impl Group {
             };
             self.owned.insert(shard, owned);
         } else if previous_owner == self.gid {
-            // Nobody wanted it until now; it waits for its new owner under the new number.
+            // A previously unassigned shard is already frozen. File it under the new configuration.
             if let Some(retired) = self.take_unassigned(shard) {
                 self.retired.insert((shard, config), RetiredShard { to, ..retired });
             } else if let Some(owned) = self.owned.get_mut(&shard) {
@@ -86,7 +88,7 @@ impl Group {
         }
     }
 
-    /// Takes out what nobody wanted.
+    /// Removes and returns the copy of `shard` that was frozen without a new owner.
     fn take_unassigned(&mut self, shard: ShardId) -> Option<RetiredShard> {
         let mut copies = self.retired.range((shard, ConfigNum(0))..=(shard, ConfigNum(u64::MAX)));
         let key = *copies.find(|(_, retired)| !retired.to.is_some() && !retired.is_dropped)?.0;
@@ -101,7 +103,7 @@ impl Group {
         }
     }
 
-    /// The new owner of a shard has nearly all of it: from here on nobody is served here.
+    /// Stops serving an outgoing shard, so that the new owner can copy its final state.
     pub(super) fn freeze_shard(&mut self, shard: ShardId, config: ConfigNum) -> Response {
         if config > self.map.num {
             return Response::ConfigNotReached;
@@ -119,12 +121,12 @@ impl Group {
                 self.stop_serving(shard, to, config);
                 Response::Ok
             }
-            // It was said before, or its new owner has it already.
+            // A duplicate: the shard is already frozen or dropped.
             _ => Response::Ok,
         }
     }
 
-    /// A piece of a shard that comes here. With the last one the shard is served, at once and whole.
+    /// Adds a chunk to an incoming shard. The last chunk atomically starts serving it.
     pub(super) fn install(
         &mut self,
         (shard, config): (ShardId, ConfigNum),
@@ -138,16 +140,16 @@ impl Group {
             }
             _ => None,
         });
-        // Whoever hears no looks again how far the copy is.
+        // After a refusal, the migrator reads the cursor again and resumes from there.
         let Some((owned, old_owner, (cursor, as_of))) = incoming else { return Response::Refused };
         if cursor != from {
-            // It may come twice. One that ends at the same place and was read at another time shows other
-            // keys, and what was read behind that one would not fit to what is here.
+            // Acknowledge only an exact duplicate. A chunk with the same end but another clock may
+            // hold different keys, and its successor would not match this copy.
             let is_duplicate = cursor == chunk.next && as_of == chunk.as_of;
             return if is_duplicate { Response::Ok } else { Response::Refused };
         }
         if chunk.next == Cursor::Start {
-            // The copy is worth nothing any more, and there is nothing in its place yet.
+            // The old owner's change tracking overflowed, so the copy restarts from scratch.
             if !chunk.items.is_empty() {
                 return Response::Refused;
             }
@@ -171,7 +173,7 @@ impl Group {
         Response::Ok
     }
 
-    /// The new owner has all of it, durably: what is here is needed no more.
+    /// Marks a frozen shard for deletion. The new owner has durably installed it.
     pub(super) fn drop_shard(&mut self, shard: ShardId, config: ConfigNum) -> Response {
         if config > self.map.num {
             return Response::ConfigNotReached;
@@ -182,7 +184,7 @@ impl Group {
         Response::Ok
     }
 
-    /// Frees a part of what was dropped: a large shard must not hold up the log.
+    /// Frees one batch of keys. Freeing a large shard at once would delay other commands.
     pub(super) fn free_dropped(&mut self, shard: ShardId, config: ConfigNum) -> Response {
         if let Some(retired) = self.retired.get_mut(&(shard, config))
             && retired.is_dropped

@@ -17,17 +17,17 @@ use crate::{
     txn::MAX_OPERATIONS,
 };
 
-/// Bytes of one answer, keys and values together, at most; a single value always fits.
+/// The maximum total size of the values in one read result. A single value always fits.
 const MAX_RESULT_BYTES: usize = 2 << 20;
-/// Keys that one page of a scan looks at, at most.
+/// The maximum number of keys examined for one page of a scan.
 const MAX_SCANNED_KEYS: usize = 4096;
-/// Bytes of a page, at most, and one value.
+/// The size at which a page ends. The last entry may exceed it.
 const MAX_PAGE_BYTES: usize = 256 << 10;
-/// Duties of one kind that are told at once; of shards that arrive, from each group.
+/// The maximum length of a list in a query result. Incoming shards are counted per old owner.
 const MAX_LISTED: usize = 32;
 
 impl Group {
-    /// `id` has taken the keys for itself: what it has prepared is not in its way.
+    /// Reads `keys`, ignoring the locks held by transaction `id`.
     pub(super) fn read(&self, keys: &[Bytes], id: TxnId) -> QueryResult {
         if keys.len() > MAX_OPERATIONS {
             return QueryResult::TooLarge;
@@ -40,7 +40,7 @@ impl Group {
         for key in keys {
             let shard = &self.owned[&self.map.shard_of(key)].shard;
             shard.op_count.increment();
-            // What is only read by others may be read.
+            // Shared locks do not block reads.
             if let Some(blocker) = shard.conflicting_txn(key, false, id) {
                 return QueryResult::Blocked(blocker);
             }
@@ -55,13 +55,13 @@ impl Group {
         QueryResult::Read(found)
     }
 
-    /// From its end to its beginning, like the walk of a copy: what is there all the while is found.
+    /// Scans backwards, like a [transfer](crate::transfer), so that concurrent deletions cannot
+    /// hide a key.
     pub(super) fn scan(&self, shard: ShardId, prefix: &[u8], from: Option<u64>) -> QueryResult {
         if let Some(wrong_group) = self.wrong_group(&[shard]) {
             return QueryResult::WrongGroup(wrong_group);
         }
-        // The keys of a shard stand in another order where it goes. Whoever comes with a place in the old
-        // one begins again.
+        // Migration reorders the keys, so a cursor from another owner restarts the scan.
         let epoch = self.ownership_epoch(shard);
         let shard = &self.owned[&shard].shard;
         if let Some(blocker) = shard.writer_of_prefix(prefix) {
@@ -87,14 +87,14 @@ impl Group {
         QueryResult::Page(found, (index > 0).then_some(epoch << 32 | index as u64))
     }
 
-    /// Something about who has a shard, and since when, that hardly ever is the same for another stay.
+    /// Returns a 32-bit hash that almost certainly changes whenever the shard changes owner.
     fn ownership_epoch(&self, shard: ShardId) -> u64 {
         let since = self.map.assignment(shard).unwrap_or_default().since;
         fingerprint(u64::from(self.gid.0), &since.0.to_le_bytes()) >> 32
     }
 
-    /// Whether these keys are as somebody saw them, and nobody is about to write one. If not, how they
-    /// are now.
+    /// Checks that the keys are unchanged and not write-locked. Returns the current values if any
+    /// has changed.
     pub(super) fn validate(&self, expected: &[(Bytes, bool, Version)]) -> QueryResult {
         if let Some(wrong_group) =
             self.wrong_group(&self.map.shards_of_keys(expected.iter().map(|(key, ..)| key)))
@@ -132,25 +132,25 @@ impl Group {
         served.map(|(shard, owned)| (*shard, &owned.shard))
     }
 
-    /// What a transaction keeps in each shard that is served here.
+    /// Returns the transaction's intents in the served shards.
     pub fn intents(&self, id: TxnId) -> impl Iterator<Item = &Intent> {
         self.served_shards().filter_map(move |(_, shard)| shard.intents.get(&id))
     }
 
-    /// Where a transaction is prepared, of the shards that are served here.
+    /// Returns the served shards in which the transaction is prepared.
     pub fn prepared_shards(&self, id: TxnId) -> impl Iterator<Item = ShardId> {
         let prepared =
             self.served_shards().filter(move |(_, shard)| shard.intents.contains_key(&id));
         prepared.map(|(shard_id, _)| shard_id)
     }
 
-    /// Every transaction that is prepared in a shard that is served here.
+    /// Returns all transactions that are prepared in a served shard.
     #[must_use]
     pub fn prepared(&self) -> BTreeSet<TxnId> {
         self.served_shards().flat_map(|(_, shard)| shard.intents.keys().copied()).collect()
     }
 
-    /// Whether a shard that this request touches has heard it before.
+    /// Returns whether any served shard that `body` touches has a record of request `id`.
     #[must_use]
     pub fn has_record(&self, id: TxnId, body: &MiniTransaction) -> bool {
         let is_recorded = |key: &Bytes| {
@@ -169,8 +169,8 @@ impl Group {
         })
     }
 
-    /// Everybody else has settled them by now, or will when told once more; then they can be
-    /// forgotten.
+    /// Returns the decisions still stored for expired clients. They can be discarded once every
+    /// participant has applied them.
     pub(super) fn orphaned_txns(&self) -> Vec<Decision> {
         let is_expired = |client: &ClientId| self.expired.contains(*client);
         let orphaned = self.served_shards().flat_map(|(shard_id, shard)| {
@@ -208,14 +208,14 @@ impl Group {
                 participants: first.participants.clone(),
                 writes: writes.take(MAX_LISTED).collect(),
                 reads: reads.take(MAX_LISTED).collect(),
-                // That is not in the state: see `crate::txn_scheduler`.
+                // The queues are not replicated. The `TxnScheduler` fills this in.
                 waiters: Vec::new(),
             })
         });
         pending.collect()
     }
 
-    /// A piece of a shard for its new owner: also while it is still served here.
+    /// Reads a chunk of an outgoing or frozen shard for its new owner.
     pub(super) fn transfer_chunk(
         &self,
         (shard, config): (ShardId, ConfigNum),
@@ -241,7 +241,7 @@ impl Group {
         let mut listed: Map<Gid, usize> = Map::default();
         let incoming = self.owned.iter().filter_map(|(shard, owned)| {
             let Phase::Incoming { from, config, cursor, .. } = owned.phase else { return None };
-            // One group that is away must not hide the others.
+            // Limit per old owner, so that one unreachable group cannot stall the other pulls.
             let count = listed.entry(from).or_default();
             *count += 1;
             let members = self.map.members(from).cloned().unwrap_or_default();

@@ -1,4 +1,5 @@
-//! The queues themselves: what the table of locks is told, and who may go in then.
+//! The scheduler's lock queues: admits requests through a [`lockmgr::Table`] and tracks prepared
+//! transactions.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -22,16 +23,17 @@ pub(super) fn lock_owner(id: TxnId) -> Owner {
     Owner { client: id.client.0, number: id.seq.0 }
 }
 
-/// What a key is called in the table, which has no empty names.
+/// Returns the lock name of a key. The lock table does not allow empty names.
 fn lock_name(key: &Bytes) -> Name {
     Name(if key.is_empty() { Bytes::from_static(b"\0") } else { key.clone() })
 }
 
-/// How a request wants its keys, each once.
+/// Returns the locks that `body` needs.
 pub(super) fn lock_specs(body: &MiniTransaction) -> Vec<LockSpec> {
     merge_specs(body.accesses().map(|(key, writes)| (key, if writes { Mode::X } else { Mode::S })))
 }
 
+/// Returns one lock per key, in the strongest mode requested for it.
 pub(super) fn merge_specs<'a>(accesses: impl Iterator<Item = (&'a Bytes, Mode)>) -> Vec<LockSpec> {
     let mut specs = crate::Map::default();
     for (key, mode) in accesses {
@@ -44,12 +46,13 @@ pub(super) fn merge_specs<'a>(accesses: impl Iterator<Item = (&'a Bytes, Mode)>)
 }
 
 impl TxnScheduler {
-    /// Whether nobody can be in anybody's way.
+    /// Returns whether no lock is held or requested.
     pub(super) fn is_idle(&self) -> bool {
         self.table.state().entry_count() == 0
     }
 
-    /// Tells the table something, after what time has brought; whoever may go in now gets his turn.
+    /// Advances the lock table's clock, applies `command`, and schedules the queued requests that
+    /// were granted or refused as a result.
     pub(super) fn step_table(&mut self, command: Option<Lock>) -> Reply {
         let mut events = Vec::new();
         self.table.advance(self.now, &mut events);
@@ -81,7 +84,7 @@ impl TxnScheduler {
                         }
                     }
                 }
-                // It may still commit, if nothing that it read has changed.
+                // A transaction that lost its locks can still commit if its reads are unchanged.
                 LockEvent::LocksLost(..) => {}
             }
             events.extend(new_events);
@@ -96,7 +99,7 @@ impl TxnScheduler {
         Some(request)
     }
 
-    /// Somebody who has all his locks goes in.
+    /// Keeps or releases the locks of a request that has been granted all of them.
     pub(super) fn on_admitted(
         &mut self,
         id: TxnId,
@@ -104,9 +107,9 @@ impl TxnScheduler {
         events: &mut Vec<LockEvent>,
     ) {
         match kind {
-            // Whoever reads what it had taken should see what it does.
+            // Keep the locks until it is applied, so that the next read for update sees its writes.
             RequestKind::Exec if self.executing.contains(&id) => {}
-            // Whoever waits behind it goes in behind it.
+            // The next waiter is ordered after it by the log.
             RequestKind::Exec => {
                 self.table.apply(self.now, Lock::Close(lock_owner(id)), events);
             }
@@ -156,7 +159,7 @@ impl TxnScheduler {
         (request_id, self.step_table(Some(Lock::Acquire(acquire))))
     }
 
-    /// Lets a request in if everything that it touches is free for it; otherwise it waits.
+    /// Returns the request if it can proceed now; otherwise queues or rejects it.
     pub(super) fn admit_or_queue(
         &mut self,
         (id, start_ts): (TxnId, StartTimestamp),
@@ -170,13 +173,14 @@ impl TxnScheduler {
             && let Some(request) = self.queued.get_mut(&request_id)
         {
             if std::mem::discriminant(&request.kind) != std::mem::discriminant(&kind) {
-                // Its client has given that up, and wants something else under the same number.
+                // The client abandoned the queued request and sent the transaction's next one.
                 self.step_table(Some(Lock::Cancel { request_id, reason: CancelReason::TimedOut }));
             } else if request.specs != specs {
-                // Another part of the same transaction, from before its shards came together here.
+                // Another part of the same transaction, sent while its shards were in different
+                // groups.
                 return Some((responder, bytes));
             } else {
-                // It comes again because nobody answered: whoever asked first has gone.
+                // A retry: the client no longer waits for the earlier call.
                 let previous = std::mem::replace(&mut request.responder, responder);
                 self.reject(previous);
                 return None;
@@ -188,7 +192,7 @@ impl TxnScheduler {
         }
         let (mut request_id, mut reply) = self.acquire(id, start_ts, specs.clone());
         if let Reply::Refused(Refusal::Wounded { .. } | Refusal::Shrinking(_)) = reply {
-            // It had taken something, and an older one took that away. It begins anew.
+            // An older transaction took its earlier locks away, so start over.
             self.step_table(Some(Lock::Close(lock_owner(id))));
             (request_id, reply) = self.acquire(id, start_ts, specs.clone());
         }
@@ -213,7 +217,8 @@ impl TxnScheduler {
                 }
                 Some((responder, bytes))
             }
-            // The table is full, or makes nothing of it: then the log decides alone.
+            // The lock table is full or refused the request. The state machine still detects
+            // conflicts.
             _ => {
                 self.step_table(Some(Lock::Close(lock_owner(id))));
                 Some((responder, bytes))
@@ -221,7 +226,8 @@ impl TxnScheduler {
         }
     }
 
-    /// A transaction was prepared before this replica led, or without its knowledge.
+    /// Starts tracking a transaction that was prepared under an earlier leader or arrived with a
+    /// shard.
     pub(super) fn adopt_prepared(&mut self, group: &Group, id: TxnId) {
         if self.prepared.contains_key(&id) || self.is_being_decided(id) {
             return;
@@ -236,7 +242,7 @@ impl TxnScheduler {
         if let (_, Reply::Granted(_)) = self.acquire(id, start_ts, specs) {
             self.step_table(Some(Lock::Prepare(lock_owner(id))));
         } else {
-            // Somebody else is taken to have it. The log will tell.
+            // The lock table has another holder. The state machine's locks are authoritative.
             self.step_table(Some(Lock::Close(lock_owner(id))));
         }
         self.track_prepared(id, participants, start_ts);
@@ -246,12 +252,12 @@ impl TxnScheduler {
         self.deciding.get(&id).is_some_and(|until| *until > self.now)
     }
 
-    /// Whether a transaction is prepared here, and nothing that has gone in will end that.
+    /// Returns whether the transaction is prepared in this group and no decision is in flight.
     pub(super) fn is_still_prepared(&self, group: &Group, id: TxnId) -> bool {
         !self.is_being_decided(id) && group.intents(id).next().is_some()
     }
 
-    /// Pairs of a lock holder and a request that waits for it. A read appears as [`TxnId::NONE`].
+    /// Returns `(holder, waiter)` pairs. A waiting read appears as [`TxnId::NONE`].
     pub(super) fn wait_edges(&self) -> Vec<(TxnId, TxnId)> {
         let state = self.table.state();
         let mut edges = Vec::new();
@@ -270,13 +276,13 @@ impl TxnScheduler {
         edges
     }
 
-    /// A transaction keeps nothing here any more, or will not as soon as what went in is decided.
+    /// Releases the transaction's locks and stops tracking it.
     pub(super) fn release(&mut self, id: TxnId) {
         self.prepared.swap_remove(&id);
         self.step_table(Some(Lock::Close(lock_owner(id))));
     }
 
-    /// What a transaction was told is carried out here, in some or in all shards.
+    /// Called when a decision has been applied to some or all of the transaction's local shards.
     pub(super) fn on_decided(&mut self, group: &Group, id: TxnId) {
         self.deciding.swap_remove(&id);
         if self.prepared.contains_key(&id) && group.intents(id).next().is_none() {
@@ -285,6 +291,8 @@ impl TxnScheduler {
         self.wake_readers(group, id);
     }
 
+    /// Reports the transaction if it blocks a request or seems abandoned, and schedules the next
+    /// check.
     pub(super) fn check_if_stuck(&mut self, group: &Group, (at, id): (Time, TxnId)) {
         let Some(txn) = self.prepared.get_mut(&id).filter(|txn| txn.next_check == at) else {
             return;

@@ -12,9 +12,9 @@ use paxosrsm::{Codec, Scheduled, StateMachine};
 use super::{BlockedRead, TxnScheduler};
 use crate::{Group, Query, QueryResult, TxnId};
 
-/// For how many decisions a read of several keys waits.
+/// The maximum number of decisions that a multi-key read waits for.
 const MAX_DECISIONS: u32 = 4;
-/// The bytes of answers that one decision produces. Further reads are asked again.
+/// The maximum bytes of read results produced by one decision. Further reads are rescheduled.
 const MAX_REPLY_BYTES: usize = 4 << 20;
 
 impl TxnScheduler {
@@ -56,7 +56,7 @@ impl TxnScheduler {
         }
     }
 
-    /// Returns the size of the answer.
+    /// Schedules the reply to a blocked read and returns its size in bytes.
     fn reply_to_reader(&mut self, reader: BlockedRead, result: &QueryResult) -> usize {
         let bytes = result.to_bytes();
         let size = bytes.len();

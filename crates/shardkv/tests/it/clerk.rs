@@ -1,4 +1,4 @@
-//! What a client does about old maps, groups that do not serve, leaders that are not, and silence.
+//! The clerk's handling of stale maps, migrations, leader changes and timeouts.
 
 use std::time::Duration;
 
@@ -20,19 +20,19 @@ use crate::{
     harness::{Harness, members},
 };
 
-/// The first configuration: the first group has the shards 0 and 2, the second has 1 and 3.
+/// Returns configuration 1: group 1 owns shards 0 and 2, and group 2 owns shards 1 and 3.
 fn first_map() -> ShardMap {
     Harness::new(4, &[1, 2]).master.latest().clone()
 }
 
-/// The next one: the shard 0 has gone to the second group.
+/// Returns configuration 2, which reassigns shard 0 to group 2.
 fn second_map() -> ShardMap {
     let mut harness = Harness::new(4, &[1, 2]);
     harness.assign(0, 2);
     harness.master.latest().clone()
 }
 
-/// A client that has a map and a name.
+/// Creates a clerk with `map` and client id 7.
 fn clerk(map: ShardMap) -> Clerk {
     let mut clerk = Clerk::new(1);
     clerk.update_map(map);
@@ -51,11 +51,10 @@ fn expect_send(step: Step) -> Attempt {
     }
 }
 
-/// Under which name and number something was sent, and below what its client asks nothing more.
 fn id_and_first_incomplete(attempt: &Attempt) -> (TxnId, u64) {
     match Command::decode(&attempt.bytes) {
         Some(Command::Exec { id, first_incomplete, .. }) => (id, first_incomplete.0),
-        other => panic!("that is no request of a client: {other:?}"),
+        other => panic!("expected an Exec: {other:?}"),
     }
 }
 
@@ -63,7 +62,7 @@ fn replied(response: &Response) -> AttemptResult {
     AttemptResult::Done(response.to_bytes(), None)
 }
 
-/// A group has come to this configuration, and does not serve what it was asked for.
+/// Returns the `WrongGroup` reply of a group at configuration `config`.
 fn wrong_group(config: u64, still_at: u32) -> AttemptResult {
     let details = WrongGroup { config: ConfigNum(config), previous_owner: Gid(still_at) };
     replied(&Response::WrongGroup(details))
@@ -85,7 +84,7 @@ fn first_write_fetches_map_then_registers() {
     assert_eq!(step, Step::Done(ShardReply::Response(written(1))));
     for map in [second_map(), first_map()] {
         clerk.update_map(map);
-        assert_eq!(clerk.map().map(|map| map.num), Some(ConfigNum(2)), "it never goes back");
+        assert_eq!(clerk.map().map(|map| map.num), Some(ConfigNum(2)), "older maps are ignored");
     }
 }
 
@@ -116,17 +115,17 @@ fn leader_hint_is_followed_only_if_plausible() {
     let mut clerk = clerk(first_map());
     let (mut pending, step) = clerk.exec(put("0a"), StartTimestamp(1));
     let attempt = expect_send(step);
-    let leader = members(1).into_keys().find(|node| *node != attempt.to).expect("another");
+    let leader = members(1).into_keys().find(|node| *node != attempt.to).expect("a peer");
     let hint = |node| AttemptResult::Error(RequestError::NotLeader(Some(node)));
     let next = expect_send(clerk.on_result(&mut pending, hint(leader)));
     assert_eq!((next.to, &next.bytes), (leader, &attempt.bytes));
     let (_, step) = clerk.exec(put("2a"), StartTimestamp(1));
-    assert_eq!(expect_send(step).to, leader, "whoever comes next knows it already");
-    // A stranger leads nowhere, and neither does one that names itself and refuses.
+    assert_eq!(expect_send(step).to, leader, "later requests reuse the hint");
+    // Hints that name a non-member or the refusing replica itself are ignored.
     let next = expect_send(clerk.on_result(&mut pending, hint(NodeId(99)))).to;
     assert!(next != leader && members(1).contains_key(&next));
     assert_ne!(expect_send(clerk.on_result(&mut pending, hint(next))).to, next);
-    assert!(!pending.may_have_applied(), "nobody has done anything");
+    assert!(!pending.may_have_applied(), "every attempt was refused");
 }
 
 #[test]
@@ -154,10 +153,10 @@ fn request_goes_to_old_owner_during_migration() {
     assert_eq!((redirected.gid, redirected.delay), (Gid(1), Duration::ZERO));
     assert_eq!(redirected.bytes, attempt.bytes);
     let (_, step) = clerk.exec(put("0b"), StartTimestamp(1));
-    assert_eq!(expect_send(step).gid, Gid(1), "whoever comes next goes there at once");
-    // It has stopped: the new owner has nearly all of it.
+    assert_eq!(expect_send(step).gid, Gid(1), "later requests reuse the redirect");
+    // The old owner has frozen the shard.
     assert_eq!(expect_send(clerk.on_result(&mut pending, wrong_group(2, 0))).gid, Gid(2));
-    // To and fro eight times, and then it waits where the shard will be.
+    // After eight redirects, the clerk waits at the new owner.
     for _ in 1..8 {
         assert_eq!(expect_send(clerk.on_result(&mut pending, wrong_group(2, 1))).gid, Gid(1));
         assert_eq!(expect_send(clerk.on_result(&mut pending, wrong_group(2, 0))).gid, Gid(2));
@@ -166,7 +165,7 @@ fn request_goes_to_old_owner_during_migration() {
     assert!(wait.gid == Gid(2) && !wait.delay.is_zero());
 }
 
-/// Somebody says that the old owner still has it, and the old owner has been let go meanwhile.
+/// The reply names group 9 as the old owner, but that group is not in the map.
 #[test]
 fn redirect_to_removed_group_is_ignored() {
     let mut clerk = clerk(second_map());
@@ -181,7 +180,7 @@ fn redirect_to_removed_group_is_ignored() {
     );
 }
 
-/// One of two keys was on its way once. That it is elsewhere now nobody tells a client who asks nobody.
+/// A request that is refused locally gets no reply that could correct the redirect.
 #[test]
 fn stale_redirect_does_not_split_multi_key_request() {
     let mut clerk = clerk(second_map());
@@ -191,11 +190,10 @@ fn stale_redirect_does_not_split_multi_key_request() {
     let step = clerk.on_result(&mut pending, replied(&written(1)));
     assert_eq!(step, Step::Done(ShardReply::Response(written(1))));
     let (_, step) = clerk.exec(body(&[("0a", Op::Get), ("1a", Op::Get)]), StartTimestamp(1));
-    assert_eq!(expect_send(step).gid, Gid(2), "by the map they are together");
+    assert_eq!(expect_send(step).gid, Gid(2), "the map has both keys in group 2");
 }
 
-/// One shard has come and the other has not, so no group has both. Whoever can ask for each by itself is told
-/// so, instead of going to and fro until the copy is done.
+/// No group serves both shards until the migration ends, so the caller must split the request.
 #[test]
 fn request_split_by_migration_is_refused() {
     let mut clerk = clerk(second_map());
@@ -210,7 +208,7 @@ fn request_split_by_migration_is_refused() {
     );
 }
 
-/// A group takes 64 shards at a time.
+/// A request may touch at most 64 shards.
 #[test]
 fn request_over_too_many_shards_is_too_large() {
     let mut clerk = clerk(ShardMap::initial(Scheme::HashTag, 1000));
@@ -219,7 +217,7 @@ fn request_over_too_many_shards_is_too_large() {
     assert_eq!(clerk.exec(body(&ops), StartTimestamp(1)).1, Step::Refused(RefusalReason::TooLarge));
 }
 
-/// Each of its three replicas was tried twice: perhaps they have moved, perhaps they never came.
+/// The clerk first tries each of the three replicas twice.
 #[test]
 fn unreachable_group_causes_fallback_to_old_owner() {
     let mut clerk = clerk(second_map());
@@ -245,7 +243,7 @@ fn expired_client_retries_only_if_nothing_was_applied() {
     assert_eq!(step, Step::Register(Some(ClientId(7))));
     clerk.set_client_id(ClientId(8));
     assert_eq!(id_and_first_incomplete(&expect_send(clerk.step(&mut pending))).0, id(8, 2));
-    // Now it may have happened, so it keeps the name under which it did.
+    // After a timeout the request may have been applied, so it must keep its id.
     let retry = expect_send(clerk.on_result(&mut pending, AttemptResult::NoReply));
     assert!(pending.may_have_applied());
     clerk.set_client_id(ClientId(9));
@@ -272,7 +270,7 @@ fn first_incomplete_is_lowest_open_request() {
     clerk.on_result(&mut one, replied(&written(1)));
     assert_eq!(retry(&mut clerk), (id(7, 3), 2));
     clerk.abandon(&two);
-    assert_eq!(retry(&mut clerk), (id(7, 3), 3), "nobody waits for the second any more");
+    assert_eq!(retry(&mut clerk), (id(7, 3), 3), "request 2 was abandoned");
 }
 
 #[test]
@@ -284,21 +282,21 @@ fn multi_group_request_is_refused_before_sending() {
         Step::Refused(RefusalReason::MultipleGroups)
     );
     assert_eq!(clerk.read(vec![b("0a"), b("1a")]).1, Step::Refused(RefusalReason::MultipleGroups));
-    // These were together when they were sent, and are not any more.
+    // These keys are in one group when they are sent, and are then split by a migration.
     let (mut unsent, _) = clerk.exec(both("0a", "2a"), StartTimestamp(1));
     let (mut timed_out, step) = clerk.exec(both("0a", "2a"), StartTimestamp(1));
     assert_eq!(
         id_and_first_incomplete(&expect_send(step)),
         (id(7, 2), 1),
-        "what was refused holds up nothing"
+        "refused requests take no id"
     );
     clerk.on_result(&mut timed_out, AttemptResult::NoReply);
     clerk.update_map(second_map());
     assert_eq!(clerk.step(&mut unsent), Step::Refused(RefusalReason::MultipleGroups));
-    assert_eq!(clerk.step(&mut timed_out), Step::Unknown, "the first try may have been done");
+    assert_eq!(clerk.step(&mut timed_out), Step::Unknown, "the first attempt may have applied");
 }
 
-/// That a request was refused says nothing of an earlier try that may have been done.
+/// A refusal does not rule out that an earlier attempt was applied.
 #[test]
 fn refusal_after_timeout_means_unknown_outcome() {
     let mut clerk = clerk(first_map());
@@ -328,7 +326,7 @@ fn blocked_command_is_retried_after_backoff() {
     let next = expect_send(clerk.on_result(&mut pending, replied(&Response::Blocked(id(9, 9)))));
     assert_eq!((next.to, &next.bytes), (attempt.to, &attempt.bytes));
     assert!(!next.delay.is_zero());
-    // If nothing can be forgotten under this name, it needs another one.
+    // A full session makes the clerk register a new client id.
     assert_eq!(
         clerk.on_result(&mut pending, replied(&Response::SessionFull)),
         Step::Register(Some(ClientId(7)))

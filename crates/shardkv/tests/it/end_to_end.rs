@@ -1,4 +1,4 @@
-//! A store over real bytes and real files: groups that come and go under its clients.
+//! End-to-end tests with real servers and log files.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -26,7 +26,7 @@ async fn keys_stay_available_as_groups_join_and_leave() {
         client.put(key.clone(), b(&format!("v{number}"))).await.expect("put");
         client.append(key, b("+")).await.expect("append");
     }
-    let first = client.map().expect("it has one");
+    let first = client.map().expect("a cached map");
     cluster.join(2).await;
     cluster.join(3).await;
     for number in 0..50 {
@@ -44,7 +44,8 @@ async fn keys_stay_available_as_groups_join_and_leave() {
     for key in keys("{7}/") {
         client.put(key, b("v")).await.expect("put");
     }
-    let found = client.get_many(keys("{7}/")).await.expect("one group has all");
+    let found =
+        client.get_many(keys("tagged keys share a group")).await.expect("one group has all");
     assert!(found.iter().all(Option::is_some));
     let mut count = 0;
     for shard in (0..SHARDS).map(ShardId) {
@@ -55,7 +56,7 @@ async fn keys_stay_available_as_groups_join_and_leave() {
     assert_eq!(count, 20);
     cluster.leave(1).await;
     let key = b("key/7");
-    let (_, version) = client.get(key.clone()).await.expect("get").expect("it is there");
+    let (_, version) = client.get(key.clone()).await.expect("get").expect("the key exists");
     let swapped = client.cas(key.clone(), Expect::Version(version), b("new")).await;
     assert!(swapped.expect("cas").is_ok());
     let again = client.cas(key.clone(), Expect::Version(version), b("newer")).await.expect("cas");
@@ -81,7 +82,7 @@ async fn concurrent_appends_apply_exactly_once_during_migration() {
         result.expect("no panic").expect("appended");
     }
     for key in 0..8 {
-        let (value, _) = client.get(b(&format!("k{key}"))).await.expect("get").expect("there");
+        let (value, _) = client.get(b(&format!("k{key}"))).await.expect("get").expect("a value");
         let text = String::from_utf8_lossy(&value);
         for number in (0..200).filter(|number| number % 8 == key) {
             assert_eq!(text.matches(&format!("[{number}]")).count(), 1, "{number} in {text}");
@@ -115,7 +116,7 @@ async fn data_survives_restart_of_all_groups() {
     cluster.shutdown().await;
 }
 
-/// The first page is read where the shard was, and the others where it went.
+/// The shard changes owner after each of the first two pages.
 #[tokio::test]
 async fn scan_finds_every_key_despite_migration() {
     let cluster = TestCluster::new(&[&[1, 2]]).await;
@@ -144,7 +145,7 @@ async fn scan_finds_every_key_despite_migration() {
         if moves < 2 {
             let mut master = cluster.master();
             let to = Gid(3 - master.map(None).await.expect("a map").owner(shard).0);
-            let num = master.move_shard(shard, to).await.expect("it is moved");
+            let num = master.move_shard(shard, to).await.expect("move");
             assert_eq!(master.wait_until_installed(num, Duration::from_secs(20)).await, Ok(true));
         }
     }
@@ -154,7 +155,7 @@ async fn scan_finds_every_key_despite_migration() {
 
 /// Prepares an append of `x` to `a`. Returns its id and the request that commits it.
 async fn lock_a(client: &Client) -> (TxnId, ShardRequest) {
-    let id = client.open_txn().await.expect("a number");
+    let id = client.open_txn().await.expect("an id");
     let shard = client.map().expect("a map").shard_of(b"a");
     let prepare = prepare_command(id, append("a", "x"), &[shard.0]);
     client.request(ShardRequest::Command(vec![shard], prepare)).await.expect("a vote");
@@ -175,9 +176,9 @@ async fn blocked_read_falls_back_to_command_then_read() {
         let (id, commit) = lock_a(&client).await;
         let keys = [vec![b("a")], vec![b("b"); copies]].concat();
         let (found, _) = tokio::join!(client.get_many(keys), async {
-            // The command shows as a gap in the client's request numbers.
+            // The fallback command shows up as a gap in the client's sequence numbers.
             for next in id.seq.0 + 1.. {
-                if client.open_txn().await.expect("a number").seq.0 != next {
+                if client.open_txn().await.expect("an id").seq.0 != next {
                     break;
                 }
                 tokio::time::sleep(Duration::from_millis(10)).await;
@@ -219,7 +220,7 @@ async fn client_id_renewal_waits_out_shardmaster_outage() {
     let mut cluster = TestCluster::new(&[&[1]]).await;
     cluster.join(1).await;
     let client = cluster.client(1);
-    let current_id = async || client.open_txn().await.expect("a number").client;
+    let current_id = async || client.open_txn().await.expect("an id").client;
     let first = current_id().await;
     cluster.stop_masters().await;
     skip_minutes(40).await;
@@ -243,7 +244,7 @@ async fn active_client_renews_id_in_background() {
     let cluster = TestCluster::new(&[&[1]]).await;
     cluster.join(1).await;
     let client = cluster.client(1);
-    let current_id = async || client.open_txn().await.expect("a number").client;
+    let current_id = async || client.open_txn().await.expect("an id").client;
     let first = current_id().await;
     skip_minutes(16).await;
     assert_eq!(current_id().await, first);
@@ -268,7 +269,7 @@ async fn reply_polled_after_deadline_is_returned() {
     let cluster = TestCluster::new(&[&[1]]).await;
     cluster.join(1).await;
     let client = cluster.client(1);
-    client.put(b("k"), b("v")).await.expect("it has an id and a connection");
+    client.put(b("k"), b("v")).await.expect("the first put registers and connects");
     let mut late = client.clone();
     for tries in 1.. {
         late.timeout = Duration::from_millis(50 * tries);

@@ -1,4 +1,4 @@
-//! Groups, clerks and movers without any network: what passes between them is carried by hand.
+//! Test helpers that build commands and step through migrations.
 
 use bytes::Bytes;
 use paxosrsm::{ClientId, SeqNum, StateMachine};
@@ -20,13 +20,13 @@ pub fn id(client: u64, seq: u64) -> TxnId {
     TxnId { client: ClientId(client), seq: SeqNum(seq) }
 }
 
-/// These operations, without a condition.
+/// Builds a transaction without compares.
 pub fn body(ops: &[(&str, Op)]) -> MiniTransaction {
     let ops = ops.iter().map(|(key, op)| (b(key), op.clone())).collect();
     MiniTransaction { compares: Vec::new(), ops }
 }
 
-/// A request of a client that may still ask about all its requests.
+/// Applies an `Exec` with `first_incomplete` 1, so that no record is discarded.
 pub fn exec(group: &mut Group, id: TxnId, body: MiniTransaction) -> Response {
     group.apply(exec_command(id, 1, body))
 }
@@ -40,7 +40,7 @@ pub fn exec_command(id: TxnId, first_incomplete: u64, body: MiniTransaction) -> 
     }
 }
 
-/// The request number is also the start time.
+/// Builds a `Prepare` whose start timestamp is its sequence number.
 pub fn prepare_command(id: TxnId, body: MiniTransaction, participants: &[u16]) -> Command {
     let participants = participants.iter().copied().map(ShardId).collect();
     Command::Prepare {
@@ -68,7 +68,7 @@ pub fn committed(results: &[OpResult]) -> Response {
     Response::Outcome(RequestOutcome::Committed(results.to_vec()))
 }
 
-/// What a key has, as whoever reads it is told.
+/// Reads `key` with a query.
 pub fn value(group: &Group, key: &str) -> Option<Bytes> {
     match group.query(Query::Read(vec![b(key)])) {
         QueryResult::Read(mut read) => read.pop().and_then(|read| read.value),
@@ -79,44 +79,44 @@ pub fn value(group: &Group, key: &str) -> Option<Bytes> {
 pub fn pending_migrations(group: &Group) -> PendingMigrations {
     match group.query(Query::PendingMigrations) {
         QueryResult::PendingMigrations(migrations) => *migrations,
-        other => panic!("it was asked for its duties, and said {other:?}"),
+        other => panic!("expected pending migrations: {other:?}"),
     }
 }
 
-/// Moves shards step by step, without a mover.
+/// Migrates shards step by step, without a migrator.
 impl Harness {
     pub fn assign(&mut self, shard: u16, to: u32) {
         self.change(Change::Move(ShardId(shard), Gid(to)));
     }
 
-    /// Gives a shard to group 2, and lets the groups 1 and 2 follow.
+    /// Assigns a shard to group 2 and reconfigures groups 1 and 2.
     pub fn begin_migration(&mut self, shard: u16) {
         self.assign(shard, 2);
         assert!(self.reconfigure(Gid(1)) && self.reconfigure(Gid(2)));
     }
 
-    /// Copies one piece to group 2 without stopping the old owner.
+    /// Copies one chunk to group 2 without freezing the old owner.
     pub fn copy_chunk(&mut self) -> TransferChunk {
-        let (incoming, chunk) = self.fetch(Gid(2)).expect("a piece");
+        let (incoming, chunk) = self.fetch(Gid(2)).expect("a chunk");
         assert_eq!(self.install(Gid(2), &incoming, &chunk), Response::Ok);
         chunk
     }
 
-    /// A group goes on to its next configuration. Whether there is one, and it may.
+    /// Advances a group to its next configuration, if possible. Returns whether it advanced.
     pub fn reconfigure(&mut self, gid: Gid) -> bool {
-        let group = self.groups.get_mut(&gid).expect("it is there");
+        let group = self.groups.get_mut(&gid).expect("the group exists");
         let PendingMigrations { config: current, can_reconfigure, .. } = pending_migrations(group);
         let next = self.master.query(shardmaster::Query::NextConfig { gid, current });
         let shardmaster::QueryResult::NextConfig(map, _) = next else {
-            panic!("it was asked for news")
+            panic!("expected NextConfig")
         };
         let Some(map) = map.filter(|_| can_reconfigure) else { return false };
         assert_eq!(group.apply(Command::Reconfigure(Box::new(map))), Response::Ok);
         true
     }
 
-    /// The next piece of the first shard that is on its way to a group, if its old owner has heard
-    /// of that. Whoever asks goes by what the group says, like a mover that was just born.
+    /// Reads the next chunk of the first incoming shard of group `to`. Returns `None` if there is
+    /// no such shard or its old owner has not reconfigured yet.
     pub fn fetch(&self, to: Gid) -> Option<(IncomingShard, TransferChunk)> {
         let migrations = pending_migrations(&self.groups[&to]);
         let incoming = migrations.incoming.into_iter().next()?;
@@ -125,7 +125,7 @@ impl Harness {
         match self.groups[&incoming.from].query(query) {
             QueryResult::Chunk(chunk) => Some((incoming, chunk)),
             QueryResult::ConfigNotReached => None,
-            other => panic!("{shard} is not with its old owner: {other:?}"),
+            other => panic!("the old owner lacks {shard}: {other:?}"),
         }
     }
 
@@ -140,8 +140,8 @@ impl Harness {
         self.group(to.0).apply(Command::Install { shard, config, from: cursor, chunk })
     }
 
-    /// Carries a piece to a group, if there is one. The old owner stops when there is no more, and
-    /// in the end the copy is what was copied.
+    /// Copies one chunk and returns whether there was one. Freezes the old owner when the copy
+    /// catches up, and compares both copies after the last chunk.
     pub fn step_migration(&mut self, to: Gid) -> bool {
         let Some((incoming, chunk)) = self.fetch(to) else { return false };
         assert_eq!(self.install(to, &incoming, &chunk), Response::Ok);
@@ -152,23 +152,23 @@ impl Harness {
         }
         if chunk.next == Cursor::End {
             let (old, new) = self.old_and_new_copy(to, &incoming);
-            assert_eq!(new.debug_dump(), old.debug_dump(), "{shard} is not what it was");
+            assert_eq!(new.debug_dump(), old.debug_dump(), "the copy of {shard} differs");
         }
         true
     }
 
-    /// A shard as its old owner gave it away, and as the new one has it.
+    /// Returns the old owner's frozen copy of a shard and the new owner's copy.
     pub fn old_and_new_copy(&self, to: Gid, incoming: &IncomingShard) -> (&Shard, &Shard) {
         let key = (incoming.shard, incoming.config);
         let mut retired = self.groups[&incoming.from].retired();
         let (.., old) =
-            retired.find(|(shard, config, _)| (*shard, *config) == key).expect("it was given");
+            retired.find(|(shard, config, _)| (*shard, *config) == key).expect("the old copy");
         let mut owned = self.groups[&to].owned();
-        let (_, new) = owned.find(|(shard, _)| *shard == incoming.shard).expect("it has come");
+        let (_, new) = owned.find(|(shard, _)| *shard == incoming.shard).expect("the new copy");
         (&old.shard, &new.shard)
     }
 
-    /// Everybody goes on until there is nothing to do.
+    /// Reconfigures all groups and copies shards until nothing changes.
     pub fn finish_migrations(&mut self) {
         let gids: Vec<Gid> = self.groups.keys().copied().collect();
         let mut made_progress = true;

@@ -1,4 +1,4 @@
-//! The bytes of every form, in a file: they lie in logs and snapshots, and pass between groups.
+//! Golden bytes of the wire, log and snapshot formats, and the state machine conformance suite.
 
 use bytes::Bytes;
 use lockmgr::{StartTimestamp, Token};
@@ -21,7 +21,7 @@ use crate::{
     harness::{Harness, members},
 };
 
-/// Under the key `k`.
+/// Pairs each item with the key `k`.
 fn keyed<T>(items: Vec<T>) -> Vec<(Bytes, T)> {
     items.into_iter().map(|item| (b("k"), item)).collect()
 }
@@ -279,7 +279,7 @@ fn check_messages(golden: &mut Golden) {
     golden.add_messages(&query_results(), variants);
 }
 
-/// Two groups that have given a shard, and are in the middle of giving another.
+/// Returns two groups with one completed migration and one in progress.
 fn mid_migration() -> Harness {
     let mut harness = Harness::new(4, &[1, 2]);
     let put = |key: &str| MiniTransaction::single(b(key), Op::Put(b("v")));
@@ -325,7 +325,7 @@ fn group_passes_state_machine_conformance_suite() {
         Command::FreeDropped { shard, config },
     ]);
     let mut queries = all_queries();
-    // Duties count operations since the replica started.
+    // This query's operation counts are not replicated.
     queries.retain(|query| *query != Query::PendingMigrations);
     queries
         .extend([Query::Read(vec![b("2l")]), Query::Chunk { shard, config, from: Cursor::Start }]);

@@ -17,7 +17,7 @@ pub struct Harness {
     pub groups: BTreeMap<Gid, Group>,
 }
 
-/// The replicas of a group: 11, 12 and 13 for the first.
+/// Returns the replicas of a group, for example nodes 11, 12 and 13 for group 1.
 pub fn members(gid: u32) -> Members {
     (1..=3).map(|index| (NodeId(gid as u16 * 10 + index), format!("host-{gid}:{index}"))).collect()
 }
@@ -27,7 +27,7 @@ pub fn joining(gids: &[u32]) -> Change {
 }
 
 impl Harness {
-    /// Creates a store whose shards are dealt out to `gids` in turn.
+    /// Creates a store whose shards are assigned to `gids` round-robin.
     pub fn new(shards: u16, gids: &[u32]) -> Self {
         let master = ShardMaster::new(Scheme::FirstByte, shards);
         let mut harness = Self { master, groups: BTreeMap::new() };
@@ -52,7 +52,7 @@ impl Harness {
         }
     }
 
-    /// Runs the movers of all groups for long enough to finish a few configurations.
+    /// Runs all migrators for long enough to install a few configurations.
     pub fn migrate(&mut self) {
         let mut migrators: Vec<_> =
             self.groups.keys().map(|gid| (*gid, Migrator::new(*gid))).collect();
@@ -63,7 +63,7 @@ impl Harness {
         }
     }
 
-    /// Carries out a request of the mover of group `local`.
+    /// Executes a request from the migrator of group `local`.
     pub fn run(&mut self, local: Gid, request: MigratorRequest) -> MigratorReply {
         let query_master = |query| match self.master.query(query) {
             QueryResult::NextConfig(map, expired) => MigratorReply::NextConfig(map, expired),
@@ -98,7 +98,7 @@ impl Harness {
     }
 }
 
-/// Wakes `migrator` at its deadline and passes its requests to `run` until it has to wait.
+/// Ticks `migrator` at its deadline and passes its requests to `run` until it is idle.
 pub fn drive(migrator: &mut Migrator, mut run: impl FnMut(MigratorRequest) -> MigratorReply) {
     let now = migrator.deadline();
     let mut requests = migrator.tick(now, true);

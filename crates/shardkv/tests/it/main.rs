@@ -19,5 +19,5 @@ mod txn_scheduler;
 
 #[test]
 fn quickstart_runs() {
-    quickstart::main().expect("the quickstart succeeds");
+    quickstart::main().expect("the example succeeds");
 }

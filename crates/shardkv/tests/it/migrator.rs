@@ -1,4 +1,4 @@
-//! What the mover of a group goes for, and what it makes of the answers.
+//! The requests that a migrator sends, and its handling of replies.
 
 use std::collections::BTreeMap;
 
@@ -20,10 +20,10 @@ use crate::{
     harness::members,
 };
 
-/// A moment after the first look, and before the next.
+/// A time between the first poll and the second.
 const NOW: Time = Time(1);
 
-/// A shard that comes with the second configuration, and has not begun to.
+/// Returns a shard reassigned by configuration 2, of which nothing is copied yet.
 fn incoming(shard: u16, from: u32) -> IncomingShard {
     let (shard, config, from, members) = (ShardId(shard), ConfigNum(2), Gid(from), members(from));
     IncomingShard { shard, config, from, members, cursor: Cursor::Start }
@@ -33,7 +33,7 @@ fn waiting_for(incoming: Vec<IncomingShard>) -> PendingMigrations {
     PendingMigrations { config: ConfigNum(2), incoming, ..PendingMigrations::default() }
 }
 
-/// It looks, and finds these duties: what it goes for then.
+/// Answers the migrator's next poll with `migrations` and returns its requests.
 fn poll(migrator: &mut Migrator, migrations: &PendingMigrations) -> Requests {
     let now = migrator.deadline();
     let (id, request) = only(migrator.tick(now, true));
@@ -50,7 +50,7 @@ fn only(mut requests: Requests) -> (RequestId, MigratorRequest) {
     requests.remove(0)
 }
 
-/// What is wanted of other groups.
+/// Keeps only the chunk requests.
 fn fetches(requests: Requests) -> Requests {
     let is_fetch = |request: &MigratorRequest| matches!(request, MigratorRequest::RemoteQuery(..));
     requests.into_iter().filter(|(_, request)| is_fetch(request)).collect()
@@ -75,7 +75,7 @@ fn freeze() -> MigratorRequest {
     MigratorRequest::RemoteCommand(Gid(1), members(1), freeze)
 }
 
-/// Every key, and nothing more until something is written.
+/// Returns a chunk that holds all keys of the shard.
 fn caught_up_chunk() -> TransferChunk {
     let items = vec![Item::Key(b("0a"), b("v"), Version(3))];
     TransferChunk {
@@ -92,11 +92,11 @@ fn migrator_is_idle_unless_replica_is_leader() {
     assert!(migrator.tick(Time::ZERO, false).is_empty());
     let next = Time::ZERO.plus(POLL_INTERVAL);
     assert_eq!(migrator.deadline(), next);
-    assert!(migrator.tick(NOW, true).is_empty(), "it is too early");
+    assert!(migrator.tick(NOW, true).is_empty(), "no poll is due");
     let (id, request) = only(migrator.tick(next, true));
     assert_eq!(request, MigratorRequest::LocalQuery(Query::PendingMigrations));
-    assert!(migrator.tick(next.plus(POLL_INTERVAL), true).is_empty(), "it looks already");
-    // Whoever leads now goes on from what the group knows.
+    assert!(migrator.tick(next.plus(POLL_INTERVAL), true).is_empty(), "a poll is in flight");
+    // After losing leadership, the migrator ignores late replies.
     assert!(migrator.tick(next.plus(2 * POLL_INTERVAL), false).is_empty());
     let late =
         MigratorReply::QueryResult(QueryResult::PendingMigrations(Box::new(waiting_for(vec![
@@ -128,12 +128,12 @@ fn migrator_polls_group_then_requests_next_configuration() {
     let expected = [Command::ExpireClients(expired), Command::Reconfigure(Box::new(map))]
         .map(MigratorRequest::LocalCommand);
     assert_eq!(requests, expected);
-    assert!(poll(&mut migrator, &migrations).is_empty(), "it asks for no more before it is there");
+    assert!(poll(&mut migrator, &migrations).is_empty(), "a reconfiguration is in flight");
     for id in ids {
         assert!(migrator.on_reply(NOW, id, ok()).is_empty());
     }
-    assert_eq!(migrator.deadline(), NOW, "it looks at once");
-    // Whoever still waits for a shard may not go on, and hears only who is gone.
+    assert_eq!(migrator.deadline(), NOW, "the next poll is due at once");
+    // A group with an unfinished migration asks only for the expired clients.
     let migrations = PendingMigrations { can_reconfigure: false, ..migrations };
     let (id, request) = only(poll(&mut migrator, &migrations));
     assert_eq!(request, MigratorRequest::NextConfig(Gid(2), ConfigNum(u64::MAX)));
@@ -169,7 +169,7 @@ fn old_owner_is_frozen_once_copy_catches_up() {
     ));
     assert_eq!(request, install(caught_up_chunk().next, &last));
     assert!(migrator.on_reply(NOW, id, ok()).is_empty());
-    assert_eq!(migrator.deadline(), NOW, "there may be more to do");
+    assert_eq!(migrator.deadline(), NOW, "the next poll is due at once");
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn next_chunk_is_prefetched_during_install() {
         ids[1],
         MigratorReply::QueryResult(QueryResult::Chunk(caught_up_chunk())),
     );
-    assert!(early.is_empty(), "one after the other: {early:?}");
+    assert!(early.is_empty(), "installs are sequential: {early:?}");
     let (last, request) = only(migrator.on_reply(NOW, ids[0], ok()));
     assert_eq!(request, install(half, &caught_up_chunk()));
     assert_eq!(only(migrator.on_reply(NOW, last, ok())).1, freeze());
@@ -209,8 +209,8 @@ fn chunk_of_abandoned_pull_is_ignored() {
     );
     let (again, request) = only(fetches(poll(&mut migrator, &migrations)));
     assert_eq!(request, fetch(Cursor::Start));
-    // What is asked for now begins where the late piece does. Meanwhile a key may have gone from there to
-    // a row that the first piece had shown before.
+    // The new pull's second chunk starts at the same cursor as the late chunk, but keys may have
+    // changed position in between.
     let restarted = migrator.on_reply(
         NOW,
         again,
@@ -226,7 +226,7 @@ fn chunk_of_abandoned_pull_is_ignored() {
     );
     assert!(
         migrator.on_reply(NOW, restarted[0].0, ok()).is_empty(),
-        "the late one is not taken in"
+        "the late chunk is not installed"
     );
     let (_, request) = only(migrator.on_reply(
         NOW,
@@ -248,7 +248,7 @@ fn old_owner_without_changes_is_frozen_immediately() {
     assert_eq!(request, freeze());
 }
 
-/// Whatever goes wrong, the group knows how far its copy is.
+/// The pull resumes from the cursor stored in the group, whichever step failed.
 #[test]
 fn failed_pull_restarts_at_next_poll() {
     for (steps, failure) in [
@@ -278,7 +278,10 @@ fn timeout_refreshes_addresses_from_latest_map() {
     let lost = fetches(poll(&mut migrator, &migrations));
     let (latest, request) = only(migrator.on_reply(NOW, lost[0].0, MigratorReply::Timeout));
     assert_eq!(request, MigratorRequest::LatestConfig);
-    assert!(migrator.on_reply(NOW, lost[1].0, MigratorReply::Timeout).is_empty(), "once is enough");
+    assert!(
+        migrator.on_reply(NOW, lost[1].0, MigratorReply::Timeout).is_empty(),
+        "a refresh is in flight"
+    );
     let moved = GroupInfo { members: members(9), ..GroupInfo::default() };
     let map = ShardMap { groups: BTreeMap::from([(Gid(1), moved)]), ..ShardMap::default() };
     assert!(migrator.on_reply(NOW, latest, MigratorReply::LatestConfig(map)).is_empty());
@@ -297,12 +300,8 @@ fn concurrent_pulls_are_limited_per_group() {
         let from = |request: &MigratorRequest| matches!(request, MigratorRequest::RemoteQuery(source, ..) if *source == Gid(gid));
         requests.iter().filter(|(_, request)| from(request)).count()
     };
-    assert_eq!(
-        [count_from(1), count_from(3)],
-        [MAX_PULLS_PER_GROUP, 3],
-        "one that has much does not hold up another"
-    );
-    assert!(fetches(poll(&mut migrator, &migrations)).is_empty(), "they are under way");
+    assert_eq!([count_from(1), count_from(3)], [MAX_PULLS_PER_GROUP, 3], "the limit is per group");
+    assert!(fetches(poll(&mut migrator, &migrations)).is_empty(), "the pulls are in flight");
     migrator.on_reply(NOW, requests[0].0, MigratorReply::QueryResult(QueryResult::NoSuchShard));
     assert_eq!(fetches(poll(&mut migrator, &migrations)).len(), 1);
 }
@@ -317,7 +316,7 @@ fn shard_is_dropped_only_after_new_owner_installs() {
         poll(&mut migrator, &PendingMigrations { frozen, ..PendingMigrations::default() });
     let query = MigratorRequest::Installed(vec![(Gid(2), ConfigNum(2)), (Gid(3), ConfigNum(3))]);
     let found = requests.into_iter().find(|(_, request)| *request == query);
-    let (id, _) = found.expect("it asks whether they have it");
+    let (id, _) = found.expect("an Installed request");
     let (_, request) =
         only(migrator.on_reply(NOW, id, MigratorReply::Installed(vec![false, true])));
     assert_eq!(

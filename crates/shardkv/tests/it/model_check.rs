@@ -1,10 +1,9 @@
-//! Moves, searched: a shardmaster, groups and their movers, and clients who ask any group. Whatever
-//! anybody ever said may arrive at any later time, any number of times, or never; and a mover may be
-//! replaced by another that knows nothing after every word. So every crash of a leader, every repeated
-//! or late message and every old map is among what happens.
+//! Model check of shard migration, using the real shardmaster, groups and migrators.
 //!
-//! All of it is the shipped code. A group stands here for its log: that replicas agree is shown
-//! elsewhere.
+//! Any message that was sent may arrive at any later time, repeatedly or never. Migrators restart
+//! after every step, and clients send to every group. This covers leader crashes, duplicates,
+//! delays and stale maps. Each group is a single state machine; replication is tested in
+//! `paxosrsm`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,21 +28,20 @@ use sim::{Model, explore};
 
 use crate::harness::{Harness, drive, joining};
 
-/// A request that changes something, and the group whose mover sent it or that a client sent it to.
+/// A state-changing request, with the group whose migrator sent it or to which a client sent it.
 type Message = Rc<(Gid, MigratorRequest)>;
 
-/// What is looked at.
+/// The size and configuration changes of one model.
 #[derive(Clone, Copy, Debug)]
 struct Scenario<'a> {
-    /// Groups there are. The first has joined and serves everything.
+    /// The number of groups. Initially only group 1 has joined.
     groups: u32,
-    /// Shards.
     shards: u16,
-    /// Clients, each with one request at a time.
+    /// The number of clients, each with one request in flight.
     clients: u8,
-    /// Requests of each.
+    /// The number of requests per client.
     requests: u8,
-    /// What the administrator does, in this order.
+    /// The configuration changes, in order.
     changes: &'a [Change],
 }
 
@@ -51,9 +49,9 @@ struct Scenario<'a> {
 struct State<'a> {
     scenario: Scenario<'a>,
     harness: Harness,
-    /// Everything that was ever said.
+    /// Every message sent so far, by hash.
     sent: BTreeMap<u64, Message>,
-    /// What the movers send in this state.
+    /// The messages that the migrators send in this state.
     latest: Vec<Message>,
     acknowledged: BTreeSet<u8>,
     changes_applied: usize,
@@ -73,7 +71,7 @@ impl<'a> State<'a> {
         state
     }
 
-    /// A client asks everybody, since its map may be of any age.
+    /// Sends an append to every group, because the client's map may be arbitrarily stale.
     fn send_append(&mut self, client: u8, seq: u8) {
         let token = b'a' + client * self.scenario.requests + seq - 1;
         let key = Bytes::from(vec![b'0' + (client + seq) % self.scenario.shards as u8]);
@@ -94,7 +92,8 @@ impl<'a> State<'a> {
         self.sent.insert(fingerprint(to.0.into(), &bytes), message);
     }
 
-    /// Starts a new mover for each group. Its queries are answered, its commands only sent.
+    /// Runs a new migrator for each group. Queries are answered at once; commands are only added to
+    /// `sent`.
     fn run_migrators(&mut self) {
         self.latest.clear();
         for gid in (1..=self.scenario.groups).map(Gid) {
@@ -124,7 +123,7 @@ impl<'a> State<'a> {
         }
     }
 
-    /// Each shard is served by one group at most and is somewhere; each append is there once.
+    /// Checks that no shard is lost or served twice, and that no append is lost or duplicated.
     fn check(&self) -> Result<(), String> {
         for shard in (0..self.scenario.shards).map(ShardId) {
             let serving: Vec<&Group> = self
@@ -138,7 +137,7 @@ impl<'a> State<'a> {
                 })
                 .collect();
             if serving.len() > 1 {
-                return Err(format!("M1 one owner: {shard} has {}", serving.len()));
+                return Err(format!("{shard} is served by {} groups", serving.len()));
             }
             let kept = self.harness.groups.values().any(|group| {
                 group
@@ -146,7 +145,7 @@ impl<'a> State<'a> {
                     .any(|(shard_id, _, retired)| shard_id == shard && !retired.is_dropped)
             });
             if serving.is_empty() && !kept {
-                return Err(format!("M8 nothing lost: {shard} is nowhere"));
+                return Err(format!("no group has a copy of {shard}"));
             }
             let key = [b'0' + shard.0 as u8];
             let Some(served) = serving.first().and_then(|group| group.shard_for_key(&key)) else {
@@ -166,7 +165,7 @@ impl<'a> State<'a> {
                 let is_in_shard = (client + seq) % self.scenario.shards as u8 == shard.0 as u8;
                 if count > 1 || count == 0 && is_in_shard && self.acknowledged.contains(&token) {
                     let (token, value) = (char::from(token), String::from_utf8_lossy(value));
-                    return Err(format!("M7 once: {token:?} is {count} times in {value:?}"));
+                    return Err(format!("append {token:?} occurs {count} times in {value:?}"));
                 }
             }
         }
@@ -223,7 +222,7 @@ fn search(scenario: Scenario<'_>, depth: usize) {
         state.check()
     });
     assert!(states.unwrap_or_else(|path| panic!("{path}")) >= 1000);
-    assert!(complete, "no path leads to the end of all moves");
+    assert!(complete, "no path completes all migrations");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Evaluation of conditions and operations.
+//! Evaluation of compares and operations.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,8 @@ use shardkv::{AbortReason, Compare, MiniTransaction, Op, OpResult, ReadResult};
 
 use crate::fixture::b;
 
-/// The keys `a` = `one` and `n` = `7`, of versions 3 and 4; something was deleted at 2.
+/// Plans against a store with `a` = `one` (version 3), `n` = `7` (version 4) and a last deletion at
+/// version 2.
 fn planned(
     compares: &[(&'static str, Compare)],
     ops: &[(&'static str, Op)],
@@ -62,7 +63,7 @@ fn operations_see_earlier_ones_and_writes_are_merged() {
             ("y", Op::Delete),
         ],
     );
-    let plan = plan.expect("nothing is in its way");
+    let plan = plan.expect("every operation succeeds");
     let writes =
         [(b("a"), Write::Append(b("+-"))), (b("x"), Write::Delete), (b("n"), Write::Set(b("0!")))];
     assert_eq!(plan.writes, writes);
@@ -93,7 +94,10 @@ fn failing_operation_aborts_whole_transaction() {
     assert_eq!(planned(&[], &[("a", add(3, 0, 9))]), Err(AbortReason::NotANumber(b("a"))));
     assert!(planned(&[], &[("n", Op::Token(Token(7)))]).is_ok());
     assert_eq!(planned(&[], &[("n", Op::Token(Token(6)))]), Err(AbortReason::StaleToken(b("n"))));
-    assert!(planned(&[], &[("x", add(3, 0, 9))]).is_ok(), "what is not there is 0");
+    assert!(
+        planned(&[], &[("a missing key counts as 0", add(3, 0, 9))]).is_ok(),
+        "what is not there is 0"
+    );
     let long = Bytes::from(vec![b'x'; MAX_VALUE - 2]);
     let ops = [("a", Op::Append(long.clone()))];
     assert_eq!(planned(&[], &ops), Err(AbortReason::TooLarge));

@@ -1,4 +1,4 @@
-//! Golden scripts: a shardmaster, groups and their movers, one request at a time.
+//! Golden scripts: a shardmaster, groups and their migrators, one request at a time.
 
 use std::{collections::BTreeMap, error::Error};
 
@@ -18,13 +18,13 @@ use crate::{
 
 struct ScriptRunner {
     harness: Harness,
-    /// Each group's mover, and its requests that were not carried out yet.
+    /// Each group's migrator and its undelivered requests.
     migrators: BTreeMap<Gid, (Migrator, Requests)>,
     now: Time,
 }
 
 impl ScriptRunner {
-    /// Runs the mover of a group until it has printed `steps` lines or has nothing to do.
+    /// Runs a group's migrator until it has printed `steps` lines or is idle.
     fn run_migrator(&mut self, gid: Gid, steps: usize) -> String {
         let (migrator, pending) =
             self.migrators.entry(gid).or_insert((Migrator::new(gid), Vec::new()));
@@ -54,7 +54,7 @@ impl ScriptRunner {
     }
 }
 
-/// A line about a request and its result, unless it is routine.
+/// Describes a request and its reply. Returns `None` for routine polling.
 fn describe(harness: &Harness, request: &MigratorRequest, reply: &MigratorReply) -> Option<String> {
     let items = |count| if count == 1 { "1 item".into() } else { format!("{count} items") };
     Some(match (request, reply) {

@@ -1,4 +1,4 @@
-//! What a group does by itself: each request once, all of it or nothing, and votes that are kept.
+//! The state machine of a single group: deduplication, atomicity, limits and votes.
 
 use bytes::Bytes;
 use kvpaxos::{MAX_KEY, MAX_VALUE};
@@ -21,14 +21,13 @@ use crate::{
     harness::Harness,
 };
 
-/// A group that serves every shard.
 fn group_with_all_shards(shards: u16) -> Group {
-    Harness::new(shards, &[1]).groups.remove(&Gid(1)).expect("it is there")
+    Harness::new(shards, &[1]).groups.remove(&Gid(1)).expect("group 1")
 }
 
-/// One of two groups: it serves the shards 0 and 2 of four.
+/// Returns a group that serves shards 0 and 2 of four.
 fn group_with_even_shards() -> Group {
-    Harness::new(4, &[1, 2]).groups.remove(&Gid(1)).expect("it is there")
+    Harness::new(4, &[1, 2]).groups.remove(&Gid(1)).expect("group 1")
 }
 
 fn prepare(group: &mut Group, id: TxnId, ops: &[(&str, Op)], participants: &[u16]) -> Response {
@@ -52,7 +51,7 @@ fn decide(group: &mut Group, id: TxnId, shard: u16, commit: bool) -> TxnStatus {
     match group.apply(Command::Decide(vec![decision])) {
         Response::TxnStatus(status) if status.len() == 1 => status[0],
         Response::WrongGroup(_) => TxnStatus::WrongGroup,
-        other => panic!("one was settled, and it said {other:?}"),
+        other => panic!("expected one status: {other:?}"),
     }
 }
 
@@ -60,7 +59,7 @@ fn txn_status(group: &Group, id: TxnId, shard: u16) -> TxnStatus {
     match group.query(Query::TxnStatus(id, ShardId(shard))) {
         QueryResult::TxnStatus(status) => status,
         QueryResult::WrongGroup(_) => TxnStatus::WrongGroup,
-        other => panic!("it was asked for a standing, and said {other:?}"),
+        other => panic!("expected a status: {other:?}"),
     }
 }
 
@@ -71,7 +70,7 @@ fn duplicate_request_returns_stored_response() {
     assert_eq!(exec(&mut group, id(1, 2), append("1k", "b")), written(2));
     assert_eq!(exec(&mut group, id(1, 1), append("1k", "a")), written(1));
     assert_eq!(value(&group, "1k"), Some(b("ab")));
-    // The same number of another client is another request.
+    // Sequence numbers are per client.
     assert_eq!(exec(&mut group, id(2, 1), append("1k", "c")), written(3));
 }
 
@@ -82,10 +81,10 @@ fn request_below_first_incomplete_is_refused() {
         group.apply(exec_command(id(1, seq), first_incomplete, append("1k", "x")))
     };
     assert!(is_committed(send(1, 1)) && is_committed(send(5, 2)));
-    assert_eq!(send(1, 1), Response::Closed, "its answer is forgotten");
-    // Several are under way at once, and the lower number may come later.
+    assert_eq!(send(1, 1), Response::Closed, "the record was discarded");
+    // Concurrent requests may arrive out of order.
     assert!(is_committed(send(3, 2)) && is_committed(send(6, 6)));
-    assert_eq!(send(4, 2), Response::Closed, "it never came, and now it may not");
+    assert_eq!(send(4, 2), Response::Closed, "closed before it arrived");
     assert_eq!(value(&group, "1k"), Some(b("xxxx")));
 }
 
@@ -94,7 +93,7 @@ fn expired_client_is_refused_and_forgotten() {
     let mut group = group_with_all_shards(4);
     assert_eq!(exec(&mut group, id(1, 1), append("1k", "a")), written(1));
     assert_eq!(exec(&mut group, id(5, 1), append("1k", "b")), written(2));
-    // The second command is outdated and takes nothing back.
+    // The second command is outdated and must not revive any client.
     for below in [5, 1] {
         assert_eq!(group.apply(Command::ExpireClients(expired(below))), Response::Ok);
         for client in [1, 4] {
@@ -108,8 +107,7 @@ fn expired_client_is_refused_and_forgotten() {
     );
 }
 
-/// Whoever is sent away asks somebody else, under the same number: it must still be free there, and
-/// here if the shard comes back.
+/// The client retries under the same id, so the id must stay unused in case the shard moves here.
 #[test]
 fn request_to_wrong_group_changes_nothing() {
     let wrong_group = |config| {
@@ -176,7 +174,7 @@ fn multi_shard_request_is_atomic_and_deduplicated() {
     let overflow = body(&[("0a", Op::Put(b("z"))), ("1n", add(5))]);
     let failed = Response::Outcome(RequestOutcome::Aborted(AbortReason::OutOfBounds(b("1n"))));
     assert_eq!(exec(&mut group, id(1, 2), overflow.clone()), failed);
-    assert_eq!(value(&group, "0a"), Some(b("x")), "nothing of it happened");
+    assert_eq!(value(&group, "no write was applied"), Some(b("x")), "nothing of it happened");
     assert_eq!(
         exec(&mut group, id(1, 3), body(&[("1n", add(-7))])),
         committed(&[OpResult::Sum(0)])
@@ -192,8 +190,14 @@ fn full_session_refuses_new_requests() {
         assert!(is_committed(exec(&mut group, id(1, seq), append("1k", "x"))));
     }
     assert_eq!(exec(&mut group, id(1, limit + 1), append("1k", "x")), Response::SessionFull);
-    assert!(is_committed(exec(&mut group, id(1, 1), append("1k", "x"))), "that is still known");
-    assert!(is_committed(exec(&mut group, id(2, 1), append("1k", "x"))), "others need not wait");
+    assert!(
+        is_committed(exec(&mut group, id(1, 1), append("a duplicate is answered", "x"))),
+        "that is still known"
+    );
+    assert!(
+        is_committed(exec(&mut group, id(2, 1), append("the limit is per client", "x"))),
+        "others need not wait"
+    );
     assert!(is_committed(group.apply(exec_command(id(1, limit + 1), 2, append("1k", "x")))));
     assert_eq!(value(&group, "1k").map(|value| value.len()), Some(MAX_RECORDS + 2));
 }
@@ -218,7 +222,7 @@ fn invalid_command_is_refused_and_changes_nothing() {
         prepare_with(&[]),
         prepare_with(&[1, 0]),
         prepare_with(&[1, 1]),
-        // One that does not exist could never be asked for its vote; nor one that was not named.
+        // Shard 4 does not exist, and the last list omits the key's own shard.
         prepare_with(&[1, 4]),
         prepare_with(&[0, 2]),
     ];
@@ -255,7 +259,7 @@ fn each_served_shard_votes_once() {
     assert_eq!(statuses, [prepared, wrong_group, prepared, wrong_group]);
     assert_eq!(decide(&mut group, id(1, 1), 1, true), wrong_group);
     assert_eq!(decide(&mut group, id(1, 1), 0, true), TxnStatus::Committed);
-    assert_eq!(txn_status(&group, id(1, 1), 2), prepared, "each is settled by itself");
+    assert_eq!(txn_status(&group, id(1, 1), 2), prepared, "decisions are per shard");
     assert_eq!(value(&group, "0a"), Some(b("x")));
 }
 
@@ -265,7 +269,7 @@ fn prepared_transaction_holds_locks_until_decided() {
     exec(&mut group, id(2, 1), body(&[("0r", Op::Put(b("r"))), ("0w", Op::Put(b("old")))]));
     let holder = id(1, 1);
     prepare(&mut group, holder, &[("0r", Op::Get), ("0w", Op::Put(b("new")))], &[0]);
-    // What will be written nobody else may even look at.
+    // A write lock blocks reads and writes.
     for op in [Op::Get, Op::Put(b("x"))] {
         assert_eq!(
             exec(&mut group, id(2, 2), MiniTransaction::single(b("0w"), op)),
@@ -277,16 +281,20 @@ fn prepared_transaction_holds_locks_until_decided() {
     let scan = |group: &Group, prefix| group.query(Query::Scan(ShardId(0), b(prefix), None));
     assert_eq!(scan(&group, "0"), QueryResult::Blocked(holder));
     assert!(matches!(scan(&group, "0r"), QueryResult::Page(found, None) if found.len() == 1));
-    // What was only read others may read, and not change.
+    // A read lock blocks only writes.
     assert_eq!(value(&group, "0r"), Some(b("r")));
     let found = ReadResult { value: Some(b("r")), version: Version(1) };
     let get = exec(&mut group, id(2, 3), MiniTransaction::single(b("0r"), Op::Get));
     assert_eq!(get, committed(&[OpResult::Read(found)]));
     assert_eq!(exec(&mut group, id(2, 4), append("0r", "!")), Response::Blocked(holder));
-    assert_eq!(exec(&mut group, holder, append("0r", "!")), Response::Undecided, "it is a part");
+    assert_eq!(
+        exec(&mut group, holder, append("same id", "!")),
+        Response::Undecided,
+        "it is a part"
+    );
     assert_eq!(decide(&mut group, holder, 0, true), TxnStatus::Committed);
     assert_eq!(value(&group, "0w"), Some(b("new")));
-    // Nothing was done under that number, so it is still free.
+    // The blocked request was not recorded, so its retry is executed.
     assert_eq!(
         exec(&mut group, id(2, 4), append("0r", "!")),
         committed(&[OpResult::Written(Version(4))])
@@ -304,14 +312,14 @@ fn no_vote_is_kept_after_conflict_ends() {
     assert_eq!(decide(&mut group, id(1, 1), 0, false), TxnStatus::Aborted);
     assert_eq!(value(&group, "0w"), None);
     assert_eq!(prepare(&mut group, id(2, 1), &put, &[0]), no);
-    assert_eq!(decide(&mut group, id(2, 1), 0, true), TxnStatus::Aborted, "that cannot be");
+    assert_eq!(decide(&mut group, id(2, 1), 0, true), TxnStatus::Aborted, "the shard voted no");
     assert_eq!(prepare(&mut group, id(2, 2), &put, &[0]), yes);
 }
 
 #[test]
 fn fence_blocks_prepare_and_is_kept_until_expiry() {
     let (mut group, txn) = (group_with_all_shards(4), id(1, 1));
-    assert_eq!(decide(&mut group, txn, 0, true), TxnStatus::Absent, "it never voted yes");
+    assert_eq!(decide(&mut group, txn, 0, true), TxnStatus::Absent, "the shard has not voted");
     let participants = vec![ShardId(0), ShardId(2)];
     let fence = Command::Fence { id: txn, shard: ShardId(0), participants };
     assert_eq!(group.apply(fence), Response::TxnStatus(vec![TxnStatus::Aborted]));
@@ -322,9 +330,9 @@ fn fence_blocks_prepare_and_is_kept_until_expiry() {
     assert_eq!(prepare(&mut group, txn, &ops, &[0, 2]), no, "one no is enough");
     let forget = || Command::Forget(vec![(txn, ShardId(0)), (txn, ShardId(2))]);
     assert_eq!(group.apply(forget()), Response::Ok);
-    assert_eq!(txn_status(&group, txn, 0), TxnStatus::Aborted, "its client may still ask");
+    assert_eq!(txn_status(&group, txn, 0), TxnStatus::Aborted, "the client may still ask");
     group.apply(Command::ExpireClients(expired(2)));
-    assert_eq!(txn_status(&group, txn, 0), TxnStatus::Aborted, "others may still ask");
+    assert_eq!(txn_status(&group, txn, 0), TxnStatus::Aborted, "a resolver may still ask");
     group.apply(forget());
     assert_eq!([0, 2].map(|shard| txn_status(&group, txn, shard)), [TxnStatus::ClientExpired; 2]);
     let all_expired = votes(&[(0, Vote::ClientExpired), (2, Vote::ClientExpired)]);
@@ -361,6 +369,6 @@ fn full_session_still_accepts_fence_and_oldest_request() {
     assert_eq!(group.apply(fence), Response::TxnStatus(vec![TxnStatus::Aborted]));
     let put = [("0w", Op::Put(b("x")))];
     let yes = votes(&[(0, Vote::Yes(vec![OpResult::Written(Version(0))]))]);
-    assert_eq!(prepare(&mut group, id(1, 1), &put, &[0, 2]), yes, "the others wait for the oldest");
-    assert_eq!(prepare(&mut group, id(1, 1), &put, &[0, 2]), yes, "and it may ask again");
+    assert_eq!(prepare(&mut group, id(1, 1), &put, &[0, 2]), yes, "the oldest request is accepted");
+    assert_eq!(prepare(&mut group, id(1, 1), &put, &[0, 2]), yes, "so is its retry");
 }

@@ -1,4 +1,4 @@
-//! A whole sharded store in one process: a shardmaster and nodes that host groups, over real bytes.
+//! A cluster of real servers in one process: a shardmaster and the nodes that host groups.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,17 +19,17 @@ use shardmaster::{Members, Scheme, ShardMaster};
 use tempfile::TempDir;
 
 pub const CLUSTER: u64 = 9;
-/// Shards of the store.
+/// The number of shards.
 pub const SHARDS: u16 = 16;
 
-/// Which nodes host which groups: those of one row are hosted by three nodes of their own.
+/// Lists of group ids. The groups of each list share three nodes.
 pub type Placement = &'static [&'static [u32]];
 
 pub struct TestCluster {
     pub network: Arc<dyn Network>,
     pub masters: BTreeMap<NodeId, Addr>,
     pub running_masters: BTreeMap<NodeId, net::RunningNode>,
-    /// By node: its groups, and every node that shares them.
+    /// Each node's groups, and the addresses of the nodes that host them.
     hosts: BTreeMap<NodeId, (BTreeSet<Gid>, BTreeMap<NodeId, Addr>)>,
     pub running: BTreeMap<NodeId, net::RunningNode>,
     resolver: Arc<dyn IntentResolver>,
@@ -46,7 +46,7 @@ fn engine(me: NodeId, members: impl IntoIterator<Item = NodeId>) -> MultiPaxos {
 }
 
 impl TestCluster {
-    /// Everybody is up, and nobody has joined.
+    /// Starts all nodes. No group has joined yet.
     pub async fn new(placement: Placement) -> Self {
         Self::with_network(Arc::new(MemoryNetwork::new()), placement).await
     }
@@ -90,7 +90,7 @@ impl TestCluster {
 
     pub async fn start_master(&mut self, me: NodeId) {
         let dir = self.dir.path().join(me.to_string());
-        let storage = Storage::open(&dir, CLUSTER, me, LogConfig::small()).expect("its own");
+        let storage = Storage::open(&dir, CLUSTER, me, LogConfig::small()).expect("the log opens");
         let initial = ShardMaster::new(Scheme::HashTag, SHARDS);
         let network_config = self.network_config(me, &self.masters);
         let engine = engine(me, self.masters.keys().copied());
@@ -105,7 +105,7 @@ impl TestCluster {
         let dir = self.dir.path().join(me.to_string());
         let storages = Storage::open_shared(&dir, CLUSTER, me, LogConfig::small(), &gids);
         let members = addrs.keys().copied();
-        let groups = storages.expect("its own").into_iter();
+        let groups = storages.expect("the log opens").into_iter();
         let groups = groups.map(|storage| (engine(me, members.clone()), storage)).collect();
         let network_config = self.network_config(me, &addrs);
         let master = self.connections(u64::from(me.0)).master().clone();
@@ -116,8 +116,8 @@ impl TestCluster {
     }
 
     pub async fn stop(&mut self, node: NodeId) {
-        let node = self.running.remove(&node).expect("it runs");
-        node.shutdown().await.expect("its log is sound");
+        let node = self.running.remove(&node).expect("the node is running");
+        node.shutdown().await.expect("a clean shutdown");
     }
 
     pub fn connections(&self, seed: u64) -> Connections {
@@ -139,16 +139,16 @@ impl TestCluster {
 
     pub async fn join(&self, gid: u32) {
         let mut master = self.master();
-        let num = master.join(Gid(gid), self.members(gid)).await.expect("it joins");
+        let num = master.join(Gid(gid), self.members(gid)).await.expect("join");
         let installed = master.wait_until_installed(num, Duration::from_secs(20)).await;
-        assert_eq!(installed, Ok(true), "group {gid} has got its shards");
+        assert_eq!(installed, Ok(true), "group {gid} installs its shards");
     }
 
     pub async fn leave(&self, gid: u32) {
         let mut master = self.master();
-        let num = master.leave(Gid(gid)).await.expect("it leaves");
+        let num = master.leave(Gid(gid)).await.expect("leave");
         let installed = master.wait_until_installed(num, Duration::from_secs(20)).await;
-        assert_eq!(installed, Ok(true), "others have what group {gid} had");
+        assert_eq!(installed, Ok(true), "group {gid} hands over its shards");
     }
 
     pub async fn shutdown(mut self) {
@@ -160,7 +160,7 @@ impl TestCluster {
 
     pub async fn stop_masters(&mut self) {
         for (_, master) in std::mem::take(&mut self.running_masters) {
-            master.shutdown().await.expect("its log is sound");
+            master.shutdown().await.expect("a clean shutdown");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Shards that go from one group to another, piece by piece, while they are written.
+//! Chunked shard transfer under concurrent writes.
 
 use bytes::Bytes;
 use kvpaxos::{MAX_KEY, MAX_VALUE};
@@ -28,7 +28,7 @@ use crate::{
 /// Three clients that write at random, wherever the shard is served.
 struct Writers {
     rng: Rng,
-    /// The latest request of each.
+    /// Each client's last sequence number.
     seqs: [u64; 3],
     prepared: Vec<TxnId>,
     large: Bytes,
@@ -40,7 +40,7 @@ impl Writers {
         Self { rng: Rng::new(seed), seqs: [0; 3], prepared: Vec::new(), large }
     }
 
-    /// A few of the large values fill a piece, so that rows and answers take several.
+    /// Returns a random operation. The large values make keys and sessions span several chunks.
     fn op(&mut self) -> Op {
         match self.rng.below(8) {
             0 => Op::Get,
@@ -81,8 +81,8 @@ impl Writers {
     }
 }
 
-/// Gives the second group what was fetched last, or anything that was ever fetched for it. What
-/// does not fit changes nothing.
+/// Installs the latest chunk or a random earlier one in group 2. A chunk with the wrong cursor must
+/// change nothing.
 fn install_random_chunk(
     harness: &mut Harness,
     fetched: &[(IncomingShard, TransferChunk)],
@@ -100,13 +100,14 @@ fn install_random_chunk(
     if fits {
         assert_eq!(response, Response::Ok);
     } else {
-        assert!(*harness.group(2) == before, "a late piece was taken");
+        assert!(*harness.group(2) == before, "a late chunk was installed");
     }
 }
 
-/// A shard goes from the first group to the second while it is written. Several copy it, and none
-/// knows of the others: pieces are fetched twice, come late or never, and the old owner may stop at
-/// any time. With `snapshots` everybody lives on from an image now and then.
+/// Migrates a shard from group 1 to group 2 under random writes.
+///
+/// As with competing migrators, chunks are duplicated, delayed or lost, and the freeze comes at any
+/// time. With `snapshots`, both groups are regularly restored from a snapshot.
 fn random_migration(seed: u64, snapshots: bool) -> Harness {
     let mut harness = Harness::new(1, &[1, 2]);
     let mut writers = Writers::new(seed);
@@ -128,21 +129,21 @@ fn random_migration(seed: u64, snapshots: bool) -> Harness {
         if snapshots && round % 5 == 0 {
             for group in harness.groups.values_mut() {
                 let snapshot = Bytes::from(group.snapshot().into_bytes());
-                *group = Group::restore(&snapshot).expect("an image is an image");
+                *group = Group::restore(&snapshot).expect("a valid snapshot");
             }
         }
         if harness.group(2).shard_for_key(b"0").is_some() {
             break;
         }
     }
-    assert!(harness.group(2).shard_for_key(b"0").is_some(), "it never came");
+    assert!(harness.group(2).shard_for_key(b"0").is_some(), "the migration did not finish");
     let (old, new) = harness.old_and_new_copy(Gid(2), &fetched[0].0);
-    assert!(old.debug_dump() == new.debug_dump(), "the copy is not what was copied");
+    assert!(old.debug_dump() == new.debug_dump(), "the copies differ");
     let before = harness.group(2).clone();
     for (incoming, chunk) in &fetched {
         assert_eq!(harness.install(Gid(2), incoming, chunk), Response::Refused);
     }
-    assert!(*harness.group(2) == before, "a piece was taken after the last");
+    assert!(*harness.group(2) == before, "a chunk was installed after the last");
     harness
 }
 
@@ -151,8 +152,8 @@ fn shard_arrives_intact_despite_writes_and_reordering() {
     sim::seeds(25, |seed| drop(random_migration(seed, false)));
 }
 
-/// A key goes from a row that was not shown yet to one that was, while the first piece is read twice: by the
-/// mover of a leader that was deposed, and by that of the next one.
+/// A deposed leader and its successor both read the first chunk, and a key changes position in
+/// between.
 #[test]
 fn chunk_read_at_other_version_is_not_duplicate() {
     let mut harness = Harness::new(1, &[1, 2]);
@@ -162,14 +163,14 @@ fn chunk_read_at_other_version_is_not_duplicate() {
         exec(harness.group(1), id(1, seq), put(key));
     }
     harness.begin_migration(0);
-    let (incoming, early) = harness.fetch(Gid(2)).expect("it may begin");
-    // The last key takes the place of the first, which nobody has shown yet, and another one comes.
+    let (incoming, early) = harness.fetch(Gid(2)).expect("a chunk");
+    // The deletion moves the last key to index 0, and a new key takes the last index.
     exec(harness.group(1), id(1, 7), MiniTransaction::single(b("0a"), Op::Delete));
     exec(harness.group(1), id(1, 8), put("0g"));
-    let (_, late) = harness.fetch(Gid(2)).expect("it may begin");
+    let (_, late) = harness.fetch(Gid(2)).expect("a chunk");
     assert!(early.next == late.next && early.items != late.items, "{:?}", early.next);
     assert_eq!(harness.install(Gid(2), &incoming, &early), Response::Ok);
-    assert_eq!(harness.install(Gid(2), &incoming, &early), Response::Ok, "it may come twice");
+    assert_eq!(harness.install(Gid(2), &incoming, &early), Response::Ok, "a duplicate");
     assert_eq!(harness.install(Gid(2), &incoming, &late), Response::Refused);
 }
 
@@ -194,13 +195,13 @@ fn at_most_one_group_serves_migrating_shard() {
     };
     harness.assign(0, 2);
     assert!(harness.reconfigure(Gid(2)));
-    assert!(harness.fetch(Gid(2)).is_none(), "the old owner has not heard of it");
+    assert!(harness.fetch(Gid(2)).is_none(), "the old owner has not reconfigured");
     let early = Command::Freeze { shard: ShardId(0), config: ConfigNum(2) };
     assert_eq!(harness.group(1).apply(early), Response::ConfigNotReached);
     assert!(harness.reconfigure(Gid(1)));
     assert_eq!(exec(harness.group(2), id(1, 1), append("0k", "x")), wrong_group(1));
     assert_eq!(exec(harness.group(1), id(1, 1), append("0k", "x")), written(1));
-    // One piece has every key; behind it the old owner stops.
+    // The first chunk holds every key, so the old owner is frozen after it.
     assert!(harness.step_migration(Gid(2)));
     assert_eq!(exec(harness.group(1), id(1, 2), append("0k", "x")), wrong_group(0));
     assert_eq!(exec(harness.group(2), id(1, 2), append("0k", "x")), wrong_group(1));
@@ -214,17 +215,13 @@ fn returning_shard_keeps_writes_and_sessions() {
     assert_eq!(exec(harness.group(1), id(1, 1), append("0k", "a")), written(1));
     harness.assign(0, 2);
     harness.finish_migrations();
-    assert_eq!(
-        exec(harness.group(2), id(1, 1), append("0k", "a")),
-        written(1),
-        "that was done before"
-    );
+    assert_eq!(exec(harness.group(2), id(1, 1), append("0k", "a")), written(1), "a duplicate");
     assert_eq!(exec(harness.group(2), id(1, 2), append("0k", "b")), written(2));
     harness.assign(0, 1);
     harness.finish_migrations();
-    assert_eq!(exec(harness.group(1), id(1, 2), append("0k", "b")), written(2), "so was that");
+    assert_eq!(exec(harness.group(1), id(1, 2), append("0k", "b")), written(2), "a duplicate");
     assert_eq!(value(harness.group(1), "0k"), Some(b("ab")));
-    // What it was when it left is kept until somebody says otherwise, and is in nobody's way.
+    // The copy from the first migration is kept until it is dropped, and does not interfere.
     let retired: Vec<ConfigNum> = harness.group(1).retired().map(|(_, config, _)| config).collect();
     assert_eq!(retired, [ConfigNum(2)]);
     harness.assign(0, 2);
@@ -240,7 +237,7 @@ fn unassigned_shards_are_kept_for_next_group() {
         exec(harness.group(1), id(1, 1), body(&put)),
         Response::Outcome(RequestOutcome::Committed(_))
     ));
-    // The second time it is another that comes.
+    // First the same group rejoins, then a different group joins.
     for next in [1, 2] {
         harness.change(Change::Leave([Gid(1)].into()));
         harness.finish_migrations();
@@ -253,7 +250,7 @@ fn unassigned_shards_are_kept_for_next_group() {
     }
 }
 
-/// A copier that is away while very much is deleted finds its copy worthless, and begins again.
+/// The deletions overflow the change tracker while the copy is paused.
 #[test]
 fn transfer_restarts_after_too_many_deletions() {
     let mut harness = Harness::new(1, &[1, 2]);
@@ -271,7 +268,7 @@ fn transfer_restarts_after_too_many_deletions() {
         let response = harness.group(1).apply(exec_command(id, first_incomplete.0, body));
         assert!(matches!(response, Response::Outcome(RequestOutcome::Committed(_))));
     }
-    let (incoming, chunk) = harness.fetch(Gid(2)).expect("it may go on");
+    let (incoming, chunk) = harness.fetch(Gid(2)).expect("a chunk");
     assert_eq!((chunk.items.len(), chunk.next), (0, Cursor::Start));
     assert_eq!(harness.install(Gid(2), &incoming, &chunk), Response::Ok);
     harness.finish_migrations();
@@ -285,7 +282,7 @@ fn client_expiry_migrates_with_shard() {
     harness.group(1).apply(Command::ExpireClients(expired(2)));
     harness.assign(0, 2);
     harness.finish_migrations();
-    // Nobody remembers that it was done: that its client is gone must keep it from happening again.
+    // The record is discarded, so only the expiry prevents a second append.
     assert_eq!(exec(harness.group(2), id(1, 1), append("0k", "x")), Response::ClientExpired);
     assert_eq!(value(harness.group(2), "0k"), Some(b("x")));
     assert_eq!(pending_migrations(harness.group(2)).expired, expired(2));
@@ -312,20 +309,20 @@ fn dropped_shard_is_freed_in_batches() {
     assert_eq!(
         keys(Command::FreeDropped { shard, config }),
         (Some(2500), false),
-        "it may be wanted"
+        "not dropped yet"
     );
     assert_eq!(keys(Command::Drop { shard, config }), (Some(2500), true));
     let remaining = [(); 3].map(|()| keys(Command::FreeDropped { shard, config }).0);
     assert_eq!(remaining, [Some(1500), Some(500), None]);
 }
 
-/// A group that waits for the shard 0 of four, and has one key of it: how far the copy is.
+/// Returns a group that has copied one key of shard 0, and the cursor of the copy.
 fn partly_copied_group() -> (Group, Cursor) {
     let mut harness = Harness::new(4, &[1, 2]);
     exec(harness.group(1), id(1, 1), body(&[("0a", Op::Put(b("v")))]));
     harness.begin_migration(0);
     let chunk = harness.copy_chunk();
-    (harness.groups.remove(&Gid(2)).expect("it is there"), chunk.next)
+    (harness.groups.remove(&Gid(2)).expect("group 2"), chunk.next)
 }
 
 fn install(group: &mut Group, from: Cursor, next: Cursor, items: Vec<Item>) -> Response {
@@ -371,7 +368,7 @@ fn invalid_chunk_is_refused_and_changes_nothing() {
         Item::Clocks(Version(u64::MAX), Version(0)),
     ];
     for (index, item) in invalid.into_iter().enumerate() {
-        // What stands before it is not taken either.
+        // The valid item before it must not be installed either.
         let response = install(&mut group, cursor, Cursor::End, vec![key("0b", 2), item]);
         assert_eq!(response, Response::Refused, "number {index}");
         assert!(group == before, "number {index} changed something");
@@ -390,7 +387,7 @@ fn replayed_migration_commands_change_nothing() {
     let old = harness.master.latest().clone();
     harness.begin_migration(0);
     let (shard, config) = (ShardId(0), ConfigNum(2));
-    // Every word of the move is kept, and said once more at the end.
+    // Record every command of the migration, and replay them at the end.
     let mut sent = vec![
         (2, Command::Reconfigure(Box::new(old))),
         (2, Command::Reconfigure(Box::new(harness.master.latest().clone()))),

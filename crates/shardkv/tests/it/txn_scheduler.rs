@@ -19,7 +19,7 @@ use crate::{
 struct Leader(Driver<Replica<SingleNode, Group>>);
 
 impl Leader {
-    /// A leader at which transaction 1 has prepared a write of `0a`.
+    /// Creates a leader at which transaction 1 has prepared a write of `0a`.
     fn new() -> Self {
         let (me, restored) = (NodeId(1), Restored::initial(Harness::new(1, &[1]).group(1).clone()));
         let consensus = SingleNode::recover(me, restored.applied, []).expect("an empty log");

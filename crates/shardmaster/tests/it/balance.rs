@@ -7,8 +7,9 @@ use shardmaster::{Change, Response, Scheme, ShardId, ShardMap, ShardMaster};
 
 use crate::fixture::{apply, join, leave};
 
-/// How many shards moved, and how many had to: every one of a group that is gone, and whatever a
-/// group has above its share, the larger shares going to those who had most.
+/// Returns the number of shards that moved, and the minimum that had to.
+///
+/// At best each group keeps shards up to its share, and the largest groups get the larger shares.
 fn count_moves(before: &[Gid], after: &[Gid], groups: &BTreeSet<Gid>) -> (usize, usize) {
     let moved = before.iter().zip(after).filter(|(a, b)| a != b).count();
     let mut counts: Vec<usize> =

@@ -1,4 +1,4 @@
-//! Joining, leaving, moving; what is refused; what is forgotten.
+//! Joins, leaves and moves, the draining of groups, and the retention of configurations.
 
 use std::collections::BTreeMap;
 
@@ -61,7 +61,7 @@ fn configuration_records_previous_owners() {
             .all(|assignment| assignment.previous_owner == Gid(1)
                 && assignment.since == ConfigNum(2))
     );
-    // Nobody is there: each shard remembers who had it last, and that group is still needed.
+    // Without groups, each shard records its last owner, which keeps draining.
     let no_groups = assert_applied(&mut master, leave(&[1, 2]));
     assert!(
         no_groups.groups.is_empty()
@@ -76,7 +76,7 @@ fn configuration_records_previous_owners() {
             .all(|assignment| assignment.gid == Gid(3) && assignment.previous_owner.is_some())
     );
     assert_eq!(third.members(Gid(1)), Some(&members(1)));
-    // Once the third has everything, those who left are forgotten with the next change.
+    // Once the current groups have installed their shards, the next change drops groups 1 and 2.
     assert_eq!(assert_applied(&mut master, join(&[4])).removed.len(), 2);
     report(&mut master, 3, 5, &[]);
     report(&mut master, 4, 5, &[]);
@@ -86,14 +86,14 @@ fn configuration_records_previous_owners() {
 fn next_config(master: &ShardMaster, gid: u32, current: u64) -> Option<u64> {
     let query = Query::NextConfig { gid: Gid(gid), current: ConfigNum(current) };
     let QueryResult::NextConfig(map, _) = master.query(query) else {
-        panic!("it is asked for news")
+        panic!("expected NextConfig")
     };
     map.map(|map| map.num.0)
 }
 
 fn is_installed(master: &ShardMaster, num: u64) -> bool {
     let QueryResult::Overview(overview) = master.query(Query::Overview) else {
-        panic!("it is asked")
+        panic!("expected Overview")
     };
     overview.is_installed(ConfigNum(num))
 }
@@ -108,12 +108,12 @@ fn group_receives_each_configuration_since_joining() {
         [Some(1), Some(2), None]
     );
     assert_eq!([next_config(&master, 2, 0), next_config(&master, 3, 0)], [Some(2), None]);
-    // Who left and is still needed goes on as before, also when it comes back.
+    // A draining group continues where it was, even if it rejoins.
     assert_applied(&mut master, leave(&[1]));
     assert_eq!([next_config(&master, 1, 0), next_config(&master, 1, 2)], [Some(1), Some(3)]);
     assert_applied(&mut master, join(&[1]));
     assert_eq!([next_config(&master, 1, 0), next_config(&master, 1, 2)], [Some(1), Some(3)]);
-    // Who left, was needed no more and comes again begins anew: what it once had, others have.
+    // A group that rejoins after it has drained starts over as a new group.
     report(&mut master, 1, 4, &[]);
     report(&mut master, 2, 4, &[]);
     assert_applied(&mut master, leave(&[1]));
@@ -121,7 +121,7 @@ fn group_receives_each_configuration_since_joining() {
     assert!(assert_applied(&mut master, join(&[3])).removed.is_empty());
     assert_applied(&mut master, join(&[1]));
     assert_eq!([next_config(&master, 1, 0), next_config(&master, 1, 4)], [Some(7), Some(7)]);
-    assert!(!is_installed(&master, 7), "it has nothing yet, whatever it once had");
+    assert!(!is_installed(&master, 7), "progress from before the rejoin does not count");
 }
 
 #[test]
@@ -130,30 +130,30 @@ fn group_with_only_copy_keeps_draining() {
     assert_applied(&mut master, join(&[1]));
     report(&mut master, 1, 1, &[]);
     assert!(is_installed(&master, 1));
-    // Nobody is left to give it to.
+    // No group remains to take the shard.
     assert_applied(&mut master, leave(&[1]));
     report(&mut master, 1, 2, &[]);
     assert!(!is_installed(&master, 2));
-    // The second leaves before it has got the shard: the third will have it from the second, and the
-    // second must have it from the first.
+    // Group 2 leaves before it has the shard. It must still fetch the shard from group 1, because
+    // group 3 will fetch it from group 2.
     assert_applied(&mut master, join(&[2]));
-    assert!(!is_installed(&master, 2), "the second has come, and has nothing yet");
+    assert!(!is_installed(&master, 2), "group 2 has not fetched the shard yet");
     assert_applied(&mut master, join(&[3]));
     assert_applied(&mut master, leave(&[2]));
     report(&mut master, 3, 4, &[]);
     assert!(
         !is_installed(&master, 3) && !is_installed(&master, 4),
-        "the second still waits for it"
+        "group 2 still lacks the shard"
     );
     assert_applied(&mut master, join(&[4]));
-    assert!(master.latest().removed.contains_key(&Gid(1)), "and the first is not forgotten");
+    assert!(master.latest().removed.contains_key(&Gid(1)), "group 1 is still draining");
     report(&mut master, 2, 5, &[]);
     report(&mut master, 3, 6, &[]);
     report(&mut master, 4, 6, &[]);
     assert!(is_installed(&master, 3) && is_installed(&master, 6));
 }
 
-/// A number stands for a machine, and a group that others still need stands for its machines.
+/// A node id is bound to one address, and the id of a draining group to its nodes.
 #[test]
 fn conflicting_node_or_group_identity_is_refused() {
     let mut master = ShardMaster::new(Scheme::HashTag, 10);
@@ -170,7 +170,7 @@ fn conflicting_node_or_group_identity_is_refused() {
     assert_applied(&mut master, join_with(1, members(7)));
 }
 
-/// Its disks were replaced. What it is to serve it would show as empty.
+/// A group whose disks were replaced would otherwise serve its shards as empty.
 #[test]
 fn group_that_lost_state_gets_no_configuration() {
     let mut master = ShardMaster::new(Scheme::HashTag, 10);
@@ -181,7 +181,7 @@ fn group_that_lost_state_gets_no_configuration() {
     assert_eq!((next_config(&master, 1, 1), next_config(&master, 1, 0)), (Some(2), None));
 }
 
-/// The shard of the first is to go to the second, which is away, leaves, and comes again.
+/// The shard's new owner leaves and rejoins without ever fetching the shard.
 #[test]
 fn rejoining_does_not_complete_pending_migration() {
     let mut master = ShardMaster::new(Scheme::HashTag, 1);
@@ -195,7 +195,7 @@ fn rejoining_does_not_complete_pending_migration() {
     others.for_each(|gid| report(&mut master, gid, left_at, &[]));
     assert_applied(&mut master, leave(&[successor]));
     assert_applied(&mut master, join(&[successor]));
-    assert!(!is_installed(&master, left_at), "only the one that left has the shard");
+    assert!(!is_installed(&master, left_at), "only the original owner has the shard");
 }
 
 /// Moves shard 0 between the groups 1 and 2 until configuration `num` exists.
@@ -248,13 +248,13 @@ fn invalid_and_stale_reports_are_ignored() {
     let before = master.clone();
     report(&mut master, 9, 1, &[(0, 7)]);
     report(&mut master, 1, 2, &[(0, 7)]);
-    assert_eq!(master, before, "a stranger, and a configuration that is not there yet");
+    assert_eq!(master, before, "reports with an unknown group or configuration are ignored");
     report(&mut master, 1, 1, &[]);
     report(&mut master, 1, 0, &[]);
     let QueryResult::Overview(overview) = master.query(Query::Overview) else {
-        panic!("it is asked")
+        panic!("expected Overview")
     };
-    assert!(overview.is_installed(ConfigNum(1)), "nobody goes back");
+    assert!(overview.is_installed(ConfigNum(1)), "progress never decreases");
     assert!(!overview.is_installed(ConfigNum(2)));
 }
 

@@ -1,4 +1,4 @@
-//! Helpers that give commands to a shardmaster.
+//! Helpers that build commands and apply them to a shardmaster.
 
 use paxosrsm::StateMachine;
 use protocol::{Gid, NodeId};
@@ -33,7 +33,7 @@ pub fn assert_applied(master: &mut ShardMaster, change: Change) -> ShardMap {
 pub fn assert_refused(master: &mut ShardMaster, change: Change, reason: Refusal) {
     let before = master.clone();
     assert_eq!(apply(master, change), Response::Refused(reason));
-    assert_eq!(*master, before, "what is refused changes nothing");
+    assert_eq!(*master, before, "a refused change must not modify the state");
 }
 
 pub fn report(master: &mut ShardMaster, gid: u32, installed: u64, load: &[(u16, u32)]) {

@@ -1,5 +1,4 @@
-//! The bytes of every form, in a file: they lie in logs and snapshots, and groups and clients of
-//! every age go by them.
+//! Golden bytes of all encodings. Logs, snapshots and older clients depend on them.
 
 use bytes::Bytes;
 use paxosrsm::{ClientId, StateMachine, conformance};
@@ -64,7 +63,7 @@ fn queries() -> Vec<Query> {
     ]
 }
 
-/// A shardmaster with something of each kind in it.
+/// Returns a shardmaster in which every field is populated.
 fn master() -> ShardMaster {
     let mut master = ShardMaster::new(Scheme::HashTag, 4);
     assert_applied(&mut master, join(&[1, 2]));
@@ -87,7 +86,7 @@ fn query_results() -> Vec<QueryResult> {
     let master = master();
     let map = master.latest().clone();
     let QueryResult::Overview(overview) = master.query(Query::Overview) else {
-        panic!("it was asked")
+        panic!("expected Overview")
     };
     let rebalance_plan = Ok(vec![(ShardId(1), Gid(2))]);
     let expired = ExpiredClients { below: ClientId(300) };
@@ -105,60 +104,60 @@ fn query_results() -> Vec<QueryResult> {
 #[test]
 fn encodings_match_golden_bytes() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/forms.txt");
-    golden.section("commands, as they lie in the log inside a session's request");
+    golden.section("commands, as logged inside a session command");
     let variants = sim::variants!(Command:
         "join" => Command::Change(Change::Join(_)),
         "leave" => Command::Change(Change::Leave(_)),
         "move" => Command::Change(Change::Move(..)),
-        "found" => Command::Change(Change::SetSharding(..)),
+        "set sharding" => Command::Change(Change::SetSharding(..)),
         "rebalance" => Command::Change(Change::Rebalance),
-        "automatic" => Command::SetAutoRebalance(_), "report" => Command::Report(_),
+        "set auto rebalance" => Command::SetAutoRebalance(_), "report" => Command::Report(_),
         "register" => Command::Register,
         "tick" => Command::Tick,
     );
     golden.add_messages(&commands(), variants);
-    golden.section("responses, as sessions in snapshots remember them");
+    golden.section("responses, as cached in the session table of a snapshot");
     let variants = sim::variants!(Response:
-        "changed" => Response::Changed(_), "noted" => Response::Ok,
+        "changed" => Response::Changed(_), "ok" => Response::Ok,
         "registered" => Response::Registered(_),
-        "present" => Response::Refused(Refusal::GroupExists(_)),
-        "absent" => Response::Refused(Refusal::NoSuchGroup(_)),
-        "no shard" => Response::Refused(Refusal::NoSuchShard(_)),
-        "there" => Response::Refused(Refusal::AlreadyOwned(..)),
-        "begun" => Response::Refused(Refusal::ShardingFixed),
-        "unsound" => Response::Refused(Refusal::InvalidGroup(_)),
-        "too many" => Response::Refused(Refusal::InvalidGroupCount),
-        "full" => Response::Refused(Refusal::HistoryFull(_)),
-        "even" => Response::Refused(Refusal::NoRebalance(NoRebalance::Balanced)),
-        "young" => Response::Refused(Refusal::NoRebalance(NoRebalance::ImbalanceTooRecent)),
-        "settling" => Response::Refused(Refusal::NoRebalance(NoRebalance::Cooldown)),
-        "helpless" => Response::Refused(Refusal::NoRebalance(NoRebalance::NoUsefulMove)),
-        "silent" => Response::Refused(Refusal::NoRebalance(NoRebalance::NoRecentReport(_))),
-        "namesake" => Response::Refused(Refusal::DuplicateNodeId(_)),
-        "elsewhere" => Response::Refused(Refusal::MembersChanged(_) | Refusal::ConfigDiscarded(_)),
+        "group exists" => Response::Refused(Refusal::GroupExists(_)),
+        "no such group" => Response::Refused(Refusal::NoSuchGroup(_)),
+        "no such shard" => Response::Refused(Refusal::NoSuchShard(_)),
+        "already owned" => Response::Refused(Refusal::AlreadyOwned(..)),
+        "sharding fixed" => Response::Refused(Refusal::ShardingFixed),
+        "invalid group" => Response::Refused(Refusal::InvalidGroup(_)),
+        "invalid group count" => Response::Refused(Refusal::InvalidGroupCount),
+        "history full" => Response::Refused(Refusal::HistoryFull(_)),
+        "balanced" => Response::Refused(Refusal::NoRebalance(NoRebalance::Balanced)),
+        "imbalance too recent" => Response::Refused(Refusal::NoRebalance(NoRebalance::ImbalanceTooRecent)),
+        "cooldown" => Response::Refused(Refusal::NoRebalance(NoRebalance::Cooldown)),
+        "no useful move" => Response::Refused(Refusal::NoRebalance(NoRebalance::NoUsefulMove)),
+        "no recent report" => Response::Refused(Refusal::NoRebalance(NoRebalance::NoRecentReport(_))),
+        "duplicate node id" => Response::Refused(Refusal::DuplicateNodeId(_)),
+        "members changed" => Response::Refused(Refusal::MembersChanged(_) | Refusal::ConfigDiscarded(_)),
     );
     golden.add_messages(&responses(), variants);
-    golden.section("questions, of groups and of clients");
+    golden.section("queries");
     let variants = sim::variants!(Query:
-        "map" => Query::Map(_), "news" => Query::NextConfig { .. },
-        "have" => Query::Installed(_), "overview" => Query::Overview,
+        "map" => Query::Map(_), "next config" => Query::NextConfig { .. },
+        "installed" => Query::Installed(_), "overview" => Query::Overview,
     );
     golden.add_messages(&queries(), variants);
-    golden.section("what they are told");
+    golden.section("query results");
     let variants = sim::variants!(QueryResult:
-        "shown map" => QueryResult::Map(_), "shown gone" => QueryResult::ConfigDiscarded(_),
-        "shown news" => QueryResult::NextConfig(..), "shown have" => QueryResult::Installed(_),
-        "shown overview" => QueryResult::Overview(_),
+        "map result" => QueryResult::Map(_), "config discarded" => QueryResult::ConfigDiscarded(_),
+        "next config result" => QueryResult::NextConfig(..), "installed result" => QueryResult::Installed(_),
+        "overview result" => QueryResult::Overview(_),
     );
     golden.add_messages(&query_results(), variants);
-    golden.section("a shardmaster, as snapshots have it inside of its sessions");
+    golden.section("snapshot of a shardmaster, without the session table");
     let master = master();
     let snapshot = master.snapshot().into_bytes();
     assert_eq!(ShardMaster::restore(&Bytes::from(snapshot.clone())), Some(master));
     for corrupted in [&snapshot[1..], &snapshot[..snapshot.len() - 1], &[]] {
         assert_eq!(ShardMaster::restore(&Bytes::copy_from_slice(corrupted)), None);
     }
-    golden.add("image", &snapshot);
+    golden.add("snapshot", &snapshot);
     golden.finish();
 }
 

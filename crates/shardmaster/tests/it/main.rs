@@ -13,5 +13,5 @@ mod rebalance;
 
 #[test]
 fn quickstart_runs() {
-    quickstart::main().expect("the quickstart succeeds");
+    quickstart::main().expect("the example succeeds");
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use shardmaster::ShardId;
 use shardmaster::partition::{Partitioner, Scheme, conformance};
 
-/// Counts, and so says something else each time.
+/// A partitioner that returns a different shard on each call.
 #[derive(Default)]
 struct Nondeterministic(std::cell::Cell<u16>);
 
@@ -32,7 +32,7 @@ fn suite_accepts_schemes_and_rejects_broken_partitioners() {
         conformance(&Nondeterministic::default())
             .is_err_and(|reason| reason.contains("not always"))
     );
-    assert!(conformance(&OutOfRange).is_err_and(|reason| reason.contains("there are")));
+    assert!(conformance(&OutOfRange).is_err_and(|reason| reason.contains("out of range")));
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn only_first_closed_nonempty_tag_is_hashed() {
     }
 }
 
-/// These must hold for ever: stores on disk rest on them.
+/// Existing data on disk depends on these values.
 #[test]
 fn key_to_shard_mapping_is_stable() {
     let shard = |scheme: Scheme, key: &str, shards| scheme.shard(key.as_bytes(), shards).0;

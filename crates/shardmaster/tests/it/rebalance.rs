@@ -1,4 +1,4 @@
-//! Moving work, and the three dampers.
+//! Load-based rebalancing and its rules against oscillation.
 
 use paxosrsm::StateMachine;
 use protocol::Gid;
@@ -9,7 +9,7 @@ use shardmaster::{
     ShardMaster,
 };
 
-/// Two groups, of which the first has all the work.
+/// Returns a shardmaster with two groups, where group 1 has all the load.
 fn imbalanced_master() -> ShardMaster {
     let mut master = ShardMaster::new(Scheme::HashTag, 8);
     assert_applied(&mut master, join(&[1, 2]));
@@ -22,7 +22,7 @@ fn imbalanced_master() -> ShardMaster {
     master
 }
 
-/// Time passes, and all groups live.
+/// Advances the clock while both groups keep reporting.
 fn advance(master: &mut ShardMaster, ticks: u64) {
     for _ in 0..ticks {
         (1..=2).for_each(|gid| report(master, gid, 0, &[]));
@@ -43,9 +43,9 @@ fn sustained_imbalance_moves_planned_shards() {
     );
     advance(&mut master, 3);
     let QueryResult::Overview(overview) = master.query(Query::Overview) else {
-        panic!("it is asked")
+        panic!("expected Overview")
     };
-    let plan = overview.rebalance_plan.expect("it is time");
+    let plan = overview.rebalance_plan.expect("a rebalance is due");
     let before = master.latest().clone();
     let after = assert_applied(&mut master, Change::Rebalance);
     let moved: Vec<(ShardId, Gid)> = after
@@ -53,7 +53,7 @@ fn sustained_imbalance_moves_planned_shards() {
         .filter(|(shard, assignment)| before.owner(*shard) != assignment.gid)
         .map(|(shard, assignment)| (shard, assignment.gid))
         .collect();
-    assert_eq!((moved.len(), plan.len()), (2, 2), "half of it went, as was foretold");
+    assert_eq!((moved.len(), plan.len()), (2, 2), "half of the busy shards move");
     assert!(plan.iter().all(|planned| moved.contains(planned)));
     assert_eq!(apply(&mut master, Change::Rebalance), no_rebalance(NoRebalance::Balanced));
 }
@@ -63,7 +63,7 @@ fn rebalance_avoids_reverse_and_useless_moves() {
     let mut master = imbalanced_master();
     advance(&mut master, 3);
     let after = assert_applied(&mut master, Change::Rebalance);
-    // Now the second group has all the work: with what it was just given.
+    // Now all load is on the shards that group 2 has just received.
     let shards_of = |gid| after.shards_of(Gid(gid)).map(|shard| shard.0);
     let moved: Vec<u16> = shards_of(2)
         .filter(|shard| after.assignments[usize::from(*shard)].previous_owner == Gid(1))
@@ -85,11 +85,11 @@ fn rebalance_avoids_reverse_and_useless_moves() {
     assert_eq!(
         apply(&mut master, Change::Rebalance),
         no_rebalance(NoRebalance::NoUsefulMove),
-        "they would go back"
+        "shards may not move back yet"
     );
     advance(&mut master, 30);
     assert!(matches!(apply(&mut master, Change::Rebalance), Response::Changed(_)));
-    // One shard that has all the work helps nobody by being elsewhere.
+    // Moving a single hot shard would only move the imbalance.
     let mut master = imbalanced_master();
     let load: Vec<(u16, u32)> =
         master.latest().shards_of(Gid(1)).zip([900, 0, 0, 0]).map(|(s, w)| (s.0, w)).collect();
@@ -118,10 +118,10 @@ fn missing_report_blocks_rebalance() {
 fn auto_rebalance_runs_only_when_enabled() {
     let mut master = imbalanced_master();
     advance(&mut master, 10);
-    assert_eq!(master.latest().num.0, 1, "nobody asked");
+    assert_eq!(master.latest().num.0, 1, "automatic rebalancing is off");
     assert_eq!(master.apply(Command::SetAutoRebalance(true)), Response::Ok);
     advance(&mut master, 1);
     assert_eq!(master.latest().num.0, 2);
     advance(&mut master, 20);
-    assert_eq!(master.latest().num.0, 2, "once was enough");
+    assert_eq!(master.latest().num.0, 2, "one rebalance is enough");
 }

@@ -8,13 +8,13 @@ use super::{
     DISK_STALL_TIMEOUT, Event, ScheduledEvent, SimNode, SystemUnderTest, View, Violation, World,
 };
 
-/// How long a node is busy with one event, if anybody looks that closely: only when it is slow.
+/// The processing time of one event before the slowdown factor. Only slow nodes are charged for it.
 const EVENT_COST: Duration = Duration::from_micros(100);
-/// Events of a node with a twin after which their whole states are compared, per mille.
+/// The rate of events after which a node's full state is compared with its twin's.
 const COMPARE_PER_MILLE: u64 = 10;
-/// Harmless requests to a node with a twin that the twin hears twice, per mille.
+/// The rate of idempotent requests that are delivered twice to a twin.
 const REPEAT_PER_MILLE: u64 = 4;
-/// The ticket of a request that a twin heard twice: its answer goes nowhere.
+/// The request id of such a duplicate. Its reply is discarded.
 const REPEATED_REQUEST_ID: u64 = u64::MAX;
 
 impl<S: SystemUnderTest> World<S> {
@@ -23,7 +23,7 @@ impl<S: SystemUnderTest> World<S> {
             && let Some(state) = self.nodes.get(&node)
             && state.paused_until > self.now
         {
-            // Whatever is meant for a paused node waits until it goes on.
+            // Postpone the event until the node resumes.
             let entry = ScheduledEvent { at: state.paused_until, ..entry };
             self.queue.push(Reverse(entry));
             return Ok(());
@@ -76,14 +76,15 @@ impl<S: SystemUnderTest> World<S> {
         touched.map_or(Ok(()), |node| self.process_actions(node))
     }
 
-    /// An alarm that an earlier one has replaced. It must not go off: it would set the alarm anew
-    /// beside the one that is set, and the two would do so for ever.
+    /// Returns whether `event` is a wake-up that has been rescheduled. Firing it would start a
+    /// second, endless chain of wake-ups.
     pub(super) fn is_stale_wake(&self, event: &Event<S::Core>) -> bool {
         let Event::Wake { node, .. } = event else { return false };
         self.nodes.get(node).is_none_or(|state| state.wake_at.is_none_or(|at| at > self.now))
     }
 
-    /// Whatever happens at a slow node waits its turn.
+    /// Requeues an event for a slow node behind that node's earlier work. Returns the event if it
+    /// can run now.
     fn delay_if_slow(&mut self, entry: ScheduledEvent<S::Core>) -> Option<ScheduledEvent<S::Core>> {
         let node = target_node(&entry.event).filter(|_| !entry.is_slowed);
         let Some(state) = node.and_then(|node| self.nodes.get_mut(&node)) else {
@@ -124,7 +125,7 @@ impl<S: SystemUnderTest> World<S> {
     ) -> Result<Option<NodeId>, Violation> {
         let now = self.now;
         if self.nodes.get(&to).is_none_or(|state| state.raw_node.is_none()) {
-            // Nobody listens there: the connection is refused, and the caller hears soon.
+            // The node is down, so the connection is refused after one network delay.
             let delay = self.rng.between(self.plan.profile.delay.0, self.plan.profile.delay.1);
             if !self.cuts.contains(&(to, from)) {
                 self.schedule(delay, Event::Failed { node: from, incarnation, to, call });
@@ -144,15 +145,18 @@ impl<S: SystemUnderTest> World<S> {
         Ok(Some(to))
     }
 
-    /// Whether the twin of `node` shall hear a harmless request twice.
+    /// Decides whether to deliver `request` a second time to the twin of `node`.
     fn should_repeat(&mut self, node: NodeId, request: &<S::Core as Core>::Request) -> bool {
         self.nodes.get(&node).is_some_and(|state| state.twin.is_some())
             && self.system.is_idempotent(request)
             && self.twin_rng.chance(REPEAT_PER_MILLE)
     }
 
-    /// The twin of `to` hears once more what both have just heard. It must save nothing and must
-    /// be left as it was. What it says the second time is nobody's, so it goes after that.
+    /// Delivers `request` again to the twin of `to`, and checks that it saves nothing and keeps its
+    /// state.
+    ///
+    /// The twin is then discarded, because its extra reply would differ from the original's
+    /// actions.
     fn check_idempotent(
         &mut self,
         from: NodeId,
@@ -173,12 +177,11 @@ impl<S: SystemUnderTest> World<S> {
             self.stats.repeated_requests += 1;
             return Ok(());
         }
-        let message =
-            format!("repeated: {description} came twice and did something the second time");
+        let message = format!("idempotence: the repeated request {description} had an effect");
         Err(Violation { at: now, node: to, message })
     }
 
-    /// Now and then the whole state of a node is compared with its twin's.
+    /// Occasionally compares the full state of `node` with its twin's.
     fn compare_with_twin(&mut self, node: NodeId) -> Result<(), Violation> {
         let Some(state) = self.nodes.get(&node) else { return Ok(()) };
         let (Some(raw_node), Some(twin)) = (&state.raw_node, &state.twin) else { return Ok(()) };
@@ -193,7 +196,7 @@ impl<S: SystemUnderTest> World<S> {
             return Ok(());
         }
         let message =
-            format!("determinism: told the same, one is {original} and the other {twin_state}");
+            format!("determinism: the same inputs led to the states {original} and {twin_state}");
         Err(Violation { at: self.now, node, message })
     }
 
@@ -235,8 +238,8 @@ impl<S: SystemUnderTest> World<S> {
         state.wake(now).then_some(node)
     }
 
-    /// After every event at a node: its records go to its disk, its words on their way, its alarm
-    /// is set, and everything that must be true is checked.
+    /// Completes a step of `node`: writes its records, executes its actions, schedules its wake-up
+    /// and checks the invariants.
     pub(super) fn process_actions(&mut self, node: NodeId) -> Result<(), Violation> {
         self.start_sync(node)?;
         while let Some(action) = self.next_action(node)? {
@@ -253,8 +256,8 @@ impl<S: SystemUnderTest> World<S> {
         })
     }
 
-    /// The alarm of `node` goes off when it wants to be woken. An earlier alarm is left alone,
-    /// unless `force`: its clock runs otherwise now.
+    /// Schedules a wake-up at the deadline of `node`. Keeps an earlier wake-up unless `force` is
+    /// set, which a change of clock speed requires.
     pub(super) fn schedule_wake(&mut self, node: NodeId, force: bool) {
         let Some(state) = self.nodes.get_mut(&node) else { return };
         let Some(at) = state.deadline() else { return };
@@ -288,7 +291,7 @@ impl<S: SystemUnderTest> World<S> {
     }
 }
 
-/// The node that must be awake for this to happen.
+/// Returns the node whose pause or slowdown delays `event`.
 fn target_node<C: Core>(event: &Event<C>) -> Option<NodeId> {
     match event {
         Event::Request { to: node, .. }

@@ -7,37 +7,37 @@ use protocol::{NodeId, Time};
 use super::{SystemUnderTest, World};
 use crate::Fault;
 
-/// What really happened because of faults: a fault that hits nobody proves nothing.
+/// Counts of the effects that faults had, so that a test can check that it exercised them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FaultStats {
-    /// Messages that got lost by chance.
+    /// Messages lost at random.
     pub lost: u64,
-    /// Messages that a cut swallowed.
+    /// Messages dropped on a cut link.
     pub cut: u64,
-    /// Of these, messages swallowed while the nodes were in three groups or more.
+    /// Messages dropped on a cut link during a partition into three or more groups.
     pub cut_in_three_way_partition: u64,
-    /// Messages that a deaf node did not hear.
+    /// Requests dropped by [`Fault::Deaf`].
     pub dropped_by_deaf_node: u64,
-    /// Messages that took a delayed path.
+    /// Messages sent over a delayed link.
     pub delayed: u64,
-    /// Power cuts that left a part of what was being written.
+    /// Crashes that kept only some of the unsynced records.
     pub torn_writes: u64,
-    /// Power cuts that left nothing of what was being written.
+    /// Crashes that lost all unsynced records.
     pub lost_writes: u64,
-    /// Events that waited their turn at a slow node.
+    /// Events delayed by a slow node.
     pub slowed: u64,
-    /// Starts that a node refused because its disk was gone.
+    /// Restarts refused because the disk was missing.
     pub refused_starts: u64,
-    /// Events of a node that its twin lived through as well.
+    /// Events that were also delivered to a twin.
     pub twin_events: u64,
-    /// Whole states that were compared with a twin's.
+    /// Comparisons of a node's full state with its twin's.
     pub twin_comparisons: u64,
-    /// Messages that a twin heard twice and that changed nothing the second time.
+    /// Requests delivered twice to a twin without effect.
     pub repeated_requests: u64,
 }
 
 impl<S: SystemUnderTest> World<S> {
-    /// Does something to the world now.
+    /// Injects `fault` at the current time.
     pub fn inject(&mut self, inject: &Fault) {
         match inject {
             Fault::Crash(node) => self.crash(*node),
@@ -122,7 +122,7 @@ impl<S: SystemUnderTest> World<S> {
         }
     }
 
-    /// A slow node works and counts time as usual again.
+    /// Returns a slow node and its clock to normal speed.
     pub(super) fn restore_speed(&mut self, node: NodeId) {
         let now = self.now;
         let Some(state) = self.nodes.get_mut(&node) else { return };

@@ -9,10 +9,12 @@ use super::{
     World,
 };
 
-/// Lives that begin with a twin beside them, per mille, if the subject makes twins.
+/// The rate of incarnations that get a twin, if the system under test provides twins.
 const TWIN_PER_MILLE: u64 = 40;
 
 impl<S: SystemUnderTest> World<S> {
+    /// Collects the new records of `node` and starts a sync unless one is running. A sync covers
+    /// the records pending at its start, which models group commit.
     pub(super) fn start_sync(&mut self, node: NodeId) -> Result<(), Violation> {
         let Some(state) = self.nodes.get_mut(&node) else { return Ok(()) };
         let records =
@@ -80,7 +82,7 @@ impl<S: SystemUnderTest> World<S> {
             Action::Output(output) => {
                 if self.is_tracing {
                     let at = self.now.to_string();
-                    println!("{at:>12}  {node} puts out {output:?}");
+                    println!("{at:>12}  {node} outputs {output:?}");
                 }
                 self.with_io(|system, io| system.on_output(node, output, io));
             }
@@ -92,7 +94,8 @@ impl<S: SystemUnderTest> World<S> {
         }
     }
 
-    /// How long each copy of a message travels; none if it is lost.
+    /// Returns the delay of each copy of a message: no copies if it is lost, two if it is
+    /// duplicated.
     pub(super) fn delivery_delays(&mut self, from: NodeId, to: NodeId) -> Vec<Duration> {
         self.messages += 1;
         let profile = &self.plan.profile;
@@ -126,7 +129,7 @@ impl<S: SystemUnderTest> World<S> {
             return;
         }
         self.crashes += 1;
-        // What was being written may be on the disk, up to some point.
+        // A random prefix of the unsynced records survives.
         let kept = self.rng.below(state.pending.len() as u64 + 1) as usize;
         self.stats.torn_writes += u64::from(0 < kept && kept < state.pending.len());
         self.stats.lost_writes += u64::from(kept == 0 && !state.pending.is_empty());
@@ -149,7 +152,7 @@ impl<S: SystemUnderTest> World<S> {
             return;
         }
         if state.is_disk_lost {
-            // Whoever may have forgotten something does not vote (P7).
+            // A node that may have lost promises or votes must not rejoin.
             self.stats.refused_starts += 1;
             return;
         }
@@ -162,7 +165,7 @@ impl<S: SystemUnderTest> World<S> {
             state.twin = twin.map(|core| RawNode::new(node, core, state.saved));
         }
         state.wake_at = Some(self.now);
-        // A machine that starts does not stand still, whatever it did when it lost power.
+        // A pause does not outlast a restart.
         state.paused_until = self.now;
         state.busy_until = self.now;
         state.is_wake_queued = false;
@@ -192,6 +195,7 @@ impl<S: SystemUnderTest> World<S> {
         self.queue.push(Reverse(ScheduledEvent { at, seq: self.seq, is_slowed: false, event }));
     }
 
+    /// Adds the event to the run's hash, and prints it when tracing.
     pub(super) fn record_event(&mut self, entry: &ScheduledEvent<S::Core>) {
         let (kind, node) = match &entry.event {
             Event::Request { to, .. } => (1, to.0),
@@ -212,11 +216,11 @@ impl<S: SystemUnderTest> World<S> {
             let line = match &entry.event {
                 Event::Request { from, to, request, .. } => format!("{to} <- {from}  {request:?}"),
                 Event::Reply { from, to, reply, .. } => format!("{to} <- {from}  {reply:?}"),
-                Event::Failed { node, to, .. } => format!("{node} hears nothing from {to}"),
-                Event::Synced { node, count, .. } => format!("{node} has synced {count}"),
-                Event::DiskStalled { node, .. } => format!("{node} finds its disk slow"),
+                Event::Failed { node, to, .. } => format!("{node}'s call to {to} fails"),
+                Event::Synced { node, count, .. } => format!("{node} has synced {count} records"),
+                Event::DiskStalled { node, .. } => format!("{node}'s disk is stalled"),
                 Event::Wake { node, .. } => format!("{node} wakes"),
-                Event::Local { node, request, .. } => format!("{node} is asked {request:?}"),
+                Event::Local { node, request, .. } => format!("{node} <- client  {request:?}"),
                 Event::Timer(token) => format!("timer {token}"),
                 Event::Fault(fault) => format!("{fault:?}"),
             };

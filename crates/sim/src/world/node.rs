@@ -1,27 +1,27 @@
-//! One node: its desk, its disk, its clock, and the twin that it is compared with.
+//! Simulated nodes with their clocks, disks and links, and the faults that affect them.
 
 use protocol::{Action, CallId, Core, Lsn, NodeId, RawNode, Time};
 
 use super::Record;
 
-/// How a node's own clock runs. It never goes back and never jumps, but it may be slow.
+/// A node's local clock. It may run slow, but never jumps or goes backward.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
-    /// When it last changed its pace, in the world's time.
+    /// The global time of the last speed change.
     changed_at: Time,
-    /// What it showed then.
+    /// The local time at that change.
     local_at_change: Time,
-    /// The world's nanoseconds for one of its own.
+    /// Global nanoseconds per local nanosecond.
     slowdown: u32,
 }
 
 impl Clock {
-    /// What it shows now.
+    /// Converts the global time `now` to local time.
     pub(crate) fn local_time(&self, now: Time) -> Time {
         self.local_at_change.plus(now.since(self.changed_at) / self.slowdown)
     }
 
-    /// When it will show `at`.
+    /// Converts the local time `at` to global time.
     pub(crate) fn global_time(&self, at: Time) -> Time {
         if at <= self.local_at_change {
             self.changed_at
@@ -30,40 +30,40 @@ impl Clock {
         }
     }
 
-    /// It goes on at another pace.
+    /// Changes the clock's speed from `now` on.
     pub(crate) fn set_slowdown(&mut self, now: Time, slowdown: u32) {
         *self = Self { changed_at: now, local_at_change: self.local_time(now), slowdown };
     }
 }
 
-/// A word that may leave, and what the twin announced in its place.
+/// A node's next action and, if it is an output, the twin's copy of it.
 type NextAction<C> = (Option<Action<C>>, Option<<C as Core>::Output>);
 
 pub(crate) struct SimNode<C: Core> {
     pub(super) raw_node: Option<RawNode<C>>,
-    /// The same node once more: born of the same records, told the same. Whatever it does
-    /// otherwise is not determined by what it was told.
+    /// A second core with the same records and inputs. Any difference in behavior reveals
+    /// nondeterminism.
     pub(super) twin: Option<RawNode<C>>,
-    /// What a crash cannot take.
+    /// The records that survive a crash.
     pub(super) durable: Vec<Record<C>>,
-    /// Saved, and not durable yet.
+    /// The records that are saved but not yet durable.
     pub(super) pending: Vec<Record<C>>,
     pub(super) saved: Lsn,
     pub(super) is_syncing: bool,
     pub(super) sync_started_at: Time,
     pub(super) is_disk_stalled: bool,
-    /// Its disk is not there: it must not start without it.
+    /// Whether the disk is missing, which prevents a restart.
     pub(super) is_disk_lost: bool,
     pub(super) incarnation: u64,
-    /// In the world's time.
+    /// The global time of the scheduled wake-up.
     pub(super) wake_at: Option<Time>,
-    /// It is slow, and its alarm, gone off, waits its turn.
+    /// Whether a wake-up has fired and is queued behind this slow node's earlier work.
     pub(super) is_wake_queued: bool,
     pub(super) paused_until: Time,
     pub(super) slow_disk_until: Time,
-    /// How many times slower than usual it works.
+    /// The slowdown factor; 1 is normal speed.
     pub(super) slowdown: u32,
-    /// It is busy with earlier events until then.
+    /// The time at which a slow node finishes its queued events.
     pub(super) busy_until: Time,
     pub(super) clock: Clock,
 }
@@ -91,7 +91,8 @@ impl<C: Core> SimNode<C> {
         }
     }
 
-    /// Gives `input` to the desk and to its twin, at the node's local time. False if it is down.
+    /// Passes `input` to the node and its twin at the local time. Returns `false` if the node is
+    /// down.
     fn step_with_twin<T: Clone>(
         &mut self,
         now: Time,
@@ -105,7 +106,6 @@ impl<C: Core> SimNode<C> {
         self.raw_node.as_mut().map(|raw_node| step(raw_node, now, input)).is_some()
     }
 
-    /// Somebody asks.
     pub(super) fn on_request(
         &mut self,
         now: Time,
@@ -118,7 +118,6 @@ impl<C: Core> SimNode<C> {
         })
     }
 
-    /// A peer answered.
     pub(super) fn on_reply(
         &mut self,
         now: Time,
@@ -131,22 +130,19 @@ impl<C: Core> SimNode<C> {
         })
     }
 
-    /// A call came to nothing.
     pub(super) fn on_call_failed(&mut self, now: Time, to: NodeId, call: CallId) -> bool {
         self.step_with_twin(now, call, |raw_node, now, call| raw_node.on_call_failed(now, to, call))
     }
 
-    /// Everything up to `lsn` is durable.
     pub(super) fn on_durable(&mut self, now: Time, lsn: Lsn) -> bool {
         self.step_with_twin(now, lsn, RawNode::on_durable)
     }
 
-    /// The disk is too slow, or not any more.
     pub(super) fn on_disk_health(&mut self, now: Time, on_disk_health: bool) -> bool {
         self.step_with_twin(now, on_disk_health, RawNode::on_disk_health)
     }
 
-    /// The alarm goes off, if it is due.
+    /// Wakes the core if its deadline has passed.
     pub(super) fn wake(&mut self, now: Time) -> bool {
         self.step_with_twin(now, (), |raw_node, now, ()| {
             if raw_node.deadline().is_some_and(|at| at <= now) {
@@ -155,16 +151,12 @@ impl<C: Core> SimNode<C> {
         })
     }
 
-    /// When it wants to be woken, in the world's time.
+    /// Returns the core's deadline in global time.
     pub(super) fn deadline(&self) -> Option<Time> {
         Some(self.clock.global_time(self.raw_node.as_ref()?.deadline()?))
     }
 
-    /// The records saved since the last call.
-    ///
-    /// # Errors
-    ///
-    /// If the twin saved others.
+    /// Returns the records saved since the previous call, or an error if the twin's differ.
     pub(super) fn take_records(&mut self) -> Result<Vec<C::Record>, String> {
         let Some(raw_node) = &mut self.raw_node else { return Ok(Vec::new()) };
         let records: Vec<C::Record> = raw_node.drain_records().collect();
@@ -175,11 +167,7 @@ impl<C: Core> SimNode<C> {
         Ok(records)
     }
 
-    /// The next word that may leave, and what the twin announced in its place.
-    ///
-    /// # Errors
-    ///
-    /// If the twin says another.
+    /// Returns the next released action, or an error if the twin's differs.
     pub(super) fn next_action(&mut self) -> Result<NextAction<C>, String> {
         let action = self.raw_node.as_mut().and_then(RawNode::next_action);
         let Some(twin) = &mut self.twin else { return Ok((action, None)) };
@@ -192,22 +180,21 @@ impl<C: Core> SimNode<C> {
     }
 }
 
-/// A word in full.
 fn format_action<C: Core>(action: Option<&Action<C>>) -> String {
     match action {
         None => "nothing".into(),
         Some(Action::Send { to, call, request }) => format!("{call:?} to {to}: {request:?}"),
         Some(Action::Reply { request_id, reply }) => format!("to {request_id}: {reply:?}"),
         Some(Action::Output(output)) => format!("{output:?}"),
-        Some(Action::TruncateLog(first_needed)) => format!("forget below {}", first_needed.0),
+        Some(Action::TruncateLog(first_needed)) => format!("truncate below {}", first_needed.0),
     }
 }
 
-/// Whether two of a kind were told the same and do the same.
+/// Checks that a core and its twin produced the same `Debug` output.
 fn check_equal(original: &impl std::fmt::Debug, twin: &impl std::fmt::Debug) -> Result<(), String> {
     let (original, twin) = (format!("{original:?}"), format!("{twin:?}"));
     if original == twin {
         return Ok(());
     }
-    Err(format!("determinism: told the same, one said {original} and the other {twin}"))
+    Err(format!("determinism: the same inputs produced {original} and {twin}"))
 }

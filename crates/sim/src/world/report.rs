@@ -1,4 +1,4 @@
-//! The watchdog: a world that is stuck says who waits for what.
+//! The watchdog, which stops a run that makes no progress and reports the state of each node.
 
 use std::{fmt::Write, time::Duration};
 
@@ -6,31 +6,30 @@ use protocol::{NodeId, RawNode, Time};
 
 use super::{SystemUnderTest, Violation, World};
 
-/// The longest that anything in a scenario may be waited for, in virtual time.
+/// The upper limit for any wait in a scenario, in virtual time.
 pub const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Events in a row without any time passing, after which nobody believes that any ever will.
+/// The number of events at one instant after which the run counts as livelocked.
 const MAX_EVENTS_PER_INSTANT: u64 = 1_000_000;
 
-/// Calls of one node that a report names; the rest are counted.
+/// The maximum number of pending calls listed per node.
 const MAX_REPORTED_CALLS: usize = 8;
 
 impl<S: SystemUnderTest> World<S> {
-    /// Trouble: nothing goes on. The sentence comes first, and then where everybody stands.
+    /// Returns a violation that consists of `message` followed by the [`report`](Self::report).
     #[must_use]
     pub fn liveness_violation(&self, message: &str) -> Violation {
         let message = format!("{message}\n{}", self.report());
         Violation { at: self.now, node: NodeId(0), message }
     }
 
-    /// Where everybody stands: each node's state, what its disk has still to write, when it wants
-    /// to be woken, the calls it waits for, and what the world does to it.
+    /// Describes each node's state, disk, deadline, faults and pending calls.
     #[must_use]
     pub fn report(&self) -> String {
         let mut text = format!("at {} of virtual time, after {} events:\n", self.now, self.events);
         for (node, state) in &self.nodes {
             let Some(core) = state.raw_node.as_ref().map(RawNode::core) else {
-                let reason = if state.is_disk_lost { "its disk is gone" } else { "without power" };
+                let reason = if state.is_disk_lost { "disk missing" } else { "crashed" };
                 let _ = writeln!(text, "  {node}: down, {reason}; {} records", state.durable.len());
                 continue;
             };
@@ -38,13 +37,13 @@ impl<S: SystemUnderTest> World<S> {
             let held = state.raw_node.as_ref().map_or(0, RawNode::held_count);
             let _ = write!(
                 text,
-                "      disk: {} records durable, {} pending, {held} words wait for them",
+                "      disk: {} records durable, {} pending, {held} actions held",
                 state.durable.len(),
                 state.pending.len()
             );
             let _ = match state.deadline() {
                 Some(at) => writeln!(text, "; wakes at {at}"),
-                None => writeln!(text, "; wants no waking"),
+                None => writeln!(text, "; no deadline"),
             };
             self.report_faults(&mut text, *node);
             self.report_calls(&mut text, *node, state.incarnation);
@@ -55,7 +54,7 @@ impl<S: SystemUnderTest> World<S> {
             let _ = writeln!(text, "  cut: {}", cuts.join(" "));
         }
         for wait in self.system.pending_work(self.now) {
-            let _ = writeln!(text, "  waits: {wait}");
+            let _ = writeln!(text, "  pending: {wait}");
         }
         text
     }
@@ -63,13 +62,13 @@ impl<S: SystemUnderTest> World<S> {
     fn report_faults(&self, text: &mut String, node: NodeId) {
         let Some(state) = self.nodes.get(&node) else { return };
         if state.paused_until > self.now {
-            let _ = writeln!(text, "      stands still until {}", state.paused_until);
+            let _ = writeln!(text, "      paused until {}", state.paused_until);
         }
         if state.slowdown > 1 {
             let _ = writeln!(text, "      {} times slower than usual", state.slowdown);
         }
         if state.is_syncing {
-            let _ = writeln!(text, "      syncs since {}", state.sync_started_at);
+            let _ = writeln!(text, "      syncing since {}", state.sync_started_at);
         }
         if self.deaf.contains(&node) {
             let _ = writeln!(text, "      deaf");
@@ -81,15 +80,15 @@ impl<S: SystemUnderTest> World<S> {
             *caller == node && *call_incarnation == incarnation
         });
         for ((_, _, call), (to, since)) in calls.by_ref().take(MAX_REPORTED_CALLS) {
-            let _ = writeln!(text, "      waits for {to} since {since} ({call:?})");
+            let _ = writeln!(text, "      waiting for {to} since {since} ({call:?})");
         }
         let more = calls.count();
         if more > 0 {
-            let _ = writeln!(text, "      and for {more} calls more");
+            let _ = writeln!(text, "      and {more} more calls");
         }
     }
 
-    /// Time goes on to `at`.
+    /// Advances the clock to `at`. Fails if too many events occur at one instant.
     pub(super) fn advance_time(&mut self, at: Time) -> Result<(), Violation> {
         if at > self.now {
             self.events_at_instant = 0;
@@ -101,7 +100,7 @@ impl<S: SystemUnderTest> World<S> {
             return Ok(());
         }
         Err(self.liveness_violation(&format!(
-            "time stands still: {MAX_EVENTS_PER_INSTANT} events in one instant"
+            "livelock: {MAX_EVENTS_PER_INSTANT} events at one instant"
         )))
     }
 }

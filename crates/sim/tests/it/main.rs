@@ -1,4 +1,4 @@
-//! The simulator on a core of a few lines: it must notice what it is there to notice.
+//! Tests that the simulator and the test tools detect the bugs they are built for.
 
 mod self_checks;
 
@@ -8,7 +8,8 @@ use protocol::{Action, Core, Effects, Immediate, Input, Lsn, NodeId, Responder, 
 
 use sim::{CheckResult, Fault, FaultPlan, Io, SystemUnderTest, View, World, shrink, world::Record};
 
-/// Counts up when asked, and tells everybody; `replies_early` ones answer before they have saved.
+/// A counter that broadcasts each increment. With `replies_early`, it replies before the count is
+/// durable.
 struct Counter {
     me: NodeId,
     peers: Vec<NodeId>,
@@ -26,7 +27,7 @@ enum Request {
 #[derive(Clone, Debug)]
 struct Count(u64);
 impl Immediate for Count {
-    const SAFE_BECAUSE: &'static str = "a lie, told to be caught";
+    const SAFE_BECAUSE: &'static str = "deliberately unsafe: the simulator must detect it";
 }
 
 impl Core for Counter {
@@ -37,7 +38,7 @@ impl Core for Counter {
 
     fn step(&mut self, _: Time, input: Input<Self>, fx: &mut Effects<Self>) {
         let is_woken = !self.needs_wake || matches!(input, Input::Wake);
-        assert!(is_woken, "the first event of every life is to be woken");
+        assert!(is_woken, "the first input of every incarnation must be Wake");
         match input {
             Input::Request { responder, request: Request::Increment } => {
                 self.count += 1;
@@ -118,7 +119,7 @@ impl SystemUnderTest for CounterSystem {
             Action::Reply { reply: Count(count), .. }
                 if durable.last().is_none_or(|(_, saved)| saved < count) =>
             {
-                Err(format!("{node} spoke before it saved"))
+                Err(format!("{node} replied before its sync"))
             }
             _ => Ok(()),
         }
@@ -146,7 +147,7 @@ fn same_seed_gives_same_run() {
         let runs: Vec<(u64, u64)> = (0..2)
             .map(|_| {
                 let mut world = world(seed, false);
-                world.run(Duration::from_secs(5)).expect("a sound counter survives");
+                world.run(Duration::from_secs(5)).expect("a correct counter passes");
                 (world.hash(), world.events)
             })
             .collect();
@@ -156,22 +157,24 @@ fn same_seed_gives_same_run() {
 
 #[test]
 fn reply_before_sync_is_detected() {
-    let violation = world(1, true).run(Duration::from_secs(5)).expect_err("it is hasty");
-    assert!(violation.message.contains("spoke before it saved"), "{violation:?}");
+    let violation =
+        world(1, true).run(Duration::from_secs(5)).expect_err("the counter replies early");
+    assert!(violation.message.contains("replied before its sync"), "{violation:?}");
 }
 
 #[test]
 fn failing_plan_shrinks_to_causing_fault() {
     let nodes: Vec<NodeId> = (1..=3).map(NodeId).collect();
     let plan = (0..).map(|seed| FaultPlan::random(seed, &nodes, Duration::from_secs(9)));
-    let plan = plan.into_iter().find(|plan| plan.faults.len() > 12).expect("some day is bad");
+    let plan =
+        plan.into_iter().find(|plan| plan.faults.len() > 12).expect("a plan with many faults");
     let culprit = plan.faults[7].clone();
     let shrunk = shrink(plan, 500, |plan| plan.faults.contains(&culprit));
     assert_eq!(shrunk.faults, [culprit]);
 }
 
-/// What was meant for a node that stood still waits until it goes on. If it lost power instead and
-/// came back, its next life must not begin with that.
+/// Inputs for a paused node are postponed. If it restarts during the pause, they must not arrive
+/// before its first `Wake`.
 #[test]
 fn restart_during_pause_delivers_wake_first() {
     let nodes: Vec<NodeId> = (1..=3).map(NodeId).collect();
@@ -184,7 +187,7 @@ fn restart_during_pause_delivers_wake_first() {
     ];
     let system =
         CounterSystem { nodes: nodes.clone(), replies_early: false, replies: 0, requests: 0 };
-    World::new(system, &nodes, plan).run(Duration::from_secs(5)).expect("a sound counter survives");
+    World::new(system, &nodes, plan).run(Duration::from_secs(5)).expect("a correct counter passes");
 }
 
 #[path = "../../examples/quickstart.rs"]
@@ -209,7 +212,7 @@ fn failing_seed_is_named() {
 }
 
 #[test]
-#[should_panic(expected = "does not catch the mutant no-such-bug")]
+#[should_panic(expected = "does not catch the mutant no-such-mutant")]
 fn surviving_mutant_is_detected() {
-    sim::runner::assert_caught("no_such_bug", "quickstart_runs");
+    sim::runner::assert_caught("no_such_mutant", "quickstart_runs");
 }

@@ -1,4 +1,4 @@
-//! The checks that the world makes of itself and of its cores, on cores made to fail them.
+//! Tests of the simulator's determinism, idempotence and liveness checks, using defective cores.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -13,21 +13,21 @@ use sim::{
     world::Record,
 };
 
-/// What the cores of these tests must not look at: it differs from core to core.
+/// A source of nondeterminism: a core and its twin get different values.
 static NEXT_INSTANCE_ID: AtomicU64 = AtomicU64::new(0);
 
-/// How a core is made to fail.
+/// A deliberate defect in an [`Adder`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Defect {
-    /// It does not.
+    /// The core is correct.
     None,
-    /// It answers with something that it was not told.
+    /// Replies depend on state that does not come from the inputs.
     Nondeterministic,
-    /// What is declared harmless counts twice if it comes twice.
+    /// A request that is declared idempotent takes effect each time.
     NotIdempotent,
 }
 
-/// Adds up what it is told.
+/// A core that keeps the maximum of its requests, or their sum with [`Defect::NotIdempotent`].
 #[derive(Debug)]
 struct Adder {
     defect: Defect,
@@ -97,7 +97,7 @@ impl SystemUnderTest for AdderSystem {
     }
 
     fn pending_work(&self, _: Time) -> Vec<String> {
-        vec!["somebody for the end".into()]
+        vec!["a waiting client".into()]
     }
 
     fn on_output(&mut self, _: NodeId, (): (), _: &mut Io<Adder>) {}
@@ -121,14 +121,14 @@ impl SystemUnderTest for AdderSystem {
     }
 
     fn check_quiescent(&self, _: &View<'_, Adder>) -> CheckResult {
-        if self.is_stuck { Err("it never is".into()) } else { Ok(()) }
+        if self.is_stuck { Err("deliberately stuck".into()) } else { Ok(()) }
     }
 }
 
 fn world(seed: u64, defect: Defect, is_stuck: bool) -> World<AdderSystem> {
     let nodes: Vec<NodeId> = (1..=3).map(NodeId).collect();
     let mut plan = FaultPlan::fault_free(seed, Duration::from_secs(2));
-    // Each life may have a twin: so there are many.
+    // Only a few incarnations get a twin, so restart often.
     for at in (20..1900).step_by(20) {
         let (at, node) =
             (Time::ZERO.plus(Duration::from_millis(at)), NodeId(1 + (at / 20 % 3) as u16));
@@ -138,7 +138,7 @@ fn world(seed: u64, defect: Defect, is_stuck: bool) -> World<AdderSystem> {
     World::new(AdderSystem { defect, requests: 0, is_stuck }, &nodes, plan)
 }
 
-/// How many of twenty seeds find something, and what.
+/// Runs twenty seeds. Returns the number of violations and the first one's message.
 fn count_violations(defect: Defect) -> (usize, String) {
     let violations =
         (0..20).filter_map(|seed| world(seed, defect, false).run(WATCHDOG_TIMEOUT).err());
@@ -148,7 +148,7 @@ fn count_violations(defect: Defect) -> (usize, String) {
 
 #[test]
 fn nondeterministic_core_is_detected() {
-    assert_eq!(count_violations(Defect::None).0, 0, "a sound core is left alone");
+    assert_eq!(count_violations(Defect::None).0, 0, "a correct core passes");
     let (count, message) = count_violations(Defect::Nondeterministic);
     assert!(count >= 15 && message.contains("determinism"), "{count}: {message}");
 }
@@ -162,13 +162,13 @@ fn non_idempotent_request_is_detected() {
 #[test]
 fn watchdog_reports_node_states_without_quiescence() {
     let mut world = world(1, Defect::None, true);
-    let violation = world.run(Duration::MAX).expect_err("it never rests");
+    let violation = world.run(Duration::MAX).expect_err("the system is stuck");
     assert!(
         violation.at.since(Time::ZERO) <= WATCHDOG_TIMEOUT + Duration::from_secs(3),
         "{}",
         violation.at
     );
-    for expected in ["never came to rest", "an adder at", "records durable", "somebody for the end"]
+    for expected in ["quiescence not reached", "an adder at", "records durable", "a waiting client"]
     {
         assert!(
             violation.message.contains(expected),
@@ -178,7 +178,6 @@ fn watchdog_reports_node_states_without_quiescence() {
     }
 }
 
-/// A hundred requests in one instant are a crowd; a million without any time passing are a loop.
 #[test]
 fn watchdog_stops_loop_at_single_instant() {
     struct Loop(AdderSystem);
@@ -205,6 +204,6 @@ fn watchdog_stops_loop_at_single_instant() {
     let system = AdderSystem { defect: Defect::None, requests: 0, is_stuck: false };
     let mut world =
         World::new(Loop(system), &[NodeId(1)], FaultPlan::fault_free(1, Duration::from_secs(1)));
-    let violation = world.run(WATCHDOG_TIMEOUT).expect_err("time stands still");
-    assert!(violation.message.starts_with("time stands still"), "{}", violation.message);
+    let violation = world.run(WATCHDOG_TIMEOUT).expect_err("time never advances");
+    assert!(violation.message.starts_with("livelock"), "{}", violation.message);
 }

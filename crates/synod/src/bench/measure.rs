@@ -25,14 +25,14 @@ impl Latencies {
         Self(samples)
     }
 
-    /// The duration below which this share of the samples lies, if there are any.
+    /// Returns a quantile (0 to 1) in milliseconds, or `None` if there are no samples.
     #[must_use]
     pub fn quantile_ms(&self, quantile: f64) -> Option<f64> {
         let sample = self.0.get((self.0.len() as f64 * quantile) as usize).or(self.0.last())?;
         Some(sample.as_nanos() as f64 / 1e6)
     }
 
-    /// The count, some quantiles, and a histogram of `[microseconds, count]`.
+    /// Returns the count, selected quantiles, and a histogram of `[microseconds, count]` pairs.
     ///
     /// The histogram rounds each sample up to two significant digits.
     #[must_use]
@@ -59,10 +59,11 @@ struct Samples {
     first_error: Option<String>,
 }
 
-/// Calls each client in a loop, and reports on the requests that end in `time` after `warmup`.
+/// Calls each client in a loop and reports on the requests that complete within `duration` after
+/// `warmup`.
 ///
-/// A client returns the kind of its request. `servers` are process ids, for their CPU time.
-/// Requests that are open at the end count only if they fail. Must run in a `LocalSet`.
+/// A client returns the kind of its request. `servers` lists the process ids whose CPU time is
+/// measured. Requests still in flight at the end count only if they fail. Must run in a `LocalSet`.
 pub async fn measure(
     clients: Vec<impl AsyncFnMut() -> Result<&'static str, CliError> + 'static>,
     (warmup, duration): (Duration, Duration),
@@ -100,7 +101,7 @@ pub async fn measure(
     let Samples { errors, first_error, .. } = samples.take();
     let all_samples: Vec<_> = by_kind.values().flatten().copied().collect();
     if all_samples.is_empty() {
-        let reason = first_error.as_deref().unwrap_or("the time was too short");
+        let reason = first_error.as_deref().unwrap_or("the run was too short");
         return Err(check_failed(format!("no request succeeded: {reason}")));
     }
     let ops = all_samples.len() as f64;
@@ -117,9 +118,9 @@ pub async fn measure(
     Ok(report)
 }
 
-/// The CPU time of these processes so far, with a resolution of 10 ms.
+/// Returns the total CPU time of these processes, with a resolution of 10 ms.
 fn cpu_micros(pids: &[u32]) -> f64 {
-    /// The unit of `/proc/PID/stat`, whatever the kernel's own tick is.
+    /// The time unit of `/proc/PID/stat`, independent of the kernel's tick rate.
     const TICK_MICROS: f64 = 10_000.0;
     let ticks = |pid: &u32| -> Option<f64> {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;

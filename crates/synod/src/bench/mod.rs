@@ -23,11 +23,12 @@ use crate::{
     testbed::{check_failed, cluster, supervise, verdict},
 };
 
-/// The most requests that a server takes from one connection at a time.
+/// The default number of clients per connection: a server's limit on requests in flight per
+/// connection.
 const CLIENTS_PER_CONNECTION: u16 = 64;
-/// How long a request is retried.
+/// The time limit for a request, including retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The groups of a sharded store without `--groups`.
+/// The default of `--groups`.
 const DEFAULT_GROUPS: u32 = 3;
 /// The skew of the workload `contended`, as in YCSB.
 const ZIPF_EXPONENT: f64 = 0.99;
@@ -61,7 +62,7 @@ pub async fn run(flags: &BenchFlags, (store, format): (StoreKind, Format)) -> Re
     .await
 }
 
-/// The cluster that the flags describe. Refuses flags that would have no effect.
+/// Returns the topology that the flags describe. Rejects flags that would have no effect.
 fn topology(flags: &BenchFlags, store: StoreKind) -> Result<Topology, CliError> {
     let is_txn =
         matches!(flags.workload, WorkloadKind::Txn | WorkloadKind::Bank | WorkloadKind::Contended);
@@ -152,7 +153,7 @@ async fn run_workload(
     Ok(report)
 }
 
-/// The requests of all clients of a store.
+/// The request generator that all clients share.
 struct Workload {
     flags: BenchFlags,
     value: Bytes,
@@ -163,7 +164,7 @@ struct Workload {
     weights: Vec<f64>,
 }
 
-/// Each workload has its own keys: `bank` cannot add to the values of `put`.
+/// Returns a key. Each workload has its own prefix, because `bank` needs numeric values.
 fn key(kind: WorkloadKind, number: u64) -> Bytes {
     Bytes::from(format!("synod-bench/{}/{number}", kind as u8))
 }
@@ -256,7 +257,7 @@ impl Workload {
         Ok(if owner(&keys[0]) == owner(&keys[1]) { "one_group" } else { "cross_group" })
     }
 
-    /// Draws the numbers of a transaction's keys.
+    /// Picks the numbers of a transaction's two keys.
     fn pick_two_keys(&self, rng: &mut Rng) -> [u64; 2] {
         if let Some(total) = self.weights.last() {
             let points = [(); 2].map(|()| rng.next_u64() as f64 / u64::MAX as f64 * total);
@@ -275,7 +276,7 @@ impl Workload {
     }
 }
 
-/// The report for a terminal.
+/// Formats the report as text.
 fn format_report(flags: &BenchFlags, report: &Value) -> String {
     let [rate, p50, p90, p99, max] = ["per_second", "p50_ms", "p90_ms", "p99_ms", "max_ms"]
         .map(|name| report[name].as_f64().unwrap_or_default());

@@ -8,10 +8,9 @@ use lockmgr::{Mode, Policy};
 
 use crate::config::Addresses;
 
-/// `synod lock`
+/// The arguments of `synod lock`.
 #[derive(Args)]
 pub struct LockFlags {
-    /// The subcommand.
     #[command(subcommand)]
     pub command: LockCommand,
 }
@@ -26,56 +25,54 @@ pub enum LockCommand {
     #[command(after_help = WITH_HELP)]
     With(WithFlags),
     /// List the first 256 locks with their holders and waiters.
-    #[command(after_help = "Example:\n  synod lock view --locks 1=127.0.0.1:7200")]
+    #[command(after_help = "Example:\n  synod lock list --locks 1=127.0.0.1:7200")]
     List(LockEndpoints),
 }
 
-/// `synod lock serve`
+/// The flags of `synod lock serve`.
 #[derive(Args)]
 pub struct ServeFlags {
-    /// The replica.
     #[command(flatten)]
     pub replica: super::ReplicaFlags,
-    /// The deadlock policy of a new service: detect, wound-wait or wait-die.
+    /// Set the deadlock policy of a new service: detect, wound-wait or wait-die.
     #[arg(long, env = "SYNOD_POLICY", default_value = "detect")]
     pub policy: Policy,
 }
 
-/// How a lock service is reached.
+/// The flags for connecting to a lock service.
 #[derive(Args)]
 pub struct LockEndpoints {
-    /// The replicas of the lock service: 1=HOST:PORT,2=...
+    /// Connect to these replicas of the lock service: 1=HOST:PORT,2=...
     #[arg(long, env = "SYNOD_LOCKS")]
     pub locks: Addresses,
-    /// How long to retry, in milliseconds, in addition to the wait for a lock.
+    /// Retry for this many milliseconds, in addition to the wait for a lock.
     #[arg(long, env = "SYNOD_TIMEOUT", default_value_t = 5000, value_name = "MS")]
     pub timeout: u64,
-    /// The number that all nodes of one installation share.
+    /// Use this cluster id, which all nodes and clients must share.
     #[arg(long, env = "SYNOD_CLUSTER", default_value_t = 1)]
     pub cluster: u64,
 }
 
-/// `synod lock with`
+/// The flags of `synod lock with`.
 #[derive(Args)]
 pub struct WithFlags {
-    /// The name of the lock.
+    /// Acquire the lock with this name.
     pub name: String,
-    /// X for an exclusive lock, S for a shared one.
+    /// Set the lock mode: X (exclusive) or S (shared).
     #[arg(long, env = "SYNOD_MODE", default_value = "X")]
     pub mode: Mode,
-    /// How long the service keeps the lock without a renewal.
+    /// Set the lease: how long the service keeps the lock without a renewal.
     #[arg(long, env = "SYNOD_LEASE", default_value = "30s", value_parser = parse_duration)]
     pub lease: Duration,
-    /// How long the lock stays blocked after its lease has expired.
-    #[arg(long, env = "SYNOD_DELAY", default_value = "0s", value_parser = parse_duration)]
+    /// Keep the lock blocked for this long if its lease expires.
+    #[arg(long, env = "SYNOD_LOCK_DELAY", default_value = "0s", value_parser = parse_duration)]
     pub lock_delay: Duration,
-    /// How long to wait for the lock; 0s fails at once if it is taken.
+    /// Wait this long for the lock; 0s fails immediately if it is held.
     #[arg(long, env = "SYNOD_WAIT", default_value = "10s", value_parser = parse_duration)]
     pub wait: Duration,
-    /// The lock service.
     #[command(flatten)]
     pub endpoints: LockEndpoints,
-    /// The command and its arguments.
+    /// Run this command with these arguments.
     #[arg(last = true, required = true)]
     pub command: Vec<String>,
 }

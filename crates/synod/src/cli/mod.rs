@@ -1,7 +1,7 @@
-//! The command line: every verb, every flag, and the environment variable behind it.
+//! The global flags and the list of commands.
 //!
-//! One rule ties flags and variables: `--snapshot-bytes` is `SYNOD_SNAPSHOT_BYTES`, in every verb
-//! that has it, and nothing else is. A test walks the tree and holds every flag to it.
+//! Each flag has an environment variable named after it: `--snapshot-bytes` is
+//! `SYNOD_SNAPSHOT_BYTES`. `tests/it/flags.rs` enforces this and lists the exceptions.
 
 mod lock;
 mod node;
@@ -39,7 +39,7 @@ pub fn command() -> Command {
     })
 }
 
-/// A durable, linearizable key/value store on Multi-Paxos.
+/// Run, query and test a durable, linearizable key/value store on Multi-Paxos.
 #[derive(Parser)]
 #[command(name = "synod", version, about, arg_required_else_help = true)]
 #[command(after_help = "\
@@ -54,44 +54,43 @@ says what is logged.
 Exit codes: 0 ok, 1 a check failed, 2 usage, 3 not found, 4 refused (certainly not done),
 5 outcome unknown (may have happened), 6 environment (certainly nothing done), 7 storage failure.")]
 pub struct Cli {
-    /// How results are printed: a table on a terminal, plain when they are piped.
+    /// Set the output format [default: table on a terminal, otherwise plain].
     #[arg(short, long, global = true, env = "SYNOD_OUTPUT", value_name = "FORMAT")]
     pub output: Option<Format>,
-    /// What kind of store is meant, by the verbs that talk to one.
+    /// Select the kind of store that client commands connect to.
     #[arg(long, global = true, env = "SYNOD_STORE", value_name = "KIND", default_value = "kv")]
     pub store: StoreKind,
-    /// A TOML file whose keys are names of flags. Flags and variables override it.
+    /// Read settings from this TOML file. Flags and environment variables override it.
     #[arg(long, global = true, env = "SYNOD_CONFIG", value_name = "FILE")]
     pub config: Option<std::path::PathBuf>,
-    /// What to do.
     #[command(subcommand)]
     pub command: CliCommand,
 }
 
-/// How results are printed.
+/// The output format of results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// For people.
+    /// Print human-readable text and tables.
     Table,
-    /// For programs: one object a line.
+    /// Print one JSON object per line.
     Json,
-    /// For scripts: values and nothing else.
+    /// Print only the values, for scripts.
     Plain,
 }
 
-/// What to do.
+/// The top-level commands.
 #[derive(Subcommand)]
 pub enum CliCommand {
-    /// See it work: shards that move, a kill, a verdict.
+    /// Run a local cluster through a fixed sequence of faults, then check its history.
     #[command(after_help = testbed::DEMO_HELP)]
     Demo(DemoFlags),
-    /// Create the directory of a new node, once.
+    /// Create the data directory of a new node.
     #[command(after_help = node::INIT_HELP)]
     Init(InitFlags),
-    /// Run one node of a key/value store.
+    /// Run a replica of a key/value store with one group.
     #[command(after_help = node::KV_HELP)]
     Kv(ReplicaFlags),
-    /// Run the service that says which server is primary and which is backup.
+    /// Run the view service, which assigns the primary and the backup.
     #[command(after_help = node::VIEW_HELP)]
     View(ViewFlags),
     /// Run one server of a primary/backup store.
@@ -103,48 +102,48 @@ pub enum CliCommand {
     /// Run a replica of one group of a sharded store, or of several.
     #[command(after_help = node::SHARD_HELP)]
     Shard(ShardFlags),
-    /// Groups of a sharded store: who is there, who serves what, and changes of both.
+    /// Show or change the groups and the shard assignment of a sharded store.
     Cluster(ClusterFlags),
-    /// Run a lock service, take locks from one, or look at it.
+    /// Run a lock service, hold one of its locks, or list them.
     #[command(after_help = lock::LOCK_HELP)]
     Lock(LockFlags),
-    /// Read or write keys. [`command`] adds the flags of [`StoreFlags`] to these.
+    /// Read or write keys. [`command`] adds [`StoreFlags`] to these commands.
     #[command(flatten)]
     KeyValue(KvCommand),
-    /// Several things at one moment, or nothing of it, wherever the keys are in a sharded store.
+    /// Run, inspect or resolve transactions in a sharded store.
     Txn(TxnFlags),
-    /// The same verbs at a prompt, with history and completion, or from a script.
+    /// Run commands from an interactive prompt or a script.
     #[command(after_help = store::SHELL_HELP)]
     Shell(WithStore<ShellFlags>),
     /// Load keys and values from a file.
     #[command(after_help = store::LOAD_HELP)]
     Load(WithStore<LoadFlags>),
-    /// How the nodes are doing.
+    /// Show the health of a store and the state of each node.
     #[command(after_help = store::STATUS_HELP)]
     Status(StoreFlags),
-    /// Look at a node's log.
+    /// Inspect a node's write-ahead log.
     Wal(WalFlags),
-    /// Save the state of a store to a file, and make new clusters from it.
+    /// Save a store to a file, or restore a new cluster from one.
     Snapshot(SnapshotFlags),
-    /// Check what was recorded.
+    /// Check a recorded history.
     #[command(after_help = testbed::CHECK_HELP)]
     Check(CheckFlags),
-    /// Measure a store.
+    /// Measure throughput and latency.
     #[command(after_help = testbed::BENCH_HELP)]
     Bench(BenchFlags),
-    /// Kill replicas at random under load, as processes, and judge what remains.
+    /// Kill random nodes of a local cluster under load, then check its history.
     #[command(after_help = testbed::CHAOS_HELP)]
     Chaos(ChaosFlags),
-    /// What your shell needs to complete these commands.
+    /// Print a shell completion script.
     #[command(after_help = COMPLETIONS_HELP)]
     Completions {
-        /// The shell.
+        /// Generate the script for this shell.
         shell: clap_complete::Shell,
     },
-    /// Which program this is.
+    /// Print the version.
     #[command(after_help = VERSION_HELP)]
     Version {
-        /// Formats, limits and how it was built, too.
+        /// Include format versions, limits and build details.
         #[arg(long, env = "SYNOD_VERBOSE", value_parser = FalseyValueParser::new())]
         verbose: bool,
     },

@@ -6,30 +6,30 @@ use clap::{Args, builder::FalseyValueParser};
 
 use crate::config::{Addresses, HostPort};
 
-/// `synod init`
+/// The flags of `synod init`.
 #[derive(Args)]
 pub struct InitFlags {
-    /// This node's number; 0 for a view service.
+    /// Set the node id; 0 for a view service.
     #[arg(long, env = "SYNOD_ID")]
     pub id: u16,
-    /// Its directory; must not hold a node already.
+    /// Create this data directory. Fails if it already holds a node.
     #[arg(long, env = "SYNOD_DATA", value_name = "DIR")]
     pub data: PathBuf,
-    /// The number that all nodes of one installation share.
+    /// Use this cluster id, which all nodes and clients must share.
     #[arg(long, env = "SYNOD_CLUSTER", default_value_t = 1)]
     pub cluster: u64,
 }
 
-/// The flags that every role has.
+/// The flags that all node roles share.
 #[derive(Args)]
 pub struct NodeFlags {
-    /// This node's directory, created by `synod init` or --bootstrap.
+    /// Use this data directory, created by `synod init` or --bootstrap.
     #[arg(long, env = "SYNOD_DATA", value_name = "DIR")]
     pub data: Option<PathBuf>,
-    /// Create the directory first. Refused if it holds a node.
+    /// Create the data directory first. Fails if it already holds a node.
     #[arg(long, env = "SYNOD_BOOTSTRAP", value_parser = FalseyValueParser::new())]
     pub bootstrap: bool,
-    /// The number that all nodes of one installation share.
+    /// Use this cluster id, which all nodes and clients must share.
     #[arg(long, env = "SYNOD_CLUSTER", default_value_t = 1)]
     pub cluster: u64,
 }
@@ -37,13 +37,12 @@ pub struct NodeFlags {
 /// The flags of every role that is replicated by Paxos.
 #[derive(Args)]
 pub struct ReplicaFlags {
-    /// This node's number, unique in its installation.
+    /// Set the node id, which must be unique in the cluster.
     #[arg(long, env = "SYNOD_ID")]
     pub id: u16,
-    /// All replicas of the group, including this one: 1=127.0.0.1:7001,2=...
+    /// List all replicas of the group, including this one: 1=127.0.0.1:7001,2=...
     #[arg(long, env = "SYNOD_PEERS")]
     pub peers: Addresses,
-    /// The directory and the installation.
     #[command(flatten)]
     pub node: NodeFlags,
     /// Take a snapshot after this many bytes of commands.
@@ -51,51 +50,48 @@ pub struct ReplicaFlags {
     pub snapshot_bytes: Option<u64>,
 }
 
-/// `synod shard`
+/// The flags of `synod shard`.
 #[derive(Args)]
 pub struct ShardFlags {
-    /// This node and its peers.
     #[command(flatten)]
     pub replica: ReplicaFlags,
-    /// The groups that this node is a replica of: 1,2. They share its log.
+    /// Host a replica of each of these groups: 1,2. They share the node's log.
     #[arg(long, env = "SYNOD_GROUPS", required = true, value_delimiter = ',')]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=paxosrsm::storage::MAX_GROUP.0.into()))]
     pub groups: Vec<u32>,
-    /// The store's shardmaster: 1=127.0.0.1:7001,2=...
+    /// Connect to these shardmaster replicas: 1=127.0.0.1:7001,2=...
     #[arg(long, env = "SYNOD_MASTER")]
     pub master: Addresses,
 }
 
-/// `synod view`
+/// The flags of `synod view`.
 #[derive(Args)]
 pub struct ViewFlags {
-    /// The address to listen on: HOST:PORT.
+    /// Listen on this address: HOST:PORT.
     #[arg(long, env = "SYNOD_LISTEN", value_name = "ADDR")]
     pub listen: HostPort,
-    /// The directory and the installation.
     #[command(flatten)]
     pub node: NodeFlags,
 }
 
-/// `synod pb`
+/// The flags of `synod pb`.
 #[derive(Args)]
 pub struct PbFlags {
-    /// This server's number, from 1 on.
+    /// Set the node id, 1 or higher.
     #[arg(long, env = "SYNOD_ID", value_parser = clap::value_parser!(u16).range(1..))]
     pub id: u16,
-    /// The view service: HOST:PORT.
+    /// Connect to this view service: HOST:PORT.
     #[arg(long, env = "SYNOD_VIEW", value_name = "ADDR")]
     pub view: HostPort,
-    /// The address to listen on: HOST:PORT.
+    /// Listen on this address: HOST:PORT.
     #[arg(long, env = "SYNOD_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:0")]
     pub listen: HostPort,
-    /// The address that other nodes and clients use, if it differs; needed with 0.0.0.0 and ::.
+    /// Advertise this address to peers and clients. Required when listening on 0.0.0.0 or ::.
     #[arg(long, env = "SYNOD_ADVERTISE", value_name = "ADDR")]
     pub advertise: Option<HostPort>,
-    /// Sync every write to the directory of --data before replying.
+    /// Sync every write to the data directory before replying.
     #[arg(long, env = "SYNOD_DURABLE", value_parser = FalseyValueParser::new())]
     pub durable: bool,
-    /// The directory and the installation.
     #[command(flatten)]
     pub node: NodeFlags,
 }

@@ -8,102 +8,100 @@ use clap::{
 use super::ClientFlags;
 use crate::config::Addresses;
 
-/// `synod cluster`: who is there, and who serves what.
+/// The arguments of `synod cluster`.
 #[derive(Args, Clone, Debug)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
 pub struct ClusterFlags {
-    /// What to do.
     #[command(subcommand)]
     pub command: ClusterCommand,
-    /// The store's shardmaster: 1=127.0.0.1:7001,2=...
+    /// Connect to these shardmaster replicas: 1=127.0.0.1:7001,2=...
     #[arg(long, global = true, env = "SYNOD_MASTER")]
     pub master: Option<Addresses>,
-    /// The cluster number and the timeout.
     #[command(flatten)]
     pub client: ClientFlags,
 }
 
-/// What can be done about the groups of a store.
+/// The subcommands of `synod cluster`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Who is there, how much each group has, and how far it is.
+    /// List the groups with their shard counts and installed configuration.
     #[command(after_help = MEMBERS_HELP)]
     Members,
-    /// Let a group in: it takes its share of the keys.
+    /// Add a group and assign it a share of the shards.
     #[command(after_help = JOIN_HELP)]
     Join {
-        /// The group's number. Several groups come at once if this and --peers are given for each.
+        /// Add the group with this id. Repeat --group and --peers to add several groups at once.
         #[arg(long, env = "SYNOD_GROUP", required = true)]
         group: Vec<u32>,
-        /// Its replicas and where they listen: 11=127.0.0.1:7011,12=...
+        /// List the group's replicas: 11=127.0.0.1:7011,12=...
         #[arg(long, env = "SYNOD_PEERS", required = true)]
         peers: Vec<Addresses>,
-        /// Return only when it has everything that it is to serve.
+        /// Wait until the group has installed all its shards.
         #[arg(long, env = "SYNOD_WAIT", value_parser = FalseyValueParser::new())]
         wait: bool,
     },
-    /// Send a group away: the others take what it has.
+    /// Remove a group and reassign its shards.
     #[command(after_help = LEAVE_HELP)]
     Leave {
-        /// The group's number; may be given again for others that go with it.
+        /// Remove the group with this id. Repeat the flag to remove several groups at once.
         #[arg(long, env = "SYNOD_GROUP", required = true)]
         group: Vec<u32>,
-        /// Let it go although nobody is left: no key is served then, until a group joins.
-        #[arg(long, env = "SYNOD_LAST", value_parser = FalseyValueParser::new())]
+        /// Allow removing the last group. No key is served until another group joins.
+        #[arg(long, env = "SYNOD_ALLOW_EMPTY", value_parser = FalseyValueParser::new())]
         allow_empty: bool,
-        /// Return only when others have everything that it had: then its nodes may be stopped for ever, and must
-        /// be before others get their numbers.
+        /// Wait until the group's shards have migrated. Its nodes can then be shut down, and must
+        /// be before their ids are reused.
         #[arg(long, env = "SYNOD_DRAIN", value_parser = FalseyValueParser::new())]
         drain: bool,
     },
-    /// Give one part of the keys to another group.
+    /// Move a shard to another group.
     #[command(after_help = MOVE_HELP)]
     Move {
-        /// Which part of the keys, by its number.
+        /// Move the shard with this number.
         #[arg(long, env = "SYNOD_SHARD", conflicts_with = "key", required_unless_present = "key")]
         shard: Option<u16>,
-        /// The part that this key is in.
+        /// Move the shard that contains this key.
         #[arg(long, env = "SYNOD_KEY")]
         key: Option<String>,
-        /// To which group.
+        /// Move the shard to this group.
         #[arg(long, env = "SYNOD_GROUP")]
         group: u32,
-        /// Return only when it is there.
+        /// Wait until the group has installed the shard.
         #[arg(long, env = "SYNOD_WAIT", value_parser = FalseyValueParser::new())]
         wait: bool,
     },
-    /// Who serves what, now or earlier.
+    /// Show the assignment of shards to groups.
     #[command(after_help = CONFIG_HELP)]
     Config {
-        /// Which configuration; the newest, if none is named.
+        /// Show the configuration with this number instead of the latest.
         #[arg(long, env = "SYNOD_NUMBER")]
         number: Option<u64>,
     },
-    /// Move work from groups that have much to those that have little.
+    /// Move shards from heavily loaded groups to lightly loaded ones.
     #[command(after_help = REBALANCE_HELP)]
     Rebalance {
-        /// Only say what would be moved.
+        /// Print the moves without making them.
         #[arg(
             long, env = "SYNOD_DRY_RUN", value_parser = FalseyValueParser::new(),
             conflicts_with = "automatic"
         )]
         dry_run: bool,
-        /// From now on do it without being asked, or no longer.
+        /// Turn automatic rebalancing on or off.
         #[arg(long, env = "SYNOD_AUTOMATIC", value_name = "on|off")]
         #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
         automatic: Option<bool>,
     },
-    /// Decide into how many parts the keys are split. Only before the first group joins.
+    /// Set the shard count and the partitioning scheme, before the first group joins.
     #[command(after_help = INIT_HELP)]
     Init {
-        /// Into so many parts. More make a finer balance.
+        /// Split the keys into this many shards. More shards allow finer balancing.
         #[arg(
             long, env = "SYNOD_SHARDS", default_value_t = shardmaster::DEFAULT_SHARDS,
             value_parser = clap::value_parser!(u16).range(1..=i64::from(shardmaster::MAX_SHARDS))
         )]
         shards: u16,
-        /// By what a key's part is found.
-        #[arg(long, env = "SYNOD_SCHEME", default_value = "tagged")]
+        /// Select how keys are mapped to shards.
+        #[arg(long, env = "SYNOD_SCHEME", default_value = "hash-tag")]
         scheme: Scheme,
     },
 }
@@ -151,12 +149,12 @@ Examples:
 At most four parts are moved at a time, only if one group has had more than 1.25 times the average work for
 half a minute, at most every half minute, and none back to where it was within five minutes.";
 
-/// How keys are spread.
+/// The partitioning scheme, which maps keys to shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Scheme {
-    /// By a checksum of the key, or of its {tag}: keys with one tag stay together.
+    /// Use a hash of the key, or of its {tag}: keys with the same tag share a shard.
     HashTag,
-    /// By the key's first byte.
+    /// Use the first byte of the key.
     FirstByte,
 }
 

@@ -6,30 +6,29 @@ use clap::{Args, Subcommand, ValueEnum, builder::FalseyValueParser};
 
 use crate::config::{Addresses, HostPort};
 
-/// What a store is made of.
+/// The kind of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum StoreKind {
-    /// Replicas that agree by Paxos: `synod kv`.
+    /// Use a single Paxos group (`synod kv`).
     Kv,
-    /// A primary and a backup: `synod pb`. It has put, append, get, delete and status.
+    /// Use a primary and a backup (`synod pb`). Supports put, append, get, delete and status.
     Pb,
-    /// Groups of replicas, each with a part of the keys: `synod master` and `synod shard`.
+    /// Use a sharded store (`synod master` and `synod shard`).
     Shard,
 }
 
-/// Which store to talk to.
+/// The flags for connecting to a store.
 #[derive(Args, Clone, Debug)]
 pub struct StoreFlags {
-    /// The nodes of the store: 1=127.0.0.1:7001,2=...
+    /// Connect to these replicas, with --store kv: 1=127.0.0.1:7001,2=...
     #[arg(long, global = true, env = "SYNOD_PEERS")]
     pub peers: Option<Addresses>,
-    /// The view service of the store, with --store pb: HOST:PORT.
+    /// Connect to this view service, with --store pb: HOST:PORT.
     #[arg(long, global = true, env = "SYNOD_VIEW", value_name = "ADDR")]
     pub view: Option<HostPort>,
-    /// The shardmaster of the store, with --store shard: 1=127.0.0.1:7001,2=...
+    /// Connect to these shardmaster replicas, with --store shard: 1=127.0.0.1:7001,2=...
     #[arg(long, global = true, env = "SYNOD_MASTER")]
     pub master: Option<Addresses>,
-    /// The cluster number and the timeout.
     #[command(flatten)]
     pub client: ClientFlags,
 }
@@ -37,29 +36,27 @@ pub struct StoreFlags {
 /// The flags that every client of a store has.
 #[derive(Args, Clone, Debug)]
 pub struct ClientFlags {
-    /// The number that all nodes of one installation share.
+    /// Use this cluster id, which all nodes and clients must share.
     #[arg(long, global = true, env = "SYNOD_CLUSTER", default_value_t = 1)]
     pub cluster: u64,
-    /// How long to try, in milliseconds.
+    /// Retry a request for this many milliseconds.
     #[arg(long, global = true, env = "SYNOD_TIMEOUT", default_value_t = 5000, value_name = "MS")]
     pub timeout: u64,
 }
 
 impl StoreFlags {
-    /// How long to try.
+    /// Returns the time limit for a request, including retries.
     #[must_use]
     pub fn timeout(&self) -> Duration {
         Duration::from_millis(self.client.timeout)
     }
 }
 
-/// Something to do, and the store to do it on.
+/// A command's own flags, together with the flags for connecting to a store.
 #[derive(Args, Clone, Debug)]
 pub struct WithStore<T: Args> {
-    /// What to do.
     #[command(flatten)]
     pub flags: T,
-    /// Which store.
     #[command(flatten)]
     pub store_flags: StoreFlags,
 }
@@ -81,46 +78,44 @@ pub enum KvCommand {
     /// Set a key.
     #[command(after_help = PUT_HELP)]
     Put(KeyValue),
-    /// Add to the end of a key's value.
+    /// Append to a key's value.
     #[command(after_help = APPEND_HELP)]
     Append(KeyValue),
-    /// Show a key's value.
+    /// Print a key's value.
     #[command(after_help = GET_HELP)]
     Get {
-        /// The key.
+        /// Read this key.
         key: String,
     },
-    /// Forget a key.
+    /// Delete a key.
     #[command(after_help = DELETE_HELP)]
     Delete {
-        /// The key.
+        /// Delete this key.
         key: String,
     },
-    /// Set a key if its value is what you expect.
+    /// Set a key if its current value or version matches (compare-and-set).
     #[command(after_help = CAS_HELP)]
     Cas {
-        /// The key and its new value.
         #[command(flatten)]
         pair: KeyValue,
-        /// What must be there.
         #[command(flatten)]
         condition: CasCondition,
     },
-    /// Show several keys' values, all of one moment.
+    /// Read several keys atomically.
     #[command(after_help = MGET_HELP)]
     Mget {
-        /// The keys.
+        /// Read these keys.
         #[arg(required = true, value_name = "KEY")]
         keys: Vec<String>,
     },
-    /// Set several keys at once, or none of them.
+    /// Set several keys atomically.
     #[command(after_help = MSET_HELP)]
     Mset {
-        /// Keys and values, in turn.
+        /// Set each KEY to the VALUE that follows it.
         #[arg(required = true, num_args = 2.., value_names = ["KEY", "VALUE"], allow_negative_numbers = true)]
         pairs: Vec<String>,
     },
-    /// Show every key, or those that begin alike.
+    /// List all keys, or those with a prefix.
     #[command(after_help = SCAN_HELP)]
     Scan(ScanFlags),
 }
@@ -140,9 +135,9 @@ Example:
 /// A key and a value.
 #[derive(Args, Clone, Debug)]
 pub struct KeyValue {
-    /// The key.
+    /// Write to this key.
     pub key: String,
-    /// The value; `-` reads it from standard input.
+    /// Write this value; `-` reads it from standard input.
     #[arg(allow_negative_numbers = true)]
     pub value: String,
 }
@@ -176,16 +171,16 @@ Example:
 All of them are set at one moment, or none. What it prints is the new version of each, in order.
 What begins with a dash and is no number stands behind --.";
 
-/// `synod scan-all`
+/// The flags of `synod scan`.
 #[derive(Args, Clone, Debug)]
 pub struct ScanFlags {
-    /// Only keys that begin so.
+    /// List only keys with this prefix.
     #[arg(long, env = "SYNOD_PREFIX", default_value = "", hide_default_value = true)]
     pub prefix: String,
-    /// So many keys at most.
+    /// List at most this many keys.
     #[arg(long, env = "SYNOD_LIMIT")]
     pub limit: Option<usize>,
-    /// Keys without their values.
+    /// Print keys without their values.
     #[arg(long, env = "SYNOD_KEYS_ONLY", value_parser = FalseyValueParser::new())]
     pub keys_only: bool,
 }
@@ -199,18 +194,18 @@ Keys come in no order. It is no picture of one moment: a key that comes or goes 
 shown or not, and while keys are deleted one may be shown twice. Piped, each is a line of key, tab,
 value; JSON keeps apart what holds tabs or line ends.";
 
-/// What a compare-and-set expects: one of these.
+/// The condition of a compare-and-set. Exactly one flag is required.
 #[derive(Args, Clone, Debug)]
 #[group(required = true, multiple = false)]
 pub struct CasCondition {
-    /// The value you expect.
-    #[arg(long, env = "SYNOD_EXPECT", value_name = "OLD", allow_hyphen_values = true)]
+    /// Write only if the key has this value.
+    #[arg(long, env = "SYNOD_IF_VALUE", value_name = "OLD", allow_hyphen_values = true)]
     pub if_value: Option<String>,
-    /// The version you expect.
+    /// Write only if the key has this version.
     #[arg(long = "if-version", id = "version", env = "SYNOD_IF_VERSION")]
     pub if_version: Option<u64>,
-    /// You expect nothing there.
-    #[arg(long, env = "SYNOD_ABSENT", value_parser = FalseyValueParser::new())]
+    /// Write only if the key does not exist.
+    #[arg(long, env = "SYNOD_IF_ABSENT", value_parser = FalseyValueParser::new())]
     pub if_absent: bool,
 }
 
@@ -222,24 +217,24 @@ Examples:
 
 It ends with 4 if something else was there: then nothing was done.";
 
-/// The form of what is loaded.
+/// The input format of `synod load`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum InputFormat {
-    /// Lines of key, tab, value. Nothing is escaped: the first tab ends the key.
+    /// Read lines of key, tab, value. Nothing is escaped: the first tab ends the key.
     Tsv,
-    /// Lines of {"key": ..., "value": ...}, as `scan-all -o json` writes them.
+    /// Read lines of {"key": ..., "value": ...}, as written by `scan -o json`.
     Json,
 }
 
-/// `synod load`
+/// The flags of `synod load`.
 #[derive(Args, Clone, Debug)]
 pub struct LoadFlags {
-    /// The file; `-` is standard input.
+    /// Read this file; `-` is standard input.
     pub file: PathBuf,
-    /// What its lines are.
+    /// Set the input format.
     #[arg(long, env = "SYNOD_FORMAT", default_value = "tsv")]
     pub format: InputFormat,
-    /// The number of concurrent clients.
+    /// Use this many concurrent clients.
     #[arg(long, short, env = "SYNOD_CLIENTS", default_value_t = 8)]
     #[arg(value_parser = clap::value_parser!(u8).range(1..=64))]
     pub clients: u8,
@@ -253,14 +248,14 @@ Examples:
 The last line for a key wins. If the load stops, repeat it: that is harmless as long as no other
 client writes these keys.";
 
-/// `synod shell`
+/// The flags of `synod shell`.
 #[derive(Args, Clone, Debug)]
 pub struct ShellFlags {
-    /// Where what was typed is kept; by default synod/history in $XDG_STATE_HOME or
-    /// ~/.local/state. /dev/null keeps nothing.
+    /// Save the command history in this file; /dev/null disables it. The default is synod/history
+    /// in $XDG_STATE_HOME or ~/.local/state.
     #[arg(long, env = "SYNOD_HISTORY_FILE", value_name = "FILE")]
     pub history_file: Option<PathBuf>,
-    /// In a script, go on after a command that failed; the first failure is the exit code.
+    /// Continue a script after a failed command. The first failure sets the exit code.
     #[arg(long, env = "SYNOD_KEEP_GOING", value_parser = FalseyValueParser::new())]
     pub keep_going: bool,
 }

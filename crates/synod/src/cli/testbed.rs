@@ -10,7 +10,7 @@ use crate::config::Addresses;
 /// The longest warm-up or measurement, in seconds.
 const MAX_SECONDS: f64 = 86_400.0;
 
-/// The name of a flag's value on the command line.
+/// Returns the command-line spelling of an enum value.
 pub fn value_name(value: &impl ValueEnum) -> String {
     value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
@@ -23,10 +23,11 @@ fn parse_seconds(text: &str) -> Result<Duration, String> {
 /// The flags that `demo` and `chaos` share.
 #[derive(Args, Clone, Debug)]
 pub struct TestbedFlags {
-    /// Run this many clients, and half as many tellers in a sharded store.
+    /// Run this many single-key clients. A sharded store also gets half as many transaction
+    /// clients.
     #[arg(long, env = "SYNOD_CLIENTS", default_value_t = 16, value_parser = value_parser!(u16).range(1..))]
     pub clients: u16,
-    /// Derive all random choices from this number.
+    /// Use this seed for all random choices.
     #[arg(long, env = "SYNOD_SEED")]
     pub seed: Option<u64>,
     /// Keep the nodes' data and logs here. By default they are kept only after a failure.
@@ -37,10 +38,10 @@ pub struct TestbedFlags {
     pub history: Option<PathBuf>,
 }
 
-/// `synod demo`
+/// The flags of `synod demo`.
 #[derive(Args, Clone, Debug)]
 pub struct DemoFlags {
-    /// Show this kind of store.
+    /// Run the demo on this kind of store.
     #[arg(long, env = "SYNOD_LAYER", default_value = "shard")]
     pub layer: StoreKind,
     /// Exit after the verdict instead of opening a shell.
@@ -49,7 +50,6 @@ pub struct DemoFlags {
     /// Wait this long between two events.
     #[arg(long, env = "SYNOD_PAUSE", default_value = "1500ms", value_parser = humantime::parse_duration)]
     pub pause: Duration,
-    /// The flags shared with `chaos`.
     #[command(flatten)]
     pub testbed: TestbedFlags,
 }
@@ -62,10 +62,9 @@ Examples:
   synod demo --layer pb                a primary and a backup
   synod demo --history run.jsonl       then: synod check history run.jsonl";
 
-/// `synod check`
+/// The arguments of `synod check`.
 #[derive(Args, Clone, Debug)]
 pub struct CheckFlags {
-    /// What to check.
     #[command(subcommand)]
     pub command: CheckCommand,
 }
@@ -74,15 +73,15 @@ pub(super) const CHECK_HELP: &str = "\
 Example:
   synod check history run.jsonl";
 
-/// What can be checked.
+/// The subcommands of `synod check`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum CheckCommand {
-    /// A recorded history: is it linearizable?
+    /// Check a history for linearizability, and its transactions for strict serializability.
     #[command(after_help = HISTORY_HELP)]
     History {
-        /// The file, as `demo --history` writes it.
+        /// Read this file, as written by `demo --history` or `chaos --history`.
         file: PathBuf,
-        /// Draw it: one page of HTML that needs nothing else.
+        /// Write a timeline of the history to this self-contained HTML file.
         #[arg(long, env = "SYNOD_HTML", value_name = "OUT")]
         html: Option<PathBuf>,
     },
@@ -97,60 +96,61 @@ Examples:
 It ends with 0 if one order explains every answer, and with 1 if none does, if none was found in
 time, or if nothing in the history could have been wrong.";
 
-/// What a bench does.
+/// A benchmark workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum WorkloadKind {
-    /// Only puts.
+    /// Send only puts.
     Put,
-    /// Only gets.
+    /// Send only gets.
     Get,
-    /// Only appends.
+    /// Send only appends.
     Append,
-    /// Half gets, half puts.
+    /// Send half gets and half puts.
     Mixed,
-    /// Puts of two keys at one moment, in a sharded store.
+    /// Write two keys per transaction, in a sharded store.
     Txn,
-    /// Transfers between accounts, in a sharded store.
+    /// Run transfers between accounts, in a sharded store.
     Bank,
-    /// Transactions that read and then write two keys, with a Zipf distribution.
+    /// Read and then write two Zipf-distributed keys per transaction, in a sharded store.
     Contended,
-    /// Acquiring and releasing an exclusive lock, in a lock service.
+    /// Acquire and release exclusive locks, in a lock service.
     Lock,
 }
 
-/// When a transaction over several groups is acknowledged.
+/// The point at which a cross-group transaction is acknowledged.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum CommitProtocol {
-    /// When all participants have voted yes: one round of consensus.
+    /// Acknowledge once all participants have voted yes: one round of consensus.
     Votes,
-    /// When the decision is logged too, as in classic two-phase commit: two rounds.
+    /// Acknowledge once the decision is logged too, as in classic two-phase commit: two rounds.
     Classic,
 }
 
-/// `synod bench`
+/// The flags of `synod bench`.
 #[derive(Args, Clone, Debug)]
 pub struct BenchFlags {
     /// Run this workload.
     #[arg(value_enum, default_value_t = WorkloadKind::Put, value_name = "WORKLOAD")]
     pub workload: WorkloadKind,
-    /// Measure these running replicas, or this shardmaster's store, instead of a temporary cluster.
-    /// Leaves keys below `synod-bench/`, also with `get`.
+    /// Measure a running store, given by its replicas or its shardmaster. Writes keys with the
+    /// prefix `synod-bench/`, even for the workload `get`.
     #[arg(long, conflicts_with_all = ["groups", "colocated", "round_trip"])]
     pub peers: Option<Addresses>,
-    /// Use this cluster number.
+    /// Use this cluster id.
     #[arg(long, env = "SYNOD_CLUSTER", default_value_t = 1)]
     pub cluster: u64,
     /// Start a sharded store with this many groups of three replicas [default: 3].
-    // No variable: a node's setting `groups` lists ids, and this is a count.
+    // No environment variable: `SYNOD_GROUPS` lists a node's group ids, and this is a count.
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=64))]
     pub groups: Option<u32>,
     /// Host all groups on the same three nodes.
     #[arg(long, env = "SYNOD_COLOCATED", value_parser = FalseyValueParser::new())]
     pub colocated: bool,
-    /// Let this share of transactions span two groups. By default keys are drawn independently.
+    /// Make this percentage of transactions span two groups. By default keys are picked
+    /// independently.
     #[arg(long, env = "SYNOD_CROSS", value_name = "PERCENT", value_parser = value_parser!(u64).range(..=100))]
     pub cross: Option<u64>,
-    /// Acknowledge transactions by this protocol [default: votes].
+    /// Use this commit protocol [default: votes].
     #[arg(long, env = "SYNOD_COMMIT")]
     pub commit: Option<CommitProtocol>,
     /// Add this round-trip time to every connection, those of clients included: 2ms.
@@ -162,7 +162,7 @@ pub struct BenchFlags {
     /// Run this many clients, each with one request in flight.
     #[arg(long, short, env = "SYNOD_CLIENTS", default_value_t = 64, value_parser = value_parser!(u16).range(1..))]
     pub clients: u16,
-    /// Share this many connections [default: one for 64 clients].
+    /// Use this many connections [default: one per 64 clients].
     #[arg(long, env = "SYNOD_CONNECTIONS")]
     pub connections: Option<u16>,
     /// Write values of this many bytes.
@@ -177,7 +177,7 @@ pub struct BenchFlags {
     /// Run for this many seconds before measuring.
     #[arg(long, env = "SYNOD_WARMUP", default_value = "1", value_parser = parse_seconds)]
     pub warmup: Duration,
-    /// Derive all random choices from this number.
+    /// Use this seed for all random choices.
     #[arg(long, env = "SYNOD_SEED", default_value_t = 1)]
     pub seed: u64,
 }
@@ -190,13 +190,12 @@ Examples:
   synod bench txn --groups 4 --cross 10 --round-trip 2ms --commit classic -o json
   synod bench mixed --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003";
 
-/// `synod chaos`
+/// The flags of `synod chaos`.
 #[derive(Args, Clone, Debug)]
 pub struct ChaosFlags {
     /// Inject faults for this many seconds.
     #[arg(long, env = "SYNOD_SECONDS", default_value_t = 60)]
     pub seconds: u32,
-    /// The flags shared with `demo`.
     #[command(flatten)]
     pub testbed: TestbedFlags,
 }

@@ -6,44 +6,42 @@ use clap::{Args, Subcommand};
 
 use super::StoreFlags;
 
-/// `synod txn`: several things at one moment, in a sharded store.
+/// The arguments of `synod txn`.
 #[derive(Args, Clone, Debug)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
 pub struct TxnFlags {
-    /// What to do.
     #[command(subcommand)]
     pub command: TxnCommand,
-    /// The store.
     #[command(flatten)]
     pub store_flags: StoreFlags,
 }
 
-/// What can be done with transactions.
+/// The subcommands of `synod txn`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum TxnCommand {
-    /// Do several things at one moment, or nothing of it.
+    /// Run a transaction: all of its steps are applied, or none.
     #[command(after_help = RUN_HELP)]
     Run {
-        /// The steps, a word each in quotes; without any they come from --file or standard input.
+        /// Run these steps, one per quoted argument. By default they are read from standard input.
         #[arg(value_name = "STEP")]
         steps: Vec<String>,
-        /// A file with a step a line; `-` is standard input.
+        /// Read the steps from this file, one per line; `-` is standard input.
         #[arg(long, env = "SYNOD_FILE", conflicts_with = "steps")]
         file: Option<PathBuf>,
     },
-    /// How did a transaction end?
+    /// Show whether a transaction committed.
     #[command(after_help = STATUS_HELP)]
     Status {
-        /// What was printed when nobody knew how it ended: 17.4@3,77, or 17.4 alone.
+        /// Select the transaction, as printed with an unknown outcome: 17.4@3,77, or just 17.4.
         handle: txn2pc::TxnHandle,
     },
-    /// Bring a transaction to its end: where it is not prepared, it never will be.
+    /// Resolve a pending transaction: commit it if every participant voted yes, otherwise abort it.
     #[command(after_help = RESOLVE_HELP)]
     Resolve {
-        /// What was printed when nobody knew how it ended: 17.4@3,77, or 17.4 alone.
+        /// Select the transaction, as printed with an unknown outcome: 17.4@3,77, or just 17.4.
         handle: txn2pc::TxnHandle,
     },
-    /// What is prepared, which keys it keeps, and who waits for it.
+    /// List prepared transactions with their locked keys and the requests that they block.
     #[command(after_help = PENDING_HELP)]
     Pending,
 }

@@ -13,7 +13,8 @@ use crate::{
     output,
 };
 
-/// SIGTERM and Ctrl-C. They are caught so that a request or a lock is not left behind for a lease.
+/// Handlers for SIGTERM and SIGINT. Without them, a signal would leave the lock held until its
+/// lease expires.
 struct Signals {
     terminate: Signal,
     interrupt: Signal,

@@ -1,5 +1,7 @@
-//! The transactional workload: transfers between accounts, audits of their sum, and transactions
-//! on append-only lists, whose history is checked for strict serializability.
+//! The bank workload, which tests transactions as Jepsen's bank and list-append workloads do.
+//!
+//! Workers transfer money between accounts while an auditor checks the total. They also run
+//! transactions on append-only lists, whose history is checked for strict serializability.
 
 use std::{
     cell::{Cell, RefCell},
@@ -25,29 +27,27 @@ use super::{
 };
 use crate::error::CliError;
 
-/// What every account has in the beginning.
 const INITIAL_BALANCE: i64 = 100;
-/// Accounts are kept in so many branches, each in a shard of its own: a transaction touches 64 at most,
-/// and the auditor looks at all of them.
+/// The number of hash tags, and so the maximum number of shards, that the accounts use. An audit
+/// reads all accounts, and a transaction can span at most 64 shards.
 const HASH_TAGS: u64 = 30;
 /// The share of transfers that are interactive transactions.
 const INTERACTIVE_PER_MILLE: u64 = 250;
-/// The append-only lists.
+/// The number of append-only lists.
 const LISTS: u64 = 8;
-/// The longest a teller thinks between two transfers.
+/// The maximum delay between two transactions of a worker.
 const MAX_THINK_TIME: Duration = Duration::from_millis(6);
-/// How long the auditor rests.
 const AUDIT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The state that tellers and auditor share.
+/// The state that the workers and the auditor share.
 #[derive(Default)]
 struct SharedState {
     is_stopped: Cell<bool>,
     transfers: Cell<u64>,
-    /// How many of the acknowledged transfers were interactive transactions.
+    /// The number of acknowledged transfers that were interactive transactions.
     interactive_transfers: Cell<u64>,
     audits: Cell<u64>,
-    /// The first sum of all accounts that was wrong.
+    /// The first incorrect total that an audit found.
     wrong_sum: Cell<Option<i64>>,
     history: RefCell<Vec<Operation>>,
     /// Transactions with an unknown outcome; those on lists have an index into `history`.
@@ -86,7 +86,8 @@ impl SharedState {
     }
 }
 
-/// It was done, at some time up to now, or was not. What it saw nobody heard.
+/// Records the outcome of a resolved transaction. Its reads were never returned, so they are
+/// dropped, and its completion time is unknown.
 fn record_resolved(operation: &mut Operation, is_committed: bool) {
     if let histcheck::Action::Txn { steps } = &mut operation.action {
         steps.retain(|step| step.kind != StepKind::Read);
@@ -98,7 +99,7 @@ fn record_resolved(operation: &mut Operation, is_committed: bool) {
     operation.return_time = Some(u64::MAX);
 }
 
-/// A bank at work.
+/// A running bank workload.
 pub(crate) struct Bank {
     accounts: u64,
     connections: shardkv::Connections,
@@ -115,7 +116,7 @@ fn parse_balance(value: Option<&[u8]>) -> i64 {
     value.and_then(|value| str::from_utf8(value).ok()?.parse().ok()).unwrap_or_default()
 }
 
-/// A client for requests whose failure ends the run.
+/// Creates a client with a long timeout, for requests whose failure ends the run.
 fn long_timeout_client(connections: &shardkv::Connections, seed: u64) -> Client {
     let mut store = shardkv::Client::new(connections.clone(), seed);
     store.timeout = TIMEOUT;
@@ -123,11 +124,7 @@ fn long_timeout_client(connections: &shardkv::Connections, seed: u64) -> Client 
 }
 
 impl Bank {
-    /// Opens so many accounts, and lets everybody begin, in the present `LocalSet`.
-    ///
-    /// # Errors
-    ///
-    /// If the accounts cannot be opened.
+    /// Creates the accounts, then starts the workers and the auditor in the current `LocalSet`.
     pub(crate) async fn start(
         recorder: &Rc<Recorder>,
         connections: &shardkv::Connections,
@@ -166,7 +163,8 @@ impl Bank {
         Ok(Self { accounts, connections: connections.clone(), seed, shared, tasks })
     }
 
-    /// Prepares a transfer and never decides it. Returns how long a read of its account then takes.
+    /// Simulates a coordinator crash: prepares a transfer and sends no decision. Returns how long a
+    /// read of the locked account then takes.
     pub(crate) async fn abandon_transfer(&self) -> Result<Duration, CliError> {
         let client = long_timeout_client(&self.connections, self.seed ^ 0xDEAD);
         let store = client.store();
@@ -195,13 +193,13 @@ impl Bank {
         Ok(started.elapsed())
     }
 
-    /// The numbers of committed transfers, of the interactive ones among them, and of audits.
+    /// Returns the counts of committed transfers, interactive transfers among them, and audits.
     pub(super) fn counts(&self) -> [u64; 3] {
         [&self.shared.transfers, &self.shared.interactive_transfers, &self.shared.audits]
             .map(Cell::get)
     }
 
-    /// Stops the bank's clients and checks what they saw.
+    /// Stops the workers and the auditor, and checks their results.
     pub(super) async fn stop_and_check(&mut self) -> Vec<Check> {
         let shared = &self.shared;
         shared.is_stopped.set(true);
@@ -216,13 +214,13 @@ impl Bank {
         };
         let resolved = shared.resolve_in_doubt(&client).await;
         let serializable = match check_serializable(&shared.history.borrow()) {
-            TxnVerdict::Ok(0) => Err(check_failed("no transaction on lists was answered")),
+            TxnVerdict::Ok(0) => Err(check_failed("no list transaction completed")),
             TxnVerdict::Ok(_) => Ok(()),
             TxnVerdict::Illegal(violation) => Err(check_failed(violation)),
         };
         vec![
-            ("conserved", "every audit found all the money", conserved),
-            ("serializable", "one order explains all transactions", serializable),
+            ("conserved", "every audit found the correct total", conserved),
+            ("serializable", "the transactions have a valid serial order", serializable),
             ("settled", "no transaction is left prepared, and nothing is locked", resolved),
         ]
     }
@@ -250,6 +248,7 @@ async fn run_auditor(client: Client, accounts: u64, shared: Rc<SharedState>) {
     client.drain().await;
 }
 
+/// A client that runs transfers and list transactions in a loop.
 struct TxnWorker {
     client: Client,
     rng: Rng,
@@ -292,12 +291,12 @@ impl TxnWorker {
         match result {
             Ok(is_paid) => self.shared.transfers.update(|count| count + u64::from(is_paid)),
             Err(Error::Unknown(handle)) => self.shared.in_doubt.borrow_mut().push((handle, None)),
-            // There was not enough, or nobody could be reached: nothing happened.
+            // Not applied: the balance was too low, or the store was unreachable.
             Err(_) => {}
         }
     }
 
-    /// Reads and writes a few lists, and puts on record what was seen.
+    /// Reads and appends to random lists in one transaction, and records the result.
     async fn run_list_txn(&mut self) {
         self.list_txns += 1;
         let steps = (0..1 + self.rng.below(4)).map(|index| {
@@ -345,8 +344,8 @@ impl TxnWorker {
     }
 }
 
-/// An interactive transfer: reads the payer optimistically and the payee under a lock.
-/// Returns whether the payer had enough.
+/// Transfers money interactively: reads the payer optimistically and the payee under a lock.
+/// Returns whether the balance was sufficient.
 async fn interactive_transfer(txn: Txn, changes: &[(Bytes, i64); 2]) -> Result<bool, Error> {
     let [(from, debit), (to, credit)] = changes;
     let remaining = parse_balance(txn.get(from.clone()).await?.as_deref()) + debit;
@@ -358,7 +357,7 @@ async fn interactive_transfer(txn: Txn, changes: &[(Bytes, i64); 2]) -> Result<b
     Ok(remaining >= 0)
 }
 
-/// `a;b;` as a list.
+/// Parses a value such as `a;b;` into a JSON array.
 fn parse_list(read: &ReadResult) -> Value {
     let text = read.value.as_ref().map(|value| String::from_utf8_lossy(value).into_owned());
     let text = text.unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Starts a local cluster, changes its configuration, and waits for the states of its nodes.
+//! Starts and reconfigures a local cluster, waits for its leaders, and checks its replicas.
 
 use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
@@ -22,14 +22,13 @@ use crate::{
     store::{Connections, StoreAddr},
 };
 
-/// The longest wait for any event: a start, an election, a reconfiguration.
+/// The time limit for any expected event, such as a start, an election or a reconfiguration.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
-/// The longest wait for the status of one node, which may be unreachable.
+/// The time limit for a status request to a node that may be unreachable.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause between two polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Polls until there is a result, at most for [`TIMEOUT`].
+/// Calls `poll` until it returns `Some`. Fails after [`TIMEOUT`].
 pub async fn wait_for<T>(
     event: &str,
     mut poll: impl AsyncFnMut() -> Option<T>,
@@ -50,7 +49,9 @@ pub async fn wait_for<T>(
 pub async fn wait_until_up(nodes: &mut Processes) -> Result<(), CliError> {
     for node in nodes.running() {
         let poll = async || match nodes.exit_status(node) {
-            Some(status) => Some(Err(check_failed(format!("node {} ended with {status}", node.0)))),
+            Some(status) => {
+                Some(Err(check_failed(format!("node {} exited with {status}", node.0))))
+            }
             None => TcpNetwork.connect(nodes.addr(node)).await.is_ok().then_some(Ok(())),
         };
         wait_for(&format!("node {} to listen", node.0), poll).await??;
@@ -64,7 +65,7 @@ pub fn connect(nodes: &Processes, seed: u64) -> Connections {
     store_addr(nodes, nodes.endpoints()).connect(seed)
 }
 
-/// A store of the same kind as these nodes run, at `peers`.
+/// Returns the address of a store at `peers`, with the kind and cluster id of `nodes`.
 pub(crate) fn store_addr(nodes: &Processes, peers: Addresses) -> StoreAddr {
     let cluster = nodes.cluster;
     match nodes.topology {
@@ -76,7 +77,8 @@ pub(crate) fn store_addr(nodes: &Processes, peers: Addresses) -> StoreAddr {
     }
 }
 
-/// Starts a store, waits until it serves, and describes it. In a sharded one, `groups` groups join.
+/// Starts all nodes, waits until the store is available, and returns a summary. In a sharded store,
+/// groups 1 to `groups` join.
 pub async fn start(nodes: &mut Processes, groups: u32) -> Result<String, CliError> {
     nodes.start_all()?;
     wait_until_up(nodes).await?;
@@ -149,7 +151,7 @@ fn master_client(store: &shardkv::Connections) -> shardmaster::Client {
     client
 }
 
-/// The newest configuration.
+/// Returns the latest configuration.
 pub(crate) async fn shard_map(store: &shardkv::Connections) -> Result<ShardMap, CliError> {
     Ok(master_client(store).map(None).await?)
 }
@@ -161,7 +163,7 @@ pub(crate) fn describe_shard_counts(map: &ShardMap) -> String {
     format!("{} shards: {}", map.assignments.len(), counts.join(", "))
 }
 
-/// The change that adds these groups.
+/// Returns the configuration change that adds these groups.
 pub(crate) fn join_change(nodes: &Processes, groups: RangeInclusive<u32>) -> Change {
     let members = |gid| nodes.members(gid).0.into_iter().map(|(id, addr)| (id, addr.to_string()));
     Change::Join(groups.map(|gid| (Gid(gid), members(Gid(gid)).collect())).collect())
@@ -207,7 +209,7 @@ pub(super) async fn check_replicas_equal(connections: &Connections) -> Result<()
     if is_equal { Ok(()) } else { Err(check_failed("the same commands led to different states")) }
 }
 
-/// Compares the replicas' states. `None` while one lags behind or does not answer.
+/// Returns whether the replicas' states are equal, or `None` while one lags or is unreachable.
 async fn has_equal_states<P>(group: &client_service::Connections<P>) -> Option<bool> {
     let mut digests = Vec::new();
     for node in group.servers() {

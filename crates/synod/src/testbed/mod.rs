@@ -31,10 +31,10 @@ use crate::{
     store::{Client, Connections},
 };
 
-/// The groups of a sharded store for which a testbed has nodes.
+/// The number of groups that a sharded testbed hosts.
 pub(crate) const GROUPS: u32 = 4;
 
-/// A failure with the exit code of a failed check.
+/// Creates an error with the exit code of a failed check.
 pub fn check_failed(message: impl Display) -> CliError {
     CliError::new(Exit::CheckFailed, message)
 }
@@ -57,14 +57,15 @@ pub async fn supervise(
     std::fs::create_dir_all(&dir)?;
     let has_files = || dir.read_dir().is_ok_and(|mut files| files.next().is_some());
     if has_files() {
-        let message = format!("{} is not empty: name a new directory", dir.display());
+        let message = format!("{} is not empty: choose another directory", dir.display());
         return Err(CliError::new(Exit::Environment, message));
     }
     let work: Pin<Box<dyn Future<Output = _>>> = Box::pin(work(&dir));
     let local = tokio::task::LocalSet::new();
     let interrupted = |exit| Err(CliError::new(exit, "interrupted"));
     let result = tokio::select! {
-        // Ctrl-C also reaches the nodes, whose end must not count as a failure.
+        // Ctrl-C also stops the nodes. Check signals first, so that this is not reported as a
+        // crash.
         biased;
         _ = interrupt.recv() => return interrupted(Exit::Interrupted),
         _ = terminate.recv() => return interrupted(Exit::Terminated),
@@ -93,7 +94,7 @@ pub struct Testbed {
 }
 
 impl Testbed {
-    /// Plans a cluster in `dir`. Partitions need a proxy.
+    /// Configures a cluster in `dir` without starting it. Partitions require `has_proxy`.
     pub(crate) fn new(
         store: StoreKind,
         flags: &TestbedFlags,
@@ -107,7 +108,7 @@ impl Testbed {
             }
             StoreKind::Shard => {
                 let sets = vec![vec![1, 2], vec![3], vec![GROUPS]];
-                (Topology::Sharded(sets), "a shardmaster of 3 and 9 nodes for groups")
+                (Topology::Sharded(sets), "3 shardmaster nodes and 9 shard nodes")
             }
         };
         let clock = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
@@ -142,7 +143,8 @@ impl Testbed {
             self.bank =
                 Some(bank::Bank::start(recorder, store, self.seed, accounts, txn_clients).await?);
             recorder.log(&format!(
-                "{accounts} accounts with 100 each, {txn_clients} tellers, an auditor"
+                "{txn_clients} clients transfer money between {accounts} accounts; an auditor \
+                     checks the total"
             ));
         }
         recorder.log(&format!("{clients} clients read and write single keys"));
@@ -175,7 +177,7 @@ impl Testbed {
         self.recorder.mark(MarkKind::Kill, format!("killed {}, {role}", node_names(nodes)));
         for node in nodes {
             if let Some(status) = self.nodes.exit_status(*node) {
-                return Err(check_failed(format!("node {} ended with {status}", node.0)));
+                return Err(check_failed(format!("node {} exited with {status}", node.0)));
             }
             self.nodes.kill(*node)?;
             self.kills += 1;

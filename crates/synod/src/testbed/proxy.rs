@@ -1,7 +1,7 @@
 //! A TCP proxy in front of each node, which delays traffic and creates partitions.
 //!
-//! The proxy identifies the caller by the handshake of [`net::handshake`]. A caller that names no node
-//! counts as a client; this includes a node that queries the shardmaster.
+//! The proxy identifies the caller by its handshake. A caller that sends no node id counts as a
+//! client; this includes a node that queries the shardmaster.
 
 use std::{
     io,
@@ -18,9 +18,9 @@ use tokio::{
 
 use crate::config::Addresses;
 
-/// The most bytes that are read at once.
+/// The size of the read buffer.
 const CHUNK_BYTES: usize = 32 << 10;
-/// The most chunks in transit in one direction of a connection.
+/// The limit on chunks in transit in one direction of a connection.
 const MAX_CHUNKS: usize = 256;
 
 /// The links that carry no traffic, in either direction. Their connections stall but stay open.
@@ -44,7 +44,7 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
-    /// Starts a proxy for each node. Bytes take `delay` longer in each direction.
+    /// Starts a proxy for each node, which adds `delay` in each direction.
     pub(crate) fn start(nodes: &Addresses, delay: Duration) -> io::Result<Self> {
         let (partition, mut changes) = watch::channel(Partition::None);
         let (mut addresses, mut tasks) = (nodes.clone(), Vec::new());
@@ -126,7 +126,7 @@ impl Link {
                 self.wait_until_connected().await;
                 to.write_all(&bytes).await?;
             }
-            // The end of a connection does not cross a partition either.
+            // A partition also delays the close of the connection.
             self.wait_until_connected().await;
             Ok(())
         };

@@ -1,4 +1,4 @@
-//! What every client asked and heard, on one clock.
+//! Records the operations of all clients as one history, with timestamps from a single clock.
 
 use std::{
     cell::{Cell, Ref, RefCell},
@@ -19,24 +19,24 @@ use crate::{
     store::{Client, Connections},
 };
 
-/// How long one operation is tried for. Longer than any silence that the trial provokes, so that
-/// most outcomes are known.
+/// The time limit for an operation. It exceeds every injected outage, so that most outcomes are
+/// known.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Everything that was asked and heard.
+/// The history of a run: client operations and injected faults.
 pub struct Recorder {
     start: Instant,
     operations: RefCell<Vec<Operation>>,
-    /// When each acknowledgement came, in nanoseconds, in order.
+    /// The time of each acknowledgement in nanoseconds, ascending.
     ack_times: RefCell<Vec<u64>>,
-    /// What was done to the replicas.
+    /// The events for the timeline, such as kills and partitions.
     marks: RefCell<Vec<Mark>>,
     next_id: Cell<u64>,
     next_client: Cell<u64>,
 }
 
 impl Recorder {
-    /// An empty record whose clock begins now.
+    /// Creates an empty history and starts its clock.
     #[must_use]
     pub fn new() -> Rc<Self> {
         Rc::new(Self {
@@ -49,23 +49,23 @@ impl Recorder {
         })
     }
 
-    /// Nanoseconds since the beginning.
+    /// Returns the nanoseconds since the start.
     #[must_use]
     pub fn now(&self) -> u64 {
         self.start.elapsed().as_nanos() as u64
     }
 
-    /// Everything recorded so far.
+    /// Returns the operations recorded so far.
     pub fn operations(&self) -> Ref<'_, Vec<Operation>> {
         self.operations.borrow()
     }
 
-    /// When each acknowledgement came, in order.
+    /// Returns the time of each acknowledgement in nanoseconds, ascending.
     pub fn ack_times(&self) -> Ref<'_, Vec<u64>> {
         self.ack_times.borrow()
     }
 
-    /// Prints a line of narration with the seconds since the start.
+    /// Prints a progress line with the seconds since the start.
     pub(crate) fn log(&self, text: &str) {
         eprintln!("{:>6.2} s  {text}", self.start.elapsed().as_secs_f64());
     }
@@ -88,15 +88,15 @@ impl Recorder {
         counter.replace(counter.get() + 1)
     }
 
-    /// A transaction that was asked at this time. Each counts as a client of its own: several are under
-    /// way at once.
+    /// Creates the operation for a transaction. Each gets a new client id, because transactions may
+    /// overlap.
     #[must_use]
     pub fn new_txn(&self, invoked_at: u64, steps: Vec<TxnStep>) -> Operation {
         let (id, client) = (Self::allocate_id(&self.next_id), Self::allocate_id(&self.next_client));
         Operation::invoked(id, client, invoked_at, Action::Txn { steps })
     }
 
-    /// Puts something on record that has ended just now.
+    /// Records an operation that has just returned.
     pub fn record(&self, operation: Operation) {
         if let Outcome::Ok(_) = operation.outcome {
             self.ack_times.borrow_mut().push(self.now());
@@ -104,11 +104,7 @@ impl Recorder {
         self.operations.borrow_mut().push(operation);
     }
 
-    /// Writes everything recorded so far to `path`.
-    ///
-    /// # Errors
-    ///
-    /// If the file cannot be written.
+    /// Writes the history to `path`.
     pub fn save(&self, path: &Path, seed: u64, command: &str) -> Result<(), Box<dyn Error>> {
         let file = File::create(path)?;
         let header = Header {
@@ -129,7 +125,7 @@ impl Recorder {
     }
 }
 
-/// A client under oath: whatever it asks and hears is on record.
+/// A client that records every operation and its outcome.
 pub struct RecordingClient {
     client: Client,
     recorder: Rc<Recorder>,
@@ -137,7 +133,7 @@ pub struct RecordingClient {
 }
 
 impl RecordingClient {
-    /// A client over these connections.
+    /// Creates a client that records into `recorder`.
     #[must_use]
     pub fn new(recorder: &Rc<Recorder>, connections: &Connections, seed: u64) -> Self {
         let client = Client::new(connections, seed, OPERATION_TIMEOUT);
@@ -145,7 +141,7 @@ impl RecordingClient {
         Self { client, recorder: Rc::clone(recorder), client_id }
     }
 
-    /// Asks, records, and tells what was heard; the failure is there for people to read.
+    /// Executes and records an operation. Returns its outcome, and the error if there was one.
     pub async fn execute(&mut self, action: Action) -> (Outcome, Option<CliError>) {
         let id = Recorder::allocate_id(&self.recorder.next_id);
         let pending = Operation::invoked(id, self.client_id, self.recorder.now(), action);
@@ -157,8 +153,8 @@ impl RecordingClient {
                 (Operation { version, ..pending.completed(now, answer) }, None)
             }
             Err(error) if error.exit == Exit::Unknown => {
-                // It may still happen: whoever goes on from here is somebody else, or it would
-                // seem to have two requests open.
+                // The operation may still take effect. Continue under a new client id, because a
+                // client in a history has at most one operation in flight.
                 self.client_id = Recorder::allocate_id(&self.recorder.next_client);
                 (pending, Some(error))
             }
@@ -169,7 +165,7 @@ impl RecordingClient {
         (outcome, error)
     }
 
-    /// The value of a key, asked until it is known or `timeout` is over.
+    /// Reads a key, retrying after errors. Returns `None` if no read succeeds within `timeout`.
     pub async fn get_with_retries(
         &mut self,
         key: &[u8],
@@ -216,7 +212,7 @@ impl RecordingClient {
                     Err(_) => Ok((OpResult::Swapped(false), None)),
                 }
             }
-            Action::Txn { .. } => unreachable!("no client here asks for a transaction"),
+            Action::Txn { .. } => unreachable!("the bank workload sends its own transactions"),
         }
     }
 }

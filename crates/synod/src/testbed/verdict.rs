@@ -30,8 +30,12 @@ pub async fn run_checks(
     let durable = check_durable(recorder, connections, clients).await;
     let equal = cluster::check_replicas_equal(connections).await;
     let mut checks = vec![
-        ("linearizable", "one order explains every answer", check_linearizable(recorder).await),
-        ("durable", "every acknowledged write is there, exactly once", durable),
+        (
+            "linearizable",
+            "the operations have a valid real-time order",
+            check_linearizable(recorder).await,
+        ),
+        ("durable", "every acknowledged write was applied exactly once", durable),
         ("replicas_equal", "all replicas hold the same state", equal),
     ];
     if let Connections::Shard(store) = connections {
@@ -41,7 +45,8 @@ pub async fn run_checks(
     checks
 }
 
-/// Counts the appends in each client's own key. Their order is a matter of linearizability.
+/// Checks that each acknowledged append to a private key appears exactly once. The linearizability
+/// check covers their order.
 async fn check_durable(
     recorder: &Rc<Recorder>,
     connections: &Connections,
@@ -79,7 +84,8 @@ async fn check_linearizable(recorder: &Recorder) -> Result<(), CliError> {
     }
 }
 
-/// The longest interval within `period` that contains none of these ascending times.
+/// Returns the length of the longest interval within `period` that contains none of the ascending
+/// `times`.
 #[must_use]
 pub fn longest_gap(times: &[u64], period: &Range<u64>) -> u64 {
     let mut last = period.start;
@@ -157,7 +163,7 @@ impl Testbed {
                 p50.zip(max).map(|(p50, max)| format!(": p50 {p50:.0} ms, max {max:.0} ms"));
             let times = times.unwrap_or_default();
             lines.push(format!("  kills: {kills}; failovers: {leader_kills}{times}"));
-            lines.push(format!("  again: {command}"));
+            lines.push(format!("  to repeat: {command}"));
             lines.push(format!(
                 "{}: {ops} operations of {clients} clients in {seconds:.1} s, {unknown} unknown, \
                  never unavailable for more than {gap_ms:.0} ms (seed {seed})",

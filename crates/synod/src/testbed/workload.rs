@@ -1,9 +1,7 @@
-//! Clients that put, get, append, delete and, where the store can, compare-and-set until they are
-//! told to stop.
+//! The single-key workload: random puts, gets, appends, deletes and compare-and-sets.
 //!
-//! Half of what they write goes to a few keys that all of them share, so that they get into each
-//! other's way; the rest is added to a key of each client's own, where every token must be found
-//! at the end.
+//! Most operations use a few shared keys, so that clients conflict. The rest append to a key that
+//! is private to each client, where the durability check must find every acknowledged value.
 
 use std::{cell::Cell, ops::Range, rc::Rc, time::Duration};
 
@@ -14,13 +12,13 @@ use tokio::task::JoinSet;
 use super::{Recorder, RecordingClient};
 use crate::store::Connections;
 
-/// Keys that all clients share.
+/// The number of keys that all clients share.
 pub(super) const SHARED_KEYS: u64 = 64;
 
-/// The longest a client thinks between an answer and its next question.
+/// The maximum delay between two operations of a client.
 const MAX_THINK_TIME: Duration = Duration::from_millis(4);
 
-/// Clients at work. They go on until they are told to stop.
+/// A running single-key workload.
 pub struct Workload {
     is_stopped: Rc<Cell<bool>>,
     clients: JoinSet<()>,
@@ -29,7 +27,7 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// Sends so many clients to work, in the present `LocalSet`.
+    /// Starts the clients in the current `LocalSet`.
     #[must_use]
     pub fn start(
         recorder: &Rc<Recorder>,
@@ -59,22 +57,23 @@ impl Workload {
         }
     }
 
-    /// Lets every client finish what it asked, and tells from when to when they worked.
+    /// Stops the clients and waits for their pending operations. Returns the period in which they
+    /// were active.
     pub async fn stop(self) -> Range<u64> {
         self.is_stopped.set(true);
-        // What is still asked may last; being told to stop is the end of the work.
+        // The period ends now, although pending operations may take longer.
         let stopped_at = self.recorder.now();
         self.clients.join_all().await;
         self.started_at..stopped_at
     }
 }
 
-/// The key to which only this client appends.
+/// Returns the key to which only this client appends.
 pub(super) fn private_key(client: u64) -> Vec<u8> {
     format!("client/{client:03}").into_bytes()
 }
 
-/// One of the keys that all clients use.
+/// Returns one of the keys that all clients use.
 pub(super) fn shared_key(number: u64) -> Vec<u8> {
     format!("shared/{number:02}").into_bytes()
 }
@@ -83,11 +82,11 @@ struct Worker {
     index: u64,
     rng: Rng,
     client: RecordingClient,
-    /// How many values it has written: each is different.
+    /// A counter that makes each written value unique.
     values_generated: u64,
-    /// What it last saw under each shared key.
+    /// The last value seen for each shared key, used as the expected value of a compare-and-set.
     last_seen: Vec<Option<Vec<u8>>>,
-    /// Whether the store can compare and set; if not, it puts instead.
+    /// Whether the store supports compare-and-set. If not, the worker sends a put instead.
     has_cas: bool,
 }
 

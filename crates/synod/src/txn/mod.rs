@@ -1,4 +1,4 @@
-//! `synod txn`: several things at one moment, and what became of them.
+//! `synod txn`: runs, inspects and resolves transactions.
 
 mod script;
 
@@ -64,8 +64,8 @@ pub(crate) async fn execute(client: &Client, text: &str, format: Format) -> Resu
     print_results(conditions_held, steps, &results, format)
 }
 
-/// Looks whether the conditions hold, and does what belongs to that. If somebody changes what they are
-/// about before it is done, all of it is done again.
+/// Evaluates the conditions and runs the matching branch as an interactive transaction, which the
+/// caller retries on a conflict. Returns whether the conditions held, and the results.
 async fn run_if_else(
     txn: Txn,
     script: &Script,
@@ -73,7 +73,7 @@ async fn run_if_else(
 ) -> Result<(bool, Vec<OpResult>), Error> {
     let mut conditions_held = true;
     for (key, compare) in &script.compares {
-        // Nothing is written yet, so this is what is stored.
+        // The transaction has no buffered writes yet, so these reads return the stored values.
         conditions_held &= match compare {
             Compare::Version(version) => txn.get_stored(key.clone()).await?.version == *version,
             Compare::Value(value) => txn.get(key.clone()).await?.as_ref() == Some(value),
@@ -121,7 +121,7 @@ fn print_results(
             .map(|((key, _), result)| result_to_json(key, result))
             .collect();
         return output::print_json(
-            &json!({"committed": true, "held": conditions_held, "results": results}),
+            &json!({"committed": true, "conditions_held": conditions_held, "results": results}),
         );
     }
     if format == Format::Table {
@@ -134,7 +134,7 @@ fn print_results(
     for ((key, _), result) in steps.iter().zip(results) {
         let value = match result {
             OpResult::Read(ReadResult { value: Some(value), .. }) => output::escape_cell(value),
-            OpResult::Read(_) if format == Format::Table => "(not there)".into(),
+            OpResult::Read(_) if format == Format::Table => "(not found)".into(),
             OpResult::Sum(sum) => sum.to_string(),
             _ => continue,
         };
@@ -165,19 +165,19 @@ fn print_status(
     let (label, exit) = match status {
         Some(GlobalTxnStatus::Committed) => ("committed", Exit::Ok),
         Some(GlobalTxnStatus::Aborted) => ("aborted", Exit::Refused),
-        Some(GlobalTxnStatus::Undecided) => ("open", Exit::Unknown),
+        Some(GlobalTxnStatus::Undecided) => ("pending", Exit::Unknown),
         Some(GlobalTxnStatus::Forgotten) | None => ("unknown", Exit::NotFound),
     };
     output::print_result(
         format,
-        &json!({"transaction": handle.to_string(), "is": label}),
+        &json!({"transaction": handle.to_string(), "status": label}),
         label,
         label,
     )?;
     if exit == Exit::Ok { Ok(()) } else { Err(CliError::silent(exit)) }
 }
 
-/// What is prepared in each group.
+/// Prints the prepared transactions of each group.
 async fn print_pending(client: &Client, format: Format) -> Result<(), CliError> {
     let store = client.store();
     let mut rows = Vec::new();
@@ -196,7 +196,7 @@ async fn print_pending(client: &Client, format: Format) -> Result<(), CliError> 
             let (writes, reads) = (cells(&txn.writes), cells(&txn.reads));
             let blocked = Vec::from_iter(txn.waiters.iter().map(ToString::to_string));
             let object = json!({
-                "transaction": handle, "group": gid.0, "writes": writes, "reads": reads, "waits": blocked,
+                "transaction": handle, "group": gid.0, "writes": writes, "reads": reads, "blocks": blocked,
             });
             output::print_result(format, &object, "", "")?;
             rows.push(row![handle, gid.0, writes.join(" "), reads.join(" "), blocked.join(" ")]);

@@ -1,4 +1,4 @@
-//! What a transaction is to do, a step a line.
+//! The parser for transaction scripts, which have one step per line.
 
 use bytes::Bytes;
 use lockmgr::Token;
@@ -6,14 +6,13 @@ use txn2pc::{Compare, Op};
 
 use crate::{error::CliError, line_editor::split_commands};
 
-/// Conditions, and what is done if they hold, or if one does not.
+/// A parsed transaction script.
 #[derive(Default)]
 pub(super) struct Script {
-    /// What must be true.
     pub(super) compares: Vec<(Bytes, Compare)>,
-    /// What is done then.
+    /// The operations to run if all conditions hold.
     pub(super) then_ops: Vec<(Bytes, Op)>,
-    /// What is done otherwise; without it, nothing.
+    /// The operations to run if a condition fails. With `None`, the transaction aborts instead.
     pub(super) else_ops: Option<Vec<(Bytes, Op)>>,
 }
 
@@ -26,11 +25,7 @@ fn parse_number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
 }
 
 impl Script {
-    /// The script that these lines are.
-    ///
-    /// # Errors
-    ///
-    /// The first line that makes no sense, and what it could be.
+    /// Parses a script with one step per line. Fails at the first invalid line.
     pub(super) fn parse(text: &str) -> Result<Self, CliError> {
         let mut script = Self::default();
         for line in split_commands(text).ok_or_else(|| CliError::usage("a quote is not closed"))? {
@@ -50,12 +45,16 @@ impl Script {
             ["if", condition @ ..] if self.then_ops.is_empty() && self.else_ops.is_none() => {
                 self.compares.push(parse_compare(condition)?);
             }
-            ["if", ..] => return Err("conditions come before everything else".into()),
+            ["conditions must come before all other steps", ..] => {
+                return Err("conditions come before everything else".into());
+            }
             ["then"] if self.then_ops.is_empty() && self.else_ops.is_none() => {}
             ["else"] if self.else_ops.is_none() && !self.compares.is_empty() => {
                 self.else_ops = Some(Vec::new());
             }
-            ["then" | "else"] => return Err("it does not belong here".into()),
+            ["out of order: expected if, then, else" | "else"] => {
+                return Err("it does not belong here".into());
+            }
             step => {
                 let step = parse_op(step)?;
                 self.else_ops.as_mut().unwrap_or(&mut self.then_ops).push(step);

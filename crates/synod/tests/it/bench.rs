@@ -13,13 +13,14 @@ use crate::{
     harness::{TestCluster, assert_fails, stderr, tempdir},
 };
 
-/// The report of a short run. On a busy machine it is repeated for longer, until it has `ops`.
+/// Returns the report of a short run. On a busy machine, retries with longer runs until one
+/// completes `ops` operations.
 fn bench(arguments: &str, ops: u64) -> Value {
     for seconds in [0.4, 2.0, 10.0] {
         let dir = tempdir();
         let flags = format!("--seconds {seconds} --warmup 0 --clients 4 --seed 1 -o json");
         let output = run(dir.path(), &format!("bench {arguments} {flags}"));
-        if stderr(&output).contains("the time was too short") {
+        if stderr(&output).contains("the run was too short") {
             continue;
         }
         let report = assert_passed(&output);

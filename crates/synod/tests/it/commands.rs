@@ -40,7 +40,7 @@ fn commands_print_plain_text_and_json() {
     assert_eq!(store.run_json("delete b")["deleted"], true);
     check_limits(&store, kvpaxos::MAX_VALUE);
 
-    // As in `synod scan-all | head`: a closed pipe is no failure.
+    // As in `synod scan | head`: a closed pipe is not an error.
     let mut scan = store.command("scan-all");
     let mut scan = scan.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     drop(scan.stdout.take());
@@ -48,7 +48,8 @@ fn commands_print_plain_text_and_json() {
     assert_eq!((exit_code(&output), stderr(&output)), (0, String::new()));
 }
 
-/// Checks what every store refuses. The key `a` must not exist.
+/// Checks the errors that all stores share: missing keys, size limits and a wrong cluster id. The
+/// key `a` must not exist.
 pub(crate) fn check_limits(store: &TestCluster, max_value: usize) {
     assert_fails(&store.run("get a"), 3, "there is no key");
     assert_fails(&store.run("delete a"), 3, "there is no key");

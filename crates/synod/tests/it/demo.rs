@@ -24,10 +24,10 @@ use crate::harness::{
 #[path = "../../examples/quickstart.rs"]
 mod quickstart;
 
-/// The fewest operations in a short run: more than 1000 for the default of 16 clients.
+/// The minimum for a short run. With the default of 16 clients, this is just over 1,000 operations.
 const MIN_OPS_PER_CLIENT: u64 = 63;
 
-/// The binary with these arguments, and `dir` as its working and temporary directory.
+/// Builds a `synod` command with `dir` as its working and temporary directory.
 fn command(dir: &Path, arguments: &str) -> Command {
     let mut command = crate::harness::command(arguments);
     command.current_dir(dir).env("TMPDIR", dir).stdin(Stdio::null());
@@ -38,7 +38,7 @@ pub(crate) fn run(dir: &Path, arguments: &str) -> Output {
     command(dir, arguments).output().expect("the binary starts")
 }
 
-/// The JSON report of a run that must pass.
+/// Asserts that a run passed, and returns its JSON report.
 #[track_caller]
 pub(crate) fn assert_passed(output: &Output) -> Value {
     let report: Value = serde_json::from_str(&assert_ok(output)).expect("one object");
@@ -46,7 +46,7 @@ pub(crate) fn assert_passed(output: &Output) -> Value {
     report
 }
 
-/// The processes whose command line names `dir`.
+/// Returns the processes whose command line contains `dir`.
 fn processes_in(dir: &Path) -> Vec<Pid> {
     let matching = |entry: fs::DirEntry| {
         let line = fs::read_to_string(entry.path().join("cmdline")).ok()?;
@@ -59,7 +59,7 @@ fn processes_in(dir: &Path) -> Vec<Pid> {
 #[track_caller]
 pub(crate) fn assert_cleaned_up(dir: &Path) {
     assert_eq!(processes_in(dir), []);
-    assert_eq!(fs::read_dir(dir).expect("it exists").count(), 0);
+    assert_eq!(fs::read_dir(dir).expect("the directory exists").count(), 0);
 }
 
 /// Runs a short demo and compares its output with a documented session, except numbers and paths.
@@ -197,7 +197,7 @@ fn signal_leaves_no_process_and_no_file() {
         let child = command(dir.path(), arguments).stderr(Stdio::piped()).spawn().expect("started");
         wait_until("the nodes run", || processes_in(dir.path()).len() == 3);
         kill_process(Pid::from_child(&child), signal).expect("sent");
-        assert_eq!(exit_code(&child.wait_with_output().expect("it ends")), exit);
+        assert_eq!(exit_code(&child.wait_with_output().expect("the process exits")), exit);
         assert_cleaned_up(dir.path());
     }
 }
@@ -217,7 +217,7 @@ fn unexpected_node_exit_fails_run_and_keeps_logs() {
     let child = command(dir.path(), "chaos --clients 1").stderr(Stdio::piped()).spawn();
     wait_until("the nodes run", || processes_in(dir.path()).len() == 3);
     kill_process(processes_in(dir.path())[0], Signal::KILL).expect("sent");
-    let output = child.and_then(|child| child.wait_with_output()).expect("it ends");
+    let output = child.and_then(|child| child.wait_with_output()).expect("the process exits");
     let errors = stderr(&output);
     assert!(exit_code(&output) == 1 && errors.contains("ended with signal"), "{errors}");
     let kept = errors.lines().find_map(|line| line.split_once("logs and data are in "));
@@ -258,7 +258,7 @@ async fn unrecorded_write_fails_checks() {
     }
 }
 
-/// The demos wait for the failovers that the other kinds of partition cause.
+/// The demo tests cover the other kinds of partition: they wait for the resulting failovers.
 #[tokio::test]
 async fn partition_stalls_clients_until_it_heals() {
     let dir = tempdir();
@@ -283,5 +283,5 @@ fn unavailability_is_longest_gap_between_acks() {
 
 #[test]
 fn quickstart_example_runs() {
-    quickstart::quickstart(Path::new(SYNOD)).expect("the quickstart succeeds");
+    quickstart::quickstart(Path::new(SYNOD)).expect("the example succeeds");
 }

@@ -1,8 +1,8 @@
-//! Every verb and every flag keeps the rules of the command line.
+//! Conventions that every command and flag must follow.
 
 use clap::Command;
 
-/// Every command that does something, with the words that call it.
+/// Returns each runnable command at or below `command`, with its path, such as `synod wal dump`.
 fn runnable_commands(command: &Command, path: &str) -> Vec<(String, Command)> {
     let descendants: Vec<_> = command
         .get_subcommands()
@@ -11,7 +11,7 @@ fn runnable_commands(command: &Command, path: &str) -> Vec<(String, Command)> {
             runnable_commands(subcommand, &format!("{path} {}", subcommand.get_name()))
         })
         .collect();
-    // What has verbs below it may do something by itself as well, unless it asks for one of them.
+    // A command with subcommands is runnable itself unless it requires one.
     let needs_subcommand = !descendants.is_empty() && command.is_subcommand_required_set();
     let itself = (!needs_subcommand).then(|| (path.to_owned(), command.clone()));
     itself.into_iter().chain(descendants).collect()
@@ -21,7 +21,7 @@ fn all_commands() -> Vec<(String, Command)> {
     let mut root = synod::cli::command();
     root.build();
     let commands = runnable_commands(&root, "synod");
-    assert!(commands.len() > 10, "the walk has missed most of the tree");
+    assert!(commands.len() > 10, "the traversal missed most commands");
     commands
 }
 
@@ -35,10 +35,10 @@ fn every_flag_has_matching_environment_variable() {
     for (path, command) in all_commands() {
         for flag in command.get_arguments() {
             let Some(long) = flag.get_long() else { continue };
-            // A restored cluster must not get the old one's number by accident.
+            // A restored cluster must not inherit the old cluster's id by accident.
             let is_restore_cluster = path.ends_with("snapshot restore") && long == "cluster";
-            // Nor must the store that all other commands mean be measured, which writes into it.
-            // A node's `groups` are ids, not a count.
+            // `bench` writes keys, so it must not pick up a real store from `SYNOD_PEERS`.
+            // `SYNOD_GROUPS` lists group ids, while `bench --groups` is a count.
             let is_bench_target = path.ends_with("bench") && ["peers", "groups"].contains(&long);
             if ["help", "version"].contains(&long) || is_restore_cluster || is_bench_target {
                 assert_eq!(flag.get_env(), None, "{path} --{long}");
@@ -66,10 +66,10 @@ fn every_command_accepts_output_format() {
 #[test]
 fn every_command_has_help_and_example() {
     for (path, command) in all_commands() {
-        assert!(command.get_about().is_some(), "{path} does not say what it does");
+        assert!(command.get_about().is_some(), "{path} has no description");
         let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
         assert!(help.contains("Example"), "{path} shows no example");
-        assert!(help.contains(&format!("{path} ")), "{path} does not show itself");
+        assert!(help.contains(&format!("{path} ")), "no example uses {path}");
         for flag in command.get_arguments() {
             assert!(flag.get_help().is_some(), "{path} does not explain {}", flag.get_id());
         }

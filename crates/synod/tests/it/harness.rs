@@ -17,17 +17,18 @@ use tempfile::{NamedTempFile, TempDir};
 
 /// The binary under test.
 pub(crate) const SYNOD: &str = env!("CARGO_BIN_EXE_synod");
-/// The longest wait for anything that must happen.
+/// The time limit for any expected event.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// The nodes of a store with one group.
 pub(crate) const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
-/// The free space that a file system in memory needs for the tests to use it.
+/// The free space that `/dev/shm` must have for the tests to use it.
 const MIN_TMPFS_BYTES: u64 = 8 << 30;
 
-/// Where nodes keep their data: in memory if there is room, but on disk in a soak round.
+/// Returns the directory for test data: `/dev/shm` if it has enough space, but a real disk in a
+/// soak run.
 ///
-/// Each new node syncs 64 MiB of zeros, which on a disk stalls the nodes of all other tests.
-/// What survives SIGKILL is the same in both places.
+/// Each new node syncs 64 MiB of zeros, which on a disk stalls the nodes of all other tests. The
+/// same data survives SIGKILL in both places.
 fn scratch_dir() -> PathBuf {
     let free = rustix::fs::statvfs("/dev/shm").map_or(0, |fs| fs.f_bavail * fs.f_frsize);
     if free < MIN_TMPFS_BYTES || sim::is_soak() { std::env::temp_dir() } else { "/dev/shm".into() }
@@ -37,7 +38,7 @@ pub(crate) fn tempdir() -> TempDir {
     TempDir::with_prefix_in("synod-test-", scratch_dir()).unwrap()
 }
 
-/// Prepares a program so that the caller's settings do not reach it and calls do not time out.
+/// Builds a command with a long request timeout and without inherited `SYNOD_*` variables.
 pub(crate) fn program(name: &str) -> Command {
     let mut command = Command::new(name);
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("SYNOD_")) {
@@ -48,20 +49,20 @@ pub(crate) fn program(name: &str) -> Command {
     command
 }
 
-/// Prepares `synod` with arguments that are written as in a shell.
+/// Builds a `synod` command from shell-quoted arguments.
 pub(crate) fn command(line: &str) -> Command {
     let mut command = program(SYNOD);
     command.args(shlex::split(line).unwrap());
     command
 }
 
-/// Runs `synod` to its end.
+/// Runs `synod` to completion.
 pub(crate) fn run(line: &str) -> Output {
     command(line).output().unwrap()
 }
 
 pub(crate) fn exit_code(output: &Output) -> i32 {
-    output.status.code().expect("it ended by itself")
+    output.status.code().expect("the process was not killed by a signal")
 }
 
 pub(crate) fn stdout(output: &Output) -> String {
@@ -84,17 +85,18 @@ pub(crate) fn json_lines(text: &str) -> Vec<Value> {
     text.lines().map(|line| serde_json::from_str(line).expect(line)).collect()
 }
 
-/// Asserts that a command failed with this code and one line that contains `message`.
+/// Asserts that a command exited with `expected` and printed an error that contains `message`. Only
+/// usage errors may span several lines.
 #[track_caller]
 pub(crate) fn assert_fails(output: &Output, expected: i32, message: &str) {
     let errors = stderr(output);
     assert_eq!(exit_code(output), expected, "{errors}");
-    assert!(errors.contains(message), "{errors:?} does not say {message:?}");
+    assert!(errors.contains(message), "{errors:?} does not contain {message:?}");
     assert!(!errors.contains("panicked"), "{errors}");
     assert!(expected == 2 || errors.lines().count() == 1, "more than one line: {errors}");
 }
 
-/// Polls a condition until it holds or [`TIMEOUT`] is over.
+/// Polls a condition until it holds. Returns `false` after [`TIMEOUT`].
 fn eventually(condition: &mut dyn FnMut() -> bool) -> bool {
     let start = Instant::now();
     while start.elapsed() < TIMEOUT {
@@ -119,14 +121,14 @@ pub(crate) fn signal(id: u32, signal: Signal) {
     rustix::process::kill_process(pid(id), signal).unwrap();
 }
 
-/// Nodes in a temporary directory, and commands that are addressed to them and run there.
+/// A cluster of processes in a temporary directory, with helpers to run commands against it.
 pub(crate) struct TestCluster {
     nodes: Processes,
     pub(crate) dir: TempDir,
 }
 
 impl TestCluster {
-    /// Plans a cluster with three nodes in each replica set, and starts none.
+    /// Configures a cluster with three nodes in each replica set, without starting it.
     pub(crate) fn unstarted(topology: Topology, cluster: u64) -> Self {
         let dir = tempdir();
         let nodes = Processes::with_topology(topology, dir.path(), 3, cluster).unwrap();
@@ -191,14 +193,15 @@ impl TestCluster {
         assert!(eventually(&mut || status().contains(message)), "no {message:?} in {}", status());
     }
 
-    /// Waits until a node ends by itself, and returns its exit code.
+    /// Waits until a node exits on its own, and returns its exit code.
     #[track_caller]
     pub(crate) fn wait_for_exit(&mut self, node: NodeId) -> Option<i32> {
-        wait_until("the node ends", || self.exit_status(node).is_some());
+        wait_until("the node exits", || self.exit_status(node).is_some());
         self.exit_status(node)?.code()
     }
 
-    /// Restarts replicas in their `role` with wrong addresses for each other.
+    /// Restarts replicas with the command `role` and wrong peer addresses, so that they cannot
+    /// reach each other.
     pub(crate) fn isolate(&mut self, role: &str, nodes: [NodeId; 3]) -> [BackgroundProcess; 3] {
         nodes.map(|node| {
             self.kill(node).unwrap();
@@ -209,7 +212,7 @@ impl TestCluster {
         })
     }
 
-    /// Everything that a node has printed.
+    /// Returns everything that a node has printed.
     pub(crate) fn log(&self, node: NodeId) -> String {
         fs::read_to_string(self.data_dir(node).with_extension("log")).unwrap()
     }
@@ -236,8 +239,7 @@ impl DerefMut for TestCluster {
     }
 }
 
-/// A program that runs beside the test, which types its input and reads its output. Dropping
-/// it kills the program.
+/// A child process whose input and output the test controls. Dropping it kills the process.
 pub(crate) struct BackgroundProcess {
     pub(crate) child: Child,
     input: ChildStdin,
@@ -265,17 +267,17 @@ impl BackgroundProcess {
         Some(Self::start(script.envs(variables.iter().copied())))
     }
 
-    /// Types text. It is lost if the program has ended.
+    /// Writes to standard input. Ignores errors, since the process may have exited.
     pub(crate) fn send_input(&mut self, text: &str) {
         let _ = self.input.write_all(text.as_bytes());
     }
 
-    /// Standard output and standard error so far.
+    /// Returns standard output and standard error so far.
     pub(crate) fn output(&self) -> String {
         String::from_utf8_lossy(&fs::read(&self.output).unwrap()).into_owned()
     }
 
-    /// Waits until `message` appear after the previous match.
+    /// Waits until `message` appears after the previous match.
     #[track_caller]
     pub(crate) fn wait_for_output(&mut self, message: &str) {
         let find = || self.output()[self.position..].find(message);
@@ -283,12 +285,15 @@ impl BackgroundProcess {
         self.position += find().unwrap() + message.len();
     }
 
-    /// Waits for the program's end, and returns its exit code and output.
+    /// Waits for the process to exit, and returns its exit code and output.
     #[track_caller]
     pub(crate) fn wait_for_exit(mut self) -> (i32, String) {
         let has_ended = eventually(&mut || self.child.try_wait().unwrap().is_some());
-        assert!(has_ended, "the program does not end: {:?}", self.output());
-        (self.child.wait().unwrap().code().expect("it ended by itself"), self.output())
+        assert!(has_ended, "the process did not exit: {:?}", self.output());
+        (
+            self.child.wait().unwrap().code().expect("the process was not killed by a signal"),
+            self.output(),
+        )
     }
 }
 

@@ -1,4 +1,4 @@
-//! `synod load`.
+//! `synod load`: invalid input, repeated loads, and round trips with `synod scan`.
 
 use std::collections::BTreeMap;
 

@@ -20,7 +20,8 @@ use crate::harness::{
     wait_until,
 };
 
-/// Starts `synod lock with`, whose command reads its own exit code, and waits until that runs.
+/// Starts `synod lock with` and waits until it holds the lock. Its command exits with the code that
+/// it reads from standard input.
 fn start_holder(service: &TestCluster, arguments: &str) -> BackgroundProcess {
     let line = format!("lock with {arguments} -- sh -c 'echo started; read code; exit $code'");
     let mut holder = BackgroundProcess::start(&mut service.command(&line));
@@ -130,7 +131,7 @@ async fn locks_stay_exclusive_and_tokens_grow_under_sigkill() {
             );
             sleep(Duration::from_millis(seed % 3)).await;
             assert_eq!(latest.get(), token, "{name} has a second holder");
-            session.release(name[..].into(), token).await.expect("it was held throughout");
+            session.release(name[..].into(), token).await.expect("the lock was held throughout");
         }
     };
     let faults = async {
@@ -140,8 +141,8 @@ async fn locks_stay_exclusive_and_tokens_grow_under_sigkill() {
             while tokens.borrow().len() < target {
                 sleep(Duration::from_millis(5)).await;
             }
-            victims.iter().for_each(|node| service.kill(*node).expect("it is killed"));
-            victims.iter().for_each(|node| service.start(*node).expect("it restarts"));
+            victims.iter().for_each(|node| service.kill(*node).expect("the node is killed"));
+            victims.iter().for_each(|node| service.start(*node).expect("the node restarts"));
         }
         is_done.set(true);
     };

@@ -1,4 +1,4 @@
-//! The program as its users meet it: processes, sockets, files, exit codes.
+//! End-to-end tests of the `synod` binary, with real processes, sockets and files.
 
 mod bench;
 mod commands;

@@ -1,4 +1,4 @@
-//! Nodes with wrong directories, taken ports, full disks, hostile peers and settings files.
+//! Nodes with wrong directories, busy ports, full disks, malformed input and config files.
 
 use std::{
     fs,
@@ -24,7 +24,7 @@ fn every_role_rejects_wrong_directory_and_busy_port() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = taken.local_addr().unwrap().to_string();
     let host = TestCluster::unstarted(Topology::Kv, 1);
-    let unrelated_file = host.dir.path().join("foreign/letter");
+    let unrelated_file = host.dir.path().join("foreign/notes");
     fs::create_dir(unrelated_file.parent().unwrap())
         .and_then(|()| fs::write(&unrelated_file, "text"))
         .unwrap();
@@ -47,7 +47,7 @@ fn every_role_rejects_wrong_directory_and_busy_port() {
         assert_fails(&start(&format!("{role} --cluster 9")), 6, "belongs");
     }
     assert_eq!(fs::read(unrelated_file).unwrap(), b"text");
-    assert_fails(&host.run("kv --id 1 --data kv"), 6, "cannot change whom it votes with");
+    assert_fails(&host.run("kv --id 1 --data kv"), 6, "cannot change its service or its voters");
     for data in ["master", "lock", "pb"] {
         assert_fails(&host.run(&format!("kv --id 1 --peers 1={addr} --data {data}")), 6, "belongs");
     }
@@ -177,12 +177,12 @@ fn directory_pins_service_and_voters_but_not_addresses() {
             claim(service, peers)
                 .unwrap_err()
                 .message
-                .contains("a map of the nodes 1, 2, 3, and not")
+                .contains("\"a map of the nodes 1, 2, 3\", not")
         );
     }
 }
 
-/// Turns this process into a node whose stop blocks its thread or fails.
+/// Runs a node in this process whose shutdown hangs or fails.
 async fn run_node_with_faulty_shutdown(hangs: bool) {
     let (mut tasks, (alive, stopped)) = (net::Tasks::default(), oneshot::channel::<()>());
     tasks.spawn(async move {
@@ -213,7 +213,7 @@ async fn shutdown_reports_log_failure_and_second_signal_forces_exit() {
         return run_node_with_faulty_shutdown(hangs == "true").await;
     }
     let mut this_test = program(std::env::current_exe().unwrap().to_str().unwrap());
-    this_test.args(["nodes::stop_reports_a_log_failure", "--nocapture"]);
+    this_test.args(["nodes::shutdown_reports_log_failure", "--nocapture"]);
     for (second, exit) in [(None, 7), (Some(Signal::TERM), 143), (Some(Signal::INT), 130)] {
         let hangs = second.is_some().to_string();
         let mut node = BackgroundProcess::start(this_test.env("SYNOD_STOP_HANGS", hangs));

@@ -43,20 +43,21 @@ fn view_number(store: &TestCluster) -> u64 {
     store.run_json("status")["view"]["number"].as_u64().unwrap()
 }
 
-/// Runs a scenario on new pairs in view 2, with server 1 as primary, until it returns `Some`.
+/// Runs `scenario` on a new store (view 2, node 1 as primary) until it returns `Some`.
 ///
-/// On a busy machine a server can miss its pings, and is then rightly replaced. So a scenario
-/// returns `None` if it sees a view change that it did not cause. Its assertions hold in every run.
+/// On a busy machine a server can miss its pings and be replaced. A scenario returns `None` if it
+/// sees such a view change. Its assertions must hold in every attempt.
 fn retry_on_spurious_view_change(attempts: u32, scenario: fn(TestCluster) -> Option<()>) {
     let attempt =
         |store| wait_for_view(&store, 2, NODE_1, "healthy").and_then(|()| scenario(store));
     assert!(
         (0..attempts).any(|_| attempt(start_pb_store(false)).is_some()),
-        "every run had an extra view"
+        "every attempt had a spurious view change"
     );
 }
 
-/// Waits until the status of this view contains `message`. Returns `None` if another view forms.
+/// Waits until the given view's status summary contains `message`. Returns `None` if another view
+/// forms.
 fn wait_for_view(store: &TestCluster, number: u64, primary: NodeId, message: &str) -> Option<()> {
     let mut is_expected = false;
     wait_until(message, || {
@@ -80,7 +81,7 @@ fn pb_store_supports_only_basic_commands() {
     assert_eq!(store.run_json("get a"), json!({"key": "a", "value": "12"}));
     assert_eq!(store.run_ok("delete a -o table"), "ok, deleted");
     assert_eq!(store.run_ok("status").lines().count(), 4);
-    wait_until("the servers report their duties", || {
+    wait_until("the servers report their roles", || {
         let status = json_lines(&store.run_ok("status -o json"));
         ["Paired", "Backup"]
             .iter()
@@ -89,7 +90,7 @@ fn pb_store_supports_only_basic_commands() {
     check_limits(&store, pbservice::MAX_VALUE);
     for line in ["cas k v --absent", "mget k", "mset k v", "scan-all", "load f", "snapshot save f"]
     {
-        assert_fails(&store.run(line), 2, "a primary/backup store has no");
+        assert_fails(&store.run(line), 2, "a primary/backup store does not support");
     }
 }
 
@@ -128,7 +129,7 @@ fn durable_store_survives_crash_of_all_nodes() {
         if round == rounds / 2 {
             store.kill(SERVICE_NODE).and_then(|()| store.start(SERVICE_NODE)).unwrap();
         }
-        // An empty server is there first and must not become primary.
+        // An empty server registers first and must not become primary.
         store.start(NODE_3).unwrap();
         wait_until("server 3 has registered", || {
             store
@@ -140,7 +141,7 @@ fn durable_store_survives_crash_of_all_nodes() {
         store.wait_for_status("stuck: view ");
         assert_fails(&store.run("get k --timeout 1000"), 6, "it did not happen");
         assert_eq!(view_number(&store), before);
-        // It must still be empty in the next round.
+        // Server 3 must still be empty in the next round.
         if round + 1 < rounds {
             store.kill(NODE_3).unwrap();
         }
@@ -154,7 +155,7 @@ fn durable_store_survives_crash_of_all_nodes() {
 fn view_survives_view_service_restart() {
     retry_on_spurious_view_change(5, |mut store| {
         let mut client = BackgroundProcess::start(&mut store.command("shell --timeout 10000"));
-        // After an extra view change, the client needs the view service and gives up.
+        // After a spurious view change, the client needs the view service and times out.
         let mut write = |value: u32| {
             client.send_input(&format!("put k v{value}\nget k\n"));
             let is_done = || client.output().ends_with(&format!("v{value}\n"));
@@ -185,18 +186,18 @@ fn view_survives_view_service_restart() {
 
 #[test]
 fn duplicate_server_waits_until_original_hangs() {
-    // A ping that is 50 ms late already frees the id.
+    // More attempts than usual: a ping that is only 50 ms late frees the id.
     retry_on_spurious_view_change(20, |mut store| {
         let first = store.pid(NODE_2).unwrap();
         let second = BackgroundProcess::start(&mut store.command("pb --id 2"));
         let has_printed = |message| second.output().contains(message);
-        wait_until("it has tried to register", || {
+        wait_until("the duplicate has tried to register", || {
             has_printed("this id is alive") || has_printed("server 2 is")
         });
         (!has_printed("server 2 is") && view_number(&store) == 2).then_some(())?;
         signal(first, Signal::STOP);
         wait_for_view(&store, 3, NODE_1, "healthy")?;
-        wait_until("it has replaced the first", || {
+        wait_until("the duplicate has replaced the original", || {
             has_printed("is Backup") || has_printed("is Paired")
         });
         signal(first, Signal::CONT);

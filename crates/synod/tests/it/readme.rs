@@ -1,4 +1,4 @@
-//! The how-to sections of the README work when they are pasted into a shell.
+//! Runs the shell sessions in `README.md` and `docs/operations.md`.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -10,7 +10,7 @@ fn assert_prints(session: &str, expected: &str) -> String {
     let readme = include_str!("../../../../README.md");
     let (_, rest) = readme.split_once(&format!("<!-- session: {session} -->\n```text")).unwrap();
     let (block, _) = rest.split_once("```").unwrap();
-    // The binary is built already, and the nodes must end with the shell.
+    // Stub out `cargo`, since the binary is already built, and stop the nodes when the shell exits.
     let mut script = format!("cargo() {{ :; }}; trap 'kill $(jobs -p); wait' EXIT; set -e{block}");
     let words = block.split([' ', '\n', '=', ',']);
     let addrs = BTreeSet::from_iter(words.filter(|word| word.starts_with("127.0.0.1:")));

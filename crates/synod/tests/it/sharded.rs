@@ -8,7 +8,7 @@ use crate::{
     load::{assert_store_matches, tsv_lines},
 };
 
-/// The flags with which a group joins.
+/// Returns the flags of `cluster join` for a group.
 fn join_flags(store: &TestCluster, gid: u32) -> String {
     format!("--group {gid} --peers {}", store.members(Gid(gid)))
 }
@@ -86,11 +86,11 @@ fn transaction_applies_all_steps_or_none() {
     store.run_ok("txn run 'put ada 100' 'put bob 100'");
     let moved = store.run_ok("txn run 'add ada -30 0' 'add bob 30' 'get ada'");
     assert_eq!(moved, "ada\t70\nbob\t130\nada\t70");
-    store.run_ok("txn run 'if ada is 70' 'if c absent' then 'token door 7'");
+    store.run_ok("txn run 'if ada is 70' 'if c absent' then 'token fence 7'");
     for (script, exit, message) in [
         ("add ada -90 0\nadd bob 90", 4, "would leave its bounds"),
         ("if ada is 100\nput bob 0", 4, "a condition on `ada` does not hold"),
-        ("token door 6\nput bob 0", 4, "door"),
+        ("token fence 6\nput bob 0", 4, "fence"),
         ("", 2, "needs a step"),
         ("put a", 2, "not a step"),
         ("if a", 2, "not a condition"),

@@ -42,7 +42,7 @@ fn script_stops_at_first_failure() {
 fn quoted_values_arrive_unchanged() {
     let store = TestCluster::kv();
     let mut shell = BackgroundProcess::start(&mut store.command("shell -o json"));
-    // This many lines take minutes if each one causes all earlier ones to be split again.
+    // Guards against quadratic parsing, which would take minutes for this many lines.
     let long = "\n".repeat(8000);
     for (typed, value) in [
         ("''", ""),

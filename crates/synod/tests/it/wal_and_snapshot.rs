@@ -27,12 +27,12 @@ fn dump_decodes_log_of_every_service() {
 #[test]
 fn tools_reject_missing_or_unrelated_files() {
     let host = TestCluster::unstarted(Topology::Kv, 1);
-    fs::write(host.dir.path().join("letter"), "text").unwrap();
+    fs::write(host.dir.path().join("notes"), "text").unwrap();
     for command in ["wal dump", "wal verify", "snapshot save s --from"] {
         assert_fails(&host.run(&format!("{command} .")), 6, "holds no node");
         assert_fails(&host.run(&format!("{command} absent")), 6, "holds no node");
     }
-    assert_fails(&host.run("snapshot info letter"), 6, "is no saved snapshot");
+    assert_fails(&host.run("snapshot info notes"), 6, "is not a snapshot file");
     assert_fails(&host.run("snapshot info absent"), 6, "No such file");
     assert_fails(&crate::harness::run("snapshot save s"), 2, "--peers");
 }
@@ -68,7 +68,7 @@ fn verify_distinguishes_corruption_from_torn_tail() {
 #[test]
 fn saved_store_is_restored_as_new_cluster() {
     let old = TestCluster::kv();
-    // The snapshot needs two pieces.
+    // Large enough for the snapshot to need two chunks.
     let part = "x".repeat(100_000);
     (0..7).for_each(|_| drop(old.run_ok(&format!("append large {part}"))));
     old.run_ok("put k v");
@@ -80,9 +80,9 @@ fn saved_store_is_restored_as_new_cluster() {
     let from = old.data_dir(NodeId(2));
     assert_eq!(
         old.run_json(&format!("wal verify {from:?}"))["streams"][0]["snapshots"][0]["state"],
-        "sound"
+        "intact"
     );
-    wait_until("--from applies the log behind the snapshot", || {
+    wait_until("--from replays the log after the snapshot", || {
         old.run_ok("put last 1");
         old.run_json(&format!("snapshot save other --force --from {from:?}"))["keys"] == 4
     });
@@ -99,7 +99,7 @@ fn saved_store_is_restored_as_new_cluster() {
     let derive = |file: &str, id: u16| -> i64 {
         let restored =
             old.run_json(&format!("snapshot restore {file} --id {id} --data derived/{id}"));
-        restored["cluster"].as_str().unwrap().parse().expect("it fits into a settings file")
+        restored["cluster"].as_str().unwrap().parse().expect("the id fits into a TOML integer")
     };
     let derived = derive("saved", 1);
     assert!(derived == derive("saved", 2) && derived != derive("other", 3));
@@ -108,7 +108,7 @@ fn saved_store_is_restored_as_new_cluster() {
     for node in NODES {
         let flags = format!("--id {} --data {:?}", node.0, new.data_dir(node));
         let restore = |cluster| format!("snapshot restore saved {flags} --cluster {cluster}");
-        assert_fails(&old.run(&restore(1)), 4, "must never meet");
+        assert_fails(&old.run(&restore(1)), 4, "must not rejoin");
         old.run_ok(&restore(77));
         assert_fails(&old.run(&restore(77)), 4, "is not empty");
         assert_fails(&old.run(&format!("kv {flags}")), 6, "belongs");

@@ -38,7 +38,7 @@ fn attempt(
     loop {
         late.iter().for_each(|request| drop(harness.route(request.clone())));
         if coordinator.is_finished() {
-            return (sent, coordinator.outcome().expect("it has ended").clone());
+            return (sent, coordinator.outcome().expect("an outcome").clone());
         }
         let OutgoingRequest { request_id, request, .. } = requests.remove(0);
         sent.push(request.clone());

@@ -15,7 +15,7 @@ pub const fn id(client: u64, seq: u64) -> TxnId {
     TxnId { client: ClientId(client), seq: SeqNum(seq) }
 }
 
-/// Applies `op` to each of `keys`, without a condition.
+/// Builds a transaction that applies `op` to each of `keys`.
 pub fn on_each_key(keys: &[&str], op: Op) -> MiniTransaction {
     MiniTransaction {
         compares: Vec::new(),
@@ -45,7 +45,7 @@ pub fn expire(group: &mut Group, client: ClientId) {
     group.apply(Command::ExpireClients(ExpiredClients { below }));
 }
 
-/// The stored value of `key`, even while a transaction locks it.
+/// Returns the stored value of `key`, ignoring locks.
 pub fn value(group: &Group, key: &str) -> Option<Bytes> {
     group.shard_for_key(key.as_bytes())?.get(key.as_bytes()).0.cloned()
 }

@@ -1,4 +1,4 @@
-//! Transactions over real bytes and real files, while groups come, and after their clients have gone.
+//! End-to-end tests of transactions with real servers and log files.
 
 use std::{sync::Arc, time::Duration};
 
@@ -70,7 +70,7 @@ async fn transfers_conserve_total_while_group_joins() {
                 let (from, to) = ((worker + round) % 10, (worker * 3 + round * 7) % 10);
                 match client.txn(transfer(from, to, 7)).await {
                     Ok(_) | Err(Error::Aborted(AbortReason::OutOfBounds(_))) => {}
-                    other => panic!("a transfer ended so: {other:?}"),
+                    other => panic!("unexpected result: {other:?}"),
                 }
             }
             client.drain().await;
@@ -104,7 +104,7 @@ async fn concurrent_increments_lose_no_update() {
                     assert_eq!(number(txn.get("counter").await?), read + 1);
                     Ok(read)
                 });
-                counted.await.expect("its turn comes");
+                counted.await.expect("no transaction starves");
             }
             client.drain().await;
         });
@@ -132,10 +132,10 @@ async fn canceled_calls_conserve_total_and_release_session() {
     }
     bank.drain().await;
     assert_eq!(total(&bank).await, 1000);
-    // A shard remembers 1,024 answers for one client; what nobody waits for is none of them.
+    // A session holds 1,024 records, so these puts would fill it if a canceled call stayed open.
     for round in 0..1100_u32 {
         let put = bank.store().put(account(0), Bytes::from(round.to_string()));
-        put.await.expect("there is room for one more");
+        put.await.expect("the session is not full");
     }
     cluster.shutdown().await;
 }
@@ -144,7 +144,7 @@ async fn canceled_calls_conserve_total_and_release_session() {
 async fn timing_crashed_client_leaves_nothing_locked() {
     let cluster = start_cluster().await;
     let client = Client::new(cluster.connections(1), 1);
-    client.txn(transfer(0, 0, 0)).await.expect("it has a map and a name");
+    client.txn(transfer(0, 0, 0)).await.expect("the first transaction registers");
     let store = client.store();
     let map = store.latest_map().await.expect("a map");
     let shard = |number| map.shard_of(&account(number));
@@ -153,7 +153,7 @@ async fn timing_crashed_client_leaves_nothing_locked() {
     let mut participants: Vec<ShardId> = vec![shard(0), shard(other)];
     participants.sort();
     for prepared in [1, 2] {
-        let id = store.open_txn().await.expect("a number");
+        let id = store.open_txn().await.expect("an id");
         for number in [0, other].into_iter().take(prepared) {
             let body = MiniTransaction::single(account(number), Op::Put(b("7")));
             let (first_incomplete, participants) = (id.seq, participants.clone());
@@ -169,11 +169,12 @@ async fn timing_crashed_client_leaves_nothing_locked() {
                 .await
                 .expect("a vote");
         }
-        // Now its client is gone. Whoever comes next finds it in the way.
+        // No decision is sent, as if the client had crashed. The read blocks until recovery
+        // resolves the transaction.
         let started = Instant::now();
-        let read = client.store().get(account(0)).await.expect("it is free again");
+        let read = client.store().get(account(0)).await.expect("the lock is released");
         let took = started.elapsed();
-        println!("{prepared} of 2 prepared: free again after {took:?}");
+        println!("{prepared} of 2 prepared: unlocked after {took:?}");
         assert!(took < Duration::from_secs(3), "{took:?}");
         let expected = if prepared == 2 { "7" } else { "0" };
         assert_eq!(read.map(|(value, _)| value), Some(b(expected)));
@@ -226,12 +227,11 @@ async fn failed_transaction_leaves_no_writes_or_locks() {
     });
     assert_eq!(read.collect::<Vec<_>>(), [Some(b("x")), Some(b("y"))]);
     let unknown =
-        TxnHandle { id: "99.1".parse::<TxnHandle>().expect("a name").id, participants: vec![] };
+        TxnHandle { id: "99.1".parse::<TxnHandle>().expect("a handle").id, participants: vec![] };
     assert_eq!(client.resolve(&unknown).await, Ok(None));
     cluster.shutdown().await;
 }
 
-/// One who took a key and then wants too much at once, and one who finds that there is nothing to do.
 #[tokio::test]
 async fn timing_oversized_or_canceled_transaction_releases_locks() {
     let cluster = start_cluster().await;
@@ -240,14 +240,14 @@ async fn timing_oversized_or_canceled_transaction_releases_locks() {
     let large = Bytes::from(vec![7; 900_000]);
     for _ in 0..3 {
         let txn = client1.begin();
-        txn.get_for_update("first").await.expect("it can be read");
+        txn.get_for_update("first").await.expect("read");
         ["first", "second", "third"].into_iter().for_each(|key| txn.put(key, large.clone()));
         assert_eq!(txn.commit().await, Err(Error::TooLarge));
         let started = Instant::now();
         client2
             .txn(MiniTransaction::single(b("first"), Op::Put(b("free"))))
             .await
-            .expect("it is free");
+            .expect("the key is unlocked");
         assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
     }
     let canceled = client1.run(|txn| async move {
@@ -257,7 +257,7 @@ async fn timing_oversized_or_canceled_transaction_releases_locks() {
         Ok(read)
     });
     assert_eq!(canceled.await, Ok(Some(b("free"))));
-    let read = client2.store().get(b("first")).await.expect("get").expect("it is there");
+    let read = client2.store().get(b("first")).await.expect("get").expect("the key exists");
     assert_eq!(read.0, b("free"));
     cluster.shutdown().await;
 }
@@ -326,7 +326,7 @@ async fn wait_until(what: &str, holds: impl AsyncFn() -> bool) {
 async fn only_oldest_unknown_outcome_beyond_limit_is_forgotten() {
     let mut cluster = start_cluster().await;
     let mut store = cluster.client(1);
-    store.put(account(0), b("0")).await.expect("it has a map and an id");
+    store.put(account(0), b("0")).await.expect("the first put registers");
     store.timeout = Duration::from_secs(1);
     let client = Client::from_store(store.clone(), 1);
     let mut handles = time_out_writes(&mut cluster, &client, txn2pc::client::MAX_UNKNOWN + 1).await;
@@ -336,7 +336,7 @@ async fn only_oldest_unknown_outcome_beyond_limit_is_forgotten() {
     }
     let status = async |index: usize| {
         let (id, shard) = (handles[index].id, handles[index].participants[0]);
-        let _ = store.put(account(0), b("0")).await; // It carries the client's floor.
+        let _ = store.put(account(0), b("0")).await; // Carries `first_incomplete`.
         match store.request(ShardRequest::Query(vec![shard], Query::TxnStatus(id, shard))).await {
             Ok(ShardReply::QueryResult(QueryResult::TxnStatus(status))) => Some(status),
             _ => None,
@@ -354,10 +354,10 @@ async fn only_oldest_unknown_outcome_beyond_limit_is_forgotten() {
 async fn unknown_outcome_can_be_queried_after_outage() {
     let mut cluster = start_cluster().await;
     let client = Client::new(cluster.connections(1), 1);
-    client.txn(transfer(0, 1, 0)).await.expect("it has a map and a name");
+    client.txn(transfer(0, 1, 0)).await.expect("the first transaction registers");
     let (store, handle) =
         (client.store(), time_out_writes(&mut cluster, &client, 1).await.remove(0));
-    // This call waits behind the rename at the deadline, so that has failed too.
+    // This call queues behind the id replacement at the deadline, so that has failed too.
     store.latest_map().await.expect_err("the shardmaster is down");
     for node in 1..=3 {
         cluster.start_master(NodeId(node)).await;
@@ -402,7 +402,7 @@ async fn blocked_read_too_large_for_transaction_is_retried() {
     cluster.join(1).await;
     let client = Client::from_store(cluster.client(1), 1);
     let (store, large) = (client.store(), b(&"v".repeat(64 << 10)));
-    let id = store.open_txn().await.expect("a number");
+    let id = store.open_txn().await.expect("an id");
     let shards = vec![store.map().expect("a map").shard_of(b"a")];
     let (body, participants) =
         (MiniTransaction::single(b("a"), Op::Put(large.clone())), shards.clone());

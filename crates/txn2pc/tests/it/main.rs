@@ -1,5 +1,5 @@
-//! What transactions may be relied on for, seen from outside.
-#![allow(unreachable_pub, reason = "a test binary has no outside")]
+//! Tests of cross-group transactions.
+#![allow(unreachable_pub, reason = "a test program exports nothing")]
 
 mod anomalies;
 
@@ -13,9 +13,9 @@ mod scripts;
 
 mod end_to_end;
 
-/// The same store that its own tests have.
+/// Shared with the tests of `shardkv`.
 #[path = "../../../shardkv/tests/it/test_cluster.rs"]
-#[allow(dead_code, reason = "its own tests use the rest")]
+#[allow(dead_code, reason = "the tests of shardkv use the rest")]
 mod test_cluster;
 
 #[path = "../../../shardkv/tests/it/harness.rs"]
@@ -26,7 +26,7 @@ mod quickstart;
 
 #[test]
 fn quickstart_runs() {
-    quickstart::main().expect("the quickstart succeeds");
+    quickstart::main().expect("the example succeeds");
 }
 
 sim::mutants! {

@@ -1,9 +1,8 @@
-//! Searches every schedule of one transaction over two groups, with the shipped coordinator,
-//! resolver and groups.
+//! Model check of one transaction over two groups, using the real coordinator, resolver and groups.
 //!
-//! In every search, requests arrive in any order, and each command that was ever sent may arrive
-//! again at any time. In every state the coordinator may stop: a resolver must then finish the
-//! transaction alone. [`Limits`] adds further events.
+//! Requests arrive in any order, and any command that was sent may arrive again at any time. The
+//! coordinator may stop in any state, and a resolver must then finish the transaction alone.
+//! [`Limits`] enables further events.
 
 use std::{collections::BTreeMap, fmt::Debug, hash::Hash, rc::Rc};
 
@@ -30,14 +29,14 @@ const KEYS: [&str; 2] = ["0", "1"];
 /// The key whose absence makes the second group vote no.
 const GUARD: &str = "1 guard";
 
-/// What may still happen.
+/// The remaining budget of faults and optional events.
 #[derive(Clone, Copy, Debug, Default, Hash)]
 struct Limits {
     /// Lost messages.
     losses: u8,
     /// Restarts of a group, each of which loses all requests to it.
     crashes: u8,
-    /// Resolvers that run step by step beside the coordinator, one after the other.
+    /// Resolvers that interleave with the coordinator, one at a time.
     resolvers: u8,
     /// The second group votes no until another client writes [`GUARD`].
     refusal: bool,
@@ -55,14 +54,14 @@ enum Sender {
 enum Action {
     /// The sender's pending request with this index is answered.
     Deliver(Sender, usize),
-    /// It times out. Together with `Redeliver`, only its reply is lost.
+    /// The request times out. Combined with `Redeliver`, this models a lost reply.
     Lose(Sender, usize),
     /// A copy of a command arrives, and the reply is dropped.
     Redeliver(Rc<ShardRequest>),
     Crash(usize),
     Expire(usize),
     StartResolver(Rc<Resolver>),
-    /// A resolver runs to its end in one step.
+    /// A resolver runs to completion in one step.
     Resolve(Rc<Resolver>),
 }
 
@@ -81,11 +80,11 @@ struct World {
     /// Every command that was sent, by its hash.
     sent: BTreeMap<u64, Rc<ShardRequest>>,
     limits: Limits,
-    /// Whether the client, a resolver or a shard ever took the transaction as committed.
+    /// Whether the client, a resolver or a shard has ever seen a commit.
     committed: bool,
-    /// The same for aborted.
+    /// Whether any of them has ever seen an abort.
     aborted: bool,
-    /// Whether a coordinator or resolver has finished it.
+    /// Whether a coordinator or resolver has run to completion.
     finished: bool,
 }
 
@@ -160,19 +159,19 @@ impl World {
         let OutgoingRequest { request_id, request, .. } = pending.remove(index);
         let result = if answered { self.deliver(request) } else { RequestResult::Timeout };
         if sender == Sender::Resolver {
-            let mut resolver = self.resolver.take().expect("it is active").driver.clone();
+            let mut resolver = self.resolver.take().expect("a resolver").driver.clone();
             pending.extend(resolver.on_result(request_id, result, &one_group_per_shard));
             self.record_status(&resolver);
             self.resolver = self.activate(resolver, pending);
             return;
         }
-        let mut coordinator = self.coordinator.take().expect("it is active").driver.clone();
+        let mut coordinator = self.coordinator.take().expect("a coordinator").driver.clone();
         pending.extend(coordinator.on_result(request_id, result, &one_group_per_shard));
         let outcome = coordinator.outcome();
         self.committed |= matches!(outcome, Some(Outcome::Committed(_)));
         self.aborted |= matches!(outcome, Some(Outcome::Aborted(_) | Outcome::ClientExpired));
         if coordinator.is_finished() {
-            // The client's next requests raise its floor, so that the shards forget this one.
+            // The client's next requests raise `first_incomplete`, so the shards forget this one.
             for (shard, key) in (0..).zip(KEYS) {
                 self.send_exec(shard, id(1, 2), on_each_key(&[key], Op::Get));
             }
@@ -191,7 +190,7 @@ impl World {
         for _ in 0..100 {
             let Some(OutgoingRequest { request_id, request, .. }) = pending.pop() else { break };
             if matches!(request, ShardRequest::Command(_, Command::Forget(_))) {
-                self.send(&request); // Each group forgets at a time of its own.
+                self.send(&request); // Each group forgets in a separate step.
             } else {
                 pending.extend(resolver.on_result(
                     request_id,

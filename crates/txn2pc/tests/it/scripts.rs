@@ -30,12 +30,11 @@ enum Actor {
 struct ScriptRunner {
     harness: Harness,
     actors: BTreeMap<String, (Actor, Vec<OutgoingRequest>)>,
-    /// Every transaction: its name, its shards, and the first thing that was sent for it.
+    /// Each transaction's id, participants and first request, by its name in the script.
     txns: BTreeMap<String, (TxnId, Vec<ShardId>, ShardRequest)>,
     output: String,
 }
 
-/// What is asked, in a word or two.
 fn describe_request(request: &ShardRequest) -> &'static str {
     match request {
         ShardRequest::Command(_, Command::Prepare { .. }) => "prepare",
@@ -82,7 +81,7 @@ impl ScriptRunner {
         self.output.push('\n');
     }
 
-    /// `begin t1 take 0a 5 give 1b 5`
+    /// Starts a coordinator, as in `begin t1 take 0a 5 give 1b 5`.
     fn begin(&mut self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<(), BoxError> {
         let number = self.txns.len() as u64 + 1;
         let id = id(number, 1);
@@ -98,7 +97,7 @@ impl ScriptRunner {
                     let amount: i64 = value()?.parse()?;
                     (key, Op::Add { delta: -amount, min: 0, max: 1000 })
                 }
-                other => return Err(format!("no operation: {other}").into()),
+                other => return Err(format!("unknown operation {other}").into()),
             });
         }
         let body = MiniTransaction { compares: Vec::new(), ops };
@@ -113,7 +112,8 @@ impl ScriptRunner {
 
     /// Delivers the next request of `name`. Returns whether there was one.
     fn deliver_next(&mut self, name: &str) -> Result<bool, BoxError> {
-        let (actor, requests) = self.actors.get_mut(name).ok_or("nobody of that name")?;
+        let (actor, requests) =
+            self.actors.get_mut(name).ok_or("no such coordinator or resolver")?;
         if requests.is_empty() {
             return Ok(false);
         }
@@ -152,7 +152,7 @@ impl Runner for ScriptRunner {
     fn run(&mut self, line: &Line, _: &goldenscript::Context) -> Result<String, BoxError> {
         self.output.clear();
         let mut args = line.consume_args();
-        let name = args.next_pos().ok_or("who?")?.to_owned();
+        let name = args.next_pos().ok_or("missing argument")?.to_owned();
         match line.name.as_str() {
             "begin" => self.begin(&name, &mut args)?,
             "send" => {
@@ -164,7 +164,7 @@ impl Runner for ScriptRunner {
             "run" => while self.deliver_next(&name)? {},
             "die" => drop(self.actors.remove(&name)),
             "resolve" => {
-                let txn = args.next_pos().ok_or("which transaction?")?;
+                let txn = args.next_pos().ok_or("missing transaction")?;
                 let (id, shards, _) = self.txns.get(txn).ok_or("no such transaction")?.clone();
                 let mut resolver = Resolver::new(id, shards, true);
                 let requests = resolver.start(&|shards| self.harness.group_by_owner(shards));
@@ -189,7 +189,7 @@ impl Runner for ScriptRunner {
                     .for_each(|group| drop(group.apply(forget.clone())));
             }
             "move" => {
-                let gid = args.next_pos().ok_or("to whom?")?.parse()?;
+                let gid = args.next_pos().ok_or("missing group")?.parse()?;
                 self.harness.change(Change::Move(ShardId(name.parse()?), Gid(gid)));
                 self.harness.migrate();
             }

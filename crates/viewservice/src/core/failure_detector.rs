@@ -1,6 +1,7 @@
-//! Liveness: who was heard when, and what that makes the service believe.
+//! Liveness: a timeout-based failure detector.
 //!
-//! All of it is forgotten when the service ends, and none of it can hurt anybody's data.
+//! Its state is kept only in memory. A wrong suspicion can cause an unnecessary view change, but
+//! never data loss.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,43 +14,47 @@ use crate::{
     view::{Member, Role, Server, View, ViewNum},
 };
 
-/// So many intervals without a ping, and a server is taken for dead.
+/// The number of missed ping intervals after which a server is suspected dead.
 pub const DEAD_PINGS: u32 = 5;
 
-/// Silent for longer than this is dead.
+/// [`DEAD_PINGS`] as a duration.
 const FAILURE_TIMEOUT: Duration = PING_INTERVAL.saturating_mul(DEAD_PINGS);
 
-/// An idle server is appointed only if it was heard within this time: better no backup for a
-/// moment than one that has just died.
+/// The maximum age of an idle server's last ping for it to be appointed backup. Kept short to avoid
+/// appointing a server that has just crashed.
 const CANDIDATE_TIMEOUT: Duration = PING_INTERVAL.saturating_mul(2);
 
-/// A name is taken while a life under it was heard within one and a half intervals.
+/// The time after a server's last ping during which a join with its node id is rejected.
 const REJOIN_DELAY: Duration = Duration::from_millis(150);
 
-/// A backup that its primary reported lost is not given to it again for so long: both reach the
-/// service, but not each other, and trying at once would change the view without end.
+/// The time before a backup that was reported lost may be paired with the same primary again.
+///
+/// Without it, two servers that reach the service but not each other would cause endless view
+/// changes.
 pub const BACKUP_COOLDOWN: Duration = Duration::from_secs(2);
 
-/// For so long after its own restart the service thinks nothing of anybody's silence: a server that
-/// lost its connection may pause for a second before it tries again.
+/// The delay before timeouts start after a service restart. It covers the servers' maximum
+/// reconnect backoff.
 const RESTART_GRACE: Duration = Duration::from_secs(1);
 
-/// When nobody at all was heard for so long, it was most likely the service that was not there: its
-/// machine slept, or its network was away. Silence counts anew from then on, or the first ping of a
-/// returning crowd would find all the others dead.
+/// The time without any ping after which the service assumes that it was itself paused or
+/// partitioned.
+///
+/// All timeouts then restart. Otherwise the first ping to arrive would make every other server look
+/// dead.
 const ISOLATION_TIMEOUT: Duration = PING_INTERVAL.saturating_mul(3);
 
-/// An idle server that was silent for longer than this is forgotten.
+/// The time without a ping after which an idle server is removed from the table.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Everybody who was heard in this life of the service, and the members of the view.
+/// Tracks the last ping of the view's members and of all idle servers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct FailureDetector {
-    /// The newest life heard of each server.
+    /// The newest known incarnation of each node.
     servers: BTreeMap<NodeId, ServerEntry>,
-    /// When anybody was heard last.
+    /// The time of the last ping from any server.
     last_ping: Time,
-    /// No silence before this time means anything.
+    /// Silence before this time does not count toward a timeout.
     timeouts_start: Time,
 }
 
@@ -57,9 +62,9 @@ pub(super) struct FailureDetector {
 struct ServerEntry {
     server: Server,
     last_ping: Time,
-    /// The view it named.
+    /// The view number in the server's last ping.
     reported_view: Option<ViewNum>,
-    /// Reported lost by this primary, which is not given it again before this time.
+    /// The primary that reported this server lost, and the end of the cooldown.
     cooldown: Option<(NodeId, Time)>,
 }
 
@@ -70,8 +75,8 @@ impl ServerEntry {
 }
 
 impl FailureDetector {
-    /// The roll of a service that begins to live at `now`: the members of the view are taken as
-    /// just heard, so that its own absence costs none of them its place.
+    /// Creates the detector at service startup. Members of `view` count as having just pinged, so
+    /// the service's downtime causes no view change.
     pub(super) fn new(view: &View, now: Time) -> Self {
         let servers = view.servers().map(|server| {
             let server = server.clone();
@@ -83,11 +88,7 @@ impl FailureDetector {
         Self { servers, last_ping: now, timeouts_start }
     }
 
-    /// Whether a new life of `node` may have a name.
-    ///
-    /// # Errors
-    ///
-    /// [`RequestError::NodeIdInUse`] while an earlier life seems to go on, [`RequestError::TooManyServers`].
+    /// Checks that `node` may join: its id is not in use and the table is not full.
     pub(super) fn check_join(
         &mut self,
         now: Time,
@@ -104,12 +105,7 @@ impl FailureDetector {
         }
     }
 
-    /// A ping was heard.
-    ///
-    /// # Errors
-    ///
-    /// [`RequestError::Superseded`] if a later life of the same server was heard,
-    /// [`RequestError::TooManyServers`].
+    /// Records a ping. Fails if a newer incarnation of the sender is known or the table is full.
     pub(super) fn on_ping(
         &mut self,
         now: Time,
@@ -126,7 +122,7 @@ impl FailureDetector {
             Some(entry) if entry.server.member.supersedes(member) => {
                 return Err(RequestError::Superseded { by: entry.server.member.incarnation });
             }
-            // A new life has a new beginning.
+            // A cooldown does not carry over to a new incarnation.
             Some(entry) if entry.server.member == member => entry.cooldown,
             Some(_) => None,
             None if self.servers.len() >= MAX_SERVERS => return Err(RequestError::TooManyServers),
@@ -139,7 +135,7 @@ impl FailureDetector {
         Ok(())
     }
 
-    /// Idle servers that nobody has heard for long make room for others.
+    /// Removes idle servers that have been silent for [`EVICTION_TIMEOUT`].
     fn evict_idle(&mut self, now: Time, view: &View) {
         self.servers.retain(|_, entry| {
             entry.since_last_ping(now) <= EVICTION_TIMEOUT
@@ -147,7 +143,7 @@ impl FailureDetector {
         });
     }
 
-    /// The backup of `view` does not answer its primary, `by`.
+    /// Starts the cooldown for the backup of `view`, which `primary` cannot reach.
     pub(super) fn on_backup_lost(&mut self, now: Time, view: &View, primary: NodeId) {
         let Some(backup) = &view.backup else { return };
         if let Some(entry) = self.servers.get_mut(&backup.member.node)
@@ -157,7 +153,7 @@ impl FailureDetector {
         }
     }
 
-    /// What is to be believed when `sender` pings.
+    /// Returns the suspicions with which a ping from `sender` is handled.
     pub(super) fn suspicions(&self, now: Time, view: &View, sender: NodeId) -> Suspicions {
         let is_dead = |server: &Option<Server>| {
             server.as_ref().is_some_and(|server| self.is_dead(now, server.member))
@@ -169,8 +165,7 @@ impl FailureDetector {
         }
     }
 
-    /// Whether a life is over, as far as can be known: silent for too long, or a later one of the
-    /// same server was heard.
+    /// Returns whether `member` has timed out or was superseded by a newer incarnation.
     fn is_dead(&self, now: Time, member: Member) -> bool {
         self.servers.get(&member.node).is_none_or(|entry| {
             let silence = now.since(entry.last_ping.max(self.timeouts_start));
@@ -178,7 +173,7 @@ impl FailureDetector {
         })
     }
 
-    /// The idle server that has waited longest in its life, among those that are surely there.
+    /// Returns the next backup candidate: the live idle server with the oldest incarnation.
     fn candidate(&self, now: Time, view: &View, sender: NodeId) -> Option<Server> {
         let is_eligible = |entry: &&ServerEntry| {
             entry.server.member.node != sender
@@ -190,7 +185,7 @@ impl FailureDetector {
         eligible.min_by_key(|entry| entry.server.member.incarnation).map(|it| it.server.clone())
     }
 
-    /// Everybody, for people.
+    /// Returns the status of every known server.
     pub(super) fn status(&self, now: Time, view: &View) -> Vec<ServerStatus> {
         let status_of = |entry: &ServerEntry| ServerStatus {
             server: entry.server.clone(),
@@ -201,7 +196,7 @@ impl FailureDetector {
         self.servers.values().map(status_of).collect()
     }
 
-    /// Why nobody serves, if so.
+    /// Returns the reason why no server can act as primary, if any.
     pub(super) fn outage(&self, now: Time, state: &ViewState) -> Option<Outage> {
         let View { number, primary, backup } = &state.view;
         let Some(primary) = primary.clone() else { return Some(Outage::NoServers) };

@@ -1,8 +1,8 @@
-//! Safety: which view may follow, whatever is believed about who lives.
+//! Safety: the rules for which view may follow the current one.
 //!
-//! Everything here is decided from what is on disk and what a ping says of its sender. Who is dead
-//! is only believed ([`Suspicions`]), and no rule trusts it with anybody's data: with every belief
-//! wrong, the data still goes from view to view with the one who has it.
+//! Whether a view change is allowed depends only on the persistent state and on what a ping reports
+//! about its sender. Even if all [`Suspicions`] are wrong, the next primary has every acknowledged
+//! write.
 
 use protocol::mutants;
 use serde::{Deserialize, Serialize};
@@ -13,47 +13,49 @@ use crate::{
     view::{Incarnation, Role, Server, View, ViewNum},
 };
 
-/// What the service must never forget: the view in force, how far its primary has come with it,
-/// and which incarnations are used up. No time and no chance in it, so a model can walk through
-/// all its states.
+/// The persistent state of the view service.
+///
+/// It contains no time or randomness, so a model check can enumerate it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ViewState {
     /// The highest incarnation issued.
     pub last_incarnation: Incarnation,
-    /// The view in force.
+    /// The current view.
     pub view: View,
-    /// Its primary knows it.
+    /// Whether the primary has pinged with this view's number.
     pub is_adopted: bool,
-    /// Its primary said that its backup has everything, or that it has none. Only from then on may
-    /// somebody else become primary.
+    /// Whether the primary has adopted the view and its backup, if any, is synced. Only then may
+    /// another server become primary.
     pub is_acknowledged: bool,
 }
 
-/// What is believed of the others when a ping is heard. It decides when a view changes and whom
-/// is appointed, never whether a change is safe.
+/// The failure detector's output for one ping.
+///
+/// It affects when a view changes and which server becomes backup, never whether a change is safe.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Suspicions {
-    /// The primary is dead, or a later life of it was heard.
+    /// Whether the primary has timed out or restarted.
     pub is_primary_dead: bool,
-    /// There is a backup, and it is dead or a later life of it was heard.
+    /// Whether there is a backup that has timed out or restarted.
     pub is_backup_dead: bool,
-    /// The idle server to appoint if one is needed: never a life of the server that pings, nor of
-    /// a backup that is not gone.
+    /// The idle server to appoint if a backup is needed. Never on the sender's node or that of a
+    /// live backup.
     pub candidate: Option<Server>,
 }
 
-/// Records that do not continue the story: the log is not this service's, or not whole.
+/// A log record that is inconsistent with the preceding ones: the log is incomplete or belongs to
+/// another service.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the log goes on with {record:?}, which cannot follow {}", .state.view)]
+#[error("inconsistent log: {record:?} cannot follow {}", .state.view)]
 pub struct ReplayError {
-    /// What was known before.
+    /// The state before the record.
     pub state: Box<ViewState>,
-    /// What came then.
+    /// The offending record.
     pub record: Record,
 }
 
 impl ViewState {
-    /// A name for a new life, used up from now on.
+    /// Issues the next incarnation. Returns the reply and the record to save.
     pub fn issue_incarnation(&mut self) -> (JoinReply, Record) {
         self.last_incarnation.0 += 1;
         (
@@ -62,12 +64,12 @@ impl ViewState {
         )
     }
 
-    /// Whether a ping may be listened to at all. A life is over once a later one of the same
-    /// server is a member of the view.
+    /// Checks a ping against the persistent state.
     ///
     /// # Errors
     ///
-    /// Why not.
+    /// Fails if the ping names an incarnation or view that was never issued, or if a newer
+    /// incarnation of the sender is in the view.
     pub fn validate_ping(&self, ping: &Ping) -> Result<(), RequestError> {
         let Ping { server, view, inherited, .. } = ping;
         let sender = server.member.incarnation;
@@ -88,8 +90,7 @@ impl ViewState {
         }
     }
 
-    /// The whole of one admitted ping: notes what it says about the view in force, then replaces
-    /// that view, at most once, if there is a reason and it is safe. Returns what must be saved.
+    /// Handles a validated ping and returns the records to save. The view changes at most once.
     pub fn on_ping(&mut self, on_ping: &Ping, suspicions: &Suspicions) -> Vec<Record> {
         let mut records = Vec::new();
         records.extend(self.record_adoption(on_ping));
@@ -99,8 +100,8 @@ impl ViewState {
         records
     }
 
-    /// The primary of the view in force says that it knows the view, and perhaps that it may be
-    /// replaced. Neither is ever taken back.
+    /// Records that the primary has adopted, and possibly acknowledged, the current view. Neither
+    /// is ever revoked.
     fn record_adoption(&mut self, ping: &Ping) -> Option<Record> {
         let is_current_primary =
             self.view.role(ping.member()) == Role::Primary && ping.view == self.view.number;
@@ -113,8 +114,8 @@ impl ViewState {
         Some(Record::ViewAdopted { view: self.view.number, is_acknowledged: acknowledges })
     }
 
-    /// Who should be primary and backup now, if not those who are. Each way the view can change is
-    /// one paragraph; the first that applies is taken.
+    /// Returns the primary and backup of the next view, or `None` to keep the current one. The
+    /// first matching rule wins.
     fn next_members(
         &self,
         ping: &Ping,
@@ -125,16 +126,15 @@ impl ViewState {
         let candidate = || suspicions.candidate.clone();
         let is_acknowledged =
             self.is_acknowledged || mutants::is_enabled("promotes-without-acknowledgement");
-        // The first server that comes is the first primary: nobody has any data yet.
+        // There is no data before the first view, so any server may become primary.
         let Some(primary) = &self.view.primary else {
             return Some((ping.server.clone(), None));
         };
         let backup = self.view.backup.as_ref();
         let live_backup = backup.filter(|_| !suspicions.is_backup_dead);
 
-        // A later life of the primary. With the disk of the primary it *is* the primary of this
-        // view, so nothing has to be acknowledged. Without, its data is lost, and the backup must
-        // take over, if it is known to have everything.
+        // The primary has restarted. With its disk it still has all data, so it needs no
+        // acknowledgment. Without its disk the backup takes over, if known to be synced.
         if ping.inherits_from(primary.member) {
             let backup = live_backup.cloned().or_else(candidate);
             return Some((ping.server.clone(), backup));
@@ -144,8 +144,8 @@ impl ViewState {
             return Some((successor, candidate().or_else(|| Some(ping.server.clone()))));
         }
 
-        // The primary itself wants another backup. That no view is made but at its own ping keeps
-        // a primary that has just died from being stuck in a view it has never heard of.
+        // The backup changes only on the primary's own ping. Otherwise a primary that has just
+        // crashed could be left in a view that it will never acknowledge.
         if role == Role::Primary && ping.view == self.view.number {
             let needs_backup = backup.is_none();
             let is_backup_lost =
@@ -159,8 +159,8 @@ impl ViewState {
             };
         }
 
-        // The backup, or a later life of it with its disk, takes over from a primary that is gone:
-        // everything acknowledged is there, because the view was acknowledged.
+        // The backup, possibly restarted with its disk, replaces a dead primary. The view was
+        // acknowledged, so the backup has every acknowledged write.
         let has_backup_state = backup.is_some_and(|backup| ping.inherits_from(backup.member));
         if (role == Role::Backup || has_backup_state)
             && is_acknowledged
@@ -177,11 +177,11 @@ impl ViewState {
         None
     }
 
-    /// Puts the next view in force.
+    /// Moves to the next view.
     ///
     /// # Panics
     ///
-    /// If the same server would be primary and backup, or nothing would change: our own bug.
+    /// Panics if primary and backup are the same node, or if the members are unchanged.
     fn change_view(&mut self, primary: Server, backup: Option<Server>) -> Record {
         let node_of = |server: &Server| server.member.node;
         assert!(
@@ -194,7 +194,7 @@ impl ViewState {
                 .servers()
                 .map(|server| server.member)
                 .eq(self.view.servers().map(|server| server.member)),
-            "a view differs from the one before"
+            "a view change must change the members"
         );
         self.set_view(view.clone());
         Record::NewView(view)
@@ -204,11 +204,11 @@ impl ViewState {
         (self.view, self.is_adopted, self.is_acknowledged) = (view, false, false);
     }
 
-    /// What a record of an earlier life says. `is_first` is the oldest that was kept.
+    /// Applies a log record during recovery. `is_first` marks the oldest retained record.
     ///
     /// # Errors
     ///
-    /// If it does not follow what was before.
+    /// Fails if the record is inconsistent with the current state.
     pub fn replay(&mut self, record: Record, is_first: bool) -> Result<(), ReplayError> {
         let is_consistent = match &record {
             Record::IncarnationIssued(incarnation) => incarnation.0 == self.last_incarnation.0 + 1,

@@ -1,21 +1,21 @@
-//! A checkpoint may fall between any two records, and a crash between any two as well.
+//! Checkpoints, and eviction of idle servers.
 
 use viewservice::{Record, ViewService};
 
 use crate::harness::{Harness, node};
 
-/// One ping may save two records, that the view was adopted and that it was replaced. Wherever the
-/// checkpoint falls, the log that is left can be read again.
+/// One ping can save two records: an adoption and a new view. Every log prefix must recover,
+/// wherever the checkpoint falls.
 #[test]
 fn checkpoint_never_splits_records_of_one_ping() {
     let mut checkpoints = 0;
     for joins in 990..=1_005 {
         let mut harness = Harness::new();
         harness.start_empty(1);
-        // An idle server waits for the first view to be adopted, and one ping does both.
+        // With an idle server waiting, the primary's next ping saves both records.
         harness.start_empty(2);
         for number in 0..joins {
-            harness.try_join(3 + number % 7).expect("a name that nobody uses");
+            harness.try_join(3 + number % 7).expect("the node id is unused");
         }
         harness.start_empty(2);
         let view = harness.ping(1, 1);
@@ -33,10 +33,10 @@ fn checkpoint_never_splits_records_of_one_ping() {
         harness.restart_service();
         assert_eq!(*harness.core().state(), state);
     }
-    assert!(checkpoints > 0, "some of these logs were shortened");
+    assert!(checkpoints > 0, "no log was truncated");
 }
 
-/// Names that nobody pings under any more make room for others, also if nobody pings at all.
+/// Eviction must not depend on a ping arriving.
 #[test]
 fn join_evicts_long_silent_idle_servers() {
     let mut harness = Harness::new();
@@ -45,5 +45,5 @@ fn join_evicts_long_silent_idle_servers() {
     }
     assert_eq!(harness.try_join(100), Err(viewservice::RequestError::TooManyServers));
     harness.advance(20_000);
-    assert!(harness.try_join(100).is_ok(), "{} is new, and the others are gone", node(100));
+    assert!(harness.try_join(100).is_ok(), "{} should replace an evicted server", node(100));
 }

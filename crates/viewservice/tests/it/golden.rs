@@ -1,4 +1,4 @@
-//! The bytes of records and of messages: written by one version, read by another.
+//! Golden bytes of records and messages, which must stay compatible across versions.
 
 use std::time::Duration;
 
@@ -69,7 +69,7 @@ fn golden_bytes_of_every_record() {
         for end in 0..bytes.len() {
             assert!(
                 decode::<Record>(&bytes[..end]).is_err(),
-                "{end} bytes of {record:?} mean something"
+                "a {end}-byte prefix of {record:?} was decoded"
             );
         }
         bytes[0] += 1;
@@ -78,7 +78,6 @@ fn golden_bytes_of_every_record() {
     }
 }
 
-/// Spoilt bytes mean something else or nothing; they never hurt, and what they mean has one form.
 #[test]
 fn corrupt_records_round_trip_or_fail_to_decode() {
     let mut rng = Rng::new(8117);
@@ -97,11 +96,11 @@ fn corrupt_records_round_trip_or_fail_to_decode() {
         if let Ok(record) = decode::<Record>(&bytes) {
             let mut reencoded = Vec::new();
             encode(&record, &mut reencoded);
-            assert_eq!(decode::<Record>(&reencoded).expect("its own bytes"), record);
+            assert_eq!(decode::<Record>(&reencoded).expect("round trip"), record);
             decoded += 1;
         }
     }
-    assert!(decoded > 1_000, "most changes of a letter in an address mean another address");
+    assert!(decoded > 1_000, "a changed address byte should usually still decode");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! One view service in virtual time, and servers that say what a scenario wants said.
+//! A harness that drives the view service's core in virtual time.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -9,12 +9,12 @@ use viewservice::{
     RequestError, SERVICE_NODE, Server, Status, View, ViewNum, ViewService,
 };
 
-/// A service whose disk is quick, and what is told to it.
+/// A view service whose records are durable immediately. The test plays the servers.
 pub struct Harness {
     driver: Driver<ViewService>,
     disk: Vec<(Lsn, Record)>,
     pub now: Time,
-    /// The life each server is in.
+    /// The current incarnation of each server.
     incarnations: BTreeMap<u16, Incarnation>,
 }
 
@@ -40,13 +40,13 @@ impl Harness {
         Driver::new(desk)
     }
 
-    /// The service dies and comes back with its disk. Its clock begins anew.
+    /// Restarts the service from its log and resets the clock.
     pub fn restart_service(&mut self) {
         self.driver = Self::recover(&self.disk);
         self.now = Time::ZERO;
     }
 
-    /// What is on its disk.
+    /// Returns the retained log records.
     pub fn disk(&self) -> &[(Lsn, Record)] {
         &self.disk
     }
@@ -55,7 +55,7 @@ impl Harness {
         self.driver.core()
     }
 
-    /// Asks, as the server `peer` proved to be or as a bystander.
+    /// Sends `request` from the server `peer`, or from a client if `None`.
     pub fn call(&mut self, peer: Option<NodeId>, request: Request) -> Reply {
         self.driver.now = self.now;
         let next = self.driver.raw_node.saved_lsn().0 + 1;
@@ -68,27 +68,28 @@ impl Harness {
     pub fn try_join(&mut self, id: u16) -> Result<Incarnation, RequestError> {
         match self.call(Some(node(id)), Request::Join(Join { node: node(id) })) {
             Reply::Join(result) => result.map(|JoinReply { incarnation }| incarnation),
-            other => panic!("a join is answered by {other:?}"),
+            other => panic!("unexpected reply: {other:?}"),
         }
     }
 
     pub fn try_ping(&mut self, ping: Ping) -> Result<View, RequestError> {
         match self.call(Some(ping.member().node), Request::Ping(ping)) {
             Reply::Ping(result) => result.map(|reply| reply.view),
-            other => panic!("a ping is answered by {other:?}"),
+            other => panic!("unexpected reply: {other:?}"),
         }
     }
 
-    /// What server `number` says in its present life, having adopted `view`, and nothing special.
+    /// Builds a ping without flags from the current incarnation of server `id`.
     pub fn make_ping(&self, id: u16, view: u64) -> Ping {
-        let incarnation = *self.incarnations.get(&id).expect("it joined");
+        let incarnation = *self.incarnations.get(&id).expect("the server has joined");
         let member = Member { node: node(id), incarnation };
         let server = Server { member, addr: format!("host{id}:1") };
         let view = ViewNum(view);
         Ping { server, view, is_backup_synced: false, inherited: Vec::new(), is_backup_lost: false }
     }
 
-    /// The course's `Ping(0)`: a new life begins and says so. Waits until its name is free.
+    /// Starts server `id` without state: waits until the id is free, joins and pings. `Ping(0)` in
+    /// the 6.824 lab.
     pub fn start_empty(&mut self, id: u16) -> View {
         let incarnation = match self.try_join(id) {
             Err(RequestError::NodeIdInUse) => {
@@ -102,9 +103,9 @@ impl Harness {
         self.try_ping(ping).expect("it is listened to")
     }
 
-    /// A new life that has the disk of all its earlier ones.
+    /// Starts a new incarnation of server `id` that inherits from the previous one.
     pub fn restart_with_disk(&mut self, id: u16) -> View {
-        let previous = *self.incarnations.get(&id).expect("it lived before");
+        let previous = *self.incarnations.get(&id).expect("the server has joined");
         self.now = self.now.plus(Duration::from_millis(150));
         let incarnation = self.try_join(id).expect("a name");
         self.incarnations.insert(id, incarnation);
@@ -112,19 +113,19 @@ impl Harness {
         self.try_ping(ping).expect("it is listened to")
     }
 
-    /// The course's `Ping(view)`: adopted, and everything installed.
+    /// Pings with `view` and reports the backup as synced. `Ping(view)` in the 6.824 lab.
     pub fn ping(&mut self, id: u16, view: u64) -> View {
         let ping = Ping { is_backup_synced: true, ..self.make_ping(id, view) };
         self.try_ping(ping).expect("it is listened to")
     }
 
-    /// Adopted, and the backup has not everything yet.
+    /// Pings with `view` without reporting the backup as synced.
     pub fn adopt(&mut self, id: u16, view: u64) -> View {
         let ping = self.make_ping(id, view);
         self.try_ping(ping).expect("it is listened to")
     }
 
-    /// So many intervals pass; in each, these servers say that they have adopted those views.
+    /// Advances by `count` ping intervals and sends the `(server, view)` pings in each.
     pub fn run_intervals(&mut self, count: u32, pings: &[(u16, u64)]) {
         for _ in 0..count {
             self.now = self.now.plus(PING_INTERVAL);
@@ -142,29 +143,29 @@ impl Harness {
         Member { node: node(id), incarnation: self.incarnations[&id] }
     }
 
-    /// The view in force, as a bystander sees it.
+    /// Returns the current view.
     pub fn get(&mut self) -> View {
         match self.call(None, Request::Get) {
             Reply::View(view) => view,
-            other => panic!("a get is answered by {other:?}"),
+            other => panic!("unexpected reply: {other:?}"),
         }
     }
 
     pub fn status(&mut self) -> Status {
         match self.call(None, Request::Status) {
             Reply::Status(status) => status,
-            other => panic!("a status is answered by {other:?}"),
+            other => panic!("unexpected reply: {other:?}"),
         }
     }
 
-    /// The number of the view, its primary and its backup; 0 for nobody.
+    /// Returns `(view number, primary, backup)`, with 0 for a vacant role.
     pub fn summary(&mut self) -> (u64, u16, u16) {
         let view = self.get();
         let id_of = |server: Option<Server>| server.map_or(0, |it| it.member.node.0);
         (view.number.0, id_of(view.primary), id_of(view.backup))
     }
 
-    /// View 2 with server 1 as primary and server 2 as backup.
+    /// Sets up view 2 with primary n1 and backup n2, not yet acknowledged.
     pub fn unacknowledged_pair() -> Self {
         let mut harness = Self::new();
         harness.start_empty(1);
@@ -174,7 +175,7 @@ impl Harness {
         harness
     }
 
-    /// The same, acknowledged.
+    /// Sets up the acknowledged view 2 with primary n1 and backup n2.
     pub fn pair() -> Self {
         let mut harness = Self::unacknowledged_pair();
         harness.ping(1, 2);

@@ -1,5 +1,4 @@
-//! What must be refused, and that nothing has changed then; and what a service's own restart and
-//! a server with its disk may expect.
+//! Invalid requests are rejected without changing the state.
 
 use protocol::{NodeId, Time};
 use viewservice::{
@@ -12,7 +11,7 @@ use crate::{
     harness::{Harness, node},
 };
 
-/// What can be seen of a service from outside, but for the passing of time.
+/// Returns the status and the log length, ignoring elapsed times.
 fn observable_state(harness: &mut Harness) -> String {
     let mut status = harness.status();
     for server in &mut status.servers {
@@ -68,11 +67,11 @@ fn join_is_rejected_while_node_id_in_use() {
     let before = observable_state(&mut harness);
     harness.advance(149);
     assert_eq!(harness.try_join(2), Err(RequestError::NodeIdInUse));
-    assert_eq!(observable_state(&mut harness), before, "no number was burned");
+    assert_eq!(observable_state(&mut harness), before, "no incarnation was issued");
     harness.advance(1);
     assert_eq!(harness.try_join(2), Ok(Incarnation(3)));
-    assert_eq!(harness.try_join(2), Ok(Incarnation(4)), "a join that is repeated burns one more");
-    assert_eq!(harness.adopt(2, 2).number, ViewNum(2), "who only has a name has not begun to live");
+    assert_eq!(harness.try_join(2), Ok(Incarnation(4)), "a repeated join issues another");
+    assert_eq!(harness.adopt(2, 2).number, ViewNum(2), "a join alone supersedes no member");
 }
 
 #[test]
@@ -84,7 +83,7 @@ fn superseded_incarnation_is_rejected() {
     assert_eq!(harness.try_ping(stale_ping.clone()), Err(RequestError::Superseded { by }));
     harness.ping(1, 2);
     harness.restart_service();
-    // Only the disk remembers now, and the later life is a member of the view.
+    // The failure detector was reset, but the persistent view has the newer incarnation.
     assert_eq!(harness.try_ping(stale_ping), Err(RequestError::Superseded { by }));
 }
 
@@ -118,7 +117,7 @@ fn excess_server_is_rejected_until_eviction() {
     excess.server.member.node = NodeId(last + 1);
     assert_eq!(harness.try_ping(excess), Err(RequestError::TooManyServers));
     assert_eq!(observable_state(&mut harness), before);
-    // The idle ones fall silent for good; the members of the view are never forgotten.
+    // Silent idle servers are evicted; view members never are.
     harness.run_intervals(101, &[(1, 2), (2, 2)]);
     assert_eq!(harness.status().servers.len(), 2);
     harness.start_empty(last + 1);
@@ -133,10 +132,10 @@ fn lost_backup_is_not_reappointed_during_cooldown() {
     assert_eq!((view.number, view.backup), (ViewNum(3), None));
     let cooldown = (BACKUP_COOLDOWN.as_millis() / 100) as u32;
     harness.run_intervals(cooldown - 1, &[(2, 2), (1, 3)]);
-    assert_eq!(harness.summary(), (3, 1, 0), "it lives, but its primary cannot reach it");
+    assert_eq!(harness.summary(), (3, 1, 0), "n2 is alive but in its cooldown");
     harness.run_intervals(2, &[(2, 2), (1, 3)]);
-    assert_eq!(harness.summary(), (4, 1, 2), "one more try");
-    // Another one is free to try at once.
+    assert_eq!(harness.summary(), (4, 1, 2), "the cooldown has ended");
+    // Another server can be appointed immediately.
     harness.start_empty(3);
     let lost = Ping { is_backup_lost: true, ..harness.make_ping(1, 4) };
     harness.try_ping(lost).expect("it is listened to");
@@ -145,20 +144,20 @@ fn lost_backup_is_not_reappointed_during_cooldown() {
 
 #[test]
 fn primary_restarted_with_disk_stays_primary() {
-    // Before it acknowledged anything: nobody else could have.
+    // The view is unacknowledged, so no other server could take over.
     let mut harness = Harness::unacknowledged_pair();
     harness.ping(2, 2);
     assert_eq!(harness.summary(), (2, 1, 2));
     let view = harness.restart_with_disk(1);
     assert_eq!((view.number, view.role(harness.member(1))), (ViewNum(3), Role::Primary));
-    assert_eq!(view.role(harness.member(2)), Role::Backup, "to be filled anew");
-    // After the backup took over it has nothing that counts.
+    assert_eq!(view.role(harness.member(2)), Role::Backup, "n2 stays backup");
+    // After a failover, the old primary's disk is stale.
     let mut harness = Harness::pair();
     harness.run_intervals(6, &[(2, 2)]);
     assert_eq!(harness.restart_with_disk(1).role(harness.member(2)), Role::Primary);
 }
 
-/// A ping that is lost between two restarts must not strand the data.
+/// A ping lost between two restarts must not make the data unusable.
 #[test]
 fn server_inherits_from_every_listed_incarnation() {
     let mut harness = Harness::new();
@@ -167,7 +166,7 @@ fn server_inherits_from_every_listed_incarnation() {
     let first = harness.member(1).incarnation;
     harness.advance(1000);
     let second = harness.try_join(1).expect("a name");
-    // That life never got a ping through.
+    // The second incarnation never pings.
     let third = harness.try_join(1).expect("a name");
     let mut ping = harness.make_ping(1, 0);
     ping.server.member.incarnation = third;
@@ -177,8 +176,7 @@ fn server_inherits_from_every_listed_incarnation() {
     assert_eq!(harness.try_ping(both).map(|view| view.number), Ok(ViewNum(2)));
 }
 
-/// A server that was started without its disk, for one life, was somebody else in that life: what
-/// its disk has is older than what that life knew.
+/// If one incarnation ran without the disk, the disk lacks that incarnation's writes.
 #[test]
 fn server_does_not_inherit_from_unlisted_incarnation() {
     let mut harness = Harness::pair();
@@ -186,7 +184,7 @@ fn server_does_not_inherit_from_unlisted_incarnation() {
     harness.advance(300);
     harness.start_empty(2);
     let diskless = harness.member(2).incarnation;
-    // That life gets everything, takes over, and serves.
+    // The diskless incarnation is synced and then promoted.
     harness.ping(1, 2);
     harness.ping(1, 3);
     for _ in 0..7 {
@@ -225,10 +223,10 @@ fn backup_restarted_with_disk_takes_over() {
     };
     let mut harness = Harness::pair();
     let inherited = harness.member(2).incarnation;
-    assert_eq!(harness.restart_with_disk(2).number, ViewNum(2), "the primary may live still");
+    assert_eq!(harness.restart_with_disk(2).number, ViewNum(2), "the primary has not timed out");
     keep_pinging(&mut harness, inherited);
     assert_eq!(harness.summary(), (3, 2, 0));
-    // Not from a view that was not acknowledged.
+    // No takeover from an unacknowledged view.
     let mut harness = Harness::unacknowledged_pair();
     harness.adopt(1, 2);
     let inherited = harness.member(2).incarnation;
@@ -245,7 +243,7 @@ fn service_restart_preserves_view_state() {
         let before = harness.core().state().clone();
         harness.restart_service();
         assert_eq!(harness.core().state(), &before);
-        // The members need up to a second to find the way back, and one is quicker.
+        // The members reconnect at different times.
         harness.advance(300);
         harness.ping(1, 2);
         harness.advance(400);
@@ -256,10 +254,10 @@ fn service_restart_preserves_view_state() {
         assert_eq!(
             harness.try_join(1),
             Err(RequestError::NodeIdInUse),
-            "its members are taken as just heard"
+            "view members count as alive"
         );
     }
-    // One that does not come back is dead all the same.
+    // A member that never reconnects still times out.
     harness.restart_service();
     harness.run_intervals(16, &[(2, 2)]);
     assert_eq!(harness.summary(), (3, 2, 0));
@@ -268,7 +266,7 @@ fn service_restart_preserves_view_state() {
 #[test]
 fn paused_service_suspects_no_server() {
     let mut harness = Harness::pair();
-    // Its machine slept; the first who comes back must not find the other dead.
+    // The first ping after the pause must not make the other server look dead.
     for pause in [301, 700, 60_000] {
         harness.advance(pause);
         harness.ping(1, 2);
@@ -302,7 +300,7 @@ fn inconsistent_log_fails_recovery() {
     for missing in (0..records.len() - 1).filter(is_required) {
         let mut with_gap = records.clone();
         with_gap.remove(missing);
-        let error = ViewService::recover(with_gap).expect_err("a hole is noticed").to_string();
+        let error = ViewService::recover(with_gap).expect_err("the gap is detected").to_string();
         assert!(error.contains("cannot follow"), "{error}");
     }
     let mut with_duplicate = records.clone();
@@ -311,7 +309,7 @@ fn inconsistent_log_fails_recovery() {
     let stale_checkpoint = (records[0].0, Record::Checkpoint(ViewState::default()));
     let mut rewound = records.clone();
     rewound.push(stale_checkpoint);
-    assert!(ViewService::recover(rewound).is_err(), "a checkpoint in the middle changes nothing");
+    assert!(ViewService::recover(rewound).is_err(), "a checkpoint must match the replayed state");
     assert!(harness.now == Time::ZERO);
 }
 

@@ -1,11 +1,10 @@
-//! Every order of events in a small world, on the shipped rules.
+//! A bounded model check of the production succession rules.
 //!
-//! Three servers, and a service whose disk may lag and which may die at any moment. Whatever was
-//! ever said may be heard at any later time, any number of times, or never. Who is believed dead
-//! and who is appointed is up to chance: every belief is tried at every ping.
+//! The model has three servers and a service that may crash at any step. Any ping that was sent may
+//! be delivered later any number of times. Every failure detector output is tried for every ping.
 //!
-//! Beside the rules about views there is a store, as small as can be: the number of the newest
-//! write that somebody was told is done. Whoever could answer a client must have it.
+//! The store is reduced to the number of the last acknowledged write. Any server that could reply
+//! to a client must have that write.
 
 mod sim_cluster;
 
@@ -50,14 +49,14 @@ fn pair(options: Options) -> SimCluster {
     }
     let deliver_ping = |cluster: &mut SimCluster, node: u16, candidate: Option<u16>| {
         let server = |node: u16| {
-            let incarnation = cluster.servers[usize::from(node) - 1].incarnation.expect("named");
+            let incarnation = cluster.servers[usize::from(node) - 1].incarnation.expect("joined");
             Server { member: Member { node: NodeId(node), incarnation }, addr: String::new() }
         };
         let last = cluster
             .sent_pings
             .iter()
             .rfind(|ping| ping.member() == server(node).member)
-            .expect("it spoke");
+            .expect("a ping was sent");
         let suspicions = Suspicions { candidate: candidate.map(server), ..Suspicions::default() };
         let ping = last.clone();
         cluster.apply(Step::DeliverPing { ping, beliefs: suspicions });
@@ -81,7 +80,7 @@ fn pair(options: Options) -> SimCluster {
     cluster
 }
 
-/// No order of events breaks a rule, and each two servers are primary and backup in some order.
+/// Checks that all invariants hold, and that every primary/backup combination is reached.
 fn check(start: SimCluster) {
     let mut pairs = BTreeSet::new();
     let explored = sim::explore(start, if sim::is_soak() { 12 } else { 10 }, |cluster| {
@@ -90,9 +89,9 @@ fn check(start: SimCluster) {
         {
             pairs.insert((primary.member.node, backup.member.node));
         }
-        cluster.violations.first().map_or(Ok(()), |invariant| Err(format!("broken: {invariant}")))
+        cluster.violations.first().map_or(Ok(()), |invariant| Err(format!("violated: {invariant}")))
     });
-    explored.expect("every rule holds");
+    explored.expect("every invariant holds");
     assert_eq!(pairs.len(), 6, "{pairs:?}");
 }
 
@@ -108,8 +107,7 @@ fn invariants_hold_from_acknowledged_pair() {
     check(pair(Options { has_slow_disk: true, ..Options::default() }));
 }
 
-/// A search that never found anything proves nothing: two classic mistakes of servers, which no
-/// view service can make good.
+/// Shows that the check can fail, using two server bugs that no view service can compensate for.
 #[test]
 fn model_check_detects_data_loss_by_faulty_servers() {
     let early_ack = Options { acks_early: true, ..Options::default() };

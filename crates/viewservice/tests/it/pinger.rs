@@ -1,4 +1,4 @@
-//! A server's side of the conversation, call by call.
+//! The pinger's scheduling of joins and pings.
 
 use std::time::Duration;
 
@@ -20,10 +20,10 @@ fn poll(pinger: &mut Pinger, now: Time) -> Option<Request> {
     pinger.poll(now, ViewNum(3), true, false)
 }
 
-/// A pinger that has been named 7 at time zero.
+/// Returns a pinger that received incarnation 7 at time zero.
 fn joined_pinger(inherited: Vec<Incarnation>) -> Pinger {
     let mut pinger = Pinger::new(NodeId(2), "there".to_owned(), inherited);
-    assert_eq!(pinger.deadline(), Time::ZERO, "the first call is due at birth");
+    assert_eq!(pinger.deadline(), Time::ZERO, "the first call is due immediately");
     assert!(matches!(poll(&mut pinger, Time::ZERO), Some(Request::Join(_))));
     pinger.on_sent(CallId(1));
     assert_eq!(
@@ -38,7 +38,7 @@ fn joins_then_pings_every_interval() {
     let mut pinger = joined_pinger(vec![Incarnation(4)]);
     for tick in 0..5 {
         let now = at(100 * tick);
-        assert_eq!(pinger.deadline().max(now), now, "it is due");
+        assert_eq!(pinger.deadline().max(now), now, "a ping is due");
         let member = Member { node: NodeId(2), incarnation: Incarnation(7) };
         let server = Server { member, addr: "there".to_owned() };
         let (inherited, view) = (vec![Incarnation(4)], ViewNum(3));
@@ -54,7 +54,7 @@ fn joins_then_pings_every_interval() {
             pinger.on_reply(at(100 * tick + 3), call, reply),
             PingerEvent::View(View::default())
         );
-        assert_eq!(pinger.deadline(), now.plus(PING_INTERVAL), "an answer is no reason to ping");
+        assert_eq!(pinger.deadline(), now.plus(PING_INTERVAL), "a reply triggers no ping");
         assert_eq!(poll(&mut pinger, at(100 * tick + 99)), None);
     }
 }
@@ -65,14 +65,14 @@ fn late_reply_to_expired_call_still_delivers_view() {
     assert!(poll(&mut pinger, at(0)).is_some());
     pinger.on_sent(CallId(2));
     assert_eq!(poll(&mut pinger, at(99)), None);
-    assert!(poll(&mut pinger, at(100)).is_some(), "the next one goes out");
+    assert!(poll(&mut pinger, at(100)).is_some(), "the first call has expired");
     pinger.on_sent(CallId(3));
     let view = View { number: ViewNum(9), ..View::default() };
     let late = Reply::Ping(Ok(PingReply { view: view.clone() }));
     assert_eq!(pinger.on_reply(at(150), CallId(2), late), PingerEvent::View(view));
-    assert_eq!(poll(&mut pinger, at(150)), None, "the later call is under way still");
+    assert_eq!(poll(&mut pinger, at(150)), None, "the second call is still in flight");
     pinger.on_failed(at(160), CallId(3));
-    assert_eq!(poll(&mut pinger, at(160)), None, "who fails at once is not called without pause");
+    assert_eq!(poll(&mut pinger, at(160)), None, "a failed call is not retried immediately");
     assert!(poll(&mut pinger, at(200)).is_some());
 }
 
@@ -82,7 +82,7 @@ fn ping_soon_waits_only_for_call_in_flight() {
     assert!(poll(&mut pinger, at(0)).is_some());
     pinger.on_sent(CallId(2));
     pinger.ping_soon();
-    assert_eq!(poll(&mut pinger, at(10)), None, "the call under way did not carry them");
+    assert_eq!(poll(&mut pinger, at(10)), None, "a call is in flight");
     let reply = Reply::Ping(Ok(PingReply { view: View::default() }));
     pinger.on_reply(at(11), CallId(2), reply.clone());
     assert_eq!(pinger.deadline(), Time::ZERO);
@@ -90,7 +90,7 @@ fn ping_soon_waits_only_for_call_in_flight() {
     pinger.on_sent(CallId(3));
     pinger.on_reply(at(12), CallId(3), reply);
     pinger.ping_soon();
-    assert!(poll(&mut pinger, at(13)).is_some(), "no call is under way: at once");
+    assert!(poll(&mut pinger, at(13)).is_some(), "no call is in flight");
     assert_eq!(pinger.deadline(), at(113));
 }
 
@@ -108,7 +108,7 @@ fn only_first_join_reply_sets_incarnation() {
     assert_eq!(
         pinger.on_reply(at(102), CallId(2), join_reply(6)),
         PingerEvent::Ignored,
-        "6 is burned"
+        "6 stays unused"
     );
     assert_eq!(pinger.member().map(|it| it.incarnation), Some(Incarnation(5)));
     let in_use = Reply::Join(Err(RequestError::NodeIdInUse));
@@ -120,13 +120,13 @@ fn only_first_join_reply_sets_incarnation() {
         other.on_reply(at(1), CallId(1), in_use),
         PingerEvent::Error(RequestError::NodeIdInUse)
     );
-    assert!(matches!(poll(&mut other, at(100)), Some(Request::Join(_))), "it asks again");
+    assert!(matches!(poll(&mut other, at(100)), Some(Request::Join(_))), "the join is retried");
 }
 
 #[test]
 fn view_member_stops_reporting_inherited_incarnations() {
     let mut pinger = joined_pinger(vec![Incarnation(4)]);
-    let member = pinger.member().expect("named");
+    let member = pinger.member().expect("joined");
     let server = Server { member, addr: "there".to_owned() };
     let inherited = |pinger: &mut Pinger, now: Time| match poll(pinger, now) {
         Some(Request::Ping(ping)) => ping.inherited,
@@ -135,7 +135,7 @@ fn view_member_stops_reporting_inherited_incarnations() {
     assert_eq!(inherited(&mut pinger, at(0)), [Incarnation(4)]);
     pinger.on_sent(CallId(2));
     pinger.on_reply(at(1), CallId(2), Reply::Ping(Ok(PingReply { view: View::default() })));
-    assert_eq!(inherited(&mut pinger, at(100)), [Incarnation(4)], "it is still idle");
+    assert_eq!(inherited(&mut pinger, at(100)), [Incarnation(4)], "still idle");
     pinger.on_sent(CallId(3));
     let view = View { number: ViewNum(5), primary: Some(server), backup: None };
     pinger.on_reply(at(101), CallId(3), Reply::Ping(Ok(PingReply { view })));

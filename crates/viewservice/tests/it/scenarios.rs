@@ -1,5 +1,4 @@
-//! Scenarios in virtual time. An interval is 100 ms; a server that was not heard
-//! for five of them is dead.
+//! View changes in virtual time. The ping interval is 100 ms, and a server is suspected after five.
 
 use protocol::Time;
 use viewservice::{Outage, Ping, Role};
@@ -11,10 +10,10 @@ fn no_primary_before_first_ping() {
     let mut harness = Harness::new();
     assert_eq!(harness.summary(), (0, 0, 0));
     harness.advance(10_000);
-    assert_eq!(harness.summary(), (0, 0, 0), "looking does not volunteer");
+    assert_eq!(harness.summary(), (0, 0, 0), "a get registers no server");
     assert_eq!(harness.status().outage, Some(Outage::NoServers));
     harness.try_join(1).expect("a name");
-    assert_eq!(harness.summary(), (0, 0, 0), "a name alone activates nothing");
+    assert_eq!(harness.summary(), (0, 0, 0), "a join registers no server");
 }
 
 #[test]
@@ -49,7 +48,8 @@ fn backup_is_appointed_once_primary_adopts_view() {
     assert_eq!((view.number.0, view.role(harness.member(2))), (2, Role::Backup));
 }
 
-/// The primary's last ping is at zero; the backup's come at `phase`, and every interval after.
+/// Returns the time from the primary's last ping to the failover. The backup first pings `phase` ms
+/// after it.
 fn failover_millis(phase: u64) -> u64 {
     let mut harness = Harness::pair();
     harness.ping(1, 2);
@@ -59,7 +59,7 @@ fn failover_millis(phase: u64) -> u64 {
         harness.ping(2, 2);
         let elapsed = harness.now.since(last_ping).as_millis() as u64;
         match harness.summary() {
-            (2, 1, 2) => assert!(elapsed <= 600, "nobody took over within {elapsed} ms"),
+            (2, 1, 2) => assert!(elapsed <= 600, "no failover after {elapsed} ms"),
             (3, 2, 0) => return elapsed,
             other => panic!("{other:?}"),
         }
@@ -71,8 +71,8 @@ fn failover_millis(phase: u64) -> u64 {
 fn failover_takes_five_to_six_ping_intervals() {
     let all: Vec<u64> = (0..100).map(failover_millis).collect();
     let (first, last) = (all.iter().min().copied(), all.iter().max().copied());
-    assert!(first > Some(500), "five intervals are not over: {first:?}");
-    assert!(last <= Some(600), "the sixth is over: {last:?}");
+    assert!(first > Some(500), "failover too early: {first:?}");
+    assert!(last <= Some(600), "failover too late: {last:?}");
 }
 
 #[test]
@@ -84,11 +84,7 @@ fn old_primary_rejoins_as_backup() {
         harness.ping(2, 3);
         if keeps_incarnation {
             let view = harness.ping(1, 2);
-            assert_eq!(
-                view.role(harness.member(1)),
-                Role::Idle,
-                "it is told that it is nobody now"
-            );
+            assert_eq!(view.role(harness.member(1)), Role::Idle, "the old primary is idle");
         } else {
             harness.start_empty(1);
         }
@@ -109,7 +105,7 @@ fn failover_appoints_new_backup_in_same_view() {
 fn restarted_primary_is_replaced_without_timeout() {
     let mut harness = Harness::pair();
     harness.run_intervals(3, &[(1, 2), (2, 2)]);
-    assert_eq!(harness.start_empty(1).number.0, 3, "in the answer to its first ping");
+    assert_eq!(harness.start_empty(1).number.0, 3, "the first ping changes the view");
     harness.run_intervals(1, &[(2, 2)]);
     assert_eq!(harness.summary(), (3, 2, 1));
 }
@@ -124,7 +120,7 @@ fn backup_restart_causes_view_change() {
     assert_ne!(harness.member(2), first);
     let second = harness.member(2);
     assert_eq!(harness.get().role(second), Role::Backup);
-    assert_eq!(harness.get().role(first), Role::Idle, "the old life is nobody");
+    assert_eq!(harness.get().role(first), Role::Idle, "the old incarnation has no role");
 }
 
 #[test]
@@ -140,7 +136,7 @@ fn silent_backup_is_dropped_or_replaced() {
 
 #[test]
 fn backup_of_unacknowledged_view_is_not_promoted() {
-    // The backup of view 2 has not everything: its primary adopted the view, and fell silent.
+    // The primary adopts view 2 and goes silent before its backup is synced.
     let mut harness = Harness::unacknowledged_pair();
     harness.adopt(1, 2);
     for _ in 0..15 {
@@ -148,17 +144,18 @@ fn backup_of_unacknowledged_view_is_not_promoted() {
         assert_eq!(harness.summary(), (2, 1, 2));
     }
     let outage = harness.status().outage;
-    assert!(matches!(outage, Some(Outage::Unacknowledged { .. })), "people are told: {outage:?}");
-    // The acknowledgement comes late; then the primary dies for good.
+    assert!(matches!(outage, Some(Outage::Unacknowledged { .. })), "{outage:?}");
+    // The primary acknowledges late, then crashes.
     harness.ping(1, 2);
     assert_eq!((harness.summary(), harness.status().outage), ((2, 1, 2), None));
     harness.run_intervals(6, &[(2, 2)]);
-    assert_eq!(harness.summary(), (3, 2, 0), "the change that had to wait");
+    assert_eq!(harness.summary(), (3, 2, 0), "now the backup is promoted");
 }
 
 #[test]
 fn idle_server_never_becomes_primary() {
-    // Both members die after acknowledging; then the new primary dies before acknowledging.
+    // Either both members of an acknowledged view crash, or a promoted backup crashes before
+    // acknowledging.
     for promoted in [false, true] {
         let mut harness = Harness::pair();
         let before = if promoted {
@@ -170,7 +167,7 @@ fn idle_server_never_becomes_primary() {
         assert_eq!(harness.summary(), before);
         for interval in 0..20 {
             harness.advance(100);
-            // It restarts now and then; it never has any data.
+            // n3 restarts repeatedly and never has any data.
             if interval % 5 == 0 {
                 harness.start_empty(3);
             } else {
@@ -178,9 +175,9 @@ fn idle_server_never_becomes_primary() {
             }
             assert_eq!(harness.summary(), before);
         }
-        let outage = harness.status().outage.expect("people are told").to_string();
-        for advice in ["let it be heard again", "with its disk", "if it had no disk, the data is"] {
-            assert!(outage.contains(advice), "and what to do: {outage}");
+        let outage = harness.status().outage.expect("an outage is reported").to_string();
+        for advice in ["Reconnect a server", "with its disk", "the data is lost"] {
+            assert!(outage.contains(advice), "advice is missing: {outage}");
         }
     }
 }
@@ -188,33 +185,29 @@ fn idle_server_never_becomes_primary() {
 #[test]
 fn dead_server_is_not_appointed_backup() {
     let mut harness = Harness::pair();
-    // It pings once while it is not needed, and dies.
+    // n3 pings once while idle, then crashes.
     harness.start_empty(3);
     harness.run_intervals(3, &[(1, 2), (2, 2)]);
     harness.run_intervals(6, &[(1, 2)]);
-    assert_eq!(
-        harness.summary(),
-        (3, 1, 0),
-        "the backup is gone, and so is the one that came once"
-    );
+    assert_eq!(harness.summary(), (3, 1, 0), "both n2 and n3 are dead");
 }
 
 #[test]
 fn redundant_pings_cause_no_view_change() {
     let mut harness = Harness::pair();
     harness.start_empty(3);
-    // Noisy: everybody pings, some stale, some with other wishes, for ten seconds.
+    // All servers ping for ten seconds, some with stale view numbers.
     for round in 0_u64..100 {
         harness.run_intervals(1, &[(1, 2), (2, 2), (3, 0)]);
         harness.adopt(2, round % 3);
         harness.ping(3, round % 3);
         assert_eq!(harness.summary(), (2, 1, 2));
     }
-    // Silent: nobody says anything for ten seconds, then all are back.
+    // No server pings for ten seconds, then all resume.
     harness.advance(10_000);
     harness.run_intervals(5, &[(1, 2), (2, 2), (3, 0)]);
     assert_eq!(harness.summary(), (2, 1, 2));
-    // Alone and noisy: there is nobody else to appoint.
+    // A primary without a backup reports its backup lost.
     let mut alone = Harness::new();
     alone.start_empty(1);
     alone.run_intervals(100, &[(1, 1)]);

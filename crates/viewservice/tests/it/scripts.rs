@@ -1,4 +1,4 @@
-//! Golden scripts: the service on a stage, and nothing happens unless the script says so.
+//! The runner for the golden scripts in `tests/scripts`.
 
 use std::{collections::BTreeMap, error::Error, time::Duration};
 
@@ -12,7 +12,7 @@ use viewservice::{
 
 struct Script {
     runner: ScriptRunner<ViewService>,
-    /// The number that each server was given last.
+    /// The latest incarnation of each server.
     incarnations: BTreeMap<u16, Incarnation>,
 }
 
@@ -63,8 +63,8 @@ impl Script {
             "slow-disk" => self.runner.set_auto_sync(SERVICE_NODE, false),
             "quick-disk" => self.runner.set_auto_sync(SERVICE_NODE, true),
             "sync" => self.runner.sync(SERVICE_NODE),
-            // So many servers come that nobody else may.
-            "crowd" => {
+            // Registers servers up to the limit.
+            "fill-table" => {
                 for server in 10..10 + MAX_SERVERS as u16 {
                     self.join(server)?;
                     let ping = self.make_ping(server, 0);
@@ -75,8 +75,8 @@ impl Script {
                 self.runner.submit(SERVICE_NODE, Request::Status);
                 let text = self.runner.take_output();
                 let state = self.core()?.state().clone();
-                let outage = text.split_once("stuck: Some(").map_or("not stuck", |(_, rest)| {
-                    rest.split(['(', ' ', ')', '{']).next().unwrap_or("stuck")
+                let outage = text.split_once("outage: Some(").map_or("no outage", |(_, rest)| {
+                    rest.split(['(', ' ', ')', '{']).next().unwrap_or("outage")
                 });
                 self.runner.print(&format!(
                     "{}, adopted: {}, acknowledged: {}, {outage}",
@@ -111,13 +111,13 @@ impl Script {
         self.runner.inject_request(NodeId(from), SERVICE_NODE, Request::Ping(ping));
     }
 
-    /// `ping 1 2 installed`: server 1 in view 2; `incarnation=3`, `inherited=1`, `as=4`, `lost`, `far`.
+    /// Runs `ping SERVER VIEW [synced] [lost] [long-addr] [incarnation=N] [inherits=N] [as=NODE]`.
     fn ping(&mut self, command: &Command) -> Result<(), ScriptError> {
         let mut args = command.consume_args();
         let mut key = |key: &str| -> Result<Option<u64>, ScriptError> {
             Ok(args.take_key(key).map(str::parse).transpose()?)
         };
-        let (incarnation, inherited, sender) = (key("life")?, key("heir")?, key("as")?);
+        let (incarnation, inherited, sender) = (key("incarnation")?, key("inherits")?, key("as")?);
         let mut number = || args.next_pos().ok_or("a number is missing").map(str::parse::<u64>);
         let (server, view) = (number()?? as u16, number()??);
         let mut ping = self.make_ping(server, view);
@@ -127,10 +127,10 @@ impl Script {
         ping.inherited = inherited.map(Incarnation).into_iter().collect();
         while let Some(flag) = args.next_pos() {
             match flag {
-                "installed" => ping.is_backup_synced = true,
+                "synced" => ping.is_backup_synced = true,
                 "lost" => ping.is_backup_lost = true,
-                "far" => ping.server.addr = "h".repeat(MAX_ADDR_LEN + 1),
-                other => return Err(format!("nobody says {other}").into()),
+                "long-addr" => ping.server.addr = "h".repeat(MAX_ADDR_LEN + 1),
+                other => return Err(format!("unknown flag {other}").into()),
             }
         }
         self.send_ping(sender.map_or(server, |other| other as u16), ping);
@@ -138,7 +138,7 @@ impl Script {
     }
 }
 
-/// Short forms of what Rust prints.
+/// Shortens the `Debug` output for the scripts.
 fn abbreviate(text: &str) -> String {
     let mut text =
         text.replace("-> n0  ", "-> service  ").replace(&"h".repeat(MAX_ADDR_LEN + 1), "hhh...");
@@ -170,10 +170,17 @@ impl Runner for Script {
 #[test]
 fn golden_scripts_pass_and_cover_every_error() {
     let all = sim::run_scripts("tests/scripts", Script::new);
-    for reason in ["Unproven", "Superseded { by: 3 }", "Unknown", "Taken", "TooMany", "TooLong"] {
+    for reason in [
+        "NodeMismatch",
+        "Superseded { by: 3 }",
+        "NeverIssued",
+        "NodeIdInUse",
+        "TooManyServers",
+        "TooLarge",
+    ] {
         assert!(all.contains(&format!("Refused({reason})")), "no script shows {reason}");
     }
-    for reason in ["Nobody", "Unacknowledged", "Deserted"] {
+    for reason in ["NoServers", "Unacknowledged", "NoLiveBackup"] {
         assert!(all.contains(&format!(", {reason}\n")), "no script shows {reason}");
     }
 }

@@ -1,4 +1,4 @@
-//! The service on sockets and in memory, with pingers of the shipped kind; its own death.
+//! The running service with real pingers: connections, shutdown and crash recovery.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
@@ -17,16 +17,16 @@ use wal::SimDisk;
 
 const CLUSTER: u64 = 7;
 
-/// How long anything may take on a busy machine before it counts as stuck.
+/// Generous, to allow for a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn open(network: Arc<dyn Network>, addr: &Addr, storage: Storage) -> Service {
     let addr = addr.clone();
     let options = NodeOptions { network, cluster: CLUSTER, me: SERVICE_NODE, addr, storage };
-    viewservice::server::open(options).await.expect("it opens")
+    viewservice::server::open(options).await.expect("open")
 }
 
-/// The storage of a service whose earlier life may not have quite ended.
+/// Opens the storage, waiting for the previous service to release the directory lock.
 async fn storage(dir: &Path) -> Storage {
     let start = Instant::now();
     loop {
@@ -40,8 +40,7 @@ async fn storage(dir: &Path) -> Storage {
     }
 }
 
-/// A server that pings for ever and believes what it is told; as primary its backup is always
-/// filled at once.
+/// A server that only pings and adopts views. It always reports its backup as synced.
 struct TestServer {
     peers: Peers<Request, Reply>,
     pinger: Pinger,
@@ -64,7 +63,7 @@ impl TestServer {
         Time::ZERO.plus(self.start.elapsed())
     }
 
-    /// Makes the call that is due, if any, and waits for its answer for as long as a pinger does.
+    /// Sends the request that is due, if any, and waits up to one ping interval for the reply.
     async fn step(&mut self) {
         let Some(request) = self.pinger.poll(self.now(), self.view.number, true, false) else {
             return;
@@ -85,7 +84,7 @@ impl TestServer {
 }
 
 impl TestServer {
-    /// These two ping for so long.
+    /// Lets both servers ping for `duration`.
     async fn ping_both_for(&mut self, other: &mut Self, duration: Duration) {
         let start = Instant::now();
         while start.elapsed() < duration {
@@ -96,7 +95,7 @@ impl TestServer {
     }
 }
 
-/// All of them ping until `is_done` says so of what a bystander sees.
+/// Lets `servers` ping until the service's status satisfies `is_done`.
 async fn ping_until(
     client: &ViewClient,
     servers: &mut [&mut TestServer],
@@ -113,16 +112,12 @@ async fn ping_until(
             assert_eq!(client.get().await.expect("it answers"), status.view);
             return status.view;
         }
-        assert!(
-            start.elapsed() < TEST_TIMEOUT,
-            "it never came to that: {:?}",
-            client.status().await
-        );
+        assert!(start.elapsed() < TEST_TIMEOUT, "timed out: {:?}", client.status().await);
         sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// The view, and whether it is acknowledged.
+/// Returns `(view number, primary, backup, is_acknowledged)`, with 0 for a vacant role.
 fn summary(status: &Status) -> (u64, u16, u16, bool) {
     let view = &status.view;
     let node = |server: &Option<Server>| server.as_ref().map_or(0, |it| it.member.node.0);
@@ -143,9 +138,9 @@ async fn connections_are_counted_and_closed_on_shutdown() {
         summary(status) == (2, 1, 2, true)
     })
     .await;
-    assert_eq!(accepted(), 3, "a bystander and two servers, one connection each");
+    assert_eq!(accepted(), 3, "one connection each for the client and two servers");
     ping_until(&client, &mut [&mut first, &mut second], |status| status.view == view).await;
-    assert_eq!(accepted(), 3, "and no more for more calls");
+    assert_eq!(accepted(), 3, "further calls reuse them");
     for _ in 0..5 {
         let new_client = ViewClient::new(Arc::clone(&network), CLUSTER, addr.clone());
         new_client.status().await.expect("it answers");
@@ -156,9 +151,9 @@ async fn connections_are_counted_and_closed_on_shutdown() {
     let before = tasks.num_alive_tasks();
     service.shutdown().await.expect("its log is in memory");
     let join = Request::Join(Join { node: NodeId(1) });
-    // The first call may find out that the connection is gone; from then on there is none.
-    let first_error = first.peers.call(SERVICE_NODE, join.clone()).await.expect_err("nobody");
-    let second_error = first.peers.call(SERVICE_NODE, join).await.expect_err("nobody");
+    // The first call may still see the old connection break; the second cannot connect.
+    let first_error = first.peers.call(SERVICE_NODE, join.clone()).await.expect_err("shut down");
+    let second_error = first.peers.call(SERVICE_NODE, join).await.expect_err("shut down");
     assert!(!matches!(first_error, CallError::TimedOut), "{first_error}");
     assert!(matches!(second_error, CallError::NotConnected(_)), "{second_error}");
     drop((first, second, client));
@@ -166,7 +161,7 @@ async fn connections_are_counted_and_closed_on_shutdown() {
     while tasks.num_alive_tasks() > 0 && start.elapsed() < TEST_TIMEOUT {
         sleep(Duration::from_millis(5)).await;
     }
-    assert_eq!(tasks.num_alive_tasks(), 0, "of {before} tasks none is left");
+    assert_eq!(tasks.num_alive_tasks(), 0, "some of the {before} tasks leaked");
     assert_eq!(counters.snapshot()["open"], 0);
 }
 
@@ -184,8 +179,6 @@ async fn form_pair(
     (client, first, second)
 }
 
-/// Killed without a word and opened again in its directory, behind the same address: the view, its
-/// acknowledgement and the issued numbers are there.
 #[tokio::test]
 async fn killed_service_recovers_view_and_incarnations() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -196,7 +189,7 @@ async fn killed_service_recovers_view_and_incarnations() {
     let addr = service.addr.clone();
     let (client, mut first, mut second) = form_pair(&network, &addr).await;
     let before = client.status().await.expect("it answers");
-    // As with kill -9: nothing of it is told to end well.
+    // No graceful shutdown, as with kill -9.
     drop(service);
     let service = open(Arc::clone(&network), &addr, storage(&path).await).await;
     let all_reconnected = |status: &Status| {
@@ -208,12 +201,12 @@ async fn killed_service_recovers_view_and_incarnations() {
     assert!(after.is_adopted && after.is_acknowledged);
     service.shutdown().await.expect("its log is sound");
     let Err(error) = Storage::open(&path, CLUSTER + 1, SERVICE_NODE, wal::Config::small()) else {
-        panic!("it belongs to another installation");
+        panic!("opened with the wrong cluster id");
     };
     assert!(error.to_string().contains("belongs to"), "{error}");
 }
 
-/// The power fails ten times, for longer or shorter; nobody who lives ever loses his place.
+/// Ten power failures of increasing length.
 #[tokio::test(start_paused = true)]
 async fn service_outage_causes_no_view_change() {
     let disk = SimDisk::new();
@@ -234,7 +227,7 @@ async fn service_outage_causes_no_view_change() {
         drop(service);
         first.ping_both_for(&mut second, Duration::from_millis(137 * round * round)).await;
         service = open(Arc::clone(&network), &addr, storage()).await;
-        // Long enough for everybody to be taken for dead.
+        // Longer than the grace period plus the failure timeout.
         first.ping_both_for(&mut second, Duration::from_secs(3)).await;
         let after = client.status().await.expect("it answers");
         assert_eq!(
@@ -244,13 +237,12 @@ async fn service_outage_causes_no_view_change() {
         );
         assert!(after.is_adopted && after.is_acknowledged && after.outage.is_none());
     }
-    // A real death is noticed all the same.
+    // A real failure is still detected.
     ping_until(&client, &mut [&mut second], |status| summary(status) == (3, 2, 0, true)).await;
     assert!(first.errors.is_empty() && second.errors.is_empty());
     service.shutdown().await.expect("its log is sound");
 }
 
-/// Every way in of the service, over a connection of each kind: a server speaks for itself only.
 #[tokio::test]
 async fn request_must_match_node_of_handshake() {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());

@@ -1,39 +1,37 @@
-//! What every implementation of [`Disk`] must do.
+//! The conformance suite for [`Disk`].
 
 use std::io::ErrorKind;
 
 use crate::Disk;
 use crate::disk::{read_file, write_atomically};
 
-/// How often the rules about a sudden end are tried: a disk that forgets by chance gets as many
-/// chances.
+/// Repetitions of each crash test, since a crash loses unsynced data only by chance.
 const ROUNDS: u8 = 32;
 
-/// Bytes in two sectors and a bit, so that no rule rests on whole sectors.
+/// Length of test data: slightly over two sectors, so that writes are unaligned.
 const SAMPLE_LEN: usize = 1100;
 
-/// Runs every rule on one implementation. `reopen` gives the same disk each time, to its next
-/// owner: it is called for the first time on an empty disk, and later when the value before was
-/// dropped. What happens in between is the caller's choice: the end of a process, or a power cut
-/// where one can be had. Whatever was synced must be there either way, and what was not synced may
-/// be there or not.
+/// Runs the conformance suite on a [`Disk`] implementation.
 ///
-/// It does not prove that a sync outlives the power: only a `reopen` that really cuts it does.
-/// Failing calls are not provoked.
+/// Each call to `reopen` must return the same, initially empty disk. The previous value has been
+/// dropped by then. Synced data must survive between calls; unsynced data may be lost.
+///
+/// The suite tests durability across power loss only if `reopen` simulates it. It does not inject
+/// I/O errors.
 ///
 /// # Panics
 ///
-/// With the broken rule.
+/// If the disk violates a rule. The message names the rule.
 pub fn check_disk<D: Disk>(mut reopen: impl FnMut() -> D) {
     {
         let disk = reopen();
-        assert_eq!(file_names(&disk), [""; 0], "the suite begins on an empty disk");
-        assert!(!disk.location().is_empty(), "a place has a name, for messages");
+        assert_eq!(file_names(&disk), [""; 0], "the disk must start empty");
+        assert!(!disk.location().is_empty(), "the location must not be empty");
         check_directory_operations(&disk);
         check_reads_and_writes(&disk);
         check_handle_survives_rename(&disk);
         for name in file_names(&disk) {
-            disk.remove(&name).expect("a name that was listed");
+            disk.remove(&name).expect("remove");
         }
         disk.sync_dir().expect("a healthy disk");
     }
@@ -50,7 +48,7 @@ fn contents(disk: &dyn Disk, name: &str) -> Vec<u8> {
     read_file(disk, name).unwrap_or_else(|error| panic!("{name} cannot be read: {error}"))
 }
 
-/// A file with these bytes, synced; its name is not.
+/// Creates a file and syncs its contents, but not its directory entry.
 fn create_synced_file(disk: &dyn Disk, name: &str, bytes: &[u8]) {
     let file = disk.open(name, true).expect("a new name");
     file.write_at(0, bytes).expect("a healthy disk");
@@ -65,20 +63,24 @@ fn check_directory_operations(disk: &dyn Disk) {
     assert_eq!(
         error_kind(disk.open("b", false)),
         Some(ErrorKind::NotFound),
-        "nothing is called so yet"
+        "opening a missing file"
     );
     for name in ["b", "a", "c-1", "C", "a.tmp"] {
         create_synced_file(disk, name, name.as_bytes());
     }
-    assert_eq!(file_names(disk), ["C", "a", "a.tmp", "b", "c-1"], "all names, sorted");
+    assert_eq!(
+        file_names(disk),
+        ["C", "a", "a.tmp", "b", "c-1"],
+        "the list must be complete and sorted"
+    );
     assert_eq!(
         error_kind(disk.open("b", true)),
         Some(ErrorKind::AlreadyExists),
-        "the name is taken"
+        "creating a file twice"
     );
-    assert_eq!(contents(disk, "b"), b"b", "a refused creation changes nothing");
+    assert_eq!(contents(disk, "b"), b"b", "a failed create must change nothing");
 
-    disk.rename("a", "b").expect("both names are there");
+    disk.rename("a", "b").expect("rename");
     assert_eq!(file_names(disk), ["C", "a.tmp", "b", "c-1"], "one name for another");
     assert_eq!(contents(disk, "b"), b"a", "the name stands for the other file now");
     assert_eq!(
@@ -98,7 +100,11 @@ fn check_directory_operations(disk: &dyn Disk) {
 fn check_reads_and_writes(disk: &dyn Disk) {
     let file = disk.open("bytes", true).expect("a new name");
     file.write_at(10, b"middle").expect("a healthy disk");
-    assert_eq!(file.size().expect("a healthy disk"), 16, "it is as long as its last byte says");
+    assert_eq!(
+        file.size().expect("a healthy disk"),
+        16,
+        "the file must end at the last written byte"
+    );
     assert_eq!(contents(disk, "bytes"), b"\0\0\0\0\0\0\0\0\0\0middle", "a hole reads as zeros");
     file.write_at(12, b"--").expect("a healthy disk");
     file.write_at(16, &[7; SAMPLE_LEN]).expect("a healthy disk");
@@ -106,22 +112,22 @@ fn check_reads_and_writes(disk: &dyn Disk) {
     assert_eq!(
         file.size().expect("a healthy disk"),
         16 + SAMPLE_LEN as u64,
-        "only the end moves it"
+        "overwrites must not extend the file"
     );
 
-    // What one handle writes, every handle reads, synced or not.
+    // Writes are visible through every handle, even before a sync.
     let other = disk.open("bytes", false).expect("it was created");
     let mut head = [0; 16];
     other.read_at(0, &mut head).expect("it is long enough");
     assert_eq!(&head, b"front\0\0\0\0\0mi--le");
     let mut tail = vec![0; SAMPLE_LEN];
     other.read_at(16, &mut tail).expect("it is long enough");
-    assert!(tail.iter().all(|byte| *byte == 7), "a long write is whole");
+    assert!(tail.iter().all(|byte| *byte == 7), "a long write must be complete");
     let past_end = other.read_at(17, &mut tail);
     assert_eq!(
         error_kind(past_end),
         Some(ErrorKind::UnexpectedEof),
-        "no bytes behind the end are made up"
+        "reading past the end must fail"
     );
     other.sync().expect("a healthy disk");
 }
@@ -149,7 +155,7 @@ fn check_synced_data_survives<D: Disk>(reopen: &mut impl FnMut() -> D) {
         let disk = reopen();
         if round > 0 {
             let has_survived = contents(&disk, "log").starts_with(&expected);
-            assert!(has_survived, "synced bytes are there, whatever was written behind them");
+            assert!(has_survived, "synced bytes must survive later unsynced writes");
         } else {
             create_synced_file(&disk, "log", b"");
             disk.sync_dir().expect("a healthy disk");
@@ -159,7 +165,7 @@ fn check_synced_data_survives<D: Disk>(reopen: &mut impl FnMut() -> D) {
         file.write_at(expected.len() as u64, &appended).expect("a healthy disk");
         file.sync().expect("a healthy disk");
         expected.extend_from_slice(&appended);
-        // Behind the end, and never synced: whether it is there does not matter.
+        // This unsynced write may be lost, but must not damage the synced bytes.
         file.write_at(expected.len() as u64, &[round; SAMPLE_LEN]).expect("a healthy disk");
     }
     reopen().remove("log").expect("its name was synced");
@@ -175,7 +181,7 @@ fn check_rename_is_atomic<D: Disk>(reopen: &mut impl FnMut() -> D) {
         let new = sample_bytes(round, SAMPLE_LEN - usize::from(round));
         let disk = reopen();
         assert_eq!(contents(&disk, "place"), old, "a synced renaming is there");
-        // Everything but the last sync.
+        // Repeat the steps of `write_atomically` without the final directory sync.
         let _ = disk.remove("place.new");
         create_synced_file(&disk, "place.new", &new);
         disk.rename("place.new", "place").expect("both names are there");
@@ -183,7 +189,7 @@ fn check_rename_is_atomic<D: Disk>(reopen: &mut impl FnMut() -> D) {
         drop(disk);
         let disk = reopen();
         let found = contents(&disk, "place");
-        assert!(found == old || found == new, "a renaming leaves the old file or the new one");
+        assert!(found == old || found == new, "a rename must leave the old or the new file");
         old = sample_bytes(round | 0x80, SAMPLE_LEN);
         write_atomically(&disk, "place", &old).expect("a healthy disk");
     }

@@ -1,4 +1,4 @@
-//! What every implementation of [`Log`] must do.
+//! The conformance suite for [`Log`].
 
 use std::io;
 use std::sync::Arc;
@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use protocol::{Log, Lsn};
 
-/// How long a healthy disk may take before a test gives up on it.
+/// Time limit of [`await_durable`].
 const DURABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Wakes a thread, and counts how often.
+/// A waker that unparks a thread and counts its wakeups.
 struct CountingWaker {
     thread: Thread,
     wakeups: AtomicU64,
@@ -25,11 +25,11 @@ impl Wake for CountingWaker {
     }
 }
 
-/// Waits, woken by the log alone, until `lsn` records are durable.
+/// Blocks until the log reports at least `lsn` as durable, and returns the reported LSN.
 ///
 /// # Errors
 ///
-/// The log's own error, or `TimedOut` after a minute without a report.
+/// The log's error, or `TimedOut` after one minute.
 pub fn await_durable(log: &mut impl Log, lsn: Lsn) -> io::Result<Lsn> {
     let counter = Arc::new(CountingWaker { thread: thread::current(), wakeups: AtomicU64::new(0) });
     let waker = Waker::from(counter.clone());
@@ -40,7 +40,7 @@ pub fn await_durable(log: &mut impl Log, lsn: Lsn) -> io::Result<Lsn> {
             Poll::Ready(Ok(durable)) if durable >= lsn => return Ok(durable),
             Poll::Ready(Ok(_)) => {}
             Poll::Ready(Err(error)) => return Err(error),
-            // Only a ring may end the wait: a log that forgets to wake must not pass by luck.
+            // Ignore spurious unparks, so that a log that never wakes its caller cannot pass.
             Poll::Pending => {
                 while counter.wakeups.load(Ordering::Acquire) == wakeups {
                     let remaining = deadline.saturating_duration_since(Instant::now());
@@ -54,33 +54,33 @@ pub fn await_durable(log: &mut impl Log, lsn: Lsn) -> io::Result<Lsn> {
     }
 }
 
-/// One look without waiting.
+/// Polls the log without waiting.
 fn poll_once(log: &mut impl Log) -> Poll<io::Result<Lsn>> {
     log.poll_durable(&mut Context::from_waker(Waker::noop()))
 }
 
-/// Runs every rule on one implementation. `open` opens the same log again each time it is called
-/// and says what it held: the number of the first record and the records. It is called for the
-/// first time on an empty log. `is_persistent` says whether records outlive the handle; a log in
-/// memory passes `false` and is then opened once.
+/// Runs the conformance suite on a [`Log`] implementation.
+///
+/// Each call to `open` must open the same, initially empty log, and return it with its first LSN
+/// and recovered records. Unless `is_persistent`, `open` is called only once.
 ///
 /// # Panics
 ///
-/// With the broken rule.
+/// If the log violates a rule. The message names the rule.
 pub fn check_log<L: Log>(mut open: impl FnMut() -> (L, Lsn, Vec<Vec<u8>>), is_persistent: bool) {
     let (mut log, first, records) = open();
-    assert_eq!((first, records.len()), (Lsn(1), 0), "a new log is empty and begins with record 1");
-    assert!(poll_once(&mut log).is_pending(), "an empty log has nothing to report");
+    assert_eq!((first, records.len()), (Lsn(1), 0), "a new log must be empty and start at LSN 1");
+    assert!(poll_once(&mut log).is_pending(), "an empty log must report nothing");
 
     log.append(b"one");
     log.append(b"");
-    assert!(poll_once(&mut log).is_pending(), "what was not pushed is not durable");
+    assert!(poll_once(&mut log).is_pending(), "unsubmitted records must not be reported");
     log.submit();
     let durable = await_durable(&mut log, Lsn(2)).expect("a healthy log");
-    assert_eq!(durable, Lsn(2), "the count is dense: two records, number two");
-    assert!(poll_once(&mut log).is_pending(), "the same count is not reported twice");
+    assert_eq!(durable, Lsn(2), "LSNs must be consecutive");
+    assert!(poll_once(&mut log).is_pending(), "an LSN must not be reported twice");
     log.submit();
-    assert!(poll_once(&mut log).is_pending(), "a push of nothing is no news");
+    assert!(poll_once(&mut log).is_pending(), "an empty submit must report nothing");
 
     let mut expected: Vec<Vec<u8>> = vec![b"one".to_vec(), Vec::new()];
     let mut previous = Lsn(2);
@@ -94,21 +94,25 @@ pub fn check_log<L: Log>(mut open: impl FnMut() -> (L, Lsn, Vec<Vec<u8>>), is_pe
         if round % 4 == 0 {
             let durable =
                 await_durable(&mut log, Lsn(expected.len() as u64)).expect("a healthy log");
-            assert!(durable > previous, "counts only rise");
-            assert_eq!(durable, Lsn(expected.len() as u64), "nothing counts that was not pushed");
+            assert!(durable > previous, "the durable LSN must increase");
+            assert_eq!(
+                durable,
+                Lsn(expected.len() as u64),
+                "only submitted records may be durable"
+            );
             previous = durable;
         }
     }
     await_durable(&mut log, Lsn(expected.len() as u64)).expect("a healthy log");
     log.truncate_prefix(Lsn(101));
-    log.append(b"after forgetting");
-    expected.push(b"after forgetting".to_vec());
+    log.append(b"after truncation");
+    expected.push(b"after truncation".to_vec());
     log.submit();
     let durable = await_durable(&mut log, Lsn(expected.len() as u64)).expect("a healthy log");
-    assert_eq!(durable, Lsn(expected.len() as u64), "forgetting does not change the count");
+    assert_eq!(durable, Lsn(expected.len() as u64), "truncation must not change LSNs");
     log.truncate_prefix(Lsn(101));
     log.submit();
-    assert!(poll_once(&mut log).is_pending(), "forgetting is no news");
+    assert!(poll_once(&mut log).is_pending(), "truncation must report nothing");
     if is_persistent {
         check_log_after_reopen(log, &mut open, expected);
     }
@@ -122,15 +126,15 @@ fn check_log_after_reopen<L: Log>(
     drop(log);
     for incarnation in 0..3u8 {
         let (mut log, first, records) = open();
-        assert!(first <= Lsn(101), "records from `keep` on are there");
+        assert!(first <= Lsn(101), "needed records must not be truncated");
         let skipped = (first.0 - 1) as usize;
-        assert_eq!(records, expected[skipped..], "every kept record is there, in order, unchanged");
-        assert!(poll_once(&mut log).is_pending(), "what was recovered is no news");
+        assert_eq!(records, expected[skipped..], "retained records must be recovered unchanged");
+        assert!(poll_once(&mut log).is_pending(), "recovered records must not be reported");
         let record = vec![incarnation; 100];
         log.append(&record);
         expected.push(record);
         log.submit();
         let durable = await_durable(&mut log, Lsn(expected.len() as u64)).expect("a healthy log");
-        assert_eq!(durable, Lsn(expected.len() as u64), "the count goes on where it ended");
+        assert_eq!(durable, Lsn(expected.len() as u64), "LSNs must continue after reopening");
     }
 }

@@ -1,4 +1,4 @@
-//! One stream of a log: bytes into a buffer, the buffer to the writer, a count back.
+//! The handle of one stream.
 
 use std::io;
 use std::sync::Arc;
@@ -10,33 +10,34 @@ use protocol::{Log, Lsn};
 use super::{Inner, WriterCommand, lock};
 use crate::format::{MAX_RECORD_LEN, RECORD_HEADER_LEN, padded_len};
 
-/// One stream of a [`Wal`](crate::Wal).
+/// The handle of one stream of a [`Wal`].
 pub struct FileLog {
     pub(super) inner: Arc<Inner>,
     pub(super) stream: u32,
-    /// Framed records, the headers still empty.
+    /// Record frames not yet sent to the writer, which completes their headers.
     pub(super) frames: Vec<u8>,
-    /// How many bytes of `frames` were pushed and found the queue full.
+    /// Length of the prefix of `frames` that was submitted while the queue was full.
     pub(super) submitted_len: usize,
+    /// First needed LSN of a truncation not yet sent to the writer, or zero.
     pub(super) pending_truncation: u64,
     pub(super) reported_lsn: u64,
-    /// Why a record was not taken. Final, like every error of a log.
+    /// Set when an oversized record is appended. The stream then fails permanently.
     pub(super) append_error: Option<String>,
 }
 
 impl FileLog {
-    /// Hands over what was pushed and what may be forgotten, as far as the queue has room.
+    /// Sends submitted records and the pending truncation to the writer, without blocking.
     fn send_pending(&mut self) {
         if self.try_send_pending() {
             return;
         }
-        // Ask to be woken when there is room, then try again: the queue may have been emptied in
-        // between, and then nobody would wake us.
+        // Request a wakeup, then retry: the writer may have drained the queue before the flag was
+        // set.
         self.inner.shared.streams[self.stream as usize].is_blocked.store(true, Ordering::Release);
         self.try_send_pending();
     }
 
-    /// False when the queue is full and something was left.
+    /// Returns `false` if the queue was full and something remains to be sent.
     fn try_send_pending(&mut self) -> bool {
         if self.submitted_len > 0 {
             let shared_stream = &self.inner.shared.streams[self.stream as usize];
@@ -53,7 +54,7 @@ impl FileLog {
                     self.frames = frames;
                     return false;
                 }
-                Err(_) => unreachable!("the queue gives back what it was given"),
+                Err(_) => unreachable!("`try_send` returns the command it was given"),
             }
         }
         if self.pending_truncation > 0 {
@@ -68,6 +69,7 @@ impl FileLog {
         true
     }
 
+    /// Returns the stream's error, or its durable LSN if that advanced since the last report.
     fn take_update(&mut self) -> Option<io::Result<Lsn>> {
         if let Some(error) = self.inner.shared.failure() {
             return Some(Err(error));
@@ -89,7 +91,7 @@ impl Log for FileLog {
         if record.len() > MAX_RECORD_LEN || self.append_error.is_some() {
             let len = record.len();
             self.append_error.get_or_insert_with(|| {
-                format!("a record of {len} bytes is longer than the {MAX_RECORD_LEN} a log takes")
+                format!("a record of {len} bytes exceeds the limit of {MAX_RECORD_LEN} bytes")
             });
             return;
         }
@@ -120,7 +122,7 @@ impl Log for FileLog {
                 none => *none = Some(cx.waker().clone()),
             }
         }
-        // The writer may have spoken between the look and the waker.
+        // Check again: the writer may have made progress before the waker was registered.
         self.take_update().map_or(Poll::Pending, Poll::Ready)
     }
 

@@ -1,4 +1,4 @@
-//! Which segment files are the log, and in which order.
+//! Determines which segment files form the log.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::format::{
 };
 use crate::{Disk, Identity, OpenError};
 
-/// The header of segment `number`, or `None` where it has not begun.
+/// Returns the header of segment `number`, or `None` if it has no valid header.
 pub(super) fn read_segment_header(
     disk: &dyn Disk,
     number: u64,
@@ -18,7 +18,7 @@ pub(super) fn read_segment_header(
 ) -> Result<Option<SegmentHeader>, OpenError> {
     let (dir, file) = (disk.location(), segment_name(number));
     let handle = disk.open(&file, false).map_err(OpenError::io(&dir, format!("open {file}")))?;
-    let size = handle.size().map_err(OpenError::io(&dir, format!("measure {file}")))?;
+    let size = handle.size().map_err(OpenError::io(&dir, format!("get the size of {file}")))?;
     if size < SEGMENT_HEADER_LEN as u64 {
         return Ok(None);
     }
@@ -36,13 +36,15 @@ pub(super) fn read_segment_header(
         let (found, expected) = (foreign.describe_owner(), identity.describe_owner());
         return Err(OpenError::WrongOwner { dir, file, found, expected });
     }
-    // A reused file still shows the header of its last life: not begun under this name.
+    // A recycled file keeps its old header until the writer starts using it.
     Ok(Some(*header).filter(|header| header.segment == number))
 }
 
-/// The segments that make up the log, oldest first: from the newest that has begun, back along
-/// the links, to the oldest that is still there. Also the highest durable mark in any later file,
-/// with that file's number: the log must reach that position.
+/// Returns the log's segment numbers, oldest first, by following `previous_segment` from the newest
+/// valid header.
+///
+/// Also returns the highest durable mark in any later file, and that file's number. The log must
+/// reach that position.
 pub(super) fn link_segments(
     disk: &dyn Disk,
     headers: &BTreeMap<u64, Option<SegmentHeader>>,
@@ -51,8 +53,8 @@ pub(super) fn link_segments(
     let newest =
         headers.iter().rev().find_map(|(number, header)| Some((*number, header.as_ref()?)));
     let mut proven = (0, 0);
-    // A header is synced before the first record that follows it. So where a later file has no
-    // header and yet a record that vouches for another one, the header has rotted.
+    // A header is synced before any record in its segment counts as durable. If a later file has no
+    // valid header, but a durable mark in it covers one of its own records, the header is corrupt.
     for number in headers.range(newest.map_or(0, |(number, _)| number + 1)..).map(|(n, _)| *n) {
         let file = segment_name(number);
         let bytes = read_file(disk, &file).map_err(OpenError::io(&dir, format!("read {file}")))?;
@@ -66,7 +68,7 @@ pub(super) fn link_segments(
         }
     }
     let Some((newest, header)) = newest else {
-        let reason = "no segment of its log has begun".to_owned();
+        let reason = "no log segment has a valid header".to_owned();
         return Err(OpenError::PartiallyInitialized { dir, reason });
     };
     let mut live = vec![newest];
@@ -91,7 +93,7 @@ pub(super) fn link_segments(
     Ok((live, proven))
 }
 
-/// Every intact record header in `bytes` that was written for this segment.
+/// Returns every intact record header in `bytes` that was written for `segment`.
 fn record_headers(bytes: &[u8], segment: u64) -> impl Iterator<Item = RecordHeader> {
     let candidates = bytes.windows(RECORD_HEADER_LEN).skip(SEGMENT_HEADER_LEN).step_by(8);
     candidates
@@ -100,7 +102,7 @@ fn record_headers(bytes: &[u8], segment: u64) -> impl Iterator<Item = RecordHead
 }
 
 pub(super) fn corrupt_header(dir: String, file: String, position: u64) -> OpenError {
-    let reason = "its header does not verify, and it had begun".to_owned();
+    let reason = "the segment was in use, but its header is invalid".to_owned();
     OpenError::Corrupt {
         dir,
         corruption: Corruption { file, offset: 0, position, record: None, reason },

@@ -1,12 +1,11 @@
-//! Every crash image, up to a bound: the forks of [`DiskState::image`](super::state::DiskState) walked
-//! like a tree when it is small, sampled with its corners first when it is large.
+//! Enumeration and sampling of crash images.
 
 use protocol::Rng;
 
 use super::SimDisk;
 use super::state::{Change, DiskState};
 
-/// A recording of everything that was done to a [`SimDisk`], to be crashed at any point.
+/// The recorded changes to a [`SimDisk`], used to simulate a crash after each of them.
 #[derive(Clone, Debug)]
 pub struct Trace {
     pub(super) base: DiskState,
@@ -14,13 +13,13 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// How many changes were recorded.
+    /// Returns the number of recorded changes.
     pub(crate) fn len(&self) -> usize {
         self.changes.len()
     }
 
-    /// For every point after `from` changes or more, visits the disks that a power cut at that
-    /// point may leave, at most `max_images` of them each.
+    /// Calls `visit(n, image)` for up to `max_images` crash images after the first `n` changes, for
+    /// each `n >= from`.
     pub fn for_each_crash_image(
         &self,
         from: usize,
@@ -42,14 +41,14 @@ impl Trace {
     }
 }
 
-/// Visits at most `max_images` images of `state`: all of them where they are few enough.
+/// Visits all crash images of `state`, or a sample of `max_images` if there are more.
 fn sample_images(
     state: &DiskState,
     max_images: usize,
     rng: &mut Rng,
     visit: &mut dyn FnMut(DiskState),
 ) {
-    // Everything survives: the path with the most forks, so it bounds the size of the tree.
+    // The image in which everything survives involves the most choices, so it bounds the total.
     let mut choice_counts = Vec::new();
     let all_survive = state.crash_image(&mut |n| {
         choice_counts.push(n);
@@ -62,7 +61,8 @@ fn sample_images(
     }
     visit(all_survive);
     visit(state.crash_image(&mut |_| 0));
-    // Each sector and name alone against all others, both ways, in a random order.
+    // Corner cases come first: a single change is lost, or a single change survives. The remaining
+    // samples are random.
     let start = rng.below(choice_counts.len() as u64) as usize;
     for step in 0..max_images.saturating_sub(2) {
         let mut index = 0;
@@ -84,8 +84,9 @@ fn sample_images(
     }
 }
 
-/// All images, depth first: the path is an odometer whose wheels are the forks met on the way.
+/// Visits all crash images by depth-first search over the choices.
 fn enumerate_images(state: &DiskState, visit: &mut dyn FnMut(DiskState)) {
+    // For each choice on the current path: the selected alternative, and how many there are.
     let mut path: Vec<(usize, usize)> = Vec::new();
     loop {
         let mut depth = 0;

@@ -1,15 +1,15 @@
-//! What a simulated disk holds, and what may be left of it after a power cut.
+//! The cached and durable state of a simulated disk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Bytes that reach the platter together, or half of them, or not at all.
+/// Sector size in bytes. A crash keeps all, half or none of an unsynced sector write.
 pub const SECTOR_LEN: usize = 512;
 
-/// How many unsynced versions of one sector are remembered; older ones never survive.
+/// Number of unsynced versions kept per sector. Older versions never survive a crash.
 const MAX_VERSIONS: usize = 2;
 
-/// A change to the disk. A trace is a row of these.
+/// A change to the disk, as recorded in a trace.
 #[derive(Clone, Debug)]
 pub(super) enum Change {
     Create { name: String },
@@ -24,15 +24,15 @@ pub(super) enum Change {
 #[derive(Clone, Debug, Default)]
 pub(super) struct PendingSector {
     versions: Vec<Vec<u8>>,
-    /// False after a failed sync: the system believes the page clean and never writes it again.
+    /// Cleared by a failed sync, after which later syncs skip this sector.
     is_dirty: bool,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Inode {
-    /// What reads show.
+    /// Contents as returned by reads.
     pub(super) cached: Vec<u8>,
-    /// What is certainly on the platter; a whole number of sectors.
+    /// Synced contents, padded to whole sectors.
     pub(super) durable: Vec<u8>,
     durable_len: usize,
     pending: BTreeMap<usize, PendingSector>,
@@ -88,7 +88,10 @@ impl Inode {
         });
     }
 
-    /// What is left of this file. `choose(n)` picks one of `n` fates; 0 is always the old one.
+    /// Returns the file's state after a crash. `choose(n)` selects one of `n` outcomes.
+    ///
+    /// For a sector these are, in order: the old contents, each unsynced version, and the two torn
+    /// writes.
     fn crash_image(&self, choose: &mut dyn FnMut(usize) -> usize) -> Self {
         let has_grown = self.durable_len != self.cached.len();
         let len = if has_grown && choose(2) == 1 { self.cached.len() } else { self.durable_len };
@@ -121,7 +124,7 @@ impl Inode {
 }
 
 impl DiskState {
-    /// Makes the change. The caller has checked that names exist.
+    /// Applies the change. The caller has checked that the files exist.
     pub(super) fn apply(&mut self, change: &Change) {
         match change {
             Change::Create { name } => {
@@ -149,7 +152,7 @@ impl DiskState {
             Change::SyncDir => {
                 self.pending_dir_changes.clear();
                 self.durable_names = self.names.clone();
-                // A file without a name may still be open, so inodes are kept until a crash.
+                // A removed file may still be open, so inodes are kept until a crash.
             }
         }
     }
@@ -158,7 +161,8 @@ impl DiskState {
         self.inodes.get_mut(&inode).expect("inodes live until a crash")
     }
 
-    /// One thing a power cut may leave behind; `choose(n)` picks one of `n` fates at each fork.
+    /// Returns a crash image. `choose(n)` selects one of `n` outcomes for each unsynced change; 0
+    /// loses the change.
     pub(super) fn crash_image(&self, choose: &mut dyn FnMut(usize) -> usize) -> Self {
         let mut names = self.durable_names.clone();
         for change in &self.pending_dir_changes {

@@ -1,6 +1,4 @@
-//! Getting segments back: the oldest is given back when nobody needs a record in it; when there
-//! are too many, what is alive in the oldest is written again at the end, so that a stream that
-//! has fallen silent does not pin the log.
+//! Space reclamation.
 
 use std::io;
 
@@ -8,10 +6,10 @@ use super::Writer;
 use crate::format::{RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN};
 
 impl Writer {
-    /// Frees what is free, and copies forward while there are too many segments and copying pays.
+    /// Releases unneeded segments, and compacts while there are too many and it saves space.
     pub(super) fn reclaim(&mut self) -> io::Result<()> {
         self.release_unneeded_segments();
-        // At most one copy for each segment there was: more would only chase its own tail.
+        // Compact each segment at most once. Further rounds would only copy the copies.
         for _ in 0..self.segments.len() {
             if self.segments.len() <= self.config.max_segments || !self.is_worth_compacting() {
                 break;
@@ -22,8 +20,10 @@ impl Writer {
         Ok(())
     }
 
-    /// Gives back the oldest segments while nobody needs a record in them. What nobody needs is
-    /// judged by the keeps that the log itself says durably, never by those in memory.
+    /// Releases the oldest segments while none of their records is needed.
+    ///
+    /// Only durable truncations count. Otherwise recovery could expect a record whose segment was
+    /// already recycled.
     fn release_unneeded_segments(&mut self) {
         while self.segments.len() > 1 {
             let streams = &self.streams;
@@ -40,8 +40,8 @@ impl Writer {
         }
     }
 
-    /// Whether less than half of what the segments hold is alive: then each copy frees more than
-    /// it fills. Otherwise the log is simply that long.
+    /// Returns whether less than half of the log is live, so that compaction frees more than it
+    /// writes.
     fn is_worth_compacting(&self) -> bool {
         let live_bytes: u64 = self
             .streams
@@ -52,7 +52,7 @@ impl Writer {
             < self.segments.iter().map(|live| live.len - SEGMENT_HEADER_LEN as u64).sum::<u64>()
     }
 
-    /// Writes every live record of the oldest segment again. On replay the last copy counts.
+    /// Copies the oldest segment's live records to the end of the log. Recovery uses the last copy.
     fn compact_oldest_segment(&mut self) -> io::Result<()> {
         let oldest = &self.segments[0];
         let (number, file, end) =

@@ -1,4 +1,4 @@
-//! The suites of the two seams: every implementation passes, and every way to break one is seen.
+//! Tests of the conformance suites: both disks pass, and deliberately buggy disks and logs fail.
 
 use std::cell::Cell;
 use std::io;
@@ -12,20 +12,20 @@ use wal::{Disk, DiskFile, MemoryLog, RealDisk, SimDisk};
 #[test]
 fn real_disk_passes_conformance_suite() {
     let dir = tempfile::tempdir().expect("a directory");
-    check_disk(|| RealDisk::open(dir.path()).expect("nobody else has it"));
+    check_disk(|| RealDisk::open(dir.path()).expect("lock directory"));
 }
 
 #[test]
 fn simulated_disk_passes_conformance_suite() {
     let disk = SimDisk::new();
     check_disk(|| disk.clone());
-    // The power goes each time.
+    // Simulate power loss before each reopen.
     for seed in 0..20 {
         check_disk(crash_and_reopen(&SimDisk::new(), seed));
     }
 }
 
-/// The same disk after another power cut.
+/// Returns a function that crashes the disk and returns it.
 fn crash_and_reopen(disk: &SimDisk, seed: u64) -> impl FnMut() -> SimDisk + use<> {
     let (disk, mut crashes) = (disk.clone(), seed << 32);
     move || {
@@ -35,7 +35,7 @@ fn crash_and_reopen(disk: &SimDisk, seed: u64) -> impl FnMut() -> SimDisk + use<
     }
 }
 
-/// How a disk is broken.
+/// A violation of the `Disk` contract.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum DiskBug {
     SkipsDirectorySync,
@@ -47,7 +47,7 @@ enum DiskBug {
     HandleFollowsName,
 }
 
-/// A simulated disk with one flaw.
+/// A simulated disk with one bug.
 #[derive(Clone)]
 struct BuggyDisk {
     disk: SimDisk,
@@ -63,7 +63,7 @@ struct BuggyFile {
 
 impl Disk for BuggyDisk {
     fn location(&self) -> String {
-        format!("a disk that {:?}", self.bug)
+        format!("a disk with the bug {:?}", self.bug)
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -76,7 +76,7 @@ impl Disk for BuggyDisk {
 
     fn open(&self, name: &str, create: bool) -> io::Result<Arc<dyn DiskFile>> {
         if create && self.bug == DiskBug::CreateOverwrites {
-            // Whether there was one does not matter here, and that is the flaw.
+            // A correct disk would fail with `AlreadyExists` instead.
             let _ = self.disk.remove(name);
         }
         let (disk, name, bug) = (self.disk.clone(), name.to_owned(), self.bug);
@@ -134,10 +134,10 @@ fn suite_detects_every_disk_bug() {
     let bugs = [
         (DiskBug::SkipsDirectorySync, "log cannot be read"),
         (DiskBug::NonAtomicRename, "place cannot be read"),
-        (DiskBug::SkipsFileSync, "synced bytes are there"),
-        (DiskBug::CreateOverwrites, "the name is taken"),
-        (DiskBug::ReadsPastEnd, "no bytes behind the end are made up"),
-        (DiskBug::UnsortedList, "all names, sorted"),
+        (DiskBug::SkipsFileSync, "synced bytes must survive"),
+        (DiskBug::CreateOverwrites, "creating a file twice"),
+        (DiskBug::ReadsPastEnd, "reading past the end must fail"),
+        (DiskBug::UnsortedList, "complete and sorted"),
         (DiskBug::HandleFollowsName, "a handle follows its file"),
     ];
     for (bug, expected) in bugs {
@@ -149,7 +149,7 @@ fn suite_detects_every_disk_bug() {
     }
 }
 
-/// How a log is broken.
+/// A violation of the `Log` contract.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum LogBug {
     ReportsUnsubmittedRecords,
@@ -163,23 +163,23 @@ enum LogBug {
     ReportsEmptySubmit,
 }
 
-/// A log of lines in one file, or in memory, with one fault.
+/// A single-file log with one bug.
 struct BuggyLog {
     inner: MemoryLog,
     file: Arc<dyn DiskFile>,
     end: u64,
-    /// Records before this life; those of this life; those that were pushed.
+    /// Number of records from earlier incarnations.
     recovered: u64,
     appended: u64,
     submitted: u64,
     truncated: u64,
-    /// A report that is none.
+    /// Whether the next poll repeats the last reported LSN.
     has_spurious_report: bool,
     bug: LogBug,
 }
 
 impl BuggyLog {
-    /// Opens it on a disk, where each record is a length in two bytes, and its bytes.
+    /// Opens the log. Each record is stored as a two-byte length and a payload.
     fn open(disk: &SimDisk, bug: LogBug) -> (Self, Lsn, Vec<Vec<u8>>) {
         let file = disk.open("lines", false).unwrap_or_else(|_| {
             let file = disk.open("lines", true).expect("a new name");
@@ -266,15 +266,15 @@ impl Log for BuggyLog {
 #[test]
 fn suite_detects_every_log_bug() {
     let bugs = [
-        (LogBug::ReportsUnsubmittedRecords, "what was not pushed is not durable"),
-        (LogBug::SkipsSync, "every kept record is there"),
-        (LogBug::ReportsTwice, "the same count is not reported twice"),
-        (LogBug::CountsBytes, "the count is dense"),
-        (LogBug::DropsEmptyRecords, "every kept record is there"),
-        (LogBug::CountsTruncatedRecordsTwice, "forgetting does not change the count"),
-        (LogBug::LosesLastRecord, "every kept record is there"),
-        (LogBug::OverwritesRecoveredRecords, "every kept record is there"),
-        (LogBug::ReportsEmptySubmit, "a push of nothing is no news"),
+        (LogBug::ReportsUnsubmittedRecords, "unsubmitted records must not be reported"),
+        (LogBug::SkipsSync, "retained records must be recovered"),
+        (LogBug::ReportsTwice, "must not be reported twice"),
+        (LogBug::CountsBytes, "LSNs must be consecutive"),
+        (LogBug::DropsEmptyRecords, "retained records must be recovered"),
+        (LogBug::CountsTruncatedRecordsTwice, "truncation must not change LSNs"),
+        (LogBug::LosesLastRecord, "retained records must be recovered"),
+        (LogBug::OverwritesRecoveredRecords, "retained records must be recovered"),
+        (LogBug::ReportsEmptySubmit, "an empty submit must report nothing"),
     ];
     for (bug, expected) in bugs {
         let disk = SimDisk::new();

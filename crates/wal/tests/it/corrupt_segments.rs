@@ -1,4 +1,4 @@
-//! Damaged or missing segments.
+//! Detection of corrupt or missing segments.
 
 use protocol::{Log, Lsn};
 use wal::conformance::await_durable;
@@ -6,7 +6,7 @@ use wal::{OpenError, SimDisk, StreamId, Verdict, verify};
 
 use super::{inline_config, open_sim, try_open_sim};
 
-/// Sixty records over several segments, all kept, the last one covered by a mark.
+/// Returns a log of 60 records over several segments, all covered by a durable mark.
 fn log_with_several_segments() -> SimDisk {
     let disk = SimDisk::new();
     let (wal, _) = open_sim(&disk, inline_config());
@@ -40,7 +40,7 @@ fn bit_flip_in_finished_segment_is_corruption() {
             match try_open_sim(&disk, inline_config()) {
                 Err(OpenError::Corrupt { corruption, .. }) => assert_eq!(corruption.file, *name),
                 Err(other) => panic!("{name} byte {offset}: {other}"),
-                Ok(_) => panic!("{name} byte {offset}: believed"),
+                Ok(_) => panic!("{name} byte {offset}: corruption was not detected"),
             }
         }
     }

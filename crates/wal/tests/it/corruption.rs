@@ -1,4 +1,4 @@
-//! A damaged log recovers everything, loses only an unproven tail, or refuses to open.
+//! Random corruption: the log recovers everything, loses only an unproven tail, or fails to open.
 
 use protocol::Rng;
 use wal::inspect::read_records;
@@ -44,10 +44,10 @@ fn bit_flip_in_any_byte_is_harmless_or_detected() {
     }
 }
 
-/// Returns one or two of the files, damaged in a way that disks are known for.
+/// Returns corrupted copies of one or two files, imitating common disk faults.
 fn corrupt_randomly(files: &Files, rng: &mut Rng) -> Files {
     let mut below = |bound: usize| rng.below(bound as u64) as usize;
-    let mut pick = || files.iter().nth(below(files.len())).expect("within the files");
+    let mut pick = || files.iter().nth(below(files.len())).expect("index in range");
     let ((name, original), (other_name, other)) = (pick(), pick());
     let (offset, other_offset) = (below(original.len()), below(other.len()));
     let unit = [1, 8, SECTOR_LEN, SECTOR_LEN][below(4)];
@@ -75,15 +75,15 @@ fn corrupt_randomly(files: &Files, rng: &mut Rng) -> Files {
             (0..SECTOR_LEN.min(original.len()))
                 .for_each(|byte| bytes.swap(first + byte, second + byte));
         }
-        // A misdirected write, within the file or behind its end.
+        // A misdirected write, within the file or past its end.
         5 | 6 => bytes[start..].iter_mut().zip(chunk).for_each(|(byte, new)| *byte = *new),
         _ => bytes.extend(chunk),
     }
     corrupted
 }
 
-/// Reads the log with the `corrupted` files in place. With `reopen`, also opens it twice, which must
-/// give the same records and leave a clean log.
+/// Reads the sample log with the `corrupted` files substituted. With `reopen`, also opens it twice,
+/// which must return the same records and leave a clean log.
 fn recover(sample: &SampleLog, corrupted: &Files, reopen: bool) -> Outcome {
     let disk = sample.disk.synced_copy();
     for (name, bytes) in corrupted {
@@ -96,7 +96,7 @@ fn recover(sample: &SampleLog, corrupted: &Files, reopen: bool) -> Outcome {
     };
     assert_eq!(Identity::peek(&disk).ok(), Identity::peek(&sample.disk).ok());
     for _ in 0..2 * u8::from(reopen) {
-        assert!(try_open_sim(&disk, tiny_config()).expect("it was readable").1 == recovered);
+        assert!(try_open_sim(&disk, tiny_config()).expect("open log").1 == recovered);
         assert_eq!(verify(&disk).expect("no fault").verdict, Verdict::Clean);
     }
     if recovered == sample.expected {

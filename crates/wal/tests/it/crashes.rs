@@ -1,4 +1,4 @@
-//! Power cuts at every point of a workload, checked against a model of what must survive.
+//! Power loss at every point of a workload, checked against a model of what must survive.
 
 use std::io;
 
@@ -18,24 +18,24 @@ enum Step {
     AppendSmall,
     /// Appends a record of several sectors to stream 1.
     AppendLarge,
-    /// Pushes both streams and waits until they are durable.
+    /// Submits both streams and waits until they are durable.
     Submit,
-    /// Begins a new segment.
+    /// Starts a new segment.
     Rotate,
-    /// The stream forgets all durable records but the last.
+    /// Truncates all durable records of the given stream except the last.
     Truncate(usize),
-    /// Restarts the process without a power cut.
+    /// Restarts the process without power loss.
     Reopen,
 }
 
-/// What must and what may be recovered of one stream.
+/// The records of one stream that must or may be recovered.
 #[derive(Clone, Default)]
 pub(super) struct Model {
-    /// Every record that was pushed.
+    /// All submitted records.
     pub(super) submitted: Vec<Vec<u8>>,
-    /// How many of them must survive.
+    /// Highest LSN that must survive.
     pub(super) durable: u64,
-    /// Records below this one may be gone.
+    /// Records below this LSN may be missing.
     pub(super) first_needed: u64,
 }
 
@@ -47,10 +47,10 @@ pub(super) fn assert_matches_models(recovered: &[RecoveredStream], models: &[Mod
         let (first, records) =
             found.map_or((1, &[][..]), |found| (found.first_lsn.0, &found.records));
         let last = first + records.len() as u64 - 1;
-        assert!(last >= *durable, "stream {id}: {durable} records were durable, {last} came back");
+        assert!(last >= *durable, "stream {id}: durable up to {durable}, recovered up to {last}");
         assert!(
             first <= 1.max(*first_needed),
-            "stream {id} begins at {first}, but {first_needed} was kept"
+            "stream {id} starts at {first}, after {first_needed}"
         );
         let written = submitted.get(first as usize - 1..last as usize);
         assert!(written == Some(records), "stream {id} has records that were never written");
@@ -82,7 +82,7 @@ impl Workload {
             try_open_sim(&self.disk, tiny_config()).expect("a crash is no corruption");
         assert_matches_models(&recovered, &self.models);
         for (id, model) in (0..).map(StreamId).zip(&mut self.models) {
-            // What was recovered must survive from now on, and the rest is gone for good.
+            // Recovered records must survive from now on, and lost ones must not reappear.
             model.durable = recovered
                 .iter()
                 .find(|found| found.stream == id)
@@ -130,8 +130,8 @@ impl Workload {
         steps.iter().for_each(|step| self.step(*step).expect("no fault"));
     }
 
-    /// Runs `step` and checks up to `max_images` crash images after each of its changes to the disk. On
-    /// one image in sixteen, recovery is crashed too. Returns the number of images.
+    /// Runs `step` and checks up to `max_images` crash images after each disk change. On one image
+    /// in 16, also crashes during recovery. Returns the number of images checked.
     fn crash_during(&mut self, step: Step, max_images: usize, rng: &mut Rng) -> u64 {
         let before = self.models.clone();
         self.disk.start_trace();
@@ -150,16 +150,16 @@ impl Workload {
     }
 }
 
-/// Opens the log on a crash image and crashes again after each change that this makes.
+/// Recovers from a crash image, and crashes again after each disk change that recovery makes.
 fn crash_during_recovery(image: &SimDisk, models: &[Model], rng: &mut Rng) -> u64 {
     image.start_trace();
     let (_wal, recovered) = try_open_sim(image, tiny_config()).expect("a crash is no corruption");
     assert_matches_models(&recovered, models);
     let (trace, mut images) = (image.take_trace().expect("a recording"), 0);
     trace.for_each_crash_image(1, 2, rng, |point, second_image| {
-        let found = read_records(second_image).expect("a second crash is no corruption");
+        let found = read_records(second_image).expect("recover after second crash");
         assert_matches_models(&found, models);
-        // Once opening has returned, the owner may have acted on its result.
+        // Once `open` has returned, the caller may have acted on the recovered records.
         assert!(point < trace.len() || found == recovered, "a second crash changed the result");
         images += 1;
     });
@@ -216,7 +216,10 @@ fn failed_sync_is_never_reported_durable() {
                 let durable = |it: &Workload| it.models[0].durable + it.models[1].durable;
                 let before = durable(&workload);
                 has_failed |= workload.step(step).is_err();
-                assert!(!has_failed || durable(&workload) == before, "a failed log reported again");
+                assert!(
+                    !has_failed || durable(&workload) == before,
+                    "progress after a failed sync"
+                );
             }
             workload.disk.clear_faults();
             if has_failed && seed % 2 == 0 {
@@ -228,7 +231,7 @@ fn failed_sync_is_never_reported_durable() {
     });
 }
 
-/// All records have one size, so an old record lies exactly where the next one would be.
+/// All records have the same size, so a stale record lies exactly where the next one is expected.
 #[test]
 fn stale_records_in_recycled_segment_are_ignored() {
     let mut workload = Workload::new();

@@ -1,4 +1,4 @@
-//! Every disk call of a workload fails in turn.
+//! Injects an error into each disk operation of a workload in turn.
 
 use std::sync::Arc;
 
@@ -22,20 +22,20 @@ const FAULT_TARGETS: [Option<DiskOp>; 10] = [
     Some(DiskOp::SyncDir),
 ];
 
-/// What a workload was told.
+/// The results that a workload observed.
 #[derive(Default)]
 struct Observed {
-    /// Records handed over and reported durable, of each stream.
+    /// Highest submitted LSN of each stream.
     submitted: [u64; 2],
+    /// Highest LSN reported durable for each stream.
     durable: [u64; 2],
-    /// The newest snapshot that was reported saved.
+    /// Index of the newest snapshot that was reported saved.
     snapshot: u64,
-    /// Whether anything failed.
     has_failed: bool,
 }
 
-/// Two lives of two streams: records, segments, forgetting, snapshots. A log that has failed is
-/// tried on, and must refuse.
+/// Appends, rotates, truncates and saves snapshots, over two incarnations with two streams. After
+/// one stream fails, the other must fail too.
 fn run_workload(disk: &SimDisk) -> Observed {
     let mut observed = Observed::default();
     let snapshots = SnapshotStore::new(Arc::new(disk.clone()));
@@ -45,7 +45,7 @@ fn run_workload(disk: &SimDisk) -> Observed {
             continue;
         };
         let mut logs = [wal.stream(StreamId(0)), wal.stream(StreamId(1))];
-        // What a life finds is where it goes on.
+        // Continue after the last durable record.
         observed.submitted = observed.durable;
         let mut is_poisoned = false;
         for round in 0..14u64 {
@@ -55,7 +55,7 @@ fn run_workload(disk: &SimDisk) -> Observed {
                 log.submit();
                 match await_durable(log, Lsn(observed.submitted[id])) {
                     Ok(durable) => {
-                        assert!(!is_poisoned, "a log that had failed reported again");
+                        assert!(!is_poisoned, "progress after the log failed");
                         observed.durable[id] = durable.0;
                     }
                     Err(_) => (is_poisoned, observed.has_failed) = (true, true),
@@ -71,7 +71,7 @@ fn run_workload(disk: &SimDisk) -> Observed {
                     true => observed.snapshot = index,
                     false => observed.has_failed = true,
                 }
-                // An old snapshot that stays is no loss.
+                // A failed removal is harmless, so the workload continues.
                 observed.has_failed |=
                     snapshots.remove_below(StreamId(0), observed.snapshot).is_err();
             }
@@ -109,11 +109,13 @@ fn assert_recovers(disk: &SimDisk, observed: &Observed, case: &str) {
     assert_eq!(verify(disk).expect("readable").verdict, Verdict::Clean, "{case}");
 }
 
-/// The n-th call of each kind fails in each way, for every n until the workload ends untouched.
+/// Fails the n-th operation with each kind of fault, increasing n until the workload ends before
+/// the fault.
 #[test]
 fn no_disk_error_loses_durable_data() {
     let (mut cases, mut failed) = (0u64, 0u64);
-    // `None` already fails each call once. The others add a lasting failure of one kind of call.
+    // `None` already fails each operation once. The other targets add permanent failures of one
+    // kind of operation.
     for op in FAULT_TARGETS.into_iter().filter(|op| op.is_none() || sim::is_soak()) {
         for kind in [FaultKind::Eio, FaultKind::Enospc, FaultKind::ShortWrite] {
             for is_permanent in [false, true] {
@@ -125,7 +127,7 @@ fn no_disk_error_loses_durable_data() {
                     let has_fault_fired = disk.has_fault_fired();
                     let case = format!("{op:?} {after} {kind:?} forever {is_permanent}");
                     disk.clear_faults();
-                    // Half of the cases, the process comes back without a power cut first.
+                    // In half of the cases, restart once before the power loss.
                     if after % 2 == 1 {
                         assert_recovers(&disk, &observed, &case);
                     }
@@ -135,7 +137,7 @@ fn no_disk_error_loses_durable_data() {
                     failed += u64::from(observed.has_failed);
                     assert!(
                         has_fault_fired || !observed.has_failed,
-                        "{case}: nothing failed, and yet it did"
+                        "{case}: error without an injected fault"
                     );
                     if !has_fault_fired {
                         assert_eq!(observed.durable, [28, 28], "{case}");

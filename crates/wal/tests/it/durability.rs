@@ -1,4 +1,4 @@
-//! What is durable is there, through every handle and every crash.
+//! Durability, group commit and shutdown on a healthy disk.
 
 use std::io;
 use std::sync::{Arc, Condvar, Mutex};
@@ -13,7 +13,7 @@ use wal::{
 
 use super::{CLUSTER, NODE, inline_config, log_with_record, open_dir, open_sim};
 
-/// The part of a log that `check_log` looks at; the log itself lives as long as its stream.
+/// Adapts an opened log for `check_log`. The stream handle keeps the writer running.
 fn stream_under_test(
     (wal, recovered): (Wal, Vec<RecoveredStream>),
 ) -> (FileLog, Lsn, Vec<Vec<u8>>) {
@@ -35,7 +35,7 @@ fn file_log_conforms_on_simulated_disk() {
     check_log(|| stream_under_test(open_sim(&disk, Config::small())), true);
     let disk = SimDisk::new();
     check_log(|| stream_under_test(open_sim(&disk, inline_config())), true);
-    // Killed and cut from power between its lives.
+    // Simulate power loss before each reopen.
     let disk = SimDisk::new();
     let mut seed = 0;
     check_log(
@@ -53,7 +53,7 @@ fn memory_log_passes_conformance_suite() {
     check_log(|| (MemoryLog::default(), Lsn(1), Vec::new()), false);
 }
 
-/// A disk whose syncs wait until they are let through.
+/// A disk whose file syncs block while the gate is closed.
 struct GatedDisk {
     disk: SimDisk,
     gate: Arc<(Mutex<bool>, Condvar)>,
@@ -100,7 +100,7 @@ impl DiskFile for GatedFile {
     }
 }
 
-/// However the threads are scheduled: what comes while a sync is under way needs one more.
+/// The gate blocks the first sync, so the result does not depend on thread scheduling.
 #[test]
 fn records_submitted_during_sync_share_next_sync() {
     let (disk, gate) = (SimDisk::new(), Arc::new((Mutex::new(true), Condvar::new())));
@@ -126,7 +126,7 @@ fn records_submitted_during_sync_share_next_sync() {
     }
     let after = wal.stats();
     assert_eq!(after.records - before.records, 65);
-    // The one that was under way with what it had, the one for all the others, and a mark.
+    // Expect the blocked sync, one for the remaining records, and durable marks.
     assert!(after.syncs - before.syncs <= 4, "{} syncs", after.syncs - before.syncs);
 }
 
@@ -189,7 +189,7 @@ fn dropping_last_handle_flushes_and_stops_threads() {
     }
     drop(wal);
     drop(log);
-    // The lock is held until the writer has gone, so opening at once proves that it went.
+    // The writer holds the directory lock, so reopening proves that it has stopped.
     let (wal, recovered) = open_dir(dir.path(), Config::small());
     assert_eq!(recovered[0].records.len(), 100);
     assert_eq!(recovered[0].last_lsn(), Lsn(100));
@@ -203,7 +203,7 @@ fn full_queue_loses_no_records_or_wakeups() {
     let mut logs: Vec<FileLog> = (0..4).map(|id| wal.stream(StreamId(id))).collect();
     std::thread::scope(|scope| {
         for log in &mut logs {
-            // More pushes than the queue has places, by owners who do not wait in between.
+            // Submit more often than the queue can hold, without waiting in between.
             scope.spawn(move || {
                 for number in 1..=5000u64 {
                     log.append(&number.to_le_bytes());
@@ -229,7 +229,7 @@ fn full_queue_loses_no_records_or_wakeups() {
 fn idle_log_writes_durable_mark() {
     let dir = tempfile::tempdir().expect("a directory");
     let (wal, _log) = log_with_record(dir.path(), b"alone");
-    // The record and then its mark, 20 ms later: two syncs. Asking is how we notice.
+    // Poll for two syncs: the record, and its durable mark after the idle delay.
     let deadline = Instant::now() + std::time::Duration::from_secs(30);
     while wal.stats().syncs < 2 {
         assert!(Instant::now() < deadline, "no mark was written: {:?}", wal.stats());

@@ -1,4 +1,4 @@
-//! Disks that fail, tear and rot.
+//! Torn writes, bit flips and write errors in the newest segment.
 
 use std::io;
 
@@ -11,7 +11,7 @@ use super::{inline_config, open_sim, try_open_sim};
 
 const STREAM: StreamId = StreamId(0);
 
-/// The records of one stream, each synced on its own, the last one without a mark behind it.
+/// Returns a log with five separately synced records. No durable mark covers the last one.
 fn log_with_five_batches() -> (SimDisk, Vec<Vec<u8>>) {
     let disk = SimDisk::new();
     let (wal, _) = open_sim(&disk, inline_config());
@@ -25,17 +25,17 @@ fn log_with_five_batches() -> (SimDisk, Vec<Vec<u8>>) {
     (disk, records)
 }
 
-/// The newest segment, where its last record begins, and where that ends. Frames are 56 bytes of
-/// header and the payload padded to 8.
+/// Returns the newest segment's name, and the start and end offsets of its last record. A frame is
+/// a 56-byte header and the payload, padded to a multiple of 8.
 fn locate_last_record(disk: &SimDisk) -> (String, u64, u64) {
     let name = disk.list().expect("no fault").into_iter().rfind(|name| {
         let Some(number) = name.strip_prefix("wal-") else { return false };
         let bytes = wal::disk::read_file(disk, name).expect("no fault");
-        // A spare still shows the number of its last life, or none.
+        // The header of a free segment has a stale number, or zero.
         bytes[40..48] == number.parse::<u64>().expect("a number").to_le_bytes()
     });
     let frames: Vec<u64> = (1..=5u64).map(|n| 56 + (30 * n).div_ceil(8) * 8).collect();
-    // The opening wrote nothing before them: its tail was empty.
+    // The records follow the segment header directly, since recovery had no tail to copy.
     let start = 8192 + frames[..4].iter().sum::<u64>();
     (name.expect("a segment"), start, start + frames[4])
 }
@@ -51,9 +51,9 @@ fn partial_last_write_is_torn_tail() {
         let (_, recovered) =
             try_open_sim(&disk, inline_config()).unwrap_or_else(|e| panic!("{cut}: {e}"));
         let found = &recovered[0].records;
-        // Padding and a payload's own zeros cannot be told from a cut; anything else can.
+        // The record stays intact if the cut only affects its padding, which is zero anyway.
         assert!(*found == records[..4] || *found == records, "cut at {cut}");
-        assert!(cut >= end - 2 || *found == records[..4], "cut at {cut} and still believed");
+        assert!(cut >= end - 2 || *found == records[..4], "accepted a record cut at {cut}");
     }
 }
 
@@ -69,7 +69,7 @@ fn bit_flip_in_last_batch_is_torn_tail() {
         let (_, recovered) = try_open_sim(&disk, inline_config()).expect("a torn tail opens");
         assert_eq!(recovered[0].records, records[..4], "byte {offset}");
         let report = verify(&disk).expect("readable");
-        assert_eq!(report.verdict, Verdict::Clean, "the new life has no torn tail");
+        assert_eq!(report.verdict, Verdict::Clean, "torn tail remains after recovery");
     }
 }
 
@@ -83,7 +83,7 @@ fn bit_flip_before_last_batch_is_corruption() {
         assert!(matches!(verify(&disk).expect("readable").verdict, Verdict::Corrupt(_)));
         let Err(OpenError::Corrupt { corruption, .. }) = try_open_sim(&disk, inline_config())
         else {
-            panic!("byte {offset} of the middle was believed or cut away");
+            panic!("corruption at byte {offset} was not detected");
         };
         assert_eq!(corruption.file, name);
         assert!(

@@ -1,4 +1,4 @@
-//! The bytes on disk, held still.
+//! Golden bytes and checksums of the on-disk format.
 
 use protocol::NodeId;
 use sim::golden::Golden;
@@ -24,7 +24,7 @@ fn sample_record_header(kind: RecordKind, stream: u32, lsn: u64, payload: &[u8])
     }
 }
 
-/// Every file that the log writes, and every record in it.
+/// Covers every kind of file and record.
 #[test]
 fn disk_format_matches_golden_bytes() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/disk.txt");
@@ -51,9 +51,9 @@ fn disk_format_matches_golden_bytes() {
             assert_eq!(RecordHeader::decode(&corrupted), None, "bit {bit} went unnoticed");
         }
     }
-    golden.section("the header of a segment, with the rows of streams 0 and 255");
+    golden.section("the header of a segment, with the bounds of streams 0 and 255");
     golden.add("segment", &sample_segment_header().encode());
-    golden.section("the identity of a node, as init writes it and after its first opening");
+    golden.section("the identity of a node, after init and after the first open");
     let disk = SimDisk::new();
     let (cluster, node) = (ClusterId(0x1122_3344_5566_7788_99AA_BBCC_DDEE_FF00), NodeId(0x0203));
     init(&disk, cluster, node, &Config::small()).expect("no fault");
@@ -61,7 +61,7 @@ fn disk_format_matches_golden_bytes() {
     let opened = Identity::open(&disk, cluster, node).expect("its own");
     assert_eq!(opened, Identity { cluster, node, incarnation: 1 });
     golden.add("identity, opened", &read_file(&disk, "identity").expect("a file"));
-    golden.section("a snapshot of stream 7 up to 300, and the same to be carried away");
+    golden.section("a snapshot of stream 7 at index 300, as stored and as exported");
     let image = Header { index: 300, exported_from: None }.encode(&[b"state"]);
     let snapshots = SnapshotStore::new(std::sync::Arc::new(disk));
     let saved = snapshots.save(StreamId(7), 300, image).expect("no fault");

@@ -1,4 +1,4 @@
-//! Whose directory it is, and who may open it.
+//! Initialization, ownership and locking of a data directory.
 
 use std::fs;
 
@@ -15,7 +15,7 @@ fn open_error(dir: &std::path::Path) -> OpenError {
             assert!(text.contains(&dir.display().to_string()), "no directory in: {text}");
             error
         }
-        Ok(_) => panic!("opened"),
+        Ok(_) => panic!("the log should not open"),
     }
 }
 
@@ -24,7 +24,7 @@ fn directory_cannot_be_opened_twice() {
     let dir = tempfile::tempdir().expect("a directory");
     let (wal, _) = open_dir(dir.path(), Config::small());
     assert!(matches!(open_error(dir.path()), OpenError::Locked { .. }));
-    verify_dir(dir.path()).expect("looking is allowed");
+    verify_dir(dir.path()).expect("verification needs no lock");
     drop(wal);
     drop(open_dir(dir.path(), Config::small()));
 }

@@ -1,4 +1,4 @@
-//! Looking at a log: what is there, without touching it, while somebody writes it.
+//! Read-only inspection, including that of a log that is being written.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -61,11 +61,11 @@ fn inspection_visits_all_records_and_matches_stats() {
     assert_eq!(live, [(StreamId(0), 20 * 100), (StreamId(7), 2 * 700)]);
     assert_eq!(report.live_bytes(), wal.stats().live_bytes);
     assert_eq!(report.segments as u64, wal.stats().segments);
-    // The mark itself says that all before it is safe; nothing yet says so of the mark.
+    // The final mark record covers all earlier records, but not itself.
     assert_eq!((report.position, report.durable_mark), (last_position, last_position - 1));
 }
 
-/// Small segments, three streams, rotation and recycling at full speed, and looks all the time.
+/// Inspects repeatedly while three streams fill and recycle small segments at full speed.
 #[test]
 fn concurrent_writes_are_never_reported_as_corruption() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -94,7 +94,7 @@ fn concurrent_writes_are_never_reported_as_corruption() {
         while inspections < target {
             let mut last = 0;
             let result = inspect_dir(dir.path(), &mut |entry| {
-                assert!(entry.position > last, "each record once");
+                assert!(entry.position > last, "record visited twice");
                 last = entry.position;
                 visited += 1;
             });
@@ -103,22 +103,21 @@ fn concurrent_writes_are_never_reported_as_corruption() {
                 Ok(report) => match report.verdict {
                     Verdict::Clean => {}
                     Verdict::TornTail { .. } => torn += 1,
-                    Verdict::Corrupt(corruption) => panic!("look {inspections}: {corruption}"),
+                    Verdict::Corrupt(corruption) => {
+                        panic!("inspection {inspections}: {corruption}")
+                    }
                 },
                 Err(OpenError::Io { source, .. }) if source.to_string().contains("faster") => {
                     inconclusive += 1;
                 }
-                Err(error) => panic!("look {inspections}: {error}"),
+                Err(error) => panic!("inspection {inspections}: {error}"),
             }
         }
         done.store(true, Ordering::Relaxed);
-        assert!(
-            inconclusive * 10 < inspections,
-            "{inconclusive} of {inspections} looks came to no end"
-        );
+        assert!(inconclusive * 10 < inspections, "{inconclusive} of {inspections} inconclusive");
         (inspections, torn, visited)
     });
-    println!("{inspections} looks at {visited} records; {torn} met a batch that was being written");
+    println!("{inspections} inspections visited {visited} records; {torn} saw a partial batch");
     assert!(wal.stats().segments > 0 && visited > 0);
 }
 
@@ -126,7 +125,7 @@ fn concurrent_writes_are_never_reported_as_corruption() {
 fn inspection_takes_no_lock_and_modifies_nothing() {
     let dir = tempfile::tempdir().expect("a directory");
     let (wal, log) = log_with_record(dir.path(), b"mine");
-    inspect_dir(dir.path(), &mut |_| ()).expect("a log in use may be looked at");
+    inspect_dir(dir.path(), &mut |_| ()).expect("inspect an open log");
     drop((log, wal));
     let before = read_files(dir.path());
     let report = inspect_dir(dir.path(), &mut |_| ()).expect("readable");
@@ -134,7 +133,7 @@ fn inspection_takes_no_lock_and_modifies_nothing() {
     assert_eq!(read_files(dir.path()), before);
     let missing = dir.path().join("none");
     assert!(matches!(inspect_dir(&missing, &mut |_| ()), Err(OpenError::Empty { .. })));
-    assert!(!missing.exists(), "looking creates nothing");
+    assert!(!missing.exists(), "inspection created the directory");
 }
 
 #[test]

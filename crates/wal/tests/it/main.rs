@@ -1,4 +1,4 @@
-//! The log's promises, one test each.
+//! Tests of the write-ahead log, and their shared helpers.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ mod sim_disk;
 const CLUSTER: ClusterId = ClusterId(0xC1);
 const NODE: NodeId = NodeId(1);
 
-/// A log in a directory, created at the first call.
+/// Opens the log in `dir`, initializing it if necessary.
 fn open_dir(dir: &Path, config: Config) -> (Wal, Vec<RecoveredStream>) {
     match wal::init_dir(dir, CLUSTER, NODE, &config) {
         Ok(_) | Err(OpenError::AlreadyInitialized { .. }) => {}
@@ -46,7 +46,7 @@ fn open_dir(dir: &Path, config: Config) -> (Wal, Vec<RecoveredStream>) {
     Wal::open_dir(dir, CLUSTER, NODE, config).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// A new log in a directory, with one durable record.
+/// Creates a log with one durable record in `dir`.
 fn log_with_record(dir: &Path, record: &[u8]) -> (Wal, wal::FileLog) {
     let (wal, _) = open_dir(dir, Config::small());
     let mut log = wal.stream(wal::StreamId(0));
@@ -56,7 +56,7 @@ fn log_with_record(dir: &Path, record: &[u8]) -> (Wal, wal::FileLog) {
     (wal, log)
 }
 
-/// A log on a simulated disk, created before.
+/// Opens the log on an initialized simulated disk.
 fn try_open_sim(disk: &SimDisk, config: Config) -> Result<(Wal, Vec<RecoveredStream>), OpenError> {
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
     let identity = Identity::open(&*shared, CLUSTER, NODE)?;
@@ -71,26 +71,26 @@ fn open_sim(disk: &SimDisk, config: Config) -> (Wal, Vec<RecoveredStream>) {
     try_open_sim(disk, config).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// Small segments and no threads: the same disk calls every time.
+/// Returns a deterministic configuration with small segments and no threads.
 fn inline_config() -> Config {
     Config { segment_bytes: 16 << 10, max_segments: 3, inline: true, ..Config::default() }
 }
 
-/// Segments so small that a few records fill one.
+/// Returns a configuration in which a few records fill a segment.
 fn tiny_config() -> Config {
     Config { segment_bytes: 12 << 10, ..inline_config() }
 }
 
-/// A snapshot whose payload depends on its index.
+/// Returns a snapshot whose payload depends on its index.
 fn snapshot_image(index: u64) -> Vec<u8> {
     wal::snapshots::Header { index, exported_from: None }.encode(&[&[index as u8; 1200]])
 }
 
 sim::mutants! {
     "it::crashes::every_small_workload_survives_every_crash" => [no_directory_sync],
-    "it::crashes::a_failed_sync_is_never_believed" => [fsync_failure_believed],
-    "it::crashes::old_records_of_a_reused_segment_are_ignored" => [stale_records_of_recycled_segment],
-    "it::faults::a_byte_flipped_in_the_middle_is_corruption_with_an_address" => [mid_log_rot_as_torn_tail],
+    "it::crashes::failed_sync_is_never_reported_durable" => [fsync_failure_believed],
+    "it::crashes::stale_records_in_recycled_segment_are_ignored" => [stale_records_of_recycled_segment],
+    "it::faults::bit_flip_before_last_batch_is_corruption" => [mid_log_rot_as_torn_tail],
 }
 
 #[path = "../../examples/quickstart.rs"]

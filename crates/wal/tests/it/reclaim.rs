@@ -1,4 +1,4 @@
-//! Segments: rotated, reused, copied forward.
+//! Space reclamation: truncation, segment recycling and compaction.
 
 use protocol::{Log, Lsn};
 use wal::conformance::await_durable;
@@ -42,8 +42,8 @@ fn repeated_reopening_does_not_grow_log() {
     drop((log, wal));
     for incarnation in 0..30 {
         let (wal, recovered) = open_sim(&disk, inline_config());
-        assert_eq!(recovered[0].records, [b"still here".to_vec()], "life {incarnation}");
-        assert!(wal.stats().segments <= 4, "life {incarnation}: {:?}", wal.stats());
+        assert_eq!(recovered[0].records, [b"still here".to_vec()], "incarnation {incarnation}");
+        assert!(wal.stats().segments <= 4, "incarnation {incarnation}: {:?}", wal.stats());
     }
 }
 

@@ -1,4 +1,4 @@
-//! Logs to be damaged: what lies on their disks, and all that may be read from it.
+//! Sample logs for the corruption tests, with an oracle for what must be recovered.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,36 +14,40 @@ use wal::{Disk, FileLog, RecoveredStream, SimDisk, StreamId, Wal, inspect};
 use super::crashes::{Model, assert_matches_models};
 use super::{open_sim, tiny_config};
 
-/// Streams of such a log.
+/// Number of streams in a sample log.
 const STREAMS: usize = 3;
 
-/// Kinds of logs.
+/// Number of log shapes:
+///
+/// - 0: rotated early, and closed with a durable mark.
+/// - 1: long and truncated, so that segments are recycled.
+/// - 2: reopened several times.
+/// - 3: truncated, with some very large records.
 pub(super) const SHAPES: u64 = 4;
 
 /// The contents of a disk's files, by name.
 pub(super) type Files = BTreeMap<String, Vec<u8>>;
 
-/// A log, undamaged, and all that is true of it.
+/// An intact log and its expected contents.
 pub(super) struct SampleLog {
     pub(super) disk: SimDisk,
     pub(super) files: Files,
-    /// Every record ever written, stream by stream.
+    /// All submitted records of each stream.
     submitted: Vec<Vec<Vec<u8>>>,
-    /// What comes back of the undamaged log.
+    /// The result of recovering the intact log.
     pub(super) expected: Vec<RecoveredStream>,
     /// For each stream, the position at which each record was written first.
     positions: Vec<BTreeMap<u64, u64>>,
-    /// Where something stands that proves a position durable: file, bytes, position.
+    /// The file and byte range of each header, and the position that it proves durable.
     proofs: Vec<(String, Range<usize>, u64)>,
 }
 
 impl SampleLog {
-    /// A log of one of the [`SHAPES`]: several segments, several streams, and what its kind has
-    /// besides. Everything random is drawn from `seed`.
+    /// Generates a log of one of the [`SHAPES`], with several segments and streams.
     pub(super) fn new(shape: u64, seed: u64) -> Self {
         let (disk, mut rng) = (SimDisk::new(), Rng::new(seed).fork(shape));
         let mut submitted = vec![Vec::new(); STREAMS];
-        // A log that was opened again has written its tail down twice.
+        // Each reopen copies the tail, so some records are on disk twice.
         let incarnations = if shape == 2 { 4 } else { 1 };
         for incarnation in 0..incarnations {
             let (wal, _) = open_sim(&disk, tiny_config());
@@ -80,8 +84,8 @@ impl SampleLog {
         Self { disk, files, submitted, expected, positions, proofs }
     }
 
-    /// Asserts that `recovered` has every record that an intact part of the log proves to be durable,
-    /// and none that was never written. `corrupted` has the files that were changed.
+    /// Asserts that `recovered` has every record that an intact header proves durable, and none
+    /// that was never written. `corrupted` holds the modified files.
     pub(super) fn assert_valid_recovery(&self, corrupted: &Files, recovered: &[RecoveredStream]) {
         let intact = self.proofs.iter().filter(|(name, bytes, _)| {
             let original = self.files[name].get(bytes.clone());
@@ -104,7 +108,7 @@ impl SampleLog {
     }
 }
 
-/// One life of a log.
+/// Writes the records of one incarnation.
 fn write_records(
     wal: &Wal,
     submitted: &mut [Vec<Vec<u8>>],
@@ -113,7 +117,7 @@ fn write_records(
     rng: &mut Rng,
 ) {
     let mut logs: Vec<FileLog> = (0..STREAMS as u32).map(|id| wal.stream(StreamId(id))).collect();
-    // Stream 2 falls silent after its first records, so that they are copied forward.
+    // Stream 2 becomes idle after its first records, so that compaction copies them.
     let rounds = [30, 120, 16, 24][shape as usize];
     for round in 0..rounds {
         for (id, log) in logs.iter_mut().enumerate() {
@@ -132,7 +136,7 @@ fn write_records(
         }
         for (log, submitted) in logs.iter_mut().zip(submitted.iter()) {
             log.submit();
-            // Of two kinds, so that segments come back into use with old bytes in them.
+            // Shapes 1 and 3 truncate, so that recycled segments contain stale records.
             if shape % 2 == 1 && !submitted.is_empty() && rng.chance(400) {
                 log.truncate_prefix(Lsn((submitted.len() as u64).saturating_sub(5).max(1)));
             }
@@ -141,7 +145,7 @@ fn write_records(
             wal.rotate();
         }
     }
-    // A last batch that no mark covers.
+    // End with a batch that no durable mark covers.
     let record = vec![0xEE; 100];
     submitted[0].push(record.clone());
     logs[0].append(&record);

@@ -1,4 +1,4 @@
-//! The failures that the simulated disk produces.
+//! The failure model of the simulated disk.
 
 use std::{io, sync::Arc};
 
@@ -6,7 +6,7 @@ use wal::disk::read_file;
 use wal::sim_disk::{DiskOp, Fault, FaultKind};
 use wal::{Disk, DiskFile, SimDisk};
 
-/// A disk with the file `a`. Its content is synced, its name is not.
+/// Returns a disk with the file `a`, whose contents are synced but whose directory entry is not.
 fn synced_file(content: &[u8]) -> (SimDisk, Arc<dyn DiskFile>) {
     let disk = SimDisk::new();
     let file = disk.open("a", true).expect("a new file");
@@ -62,7 +62,7 @@ fn few_crash_images_are_enumerated_exhaustively() {
     for_each_crash_image(&disk, |image| {
         contents.insert(read_file(image, "a").expect("a file"));
     });
-    // Two sectors, each old, new, or half of each in two ways.
+    // Two sectors with four outcomes each: old, new, or either half written.
     assert_eq!(contents.len(), 16);
 }
 

@@ -1,4 +1,4 @@
-//! Snapshots are there completely, or the one before them is.
+//! Snapshot files: atomic saving, chunked reads, and fallback to an older snapshot.
 
 use std::sync::Arc;
 
@@ -61,9 +61,9 @@ fn crash_during_save_leaves_old_or_new_snapshot() {
     let trace = disk.take_trace().expect("a recording");
     trace.for_each_crash_image(0, 200, &mut protocol::Rng::new(2), |point, image| {
         let newest = store(image).newest(STREAM).expect("no fault");
-        let (snapshot, payload) = newest.snapshot.expect("one of them is whole");
+        let (snapshot, payload) = newest.snapshot.expect("the old or the new snapshot is intact");
         assert_eq!(payload, snapshot_image(snapshot.index));
-        assert!(newest.skipped.is_empty(), "a name is given only to a whole file");
+        assert!(newest.skipped.is_empty(), "a partial file has a snapshot's name");
         assert!(point < saved || snapshot.index == 2, "a saved snapshot was lost");
     });
 }
@@ -78,9 +78,10 @@ fn failed_save_preserves_old_snapshot() {
         let saved = snapshots.save(STREAM, 2, snapshot_image(2));
         disk.clear_faults();
         disk.crash(after);
-        let (snapshot, _) = store(&disk).newest(STREAM).expect("no fault").snapshot.expect("one");
+        let (snapshot, _) =
+            store(&disk).newest(STREAM).expect("no fault").snapshot.expect("a snapshot exists");
         assert!(snapshot.index == 2 || saved.is_err(), "call {after}");
-        store(&disk).save(STREAM, 2, snapshot_image(2)).expect("what is left over is no obstacle");
+        store(&disk).save(STREAM, 2, snapshot_image(2)).expect("retry despite leftover files");
     }
 }
 
@@ -89,7 +90,7 @@ fn renamed_snapshot_file_is_rejected() {
     for (stream, index) in [(0, 1), (4, 1), (5, 2)] {
         let disk = SimDisk::new();
         let saved = store(&disk).save(StreamId(5), 1, snapshot_image(1)).expect("no fault");
-        let image = store(&disk).read(&saved).expect("its own name");
+        let image = store(&disk).read(&saved).expect("read under the original name");
         assert_eq!(Header::verify(&image), Header::verify(&snapshot_image(1)));
         let other = SnapshotId { stream: StreamId(stream), index };
         disk.rename(&saved.file_name(), &other.file_name()).expect("no fault");

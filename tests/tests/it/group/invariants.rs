@@ -1,4 +1,12 @@
-//! What must be true of the replicas after every event, and of all of them at rest.
+//! Invariants of a replicated state machine, checked after every event.
+//!
+//! - **Apply order:** each replica applies all committed entries in order.
+//! - **Deterministic apply:** replicas that applied the same entries have the same state.
+//! - **Monotonic progress:** the applied index of a running replica never decreases.
+//! - **Snapshot before truncation:** a durable snapshot covers every truncated slot.
+//! - **Bounded log:** replicas take snapshots in time and truncate their logs.
+//!
+//! `paxos::invariants` checks the consensus layer below.
 
 use std::collections::BTreeMap;
 
@@ -10,38 +18,38 @@ use sim::CheckResult;
 use super::{GroupParams, snapshots::SimSnapshots};
 use crate::code_probes::CodeProbes;
 
-/// How far a replica was when it was last looked at.
+/// A replica's progress at the latest check.
 #[derive(Debug, Default)]
 struct ObservedReplica {
     applied: Index,
+    /// The applied index according to the replica's outputs.
     reported: Index,
     floor: Slot,
-    /// Snapshots that it has asked to write and not acknowledged yet.
+    /// Snapshot writes that the replica has started and not yet acknowledged.
     pending_writes: u32,
-    /// What the latest snapshot covers that it has acknowledged as durable.
+    /// The index of the latest snapshot that the replica has acknowledged as durable.
     saved: u64,
-    /// Bytes applied since it last wrote a snapshot.
+    /// Bytes applied since the latest snapshot.
     unsaved_bytes: u64,
 }
 
-/// Remembers what replicas announced.
+/// Tracks the outputs of a group's replicas and checks the invariants.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicaChecker {
     replicas: BTreeMap<NodeId, ObservedReplica>,
-    /// The fingerprint of everything up to and with each index, as first announced.
+    /// The hash of all entries up to and including each index, as first reported.
     applied_hashes: BTreeMap<Index, u64>,
-    /// Announced in the event under way; judged when its disks have been read.
+    /// Entries applied in the current event. They are checked once the durable votes are counted.
     newly_applied: Vec<(NodeId, Index)>,
-    /// The highest ballot that was ever led.
+    /// The highest ballot that has had a leader.
     leader_ballot: Option<Ballot>,
-    /// A client's read is about to arrive here.
+    /// The node at which a client's read is about to arrive.
     pending_read: Option<NodeId>,
-    /// The last piece each node asked of another.
+    /// The latest chunk request, by requester and source.
     last_chunk_requests: BTreeMap<(NodeId, NodeId), ChunkRequest>,
 }
 
 impl ReplicaChecker {
-    /// A node begins a life with this much applied.
     pub(crate) fn on_start(&mut self, node: NodeId, applied: Index) {
         self.last_chunk_requests.retain(|(requester, _), _| *requester != node);
         self.replicas.insert(
@@ -50,7 +58,8 @@ impl ReplicaChecker {
         );
     }
 
-    /// A replica announced a command applied: the next one, with the fingerprint of all others.
+    /// Asserts that `index` is the replica's next entry and that its hash matches the other
+    /// replicas'.
     pub(crate) fn on_applied(&mut self, node: NodeId, index: Index, hash: u64) {
         let observed = self.replicas.entry(node).or_default();
         assert_eq!(index, observed.reported, "S12 order: {node} applied out of order");
@@ -65,14 +74,14 @@ impl ReplicaChecker {
         (observed.pending_writes, observed.unsaved_bytes) = (observed.pending_writes + 1, 0);
     }
 
-    /// A replica has acknowledged the end of a write, and uses the snapshot if there is `upto`.
+    /// Records the end of a snapshot write. `upto` is `Some` if the replica uses the snapshot.
     pub(crate) fn on_saved(&mut self, node: NodeId, upto: Option<u64>) {
         let observed = self.replicas.entry(node).or_default();
         (observed.pending_writes, observed.saved) =
             (observed.pending_writes - 1, upto.unwrap_or(observed.saved));
     }
 
-    /// Asserts that the log stays short: snapshots are taken in time, and truncate it.
+    /// Asserts that snapshots are taken in time and truncate the log.
     pub(crate) fn assert_short_log(
         &self,
         node: NodeId,
@@ -88,18 +97,17 @@ impl ReplicaChecker {
         );
     }
 
-    /// A replica went on from a snapshot.
+    /// Records that a replica has installed a snapshot from a peer.
     pub(crate) fn on_installed(&mut self, node: NodeId, upto: Index) {
         self.replicas.entry(node).or_default().reported = upto;
     }
 
-    /// A client's read is about to arrive at `node`.
+    /// Records that a client's read is about to arrive at `node`.
     pub(crate) fn on_read(&mut self, node: NodeId) {
         self.pending_read = Some(node);
     }
 
-    /// A node asks another for a piece of a snapshot: a piece other than the first that is asked
-    /// for again means that the transfer had broken.
+    /// Detects a resumed transfer: a repeated request for any chunk but the first.
     pub(crate) fn on_chunk_request(
         &mut self,
         pair: (NodeId, NodeId),
@@ -112,7 +120,7 @@ impl ReplicaChecker {
         }
     }
 
-    /// Looks at one replica after an event. Returns whose office it took over, if it just did.
+    /// Checks a replica after an event. If it has just become the leader, returns the previous one.
     pub(crate) fn check<M: StateMachine>(
         &mut self,
         node: NodeId,
@@ -135,7 +143,7 @@ impl ReplicaChecker {
         Ok(self.track_leader(node, core.consensus(), probes))
     }
 
-    /// S11, S12: nothing falls, and nothing is let go that no durable snapshot covers.
+    /// Checks monotonic progress, apply order, and snapshot before truncation.
     fn check_progress<M: StateMachine>(
         &mut self,
         node: NodeId,
@@ -148,20 +156,21 @@ impl ReplicaChecker {
         let delivered = core.consensus().delivered();
         if applied < observed.applied || applied != observed.reported {
             return Err(format!(
-                "S11 stability: {node} has applied {}, after {} and {}",
+                "monotonic progress: {node} is at index {}, but was at {} and reported {}",
                 applied.0, observed.applied.0, observed.reported.0
             ));
         }
         if delivered.0 != applied.0 {
             return Err(format!(
-                "S12 order: {node} has applied {}, but was handed {delivered}",
+                "apply order: {node} applied up to {}, but Paxos delivered up to {delivered}",
                 applied.0
             ));
         }
         let covered = snapshots.newest(node).map_or(Index(0), |(upto, _)| upto);
         if floor.0 > covered.0 {
             return Err(format!(
-                "S12 order: {node} let go of everything below {floor}, its snapshot covers {}",
+                "snapshot before truncation: {node} truncated below {floor}, but its snapshot \
+                 ends at {}",
                 covered.0
             ));
         }
@@ -172,7 +181,7 @@ impl ReplicaChecker {
         Ok(())
     }
 
-    /// Who leads, and what came in the middle of a takeover.
+    /// Returns the previous leader if `node` has just won a higher ballot.
     fn track_leader(
         &mut self,
         node: NodeId,

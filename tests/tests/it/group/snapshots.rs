@@ -1,4 +1,4 @@
-//! Where snapshots are kept: writing takes time, and a crash takes what was not finished.
+//! Simulated snapshot storage. Writes take time, and a crash discards unfinished ones.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,10 +12,10 @@ use sim::Io;
 
 use crate::{code_probes::CodeProbes, group::GroupParams};
 
-/// Snapshots kept by a node: the newest, and the one before it, which a peer may be pulling.
+/// A node retains its newest snapshot and the previous one, which a peer may still be downloading.
 const RETAINED_SNAPSHOTS: usize = 2;
 
-/// A disk has done something, unless its machine lost power meanwhile.
+/// A finished disk operation. The data is `None` if the operation failed.
 #[derive(Debug)]
 pub(crate) enum DiskCompletion {
     Written { issuer: (NodeId, u64), upto: Index, snapshot: Option<Bytes> },
@@ -23,7 +23,7 @@ pub(crate) enum DiskCompletion {
 }
 
 impl DiskCompletion {
-    /// The node, and which of its lives.
+    /// Returns the node that issued the operation, and its incarnation at that time.
     pub(crate) fn issuer(&self) -> (NodeId, u64) {
         match self {
             Self::Written { issuer, .. } | Self::Read { issuer, .. } => *issuer,
@@ -35,20 +35,20 @@ impl DiskCompletion {
 #[derive(Debug, Default)]
 pub struct SimSnapshots {
     durable: BTreeMap<NodeId, BTreeMap<Index, Bytes>>,
-    /// Every image that became durable anywhere: what it covers, and its bytes.
+    /// Every snapshot that became durable on any node, by index.
     all_snapshots: BTreeMap<Index, Bytes>,
-    /// The size of the largest image, in bytes.
+    /// The size of the largest snapshot.
     pub max_bytes: u64,
 }
 
 impl SimSnapshots {
-    /// The newest durable snapshot of `node`: what it covers, and its bytes.
+    /// Returns the index and bytes of the newest durable snapshot of `node`.
     pub fn newest(&self, node: NodeId) -> Option<(Index, &Bytes)> {
         let (upto, snapshot) = self.durable.get(&node)?.last_key_value()?;
         Some((*upto, snapshot))
     }
 
-    /// Every image that became durable anywhere, by what it covers.
+    /// Returns every snapshot that became durable on any node, in index order.
     pub fn all_snapshots(&self) -> impl Iterator<Item = (Index, &Bytes)> {
         self.all_snapshots.iter().map(|(upto, snapshot)| (*upto, snapshot))
     }
@@ -85,7 +85,7 @@ impl SimSnapshots {
         (delay, DiskCompletion::Read { issuer, request_id, data })
     }
 
-    /// What a node's process says to its replica now.
+    /// Applies a finished operation and returns the request that reports it to the replica.
     pub(crate) fn complete(
         &mut self,
         completion: DiskCompletion,
@@ -102,7 +102,7 @@ impl SimSnapshots {
             DiskCompletion::Written { issuer: (node, _), upto, snapshot: Some(snapshot) } => {
                 probes.hit("snapshot taken");
                 let first = self.all_snapshots.entry(upto).or_insert_with(|| snapshot.clone());
-                assert!(*first == snapshot, "S16 apply determinism: {node} has another snapshot");
+                assert!(*first == snapshot, "deterministic apply: the snapshot of {node} differs");
                 self.max_bytes = self.max_bytes.max(snapshot.len() as u64);
                 let retained = self.durable.entry(node).or_default();
                 retained.insert(upto, snapshot);

@@ -1,4 +1,4 @@
-//! Connects the shipped clerk of the replicated store to the simulated clients.
+//! Connects the clerk of the replicated store to the simulated clients.
 
 use bytes::Bytes;
 use histcheck::{Action, OpResult, Outcome};

@@ -1,4 +1,4 @@
-//! Draws the settings and faults of a random run of the replicated store.
+//! Draws the parameters and the fault plan of a random run of the replicated store.
 
 use std::time::Duration;
 
@@ -8,7 +8,6 @@ use sim::{Fault, FaultPlan, fault_plan::random_partition};
 use super::Params;
 use crate::workload::WorkloadParams;
 
-/// How long faults occur.
 const FAULT_PHASE: Duration = Duration::from_millis(2500);
 
 pub fn setup(seed: u64) -> (Params, FaultPlan) {
@@ -61,9 +60,11 @@ fn random_params(rng: &mut Rng, has_churn: bool) -> Params {
     params
 }
 
-/// Turns a plan into that of a day on which nobody stays in office: many short faults, and disks
-/// that hang now and then while all else is quick. So a vote may reach a leader that has lost and
-/// regained its office since it asked for it, and what was left half done is somebody else's.
+/// Replaces the plan's faults with many short ones and adds disk stalls, so that leaders change
+/// constantly.
+///
+/// A vote may then reach a leader that has lost and regained leadership since requesting it, and
+/// new leaders must complete the proposals of their predecessors.
 fn add_leader_churn(seed: u64, params: &Params, plan: &mut FaultPlan) {
     let mut rng = Rng::new(seed).fork(0x3D_71_4F);
     plan.profile.delay.1 = Duration::from_micros(400 + rng.below(3000));

@@ -1,4 +1,4 @@
-//! What scripts do with the replicated store.
+//! Helpers for scripted scenarios on the replicated store.
 
 use std::time::Duration;
 
@@ -15,14 +15,15 @@ impl KvCluster {
         Self::lossy(replicas, seed, 0)
     }
 
-    /// Replicas with default settings. Of all messages, `loss` per mille are lost.
+    /// Starts replicas with default parameters, on links that lose `loss` per mille of the
+    /// messages.
     pub fn lossy(replicas: u16, seed: u64, loss: u64) -> Self {
         let mut params = Params::new(replicas);
         params.load.loss = loss;
         Self::new(params, lossy_plan(seed, loss))
     }
 
-    /// Adds a client of these servers.
+    /// Adds a client that contacts only `servers`.
     pub fn add_client(&mut self, servers: &[u16]) -> usize {
         self.world.system.add_client(servers.iter().copied().map(NodeId).collect())
     }
@@ -31,23 +32,23 @@ impl KvCluster {
         self.world.system.group.leader(&self.world.view()).map(|node| node.0)
     }
 
-    /// Clients of these servers.
+    /// Adds `count` clients that contact only `servers`.
     pub fn add_clients(&mut self, count: usize, servers: &[u16]) -> Vec<usize> {
         (0..count).map(|_| self.add_client(servers)).collect()
     }
 
-    /// Links work within each group only, from now on.
+    /// Cuts all links between different `groups`.
     pub fn partition(&mut self, groups: &[&[u16]]) {
         let group = |group: &&[u16]| group.iter().map(|node| NodeId(*node)).collect();
         self.inject(Fault::Partition(groups.iter().map(group).collect()));
     }
 
-    /// All links work again.
+    /// Restores all links.
     pub fn heal(&mut self) {
         self.inject(Fault::Heal);
     }
 
-    /// Everybody loses power and comes back with what their disks kept.
+    /// Cuts the power of all replicas and restarts them from their disks.
     pub fn restart_all(&mut self) {
         self.inject(Fault::CrashAll);
         for node in 1..=self.world.system.params.group.replicas {
@@ -60,24 +61,24 @@ impl KvCluster {
         self.wait_until(Duration::from_secs(10), "a leader", |cluster| {
             cluster.leader().is_some_and(|leader| nodes.contains(&leader))
         });
-        self.leader().expect("the leader is gone")
+        self.leader().expect("a leader")
     }
 
-    /// What the machine at `node` holds under `key`, whether it is up to date or not.
+    /// Returns the value of `key` in the state machine at `node`, which may be stale.
     pub fn local_value(&self, node: u16, key: &str) -> Option<Vec<u8>> {
         let view = self.world.view();
         let core = view.core(NodeId(node))?;
         core.machine().machine().get(key.as_bytes()).map(|(value, _)| value.to_vec())
     }
 
-    /// How many slots the replica at `node` has applied; none if it is down.
+    /// Returns how many slots `node` has applied, or `None` if it is down.
     pub fn applied(&self, node: u16) -> Option<u64> {
         self.world.view().core(NodeId(node)).map(|core| core.applied().0)
     }
 
-    /// Waits until every replica that is up has applied equally much.
+    /// Waits until all running replicas have the same applied index.
     pub fn wait_until_caught_up(&mut self, timeout: Duration) -> Duration {
-        self.wait_until(timeout, "equally much applied everywhere", |cluster| {
+        self.wait_until(timeout, "all replicas to catch up", |cluster| {
             let view = cluster.world.view();
             let mut applied = view.cores().map(|(_, core)| core.applied());
             let first = applied.next();

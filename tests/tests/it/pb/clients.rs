@@ -1,4 +1,4 @@
-//! Connects the shipped clerk of the primary/backup store to the simulated clients.
+//! Connects the clerk of the primary/backup store to the simulated clients.
 
 use histcheck::{Action, OpResult, Outcome};
 use pbservice::{

@@ -1,8 +1,8 @@
-//! What each server's disk would make of the server if it lost power now.
+//! The state that each server would recover if it lost power now.
 //!
-//! Every durable record is applied to a state of its own as it becomes durable, all of them from
-//! the first one on. So what a server recovers from a log that was shortened is compared with what
-//! the whole log says, and what it tells anybody with what its disk has at that instant.
+//! Every record is applied to a shadow state as it becomes durable. The shadow ignores log
+//! truncation, so it serves as the reference for recovery and for checking that replies are backed
+//! by the disk.
 
 use std::collections::BTreeMap;
 
@@ -12,21 +12,21 @@ use sim::world::Record as Numbered;
 
 use super::node::{Node, Record};
 
-/// One disk.
+/// The state after applying a server's records up to `upto`.
 #[derive(Debug)]
 struct ShadowDisk {
     upto: Lsn,
     state: State,
 }
 
-/// The disks of all servers.
+/// The shadow states of all servers.
 #[derive(Debug, Default)]
 pub struct ShadowDisks {
     shadows: BTreeMap<NodeId, ShadowDisk>,
 }
 
 impl ShadowDisks {
-    /// Follows what has become durable at `node`.
+    /// Applies the records that have become durable at `node` since the last call.
     pub(super) fn apply_durable(&mut self, node: NodeId, durable: &[Numbered<Node>]) {
         let shadow = self
             .shadows
@@ -49,16 +49,16 @@ impl ShadowDisks {
         }
     }
 
-    /// What the disk of `node` holds.
+    /// Returns the durable state of `node`.
     pub fn state(&self, node: NodeId) -> Option<&State> {
         self.shadows.get(&node).map(|shadow| &shadow.state)
     }
 
-    /// P4: a server recovers the state on its disk, however its log was shortened.
+    /// Asserts that a server recovered its durable state, however its log was truncated.
     pub(super) fn assert_recovered(&self, node: NodeId, state: &State) {
         let on_disk = &self.shadows[&node].state;
         let is_equal = on_disk.is_complete() == state.is_complete()
             && (!on_disk.is_complete() || on_disk == state);
-        assert!(is_equal, "P4 durable: {node} recovers another state than its disk had");
+        assert!(is_equal, "durability: the recovered state of {node} differs from its disk");
     }
 }

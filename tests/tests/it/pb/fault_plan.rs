@@ -11,19 +11,17 @@ use viewservice::SERVICE_NODE;
 
 use super::Params;
 
-/// How long the storm of a random day lasts.
 pub const FAULT_PHASE: Duration = Duration::from_millis(3000);
 
-/// Kinds of fault that an intriguing day may have.
+/// The number of cases in `add_fault`.
 const FAULT_KINDS: u64 = 11;
 
-/// Whether this seed's day is made for view changes: faults that last about as long as it takes
-/// until somebody is given up.
+/// Returns whether this seed uses faults that are timed to cause view changes.
 pub fn targets_view_changes(seed: u64) -> bool {
     Rng::new(seed).fork(0x0017_7164).chance(650)
 }
 
-/// The plan of this seed's day.
+/// Draws the fault plan for `seed`.
 pub fn random_plan(seed: u64, params: &Params) -> FaultPlan {
     let mut plan = FaultPlan::random(seed, &params.nodes(), FAULT_PHASE);
     if targets_view_changes(seed) {
@@ -31,15 +29,15 @@ pub fn random_plan(seed: u64, params: &Params) -> FaultPlan {
         add_view_change_faults(seed, params, &mut plan);
     }
     if !params.is_durable {
-        // What nobody has written down does not survive that, and a day without data is a quiet
-        // one; a few will do.
+        // In-memory servers lose all data when they crash together, and the rest of such a run
+        // tests little. Keep this fault for a few seeds only.
         plan.faults.retain(|(_, fault)| *fault != Fault::CrashAll || seed.is_multiple_of(8));
     }
     plan
 }
 
-/// Fills a plan with faults long enough that somebody is taken for dead, and short enough that he
-/// comes back and has to find out.
+/// Adds faults that last about as long as the failure detector's timeout, so that a server is
+/// declared dead and then returns with a stale view.
 fn add_view_change_faults(seed: u64, params: &Params, plan: &mut FaultPlan) {
     let mut rng = Rng::new(seed).fork(0x0017_7165);
     let (servers, nodes) = (params.servers(), params.nodes());
@@ -57,7 +55,7 @@ fn add_view_change_faults(seed: u64, params: &Params, plan: &mut FaultPlan) {
         if enabled_kinds & 1 << kind != 0 {
             let is_bidirectional = !rng.chance(300);
             add_fault(&mut rng, kind, (at, end), (server, other), is_bidirectional, &nodes, plan);
-            // Somebody else may be hit while that lasts.
+            // Sometimes the next fault overlaps this one.
             at = if rng.chance(300) { at } else { end };
         }
         at = at.plus(rng.between(Duration::from_millis(10), pause * 2));
@@ -65,7 +63,7 @@ fn add_view_change_faults(seed: u64, params: &Params, plan: &mut FaultPlan) {
     plan.faults.sort_by_key(|(at, _)| *at);
 }
 
-/// One fault and its end.
+/// Adds one fault and its repair.
 fn add_fault(
     rng: &mut Rng,
     kind: u64,
@@ -86,7 +84,7 @@ fn add_fault(
                 if is_outbound { (server, SERVICE_NODE) } else { (SERVICE_NODE, server) };
             plan.faults.extend(cut(from, to));
             if rng.chance(500) {
-                // And a word of its backup takes so long that the view may have changed since.
+                // Also delay forwards and their replies, so that they may span a view change.
                 let max_delay = Duration::from_millis(20 << rng.below(5));
                 let slow = |from, to| (at, Fault::Delay(from, to, (max_delay / 4, max_delay)));
                 plan.faults.extend([slow(server, other), slow(other, server)]);
@@ -116,14 +114,15 @@ fn add_fault(
             }
         }
         9 => {
-            // Until the other is given up; what was sent arrives when it may be back in its place.
+            // Long enough for `other` to be dropped from the view. The delayed messages may arrive
+            // after it has become the backup again.
             let end =
                 at.plus(rng.between(Duration::from_millis(1100), Duration::from_millis(2200)));
             plan.faults.push((at, Fault::Delay(server, other, LONG_DELAY)));
             plan.faults.push((end, Fault::Heal));
         }
         _ => {
-            // One is taken for dead, and another loses power meanwhile and comes back in time.
+            // While `server` is being declared dead, `other` crashes and restarts quickly.
             plan.faults.extend(cut(server, SERVICE_NODE));
             let down = at.plus(rng.between(Duration::ZERO, Duration::from_millis(400)));
             let up = down.plus(rng.between(Duration::from_millis(20), Duration::from_millis(300)));

@@ -1,13 +1,15 @@
-//! What must be true after every event.
+//! Invariants of the primary/backup store, checked after every event.
 //!
-//! * **V1** a number stands for one view for ever; **V2** each view follows from the one before;
-//!   **V3** no incarnation is issued twice; **V4** the service says nothing that its disk lacks.
-//! * **P1** whoever is, or may become, primary has everything that anybody was told is done.
-//! * **P2** a request that comes to a primary when a later one has begun is not answered by it.
-//! * **P3** a place of a stream holds one item for ever; the backup is never ahead; at the same
-//!   place both have the same state, as far as it has travelled.
-//! * **P4** what is told is on the disks it rests on; who comes back has what its disk had.
-//! * **P5** no server is told to be what it cannot be. **P6** queues are bounded.
+//! - **Unique views:** a view number always denotes the same view, and numbers never decrease.
+//! - **View succession:** each view is a legal successor of the previous one.
+//! - **Unique incarnations:** no incarnation is issued twice.
+//! - **Durability:** replies depend only on durable state, and a restart recovers that state.
+//! - **No lost writes:** a server that is or may become the primary has every acknowledged write.
+//! - **Single primary:** a primary serves no request that arrived after its successor took over.
+//! - **Stream agreement:** a stream position always holds the same item, and the backup is never
+//!   ahead. At equal positions both servers have the same state, as far as it is transferred.
+//! - **Valid role:** no server is given a role that it cannot fill.
+//! - **Bounded queues:** a server's queues stay within their limits.
 
 mod streams;
 
@@ -27,18 +29,18 @@ use super::{disks::ShadowDisks, node::Node};
 use crate::{clients::PendingRequest, code_probes::CodeProbes};
 use streams::Streams;
 
-/// A server as it was when it was last looked at.
+/// A server's state at the latest check.
 #[derive(Clone, Debug)]
 struct ObservedServer {
     member: Option<Member>,
     view: ViewNum,
     role: ServerRole,
     positions: (Position, Position),
-    /// The view in which its state last came from another server.
+    /// The latest view in which the server was the backup, and so received a state transfer.
     last_backup_view: ViewNum,
 }
 
-/// Somebody has begun to be primary.
+/// Records when a server became the primary of a view.
 #[derive(Clone, Copy, Debug)]
 struct PrimaryTerm {
     view: ViewNum,
@@ -46,24 +48,24 @@ struct PrimaryTerm {
     started_at: Time,
 }
 
-/// Remembers what was said and done.
+/// Tracks the messages and states of all nodes and checks the invariants.
 #[derive(Debug, Default)]
 pub struct PbChecker {
     is_durable: bool,
-    /// Every view that anybody was told of.
+    /// Every view that the service has announced.
     views: BTreeMap<ViewNum, viewservice::View>,
-    /// The highest incarnation that anybody was told.
+    /// The highest incarnation that the service has announced.
     issued: Incarnation,
-    /// What the view service knew when it was last looked at; nothing while it is down.
+    /// The view service's state at the latest check; `None` while it is down.
     view_state: Option<ViewState>,
     servers: BTreeMap<NodeId, ObservedServer>,
     primary_terms: Vec<PrimaryTerm>,
     streams: Streams,
-    /// The latest request of each session that anybody was told is done.
+    /// The latest acknowledged request of each session.
     acknowledged: BTreeMap<SessionId, SeqNum>,
     /// The view in which each request was first answered.
     first_reply_views: BTreeMap<(SessionId, SeqNum), ViewNum>,
-    /// When a client was last told anything but a refusal.
+    /// The time of the latest successful reply to a client.
     pub(super) last_reply_at: Time,
 }
 
@@ -72,12 +74,11 @@ impl PbChecker {
         Self { is_durable, ..Self::default() }
     }
 
-    /// Bytes of items that primaries have sent their backups so far.
+    /// Returns the total size of the items that primaries have forwarded.
     pub fn forwarded_bytes(&self) -> u64 {
         self.streams.bytes
     }
 
-    /// A node lost power.
     pub(super) fn on_crash(&mut self, node: NodeId, probes: &mut CodeProbes) {
         if node == SERVICE_NODE {
             self.view_state = None;
@@ -90,11 +91,7 @@ impl PbChecker {
         }
     }
 
-    /// A server tells a client something.
-    ///
-    /// # Errors
-    ///
-    /// P2 or P4.
+    /// Checks the single primary and durability invariants for a reply to a client.
     pub(super) fn check_client_reply(
         &mut self,
         node: NodeId,
@@ -105,7 +102,7 @@ impl PbChecker {
     ) -> CheckResult {
         let Ok(reply) = reply else { return Ok(()) };
         let Some(observed) = self.servers.get(&node) else {
-            return Err(format!("P5 duty: {node} answers before it has a name"));
+            return Err(format!("valid role: {node} replied before it joined"));
         };
         let is_successor =
             |term: &&PrimaryTerm| term.view > observed.view && Some(term.member) != observed.member;
@@ -115,8 +112,8 @@ impl PbChecker {
             .find(|term| is_successor(term) && term.started_at < pending.arrived_at)
         {
             return Err(format!(
-                "P2 one voice: {node}, in view {}, answers a request that came at {}, when {} was \
-                 primary of view {} already, since {}",
+                "single primary: {node} in view {} served a request that arrived at {}, but {} \
+                 has been the primary of view {} since {}",
                 observed.view, pending.arrived_at, term.member, term.view, term.started_at
             ));
         }
@@ -130,7 +127,7 @@ impl PbChecker {
         self.check_acknowledgment(node, request, disks, probes)
     }
 
-    /// A server tells a client that this is done.
+    /// Checks that an acknowledged request is durable at `node`, and records it.
     fn check_acknowledgment(
         &mut self,
         node: NodeId,
@@ -141,7 +138,9 @@ impl PbChecker {
         if self.is_durable {
             let on_disk = disks.state(node);
             if on_disk.is_none_or(|state| lacks_request(state, session, seq)) {
-                return Err(format!("P4 durable: {node} says {session:?} {seq:?} is done"));
+                return Err(format!(
+                    "durability: {node} acknowledged {session:?} {seq:?} too early"
+                ));
             }
         }
         let latest = self.acknowledged.entry(session).or_default();
@@ -159,11 +158,7 @@ impl PbChecker {
         Ok(())
     }
 
-    /// A backup says that it has the stream of a view up to a place.
-    ///
-    /// # Errors
-    ///
-    /// P4.
+    /// Checks that the stream prefix that a backup acknowledges is durable there.
     pub(super) fn check_forward_reply(
         &mut self,
         node: NodeId,
@@ -178,7 +173,7 @@ impl PbChecker {
                 };
                 match self.streams.last_request(forwarded.view, forwarded.up_to) {
                     Some((session, seq)) if lacks_request(state, session, seq) => Err(format!(
-                        "P4 durable: {node} says it has all up to {:?} of view {}",
+                        "durability: {node} acknowledged {:?} of view {} too early",
                         forwarded.up_to, forwarded.view
                     )),
                     _ => Ok(()),
@@ -192,11 +187,6 @@ impl PbChecker {
         }
     }
 
-    /// A primary sends its backup a part of its stream.
-    ///
-    /// # Errors
-    ///
-    /// P3.
     pub(super) fn check_forward(
         &mut self,
         forward: &pbservice::message::Forward,
@@ -205,11 +195,7 @@ impl PbChecker {
         self.streams.check_forward(forward, probes)
     }
 
-    /// Everything that must be true, after an event at `node`.
-    ///
-    /// # Errors
-    ///
-    /// What is not.
+    /// Checks the invariants after an event at `node`.
     pub(super) fn check(
         &mut self,
         node: NodeId,
@@ -225,7 +211,7 @@ impl PbChecker {
         self.check_no_lost_writes(node, view, disks)
     }
 
-    /// What one server has become.
+    /// Checks a server's new state against its previous one.
     fn check_server(
         &mut self,
         node: NodeId,
@@ -266,7 +252,7 @@ impl PbChecker {
         if has_advanced { streams::check_pair_agrees(node, server, view) } else { Ok(()) }
     }
 
-    /// A server has heard of a newer view.
+    /// Checks a view that a server has just adopted.
     fn check_adopted_view(
         &mut self,
         server: &Replica,
@@ -277,7 +263,7 @@ impl PbChecker {
         let view = server.view();
         self.check_view_is_unique(view)?;
         let Some(member) = server.member() else {
-            return Err("P5 duty: a server without a name has a view".into());
+            return Err("valid role: a server adopted a view before it joined".into());
         };
         if view.role(member) != Role::Primary {
             return Ok(());
@@ -292,19 +278,19 @@ impl PbChecker {
         Ok(())
     }
 
-    /// A view is what everybody was told it is.
+    /// Checks that `view` equals the announced view with the same number.
     fn check_view_is_unique(&mut self, view: &viewservice::View) -> CheckResult {
         match self.views.get(&view.number) {
             Some(known_view) if known_view != view => {
-                Err(format!("V1 views: there is {known_view}, and there is {view}"))
+                Err(format!("unique views: {known_view} and {view} share a number"))
             }
             Some(_) => Ok(()),
-            None => Err(format!("V1 views: nobody was told of {view}, and somebody knows it")),
+            None => Err(format!("unique views: {view} is in use but was never announced")),
         }
     }
 
-    /// P1: whoever is primary of the view in force, and its backup once that view is
-    /// acknowledged, have everything that anybody was told is done: in memory, and on disk.
+    /// Checks that the current primary has every acknowledged write, in memory and on disk. So must
+    /// the backup, once the view is acknowledged.
     fn check_no_lost_writes(
         &self,
         node: NodeId,
@@ -343,13 +329,17 @@ impl PbChecker {
             self.acknowledged.iter().find(|(session, seq)| lacks_request(state, **session, **seq));
         match missing {
             None => Ok(()),
-            Some((session, seq)) => Err(format!("does not know that {session:?} {seq:?} is done")),
+            Some((session, seq)) => {
+                Err(format!("lacks the acknowledged request {session:?} {seq:?}"))
+            }
         }
     }
 
-    /// Whether the only data is lost for ever: the primary of the view in force is gone, and
-    /// nobody who has everything may take its place. A server with a disk comes back with its data,
-    /// but the first primary of all may lose power before it has written that there is none yet.
+    /// Returns whether the data is permanently lost: neither the primary nor an eligible backup has
+    /// it.
+    ///
+    /// This can happen to durable servers too, if the very first primary loses power before it has
+    /// logged its empty initial state.
     pub fn is_data_lost(&self, view: &View<'_, Node>, disks: &ShadowDisks) -> bool {
         let Some(view_state) = &self.view_state else { return false };
         let Some(primary) = &view_state.view.primary else { return false };
@@ -367,7 +357,7 @@ impl PbChecker {
     }
 }
 
-/// Whether a state does not know that this was done.
+/// Returns whether `state` has no record of applying this request.
 fn lacks_request(state: &State, session: SessionId, seq: SeqNum) -> bool {
     use pbservice::sessions::RequestStatus;
     match state.classify(session, seq) {
@@ -376,7 +366,7 @@ fn lacks_request(state: &State, session: SessionId, seq: SeqNum) -> bool {
     }
 }
 
-/// Whether an item is the last piece of a state.
+/// Returns whether `item` completes a state transfer.
 fn is_last_chunk(item: &Item) -> bool {
     matches!(item, Item::Sessions { up_to: None, .. })
 }

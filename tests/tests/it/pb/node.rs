@@ -1,33 +1,25 @@
-//! The view service and the servers as machines of one kind, so that one world can hold them all.
+//! Wraps the view service and the servers in one `Core`, because a simulation has one node type.
 
 use pbservice::{Replica, Reply, Request};
 use protocol::{Core, Effects, Input, MessageMap, Time};
 use viewservice::{View, ViewService};
 
-/// The view service or a server, as shipped.
 #[derive(Debug)]
 pub enum Node {
-    /// Who is primary now.
     Service(Box<ViewService>),
-    /// A server of the store.
     Server(Box<Replica>),
 }
 
-/// What either must never forget.
 #[derive(Clone, Debug)]
 pub enum Record {
-    /// Of the view service.
     Service(viewservice::Record),
-    /// Of a server.
     Server(pbservice::Record),
 }
 
-/// What either announces.
 #[derive(Debug)]
 pub enum Output {
-    /// The view service: a view has come into force.
+    /// The view service has installed a new view.
     Service(View),
-    /// A server.
     Server(pbservice::Output),
 }
 
@@ -68,10 +60,7 @@ impl Core for Node {
                 };
                 let Some(input) = service_input(input) else { return };
                 let immediate = fx.nest(map, |fx| service.step(now, input, fx));
-                assert!(
-                    immediate.is_empty(),
-                    "the view service announces nothing before it is saved"
-                );
+                assert!(immediate.is_empty(), "the view service has no immediate outputs");
             }
             Self::Server(server) => {
                 let map = MessageMap {
@@ -96,8 +85,8 @@ impl Core for Node {
     }
 }
 
-/// The same event for a view service; nothing if it is none of its business: it calls nobody, and
-/// whoever asks it for a value gets no answer.
+/// Converts an input for the view service. Drops key/value requests, and also replies, since the
+/// service makes no calls.
 fn service_input(input: Input<Node>) -> Option<Input<ViewService>> {
     match input {
         Input::Request { responder, request: Request::View(request) } => {

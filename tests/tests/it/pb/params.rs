@@ -1,4 +1,4 @@
-//! What kind of day a seed makes: how many servers and clients, with disks or without.
+//! The parameters and the random fault plan of a run of the primary/backup store.
 
 use std::time::Duration;
 
@@ -7,20 +7,19 @@ use viewservice::SERVICE_NODE;
 
 use crate::workload::WorkloadParams;
 
-/// Sizes and knobs of one day.
 #[derive(Clone, Debug)]
 pub struct Params {
-    /// Servers; the view service is one node more.
+    /// The number of servers, not counting the view service.
     pub servers: u16,
-    /// Whether they write down what they have. If not, each life begins with nothing.
+    /// Whether servers log their state. Otherwise they restart empty.
     pub is_durable: bool,
-    /// Bytes of a log from which on the state is written down again.
+    /// The log size that triggers a checkpoint.
     pub checkpoint_bytes: usize,
     pub load: WorkloadParams,
 }
 
 impl Params {
-    /// So many servers with nothing but memory, and no clients but those of a script.
+    /// Returns the defaults: in-memory servers and scripted clients only.
     pub fn new(servers: u16) -> Self {
         Self {
             servers,
@@ -30,7 +29,7 @@ impl Params {
         }
     }
 
-    /// The shape of this seed's day.
+    /// Draws random parameters.
     pub fn from_seed(seed: u64) -> Self {
         let mut rng = Rng::new(seed).fork(0x9A_14_5E);
         let servers = [1, 2, 2, 3, 3, 3, 4, 5][rng.below(8) as usize];
@@ -47,23 +46,21 @@ impl Params {
         }
         params.load.timeout = Duration::from_millis(100 << rng.below(6));
         if rng.chance(150) {
-            // A state with a few such values is transferred in many pieces.
+            // A few such values make a state transfer take many chunks.
             params.load.mix.padding = (50 + rng.below(300), 200_000);
         }
         params
     }
 
-    /// The names of the servers.
     pub fn servers(&self) -> Vec<NodeId> {
         (1..=self.servers).map(NodeId).collect()
     }
 
-    /// The names of all nodes: the view service and the servers.
+    /// Returns the ids of the view service and all servers.
     pub fn nodes(&self) -> Vec<NodeId> {
         [SERVICE_NODE].into_iter().chain(self.servers()).collect()
     }
 
-    /// The configuration of one server.
     pub fn server_config(&self, me: NodeId) -> pbservice::Config {
         let config = pbservice::Config::new(me, format!("at {me}"));
         let config = if self.is_durable { config.durable() } else { config };

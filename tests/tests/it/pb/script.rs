@@ -1,5 +1,4 @@
-//! A day with a script, for a primary and its backup: who asks what, who is cut off, who loses
-//! power, and what must be so afterwards. The invariants are checked all the while.
+//! Helpers for scripted scenarios on the primary/backup store. Node 0 is the view service.
 
 use std::time::Duration;
 
@@ -14,35 +13,33 @@ use crate::sim_cluster::reliable_plan;
 pub type PbCluster = crate::sim_cluster::SimCluster<PbStore>;
 
 impl PbCluster {
-    /// So many servers with nothing but memory on a calm day, and all of them up.
+    /// Starts in-memory servers on reliable links.
     pub fn reliable(servers: u16, seed: u64) -> Self {
         Self::new(Params::new(servers), reliable_plan(seed))
     }
 
-    /// Starts all nodes but the `down` servers.
+    /// Starts all nodes except the servers in `down`.
     pub fn with_servers_down(params: Params, plan: FaultPlan, down: &[u16]) -> Self {
         let mut cluster = Self::new(params, plan);
         down.iter().for_each(|node| cluster.crash(*node));
         cluster
     }
 
-    /// One more client.
     pub fn add_client(&mut self) -> usize {
         self.world.system.add_client()
     }
 
-    /// So many more.
     pub fn add_clients(&mut self, count: usize) -> Vec<usize> {
         (0..count).map(|_| self.add_client()).collect()
     }
 
-    /// These two hear nothing from each other any more.
+    /// Cuts the link between two nodes in both directions.
     pub fn cut_link(&mut self, a: u16, b: u16) {
         self.inject(Fault::Cut(NodeId(a), NodeId(b)));
         self.inject(Fault::Cut(NodeId(b), NodeId(a)));
     }
 
-    /// What the view service knows, while it is up.
+    /// Returns the state of the view service, or `None` if it is down.
     pub fn view_state(&self) -> Option<ViewState> {
         match self.world.view().core(SERVICE_NODE) {
             Some(Node::Service(service)) => Some(service.state().clone()),
@@ -50,7 +47,7 @@ impl PbCluster {
         }
     }
 
-    /// The nodes of the primary and the backup of the view in force; 0 is nobody.
+    /// Returns the node ids of the current primary and backup, with 0 for a vacant role.
     pub fn primary_and_backup(&self) -> (u16, u16) {
         let Some(state) = self.view_state() else { return (0, 0) };
         let node =
@@ -58,7 +55,7 @@ impl PbCluster {
         (node(state.view.primary), node(state.view.backup))
     }
 
-    /// Looks at a server that is up.
+    /// Calls `inspect` on a server. Returns `None` if the server is down.
     pub fn inspect_server<T>(&self, node: u16, inspect: impl FnOnce(&Replica) -> T) -> Option<T> {
         match self.world.view().core(NodeId(node)) {
             Some(Node::Server(server)) => Some(inspect(server)),
@@ -66,15 +63,15 @@ impl PbCluster {
         }
     }
 
-    /// What a server holds under `key`, whether it is up to date or not.
+    /// Returns the value of `key` at a server, which may be stale.
     pub fn local_value(&self, node: u16, key: &str) -> Option<Vec<u8>> {
         self.inspect_server(node, |server| {
             server.state().get(key.as_bytes()).map(|value| value.to_vec())
         })?
     }
 
-    /// Whether the view in force has a backup that may take over at once: the service knows that,
-    /// and both servers live.
+    /// Returns whether the backup could take over now: the view is acknowledged and both servers
+    /// run.
     pub fn is_paired(&self) -> bool {
         let Some(state) = self.view_state() else { return false };
         let has_role = |server: &viewservice::Server, role: ServerRole| {
@@ -90,13 +87,13 @@ impl PbCluster {
                 == Some(true)
     }
 
-    /// Waits until the store has a primary and a backup that has everything. Who they are.
+    /// Waits until the backup could take over, and returns the primary and the backup.
     pub fn wait_until_paired(&mut self, timeout: Duration) -> (u16, u16) {
         self.wait_until(timeout, "a pair", Self::is_paired);
         self.primary_and_backup()
     }
 
-    /// Starts the servers so that server 1 is primary and server 2 its backup, with everything.
+    /// Starts a cluster in which server 1 is the primary and server 2 is its up-to-date backup.
     pub fn paired(params: Params, plan: FaultPlan) -> Self {
         let others: Vec<u16> = (2..=params.servers).collect();
         let mut cluster = Self::with_servers_down(params, plan, &others);

@@ -31,13 +31,13 @@ fn write_is_visible_through_every_replica() {
                 assert!(value == expected, "round {round}: {value:?}");
             }
         }
-        let absent = cluster.get(clients[0], "nobody wrote this");
+        let absent = cluster.get(clients[0], "missing");
         assert!(absent.is_none(), "{absent:?}");
     });
 }
 
-/// Fifteen clients write one key at servers of their own, twenty times; everybody agrees after
-/// each round.
+/// Runs rounds in which 15 clients put one key concurrently. After each round, reads through all
+/// three servers must agree.
 fn run_concurrent_puts(seed: u64, loss: u64) {
     let mut cluster = KvCluster::lossy(3, seed, loss);
     let clients: Vec<usize> =
@@ -71,7 +71,7 @@ fn appends_apply_exactly_once_on_lossy_links() {
         cluster.execute(main_client, put("a", "x"));
         cluster.execute(main_client, append("a", "y"));
         assert_eq!(cluster.get(main_client, "a"), Some(b"xy".to_vec()));
-        // Each of five clients has a key of its own, and all have one together.
+        // Each client appends to its own key first, then all append to a shared key.
         let clients = cluster.add_clients(5, &[1, 2, 3]);
         for round in 0..6 {
             for client in &clients {
@@ -120,7 +120,7 @@ fn concurrent_appends_to_one_key_all_apply() {
 
 #[test]
 fn append_logs_only_its_argument() {
-    // A handful of seeds: each moves a megabyte a hundred times through the machine.
+    // One seed only, because each append processes a 1 MiB value.
     scenario_on(1, kv_store(3), |cluster, _| {
         let client = cluster.add_client(&[1, 2, 3]);
         cluster.execute(client, put("a", vec![b'x'; (1 << 20) - 2000]));
@@ -189,7 +189,8 @@ fn duplicates_are_detected_by_sequence_number() {
         let leader = cluster.wait_for_leader(&[1, 2, 3]);
         let register = sessions::Command::<Command>::Register.to_bytes();
         cluster.call_raw(leader, Request::command(register));
-        // Two numbers, equal contents; then the second number again, at another replica, twice.
+        // Two requests with equal contents both apply. Retries of the second do not, at any
+        // replica.
         let other = 1 + leader % 3;
         for (node, seq) in [(leader, 1), (other, 2), (other, 2), (leader, 2)] {
             let reply = cluster.call_raw(node, Request::command(raw_append(1, seq, "[x]")));

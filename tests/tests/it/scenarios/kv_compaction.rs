@@ -1,4 +1,4 @@
-//! The log stays short, whatever happens, and nothing is lost or done twice by it.
+//! Log compaction bounds the log of the replicated store without losing or repeating writes.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::{
 
 const NODES: [u16; 3] = [1, 2, 3];
 
-/// A group of three that takes a snapshot after so many bytes and keeps nothing behind it.
+/// Starts three replicas that take a snapshot every `snapshot_bytes` and keep no trailing slots.
 fn compacting_cluster(snapshot_bytes: u64, loss: u64, seed: u64) -> KvCluster {
     let mut params = Params::new(3);
     (params.group.snapshot_bytes, params.group.trailing_slots, params.load.loss) =
@@ -21,8 +21,8 @@ fn compacting_cluster(snapshot_bytes: u64, loss: u64, seed: u64) -> KvCluster {
     KvCluster::new(params, lossy_plan(seed, loss))
 }
 
-/// The payload bytes that the log of `node` keeps, as `synod wal verify` counts them: a version
-/// byte and the record, for each that is not forgotten.
+/// Returns the payload size of the log of `node`. Like `synod wal verify`, it counts each record
+/// and its version byte.
 fn log_bytes(cluster: &KvCluster, node: u16) -> u64 {
     let view = cluster.world.view();
     let bytes = |record: &paxos::Record| {
@@ -36,7 +36,7 @@ fn assert_total_log_bytes(cluster: &KvCluster, max_bytes: u64, when: &str) {
     assert!(bytes <= max_bytes, "{bytes} live bytes {when}, the limit is {max_bytes}");
 }
 
-/// All lose power at once, and serve again.
+/// Cuts the power of all replicas, restarts them and waits until a put succeeds.
 fn restart_all(cluster: &mut KvCluster, client: usize) {
     cluster.inject(Fault::CrashAll);
     cluster.run_for(Duration::from_millis(50));
@@ -50,23 +50,23 @@ fn overwrites_keep_log_size_bounded() {
         let mut cluster = compacting_cluster(2000, 0, seed);
         let client = cluster.add_client(&NODES);
         let rounds = 100 + seed % 20;
-        // What is not only appended to is judged here, and not token by token.
+        // This put exempts the key from the exactly-once check, which needs unique tokens.
         cluster.execute(client, put("small", ""));
         let mut tail = String::new();
         for round in 0..rounds {
             cluster.execute(client, put("large", vec![round as u8; 1000]));
             cluster.execute(client, append("small", "x"));
             tail.push('x');
-            assert_total_log_bytes(&cluster, 20_000, "while it runs");
+            assert_total_log_bytes(&cluster, 20_000, "before the crash");
         }
         cluster.inject(Fault::CrashAll);
         cluster.run_for(Duration::from_millis(50));
-        assert_total_log_bytes(&cluster, 20_000, "after all were killed");
+        assert_total_log_bytes(&cluster, 20_000, "after the crash");
         restart_all(&mut cluster, client);
         assert_total_log_bytes(&cluster, 20_000, "after the restart");
         let (large, small) = (cluster.get(client, "large"), cluster.get(client, "small"));
         let expected = Some(vec![rounds as u8 - 1; 1000]);
-        assert!(large == expected && small == Some(tail.into_bytes()), "something is missing");
+        assert!(large == expected && small == Some(tail.into_bytes()), "a write was lost");
         cluster.quiesce_and_verify();
     });
 }
@@ -82,7 +82,7 @@ fn log_grows_linearly_with_appended_bytes() {
         for round in 0..rounds {
             cluster.execute(client, append("a", vec![round as u8; 1000]));
         }
-        assert_total_log_bytes(&cluster, max_bytes, "while it runs");
+        assert_total_log_bytes(&cluster, max_bytes, "before the crash");
         restart_all(&mut cluster, client);
         assert_total_log_bytes(&cluster, max_bytes, "after the restart");
         let value = cluster.get(client, "a").unwrap_or_default();
@@ -90,15 +90,16 @@ fn log_grows_linearly_with_appended_bytes() {
             let part = value.get(round as usize * 1000..).and_then(|tail| tail.get(..1000));
             part == Some(&vec![round as u8; 1000][..])
         });
-        assert!(is_intact && value.len() as u64 == rounds * 1000, "it changed");
+        assert!(is_intact && value.len() as u64 == rounds * 1000, "the restart changed the value");
         cluster.quiesce_and_verify();
     });
 }
 
-/// The log of one replica, in bytes, with a snapshot every ten entries.
+/// The bound on one replica's log, given a snapshot about every ten entries.
 const MAX_LOG_BYTES: u64 = 2000;
 
-/// Thirty rounds in which somebody is missing, and what must be so in each of them.
+/// Runs rounds of puts, each with one replica crashed or isolated, and checks the log sizes after
+/// each.
 fn write_with_one_replica_missing(cluster: &mut KvCluster, client: usize, rng: &mut Rng) {
     for round in 0..30 {
         let victim = 1 + rng.below(3) as u16;
@@ -118,7 +119,7 @@ fn write_with_one_replica_missing(cluster: &mut KvCluster, client: usize, rng: &
             false => cluster.heal(),
         }
         cluster.wait_until_caught_up(Duration::from_secs(10));
-        // A snapshot under way is done in a moment.
+        // Let pending snapshot writes finish.
         cluster.run_for(Duration::from_millis(20));
         for node in NODES {
             let bytes = log_bytes(cluster, node);
@@ -129,7 +130,7 @@ fn write_with_one_replica_missing(cluster: &mut KvCluster, client: usize, rng: &
 
 fn assert_snapshots_bound_log(loss: u64) {
     sim::seeds(4, |seed| {
-        // Ten puts make about so many bytes.
+        // 400 bytes are about ten puts.
         let mut cluster = compacting_cluster(400, loss, seed);
         let mut rng = Rng::new(seed).fork(0x8911);
         let client = cluster.add_client(&NODES);
@@ -142,7 +143,7 @@ fn assert_snapshots_bound_log(loss: u64) {
             assert!(applied > index, "restart {restart}: {applied} after {index}");
             index = applied;
         }
-        // Until a snapshot has just become durable, then twice without power.
+        // Crash twice right after a snapshot has become durable.
         let newest = |cluster: &KvCluster| {
             NODES.map(|node| {
                 cluster.world.system.group.snapshots.newest(NodeId(node)).map(|(upto, _)| upto)
@@ -172,18 +173,17 @@ fn log_stays_short_on_lossy_links() {
     assert_snapshots_bound_log(100);
 }
 
-/// The longest log of these nodes.
 fn max_log_bytes(cluster: &KvCluster, nodes: &[u16]) -> u64 {
     nodes.iter().map(|node| log_bytes(cluster, *node)).max().unwrap_or_default()
 }
 
-/// What the newest snapshot of `node` covers, and its size.
+/// Returns the index and size of the newest snapshot of `node`.
 fn newest_snapshot(cluster: &KvCluster, node: u16) -> (u64, u64) {
     let newest = cluster.world.system.group.snapshots.newest(NodeId(node));
     newest.map_or((0, 0), |(upto, bytes)| (upto.0, bytes.len() as u64))
 }
 
-/// Lets `client` do something and looks every millisecond how long the longest log of `nodes` is.
+/// Executes `action` and returns the peak log size among `nodes`, sampled every millisecond.
 fn peak_log_bytes_during(
     cluster: &mut KvCluster,
     client: usize,
@@ -224,20 +224,20 @@ fn replicas_restart_from_snapshot_with_bounded_log() {
     });
 }
 
-/// A megabyte that is asked to be written and never is: large in the log, nothing in the state.
+/// Returns a 1 MB compare-and-swap that always fails, so it grows the log but not the state.
 fn large_failing_cas() -> Action {
-    let expect = Some(b"what nobody wrote".to_vec());
+    let expect = Some(b"an unwritten text".to_vec());
     Action::Cas { key: b"k".to_vec(), expect, value: vec![b'x'; 1_000_000] }
 }
 
 #[test]
 fn large_commands_are_truncated_from_log() {
-    // A handful of seeds: each moves forty megabytes through three logs.
+    // Few seeds, because each writes 40 MB to three logs.
     scenario(2, |seed| {
         let mut cluster = compacting_cluster(500_000, 0, seed);
         let client = cluster.add_client(&[1, 2, 3]);
         cluster.execute(client, put("k", "small"));
-        // While one is being voted on, the one before may still be on its way into a snapshot.
+        // The log may hold two commands: one being accepted, and one awaiting its snapshot.
         let (mut peak, mut retained) = (0, 0);
         for _ in 0..20 {
             peak = peak.max(peak_log_bytes_during(
@@ -251,7 +251,7 @@ fn large_commands_are_truncated_from_log() {
         }
         let is_bounded = peak < 3_000_000 && retained < 2_000_000;
         assert!(is_bounded, "a log of {peak} bytes, then of {retained}");
-        // One is away, and nobody keeps a log for it.
+        // An isolated replica must not keep the others from truncating.
         let isolated = 1 + (seed % 3) as u16;
         let majority = [1 + isolated % 3, 1 + (isolated + 1) % 3];
         cluster.partition(&[&[isolated], &majority]);
@@ -296,18 +296,18 @@ fn lagging_replica_catches_up_from_snapshot() {
         cluster.heal();
         cluster.wait_until_caught_up(Duration::from_secs(5));
         let after = cluster.world.system.probes.count("snapshot installed from a peer");
-        assert!(after > before, "it was not sent a snapshot");
+        assert!(after > before, "the replica installed no snapshot");
         let local = cluster.local_value(isolated, "k");
         assert!(local == Some(b"799".to_vec()), "{local:?} at {isolated}");
         for node in 1..=3 {
             let size = newest_snapshot(&cluster, node).1;
-            assert!((1..=500).contains(&size), "an image of {size} bytes");
+            assert!((1..=500).contains(&size), "a snapshot of {size} bytes");
         }
         cluster.quiesce_and_verify();
     });
 }
 
-/// Every other seed with a snapshot every few dozen of them.
+/// With odd seeds the replicas take a snapshot every few dozen puts.
 #[test]
 fn sequential_puts_have_bounded_latency() {
     scenario(4, |seed| {

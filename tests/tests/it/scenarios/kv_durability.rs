@@ -1,4 +1,4 @@
-//! What was acknowledged outlives every power cut.
+//! Acknowledged writes to the replicated store survive power cuts.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ fn data_survives_power_loss_of_all_replicas() {
         cluster.submit(client, append("a", "[3]"));
         cluster.run_for(Duration::from_secs(3));
         let is_blocked = cluster.is_busy(client);
-        assert!(is_blocked, "somebody answered with all servers down");
+        assert!(is_blocked, "a request completed while all servers were down");
         (1..=3).for_each(|node| cluster.restart(node));
         cluster.wait_until_idle(&[client], Duration::from_secs(5));
         assert_eq!(cluster.get(client, "a"), Some(b"[1][2][3]".to_vec()));
@@ -35,7 +35,7 @@ fn restarted_replica_catches_up_on_missed_writes() {
         let mut plan = reliable_plan(seed);
         plan.profile.stragglers = 20;
         let mut params = Params::new(3);
-        // Half of the days, what was missed is gone from the logs and comes as a snapshot.
+        // With even seeds the missed entries are truncated, so the replica needs a snapshot.
         (params.group.snapshot_bytes, params.group.trailing_slots) =
             (if seed % 2 == 0 { 300 } else { 1 << 20 }, 0);
         let mut cluster = KvCluster::new(params, plan);
@@ -59,8 +59,8 @@ fn restarted_replica_catches_up_on_missed_writes() {
     });
 }
 
-/// All of five, then the leader, then two followers lose power, round after round, and now and
-/// then a leader dies before anybody heard what it wrote.
+/// Crashes all five replicas, the leader and a follower in turn. Then crashes leaders while their
+/// proposals are in flight.
 #[test]
 fn writes_survive_leader_and_follower_restarts() {
     scenario(10, |seed| {
@@ -85,7 +85,8 @@ fn writes_survive_leader_and_follower_restarts() {
             cluster.execute(client, append("a", format!("[{round}.4]")));
             cluster.restart(others[0]);
         }
-        // Figure 8: a leader writes and dies, with a majority always about to be there again.
+        // As in figure 8 of the Raft paper: each leader crashes soon after proposing, and replicas
+        // restart only when a majority is down.
         for round in 0..200 {
             if let Some(leader) = cluster.leader() {
                 if !cluster.is_busy(client) {
@@ -112,14 +113,13 @@ fn node_with_lost_disk_refuses_to_start() {
         let client = cluster.add_client(&[1, 2, 3]);
         cluster.execute(client, append("work", "[1]"));
         let leader = cluster.wait_for_leader(&[1, 2, 3]);
-        // Every other time it is the leader's disk.
         let diskless = if seed % 2 == 0 { leader } else { 1 + leader % 3 };
         cluster.inject(Fault::LoseDisk(NodeId(diskless)));
         cluster.execute(client, append("work", "[2]"));
         cluster.restart(diskless);
         let is_up = cluster.world.view().core(NodeId(diskless)).is_some();
-        assert!(!is_up, "it runs without its disk");
-        // With another one down there is no majority: a node that forgot its votes is none.
+        assert!(!is_up, "the node started without its disk");
+        // A node that has lost its votes must not count toward a majority.
         let other = 1 + diskless % 3;
         cluster.crash(other);
         cluster.submit(client, append("work", "[3]"));
@@ -128,7 +128,7 @@ fn node_with_lost_disk_refuses_to_start() {
             cluster.run_for(Duration::from_secs(1));
         }
         let is_busy = cluster.is_busy(client);
-        assert!(is_busy, "somebody voted without a memory");
+        assert!(is_busy, "the node voted without its disk");
         cluster.restart(other);
         cluster.wait_until_idle(&[client], Duration::from_secs(10));
         assert_eq!(count_tokens(cluster.get(client, "work").as_ref()), 3);
@@ -145,7 +145,6 @@ fn append_racing_with_crash_is_applied_once() {
         for round in 0..50 {
             cluster.submit(client, append("a", format!("[{round}]")));
             cluster.run_for(rng.between(Duration::ZERO, Duration::from_millis(200)));
-            // The one that leads, more often than not.
             let victim = match cluster.leader() {
                 Some(leader) if rng.chance(600) => leader,
                 _ => 1 + rng.below(3) as u16,
@@ -162,13 +161,13 @@ fn append_racing_with_crash_is_applied_once() {
     });
 }
 
-/// A crash between *the snapshot is durable* and the checkpoint that says so: what the snapshot
-/// covers is settled all the same. Otherwise the node asks for slots that nobody keeps, is told to
-/// get a snapshot that it has, and never catches up.
+/// A node may crash after its snapshot is durable but before the checkpoint that records it. The
+/// covered slots must still count as committed. Otherwise the node fetches truncated slots, is
+/// referred to a snapshot that it already has, and never catches up.
 #[test]
 fn slots_covered_by_local_snapshot_are_committed() {
     let config = Config::new(NodeId(1), vec![NodeId(1), NodeId(2), NodeId(3)]);
-    let paxos = Paxos::recover(config, 1, Slot(9), []).expect("a sound configuration");
+    let paxos = Paxos::recover(config, 1, Slot(9), []).expect("a valid configuration");
     let mut raw_node = RawNode::new(NodeId(1), paxos, Lsn(0));
     raw_node.wake(Time(1));
     assert_eq!(raw_node.core().acceptor().committed(), Slot(9));

@@ -29,7 +29,7 @@ fn minority_blocks_until_partition_heals() {
         let is_blocked = cluster.is_busy(writer) && cluster.is_busy(reader);
         assert!(is_blocked, "a minority answered");
         cluster.execute(majority_client, put("1", "16"));
-        // The putter's server comes back, the getter's does not.
+        // Reconnect the writer's server, but not the reader's.
         cluster.partition(&[&[1, 3, 4, 5], &[2]]);
         cluster.wait_until_idle(&[writer], Duration::from_secs(3));
         let value = cluster.get(majority_client, "1");
@@ -113,14 +113,13 @@ fn minority_never_serves_reads() {
         cluster.execute(client, put("a", "old"));
         let leader = cluster.wait_for_leader(&[1, 2, 3, 4, 5]);
         let others: Vec<u16> = (1..=5).filter(|node| *node != leader).collect();
-        // A follower may share its fate; the others are three.
         cluster.partition(&[&[leader, others[0]], &others[1..]]);
         let readers = [
             cluster.add_client(&[leader]),
             cluster.add_client(&[leader]),
             cluster.add_client(&[others[0]]),
         ];
-        // At once, while the leader cannot know yet, and later.
+        // Read both before and after the leader can notice the partition.
         cluster.submit(readers[0], get("a"));
         cluster.submit(readers[2], get("a"));
         let majority_client = cluster.add_client(&others[1..]);
@@ -137,7 +136,7 @@ fn minority_never_serves_reads() {
     });
 }
 
-/// The other nodes of three.
+/// Returns the other two nodes of a three-node group.
 fn peers_of(node: u16) -> [u16; 2] {
     [1 + node % 3, 1 + (node + 1) % 3]
 }
@@ -173,7 +172,6 @@ fn requests_at_isolated_replica_complete_after_healing() {
     scenario(10, |seed| {
         let mut cluster = KvCluster::reliable(3, seed);
         let leader = cluster.wait_for_leader(&[1, 2, 3]);
-        // Every other time it is the leader that is isolated.
         let isolated = if seed % 2 == 0 { leader } else { peers_of(leader)[0] };
         let others = peers_of(isolated);
         let majority_client = cluster.add_client(&others);
@@ -186,15 +184,15 @@ fn requests_at_isolated_replica_complete_after_healing() {
         cluster.get(majority_client, "other");
         cluster.run_for(Duration::from_secs(2));
         let blocked = clients.iter().filter(|c| cluster.is_busy(**c)).count();
-        assert!(blocked == 100, "{} of them returned", 100 - blocked);
+        assert!(blocked == 100, "{} requests completed at the isolated replica", 100 - blocked);
         cluster.heal();
         cluster.wait_until_idle(&clients, Duration::from_secs(1));
         cluster.quiesce_and_verify();
     });
 }
 
-/// Messages get lost and the leader dies in the middle of a burst, so slots stay open before ones
-/// that were voted for. That nothing is applied past a hole is demanded after every event.
+/// Message loss and a leader crash during a burst leave gaps before accepted slots. The apply order
+/// invariant checks that no replica applies past a gap.
 #[test]
 fn new_leader_fills_log_gaps() {
     scenario(10, |seed| {
@@ -234,7 +232,7 @@ fn full_restarts_neither_lose_nor_duplicate_appends() {
         cluster.execute(client, append("counter", "[101]"));
         let read = cluster.get(client, "counter");
         assert!(count_tokens(read.as_ref()) == 101, "{read:?}");
-        // A hundred others are under way when everybody loses power once more.
+        // Cut the power again while 100 appends are in flight.
         let clients = cluster.add_clients(100, &[1, 2, 3]);
         for other in &clients {
             cluster.submit(*other, append("pending", format!("[p{other}]")));
@@ -248,8 +246,7 @@ fn full_restarts_neither_lose_nor_duplicate_appends() {
     });
 }
 
-/// Five seconds of calm, one in which two of five are cut off, the leader often among them, and
-/// five of calm: clients that may ask anybody hardly notice.
+/// Partitions two of five replicas for one second. Clients that know all servers fail over quickly.
 #[test]
 fn short_partition_keeps_latency_bounded() {
     scenario_on(10, kv_store(5), |cluster, seed| {
@@ -258,7 +255,7 @@ fn short_partition_keeps_latency_bounded() {
         let leader = cluster.wait_for_leader(&[1, 2, 3, 4, 5]);
         let mut others: Vec<u16> = (1..=5).filter(|node| *node != leader).collect();
         let mut minority = vec![others.remove(rng.below(4) as usize)];
-        // Every third time the leader stays with the majority.
+        // With every third seed the leader stays in the majority.
         let other = if seed % 3 == 0 { others.remove(rng.below(3) as usize) } else { leader };
         minority.push(other);
         let majority: Vec<u16> = (1..=5).filter(|node| !minority.contains(node)).collect();
@@ -277,20 +274,20 @@ fn short_partition_keeps_latency_bounded() {
     });
 }
 
-/// Messages are lost, doubled and overtaken, the servers fall apart in other ways every second,
-/// logs are shortened all the while, and after each of three rounds everybody loses power at once.
+/// Combines message loss, duplication and reordering with a new partition every second and frequent
+/// log truncation. Each round ends with a power cut of all replicas.
 #[test]
 fn history_is_linearizable_under_combined_faults() {
     scenario(10, |seed| {
         let mut rng = Rng::new(seed).fork(0x8511);
         let mut plan = reliable_plan(seed);
         (plan.profile.loss, plan.profile.duplication) = (100, 200);
-        // Every other time some messages take up to 2.2 s; else many are overtaken, but sooner.
+        // Even seeds delay a few messages by up to 2.2 s. Odd seeds delay many, but briefly.
         let (max_delay, stragglers) = if seed % 2 == 0 { (220, 30) } else { (5, 300) };
         plan.profile.delay.1 = Duration::from_millis(max_delay);
         plan.profile.stragglers = stragglers;
         plan.profile.sync_latency.1 = Duration::from_millis(5);
-        // As long as real clients and replicas wait: an answer must have a chance to arrive.
+        // Use production timeouts, so that slow replies can still arrive.
         plan.profile.call_timeout = Duration::from_secs(1);
         let mut params = Params::new(7);
         params.load.timeout = Duration::from_secs(1);

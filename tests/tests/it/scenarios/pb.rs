@@ -32,7 +32,7 @@ fn primary_serves_without_backup() {
             let value = cluster.get(client, key);
             assert!(value == Some(expected.into()), "{key}: {value:?}");
         }
-        let absent = cluster.get(client, "nobody wrote this");
+        let absent = cluster.get(client, "missing");
         assert!(absent.is_none(), "{absent:?}");
     });
 }
@@ -41,7 +41,7 @@ fn primary_serves_without_backup() {
 fn primary_serves_during_state_transfer() {
     scenario(10, |seed| {
         let mut plan = reliable_plan(seed);
-        // Slow enough that somebody is served while the state is on its way.
+        // Slow links make the state transfer long enough to overlap with requests.
         plan.profile.delay = (Duration::from_millis(1), Duration::from_millis(4));
         let mut cluster = PbCluster::with_servers_down(Params::new(2), plan, &[2]);
         let clients = cluster.add_clients(4);
@@ -68,7 +68,7 @@ fn primary_serves_during_state_transfer() {
                 served_during_transfer += cluster.history().len() - before;
             }
         }
-        assert!(served_during_transfer > 0, "nobody was served during the transfer");
+        assert!(served_during_transfer > 0, "no request was served during the transfer");
         cluster.wait_until_idle(&clients, Duration::from_secs(1));
         cluster.execute(clients[0], put("after", "1"));
         let value = cluster.get(clients[0], "log");
@@ -127,14 +127,14 @@ fn no_server_replies_after_last_copy_is_lost() {
         cluster.restart(2);
         cluster.wait_until_paired(Duration::from_secs(5));
         match seed % 3 {
-            // Both at once, and the third is started then.
+            // Primary and backup crash together, then server 3 starts.
             0 => {
                 cluster.crash(1);
                 cluster.crash(2);
                 cluster.run_for(rng.between(Duration::ZERO, Duration::from_millis(20)));
                 cluster.restart(3);
             }
-            // One after the other; the third is started when the second dies, or a little later.
+            // The backup takes over and crashes before server 3 starts.
             1 => {
                 cluster.crash(1);
                 let timeout = Duration::from_secs(1);
@@ -146,7 +146,7 @@ fn no_server_replies_after_last_copy_is_lost() {
                 cluster.run_for(rng.between(Duration::ZERO, Duration::from_millis(200)));
                 cluster.restart(3);
             }
-            // The third has a part of the state already.
+            // The backup takes over and crashes during the state transfer to server 3.
             _ => {
                 cluster.crash(1);
                 let timeout = Duration::from_secs(1);
@@ -159,7 +159,7 @@ fn no_server_replies_after_last_copy_is_lost() {
                         !server.state().is_complete() && server.state().len() > 3
                     })
                 };
-                cluster.wait_until(timeout, "a part", |cluster| {
+                cluster.wait_until(timeout, "a partial transfer", |cluster| {
                     has_partial_state(cluster) == Some(true)
                 });
                 cluster.crash(2);
@@ -172,14 +172,14 @@ fn no_server_replies_after_last_copy_is_lost() {
         cluster.run_for(Duration::from_secs(2));
         let is_blocked =
             cluster.is_busy(client) && cluster.is_busy(others[0]) && cluster.is_busy(others[1]);
-        assert!(is_blocked, "somebody answered without the data");
-        // Nor when the others come back empty.
+        assert!(is_blocked, "a server replied without the data");
+        // Servers that restart empty must not serve either.
         cluster.restart(1);
         cluster.restart(2);
         cluster.run_for(Duration::from_secs(2));
         let is_blocked =
             cluster.is_busy(client) && cluster.is_busy(others[0]) && cluster.is_busy(others[1]);
-        assert!(is_blocked, "somebody answered without the data");
+        assert!(is_blocked, "a server replied without the data");
         let (view, store) = (cluster.world.view(), &cluster.world.system);
         assert!(store.is_data_lost(&view), "the data should be lost");
         cluster.quiesce_and_verify();
@@ -188,7 +188,7 @@ fn no_server_replies_after_last_copy_is_lost() {
 
 #[test]
 fn append_forwards_only_its_argument() {
-    // A handful of seeds: a megabyte is looked at after every event.
+    // One seed only, because the checker compares 1 MiB after every event.
     scenario_on(1, pb_pair(2), |cluster, _| {
         let client = cluster.add_client();
         cluster.execute(client, put("a", vec![b'x'; (1 << 20) - 2000]));
@@ -199,7 +199,7 @@ fn append_forwards_only_its_argument() {
         let cost = cluster.world.system.checker.forwarded_bytes() - before;
         assert!(cost < 64 << 10, "100 appends cost {cost} bytes");
         let values = (cluster.get(client, "a"), cluster.local_value(2, "a"));
-        assert!(values.0 == values.1, "the backup has another value");
+        assert!(values.0 == values.1, "the backup's value differs");
         let len = values.1.map_or(0, |value| value.len());
         assert!(len == (1 << 20) - 1000, "{len} bytes are there");
     });
@@ -207,7 +207,7 @@ fn append_forwards_only_its_argument() {
 
 #[test]
 fn overwritten_values_release_memory() {
-    // A handful of seeds: many megabytes are compared after every event.
+    // One seed only, because the checker compares many MiB after every event.
     scenario_on(1, pb_pair(2), |cluster, _| {
         let clients = cluster.add_clients(5);
         let for_each_key = |cluster: &mut PbCluster, action: &dyn Fn(&str) -> histcheck::Action| {
@@ -225,13 +225,13 @@ fn overwritten_values_release_memory() {
             cluster.inspect_server(node, |server| server.memory_bytes()).unwrap_or(0)
         };
         let peak = used_bytes(cluster, 1).min(used_bytes(cluster, 2));
-        assert!(peak > 24 << 20, "only {peak} bytes were there");
+        assert!(peak > 24 << 20, "only {peak} bytes were in use");
         for_each_key(cluster, &|key| put(key, ""));
         cluster.run_for(Duration::from_millis(200));
         let remaining = used_bytes(cluster, 1).max(used_bytes(cluster, 2));
         assert!(remaining < 2 << 20, "{remaining} bytes are left");
         let value = cluster.get(clients[4], &format!("{}.4", clients[4]));
-        assert!(value == Some(Vec::new()), "somebody's value is left");
+        assert!(value == Some(Vec::new()), "the value was not overwritten");
     });
 }
 
@@ -272,7 +272,7 @@ fn backup_idle_server_and_stale_primary_refuse_requests() {
                 assert!(reply == refused, "server {node} says {reply:?}");
             }
         }
-        // Cut from the view service only, the primary does not know that it is none any more.
+        // Cut off from the view service, the primary does not learn that it was replaced.
         cluster.cut_link(1, 0);
         let timeout = Duration::from_secs(1);
         cluster.wait_until(timeout, "a successor", |cluster| cluster.primary_and_backup().0 == 2);
@@ -287,7 +287,7 @@ fn backup_idle_server_and_stale_primary_refuse_requests() {
             cluster.inspect_server(2, |server| server.view().number).unwrap_or_default();
         let reply = cluster.call_raw(1, get_request());
         let is_redirected = reply == Reply::Client(Err(RequestError::NotPrimary(known_view)));
-        assert!(is_redirected, "then it says {reply:?}, and {known_view} is known");
+        assert!(is_redirected, "expected a redirect to view {known_view}, got {reply:?}");
     });
 }
 
@@ -296,7 +296,7 @@ fn submit(session: u64, number: u64, command: Command) -> Request {
     Request::Submit(Submit { session, seq, command })
 }
 
-/// Asks `node` for a change as it is, and what came of it.
+/// Sends a command to `node` without a clerk and returns its response.
 fn submit_raw(cluster: &mut PbCluster, node: u16, request: Request) -> Response {
     match cluster.call_raw(node, request) {
         Reply::Client(Ok(ClientReply::Applied(response))) => response,
@@ -323,8 +323,8 @@ fn fail_over(cluster: &mut PbCluster, seed: u64) -> u16 {
     2 + (seed % 2) as u16
 }
 
-/// The first answer is lost. With even seeds the primary dies, and the same request comes to its
-/// backup; with odd ones the backup dies first and another gets the state, then the primary dies.
+/// A client whose reply was lost retries at the new primary. With odd seeds that server has
+/// received the session through a state transfer.
 #[test]
 fn sessions_survive_failover_and_state_transfer() {
     scenario_on(10, pb_pair(3), |cluster, seed| {
@@ -334,13 +334,13 @@ fn sessions_survive_failover_and_state_transfer() {
         submit_raw(cluster, 1, submit(session, 1, Command::Put(key.clone(), value)));
         let delete = submit(session, 2, Command::Delete(key));
         assert_eq!(submit_raw(cluster, 1, delete.clone()), Response::Deleted(true));
-        // A client that hears nothing goes on asking, and its append is done all the while.
+        // The append is applied, but the client gets no reply and keeps retrying.
         let retrying = cluster.add_client();
         cluster.execute(retrying, append("log", "[one]"));
         cluster.world.system.clients.all[retrying].is_dropping_replies = true;
         cluster.submit(retrying, append("log", "[two]"));
         let timeout = Duration::from_secs(1);
-        cluster.wait_until(timeout, "done", |cluster| {
+        cluster.wait_until(timeout, "the append", |cluster| {
             cluster.local_value(2, "log") == Some(b"[one][two]".to_vec())
         });
         let successor = fail_over(cluster, seed);
@@ -348,7 +348,7 @@ fn sessions_survive_failover_and_state_transfer() {
         cluster.wait_until_idle(&[retrying], Duration::from_secs(5));
         assert!(cluster.primary_and_backup().0 == successor, "{:?}", cluster.primary_and_backup());
         assert_eq!(cluster.get(other, "log"), Some(b"[one][two]".to_vec()));
-        // Done again, the delete would take what somebody else has put there since.
+        // Applying the stale delete again would remove the newer value.
         submit_raw(
             cluster,
             successor,
@@ -362,11 +362,10 @@ fn sessions_survive_failover_and_state_transfer() {
         let retried = submit_raw(cluster, successor, put_again);
         let value = cluster.local_value(successor, "raw");
         let is_applied_once = retried == Response::Written && value == Some(b"new".to_vec());
-        assert!(is_applied_once, "{retried:?}, and there is {value:?}");
+        assert!(is_applied_once, "the retry returned {retried:?} and left {value:?}");
     });
 }
 
-/// The same result for a request that is repeated at the successor, not only the same effect.
 #[test]
 fn retry_after_failover_returns_original_response() {
     scenario_on(10, pb_pair(3), |cluster, seed| {

@@ -92,10 +92,10 @@ fn replace_primary_during_get(
 fn deposed_primary_serves_no_stale_read() {
     scenario_on(10, pb_pair(2), |cluster, seed| {
         let (reader, _, start) = replace_primary_during_get(cluster, seed, 4, 10);
-        // Without the answers of the view service it still believes in its view.
+        // Without replies from the view service, the old primary keeps its view.
         let role = cluster.inspect_server(1, |server| server.role());
         if seed.is_multiple_of(2) {
-            assert!(role == Some(ServerRole::Paired), "it is {role:?}");
+            assert!(role == Some(ServerRole::Paired), "the old primary is {role:?}");
         }
         cluster.wait_until_idle(&[reader], Duration::from_secs(10));
         let elapsed = cluster.world.now().since(start);
@@ -103,7 +103,7 @@ fn deposed_primary_serves_no_stale_read() {
         assert!(elapsed < Duration::from_secs(10), "it took {elapsed:?}");
         if seed.is_multiple_of(2) {
             let fenced = cluster.world.system.probes.count("primary fenced by its backup");
-            assert!(fenced > 0, "nobody was fenced");
+            assert!(fenced > 0, "the old primary was not fenced");
         }
     });
 }
@@ -138,8 +138,8 @@ fn deposed_primary_with_crashed_backup_serves_nothing() {
     });
 }
 
-/// Everybody works at a primary that becomes ten times slower, its clock as well: it is given up,
-/// and what it still says to those who stay with it is an error or true.
+/// The primary and its clock slow down tenfold, so it is replaced. Clients that still use it must
+/// get errors or current values.
 #[test]
 fn slow_primary_is_replaced_without_stale_reads() {
     scenario(10, |seed| {
@@ -171,20 +171,21 @@ fn slow_primary_is_replaced_without_stale_reads() {
     });
 }
 
-/// So many servers, the first primary and the second its backup, where every fifth message gets
-/// lost, between nodes and between them and clients, if `lossy`.
+/// Starts a cluster with server 1 as the primary and server 2 as the backup. If `is_lossy`, all
+/// links lose 20% of their messages.
 fn paired_cluster(count: u16, seed: u64, is_lossy: bool) -> PbCluster {
     let loss = if is_lossy { 200 } else { 0 };
     let mut plan = reliable_plan(seed);
     plan.profile.loss = loss;
-    // Whoever waits long for each lost message does little in a day.
+    // Short timeouts keep the throughput up despite the loss.
     plan.profile.call_timeout = Duration::from_millis(100);
     let mut params = Params::new(count);
     (params.load.loss, params.load.timeout) = (loss, Duration::from_millis(100));
     PbCluster::paired(params, plan)
 }
 
-/// The primary dies; its backup must hold under each of `keys` what was read before, and say so.
+/// Reads `keys`, crashes the primary, and asserts that the backup stores and serves the same
+/// values.
 fn assert_values_survive_failover(cluster: &mut PbCluster, client: usize, keys: &[&str]) {
     let (primary, backup) = cluster.wait_until_paired(Duration::from_secs(10));
     let mut values = BTreeMap::new();
@@ -242,7 +243,7 @@ fn concurrent_appends_apply_once_in_order() {
 #[test]
 fn appends_apply_exactly_once_on_lossy_links() {
     scenario(10, |seed| {
-        // Everything is lossy, or what concerns the backup only, or the primary only.
+        // The seed selects the lossy links: all, the backup's or the primary's.
         let mut cluster = paired_cluster(2, seed, seed % 3 == 0);
         if seed % 3 > 0 {
             let node = NodeId(1 + (seed % 3) as u16 % 2);
@@ -257,7 +258,7 @@ fn appends_apply_exactly_once_on_lossy_links() {
         }
         assert_eq!(cluster.get(client, "log"), Some(expected.into_bytes()));
         let lost = cluster.world.stats.lost;
-        assert!(lost > 0, "nothing got lost between the servers");
+        assert!(lost > 0, "no message between the servers was lost");
         cluster.quiesce_and_verify();
     });
 }
@@ -276,15 +277,14 @@ fn replicas_are_equal_after_lossy_appends() {
     });
 }
 
-/// Every so often one server dies, never before another has everything and the service knows that:
-/// more nobody can promise who keeps things in memory.
+/// Crashes a random server periodically. It waits for an acknowledged backup first, because
+/// in-memory servers could otherwise lose data.
 struct CrashInjector {
     rng: Rng,
     interval: Duration,
     next_crash: Time,
-    /// Who is to come back, and when.
+    /// The scheduled restarts, as time and node.
     restarts: Vec<(Time, u16)>,
-    /// Deaths so far.
     crashes: u64,
 }
 
@@ -294,7 +294,8 @@ impl CrashInjector {
         Self { rng, interval, next_crash, restarts: Vec::new(), crashes: 0 }
     }
 
-    /// Whom it takes now, if it is time and somebody may die. Whoever is due comes back.
+    /// Performs the restarts that are due. Then, if a crash is due and safe, crashes one of `alive`
+    /// and returns it.
     fn crash_if_due(&mut self, cluster: &mut PbCluster, alive: &[u16]) -> Option<u16> {
         let now = cluster.world.now();
         for (at, node) in std::mem::take(&mut self.restarts) {
@@ -341,16 +342,16 @@ fn repeated_crashes_lose_nothing() {
     });
 }
 
-/// The first three servers, and those who replace one another for thirty seconds.
+/// Three initial servers and one replacement per second.
 const TOTAL_SERVERS: u16 = 3 + 30;
 
-/// The longest that a client may wait when a server dies each second.
+/// The latency bound while one server crashes per second.
 const MAX_LATENCY: Duration = Duration::from_secs(5);
 
-/// Thirty seconds in which each second one of three servers dies for ever and a new one comes.
+/// Replaces one of three servers with a new one every second, for 30 seconds.
 fn run_replacements(seed: u64, loss: u64) {
     let mut plan = reliable_plan(seed);
-    // Whoever hears nothing asks again soon: an answer takes a quarter of a millisecond.
+    // A round trip takes about 0.25 ms, so short timeouts suffice.
     (plan.profile.loss, plan.profile.call_timeout) = (loss, Duration::from_millis(10));
     let mut params = Params::new(TOTAL_SERVERS);
     (params.load.loss, params.load.timeout) = (loss, Duration::from_millis(50));
@@ -390,8 +391,8 @@ fn store_survives_server_replacement_on_lossy_links() {
     scenario(10, |seed| run_replacements(seed, 200));
 }
 
-/// Servers with disks, and everybody, the view service too, loses power at once, again and again:
-/// whatever was acknowledged is there, and the pair goes on by itself.
+/// All nodes, including the view service, repeatedly lose power together and restart in random
+/// order. The store must recover unaided, with all acknowledged writes.
 #[test]
 fn durable_pair_recovers_from_total_power_loss() {
     scenario(10, |seed| {

@@ -1,5 +1,16 @@
-//! Golden scripts of a pair: a view service and servers on a stage, and nothing happens unless the
-//! script says so.
+//! Runs the golden scripts in `tests/scripts` on a view service (node 0) and primary/backup
+//! servers.
+//!
+//! | command | effect |
+//! |---|---|
+//! | `start N`, `start-durable N`, `crash N` | starts or crashes server N |
+//! | `wait MS` | advances the time |
+//! | `request N OP [KEY [VALUE]] [session=S] [seq=Q]` | sends a client request to server N |
+//! | `cut A B`, `heal A B` | cuts or restores a link |
+//! | `hold`, `release` | stops or resumes the delivery of forwards |
+//! | `deliver`, `deliver-twice`, `deliver-drop-reply` | delivers one held forward |
+//! | `forge ...` | injects a message; see `PbRunner::forge` |
+//! | `servers`, `status` | prints the state of the servers or of the view service |
 
 use std::{collections::BTreeSet, error::Error, time::Duration};
 
@@ -21,13 +32,13 @@ type ScriptError = Box<dyn Error>;
 
 struct PbRunner {
     runner: ScriptRunner<Node>,
-    /// From whom nothing reaches whom.
+    /// The links that drop all messages, as sender and receiver.
     cut_links: BTreeSet<(NodeId, NodeId)>,
-    /// Forwards stay on their way until the script says what becomes of them.
+    /// Whether forwards stay in flight until the script delivers them.
     is_holding_forwards: bool,
 }
 
-/// Pings go on in every script; what comes of them is what is adopted.
+/// Hides the constant ping traffic. The output still shows when a server adopts a view.
 fn is_hidden(text: &str) -> bool {
     text.starts_with("View(") || text.starts_with("Service(")
 }
@@ -57,8 +68,7 @@ impl PbRunner {
         self.run_until_idle();
     }
 
-    /// Everything that is due or on its way happens, except across a cut and but for forwards that
-    /// are held.
+    /// Fires due timers and delivers all messages, except held forwards and those on cut links.
     fn run_until_idle(&mut self) {
         loop {
             self.runner.wake_due();
@@ -77,9 +87,9 @@ impl PbRunner {
     fn send_request(&mut self, command: &Command) -> Result<(), ScriptError> {
         let mut args = command.consume_args();
         let session = args.take_key("session").unwrap_or("1").parse()?;
-        let seq = args.take_key("number").map(str::parse).transpose()?;
+        let seq = args.take_key("seq").map(str::parse).transpose()?;
         let mut next_arg =
-            || -> Result<&str, ScriptError> { Ok(args.next_pos().ok_or("a word is missing")?) };
+            || -> Result<&str, ScriptError> { Ok(args.next_pos().ok_or("missing argument")?) };
         let server = NodeId(next_arg()?.parse()?);
         let operation = next_arg()?;
         let mut bytes = || next_arg().and_then(parse_bytes);
@@ -95,7 +105,7 @@ impl PbRunner {
             "put" => Some(pbservice::Command::Put(bytes()?, bytes()?)),
             "append" => Some(pbservice::Command::Append(bytes()?, bytes()?)),
             "delete" => Some(pbservice::Command::Delete(bytes()?)),
-            other => return Err(format!("nobody asks for {other}").into()),
+            other => return Err(format!("unknown operation {other}").into()),
         };
         args.reject_next()?;
         let request = match change {
@@ -111,17 +121,18 @@ impl PbRunner {
         Ok(())
     }
 
-    /// The forward that is held arrives: `pass`, `twice`, or and its answer is lost: `unheard`. What
-    /// follows it is held again.
+    /// Delivers one held forward. Later forwards are held again.
     fn deliver_forward(&mut self, command: &Command) -> Result<(), ScriptError> {
         let arrived = match command.name.as_str() {
-            "twice" => self.runner.deliver_copy(is_forward) && self.runner.deliver(is_forward),
+            "deliver-twice" => {
+                self.runner.deliver_copy(is_forward) && self.runner.deliver(is_forward)
+            }
             _ => self.runner.deliver(is_forward),
         };
         if !arrived {
-            return Err("no forward is on its way".into());
+            return Err("no forward is in flight".into());
         }
-        if command.name == "unheard" {
+        if command.name == "deliver-drop-reply" {
             self.runner.drop_messages(true, |_, _, text| text.starts_with("Forwarded("));
         }
         self.run_until_idle();
@@ -130,14 +141,16 @@ impl PbRunner {
 
     fn run_command(&mut self, command: &Command) -> Result<(), ScriptError> {
         match command.name.as_str() {
-            "ask" => return self.send_request(command),
+            "request" => return self.send_request(command),
             "forge" => return self.forge(command),
-            "pass" | "twice" | "unheard" => return self.deliver_forward(command),
+            "deliver" | "deliver-twice" | "deliver-drop-reply" => {
+                return self.deliver_forward(command);
+            }
             _ => {}
         }
         let mut args = command.consume_args();
         let mut next_number = || -> Result<u16, ScriptError> {
-            Ok(args.next_pos().ok_or("a number is missing")?.parse()?)
+            Ok(args.next_pos().ok_or("missing numeric argument")?.parse()?)
         };
         match command.name.as_str() {
             "hold" | "release" => {
@@ -164,14 +177,14 @@ impl PbRunner {
                     }
                 }
             }
-            "duty" => {
+            "servers" => {
                 for server in 1..=3 {
                     let Some(Node::Server(pb)) = self.runner.core(NodeId(server)) else { continue };
                     let (role, keys, is_complete) =
                         (pb.role(), pb.state().len(), pb.state().is_complete());
                     let view = pb.view().number;
                     self.runner.print(&format!(
-                        "n{server}: view {view}, {role:?}, {keys} keys, whole: {is_complete}"
+                        "n{server}: view {view}, {role:?}, {keys} keys, complete: {is_complete}"
                     ));
                 }
             }
@@ -181,7 +194,7 @@ impl PbRunner {
     }
 }
 
-/// `abc`, or `v*131072` for as many letters.
+/// Parses a key or value. `v*100` stands for `v` repeated 100 times.
 fn parse_bytes(text: &str) -> Result<Bytes, ScriptError> {
     let Some((letter, times)) = text.split_once('*') else {
         return Ok(Bytes::from(text.to_owned()));
@@ -199,8 +212,8 @@ impl Runner for PbRunner {
     }
 }
 
-/// Whatever a server may leave unheeded or turn away occurs in a script, where a reader finds what
-/// leads to it.
+/// Every reason to ignore or reject a message must occur in a script, which then documents its
+/// cause.
 #[test]
 fn golden_scripts_match_and_cover_every_rejection() {
     let output = sim::run_scripts("tests/scripts", PbRunner::new);
@@ -213,7 +226,7 @@ fn golden_scripts_match_and_cover_every_rejection() {
         Ignored::WrongService,
     ];
     for reason in ignored {
-        // No other: whoever adds a reason adds it to the list.
+        // A new variant fails to compile here, as a reminder to extend the list above.
         match reason {
             Ignored::OldView | Ignored::StaleReply | Ignored::InvalidAck => {}
             Ignored::Duplicate | Ignored::Gap | Ignored::WrongService => {}

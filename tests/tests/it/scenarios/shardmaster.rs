@@ -1,4 +1,4 @@
-//! A replicated shardmaster, asked by many, some of its replicas cut off or dead.
+//! The replicated shardmaster under concurrent requests, partitions and crashes.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -21,12 +21,11 @@ fn change(change: Change) -> AdminRequest {
     AdminRequest::Command(Command::Change(change))
 }
 
-/// The numbers of all groups that are there.
+/// Returns the ids of the groups in the latest configuration.
 fn joined_groups(cluster: &ShardedCluster) -> BTreeSet<u32> {
     cluster.map().groups.keys().map(|gid| gid.0).collect()
 }
 
-/// What this configuration is, according to whoever answers.
 fn query_config(cluster: &mut ShardedCluster, num: u64) -> QueryResult {
     cluster.query_master(Query::Map(Some(ConfigNum(num))))
 }
@@ -62,7 +61,7 @@ fn deposed_leader_serves_no_stale_configuration() {
         cluster.join(&[1]);
         let admins: Vec<usize> = (0..3).map(|_| cluster.world.system.add_admin()).collect();
         for gid in 2..=6 {
-            // Whoever led hears nobody any more, but may still be asked.
+            // The leader receives nothing from its peers, but clients still reach it.
             if let Some(leader) = cluster.leader(0) {
                 cluster.inject_link_fault(Fault::Deaf(leader));
             }
@@ -78,7 +77,7 @@ fn deposed_leader_serves_no_stale_configuration() {
                 else {
                     panic!("no map");
                 };
-                assert!(map.num == num, "{} is told, {num} there", map.num);
+                assert!(map.num == num, "got {}, but the latest is {num}", map.num);
             }
             cluster.inject_link_fault(Fault::Heal);
         }
@@ -122,12 +121,12 @@ fn replicas_compute_identical_configurations() {
                 cluster.restart(leader.0);
             }
         }
-        // At the end the images of all replicas are compared, to the letter.
+        // This also compares the snapshots of all replicas byte for byte.
         cluster.quiesce_and_verify();
     });
 }
 
-/// The same group comes and goes a hundred times, whichever replica is asked; each call makes one
+/// Lets one group join and leave 100 times, with leader crashes. Each call must create one
 /// configuration.
 fn join_and_leave_repeatedly(seed: u64, loss: u64) {
     let mut cluster = ShardedCluster::with_groups(0, 3, seed, loss);
@@ -202,7 +201,7 @@ fn migration_survives_shardmaster_replica_crash() {
         cluster.wait_until_installed();
         let clients = cluster.populate(5);
         cluster.join(&[2]);
-        // Any replica, at any moment of what follows.
+        // The seed selects the replica and the point of the migration at which it crashes.
         cluster.run_for(Duration::from_millis(2 * (seed * 7 % 34)));
         let node = 1 + (seed % 3) as u16;
         cluster.crash(node);
@@ -222,10 +221,10 @@ fn migration_resumes_when_stopped_group_restarts() {
         cluster.stop_group(stopped);
         cluster.join(&[2]);
         cluster.run_for(Duration::from_secs(5));
-        assert!(!cluster.is_installed(), "complete without one who is needed");
+        assert!(!cluster.is_installed(), "the migration finished while a group was down");
         cluster.start_group(stopped);
         let elapsed = cluster.wait_until_installed();
-        assert!(elapsed < Duration::from_secs(2), "{elapsed:?} after the return");
+        assert!(elapsed < Duration::from_secs(2), "took {elapsed:?} after the restart");
         cluster.assert_values(&clients, &keys(10), str::to_owned);
         cluster.quiesce_and_verify();
     });

@@ -1,4 +1,4 @@
-//! Groups come and go, shards move, clients go on.
+//! The sharded store serves clients while groups join and leave and shards migrate.
 
 use std::time::Duration;
 
@@ -15,7 +15,8 @@ use crate::{
     sim_cluster::{append, get, put, scenario},
 };
 
-/// Asks for all ten keys at once and demands that exactly those are answered that `alive` serves.
+/// Reads all ten keys concurrently, and asserts that exactly those owned by `alive` groups are
+/// served.
 fn assert_served_only_by(cluster: &mut ShardedCluster, clients: &[usize], alive: &[u32]) {
     for (client, key) in clients.iter().zip(KEYS) {
         cluster.submit(*client, get(key));
@@ -67,7 +68,7 @@ fn migrated_shard_is_served_without_previous_owner() {
 #[test]
 fn migration_succeeds_with_one_replica_down_per_group() {
     scenario_on(10, shard_store(3, 0), |cluster, seed| {
-        // One replica of each group, and of the shardmaster, is dead from the beginning.
+        // Group 0 is the shardmaster.
         for gid in 0..=3 {
             cluster.crash(10 * gid + 1 + (seed % 3) as u16);
         }
@@ -84,7 +85,7 @@ fn migration_succeeds_with_one_replica_down_per_group() {
     });
 }
 
-/// Clients append and look in turn while anybody moves any shard; each client must be done in time.
+/// Runs rounds of appends and gets, and calls `reconfigure` while the appends are in flight.
 fn run_rounds(
     (seed, loss): (u64, u64),
     (clients, rounds): (usize, usize),
@@ -158,7 +159,7 @@ fn hot_key_survives_hundreds_of_migrations() {
     });
 }
 
-/// Runs the random workload, and asserts that no client waits as long as `max_latency`.
+/// Runs the random workload, and asserts that every operation takes less than `max_latency`.
 fn assert_latency_below(params: Params, plan: FaultPlan, max_latency: Duration) {
     let duration = plan.fault_phase_end.since(Time::ZERO);
     let mut cluster = ShardedCluster::new(params, plan);
@@ -167,7 +168,7 @@ fn assert_latency_below(params: Params, plan: FaultPlan, max_latency: Duration) 
     assert!(cluster.max_latency() < max_latency, "a client waited {:?}", cluster.max_latency());
 }
 
-/// Five clients with a short pause after each thing they do.
+/// Returns parameters for five random clients and three groups that never leave.
 fn five_client_params(loss: u64) -> Params {
     let mut params = Params::new(3, 3, 10);
     (params.load.clients, params.load.mix.keys, params.load.max_think_time) =
@@ -184,7 +185,7 @@ fn latency_is_bounded_under_constant_migration() {
         let mut plan = FaultPlan::fault_free(seed, Duration::from_secs(50));
         plan.profile.loss = params.load.loss;
         if params.load.loss > 0 {
-            // Where much gets lost nobody waits long before he says it again.
+            // Short timeouts keep the latency down despite the loss.
             plan.profile.call_timeout = Duration::from_millis(20);
             params.load.timeout = Duration::from_millis(80);
         }

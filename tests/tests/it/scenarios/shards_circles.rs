@@ -8,11 +8,10 @@ use shardmaster::{Change, Command, Report, ShardId, ShardMap};
 use super::{scenario_on, shard_store, txn_store};
 use crate::shard::script::{ShardedCluster, keys};
 
-/// The work on two shards of each group. To even it out the shardmaster sends the first shard of the first
-/// group to the second, the first of the second to the third, and one of the third to the first.
+/// The load on two shards of each group. Balancing it moves one shard each from group 1 to 2, from
+/// 2 to 3, and from 3 to 1.
 const UNEVEN_LOAD: [[u32; 2]; 3] = [[80, 80], [50, 5], [20, 50]];
 
-/// How many shards a group gives and gets from one configuration to another.
 fn shards_lost_and_gained(gid: Gid, before: &ShardMap, after: &ShardMap) -> (usize, usize) {
     let lost = |from: &ShardMap, to: &ShardMap| {
         from.shards_of(gid).filter(|shard| to.owner(*shard) != gid).count()
@@ -20,16 +19,16 @@ fn shards_lost_and_gained(gid: Gid, before: &ShardMap, after: &ShardMap) -> (usi
     (lost(before, after), lost(after, before))
 }
 
-/// Groups say that they have this much to do, and the shardmaster balances it, until it does so in a
-/// circle: each group gives a shard and gets one.
+/// Reports `UNEVEN_LOAD` until the shardmaster creates a configuration in which each group loses
+/// one shard and gains one.
 fn force_cyclic_rebalance(cluster: &mut ShardedCluster) {
-    // A group that counts what it really does in the same moment is believed as well.
+    // The groups' real load reports can override the fake ones, so this may take several attempts.
     for attempt in 0..60 {
         cluster.wait_until_installed();
         let before = cluster.map();
         let mut reports = Vec::new();
         for (gid, work) in (1..=3).map(Gid).zip(UNEVEN_LOAD) {
-            // What was moved just now would not go back.
+            // Vary the hot shards, because the shardmaster does not move a shard straight back.
             let mut shards: Vec<ShardId> = before.shards_of(gid).collect();
             let first = attempt % shards.len().max(1);
             shards.rotate_left(first);
@@ -57,11 +56,11 @@ fn force_cyclic_rebalance(cluster: &mut ShardedCluster) {
             return;
         }
     }
-    panic!("no shards went round")
+    panic!("the shardmaster never planned a cyclic migration")
 }
 
-/// In one configuration each group gives a shard and gets one: nobody may wait until he has got his before
-/// he gives.
+/// Each group loses one shard and gains one in the same configuration. This would deadlock if a
+/// group waited for its incoming shard before releasing the outgoing one.
 #[test]
 fn cyclic_migration_does_not_deadlock() {
     scenario_on(10, txn_store(3, 200), |cluster, _| {
@@ -74,7 +73,7 @@ fn cyclic_migration_does_not_deadlock() {
     });
 }
 
-/// The same with three changes, one behind the other, of which each waits for the one before.
+/// Submits three moves without waiting for the migrations in between.
 #[test]
 fn queued_moves_reach_their_target_groups() {
     scenario_on(10, shard_store(3, 200), |cluster, _| {

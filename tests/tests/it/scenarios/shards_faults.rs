@@ -1,4 +1,4 @@
-//! Groups that are dead for a while or for ever, and what is left behind.
+//! The sharded store with stopped groups and replicas, its disk usage and its throughput.
 
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ fn migration_survives_restart_of_all_groups() {
         cluster.execute_per_key(&clients, &keys, |key| put(key, key));
         let mut suffix = String::new();
         for round in 0..6_u32 {
-            // Every shard has been everywhere in the end.
+            // Rotate all shards through all groups.
             let (joining, leaving) = ((round + 1) % 3 + 1, round % 3 + 1);
             cluster.join(&[joining]);
             for client in &clients {
@@ -74,7 +74,7 @@ fn migration_survives_restart_of_all_groups() {
     });
 }
 
-/// What the disks of three groups keep: the log of each node, and its image.
+/// Returns the log size and the snapshot size of each replica of groups 1 to 3.
 fn disk_usage(cluster: &ShardedCluster) -> Vec<(NodeId, u64, u64)> {
     let view = cluster.world.view();
     let nodes = (1..=3).flat_map(|gid| (1..=3).map(move |node| NodeId(10 * gid + node)));
@@ -102,7 +102,7 @@ fn migrated_shards_are_deleted_from_disk() {
         cluster.run_for(Duration::from_secs(5));
         let one_group = total_bytes(&disk_usage(cluster));
         for round in 0..6_u32 {
-            // All of it goes from one to the next: two full rotations.
+            // All shards move to the next group, for two full rotations.
             let (joining, leaving) = ((round + 1) % 3 + 1, round % 3 + 1);
             cluster.join(&[joining]);
             cluster.drain(&[leaving]);
@@ -116,7 +116,7 @@ fn migrated_shards_are_deleted_from_disk() {
                 );
             }
         }
-        // Deleting may wait for a moment, and must survive that everybody loses power.
+        // Deletion is asynchronous and must survive a power cut of all nodes.
         for gid in 0..=3 {
             cluster.stop_group(gid);
             cluster.start_group(gid);
@@ -130,8 +130,8 @@ fn migrated_shards_are_deleted_from_disk() {
     });
 }
 
-/// Three groups, of which the first dies for ever; then two more come and should have some of all of
-/// them. Whoever does not need the dead one is served: shards that stay, and shards that move.
+/// Stops one of three groups, then adds two more. All shards that the stopped group did not own
+/// must be served, whether they move or not.
 fn reconfigure_with_stopped_group(seed: u64) {
     let mut cluster = ShardedCluster::with_groups(5, 3, seed, 0);
     cluster.join(&[1, 2, 3]);
@@ -151,7 +151,7 @@ fn reconfigure_with_stopped_group(seed: u64) {
     cluster.wait_until_idle(&served, Duration::from_secs(5));
     cluster.run_for(Duration::from_secs(2));
     for client in waiting {
-        assert!(cluster.is_busy(client), "client {client} heard of a dead group");
+        assert!(cluster.is_busy(client), "client {client} was served without its shard");
     }
     cluster.quiesce_and_verify();
 }
@@ -207,7 +207,7 @@ fn unmoved_shards_are_served_during_migration() {
             answered += u64::from(is_measured && matches!(operation.outcome, Outcome::Ok(_)));
         }
         assert!(answered >= 2000, "only {answered} were answered");
-        assert!(max_latency < Duration::from_millis(200), "one waited {max_latency:?}");
+        assert!(max_latency < Duration::from_millis(200), "a get took {max_latency:?}");
     });
 }
 
@@ -238,7 +238,7 @@ fn running_groups_serve_while_others_are_stopped() {
     });
 }
 
-/// How many operations are acknowledged in two seconds, with so many clients for each group.
+/// Returns the number of operations completed in two seconds, with four clients per group.
 fn throughput(seed: u64, groups: u32) -> u64 {
     let mut cluster = ShardedCluster::with_groups(groups, 3, seed, 0);
     cluster.join(&(1..=groups).collect::<Vec<_>>());
@@ -249,10 +249,10 @@ fn throughput(seed: u64, groups: u32) -> u64 {
     while cluster.world.now().since(start) < Duration::from_secs(2) {
         for client in &clients {
             if !cluster.is_busy(*client) {
-                // Each stays with its group.
+                // Each client writes to one group only.
                 let gid = protocol::Gid(1 + *client as u32 % groups);
                 let shard = before.shards_of(gid).next().map_or(0, |shard| shard.0);
-                let key = KEYS[usize::from(shard + 2) % 10]; // '0' is 48.
+                let key = KEYS[usize::from(shard + 2) % 10]; // The byte '0' is 48, so key "0" is in shard 8.
                 cluster.submit(*client, put(key, format!("{client}")));
             }
         }

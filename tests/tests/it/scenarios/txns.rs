@@ -1,4 +1,4 @@
-//! Transactions over several groups, while shards move, nodes die and clients vanish.
+//! Cross-group transactions: atomicity, isolation, fairness and cost.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::{
     sim_cluster::scenario,
 };
 
-/// Values as they are shown; nothing where there is none.
+/// Converts strings to values. An empty string stands for an absent key.
 pub(crate) fn expected_values(texts: &[&str]) -> Vec<Value> {
     texts.iter().map(|text| (!text.is_empty()).then(|| (*text).to_owned())).collect()
 }
@@ -52,7 +52,7 @@ fn all_operations_work_within_and_across_groups() {
 
 #[test]
 fn transaction_across_partition_blocks_until_healing() {
-    // The client that reaches both could commit: so the coordinator lives on a node of one of them.
+    // An external client would reach both groups, so run the coordinators on replica nodes.
     scenario_on(4, txn_store(2, 0), |cluster, _| {
         let [client1, client2] =
             [11, 21].map(|node| cluster.world.system.add_client(Some(NodeId(node))));
@@ -68,7 +68,7 @@ fn transaction_across_partition_blocks_until_healing() {
         let cross_group = cluster
             .submit_txn(client1, txn_of(&[(first, put_op("both")), (second, put_op("both"))]));
         cluster.run_for(Duration::from_secs(5));
-        assert!(!cluster.has_outcome(cross_group), "it has an end without the other group");
+        assert!(!cluster.has_outcome(cross_group), "the transaction finished during the partition");
         let single_group = cluster.submit_txn(client2, txn_of(&[(second, append_op("!"))]));
         cluster.wait_for_outcomes(&[single_group], Duration::from_secs(2));
         cluster.inject_link_fault(Fault::Heal);
@@ -103,17 +103,16 @@ fn snapshot_reads_never_see_partial_transactions() {
             for txn in txn_ids {
                 let Some(values) = cluster.values_read(txn) else { continue };
                 let is_equal = values.iter().all(|value| *value == values[0]);
-                assert!(is_equal, "half of a transaction: {values:?}");
+                assert!(is_equal, "read a partial transaction: {values:?}");
                 reads += 1;
             }
         }
-        assert!(reads > 50, "only {reads} looks showed anything");
+        assert!(reads > 50, "only {reads} reads succeeded");
     });
 }
 
-/// The design has conflicts wait by age instead of aborting at once; what the rule was for is kept:
-/// nobody waits for ever, and everybody gets on. All groups are asked at once, so the order in which
-/// somebody gets his keys is the order in which his words arrive, and differs each time.
+/// Conflicting transactions wait in order of age, so none deadlocks or starves. Prepares go to all
+/// groups in parallel, so the order in which keys are locked varies.
 #[test]
 fn contending_clients_all_commit_eventually() {
     scenario_on(4, txn_store(3, 0), |cluster, _| {
@@ -175,7 +174,7 @@ fn retried_transaction_is_applied_once() {
     });
 }
 
-/// Slots that each group has applied.
+/// Returns the number of slots that each group has applied.
 fn applied(cluster: &ShardedCluster) -> Vec<u64> {
     let view = cluster.world.view();
     let applied_by = |gid: u16| {
@@ -185,8 +184,8 @@ fn applied(cluster: &ShardedCluster) -> Vec<u64> {
     (1..=2).map(applied_by).collect()
 }
 
-/// Looking at several groups costs no entry in any log. It does cost messages, more than an entry would:
-/// each leader asks twice whether it still leads.
+/// A single-group transaction takes one log entry, and a cross-group transaction two per group. A
+/// snapshot read takes none, although each leader confirms its leadership twice.
 #[test]
 fn transactions_use_minimal_log_entries() {
     scenario_on(2, txn_store(2, 0), |cluster, _| {
@@ -197,7 +196,7 @@ fn transactions_use_minimal_log_entries() {
         cluster
             .commit(client, &txn_of(&[(group1_keys[0], put_op("a")), (group2_key, put_op("a"))]));
         cluster.run_for(Duration::from_millis(50));
-        // Among twenty times is one at which nobody else had anything to say.
+        // Take the minimum of 20 runs to exclude background traffic.
         let min_messages = |cluster: &mut ShardedCluster, body: &MiniTransaction| -> u64 {
             let mut min = u64::MAX;
             for _ in 0..20 {
@@ -230,7 +229,7 @@ fn transactions_use_minimal_log_entries() {
         );
         assert!(single == [1, 0], "one group: {single:?}");
         let read_only = entries(cluster, None);
-        assert!(read_only == [0, 0], "looking: {read_only:?}");
+        assert!(read_only == [0, 0], "snapshot read: {read_only:?}");
         let cross_group = entries(
             cluster,
             Some(txn_of(&[(group1_keys[0], put_op("c")), (group2_key, put_op("c"))])),

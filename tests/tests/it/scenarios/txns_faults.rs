@@ -1,4 +1,4 @@
-//! Transactions whose coordinator, client or leader dies in the middle.
+//! Transactions that are interrupted by the crash of their coordinator or of a participant.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ use crate::{
     sim_cluster::{get, put, scenario},
 };
 
-/// Something happens so many microseconds after a transaction began; then all must agree how it ended.
+/// Injects a fault `delay` after a transaction begins. Asserts that both groups and the client
+/// agree on the outcome.
 fn assert_atomic_after_fault(
     seed: u64,
     delay: Duration,
@@ -28,13 +29,15 @@ fn assert_atomic_after_fault(
     cluster.commit(client, &txn_of(&[("0", put_op("a")), ("1", put_op("a"))]));
     cluster.commit(reader, &txn_of(&[("2", put_op("a"))]));
     let txn = cluster.submit_txn(client, txn_of(&[("0", put_op("b")), ("1", put_op("b"))]));
-    // Scripts begin what they want on the next pulse.
-    cluster.wait_until(Duration::from_millis(20), "begun", |cluster| cluster.has_begun(txn));
+    // A submitted transaction begins at the next poll.
+    cluster.wait_until(Duration::from_millis(20), "the transaction to begin", |cluster| {
+        cluster.has_begun(txn)
+    });
     cluster.run_for(delay);
     let early_outcome = cluster.outcome(txn);
     inject_fault(&mut cluster, client);
     let results = cluster.snapshot_read(reader, &["0", "1"]);
-    assert!(results[0] == results[1], "half of it happened: {results:?}");
+    assert!(results[0] == results[1], "the transaction was partially applied: {results:?}");
     let outcome = cluster.outcome(txn).or(early_outcome);
     let is_applied = results[0] == Some("b".into());
     let is_consistent = match outcome {
@@ -42,7 +45,7 @@ fn assert_atomic_after_fault(
         Some(Outcome::Aborted(_)) => !is_applied,
         _ => true,
     };
-    assert!(is_consistent, "its client heard {outcome:?}, and then {results:?}");
+    assert!(is_consistent, "the outcome was {outcome:?}, but a read returned {results:?}");
     cluster.quiesce_and_verify();
 }
 
@@ -53,10 +56,10 @@ fn commit_is_atomic_when_coordinator_crashes() {
             seed,
             Duration::from_micros(20 * (seed * 37 % 120)),
             |cluster, client| {
-                // What it had sent arrives, or gets lost with it, or a part of it does.
+                // The seed selects which in-flight requests are lost: none, some or all.
                 cluster.world.system.kill_client(client, |index| (seed >> (index % 2)) & 1 == 1);
                 if seed % 3 == 0 {
-                    // Everybody else loses power as well, and what was voted for is on the disks.
+                    // All nodes lose power too, and must recover their votes from disk.
                     cluster.inject(Fault::CrashAll);
                     cluster.run_for(Duration::from_millis(1));
                     (0..=2).for_each(|gid| cluster.start_group(gid));
@@ -83,7 +86,7 @@ fn commit_is_atomic_when_participant_leader_crashes() {
     });
 }
 
-/// Waits until it is so, and looks so often that what was said then is still on its way.
+/// Waits for `condition` in steps so short that the messages just sent are still in flight.
 pub fn poll_until(cluster: &mut ShardedCluster, condition: impl Fn(&ShardedCluster) -> bool) {
     for _ in 0..100_000 {
         if condition(cluster) {
@@ -91,7 +94,7 @@ pub fn poll_until(cluster: &mut ShardedCluster, condition: impl Fn(&ShardedClust
         }
         cluster.run_for(Duration::from_micros(20));
     }
-    panic!("it never came to that")
+    panic!("timed out waiting for the condition")
 }
 
 #[test]
@@ -107,12 +110,12 @@ fn reads_resolve_transaction_of_crashed_coordinator() {
         } else {
             poll_until(&mut cluster, |cluster| cluster.has_begun(txn));
         }
-        // Nobody hears how it ended: its client dies, and what it said last gets lost, or a part of it.
+        // Kill the coordinator and drop its decisions, or one of its prepares.
         let lost = cluster
             .world
             .system
             .kill_client(client, |index| is_decided || index as u64 == seed / 2 % 2);
-        assert!(lost > 0, "nothing was on its way");
+        assert!(lost > 0, "no request was in flight");
         let start = cluster.world.now();
         let reads = vec![(readers[0], get("0")), (readers[1], get("1"))];
         let results = cluster.execute_all(reads);
@@ -121,12 +124,12 @@ fn reads_resolve_transaction_of_crashed_coordinator() {
         assert!(values[0] == values[1], "{values:?}");
         let expected = if is_decided { b"b".to_vec() } else { b"a".to_vec() };
         let expected = histcheck::Outcome::Ok(histcheck::OpResult::Value(Some(expected)));
-        assert!(!is_decided || values[0] == expected, "decided, and then {values:?}");
-        // Who reads before anything is prepared finds nobody in his way.
+        assert!(!is_decided || values[0] == expected, "committed, but read {values:?}");
+        // If undecided, the reads may arrive before any prepare and need no recovery.
         let is_resolved =
             !is_decided || cluster.world.system.probes.count("transaction ended by others") > 0;
-        assert!(is_resolved, "nobody had to look after it");
-        assert!(elapsed < 2000, "the keys were not free for {elapsed} ms");
+        assert!(is_resolved, "no recovery manager resolved the transaction");
+        assert!(elapsed < 2000, "the keys stayed locked for {elapsed} ms");
         cluster.execute_per_key(&readers, &["0".into(), "1".into()], |key| put(key, "c"));
         cluster.quiesce_and_verify();
         values[0] == expected && !is_decided
@@ -134,14 +137,15 @@ fn reads_resolve_transaction_of_crashed_coordinator() {
     assert!(sim::is_replay() || aborted.contains(&true) && aborted.contains(&false), "{aborted:?}");
 }
 
-/// What a prepared transaction keeps is read off the log after a restart, before anybody new gets in.
+/// A restarted group restores the locks of prepared transactions before it admits new requests.
 #[test]
 fn prepared_transaction_keeps_locks_across_restart() {
     scenario_on(10, txn_store(2, 0), |cluster, _| {
         let (client, writer) = (cluster.add_txn_clients(1)[0], cluster.add_clients(1)[0]);
         cluster.commit(client, &txn_of(&[("0", put_op("a")), ("1", put_op("a"))]));
         let txn = cluster.submit_txn(client, txn_of(&[("0", put_op("b")), ("1", put_op("b"))]));
-        cluster.wait_until(Duration::from_secs(1), "told", |cluster| cluster.has_outcome(txn));
+        cluster
+            .wait_until(Duration::from_secs(1), "the outcome", |cluster| cluster.has_outcome(txn));
         cluster.world.system.kill_client(client, |_| false);
         let prepared = |cluster: &ShardedCluster| {
             let view = cluster.world.view();
@@ -152,10 +156,10 @@ fn prepared_transaction_keeps_locks_across_restart() {
         cluster.inject(Fault::CrashAll);
         cluster.run_for(Duration::from_millis(2));
         (0..=2).for_each(|gid| cluster.start_group(gid));
-        // It asks for the key before anybody leads, and must not get what was there before.
+        // This append is sent before a leader is elected, and must not apply to the old value.
         cluster.submit(writer, Action::Append { key: b"0".to_vec(), value: b"!".to_vec() });
         cluster.wait_until_idle(&[writer], Duration::from_secs(10));
-        assert!(before > 0, "nothing was prepared when the power went");
+        assert!(before > 0, "no transaction was prepared at the power cut");
         let reader = cluster.add_txn_clients(1)[0];
         assert_eq!(cluster.snapshot_read(reader, &["0", "1"]), expected_values(&["b!", "b"]));
     });

@@ -11,7 +11,7 @@ use crate::{
     sim_cluster::scenario,
 };
 
-/// Five clients with random keys for so long.
+/// Runs five clients on random keys for 50 seconds, and checks atomicity and latency.
 fn run_random_transactions(seed: u64, loss: u64, has_moves: bool) {
     let mut cluster = ShardedCluster::with_joined_groups(3, seed, loss);
     let (clients, mut rng, all_keys) = (cluster.add_txn_clients(5), Rng::new(seed), keys(100));
@@ -42,12 +42,12 @@ fn run_random_transactions(seed: u64, loss: u64, has_moves: bool) {
         let now = cluster.world.now();
         for (_, id, since, _) in &pending {
             if now.since(*since) > Duration::from_secs(4) {
-                panic!("order {id} takes too long\n{}", cluster.world.report());
+                panic!("transaction {id} timed out\n{}", cluster.world.report());
             }
         }
         for (_, id, since, keys) in pending.extract_if(.., |(_, id, ..)| cluster.has_outcome(*id)) {
             max_latency = max_latency.max(now.since(since));
-            // There are thousands of marks by and by: some of the looks are enough.
+            // Each check covers thousands of transactions, so check only a sample of the reads.
             let values = cluster.values_read(id).filter(|_| !keys.is_empty() && rng.chance(100));
             if let Some(values) = values {
                 cluster.assert_atomic(&keys, &values, &txns);
@@ -77,7 +77,7 @@ fn random_transactions_have_bounded_latency_during_migration() {
     scenario(2, |seed| run_random_transactions(seed, 200, true));
 }
 
-/// The design has migration that does not wait: what is prepared moves with its shard.
+/// Migration does not wait for prepared transactions to finish.
 #[test]
 fn prepared_transaction_migrates_with_its_shard() {
     let moved = sim::seeds(10, |seed| {
@@ -93,8 +93,8 @@ fn prepared_transaction_migrates_with_its_shard() {
                 txns.push(cluster.submit_tagged(*client, &[&first, &second]));
                 txn_ids.extend(txns.last().map(|txn| txn.id));
             }
-            // A client dies after its prepares, just before the shards move. No other transaction wants
-            // its keys, so they stay locked until the warden's timeout.
+            // A client crashes after its prepares, just before the shards move. No other
+            // transaction needs its keys, so they stay locked until the recovery manager's timeout.
             poll_until(&mut cluster, |cluster| cluster.has_begun(txn_ids[0]));
             cluster.run_for(Duration::from_micros(300 + 50 * (seed * 7 % 20)));
             cluster.world.system.kill_client(clients[round], |_| true);
@@ -111,11 +111,11 @@ fn prepared_transaction_migrates_with_its_shard() {
         cluster.quiesce_and_verify().count("prepared transaction moved")
     });
     let is_covered = sim::is_replay() || moved.iter().sum::<u64>() > 0;
-    assert!(is_covered, "nothing was ever prepared on a shard that moved");
+    assert!(is_covered, "no shard migrated with a prepared transaction");
 }
 
-/// The design has whoever is in the way of another wait by age instead of being refused at once. So of
-/// those who want the same, all but the few who would wait for each other get it at the first try.
+/// Conflicting transactions wait in order of age. Only those that would deadlock abort, so most
+/// commit at the first attempt.
 #[test]
 fn conflicting_prepare_waits_instead_of_aborting() {
     scenario_on(10, txn_store(2, 0), |cluster, seed| {
@@ -131,6 +131,6 @@ fn conflicting_prepare_waits_instead_of_aborting() {
         let txn_ids: Vec<u64> = txns.iter().map(|txn| txn.id).collect();
         cluster.wait_for_outcomes(&txn_ids, Duration::from_secs(2));
         let committed = cluster.verify_tagged(clients[0], &txns);
-        assert!(committed >= 5, "{committed} of 8 had their turn");
+        assert!(committed >= 5, "only {committed} of 8 committed");
     });
 }

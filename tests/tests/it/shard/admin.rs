@@ -1,4 +1,4 @@
-//! The administrator: lets groups join and leave and moves shards, by a script or at random.
+//! Simulated administrators, which add and remove groups and move shards, by script or at random.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -9,20 +9,18 @@ use shardmaster::{Change, Command, Members, Query, ShardId};
 
 use super::{Callback, Io, Params, ShardedStore, network::SHARDMASTER_TIMEOUT};
 
-/// What an administrator says to the shardmaster.
+/// A request from an administrator to the shardmaster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AdminRequest {
-    /// Something to do, once.
     Command(Command),
-    /// Something to answer.
     Query(Query),
 }
 
 pub struct Admin {
-    /// `None` while a request is under way.
+    /// `None` while a request is in flight.
     clerk: Option<Clerk>,
     pub queue: VecDeque<AdminRequest>,
-    /// The answer to the latest order, if one came.
+    /// The reply to the latest request; `None` if it failed.
     pub last_reply: Option<Bytes>,
 }
 
@@ -46,14 +44,14 @@ impl ShardedStore {
         {
             self.admins[0].queue.push_back(AdminRequest::Command(Command::Change(change)));
         }
-        // A script needs every answer.
+        // Scripts depend on every reply, so they retry much longer than random runs.
         let deadline = io
             .now
             .plus(SHARDMASTER_TIMEOUT * if self.params.change_interval.is_some() { 1 } else { 20 });
         for index in 0..self.admins.len() {
             let Admin { clerk, queue, .. } = &mut self.admins[index];
             let Some(mut clerk) = clerk.take_if(|_| !queue.is_empty()) else { continue };
-            let first = match queue.pop_front().expect("an order") {
+            let first = match queue.pop_front().expect("a queued request") {
                 AdminRequest::Command(command) => clerk.submit(command),
                 AdminRequest::Query(query) => clerk.query(query.to_bytes()),
             };
@@ -65,7 +63,7 @@ impl ShardedStore {
         }
     }
 
-    /// The groups that are not in the newest configuration.
+    /// Returns the groups that are not in the latest configuration.
     pub fn absent_groups(&self) -> Vec<Gid> {
         let newest = self.maps.values().next_back();
         self.params
@@ -74,7 +72,7 @@ impl ShardedStore {
             .collect()
     }
 
-    /// The next change, if one is due. When the faults have ended, all groups join.
+    /// Draws the next change, if one is due. After the fault phase, all groups join.
     fn random_change(&mut self, now: Time) -> Option<Change> {
         let (interval, absent, params) =
             (self.params.change_interval?, self.absent_groups(), &self.params);
@@ -100,12 +98,12 @@ impl ShardedStore {
     }
 }
 
-/// The replicas of a group, as the shardmaster is told.
+/// Returns the replicas of a group with placeholder addresses.
 pub fn members(params: &Params, gid: Gid) -> Members {
     params.members(gid).into_iter().map(|node| (node, format!("node:{}", node.0))).collect()
 }
 
-/// These groups come.
+/// Returns the change that adds these groups.
 pub fn join_change(params: &Params, gids: &[Gid]) -> Change {
     Change::Join(gids.iter().map(|gid| (*gid, members(params, *gid))).collect())
 }

@@ -1,4 +1,4 @@
-//! Periodic work: the mover and the warden beside each replica, and the shardmaster's clock.
+//! Background work: each replica's migrator and recovery manager, and the shardmaster's clock.
 
 use std::{rc::Rc, time::Duration};
 
@@ -15,16 +15,16 @@ use super::{
     node::{gid_of, idempotent},
 };
 
-/// How often movers and scripts look whether there is something to do.
+/// How often background tasks and scripted clients check for work.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How long a mover retries a request.
+/// How long a migrator retries a request.
 const MIGRATOR_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// What runs beside a replica of a group until its node crashes.
+/// The tasks that run next to a group's replica until its node crashes.
 pub struct BackgroundTasks {
     pub migrator: Migrator,
     pub recovery_manager: RecoveryManager,
-    /// The warden's client. It differs in each life of the node.
+    /// The recovery manager's client. Each incarnation of the node has a new one.
     pub client: usize,
 }
 
@@ -35,7 +35,7 @@ impl ShardedStore {
         }
         self.run_admins(io);
         self.begin_scripted_txns(io);
-        // The clock stops with the faults, so that the store can become idle.
+        // The clock stops after the fault phase, so that the store can reach quiescence.
         if io.now >= self.next_tick && io.now < self.fault_phase_end {
             self.next_tick = io.now.plus(self.params.tick_interval);
             self.call(
@@ -45,7 +45,7 @@ impl ShardedStore {
                 SHARDMASTER_TIMEOUT,
                 |_, _, _| {},
             );
-            // On average after half of an id's lifetime.
+            // Renew client ids after half their lifetime, on average.
             if self.params.expiring_client_rate > 0
                 && io.rng.below((LIFETIME_TICKS / 2).into()) == 0
             {
@@ -58,8 +58,12 @@ impl ShardedStore {
         for node in self.tasks.keys().copied().collect::<Vec<_>>() {
             let (is_leader, now) = (self.leaders.contains(&node), io.now);
             if self.hosts.remaining_pause(node, now).is_none() {
-                let requests =
-                    self.tasks.get_mut(&node).expect("it runs").migrator.tick(now, is_leader);
+                let requests = self
+                    .tasks
+                    .get_mut(&node)
+                    .expect("the node is up")
+                    .migrator
+                    .tick(now, is_leader);
                 self.run_migrator(io, node, requests);
                 self.run_recovery_manager(io, node, |recovery_manager, _| {
                     recovery_manager.tick(now, is_leader)
@@ -82,7 +86,7 @@ impl ShardedStore {
         });
         let handler: Handler = Rc::new(move |store, _, request_id, result| {
             let recovery_manager =
-                &mut store.tasks.get_mut(&node).expect("its client is alive").recovery_manager;
+                &mut store.tasks.get_mut(&node).expect("the node is up").recovery_manager;
             let requests = recovery_manager.on_result(request_id, result, &|shards| {
                 store.clients[client].clerk.group_by_owner(shards)
             });

@@ -1,4 +1,4 @@
-//! Runs the shipped clerks of the sharded store, and the coordinators and resolvers above them.
+//! Simulated clients of the sharded store, which run the real clerks, coordinators and resolvers.
 
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
@@ -23,14 +23,14 @@ use super::{
 /// A client of the sharded store.
 pub struct Client {
     pub clerk: Clerk,
-    /// The node that it runs on, if any.
+    /// The node on which the client runs, if any.
     node: Option<NodeId>,
     is_dead: bool,
     is_fetching_map: bool,
     is_registering: bool,
     /// The calls that wait for the shardmaster.
     parked: Vec<Call>,
-    /// The tickets of its attempts.
+    /// The request ids of the client's attempts.
     sent: Vec<u64>,
 }
 
@@ -42,7 +42,7 @@ pub struct Call {
     pub request: PendingRequest,
     /// Evaluated before each attempt.
     pub should_give_up: Condition,
-    /// Gets the last step: a final one, or the one at which the client gave up.
+    /// Receives the last step: a final one, or the one at which the client gave up.
     pub callback: Callback<Step>,
 }
 
@@ -51,7 +51,7 @@ pub type Handler =
     Rc<dyn Fn(&mut ShardedStore, &mut Io, RequestId, RequestResult) -> Vec<OutgoingRequest>>;
 
 impl ShardedStore {
-    /// Adds a client. One on a `node` reaches only what that node reaches.
+    /// Adds a client. If it runs on a `node`, that node's partitions apply to it.
     pub fn add_client(&mut self, node: Option<NodeId>) -> usize {
         self.clients.push(Client {
             clerk: Clerk::new(self.rng.next_u64()),
@@ -65,8 +65,9 @@ impl ShardedStore {
         self.clients.len() - 1
     }
 
-    /// Kills a client. `is_lost` selects, by their order from 0, the unanswered requests that never
-    /// arrive. Returns how many were lost.
+    /// Kills a client and returns how many of its requests were dropped.
+    ///
+    /// `is_lost` receives the index of each unanswered request and decides whether to drop it.
     pub fn kill_client(&mut self, client: usize, is_lost: impl Fn(usize) -> bool) -> usize {
         let state = &mut self.clients[client];
         state.is_dead = true;
@@ -178,7 +179,8 @@ impl ShardedStore {
         );
     }
 
-    /// Whether `client` can begin a transaction. If not, it requests the map and the id that it lacks.
+    /// Returns whether `client` can begin a transaction. If not, requests the missing shard map or
+    /// id.
     pub fn prepare_client(&mut self, io: &mut Io, client: usize) -> bool {
         let clerk = &self.clients[client].clerk;
         let (has_map, has_id) = (clerk.map().is_some(), clerk.client_id().is_some());
@@ -191,7 +193,7 @@ impl ShardedStore {
         has_map && has_id
     }
 
-    /// Sends `requests`, and all that `handler` returns for their results.
+    /// Sends `requests`, and then the follow-up requests that `handler` returns for their results.
     pub fn send_all(
         &mut self,
         io: &mut Io,
@@ -218,7 +220,8 @@ impl ShardedStore {
         }
     }
 
-    /// Runs `driver` to its end. `poll` follows each of its steps, and `callback` gets its first result.
+    /// Runs `driver` to completion. Calls `poll` after each step and passes its first result to
+    /// `callback`.
     pub fn drive<D: RequestDriver + 'static, T: 'static>(
         &mut self,
         io: &mut Io,
@@ -247,8 +250,10 @@ impl ShardedStore {
         self.send_all(io, client, requests, &handler);
     }
 
-    /// Begins a transaction of a prepared client. Without `ack_at` it reads the keys of `txn` without
-    /// votes and has no receipt; if such a read fails, it counts as aborted.
+    /// Begins a transaction. `prepare_client` must have returned true for `client`.
+    ///
+    /// Without `ack_at`, performs a snapshot read of the keys of `txn` and returns no handle. A
+    /// failed snapshot read counts as aborted.
     pub fn begin_txn(
         &mut self,
         io: &mut Io,

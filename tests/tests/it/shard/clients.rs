@@ -14,13 +14,14 @@ use super::{Callback, Io, ShardedStore, clerks::Call};
 use crate::history::OperationResult;
 
 impl ShardedStore {
-    /// Lets `client` run one more operation at a time. The history sees each lane as a client.
+    /// Adds a stream of sequential operations to `client`. The history records each stream as a
+    /// separate client.
     pub fn add_stream(&mut self, client: usize) -> usize {
         self.stream_clients.push(client);
         self.workload.history.add_client()
     }
 
-    /// Begins the next operation of a lane, if it has one.
+    /// Begins the next operation of a stream, if it has one.
     pub fn begin_operation(&mut self, io: &mut Io, stream: usize) {
         let Some(action) = self.workload.begin(stream, io.now, &mut io.rng) else { return };
         let client = self.stream_clients[stream];

@@ -7,11 +7,10 @@ use sim::{Fault, FaultPlan};
 
 use super::Params;
 
-/// How long the storm of a random day lasts.
 pub const FAULT_PHASE: Duration = Duration::from_millis(2000);
 
-/// The plan of this seed's day. A store of many nodes has as many faults as one of few, so on some
-/// days they all hit the same group.
+/// Draws the fault plan for `seed`. The fault rate does not grow with the number of nodes, so most
+/// plans concentrate their faults on one group.
 pub fn random_plan(seed: u64, params: &Params) -> FaultPlan {
     let mut rng = Rng::new(seed).fork(0x91_A6);
     let nodes = params.nodes();
@@ -21,10 +20,10 @@ pub fn random_plan(seed: u64, params: &Params) -> FaultPlan {
     };
     let mut plan = FaultPlan::random(seed, &targets, FAULT_PHASE);
     if params.expiring_client_rate > 0 {
-        plan.profile.duplication = 0; // As for a store that forgets clients: see `kv::random_run`.
+        plan.profile.duplication = 0; // Client expiry assumes no duplicates; see `kv::random_run`.
     }
     for (_, fault) in &mut plan.faults {
-        // Whoever is in no group of a partition would be cut off from everybody.
+        // A partition isolates every node that it does not list, so add the untargeted nodes.
         if let Fault::Partition(groups) = fault {
             let others = nodes.iter().filter(|node| !targets.contains(node)).copied();
             match groups.first_mut() {

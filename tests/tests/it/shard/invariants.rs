@@ -1,13 +1,22 @@
-//! What must be true of shards after every event: M1, M2, M5, M6 and M8 to M10 of a sharded store.
+//! Invariants of the sharded store, and the checks at the end of a run.
 //!
-//! The others hold for other reasons. M3, that only a log ends and begins service: a machine has no clock
-//! and hears nothing but its log, and replicas that applied the same are compared. M4, that reads are
-//! checked like writes: clients of any map read all the time, and an old value is no linearizable answer.
-//! M7, that what comes again changes nothing: letters do come again, and the search in `shardkv` repeats
-//! every word at any later time.
+//! These are checked after every event:
 //!
-//! Replicas lag behind each other, and that is no contradiction. So each group is judged by its longest
-//! log prefix that any replica has ever applied.
+//! - **Single owner:** at most one group serves a shard.
+//! - **Assigned owner:** a group starts serving only shards that the shardmaster assigned to it.
+//! - **Exact transfer:** an installed shard equals the frozen one.
+//! - **Configuration order:** a group skips no configuration.
+//! - **No lost shards:** at least one group has the data of each shard.
+//! - **Monotonic versions:** a shard's version clock never decreases.
+//! - **Continuous service:** a group keeps serving the shards that do not move.
+//!
+//! Replicas may lag, so a group's state is that after the longest log prefix applied by any
+//! replica.
+//!
+//! Three more properties are covered indirectly. Only log entries start or stop service, or else
+//! replicas would diverge. Reads check ownership, or else clients with stale maps would violate
+//! linearizability. Migration requests are idempotent: the network duplicates them, and so does the
+//! model check in `shardkv`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,38 +29,33 @@ use sim::CheckResult;
 use super::node::ObservedGroup;
 use crate::code_probes::CodeProbes;
 
-/// A group after its longest prefix.
+/// The shards of a group after it has applied its log up to `upto`.
 #[derive(Clone, Debug, Default)]
 struct GroupShards {
     upto: Index,
     config: ConfigNum,
     serving: BTreeSet<ShardId>,
-    /// Has the data, although it does not serve it.
+    /// The shards that the group no longer serves but still stores.
     retired: BTreeSet<ShardId>,
     incoming: BTreeSet<ShardId>,
 }
 
-/// Remembers where shards were.
+/// Tracks the location of each shard and checks the migration invariants.
 #[derive(Debug, Default)]
 pub(crate) struct MigrationChecker {
     groups: BTreeMap<Gid, GroupShards>,
-    /// What each shard was when it was given away.
+    /// The digest of each shard when it was frozen.
     frozen_digests: BTreeMap<(ShardId, ConfigNum), u64>,
     clocks: BTreeMap<ShardId, Version>,
-    /// Shards that were ever served.
     ever_served: BTreeSet<ShardId>,
-    /// Groups that had each shard, in order.
+    /// The successive owners of each shard.
     owners: BTreeMap<ShardId, Vec<Gid>>,
-    /// Times that a shard began to be served.
+    /// How often a group has started serving a shard.
     pub(crate) handovers: u64,
 }
 
 impl MigrationChecker {
-    /// Looks at a replica that may have applied more than any before.
-    ///
-    /// # Errors
-    ///
-    /// The invariant that is broken, by name.
+    /// Checks a replica's state if it has applied more than any other replica of its group.
     pub(crate) fn check(
         &mut self,
         gid: Gid,
@@ -67,7 +71,8 @@ impl MigrationChecker {
         let before = std::mem::take(before);
         let after = group_shards(upto, group);
         let has_skipped = after.config != before.config && after.config != before.config.next();
-        // Who was let go and comes again begins anew; `check_single_owner` knows if anything was still needed.
+        // A rejoining group may skip configurations. `check_single_owner` detects if that loses
+        // data.
         let has_rejoined =
             group.map().since(gid) == Some(after.config) && before.serving.is_empty();
         if has_skipped && !has_rejoined && before.upto > Index(0) {
@@ -81,10 +86,10 @@ impl MigrationChecker {
         }
         for shard in before.serving.difference(&after.serving) {
             let assignment = group.map().assignment(*shard).unwrap_or_default();
-            // It may have been given away and be on its way back.
+            // The shard may have moved away and be migrating back.
             if assignment.gid == gid && !after.incoming.contains(shard) {
                 return Err(format!(
-                    "M10 left alone: {gid} stopped serving {shard}, which nobody took away"
+                    "continuous service: {gid} stopped serving {shard}, which it still owns"
                 ));
             }
         }
@@ -98,7 +103,7 @@ impl MigrationChecker {
         for (shard, owned) in group.owned().filter(|(_, owned)| owned.phase.is_serving()) {
             let clock = self.clocks.entry(shard).or_default();
             if owned.shard.clock() < *clock {
-                return Err(format!("M9 clocks: {shard} fell behind itself at {gid}"));
+                return Err(format!("monotonic versions: the clock of {shard} went back at {gid}"));
             }
             *clock = owned.shard.clock();
         }
@@ -106,26 +111,23 @@ impl MigrationChecker {
         self.check_single_owner()
     }
 
-    /// M5: what a group got is what another gave, to the letter. Every replica sees that for itself.
-    ///
-    /// # Errors
-    ///
-    /// The shard that is not what it was.
+    /// Checks that each shard that this replica installed equals the one that its previous owner
+    /// froze.
     pub(crate) fn check_transfers(&mut self, gid: Gid, observed: &ObservedGroup) -> CheckResult {
         for (shard, config, digest) in &observed.frozen {
             self.frozen_digests.entry((*shard, *config)).or_insert(*digest);
         }
         for (shard, config, digest) in &observed.installed {
-            // Who gave it may only now be seen to have done so.
+            // The freeze may not have been observed yet.
             let frozen = self.frozen_digests.get(&(*shard, *config));
             if frozen.is_some_and(|frozen| frozen != digest) {
-                return Err(format!("M5 whole images: {shard} is not at {gid} what it was before"));
+                return Err(format!("exact transfer: {shard} changed on its way to {gid}"));
             }
         }
         Ok(())
     }
 
-    /// A group has begun to serve a shard.
+    /// Checks a group that has just started serving a shard.
     fn check_new_owner(
         &mut self,
         (gid, shard): (Gid, ShardId),
@@ -137,7 +139,7 @@ impl MigrationChecker {
         let assignment = group.map().assignment(shard).unwrap_or_default();
         if assignment.gid != gid {
             return Err(format!(
-                "M2 by the map: {gid} serves {shard}, which is with {}",
+                "assigned owner: {gid} serves {shard}, which belongs to {}",
                 assignment.gid
             ));
         }
@@ -149,7 +151,7 @@ impl MigrationChecker {
         }
         if self.ever_served.contains(&shard) && !assignment.previous_owner.is_some() {
             return Err(format!(
-                "M2 by the map: {gid} begins {shard} anew, which was served before"
+                "assigned owner: {gid} created {shard} empty, although it was served before"
             ));
         }
         let owners = self.owners.entry(shard).or_default();
@@ -161,7 +163,7 @@ impl MigrationChecker {
         Ok(())
     }
 
-    /// M1 and M8: at most one group serves a shard, and at least one has its data.
+    /// Checks that at most one group serves each shard and at least one has its data.
     fn check_single_owner(&self) -> CheckResult {
         let mut serving = BTreeMap::new();
         let mut stored: BTreeSet<ShardId> = BTreeSet::new();
@@ -174,17 +176,17 @@ impl MigrationChecker {
             stored.extend(shards.serving.iter().chain(&shards.retired));
         }
         match self.ever_served.iter().find(|shard| !stored.contains(shard)) {
-            Some(shard) => Err(format!("M8 nothing lost: {shard} is nowhere")),
+            Some(shard) => Err(format!("no lost shards: no group stores {shard}")),
             None => Ok(()),
         }
     }
 
-    /// Whether a shard is on its way to this group, as far as is known.
+    /// Returns whether a shard is migrating to this group.
     pub(crate) fn is_receiving(&self, gid: Gid) -> bool {
         self.groups.get(&gid).is_some_and(|shards| !shards.incoming.is_empty())
     }
 
-    /// Whether this group gives a shard to somebody.
+    /// Returns whether a shard is migrating away from this group.
     pub(crate) fn is_sending(&self, gid: Gid) -> bool {
         let mut others = self.groups.iter().filter(|(other, _)| **other != gid);
         let own = self.groups.get(&gid);

@@ -1,5 +1,7 @@
-//! Letters from outside a node's own log: from clients, and from movers to other groups. They take
-//! time, get lost, and stop at a cut like everything else.
+//! The simulated network for requests from clients and background tasks.
+//!
+//! The simulator carries only the messages between replicas. This module applies latency, loss,
+//! duplication and partitions to all others.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,18 +22,19 @@ use super::{Callback, Io, ShardedStore};
 /// How long a client tries to reach the shardmaster.
 pub const SHARDMASTER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The shortest time that a late letter takes, and how often that may double: up to two seconds and a half.
+/// A straggler's minimum latency, and the exclusive bound on how often it doubles: up to about 2.5
+/// s.
 const STRAGGLER_LATENCY: (Duration, u64) = (Duration::from_micros(300), 14);
 
-/// How long a letter travels.
+/// The usual range of one-way latency.
 const LATENCY: (Duration, Duration) = (Duration::from_micros(50), Duration::from_micros(300));
 
-/// The requests under way, by their tickets.
+/// The requests that await a reply, by request id.
 #[derive(Default)]
 pub struct PendingRequests {
     last_id: u64,
     pub callbacks: BTreeMap<u64, Callback<AttemptResult>>,
-    /// The requests that have not arrived yet. One that is removed from here is lost.
+    /// The requests that have not arrived yet. Removing an id drops that request.
     pub in_transit: BTreeSet<u64>,
 }
 
@@ -44,7 +47,7 @@ pub fn query(bytes: Bytes) -> ClientRequest {
 }
 
 impl ShardedStore {
-    /// How long a letter travels. When the storm is over nothing is on its way any more.
+    /// Draws the latency of a request. No straggler is delayed beyond the fault phase.
     fn random_latency(&self, io: &mut Io) -> Duration {
         if io.now < self.fault_phase_end && io.rng.chance(self.link_profile.stragglers) {
             return (STRAGGLER_LATENCY.0 * (1 << io.rng.below(STRAGGLER_LATENCY.1)))
@@ -53,7 +56,7 @@ impl ShardedStore {
         io.rng.between(LATENCY.0, LATENCY.1)
     }
 
-    /// Sends one attempt from a node, or from a client if `from` is `None`. Returns its ticket.
+    /// Sends one attempt from a node, or from a client if `from` is `None`. Returns its request id.
     pub fn send(
         &mut self,
         io: &mut Io,
@@ -117,7 +120,7 @@ impl ShardedStore {
         self.complete(io, delay, request_id, result);
     }
 
-    /// Ends an attempt after `delay`, unless it has ended by then.
+    /// Completes an attempt with `result` after `delay`, unless it has completed by then.
     fn complete(&mut self, io: &mut Io, delay: Duration, request_id: u64, result: AttemptResult) {
         self.schedule(io, delay, move |store, io| {
             if let Some(callback) = store.pending.callbacks.remove(&request_id) {
@@ -126,7 +129,7 @@ impl ShardedStore {
         });
     }
 
-    /// Lets `clerk` retry until `deadline`. `callback` gets the clerk back, and the answer if one came.
+    /// Lets `clerk` retry until `deadline`. `callback` receives the clerk and the reply, if any.
     pub fn retry(
         &mut self,
         io: &mut Io,
@@ -150,7 +153,7 @@ impl ShardedStore {
         self.send(io, from, attempt, on_result);
     }
 
-    /// Sends a request that may be applied twice to a group, or to the shardmaster.
+    /// Sends an idempotent request to a group or the shardmaster, and retries until `timeout`.
     pub fn call(
         &mut self,
         io: &mut Io,
@@ -175,7 +178,8 @@ impl ShardedStore {
         );
     }
 
-    /// Whether nothing gets from one node to another now. The world knows, and does not say.
+    /// Returns whether a link is cut. Replays the faults, since the simulator does not expose its
+    /// links.
     fn is_cut(&self, from: NodeId, to: NodeId, now: Time) -> bool {
         if from == to || now >= self.fault_phase_end {
             return false;

@@ -1,5 +1,5 @@
-//! What stands on the nodes of a sharded store: on some a shardmaster, on the others a group. One type
-//! for both, so that one world can have all of them.
+//! Wraps the shardmaster and the groups in one `StateMachine`, because a simulation has one node
+//! type.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use shardkv::{
 };
 use shardmaster::ShardMaster;
 
-/// Words that are passed on as they are.
+/// An encoded command, query or result, passed through unchanged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Raw(pub Bytes);
 
@@ -28,33 +28,29 @@ impl Codec for Raw {
     }
 }
 
-/// A shardmaster in its coat, or a group.
 #[derive(Debug)]
 pub enum Machine {
-    /// See [`Master`].
     Master(Box<Sessions<ShardMaster>>),
-    /// See [`Group`].
     Group(Box<ObservedGroup>),
 }
 
-/// A group, and what each shard was at the very moment when it stopped or began to be served.
+/// A group that records a digest of each shard when it stops or starts serving it.
 #[derive(Debug)]
 pub struct ObservedGroup {
     group: Group,
-    /// Shards given away, by which configuration, and a fingerprint of what was in them.
+    /// The shard, configuration and digest of each freeze.
     pub frozen: Vec<(ShardId, ConfigNum, u64)>,
-    /// The same of shards that came.
+    /// The shard, configuration and digest of each completed install.
     pub installed: Vec<(ShardId, ConfigNum, u64)>,
-    /// Requests that were answered before their shards came.
+    /// The requests whose session records arrived with a shard.
     migrated_requests: BTreeSet<TxnId>,
-    /// How many of them were asked again here.
+    /// The number of retries of `migrated_requests` at this group.
     pub retries_after_migration: u64,
-    /// Shards that came with a transaction that was prepared on them.
+    /// The number of shards that arrived with a prepared transaction.
     pub installed_with_prepared: u64,
 }
 
 impl ObservedGroup {
-    /// A group of which nothing was seen yet.
     pub fn new(group: Group) -> Self {
         let (frozen, installed, migrated_requests) = (Vec::new(), Vec::new(), BTreeSet::new());
         Self {
@@ -107,13 +103,12 @@ impl ObservedGroup {
     }
 }
 
-/// What a shard holds, in an order that its owners share.
+/// Hashes the contents of a shard in an order that does not depend on its owner.
 fn digest(shard: &Shard) -> u64 {
     fingerprint(0, shard.debug_dump().as_bytes())
 }
 
 impl Machine {
-    /// The shardmaster, if it is one.
     pub fn master(&self) -> Option<&ShardMaster> {
         match self {
             Self::Master(master) => Some(master.machine()),
@@ -121,12 +116,10 @@ impl Machine {
         }
     }
 
-    /// The group, if it is one.
     pub fn group(&self) -> Option<&Group> {
         self.observed().map(|observed| &observed.group)
     }
 
-    /// The group with what was seen of its shards, if it is one.
     pub fn observed(&self) -> Option<&ObservedGroup> {
         match self {
             Self::Group(group) => Some(group),
@@ -135,14 +128,14 @@ impl Machine {
     }
 }
 
-/// Does what the bytes mean to `machine`; nothing if they mean nothing, which no client sends.
+/// Decodes a command, applies it and encodes the response.
 fn apply<M: StateMachine>(machine: &mut M, bytes: &Bytes) -> Raw {
     let command = M::Command::decode(bytes).expect("a command of this machine");
     Raw(machine.apply(command).to_bytes())
 }
 
 fn query<M: StateMachine>(machine: &M, bytes: &Bytes) -> Raw {
-    let decoded = M::Query::decode(bytes).expect("a question of this machine");
+    let decoded = M::Query::decode(bytes).expect("a query of this machine");
     Raw(machine.query(decoded).to_bytes())
 }
 
@@ -195,7 +188,7 @@ impl StateMachine for Machine {
     }
 }
 
-/// Who lets others in: a group's own, behind words that are passed on as they are.
+/// Delegates to a `TxnScheduler` on a group's nodes, and admits every request on the shardmaster's.
 #[derive(Debug, Default)]
 pub struct MachineScheduler(TxnScheduler);
 
@@ -261,7 +254,7 @@ impl Scheduler<Machine> for MachineScheduler {
         result: Raw,
     ) -> Option<(Responder, Raw)> {
         let Some(group) = machine.group() else { return Some((responder, result)) };
-        let decoded = shardkv::QueryResult::decode(&result.0).expect("a group's answer");
+        let decoded = shardkv::QueryResult::decode(&result.0).expect("a group's query result");
         let released = self.0.on_query_result(group, responder, query, decoded);
         released.map(|(responder, decoded)| (responder, Raw(decoded.to_bytes())))
     }
@@ -279,17 +272,17 @@ impl Scheduler<Machine> for MachineScheduler {
     }
 }
 
-/// A command of the shardmaster that is harmless the second time.
+/// Encodes a shardmaster command that is safe to repeat and so needs no session.
 pub fn idempotent(command: shardmaster::Command) -> Bytes {
     sessions::Command::Idempotent(command).to_bytes()
 }
 
-/// The group of a node: the shardmaster's have no number.
+/// Returns the group of `node`, or `Gid::NONE` for a shardmaster replica.
 pub fn gid_of(node: NodeId) -> Gid {
     Gid(u32::from(node.0 / 10))
 }
 
-/// The replicas of a group.
+/// Returns the node ids of a group's replicas.
 pub fn replicas(gid: Gid, count: u16) -> Vec<NodeId> {
     let first = u16::try_from(gid.0).expect("a few groups") * 10;
     (1..=count).map(|number| NodeId(first + number)).collect()

@@ -1,4 +1,4 @@
-//! What kind of day a seed makes for a sharded store.
+//! The parameters and the random fault plan of a run of the sharded store.
 
 use std::time::Duration;
 
@@ -8,37 +8,33 @@ use shardmaster::Scheme;
 use super::node::replicas;
 use crate::{group::GroupParams, workload::WorkloadParams};
 
-/// Sizes and knobs of one day.
 #[derive(Clone, Debug)]
 pub struct Params {
-    /// Groups that there are; whether they have joined is another matter.
+    /// The number of running groups, joined or not.
     pub groups: u32,
-    /// The settings of each group, and of the shardmaster.
+    /// The parameters of each group and of the shardmaster.
     pub group: GroupParams,
     pub load: WorkloadParams,
-    /// Shards.
     pub shards: u16,
-    /// How keys are spread over them.
     pub scheme: Scheme,
-    /// Requests that each client may have under way.
+    /// The number of concurrent operations per client.
     pub streams_per_client: usize,
-    /// The longest pause between two changes of configuration; `None`: nobody changes anything but
-    /// in the beginning and at the end.
+    /// The mean time between random configuration changes; `None` if only the script makes changes.
     pub change_interval: Option<Duration>,
-    /// All groups come at first and none goes: only single shards move.
+    /// Whether all groups join at the start and stay, so that only single shards move.
     pub has_fixed_groups: bool,
-    /// How often time passes for the shardmaster.
+    /// The interval of the shardmaster's clock.
     pub tick_interval: Duration,
-    /// How many clients of a thousand use their id until it has expired.
+    /// The share of clients that use their id until it expires, per mille.
     pub expiring_client_rate: u64,
-    /// Clients with transactions, one at a time each.
+    /// The number of clients that run random transactions, each one at a time.
     pub txn_clients: usize,
-    /// How many of a thousand transactions lose their client in the middle.
+    /// The share of transactions during which the client crashes, per mille.
     pub txn_crash_rate: u64,
 }
 
 impl Params {
-    /// The defaults of every layer, and no clients but those of a script.
+    /// Returns the defaults, with scripted clients only.
     pub fn new(groups: u32, replicas: u16, shards: u16) -> Self {
         Self {
             groups,
@@ -56,7 +52,7 @@ impl Params {
         }
     }
 
-    /// The shape of this seed's day with transactions: few other clients, and much in each other's way.
+    /// Draws random parameters with contending transactions and few other clients.
     pub fn with_transactions(seed: u64) -> Self {
         let mut rng = Rng::new(seed).fork(0x7_AD_E5);
         let mut params = Self::from_seed(seed);
@@ -67,7 +63,7 @@ impl Params {
         params
     }
 
-    /// The shape of this seed's day.
+    /// Draws random parameters without transactions.
     pub fn from_seed(seed: u64) -> Self {
         let mut rng = Rng::new(seed).fork(0x5_4A_9E);
         let replicas = [1, 1, 3, 3, 3, 3, 3, 3][rng.below(8) as usize];
@@ -94,17 +90,16 @@ impl Params {
         params
     }
 
-    /// Every group that may join.
+    /// Returns the ids of all groups, without the shardmaster.
     pub fn gids(&self) -> impl Iterator<Item = Gid> {
         (1..=self.groups).map(Gid)
     }
 
-    /// The replicas of a group, or of the shardmaster.
+    /// Returns the replicas of a group, or of the shardmaster for `Gid::NONE`.
     pub fn members(&self, gid: Gid) -> Vec<NodeId> {
         replicas(gid, self.group.replicas)
     }
 
-    /// Every node.
     pub fn nodes(&self) -> Vec<NodeId> {
         (0..=self.groups).flat_map(|gid| self.members(Gid(gid))).collect()
     }

@@ -1,4 +1,6 @@
-//! A sharded store with a script: who asks what, which groups come and go, who is killed.
+//! Helpers for scripted scenarios on the sharded store.
+//!
+//! Group 0 is the shardmaster. Replica `r` of group `g` is node `10 * g + r`.
 
 use std::time::Duration;
 
@@ -18,32 +20,31 @@ use super::{
 };
 use crate::sim_cluster::{SimCluster, get, lossy_plan, put};
 
-/// How long anybody in a script waits for something that must happen.
+/// How long a script waits for an operation or a migration.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(50);
 
-/// Ten keys, each in a shard of its own if there are ten and first bytes decide.
+/// One key for each of ten shards under `Scheme::FirstByte`.
 pub const KEYS: [&str; 10] = ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9"];
 
-/// A sharded store with a script.
 pub type ShardedCluster = SimCluster<ShardedStore>;
 
 impl SimCluster<ShardedStore> {
-    /// Ten shards by the first byte of a key, groups of this many replicas that have yet to join, and
-    /// messages lost between everybody, per mille.
+    /// Starts a cluster with ten shards whose groups have not joined yet. All links lose `loss` per
+    /// mille of their messages.
     pub fn with_groups(groups: u32, replicas: u16, seed: u64, loss: u64) -> Self {
         let mut params = Params::new(groups, replicas, 10);
         params.load.loss = loss;
         Self::with_params(params, seed)
     }
 
-    /// A store of this shape on an endless day without faults.
+    /// Starts a cluster that shards keys by their first byte and has no scheduled faults.
     pub fn with_params(mut params: Params, seed: u64) -> Self {
         params.scheme = Scheme::FirstByte;
         let plan = lossy_plan(seed, params.load.loss);
         Self::new(params, plan)
     }
 
-    /// So many more clients.
+    /// Adds `count` clients for single-key operations.
     pub fn add_clients(&mut self, count: usize) -> Vec<usize> {
         self.add_txn_clients(count)
             .into_iter()
@@ -51,14 +52,14 @@ impl SimCluster<ShardedStore> {
             .collect()
     }
 
-    /// Adds `count` clients, which store each of the ten keys as its own value.
+    /// Adds `count` clients and uses them to set each of `KEYS` to its own name.
     pub fn populate(&mut self, count: usize) -> Vec<usize> {
         let clients = self.add_clients(count);
         self.execute_per_key(&clients, &keys(10), |key| put(key, key));
         clients
     }
 
-    /// Lets each client do the thing beside it, all at once, and says how each ended.
+    /// Executes the actions concurrently, and returns the completed operations in the same order.
     pub fn execute_all(&mut self, actions: Vec<(usize, Action)>) -> Vec<Operation> {
         let before = self.history().len();
         let clients: Vec<usize> = actions.iter().map(|(client, _)| *client).collect();
@@ -73,7 +74,7 @@ impl SimCluster<ShardedStore> {
         completed
     }
 
-    /// Lets clients do one thing for each key, as many at a time as there are clients.
+    /// Executes one action per key, spread over `clients`, and asserts that all succeed.
     pub fn execute_per_key(
         &mut self,
         clients: &[usize],
@@ -93,7 +94,7 @@ impl SimCluster<ShardedStore> {
         operations
     }
 
-    /// Demands that each key has this value.
+    /// Reads each key and asserts that it holds `value(key)`.
     pub fn assert_values(
         &mut self,
         clients: &[usize],
@@ -108,45 +109,46 @@ impl SimCluster<ShardedStore> {
         }
     }
 
-    /// Orders something of the first administrator, and does not wait.
+    /// Queues a change at the first administrator without waiting for it.
     pub fn submit_change(&mut self, change: Change) {
         self.submit_admin(0, AdminRequest::Command(Command::Change(change)));
     }
 
-    /// Orders something of an administrator, and does not wait.
+    /// Queues a request at an administrator without waiting for it.
     pub fn submit_admin(&mut self, admin: usize, request: AdminRequest) {
         self.world.system.admins[admin].queue.push_back(request);
     }
 
-    /// Waits until no administrator has anything to do.
+    /// Waits until all administrators are idle.
     pub fn wait_for_admins(&mut self) {
         let is_idle =
             |with_groups: &Self| with_groups.world.system.admins.iter().all(super::Admin::is_idle);
-        self.wait_until(WAIT_TIMEOUT, "administrators done", is_idle);
+        self.wait_until(WAIT_TIMEOUT, "the administrators to finish", is_idle);
     }
 
-    /// What an administrator heard last.
+    /// Returns the reply to an administrator's latest request.
     pub fn admin_reply(&self, admin: usize) -> Option<&Bytes> {
         self.world.system.admins[admin].last_reply.as_ref()
     }
 
-    /// Lets the first administrator do something and waits for what the shardmaster says.
+    /// Executes a shardmaster command through the first administrator.
     pub fn execute_admin(&mut self, command: Command) -> Response {
         self.submit_admin(0, AdminRequest::Command(command));
         self.wait_for_admins();
         let response = self.admin_reply(0).and_then(Response::decode);
-        response.expect("the shardmaster says nothing")
+        response.expect("a response from the shardmaster")
     }
 
-    /// Lets the first administrator ask something.
+    /// Queries the shardmaster through the first administrator.
     pub fn query_master(&mut self, query_master: Query) -> QueryResult {
         self.submit_admin(0, AdminRequest::Query(query_master));
         self.wait_for_admins();
         let reply = self.admin_reply(0).and_then(QueryResult::decode);
-        reply.expect("the shardmaster answers nothing")
+        reply.expect("a query result from the shardmaster")
     }
 
-    /// Changes who serves what. What is so already is left so.
+    /// Executes a change and returns the resulting configuration number. Moving a shard to its
+    /// current owner is a no-op.
     pub fn change(&mut self, change: Change) -> ConfigNum {
         match self.execute_admin(Command::Change(change)) {
             Response::Changed(num) => num,
@@ -155,39 +157,39 @@ impl SimCluster<ShardedStore> {
         }
     }
 
-    /// These groups come.
+    /// Adds groups without waiting for their shards.
     pub fn join(&mut self, gids: &[u32]) -> ConfigNum {
         let gids: Vec<Gid> = gids.iter().copied().map(Gid).collect();
         self.change(join_change(&self.world.system.params, &gids))
     }
 
-    /// These groups leave, and are still needed for a while.
+    /// Removes groups. They must keep running until their shards have migrated.
     pub fn leave(&mut self, gids: &[u32]) -> ConfigNum {
         self.change(Change::Leave(gids.iter().copied().map(Gid).collect()))
     }
 
-    /// A shard goes to this group.
+    /// Assigns a shard to a group without waiting for the migration.
     pub fn move_shard(&mut self, shard: u16, gid: u32) -> ConfigNum {
         self.change(Change::Move(ShardId(shard), Gid(gid)))
     }
 
-    /// These groups leave, and may be stopped for ever when that returns.
+    /// Removes groups and waits until they can be stopped safely.
     pub fn drain(&mut self, gids: &[u32]) -> Duration {
         self.leave(gids);
         self.wait_until_installed()
     }
 
-    /// Waits until everything is where the newest configuration wants it.
+    /// Waits until all groups have installed the latest configuration.
     pub fn wait_until_installed(&mut self) -> Duration {
-        self.wait_until(WAIT_TIMEOUT, "every shard in its place", Self::is_installed)
+        self.wait_until(WAIT_TIMEOUT, "the migrations to finish", Self::is_installed)
     }
 
-    /// Whether everything is where the newest configuration wants it.
+    /// Returns whether all groups have installed the latest configuration.
     pub fn is_installed(&self) -> bool {
         self.overview().is_some_and(|overview| overview.is_installed(overview.map.num))
     }
 
-    /// What the shardmaster's furthest replica knows.
+    /// Returns the overview from the most up-to-date shardmaster replica.
     pub fn overview(&self) -> Option<Overview> {
         match self.inspect_master(|master| master.query(Query::Overview))? {
             QueryResult::Overview(overview) => Some(overview),
@@ -202,45 +204,44 @@ impl SimCluster<ShardedStore> {
         most_recent.machine().master().map(inspect)
     }
 
-    /// The newest configuration.
+    /// Returns the latest configuration.
     pub fn map(&self) -> ShardMap {
         self.inspect_master(|master| master.latest().clone()).unwrap_or_default()
     }
 
-    /// The group that the newest configuration gives a key to.
+    /// Returns the group that owns `key` in the latest configuration.
     pub fn owner(&self, key: &str) -> u32 {
         let map = self.map();
         map.owner(map.shard_of(key.as_bytes())).0
     }
 
-    /// Does something to the world, movers included.
+    /// Injects a link fault that also affects migrators and other clients that run on nodes.
     pub fn inject_link_fault(&mut self, fault: Fault) {
         let now = self.world.now();
         self.world.system.hosts.faults.push((now, fault.clone()));
         self.inject(fault);
     }
 
-    /// A whole group loses power; 0 is the shardmaster.
+    /// Cuts the power of all replicas of a group.
     pub fn stop_group(&mut self, gid: u32) {
         for node in self.world.system.params.members(Gid(gid)) {
             self.inject(Fault::Crash(node));
         }
     }
 
-    /// It comes back.
+    /// Restarts all replicas of a group.
     pub fn start_group(&mut self, gid: u32) {
         for node in self.world.system.params.members(Gid(gid)) {
             self.inject(Fault::Restart(node));
         }
     }
 
-    /// Who leads a group, if somebody does.
     pub fn leader(&self, gid: u32) -> Option<NodeId> {
         self.world.system.groups[&Gid(gid)].leader(&self.world.view())
     }
 }
 
-/// The ten keys, and as many more that begin with each of the ten digits in turn.
+/// Returns `count` keys that are spread evenly over ten shards, starting with `KEYS`.
 pub fn keys(count: usize) -> Vec<String> {
     let more = (KEYS.len()..).map(|n| format!("{}.{n}", KEYS[n % KEYS.len()]));
     KEYS.map(str::to_owned).into_iter().chain(more).take(count).collect()

@@ -49,7 +49,7 @@ impl SystemUnderTest for ShardedStore {
                 .retired()
                 .map(|(shard, at, retired)| format!("{} at {} to {:?}", shard.0, at.0, retired.to))
                 .collect();
-            format!("; {}: {owned:?}, left {retired:?}", group.map().num)
+            format!("; {}: {owned:?}, retired {retired:?}", group.map().num)
         });
         let newest = core.machine().master().map(|master| format!("; {}", master.latest().num));
         let applied = core.applied().0;
@@ -145,7 +145,7 @@ impl SystemUnderTest for ShardedStore {
     fn check_quiescent(&self, view: &View<'_, Node>) -> CheckResult {
         self.workload.check_quiescent()?;
         if self.txn_workload.finished_clients < self.params.txn_clients {
-            return Err("transactions are still under way".into());
+            return Err("transactions are still pending".into());
         }
         let must_join = self.params.change_interval.is_some() && !self.absent_groups().is_empty();
         if must_join || !self.admins.iter().all(Admin::is_idle) {

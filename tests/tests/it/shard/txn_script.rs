@@ -1,4 +1,4 @@
-//! Scenes with transactions: who wants what of several groups at once, and how it ended.
+//! Helpers for scripted scenarios with transactions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,31 +13,30 @@ use txn2pc::{AckAt, Outcome};
 use super::{Callback, Io, Params, ShardedStore, txn_workload::reads_of};
 use crate::sim_cluster::{SimCluster, reliable_plan};
 
-/// How long anybody in a script waits for something that must happen.
+/// How long a script waits for the outcome of a transaction.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long nodes wait for each other where messages get lost, and clients for nodes.
+/// The timeouts on lossy links: between nodes, and between clients and nodes.
 const LOSSY_TIMEOUTS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(80));
 
-/// A value, or that there is none.
+/// The value of a key; `None` if it is absent.
 pub type Value = Option<String>;
 
 fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// A transaction that adds the same token to several keys, a token that nobody else has.
+/// A transaction that appends one unique token to several keys, so that its effect can be traced.
 #[derive(Clone, Debug)]
 pub struct TaggedTxn {
-    /// Its number.
     pub id: u64,
     keys: BTreeSet<String>,
     token: String,
 }
 
 impl TaggedTxn {
-    /// Whether it is there: once at each of its keys that were seen, or at none of them. `None` if it is
-    /// neither.
+    /// Returns `Some(true)` if each of the transaction's keys in `values` has the token once, and
+    /// `Some(false)` if none has it. `None` means that atomicity is violated.
     fn is_applied(&self, values: &BTreeMap<&str, String>) -> Option<bool> {
         let counts = values.iter().filter(|(key, _)| self.keys.contains(**key));
         let counts: Vec<usize> =
@@ -47,7 +46,7 @@ impl TaggedTxn {
     }
 }
 
-/// Operations without a condition.
+/// Builds an unconditional transaction.
 pub fn txn_of(ops: &[(&str, Op)]) -> MiniTransaction {
     MiniTransaction {
         compares: Vec::new(),
@@ -55,31 +54,29 @@ pub fn txn_of(ops: &[(&str, Op)]) -> MiniTransaction {
     }
 }
 
-/// Set it to this.
 pub fn put_op(value: &str) -> Op {
     Op::Put(bytes(value))
 }
 
-/// Add to its end.
 pub fn append_op(tail: &str) -> Op {
     Op::Append(bytes(tail))
 }
 
-/// What the gets among these showed.
+/// Returns the results of the gets of a committed transaction, or an empty list for other outcomes.
 pub fn read_values(outcome: &Outcome) -> Vec<Value> {
     let Outcome::Committed(results) = outcome else { return Vec::new() };
     let text = |value: Bytes| String::from_utf8_lossy(&value).into_owned();
     reads_of(results.clone()).map(|read| read.value.map(text)).collect()
 }
 
-/// The transactions that a script has ordered, by their numbers.
+/// The transactions that a script has submitted, by id.
 #[derive(Default)]
 pub struct ScriptedTxns {
     last_id: u64,
-    /// Those that have not begun, with the arguments of `Sharded::begin_txn`.
+    /// The transactions that have not begun, as arguments of `ShardedStore::begin_txn`.
     queued: BTreeMap<u64, (usize, StartTimestamp, MiniTransaction, Option<AckAt>)>,
     outcomes: BTreeMap<u64, Outcome>,
-    /// The keys that they write. The check of single operations skips them.
+    /// The keys that transactions write. The linearizability check skips them.
     pub written_keys: BTreeSet<Bytes>,
 }
 
@@ -92,7 +89,7 @@ impl ShardedStore {
             self.scripted_txns.queued.remove(&id);
             let locking_read = (client, start_ts, txn.clone(), Some(AckAt::Votes));
             let callback: Callback<Outcome> = Box::new(move |store, _, outcome| {
-                // Like the shipped client, it repeats a contended read as a transaction.
+                // Like the real client, retry a contended snapshot read as a transaction.
                 if ack_at.is_none() && matches!(outcome, Outcome::Aborted(_)) {
                     store.scripted_txns.queued.insert(id, locking_read);
                 } else {
@@ -105,14 +102,13 @@ impl ShardedStore {
 }
 
 impl SimCluster<ShardedStore> {
-    /// A store of this many groups, each with its share of ten keys.
+    /// Starts a cluster whose groups have all joined and installed their share of ten shards.
     pub fn with_joined_groups(groups: u32, seed: u64, loss: u64) -> Self {
         let mut params = Params::new(groups, 3, 10);
         let mut plan = reliable_plan(seed);
         (params.scheme, params.load.loss, plan.profile.loss) = (Scheme::FirstByte, loss, loss);
         if loss > 0 {
-            // Where much gets lost nobody waits long before he says it again: a call takes less than a
-            // millisecond, and a decision two of them.
+            // A call takes under 1 ms and a decision two calls, so short timeouts suffice.
             (plan.profile.call_timeout, params.load.timeout) = LOSSY_TIMEOUTS;
         }
         let mut cluster = Self::new(params, plan);
@@ -121,7 +117,6 @@ impl SimCluster<ShardedStore> {
         cluster
     }
 
-    /// So many clients with transactions.
     pub fn add_txn_clients(&mut self, count: usize) -> Vec<usize> {
         (0..count).map(|_| self.world.system.add_client(None)).collect()
     }
@@ -142,40 +137,39 @@ impl SimCluster<ShardedStore> {
         !self.world.system.scripted_txns.queued.contains_key(&id)
     }
 
-    /// Begins a transaction. Its number.
+    /// Submits a transaction without waiting for it, and returns its id.
     pub fn submit_txn(&mut self, client: usize, txn: MiniTransaction) -> u64 {
         self.enqueue_txn(client, txn, Some(AckAt::Votes))
     }
 
-    /// Begins to look at several keys at once.
+    /// Submits a snapshot read without waiting for it, and returns its id.
     pub fn submit_snapshot_read(&mut self, client: usize, keys: &[&str]) -> u64 {
         let gets: Vec<_> = keys.iter().map(|key| (*key, Op::Get)).collect();
         self.enqueue_txn(client, txn_of(&gets), None)
     }
 
-    /// Whether the client has heard how it ended.
     pub fn has_outcome(&self, id: u64) -> bool {
         self.world.system.scripted_txns.outcomes.contains_key(&id)
     }
 
-    /// What a look, or a transaction of gets, showed, if it has ended and showed something.
+    /// Returns the values that a transaction or snapshot read has read, if it succeeded and read
+    /// any.
     pub fn values_read(&self, id: u64) -> Option<Vec<Value>> {
         Some(read_values(&self.outcome(id)?)).filter(|values| !values.is_empty())
     }
 
-    /// Waits until all of these have ended.
     pub fn wait_for_outcomes(&mut self, ids: &[u64], timeout: Duration) -> Duration {
-        self.wait_until(timeout, "transactions done", |cluster| {
+        self.wait_until(timeout, "the transactions to finish", |cluster| {
             ids.iter().all(|id| cluster.has_outcome(*id))
         })
     }
 
-    /// How a transaction ended, if its client has heard.
+    /// Returns the outcome of a transaction, once its client has learned it.
     pub fn outcome(&self, id: u64) -> Option<Outcome> {
         self.world.system.scripted_txns.outcomes.get(&id).cloned()
     }
 
-    /// Does a transaction, from the beginning again while others are in its way.
+    /// Executes a transaction, and retries it after a conflict or preemption.
     pub fn execute_txn(&mut self, client: usize, txn: &MiniTransaction) -> Outcome {
         loop {
             let id = self.submit_txn(client, txn.clone());
@@ -185,12 +179,12 @@ impl SimCluster<ShardedStore> {
                     txn2pc::AbortReason::Conflict(_) | txn2pc::AbortReason::Preempted,
                 )) => {}
                 Some(outcome) => return outcome,
-                None => panic!("a transaction ended as nothing"),
+                None => panic!("the transaction has no outcome"),
             }
         }
     }
 
-    /// Does a transaction and demands that it is committed: what its gets showed.
+    /// Executes a transaction, asserts that it commits, and returns the results of its gets.
     pub fn commit(&mut self, client: usize, txn: &MiniTransaction) -> Vec<Value> {
         let outcome = self.execute_txn(client, txn);
         let is_committed = matches!(outcome, Outcome::Committed(_));
@@ -198,7 +192,7 @@ impl SimCluster<ShardedStore> {
         read_values(&outcome)
     }
 
-    /// What these keys have, all as of one moment.
+    /// Reads `keys` atomically, and retries until the read succeeds.
     pub fn snapshot_read(&mut self, client: usize, keys: &[&str]) -> Vec<Value> {
         loop {
             let id = self.submit_snapshot_read(client, keys);
@@ -209,7 +203,7 @@ impl SimCluster<ShardedStore> {
         }
     }
 
-    /// Begins a transaction that marks each of these keys.
+    /// Submits a transaction that appends a unique token to each of `keys`.
     pub fn submit_tagged(&mut self, client: usize, keys: &[&str]) -> TaggedTxn {
         let token = format!("[{}]", self.world.system.scripted_txns.last_id + 1);
         let keys: BTreeSet<String> = keys.iter().map(|key| (*key).to_owned()).collect();
@@ -218,18 +212,18 @@ impl SimCluster<ShardedStore> {
         TaggedTxn { id, keys, token }
     }
 
-    /// Demands that what was seen of these keys at one moment has each mark everywhere or nowhere.
+    /// Asserts that a snapshot read of `keys` saw each of `txns` completely or not at all.
     pub fn assert_atomic(&self, keys: &[&str], values: &[Value], txns: &[TaggedTxn]) {
         let pairs = keys.iter().zip(values);
         let by_key: BTreeMap<&str, String> =
             pairs.map(|(key, value)| (*key, value.clone().unwrap_or_default())).collect();
         for txn in txns {
-            assert!(txn.is_applied(&by_key).is_some(), "half of {txn:?} is there: {by_key:?}");
+            assert!(txn.is_applied(&by_key).is_some(), "{txn:?} is partially applied: {by_key:?}");
         }
     }
 
-    /// Demands that every mark is where its client was told that it is: once at each of its keys, or
-    /// nowhere; and one or the other if nobody was told. How many are there.
+    /// Asserts that each of `txns` was atomic and matches the outcome that its client learned, if
+    /// any. Returns the number of committed transactions.
     pub fn verify_tagged(&mut self, client: usize, txns: &[TaggedTxn]) -> usize {
         let keys: BTreeSet<&str> =
             txns.iter().flat_map(|txn| txn.keys.iter().map(String::as_str)).collect();
@@ -248,13 +242,16 @@ impl SimCluster<ShardedStore> {
                 Some(Outcome::Aborted(_)) => applied == Some(false),
                 _ => applied.is_some(),
             };
-            assert!(is_consistent, "{txn:?}: there {applied:?}, its client heard {outcome:?}");
+            assert!(
+                is_consistent,
+                "{txn:?}: applied is {applied:?}, but the outcome was {outcome:?}"
+            );
             committed += usize::from(applied == Some(true));
         }
         committed
     }
 
-    /// What two keys have goes to the other one each; what is not there is not there then.
+    /// Atomically swaps the values of two keys, either of which may be absent.
     pub fn swap(&mut self, client: usize, first: &str, second: &str) {
         let values = self.snapshot_read(client, &[first, second]);
         let compare = |key: &str, value: &Value| {

@@ -1,5 +1,10 @@
-//! Clients with transactions: lists that only grow, accounts whose sum never changes, looks at many keys, a
-//! number that each reads and makes one larger; some die in the middle.
+//! The random transaction workload, in which some clients crash mid-transaction.
+//!
+//! Each kind of transaction checks one invariant:
+//!
+//! - **Serializability:** the history of list appends and reads is strictly serializable.
+//! - **Constant total:** transfers between accounts keep the sum of the balances at zero.
+//! - **No lost updates:** a counter reflects every committed read-modify-write increment.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,15 +22,15 @@ use sim::CheckResult;
 const ACCOUNTS: u64 = 6;
 const COUNTER: &str = "counter";
 
-/// How far an account may be in debt, so that money is sometimes missing.
+/// The overdraft limit, tight enough that some transfers fail.
 const MIN_BALANCE: i64 = -20;
 
-/// A number that goes from nothing to the one below this, and then is deleted.
+/// The counter wraps around at this value by being deleted.
 const COUNTER_MODULUS: u64 = 5;
 
 #[derive(Clone, Copy, Debug)]
 pub enum TxnKind {
-    /// Reads and appends to lists. It has this index in the history.
+    /// Reads and appends to lists. Holds the transaction's index in the history.
     Lists(usize),
     Transfer,
     /// Adds up all accounts.
@@ -43,16 +48,16 @@ pub struct TxnWorkload {
     pub committed: u64,
     /// The clients that have finished their last transaction.
     pub finished_clients: usize,
-    /// The transactions under way, by client and birth.
+    /// The running transactions, by client and start timestamp.
     pub pending: BTreeMap<(usize, StartTimestamp), TxnKind>,
-    /// Transactions whose clients died.
+    /// The transactions whose clients crashed.
     in_doubt: Vec<(TxnKind, TxnHandle)>,
-    /// How often the number was made larger, and how often perhaps.
+    /// The number of increments that committed, and the number with an unknown outcome.
     increments: (u64, u64),
 }
 
 impl TxnWorkload {
-    /// Whether the number is what those who made it larger say.
+    /// Checks the counter's final value against the recorded increments.
     pub(crate) fn check_counter(&self, value: &[u8]) -> CheckResult {
         let number: u64 = String::from_utf8_lossy(value).parse().unwrap_or_default();
         let (committed, unknown) = self.increments;
@@ -60,13 +65,15 @@ impl TxnWorkload {
             return Ok(());
         }
         Err(format!(
-            "T3 lost update: {committed} counted, {unknown} perhaps, and the number is {number}"
+            "no lost updates: the counter is {number} after {committed} committed and {unknown} \
+             unknown increments"
         ))
     }
 }
 
 impl ShardedStore {
-    /// Draws a transaction, and whether it needs votes. The last one reads all lists.
+    /// Draws a transaction, and whether it needs votes or is a snapshot read. A client's last
+    /// transaction reads all lists.
     fn random_txn(&mut self, io: &mut Io, is_last: bool) -> (TxnKind, MiniTransaction, bool) {
         let (rng, lists) = (&mut io.rng, self.params.load.mix.keys.clamp(2, 8));
         let index = self.txn_workload.history.len();
@@ -157,7 +164,7 @@ impl ShardedStore {
             if store.txn_workload.pending.remove(&(client, start_ts)).is_some() {
                 store.kill_client(client, |_| false);
                 store.probes.hit("client died in a transaction");
-                // Transfers are left to the wardens.
+                // Transfers are left to the recovery managers.
                 let handle = handle.filter(|_| !matches!(kind, TxnKind::Transfer));
                 store.txn_workload.in_doubt.extend(handle.map(|handle| (kind, handle)));
                 let successor = store.add_client(None);
@@ -166,7 +173,7 @@ impl ShardedStore {
         });
     }
 
-    /// Finds out how the transaction of a dead client ended.
+    /// Resolves the transaction of a crashed client and records its outcome.
     fn resolve(&mut self, io: &mut Io, client: usize, kind: TxnKind, handle: TxnHandle) {
         let callback: Callback<GlobalTxnStatus> = Box::new(move |store, io, status| {
             let (outcome, label) = match status {
@@ -227,7 +234,7 @@ impl ShardedStore {
     }
 }
 
-/// The results of the gets among `results`.
+/// Returns the results of the gets among `results`.
 pub fn reads_of(results: Vec<OpResult>) -> impl Iterator<Item = ReadResult> {
     results
         .into_iter()
@@ -242,14 +249,14 @@ fn account_key(number: u64) -> Bytes {
     Bytes::from(format!("account {number}"))
 }
 
-/// `[1][2]` as a list.
+/// Parses a value such as `[1][2]` into a JSON list.
 fn parse_list(value: Option<&Bytes>) -> Value {
     let text = String::from_utf8_lossy(value.map_or(&[][..], |value| value)).into_owned();
     let items = text.split_inclusive(']').map(|item| json!(item.trim_matches(['[', ']'])));
     Value::Array(items.collect())
 }
 
-/// The next number, if nobody was faster.
+/// Builds a transaction that increments the counter if it is unchanged since `read`.
 fn increment_txn(read: &ReadResult) -> MiniTransaction {
     let compare = match &read.value {
         Some(_) => Compare::Version(read.version),

@@ -12,7 +12,7 @@ use crate::{
     history::{assert_appended_once, assert_linearizable, count_acknowledged},
 };
 
-/// Checks that every shard is with its group and no transaction is prepared.
+/// Checks that all migrations have finished and no transaction is still prepared.
 pub(super) fn check_quiescent(view: &View<'_, Node>, newest: Option<&ShardMap>) -> CheckResult {
     for group in view.cores().filter_map(|(_, core)| core.machine().group()) {
         newest.map_or(Ok(()), |newest| check_migrations_done(group, newest))?;
@@ -25,7 +25,7 @@ pub(super) fn check_quiescent(view: &View<'_, Node>, newest: Option<&ShardMap>) 
 
 fn check_migrations_done(group: &Group, newest: &ShardMap) -> CheckResult {
     let (gid, map) = (group.gid(), group.map());
-    // Nobody tells a group anything that left and is not needed any more.
+    // A group that has left and handed over its shards receives no further configurations.
     if map.num != newest.num && newest.members(gid).is_some() {
         return Err(format!("{gid} is at {}, the newest is {}", map.num, newest.num));
     }
@@ -35,7 +35,7 @@ fn check_migrations_done(group: &Group, newest: &ShardMap) -> CheckResult {
         return Err(format!("{gid} has {shard} {:?}", owned.phase));
     }
     if let Some((shard, at, _)) = group.retired().next() {
-        return Err(format!("{gid} still has {shard}, which {at} gave away"));
+        return Err(format!("{gid} has not dropped {shard}, which it lost in {at}"));
     }
     let (serving, assigned) = (group.owned().count(), map.shards_of(gid).count());
     if serving != assigned {
@@ -44,7 +44,7 @@ fn check_migrations_done(group: &Group, newest: &ShardMap) -> CheckResult {
     Ok(())
 }
 
-/// The value that the store has under a key, wherever it is.
+/// Returns the value of `key` at the group that serves it.
 pub(super) fn final_value(world: &World<ShardedStore>, key: &[u8]) -> Bytes {
     let view = world.view();
     let groups = view.cores().filter_map(|(_, core)| core.machine().group());

@@ -1,4 +1,4 @@
-//! Quorums, ballots and slots, exhaustively where that is small, against a naive version.
+//! Quorum sizes, ballot order, the `Slots` map and batch encoding.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use paxos::{
     batch::{pack, unpack},
 };
 
-/// Any two quorums share a node, and a quorum is as small as that allows.
+/// A smaller quorum would not intersect all others; a larger one would cost availability.
 #[test]
 fn candidate_wins_with_smallest_majority() {
     for count in 2..=9_u16 {
@@ -26,7 +26,6 @@ fn candidate_wins_with_smallest_majority() {
     }
 }
 
-/// Ballots are ordered by round, then node; two nodes never share one.
 #[test]
 fn ballots_are_ordered_by_round_then_node() {
     let all: Vec<Ballot> =
@@ -39,7 +38,6 @@ fn ballots_are_ordered_by_round_then_node() {
     assert_eq!(all[0], Ballot::NONE);
 }
 
-/// Rows with a tree behind them do what a tree alone would.
 #[test]
 fn slots_behave_like_btree_map() {
     sim::seeds(200, |seed| {
@@ -59,7 +57,7 @@ fn slots_behave_like_btree_map() {
                 5 => {
                     if let Some(value) = slots.get_mut(Slot(index)) {
                         *value += 1;
-                        *model.get_mut(&index).expect("it is there too") += 1;
+                        *model.get_mut(&index).expect("the model has the entry") += 1;
                     }
                 }
                 6 => {
@@ -78,7 +76,7 @@ fn slots_behave_like_btree_map() {
         for (slot, value) in model {
             rebuilt.insert(Slot(slot), value);
         }
-        assert_eq!(slots, rebuilt, "equal whatever they have been through");
+        assert_eq!(slots, rebuilt, "equality depends only on the contents");
     });
 }
 

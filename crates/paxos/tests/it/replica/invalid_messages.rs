@@ -1,4 +1,4 @@
-//! Bytes from a socket may say anything: no panic, no endless loop, no promise in another's name.
+//! Invalid messages must not cause a panic, an endless loop or an unsafe promise.
 
 use super::*;
 use paxos::{FetchReply, Forward, ForwardReply, Heartbeat, HeartbeatReply, Ignored};
@@ -14,7 +14,7 @@ fn extreme_watermark(number: u64) -> Watermark {
     }
 }
 
-/// Everything a peer can ask, with numbers from the ends of their types.
+/// Returns peer requests with `number` as their slots and rounds.
 fn requests(number: u64) -> Vec<Request> {
     let (message_ballot, slot) = (ballot(number, N2), Slot(number));
     let (watermark, done) = (extreme_watermark(number), vec![(N1, slot), (N2, slot), (N3, slot)]);
@@ -104,7 +104,7 @@ fn extreme_numbers_cause_no_panic_or_hang() {
     }
 }
 
-/// S4: a ballot belongs to one node. A prepare, accept or heartbeat in another's name is not heard.
+/// Invariant S4: only the owner of a ballot may use it.
 #[test]
 fn ballot_of_another_node_is_ignored() {
     let mut node = Harness::new(Mode::Append);
@@ -115,7 +115,7 @@ fn ballot_of_another_node_is_ignored() {
     assert_eq!(node.core().acceptor().promised(), Ballot::NONE);
 }
 
-/// A promise whose pages never end is not asked for more, and ends no campaign of the others.
+/// The candidate stops paging from the faulty peer and can still win with another one.
 #[test]
 fn promise_page_without_progress_is_not_followed() {
     let mut node = Harness::new(Mode::Append);
@@ -130,14 +130,13 @@ fn promise_page_without_progress_is_not_followed() {
         };
         node.reply(N2, |r| matches!(r, Request::Prepare(_)), page.clone());
     }
-    assert!(node.driver.sent.len() <= sent_before + 1, "an empty page was followed for ever");
+    assert!(node.driver.sent.len() <= sent_before + 1, "the candidate kept requesting empty pages");
     let promise = Promise { ballot, committed: Slot(0), accepted: Vec::new(), next_page: None };
     node.reply(N3, |r| matches!(r, Request::Prepare(_)), promise);
     assert!(node.core().is_leader());
 }
 
-/// A vote so far out that a log could never be filled up to it: the node does not lead, and does
-/// not try to remember a desert.
+/// Filling the gap before such a vote with no-ops would exhaust memory.
 #[test]
 fn candidate_gives_up_on_huge_log_gap() {
     let mut node = Harness::new(Mode::Append);
@@ -148,8 +147,7 @@ fn candidate_gives_up_on_huge_log_gap() {
     assert!(!node.core().is_leader() && node.core().role().ballot().is_none());
 }
 
-/// The network may repeat a page; one copy is followed, or the pages under way would double with
-/// each repetition.
+/// Otherwise every duplicate would double the number of pages in flight.
 #[test]
 fn duplicate_promise_page_is_followed_once() {
     let mut node = Harness::new(Mode::Explicit);
@@ -159,13 +157,13 @@ fn duplicate_promise_page_is_followed_once() {
         .sent
         .iter()
         .rfind(|(to, _, request)| *to == N2 && matches!(request, Request::Prepare(_)));
-    let (call, sent_before) = (call.expect("it was asked").1, node.driver.sent.len());
+    let (call, sent_before) = (call.expect("Prepare was sent").1, node.driver.sent.len());
     let accepted = vec![accepted_value(3, super::ballot(1, N3), "x")];
     let page = Promise { ballot, committed: Slot(0), accepted, next_page: Some(Slot(4)) };
     for _ in 0..3 {
         node.driver.raw_node.on_reply(node.driver.now, N2, call, page.clone().into());
         node.drain();
     }
-    assert_eq!(node.driver.sent.len(), sent_before + 1, "one next page was asked for");
+    assert_eq!(node.driver.sent.len(), sent_before + 1, "the next page is requested once");
     assert_eq!(node.ignored(), [Ignored::Duplicate; 2]);
 }

@@ -1,4 +1,4 @@
-//! Every bound at one less, exactly, and one more.
+//! Behavior just below, at and above each limit.
 
 use super::*;
 use paxos::{
@@ -35,7 +35,6 @@ fn full_command_queue_returns_busy() {
     }
 }
 
-/// Questions wait for a check, and have bytes too.
 #[test]
 fn full_read_queue_returns_busy() {
     let mut limited = config(Mode::Append);
@@ -49,7 +48,6 @@ fn full_read_queue_returns_busy() {
     }
 }
 
-/// What is kept behind a snapshot is bounded in slots and in bytes, whichever is less.
 #[test]
 fn trailing_log_is_bounded_by_slots_and_bytes() {
     for (slots, bytes, floor) in [(3, 1000, 3), (100, 20, 4), (100, 19, 5), (100, 0, 6), (9, 60, 0)]
@@ -113,7 +111,7 @@ fn invalid_config_is_rejected() {
     let too_short =
         validate(|c| c.heartbeat_interval = c.election_timeout / 4 + Duration::from_nanos(1));
     assert_eq!(too_short, Err(ConfigError::ElectionTimeoutTooShort));
-    // Without any linger a node that lacks something still goes to sleep after it woke.
+    // With a zero linger, a lagging node must fetch immediately instead of staying due forever.
     let mut config = self::config(Mode::Append);
     config.commit_linger = Duration::ZERO;
     let mut node = Harness::recover(config, Vec::new());

@@ -1,4 +1,4 @@
-//! Nobody waits for ever, and nobody asks without pause.
+//! Liveness: no request waits forever, and no node retries in a tight loop.
 
 use super::*;
 use paxos::{Fetch, FetchReply, Forward, ForwardReply, Heartbeat, RoleChangeReason};
@@ -7,7 +7,6 @@ fn fetch_count(node: &Harness) -> usize {
     node.driver.sent.iter().filter(|(_, _, request)| matches!(request, Request::Fetch(_))).count()
 }
 
-/// A page that brings nothing new is not asked for again at once, however full it is.
 #[test]
 fn fetch_without_new_values_backs_off() {
     let mut node = Harness::new(Mode::Append);
@@ -23,17 +22,17 @@ fn fetch_without_new_values_backs_off() {
         snapshot: None,
     };
     for _ in 0..50 {
-        let (to, call, request) = node.driver.sent.last().cloned().expect("it asked");
+        let (to, call, request) = node.driver.sent.last().cloned().expect("a request was sent");
         if matches!(request, Request::Fetch(Fetch { .. })) {
             node.driver.raw_node.on_reply(node.driver.now, to, call, page.clone().into());
             node.drain();
         }
         node.wake(Duration::ZERO);
     }
-    assert!(fetch_count(&node) <= 3, "{} fetches in no time", fetch_count(&node));
+    assert!(fetch_count(&node) <= 3, "{} fetches without a delay", fetch_count(&node));
 }
 
-/// A start that waits must not cut the own campaign short: slow disks need their time to promise.
+/// Acceptors with slow disks need the full timeout to make their promises durable.
 #[test]
 fn pending_start_does_not_shorten_campaign() {
     let mut node = Harness::new(Mode::Explicit);
@@ -47,11 +46,10 @@ fn pending_start_does_not_shorten_campaign() {
     };
     assert!(
         !node.driver.outputs.iter().any(is_campaign_failure),
-        "it gave up before a slow disk could answer"
+        "the candidate gave up before a slow disk could sync"
     );
 }
 
-/// What everybody is done with is not waited for any more: not by peers, not by the leader.
 #[test]
 fn forward_is_answered_when_slot_is_forgotten() {
     let mut node = Harness::new(Mode::Explicit);
@@ -60,7 +58,7 @@ fn forward_is_answered_when_slot_is_forgotten() {
     assert_eq!(node.call(Some(N2), Request::Forward(forward)), None);
     let forward_id = node.last_request_id;
     assert_eq!(node.core().status().undecided, 1);
-    let leader_ballot = node.core().role().ballot().expect("it leads");
+    let leader_ballot = node.core().role().ballot().expect("the node is the leader");
     node.wake(Duration::from_millis(100));
     let done = vec![(N1, Slot(9)), (N2, Slot(9)), (N3, Slot(9))];
     let (read_seq, committed) = (0, Slot(0));
@@ -73,10 +71,10 @@ fn forward_is_answered_when_slot_is_forgotten() {
     };
     node.reply(N2, |r| matches!(r, Request::Heartbeat(_)), reply);
     assert_eq!(node.reply_to(forward_id), Some(ForwardReply::Forgotten(Slot(9)).into()));
-    assert_eq!(node.core().status().undecided, 0, "nothing is left open below the floor");
+    assert_eq!(node.core().status().undecided, 0, "truncated slots are no longer undecided");
 }
 
-/// A deposed leader does not follow itself when its own late words come round.
+/// The leader's `Accept` to itself can arrive after it has stepped down.
 #[test]
 fn deposed_leader_does_not_follow_itself() {
     let mut node = Harness::new(Mode::Append);

@@ -1,9 +1,9 @@
-//! The acceptor's and the leader's rules, by their names in the paper.
+//! The rules of the acceptor, proposer and learner. P1a and P2c are named as in *Paxos Made
+//! Simple*.
 
 use super::*;
 use paxos::{Accepted, Ignored};
 
-/// PMS 2.2, P1a: an acceptor accepts a proposal unless it has promised a higher ballot.
 #[test]
 fn p1a_acceptor_rejects_only_ballots_below_promise() {
     let mut node = Harness::new(Mode::Append);
@@ -15,10 +15,9 @@ fn p1a_acceptor_rejects_only_ballots_below_promise() {
         let vote = Accepted { ballot: message_ballot, slot: Slot(round), committed: Slot(0) };
         assert_eq!(node.call(Some(N3), accept(message_ballot, round, "v")), Some(vote.into()));
     }
-    assert_eq!(node.core().acceptor().promised(), ballot(6, N3), "a vote is a promise");
+    assert_eq!(node.core().acceptor().promised(), ballot(6, N3), "a vote implies a promise");
 }
 
-/// PMS 2.2, P1b: a promise is given unless a higher one was; giving it again changes nothing.
 #[test]
 fn promised_ballot_never_decreases() {
     let mut node = Harness::new(Mode::Append);
@@ -30,7 +29,6 @@ fn promised_ballot_never_decreases() {
     expect_promise(node.call(Some(N3), prepare(ballot(5, N3))));
 }
 
-/// PMS 2.2, phase 1b: the promise reports the highest-numbered vote of each slot.
 #[test]
 fn promise_reports_highest_vote_per_slot() {
     let mut node = Harness::new(Mode::Append);
@@ -40,8 +38,7 @@ fn promise_reports_highest_vote_per_slot() {
     assert_eq!(promise.accepted, [accepted_value(3, ballot(2, N3), "new")]);
 }
 
-/// PMS 2.2, P2c: of all votes reported for a slot, the one with the highest ballot is proposed,
-/// in whatever order the reports come.
+/// The order in which the promises arrive must not matter.
 #[test]
 fn p2c_leader_proposes_value_of_highest_vote() {
     for is_swapped in [false, true] {
@@ -54,13 +51,12 @@ fn p2c_leader_proposes_value_of_highest_vote() {
     }
 }
 
-/// PMS 3: a new leader proposes no-ops in the gaps of a log; named slots it leaves open.
 #[test]
 fn gaps_are_filled_only_in_append_mode() {
     let accepted =
         || vec![accepted_value(0, ballot(1, N3), "a"), accepted_value(2, ballot(1, N3), "c")];
     let (a, c) = ((Slot(0), value("a")), (Slot(2), value("c")));
-    // Two at a time: the third waits until the first is chosen.
+    // At most two proposals are in flight, so the third waits until the first is chosen.
     let mut node = Harness::new(Mode::Append);
     let ballot = node.become_leader(accepted());
     assert_eq!(node.proposals(), [a.clone(), (Slot(1), Value::Noop)]);
@@ -73,7 +69,6 @@ fn gaps_are_filled_only_in_append_mode() {
     assert_eq!(node.proposals(), [a, c]);
 }
 
-/// PMS 2.2: a value is chosen when a majority has voted for it; the same vote counts once.
 #[test]
 fn value_is_chosen_by_majority_of_durable_votes() {
     let mut node = Harness::new(Mode::Append);
@@ -85,14 +80,12 @@ fn value_is_chosen_by_majority_of_durable_votes() {
     for _ in 0..2 {
         node.reply(N2, |r| matches!(r, Request::Accept(_)), vote.clone());
     }
-    assert_eq!(node.core().acceptor().chosen(Slot(0)), None, "one vote of three, heard twice");
+    assert_eq!(node.core().acceptor().chosen(Slot(0)), None, "a duplicate vote counts once");
     assert_eq!(node.ignored(), [Ignored::Duplicate]);
     node.driver.sync();
-    assert!(node.core().acceptor().chosen(Slot(0)).is_some(), "its own vote is durable now");
+    assert!(node.core().acceptor().chosen(Slot(0)).is_some(), "the leader's vote is durable now");
 }
 
-/// PMS 2.3: what a learner hears to be chosen at one ballot it believes of votes at that ballot or
-/// above, and of no others.
 #[test]
 fn watermark_does_not_cover_votes_at_lower_ballots() {
     for (vote_ballot, is_chosen) in [(ballot(1, N3), false), (ballot(2, N2), true)] {
@@ -106,7 +99,6 @@ fn watermark_does_not_cover_votes_at_lower_ballots() {
     }
 }
 
-/// Nothing that a node has said may be forgotten: its promise and votes outlive it.
 #[test]
 fn promises_and_votes_survive_restart() {
     let mut node = Harness::new(Mode::Append);
@@ -116,10 +108,9 @@ fn promises_and_votes_survive_restart() {
     assert_eq!(node.core().acceptor().promised(), ballot(7, N3));
     let promise = expect_promise(node.call(Some(N3), prepare(ballot(8, N3))));
     assert_eq!(promise.accepted, [accepted_value(1, ballot(3, N2), "v")]);
-    assert_eq!(node.campaign(), ballot(9, N1), "and its own ballots count on from there");
+    assert_eq!(node.campaign(), ballot(9, N1), "the next ballot is above the recovered promise");
 }
 
-/// PMS 2.2: a value is chosen by votes at one ballot; votes at different ballots do not add up.
 #[test]
 fn votes_at_different_ballots_do_not_add_up() {
     let mut node = Harness::new(Mode::Append);
@@ -134,8 +125,8 @@ fn votes_at_different_ballots_do_not_add_up() {
     assert_eq!(node.ignored(), [Ignored::StaleBallot; 2]);
 }
 
-/// A broken connection to the leader is suspicious at once, and the others may notice a moment
-/// later: a new leader is there long before an election timeout has passed.
+/// The follower campaigns before the election timeout, even if a peer notices the failure slightly
+/// later.
 #[test]
 fn broken_leader_connection_triggers_early_election() {
     let mut node = Harness::new(Mode::Append);
@@ -144,14 +135,14 @@ fn broken_leader_connection_triggers_early_election() {
     node.wake(Duration::ZERO);
     let reply = |healthy_leader| ProbeReply { ballot: leader, healthy_leader, committed: Slot(0) };
     node.reply(N2, |r| matches!(r, Request::Probe(_)), reply(Some(leader)));
-    // The next probe finds nobody: its call fails within a millisecond.
+    // The next probe fails immediately, as a refused connection does.
     node.wake(Duration::from_millis(80));
     node.fail_call(N2, |r| matches!(r, Request::Probe(_)));
-    // The third node has not noticed yet at the first canvass, and has at the second.
+    // Node 3 still reports a healthy leader in the first pre-vote, but not in the second.
     for healthy_leader in [Some(leader), None] {
         node.wake(Duration::from_millis(150));
         node.fail_call(N2, |r| matches!(r, Request::Probe(_)));
         node.reply(N3, |r| matches!(r, Request::Probe(_)), reply(healthy_leader));
     }
-    assert!(node.core().role().ballot().is_some(), "it campaigns 380 ms after the break at most");
+    assert!(node.core().role().ballot().is_some(), "the node campaigns within 380 ms");
 }

@@ -1,4 +1,4 @@
-//! Agreements that break a promise.
+//! Consensus implementations that each violate one rule of the contract.
 
 use paxos::{
     LocalReply, Output, Paxos, Record, Reply, Request, Slot, Value, batch, config::MAX_VALUE,
@@ -90,7 +90,7 @@ impl Consensus for FlawedPaxos {
         Paxos::request_error(reply)
     }
 
-    /// A follower names no leader, so that its replica forwards no query.
+    /// Hides the leader from followers, so that their replicas do not forward queries.
     fn leader(&self) -> Option<NodeId> {
         self.paxos.leader().filter(|_| self.paxos.is_leader())
     }
@@ -102,7 +102,7 @@ impl Consensus for FlawedPaxos {
 
 fn run_suite(flaw: Flaw) {
     let members = members(if flaw == Flaw::ReadsLocally { 3 } else { 1 });
-    // Without batching each command is a record, so a log that is never shortened stands out.
+    // Without batching each command is one record, which makes a missing truncation visible.
     let recover = paxos_factory(&members, 1);
     conformance::consensus(&members, |me, seed, applied, mut records| {
         if flaw == Flaw::LosesRecords {
@@ -119,14 +119,14 @@ fn run_suite(flaw: Flaw) {
 #[test]
 fn suite_detects_each_consensus_flaw() {
     let flaws = [
-        (Flaw::CommitsTwice, "is at another place"),
-        (Flaw::LeavesGap, "the agreement left a gap"),
-        (Flaw::CommitsBeforeDurable, "answered while no disk had it"),
+        (Flaw::CommitsTwice, "at the wrong position"),
+        (Flaw::LeavesGap, "consensus left a gap"),
+        (Flaw::CommitsBeforeDurable, "replied before the command was durable"),
         (Flaw::AcceptsAnySize, "Done"),
-        (Flaw::NeverTruncatesLog, "records in life"),
-        (Flaw::LosesRecords, "in life"),
-        (Flaw::RecoversDespiteGap, "its past has a hole"),
-        (Flaw::ReadsLocally, "was acknowledged, and n"),
+        (Flaw::NeverTruncatesLog, "log not truncated"),
+        (Flaw::LosesRecords, "lost commands"),
+        (Flaw::RecoversDespiteGap, "despite missing entries"),
+        (Flaw::ReadsLocally, "stale read"),
     ];
     for (flaw, expected) in flaws {
         let message = sim::runner::panic_message(&format!("{flaw:?}"), || run_suite(flaw));

@@ -1,4 +1,4 @@
-//! State machines that break a promise.
+//! State machines that each violate one rule of the contract.
 
 use std::{
     cell::Cell,
@@ -23,18 +23,16 @@ const QUERY_MUTATES_STATE: u8 = 5;
 const ACCEPTS_TRUNCATED_SNAPSHOT: u8 = 6;
 pub(crate) const NO_FLAW: u8 = u8::MAX;
 
-/// Remembers words, and answers how many it was told. One of these flaws, or none.
+/// A list of words with the flaw `FLAW`. A command returns the count, and a query the last word.
 #[derive(Default)]
 pub(crate) struct WordList<const FLAW: u8> {
     words: Arc<Mutex<Vec<Bytes>>>,
-    /// How many; some images forget it.
     count: u64,
-    /// The last word, for queries; some images forget it.
     last: Bytes,
     query_count: Cell<u64>,
 }
 
-/// What no machine may rest on: something outside of it.
+/// A source of nondeterminism.
 static GLOBAL_COUNTER: AtomicU64 = AtomicU64::new(0);
 
 impl<const FLAW: u8> StateMachine for WordList<FLAW> {
@@ -47,7 +45,7 @@ impl<const FLAW: u8> StateMachine for WordList<FLAW> {
     fn apply(&mut self, word: Bytes) -> u64 {
         self.count += 1;
         self.last = word.clone();
-        self.words.lock().expect("nobody panics").push(word);
+        self.words.lock().expect("not poisoned").push(word);
         match FLAW {
             USES_GLOBAL_STATE => GLOBAL_COUNTER.fetch_add(1, Relaxed),
             QUERY_MUTATES_STATE => self.count + self.query_count.get(),
@@ -64,10 +62,10 @@ impl<const FLAW: u8> StateMachine for WordList<FLAW> {
         let count = if FLAW == SNAPSHOT_OMITS_COUNT { 0 } else { self.count };
         let last = if FLAW == SNAPSHOT_OMITS_LAST_WORD { Bytes::new() } else { self.last.clone() };
         let shared = Arc::clone(&self.words);
-        let words = shared.lock().expect("nobody panics").clone();
+        let words = shared.lock().expect("not poisoned").clone();
         LazySnapshot::new(move || {
             let mut words = match FLAW {
-                SNAPSHOT_SHARES_STATE => shared.lock().expect("nobody panics").clone(),
+                SNAPSHOT_SHARES_STATE => shared.lock().expect("not poisoned").clone(),
                 _ => words,
             };
             if FLAW == SNAPSHOT_ORDER_VARIES {
@@ -79,7 +77,7 @@ impl<const FLAW: u8> StateMachine for WordList<FLAW> {
             snapshot.extend_from_slice(&(words.len() as u64).to_le_bytes());
             words.iter().for_each(|word| put_bytes(&mut snapshot, word));
             if FLAW == ACCEPTS_TRUNCATED_SNAPSHOT {
-                snapshot.extend_from_slice(b"a seal that nobody looks at");
+                snapshot.extend_from_slice(b"unchecked trailer");
             }
             snapshot
         })
@@ -104,13 +102,17 @@ fn run_suite<const FLAW: u8>() {
 #[test]
 fn suite_detects_each_state_machine_flaw() {
     let flaws: [(&str, fn(), &str); 7] = [
-        ("loses a count", run_suite::<SNAPSHOT_OMITS_COUNT>, "restored after"),
-        ("loses the last word", run_suite::<SNAPSHOT_OMITS_LAST_WORD>, "it shows another state"),
-        ("no order", run_suite::<SNAPSHOT_ORDER_VARIES>, "equal machines have different images"),
-        ("beside itself", run_suite::<USES_GLOBAL_STATE>, "answer one command differently"),
-        ("writes later", run_suite::<SNAPSHOT_SHARES_STATE>, "an image changed after its moment"),
-        ("counts queries", run_suite::<QUERY_MUTATES_STATE>, "a query left a trace"),
-        ("half an image", run_suite::<ACCEPTS_TRUNCATED_SNAPSHOT>, "it reads as the whole"),
+        ("omits count", run_suite::<SNAPSHOT_OMITS_COUNT>, "restored after"),
+        ("omits last word", run_suite::<SNAPSHOT_OMITS_LAST_WORD>, "query results differ"),
+        ("order varies", run_suite::<SNAPSHOT_ORDER_VARIES>, "different snapshots"),
+        ("global state", run_suite::<USES_GLOBAL_STATE>, "different responses"),
+        ("shares state", run_suite::<SNAPSHOT_SHARES_STATE>, "later commands changed a snapshot"),
+        ("query mutates", run_suite::<QUERY_MUTATES_STATE>, "a query changed the state"),
+        (
+            "accepts truncation",
+            run_suite::<ACCEPTS_TRUNCATED_SNAPSHOT>,
+            "restore the complete state",
+        ),
     ];
     for (flaw, suite, expected) in flaws {
         let message = sim::runner::panic_message(flaw, suite);
@@ -118,7 +120,6 @@ fn suite_detects_each_state_machine_flaw() {
     }
 }
 
-/// The flaws are in the flaws: without one the same machine passes.
 #[test]
 fn suite_passes_without_flaw() {
     run_suite::<NO_FLAW>();

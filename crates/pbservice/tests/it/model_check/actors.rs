@@ -1,4 +1,4 @@
-//! Who lives in a small world, and what is on its way in it.
+//! The processes, clients and messages of the model.
 
 use std::sync::Arc;
 
@@ -16,13 +16,13 @@ pub(crate) struct Process {
     pub(crate) node: NodeId,
     pub(crate) is_up: bool,
     pub(crate) raw_node: Arc<SharedNode>,
-    /// On its own clock.
+    /// The process's local clock.
     pub(crate) now: Time,
-    /// Worked out when the world is tidied.
+    /// Cached by `canonicalize`.
     pub(crate) canonical: Option<CanonicalState>,
 }
 
-/// A desk that many worlds look at. Whoever wants to change it makes a copy of its own.
+/// A copy-on-write node, shared between states of the search.
 pub(crate) struct SharedNode(pub(crate) RawNode<Replica>);
 
 impl Clone for SharedNode {
@@ -42,16 +42,16 @@ impl Process {
         self.raw_node.0.core()
     }
 
-    /// Equal for equal states.
+    /// Returns a hash that is equal for equivalent states.
     pub(crate) fn digest(&self) -> u64 {
         self.canonical().digest
     }
 
     pub(crate) fn canonical(&self) -> &CanonicalState {
-        self.canonical.as_ref().expect("a tidy world")
+        self.canonical.as_ref().expect("the process was canonicalized")
     }
 
-    /// Says which state it is in.
+    /// Computes the canonical state, unless it is cached.
     pub(crate) fn canonicalize(&mut self) {
         if self.canonical.is_none() {
             self.canonical = Some(CanonicalState::new(self.core(), self.now));
@@ -59,10 +59,10 @@ impl Process {
     }
 
     pub(crate) fn deadline(&self) -> Time {
-        self.raw_node.0.deadline().expect("a server always has plans")
+        self.raw_node.0.deadline().expect("a ping is always scheduled")
     }
 
-    /// What this call is to it by now.
+    /// Returns which pending call, if any, `call` identifies.
     pub(crate) fn call_kind(&self, call: CallId) -> CallKind {
         match call {
             call if self.canonical().ping == Some(call) => CallKind::Ping,
@@ -71,12 +71,12 @@ impl Process {
         }
     }
 
-    /// Whether a forward is under way.
+    /// Returns whether a forward is in flight.
     pub(crate) fn is_forwarding(&self) -> bool {
         self.is_up && self.canonical().forward.is_some()
     }
 
-    /// Whether it only waits a moment before it forwards again.
+    /// Returns whether the process is waiting to retry a forward.
     pub(crate) fn is_backing_off(&self) -> bool {
         self.is_up
             && self.deadline() > self.now
@@ -84,7 +84,7 @@ impl Process {
     }
 }
 
-/// What a call is to the one who made it.
+/// The meaning of a call id to its caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum CallKind {
     Ping,
@@ -92,11 +92,11 @@ pub(crate) enum CallKind {
     Abandoned,
 }
 
-/// Who speaks or listens.
+/// The sender or recipient of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Endpoint {
     Service,
-    /// Every process that runs this server.
+    /// Any process with this node id.
     Server(NodeId),
     Process(usize),
     Client(usize),
@@ -106,18 +106,18 @@ pub(crate) enum Endpoint {
 pub(crate) enum Payload {
     Request(Request),
     Reply(Reply),
-    /// To the client's request of this number.
+    /// The result of the client's operation with this index.
     ClientReply(usize, OpResult),
 }
 
-/// What is on its way.
+/// A message in flight.
 #[derive(Clone)]
 pub(crate) struct Message {
     pub(crate) from: Endpoint,
     pub(crate) to: Endpoint,
     pub(crate) payload: Arc<Payload>,
     pub(crate) call: CallId,
-    /// Of its words.
+    /// A hash of the payload.
     pub(crate) digest: u64,
 }
 
@@ -128,17 +128,16 @@ impl Message {
     }
 }
 
-/// A client and its errands.
+/// A client that runs a fixed list of operations.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Client {
     pub(crate) program: Arc<[Op]>,
-    /// Its session.
     pub(crate) session: u64,
-    /// How many of them are done.
+    /// The number of completed operations, which is also the index of the current one.
     pub(crate) completed: usize,
-    /// How often the one under way was asked for.
+    /// The number of attempts at the current operation.
     pub(crate) attempts: u8,
-    /// The last value it saw.
+    /// The result of the last get.
     pub(crate) last_read: Option<String>,
 }
 
@@ -148,14 +147,13 @@ impl Client {
     }
 }
 
-/// What some searches do without, so that they can try everything else.
+/// Simplifications that keep an exhaustive search small enough to finish.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Reductions {
-    /// A ping that is on its way for any time, and an answer to one that only says what is known.
-    /// A ping arrives at once or was never sent.
+    /// Deliver pings, and ping replies without new information, immediately.
     pub(crate) instant_pings: bool,
-    /// An answer that nobody waits for any more.
+    /// Drop replies to abandoned calls unless they carry new information.
     pub(crate) drop_stale_replies: bool,
-    /// A forward that brings nothing new, and whose answer nobody waits for.
+    /// Drop abandoned forwards unless they carry new items.
     pub(crate) drop_stale_forwards: bool,
 }

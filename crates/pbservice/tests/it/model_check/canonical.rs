@@ -1,5 +1,7 @@
-//! When two worlds count as one: clocks, and the names of calls, only grow; what a core can tell
-//! of them is who is later than whom, and which call it still waits for.
+//! Canonical hashing of a core's state.
+//!
+//! Timestamps and call ids only grow, so no state would ever repeat. This module hashes a core's
+//! `Debug` output with timestamps made relative and call ids left out.
 
 use std::{
     fmt::{Debug, Write as _},
@@ -10,36 +12,37 @@ use std::{
 use pbservice::config::BACKUP_TIMEOUT;
 use protocol::{CallId, Time};
 
-/// Bytes that are enough for most cores to print themselves.
+/// Enough bytes for the `Debug` output of most cores.
 const DEBUG_CAPACITY: usize = 4 << 10;
 
-/// The same for the same, in every run.
+/// Returns a hash that is stable across runs.
 pub(crate) fn digest(value: &impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
     hasher.finish()
 }
 
-/// A core, with everything that only grows named by what it means now.
+/// A core's state, independent of absolute times and call ids.
 #[derive(Clone)]
 pub(crate) struct CanonicalState {
-    /// Equal for equal states.
+    /// Equal for equivalent states.
     pub(crate) digest: u64,
-    /// The call to the view service that it still waits for.
+    /// The pending call to the view service.
     pub(crate) ping: Option<CallId>,
-    /// The forward that it still waits for.
+    /// The pending forward.
     pub(crate) forward: Option<CallId>,
 }
 
 impl CanonicalState {
-    /// Of a core that prints everything about itself, at `now` on its clock.
+    /// Canonicalizes `core` at its local time `now`. Its `Debug` output must include all fields.
     pub(crate) fn new(core: &impl Debug, now: Time) -> Self {
         let mut text = String::with_capacity(DEBUG_CAPACITY);
-        write!(text, "{core:?}").expect("there is room in memory");
+        write!(text, "{core:?}").expect("write to a string");
         let mut hasher = DefaultHasher::new();
         let (mut ping, mut forward) = (None, None);
-        // How many records the log of the view service has is its own affair.
-        let mut remaining = text.split(", records: ").next().unwrap_or_default();
+        // The length of the view service's log does not affect the protocol.
+        let mut remaining =
+            text.split(", records_since_checkpoint:\x20").next().unwrap_or_default();
         while let Some(index) = remaining.find(['T', 'C']) {
             let (before, candidate) = remaining.split_at(index);
             let token = ["Time(", "CallId("].into_iter().find(|token| candidate.starts_with(token));
@@ -48,17 +51,17 @@ impl CanonicalState {
                 remaining = &remaining[index + 1..];
                 continue;
             };
-            let (number, after) = candidate[token.len()..].split_once(')').expect("it ends");
+            let (number, after) =
+                candidate[token.len()..].split_once(')').expect("a closing parenthesis");
             let number: u64 = number.parse().expect("a number");
             before.hash(&mut hasher);
             if token == "Time(" {
                 let tokens = before.trim_end_matches(": ").rsplit([' ', ':']);
                 let field = tokens.into_iter().find(|token| TIME_FIELDS.contains(token));
-                let field =
-                    field.unwrap_or_else(|| panic!("the time in `{before}` has no meaning"));
+                let field = field.unwrap_or_else(|| panic!("unknown time field in `{before}`"));
                 normalize_time(field, Time(number), now).hash(&mut hasher);
             } else {
-                let is_ping = before.ends_with("UnderWay { call: Some(");
+                let is_ping = before.ends_with("InFlight { call: Some(");
                 *(if is_ping { &mut ping } else { &mut forward }) = Some(CallId(number));
             }
             remaining = after;
@@ -68,24 +71,22 @@ impl CanonicalState {
     }
 }
 
-/// The fields that instants stand in.
+/// The names of all fields that hold a `Time`.
 const TIME_FIELDS: [&str; 8] =
     ["next", "until", "pause", "since", "left", "heard", "listening", "cooling"];
 
-/// What an instant means to who remembers it.
+/// Reduces a timestamp to the part that can affect the core's behavior.
 fn normalize_time(field: &str, time: Time, now: Time) -> u64 {
     match field {
-        // Deadlines: they have come, or they will.
+        // For a deadline, only whether it has passed.
         "next" | "until" | "pause" => u64::from(time > now),
-        // How long a backup has made no progress: too long, or not. Of the view service's own
-        // it is the age of its view, which only people look at.
+        // Whether the backup has timed out. The view's age is only reported in the status.
         "since" => u64::from(now.since(time) > BACKUP_TIMEOUT),
-        // It decides how much the next forward may carry; in a small world that is enough.
         "left" => 0,
         "heard" | "listening" if time <= now => millis(now.since(time)),
         "listening" => u64::MAX - millis(time.since(now)),
         "cooling" => millis(time.since(now)),
-        other => unreachable!("`{other}` is among the known"),
+        other => unreachable!("`{other}` is in TIME_FIELDS but not handled"),
     }
 }
 

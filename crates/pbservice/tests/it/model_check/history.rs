@@ -1,19 +1,17 @@
-//! What clients asked and heard, and what one honest value would have answered.
+//! An incremental linearizability check for a single key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a client wants of the one key there is.
+/// A client operation on the model's only key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Op {
-    /// A session, before anything else. It changes nothing that another client could see.
+    /// Opens a session, which other clients cannot observe.
     Open,
-    /// Add this to the end.
     Append(char),
-    /// What is there?
     Get,
 }
 
-/// What it is told.
+/// The result that a client observes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum OpResult {
     Opened(u64),
@@ -41,14 +39,14 @@ impl History {
         !self.possible.is_empty()
     }
 
-    /// A client's request arrives somewhere for the first time.
+    /// Records that an operation has reached a server for the first time.
     pub(crate) fn on_invoke(&mut self, client: usize, op: Op) {
         if op != Op::Open {
             self.pending.insert(client, op);
         }
     }
 
-    /// A client gets its result. Any other pending operations may have taken effect before.
+    /// Records an operation's result. Any other pending operations may have taken effect before it.
     pub(crate) fn on_return(&mut self, client: usize, observed: OpResult) {
         if matches!(observed, OpResult::Opened(_)) {
             return;

@@ -1,4 +1,4 @@
-//! A world, handed to the checker: what may happen next, and what must hold.
+//! The model's actions, fault budget and invariants.
 
 use std::hash::Hash;
 
@@ -7,33 +7,33 @@ use sim::Model;
 
 use super::{actors::Endpoint, random_walk::ActionPicker, sim_cluster::SimCluster};
 
-/// No limit.
+/// A budget value that is never used up.
 pub(crate) const UNLIMITED: u8 = u8::MAX;
 
-/// How often each thing that need not happen may still happen.
+/// The remaining number of each kind of optional event.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Budget {
-    /// A request is asked for so many times.
+    /// The maximum number of attempts per operation.
     pub(crate) attempts: u8,
-    /// A ping interval passes somewhere.
+    /// A ping interval elapses at one process.
     pub(crate) ticks: u8,
-    /// The view service hears some of the servers only, and takes the others for dead.
+    /// Some servers miss their pings and are suspected.
     pub(crate) suspicions: u8,
-    /// So many at a time.
+    /// The maximum number of servers suspected at once.
     pub(crate) max_suspected: u8,
-    /// Something arrives and is going to arrive again.
+    /// A message is duplicated.
     pub(crate) duplicates: u8,
-    /// A forward is given up.
+    /// A forward fails at the caller.
     pub(crate) failed_forwards: u8,
-    /// A primary finds that its backup takes too long.
+    /// A primary times out waiting for its backup.
     pub(crate) backup_timeouts: u8,
-    /// A server ends, and another life of it begins with nothing.
+    /// A server restarts without state.
     pub(crate) restarts: u8,
-    /// Another life of a server begins while the first goes on.
+    /// A second process starts with the node id of a running one.
     pub(crate) twins: u8,
-    /// The view service ends and begins again.
+    /// The view service restarts.
     pub(crate) service_restarts: u8,
-    /// The primary of the view is cut off from everybody, for good.
+    /// The primary is permanently isolated.
     pub(crate) isolations: u8,
 }
 
@@ -46,22 +46,22 @@ fn spend(budget: &mut u8) -> bool {
     true
 }
 
-/// What happens next.
+/// One step of the model. A single `usize` is a process index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// A client's request arrives at this process.
+    /// `(client, process)`: the client's current request arrives.
     SendRequest(usize, usize),
-    /// The one that the client had before arrives there, late.
+    /// `(client, process)`: a late duplicate of the client's previous request arrives.
     SendStaleRequest(usize, usize),
-    /// This flight arrives, at this process if it matters.
+    /// `(message, process)`: the message arrives. The process matters only for forwards.
     Deliver(usize, usize),
-    /// It does, and stays on its way.
+    /// Like `Deliver`, but the message stays in flight.
     Duplicate(usize, usize),
     FailForward(usize),
     EndBackoff(usize),
     Tick(usize),
     BackupTimeout(usize),
-    /// The view service hears only these processes, a bit for each.
+    /// Only the processes in this bit set ping, until the others time out.
     SuspectAllExcept(u8),
     Restart(usize),
     StartTwin(usize),
@@ -69,17 +69,17 @@ pub(crate) enum Action {
     IsolatePrimary,
 }
 
-/// A world, and the last view that the search follows.
+/// A state of the search, and the highest view number to explore.
 #[derive(Clone)]
 pub(crate) struct ModelCheck {
     pub(crate) cluster: SimCluster,
     last_view: u64,
 }
 
-/// What should be possible, and when it has come about.
+/// A description and a predicate for a state that must be reachable.
 pub(crate) type Goal = (&'static str, fn(&SimCluster) -> bool);
 
-/// Nothing goes wrong; and if it may, one server at a time falls silent.
+/// The empty budget, which scenarios extend.
 pub(crate) const NO_FAULTS: Budget = Budget {
     attempts: 0,
     ticks: 0,
@@ -99,7 +99,7 @@ impl Model for ModelCheck {
 
     fn actions(&self) -> Vec<Action> {
         let (cluster, mut actions) = (&self.cluster, Vec::new());
-        // Nobody is left who could be told anything wrong.
+        // Once all clients are done, no further violation can be observed.
         if cluster.is_done() || cluster.view().number.0 > self.last_view {
             return actions;
         }
@@ -122,7 +122,7 @@ impl Model for ModelCheck {
             }
         }
         for (index, client) in cluster.clients.iter().enumerate() {
-            // Who does not lead refuses, and nothing comes of that.
+            // Other servers reject the request without any effect.
             let is_primary = |index: &usize| {
                 let is_primary =
                     !matches!(cluster.processes[*index].core().role(), Idle | Backup | Fenced);
@@ -187,7 +187,7 @@ impl Model for ModelCheck {
             Action::IsolatePrimary => spend(&mut budget.isolations),
             Action::SendRequest(..) | Action::Deliver(..) | Action::EndBackoff(_) => true,
         };
-        assert!(allowed, "{action:?} was offered");
+        assert!(allowed, "{action:?} exceeds the budget");
         match action {
             Action::SendRequest(client, process) => {
                 let op_index = cluster.clients[client].completed;
@@ -234,7 +234,7 @@ impl Model for ModelCheck {
 }
 
 impl ModelCheck {
-    /// Follows at most `view_changes` view changes from `world`.
+    /// Explores at most `view_changes` view changes from `cluster`.
     pub(crate) fn new(cluster: SimCluster, view_changes: u64) -> Self {
         Self { last_view: cluster.view().number.0.saturating_add(view_changes), cluster }
     }

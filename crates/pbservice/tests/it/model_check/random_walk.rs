@@ -1,19 +1,20 @@
-//! Chance, for long walks.
+//! Weighted choice of actions for random walks.
 
 use protocol::Rng;
 
 use super::{model::Action, sim_cluster::SimCluster};
 
-/// How one walk goes: what happens often in it, what hardly ever, and which words are slow.
+/// Picks the actions of one walk. The seed decides which actions are frequent and which messages
+/// are slow.
 pub(crate) struct ActionPicker {
     rng: Rng,
     salt: u64,
     weights: [u64; ACTION_KINDS],
 }
 
-/// Kinds of actions, as far as a mood tells them apart.
+/// The number of action classes with their own weight.
 const ACTION_KINDS: usize = 8;
-/// One in so many words is slow.
+/// One in this many messages is slow.
 const SLOW_ONE_IN: u64 = 4;
 
 impl ActionPicker {
@@ -24,7 +25,7 @@ impl ActionPicker {
         Self { rng, salt, weights }
     }
 
-    /// One of the actions.
+    /// Returns the index of a randomly chosen action.
     pub(crate) fn choose(&mut self, cluster: &SimCluster, actions: &[Action]) -> usize {
         let weights: Vec<u64> = actions.iter().map(|action| self.weight(cluster, action)).collect();
         let mut remaining = self.rng.below(weights.iter().sum::<u64>().max(1));
@@ -38,7 +39,7 @@ impl ActionPicker {
             .count()
     }
 
-    /// How often this happens, compared with others.
+    /// Returns the relative probability of `action`.
     fn weight(&self, cluster: &SimCluster, action: &Action) -> u64 {
         let (base_weight, kind) = match action {
             Action::Deliver(message, _) => {

@@ -1,4 +1,4 @@
-//! Keeps a world small without losing anything that could happen in it.
+//! State-space reduction: drops messages that can have no effect and hashes the cluster.
 
 use pbservice::{Reply, Request, ServerRole, message::Forward};
 use protocol::NodeId;
@@ -10,8 +10,9 @@ use super::{
 };
 
 impl SimCluster {
-    /// Sweeps away what can change nothing any more, and says which state this is. Of several
-    /// copies of the same words one is kept: that words arrive twice is for the budget to allow.
+    /// Applies the reductions and recomputes the digest.
+    ///
+    /// Identical messages are merged, since the budget controls duplication.
     pub(crate) fn canonicalize(&mut self) {
         while self.reductions.instant_pings
             && let Some(index) = self.messages.iter().position(|it| self.is_routine_ping(it))
@@ -50,7 +51,7 @@ impl SimCluster {
         self.digest = digest(&(keys, service, processes, clients));
     }
 
-    /// What sets this flight apart from others.
+    /// Returns a key that is equal for equivalent messages.
     fn message_key(&self, message: &Message) -> (Endpoint, Endpoint, CallKind, u64) {
         let caller = match (message.from, message.to) {
             (_, Endpoint::Client(_)) => None,
@@ -63,7 +64,7 @@ impl SimCluster {
         (message.from, message.to, call, message.digest)
     }
 
-    /// Whether it is a ping, or an answer to one without news.
+    /// Returns whether `message` is a ping, or a ping reply without new information.
     fn is_routine_ping(&self, message: &Message) -> bool {
         match (&*message.payload, message.to) {
             (_, Endpoint::Service) => true,
@@ -76,7 +77,7 @@ impl SimCluster {
         }
     }
 
-    /// Whether it comes from or goes to a server that is cut off.
+    /// Returns whether the sender or recipient is isolated.
     fn is_blocked(&self, message: &Message) -> bool {
         let is_isolated = |endpoint: Endpoint| match endpoint {
             Endpoint::Process(process) => self.isolated == Some(self.processes[process].node),
@@ -86,7 +87,7 @@ impl SimCluster {
         is_isolated(message.from) || is_isolated(message.to)
     }
 
-    /// Whether its arrival could still change anything.
+    /// Returns whether delivering `message` could still change any state.
     fn can_have_effect(&self, message: &Message) -> bool {
         if self.is_blocked(message) {
             return false;
@@ -116,7 +117,7 @@ impl SimCluster {
         }
     }
 
-    /// Whether a forward brings somebody something, though nobody waits for the answer.
+    /// Returns whether `forward` carries a view or items that a process of node `to` lacks.
     fn has_new_items(&self, forward: &Forward, to: NodeId) -> bool {
         self.processes.iter().filter(|process| process.is_up && process.node == to).any(|process| {
             let core = process.core();
@@ -128,7 +129,7 @@ impl SimCluster {
         })
     }
 
-    /// Whether an answer that nobody waits for says something new.
+    /// Returns whether `reply` would affect `process` even if its call was abandoned.
     fn has_new_information(&self, process: usize, reply: &Reply) -> bool {
         use viewservice::Reply::{Join, Ping};
         let core = self.processes[process].core();

@@ -1,4 +1,4 @@
-//! Where the searches begin, and what they must reach.
+//! The model checks: initial states, fault budgets and states that must be reachable.
 
 use pbservice::Request;
 use protocol::NodeId;
@@ -10,19 +10,16 @@ use super::{
     sim_cluster::SimCluster,
 };
 
-/// Talk with the view service is quick, and words that do nothing are swept away: that they do
-/// nothing is shown by the unit tests, and looked at by the walks.
+/// The behavior that these reductions omit is covered by the replica tests and the random walks.
 const ALL_REDUCTIONS: Reductions =
     Reductions { instant_pings: true, drop_stale_replies: true, drop_stale_forwards: true };
-/// The same, except that a forward arrives also when it brings nothing.
 const KEEP_STALE_FORWARDS: Reductions = Reductions { drop_stale_forwards: false, ..ALL_REDUCTIONS };
 
-/// Steps of one walk, at most.
 const MAX_WALK_STEPS: usize = 1_000;
-/// Steps in every order, with any number of view changes.
+/// The depth of the exhaustive search with unlimited view changes.
 const MAX_DEPTH: usize = 7;
 
-/// Whatever can go wrong without anybody's death.
+/// All faults that leave every server running and eventually reachable.
 const UNLIMITED_FAULTS: Budget = Budget {
     attempts: UNLIMITED,
     ticks: UNLIMITED,
@@ -35,14 +32,14 @@ const UNLIMITED_FAULTS: Budget = Budget {
     ..NO_FAULTS
 };
 
-/// A world from which a search begins.
+/// Prepares `cluster` as the initial state of a search.
 fn configure(mut cluster: SimCluster, reductions: Reductions, budget: Budget) -> SimCluster {
     (cluster.reductions, cluster.budget) = (reductions, budget);
     cluster.canonicalize();
     cluster
 }
 
-/// Whether a forward of the first append alone is on its way.
+/// Returns whether the forward with only the first append is in flight.
 fn is_first_forward_in_flight(cluster: &SimCluster) -> bool {
     cluster.messages.iter().any(|it| match &*it.payload {
         Payload::Request(Request::Forward(forward)) => forward.items.len() == 1,
@@ -50,8 +47,8 @@ fn is_first_forward_in_flight(cluster: &SimCluster) -> bool {
     })
 }
 
-/// The primary has forwarded one client's append, heard nothing, and forwarded it again with the
-/// other client's behind it. Both forwards are on their way.
+/// Returns a cluster with two forwards in flight: one with the first client's append, and its retry
+/// with both clients' appends.
 fn two_forwards() -> SimCluster {
     let mut cluster = SimCluster::new(2, &[&[Append('a'), Get], &[Append('b')]]).paired();
     cluster.send_request(0, 0, 0);
@@ -67,29 +64,28 @@ fn two_forwards() -> SimCluster {
 #[ignore = "runs in soak"]
 fn reordered_forwards_stay_linearizable() {
     let budget = Budget { attempts: 2, ticks: 1, suspicions: 1, ..NO_FAULTS };
-    let goals: &[Goal] = &[("everybody is answered", SimCluster::is_done)];
+    let goals: &[Goal] = &[("all clients finish", SimCluster::is_done)];
     ModelCheck::new(configure(two_forwards(), KEEP_STALE_FORWARDS, budget.clone()), 1)
         .explore(usize::MAX, goals);
 
     let mut cluster = two_forwards();
     let is_second = |payload: &Payload| matches!(payload, Payload::Request(Request::Forward(it)) if it.items.len() == 2);
     let second =
-        cluster.messages.iter().position(|it| is_second(&it.payload)).expect("it has left");
+        cluster.messages.iter().position(|it| is_second(&it.payload)).expect("the retry was sent");
     let second = cluster.messages.remove(second);
     cluster.deliver(&second, 1);
     let goals: &[Goal] = &[
-        ("all is done, and the first has arrived behind the second", |cluster| {
+        ("all clients finish, and the first forward arrived after the second", |cluster| {
             cluster.is_done() && !is_first_forward_in_flight(cluster)
         }),
-        ("all is done, and the first has not arrived", |cluster| {
+        ("all clients finish, and the first forward has not arrived", |cluster| {
             cluster.is_done() && is_first_forward_in_flight(cluster)
         }),
     ];
     ModelCheck::new(configure(cluster, KEEP_STALE_FORWARDS, budget), 1).explore(usize::MAX, goals);
 }
 
-/// What a primary committed alone reaches the backup that joins later, and is
-/// not lost with the primary, however soon that is cut off.
+/// A write acknowledged without a backup is never lost, however early the primary is isolated.
 #[test]
 #[ignore = "runs in soak"]
 fn promoted_backup_has_writes_from_before_transfer() {
@@ -106,11 +102,11 @@ fn promoted_backup_has_writes_from_before_transfer() {
         ..NO_FAULTS
     };
     let goals: &[Goal] = &[
-        ("the backup alone answers with both", |cluster| {
+        ("the promoted backup returns both appends", |cluster| {
             cluster.isolated == Some(NodeId(1))
                 && cluster.clients[1].last_read.as_deref() == Some("ab")
         }),
-        ("cut off before its backup had everything, and nobody is answered", |cluster| {
+        ("the primary is isolated during the transfer, and the client waits", |cluster| {
             let stuck = cluster.isolated == Some(NodeId(1)) && !cluster.is_acknowledged();
             stuck && cluster.view().backup.is_some() && cluster.clients[1].completed == 0
         }),
@@ -125,7 +121,7 @@ fn one_client_with_one_server_is_linearizable() {
     let cluster = SimCluster::new(1, &[program]).run_until(SimCluster::is_acknowledged);
     let budget = Budget { attempts: 3, ticks: UNLIMITED, duplicates: 2, ..NO_FAULTS };
     let cluster = configure(cluster, Reductions::default(), budget);
-    let goals: &[Goal] = &[("everything is done", has_read_ab)];
+    let goals: &[Goal] = &[("the client reads both appends", has_read_ab)];
     ModelCheck::new(cluster, u64::MAX).explore(usize::MAX, goals);
 }
 
@@ -142,7 +138,7 @@ fn one_client_with_three_servers_is_linearizable() {
     };
     let long: &[_] = &[Append('a'), Append('b'), Get];
     let short: &[_] = &[Append('a'), Get];
-    let done: Goal = ("everything is done", SimCluster::is_done);
+    let done: Goal = ("all clients finish", SimCluster::is_done);
     let failed_over: Goal = ("another primary answers", |cluster| {
         cluster.is_done() && cluster.primary() != Some(NodeId(1))
     });

@@ -8,11 +8,11 @@ use super::{
     sim_cluster::SimCluster,
 };
 
-/// So many quiet ping intervals are enough for anything.
+/// The number of fault-free ping intervals within which the cluster must make progress.
 const MAX_INTERVALS: usize = 50;
 
 impl SimCluster {
-    /// Everything goes well until `condition`.
+    /// Runs without faults until `condition` holds.
     pub(crate) fn run_until(mut self, condition: impl Fn(&Self) -> bool) -> Self {
         for _ in 0..MAX_INTERVALS {
             self.deliver_all();
@@ -21,16 +21,17 @@ impl SimCluster {
             }
             self.tick_all();
         }
-        panic!("it never gets there: {}", self.describe());
+        panic!("condition not reached: {}", self.describe());
     }
 
-    /// Everything goes well, and the clients ask whoever leads. Whether they are answered.
+    /// Runs without faults while clients retry at the primary. Returns whether all of them finish.
     pub(crate) fn run_to_completion(&mut self) -> bool {
         for _ in 0..MAX_INTERVALS {
             self.deliver_all();
             for client in 0..self.clients.len() {
                 let primary = self.primary().map(|node| self.newest_process(node));
-                let (primary, state) = (primary.expect("there was a view"), &self.clients[client]);
+                let (primary, state) =
+                    (primary.expect("the view has a primary"), &self.clients[client]);
                 if !state.is_done() {
                     self.send_request(client, state.completed, primary);
                 }
@@ -44,7 +45,7 @@ impl SimCluster {
         false
     }
 
-    /// All that is on its way arrives, and what comes of it.
+    /// Delivers messages until none is in flight.
     fn deliver_all(&mut self) {
         self.canonicalize();
         while !self.messages.is_empty() {
@@ -58,7 +59,7 @@ impl SimCluster {
         }
     }
 
-    /// A ping interval passes for everybody.
+    /// Advances all clocks by one ping interval.
     fn tick_all(&mut self) {
         for process in 0..self.processes.len() {
             if self.processes[process].is_up {
@@ -68,48 +69,47 @@ impl SimCluster {
         self.advance_service(PING_INTERVAL);
     }
 
-    /// The latest process that runs this server.
+    /// Returns the index of the newest process with this node id.
     fn newest_process(&self, node: NodeId) -> usize {
         let runs_node = |it: &Process| it.node == node;
         self.processes.iter().rposition(runs_node).expect("every server has run")
     }
 
-    /// The servers are up, the first two are primary and backup of an acknowledged view, and the
-    /// clients have their sessions.
+    /// Runs until a view with a backup is acknowledged, then opens the clients' sessions.
     pub(crate) fn paired(self) -> Self {
         let mut cluster = self.run_until(|it| it.view().backup.is_some() && it.is_acknowledged());
         cluster.open_sessions(0);
         cluster.run_until(|_| true)
     }
 
-    /// The one server there is leads alone, and the clients have their sessions.
+    /// Runs until the only server is primary, then opens the clients' sessions.
     pub(crate) fn alone(self) -> Self {
         let mut cluster = self.run_until(Self::is_acknowledged);
         cluster.open_sessions(0);
         cluster.run_until(|_| true)
     }
 
-    /// The view in force.
+    /// Returns the view service's current view.
     pub(crate) fn view(&self) -> &View {
         self.service.view()
     }
 
-    /// Whether the view in force may be replaced.
+    /// Returns whether the current view is acknowledged.
     pub(crate) fn is_acknowledged(&self) -> bool {
         self.service.state().is_acknowledged
     }
 
-    /// The primary of the view in force.
+    /// Returns the primary of the current view.
     pub(crate) fn primary(&self) -> Option<NodeId> {
         self.view().primary.as_ref().map(|it| it.member.node)
     }
 
-    /// Whether every client has done everything.
+    /// Returns whether every client has finished its program.
     pub(crate) fn is_done(&self) -> bool {
         self.clients.iter().all(|client| client.is_done())
     }
 
-    /// The whole in a line.
+    /// Returns a one-line summary for failure messages.
     pub(crate) fn describe(&self) -> String {
         let servers = self.processes.iter().map(|process| {
             let core = process.core();

@@ -1,9 +1,7 @@
-//! A small world: the view service, servers, what is on its way between them, and clients that
-//! ask whomever they like.
+//! The simulated cluster: the view service, servers, clients and messages in flight.
 //!
-//! Each server has a clock of its own, and nothing is known of how fast they go: what is safe must
-//! not rest on it. A client does not look for the primary; any server may be asked at any time,
-//! again and again, under the same number.
+//! Each server has its own clock with an arbitrary rate, since safety must not depend on time.
+//! Clients do not look up the primary: they may send or resend a request to any server.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,46 +21,44 @@ use super::{
     model::{Budget, UNLIMITED},
 };
 
-/// So often, and at such a pace, the view service hears those who go on until it takes all others
-/// for dead.
+/// The number and spacing of the ping rounds after which all silent servers are suspected.
 const SUSPICION_ROUNDS: (u32, Duration) = (3, Duration::from_millis(250));
-/// After so long a name may be taken by another life.
+/// The time after which a node id may join again.
 const REJOIN_DELAY: Duration = Duration::from_millis(150);
-/// The one key of these worlds.
+/// The only key in the model.
 const KEY: &[u8] = b"k";
-/// Marks the request of a peer, which is answered within the step.
+/// The request id for peer requests, which are answered within the same step.
 const PEER_REQUEST_ID: u64 = u64::MAX;
-/// Marks a client that opens its session before the search begins.
+/// The request id for sessions opened before the search starts.
 const SETUP_REQUEST_ID: u64 = u64::MAX - 1;
-/// Requests of one client, at most.
+/// The maximum number of operations per client.
 const MAX_PROGRAM_LEN: usize = 100;
 
-/// The whole.
+/// One state of the model.
 #[derive(Clone)]
 pub(crate) struct SimCluster {
     pub(crate) service: Arc<ViewService>,
     service_now: Time,
-    /// Worked out when the world is tidied.
+    /// A cache, cleared when the service or its clock changes.
     service_digest: Option<u64>,
     pub(crate) processes: Vec<Process>,
     pub(crate) messages: Vec<Message>,
     pub(crate) clients: Vec<Client>,
     pub(crate) history: History,
-    /// Somebody was told to lead and has nothing to lead with.
+    /// Violation: a server without the state was appointed primary.
     pub(crate) has_stateless_primary: bool,
-    /// A client was told that its session, or its request, is none of the latest.
+    /// Violation: a client's current request was rejected as expired or stale.
     pub(crate) has_lost_session: bool,
-    /// Nothing comes from or to this server any more.
+    /// The node whose messages are all dropped.
     pub(crate) isolated: Option<NodeId>,
-    /// What is left out, for a search to come to an end.
     pub(crate) reductions: Reductions,
-    /// What else may still go wrong.
+    /// The faults that may still occur.
     pub(crate) budget: Budget,
     pub(crate) digest: u64,
 }
 
 impl SimCluster {
-    /// So many servers that begin now, and clients with these errands. Nothing has happened yet.
+    /// Creates a cluster of starting servers, with one client for each program.
     pub(crate) fn new(servers: u16, programs: &[&[Op]]) -> Self {
         let client = |(index, program): (usize, &&[Op])| Client {
             program: Arc::from(*program),
@@ -72,7 +68,7 @@ impl SimCluster {
             last_read: None,
         };
         let mut cluster = Self {
-            service: Arc::new(ViewService::recover([]).expect("nothing is a sound log")),
+            service: Arc::new(ViewService::recover([]).expect("an empty log is valid")),
             service_now: Time::ZERO,
             service_digest: None,
             processes: Vec::new(),
@@ -94,24 +90,24 @@ impl SimCluster {
         cluster
     }
 
-    /// Another life of the server begins, when its name is free.
+    /// Waits until the id of `node` is free, then starts another process with it.
     pub(crate) fn start_new_incarnation(&mut self, node: NodeId) {
         self.advance_service(REJOIN_DELAY);
         self.start(node);
     }
 
-    /// A process begins to run the server `node`.
+    /// Starts a process with the id `node`.
     pub(crate) fn start(&mut self, node: NodeId) {
         let index = self.processes.len();
         self.processes.push(Process::new(node, format!("a{index}")));
         self.run_until_idle(index, None);
     }
 
-    /// The view service begins again, with what it has on disk.
+    /// Restarts the view service from its persistent state.
     pub(crate) fn restart_service(&mut self) {
         let checkpoint = viewservice::Record::Checkpoint(self.service.state().clone());
         let service = ViewService::recover([(Lsn(1), checkpoint)]);
-        self.service = Arc::new(service.expect("its own words"));
+        self.service = Arc::new(service.expect("the checkpoint is valid"));
         self.start_service();
     }
 
@@ -121,8 +117,8 @@ impl SimCluster {
         self.store_service(&raw_node);
     }
 
-    /// For a long time the view service hears only these processes, again and again, and they
-    /// hear only its last word, if that.
+    /// Lets only the `pinging` processes ping until all others time out. Only the last round's
+    /// replies stay in flight.
     pub(crate) fn suspect_all_except(&mut self, pinging: &[usize]) {
         let mut pings = Vec::new();
         for process in pinging {
@@ -130,7 +126,7 @@ impl SimCluster {
             let ping = |message: &Message| {
                 (message.from, message.to) == (Endpoint::Process(*process), Endpoint::Service)
             };
-            let index = self.messages.iter().rposition(ping).expect("it has just pinged");
+            let index = self.messages.iter().rposition(ping).expect("a ping was just sent");
             pings.push(self.messages.remove(index));
         }
         let mut replies = Vec::new();
@@ -151,19 +147,19 @@ impl SimCluster {
         self.service_digest = None;
     }
 
-    /// Equal for equal states of the view service.
+    /// Returns a hash that is equal for equivalent states of the view service.
     pub(crate) fn service_digest(&mut self) -> u64 {
         let (service, now) = (&self.service, self.service_now);
         *self.service_digest.get_or_insert_with(|| CanonicalState::new(service, now).digest)
     }
 
-    /// Time passes at the view service.
+    /// Advances the view service's clock.
     pub(crate) fn advance_service(&mut self, duration: Duration) {
         self.service_now = self.service_now.plus(duration);
         self.service_digest = None;
     }
 
-    /// The view service hears something, and answers at once: its disk is quick.
+    /// Handles a request at the view service, whose records are durable immediately.
     fn call_service(&mut self, process: usize, call: CallId, request: viewservice::Request) {
         let mut raw_node = RawNode::new(SERVICE_NODE, (*self.service).clone(), Lsn(0));
         let node = self.processes[process].node;
@@ -184,7 +180,7 @@ impl SimCluster {
         self.store_service(&raw_node);
     }
 
-    /// The client's request `number` arrives at a process.
+    /// Delivers the client's operation `op_index` to `process`.
     pub(crate) fn send_request(&mut self, client: usize, op_index: usize, process: usize) {
         let op = self.clients[client].program[op_index];
         if op_index == self.clients[client].completed {
@@ -210,7 +206,7 @@ impl SimCluster {
         });
     }
 
-    /// The clients open their sessions at a process that leads.
+    /// Opens a session for each client at `process`, which must be the primary.
     pub(crate) fn open_sessions(&mut self, process: usize) {
         for _ in 0..self.clients.len() {
             let open = Request::OpenSession(OpenSession);
@@ -220,29 +216,29 @@ impl SimCluster {
         }
     }
 
-    /// So much time passes at a process.
+    /// Advances the clock of `process`.
     fn advance(&mut self, process: usize, duration: Duration) {
         let state = &mut self.processes[process];
         state.now = state.now.plus(duration);
         self.run_until_idle(process, None);
     }
 
-    /// A ping interval passes at a process.
+    /// Advances `process` by one ping interval.
     pub(crate) fn tick(&mut self, process: usize) {
         self.advance(process, PING_INTERVAL);
     }
 
-    /// A primary that waited a moment tries to reach its backup again.
+    /// Advances a primary until it retries its forward.
     pub(crate) fn end_backoff(&mut self, process: usize) {
         self.advance(process, FORWARD_BACKOFF);
     }
 
-    /// A primary waits for its backup for so long that it reports it lost.
+    /// Advances a primary until it reports its backup lost.
     pub(crate) fn time_out_backup(&mut self, process: usize) {
         self.advance(process, BACKUP_TIMEOUT + PING_INTERVAL);
     }
 
-    /// The forward under way is given up. It may arrive all the same.
+    /// Fails the pending forward at the caller. The message may still arrive.
     pub(crate) fn fail_forward(&mut self, process: usize) {
         let Some(call) = self.processes[process].canonical().forward else { return };
         let backup = self.processes[process].core().view().backup.clone();
@@ -251,12 +247,12 @@ impl SimCluster {
         self.advance(process, FORWARD_BACKOFF);
     }
 
-    /// A process ends without a word.
+    /// Crashes `process`.
     pub(crate) fn kill(&mut self, process: usize) {
         self.processes[process].is_up = false;
     }
 
-    /// What is on its way arrives, at this process if several run the server.
+    /// Delivers `message`. For a forward, `process` selects the recipient.
     pub(crate) fn deliver(&mut self, message: &Message, process: usize) {
         let Message { from, call, payload, .. } = message;
         let (from, call) = (*from, *call);
@@ -291,11 +287,11 @@ impl SimCluster {
                     }
                 }
             }
-            (payload, from, to) => panic!("{from:?} says {payload:?} to {to:?}"),
+            (payload, from, to) => panic!("unexpected {payload:?} from {from:?} to {to:?}"),
         }
     }
 
-    /// Something happens to the desk of a process.
+    /// Applies `input` to the node of `process` and dispatches the resulting actions.
     fn step(
         &mut self,
         process: usize,
@@ -307,8 +303,7 @@ impl SimCluster {
         self.run_until_idle(process, caller);
     }
 
-    /// Everything that a process has to say is on its way, and it has nothing to do by itself
-    /// before time passes.
+    /// Fires the due timers of a process and dispatches all its actions.
     fn run_until_idle(&mut self, index: usize, caller: Option<(usize, CallId)>) {
         let mut actions = Vec::new();
         let process = &mut self.processes[index];
@@ -360,7 +355,7 @@ impl SimCluster {
                         self.has_lost_session |= op_index == self.clients[client].completed;
                         return;
                     }
-                    // After another refusal a client asks on.
+                    // The client retries after any other error.
                     _ => return,
                 };
                 let payload = Payload::ClientReply(op_index, result);

@@ -1,4 +1,4 @@
-//! What a client does about silence, refusals and new views.
+//! The clerk's handling of lost replies, errors and view changes.
 
 use std::time::Duration;
 
@@ -23,14 +23,14 @@ fn put() -> Command {
     Command::Put(b("k"), b("v"))
 }
 
-/// Whom it asks next, and what.
+/// Returns the next attempt's server and request, or `(None, None)` for the view service.
 fn target(next: NextStep) -> (Option<u16>, Option<Request>) {
     match next {
         NextStep::Retry(Attempt { target: Target::ViewService, .. }) => (None, None),
         NextStep::Retry(Attempt { target: Target::Server(server, request), .. }) => {
             (Some(server.member.node.0), Some(request))
         }
-        other => panic!("it is finished: {other:?}"),
+        other => panic!("expected a retry: {other:?}"),
     }
 }
 
@@ -41,7 +41,7 @@ fn seq_of(next: NextStep) -> SeqNum {
     }
 }
 
-/// A clerk that knows n1 as primary of view 1 and has session 7.
+/// Returns a clerk with session 7 that knows n1 as the primary of view 1.
 fn clerk_with_session() -> Clerk {
     let mut clerk = Clerk::new(1);
     assert_eq!(clerk.submit(put()).target, Target::ViewService);
@@ -75,7 +75,7 @@ fn retry_keeps_seq_and_next_command_increments_it() {
     assert_eq!(clerk.on_result(done), NextStep::Applied(Response::Written));
     let next = clerk.submit(put());
     assert_eq!(seq_of(NextStep::Retry(next)), SeqNum(3));
-    // What was given up keeps its number to itself.
+    // The sequence number of an abandoned command is not reused.
     clerk.abandon();
     let next = clerk.submit(put());
     assert_eq!(seq_of(NextStep::Retry(next)), SeqNum(4));
@@ -95,11 +95,11 @@ fn only_sent_and_unrejected_commands_may_have_applied() {
         clerk.submit(put());
         assert_eq!(target(clerk.on_result(result.clone())), (None, None), "{result:?}");
         assert_eq!(clerk.may_have_applied(), may_have_applied, "{result:?}");
-        // The view service says nothing: of the change that is no news.
+        // A lost reply from the view service does not affect the command's outcome.
         clerk.on_result(AttemptResult::NoReply);
         assert_eq!(clerk.may_have_applied(), may_have_applied, "{result:?}");
     }
-    // A get changes nothing, and neither does a session.
+    // Neither a get nor opening a session applies a command.
     let mut clerk = clerk_with_session();
     clerk.get(b("k"));
     clerk.on_result(AttemptResult::NoReply);
@@ -128,7 +128,7 @@ fn expired_session_is_reopened_unless_outcome_unknown() {
         clerk.on_result(AttemptResult::Error(RequestError::SessionExpired)),
         NextStep::Unknown
     );
-    // The next change begins with a new session.
+    // The next command opens a new session.
     let next = NextStep::Retry(clerk.submit(put()));
     assert!(matches!(target(next), (Some(2), Some(Request::OpenSession(_)))));
 }
@@ -179,7 +179,7 @@ fn older_view_is_ignored() {
     assert_eq!(clerk.view().number, ViewNum(3));
 }
 
-/// Whoever is busy may have been replaced because of that; until somebody says so, it is asked again.
+/// A busy primary may have been replaced. It is retried until a newer view confirms that.
 #[test]
 fn busy_server_triggers_view_refresh() {
     let mut clerk = clerk_with_session();
@@ -215,13 +215,12 @@ fn known_primary_is_retried_without_view_service() {
     }
     let done = AttemptResult::Reply(ClientReply::Applied(Response::Written));
     assert_eq!(clerk.on_result(done), NextStep::Applied(Response::Written));
-    // Who knows nobody has nobody else to ask.
+    // Without a cached view, the clerk can only retry the view service.
     let mut clerk = Clerk::new(1);
     clerk.submit(put());
     assert_eq!(target(clerk.on_result(AttemptResult::Unreachable)), (None, None));
 }
 
-/// Nobody is asked without end and without a pause, and no pause grows without end.
 #[test]
 fn backoff_grows_and_is_capped() {
     for seed in 0..100 {
@@ -239,6 +238,6 @@ fn backoff_grows_and_is_capped() {
                 Target::Server(..) => clerk.on_result(AttemptResult::Unreachable),
             };
         }
-        assert!(waited > Duration::from_millis(800), "seed {seed}: {waited:?} in 100 tries");
+        assert!(waited > Duration::from_millis(800), "seed {seed}: {waited:?} in 100 attempts");
     }
 }

@@ -1,4 +1,4 @@
-//! The table: at most once, and never a name twice.
+//! The session table: duplicate detection and eviction.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +30,7 @@ fn request_is_new_then_duplicate_then_stale() {
     assert_eq!(classify(&state, 1, 1), RequestStatus::New);
     state.apply(&apply_item(1, 1, Command::Delete(b("k"))));
     assert_eq!(classify(&state, 1, 1), RequestStatus::Duplicate(Response::Deleted(false)));
-    // A number may be left out: its errand was given up.
+    // An abandoned command leaves a gap in the sequence numbers.
     state.apply(&apply_item(1, 3, Command::Put(b("k"), b("v"))));
     assert_eq!(classify(&state, 1, 3), RequestStatus::Duplicate(Response::Written));
     for stale in [0, 1, 2] {
@@ -48,10 +48,10 @@ fn full_table_evicts_lru_and_never_reuses_ids() {
         assert!(ids.insert(open(&mut state)));
     }
     assert_eq!(state.sessions().len(), MAX_SESSIONS);
-    // The oldest shows that it lives, so the next oldest goes.
+    // Use the oldest session, so that the second-oldest is evicted first.
     state.apply(&apply_item(1, 1, Command::Put(b("k"), b("v"))));
     for _ in 0..3 {
-        assert!(ids.insert(open(&mut state)), "a name was given out twice");
+        assert!(ids.insert(open(&mut state)), "a session id was reused");
         assert_eq!(state.sessions().len(), MAX_SESSIONS);
     }
     assert_eq!(classify(&state, 1, 1), RequestStatus::Duplicate(Response::Written));
@@ -59,14 +59,13 @@ fn full_table_evicts_lru_and_never_reuses_ids() {
         assert_eq!(classify(&state, evicted, 1), RequestStatus::SessionExpired);
     }
     assert_eq!(classify(&state, 5, 1), RequestStatus::New);
-    // What comes late under a forgotten name brings it back to nobody.
+    // A late request does not revive an evicted session.
     state.apply(&apply_item(2, 9, Command::Put(b("k"), b("w"))));
     assert_eq!(classify(&state, 2, 9), RequestStatus::SessionExpired);
     assert_eq!(state.sessions().len(), MAX_SESSIONS);
 }
 
-/// A backup does not choose: it forgets whom its primary names, be it the one used last, and nobody
-/// if nobody is named.
+/// A backup evicts exactly the session that the primary names, even the most recently used one.
 #[test]
 fn stream_item_determines_evicted_session() {
     let mut state = State::empty();

@@ -1,4 +1,4 @@
-//! The rule of the transfer: operations between pieces, in any order, give the whole.
+//! The state and its transfer: any interleaving of operations and chunks yields an exact copy.
 
 use bytes::Bytes;
 use protocol::Rng;
@@ -10,11 +10,11 @@ use crate::{
     state::{Outcome, State, TransferProgress},
 };
 
-/// What a primary might sequence next: few keys and sessions, so that they meet.
+/// Returns a random operation. Uses few keys and sessions, so that operations collide.
 fn random_item(rng: &mut Rng, state: &State) -> Item {
     let (opened, _) = state.sessions().counters();
     if opened == 0 || rng.chance(100) {
-        // Now and then somebody must go for it, whoever it is.
+        // Evict a random session to keep the table small.
         let should_evict = state.sessions().len() > 3;
         let evict = should_evict.then(|| SessionId(1 + rng.below(opened)));
         return Item::OpenSession { evict };
@@ -29,7 +29,7 @@ fn random_item(rng: &mut Rng, state: &State) -> Item {
     apply_item(1 + rng.below(opened), rng.below(50), command)
 }
 
-/// A walk with tiny pieces over a state that goes on changing, at random places.
+/// Transfers a changing state in tiny chunks. Returns the number of chunks.
 fn run_transfer(seed: u64) -> usize {
     let mut rng = Rng::new(seed);
     let mut source = State::empty();
@@ -37,7 +37,7 @@ fn run_transfer(seed: u64) -> usize {
         let item = random_item(&mut rng, &source);
         source.apply(&item);
     }
-    // What somebody had before is of no use, and in nobody's way.
+    // The remains of an earlier transfer must not affect the result.
     let mut target = if rng.chance(500) { State::missing() } else { partial_state(&mut rng) };
     let (bytes, rows) = (1 + rng.below(40) as usize, 1 + rng.below(3) as usize);
     target.apply(&source.begin_transfer());
@@ -48,7 +48,7 @@ fn run_transfer(seed: u64) -> usize {
             let item = random_item(&mut rng, &source);
             let (at_source, at_target) = (source.apply(&item), target.apply(&item));
             let is_consistent = at_target == at_source || at_target == Outcome::NoResponse;
-            assert!(is_consistent, "{item:?} came to {at_source:?} and {at_target:?}");
+            assert!(is_consistent, "{item:?} gave {at_source:?} and {at_target:?}");
         }
         let (chunk, next) = source.next_chunk_with_limits(&progress, bytes, rows);
         assert!(chunk.is_within_limits());
@@ -66,7 +66,7 @@ fn run_transfer(seed: u64) -> usize {
     chunks
 }
 
-/// A transfer that was cut somewhere.
+/// Returns the state left by an interrupted transfer.
 fn partial_state(rng: &mut Rng) -> State {
     let (mut other, mut partial) = (State::empty(), State::missing());
     for _ in 0..30 {
@@ -82,7 +82,7 @@ fn partial_state(rng: &mut Rng) -> State {
 #[test]
 fn operations_between_chunks_take_effect_once() {
     let chunks: usize = sim::seeds(2_000, run_transfer).iter().sum();
-    assert!(chunks > 10_000 || sim::is_replay(), "only {chunks} pieces");
+    assert!(chunks > 10_000 || sim::is_replay(), "only {chunks} chunks");
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn write_to_uncovered_key_arrives_in_later_chunk() {
     let (chunk, progress) = source.next_chunk_with_limits(&TransferProgress::start(), 1, 1);
     assert_eq!(progress, TransferProgress::Keys(b("m")));
     target.apply(&chunk);
-    // One before the cursor, one behind it, and one that begins to be where it stands.
+    // Keys below, above and exactly at the transfer's bound.
     for (seq, key) in ["b", "y", "m"].into_iter().enumerate() {
         let item = apply_item(1, seq as u64 + 4, Command::Append(b(key), b("2")));
         let expected =

@@ -1,4 +1,4 @@
-//! The backup's side: the stream of its own view's primary, in order, each place once.
+//! The backup: sender checks, ordering and duplicate forwards.
 
 use protocol::NodeId;
 use viewservice::{Incarnation, Member, ViewNum};
@@ -6,7 +6,7 @@ use viewservice::{Incarnation, Member, ViewNum};
 use super::*;
 use crate::ServerRole;
 
-/// A request of session 1, in the stream.
+/// Builds the stream item for a command in session 1.
 fn apply_item(seq: u64, command: Command) -> Item {
     Item::Apply { session: SessionId(1), seq: SeqNum(seq), command }
 }
@@ -24,7 +24,7 @@ fn forward_is_accepted_only_from_primary() {
             "{peer:?}"
         );
     }
-    // Another life of the primary, and somebody who is not primary and does not claim to be n1.
+    // Another incarnation of the primary, and another node under its own id.
     let other_incarnation = Member { incarnation: Incarnation(9), ..member(1) };
     for from in [other_incarnation, member(3)] {
         let forward = Forward { from, ..forward.clone() };
@@ -54,7 +54,7 @@ fn forward_for_another_view_is_rejected() {
     assert_eq!(backup.deliver_forward(Some(NodeId(1)), forward(4)), Err(stale));
     let pings = backup.pings.len();
     assert_eq!(backup.deliver_forward(Some(NodeId(1)), forward(6)), Err(ForwardError::NotBackup));
-    // Of a view that it has not heard of it wants to hear: once the ping under way has ended.
+    // The unknown view triggers a ping as soon as the one in flight completes.
     backup.deliver_view(view(5, &[member(1), member(2)]));
     assert!(backup.pings.len() > pings);
     assert_eq!(backup.core().state().progress(), &crate::state::TransferProgress::start());
@@ -80,7 +80,7 @@ fn only_backup_accepts_forwards() {
         primary.deliver_forward(Some(NodeId(1)), forward.clone()),
         Err(ForwardError::NotBackup)
     );
-    // Another life of the backup, which the view does not speak of.
+    // An incarnation of n2 that is not in the view.
     let mut restarted = Harness::new(Member { incarnation: Incarnation(7), ..member(2) });
     restarted.deliver_view(view(2, &[member(1), member(2)]));
     assert_eq!(restarted.core().role(), ServerRole::Idle);
@@ -93,15 +93,15 @@ fn items_are_applied_once_and_in_order() {
     let item = |seq: u64, suffix: &str| apply_item(seq, append("k", suffix));
     assert_eq!(backup.deliver_items(5, vec![item(1, "a"), item(2, "b")]), Ok(Position(6)));
     backup.take_ignored();
-    // All of it again; a part again with something new behind it; less than is here.
+    // An exact duplicate, an overlapping batch, and an old batch.
     assert_eq!(backup.deliver_items(5, vec![item(1, "a"), item(2, "b")]), Ok(Position(6)));
     assert_eq!(backup.deliver_items(6, vec![item(2, "b"), item(3, "c")]), Ok(Position(7)));
     assert_eq!(backup.deliver_items(5, vec![item(1, "a")]), Ok(Position(7)));
     assert_eq!(backup.take_ignored(), [Ignored::Duplicate; 3]);
-    // A place is left out.
+    // A gap.
     assert_eq!(backup.deliver_items(9, vec![item(5, "e")]), Ok(Position(7)));
     assert_eq!(backup.take_ignored(), [Ignored::Gap]);
-    // Nothing at all, at the next place and behind a gap.
+    // Empty batches, at the next position and after a gap.
     assert_eq!(backup.deliver_items(8, vec![]), Ok(Position(7)));
     assert_eq!(backup.deliver_items(80, vec![]), Ok(Position(7)));
     assert_eq!(backup.deliver_items(8, vec![item(4, "d")]), Ok(Position(8)));
@@ -116,7 +116,7 @@ fn new_view_resets_state_and_stream() {
     assert!(backup.core().state().is_empty() && !backup.core().state().is_complete());
     assert_eq!(backup.core().positions(), (Position(0), Position(0)));
     let forward = |first, items| Forward { view: ViewNum(3), from: member(1), first, items };
-    // It goes on with no stream of an older view, even where the places fit.
+    // Positions do not carry over from the previous view.
     let continuation = forward(Position(6), vec![apply_item(2, put("k", "w"))]);
     assert_eq!(backup.deliver_forward(Some(NodeId(1)), continuation), Ok(Position(0)));
     assert_eq!(backup.take_ignored(), [Ignored::Gap]);
@@ -131,10 +131,10 @@ fn dropped_backup_discards_state() {
     backup.deliver_view(view(3, &[member(1)]));
     assert_eq!(backup.core().role(), ServerRole::Idle);
     assert!(!backup.core().state().is_complete());
-    // Should it be told to lead all the same, it does not.
+    // Even if appointed primary, it must not serve.
     backup.driver.outputs.clear();
     backup.deliver_view(view(4, &[member(2)]));
     assert!(backup.driver.outputs.contains(&Output::MissingState(ViewNum(4))));
     assert_eq!(backup.call(get("k")), Err(RequestError::NotPrimary(ViewNum(4))));
-    assert!(!backup.last_ping().is_backup_synced, "it acknowledges nothing");
+    assert!(!backup.last_ping().is_backup_synced, "the view is not acknowledged");
 }

@@ -1,5 +1,4 @@
-//! Forwards that no primary would send, from whoever stole a primary's name: they are refused
-//! whole, whatever is in them.
+//! Malformed forwards that carry the primary's identity. Each is rejected as a whole.
 
 use protocol::Rng;
 
@@ -25,7 +24,7 @@ fn row(session: u64) -> SessionRow {
     SessionRow { session, seq, response: Response::Written, last_used: session.0 }
 }
 
-/// The backup of view 2 that has so many items: the beginning, no keys, no sessions, and what follows.
+/// Returns the backup of view 2 after the first `count` items of a minimal stream.
 fn backup_at(count: usize) -> Harness {
     let mut harness = Harness::new(member(2));
     harness.deliver_view(view(2, &[member(1), member(2)]));
@@ -50,7 +49,7 @@ fn out_of_range_positions_are_rejected() {
     assert_eq!(
         backup.deliver_items(u64::MAX - 9, vec![Item::Probe]),
         Ok(Position(4)),
-        "a gap, no more"
+        "only a gap"
     );
     assert_eq!(backup.take_ignored(), [Ignored::Gap]);
     assert_eq!(backup.deliver_items(5, vec![Item::Probe]), Ok(Position(5)));
@@ -69,8 +68,8 @@ fn stream_must_start_with_begin() {
     }
 }
 
-/// The parts of a state in another order than they are cut in: there would be a hole in it that
-/// nobody sees, or a part of it twice.
+/// Chunks out of order would leave an undetected gap or overlap. Each step lists the valid next
+/// item and invalid alternatives.
 #[test]
 fn out_of_order_chunks_are_rejected() {
     let keys = |keys: &[&str], up_to: Option<&str>| Item::Keys {
@@ -83,7 +82,7 @@ fn out_of_order_chunks_are_rejected() {
     };
     let begin = || Item::Begin { sessions_opened: 9, clock: 9 };
     let steps = [
-        // First the keys, in order, from the first to below where the piece ends.
+        // Keys come first, ascending and below the chunk's bound.
         (begin(), vec![keys(&[], None), rows(&[], None), Item::Probe]),
         (
             keys(&["b", "d"], Some("m")),
@@ -96,7 +95,7 @@ fn out_of_order_chunks_are_rejected() {
                 keys(&[], Some("")),
             ],
         ),
-        // Each piece from where the last one ended.
+        // Each chunk starts where the previous one ended.
         (
             keys(&["m", "p"], None),
             vec![
@@ -107,7 +106,7 @@ fn out_of_order_chunks_are_rejected() {
                 keys(&[], Some("m")),
             ],
         ),
-        // Then the sessions, in the same way.
+        // Sessions follow the same rules.
         (
             rows(&[1, 2], Some(5)),
             vec![
@@ -120,7 +119,7 @@ fn out_of_order_chunks_are_rejected() {
             ],
         ),
         (rows(&[5], None), vec![begin(), rows(&[4], None), rows(&[], Some(5)), keys(&[], None)]),
-        // Whoever has everything gets no piece any more.
+        // No chunk is valid once the state is complete.
         (Item::Probe, vec![begin(), keys(&[], None), rows(&[], None)]),
     ];
     let mut backup = backup_at(0);
@@ -150,13 +149,13 @@ fn forward_limits_are_exact() {
     let keys = |pairs| Item::Keys { pairs, up_to: None };
     let rows = |count: u64| Item::Sessions { rows: (1..=count).map(row).collect(), up_to: None };
     let probes = |count| vec![Item::Probe; count];
-    // Probes that fill a forward to the last byte before the last item.
+    // Probes alone must reach the item limit before the byte limit.
     let full = MAX_BATCH_BYTES / Item::Probe.size();
-    assert!(full > MAX_BATCH_ITEMS, "so many never stand in one forward");
+    assert!(full > MAX_BATCH_ITEMS, "the byte limit would be reached first");
     let half = apply_item(Command::Put(b("k"), bytes_of_len(MAX_BATCH_BYTES / 2)));
     let remaining = MAX_BATCH_BYTES - half.size() - Item::Probe.size();
     let filler = |bytes: usize| apply_item(Command::Put(b("k"), bytes_of_len(bytes - 1)));
-    // Where in the stream it may stand.
+    // The stream positions after which each kind of item is valid.
     let (at_start, in_keys, in_sessions, after_transfer) = (0, 1, 2, 4);
     for (position, limit, good, bad) in [
         (after_transfer, "items", probes(MAX_BATCH_ITEMS), probes(MAX_BATCH_ITEMS + 1)),
@@ -190,13 +189,13 @@ fn forward_limits_are_exact() {
         ),
         (
             in_keys,
-            "a pair of a piece",
+            "a pair in a chunk",
             vec![keys(vec![pair(MAX_KEY, MAX_VALUE)])],
             vec![keys(vec![pair(MAX_KEY, MAX_VALUE + 1)])],
         ),
         (
             in_keys,
-            "the bytes of a piece before its last pair",
+            "chunk bytes before the last pair",
             vec![keys(vec![pair(1, MAX_CHUNK_BYTES - 18), pair(2, MAX_VALUE)])],
             vec![keys(vec![pair(1, MAX_CHUNK_BYTES - 17), pair(2, 1)])],
         ),
@@ -208,13 +207,13 @@ fn forward_limits_are_exact() {
         ),
         (
             at_start,
-            "uses",
+            "clock",
             vec![Item::Begin { sessions_opened: 1, clock: u64::MAX / 2 }],
             vec![Item::Begin { sessions_opened: 1, clock: u64::MAX / 2 + 1 }],
         ),
         (
             at_start,
-            "openings",
+            "sessions opened",
             vec![Item::Begin { sessions_opened: u64::MAX / 2, clock: 1 }],
             vec![Item::Begin { sessions_opened: u64::MAX, clock: 1 }],
         ),
@@ -238,7 +237,6 @@ fn one_invalid_item_rejects_entire_forward() {
     assert_eq!(backup.core().positions().0, Position(4));
 }
 
-/// Any forward at all: it may be taken or refused, and the server goes on.
 #[test]
 fn random_forwards_never_crash_backup() {
     sim::seeds(300, |seed| {
@@ -256,7 +254,7 @@ fn random_forwards_never_crash_backup() {
                 Err(other) => panic!("{other:?}"),
             }
         }
-        // Its own primary can still give it the state, in a new view.
+        // A new view starts a clean transfer.
         backup.deliver_view(view(3, &[member(1), member(2)]));
         assert_eq!(backup.core().state().progress(), &TransferProgress::start());
     });

@@ -1,4 +1,4 @@
-//! What a server with a disk can rely on when it begins again.
+//! Logging, checkpoints and recovery of a durable replica.
 
 use std::collections::BTreeMap;
 
@@ -7,17 +7,16 @@ use protocol::Rng;
 use super::*;
 use crate::{command::Response, state::State};
 
-/// A log that is written down again after so many bytes.
+/// Small enough to cause frequent checkpoints.
 const CHECKPOINT_BYTES: usize = 64 << 10;
 
-/// What was true when an event had saved its last record.
+/// The replica's state after each input, keyed by the last record that the input saved.
 struct StateHistory(BTreeMap<Lsn, State>);
 
 impl StateHistory {
-    /// Before its first view a server has nothing; its disk has the empty state of a store to which
-    /// nothing has happened, should it be the first primary and never know.
+    /// Starts with the empty state, which a server logs when it joins with a new disk.
     fn new(harness: &Harness) -> Self {
-        let first = harness.disk.last().expect("it has a name").0;
+        let first = harness.disk.last().expect("the join was logged").0;
         Self(BTreeMap::from([(first, State::empty())]))
     }
 
@@ -26,14 +25,15 @@ impl StateHistory {
         self.0.insert(lsn, harness.core().state().clone());
     }
 
-    /// What is true when exactly these records are durable. An event saves what happened first;
-    /// the pieces of a checkpoint that follow say nothing new.
+    /// Returns the state that the log up to `up_to` must recover to.
+    ///
+    /// An input logs its operations first. Checkpoint chunks after them do not change the state.
     fn state_at(&self, up_to: Lsn) -> &State {
-        self.0.range(up_to..).next().expect("every event was noted").1
+        self.0.range(up_to..).next().expect("every input was recorded").1
     }
 }
 
-/// The records up to `up_to`, but for what was forgotten when they were durable.
+/// Returns the log as it was when `up_to` became durable, after truncation.
 fn retained(harness: &Harness, up_to: Lsn) -> Vec<(Lsn, Record)> {
     let durable = |(durable_at, _): &&(Lsn, Lsn)| *durable_at <= up_to;
     let first_needed =
@@ -42,8 +42,7 @@ fn retained(harness: &Harness, up_to: Lsn) -> Vec<(Lsn, Record)> {
     all.cloned().collect()
 }
 
-/// From the records up to any place comes the state that was true at that place, whether or not
-/// what may be forgotten is still there.
+/// Asserts that every log prefix recovers the state of its time, with and without truncation.
 fn assert_every_prefix_recovers(harness: &Harness, history: &StateHistory) {
     for (index, (up_to, _)) in harness.disk.iter().enumerate() {
         let truncated = retained(harness, *up_to);
@@ -55,7 +54,7 @@ fn assert_every_prefix_recovers(harness: &Harness, history: &StateHistory) {
     }
 }
 
-/// How many places in the log are inside a checkpoint: the state is being written down again.
+/// Returns the number of records written while a checkpoint was running.
 fn records_in_checkpoints(harness: &Harness) -> u64 {
     harness.truncations.iter().map(|(durable_at, first_needed)| durable_at.0 - first_needed.0).sum()
 }
@@ -73,14 +72,15 @@ fn random_command(rng: &mut Rng) -> Command {
     }
 }
 
-/// The first primary works alone for a while.
+/// Runs random commands on a lone primary. The returned map holds each command's sequence number by
+/// its last LSN.
 fn run_workload(seed: u64, operations: u64) -> (Harness, StateHistory, BTreeMap<Lsn, u64>) {
     let mut rng = Rng::new(seed);
     let mut harness = Harness::durable(member(1), CHECKPOINT_BYTES, Vec::new());
     let (mut history, mut acked) = (StateHistory::new(&harness), BTreeMap::new());
     harness.deliver_view(view(1, &[member(1)]));
     history.record(&harness);
-    harness.call(Request::OpenSession(OpenSession)).expect("it leads");
+    harness.call(Request::OpenSession(OpenSession)).expect("open session");
     history.record(&harness);
     for seq in 1..=operations {
         let result = harness.call(submit(seq, random_command(&mut rng)));
@@ -89,7 +89,7 @@ fn run_workload(seed: u64, operations: u64) -> (Harness, StateHistory, BTreeMap<
             Ok(ClientReply::Applied(Response::Written | Response::Deleted(_)))
         ));
         history.record(&harness);
-        acked.insert(harness.disk.last().expect("it saves").0, seq);
+        acked.insert(harness.disk.last().expect("a record").0, seq);
     }
     (harness, history, acked)
 }
@@ -100,7 +100,7 @@ fn every_primary_log_prefix_recovers_matching_state() {
     let is_split = sim::seeds(6, |seed| {
         let (harness, history, acked) = run_workload(seed, 250);
         assert_every_prefix_recovers(&harness, &history);
-        // Whatever was answered is there, and the next life knows that it was done.
+        // After a restart, a retry of the last acknowledged command is detected.
         for (up_to, seq) in acked {
             let restarted =
                 Harness::durable(member(1), CHECKPOINT_BYTES, retained(&harness, up_to));
@@ -113,8 +113,11 @@ fn every_primary_log_prefix_recovers_matching_state() {
         chunks > 3 * harness.truncations.len()
     });
     let small = is_split.iter().filter(|is_split| !**is_split).count();
-    assert!(6 * small < is_split.len() || sim::is_replay(), "{small} states fitted one piece");
-    assert!(records > 60 || sim::is_replay(), "{records} places inside {checkpoints} checkpoints");
+    assert!(6 * small < is_split.len() || sim::is_replay(), "{small} states fit in one chunk");
+    assert!(
+        records > 60 || sim::is_replay(),
+        "only {records} records in {checkpoints} checkpoints"
+    );
 }
 
 #[test]
@@ -128,14 +131,14 @@ fn checkpoints_bound_log_size() {
     let retained: usize = all.iter().map(|(_, record)| bytes(record)).sum();
     let written: usize = harness.disk.iter().map(|(_, record)| bytes(record)).sum();
     let state = harness.core().state().transfer_bytes();
-    // What is kept is the threshold or twice the state, the pieces of a walk, and what happened
-    // meanwhile; what is written is not much more than what clients gave.
+    // The retained log is bounded by the checkpoint threshold plus one checkpoint, and is a small
+    // fraction of all bytes written.
     assert!(retained < 4 * CHECKPOINT_BYTES.max(2 * state), "{retained} bytes for {state}");
     assert!(written > 10 * retained, "{written} bytes were written, {retained} are kept");
     assert!(harness.truncations.len() > 3);
 }
 
-/// The backup of view 2 receives a state in pieces, and operations between them.
+/// The backup of view 2 receives chunks interleaved with operations.
 #[test]
 fn every_backup_log_prefix_recovers_matching_state() {
     sim::seeds(4, |seed| {
@@ -159,7 +162,6 @@ fn every_backup_log_prefix_recovers_matching_state() {
     });
 }
 
-/// Who has everything says whose life it carries on; who has a part says nothing.
 #[test]
 fn only_complete_state_is_inherited() {
     let (harness, ..) = run_workload(1, 30);
@@ -173,13 +175,13 @@ fn only_complete_state_is_inherited() {
     assert_eq!(
         Harness::durable(restarted, CHECKPOINT_BYTES, Vec::new()).last_ping().inherited,
         [],
-        "nothing was there"
+        "the log is empty"
     );
-    // A server without a disk inherits nothing, whatever it is given.
+    // An in-memory server never inherits, even if given records.
     let diskless =
         Harness::start(Config::new(NodeId(1), "here"), restarted, harness.disk.clone()).join();
     assert_eq!(diskless.last_ping().inherited, []);
-    // A backup that has a part.
+    // A backup inherits only once its transfer is complete.
     let mut backup = Harness::durable(member(2), CHECKPOINT_BYTES, Vec::new());
     backup.deliver_view(view(2, &[member(1), member(2)]));
     backup
@@ -196,7 +198,6 @@ fn only_complete_state_is_inherited() {
     assert_eq!(inherited, [Incarnation(2)]);
 }
 
-/// A life that is told to be backup has nothing any more, also for its later lives.
 #[test]
 fn becoming_backup_durably_discards_old_state() {
     let (harness, ..) = run_workload(1, 30);
@@ -207,25 +208,22 @@ fn becoming_backup_durably_discards_old_state() {
     let third = Member { incarnation: Incarnation(8), ..member(1) };
     let restarted = Harness::durable(third, CHECKPOINT_BYTES, disk);
     assert!(!restarted.core().state().is_complete() && restarted.last_ping().inherited.is_empty());
-    assert!(backup.truncations.len() == 1, "and the log is short again");
+    assert!(backup.truncations.len() == 1, "the log was truncated");
 }
 
-/// An answer and a ping never stand on what is not on the disk.
 #[test]
 fn pings_and_replies_wait_for_durability() {
     let config = Config::new(NodeId(1), "here").durable();
     let mut raw_node = RawNode::new(NodeId(1), Replica::recover(config, []), Lsn(0));
     raw_node.wake(Time::ZERO);
-    let Some(Action::Send { call, .. }) = raw_node.next_action() else {
-        panic!("it asks for a name")
-    };
+    let Some(Action::Send { call, .. }) = raw_node.next_action() else { panic!("expected a join") };
     let joined = Ok(JoinReply { incarnation: Incarnation(1) });
     let joined = Reply::View(viewservice::Reply::Join(joined));
     raw_node.on_reply(Time::ZERO, SERVICE_NODE, call, joined);
     raw_node.wake(Time::ZERO);
-    assert!(raw_node.next_action().is_none(), "a life that is not on disk does not ping");
+    assert!(raw_node.next_action().is_none(), "no ping before the incarnation is durable");
     raw_node.on_durable(Time::ZERO, raw_node.saved_lsn());
-    let Some(Action::Send { call, .. }) = raw_node.next_action() else { panic!("it pings") };
+    let Some(Action::Send { call, .. }) = raw_node.next_action() else { panic!("expected a ping") };
     let reply = viewservice::Reply::Ping(Ok(PingReply { view: view(1, &[member(1)]) }));
     raw_node.on_reply(Time::ZERO, SERVICE_NODE, call, Reply::View(reply));
     raw_node.on_request(Time::ZERO, 5, None, Request::OpenSession(OpenSession));

@@ -1,4 +1,4 @@
-//! The primary's side: who is answered by whom, and how a primary finds out that it is none.
+//! The primary: state transfer, fencing and backup failures.
 
 use super::*;
 use crate::{
@@ -15,7 +15,7 @@ fn only_first_primary_may_start_without_state() {
     first.deliver_view(view(1, &[member(1)]));
     assert_eq!((first.core().role(), first.core().state()), (ServerRole::Alone, &State::empty()));
     assert!(first.last_ping().is_backup_synced);
-    // A view later, somebody has data, and it is not this one.
+    // After view 1, another server may have data that this one lacks.
     let mut empty = Harness::new(member(3));
     empty.driver.outputs.clear();
     empty.deliver_view(view(2, &[member(3)]));
@@ -30,20 +30,20 @@ fn last_chunk_gates_replies_and_view_acknowledgment() {
     let done = Some(Ok(ClientReply::Applied(Response::Written)));
     primary.deliver_view(view(2, &[member(1), member(2)]));
     assert!(!primary.last_ping().is_backup_synced);
-    // The beginning and all keys are on their way. Nobody waits for them.
+    // `Begin` and the keys are in flight. Replies do not wait yet.
     let (call, forward) = primary.take_forward();
     assert!(matches!(forward.items[..], [Item::Begin { .. }, Item::Keys { up_to: None, .. }]));
     assert_eq!(primary.call(submit(1, put("k", "a"))), Ok(ClientReply::Applied(Response::Written)));
     assert_eq!(primary.core().role(), ServerRole::Transferring);
     primary.deliver_forward_reply(call, Ok(ForwardReply { view: ViewNum(2), up_to: Position(2) }));
-    // Behind that put goes the last piece. From now on everybody waits.
+    // The last chunk follows the put. From now on, replies wait.
     let (call, forward) = primary.take_forward();
     assert!(matches!(forward.items[..], [Item::Apply { .. }, Item::Sessions { up_to: None, .. }]));
     let write = primary.send(submit(2, append("k", "b")));
     let read = primary.send(get("k"));
     assert_eq!((primary.reply_to(write), primary.reply_to(read)), (None, None));
     assert!(!primary.core().is_backup_synced());
-    // What was done alone has arrived, the last piece has not.
+    // The put is acknowledged, but the last chunk is not.
     primary.deliver_forward_reply(call, Ok(ForwardReply { view: ViewNum(2), up_to: Position(3) }));
     assert!(!primary.core().is_backup_synced());
     let (call, forward) = primary.take_forward();
@@ -54,7 +54,7 @@ fn last_chunk_gates_replies_and_view_acknowledgment() {
     assert_eq!(primary.core().role(), ServerRole::Paired);
     assert!(
         primary.pings.len() > pings && primary.last_ping().is_backup_synced,
-        "it says so at once"
+        "pings immediately"
     );
     assert_eq!((primary.reply_to(write), primary.reply_to(read)), (None, None));
     primary.ack_all_forwards();
@@ -76,18 +76,18 @@ fn stale_primary_is_fenced_and_fails_pending_requests() {
         assert_eq!(primary.reply_to(request_id), Some(Err(RequestError::Interrupted)));
     }
     assert_eq!(primary.core().role(), ServerRole::Fenced);
-    // It asks who is primary, acknowledges nothing, forwards nothing and serves nobody.
+    // A fenced primary pings for the new view, but does not acknowledge, forward or serve.
     assert!(primary.pings.len() > pings && !primary.last_ping().is_backup_synced);
     assert_eq!(primary.call(get("k")), Err(RequestError::NotPrimary(ViewNum(3))));
     primary.advance(Duration::from_secs(2));
     assert!(primary.forwards.is_empty() && !primary.last_ping().is_backup_lost);
-    // What it had goes with its place.
+    // Leaving the view discards the state.
     primary.deliver_view(view(3, &[member(2)]));
     assert_eq!(primary.core().role(), ServerRole::Idle);
     assert_eq!(primary.core().state(), &State::missing());
 }
 
-/// The view service knew better: the backup was given up, and its primary goes on with another.
+/// The newer view replaced only the backup.
 #[test]
 fn fenced_primary_resumes_if_still_primary() {
     let mut primary = paired_primary();
@@ -97,7 +97,7 @@ fn fenced_primary_resumes_if_still_primary() {
     primary.deliver_forward_reply(call, Err(stale));
     primary.deliver_view(view(3, &[member(1), member(3)]));
     assert_eq!(primary.call(get("k")), Ok(ClientReply::Value(Some(b("v")))));
-    // The repetition of what was interrupted: it had happened.
+    // The interrupted put was applied, so its retry is a duplicate.
     assert_eq!(primary.call(submit(1, put("k", "v"))), Ok(ClientReply::Applied(Response::Written)));
     let (_, forward) = primary.take_forward();
     assert_eq!((forward.view, forward.first), (ViewNum(3), Position(1)));
@@ -109,7 +109,7 @@ fn non_fencing_error_is_retried_after_backoff() {
         ForwardError::NotBackup,
         ForwardError::NotFromPrimary,
         ForwardError::Malformed,
-        // It knows no more than this primary does.
+        // The reported view is not newer than the primary's.
         ForwardError::StaleView { stale: ViewNum(2), known: ViewNum(2) },
         ForwardError::StaleView { stale: ViewNum(1), known: ViewNum(1) },
     ] {
@@ -118,7 +118,7 @@ fn non_fencing_error_is_retried_after_backoff() {
         let (call, first) = primary.take_forward();
         primary.deliver_forward_reply(call, Err(error));
         assert_eq!((primary.core().role(), primary.reply_to(write)), (ServerRole::Paired, None));
-        assert!(primary.forwards.is_empty(), "{error:?}: not at once");
+        assert!(primary.forwards.is_empty(), "{error:?}: retried without backoff");
         primary.advance(FORWARD_BACKOFF);
         let (_, retry) = primary.take_forward();
         assert_eq!(retry, first, "{error:?}");
@@ -132,7 +132,7 @@ fn out_of_range_ack_is_ignored() {
         let positions = primary.core().positions();
         let write = primary.send(submit(1, put("k", "v")));
         let (call, forward) = primary.take_forward();
-        assert_eq!(forward.first, Position(4), "three pieces are there");
+        assert_eq!(forward.first, Position(4), "the transfer took three positions");
         primary.take_ignored();
         primary.deliver_forward_reply(
             call,
@@ -141,7 +141,7 @@ fn out_of_range_ack_is_ignored() {
         assert_eq!(primary.take_ignored(), [Ignored::InvalidAck], "{up_to}");
         assert_eq!(primary.reply_to(write), None);
         assert_eq!(primary.core().positions().1, positions.1);
-        // It is asked again, and may come to its senses.
+        // The forward is retried, and a valid acknowledgment completes the write.
         primary.advance(FORWARD_BACKOFF);
         primary.ack_all_forwards();
         assert_eq!(primary.reply_to(write), Some(Ok(ClientReply::Applied(Response::Written))));
@@ -167,7 +167,7 @@ fn reply_of_wrong_view_or_type_is_ignored() {
         assert_eq!(primary.take_ignored(), [Ignored::StaleReply]);
     }
     assert_eq!(primary.reply_to(write), None);
-    // Whoever speaks like that is no backup: its primary reports it as it would a silent one.
+    // Such replies are no progress, so the backup times out.
     primary.advance(BACKUP_TIMEOUT + Duration::from_millis(200));
     assert!(primary.last_ping().is_backup_lost);
 }
@@ -189,11 +189,11 @@ fn backup_is_reported_lost_only_without_progress() {
     primary.advance(BACKUP_TIMEOUT + Duration::from_millis(100));
     assert!(primary.last_ping().is_backup_lost);
     let pending = primary.send(get("k"));
-    // The view service gives it up, and whoever waited for it is answered.
+    // The view service drops the backup, which releases the pending replies.
     primary.deliver_view(view(3, &[member(1)]));
     assert_eq!(primary.reply_to(pending), Some(Ok(ClientReply::Value(Some(b("a"))))));
     assert!(!primary.last_ping().is_backup_lost && primary.last_ping().is_backup_synced);
-    // Nothing of that stream is heard of again.
+    // Replies for the old stream are ignored.
     let forwards = std::mem::take(&mut primary.forwards);
     primary.take_ignored();
     for (_, call, forward) in forwards {
@@ -212,14 +212,14 @@ fn older_view_is_ignored() {
     primary.deliver_view(view(1, &[member(2)]));
     assert_eq!(primary.take_ignored(), [Ignored::OldView]);
     primary.deliver_view(view(2, &[member(2)]));
-    assert_eq!(primary.take_ignored(), [], "a number stands for one view");
+    assert_eq!(primary.take_ignored(), [], "the current view number is not reported as old");
     assert_eq!(primary.core().role(), ServerRole::Paired);
 }
 
 #[test]
 fn view_service_errors_become_outputs() {
     let mut idle = Harness::new(member(3));
-    let (call, _) = *idle.pings.last().expect("it pings");
+    let (call, _) = *idle.pings.last().expect("a ping was sent");
     let error = viewservice::RequestError::Superseded { by: Incarnation(9) };
     idle.driver.outputs.clear();
     idle.deliver_view_reply(call, viewservice::Reply::Ping(Err(error)));
@@ -230,7 +230,6 @@ fn view_service_errors_become_outputs() {
     assert!(idle.driver.outputs.contains(&Output::Rejected(other)));
 }
 
-/// What was cut off half-way goes on where it was, with what has happened since.
 #[test]
 fn transfer_resumes_after_lost_replies() {
     let mut primary = lone_primary();
@@ -244,7 +243,7 @@ fn transfer_resumes_after_lost_replies() {
     let (mut seq, mut forwards) = (80, 0);
     while primary.core().role() == ServerRole::Transferring {
         let (call, forward) = primary.take_forward();
-        // The answer to every other forward is lost; and the store goes on changing.
+        // Every other reply is lost, while writes continue.
         seq += 1;
         let key = format!("{:02}", 1 + seq * 7 % 80);
         primary.send(submit(seq, append(&key, "+")));

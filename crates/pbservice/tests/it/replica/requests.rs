@@ -1,4 +1,4 @@
-//! What clients ask, at whomever.
+//! Client requests: limits, duplicates, waiting for the backup, and backpressure.
 
 use super::*;
 use crate::{
@@ -46,9 +46,9 @@ fn key_and_value_limits_are_exact() {
             assert_eq!(primary.core().state(), &before, "nothing has changed");
         }
     }
-    // A number that was refused was not used.
+    // A rejected request does not consume its sequence number.
     assert_eq!(primary.call(submit(6, put("k", "v"))), Ok(ClientReply::Applied(Response::Written)));
-    // An append that would make too much of what is there is done, and came to nothing.
+    // An append whose result is too large is applied, but leaves the value unchanged.
     assert_eq!(primary.call(submit(7, Command::Append(b("k"), bytes_of_len(MAX_VALUE)))), {
         Ok(ClientReply::Applied(Response::TooLarge))
     });
@@ -82,7 +82,7 @@ fn replies_wait_for_backup_ack() {
     let open = primary.send(Request::OpenSession(OpenSession));
     let all = [write, retry, stale, read, open];
     assert!(all.iter().all(|id| primary.reply_to(*id).is_none()));
-    // The first forward took the write alone; the answer to that releases nobody else.
+    // The first forward carries only the write, so its acknowledgment releases no other reply.
     let (call, forward) = primary.take_forward();
     assert_eq!(forward.items.len(), 1);
     primary
@@ -96,8 +96,7 @@ fn replies_wait_for_backup_ack() {
     assert_eq!(primary.reply_to(open), Some(Ok(ClientReply::SessionOpened(SessionId(2)))));
 }
 
-/// A get waits for a forward that left after the get came: an answer to an earlier one says nothing
-/// of what the backup has become since.
+/// The backup may have been promoted since it acknowledged an earlier forward.
 #[test]
 fn get_waits_for_forward_sent_after_it() {
     let mut primary = paired_primary();
@@ -111,14 +110,14 @@ fn get_waits_for_forward_sent_after_it() {
     assert_eq!(probe.items, [Item::Probe]);
     primary.forwards.push((NodeId(2), call, probe));
     let (_, probe) = primary.take_forward();
-    // The old call is over, whatever still comes of it.
+    // A second reply to the old call does not acknowledge the probe.
     primary.take_ignored();
     primary.deliver_forward_reply(call, Ok(ForwardReply { view: probe.view, up_to: probe.first }));
     assert_eq!(primary.take_ignored(), [Ignored::StaleReply]);
     assert_eq!(primary.reply_to(read), None);
 }
 
-/// A forward that failed may have arrived. What goes out again goes behind the get.
+/// The retry is sent after the get arrived, so it also serves as the probe.
 #[test]
 fn get_after_failed_forward_waits_for_retry() {
     let mut primary = paired_primary();
@@ -126,7 +125,7 @@ fn get_after_failed_forward_waits_for_retry() {
     let (call, first) = primary.take_forward();
     primary.driver.raw_node.on_call_failed(primary.driver.now, NodeId(2), call);
     let read = primary.send(get("k"));
-    assert!(primary.forwards.is_empty(), "a moment's pause");
+    assert!(primary.forwards.is_empty(), "retried without backoff");
     primary.advance(crate::config::FORWARD_BACKOFF);
     let (retry, second) = primary.take_forward();
     assert_ne!(call, retry);
@@ -150,7 +149,7 @@ fn pending_reply_count_is_bounded() {
     assert_eq!(primary.core().memory_bytes(), 2);
 }
 
-/// Few answers may be large: their bytes are bounded, too, with one more among them.
+/// The last accepted reply may exceed the limit.
 #[test]
 fn pending_reply_bytes_are_bounded() {
     for missing in [0, 1] {
@@ -160,7 +159,10 @@ fn pending_reply_bytes_are_bounded() {
         let mut primary = add_backup(primary);
         let max = MAX_PENDING_BYTES / MAX_VALUE + missing;
         let reads: Vec<u64> = (0..max).map(|_| primary.send(get("k"))).collect();
-        assert!(reads.iter().all(|id| primary.reply_to(*id).is_none()), "{missing}: they wait");
+        assert!(
+            reads.iter().all(|id| primary.reply_to(*id).is_none()),
+            "{missing}: all are pending"
+        );
         assert_eq!(primary.call(get("k")), Err(RequestError::Busy), "{missing}");
         assert_eq!(primary.call(submit(2, put("k", "v"))), Err(RequestError::Busy), "{missing}");
         primary.ack_all_forwards();
@@ -174,7 +176,7 @@ fn pending_reply_bytes_are_bounded() {
 fn stalled_transfer_bounds_queued_items() {
     let mut primary = lone_primary();
     primary.deliver_view(view(2, &[member(1), member(2)]));
-    // The beginning and the first piece are in it.
+    // `Begin` and the first chunk are already queued.
     let capacity = MAX_QUEUE_ITEMS as u64 - 2;
     for seq in 1..=capacity {
         assert!(primary.call(submit(seq, put("k", "v"))).is_ok(), "{seq}");
@@ -189,7 +191,11 @@ fn stalled_transfer_bounds_queued_items() {
     }
     assert_eq!(primary.core().state(), &before, "nothing has changed");
     assert_eq!(primary.core().role(), ServerRole::Transferring);
-    assert_eq!(primary.call(get("k")), Ok(ClientReply::Value(Some(b("v")))), "gets cost nothing");
+    assert_eq!(
+        primary.call(get("gets are still served")),
+        Ok(ClientReply::Value(Some(b("v")))),
+        "gets cost nothing"
+    );
     primary.ack_all_forwards();
     assert_eq!(primary.core().role(), ServerRole::Paired);
 }
@@ -198,13 +204,13 @@ fn stalled_transfer_bounds_queued_items() {
 fn stalled_backup_bounds_queued_bytes() {
     let mut primary = paired_primary();
     let large = |seq| submit(seq, Command::Put(b("k"), bytes_of_len(MAX_VALUE)));
-    // What an item costs beside its value makes it so many and no more.
+    // With the overhead per item, this many writes just exceed the limit.
     let max = (MAX_QUEUE_BYTES / MAX_VALUE) as u64;
     let writes: Vec<u64> = (1..=max).map(|seq| primary.send(large(seq))).collect();
-    assert!(writes.iter().all(|id| primary.reply_to(*id).is_none()), "they wait");
+    assert!(writes.iter().all(|id| primary.reply_to(*id).is_none()), "all are pending");
     assert_eq!(primary.call(submit(max + 1, put("k", "v"))), Err(RequestError::Busy));
     let read = primary.send(get("k"));
-    assert_eq!(primary.reply_to(read), None, "a get waits and is not refused");
+    assert_eq!(primary.reply_to(read), None, "a get is still accepted");
     primary.ack_all_forwards();
     for request_id in writes {
         assert_eq!(primary.reply_to(request_id), Some(Ok(ClientReply::Applied(Response::Written))));

@@ -1,4 +1,4 @@
-//! The queue for the backup: how much leaves at once, and which answers make sense.
+//! The replication stream: batching, acknowledgments and timeouts.
 
 use super::*;
 use crate::config::{
@@ -20,8 +20,7 @@ fn queue(items: impl IntoIterator<Item = Item>) -> Stream {
     stream
 }
 
-/// A link of 64 KiB a second, and quicker ones: the state arrives, whatever its values are like,
-/// and no ping ever says that the backup is lost.
+/// At `MIN_BANDWIDTH` or faster, the backup is never reported lost, whatever the value size.
 #[test]
 fn transfer_completes_over_slow_link() {
     let max = 1 << 20;
@@ -37,17 +36,14 @@ fn transfer_completes_over_slow_link() {
                 let (call, forward) = harness.take_forward();
                 let bytes: usize = forward.items.iter().map(Item::size).sum();
                 let latency = Duration::from_millis(10 + (bytes * 1_000 / rate) as u64);
-                assert!(
-                    latency < forward_timeout(bytes),
-                    "{bytes} bytes are given up at {rate} a second"
-                );
+                assert!(latency < forward_timeout(bytes), "{bytes} bytes time out at {rate} B/s");
                 let arrival = harness.driver.now.plus(latency);
                 while harness.driver.now < arrival {
                     harness
                         .advance(arrival.since(harness.driver.now).min(Duration::from_millis(100)));
                     assert!(
                         !harness.last_ping().is_backup_lost,
-                        "{rate} bytes a second, values of {size}"
+                        "{rate} B/s, values of {size} bytes"
                     );
                 }
                 let up_to = Position(forward.first.0 + forward.items.len() as u64 - 1);
@@ -92,8 +88,7 @@ fn batch_exceeds_byte_limit_by_at_most_one_item() {
     let half = MAX_BATCH_BYTES / 2;
     let mut stream = queue([item(half), item(half), item(1 << 20), item(1)]);
     let (_, items) = stream.next_batch().expect("there is something");
-    // Two halves with what they cost beside their bytes are more than a forward may have before
-    // its last item.
+    // With their overhead, the two halves already fill the batch.
     assert_eq!(items.len(), 2);
     let mut stream = queue([item(half - 200), item(half - 200), item(1 << 20), item(1)]);
     let (_, items) = stream.next_batch().expect("there is something");
@@ -111,7 +106,7 @@ fn ack_outside_queue_is_invalid() {
         assert_eq!(stream.on_ack(Time::ZERO, Position(invalid)), AckResult::Invalid);
         assert_eq!((stream.acked(), stream.last()), (Position(2), Position(3)));
     }
-    assert_eq!(stream.on_ack(Time::ZERO, Position(2)), AckResult::Valid, "nothing new");
+    assert_eq!(stream.on_ack(Time::ZERO, Position(2)), AckResult::Valid, "a duplicate is valid");
     assert!(stream.bytes() < initial_bytes);
     assert_eq!(stream.on_ack(Time::ZERO, Position(3)), AckResult::Valid);
     assert_eq!(stream.bytes(), 0);
@@ -127,8 +122,8 @@ fn finish_call_matches_only_call_in_flight() {
         assert!(!stream.finish_call(CallId(other)) && stream.has_call_in_flight());
     }
     assert!(stream.finish_call(CallId(7)) && !stream.has_call_in_flight());
-    assert!(!stream.finish_call(CallId(7)), "once");
-    assert!(stream.has_unsent(), "what failed may have to leave again");
+    assert!(!stream.finish_call(CallId(7)), "the call has already finished");
+    assert!(stream.has_unsent(), "unacknowledged items are resent");
 }
 
 #[test]
@@ -149,18 +144,18 @@ fn queue_bounds_items_and_chunks() {
 #[test]
 fn stream_times_out_without_progress() {
     let at = |millis: u64| Time::ZERO.plus(Duration::from_millis(millis));
-    let timeout = u64::try_from(BACKUP_TIMEOUT.as_millis()).expect("a second or so");
+    let timeout = u64::try_from(BACKUP_TIMEOUT.as_millis()).expect("fits in u64");
     let mut stream = queue([]);
-    assert!(!stream.has_timed_out(at(10 * timeout), false), "there is nothing to wait for");
+    assert!(!stream.has_timed_out(at(10 * timeout), false), "an empty queue never times out");
     stream.push(at(5_000), Item::Probe);
     stream.push(at(5_500), Item::Probe);
     assert!(!stream.has_timed_out(at(5_000 + timeout), false));
     assert!(stream.has_timed_out(at(5_001 + timeout), false));
-    // One step forward, and time counts anew.
+    // Progress restarts the timeout.
     stream.on_ack(at(5_900), Position(1));
     assert!(!stream.has_timed_out(at(5_900 + timeout), false));
     assert!(stream.has_timed_out(at(5_901 + timeout), false));
-    // An answer that brings nothing is no step.
+    // A duplicate acknowledgment does not.
     stream.on_ack(at(6_500), Position(1));
     assert!(stream.has_timed_out(at(5_901 + timeout), false));
     stream.on_ack(at(7_000), Position(2));

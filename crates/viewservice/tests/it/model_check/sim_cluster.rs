@@ -1,4 +1,4 @@
-//! The small world that is searched: a service, three servers, the smallest store there is.
+//! The model: a view service, three servers, and a minimal store.
 
 use std::{collections::BTreeSet, hash::Hash};
 
@@ -8,27 +8,27 @@ use viewservice::{
 };
 
 pub const NODES: u16 = 3;
-/// Deaths of servers.
+/// The maximum number of server restarts.
 const MAX_RESTARTS: u8 = 2;
-/// Names that are issued: one for each life, and one that nobody gets.
+/// One incarnation for each server start, and one whose reply is lost.
 const MAX_INCARNATIONS: u64 = NODES as u64 + MAX_RESTARTS as u64 + 1;
-/// Writes: one that only a primary has, and one that may go another way.
+/// Two writes: one that only a primary has, and one that may diverge from it.
 const MAX_WRITES: u8 = 2;
 
-/// The life a server is in.
+/// The current process of one server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SimServer {
-    /// Counts its lives; only for those who answer an earlier one.
+    /// Distinguishes replies that were addressed to an earlier process.
     restart_count: u8,
     pub incarnation: Option<Incarnation>,
     view: View,
-    /// The newest write it has.
+    /// The newest write that this server has.
     last_write: u8,
-    /// The lives, this one among them, that had what it has or less.
+    /// The incarnations whose state is on this server's disk, including the current one.
     incarnations_on_disk: Vec<Incarnation>,
-    /// The chain of its last life, as it says in its pings.
+    /// `incarnations_on_disk` at startup, as reported in pings.
     inherited: Vec<Incarnation>,
-    /// As primary of the view it adopted: its backup has everything.
+    /// Whether this server is a primary whose backup has the full state.
     is_backup_synced: bool,
 }
 
@@ -39,22 +39,22 @@ impl SimServer {
     }
 }
 
-/// What a held answer tells.
+/// A reply that waits for its records to be durable.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum HeldReply {
     Join(u16, u8, Incarnation),
     View(View),
 }
 
-/// How those in a world behave.
+/// Variations of the model.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Options {
-    /// Records lag behind: the service may die between a decision and its answer. Otherwise the
-    /// two are one event, so that as many events reach further.
+    /// The service may crash between a decision and its reply. If false, both are one step, so the
+    /// same depth covers more view changes.
     pub has_slow_disk: bool,
-    /// A primary says that its backup has everything before that is so.
+    /// Server bug: a primary reports its backup as synced before the transfer.
     pub acks_early: bool,
-    /// A server that lost its memory comes back under its old number.
+    /// Server bug: a restarted server keeps its old incarnation.
     pub reuses_incarnation: bool,
 }
 
@@ -62,56 +62,55 @@ pub struct Options {
 pub struct SimCluster {
     pub memory: ViewState,
     pub disk: ViewState,
-    /// Saved, not durable yet. One event's at most: what comes before they are durable might as
-    /// well come afterwards, since nobody has heard anything yet.
+    /// The records of at most one request that are not yet durable. Handling the next request
+    /// before the sync is equivalent to handling it afterward, since no reply has been sent.
     pending: Vec<Record>,
     held: Vec<HeldReply>,
-    /// Names that were given.
+    /// Incarnations that were sent in a reply.
     issued: BTreeSet<Incarnation>,
-    /// Views that somebody was told.
+    /// Views that a server may have received.
     published_views: BTreeSet<View>,
-    /// Everything any life has ever said.
+    /// Every ping sent so far.
     pub sent_pings: BTreeSet<Ping>,
     pub servers: [SimServer; NODES as usize],
-    /// The newest write that a client was told is done.
+    /// The newest write acknowledged to a client.
     last_acked_write: u8,
-    /// Deaths of servers, and names that nobody got, so far.
     restarts: u8,
     pub options: Options,
-    /// The rules that were broken on the way here.
+    /// The invariants violated on the path to this state.
     pub violations: BTreeSet<&'static str>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// A server dies and begins another life, with or without what was on its disk.
+    /// A server restarts, with or without its disk.
     Restart { node: u16, keeps_disk: bool },
-    /// A request for a name is heard, be it the first or a repetition.
+    /// The service receives a join, possibly a duplicate.
     Join { node: u16 },
-    /// Something that was said is heard, and the service believes this.
+    /// The service receives a ping and handles it with these suspicions.
     DeliverPing { ping: Ping, beliefs: Suspicions },
-    /// The service's records are durable; its answers leave.
+    /// The pending records become durable and the held replies are sent.
     Sync,
-    /// The service dies; so many of its pending records happen to be on the disk.
+    /// The service crashes and restarts. The first `kept` pending records survive.
     Crash { kept: usize },
-    /// An answer arrives at a member of the view in it.
+    /// A member of `view` receives it.
     Adopt { node: u16, view: View },
-    /// A primary gives its backup everything.
+    /// A primary transfers its state to its backup.
     Transfer { primary: u16, backup: u16 },
-    /// A client is told that a write is done.
+    /// A primary acknowledges a write to a client.
     Write { node: u16 },
 }
 
-pub const SUCCESSION: &str = "the primary was primary or backup before, or is the heir of one";
-pub const ACKNOWLEDGMENT: &str = "nobody else becomes primary before the acknowledgement";
-pub const ADOPTION: &str = "no view is replaced before its primary or its heir knows it";
+pub const SUCCESSION: &str = "a new primary is, or inherits from, a member of the previous view";
+pub const ACKNOWLEDGMENT: &str = "no failover occurs before the view is acknowledged";
+pub const ADOPTION: &str = "only a restart of its primary replaces an unadopted view";
 pub const VIEWS_DIFFER: &str = "consecutive views differ";
 pub const UNIQUE_INCARNATIONS: &str = "no incarnation is issued twice";
-pub const UNIQUE_VIEWS: &str = "a number stands for one view for ever";
-pub const NO_LOST_WRITES: &str = "whoever could answer a client has every acknowledged write";
+pub const UNIQUE_VIEWS: &str = "no view number is reused";
+pub const NO_LOST_WRITES: &str = "a server that can reply has every acknowledged write";
 
 impl SimCluster {
-    /// Nobody has come yet.
+    /// Creates a cluster in which no server has joined.
     pub fn empty(options: Options) -> Self {
         Self { options, ..Self::default() }
     }
@@ -126,7 +125,8 @@ impl SimCluster {
         (process.incarnation == Some(member.incarnation)).then_some((member.node.0, process))
     }
 
-    /// Whether the primary `life` could answer a client now; its backup may have to agree.
+    /// Returns whether `process` could reply to a client now. A synced backup must still be in the
+    /// same view.
     fn can_serve(&self, node: u16, process: &SimServer) -> bool {
         let alone = process.view.backup.is_none() || !process.is_backup_synced;
         let is_backup_in_view = || {
@@ -136,7 +136,7 @@ impl SimCluster {
         process.role(node) == Some(Role::Primary) && (alone || is_backup_in_view())
     }
 
-    /// Everything that server `node` may be saying just now is said.
+    /// Adds the current ping of `node` to the deliverable pings.
     fn send_ping(&mut self, node: u16) {
         let process = self.server_mut(node).clone();
         let Some(incarnation) = process.incarnation else { return };
@@ -145,7 +145,7 @@ impl SimCluster {
         let role = process.view.role(member);
         let inherited = if role == Role::Idle { process.inherited } else { Vec::new() };
         let (view, is_backup_synced) = (process.view.number, process.is_backup_synced);
-        // `is_backup_lost` says nothing that the belief in a dead backup does not do as well.
+        // `is_backup_lost` has the same effect as `is_backup_dead`, which is explored.
         self.sent_pings.insert(Ping {
             server,
             view,
@@ -163,12 +163,12 @@ impl SimCluster {
                         self.violations.insert(UNIQUE_INCARNATIONS);
                     }
                     self.issued.insert(incarnation);
-                    // An answer to an earlier life finds nobody; one that is late is as good as a
-                    // server that is not heard.
+                    // A reply to an earlier process is dropped. Late replies need no step of their
+                    // own: they are equivalent to delayed pings.
                     let process = self.server_mut(node);
                     if process.restart_count == restart_count && process.incarnation.is_none() {
                         process.incarnation = Some(incarnation);
-                        // Written down before the first ping leaves.
+                        // Logged before the first ping is sent.
                         if !process.incarnations_on_disk.is_empty() {
                             process.incarnations_on_disk.push(incarnation);
                         }
@@ -187,7 +187,7 @@ impl SimCluster {
         self.published_views.insert(view);
     }
 
-    /// A view was replaced at this ping: what the rules of the game say about it.
+    /// Checks the invariants of the view change that `ping` caused.
     fn check_view_change(&mut self, before: &View, ping: &Ping) {
         let after = self.memory.view.clone();
         let members = |view: &View| -> Vec<Member> { view.servers().map(|it| it.member).collect() };
@@ -207,7 +207,7 @@ impl SimCluster {
         if !is_same_primary && backup != Some(new) && !backup.is_some_and(inherits) {
             self.violations.insert(SUCCESSION);
         }
-        // What its primary really said, whatever the service remembers of it.
+        // Use the pings actually sent, not the service's record of them.
         let is_from_old_primary = |it: &&Ping| it.member() == old && it.view == before.number;
         let adopted = self.sent_pings.iter().any(|it| is_from_old_primary(&it));
         let acknowledged = self
@@ -223,7 +223,7 @@ impl SimCluster {
         }
     }
 
-    /// Something happens.
+    /// Applies `step` and records any violations.
     pub fn apply(&mut self, step: Step) {
         match step {
             Step::Restart { node, keeps_disk } => {
@@ -247,16 +247,16 @@ impl SimCluster {
                 };
             }
             Step::Adopt { node, view } => {
-                let incarnation = self.server_mut(node).incarnation.expect("a member has a name");
+                let incarnation = self.server_mut(node).incarnation.expect("a member has joined");
                 let process = self.server_mut(node);
                 process.is_backup_synced = false;
                 process.view = view;
                 match process.role(node) {
-                    // It begins to be filled; what it had is given up.
+                    // A new backup discards its state before the transfer.
                     Some(Role::Backup) => {
                         (process.last_write, process.incarnations_on_disk) = (0, Vec::new())
                     }
-                    // The first primary has everything there is: nothing.
+                    // The first primary starts with the complete, empty state.
                     _ if process.incarnations_on_disk.is_empty() => {
                         process.incarnations_on_disk = vec![incarnation]
                     }
@@ -301,7 +301,7 @@ impl SimCluster {
         }
     }
 
-    /// Something happens to the service.
+    /// Applies a step of the view service.
     fn apply_at_service(&mut self, step: Step) {
         match step {
             Step::Join { node } => {
@@ -323,23 +323,24 @@ impl SimCluster {
             }
             Step::Sync => {
                 for record in self.pending.drain(..) {
-                    self.disk.replay(record, false).expect("they continue the story");
+                    self.disk.replay(record, false).expect("the log is consistent");
                 }
                 self.release_replies();
             }
             Step::Crash { kept } => {
                 for record in self.pending.drain(..).take(kept) {
-                    self.disk.replay(record, false).expect("they continue the story");
+                    self.disk.replay(record, false).expect("the log is consistent");
                 }
                 self.held.clear();
                 self.memory = self.disk.clone();
                 self.publish(self.memory.view.clone());
             }
-            server => panic!("{server:?} is none of its business"),
+            server => panic!("{server:?} is not a step of the service"),
         }
     }
 
-    /// Whoever could be appointed, when `sender` pings: any life ever heard of, dead or not.
+    /// Returns all possible backup candidates: none, or any idle incarnation that ever pinged, dead
+    /// or alive.
     fn candidates(&self, sender: NodeId, is_backup_dead: bool) -> Vec<Option<Server>> {
         let view = &self.memory.view;
         let backup = view.backup.as_ref().filter(|_| !is_backup_dead).map(|it| it.member.node);
@@ -352,7 +353,7 @@ impl SimCluster {
         std::iter::once(None).chain(all.into_iter().map(|it| Some(it.clone()))).collect()
     }
 
-    /// Everything that may happen next.
+    /// Appends all enabled steps to `steps`.
     pub fn steps(&self, steps: &mut Vec<Step>) {
         if !self.pending.is_empty() {
             steps.push(Step::Sync);

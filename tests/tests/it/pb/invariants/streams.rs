@@ -1,4 +1,4 @@
-//! What primaries send their backups, and whether both make the same of it.
+//! Checks the replication stream from primary to backup: stream agreement and bounded queues.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,26 +18,26 @@ use viewservice::{Role, ViewNum};
 use super::is_last_chunk;
 use crate::{code_probes::CodeProbes, pb::node::Node};
 
-/// What may be in a queue beyond its limit: whatever one event adds to it.
+/// A queue may exceed its limit by as much as one event adds.
 const SLACK_ITEMS: u64 = 4;
 const SLACK_BYTES: usize = 4 << 20;
 
-/// What stands at a place: its fingerprint, and the request that it does.
+/// The hash of an item, and the client request that it applies, if any.
 type StreamEntry = (u64, Option<(SessionId, SeqNum)>);
 
-/// Every stream there was.
+/// The replication streams of all views.
 #[derive(Debug, Default)]
 pub(super) struct Streams {
     entries: BTreeMap<(ViewNum, Position), StreamEntry>,
     last_chunks: BTreeMap<ViewNum, Position>,
-    /// Forwards with a piece in them, by their first place.
+    /// The forwards that contained a chunk, by their first position.
     chunk_forwards: BTreeSet<(ViewNum, Position)>,
-    /// Of all items sent.
+    /// The total size of all forwarded items.
     pub(super) bytes: u64,
 }
 
 impl Streams {
-    /// A primary sends this.
+    /// Records a forward and checks that it agrees with earlier forwards of the same positions.
     pub(super) fn check_forward(
         &mut self,
         forward: &Forward,
@@ -54,7 +54,9 @@ impl Streams {
             };
             let entry = (hasher.finish(), request);
             if *self.entries.entry((view, position)).or_insert(entry) != entry {
-                return Err(format!("P3 stream: at {position:?} of view {view} is now {item:?}"));
+                return Err(format!(
+                    "stream agreement: {position:?} of view {view} became {item:?}"
+                ));
             }
             if is_last_chunk(item) {
                 self.last_chunks.insert(view, position);
@@ -68,12 +70,12 @@ impl Streams {
         Ok(())
     }
 
-    /// Where the last piece of the state stands in the stream of this view, once it was sent.
+    /// Returns the position of the final chunk of this view's state transfer, once it was sent.
     pub(super) fn last_chunk(&self, view: ViewNum) -> Option<Position> {
         self.last_chunks.get(&view).copied()
     }
 
-    /// The last request done at or before a place.
+    /// Returns the last client request at or before position `upto`.
     pub(super) fn last_request(
         &self,
         view: ViewNum,
@@ -84,20 +86,19 @@ impl Streams {
     }
 }
 
-/// P6: nothing that waits at a server grows without end.
 pub(super) fn check_queue_bounds(node: NodeId, server: &Replica) -> CheckResult {
     let (last, forwarded) = server.positions();
     let queued = server.memory_bytes() - server.state().bytes();
     if last.0 - forwarded.0 > MAX_QUEUE_ITEMS as u64 + SLACK_ITEMS {
-        return Err(format!("P6 bounds: {} places wait at {node}", last.0 - forwarded.0));
+        return Err(format!("bounded queues: {node} has {} items queued", last.0 - forwarded.0));
     }
     if queued > MAX_QUEUE_BYTES + MAX_PENDING_BYTES + SLACK_BYTES {
-        return Err(format!("P6 bounds: {queued} bytes wait at {node}"));
+        return Err(format!("bounded queues: {node} has {queued} bytes queued"));
     }
     Ok(())
 }
 
-/// P3: a primary and its backup, in the same view.
+/// Compares `server` with its primary or backup, if both are in the same view.
 pub(super) fn check_pair_agrees(
     node: NodeId,
     server: &Replica,
@@ -135,7 +136,7 @@ pub(super) fn check_pair_agrees(
     })
 }
 
-/// Whether a backup has exactly the part of its primary's state that it should have.
+/// Checks that the backup's state equals the transferred part of the primary's state.
 fn check_states_match(primary: &State, backup: &State) -> CheckResult {
     if backup.is_complete() {
         let is_equal = primary == backup;
@@ -147,5 +148,5 @@ fn check_states_match(primary: &State, backup: &State) -> CheckResult {
     };
     let transferred = primary.iter().take_while(|(key, _)| upto.is_none_or(|upto| *key < upto));
     let is_equal = transferred.eq(backup.iter());
-    if is_equal { Ok(()) } else { Err("the part that has travelled differs".into()) }
+    if is_equal { Ok(()) } else { Err("the transferred part differs".into()) }
 }

@@ -1,4 +1,4 @@
-//! How one view follows another.
+//! Checks the view service: unique views and incarnations, durability and view succession.
 
 use protocol::Lsn;
 use sim::{CheckResult, View};
@@ -8,11 +8,7 @@ use super::{Node, PbChecker};
 use crate::{code_probes::CodeProbes, pb::node::Record};
 
 impl PbChecker {
-    /// The view service tells somebody of a view: it is on its disk.
-    ///
-    /// # Errors
-    ///
-    /// V1 or V4.
+    /// Checks that a view that the service announces is durable and unique.
     pub(in crate::pb) fn check_announced_view(
         &mut self,
         view: &viewservice::View,
@@ -26,9 +22,7 @@ impl PbChecker {
             _ => None,
         });
         if view.number > on_disk.unwrap_or_default() {
-            return Err(format!(
-                "V4 durable: the service tells of {view}, its disk has {on_disk:?}"
-            ));
+            return Err(format!("durability: announced {view}, but the disk has {on_disk:?}"));
         }
         if view.number == ViewNum(0) {
             return Ok(());
@@ -37,11 +31,7 @@ impl PbChecker {
         self.check_view_is_unique(view)
     }
 
-    /// The view service issues an incarnation.
-    ///
-    /// # Errors
-    ///
-    /// V3 or V4.
+    /// Checks that a newly issued incarnation is durable and higher than all earlier ones.
     pub(in crate::pb) fn check_issued_incarnation(
         &mut self,
         incarnation: Incarnation,
@@ -64,7 +54,7 @@ impl PbChecker {
         Ok(())
     }
 
-    /// What the view service has become.
+    /// Checks the view service's new state against its previous state and its announcements.
     pub(super) fn check_service(
         &mut self,
         state: &ViewState,
@@ -74,7 +64,8 @@ impl PbChecker {
         let announced = self.views.last_key_value().map_or(ViewNum(0), |(number, _)| *number);
         if state.view.number < announced || state.last_incarnation < self.issued {
             return Err(format!(
-                "V1 views: the service is at {} and {} issued, after it told of view {announced} and {}",
+                "unique views: the service is at {} and incarnation {}, but has announced view \
+                 {announced} and incarnation {}",
                 state.view, state.last_incarnation, self.issued
             ));
         }
@@ -90,7 +81,7 @@ impl PbChecker {
         }
     }
 
-    /// V2: one view follows another.
+    /// Checks that `after` is a legal successor of `before`.
     fn check_succession(
         &self,
         before: &ViewState,
@@ -106,30 +97,30 @@ impl PbChecker {
         };
         let ((old, old_backup), (new, new_backup)) = (members(&before.view), members(&after.view));
         if after.view.number != before.view.number.next() {
-            return violation("a number is left out");
+            return violation("a view number was skipped");
         }
         if (old, old_backup) == (new, new_backup) {
-            return violation("nothing is different");
+            return violation("the members are unchanged");
         }
         let (Some(new), Some(old)) = (new, old) else {
-            return if new.is_none() { violation("nobody is primary") } else { Ok(()) };
+            return if new.is_none() { violation("there is no primary") } else { Ok(()) };
         };
         if new == old {
             let primary =
                 self.servers.get(&old.node).filter(|observed| observed.member == Some(old));
             return match primary {
                 Some(observed) if observed.view < before.view.number => {
-                    violation("its primary knew it not")
+                    violation("the primary had not adopted the old view")
                 }
                 _ => Ok(()),
             };
         }
         if new.supersedes(old) {
             probes.hit("primary resumed with its disk");
-            return if self.is_durable { Ok(()) } else { violation("there is nothing to inherit") };
+            return if self.is_durable { Ok(()) } else { violation("the primary restarted empty") };
         }
         if !before.is_acknowledged {
-            return violation("it was not acknowledged");
+            return violation("the old view was not acknowledged");
         }
         match old_backup {
             Some(backup) if new == backup => {
@@ -148,7 +139,7 @@ impl PbChecker {
                 probes.hit("backup back with its disk took over");
                 Ok(())
             }
-            _ => violation("its primary was neither primary nor backup before"),
+            _ => violation("the new primary was not in the old view"),
         }
     }
 }

@@ -14,9 +14,9 @@ use viewservice::{
 
 use super::{PbRunner, ScriptError, is_forward};
 
-/// `1#3`.
+/// Parses `NODE#INCARNATION`, such as `1#3`.
 fn parse_member(text: &str) -> Result<Member, ScriptError> {
-    let (node, incarnation) = text.split_once('#').ok_or("a life is missing")?;
+    let (node, incarnation) = text.split_once('#').ok_or("missing incarnation")?;
     let node = NodeId(node.parse()?);
     Ok(Member { node, incarnation: Incarnation(incarnation.parse()?) })
 }
@@ -33,15 +33,19 @@ fn parse_item(name: &str) -> Result<Item, ScriptError> {
                 Bytes::new(),
             ),
         },
-        other => return Err(format!("no item {other}").into()),
+        other => return Err(format!("unknown item {other}").into()),
     })
 }
 
 impl PbRunner {
-    /// `forge forward FROM TO view=V first=P [by=1#1] ITEM...`: `by` is who it says it comes from.
-    /// `forge answer FROM view=V upto=P`: to the forward that is held; `forge late TO`: to none.
-    /// `forge view TO view=V`: an answer of the view service that comes late. `forge question TO`:
-    /// what only the view service is asked. `forge join N`, `forge ping N#I`: to the view service.
+    /// Injects a message that a correct node would not send, or not at this time.
+    ///
+    /// - `forge forward FROM TO view=V first=P [by=1#1] ITEM...`: `by` is the claimed sender.
+    /// - `forge reply FROM view=V upto=P`: a reply to the held forward.
+    /// - `forge stale-reply TO view=V upto=P`: a reply that matches no pending forward.
+    /// - `forge view TO view=V`: a delayed reply from the view service.
+    /// - `forge get-view TO`: a request for the view service, sent to a server.
+    /// - `forge join N`, `forge ping N#I`: a request to the view service.
     pub(super) fn forge(&mut self, command: &Command) -> Result<(), ScriptError> {
         let mut args = command.consume_args();
         let mut key = |key: &str| -> Result<u64, ScriptError> {
@@ -51,7 +55,7 @@ impl PbRunner {
             (ViewNum(key("view")?), Position(key("first")?), Position(key("upto")?));
         let claimed_sender = args.take_key("by").map(parse_member).transpose()?;
         let mut next_arg =
-            || -> Result<&str, ScriptError> { Ok(args.next_pos().ok_or("a word is missing")?) };
+            || -> Result<&str, ScriptError> { Ok(args.next_pos().ok_or("missing argument")?) };
         let (kind, target) = (next_arg()?, next_arg()?);
         match kind {
             "forward" => {
@@ -65,17 +69,17 @@ impl PbRunner {
                     Forward { view, from: claimed_sender.unwrap_or(default_sender), first, items };
                 self.runner.inject_request(from, to, Request::Forward(forward));
             }
-            "answer" => {
+            "reply" => {
                 let backup: NodeId = NodeId(target.parse()?);
                 let forward = |from: NodeId, to: NodeId, text: &str| {
                     to == backup && is_forward(from, to, text)
                 };
                 let reply = Reply::Forward(Ok(ForwardReply { view, up_to }));
                 if !self.runner.forge_reply(forward, reply) {
-                    return Err("no forward is on its way".into());
+                    return Err("no forward is in flight".into());
                 }
             }
-            "late" => {
+            "stale-reply" => {
                 let reply = Reply::Forward(Ok(ForwardReply { view, up_to }));
                 let to = NodeId(target.parse()?);
                 self.runner.inject_reply(NodeId(2), to, CallId(u64::MAX), reply);
@@ -86,7 +90,7 @@ impl PbRunner {
                 let to = NodeId(target.parse()?);
                 self.runner.inject_reply(SERVICE_NODE, to, CallId(u64::MAX), Reply::View(pong));
             }
-            "question" => {
+            "get-view" => {
                 let request = Request::View(viewservice::Request::Get);
                 self.runner.inject_request(NodeId(9), NodeId(target.parse()?), request);
             }
@@ -108,12 +112,12 @@ impl PbRunner {
                 let ping = Request::View(viewservice::Request::Ping(ping));
                 self.runner.inject_request(member.node, SERVICE_NODE, ping);
             }
-            other => return Err(format!("nobody forges {other}").into()),
+            other => return Err(format!("unknown message kind {other}").into()),
         }
         args.reject_next()
     }
 
-    /// What the view service tells people.
+    /// Prints the current view and, during an outage, its cause.
     pub(super) fn print_status(&mut self) {
         let request = Request::View(viewservice::Request::Status);
         self.runner.submit(SERVICE_NODE, request);
@@ -127,7 +131,7 @@ impl PbRunner {
         let line = format!(
             "{}, {acknowledged}acknowledged{}",
             state.view,
-            stuck.map_or(String::new(), |reason| format!("; nobody serves: {reason}")),
+            stuck.map_or(String::new(), |reason| format!("; outage: {reason}")),
         );
         self.runner.print(&line);
     }

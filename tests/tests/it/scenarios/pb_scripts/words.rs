@@ -1,9 +1,9 @@
 //! What a stage prints, made short.
 
-/// Of so many equal letters only the number is shown.
+/// A longer run of one character is printed as `x*COUNT`.
 const MAX_RUN_LENGTH: usize = 32;
 
-/// Short forms of what Rust prints.
+/// Shortens the `Debug` output of messages and records.
 pub fn abbreviate(text: &str) -> String {
     let mut text = text.replace("-> n0  ", "-> service  ");
     for (long, short) in [
@@ -24,12 +24,12 @@ pub fn abbreviate(text: &str) -> String {
     ] {
         text = text.replace(long, short);
     }
-    // What is tried again and again is shown once.
+    // Show consecutive retries once.
     let mut lines: Vec<&str> = text.lines().collect();
     lines.dedup();
     let lines = lines.into_iter().map(|line| {
         let mut line = line.to_owned();
-        // A number in brackets is a number.
+        // Drop the parentheses around numbers.
         while let Some(at) = line.find('(')
             && let Some(end) = line[at..].find(')')
             && line[at + 1..at + end].chars().all(|c| c.is_ascii_digit())
@@ -42,7 +42,7 @@ pub fn abbreviate(text: &str) -> String {
             let (letter, length) = (line[run.clone()].chars().next(), run.len());
             line.replace_range(run, &format!("{}*{length}", letter.unwrap_or(' ')));
         }
-        // What was opened by a word that was left out is closed by nothing.
+        // Drop the closing parentheses of the wrappers that were removed above.
         let lost = line.strip_suffix("   LOST").map(str::len);
         let tail = lost.map_or(String::new(), |at| line.split_off(at));
         while line.ends_with(')') && line.matches(')').count() > line.matches('(').count() {
@@ -53,7 +53,7 @@ pub fn abbreviate(text: &str) -> String {
     lines.collect()
 }
 
-/// Where the same letter stands more often in a row than anybody wants to read.
+/// Finds the first run of one letter or digit that exceeds `MAX_RUN_LENGTH`.
 fn find_long_run(line: &str) -> Option<std::ops::Range<usize>> {
     let bytes = line.as_bytes();
     let mut from = 0;
