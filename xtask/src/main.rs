@@ -3,7 +3,7 @@
 //! Only `fix`, `golden` and `bench ... --write` change tracked files.
 
 mod bench;
-mod command;
+mod process;
 mod programs;
 mod test_all;
 mod tidy;
@@ -15,7 +15,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use clap::Parser;
-use command::{cargo, shown};
+use process::{cargo, run_inherited};
 
 /// Development commands of Synod.
 #[derive(Debug, Parser)]
@@ -23,17 +23,17 @@ use command::{cargo, shown};
 enum Command {
     /// Build and run all tests and checks. The last line is the verdict.
     TestAll {
-        /// Also run test programs that have not changed since they last passed.
+        /// Run all test programs, including those unchanged since they last passed.
         #[arg(long)]
         fresh: bool,
     },
-    /// Check dependencies between crates, lengths of files, and links in the documentation.
+    /// Check crate dependencies, file lengths, links, and the rules for names and prose.
     Tidy,
     /// Format the code and apply clippy's suggestions.
     Fix,
-    /// Rewrite golden files from what the tests do now. Review each changed line.
+    /// Rewrite golden files with the current output of the tests. Review each changed line.
     Golden {
-        /// Only tests whose name contains this.
+        /// Run only tests whose name contains this.
         name: Option<String>,
     },
     /// Search for failures with many more seeds and deeper searches than `test-all`.
@@ -41,31 +41,31 @@ enum Command {
         /// Start no new round after this many hours; 0 runs one round.
         #[arg(long, default_value_t = 4)]
         hours: u64,
-        /// Only these crates, by the name of their folder.
+        /// Run only the crates in these folders.
         crates: Vec<String>,
     },
     /// Run one test with one seed.
     Replay {
-        /// The full name of the test.
+        /// Run the test with this full name.
         test: String,
-        /// The seed that failed.
+        /// Use this seed.
         #[arg(long)]
         seed: u64,
         /// Print every simulated event.
         #[arg(long)]
         trace: bool,
     },
-    /// Activate each planted bug and show which test catches it.
-    Bugs,
+    /// Enable each mutant (a deliberate bug) and show which test catches it.
+    Mutants,
     /// Run servers and clients in virtual time: `--seeds A..B`, or `--seed N --trace`.
     Virtual(Arguments),
-    /// Measure a table (peers, core, wal, rpc, pb, shards, txn, lock), or run `synod bench`.
+    /// Measure a table (peers, core, wal, rpc, pb, shards, groups, txn, lock) or run `synod bench`.
     Bench(Arguments),
     /// Kill real processes at random under load: `--seconds N`, `--seed N`.
     Chaos(Arguments),
 }
 
-/// Arguments for the program that a command starts.
+/// Arguments that are passed on unchanged.
 #[derive(Debug, clap::Args)]
 struct Arguments {
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
@@ -92,7 +92,7 @@ impl Workspace {
     fn synod(&self, command: &str, arguments: &[String]) -> Result<bool> {
         let mut run = cargo(&self.root);
         run.args(["run", "--quiet", "--profile", "dist", "--package", "synod", "--", command]);
-        shown(run.args(arguments))
+        run_inherited(run.args(arguments))
     }
 }
 
@@ -107,7 +107,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs one command. The result is false if a check failed.
+/// Runs one command. Returns false if a check failed.
 fn run(command: Command) -> Result<bool> {
     let workspace = Workspace::find()?;
     match command {
@@ -117,27 +117,27 @@ fn run(command: Command) -> Result<bool> {
         Command::Golden { name } => golden(&workspace, name),
         Command::Soak { hours, crates } => programs::soak(&workspace, hours, &crates),
         Command::Replay { test, seed, trace } => programs::replay(&workspace, &test, seed, trace),
-        Command::Bugs => programs::bugs(&workspace),
-        Command::Virtual(given) => {
+        Command::Mutants => programs::mutants(&workspace),
+        Command::Virtual(rest) => {
             let mut run = cargo(&workspace.root);
             run.args(["run", "--quiet", "--package", "synod-virtual", "--"]);
-            shown(run.args(&given.arguments))
+            run_inherited(run.args(&rest.arguments))
         }
-        Command::Bench(given) => bench::run(&workspace, &given.arguments),
-        Command::Chaos(given) => workspace.synod("chaos", &given.arguments),
+        Command::Bench(rest) => bench::run(&workspace, &rest.arguments),
+        Command::Chaos(rest) => workspace.synod("chaos", &rest.arguments),
     }
 }
 
 fn fix(workspace: &Workspace) -> Result<bool> {
     let mut clippy = cargo(&workspace.root);
     clippy.args(["clippy", "--workspace", "--all-targets", "--fix"]);
-    let fixed = shown(clippy.args(["--allow-dirty", "--allow-staged"]))?;
+    let fixed = run_inherited(clippy.args(["--allow-dirty", "--allow-staged"]))?;
     // Last, since a suggestion may have to be formatted.
-    Ok(fixed & shown(cargo(&workspace.root).args(["fmt", "--all"]))?)
+    Ok(fixed & run_inherited(cargo(&workspace.root).args(["fmt", "--all"]))?)
 }
 
 fn golden(workspace: &Workspace, name: Option<String>) -> Result<bool> {
     let mut test = cargo(&workspace.root);
     test.args(["test", "--workspace", "--tests", "--no-fail-fast", "--"]).args(name);
-    shown(test.env("UPDATE_GOLDENFILES", "1"))
+    run_inherited(test.env("UPDATE_GOLDENFILES", "1"))
 }

@@ -1,4 +1,4 @@
-//! The test programs of the workspace, and the commands that run them with other seeds or bugs.
+//! The test programs of the workspace, and the commands that run them with other seeds or mutants.
 
 use std::{
     fs,
@@ -12,17 +12,17 @@ use serde_json::Value;
 
 use crate::{
     Workspace,
-    command::{cargo, isolated, limited, shown, stdout},
+    process::{cargo, isolated, run_inherited, run_with_timeout, stdout},
 };
 
 /// Tests whose names contain this measure real time. They run alone, after all others.
-pub(crate) const TIMING: &str = "timing_";
+pub(crate) const TIMING_PREFIX: &str = "timing_";
 
-/// The module of the tests that hunt planted bugs; see `sim::planted_bugs`.
-pub(crate) const HUNTS: &str = "planted_bugs::";
+/// The module of the tests that catch mutants; see `sim::mutants`.
+pub(crate) const MUTATION_TESTS: &str = "mutants::";
 
-/// The longest that one program may run in a soak round or a hunt.
-const LIMIT: Duration = Duration::from_secs(4 * 60 * 60);
+/// The timeout of one test program in `soak` and `mutants`.
+const TIMEOUT: Duration = Duration::from_secs(4 * 60 * 60);
 
 /// The test program of one package.
 #[derive(Debug)]
@@ -34,14 +34,14 @@ pub(crate) struct Program {
 }
 
 impl Program {
-    /// The command that runs it as cargo would.
+    /// Returns a command that runs the program as cargo would.
     pub(crate) fn command(&self) -> Command {
         let mut command = isolated(&self.path);
         command.current_dir(&self.folder).env("CARGO_MANIFEST_DIR", &self.folder);
         command
     }
 
-    /// How many of its tests these arguments select.
+    /// Counts the tests that `filter` selects.
     pub(crate) fn count(&self, filter: &[&str]) -> Result<usize> {
         Ok(stdout(self.command().arg("--list").args(filter))?.matches(": test\n").count())
     }
@@ -68,34 +68,34 @@ pub(crate) fn soak(workspace: &Workspace, hours: u64, only: &[String]) -> Result
     let mut programs = build(workspace)?;
     programs.retain(|program| only.is_empty() || only.contains(&program.name));
     ensure!(!programs.is_empty(), "no crate is called {}; name its folder", only.join(" or "));
-    let kept = workspace.target.join("soak");
-    fs::create_dir_all(&kept)?;
-    let (begun, mut failures) = (Instant::now(), 0);
+    let logs = workspace.target.join("soak");
+    fs::create_dir_all(&logs)?;
+    let (started, mut failures) = (Instant::now(), 0);
     // The round decides the seeds, so that each soak has new ones.
     for round in SystemTime::UNIX_EPOCH.elapsed()?.as_secs() / 60.. {
         for program in &programs {
             let mut failed = String::new();
-            for filter in [["--skip", TIMING], [TIMING, "--test-threads=1"]] {
+            for filter in [["--skip", TIMING_PREFIX], [TIMING_PREFIX, "--test-threads=1"]] {
                 let mut command = program.command();
                 command.arg("--include-ignored").args(filter).env("SYNOD_SOAK", round.to_string());
-                let ended = limited(&mut command, LIMIT)?;
-                failed.extend((!ended.succeeded()).then(|| ended.said()));
+                let result = run_with_timeout(&mut command, TIMEOUT)?;
+                failed.extend((!result.succeeded()).then(|| result.combined()));
             }
             let verdict = if failed.is_empty() { "ok    " } else { "FAILED" };
             println!(
                 "{verdict} {:>6} s  round {round}  {}",
-                begun.elapsed().as_secs(),
+                started.elapsed().as_secs(),
                 program.name
             );
             if !failed.is_empty() {
                 failures += 1;
-                let log = kept.join(format!("{}-{round}.log", program.name));
+                let log = logs.join(format!("{}-{round}.log", program.name));
                 fs::write(&log, &failed)?;
                 print_lines(&failed, "replay: ");
                 println!("the output is kept in {}", log.display());
             }
         }
-        if begun.elapsed().as_secs() / 3600 >= hours {
+        if started.elapsed().as_secs() / 3600 >= hours {
             break;
         }
     }
@@ -109,31 +109,32 @@ pub(crate) fn replay(workspace: &Workspace, test: &str, seed: u64, trace: bool) 
     for program in build(workspace)? {
         if program.count(&filter)? > 0 {
             let mut command = program.command();
-            // A failure may need the sizes of a soak round or a planted bug.
-            for name in ["SYNOD_SOAK", "SYNOD_PLANTED_BUG"] {
+            // A failure may need the sizes of a soak round or a mutant.
+            for name in ["SYNOD_SOAK", "SYNOD_MUTANT"] {
                 command.envs(std::env::var_os(name).map(|value| (name, value)));
             }
             command.args(filter).arg("--nocapture").env("SYNOD_SEED", seed.to_string());
-            results.push(shown(command.envs(trace.then_some(("SYNOD_TRACE", "1"))))?);
+            results.push(run_inherited(command.envs(trace.then_some(("SYNOD_TRACE", "1"))))?);
         }
     }
     ensure!(!results.is_empty(), "there is no test {test}; give the name that the failure printed");
     Ok(!results.contains(&false))
 }
 
-/// Runs the hunts alone, and prints how each bug was caught.
-pub(crate) fn bugs(workspace: &Workspace) -> Result<bool> {
-    let (mut caught, mut hunts) = (0, 0);
+/// Runs only the mutation tests, and prints how each mutant was caught.
+pub(crate) fn mutants(workspace: &Workspace) -> Result<bool> {
+    let (mut caught, mut mutation_tests) = (0, 0);
     for program in build(workspace)? {
-        let ended = limited(program.command().args([HUNTS, "--show-output"]), LIMIT)?;
-        hunts += program.count(&[HUNTS])?;
-        caught += print_lines(&ended.stdout, "caught ");
-        if !ended.succeeded() {
-            eprintln!("{}", ended.said());
+        let result =
+            run_with_timeout(program.command().args([MUTATION_TESTS, "--show-output"]), TIMEOUT)?;
+        mutation_tests += program.count(&[MUTATION_TESTS])?;
+        caught += print_lines(&result.stdout, "caught ");
+        if !result.succeeded() {
+            eprintln!("{}", result.combined());
         }
     }
-    println!("{caught} of {hunts} hunts caught their planted bug");
-    Ok(caught == hunts)
+    println!("{caught} of {mutation_tests} mutation tests caught their mutant");
+    Ok(caught == mutation_tests)
 }
 
 /// Prints the lines that begin with `prefix`, and counts them.

@@ -13,22 +13,22 @@ use anyhow::Result;
 
 use crate::{
     Workspace,
-    command::{Ended, cargo, limited},
-    programs::{self, HUNTS, Program, TIMING},
+    process::{ProcessOutput, cargo, run_with_timeout},
+    programs::{self, MUTATION_TESTS, Program, TIMING_PREFIX},
     tidy,
 };
 
-/// The longest a step may run before it is stopped.
-const LIMIT: Duration = Duration::from_secs(20 * 60);
+/// The timeout of one step.
+const TIMEOUT: Duration = Duration::from_secs(20 * 60);
 
 /// How many lines of a failed program's output are shown. The reason is at the end.
 const SHOWN_LINES: usize = 200;
 
 /// The program that mostly waits for processes, and how many of its tests run at once.
-const WAITING: (&str, &str) = ("synod", "8");
+const IO_BOUND_PROGRAM: (&str, &str) = ("synod", "8");
 
 /// The programs that take longest, which therefore start first.
-const LONGEST: [&str; 2] = ["synod", "tests"];
+const SLOWEST_PROGRAMS: [&str; 2] = ["synod", "tests"];
 
 /// The checks that cargo runs, with its arguments.
 const CHECKS: [(&str, &str); 6] = [
@@ -43,7 +43,7 @@ const CHECKS: [(&str, &str); 6] = [
 /// A name, and the command that must succeed.
 type Step<'a> = (&'a str, Command);
 
-/// What happened so far.
+/// The results so far, and the steps that remain.
 #[derive(Debug, Default)]
 struct Progress<'a> {
     left: Vec<&'a str>,
@@ -52,54 +52,54 @@ struct Progress<'a> {
     failures: Vec<&'a str>,
 }
 
-/// Runs everything to the end. The result is false if anything failed.
+/// Runs all steps, even after a failure. Returns false if anything failed.
 pub(crate) fn run(workspace: &Workspace, fresh: bool) -> Result<bool> {
-    let begun = Instant::now();
+    let started = Instant::now();
     println!("building the tests; then they run beside the checks, and timing tests run last");
     let mut programs = programs::build(workspace)?;
     let built = SystemTime::now();
-    println!("ok     {:>6.1} s  build", begun.elapsed().as_secs_f64());
-    programs.sort_by_key(|program| !LONGEST.contains(&&*program.name));
+    println!("ok     {:>6.1} s  build", started.elapsed().as_secs_f64());
+    programs.sort_by_key(|program| !SLOWEST_PROGRAMS.contains(&&*program.name));
 
     // A program's stamp has the time of the last run in which all its tests passed.
     let stamps = workspace.target.join("test-all");
     fs::create_dir_all(&stamps)?;
     let stamp = |program: &Program| stamps.join(program.path.file_name().unwrap_or_default());
-    let (mut tests, mut timing, mut hunts) = (Vec::new(), Vec::new(), 0);
+    let (mut tests, mut timing, mut mutation_tests) = (Vec::new(), Vec::new(), 0);
     for program in &programs {
-        hunts += program.count(&[HUNTS])?;
+        mutation_tests += program.count(&[MUTATION_TESTS])?;
         if !fresh && is_unchanged(workspace, program, &stamp(program)).unwrap_or(false) {
             println!("ok               {}: unchanged since it passed", program.name);
             continue;
         }
         File::create(stamp(program))?.set_modified(SystemTime::UNIX_EPOCH)?;
-        tests.push(test(program, ["--skip", TIMING]));
-        if program.count(&[TIMING])? > 0 {
-            timing.push(test(program, [TIMING, "--test-threads=1"]));
+        tests.push(test(program, ["--skip", TIMING_PREFIX]));
+        if program.count(&[TIMING_PREFIX])? > 0 {
+            timing.push(test(program, [TIMING_PREFIX, "--test-threads=1"]));
         }
     }
     let mut progress = run_steps(workspace, tests, timing);
     if !tidy::run(workspace)? {
-        progress.note("tidy", Duration::ZERO, 0, 1);
+        progress.record("tidy", Duration::ZERO, 0, 1);
     }
     for program in programs.iter().filter(|program| !progress.failures.contains(&&*program.name)) {
         File::create(stamp(program))?.set_modified(built)?;
     }
     if progress.failures.is_empty() {
-        println!("all {hunts} hunts caught their planted bug");
+        println!("all {mutation_tests} mutation tests caught their mutant");
     } else {
         println!("failed: {}", progress.failures.join(", "));
     }
-    println!("took {} s", begun.elapsed().as_secs());
+    println!("took {} s", started.elapsed().as_secs());
     println!("{} passed, {} failed", progress.passed, progress.failed);
     Ok(progress.failed == 0)
 }
 
 fn test<'a>(program: &'a Program, filter: [&str; 2]) -> Step<'a> {
     let mut command = program.command();
-    command
-        .args(filter)
-        .envs((program.name == WAITING.0).then_some(("RUST_TEST_THREADS", WAITING.1)));
+    command.args(filter).envs(
+        (program.name == IO_BOUND_PROGRAM.0).then_some(("RUST_TEST_THREADS", IO_BOUND_PROGRAM.1)),
+    );
     (&program.name, command)
 }
 
@@ -116,18 +116,18 @@ fn run_steps<'a>(
     });
     let left = tests.iter().chain(&checks).chain(&timing).map(|(name, _)| *name).collect();
     let progress = Mutex::new(Progress { left, ..Progress::default() });
-    let run = |(name, mut command): Step<'a>| match limited(&mut command, LIMIT) {
-        Ok(ended) => {
-            show_if_failed(&ended);
-            let (passed, failed) = count(&ended.stdout);
+    let run = |(name, mut command): Step<'a>| match run_with_timeout(&mut command, TIMEOUT) {
+        Ok(result) => {
+            show_if_failed(&result);
+            let (passed, failed) = count(&result.stdout);
             // A test that exits its process with status 0 would hide all tests after it.
-            let is_cut_off = ended.stdout.contains("running ") && passed == 0;
-            let failed = failed.max((is_cut_off || !ended.succeeded()).into());
-            lock(&progress).note(name, ended.took, passed, failed);
+            let is_cut_off = result.stdout.contains("running ") && passed == 0;
+            let failed = failed.max((is_cut_off || !result.succeeded()).into());
+            lock(&progress).record(name, result.elapsed, passed, failed);
         }
         Err(error) => {
             eprintln!("{error:#}");
-            lock(&progress).note(name, Duration::ZERO, 0, 1);
+            lock(&progress).record(name, Duration::ZERO, 0, 1);
         }
     };
     let queue = Mutex::new(tests.into_iter());
@@ -145,24 +145,25 @@ fn run_steps<'a>(
 
 /// Whether the program, its package and the pages that tests read are older than `stamp`.
 fn is_unchanged(workspace: &Workspace, program: &Program, stamp: &Path) -> Result<bool> {
-    let pages =
-        newest(&workspace.root.join("README.md"))?.max(newest(&workspace.root.join("docs"))?);
-    Ok(newest(&program.path)?.max(newest(&program.folder)?).max(pages) < newest(stamp)?)
+    let pages = last_modified(&workspace.root.join("README.md"))?
+        .max(last_modified(&workspace.root.join("docs"))?);
+    Ok(last_modified(&program.path)?.max(last_modified(&program.folder)?).max(pages)
+        < last_modified(stamp)?)
 }
 
-/// When this file, or anything in this folder, was last changed.
-fn newest(path: &Path) -> Result<SystemTime> {
+/// Returns the latest modification time of a file or of anything in a folder.
+fn last_modified(path: &Path) -> Result<SystemTime> {
     let mut changed = fs::metadata(path)?.modified()?;
     if path.is_dir() {
         for entry in fs::read_dir(path)? {
-            changed = changed.max(newest(&entry?.path())?);
+            changed = changed.max(last_modified(&entry?.path())?);
         }
     }
     Ok(changed)
 }
 
 impl<'a> Progress<'a> {
-    fn note(&mut self, name: &'a str, took: Duration, passed: u64, failed: u64) {
+    fn record(&mut self, name: &'a str, elapsed: Duration, passed: u64, failed: u64) {
         if let Some(at) = self.left.iter().position(|left| *left == name) {
             self.left.remove(at);
         }
@@ -171,7 +172,7 @@ impl<'a> Progress<'a> {
         let next = self.left[..self.left.len().min(4)].join(" ");
         println!(
             "{verdict} {:>6.1} s  {step:<26}{:>2} left  {next}",
-            took.as_secs_f64(),
+            elapsed.as_secs_f64(),
             self.left.len()
         );
         self.passed += passed;
@@ -180,7 +181,7 @@ impl<'a> Progress<'a> {
     }
 }
 
-/// How many tests passed and failed, by the `test result:` lines.
+/// Sums the passed and failed tests of all `test result:` lines.
 fn count(output: &str) -> (u64, u64) {
     let results = output.lines().filter(|line| line.starts_with("test result: "));
     let number = |line: &str, what: &str| {
@@ -193,9 +194,9 @@ fn count(output: &str) -> (u64, u64) {
 }
 
 /// Shows the end of what a failed program printed.
-fn show_if_failed(ended: &Ended) {
-    if !ended.succeeded() {
-        let output = ended.said();
+fn show_if_failed(result: &ProcessOutput) {
+    if !result.succeeded() {
+        let output = result.combined();
         let lines: Vec<&str> = output.lines().collect();
         for line in &lines[lines.len().saturating_sub(SHOWN_LINES)..] {
             eprintln!("    {line}");
@@ -203,7 +204,7 @@ fn show_if_failed(ended: &Ended) {
     }
 }
 
-/// A thread that panicked has already been reported.
+/// Locks `mutex`, ignoring poisoning: the panic has already been printed.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

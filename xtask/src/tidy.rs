@@ -1,4 +1,6 @@
-//! Checks that neither the compiler nor clippy does.
+//! `cargo xtask tidy`: checks of the repository that neither the compiler nor clippy makes.
+
+mod prose;
 
 use std::{fs, path::Path, process::Command};
 
@@ -7,13 +9,13 @@ use serde_json::Value;
 
 use crate::{
     Workspace,
-    command::{cargo, stdout},
+    process::{cargo, stdout},
 };
 
 /// The longest Rust file, in lines.
 const MAX_LINES: usize = 800;
 
-/// Paths of one machine. Written in two parts, so that this file does not contain them.
+/// Machine-specific paths. Written in two parts, so that this file does not contain them.
 const MACHINE_PATHS: [&str; 3] =
     [concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/ho", "me/")];
 
@@ -23,31 +25,32 @@ const ARCHITECTURE: &str = "docs/architecture.md";
 /// Crates that every crate may use in its tests.
 const TEST_TOOLS: [&str; 2] = ["sim", "histcheck"];
 
-/// Runs all checks and prints what they find. The result is false if they found anything.
+/// Runs all checks and prints what they find. Returns false if they found anything.
 pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
     let mut git = Command::new("git");
     git.current_dir(&workspace.root);
     git.args(["ls-files", "--cached", "--others", "--exclude-standard"]);
     let (mut findings, mut files) = (Vec::new(), Vec::new());
     for path in stdout(&mut git)?.lines() {
-        // Deleted files are listed until the deletion is committed; binary files are no text.
+        // Deleted files are listed until the deletion is committed; binary files are skipped.
         let Ok(text) = fs::read_to_string(workspace.root.join(path)) else { continue };
         if path.ends_with(".rs") && text.lines().count() > MAX_LINES {
             findings.push(format!("{path}: more than {MAX_LINES} lines"));
         }
         for machine in MACHINE_PATHS.iter().filter(|known| names_path(&text, known)) {
-            findings.push(format!("{path}: {machine} is a path of one machine"));
+            findings.push(format!("{path}: {machine} is a machine-specific path"));
         }
         if path.ends_with(".md") {
             findings.extend(broken_links(&workspace.root, path, &text));
         }
+        findings.extend(prose::check(path, &text));
         files.push((path.to_owned(), text));
     }
-    findings.extend(unhunted_bugs(&files));
+    findings.extend(untested_mutants(&files));
     findings.extend(stale_scripts(&files));
     findings.extend(unreachable_tests(&files));
-    let mut ask = cargo(&workspace.root);
-    let metadata = stdout(ask.args(["metadata", "--format-version", "1", "--no-deps"]))?;
+    let mut cargo = cargo(&workspace.root);
+    let metadata = stdout(cargo.args(["metadata", "--format-version", "1", "--no-deps"]))?;
     let page = fs::read_to_string(workspace.root.join(ARCHITECTURE)).context(ARCHITECTURE)?;
     findings.extend(undeclared_dependencies(&page, &serde_json::from_str(&metadata)?));
     findings.iter().for_each(|finding| println!("{finding}"));
@@ -57,8 +60,8 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
 /// The path and the text of each file.
 type Files = [(String, String)];
 
-/// The text behind each `marker` in the files whose path ends with `suffix`, each with its path.
-fn behind<'a>(files: &'a Files, suffix: &str, marker: &str) -> Vec<(&'a str, &'a str)> {
+/// Returns the text after each `marker` in the files whose path ends with `suffix`, each with its path.
+fn text_after<'a>(files: &'a Files, suffix: &str, marker: &str) -> Vec<(&'a str, &'a str)> {
     let files =
         files.iter().filter(|(path, _)| path.ends_with(suffix) && !path.starts_with("xtask"));
     files
@@ -66,19 +69,20 @@ fn behind<'a>(files: &'a Files, suffix: &str, marker: &str) -> Vec<(&'a str, &'a
         .collect()
 }
 
-/// Planted bugs that no `sim::planted_bugs!` lists.
-fn unhunted_bugs(files: &Files) -> Vec<String> {
-    let lists = behind(files, ".rs", "sim::planted_bugs!");
+/// Finds mutants that no `sim::mutants!` lists.
+fn untested_mutants(files: &Files) -> Vec<String> {
+    let lists = text_after(files, ".rs", "sim::mutants!");
     let lists = lists.iter().filter_map(|(_, rest)| rest.split(['}', ')']).next());
-    let hunted: Vec<&str> = lists.flat_map(|list| list.split(['[', ']', ',', ' ', '\n'])).collect();
-    let unhunted = |(path, rest): (&str, &str)| {
+    let tested: Vec<&str> = lists.flat_map(|list| list.split(['[', ']', ',', ' ', '\n'])).collect();
+    let untested = |(path, rest): (&str, &str)| {
         let bug = rest.split('"').next()?;
-        (!hunted.contains(&&*bug.replace('-', "_"))).then(|| format!("{path}: no test hunts {bug}"))
+        (!tested.contains(&&*bug.replace('-', "_")))
+            .then(|| format!("{path}: no test catches {bug}"))
     };
-    behind(files, ".rs", "planted::is(\"").into_iter().filter_map(unhunted).collect()
+    text_after(files, ".rs", "mutants::is_enabled(\"").into_iter().filter_map(untested).collect()
 }
 
-/// Blocks marked `<!-- script: NAME -->` that differ from the golden script of that name.
+/// Finds blocks marked `<!-- script: NAME -->` that differ from the golden script of that name.
 fn stale_scripts(files: &Files) -> Vec<String> {
     let stale = |(page, rest): (&str, &str)| {
         let (line, rest) = rest.split_once('\n')?;
@@ -91,15 +95,15 @@ fn stale_scripts(files: &Files) -> Vec<String> {
         (!scripts.any(|(_, script)| script.contains(shown)))
             .then(|| format!("{page}: {name}.txt has changed"))
     };
-    behind(files, ".md", "<!-- script: ").into_iter().filter_map(stale).collect()
+    text_after(files, ".md", "<!-- script: ").into_iter().filter_map(stale).collect()
 }
 
-/// Unit tests in crates that build none.
+/// Finds unit tests in crates with `test = false`.
 fn unreachable_tests(files: &Files) -> Vec<String> {
-    let manifests = behind(files, "Cargo.toml", "\ntest = false");
+    let manifests = text_after(files, "Cargo.toml", "\ntest = false");
     let sources: Vec<_> =
         manifests.iter().map(|(path, _)| path.replace("Cargo.toml", "src")).collect();
-    let tests = behind(files, ".rs", "#[cfg(test)]").into_iter();
+    let tests = text_after(files, ".rs", "#[cfg(test)]").into_iter();
     let unreachable = tests.filter(|(path, _)| sources.iter().any(|src| path.starts_with(src)));
     unreachable
         .map(|(path, _)| format!("{path}: unit tests never run here; move them to tests/it"))
@@ -112,7 +116,7 @@ fn names_path(text: &str, folder: &str) -> bool {
         .any(|(at, _)| !text[..at].ends_with(|c: char| c.is_alphanumeric() || ".-_".contains(c)))
 }
 
-/// Relative links to files that do not exist.
+/// Finds relative links to files that do not exist.
 fn broken_links(root: &Path, page: &str, text: &str) -> Vec<String> {
     let folder = root.join(page).parent().unwrap_or(root).to_owned();
     let outside_code = text.split("```").step_by(2);
@@ -123,7 +127,7 @@ fn broken_links(root: &Path, page: &str, text: &str) -> Vec<String> {
     broken.map(|link| format!("{page}: the link to {link} is broken")).collect()
 }
 
-/// Dependencies between crates that the table in the documentation does not allow.
+/// Finds dependencies between crates that the table in the documentation does not allow.
 fn undeclared_dependencies(page: &str, metadata: &Value) -> Vec<String> {
     let mut findings = Vec::new();
     let packages = || metadata["packages"].as_array().into_iter().flatten();
@@ -148,7 +152,7 @@ fn undeclared_dependencies(page: &str, metadata: &Value) -> Vec<String> {
     findings
 }
 
-/// What a crate may depend on, by the table row whose first cell names it.
+/// Returns the dependencies that the table allows for the crate `name`.
 fn allowed<'a>(page: &'a str, name: &str) -> Option<Vec<&'a str>> {
     let quoted = |cell: &'a str| cell.split('`').skip(1).step_by(2).collect::<Vec<_>>();
     let rows = page.lines().skip_while(|line| !line.starts_with("| crate | may")).skip(2);
@@ -168,7 +172,7 @@ mod tests {
                          | `c` | `a` |\n| `d` | all |\n";
 
     #[test]
-    fn a_dependency_that_the_table_does_not_allow_is_found() {
+    fn undeclared_dependency_is_found() {
         let package = |name: &str, on: &str, kind: Option<&str>| {
             json!({ "name": name, "manifest_path": format!("/x/crates/{name}/Cargo.toml"),
                     "dependencies": [{ "name": on, "kind": kind }, { "name": "serde" }] })
@@ -186,23 +190,26 @@ mod tests {
     }
 
     #[test]
-    fn unhunted_bugs_stale_scripts_and_unreachable_tests_are_found() {
+    fn untested_mutants_stale_scripts_and_unreachable_tests_are_found() {
         let files = [
             ("a/Cargo.toml", "[lib]\ntest = false"),
-            ("a/src/lib.rs", "planted::is(\"x-y\") planted::is(\"x\") #[cfg(test)]"),
-            ("a/tests/it.rs", "sim::planted_bugs! { \"t\" => [x_y] } #[cfg(test)]"),
+            (
+                "a/src/lib.rs",
+                "mutants::is_enabled(\"x-y\") mutants::is_enabled(\"x\") #[cfg(test)]",
+            ),
+            ("a/tests/it.rs", "sim::mutants! { \"t\" => [x_y] } #[cfg(test)]"),
             ("a/s.txt", "new\n"),
             ("new.md", "<!-- script: s -->\n```text\nnew\n```"),
             ("old.md", "<!-- script: s -->\n\n```text\nold\n```"),
         ];
         let files = files.map(|(path, text)| (path.to_owned(), text.to_owned()));
-        assert_eq!(unhunted_bugs(&files), ["a/src/lib.rs: no test hunts x"]);
+        assert_eq!(untested_mutants(&files), ["a/src/lib.rs: no test catches x"]);
         assert_eq!(stale_scripts(&files), ["old.md: s.txt has changed"]);
         assert_eq!(unreachable_tests(&files).len(), 1);
     }
 
     #[test]
-    fn a_path_is_not_part_of_an_address() {
+    fn url_does_not_count_as_path() {
         assert!(names_path("see /srv/x", "/srv/"));
         assert!(!names_path("https://example.org/srv/x", "/srv/"));
     }

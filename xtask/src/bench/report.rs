@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 
 use super::{PAGE, Plan};
-use crate::{Workspace, command::stdout};
+use crate::{Workspace, process::stdout};
 
 /// Describes date, commit and hardware, without identifying the machine.
 pub(super) fn environment(workspace: &Workspace) -> Result<String> {
@@ -19,7 +19,7 @@ pub(super) fn environment(workspace: &Workspace) -> Result<String> {
         let (_, value) = text.lines().find(|line| line.starts_with(name))?.split_once(':')?;
         Some(value.trim().trim_end_matches(" kB").to_owned())
     };
-    let changes = last_line("git", &["status", "--porcelain", "--", ".", &format!(":!{PAGE}")]);
+    let changes = last_line("git", &["status", "--porcelain", "--", ".", ":!docs"]);
     let kib: f64 = field("/proc/meminfo", "MemTotal").map_or(Ok(0.0), |kib| kib.parse())?;
     Ok(format!(
         "Measured {} at commit {}{}: {} cores ({}), {:.0} GiB, {}, {}.",
@@ -69,7 +69,7 @@ pub(super) fn table(plan: &Plan<'_>, rows: &[Value]) -> Result<String> {
 }
 
 /// The middle value; of an even number of values the lower one.
-fn median(values: &[f64]) -> f64 {
+pub(super) fn median(values: &[f64]) -> f64 {
     *values.to_vec().select_nth_unstable_by((values.len() - 1) / 2, f64::total_cmp).1
 }
 

@@ -13,7 +13,8 @@ pub(super) struct Topic {
     pub(super) columns: &'static [&'static str],
 }
 
-const STORE: &[&str] = &["p50_ms", "p99_ms", "server_cpu_us_per_op", "client_cpu_us_per_op"];
+const STORE_COLUMNS: &[&str] =
+    &["p50_ms", "p99_ms", "server_cpu_us_per_op", "client_cpu_us_per_op"];
 
 pub(super) const TOPICS: &[Topic] = &[
     Topic {
@@ -23,7 +24,7 @@ pub(super) const TOPICS: &[Topic] = &[
         grids: &[
             "--op put,get --clients 1,16,64,256 --size 256 --keys 10000 --warmup 1.5 --seconds 4",
         ],
-        columns: STORE,
+        columns: STORE_COLUMNS,
     },
     Topic {
         name: "core",
@@ -57,14 +58,23 @@ pub(super) const TOPICS: &[Topic] = &[
         feature: None,
         sides: &[("pair", "--store pb"), ("memory", "--store pb --in-memory"), ("paxos", "put")],
         grids: &["--clients 1,64 --seconds 3"],
-        columns: STORE,
+        columns: STORE_COLUMNS,
     },
     Topic {
         name: "shards",
         feature: None,
+        sides: &[("put", "put"), ("txn", "txn")],
+        grids: &[
+            "--round-trip 0ms,2ms --shards 2,256,1024,4096 --groups 2 --clients 64 --seconds 3",
+        ],
+        columns: STORE_COLUMNS,
+    },
+    Topic {
+        name: "groups",
+        feature: None,
         sides: &[("colocated", "put --colocated"), ("separate", "put")],
         grids: &["--round-trip 0ms,2ms --groups 1,2,4,8 --clients 256 --seconds 3"],
-        columns: STORE,
+        columns: STORE_COLUMNS,
     },
     Topic {
         name: "txn",
@@ -78,13 +88,13 @@ pub(super) const TOPICS: &[Topic] = &[
             "--clients 1 --round-trip 0ms,2ms --cross 0,100 --groups 2 --seconds 3",
             "--clients 64 --round-trip 0ms,2ms --cross 0,10,50,100 --groups 2 --seconds 3",
         ],
-        columns: STORE,
+        columns: STORE_COLUMNS,
     },
     Topic {
         name: "lock",
         feature: None,
         sides: &[("lock", "lock")],
         grids: &["--keys 10000,1 --clients 1,64 --seconds 3"],
-        columns: STORE,
+        columns: STORE_COLUMNS,
     },
 ];

@@ -60,7 +60,7 @@ fn main() -> Result<()> {
 
 async fn measure_synod(dir: &Path, count: u64) -> Result<Value> {
     let mut nodes = Processes::new(dir, 3, 1)?.program(&flag::<PathBuf>("--synod")?);
-    cluster::start(&mut nodes, 1).await?;
+    cluster::start(&mut nodes, 1, None).await?;
     let connect =
         |seed| kvpaxos::Connections::new(Arc::new(net::Tcp), 1, nodes.peers.0.clone(), seed);
     let connections: Vec<_> = (1..=count).map(connect).collect();

@@ -1,0 +1,147 @@
+//! Runs child processes, with a timeout and captured output.
+
+use std::{
+    io::Read,
+    os::unix::process::CommandExt,
+    path::Path,
+    process::{Child, Command, ExitStatus, Stdio},
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, bail};
+
+/// The time between two checks whether a child has exited.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Returns a command that runs cargo in `root`.
+pub(crate) fn cargo(root: &Path) -> Command {
+    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    cargo.current_dir(root);
+    // `cargo run` set these for xtask. They are wrong for a nested cargo.
+    for name in ["CARGO_MANIFEST_DIR", "CARGO_MANIFEST_PATH", "CARGO_PKG_NAME"] {
+        cargo.env_remove(name);
+    }
+    cargo
+}
+
+/// Returns a command without the environment variables that change tests and benchmarks.
+pub(crate) fn isolated(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        if name.as_encoded_bytes().starts_with(b"SYNOD_") || name == "UPDATE_GOLDENFILES" {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
+/// Runs a program and returns its standard output. Fails if the program fails.
+pub(crate) fn stdout(command: &mut Command) -> Result<String> {
+    let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
+    if !output.status.success() {
+        bail!("{command:?} failed:\n{}", String::from_utf8_lossy(&output.stderr));
+    }
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+/// Runs a program in the foreground and returns whether it succeeded.
+pub(crate) fn run_inherited(command: &mut Command) -> Result<bool> {
+    Ok(command.status().with_context(|| format!("cannot run {command:?}"))?.success())
+}
+
+/// The exit status and output of a program.
+#[derive(Debug)]
+pub(crate) struct ProcessOutput {
+    /// `None` if the program was killed at its timeout.
+    pub(crate) status: Option<ExitStatus>,
+    pub(crate) stdout: String,
+    pub(crate) stderr: String,
+    pub(crate) elapsed: Duration,
+}
+
+impl ProcessOutput {
+    pub(crate) fn succeeded(&self) -> bool {
+        self.status.is_some_and(|status| status.success())
+    }
+
+    /// Returns standard output followed by standard error.
+    pub(crate) fn combined(&self) -> String {
+        let stopped = if self.status.is_none() { "\n(killed at its timeout)\n" } else { "" };
+        format!("{}{}{stopped}", self.stdout, self.stderr)
+    }
+}
+
+/// Runs a program and captures its output. After `timeout`, kills it and its children.
+pub(crate) fn run_with_timeout(command: &mut Command, timeout: Duration) -> Result<ProcessOutput> {
+    let started = Instant::now();
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
+    let mut child = command.spawn().with_context(|| format!("cannot run {command:?}"))?;
+    let stdout = spawn_reader(child.stdout.take());
+    let stderr = spawn_reader(child.stderr.take());
+    let status = loop {
+        if let Some(status) = child.try_wait()? {
+            break Some(status);
+        }
+        if started.elapsed() >= timeout {
+            kill_group(&mut child)?;
+            break None;
+        }
+        thread::sleep(POLL_INTERVAL);
+    };
+    let elapsed = started.elapsed();
+    Ok(ProcessOutput { status, stdout: join_reader(stdout), stderr: join_reader(stderr), elapsed })
+}
+
+/// Kills the child's process group, so that no server started by a test survives.
+fn kill_group(child: &mut Child) -> Result<()> {
+    let group = format!("-{}", child.id());
+    let stopped = Command::new("kill").args(["-KILL", "--", &group]).status();
+    if !stopped.is_ok_and(|status| status.success()) {
+        child.kill()?;
+    }
+    child.wait()?;
+    Ok(())
+}
+
+type Reader = thread::JoinHandle<String>;
+
+fn spawn_reader(from: Option<impl Read + Send + 'static>) -> Option<Reader> {
+    let mut from = from?;
+    Some(thread::spawn(move || {
+        let mut bytes = Vec::new();
+        // After a read error, keep the output so far.
+        let _ = from.read_to_end(&mut bytes);
+        String::from_utf8_lossy(&bytes).into_owned()
+    }))
+}
+
+fn join_reader(reader: Option<Reader>) -> String {
+    reader.and_then(|reader| reader.join().ok()).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{process::Command, time::Duration};
+
+    use super::run_with_timeout;
+
+    #[test]
+    fn output_and_exit_code_are_captured() {
+        let mut command = Command::new("sh");
+        command.args(["-c", "echo out; echo err >&2; exit 3"]);
+        let result = run_with_timeout(&mut command, Duration::from_secs(60)).expect("sh runs");
+        assert_eq!(result.status.and_then(|status| status.code()), Some(3));
+        assert_eq!((result.stdout.as_str(), result.stderr.as_str()), ("out\n", "err\n"));
+    }
+
+    #[test]
+    fn timeout_kills_program_and_children() {
+        let mut command = Command::new("sh");
+        // The child holds the pipe open: reading would never end if it survived.
+        command.args(["-c", "sleep 1000 & sleep 1000"]);
+        let result = run_with_timeout(&mut command, Duration::from_millis(20)).expect("sh runs");
+        assert!(result.status.is_none() && !result.succeeded());
+        assert!(result.elapsed < Duration::from_secs(100));
+    }
+}
