@@ -21,10 +21,7 @@ pub fn run_scripts<R: Runner>(folder: &str, runner: impl Fn() -> R) -> String {
         println!("{}", path.display());
         goldenscript::run(&mut runner(), &path).expect("the script runs");
         let text = fs::read_to_string(&path).expect("a script");
-        assert!(
-            text.starts_with("a script must start with a comment that describes it"),
-            "the first line must say what the script shows"
-        );
+        assert!(text.starts_with("# "), "a script must start with a comment that describes it");
         assert!(text.lines().count() <= MAX_LINES, "the script is too long");
         all += &text;
     }
