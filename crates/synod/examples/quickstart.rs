@@ -9,9 +9,8 @@ use std::{error::Error, path::Path, process::ExitCode};
 
 use histcheck::{Action, check};
 use synod::{
-    processes::Processes,
     store::Connections,
-    testbed::{Recorder, RecordingClient, cluster},
+    testbed::{Recorder, RecordingClient, cluster, processes::Processes},
 };
 
 #[cfg_attr(test, allow(dead_code, reason = "the test calls `quickstart`"))]

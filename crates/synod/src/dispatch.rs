@@ -11,12 +11,17 @@ use tokio::runtime::{Builder, Runtime};
 use tracing_subscriber::{filter::Targets, prelude::*};
 
 use crate::{
-    bench, chaos, check,
-    cli::{self, CheckCommand, Cli, CliCommand, StoreFlags},
-    cluster, config, demo,
+    cli::{self, Cli, CliCommand},
+    commands::{
+        bench, chaos,
+        check::{self, CheckCommand},
+        cluster, demo, kv, load, lock, node, shell, snapshot, status, txn, wal,
+    },
+    config,
     error::CliError,
-    kv, load, lock, logtool, node, output, pb, processes, shell, snapshottool, status, txn,
-    version,
+    flags::StoreFlags,
+    output,
+    testbed::processes,
 };
 
 /// The soft limit of open files is raised to this number, if the hard limit allows it.
@@ -66,7 +71,7 @@ fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
         CliCommand::Init(flags) => node::init(&flags, format),
         CliCommand::Kv(flags) => block_on(pin!(node::run_kv(&flags, format))),
         CliCommand::View(flags) => block_on(pin!(node::run_view(&flags, format))),
-        CliCommand::Pb(flags) => block_on(pin!(pb::run(&flags, format))),
+        CliCommand::Pb(flags) => block_on(pin!(node::run_pb(&flags, format))),
         CliCommand::Master(flags) => block_on(pin!(node::run_master(&flags, format))),
         CliCommand::Shard(flags) => block_on(pin!(node::run_shard(&flags, format))),
         CliCommand::Cluster(flags) => block_on(pin!(cluster::run(flags, format))),
@@ -77,15 +82,11 @@ fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
             block_on(pin!(kv::run(command, &store_flags, globals)))
         }
         CliCommand::Txn(flags) => block_on(pin!(txn::run(&flags, format))),
-        CliCommand::Shell(args) => {
-            block_on(pin!(shell::run(&args.flags, &args.store_flags, globals)))
-        }
-        CliCommand::Load(args) => {
-            block_on(pin!(load::run(&args.flags, &args.store_flags, globals)))
-        }
+        CliCommand::Shell(flags) => block_on(pin!(shell::run(&flags, globals))),
+        CliCommand::Load(flags) => block_on(pin!(load::run(&flags, globals))),
         CliCommand::Status(flags) => block_on(pin!(status::run(&flags, globals))),
-        CliCommand::Wal(flags) => logtool::run(&flags, format),
-        CliCommand::Snapshot(flags) => block_on(pin!(snapshottool::run(&flags, globals))),
+        CliCommand::Wal(flags) => wal::run(&flags, format),
+        CliCommand::Snapshot(flags) => block_on(pin!(snapshot::run(&flags, globals))),
         CliCommand::Check(flags) => {
             let CheckCommand::History { file, html } = flags.command;
             check::check_history(&file, html.as_deref(), format)
@@ -93,7 +94,7 @@ fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
         CliCommand::Bench(flags) => block_on(pin!(bench::run(&flags, globals))),
         CliCommand::Demo(flags) => block_on(pin!(demo::run(&flags, format))),
         CliCommand::Chaos(flags) => block_on(pin!(chaos::run(&flags, globals))),
-        CliCommand::Completions { shell } => version::completions(shell),
-        CliCommand::Version { verbose } => version::run(verbose, format),
+        CliCommand::Completions { shell } => cli::print_completions(shell),
+        CliCommand::Version { verbose } => cli::print_version(verbose, format),
     }
 }

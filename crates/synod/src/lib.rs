@@ -34,39 +34,23 @@
 /// Replaces `std::eprintln!`, which panics if standard error is closed. This version ignores the
 /// error.
 macro_rules! eprintln {
-    ($($words:tt)*) => {{
+    ($($arguments:tt)*) => {{
         use std::io::Write as _;
-        let _ = writeln!(std::io::stderr(), $($words)*);
+        let _ = writeln!(std::io::stderr(), $($arguments)*);
     }};
 }
 
-pub mod bench;
-pub mod chaos;
-pub mod check;
 pub mod cli;
-mod cluster;
+pub mod commands;
 pub mod config;
-pub mod demo;
 mod dispatch;
 pub mod error;
-mod kv;
+pub mod flags;
 mod line_editor;
-mod load;
-mod lock;
-pub mod logtool;
 pub mod membership;
-mod node;
 pub mod output;
-mod pb;
-pub mod processes;
-mod records;
-mod shell;
-pub mod snapshottool;
-mod status;
 pub mod store;
 pub mod testbed;
-mod txn;
-mod version;
 
 pub use dispatch::main;
 

@@ -8,8 +8,8 @@ use std::io::{self, IsTerminal, Write};
 use serde_json::Value;
 
 use crate::{
-    cli::Format,
     error::{CliError, Exit},
+    flags::Format,
 };
 
 /// Returns the requested format. The default is a table on a terminal, otherwise plain text.

@@ -9,9 +9,9 @@ use shardkv::ShardId;
 use txn2pc::{MiniTransaction, Op, OpResult};
 
 use crate::{
-    cli::{StoreFlags, StoreKind},
     config::Addresses,
     error::{CliError, Exit},
+    flags::{StoreFlags, StoreKind},
 };
 
 const MISSING_PEERS: &str = "--peers is missing: give 1=HOST:PORT,2=..., or choose another --store";
@@ -46,7 +46,7 @@ pub enum StoreAddr {
 
 impl StoreAddr {
     /// Reads the address from the flags. Fails if the flag for this kind of store is missing.
-    pub fn from_flags(kind: StoreKind, flags: &StoreFlags) -> Result<Self, CliError> {
+    pub(crate) fn from_flags(kind: StoreKind, flags: &StoreFlags) -> Result<Self, CliError> {
         let StoreFlags { peers, view, master, client } = flags.clone();
         let cluster = client.cluster;
         let store_addr = match kind {

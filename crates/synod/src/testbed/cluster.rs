@@ -14,11 +14,13 @@ use shardmaster::Change;
 use tokio::time::timeout;
 use viewservice::{SERVICE_NODE, ViewNum};
 
-use super::check_failed;
+use super::{
+    check_failed,
+    processes::{Processes, Topology},
+};
 use crate::{
     config::Addresses,
     error::CliError,
-    processes::{Processes, Topology},
     store::{Connections, StoreAddr},
 };
 

@@ -8,12 +8,12 @@ use serde_json::json;
 use super::{
     Recorder, RecordingClient, Testbed, Workload, check_failed,
     cluster::{self, TIMEOUT},
+    measure::Latencies,
     workload::{SHARED_KEYS, private_key, shared_key},
 };
 use crate::{
-    bench::measure::Latencies,
-    cli::Format,
     error::{CliError, Exit},
+    flags::Format,
     output::{self, Color},
     store::Connections,
 };

@@ -3,9 +3,9 @@
 use std::{path::Path, time::Duration};
 
 use serde_json::{Value, json};
-use synod::{
-    bench::measure::{Latencies, measure},
-    testbed::check_failed,
+use synod::testbed::{
+    check_failed,
+    measure::{Latencies, measure},
 };
 
 use crate::{

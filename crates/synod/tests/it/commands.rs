@@ -136,7 +136,7 @@ fn invalid_command_lines_are_usage_errors() {
 
 #[test]
 fn check_renders_history_and_faults_as_html() {
-    let host = TestCluster::unstarted(synod::processes::Topology::Kv, 1);
+    let host = TestCluster::unstarted(synod::testbed::processes::Topology::Kv, 1);
     let history = r#"{"mark":"killed replica 2","at":2,"until":9,"kind":"kill"}
 {"id":1,"client":1,"call":1,"return":2,"op":"put","key":"a","value":"x","outcome":"ok"}
 {"id":2,"client":1,"call":3,"return":4,"op":"get","key":"a","outcome":"ok","result":null}"#;

@@ -11,9 +11,8 @@ use protocol::NodeId;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use synod::{
-    processes::Processes,
     store::Client,
-    testbed::{Recorder, Workload, cluster, proxy::Partition, verdict},
+    testbed::{Recorder, Workload, cluster, processes::Processes, proxy::Partition, verdict},
 };
 
 use crate::harness::{

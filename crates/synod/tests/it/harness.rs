@@ -12,7 +12,7 @@ use std::{
 use protocol::NodeId;
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 use serde_json::Value;
-use synod::processes::{Processes, Topology};
+use synod::testbed::processes::{Processes, Topology};
 use tempfile::{NamedTempFile, TempDir};
 
 /// The binary under test.

@@ -12,7 +12,7 @@ use lockmgr::{Connections, LockSpec, Mode, OwnerOptions, Session};
 use net::TcpNetwork;
 use rustix::process::Signal;
 use serde_json::json;
-use synod::processes::Topology;
+use synod::testbed::processes::Topology;
 use tokio::time::sleep;
 
 use crate::harness::{

@@ -11,7 +11,7 @@ use std::{
 
 use rustix::process::Signal;
 use serde_json::json;
-use synod::{cli, processes::Topology};
+use synod::{commands::node::NodeFlags, flags::Format, testbed::processes::Topology};
 use tokio::sync::oneshot;
 
 use crate::harness::{
@@ -201,8 +201,8 @@ async fn run_node_with_faulty_shutdown(hangs: bool) {
     }));
     let server =
         net::RunningNode { handle: (), addr: net::Addr::any(), counters: Arc::default(), tasks };
-    let node = cli::NodeFlags { data: Some("data/1".into()), bootstrap: false, cluster: 1 };
-    let error = node.run_until_signal(1, server, cli::Format::Plain).await.unwrap_err();
+    let node = NodeFlags { data: Some("data/1".into()), bootstrap: false, cluster: 1 };
+    let error = node.run_until_signal(1, server, Format::Plain).await.unwrap_err();
     error.report();
     std::process::exit(error.exit as i32);
 }

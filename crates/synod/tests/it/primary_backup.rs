@@ -9,7 +9,7 @@ use net::Network;
 use protocol::NodeId;
 use rustix::process::Signal;
 use serde_json::json;
-use synod::processes::Topology;
+use synod::testbed::processes::Topology;
 use tokio::task::spawn_blocking;
 use viewservice::{
     Incarnation, MAX_SERVERS, Member, Reply, Request, RequestError, Role, SERVICE_NODE, Server,

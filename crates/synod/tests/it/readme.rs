@@ -14,7 +14,7 @@ fn assert_prints(session: &str, expected: &str) -> String {
     let mut script = format!("cargo() {{ :; }}; trap 'kill $(jobs -p); wait' EXIT; set -e{block}");
     let words = block.split([' ', '\n', '=', ',']);
     let addrs = BTreeSet::from_iter(words.filter(|word| word.starts_with("127.0.0.1:")));
-    let free = synod::processes::free_addresses(0..addrs.len() as u16).unwrap();
+    let free = synod::testbed::processes::free_addresses(0..addrs.len() as u16).unwrap();
     for (addr, free) in addrs.iter().zip(free.0.values()) {
         script = script.replace(addr, free.as_str());
     }

@@ -1,7 +1,7 @@
 //! A sharded store with three replicas in each group: reconfiguration, transactions, a full disk.
 
 use protocol::{Gid, NodeId};
-use synod::processes::Topology;
+use synod::testbed::processes::Topology;
 
 use crate::{
     harness::{TestCluster, assert_fails, assert_ok, exit_code, stderr, wait_until},

@@ -3,7 +3,7 @@
 use std::{fs, os::unix::fs::FileExt};
 
 use protocol::NodeId;
-use synod::processes::Topology;
+use synod::testbed::processes::Topology;
 
 use crate::harness::{NODES, TestCluster, assert_fails, json_lines, stdout, wait_until};
 

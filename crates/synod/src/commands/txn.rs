@@ -1,9 +1,11 @@
 //! `synod txn`: runs, inspects and resolves transactions.
 
-mod script;
+use std::path::PathBuf;
 
 use anyhow::Context;
 use bytes::Bytes;
+use clap::{Args, Subcommand};
+use lockmgr::Token;
 use serde_json::{Value, json};
 use shardkv::{
     Query, QueryResult, ReadResult,
@@ -12,15 +14,54 @@ use shardkv::{
 use txn2pc::{Client, Compare, Error, GlobalTxnStatus, MiniTransaction, Op, OpResult, Txn};
 
 use crate::{
-    cli::{self, Format, StoreKind, TxnCommand},
     error::{CliError, Exit},
+    flags::{Format, StoreFlags, StoreKind},
+    line_editor::split_commands,
     output::{self, row},
     store::StoreAddr,
 };
 
-use script::Script;
+/// The arguments of `synod txn`.
+#[derive(Args, Clone, Debug)]
+#[command(subcommand_required = true, arg_required_else_help = true)]
+pub(crate) struct TxnFlags {
+    #[command(subcommand)]
+    command: TxnCommand,
+    #[command(flatten)]
+    store_flags: StoreFlags,
+}
 
-pub(crate) async fn run(flags: &cli::TxnFlags, format: Format) -> Result<(), CliError> {
+/// The subcommands of `synod txn`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum TxnCommand {
+    /// Run a transaction: all of its steps are applied, or none.
+    #[command(after_help = RUN_HELP)]
+    Run {
+        /// Run these steps, one per quoted argument. By default they are read from standard input.
+        #[arg(value_name = "STEP")]
+        steps: Vec<String>,
+        /// Read the steps from this file, one per line; `-` is standard input.
+        #[arg(long, env = "SYNOD_FILE", conflicts_with = "steps")]
+        file: Option<PathBuf>,
+    },
+    /// Show whether a transaction committed.
+    #[command(after_help = STATUS_HELP)]
+    Status {
+        /// Select the transaction, as printed with an unknown outcome: 17.4@3,77, or just 17.4.
+        handle: txn2pc::TxnHandle,
+    },
+    /// Resolve a pending transaction: commit it if every participant voted yes, otherwise abort it.
+    #[command(after_help = RESOLVE_HELP)]
+    Resolve {
+        /// Select the transaction, as printed with an unknown outcome: 17.4@3,77, or just 17.4.
+        handle: txn2pc::TxnHandle,
+    },
+    /// List prepared transactions with their locked keys and the requests that they block.
+    #[command(after_help = PENDING_HELP)]
+    Pending,
+}
+
+pub(crate) async fn run(flags: &TxnFlags, format: Format) -> Result<(), CliError> {
     let client = StoreAddr::from_flags(StoreKind::Shard, &flags.store_flags)?
         .client(flags.store_flags.timeout());
     let client = client.txn_client()?;
@@ -207,3 +248,129 @@ async fn print_pending(client: &Client, format: Format) -> Result<(), CliError> 
         _ => output::print_table(&["TRANSACTION", "GROUP", "WRITES", "READS", "BLOCKS"], &rows),
     }
 }
+
+/// A parsed transaction script.
+#[derive(Default)]
+struct Script {
+    compares: Vec<(Bytes, Compare)>,
+    /// The operations to run if all conditions hold.
+    then_ops: Vec<(Bytes, Op)>,
+    /// The operations to run if a condition fails. With `None`, the transaction aborts instead.
+    else_ops: Option<Vec<(Bytes, Op)>>,
+}
+
+fn bytes(text: &str) -> Bytes {
+    Bytes::copy_from_slice(text.as_bytes())
+}
+
+fn parse_number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
+    text.parse().map_err(|_| format!("`{text}` is not an integer in the allowed range"))
+}
+
+impl Script {
+    /// Parses a script with one step per line. Fails at the first invalid line.
+    fn parse(text: &str) -> Result<Self, CliError> {
+        let mut script = Self::default();
+        for line in split_commands(text).ok_or_else(|| CliError::usage("a quote is not closed"))? {
+            let words: Vec<&str> = line.iter().map(String::as_str).collect();
+            script
+                .add_line(&words)
+                .map_err(|error| CliError::usage(format!("`{}`: {error}", line.join(" "))))?;
+        }
+        if script.compares.is_empty() && script.then_ops.is_empty() {
+            return Err(CliError::usage("a transaction needs a step: see synod help txn run"));
+        }
+        Ok(script)
+    }
+
+    fn add_line(&mut self, words: &[&str]) -> Result<(), String> {
+        match words {
+            ["if", condition @ ..] if self.then_ops.is_empty() && self.else_ops.is_none() => {
+                self.compares.push(parse_compare(condition)?);
+            }
+            ["conditions must come before all other steps", ..] => {
+                return Err("conditions come before everything else".into());
+            }
+            ["then"] if self.then_ops.is_empty() && self.else_ops.is_none() => {}
+            ["else"] if self.else_ops.is_none() && !self.compares.is_empty() => {
+                self.else_ops = Some(Vec::new());
+            }
+            ["out of order: expected if, then, else" | "else"] => {
+                return Err("it does not belong here".into());
+            }
+            step => {
+                let step = parse_op(step)?;
+                self.else_ops.as_mut().unwrap_or(&mut self.then_ops).push(step);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn parse_compare(words: &[&str]) -> Result<(Bytes, Compare), String> {
+    let (key, compare) = match words {
+        [key, "is", value] => (key, Compare::Value(bytes(value))),
+        [key, "exists"] => (key, Compare::Exists),
+        [key, "absent"] => (key, Compare::Absent),
+        [key, "version", version] => {
+            (key, Compare::Version(kvpaxos::Version(parse_number(version)?)))
+        }
+        _ => return Err("not a condition: see synod help txn run".into()),
+    };
+    Ok((bytes(key), compare))
+}
+
+fn parse_op(words: &[&str]) -> Result<(Bytes, Op), String> {
+    let add = |delta: &str, min: i64, max: i64| -> Result<Op, String> {
+        Ok(Op::Add { delta: parse_number(delta)?, min, max })
+    };
+    let (key, op) = match words {
+        ["get", key] => (key, Op::Get),
+        ["put", key, value] => (key, Op::Put(bytes(value))),
+        ["append", key, suffix] => (key, Op::Append(bytes(suffix))),
+        ["delete", key] => (key, Op::Delete),
+        ["add", key, delta] => (key, add(delta, i64::MIN, i64::MAX)?),
+        ["add", key, delta, min] => (key, add(delta, parse_number(min)?, i64::MAX)?),
+        ["add", key, delta, min, max] => (key, add(delta, parse_number(min)?, parse_number(max)?)?),
+        ["token", key, token] => (key, Op::Token(Token(parse_number(token)?))),
+        _ => return Err("not a step: see synod help txn run".into()),
+    };
+    Ok((bytes(key), op))
+}
+
+const RUN_HELP: &str = "\
+Examples:
+  synod txn run 'add account/ada -5 0' 'add account/bob 5'
+  synod txn run 'if lock absent' 'put lock mine' 'get queue'
+  synod txn run --file move.txn -o json
+  synod txn run <<END
+  if greeting is hello
+  then
+    put greeting \"good morning\"
+  else
+    get greeting
+  END
+
+Steps: get KEY, put KEY VALUE, append KEY VALUE, delete KEY, add KEY NUMBER [LEAST [MOST]], token KEY TOKEN.
+Conditions: if KEY is VALUE, if KEY version NUMBER, if KEY exists, if KEY absent.
+The keys may be anywhere in the store. If a condition does not hold and there is no else, nothing is done
+and it ends with 4.";
+
+const STATUS_HELP: &str = "\
+Example:
+  synod txn status 17.4@3,77
+
+It ends with 0 if it was committed, with 4 if it certainly was not, with 5 if it is still open, and with 3
+if nobody knows it: it was never prepared, or it is over and forgotten.";
+
+const RESOLVE_HELP: &str = "\
+Example:
+  synod txn resolve 17.4@3,77
+
+It ends as synod txn status does. Whoever waits for the transaction need not do this: the store does it.";
+
+const PENDING_HELP: &str = "\
+Example:
+  synod txn pending --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
+
+Most transactions are prepared for a few milliseconds.";

@@ -1,11 +1,15 @@
 //! `synod wal`: inspects a node's log. It only reads and takes no lock, so the node may be running.
 
 use std::{
+    fmt::Debug,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use clap::{Args, Subcommand};
+use paxos::{Record, Value, batch};
+use paxosrsm::{Codec, sessions::Command};
+use protocol::record::decode;
 use serde_json::json;
 use wal::{
     OpenError, RealDisk, Report, SnapshotStore, Verdict,
@@ -13,9 +17,9 @@ use wal::{
 };
 
 use crate::{
-    cli::Format,
     error::{CliError, Exit},
-    membership, output, records,
+    flags::Format,
+    membership, output,
 };
 
 /// The length at which `dump` truncates a record, except in JSON output.
@@ -23,14 +27,14 @@ const MAX_RECORD_CHARS: usize = 400;
 
 /// The arguments of `synod wal`.
 #[derive(Args, Clone, Debug)]
-pub struct WalFlags {
+pub(crate) struct WalFlags {
     #[command(subcommand)]
-    pub command: WalCommand,
+    command: WalCommand,
 }
 
 /// The subcommands of `synod wal`.
 #[derive(Clone, Debug, Subcommand)]
-pub enum WalCommand {
+pub(crate) enum WalCommand {
     /// Print every record in log order.
     #[command(after_help = "Example:\n  synod wal dump data/1 -o json")]
     Dump {
@@ -52,7 +56,7 @@ pub enum WalCommand {
 }
 
 /// Runs a subcommand of `synod wal`. Fails if the log is missing, unreadable or corrupt.
-pub fn run(flags: &WalFlags, format: Format) -> Result<(), CliError> {
+pub(crate) fn run(flags: &WalFlags, format: Format) -> Result<(), CliError> {
     match &flags.command {
         WalCommand::Dump { dir, stream } => dump(dir, *stream, format),
         WalCommand::Verify { dir } => verify(dir, format),
@@ -143,7 +147,7 @@ fn dump(dir: &Path, stream_filter: Option<u32>, format: Format) -> Result<(), Cl
         let (stream, length, content) = match body {
             RecordBody::Data { stream, lsn, payload } => {
                 let raw = || format!("undecodable: {}", payload.escape_ascii());
-                let record = records::format_record(&service, payload).unwrap_or_else(raw);
+                let record = format_record(&service, payload).unwrap_or_else(raw);
                 (Some(stream.0), payload.len(), format!("{stream} record {}: {record}", lsn.0))
             }
             RecordBody::Truncate { stream, first_needed } => {
@@ -171,4 +175,33 @@ fn dump(dir: &Path, stream_filter: Option<u32>, format: Format) -> Result<(), Cl
     print_result?;
     eprintln!("{}", describe_verdict(dir, &report.map_err(|error| inspect_error(dir, error))?)?);
     Ok(())
+}
+
+/// Decodes a record of the named service and formats it; `None` if it is not such a record.
+fn format_record(service: &str, bytes: &[u8]) -> Option<String> {
+    match service {
+        "view service" => Some(format!("{:?}", decode::<viewservice::Record>(bytes).ok()?)),
+        "primary/backup server" => Some(format!("{:?}", decode::<pbservice::Record>(bytes).ok()?)),
+        "map" => format_paxos_record::<Command<kvpaxos::Command>>(bytes),
+        "shardmaster" => format_paxos_record::<Command<shardmaster::Command>>(bytes),
+        "part of a sharded map" => format_paxos_record::<shardkv::Command>(bytes),
+        "lock service" => format_paxos_record::<lockmgr::message::Entry>(bytes),
+        _ => None,
+    }
+}
+
+/// Formats a Paxos record, with its value decoded as a batch of commands `C`.
+fn format_paxos_record<C: Codec + Debug>(bytes: &[u8]) -> Option<String> {
+    let (fields, value) = match decode(bytes).ok()? {
+        Record::Accepted { ballot, slot, committed, value: Value::Data(value) } => (
+            format!("Accepted {{ ballot: {ballot:?}, slot: {slot:?}, settled: {committed:?}"),
+            value,
+        ),
+        Record::Learned { slot, value: Value::Data(value) } => {
+            (format!("Learned {{ slot: {slot:?}"), value)
+        }
+        record => return Some(format!("{record:?}")),
+    };
+    let commands: Vec<C> = batch::unpack(&value)?.iter().map(C::decode).collect::<Option<_>>()?;
+    Some(format!("{fields}, value: {commands:?} }}"))
 }

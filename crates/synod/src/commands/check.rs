@@ -1,21 +1,52 @@
 //! `synod check`: checks a recorded history for linearizability and strict serializability.
 
-use std::{fs::File, io::BufReader, path::Path, time::Duration};
+use std::{
+    fs::File,
+    io::BufReader,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
+use clap::{Args, Subcommand};
 use histcheck::{TxnVerdict, Verdict};
 use serde_json::json;
 
 use crate::{
-    cli::Format,
     error::{CliError, Exit},
+    flags::Format,
     output,
 };
 
 /// The time limit for the linearizability search.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The arguments of `synod check`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct CheckFlags {
+    #[command(subcommand)]
+    pub(crate) command: CheckCommand,
+}
+
+/// The subcommands of `synod check`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum CheckCommand {
+    /// Check a history for linearizability, and its transactions for strict serializability.
+    #[command(after_help = HISTORY_HELP)]
+    History {
+        /// Read this file, as written by `demo --history` or `chaos --history`.
+        file: PathBuf,
+        /// Write a timeline of the history to this self-contained HTML file.
+        #[arg(long, env = "SYNOD_HTML", value_name = "OUT")]
+        html: Option<PathBuf>,
+    },
+}
+
 /// Checks the history in `file`, prints the verdict, and optionally writes a timeline to `html`.
-pub fn check_history(file: &Path, html: Option<&Path>, format: Format) -> Result<(), CliError> {
+pub(crate) fn check_history(
+    file: &Path,
+    html: Option<&Path>,
+    format: Format,
+) -> Result<(), CliError> {
     let input = File::open(file).map_err(|error| {
         CliError::new(Exit::Environment, format!("cannot read {}: {error}", file.display()))
     })?;
@@ -82,3 +113,16 @@ pub fn check_history(file: &Path, html: Option<&Path>, format: Format) -> Result
         }
     }
 }
+
+pub(crate) const HELP: &str = "\
+Example:
+  synod check history run.jsonl";
+
+const HISTORY_HELP: &str = "\
+Examples:
+  synod check history run.jsonl
+  synod check history run.jsonl -o json
+  synod check history run.jsonl --html run.html
+
+It ends with 0 if one order explains every answer, and with 1 if none does, if none was found in
+time, or if nothing in the history could have been wrong.";

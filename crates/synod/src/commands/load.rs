@@ -7,18 +7,19 @@ use std::{
     fs::File,
     io::{BufRead, BufReader, Read},
     mem,
-    path::Path,
+    path::{Path, PathBuf},
     time::Instant,
 };
 
 use bytes::Bytes;
+use clap::{Args, ValueEnum};
 use kvpaxos::{MAX_KEY, MAX_VALUE};
 use serde_json::{Value, json};
 use tokio::{sync::mpsc, task::JoinSet};
 
 use crate::{
-    cli::{self, Format, InputFormat, StoreFlags, StoreKind},
     error::{CliError, Exit},
+    flags::{Format, StoreFlags, StoreKind},
     output,
     store::{self, Client, StoreAddr},
 };
@@ -31,22 +32,47 @@ const MAX_QUEUED_BATCHES: usize = 2;
 /// Enough for the largest key and value as JSON, with every byte escaped.
 const MAX_LINE_BYTES: usize = 6 * (MAX_KEY + MAX_VALUE) + 1024;
 
+/// The input format of `synod load`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum InputFormat {
+    /// Read lines of key, tab, value. Nothing is escaped: the first tab ends the key.
+    Tsv,
+    /// Read lines of {"key": ..., "value": ...}, as written by `scan -o json`.
+    Json,
+}
+
+/// The flags of `synod load`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct LoadFlags {
+    /// Read this file; `-` is standard input.
+    file: PathBuf,
+    /// Set the input format.
+    #[arg(long, env = "SYNOD_FORMAT", default_value = "tsv")]
+    format: InputFormat,
+    /// Use this many concurrent clients.
+    #[arg(long, short, env = "SYNOD_CLIENTS", default_value_t = 8)]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=64))]
+    clients: u8,
+    #[command(flatten)]
+    store_flags: StoreFlags,
+}
+
 type Batch = Vec<(Bytes, Bytes)>;
 
 pub(crate) async fn run(
-    flags: &cli::LoadFlags,
-    store_flags: &StoreFlags,
+    flags: &LoadFlags,
     (kind, format): (StoreKind, Format),
 ) -> Result<(), CliError> {
     if kind == StoreKind::Pb {
         return Err(store::unsupported_by_pb("load"));
     }
     let (start, seed) = (Instant::now(), u64::from(std::process::id()) << 16);
-    let connections = StoreAddr::from_flags(kind, store_flags)?.connect(seed);
+    let connections = StoreAddr::from_flags(kind, &flags.store_flags)?.connect(seed);
     let (mut writers, mut queues) = (JoinSet::new(), Vec::new());
     for number in 0..flags.clients {
         let (queue, batches) = mpsc::channel(MAX_QUEUED_BATCHES);
-        let client = Client::new(&connections, seed + u64::from(number), store_flags.timeout());
+        let client =
+            Client::new(&connections, seed + u64::from(number), flags.store_flags.timeout());
         writers.spawn(write_batches(client, batches));
         queues.push(queue);
     }
@@ -159,3 +185,11 @@ fn parse_line(mut line: Vec<u8>, input_format: InputFormat) -> Result<(Bytes, By
     check_size("value", &value, MAX_VALUE)?;
     Ok((key, value))
 }
+
+pub(crate) const HELP: &str = "\
+Examples:
+  synod load dump.jsonl --format json --clients 16
+  zcat pairs.tsv.gz | synod load -
+
+The last line for a key wins. If the load stops, repeat it: that is harmless as long as no other
+client writes these keys.";

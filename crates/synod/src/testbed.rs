@@ -4,6 +4,8 @@
 
 pub(crate) mod bank;
 pub mod cluster;
+pub mod measure;
+pub mod processes;
 pub mod proxy;
 mod recorder;
 pub mod verdict;
@@ -19,17 +21,18 @@ use std::{
 
 use bytes::Bytes;
 use histcheck::MarkKind;
+use processes::{Processes, REPLICAS, Topology};
 use protocol::{Gid, NodeId};
-pub use recorder::{Recorder, RecordingClient};
 use tokio::signal::unix::{SignalKind, signal};
-pub use workload::Workload;
 
 use crate::{
-    cli::{StoreKind, TestbedFlags},
     error::{CliError, Exit},
-    processes::{Processes, REPLICAS, Topology},
+    flags::{StoreKind, TestbedFlags},
     store::{Client, Connections},
 };
+
+pub use recorder::{Recorder, RecordingClient};
+pub use workload::Workload;
 
 /// The number of groups that a sharded testbed hosts.
 pub(crate) const GROUPS: u32 = 4;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use clap::Args;
 use histcheck::MarkKind;
 use protocol::Rng;
 use shardkv::{Gid, ShardId};
@@ -9,8 +10,8 @@ use shardmaster::Change;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
-    cli::{self, Format, StoreKind},
     error::CliError,
+    flags::{Format, StoreKind, TestbedFlags, value_name},
     store::{self, Connections},
     testbed::{GROUPS, Recorder, Testbed, cluster, supervise},
 };
@@ -26,9 +27,19 @@ const ACCOUNTS: u64 = 10;
 /// The share of kills that are aimed at a leader.
 const LEADER_KILLS_PER_MILLE: u64 = 500;
 
+/// The flags of `synod chaos`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ChaosFlags {
+    /// Inject faults for this many seconds.
+    #[arg(long, env = "SYNOD_SECONDS", default_value_t = 60)]
+    seconds: u32,
+    #[command(flatten)]
+    testbed: TestbedFlags,
+}
+
 /// Runs the chaos test. Fails if it is interrupted or a check fails.
-pub async fn run(
-    flags: &cli::ChaosFlags,
+pub(crate) async fn run(
+    flags: &ChaosFlags,
     (store, format): (StoreKind, Format),
 ) -> Result<(), CliError> {
     if store == StoreKind::Pb {
@@ -41,8 +52,7 @@ pub async fn run(
         let end = Instant::now() + Duration::from_secs(flags.seconds.into());
         let moves = move_shards(&connections, &recorder, testbed.seed, end);
         testbed.moves = tokio::try_join!(moves, kill_nodes(&mut testbed, end))?.0;
-        let command =
-            format!("chaos --store {} --seconds {}", cli::value_name(&store), flags.seconds);
+        let command = format!("chaos --store {} --seconds {}", value_name(&store), flags.seconds);
         testbed.finish(workload, &command, format).await
     })
     .await
@@ -95,3 +105,9 @@ async fn move_shards(
     }
     Ok(moves)
 }
+
+pub(crate) const HELP: &str = "\
+Examples:
+  synod chaos                                    a minute of it
+  synod chaos --store shard                      and shards move all the time
+  synod chaos --seconds 10 --seed 7 --history run.jsonl";

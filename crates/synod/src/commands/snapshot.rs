@@ -26,10 +26,11 @@ use wal::{
 };
 
 use crate::{
-    cli::{Format, StoreKind},
+    commands::wal::inspect_error,
     config::Addresses,
     error::{CliError, Exit},
-    logtool, membership, output, store,
+    flags::{Format, StoreKind},
+    membership, output, store,
 };
 
 /// The delay before polling a node again for a snapshot or a chunk.
@@ -39,14 +40,14 @@ const MAX_DOWNLOAD_ATTEMPTS: usize = 5;
 
 /// The arguments of `synod snapshot`.
 #[derive(Args, Clone, Debug)]
-pub struct SnapshotFlags {
+pub(crate) struct SnapshotFlags {
     #[command(subcommand)]
-    pub command: SnapshotCommand,
+    command: SnapshotCommand,
 }
 
 /// The subcommands of `synod snapshot`.
 #[derive(Clone, Debug, Subcommand)]
-pub enum SnapshotCommand {
+pub(crate) enum SnapshotCommand {
     /// Save a running store to a file, including all writes acknowledged so far.
     #[command(after_help = "Example:\n  synod snapshot save store.snapshot")]
     Save(SaveFlags),
@@ -64,49 +65,49 @@ pub enum SnapshotCommand {
 
 /// The flags of `synod snapshot save`.
 #[derive(Args, Clone, Debug)]
-pub struct SaveFlags {
+pub(crate) struct SaveFlags {
     /// Write the snapshot to this file.
-    pub file: PathBuf,
+    file: PathBuf,
     /// Connect to these replicas: 1=127.0.0.1:7001,2=...
     #[arg(long, env = "SYNOD_PEERS")]
-    pub peers: Option<Addresses>,
+    peers: Option<Addresses>,
     /// Use this cluster id, which all nodes and clients must share.
     #[arg(long, env = "SYNOD_CLUSTER", default_value_t = 1)]
-    pub cluster: u64,
+    cluster: u64,
     /// Wait this many milliseconds for the nodes, and for each step of the transfer.
     #[arg(long, env = "SYNOD_TIMEOUT", default_value_t = 30_000)]
-    pub timeout: u64,
+    timeout: u64,
     /// Take the snapshot from this node instead of the leader.
     #[arg(long, env = "SYNOD_NODE")]
-    pub node: Option<u16>,
+    node: Option<u16>,
     /// Read this stopped node's directory instead: its newest snapshot, and the commands after it
     /// that its log marks as chosen.
     #[arg(long, env = "SYNOD_FROM")]
-    pub from: Option<PathBuf>,
+    from: Option<PathBuf>,
     /// Replace the file if it exists.
     #[arg(long, env = "SYNOD_FORCE", value_parser = FalseyValueParser::new())]
-    pub force: bool,
+    force: bool,
 }
 
 /// The flags of `synod snapshot restore`.
 #[derive(Args, Clone, Debug)]
-pub struct RestoreFlags {
+pub(crate) struct RestoreFlags {
     /// Read this file, as written by `synod snapshot save`.
-    pub file: PathBuf,
+    file: PathBuf,
     /// Create this data directory.
     #[arg(long, env = "SYNOD_DATA")]
-    pub data: PathBuf,
+    data: PathBuf,
     /// Set the node id.
     #[arg(long, env = "SYNOD_ID")]
-    pub id: u16,
+    id: u16,
     /// Set the id of the new cluster. The default is derived from the file, so nodes restored from
     /// different files cannot connect. SYNOD_CLUSTER is ignored, because it names the old cluster.
     #[arg(long)]
-    pub cluster: Option<u64>,
+    cluster: Option<u64>,
 }
 
 /// Runs a subcommand of `synod snapshot`.
-pub async fn run(
+pub(crate) async fn run(
     flags: &SnapshotFlags,
     (store, format): (StoreKind, Format),
 ) -> Result<(), CliError> {
@@ -227,7 +228,7 @@ fn read_directory(dir: &Path) -> Result<(ClusterId, Vec<u8>), CliError> {
     let disk = Arc::new(RealDisk::read_only(dir));
     let missing = OpenError::Empty { dir: dir.display().to_string() };
     let identity = if dir.is_dir() { wal::Identity::peek(&*disk) } else { Err(missing) };
-    let identity = identity.map_err(|error| logtool::inspect_error(dir, error))?;
+    let identity = identity.map_err(|error| inspect_error(dir, error))?;
     let log = wal::inspect::read_records(&*disk)
         .inspect_err(|error| eprintln!("skipped the log: {error}"));
     let newest = SnapshotStore::new(disk).newest(StreamId(0))?;

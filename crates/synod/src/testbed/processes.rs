@@ -15,11 +15,8 @@ use net::Addr;
 use protocol::{Gid, NodeId};
 use viewservice::SERVICE_NODE;
 
-use crate::{
-    config::Addresses,
-    error::Exit,
-    testbed::proxy::{Partition, Proxy},
-};
+use super::proxy::{Partition, Proxy};
+use crate::{config::Addresses, error::Exit};
 
 /// The number of replicas in a group, and of servers in a primary/backup store.
 pub const REPLICAS: u16 = 3;

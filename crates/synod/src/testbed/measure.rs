@@ -12,7 +12,8 @@ use std::{
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use crate::{error::CliError, testbed::check_failed};
+use super::check_failed;
+use crate::error::CliError;
 
 /// A distribution of durations.
 pub struct Latencies(Vec<Duration>);

@@ -3,28 +3,44 @@
 use std::{
     io::{BufRead, IsTerminal, Read},
     ops::ControlFlow::{self, Break, Continue},
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
 use anyhow::Context;
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, Parser, builder::FalseyValueParser};
 use rustyline::error::ReadlineError;
 use tokio::signal::{ctrl_c, unix};
 
 use crate::{
-    cli::{self, Format, KvCommand, StoreFlags, StoreKind},
+    commands::{
+        kv::{self, KvCommand},
+        status, txn,
+    },
     error::{CliError, Exit},
-    kv,
+    flags::{Format, StoreFlags, StoreKind},
     line_editor::{LineEditor, add_line, split_commands},
-    status,
     store::{Client, StoreAddr},
-    txn,
 };
 
 /// The time limit for a node's reply to `status`.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The size limit for a command in a script: enough for the largest value, quoted.
 const MAX_COMMAND_BYTES: usize = 4 << 20;
+
+/// The flags of `synod shell`.
+#[derive(Parser, Clone, Debug)]
+pub(crate) struct ShellFlags {
+    /// Save the command history in this file; /dev/null disables it. The default is synod/history
+    /// in $XDG_STATE_HOME or ~/.local/state.
+    #[arg(long, env = "SYNOD_HISTORY_FILE", value_name = "FILE")]
+    history_file: Option<PathBuf>,
+    /// Continue a script after a failed command. The first failure sets the exit code.
+    #[arg(long, env = "SYNOD_KEEP_GOING", value_parser = FalseyValueParser::new())]
+    keep_going: bool,
+    #[command(flatten)]
+    store_flags: StoreFlags,
+}
 
 #[derive(Parser)]
 #[command(multicall = true, disable_help_flag = true, help_template = "{subcommands}")]
@@ -50,11 +66,11 @@ enum ShellCommand {
 /// Runs the shell. A script fails at its first failed command; an interactive session fails only on
 /// terminal errors.
 pub(crate) async fn run(
-    flags: &cli::ShellFlags,
-    store_flags: &StoreFlags,
+    flags: &ShellFlags,
     (store, format): (StoreKind, Format),
 ) -> Result<(), CliError> {
-    let (store_addr, timeout) = (StoreAddr::from_flags(store, store_flags)?, store_flags.timeout());
+    let (store_addr, timeout) =
+        (StoreAddr::from_flags(store, &flags.store_flags)?, flags.store_flags.timeout());
     let mut shell =
         Shell { client: store_addr.client(timeout), store_addr, timeout, format, is_timing: false };
     let result = match std::io::stdin().is_terminal() {
@@ -102,7 +118,7 @@ struct Shell {
 }
 
 impl Shell {
-    async fn run_interactive(&mut self, flags: &cli::ShellFlags) -> Result<(), CliError> {
+    async fn run_interactive(&mut self, flags: &ShellFlags) -> Result<(), CliError> {
         eprintln!(
             "synod {}, at {}; help lists the commands",
             env!("CARGO_PKG_VERSION"),
@@ -189,3 +205,11 @@ impl Shell {
         Ok(Continue(()))
     }
 }
+
+pub(crate) const HELP: &str = "\
+Examples:
+  synod shell                          help lists the commands, Tab completes, Ctrl-D leaves
+  synod shell < script                 a command a line; the first failure ends it
+
+Quotes, backslashes and # work as in a POSIX shell. A line that begins with a space is not saved in
+the history.";

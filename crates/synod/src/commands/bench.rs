@@ -1,12 +1,10 @@
 //! `synod bench`: measures throughput, latency and CPU time of one workload.
 
-pub mod measure;
-
 use std::{collections::BTreeMap, path::Path, rc::Rc, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use clap::{Args, ValueEnum, builder::FalseyValueParser, value_parser};
 use lockmgr::{LockSpec, Mode, Name, OwnerOptions, Session};
-use measure::measure;
 use net::TcpNetwork;
 use protocol::Rng;
 use serde_json::{Value, json};
@@ -15,12 +13,17 @@ use tokio::task::JoinSet;
 use txn2pc::{AckAt, MiniTransaction, Op};
 
 use crate::{
-    cli::{BenchFlags, CommitProtocol, Format, StoreKind, WorkloadKind, value_name},
+    config::Addresses,
     error::{CliError, Exit},
+    flags::{Format, StoreKind, value_name},
     output,
-    processes::{Processes, REPLICAS, Topology},
     store::{Client, Connections},
-    testbed::{check_failed, cluster, supervise, verdict},
+    testbed::{
+        check_failed, cluster,
+        measure::measure,
+        processes::{Processes, REPLICAS, Topology},
+        supervise, verdict,
+    },
 };
 
 /// The default number of clients per connection: a server's limit on requests in flight per
@@ -32,9 +35,105 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const DEFAULT_GROUPS: u32 = 3;
 /// The skew of the workload `contended`, as in YCSB.
 const ZIPF_EXPONENT: f64 = 0.99;
+/// The longest warm-up or measurement, in seconds.
+const MAX_SECONDS: f64 = 86_400.0;
+
+fn parse_seconds(text: &str) -> Result<Duration, String> {
+    let seconds = text.parse().ok().filter(|seconds| (0.0..=MAX_SECONDS).contains(seconds));
+    seconds.map(Duration::from_secs_f64).ok_or(format!("expected 0 to {MAX_SECONDS} seconds"))
+}
+
+/// A benchmark workload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum WorkloadKind {
+    /// Send only puts.
+    Put,
+    /// Send only gets.
+    Get,
+    /// Send only appends.
+    Append,
+    /// Send half gets and half puts.
+    Mixed,
+    /// Write two keys per transaction, in a sharded store.
+    Txn,
+    /// Run transfers between accounts, in a sharded store.
+    Bank,
+    /// Read and then write two Zipf-distributed keys per transaction, in a sharded store.
+    Contended,
+    /// Acquire and release exclusive locks, in a lock service.
+    Lock,
+}
+
+/// The point at which a cross-group transaction is acknowledged.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum CommitProtocol {
+    /// Acknowledge once all participants have voted yes: one round of consensus.
+    Votes,
+    /// Acknowledge once the decision is logged too, as in classic two-phase commit: two rounds.
+    Classic,
+}
+
+/// The flags of `synod bench`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct BenchFlags {
+    /// Run this workload.
+    #[arg(value_enum, default_value_t = WorkloadKind::Put, value_name = "WORKLOAD")]
+    workload: WorkloadKind,
+    /// Measure a running store, given by its replicas or its shardmaster. Writes keys with the
+    /// prefix `synod-bench/`, even for the workload `get`.
+    #[arg(long, conflicts_with_all = ["groups", "colocated", "round_trip"])]
+    peers: Option<Addresses>,
+    /// Use this cluster id.
+    #[arg(long, env = "SYNOD_CLUSTER", default_value_t = 1)]
+    cluster: u64,
+    /// Start a sharded store with this many groups of three replicas [default: 3].
+    // No environment variable: `SYNOD_GROUPS` lists a node's group ids, and this is a count.
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=64))]
+    groups: Option<u32>,
+    /// Host all groups on the same three nodes.
+    #[arg(long, env = "SYNOD_COLOCATED", value_parser = FalseyValueParser::new())]
+    colocated: bool,
+    /// Make this percentage of transactions span two groups. By default keys are picked
+    /// independently.
+    #[arg(long, env = "SYNOD_CROSS", value_name = "PERCENT", value_parser = value_parser!(u64).range(..=100))]
+    cross: Option<u64>,
+    /// Use this commit protocol [default: votes].
+    #[arg(long, env = "SYNOD_COMMIT")]
+    commit: Option<CommitProtocol>,
+    /// Add this round-trip time to every connection, those of clients included: 2ms.
+    #[arg(long, env = "SYNOD_ROUND_TRIP", default_value = "0ms", value_parser = humantime::parse_duration)]
+    round_trip: Duration,
+    /// Run primary and backup without a log.
+    #[arg(long, env = "SYNOD_IN_MEMORY", value_parser = FalseyValueParser::new())]
+    in_memory: bool,
+    /// Run this many clients, each with one request in flight.
+    #[arg(long, short, env = "SYNOD_CLIENTS", default_value_t = 64, value_parser = value_parser!(u16).range(1..))]
+    clients: u16,
+    /// Use this many connections [default: one per 64 clients].
+    #[arg(long, env = "SYNOD_CONNECTIONS")]
+    connections: Option<u16>,
+    /// Write values of this many bytes.
+    #[arg(long, env = "SYNOD_SIZE", default_value_t = 256)]
+    size: usize,
+    /// Use this many keys or locks.
+    #[arg(long, env = "SYNOD_KEYS", default_value_t = 10_000, value_parser = value_parser!(u64).range(1..))]
+    keys: u64,
+    /// Measure for this many seconds.
+    #[arg(long, env = "SYNOD_SECONDS", default_value = "5", value_parser = parse_seconds)]
+    seconds: Duration,
+    /// Run for this many seconds before measuring.
+    #[arg(long, env = "SYNOD_WARMUP", default_value = "1", value_parser = parse_seconds)]
+    warmup: Duration,
+    /// Use this seed for all random choices.
+    #[arg(long, env = "SYNOD_SEED", default_value_t = 1)]
+    seed: u64,
+}
 
 /// Runs the benchmark. Fails if any request does.
-pub async fn run(flags: &BenchFlags, (store, format): (StoreKind, Format)) -> Result<(), CliError> {
+pub(crate) async fn run(
+    flags: &BenchFlags,
+    (store, format): (StoreKind, Format),
+) -> Result<(), CliError> {
     let topology = topology(flags, store)?;
     supervise(None, async |dir| {
         let is_sharded = matches!(topology, Topology::Sharded(_));
@@ -290,3 +389,11 @@ fn format_report(flags: &BenchFlags, report: &Value) -> String {
          processor time per operation: servers {servers}, client {client}"
     )
 }
+
+pub(crate) const HELP: &str = "\
+Examples:
+  synod bench                                    puts of 64 clients, on three temporary nodes
+  synod bench put --store pb --clients 1         a primary and its backup
+  synod bench lock --keys 1                      all clients compete for one lock
+  synod bench txn --groups 4 --cross 10 --round-trip 2ms --commit classic -o json
+  synod bench mixed --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003";

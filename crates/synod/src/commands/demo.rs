@@ -5,20 +5,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-use clap::Parser;
+use clap::{Args, Parser, builder::FalseyValueParser};
 use histcheck::MarkKind;
 use protocol::Gid;
 use shardmaster::Change;
 use viewservice::SERVICE_NODE;
 
 use crate::{
-    cli::{self, Format, StoreKind},
+    commands::shell::{self, ShellFlags},
     error::CliError,
-    processes::Processes,
+    flags::{Format, StoreKind, TestbedFlags, value_name},
     store::Connections,
     testbed::{
         GROUPS, Testbed, check_failed,
         cluster::{self, HealthyView},
+        processes::Processes,
         proxy::Partition,
         supervise,
     },
@@ -27,8 +28,24 @@ use crate::{
 /// The number of accounts in the bank workload.
 const ACCOUNTS: u64 = 1_000;
 
+/// The flags of `synod demo`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct DemoFlags {
+    /// Run the demo on this kind of store.
+    #[arg(long, env = "SYNOD_LAYER", default_value = "shard")]
+    layer: StoreKind,
+    /// Exit after the verdict instead of opening a shell.
+    #[arg(long, env = "SYNOD_NO_SHELL", value_parser = FalseyValueParser::new())]
+    no_shell: bool,
+    /// Wait this long between two events.
+    #[arg(long, env = "SYNOD_PAUSE", default_value = "1500ms", value_parser = humantime::parse_duration)]
+    pause: Duration,
+    #[command(flatten)]
+    testbed: TestbedFlags,
+}
+
 /// Runs the demo. Fails if it is interrupted or a check fails.
-pub async fn run(flags: &cli::DemoFlags, format: Format) -> Result<(), CliError> {
+pub(crate) async fn run(flags: &DemoFlags, format: Format) -> Result<(), CliError> {
     supervise(flags.testbed.dir.as_deref(), async |dir| {
         let mut testbed = Testbed::new(flags.layer, &flags.testbed, dir, true)?;
         let workload = testbed.start(GROUPS - 1, ACCOUNTS).await?;
@@ -41,7 +58,7 @@ pub async fn run(flags: &cli::DemoFlags, format: Format) -> Result<(), CliError>
             Connections::Shard(store) => demo.run_shard_faults(store).await?,
         }
         demo.pause().await;
-        let (layer, pause) = (cli::value_name(&flags.layer), flags.pause.as_millis());
+        let (layer, pause) = (value_name(&flags.layer), flags.pause.as_millis());
         let command = format!("demo --no-shell --layer {layer} --pause {pause}ms");
         testbed.finish(workload, &command, format).await?;
         if !flags.no_shell && std::io::stdin().is_terminal() {
@@ -55,21 +72,18 @@ pub async fn run(flags: &cli::DemoFlags, format: Format) -> Result<(), CliError>
 /// Opens `synod shell` on the demo's cluster.
 async fn open_shell(nodes: &Processes, layer: StoreKind, format: Format) -> Result<(), CliError> {
     let endpoints = nodes.endpoints();
-    let store = match layer {
-        StoreKind::Kv => format!("kv --peers {endpoints}"),
-        StoreKind::Pb => format!("pb --view {}", endpoints.0[&SERVICE_NODE]),
-        StoreKind::Shard => format!("shard --master {endpoints}"),
+    let address = match layer {
+        StoreKind::Kv => format!("--peers {endpoints}"),
+        StoreKind::Pb => format!("--view {}", endpoints.0[&SERVICE_NODE]),
+        StoreKind::Shard => format!("--master {endpoints}"),
     };
     let pids = nodes.running().into_iter().zip(nodes.pids());
     let pids: Vec<_> = pids.map(|(node, pid)| format!("{}={pid}", node.0)).collect();
     eprintln!("\nThe nodes run until you quit. Their process ids, for kill -9: {}", pids.join(" "));
-    let command = format!("synod shell --cluster {} --store {store}", nodes.cluster);
-    eprintln!("$ {command}");
-    let parsed = cli::Cli::try_parse_from(command.split(' ')).map_err(check_failed)?;
-    let cli::CliCommand::Shell(shell_args) = parsed.command else {
-        unreachable!("the command is `shell`")
-    };
-    crate::shell::run(&shell_args.flags, &shell_args.store_flags, (layer, format)).await
+    let command = format!("shell --cluster {} {address}", nodes.cluster);
+    eprintln!("$ synod {command} --store {}", value_name(&layer));
+    let flags = ShellFlags::try_parse_from(command.split(' ')).map_err(check_failed)?;
+    shell::run(&flags, (layer, format)).await
 }
 
 /// The fault sequences, one for each kind of store.
@@ -207,3 +221,11 @@ impl Demo<'_> {
         tokio::time::sleep(self.pause).await;
     }
 }
+
+pub(crate) const HELP: &str = "\
+Examples:
+  synod demo                           faults, a verdict, then a shell on the cluster
+  synod demo --no-shell --seed 1       exit with the verdict
+  synod demo --layer kv                one group, whose leader is killed and cut off
+  synod demo --layer pb                a primary and a backup
+  synod demo --history run.jsonl       then: synod check history run.jsonl";

@@ -3,31 +3,30 @@
 //! Each flag has an environment variable named after it: `--snapshot-bytes` is
 //! `SYNOD_SNAPSHOT_BYTES`. `tests/it/flags.rs` enforces this and lists the exceptions.
 
-mod lock;
-mod node;
-mod sharded;
-mod store;
-mod testbed;
-mod txn;
+use clap::{Args, Command, CommandFactory, Parser, Subcommand, builder::FalseyValueParser};
+use serde_json::json;
 
-use clap::{
-    Args, Command, CommandFactory, Parser, Subcommand, ValueEnum, builder::FalseyValueParser,
+use crate::{
+    commands::{
+        bench::{self, BenchFlags},
+        chaos::{self, ChaosFlags},
+        check::{self, CheckFlags},
+        cluster::ClusterFlags,
+        demo::{self, DemoFlags},
+        kv::KvCommand,
+        load::{self, LoadFlags},
+        lock::{self, LockFlags},
+        node::{self, InitFlags, PbFlags, ReplicaFlags, ShardFlags, ViewFlags},
+        shell::{self, ShellFlags},
+        snapshot::SnapshotFlags,
+        status,
+        txn::TxnFlags,
+        wal::WalFlags,
+    },
+    error::CliError,
+    flags::{Format, StoreFlags, StoreKind},
+    output,
 };
-
-pub use lock::{LockCommand, LockEndpoints, LockFlags, ServeFlags, WithFlags};
-pub use node::{InitFlags, NodeFlags, PbFlags, ReplicaFlags, ShardFlags, ViewFlags};
-pub use sharded::{ClusterCommand, ClusterFlags, Scheme};
-pub use store::{
-    CasCondition, ClientFlags, InputFormat, KeyValue, KvCommand, LoadFlags, ScanFlags, ShellFlags,
-    StoreFlags, StoreKind, WithStore,
-};
-pub use testbed::{
-    BenchFlags, ChaosFlags, CheckCommand, CheckFlags, CommitProtocol, DemoFlags, TestbedFlags,
-    WorkloadKind, value_name,
-};
-pub use txn::{TxnCommand, TxnFlags};
-
-use crate::{logtool::WalFlags, snapshottool::SnapshotFlags};
 
 /// Builds the definition of the whole command line.
 #[must_use]
@@ -41,7 +40,7 @@ pub fn command() -> Command {
 
 /// Run, query and test a durable, linearizable key/value store on Multi-Paxos.
 #[derive(Parser)]
-#[command(name = "synod", version, about, arg_required_else_help = true)]
+#[command(name = "synod", version, arg_required_else_help = true)]
 #[command(after_help = "\
 Begin with:
   synod demo                           shards that move, a killed leader, a verdict
@@ -53,36 +52,25 @@ says what is logged.
 
 Exit codes: 0 ok, 1 a check failed, 2 usage, 3 not found, 4 refused (certainly not done),
 5 outcome unknown (may have happened), 6 environment (certainly nothing done), 7 storage failure.")]
-pub struct Cli {
+pub(crate) struct Cli {
     /// Set the output format [default: table on a terminal, otherwise plain].
     #[arg(short, long, global = true, env = "SYNOD_OUTPUT", value_name = "FORMAT")]
-    pub output: Option<Format>,
+    pub(crate) output: Option<Format>,
     /// Select the kind of store that client commands connect to.
     #[arg(long, global = true, env = "SYNOD_STORE", value_name = "KIND", default_value = "kv")]
-    pub store: StoreKind,
+    pub(crate) store: StoreKind,
     /// Read settings from this TOML file. Flags and environment variables override it.
     #[arg(long, global = true, env = "SYNOD_CONFIG", value_name = "FILE")]
-    pub config: Option<std::path::PathBuf>,
+    pub(crate) config: Option<std::path::PathBuf>,
     #[command(subcommand)]
-    pub command: CliCommand,
-}
-
-/// The output format of results.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Format {
-    /// Print human-readable text and tables.
-    Table,
-    /// Print one JSON object per line.
-    Json,
-    /// Print only the values, for scripts.
-    Plain,
+    pub(crate) command: CliCommand,
 }
 
 /// The top-level commands.
 #[derive(Subcommand)]
-pub enum CliCommand {
+pub(crate) enum CliCommand {
     /// Run a local cluster through a fixed sequence of faults, then check its history.
-    #[command(after_help = testbed::DEMO_HELP)]
+    #[command(after_help = demo::HELP)]
     Demo(DemoFlags),
     /// Create the data directory of a new node.
     #[command(after_help = node::INIT_HELP)]
@@ -105,7 +93,7 @@ pub enum CliCommand {
     /// Show or change the groups and the shard assignment of a sharded store.
     Cluster(ClusterFlags),
     /// Run a lock service, hold one of its locks, or list them.
-    #[command(after_help = lock::LOCK_HELP)]
+    #[command(after_help = lock::HELP)]
     Lock(LockFlags),
     /// Read or write keys. [`command`] adds [`StoreFlags`] to these commands.
     #[command(flatten)]
@@ -113,26 +101,26 @@ pub enum CliCommand {
     /// Run, inspect or resolve transactions in a sharded store.
     Txn(TxnFlags),
     /// Run commands from an interactive prompt or a script.
-    #[command(after_help = store::SHELL_HELP)]
-    Shell(WithStore<ShellFlags>),
+    #[command(after_help = shell::HELP)]
+    Shell(ShellFlags),
     /// Load keys and values from a file.
-    #[command(after_help = store::LOAD_HELP)]
-    Load(WithStore<LoadFlags>),
+    #[command(after_help = load::HELP)]
+    Load(LoadFlags),
     /// Show the health of a store and the state of each node.
-    #[command(after_help = store::STATUS_HELP)]
+    #[command(after_help = status::HELP)]
     Status(StoreFlags),
     /// Inspect a node's write-ahead log.
     Wal(WalFlags),
     /// Save a store to a file, or restore a new cluster from one.
     Snapshot(SnapshotFlags),
     /// Check a recorded history.
-    #[command(after_help = testbed::CHECK_HELP)]
+    #[command(after_help = check::HELP)]
     Check(CheckFlags),
     /// Measure throughput and latency.
-    #[command(after_help = testbed::BENCH_HELP)]
+    #[command(after_help = bench::HELP)]
     Bench(BenchFlags),
     /// Kill random nodes of a local cluster under load, then check its history.
-    #[command(after_help = testbed::CHAOS_HELP)]
+    #[command(after_help = chaos::HELP)]
     Chaos(ChaosFlags),
     /// Print a shell completion script.
     #[command(after_help = COMPLETIONS_HELP)]
@@ -159,3 +147,25 @@ const VERSION_HELP: &str = "\
 Examples:
   synod version
   synod version --verbose -o json";
+
+pub(crate) fn print_version(is_verbose: bool, format: Format) -> Result<(), CliError> {
+    let version = env!("CARGO_PKG_VERSION");
+    let info = json!({
+        "version": version,
+        "build": if cfg!(debug_assertions) { "debug" } else { "release" },
+        "system": format!("{} {}", std::env::consts::OS, std::env::consts::ARCH),
+        "log_format": wal::format::VERSION, "wire_format": net::handshake::VERSION,
+        "max_key_bytes": kvpaxos::MAX_KEY, "max_value_bytes": kvpaxos::MAX_VALUE,
+    });
+    match format {
+        Format::Json => output::print_json(&info),
+        _ if is_verbose => output::print_line(format!("{info:#}")),
+        _ => output::print_line(version),
+    }
+}
+
+pub(crate) fn print_completions(shell: clap_complete::Shell) -> Result<(), CliError> {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut command(), "synod", &mut script);
+    output::print_line(script.trim_ascii_end())
+}

@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep, timeout};
 use viewservice::{Outage, Server};
 
 use crate::{
-    cli::{Format, StoreFlags, StoreKind},
     error::{CliError, Exit},
+    flags::{Format, StoreFlags, StoreKind},
     output::{self, Color, row},
     store::{Connections, StoreAddr},
 };
@@ -244,3 +244,14 @@ fn node_report(
     (object["node"], object["up"]) = (json!(node.0), json!(is_up));
     (object, [first_cells, row].concat())
 }
+
+pub(crate) const HELP: &str = "\
+Examples:
+  synod status --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
+  SYNOD_PEERS=1=127.0.0.1:7001 synod status -o json
+  synod --store pb status --view 127.0.0.1:7100
+  synod --store shard status --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
+
+CHOSEN, APPLIED and FLOOR are places in the log: what a majority agreed on, what this node has
+carried out, what it has forgotten. LAG is how far it is behind what it knows to be chosen.
+docs/tools.md explains the columns of a primary/backup store.";

@@ -3,15 +3,103 @@
 use std::io::Read;
 
 use bytes::Bytes;
+use clap::{Args, Subcommand, builder::FalseyValueParser};
 use kvpaxos::{Entry, Expect, Projection, Version};
 use serde_json::{Value, json};
 
 use crate::{
-    cli::{Format, KeyValue, KvCommand, ScanFlags, StoreFlags, StoreKind},
     error::{CliError, Exit},
+    flags::{Format, StoreFlags, StoreKind},
     output,
     store::{Client, StoreAddr},
 };
+
+/// The commands that read and write keys.
+#[derive(Subcommand)]
+pub(crate) enum KvCommand {
+    /// Set a key.
+    #[command(after_help = PUT_HELP)]
+    Put(KeyValue),
+    /// Append to a key's value.
+    #[command(after_help = APPEND_HELP)]
+    Append(KeyValue),
+    /// Print a key's value.
+    #[command(after_help = GET_HELP)]
+    Get {
+        /// Read this key.
+        key: String,
+    },
+    /// Delete a key.
+    #[command(after_help = DELETE_HELP)]
+    Delete {
+        /// Delete this key.
+        key: String,
+    },
+    /// Set a key if its current value or version matches (compare-and-set).
+    #[command(after_help = CAS_HELP)]
+    Cas {
+        #[command(flatten)]
+        pair: KeyValue,
+        #[command(flatten)]
+        condition: CasCondition,
+    },
+    /// Read several keys atomically.
+    #[command(after_help = MGET_HELP)]
+    Mget {
+        /// Read these keys.
+        #[arg(required = true, value_name = "KEY")]
+        keys: Vec<String>,
+    },
+    /// Set several keys atomically.
+    #[command(after_help = MSET_HELP)]
+    Mset {
+        /// Set each KEY to the VALUE that follows it.
+        #[arg(required = true, num_args = 2.., value_names = ["KEY", "VALUE"], allow_negative_numbers = true)]
+        pairs: Vec<String>,
+    },
+    /// List all keys, or those with a prefix.
+    #[command(after_help = SCAN_HELP)]
+    Scan(ScanFlags),
+}
+
+/// A key and a value.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct KeyValue {
+    /// Write to this key.
+    key: String,
+    /// Write this value; `-` reads it from standard input.
+    #[arg(allow_negative_numbers = true)]
+    value: String,
+}
+
+/// The flags of `synod scan`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ScanFlags {
+    /// List only keys with this prefix.
+    #[arg(long, env = "SYNOD_PREFIX", default_value = "", hide_default_value = true)]
+    prefix: String,
+    /// List at most this many keys.
+    #[arg(long, env = "SYNOD_LIMIT")]
+    limit: Option<usize>,
+    /// Print keys without their values.
+    #[arg(long, env = "SYNOD_KEYS_ONLY", value_parser = FalseyValueParser::new())]
+    keys_only: bool,
+}
+
+/// The condition of a compare-and-set. Exactly one flag is required.
+#[derive(Args, Clone, Debug)]
+#[group(required = true, multiple = false)]
+pub(crate) struct CasCondition {
+    /// Write only if the key has this value.
+    #[arg(long, env = "SYNOD_IF_VALUE", value_name = "OLD", allow_hyphen_values = true)]
+    if_value: Option<String>,
+    /// Write only if the key has this version.
+    #[arg(long = "if-version", id = "version", env = "SYNOD_IF_VERSION")]
+    if_version: Option<u64>,
+    /// Write only if the key does not exist.
+    #[arg(long, env = "SYNOD_IF_ABSENT", value_parser = FalseyValueParser::new())]
+    if_absent: bool,
+}
 
 /// Runs a command from the command line, where the value `-` means standard input.
 pub(crate) async fn run(
@@ -168,3 +256,61 @@ fn entry_to_json(key: &[u8], value: Option<&Bytes>, version: Option<Version>) ->
     }
     object
 }
+
+const GET_HELP: &str = "\
+Examples:
+  synod get greeting
+  synod get greeting -o json           with its version, for cas --if-version
+  synod --store pb get greeting --view 127.0.0.1:7100
+
+Piped, the value is written as it is, with a line's end behind it.";
+
+const DELETE_HELP: &str = "\
+Example:
+  synod delete greeting                ends with 3 if it was not there";
+
+const PUT_HELP: &str = "\
+Examples:
+  synod put greeting \"good morning\"
+  synod put picture - < picture.png
+
+What it prints is the key's new version; a primary/backup store has none. A value that begins with a dash and is no number stands
+behind --, as in: synod put greeting -- --hello--";
+
+const APPEND_HELP: &str = "\
+Example:
+  synod append greeting \", all\"
+
+Repeating it after exit code 5 may add it twice: look first, with synod get.";
+
+const MGET_HELP: &str = "\
+Examples:
+  synod mget user/1 user/2
+  synod mget user/1 user/2 -o json
+
+All values are of one moment. Piped, each is a line of key, tab, value. A key that is not there is
+named on standard error, and the exit code is 3.";
+
+const MSET_HELP: &str = "\
+Example:
+  synod mset user/1 ada user/2 grace
+
+All of them are set at one moment, or none. What it prints is the new version of each, in order.
+What begins with a dash and is no number stands behind --.";
+
+const SCAN_HELP: &str = "\
+Examples:
+  synod scan-all --prefix user/ --limit 10
+  synod scan-all -o json > dump.jsonl          then: synod load dump.jsonl --format json
+
+Keys come in no order. It is no picture of one moment: a key that comes or goes meanwhile may be
+shown or not, and while keys are deleted one may be shown twice. Piped, each is a line of key, tab,
+value; JSON keeps apart what holds tabs or line ends.";
+
+const CAS_HELP: &str = "\
+Examples:
+  synod cas lock mine --absent         only if nobody holds it
+  synod cas greeting hello --expect \"good morning\"
+  synod cas greeting hello --if-version 7
+
+It ends with 4 if something else was there: then nothing was done.";

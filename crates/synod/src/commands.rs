@@ -1,0 +1,16 @@
+//! One module per command or family of commands, with its flags, implementation and help text.
+
+pub(crate) mod bench;
+pub(crate) mod chaos;
+pub(crate) mod check;
+pub(crate) mod cluster;
+pub(crate) mod demo;
+pub(crate) mod kv;
+pub(crate) mod load;
+pub(crate) mod lock;
+pub mod node;
+pub(crate) mod shell;
+pub(crate) mod snapshot;
+pub(crate) mod status;
+pub(crate) mod txn;
+pub(crate) mod wal;

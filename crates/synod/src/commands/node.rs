@@ -1,0 +1,410 @@
+//! The commands that create and run a node: `init`, `kv`, `master`, `shard`, `view` and `pb`.
+
+use std::{
+    convert::Infallible,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use clap::{Args, builder::FalseyValueParser};
+use net::{RunningNode, TcpNetwork};
+use paxosrsm::{consensus::NetworkConfig, core::Config, storage::Storage};
+use pbservice::{Connections, Reply, Request, server::ReplicaHandle};
+use protocol::{Gid, NodeId};
+use rustix::process::Signal;
+use serde_json::json;
+use tokio::{
+    runtime::Builder,
+    signal::unix::{SignalKind, signal},
+    time::{Instant, sleep},
+};
+use viewservice::{MAX_SERVERS, RequestError, SERVICE_NODE};
+
+use crate::{
+    config::{Addresses, HostPort},
+    error::{CliError, Exit},
+    flags::Format,
+    membership, output,
+};
+
+/// The default of `--snapshot-bytes` for each group of a sharded store.
+const SHARD_SNAPSHOT_BYTES: u64 = 64 << 20;
+/// The interval at which a primary/backup server's role is polled for changes.
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
+/// The delay before a pending registration is reported. After a crash, the previous incarnation
+/// briefly keeps the id.
+const REGISTRATION_GRACE: Duration = Duration::from_secs(1);
+
+/// The flags of `synod init`.
+#[derive(Args)]
+pub(crate) struct InitFlags {
+    /// Set the node id; 0 for a view service.
+    #[arg(long, env = "SYNOD_ID")]
+    id: u16,
+    /// Create this data directory. Fails if it already holds a node.
+    #[arg(long, env = "SYNOD_DATA", value_name = "DIR")]
+    data: PathBuf,
+    /// Use this cluster id, which all nodes and clients must share.
+    #[arg(long, env = "SYNOD_CLUSTER", default_value_t = 1)]
+    cluster: u64,
+}
+
+/// The flags that all node roles share.
+#[derive(Args)]
+pub struct NodeFlags {
+    /// Use this data directory, created by `synod init` or --bootstrap.
+    #[arg(long, env = "SYNOD_DATA", value_name = "DIR")]
+    pub data: Option<PathBuf>,
+    /// Create the data directory first. Fails if it already holds a node.
+    #[arg(long, env = "SYNOD_BOOTSTRAP", value_parser = FalseyValueParser::new())]
+    pub bootstrap: bool,
+    /// Use this cluster id, which all nodes and clients must share.
+    #[arg(long, env = "SYNOD_CLUSTER", default_value_t = 1)]
+    pub cluster: u64,
+}
+
+/// The flags of every role that is replicated by Paxos.
+#[derive(Args)]
+pub(crate) struct ReplicaFlags {
+    /// Set the node id, which must be unique in the cluster.
+    #[arg(long, env = "SYNOD_ID")]
+    pub(crate) id: u16,
+    /// List all replicas of the group, including this one: 1=127.0.0.1:7001,2=...
+    #[arg(long, env = "SYNOD_PEERS")]
+    pub(crate) peers: Addresses,
+    #[command(flatten)]
+    pub(crate) node: NodeFlags,
+    /// Take a snapshot after this many bytes of commands.
+    #[arg(long, env = "SYNOD_SNAPSHOT_BYTES", value_name = "BYTES")]
+    pub(crate) snapshot_bytes: Option<u64>,
+}
+
+/// The flags of `synod shard`.
+#[derive(Args)]
+pub(crate) struct ShardFlags {
+    #[command(flatten)]
+    replica: ReplicaFlags,
+    /// Host a replica of each of these groups: 1,2. They share the node's log.
+    #[arg(long, env = "SYNOD_GROUPS", required = true, value_delimiter = ',')]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=paxosrsm::storage::MAX_GROUP.0.into()))]
+    groups: Vec<u32>,
+    /// Connect to these shardmaster replicas: 1=127.0.0.1:7001,2=...
+    #[arg(long, env = "SYNOD_MASTER")]
+    master: Addresses,
+}
+
+/// The flags of `synod view`.
+#[derive(Args)]
+pub(crate) struct ViewFlags {
+    /// Listen on this address: HOST:PORT.
+    #[arg(long, env = "SYNOD_LISTEN", value_name = "ADDR")]
+    listen: HostPort,
+    #[command(flatten)]
+    node: NodeFlags,
+}
+
+/// The flags of `synod pb`.
+#[derive(Args)]
+pub(crate) struct PbFlags {
+    /// Set the node id, 1 or higher.
+    #[arg(long, env = "SYNOD_ID", value_parser = clap::value_parser!(u16).range(1..))]
+    id: u16,
+    /// Connect to this view service: HOST:PORT.
+    #[arg(long, env = "SYNOD_VIEW", value_name = "ADDR")]
+    view: HostPort,
+    /// Listen on this address: HOST:PORT.
+    #[arg(long, env = "SYNOD_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:0")]
+    listen: HostPort,
+    /// Advertise this address to peers and clients. Required when listening on 0.0.0.0 or ::.
+    #[arg(long, env = "SYNOD_ADVERTISE", value_name = "ADDR")]
+    advertise: Option<HostPort>,
+    /// Sync every write to the data directory before replying.
+    #[arg(long, env = "SYNOD_DURABLE", value_parser = FalseyValueParser::new())]
+    durable: bool,
+    #[command(flatten)]
+    node: NodeFlags,
+}
+
+fn create_data_dir(data: &Path, cluster: u64, id: NodeId) -> Result<(), CliError> {
+    wal::init_dir(data, wal::ClusterId(cluster.into()), id, &wal::Config::default())?;
+    Ok(())
+}
+
+pub(crate) fn init(flags: &InitFlags, format: Format) -> Result<(), CliError> {
+    let (id, cluster, data) = (flags.id, flags.cluster, flags.data.display().to_string());
+    create_data_dir(&flags.data, cluster, NodeId(id))?;
+    eprintln!("created node {id} of cluster {cluster}; start it with --data {data}");
+    let object = json!({"node": id, "cluster": cluster.to_string(), "data": data});
+    output::print_result(format, &object, &data, "")
+}
+
+impl NodeFlags {
+    /// Returns the node's directory, after creating it if `--bootstrap` is set.
+    pub(crate) fn data_dir(&self, id: NodeId) -> Result<&Path, CliError> {
+        let missing = || CliError::usage("--data is missing: pass the node's data directory");
+        let data = self.data.as_deref().ok_or_else(missing)?;
+        if self.bootstrap {
+            create_data_dir(data, self.cluster, id)?;
+        }
+        Ok(data)
+    }
+
+    /// Runs a server until it fails or receives SIGTERM or SIGINT. A second signal exits
+    /// immediately.
+    pub async fn run_until_signal(
+        &self,
+        id: u16,
+        mut server: RunningNode,
+        format: Format,
+    ) -> Result<(), CliError> {
+        // With a handler, a write beyond the file size limit fails like one to a full disk.
+        let _handler = signal(SignalKind::from_raw(Signal::XFSZ.as_raw()))?;
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut next_signal = async move || {
+            tokio::select! {
+                _ = terminate.recv() => Exit::Terminated,
+                _ = interrupt.recv() => Exit::Interrupted,
+            }
+        };
+        eprintln!("node {id} is listening on {}", server.addr);
+        let serving = json!({"event": "serving", "node": id, "addr": server.addr.as_str()});
+        // A closed standard output does not stop a node.
+        let _ = output::print_result(format, &serving, "", "");
+        let result = tokio::select! {
+            result = server.wait() => result,
+            _ = next_signal() => {
+                // Closing the log on a stalled disk blocks this thread, so another thread waits for
+                // the second signal. Shutdown proceeds even if that thread cannot be spawned.
+                let _ = std::thread::Builder::new().spawn(move || {
+                    if let Ok(runtime) = Builder::new_current_thread().enable_all().build() {
+                        std::process::exit(runtime.block_on(next_signal()) as i32);
+                    }
+                });
+                server.shutdown().await
+            }
+        };
+        let Err(error) = result else { return Ok(()) };
+        if error.get_ref().is_some_and(|error| error.is::<pbservice::Superseded>()) {
+            let message =
+                format!("a newer server with --id {id} has replaced this one: use unique ids");
+            return Err(CliError::new(Exit::Environment, message));
+        }
+        let data = self.data.clone().unwrap_or_default();
+        let hint = "nothing acknowledged is lost; repair the disk and start the node again";
+        let message = format!("the log in {} failed ({error}): {hint}", data.display());
+        Err(CliError::new(Exit::Storage, message))
+    }
+}
+
+impl ReplicaFlags {
+    fn paxos_config(&self) -> Result<paxos::Config, CliError> {
+        let id = self.id;
+        if !self.peers.0.contains_key(&NodeId(id)) {
+            return Err(CliError::usage(format!("--peers lacks node {id}: add {id}=HOST:PORT")));
+        }
+        let paxos_config = paxos::Config::new(NodeId(id), self.peers.0.keys().copied().collect());
+        paxos_config.validate().map_err(CliError::usage)?;
+        Ok(paxos_config)
+    }
+
+    fn peer_config(&self, seed: u64) -> NetworkConfig {
+        let (cluster, addrs) = (self.node.cluster, self.peers.0.clone());
+        NetworkConfig { network: Arc::new(TcpNetwork), cluster, me: NodeId(self.id), addrs, seed }
+    }
+
+    /// Opens the data directory of a single-group node and returns the arguments for starting its
+    /// server.
+    pub(crate) fn open(
+        &self,
+        service: &str,
+    ) -> Result<(paxos::Config, Config, Storage, NetworkConfig), CliError> {
+        let (id, paxos_config) = (NodeId(self.id), self.paxos_config()?);
+        let data = self.node.data_dir(id)?;
+        let storage = Storage::open(data, self.node.cluster, id, wal::Config::default())?;
+        membership::claim_replica(data, service, &self.peers)?;
+        let (mut config, peers) = (Config::new(id), self.peer_config(storage.seed));
+        config.snapshot_bytes = self.snapshot_bytes.unwrap_or(config.snapshot_bytes);
+        Ok((paxos_config, config, storage, peers))
+    }
+}
+
+pub(crate) async fn run_kv(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
+    let (paxos_config, config, storage, peers) = flags.open("map")?;
+    let server = kvpaxos::server::open(paxos_config, config, storage, peers).await?;
+    flags.node.run_until_signal(flags.id, server.with_handle(()), format).await
+}
+
+pub(crate) async fn run_master(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
+    let (paxos_config, config, storage, peers) = flags.open("shardmaster")?;
+    let initial_state =
+        shardmaster::ShardMaster::new(shardmaster::Scheme::default(), shardmaster::DEFAULT_SHARDS);
+    let server =
+        shardmaster::server::open(paxos_config, config, storage, peers, initial_state).await?;
+    flags.node.run_until_signal(flags.id, server, format).await
+}
+
+pub(crate) async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), CliError> {
+    let ShardFlags { replica, groups, master } = flags;
+    let (id, cluster, paxos_config) =
+        (NodeId(replica.id), replica.node.cluster, replica.paxos_config()?);
+    let (data, groups) = (replica.node.data_dir(id)?, groups.iter().copied().map(Gid).collect());
+    let storages = Storage::open_shared(data, cluster, id, wal::Config::default(), &groups)?;
+    membership::claim_replica(data, "part of a sharded map", &replica.peers)?;
+    let seed = storages.first().map_or(0, |storage| storage.seed);
+    let options = shardkv::server::NodeOptions {
+        network_config: replica.peer_config(seed),
+        master: shardmaster::Connections::new(
+            Arc::new(TcpNetwork),
+            cluster,
+            master.0.clone(),
+            seed,
+        ),
+        snapshot_bytes: replica.snapshot_bytes.unwrap_or(SHARD_SNAPSHOT_BYTES),
+        resolver: Arc::new(txn2pc::TxnRecovery),
+    };
+    let groups = storages.into_iter().map(|storage| (paxos_config.clone(), storage)).collect();
+    replica.node.run_until_signal(id.0, shardkv::server::open(options, groups).await?, format).await
+}
+
+pub(crate) async fn run_view(flags: &ViewFlags, format: Format) -> Result<(), CliError> {
+    let (me, cluster, addr) = (SERVICE_NODE, flags.node.cluster, flags.listen.0.clone());
+    let data = flags.node.data_dir(me)?;
+    let storage = Storage::open(data, cluster, me, Default::default())?;
+    membership::claim(data, "view service")?;
+    let options =
+        viewservice::NodeOptions { network: Arc::new(TcpNetwork), cluster, me, addr, storage };
+    let server = viewservice::server::open(options).await?;
+    flags.node.run_until_signal(me.0, server.with_handle(()), format).await
+}
+
+pub(crate) async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliError> {
+    let (id, node, cluster) = (NodeId(flags.id), &flags.node, flags.node.cluster);
+    let advertised = flags.advertise.as_ref().unwrap_or(&flags.listen).0.as_str();
+    if advertised.parse().is_ok_and(|addr: SocketAddr| addr.ip().to_canonical().is_unspecified()) {
+        return Err(CliError::usage(format!("peers cannot reach {advertised}: set --advertise")));
+    }
+    let storage = if flags.durable {
+        let data = node.data_dir(id)?;
+        let storage = Storage::open(data, cluster, id, wal::Config::default())?;
+        membership::claim(data, "primary/backup server")?;
+        storage
+    } else if node.data.is_some() || node.bootstrap {
+        return Err(CliError::usage("--data and --bootstrap need --durable"));
+    } else {
+        eprintln!("server {} keeps its data in memory only", id.0);
+        Storage::in_memory(u64::from(std::process::id()) << 16 | u64::from(id.0))
+    };
+    let advertise = flags.advertise.as_ref().map_or(String::new(), |addr| addr.0.to_string());
+    let (addr, view_addr) = (flags.listen.0.clone(), flags.view.0.clone());
+    let options =
+        pbservice::NodeOptions { network: Arc::new(TcpNetwork), cluster, addr, view_addr, storage };
+    let server = pbservice::server::open(pbservice::Config::new(id, advertise), options).await?;
+    let report = report_role_changes(flags, server.handle.clone());
+    tokio::select! {
+        result = node.run_until_signal(id.0, server.with_handle(()), format) => result,
+        never = report => match never {},
+    }
+}
+
+async fn report_role_changes(flags: &PbFlags, handle: ReplicaHandle) -> Infallible {
+    let connections =
+        Connections::new(Arc::new(TcpNetwork), flags.node.cluster, flags.view.0.clone(), 1);
+    let (start, mut last_text) = (Instant::now(), String::new());
+    loop {
+        sleep(REPORT_INTERVAL).await;
+        let Ok(Reply::Status(status)) = handle.request(None, Request::Status).await else {
+            continue;
+        };
+        let text = match status.server.member {
+            Some(_) => format!("is {:?} in {}", status.server.role, status.server.view),
+            None if start.elapsed() < REGISTRATION_GRACE => continue,
+            None => {
+                format!("is waiting: {}", unregistered_reason(NodeId(flags.id), &connections).await)
+            }
+        };
+        if text != last_text {
+            eprintln!("server {} {text}", flags.id);
+            last_text = text;
+        }
+    }
+}
+
+async fn unregistered_reason(id: NodeId, connections: &Connections) -> String {
+    let servers = match connections.view_status().await {
+        Ok(status) => status.servers,
+        Err(error) => return format!("cannot reach the view service ({error})"),
+    };
+    match servers.iter().find(|entry| entry.server.member.node == id) {
+        Some(entry) => format!("another server with this id is alive at {}", entry.server.addr),
+        None if servers.len() >= MAX_SERVERS => {
+            format!("{}; stop an idle one", RequestError::TooManyServers)
+        }
+        None => "the view service has not replied yet".to_owned(),
+    }
+}
+
+pub(crate) const INIT_HELP: &str = "\
+Example:
+  synod init --id 1 --data data/1";
+
+pub(crate) const KV_HELP: &str = "\
+Examples:
+  synod kv --id 1 --data data/1 --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
+  synod kv --config node-1.toml
+
+A settings file:
+  id = 1
+  data = \"data/1\"
+  [peers]
+  1 = \"127.0.0.1:7001\"
+  2 = \"127.0.0.1:7002\"
+  3 = \"127.0.0.1:7003\"
+
+It runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
+
+pub(crate) const MASTER_HELP: &str = "\
+Examples:
+  synod init --id 1 --data data/master-1
+  synod master --id 1 --data data/master-1 --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
+
+It says which group serves which part of the keys. While it is away everything is served as it was, and
+nothing can be changed. It runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
+
+pub(crate) const SHARD_HELP: &str = "\
+Examples:
+  synod init --id 11 --data data/11
+  synod shard --id 11 --groups 1 --data data/11 --peers 11=127.0.0.1:7011,12=127.0.0.1:7012,13=127.0.0.1:7013 \\
+      --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
+
+A group serves nothing until `synod cluster join` has let it in. It runs until SIGTERM or Ctrl-C, or until
+its disk fails (exit code 7).";
+
+pub(crate) const VIEW_HELP: &str = "\
+Examples:
+  synod init --id 0 --data data/view
+  synod view --listen 127.0.0.1:7100 --data data/view
+  synod --store pb status --view 127.0.0.1:7100
+
+It is node 0 of its installation and keeps every view on disk, so that it can be killed and started
+again at any time: it goes on where it was. While it is away no server takes another's place. It
+runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
+
+pub(crate) const PB_HELP: &str = "\
+Examples:
+  synod pb --id 1 --view 127.0.0.1:7100
+  synod init --id 2 --data data/2
+  synod pb --id 2 --view 127.0.0.1:7100 --durable --data data/2
+  synod --store pb status --view 127.0.0.1:7100
+  synod --store pb put greeting hello --view 127.0.0.1:7100
+
+The first server that comes is primary, the second its backup; more wait to be needed. Without
+--durable a server that ends has forgotten everything: what was acknowledged is safe as long as
+the primary or its backup lives. With it both have everything on disk before anybody is told, and
+a pair that lost power together goes on where it was.
+
+It runs until SIGTERM or Ctrl-C. It ends by itself with 6 if a later life of its number took its
+place, and with 7 if its disk fails. While another server under its number lives it waits, and
+says so.";

@@ -1,0 +1,87 @@
+//! Flags that several commands share.
+
+use std::{path::PathBuf, time::Duration};
+
+use clap::{Args, ValueEnum, value_parser};
+
+use crate::config::{Addresses, HostPort};
+
+/// The output format of results.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Format {
+    /// Print human-readable text and tables.
+    Table,
+    /// Print one JSON object per line.
+    Json,
+    /// Print only the values, for scripts.
+    Plain,
+}
+
+/// The kind of a store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum StoreKind {
+    /// Use a single Paxos group (`synod kv`).
+    Kv,
+    /// Use a primary and a backup (`synod pb`). Supports put, append, get, delete and status.
+    Pb,
+    /// Use a sharded store (`synod master` and `synod shard`).
+    Shard,
+}
+
+/// The flags for connecting to a store.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct StoreFlags {
+    /// Connect to these replicas, with --store kv: 1=127.0.0.1:7001,2=...
+    #[arg(long, global = true, env = "SYNOD_PEERS")]
+    pub(crate) peers: Option<Addresses>,
+    /// Connect to this view service, with --store pb: HOST:PORT.
+    #[arg(long, global = true, env = "SYNOD_VIEW", value_name = "ADDR")]
+    pub(crate) view: Option<HostPort>,
+    /// Connect to these shardmaster replicas, with --store shard: 1=127.0.0.1:7001,2=...
+    #[arg(long, global = true, env = "SYNOD_MASTER")]
+    pub(crate) master: Option<Addresses>,
+    #[command(flatten)]
+    pub(crate) client: ClientFlags,
+}
+
+/// The flags that every client of a store has.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ClientFlags {
+    /// Use this cluster id, which all nodes and clients must share.
+    #[arg(long, global = true, env = "SYNOD_CLUSTER", default_value_t = 1)]
+    pub(crate) cluster: u64,
+    /// Retry a request for this many milliseconds.
+    #[arg(long, global = true, env = "SYNOD_TIMEOUT", default_value_t = 5000, value_name = "MS")]
+    pub(crate) timeout: u64,
+}
+
+impl StoreFlags {
+    /// Returns the time limit for a request, including retries.
+    #[must_use]
+    pub(crate) fn timeout(&self) -> Duration {
+        Duration::from_millis(self.client.timeout)
+    }
+}
+
+/// Returns the command-line spelling of an enum value.
+pub(crate) fn value_name(value: &impl ValueEnum) -> String {
+    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+}
+
+/// The flags that `demo` and `chaos` share.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct TestbedFlags {
+    /// Run this many single-key clients. A sharded store also gets half as many transaction
+    /// clients.
+    #[arg(long, env = "SYNOD_CLIENTS", default_value_t = 16, value_parser = value_parser!(u16).range(1..))]
+    pub(crate) clients: u16,
+    /// Use this seed for all random choices.
+    #[arg(long, env = "SYNOD_SEED")]
+    pub(crate) seed: Option<u64>,
+    /// Keep the nodes' data and logs here. By default they are kept only after a failure.
+    #[arg(long, env = "SYNOD_DIR")]
+    pub(crate) dir: Option<PathBuf>,
+    /// Write every request and reply to this file, for `synod check history`.
+    #[arg(long, env = "SYNOD_HISTORY", value_name = "FILE")]
+    pub(crate) history: Option<PathBuf>,
+}
