@@ -8,18 +8,16 @@
 use protocol::{Core, Effects, Input, Lsn, Responder, Time, mutants};
 
 use crate::{
-    message::{Join, JoinReply, Ping, PingReply, Reply, Request, RequestError, Status},
-    record::Record,
+    message::{Join, JoinReply, Ping, PingReply, Record, Reply, Request, RequestError, Status},
     view::{MAX_ADDR_LEN, MAX_INHERITED, Role, View},
 };
+use failure_detector::FailureDetector;
 
 mod failure_detector;
 mod succession;
 
 pub use failure_detector::{BACKUP_COOLDOWN, DEAD_PINGS};
 pub use succession::{ReplayError, Suspicions, ViewState};
-
-use failure_detector::FailureDetector;
 
 /// The number of log records after which the service writes a checkpoint and truncates its log.
 pub const CHECKPOINT_INTERVAL: u64 = 1_000;

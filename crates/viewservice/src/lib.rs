@@ -16,7 +16,7 @@
 //!     cluster: 1,
 //!     me: SERVICE_NODE,
 //!     addr: net::Addr::any(),
-//!     storage: Storage::memory(0),
+//!     storage: Storage::in_memory(0),
 //! })
 //! .await?;
 //! let client = ViewClient::new(network, 1, service.addr.clone());
@@ -60,8 +60,6 @@ pub mod view;
 
 pub mod message;
 
-pub mod record;
-
 pub mod core;
 
 pub mod pinger;
@@ -73,11 +71,10 @@ pub mod client;
 pub use client::ViewClient;
 pub use core::{ViewService, ViewState};
 pub use message::{
-    Join, JoinReply, MAX_SERVERS, Outage, Ping, PingReply, Reply, Request, RequestError,
+    Join, JoinReply, MAX_SERVERS, Outage, Ping, PingReply, Record, Reply, Request, RequestError,
     ServerStatus, Status,
 };
 pub use pinger::{PING_INTERVAL, Pinger, PingerEvent};
-pub use record::Record;
 pub use server::{NodeOptions, Service, Storage};
 pub use view::{
     Incarnation, MAX_ADDR_LEN, MAX_INHERITED, Member, Role, SERVICE_NODE, Server, View, ViewNum,

@@ -5,7 +5,10 @@ use std::{fmt, time::Duration};
 use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::view::{Incarnation, MAX_ADDR_LEN, MAX_INHERITED, Member, Role, Server, View, ViewNum};
+use crate::{
+    core::ViewState,
+    view::{Incarnation, MAX_ADDR_LEN, MAX_INHERITED, Member, Role, Server, View, ViewNum},
+};
 
 /// A starting server's request for an incarnation. The server is not registered until its first
 /// [`Ping`].
@@ -198,18 +201,18 @@ impl fmt::Display for Outage {
             Self::Unacknowledged { view, primary, has_lost_state } => write!(
                 f,
                 "view {view} is waiting for primary {primary}, which {} and had not reported a \
-                 synced backup.\x20",
+                 synced backup. ",
                 condition(has_lost_state)
             )?,
             Self::NoLiveBackup { view, primary, backup: None, has_lost_state } => write!(
                 f,
-                "view {view} is waiting for primary {primary}, which {} and had no backup.\x20",
+                "view {view} is waiting for primary {primary}, which {} and had no backup. ",
                 condition(has_lost_state)
             )?,
             Self::NoLiveBackup { view, primary, backup: Some(backup), has_lost_state } => write!(
                 f,
                 "view {view} is waiting for primary {primary}, which {}, or for backup {backup}, \
-                 which has also failed.\x20",
+                 which has also failed. ",
                 condition(has_lost_state)
             )?,
         }
@@ -265,10 +268,28 @@ impl fmt::Debug for Reply {
             Self::Join(Ok(reply)) => write!(f, "{reply:?}"),
             Self::Ping(Ok(reply)) => write!(f, "PingReply {{ {} }}", reply.view),
             Self::Join(Err(error)) | Self::Ping(Err(error)) => {
-                write!(f, "Refused({error:?})")
+                write!(f, "Err({error:?})")
             }
             Self::View(view) => write!(f, "View {{ {view} }}"),
             Self::Status(status) => write!(f, "{status:?}"),
         }
     }
+}
+
+/// A log record of the view service.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Record {
+    /// The next incarnation was issued.
+    IncarnationIssued(Incarnation),
+    /// The next view became current.
+    NewView(View),
+    /// The primary adopted the current view.
+    ViewAdopted {
+        /// The adopted view.
+        view: ViewNum,
+        /// Whether the primary also acknowledged it.
+        is_acknowledged: bool,
+    },
+    /// The full state. Earlier records may be truncated.
+    Checkpoint(ViewState),
 }

@@ -122,11 +122,13 @@ impl View {
     #[must_use]
     pub fn role(&self, member: Member) -> Role {
         let is_member =
-            |server: &Option<Server>| server.as_ref().is_some_and(|it| it.member == member);
-        match () {
-            () if is_member(&self.primary) => Role::Primary,
-            () if is_member(&self.backup) => Role::Backup,
-            () => Role::Idle,
+            |server: &Option<Server>| server.as_ref().is_some_and(|server| server.member == member);
+        if is_member(&self.primary) {
+            Role::Primary
+        } else if is_member(&self.backup) {
+            Role::Backup
+        } else {
+            Role::Idle
         }
     }
 

@@ -182,7 +182,9 @@ impl FailureDetector {
                 && entry.cooldown.is_none_or(|(primary, until)| primary != sender || until <= now)
         };
         let eligible = self.servers.values().filter(is_eligible);
-        eligible.min_by_key(|entry| entry.server.member.incarnation).map(|it| it.server.clone())
+        eligible
+            .min_by_key(|entry| entry.server.member.incarnation)
+            .map(|entry| entry.server.clone())
     }
 
     /// Returns the status of every known server.

@@ -8,8 +8,7 @@ use protocol::mutants;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    message::{JoinReply, Ping, RequestError},
-    record::Record,
+    message::{JoinReply, Ping, Record, RequestError},
     view::{Incarnation, Role, Server, View, ViewNum},
 };
 
@@ -91,10 +90,10 @@ impl ViewState {
     }
 
     /// Handles a validated ping and returns the records to save. The view changes at most once.
-    pub fn on_ping(&mut self, on_ping: &Ping, suspicions: &Suspicions) -> Vec<Record> {
+    pub fn on_ping(&mut self, ping: &Ping, suspicions: &Suspicions) -> Vec<Record> {
         let mut records = Vec::new();
-        records.extend(self.record_adoption(on_ping));
-        if let Some((primary, backup)) = self.next_members(on_ping, suspicions) {
+        records.extend(self.record_adoption(ping));
+        if let Some((primary, backup)) = self.next_members(ping, suspicions) {
             records.push(self.change_view(primary, backup));
         }
         records
@@ -106,7 +105,7 @@ impl ViewState {
         let is_current_primary =
             self.view.role(ping.member()) == Role::Primary && ping.view == self.view.number;
         let acknowledges = ping.is_backup_synced || self.view.backup.is_none();
-        if !is_current_primary || self.is_acknowledged || self.is_adopted && !acknowledges {
+        if !is_current_primary || self.is_acknowledged || (self.is_adopted && !acknowledges) {
             return None;
         }
         self.is_adopted = true;
@@ -189,13 +188,8 @@ impl ViewState {
             "a server cannot be its own backup"
         );
         let view = View { number: self.view.number.next(), primary: Some(primary), backup };
-        assert!(
-            !view
-                .servers()
-                .map(|server| server.member)
-                .eq(self.view.servers().map(|server| server.member)),
-            "a view change must change the members"
-        );
+        let members = |view: &View| view.servers().map(|server| server.member).collect::<Vec<_>>();
+        assert_ne!(members(&view), members(&self.view), "a view change must change the members");
         self.set_view(view.clone());
         Record::NewView(view)
     }

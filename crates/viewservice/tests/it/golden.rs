@@ -52,9 +52,9 @@ fn golden_bytes_of_every_record() {
         Record::Checkpoint(state),
     ];
     let variants = sim::variants!(Record:
-        "issued" => Record::IncarnationIssued(_),
-        "viewed" => Record::NewView(_),
-        "acked" => Record::ViewAdopted { .. },
+        "incarnation issued" => Record::IncarnationIssued(_),
+        "new view" => Record::NewView(_),
+        "view adopted" => Record::ViewAdopted { .. },
         "checkpoint" => Record::Checkpoint(_),
     );
     let bytes_of = |record: &Record| {
@@ -137,12 +137,12 @@ fn golden_bytes_of_every_message() {
     golden.add_messages(&requests, variants);
     golden.section("replies");
     let variants = sim::variants!(Reply:
-        "joined" => Reply::Join(Ok(_)),
-        "not joined" => Reply::Join(Err(_)),
-        "pong" => Reply::Ping(Ok(_)),
-        "no pong" => Reply::Ping(Err(_)),
+        "join reply" => Reply::Join(Ok(_)),
+        "join error" => Reply::Join(Err(_)),
+        "ping reply" => Reply::Ping(Ok(_)),
+        "ping error" => Reply::Ping(Err(_)),
         "view" => Reply::View(_),
-        "world" => Reply::Status(_),
+        "status reply" => Reply::Status(_),
     );
     golden.add_messages(&replies(), variants);
     golden.finish();

@@ -33,11 +33,11 @@ impl Harness {
     }
 
     fn recover(disk: &[(Lsn, Record)]) -> Driver<ViewService> {
-        let core = ViewService::recover(disk.to_vec()).expect("its own records");
-        let mut desk =
+        let core = ViewService::recover(disk.to_vec()).expect("the log is consistent");
+        let mut raw_node =
             RawNode::new(SERVICE_NODE, core, disk.last().map_or(Lsn(0), |(lsn, _)| *lsn));
-        desk.wake(Time::ZERO);
-        Driver::new(desk)
+        raw_node.wake(Time::ZERO);
+        Driver::new(raw_node)
     }
 
     /// Restarts the service from its log and resets the clock.
@@ -98,31 +98,31 @@ impl Harness {
             }
             result => result,
         };
-        self.incarnations.insert(id, incarnation.expect("a name"));
+        self.incarnations.insert(id, incarnation.expect("join"));
         let ping = self.make_ping(id, 0);
-        self.try_ping(ping).expect("it is listened to")
+        self.try_ping(ping).expect("ping")
     }
 
     /// Starts a new incarnation of server `id` that inherits from the previous one.
     pub fn restart_with_disk(&mut self, id: u16) -> View {
         let previous = *self.incarnations.get(&id).expect("the server has joined");
         self.now = self.now.plus(Duration::from_millis(150));
-        let incarnation = self.try_join(id).expect("a name");
+        let incarnation = self.try_join(id).expect("join");
         self.incarnations.insert(id, incarnation);
         let ping = Ping { inherited: vec![previous], ..self.make_ping(id, 0) };
-        self.try_ping(ping).expect("it is listened to")
+        self.try_ping(ping).expect("ping")
     }
 
     /// Pings with `view` and reports the backup as synced. `Ping(view)` in the 6.824 lab.
     pub fn ping(&mut self, id: u16, view: u64) -> View {
         let ping = Ping { is_backup_synced: true, ..self.make_ping(id, view) };
-        self.try_ping(ping).expect("it is listened to")
+        self.try_ping(ping).expect("ping")
     }
 
     /// Pings with `view` without reporting the backup as synced.
     pub fn adopt(&mut self, id: u16, view: u64) -> View {
         let ping = self.make_ping(id, view);
-        self.try_ping(ping).expect("it is listened to")
+        self.try_ping(ping).expect("ping")
     }
 
     /// Advances by `count` ping intervals and sends the `(server, view)` pings in each.
@@ -161,7 +161,7 @@ impl Harness {
     /// Returns `(view number, primary, backup)`, with 0 for a vacant role.
     pub fn summary(&mut self) -> (u64, u16, u16) {
         let view = self.get();
-        let id_of = |server: Option<Server>| server.map_or(0, |it| it.member.node.0);
+        let id_of = |server: Option<Server>| server.map_or(0, |server| server.member.node.0);
         (view.number.0, id_of(view.primary), id_of(view.backup))
     }
 

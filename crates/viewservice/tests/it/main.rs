@@ -1,12 +1,12 @@
 //! All tests of the crate.
-#![allow(unreachable_pub, reason = "a test binary has no outside")]
+#![allow(unreachable_pub, reason = "test modules export nothing")]
 
-mod checkpoints;
 mod golden;
 mod harness;
 mod invalid_messages;
 mod model_check;
 mod pinger;
+mod recovery;
 mod scenarios;
 mod scripts;
 mod server;

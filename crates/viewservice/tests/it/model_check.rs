@@ -21,7 +21,7 @@ impl sim::Model for SimCluster {
         let mut steps = Vec::new();
         self.steps(&mut steps);
         steps.retain(|step| match step {
-            Step::DeliverPing { ping, beliefs: suspicions } => {
+            Step::DeliverPing { ping, suspicions } => {
                 !self.memory.clone().on_ping(ping, suspicions).is_empty()
             }
             _ => true,
@@ -59,7 +59,7 @@ fn pair(options: Options) -> SimCluster {
             .expect("a ping was sent");
         let suspicions = Suspicions { candidate: candidate.map(server), ..Suspicions::default() };
         let ping = last.clone();
-        cluster.apply(Step::DeliverPing { ping, beliefs: suspicions });
+        cluster.apply(Step::DeliverPing { ping, suspicions });
         cluster.apply(Step::Sync);
     };
     let adopt = |cluster: &mut SimCluster, node| {

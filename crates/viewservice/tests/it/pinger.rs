@@ -22,7 +22,7 @@ fn poll(pinger: &mut Pinger, now: Time) -> Option<Request> {
 
 /// Returns a pinger that received incarnation 7 at time zero.
 fn joined_pinger(inherited: Vec<Incarnation>) -> Pinger {
-    let mut pinger = Pinger::new(NodeId(2), "there".to_owned(), inherited);
+    let mut pinger = Pinger::new(NodeId(2), "host2".to_owned(), inherited);
     assert_eq!(pinger.deadline(), Time::ZERO, "the first call is due immediately");
     assert!(matches!(poll(&mut pinger, Time::ZERO), Some(Request::Join(_))));
     pinger.on_sent(CallId(1));
@@ -40,7 +40,7 @@ fn joins_then_pings_every_interval() {
         let now = at(100 * tick);
         assert_eq!(pinger.deadline().max(now), now, "a ping is due");
         let member = Member { node: NodeId(2), incarnation: Incarnation(7) };
-        let server = Server { member, addr: "there".to_owned() };
+        let server = Server { member, addr: "host2".to_owned() };
         let (inherited, view) = (vec![Incarnation(4)], ViewNum(3));
         let expected =
             Ping { server, view, is_backup_synced: true, inherited, is_backup_lost: false };
@@ -96,7 +96,7 @@ fn ping_soon_waits_only_for_call_in_flight() {
 
 #[test]
 fn only_first_join_reply_sets_incarnation() {
-    let mut pinger = Pinger::new(NodeId(2), "there".to_owned(), Vec::new());
+    let mut pinger = Pinger::new(NodeId(2), "host2".to_owned(), Vec::new());
     assert!(poll(&mut pinger, at(0)).is_some());
     pinger.on_sent(CallId(1));
     assert!(poll(&mut pinger, at(100)).is_some());
@@ -110,10 +110,10 @@ fn only_first_join_reply_sets_incarnation() {
         PingerEvent::Ignored,
         "6 stays unused"
     );
-    assert_eq!(pinger.member().map(|it| it.incarnation), Some(Incarnation(5)));
+    assert_eq!(pinger.member().map(|member| member.incarnation), Some(Incarnation(5)));
     let in_use = Reply::Join(Err(RequestError::NodeIdInUse));
     assert_eq!(pinger.on_reply(at(103), CallId(9), in_use.clone()), PingerEvent::Ignored);
-    let mut other = Pinger::new(NodeId(2), "there".to_owned(), Vec::new());
+    let mut other = Pinger::new(NodeId(2), "host2".to_owned(), Vec::new());
     assert!(poll(&mut other, at(0)).is_some());
     other.on_sent(CallId(1));
     assert_eq!(
@@ -127,7 +127,7 @@ fn only_first_join_reply_sets_incarnation() {
 fn view_member_stops_reporting_inherited_incarnations() {
     let mut pinger = joined_pinger(vec![Incarnation(4)]);
     let member = pinger.member().expect("joined");
-    let server = Server { member, addr: "there".to_owned() };
+    let server = Server { member, addr: "host2".to_owned() };
     let inherited = |pinger: &mut Pinger, now: Time| match poll(pinger, now) {
         Some(Request::Ping(ping)) => ping.inherited,
         other => panic!("{other:?}"),

@@ -1,7 +1,7 @@
 //! View changes in virtual time. The ping interval is 100 ms, and a server is suspected after five.
 
 use protocol::Time;
-use viewservice::{Outage, Ping, Role};
+use viewservice::{Outage, Ping, Role, ViewNum, core::BACKUP_COOLDOWN};
 
 use crate::harness::Harness;
 
@@ -12,7 +12,7 @@ fn no_primary_before_first_ping() {
     harness.advance(10_000);
     assert_eq!(harness.summary(), (0, 0, 0), "a get registers no server");
     assert_eq!(harness.status().outage, Some(Outage::NoServers));
-    harness.try_join(1).expect("a name");
+    harness.try_join(1).expect("join");
     assert_eq!(harness.summary(), (0, 0, 0), "a join registers no server");
 }
 
@@ -212,7 +212,25 @@ fn redundant_pings_cause_no_view_change() {
     alone.start_empty(1);
     alone.run_intervals(100, &[(1, 1)]);
     let lost = Ping { is_backup_lost: true, is_backup_synced: true, ..alone.make_ping(1, 1) };
-    alone.try_ping(lost).expect("it is listened to");
+    alone.try_ping(lost).expect("ping");
     assert_eq!(alone.summary(), (1, 1, 0));
     assert!(alone.now > Time::ZERO);
+}
+
+#[test]
+fn lost_backup_is_not_reappointed_during_cooldown() {
+    let mut harness = Harness::pair();
+    let lost = Ping { is_backup_lost: true, ..harness.make_ping(1, 2) };
+    let view = harness.try_ping(lost).expect("ping");
+    assert_eq!((view.number, view.backup), (ViewNum(3), None));
+    let cooldown = (BACKUP_COOLDOWN.as_millis() / 100) as u32;
+    harness.run_intervals(cooldown - 1, &[(2, 2), (1, 3)]);
+    assert_eq!(harness.summary(), (3, 1, 0), "n2 is alive but in its cooldown");
+    harness.run_intervals(2, &[(2, 2), (1, 3)]);
+    assert_eq!(harness.summary(), (4, 1, 2), "the cooldown has ended");
+    // Another server can be appointed immediately.
+    harness.start_empty(3);
+    let lost = Ping { is_backup_lost: true, ..harness.make_ping(1, 4) };
+    harness.try_ping(lost).expect("ping");
+    assert_eq!(harness.summary(), (5, 1, 3));
 }

@@ -28,7 +28,7 @@ impl Script {
 
     fn start_service(&mut self) {
         self.runner.start_node(SERVICE_NODE, |records| {
-            ViewService::recover(records).expect("its own records")
+            ViewService::recover(records).expect("the log is consistent")
         });
     }
 
@@ -61,7 +61,7 @@ impl Script {
             "crash" => self.runner.crash(SERVICE_NODE, number(Some(0))? as usize),
             "restart" => self.start_service(),
             "slow-disk" => self.runner.set_auto_sync(SERVICE_NODE, false),
-            "quick-disk" => self.runner.set_auto_sync(SERVICE_NODE, true),
+            "fast-disk" => self.runner.set_auto_sync(SERVICE_NODE, true),
             "sync" => self.runner.sync(SERVICE_NODE),
             // Registers servers up to the limit.
             "fill-table" => {
@@ -138,19 +138,9 @@ impl Script {
     }
 }
 
-/// Shortens the `Debug` output for the scripts.
+/// Shortens the runner's output and prints node 0 as `service`.
 fn abbreviate(text: &str) -> String {
-    let mut text =
-        text.replace("-> n0  ", "-> service  ").replace(&"h".repeat(MAX_ADDR_LEN + 1), "hhh...");
-    for (long, short) in [
-        ("n0 saves", "service saves"),
-        ("n0 answers", "service answers"),
-        ("n0 puts out", "service puts out"),
-        ("n0 loses", "service loses"),
-        ("n0 has", "service has"),
-    ] {
-        text = text.replace(long, short);
-    }
+    let mut text = text.replace("n0 ", "service ").replace(&"h".repeat(MAX_ADDR_LEN + 1), "hhh...");
     for server in 0..100 {
         text = text.replace(&format!("NodeId({server})"), &format!("n{server}"));
     }
@@ -178,7 +168,7 @@ fn golden_scripts_pass_and_cover_every_error() {
         "TooManyServers",
         "TooLarge",
     ] {
-        assert!(all.contains(&format!("Refused({reason})")), "no script shows {reason}");
+        assert!(all.contains(&format!("Err({reason})")), "no script shows {reason}");
     }
     for reason in ["NoServers", "Unacknowledged", "NoLiveBackup"] {
         assert!(all.contains(&format!(", {reason}\n")), "no script shows {reason}");

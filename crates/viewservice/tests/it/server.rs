@@ -109,7 +109,7 @@ async fn ping_until(
         if let Ok(status) = client.status().await
             && is_done(&status)
         {
-            assert_eq!(client.get().await.expect("it answers"), status.view);
+            assert_eq!(client.get().await.expect("call"), status.view);
             return status.view;
         }
         assert!(start.elapsed() < TEST_TIMEOUT, "timed out: {:?}", client.status().await);
@@ -120,7 +120,7 @@ async fn ping_until(
 /// Returns `(view number, primary, backup, is_acknowledged)`, with 0 for a vacant role.
 fn summary(status: &Status) -> (u64, u16, u16, bool) {
     let view = &status.view;
-    let node = |server: &Option<Server>| server.as_ref().map_or(0, |it| it.member.node.0);
+    let node = |server: &Option<Server>| server.as_ref().map_or(0, |server| server.member.node.0);
     (view.number.0, node(&view.primary), node(&view.backup), status.is_acknowledged)
 }
 
@@ -143,13 +143,13 @@ async fn connections_are_counted_and_closed_on_shutdown() {
     assert_eq!(accepted(), 3, "further calls reuse them");
     for _ in 0..5 {
         let new_client = ViewClient::new(Arc::clone(&network), CLUSTER, addr.clone());
-        new_client.status().await.expect("it answers");
+        new_client.status().await.expect("call");
     }
     assert_eq!(accepted(), 8);
 
     let tasks = tokio::runtime::Handle::current().metrics();
     let before = tasks.num_alive_tasks();
-    service.shutdown().await.expect("its log is in memory");
+    service.shutdown().await.expect("shutdown");
     let join = Request::Join(Join { node: NodeId(1) });
     // The first call may still see the old connection break; the second cannot connect.
     let first_error = first.peers.call(SERVICE_NODE, join.clone()).await.expect_err("shut down");
@@ -183,12 +183,12 @@ async fn form_pair(
 async fn killed_service_recovers_view_and_incarnations() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("view");
-    Storage::init(&path, CLUSTER, SERVICE_NODE, &wal::Config::small()).expect("it is new");
+    Storage::init(&path, CLUSTER, SERVICE_NODE, &wal::Config::small()).expect("init");
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let service = open(Arc::clone(&network), &Addr::any(), storage(&path).await).await;
     let addr = service.addr.clone();
     let (client, mut first, mut second) = form_pair(&network, &addr).await;
-    let before = client.status().await.expect("it answers");
+    let before = client.status().await.expect("call");
     // No graceful shutdown, as with kill -9.
     drop(service);
     let service = open(Arc::clone(&network), &addr, storage(&path).await).await;
@@ -196,10 +196,10 @@ async fn killed_service_recovers_view_and_incarnations() {
         status.servers.iter().all(|server| server.reported_view == Some(ViewNum(2)))
     };
     ping_until(&client, &mut [&mut first, &mut second], all_reconnected).await;
-    let after = client.status().await.expect("it answers");
+    let after = client.status().await.expect("call");
     assert_eq!((after.view, after.last_incarnation), (before.view, before.last_incarnation));
     assert!(after.is_adopted && after.is_acknowledged);
-    service.shutdown().await.expect("its log is sound");
+    service.shutdown().await.expect("shutdown");
     let Err(error) = Storage::open(&path, CLUSTER + 1, SERVICE_NODE, wal::Config::small()) else {
         panic!("opened with the wrong cluster id");
     };
@@ -212,16 +212,16 @@ async fn service_outage_causes_no_view_change() {
     let disk = SimDisk::new();
     let config = wal::Config { inline: true, ..wal::Config::small() };
     let cluster = wal::ClusterId(u128::from(CLUSTER));
-    wal::init(&disk, cluster, SERVICE_NODE, &config).expect("it is new");
+    wal::init(&disk, cluster, SERVICE_NODE, &config).expect("init");
     let storage = || {
         Storage::open_on(Arc::new(disk.clone()), CLUSTER, SERVICE_NODE, config)
-            .expect("a sound disk")
+            .expect("open storage")
     };
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let mut service = open(Arc::clone(&network), &Addr::any(), storage()).await;
     let addr = service.addr.clone();
     let (client, mut first, mut second) = form_pair(&network, &addr).await;
-    let before = client.status().await.expect("it answers");
+    let before = client.status().await.expect("call");
     for round in 1..=10 {
         disk.crash(round);
         drop(service);
@@ -229,7 +229,7 @@ async fn service_outage_causes_no_view_change() {
         service = open(Arc::clone(&network), &addr, storage()).await;
         // Longer than the grace period plus the failure timeout.
         first.ping_both_for(&mut second, Duration::from_secs(3)).await;
-        let after = client.status().await.expect("it answers");
+        let after = client.status().await.expect("call");
         assert_eq!(
             (after.view, after.last_incarnation),
             (before.view.clone(), before.last_incarnation),
@@ -240,7 +240,7 @@ async fn service_outage_causes_no_view_change() {
     // A real failure is still detected.
     ping_until(&client, &mut [&mut second], |status| summary(status) == (3, 2, 0, true)).await;
     assert!(first.errors.is_empty() && second.errors.is_empty());
-    service.shutdown().await.expect("its log is sound");
+    service.shutdown().await.expect("shutdown");
 }
 
 #[tokio::test]
@@ -254,10 +254,10 @@ async fn request_must_match_node_of_handshake() {
         let config = PeersConfig { hello, addrs, limits: LIMITS, call_timeout, seed: 1 };
         let peers = Peers::<Request, Reply>::new(Arc::clone(&network), config);
         let call = |request| peers.call(SERVICE_NODE, request);
-        let joined = call(Request::Join(Join { node: NodeId(1) })).await.expect("it answers");
+        let joined = call(Request::Join(Join { node: NodeId(1) })).await.expect("call");
         assert_eq!(matches!(joined, Reply::Join(Ok(_))), is_match, "{node:?}: {joined:?}");
         let member = Member { node: NodeId(1), incarnation: Incarnation(1) };
-        let server = Server { member, addr: "here".to_owned() };
+        let server = Server { member, addr: "host".to_owned() };
         let view = ViewNum(0);
         let ping = Ping {
             server,
@@ -266,15 +266,15 @@ async fn request_must_match_node_of_handshake() {
             inherited: Vec::new(),
             is_backup_lost: false,
         };
-        let reply = call(Request::Ping(ping)).await.expect("it answers");
+        let reply = call(Request::Ping(ping)).await.expect("call");
         assert_eq!(matches!(reply, Reply::Ping(Ok(_))), is_match, "{node:?}: {reply:?}");
         let number = u64::from(is_match);
-        let Reply::View(view) = call(Request::Get).await.expect("it answers") else {
+        let Reply::View(view) = call(Request::Get).await.expect("call") else {
             panic!("no view");
         };
         assert_eq!(view.number, ViewNum(number));
     }
     let counters: BTreeMap<&str, u64> = service.counters.snapshot();
     assert_eq!(counters["panics"] + counters["malformed"], 0);
-    service.shutdown().await.expect("its log is in memory");
+    service.shutdown().await.expect("shutdown");
 }

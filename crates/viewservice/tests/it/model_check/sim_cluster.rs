@@ -88,7 +88,7 @@ pub enum Step {
     /// The service receives a join, possibly a duplicate.
     Join { node: u16 },
     /// The service receives a ping and handles it with these suspicions.
-    DeliverPing { ping: Ping, beliefs: Suspicions },
+    DeliverPing { ping: Ping, suspicions: Suspicions },
     /// The pending records become durable and the held replies are sent.
     Sync,
     /// The service crashes and restarts. The first `kept` pending records survive.
@@ -190,7 +190,8 @@ impl SimCluster {
     /// Checks the invariants of the view change that `ping` caused.
     fn check_view_change(&mut self, before: &View, ping: &Ping) {
         let after = self.memory.view.clone();
-        let members = |view: &View| -> Vec<Member> { view.servers().map(|it| it.member).collect() };
+        let members =
+            |view: &View| -> Vec<Member> { view.servers().map(|server| server.member).collect() };
         if members(before) == members(&after) || after.number != before.number.next() {
             self.violations.insert(VIEWS_DIFFER);
         }
@@ -202,19 +203,19 @@ impl SimCluster {
                 && new.incarnation > from.incarnation
                 && ping.inherited.contains(&from.incarnation)
         };
-        let backup = before.backup.as_ref().map(|it| it.member);
+        let backup = before.backup.as_ref().map(|server| server.member);
         let is_same_primary = new == old || inherits(old);
         if !is_same_primary && backup != Some(new) && !backup.is_some_and(inherits) {
             self.violations.insert(SUCCESSION);
         }
         // Use the pings actually sent, not the service's record of them.
-        let is_from_old_primary = |it: &&Ping| it.member() == old && it.view == before.number;
-        let adopted = self.sent_pings.iter().any(|it| is_from_old_primary(&it));
+        let is_from_old_primary = |sent: &&Ping| sent.member() == old && sent.view == before.number;
+        let adopted = self.sent_pings.iter().any(|sent| is_from_old_primary(&sent));
         let acknowledged = self
             .sent_pings
             .iter()
             .filter(is_from_old_primary)
-            .any(|it| it.is_backup_synced || backup.is_none());
+            .any(|sent| sent.is_backup_synced || backup.is_none());
         if !adopted && !inherits(old) {
             self.violations.insert(ADOPTION);
         }
@@ -313,7 +314,7 @@ impl SimCluster {
                 self.pending.push(record);
                 self.held.push(HeldReply::Join(node, restart_count, joined.incarnation));
             }
-            Step::DeliverPing { ping, beliefs: suspicions } => {
+            Step::DeliverPing { ping, suspicions } => {
                 let before = self.memory.view.clone();
                 self.pending.extend(self.memory.on_ping(&ping, &suspicions));
                 if self.memory.view != before {
@@ -343,14 +344,15 @@ impl SimCluster {
     /// or alive.
     fn candidates(&self, sender: NodeId, is_backup_dead: bool) -> Vec<Option<Server>> {
         let view = &self.memory.view;
-        let backup = view.backup.as_ref().filter(|_| !is_backup_dead).map(|it| it.member.node);
-        let idle = |it: &&Server| {
-            let node = it.member.node;
-            view.role(it.member) == Role::Idle && node != sender && Some(node) != backup
+        let backup =
+            view.backup.as_ref().filter(|_| !is_backup_dead).map(|server| server.member.node);
+        let idle = |server: &&Server| {
+            let node = server.member.node;
+            view.role(server.member) == Role::Idle && node != sender && Some(node) != backup
         };
         let all: BTreeSet<&Server> =
-            self.sent_pings.iter().map(|it| &it.server).filter(idle).collect();
-        std::iter::once(None).chain(all.into_iter().map(|it| Some(it.clone()))).collect()
+            self.sent_pings.iter().map(|ping| &ping.server).filter(idle).collect();
+        std::iter::once(None).chain(all.into_iter().map(|server| Some(server.clone()))).collect()
     }
 
     /// Appends all enabled steps to `steps`.
@@ -397,7 +399,7 @@ impl SimCluster {
             {
                 for candidate in self.candidates(ping.member().node, is_backup_dead) {
                     let suspicions = Suspicions { is_primary_dead, is_backup_dead, candidate };
-                    steps.push(Step::DeliverPing { ping: ping.clone(), beliefs: suspicions });
+                    steps.push(Step::DeliverPing { ping: ping.clone(), suspicions });
                 }
             }
         }

@@ -1,0 +1,201 @@
+//! Checkpoints, and restarts of the service and of servers with disks.
+
+use protocol::Time;
+use viewservice::{Incarnation, Ping, Record, RequestError, Role, ViewNum, ViewService, ViewState};
+
+use crate::harness::Harness;
+
+/// One ping can save two records: an adoption and a new view. Every log prefix must recover,
+/// wherever the checkpoint falls.
+#[test]
+fn checkpoint_never_splits_records_of_one_ping() {
+    let mut checkpoints = 0;
+    for joins in 990..=1_005 {
+        let mut harness = Harness::new();
+        harness.start_empty(1);
+        // With an idle server waiting, the primary's next ping saves both records.
+        harness.start_empty(2);
+        for number in 0..joins {
+            harness.try_join(3 + number % 7).expect("the node id is unused");
+        }
+        harness.start_empty(2);
+        let view = harness.ping(1, 1);
+        assert_eq!(view.number.0, 2, "the idle server is appointed at once");
+        harness.adopt(1, 2);
+        let disk = harness.disk().to_vec();
+        checkpoints += usize::from(matches!(disk[0].1, Record::Checkpoint(_)));
+        for end in 1..=disk.len() {
+            let recovered = ViewService::recover(disk[..end].to_vec());
+            let recovered =
+                recovered.unwrap_or_else(|reason| panic!("{joins} joins, {end}: {reason}"));
+            assert!(recovered.state().last_incarnation.0 > 0);
+        }
+        let state = harness.core().state().clone();
+        harness.restart_service();
+        assert_eq!(*harness.core().state(), state);
+    }
+    assert!(checkpoints > 0, "no log was truncated");
+}
+
+#[test]
+fn primary_restarted_with_disk_stays_primary() {
+    // The view is unacknowledged, so no other server could take over.
+    let mut harness = Harness::unacknowledged_pair();
+    harness.ping(2, 2);
+    assert_eq!(harness.summary(), (2, 1, 2));
+    let view = harness.restart_with_disk(1);
+    assert_eq!((view.number, view.role(harness.member(1))), (ViewNum(3), Role::Primary));
+    assert_eq!(view.role(harness.member(2)), Role::Backup, "n2 stays backup");
+    // After a failover, the old primary's disk is stale.
+    let mut harness = Harness::pair();
+    harness.run_intervals(6, &[(2, 2)]);
+    assert_eq!(harness.restart_with_disk(1).role(harness.member(2)), Role::Primary);
+}
+
+/// A ping lost between two restarts must not make the data unusable.
+#[test]
+fn server_inherits_from_every_listed_incarnation() {
+    let mut harness = Harness::new();
+    harness.start_empty(1);
+    harness.ping(1, 1);
+    let first = harness.member(1).incarnation;
+    harness.advance(1000);
+    let second = harness.try_join(1).expect("join");
+    // The second incarnation never pings.
+    let third = harness.try_join(1).expect("join");
+    let mut ping = harness.make_ping(1, 0);
+    ping.server.member.incarnation = third;
+    let inheriting = |inherited| Ping { inherited: vec![inherited], ..ping.clone() };
+    assert_eq!(harness.try_ping(inheriting(second)).map(|view| view.number), Ok(ViewNum(1)));
+    let both = Ping { inherited: vec![first, second], ..ping.clone() };
+    assert_eq!(harness.try_ping(both).map(|view| view.number), Ok(ViewNum(2)));
+}
+
+/// If one incarnation ran without the disk, the disk lacks that incarnation's writes.
+#[test]
+fn server_does_not_inherit_from_unlisted_incarnation() {
+    let mut harness = Harness::pair();
+    let first = harness.member(2).incarnation;
+    harness.advance(300);
+    harness.start_empty(2);
+    let diskless = harness.member(2).incarnation;
+    // The diskless incarnation is synced and then promoted.
+    harness.ping(1, 2);
+    harness.ping(1, 3);
+    for _ in 0..7 {
+        harness.advance(100);
+        harness.ping(2, 3);
+    }
+    assert_eq!(harness.core().view().role(harness.member(2)), Role::Primary);
+    harness.ping(2, 4);
+    harness.advance(1000);
+    let before = harness.core().view().clone();
+    let third = harness.try_join(2).expect("join");
+    let mut ping = harness.make_ping(2, 0);
+    ping.server.member.incarnation = third;
+    let old_disk = Ping { inherited: vec![first], ..ping.clone() };
+    assert_eq!(harness.try_ping(old_disk), Ok(before.clone()), "its data is older than the view");
+    let both = Ping { inherited: vec![first, diskless], ..ping };
+    assert_eq!(harness.try_ping(both).map(|view| view.number), Ok(before.number.next()));
+}
+
+#[test]
+fn backup_restarted_with_disk_takes_over() {
+    let keep_pinging = |harness: &mut Harness, inherited| {
+        for _ in 0..6 {
+            harness.advance(100);
+            let ping = Ping { inherited: vec![inherited], ..harness.make_ping(2, 0) };
+            harness.try_ping(ping).expect("ping");
+        }
+    };
+    let mut harness = Harness::pair();
+    let inherited = harness.member(2).incarnation;
+    assert_eq!(harness.restart_with_disk(2).number, ViewNum(2), "the primary has not timed out");
+    keep_pinging(&mut harness, inherited);
+    assert_eq!(harness.summary(), (3, 2, 0));
+    // No takeover from an unacknowledged view.
+    let mut harness = Harness::unacknowledged_pair();
+    harness.adopt(1, 2);
+    let inherited = harness.member(2).incarnation;
+    harness.restart_with_disk(2);
+    keep_pinging(&mut harness, inherited);
+    assert_eq!(harness.summary(), (2, 1, 2));
+}
+
+#[test]
+fn service_restart_preserves_view_state() {
+    let mut harness = Harness::pair();
+    harness.start_empty(3);
+    for _ in 0..5 {
+        let before = harness.core().state().clone();
+        harness.restart_service();
+        assert_eq!(harness.core().state(), &before);
+        // The members reconnect at different times.
+        harness.advance(300);
+        harness.ping(1, 2);
+        harness.advance(400);
+        harness.run_intervals(6, &[(1, 2)]);
+        harness.ping(2, 2);
+        harness.run_intervals(1, &[(1, 2), (2, 2)]);
+        assert_eq!(harness.summary(), (2, 1, 2));
+        assert_eq!(
+            harness.try_join(1),
+            Err(RequestError::NodeIdInUse),
+            "view members count as alive"
+        );
+    }
+    // A member that never reconnects still times out.
+    harness.restart_service();
+    harness.run_intervals(16, &[(2, 2)]);
+    assert_eq!(harness.summary(), (3, 2, 0));
+}
+
+#[test]
+fn paused_service_suspects_no_server() {
+    let mut harness = Harness::pair();
+    // The first ping after the pause must not make the other server look dead.
+    for pause in [301, 700, 60_000] {
+        harness.advance(pause);
+        harness.ping(1, 2);
+        harness.advance(50);
+        harness.ping(2, 2);
+        assert_eq!(harness.summary(), (2, 1, 2), "{pause} ms");
+    }
+}
+
+#[test]
+fn truncated_log_recovers_full_state() {
+    let mut harness = Harness::pair();
+    for _ in 0..5_000 {
+        harness.try_join(7).expect("join");
+    }
+    assert!(harness.disk().len() <= 1_001, "{} records are kept", harness.disk().len());
+    let (_, oldest) = &harness.disk()[0];
+    assert!(matches!(oldest, Record::Checkpoint(_)), "{oldest:?}");
+    let before = harness.core().state().clone();
+    assert_eq!(before.last_incarnation, Incarnation(5_002));
+    harness.restart_service();
+    assert_eq!(harness.core().state(), &before);
+    assert_eq!(harness.try_join(8), Ok(Incarnation(5_003)));
+}
+
+#[test]
+fn inconsistent_log_fails_recovery() {
+    let harness = Harness::pair();
+    let records: Vec<_> = harness.disk().to_vec();
+    let is_required = |index: &usize| !matches!(records[*index].1, Record::ViewAdopted { .. });
+    for missing in (0..records.len() - 1).filter(is_required) {
+        let mut with_gap = records.clone();
+        with_gap.remove(missing);
+        let error = ViewService::recover(with_gap).expect_err("the gap is detected").to_string();
+        assert!(error.contains("cannot follow"), "{error}");
+    }
+    let mut with_duplicate = records.clone();
+    with_duplicate.push(records[records.len() - 2].clone());
+    assert!(ViewService::recover(with_duplicate).is_err());
+    let stale_checkpoint = (records[0].0, Record::Checkpoint(ViewState::default()));
+    let mut rewound = records.clone();
+    rewound.push(stale_checkpoint);
+    assert!(ViewService::recover(rewound).is_err(), "a checkpoint must match the replayed state");
+    assert!(harness.now == Time::ZERO);
+}
