@@ -9,16 +9,13 @@ use bytes::Bytes;
 use protocol::{Rng, mutants};
 use viewservice::{Server, View};
 
-use crate::{
-    command::{Command, Response, SeqNum, SessionId},
-    message::{ClientReply, Get, OpenSession, Request, RequestError, Submit},
+use crate::message::{
+    ClientReply, Command, Get, OpenSession, Request, RequestError, Response, SeqNum, SessionId,
+    Submit,
 };
 
-/// The bounds of the exponential backoff between attempts.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(50));
-
-pub const VIEW_POLL: (Duration, Duration) =
-    (Duration::from_millis(150), Duration::from_millis(100));
+const MIN_BACKOFF: Duration = Duration::from_millis(5);
+const MAX_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The next call to make.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,7 +104,7 @@ impl Clerk {
             may_have_applied: false,
             is_submitting: false,
             is_fetching_view: false,
-            backoff: BACKOFF.0,
+            backoff: MIN_BACKOFF,
             rng: Rng::new(seed),
         }
     }
@@ -143,6 +140,10 @@ impl Clerk {
 
     /// Abandons the current operation. Its sequence number is not reused.
     pub fn abandon(&mut self) {
+        self.clear_operation();
+    }
+
+    fn clear_operation(&mut self) {
         self.operation = None;
         self.may_have_applied = false;
     }
@@ -150,7 +151,7 @@ impl Clerk {
     fn begin(&mut self, operation: Operation) -> Attempt {
         self.operation = Some(operation);
         self.may_have_applied = false;
-        self.backoff = BACKOFF.0;
+        self.backoff = MIN_BACKOFF;
         self.attempt(Duration::ZERO)
     }
 
@@ -232,11 +233,11 @@ impl Clerk {
                 NextStep::Retry(self.attempt(Duration::ZERO))
             }
             (ClientReply::Applied(response), Some(Operation::Command(_))) => {
-                self.abandon();
+                self.clear_operation();
                 NextStep::Applied(response)
             }
             (ClientReply::Value(value), Some(Operation::Get(_))) => {
-                self.abandon();
+                self.clear_operation();
                 NextStep::Value(value)
             }
             // Treat a reply of the wrong type like a lost reply.
@@ -265,7 +266,7 @@ impl Clerk {
 
     fn next_backoff(&mut self) -> Duration {
         let delay = self.rng.between(self.backoff / 2, self.backoff);
-        self.backoff = (self.backoff * 2).min(BACKOFF.1);
+        self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
         delay
     }
 }

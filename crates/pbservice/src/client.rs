@@ -17,15 +17,22 @@ use protocol::NodeId;
 use viewservice::{SERVICE_NODE, Server, View, ViewNum};
 
 use crate::{
-    clerk::{Attempt, AttemptResult, Clerk, NextStep, Target, VIEW_POLL},
-    command::{Command, MAX_KEY, Response},
-    message::{ClientReply, Digest, NodeStatus, Reply, Request, RequestError},
+    clerk::{Attempt, AttemptResult, Clerk, NextStep, Target},
+    message::{
+        ClientReply, Command, Digest, MAX_KEY, NodeStatus, Reply, Request, RequestError, Response,
+    },
     server::{AddressBook, SERVICE},
 };
 
 /// The timeout of one attempt. Equal to the view service's failure timeout, so a hung server delays
 /// clients no longer than a failover does.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The time without a reply after which the client starts polling for a new primary.
+const VIEW_POLL_DELAY: Duration = Duration::from_millis(150);
+
+/// The interval between those polls.
+const VIEW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Connections to the view service and the servers, shareable between clients. Server addresses are
 /// learned from views.
@@ -298,14 +305,14 @@ impl Client {
     /// This lets the client leave a hung primary right after a failover, without abandoning one
     /// that is merely slow.
     async fn wait_for_new_primary(&self) -> View {
-        tokio::time::sleep(VIEW_POLL.0).await;
+        tokio::time::sleep(VIEW_POLL_DELAY).await;
         loop {
             if let Ok(view) = self.connections.view().await
                 && self.clerk.has_new_primary(&view)
             {
                 return view;
             }
-            tokio::time::sleep(VIEW_POLL.1).await;
+            tokio::time::sleep(VIEW_POLL_INTERVAL).await;
         }
     }
 }

@@ -1,36 +1,32 @@
-//! The protocol core of a server: dispatch, view changes and timers.
+//! The protocol core of a server: dispatch and view changes.
 //!
 //! `primary` orders requests and queues them in a `stream`, `backup` applies that stream, and
-//! `persistence` logs it on both sides. Timers affect only liveness.
+//! `persistence` logs it on both sides. `timing` affects only liveness.
 
 #![deny(clippy::disallowed_methods)]
 
 mod backup;
-
 mod persistence;
-
 mod primary;
-
 pub(crate) mod stream;
-
 mod timing;
 
-mod views;
-
 use protocol::{CallId, Core, Effects, Fork, ForkToken, Input, Responder, Time};
-use viewservice::{Member, Pinger, PingerEvent, View};
+use viewservice::{Member, Pinger, PingerEvent, Role, View, ViewNum};
 
 use crate::{
     config::Config,
-    item::Position,
     message::{
-        Digest, EarlyRejection, Ignored, NodeStatus, Output, Record, Reply, Request, ServerRole,
-        Status,
+        Digest, EarlyRejection, Ignored, NodeStatus, Output, Position, Record, Reply, Request,
+        ServerRole, Status,
     },
-    state::State,
+    state::{State, TransferProgress},
 };
 use persistence::Persister;
-use primary::Primary;
+use primary::{Phase, Primary};
+
+/// The only view whose primary may start without state.
+const FIRST_VIEW: ViewNum = ViewNum(1);
 
 /// The state specific to a server's role in its current view.
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -142,10 +138,10 @@ impl Replica {
         &mut self,
         now: Time,
         responder: Responder,
-        on_request: Request,
+        request: Request,
         fx: &mut Effects<Self>,
     ) {
-        match on_request {
+        match request {
             Request::Forward(forward) => self.on_forward(responder, forward, fx),
             Request::Status => {
                 let status = NodeStatus { server: self.status(), log: None, connections: 0 };
@@ -154,18 +150,19 @@ impl Replica {
             Request::Digest => fx.reply(responder, Reply::Digest(self.digest())),
             Request::OpenSession(_) | Request::Submit(_) | Request::Get(_) => {
                 let newest = self.view.number;
-                let not_primary = match &self.role {
+                // Unless this is an active primary: the newest view number that it knows.
+                let rejecting_view = match &self.role {
                     RoleState::Primary(primary) => primary.fenced_by(),
                     RoleState::Idle | RoleState::Backup(_) => Some(newest),
                 };
-                match not_primary {
+                match rejecting_view {
                     Some(known) => {
                         fx.reply_immediately(responder, EarlyRejection::NotPrimary(known))
                     }
                     None if self.is_disk_stalled => {
                         fx.reply_immediately(responder, EarlyRejection::Busy)
                     }
-                    None => self.on_client_request(now, responder, on_request, fx),
+                    None => self.on_client_request(now, responder, request, fx),
                 }
             }
             // A server only sends such requests. Drop it without a reply.
@@ -173,8 +170,8 @@ impl Replica {
         }
     }
 
-    fn on_reply(&mut self, now: Time, call: CallId, on_reply: Reply, fx: &mut Effects<Self>) {
-        match on_reply {
+    fn on_reply(&mut self, now: Time, call: CallId, reply: Reply, fx: &mut Effects<Self>) {
+        match reply {
             Reply::View(reply) => match self.pinger.on_reply(now, call, reply) {
                 PingerEvent::Ignored => {}
                 PingerEvent::Joined(incarnation) => self.persister.on_joined(incarnation, fx),
@@ -197,6 +194,67 @@ impl Replica {
                 ignore(Ignored::StaleReply, fx)
             }
         }
+    }
+
+    /// Adopts `view` if it is newer than the current one, and switches role.
+    fn on_view(&mut self, now: Time, view: View, fx: &mut Effects<Self>) {
+        if view.number <= self.view.number {
+            if view.number < self.view.number {
+                ignore(Ignored::OldView, fx);
+            }
+            return;
+        }
+        let role = self.member().map_or(Role::Idle, |member| view.role(member));
+        fx.output_immediately(Output::ViewAdopted(view.clone()));
+        self.view = view;
+        let old_role = std::mem::replace(&mut self.role, RoleState::Idle);
+        match role {
+            Role::Primary => self.become_primary(now, old_role, fx),
+            Role::Backup => {
+                step_down(old_role, fx);
+                // The local state is from an older view. The primary will send its own.
+                self.state = State::missing();
+                self.persister.log_wipe(fx);
+                self.role = RoleState::Backup(Position(0));
+            }
+            Role::Idle => {
+                if old_role != RoleState::Idle {
+                    // The state becomes stale from now on and must never be served again.
+                    self.state = State::missing();
+                }
+                step_down(old_role, fx);
+            }
+        }
+        self.pinger.ping_soon();
+    }
+
+    fn become_primary(&mut self, now: Time, old_role: RoleState, fx: &mut Effects<Self>) {
+        if self.view.number == FIRST_VIEW && !self.state.is_complete() {
+            self.state = State::empty();
+            self.persister.log_init(fx);
+        }
+        // Data in the first view must come from a different view service. Other servers may have
+        // newer data, so an operator has to decide.
+        let has_foreign_state = self.view.number == FIRST_VIEW && !self.state.is_unused();
+        if !self.state.is_complete() || has_foreign_state {
+            step_down(old_role, fx);
+            fx.output_immediately(Output::MissingState(self.view.number));
+            return;
+        }
+        let is_alone = self.view.backup.is_none();
+        let phase =
+            if is_alone { Phase::Alone } else { Phase::Transferring(TransferProgress::start()) };
+        let mut primary = Primary::new(now, phase);
+        if !is_alone {
+            primary.stream.push(now, self.state.begin_transfer());
+        }
+        match old_role {
+            // No other server has been primary in between, and none can be until this server
+            // acknowledges the new view.
+            RoleState::Primary(old) => old.release_all(fx),
+            RoleState::Idle | RoleState::Backup(_) => {}
+        }
+        self.role = RoleState::Primary(primary);
     }
 }
 
@@ -227,10 +285,10 @@ impl Core for Replica {
 }
 
 impl Fork for Replica {
-    fn fork(&self, worlds: &ForkToken) -> Self {
+    fn fork(&self, token: &ForkToken) -> Self {
         let role = match &self.role {
             RoleState::Idle => RoleState::Idle,
-            RoleState::Primary(primary) => RoleState::Primary(primary.fork(worlds)),
+            RoleState::Primary(primary) => RoleState::Primary(primary.fork(token)),
             RoleState::Backup(up_to) => RoleState::Backup(*up_to),
         };
         Self {
@@ -247,4 +305,11 @@ impl Fork for Replica {
 
 fn ignore(reason: Ignored, fx: &mut Effects<Replica>) {
     fx.output_immediately(Output::Ignored(reason));
+}
+
+/// Fails the pending requests if the server was primary.
+fn step_down(old_role: RoleState, fx: &mut Effects<Replica>) {
+    if let RoleState::Primary(mut primary) = old_role {
+        primary.fail_pending(fx);
+    }
 }

@@ -48,10 +48,6 @@
 //! [`state`] for state transfer, [`clerk`] for the client's retries. `docs/pbservice.md` explains
 //! each rule.
 
-pub mod command;
-
-pub mod item;
-
 pub mod sessions;
 
 pub mod state;
@@ -77,13 +73,11 @@ mod it;
 
 pub use clerk::Clerk;
 pub use client::{Client, Connections, Error};
-pub use command::{Command, MAX_KEY, MAX_VALUE, Response, SeqNum, SessionId};
 pub use config::Config;
 pub use core::Replica;
-pub use item::{Item, Position};
 pub use message::{
-    ClientReply, Digest, ForwardError, Output, Record, Reply, Request, RequestError, ServerRole,
-    Status,
+    ClientReply, Command, Digest, ForwardError, Item, MAX_KEY, MAX_VALUE, Output, Position, Record,
+    Reply, Request, RequestError, Response, SeqNum, ServerRole, SessionId, Status,
 };
 pub use server::{Node, NodeOptions, Superseded};
 pub use state::State;

@@ -4,12 +4,203 @@ use bytes::Bytes;
 use protocol::Immediate;
 use serde::{Deserialize, Serialize};
 use viewservice::{Incarnation, Member, View, ViewNum};
+
 pub use wal::Stats as LogStatus;
 
-use crate::{
-    command::{Command, Response, SeqNum, SessionId},
-    item::{Item, Position},
-};
+/// The maximum key length, in bytes.
+pub const MAX_KEY: usize = 1 << 10;
+/// The maximum value length, in bytes.
+pub const MAX_VALUE: usize = 1 << 20;
+
+/// Identifies a client session. Ids are never reused, so a request from an evicted session is
+/// always detected.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct SessionId(pub u64);
+
+/// A request's sequence number within its session. A retry keeps the number.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct SeqNum(pub u64);
+
+/// A write to the store.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Command {
+    /// Sets the key to the value.
+    Put(Bytes, Bytes),
+    /// Appends to the key's value, creating the key if needed.
+    Append(Bytes, Bytes),
+    /// Removes the key.
+    Delete(Bytes),
+}
+
+/// The result of applying a [`Command`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Response {
+    /// The put or append took effect.
+    Written,
+    /// The key is now absent. Holds whether it existed.
+    Deleted(bool),
+    /// The append would have exceeded [`MAX_VALUE`]. The value is unchanged.
+    TooLarge,
+}
+
+impl Command {
+    /// Returns the key that the command writes.
+    #[must_use]
+    pub fn key(&self) -> &Bytes {
+        match self {
+            Self::Put(key, _) | Self::Append(key, _) | Self::Delete(key) => key,
+        }
+    }
+
+    /// Returns the combined length of key and value, in bytes.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        match self {
+            Self::Put(key, value) | Self::Append(key, value) => key.len() + value.len(),
+            Self::Delete(key) => key.len(),
+        }
+    }
+
+    /// Returns whether the command respects [`MAX_KEY`] and [`MAX_VALUE`].
+    #[must_use]
+    pub fn is_within_limits(&self) -> bool {
+        match self {
+            Self::Put(key, value) | Self::Append(key, value) => {
+                key.len() <= MAX_KEY && value.len() <= MAX_VALUE
+            }
+            Self::Delete(key) => key.len() <= MAX_KEY,
+        }
+    }
+}
+
+/// The size at which a chunk of keys is full. Its last pair may exceed the limit.
+pub const MAX_CHUNK_BYTES: usize = 128 << 10;
+/// The maximum number of sessions in a chunk.
+pub const MAX_CHUNK_ROWS: usize = 2_048;
+/// An upper bound on the encoding overhead of a key/value pair, in bytes.
+pub const PAIR_OVERHEAD: usize = 16;
+/// An upper bound on the encoding overhead of an item or session row, in bytes.
+pub const ITEM_OVERHEAD: usize = 48;
+/// The largest counter value accepted from a peer. Leaves enough headroom to rule out overflow.
+const MAX_CLOCK: u64 = u64::MAX / 2;
+
+/// A position in the replication stream of one view, starting at 1.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct Position(pub u64);
+
+/// An element of the replication stream and of the log: an operation or a chunk of the state.
+///
+/// Each chunk is read from the live state at its position. A receiver that applies the items in
+/// order therefore always matches the sender on the range that the chunks have covered.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Item {
+    /// A no-op. Its acknowledgment proves that the backup was still in the view.
+    Probe,
+    /// Opens the next session.
+    OpenSession {
+        /// The least recently used session, if the table is full.
+        evict: Option<SessionId>,
+    },
+    /// Applies a command that is not a duplicate.
+    Apply {
+        /// The client's session.
+        session: SessionId,
+        /// The sequence number within the session.
+        seq: SeqNum,
+        /// The command.
+        command: Command,
+    },
+    /// Starts a state transfer or checkpoint.
+    Begin {
+        /// The number of sessions opened so far.
+        sessions_opened: u64,
+        /// The session table's logical clock.
+        clock: u64,
+    },
+    /// A chunk of keys that starts where the previous chunk ended.
+    Keys {
+        /// The key/value pairs, in key order.
+        pairs: Vec<(Bytes, Bytes)>,
+        /// The exclusive upper bound; `None` in the last chunk of keys.
+        up_to: Option<Bytes>,
+    },
+    /// A chunk of sessions that starts where the previous chunk ended. Sessions follow all keys.
+    Sessions {
+        /// The sessions, in id order.
+        rows: Vec<SessionRow>,
+        /// The exclusive upper bound; `None` in the last chunk, which completes the state.
+        up_to: Option<SessionId>,
+    },
+}
+
+/// One entry of the session table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct SessionRow {
+    /// The session id.
+    pub session: SessionId,
+    /// The latest applied sequence number; 0 before the first command.
+    pub seq: SeqNum,
+    /// The response to that command.
+    pub response: Response,
+    /// The table's logical clock at the session's last use.
+    pub last_used: u64,
+}
+
+impl Item {
+    /// Returns the approximate size in bytes, encoded or in memory.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        ITEM_OVERHEAD
+            + match self {
+                Self::Probe | Self::OpenSession { .. } | Self::Begin { .. } => 0,
+                Self::Apply { command, .. } => command.size(),
+                Self::Keys { pairs, .. } => {
+                    pairs.iter().map(|(key, value)| key.len() + value.len() + PAIR_OVERHEAD).sum()
+                }
+                Self::Sessions { rows, .. } => rows.len() * ITEM_OVERHEAD,
+            }
+    }
+
+    /// Returns whether this is part of a state transfer rather than an operation.
+    #[must_use]
+    pub fn is_chunk(&self) -> bool {
+        matches!(self, Self::Begin { .. } | Self::Keys { .. } | Self::Sessions { .. })
+    }
+
+    /// Returns whether this is a probe, which need not be logged.
+    #[must_use]
+    pub fn is_probe(&self) -> bool {
+        matches!(self, Self::Probe)
+    }
+
+    /// Returns whether the item respects all limits. Items from a correct primary always do.
+    #[must_use]
+    pub fn is_within_limits(&self) -> bool {
+        match self {
+            Self::Probe | Self::OpenSession { .. } => true,
+            Self::Apply { command, .. } => command.is_within_limits(),
+            Self::Begin { sessions_opened, clock } => sessions_opened.max(clock) <= &MAX_CLOCK,
+            Self::Keys { pairs, up_to } => {
+                let cost = |(key, value): &(Bytes, Bytes)| key.len() + value.len() + PAIR_OVERHEAD;
+                let before_last: usize = pairs.iter().rev().skip(1).map(cost).sum();
+                let pair_fits = |(key, value): &(Bytes, Bytes)| {
+                    key.len() <= MAX_KEY && value.len() <= MAX_VALUE
+                };
+                let bound_fits = up_to.as_ref().is_none_or(|key| key.len() <= MAX_KEY);
+                bound_fits && before_last < MAX_CHUNK_BYTES && pairs.iter().all(pair_fits)
+            }
+            Self::Sessions { rows, .. } => {
+                rows.len() <= MAX_CHUNK_ROWS && rows.iter().all(|row| row.last_used <= MAX_CLOCK)
+            }
+        }
+    }
+}
 
 /// A client's request for a new session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -99,16 +290,16 @@ pub enum ClientReply {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
 pub enum RequestError {
     /// Not applied: the server is not the primary. Holds the newest view number that it knows.
-    #[error("not applied: this server is not the primary of view {}", .0.0)]
+    #[error("this server is not the primary of view {}", .0.0)]
     NotPrimary(ViewNum),
     /// Outcome unknown: the server stopped being primary while the request was pending.
     #[error("outcome unknown: the primary stepped down; retry at the new primary")]
     Interrupted,
     /// Not applied: a queue is full or the disk is stalled.
-    #[error("not applied: the server is busy; retry later")]
+    #[error("the server is busy; retry later")]
     Busy,
     /// Not applied: the key or value exceeds its limit.
-    #[error("not applied: the key or value is too large")]
+    #[error("the key or value is too large")]
     TooLarge,
     /// Not applied: the session was evicted or never opened.
     #[error("the session has expired; open a new one")]

@@ -1,28 +1,28 @@
 //! Runs a [`Replica`] with a log, RPC services and outgoing connections.
 
-mod transport;
-
 use std::{
+    collections::BTreeMap,
     io,
     sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
 };
 
+use futures_util::future::Either;
 use net::{
-    Addr, ConnectionLimits, ConnectionRefusal, Counters, DriverConfig, Inbox, Network, RpcService,
-    RunningNode, drive, handshake::Hello, inbox, limits,
+    Addr, CallError, ConnectionLimits, ConnectionPool, ConnectionRefusal, Counters, DriverConfig,
+    Inbox, Network, PeerTransport, Peers, PeersConfig, RpcService, RunningNode, drive,
+    handshake::Hello, inbox, limits,
 };
-use protocol::record;
+use protocol::{NodeId, record};
 use tokio::sync::mpsc;
-use viewservice::{MAX_ADDR_LEN, Member, View};
+use viewservice::{MAX_ADDR_LEN, Member, Server};
 use wal::{OpenError, Storage, Wal};
 
 use crate::{
-    config::Config,
+    config::{Config, forward_timeout},
     core::Replica,
-    message::{NodeStatus, Output, Reply, Request, RequestError},
+    message::{Item, NodeStatus, Output, Reply, Request, RequestError},
 };
-pub(crate) use transport::AddressBook;
-use transport::{BackupConnections, ReplicaTransport};
 
 /// The service name that clients connect to.
 pub const SERVICE: &str = "pb";
@@ -95,8 +95,8 @@ pub async fn open(mut config: Config, options: NodeOptions) -> Result<Node, Open
     let server = server.mount(SERVICE, clients).mount(PEER_SERVICE, peer_service(&handle));
     let mut node = server.start(listener);
     let transport = ReplicaTransport::new(network, cluster, me, view_addr, seed);
-    let (superseded, mut successor) = mpsc::channel(1);
-    let on_output = output_handler(transport.backup.clone(), superseded);
+    let (superseded_tx, mut superseded_rx) = mpsc::channel(1);
+    let on_output = output_handler(transport.backup.clone(), superseded_tx);
     node.tasks.spawn_fallible(Box::pin(drive(DriverConfig {
         me,
         core,
@@ -107,7 +107,7 @@ pub async fn open(mut config: Config, options: NodeOptions) -> Result<Node, Open
         on_output,
     })));
     node.tasks.spawn_fallible(Box::pin(async move {
-        successor.recv().await.map_or(Ok(()), |by| Err(io::Error::other(Superseded(by))))
+        superseded_rx.recv().await.map_or(Ok(()), |by| Err(io::Error::other(Superseded(by))))
     }));
     Ok(node.with_handle(handle))
 }
@@ -123,10 +123,9 @@ fn client_service(handle: &ReplicaHandle, sources: StatusSources) -> RpcService 
     RpcService::from_fn(ConnectionLimits::CLIENT, move |_, request| {
         let shared = Arc::clone(&shared);
         async move {
-            Ok(match shared.0.request(None, request).await {
-                Ok(Reply::Status(status)) => {
-                    Reply::Status(Box::new(shared.1.status(status.server)))
-                }
+            let (handle, sources) = &*shared;
+            Ok(match handle.request(None, request).await {
+                Ok(Reply::Status(status)) => Reply::Status(Box::new(sources.status(status.server))),
                 Ok(reply) => reply,
                 // The core has stopped, possibly after applying the request.
                 Err(net::InboxClosed) => Reply::Client(Err(RequestError::Interrupted)),
@@ -161,8 +160,7 @@ fn output_handler(
     move |output| match output {
         Output::ViewAdopted(view) => {
             tracing::info!(%view, "view changed");
-            let View { backup, .. } = &view;
-            if let Some(backup) = backup {
+            if let Some(backup) = &view.backup {
                 addresses.update(&backups, backup);
             }
             last_rejection = None;
@@ -188,5 +186,74 @@ fn output_handler(
             "appointed primary without the matching state; not serving"
         ),
         Output::Ignored(reason) => tracing::debug!(?reason, "ignored"),
+    }
+}
+
+/// Returns the RPC timeout for a forward. Giving up before the backup counts as lost would only
+/// resend the same bytes.
+fn call_timeout(request: &Request) -> Duration {
+    let Request::Forward(forward) = request else { return forward_timeout(0) };
+    forward_timeout(forward.items.iter().map(Item::size).sum())
+}
+
+/// Connections to current and former backups.
+type BackupConnections = Peers<Request, Reply>;
+
+/// Routes a replica's calls to the view service or the backup.
+struct ReplicaTransport {
+    view_service: Peers<viewservice::Request, viewservice::Reply>,
+    backup: BackupConnections,
+}
+
+impl ReplicaTransport {
+    fn new(
+        network: Arc<dyn Network>,
+        cluster: u64,
+        me: NodeId,
+        view_addr: Addr,
+        seed: u64,
+    ) -> Self {
+        let view_service =
+            viewservice::client::connect(Arc::clone(&network), cluster, Some(me), view_addr, seed);
+        let hello = Hello { cluster, node: Some(me), service: PEER_SERVICE.to_owned() };
+        let (addrs, limits) = (BTreeMap::new(), ConnectionLimits::PEER);
+        let backup = Peers::new(network, PeersConfig { hello, addrs, limits, call_timeout, seed });
+        Self { view_service, backup }
+    }
+}
+
+impl PeerTransport<Request, Reply> for ReplicaTransport {
+    fn call(
+        &self,
+        to: NodeId,
+        request: Request,
+    ) -> impl Future<Output = Result<Reply, CallError>> + Send + use<> {
+        let call = match request {
+            Request::View(request) => Either::Left(self.view_service.call(to, request)),
+            request => Either::Right(self.backup.call(to, request)),
+        };
+        async move {
+            match call {
+                Either::Left(reply) => reply.await.map(Reply::View),
+                Either::Right(reply) => reply.await,
+            }
+        }
+    }
+}
+
+/// The incarnation and address behind each node's connection.
+#[derive(Default)]
+pub(crate) struct AddressBook(BTreeMap<NodeId, Server>);
+
+impl AddressBook {
+    /// Points `peers` at `server`. Drops the connection and reconnect backoff of any previous
+    /// incarnation.
+    pub(crate) fn update(&mut self, peers: &ConnectionPool, server: &Server) {
+        let node = server.member.node;
+        if self.0.get(&node) != Some(server) {
+            peers.remove(node);
+            peers.set_addr(node, Addr::from(server.addr.as_str()));
+            self.0.insert(node, server.clone());
+        }
     }
 }

@@ -2,10 +2,7 @@
 
 use std::{collections::BTreeMap, ops::Bound};
 
-use crate::{
-    command::{Response, SeqNum, SessionId},
-    item::SessionRow,
-};
+use crate::message::{Response, SeqNum, SessionId, SessionRow};
 
 /// The maximum number of sessions. Opening another evicts the least recently used.
 pub const MAX_SESSIONS: usize = 131_072;

@@ -10,8 +10,10 @@ use bytes::{Bytes, BytesMut};
 use protocol::mutants;
 
 use crate::{
-    command::{Command, MAX_VALUE, Response, SeqNum, SessionId},
-    item::{ITEM_OVERHEAD, Item, MAX_CHUNK_BYTES, MAX_CHUNK_ROWS, PAIR_OVERHEAD},
+    message::{
+        Command, ITEM_OVERHEAD, Item, MAX_CHUNK_BYTES, MAX_CHUNK_ROWS, MAX_VALUE, PAIR_OVERHEAD,
+        Response, SeqNum, SessionId,
+    },
     sessions::{RequestStatus, Sessions},
 };
 
@@ -58,17 +60,17 @@ impl TransferProgress {
         }
     }
 
-    fn covers_key(&self, covers_key: &Bytes) -> bool {
+    fn covers_key(&self, key: &Bytes) -> bool {
         match self {
-            Self::Keys(up_to) => covers_key < up_to,
+            Self::Keys(up_to) => key < up_to,
             Self::Sessions(_) | Self::Complete => true,
         }
     }
 
-    fn covers_session(&self, covers_session: SessionId) -> bool {
+    fn covers_session(&self, session: SessionId) -> bool {
         match self {
             Self::Keys(_) => false,
-            Self::Sessions(up_to) => covers_session < *up_to,
+            Self::Sessions(up_to) => session < *up_to,
             Self::Complete => true,
         }
     }

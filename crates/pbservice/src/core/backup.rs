@@ -6,8 +6,7 @@ use viewservice::Server;
 use super::{Replica, RoleState, ignore};
 use crate::{
     config::{MAX_BATCH_BYTES, MAX_BATCH_ITEMS},
-    item::{Item, Position},
-    message::{Forward, ForwardError, ForwardReply, Ignored, Reply},
+    message::{Forward, ForwardError, ForwardReply, Ignored, Item, Position, Reply},
     state::TransferProgress,
 };
 

@@ -6,8 +6,7 @@ use viewservice::{Incarnation, MAX_INHERITED, Pinger, View};
 use super::{Replica, RoleState};
 use crate::{
     config::Config,
-    item::{Item, MAX_CHUNK_BYTES},
-    message::Record,
+    message::{Item, MAX_CHUNK_BYTES, Record},
     state::{State, TransferProgress},
 };
 

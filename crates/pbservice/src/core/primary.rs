@@ -11,10 +11,9 @@ use super::{
 };
 use crate::{
     config::{FORWARD_BACKOFF, MAX_PENDING_BYTES, MAX_PENDING_REPLIES},
-    item::{Item, Position},
     message::{
-        ClientReply, EarlyRejection, ForwardError, ForwardReply, Ignored, Reply, Request,
-        RequestError, ServerRole,
+        ClientReply, EarlyRejection, ForwardError, ForwardReply, Ignored, Item, Position, Reply,
+        Request, RequestError, ServerRole,
     },
     sessions::RequestStatus,
     state::{Outcome, TransferProgress},
@@ -68,11 +67,11 @@ impl Primary {
         Self { phase, stream, pending: VecDeque::new(), pending_bytes: 0 }
     }
 
-    pub(super) fn fork(&self, worlds: &ForkToken) -> Self {
-        let pending = self.pending.iter().map(|it| PendingReply {
-            position: it.position,
-            responder: it.responder.fork(worlds),
-            reply: it.reply.clone(),
+    pub(super) fn fork(&self, token: &ForkToken) -> Self {
+        let pending = self.pending.iter().map(|entry| PendingReply {
+            position: entry.position,
+            responder: entry.responder.fork(token),
+            reply: entry.reply.clone(),
         });
         Self {
             phase: self.phase.clone(),
@@ -132,7 +131,7 @@ impl Primary {
     fn is_busy(&self, is_write: bool) -> bool {
         self.pending.len() >= MAX_PENDING_REPLIES
             || self.pending_bytes >= MAX_PENDING_BYTES
-            || is_write && self.stream.is_full()
+            || (is_write && self.stream.is_full())
     }
 
     /// Queues `item` for the backup, if there is one.
@@ -171,7 +170,7 @@ impl Primary {
     /// Sends the pending replies whose position the backup has acknowledged.
     fn release_acked(&mut self, fx: &mut Effects<Replica>) {
         let up_to = self.stream.acked();
-        while let Some(pending) = self.pending.pop_front_if(|it| it.position <= up_to) {
+        while let Some(pending) = self.pending.pop_front_if(|entry| entry.position <= up_to) {
             self.pending_bytes -= pending.size();
             fx.reply(pending.responder, Reply::Client(pending.reply));
         }

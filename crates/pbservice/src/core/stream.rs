@@ -9,7 +9,7 @@ use crate::{
         BACKUP_TIMEOUT, MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_QUEUE_BYTES, MAX_QUEUE_CHUNKS,
         MAX_QUEUE_ITEMS, forward_timeout,
     },
-    item::{Item, Position},
+    message::{Item, Position},
 };
 
 /// The result of [`Stream::on_ack`].

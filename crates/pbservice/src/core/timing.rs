@@ -1,4 +1,4 @@
-//! Liveness: when to ping, when to forward, when to give up. Nothing here decides what is true.
+//! Liveness: schedules pings, forwards and their retries.
 
 use protocol::{CallId, Effects, NodeId, Time};
 use viewservice::ViewNum;

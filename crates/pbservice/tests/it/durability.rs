@@ -29,11 +29,11 @@ fn init(disk: &dyn Disk, node: NodeId) {
 }
 
 fn view_storage(disk: Arc<dyn Disk>) -> Storage {
-    Storage::open_on(disk, CLUSTER, SERVICE_NODE, LogConfig::small()).expect("a sound disk")
+    Storage::open_on(disk, CLUSTER, SERVICE_NODE, LogConfig::small()).expect("open storage")
 }
 
 fn server_storage(disk: Arc<dyn Disk>, id: u16) -> Storage {
-    Storage::open_on(disk, CLUSTER, NodeId(id), LogConfig::small()).expect("a sound disk")
+    Storage::open_on(disk, CLUSTER, NodeId(id), LogConfig::small()).expect("open storage")
 }
 
 /// A view service and servers 1 and 2, each on a simulated disk, on one network.
@@ -71,7 +71,7 @@ impl DurablePair {
         self.disks = std::array::from_fn(|index| self.disks[index].crash_image(rng.next_u64()));
         self.cluster.running.clear();
         self.cluster.service = None;
-        let network = self.cluster.network("anybody");
+        let network = self.cluster.network("observer");
         let view = self.cluster.view_addr.clone();
         wait_until("the view service has stopped", async || network.connect(&view).await.is_err())
             .await;
@@ -170,7 +170,8 @@ async fn pair_recovers_from_directories_in_either_order() {
         let mut client = cluster.client(1);
         let mut expected = String::new();
         for round in 0..3 {
-            let view = cluster.wait_for_view("a pair", |view| view.backup.is_some()).await;
+            let view =
+                cluster.wait_for_view("primary and backup", |view| view.backup.is_some()).await;
             for step in 0..20 {
                 let value = format!("{round}.{step};");
                 client.append(b("log"), b(&value)).await.expect("append");
@@ -205,7 +206,7 @@ async fn backup_with_replaced_disk_receives_full_state() {
     // The new incarnation of n2 is the only candidate for backup.
     let has_rejoined = |view: &View| view.number.0 > 2 && view.member_of(NodeId(2)).is_some();
     let view = pair.cluster.wait_for_view("the new incarnation is synced", has_rejoined).await;
-    assert_eq!(view.primary.expect("a pair").member.node, NodeId(1));
+    assert_eq!(view.primary.expect("primary and backup").member.node, NodeId(1));
     pair.cluster.kill(1);
     pair.cluster.wait_for_members(2, None).await;
     assert_eq!(client.get(b("k")).await, Ok(Some(b("v"))));
@@ -225,7 +226,7 @@ fn records(disk: &SimDisk, id: u16) -> Vec<Record> {
 async fn first_primary_logs_initialization_once() {
     let mut pair = DurablePair::new(Arc::new(MemoryNetwork::new())).await;
     pair.cluster.wait_for_members(1, Some(2)).await;
-    let count_inits = |records: &[Record]| records.iter().filter(|it| is_init(it)).count();
+    let count_inits = |records: &[Record]| records.iter().filter(|record| is_init(record)).count();
     let first = records(&pair.disks[1], 1);
     assert_eq!((count_inits(&first), is_init(&first[0])), (1, true), "{first:?}");
     // The backup truncated its own record when it discarded its state.

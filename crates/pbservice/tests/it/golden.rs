@@ -3,8 +3,7 @@
 use pbservice::{
     ClientReply, Command, Digest, ForwardError, Item, Position, Record, Reply, Request,
     RequestError, Response, SeqNum, ServerRole, SessionId, Status,
-    item::SessionRow,
-    message::{Forward, ForwardReply, Get, LogStatus, NodeStatus, OpenSession, Submit},
+    message::{Forward, ForwardReply, Get, LogStatus, NodeStatus, OpenSession, SessionRow, Submit},
 };
 use protocol::{NodeId, codec};
 use sim::golden::Golden;
@@ -53,10 +52,10 @@ fn items() -> Vec<Item> {
 #[test]
 fn golden_bytes_of_every_item_and_record() {
     let mut golden = file("records");
-    golden.section("items: what stands at one place of the stream, and of a log");
+    golden.section("items of the replication stream and the log");
     let variants = sim::variants!(Item:
         "probe" => Item::Probe,
-        "open" => Item::OpenSession { .. },
+        "open session" => Item::OpenSession { .. },
         "put" => Item::Apply { command: Command::Put(..), .. },
         "append" => Item::Apply { command: Command::Append(..), .. },
         "delete" => Item::Apply { command: Command::Delete(_), .. },
@@ -64,13 +63,13 @@ fn golden_bytes_of_every_item_and_record() {
         "keys" => Item::Keys { .. },
         "sessions" => Item::Sessions { .. },
     );
-    let encode = |item: &Item| codec::encode(item, u64::MAX).expect("small");
+    let encode = |item: &Item| codec::encode(item, u64::MAX).expect("encode");
     let decode = |bytes: &[u8]| codec::decode(bytes, u64::MAX).expect("an item");
     golden.add_all(&items(), variants, encode, decode);
     golden.section("records: a version byte, then the record");
     let variants = sim::variants!(Record:
-        "born" => Record::Joined(_),
-        "fresh" => Record::Initialized(_),
+        "joined" => Record::Joined(_),
+        "initialized" => Record::Initialized(_),
         "wiped" => Record::Wiped(_),
         "checkpoint" => Record::Checkpoint(_),
         "items" => Record::Items(_),
@@ -143,7 +142,7 @@ fn golden_bytes_of_every_message() {
     requests.extend(commands().into_iter().map(submit));
     requests.extend([Request::Status, Request::Digest, Request::Forward(forward)]);
     let (name, all) = sim::variants!(Request:
-        "open" => Request::OpenSession(_),
+        "open session" => Request::OpenSession(_),
         "submit" => Request::Submit(_),
         "get" => Request::Get(_),
         "status" => Request::Status,
@@ -177,21 +176,21 @@ fn golden_bytes_of_every_message() {
         Reply::Forward(Err(ForwardError::Malformed)),
     ];
     let (name, all) = sim::variants!(Reply:
-        "opened" => Reply::Client(Ok(ClientReply::SessionOpened(_))),
-        "done" => Reply::Client(Ok(ClientReply::Applied(_))),
+        "session opened" => Reply::Client(Ok(ClientReply::SessionOpened(_))),
+        "applied" => Reply::Client(Ok(ClientReply::Applied(_))),
         "value" => Reply::Client(Ok(ClientReply::Value(_))),
         "not primary" => Reply::Client(Err(RequestError::NotPrimary(_))),
         "interrupted" => Reply::Client(Err(RequestError::Interrupted)),
         "busy" => Reply::Client(Err(RequestError::Busy)),
         "too large" => Reply::Client(Err(RequestError::TooLarge)),
-        "expired" => Reply::Client(Err(RequestError::SessionExpired)),
-        "late" => Reply::Client(Err(RequestError::StaleRequest)),
+        "session expired" => Reply::Client(Err(RequestError::SessionExpired)),
+        "stale request" => Reply::Client(Err(RequestError::StaleRequest)),
         "status reply" => Reply::Status(_),
-        "fingerprint" => Reply::Digest(_),
-        "forwarded" => Reply::Forward(Ok(_)),
-        "stale" => Reply::Forward(Err(ForwardError::StaleView { .. })),
+        "digest reply" => Reply::Digest(_),
+        "forward reply" => Reply::Forward(Ok(_)),
+        "stale view" => Reply::Forward(Err(ForwardError::StaleView { .. })),
         "not the backup" => Reply::Forward(Err(ForwardError::NotBackup)),
-        "stranger" => Reply::Forward(Err(ForwardError::NotFromPrimary)),
+        "not from primary" => Reply::Forward(Err(ForwardError::NotFromPrimary)),
         "malformed" => Reply::Forward(Err(ForwardError::Malformed)),
         "local" => Reply::View(_),
     );

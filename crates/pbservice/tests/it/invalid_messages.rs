@@ -57,7 +57,7 @@ impl Fixture {
 
     async fn handshake(&self, id: u16, node: Option<u16>, service: &str) -> Connection {
         let addr = &self.cluster.running[&id].addr;
-        let mut stream = self.network.connect(addr).await.expect("it listens");
+        let mut stream = self.network.connect(addr).await.expect("connect");
         handshake::client_handshake(&mut stream, &self.hello(node, service))
             .await
             .expect("handshake");
@@ -114,7 +114,7 @@ impl FakePrimary {
 }
 
 fn framed(payload: &[u8]) -> Vec<u8> {
-    let mut frame = u32::try_from(payload.len()).expect("small").to_be_bytes().to_vec();
+    let mut frame = u32::try_from(payload.len()).expect("encode").to_be_bytes().to_vec();
     frame.extend_from_slice(payload);
     frame
 }
@@ -134,14 +134,14 @@ async fn garbage_closes_only_offending_connection() {
     // No proper prefix of a valid request decodes.
     let command = Command::Put(b("key"), b("value"));
     let submit = Submit { session: SessionId(1), seq: SeqNum(1), command };
-    let valid = protocol::codec::encode(&Request::Submit(submit), 100).expect("small");
+    let valid = protocol::codec::encode(&Request::Submit(submit), 100).expect("encode");
     for cut in 0..valid.len() {
         assert!(protocol::codec::decode::<Request>(&valid[..cut], 100).is_err(), "cut at {cut}");
     }
     // Garbage instead of a handshake.
     for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0; 64], &[0xFF; 64]] {
         let addr = fixture.cluster.running[&1].addr.clone();
-        let mut stream = fixture.network.connect(&addr).await.expect("it listens");
+        let mut stream = fixture.network.connect(&addr).await.expect("connect");
         let _ = stream.write_all(bytes).await;
         let _ = stream.shutdown().await;
         let _ = stream.read_to_end(&mut Vec::new()).await;
@@ -197,7 +197,7 @@ async fn oversized_request_is_rejected_without_effect() {
 async fn forged_forward_is_rejected() {
     let mut fixture = Fixture::new().await;
     let view = fixture.cluster.view_status().await.view;
-    let primary = view.primary.as_ref().expect("a pair").member;
+    let primary = view.primary.as_ref().expect("primary and backup").member;
     let position = fixture.cluster.status(2).await.last;
     let put = Item::Apply {
         session: SessionId(1),
@@ -214,7 +214,7 @@ async fn forged_forward_is_rejected() {
 
     // The service for clients ignores the node in the handshake.
     let as_client = fixture.connect(Some(1), SERVICE).call(n2, forged.clone()).await;
-    assert_eq!(as_client.expect("it answers"), Err(ForwardError::NotFromPrimary));
+    assert_eq!(as_client.expect("call"), Err(ForwardError::NotFromPrimary));
     // The peer service rejects clients in the handshake, and other servers in the core.
     let anonymous = fixture.connect_as_peer(None).call(n2, forged.clone()).await;
     assert!(
@@ -222,36 +222,30 @@ async fn forged_forward_is_rejected() {
         "{anonymous:?}"
     );
     let other = fixture.connect_as_peer(Some(3));
-    let result = other.call(n2, forged.clone()).await.expect("it answers");
+    let result = other.call(n2, forged.clone()).await.expect("call");
     assert_eq!(result, Err(ForwardError::NotFromPrimary));
     let other_member = Member { node: NodeId(3), incarnation: Incarnation(9) };
     let forward = Forward { from: other_member, ..forged.clone() };
-    assert_eq!(
-        other.call(n2, forward).await.expect("it answers"),
-        Err(ForwardError::NotFromPrimary)
-    );
+    assert_eq!(other.call(n2, forward).await.expect("call"), Err(ForwardError::NotFromPrimary));
     // The primary's node id with the wrong incarnation or view.
     let as_primary = fixture.connect_as_peer(Some(1));
     let other_incarnation = Member { incarnation: Incarnation(99), ..primary };
     let forward = Forward { from: other_incarnation, ..forged.clone() };
     assert_eq!(
-        as_primary.call(n2, forward).await.expect("it answers"),
+        as_primary.call(n2, forward).await.expect("call"),
         Err(ForwardError::NotFromPrimary)
     );
     let (stale, known) = (ViewNum(view.number.0 - 1), view.number);
     let forward = Forward { view: stale, ..forged.clone() };
-    let result = as_primary.call(n2, forward).await.expect("it answers");
+    let result = as_primary.call(n2, forward).await.expect("call");
     assert_eq!(result, Err(ForwardError::StaleView { stale, known }));
     let forward = Forward { view: known.next(), ..forged.clone() };
-    assert_eq!(
-        as_primary.call(n2, forward).await.expect("it answers"),
-        Err(ForwardError::NotBackup)
-    );
+    assert_eq!(as_primary.call(n2, forward).await.expect("call"), Err(ForwardError::NotBackup));
     // From the backup to the primary.
-    let backup = view.backup.as_ref().expect("a pair").member;
+    let backup = view.backup.as_ref().expect("primary and backup").member;
     let forward = Forward { from: backup, ..forged.clone() };
     let result = fixture.connect_as_peer(Some(2)).call(NodeId(1), forward).await;
-    assert_eq!(result.expect("it answers"), Err(ForwardError::NotBackup));
+    assert_eq!(result.expect("call"), Err(ForwardError::NotBackup));
 
     // The right sender and position, but over a limit.
     let large = |command| Item::Apply { session: SessionId(1), seq: SeqNum(1_000), command };
@@ -264,19 +258,13 @@ async fn forged_forward_is_rejected() {
         vec![Item::Keys { pairs: vec![(b("k"), bytes_of_len(MAX_VALUE + 1))], up_to: None }],
     ] {
         let forward = Forward { items, ..forged.clone() };
-        assert_eq!(
-            as_primary.call(n2, forward).await.expect("it answers"),
-            Err(ForwardError::Malformed)
-        );
+        assert_eq!(as_primary.call(n2, forward).await.expect("call"), Err(ForwardError::Malformed));
     }
     let forward = Forward { first: Position(0), ..forged.clone() };
-    assert_eq!(
-        as_primary.call(n2, forward).await.expect("it answers"),
-        Err(ForwardError::Malformed)
-    );
+    assert_eq!(as_primary.call(n2, forward).await.expect("call"), Err(ForwardError::Malformed));
     // A forward after a gap has no effect and returns the last position.
     let forward = Forward { first: Position(position.0 + 9), ..forged };
-    let result = as_primary.call(n2, forward).await.expect("it answers").expect("accepted");
+    let result = as_primary.call(n2, forward).await.expect("call").expect("accepted");
     assert_eq!(result, ForwardReply { view: known, up_to: fixture.cluster.status(2).await.last });
     fixture.assert_healthy().await;
     fixture.cluster.shutdown().await;

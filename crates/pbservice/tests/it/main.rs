@@ -1,16 +1,17 @@
 //! All tests of the crate.
-#![allow(unreachable_pub, reason = "a test binary has no outside")]
+#![allow(unreachable_pub, reason = "test modules export nothing")]
 
 mod clerk;
 mod durability;
 mod golden;
 mod invalid_messages;
 mod model_check;
-mod parts;
 mod recorder;
 mod replica;
 mod serving;
+mod sessions;
 mod shutdown;
+mod state;
 mod tcp;
 mod test_cluster;
 

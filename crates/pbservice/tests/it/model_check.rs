@@ -7,8 +7,6 @@ mod actors;
 mod canonical;
 mod history;
 mod model;
-mod random_walk;
 mod reduction;
 mod scenarios;
-mod setup;
 mod sim_cluster;

@@ -60,7 +60,7 @@ impl Recorder {
     /// Returns the number of completed operations and their maximum latency.
     pub fn stats(&self) -> (u64, Duration) {
         let history = self.0.history.lock().unwrap_or_else(PoisonError::into_inner);
-        let latencies = history.iter().filter_map(|it| Some(it.return_time? - it.call_time));
+        let latencies = history.iter().filter_map(|op| Some(op.return_time? - op.call_time));
         (latencies.clone().count() as u64, Duration::from_nanos(latencies.max().unwrap_or(0)))
     }
 
@@ -76,7 +76,8 @@ impl RecordingClient {
     pub async fn get(&mut self, key: &Bytes) -> Result<Option<Bytes>, Error> {
         let operation = self.begin(Action::Get { key: key.to_vec() });
         let result = self.client.get(key.clone()).await;
-        let outcome = result.clone().map(|value| OpResult::Value(value.map(|it| it.to_vec())));
+        let outcome =
+            result.clone().map(|value| OpResult::Value(value.map(|bytes| bytes.to_vec())));
         self.finish(operation, outcome);
         result
     }

@@ -14,11 +14,10 @@ use super::test_cluster::b;
 use crate::{
     ClientReply, Command, Config, ForwardError, Output, Position, Record, Replica, Reply, Request,
     RequestError, SeqNum, SessionId,
-    item::Item,
-    message::{Forward, ForwardReply, Get, Ignored, OpenSession, Submit},
+    message::{Forward, ForwardReply, Get, Ignored, Item, OpenSession, Submit},
 };
 
-mod forwards;
+mod backup;
 mod invalid_messages;
 mod persistence;
 mod primary;
@@ -88,12 +87,12 @@ impl Harness {
 
     /// Starts an in-memory replica that has joined but has no view.
     fn new(me: Member) -> Self {
-        Self::start(Config::new(me.node, "here"), me, Vec::new()).join()
+        Self::start(Config::new(me.node, "host"), me, Vec::new()).join()
     }
 
     /// Starts a durable replica from `disk` that has joined but has no view.
     fn durable(me: Member, checkpoint_bytes: usize, disk: Vec<(Lsn, Record)>) -> Self {
-        let config = Config { checkpoint_bytes, ..Config::new(me.node, "here").durable() };
+        let config = Config { checkpoint_bytes, ..Config::new(me.node, "host").durable() };
         Self::start(config, me, disk).join()
     }
 
@@ -136,9 +135,9 @@ impl Harness {
 
     /// Returns the reply to a client request, if one was sent.
     fn reply_to(&self, request_id: u64) -> Option<Result<ClientReply, RequestError>> {
-        let found = self.driver.replies.iter().find(|(it, _)| *it == request_id);
+        let found = self.driver.replies.iter().find(|(id, _)| *id == request_id);
         found.map(|(_, reply)| match reply {
-            Reply::Client(answer) => answer.clone(),
+            Reply::Client(result) => result.clone(),
             other => panic!("{other:?}"),
         })
     }
@@ -159,10 +158,12 @@ impl Harness {
         let sent_id = self.driver.submit(peer, Request::Forward(forward));
         self.run_until_idle();
         match self.driver.replies.pop() {
-            Some((request_id, Reply::Forward(reply))) if request_id == sent_id => reply.map(|it| {
-                assert_eq!(it.view, view);
-                it.up_to
-            }),
+            Some((request_id, Reply::Forward(reply))) if request_id == sent_id => {
+                reply.map(|ack| {
+                    assert_eq!(ack.view, view);
+                    ack.up_to
+                })
+            }
             other => panic!("{other:?}"),
         }
     }
@@ -198,7 +199,7 @@ impl Harness {
     /// Drains the outputs and returns the reasons for ignored messages.
     fn take_ignored(&mut self) -> Vec<Ignored> {
         let all = std::mem::take(&mut self.driver.outputs).into_iter();
-        all.filter_map(|it| match it {
+        all.filter_map(|output| match output {
             Output::Ignored(reason) => Some(reason),
             _ => None,
         })
@@ -217,8 +218,8 @@ impl Harness {
             );
             for (to, call, request) in self.driver.sent.drain(..) {
                 match request {
-                    Request::Forward(it) => self.forwards.push((to, call, it)),
-                    Request::View(it) => self.pings.push((call, it)),
+                    Request::Forward(forward) => self.forwards.push((to, call, forward)),
+                    Request::View(ping) => self.pings.push((call, ping)),
                     other => panic!("a server does not send {other:?}"),
                 }
             }

@@ -36,7 +36,7 @@ async fn exercise_client(client: &mut Client) {
     let bytes_of_len = |size: usize| Bytes::from(vec![b'x'; size]);
     client.put(bytes_of_len(MAX_KEY), bytes_of_len(MAX_VALUE)).await.expect("both at their limit");
     assert_eq!(
-        client.get(bytes_of_len(MAX_KEY)).await.expect("get").map(|it| it.len()),
+        client.get(bytes_of_len(MAX_KEY)).await.expect("get").map(|value| value.len()),
         Some(MAX_VALUE)
     );
     assert_eq!(client.append(bytes_of_len(MAX_KEY), b("x")).await, Err(Error::TooLarge));
@@ -53,7 +53,8 @@ async fn serve_through_view_changes(network: Arc<dyn Network>) {
     let error = early.put(b("k"), b("v")).await.expect_err("there is no server");
     assert_eq!(
         error.to_string(),
-        "it did not happen: no responsible server could be reached in time: there is no primary yet"
+        "not applied: no responsible server was reachable before the timeout: \
+         there is no primary yet"
     );
     cluster.start(1).await;
     cluster.wait_for_members(1, None).await;
@@ -91,11 +92,11 @@ async fn status_reports_role_and_contents() {
     let mut cluster = TestCluster::pair(Arc::new(MemoryNetwork::new())).await;
     cluster.client(1).put(b("key"), b("value")).await.expect("put");
     let connections = cluster.connections("operator");
-    let view = connections.view_status().await.expect("it runs").view;
+    let view = connections.view_status().await.expect("the node is running").view;
     for (server, role) in [(&view.primary, ServerRole::Paired), (&view.backup, ServerRole::Backup)]
     {
-        let member = server.as_ref().expect("a pair").member;
-        let status = connections.status(member.node).await.expect("it runs");
+        let member = server.as_ref().expect("primary and backup").member;
+        let status = connections.status(member.node).await.expect("the node is running");
         assert_eq!(status.server.member, Some(member));
         assert_eq!((status.server.role, status.server.is_complete), (role, true));
         assert_eq!((status.server.keys, status.server.bytes, status.server.sessions), (1, 8, 1));
@@ -115,7 +116,7 @@ async fn client_quickly_abandons_isolated_primary() {
     client.append(b("k"), b("b")).await.expect("the backup takes over");
     let elapsed = start.elapsed();
     // The failure timeout (500 ms), one ping of the backup, and one view poll of the client.
-    assert!(elapsed < Duration::from_millis(900), "it took {elapsed:?}");
+    assert!(elapsed < Duration::from_millis(900), "too slow: {elapsed:?}");
     cluster.faults.rejoin("n1");
     let view = cluster.wait_for_members(2, Some(1)).await;
     assert_eq!(client.get(b("k")).await, Ok(Some(b("ab"))));
@@ -148,9 +149,9 @@ async fn partitioned_pair_keeps_serving_and_resyncs() {
         cluster.faults.cut(from, to);
     }
     let start = Instant::now();
-    client.append(b("the primary continues alone"), b("b")).await.expect("the primary is left");
+    client.append(b("k"), b("b")).await.expect("the primary continues alone");
     let elapsed = start.elapsed();
-    assert!(elapsed < Duration::from_millis(2500), "it took {elapsed:?}");
+    assert!(elapsed < Duration::from_millis(2500), "too slow: {elapsed:?}");
     let first = cluster.view_status().await.view.number.0;
     let mut longest = Duration::ZERO;
     for _ in 0..200 {
@@ -160,7 +161,7 @@ async fn partitioned_pair_keeps_serving_and_resyncs() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     // A backup that has acknowledged nothing does not delay clients.
-    assert!(longest < Duration::from_millis(100), "one took {longest:?}");
+    assert!(longest < Duration::from_millis(100), "maximum latency: {longest:?}");
     let views = cluster.view_status().await.view.number.0 - first;
     assert!(views < 20, "{views} views in twenty seconds");
     cluster.faults.clear();
@@ -240,7 +241,7 @@ async fn history_is_linearizable_across_repeated_crashes() {
     }
     let (completed, longest) = recorder.stats();
     assert!(completed > 1_000, "only {completed} operations");
-    assert!(longest < Duration::from_secs(5), "one took {longest:?}");
+    assert!(longest < Duration::from_secs(5), "maximum latency: {longest:?}");
     recorder.assert_linearizable();
     assert!(cluster.view_status().await.view.number.0 > 8, "views changed");
     cluster.shutdown().await;

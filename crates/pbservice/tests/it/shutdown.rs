@@ -37,8 +37,7 @@ async fn assert_no_leaks(network: Arc<dyn Network>) {
                 .await;
         }
         client.timeout = Duration::from_millis(300);
-        let error =
-            client.put(b("all servers are down"), b("w")).await.expect_err("nobody is there");
+        let error = client.put(b("k"), b("w")).await.expect_err("all servers are down");
         assert!(matches!(error, Error::Unreachable(_) | Error::OutcomeUnknown), "{error}");
         drop((client, cluster));
         wait_until("no task is left", async || alive_tasks() == before).await;
@@ -64,7 +63,7 @@ async fn newer_incarnation_supersedes_silent_older_one() {
     let mut client = cluster.client(1);
     client.put(b("k"), b("v")).await.expect("put");
     let before = cluster.view_status().await.view;
-    let twin = cluster.open(2, "double", Storage::in_memory(9)).await;
+    let twin = cluster.open(2, "twin", Storage::in_memory(9)).await;
     for _ in 0..20 {
         tokio::time::sleep(Duration::from_millis(100)).await;
         client.append(b("k"), b("+")).await.expect("append");
@@ -80,12 +79,18 @@ async fn newer_incarnation_supersedes_silent_older_one() {
     cluster.faults.isolate(&label(2));
     wait_until("the twin has joined", async || {
         let view_status = cluster.view_status().await;
-        view_status.servers.iter().any(|it| it.server.addr == twin.addr.as_str())
+        view_status.servers.iter().any(|entry| entry.server.addr == twin.addr.as_str())
     })
     .await;
     cluster.faults.rejoin(&label(2));
-    let error = cluster.running.get_mut(&2).expect("it runs").wait().await.expect_err("superseded");
-    let Some(Superseded(by)) = error.get_ref().and_then(|it| it.downcast_ref()) else {
+    let error = cluster
+        .running
+        .get_mut(&2)
+        .expect("the node is running")
+        .wait()
+        .await
+        .expect_err("superseded");
+    let Some(Superseded(by)) = error.get_ref().and_then(|inner| inner.downcast_ref()) else {
         panic!("{error}")
     };
     assert_eq!(by.node, NodeId(2));
@@ -93,15 +98,15 @@ async fn newer_incarnation_supersedes_silent_older_one() {
         error.to_string(),
         format!("this server was superseded by {by}, which has the same node id")
     );
-    let network = cluster.network("anybody");
+    let network = cluster.network("observer");
     let addr = cluster.running[&2].addr.clone();
     wait_until("the listener is closed", async || network.connect(&addr).await.is_err()).await;
-    cluster.running.remove(&2).expect("n2 was started").shutdown().await.expect("it has no log");
+    cluster.running.remove(&2).expect("n2 was started").shutdown().await.expect("shutdown");
 
     let view = cluster.wait_for_view("there is a backup", |view| view.backup.is_some()).await;
     assert_eq!(view.role(view.member_of(NodeId(1)).expect("n1")), Role::Primary);
     assert_eq!(client.get(b("k")).await, Ok(Some(b(&format!("v{}", "+".repeat(20))))));
-    twin.shutdown().await.expect("it has no log");
+    twin.shutdown().await.expect("shutdown");
     cluster.shutdown().await;
 }
 
@@ -138,7 +143,7 @@ async fn new_server_does_not_serve_without_view_service() {
     let connections = cluster.connections("c");
     let mut client = Client::new(connections, 1);
     client.timeout = Duration::from_secs(2);
-    let error = client.put(b("there is no primary"), b("v")).await.expect_err("nobody serves");
+    let error = client.put(b("k"), b("v")).await.expect_err("there is no primary");
     let Error::Unreachable(reason) = &error else { panic!("{error}") };
     assert!(reason.starts_with(": the view service: not connected"), "{reason}");
     cluster.shutdown().await;

@@ -50,7 +50,7 @@ async fn timing_backup_takes_over_within_one_second() {
         }
         let log: String = (0..20).map(|number| format!("{number};")).collect();
         assert_eq!(client.get(b("log")).await, Ok(Some(b(&log))));
-        client.append(b("append"), b("on")).await.expect("it serves alone");
+        client.append(b("log"), b("on")).await.expect("append");
         cluster.shutdown().await;
     }
     elapsed.sort_unstable();
@@ -66,12 +66,12 @@ async fn delayed_get_to_old_primary_is_not_stale() {
     let mut two = recorder.wrap(cluster.client(2));
     let key = b("k");
     one.put(&key, &b("1")).await.expect("put");
-    let direct = connect_to_n1(cluster.network("late"), &cluster.running[&1].addr);
+    let direct = connect_to_n1(cluster.network("direct"), &cluster.running[&1].addr);
     let get = |key| Request::Get(Get { key });
     // Connect before the link becomes slow.
     let before = direct.call(NodeId(1), get(key.clone())).await;
     assert!(matches!(before, Ok(Reply::Client(Ok(ClientReply::Value(Some(_)))))), "{before:?}");
-    for client in ["c1", "late"] {
+    for client in ["c1", "direct"] {
         cluster.faults.delay(client, "n1", Duration::from_secs(4));
     }
     // n1 loses the view service but still reaches its backup.
@@ -97,7 +97,7 @@ async fn delayed_get_to_old_primary_is_not_stale() {
         other => panic!("the old primary replied {other:?}"),
     }
     assert!(elapsed > Duration::from_secs(4), "the get was not delayed: {elapsed:?}");
-    assert!(elapsed < Duration::from_secs(10), "it took {elapsed:?}");
+    assert!(elapsed < Duration::from_secs(10), "too slow: {elapsed:?}");
     // The old primary learned of the view change from its backup.
     let fenced = cluster.status(1).await;
     assert_eq!((fenced.view.number.0, fenced.role), (2, pbservice::ServerRole::Fenced));

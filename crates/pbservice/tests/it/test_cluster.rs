@@ -16,6 +16,7 @@ pub const CLUSTER: u64 = 7;
 /// The view service's label in the fault injector.
 pub const VIEW_LABEL: &str = "view";
 
+/// Converts a string to `Bytes`.
 pub fn b(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
@@ -104,21 +105,21 @@ impl TestCluster {
 
     /// Stops a server without a graceful shutdown.
     pub fn kill(&mut self, id: u16) {
-        drop(self.running.remove(&id).expect("it runs"));
+        drop(self.running.remove(&id).expect("the node is running"));
     }
 
     pub async fn shutdown(&mut self) {
         for (_, node) in std::mem::take(&mut self.running) {
-            node.shutdown().await.expect("its log is sound");
+            node.shutdown().await.expect("shutdown");
         }
         if let Some(service) = self.service.take() {
-            service.shutdown().await.expect("its log is sound");
+            service.shutdown().await.expect("shutdown");
         }
     }
 
     /// Returns the view service's status.
     pub async fn view_status(&self) -> viewservice::Status {
-        let service = self.service.as_ref().expect("it runs");
+        let service = self.service.as_ref().expect("the node is running");
         match service.handle.request(None, viewservice::Request::Status).await {
             Ok(viewservice::Reply::Status(status)) => status,
             other => panic!("{other:?}"),
@@ -128,7 +129,8 @@ impl TestCluster {
     /// Waits for an acknowledged view with these members.
     pub async fn wait_for_members(&self, primary: u16, backup: Option<u16>) -> View {
         self.wait_for_view(&format!("n{primary} with {backup:?}"), |view| {
-            node(view, 1) == Some(primary) && node(view, 2) == backup
+            node_id(view.primary.as_ref()) == Some(primary)
+                && node_id(view.backup.as_ref()) == backup
         })
         .await
     }
@@ -170,9 +172,8 @@ impl TestCluster {
     }
 }
 
-fn node(view: &View, position: usize) -> Option<u16> {
-    let server = if position == 1 { &view.primary } else { &view.backup };
-    server.as_ref().map(|server| server.member.node.0)
+fn node_id(server: Option<&viewservice::Server>) -> Option<u16> {
+    server.map(|server| server.member.node.0)
 }
 
 /// Polls `condition` until it holds. Panics after 60 seconds.

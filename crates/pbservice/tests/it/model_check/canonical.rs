@@ -41,8 +41,7 @@ impl CanonicalState {
         let mut hasher = DefaultHasher::new();
         let (mut ping, mut forward) = (None, None);
         // The length of the view service's log does not affect the protocol.
-        let mut remaining =
-            text.split(", records_since_checkpoint:\x20").next().unwrap_or_default();
+        let mut remaining = text.split(", records_since_checkpoint: ").next().unwrap_or_default();
         while let Some(index) = remaining.find(['T', 'C']) {
             let (before, candidate) = remaining.split_at(index);
             let token = ["Time(", "CallId("].into_iter().find(|token| candidate.starts_with(token));
@@ -62,7 +61,8 @@ impl CanonicalState {
                 normalize_time(field, Time(number), now).hash(&mut hasher);
             } else {
                 let is_ping = before.ends_with("InFlight { call: Some(");
-                *(if is_ping { &mut ping } else { &mut forward }) = Some(CallId(number));
+                let call = if is_ping { &mut ping } else { &mut forward };
+                *call = Some(CallId(number));
             }
             remaining = after;
         }
@@ -72,20 +72,27 @@ impl CanonicalState {
 }
 
 /// The names of all fields that hold a `Time`.
-const TIME_FIELDS: [&str; 8] =
-    ["next", "until", "pause", "since", "left", "heard", "listening", "cooling"];
+const TIME_FIELDS: [&str; 8] = [
+    "next_due",
+    "expires_at",
+    "retry_at",
+    "last_progress",
+    "view_started_at",
+    "last_ping",
+    "timeouts_start",
+    "cooldown",
+];
 
 /// Reduces a timestamp to the part that can affect the core's behavior.
 fn normalize_time(field: &str, time: Time, now: Time) -> u64 {
     match field {
         // For a deadline, only whether it has passed.
-        "next" | "until" | "pause" => u64::from(time > now),
+        "next_due" | "expires_at" | "retry_at" => u64::from(time > now),
         // Whether the backup has timed out. The view's age is only reported in the status.
-        "since" => u64::from(now.since(time) > BACKUP_TIMEOUT),
-        "left" => 0,
-        "heard" | "listening" if time <= now => millis(now.since(time)),
-        "listening" => u64::MAX - millis(time.since(now)),
-        "cooling" => millis(time.since(now)),
+        "last_progress" | "view_started_at" => u64::from(now.since(time) > BACKUP_TIMEOUT),
+        "last_ping" | "timeouts_start" if time <= now => millis(now.since(time)),
+        "timeouts_start" => u64::MAX - millis(time.since(now)),
+        "cooldown" => millis(time.since(now)),
         other => unreachable!("`{other}` is in TIME_FIELDS but not handled"),
     }
 }

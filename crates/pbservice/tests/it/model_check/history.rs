@@ -57,7 +57,8 @@ impl History {
                 self.possible.extend((result == observed).then_some((value, results)));
                 continue;
             }
-            for (next, op) in self.pending.iter().filter(|(it, _)| !results.contains_key(it)) {
+            for (next, op) in self.pending.iter().filter(|(other, _)| !results.contains_key(other))
+            {
                 let (value, result) = match op {
                     Op::Append(suffix) => (format!("{value}{suffix}"), OpResult::Done),
                     Op::Get | Op::Open => (value.clone(), OpResult::Value(value.clone())),

@@ -15,7 +15,8 @@ impl SimCluster {
     /// Identical messages are merged, since the budget controls duplication.
     pub(crate) fn canonicalize(&mut self) {
         while self.reductions.instant_pings
-            && let Some(index) = self.messages.iter().position(|it| self.is_routine_ping(it))
+            && let Some(index) =
+                self.messages.iter().position(|message| self.is_routine_ping(message))
         {
             let message = self.messages.remove(index);
             if !self.is_blocked(&message) {

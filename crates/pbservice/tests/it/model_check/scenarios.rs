@@ -41,7 +41,7 @@ fn configure(mut cluster: SimCluster, reductions: Reductions, budget: Budget) ->
 
 /// Returns whether the forward with only the first append is in flight.
 fn is_first_forward_in_flight(cluster: &SimCluster) -> bool {
-    cluster.messages.iter().any(|it| match &*it.payload {
+    cluster.messages.iter().any(|message| match &*message.payload {
         Payload::Request(Request::Forward(forward)) => forward.items.len() == 1,
         _ => false,
     })
@@ -69,9 +69,15 @@ fn reordered_forwards_stay_linearizable() {
         .explore(usize::MAX, goals);
 
     let mut cluster = two_forwards();
-    let is_second = |payload: &Payload| matches!(payload, Payload::Request(Request::Forward(it)) if it.items.len() == 2);
-    let second =
-        cluster.messages.iter().position(|it| is_second(&it.payload)).expect("the retry was sent");
+    let is_second = |payload: &Payload| match payload {
+        Payload::Request(Request::Forward(forward)) => forward.items.len() == 2,
+        _ => false,
+    };
+    let second = cluster
+        .messages
+        .iter()
+        .position(|message| is_second(&message.payload))
+        .expect("the retry was sent");
     let second = cluster.messages.remove(second);
     cluster.deliver(&second, 1);
     let goals: &[Goal] = &[
@@ -166,7 +172,7 @@ fn one_client_with_three_servers_is_linearizable() {
         failed_over,
         ("with another backup", |cluster| {
             let backup = cluster.view().backup.as_ref();
-            cluster.is_done() && backup.is_some_and(|it| it.member.node == NodeId(3))
+            cluster.is_done() && backup.is_some_and(|server| server.member.node == NodeId(3))
         }),
     ];
     ModelCheck::new(start(short, budget), 1).explore(usize::MAX, goals);

@@ -5,9 +5,8 @@ use protocol::Rng;
 use super::*;
 use crate::{
     MAX_KEY, MAX_VALUE,
-    command::Response,
     config::{MAX_BATCH_BYTES, MAX_BATCH_ITEMS},
-    item::{MAX_CHUNK_BYTES, MAX_CHUNK_ROWS, SessionRow},
+    message::{MAX_CHUNK_BYTES, MAX_CHUNK_ROWS, Response, SessionRow},
     state::TransferProgress,
 };
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use protocol::Rng;
 
 use super::*;
-use crate::{command::Response, state::State};
+use crate::{message::Response, state::State};
 
 /// Small enough to cause frequent checkpoints.
 const CHECKPOINT_BYTES: usize = 64 << 10;
@@ -109,7 +109,7 @@ fn every_primary_log_prefix_recovers_matching_state() {
         }
         (checkpoints, records) =
             (checkpoints + harness.truncations.len(), records + records_in_checkpoints(&harness));
-        let chunks = harness.disk.iter().filter(|(_, it)| is_chunk(it)).count();
+        let chunks = harness.disk.iter().filter(|(_, record)| is_chunk(record)).count();
         chunks > 3 * harness.truncations.len()
     });
     let small = is_split.iter().filter(|is_split| !**is_split).count();
@@ -152,7 +152,9 @@ fn every_backup_log_prefix_recovers_matching_state() {
         for seq in 121..=400 {
             primary.send(submit(seq, random_command(&mut rng)));
             if let Some((_, call, forward)) = primary.forwards.pop() {
-                let up_to = backup.deliver_forward(Some(NodeId(1)), forward).expect("its backup");
+                let up_to = backup
+                    .deliver_forward(Some(NodeId(1)), forward)
+                    .expect("the forward is accepted");
                 history.record(&backup);
                 primary.deliver_forward_reply(call, Ok(ForwardReply { view: ViewNum(2), up_to }));
             }
@@ -179,20 +181,20 @@ fn only_complete_state_is_inherited() {
     );
     // An in-memory server never inherits, even if given records.
     let diskless =
-        Harness::start(Config::new(NodeId(1), "here"), restarted, harness.disk.clone()).join();
+        Harness::start(Config::new(NodeId(1), "host"), restarted, harness.disk.clone()).join();
     assert_eq!(diskless.last_ping().inherited, []);
     // A backup inherits only once its transfer is complete.
     let mut backup = Harness::durable(member(2), CHECKPOINT_BYTES, Vec::new());
     backup.deliver_view(view(2, &[member(1), member(2)]));
     backup
         .deliver_items(1, vec![Item::Begin { sessions_opened: 1, clock: 1 }])
-        .expect("its backup");
+        .expect("the forward is accepted");
     let partial = retained(&backup, backup.disk.last().expect("records").0);
     let restarted = Member { incarnation: Incarnation(7), ..member(2) };
     assert_eq!(Harness::durable(restarted, CHECKPOINT_BYTES, partial).last_ping().inherited, []);
     let keys = Item::Keys { pairs: Vec::new(), up_to: None };
     let sessions = Item::Sessions { rows: Vec::new(), up_to: None };
-    backup.deliver_items(2, vec![keys, sessions]).expect("its backup");
+    backup.deliver_items(2, vec![keys, sessions]).expect("the forward is accepted");
     let complete = retained(&backup, backup.disk.last().expect("records").0);
     let inherited = Harness::durable(restarted, CHECKPOINT_BYTES, complete).last_ping().inherited;
     assert_eq!(inherited, [Incarnation(2)]);
@@ -213,7 +215,7 @@ fn becoming_backup_durably_discards_old_state() {
 
 #[test]
 fn pings_and_replies_wait_for_durability() {
-    let config = Config::new(NodeId(1), "here").durable();
+    let config = Config::new(NodeId(1), "host").durable();
     let mut raw_node = RawNode::new(NodeId(1), Replica::recover(config, []), Lsn(0));
     raw_node.wake(Time::ZERO);
     let Some(Action::Send { call, .. }) = raw_node.next_action() else { panic!("expected a join") };

@@ -3,9 +3,8 @@
 use super::*;
 use crate::{
     ServerRole,
-    command::Response,
     config::{BACKUP_TIMEOUT, FORWARD_BACKOFF},
-    message::NodeStatus,
+    message::{NodeStatus, Response},
     state::{State, TransferProgress},
 };
 
@@ -235,7 +234,7 @@ fn transfer_resumes_after_lost_replies() {
     let mut primary = lone_primary();
     for seq in 1..=80 {
         let (key, value) = (format!("{seq:02}"), "v".repeat(10_000));
-        primary.call(submit(seq, put(&key, &value))).expect("there is room");
+        primary.call(submit(seq, put(&key, &value))).expect("put");
     }
     primary.deliver_view(view(2, &[member(1), member(2)]));
     let mut backup = Harness::new(member(2));
@@ -250,7 +249,7 @@ fn transfer_resumes_after_lost_replies() {
         let result = backup.deliver_forward(Some(NodeId(1)), forward);
         forwards += 1;
         if forwards % 2 == 0 {
-            let up_to = result.expect("it is the backup");
+            let up_to = result.expect("the forward is accepted");
             primary.deliver_forward_reply(call, Ok(ForwardReply { view: ViewNum(2), up_to }));
         } else {
             primary.driver.raw_node.on_call_failed(primary.driver.now, NodeId(2), call);
@@ -260,7 +259,8 @@ fn transfer_resumes_after_lost_replies() {
     assert!(forwards > 6, "{forwards} forwards");
     assert_eq!(backup.core().state().progress(), &TransferProgress::Complete);
     while let Some((_, call, forward)) = primary.forwards.pop() {
-        let up_to = backup.deliver_forward(Some(NodeId(1)), forward).expect("it is the backup");
+        let up_to =
+            backup.deliver_forward(Some(NodeId(1)), forward).expect("the forward is accepted");
         primary.deliver_forward_reply(call, Ok(ForwardReply { view: ViewNum(2), up_to }));
     }
     assert_eq!(backup.core().state(), primary.core().state());

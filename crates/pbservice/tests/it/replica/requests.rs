@@ -3,8 +3,8 @@
 use super::*;
 use crate::{
     MAX_KEY, MAX_VALUE, ServerRole,
-    command::Response,
     config::{MAX_PENDING_BYTES, MAX_PENDING_REPLIES, MAX_QUEUE_BYTES, MAX_QUEUE_ITEMS},
+    message::Response,
 };
 
 fn bytes_of_len(bytes: usize) -> Bytes {
@@ -155,7 +155,7 @@ fn pending_reply_bytes_are_bounded() {
     for missing in [0, 1] {
         let value = bytes_of_len(MAX_VALUE - missing);
         let mut primary = lone_primary();
-        primary.call(submit(1, Command::Put(b("k"), value.clone()))).expect("there is room");
+        primary.call(submit(1, Command::Put(b("k"), value.clone()))).expect("put");
         let mut primary = add_backup(primary);
         let max = MAX_PENDING_BYTES / MAX_VALUE + missing;
         let reads: Vec<u64> = (0..max).map(|_| primary.send(get("k"))).collect();
@@ -192,9 +192,9 @@ fn stalled_transfer_bounds_queued_items() {
     assert_eq!(primary.core().state(), &before, "nothing has changed");
     assert_eq!(primary.core().role(), ServerRole::Transferring);
     assert_eq!(
-        primary.call(get("gets are still served")),
+        primary.call(get("k")),
         Ok(ClientReply::Value(Some(b("v")))),
-        "gets cost nothing"
+        "gets are still served"
     );
     primary.ack_all_forwards();
     assert_eq!(primary.core().role(), ServerRole::Paired);

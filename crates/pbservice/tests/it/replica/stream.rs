@@ -61,7 +61,7 @@ fn batch_item_count_is_bounded() {
         (MAX_BATCH_ITEMS + 1, MAX_BATCH_ITEMS),
     ] {
         let mut stream = queue((0..queued).map(|_| Item::Probe));
-        let (first, items) = stream.next_batch().expect("there is something");
+        let (first, items) = stream.next_batch().expect("a batch");
         assert_eq!((first, items.len()), (Position(1), sent));
         assert_eq!(stream.has_unsent(), queued > sent);
     }
@@ -78,7 +78,7 @@ fn next_batch_starts_after_acked_position() {
             && stream.can_send(Time::ZERO)
     );
     assert_eq!(stream.on_ack(Time::ZERO, Position(MAX_BATCH_ITEMS as u64)), AckResult::Valid);
-    let (first, items) = stream.next_batch().expect("there is more");
+    let (first, items) = stream.next_batch().expect("a second batch");
     assert_eq!((first, items.len()), (Position(MAX_BATCH_ITEMS as u64 + 1), 5));
     assert!(!stream.has_unsent());
 }
@@ -87,11 +87,11 @@ fn next_batch_starts_after_acked_position() {
 fn batch_exceeds_byte_limit_by_at_most_one_item() {
     let half = MAX_BATCH_BYTES / 2;
     let mut stream = queue([item(half), item(half), item(1 << 20), item(1)]);
-    let (_, items) = stream.next_batch().expect("there is something");
+    let (_, items) = stream.next_batch().expect("a batch");
     // With their overhead, the two halves already fill the batch.
     assert_eq!(items.len(), 2);
     let mut stream = queue([item(half - 200), item(half - 200), item(1 << 20), item(1)]);
-    let (_, items) = stream.next_batch().expect("there is something");
+    let (_, items) = stream.next_batch().expect("a batch");
     assert_eq!(items.len(), 3);
     assert!(queue([]).next_batch().is_none());
 }

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{apply_item, b};
+use super::{state::apply_item, test_cluster::b};
 use crate::{
-    command::{Command, Response, SeqNum, SessionId},
-    item::Item,
+    message::{Command, Item, Response, SeqNum, SessionId},
     sessions::{MAX_SESSIONS, RequestStatus},
     state::{Outcome, State},
 };

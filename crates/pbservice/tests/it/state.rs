@@ -3,12 +3,16 @@
 use bytes::Bytes;
 use protocol::Rng;
 
-use super::{apply_item, b};
+use super::test_cluster::b;
 use crate::{
-    command::{Command, MAX_VALUE, Response, SessionId},
-    item::{Item, MAX_CHUNK_BYTES},
+    message::{Command, Item, MAX_CHUNK_BYTES, MAX_VALUE, Response, SeqNum, SessionId},
     state::{Outcome, State, TransferProgress},
 };
+
+/// Builds the stream item for a command.
+pub(super) fn apply_item(session: u64, seq: u64, command: Command) -> Item {
+    Item::Apply { session: SessionId(session), seq: SeqNum(seq), command }
+}
 
 /// Returns a random operation. Uses few keys and sessions, so that operations collide.
 fn random_item(rng: &mut Rng, state: &State) -> Item {
