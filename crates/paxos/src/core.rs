@@ -7,35 +7,28 @@
 #![deny(clippy::disallowed_methods)]
 
 mod acceptor;
-mod acceptor_state;
-mod campaign;
-mod catchup;
 mod election;
-mod heartbeat;
 mod instances;
 mod learner;
 mod proposer;
 mod quorum;
 mod read_index;
-mod record_index;
 mod replication;
-mod validate;
 
 use protocol::{Core, Effects, Input, Lsn, NodeId, Responder, Time};
 
-pub use acceptor_state::{AcceptorState, Entry};
+pub use acceptor::{AcceptorState, Entry};
 pub use proposer::{Candidate, Leader};
 pub use quorum::{Members, Votes};
 
 use crate::{
-    Config, ConfigError, Ignored, LocalReply, Output, Record, Reply, Request, Slot, Status,
+    Config, ConfigError, Ignored, LocalReply, Output, Record, Reply, Request, Slot, Status, message,
 };
-use catchup::CatchUp;
+use acceptor::RecordIndex;
 use election::Election;
 use instances::Instances;
 use read_index::ReadIndex;
-use record_index::RecordIndex;
-use replication::{Replication, Waiter};
+use replication::{CatchUp, Replication, Waiter};
 
 /// The role of a node. In every role, the node is also an acceptor and a learner.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -201,7 +194,7 @@ impl Paxos {
         if responder.peer().is_some_and(|peer| self.members.position(peer).is_none()) {
             return self.ignore(Ignored::NotAMember, fx);
         }
-        if let Err(reason) = validate::validate_request(responder.peer(), &on_request) {
+        if let Err(reason) = message::validate_request(responder.peer(), &on_request) {
             return self.ignore(reason, fx);
         }
         match on_request {
@@ -266,7 +259,7 @@ impl Core for Paxos {
             Input::Request { responder, request } => self.on_request(now, responder, request, fx),
             Input::Reply(origin) => {
                 let (origin, reply) = origin.split();
-                if let Err(reason) = validate::validate_reply(&reply) {
+                if let Err(reason) = message::validate_reply(&reply) {
                     return self.ignore(reason, fx);
                 }
                 match reply {

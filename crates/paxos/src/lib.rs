@@ -89,35 +89,21 @@
 //! are named as in Lamport's *Paxos Made Simple* (2001).
 
 pub mod ballot;
-
-pub mod message;
-
-pub mod record;
-
+pub mod batch;
+pub mod config;
 pub mod core;
-
+pub mod invariants;
+pub mod message;
 #[cfg(feature = "net")]
 pub mod server;
-
-pub mod api;
-
-pub mod config;
-
 pub mod slots;
 
-pub mod batch;
-
-pub mod invariants;
-
-pub use api::{
-    Fate, Ignored, LocalReply, Output, Reply, Request, RequestError, RoleChangeReason, Status,
-};
 pub use ballot::{Ballot, Slot, Value};
 pub use config::{Config, ConfigError, Mode};
 pub use core::{AcceptorState, Paxos};
 pub use message::{
-    Accept, Accepted, AcceptedValue, Fetch, FetchReply, Forward, ForwardReply, Heartbeat,
-    HeartbeatReply, Nack, Prepare, Probe, ProbeReply, Promise, Watermark,
+    Accept, Accepted, AcceptedValue, Fate, Fetch, FetchReply, Forward, ForwardReply, Heartbeat,
+    HeartbeatReply, Ignored, LocalReply, Nack, Output, Prepare, Probe, ProbeReply, Promise, Record,
+    Reply, Request, RequestError, RoleChangeReason, Status, Watermark,
 };
-pub use record::Record;
 pub use slots::Slots;

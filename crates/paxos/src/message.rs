@@ -1,13 +1,313 @@
-//! Messages between peers, requests and outputs for the application, and log records.
+//! Requests, replies, outputs and log records, and the validation of messages from peers.
 //!
 //! A message that implements [`Immediate`] may be sent before the node's records are durable.
 //! [`Promise`], [`Accepted`] and [`Nack`] must never implement it: they report a promise or vote
 //! that a crash could otherwise undo.
 
-use protocol::{Immediate, NodeId};
+#![deny(clippy::disallowed_methods)]
+
+use bytes::Bytes;
+use protocol::{Immediate, NodeId, Responder};
 use serde::{Deserialize, Serialize};
 
 use crate::{Ballot, Slot, Value};
+
+/// A request to a node, from a peer or from the local application.
+///
+/// Local requests cannot be serialized, so a peer cannot send them. They must stay last, because
+/// the wire format numbers variants by position.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Request {
+    /// Phase 1a, from a candidate.
+    Prepare(Prepare),
+    /// Phase 2a, from a leader.
+    Accept(Accept),
+    /// A heartbeat from a leader.
+    Heartbeat(Heartbeat),
+    /// A health check or pre-vote from a follower.
+    Probe(Probe),
+    /// A request for chosen values from a lagging peer.
+    Fetch(Fetch),
+    /// A value that was started on a follower.
+    Forward(Forward),
+    /// Appends a command to the log. The reply is [`LocalReply::Appended`].
+    #[serde(skip)]
+    Append(Bytes),
+    /// Appends a command to the log. The application gets the responder in [`Output::Decided`] and
+    /// replies itself.
+    #[serde(skip)]
+    Propose(Bytes),
+    /// Waits until every command acknowledged before this request has been delivered on this node.
+    /// The reply is [`LocalReply::ReadReady`].
+    #[serde(skip)]
+    ReadBarrier,
+    /// Waits like `ReadBarrier`. The application gets the responder and this query in
+    /// [`Output::ReadReady`] and replies itself.
+    #[serde(skip)]
+    ReadIndex(Bytes),
+    /// Starts agreement on a value in a slot (`Explicit` mode). The reply is
+    /// [`LocalReply::Started`].
+    #[serde(skip)]
+    Start(Slot, Bytes),
+    /// Looks up the local state of a slot (`Explicit` mode). The reply is [`LocalReply::Fate`].
+    #[serde(skip)]
+    Fate(Slot),
+    /// Declares that the application no longer needs this slot or earlier ones (`Explicit` mode).
+    #[serde(skip)]
+    Done(Slot),
+    /// Looks up Min and Max (`Explicit` mode). The reply is [`LocalReply::Bounds`].
+    #[serde(skip)]
+    Bounds,
+    /// Reports that the application has a durable snapshot of all slots below this one.
+    #[serde(skip)]
+    Compact(Slot),
+    /// Reports that the application has durably installed a peer's snapshot of all slots below this
+    /// one.
+    #[serde(skip)]
+    Install(Slot),
+    /// Looks up the node's state. The reply is [`LocalReply::Status`].
+    #[serde(skip)]
+    Status,
+}
+
+/// The reply to a [`Request`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reply {
+    /// Phase 1b: the reply to `Prepare`.
+    Promise(Promise),
+    /// The rejection of a `Prepare`, `Accept` or `Heartbeat`.
+    Nack(Nack),
+    /// Phase 2b: the reply to `Accept`.
+    Accepted(Accepted),
+    /// The reply to `Heartbeat`.
+    HeartbeatReply(HeartbeatReply),
+    /// The reply to `Probe`.
+    ProbeReply(ProbeReply),
+    /// The reply to `Fetch`.
+    FetchReply(FetchReply),
+    /// The reply to `Forward`.
+    ForwardReply(ForwardReply),
+    /// The reply to a local request.
+    #[serde(skip)]
+    LocalReply(LocalReply),
+}
+
+/// The reply to a request from the local application.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LocalReply {
+    /// The command was committed in this slot.
+    Appended(Slot),
+    /// The read may proceed. All slots below this one have been delivered.
+    ReadReady(Slot),
+    /// The request failed.
+    Error(RequestError),
+    /// Agreement on the slot has started, or was already in progress or complete.
+    Started,
+    /// The local state of the slot.
+    Fate(Fate),
+    /// The range of slots that this node knows.
+    Bounds {
+        /// The lowest slot that is not forgotten.
+        min: Slot,
+        /// The highest slot this node has seen.
+        max: Option<Slot>,
+    },
+    /// The node's state.
+    Status(Box<Status>),
+    /// A `Done`, `Compact` or `Install` request was processed.
+    Ack,
+}
+impl Immediate for LocalReply {
+    const SAFE_BECAUSE: &'static str =
+        "chosen values are durable on a quorum; other replies claim no durability";
+}
+
+/// The reason a local request failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum RequestError {
+    /// Not applied: this node is not the leader. Contains a leader hint, if there is one.
+    #[error("not applied: this node is not the leader; retry at the leader")]
+    NotLeader(Option<NodeId>),
+    /// Not applied: the request queue is full.
+    #[error("not applied: too many requests are pending; retry later")]
+    Busy,
+    /// Outcome unknown: the leader changed after the command was proposed, so it may still be
+    /// committed.
+    #[error("outcome unknown: the leader changed while the request was in progress")]
+    Unknown,
+    /// Not applied: the value or the slot number exceeds its limit.
+    #[error("not applied: the value is too large")]
+    TooLarge,
+    /// Not applied: the request cannot be decoded, or does not fit the mode of this group.
+    #[error("not applied: the request is not valid for this group")]
+    Malformed,
+}
+impl Immediate for RequestError {
+    const SAFE_BECAUSE: &'static str = "an error makes no claim about durable state";
+}
+
+/// The state of an instance on one node, in `Explicit` mode.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Fate {
+    /// This value was chosen.
+    Decided(Value),
+    /// This node knows of no chosen value.
+    Pending,
+    /// All members are done with the slot, and its value was discarded.
+    Forgotten,
+}
+
+/// A summary of a node's state, for monitoring.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Status {
+    /// The id of this node.
+    pub me: NodeId,
+    /// `leader`, `candidate` or `follower`.
+    pub role: String,
+    /// The ballot of this leader or candidate, or the ballot that this follower follows.
+    pub ballot: Ballot,
+    /// The last known leader.
+    pub leader: Option<NodeId>,
+    /// The highest ballot promised.
+    pub promised: Ballot,
+    /// The end (exclusive) of the committed prefix.
+    pub committed: Slot,
+    /// The first slot not yet delivered to the application.
+    pub delivered: Slot,
+    /// The first slot that has not been truncated.
+    pub floor: Slot,
+    /// The number of slots proposed and not yet chosen.
+    pub undecided: u64,
+    /// The number of commands waiting for a slot.
+    pub queued: u64,
+    /// On a leader, the end of each peer's committed prefix.
+    pub peers: Vec<(NodeId, Slot)>,
+    /// The number of campaigns since startup.
+    pub campaigns: u64,
+    /// The numbers of batches and commands proposed since startup.
+    pub batches: (u64, u64),
+}
+
+/// A notification from a node to the application.
+#[derive(Debug)]
+pub enum Output {
+    /// A value was chosen. In `Append` mode, each incarnation outputs slots once, in order and
+    /// without gaps.
+    Decided {
+        /// The slot.
+        slot: Slot,
+        /// The chosen value.
+        value: Value,
+        /// The responders of this node's `Propose` requests, indexed by position in the batch.
+        /// Trailing `None`s are omitted.
+        responders: Vec<Option<Responder>>,
+    },
+    /// A `ReadIndex` request can now be answered from the values delivered so far.
+    ReadReady {
+        /// The responder of the request.
+        responder: Responder,
+        /// The query, unchanged.
+        query: Bytes,
+    },
+    /// A peer has truncated slots that this node lacks. The application should install that peer's
+    /// snapshot.
+    NeedSnapshot {
+        /// The peer that has the snapshot.
+        from: NodeId,
+        /// The snapshot covers all slots below this one.
+        upto: Slot,
+    },
+    /// This node changed its role or follows a different ballot.
+    RoleChanged {
+        /// The new ballot, or [`Ballot::NONE`] if no leader is known.
+        ballot: Ballot,
+        /// Whether this node is now the leader.
+        is_leader: bool,
+        /// The cause of the change.
+        reason: RoleChangeReason,
+    },
+    /// A message was ignored. For diagnostics only.
+    Ignored(Ignored),
+}
+impl Immediate for Output {
+    const SAFE_BECAUSE: &'static str =
+        "chosen values are durable on a quorum; other outputs claim no durability";
+}
+
+/// The cause of a role change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RoleChangeReason {
+    /// A quorum promised this node's ballot.
+    Elected,
+    /// The node became a candidate.
+    CampaignStarted,
+    /// A leader or candidate saw a higher ballot.
+    HigherBallot,
+    /// A follower learned of a new leader or candidate.
+    LeaderDiscovered,
+    /// The campaign timed out, or there were too many slots to recover.
+    CampaignFailed,
+    /// A new leader could not fetch the slots committed before its election.
+    CatchUpStalled,
+}
+
+/// The reason a message was ignored. Each variant has a golden script.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Ignored {
+    /// The reply is for a ballot that this node no longer uses.
+    StaleBallot,
+    /// The reply was already counted.
+    Duplicate,
+    /// The vote is for a slot that is already chosen.
+    AlreadyChosen,
+    /// The reply matches no pending call, or the `Forward` is not valid for this group.
+    Unsolicited,
+    /// The value conflicts with a chosen value or a vote at the same ballot. The sender is faulty.
+    Contradiction,
+    /// The sender is not a member of the group.
+    NotAMember,
+    /// A number or size is out of range, or the ballot does not belong to the sender.
+    Invalid,
+}
+
+impl Ignored {
+    /// All variants, so that a test can check that each has a golden script.
+    pub const ALL: [Self; 7] = [
+        Self::StaleBallot,
+        Self::Duplicate,
+        Self::AlreadyChosen,
+        Self::Unsolicited,
+        Self::Contradiction,
+        Self::NotAMember,
+        Self::Invalid,
+    ];
+}
+
+macro_rules! impl_from_message {
+    ($($enum_name:ident :: $variant:ident),* $(,)?) => {
+        $(impl From<$variant> for $enum_name {
+            fn from(message: $variant) -> Self {
+                Self::$variant(message)
+            }
+        })*
+    };
+}
+impl_from_message!(
+    Request::Prepare,
+    Request::Accept,
+    Request::Heartbeat,
+    Request::Probe,
+    Request::Fetch,
+    Request::Forward,
+    Reply::Promise,
+    Reply::Nack,
+    Reply::Accepted,
+    Reply::HeartbeatReply,
+    Reply::ProbeReply,
+    Reply::FetchReply,
+    Reply::ForwardReply,
+    Reply::LocalReply,
+);
 
 /// Phase 1a: asks an acceptor to reject lower ballots in all slots and to report its votes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -211,4 +511,158 @@ pub enum ForwardReply {
 impl Immediate for ForwardReply {
     const SAFE_BECAUSE: &'static str =
         "chosen values are durable on a quorum; a redirect is only a hint";
+}
+
+/// A record in an acceptor's log. Ballots never decrease along the log, so on replay the last
+/// record of a slot wins.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Record {
+    /// A promise to reject lower ballots (phase 1b).
+    Promised {
+        /// The ballot promised.
+        ballot: Ballot,
+    },
+    /// A vote (phase 2b). It also counts as a promise of its ballot.
+    Accepted {
+        /// The ballot of the proposal.
+        ballot: Ballot,
+        /// The slot of the proposal.
+        slot: Slot,
+        /// The value voted for.
+        value: Value,
+        /// The end of the committed prefix at the time of the vote. After a restart, the node need
+        /// not fetch those slots.
+        committed: Slot,
+    },
+    /// A chosen value that this node did not vote for. Losing this record in a crash is harmless.
+    Learned {
+        /// The slot.
+        slot: Slot,
+        /// The chosen value.
+        value: Value,
+    },
+    /// Written before the log is truncated. Replaces all earlier records except those of slots from
+    /// `floor` on.
+    Checkpoint {
+        /// The highest ballot promised.
+        promised: Ballot,
+        /// The first retained slot. Earlier ones are in a snapshot, or all members are done with
+        /// them.
+        floor: Slot,
+        /// The end of the committed prefix.
+        committed: Slot,
+        /// The end (exclusive) of the application's snapshot, if it has one.
+        snapshot: Option<Slot>,
+    },
+}
+
+/// The maximum size of an encoded record, in bytes.
+pub const MAX_RECORD: u64 = 4 << 20;
+
+/// The highest valid round. At one campaign per microsecond, it is reached after nine years.
+pub(crate) const MAX_ROUND: u64 = 1 << 48;
+
+/// The maximum number of bytes that a record adds to its value.
+const MAX_RECORD_OVERHEAD: u64 = 4096;
+
+fn is_valid_ballot(ballot: Ballot) -> bool {
+    ballot.round <= MAX_ROUND
+}
+
+fn is_valid_slot(is_valid_slot: Slot) -> bool {
+    is_valid_slot <= Slot::MAX
+}
+
+fn is_valid_value(is_valid_value: &Value) -> bool {
+    is_valid_value.len() as u64 <= MAX_RECORD - MAX_RECORD_OVERHEAD
+}
+
+fn is_valid_watermark(is_valid_watermark: &Watermark) -> bool {
+    let Watermark { start, end, ranges } = is_valid_watermark;
+    is_valid_slot(*start)
+        && is_valid_slot(*end)
+        && ranges.len() <= MAX_RANGES
+        && ranges.iter().all(|(first, end)| is_valid_slot(*first) && is_valid_slot(*end))
+}
+
+fn is_valid_done(is_valid_done: &[(NodeId, Slot)]) -> bool {
+    is_valid_done.iter().all(|(_, upto)| is_valid_slot(*upto))
+}
+
+/// Checks that all numbers and sizes in `request` are in range, and that its ballot belongs to
+/// `sender`.
+///
+/// Nodes are assumed not to be Byzantine, but a huge slot or round would overflow when incremented,
+/// and a node that used another node's ballot could propose a second value with it.
+pub(crate) fn validate_request(
+    sender: Option<NodeId>,
+    validate_request: &Request,
+) -> Result<(), Ignored> {
+    let is_senders_ballot = |ballot: Ballot| sender == Some(ballot.node) && is_valid_ballot(ballot);
+    let is_valid = match validate_request {
+        Request::Prepare(prepare) => {
+            is_senders_ballot(prepare.ballot) && is_valid_slot(prepare.from)
+        }
+        Request::Accept(accept) => {
+            is_senders_ballot(accept.ballot)
+                && is_valid_slot(accept.slot)
+                && is_valid_value(&accept.value)
+                && is_valid_watermark(&accept.watermark)
+        }
+        Request::Heartbeat(heartbeat) => {
+            is_senders_ballot(heartbeat.ballot)
+                && is_valid_watermark(&heartbeat.watermark)
+                && is_valid_done(&heartbeat.done)
+        }
+        Request::Forward(forward) => is_valid_slot(forward.slot) && is_valid_value(&forward.value),
+        _ => true,
+    };
+    if is_valid { Ok(()) } else { Err(Ignored::Invalid) }
+}
+
+/// Checks that all numbers and sizes in `reply` are in range.
+pub(crate) fn validate_reply(validate_reply: &Reply) -> Result<(), Ignored> {
+    let is_valid = match validate_reply {
+        Reply::Promise(Promise { ballot, committed, accepted, next_page }) => {
+            let is_valid_vote = |vote: (Slot, Ballot, &Value)| {
+                is_valid_slot(vote.0) && is_valid_ballot(vote.1) && is_valid_value(vote.2)
+            };
+            is_valid_ballot(*ballot)
+                && is_valid_slot(*committed)
+                && next_page.is_none_or(is_valid_slot)
+                && accepted.iter().all(|vote| is_valid_vote((vote.slot, vote.ballot, &vote.value)))
+        }
+        Reply::Nack(Nack { promised, committed, chosen }) => {
+            is_valid_ballot(*promised)
+                && is_valid_slot(*committed)
+                && chosen
+                    .as_ref()
+                    .is_none_or(|(slot, chosen)| is_valid_slot(*slot) && is_valid_value(chosen))
+        }
+        Reply::Accepted(accepted) => {
+            is_valid_slot(accepted.slot) && is_valid_slot(accepted.committed)
+        }
+        Reply::HeartbeatReply(reply) => {
+            is_valid_slot(reply.committed) && is_valid_done(&reply.done)
+        }
+        Reply::ProbeReply(reply) => {
+            is_valid_ballot(reply.ballot)
+                && reply.healthy_leader.is_none_or(is_valid_ballot)
+                && is_valid_slot(reply.committed)
+        }
+        Reply::FetchReply(FetchReply { chosen, committed, floor, snapshot }) => {
+            is_valid_slot(*committed)
+                && is_valid_slot(*floor)
+                && snapshot.is_none_or(is_valid_slot)
+                && chosen
+                    .iter()
+                    .all(|(slot, chosen)| is_valid_slot(*slot) && is_valid_value(chosen))
+        }
+        Reply::ForwardReply(ForwardReply::Chosen(slot, chosen)) => {
+            is_valid_slot(*slot) && is_valid_value(chosen)
+        }
+        Reply::ForwardReply(ForwardReply::Forgotten(upto)) => is_valid_slot(*upto),
+        Reply::ForwardReply(ForwardReply::NotLeader(_)) | Reply::LocalReply(_) => true,
+    };
+    if is_valid { Ok(()) } else { Err(Ignored::Invalid) }
 }

@@ -48,31 +48,19 @@
 //! of it: [`script_runner`] for golden scripts, [`golden`] for golden bytes, [`runner`] for seeds
 //! and mutants, [`Driver`] for a single core, and [`explore()`] for model checks.
 
-pub mod world;
-
-pub mod fault_plan;
-
-pub mod shrink;
-
-pub mod script_runner;
-
-pub mod golden;
-
-pub mod runner;
-
 mod driver;
-
 mod explore;
-
-mod scripts;
+pub mod fault_plan;
+pub mod golden;
+pub mod runner;
+pub mod script_runner;
+pub mod world;
 
 pub use driver::Driver;
 pub use explore::{Model, explore};
-pub use fault_plan::{Fault, FaultPlan, LinkProfile};
+pub use fault_plan::{Fault, FaultPlan, LinkProfile, shrink};
 pub use runner::{in_own_process, is_replay, is_soak, is_tracing, seeds};
-pub use script_runner::ScriptRunner;
-pub use scripts::run_scripts;
-pub use shrink::shrink;
+pub use script_runner::{ScriptRunner, run_scripts};
 pub use world::{
     CheckResult, FaultStats, Io, SystemUnderTest, View, Violation, WATCHDOG_TIMEOUT, World,
 };

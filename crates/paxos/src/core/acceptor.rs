@@ -3,13 +3,39 @@
 //! This is the acceptor of *Paxos Made Simple*, section 2.2, with one promise that covers all
 //! slots. A *vote* is an accepted proposal.
 
-use protocol::{Responder, Time, mutants};
+use protocol::{Lsn, Responder, Time, mutants};
 
-use super::{AcceptorState, Fx, Paxos, acceptor_state::Entry};
+use super::{Fx, Paxos};
 use crate::{
     Accept, Accepted, AcceptedValue, Ballot, Ignored, Nack, Prepare, Promise, Record, Reply, Slot,
-    Value,
+    Slots, Value,
 };
+
+/// An acceptor's state for one slot.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Entry {
+    /// The ballot of the latest vote, or [`Ballot::NONE`] if the value was only learned.
+    pub ballot: Ballot,
+    /// The value voted for, or the chosen one.
+    pub value: Value,
+    /// Whether `value` is known to be chosen.
+    pub is_chosen: bool,
+}
+
+/// The state of an acceptor: one promise for all slots, and an entry per slot.
+///
+/// It contains no time or randomness, so model checks can hash it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct AcceptorState {
+    /// The highest ballot promised. Lower ballots are rejected.
+    pub(crate) promised: Ballot,
+    /// The first retained slot. Earlier ones are in a snapshot, or all members are done with them.
+    pub(crate) floor: Slot,
+    /// The end of the committed prefix: all slots below it are chosen.
+    pub(crate) committed: Slot,
+    /// The entries from `floor` on.
+    pub(crate) slots: Slots<Entry>,
+}
 
 /// The acceptor's response to a proposal.
 #[derive(Debug, PartialEq, Eq)]
@@ -29,6 +55,41 @@ pub(crate) enum VoteResult {
 }
 
 impl AcceptorState {
+    /// Returns the highest ballot promised.
+    #[must_use]
+    pub fn promised(&self) -> Ballot {
+        self.promised
+    }
+
+    /// Returns the first slot that has not been truncated.
+    #[must_use]
+    pub fn floor(&self) -> Slot {
+        self.floor
+    }
+
+    /// Returns the end (exclusive) of the committed prefix.
+    #[must_use]
+    pub fn committed(&self) -> Slot {
+        self.committed
+    }
+
+    /// Returns the entry of `slot`.
+    #[must_use]
+    pub fn entry(&self, slot: Slot) -> Option<&Entry> {
+        self.slots.get(slot)
+    }
+
+    /// Returns the entries of `from` and later slots, in order.
+    pub fn entries_from(&self, from: Slot) -> impl Iterator<Item = (Slot, &Entry)> {
+        self.slots.iter_from(from)
+    }
+
+    /// Returns the chosen value of `slot`, if it is known and not truncated.
+    #[must_use]
+    pub fn chosen(&self, slot: Slot) -> Option<&Value> {
+        self.entry(slot).filter(|entry| entry.is_chosen).map(|entry| &entry.value)
+    }
+
     /// Phase 1b: promises `ballot` unless a higher one was promised. Returns whether the promise is
     /// new, or `None` if it is rejected.
     pub(crate) fn promise(&mut self, ballot: Ballot) -> Option<bool> {
@@ -85,6 +146,70 @@ impl AcceptorState {
         self.promised = self.promised.max(ballot);
         self.slots.insert(slot, Entry { ballot, value: value.clone(), is_chosen });
         VoteResult::New
+    }
+
+    /// Applies one record during recovery. Records must be replayed in log order.
+    pub(crate) fn replay(&mut self, record: &Record) {
+        match record {
+            Record::Promised { ballot } => self.promised = self.promised.max(*ballot),
+            Record::Accepted { ballot, slot, value, committed } => {
+                self.promised = self.promised.max(*ballot);
+                if *slot >= self.floor {
+                    let is_chosen = self.chosen(*slot).is_some();
+                    let value = match self.entry(*slot) {
+                        // A learned value is the chosen one; a later vote can only repeat it.
+                        Some(entry) if is_chosen => entry.value.clone(),
+                        _ => value.clone(),
+                    };
+                    self.slots.insert(*slot, Entry { ballot: *ballot, value, is_chosen });
+                }
+                self.commit_up_to(*committed);
+            }
+            Record::Learned { slot, value } => {
+                if *slot >= self.floor {
+                    let ballot = self.entry(*slot).map_or(Ballot::NONE, |entry| entry.ballot);
+                    let entry = Entry { ballot, value: value.clone(), is_chosen: true };
+                    self.slots.insert(*slot, entry);
+                    self.advance_committed();
+                }
+            }
+            Record::Checkpoint { promised, floor, committed, .. } => {
+                self.promised = self.promised.max(*promised);
+                self.truncate_below(*floor);
+                self.commit_up_to(*committed);
+            }
+        }
+    }
+
+    /// Marks the slots below `committed` as chosen, stopping at the first missing entry.
+    fn commit_up_to(&mut self, committed: Slot) {
+        while self.committed < committed {
+            let Some(entry) = self.slots.get_mut(self.committed) else { return };
+            entry.is_chosen = true;
+            self.committed = self.committed.next();
+        }
+    }
+
+    /// Advances `committed` over consecutive chosen slots.
+    pub(crate) fn advance_committed(&mut self) {
+        while self.slots.get(self.committed).is_some_and(|entry| entry.is_chosen) {
+            self.committed = self.committed.next();
+        }
+        if mutants::is_enabled("commits-across-a-gap")
+            && let Some((slot, _)) = self.slots.iter_from(self.committed).find(|(_, e)| e.is_chosen)
+        {
+            self.committed = slot.next();
+        }
+    }
+
+    /// Discards all slots below `floor` and treats them as committed. The floor never decreases.
+    pub(crate) fn truncate_below(&mut self, floor: Slot) {
+        if floor > self.floor {
+            self.floor = floor;
+            self.slots.truncate_below(floor);
+            self.committed = self.committed.max(floor);
+            self.advance_committed();
+        }
     }
 }
 
@@ -159,5 +284,39 @@ impl Paxos {
     pub(super) fn nack(&self, slot: Option<Slot>) -> Nack {
         let chosen = slot.and_then(|slot| Some((slot, self.acceptor.chosen(slot)?.clone())));
         Nack { promised: self.acceptor.promised, committed: self.acceptor.committed, chosen }
+    }
+}
+
+/// The LSN of each retained slot's latest record. It determines how far the log can be truncated.
+#[derive(Debug, Default)]
+pub(super) struct RecordIndex(Slots<Lsn>);
+
+impl RecordIndex {
+    pub(super) fn insert(&mut self, slot: Slot, lsn: Lsn) {
+        if slot >= self.0.base() {
+            self.0.insert(slot, lsn);
+        }
+    }
+
+    /// Indexes one record during recovery.
+    pub(super) fn replay(&mut self, lsn: Lsn, record: &Record, floor: Slot) {
+        match record {
+            Record::Accepted { slot, .. } | Record::Learned { slot, .. } => self.insert(*slot, lsn),
+            Record::Checkpoint { .. } => self.truncate_below(floor),
+            Record::Promised { .. } => {}
+        }
+    }
+
+    pub(super) fn truncate_below(&mut self, floor: Slot) {
+        self.0.truncate_below(floor);
+    }
+
+    /// Returns the first record that recovery needs, given a checkpoint at `lsn`.
+    pub(super) fn first_needed(&self, lsn: Lsn) -> Lsn {
+        self.0
+            .iter_from(Slot(0))
+            .map(|(_, record_lsn)| *record_lsn)
+            .min()
+            .map_or(lsn, |first| first.min(lsn))
     }
 }

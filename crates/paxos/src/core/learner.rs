@@ -6,7 +6,7 @@
 
 use protocol::{NodeId, PeerReply, Responder, mutants};
 
-use super::{AcceptorState, Fx, Paxos, Role, acceptor_state::Entry};
+use super::{AcceptorState, Entry, Fx, Paxos, Role};
 use crate::{
     Ballot, Fetch, FetchReply, Ignored, LocalReply, Mode, Output, Record, Slot, Value, Watermark,
 };

@@ -1,0 +1,495 @@
+//! Simulated nodes with their clocks, disks and links, and the faults that affect them.
+
+use std::time::Duration;
+
+use protocol::{Action, CallId, Core, Lsn, NodeId, RawNode, Time};
+
+use super::{
+    DISK_STALL_TIMEOUT, Event, PEER_REQUEST_BASE, Record, SystemUnderTest, Violation, World,
+};
+use crate::Fault;
+
+/// A node's local clock. It may run slow, but never jumps or goes backward.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Clock {
+    /// The global time of the last speed change.
+    changed_at: Time,
+    /// The local time at that change.
+    local_at_change: Time,
+    /// Global nanoseconds per local nanosecond.
+    slowdown: u32,
+}
+
+impl Clock {
+    /// Converts the global time `now` to local time.
+    pub(crate) fn local_time(&self, now: Time) -> Time {
+        self.local_at_change.plus(now.since(self.changed_at) / self.slowdown)
+    }
+
+    /// Converts the local time `at` to global time.
+    pub(crate) fn global_time(&self, at: Time) -> Time {
+        if at <= self.local_at_change {
+            self.changed_at
+        } else {
+            self.changed_at.plus(at.since(self.local_at_change) * self.slowdown)
+        }
+    }
+
+    /// Changes the clock's speed from `now` on.
+    pub(crate) fn set_slowdown(&mut self, now: Time, slowdown: u32) {
+        *self = Self { changed_at: now, local_at_change: self.local_time(now), slowdown };
+    }
+}
+
+/// A node's next action and, if it is an output, the twin's copy of it.
+type NextAction<C> = (Option<Action<C>>, Option<<C as Core>::Output>);
+
+pub(crate) struct SimNode<C: Core> {
+    pub(super) raw_node: Option<RawNode<C>>,
+    /// A second core with the same records and inputs. Any difference in behavior reveals
+    /// nondeterminism.
+    pub(super) twin: Option<RawNode<C>>,
+    /// The records that survive a crash.
+    pub(super) durable: Vec<Record<C>>,
+    /// The records that are saved but not yet durable.
+    pub(super) pending: Vec<Record<C>>,
+    pub(super) saved: Lsn,
+    pub(super) is_syncing: bool,
+    pub(super) sync_started_at: Time,
+    pub(super) is_disk_stalled: bool,
+    /// Whether the disk is missing, which prevents a restart.
+    pub(super) is_disk_lost: bool,
+    pub(super) incarnation: u64,
+    /// The global time of the scheduled wake-up.
+    pub(super) wake_at: Option<Time>,
+    /// Whether a wake-up has fired and is queued behind this slow node's earlier work.
+    pub(super) is_wake_queued: bool,
+    pub(super) paused_until: Time,
+    pub(super) slow_disk_until: Time,
+    /// The slowdown factor; 1 is normal speed.
+    pub(super) slowdown: u32,
+    /// The time at which a slow node finishes its queued events.
+    pub(super) busy_until: Time,
+    pub(super) clock: Clock,
+}
+
+impl<C: Core> SimNode<C> {
+    pub(super) fn new() -> Self {
+        Self {
+            raw_node: None,
+            twin: None,
+            durable: Vec::new(),
+            pending: Vec::new(),
+            saved: Lsn(0),
+            is_syncing: false,
+            sync_started_at: Time::ZERO,
+            is_disk_stalled: false,
+            is_disk_lost: false,
+            incarnation: 0,
+            wake_at: None,
+            is_wake_queued: false,
+            paused_until: Time::ZERO,
+            slow_disk_until: Time::ZERO,
+            slowdown: 1,
+            busy_until: Time::ZERO,
+            clock: Clock { changed_at: Time::ZERO, local_at_change: Time::ZERO, slowdown: 1 },
+        }
+    }
+
+    /// Passes `input` to the node and its twin at the local time. Returns `false` if the node is
+    /// down.
+    fn step_with_twin<T: Clone>(
+        &mut self,
+        now: Time,
+        input: T,
+        step: impl Fn(&mut RawNode<C>, Time, T),
+    ) -> bool {
+        let now = self.clock.local_time(now);
+        if let Some(twin) = &mut self.twin {
+            step(twin, now, input.clone());
+        }
+        self.raw_node.as_mut().map(|raw_node| step(raw_node, now, input)).is_some()
+    }
+
+    pub(super) fn on_request(
+        &mut self,
+        now: Time,
+        request_id: u64,
+        peer: Option<NodeId>,
+        request: C::Request,
+    ) -> bool {
+        self.step_with_twin(now, request, |raw_node, now, request| {
+            raw_node.on_request(now, request_id, peer, request)
+        })
+    }
+
+    pub(super) fn on_reply(
+        &mut self,
+        now: Time,
+        from: NodeId,
+        call: CallId,
+        on_reply: C::Reply,
+    ) -> bool {
+        self.step_with_twin(now, on_reply, |raw_node, now, reply| {
+            raw_node.on_reply(now, from, call, reply)
+        })
+    }
+
+    pub(super) fn on_call_failed(&mut self, now: Time, to: NodeId, call: CallId) -> bool {
+        self.step_with_twin(now, call, |raw_node, now, call| raw_node.on_call_failed(now, to, call))
+    }
+
+    pub(super) fn on_durable(&mut self, now: Time, lsn: Lsn) -> bool {
+        self.step_with_twin(now, lsn, RawNode::on_durable)
+    }
+
+    pub(super) fn on_disk_health(&mut self, now: Time, on_disk_health: bool) -> bool {
+        self.step_with_twin(now, on_disk_health, RawNode::on_disk_health)
+    }
+
+    /// Wakes the core if its deadline has passed.
+    pub(super) fn wake(&mut self, now: Time) -> bool {
+        self.step_with_twin(now, (), |raw_node, now, ()| {
+            if raw_node.deadline().is_some_and(|at| at <= now) {
+                raw_node.wake(now);
+            }
+        })
+    }
+
+    /// Returns the core's deadline in global time.
+    pub(super) fn deadline(&self) -> Option<Time> {
+        Some(self.clock.global_time(self.raw_node.as_ref()?.deadline()?))
+    }
+
+    /// Returns the records saved since the previous call, or an error if the twin's differ.
+    pub(super) fn take_records(&mut self) -> Result<Vec<C::Record>, String> {
+        let Some(raw_node) = &mut self.raw_node else { return Ok(Vec::new()) };
+        let records: Vec<C::Record> = raw_node.drain_records().collect();
+        if let Some(twin) = &mut self.twin {
+            let twin_records: Vec<C::Record> = twin.drain_records().collect();
+            check_equal(&records, &twin_records)?;
+        }
+        Ok(records)
+    }
+
+    /// Returns the next released action, or an error if the twin's differs.
+    pub(super) fn next_action(&mut self) -> Result<NextAction<C>, String> {
+        let action = self.raw_node.as_mut().and_then(RawNode::next_action);
+        let Some(twin) = &mut self.twin else { return Ok((action, None)) };
+        let twin_action = twin.next_action();
+        check_equal(&format_action(action.as_ref()), &format_action(twin_action.as_ref()))?;
+        match twin_action {
+            Some(Action::Output(output)) => Ok((action, Some(output))),
+            _ => Ok((action, None)),
+        }
+    }
+}
+
+fn format_action<C: Core>(action: Option<&Action<C>>) -> String {
+    match action {
+        None => "nothing".into(),
+        Some(Action::Send { to, call, request }) => format!("{call:?} to {to}: {request:?}"),
+        Some(Action::Reply { request_id, reply }) => format!("to {request_id}: {reply:?}"),
+        Some(Action::Output(output)) => format!("{output:?}"),
+        Some(Action::TruncateLog(first_needed)) => format!("truncate below {}", first_needed.0),
+    }
+}
+
+/// Checks that a core and its twin produced the same `Debug` output.
+fn check_equal(original: &impl std::fmt::Debug, twin: &impl std::fmt::Debug) -> Result<(), String> {
+    let (original, twin) = (format!("{original:?}"), format!("{twin:?}"));
+    if original == twin {
+        return Ok(());
+    }
+    Err(format!("determinism: the same inputs produced {original} and {twin}"))
+}
+
+/// Counts of the effects that faults had, so that a test can check that it exercised them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FaultStats {
+    /// Messages lost at random.
+    pub lost: u64,
+    /// Messages dropped on a cut link.
+    pub cut: u64,
+    /// Messages dropped on a cut link during a partition into three or more groups.
+    pub cut_in_three_way_partition: u64,
+    /// Requests dropped by [`Fault::Deaf`].
+    pub dropped_by_deaf_node: u64,
+    /// Messages sent over a delayed link.
+    pub delayed: u64,
+    /// Crashes that kept only some of the unsynced records.
+    pub torn_writes: u64,
+    /// Crashes that lost all unsynced records.
+    pub lost_writes: u64,
+    /// Events delayed by a slow node.
+    pub slowed: u64,
+    /// Restarts refused because the disk was missing.
+    pub refused_starts: u64,
+    /// Events that were also delivered to a twin.
+    pub twin_events: u64,
+    /// Comparisons of a node's full state with its twin's.
+    pub twin_comparisons: u64,
+    /// Requests delivered twice to a twin without effect.
+    pub repeated_requests: u64,
+}
+
+/// The rate of incarnations that get a twin, if the system under test provides twins.
+const TWIN_PER_MILLE: u64 = 40;
+
+impl<S: SystemUnderTest> World<S> {
+    /// Injects `fault` at the current time.
+    pub fn inject(&mut self, inject: &Fault) {
+        match inject {
+            Fault::Crash(node) => self.crash(*node),
+            Fault::Restart(node) => self.restart(*node),
+            Fault::CrashAll => {
+                for node in self.nodes.keys().copied().collect::<Vec<_>>() {
+                    self.crash(node);
+                }
+            }
+            Fault::Cut(from, to) => {
+                self.cuts.insert((*from, *to));
+            }
+            Fault::Partition(groups) => self.partition(groups),
+            Fault::Deaf(node) => {
+                self.deaf.insert(*node);
+            }
+            Fault::Lossy(node, loss) => {
+                self.lossy.insert(*node, *loss);
+            }
+            Fault::Delay(from, to, range) => {
+                self.delayed.insert((*from, *to), *range);
+            }
+            Fault::Heal => {
+                self.cuts.clear();
+                self.partition_count = 0;
+                self.deaf.clear();
+                self.lossy.clear();
+                self.delayed.clear();
+            }
+            Fault::Reconnect(node) => self.cuts.retain(|(from, to)| from != node && to != node),
+            Fault::Pause(node, duration) => {
+                self.set_fault_end(*node, *duration, |state, end| state.paused_until = end)
+            }
+            Fault::SlowDisk(node, duration) => {
+                self.set_fault_end(*node, *duration, |state, end| state.slow_disk_until = end);
+            }
+            Fault::Slow(node, slowdown) => {
+                let now = self.now;
+                if let Some(state) = self.nodes.get_mut(node) {
+                    state.slowdown = (*slowdown).max(1);
+                    state.clock.set_slowdown(now, state.slowdown);
+                }
+                self.schedule_wake(*node, true);
+            }
+            Fault::RestoreSpeed(node) => self.restore_speed(*node),
+            Fault::LoseDisk(node) => {
+                self.crash(*node);
+                if let Some(state) = self.nodes.get_mut(node) {
+                    state.is_disk_lost = true;
+                }
+            }
+            Fault::RestoreDisk(node) => {
+                if let Some(state) = self.nodes.get_mut(node) {
+                    state.is_disk_lost = false;
+                }
+            }
+        }
+    }
+
+    fn set_fault_end(
+        &mut self,
+        node: NodeId,
+        duration: Duration,
+        set: impl FnOnce(&mut SimNode<S::Core>, Time),
+    ) {
+        let end = self.now.plus(duration);
+        if let Some(state) = self.nodes.get_mut(&node) {
+            set(state, end);
+        }
+    }
+
+    fn partition(&mut self, groups: &[Vec<NodeId>]) {
+        self.cuts.clear();
+        self.partition_count = groups.iter().filter(|group| !group.is_empty()).count();
+        let group_of = |node| groups.iter().position(|group| group.contains(node));
+        for from in self.nodes.keys() {
+            for to in self.nodes.keys() {
+                if group_of(from) != group_of(to) {
+                    self.cuts.insert((*from, *to));
+                }
+            }
+        }
+    }
+
+    /// Returns a slow node and its clock to normal speed.
+    pub(super) fn restore_speed(&mut self, node: NodeId) {
+        let now = self.now;
+        let Some(state) = self.nodes.get_mut(&node) else { return };
+        if state.slowdown > 1 {
+            state.slowdown = 1;
+            state.clock.set_slowdown(now, 1);
+            self.schedule_wake(node, true);
+        }
+    }
+
+    /// Collects the new records of `node` and starts a sync unless one is running. A sync covers
+    /// the records pending at its start, which models group commit.
+    pub(super) fn start_sync(&mut self, node: NodeId) -> Result<(), Violation> {
+        let Some(state) = self.nodes.get_mut(&node) else { return Ok(()) };
+        let records =
+            state.take_records().map_err(|message| Violation { at: self.now, node, message })?;
+        for record in records {
+            state.saved.0 += 1;
+            if self.is_tracing {
+                println!("{:>12}  {node} saves {record:?}", self.now.to_string());
+            }
+            state.pending.push((state.saved, record));
+        }
+        if state.raw_node.is_none() || state.is_syncing || state.pending.is_empty() {
+            return Ok(());
+        }
+        state.is_syncing = true;
+        state.sync_started_at = self.now;
+        let (count, incarnation) = (state.pending.len(), state.incarnation);
+        let profile = &self.plan.profile;
+        let mut latency = self.rng.between(profile.sync_latency.0, profile.sync_latency.1);
+        if self.rng.chance(profile.stalls) {
+            latency += self.rng.between(Duration::ZERO, Duration::from_secs(2));
+        }
+        if state.slow_disk_until > self.now {
+            latency += self.rng.between(Duration::ZERO, Duration::from_millis(1500));
+        }
+        latency *= state.slowdown;
+        self.schedule(latency, Event::Synced { node, incarnation, count });
+        if latency > DISK_STALL_TIMEOUT {
+            self.schedule(DISK_STALL_TIMEOUT, Event::DiskStalled { node, incarnation });
+        }
+        Ok(())
+    }
+
+    pub(super) fn execute(&mut self, node: NodeId, action: Action<S::Core>) {
+        match action {
+            Action::Send { to, call, request } => {
+                let incarnation = self.nodes.get(&node).map_or(0, |state| state.incarnation);
+                self.outstanding.insert((node, incarnation, call), (to, self.now));
+                let timeout = self.plan.profile.call_timeout;
+                self.schedule(timeout, Event::Failed { node, incarnation, to, call });
+                for delay in self.delivery_delays(node, to) {
+                    if self.deaf.contains(&to) {
+                        self.stats.dropped_by_deaf_node += 1;
+                        continue;
+                    }
+                    let request = request.clone();
+                    self.schedule(
+                        delay,
+                        Event::Request { from: node, incarnation, to, call, request },
+                    );
+                }
+            }
+            Action::Reply { request_id, reply } if request_id > PEER_REQUEST_BASE => {
+                let Some((to, incarnation, call)) = self.peer_requests.remove(&request_id) else {
+                    return;
+                };
+                for delay in self.delivery_delays(node, to) {
+                    let reply = reply.clone();
+                    self.schedule(delay, Event::Reply { from: node, to, incarnation, call, reply });
+                }
+            }
+            Action::Reply { request_id, reply } => {
+                self.with_io(|system, io| system.on_reply(request_id, reply, io));
+            }
+            Action::Output(output) => {
+                if self.is_tracing {
+                    let at = self.now.to_string();
+                    println!("{at:>12}  {node} outputs {output:?}");
+                }
+                self.with_io(|system, io| system.on_output(node, output, io));
+            }
+            Action::TruncateLog(first_needed) => {
+                if let Some(state) = self.nodes.get_mut(&node) {
+                    state.durable.retain(|(lsn, _)| *lsn >= first_needed);
+                }
+            }
+        }
+    }
+
+    /// Returns the delay of each copy of a message: no copies if it is lost, two if it is
+    /// duplicated.
+    pub(super) fn delivery_delays(&mut self, from: NodeId, to: NodeId) -> Vec<Duration> {
+        self.messages += 1;
+        let profile = &self.plan.profile;
+        if self.cuts.contains(&(from, to)) {
+            self.stats.cut += 1;
+            self.stats.cut_in_three_way_partition += u64::from(self.partition_count > 2);
+            return Vec::new();
+        }
+        let node_loss = [from, to].into_iter().filter_map(|node| self.lossy.get(&node)).max();
+        if self.rng.chance(profile.loss.max(node_loss.copied().unwrap_or_default())) {
+            self.stats.lost += 1;
+            return Vec::new();
+        }
+        if let Some((min, max)) = self.delayed.get(&(from, to)) {
+            self.stats.delayed += 1;
+            return vec![self.rng.between(*min, *max)];
+        }
+        let copies = if self.rng.chance(profile.duplication) { 2 } else { 1 };
+        (0..copies)
+            .map(|_| {
+                let delay = self.rng.between(profile.delay.0, profile.delay.1);
+                if self.rng.chance(profile.stragglers) { delay * 10 } else { delay }
+            })
+            .collect()
+    }
+
+    pub(super) fn crash(&mut self, node: NodeId) {
+        let Some(state) = self.nodes.get_mut(&node) else { return };
+        state.twin = None;
+        if state.raw_node.take().is_none() {
+            return;
+        }
+        self.crashes += 1;
+        // A random prefix of the unsynced records survives.
+        let kept = self.rng.below(state.pending.len() as u64 + 1) as usize;
+        self.stats.torn_writes += u64::from(0 < kept && kept < state.pending.len());
+        self.stats.lost_writes += u64::from(kept == 0 && !state.pending.is_empty());
+        state.durable.extend(state.pending.drain(..kept));
+        state.pending.clear();
+        state.incarnation += 1;
+        state.is_syncing = false;
+        state.is_disk_stalled = false;
+        state.wake_at = None;
+        let incarnation = state.incarnation;
+        self.outstanding.retain(|(caller, call_incarnation, _), _| {
+            *caller != node || *call_incarnation == incarnation
+        });
+        self.system.on_crash(node);
+    }
+
+    pub(super) fn restart(&mut self, node: NodeId) {
+        let Some(state) = self.nodes.get_mut(&node) else { return };
+        if state.raw_node.is_some() {
+            return;
+        }
+        if state.is_disk_lost {
+            // A node that may have lost promises or votes must not rejoin.
+            self.stats.refused_starts += 1;
+            return;
+        }
+        let seed = self.rng.next_u64();
+        let core = self.system.recover(node, seed, state.durable.clone());
+        state.saved = state.durable.last().map_or(Lsn(0), |(lsn, _)| *lsn);
+        state.raw_node = Some(RawNode::new(node, core, state.saved));
+        if self.twin_rng.chance(TWIN_PER_MILLE) {
+            let twin = self.system.recover_twin(node, seed, state.durable.clone());
+            state.twin = twin.map(|core| RawNode::new(node, core, state.saved));
+        }
+        state.wake_at = Some(self.now);
+        // A pause does not outlast a restart.
+        state.paused_until = self.now;
+        state.busy_until = self.now;
+        state.is_wake_queued = false;
+        let incarnation = state.incarnation;
+        self.schedule(Duration::ZERO, Event::Wake { node, incarnation });
+    }
+}
