@@ -18,8 +18,10 @@ use crate::{
     TxnId, command::WrongGroup,
 };
 
-/// The minimum and maximum delay between retries.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
+/// The initial backoff between attempts.
+const MIN_BACKOFF: Duration = Duration::from_millis(2);
+/// The backoff doubles up to this limit.
+const MAX_BACKOFF: Duration = Duration::from_millis(100);
 
 /// How many times one request is redirected to the old owner of a migrating shard.
 const MAX_REDIRECTS: u32 = 8;
@@ -108,7 +110,7 @@ pub struct PendingRequest {
 
 impl PendingRequest {
     /// Returns the request's id if the clerk assigns it. The id is [`TxnId::NONE`] until assigned.
-    fn own_id(&mut self) -> Option<&mut TxnId> {
+    fn assigned_id(&mut self) -> Option<&mut TxnId> {
         match &mut self.request {
             ShardRequest::Command(_, Command::Exec { id, .. }) if self.can_renumber => Some(id),
             _ => None,
@@ -130,8 +132,9 @@ pub struct Clerk {
     last_seq: SeqNum,
     /// Unfinished requests, including those under earlier client ids.
     open_txns: BTreeSet<TxnId>,
-    leader_hints: Map<Gid, NodeId>,
-    hints: LeaderHints,
+    /// The presumed leader of each group.
+    leaders: Map<Gid, NodeId>,
+    hint_filter: LeaderHints,
     /// Overrides of the map: the old owners that still serve migrating shards.
     redirects: Map<ShardId, Gid>,
     rng: Rng,
@@ -147,8 +150,8 @@ impl Clerk {
             client: None,
             last_seq: SeqNum(0),
             open_txns: BTreeSet::new(),
-            leader_hints: Map::default(),
-            hints: LeaderHints::default(),
+            leaders: Map::default(),
+            hint_filter: LeaderHints::default(),
             redirects: Map::default(),
             rng: Rng::new(seed),
         }
@@ -229,12 +232,15 @@ impl Clerk {
     }
 
     fn begin(&mut self, request: ShardRequest, can_renumber: bool) -> (PendingRequest, Step) {
-        let is_within_limits = !matches!(&request, ShardRequest::Command(_, Command::Exec { body, .. }) if !body.is_within_limits());
+        let is_within_limits = match &request {
+            ShardRequest::Command(_, Command::Exec { body, .. }) => body.is_within_limits(),
+            _ => true,
+        };
         let mut pending = PendingRequest {
             request,
             can_renumber,
             may_have_applied: false,
-            backoff: BACKOFF.0,
+            backoff: MIN_BACKOFF,
             failed_attempts: 0,
             redirects: 0,
             gid: Gid::NONE,
@@ -301,16 +307,15 @@ impl Clerk {
         let members = map.members(gid).filter(|members| !members.is_empty());
         let Some(members) = members else {
             // The shard is unassigned. A later configuration may assign it.
-            return Step::FetchMap(map.num, delay.max(BACKOFF.1));
+            return Step::FetchMap(map.num, delay.max(MAX_BACKOFF));
         };
-        let known =
-            self.leader_hints.get(&gid).filter(|leader| members.contains_key(leader)).copied();
+        let known = self.leaders.get(&gid).filter(|leader| members.contains_key(leader)).copied();
         let to = known.unwrap_or_else(|| {
             let index = self.rng.below(members.len() as u64) as usize;
             members.keys().nth(index).copied().unwrap_or_default()
         });
         (pending.gid, pending.to) = (gid, to);
-        if let Some(id) = pending.own_id().filter(|id| **id == TxnId::NONE) {
+        if let Some(id) = pending.assigned_id().filter(|id| **id == TxnId::NONE) {
             let Some(opened) = self.open_txn() else { return Step::Register(None) };
             *id = opened;
         }
@@ -329,7 +334,7 @@ impl Clerk {
                 (query.to_bytes(), false)
             }
         };
-        self.leader_hints.insert(gid, to);
+        self.leaders.insert(gid, to);
         Step::Send(Attempt { gid, to, delay, bytes, is_command })
     }
 
@@ -337,9 +342,9 @@ impl Clerk {
     pub fn on_result(&mut self, pending: &mut PendingRequest, result: AttemptResult) -> Step {
         match result {
             AttemptResult::Done(bytes, leader) => {
-                self.hints.on_reply(pending.to);
-                let leader = self.hints.filter(leader);
-                self.leader_hints.extend(leader.map(|leader| (pending.gid, leader)));
+                self.hint_filter.on_reply(pending.to);
+                let leader = self.hint_filter.filter(leader);
+                self.leaders.extend(leader.map(|leader| (pending.gid, leader)));
                 self.on_done(pending, &bytes)
             }
             AttemptResult::Error(RequestError::NotLeader(leader)) => {
@@ -349,18 +354,18 @@ impl Clerk {
             AttemptResult::Error(RequestError::Unknown) | AttemptResult::NoReply => {
                 pending.may_have_applied |= matches!(pending.request, ShardRequest::Command(..));
                 if mutants::is_enabled("retries-elsewhere-under-a-new-number")
-                    && let Some(id) = pending.own_id()
+                    && let Some(id) = pending.assigned_id()
                 {
                     self.last_seq.0 += 1;
                     id.seq = self.last_seq;
                 }
                 if result == AttemptResult::NoReply {
-                    self.hints.on_unreachable(pending.to);
+                    self.hint_filter.on_unreachable(pending.to);
                 }
                 self.try_other_replica(pending, None)
             }
             AttemptResult::Unreachable => {
-                self.hints.on_unreachable(pending.to);
+                self.hint_filter.on_unreachable(pending.to);
                 self.try_other_replica(pending, None)
             }
             AttemptResult::Error(RequestError::TooLarge) => {
@@ -394,7 +399,9 @@ impl Clerk {
                 if pending.can_renumber && !pending.may_have_applied =>
             {
                 self.abandon(pending);
-                Step::Register(pending.own_id().map(|id| std::mem::replace(id, TxnId::NONE).client))
+                Step::Register(
+                    pending.assigned_id().map(|id| std::mem::replace(id, TxnId::NONE).client),
+                )
             }
             Some(Response::Blocked(_) | Response::SessionFull) => self.retry(pending),
             Some(Response::ClientExpired) if pending.may_have_applied => {
@@ -416,7 +423,7 @@ impl Clerk {
 
     fn next_backoff(&mut self, pending: &mut PendingRequest) -> Duration {
         let delay = self.rng.between(pending.backoff / 2, pending.backoff);
-        pending.backoff = (pending.backoff * 2).min(BACKOFF.1);
+        pending.backoff = (pending.backoff * 2).min(MAX_BACKOFF);
         delay
     }
 
@@ -455,13 +462,16 @@ impl Clerk {
             // The old owner has frozen the shard, so the new owner serves it now or soon.
             self.clear_redirects(&shards);
             // Two-phase commit commands are answered shard by shard.
-            let is_divisible = matches!(&pending.request, ShardRequest::Command(_, command) if !matches!(command, Command::Exec { .. }));
-            if shards.len() > 1 && !is_divisible && !pending.may_have_applied {
+            let is_per_shard = match &pending.request {
+                ShardRequest::Command(_, command) => !matches!(command, Command::Exec { .. }),
+                _ => false,
+            };
+            if shards.len() > 1 && !is_per_shard && !pending.may_have_applied {
                 // Some shards may have migrated and others not, so that no group serves them all.
                 // Let the caller split the request.
                 return self.finish(pending, Step::Refused(RefusalReason::MultipleGroups));
             }
-            let jitter = self.rng.between(Duration::ZERO, BACKOFF.0);
+            let jitter = self.rng.between(Duration::ZERO, MIN_BACKOFF);
             return self.attempt(pending, jitter);
         }
         let is_known_group =
@@ -473,7 +483,7 @@ impl Clerk {
             return self.attempt(pending, Duration::ZERO);
         }
         if wrong_group.config > known
-            || wrong_group.config == known && !wrong_group.previous_owner.is_some()
+            || (wrong_group.config == known && !wrong_group.previous_owner.is_some())
         {
             return Step::FetchMap(known, self.next_backoff(pending));
         }
@@ -486,17 +496,17 @@ impl Clerk {
     fn try_other_replica(&mut self, pending: &mut PendingRequest, leader: Option<NodeId>) -> Step {
         let Some(map) = &self.map else { return self.retry(pending) };
         let Some(members) = map.members(pending.gid) else { return self.retry(pending) };
-        let current = self.leader_hints.get(&pending.gid).copied();
+        let current = self.leaders.get(&pending.gid).copied();
         let hint = leader.filter(|leader| members.contains_key(leader) && Some(*leader) != current);
         if let Some(leader) = hint {
-            self.leader_hints.insert(pending.gid, leader);
-            let jitter = self.rng.between(Duration::ZERO, BACKOFF.0);
+            self.leaders.insert(pending.gid, leader);
+            let jitter = self.rng.between(Duration::ZERO, MIN_BACKOFF);
             return self.attempt(pending, jitter);
         }
         let next =
             members.keys().find(|node| Some(**node) > current).or_else(|| members.keys().next());
         if let Some(node) = next.copied() {
-            self.leader_hints.insert(pending.gid, node);
+            self.leaders.insert(pending.gid, node);
         }
         pending.failed_attempts += 1;
         let known = map.num;

@@ -212,12 +212,12 @@ impl Client {
         expect: Expect,
         value: Bytes,
     ) -> Result<Result<Version, Option<Version>>, Error> {
-        let compare = match expect {
+        let checks = match expect {
             Expect::Absent => vec![Compare::Absent],
             Expect::Value(value) => vec![Compare::Value(value)],
             Expect::Version(version) => vec![Compare::Exists, Compare::Version(version)],
         };
-        let compares = compare.into_iter().map(|compare| (key.clone(), compare)).collect();
+        let compares = checks.into_iter().map(|compare| (key.clone(), compare)).collect();
         let body = MiniTransaction { compares, ops: vec![(key, Op::Put(value))] };
         match self.exec(body).await? {
             Ok(mut results) => written_version(results.pop().ok_or(Error::OutcomeUnknown)?).map(Ok),
@@ -280,13 +280,8 @@ impl Client {
                 let command = self.exec(MiniTransaction { compares: Vec::new(), ops });
                 if let Ok(Ok(Ok(results))) = timeout((deadline - Instant::now()) / 2, command).await
                 {
-                    let read =
-                        |result| if let OpResult::Read(read) = result { Some(read) } else { None };
-                    return Ok(results
-                        .into_iter()
-                        .filter_map(read)
-                        .map(value_and_version)
-                        .collect());
+                    let reads = results.into_iter().filter_map(OpResult::into_read);
+                    return Ok(reads.map(value_and_version).collect());
                 }
             }
         }
@@ -426,8 +421,8 @@ impl Client {
     ///
     /// If the shardmaster cannot be reached.
     pub async fn latest_map(&self) -> Result<ShardMap, Error> {
-        let result = self.call_master(MasterRequest::Map(ConfigNum(u64::MAX)), self.deadline());
-        result.await.map_err(Error::Unreachable)?;
+        let request = MasterRequest::Map(ConfigNum(u64::MAX));
+        self.call_master(request, self.deadline()).await.map_err(Error::Unreachable)?;
         self.map().ok_or(Error::Malformed)
     }
 

@@ -15,6 +15,11 @@ use crate::{
     votes::{TxnStatus, Vote},
 };
 
+// The first byte of an encoded command or query is the index of its variant.
+const EXEC_TAG: u8 = 0;
+const FENCE_TAG: u8 = 3;
+const READ_FOR_UPDATE_TAG: u8 = 6;
+
 /// A change to a group's state.
 ///
 /// `Exec` is a client request, `Prepare` to `Forget` implement two-phase commit, and the rest come
@@ -115,14 +120,14 @@ impl Command {
     /// Returns whether `bytes` encode an `Exec`, without decoding them.
     #[must_use]
     pub fn is_exec(bytes: &Bytes) -> bool {
-        bytes.first() == Some(&0)
+        bytes.first() == Some(&EXEC_TAG)
     }
 
     /// Returns whether `bytes` encode an `Exec`, `Prepare`, `Decide` or `Fence`. This lets the
     /// scheduler skip large chunks without decoding them.
     #[must_use]
     pub fn affects_locks(bytes: &Bytes) -> bool {
-        bytes.first().is_some_and(|variant| *variant <= 3)
+        bytes.first().is_some_and(|tag| *tag <= FENCE_TAG)
     }
 
     /// Returns whether the command's ids, participant list and sizes are valid.
@@ -341,7 +346,7 @@ impl Query {
     /// them.
     #[must_use]
     pub fn is_read_for_update(bytes: &Bytes) -> bool {
-        bytes.first() == Some(&6)
+        bytes.first() == Some(&READ_FOR_UPDATE_TAG)
     }
 }
 

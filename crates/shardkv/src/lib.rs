@@ -39,33 +39,18 @@
 //!
 //! [`client`] and [`server`] add the I/O. `docs/shardkv.md` explains the design.
 
-pub mod txn;
-
-pub mod command;
-
-pub mod shard;
-
-pub mod session;
-
-pub mod votes;
-
-pub mod plan;
-
-pub mod state_machine;
-
-pub mod transfer;
-
-pub mod txn_scheduler;
-
-pub mod migrator;
-
 pub mod clerk;
-
-pub mod service;
-
-pub mod server;
-
 pub mod client;
+pub mod command;
+pub mod migrator;
+pub mod server;
+pub mod session;
+pub mod shard;
+pub mod state_machine;
+pub mod transfer;
+pub mod txn;
+pub mod txn_scheduler;
+pub mod votes;
 
 pub use clerk::Clerk;
 pub use client::{Client, Connections, Error};

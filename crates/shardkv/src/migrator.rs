@@ -14,8 +14,6 @@
 //!
 //! `Chunk` and `Freeze` go to the old owner. The other commands go to the migrator's own group.
 
-mod pull;
-
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,10 +23,9 @@ use shardmaster::{ConfigNum, ExpiredClients, Gid, Members, Report, ShardId, Shar
 
 use crate::{
     Map,
-    command::{Command, PendingMigrations, Query, QueryResult, Response},
-    transfer::Cursor,
+    command::{Command, IncomingShard, PendingMigrations, Query, QueryResult, Response},
+    transfer::{Cursor, TransferChunk},
 };
-use pull::{PullId, ShardPull};
 
 /// How often an idle migrator polls its group.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -38,6 +35,9 @@ pub const MAX_PULLS_PER_GROUP: usize = 16;
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The shortest period over which operation rates are measured.
 const MIN_RATE_WINDOW: Duration = Duration::from_secs(1);
+/// The number of change chunks after which the old owner is frozen even if the copy has not caught
+/// up. Otherwise fast writers could prolong a migration forever.
+const MAX_CATCH_UP_ROUNDS: u32 = 16;
 
 /// A request that the server sends on behalf of the migrator.
 #[derive(Clone, Debug, PartialEq)]
@@ -85,7 +85,35 @@ pub struct RequestId(pub u64);
 pub type Requests = Vec<(RequestId, MigratorRequest)>;
 
 /// A shard and the configuration that reassigned it.
-type MigrationId = (ShardId, ConfigNum);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct MigrationId {
+    shard: ShardId,
+    config: ConfigNum,
+}
+
+/// Identifies one attempt to pull a shard.
+///
+/// Replies to an abandoned attempt must be ignored. Keys may have changed position since, so mixing
+/// chunks of two attempts could lose a key.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct PullId {
+    migration: MigrationId,
+    attempt: u64,
+}
+
+/// The progress of pulling one shard from its old owner.
+#[derive(Clone, Debug)]
+struct ShardPull {
+    attempt: u64,
+    from: Gid,
+    members: Members,
+    /// The start of the most recently requested chunk.
+    cursor: Cursor,
+    /// A chunk that arrived while the previous one was still being installed.
+    prefetched: Option<TransferChunk>,
+    is_installing: bool,
+    catch_up_rounds: u32,
+}
 
 /// The context needed to handle the reply to a request in flight.
 #[derive(Clone, Debug, PartialEq)]
@@ -151,7 +179,7 @@ impl Migrator {
             // Drop all state: the new leader resumes from the group's log.
             *self =
                 Self { last_id: self.last_id, next_poll: self.next_poll, ..Self::new(self.gid) };
-        } else if !self.in_flight.values().any(|purpose| *purpose == Purpose::Poll) {
+        } else if !self.is_in_flight(&Purpose::Poll) {
             self.send(
                 Purpose::Poll,
                 MigratorRequest::LocalQuery(Query::PendingMigrations),
@@ -167,7 +195,7 @@ impl Migrator {
         let Some(purpose) = self.in_flight.swap_remove(&id) else { return requests };
         if let Purpose::Fetch(pull_id) | Purpose::Install(pull_id, ..) | Purpose::Freeze(pull_id) =
             &purpose
-            && self.pulls.get(&pull_id.0).is_none_or(|pull| pull.attempt != pull_id.1)
+            && self.pulls.get(&pull_id.migration).is_none_or(|pull| pull.attempt != pull_id.attempt)
         {
             return requests;
         }
@@ -180,11 +208,8 @@ impl Migrator {
             }
             (Purpose::NextConfig(known), MigratorReply::NextConfig(map, expired)) => {
                 if expired > known {
-                    self.send(
-                        Purpose::Reconfigure,
-                        MigratorRequest::LocalCommand(Command::ExpireClients(expired)),
-                        &mut requests,
-                    );
+                    let expire = MigratorRequest::LocalCommand(Command::ExpireClients(expired));
+                    self.send(Purpose::Reconfigure, expire, &mut requests);
                 }
                 if let Some(map) = map {
                     let reconfigure =
@@ -193,31 +218,30 @@ impl Migrator {
                 }
             }
             (Purpose::Installed(migrations), MigratorReply::Installed(installed)) => {
-                for (migration, _) in
-                    migrations.into_iter().zip(installed).filter(|(_, is_installed)| *is_installed)
+                for (MigrationId { shard, config }, is_installed) in
+                    migrations.into_iter().zip(installed)
                 {
-                    let drop = MigratorRequest::LocalCommand(Command::Drop {
-                        shard: migration.0,
-                        config: migration.1,
-                    });
-                    self.send(Purpose::Drop, drop, &mut requests);
+                    if is_installed {
+                        let drop = MigratorRequest::LocalCommand(Command::Drop { shard, config });
+                        self.send(Purpose::Drop, drop, &mut requests);
+                    }
                 }
             }
             (Purpose::LatestConfig, MigratorReply::LatestConfig(map)) => self.latest_map = map,
             (Purpose::Reconfigure | Purpose::FreeDropped(_), _) => self.poll_now(now),
             (
-                Purpose::Fetch((migration, _)),
+                Purpose::Fetch(PullId { migration, .. }),
                 MigratorReply::QueryResult(QueryResult::Chunk(chunk)),
             ) => {
                 self.on_fetched(migration, chunk, &mut requests);
             }
             (
-                Purpose::Install((migration, _), next, should_freeze),
+                Purpose::Install(PullId { migration, .. }, next, should_freeze),
                 MigratorReply::Response(Response::Ok),
             ) => {
-                self.on_installed(now, migration, (next, should_freeze), &mut requests);
+                self.on_installed(now, migration, next, should_freeze, &mut requests);
             }
-            (Purpose::Freeze((migration, _)), MigratorReply::Response(Response::Ok)) => {
+            (Purpose::Freeze(PullId { migration, .. }), MigratorReply::Response(Response::Ok)) => {
                 self.fetch(migration, &mut requests);
             }
             // A step failed. Abandon the pull; a later poll restarts it.
@@ -225,9 +249,8 @@ impl Migrator {
                 Purpose::Fetch(pull_id) | Purpose::Install(pull_id, ..) | Purpose::Freeze(pull_id),
                 reply,
             ) => {
-                self.pulls.swap_remove(&pull_id.0);
-                let is_in_flight =
-                    self.in_flight.values().any(|purpose| *purpose == Purpose::LatestConfig);
+                self.pulls.swap_remove(&pull_id.migration);
+                let is_in_flight = self.is_in_flight(&Purpose::LatestConfig);
                 if reply == MigratorReply::Timeout && !is_in_flight {
                     self.send(Purpose::LatestConfig, MigratorRequest::LatestConfig, &mut requests);
                 }
@@ -243,18 +266,20 @@ impl Migrator {
     /// Decodes the reply to request `id`. An undecodable reply counts as a timeout.
     #[must_use]
     pub fn decode_reply(&self, id: RequestId, bytes: &Bytes) -> MigratorReply {
-        use shardmaster::QueryResult as Told;
+        use shardmaster::QueryResult as MasterResult;
         let reply = match self.in_flight.get(&id) {
             Some(Purpose::Poll | Purpose::Fetch(..)) => {
                 QueryResult::decode(bytes).map(MigratorReply::QueryResult)
             }
             Some(Purpose::NextConfig(_) | Purpose::Installed(_) | Purpose::LatestConfig) => {
-                match Told::decode(bytes) {
-                    Some(Told::NextConfig(map, expired)) => {
+                match MasterResult::decode(bytes) {
+                    Some(MasterResult::NextConfig(map, expired)) => {
                         Some(MigratorReply::NextConfig(map, expired))
                     }
-                    Some(Told::Installed(installed)) => Some(MigratorReply::Installed(installed)),
-                    Some(Told::Map(map)) => Some(MigratorReply::LatestConfig(map)),
+                    Some(MasterResult::Installed(installed)) => {
+                        Some(MigratorReply::Installed(installed))
+                    }
+                    Some(MasterResult::Map(map)) => Some(MigratorReply::LatestConfig(map)),
                     _ => None,
                 }
             }
@@ -264,6 +289,10 @@ impl Migrator {
             None => None,
         };
         reply.unwrap_or(MigratorReply::Timeout)
+    }
+
+    fn is_in_flight(&self, purpose: &Purpose) -> bool {
+        self.in_flight.values().any(|pending| pending == purpose)
     }
 
     fn send(&mut self, purpose: Purpose, request: MigratorRequest, requests: &mut Requests) {
@@ -280,6 +309,7 @@ impl Migrator {
         migrations: PendingMigrations,
         requests: &mut Requests,
     ) {
+        // A configuration counts as installed once all its incoming shards have arrived.
         let installed = match migrations.incoming.is_empty() {
             true => migrations.config,
             false => ConfigNum(migrations.config.0.saturating_sub(1)),
@@ -292,23 +322,23 @@ impl Migrator {
         if !migrations.frozen.is_empty() && !is_in_flight {
             let new_owners =
                 migrations.frozen.iter().map(|(_, config, to)| (*to, *config)).collect();
-            let ids =
-                migrations.frozen.iter().map(|(shard, config, _)| (*shard, *config)).collect();
+            let ids = migrations
+                .frozen
+                .iter()
+                .map(|&(shard, config, _)| MigrationId { shard, config })
+                .collect();
             self.send(Purpose::Installed(ids), MigratorRequest::Installed(new_owners), requests);
         }
         for (shard, config) in migrations.dropped {
-            if !self
-                .in_flight
-                .values()
-                .any(|purpose| *purpose == Purpose::FreeDropped((shard, config)))
-            {
+            let purpose = Purpose::FreeDropped(MigrationId { shard, config });
+            if !self.is_in_flight(&purpose) {
                 let free = MigratorRequest::LocalCommand(Command::FreeDropped { shard, config });
-                self.send(Purpose::FreeDropped((shard, config)), free, requests);
+                self.send(purpose, free, requests);
             }
         }
-        let is_in_flight =
+        let is_reconfiguring =
             |purpose: &Purpose| matches!(purpose, Purpose::NextConfig(_) | Purpose::Reconfigure);
-        if !self.in_flight.values().any(is_in_flight) {
+        if !self.in_flight.values().any(is_reconfiguring) {
             // A group that cannot advance still needs the expired client ids.
             let from =
                 if migrations.can_reconfigure { migrations.config } else { ConfigNum(u64::MAX) };
@@ -353,5 +383,103 @@ impl Migrator {
         let rates: Vec<(ShardId, u32)> = op_counts.into_iter().filter_map(rate).collect();
         self.rates = rates.iter().copied().collect();
         rates
+    }
+}
+
+/// The steps of pulling one shard.
+impl Migrator {
+    fn start_pull(&mut self, incoming: IncomingShard, requests: &mut Requests) {
+        let IncomingShard { shard, config, from, members, cursor } = incoming;
+        let migration = MigrationId { shard, config };
+        let active = self.pulls.values().filter(|pull| pull.from == from).count();
+        if active < MAX_PULLS_PER_GROUP && !self.pulls.contains_key(&migration) {
+            let members = self.latest_map.members(from).cloned().unwrap_or(members);
+            // `last_id` is unique per attempt, because every attempt sends a request.
+            let pull = ShardPull {
+                attempt: self.last_id,
+                from,
+                members,
+                cursor,
+                prefetched: None,
+                is_installing: false,
+                catch_up_rounds: 0,
+            };
+            self.pulls.insert(migration, pull);
+            self.fetch(migration, requests);
+        }
+    }
+
+    fn fetch(&mut self, migration: MigrationId, requests: &mut Requests) {
+        let Some(pull) = self.pulls.get(&migration) else { return };
+        let (pull_id, from) = (PullId { migration, attempt: pull.attempt }, pull.cursor);
+        let query = Query::Chunk { shard: migration.shard, config: migration.config, from };
+        let request = MigratorRequest::RemoteQuery(pull.from, pull.members.clone(), query);
+        self.send(Purpose::Fetch(pull_id), request, requests);
+    }
+
+    fn on_fetched(
+        &mut self,
+        migration: MigrationId,
+        chunk: TransferChunk,
+        requests: &mut Requests,
+    ) {
+        let Some(pull) = self.pulls.get_mut(&migration) else { return };
+        pull.prefetched = Some(chunk);
+        if !pull.is_installing {
+            self.install_next(migration, requests);
+        }
+    }
+
+    /// Installs the fetched chunk and prefetches the next one.
+    fn install_next(&mut self, migration: MigrationId, requests: &mut Requests) {
+        let Some(pull) = self.pulls.get_mut(&migration) else { return };
+        let Some(chunk) = pull.prefetched.take() else { return };
+        let (from, next) = (pull.cursor, chunk.next);
+        if chunk.items.is_empty() && next == from {
+            return self.freeze_old_owner(migration, requests);
+        }
+        pull.catch_up_rounds += u32::from(matches!(next, Cursor::Changes(_)));
+        let should_freeze = chunk.is_caught_up || pull.catch_up_rounds == MAX_CATCH_UP_ROUNDS;
+        (pull.cursor, pull.is_installing) = (next, true);
+        let pull_id = PullId { migration, attempt: pull.attempt };
+        let install =
+            Command::Install { shard: migration.shard, config: migration.config, from, chunk };
+        self.send(
+            Purpose::Install(pull_id, next, should_freeze),
+            MigratorRequest::LocalCommand(install),
+            requests,
+        );
+        if !should_freeze && next != Cursor::End {
+            self.fetch(migration, requests);
+        }
+    }
+
+    fn on_installed(
+        &mut self,
+        now: Time,
+        migration: MigrationId,
+        next: Cursor,
+        should_freeze: bool,
+        requests: &mut Requests,
+    ) {
+        let Some(pull) = self.pulls.get_mut(&migration) else { return };
+        pull.is_installing = false;
+        if next == Cursor::End {
+            self.pulls.swap_remove(&migration);
+            self.poll_now(now);
+        } else if should_freeze {
+            self.freeze_old_owner(migration, requests);
+        } else {
+            self.install_next(migration, requests);
+        }
+    }
+
+    fn freeze_old_owner(&mut self, migration: MigrationId, requests: &mut Requests) {
+        let Some(pull) = self.pulls.get(&migration) else { return };
+        let freeze = Command::Freeze { shard: migration.shard, config: migration.config };
+        let (pull_id, members) =
+            (PullId { migration, attempt: pull.attempt }, pull.members.clone());
+        let request = MigratorRequest::RemoteCommand(pull.from, members, freeze);
+        self.send(Purpose::Freeze(pull_id), request, requests);
     }
 }

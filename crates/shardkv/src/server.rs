@@ -1,27 +1,43 @@
 //! Runs a node that hosts replicas of one or more groups, each with a migrator and an intent
 //! resolver.
 
-mod moving;
-mod resolver;
-
 use std::{
     collections::BTreeMap,
-    sync::{Arc, atomic::AtomicBool},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
 };
 
-use net::RunningNode;
+use bytes::Bytes;
+use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use net::{Addr, RunningNode};
 use paxosrsm::{
-    client_service,
+    Codec, RequestError,
+    client_service::{self, RequestValidator, RetryingClient},
     consensus::{ConsensusEngine, NetworkConfig},
     core::Config,
-    server::{OpenError, ReplicaHandles, RunningReplica, open_all},
+    message::{Reply, Request},
+    server::{OpenError, ReplicaHandle, ReplicaHandles, RunningReplica, into_result, open_all},
     storage::Storage,
 };
+use protocol::{Gid, NodeId, Rng, Time};
+use shardmaster::Members;
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep_until},
+};
 
-use crate::{Connections, Group};
+use crate::{
+    Command, Connections, Group, Query,
+    migrator::{Migrator, MigratorReply, MigratorRequest, RequestId},
+    txn::MAX_OPERATIONS,
+    txn_scheduler::StuckTxn,
+};
 
-pub(crate) use moving::addrs;
-pub use resolver::{IntentResolver, NoResolver, ResolverContext};
+/// The timeout of one migrator request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The options of a node, shared by all groups that it hosts.
 pub struct NodeOptions {
@@ -52,7 +68,7 @@ pub async fn open<E: ConsensusEngine>(
         (engine, storage, initial)
     };
     let groups = groups.into_iter().map(with_state).collect();
-    let others = client_service::Connections::<Group>::for_node(
+    let other_groups = client_service::Connections::<Group>::for_node(
         Arc::clone(&network_config.network),
         (network_config.cluster, Some(me)),
         BTreeMap::new(),
@@ -67,20 +83,234 @@ pub async fn open<E: ConsensusEngine>(
     for RunningReplica { group: gid, handle, notifications } in replicas {
         let seed = seed ^ u64::from(gid.0);
         let is_leader = Arc::new(AtomicBool::new(false));
-        let transport = moving::MigratorTransport {
+        let transport = MigratorTransport {
             me,
             gid,
             handle,
-            other_groups: others.clone(),
+            other_groups: other_groups.clone(),
             master: master.clone(),
             seed,
             is_leader: Arc::clone(&is_leader),
         };
-        node.tasks.spawn(moving::run_migrator::<E>(transport));
-        let connections = Connections::for_node(others.clone(), master.clone());
+        node.tasks.spawn(run_migrator::<E>(transport));
+        let connections = Connections::for_node(other_groups.clone(), master.clone());
         let context =
             ResolverContext { me, gid, connections, seed: seed ^ 0x9E7, notifications, is_leader };
         node.tasks.spawn(resolver.run(context));
     }
     Ok(node)
+}
+
+/// Clients may send transaction commands, and other nodes may also copy and freeze a shard. All
+/// other commands come from the local migrator, which bypasses this service.
+impl RequestValidator for Group {
+    const SERVICE: &'static str = "shards";
+
+    fn validate_command(node: Option<NodeId>, bytes: &Bytes) -> Result<(), RequestError> {
+        let command = Command::decode(bytes).ok_or(RequestError::Malformed)?;
+        let is_allowed = match &command {
+            Command::Exec { .. }
+            | Command::Prepare { .. }
+            | Command::Decide(_)
+            | Command::Fence { .. }
+            | Command::Forget(_) => true,
+            Command::Freeze { .. } => node.is_some(),
+            _ => false,
+        };
+        match (is_allowed, command.is_within_limits()) {
+            (true, true) => Ok(()),
+            (true, false) => Err(RequestError::TooLarge),
+            (false, _) => Err(RequestError::Malformed),
+        }
+    }
+
+    fn validate_query(node: Option<NodeId>, query: &Bytes) -> Result<(), RequestError> {
+        match Query::decode(query).ok_or(RequestError::Malformed)? {
+            Query::Read(keys) if keys.len() > MAX_OPERATIONS => Err(RequestError::TooLarge),
+            Query::Chunk { .. } | Query::OrphanedTxns if node.is_none() => {
+                Err(RequestError::Malformed)
+            }
+            Query::ReadForUpdate(_, _, keys) if keys.len() > MAX_OPERATIONS => {
+                Err(RequestError::TooLarge)
+            }
+            Query::Validate(expected) if expected.len() > MAX_OPERATIONS => {
+                Err(RequestError::TooLarge)
+            }
+            Query::PendingMigrations => Err(RequestError::Malformed),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Resolves prepared transactions whose coordinator has failed or which are deadlocked.
+///
+/// A group can detect such a transaction but cannot decide it alone. `txn2pc` provides the
+/// implementation.
+pub trait IntentResolver: Send + Sync + 'static {
+    /// Returns the resolver task for one replica. The task is dropped when the node shuts down.
+    fn run(&self, context: ResolverContext) -> BoxFuture<'static, ()>;
+}
+
+/// A resolver that does nothing. A prepared transaction keeps its locks until a client decides it.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct NoResolver;
+
+impl IntentResolver for NoResolver {
+    fn run(&self, _: ResolverContext) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::ready(()))
+    }
+}
+
+/// The identity, connections and notifications that a replica gives its [`IntentResolver`].
+pub struct ResolverContext {
+    /// The local node.
+    pub me: NodeId,
+    /// The replica's group.
+    pub gid: Gid,
+    /// Connections to all groups and the shardmaster, with the permissions of a node.
+    pub connections: Connections,
+    /// A random seed that differs between replicas.
+    pub seed: u64,
+    notifications: mpsc::Receiver<Bytes>,
+    is_leader: Arc<AtomicBool>,
+}
+
+impl ResolverContext {
+    /// Waits for the next stuck transaction. Returns `None` once the replica has stopped.
+    pub async fn next_stuck(&mut self) -> Option<StuckTxn> {
+        loop {
+            if let Some(stuck) = StuckTxn::decode(&self.notifications.recv().await?) {
+                return Some(stuck);
+            }
+        }
+    }
+
+    /// Returns whether the replica was the leader at the last poll.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.is_leader.load(Relaxed)
+    }
+}
+
+/// Sends a migrator's requests to the local replica, other groups and the shardmaster.
+struct MigratorTransport<E: ConsensusEngine> {
+    me: NodeId,
+    gid: Gid,
+    handle: ReplicaHandle<E>,
+    other_groups: client_service::Connections<Group>,
+    master: shardmaster::Connections,
+    seed: u64,
+    /// Updated at each poll, and shared with the [`ResolverContext`].
+    is_leader: Arc<AtomicBool>,
+}
+
+/// Runs a replica's migrator until the replica stops.
+async fn run_migrator<E: ConsensusEngine>(transport: MigratorTransport<E>) {
+    let started = Instant::now();
+    let now = || Time::ZERO.plus(started.elapsed());
+    let to_instant = |time: Time| started + time.since(Time::ZERO);
+    let mut migrator = Migrator::new(transport.gid);
+    let mut rng = Rng::new(transport.seed);
+    let mut in_flight = FuturesUnordered::new();
+    loop {
+        let requests = tokio::select! {
+            Some((id, result)) = in_flight.next() => {
+                let result: Option<Bytes> = result;
+                let reply = result.map_or(MigratorReply::Timeout, |bytes| {
+                    migrator.decode_reply(id, &bytes)
+                });
+                migrator.on_reply(now(), id, reply)
+            }
+            () = sleep_until(to_instant(migrator.deadline())) => {
+                let Some(is_leader) = transport.is_leader().await else { return };
+                transport.is_leader.store(is_leader, Relaxed);
+                migrator.tick(now(), is_leader)
+            }
+        };
+        for (id, request) in requests {
+            in_flight.push(transport.send(id, request, rng.next_u64()));
+        }
+    }
+}
+
+impl<E: ConsensusEngine> MigratorTransport<E> {
+    /// Returns whether the local replica is the leader, or `None` if it has stopped.
+    async fn is_leader(&self) -> Option<bool> {
+        match self.handle.request(None, Request::Status).await.ok()? {
+            Reply::Status(status) => Some(status.replica.consensus.leader == Some(self.me)),
+            _ => None,
+        }
+    }
+
+    async fn send(
+        &self,
+        id: RequestId,
+        request: MigratorRequest,
+        seed: u64,
+    ) -> (RequestId, Option<Bytes>) {
+        let result = match request {
+            MigratorRequest::LocalQuery(query) => {
+                self.call_local(Request::query(query.to_bytes())).await
+            }
+            MigratorRequest::LocalCommand(command) => {
+                self.call_local(Request::command(command.to_bytes())).await
+            }
+            MigratorRequest::RemoteQuery(gid, members, query) => {
+                let mut client =
+                    RetryingClient::new(self.other_groups.to_group(gid, &addrs(&members)), seed);
+                client.query(query.to_bytes(), REQUEST_TIMEOUT).await.ok()
+            }
+            MigratorRequest::RemoteCommand(gid, members, command) => {
+                let mut client =
+                    RetryingClient::new(self.other_groups.to_group(gid, &addrs(&members)), seed);
+                client.submit_without_session(command.to_bytes(), REQUEST_TIMEOUT).await.ok()
+            }
+            MigratorRequest::NextConfig(gid, current) => {
+                let reply =
+                    self.query_master(&shardmaster::Query::NextConfig { gid, current }, seed).await;
+                reply.filter(|reply| self.is_for_this_replica(reply))
+            }
+            MigratorRequest::Installed(groups) => {
+                self.query_master(&shardmaster::Query::Installed(groups), seed).await
+            }
+            MigratorRequest::LatestConfig => {
+                self.query_master(&shardmaster::Query::Map(None), seed).await
+            }
+            MigratorRequest::Report(report) => {
+                let report = shardmaster::Command::Report(report).to_bytes();
+                let mut client = RetryingClient::new(self.master.clone(), seed);
+                client.submit_idempotent(report, REQUEST_TIMEOUT).await.ok()
+            }
+        };
+        (id, result)
+    }
+
+    /// Returns `false` for a configuration that lists this group id without this node. A removed
+    /// group may still be running while its id is reused on other nodes.
+    fn is_for_this_replica(&self, reply: &Bytes) -> bool {
+        match shardmaster::QueryResult::decode(reply) {
+            Some(shardmaster::QueryResult::NextConfig(Some(map), _)) => {
+                map.members(self.gid).is_none_or(|members| members.contains_key(&self.me))
+            }
+            _ => true,
+        }
+    }
+
+    async fn call_local(
+        &self,
+        request: Request<paxosrsm::server::ConsensusRequest<E>>,
+    ) -> Option<Bytes> {
+        let call = tokio::time::timeout(REQUEST_TIMEOUT, self.handle.request(None, request));
+        into_result(call.await.ok()?.ok()?).ok().map(|done| done.bytes)
+    }
+
+    async fn query_master(&self, query: &shardmaster::Query, seed: u64) -> Option<Bytes> {
+        let mut client = RetryingClient::new(self.master.clone(), seed);
+        client.query(query.to_bytes(), REQUEST_TIMEOUT).await.ok()
+    }
+}
+
+/// Returns the addresses of a group's members.
+pub(crate) fn addrs(members: &Members) -> BTreeMap<NodeId, Addr> {
+    members.iter().map(|(node, addr)| (*node, Addr::from(addr.as_str()))).collect()
 }

@@ -16,8 +16,8 @@ use shardmaster::ShardId;
 
 use crate::{
     Map, OpResult, TxnId,
-    plan::{StoredValue, Write, append_bytes},
     session::Sessions,
+    txn::{StoredValue, Write, append_bytes},
 };
 
 /// One shard's part of a prepared transaction. Its keys stay locked until the decision.

@@ -249,7 +249,7 @@ impl Shard {
                 }
                 Item::Deleted(key) => drop(self.entries.swap_remove(&key)),
                 Item::Session(client, first_incomplete, record) => {
-                    self.sessions.install(client, first_incomplete, record)
+                    self.sessions.install(client, first_incomplete, record);
                 }
                 Item::Intent(..) if mutants::is_enabled("migrates-without-intents") => {}
                 Item::Intent(id, intent) => self.prepare(id, intent),

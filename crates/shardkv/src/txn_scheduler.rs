@@ -34,7 +34,6 @@
 //! transactions.
 
 mod lock_queue;
-mod readers;
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -43,14 +42,13 @@ use std::{
 
 use bytes::Bytes;
 use lockmgr::{LockSpec, Mode, Policy, RequestId, StartTimestamp, Table};
-use paxosrsm::{Codec, Scheduled, Scheduler, impl_codec};
+use paxosrsm::{Codec, Scheduled, Scheduler, StateMachine, impl_codec};
 use protocol::{Responder, Time};
 use serde::{Deserialize, Serialize};
 use shardmaster::ShardId;
 
-use lock_queue::{lock_owner, lock_specs, merge_specs};
-
 use crate::{Command, Group, Map, Query, QueryResult, Response, TxnId, votes::Vote};
+use lock_queue::{lock_owner, lock_specs, merge_specs};
 
 /// How long a request stays queued before the client is told to retry. Shorter than the client's
 /// timeout for one attempt.
@@ -74,6 +72,10 @@ const MAX_LISTED_WAITERS: usize = 64;
 const MAX_READERS: usize = 16_384;
 /// The maximum total size of queued requests and blocked reads.
 const MAX_QUEUED_BYTES: usize = 32 << 20;
+/// The maximum number of decisions that a multi-key read waits for.
+const MAX_DECISIONS: u32 = 4;
+/// The maximum bytes of read results produced by one decision. Further reads are rescheduled.
+const MAX_REPLY_BYTES: usize = 4 << 20;
 
 /// A notification that a prepared transaction blocks other requests or seems abandoned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -181,13 +183,13 @@ impl Scheduler<Group> for TxnScheduler {
     fn tick(&mut self, now: Time, group: &Group) {
         self.now = now;
         if self.next_sweep.is_some_and(|at| at <= now) {
-            self.on_leader_start(group);
+            self.sweep(group);
         }
         while let Some((at, id)) = self.checks.first().copied()
             && at <= now
         {
             self.checks.pop_first();
-            self.check_if_stuck(group, (at, id));
+            self.check_if_stuck(group, id, at);
         }
         if self.table.deadline().is_some_and(|at| at <= now) {
             self.step_table(None);
@@ -203,14 +205,7 @@ impl Scheduler<Group> for TxnScheduler {
     }
 
     fn on_leader_start(&mut self, group: &Group) {
-        let now = self.now;
-        self.next_sweep = Some(now.plus(SWEEP_INTERVAL));
-        self.deciding.retain(|_, until| *until > now);
-        let table = &self.table;
-        self.executing.retain(|id| table.held_by(lock_owner(*id)).next().is_some());
-        for id in group.prepared() {
-            self.adopt_prepared(group, id);
-        }
+        self.sweep(group);
     }
 
     fn on_leader_stop(&mut self) -> Vec<Responder> {
@@ -235,20 +230,26 @@ impl Scheduler<Group> for TxnScheduler {
         match Command::decode(&command) {
             Some(Command::Exec { id, body, start_ts, .. }) if !group.has_record(id, &body) => self
                 .admit_or_queue(
-                    (id, start_ts),
+                    id,
+                    start_ts,
+                    RequestKind::Exec,
                     lock_specs(&body),
-                    (responder, command, RequestKind::Exec),
+                    responder,
+                    command,
                 ),
             Some(Command::Prepare { id, body, participants, start_ts, .. })
                 if !self.prepared.contains_key(&id) && !group.has_record(id, &body) =>
             {
                 let kind = RequestKind::Prepare(participants, start_ts);
-                self.admit_or_queue((id, start_ts), lock_specs(&body), (responder, command, kind))
+                self.admit_or_queue(id, start_ts, kind, lock_specs(&body), responder, command)
             }
             Some(Command::Decide(decisions)) => {
                 for id in decisions.iter().map(|decision| decision.id).collect::<BTreeSet<_>>() {
-                    let is_decided =
-                        |shard| decisions.iter().any(|one| one.id == id && one.shard == shard);
+                    let is_decided = |shard| {
+                        decisions
+                            .iter()
+                            .any(|decision| decision.id == id && decision.shard == shard)
+                    };
                     if group.prepared_shards(id).all(is_decided) {
                         self.deciding.insert(id, self.now.plus(PROPOSAL_TIMEOUT));
                         self.release(id);
@@ -323,9 +324,12 @@ impl Scheduler<Group> for TxnScheduler {
             Some(Query::ReadForUpdate(id, start_ts, keys)) if !keys.is_empty() => {
                 let specs = merge_specs(keys.iter().map(|key| (key, Mode::X)));
                 self.admit_or_queue(
-                    (id, start_ts),
+                    id,
+                    start_ts,
+                    RequestKind::ReadForUpdate,
                     specs,
-                    (responder, query, RequestKind::ReadForUpdate),
+                    responder,
+                    query,
                 )
             }
             Some(Query::ReadForUpdate(id, ..)) if !self.prepared.contains_key(&id) => {
@@ -365,10 +369,13 @@ impl Scheduler<Group> for TxnScheduler {
                 None
             }
             QueryResult::PreparedTxns(mut txns) => {
-                let waits = self.wait_edges();
+                let edges = self.wait_edges();
                 for txn in &mut txns {
-                    txn.waiters =
-                        waits.iter().filter(|edge| edge.0 == txn.id).map(|edge| edge.1).collect();
+                    txn.waiters = edges
+                        .iter()
+                        .filter(|(holder, _)| *holder == txn.id)
+                        .map(|(_, waiter)| *waiter)
+                        .collect();
                 }
                 Some((responder, QueryResult::PreparedTxns(txns)))
             }
@@ -386,5 +393,66 @@ impl Scheduler<Group> for TxnScheduler {
 
     fn next_notification(&mut self) -> Option<Bytes> {
         self.notifications.pop_front().map(|stuck| stuck.to_bytes())
+    }
+}
+
+impl TxnScheduler {
+    /// Discards outdated bookkeeping and starts tracking any unknown prepared transactions.
+    fn sweep(&mut self, group: &Group) {
+        let now = self.now;
+        self.next_sweep = Some(now.plus(SWEEP_INTERVAL));
+        self.deciding.retain(|_, until| *until > now);
+        let table = &self.table;
+        self.executing.retain(|id| table.held_by(lock_owner(*id)).next().is_some());
+        for id in group.prepared() {
+            self.adopt_prepared(group, id);
+        }
+    }
+
+    /// Evaluates the reads that wait for `id` again.
+    fn wake_readers(&mut self, group: &Group, id: TxnId) {
+        if self.readers.iter().all(|reader| reader.blocker != id) {
+            return;
+        }
+        let mut reply_bytes = 0;
+        for reader in std::mem::take(&mut self.readers) {
+            if reader.blocker != id {
+                self.readers.push_back(reader);
+            } else if reply_bytes < MAX_REPLY_BYTES
+                && let Some(query) = Query::decode(&reader.query)
+            {
+                let decisions = reader.decisions + 1;
+                let can_wait = decisions < MAX_DECISIONS || !query.can_starve();
+                match group.query(query) {
+                    QueryResult::Blocked(blocker) if can_wait => {
+                        self.adopt_prepared(group, blocker);
+                        self.readers.push_back(BlockedRead { blocker, decisions, ..reader });
+                    }
+                    result => reply_bytes += self.reply_to_reader(reader, &result),
+                }
+            } else {
+                self.queued_bytes -= reader.query.len();
+                self.ready.push_back(Scheduled::Query(reader.responder, reader.query));
+            }
+        }
+    }
+
+    /// Answers the reads whose deadline has passed.
+    fn expire_readers(&mut self) {
+        while self.readers.front().is_some_and(|reader| reader.deadline <= self.now)
+            && let Some(reader) = self.readers.pop_front()
+        {
+            let blocked = QueryResult::Blocked(reader.blocker);
+            self.reply_to_reader(reader, &blocked);
+        }
+    }
+
+    /// Schedules the reply to a blocked read and returns its size in bytes.
+    fn reply_to_reader(&mut self, reader: BlockedRead, result: &QueryResult) -> usize {
+        let bytes = result.to_bytes();
+        let size = bytes.len();
+        self.queued_bytes -= reader.query.len();
+        self.ready.push_back(Scheduled::Reply(reader.responder, bytes));
+        size
     }
 }

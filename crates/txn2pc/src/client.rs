@@ -30,9 +30,10 @@ use crate::{
 pub const MAX_BYTES: usize = 2 << 20;
 /// How long the caller waits past the deadline for the transaction to be resolved.
 const ABORT_GRACE: Duration = Duration::from_secs(1);
-/// The minimum and maximum delay between attempts.
-pub(crate) const BACKOFF: (Duration, Duration) =
-    (Duration::from_millis(1), Duration::from_millis(64));
+/// The initial backoff between attempts.
+pub(crate) const MIN_BACKOFF: Duration = Duration::from_millis(1);
+/// The backoff doubles up to this limit.
+const MAX_BACKOFF: Duration = Duration::from_millis(64);
 /// The number of transactions that ended with [`Error::Unknown`] whose outcomes a client keeps
 /// available for [`Client::status`].
 pub const MAX_UNKNOWN: usize = 64;
@@ -63,7 +64,7 @@ pub enum Error {
     Contended,
     /// Not applied: the transaction is empty or exceeds a limit.
     #[error(
-        "not applied: a transaction is limited to 1 to {MAX_OPERATIONS} conditions and \
+        "not applied: a transaction may have 1 to {MAX_OPERATIONS} conditions and \
          operations, {MAX_PARTICIPANTS} shards and {MAX_BYTES} bytes (half of that per group)"
     )]
     TooLarge,
@@ -153,7 +154,7 @@ impl Client {
     ) -> BoxFuture<'_, Result<Vec<OpResult>, Error>> {
         Box::pin(async move {
             let deadline = Instant::now() + self.timeout;
-            let mut backoff = BACKOFF.0;
+            let mut backoff = MIN_BACKOFF;
             loop {
                 match self.attempt(body.clone(), start_ts, deadline, None).await {
                     Err(Error::Aborted(AbortReason::Conflict(_) | AbortReason::Preempted)) => {
@@ -175,7 +176,7 @@ impl Client {
             return Err(Error::Contended);
         }
         let delay = lock(&self.shared.rng).between(Duration::ZERO, *backoff);
-        *backoff = (*backoff * 2).min(BACKOFF.1);
+        *backoff = (*backoff * 2).min(MAX_BACKOFF);
         sleep(delay).await;
         Ok(())
     }
@@ -190,14 +191,18 @@ impl Client {
     ) -> Result<Vec<OpResult>, Error> {
         let count = body.compares.len() + body.ops.len();
         if !(1..=MAX_OPERATIONS).contains(&count) || payload_bytes(&body) > MAX_BYTES {
-            id.into_iter().for_each(|id| self.store.close_txn(id));
+            if let Some(id) = id {
+                self.store.close_txn(id);
+            }
             return Err(Error::TooLarge);
         }
         loop {
             let txn_id = match id.take() {
                 Some(id) if !self.store.is_stale() => id,
                 old => {
-                    old.into_iter().for_each(|old| self.store.close_txn(old));
+                    if let Some(old) = old {
+                        self.store.close_txn(old);
+                    }
                     self.store.open_txn().await?
                 }
             };
@@ -256,7 +261,9 @@ impl Client {
         let (id, store) = (coordinator.id(), &self.store);
         let by_owner = |shards: &[ShardId]| store.group_by_owner(shards);
         let mut in_flight = FuturesUnordered::new();
-        let (mut is_past_deadline, mut in_time, mut sender) = (false, false, Some(sender));
+        let mut is_past_deadline = false;
+        let mut was_reported_in_time = false;
+        let mut sender = Some(sender);
         let mut requests = coordinator.start(&by_owner);
         loop {
             in_flight.extend(requests.into_iter().map(|outgoing| send_request(store, outgoing)));
@@ -264,13 +271,15 @@ impl Client {
                 && let Some(sender) = sender.take()
             {
                 let _ = sender.send(outcome.clone());
-                in_time = Instant::now() < deadline + ABORT_GRACE;
+                was_reported_in_time = Instant::now() < deadline + ABORT_GRACE;
             }
             if coordinator.is_finished() {
                 break;
             }
             requests = tokio::select! {
-                Some((request_id, result)) = in_flight.next() => coordinator.on_result(request_id, result, &by_owner),
+                Some((request_id, result)) = in_flight.next() => {
+                    coordinator.on_result(request_id, result, &by_owner)
+                }
                 () = sleep_until(deadline), if !is_past_deadline => {
                     is_past_deadline = true;
                     // While this transaction is open, shards keep all later records of its client
@@ -281,7 +290,7 @@ impl Client {
                 }
             };
         }
-        if in_time {
+        if was_reported_in_time {
             store.close_txn(id);
         } else {
             spawn(Box::pin(self.clone().keep_outcome(id)));
@@ -337,11 +346,11 @@ impl Client {
             }
             let (start_ts, deadline) =
                 (self.store.start_timestamp(), Instant::now() + self.timeout);
-            let (mut backoff, mut fits) = (BACKOFF.0, self.fits_in_txn(keys.iter()).await?);
+            let (mut backoff, mut fits) = (MIN_BACKOFF, self.fits_in_txn(keys.iter()).await?);
             let results = loop {
                 match self.read_snapshot(SnapshotRead::new(keys.clone(), &self.map().await?)).await
                 {
-                    SnapshotReadResult::Values(read) => return Ok(read),
+                    SnapshotReadResult::Values(values) => return Ok(values),
                     SnapshotReadResult::TooLarge => {
                         return Err(shardkv::Error::ReplyTooLarge.into());
                     }
@@ -350,10 +359,8 @@ impl Client {
                     }
                     SnapshotReadResult::Contended if fits => {
                         let ops = keys.iter().map(|key| (key.clone(), Op::Get)).collect();
-                        match self
-                            .txn_started_at(start_ts, MiniTransaction { compares: Vec::new(), ops })
-                            .await
-                        {
+                        let body = MiniTransaction { compares: Vec::new(), ops };
+                        match self.txn_started_at(start_ts, body).await {
                             Err(Error::TooLarge) => fits = false,
                             results => break results?,
                         }
@@ -361,8 +368,7 @@ impl Client {
                     SnapshotReadResult::Contended => self.back_off(&mut backoff, deadline).await?,
                 }
             };
-            let read = |result| if let OpResult::Read(read) = result { Some(read) } else { None };
-            Ok(results.into_iter().filter_map(read).collect())
+            Ok(results.into_iter().filter_map(OpResult::into_read).collect())
         })
     }
 

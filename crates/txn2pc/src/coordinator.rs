@@ -54,7 +54,7 @@ pub struct Coordinator {
     /// Distributes the decision, after determining it if a vote is missing.
     resolver: Option<Resolver>,
     outcome: Option<Outcome>,
-    /// Whether a group refused its part as too large.
+    /// Whether a group refused its group_shards as too large.
     is_too_large: bool,
     /// Whether a shard reported that the client id has expired.
     is_client_expired: bool,
@@ -127,11 +127,11 @@ impl Coordinator {
 
     /// Returns the compares and operations that belong to `shards`.
     fn body_for(&self, shards: &[ShardId]) -> MiniTransaction {
-        let (compares, ops) = self.key_shards.split_at(self.body.compares.len());
+        let (compare_shards, op_shards) = self.key_shards.split_at(self.body.compares.len());
         let is_included = |shard: &ShardId| shards.binary_search(shard).is_ok();
         let compares =
-            self.body.compares.iter().zip(compares).filter(|(_, shard)| is_included(shard));
-        let ops = self.body.ops.iter().zip(ops).filter(|(_, shard)| is_included(shard));
+            self.body.compares.iter().zip(compare_shards).filter(|(_, shard)| is_included(shard));
+        let ops = self.body.ops.iter().zip(op_shards).filter(|(_, shard)| is_included(shard));
         MiniTransaction {
             compares: compares.map(|(compare, _)| compare.clone()).collect(),
             ops: ops.map(|(op, _)| op.clone()).collect(),
@@ -140,19 +140,19 @@ impl Coordinator {
 
     fn prepare(&mut self, shards: &[ShardId], by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
         let mut requests = Vec::new();
-        for part in by_owner(shards) {
+        for group_shards in by_owner(shards) {
             let command = Command::Prepare {
                 id: self.id,
                 first_incomplete: self.id.seq,
-                body: self.body_for(&part),
+                body: self.body_for(&group_shards),
                 participants: self.participants.clone(),
                 start_ts: self.start_ts,
             };
-            let purpose = Purpose::Prepare(part.clone());
+            let purpose = Purpose::Prepare(group_shards.clone());
             requests.push(self.pending.issue(
                 purpose,
                 Duration::ZERO,
-                ShardRequest::Command(part, command),
+                ShardRequest::Command(group_shards, command),
             ));
         }
         requests
@@ -201,14 +201,17 @@ impl Coordinator {
         for (shard, vote) in votes {
             match vote {
                 Vote::Yes(results) | Vote::Committed(results) => {
-                    drop(self.votes.insert(shard, results))
+                    self.votes.insert(shard, results);
                 }
                 Vote::No(reason) => return self.decide(Outcome::Aborted(reason), by_owner),
                 Vote::WrongGroup => moved.push(shard),
                 Vote::ClientExpired if mutants::is_enabled("takes-forgotten-for-no") => {
                     return self.decide(Outcome::Aborted(AbortReason::Preempted), by_owner);
                 }
-                Vote::ClientExpired => (is_vote_lost, self.is_client_expired) = (true, true),
+                Vote::ClientExpired => {
+                    is_vote_lost = true;
+                    self.is_client_expired = true;
+                }
                 Vote::Closed => is_vote_lost = true,
             }
         }

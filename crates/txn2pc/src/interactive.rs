@@ -15,20 +15,22 @@ use shardkv::{
     AbortReason, Compare, MiniTransaction, Op, OpResult, Query, QueryResult, ReadResult, ShardId,
     StartTimestamp, TxnId, Version,
     clerk::{ShardReply, ShardRequest},
-    plan::plan,
+    txn::plan,
 };
 use tokio::time::Instant;
 
 use crate::{
     Client, Error, SnapshotRead, SnapshotReadResult,
-    client::{BACKOFF, lock, spawn},
+    client::{MIN_BACKOFF, lock, spawn},
 };
 
 /// The number of failed attempts after which [`Client::run`] locks every key that it reads.
 const OPTIMISTIC_ATTEMPTS: u32 = 2;
 
 /// A running transaction, which tracks its reads and buffers its writes.
-pub struct Txn(Arc<Inner>);
+pub struct Txn {
+    inner: Arc<Inner>,
+}
 
 /// A transaction that the caller commits explicitly. Dropping it aborts it.
 pub struct OpenTxn(Txn);
@@ -85,7 +87,9 @@ impl Client {
         is_pessimistic: bool,
     ) -> OpenTxn {
         let (client, state) = (self.clone(), Mutex::default());
-        OpenTxn(Txn(Arc::new(Inner { client, start_ts, deadline, is_pessimistic, state })))
+        OpenTxn(Txn {
+            inner: Arc::new(Inner { client, start_ts, deadline, is_pessimistic, state }),
+        })
     }
 
     /// Runs `body` in a transaction and commits it, running it again after a conflict.
@@ -101,10 +105,10 @@ impl Client {
         Fut: Future<Output = Result<T, Error>>,
     {
         let (start_ts, deadline) = (self.store.start_timestamp(), Instant::now() + self.timeout);
-        let (mut attempts, mut backoff) = (0, BACKOFF.0);
+        let (mut attempts, mut backoff) = (0, MIN_BACKOFF);
         loop {
             let txn = self.begin_with(start_ts, Some(deadline), attempts >= OPTIMISTIC_ATTEMPTS);
-            let body_result = body(Txn(Arc::clone(&txn.0.0))).await;
+            let body_result = body(Txn { inner: Arc::clone(&txn.inner) }).await;
             let result = match body_result {
                 Ok(value) => txn.commit().await.map(|_| value),
                 Err(_) if txn.state().is_stale => {
@@ -141,7 +145,7 @@ impl Txn {
     ///
     /// If the key's group does not answer in time.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
-        self.read(key.into(), self.0.is_pessimistic).await
+        self.read(key.into(), self.inner.is_pessimistic).await
     }
 
     /// Like [`get`](Self::get), but also locks the key, which avoids retries under contention. The
@@ -163,7 +167,7 @@ impl Txn {
     pub async fn get_stored(&self, key: impl Into<Bytes>) -> Result<ReadResult, Error> {
         let key = key.into();
         self.state().version_checked.insert(key.clone());
-        self.read_cached(&key, self.0.is_pessimistic).await
+        self.read_cached(&key, self.inner.is_pessimistic).await
     }
 
     /// Reads `key` through the read set, so that repeated reads return the same value.
@@ -229,18 +233,18 @@ impl Txn {
     }
 
     fn state(&self) -> MutexGuard<'_, TxnState> {
-        lock(&self.0.state)
+        lock(&self.inner.state)
     }
 
     async fn fetch(&self, key: &Bytes) -> Result<ReadResult, Error> {
-        let shard = self.0.client.map().await?.shard_of(key);
+        let shard = self.inner.client.map().await?.shard_of(key);
         let request = ShardRequest::Query(vec![shard], Query::Read(vec![key.clone()]));
-        self.0.read_one(request).await
+        self.inner.read_one(request).await
     }
 
     /// Reads a key and locks it at its group's leader.
     async fn fetch_for_update(&self, key: &Bytes) -> Result<ReadResult, Error> {
-        let client = &self.0.client;
+        let client = &self.inner.client;
         let shard = client.map().await?.shard_of(key);
         let existing = self.state().id;
         let opened = match existing {
@@ -254,10 +258,12 @@ impl Txn {
             id
         };
         if existing.is_none() && id != Some(opened) {
-            client.store.close_txn(opened); // A concurrent read set the id, or the transaction ended.
+            // A concurrent read set the id, or the transaction ended.
+            client.store.close_txn(opened);
         }
-        let query = Query::ReadForUpdate(id.ok_or(PREEMPTED)?, self.0.start_ts, vec![key.clone()]);
-        self.0.read_one(ShardRequest::Query(vec![shard], query)).await
+        let query =
+            Query::ReadForUpdate(id.ok_or(PREEMPTED)?, self.inner.start_ts, vec![key.clone()]);
+        self.inner.read_one(ShardRequest::Query(vec![shard], query)).await
     }
 
     fn buffer(&self, key: impl Into<Bytes>, op: Op) {
@@ -301,9 +307,9 @@ impl Txn {
 impl OpenTxn {
     /// Discards the writes and checks that the reads were consistent.
     async fn abort_and_validate(self) -> Result<(), Error> {
-        let state = self.0.0.finish();
-        self.0.0.release_locks(state.id, state.locked_shards);
-        self.0.0.validate(state.read_set).await
+        let state = self.inner.finish();
+        self.inner.release_locks(state.id, state.locked_shards);
+        self.inner.validate(state.read_set).await
     }
 
     /// Applies the buffered writes atomically if all reads are still current. Returns the writes'
@@ -315,8 +321,8 @@ impl OpenTxn {
     pub fn commit(self) -> BoxFuture<'static, Result<Vec<OpResult>, Error>> {
         Box::pin(async move {
             let TxnState { id, locked_shards, read_set, version_checked, ops, is_canceled, .. } =
-                self.0.0.finish();
-            let inner = &self.0.0;
+                self.inner.finish();
+            let inner = &self.inner;
             let ops = if is_canceled { Vec::new() } else { ops };
             // A read-only transaction that keeps failing validation queues with the writers.
             let needs_locks = inner.is_pessimistic
@@ -342,7 +348,7 @@ impl OpenTxn {
         })
     }
 
-    /// Discards the writes and releases all locks.
+    /// Discards the writes and releases all locks. Equivalent to dropping the transaction.
     pub fn abort(self) {}
 }
 
@@ -402,7 +408,7 @@ impl Inner {
 
 impl Drop for OpenTxn {
     fn drop(&mut self) {
-        let state = self.0.0.finish();
-        self.0.0.release_locks(state.id, state.locked_shards);
+        let state = self.inner.finish();
+        self.inner.release_locks(state.id, state.locked_shards);
     }
 }

@@ -44,21 +44,13 @@
 //! failures, then [`snapshot_read`] and [`interactive`]. [`client`] and [`server`] add the I/O.
 //! `docs/txn2pc.md` explains the design.
 
-pub mod message;
-
-pub mod coordinator;
-
-pub mod resolver;
-
-pub mod snapshot_read;
-
-pub mod recovery;
-
-pub mod server;
-
 pub mod client;
-
+pub mod coordinator;
 pub mod interactive;
+pub mod message;
+pub mod recovery;
+pub mod server;
+pub mod snapshot_read;
 
 pub use client::{Client, Error};
 pub use coordinator::Coordinator;
@@ -68,8 +60,7 @@ pub use message::{
     AckAt, GlobalTxnStatus, GroupByOwner, Outcome, OutgoingRequest, RequestDriver, RequestId,
     RequestResult, TxnHandle,
 };
-pub use recovery::RecoveryManager;
-pub use resolver::Resolver;
+pub use recovery::{RecoveryManager, Resolver};
 pub use server::TxnRecovery;
 pub use shardkv::{
     AbortReason, Compare, Connections, MiniTransaction, Op, OpResult, ReadResult, ShardId,

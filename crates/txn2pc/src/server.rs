@@ -33,7 +33,9 @@ async fn run_recovery(mut context: ResolverContext) {
     let mut in_flight = FuturesUnordered::new();
     loop {
         let requests = tokio::select! {
-            Some((request_id, result)) = in_flight.next() => manager.on_result(request_id, result, &by_owner),
+            Some((request_id, result)) = in_flight.next() => {
+                manager.on_result(request_id, result, &by_owner)
+            }
             next = context.next_stuck() => match next {
                 Some(stuck) => manager.on_stuck(stuck, &by_owner),
                 None => return,

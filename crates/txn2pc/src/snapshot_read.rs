@@ -93,7 +93,8 @@ impl SnapshotRead {
 
     /// Asks each group for its keys, or whether they are unchanged.
     fn send_queries(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
-        if self.round > if self.is_validation_only { 1 } else { MAX_ROUNDS } {
+        let max_rounds = if self.is_validation_only { 1 } else { MAX_ROUNDS };
+        if self.round > max_rounds {
             return self.finish(SnapshotReadResult::Contended);
         }
         self.has_changed = false;
@@ -148,9 +149,10 @@ impl RequestDriver for SnapshotRead {
         let current = self
             .pending
             .take(request_id)
-            .filter(|purpose| purpose.0 == self.round && !self.is_finished());
+            .filter(|(sent_in, _)| *sent_in == self.round && !self.is_finished());
         let Some((round, indexes)) = current else { return Vec::new() };
-        let (validating, one_group) = (self.is_validating(), indexes.len() == self.keys.len());
+        let (validating, is_single_group) =
+            (self.is_validating(), indexes.len() == self.keys.len());
         match result {
             RequestResult::Reply(ShardReply::QueryResult(QueryResult::Unchanged)) if validating => {
             }
@@ -176,11 +178,14 @@ impl RequestDriver for SnapshotRead {
             }
             _ => return self.finish(SnapshotReadResult::Timeout),
         }
-        if self.pending.any(|purpose| purpose.0 == round) {
+        if self.pending.any(|(sent_in, _)| *sent_in == round) {
             Vec::new()
         } else if self.has_changed {
             self.start(by_owner)
-        } else if validating || one_group || mutants::is_enabled("snapshot-read-skips-validation") {
+        } else if validating
+            || is_single_group
+            || mutants::is_enabled("snapshot-read-skips-validation")
+        {
             let values = std::mem::take(&mut self.values);
             self.finish(SnapshotReadResult::Values(values.into_values().collect()))
         } else {

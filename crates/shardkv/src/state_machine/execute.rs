@@ -11,10 +11,9 @@ use super::{Group, OwnedShard};
 use crate::{
     AbortReason, Map, MiniTransaction, OpResult, TxnId,
     command::{Decision, Response},
-    plan::{Plan, StoredValue, plan},
     session::{RequestOutcome, RequestRecord},
     shard::Intent,
-    txn::{MAX_BYTES_PER_GROUP, MAX_PARTICIPANTS},
+    txn::{MAX_BYTES_PER_GROUP, MAX_PARTICIPANTS, Plan, StoredValue, plan},
     votes::{TxnStatus, Vote},
 };
 
@@ -107,7 +106,9 @@ impl Group {
         body: &MiniTransaction,
         shards: &[ShardId],
     ) -> Option<Response> {
-        let (mut results_by_shard, mut failed, mut is_closed) = (Map::default(), None, false);
+        let mut results_by_shard = Map::default();
+        let mut failed = None;
+        let mut is_closed = false;
         for shard in shards {
             let sessions = &self.owned[shard].shard.sessions;
             match sessions.record(id) {
@@ -155,12 +156,16 @@ impl Group {
     }
 
     /// Casts one vote for each shard of `body`.
+    ///
+    /// The votes are durable before they are sent: they follow deterministically from the log, and
+    /// the `Prepare` entry is committed before it is applied.
     pub(super) fn prepare(
         &mut self,
         id: TxnId,
         first_incomplete: SeqNum,
         body: &MiniTransaction,
-        (participants, start_ts): (&[ShardId], StartTimestamp),
+        participants: &[ShardId],
+        start_ts: StartTimestamp,
     ) -> Response {
         let shards = self.map.shards_of_keys(body.keys());
         // A nonexistent participant could never vote, so the transaction could not be resolved.
@@ -194,14 +199,14 @@ impl Group {
                 None => yet_to_vote.push(shard),
             }
         }
-        let has_no_vote = votes.iter().any(|(_, vote)| matches!(vote, Vote::No(_)));
-        let planned = if has_no_vote {
+        let any_voted_no = votes.iter().any(|(_, vote)| matches!(vote, Vote::No(_)));
+        let planned = if any_voted_no {
             Err(AbortReason::Preempted)
         } else {
             self.plan_part(id, body, &yet_to_vote)
         };
         let intents = planned.and_then(|(body, plan)| {
-            self.build_intents(&yet_to_vote, &body, &plan, (participants, start_ts))
+            self.build_intents(&yet_to_vote, &body, &plan, participants, start_ts)
         });
         for (index, shard) in yet_to_vote.into_iter().enumerate() {
             let Some(state) = self.serving_mut(shard) else { continue };
@@ -240,7 +245,8 @@ impl Group {
         shards: &[ShardId],
         body: &MiniTransaction,
         plan: &Plan,
-        (participants, start_ts): (&[ShardId], StartTimestamp),
+        participants: &[ShardId],
+        start_ts: StartTimestamp,
     ) -> Result<Vec<Intent>, AbortReason> {
         let intent = |shard: &ShardId| {
             let is_local = |key: &Bytes| self.map.shard_of(key) == *shard;

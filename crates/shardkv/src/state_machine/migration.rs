@@ -109,7 +109,7 @@ impl Group {
             return Response::ConfigNotReached;
         }
         match self.owned.get(&shard).map(|owned| owned.phase) {
-            Some(Phase::Outgoing { to, config: moved_in }) if moved_in == config => {
+            Some(Phase::Outgoing { to, config: expected_config }) if expected_config == config => {
                 if mutants::is_enabled("serves-after-freeze") {
                     let copy = self.owned[&shard].shard.clone();
                     self.retired.insert(
@@ -129,19 +129,22 @@ impl Group {
     /// Adds a chunk to an incoming shard. The last chunk atomically starts serving it.
     pub(super) fn install(
         &mut self,
-        (shard, config): (ShardId, ConfigNum),
+        shard: ShardId,
+        config: ConfigNum,
         from: Cursor,
         chunk: &TransferChunk,
     ) -> Response {
         let map = &self.map;
-        let incoming = self.owned.get_mut(&shard).and_then(|owned| match owned.phase {
-            Phase::Incoming { from, config: moved_in, cursor, as_of } if moved_in == config => {
-                Some((owned, from, (cursor, as_of)))
-            }
-            _ => None,
-        });
         // After a refusal, the migrator reads the cursor again and resumes from there.
-        let Some((owned, old_owner, (cursor, as_of))) = incoming else { return Response::Refused };
+        let Some(owned) = self.owned.get_mut(&shard) else { return Response::Refused };
+        let Phase::Incoming { from: old_owner, config: expected_config, cursor, as_of } =
+            owned.phase
+        else {
+            return Response::Refused;
+        };
+        if expected_config != config {
+            return Response::Refused;
+        }
         if cursor != from {
             // Acknowledge only an exact duplicate. A chunk with the same end but another clock may
             // hold different keys, and its successor would not match this copy.
@@ -197,8 +200,8 @@ impl Group {
         Response::Ok
     }
 
-    /// Refuses these clients from now on, and forgets them in every served shard. A shard that arrives
-    /// later forgets them at the next expiry.
+    /// Refuses these clients from now on and discards their sessions in every served shard. A shard
+    /// that arrives later is cleaned up at the next expiry.
     pub(super) fn expire_clients(&mut self, expired: ExpiredClients) -> Response {
         if expired > self.expired {
             self.expired = expired;

@@ -5,8 +5,8 @@ use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 use lockmgr::{
-    Acquire, CancelReason, Command as Lock, Discipline, LockEvent, LockSpec, Mode, Name, Owner,
-    OwnerOptions, Refusal, Reply, RequestId, SeqNum as Number, StartTimestamp, WaitPolicy,
+    Acquire, CancelReason, Command as LockCommand, Discipline, LockEvent, LockSpec, Mode, Name,
+    Owner, OwnerOptions, Refusal, Reply, RequestId, StartTimestamp, WaitPolicy,
 };
 use paxosrsm::{ClientId, Scheduled, SeqNum};
 use protocol::{Responder, Time};
@@ -53,7 +53,7 @@ impl TxnScheduler {
 
     /// Advances the lock table's clock, applies `command`, and schedules the queued requests that
     /// were granted or refused as a result.
-    pub(super) fn step_table(&mut self, command: Option<Lock>) -> Reply {
+    pub(super) fn step_table(&mut self, command: Option<LockCommand>) -> Reply {
         let mut events = Vec::new();
         self.table.advance(self.now, &mut events);
         let reply = command.map(|command| self.table.apply(self.now, command, &mut events));
@@ -78,7 +78,7 @@ impl TxnScheduler {
                         if matches!(request.kind, RequestKind::Exec) {
                             self.table.apply(
                                 self.now,
-                                Lock::Close(lock_owner(request.id)),
+                                LockCommand::Close(lock_owner(request.id)),
                                 &mut new_events,
                             );
                         }
@@ -111,10 +111,10 @@ impl TxnScheduler {
             RequestKind::Exec if self.executing.contains(&id) => {}
             // The next waiter is ordered after it by the log.
             RequestKind::Exec => {
-                self.table.apply(self.now, Lock::Close(lock_owner(id)), events);
+                self.table.apply(self.now, LockCommand::Close(lock_owner(id)), events);
             }
             RequestKind::Prepare(participants, start_ts) => {
-                self.table.apply(self.now, Lock::Prepare(lock_owner(id)), events);
+                self.table.apply(self.now, LockCommand::Prepare(lock_owner(id)), events);
                 self.track_prepared(id, participants, start_ts);
             }
             RequestKind::ReadForUpdate => {}
@@ -150,21 +150,24 @@ impl TxnScheduler {
     ) -> (RequestId, Reply) {
         self.last_request = self.last_request.wrapping_add(1).max(1);
         let request_id =
-            RequestId { owner: lock_owner(id), seq: Number(u64::from(self.last_request)) };
+            RequestId { owner: lock_owner(id), seq: lockmgr::SeqNum(u64::from(self.last_request)) };
         let (discipline, lease) = (Discipline::TwoPhase, Some(LOCK_LEASE));
         let options = OwnerOptions { discipline, lease, lock_delay: Duration::ZERO };
-        self.step_table(Some(Lock::Register { owner: lock_owner(id), start_ts, options }));
+        self.step_table(Some(LockCommand::Register { owner: lock_owner(id), start_ts, options }));
         let wait_policy = WaitPolicy::Timeout(QUEUE_TIMEOUT);
         let acquire = Acquire { request_id, specs, wait_policy };
-        (request_id, self.step_table(Some(Lock::Acquire(acquire))))
+        (request_id, self.step_table(Some(LockCommand::Acquire(acquire))))
     }
 
     /// Returns the request if it can proceed now; otherwise queues or rejects it.
     pub(super) fn admit_or_queue(
         &mut self,
-        (id, start_ts): (TxnId, StartTimestamp),
+        id: TxnId,
+        start_ts: StartTimestamp,
+        kind: RequestKind,
         specs: Vec<LockSpec>,
-        (responder, bytes, kind): (Responder, Bytes, RequestKind),
+        responder: Responder,
+        bytes: Bytes,
     ) -> Option<(Responder, Bytes)> {
         if self.prepared.contains_key(&id) {
             return Some((responder, bytes));
@@ -174,7 +177,10 @@ impl TxnScheduler {
         {
             if std::mem::discriminant(&request.kind) != std::mem::discriminant(&kind) {
                 // The client abandoned the queued request and sent the transaction's next one.
-                self.step_table(Some(Lock::Cancel { request_id, reason: CancelReason::TimedOut }));
+                self.step_table(Some(LockCommand::Cancel {
+                    request_id,
+                    reason: CancelReason::TimedOut,
+                }));
             } else if request.specs != specs {
                 // Another part of the same transaction, sent while its shards were in different
                 // groups.
@@ -193,12 +199,12 @@ impl TxnScheduler {
         let (mut request_id, mut reply) = self.acquire(id, start_ts, specs.clone());
         if let Reply::Refused(Refusal::Wounded { .. } | Refusal::Shrinking(_)) = reply {
             // An older transaction took its earlier locks away, so start over.
-            self.step_table(Some(Lock::Close(lock_owner(id))));
+            self.step_table(Some(LockCommand::Close(lock_owner(id))));
             (request_id, reply) = self.acquire(id, start_ts, specs.clone());
         }
         match reply {
             Reply::Waiting if self.queued_bytes + bytes.len() > MAX_QUEUED_BYTES => {
-                self.step_table(Some(Lock::Close(lock_owner(id))));
+                self.step_table(Some(LockCommand::Close(lock_owner(id))));
                 self.reject(responder);
                 None
             }
@@ -211,7 +217,7 @@ impl TxnScheduler {
             Reply::Granted(_) => {
                 match kind {
                     RequestKind::Exec if !self.executing.contains(&id) => {
-                        self.step_table(Some(Lock::Close(lock_owner(id))));
+                        self.step_table(Some(LockCommand::Close(lock_owner(id))));
                     }
                     kind => self.on_admitted(id, kind, &mut Vec::new()),
                 }
@@ -220,7 +226,7 @@ impl TxnScheduler {
             // The lock table is full or refused the request. The state machine still detects
             // conflicts.
             _ => {
-                self.step_table(Some(Lock::Close(lock_owner(id))));
+                self.step_table(Some(LockCommand::Close(lock_owner(id))));
                 Some((responder, bytes))
             }
         }
@@ -240,10 +246,10 @@ impl TxnScheduler {
         let reads = intents.iter().flat_map(|intent| &intent.reads).map(|key| (key, Mode::S));
         let specs = merge_specs(writes.chain(reads));
         if let (_, Reply::Granted(_)) = self.acquire(id, start_ts, specs) {
-            self.step_table(Some(Lock::Prepare(lock_owner(id))));
+            self.step_table(Some(LockCommand::Prepare(lock_owner(id))));
         } else {
             // The lock table has another holder. The state machine's locks are authoritative.
-            self.step_table(Some(Lock::Close(lock_owner(id))));
+            self.step_table(Some(LockCommand::Close(lock_owner(id))));
         }
         self.track_prepared(id, participants, start_ts);
     }
@@ -279,7 +285,7 @@ impl TxnScheduler {
     /// Releases the transaction's locks and stops tracking it.
     pub(super) fn release(&mut self, id: TxnId) {
         self.prepared.swap_remove(&id);
-        self.step_table(Some(Lock::Close(lock_owner(id))));
+        self.step_table(Some(LockCommand::Close(lock_owner(id))));
     }
 
     /// Called when a decision has been applied to some or all of the transaction's local shards.
@@ -293,8 +299,8 @@ impl TxnScheduler {
 
     /// Reports the transaction if it blocks a request or seems abandoned, and schedules the next
     /// check.
-    pub(super) fn check_if_stuck(&mut self, group: &Group, (at, id): (Time, TxnId)) {
-        let Some(txn) = self.prepared.get_mut(&id).filter(|txn| txn.next_check == at) else {
+    pub(super) fn check_if_stuck(&mut self, group: &Group, id: TxnId, due: Time) {
+        let Some(txn) = self.prepared.get_mut(&id).filter(|txn| txn.next_check == due) else {
             return;
         };
         let age = self.now.since(txn.since);

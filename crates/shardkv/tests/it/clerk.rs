@@ -63,8 +63,8 @@ fn replied(response: &Response) -> AttemptResult {
 }
 
 /// Returns the `WrongGroup` reply of a group at configuration `config`.
-fn wrong_group(config: u64, still_at: u32) -> AttemptResult {
-    let details = WrongGroup { config: ConfigNum(config), previous_owner: Gid(still_at) };
+fn wrong_group(config: u64, previous_owner: u32) -> AttemptResult {
+    let details = WrongGroup { config: ConfigNum(config), previous_owner: Gid(previous_owner) };
     replied(&Response::WrongGroup(details))
 }
 

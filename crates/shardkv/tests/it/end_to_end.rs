@@ -44,8 +44,7 @@ async fn keys_stay_available_as_groups_join_and_leave() {
     for key in keys("{7}/") {
         client.put(key, b("v")).await.expect("put");
     }
-    let found =
-        client.get_many(keys("tagged keys share a group")).await.expect("one group has all");
+    let found = client.get_many(keys("{7}/")).await.expect("tagged keys share a group");
     assert!(found.iter().all(Option::is_some));
     let mut count = 0;
     for shard in (0..SHARDS).map(ShardId) {
@@ -73,7 +72,8 @@ async fn concurrent_appends_apply_exactly_once_during_migration() {
     let client = cluster.client(1);
     let append = |number: u32| {
         let client = client.clone();
-        async move { client.append(b(&format!("k{}", number % 8)), b(&format!("[{number}]"))).await }
+        let key = b(&format!("k{}", number % 8));
+        async move { client.append(key, b(&format!("[{number}]"))).await }
     };
     let mut tasks = tokio::task::JoinSet::new();
     (0..200).for_each(|number| drop(tasks.spawn(append(number))));
@@ -104,9 +104,9 @@ async fn data_survives_restart_of_all_groups() {
     for node in nodes {
         cluster.stop(node).await;
     }
-    let mut short_timeout = cluster.client(2);
-    short_timeout.timeout = Duration::from_millis(300);
-    assert!(matches!(short_timeout.get(b("k1")).await, Err(Error::Unreachable(_))));
+    let mut reader = cluster.client(2);
+    reader.timeout = Duration::from_millis(300);
+    assert!(matches!(reader.get(b("k1")).await, Err(Error::Unreachable(_))));
     for node in nodes {
         cluster.start(node).await;
     }
@@ -279,10 +279,14 @@ async fn reply_polled_after_deadline_is_returned() {
         let early = (&mut put).now_or_never();
         tokio::time::sleep(late.timeout).await;
         let applied = client.get(key).await.expect("get").is_some();
-        match if let Some(result) = early { result } else { put.await } {
+        let result = match early {
+            Some(result) => result,
+            None => put.await,
+        };
+        match result {
             Ok(_) => break,
             Err(error) => {
-                assert!(!applied || error == Error::OutcomeUnknown, "applied, but: {error}")
+                assert!(!applied || error == Error::OutcomeUnknown, "applied, but: {error}");
             }
         }
         assert!(tries < 20, "no reply was returned");

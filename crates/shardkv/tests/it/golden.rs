@@ -9,10 +9,10 @@ use shardkv::{
     AbortReason, Command, Compare, ConfigNum, Gid, Group, MiniTransaction, Op, OpResult, Query,
     QueryResult, ReadResult, Response, ShardId, Version,
     command::{Decision, IncomingShard, Overview, PendingMigrations, PreparedTxn, WrongGroup},
-    plan::Write,
     session::{RequestOutcome, RequestRecord},
     shard::Intent,
     transfer::{Cursor, Item, TransferChunk},
+    txn::Write,
     votes::{TxnStatus, Vote},
 };
 
@@ -236,45 +236,69 @@ fn query_results() -> Vec<QueryResult> {
 }
 
 fn check_messages(golden: &mut Golden) {
-    golden.section("commands, as they lie in a group's log");
+    golden.section("commands");
     let variants = sim::variants!(Command:
-        "exec" => Command::Exec { .. }, "prepare" => Command::Prepare { .. },
-        "settle" => Command::Decide(_), "fence" => Command::Fence { .. },
-        "forget" => Command::Forget(_), "follow" => Command::Reconfigure(_),
-        "expire" => Command::ExpireClients(_), "freeze" => Command::Freeze { .. },
-        "install" => Command::Install { .. }, "drop" => Command::Drop { .. },
-        "sweep" => Command::FreeDropped { .. },
+        "exec" => Command::Exec { .. },
+        "prepare" => Command::Prepare { .. },
+        "decide" => Command::Decide(_),
+        "fence" => Command::Fence { .. },
+        "forget" => Command::Forget(_),
+        "reconfigure" => Command::Reconfigure(_),
+        "expire clients" => Command::ExpireClients(_),
+        "freeze" => Command::Freeze { .. },
+        "install" => Command::Install { .. },
+        "drop" => Command::Drop { .. },
+        "free dropped" => Command::FreeDropped { .. },
     );
     golden.add_messages(&commands(), variants);
-    golden.section("what they are answered");
+    golden.section("responses");
     let variants = sim::variants!(Response:
-        "told" => Response::Outcome(_), "elsewhere" => Response::WrongGroup(_),
-        "blocked" => Response::Blocked(_), "expired" => Response::ClientExpired,
-        "over" => Response::Closed, "undecided" => Response::Undecided,
-        "too many" => Response::SessionFull, "votes" => Response::Votes(_),
-        "standing" => Response::TxnStatus(_), "noted" => Response::Ok,
-        "early" => Response::ConfigNotReached, "refused" => Response::Refused,
+        "outcome" => Response::Outcome(_),
+        "wrong group" => Response::WrongGroup(_),
+        "blocked" => Response::Blocked(_),
+        "client expired" => Response::ClientExpired,
+        "closed" => Response::Closed,
+        "undecided" => Response::Undecided,
+        "session full" => Response::SessionFull,
+        "votes" => Response::Votes(_),
+        "txn status" => Response::TxnStatus(_),
+        "ok" => Response::Ok,
+        "config not reached" => Response::ConfigNotReached,
+        "refused" => Response::Refused,
     );
     golden.add_messages(&responses(), variants);
-    golden.section("questions, of clients and of other groups");
+    golden.section("queries");
     let variants = sim::variants!(Query:
-        "read" => Query::Read(_), "scan" => Query::Scan(..),
-        "inspect" => Query::TxnStatus(..), "image" => Query::Chunk { .. },
-        "duties" => Query::PendingMigrations, "overview" => Query::Overview,
-        "take" => Query::ReadForUpdate(..), "same" => Query::Validate(_), "find" => Query::Participants(_),
-        "leftovers" => Query::OrphanedTxns, "intents" => Query::PreparedTxns,
+        "query read" => Query::Read(_),
+        "query scan" => Query::Scan(..),
+        "query txn status" => Query::TxnStatus(..),
+        "query chunk" => Query::Chunk { .. },
+        "query pending migrations" => Query::PendingMigrations,
+        "query overview" => Query::Overview,
+        "query read for update" => Query::ReadForUpdate(..),
+        "query validate" => Query::Validate(_),
+        "query participants" => Query::Participants(_),
+        "query orphaned txns" => Query::OrphanedTxns,
+        "query prepared txns" => Query::PreparedTxns,
     );
     golden.add_messages(&all_queries(), variants);
-    golden.section("what they are told");
+    golden.section("query results");
     let variants = sim::variants!(QueryResult:
-        "shown keys" => QueryResult::Read(_), "shown a page" => QueryResult::Page(..),
-        "shown elsewhere" => QueryResult::WrongGroup(_), "shown blocked" => QueryResult::Blocked(_),
-        "shown too much" => QueryResult::TooLarge, "shown a standing" => QueryResult::TxnStatus(_),
-        "shown a piece" => QueryResult::Chunk(_), "shown early" => QueryResult::ConfigNotReached,
-        "shown gone" => QueryResult::NoSuchShard, "shown duties" => QueryResult::PendingMigrations(_),
-        "shown an overview" => QueryResult::Overview(_), "shown the same" => QueryResult::Unchanged,
-        "shown shards" => QueryResult::Participants(_), "shown leftovers" => QueryResult::OrphanedTxns(_),
-        "shown intents" => QueryResult::PreparedTxns(_),
+        "result read" => QueryResult::Read(_),
+        "result page" => QueryResult::Page(..),
+        "result wrong group" => QueryResult::WrongGroup(_),
+        "result blocked" => QueryResult::Blocked(_),
+        "result too large" => QueryResult::TooLarge,
+        "result txn status" => QueryResult::TxnStatus(_),
+        "result chunk" => QueryResult::Chunk(_),
+        "result config not reached" => QueryResult::ConfigNotReached,
+        "result no such shard" => QueryResult::NoSuchShard,
+        "result pending migrations" => QueryResult::PendingMigrations(_),
+        "result overview" => QueryResult::Overview(_),
+        "result unchanged" => QueryResult::Unchanged,
+        "result participants" => QueryResult::Participants(_),
+        "result orphaned txns" => QueryResult::OrphanedTxns(_),
+        "result prepared txns" => QueryResult::PreparedTxns(_),
     );
     golden.add_messages(&query_results(), variants);
 }
@@ -298,14 +322,15 @@ fn mid_migration() -> Harness {
 
 #[test]
 fn encodings_match_golden_bytes() {
-    let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/forms.txt");
+    let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/formats.txt");
     check_messages(&mut golden);
-    golden.section("failures and cursors, of which the messages above hold only some");
+    golden.section("all abort reasons and cursors");
     let mut nested = Vec::new();
     paxosrsm::state_machine::encode(&(abort_reasons(), cursors()), &mut nested);
     golden.add("nested", &nested);
-    golden.section("groups, as snapshots have them: one that gives a shard, and one that gets it");
-    for (name, group) in ["giver", "taker"].into_iter().zip(mid_migration().groups.values()) {
+    golden.section("snapshots of two groups during a migration");
+    for (name, group) in ["old owner", "new owner"].into_iter().zip(mid_migration().groups.values())
+    {
         let snapshot = group.snapshot().into_bytes();
         assert_eq!(Group::restore(&Bytes::from(snapshot.clone())).as_ref(), Some(group));
         golden.add(name, &snapshot);

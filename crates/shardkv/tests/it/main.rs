@@ -8,13 +8,13 @@ mod golden;
 mod harness;
 mod migrator;
 mod model_check;
-mod plan;
 #[path = "../../examples/quickstart.rs"]
 mod quickstart;
 mod scripts;
 mod state_machine;
 mod test_cluster;
 mod transfer;
+mod txn;
 mod txn_scheduler;
 
 #[test]

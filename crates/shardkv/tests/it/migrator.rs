@@ -56,6 +56,10 @@ fn fetches(requests: Requests) -> Requests {
     requests.into_iter().filter(|(_, request)| is_fetch(request)).collect()
 }
 
+fn chunk_reply(chunk: TransferChunk) -> MigratorReply {
+    MigratorReply::QueryResult(QueryResult::Chunk(chunk))
+}
+
 fn ok() -> MigratorReply {
     MigratorReply::Response(Response::Ok)
 }
@@ -149,11 +153,7 @@ fn old_owner_is_frozen_once_copy_catches_up() {
     let requests = poll(&mut migrator, &waiting_for(vec![incoming(0, 1)]));
     let (id, request) = only(fetches(requests));
     assert_eq!(request, fetch(Cursor::Start));
-    let (id, request) = only(migrator.on_reply(
-        NOW,
-        id,
-        MigratorReply::QueryResult(QueryResult::Chunk(caught_up_chunk())),
-    ));
+    let (id, request) = only(migrator.on_reply(NOW, id, chunk_reply(caught_up_chunk())));
     assert_eq!(request, install(Cursor::Start, &caught_up_chunk()));
     let (id, request) = only(migrator.on_reply(NOW, id, ok()));
     assert_eq!(request, freeze());
@@ -162,11 +162,7 @@ fn old_owner_is_frozen_once_copy_catches_up() {
     let items = vec![Item::Clocks(Version(3), Version(0))];
     let last =
         TransferChunk { items, next: Cursor::End, is_caught_up: false, ..TransferChunk::default() };
-    let (id, request) = only(migrator.on_reply(
-        NOW,
-        id,
-        MigratorReply::QueryResult(QueryResult::Chunk(last.clone())),
-    ));
+    let (id, request) = only(migrator.on_reply(NOW, id, chunk_reply(last.clone())));
     assert_eq!(request, install(caught_up_chunk().next, &last));
     assert!(migrator.on_reply(NOW, id, ok()).is_empty());
     assert_eq!(migrator.deadline(), NOW, "the next poll is due at once");
@@ -178,15 +174,10 @@ fn next_chunk_is_prefetched_during_install() {
     let (id, _) = only(fetches(poll(&mut migrator, &waiting_for(vec![incoming(0, 1)]))));
     let half = Cursor::Keys(1, Version(3));
     let first = TransferChunk { next: half, is_caught_up: false, ..caught_up_chunk() };
-    let requests =
-        migrator.on_reply(NOW, id, MigratorReply::QueryResult(QueryResult::Chunk(first.clone())));
+    let requests = migrator.on_reply(NOW, id, chunk_reply(first.clone()));
     let (ids, requests): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
     assert_eq!(requests, [install(Cursor::Start, &first), fetch(half)]);
-    let early = migrator.on_reply(
-        NOW,
-        ids[1],
-        MigratorReply::QueryResult(QueryResult::Chunk(caught_up_chunk())),
-    );
+    let early = migrator.on_reply(NOW, ids[1], chunk_reply(caught_up_chunk()));
     assert!(early.is_empty(), "installs are sequential: {early:?}");
     let (last, request) = only(migrator.on_reply(NOW, ids[0], ok()));
     assert_eq!(request, install(half, &caught_up_chunk()));
@@ -200,8 +191,7 @@ fn chunk_of_abandoned_pull_is_ignored() {
     let (id, _) = only(fetches(poll(&mut migrator, &migrations)));
     let half = Cursor::Keys(1, Version(3));
     let first = TransferChunk { next: half, is_caught_up: false, ..caught_up_chunk() };
-    let in_flight =
-        migrator.on_reply(NOW, id, MigratorReply::QueryResult(QueryResult::Chunk(first.clone())));
+    let in_flight = migrator.on_reply(NOW, id, chunk_reply(first.clone()));
     assert!(
         migrator
             .on_reply(NOW, in_flight[0].0, MigratorReply::Response(Response::Refused))
@@ -211,28 +201,16 @@ fn chunk_of_abandoned_pull_is_ignored() {
     assert_eq!(request, fetch(Cursor::Start));
     // The new pull's second chunk starts at the same cursor as the late chunk, but keys may have
     // changed position in between.
-    let restarted = migrator.on_reply(
-        NOW,
-        again,
-        MigratorReply::QueryResult(QueryResult::Chunk(first.clone())),
-    );
+    let restarted = migrator.on_reply(NOW, again, chunk_reply(first.clone()));
     let requests: Vec<_> = restarted.iter().map(|(_, request)| request.clone()).collect();
     assert_eq!(requests, [install(Cursor::Start, &first), fetch(half)]);
     let late = TransferChunk { items: vec![Item::Deleted(b("0b"))], ..caught_up_chunk() };
-    assert!(
-        migrator
-            .on_reply(NOW, in_flight[1].0, MigratorReply::QueryResult(QueryResult::Chunk(late)))
-            .is_empty()
-    );
+    assert!(migrator.on_reply(NOW, in_flight[1].0, chunk_reply(late)).is_empty());
     assert!(
         migrator.on_reply(NOW, restarted[0].0, ok()).is_empty(),
         "the late chunk is not installed"
     );
-    let (_, request) = only(migrator.on_reply(
-        NOW,
-        restarted[1].0,
-        MigratorReply::QueryResult(QueryResult::Chunk(caught_up_chunk())),
-    ));
+    let (_, request) = only(migrator.on_reply(NOW, restarted[1].0, chunk_reply(caught_up_chunk())));
     assert_eq!(request, install(half, &caught_up_chunk()));
 }
 
@@ -243,8 +221,7 @@ fn old_owner_without_changes_is_frozen_immediately() {
     let (id, request) = only(fetches(poll(&mut migrator, &waiting_for(vec![caught_up]))));
     assert_eq!(request, fetch(caught_up_chunk().next));
     let empty = TransferChunk { items: Vec::new(), ..caught_up_chunk() };
-    let (_, request) =
-        only(migrator.on_reply(NOW, id, MigratorReply::QueryResult(QueryResult::Chunk(empty))));
+    let (_, request) = only(migrator.on_reply(NOW, id, chunk_reply(empty)));
     assert_eq!(request, freeze());
 }
 
@@ -260,10 +237,7 @@ fn failed_pull_restarts_at_next_poll() {
         let mut migrator = Migrator::new(Gid(2));
         let migrations = waiting_for(vec![incoming(0, 1)]);
         let (mut id, _) = only(fetches(poll(&mut migrator, &migrations)));
-        for good in [MigratorReply::QueryResult(QueryResult::Chunk(caught_up_chunk())), ok()]
-            .into_iter()
-            .take(steps)
-        {
+        for good in [chunk_reply(caught_up_chunk()), ok()].into_iter().take(steps) {
             (id, _) = only(migrator.on_reply(NOW, id, good));
         }
         assert!(migrator.on_reply(NOW, id, failure).is_empty());
@@ -286,7 +260,10 @@ fn timeout_refreshes_addresses_from_latest_map() {
     let map = ShardMap { groups: BTreeMap::from([(Gid(1), moved)]), ..ShardMap::default() };
     assert!(migrator.on_reply(NOW, latest, MigratorReply::LatestConfig(map)).is_empty());
     let again = fetches(poll(&mut migrator, &migrations));
-    let moved = |request: &MigratorRequest| matches!(request, MigratorRequest::RemoteQuery(_, addrs, _) if *addrs == members(9));
+    let moved = |request: &MigratorRequest| match request {
+        MigratorRequest::RemoteQuery(_, addrs, _) => *addrs == members(9),
+        _ => false,
+    };
     assert!(again.len() == 2 && again.iter().all(|(_, request)| moved(request)), "{again:?}");
 }
 
@@ -297,7 +274,10 @@ fn concurrent_pulls_are_limited_per_group() {
     let migrations = waiting_for(many.chain((20..23).map(|shard| incoming(shard, 3))).collect());
     let requests = fetches(poll(&mut migrator, &migrations));
     let count_from = |gid| {
-        let from = |request: &MigratorRequest| matches!(request, MigratorRequest::RemoteQuery(source, ..) if *source == Gid(gid));
+        let from = |request: &MigratorRequest| match request {
+            MigratorRequest::RemoteQuery(source, ..) => *source == Gid(gid),
+            _ => false,
+        };
         requests.iter().filter(|(_, request)| from(request)).count()
     };
     assert_eq!([count_from(1), count_from(3)], [MAX_PULLS_PER_GROUP, 3], "the limit is per group");

@@ -53,6 +53,7 @@ struct State<'a> {
     sent: BTreeMap<u64, Message>,
     /// The messages that the migrators send in this state.
     latest: Vec<Message>,
+    /// The acknowledged appends. Each request appends a unique byte, its token.
     acknowledged: BTreeSet<u8>,
     changes_applied: usize,
 }
@@ -137,7 +138,7 @@ impl<'a> State<'a> {
                 })
                 .collect();
             if serving.len() > 1 {
-                return Err(format!("{shard} is served by {} groups", serving.len()));
+                return Err(format!("M1 one owner: {shard} is served by {} groups", serving.len()));
             }
             let kept = self.harness.groups.values().any(|group| {
                 group
@@ -145,7 +146,7 @@ impl<'a> State<'a> {
                     .any(|(shard_id, _, retired)| shard_id == shard && !retired.is_dropped)
             });
             if serving.is_empty() && !kept {
-                return Err(format!("no group has a copy of {shard}"));
+                return Err(format!("M8 nothing lost: no group has a copy of {shard}"));
             }
             let key = [b'0' + shard.0 as u8];
             let Some(served) = serving.first().and_then(|group| group.shard_for_key(&key)) else {
@@ -165,7 +166,9 @@ impl<'a> State<'a> {
                 let is_in_shard = (client + seq) % self.scenario.shards as u8 == shard.0 as u8;
                 if count > 1 || count == 0 && is_in_shard && self.acknowledged.contains(&token) {
                     let (token, value) = (char::from(token), String::from_utf8_lossy(value));
-                    return Err(format!("append {token:?} occurs {count} times in {value:?}"));
+                    return Err(format!(
+                        "M7 exactly once: append {token:?} occurs {count} times in {value:?}"
+                    ));
                 }
             }
         }

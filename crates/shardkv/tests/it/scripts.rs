@@ -40,6 +40,7 @@ impl ScriptRunner {
                 describe(&self.harness, &request, &reply).map(|line| format!("{gid}  {line}\n")),
             );
             pending.extend(migrator.on_reply(self.now, id, reply));
+            // Idle: the poll led only to a request for the next configuration, and there is none.
             if let (
                 MigratorRequest::LocalQuery(_),
                 &[(_, MigratorRequest::NextConfig(gid, current))],
@@ -67,10 +68,10 @@ fn describe(harness: &Harness, request: &MigratorRequest, reply: &MigratorReply)
         (
             MigratorRequest::RemoteCommand(gid, _, Command::Freeze { shard, .. }),
             MigratorReply::Response(Response::Ok),
-        ) => format!("tells {gid}: stop serving {shard}"),
+        ) => format!("freezes {shard} in {gid}"),
         (MigratorRequest::LocalCommand(command), MigratorReply::Response(Response::Ok)) => {
             match command {
-                Command::Reconfigure(map) => format!("follows {}", map.num),
+                Command::Reconfigure(map) => format!("applies {}", map.num),
                 Command::Install { shard, chunk, .. } => {
                     format!(
                         "installs {} of {shard}, up to {:?}",
@@ -78,19 +79,19 @@ fn describe(harness: &Harness, request: &MigratorRequest, reply: &MigratorReply)
                         chunk.next
                     )
                 }
-                Command::Drop { shard, .. } => format!("lets {shard} go"),
-                Command::FreeDropped { shard, .. } => format!("frees what it had of {shard}"),
+                Command::Drop { shard, .. } => format!("drops {shard}"),
+                Command::FreeDropped { shard, .. } => format!("frees {shard}"),
                 other => format!("{other:?}"),
             }
         }
-        (_, MigratorReply::NextConfig(map, _)) => format!("hears of {}", map.as_ref()?.num),
+        (_, MigratorReply::NextConfig(map, _)) => format!("fetches {}", map.as_ref()?.num),
         (MigratorRequest::Installed(groups), MigratorReply::Installed(installed)) => {
             let groups: Vec<_> =
-                groups.iter().map(|(gid, num)| format!("{gid} all of {num}")).collect();
+                groups.iter().map(|(gid, num)| format!("{gid} installed {num}")).collect();
             format!("asks the shardmaster: has {}? {installed:?}", groups.join(", "))
         }
         (MigratorRequest::Report(report), _) if report.installed == harness.master.latest().num => {
-            format!("reports that it has all of {}", report.installed)
+            format!("reports that it has installed {}", report.installed)
         }
         (MigratorRequest::LocalQuery(_) | MigratorRequest::Report(_), _) => return None,
         other => format!("{other:?}"),
@@ -112,13 +113,15 @@ impl Runner for ScriptRunner {
                     map.assignments.iter().map(|assignment| assignment.gid.to_string()).collect();
                 format!("shardmaster  {}: {}", map.num, owners.join(", "))
             }
-            "work" => self.run_migrator(gid, next().map_or(Ok(usize::MAX), |steps| steps.parse())?),
-            "lose-leader" => {
+            "migrate" => {
+                self.run_migrator(gid, next().map_or(Ok(usize::MAX), |steps| steps.parse())?)
+            }
+            "change-leader" => {
                 self.migrators.remove(&gid).map(|_| String::new()).ok_or("no leader")?
             }
             "get" => {
                 let value = value(self.harness.group(gid.0), &next()?).ok_or("no value")?;
-                format!("{gid}  answers {:?}", String::from_utf8_lossy(&value))
+                format!("{gid}  replies {:?}", String::from_utf8_lossy(&value))
             }
             "append" => {
                 let (request, body) = (next()?, append(&next()?, &next()?));
@@ -128,12 +131,12 @@ impl Runner for ScriptRunner {
                         let [OpResult::Written(version)] = results[..] else {
                             panic!("{results:?}")
                         };
-                        format!("{gid}  answers done, version {}", version.0)
+                        format!("{gid}  replies ok, version {}", version.0)
                     }
                     Response::WrongGroup(wrong_group) => {
-                        format!("{gid}  answers wrong group: it is at {}", wrong_group.config)
+                        format!("{gid}  replies wrong group, at {}", wrong_group.config)
                     }
-                    other => format!("{gid}  answers {other:?}"),
+                    other => format!("{gid}  replies {other:?}"),
                 }
             }
             other => return Err(format!("unknown command {other}").into()),

@@ -174,7 +174,7 @@ fn multi_shard_request_is_atomic_and_deduplicated() {
     let overflow = body(&[("0a", Op::Put(b("z"))), ("1n", add(5))]);
     let failed = Response::Outcome(RequestOutcome::Aborted(AbortReason::OutOfBounds(b("1n"))));
     assert_eq!(exec(&mut group, id(1, 2), overflow.clone()), failed);
-    assert_eq!(value(&group, "no write was applied"), Some(b("x")), "nothing of it happened");
+    assert_eq!(value(&group, "0a"), Some(b("x")), "no write was applied");
     assert_eq!(
         exec(&mut group, id(1, 3), body(&[("1n", add(-7))])),
         committed(&[OpResult::Sum(0)])
@@ -190,14 +190,8 @@ fn full_session_refuses_new_requests() {
         assert!(is_committed(exec(&mut group, id(1, seq), append("1k", "x"))));
     }
     assert_eq!(exec(&mut group, id(1, limit + 1), append("1k", "x")), Response::SessionFull);
-    assert!(
-        is_committed(exec(&mut group, id(1, 1), append("a duplicate is answered", "x"))),
-        "that is still known"
-    );
-    assert!(
-        is_committed(exec(&mut group, id(2, 1), append("the limit is per client", "x"))),
-        "others need not wait"
-    );
+    assert!(is_committed(exec(&mut group, id(1, 1), append("1k", "x"))), "a duplicate is answered");
+    assert!(is_committed(exec(&mut group, id(2, 1), append("1k", "x"))), "the limit is per client");
     assert!(is_committed(group.apply(exec_command(id(1, limit + 1), 2, append("1k", "x")))));
     assert_eq!(value(&group, "1k").map(|value| value.len()), Some(MAX_RECORDS + 2));
 }
@@ -206,19 +200,18 @@ fn full_session_refuses_new_requests() {
 fn invalid_command_is_refused_and_changes_nothing() {
     let mut group = group_with_all_shards(4);
     let before = group.clone();
-    let exec_with = exec_command;
     let get = || MiniTransaction::single(b("1k"), Op::Get);
     let long = |size| Bytes::from(vec![b'1'; size]);
     let compares = vec![(b("1k"), Compare::Absent); MAX_OPERATIONS];
     let prepare_with = |participants: &[u16]| prepare_command(id(1, 1), get(), participants);
     let invalid = [
-        exec_with(id(0, 1), 1, get()),
-        exec_with(id(1, 0), 0, get()),
-        exec_with(id(1, 1), 2, get()),
-        exec_with(id(1, 1), 1, MiniTransaction::default()),
-        exec_with(id(1, 1), 1, MiniTransaction { compares, ..get() }),
-        exec_with(id(1, 1), 1, MiniTransaction::single(long(MAX_KEY + 1), Op::Get)),
-        exec_with(id(1, 1), 1, MiniTransaction::single(b("1k"), Op::Put(long(MAX_VALUE + 1)))),
+        exec_command(id(0, 1), 1, get()),
+        exec_command(id(1, 0), 0, get()),
+        exec_command(id(1, 1), 2, get()),
+        exec_command(id(1, 1), 1, MiniTransaction::default()),
+        exec_command(id(1, 1), 1, MiniTransaction { compares, ..get() }),
+        exec_command(id(1, 1), 1, MiniTransaction::single(long(MAX_KEY + 1), Op::Get)),
+        exec_command(id(1, 1), 1, MiniTransaction::single(b("1k"), Op::Put(long(MAX_VALUE + 1)))),
         prepare_with(&[]),
         prepare_with(&[1, 0]),
         prepare_with(&[1, 1]),
@@ -227,8 +220,8 @@ fn invalid_command_is_refused_and_changes_nothing() {
         prepare_with(&[0, 2]),
     ];
     for (index, command) in invalid.into_iter().enumerate() {
-        assert_eq!(group.apply(command), Response::Refused, "number {index}");
-        assert_eq!(group, before, "number {index}");
+        assert_eq!(group.apply(command), Response::Refused, "case {index}");
+        assert_eq!(group, before, "case {index}");
     }
     assert!(matches!(group.apply(prepare_with(&[0, 1])), Response::Votes(_)));
     let mut group = group_with_all_shards(128);
@@ -288,9 +281,9 @@ fn prepared_transaction_holds_locks_until_decided() {
     assert_eq!(get, committed(&[OpResult::Read(found)]));
     assert_eq!(exec(&mut group, id(2, 4), append("0r", "!")), Response::Blocked(holder));
     assert_eq!(
-        exec(&mut group, holder, append("same id", "!")),
+        exec(&mut group, holder, append("0r", "!")),
         Response::Undecided,
-        "it is a part"
+        "the id is already prepared"
     );
     assert_eq!(decide(&mut group, holder, 0, true), TxnStatus::Committed);
     assert_eq!(value(&group, "0w"), Some(b("new")));
@@ -302,7 +295,7 @@ fn prepared_transaction_holds_locks_until_decided() {
 }
 
 #[test]
-fn no_vote_is_kept_after_conflict_ends() {
+fn shard_keeps_voting_no_after_conflict_ends() {
     let mut group = group_with_all_shards(4);
     let put = [("0w", Op::Put(b("x")))];
     let yes = votes(&[(0, Vote::Yes(vec![OpResult::Written(Version(0))]))]);

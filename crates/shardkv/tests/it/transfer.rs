@@ -11,10 +11,10 @@ use shardkv::{
     Command, ConfigNum, Gid, Group, MiniTransaction, Op, Query, QueryResult, Response, ShardId,
     TxnId, Version,
     command::{Decision, IncomingShard, WrongGroup},
-    plan::Write,
     session::RequestOutcome,
     shard::Intent,
     transfer::{Cursor, Item, MAX_CHUNK_BYTES, TransferChunk},
+    txn::Write,
 };
 
 use crate::{
@@ -182,15 +182,15 @@ fn restoring_snapshot_during_migration_changes_nothing() {
     sim::seeds(3, |seed| {
         assert!(
             snapshots(&random_migration(seed, true)) == snapshots(&random_migration(seed, false))
-        )
+        );
     });
 }
 
 #[test]
 fn at_most_one_group_serves_migrating_shard() {
     let mut harness = Harness::new(1, &[1, 2]);
-    let wrong_group = |still_at| {
-        let wrong_group = WrongGroup { config: ConfigNum(2), previous_owner: Gid(still_at) };
+    let wrong_group = |previous_owner| {
+        let wrong_group = WrongGroup { config: ConfigNum(2), previous_owner: Gid(previous_owner) };
         Response::WrongGroup(wrong_group)
     };
     harness.assign(0, 2);
@@ -370,8 +370,8 @@ fn invalid_chunk_is_refused_and_changes_nothing() {
     for (index, item) in invalid.into_iter().enumerate() {
         // The valid item before it must not be installed either.
         let response = install(&mut group, cursor, Cursor::End, vec![key("0b", 2), item]);
-        assert_eq!(response, Response::Refused, "number {index}");
-        assert!(group == before, "number {index} changed something");
+        assert_eq!(response, Response::Refused, "case {index}");
+        assert!(group == before, "case {index} changed something");
     }
     assert_eq!(install(&mut group, cursor, Cursor::Start, vec![key("1a", 2)]), Response::Refused);
     assert!(group == before, "a refused restart discarded the copy");
@@ -427,9 +427,9 @@ fn migrators_install_configuration_and_free_old_copies() {
         assert_eq!(value(&harness.groups[&owner], key), Some(b(key)));
     }
     assert!(harness.groups.values().all(|group| group.retired().count() == 0));
-    let overview = harness.master.query(shardmaster::Query::Overview);
+    let result = harness.master.query(shardmaster::Query::Overview);
     assert!(
-        matches!(overview, shardmaster::QueryResult::Overview(status) if status.is_installed(map.num))
+        matches!(result, shardmaster::QueryResult::Overview(status) if status.is_installed(map.num))
     );
 }
 

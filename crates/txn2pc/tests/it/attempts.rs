@@ -102,6 +102,7 @@ fn classic_commit_is_acknowledged_after_decision_is_logged() {
     let mut coordinator =
         Coordinator::new(id(1, 1), StartTimestamp(1), append("x"), map, AckAt::DecisionLogged);
     let mut requests = coordinator.start(&|shards| harness.group_by_owner(shards));
+    // The state before each request: two prepares, then two decisions in sequence.
     for (pending, acknowledged) in [(2, false), (1, false), (1, false), (1, true)] {
         assert_eq!((requests.len(), coordinator.outcome().is_some()), (pending, acknowledged));
         let OutgoingRequest { request_id, request, .. } = requests.remove(0);

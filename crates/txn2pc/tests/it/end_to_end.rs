@@ -292,6 +292,7 @@ async fn transactions_that_wait_for_each_other_both_commit() {
     cluster.shutdown().await;
 }
 
+/// Two of the three nodes that host groups 1 and 2.
 const MAJORITY: [NodeId; 2] = [NodeId(11), NodeId(12)];
 
 /// Stops the shardmaster and [`MAJORITY`], and lets `count` writes end with an unknown outcome.
@@ -304,10 +305,10 @@ async fn time_out_writes(
     for node in MAJORITY {
         cluster.stop(node).await;
     }
-    let mut impatient = client.clone();
-    impatient.timeout = Duration::ZERO;
+    let mut writer = client.clone();
+    writer.timeout = Duration::ZERO;
     let write =
-        async |_| match impatient.txn(MiniTransaction::single(account(0), Op::Put(b("1")))).await {
+        async |_| match writer.txn(MiniTransaction::single(account(0), Op::Put(b("1")))).await {
             Err(Error::Unknown(handle)) => handle,
             other => panic!("{other:?}"),
         };
@@ -418,6 +419,6 @@ async fn blocked_read_too_large_for_transaction_is_retried() {
         tokio::time::sleep(2 * QUEUE_TIMEOUT).await;
         client.resolve(&TxnHandle { id, participants: shards }).await
     });
-    assert!(read.expect("the values").into_iter().map(|it| it.value).eq(vec![Some(large); 20]));
+    assert!(read.expect("the values").into_iter().map(|read| read.value).eq(vec![Some(large); 20]));
     cluster.shutdown().await;
 }

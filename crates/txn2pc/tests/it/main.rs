@@ -2,16 +2,11 @@
 #![allow(unreachable_pub, reason = "a test program exports nothing")]
 
 mod anomalies;
-
 mod attempts;
-
 mod direct;
-
-mod model_check;
-
-mod scripts;
-
 mod end_to_end;
+mod model_check;
+mod scripts;
 
 /// Shared with the tests of `shardkv`.
 #[path = "../../../shardkv/tests/it/test_cluster.rs"]
@@ -30,16 +25,16 @@ fn quickstart_runs() {
 }
 
 sim::mutants! {
-    "schedules::resolver_races_with_the_coordinator" => [
+    "model_check::resolver_races_with_coordinator" => [
         takes_absent_for_no,
         aborts_alone_after_a_yes,
         fence_leaves_no_mark,
     ],
-    "schedules::participant_votes_no_and_the_client_moves_on" => [
+    "model_check::participant_votes_no_and_client_continues" => [
         no_vote_not_recorded,
         accepts_closed_requests,
     ],
-    "schedules::client_expires_and_is_forgotten" => [
+    "model_check::client_expires_and_is_forgotten" => [
         expiry_drops_finished_records,
         forgets_before_expiry,
         takes_forgotten_for_no,

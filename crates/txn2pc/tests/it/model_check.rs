@@ -317,7 +317,7 @@ fn search(ack_at: AckAt, limits: Limits) {
 }
 
 #[test]
-fn resolver_races_with_the_coordinator() {
+fn resolver_races_with_coordinator() {
     for ack_at in [AckAt::Votes, AckAt::DecisionLogged] {
         search(ack_at, Limits { resolvers: 1, ..Limits::default() });
     }
@@ -332,7 +332,7 @@ fn message_is_lost_or_participant_crashes_at_every_step() {
 }
 
 #[test]
-fn participant_votes_no_and_the_client_moves_on() {
+fn participant_votes_no_and_client_continues() {
     let resolvers = sim::is_soak().into();
     search(AckAt::Votes, Limits { refusal: true, resolvers, ..Limits::default() });
 }

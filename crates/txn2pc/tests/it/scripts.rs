@@ -23,6 +23,7 @@ use crate::{
 type BoxError = Box<dyn Error>;
 
 enum Actor {
+    /// A coordinator, and whether its outcome has been printed.
     Client(Box<Coordinator>, bool),
     Resolver(Box<Resolver>),
 }
@@ -41,11 +42,11 @@ fn describe_request(request: &ShardRequest) -> &'static str {
         ShardRequest::Command(_, Command::Decide(decisions))
             if decisions.iter().all(|decision| decision.commit) =>
         {
-            "committed"
+            "commit"
         }
-        ShardRequest::Command(_, Command::Decide(_)) => "aborted",
-        ShardRequest::Command(_, Command::Fence { .. }) => "never prepare it",
-        ShardRequest::Query(..) => "what do you know?",
+        ShardRequest::Command(_, Command::Decide(_)) => "abort",
+        ShardRequest::Command(_, Command::Fence { .. }) => "fence",
+        ShardRequest::Query(..) => "status",
         _ => "?",
     }
 }
@@ -54,7 +55,7 @@ fn describe_result(result: &RequestResult) -> String {
     let vote = |(shard, vote): &(ShardId, Vote)| match vote {
         Vote::Yes(_) => format!("{shard} votes yes"),
         Vote::No(reason) => format!("{shard} votes no: {reason}"),
-        other => format!("{shard} says {other:?}"),
+        other => format!("{shard} replies {other:?}"),
     };
     match result {
         RequestResult::Reply(ShardReply::Response(Response::Votes(votes))) => {
@@ -81,7 +82,7 @@ impl ScriptRunner {
         self.output.push('\n');
     }
 
-    /// Starts a coordinator, as in `begin t1 take 0a 5 give 1b 5`.
+    /// Starts a coordinator, as in `begin t1 debit 0a 5 credit 1b 5`.
     fn begin(&mut self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<(), BoxError> {
         let number = self.txns.len() as u64 + 1;
         let id = id(number, 1);
@@ -92,8 +93,8 @@ impl ScriptRunner {
             let mut value = || args.next_pos().map(str::to_owned).ok_or("a value");
             ops.push(match verb.as_str() {
                 "put" => (key, Op::Put(Bytes::from(value()?))),
-                "give" => (key, Op::Add { delta: value()?.parse()?, min: 0, max: 1000 }),
-                "take" => {
+                "credit" => (key, Op::Add { delta: value()?.parse()?, min: 0, max: 1000 }),
+                "debit" => {
                     let amount: i64 = value()?.parse()?;
                     (key, Op::Add { delta: -amount, min: 0, max: 1000 })
                 }
@@ -135,9 +136,9 @@ impl ScriptRunner {
             Actor::Resolver(driver) => driver.on_result(request_id, result, &by_owner),
         };
         let acknowledgment = acknowledgment.map(|outcome| match outcome {
-            Outcome::Committed(results) => format!("{name}'s client hears: committed {results:?}"),
-            Outcome::Aborted(reason) => format!("{name}'s client hears: aborted, {reason}"),
-            other => format!("{name}'s client hears: {other:?}"),
+            Outcome::Committed(results) => format!("{name} outcome: committed {results:?}"),
+            Outcome::Aborted(reason) => format!("{name} outcome: aborted, {reason}"),
+            other => format!("{name} outcome: {other:?}"),
         });
         requests.extend(more);
         self.print(&format!("{prefix}: {reply}"));
@@ -162,7 +163,7 @@ impl Runner for ScriptRunner {
                 }
             }
             "run" => while self.deliver_next(&name)? {},
-            "die" => drop(self.actors.remove(&name)),
+            "crash" => drop(self.actors.remove(&name)),
             "resolve" => {
                 let txn = args.next_pos().ok_or("missing transaction")?;
                 let (id, shards, _) = self.txns.get(txn).ok_or("no such transaction")?.clone();
@@ -170,9 +171,9 @@ impl Runner for ScriptRunner {
                 let requests = resolver.start(&|shards| self.harness.group_by_owner(shards));
                 self.actors.insert(name, (Actor::Resolver(Box::new(resolver)), requests));
             }
-            "late" => {
+            "replay" => {
                 let (.., first) = self.txns.get(&name).ok_or("no such transaction")?.clone();
-                let prefix = format!("{name}, long ago: {}", describe_request(&first));
+                let prefix = format!("{name} replayed: {}", describe_request(&first));
                 let result = self.harness.route(first);
                 self.print(&format!("{prefix}: {}", describe_result(&result)));
             }
@@ -196,7 +197,7 @@ impl Runner for ScriptRunner {
             "read" => {
                 let value = self.harness.value(&name);
                 let text = value.map(|value| String::from_utf8_lossy(&value).into_owned());
-                self.print(&format!("{name} is {}", text.unwrap_or_else(|| "not there".into())));
+                self.print(&format!("{name} is {}", text.unwrap_or_else(|| "missing".into())));
             }
             other => return Err(format!("unknown command {other}").into()),
         }

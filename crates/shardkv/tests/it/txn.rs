@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kvpaxos::{MAX_VALUE, Version};
 use lockmgr::Token;
 
-use shardkv::plan::{Plan, Write, plan};
+use shardkv::txn::{Plan, Write, plan};
 use shardkv::{AbortReason, Compare, MiniTransaction, Op, OpResult, ReadResult};
 
 use crate::fixture::b;
@@ -94,10 +94,7 @@ fn failing_operation_aborts_whole_transaction() {
     assert_eq!(planned(&[], &[("a", add(3, 0, 9))]), Err(AbortReason::NotANumber(b("a"))));
     assert!(planned(&[], &[("n", Op::Token(Token(7)))]).is_ok());
     assert_eq!(planned(&[], &[("n", Op::Token(Token(6)))]), Err(AbortReason::StaleToken(b("n"))));
-    assert!(
-        planned(&[], &[("a missing key counts as 0", add(3, 0, 9))]).is_ok(),
-        "what is not there is 0"
-    );
+    assert!(planned(&[], &[("x", add(3, 0, 9))]).is_ok(), "a missing key counts as 0");
     let long = Bytes::from(vec![b'x'; MAX_VALUE - 2]);
     let ops = [("a", Op::Append(long.clone()))];
     assert_eq!(planned(&[], &ops), Err(AbortReason::TooLarge));
