@@ -26,8 +26,9 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
 pub(crate) async fn quickstart(synod: &Path) -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
     let mut nodes = Processes::new(dir.path(), 3, 1)?.with_program(synod);
-    println!("{}", cluster::start(&mut nodes, 1).await?);
-    let (connections, recorder) = (cluster::connect(&nodes, 1), Recorder::new());
+    println!("{}", cluster::start(&mut nodes, 1, None).await?);
+    let connections = cluster::connect(&nodes, 1);
+    let recorder = Recorder::new();
     let [mut first, mut second] =
         [1, 2].map(|seed| RecordingClient::new(&recorder, &connections, seed));
 

@@ -29,6 +29,9 @@ use crate::{
 };
 
 /// Builds the definition of the whole command line.
+///
+/// The key/value commands get their connection flags here, because the shell reuses their
+/// definitions without those flags.
 #[must_use]
 pub fn command() -> Command {
     let store_flags = StoreFlags::augment_args(Command::default());
@@ -41,17 +44,7 @@ pub fn command() -> Command {
 /// Run, query and test a durable, linearizable key/value store on Multi-Paxos.
 #[derive(Parser)]
 #[command(name = "synod", version, arg_required_else_help = true)]
-#[command(after_help = "\
-Begin with:
-  synod demo                           shards that move, a killed leader, a verdict
-  synod demo --layer pb                a primary and a backup, and every line between them cut
-  synod help VERB                      what a verb does, with examples
-
-Results go to standard output, narration to standard error. NO_COLOR is honoured, and SYNOD_LOG
-says what is logged.
-
-Exit codes: 0 ok, 1 a check failed, 2 usage, 3 not found, 4 refused (certainly not done),
-5 outcome unknown (may have happened), 6 environment (certainly nothing done), 7 storage failure.")]
+#[command(after_help = HELP)]
 pub(crate) struct Cli {
     /// Set the output format [default: table on a terminal, otherwise plain].
     #[arg(short, long, global = true, env = "SYNOD_OUTPUT", value_name = "FORMAT")]
@@ -136,6 +129,18 @@ pub(crate) enum CliCommand {
         verbose: bool,
     },
 }
+
+const HELP: &str = "\
+Getting started:
+  synod demo                           run a sharded store through crashes and partitions
+  synod demo --layer pb                do the same with a primary/backup store
+  synod help COMMAND                   show a command's flags and examples
+
+Results go to standard output; progress and errors go to standard error. NO_COLOR disables colors,
+and SYNOD_LOG sets the log filter.
+
+Exit codes: 0 success, 1 check failed, 2 usage error, 3 not found, 4 refused (not applied),
+5 outcome unknown, 6 environment error (not applied), 7 storage failure.";
 
 const COMPLETIONS_HELP: &str = "\
 Examples:

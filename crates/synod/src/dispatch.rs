@@ -49,7 +49,7 @@ fn run() -> Result<(), CliError> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let limit = maximum.map_or(OPEN_FILE_LIMIT, |maximum| maximum.min(OPEN_FILE_LIMIT));
     if current.is_some_and(|current| current < limit) {
-        // With the old limit a node merely accepts fewer connections.
+        // A failure is harmless: the node just accepts fewer connections.
         let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(limit), maximum });
     }
 
@@ -66,7 +66,6 @@ fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
     let block_on = |command: Pin<&mut dyn Future<Output = _>>| runtime.block_on(command);
     let cli = Cli::from_arg_matches(matches).map_err(CliError::usage)?;
     let format = output::resolve_format(cli.output);
-    let globals = (cli.store, format);
     match cli.command {
         CliCommand::Init(flags) => node::init(&flags, format),
         CliCommand::Kv(flags) => block_on(pin!(node::run_kv(&flags, format))),
@@ -79,21 +78,21 @@ fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
         CliCommand::KeyValue(command) => {
             let (_, flags) = matches.subcommand().expect("a command was parsed");
             let store_flags = StoreFlags::from_arg_matches(flags).map_err(CliError::usage)?;
-            block_on(pin!(kv::run(command, &store_flags, globals)))
+            block_on(pin!(kv::run(command, &store_flags, cli.store, format)))
         }
         CliCommand::Txn(flags) => block_on(pin!(txn::run(&flags, format))),
-        CliCommand::Shell(flags) => block_on(pin!(shell::run(&flags, globals))),
-        CliCommand::Load(flags) => block_on(pin!(load::run(&flags, globals))),
-        CliCommand::Status(flags) => block_on(pin!(status::run(&flags, globals))),
+        CliCommand::Shell(flags) => block_on(pin!(shell::run(&flags, cli.store, format))),
+        CliCommand::Load(flags) => block_on(pin!(load::run(&flags, cli.store, format))),
+        CliCommand::Status(flags) => block_on(pin!(status::run(&flags, cli.store, format))),
         CliCommand::Wal(flags) => wal::run(&flags, format),
-        CliCommand::Snapshot(flags) => block_on(pin!(snapshot::run(&flags, globals))),
+        CliCommand::Snapshot(flags) => block_on(pin!(snapshot::run(&flags, cli.store, format))),
         CliCommand::Check(flags) => {
             let CheckCommand::History { file, html } = flags.command;
             check::check_history(&file, html.as_deref(), format)
         }
-        CliCommand::Bench(flags) => block_on(pin!(bench::run(&flags, globals))),
+        CliCommand::Bench(flags) => block_on(pin!(bench::run(&flags, cli.store, format))),
         CliCommand::Demo(flags) => block_on(pin!(demo::run(&flags, format))),
-        CliCommand::Chaos(flags) => block_on(pin!(chaos::run(&flags, globals))),
+        CliCommand::Chaos(flags) => block_on(pin!(chaos::run(&flags, cli.store, format))),
         CliCommand::Completions { shell } => cli::print_completions(shell),
         CliCommand::Version { verbose } => cli::print_version(verbose, format),
     }

@@ -73,7 +73,8 @@ pub(crate) fn value_name(value: &impl ValueEnum) -> String {
 pub(crate) struct TestbedFlags {
     /// Run this many single-key clients. A sharded store also gets half as many transaction
     /// clients.
-    #[arg(long, env = "SYNOD_CLIENTS", default_value_t = 16, value_parser = value_parser!(u16).range(1..))]
+    #[arg(long, env = "SYNOD_CLIENTS", default_value_t = 16)]
+    #[arg(value_parser = value_parser!(u16).range(1..))]
     pub(crate) clients: u16,
     /// Use this seed for all random choices.
     #[arg(long, env = "SYNOD_SEED")]

@@ -17,9 +17,19 @@ use crate::{
 };
 
 /// The name of the membership file in a data directory. Part of the disk format.
+///
+/// The file holds one line, such as `a shardmaster of the nodes 1, 2, 3`.
 const FILE_NAME: &str = "company";
 /// The text between the service name and the node ids in the membership file.
 const MEMBERS_SEPARATOR: &str = " of the nodes ";
+
+// The service names in the membership file. Part of the disk format.
+pub(crate) const KV_SERVICE: &str = "map";
+pub(crate) const SHARDMASTER_SERVICE: &str = "shardmaster";
+pub(crate) const SHARD_SERVICE: &str = "part of a sharded map";
+pub(crate) const LOCKS_SERVICE: &str = "lock service";
+pub(crate) const VIEW_SERVICE: &str = "view service";
+pub(crate) const PB_SERVICE: &str = "primary/backup server";
 
 /// Records the service and the ids of `peers` in `dir`, or checks them against the existing record.
 /// Addresses may change between starts.

@@ -230,7 +230,7 @@ impl Client {
             Some(map) => map,
             None => client.store().latest_map().await?,
         };
-        // A transaction within one group needs no two-phase commit. An outdated map only costs time.
+        // A transaction within one group needs no two-phase commit. A stale map only costs time.
         let mut groups: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
         for pair in pairs {
             let shard = map.shard_of(&pair.0);
@@ -272,14 +272,19 @@ impl Client {
                     let value = read.value.filter(|_| projection == Projection::Values);
                     Entry { key, version: read.version, value }
                 };
-                let (store, mut shard, mut from) = (client.store(), 0, None);
+                let store = client.store();
+                let mut shard = 0;
+                let mut from = None;
                 let shards = store.latest_map().await?.assignments.len();
                 while usize::from(shard) < shards {
                     let (found, next) = store.scan(ShardId(shard), prefix.clone(), from).await?;
                     if !on_page(found.into_iter().map(entry).collect())? {
                         break;
                     }
-                    (shard, from) = (shard + u16::from(next.is_none()), next);
+                    if next.is_none() {
+                        shard += 1;
+                    }
+                    from = next;
                 }
             }
             Self::Pb(_) => return Err(unsupported_by_pb("scan")),

@@ -1,4 +1,4 @@
-//! A test run on real processes: recorded clients, injected faults, and a verdict.
+//! Runs a local cluster of real processes, injects faults, and checks the recorded client history.
 //!
 //! `synod demo` and `synod chaos` differ only in the faults that they inject into a [`Testbed`].
 
@@ -89,6 +89,7 @@ pub struct Testbed {
     pub(crate) recorder: Rc<Recorder>,
     pub(crate) seed: u64,
     pub(crate) bank: Option<bank::Bank>,
+    /// The number of completed shard moves.
     pub(crate) moves: usize,
     flags: TestbedFlags,
     kills: usize,
@@ -115,14 +116,15 @@ impl Testbed {
             }
         };
         let clock = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        let (seed, recorder) =
-            (flags.seed.unwrap_or(clock.subsec_micros().into()), Recorder::new());
+        let seed = flags.seed.unwrap_or(clock.subsec_micros().into());
+        let recorder = Recorder::new();
         recorder.log(&format!("seed {seed}, {roles}, each a process, data in {}", dir.display()));
         let mut nodes = Processes::with_topology(topology, dir, REPLICAS, 1)?;
         if has_proxy {
             nodes.use_proxy(Duration::ZERO)?;
         }
-        let (connections, flags) = (cluster::connect(&nodes, seed), flags.clone());
+        let connections = cluster::connect(&nodes, seed);
+        let flags = flags.clone();
         let failovers = Vec::new();
         Ok(Self {
             nodes,
@@ -139,8 +141,9 @@ impl Testbed {
 
     /// Starts nodes and clients. A sharded store gets `groups` groups and a bank with `accounts`.
     pub(crate) async fn start(&mut self, groups: u32, accounts: u64) -> Result<Workload, CliError> {
-        let (recorder, clients) = (&self.recorder, u64::from(self.flags.clients));
-        recorder.log(&cluster::start(&mut self.nodes, groups).await?);
+        let recorder = &self.recorder;
+        let clients = u64::from(self.flags.clients);
+        recorder.log(&cluster::start(&mut self.nodes, groups, None).await?);
         if let Connections::Shard(store) = &self.connections {
             let txn_clients = clients.div_ceil(2);
             self.bank =
@@ -204,7 +207,8 @@ impl Testbed {
         let key = key.ok_or_else(|| check_failed(format!("{gid} has no shard")))?;
         let mut probe = Client::new(&self.connections, self.seed, cluster::TIMEOUT);
         probe.get(key.clone()).await?;
-        let (leader, killed_at) = (self.wait_for_leader(gid, None).await?, Instant::now());
+        let leader = self.wait_for_leader(gid, None).await?;
+        let killed_at = Instant::now();
         self.kill(&[leader], &role)?;
         probe.get(key).await.map_err(|error| check_failed(format!("no failover: {error}")))?;
         let elapsed = killed_at.elapsed();

@@ -11,8 +11,10 @@ const BANNED_WORDS: &str = "somebody nobody everybody whoever anybody usher* lib
     house roof room";
 
 /// The verbs that a help text may start with. Add one when you need it.
-const HELP_VERBS: &str = "Build Check Enable Format Kill Measure Pass Print Rewrite Run Search \
-    Start Use";
+const HELP_VERBS: &str = "Acquire Add Advertise Allow Append Build Change Check Connect Continue \
+    Create Delete Enable Exit Format Generate Host Include Inject Inspect Keep Kill List Listen \
+    Load Make Measure Move Pass Print Read Remove Replace Resolve Retry Rewrite Run Save Search \
+    Select Set Show Split Start Sync Take Turn Use Verify Wait Write";
 
 /// Returns the findings for one file, each with its path and line number.
 pub(super) fn check(path: &str, text: &str) -> Vec<String> {

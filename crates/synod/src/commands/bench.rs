@@ -64,6 +64,12 @@ pub(crate) enum WorkloadKind {
     Lock,
 }
 
+impl WorkloadKind {
+    fn is_transactional(self) -> bool {
+        matches!(self, Self::Txn | Self::Bank | Self::Contended)
+    }
+}
+
 /// The point at which a cross-group transaction is acknowledged.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum CommitProtocol {
@@ -81,7 +87,7 @@ pub(crate) struct BenchFlags {
     workload: WorkloadKind,
     /// Measure a running store, given by its replicas or its shardmaster. Writes keys with the
     /// prefix `synod-bench/`, even for the workload `get`.
-    #[arg(long, conflicts_with_all = ["groups", "colocated", "round_trip"])]
+    #[arg(long, conflicts_with_all = ["groups", "shards", "colocated", "round_trip"])]
     peers: Option<Addresses>,
     /// Use this cluster id.
     #[arg(long, env = "SYNOD_CLUSTER", default_value_t = 1)]
@@ -90,24 +96,31 @@ pub(crate) struct BenchFlags {
     // No environment variable: `SYNOD_GROUPS` lists a node's group ids, and this is a count.
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=64))]
     groups: Option<u32>,
+    /// Split the keys of a sharded store into this many shards [default: 256].
+    #[arg(long, value_name = "N", requires = "groups")]
+    #[arg(value_parser = value_parser!(u16).range(1..=i64::from(shardmaster::MAX_SHARDS)))]
+    shards: Option<u16>,
     /// Host all groups on the same three nodes.
     #[arg(long, env = "SYNOD_COLOCATED", value_parser = FalseyValueParser::new())]
     colocated: bool,
     /// Make this percentage of transactions span two groups. By default keys are picked
     /// independently.
-    #[arg(long, env = "SYNOD_CROSS", value_name = "PERCENT", value_parser = value_parser!(u64).range(..=100))]
+    #[arg(long, env = "SYNOD_CROSS", value_name = "PERCENT")]
+    #[arg(value_parser = value_parser!(u64).range(..=100))]
     cross: Option<u64>,
     /// Use this commit protocol [default: votes].
     #[arg(long, env = "SYNOD_COMMIT")]
     commit: Option<CommitProtocol>,
     /// Add this round-trip time to every connection, those of clients included: 2ms.
-    #[arg(long, env = "SYNOD_ROUND_TRIP", default_value = "0ms", value_parser = humantime::parse_duration)]
+    #[arg(long, env = "SYNOD_ROUND_TRIP", default_value = "0ms")]
+    #[arg(value_parser = humantime::parse_duration)]
     round_trip: Duration,
     /// Run primary and backup without a log.
     #[arg(long, env = "SYNOD_IN_MEMORY", value_parser = FalseyValueParser::new())]
     in_memory: bool,
     /// Run this many clients, each with one request in flight.
-    #[arg(long, short, env = "SYNOD_CLIENTS", default_value_t = 64, value_parser = value_parser!(u16).range(1..))]
+    #[arg(long, short, env = "SYNOD_CLIENTS", default_value_t = 64)]
+    #[arg(value_parser = value_parser!(u16).range(1..))]
     clients: u16,
     /// Use this many connections [default: one per 64 clients].
     #[arg(long, env = "SYNOD_CONNECTIONS")]
@@ -116,7 +129,8 @@ pub(crate) struct BenchFlags {
     #[arg(long, env = "SYNOD_SIZE", default_value_t = 256)]
     size: usize,
     /// Use this many keys or locks.
-    #[arg(long, env = "SYNOD_KEYS", default_value_t = 10_000, value_parser = value_parser!(u64).range(1..))]
+    #[arg(long, env = "SYNOD_KEYS", default_value_t = 10_000)]
+    #[arg(value_parser = value_parser!(u64).range(1..))]
     keys: u64,
     /// Measure for this many seconds.
     #[arg(long, env = "SYNOD_SECONDS", default_value = "5", value_parser = parse_seconds)]
@@ -132,19 +146,28 @@ pub(crate) struct BenchFlags {
 /// Runs the benchmark. Fails if any request does.
 pub(crate) async fn run(
     flags: &BenchFlags,
-    (store, format): (StoreKind, Format),
+    store: StoreKind,
+    format: Format,
 ) -> Result<(), CliError> {
     let topology = topology(flags, store)?;
     supervise(None, async |dir| {
         let is_sharded = matches!(topology, Topology::Sharded(_));
         let mut report = run_workload(flags, topology, dir).await?;
         let settings = json!({
-            "verdict": verdict::pass_or_fail(report["errors"] == 0), "seed": flags.seed, "checks": {},
-            "unknown": report["errors"], "max_unavailable_ms": report["max_ms"],
-            "mix": value_name(&flags.workload), "clients": flags.clients, "size": flags.size,
+            "verdict": verdict::pass_or_fail(report["errors"] == 0),
+            "seed": flags.seed,
+            "checks": {},
+            "unknown": report["errors"],
+            "max_unavailable_ms": report["max_ms"],
+            "mix": value_name(&flags.workload),
+            "clients": flags.clients,
+            "size": flags.size,
             "store": value_name(if is_sharded { &StoreKind::Shard } else { &store }),
-            "keys": flags.keys, "colocated": flags.colocated, "in_memory": flags.in_memory,
-            "cross": flags.cross, "commit": value_name(&flags.commit.unwrap_or(CommitProtocol::Votes)),
+            "keys": flags.keys,
+            "colocated": flags.colocated,
+            "in_memory": flags.in_memory,
+            "cross": flags.cross,
+            "commit": value_name(&flags.commit.unwrap_or(CommitProtocol::Votes)),
             "round_trip_ms": flags.round_trip.as_secs_f64() * 1e3,
         });
         for (name, value) in settings.as_object().into_iter().flatten() {
@@ -156,18 +179,20 @@ pub(crate) async fn run(
             format_report(flags, &report)
         })?;
         let first_error = report["first_error"].as_str();
-        first_error.map_or(Ok(()), |error| Err(check_failed(format!("requests failed; the first: {error}"))))
+        first_error.map_or(Ok(()), |error| {
+            Err(check_failed(format!("requests failed; the first: {error}")))
+        })
     })
     .await
 }
 
 /// Returns the topology that the flags describe. Rejects flags that would have no effect.
 fn topology(flags: &BenchFlags, store: StoreKind) -> Result<Topology, CliError> {
-    let is_txn =
-        matches!(flags.workload, WorkloadKind::Txn | WorkloadKind::Bank | WorkloadKind::Contended);
+    let is_txn = flags.workload.is_transactional();
     let is_sharded =
         store == StoreKind::Shard || is_txn || flags.groups.is_some() || flags.colocated;
-    let (is_pb, is_lock) = (store == StoreKind::Pb, flags.workload == WorkloadKind::Lock);
+    let is_pb = store == StoreKind::Pb;
+    let is_lock = flags.workload == WorkloadKind::Lock;
     let can_cross = matches!(flags.workload, WorkloadKind::Txn | WorkloadKind::Bank);
     let conflicts = [
         (is_pb && is_sharded, "a primary/backup store has no groups and no transactions"),
@@ -201,21 +226,24 @@ async fn run_workload(
         nodes.use_proxy(flags.round_trip)?;
     }
     if flags.peers.is_none() {
-        cluster::start(&mut nodes, flags.groups.unwrap_or(DEFAULT_GROUPS)).await?;
+        cluster::start(&mut nodes, flags.groups.unwrap_or(DEFAULT_GROUPS), flags.shards).await?;
     }
     let endpoints = flags.peers.clone().unwrap_or_else(|| nodes.endpoints());
     let connection_count =
         flags.connections.unwrap_or(flags.clients.div_ceil(CLIENTS_PER_CONNECTION));
     let seeds = (0..connection_count.max(1)).map(|number| flags.seed ^ u64::from(number));
-    let (client_numbers, durations) = (0..u64::from(flags.clients), (flags.warmup, flags.seconds));
+    let client_numbers = 0..u64::from(flags.clients);
+    let durations = (flags.warmup, flags.seconds);
     if flags.workload == WorkloadKind::Lock {
-        let (cluster, mut clients) = (flags.cluster, Vec::new());
+        let cluster = flags.cluster;
+        let mut clients = Vec::new();
         let connect = |seed| {
             lockmgr::Connections::new(Arc::new(TcpNetwork), cluster, endpoints.0.clone(), seed)
         };
         let connections: Vec<_> = seeds.map(connect).collect();
         for (number, connections) in client_numbers.zip(connections.into_iter().cycle()) {
-            let (mut rng, lock_count) = (Rng::new(flags.seed).fork(number), flags.keys);
+            let mut rng = Rng::new(flags.seed).fork(number);
+            let lock_count = flags.keys;
             let options = OwnerOptions::session(REQUEST_TIMEOUT);
             let session =
                 Session::open(connections, options, REQUEST_TIMEOUT, rng.next_u64()).await?;
@@ -239,7 +267,8 @@ async fn run_workload(
     let workload = Rc::new(Workload::new(flags, map)?);
     let mut setup_tasks = JoinSet::new();
     for (number, connections) in client_numbers.zip(connections.iter().cycle()) {
-        let (workload, mut rng) = (Rc::clone(&workload), Rng::new(flags.seed).fork(number));
+        let workload = Rc::clone(&workload);
+        let mut rng = Rng::new(flags.seed).fork(number);
         let mut client = Client::new(connections, rng.next_u64(), REQUEST_TIMEOUT);
         setup_tasks.spawn_local(async move {
             workload.prepare(&mut client, number).await?;
@@ -249,6 +278,7 @@ async fn run_workload(
     let clients = setup_tasks.join_all().await.into_iter().collect::<Result<_, CliError>>()?;
     let mut report = measure(clients, durations, &nodes.pids()).await?;
     report["groups"] = workload.map.as_ref().map_or(1, |map| map.groups.len()).into();
+    report["shards"] = workload.map.as_ref().map(|map| map.shards().count()).into();
     Ok(report)
 }
 
@@ -281,11 +311,13 @@ impl Workload {
             }
         }
         let mut weights = Vec::new();
-        for rank in (1..=flags.keys).take_while(|_| flags.workload == WorkloadKind::Contended) {
-            weights.push(weights.last().unwrap_or(&0.0) + (rank as f64).powf(-ZIPF_EXPONENT));
+        if flags.workload == WorkloadKind::Contended {
+            for rank in 1..=flags.keys {
+                weights.push(weights.last().unwrap_or(&0.0) + (rank as f64).powf(-ZIPF_EXPONENT));
+            }
         }
-        let (value, keys_by_group) =
-            (vec![b'v'; flags.size].into(), by_group.into_values().collect());
+        let value = vec![b'v'; flags.size].into();
+        let keys_by_group = by_group.into_values().collect();
         Ok(Self { flags: flags.clone(), value, map, keys_by_group, weights })
     }
 
@@ -305,27 +337,23 @@ impl Workload {
 
     /// Sends one request and returns its kind.
     async fn request(&self, client: &mut Client, rng: &mut Rng) -> Result<&'static str, CliError> {
-        let (kind, value) = (self.flags.workload, self.value.clone());
-        if let (
-            Client::Shard(client),
-            WorkloadKind::Txn | WorkloadKind::Bank | WorkloadKind::Contended,
-        ) = (&*client, kind)
+        let kind = self.flags.workload;
+        let value = self.value.clone();
+        if let Client::Shard(client) = client
+            && kind.is_transactional()
         {
             return Box::pin(self.transaction(client, rng)).await;
         }
         let key = key(kind, rng.below(self.flags.keys));
-        match kind {
-            WorkloadKind::Append => client.append(key, value).await.map(|_| "append"),
-            WorkloadKind::Get | WorkloadKind::Mixed
-                if kind == WorkloadKind::Get || rng.chance(500) =>
-            {
-                client
-                    .get(key)
-                    .await?
-                    .map(|_| "get")
-                    .ok_or_else(|| check_failed("a key is missing"))
-            }
-            _ => client.put(key, value).await.map(|_| "put"),
+        if kind == WorkloadKind::Append {
+            client.append(key, value).await?;
+            Ok("append")
+        } else if kind == WorkloadKind::Get || (kind == WorkloadKind::Mixed && rng.chance(500)) {
+            client.get(key).await?.ok_or_else(|| check_failed("a key is missing"))?;
+            Ok("get")
+        } else {
+            client.put(key, value).await?;
+            Ok("put")
         }
     }
 
@@ -381,12 +409,13 @@ fn format_report(flags: &BenchFlags, report: &Value) -> String {
         .map(|name| report[name].as_f64().unwrap_or_default());
     let [servers, client] = ["server_cpu_us_per_op", "client_cpu_us_per_op"]
         .map(|name| report[name].as_f64().map_or("unknown".into(), |us| format!("{us:.1} us")));
-    let (kind, BenchFlags { clients, size, .. }, errors) =
-        (value_name(&flags.workload), flags, &report["errors"]);
+    let kind = value_name(&flags.workload);
+    let BenchFlags { clients, size, .. } = flags;
+    let errors = &report["errors"];
     format!(
-        "{kind}: {rate:.0}/s with {clients} clients of {size} bytes; p50 {p50:.2} ms, p90 {p90:.2}, \
-         p99 {p99:.2}, max {max:.2}; {errors} errors\n\
-         processor time per operation: servers {servers}, client {client}"
+        "{kind}: {rate:.0}/s with {clients} clients and {size}-byte values; p50 {p50:.2} ms, \
+         p90 {p90:.2}, p99 {p99:.2}, max {max:.2}; {errors} errors\n\
+         CPU time per operation: servers {servers}, client {client}"
     )
 }
 

@@ -40,7 +40,8 @@ pub(crate) struct ChaosFlags {
 /// Runs the chaos test. Fails if it is interrupted or a check fails.
 pub(crate) async fn run(
     flags: &ChaosFlags,
-    (store, format): (StoreKind, Format),
+    store: StoreKind,
+    format: Format,
 ) -> Result<(), CliError> {
     if store == StoreKind::Pb {
         return Err(store::unsupported_by_pb("chaos"));
@@ -48,7 +49,8 @@ pub(crate) async fn run(
     supervise(flags.testbed.dir.as_deref(), async |dir| {
         let mut testbed = Testbed::new(store, &flags.testbed, dir, false)?;
         let workload = testbed.start(GROUPS, ACCOUNTS).await?;
-        let (connections, recorder) = (testbed.connections.clone(), testbed.recorder.clone());
+        let connections = testbed.connections.clone();
+        let recorder = testbed.recorder.clone();
         let end = Instant::now() + Duration::from_secs(flags.seconds.into());
         let moves = move_shards(&connections, &recorder, testbed.seed, end);
         testbed.moves = tokio::try_join!(moves, kill_nodes(&mut testbed, end))?.0;
@@ -58,7 +60,8 @@ pub(crate) async fn run(
     .await
 }
 
-/// Kills and restarts nodes until `end`, at least once. One is down at a time, so majorities remain.
+/// Kills and restarts nodes until `end`, at least once. Only one node is down at a time, so every
+/// group keeps its majority.
 async fn kill_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliError> {
     let mut rng = Rng::new(testbed.seed).fork(0xC4A05);
     let random_duration = |rng: &mut Rng, (low, high)| Duration::from_millis(rng.range(low, high));
@@ -91,11 +94,12 @@ async fn move_shards(
     end: Instant,
 ) -> Result<usize, CliError> {
     let Connections::Shard(store) = connections else { return Ok(0) };
-    let (mut rng, mut moves) = (Rng::new(seed).fork(0x407E), 0);
+    let mut rng = Rng::new(seed).fork(0x407E);
+    let mut moves = 0;
     let mut map = cluster::shard_map(store).await?;
     while Instant::now() < end {
-        let (shard, started) =
-            (ShardId(rng.below(map.assignments.len() as u64) as u16), Instant::now());
+        let shard = ShardId(rng.below(map.assignments.len() as u64) as u16);
+        let started = Instant::now();
         let to = Gid(map.owner(shard).0 % GROUPS + 1);
         map = cluster::reconfigure(store, Change::Move(shard, to)).await?;
         let elapsed_ms = started.elapsed().as_millis();
@@ -108,6 +112,6 @@ async fn move_shards(
 
 pub(crate) const HELP: &str = "\
 Examples:
-  synod chaos                                    a minute of it
-  synod chaos --store shard                      and shards move all the time
+  synod chaos                                    kill nodes of one group for a minute
+  synod chaos --store shard                      also move shards and run transactions
   synod chaos --seconds 10 --seed 7 --history run.jsonl";

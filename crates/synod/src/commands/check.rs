@@ -77,9 +77,7 @@ pub(crate) fn check_history(
         eprintln!("{violation}");
     }
     if report.is_vacuous() && txn_verdict == TxnVerdict::Ok(0) {
-        eprintln!(
-            "the check is vacuous: no result in this history depends on the order of operations"
-        );
+        eprintln!("the check is vacuous: the history has no result to check");
     }
     match format {
         Format::Json => output::print_json(&json!({
@@ -89,8 +87,7 @@ pub(crate) fn check_history(
             "checks": {"linearizable": verdict, "serializable": serializable},
         }))?,
         Format::Table | Format::Plain => output::print_line(format!(
-            "linearizable: {verdict} ({} operations on {} keys, {} unknown, {} constrain the \
-             order){}",
+            "linearizable: {verdict} ({} operations on {} keys, {} unknown, {} checked reads){}",
             counts.operations,
             counts.keys,
             counts.unknown,
@@ -124,5 +121,5 @@ Examples:
   synod check history run.jsonl -o json
   synod check history run.jsonl --html run.html
 
-It ends with 0 if one order explains every answer, and with 1 if none does, if none was found in
-time, or if nothing in the history could have been wrong.";
+Exits with 0 if the history passes. Exits with 1 if it has a violation, if the check times out,
+or if it has no result to check.";

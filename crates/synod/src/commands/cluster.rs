@@ -214,23 +214,19 @@ struct Admin {
 
 impl Admin {
     /// Changes the configuration and, with `wait`, waits until every group has installed it.
-    async fn reconfigure(&mut self, reconfigure: Change, wait: bool) -> Result<(), CliError> {
-        let draining = match &reconfigure {
+    async fn reconfigure(&mut self, change: Change, wait: bool) -> Result<(), CliError> {
+        let draining = match &change {
             Change::Leave(gids) if wait => gids.clone(),
             _ => BTreeSet::new(),
         };
-        let num = match self.master.change(reconfigure).await {
+        let num = match self.master.change(change).await {
             Err(shardmaster::Error::Refused(Refusal::NoSuchGroup(gid))) if !draining.is_empty() => {
                 self.find_leave_config(&draining, gid).await?
             }
             result => result?,
         };
-        if wait
-            && !self
-                .master
-                .wait_until_installed(num, self.master.timeout.max(INSTALL_TIMEOUT))
-                .await?
-        {
+        let timeout = self.master.timeout.max(INSTALL_TIMEOUT);
+        if wait && !self.master.wait_until_installed(num, timeout).await? {
             let message =
                 format!("{num} is committed but not yet installed: see synod cluster members");
             return Err(CliError::new(Exit::Unknown, message));
@@ -271,7 +267,8 @@ impl Admin {
     /// Checks that a group has a leader, consists of `peers`, and does not belong to another
     /// shardmaster.
     async fn check_can_join(&mut self, gid: Gid, peers: &Addresses) -> Result<(), CliError> {
-        let (group, timeout) = (self.store.group_at(gid, peers.0.clone()), self.master.timeout);
+        let group = self.store.group_at(gid, peers.0.clone());
+        let timeout = self.master.timeout;
         let deadline = Instant::now() + timeout;
         // Only the leader's status lists the other voters.
         let leader = loop {
@@ -315,16 +312,23 @@ impl Admin {
 
     async fn print_members(&mut self) -> Result<(), CliError> {
         let overview = self.master.overview().await?;
-        let (map, mut rows) = (&overview.map, Vec::new());
+        let map = &overview.map;
+        let mut rows = Vec::new();
         for gid in map.groups.keys().copied().chain(overview.draining_groups()) {
             let installed = overview.installed.get(&gid).map_or(0, |num| num.0);
             let ops_per_second = overview.load.get(&gid).copied().unwrap_or_default();
             let nodes = map.members(gid).into_iter().flatten();
             let nodes =
                 Vec::from_iter(nodes.map(|(id, addr)| format!("{}={addr}", id.0))).join(",");
-            let (shards, has_left) = (map.shards_of(gid).count(), !map.groups.contains_key(&gid));
+            let shards = map.shards_of(gid).count();
+            let has_left = !map.groups.contains_key(&gid);
             let object = json!({
-                "group": gid.0, "shards": shards, "left": has_left, "installed_config": installed, "ops_per_second": ops_per_second, "nodes": nodes,
+                "group": gid.0,
+                "shards": shards,
+                "left": has_left,
+                "installed_config": installed,
+                "ops_per_second": ops_per_second,
+                "nodes": nodes,
             });
             output::print_result(self.format, &object, "", "")?;
             rows.push(row![gid.0, shards, has_left, installed, ops_per_second, nodes]);
@@ -371,29 +375,29 @@ Examples:
   synod cluster members --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
   SYNOD_MASTER=1=127.0.0.1:7001 synod cluster members -o json
 
-HAS is the latest configuration of which a group has everything; WORK its operations a second. A group that
-has left stays on the list for as long as others need it.";
+INSTALLED is the latest configuration whose shards the group has all received. A group that has
+left is listed until its shards have migrated.";
 
 const JOIN_HELP: &str = "\
 Example:
   synod cluster join --group 1 --peers 11=127.0.0.1:7011,12=127.0.0.1:7012,13=127.0.0.1:7013 --wait
 
-A group that cannot be reached is not let in.";
+The group must be running and have a leader.";
 
 const LEAVE_HELP: &str = "\
 Example:
   synod cluster leave --group 1 --drain
 
-Without --drain it returns at once, and the group's nodes are still needed for a while. Whoever was
-interrupted while it waited may give the same command again; if it says then that there is no such group,
-nobody needs it any more.";
+Without --drain the command returns immediately, and the group's nodes must keep running until
+its shards have migrated. An interrupted --drain can be repeated. If it then reports that the
+group does not exist, the nodes are no longer needed.";
 
 const MOVE_HELP: &str = "\
 Examples:
   synod cluster move --shard 7 --group 2 --wait
   synod cluster move --key user/ada --group 2
 
-A later join or leave may move it again.";
+A later join or leave may move the shard again.";
 
 const CONFIG_HELP: &str = "\
 Examples:
@@ -406,11 +410,12 @@ Examples:
   synod cluster rebalance
   synod cluster rebalance --automatic on
 
-At most four parts are moved at a time, only if one group has had more than 1.25 times the average work for
-half a minute, at most every half minute, and none back to where it was within five minutes.";
+Shards move only after a group's load has exceeded 1.25 times the average for 30 seconds. At
+most four shards move every 30 seconds, and none returns to its previous group within five
+minutes.";
 
 const INIT_HELP: &str = "\
 Example:
-  synod cluster found --shards 1024
+  synod cluster init --shards 1024
 
-Whoever never says this has 256 parts.";
+This command is optional: the default is 256 shards.";

@@ -38,7 +38,8 @@ pub(crate) struct DemoFlags {
     #[arg(long, env = "SYNOD_NO_SHELL", value_parser = FalseyValueParser::new())]
     no_shell: bool,
     /// Wait this long between two events.
-    #[arg(long, env = "SYNOD_PAUSE", default_value = "1500ms", value_parser = humantime::parse_duration)]
+    #[arg(long, env = "SYNOD_PAUSE", default_value = "1500ms")]
+    #[arg(value_parser = humantime::parse_duration)]
     pause: Duration,
     #[command(flatten)]
     testbed: TestbedFlags,
@@ -48,6 +49,7 @@ pub(crate) struct DemoFlags {
 pub(crate) async fn run(flags: &DemoFlags, format: Format) -> Result<(), CliError> {
     supervise(flags.testbed.dir.as_deref(), async |dir| {
         let mut testbed = Testbed::new(flags.layer, &flags.testbed, dir, true)?;
+        // The last group joins during the demo.
         let workload = testbed.start(GROUPS - 1, ACCOUNTS).await?;
         let connections = testbed.connections.clone();
         let mut demo = Demo { testbed: &mut testbed, pause: flags.pause };
@@ -58,7 +60,8 @@ pub(crate) async fn run(flags: &DemoFlags, format: Format) -> Result<(), CliErro
             Connections::Shard(store) => demo.run_shard_faults(store).await?,
         }
         demo.pause().await;
-        let (layer, pause) = (value_name(&flags.layer), flags.pause.as_millis());
+        let layer = value_name(&flags.layer);
+        let pause = flags.pause.as_millis();
         let command = format!("demo --no-shell --layer {layer} --pause {pause}ms");
         testbed.finish(workload, &command, format).await?;
         if !flags.no_shell && std::io::stdin().is_terminal() {
@@ -83,7 +86,7 @@ async fn open_shell(nodes: &Processes, layer: StoreKind, format: Format) -> Resu
     let command = format!("shell --cluster {} {address}", nodes.cluster);
     eprintln!("$ synod {command} --store {}", value_name(&layer));
     let flags = ShellFlags::try_parse_from(command.split(' ')).map_err(check_failed)?;
-    shell::run(&flags, (layer, format)).await
+    shell::run(&flags, layer, format).await
 }
 
 /// The fault sequences, one for each kind of store.

@@ -54,7 +54,8 @@ pub(crate) enum KvCommand {
     #[command(after_help = MSET_HELP)]
     Mset {
         /// Set each KEY to the VALUE that follows it.
-        #[arg(required = true, num_args = 2.., value_names = ["KEY", "VALUE"], allow_negative_numbers = true)]
+        #[arg(required = true, num_args = 2.., value_names = ["KEY", "VALUE"])]
+        #[arg(allow_negative_numbers = true)]
         pairs: Vec<String>,
     },
     /// List all keys, or those with a prefix.
@@ -94,7 +95,7 @@ pub(crate) struct CasCondition {
     #[arg(long, env = "SYNOD_IF_VALUE", value_name = "OLD", allow_hyphen_values = true)]
     if_value: Option<String>,
     /// Write only if the key has this version.
-    #[arg(long = "if-version", id = "version", env = "SYNOD_IF_VERSION")]
+    #[arg(long, value_name = "VERSION", env = "SYNOD_IF_VERSION")]
     if_version: Option<u64>,
     /// Write only if the key does not exist.
     #[arg(long, env = "SYNOD_IF_ABSENT", value_parser = FalseyValueParser::new())]
@@ -105,7 +106,8 @@ pub(crate) struct CasCondition {
 pub(crate) async fn run(
     command: KvCommand,
     store_flags: &StoreFlags,
-    (store, format): (StoreKind, Format),
+    store: StoreKind,
+    format: Format,
 ) -> Result<(), CliError> {
     let mut client = StoreAddr::from_flags(store, store_flags)?.client(store_flags.timeout());
     let mut input = None;
@@ -175,7 +177,7 @@ pub(crate) async fn execute(
             pairs
                 .iter()
                 .zip(versions)
-                .try_for_each(|([key, _], new)| print_written(key, new, format))
+                .try_for_each(|([key, _], version)| print_written(key, version, format))
         }
         KvCommand::Scan(flags) => scan(client, flags, format).await,
     }
@@ -211,7 +213,8 @@ async fn mget(client: &mut Client, keys: Vec<String>, format: Format) -> Result<
 
 async fn scan(client: &mut Client, flags: ScanFlags, format: Format) -> Result<(), CliError> {
     let projection = if flags.keys_only { Projection::Keys } else { Projection::Values };
-    let (mut remaining, mut ambiguous) = (flags.limit.unwrap_or(usize::MAX), 0);
+    let mut remaining = flags.limit.unwrap_or(usize::MAX);
+    let mut ambiguous = 0;
     let mut on_page = |mut page: Vec<Entry>| {
         page.truncate(remaining);
         remaining -= page.len();
@@ -263,54 +266,53 @@ Examples:
   synod get greeting -o json           with its version, for cas --if-version
   synod --store pb get greeting --view 127.0.0.1:7100
 
-Piped, the value is written as it is, with a line's end behind it.";
+Plain output is the unescaped value, followed by a newline.";
 
 const DELETE_HELP: &str = "\
 Example:
-  synod delete greeting                ends with 3 if it was not there";
+  synod delete greeting                exits with 3 if the key does not exist";
 
 const PUT_HELP: &str = "\
 Examples:
   synod put greeting \"good morning\"
   synod put picture - < picture.png
 
-What it prints is the key's new version; a primary/backup store has none. A value that begins with a dash and is no number stands
-behind --, as in: synod put greeting -- --hello--";
+Prints the key's new version, except in a primary/backup store. Put -- before a non-numeric
+value that starts with a dash: synod put greeting -- --hello--";
 
 const APPEND_HELP: &str = "\
 Example:
   synod append greeting \", all\"
 
-Repeating it after exit code 5 may add it twice: look first, with synod get.";
+After exit code 5 (outcome unknown), check with synod get: a retry may append twice.";
 
 const MGET_HELP: &str = "\
 Examples:
   synod mget user/1 user/2
   synod mget user/1 user/2 -o json
 
-All values are of one moment. Piped, each is a line of key, tab, value. A key that is not there is
-named on standard error, and the exit code is 3.";
+Plain output has lines of key, tab, value. Missing keys are reported on standard error, with
+exit code 3.";
 
 const MSET_HELP: &str = "\
 Example:
   synod mset user/1 ada user/2 grace
 
-All of them are set at one moment, or none. What it prints is the new version of each, in order.
-What begins with a dash and is no number stands behind --.";
+Prints the new versions in order. Put -- before non-numeric arguments that start with a dash.";
 
 const SCAN_HELP: &str = "\
 Examples:
-  synod scan-all --prefix user/ --limit 10
-  synod scan-all -o json > dump.jsonl          then: synod load dump.jsonl --format json
+  synod scan --prefix user/ --limit 10
+  synod scan -o json > dump.jsonl          then: synod load dump.jsonl --format json
 
-Keys come in no order. It is no picture of one moment: a key that comes or goes meanwhile may be
-shown or not, and while keys are deleted one may be shown twice. Piped, each is a line of key, tab,
-value; JSON keeps apart what holds tabs or line ends.";
+A scan is unordered and is not a consistent snapshot. It may miss keys that are created or
+deleted concurrently, and concurrent deletes may cause a key to be listed twice. Plain output
+has lines of key, tab, value; use -o json if the data contains tabs or newlines.";
 
 const CAS_HELP: &str = "\
 Examples:
-  synod cas lock mine --absent         only if nobody holds it
-  synod cas greeting hello --expect \"good morning\"
+  synod cas lock mine --if-absent
+  synod cas greeting hello --if-value \"good morning\"
   synod cas greeting hello --if-version 7
 
-It ends with 4 if something else was there: then nothing was done.";
+Exits with 4 (not applied) if the comparison fails.";

@@ -61,14 +61,17 @@ type Batch = Vec<(Bytes, Bytes)>;
 
 pub(crate) async fn run(
     flags: &LoadFlags,
-    (kind, format): (StoreKind, Format),
+    kind: StoreKind,
+    format: Format,
 ) -> Result<(), CliError> {
     if kind == StoreKind::Pb {
         return Err(store::unsupported_by_pb("load"));
     }
-    let (start, seed) = (Instant::now(), u64::from(std::process::id()) << 16);
+    let start = Instant::now();
+    let seed = u64::from(std::process::id()) << 16;
     let connections = StoreAddr::from_flags(kind, &flags.store_flags)?.connect(seed);
-    let (mut writers, mut queues) = (JoinSet::new(), Vec::new());
+    let mut writers = JoinSet::new();
+    let mut queues = Vec::new();
     for number in 0..flags.clients {
         let (queue, batches) = mpsc::channel(MAX_QUEUED_BATCHES);
         let client =
@@ -76,7 +79,8 @@ pub(crate) async fn run(
         writers.spawn(write_batches(client, batches));
         queues.push(queue);
     }
-    let (file, input_format) = (flags.file.clone(), flags.format);
+    let file = flags.file.clone();
+    let input_format = flags.format;
     let reader =
         std::thread::Builder::new().spawn(move || read_batches(&file, input_format, &queues))?;
     let mut lines = 0;
@@ -146,8 +150,8 @@ fn read_batches(
                 }
             },
         };
-        let (client, size) =
-            (crc32c::crc32c(&key) as usize % queues.len(), key.len() + value.len());
+        let client = crc32c::crc32c(&key) as usize % queues.len();
+        let size = key.len() + value.len();
         let (batch, bytes) = &mut pending[client];
         if batch.len() == MAX_BATCH_LINES || *bytes + size > MAX_BATCH_BYTES {
             send(client, mem::take(batch))?;

@@ -18,6 +18,7 @@ use crate::{
     config::Addresses,
     error::{CliError, Exit},
     flags::Format,
+    membership,
     output::{self, row},
 };
 
@@ -94,9 +95,10 @@ pub(crate) struct WithFlags {
 pub(crate) async fn run(flags: &LockFlags, format: Format) -> Result<(), CliError> {
     match &flags.command {
         LockCommand::Serve(ServeFlags { replica, policy }) => {
-            let (paxos_config, config, storage, peers) = replica.open("lock service")?;
+            let (paxos_config, config, storage, network) =
+                replica.open(membership::LOCKS_SERVICE)?;
             let server =
-                lockmgr::server::open(paxos_config, config, storage, peers, *policy).await?;
+                lockmgr::server::open(paxos_config, config, storage, network, *policy).await?;
             replica.node.run_until_signal(replica.id, server.with_handle(()), format).await
         }
         LockCommand::With(with) => run_with(with, format).await,
@@ -160,8 +162,12 @@ fn lock_rows(lock: &LockView) -> Vec<Vec<String>> {
 
 fn lock_to_json(lock: &LockView) -> Value {
     let holders = lock.holders.iter().map(|holder| {
-        json!({"session": holder.owner.to_string(), "mode": holder.mode, "expired": holder.is_expired,
-            "token": holder.token.map(|token| token.0.to_string())})
+        json!({
+            "session": holder.owner.to_string(),
+            "mode": holder.mode,
+            "expired": holder.is_expired,
+            "token": holder.token.map(|token| token.0.to_string()),
+        })
     });
     let queue = lock.queue.iter().map(|waiter| {
         let blockers: Value = waiter.blockers.iter().map(ToString::to_string).collect();
@@ -193,23 +199,27 @@ impl Signals {
     ) -> Result<T, CliError> {
         tokio::select! {
             result = call => Ok(result?),
-            exit = self.next() => Err(CliError::new(exit, "stopped while waiting for the lock service")),
+            exit = self.next() => {
+                Err(CliError::new(exit, "stopped while waiting for the lock service"))
+            }
         }
     }
 }
 
-/// Runs `synod lock with`: opens a session, runs the command under the lock, and closes the session.
+/// Runs `synod lock with`: opens a session, runs the command under the lock, and cleans up.
 async fn run_with(flags: &WithFlags, format: Format) -> Result<(), CliError> {
-    let (terminate, interrupt) = (SignalKind::terminate(), SignalKind::interrupt());
+    let terminate = SignalKind::terminate();
+    let interrupt = SignalKind::interrupt();
     let mut signals = Signals { terminate: signal(terminate)?, interrupt: signal(interrupt)? };
     let options =
         OwnerOptions { lock_delay: flags.lock_delay, ..OwnerOptions::session(flags.lease) };
-    let (timeout, seed) =
-        (Duration::from_millis(flags.endpoints.timeout), std::process::id().into());
+    let timeout = Duration::from_millis(flags.endpoints.timeout);
+    let seed = std::process::id().into();
     let session = signals
         .interruptible(Session::open(connect(&flags.endpoints), options, timeout, seed))
         .await?;
-    let (name, outcome) = (&flags.name, run_locked(&session, flags, &mut signals).await);
+    let name = &flags.name;
+    let outcome = run_locked(&session, flags, &mut signals).await;
     if signals.interruptible(session.close()).await.is_err() {
         eprintln!(
             "synod: cannot close the session: `{name}` may be locked until its lease expires"
@@ -237,7 +247,8 @@ async fn run_locked(
     flags: &WithFlags,
     signals: &mut Signals,
 ) -> Result<(i32, Option<String>), CliError> {
-    let (name, program) = (flags.name.as_str(), &flags.command[0]);
+    let name = flags.name.as_str();
+    let program = &flags.command[0];
     let locks = vec![LockSpec::new(name, flags.mode)];
     let grants = match flags.wait {
         Duration::ZERO => signals.interruptible(session.try_acquire(locks)).await?,
@@ -256,10 +267,11 @@ async fn run_locked(
     let mut exited = tokio::task::spawn_blocking(move || child.wait());
     let mut reported = None;
     let status = loop {
+        let is_unconfirmed = reported == Some(LockLoss::Unconfirmed);
         let loss = tokio::select! {
             status = &mut exited => break status.map_err(std::io::Error::from)??,
             loss = session.wait_for_loss(), if reported.is_none() => loss,
-            loss = session.wait_for_confirmed_loss(), if reported == Some(LockLoss::Unconfirmed) => loss,
+            loss = session.wait_for_confirmed_loss(), if is_unconfirmed => loss,
             _ = signals.next() => {
                 eprintln!("synod: `{name}` stays locked until the command ends");
                 continue;
@@ -289,16 +301,17 @@ Examples:
 
 const SERVE_HELP: &str = "\
 Example:
-  synod lock serve --id 1 --data data/locks-1 --peers 1=127.0.0.1:7201,2=127.0.0.1:7202,3=127.0.0.1:7203
+  synod lock serve --id 1 --data data/locks-1 \\
+      --peers 1=127.0.0.1:7201,2=127.0.0.1:7202,3=127.0.0.1:7203
 
-Locks, sessions and tokens survive restarts. A service of three replicas stays available while one is
-down. A replica runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
+Locks, sessions and tokens survive restarts. A service of three replicas stays available while
+one is down. A replica runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
 
 const WITH_HELP: &str = "\
 Example:
   synod lock with printer --mode S --wait 5m --locks 1=127.0.0.1:7200 -- lp letter.ps
 
-The command gets SYNOD_LOCK_NAME, SYNOD_LOCK_SESSION and the fencing token SYNOD_LOCK_TOKEN. Its exit
-code is passed on. If the lock is lost, a warning is printed and the command keeps running; exit code
-0 then becomes 5. While the command runs, SIGTERM, SIGHUP and Ctrl-C do not release the lock. Before
-that, SIGTERM and Ctrl-C cancel the request (exit codes 143 and 130).";
+The command gets SYNOD_LOCK_NAME, SYNOD_LOCK_SESSION and the fencing token SYNOD_LOCK_TOKEN. Its
+exit code is passed on. If the lock is lost, a warning is printed and the command keeps running;
+exit code 0 then becomes 5. While the command runs, SIGTERM, SIGHUP and Ctrl-C do not release
+the lock. Before that, SIGTERM and Ctrl-C cancel the request (exit codes 143 and 130).";

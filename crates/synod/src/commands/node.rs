@@ -133,7 +133,9 @@ fn create_data_dir(data: &Path, cluster: u64, id: NodeId) -> Result<(), CliError
 }
 
 pub(crate) fn init(flags: &InitFlags, format: Format) -> Result<(), CliError> {
-    let (id, cluster, data) = (flags.id, flags.cluster, flags.data.display().to_string());
+    let id = flags.id;
+    let cluster = flags.cluster;
+    let data = flags.data.display().to_string();
     create_data_dir(&flags.data, cluster, NodeId(id))?;
     eprintln!("created node {id} of cluster {cluster}; start it with --data {data}");
     let object = json!({"node": id, "cluster": cluster.to_string(), "data": data});
@@ -210,8 +212,9 @@ impl ReplicaFlags {
         Ok(paxos_config)
     }
 
-    fn peer_config(&self, seed: u64) -> NetworkConfig {
-        let (cluster, addrs) = (self.node.cluster, self.peers.0.clone());
+    fn network_config(&self, seed: u64) -> NetworkConfig {
+        let cluster = self.node.cluster;
+        let addrs = self.peers.0.clone();
         NetworkConfig { network: Arc::new(TcpNetwork), cluster, me: NodeId(self.id), addrs, seed }
     }
 
@@ -221,41 +224,45 @@ impl ReplicaFlags {
         &self,
         service: &str,
     ) -> Result<(paxos::Config, Config, Storage, NetworkConfig), CliError> {
-        let (id, paxos_config) = (NodeId(self.id), self.paxos_config()?);
+        let id = NodeId(self.id);
+        let paxos_config = self.paxos_config()?;
         let data = self.node.data_dir(id)?;
         let storage = Storage::open(data, self.node.cluster, id, wal::Config::default())?;
         membership::claim_replica(data, service, &self.peers)?;
-        let (mut config, peers) = (Config::new(id), self.peer_config(storage.seed));
+        let mut config = Config::new(id);
+        let network = self.network_config(storage.seed);
         config.snapshot_bytes = self.snapshot_bytes.unwrap_or(config.snapshot_bytes);
-        Ok((paxos_config, config, storage, peers))
+        Ok((paxos_config, config, storage, network))
     }
 }
 
 pub(crate) async fn run_kv(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
-    let (paxos_config, config, storage, peers) = flags.open("map")?;
-    let server = kvpaxos::server::open(paxos_config, config, storage, peers).await?;
+    let (paxos_config, config, storage, network) = flags.open(membership::KV_SERVICE)?;
+    let server = kvpaxos::server::open(paxos_config, config, storage, network).await?;
     flags.node.run_until_signal(flags.id, server.with_handle(()), format).await
 }
 
 pub(crate) async fn run_master(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
-    let (paxos_config, config, storage, peers) = flags.open("shardmaster")?;
+    let (paxos_config, config, storage, network) = flags.open(membership::SHARDMASTER_SERVICE)?;
     let initial_state =
         shardmaster::ShardMaster::new(shardmaster::Scheme::default(), shardmaster::DEFAULT_SHARDS);
     let server =
-        shardmaster::server::open(paxos_config, config, storage, peers, initial_state).await?;
+        shardmaster::server::open(paxos_config, config, storage, network, initial_state).await?;
     flags.node.run_until_signal(flags.id, server, format).await
 }
 
 pub(crate) async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), CliError> {
     let ShardFlags { replica, groups, master } = flags;
-    let (id, cluster, paxos_config) =
-        (NodeId(replica.id), replica.node.cluster, replica.paxos_config()?);
-    let (data, groups) = (replica.node.data_dir(id)?, groups.iter().copied().map(Gid).collect());
+    let id = NodeId(replica.id);
+    let cluster = replica.node.cluster;
+    let paxos_config = replica.paxos_config()?;
+    let data = replica.node.data_dir(id)?;
+    let groups = groups.iter().copied().map(Gid).collect();
     let storages = Storage::open_shared(data, cluster, id, wal::Config::default(), &groups)?;
-    membership::claim_replica(data, "part of a sharded map", &replica.peers)?;
+    membership::claim_replica(data, membership::SHARD_SERVICE, &replica.peers)?;
     let seed = storages.first().map_or(0, |storage| storage.seed);
     let options = shardkv::server::NodeOptions {
-        network_config: replica.peer_config(seed),
+        network_config: replica.network_config(seed),
         master: shardmaster::Connections::new(
             Arc::new(TcpNetwork),
             cluster,
@@ -270,10 +277,12 @@ pub(crate) async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), 
 }
 
 pub(crate) async fn run_view(flags: &ViewFlags, format: Format) -> Result<(), CliError> {
-    let (me, cluster, addr) = (SERVICE_NODE, flags.node.cluster, flags.listen.0.clone());
+    let me = SERVICE_NODE;
+    let cluster = flags.node.cluster;
+    let addr = flags.listen.0.clone();
     let data = flags.node.data_dir(me)?;
     let storage = Storage::open(data, cluster, me, Default::default())?;
-    membership::claim(data, "view service")?;
+    membership::claim(data, membership::VIEW_SERVICE)?;
     let options =
         viewservice::NodeOptions { network: Arc::new(TcpNetwork), cluster, me, addr, storage };
     let server = viewservice::server::open(options).await?;
@@ -281,7 +290,9 @@ pub(crate) async fn run_view(flags: &ViewFlags, format: Format) -> Result<(), Cl
 }
 
 pub(crate) async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliError> {
-    let (id, node, cluster) = (NodeId(flags.id), &flags.node, flags.node.cluster);
+    let id = NodeId(flags.id);
+    let node = &flags.node;
+    let cluster = flags.node.cluster;
     let advertised = flags.advertise.as_ref().unwrap_or(&flags.listen).0.as_str();
     if advertised.parse().is_ok_and(|addr: SocketAddr| addr.ip().to_canonical().is_unspecified()) {
         return Err(CliError::usage(format!("peers cannot reach {advertised}: set --advertise")));
@@ -289,7 +300,7 @@ pub(crate) async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliErr
     let storage = if flags.durable {
         let data = node.data_dir(id)?;
         let storage = Storage::open(data, cluster, id, wal::Config::default())?;
-        membership::claim(data, "primary/backup server")?;
+        membership::claim(data, membership::PB_SERVICE)?;
         storage
     } else if node.data.is_some() || node.bootstrap {
         return Err(CliError::usage("--data and --bootstrap need --durable"));
@@ -298,7 +309,8 @@ pub(crate) async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliErr
         Storage::in_memory(u64::from(std::process::id()) << 16 | u64::from(id.0))
     };
     let advertise = flags.advertise.as_ref().map_or(String::new(), |addr| addr.0.to_string());
-    let (addr, view_addr) = (flags.listen.0.clone(), flags.view.0.clone());
+    let addr = flags.listen.0.clone();
+    let view_addr = flags.view.0.clone();
     let options =
         pbservice::NodeOptions { network: Arc::new(TcpNetwork), cluster, addr, view_addr, storage };
     let server = pbservice::server::open(pbservice::Config::new(id, advertise), options).await?;
@@ -309,10 +321,12 @@ pub(crate) async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliErr
     }
 }
 
+/// Prints a line whenever a primary/backup server changes its role or view.
 async fn report_role_changes(flags: &PbFlags, handle: ReplicaHandle) -> Infallible {
     let connections =
         Connections::new(Arc::new(TcpNetwork), flags.node.cluster, flags.view.0.clone(), 1);
-    let (start, mut last_text) = (Instant::now(), String::new());
+    let start = Instant::now();
+    let mut last_text = String::new();
     loop {
         sleep(REPORT_INTERVAL).await;
         let Ok(Reply::Status(status)) = handle.request(None, Request::Status).await else {
@@ -332,6 +346,7 @@ async fn report_role_changes(flags: &PbFlags, handle: ReplicaHandle) -> Infallib
     }
 }
 
+/// Returns the reason why the view service has not registered this server.
 async fn unregistered_reason(id: NodeId, connections: &Connections) -> String {
     let servers = match connections.view_status().await {
         Ok(status) => status.servers,
@@ -355,7 +370,7 @@ Examples:
   synod kv --id 1 --data data/1 --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
   synod kv --config node-1.toml
 
-A settings file:
+A config file:
   id = 1
   data = \"data/1\"
   [peers]
@@ -363,24 +378,29 @@ A settings file:
   2 = \"127.0.0.1:7002\"
   3 = \"127.0.0.1:7003\"
 
-It runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
+The node runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
 
 pub(crate) const MASTER_HELP: &str = "\
 Examples:
   synod init --id 1 --data data/master-1
-  synod master --id 1 --data data/master-1 --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
+  synod master --id 1 --data data/master-1 \\
+      --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
 
-It says which group serves which part of the keys. While it is away everything is served as it was, and
-nothing can be changed. It runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
+The shardmaster assigns shards to groups. While it is down, the groups keep serving their
+shards, but the configuration cannot change.
+
+The node runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
 
 pub(crate) const SHARD_HELP: &str = "\
 Examples:
   synod init --id 11 --data data/11
-  synod shard --id 11 --groups 1 --data data/11 --peers 11=127.0.0.1:7011,12=127.0.0.1:7012,13=127.0.0.1:7013 \\
+  synod shard --id 11 --groups 1 --data data/11 \\
+      --peers 11=127.0.0.1:7011,12=127.0.0.1:7012,13=127.0.0.1:7013 \\
       --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
 
-A group serves nothing until `synod cluster join` has let it in. It runs until SIGTERM or Ctrl-C, or until
-its disk fails (exit code 7).";
+A group serves no keys until it is added with `synod cluster join`.
+
+The node runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
 
 pub(crate) const VIEW_HELP: &str = "\
 Examples:
@@ -388,9 +408,10 @@ Examples:
   synod view --listen 127.0.0.1:7100 --data data/view
   synod --store pb status --view 127.0.0.1:7100
 
-It is node 0 of its installation and keeps every view on disk, so that it can be killed and started
-again at any time: it goes on where it was. While it is away no server takes another's place. It
-runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
+The view service is node 0 of its cluster. It stores each view durably, so it can be restarted
+at any time. While it is down, there is no failover.
+
+The node runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
 
 pub(crate) const PB_HELP: &str = "\
 Examples:
@@ -400,11 +421,11 @@ Examples:
   synod --store pb status --view 127.0.0.1:7100
   synod --store pb put greeting hello --view 127.0.0.1:7100
 
-The first server that comes is primary, the second its backup; more wait to be needed. Without
---durable a server that ends has forgotten everything: what was acknowledged is safe as long as
-the primary or its backup lives. With it both have everything on disk before anybody is told, and
-a pair that lost power together goes on where it was.
+The first server to register becomes the primary, and the second the backup; the rest are
+spares. Without --durable, data is kept in memory and survives as long as the primary or the
+backup does. With --durable, it also survives a crash of both.
 
-It runs until SIGTERM or Ctrl-C. It ends by itself with 6 if a later life of its number took its
-place, and with 7 if its disk fails. While another server under its number lives it waits, and
-says so.";
+A server waits to register while another server with its id is alive. It exits with 6 if a newer
+server with its id replaces it.
+
+The node runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";

@@ -42,6 +42,7 @@ pub(crate) struct ShellFlags {
     store_flags: StoreFlags,
 }
 
+// The commands at the prompt. A doc comment here would become help text.
 #[derive(Parser)]
 #[command(multicall = true, disable_help_flag = true, help_template = "{subcommands}")]
 enum ShellCommand {
@@ -67,10 +68,11 @@ enum ShellCommand {
 /// terminal errors.
 pub(crate) async fn run(
     flags: &ShellFlags,
-    (store, format): (StoreKind, Format),
+    store: StoreKind,
+    format: Format,
 ) -> Result<(), CliError> {
-    let (store_addr, timeout) =
-        (StoreAddr::from_flags(store, &flags.store_flags)?, flags.store_flags.timeout());
+    let store_addr = StoreAddr::from_flags(store, &flags.store_flags)?;
+    let timeout = flags.store_flags.timeout();
     let mut shell =
         Shell { client: store_addr.client(timeout), store_addr, timeout, format, is_timing: false };
     let result = match std::io::stdin().is_terminal() {
@@ -96,13 +98,17 @@ async fn blocking<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) 
 /// Reads lines from standard input until they form a command. Returns an empty string at end of
 /// input.
 fn read_command() -> Result<String, CliError> {
-    let (mut text, mut input) =
-        (String::new(), std::io::stdin().lock().take(MAX_COMMAND_BYTES as u64));
+    let mut text = String::new();
+    let mut input = std::io::stdin().lock().take(MAX_COMMAND_BYTES as u64);
     let mut pending = String::new();
-    // Report a usage error: exit code 6 means "not applied", but earlier commands have already run.
-    while let length @ 1.. = input.read_line(&mut text).map_err(CliError::usage)?
-        && add_line(&mut pending, &text[text.len() - length..]).is_none()
-    {}
+    loop {
+        let line_start = text.len();
+        // Report a usage error: exit code 6 means "not applied", but earlier commands have run.
+        let length = input.read_line(&mut text).map_err(CliError::usage)?;
+        if length == 0 || add_line(&mut pending, &text[line_start..]).is_some() {
+            break;
+        }
+    }
     match text.len() < MAX_COMMAND_BYTES {
         true => Ok(text),
         false => Err(CliError::usage(format!("a command exceeds {MAX_COMMAND_BYTES} bytes"))),
@@ -156,7 +162,8 @@ impl Shell {
     }
 
     async fn run_script(&mut self, keep_going: bool) -> Result<(), CliError> {
-        let (mut line, mut result) = (1, Ok(()));
+        let mut line = 1;
+        let mut result = Ok(());
         while result.is_ok() || keep_going {
             let text = blocking(read_command).await?;
             match self.execute_all(&text).await {
@@ -192,6 +199,7 @@ impl Shell {
                 }
                 Err(help) if !help.use_stderr() => eprintln!("{}", help.to_string().trim_end()),
                 Err(error) => {
+                    // Reduce the clap error to its first paragraph, without the "error:" prefix.
                     let text = error.to_string();
                     let first = text.split("\n\n").next().unwrap_or_default();
                     let message = Vec::from_iter(first.split_whitespace().skip(1)).join(" ");
@@ -208,8 +216,8 @@ impl Shell {
 
 pub(crate) const HELP: &str = "\
 Examples:
-  synod shell                          help lists the commands, Tab completes, Ctrl-D leaves
-  synod shell < script                 a command a line; the first failure ends it
+  synod shell                          help lists the commands, Tab completes, Ctrl-D exits
+  synod shell < script                 run one command per line, up to the first failure
 
 Quotes, backslashes and # work as in a POSIX shell. A line that begins with a space is not saved in
 the history.";

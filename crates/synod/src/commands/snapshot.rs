@@ -109,7 +109,8 @@ pub(crate) struct RestoreFlags {
 /// Runs a subcommand of `synod snapshot`.
 pub(crate) async fn run(
     flags: &SnapshotFlags,
-    (store, format): (StoreKind, Format),
+    store: StoreKind,
+    format: Format,
 ) -> Result<(), CliError> {
     match &flags.command {
         SnapshotCommand::Save(_) if store == StoreKind::Pb => {
@@ -124,6 +125,7 @@ pub(crate) async fn run(
     }
 }
 
+/// The replicated state of a key/value store, including its client sessions.
 type State = Restored<Sessions<Store>>;
 
 /// A verified snapshot of a store, and the cluster that it comes from.
@@ -182,9 +184,12 @@ impl SnapshotExport {
 
     /// Prints a summary of this snapshot, which is stored at `path`.
     fn print_summary(&self, path: &Path, format: Format) -> Result<(), CliError> {
-        let (path, cluster) = (path.display().to_string(), self.cluster.0.to_string());
-        let (slot, checksum) = (self.state.applied.0, format!("{:016x}", self.checksum()));
-        let (keys, sessions) = (self.state.machine.machine().len(), self.state.machine.len());
+        let path = path.display().to_string();
+        let cluster = self.cluster.0.to_string();
+        let slot = self.state.applied.0;
+        let checksum = format!("{:016x}", self.checksum());
+        let keys = self.state.machine.machine().len();
+        let sessions = self.state.machine.len();
         if format == Format::Json {
             return output::print_json(&json!({"path": path, "cluster": cluster, "slot": slot,
                 "keys": keys, "sessions": sessions, "checksum": checksum}));
@@ -238,8 +243,10 @@ fn read_directory(dir: &Path) -> Result<(ClusterId, Vec<u8>), CliError> {
             .ok_or_else(|| corruption_error(dir.display(), NOT_A_KV_STORE))?,
         None => State::initial(Sessions::new(Store::default())),
     };
-    if let Some(log) =
-        log.unwrap_or_default().pop().filter(|_| membership::read_service(dir) == "map")
+    if let Some(log) = log
+        .unwrap_or_default()
+        .pop()
+        .filter(|_| membership::read_service(dir) == membership::KV_SERVICE)
     {
         apply_chosen(&mut state, log, identity.node)?;
     }
@@ -378,7 +385,9 @@ async fn download_chunks(
 
 /// Restores a data directory. Builds it under a temporary name, so that it appears atomically.
 fn restore(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
-    let (export, dir, id) = (SnapshotExport::load(&flags.file)?, &flags.data, flags.id);
+    let export = SnapshotExport::load(&flags.file)?;
+    let dir = &flags.data;
+    let id = flags.id;
     let is_old = |cluster: u64| ClusterId(cluster.into()) == export.cluster;
     // The id must fit into a TOML integer, which is signed.
     let derived = export.checksum() >> 1;

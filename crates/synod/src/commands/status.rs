@@ -25,7 +25,7 @@ pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const REPLICA_COLUMNS: &str =
     "GROUP NODE ROLE BALLOT COMMITTED APPLIED TRUNCATED LAG SNAPSHOT SYNCS BATCH SYNC-US HASH";
 const PB_COLUMNS: &str =
-    "NODE INCARNATION ADDRESS LAST-PING ROLE VIEW KEYS BYTES SESSIONS LAST FORWARDED SYNCS";
+    "NODE INCARNATION ADDRESS LAST-PING ROLE VIEW KEYS BYTES SESSIONS LAST ACKED SYNCS";
 
 /// A one-line summary of a store: `Ok` if it is healthy, otherwise `Err`.
 type Health = Result<String, String>;
@@ -36,10 +36,10 @@ type NodeReport = (Value, Vec<String>);
 
 pub(crate) async fn run(
     store_flags: &StoreFlags,
-    globals: (StoreKind, Format),
+    store: StoreKind,
+    format: Format,
 ) -> Result<(), CliError> {
-    print_status(&StoreAddr::from_flags(globals.0, store_flags)?, store_flags.timeout(), globals.1)
-        .await
+    print_status(&StoreAddr::from_flags(store, store_flags)?, store_flags.timeout(), format).await
 }
 
 /// Prints the status of a store. Waits up to `time_limit` for each node.
@@ -53,7 +53,8 @@ pub(crate) async fn print_status(
             format!("cannot reach {store_addr} ({reason}): is it running, and is --cluster right?");
         CliError::new(Exit::Environment, message)
     };
-    let (mut summary, mut columns) = (json!({}), REPLICA_COLUMNS);
+    let mut summary = json!({});
+    let mut columns = REPLICA_COLUMNS;
     let (health, reports) = match store_addr.connect(1) {
         Connections::Kv(group) => {
             let nodes = replica_statuses(&group, time_limit).await;
@@ -77,16 +78,16 @@ pub(crate) async fn print_status(
         }
         Connections::Pb(store) => {
             let deadline = Instant::now() + time_limit;
-            let views = loop {
+            let view_status = loop {
                 match with_timeout(deadline - Instant::now(), store.view_status()).await {
                     Err(_) if Instant::now() + RETRY_INTERVAL < deadline => {
                         sleep(RETRY_INTERVAL).await
                     }
-                    views => break views.map_err(|reason| unreachable(&reason))?,
+                    view_status => break view_status.map_err(|reason| unreachable(&reason))?,
                 }
             };
-            (summary, columns) = (json!(views), PB_COLUMNS);
-            (pb_health(&views), pb_reports(&store, &views).await)
+            (summary, columns) = (json!(view_status), PB_COLUMNS);
+            (pb_health(&view_status), pb_reports(&store, &view_status).await)
         }
     };
     let (Ok(sentence) | Err(sentence)) = &health;
@@ -152,7 +153,8 @@ fn sharded_health(
     let moved = map.assignments.iter().filter(|assignment| assignment.previous_owner.is_some());
     let moving =
         moved.filter(|assignment| installed.get(&assignment.gid) < Some(&assignment.since)).count();
-    let (moving, mut tolerated) = (format!("shards moving: {moving}"), usize::MAX);
+    let moving = format!("shards moving: {moving}");
+    let mut tolerated = usize::MAX;
     for (gid, nodes) in groups {
         let name = if gid.is_some() { &gid.to_string() } else { "the shardmaster" };
         let unhealthy = |reason| format!("degraded: {name} has {reason}; {moving}");
@@ -166,9 +168,10 @@ fn sharded_health(
 
 fn pb_health(status: &viewservice::Status) -> Health {
     let name = |server: &Server| format!("node {}", server.member.node.0);
-    let (primary, backup) = (status.view.primary.as_ref(), status.view.backup.as_ref());
+    let primary = status.view.primary.as_ref();
+    let backup = status.view.backup.as_ref();
     match (&status.outage, primary.map(name), backup.map(name)) {
-        (Some(stuck), ..) if *stuck != Outage::NoServers => Err(format!("stuck: {stuck}")),
+        (Some(outage), ..) if *outage != Outage::NoServers => Err(format!("not serving: {outage}")),
         (_, None, _) => Err("not serving: no server has registered yet".to_owned()),
         (_, Some(primary), Some(backup)) if status.is_acknowledged => {
             Ok(format!("healthy: {primary} is primary, {backup} is backup; either can fail"))
@@ -197,25 +200,31 @@ fn replica_reports(groups: &[(Gid, ReplicaStatuses)], unnumbered: &str) -> Vec<N
 }
 
 fn replica_row(NodeStatus { replica, log, .. }: &NodeStatus) -> Vec<String> {
-    let (paxos, log) = (&replica.consensus, log.unwrap_or_default());
-    let (committed, applied) = (paxos.committed.0, replica.applied.0);
-    let batch = format!("{:.1}", paxos.batches.1 as f64 / paxos.batches.0.max(1) as f64);
-    let (lag, hash) = (committed.saturating_sub(applied), format!("{:016x}", replica.applied_hash));
+    let paxos = &replica.consensus;
+    let log = log.unwrap_or_default();
+    let committed = paxos.committed.0;
+    let applied = replica.applied.0;
+    let (batches, commands) = paxos.batches;
+    let batch = format!("{:.1}", commands as f64 / batches.max(1) as f64);
+    let lag = committed.saturating_sub(applied);
+    let hash = format!("{:016x}", replica.applied_hash);
     let consensus = row![paxos.role, paxos.ballot, committed, applied, paxos.floor.0, lag];
     [consensus, row![replica.snapshot.0, log.syncs, batch, log.last_sync_us, hash]].concat()
 }
 
 async fn pb_reports(
     store: &pbservice::Connections,
-    views: &viewservice::Status,
+    view_status: &viewservice::Status,
 ) -> Vec<NodeReport> {
     let mut reports = Vec::new();
-    for viewservice::ServerStatus { server, since_last_ping, .. } in &views.servers {
+    for viewservice::ServerStatus { server, since_last_ping, .. } in &view_status.servers {
         store.add_server(server);
-        let (node, addr) = (server.member.node, output::escape_cell(server.addr.as_bytes()));
+        let node = server.member.node;
+        let addr = output::escape_cell(server.addr.as_bytes());
         let status = with_timeout(PROBE_TIMEOUT, store.status(node)).await;
         let details = status.as_ref().map(|status| {
-            let (details, syncs) = (&status.server, status.log.as_ref().map_or(0, |log| log.syncs));
+            let details = &status.server;
+            let syncs = status.log.as_ref().map_or(0, |log| log.syncs);
             let role = format!("{:?}", details.role).to_lowercase();
             let state =
                 row![role, details.view.number, details.keys, details.bytes, details.sessions];
@@ -252,6 +261,6 @@ Examples:
   synod --store pb status --view 127.0.0.1:7100
   synod --store shard status --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
 
-CHOSEN, APPLIED and FLOOR are places in the log: what a majority agreed on, what this node has
-carried out, what it has forgotten. LAG is how far it is behind what it knows to be chosen.
-docs/tools.md explains the columns of a primary/backup store.";
+COMMITTED, APPLIED and TRUNCATED are slots of the node's log, and LAG is COMMITTED minus
+APPLIED. HASH covers all applied commands. docs/operations.md explains the columns of a
+primary/backup store.";

@@ -97,10 +97,9 @@ pub(crate) async fn execute(client: &Client, text: &str, format: Format) -> Resu
         Some(else_ops) => client.run(|txn| run_if_else(txn, script, else_ops)).await,
     };
     let (conditions_held, results) = outcome?;
-    let steps = if conditions_held {
-        &script.then_ops
-    } else {
-        script.else_ops.as_ref().unwrap_or(&script.then_ops)
+    let steps = match &script.else_ops {
+        Some(else_ops) if !conditions_held => else_ops,
+        _ => &script.then_ops,
     };
     print_results(conditions_held, steps, &results, format)
 }
@@ -234,10 +233,15 @@ async fn print_pending(client: &Client, format: Format) -> Result<(), CliError> 
                 txn2pc::TxnHandle { id: txn.id, participants: txn.participants }.to_string();
             let cells =
                 |keys: &[Bytes]| Vec::from_iter(keys.iter().map(|key| output::escape_cell(key)));
-            let (writes, reads) = (cells(&txn.writes), cells(&txn.reads));
+            let writes = cells(&txn.writes);
+            let reads = cells(&txn.reads);
             let blocked = Vec::from_iter(txn.waiters.iter().map(ToString::to_string));
             let object = json!({
-                "transaction": handle, "group": gid.0, "writes": writes, "reads": reads, "blocks": blocked,
+                "transaction": handle,
+                "group": gid.0,
+                "writes": writes,
+                "reads": reads,
+                "blocks": blocked,
             });
             output::print_result(format, &object, "", "")?;
             rows.push(row![handle, gid.0, writes.join(" "), reads.join(" "), blocked.join(" ")]);
@@ -288,15 +292,15 @@ impl Script {
             ["if", condition @ ..] if self.then_ops.is_empty() && self.else_ops.is_none() => {
                 self.compares.push(parse_compare(condition)?);
             }
-            ["conditions must come before all other steps", ..] => {
-                return Err("conditions come before everything else".into());
+            ["if", ..] => {
+                return Err("conditions must come before all other steps".into());
             }
             ["then"] if self.then_ops.is_empty() && self.else_ops.is_none() => {}
             ["else"] if self.else_ops.is_none() && !self.compares.is_empty() => {
                 self.else_ops = Some(Vec::new());
             }
-            ["out of order: expected if, then, else" | "else"] => {
-                return Err("it does not belong here".into());
+            ["then" | "else"] => {
+                return Err("out of order: expected if, then, else".into());
             }
             step => {
                 let step = parse_op(step)?;
@@ -351,23 +355,26 @@ Examples:
     get greeting
   END
 
-Steps: get KEY, put KEY VALUE, append KEY VALUE, delete KEY, add KEY NUMBER [LEAST [MOST]], token KEY TOKEN.
+Steps: get KEY, put KEY VALUE, append KEY VALUE, delete KEY, add KEY NUMBER [MIN [MAX]], token
+KEY TOKEN.
 Conditions: if KEY is VALUE, if KEY version NUMBER, if KEY exists, if KEY absent.
-The keys may be anywhere in the store. If a condition does not hold and there is no else, nothing is done
-and it ends with 4.";
+
+The keys may be in different shards. If a condition fails and there is no else branch, the
+command exits with 4 (not applied).";
 
 const STATUS_HELP: &str = "\
 Example:
   synod txn status 17.4@3,77
 
-It ends with 0 if it was committed, with 4 if it certainly was not, with 5 if it is still open, and with 3
-if nobody knows it: it was never prepared, or it is over and forgotten.";
+Exits with 0 if the transaction committed, 4 if it aborted, and 5 if it is pending. Exits with 3
+if there is no record of it: it was never prepared, or it finished and its record was discarded.";
 
 const RESOLVE_HELP: &str = "\
 Example:
   synod txn resolve 17.4@3,77
 
-It ends as synod txn status does. Whoever waits for the transaction need not do this: the store does it.";
+The exit codes are those of synod txn status. The store resolves a transaction automatically
+when it blocks another request.";
 
 const PENDING_HELP: &str = "\
 Example:

@@ -83,7 +83,8 @@ fn describe_verdict(dir: &Path, report: &Report) -> Result<String, CliError> {
     match &report.verdict {
         Verdict::Clean => Ok("clean".to_owned()),
         Verdict::TornTail { file, offset } => Ok(format!(
-            "torn tail in {file} at byte {offset}: the last batch is incomplete and was not acknowledged"
+            "torn tail in {file} at byte {offset}: the last batch is incomplete and was not \
+             acknowledged"
         )),
         Verdict::Corrupt(corruption) => {
             let hint = "restore the file from a copy, or replace the node";
@@ -96,7 +97,9 @@ fn describe_verdict(dir: &Path, report: &Report) -> Result<String, CliError> {
 fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
     let report = wal::verify_dir(dir).map_err(|error| inspect_error(dir, error))?;
     let Report { identity, segments, unused_segments, position, durable_mark, .. } = report;
-    let (node, cluster, incarnation) = (identity.node.0, identity.cluster.0, identity.incarnation);
+    let node = identity.node.0;
+    let cluster = identity.cluster.0;
+    let incarnation = identity.incarnation;
     let mut lines = vec![
         format!("node {node} of cluster {cluster}, incarnation {incarnation}"),
         format!("segments: {segments} in use, {unused_segments} spare"),
@@ -133,11 +136,19 @@ fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
             ("corrupt", json!({"file": corruption.file, "offset": corruption.offset}))
         }
     };
-    output::print_json(
-        &json!({"verdict": verdict, "location": location, "node": node, "incarnation": incarnation,
-        "cluster": cluster.to_string(), "segments": segments, "spare": unused_segments, "durable": durable_mark,
-        "position": position, "live_bytes": report.live_bytes(), "streams": streams}),
-    )?;
+    output::print_json(&json!({
+        "verdict": verdict,
+        "location": location,
+        "node": node,
+        "incarnation": incarnation,
+        "cluster": cluster.to_string(),
+        "segments": segments,
+        "spare": unused_segments,
+        "durable": durable_mark,
+        "position": position,
+        "live_bytes": report.live_bytes(),
+        "streams": streams,
+    }))?;
     describe_verdict(dir, &report).map(drop)
 }
 
@@ -157,10 +168,10 @@ fn dump(dir: &Path, stream_filter: Option<u32>, format: Format) -> Result<(), Cl
         };
         match format {
             _ if stream_filter.is_some() && stream != stream_filter => Ok(()),
-            Format::Json => {
-                output::print_json(&json!({"file": file, "offset": offset, "stream": stream,
-                "position": position, "durable": durable_mark, "length": length, "content": content}))
-            }
+            Format::Json => output::print_json(&json!({
+                "file": file, "offset": offset, "stream": stream, "position": position,
+                "durable": durable_mark, "length": length, "content": content,
+            })),
             _ => output::print_line(format!(
                 "{file} {offset:>9} {position:>8}  {content:.MAX_RECORD_CHARS$}"
             )),
@@ -180,12 +191,16 @@ fn dump(dir: &Path, stream_filter: Option<u32>, format: Format) -> Result<(), Cl
 /// Decodes a record of the named service and formats it; `None` if it is not such a record.
 fn format_record(service: &str, bytes: &[u8]) -> Option<String> {
     match service {
-        "view service" => Some(format!("{:?}", decode::<viewservice::Record>(bytes).ok()?)),
-        "primary/backup server" => Some(format!("{:?}", decode::<pbservice::Record>(bytes).ok()?)),
-        "map" => format_paxos_record::<Command<kvpaxos::Command>>(bytes),
-        "shardmaster" => format_paxos_record::<Command<shardmaster::Command>>(bytes),
-        "part of a sharded map" => format_paxos_record::<shardkv::Command>(bytes),
-        "lock service" => format_paxos_record::<lockmgr::message::Entry>(bytes),
+        membership::VIEW_SERVICE => {
+            Some(format!("{:?}", decode::<viewservice::Record>(bytes).ok()?))
+        }
+        membership::PB_SERVICE => Some(format!("{:?}", decode::<pbservice::Record>(bytes).ok()?)),
+        membership::KV_SERVICE => format_paxos_record::<Command<kvpaxos::Command>>(bytes),
+        membership::SHARDMASTER_SERVICE => {
+            format_paxos_record::<Command<shardmaster::Command>>(bytes)
+        }
+        membership::SHARD_SERVICE => format_paxos_record::<shardkv::Command>(bytes),
+        membership::LOCKS_SERVICE => format_paxos_record::<lockmgr::message::Entry>(bytes),
         _ => None,
     }
 }
@@ -194,7 +209,7 @@ fn format_record(service: &str, bytes: &[u8]) -> Option<String> {
 fn format_paxos_record<C: Codec + Debug>(bytes: &[u8]) -> Option<String> {
     let (fields, value) = match decode(bytes).ok()? {
         Record::Accepted { ballot, slot, committed, value: Value::Data(value) } => (
-            format!("Accepted {{ ballot: {ballot:?}, slot: {slot:?}, settled: {committed:?}"),
+            format!("Accepted {{ ballot: {ballot:?}, slot: {slot:?}, committed: {committed:?}"),
             value,
         ),
         Record::Learned { slot, value: Value::Data(value) } => {

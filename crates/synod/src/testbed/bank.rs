@@ -77,10 +77,10 @@ impl SharedState {
     /// Adds up all accounts in one consistent read.
     async fn audit(&self, client: &Client, accounts: u64) -> Result<(), CliError> {
         let balances = client.get_many((0..accounts).map(account_key).collect()).await?;
-        let sum =
-            Some(balances.iter().map(|read| parse_balance(read.value.as_deref())).sum::<i64>());
-        self.wrong_sum
-            .update(|first| first.or(sum.filter(|sum| *sum != accounts as i64 * INITIAL_BALANCE)));
+        let sum: i64 = balances.iter().map(|read| parse_balance(read.value.as_deref())).sum();
+        if sum != accounts as i64 * INITIAL_BALANCE && self.wrong_sum.get().is_none() {
+            self.wrong_sum.set(Some(sum));
+        }
         self.audits.update(|count| count + 1);
         Ok(())
     }
@@ -145,7 +145,8 @@ impl Bank {
                 })
                 .await?;
         }
-        let (shared, mut tasks) = (Rc::new(SharedState::default()), JoinSet::new());
+        let shared = Rc::new(SharedState::default());
+        let mut tasks = JoinSet::new();
         for number in 0..workers {
             let worker = TxnWorker {
                 client: Client::new(connections.clone(), seed ^ (number * 6151 + 3)),
@@ -180,8 +181,9 @@ impl Bank {
             let shard = map.shard_of(&key);
             let body =
                 MiniTransaction::single(key, Op::Add { delta, min: i64::MIN, max: i64::MAX });
-            let (first_incomplete, start_ts, participants) =
-                (id.seq, client.store().start_timestamp(), participants.clone());
+            let first_incomplete = id.seq;
+            let start_ts = client.store().start_timestamp();
+            let participants = participants.clone();
             let prepare = Command::Prepare { id, first_incomplete, body, participants, start_ts };
             store.request(ShardRequest::Command(vec![shard], prepare)).await?;
         }
@@ -231,9 +233,9 @@ async fn has_no_prepared_txns(client: &Client) -> bool {
     for gid in map.groups.into_keys() {
         let reply =
             client.store().request(ShardRequest::GroupQuery(gid, Query::PreparedTxns)).await;
-        if !matches!(reply, Ok(ShardReply::QueryResult(QueryResult::PreparedTxns(prepared))) if prepared.is_empty())
-        {
-            return false;
+        match reply {
+            Ok(ShardReply::QueryResult(QueryResult::PreparedTxns(txns))) if txns.is_empty() => {}
+            _ => return false,
         }
     }
     true
@@ -241,7 +243,7 @@ async fn has_no_prepared_txns(client: &Client) -> bool {
 
 async fn run_auditor(client: Client, accounts: u64, shared: Rc<SharedState>) {
     while !shared.is_stopped.get() {
-        // A timeout during a fault is no violation.
+        // A timeout during a fault is not a violation.
         let _ = shared.audit(&client, accounts).await;
         tokio::time::sleep(AUDIT_INTERVAL).await;
     }
@@ -272,7 +274,8 @@ impl TxnWorker {
     }
 
     async fn transfer(&mut self) {
-        let (from, to) = (self.rng.below(self.accounts), self.rng.below(self.accounts));
+        let from = self.rng.below(self.accounts);
+        let to = self.rng.below(self.accounts);
         let amount = 1 + self.rng.below(20) as i64;
         let changes = [(account_key(from), -amount), (account_key(to), amount)];
         let result = if self.rng.chance(INTERACTIVE_PER_MILLE) {

@@ -80,8 +80,12 @@ pub(crate) fn store_addr(nodes: &Processes, peers: Addresses) -> StoreAddr {
 }
 
 /// Starts all nodes, waits until the store is available, and returns a summary. In a sharded store,
-/// groups 1 to `groups` join.
-pub async fn start(nodes: &mut Processes, groups: u32) -> Result<String, CliError> {
+/// groups 1 to `groups` join, and `shards` overrides the default shard count.
+pub async fn start(
+    nodes: &mut Processes,
+    groups: u32,
+    shards: Option<u16>,
+) -> Result<String, CliError> {
     nodes.start_all()?;
     wait_until_up(nodes).await?;
     if nodes.topology == Topology::Locks {
@@ -91,6 +95,10 @@ pub async fn start(nodes: &mut Processes, groups: u32) -> Result<String, CliErro
         Connections::Kv(group) => format!("node {} leads", wait_for_leader(group, None).await?.0),
         Connections::Pb(store) => wait_for_healthy_view(store, None).await?.to_string(),
         Connections::Shard(store) => {
+            if let Some(shards) = shards {
+                let change = Change::SetSharding(shardmaster::Scheme::HashTag, shards);
+                master_client(store).change(change).await?;
+            }
             describe_shard_counts(&reconfigure(store, join_change(nodes, 1..=groups)).await?)
         }
     })
@@ -134,8 +142,9 @@ pub(crate) async fn wait_for_healthy_view(
     except: Option<NodeId>,
 ) -> Result<HealthyView, CliError> {
     let poll = async || {
-        let view = store.view_status().await.ok().filter(|views| views.is_acknowledged)?.view;
-        let (primary, backup) = (view.primary?.member.node, view.backup?.member.node);
+        let view = store.view_status().await.ok().filter(|status| status.is_acknowledged)?.view;
+        let primary = view.primary?.member.node;
+        let backup = view.backup?.member.node;
         if except == Some(primary) || except == Some(backup) {
             return None;
         }
@@ -191,8 +200,8 @@ pub(super) async fn check_replicas_equal(connections: &Connections) -> Result<()
         Connections::Pb(store) => {
             let HealthyView { view, primary, backup } =
                 wait_for_healthy_view(store, None).await.ok()?;
-            let (of_primary, of_backup) =
-                (store.digest(primary).await.ok()?, store.digest(backup).await.ok()?);
+            let of_primary = store.digest(primary).await.ok()?;
+            let of_backup = store.digest(backup).await.ok()?;
             let is_current = [&of_primary, &of_backup]
                 .iter()
                 .all(|digest| digest.view == view && digest.is_complete);
@@ -200,7 +209,8 @@ pub(super) async fn check_replicas_equal(connections: &Connections) -> Result<()
                 .then_some(of_primary.state == of_backup.state)
         }
         Connections::Shard(store) => {
-            let (map, mut is_equal) = (shard_map(store).await.ok()?, true);
+            let map = shard_map(store).await.ok()?;
+            let mut is_equal = true;
             for gid in map.groups.keys() {
                 is_equal &= has_equal_states(&store.group(*gid, &map)).await?;
             }
@@ -223,7 +233,8 @@ async fn has_equal_states<P>(group: &client_service::Connections<P>) -> Option<b
 
 /// Checks that exactly one group serves each shard.
 pub(super) async fn check_one_owner(store: &shardkv::Connections) -> Result<(), CliError> {
-    let (map, mut owners) = (shard_map(store).await?, BTreeMap::new());
+    let map = shard_map(store).await?;
+    let mut owners = BTreeMap::new();
     for gid in map.groups.keys() {
         let mut client = RetryingClient::new(store.group(*gid, &map), 1);
         let reply = client.query(Query::Overview.to_bytes(), TIMEOUT).await;

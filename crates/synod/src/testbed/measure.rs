@@ -70,12 +70,17 @@ pub async fn measure(
     (warmup, duration): (Duration, Duration),
     servers: &[u32],
 ) -> Result<Value, CliError> {
-    let (end, samples) = (Instant::now() + warmup + duration, Rc::<RefCell<Samples>>::default());
+    let end = Instant::now() + warmup + duration;
+    let samples = Rc::<RefCell<Samples>>::default();
     let mut tasks = JoinSet::new();
     for mut request in clients {
         let samples = Rc::clone(&samples);
         tasks.spawn_local(async move {
-            while let Some(sent_at) = Some(Instant::now()).filter(|now| *now < end) {
+            loop {
+                let sent_at = Instant::now();
+                if sent_at >= end {
+                    break;
+                }
                 let result = request().await;
                 let mut samples = samples.borrow_mut();
                 match result {
@@ -93,10 +98,12 @@ pub async fn measure(
         samples.borrow_mut().by_kind.clear();
     }
     let cpu = || [servers, &[std::process::id()]].map(cpu_micros);
-    let (started, cpu_before) = (Instant::now(), cpu());
+    let started = Instant::now();
+    let cpu_before = cpu();
     tokio::time::sleep(duration).await;
     let by_kind = std::mem::take(&mut samples.borrow_mut().by_kind);
-    let (seconds, cpu_after) = (started.elapsed().as_secs_f64(), cpu());
+    let seconds = started.elapsed().as_secs_f64();
+    let cpu_after = cpu();
     tasks.join_all().await;
 
     let Samples { errors, first_error, .. } = samples.take();

@@ -77,7 +77,8 @@ impl Processes {
         };
         let nodes_of = |set| set * NODE_ID_STRIDE + first..=set * NODE_ID_STRIDE + count;
         let peers = free_addresses((0..=last_set).flat_map(nodes_of))?;
-        let (program, dir) = (std::env::current_exe()?, dir.to_owned());
+        let program = std::env::current_exe()?;
+        let dir = dir.to_owned();
         Ok(Self { program, dir, cluster, topology, peers, proxy: None, running: BTreeMap::new() })
     }
 
@@ -145,7 +146,9 @@ impl Processes {
 
     /// Returns the subcommand and flags that run a node in its role.
     fn role_arguments(&self, node: NodeId) -> String {
-        let (id, listen, endpoints) = (node.0, self.addr(node), self.endpoints());
+        let id = node.0;
+        let listen = self.addr(node);
+        let endpoints = self.endpoints();
         let mut peers = self.advertised(&|other| other.0 / NODE_ID_STRIDE == id / NODE_ID_STRIDE);
         peers.0.insert(node, listen.clone());
         let replica = format!("--id {id} --peers {peers}");
@@ -156,10 +159,12 @@ impl Processes {
                 format!("view --listen {listen}")
             }
             Topology::PrimaryBackup { durable } => {
-                let (advertised, view) = (&endpoints.0[&node], &endpoints.0[&SERVICE_NODE]);
+                let advertised = &endpoints.0[&node];
+                let view = &endpoints.0[&SERVICE_NODE];
                 let durable = if durable { "--durable" } else { "" };
                 format!(
-                    "pb --id {id} --listen {listen} --advertise {advertised} --view {view} {durable}"
+                    "pb --id {id} --listen {listen} --advertise {advertised} --view {view} \
+                     {durable}"
                 )
             }
             Topology::Sharded(_) if id < NODE_ID_STRIDE => format!("master {replica}"),
@@ -257,7 +262,8 @@ pub fn free_addresses(nodes: impl IntoIterator<Item = u16>) -> io::Result<Addres
     static CALLS: AtomicU8 = AtomicU8::new(0);
     let [.., high, low] = std::process::id().to_be_bytes();
     let host = Ipv4Addr::new(127, high, low, 2 + CALLS.fetch_add(1, Ordering::Relaxed) % 250);
-    let (mut listeners, mut addresses) = (Vec::new(), BTreeMap::new());
+    let mut listeners = Vec::new();
+    let mut addresses = BTreeMap::new();
     for node in nodes {
         let listener =
             TcpListener::bind((host, 0)).or_else(|_| TcpListener::bind("127.0.0.1:0"))?;

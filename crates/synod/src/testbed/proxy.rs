@@ -47,7 +47,8 @@ impl Proxy {
     /// Starts a proxy for each node, which adds `delay` in each direction.
     pub(crate) fn start(nodes: &Addresses, delay: Duration) -> io::Result<Self> {
         let (partition, mut changes) = watch::channel(Partition::None);
-        let (mut addresses, mut tasks) = (nodes.clone(), Vec::new());
+        let mut addresses = nodes.clone();
+        let mut tasks = Vec::new();
         for (node, addr) in &mut addresses.0 {
             let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
             listener.set_nonblocking(true)?;

@@ -92,7 +92,8 @@ impl Recorder {
     /// overlap.
     #[must_use]
     pub fn new_txn(&self, invoked_at: u64, steps: Vec<TxnStep>) -> Operation {
-        let (id, client) = (Self::allocate_id(&self.next_id), Self::allocate_id(&self.next_client));
+        let id = Self::allocate_id(&self.next_id);
+        let client = Self::allocate_id(&self.next_client);
         Operation::invoked(id, client, invoked_at, Action::Txn { steps })
     }
 

@@ -101,7 +101,9 @@ impl Testbed {
         command: &str,
         format: Format,
     ) -> Result<(), CliError> {
-        let (recorder, seed, clients) = (&self.recorder, self.seed, self.flags.clients);
+        let recorder = &self.recorder;
+        let seed = self.seed;
+        let clients = self.flags.clients;
         let command = format!("synod {command} --clients {clients} --seed {seed}");
         let period = workload.stop().await;
         recorder.log("the clients have stopped; checking");
@@ -125,14 +127,30 @@ impl Testbed {
                 )
             })?;
         }
+        self.print_verdict(&checks, &period, &command, format)
+    }
+
+    /// Prints the results of the checks and the statistics of the run. Fails if a check has failed.
+    fn print_verdict(
+        &self,
+        checks: &[Check],
+        period: &Range<u64>,
+        command: &str,
+        format: Format,
+    ) -> Result<(), CliError> {
+        let recorder = &self.recorder;
+        let seed = self.seed;
+        let clients = self.flags.clients;
         let has_passed = checks.iter().all(|(_, _, result)| result.is_ok());
         let [transfers, interactive, audits] =
             self.bank.as_ref().map_or([None; 3], |bank| bank.counts().map(Some));
         let operations = recorder.operations();
         let unknown = operations.iter().filter(|op| op.outcome == Outcome::Unknown).count();
-        let gap_ms = longest_gap(&recorder.ack_times(), &period) as f64 / 1e6;
-        let (ops, seconds) = (operations.len(), (period.end - period.start) as f64 / 1e9);
-        let (kills, leader_kills) = (self.kills, self.failovers.len());
+        let gap_ms = longest_gap(&recorder.ack_times(), period) as f64 / 1e6;
+        let ops = operations.len();
+        let seconds = (period.end - period.start) as f64 / 1e9;
+        let kills = self.kills;
+        let leader_kills = self.failovers.len();
         let failovers = Latencies::new(self.failovers.clone());
         let [p50, p99, max] = [0.5, 0.99, 1.0].map(|quantile| failovers.quantile_ms(quantile));
         let mut lines = Vec::new();
@@ -141,6 +159,7 @@ impl Testbed {
                 .iter()
                 .map(|(name, _, result)| (*name, pass_or_fail(result.is_ok())))
                 .collect();
+            let is_dir_kept = self.flags.dir.is_some() || !has_passed;
             let report = json!({
                 "verdict": pass_or_fail(has_passed), "seed": seed, "ops": ops, "unknown": unknown,
                 "max_unavailable_ms": gap_ms, "checks": checks, "seconds": seconds,
@@ -148,12 +167,13 @@ impl Testbed {
                 "failover_ms": { "p50": p50, "p99": p99, "max": max },
                 "transfers": transfers, "interactive_transfers": interactive, "audits": audits,
                 "moves": self.moves, "repeat": command,
-                "dir": (self.flags.dir.is_some() || !has_passed).then(|| self.nodes.dir.to_string_lossy()),
+                "dir": is_dir_kept.then(|| self.nodes.dir.to_string_lossy()),
             });
             lines.push(report.to_string());
         } else {
-            for (name, property, result) in &checks {
-                let (name, result) = (name.replace('_', " "), colored_verdict(result.is_ok()));
+            for (name, property, result) in checks {
+                let name = name.replace('_', " ");
+                let result = colored_verdict(result.is_ok());
                 lines.push(format!("  {name:<16}{result}  {property}"));
             }
             if let Some((transfers, audits)) = transfers.zip(audits) {

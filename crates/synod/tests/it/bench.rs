@@ -63,8 +63,9 @@ fn primary_backup_and_lock_workloads_run() {
 
 #[test]
 fn cross_flag_sets_share_of_cross_group_transactions() {
-    let report = bench("bank --groups 2 --cross 50", 20);
+    let report = bench("bank --groups 2 --shards 8 --cross 50", 20);
     assert_eq!(report["groups"], 2);
+    assert_eq!(report["shards"], 8);
     assert_eq!(kinds(&report), ["cross_group", "one_group"]);
     assert_eq!(kinds(&bench("txn --colocated --cross 0", 20)), ["one_group"]);
 }
@@ -112,7 +113,8 @@ fn histogram_rounds_up_to_two_digits() {
 
 #[tokio::test]
 async fn failure_after_measurement_window_counts_as_error() {
-    let (duration, mut is_first) = (Duration::from_secs(1), true);
+    let duration = Duration::from_secs(1);
+    let mut is_first = true;
     let client = async move || {
         if std::mem::take(&mut is_first) {
             return Ok("put");

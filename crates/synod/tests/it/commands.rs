@@ -17,11 +17,11 @@ fn commands_print_plain_text_and_json() {
     assert_eq!(store.run_json("append a 2")["version"], version(1));
     assert_eq!(store.run_ok("get a"), "-12");
     assert_eq!(store.run_json("get a"), json!({"key": "a", "value": "-12", "version": version(1)}));
-    assert_fails(&store.run("cas a 4 --expect x"), 4, "the comparison failed");
-    assert_fails(&store.run("cas a 4 --absent"), 4, "the comparison failed");
-    assert_eq!(store.run_ok("cas a 4 --expect -12"), version(2));
+    assert_fails(&store.run("cas a 4 --if-value x"), 4, "the comparison failed");
+    assert_fails(&store.run("cas a 4 --if-absent"), 4, "the comparison failed");
+    assert_eq!(store.run_ok("cas a 4 --if-value -12"), version(2));
     assert_eq!(store.run_ok(&format!("cas a 5 --if-version {}", version(2))), version(3));
-    assert_eq!(store.run_json("cas b 6 --absent")["version"], version(4));
+    assert_eq!(store.run_json("cas b 6 --if-absent")["version"], version(4));
     assert_eq!(store.run_ok("mset c 7 d 8"), format!("{}\n{}", version(5), version(6)));
     assert_eq!(
         store.run_json("mset c 'ö\n\x1b[2J' d 9"),
@@ -32,16 +32,16 @@ fn commands_print_plain_text_and_json() {
     assert_eq!(store.run_json("mget d a")["value"], "5");
     assert!(store.run_ok("mget c -o table").starts_with(r"c = ö\n\u{1b}[2J "));
     let missing = store.run("mget x a y -o json");
-    assert_fails(&missing, 3, r#"no key "x", "y""#);
+    assert_fails(&missing, 3, r#"key not found: "x", "y""#);
     assert_eq!(json_lines(&stdout(&missing))[0], json!({"key": "x", "value": null}));
-    assert_eq!(store.run_ok("scan-all --prefix b"), "b\t6");
-    assert_eq!(store.run_ok("scan-all --limit 2 --keys-only").len(), "a\nb".len());
+    assert_eq!(store.run_ok("scan --prefix b"), "b\t6");
+    assert_eq!(store.run_ok("scan --limit 2 --keys-only").len(), "a\nb".len());
     assert_eq!(store.run_ok("delete a"), "");
     assert_eq!(store.run_json("delete b")["deleted"], true);
     check_limits(&store, kvpaxos::MAX_VALUE);
 
     // As in `synod scan | head`: a closed pipe is not an error.
-    let mut scan = store.command("scan-all");
+    let mut scan = store.command("scan");
     let mut scan = scan.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     drop(scan.stdout.take());
     let output = scan.wait_with_output().unwrap();
@@ -51,8 +51,8 @@ fn commands_print_plain_text_and_json() {
 /// Checks the errors that all stores share: missing keys, size limits and a wrong cluster id. The
 /// key `a` must not exist.
 pub(crate) fn check_limits(store: &TestCluster, max_value: usize) {
-    assert_fails(&store.run("get a"), 3, "there is no key");
-    assert_fails(&store.run("delete a"), 3, "there is no key");
+    assert_fails(&store.run("get a"), 3, "key not found");
+    assert_fails(&store.run("delete a"), 3, "key not found");
     for (excess, exit) in [(0, 0), (1, 4)] {
         assert_eq!(exit_code(&store.run(&format!("put {} v", "k".repeat(1024 + excess)))), exit);
         assert_eq!(
@@ -60,8 +60,8 @@ pub(crate) fn check_limits(store: &TestCluster, max_value: usize) {
             exit
         );
     }
-    assert_fails(&store.run("append long v"), 4, "it did not happen");
-    assert_fails(&store.run("put long v --cluster 9 --timeout 300"), 6, "it did not happen");
+    assert_fails(&store.run("append long v"), 4, "not applied");
+    assert_fails(&store.run("put long v --cluster 9 --timeout 300"), 6, "not applied");
     assert_eq!(store.run_ok("get long").len(), max_value);
 }
 
@@ -69,7 +69,8 @@ pub(crate) fn check_limits(store: &TestCluster, max_value: usize) {
 fn status_is_colored_only_if_terminal_allows() {
     let store = TestCluster::kv();
     store.wait_for_status("leads, 3 of 3 nodes up, 1 more can fail");
-    let (text, json) = (store.run_ok("status"), json_lines(&store.run_ok("status -o json")));
+    let text = store.run_ok("status");
+    let json = json_lines(&store.run_ok("status -o json"));
     assert!(text.starts_with("healthy: node ") && text.lines().count() == 5, "{text}");
     assert!(json[2]["replica"]["me"] == 3 && json[3]["healthy"] == true, "{json:?}");
     for variable in [("NO_COLOR", ""), ("NO_COLOR", "1"), ("TERM", "dumb")] {
@@ -100,10 +101,10 @@ fn consecutive_numbers_are_printed_as_ranges() {
 fn version_and_completions_need_no_store() {
     assert_eq!(assert_ok(&run("version")), env!("CARGO_PKG_VERSION"));
     assert!(assert_ok(&run("version --verbose")).contains("log_format"));
-    assert_eq!(json_lines(&assert_ok(&run("version -o json")))[0]["longest_key"], 1024);
+    assert_eq!(json_lines(&assert_ok(&run("version -o json")))[0]["max_key_bytes"], 1024);
     for shell in ["bash", "zsh", "fish"] {
         let script = assert_ok(&run(&format!("completions {shell}")));
-        assert!(["scan-all", "snapshot-bytes"].iter().all(|word| script.contains(word)), "{shell}");
+        assert!(["scan", "snapshot-bytes"].iter().all(|word| script.contains(word)), "{shell}");
     }
     let check = ["-c", r#""$0" completions bash | bash -n"#, crate::harness::SYNOD];
     assert_ok(&program("bash").args(check).output().unwrap());
@@ -120,7 +121,7 @@ fn invalid_command_lines_are_usage_errors() {
         ("kv --id 1", "--peers"),
         ("kv --id 1 --peers 2=h:1 --data d", "lacks node 1"),
         ("shard --groups 1,0", "'0'"),
-        ("cluster found --shards 5000", "5000"),
+        ("cluster init --shards 5000", "5000"),
         ("txn status nonsense", "nonsense"),
         ("view --listen h:1", "--data is missing"),
         ("pb --view h:1 --id 0", "'0'"),
@@ -142,7 +143,7 @@ fn check_renders_history_and_faults_as_html() {
 {"id":2,"client":1,"call":3,"return":4,"op":"get","key":"a","outcome":"ok","result":null}"#;
     assert_eq!(exit_code(&host.run_with_stdin("check history /dev/stdin --html page", history)), 1);
     let page = std::fs::read_to_string(host.dir.path().join("page")).unwrap();
-    assert!(page.contains("killed replica 2") && page.contains("no order explains"));
+    assert!(page.contains("killed replica 2") && page.contains("not linearizable"));
     assert_fails(
         &host.run_with_stdin("check history /dev/stdin --html absent/page", history),
         6,

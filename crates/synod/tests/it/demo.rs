@@ -94,8 +94,9 @@ fn sharded_demo_matches_readme() {
 #[test]
 fn pb_demo_passes_and_tampered_history_fails() {
     let dir = tempdir();
-    let (dir, check) = (dir.path(), "check history history -o json");
-    assert_demo_matches_docs(dir, "--layer pb --history history", "docs/tools.md", "demo pb");
+    let dir = dir.path();
+    let check = "check history history -o json";
+    assert_demo_matches_docs(dir, "--layer pb --history history", "docs/operations.md", "demo pb");
     assert_eq!(assert_passed(&run(dir, check))["seed"], 1);
 
     let history = fs::read_to_string(dir.join("history")).expect("a history");
@@ -218,7 +219,7 @@ fn unexpected_node_exit_fails_run_and_keeps_logs() {
     kill_process(processes_in(dir.path())[0], Signal::KILL).expect("sent");
     let output = child.and_then(|child| child.wait_with_output()).expect("the process exits");
     let errors = stderr(&output);
-    assert!(exit_code(&output) == 1 && errors.contains("ended with signal"), "{errors}");
+    assert!(exit_code(&output) == 1 && errors.contains("exited with signal"), "{errors}");
     let kept = errors.lines().find_map(|line| line.split_once("logs and data are in "));
     assert!(Path::new(kept.expect("a hint").1).join("node-1.log").exists());
 }
@@ -235,8 +236,9 @@ async fn waiting_for_dead_cluster_times_out() {
 async fn unrecorded_write_fails_checks() {
     let dir = tempdir();
     let mut nodes = Processes::new(dir.path(), 3, 1).expect("ports").with_program(Path::new(SYNOD));
-    cluster::start(&mut nodes, 1).await.expect("a store");
-    let (connections, recorder) = (cluster::connect(&nodes, 1), Recorder::new());
+    cluster::start(&mut nodes, 1, None).await.expect("a store");
+    let connections = cluster::connect(&nodes, 1);
+    let recorder = Recorder::new();
     let load = async {
         let workload = Workload::start(&recorder, &connections, 1, 4);
         while recorder.operations().len() < 100 {
@@ -264,7 +266,7 @@ async fn partition_stalls_clients_until_it_heals() {
     let mut nodes =
         Processes::new(dir.path(), 1, 1).expect("a port").with_program(Path::new(SYNOD));
     nodes.use_proxy(Duration::ZERO).expect("a proxy");
-    cluster::start(&mut nodes, 1).await.expect("a store");
+    cluster::start(&mut nodes, 1, None).await.expect("a store");
     let mut client = Client::new(&cluster::connect(&nodes, 1), 1, cluster::TIMEOUT);
     client.get("key".into()).await.expect("connected");
     nodes.partition(Partition::FromClients(NodeId(1)));

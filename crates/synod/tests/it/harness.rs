@@ -140,7 +140,7 @@ impl TestCluster {
         let mut cluster = Self::unstarted(topology, 1);
         cluster.start_all().unwrap();
         for node in cluster.running() {
-            wait_until("the node listens", || cluster.log(node).contains("serves on"));
+            wait_until("the node listens", || cluster.log(node).contains("is listening on"));
         }
         cluster
     }

@@ -15,7 +15,7 @@ pub(crate) fn assert_store_matches(store: &TestCluster, text: &str) {
     fn parse(text: &str) -> BTreeMap<&str, &str> {
         text.lines().filter_map(|line| line.split_once('\t')).collect()
     }
-    assert!(parse(&store.run_ok("scan-all")) == parse(text));
+    assert!(parse(&store.run_ok("scan")) == parse(text));
 }
 
 #[test]
@@ -53,8 +53,8 @@ fn scan_output_round_trips_through_load() {
     let store = TestCluster::kv();
     store.run_ok("mset 'a\tb' 'one\ntwo' ü -");
     assert_ok(&store.run_with_stdin("put raw -", b"\0\xFF\t\x80"));
-    assert!(stderr(&store.run("scan-all")).contains("use -o json"));
-    let dump = store.run_ok("scan-all -o json");
+    assert!(stderr(&store.run("scan")).contains("use -o json"));
+    let dump = store.run_ok("scan -o json");
     store.run_ok("mset 'a\tb' x ü x raw x");
     assert_ok(&store.run_with_stdin("load - --format json", dump));
     assert_eq!(store.run_ok("mget 'a\tb' ü"), "a\tb\tone\ntwo\nü\t-");

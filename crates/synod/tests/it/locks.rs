@@ -37,7 +37,7 @@ fn finish_holder(mut holder: BackgroundProcess, exit: i32) -> (i32, String) {
 fn start_waiter(service: &TestCluster) -> BackgroundProcess {
     let waiter =
         BackgroundProcess::start(&mut service.command("lock with k --mode S --wait 1m -- true"));
-    wait_until("the request waits", || service.run_ok("lock view").contains("waits S"));
+    wait_until("the request waits", || service.run_ok("lock list").contains("waits S"));
     waiter
 }
 
@@ -48,20 +48,19 @@ fn lock_with_forwards_token_and_exit_code_and_releases() {
     let report = json!({"name": "k", "exit": 0, "held_throughout": true});
     assert_eq!(json_lines(&service.run_ok("lock with k -o json -- true"))[0], report);
     assert_eq!(exit_code(&service.run("lock with k -- sh -c 'exit 7'")), 7);
-    assert_eq!(exit_code(&service.run("lock with k --delay 1h -- sh -c 'kill -9 $$'")), 128 + 9);
+    assert_eq!(
+        exit_code(&service.run("lock with k --lock-delay 1h -- sh -c 'kill -9 $$'")),
+        128 + 9
+    );
     assert_fails(&service.run("lock with k -- /no/such/program"), 6, "cannot run");
     assert_fails(&service.run("lock with '' -- true"), 4, "1 to 1024 bytes");
     assert_fails(&service.run("lock with k --lease 2h -- true"), 4, "up to one hour");
     assert_fails(&service.run("lock with k --lease 30 -- true"), 2, "--lease");
-    assert_fails(&service.run("lock with k --mode U -- true"), 2, "give S or X");
+    assert_fails(&service.run("lock with k --mode U -- true"), 2, "use S or X");
     assert_fails(&service.run("lock serve --policy fair"), 2, "is not a policy");
-    assert_fails(
-        &service.run("lock view --locks 1=127.0.0.1:1 --timeout 100"),
-        6,
-        "could be reached",
-    );
+    assert_fails(&service.run("lock list --locks 1=127.0.0.1:1 --timeout 100"), 6, "was reachable");
     assert_eq!(
-        service.run_ok("lock view -o table"),
+        service.run_ok("lock list -o table"),
         "locks: 0, waiting requests: 0, policy: detect"
     );
 }
@@ -72,15 +71,19 @@ fn waiter_is_listed_until_timeout_or_signal() {
     let holder = start_holder(&service, "k");
     signal(holder.child.id(), Signal::TERM);
     signal(holder.child.id(), Signal::HUP);
-    assert_fails(&service.run("lock with k --wait 0s -- true"), 4, "`k` is taken by");
-    assert_fails(&service.run("lock with k --wait 50ms -- true"), 4, "not free for as long");
+    assert_fails(&service.run("lock with k --wait 0s -- true"), 4, "`k` is held or requested by");
+    assert_fails(
+        &service.run("lock with k --wait 50ms -- true"),
+        4,
+        "timed out waiting for the lock",
+    );
     for (stop, exit) in [(Signal::TERM, 143), (Signal::INT, 130)] {
         let waiter = start_waiter(&service);
-        let lock = &json_lines(&service.run_ok("lock view -o json"))[0];
-        assert_eq!(lock["waiting"][0]["behind"], json!([lock["holders"][0]["session"]]));
+        let lock = &json_lines(&service.run_ok("lock list -o json"))[0];
+        assert_eq!(lock["waiting"][0]["blocked_by"], json!([lock["holders"][0]["session"]]));
         signal(waiter.child.id(), stop);
         assert_eq!(waiter.wait_for_exit().0, exit);
-        assert!(service.run_ok("lock view").ends_with("holds X 1 -"));
+        assert!(service.run_ok("lock list").ends_with("holds X 1 -"));
     }
     let waiter = start_waiter(&service);
     assert_eq!((finish_holder(holder, 0).0, waiter.wait_for_exit().0), (0, 0));
@@ -90,12 +93,12 @@ fn waiter_is_listed_until_timeout_or_signal() {
 fn paused_holder_loses_lock_and_lock_delay_applies() {
     let service = TestCluster::launch(Topology::Locks);
     let holders = [(0, 5), (3, 3)].map(|(exit, expected)| {
-        let holder = start_holder(&service, &format!("k{exit} --lease 2s --delay 1h"));
+        let holder = start_holder(&service, &format!("k{exit} --lease 2s --lock-delay 1h"));
         signal(holder.child.id(), Signal::STOP);
         (holder, exit, expected)
     });
     wait_until("both leases expire", || {
-        service.run_ok("lock view").matches("expired").count() == 2
+        service.run_ok("lock list").matches("expired").count() == 2
     });
     for (mut holder, exit, expected) in holders {
         signal(holder.child.id(), Signal::CONT);
@@ -115,13 +118,16 @@ async fn locks_stay_exclusive_and_tokens_grow_under_sigkill() {
     let mut service = TestCluster::launch(Topology::Locks);
     let holder = start_holder(&service, "kept");
     let connections = Connections::new(Arc::new(TcpNetwork), 1, service.peers.0.clone(), 0);
-    let (tokens, is_done) = (&RefCell::new(BTreeSet::new()), &Cell::new(false));
-    let (latest, connections) = (&[const { Cell::new(None) }; 8], &connections);
+    let tokens = &RefCell::new(BTreeSet::new());
+    let is_done = &Cell::new(false);
+    let latest = &[const { Cell::new(None) }; 8];
+    let connections = &connections;
     let client = |seed: u64| async move {
         let session =
             Session::open(connections.clone(), OwnerOptions::session(TIMEOUT), TIMEOUT, seed);
         let session = session.await.expect("a session");
-        let (name, latest) = (format!("k{}", seed % 8), &latest[seed as usize % 8]);
+        let name = format!("k{}", seed % 8);
+        let latest = &latest[seed as usize % 8];
         while !is_done.get() {
             let grants = session.acquire(vec![LockSpec::new(&*name, Mode::X)], TIMEOUT).await;
             let token = grants.expect("a grant")[0].token;

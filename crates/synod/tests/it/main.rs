@@ -3,13 +3,13 @@
 mod bench;
 mod commands;
 mod demo;
+mod docs;
 mod flags;
 mod harness;
 mod load;
 mod locks;
 mod nodes;
 mod primary_backup;
-mod readme;
 mod sharded;
 mod shell;
 mod wal_and_snapshot;

@@ -63,7 +63,8 @@ fn every_role_rejects_wrong_directory_and_busy_port() {
 #[test]
 fn flags_override_environment_which_overrides_config_file() {
     let host = TestCluster::unstarted(Topology::Kv, 1);
-    let (file, data) = (host.dir.path().join("node.toml"), host.data_dir(NODES[0]));
+    let file = host.dir.path().join("node.toml");
+    let data = host.data_dir(NODES[0]);
     let with_file = |line: &str| command(&format!("{line} --config {file:?}"));
     // The second start uses another address, which a replica may do.
     for (addr, bootstrap) in host.peers.0.values().zip([true, false]) {
@@ -77,14 +78,14 @@ fn flags_override_environment_which_overrides_config_file() {
         assert_eq!(get("-o plain get k"), if bootstrap { "v" } else { "vv" });
         assert_ok(&command("get -- k").env("SYNOD_CONFIG", &file).output().unwrap());
         let cas = |line| command(line).env("SYNOD_CONFIG", &file).output().unwrap();
-        assert_fails(&cas("cas k w --expect"), 2, "a value is required");
-        assert_fails(&cas("cas k w --expect --"), 4, "the comparison failed");
+        assert_fails(&cas("cas k w --if-value"), 2, "a value is required");
+        assert_fails(&cas("cas k w --if-value --"), 4, "the comparison failed");
         signal(node.child.id(), if bootstrap { Signal::TERM } else { Signal::INT });
         assert_eq!(node.wait_for_exit().0, 0);
     }
     fs::write(&file, "master = '1=127.0.0.1:1'").unwrap();
     for line in ["cluster --timeout 50 members", "txn run 'get k' --timeout 50"] {
-        assert_fails(&with_file(line).output().unwrap(), 6, "it did not happen");
+        assert_fails(&with_file(line).output().unwrap(), 6, "not applied");
     }
     for (text, message) in [("idd = 1", "`idd`"), ("id =", "line 1"), ("groups = [1, 0]", "'0'")] {
         fs::write(&file, text).unwrap();
@@ -102,7 +103,7 @@ fn writes_survive_full_crash_and_wiped_node_cannot_vote() {
     store.run_ok("append k b");
     NODES.iter().for_each(|node| store.kill(*node).unwrap());
     let start = Instant::now();
-    assert_fails(&store.run("append k never --timeout 500"), 6, "it did not happen");
+    assert_fails(&store.run("append k never --timeout 500"), 6, "not applied");
     assert!(start.elapsed() >= Duration::from_millis(500), "the client gave up early");
     assert_fails(&store.run("status"), 6, "cannot reach");
 
@@ -184,7 +185,8 @@ fn directory_pins_service_and_voters_but_not_addresses() {
 
 /// Runs a node in this process whose shutdown hangs or fails.
 async fn run_node_with_faulty_shutdown(hangs: bool) {
-    let (mut tasks, (alive, stopped)) = (net::Tasks::default(), oneshot::channel::<()>());
+    let mut tasks = net::Tasks::default();
+    let (alive, stopped) = oneshot::channel::<()>();
     tasks.spawn(async move {
         let _alive = alive;
         pending::<()>().await;
@@ -217,7 +219,7 @@ async fn shutdown_reports_log_failure_and_second_signal_forces_exit() {
     for (second, exit) in [(None, 7), (Some(Signal::TERM), 143), (Some(Signal::INT), 130)] {
         let hangs = second.is_some().to_string();
         let mut node = BackgroundProcess::start(this_test.env("SYNOD_STOP_HANGS", hangs));
-        node.wait_for_output("serves on");
+        node.wait_for_output("is listening on");
         signal(node.child.id(), Signal::TERM);
         node.wait_for_output("stopping");
         match second {

@@ -62,7 +62,8 @@ fn wait_for_view(store: &TestCluster, number: u64, primary: NodeId, message: &st
     let mut is_expected = false;
     wait_until(message, || {
         let status = store.run_json("status");
-        let (view, summary) = (&status["view"], status["summary"].as_str().unwrap());
+        let view = &status["view"];
+        let summary = status["summary"].as_str().unwrap();
         is_expected = view["number"] == number && view["primary"]["member"]["node"] == primary.0;
         if is_expected {
             summary.contains(message)
@@ -85,11 +86,10 @@ fn pb_store_supports_only_basic_commands() {
         let status = json_lines(&store.run_ok("status -o json"));
         ["Paired", "Backup"]
             .iter()
-            .all(|role| status.iter().any(|node| node["server"]["duty"] == *role))
+            .all(|role| status.iter().any(|node| node["server"]["role"] == *role))
     });
     check_limits(&store, pbservice::MAX_VALUE);
-    for line in ["cas k v --absent", "mget k", "mset k v", "scan-all", "load f", "snapshot save f"]
-    {
+    for line in ["cas k v --if-absent", "mget k", "mset k v", "scan", "load f", "snapshot save f"] {
         assert_fails(&store.run(line), 2, "a primary/backup store does not support");
     }
 }
@@ -110,8 +110,8 @@ fn in_memory_data_survives_one_crash_but_not_two() {
         store.kill(NODE_1).and_then(|()| store.kill(NODE_2)).unwrap();
         NODES.iter().for_each(|node| store.start(*node).unwrap());
         store.wait_for_status("came back empty");
-        assert_fails(&store.run("get k --timeout 1000"), 6, "it did not happen");
-        store.wait_for_status("stuck: view ");
+        assert_fails(&store.run("get k --timeout 1000"), 6, "not applied");
+        store.wait_for_status("not serving: view ");
         assert_eq!(store.run_json("status")["healthy"], false);
         Some(())
     });
@@ -124,7 +124,7 @@ fn durable_store_survives_crash_of_all_nodes() {
     for round in 0..rounds {
         store.run_ok(&format!("append k {round}"));
         store.kill(NODE_1).and_then(|()| store.kill(NODE_2)).unwrap();
-        store.wait_for_status("stuck: view ");
+        store.wait_for_status("not serving: view ");
         let before = view_number(&store);
         if round == rounds / 2 {
             store.kill(SERVICE_NODE).and_then(|()| store.start(SERVICE_NODE)).unwrap();
@@ -134,12 +134,12 @@ fn durable_store_survives_crash_of_all_nodes() {
         wait_until("server 3 has registered", || {
             store
                 .log(NODE_3)
-                .split("serves on")
+                .split("is listening on")
                 .nth(round + 1)
                 .is_some_and(|log| log.contains("Idle"))
         });
-        store.wait_for_status("stuck: view ");
-        assert_fails(&store.run("get k --timeout 1000"), 6, "it did not happen");
+        store.wait_for_status("not serving: view ");
+        assert_fails(&store.run("get k --timeout 1000"), 6, "not applied");
         assert_eq!(view_number(&store), before);
         // Server 3 must still be empty in the next round.
         if round + 1 < rounds {
@@ -176,7 +176,7 @@ fn view_survives_view_service_restart() {
             store.start(SERVICE_NODE).unwrap();
             wait_until("both servers have pinged", || {
                 let status = store.run_json("status");
-                (0..2).all(|server| !status["servers"][server]["pinged"].is_null())
+                (0..2).all(|server| !status["servers"][server]["reported_view"].is_null())
             });
             wait_for_view(&store, 2, NODE_1, "healthy")?;
         }
@@ -213,13 +213,16 @@ fn duplicate_server_waits_until_original_hangs() {
 /// Starts a view service that lists servers 1 to `count` and registers no other. It fails the first
 /// three requests for its status.
 async fn fake_view_service(count: usize) -> net::RunningNode {
-    let (view_age, last_incarnation) = (Duration::ZERO, Incarnation(1));
+    let view_age = Duration::ZERO;
+    let last_incarnation = Incarnation(1);
     let servers = (1..).map(NodeId).take(count).map(|node| {
         let server =
             Server { member: Member { node, incarnation: last_incarnation }, addr: "h:1".into() };
         ServerStatus { server, since_last_ping: view_age, reported_view: None, role: Role::Idle }
     });
-    let (view, servers, status_requests) = (View::default(), servers.collect(), AtomicU32::new(0));
+    let view = View::default();
+    let servers = servers.collect();
+    let status_requests = AtomicU32::new(0);
     let status = Status {
         view,
         is_adopted: true,
@@ -245,15 +248,15 @@ async fn unregistered_server_reports_reason() {
         let service = fake_view_service(count).await;
         let line = format!("pb --id {} --view {}", MAX_SERVERS + 1, service.addr);
         let mut server = BackgroundProcess::start(&mut command(&line));
-        let reasons = ["waits: cannot reach the view service", reason];
+        let reasons = ["is waiting: cannot reach the view service", reason];
         spawn_blocking(move || reasons.iter().for_each(|text| server.wait_for_output(text)))
             .await
             .unwrap();
     };
     tokio::join!(
-        check(MAX_SERVERS - 1, "waits: the view service has not replied yet"),
-        check(MAX_SERVERS, "waits: 64 servers are known, and no more may be; stop an idle one"),
-        check(MAX_SERVERS + 1, "waits: another server with this id is alive at h:1"),
+        check(MAX_SERVERS - 1, "is waiting: the view service has not replied yet"),
+        check(MAX_SERVERS, "is waiting: the limit of 64 servers is reached; stop an idle one"),
+        check(MAX_SERVERS + 1, "is waiting: another server with this id is alive at h:1"),
     );
 }
 

@@ -27,8 +27,9 @@ pub(crate) fn start_two_groups() -> TestCluster {
 fn groups_join_exchange_shards_and_leave() {
     let store = TestCluster::launch(Topology::Sharded(vec![vec![1, 2]]));
     let cluster = |line: &str| store.run_json(&format!("cluster {line}"));
-    let (one, two) = (join_flags(&store, 1), join_flags(&store, 2));
-    assert_eq!(cluster("found --shards 8")["config"], 1);
+    let one = join_flags(&store, 1);
+    let two = join_flags(&store, 2);
+    assert_eq!(cluster("init --shards 8")["config"], 1);
     store.wait_for_status("8 shards have no group");
     assert_eq!(cluster(&format!("join --wait {one} {two}"))["config"], 2);
     store.run_ok("put k v");
@@ -36,19 +37,19 @@ fn groups_join_exchange_shards_and_leave() {
     foreign.start_all().unwrap();
     for (line, exit, message) in [
         (&format!("join {one} --group 2")[..], 2, "each --group needs its own --peers"),
-        (&format!("join {one},14=127.0.0.1:1"), 6, "must name nodes 11, 12, 13"),
+        (&format!("join {one},14=127.0.0.1:1"), 6, "must list nodes 11, 12, 13"),
         (&format!("join --group 4 --timeout 300 --peers {}", foreign.peers), 6, "4 cannot join"),
         ("move --shard 0 --group 9", 3, "no group 9"),
         ("move --shard 9999 --group 1", 3, "no shard 9999"),
         ("leave --group 1 --group 7", 3, "no group 7"),
         ("leave --group 1 --group 2", 4, "no group would be left"),
-        ("found --shards 8", 4, "before the first group joins"),
-        ("config --number 9", 3, "is the newest"),
+        ("init --shards 8", 4, "before the first group joins"),
+        ("config --number 9", 3, "is the latest"),
         ("rebalance --dry-run", 4, ""),
     ] {
         assert_fails(&store.run(&format!("cluster {line}")), exit, message);
     }
-    assert_fails(&store.run("put k w --cluster 77 --timeout 300"), 6, "it did not happen");
+    assert_fails(&store.run("put k w --cluster 77 --timeout 300"), 6, "not applied");
     let members = cluster("members");
     assert!(members["groups"] == 2 && members["shards"] == 8 && members["installed"] == true);
     let owners = cluster("config")["shards"].clone();
@@ -63,18 +64,18 @@ fn groups_join_exchange_shards_and_leave() {
     assert_eq!(store.run_ok("cluster config"), "GROUP  SHARDS\n2      0-7");
     store.wait_for_status("healthy: in each group 1 more can fail; shards moving: 0");
     assert_eq!(store.run_ok("get k"), "v");
-    assert_eq!(cluster("leave --group 2 --last")["config"], 5);
+    assert_eq!(cluster("leave --group 2 --allow-empty")["config"], 5);
     assert!(store.run_ok("cluster members -o json").contains(r#""left":true"#));
 }
 
 #[test]
 fn foreign_or_leaderless_group_cannot_join() {
-    let (mut store, other) =
-        (start_two_groups(), TestCluster::launch(Topology::Sharded(Vec::new())));
+    let mut store = start_two_groups();
+    let other = TestCluster::launch(Topology::Sharded(Vec::new()));
     let join = format!("cluster join {}", join_flags(&store, 1));
     assert_fails(&other.run(&join), 4, "it belongs to another shardmaster");
     let _nodes = store.isolate("shard --groups 1,2", [11, 12, 13].map(NodeId));
-    store.wait_for_status("not serving everything: group 1 has no leader");
+    store.wait_for_status("degraded: group 1 has no leader");
     let join = || stderr(&other.run(&format!("{join} --timeout 0")));
     wait_until("a majority replies in time", || join().contains("cannot join: it has no leader"));
     assert_eq!(other.run_json("cluster members")["groups"], 0);
@@ -94,15 +95,15 @@ fn transaction_applies_all_steps_or_none() {
         ("", 2, "needs a step"),
         ("put a", 2, "not a step"),
         ("if a", 2, "not a condition"),
-        ("get a\nif b exists", 2, "conditions come before"),
-        ("else\nget a", 2, "does not belong here"),
+        ("get a\nif b exists", 2, "conditions must come before"),
+        ("else\nget a", 2, "out of order"),
         ("add a many", 2, "not an integer"),
         ("put a 'x", 2, "a quote is not closed"),
     ] {
         assert_fails(&store.run_with_stdin("txn run", script), exit, message);
     }
     let other = store.run_json("txn run 'if ada is 100' 'put bob 0' else 'get bob'");
-    assert!(other["held"] == false && other["results"][0]["value"] == "130", "{other}");
+    assert!(other["conditions_held"] == false && other["results"][0]["value"] == "130", "{other}");
     assert_eq!(
         assert_ok(&store.run_with_stdin("shell", "txn 'if ada is 70' 'add bob -1'")),
         "bob\t129"
@@ -119,7 +120,7 @@ fn multi_key_commands_span_groups() {
     let text = format!("{}large\t{}", tsv_lines(3000), "v".repeat(kvpaxos::MAX_VALUE));
     assert_ok(&store.run_with_stdin("load - --clients 2", &text));
     assert_store_matches(&store, &text);
-    assert_eq!(store.run_ok("scan-all --limit 50").lines().count(), 50);
+    assert_eq!(store.run_ok("scan --limit 50").lines().count(), 50);
     let keys = |count, value| (1..=count).map(|n| format!(" k{n}0 {value}")).collect::<String>();
     assert_fails(&store.run(&format!("mset {}", keys(200, "x"))), 4, "64 shards");
     store.run_ok(&format!("mset {}", keys(20, "x")));
@@ -130,12 +131,13 @@ fn multi_key_commands_span_groups() {
 #[test]
 fn full_disk_during_migration_loses_no_data() {
     let mut store = TestCluster::launch(Topology::Sharded(vec![vec![1], vec![2]]));
-    store.run_ok("cluster found --shards 8");
+    store.run_ok("cluster init --shards 8");
     store.run_ok(&format!("cluster join --wait {}", join_flags(&store, 1)));
     let text: String = (0..40).map(|key| format!("{key}\t{key:020000}\n")).collect();
     assert_ok(&store.run_with_stdin("load -", &text));
     // Both remaining replicas are needed for a majority, and one of them runs out of space.
-    let (full, down) = (NodeId(21), NodeId(22));
+    let full = NodeId(21);
+    let down = NodeId(22);
     store.kill(down).unwrap();
     store.limit_file_size(full, 200_000);
     store.run_ok(&format!("cluster join {}", join_flags(&store, 2)));

@@ -18,7 +18,7 @@ fn script_stops_at_first_failure() {
         assert_fails(
             &store.run_with_stdin(line, "put k 2\n\nget x\nput k 3\n"),
             3,
-            "line 3: there is no key",
+            "line 3: key not found",
         );
         assert_eq!(store.run_ok("get k"), value);
     }
@@ -27,7 +27,7 @@ fn script_stops_at_first_failure() {
         ("fly\n", 2, "line 1: unrecognized subcommand 'fly'"),
         ("get k\nput k \"open", 2, "line 2: a quote is not closed"),
         ("txn 'get k'", 2, "only a sharded store"),
-        ("cas k x --expect y\n", 4, "line 1: not applied"),
+        ("cas k x --if-value y\n", 4, "line 1: not applied"),
     ] {
         assert_fails(&script(text), exit, message);
     }
@@ -35,7 +35,10 @@ fn script_stops_at_first_failure() {
     let json = json_lines(&assert_ok(&script("output json\nget k\n\\status\n")));
     assert!(json[0]["value"] == "3" && json[4]["healthy"] == true, "{json:?}");
     let help = stderr(&script("help\nhelp put\n"));
-    assert!(["scan-all", "timing", "The value"].iter().all(|word| help.contains(word)), "{help}");
+    assert!(
+        ["scan", "timing", "Write this value"].iter().all(|word| help.contains(word)),
+        "{help}"
+    );
 }
 
 #[test]
@@ -63,7 +66,7 @@ fn prompt_completes_saves_history_and_survives_errors() {
     let first = [
         ("put user/1 ada\r", "ok, version "),
         ("ge\tus\t\r", "\r\nada\r\n"),
-        ("get x\r", "there is no key"),
+        ("get x\r", "key not found"),
         ("put user/1 wrong\x03", "\r\n"),
         ("put user/2 'grace\rhopper'\r", "ok, version "),
         // A paste of several commands.

@@ -13,10 +13,7 @@ fn dump_decodes_log_of_every_service() {
         cluster.run_ok(command);
         let dump = |node| cluster.run_ok(&format!("wal dump {:?} -o json", cluster.data_dir(node)));
         let dumps: String = cluster.running().into_iter().map(dump).collect();
-        assert!(
-            dumps.matches("colour").count() >= 2 && !dumps.contains("not understood"),
-            "{dumps}"
-        );
+        assert!(dumps.matches("colour").count() >= 2 && !dumps.contains("undecodable"), "{dumps}");
     };
     check(TestCluster::kv(), "put colour green");
     check(crate::primary_backup::start_pb_store(true), "put colour green");
@@ -41,14 +38,16 @@ fn tools_reject_missing_or_unrelated_files() {
 fn verify_distinguishes_corruption_from_torn_tail() {
     let mut store = TestCluster::kv();
     let data = store.data_dir(NODES[0]);
-    let (verify, dump) = (format!("wal verify {data:?}"), format!("wal dump {data:?} -o json"));
+    let verify = format!("wal verify {data:?}");
+    let dump = format!("wal dump {data:?} -o json");
     wait_until("the log has several synced batches", || {
         store.run_ok("put k v");
         store.run_json(&verify)["durable"].as_u64() > Some(5)
     });
     NODES.iter().for_each(|node| store.kill(*node).unwrap());
     let records = json_lines(&store.run_ok(&dump));
-    let (name, last) = (records[1]["file"].as_str().unwrap(), records.last().unwrap());
+    let name = records[1]["file"].as_str().unwrap();
+    let last = records.last().unwrap();
     let intact = fs::read(data.join(name)).unwrap();
     let file = fs::File::options().write(true).open(data.join(name)).unwrap();
     file.write_all_at(b"damage", records[1]["offset"].as_u64().unwrap()).unwrap();
@@ -115,7 +114,7 @@ fn saved_store_is_restored_as_new_cluster() {
     }
     new.start_all().unwrap();
     assert_eq!(new.run_ok("get large --cluster 77"), part.repeat(7));
-    assert_fails(&new.run("get later --cluster 77"), 3, "no key");
+    assert_fails(&new.run("get later --cluster 77"), 3, "key not found");
     new.run_ok("append k w --cluster 77");
     assert_eq!([old.run_ok("get k"), new.run_ok("get k --cluster 77")], ["v", "vw"]);
     wait_until("a client of the old cluster is refused", || {
