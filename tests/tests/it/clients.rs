@@ -30,7 +30,7 @@ pub trait Clerk<C: Core> {
         result: RpcResult<C>,
         probes: &mut CodeProbes,
     ) -> Step<C>;
-    fn abandon(&mut self);
+    fn give_up(&mut self);
 }
 
 /// A clerk's next step.
@@ -94,10 +94,10 @@ pub struct Clients<C: Core> {
 }
 
 impl<C: Core> Clients<C> {
-    pub fn new(load: WorkloadParams, plan: &FaultPlan) -> Self {
+    pub fn new(params: WorkloadParams, plan: &FaultPlan) -> Self {
         Self {
             all: Vec::new(),
-            workload: Workload::new(load, load.clients, plan.fault_phase_end),
+            workload: Workload::new(params, params.clients, plan.fault_phase_end),
             pending: BTreeMap::new(),
             raw_reply: None,
             loss_by_node: BTreeMap::new(),
@@ -147,6 +147,7 @@ impl<C: Core> Clients<C> {
         probes: &mut CodeProbes,
         io: &mut Io<C>,
     ) -> Option<&PendingRequest<C>> {
+        // The simulator fires timer 0 once, when the run starts.
         if token == 0 {
             self.start(io);
         }
@@ -181,7 +182,7 @@ impl<C: Core> Clients<C> {
                 if matches!(step, Step::Send(..))
                     && self.workload.is_overdue(client, io.now, state.abandon_after)
                 {
-                    state.clerk.abandon();
+                    state.clerk.give_up();
                     probes.hit("client gave up");
                     step = Step::End((Outcome::Unknown, None));
                 }
@@ -193,7 +194,10 @@ impl<C: Core> Clients<C> {
 
     pub fn on_reply(&mut self, request_id: u64, reply: C::Reply, io: &mut Io<C>) {
         let Some(pending) = self.pending.remove(&request_id) else { return };
-        let Some(attempt_id) = pending.attempt_id else { return self.raw_reply = Some(reply) };
+        let Some(attempt_id) = pending.attempt_id else {
+            self.raw_reply = Some(reply);
+            return;
+        };
         if let Some(latency) = self.random_latency(pending.to, io)
             && !self.all[attempt_id.0].is_dropping_replies
         {
@@ -247,13 +251,13 @@ impl<C: Core> Clients<C> {
 
     /// Draws the latency of a message to or from `node`; `None` if it is lost.
     fn random_latency(&self, node: NodeId, io: &mut Io<C>) -> Option<Duration> {
-        let load = if io.now < self.workload.fault_phase_end {
+        let params = if io.now < self.workload.fault_phase_end {
             self.workload.params
         } else {
             WorkloadParams::SCRIPTED
         };
-        let (min, max) = if io.rng.chance(load.stragglers) { STRAGGLER_LATENCY } else { LATENCY };
-        let loss = self.loss_by_node.get(&node).unwrap_or(&load.loss);
+        let (min, max) = if io.rng.chance(params.stragglers) { STRAGGLER_LATENCY } else { LATENCY };
+        let loss = self.loss_by_node.get(&node).unwrap_or(&params.loss);
         (!io.rng.chance(*loss)).then(|| io.rng.between(min, max))
     }
 }

@@ -127,7 +127,7 @@ impl StorageBackend {
 
 /// A group of real servers that can be stopped and restarted.
 struct TestCluster<E: ConsensusEngine> {
-    new_runtime: fn(NodeId, &[NodeId]) -> E,
+    new_engine: fn(NodeId, &[NodeId]) -> E,
     backend: StorageBackend,
     network: Arc<dyn Network>,
     addrs: BTreeMap<NodeId, Addr>,
@@ -154,7 +154,7 @@ fn multi_paxos(me: NodeId, members: &[NodeId]) -> MultiPaxos {
 impl<E: ConsensusEngine> TestCluster<E> {
     async fn new(
         count: u16,
-        new_runtime: fn(NodeId, &[NodeId]) -> E,
+        new_engine: fn(NodeId, &[NodeId]) -> E,
         new_backend: fn(&[NodeId]) -> StorageBackend,
         network: Arc<dyn Network>,
     ) -> Self {
@@ -162,7 +162,7 @@ impl<E: ConsensusEngine> TestCluster<E> {
         let addrs = free_addrs(&*network, &members).await;
         let backend = new_backend(&members);
         let mut cluster = Self {
-            new_runtime,
+            new_engine,
             backend,
             network,
             addrs,
@@ -182,7 +182,7 @@ impl<E: ConsensusEngine> TestCluster<E> {
         let open = || {
             self.starts += 1;
             let storage = self.backend.storage(me, self.starts);
-            let peer_config = NetworkConfig {
+            let network_config = NetworkConfig {
                 network: Arc::clone(&self.network),
                 cluster: CLUSTER,
                 me,
@@ -190,8 +190,8 @@ impl<E: ConsensusEngine> TestCluster<E> {
                 seed: storage.seed,
             };
             let config = Config { me, snapshot_bytes: SNAPSHOT_BYTES };
-            let runtime = (self.new_runtime)(me, &self.members());
-            server::open(runtime, config, storage, peer_config)
+            let engine = (self.new_engine)(me, &self.members());
+            server::open(engine, config, storage, network_config)
         };
         let opened = open_when_free(open, |error| matches!(error, OpenError::Listen { .. })).await;
         self.running.insert(me, opened.unwrap_or_else(|error| panic!("{me}: {error}")));
@@ -279,11 +279,11 @@ impl Recorder {
 
 async fn test_combination<E: ConsensusEngine>(
     count: u16,
-    new_runtime: fn(NodeId, &[NodeId]) -> E,
+    new_engine: fn(NodeId, &[NodeId]) -> E,
     new_backend: fn(&[NodeId]) -> StorageBackend,
     network: Arc<dyn Network>,
 ) {
-    let mut cluster = TestCluster::new(count, new_runtime, new_backend, network).await;
+    let mut cluster = TestCluster::new(count, new_engine, new_backend, network).await;
     let recorder = Recorder { history: RefCell::default(), start: Instant::now() };
     let completed = || recorder.history.borrow().completed.len();
     let random = |id, _, rng: &mut Rng| recorder.history.borrow().random_action(id, &MIX, rng);

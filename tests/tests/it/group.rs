@@ -192,7 +192,8 @@ impl ReplicaGroup {
             return;
         }
         match hosts.remaining_pause(node, io.now) {
-            // The simulator would deliver this even if the node crashed during the pause.
+            // Wait out the pause here: the simulator would deliver a queued request even if the
+            // node crashed and restarted in the meantime.
             Some(pause) => self.timers.schedule(io, pause, completion),
             None => {
                 let request = self.snapshots.complete(completion, probes);
@@ -249,7 +250,7 @@ impl ReplicaGroup {
             }
             Action::Reply { reply: Reply::Consensus(reply), .. } => {
                 if matches!(reply, paxos::Reply::FetchReply(page) if !page.chosen.is_empty()) {
-                    probes.hit("caught up by entries");
+                    probes.hit("caught up from the log");
                 }
                 check_reply_is_durable(node, reply, durable)
             }

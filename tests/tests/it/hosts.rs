@@ -54,7 +54,7 @@ impl Hosts {
     pub fn on_start(&mut self, node: NodeId, probes: &mut CodeProbes) {
         *self.incarnations.entry(node).or_default() += 1;
         if self.down.len() == self.incarnations.len() {
-            probes.hit("all nodes down at once and back");
+            probes.hit("restart after all nodes were down");
         }
         self.down.remove(&node);
     }

@@ -31,7 +31,7 @@ pub type Node = Replica<Paxos, Sessions<Store>>;
 #[derive(Clone, Debug)]
 pub struct Params {
     pub group: GroupParams,
-    pub load: WorkloadParams,
+    pub workload: WorkloadParams,
     /// The capacity of the session table.
     pub max_sessions: usize,
     /// The share of clients that contact only one server, per mille.
@@ -43,7 +43,7 @@ impl Params {
     pub fn new(replicas: u16) -> Self {
         Self {
             group: GroupParams::new(replicas),
-            load: WorkloadParams::SCRIPTED,
+            workload: WorkloadParams::SCRIPTED,
             max_sessions: 131_072,
             pinned_rate: 0,
         }
@@ -85,7 +85,7 @@ impl SimStore for KvStore {
     fn new_world(params: Params, plan: FaultPlan) -> World<Self> {
         let nodes = params.nodes();
         let group = ReplicaGroup::new(&params.group, nodes.clone());
-        let clients = Clients::new(params.load, &plan);
+        let clients = Clients::new(params.workload, &plan);
         let mut kv = Self {
             params,
             group,
@@ -93,7 +93,7 @@ impl SimStore for KvStore {
             clients,
             hosts: Hosts::new(&plan),
         };
-        for _ in 0..kv.params.load.clients {
+        for _ in 0..kv.params.workload.clients {
             let rng = &mut kv.clients.rng;
             let pinned_to = nodes[rng.below(nodes.len() as u64) as usize];
             let servers =
@@ -127,11 +127,12 @@ pub fn replay(kv: &KvStore) -> (CodeProbes, Sessions<Store>) {
     let mut answered = BTreeSet::new();
     let mut snapshots = kv.group.snapshots.all_snapshots().peekable();
     for (next, (slot, value)) in (0..).map(Slot).zip(kv.group.paxos_checker.decisions()) {
-        assert!(slot == next, "S12 order: slot {next} is open, but {slot} is chosen");
+        assert!(slot == next, "apply order: slot {next} is undecided, but {slot} is chosen");
         if let Value::Data(packed) = value {
-            for bytes in batch::unpack(packed).expect("S2 validity: a value is a batch") {
+            for bytes in batch::unpack(packed).expect("validity: a chosen value is a batch") {
                 probes.add("command byte", bytes.len() as u64);
-                let command = sessions::Command::<Command>::decode(&bytes).expect("S2 validity");
+                let command =
+                    sessions::Command::<Command>::decode(&bytes).expect("a valid command");
                 let id = match &command {
                     sessions::Command::Execute { client, seq, .. } => Some((*client, *seq)),
                     _ => None,
@@ -142,17 +143,17 @@ pub fn replay(kv: &KvStore) -> (CodeProbes, Sessions<Store>) {
                 }
             }
         } else {
-            probes.hit("hole filled with a no-op");
+            probes.hit("gap filled with a no-op");
         }
         if let Some((_, snapshot)) = snapshots.next_if(|(upto, _)| upto.0 == slot.0 + 1) {
             let saved = Restored::<Sessions<Store>>::from_snapshot(snapshot)
                 .expect("a valid snapshot")
                 .machine;
             let is_equal = saved.snapshot().into_bytes() == machine.snapshot().into_bytes();
-            assert!(is_equal, "S16 apply determinism: the snapshot after {slot} differs");
+            assert!(is_equal, "deterministic apply: the snapshot after {slot} differs");
         }
     }
-    assert!(snapshots.next().is_none(), "S12 order: a snapshot covers slots that are not chosen");
+    assert!(snapshots.next().is_none(), "apply order: a snapshot covers slots that are not chosen");
     (probes, machine)
 }
 

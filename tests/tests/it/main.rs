@@ -28,7 +28,7 @@ mod workload;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 sim::mutants! {
-    "random_runs::store_survives_faults" => [
+    "random_runs::kv_survives_faults" => [
         promise_not_saved,
         send_before_sync,
         counts_own_vote_unsaved,
@@ -43,7 +43,7 @@ sim::mutants! {
         deposed_leader_reads,
         retries_under_a_new_number,
     ],
-    "random_runs::pair_survives_faults" => [
+    "random_runs::pb_survives_faults" => [
         promotes_without_acknowledgement,
         promotes_an_idle_server,
         rewinds_the_view_after_restart,

@@ -1,24 +1,17 @@
 //! The simulated primary/backup store: a view service, servers, their disks and clients.
 
 mod clients;
-
-pub mod fault_plan;
-
 mod disks;
-
-pub mod node;
-
-pub mod script;
-
-pub mod params;
-
 mod invariants;
+pub mod node;
+pub mod params;
+pub mod script;
 
 use std::time::Duration;
 
-use pbservice::{Record as Kept, Replica, Reply, Request, ServerRole};
+use pbservice::{Replica, Reply, Request, ServerRole};
 use protocol::{Action, NodeId, Time};
-use sim::{CheckResult, FaultPlan, Io, SystemUnderTest, View, World, world::Record as Numbered};
+use sim::{CheckResult, FaultPlan, Io, SystemUnderTest, View, World, world::Record as LogEntry};
 use viewservice::{RequestError, SERVICE_NODE, ViewService};
 
 pub use disks::ShadowDisks;
@@ -58,7 +51,7 @@ impl PbStore {
     }
 
     /// Rebuilds a node from its durable records.
-    fn recover_node(&self, node: NodeId, records: Vec<Numbered<Node>>) -> Node {
+    fn recover_node(&self, node: NodeId, records: Vec<LogEntry<Node>>) -> Node {
         if node == SERVICE_NODE {
             let records = records.into_iter().filter_map(|(lsn, record)| match record {
                 Record::Service(record) => Some((lsn, record)),
@@ -71,21 +64,21 @@ impl PbStore {
     }
 
     /// Returns whether the last copy of the data is permanently lost.
-    pub fn is_data_lost(&self, view: &View<'_, Node>) -> bool {
-        self.checker.is_data_lost(view, &self.disks)
+    pub fn is_data_lost(&self, nodes: &View<'_, Node>) -> bool {
+        self.checker.is_data_lost(nodes, &self.disks)
     }
 
     fn check_service_reply(
         &mut self,
         reply: &viewservice::Reply,
-        durable: &[Numbered<Node>],
+        durable: &[LogEntry<Node>],
     ) -> CheckResult {
         match reply {
             viewservice::Reply::Join(Ok(joined)) => {
                 self.checker.check_issued_incarnation(joined.incarnation, durable)
             }
-            viewservice::Reply::Ping(Ok(pong)) => {
-                self.checker.check_announced_view(&pong.view, durable)
+            viewservice::Reply::Ping(Ok(reply)) => {
+                self.checker.check_announced_view(&reply.view, durable)
             }
             viewservice::Reply::View(view) => self.checker.check_announced_view(view, durable),
             _ => Ok(()),
@@ -105,7 +98,7 @@ impl SimStore for PbStore {
     fn new_world(params: Params, plan: FaultPlan) -> World<Self> {
         let nodes = params.nodes();
         let mut store = Self {
-            clients: Clients::new(params.load, &plan),
+            clients: Clients::new(params.workload, &plan),
             disks: ShadowDisks::default(),
             checker: PbChecker::new(params.is_durable),
             probes: CodeProbes::default(),
@@ -113,7 +106,7 @@ impl SimStore for PbStore {
             hosts: Hosts::new(&plan),
             params,
         };
-        for _ in 0..store.params.load.clients {
+        for _ in 0..store.params.workload.clients {
             store.add_client();
         }
         World::new(store, &nodes, plan)
@@ -128,13 +121,13 @@ impl SimStore for PbStore {
     }
 
     fn verify(world: &World<Self>) -> CodeProbes {
-        let (store, view) = (&world.system, world.view());
+        let (store, nodes) = (&world.system, world.view());
         let (operations, mut probes) =
             (store.workload().history.operations(), store.probes.clone());
-        if store.is_data_lost(&view) {
-            probes.hit("only copy of the data lost");
+        if store.is_data_lost(&nodes) {
+            probes.hit("last copy of the data lost");
         } else {
-            let primary = quiescent_primary(&view).expect("the store is idle");
+            let primary = quiescent_primary(&nodes).expect("the store is idle");
             assert_appended_once(&operations, &|key| primary.state().get(key).cloned());
         }
         assert_linearizable(&operations);
@@ -145,19 +138,19 @@ impl SimStore for PbStore {
 impl SystemUnderTest for PbStore {
     type Core = Node;
 
-    fn recover(&mut self, node: NodeId, _seed: u64, records: Vec<Numbered<Node>>) -> Node {
+    fn recover(&mut self, node: NodeId, _seed: u64, records: Vec<LogEntry<Node>>) -> Node {
         self.hosts.on_start(node, &mut self.probes);
         let is_restart = self.hosts.incarnations[&node] > 1;
         self.disks.apply_durable(node, &records);
         let was_checkpointing = records
             .iter()
             .skip(1)
-            .any(|(_, record)| matches!(record, Record::Server(Kept::Checkpoint(_))));
+            .any(|(_, record)| matches!(record, Record::Server(pbservice::Record::Checkpoint(_))));
         let core = self.recover_node(node, records);
         match &core {
             Node::Server(server) => {
                 if was_checkpointing {
-                    self.probes.hit("power lost during a checkpoint of the state");
+                    self.probes.hit("power lost during a checkpoint");
                 }
                 self.disks.assert_recovered(node, server.state());
             }
@@ -167,7 +160,7 @@ impl SystemUnderTest for PbStore {
         core
     }
 
-    fn recover_twin(&self, node: NodeId, _seed: u64, records: Vec<Numbered<Node>>) -> Option<Node> {
+    fn recover_twin(&self, node: NodeId, _seed: u64, records: Vec<LogEntry<Node>>) -> Option<Node> {
         Some(self.recover_node(node, records))
     }
 
@@ -224,7 +217,7 @@ impl SystemUnderTest for PbStore {
             | Rejected(RequestError::NeverIssued | RequestError::NodeMismatch),
         ) = output
         {
-            panic!("P5 duty: {node} reports {output:?}");
+            panic!("valid role: {node} reports {output:?}");
         }
     }
 
@@ -250,7 +243,7 @@ impl SystemUnderTest for PbStore {
         &mut self,
         node: NodeId,
         action: &Action<Node>,
-        durable: &[Numbered<Node>],
+        durable: &[LogEntry<Node>],
     ) -> CheckResult {
         // This action may truncate the log, so read the records first.
         self.disks.apply_durable(node, durable);
@@ -282,11 +275,11 @@ impl SystemUnderTest for PbStore {
                 )
             }
             Action::TruncateLog(_) => {
-                let is_checkpoint = |(_, record): &Numbered<Node>| {
-                    matches!(record, Record::Server(Kept::Checkpoint(_)))
+                let is_checkpoint = |(_, record): &LogEntry<Node>| {
+                    matches!(record, Record::Server(pbservice::Record::Checkpoint(_)))
                 };
                 if durable.iter().any(is_checkpoint) {
-                    self.probes.hit("log shortened");
+                    self.probes.hit("log truncated");
                 }
                 Ok(())
             }
@@ -297,23 +290,23 @@ impl SystemUnderTest for PbStore {
         }
     }
 
-    fn check_invariants(&mut self, node: NodeId, view: &View<'_, Node>) -> CheckResult {
-        self.disks.apply_durable(node, view.durable(node));
-        self.checker.check(node, view, &self.disks, &mut self.probes)
+    fn check_invariants(&mut self, node: NodeId, nodes: &View<'_, Node>) -> CheckResult {
+        self.disks.apply_durable(node, nodes.durable(node));
+        self.checker.check(node, nodes, &self.disks, &mut self.probes)
     }
 
-    fn check_quiescent(&self, view: &View<'_, Node>) -> CheckResult {
-        if !view.are_all_up() {
+    fn check_quiescent(&self, nodes: &View<'_, Node>) -> CheckResult {
+        if !nodes.are_all_up() {
             return Err("a node is down".into());
         }
-        if self.is_data_lost(view) {
+        if self.is_data_lost(nodes) {
             // The clients can never finish. Run on for a while to catch a server that replies
             // without the data.
-            let is_quiet = view.now.since(self.checker.last_reply_at) >= DATA_LOSS_QUIET_PERIOD;
+            let is_quiet = nodes.now.since(self.checker.last_reply_at) >= DATA_LOSS_QUIET_PERIOD;
             return if is_quiet { Ok(()) } else { Err("the last copy of the data is lost".into()) };
         }
         self.clients.workload.check_quiescent()?;
-        quiescent_primary(view).map(drop)
+        quiescent_primary(nodes).map(drop)
     }
 }
 
@@ -321,12 +314,12 @@ impl SystemUnderTest for PbStore {
 ///
 /// All servers must know the current view. Unless there is only one server, the view must have a
 /// backup with the same state as the primary.
-fn quiescent_primary<'a>(view: &'a View<'_, Node>) -> Result<&'a Replica, String> {
-    let Some(Node::Service(service)) = view.core(SERVICE_NODE) else {
+fn quiescent_primary<'a>(nodes: &'a View<'_, Node>) -> Result<&'a Replica, String> {
+    let Some(Node::Service(service)) = nodes.core(SERVICE_NODE) else {
         return Err("the view service is down".into());
     };
     let state = service.state();
-    let servers: Vec<&Replica> = view
+    let servers: Vec<&Replica> = nodes
         .cores()
         .filter_map(|(_, core)| match core {
             Node::Server(server) => Some(&**server),

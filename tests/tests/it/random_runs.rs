@@ -22,81 +22,81 @@ const MAX_SHRINK_RUNS: usize = 300;
 
 // The code probes that a soak round must hit.
 const COMMON_PROBES: &[&str] = &[
-    "log shortened",
-    "all nodes down at once and back",
+    "log truncated",
+    "restart after all nodes were down",
     "client gave up",
     "message lost",
-    "message on a path of 4-5 s",
+    "message delayed by 4-5 s",
     "write torn by a power cut",
     "event waited at a slow node",
 ];
 const KV_PROBES: &[&str] = &[
     "value chosen by a second leader",
-    "hole filled with a no-op",
+    "gap filled with a no-op",
     "snapshot taken",
     "snapshot installed from a peer",
-    "snapshot not written",
+    "snapshot write failed",
     "transfer resumed",
     "retry answered from the session",
     "session expired, outcome unknown",
     "forwarded to the leader",
     "refused as busy",
     "leader deposed with commands in flight",
-    "read came during a takeover",
+    "read arrived during leader recovery",
     "leader with a slow disk replaced",
-    "caught up by entries",
-    "message lost between three groups",
+    "caught up from the log",
+    "message lost in a three-way partition",
     "message missed by a deaf node",
     "start refused without a disk",
-    "state compared with a twin's",
-    "repeated message changed nothing",
+    "state compared with a twin node",
+    "duplicate request was idempotent",
 ];
 const PB_PROBES: &[&str] = &[
     "primary fenced by its backup",
     "client interrupted",
     "refused as not primary",
-    "transfer cut and resumed",
-    "primary gone with the last piece on its way",
-    "backup promoted right behind the last piece",
+    "state transfer resumed",
+    "primary crashed with the last chunk in flight",
+    "backup promoted right after the last chunk",
     "retry answered from the session",
     "retry answered from transferred sessions",
-    "primary resumed with its disk",
-    "backup back with its disk took over",
-    "primary came back empty, backup promoted",
+    "primary recovered from disk",
+    "backup recovered from disk and took over",
+    "primary restarted empty, backup promoted",
     "backup reported lost",
     "forward of an old view refused",
-    "power lost during a checkpoint of the state",
+    "power lost during a checkpoint",
     "view service restarted",
-    "only copy of the data lost",
+    "last copy of the data lost",
     "start refused without a disk",
-    "state compared with a twin's",
-    "repeated message changed nothing",
+    "state compared with a twin node",
+    "duplicate request was idempotent",
 ];
 const SHARD_PROBES: &[&str] = &[
-    "client used an old map",
+    "client used a stale shard map",
     "client expired",
     "outcome unknown",
-    "shard came back to an earlier owner",
-    "leader replaced while a shard came",
-    "leader replaced while a shard went",
+    "shard returned to an earlier owner",
+    "leader replaced while receiving a shard",
+    "leader replaced while sending a shard",
     "retry answered after a move",
-    "snapshot restored with a shard half there",
-    "shard waited for a group",
-    "handed-over shard freed",
+    "snapshot restored with a partially received shard",
+    "frozen shard had no new owner",
+    "migrated shard dropped",
     "value chosen by a second leader",
     "snapshot taken",
     "snapshot installed from a peer",
 ];
 const TXN_PROBES: &[&str] = &[
-    "client died in a transaction",
-    "transaction ended by others",
+    "client crashed during a transaction",
+    "transaction resolved by recovery",
     "prepared transaction moved",
     "transactions conflicted",
-    "leader replaced with something prepared",
-    "unknown outcome told later: done",
-    "unknown outcome told later: not done",
+    "leader replaced with a prepared transaction",
+    "in-doubt transaction committed",
+    "in-doubt transaction aborted",
     "client expired",
-    "shard came back to an earlier owner",
+    "shard returned to an earlier owner",
 ];
 
 /// The probe counts of a run, and the hash of its events.
@@ -159,17 +159,17 @@ fn run_kv(seed: u64) -> RunSummary {
 
 fn run_pb(seed: u64) -> RunSummary {
     let params = pb::Params::from_seed(seed);
-    run::<PbStore>(&params, pb::fault_plan::random_plan(seed, &params))
+    run::<PbStore>(&params, pb::params::random_plan(seed, &params))
 }
 
 fn run_shards(seed: u64) -> RunSummary {
     let params = shard::Params::from_seed(seed);
-    run::<ShardedStore>(&params, shard::fault_plan::random_plan(seed, &params))
+    run::<ShardedStore>(&params, shard::params::random_plan(seed, &params))
 }
 
 fn run_transactions(seed: u64) -> RunSummary {
     let params = shard::Params::with_transactions(seed);
-    run::<ShardedStore>(&params, shard::fault_plan::random_plan(seed, &params))
+    run::<ShardedStore>(&params, shard::params::random_plan(seed, &params))
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn kv_survives_faults() {
 #[test]
 fn pb_survives_faults() {
     let runs = run_seeds(200, run_pb, PB_PROBES);
-    let lost = runs.iter().filter(|run| run.0.count("only copy of the data lost") > 0).count();
+    let lost = runs.iter().filter(|run| run.0.count("last copy of the data lost") > 0).count();
     assert!(sim::is_replay() || lost * 5 < runs.len(), "{lost} runs ended without data");
 }
 
@@ -240,7 +240,7 @@ fn durable_pb_survives_power_cuts() {
 fn eight_groups_survive_faults() {
     scenario(10, |seed| {
         let params = shard::Params { groups: 8, shards: 10, ..shard::Params::from_seed(seed) };
-        run::<ShardedStore>(&params, shard::fault_plan::random_plan(seed, &params));
+        run::<ShardedStore>(&params, shard::params::random_plan(seed, &params));
     });
 }
 

@@ -1,4 +1,7 @@
 //! Scripted scenarios. The invariants are checked after every event, the history at the end.
+//!
+//! The first argument of `scenario` and `scenario_on` is the number of seeds. Loss rates are per
+//! mille.
 
 mod kv;
 mod kv_compaction;
@@ -9,15 +12,13 @@ mod pb_faults;
 mod pb_scripts;
 mod shardmaster;
 mod shards;
-mod shards_circles;
 mod shards_faults;
 mod txns;
 mod txns_faults;
-mod txns_marks;
 
 use crate::{
-    kv::script::KvCluster as KvScene,
-    pb::script::PbCluster as PbScene,
+    kv::script::KvCluster,
+    pb::script::PbCluster,
     shard::ShardedStore,
     sim_cluster::{SimCluster, SimStore, reliable_plan},
 };
@@ -38,18 +39,18 @@ fn scenario_on<S: SimStore>(
     });
 }
 
-fn kv_store(replicas: u16) -> Setup<KvScene> {
-    Box::new(move |seed| KvScene::reliable(replicas, seed))
+fn kv_store(replicas: u16) -> Setup<KvCluster> {
+    Box::new(move |seed| KvCluster::reliable(replicas, seed))
 }
 
 /// Sets up servers that have no view yet.
-fn pb_servers(servers: u16) -> Setup<PbScene> {
-    Box::new(move |seed| PbScene::reliable(servers, seed))
+fn pb_servers(servers: u16) -> Setup<PbCluster> {
+    Box::new(move |seed| PbCluster::reliable(servers, seed))
 }
 
 /// Sets up servers with server 1 as the primary and server 2 as the backup.
-fn pb_pair(servers: u16) -> Setup<PbScene> {
-    Box::new(move |seed| PbScene::paired(crate::pb::Params::new(servers), reliable_plan(seed)))
+fn pb_pair(servers: u16) -> Setup<PbCluster> {
+    Box::new(move |seed| PbCluster::paired(crate::pb::Params::new(servers), reliable_plan(seed)))
 }
 
 /// Sets up groups that have not joined yet. `loss` is the message loss rate, per mille.
@@ -66,11 +67,12 @@ fn txn_store(groups: u32, loss: u64) -> Setup<SimCluster<ShardedStore>> {
 fn compacting_store(
     groups: u32,
     snapshot_bytes: u64,
-    trailing: u64,
+    trailing_slots: u64,
 ) -> Setup<SimCluster<ShardedStore>> {
     Box::new(move |seed| {
         let mut params = crate::shard::Params::new(groups, 3, 10);
-        (params.group.snapshot_bytes, params.group.trailing_slots) = (snapshot_bytes, trailing);
+        params.group.snapshot_bytes = snapshot_bytes;
+        params.group.trailing_slots = trailing_slots;
         SimCluster::with_params(params, seed)
     })
 }

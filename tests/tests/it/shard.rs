@@ -6,18 +6,14 @@
 
 pub mod admin;
 mod background;
-mod clerks;
 mod clients;
-pub mod fault_plan;
 mod invariants;
 mod network;
 pub mod node;
 pub mod params;
 pub mod script;
-mod subject;
 pub mod txn_script;
 pub mod txn_workload;
-mod verdict;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,22 +21,30 @@ use std::{
 };
 
 use paxos::Paxos;
-use paxosrsm::{Replica, Sessions};
-use protocol::{Gid, NodeId, Rng, Time};
-use shardkv::Group;
+use paxosrsm::{
+    Codec, Consensus, Replica, Sessions,
+    message::{Output, Reply},
+};
+use protocol::{Action, Gid, NodeId, Rng, Time};
+use shardkv::{Group, migrator::Migrator, txn_scheduler::StuckTxn};
 use shardmaster::ShardMaster;
-use sim::{CheckResult, FaultPlan, LinkProfile, world::Record};
-
-pub use admin::Admin;
-pub use params::Params;
+use sim::{
+    CheckResult, Fault, FaultPlan, LinkProfile, SystemUnderTest, View, World, world::Record,
+};
+use txn2pc::RecoveryManager;
 
 use crate::{
     code_probes::CodeProbes,
     group::ReplicaGroup,
     hosts::{Hosts, Timers},
+    sim_cluster::SimStore,
     workload::Workload,
 };
+use background::BackgroundTasks;
 use node::{Machine, ObservedGroup, gid_of};
+
+pub use admin::Admin;
+pub use params::Params;
 
 /// A Multi-Paxos replica of the shardmaster or of a group.
 pub type Node = Replica<Paxos, Machine>;
@@ -56,7 +60,7 @@ pub struct ShardedStore {
     pub probes: CodeProbes,
     rng: Rng,
     admins: Vec<Admin>,
-    clients: Vec<clerks::Client>,
+    clients: Vec<clients::Client>,
     /// The clients that register a new id before the old one expires.
     renewing_clients: Vec<usize>,
     /// The client that runs each stream of sequential operations.
@@ -65,7 +69,7 @@ pub struct ShardedStore {
     txn_workload: txn_workload::TxnWorkload,
     scripted_txns: txn_script::ScriptedTxns,
     groups: BTreeMap<Gid, ReplicaGroup>,
-    tasks: BTreeMap<NodeId, background::BackgroundTasks>,
+    tasks: BTreeMap<NodeId, BackgroundTasks>,
     migration_checker: invariants::MigrationChecker,
     /// Every configuration that any shardmaster replica has created.
     maps: BTreeMap<shardkv::ConfigNum, shardmaster::ShardMap>,
@@ -90,8 +94,8 @@ impl ShardedStore {
             renewing_clients: Vec::new(),
             stream_clients: Vec::new(),
             workload: Workload::new(
-                params.load,
-                params.load.clients * params.streams_per_client,
+                params.workload,
+                params.workload.clients * params.streams_per_client,
                 plan.fault_phase_end,
             ),
             txn_workload: Default::default(),
@@ -111,11 +115,11 @@ impl ShardedStore {
             params,
         };
         store.add_admin();
-        for _ in 0..store.params.load.clients {
+        for _ in 0..store.params.workload.clients {
             let client = store.add_client(None);
-            store
-                .renewing_clients
-                .extend((!store.rng.chance(store.params.expiring_client_rate)).then_some(client));
+            if !store.rng.chance(store.params.expiring_client_rate) {
+                store.renewing_clients.push(client);
+            }
             for _ in 0..store.params.streams_per_client {
                 store.add_stream(client);
             }
@@ -178,5 +182,174 @@ impl ShardedStore {
         self.migration_checker.check_transfers(gid, observed)?;
         let map = self.maps.get(&group.map().num);
         self.migration_checker.check(gid, upto, group, map, &mut self.probes)
+    }
+}
+
+impl SystemUnderTest for ShardedStore {
+    type Core = Node;
+
+    fn recover(&mut self, node: NodeId, seed: u64, records: Vec<Record<Node>>) -> Node {
+        let gid = gid_of(node);
+        self.hosts.on_start(node, &mut self.probes);
+        self.leaders.remove(&node);
+        let core = self.recover_node(node, seed, records);
+        if let Some(group) = core.machine().group()
+            && group.owned().any(|(_, owned)| !owned.phase.is_serving() && !owned.shard.is_empty())
+        {
+            self.probes.hit("snapshot restored with a partially received shard");
+        }
+        self.groups.get_mut(&gid_of(node)).expect("a known group").on_start(node, &core);
+        if gid.is_some() {
+            let client = self.add_client(Some(node));
+            let (migrator, recovery_manager) = (Migrator::new(gid), RecoveryManager::new(gid));
+            self.tasks.insert(node, BackgroundTasks { migrator, recovery_manager, client });
+        }
+        core
+    }
+
+    fn describe(&self, _: NodeId, core: &Node) -> String {
+        let status = Consensus::status(core.consensus());
+        let group = core.machine().group().map(|group| {
+            let owned: Vec<String> = group
+                .owned()
+                .map(|(shard, owned)| format!("{} {:?}", shard.0, owned.phase))
+                .collect();
+            let retired: Vec<String> = group
+                .retired()
+                .map(|(shard, at, retired)| format!("{} at {} to {:?}", shard.0, at.0, retired.to))
+                .collect();
+            format!("; {}: {owned:?}, retired {retired:?}", group.map().num)
+        });
+        let newest = core.machine().master().map(|master| format!("; {}", master.latest().num));
+        let applied = core.applied().0;
+        let details = group.or(newest).unwrap_or_default();
+        format!("{} in {}, applied {applied}{details}", status.role, status.ballot)
+    }
+
+    fn pending_work(&self, _: Time) -> Vec<String> {
+        let mut pending = self.workload.describe_pending();
+        pending.extend(self.txn_workload.pending.iter().map(|txn| format!("transaction {txn:?}")));
+        pending
+    }
+
+    fn on_output(&mut self, node: NodeId, output: Output, io: &mut Io) {
+        if let Output::Notification(notification) = &output {
+            let stuck = StuckTxn::decode(notification).expect("a stuck transaction");
+            self.run_recovery_manager(io, node, |recovery_manager, group_by_owner| {
+                recovery_manager.on_stuck(stuck, group_by_owner)
+            });
+        }
+        let group = self.groups.get_mut(&gid_of(node)).expect("a known group");
+        group.on_output(node, output, &self.hosts, &mut self.probes, io);
+    }
+
+    fn on_reply(&mut self, request_id: u64, reply: Reply<paxos::Reply>, io: &mut Io) {
+        self.deliver_reply(io, request_id, reply);
+    }
+
+    fn on_timer(&mut self, token: u64, io: &mut Io) {
+        // The simulator fires timer 0 once, when the run starts.
+        if token == 0 {
+            for stream in self.workload.random_clients.clone() {
+                self.schedule_within(io, Duration::from_millis(50), move |store, io| {
+                    store.begin_operation(io, stream)
+                });
+            }
+            for _ in 0..self.params.txn_clients {
+                let client = self.add_client(None);
+                self.schedule_txn(io, client, None);
+            }
+            return self.poll(io);
+        }
+        match self.timers.pending.remove(&token) {
+            Some(callback) => callback(self, io, ()),
+            None => {
+                for group in self.groups.values_mut() {
+                    group.on_timer(token, &self.hosts, &mut self.probes, io);
+                }
+            }
+        }
+    }
+
+    fn on_crash(&mut self, node: NodeId) {
+        self.hosts.down.insert(node);
+        if let Some(tasks) = self.tasks.remove(&node) {
+            self.kill_client(tasks.client, |_| false);
+        }
+    }
+
+    fn check_action(
+        &mut self,
+        node: NodeId,
+        action: &Action<Node>,
+        durable: &[Record<Node>],
+    ) -> CheckResult {
+        let group = self.groups.get_mut(&gid_of(node)).expect("a known group");
+        group.check_action(node, action, durable, &self.hosts, &mut self.probes)
+    }
+
+    fn check_invariants(&mut self, node: NodeId, view: &View<'_, Node>) -> CheckResult {
+        let Some(core) = view.core(node) else { return Ok(()) };
+        let gid = gid_of(node);
+        let group = self.groups.get_mut(&gid).expect("a known group");
+        let deposed = group.check(node, view, &mut self.probes)?;
+        if core.consensus().is_leader() {
+            self.leaders.insert(node);
+            if deposed.is_some_and(|old| old != node) {
+                if self.migration_checker.is_receiving(gid) {
+                    self.probes.hit("leader replaced while receiving a shard");
+                }
+                if self.migration_checker.is_sending(gid) {
+                    self.probes.hit("leader replaced while sending a shard");
+                }
+                if core.machine().group().is_some_and(|group| !group.prepared().is_empty()) {
+                    self.probes.hit("leader replaced with a prepared transaction");
+                }
+            }
+        } else {
+            self.leaders.remove(&node);
+        }
+        self.check_migration(node, core)
+    }
+
+    fn check_quiescent(&self, view: &View<'_, Node>) -> CheckResult {
+        self.workload.check_quiescent()?;
+        if self.txn_workload.finished_clients < self.params.txn_clients {
+            return Err("transactions are still pending".into());
+        }
+        let must_join = self.params.change_interval.is_some() && !self.absent_groups().is_empty();
+        if must_join || !self.admins.iter().all(Admin::is_idle) {
+            return Err("configurations are still being changed".into());
+        }
+        invariants::check_quiescent(view, self.maps.values().next_back())?;
+        self.groups.values().try_for_each(|group| group.check_quiescent(view))
+    }
+}
+
+impl SimStore for ShardedStore {
+    type Params = Params;
+
+    fn new_world(params: Params, plan: FaultPlan) -> World<Self> {
+        let nodes = params.nodes();
+        World::new(Self::new(params, &plan), &nodes, plan)
+    }
+
+    fn workload(&self) -> &Workload {
+        &self.workload
+    }
+
+    fn workload_mut(&mut self) -> &mut Workload {
+        &mut self.workload
+    }
+
+    fn on_heal_all(&mut self, now: Time) {
+        self.hosts.faults.push((now, Fault::Heal));
+        self.params.workload.loss = 0;
+        self.link_profile.duplication = 0;
+        self.link_profile.stragglers = 0;
+    }
+
+    fn verify(world: &World<Self>) -> CodeProbes {
+        invariants::verify(world)
     }
 }

@@ -197,14 +197,14 @@ impl<S: SimStore> SimCluster<S> {
         probes.add("event", self.world.events);
         probes.add("acknowledged", count_acknowledged(self.history()));
         probes.add("message lost", stats.lost);
-        probes.add("message lost between three groups", stats.cut_in_three_way_partition);
+        probes.add("message lost in a three-way partition", stats.cut_in_three_way_partition);
         probes.add("message missed by a deaf node", stats.dropped_by_deaf_node);
-        probes.add("message on a path of 4-5 s", stats.delayed);
+        probes.add("message delayed by 4-5 s", stats.delayed);
         probes.add("write torn by a power cut", stats.torn_writes);
         probes.add("event waited at a slow node", stats.slowed);
         probes.add("start refused without a disk", stats.refused_starts);
-        probes.add("state compared with a twin's", stats.twin_comparisons);
-        probes.add("repeated message changed nothing", stats.repeated_requests);
+        probes.add("state compared with a twin node", stats.twin_comparisons);
+        probes.add("duplicate request was idempotent", stats.repeated_requests);
         probes
     }
 }

@@ -89,19 +89,19 @@ impl ServerHost {
     pub(crate) async fn run(self) -> Result<(), Box<dyn Error>> {
         let storage = self.open_storage().await?;
         let network: Arc<dyn Network> = Arc::new(VirtualNetwork(host_name(self.me)));
-        let peer_config = NetworkConfig {
+        let network_config = NetworkConfig {
             network,
             cluster: self.cluster,
             me: self.me,
             addrs: addrs(),
             seed: storage.seed,
         };
-        let runtime = MultiPaxos {
+        let engine = MultiPaxos {
             trailing_slots: TRAILING_SLOTS,
             ..MultiPaxos::new(self.me, nodes().collect())
         };
         let config = Config { snapshot_bytes: SNAPSHOT_BYTES, ..Config::new(self.me) };
-        let mut group = kvpaxos::server::open(runtime, config, storage, peer_config).await?;
+        let mut group = kvpaxos::server::open(engine, config, storage, network_config).await?;
         group.wait().await?;
         Err(format!("{} stopped unexpectedly", self.me).into())
     }

@@ -62,23 +62,24 @@ impl ReplicaChecker {
     /// replicas'.
     pub(crate) fn on_applied(&mut self, node: NodeId, index: Index, hash: u64) {
         let observed = self.replicas.entry(node).or_default();
-        assert_eq!(index, observed.reported, "S12 order: {node} applied out of order");
+        assert_eq!(index, observed.reported, "apply order: {node} applied out of order");
         observed.reported = Index(index.0 + 1);
         let first = *self.applied_hashes.entry(index).or_insert(hash);
-        assert!(hash == first, "S16 apply determinism: {node} differs at {}", index.0);
+        assert!(hash == first, "deterministic apply: {node} differs at {}", index.0);
         self.newly_applied.push((node, index));
     }
 
     pub(crate) fn on_save(&mut self, node: NodeId) {
         let observed = self.replicas.entry(node).or_default();
-        (observed.pending_writes, observed.unsaved_bytes) = (observed.pending_writes + 1, 0);
+        observed.pending_writes = observed.pending_writes + 1;
+        observed.unsaved_bytes = 0;
     }
 
     /// Records the end of a snapshot write. `upto` is `Some` if the replica uses the snapshot.
     pub(crate) fn on_saved(&mut self, node: NodeId, upto: Option<u64>) {
         let observed = self.replicas.entry(node).or_default();
-        (observed.pending_writes, observed.saved) =
-            (observed.pending_writes - 1, upto.unwrap_or(observed.saved));
+        observed.pending_writes = observed.pending_writes - 1;
+        observed.saved = upto.unwrap_or(observed.saved);
     }
 
     /// Asserts that snapshots are taken in time and truncate the log.
@@ -90,10 +91,13 @@ impl ReplicaChecker {
     ) {
         let ObservedReplica { floor, saved, unsaved_bytes, .. } = self.replicas[&node];
         let limit = 2 * params.snapshot_bytes.max(snapshots.max_bytes);
-        assert!(unsaved_bytes <= limit, "long log: {node} has {unsaved_bytes} bytes to snapshot");
+        assert!(
+            unsaved_bytes <= limit,
+            "bounded log: {node} has {unsaved_bytes} bytes to snapshot"
+        );
         assert!(
             floor.0 + params.trailing_slots >= saved,
-            "long log: {node} keeps {floor}..{saved}"
+            "bounded log: {node} keeps {floor}..{saved}"
         );
     }
 
@@ -175,9 +179,10 @@ impl ReplicaChecker {
             ));
         }
         if floor > observed.floor {
-            probes.hit("log shortened");
+            probes.hit("log truncated");
         }
-        (observed.applied, observed.floor) = (applied, floor);
+        observed.applied = applied;
+        observed.floor = floor;
         Ok(())
     }
 
@@ -188,11 +193,10 @@ impl ReplicaChecker {
         paxos: &Paxos,
         probes: &mut CodeProbes,
     ) -> Option<NodeId> {
-        let read_arrived =
-            self.pending_read.take_if(|read_arrived| *read_arrived == node).is_some();
+        let read_arrived = self.pending_read.take_if(|target| *target == node).is_some();
         let Role::Leader(leader) = paxos.role() else { return None };
         if read_arrived && paxos.delivered() < leader.recovery_end {
-            probes.hit("read came during a takeover");
+            probes.hit("read arrived during leader recovery");
         }
         if self.leader_ballot >= Some(leader.ballot) {
             return None;

@@ -96,7 +96,7 @@ impl SimSnapshots {
                 Request::ChunkLoaded { load_id: request_id, chunk: data }
             }
             DiskCompletion::Written { upto, snapshot: None, .. } => {
-                probes.hit("snapshot not written");
+                probes.hit("snapshot write failed");
                 Request::SnapshotSaved { upto, is_durable: false }
             }
             DiskCompletion::Written { issuer: (node, _), upto, snapshot: Some(snapshot) } => {

@@ -61,7 +61,7 @@ impl Clerk<Node> for paxosrsm::Clerk {
         }
     }
 
-    fn abandon(&mut self) {
+    fn give_up(&mut self) {
         self.abandon();
     }
 }

@@ -28,8 +28,9 @@ pub fn setup(seed: u64) -> (Params, FaultPlan) {
 
 fn random_params(rng: &mut Rng, has_churn: bool) -> Params {
     let replicas = [1, 3, 3, 3, 3, 3, 5, 5][rng.below(8) as usize];
-    let mut params = Params { load: WorkloadParams::random(rng, 12, 8), ..Params::new(replicas) };
-    params.load.mix.padding = (200, 600);
+    let mut params =
+        Params { workload: WorkloadParams::random(rng, 12, 8), ..Params::new(replicas) };
+    params.workload.mix.padding = (200, 600);
     params.group.max_in_flight_batches = 1 + rng.below(8) as usize;
     params.group.max_batch_commands = 1 << rng.below(7);
     if has_churn {
@@ -49,7 +50,7 @@ fn random_params(rng: &mut Rng, has_churn: bool) -> Params {
     }
     params.group.max_page_bytes = 64 << rng.below(10);
     if rng.chance(200) {
-        params.max_sessions = 2.max(params.load.clients / 2 + rng.below(3) as usize);
+        params.max_sessions = 2.max(params.workload.clients / 2 + rng.below(3) as usize);
     }
     params.pinned_rate = [0, 300, 1000][rng.below(3) as usize];
     params.group.chunk_bytes = 32 << rng.below(8);

@@ -19,7 +19,7 @@ impl KvCluster {
     /// messages.
     pub fn lossy(replicas: u16, seed: u64, loss: u64) -> Self {
         let mut params = Params::new(replicas);
-        params.load.loss = loss;
+        params.workload.loss = loss;
         Self::new(params, lossy_plan(seed, loss))
     }
 

@@ -60,7 +60,7 @@ impl Clerk<Node> for pbservice::Clerk {
         Step::End((outcome, None))
     }
 
-    fn abandon(&mut self) {
+    fn give_up(&mut self) {
         self.abandon();
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use pbservice::State;
 use protocol::{Lsn, NodeId};
-use sim::world::Record as Numbered;
+use sim::world::Record as LogEntry;
 
 use super::node::{Node, Record};
 
@@ -27,7 +27,7 @@ pub struct ShadowDisks {
 
 impl ShadowDisks {
     /// Applies the records that have become durable at `node` since the last call.
-    pub(super) fn apply_durable(&mut self, node: NodeId, durable: &[Numbered<Node>]) {
+    pub(super) fn apply_durable(&mut self, node: NodeId, durable: &[LogEntry<Node>]) {
         let shadow = self
             .shadows
             .entry(node)

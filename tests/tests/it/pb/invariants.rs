@@ -12,7 +12,6 @@
 //! - **Bounded queues:** a server's queues stay within their limits.
 
 mod streams;
-
 mod succession;
 
 use std::collections::BTreeMap;
@@ -87,7 +86,7 @@ impl PbChecker {
             && observed.role == ServerRole::Transferring
             && self.streams.last_chunk(observed.view).is_some()
         {
-            probes.hit("primary gone with the last piece on its way");
+            probes.hit("primary crashed with the last chunk in flight");
         }
     }
 
@@ -199,16 +198,16 @@ impl PbChecker {
     pub(super) fn check(
         &mut self,
         node: NodeId,
-        view: &View<'_, Node>,
+        nodes: &View<'_, Node>,
         disks: &ShadowDisks,
         probes: &mut CodeProbes,
     ) -> CheckResult {
-        match view.core(node) {
-            Some(Node::Service(service)) => self.check_service(service.state(), view, probes)?,
-            Some(Node::Server(server)) => self.check_server(node, server, view, probes)?,
+        match nodes.core(node) {
+            Some(Node::Service(service)) => self.check_service(service.state(), nodes, probes)?,
+            Some(Node::Server(server)) => self.check_server(node, server, nodes, probes)?,
             None => {}
         }
-        self.check_no_lost_writes(node, view, disks)
+        self.check_no_lost_writes(node, nodes, disks)
     }
 
     /// Checks a server's new state against its previous one.
@@ -216,7 +215,7 @@ impl PbChecker {
         &mut self,
         node: NodeId,
         server: &Replica,
-        view: &View<'_, Node>,
+        nodes: &View<'_, Node>,
         probes: &mut CodeProbes,
     ) -> CheckResult {
         let number = server.view().number;
@@ -224,10 +223,12 @@ impl PbChecker {
         let known_view = before.as_ref().map_or(ViewNum(0), |old| old.view);
         let mut last_backup_view = before.as_ref().map_or(ViewNum(0), |old| old.last_backup_view);
         if number < known_view {
-            return Err(format!("V1 views: {node} goes back from view {known_view} to {number}"));
+            return Err(format!(
+                "unique views: {node} goes back from view {known_view} to {number}"
+            ));
         }
         if number > known_view {
-            self.check_adopted_view(server, before.as_ref(), view.now, probes)?;
+            self.check_adopted_view(server, before.as_ref(), nodes.now, probes)?;
         }
         let role = server.role();
         if role == ServerRole::Backup {
@@ -249,7 +250,7 @@ impl PbChecker {
             before.is_none_or(|old| old.positions != observed.positions || old.view != number);
         self.servers.insert(node, observed);
         streams::check_queue_bounds(node, server)?;
-        if has_advanced { streams::check_pair_agrees(node, server, view) } else { Ok(()) }
+        if has_advanced { streams::check_pair_agrees(node, server, nodes) } else { Ok(()) }
     }
 
     /// Checks a view that a server has just adopted.
@@ -273,7 +274,7 @@ impl PbChecker {
             && before.role == ServerRole::Backup
             && self.streams.last_chunk(before.view) == Some(before.positions.0)
         {
-            probes.hit("backup promoted right behind the last piece");
+            probes.hit("backup promoted right after the last chunk");
         }
         Ok(())
     }
@@ -294,7 +295,7 @@ impl PbChecker {
     fn check_no_lost_writes(
         &self,
         node: NodeId,
-        view: &View<'_, Node>,
+        nodes: &View<'_, Node>,
         disks: &ShadowDisks,
     ) -> CheckResult {
         let Some(view_state) = &self.view_state else { return Ok(()) };
@@ -303,11 +304,11 @@ impl PbChecker {
             if node != member.node && node != SERVICE_NODE {
                 continue;
             }
-            if let Some(Node::Server(server)) = view.core(member.node)
+            if let Some(Node::Server(server)) = nodes.core(member.node)
                 && server.member() == Some(member)
             {
                 self.check_has_acknowledged(server.state()).map_err(|reason| {
-                    format!("P1 nothing lost: {member}, of {}, {reason}", view_state.view)
+                    format!("no lost writes: {member}, of {}, {reason}", view_state.view)
                 })?;
             }
             if self.is_durable
@@ -315,7 +316,7 @@ impl PbChecker {
             {
                 self.check_has_acknowledged(state).map_err(|reason| {
                     format!(
-                        "P1 nothing lost: the disk of {member}, of {}, {reason}",
+                        "no lost writes: the disk of {member}, of {}, {reason}",
                         view_state.view
                     )
                 })?;
@@ -340,11 +341,11 @@ impl PbChecker {
     ///
     /// This can happen to durable servers too, if the very first primary loses power before it has
     /// logged its empty initial state.
-    pub fn is_data_lost(&self, view: &View<'_, Node>, disks: &ShadowDisks) -> bool {
+    pub fn is_data_lost(&self, nodes: &View<'_, Node>, disks: &ShadowDisks) -> bool {
         let Some(view_state) = &self.view_state else { return false };
         let Some(primary) = &view_state.view.primary else { return false };
         let is_lost = |member: Member| {
-            let is_running = match view.core(member.node) {
+            let is_running = match nodes.core(member.node) {
                 Some(Node::Server(server)) => server.member() == Some(member),
                 _ => false,
             };

@@ -130,7 +130,7 @@ fn append_logs_only_its_argument() {
             cluster.execute(client, append("a", "0123456789"));
         }
         let len = cluster.get(client, "a").map_or(0, |value| value.len());
-        assert!(len == (1 << 20) - 1000, "{len} bytes are there");
+        assert!(len == (1 << 20) - 1000, "the value has {len} bytes");
         let growth = bytes(cluster) - before;
         assert!(growth < 64 << 10, "100 appends cost {growth} bytes");
     });

@@ -16,8 +16,9 @@ const NODES: [u16; 3] = [1, 2, 3];
 /// Starts three replicas that take a snapshot every `snapshot_bytes` and keep no trailing slots.
 fn compacting_cluster(snapshot_bytes: u64, loss: u64, seed: u64) -> KvCluster {
     let mut params = Params::new(3);
-    (params.group.snapshot_bytes, params.group.trailing_slots, params.load.loss) =
-        (snapshot_bytes, 0, loss);
+    params.group.snapshot_bytes = snapshot_bytes;
+    params.group.trailing_slots = 0;
+    params.workload.loss = loss;
     KvCluster::new(params, lossy_plan(seed, loss))
 }
 

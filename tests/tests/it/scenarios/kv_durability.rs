@@ -36,8 +36,8 @@ fn restarted_replica_catches_up_on_missed_writes() {
         plan.profile.stragglers = 20;
         let mut params = Params::new(3);
         // With even seeds the missed entries are truncated, so the replica needs a snapshot.
-        (params.group.snapshot_bytes, params.group.trailing_slots) =
-            (if seed % 2 == 0 { 300 } else { 1 << 20 }, 0);
+        params.group.snapshot_bytes = if seed % 2 == 0 { 300 } else { 1 << 20 };
+        params.group.trailing_slots = 0;
         let mut cluster = KvCluster::new(params, plan);
         let client = cluster.add_client(&[1, 2, 3]);
         for node in 1..=3 {

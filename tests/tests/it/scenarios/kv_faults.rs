@@ -200,7 +200,8 @@ fn new_leader_fills_log_gaps() {
         plan.profile.loss = 100;
         plan.profile.delay.1 = Duration::from_millis(3);
         let mut params = Params::new(3);
-        (params.group.max_in_flight_batches, params.group.max_batch_commands) = (8, 1);
+        params.group.max_in_flight_batches = 8;
+        params.group.max_batch_commands = 1;
         let mut cluster = KvCluster::new(params, plan);
         let mut leader = cluster.wait_for_leader(&[1, 2, 3]);
         let mut clients = cluster.add_clients(10, &[1, 2, 3]);
@@ -270,7 +271,7 @@ fn short_partition_keeps_latency_bounded() {
         }
         cluster.wait_until_idle(&clients, Duration::from_secs(3));
         let waited = cluster.max_latency();
-        assert!(waited < Duration::from_secs(3), "somebody waited {waited:?}");
+        assert!(waited < Duration::from_secs(3), "a client waited {waited:?}");
     });
 }
 
@@ -281,7 +282,8 @@ fn history_is_linearizable_under_combined_faults() {
     scenario(10, |seed| {
         let mut rng = Rng::new(seed).fork(0x8511);
         let mut plan = reliable_plan(seed);
-        (plan.profile.loss, plan.profile.duplication) = (100, 200);
+        plan.profile.loss = 100;
+        plan.profile.duplication = 200;
         // Even seeds delay a few messages by up to 2.2 s. Odd seeds delay many, but briefly.
         let (max_delay, stragglers) = if seed % 2 == 0 { (220, 30) } else { (5, 300) };
         plan.profile.delay.1 = Duration::from_millis(max_delay);
@@ -290,9 +292,10 @@ fn history_is_linearizable_under_combined_faults() {
         // Use production timeouts, so that slow replies can still arrive.
         plan.profile.call_timeout = Duration::from_secs(1);
         let mut params = Params::new(7);
-        params.load.timeout = Duration::from_secs(1);
-        (params.load.loss, params.group.snapshot_bytes, params.group.trailing_slots) =
-            (100, 4000, 10);
+        params.workload.timeout = Duration::from_secs(1);
+        params.workload.loss = 100;
+        params.group.snapshot_bytes = 4000;
+        params.group.trailing_slots = 10;
         let mut cluster = KvCluster::new(params, plan);
         let clients: Vec<usize> =
             (0..15).map(|n| cluster.add_client(&[1 + n % 7, 1 + (n + 3) % 7])).collect();

@@ -201,7 +201,7 @@ fn append_forwards_only_its_argument() {
         let values = (cluster.get(client, "a"), cluster.local_value(2, "a"));
         assert!(values.0 == values.1, "the backup's value differs");
         let len = values.1.map_or(0, |value| value.len());
-        assert!(len == (1 << 20) - 1000, "{len} bytes are there");
+        assert!(len == (1 << 20) - 1000, "the value has {len} bytes");
     });
 }
 
@@ -248,7 +248,7 @@ fn fault_free_run_has_no_stalls_or_view_changes() {
         }
         cluster.wait_until_idle(&clients, Duration::from_secs(1));
         let waited = cluster.max_latency();
-        assert!(waited < Duration::from_secs(1), "somebody waited {waited:?}");
+        assert!(waited < Duration::from_secs(1), "a client waited {waited:?}");
         let members = cluster.primary_and_backup();
         assert!(cluster.view_state().is_some_and(|state| state.view.number.0 == 2), "{members:?}");
     });
@@ -259,7 +259,7 @@ fn backup_idle_server_and_stale_primary_refuse_requests() {
     scenario_on(10, pb_pair(3), |cluster, _| {
         let client = cluster.add_client();
         cluster.execute(client, put("a", "1"));
-        let known_view = cluster.view_state().map(|safety| safety.view.number).unwrap_or_default();
+        let known_view = cluster.view_state().map(|state| state.view.number).unwrap_or_default();
         let refused = Reply::Client(Err(RequestError::NotPrimary(known_view)));
         let get_request = || Request::Get(Get { key: Bytes::from("a") });
         for node in [2, 3] {
@@ -269,7 +269,7 @@ fn backup_idle_server_and_stale_primary_refuse_requests() {
                 submit(1, 1, Command::Delete("a".into())),
             ] {
                 let reply = cluster.call_raw(node, request);
-                assert!(reply == refused, "server {node} says {reply:?}");
+                assert!(reply == refused, "server {node} replied {reply:?}");
             }
         }
         // Cut off from the view service, the primary does not learn that it was replaced.
@@ -280,7 +280,7 @@ fn backup_idle_server_and_stale_primary_refuse_requests() {
         let before = cluster.world.system.probes.count("forward of an old view refused");
         let reply = cluster.call_raw(1, get_request());
         let interrupted = reply == Reply::Client(Err(RequestError::Interrupted));
-        assert!(interrupted, "the stale primary says {reply:?}");
+        assert!(interrupted, "the stale primary replied {reply:?}");
         let refusals = cluster.world.system.probes.count("forward of an old view refused") - before;
         assert!(refusals == 1, "{refusals} forwards were refused");
         let known_view =
@@ -300,7 +300,7 @@ fn submit(session: u64, number: u64, command: Command) -> Request {
 fn submit_raw(cluster: &mut PbCluster, node: u16, request: Request) -> Response {
     match cluster.call_raw(node, request) {
         Reply::Client(Ok(ClientReply::Applied(response))) => response,
-        other => panic!("server {node} says {other:?}"),
+        other => panic!("server {node} replied {other:?}"),
     }
 }
 

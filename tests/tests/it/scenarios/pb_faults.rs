@@ -100,7 +100,7 @@ fn deposed_primary_serves_no_stale_read() {
         cluster.wait_until_idle(&[reader], Duration::from_secs(10));
         let elapsed = cluster.world.now().since(start);
         assert_eq!(cluster.last_read(reader), Some(b"111".to_vec()));
-        assert!(elapsed < Duration::from_secs(10), "it took {elapsed:?}");
+        assert!(elapsed < Duration::from_secs(10), "the get took {elapsed:?}");
         if seed.is_multiple_of(2) {
             let fenced = cluster.world.system.probes.count("primary fenced by its backup");
             assert!(fenced > 0, "the old primary was not fenced");
@@ -131,7 +131,7 @@ fn deposed_primary_with_crashed_backup_serves_nothing() {
         cluster.wait_until_idle(&[reader], Duration::from_secs(10));
         let elapsed = cluster.world.now().since(start);
         assert_eq!(cluster.last_read(reader), Some(b"2".to_vec()));
-        assert!(elapsed < Duration::from_secs(10), "it took {elapsed:?}");
+        assert!(elapsed < Duration::from_secs(10), "the get took {elapsed:?}");
         let new_client = cluster.add_client();
         assert_eq!(cluster.get(new_client, "a"), Some(b"2".to_vec()));
         cluster.quiesce_and_verify();
@@ -180,7 +180,8 @@ fn paired_cluster(count: u16, seed: u64, is_lossy: bool) -> PbCluster {
     // Short timeouts keep the throughput up despite the loss.
     plan.profile.call_timeout = Duration::from_millis(100);
     let mut params = Params::new(count);
-    (params.load.loss, params.load.timeout) = (loss, Duration::from_millis(100));
+    params.workload.loss = loss;
+    params.workload.timeout = Duration::from_millis(100);
     PbCluster::paired(params, plan)
 }
 
@@ -352,9 +353,11 @@ const MAX_LATENCY: Duration = Duration::from_secs(5);
 fn run_replacements(seed: u64, loss: u64) {
     let mut plan = reliable_plan(seed);
     // A round trip takes about 0.25 ms, so short timeouts suffice.
-    (plan.profile.loss, plan.profile.call_timeout) = (loss, Duration::from_millis(10));
+    plan.profile.loss = loss;
+    plan.profile.call_timeout = Duration::from_millis(10);
     let mut params = Params::new(TOTAL_SERVERS);
-    (params.load.loss, params.load.timeout) = (loss, Duration::from_millis(50));
+    params.workload.loss = loss;
+    params.workload.timeout = Duration::from_millis(50);
     let absent: Vec<u16> = (4..=TOTAL_SERVERS).collect();
     let mut cluster = PbCluster::with_servers_down(params, plan, &absent);
     cluster.wait_until_paired(Duration::from_secs(5));
@@ -376,8 +379,8 @@ fn run_replacements(seed: u64, loss: u64) {
     }
     cluster.wait_until_idle(&clients, MAX_LATENCY);
     let (waited, crashes) = (cluster.max_latency(), injector.crashes);
-    assert!(crashes >= 15, "only {crashes} servers died");
-    assert!(waited < MAX_LATENCY, "somebody waited {waited:?}");
+    assert!(crashes >= 15, "only {crashes} servers crashed");
+    assert!(waited < MAX_LATENCY, "a client waited {waited:?}");
     cluster.quiesce_and_verify();
 }
 

@@ -14,19 +14,19 @@
 
 use std::{collections::BTreeSet, error::Error, time::Duration};
 
-use crate::pb::Node;
 use bytes::Bytes;
 use goldenscript::{Command, Context, Runner};
 use pbservice::{
-    Config, Request, SeqNum, SessionId,
-    message::{self, ForwardError, Ignored},
+    Config, Item, Position, Reply, Request, SeqNum, SessionId,
+    message::{self, Forward, ForwardError, ForwardReply, Ignored},
 };
-use protocol::NodeId;
+use protocol::{CallId, NodeId};
 use sim::ScriptRunner;
-use viewservice::{SERVICE_NODE, ViewNum, ViewService};
+use viewservice::{
+    Incarnation, Join, Member, Ping, PingReply, SERVICE_NODE, Server, View, ViewNum, ViewService,
+};
 
-mod forged;
-mod words;
+use crate::pb::Node;
 
 type ScriptError = Box<dyn Error>;
 
@@ -44,7 +44,11 @@ fn is_hidden(text: &str) -> bool {
 }
 
 fn is_forward(_: NodeId, _: NodeId, text: &str) -> bool {
-    text.starts_with("Forward(")
+    text.starts_with("Forward(Forward {")
+}
+
+fn is_forward_reply(_: NodeId, _: NodeId, text: &str) -> bool {
+    text.starts_with("Forward(Ok(") || text.starts_with("Forward(Err(")
 }
 
 impl PbRunner {
@@ -93,7 +97,7 @@ impl PbRunner {
         let server = NodeId(next_arg()?.parse()?);
         let operation = next_arg()?;
         let mut bytes = || next_arg().and_then(parse_bytes);
-        let change = match operation {
+        let write = match operation {
             "open" => None,
             "get" => {
                 let key = bytes()?;
@@ -108,7 +112,7 @@ impl PbRunner {
             other => return Err(format!("unknown operation {other}").into()),
         };
         args.reject_next()?;
-        let request = match change {
+        let request = match write {
             None => Request::OpenSession(message::OpenSession),
             Some(command) => {
                 let seq = SeqNum(seq.unwrap_or(1));
@@ -133,7 +137,7 @@ impl PbRunner {
             return Err("no forward is in flight".into());
         }
         if command.name == "deliver-drop-reply" {
-            self.runner.drop_messages(true, |_, _, text| text.starts_with("Forwarded("));
+            self.runner.drop_messages(true, is_forward_reply);
         }
         self.run_until_idle();
         command.consume_args().reject_next()
@@ -192,6 +196,104 @@ impl PbRunner {
         }
         args.reject_next()
     }
+
+    /// Injects a message that a correct node would not send, or not at this time.
+    ///
+    /// - `forge forward FROM TO view=V first=P [by=1#1] ITEM...`: `by` is the claimed sender.
+    /// - `forge reply FROM view=V up_to=P`: a reply to the held forward.
+    /// - `forge stale-reply TO view=V up_to=P`: a reply that matches no pending forward.
+    /// - `forge view TO view=V`: a delayed reply from the view service.
+    /// - `forge get-view TO`: a request for the view service, sent to a server.
+    /// - `forge join N`, `forge ping N#I`: a request to the view service.
+    fn forge(&mut self, command: &Command) -> Result<(), ScriptError> {
+        let mut args = command.consume_args();
+        let mut key = |key: &str| -> Result<u64, ScriptError> {
+            Ok(args.take_key(key).map_or(Ok(0), str::parse)?)
+        };
+        let (view, first, up_to) =
+            (ViewNum(key("view")?), Position(key("first")?), Position(key("up_to")?));
+        let claimed_sender = args.take_key("by").map(parse_member).transpose()?;
+        let mut next_arg =
+            || -> Result<&str, ScriptError> { Ok(args.next_pos().ok_or("missing argument")?) };
+        let (kind, target) = (next_arg()?, next_arg()?);
+        match kind {
+            "forward" => {
+                let (from, to) = (NodeId(target.parse()?), NodeId(next_arg()?.parse()?));
+                let mut items = Vec::new();
+                while let Some(name) = args.next_pos() {
+                    items.push(parse_item(name)?);
+                }
+                let default_sender = Member { node: from, incarnation: Incarnation(from.0.into()) };
+                let forward =
+                    Forward { view, from: claimed_sender.unwrap_or(default_sender), first, items };
+                self.runner.inject_request(from, to, Request::Forward(forward));
+            }
+            "reply" => {
+                let backup: NodeId = NodeId(target.parse()?);
+                let forward = |from: NodeId, to: NodeId, text: &str| {
+                    to == backup && is_forward(from, to, text)
+                };
+                let reply = Reply::Forward(Ok(ForwardReply { view, up_to }));
+                if !self.runner.forge_reply(forward, reply) {
+                    return Err("no forward is in flight".into());
+                }
+            }
+            "stale-reply" => {
+                let reply = Reply::Forward(Ok(ForwardReply { view, up_to }));
+                let to = NodeId(target.parse()?);
+                self.runner.inject_reply(NodeId(2), to, CallId(u64::MAX), reply);
+            }
+            "view" => {
+                let view = View { number: view, primary: None, backup: None };
+                let reply = viewservice::Reply::Ping(Ok(PingReply { view }));
+                let to = NodeId(target.parse()?);
+                self.runner.inject_reply(SERVICE_NODE, to, CallId(u64::MAX), Reply::View(reply));
+            }
+            "get-view" => {
+                let request = Request::View(viewservice::Request::Get);
+                self.runner.inject_request(NodeId(9), NodeId(target.parse()?), request);
+            }
+            "join" => {
+                let node = NodeId(target.parse()?);
+                let join = viewservice::Request::Join(Join { node });
+                self.runner.inject_request(node, SERVICE_NODE, Request::View(join));
+            }
+            "ping" => {
+                let member = parse_member(target)?;
+                let server = Server { member, addr: "elsewhere".into() };
+                let ping = Ping {
+                    server,
+                    view,
+                    is_backup_synced: false,
+                    inherited: vec![],
+                    is_backup_lost: false,
+                };
+                let ping = Request::View(viewservice::Request::Ping(ping));
+                self.runner.inject_request(member.node, SERVICE_NODE, ping);
+            }
+            other => return Err(format!("unknown message kind {other}").into()),
+        }
+        args.reject_next()
+    }
+
+    /// Prints the current view and, during an outage, its cause.
+    fn print_status(&mut self) {
+        let request = Request::View(viewservice::Request::Status);
+        self.runner.submit(SERVICE_NODE, request);
+        let text = self.runner.take_output();
+        let outage = text.split_once("outage: Some(").map(|(_, tail)| {
+            tail.split([' ', '(', ')', '{']).next().unwrap_or_default().to_owned()
+        });
+        let Some(Node::Service(service)) = self.runner.core(SERVICE_NODE) else { return };
+        let state = service.state();
+        let acknowledged = if state.is_acknowledged { "" } else { "not " };
+        let line = format!(
+            "{}, {acknowledged}acknowledged{}",
+            state.view,
+            outage.map_or(String::new(), |reason| format!("; outage: {reason}")),
+        );
+        self.runner.print(&line);
+    }
 }
 
 /// Parses a key or value. `v*100` stands for `v` repeated 100 times.
@@ -208,7 +310,7 @@ impl Runner for PbRunner {
     fn run(&mut self, command: &Command, context: &Context) -> Result<String, ScriptError> {
         self.runner.set_silent(context.silent);
         self.run_command(command)?;
-        Ok(words::abbreviate(&self.runner.take_output()))
+        Ok(abbreviate(&self.runner.take_output()))
     }
 }
 
@@ -233,9 +335,9 @@ fn golden_scripts_match_and_cover_every_rejection() {
         }
         assert!(output.contains(&format!("Ignored({reason:?})")), "{reason:?} occurs in no script");
     }
-    let (stale, known_view) = (ViewNum(1), ViewNum(2));
+    let (stale, known) = (ViewNum(1), ViewNum(2));
     let errors = [
-        ForwardError::StaleView { stale, known: known_view },
+        ForwardError::StaleView { stale, known },
         ForwardError::NotBackup,
         ForwardError::NotFromPrimary,
         ForwardError::Malformed,
@@ -251,4 +353,96 @@ fn golden_scripts_match_and_cover_every_rejection() {
         let (name, _) = name.split_once(' ').unwrap_or((&name, ""));
         assert!(output.contains(&format!("refused: {name}")), "{name} occurs in no script");
     }
+}
+
+/// Parses `NODE#INCARNATION`, such as `1#3`.
+fn parse_member(text: &str) -> Result<Member, ScriptError> {
+    let (node, incarnation) = text.split_once('#').ok_or("missing incarnation")?;
+    let node = NodeId(node.parse()?);
+    Ok(Member { node, incarnation: Incarnation(incarnation.parse()?) })
+}
+
+fn parse_item(name: &str) -> Result<Item, ScriptError> {
+    Ok(match name {
+        "begin" => Item::Begin { sessions_opened: 0, clock: 0 },
+        "probe" => Item::Probe,
+        "huge" => Item::Apply {
+            session: SessionId(1),
+            seq: SeqNum(9),
+            command: pbservice::Command::Put(
+                Bytes::from("k".repeat(pbservice::MAX_KEY + 1)),
+                Bytes::new(),
+            ),
+        },
+        other => return Err(format!("unknown item {other}").into()),
+    })
+}
+
+/// A longer run of one character is printed as `x*COUNT`.
+const MAX_RUN_LENGTH: usize = 32;
+
+/// Shortens the `Debug` output of messages and records.
+fn abbreviate(text: &str) -> String {
+    let mut text = text.replace("-> n0  ", "-> service  ");
+    for (long, short) in [
+        ("Forward(Forward { ", "Forward { "),
+        ("Forward(Ok(ForwardReply { ", "ForwardReply { "),
+        ("Forward(Err(", "refused: "),
+        ("n0 saves Service(", "service saves "),
+        ("puts out Server(ViewAdopted(", "adopts "),
+        ("puts out Server(", "puts out "),
+        ("saves Server(", "saves "),
+        ("answers Client(Ok(", "answers "),
+        ("answers Client(Err(", "refuses: "),
+        ("SessionId(", "("),
+        ("SeqNum(", "("),
+        ("Position(", "("),
+        ("(b\"", "(\""),
+        (" b\"", " \""),
+    ] {
+        text = text.replace(long, short);
+    }
+    // Show consecutive retries once.
+    let mut lines: Vec<&str> = text.lines().collect();
+    lines.dedup();
+    let lines = lines.into_iter().map(|line| {
+        let mut line = line.to_owned();
+        // Drop the parentheses around numbers.
+        while let Some(at) = line.find('(')
+            && let Some(end) = line[at..].find(')')
+            && line[at + 1..at + end].chars().all(|c| c.is_ascii_digit())
+        {
+            let gap = if line[..at].ends_with(char::is_alphabetic) { " " } else { "" };
+            line.replace_range(at + end..=at + end, "");
+            line.replace_range(at..=at, gap);
+        }
+        while let Some(run) = find_long_run(&line) {
+            let (letter, length) = (line[run.clone()].chars().next(), run.len());
+            line.replace_range(run, &format!("{}*{length}", letter.unwrap_or(' ')));
+        }
+        // Drop the closing parentheses of the wrappers that were removed above.
+        let lost = line.strip_suffix("   LOST").map(str::len);
+        let tail = lost.map_or(String::new(), |at| line.split_off(at));
+        while line.ends_with(')') && line.matches(')').count() > line.matches('(').count() {
+            line.pop();
+        }
+        format!("{line}{tail}\n")
+    });
+    lines.collect()
+}
+
+/// Finds the first run of one letter or digit that exceeds `MAX_RUN_LENGTH`.
+fn find_long_run(line: &str) -> Option<std::ops::Range<usize>> {
+    let bytes = line.as_bytes();
+    let mut from = 0;
+    for at in 1..=bytes.len() {
+        if at < bytes.len() && bytes[at] == bytes[from] {
+            continue;
+        }
+        if at - from > MAX_RUN_LENGTH && bytes[from].is_ascii_alphanumeric() {
+            return Some(from..at);
+        }
+        from = at;
+    }
+    None
 }

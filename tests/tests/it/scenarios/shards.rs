@@ -1,9 +1,10 @@
 //! The sharded store serves clients while groups join and leave and shards migrate.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use histcheck::Outcome;
-use protocol::{NodeId, Rng, Time};
+use protocol::{Gid, NodeId, Rng, Time};
+use shardmaster::{Change, Command, Report, ShardId, ShardMap};
 use sim::{Fault, FaultPlan};
 
 use super::{scenario_on, shard_store, txn_store};
@@ -26,7 +27,7 @@ fn assert_served_only_by(cluster: &mut ShardedCluster, clients: &[usize], alive:
         let (answered, owner) = (!cluster.is_busy(*client), cluster.owner(key));
         assert!(
             answered == alive.contains(&owner),
-            "{key} is with group {owner}, answered: {answered}"
+            "{key} belongs to group {owner}, answered: {answered}"
         );
     }
 }
@@ -171,9 +172,11 @@ fn assert_latency_below(params: Params, plan: FaultPlan, max_latency: Duration) 
 /// Returns parameters for five random clients and three groups that never leave.
 fn five_client_params(loss: u64) -> Params {
     let mut params = Params::new(3, 3, 10);
-    (params.load.clients, params.load.mix.keys, params.load.max_think_time) =
-        (5, 10, Duration::from_millis(100));
-    (params.load.loss, params.has_fixed_groups) = (loss, true);
+    params.workload.clients = 5;
+    params.workload.mix.keys = 10;
+    params.workload.max_think_time = Duration::from_millis(100);
+    params.workload.loss = loss;
+    params.has_fixed_groups = true;
     params
 }
 
@@ -183,11 +186,11 @@ fn latency_is_bounded_under_constant_migration() {
         let mut params = five_client_params(200 * (seed % 2));
         params.change_interval = Some(Duration::from_secs(2));
         let mut plan = FaultPlan::fault_free(seed, Duration::from_secs(50));
-        plan.profile.loss = params.load.loss;
-        if params.load.loss > 0 {
+        plan.profile.loss = params.workload.loss;
+        if params.workload.loss > 0 {
             // Short timeouts keep the latency down despite the loss.
             plan.profile.call_timeout = Duration::from_millis(20);
-            params.load.timeout = Duration::from_millis(80);
+            params.workload.timeout = Duration::from_millis(80);
         }
         assert_latency_below(params, plan, Duration::from_secs(4))
     });
@@ -210,5 +213,93 @@ fn latency_is_bounded_under_rolling_crashes() {
         }
         plan.faults.sort_by_key(|(at, _)| *at);
         assert_latency_below(params, plan, Duration::from_secs(2))
+    });
+}
+
+/// The load on two shards of each group. Balancing it moves one shard each from group 1 to 2, from
+/// 2 to 3, and from 3 to 1.
+const UNEVEN_LOAD: [[u32; 2]; 3] = [[80, 80], [50, 5], [20, 50]];
+
+fn shards_lost_and_gained(gid: Gid, before: &ShardMap, after: &ShardMap) -> (usize, usize) {
+    let lost = |from: &ShardMap, to: &ShardMap| {
+        from.shards_of(gid).filter(|shard| to.owner(*shard) != gid).count()
+    };
+    (lost(before, after), lost(after, before))
+}
+
+/// Reports `UNEVEN_LOAD` until the shardmaster creates a configuration in which each group loses
+/// one shard and gains one.
+fn force_cyclic_rebalance(cluster: &mut ShardedCluster) {
+    // The groups' real load reports can override the fake ones, so this may take several attempts.
+    for attempt in 0..60 {
+        cluster.wait_until_installed();
+        let before = cluster.map();
+        let mut reports = Vec::new();
+        for (gid, work) in (1..=3).map(Gid).zip(UNEVEN_LOAD) {
+            // Vary the hot shards, because the shardmaster does not move a shard straight back.
+            let mut shards: Vec<ShardId> = before.shards_of(gid).collect();
+            let first = attempt % shards.len().max(1);
+            shards.rotate_left(first);
+            let work = work.into_iter().chain(std::iter::repeat(0));
+            let load: Vec<(ShardId, u32)> = shards.into_iter().zip(work).collect();
+            reports.push(Command::Report(Report { gid, installed: before.num, load }));
+        }
+        for _ in 0..3 {
+            for report in &reports {
+                cluster.execute_admin(report.clone());
+            }
+            cluster.execute_admin(Command::Tick);
+        }
+        let plan = cluster
+            .overview()
+            .and_then(|overview| overview.rebalance_plan.ok())
+            .unwrap_or_default();
+        let sources: BTreeSet<Gid> = plan.iter().map(|(shard, _)| before.owner(*shard)).collect();
+        if (plan.len(), sources.len()) != (3, 3) {
+            continue;
+        }
+        cluster.execute_admin(Command::Change(Change::Rebalance));
+        let after = cluster.map();
+        if (1..=3).all(|gid| shards_lost_and_gained(Gid(gid), &before, &after) == (1, 1)) {
+            return;
+        }
+    }
+    panic!("the shardmaster never planned a cyclic migration")
+}
+
+/// Each group loses one shard and gains one in the same configuration. This would deadlock if a
+/// group waited for its incoming shard before releasing the outgoing one.
+#[test]
+fn cyclic_migration_does_not_deadlock() {
+    scenario_on(10, txn_store(3, 200), |cluster, _| {
+        let clients = cluster.populate(10);
+        for _ in 0..4 {
+            force_cyclic_rebalance(cluster);
+        }
+        cluster.wait_until_installed();
+        cluster.assert_values(&clients, &keys(10), str::to_owned);
+    });
+}
+
+/// Submits three moves without waiting for the migrations in between.
+#[test]
+fn queued_moves_reach_their_target_groups() {
+    scenario_on(10, shard_store(3, 200), |cluster, _| {
+        cluster.join(&[1, 2, 3]);
+        let clients = cluster.populate(10);
+        for round in 0..6_u32 {
+            let to = |gid: u32| 1 + (gid + round) % 3;
+            for gid in 0..3_u32 {
+                cluster.submit_change(Change::Move(ShardId(gid as u16), Gid(to(gid))));
+            }
+            cluster.wait_for_admins();
+            cluster.wait_until_installed();
+            let map = cluster.map();
+            for gid in 0..3_u32 {
+                let owner = map.owner(ShardId(gid as u16)).0;
+                assert!(owner == to(gid), "round {round}: shard {gid} belongs to {owner}");
+            }
+        }
+        cluster.assert_values(&clients, &keys(10), str::to_owned);
     });
 }

@@ -126,8 +126,8 @@ fn reads_resolve_transaction_of_crashed_coordinator() {
         let expected = histcheck::Outcome::Ok(histcheck::OpResult::Value(Some(expected)));
         assert!(!is_decided || values[0] == expected, "committed, but read {values:?}");
         // If undecided, the reads may arrive before any prepare and need no recovery.
-        let is_resolved =
-            !is_decided || cluster.world.system.probes.count("transaction ended by others") > 0;
+        let is_resolved = !is_decided
+            || cluster.world.system.probes.count("transaction resolved by recovery") > 0;
         assert!(is_resolved, "no recovery manager resolved the transaction");
         assert!(elapsed < 2000, "the keys stayed locked for {elapsed} ms");
         cluster.execute_per_key(&readers, &["0".into(), "1".into()], |key| put(key, "c"));

@@ -45,9 +45,8 @@ impl ShardedStore {
             self.admins[0].queue.push_back(AdminRequest::Command(Command::Change(change)));
         }
         // Scripts depend on every reply, so they retry much longer than random runs.
-        let deadline = io
-            .now
-            .plus(SHARDMASTER_TIMEOUT * if self.params.change_interval.is_some() { 1 } else { 20 });
+        let factor = if self.params.change_interval.is_some() { 1 } else { 20 };
+        let deadline = io.now.plus(SHARDMASTER_TIMEOUT * factor);
         for index in 0..self.admins.len() {
             let Admin { clerk, queue, .. } = &mut self.admins[index];
             let Some(mut clerk) = clerk.take_if(|_| !queue.is_empty()) else { continue };
@@ -56,8 +55,8 @@ impl ShardedStore {
                 AdminRequest::Query(query) => clerk.query(query.to_bytes()),
             };
             let callback: Callback<_> = Box::new(move |store, _, (clerk, last_reply)| {
-                (store.admins[index].clerk, store.admins[index].last_reply) =
-                    (Some(clerk), last_reply);
+                store.admins[index].clerk = Some(clerk);
+                store.admins[index].last_reply = last_reply;
             });
             self.retry(io, None, (first, clerk), deadline, callback);
         }

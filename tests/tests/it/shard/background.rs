@@ -10,7 +10,7 @@ use txn2pc::{GroupByOwner, RecoveryManager};
 
 use super::{
     Io, ShardedStore,
-    clerks::Handler,
+    clients::Handler,
     network::{SHARDMASTER_TIMEOUT, command, query},
     node::{gid_of, idempotent},
 };
@@ -49,10 +49,9 @@ impl ShardedStore {
             if self.params.expiring_client_rate > 0
                 && io.rng.below((LIFETIME_TICKS / 2).into()) == 0
             {
-                self.renewing_clients
-                    .clone()
-                    .into_iter()
-                    .for_each(|client| self.register_client(io, client));
+                for client in self.renewing_clients.clone() {
+                    self.register_client(io, client);
+                }
             }
         }
         for node in self.tasks.keys().copied().collect::<Vec<_>>() {
@@ -90,15 +89,17 @@ impl ShardedStore {
             let requests = recovery_manager.on_result(request_id, result, &|shards| {
                 store.clients[client].clerk.group_by_owner(shards)
             });
-            store
-                .probes
-                .add("transaction ended by others", std::mem::take(&mut recovery_manager.resolved));
+            store.probes.add(
+                "transaction resolved by recovery",
+                std::mem::take(&mut recovery_manager.resolved),
+            );
             requests
         });
         self.send_all(io, client, requests, &handler);
     }
 
     fn run_migrator(&mut self, io: &mut Io, node: NodeId, requests: Requests) {
+        // A restart replaces the client, so its index identifies the incarnation.
         let incarnation = self.tasks[&node].client;
         let query_master = |master_query: Query| (Gid::NONE, query(master_query.to_bytes()));
         for (request_id, request) in requests {
@@ -115,7 +116,7 @@ impl ShardedStore {
                 MigratorRequest::NextConfig(gid, current) => {
                     query_master(Query::NextConfig { gid, current })
                 }
-                MigratorRequest::Installed(shards) => query_master(Query::Installed(shards)),
+                MigratorRequest::Installed(inner) => query_master(Query::Installed(inner)),
                 MigratorRequest::LatestConfig => query_master(Query::Map(None)),
                 MigratorRequest::Report(inner) => {
                     (Gid::NONE, command(idempotent(Command::Report(inner))))

@@ -1,19 +1,287 @@
-//! Clients of a sharded store: the shipped clerk with several requests under way, and a record of what
-//! was heard.
+//! Simulated clients of the sharded store, which run the real clerks, coordinators and resolvers.
 
-use std::time::Duration;
+use std::{cell::RefCell, rc::Rc, time::Duration};
 
-use histcheck::{Action, Outcome};
+use histcheck::Action;
+use paxosrsm::{ClientRequest, Codec, clerk::Attempt, sessions};
+use protocol::{Gid, NodeId};
 use shardkv::{
-    AbortReason, Compare, MiniTransaction, Op, OpResult, Response, StartTimestamp, Version,
-    clerk::{ShardReply, Step},
+    AbortReason, Clerk, Compare, MiniTransaction, Op, OpResult, Response, StartTimestamp, Version,
+    clerk::{PendingRequest, RefusalReason, ShardReply, Step},
     session::RequestOutcome,
 };
+use shardmaster::{Command, Query, QueryResult, Response};
+use txn2pc::{
+    AckAt, Coordinator, Outcome, OutgoingRequest, RequestDriver, RequestId, RequestResult,
+    SnapshotRead, SnapshotReadResult, TxnHandle,
+};
 
-use super::{Callback, Io, ShardedStore, clerks::Call};
+use super::{
+    Callback, Io, ShardedStore,
+    network::{SHARDMASTER_TIMEOUT, command, query},
+    node::idempotent,
+};
 use crate::history::OperationResult;
 
+/// A client of the sharded store.
+pub struct Client {
+    pub clerk: Clerk,
+    /// The node on which the client runs, if any.
+    node: Option<NodeId>,
+    is_dead: bool,
+    is_fetching_map: bool,
+    is_registering: bool,
+    /// The calls that wait for the shardmaster.
+    parked: Vec<Call>,
+    /// The request ids of the client's attempts.
+    sent: Vec<u64>,
+}
+
+type Condition = Box<dyn Fn(&ShardedStore, &mut Io) -> bool>;
+
+/// One request of a client, over all its attempts.
+pub struct Call {
+    pub client: usize,
+    pub request: PendingRequest,
+    /// Evaluated before each attempt.
+    pub should_give_up: Condition,
+    /// Receives the last step: a final one, or the one at which the client gave up.
+    pub callback: Callback<Step>,
+}
+
+/// Handles the result of a request, and returns the next requests.
+pub type Handler =
+    Rc<dyn Fn(&mut ShardedStore, &mut Io, RequestId, RequestResult) -> Vec<OutgoingRequest>>;
+
 impl ShardedStore {
+    /// Adds a client. If it runs on a `node`, that node's partitions apply to it.
+    pub fn add_client(&mut self, node: Option<NodeId>) -> usize {
+        self.clients.push(Client {
+            clerk: Clerk::new(self.rng.next_u64()),
+            node,
+            is_dead: false,
+            is_fetching_map: false,
+            is_registering: false,
+            parked: Vec::new(),
+            sent: Vec::new(),
+        });
+        self.clients.len() - 1
+    }
+
+    /// Kills a client and returns how many of its requests were dropped.
+    ///
+    /// `is_lost` receives the index of each unanswered request and decides whether to drop it.
+    pub fn kill_client(&mut self, client: usize, is_lost: impl Fn(usize) -> bool) -> usize {
+        let state = &mut self.clients[client];
+        state.is_dead = true;
+        state.sent.retain(|request_id| self.pending.callbacks.contains_key(request_id));
+        let unanswered = state.sent.iter().enumerate();
+        unanswered
+            .filter(|(index, request_id)| {
+                is_lost(*index) && self.pending.in_transit.remove(*request_id)
+            })
+            .count()
+    }
+
+    /// Continues `call` with `step`. An attempt is delayed by `pause`.
+    pub fn advance_call(&mut self, io: &mut Io, mut call: Call, step: Step, pause: Duration) {
+        let client = call.client;
+        match step {
+            _ if self.clients[client].is_dead => {}
+            Step::Done(_) | Step::Unknown | Step::Refused(_) => (call.callback)(self, io, step),
+            _ if (call.should_give_up)(self, io) => {
+                self.clients[client].clerk.abandon(&call.request);
+                (call.callback)(self, io, step);
+            }
+            Step::Send(send) => {
+                let request = ClientRequest { bytes: send.bytes, is_command: send.is_command };
+                let attempt = Attempt { to: send.to, delay: pause + send.delay, request };
+                let callback: Callback<_> = Box::new(move |store, io, result| {
+                    let step = store.clients[client].clerk.on_result(&mut call.request, result);
+                    store.advance_call(io, call, step, Duration::ZERO);
+                });
+                let request_id = self.send(io, self.clients[client].node, attempt, callback);
+                self.clients[client].sent.push(request_id);
+            }
+            Step::FetchMap(known_config, pause) => {
+                self.probes.add("client used a stale shard map", (known_config.0 > 0).into());
+                self.clients[client].parked.push(call);
+                self.fetch_map(io, client, pause);
+            }
+            Step::Register(old) if self.clients[client].clerk.client_id() != old => {
+                self.resume(io, vec![call])
+            }
+            Step::Register(old) => {
+                self.probes.add("client expired", old.is_some().into());
+                self.clients[client].parked.push(call);
+                self.register_client(io, client);
+            }
+        }
+    }
+
+    fn resume(&mut self, io: &mut Io, calls: Vec<Call>) {
+        for mut call in calls {
+            let step = self.clients[call.client].clerk.step(&mut call.request);
+            self.advance_call(io, call, step, Duration::ZERO);
+        }
+    }
+
+    fn fetch_map(&mut self, io: &mut Io, client: usize, pause: Duration) {
+        if std::mem::replace(&mut self.clients[client].is_fetching_map, true) {
+            return;
+        }
+        let client_request = query(Query::Map(None).to_bytes());
+        self.schedule(io, pause, move |store, io| {
+            store.call(
+                io,
+                (None, Gid::NONE),
+                client_request,
+                SHARDMASTER_TIMEOUT,
+                move |store, io, reply| {
+                    let state = &mut store.clients[client];
+                    state.is_fetching_map = false;
+                    if let Some(QueryResult::Map(map)) = reply.as_ref().and_then(Codec::decode) {
+                        state.clerk.update_map(map);
+                    }
+                    let parked = std::mem::take(&mut state.parked);
+                    store.resume(io, parked);
+                },
+            );
+        });
+    }
+
+    /// Gets a new id for `client`.
+    pub fn register_client(&mut self, io: &mut Io, client: usize) {
+        if std::mem::replace(&mut self.clients[client].is_registering, true) {
+            return;
+        }
+        let client_request = command(idempotent(Command::Register));
+        self.call(
+            io,
+            (None, Gid::NONE),
+            client_request,
+            SHARDMASTER_TIMEOUT,
+            move |store, io, reply| {
+                let state = &mut store.clients[client];
+                state.is_registering = false;
+                let response = reply.as_ref().and_then(Codec::decode);
+                if let Some(sessions::Response::Done(Response::Registered(id))) = response {
+                    state.clerk.set_client_id(id);
+                }
+                let parked = std::mem::take(&mut state.parked);
+                store.resume(io, parked);
+            },
+        );
+    }
+
+    /// Returns whether `client` can begin a transaction. If not, requests the missing shard map or
+    /// id.
+    pub fn prepare_client(&mut self, io: &mut Io, client: usize) -> bool {
+        let clerk = &self.clients[client].clerk;
+        let (has_map, has_id) = (clerk.map().is_some(), clerk.client_id().is_some());
+        if !has_map {
+            self.fetch_map(io, client, Duration::ZERO);
+        }
+        if !has_id {
+            self.register_client(io, client);
+        }
+        has_map && has_id
+    }
+
+    /// Sends `requests`, and then the follow-up requests that `handler` returns for their results.
+    pub fn send_all(
+        &mut self,
+        io: &mut Io,
+        client: usize,
+        requests: Vec<OutgoingRequest>,
+        handler: &Handler,
+    ) {
+        let timeout = Duration::from_secs(if self.clients[client].node.is_some() { 2 } else { 5 });
+        for OutgoingRequest { request_id, delay, request } in requests {
+            let (deadline, handler) = (io.now.plus(delay + timeout), Rc::clone(handler));
+            let (request, step) = self.clients[client].clerk.submit(request);
+            let callback: Callback<Step> = Box::new(move |store, io, step| {
+                let result = match step {
+                    Step::Done(reply) => RequestResult::Reply(reply),
+                    Step::Refused(RefusalReason::MultipleGroups) => RequestResult::MultipleGroups,
+                    Step::Refused(RefusalReason::TooLarge) => RequestResult::TooLarge,
+                    _ => RequestResult::Timeout,
+                };
+                let requests = handler(store, io, request_id, result);
+                store.send_all(io, client, requests, &handler);
+            });
+            let should_give_up: Condition = Box::new(move |_, io| io.now >= deadline);
+            self.advance_call(io, Call { client, request, should_give_up, callback }, step, delay);
+        }
+    }
+
+    /// Runs `driver` to completion. Calls `poll` after each step and passes its first result to
+    /// `callback`.
+    pub fn drive<D: RequestDriver + 'static, T: 'static>(
+        &mut self,
+        io: &mut Io,
+        client: usize,
+        mut driver: D,
+        callback: Callback<T>,
+        poll: fn(&D, &mut Clerk) -> Option<T>,
+    ) {
+        let requests = driver.start(&|shards| self.clients[client].clerk.group_by_owner(shards));
+        let state = RefCell::new((driver, Some(callback)));
+        let handler: Handler = Rc::new(move |store, io, request_id, result| {
+            let (driver, callback) = &mut *state.borrow_mut();
+            if driver.is_finished() {
+                return Vec::new();
+            }
+            let clerk = &mut store.clients[client].clerk;
+            let requests =
+                driver.on_result(request_id, result, &|shards| clerk.group_by_owner(shards));
+            if let Some(result) = poll(driver, clerk)
+                && let Some(callback) = callback.take()
+            {
+                callback(store, io, result);
+            }
+            requests
+        });
+        self.send_all(io, client, requests, &handler);
+    }
+
+    /// Begins a transaction. `prepare_client` must have returned true for `client`.
+    ///
+    /// Without `ack_at`, performs a snapshot read of the keys of `txn` and returns no handle. A
+    /// failed snapshot read counts as aborted.
+    pub fn begin_txn(
+        &mut self,
+        io: &mut Io,
+        client: usize,
+        (start_ts, txn, ack_at): (StartTimestamp, MiniTransaction, Option<AckAt>),
+        callback: Callback<Outcome>,
+    ) -> Option<TxnHandle> {
+        let clerk = &mut self.clients[client].clerk;
+        let Some(ack_at) = ack_at else {
+            let read =
+                SnapshotRead::new(txn.keys().cloned().collect(), clerk.map().expect("a map"));
+            self.drive(io, client, read, callback, |read, _| {
+                Some(match read.result()?.clone() {
+                    SnapshotReadResult::Values(reads) => {
+                        Outcome::Committed(reads.into_iter().map(OpResult::Read).collect())
+                    }
+                    _ => Outcome::Aborted(AbortReason::Preempted),
+                })
+            });
+            return None;
+        };
+        let id = clerk.open_txn().expect("an id");
+        let coordinator = Coordinator::new(id, start_ts, txn, clerk.map().expect("a map"), ack_at);
+        let participants = coordinator.participants().to_vec();
+        self.drive(io, client, coordinator, callback, |coordinator, clerk| {
+            if coordinator.is_finished() {
+                clerk.close_txn(coordinator.id());
+            }
+            coordinator.outcome().cloned()
+        });
+        Some(TxnHandle { id, participants })
+    }
+
     /// Adds a stream of sequential operations to `client`. The history records each stream as a
     /// separate client.
     pub fn add_stream(&mut self, client: usize) -> usize {
@@ -35,20 +303,20 @@ impl ShardedStore {
         };
         let should_give_up = Box::new(move |store: &Self, io: &mut Io| {
             store.workload.is_overdue(stream, io.now, Duration::from_millis(200))
-                && io.rng.chance(store.params.load.abandon_rate)
+                && io.rng.chance(store.params.workload.abandon_rate)
         });
         let callback: Callback<Step> = Box::new(move |store, io, step| {
             let result = match step {
                 Step::Done(reply) => decode(&action, reply),
-                Step::Refused(_) => (Outcome::Fail, None),
+                Step::Refused(_) => (histcheck::Outcome::Fail, None),
                 step => {
                     let gave_up = !matches!(step, Step::Unknown);
                     store.probes.hit(if gave_up { "client gave up" } else { "outcome unknown" });
-                    (Outcome::Unknown, None)
+                    (histcheck::Outcome::Unknown, None)
                 }
             };
             store.workload.history.end(stream, io.now.0, result);
-            store.schedule_within(io, store.params.load.max_think_time, move |store, io| {
+            store.schedule_within(io, store.params.workload.max_think_time, move |store, io| {
                 store.begin_operation(io, stream)
             });
         });
@@ -83,10 +351,10 @@ fn to_txn(action: Action) -> MiniTransaction {
 fn decode(action: &Action, reply: ShardReply) -> OperationResult {
     let read = |result: shardkv::ReadResult| {
         let version = result.value.is_some().then_some(result.version.0);
-        (Outcome::Ok(histcheck::OpResult::Value(result.value.map(Vec::from))), version)
+        (histcheck::Outcome::Ok(histcheck::OpResult::Value(result.value.map(Vec::from))), version)
     };
     let is_cas = matches!(action, Action::Cas { .. });
-    let written = Outcome::Ok(if is_cas {
+    let written = histcheck::Outcome::Ok(if is_cas {
         histcheck::OpResult::Swapped(true)
     } else {
         histcheck::OpResult::Done
@@ -102,9 +370,9 @@ fn decode(action: &Action, reply: ShardReply) -> OperationResult {
         }
         ShardReply::Response(Response::Outcome(RequestOutcome::Aborted(
             AbortReason::CompareFailed(..),
-        ))) if is_cas => (Outcome::Ok(histcheck::OpResult::Swapped(false)), None),
+        ))) if is_cas => (histcheck::Outcome::Ok(histcheck::OpResult::Swapped(false)), None),
         ShardReply::Response(Response::Outcome(RequestOutcome::Aborted(_))) => {
-            (Outcome::Fail, None)
+            (histcheck::Outcome::Fail, None)
         }
         other => panic!("{action:?} is answered with {other:?}"),
     }

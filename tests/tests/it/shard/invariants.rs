@@ -20,14 +20,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
+use histcheck::{TxnVerdict, check_serializable};
 use paxosrsm::Index;
 use protocol::Gid;
 use shardkv::{ConfigNum, Group, ShardId, Version, state_machine::Phase};
 use shardmaster::ShardMap;
-use sim::CheckResult;
+use sim::{CheckResult, View, World};
 
-use super::node::ObservedGroup;
-use crate::code_probes::CodeProbes;
+use super::{Node, ShardedStore, node::ObservedGroup};
+use crate::{
+    code_probes::CodeProbes,
+    history::{assert_appended_once, assert_linearizable, count_acknowledged},
+};
 
 /// The shards of a group after it has applied its log up to `upto`.
 #[derive(Clone, Debug, Default)]
@@ -77,7 +82,7 @@ impl MigrationChecker {
             group.map().since(gid) == Some(after.config) && before.serving.is_empty();
         if has_skipped && !has_rejoined && before.upto > Index(0) {
             return Err(format!(
-                "M6 in order: {gid} went from {} to {}",
+                "configuration order: {gid} went from {} to {}",
                 before.config, after.config
             ));
         }
@@ -95,9 +100,9 @@ impl MigrationChecker {
         }
         for (.., retired) in group.retired() {
             if retired.is_dropped {
-                probes.hit("handed-over shard freed");
+                probes.hit("migrated shard dropped");
             } else if !retired.to.is_some() {
-                probes.hit("shard waited for a group");
+                probes.hit("frozen shard had no new owner");
             }
         }
         for (shard, owned) in group.owned().filter(|(_, owned)| owned.phase.is_serving()) {
@@ -146,7 +151,7 @@ impl MigrationChecker {
         let is_known_map = map.is_none_or(|map| map == group.map());
         if !is_known_map {
             return Err(format!(
-                "M2 by the map: {gid} follows a map that the shardmaster never made"
+                "assigned owner: {gid} follows a map that the shardmaster never made"
             ));
         }
         if self.ever_served.contains(&shard) && !assignment.previous_owner.is_some() {
@@ -156,7 +161,7 @@ impl MigrationChecker {
         }
         let owners = self.owners.entry(shard).or_default();
         if owners.iter().rev().skip(1).any(|old| *old == gid) && owners.last() != Some(&gid) {
-            probes.hit("shard came back to an earlier owner");
+            probes.hit("shard returned to an earlier owner");
         }
         owners.push(gid);
         self.ever_served.insert(shard);
@@ -170,7 +175,7 @@ impl MigrationChecker {
         for (gid, shards) in &self.groups {
             for shard in &shards.serving {
                 if let Some(other) = serving.insert(*shard, *gid) {
-                    return Err(format!("M1 one owner: {other} and {gid} both serve {shard}"));
+                    return Err(format!("single owner: {other} and {gid} both serve {shard}"));
                 }
             }
             stored.extend(shards.serving.iter().chain(&shards.retired));
@@ -209,4 +214,70 @@ fn group_shards(upto: Index, group: &Group) -> GroupShards {
     let retired = group.retired().filter(|(_, _, retired)| !retired.is_dropped);
     shards.retired = retired.map(|(shard, ..)| shard).collect();
     shards
+}
+
+/// Checks that all migrations have finished and no transaction is still prepared.
+pub(super) fn check_quiescent(view: &View<'_, Node>, newest: Option<&ShardMap>) -> CheckResult {
+    for group in view.cores().filter_map(|(_, core)| core.machine().group()) {
+        newest.map_or(Ok(()), |newest| check_migrations_done(group, newest))?;
+        if let Some(id) = group.prepared().first() {
+            return Err(format!("{}: transaction {id} is still prepared", group.gid()));
+        }
+    }
+    Ok(())
+}
+
+fn check_migrations_done(group: &Group, newest: &ShardMap) -> CheckResult {
+    let (gid, map) = (group.gid(), group.map());
+    // A group that has left and handed over its shards receives no further configurations.
+    if map.num != newest.num && newest.members(gid).is_some() {
+        return Err(format!("{gid} is at {}, the newest is {}", map.num, newest.num));
+    }
+    if let Some((shard, owned)) =
+        group.owned().find(|(_, owned)| owned.phase != shardkv::state_machine::Phase::Serving)
+    {
+        return Err(format!("{gid} has {shard} {:?}", owned.phase));
+    }
+    if let Some((shard, at, _)) = group.retired().next() {
+        return Err(format!("{gid} has not dropped {shard}, which it lost in {at}"));
+    }
+    let (serving, assigned) = (group.owned().count(), map.shards_of(gid).count());
+    if serving != assigned {
+        return Err(format!("{gid} serves {serving} shards, and the map gives it {assigned}"));
+    }
+    Ok(())
+}
+
+/// Returns the value of `key` at the group that serves it.
+pub(super) fn final_value(world: &World<ShardedStore>, key: &[u8]) -> Bytes {
+    let view = world.view();
+    let groups = view.cores().filter_map(|(_, core)| core.machine().group());
+    let mut serving = groups.filter_map(|group| group.shard_for_key(key));
+    serving.next().and_then(|shard| shard.get(key).0.cloned()).unwrap_or_default()
+}
+
+/// Asserts that operations are linearizable and transactions serializable.
+pub(super) fn verify(world: &World<ShardedStore>) -> CodeProbes {
+    let (store, txns) = (&world.system, &world.system.txn_workload);
+    let mut operations = store.workload.history.operations();
+    operations
+        .retain(|op| op.key().is_none_or(|key| !store.scripted_txns.written_keys.contains(key)));
+    assert_appended_once(&operations, &|key| Some(final_value(world, key)));
+    assert_linearizable(&operations);
+    if let Err(reason) = txns.check_counter(&final_value(world, b"counter")) {
+        panic!("{reason}");
+    }
+    if let TxnVerdict::Illegal(reason) = check_serializable(&txns.history) {
+        panic!("serializability: {reason}");
+    }
+    let mut probes = store.probes.clone();
+    for group in store.groups.values() {
+        probes.add("value chosen by a second leader", group.paxos_checker.takeovers);
+    }
+    for group in world.view().cores().filter_map(|(_, core)| core.machine().observed()) {
+        probes.add("retry answered after a move", group.retries_after_migration);
+        probes.add("prepared transaction moved", group.installed_with_prepared);
+    }
+    probes.add("acknowledged", count_acknowledged(&txns.history) + txns.committed);
+    probes
 }

@@ -22,9 +22,9 @@ use super::{Callback, Io, ShardedStore};
 /// How long a client tries to reach the shardmaster.
 pub const SHARDMASTER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A straggler's minimum latency, and the exclusive bound on how often it doubles: up to about 2.5
-/// s.
-const STRAGGLER_LATENCY: (Duration, u64) = (Duration::from_micros(300), 14);
+/// A straggler's latency is `MIN_STRAGGLER_LATENCY * 2^n` for a random `n` below this: up to 2.5 s.
+const STRAGGLER_EXPONENTS: u64 = 14;
+const MIN_STRAGGLER_LATENCY: Duration = Duration::from_micros(300);
 
 /// The usual range of one-way latency.
 const LATENCY: (Duration, Duration) = (Duration::from_micros(50), Duration::from_micros(300));
@@ -50,8 +50,8 @@ impl ShardedStore {
     /// Draws the latency of a request. No straggler is delayed beyond the fault phase.
     fn random_latency(&self, io: &mut Io) -> Duration {
         if io.now < self.fault_phase_end && io.rng.chance(self.link_profile.stragglers) {
-            return (STRAGGLER_LATENCY.0 * (1 << io.rng.below(STRAGGLER_LATENCY.1)))
-                .min(self.fault_phase_end.since(io.now));
+            let latency = MIN_STRAGGLER_LATENCY * (1 << io.rng.below(STRAGGLER_EXPONENTS));
+            return latency.min(self.fault_phase_end.since(io.now));
         }
         io.rng.between(LATENCY.0, LATENCY.1)
     }
@@ -70,7 +70,7 @@ impl ShardedStore {
         self.pending.in_transit.insert(request_id);
         self.complete(
             io,
-            attempt.delay + self.params.load.timeout,
+            attempt.delay + self.params.workload.timeout,
             request_id,
             AttemptResult::NoReply,
         );
@@ -95,7 +95,7 @@ impl ShardedStore {
         request_id: u64,
     ) {
         let is_cut = from.is_some_and(|from| self.is_cut(from, to, io.now));
-        if is_cut || io.rng.chance(self.params.load.loss) {
+        if is_cut || io.rng.chance(self.params.workload.loss) {
             return;
         }
         if self.hosts.down.contains(&to) {
@@ -109,9 +109,9 @@ impl ShardedStore {
         io.request(Duration::ZERO, to, request_id, message);
     }
 
-    pub fn on_reply(&mut self, io: &mut Io, request_id: u64, reply: Reply<paxos::Reply>) {
+    pub fn deliver_reply(&mut self, io: &mut Io, request_id: u64, reply: Reply<paxos::Reply>) {
         let result = match reply {
-            _ if io.rng.chance(self.params.load.loss) => return,
+            _ if io.rng.chance(self.params.workload.loss) => return,
             Reply::Done(done) => AttemptResult::Done(done.bytes, done.leader_hint),
             Reply::Error(error) => AttemptResult::Error(error),
             _ => return,

@@ -75,16 +75,15 @@ impl ObservedGroup {
             _ => None,
         };
         let response = apply(&mut self.group, bytes);
-        if let Some((shard, at, was_serving)) = migration {
-            let retired =
-                self.group.retired().find(|(id, config, _)| (*id, *config) == (shard, at));
+        if let Some((shard, config, was_serving)) = migration {
+            let retired = self.group.retired().find(|(id, num, _)| (*id, *num) == (shard, config));
             let owned = self.group.owned().find(|(id, _)| *id == shard);
             match (was_serving, self.is_serving(shard), retired, owned) {
                 (true, false, Some((.., retired)), _) => {
-                    self.frozen.push((shard, at, digest(&retired.shard)));
+                    self.frozen.push((shard, config, digest(&retired.shard)));
                 }
                 (false, true, _, Some((_, owned))) => {
-                    self.installed.push((shard, at, digest(&owned.shard)));
+                    self.installed.push((shard, config, digest(&owned.shard)));
                     self.installed_with_prepared +=
                         u64::from(owned.shard.intents().next().is_some());
                     let clients = owned.shard.sessions.iter_after(ClientId(0));
@@ -194,7 +193,9 @@ pub struct MachineScheduler(TxnScheduler);
 
 impl Scheduler<Machine> for MachineScheduler {
     fn tick(&mut self, now: Time, machine: &Machine) {
-        machine.group().into_iter().for_each(|group| self.0.tick(now, group));
+        if let Some(group) = machine.group() {
+            self.0.tick(now, group);
+        }
     }
 
     fn deadline(&self) -> Option<Time> {
@@ -202,7 +203,9 @@ impl Scheduler<Machine> for MachineScheduler {
     }
 
     fn on_leader_start(&mut self, machine: &Machine) {
-        machine.group().into_iter().for_each(|group| self.0.on_leader_start(group));
+        if let Some(group) = machine.group() {
+            self.0.on_leader_start(group);
+        }
     }
 
     fn on_leader_stop(&mut self) -> Vec<Responder> {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use protocol::{Gid, NodeId, Rng};
 use shardmaster::Scheme;
+use sim::{Fault, FaultPlan};
 
 use super::node::replicas;
 use crate::{group::GroupParams, workload::WorkloadParams};
@@ -14,7 +15,7 @@ pub struct Params {
     pub groups: u32,
     /// The parameters of each group and of the shardmaster.
     pub group: GroupParams,
-    pub load: WorkloadParams,
+    pub workload: WorkloadParams,
     pub shards: u16,
     pub scheme: Scheme,
     /// The number of concurrent operations per client.
@@ -39,7 +40,7 @@ impl Params {
         Self {
             groups,
             group: GroupParams::new(replicas),
-            load: WorkloadParams::SCRIPTED,
+            workload: WorkloadParams::SCRIPTED,
             shards,
             scheme: Scheme::HashTag,
             streams_per_client: 1,
@@ -56,7 +57,7 @@ impl Params {
     pub fn with_transactions(seed: u64) -> Self {
         let mut rng = Rng::new(seed).fork(0x7_AD_E5);
         let mut params = Self::from_seed(seed);
-        params.load.clients = rng.below(3) as usize;
+        params.workload.clients = rng.below(3) as usize;
         params.streams_per_client = 1;
         params.txn_clients = 2 + rng.below(5) as usize;
         params.txn_crash_rate = [0, 20, 100][rng.below(3) as usize];
@@ -69,7 +70,7 @@ impl Params {
         let replicas = [1, 1, 3, 3, 3, 3, 3, 3][rng.below(8) as usize];
         let shards = [1, 2, 4, 8, 10][rng.below(5) as usize];
         let mut params = Self::new(3, replicas, shards);
-        params.load = WorkloadParams::random(&mut rng, 8, 16);
+        params.workload = WorkloadParams::random(&mut rng, 8, 16);
         params.streams_per_client = 1 + rng.below(3) as usize;
         if rng.chance(500) {
             params.group.election_timeout = Some(Duration::from_millis(40 << rng.below(3)));
@@ -79,9 +80,9 @@ impl Params {
             params.group.trailing_slots = rng.below(51) * rng.below(2);
         }
         params.group.max_write_time = Duration::from_millis(1 << rng.below(6));
-        params.load.max_think_time = Duration::from_millis(6 << rng.below(4));
-        params.load.timeout = Duration::from_millis(60 << rng.below(3));
-        params.load.abandon_rate = [0, 0, 100, 500][rng.below(4) as usize];
+        params.workload.max_think_time = Duration::from_millis(6 << rng.below(4));
+        params.workload.timeout = Duration::from_millis(60 << rng.below(3));
+        params.workload.abandon_rate = [0, 0, 100, 500][rng.below(4) as usize];
         params.change_interval = Some(Duration::from_millis(20 << rng.below(6)));
         if rng.chance(300) {
             params.tick_interval = Duration::from_millis(4);
@@ -103,4 +104,32 @@ impl Params {
     pub fn nodes(&self) -> Vec<NodeId> {
         (0..=self.groups).flat_map(|gid| self.members(Gid(gid))).collect()
     }
+}
+
+pub const FAULT_PHASE: Duration = Duration::from_millis(2000);
+
+/// Draws the fault plan for `seed`. The fault rate does not grow with the number of nodes, so most
+/// plans concentrate their faults on one group.
+pub fn random_plan(seed: u64, params: &Params) -> FaultPlan {
+    let mut rng = Rng::new(seed).fork(0x91_A6);
+    let nodes = params.nodes();
+    let targets = match rng.below(3) {
+        0 => nodes.clone(),
+        _ => params.members(protocol::Gid(rng.below(u64::from(params.groups) + 1) as u32)),
+    };
+    let mut plan = FaultPlan::random(seed, &targets, FAULT_PHASE);
+    if params.expiring_client_rate > 0 {
+        plan.profile.duplication = 0; // Client expiry assumes no duplicates; see `kv::random_run`.
+    }
+    for (_, fault) in &mut plan.faults {
+        // A partition isolates every node that it does not list, so add the untargeted nodes.
+        if let Fault::Partition(groups) = fault {
+            let others = nodes.iter().filter(|node| !targets.contains(node)).copied();
+            match groups.first_mut() {
+                Some(first) => first.extend(others),
+                None => groups.push(others.collect()),
+            }
+        }
+    }
+    plan
 }

@@ -28,19 +28,19 @@ pub const KEYS: [&str; 10] = ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9"];
 
 pub type ShardedCluster = SimCluster<ShardedStore>;
 
-impl SimCluster<ShardedStore> {
+impl ShardedCluster {
     /// Starts a cluster with ten shards whose groups have not joined yet. All links lose `loss` per
     /// mille of their messages.
     pub fn with_groups(groups: u32, replicas: u16, seed: u64, loss: u64) -> Self {
         let mut params = Params::new(groups, replicas, 10);
-        params.load.loss = loss;
+        params.workload.loss = loss;
         Self::with_params(params, seed)
     }
 
     /// Starts a cluster that shards keys by their first byte and has no scheduled faults.
     pub fn with_params(mut params: Params, seed: u64) -> Self {
         params.scheme = Scheme::FirstByte;
-        let plan = lossy_plan(seed, params.load.loss);
+        let plan = lossy_plan(seed, params.workload.loss);
         Self::new(params, plan)
     }
 
@@ -122,7 +122,7 @@ impl SimCluster<ShardedStore> {
     /// Waits until all administrators are idle.
     pub fn wait_for_admins(&mut self) {
         let is_idle =
-            |with_groups: &Self| with_groups.world.system.admins.iter().all(super::Admin::is_idle);
+            |cluster: &Self| cluster.world.system.admins.iter().all(super::Admin::is_idle);
         self.wait_until(WAIT_TIMEOUT, "the administrators to finish", is_idle);
     }
 
@@ -140,8 +140,8 @@ impl SimCluster<ShardedStore> {
     }
 
     /// Queries the shardmaster through the first administrator.
-    pub fn query_master(&mut self, query_master: Query) -> QueryResult {
-        self.submit_admin(0, AdminRequest::Query(query_master));
+    pub fn query_master(&mut self, query: Query) -> QueryResult {
+        self.submit_admin(0, AdminRequest::Query(query));
         self.wait_for_admins();
         let reply = self.admin_reply(0).and_then(QueryResult::decode);
         reply.expect("a query result from the shardmaster")

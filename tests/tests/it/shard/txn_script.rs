@@ -106,10 +106,12 @@ impl SimCluster<ShardedStore> {
     pub fn with_joined_groups(groups: u32, seed: u64, loss: u64) -> Self {
         let mut params = Params::new(groups, 3, 10);
         let mut plan = reliable_plan(seed);
-        (params.scheme, params.load.loss, plan.profile.loss) = (Scheme::FirstByte, loss, loss);
+        params.scheme = Scheme::FirstByte;
+        params.workload.loss = loss;
+        plan.profile.loss = loss;
         if loss > 0 {
             // A call takes under 1 ms and a decision two calls, so short timeouts suffice.
-            (plan.profile.call_timeout, params.load.timeout) = LOSSY_TIMEOUTS;
+            (plan.profile.call_timeout, params.workload.timeout) = LOSSY_TIMEOUTS;
         }
         let mut cluster = Self::new(params, plan);
         cluster.join(&(1..=groups).collect::<Vec<_>>());

@@ -13,7 +13,7 @@ use histcheck::{Action, Operation, Outcome, StepKind, TxnStep};
 use serde_json::{Value, json};
 use shardkv::{Compare, MiniTransaction, Op, OpResult, ReadResult, StartTimestamp};
 use txn2pc::{
-    AbortReason, AckAt, GlobalTxnStatus, Outcome as Told, RequestDriver, Resolver, TxnHandle,
+    AbortReason, AckAt, GlobalTxnStatus, Outcome as TxnOutcome, RequestDriver, Resolver, TxnHandle,
 };
 
 use super::{Callback, Io, ShardedStore};
@@ -52,15 +52,16 @@ pub struct TxnWorkload {
     pub pending: BTreeMap<(usize, StartTimestamp), TxnKind>,
     /// The transactions whose clients crashed.
     in_doubt: Vec<(TxnKind, TxnHandle)>,
-    /// The number of increments that committed, and the number with an unknown outcome.
-    increments: (u64, u64),
+    committed_increments: u64,
+    /// The number of increments whose outcome is unknown.
+    unknown_increments: u64,
 }
 
 impl TxnWorkload {
     /// Checks the counter's final value against the recorded increments.
     pub(crate) fn check_counter(&self, value: &[u8]) -> CheckResult {
         let number: u64 = String::from_utf8_lossy(value).parse().unwrap_or_default();
-        let (committed, unknown) = self.increments;
+        let (committed, unknown) = (self.committed_increments, self.unknown_increments);
         if (number + COUNTER_MODULUS - committed % COUNTER_MODULUS) % COUNTER_MODULUS <= unknown {
             return Ok(());
         }
@@ -75,7 +76,7 @@ impl ShardedStore {
     /// Draws a transaction, and whether it needs votes or is a snapshot read. A client's last
     /// transaction reads all lists.
     fn random_txn(&mut self, io: &mut Io, is_last: bool) -> (TxnKind, MiniTransaction, bool) {
-        let (rng, lists) = (&mut io.rng, self.params.load.mix.keys.clamp(2, 8));
+        let (rng, lists) = (&mut io.rng, self.params.workload.mix.keys.clamp(2, 8));
         let index = self.txn_workload.history.len();
         let step = |kind, list, value| TxnStep { kind, key: format!("list {list}").into(), value };
         let txn_of = |ops| MiniTransaction { compares: Vec::new(), ops };
@@ -122,7 +123,7 @@ impl ShardedStore {
 
     /// Schedules the next transaction of `client`: an increment, if it has just read the `counter`.
     pub fn schedule_txn(&mut self, io: &mut Io, client: usize, counter: Option<ReadResult>) {
-        self.schedule_within(io, self.params.load.max_think_time, move |store, io| {
+        self.schedule_within(io, self.params.workload.max_think_time, move |store, io| {
             store.begin_random_txn(io, client, counter)
         });
     }
@@ -142,9 +143,9 @@ impl ShardedStore {
         let ack_at = if io.rng.chance(500) { AckAt::Votes } else { AckAt::DecisionLogged };
         let start_ts = StartTimestamp(io.now.0 / 1000);
         self.txn_workload.pending.insert((client, start_ts), kind);
-        let callback: Callback<Told> = Box::new(move |store, io, outcome| {
+        let callback: Callback<TxnOutcome> = Box::new(move |store, io, outcome| {
             store.txn_workload.pending.remove(&(client, start_ts));
-            if matches!(outcome, Told::ClientExpired | Told::Forgotten) {
+            if matches!(outcome, TxnOutcome::ClientExpired | TxnOutcome::Forgotten) {
                 store.probes.hit("client expired");
                 store.register_client(io, client);
             }
@@ -163,7 +164,7 @@ impl ShardedStore {
         self.schedule_within(io, Duration::from_millis(3), move |store, io| {
             if store.txn_workload.pending.remove(&(client, start_ts)).is_some() {
                 store.kill_client(client, |_| false);
-                store.probes.hit("client died in a transaction");
+                store.probes.hit("client crashed during a transaction");
                 // Transfers are left to the recovery managers.
                 let handle = handle.filter(|_| !matches!(kind, TxnKind::Transfer));
                 store.txn_workload.in_doubt.extend(handle.map(|handle| (kind, handle)));
@@ -178,13 +179,13 @@ impl ShardedStore {
         let callback: Callback<GlobalTxnStatus> = Box::new(move |store, io, status| {
             let (outcome, label) = match status {
                 GlobalTxnStatus::Committed => {
-                    (Told::Committed(Vec::new()), "unknown outcome told later: done")
+                    (TxnOutcome::Committed(Vec::new()), "in-doubt transaction committed")
                 }
                 GlobalTxnStatus::Aborted => {
-                    (Told::Aborted(AbortReason::Preempted), "unknown outcome told later: not done")
+                    (TxnOutcome::Aborted(AbortReason::Preempted), "in-doubt transaction aborted")
                 }
                 GlobalTxnStatus::Undecided | GlobalTxnStatus::Forgotten => {
-                    (Told::Forgotten, "outcome unknown")
+                    (TxnOutcome::Forgotten, "outcome unknown")
                 }
             };
             store.probes.hit(label);
@@ -198,17 +199,23 @@ impl ShardedStore {
     }
 
     /// Records an outcome. Returns the counter, if the transaction has read it.
-    fn record_outcome(&mut self, now: u64, kind: TxnKind, outcome: Told) -> Option<ReadResult> {
+    fn record_outcome(
+        &mut self,
+        now: u64,
+        kind: TxnKind,
+        outcome: TxnOutcome,
+    ) -> Option<ReadResult> {
         let workload = &mut self.txn_workload;
         match (kind, outcome) {
-            (TxnKind::Lists(index), Told::Aborted(_) | Told::ClientExpired) => {
+            (TxnKind::Lists(index), TxnOutcome::Aborted(_) | TxnOutcome::ClientExpired) => {
                 let operation = &mut workload.history[index];
-                (operation.return_time, operation.outcome) = (Some(now), Outcome::Fail);
+                operation.return_time = Some(now);
+                operation.outcome = Outcome::Fail;
             }
-            (TxnKind::Lists(index), Told::Committed(results)) => {
+            (TxnKind::Lists(index), TxnOutcome::Committed(results)) => {
                 let operation = &mut workload.history[index];
-                (operation.return_time, operation.outcome) =
-                    (Some(now), Outcome::Ok(histcheck::OpResult::Done));
+                operation.return_time = Some(now);
+                operation.outcome = Outcome::Ok(histcheck::OpResult::Done);
                 let Action::Txn { steps } = &mut operation.action else { unreachable!() };
                 // A resolver does not learn what the reads returned.
                 steps.retain(|step| step.kind != StepKind::Read || !results.is_empty());
@@ -217,17 +224,19 @@ impl ShardedStore {
                     .zip(reads_of(results))
                     .for_each(|(step, read)| step.value = parse_list(read.value.as_ref()));
             }
-            (TxnKind::Transfer | TxnKind::Audit, Told::Committed(results)) => {
+            (TxnKind::Transfer | TxnKind::Audit, TxnOutcome::Committed(results)) => {
                 let sum: i64 = reads_of(results).map(|read| parse_number(&read)).sum();
-                assert!(sum == 0, "T2 conserved: an audit found {sum} at {now} ns");
+                assert!(sum == 0, "constant total: an audit found {sum} at {now} ns");
                 workload.committed += 1;
             }
-            (TxnKind::Transfer, Told::Aborted(AbortReason::Conflict(_))) => {
+            (TxnKind::Transfer, TxnOutcome::Aborted(AbortReason::Conflict(_))) => {
                 self.probes.hit("transactions conflicted")
             }
-            (TxnKind::ReadCounter, Told::Committed(results)) => return reads_of(results).next(),
-            (TxnKind::Increment, Told::Committed(_)) => workload.increments.0 += 1,
-            (TxnKind::Increment, Told::Forgotten) => workload.increments.1 += 1,
+            (TxnKind::ReadCounter, TxnOutcome::Committed(results)) => {
+                return reads_of(results).next();
+            }
+            (TxnKind::Increment, TxnOutcome::Committed(_)) => workload.committed_increments += 1,
+            (TxnKind::Increment, TxnOutcome::Forgotten) => workload.unknown_increments += 1,
             _ => {}
         }
         None

@@ -23,7 +23,7 @@ fn servers_and_clients_survive_faults() {
             command.args(sim::is_tracing().then_some("--trace"));
         })
     });
-    for name in ["cut_syncs", "unknown", "snapshots"] {
+    for name in ["interrupted_syncs", "unknown", "snapshots"] {
         let is_reached = summaries.iter().any(|line| !line.contains(&format!("{name} 0")));
         assert!(is_reached || sim::is_replay(), "no run had any {name}: {summaries:?}");
     }

@@ -65,7 +65,7 @@ impl Streams {
         if forward.items.iter().any(Item::is_chunk)
             && !self.chunk_forwards.insert((view, forward.first))
         {
-            probes.hit("transfer cut and resumed");
+            probes.hit("state transfer resumed");
         }
         Ok(())
     }
@@ -102,7 +102,7 @@ pub(super) fn check_queue_bounds(node: NodeId, server: &Replica) -> CheckResult 
 pub(super) fn check_pair_agrees(
     node: NodeId,
     server: &Replica,
-    view: &View<'_, Node>,
+    nodes: &View<'_, Node>,
 ) -> CheckResult {
     let Some(member) = server.member() else { return Ok(()) };
     let current = server.view();
@@ -112,7 +112,7 @@ pub(super) fn check_pair_agrees(
         Role::Idle => return Ok(()),
     };
     let Some(other) = other.as_ref().map(|server| server.member) else { return Ok(()) };
-    let Some(Node::Server(peer)) = view.core(other.node) else { return Ok(()) };
+    let Some(Node::Server(peer)) = nodes.core(other.node) else { return Ok(()) };
     if peer.member() != Some(other) || peer.view().number != current.number {
         return Ok(());
     }
@@ -124,7 +124,7 @@ pub(super) fn check_pair_agrees(
     let ((at_primary, _), (at_backup, _)) = (primary.positions(), backup.positions());
     if at_backup > at_primary {
         return Err(format!(
-            "P3 stream: in view {} the backup has {at_backup:?}, the primary {at_primary:?}",
+            "stream agreement: in view {} the backup has {at_backup:?}, the primary {at_primary:?}",
             current.number
         ));
     }
@@ -132,7 +132,10 @@ pub(super) fn check_pair_agrees(
         return Ok(());
     }
     check_states_match(primary.state(), backup.state()).map_err(|reason| {
-        format!("P3 stream: at {at_primary:?} of view {}, seen at {node}, {reason}", current.number)
+        format!(
+            "stream agreement: at {at_primary:?} of view {}, seen at {node}, {reason}",
+            current.number
+        )
     })
 }
 

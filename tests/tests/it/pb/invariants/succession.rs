@@ -45,10 +45,13 @@ impl PbChecker {
             _ => None,
         });
         if incarnation > on_disk.unwrap_or_default() {
-            return Err(format!("V4 durable: {incarnation} is issued, the disk has {on_disk:?}"));
+            return Err(format!("durability: {incarnation} is issued, the disk has {on_disk:?}"));
         }
         if incarnation <= self.issued {
-            return Err(format!("V3 issue: {incarnation} is issued after {}", self.issued));
+            return Err(format!(
+                "unique incarnations: {incarnation} is issued after {}",
+                self.issued
+            ));
         }
         self.issued = incarnation;
         Ok(())
@@ -58,7 +61,7 @@ impl PbChecker {
     pub(super) fn check_service(
         &mut self,
         state: &ViewState,
-        view: &View<'_, Node>,
+        nodes: &View<'_, Node>,
         probes: &mut CodeProbes,
     ) -> CheckResult {
         let announced = self.views.last_key_value().map_or(ViewNum(0), |(number, _)| *number);
@@ -75,7 +78,7 @@ impl PbChecker {
         let before = self.view_state.replace(state.clone());
         match before {
             Some(before) if before.view != state.view => {
-                self.check_succession(&before, state, view, probes)
+                self.check_succession(&before, state, nodes, probes)
             }
             _ => Ok(()),
         }
@@ -86,11 +89,11 @@ impl PbChecker {
         &self,
         before: &ViewState,
         after: &ViewState,
-        view: &View<'_, Node>,
+        nodes: &View<'_, Node>,
         probes: &mut CodeProbes,
     ) -> CheckResult {
         let violation = |reason: &str| {
-            Err(format!("V2 succession: {} after {}: {reason}", after.view, before.view))
+            Err(format!("view succession: {} after {}: {reason}", after.view, before.view))
         };
         let members = |view: &viewservice::View| {
             (view.primary.as_ref().map(member), view.backup.as_ref().map(member))
@@ -116,7 +119,7 @@ impl PbChecker {
             };
         }
         if new.supersedes(old) {
-            probes.hit("primary resumed with its disk");
+            probes.hit("primary recovered from disk");
             return if self.is_durable { Ok(()) } else { violation("the primary restarted empty") };
         }
         if !before.is_acknowledged {
@@ -124,19 +127,19 @@ impl PbChecker {
         }
         match old_backup {
             Some(backup) if new == backup => {
-                let has_restarted = match view.core(old.node) {
+                let has_restarted = match nodes.core(old.node) {
                     Some(Node::Server(server)) => {
                         server.member().is_some_and(|member| member.supersedes(old))
                     }
                     _ => false,
                 };
                 if has_restarted && !self.is_durable {
-                    probes.hit("primary came back empty, backup promoted");
+                    probes.hit("primary restarted empty, backup promoted");
                 }
                 Ok(())
             }
             Some(backup) if new.supersedes(backup) && self.is_durable => {
-                probes.hit("backup back with its disk took over");
+                probes.hit("backup recovered from disk and took over");
                 Ok(())
             }
             _ => violation("the new primary was not in the old view"),
