@@ -144,8 +144,7 @@ pub fn assert_appended_once(operations: &[Operation], value: &dyn Fn(&[u8]) -> O
         }
     }
     for (key, appends) in appends.iter().filter(|(key, _)| !overwritten.contains(*key)) {
-        check_appends(&value(key).unwrap_or_default(), b']', appends)
-            .expect("each append is applied once");
+        check_appends(&value(key).unwrap_or_default(), b']', appends).expect("exactly once");
     }
 }
 

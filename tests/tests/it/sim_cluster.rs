@@ -70,8 +70,8 @@ impl<S: SimStore> SimCluster<S> {
         waited
     }
 
-    pub fn inject(&mut self, inject: Fault) {
-        self.world.inject(&inject);
+    pub fn inject(&mut self, fault: Fault) {
+        self.world.inject(&fault);
     }
 
     /// Cuts the power of `node`.

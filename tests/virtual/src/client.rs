@@ -76,8 +76,10 @@ impl Clients {
         let mut remaining = FINAL_OPERATIONS;
         while remaining > 0 {
             let action = self.history.borrow().random_action(id, &MIX, &mut rng);
-            remaining -=
-                u64::from(self.execute(id, &mut client, action).await && now() >= FAULTS_END);
+            let is_acknowledged = self.execute(id, &mut client, action).await;
+            if is_acknowledged && now() >= FAULTS_END {
+                remaining -= 1;
+            }
             sleep(rng.between(Duration::ZERO, MAX_PAUSE)).await;
         }
     }

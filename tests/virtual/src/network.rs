@@ -84,12 +84,12 @@ impl AsyncRead for TracedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
+        buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = into.filled().len();
-        let result = Pin::new(&mut self.stream).poll_read(cx, into);
+        let before = buf.filled().len();
+        let result = Pin::new(&mut self.stream).poll_read(cx, buf);
         match &result {
-            Poll::Ready(Ok(())) => self.trace("reads", &into.filled()[before..]),
+            Poll::Ready(Ok(())) => self.trace("reads", &buf.filled()[before..]),
             Poll::Ready(Err(error)) => self.trace(&format!("breaks ({:?})", error.kind()), &[]),
             Poll::Pending => {}
         }

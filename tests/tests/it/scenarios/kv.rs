@@ -175,10 +175,10 @@ fn concurrent_appends_apply_once_on_every_replica() {
     });
 }
 
-fn raw_append(client: u64, request: u64, token: &str) -> Bytes {
+fn raw_append(client: u64, seq: u64, token: &str) -> Bytes {
     let command =
         Command::Append(Bytes::from_static(b"counter"), Bytes::copy_from_slice(token.as_bytes()));
-    let (client, seq) = (ClientId(client), SeqNum(request));
+    let (client, seq) = (ClientId(client), SeqNum(seq));
     sessions::Command::Execute { client, seq, command }.to_bytes()
 }
 

@@ -1,4 +1,6 @@
 //! The primary/backup store: requests, retries, traffic and memory.
+//!
+//! Node 0 is the view service. In a `(primary, backup)` pair, 0 means that the role is vacant.
 
 use std::time::Duration;
 
@@ -266,7 +268,7 @@ fn backup_idle_server_and_stale_primary_refuse_requests() {
             for request in [
                 get_request(),
                 Request::OpenSession(OpenSession),
-                submit(1, 1, Command::Delete("a".into())),
+                command_request(1, 1, Command::Delete("a".into())),
             ] {
                 let reply = cluster.call_raw(node, request);
                 assert!(reply == refused, "server {node} replied {reply:?}");
@@ -291,8 +293,8 @@ fn backup_idle_server_and_stale_primary_refuse_requests() {
     });
 }
 
-fn submit(session: u64, number: u64, command: Command) -> Request {
-    let (session, seq) = (SessionId(session), SeqNum(number));
+fn command_request(session: u64, seq: u64, command: Command) -> Request {
+    let (session, seq) = (SessionId(session), SeqNum(seq));
     Request::Submit(Submit { session, seq, command })
 }
 
@@ -331,8 +333,8 @@ fn sessions_survive_failover_and_state_transfer() {
         let other = cluster.add_client();
         let session = open_session(cluster);
         let (key, value) = (Bytes::from("raw"), Bytes::from("old"));
-        submit_raw(cluster, 1, submit(session, 1, Command::Put(key.clone(), value)));
-        let delete = submit(session, 2, Command::Delete(key));
+        submit_raw(cluster, 1, command_request(session, 1, Command::Put(key.clone(), value)));
+        let delete = command_request(session, 2, Command::Delete(key));
         assert_eq!(submit_raw(cluster, 1, delete.clone()), Response::Deleted(true));
         // The append is applied, but the client gets no reply and keeps retrying.
         let retrying = cluster.add_client();
@@ -352,13 +354,13 @@ fn sessions_survive_failover_and_state_transfer() {
         submit_raw(
             cluster,
             successor,
-            submit(session, 3, Command::Put("raw".into(), "new".into())),
+            command_request(session, 3, Command::Put("raw".into(), "new".into())),
         );
         assert_eq!(
             cluster.call_raw(successor, delete),
             Reply::Client(Err(RequestError::StaleRequest))
         );
-        let put_again = submit(session, 3, Command::Put("raw".into(), "newer".into()));
+        let put_again = command_request(session, 3, Command::Put("raw".into(), "newer".into()));
         let retried = submit_raw(cluster, successor, put_again);
         let value = cluster.local_value(successor, "raw");
         let is_applied_once = retried == Response::Written && value == Some(b"new".to_vec());
@@ -371,8 +373,8 @@ fn retry_after_failover_returns_original_response() {
     scenario_on(10, pb_pair(3), |cluster, seed| {
         let session = open_session(cluster);
         let key = Bytes::from("k");
-        submit_raw(cluster, 1, submit(session, 1, Command::Put(key.clone(), "v".into())));
-        let delete = submit(session, 2, Command::Delete(key));
+        submit_raw(cluster, 1, command_request(session, 1, Command::Put(key.clone(), "v".into())));
+        let delete = command_request(session, 2, Command::Delete(key));
         let first = submit_raw(cluster, 1, delete.clone());
         let successor = fail_over(cluster, seed);
         let timeout = Duration::from_secs(1);

@@ -1,4 +1,6 @@
 //! The primary/backup store under crashes, partitions, slow servers and message loss.
+//!
+//! Node 0 is the view service. In a `(primary, backup)` pair, 0 means that the role is vacant.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -61,13 +63,13 @@ fn put_during_failover_completes_and_persists() {
     });
 }
 
-/// Delays a get by `delay` seconds, while the primary is cut off from the view service and its
+/// Delays a get by `delay_secs`, while the primary is cut off from the view service and its
 /// successor overwrites the value. Returns the reader, the writer, and when the get began.
 fn replace_primary_during_get(
     cluster: &mut PbCluster,
     seed: u64,
-    delay: u64,
-    timeout: u64,
+    delay_secs: u64,
+    timeout_secs: u64,
 ) -> (usize, usize, Time) {
     let (reader, writer) = (cluster.add_client(), cluster.add_client());
     cluster.execute(reader, put("a", "1"));
@@ -76,10 +78,10 @@ fn replace_primary_during_get(
         0 => cluster.cut_link(1, 0),
         _ => cluster.inject(Fault::Cut(NodeId(1), NodeId(0))),
     }
-    let (start, delay) = (cluster.world.now(), Duration::from_secs(delay));
+    let (start, delay) = (cluster.world.now(), Duration::from_secs(delay_secs));
     let client = &mut cluster.world.system.clients.all[reader];
     client.delays.insert(NodeId(1), (delay, delay + Duration::from_millis(200)));
-    client.timeout = Duration::from_secs(timeout);
+    client.timeout = Duration::from_secs(timeout_secs);
     cluster.submit(reader, get("a"));
     cluster.wait_until(PING_INTERVAL * 10, "a successor", |cluster| {
         cluster.primary_and_backup().0 == 2
@@ -247,7 +249,7 @@ fn appends_apply_exactly_once_on_lossy_links() {
         // The seed selects the lossy links: all, the backup's or the primary's.
         let mut cluster = paired_cluster(2, seed, seed % 3 == 0);
         if seed % 3 > 0 {
-            let node = NodeId(1 + (seed % 3) as u16 % 2);
+            let node = NodeId(if seed % 3 == 1 { 2 } else { 1 });
             cluster.inject(Fault::Lossy(node, 200));
             cluster.world.system.clients.loss_by_node.insert(node, 200);
         }

@@ -1,4 +1,6 @@
 //! The replicated shardmaster under concurrent requests, partitions and crashes.
+//!
+//! Group 0 is the shardmaster. Replica `r` of group `g` is node `10 * g + r`.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -1,4 +1,6 @@
 //! The sharded store serves clients while groups join and leave and shards migrate.
+//!
+//! Group 0 is the shardmaster. Replica `r` of group `g` is node `10 * g + r`.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -69,7 +71,6 @@ fn migrated_shard_is_served_without_previous_owner() {
 #[test]
 fn migration_succeeds_with_one_replica_down_per_group() {
     scenario_on(10, shard_store(3, 0), |cluster, seed| {
-        // Group 0 is the shardmaster.
         for gid in 0..=3 {
             cluster.crash(10 * gid + 1 + (seed % 3) as u16);
         }
@@ -235,13 +236,13 @@ fn force_cyclic_rebalance(cluster: &mut ShardedCluster) {
         cluster.wait_until_installed();
         let before = cluster.map();
         let mut reports = Vec::new();
-        for (gid, work) in (1..=3).map(Gid).zip(UNEVEN_LOAD) {
+        for (gid, rates) in (1..=3).map(Gid).zip(UNEVEN_LOAD) {
             // Vary the hot shards, because the shardmaster does not move a shard straight back.
             let mut shards: Vec<ShardId> = before.shards_of(gid).collect();
             let first = attempt % shards.len().max(1);
             shards.rotate_left(first);
-            let work = work.into_iter().chain(std::iter::repeat(0));
-            let load: Vec<(ShardId, u32)> = shards.into_iter().zip(work).collect();
+            let rates = rates.into_iter().chain(std::iter::repeat(0));
+            let load: Vec<(ShardId, u32)> = shards.into_iter().zip(rates).collect();
             reports.push(Command::Report(Report { gid, installed: before.num, load }));
         }
         for _ in 0..3 {

@@ -1,4 +1,6 @@
 //! The sharded store with stopped groups and replicas, its disk usage and its throughput.
+//!
+//! Group 0 is the shardmaster. Replica `r` of group `g` is node `10 * g + r`.
 
 use std::time::Duration;
 

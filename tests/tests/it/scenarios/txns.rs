@@ -1,4 +1,6 @@
 //! Cross-group transactions: atomicity, isolation, fairness and cost.
+//!
+//! Group 0 is the shardmaster. Replica `r` of group `g` is node `10 * g + r`.
 
 use std::time::Duration;
 
@@ -150,15 +152,16 @@ fn retried_transaction_is_applied_once() {
             let txn = cluster
                 .submit_txn(client, txn_of(&[("0", append_op(&tail)), ("1", append_op(&tail))]));
             match round % 4 {
-                1 => cluster.move_shard(0, 1 + (round / 4) % 2).0,
+                1 => {
+                    cluster.move_shard(0, 1 + (round / 4) % 2);
+                }
                 2 => {
                     let leader = cluster.leader(1).unwrap_or(NodeId(11)).0;
                     cluster.crash(leader);
                     cluster.run_for(Duration::from_millis(5));
                     cluster.restart(leader);
-                    0
                 }
-                _ => 0,
+                _ => {}
             };
             cluster.wait_for_outcomes(&[txn], Duration::from_secs(10));
             if let Some(Outcome::Committed(_)) = cluster.outcome(txn) {
@@ -197,11 +200,11 @@ fn transactions_use_minimal_log_entries() {
             .commit(client, &txn_of(&[(group1_keys[0], put_op("a")), (group2_key, put_op("a"))]));
         cluster.run_for(Duration::from_millis(50));
         // Take the minimum of 20 runs to exclude background traffic.
-        let min_messages = |cluster: &mut ShardedCluster, body: &MiniTransaction| -> u64 {
+        let min_messages = |cluster: &mut ShardedCluster, txn: &MiniTransaction| -> u64 {
             let mut min = u64::MAX;
             for _ in 0..20 {
                 let before = cluster.world.messages;
-                cluster.commit(client, body);
+                cluster.commit(client, txn);
                 min = min.min(cluster.world.messages - before);
             }
             min
@@ -214,10 +217,10 @@ fn transactions_use_minimal_log_entries() {
             ),
         );
         assert!(two_keys <= one_key, "{two_keys} messages, {one_key} for a put");
-        let entries = |cluster: &mut ShardedCluster, body| -> Vec<u64> {
+        let entries = |cluster: &mut ShardedCluster, txn| -> Vec<u64> {
             let before = applied(cluster);
-            match body {
-                Some(body) => drop(cluster.commit(client, &body)),
+            match txn {
+                Some(txn) => drop(cluster.commit(client, &txn)),
                 None => drop(cluster.snapshot_read(client, &[group1_keys[0], group2_key])),
             }
             cluster.run_for(Duration::from_millis(50));
@@ -242,6 +245,7 @@ fn transactions_use_minimal_log_entries() {
 fn run_random_transactions(seed: u64, loss: u64, has_moves: bool) {
     let mut cluster = ShardedCluster::with_joined_groups(3, seed, loss);
     let (clients, mut rng, all_keys) = (cluster.add_txn_clients(5), Rng::new(seed), keys(100));
+    // Each pending entry holds the client, the id, the start time, and the keys of a snapshot read.
     let (mut pending, mut max_latency) =
         (Vec::<(usize, u64, Time, Vec<&str>)>::new(), Duration::ZERO);
     let (start, mut txns) = (cluster.world.now(), Vec::new());

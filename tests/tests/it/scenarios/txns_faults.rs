@@ -1,4 +1,6 @@
 //! Transactions that are interrupted by the crash of their coordinator or of a participant.
+//!
+//! Group 0 is the shardmaster. Replica `r` of group `g` is node `10 * g + r`.
 
 use std::time::Duration;
 

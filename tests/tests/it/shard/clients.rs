@@ -10,7 +10,7 @@ use shardkv::{
     clerk::{PendingRequest, RefusalReason, ShardReply, Step},
     session::RequestOutcome,
 };
-use shardmaster::{Command, Query, QueryResult, Response};
+use shardmaster::{Command, Query, QueryResult};
 use txn2pc::{
     AckAt, Coordinator, Outcome, OutgoingRequest, RequestDriver, RequestId, RequestResult,
     SnapshotRead, SnapshotReadResult, TxnHandle,
@@ -165,7 +165,9 @@ impl ShardedStore {
                 let state = &mut store.clients[client];
                 state.is_registering = false;
                 let response = reply.as_ref().and_then(Codec::decode);
-                if let Some(sessions::Response::Done(Response::Registered(id))) = response {
+                if let Some(sessions::Response::Done(shardmaster::Response::Registered(id))) =
+                    response
+                {
                     state.clerk.set_client_id(id);
                 }
                 let parked = std::mem::take(&mut state.parked);

@@ -233,9 +233,7 @@ fn check_migrations_done(group: &Group, newest: &ShardMap) -> CheckResult {
     if map.num != newest.num && newest.members(gid).is_some() {
         return Err(format!("{gid} is at {}, the newest is {}", map.num, newest.num));
     }
-    if let Some((shard, owned)) =
-        group.owned().find(|(_, owned)| owned.phase != shardkv::state_machine::Phase::Serving)
-    {
+    if let Some((shard, owned)) = group.owned().find(|(_, owned)| owned.phase != Phase::Serving) {
         return Err(format!("{gid} has {shard} {:?}", owned.phase));
     }
     if let Some((shard, at, _)) = group.retired().next() {

@@ -115,7 +115,7 @@ pub fn random_plan(seed: u64, params: &Params) -> FaultPlan {
     let nodes = params.nodes();
     let targets = match rng.below(3) {
         0 => nodes.clone(),
-        _ => params.members(protocol::Gid(rng.below(u64::from(params.groups) + 1) as u32)),
+        _ => params.members(Gid(rng.below(u64::from(params.groups) + 1) as u32)),
     };
     let mut plan = FaultPlan::random(seed, &targets, FAULT_PHASE);
     if params.expiring_client_rate > 0 {

@@ -41,8 +41,8 @@ impl TaggedTxn {
         let counts = values.iter().filter(|(key, _)| self.keys.contains(**key));
         let counts: Vec<usize> =
             counts.map(|(_, value)| value.matches(&self.token).count()).collect();
-        let is_everywhere = !counts.is_empty() && counts.iter().all(|counts| *counts == 1);
-        (is_everywhere || counts.iter().all(|counts| *counts == 0)).then_some(is_everywhere)
+        let is_everywhere = !counts.is_empty() && counts.iter().all(|count| *count == 1);
+        (is_everywhere || counts.iter().all(|count| *count == 0)).then_some(is_everywhere)
     }
 }
 
@@ -63,7 +63,7 @@ pub fn append_op(tail: &str) -> Op {
 }
 
 /// Returns the results of the gets of a committed transaction, or an empty list for other outcomes.
-pub fn read_values(outcome: &Outcome) -> Vec<Value> {
+pub fn committed_reads(outcome: &Outcome) -> Vec<Value> {
     let Outcome::Committed(results) = outcome else { return Vec::new() };
     let text = |value: Bytes| String::from_utf8_lossy(&value).into_owned();
     reads_of(results.clone()).map(|read| read.value.map(text)).collect()
@@ -157,7 +157,7 @@ impl SimCluster<ShardedStore> {
     /// Returns the values that a transaction or snapshot read has read, if it succeeded and read
     /// any.
     pub fn values_read(&self, id: u64) -> Option<Vec<Value>> {
-        Some(read_values(&self.outcome(id)?)).filter(|values| !values.is_empty())
+        Some(committed_reads(&self.outcome(id)?)).filter(|values| !values.is_empty())
     }
 
     pub fn wait_for_outcomes(&mut self, ids: &[u64], timeout: Duration) -> Duration {
@@ -191,7 +191,7 @@ impl SimCluster<ShardedStore> {
         let outcome = self.execute_txn(client, txn);
         let is_committed = matches!(outcome, Outcome::Committed(_));
         assert!(is_committed, "{txn:?} ended with {outcome:?}");
-        read_values(&outcome)
+        committed_reads(&outcome)
     }
 
     /// Reads `keys` atomically, and retries until the read succeeds.
