@@ -44,7 +44,8 @@ pub(crate) fn run(seed: u64) -> Result<(), Box<dyn Error>> {
     let acknowledged = count_acknowledged(&operations);
     assert!(acknowledged >= 200, "only {acknowledged} operations were acknowledged");
     println!(
-        "seed {seed} hash {:016x} acknowledged {acknowledged} unknown {} interrupted_syncs {} snapshots {}",
+        "seed {seed} hash {:016x} acknowledged {acknowledged} unknown {} \
+         interrupted_syncs {} snapshots {}",
         HASH.load(Relaxed),
         operations.iter().filter(|op| op.return_time.is_none()).count(),
         world.servers.iter().map(|server| server.disk.interrupted_syncs()).sum::<u64>(),

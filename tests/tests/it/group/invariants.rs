@@ -71,14 +71,14 @@ impl ReplicaChecker {
 
     pub(crate) fn on_save(&mut self, node: NodeId) {
         let observed = self.replicas.entry(node).or_default();
-        observed.pending_writes = observed.pending_writes + 1;
+        observed.pending_writes += 1;
         observed.unsaved_bytes = 0;
     }
 
     /// Records the end of a snapshot write. `upto` is `Some` if the replica uses the snapshot.
     pub(crate) fn on_saved(&mut self, node: NodeId, upto: Option<u64>) {
         let observed = self.replicas.entry(node).or_default();
-        observed.pending_writes = observed.pending_writes - 1;
+        observed.pending_writes -= 1;
         observed.saved = upto.unwrap_or(observed.saved);
     }
 

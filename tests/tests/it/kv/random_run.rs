@@ -16,8 +16,8 @@ pub fn setup(seed: u64) -> (Params, FaultPlan) {
     let params = random_params(&mut rng, has_churn);
     let mut plan = FaultPlan::random(seed, &params.nodes(), FAULT_PHASE);
     if params.max_sessions < 1000 {
-        // If its first attempt finds the session expired, a clerk concludes that nothing was applied.
-        // That assumes that a call is delivered at most once, as it is over a socket.
+        // If its first attempt finds the session expired, a clerk concludes that nothing was
+        // applied. That assumes that a call is delivered at most once, as it is over a socket.
         plan.profile.duplication = 0;
     }
     if has_churn {

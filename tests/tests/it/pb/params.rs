@@ -97,8 +97,8 @@ pub fn random_plan(seed: u64, params: &Params) -> FaultPlan {
     plan
 }
 
-/// Adds faults that last about as long as the failure detector's timeout, so that a server is
-/// declared dead and then returns with a stale view.
+/// Adds faults that last about as long as the failure detector's timeout. A server is then declared
+/// dead and returns with a stale view.
 fn add_view_change_faults(seed: u64, params: &Params, plan: &mut FaultPlan) {
     let mut rng = Rng::new(seed).fork(0x0017_7165);
     let (servers, nodes) = (params.servers(), params.nodes());

@@ -254,7 +254,8 @@ fn throughput(seed: u64, groups: u32) -> u64 {
                 // Each client writes to one group only.
                 let gid = protocol::Gid(1 + *client as u32 % groups);
                 let shard = before.shards_of(gid).next().map_or(0, |shard| shard.0);
-                let key = KEYS[usize::from(shard + 2) % 10]; // The byte '0' is 48, so key "0" is in shard 8.
+                // The byte '0' is 48, so key "0" is in shard 8.
+                let key = KEYS[usize::from(shard + 2) % 10];
                 cluster.submit(*client, put(key, format!("{client}")));
             }
         }
