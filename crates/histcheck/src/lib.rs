@@ -45,30 +45,14 @@
 //! [`exactly_once`] are independent checkers. [`mod@file`] stores a history and [`mod@timeline`]
 //! renders it.
 
-pub mod history;
-
-pub mod file;
-
-pub mod linearizable;
-
-mod problem;
-
-mod prefix_tree;
-
-mod write_order;
-
-mod dancing_links;
-
-mod search_state;
-
-mod search;
-
-mod explain;
-
 pub mod exactly_once;
-
+pub mod file;
+pub mod history;
+pub mod linearizable;
+mod prefix_tree;
+mod problem;
+mod search;
 pub mod serializable;
-
 pub mod timeline;
 
 #[cfg(test)]

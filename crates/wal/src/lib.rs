@@ -55,39 +55,22 @@
 //! Servers receive their log through [`Storage`]. To replace the log, implement [`protocol::Log`],
 //! test it with [`conformance::check_log`], and put it in [`Storage::log`].
 
-pub mod error;
-
 pub mod config;
-
-pub mod disk;
-
-pub mod sim_disk;
-
-pub mod format;
-
-mod scan;
-
-pub mod inspect;
-
-mod recovery;
-
-mod writer;
-
-mod segment_pool;
-
-pub mod log;
-
-pub mod stats;
-
-pub mod identity;
-
-pub mod snapshots;
-
-pub mod memory_log;
-
-pub mod storage;
-
 pub mod conformance;
+pub mod disk;
+pub mod error;
+pub mod format;
+pub mod identity;
+pub mod inspect;
+pub mod log;
+pub mod memory_log;
+mod recovery;
+mod scan;
+mod segment_pool;
+pub mod sim_disk;
+pub mod snapshots;
+pub mod storage;
+mod writer;
 
 #[cfg(test)]
 extern crate self as wal;
@@ -102,9 +85,8 @@ pub use error::OpenError;
 pub use format::{MAX_RECORD_LEN, MAX_STREAMS, StreamId};
 pub use identity::{ClusterId, Identity, init, init_dir};
 pub use inspect::{Report, Verdict, inspect, inspect_dir, verify, verify_dir};
-pub use log::{FileLog, RecoveredStream, Wal};
+pub use log::{FileLog, RecoveredStream, Stats, Wal};
 pub use memory_log::MemoryLog;
 pub use sim_disk::SimDisk;
 pub use snapshots::{SnapshotId, SnapshotStore};
-pub use stats::Stats;
 pub use storage::Storage;

@@ -6,19 +6,13 @@
 //! - Each unsynced creation, rename or removal is independently kept or lost.
 //! - Pages of a failed sync stay readable, but later syncs skip them, as on Linux.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use protocol::Rng;
 
 use crate::{Disk, DiskFile};
-
-mod images;
-mod state;
-
-pub use images::Trace;
-pub use state::SECTOR_LEN;
-use state::{Change, DiskState};
 
 /// A kind of disk operation that a fault can target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -349,5 +343,309 @@ impl DiskFile for SimFile {
             Change::FailedSync { inode }
         });
         result
+    }
+}
+
+/// Sector size in bytes. A crash keeps all, half or none of an unsynced sector write.
+pub const SECTOR_LEN: usize = 512;
+
+/// Number of unsynced versions kept per sector. Older versions never survive a crash.
+const MAX_VERSIONS: usize = 2;
+
+/// A change to the disk, as recorded in a trace.
+#[derive(Clone, Debug)]
+enum Change {
+    Create { name: String },
+    Write { inode: u64, offset: usize, data: Arc<[u8]> },
+    Sync { inode: u64 },
+    FailedSync { inode: u64 },
+    Rename { from: String, to: String },
+    Remove { name: String },
+    SyncDir,
+}
+
+#[derive(Clone, Debug, Default)]
+struct PendingSector {
+    versions: Vec<Vec<u8>>,
+    /// Cleared by a failed sync, after which later syncs skip this sector.
+    is_dirty: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Inode {
+    /// Contents as returned by reads.
+    cached: Vec<u8>,
+    /// Synced contents, padded to whole sectors.
+    durable: Vec<u8>,
+    durable_len: usize,
+    pending: BTreeMap<usize, PendingSector>,
+}
+
+#[derive(Clone, Debug)]
+enum DirChange {
+    Create { name: String, inode: u64 },
+    Rename { from: String, to: String, inode: u64 },
+    Remove { name: String },
+}
+
+#[derive(Clone, Debug, Default)]
+struct DiskState {
+    inodes: BTreeMap<u64, Inode>,
+    names: BTreeMap<String, u64>,
+    durable_names: BTreeMap<String, u64>,
+    pending_dir_changes: Vec<DirChange>,
+    next_inode: u64,
+}
+
+impl Inode {
+    fn write(&mut self, offset: usize, data: &[u8]) {
+        let end = offset + data.len();
+        if self.cached.len() < end {
+            self.cached.resize(end, 0);
+        }
+        self.cached[offset..end].copy_from_slice(data);
+        for sector in offset / SECTOR_LEN..end.div_ceil(SECTOR_LEN) {
+            let start = sector * SECTOR_LEN;
+            let stop = (start + SECTOR_LEN).min(self.cached.len());
+            let mut bytes = self.cached[start..stop].to_vec();
+            bytes.resize(SECTOR_LEN, 0);
+            let pending = self.pending.entry(sector).or_default();
+            if pending.versions.len() == MAX_VERSIONS {
+                pending.versions.remove(0);
+            }
+            pending.versions.push(bytes);
+            pending.is_dirty = true;
+        }
+    }
+
+    fn sync(&mut self) {
+        self.durable_len = self.cached.len();
+        self.durable.resize(self.durable_len.div_ceil(SECTOR_LEN) * SECTOR_LEN, 0);
+        let durable = &mut self.durable;
+        self.pending.retain(|sector, pending| {
+            if pending.is_dirty {
+                let last = pending.versions.last().expect("a pending sector has a version");
+                durable[sector * SECTOR_LEN..][..SECTOR_LEN].copy_from_slice(last);
+            }
+            !pending.is_dirty
+        });
+    }
+
+    /// Returns the file's state after a crash. `choose(n)` selects one of `n` outcomes.
+    ///
+    /// For a sector these are, in order: the old contents, each unsynced version, and the two torn
+    /// writes.
+    fn crash_image(&self, choose: &mut dyn FnMut(usize) -> usize) -> Self {
+        let has_grown = self.durable_len != self.cached.len();
+        let len = if has_grown && choose(2) == 1 { self.cached.len() } else { self.durable_len };
+        let mut bytes = self.durable.clone();
+        bytes.resize(len.div_ceil(SECTOR_LEN) * SECTOR_LEN, 0);
+        for (sector, pending) in &self.pending {
+            let start = sector * SECTOR_LEN;
+            if start >= len {
+                break;
+            }
+            let versions = pending.versions.len();
+            let old = &mut bytes[start..start + SECTOR_LEN];
+            let last = &pending.versions[versions - 1];
+            match choose(versions + 3) {
+                0 => {}
+                n if n <= versions => old.copy_from_slice(&pending.versions[n - 1]),
+                n if n == versions + 1 => {
+                    old[..SECTOR_LEN / 2].copy_from_slice(&last[..SECTOR_LEN / 2]);
+                }
+                _ => old[SECTOR_LEN / 2..].copy_from_slice(&last[SECTOR_LEN / 2..]),
+            }
+        }
+        Self {
+            cached: bytes[..len].to_vec(),
+            durable: bytes,
+            durable_len: len,
+            pending: BTreeMap::new(),
+        }
+    }
+}
+
+impl DiskState {
+    /// Applies the change. The caller has checked that the files exist.
+    fn apply(&mut self, change: &Change) {
+        match change {
+            Change::Create { name } => {
+                self.next_inode += 1;
+                let inode = self.next_inode;
+                self.inodes.insert(inode, Inode::default());
+                self.names.insert(name.clone(), inode);
+                self.pending_dir_changes.push(DirChange::Create { name: name.clone(), inode });
+            }
+            Change::Write { inode, offset, data } => self.inode(*inode).write(*offset, data),
+            Change::Sync { inode } => self.inode(*inode).sync(),
+            Change::FailedSync { inode } => {
+                self.inode(*inode).pending.values_mut().for_each(|p| p.is_dirty = false);
+            }
+            Change::Rename { from, to } => {
+                let inode = self.names.remove(from).expect("checked before");
+                self.names.insert(to.clone(), inode);
+                let (from, to) = (from.clone(), to.clone());
+                self.pending_dir_changes.push(DirChange::Rename { from, to, inode });
+            }
+            Change::Remove { name } => {
+                self.names.remove(name);
+                self.pending_dir_changes.push(DirChange::Remove { name: name.clone() });
+            }
+            Change::SyncDir => {
+                self.pending_dir_changes.clear();
+                self.durable_names = self.names.clone();
+                // A removed file may still be open, so inodes are kept until a crash.
+            }
+        }
+    }
+
+    fn inode(&mut self, inode: u64) -> &mut Inode {
+        self.inodes.get_mut(&inode).expect("inodes live until a crash")
+    }
+
+    /// Returns a crash image. `choose(n)` selects one of `n` outcomes for each unsynced change; 0
+    /// loses the change.
+    fn crash_image(&self, choose: &mut dyn FnMut(usize) -> usize) -> Self {
+        let mut names = self.durable_names.clone();
+        for change in &self.pending_dir_changes {
+            if choose(2) == 0 {
+                continue;
+            }
+            match change {
+                DirChange::Create { name, inode } => {
+                    names.insert(name.clone(), *inode);
+                }
+                DirChange::Rename { from, to, inode } => {
+                    if names.get(from) == Some(inode) {
+                        names.remove(from);
+                    }
+                    names.insert(to.clone(), *inode);
+                }
+                DirChange::Remove { name } => {
+                    names.remove(name);
+                }
+            }
+        }
+        let mut inodes = BTreeMap::new();
+        for inode in names.values() {
+            if let (false, Some(old)) = (inodes.contains_key(inode), self.inodes.get(inode)) {
+                inodes.insert(*inode, old.crash_image(choose));
+            }
+        }
+        Self {
+            inodes,
+            durable_names: names.clone(),
+            names,
+            pending_dir_changes: Vec::new(),
+            next_inode: self.next_inode,
+        }
+    }
+
+    fn used_bytes(&self) -> u64 {
+        self.names.values().filter_map(|i| self.inodes.get(i)).map(|i| i.cached.len() as u64).sum()
+    }
+}
+
+/// The recorded changes to a [`SimDisk`], used to simulate a crash after each of them.
+#[derive(Clone, Debug)]
+pub struct Trace {
+    base: DiskState,
+    changes: Vec<Change>,
+}
+
+impl Trace {
+    /// Returns the number of recorded changes.
+    pub(crate) fn len(&self) -> usize {
+        self.changes.len()
+    }
+
+    /// Calls `visit(n, image)` for up to `max_images` crash images after the first `n` changes, for
+    /// each `n >= from`.
+    pub fn for_each_crash_image(
+        &self,
+        from: usize,
+        max_images: usize,
+        rng: &mut Rng,
+        mut visit: impl FnMut(usize, &SimDisk),
+    ) {
+        let mut state = self.base.clone();
+        for point in 0..=self.changes.len() {
+            if point > 0 {
+                state.apply(&self.changes[point - 1]);
+            }
+            if point >= from {
+                sample_images(&state, max_images, rng, &mut |image| {
+                    visit(point, &SimDisk::from_state(image))
+                });
+            }
+        }
+    }
+}
+
+/// Visits all crash images of `state`, or a sample of `max_images` if there are more.
+fn sample_images(
+    state: &DiskState,
+    max_images: usize,
+    rng: &mut Rng,
+    visit: &mut dyn FnMut(DiskState),
+) {
+    // The image in which everything survives involves the most choices, so it bounds the total.
+    let mut choice_counts = Vec::new();
+    let all_survive = state.crash_image(&mut |n| {
+        choice_counts.push(n);
+        n.min(2) - 1
+    });
+    let total = choice_counts.iter().try_fold(1usize, |product, n| product.checked_mul(*n));
+    if total.is_some_and(|total| total <= max_images) {
+        enumerate_images(state, visit);
+        return;
+    }
+    visit(all_survive);
+    visit(state.crash_image(&mut |_| 0));
+    // Corner cases come first: a single change is lost, or a single change survives. The remaining
+    // samples are random.
+    let start = rng.below(choice_counts.len() as u64) as usize;
+    for step in 0..max_images.saturating_sub(2) {
+        let mut index = 0;
+        let outlier = (start + step / 2) % choice_counts.len();
+        let is_corner_case = step < choice_counts.len().min(max_images / 4) * 2;
+        let survivors_per_mille = 100 + 100 * rng.below(9);
+        let image = state.crash_image(&mut |n| {
+            let newest = if n > 2 { n - 3 } else { n - 1 };
+            let choice = match (is_corner_case, index == outlier) {
+                (true, is_outlier) => usize::from(is_outlier == (step % 2 == 0)) * newest,
+                (false, _) if !rng.chance(survivors_per_mille) => 0,
+                (false, _) if rng.chance(800) => newest,
+                (false, _) => rng.below(n as u64) as usize,
+            };
+            index += 1;
+            choice
+        });
+        visit(image);
+    }
+}
+
+/// Visits all crash images by depth-first search over the choices.
+fn enumerate_images(state: &DiskState, visit: &mut dyn FnMut(DiskState)) {
+    // For each choice on the current path: the selected alternative, and how many there are.
+    let mut path: Vec<(usize, usize)> = Vec::new();
+    loop {
+        let mut depth = 0;
+        let image = state.crash_image(&mut |n| {
+            if depth == path.len() {
+                path.push((0, n));
+            }
+            depth += 1;
+            path[depth - 1].0
+        });
+        visit(image);
+        while path.last().is_some_and(|(choice, n)| choice + 1 == *n) {
+            path.pop();
+        }
+        match path.last_mut() {
+            Some((choice, _)) => *choice += 1,
+            None => return,
+        }
     }
 }

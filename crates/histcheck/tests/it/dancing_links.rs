@@ -1,6 +1,6 @@
 //! The linked list of the search.
 
-use crate::dancing_links::DancingLinks;
+use crate::search::DancingLinks;
 
 fn members(links: &DancingLinks) -> Vec<u32> {
     std::iter::successors(links.first(), |index| links.successor(*index)).collect()

@@ -10,11 +10,11 @@ use super::generator::{Rng, Workload, generate_history};
 const GOLDEN: &str = include_str!("../data/golden.jsonl");
 
 fn serialize(header: &Header, operations: &[Operation]) -> String {
-    let mut writer = Writer::new(Vec::new(), header).expect("memory can be written");
+    let mut writer = Writer::new(Vec::new(), header).unwrap();
     for operation in operations {
-        writer.record(operation).expect("memory can be written");
+        writer.record(operation).unwrap();
     }
-    String::from_utf8(writer.finish().expect("memory can be written")).expect("JSON is UTF-8")
+    String::from_utf8(writer.finish().unwrap()).expect("JSON is UTF-8")
 }
 
 #[test]
@@ -53,16 +53,16 @@ fn random_histories_round_trip() {
             }
         }
         let text = serialize(&Header::default(), &operations);
-        assert_eq!(read(text.as_bytes()).expect("just written").operations, operations);
+        assert_eq!(read(text.as_bytes()).unwrap().operations, operations);
     });
 }
 
 #[test]
 fn missing_header_and_blank_lines_are_accepted() {
     let body: String = GOLDEN.lines().skip(1).map(|line| format!("{line}\r\n\n")).collect();
-    let history = read(body.trim_end().as_bytes()).expect("well formed");
+    let history = read(body.trim_end().as_bytes()).unwrap();
     assert_eq!(history.header, None);
-    assert_eq!(history.operations, read(GOLDEN.as_bytes()).expect("well formed").operations);
+    assert_eq!(history.operations, read(GOLDEN.as_bytes()).unwrap().operations);
 }
 
 #[test]

@@ -157,8 +157,7 @@ pub(crate) fn generate_history(workload: Workload, seed: u64) -> Vec<Operation> 
 
 fn key_of(action: &Action) -> usize {
     let operation = Operation::invoked(0, 0, 0, action.clone());
-    usize::from(operation.key().expect("one key")[0]) << 8
-        | usize::from(operation.key().expect("one key")[1])
+    usize::from(operation.key().unwrap()[0]) << 8 | usize::from(operation.key().unwrap()[1])
 }
 
 fn random_action(

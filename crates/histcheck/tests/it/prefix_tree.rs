@@ -32,9 +32,9 @@ fn unobserved_value_is_not_in_tree() {
 #[test]
 fn ancestor_ranges_cover_each_prefix_once() {
     let tree = PrefixTree::new(vec![b"abcd", b"abxy", b"a"]);
-    let leaf = tree.extend(EMPTY_PREFIX, b"abxy").expect("seen");
+    let leaf = tree.extend(EMPTY_PREFIX, b"abxy").unwrap();
     for end in 0..=4 {
-        let prefix = tree.extend(EMPTY_PREFIX, &b"abxy"[..end]).expect("seen");
+        let prefix = tree.extend(EMPTY_PREFIX, &b"abxy"[..end]).unwrap();
         let count =
             tree.ancestor_ranges(leaf).filter(|(a, b)| *a <= prefix && prefix <= *b).count();
         assert_eq!(count, 1, "{end}");

@@ -14,10 +14,9 @@ fn put(key: &str, value: &str) -> Action {
 
 /// Extracts the JSON data from a page.
 fn embedded_data(page: &str) -> serde_json::Value {
-    let (_, after_tag) =
-        page.split_once("<script id=\"data\" type=\"application/json\">").expect("data");
+    let (_, after_tag) = page.split_once("<script id=\"data\" type=\"application/json\">").unwrap();
     let (data, _) = after_tag.split_once("</script>").expect("closing tag");
-    serde_json::from_str(data).expect("JSON")
+    serde_json::from_str(data).unwrap()
 }
 
 #[test]
@@ -49,9 +48,9 @@ fn page_is_self_contained_and_highlights_violation() {
     assert_eq!(data["marks"][0]["mark"], "killed replica 2");
     assert_eq!(data["marks"][1]["until"], 60);
     let highlights: Vec<_> =
-        data["operations"].as_array().expect("bars").iter().map(|op| &op[7]).collect();
+        data["operations"].as_array().unwrap().iter().map(|op| &op[7]).collect();
     assert_eq!(highlights, [1, 1, 0, 2], "two puts, an unrelated put, the culprit");
-    assert!(data["unknown outcome has a return time"][2][3].is_null(), "never answered");
+    assert!(data["operations"][2][3].is_null(), "unknown outcome has a return time");
 
     history.operations.pop();
     let report = check(&history.operations, CHECK_TIMEOUT);

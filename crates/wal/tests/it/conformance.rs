@@ -11,7 +11,7 @@ use wal::{Disk, DiskFile, MemoryLog, RealDisk, SimDisk};
 
 #[test]
 fn real_disk_passes_conformance_suite() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     check_disk(|| RealDisk::open(dir.path()).expect("lock directory"));
 }
 
@@ -133,12 +133,12 @@ impl DiskFile for BuggyFile {
 fn suite_detects_every_disk_bug() {
     let bugs = [
         (DiskBug::SkipsDirectorySync, "log cannot be read"),
-        (DiskBug::NonAtomicRename, "place cannot be read"),
+        (DiskBug::NonAtomicRename, "target cannot be read"),
         (DiskBug::SkipsFileSync, "synced bytes must survive"),
         (DiskBug::CreateOverwrites, "creating a file twice"),
         (DiskBug::ReadsPastEnd, "reading past the end must fail"),
         (DiskBug::UnsortedList, "complete and sorted"),
-        (DiskBug::HandleFollowsName, "a handle follows its file"),
+        (DiskBug::HandleFollowsName, "a handle must follow"),
     ];
     for (bug, expected) in bugs {
         let mut reopen = crash_and_reopen(&SimDisk::new(), 7);
@@ -182,11 +182,11 @@ impl BuggyLog {
     /// Opens the log. Each record is stored as a two-byte length and a payload.
     fn open(disk: &SimDisk, bug: LogBug) -> (Self, Lsn, Vec<Vec<u8>>) {
         let file = disk.open("lines", false).unwrap_or_else(|_| {
-            let file = disk.open("lines", true).expect("a new name");
-            disk.sync_dir().expect("healthy");
+            let file = disk.open("lines", true).unwrap();
+            disk.sync_dir().unwrap();
             file
         });
-        let bytes = wal::disk::read_file(disk, "lines").expect("healthy");
+        let bytes = wal::disk::read_file(disk, "lines").unwrap();
         let (mut records, mut offset) = (Vec::new(), 0);
         while let Some(head) = bytes.get(offset..offset + 2) {
             let length = usize::from(u16::from_le_bytes([head[0], head[1]]));
@@ -221,7 +221,7 @@ impl Log for BuggyLog {
         if !record.is_empty() || self.bug != LogBug::DropsEmptyRecords {
             let mut bytes = (record.len() as u16).to_le_bytes().to_vec();
             bytes.extend_from_slice(record);
-            self.file.write_at(self.end, &bytes).expect("healthy");
+            self.file.write_at(self.end, &bytes).unwrap();
             self.end += bytes.len() as u64;
         }
         self.inner.append(record);
@@ -233,7 +233,7 @@ impl Log for BuggyLog {
 
     fn submit(&mut self) {
         if self.bug != LogBug::SkipsSync {
-            self.file.sync().expect("healthy");
+            self.file.sync().unwrap();
         }
         self.has_spurious_report =
             self.bug == LogBug::ReportsEmptySubmit && self.appended == self.submitted;

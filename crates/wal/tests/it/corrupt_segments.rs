@@ -14,16 +14,16 @@ fn log_with_several_segments() -> SimDisk {
     for lsn in 1..=60u64 {
         log.append(&[lsn as u8; 700]);
         log.submit();
-        await_durable(&mut log, Lsn(lsn)).expect("no fault");
+        await_durable(&mut log, Lsn(lsn)).unwrap();
     }
     wal.flush_mark();
     disk.synced_copy()
 }
 
 fn started_segments(disk: &SimDisk) -> Vec<String> {
-    let mut names = wal::Disk::list(disk).expect("no fault");
+    let mut names = wal::Disk::list(disk).unwrap();
     names.retain(|name| {
-        name.starts_with("wal-") && wal::disk::read_file(disk, name).expect("no fault")[0] != 0
+        name.starts_with("wal-") && wal::disk::read_file(disk, name).unwrap()[0] != 0
     });
     names
 }
@@ -52,22 +52,21 @@ fn missing_older_segment_is_corruption() {
     let names = started_segments(&intact);
     for name in &names[..names.len() - 1] {
         let disk = intact.synced_copy();
-        wal::Disk::remove(&disk, name).expect("no fault");
+        wal::Disk::remove(&disk, name).unwrap();
         assert!(
             matches!(try_open_sim(&disk, inline_config()), Err(OpenError::Corrupt { .. })),
             "{name}"
         );
-        assert!(matches!(verify(&disk).expect("readable").verdict, Verdict::Corrupt(_)));
+        assert!(matches!(verify(&disk).unwrap().verdict, Verdict::Corrupt(_)));
     }
 }
 
 #[test]
 fn newest_segment_zeroed_except_last_record_is_corruption() {
     let (disk, mut last) = (log_with_several_segments(), None);
-    wal::inspect(&disk, &mut |entry| last = Some((entry.file.to_owned(), entry.offset)))
-        .expect("no fault");
-    let (name, offset) = last.expect("a record");
-    let file = wal::Disk::open(&disk, &name, false).expect("no fault");
-    file.write_at(0, &vec![0; offset as usize]).expect("no fault");
+    wal::inspect(&disk, &mut |entry| last = Some((entry.file.to_owned(), entry.offset))).unwrap();
+    let (name, offset) = last.unwrap();
+    let file = wal::Disk::open(&disk, &name, false).unwrap();
+    file.write_at(0, &vec![0; offset as usize]).unwrap();
     assert!(matches!(try_open_sim(&disk, inline_config()), Err(OpenError::Corrupt { .. })));
 }

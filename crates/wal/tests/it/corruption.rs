@@ -87,8 +87,8 @@ fn corrupt_randomly(files: &Files, rng: &mut Rng) -> Files {
 fn recover(sample: &SampleLog, corrupted: &Files, reopen: bool) -> Outcome {
     let disk = sample.disk.synced_copy();
     for (name, bytes) in corrupted {
-        disk.remove(name).expect("no fault");
-        disk.open(name, true).and_then(|file| file.write_at(0, bytes)).expect("no fault");
+        disk.remove(name).unwrap();
+        disk.open(name, true).and_then(|file| file.write_at(0, bytes)).unwrap();
     }
     let Ok(recovered) = read_records(&disk) else {
         assert!(!reopen || try_open_sim(&disk, tiny_config()).is_err());
@@ -97,7 +97,7 @@ fn recover(sample: &SampleLog, corrupted: &Files, reopen: bool) -> Outcome {
     assert_eq!(Identity::peek(&disk).ok(), Identity::peek(&sample.disk).ok());
     for _ in 0..2 * u8::from(reopen) {
         assert!(try_open_sim(&disk, tiny_config()).expect("open log").1 == recovered);
-        assert_eq!(verify(&disk).expect("no fault").verdict, Verdict::Clean);
+        assert_eq!(verify(&disk).unwrap().verdict, Verdict::Clean);
     }
     if recovered == sample.expected {
         return Outcome::Identical;

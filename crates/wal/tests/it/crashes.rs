@@ -79,7 +79,7 @@ impl Workload {
     fn reopen(&mut self) {
         (self.wal, self.logs, self.queued) = Default::default();
         let (wal, recovered) =
-            try_open_sim(&self.disk, tiny_config()).expect("a crash is no corruption");
+            try_open_sim(&self.disk, tiny_config()).expect("recover after crash");
         assert_matches_models(&recovered, &self.models);
         for (id, model) in (0..).map(StreamId).zip(&mut self.models) {
             // Recovered records must survive from now on, and lost ones must not reappear.
@@ -127,7 +127,7 @@ impl Workload {
     }
 
     fn run(&mut self, steps: &[Step]) {
-        steps.iter().for_each(|step| self.step(*step).expect("no fault"));
+        steps.iter().for_each(|step| self.step(*step).unwrap());
     }
 
     /// Runs `step` and checks up to `max_images` crash images after each disk change. On one image
@@ -136,13 +136,13 @@ impl Workload {
         let before = self.models.clone();
         self.disk.start_trace();
         self.run(&[step]);
-        let trace = self.disk.take_trace().expect("a recording");
+        let trace = self.disk.take_trace().unwrap();
         let during =
             [0, 1].map(|id| Model { durable: before[id].durable, ..self.models[id].clone() });
         let mut images = 0;
         trace.for_each_crash_image(0, max_images, &mut Rng::new(rng.next_u64()), |point, image| {
             let models = if point == trace.len() { &self.models } else { &during };
-            assert_matches_models(&read_records(image).expect("a crash is no corruption"), models);
+            assert_matches_models(&read_records(image).expect("recover after crash"), models);
             images +=
                 1 + if rng.below(16) == 0 { crash_during_recovery(image, models, rng) } else { 0 };
         });
@@ -153,9 +153,9 @@ impl Workload {
 /// Recovers from a crash image, and crashes again after each disk change that recovery makes.
 fn crash_during_recovery(image: &SimDisk, models: &[Model], rng: &mut Rng) -> u64 {
     image.start_trace();
-    let (_wal, recovered) = try_open_sim(image, tiny_config()).expect("a crash is no corruption");
+    let (_wal, recovered) = try_open_sim(image, tiny_config()).expect("recover after crash");
     assert_matches_models(&recovered, models);
-    let (trace, mut images) = (image.take_trace().expect("a recording"), 0);
+    let (trace, mut images) = (image.take_trace().unwrap(), 0);
     trace.for_each_crash_image(1, 2, rng, |point, second_image| {
         let found = read_records(second_image).expect("recover after second crash");
         assert_matches_models(&found, models);
@@ -196,7 +196,7 @@ fn rotation_recycling_and_compaction_survive_every_crash() {
         {
             workload.crash_during(step, 6, &mut rng);
         }
-        let segments = workload.wal.expect("open").stats().segments;
+        let segments = workload.wal.unwrap().stats().segments;
         assert!(segments <= 4, "the idle stream's record was not copied forward");
     });
 }
@@ -241,6 +241,6 @@ fn stale_records_in_recycled_segment_are_ignored() {
         workload.models[0].first_needed = round.saturating_sub(5).max(1);
         workload.logs[0].truncate_prefix(Lsn(workload.models[0].first_needed));
         let opened = try_open_sim(&workload.disk.crash_image(round), tiny_config());
-        assert_matches_models(&opened.expect("a crash is no corruption").1, &workload.models);
+        assert_matches_models(&opened.expect("recover after crash").1, &workload.models);
     }
 }

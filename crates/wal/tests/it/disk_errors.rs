@@ -95,7 +95,7 @@ fn assert_recovers(disk: &SimDisk, observed: &Observed, case: &str) {
             assert_eq!(*record, vec![lsn as u8; 600 + 500 * id], "{case}");
         }
     }
-    let newest = SnapshotStore::new(Arc::new(disk.clone())).newest(StreamId(0)).expect("no fault");
+    let newest = SnapshotStore::new(Arc::new(disk.clone())).newest(StreamId(0)).unwrap();
     let recovered_index = newest.snapshot.map_or(0, |(snapshot, payload)| {
         assert_eq!(payload, snapshot_image(snapshot.index), "{case}");
         snapshot.index
@@ -106,7 +106,7 @@ fn assert_recovers(disk: &SimDisk, observed: &Observed, case: &str) {
         observed.snapshot
     );
     drop(wal);
-    assert_eq!(verify(disk).expect("readable").verdict, Verdict::Clean, "{case}");
+    assert_eq!(verify(disk).unwrap().verdict, Verdict::Clean, "{case}");
 }
 
 /// Fails the n-th operation with each kind of fault, increasing n until the workload ends before

@@ -25,7 +25,7 @@ fn stream_under_test(
 
 #[test]
 fn file_log_conforms_on_real_disk() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     check_log(|| stream_under_test(open_dir(dir.path(), Config::small())), true);
 }
 
@@ -94,8 +94,8 @@ impl DiskFile for GatedFile {
     }
     fn sync(&self) -> io::Result<()> {
         let (open, changed) = &*self.1;
-        let guard = open.lock().expect("nobody panics here");
-        drop(changed.wait_while(guard, |open| !*open).expect("nobody panics here"));
+        let guard = open.lock().unwrap();
+        drop(changed.wait_while(guard, |open| !*open).unwrap());
         self.0.sync()
     }
 }
@@ -106,12 +106,12 @@ fn records_submitted_during_sync_share_next_sync() {
     let (disk, gate) = (SimDisk::new(), Arc::new((Mutex::new(true), Condvar::new())));
     drop(open_sim(&disk, Config::small()));
     let shared: Arc<dyn Disk> = Arc::new(GatedDisk { disk, gate: gate.clone() });
-    let identity = Identity::open(&*shared, CLUSTER, NODE).expect("its own");
-    let (wal, _) = Wal::open(shared, &identity, Config::small()).expect("a sound log");
+    let identity = Identity::open(&*shared, CLUSTER, NODE).unwrap();
+    let (wal, _) = Wal::open(shared, &identity, Config::small()).unwrap();
     let mut logs: Vec<FileLog> = (0..65).map(|id| wal.stream(StreamId(id))).collect();
     let before = wal.stats();
     let set_gate = |open: bool| {
-        *gate.0.lock().expect("nobody panics here") = open;
+        *gate.0.lock().unwrap() = open;
         gate.1.notify_all();
     };
     set_gate(false);
@@ -122,7 +122,7 @@ fn records_submitted_during_sync_share_next_sync() {
     assert!(logs[0].poll_durable(&mut Context::from_waker(Waker::noop())).is_pending());
     set_gate(true);
     for log in &mut logs {
-        await_durable(log, Lsn(1)).expect("a healthy disk");
+        await_durable(log, Lsn(1)).unwrap();
     }
     let after = wal.stats();
     assert_eq!(after.records - before.records, 65);
@@ -132,7 +132,7 @@ fn records_submitted_during_sync_share_next_sync() {
 
 #[test]
 fn timing_recovers_100_mib_within_two_seconds() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let config = Config::default();
     let (wal, _) = open_dir(dir.path(), config);
     let mut log = wal.stream(StreamId(0));
@@ -144,7 +144,7 @@ fn timing_recovers_100_mib_within_two_seconds() {
             log.submit();
         }
     }
-    await_durable(&mut log, Lsn(count)).expect("a healthy disk");
+    await_durable(&mut log, Lsn(count)).unwrap();
     drop((log, wal));
     let started = Instant::now();
     let (_wal, recovered) = open_dir(dir.path(), config);
@@ -180,7 +180,7 @@ fn record_may_exceed_segment_size_but_not_limit() {
 
 #[test]
 fn dropping_last_handle_flushes_and_stops_threads() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let (wal, _) = open_dir(dir.path(), Config::small());
     let mut log = wal.stream(StreamId(0));
     for _ in 0..100 {
@@ -209,7 +209,7 @@ fn full_queue_loses_no_records_or_wakeups() {
                     log.append(&number.to_le_bytes());
                     log.submit();
                 }
-                await_durable(log, Lsn(5000)).expect("a healthy disk");
+                await_durable(log, Lsn(5000)).unwrap();
             });
         }
     });
@@ -227,7 +227,7 @@ fn full_queue_loses_no_records_or_wakeups() {
 
 #[test]
 fn idle_log_writes_durable_mark() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let (wal, _log) = log_with_record(dir.path(), b"alone");
     // Poll for two syncs: the record, and its durable mark after the idle delay.
     let deadline = Instant::now() + std::time::Duration::from_secs(30);

@@ -20,7 +20,7 @@ fn log_with_five_batches() -> (SimDisk, Vec<Vec<u8>>) {
     for (record, lsn) in records.iter().zip(1..) {
         log.append(record);
         log.submit();
-        await_durable(&mut log, Lsn(lsn)).expect("no fault");
+        await_durable(&mut log, Lsn(lsn)).unwrap();
     }
     (disk, records)
 }
@@ -28,16 +28,16 @@ fn log_with_five_batches() -> (SimDisk, Vec<Vec<u8>>) {
 /// Returns the newest segment's name, and the start and end offsets of its last record. A frame is
 /// a 56-byte header and the payload, padded to a multiple of 8.
 fn locate_last_record(disk: &SimDisk) -> (String, u64, u64) {
-    let name = disk.list().expect("no fault").into_iter().rfind(|name| {
+    let name = disk.list().unwrap().into_iter().rfind(|name| {
         let Some(number) = name.strip_prefix("wal-") else { return false };
-        let bytes = wal::disk::read_file(disk, name).expect("no fault");
+        let bytes = wal::disk::read_file(disk, name).unwrap();
         // The header of a free segment has a stale number, or zero.
-        bytes[40..48] == number.parse::<u64>().expect("a number").to_le_bytes()
+        bytes[40..48] == number.parse::<u64>().unwrap().to_le_bytes()
     });
     let frames: Vec<u64> = (1..=5u64).map(|n| 56 + (30 * n).div_ceil(8) * 8).collect();
     // The records follow the segment header directly, since recovery had no tail to copy.
     let start = 8192 + frames[..4].iter().sum::<u64>();
-    (name.expect("a segment"), start, start + frames[4])
+    (name.unwrap(), start, start + frames[4])
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn partial_last_write_is_torn_tail() {
     for cut in start..end {
         let disk = intact.synced_copy();
         let tail = vec![0; (end - cut) as usize];
-        disk.open(&name, false).and_then(|f| f.write_at(cut, &tail)).expect("no fault");
+        disk.open(&name, false).and_then(|f| f.write_at(cut, &tail)).unwrap();
         let (_, recovered) =
             try_open_sim(&disk, inline_config()).unwrap_or_else(|e| panic!("{cut}: {e}"));
         let found = &recovered[0].records;
@@ -64,11 +64,11 @@ fn bit_flip_in_last_batch_is_torn_tail() {
     for offset in start..end {
         let disk = intact.synced_copy();
         disk.flip_bits(&name, offset, 1 << (offset % 8));
-        let verdict = verify(&disk).expect("readable").verdict;
+        let verdict = verify(&disk).unwrap().verdict;
         assert_eq!(verdict, Verdict::TornTail { file: name.clone(), offset: start });
         let (_, recovered) = try_open_sim(&disk, inline_config()).expect("a torn tail opens");
         assert_eq!(recovered[0].records, records[..4], "byte {offset}");
-        let report = verify(&disk).expect("readable");
+        let report = verify(&disk).unwrap();
         assert_eq!(report.verdict, Verdict::Clean, "torn tail remains after recovery");
     }
 }
@@ -80,7 +80,7 @@ fn bit_flip_before_last_batch_is_corruption() {
     for offset in 8192..last {
         let disk = intact.synced_copy();
         disk.flip_bits(&name, offset, 0x20);
-        assert!(matches!(verify(&disk).expect("readable").verdict, Verdict::Corrupt(_)));
+        assert!(matches!(verify(&disk).unwrap().verdict, Verdict::Corrupt(_)));
         let Err(OpenError::Corrupt { corruption, .. }) = try_open_sim(&disk, inline_config())
         else {
             panic!("corruption at byte {offset} was not detected");

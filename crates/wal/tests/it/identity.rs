@@ -21,7 +21,7 @@ fn open_error(dir: &std::path::Path) -> OpenError {
 
 #[test]
 fn directory_cannot_be_opened_twice() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let (wal, _) = open_dir(dir.path(), Config::small());
     assert!(matches!(open_error(dir.path()), OpenError::Locked { .. }));
     verify_dir(dir.path()).expect("verification needs no lock");
@@ -31,36 +31,36 @@ fn directory_cannot_be_opened_twice() {
 
 #[test]
 fn empty_missing_or_partially_initialized_directory_is_rejected() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     assert!(matches!(open_error(&dir.path().join("absent")), OpenError::Empty { .. }));
     assert!(matches!(open_error(dir.path()), OpenError::Empty { .. }));
-    init_dir(dir.path(), CLUSTER, NODE, &Config::small()).expect("an empty directory");
+    init_dir(dir.path(), CLUSTER, NODE, &Config::small()).unwrap();
     let second_init = init_dir(dir.path(), CLUSTER, NODE, &Config::small());
     assert!(matches!(second_init, Err(OpenError::AlreadyInitialized { .. })));
 
     // A log without an identity, and an identity without a log.
-    let identity = fs::read(dir.path().join("identity")).expect("a file");
-    fs::remove_file(dir.path().join("identity")).expect("a file");
+    let identity = fs::read(dir.path().join("identity")).unwrap();
+    fs::remove_file(dir.path().join("identity")).unwrap();
     assert!(matches!(open_error(dir.path()), OpenError::PartiallyInitialized { .. }));
     let second_init = init_dir(dir.path(), CLUSTER, NODE, &Config::small());
     assert!(matches!(second_init, Err(OpenError::PartiallyInitialized { .. })));
-    fs::write(dir.path().join("identity"), &identity).expect("a file");
-    fs::remove_file(dir.path().join("wal-000000000001")).expect("a file");
+    fs::write(dir.path().join("identity"), &identity).unwrap();
+    fs::remove_file(dir.path().join("wal-000000000001")).unwrap();
     assert!(matches!(open_error(dir.path()), OpenError::PartiallyInitialized { .. }));
 }
 
 #[test]
 fn foreign_or_corrupt_identity_is_rejected() {
-    let dir = tempfile::tempdir().expect("a directory");
-    init_dir(dir.path(), CLUSTER, NodeId(2), &Config::small()).expect("an empty directory");
+    let dir = tempfile::tempdir().unwrap();
+    init_dir(dir.path(), CLUSTER, NodeId(2), &Config::small()).unwrap();
     assert!(matches!(open_error(dir.path()), OpenError::WrongOwner { .. }));
 
     let path = dir.path().join("identity");
-    let intact = fs::read(&path).expect("a file");
+    let intact = fs::read(&path).unwrap();
     for byte in 0..intact.len() {
         let mut corrupted = intact.clone();
         corrupted[byte] ^= 4;
-        fs::write(&path, corrupted).expect("a file");
+        fs::write(&path, corrupted).unwrap();
         let error = open_error(dir.path());
         let is_in_version = (8..12).contains(&byte);
         assert!(
@@ -70,23 +70,23 @@ fn foreign_or_corrupt_identity_is_rejected() {
         );
     }
     for len in 0..intact.len() {
-        fs::write(&path, &intact[..len]).expect("a file");
+        fs::write(&path, &intact[..len]).unwrap();
         assert!(matches!(open_error(dir.path()), OpenError::CorruptIdentity { .. }));
     }
 }
 
 #[test]
 fn segment_of_other_node_or_version_is_rejected() {
-    let [own, foreign] = [0, 1].map(|_| tempfile::tempdir().expect("a directory"));
-    init_dir(own.path(), CLUSTER, NODE, &Config::small()).expect("an empty directory");
-    init_dir(foreign.path(), ClusterId(5), NODE, &Config::small()).expect("an empty directory");
+    let [own, foreign] = [0, 1].map(|_| tempfile::tempdir().unwrap());
+    init_dir(own.path(), CLUSTER, NODE, &Config::small()).unwrap();
+    init_dir(foreign.path(), ClusterId(5), NODE, &Config::small()).unwrap();
     let segment = "wal-000000000001";
-    let intact = fs::read(own.path().join(segment)).expect("a file");
-    fs::copy(foreign.path().join(segment), own.path().join(segment)).expect("a copy");
+    let intact = fs::read(own.path().join(segment)).unwrap();
+    fs::copy(foreign.path().join(segment), own.path().join(segment)).unwrap();
     assert!(matches!(open_error(own.path()), OpenError::WrongOwner { .. }));
     let mut newer = intact;
     newer[8] = 9;
-    fs::write(own.path().join(segment), newer).expect("a file");
+    fs::write(own.path().join(segment), newer).unwrap();
     assert!(matches!(open_error(own.path()), OpenError::UnknownVersion { found: 9, .. }));
 }
 
@@ -94,13 +94,13 @@ fn segment_of_other_node_or_version_is_rejected() {
 fn every_open_durably_increments_incarnation() {
     let disk = SimDisk::new();
     drop(open_sim(&disk, inline_config()));
-    let mut last = Identity::peek(&disk).expect("an identity").incarnation;
+    let mut last = Identity::peek(&disk).unwrap().incarnation;
     for seed in 0..20 {
-        let identity = Identity::open(&disk, CLUSTER, NODE).expect("an identity");
+        let identity = Identity::open(&disk, CLUSTER, NODE).unwrap();
         assert_eq!(identity.incarnation, last + 1);
         last = identity.incarnation;
         disk.crash(seed);
-        assert_eq!(Identity::peek(&disk).expect("an identity").incarnation, last);
+        assert_eq!(Identity::peek(&disk).unwrap().incarnation, last);
     }
 }
 
@@ -108,8 +108,8 @@ fn every_open_durably_increments_incarnation() {
 fn interrupted_init_is_complete_or_detected() {
     let disk = SimDisk::new();
     disk.start_trace();
-    init(&disk, CLUSTER, NODE, &inline_config()).expect("an empty disk");
-    let trace = disk.take_trace().expect("a recording");
+    init(&disk, CLUSTER, NODE, &inline_config()).unwrap();
+    let trace = disk.take_trace().unwrap();
     let mut outcomes = [0; 3];
     trace.for_each_crash_image(0, 40, &mut protocol::Rng::new(1), |_, image| {
         match super::try_open_sim(image, inline_config()) {
@@ -124,7 +124,7 @@ fn interrupted_init_is_complete_or_detected() {
 
 #[test]
 fn read_only_disk_rejects_writes() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let disk = RealDisk::read_only(dir.path());
     assert!(disk.open("a", true).is_err());
     assert!(disk.remove("a").is_err());

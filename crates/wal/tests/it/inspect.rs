@@ -14,11 +14,11 @@ use super::{inline_config, log_with_record, open_dir, open_sim};
 
 fn read_files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     let entry = |entry: Result<fs::DirEntry, _>| {
-        let entry = entry.expect("an entry");
-        let bytes = fs::read(entry.path()).expect("readable");
-        (entry.file_name().into_string().expect("text"), bytes)
+        let entry = entry.unwrap();
+        let bytes = fs::read(entry.path()).unwrap();
+        (entry.file_name().into_string().unwrap(), bytes)
     };
-    fs::read_dir(dir).expect("a directory").map(entry).collect()
+    fs::read_dir(dir).unwrap().map(entry).collect()
 }
 
 #[test]
@@ -31,7 +31,7 @@ fn inspection_visits_all_records_and_matches_stats() {
         large.append(&[lsn as u8; 700]);
         small.submit();
         large.submit();
-        await_durable(&mut large, Lsn(lsn)).expect("no fault");
+        await_durable(&mut large, Lsn(lsn)).unwrap();
     }
     small.truncate_prefix(Lsn(11));
     large.truncate_prefix(Lsn(29));
@@ -52,7 +52,7 @@ fn inspection_visits_all_records_and_matches_stats() {
             RecordBody::Mark => marks += 1,
         }
     })
-    .expect("readable");
+    .unwrap();
     assert_eq!(report.verdict, Verdict::Clean);
     assert_eq!(last, BTreeMap::from([(StreamId(0), Lsn(30)), (StreamId(7), Lsn(30))]));
     assert_eq!(truncations, BTreeMap::from([(StreamId(0), Lsn(11)), (StreamId(7), Lsn(29))]));
@@ -68,7 +68,7 @@ fn inspection_visits_all_records_and_matches_stats() {
 /// Inspects repeatedly while three streams fill and recycle small segments at full speed.
 #[test]
 fn concurrent_writes_are_never_reported_as_corruption() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let config = Config { segment_bytes: 256 << 10, max_segments: 4, ..Config::default() };
     let (wal, _) = open_dir(dir.path(), config);
     let done = AtomicBool::new(false);
@@ -83,7 +83,7 @@ fn concurrent_writes_are_never_reported_as_corruption() {
                         log.append(&vec![lsn as u8; 40 + (lsn % 7 * 300) as usize]);
                     }
                     log.submit();
-                    await_durable(&mut log, Lsn(lsn)).expect("a healthy disk");
+                    await_durable(&mut log, Lsn(lsn)).unwrap();
                     log.truncate_prefix(Lsn(lsn.saturating_sub(40).max(1)));
                 }
             });
@@ -123,12 +123,12 @@ fn concurrent_writes_are_never_reported_as_corruption() {
 
 #[test]
 fn inspection_takes_no_lock_and_modifies_nothing() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let (wal, log) = log_with_record(dir.path(), b"mine");
     inspect_dir(dir.path(), &mut |_| ()).expect("inspect an open log");
     drop((log, wal));
     let before = read_files(dir.path());
-    let report = inspect_dir(dir.path(), &mut |_| ()).expect("readable");
+    let report = inspect_dir(dir.path(), &mut |_| ()).unwrap();
     assert_eq!(report.verdict, Verdict::Clean);
     assert_eq!(read_files(dir.path()), before);
     let missing = dir.path().join("none");
@@ -138,34 +138,34 @@ fn inspection_takes_no_lock_and_modifies_nothing() {
 
 #[test]
 fn inspection_visits_records_up_to_corruption() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let (wal, _) = open_dir(dir.path(), Config::small());
     let mut log = wal.stream(StreamId(0));
     for lsn in 1..=9u64 {
         log.append(&[lsn as u8; 64]);
         log.submit();
-        await_durable(&mut log, Lsn(lsn)).expect("a healthy disk");
+        await_durable(&mut log, Lsn(lsn)).unwrap();
     }
     drop((log, wal));
     let newest = fs::read_dir(dir.path())
-        .expect("a directory")
-        .map(|entry| entry.expect("an entry").path())
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
         .filter(|path| {
-            let bytes = fs::read(path).expect("readable");
+            let bytes = fs::read(path).unwrap();
             bytes.len() > 9000 && bytes[8192..9000].iter().any(|byte| *byte != 0)
         })
         .max()
         .expect("a segment with records");
-    let mut bytes = fs::read(&newest).expect("readable");
+    let mut bytes = fs::read(&newest).unwrap();
     bytes[8192 + 4 * 120 + 70] ^= 1; // In the payload of the fifth record.
-    fs::write(&newest, bytes).expect("written");
+    fs::write(&newest, bytes).unwrap();
     let mut visited = Vec::new();
     let report = inspect_dir(dir.path(), &mut |entry| {
         if let RecordBody::Data { lsn, .. } = entry.body {
             visited.push(lsn.0);
         }
     })
-    .expect("readable");
+    .unwrap();
     let Verdict::Corrupt(corruption) = report.verdict else { panic!("{:?}", report.verdict) };
     assert_eq!(
         corruption.record.map(|(_, lsn)| lsn),

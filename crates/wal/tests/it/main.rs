@@ -6,33 +6,20 @@ use std::sync::Arc;
 use protocol::{Log, Lsn, NodeId};
 use wal::{ClusterId, Config, Disk, Identity, OpenError, RecoveredStream, SimDisk, Wal, init};
 
-mod corruption;
-
-mod crashes;
-
-mod disk_errors;
-
-mod durability;
-
-mod faults;
-
-mod identity;
-
-mod format;
-
-mod sample_logs;
-
-mod reclaim;
-
 mod conformance;
-
-mod snapshots;
-
 mod corrupt_segments;
-
+mod corruption;
+mod crashes;
+mod disk_errors;
+mod durability;
+mod faults;
+mod format;
+mod identity;
 mod inspect;
-
+mod reclaim;
+mod sample_logs;
 mod sim_disk;
+mod snapshots;
 
 const CLUSTER: ClusterId = ClusterId(0xC1);
 const NODE: NodeId = NodeId(1);
@@ -52,7 +39,7 @@ fn log_with_record(dir: &Path, record: &[u8]) -> (Wal, wal::FileLog) {
     let mut log = wal.stream(wal::StreamId(0));
     log.append(record);
     log.submit();
-    wal::conformance::await_durable(&mut log, Lsn(1)).expect("a healthy disk");
+    wal::conformance::await_durable(&mut log, Lsn(1)).unwrap();
     (wal, log)
 }
 
@@ -88,9 +75,9 @@ fn snapshot_image(index: u64) -> Vec<u8> {
 
 sim::mutants! {
     "it::crashes::every_small_workload_survives_every_crash" => [no_directory_sync],
-    "it::crashes::failed_sync_is_never_reported_durable" => [fsync_failure_believed],
+    "it::crashes::failed_sync_is_never_reported_durable" => [retries_failed_sync],
     "it::crashes::stale_records_in_recycled_segment_are_ignored" => [stale_records_of_recycled_segment],
-    "it::faults::bit_flip_before_last_batch_is_corruption" => [mid_log_rot_as_torn_tail],
+    "it::faults::bit_flip_before_last_batch_is_corruption" => [corruption_as_torn_tail],
 }
 
 #[path = "../../examples/quickstart.rs"]

@@ -15,10 +15,10 @@ fn idle_stream_does_not_pin_old_segments() {
     idle.append(b"and me");
     idle.submit();
     for lsn in 1..=500u64 {
-        assert_eq!(wal::verify(&disk).expect("no fault").verdict, wal::Verdict::Clean);
+        assert_eq!(wal::verify(&disk).unwrap().verdict, wal::Verdict::Clean);
         busy.append(&[lsn as u8; 500]);
         busy.submit();
-        await_durable(&mut busy, Lsn(lsn)).expect("no fault");
+        await_durable(&mut busy, Lsn(lsn)).unwrap();
         busy.truncate_prefix(Lsn(lsn));
     }
     let stats = wal.stats();
@@ -49,12 +49,12 @@ fn repeated_reopening_does_not_grow_log() {
 
 #[test]
 fn truncation_survives_clean_shutdown() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let (wal, _) = open_dir(dir.path(), Config::small());
     let mut log = wal.stream(StreamId(0));
     (0..10u8).for_each(|n| log.append(&[n]));
     log.submit();
-    await_durable(&mut log, Lsn(10)).expect("a healthy disk");
+    await_durable(&mut log, Lsn(10)).unwrap();
     log.truncate_prefix(Lsn(9));
     drop((log, wal));
     let (wal, recovered) = open_dir(dir.path(), Config::small());

@@ -56,8 +56,8 @@ impl SampleLog {
                 wal.flush_mark();
             }
         }
-        let read = |name: String| (name.clone(), read_file(&disk, &name).expect("no fault"));
-        let files: Files = disk.list().expect("no fault").into_iter().map(read).collect();
+        let read = |name: String| (name.clone(), read_file(&disk, &name).unwrap());
+        let files: Files = disk.list().unwrap().into_iter().map(read).collect();
         let mut positions = vec![BTreeMap::new(); STREAMS];
         let mut proofs = Vec::new();
         inspect(&disk, &mut |entry| {
@@ -71,7 +71,7 @@ impl SampleLog {
                 positions[stream.0 as usize].entry(lsn.0).or_insert(entry.position);
             }
         })
-        .expect("no fault");
+        .unwrap();
         for (name, bytes) in &files {
             if let (Some(number), DecodedHeader::Valid(header)) =
                 (segment_number(name), SegmentHeader::decode(bytes))

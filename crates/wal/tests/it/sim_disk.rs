@@ -9,31 +9,31 @@ use wal::{Disk, DiskFile, SimDisk};
 /// Returns a disk with the file `a`, whose contents are synced but whose directory entry is not.
 fn synced_file(content: &[u8]) -> (SimDisk, Arc<dyn DiskFile>) {
     let disk = SimDisk::new();
-    let file = disk.open("a", true).expect("a new file");
-    file.write_at(0, content).expect("no fault");
-    file.sync().expect("no fault");
+    let file = disk.open("a", true).unwrap();
+    file.write_at(0, content).unwrap();
+    file.sync().unwrap();
     (disk, file)
 }
 
 fn for_each_crash_image(disk: &SimDisk, mut visit: impl FnMut(&SimDisk)) {
     disk.start_trace();
-    let trace = disk.take_trace().expect("a recording");
+    let trace = disk.take_trace().unwrap();
     trace.for_each_crash_image(0, 100, &mut protocol::Rng::new(1), |_, image| visit(image));
 }
 
 #[test]
 fn failed_sync_leaves_pages_readable_but_not_durable() {
     let disk = SimDisk::new();
-    let file = disk.open("a", true).expect("a new file");
-    disk.sync_dir().expect("no fault");
-    file.write_at(0, b"old").expect("no fault");
-    file.sync().expect("no fault");
-    file.write_at(0, b"new").expect("no fault");
+    let file = disk.open("a", true).unwrap();
+    disk.sync_dir().unwrap();
+    file.write_at(0, b"old").unwrap();
+    file.sync().unwrap();
+    file.write_at(0, b"new").unwrap();
     let (op, kind) = (Some(DiskOp::Sync), FaultKind::Eio);
     disk.inject_fault(Fault { op, after: 0, kind, is_permanent: false });
     assert!(file.sync().is_err());
     file.sync().expect("the second sync finds nothing dirty");
-    let read = |disk: &SimDisk| read_file(disk, "a").expect("a file");
+    let read = |disk: &SimDisk| read_file(disk, "a").unwrap();
     assert_eq!(read(&disk), b"new", "reads still show what was written");
     let outcomes: Vec<Vec<u8>> = (0..64).map(|seed| read(&disk.crash_image(seed))).collect();
     assert!(outcomes.contains(&b"old".to_vec()) && outcomes.contains(&b"new".to_vec()));
@@ -44,23 +44,23 @@ fn unsynced_directory_entry_may_be_lost() {
     let (disk, _file) = synced_file(&[7; 1000]);
     let mut outcomes = [0, 0];
     for seed in 0..64 {
-        outcomes[usize::from(disk.crash_image(seed).list().expect("no fault").len() == 1)] += 1;
+        outcomes[usize::from(disk.crash_image(seed).list().unwrap().len() == 1)] += 1;
     }
     assert!(outcomes[0] > 0 && outcomes[1] > 0, "{outcomes:?}");
-    disk.sync_dir().expect("no fault");
+    disk.sync_dir().unwrap();
     for_each_crash_image(&disk, |image| {
-        assert_eq!(read_file(image, "a").expect("a file"), [7; 1000]);
+        assert_eq!(read_file(image, "a").unwrap(), [7; 1000]);
     });
 }
 
 #[test]
 fn few_crash_images_are_enumerated_exhaustively() {
     let (disk, file) = synced_file(&[1; 1024]);
-    disk.sync_dir().expect("no fault");
-    file.write_at(0, &[2; 1024]).expect("no fault");
+    disk.sync_dir().unwrap();
+    file.write_at(0, &[2; 1024]).unwrap();
     let mut contents = std::collections::BTreeSet::new();
     for_each_crash_image(&disk, |image| {
-        contents.insert(read_file(image, "a").expect("a file"));
+        contents.insert(read_file(image, "a").unwrap());
     });
     // Two sectors with four outcomes each: old, new, or either half written.
     assert_eq!(contents.len(), 16);
@@ -69,7 +69,7 @@ fn few_crash_images_are_enumerated_exhaustively() {
 #[test]
 fn quota_limits_growth_and_crash_invalidates_handles() {
     let disk = SimDisk::new();
-    let file = disk.open("a", true).expect("a new file");
+    let file = disk.open("a", true).unwrap();
     disk.set_quota(Some(600));
     file.write_at(0, &[0; 600]).expect("within the quota");
     let error = file.write_at(600, &[0; 1]).expect_err("beyond the quota");
