@@ -10,7 +10,7 @@ use histcheck::{Action, Header, OpResult, Operation, Verdict, Writer, check, rea
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn main() -> Result<(), histcheck::Error> {
-    let key = || b"colour".to_vec();
+    let key = || b"color".to_vec();
     let put = |value: &str| Action::Put { key: key(), value: value.into() };
     let get = || Action::Get { key: key() };
     let returned = |value: &str| OpResult::Value(Some(value.into()));

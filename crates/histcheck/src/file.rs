@@ -98,13 +98,13 @@ pub enum MarkKind {
 /// # Errors
 ///
 /// [`Error::Line`] for the first malformed line, or [`Error::Io`] if reading fails.
-pub fn read(mut from: impl BufRead) -> Result<History, Error> {
+pub fn read(mut input: impl BufRead) -> Result<History, Error> {
     let mut history = History::default();
     let mut line = Vec::new();
     for number in 1.. {
         line.clear();
         let line_error = |reason: String| Error::Line { line: number, reason };
-        if from.by_ref().take(MAX_LINE_LEN as u64 + 1).read_until(b'\n', &mut line)? == 0 {
+        if input.by_ref().take(MAX_LINE_LEN as u64 + 1).read_until(b'\n', &mut line)? == 0 {
             break;
         }
         if line.len() > MAX_LINE_LEN {
@@ -252,9 +252,9 @@ pub fn bytes_from_json(value: &Value) -> Option<ByteString> {
 
 /// Distinguishes a `null` field, `Some(None)`, from an absent one.
 fn deserialize_present<'de, D: Deserializer<'de>>(
-    from: D,
+    deserializer: D,
 ) -> Result<Option<Option<JsonBytes>>, D::Error> {
-    Option::<JsonBytes>::deserialize(from).map(Some)
+    Option::<JsonBytes>::deserialize(deserializer).map(Some)
 }
 
 /// Bytes that serialize as in [`bytes_to_json`].
@@ -270,8 +270,8 @@ impl Serialize for JsonBytes {
 }
 
 impl<'de> Deserialize<'de> for JsonBytes {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let value = Value::deserialize(from)?;
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let value = Value::deserialize(deserializer)?;
         bytes_from_json(&value)
             .map(Self)
             .ok_or_else(|| de::Error::custom("expected a string or {\"b64\":\"...\"}"))

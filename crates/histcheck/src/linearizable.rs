@@ -224,7 +224,7 @@ fn count_checked_reads(entries: &[Entry<'_>], counts: &mut Counts) {
         }
     }
     for (index, op) in problem.ops.iter().enumerate() {
-        let is_read = op.required_state().is_some() || matches!(op.effect, Effect::FailedSwap(_));
+        let is_read = op.expected_state().is_some() || matches!(op.effect, Effect::FailedSwap(_));
         if !(op.is_required && is_read) {
             continue;
         }

@@ -61,9 +61,9 @@ pub(crate) struct Op<'a> {
 
 impl Op<'_> {
     /// Returns the state that must precede this operation, if it requires a specific one.
-    pub(crate) fn required_state(&self) -> Option<KeyState> {
+    pub(crate) fn expected_state(&self) -> Option<KeyState> {
         match self.effect {
-            Effect::Read(required) | Effect::Swap { expect: required, .. } => Some(required),
+            Effect::Read(expected) | Effect::Swap { expect: expected, .. } => Some(expected),
             _ => None,
         }
     }
@@ -150,7 +150,7 @@ impl<'a> Problem<'a> {
     /// Returns the state after `op`, or `None` if `state` violates its precondition.
     pub(crate) fn apply(&self, op: &Op<'_>, state: KeyState) -> Option<KeyState> {
         Some(match op.effect {
-            Effect::Read(required) => (state == required).then_some(state)?,
+            Effect::Read(expected) => (state == expected).then_some(state)?,
             Effect::Set(to) => to,
             Effect::Append(suffix) => match state {
                 KeyState::Missing => self.state_after_append(EMPTY_PREFIX, suffix),
@@ -168,11 +168,11 @@ impl<'a> Problem<'a> {
         self.tree.extend(from, suffix).map_or(KeyState::Unobserved, KeyState::Prefix)
     }
 
-    /// Returns whether appends alone might turn `state` into `required`.
-    pub(crate) fn can_reach_by_appends(&self, state: KeyState, required: KeyState) -> bool {
-        state == required
+    /// Returns whether appends alone might turn `state` into `expected`.
+    pub(crate) fn can_reach_by_appends(&self, state: KeyState, expected: KeyState) -> bool {
+        state == expected
             || self.has_appends
-                && match (state, required) {
+                && match (state, expected) {
                     (KeyState::Missing, KeyState::Prefix(_)) => true,
                     (KeyState::Prefix(short), KeyState::Prefix(long)) => {
                         self.tree.is_prefix(short, long)
@@ -182,10 +182,10 @@ impl<'a> Problem<'a> {
     }
 
     /// Returns whether a pending overwrite called no later than `latest`, followed by appends,
-    /// might produce `required`.
+    /// might produce `expected`.
     pub(crate) fn can_reach_by_overwrite(
         &self,
-        required: KeyState,
+        expected: KeyState,
         latest: u64,
         is_pending: impl Fn(u32) -> bool,
     ) -> bool {
@@ -194,10 +194,10 @@ impl<'a> Problem<'a> {
             let called = ops.partition_point(|index| self.ops[*index as usize].call_time <= latest);
             ops[..called].iter().rev().any(|index| is_pending(*index))
         };
-        if self.overwrites.get(&required).is_some_and(any_pending) {
+        if self.overwrites.get(&expected).is_some_and(any_pending) {
             return true;
         }
-        let KeyState::Prefix(long) = required else { return false };
+        let KeyState::Prefix(long) = expected else { return false };
         self.has_appends
             && (self.overwrites.get(&KeyState::Missing).is_some_and(any_pending)
                 || self.tree.ancestor_ranges(long).any(|(short, long)| {
@@ -285,12 +285,12 @@ fn collect_values<'a>(ops: &[Op<'a>], entries: &[Entry<'a>]) -> Values<'a> {
             written.push(WrittenValue { bytes, op: index, is_append });
         }
         if let Some(bytes) = observed_value(&entries[op.entry_index]) {
-            let into = if op.required_state().is_some() {
+            let target = if op.expected_state().is_some() {
                 &mut observed_values
             } else {
                 &mut maybe_observed
             };
-            into.push(bytes);
+            target.push(bytes);
         }
     }
     (written, observed_values, maybe_observed)

@@ -7,6 +7,8 @@
 //! - An operation that is valid now and leaves the state unchanged is linearized without branching.
 //! - Unobserved writes are linearized just before the next overwrite, which hides them.
 //! - A state is pruned if the next read's value cannot be reached from it.
+//!
+//! Completed operations are *required* in a linearization. Those of unknown outcome are *optional*.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -155,7 +157,7 @@ impl<'p, 'a> Search<'p, 'a> {
         let can_hide_writes =
             self.current.state == KeyState::Unobserved && self.mode != Mode::Exact;
         self.current.minimal_ops().find(|index| match self.problem.ops[*index as usize].effect {
-            Effect::Read(required) => required == self.current.state,
+            Effect::Read(expected) => expected == self.current.state,
             Effect::FailedSwap(expect) => {
                 expect != self.current.state || self.mode == Mode::Relaxed
             }
@@ -211,11 +213,11 @@ impl<'p, 'a> Search<'p, 'a> {
         if matches!(self.allowed_write(), AllowedWrite::Blocked) {
             return false;
         }
-        let Some(due) = self.current.pending_reads.first() else { return true };
-        let due = &self.problem.ops[due as usize];
-        let Some(required) = due.required_state() else { return true };
-        self.problem.can_reach_by_appends(self.current.state, required)
-            || self.problem.can_reach_by_overwrite(required, due.return_time, |index| {
+        let Some(next_read) = self.current.pending_reads.first() else { return true };
+        let next_read = &self.problem.ops[next_read as usize];
+        let Some(expected) = next_read.expected_state() else { return true };
+        self.problem.can_reach_by_appends(self.current.state, expected)
+            || self.problem.can_reach_by_overwrite(expected, next_read.return_time, |index| {
                 !self.current.is_linearized[index as usize]
             })
     }
@@ -224,22 +226,24 @@ impl<'p, 'a> Search<'p, 'a> {
     fn push_frame(&mut self) {
         let (first_choice, allowed) = (self.choices.len(), self.allowed_write());
         let ops = &self.problem.ops;
-        let due = self.current.pending_reads.first().map(|index| &ops[index as usize]);
-        let required =
-            due.and_then(|due| due.required_state().map(|required| (required, due.call_time)));
-        let is_reachable_now = required.is_none_or(|(required, _)| {
-            self.problem.can_reach_by_appends(self.current.state, required)
+        let next_read = self.current.pending_reads.first().map(|index| &ops[index as usize]);
+        let expected = next_read.and_then(|next_read| {
+            next_read.expected_state().map(|expected| (expected, next_read.call_time))
         });
+        let is_reachable_now = expected.is_none_or(|(expected, _)| {
+            self.problem.can_reach_by_appends(self.current.state, expected)
+        });
+        // Candidates as (rank, return time, index). Lower ranks are tried first.
         let mut ranked: Vec<(u8, u64, u32)> = self
             .current
             .minimal_ops()
             .filter_map(|index| {
                 let op = &ops[index as usize];
                 let next = self.try_apply(allowed, index)?;
-                let is_reachable_after = required
-                    .is_none_or(|(required, _)| self.problem.can_reach_by_appends(next, required));
+                let is_reachable_after = expected
+                    .is_none_or(|(expected, _)| self.problem.can_reach_by_appends(next, expected));
                 let must_precede =
-                    required.is_some_and(|(_, call_time)| op.return_time < call_time);
+                    expected.is_some_and(|(_, call_time)| op.return_time < call_time);
                 // If the next read needs an overwrite anyway, first try the writes that must
                 // precede it.
                 let rank = match (is_reachable_now, is_reachable_after, must_precede) {
@@ -290,9 +294,7 @@ impl<'p, 'a> Search<'p, 'a> {
     /// alternative.
     fn next_choice(&mut self) -> Option<u32> {
         loop {
-            let frame = self.frames.last()?;
-            let (path_len, first_choice, has_optional_ops) =
-                (frame.path_len, frame.first_choice, frame.has_optional_ops);
+            let &Frame { path_len, first_choice, has_optional_ops } = self.frames.last()?;
             while self.current.path.len() > path_len {
                 self.current.undo();
             }
@@ -409,7 +411,7 @@ fn op_hash(op: u32) -> u128 {
 
 /// Returns the state that a required operation needs, and whether the operation is a swap.
 fn awaited_state(op: &Op<'_>) -> Option<(KeyState, bool)> {
-    let state = op.required_state().filter(|_| op.is_required)?;
+    let state = op.expected_state().filter(|_| op.is_required)?;
     Some((state, matches!(op.effect, Effect::Swap { .. })))
 }
 
@@ -433,7 +435,7 @@ impl<'p, 'a> SearchState<'p, 'a> {
             .iter()
             .map(|op| {
                 let is_read =
-                    op.required_state().is_some() || matches!(op.effect, Effect::FailedSwap(_));
+                    op.expected_state().is_some() || matches!(op.effect, Effect::FailedSwap(_));
                 op.is_required && (is_read || op.version.is_some())
             })
             .collect();
@@ -447,7 +449,7 @@ impl<'p, 'a> SearchState<'p, 'a> {
             optional: sorted(&|index| (!op(index).is_required).then_some(u64::from(index))),
             pending_reads: sorted(&|index| {
                 op(index)
-                    .required_state()
+                    .expected_state()
                     .filter(|_| op(index).is_required)
                     .map(|_| op(index).return_time)
             }),
@@ -551,7 +553,8 @@ impl<'p, 'a> SearchState<'p, 'a> {
 /// The end of a list.
 const NONE: u32 = u32::MAX;
 
-/// A doubly linked list over a subset of `0..n`. Removals must be undone in reverse order.
+/// A doubly linked list over a subset of `0..n`, with constant-time undo (Knuth's dancing links).
+/// Removals must be undone in reverse order.
 #[derive(Clone, Debug)]
 pub(crate) struct DancingLinks {
     /// Index `n` is the sentinel before the first and after the last member.

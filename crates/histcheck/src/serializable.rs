@@ -305,15 +305,15 @@ fn find_cycle(
 ) -> Option<Vec<(usize, Dependency)>> {
     // Repeatedly remove nodes without incoming edges, which cannot be on a cycle (Kahn's
     // algorithm).
-    let mut into = vec![0_u32; nodes];
-    edges.iter().flatten().for_each(|(to, _)| into[*to] += 1);
-    let mut sources: Vec<usize> = (0..nodes).filter(|node| into[*node] == 0).collect();
+    let mut in_degree = vec![0_u32; nodes];
+    edges.iter().flatten().for_each(|(to, _)| in_degree[*to] += 1);
+    let mut sources: Vec<usize> = (0..nodes).filter(|node| in_degree[*node] == 0).collect();
     let mut remaining = nodes;
     while let Some(node) = sources.pop() {
         remaining -= 1;
         for (to, _) in &edges[node] {
-            into[*to] -= 1;
-            if into[*to] == 0 {
+            in_degree[*to] -= 1;
+            if in_degree[*to] == 0 {
                 sources.push(*to);
             }
         }
@@ -321,7 +321,7 @@ fn find_cycle(
     if remaining == 0 {
         return None;
     }
-    let is_remaining = |node: usize| into[node] > 0;
+    let is_remaining = |node: usize| in_degree[node] > 0;
     let starts = (0..txns).filter(|txn| is_remaining(*txn)).take(64);
     starts
         .filter_map(|start| shortest_cycle_through(edges, start, is_remaining))

@@ -83,14 +83,14 @@ fn page_data(history: &History, report: &Report) -> Value {
         hidden => format!("{hidden} operations omitted (limit: {MAX_DISPLAYED_OPERATIONS})."),
     };
     json!({
-        "verdict": {"kind": kind, "words": verdict_text},
-        "facts": summary(history, report),
-        "why": reason,
-        "bad": culprit.is_some(),
+        "verdict": {"kind": kind, "text": verdict_text},
+        "summary": summary(history, report),
+        "explanation": reason,
+        "hasViolation": culprit.is_some(),
         "from": from,
         "to": to.max(from + 1),
         "keys": keys.iter().map(|key| key_label(key)).collect::<Vec<_>>(),
-        "marks": history.marks.iter().map(mark).collect::<Vec<_>>(),
+        "marks": history.marks.iter().map(mark_to_json).collect::<Vec<_>>(),
         "operations": operations,
         "note": note,
     })
@@ -148,7 +148,7 @@ fn operation_to_json(operation: &Operation, key_index: usize, highlight: u8) -> 
     ])
 }
 
-fn mark(mark: &Mark) -> Value {
+fn mark_to_json(mark: &Mark) -> Value {
     let mut value = json!({"at": mark.at, "mark": mark.mark, "kind": mark.kind});
     if let Some(until) = mark.until {
         value["until"] = json!(until);

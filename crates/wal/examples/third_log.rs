@@ -36,14 +36,14 @@ pub(crate) struct PlainLog {
     failure: Option<ErrorKind>,
 }
 
-fn write_frame(checksum: &mut u32, kind: u8, payload: &[u8], into: &mut Vec<u8>) {
-    let start = into.len();
+fn write_frame(checksum: &mut u32, kind: u8, payload: &[u8], buffer: &mut Vec<u8>) {
+    let start = buffer.len();
     let length = u32::try_from(payload.len()).expect("records are smaller than 4 GiB");
-    into.extend_from_slice(&length.to_le_bytes());
-    into.push(kind);
-    into.extend_from_slice(payload);
-    *checksum = crc32c::crc32c_append(*checksum, &into[start..]);
-    into.extend_from_slice(&checksum.to_le_bytes());
+    buffer.extend_from_slice(&length.to_le_bytes());
+    buffer.push(kind);
+    buffer.extend_from_slice(payload);
+    *checksum = crc32c::crc32c_append(*checksum, &buffer[start..]);
+    buffer.extend_from_slice(&checksum.to_le_bytes());
 }
 
 /// Returns the kind, payload and end offset of the frame at `offset`, if it is valid.
@@ -80,15 +80,15 @@ impl PlainLog {
         while let Some((kind, payload, end)) = read_frame(&old, offset, &mut checksum) {
             match kind {
                 TRUNCATE => {
-                    first_needed = payload
-                        .try_into()
-                        .map_or(first_needed, u64::from_le_bytes)
-                        .max(first_needed)
+                    let lsn = payload.try_into().map_or(0, u64::from_le_bytes);
+                    first_needed = first_needed.max(lsn);
                 }
                 _ => records.push(payload.to_vec()),
             }
             // A truncation frame before the first record gives that record's LSN.
-            first = if records.is_empty() { first_needed } else { first };
+            if records.is_empty() {
+                first = first_needed;
+            }
             offset = end;
         }
         let truncated = (first_needed - first).min(records.len() as u64);
@@ -100,9 +100,16 @@ impl PlainLog {
         records.iter().for_each(|record| write_frame(&mut checksum, RECORD, record, &mut contents));
         write_atomically(&*disk, FILE_NAME, &contents)?;
         let (file, last) = (disk.open(FILE_NAME, false)?, Lsn(first + records.len() as u64 - 1));
-        let (queued, appended, durable, reported, failure) = (Vec::new(), last, last, last, None);
-        let _disk = disk;
-        let log = Self { file, _disk, checksum, queued, appended, durable, reported, failure };
+        let log = Self {
+            file,
+            _disk: disk,
+            checksum,
+            queued: Vec::new(),
+            appended: last,
+            durable: last,
+            reported: last,
+            failure: None,
+        };
         Ok((log, Lsn(first), records))
     }
 }

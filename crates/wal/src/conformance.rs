@@ -281,7 +281,7 @@ fn check_handle_survives_rename(disk: &dyn Disk) {
     assert_eq!(contents(disk, "first"), b"other file");
 }
 
-/// Bytes of one round, different from those of every other.
+/// Returns test data that differs for each round.
 fn sample_bytes(round: u8, length: usize) -> Vec<u8> {
     (0..length).map(|index| round ^ (index % 251) as u8).collect()
 }

@@ -51,7 +51,7 @@ pub trait DiskFile: Send + Sync {
     /// # Errors
     ///
     /// `UnexpectedEof` if the file is too short.
-    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()>;
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
 
     /// Writes all of `data` at `offset`, extending the file if necessary.
     ///
@@ -217,8 +217,8 @@ impl DiskFile for File {
         Ok(self.metadata()?.len())
     }
 
-    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        self.read_exact_at(into, offset)
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.read_exact_at(buffer, offset)
     }
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! segment   header (8 KiB) | record | record | ...
-//! record    header (56 bytes) | payload, padded with zeros to 8 bytes
+//! record    header (56 bytes) | payload, padded with zeros to a multiple of 8 bytes
 //! ```
 
 use protocol::NodeId;
@@ -95,20 +95,20 @@ fn write_field(bytes: &mut [u8], offset: usize, value: &[u8]) {
 impl RecordHeader {
     /// Encodes the header at the start of `buffer`. Returns its checksum, the next record's
     /// `prev_checksum`.
-    pub(crate) fn encode(&self, into: &mut [u8]) -> u32 {
-        let into = &mut into[..RECORD_HEADER_LEN];
-        into.fill(0);
-        write_field(into, 4, &self.payload_crc.to_le_bytes());
-        write_field(into, 8, &self.len.to_le_bytes());
-        into[12] = self.kind as u8;
-        write_field(into, 16, &self.stream.to_le_bytes());
-        write_field(into, 20, &self.prev_checksum.to_le_bytes());
-        write_field(into, 24, &self.lsn.to_le_bytes());
-        write_field(into, 32, &self.position.to_le_bytes());
-        write_field(into, 40, &self.segment.to_le_bytes());
-        write_field(into, 48, &self.durable_mark.to_le_bytes());
-        let crc = crc32c::crc32c(&into[4..]);
-        write_field(into, 0, &crc.to_le_bytes());
+    pub(crate) fn encode(&self, buffer: &mut [u8]) -> u32 {
+        let buffer = &mut buffer[..RECORD_HEADER_LEN];
+        buffer.fill(0);
+        write_field(buffer, 4, &self.payload_crc.to_le_bytes());
+        write_field(buffer, 8, &self.len.to_le_bytes());
+        buffer[12] = self.kind as u8;
+        write_field(buffer, 16, &self.stream.to_le_bytes());
+        write_field(buffer, 20, &self.prev_checksum.to_le_bytes());
+        write_field(buffer, 24, &self.lsn.to_le_bytes());
+        write_field(buffer, 32, &self.position.to_le_bytes());
+        write_field(buffer, 40, &self.segment.to_le_bytes());
+        write_field(buffer, 48, &self.durable_mark.to_le_bytes());
+        let crc = crc32c::crc32c(&buffer[4..]);
+        write_field(buffer, 0, &crc.to_le_bytes());
         crc
     }
 

@@ -44,6 +44,7 @@ impl Identity {
         format!("node {} of cluster {}", self.node, self.cluster)
     }
 
+    /// Encodes the magic bytes, version, checksum, cluster, node and incarnation, in that order.
     fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(ENCODED_LEN);
         bytes.extend_from_slice(&MAGIC);
@@ -65,7 +66,9 @@ impl Identity {
         if bytes.len() < 16 || bytes[..8] != MAGIC {
             return Err(corrupt("wrong magic bytes"));
         }
-        let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
+        let u64_at = |offset: usize| {
+            u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("8 bytes"))
+        };
         let version = u32::from_le_bytes(bytes[8..12].try_into().expect("4 bytes"));
         if version != VERSION {
             let file = IDENTITY_FILE.to_owned();

@@ -127,17 +127,14 @@ pub fn inspect(disk: &dyn Disk, visit: &mut dyn FnMut(&Entry<'_>)) -> Result<Rep
     let scan = match Scan::read_with_visitor(disk, &identity, visit) {
         Ok(scan) => scan,
         Err(OpenError::Corrupt { corruption, .. }) => {
-            let verdict = Verdict::Corrupt(corruption);
-            let (segments, unused_segments, position, durable_mark) = (0, 0, 0, 0);
-            let streams = Vec::new();
             return Ok(Report {
                 identity,
-                verdict,
-                segments,
-                unused_segments,
-                position,
-                durable_mark,
-                streams,
+                verdict: Verdict::Corrupt(corruption),
+                segments: 0,
+                unused_segments: 0,
+                position: 0,
+                durable_mark: 0,
+                streams: Vec::new(),
             });
         }
         Err(error) => return Err(error),

@@ -174,10 +174,8 @@ impl FileLog {
         if self.submitted_len > 0 {
             let shared_stream = &self.inner.shared.streams[self.stream as usize];
             let unsubmitted = self.frames.split_off(self.submitted_len);
-            let frames = std::mem::replace(
-                &mut self.frames,
-                std::mem::take(&mut *lock(&shared_stream.spare_buffer)),
-            );
+            let spare = std::mem::take(&mut *lock(&shared_stream.spare_buffer));
+            let frames = std::mem::replace(&mut self.frames, spare);
             self.frames.extend_from_slice(&unsubmitted);
             match self.inner.try_send(WriterCommand::Append { stream: self.stream, frames }) {
                 Ok(()) => self.submitted_len = 0,
@@ -228,11 +226,11 @@ impl Log for FileLog {
             return;
         }
         let start = self.frames.len();
-        let end = start + RECORD_HEADER_LEN + record.len();
+        // Set only the header's length field, at bytes 8..12. The writer fills in the rest.
         self.frames.extend_from_slice(&[0; RECORD_HEADER_LEN]);
         self.frames[start + 8..start + 12].copy_from_slice(&(record.len() as u32).to_le_bytes());
         self.frames.extend_from_slice(record);
-        self.frames.resize(end - record.len() + padded_len(record.len()), 0);
+        self.frames.resize(start + RECORD_HEADER_LEN + padded_len(record.len()), 0);
     }
 
     fn submit(&mut self) {
@@ -385,6 +383,7 @@ struct Inner {
 }
 
 enum WriterHandle {
+    /// `None` only while the log is being dropped.
     Thread(Option<(Sender<WriterCommand>, JoinHandle<()>)>),
     Inline(Box<Mutex<Writer>>),
 }

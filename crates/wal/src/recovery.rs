@@ -82,8 +82,8 @@ fn resume_in_new_segment(
 ) -> io::Result<Writer> {
     // Remove unused files first, to make space on a full disk. They are not part of the log, so a
     // failed removal is harmless and is retried at the next open.
-    for orphan in scan.unused_files.drain(..) {
-        let _ = disk.remove(&orphan);
+    for name in scan.unused_files.drain(..) {
+        let _ = disk.remove(&name);
     }
     let number = scan.highest_segment + 1;
     let mut segments = VecDeque::new();
@@ -142,6 +142,7 @@ fn resume_in_new_segment(
     if let Some(replaced) = unproven_segment {
         writer.pool.release(replaced.number, replaced.len, replaced.file);
     }
+    // An empty batch reclaims the segments that are no longer needed.
     if !writer.write_batch(&mut Vec::new()) {
         return Err(writer.shared.failure().unwrap_or_else(|| io::Error::other("unknown error")));
     }

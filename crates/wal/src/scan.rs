@@ -92,7 +92,7 @@ impl Scan {
         for number in names.iter().filter_map(|name| segment_number(name)) {
             headers.insert(number, read_segment_header(disk, number, identity)?);
         }
-        let (live, (proven_position, proven_by)) = link_segments(disk, &headers)?;
+        let SegmentChain { live, proven_position, proven_by } = link_segments(disk, &headers)?;
         let mut scan = Self {
             segments: Vec::new(),
             streams: (0..MAX_STREAMS).map(|_| ScannedStream::default()).collect(),
@@ -107,7 +107,9 @@ impl Scan {
             .extend(headers.keys().filter(|n| !live.contains(n)).map(|n| segment_name(*n)));
         for (index, number) in live.iter().enumerate() {
             let header = headers[number].clone().expect("linked segments have headers");
-            let successor = live.get(index + 1).map(|next| headers[next].as_ref().expect("linked"));
+            let successor = live
+                .get(index + 1)
+                .map(|next| headers[next].as_ref().expect("linked segments have headers"));
             scan.scan_segment(disk, header, successor, visit)?;
         }
         if scan.position < proven_position {
@@ -145,7 +147,7 @@ impl Scan {
         let bytes = read_file(disk, &name).map_err(OpenError::io(&dir, format!("read {name}")))?;
         if (bytes.len() as u64) < header.len {
             // The file's length was synced before its header, so a crash cannot have shortened it.
-            let end = Cursor {
+            let cursor = Cursor {
                 offset: bytes.len(),
                 position: header.first_position,
                 prev_checksum: header.prev_checksum,
@@ -153,7 +155,7 @@ impl Scan {
             let reason = format!("the file is shorter than its original {} bytes", header.len);
             return Err(OpenError::Corrupt {
                 dir,
-                corruption: corruption_at(&name, &bytes, &end, &reason),
+                corruption: corruption_at(&name, &bytes, &cursor, &reason),
             });
         }
         let is_oldest = self.segments.is_empty();
@@ -172,16 +174,16 @@ impl Scan {
         let boundary = next.map(|next| (next.first_position, next.prev_checksum));
         self.durable_mark = scanned.header.first_position - 1;
         let corrupt = |corruption| OpenError::Corrupt { dir: dir.clone(), corruption };
-        let end =
+        let cursor =
             self.scan_records(&bytes, &name, &mut scanned, boundary, visit).map_err(corrupt)?;
-        self.position = end.position - 1;
+        self.position = cursor.position - 1;
         if let Some((first_position, _)) = boundary {
-            if end.position != first_position {
+            if cursor.position != first_position {
                 let reason = "invalid record in a finished segment";
-                return Err(corrupt(corruption_at(&name, &bytes, &end, reason)));
+                return Err(corrupt(corruption_at(&name, &bytes, &cursor, reason)));
             }
         } else {
-            self.classify_tail(&bytes, &name, &scanned, &end).map_err(corrupt)?;
+            self.classify_tail(&bytes, &name, &scanned, &cursor).map_err(corrupt)?;
         }
         self.segments.push(scanned);
         Ok(())
@@ -198,31 +200,32 @@ impl Scan {
         visit: Visitor<'_>,
     ) -> Result<Cursor, Corruption> {
         let prev_checksum = scanned.header.prev_checksum;
-        let mut end = Cursor {
+        let mut cursor = Cursor {
             offset: SEGMENT_HEADER_LEN,
             position: scanned.header.first_position,
             prev_checksum,
         };
         loop {
             if let Some((first_position, boundary_checksum)) = boundary
-                && end.position == first_position
+                && cursor.position == first_position
             {
-                if end.prev_checksum == boundary_checksum {
-                    return Ok(end);
+                if cursor.prev_checksum == boundary_checksum {
+                    return Ok(cursor);
                 }
                 let reason = "the checksum chain does not continue in the next segment";
-                return Err(corruption_at(name, bytes, &end, reason));
+                return Err(corruption_at(name, bytes, &cursor, reason));
             }
             let expected = ExpectedRecord {
                 segment: scanned.header.segment,
-                position: end.position,
-                prev_checksum: end.prev_checksum,
+                position: cursor.position,
+                prev_checksum: cursor.prev_checksum,
             };
-            let Some((header, crc)) = verify_record(&bytes[end.offset..], &expected) else {
-                return Ok(end);
+            let Some((header, crc)) = verify_record(&bytes[cursor.offset..], &expected) else {
+                return Ok(cursor);
             };
+            // Only the mutant in `verify_record` lets a stale record through.
             let is_stale = header.segment != expected.segment;
-            let payload = &bytes[end.offset + RECORD_HEADER_LEN..][..header.len as usize];
+            let payload = &bytes[cursor.offset + RECORD_HEADER_LEN..][..header.len as usize];
             let (id, stream) = (StreamId(header.stream), &mut self.streams[header.stream as usize]);
             let body = match header.kind {
                 RecordKind::Mark => RecordBody::Mark,
@@ -236,7 +239,7 @@ impl Scan {
                         return Err(corruption_at(
                             name,
                             bytes,
-                            &end,
+                            &cursor,
                             "records before it are missing",
                         ));
                     }
@@ -246,11 +249,17 @@ impl Scan {
                 }
             };
             let (position, durable_mark) = (header.position, header.durable_mark);
-            visit(&Entry { file: name, offset: end.offset as u64, position, durable_mark, body });
+            visit(&Entry {
+                file: name,
+                offset: cursor.offset as u64,
+                position,
+                durable_mark,
+                body,
+            });
             self.durable_mark = self.durable_mark.max(durable_mark);
-            end = Cursor {
-                offset: end.offset + header.frame_len(),
-                position: end.position + 1,
+            cursor = Cursor {
+                offset: cursor.offset + header.frame_len(),
+                position: cursor.position + 1,
                 prev_checksum: crc,
             };
         }
@@ -262,26 +271,28 @@ impl Scan {
         bytes: &[u8],
         name: &str,
         scanned: &ScannedSegment,
-        end: &Cursor,
+        cursor: &Cursor,
     ) -> Result<(), Corruption> {
         let segment = scanned.header.segment;
-        if let Some(proof_offset) = find_durability_proof(bytes, end.offset, segment, end.position)
+        if let Some(proof_offset) =
+            find_durability_proof(bytes, cursor.offset, segment, cursor.position)
             && !mutants::is_enabled("corruption-as-torn-tail")
         {
             let reason = format!("the record at byte {proof_offset} proves that it was durable");
-            return Err(corruption_at(name, bytes, end, &reason));
+            return Err(corruption_at(name, bytes, cursor, &reason));
         }
-        if was_written_for(&bytes[end.offset..], end.prev_checksum, end.position, segment) {
-            self.torn_tail = Some((name.to_owned(), end.offset));
+        if was_written_for(&bytes[cursor.offset..], cursor.prev_checksum, cursor.position, segment)
+        {
+            self.torn_tail = Some((name.to_owned(), cursor.offset));
         }
         // Skip the records that the durable mark covers. The remaining ones are the tail.
         let (mut offset, mut prev_checksum) = (SEGMENT_HEADER_LEN, scanned.header.prev_checksum);
         let mut position = scanned.header.first_position;
-        while position <= self.durable_mark && offset < end.offset {
+        while position <= self.durable_mark && offset < cursor.offset {
             let (header, crc) = RecordHeader::decode(&bytes[offset..]).expect("verified earlier");
             (offset, prev_checksum, position) = (offset + header.frame_len(), crc, position + 1);
         }
-        let frames = bytes[offset..end.offset].to_vec();
+        let frames = bytes[offset..cursor.offset].to_vec();
         self.tail = Tail { first_position: position, prev_checksum, frames };
         Ok(())
     }
@@ -359,18 +370,21 @@ fn find_durability_proof(bytes: &[u8], from: usize, segment: u64, position: u64)
     (from..=last).step_by(8).find(|offset| {
         let candidate = &bytes[*offset..];
         peek_segment_number(candidate) == segment
-            && RecordHeader::decode(candidate)
-                .is_some_and(|(h, _)| h.position > position && h.durable_mark >= position)
+            && RecordHeader::decode(candidate).is_some_and(|(header, _)| {
+                header.position > position && header.durable_mark >= position
+            })
     })
 }
 
-fn corruption_at(name: &str, bytes: &[u8], end: &Cursor, reason: &str) -> Corruption {
-    let header = RecordHeader::decode(&bytes[end.offset..]).map(|(header, _)| header);
+fn corruption_at(name: &str, bytes: &[u8], cursor: &Cursor, reason: &str) -> Corruption {
+    let header = RecordHeader::decode(&bytes[cursor.offset..]).map(|(header, _)| header);
     Corruption {
         file: name.to_owned(),
-        offset: end.offset as u64,
-        position: end.position,
-        record: header.filter(|h| h.kind == RecordKind::Data).map(|h| (h.stream, h.lsn)),
+        offset: cursor.offset as u64,
+        position: cursor.position,
+        record: header
+            .filter(|header| header.kind == RecordKind::Data)
+            .map(|header| (header.stream, header.lsn)),
         reason: reason.to_owned(),
     }
 }
@@ -405,15 +419,21 @@ fn read_segment_header(
     Ok(Some(*header).filter(|header| header.segment == number))
 }
 
-/// Returns the log's segment numbers, oldest first, by following `previous_segment` from the newest
-/// valid header.
-///
-/// Also returns the highest durable mark in any later file, and that file's number. The log must
-/// reach that position.
+/// The segment files that form the log.
+struct SegmentChain {
+    /// Segment numbers, oldest first.
+    live: Vec<u64>,
+    /// Highest durable mark in a newer file without a valid header. The log must reach it.
+    proven_position: u64,
+    /// Number of the file with that mark.
+    proven_by: u64,
+}
+
+/// Finds the log's segments by following `previous_segment` from the newest valid header.
 fn link_segments(
     disk: &dyn Disk,
     headers: &BTreeMap<u64, Option<SegmentHeader>>,
-) -> Result<(Vec<u64>, (u64, u64)), OpenError> {
+) -> Result<SegmentChain, OpenError> {
     let dir = disk.location();
     let newest =
         headers.iter().rev().find_map(|(number, header)| Some((*number, header.as_ref()?)));
@@ -455,7 +475,8 @@ fn link_segments(
         }
     }
     live.reverse();
-    Ok((live, proven))
+    let (proven_position, proven_by) = proven;
+    Ok(SegmentChain { live, proven_position, proven_by })
 }
 
 /// Returns every intact record header in `bytes` that was written for `segment`.

@@ -42,7 +42,7 @@ pub enum DiskOp {
 pub enum FaultKind {
     /// An I/O error (`EIO`).
     Eio,
-    /// No space is left (ENOSPC).
+    /// No space is left (`ENOSPC`).
     Enospc,
     /// Half of the bytes are written before an error. Acts as `Eio` for other operations.
     ShortWrite,
@@ -116,11 +116,11 @@ impl SimDisk {
     pub fn crash_image(&self, seed: u64) -> Self {
         let mut rng = Rng::new(seed);
         let is_all_or_nothing = rng.chance(300);
-        let survivors = 1000 * rng.below(2);
+        let loses_all = rng.below(2) == 0;
         let image = self.inner().state.crash_image(&mut |n| match is_all_or_nothing {
             // Independent choices would rarely lose everything or keep everything.
-            true if survivors == 0 => 0,
-            true => n.saturating_sub(if n > 2 { 3 } else { 1 }),
+            true if loses_all => 0,
+            true => newest_outcome(n),
             false => rng.below(n as u64) as usize,
         });
         Self::from_state(image)
@@ -190,6 +190,12 @@ impl SimDisk {
         state.apply(&Change::SyncDir);
         Self::from_state(state)
     }
+}
+
+/// Returns the outcome, among `n`, in which the latest change survives intact. Only sectors have
+/// more than two outcomes, and their last two are torn writes.
+fn newest_outcome(n: usize) -> usize {
+    if n > 2 { n - 3 } else { n - 1 }
 }
 
 fn eio() -> io::Error {
@@ -304,13 +310,14 @@ impl DiskFile for SimFile {
         Ok(inner.state.inode(self.inode).cached.len() as u64)
     }
 
-    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let mut inner = self.inner()?;
         inner.check_fault(DiskOp::Read)?;
         let index = usize::try_from(offset).map_err(io::Error::other)?;
         let contents = &inner.state.inode(self.inode).cached;
-        let bytes = contents.get(index..index + into.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
-        into.copy_from_slice(bytes);
+        let bytes =
+            contents.get(index..index + buffer.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+        buffer.copy_from_slice(bytes);
         Ok(())
     }
 
@@ -483,7 +490,7 @@ impl DiskState {
                 self.inode(*inode).pending.values_mut().for_each(|p| p.is_dirty = false);
             }
             Change::Rename { from, to } => {
-                let inode = self.names.remove(from).expect("checked before");
+                let inode = self.names.remove(from).expect("the file exists");
                 self.names.insert(to.clone(), inode);
                 let (from, to) = (from.clone(), to.clone());
                 self.pending_dir_changes.push(DirChange::Rename { from, to, inode });
@@ -529,7 +536,9 @@ impl DiskState {
         }
         let mut inodes = BTreeMap::new();
         for inode in names.values() {
-            if let (false, Some(old)) = (inodes.contains_key(inode), self.inodes.get(inode)) {
+            if !inodes.contains_key(inode)
+                && let Some(old) = self.inodes.get(inode)
+            {
                 inodes.insert(*inode, old.crash_image(choose));
             }
         }
@@ -612,9 +621,11 @@ fn sample_images(
         let is_corner_case = step < choice_counts.len().min(max_images / 4) * 2;
         let survivors_per_mille = 100 + 100 * rng.below(9);
         let image = state.crash_image(&mut |n| {
-            let newest = if n > 2 { n - 3 } else { n - 1 };
+            let newest = newest_outcome(n);
             let choice = match (is_corner_case, index == outlier) {
-                (true, is_outlier) => usize::from(is_outlier == (step % 2 == 0)) * newest,
+                // Even steps keep only the outlier, and odd steps lose only the outlier.
+                (true, is_outlier) if is_outlier == (step % 2 == 0) => newest,
+                (true, _) => 0,
                 (false, _) if !rng.chance(survivors_per_mille) => 0,
                 (false, _) if rng.chance(800) => newest,
                 (false, _) => rng.below(n as u64) as usize,

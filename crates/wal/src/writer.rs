@@ -100,6 +100,7 @@ impl Writer {
         self.needs_mark
     }
 
+    /// Poisons the log on an error, and wakes blocked streams. Returns whether `result` is `Ok`.
     fn finish(&mut self, result: io::Result<()>) -> bool {
         if let Err(error) = &result {
             self.shared.poison(error);
@@ -392,13 +393,15 @@ impl Writer {
     /// Returns whether less than half of the log is live, so that compaction frees more than it
     /// writes.
     fn is_worth_compacting(&self) -> bool {
+        // Each record also needs a header and up to 8 bytes of padding.
         let live_bytes: u64 = self
             .streams
             .iter()
             .map(|s| s.live_bytes + (s.lengths.len() * (RECORD_HEADER_LEN + 8)) as u64)
             .sum();
-        live_bytes * 2
-            < self.segments.iter().map(|live| live.len - SEGMENT_HEADER_LEN as u64).sum::<u64>()
+        let capacity: u64 =
+            self.segments.iter().map(|live| live.len - SEGMENT_HEADER_LEN as u64).sum();
+        live_bytes * 2 < capacity
     }
 
     /// Copies the oldest segment's live records to the end of the log. Recovery uses the last copy.

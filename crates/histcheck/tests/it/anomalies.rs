@@ -146,7 +146,7 @@ fn duplicated_append_is_detected() {
 fn read_of_unwritten_value_is_detected() {
     assert_detected(Workload::ALL, |ops, rng| {
         let gets: Vec<_> = ops.iter().filter(|op| is_get(op)).collect();
-        Some(with_read_result(ops, rng.pick(&gets)?.id, Some(b"from nowhere".to_vec())))
+        Some(with_read_result(ops, rng.pick(&gets)?.id, Some(b"never written".to_vec())))
     });
 }
 
@@ -179,6 +179,7 @@ fn non_monotonic_read_is_detected() {
         let observed = value_read(first)?;
         let parts: Vec<usize> =
             (0..observed.len()).filter(|index| observed[*index] == b';').collect();
+        // The later read misses the last append that the earlier read returned.
         let shorter = observed[..*parts.get(parts.len().checked_sub(2)?)? + 1].to_vec();
         Some(with_read_result(ops, second.id, Some(shorter)))
     });

@@ -54,6 +54,7 @@ fn finds_one_wrong_read_among_many_clients() {
         let wrong = ops.iter_mut().filter(get).nth(100).expect("enough reads");
         wrong.outcome = Outcome::Ok(histcheck::OpResult::Value(None));
         let report = check(&ops, CHECK_TIMEOUT);
+        // With deletes in the workload, a missing value may be legal.
         if weights[3] == 0 {
             assert!(matches!(report.verdict, Verdict::Illegal(_)), "{weights:?}: {report}");
         }

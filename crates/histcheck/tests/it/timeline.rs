@@ -42,7 +42,7 @@ fn page_is_self_contained_and_highlights_violation() {
     let data = embedded_data(&page);
     assert_eq!(data["verdict"]["kind"], "illegal");
     assert!(
-        data["why"].as_str().is_some_and(|reason| reason.contains("no order explains")),
+        data["explanation"].as_str().is_some_and(|reason| reason.contains("no order explains")),
         "{data}"
     );
     assert_eq!(data["marks"][0]["mark"], "killed replica 2");
@@ -54,7 +54,7 @@ fn page_is_self_contained_and_highlights_violation() {
 
     history.operations.pop();
     let report = check(&history.operations, CHECK_TIMEOUT);
-    assert_eq!(embedded_data(&timeline(&history, &report))["bad"], false);
+    assert_eq!(embedded_data(&timeline(&history, &report))["hasViolation"], false);
 }
 
 #[test]

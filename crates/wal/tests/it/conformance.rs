@@ -107,10 +107,10 @@ impl DiskFile for BuggyFile {
         self.file.size()
     }
 
-    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        match self.file.read_at(offset, into) {
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        match self.file.read_at(offset, buffer) {
             Err(_) if self.bug == DiskBug::ReadsPastEnd => {
-                into.fill(0);
+                buffer.fill(0);
                 Ok(())
             }
             read => read,
@@ -181,12 +181,12 @@ struct BuggyLog {
 impl BuggyLog {
     /// Opens the log. Each record is stored as a two-byte length and a payload.
     fn open(disk: &SimDisk, bug: LogBug) -> (Self, Lsn, Vec<Vec<u8>>) {
-        let file = disk.open("lines", false).unwrap_or_else(|_| {
-            let file = disk.open("lines", true).unwrap();
+        let file = disk.open("records", false).unwrap_or_else(|_| {
+            let file = disk.open("records", true).unwrap();
             disk.sync_dir().unwrap();
             file
         });
-        let bytes = wal::disk::read_file(disk, "lines").unwrap();
+        let bytes = wal::disk::read_file(disk, "records").unwrap();
         let (mut records, mut offset) = (Vec::new(), 0);
         while let Some(head) = bytes.get(offset..offset + 2) {
             let length = usize::from(u16::from_le_bytes([head[0], head[1]]));
@@ -200,16 +200,15 @@ impl BuggyLog {
         let recovered = records.len() as u64;
         let (inner, end) = (MemoryLog::default(), offset as u64);
         let end = if bug == LogBug::OverwritesRecoveredRecords { 0 } else { end };
-        let (appended, submitted, truncated, has_spurious_report) = (0, 0, 0, false);
         let log = Self {
             inner,
             file,
             end,
             recovered,
-            appended,
-            submitted,
-            truncated,
-            has_spurious_report,
+            appended: 0,
+            submitted: 0,
+            truncated: 0,
+            has_spurious_report: false,
             bug,
         };
         (log, Lsn(1), records)

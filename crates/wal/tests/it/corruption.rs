@@ -95,7 +95,8 @@ fn recover(sample: &SampleLog, corrupted: &Files, reopen: bool) -> Outcome {
         return Outcome::Rejected;
     };
     assert_eq!(Identity::peek(&disk).ok(), Identity::peek(&sample.disk).ok());
-    for _ in 0..2 * u8::from(reopen) {
+    let opens = if reopen { 2 } else { 0 };
+    for _ in 0..opens {
         assert!(try_open_sim(&disk, tiny_config()).expect("open log").1 == recovered);
         assert_eq!(verify(&disk).unwrap().verdict, Verdict::Clean);
     }

@@ -137,14 +137,17 @@ impl Workload {
         self.disk.start_trace();
         self.run(&[step]);
         let trace = self.disk.take_trace().unwrap();
+        // Until the step completes, only the records that were already durable must survive.
         let during =
             [0, 1].map(|id| Model { durable: before[id].durable, ..self.models[id].clone() });
         let mut images = 0;
         trace.for_each_crash_image(0, max_images, &mut Rng::new(rng.next_u64()), |point, image| {
             let models = if point == trace.len() { &self.models } else { &during };
             assert_matches_models(&read_records(image).expect("recover after crash"), models);
-            images +=
-                1 + if rng.below(16) == 0 { crash_during_recovery(image, models, rng) } else { 0 };
+            images += 1;
+            if rng.below(16) == 0 {
+                images += crash_during_recovery(image, models, rng);
+            }
         });
         images
     }
@@ -174,6 +177,7 @@ fn every_small_workload_survives_every_crash() {
     let (mut rng, mut images) = (Rng::new(0), 0);
     for length in 1..=max_steps {
         for number in 0..STEPS.len().pow(length) {
+            // Each digit of `number`, in base `STEPS.len()`, selects one step.
             let step = |index| STEPS[number / STEPS.len().pow(index) % STEPS.len()];
             let earlier: Vec<Step> = (1..length).map(step).collect();
             println!("{earlier:?}, then a crash during {:?}", step(0));
@@ -213,7 +217,8 @@ fn failed_sync_is_never_reported_durable() {
             for step in
                 [AppendSmall, Submit, AppendLarge, Submit, Rotate, AppendSmall, Submit].repeat(4)
             {
-                let durable = |it: &Workload| it.models[0].durable + it.models[1].durable;
+                let durable =
+                    |workload: &Workload| workload.models[0].durable + workload.models[1].durable;
                 let before = durable(&workload);
                 has_failed |= workload.step(step).is_err();
                 assert!(

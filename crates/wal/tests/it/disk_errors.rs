@@ -125,7 +125,8 @@ fn no_disk_error_loses_durable_data() {
                     disk.inject_fault(Fault { op, after, kind, is_permanent });
                     let observed = run_workload(&disk);
                     let has_fault_fired = disk.has_fault_fired();
-                    let case = format!("{op:?} {after} {kind:?} forever {is_permanent}");
+                    let case =
+                        format!("{kind:?} on {op:?} after {after}, permanent: {is_permanent}");
                     disk.clear_faults();
                     // In half of the cases, restart once before the power loss.
                     if after % 2 == 1 {

@@ -86,8 +86,8 @@ impl DiskFile for GatedFile {
     fn size(&self) -> io::Result<u64> {
         self.0.size()
     }
-    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        self.0.read_at(offset, into)
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.0.read_at(offset, buffer)
     }
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.0.write_at(offset, data)

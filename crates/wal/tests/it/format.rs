@@ -31,7 +31,7 @@ fn disk_format_matches_golden_bytes() {
     golden.section("the header of each kind of record");
     let (name, all) = sim::variants!(RecordKind:
         "data" => RecordKind::Data,
-        "forget" => RecordKind::Truncate,
+        "truncate" => RecordKind::Truncate,
         "mark" => RecordKind::Mark,
     );
     let headers = [

@@ -39,7 +39,7 @@ fn inspection_visits_all_records_and_matches_stats() {
     let (mut last, mut marks, mut truncations) = (BTreeMap::new(), 0, BTreeMap::new());
     let mut last_position = 0;
     let report = inspect(&disk, &mut |entry| {
-        assert_eq!(entry.position, last_position.max(entry.position - 1) + 1, "in order");
+        assert!(entry.position > last_position, "records out of order");
         last_position = entry.position;
         match entry.body {
             RecordBody::Data { stream, lsn, payload } => {
@@ -47,7 +47,7 @@ fn inspection_visits_all_records_and_matches_stats() {
                 last.insert(stream, lsn);
             }
             RecordBody::Truncate { stream, first_needed } => {
-                drop(truncations.insert(stream, first_needed))
+                truncations.insert(stream, first_needed);
             }
             RecordBody::Mark => marks += 1,
         }
@@ -124,7 +124,7 @@ fn concurrent_writes_are_never_reported_as_corruption() {
 #[test]
 fn inspection_takes_no_lock_and_modifies_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let (wal, log) = log_with_record(dir.path(), b"mine");
+    let (wal, log) = log_with_record(dir.path(), b"record");
     inspect_dir(dir.path(), &mut |_| ()).expect("inspect an open log");
     drop((log, wal));
     let before = read_files(dir.path());

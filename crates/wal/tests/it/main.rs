@@ -18,6 +18,7 @@ mod identity;
 mod inspect;
 mod reclaim;
 mod sample_logs;
+mod scripts;
 mod sim_disk;
 mod snapshots;
 

@@ -117,11 +117,12 @@ fn write_records(
     rng: &mut Rng,
 ) {
     let mut logs: Vec<FileLog> = (0..STREAMS as u32).map(|id| wal.stream(StreamId(id))).collect();
-    // Stream 2 becomes idle after its first records, so that compaction copies them.
     let rounds = [30, 120, 16, 24][shape as usize];
     for round in 0..rounds {
         for (id, log) in logs.iter_mut().enumerate() {
-            if id == 2 && (round > 2 || incarnation > 0) || rng.chance(300) {
+            // Stream 2 becomes idle after its first records, so that compaction copies them.
+            let is_idle = id == 2 && (round > 2 || incarnation > 0);
+            if is_idle || rng.chance(300) {
                 continue;
             }
             let size = match shape {

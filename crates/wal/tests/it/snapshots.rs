@@ -80,7 +80,7 @@ fn failed_save_preserves_old_snapshot() {
         disk.crash(after);
         let (snapshot, _) =
             store(&disk).newest(STREAM).unwrap().snapshot.expect("a snapshot exists");
-        assert!(snapshot.index == 2 || saved.is_err(), "call {after}");
+        assert!(snapshot.index == 2 || saved.is_err(), "fault after {after} operations");
         store(&disk).save(STREAM, 2, snapshot_image(2)).expect("retry despite leftover files");
     }
 }

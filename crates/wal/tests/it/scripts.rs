@@ -1,0 +1,103 @@
+//! Runs the golden scripts in `tests/scripts` against a log on a simulated disk.
+//!
+//! - `append PAYLOAD...` writes and syncs the records as one batch.
+//! - `flush_mark` writes the durable mark, as an idle log would.
+//! - `flip_bit POSITION` corrupts the payload of a record.
+//! - `restart` simulates power loss and reopens the log.
+//! - `dump` lists the valid records.
+
+use std::error::Error;
+
+use goldenscript::{Command, Context, Runner};
+use protocol::{Log, Lsn};
+use wal::conformance::await_durable;
+use wal::format::RECORD_HEADER_LEN;
+use wal::inspect::{Entry, RecordBody};
+use wal::{OpenError, SimDisk, StreamId, Wal, inspect};
+
+use super::{inline_config, open_sim, try_open_sim};
+
+type ScriptResult = Result<String, Box<dyn Error>>;
+
+struct Harness {
+    disk: SimDisk,
+    wal: Wal,
+}
+
+impl Harness {
+    fn append(&self, command: &Command) -> ScriptResult {
+        let mut log = self.wal.stream(StreamId(0));
+        let mut args = command.consume_args();
+        while let Some(payload) = args.next_pos() {
+            log.append(payload.as_bytes());
+        }
+        log.submit();
+        Ok(format!("durable up to LSN {}", await_durable(&mut log, Lsn(1))?.0))
+    }
+
+    fn flip_bit(&self, position: u64) -> ScriptResult {
+        inspect(&self.disk, &mut |entry| {
+            if entry.position == position {
+                self.disk.flip_bits(entry.file, entry.offset + RECORD_HEADER_LEN as u64, 1);
+            }
+        })?;
+        Ok(String::new())
+    }
+
+    fn restart(&mut self) -> ScriptResult {
+        self.disk.crash(0);
+        match try_open_sim(&self.disk, inline_config()) {
+            Ok((wal, recovered)) => {
+                self.wal = wal;
+                let payloads = recovered[0].records.join(&b' ');
+                Ok(format!("recovered {}", payloads.escape_ascii()))
+            }
+            Err(OpenError::Corrupt { corruption, .. }) => {
+                Ok(format!("corruption at position {}: {}", corruption.position, corruption.reason))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn dump(&self) -> ScriptResult {
+        let mut lines = Vec::new();
+        inspect(&self.disk, &mut |entry| lines.push(describe(entry)))?;
+        Ok(lines.join("\n"))
+    }
+}
+
+fn describe(entry: &Entry<'_>) -> String {
+    let Entry { file, offset, position, durable_mark, body } = entry;
+    let body = match body {
+        RecordBody::Data { payload, .. } => payload.escape_ascii().to_string(),
+        other => format!("({other:?})"),
+    };
+    format!("{file} byte {offset}: position={position} durable_mark={durable_mark} {body}")
+}
+
+impl Runner for Harness {
+    type Command = Command;
+
+    fn run(&mut self, command: &Command, _: &Context) -> ScriptResult {
+        match (&*command.name, command.consume_args().next_pos()) {
+            ("append", Some(_)) => self.append(command),
+            ("flush_mark", None) => {
+                self.wal.flush_mark();
+                Ok(String::new())
+            }
+            ("flip_bit", Some(position)) => self.flip_bit(position.parse()?),
+            ("restart", None) => self.restart(),
+            ("dump", None) => self.dump(),
+            (name, _) => Err(format!("invalid command {name}").into()),
+        }
+    }
+}
+
+#[test]
+fn golden_scripts_match_recorded_output() {
+    sim::run_scripts("tests/scripts", || {
+        let disk = SimDisk::new();
+        let (wal, _) = open_sim(&disk, inline_config());
+        Harness { disk, wal }
+    });
+}
