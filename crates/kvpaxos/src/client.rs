@@ -3,19 +3,17 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use paxosrsm::{
-    Codec,
-    client_service::{self, RetryingClient},
-};
+use paxosrsm::{Codec, RetryingClient};
 
 use crate::{
-    command::{Command, Expect, Response, Version},
-    question::{Cursor, Page, Projection, Query, QueryResult, Value},
+    command::{
+        Command, Cursor, Expect, Page, Projection, Query, QueryResult, Response, Value, Version,
+    },
     state_machine::Store,
 };
 
 /// Connections to the servers of a store, which any number of clients can share.
-pub type Connections = client_service::Connections<Store>;
+pub type Connections = paxosrsm::Connections<Store>;
 
 /// The error of an operation, which tells whether the operation may have been applied.
 pub type Error = net::ClientError;

@@ -193,7 +193,7 @@ impl Codec for Response {
 }
 
 /// Reads a count between 1 and [`MAX_KEYS_PER_CALL`], followed by that many items.
-pub(crate) fn read_list<T>(
+fn read_list<T>(
     reader: &mut Reader<'_>,
     mut read_item: impl FnMut(&mut Reader<'_>) -> Option<T>,
 ) -> Option<Vec<T>> {
@@ -202,4 +202,244 @@ pub(crate) fn read_list<T>(
         return None;
     }
     (0..count).map(|_| read_item(reader)).collect()
+}
+
+/// The maximum total size of the values in one query result, which must fit in a client frame.
+pub const MAX_RESULT_BYTES: usize = 3 << 20;
+/// The maximum number of keys that one scan page visits, including those without the prefix.
+pub const MAX_SCAN_KEYS: usize = 2048;
+/// The total size of keys and values at which a scan page ends.
+pub const MAX_SCAN_BYTES: usize = 1 << 20;
+
+/// A value and the version of its last write.
+pub type Value = (Bytes, Version);
+
+/// A read of the store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Query {
+    /// Reads one key.
+    Get(Bytes),
+    /// Reads several keys atomically.
+    GetMany(Vec<Bytes>),
+    /// Reads one page of the keys that start with `prefix`.
+    Scan {
+        /// The prefix to match. An empty prefix matches all keys.
+        prefix: Bytes,
+        /// The position at which the page starts.
+        cursor: Cursor,
+        /// The fields to return.
+        projection: Projection,
+    },
+}
+
+/// The position of a scan.
+///
+/// The store keeps its keys in an array. A new key is appended, and a deleted key is replaced by
+/// the last one, so keys only move toward the front. A scan runs from back to front and therefore
+/// cannot miss an unvisited key. The array is the same on all replicas and in snapshots, so a
+/// cursor stays valid after a restart or a change of leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Cursor(pub u64);
+
+impl Cursor {
+    /// The position before the first page.
+    pub const START: Self = Self(u64::MAX);
+}
+
+/// The fields that a scan returns for each key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Projection {
+    /// Keys and versions.
+    Keys,
+    /// Keys, versions and values.
+    Values,
+}
+
+/// One page of a scan.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Page {
+    /// The matching keys, unordered. May be empty even if more pages follow.
+    pub entries: Vec<Entry>,
+    /// The cursor of the next page, or `None` if the scan is complete.
+    pub next: Option<Cursor>,
+}
+
+/// A key returned by a scan.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    /// The key.
+    pub key: Bytes,
+    /// The version of the key's last write.
+    pub version: Version,
+    /// The value, if the scan used [`Projection::Values`].
+    pub value: Option<Bytes>,
+}
+
+/// The result of a [`Query`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum QueryResult {
+    /// The result of [`Query::Get`]: the value, if the key exists.
+    One(Option<Value>),
+    /// The result of [`Query::GetMany`], in the order of the keys.
+    Many(Vec<Option<Value>>),
+    /// The result of [`Query::Scan`].
+    Page(Page),
+    /// The values exceed [`MAX_RESULT_BYTES`] in total, or the query itself exceeds a limit.
+    TooLarge,
+}
+
+impl Query {
+    /// Returns whether the number and the sizes of the keys are within their limits.
+    #[must_use]
+    pub fn is_within_limits(&self) -> bool {
+        match self {
+            Self::Get(key) => key.len() <= MAX_KEY,
+            Self::GetMany(keys) => {
+                (1..=MAX_KEYS_PER_CALL).contains(&keys.len())
+                    && keys.iter().all(|key| key.len() <= MAX_KEY)
+            }
+            Self::Scan { prefix, .. } => prefix.len() <= MAX_KEY,
+        }
+    }
+}
+
+const GET: u8 = 0;
+const GET_MANY: u8 = 1;
+const SCAN: u8 = 2;
+
+impl Codec for Query {
+    fn encode(&self, into: &mut Vec<u8>) {
+        match self {
+            Self::Get(key) => {
+                into.push(GET);
+                put_bytes(into, key);
+            }
+            Self::GetMany(keys) => {
+                into.push(GET_MANY);
+                into.extend_from_slice(&(keys.len() as u64).to_le_bytes());
+                keys.iter().for_each(|key| put_bytes(into, key));
+            }
+            Self::Scan { prefix, cursor, projection } => {
+                into.push(SCAN);
+                put_bytes(into, prefix);
+                into.extend_from_slice(&cursor.0.to_le_bytes());
+                into.push(u8::from(*projection == Projection::Values));
+            }
+        }
+    }
+
+    fn decode(bytes: &Bytes) -> Option<Self> {
+        let mut reader = Reader::new(bytes);
+        let query = match reader.u8()? {
+            GET => Self::Get(reader.bytes()?),
+            GET_MANY => Self::GetMany(read_list(&mut reader, |reader| reader.bytes())?),
+            SCAN => {
+                let (prefix, cursor) = (reader.bytes()?, Cursor(reader.u64()?));
+                let projection = match reader.u8()? {
+                    0 => Projection::Keys,
+                    1 => Projection::Values,
+                    _ => return None,
+                };
+                Self::Scan { prefix, cursor, projection }
+            }
+            _ => return None,
+        };
+        reader.finish(query)
+    }
+}
+
+const ABSENT: u8 = 0;
+const PRESENT: u8 = 1;
+const MANY: u8 = 2;
+const PAGE: u8 = 3;
+const TOO_LARGE: u8 = 4;
+
+impl Codec for QueryResult {
+    fn encode(&self, into: &mut Vec<u8>) {
+        match self {
+            Self::One(None) => into.push(ABSENT),
+            Self::One(Some((value, version))) => {
+                into.push(PRESENT);
+                into.extend_from_slice(&version.0.to_le_bytes());
+                into.extend_from_slice(value);
+            }
+            Self::Many(values) => {
+                let size = |entry: &Value| entry.0.len();
+                into.reserve(values.iter().map(|it| 16 + it.as_ref().map_or(0, size)).sum());
+                into.push(MANY);
+                into.extend_from_slice(&(values.len() as u64).to_le_bytes());
+                for entry in values {
+                    let value = entry.as_ref().map(|(value, version)| (*version, value));
+                    put_optional_value(into, value);
+                }
+            }
+            Self::Page(page) => {
+                let size = |it: &Entry| it.key.len() + it.value.as_ref().map_or(0, Bytes::len);
+                into.reserve(32 + page.entries.iter().map(|it| 24 + size(it)).sum::<usize>());
+                into.push(PAGE);
+                let next = page.next.map_or(0, |next| next.0);
+                for number in [next, page.entries.len() as u64] {
+                    into.extend_from_slice(&number.to_le_bytes());
+                }
+                for Entry { key, version, value } in &page.entries {
+                    put_bytes(into, key);
+                    into.extend_from_slice(&version.0.to_le_bytes());
+                    into.push(u8::from(value.is_some()));
+                    value.iter().for_each(|value| put_bytes(into, value));
+                }
+            }
+            Self::TooLarge => into.push(TOO_LARGE),
+        }
+    }
+
+    fn decode(bytes: &Bytes) -> Option<Self> {
+        let mut reader = Reader::new(bytes);
+        let result = match reader.u8()? {
+            ABSENT => Self::One(None),
+            PRESENT => {
+                let version = Version(reader.u64()?);
+                return Some(Self::One(Some((reader.remaining(), version))));
+            }
+            MANY => Self::Many(read_list(&mut reader, read_optional_value)?),
+            PAGE => Self::Page(read_page(&mut reader)?),
+            TOO_LARGE => Self::TooLarge,
+            _ => return None,
+        };
+        reader.finish(result)
+    }
+}
+
+fn put_optional_value(into: &mut Vec<u8>, value: Option<(Version, &Bytes)>) {
+    into.push(u8::from(value.is_some()));
+    if let Some((version, value)) = value {
+        into.extend_from_slice(&version.0.to_le_bytes());
+        put_bytes(into, value);
+    }
+}
+
+fn read_optional_value(reader: &mut Reader<'_>) -> Option<Option<Value>> {
+    match reader.u8()? {
+        0 => Some(None),
+        1 => {
+            let version = Version(reader.u64()?);
+            Some(Some((reader.bytes()?, version)))
+        }
+        _ => None,
+    }
+}
+
+fn read_page(reader: &mut Reader<'_>) -> Option<Page> {
+    let next = Some(Cursor(reader.u64()?)).filter(|next| next.0 > 0);
+    let count = usize::try_from(reader.u64()?).ok().filter(|count| *count <= MAX_SCAN_KEYS)?;
+    let mut entries = Vec::new();
+    for _ in 0..count {
+        let (key, version) = (reader.bytes()?, Version(reader.u64()?));
+        let value = match reader.u8()? {
+            0 => None,
+            1 => Some(reader.bytes()?),
+            _ => return None,
+        };
+        entries.push(Entry { key, version, value });
+    }
+    Some(Page { entries, next })
 }

@@ -42,21 +42,14 @@
 //! [`command`] for the operations, [`state_machine`] for the map, then [`server`] and [`client`].
 //! `docs/kvpaxos.md` explains the design.
 
-pub mod command;
-
-pub mod question;
-
-pub mod state_machine;
-
-pub mod service;
-
-pub mod server;
-
 pub mod client;
+pub mod command;
+pub mod server;
+pub mod state_machine;
 
 pub use client::{Client, Connections, Error};
 pub use command::{
-    Command, Expect, MAX_COMMAND, MAX_KEY, MAX_KEYS_PER_CALL, MAX_VALUE, Response, Version,
+    Command, Cursor, Entry, Expect, MAX_COMMAND, MAX_KEY, MAX_KEYS_PER_CALL, MAX_RESULT_BYTES,
+    MAX_VALUE, Page, Projection, Query, QueryResult, Response, Value, Version,
 };
-pub use question::{Cursor, Entry, MAX_RESULT_BYTES, Page, Projection, Query, QueryResult, Value};
 pub use state_machine::Store;

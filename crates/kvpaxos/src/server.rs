@@ -1,14 +1,21 @@
 //! Starts a replica of the store and validates the requests of its clients.
 
+use bytes::Bytes;
 use paxosrsm::{
-    Sessions, client_service,
+    Codec, RequestError, Sessions,
+    client_service::{self, RequestValidator},
     consensus::{ConsensusEngine, NetworkConfig},
     core::Config,
     server::{OpenError, ReplicaNode},
+    sessions,
     storage::Storage,
 };
+use protocol::NodeId;
 
-use crate::state_machine::Store;
+use crate::{
+    command::{Command, Query},
+    state_machine::Store,
+};
 
 /// Recovers and starts this node's replica of the store.
 ///
@@ -27,4 +34,28 @@ pub async fn open<E: ConsensusEngine>(
         client_service::mount::<E, Store>(server, handles, log)
     })
     .await
+}
+
+/// Rejects oversized and malformed requests, and writes without a session, before they are logged.
+impl RequestValidator for Store {
+    const SERVICE: &'static str = "kv";
+
+    fn validate_command(_: Option<NodeId>, bytes: &Bytes) -> Result<(), RequestError> {
+        match sessions::Command::<Command>::decode(bytes) {
+            Some(sessions::Command::Register) => Ok(()),
+            Some(sessions::Command::Execute { command, .. }) if command.is_within_limits() => {
+                Ok(())
+            }
+            Some(sessions::Command::Execute { .. }) => Err(RequestError::TooLarge),
+            Some(sessions::Command::Idempotent(_)) | None => Err(RequestError::Malformed),
+        }
+    }
+
+    fn validate_query(_: Option<NodeId>, bytes: &Bytes) -> Result<(), RequestError> {
+        match Query::decode(bytes) {
+            Some(query) if query.is_within_limits() => Ok(()),
+            Some(_) => Err(RequestError::TooLarge),
+            None => Err(RequestError::Malformed),
+        }
+    }
 }

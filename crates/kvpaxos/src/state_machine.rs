@@ -8,12 +8,9 @@ use bytes::Bytes;
 use indexmap::IndexMap;
 use paxosrsm::state_machine::{LazySnapshot, Reader, StateMachine, put_bytes};
 
-use crate::{
-    command::{Command, Expect, MAX_VALUE, Response, Version},
-    question::{
-        Cursor, Entry, MAX_RESULT_BYTES, MAX_SCAN_BYTES, MAX_SCAN_KEYS, Page, Projection, Query,
-        QueryResult,
-    },
+use crate::command::{
+    Command, Cursor, Entry, Expect, MAX_RESULT_BYTES, MAX_SCAN_BYTES, MAX_SCAN_KEYS, MAX_VALUE,
+    Page, Projection, Query, QueryResult, Response, Version,
 };
 
 /// The order of an `IndexMap` depends only on insertions and deletions, so it is the same on all

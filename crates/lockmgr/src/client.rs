@@ -4,10 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use net::{Addr, ClientError, Network};
-use paxosrsm::{
-    Codec,
-    client_service::{self, RetryingClient},
-};
+use paxosrsm::{Codec, RetryingClient};
 use protocol::NodeId;
 
 use crate::{
@@ -22,9 +19,9 @@ pub type Error = ClientError<Refusal>;
 /// Connections to the replicas of one lock service, shared by any number of sessions.
 #[derive(Clone)]
 pub struct Connections {
-    pub(crate) calls: client_service::Connections<LockStateMachine>,
+    pub(crate) calls: paxosrsm::Connections<LockStateMachine>,
     /// Long polls have connections of their own, so that they cannot delay a renewal or a release.
-    pub(crate) polls: client_service::Connections<LockStateMachine>,
+    pub(crate) polls: paxosrsm::Connections<LockStateMachine>,
 }
 
 impl Connections {
@@ -37,9 +34,8 @@ impl Connections {
         addrs: BTreeMap<NodeId, Addr>,
         seed: u64,
     ) -> Self {
-        let calls =
-            client_service::Connections::new(Arc::clone(&network), cluster, addrs.clone(), seed);
-        Self { calls, polls: client_service::Connections::new(network, cluster, addrs, !seed) }
+        let calls = paxosrsm::Connections::new(Arc::clone(&network), cluster, addrs.clone(), seed);
+        Self { calls, polls: paxosrsm::Connections::new(network, cluster, addrs, !seed) }
     }
 
     /// Returns the holders and waiters of a lock, or `None` if it has neither.
@@ -71,10 +67,7 @@ impl Connections {
 pub(crate) struct Client(RetryingClient);
 
 impl Client {
-    pub(crate) fn new(
-        connections: &client_service::Connections<LockStateMachine>,
-        seed: u64,
-    ) -> Self {
+    pub(crate) fn new(connections: &paxosrsm::Connections<LockStateMachine>, seed: u64) -> Self {
         Self(RetryingClient::new(connections.clone(), seed))
     }
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use protocol::{NodeId, Rng, mutants};
 
 use crate::{
-    agreement::RequestError,
+    consensus::RequestError,
     message::{ClientRequest, Reply},
     sessions::{ClientId, Command, Response, SeqNum},
     state_machine::Codec,

@@ -2,10 +2,6 @@
 //!
 //! A state machine supplies a [`RequestValidator`], so that invalid requests never reach the log.
 
-mod connections;
-
-mod errand;
-
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering::Relaxed},
@@ -16,16 +12,11 @@ use net::{ConnectionLimits, Counters, RpcService, Server};
 use protocol::NodeId;
 
 use crate::{
-    agreement::RequestError,
-    consensus::ConsensusEngine,
-    message::{ReplicaStatus, Reply, Request},
+    consensus::{ConsensusEngine, RequestError},
+    message::{NodeStatus, ReplicaStatus, Reply, Request},
     server::{ConsensusReply, ConsensusRequest, GroupRequest, ReplicaHandle, ReplicaHandles},
     storage::Wal,
 };
-
-pub use crate::message::{LogStatus, NodeStatus};
-pub use connections::{Connections, ServiceReply, ServiceRequest};
-pub use errand::RetryingClient;
 
 /// The service name, connection limits and request validation of a state machine.
 pub trait RequestValidator: 'static {

@@ -1,21 +1,16 @@
 //! Conformance suites for implementations of [`Consensus`] and [`StateMachine`].
 
-mod harness;
-
 mod consensus_checks;
-
-mod command_recorder;
+mod harness;
 
 use bytes::Bytes;
 use protocol::{Lsn, NodeId};
 
-pub use command_recorder::CommandRecorder;
-use harness::Harness;
-
 use crate::{
-    agreement::{Consensus, Index},
-    state_machine::{Codec, StateMachine},
+    consensus::{Consensus, Index},
+    state_machine::{Codec, LazySnapshot, StateMachine, decode, encode},
 };
+use harness::Harness;
 
 /// The maximum number of slots that the implementation under test may keep behind a snapshot. The
 /// suite relies on it to force snapshot transfers.
@@ -195,5 +190,38 @@ pub fn assert_canonical_encoding<T: Codec>(encoded: &Bytes) {
         if let Some(truncated) = T::decode(&encoded.slice(..cut)) {
             assert_eq!(truncated.to_bytes(), encoded.slice(..cut), "prefix of {cut} bytes");
         }
+    }
+}
+
+/// A state machine for tests that records its commands, which exposes any loss or reordering.
+///
+/// Every response and query result is the number of commands applied so far.
+#[derive(Debug, Default)]
+pub struct CommandRecorder(pub Vec<Bytes>);
+
+impl StateMachine for CommandRecorder {
+    type Command = Bytes;
+    type Response = u64;
+    type Query = Bytes;
+    type QueryResult = u64;
+    type Scheduler = ();
+
+    fn apply(&mut self, command: Bytes) -> u64 {
+        self.0.push(command);
+        self.0.len() as u64
+    }
+
+    fn query(&self, _: Bytes) -> u64 {
+        self.0.len() as u64
+    }
+
+    fn snapshot(&self) -> LazySnapshot {
+        let mut snapshot = Vec::new();
+        encode(&self.0, &mut snapshot);
+        LazySnapshot::new(|| snapshot)
+    }
+
+    fn restore(snapshot: &Bytes) -> Option<Self> {
+        decode(snapshot).map(Self)
     }
 }

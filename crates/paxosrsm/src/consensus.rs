@@ -7,22 +7,65 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use net::{Addr, ConnectionClass, Network};
-use paxos::Paxos;
-use protocol::{Lsn, NodeId};
+use paxos::{LocalReply, Paxos, Reply};
+use protocol::{Core, Lsn, NodeId};
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
-    agreement::{Consensus, Index},
     server::{self, MountServices, NodeSetup, StartFuture},
     single_node::SingleNode,
 };
+
+pub use paxos::{Output, Request, RequestError, Slot as Index, Status};
+
+/// A consensus core that orders commands, such as [`Paxos`] or [`SingleNode`].
+///
+/// A replica makes four requests: [`Request::Propose`], [`Request::ReadIndex`],
+/// [`Request::Compact`] and [`Request::Install`]. It acts on three outputs: [`Output::Decided`],
+/// whose value is a [`paxos::batch`], [`Output::ReadReady`] and [`Output::NeedSnapshot`]. The
+/// implementation defines its own peer messages and log records.
+///
+/// # Contract
+///
+/// [`conformance::consensus`](crate::conformance::consensus) tests these rules.
+///
+/// - Committed entries are output in order, without gaps, each once.
+/// - All outputs use `output_immediately`, so that the replica receives them in the same step.
+/// - A proposal may be lost, or be committed without a reply to its proposer.
+/// - A read is ready only after every command acknowledged before it has been output.
+pub trait Consensus: Core<Request: From<Request>, Output = Output> {
+    /// Returns the error if `reply` reports that one of the replica's requests failed.
+    fn request_error(reply: &Self::Reply) -> Option<RequestError>;
+
+    /// Returns the leader known to this node, which may be out of date.
+    fn leader(&self) -> Option<NodeId>;
+
+    /// Returns the state and counters that `synod status` shows.
+    fn status(&self) -> Status;
+}
+
+impl Consensus for Paxos {
+    fn request_error(reply: &Reply) -> Option<RequestError> {
+        match reply {
+            Reply::LocalReply(LocalReply::Error(error)) => Some(*error),
+            _ => None,
+        }
+    }
+
+    fn leader(&self) -> Option<NodeId> {
+        Self::leader(self)
+    }
+
+    fn status(&self) -> Status {
+        Self::status(self)
+    }
+}
 
 /// The options of Multi-Paxos, which also serve as its [`ConsensusEngine`].
 pub use paxos::Config as MultiPaxos;
 
 /// The records read back from the log of an engine's consensus core, with their LSNs.
-pub type RecoveredRecords<E> =
-    Vec<(Lsn, <<E as ConsensusEngine>::Consensus as protocol::Core>::Record)>;
+pub type RecoveredRecords<E> = Vec<(Lsn, <<E as ConsensusEngine>::Consensus as Core>::Record)>;
 
 /// A factory for a [`Consensus`] core, together with the network settings of its messages.
 pub trait ConsensusEngine: Sized + Send + 'static {
@@ -48,14 +91,12 @@ pub trait ConsensusEngine: Sized + Send + 'static {
     ) -> Result<Self::Consensus, String>;
 
     /// Returns the connection that carries `request` to a peer.
-    fn connection_class(
-        _request: &<Self::Consensus as protocol::Core>::Request,
-    ) -> ConnectionClass {
+    fn connection_class(_request: &<Self::Consensus as Core>::Request) -> ConnectionClass {
         ConnectionClass::Bulk
     }
 
     /// Returns how long to wait for a peer's reply to `request`.
-    fn call_timeout(_request: &<Self::Consensus as protocol::Core>::Request) -> Duration {
+    fn call_timeout(_request: &<Self::Consensus as Core>::Request) -> Duration {
         Duration::from_secs(2)
     }
 
@@ -118,11 +159,11 @@ impl ConsensusEngine for paxos::Config {
         Ok(paxos)
     }
 
-    fn connection_class(request: &paxos::Request) -> ConnectionClass {
+    fn connection_class(request: &Request) -> ConnectionClass {
         paxos::server::connection_class(request)
     }
 
-    fn call_timeout(request: &paxos::Request) -> Duration {
+    fn call_timeout(request: &Request) -> Duration {
         paxos::server::call_timeout(request)
     }
 

@@ -6,27 +6,29 @@
 #![deny(clippy::disallowed_methods)]
 
 mod application;
-mod outside;
-mod read_queue;
 mod snapshots;
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use paxos::Value;
 use protocol::{CallId, Core, Effects, Input, MessageMap, NodeId, Responder, Time, mutants};
 
 use crate::{
-    agreement::{Consensus, Index, RequestError},
+    consensus::{Consensus, Index, RequestError},
     message::{
         ClientReply, ClientRequest, Digest, NodeStatus, Output, ReplicaStatus, Reply, Request,
     },
+    scheduler::Scheduled,
     state_machine::{StateMachine, fingerprint},
 };
 use application::Completion;
-pub(crate) use application::{Application, TypedApplication};
-use read_queue::ReadQueue;
 use snapshots::SnapshotState;
+
+pub(crate) use application::{Application, TypedApplication};
 
 /// The maximum number of forwarded requests that wait for the leader's reply.
 const MAX_FORWARDED: usize = 4096;
@@ -408,5 +410,143 @@ impl<A: Consensus, S: Application + ?Sized> Core for ReplicaCore<A, S> {
         let deadlines = self.read_queue.due().into_iter().chain(self.application.deadline());
         let deadlines = deadlines.chain(self.scheduled_due);
         self.consensus.deadline().into_iter().chain(deadlines).min()
+    }
+}
+
+/// The number of query result bytes after which a step evaluates no further query.
+const MAX_RESULT_BYTES_PER_STEP: usize = 4 << 20;
+/// The delay before queued reads continue, which lets other inputs run.
+const READ_INTERVAL: Duration = Duration::from_millis(1);
+const MAX_QUEUED_READS: usize = 16_384;
+const MAX_QUEUED_READ_BYTES: usize = 32 << 20;
+
+/// Queries for which leadership is confirmed, waiting to be evaluated.
+///
+/// One confirmation can release thousands of queries with megabytes of results each. Evaluating
+/// them in one step would delay heartbeats until followers start an election. A deferred query sees
+/// a later state, which is still linearizable.
+#[derive(Debug, Default)]
+struct ReadQueue {
+    waiting: VecDeque<(Responder, Bytes)>,
+    waiting_bytes: usize,
+    /// The size of the results produced in the current step.
+    result_bytes: usize,
+    due: Option<Time>,
+}
+
+impl ReadQueue {
+    fn begin_step(&mut self) {
+        self.result_bytes = 0;
+    }
+
+    /// Returns the time at which queued reads continue.
+    fn due(&self) -> Option<Time> {
+        self.due
+    }
+}
+
+impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
+    /// Evaluates a confirmed query, or queues it if this step has reached its byte limit.
+    fn on_read_ready(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        query: Bytes,
+        fx: &mut Effects<Self>,
+    ) {
+        let queue = &mut self.read_queue;
+        if queue.waiting.is_empty() && queue.result_bytes < MAX_RESULT_BYTES_PER_STEP {
+            return self.run_query(responder, &query, fx);
+        }
+        let is_full = queue.waiting.len() >= MAX_QUEUED_READS
+            || queue.waiting_bytes + query.len() > MAX_QUEUED_READ_BYTES;
+        if is_full {
+            return fx.reply_immediately(responder, RequestError::Busy);
+        }
+        queue.waiting_bytes += query.len();
+        queue.waiting.push_back((responder, query));
+        queue.due.get_or_insert(now.plus(READ_INTERVAL));
+    }
+
+    /// Evaluates queued reads if they are due, up to the byte limit of one step.
+    fn run_queued_reads(&mut self, now: Time, fx: &mut Effects<Self>) {
+        if self.read_queue.due.is_none_or(|due| due > now) {
+            return;
+        }
+        while self.read_queue.result_bytes < MAX_RESULT_BYTES_PER_STEP
+            && let Some((responder, query)) = self.read_queue.waiting.pop_front()
+        {
+            self.read_queue.waiting_bytes -= query.len();
+            self.run_query(responder, &query, fx);
+        }
+        let has_more = !self.read_queue.waiting.is_empty();
+        self.read_queue.due = has_more.then(|| now.plus(READ_INTERVAL));
+    }
+
+    /// Answers a query from the current state.
+    fn run_query(&mut self, responder: Responder, query: &Bytes, fx: &mut Effects<Self>) {
+        if let Some(outcome) = self.application.query(responder, query) {
+            self.read_queue.result_bytes += outcome.1.as_ref().map_or(0, Bytes::len);
+            Self::send_result(outcome, fx);
+        }
+    }
+}
+
+/// The shortest delay that moves scheduled requests into a later step.
+const NEXT_STEP_DELAY: Duration = Duration::from_micros(1);
+
+impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
+    fn is_leader(&self) -> bool {
+        self.consensus.leader() == Some(self.config.me)
+    }
+
+    /// Notifies the scheduler of a change of leadership, and redirects queued clients on step-down.
+    fn check_leadership(&mut self, fx: &mut Effects<Self>) {
+        if self.is_leader() == self.was_leader {
+            return;
+        }
+        self.was_leader = !self.was_leader;
+        if self.was_leader {
+            return self.application.on_leader_start();
+        }
+        let leader = self.consensus.leader();
+        for responder in self.application.on_leader_stop() {
+            fx.reply_immediately(responder, RequestError::NotLeader(leader));
+        }
+    }
+
+    /// Runs all requests that the scheduler has released, and outputs its notifications.
+    fn run_scheduled(&mut self, now: Time, fx: &mut Effects<Self>) {
+        self.check_leadership(fx);
+        self.scheduled_due = None;
+        while let Some(scheduled) = self.application.next_scheduled() {
+            match scheduled {
+                Scheduled::Propose(responder, command) => {
+                    self.request_consensus(now, responder, paxos::Request::Propose(command), fx);
+                }
+                Scheduled::Query(responder, query) => {
+                    self.request_consensus(now, responder, paxos::Request::ReadIndex(query), fx)
+                }
+                Scheduled::AnswerNow(responder, query) => self.run_query(responder, &query, fx),
+                Scheduled::Reply(responder, result) => {
+                    fx.reply_immediately(responder, ClientReply::local(result))
+                }
+                Scheduled::Reject(responder) => fx.reply_immediately(responder, RequestError::Busy),
+            }
+        }
+        while let Some(notification) = self.application.next_notification() {
+            fx.output_immediately(Output::Notification(notification));
+        }
+    }
+
+    /// Defers requests that were released during a wake-up to the next step.
+    ///
+    /// The consensus core has just proposed its batch. A further proposal would leave its deadline
+    /// due immediately after the wake-up.
+    fn defer_scheduled(&mut self, now: Time, fx: &mut Effects<Self>) {
+        self.check_leadership(fx);
+        if self.scheduled_due.is_none() && self.application.has_scheduled() {
+            self.scheduled_due = Some(now.plus(NEXT_STEP_DELAY));
+        }
     }
 }

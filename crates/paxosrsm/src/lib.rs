@@ -67,39 +67,27 @@
 //! for deduplication, [`clerk`] for the client's retries. `docs/paxosrsm.md` follows one request
 //! through all of them.
 
+pub mod clerk;
+pub mod client;
+pub mod client_service;
+pub mod conformance;
+pub mod consensus;
+pub mod core;
+pub mod message;
+pub mod scheduler;
+pub mod server;
+pub mod sessions;
+pub mod single_node;
+mod snapshot_worker;
 pub mod state_machine;
 
-pub mod scheduler;
-
-pub mod sessions;
-
-pub mod agreement;
-
-pub mod single_node;
-
-pub mod message;
-
-pub mod core;
-
-pub mod conformance;
-
-pub mod clerk;
-
-pub mod consensus;
-
-pub use wal::storage;
-
-mod snapshot_worker;
-
-pub mod server;
-
-pub mod client_service;
-
-pub use agreement::{Consensus, Index, RequestError};
 pub use clerk::Clerk;
+pub use client::{Connections, RetryingClient};
+pub use consensus::{Consensus, Index, RequestError};
 pub use core::{Config, Replica, Restored};
 pub use message::ClientRequest;
 pub use scheduler::{Scheduled, Scheduler};
 pub use sessions::{ClientId, SeqNum, Sessions};
 pub use single_node::SingleNode;
 pub use state_machine::{Codec, LazySnapshot, StateMachine};
+pub use wal::storage;

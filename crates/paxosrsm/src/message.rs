@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 pub use wal::Stats as LogStatus;
 
 use crate::{
-    agreement::{Index, RequestError, Status},
+    consensus::{Index, RequestError, Status},
     state_machine::LazySnapshot,
 };
 

@@ -14,8 +14,7 @@ pub use wal::OpenError;
 use wal::{SnapshotStore, Storage, StreamId};
 
 use crate::{
-    agreement::RequestError,
-    consensus::{ConsensusEngine, NetworkConfig},
+    consensus::{ConsensusEngine, NetworkConfig, RequestError},
     core::{Application, Config, ReplicaCore, Restored, TypedApplication},
     message::{ClientReply, Output, Reply, Request},
     snapshot_worker::SnapshotWorker,

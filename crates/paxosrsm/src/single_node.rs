@@ -10,7 +10,7 @@ use paxos::{LocalReply, Output, Paxos, Reply, Request, Value, batch};
 use protocol::{Core, Effects, Input, Lsn, NodeId, Responder, Time};
 use serde::{Deserialize, Serialize};
 
-use crate::agreement::{Consensus, Index, RequestError, Status};
+use crate::consensus::{Consensus, Index, RequestError, Status};
 
 /// The maximum size of a command in bytes. It matches Multi-Paxos, so the two are interchangeable.
 pub const MAX_COMMAND: usize = paxos::config::MAX_VALUE;

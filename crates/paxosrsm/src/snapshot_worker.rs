@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use wal::{SnapshotId, SnapshotStore, StreamId, storage::SnapshotExecutor};
 
 use crate::{
-    agreement::Index,
+    consensus::Index,
     message::{MAX_CHUNK_BYTES, Output, Request},
 };
 

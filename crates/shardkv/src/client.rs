@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvpaxos::{Expect, Version};
 use net::{Addr, Network};
-use paxosrsm::{ClientId, clerk, client_service};
+use paxosrsm::{ClientId, clerk};
 use protocol::{Gid, NodeId};
 use shardmaster::{ConfigNum, ShardId, ShardMap, TICK_INTERVAL, client_registry::LIFETIME_TICKS};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -50,7 +50,7 @@ pub struct MultipleGroups;
 /// Connections to a sharded store, which any number of clients can share.
 #[derive(Clone)]
 pub struct Connections {
-    groups: client_service::Connections<Group>,
+    groups: paxosrsm::Connections<Group>,
     master: shardmaster::Connections,
 }
 
@@ -65,14 +65,14 @@ impl Connections {
         seed: u64,
     ) -> Self {
         let groups =
-            client_service::Connections::new(Arc::clone(&network), cluster, BTreeMap::new(), seed);
+            paxosrsm::Connections::new(Arc::clone(&network), cluster, BTreeMap::new(), seed);
         let master = shardmaster::Connections::new(network, cluster, master, seed ^ 1);
         Self { groups, master }
     }
 
     /// Wraps a node's connections, which may send requests that clients may not.
     pub(crate) fn for_node(
-        groups: client_service::Connections<Group>,
+        groups: paxosrsm::Connections<Group>,
         master: shardmaster::Connections,
     ) -> Self {
         Self { groups, master }
@@ -90,13 +90,13 @@ impl Connections {
         &self,
         gid: Gid,
         addrs: BTreeMap<NodeId, Addr>,
-    ) -> client_service::Connections<Group> {
+    ) -> paxosrsm::Connections<Group> {
         self.groups.to_group(gid, &addrs)
     }
 
     /// Returns connections to a group at the addresses listed in `map`.
     #[must_use]
-    pub fn group(&self, gid: Gid, map: &ShardMap) -> client_service::Connections<Group> {
+    pub fn group(&self, gid: Gid, map: &ShardMap) -> paxosrsm::Connections<Group> {
         self.groups.to_group(gid, &map.members(gid).map(addrs).unwrap_or_default())
     }
 }

@@ -14,8 +14,8 @@ use bytes::Bytes;
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use net::{Addr, RunningNode};
 use paxosrsm::{
-    Codec, RequestError,
-    client_service::{self, RequestValidator, RetryingClient},
+    Codec, RequestError, RetryingClient,
+    client_service::{self, RequestValidator},
     consensus::{ConsensusEngine, NetworkConfig},
     core::Config,
     message::{Reply, Request},
@@ -68,7 +68,7 @@ pub async fn open<E: ConsensusEngine>(
         (engine, storage, initial)
     };
     let groups = groups.into_iter().map(with_state).collect();
-    let other_groups = client_service::Connections::<Group>::for_node(
+    let other_groups = paxosrsm::Connections::<Group>::for_node(
         Arc::clone(&network_config.network),
         (network_config.cluster, Some(me)),
         BTreeMap::new(),
@@ -197,7 +197,7 @@ struct MigratorTransport<E: ConsensusEngine> {
     me: NodeId,
     gid: Gid,
     handle: ReplicaHandle<E>,
-    other_groups: client_service::Connections<Group>,
+    other_groups: paxosrsm::Connections<Group>,
     master: shardmaster::Connections,
     seed: u64,
     /// Updated at each poll, and shared with the [`ResolverContext`].

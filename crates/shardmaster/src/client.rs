@@ -3,10 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use net::ClientError;
-use paxosrsm::{
-    ClientId, Codec,
-    client_service::{self, RetryingClient},
-};
+use paxosrsm::{ClientId, Codec, RetryingClient};
 
 use crate::{
     Change, Command, ConfigNum, Gid, Members, Overview, Query, QueryResult, Refusal, Response,
@@ -14,7 +11,7 @@ use crate::{
 };
 
 /// Connections to the replicas of a shardmaster, which any number of clients can share.
-pub type Connections = client_service::Connections<crate::ShardMaster>;
+pub type Connections = paxosrsm::Connections<crate::ShardMaster>;
 
 /// The polling interval of [`Client::wait_until_installed`].
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

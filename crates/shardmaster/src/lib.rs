@@ -45,40 +45,26 @@
 //! [`shard_map`] for one configuration, [`command`] for the operations, [`state_machine`] for their
 //! rules, [`rebalance`] for the choice of shards. `docs/shardmaster.md` explains the design.
 
-pub mod noun;
-
-pub mod partition;
-
-pub mod shard_map;
-
-pub mod balance;
-
-pub mod command;
-
-pub mod rebalance;
-
+pub mod client;
 pub mod client_registry;
-
+pub mod command;
+pub mod partition;
+pub mod rebalance;
+pub mod server;
+pub mod shard_map;
 pub mod state_machine;
 
-pub mod service;
-
-pub mod server;
-
-pub mod client;
-
-pub use balance::balance;
 pub use client::{Client, Connections, Error};
 pub use client_registry::ExpiredClients;
 pub use command::{
     Change, Command, NoRebalance, Overview, Query, QueryResult, Refusal, Report, Response,
 };
-pub use noun::{
-    ConfigNum, DEFAULT_SHARDS, MAX_ADDRESS_LEN, MAX_GROUPS, MAX_GROUPS_PER_CHANGE, MAX_MEMBERS,
-    MAX_SHARDS, Members, ShardId,
-};
 pub use partition::{Partitioner, Scheme};
 pub use protocol::Gid;
+pub use rebalance::balance;
 pub use server::TICK_INTERVAL;
-pub use shard_map::{GroupInfo, RemovedGroup, ShardAssignment, ShardMap};
+pub use shard_map::{
+    ConfigNum, DEFAULT_SHARDS, GroupInfo, MAX_ADDRESS_LEN, MAX_GROUPS, MAX_GROUPS_PER_CHANGE,
+    MAX_MEMBERS, MAX_SHARDS, Members, RemovedGroup, ShardAssignment, ShardId, ShardMap,
+};
 pub use state_machine::ShardMaster;

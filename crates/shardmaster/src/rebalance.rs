@@ -4,11 +4,79 @@
 //! load for 30 seconds. Rebalances are at least 30 seconds apart. A shard does not return to its
 //! previous owner within five minutes.
 
-use std::collections::BTreeMap;
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+};
 
+use protocol::mutants;
 use serde::{Deserialize, Serialize};
 
 use crate::{Gid, NoRebalance, ShardId, ShardMap};
+
+/// Assigns every shard to one of `groups` with the fewest moves, so that shard counts differ by at
+/// most one.
+///
+/// `owners` is indexed by shard. Ties are broken by id, so all replicas compute the same result.
+/// Without groups, every owner becomes [`Gid::NONE`].
+pub fn balance(owners: &mut [Gid], groups: &BTreeSet<Gid>) {
+    let mut counts: BTreeMap<Gid, usize> = groups.iter().map(|gid| (*gid, 0)).collect();
+    let mut unassigned = Vec::new();
+    for (shard, owner) in owners.iter_mut().enumerate() {
+        match counts.get_mut(owner) {
+            Some(count) => *count += 1,
+            None => {
+                *owner = Gid::NONE;
+                unassigned.push(shard);
+            }
+        }
+    }
+    if counts.is_empty() {
+        return;
+    }
+    for shard in unassigned {
+        let smallest = smallest_group(&counts);
+        assign(owners, shard, smallest, &mut counts);
+    }
+    loop {
+        let (smallest, largest) = (smallest_group(&counts), largest_group(&counts));
+        if counts[&largest] <= counts[&smallest] + 1 {
+            return;
+        }
+        let last_shard = owners.iter().rposition(|owner| *owner == largest);
+        let Some(shard) = last_shard else { return };
+        assign(owners, shard, smallest, &mut counts);
+    }
+}
+
+fn assign(owners: &mut [Gid], shard: usize, to: Gid, counts: &mut BTreeMap<Gid, usize>) {
+    if let Some(count) = counts.get_mut(&owners[shard]) {
+        *count -= 1;
+    }
+    owners[shard] = to;
+    *counts.entry(to).or_default() += 1;
+}
+
+/// Returns the group with the fewest shards, preferring the lowest id.
+fn smallest_group(counts: &BTreeMap<Gid, usize>) -> Gid {
+    let smallest = counts.iter().min_by_key(|(gid, count)| (**count, **gid));
+    if mutants::is_enabled("replicas-balance-differently") {
+        // Imitates the iteration order of a hash map, which differs between runs.
+        static RUNS: AtomicU64 = AtomicU64::new(0);
+        let fewest = counts.values().min();
+        let mut tied = counts.iter().filter(|it| Some(it.1) == fewest).map(|(gid, _)| *gid);
+        let is_reversed = RUNS.fetch_add(1, Relaxed).is_multiple_of(3);
+        return if is_reversed { tied.next_back() } else { tied.next() }.unwrap_or_default();
+    }
+    smallest.map_or(Gid::NONE, |(gid, _)| *gid)
+}
+
+/// Returns the group with the most shards, preferring the lowest id.
+fn largest_group(counts: &BTreeMap<Gid, usize>) -> Gid {
+    let largest = counts.iter().max_by_key(|(gid, count)| (**count, Reverse(**gid)));
+    largest.map_or(Gid::NONE, |(gid, _)| *gid)
+}
 
 /// The maximum number of shards that one rebalance moves.
 pub const MAX_MOVES: usize = 4;
@@ -95,8 +163,7 @@ impl LoadBalancer {
         }
         let mut moves: Vec<(ShardId, Gid)> = Vec::new();
         while moves.len() < MAX_MOVES {
-            let busiest =
-                groups.iter().max_by_key(|(gid, load)| (**load, std::cmp::Reverse(**gid)));
+            let busiest = groups.iter().max_by_key(|(gid, load)| (**load, Reverse(**gid)));
             let idlest = groups.iter().min_by_key(|(gid, load)| (**load, **gid));
             let (Some((from, max_load)), Some((to, min_load))) = (busiest, idlest) else { break };
             let (from, max_load, to, min_load) = (*from, *max_load, *to, *min_load);
@@ -113,7 +180,7 @@ impl LoadBalancer {
                         && !is_planned
                         && min_load + u64::from(**load) < max_load
                 })
-                .max_by_key(|(shard, load)| (**load, std::cmp::Reverse(**shard)));
+                .max_by_key(|(shard, load)| (**load, Reverse(**shard)));
             let Some((shard, load)) = best.filter(|(_, load)| **load > 0) else { break };
             groups.insert(from, max_load - u64::from(*load));
             groups.insert(to, min_load + u64::from(*load));

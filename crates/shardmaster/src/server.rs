@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use net::RunningNode;
 use paxosrsm::{
-    Codec, Sessions, client_service,
+    Codec, RequestError, Sessions,
+    client_service::{self, RequestValidator},
     consensus::{ConsensusEngine, NetworkConfig},
     core::Config,
     message::{Reply, Request},
@@ -14,7 +16,7 @@ use paxosrsm::{
 };
 use protocol::NodeId;
 
-use crate::{Command, ShardMaster};
+use crate::{Command, Query, ShardMaster};
 
 /// The interval at which the leader proposes [`Command::Tick`]. Safety does not depend on it.
 pub const TICK_INTERVAL: Duration = Duration::from_secs(10);
@@ -57,5 +59,36 @@ async fn propose_ticks<E: ConsensusEngine>(me: NodeId, handle: ReplicaHandle<E>)
             // A lost tick only delays expiry and rebalancing.
             let _ = handle.request(None, Request::command(tick.clone())).await;
         }
+    }
+}
+
+/// The maximum size of a command in bytes, enough for a join of many groups.
+pub const MAX_COMMAND: usize = 256 << 10;
+
+impl RequestValidator for ShardMaster {
+    const SERVICE: &'static str = "master";
+
+    fn validate_command(_: Option<NodeId>, bytes: &Bytes) -> Result<(), RequestError> {
+        if bytes.len() > MAX_COMMAND {
+            return Err(RequestError::TooLarge);
+        }
+        let command = match sessions::Command::<Command>::decode(bytes) {
+            Some(sessions::Command::Register) => return Ok(()),
+            Some(sessions::Command::Execute { command, .. }) => command,
+            // Only changes need deduplication. A repeated `Register` merely wastes an id, and the
+            // other commands are idempotent.
+            Some(sessions::Command::Idempotent(command))
+                if !matches!(command, Command::Change(_)) =>
+            {
+                command
+            }
+            _ => return Err(RequestError::Malformed),
+        };
+        // Clients must not advance the clock.
+        if command == Command::Tick { Err(RequestError::Malformed) } else { Ok(()) }
+    }
+
+    fn validate_query(_: Option<NodeId>, query: &Bytes) -> Result<(), RequestError> {
+        Query::decode(query).map(|_| ()).ok_or(RequestError::Malformed)
     }
 }

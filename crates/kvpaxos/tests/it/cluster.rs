@@ -3,11 +3,12 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use kvpaxos::{Client, Connections, Expect, server, service::NodeStatus};
+use kvpaxos::{Client, Connections, Expect, server};
 use net::{Addr, MemoryNetwork, Network};
 use paxosrsm::{
     Config,
     consensus::{MultiPaxos, NetworkConfig},
+    message::NodeStatus,
     server::ReplicaNode,
     storage::{LogConfig, Storage},
 };

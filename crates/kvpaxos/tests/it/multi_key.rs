@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kvpaxos::{
     Command, Cursor, Expect, MAX_KEYS_PER_CALL, MAX_RESULT_BYTES, MAX_VALUE, Page, Projection,
     Query, QueryResult, Response, Store, Version,
-    question::{MAX_SCAN_BYTES, MAX_SCAN_KEYS},
+    command::{MAX_SCAN_BYTES, MAX_SCAN_KEYS},
 };
 use paxosrsm::StateMachine;
 use protocol::Rng;

@@ -5,8 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvpaxos::{Command, Error};
 use paxosrsm::{
-    ClientId, Codec, SeqNum,
-    client_service::RetryingClient,
+    ClientId, Codec, RetryingClient, SeqNum,
     message::{Reply, Request},
     sessions,
 };

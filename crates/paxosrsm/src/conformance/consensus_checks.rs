@@ -5,7 +5,7 @@ use protocol::NodeId;
 
 use super::{MAX_TRAILING_SLOTS, harness::Harness};
 use crate::{
-    agreement::{Consensus, RequestError},
+    consensus::{Consensus, RequestError},
     message::{Reply, Request},
 };
 

@@ -18,7 +18,7 @@ use wal::snapshots::{Header, MAX_SNAPSHOT_LEN};
 
 use super::{Application, ReplicaCore, Restored};
 use crate::{
-    agreement::{Consensus, Index, RequestError},
+    consensus::{Consensus, Index, RequestError},
     message::{ChunkRequest, MAX_CHUNK_BYTES, Output, Request, SnapshotChunk, SnapshotReply},
     state_machine::{LazySnapshot, Reader, StateMachine},
 };

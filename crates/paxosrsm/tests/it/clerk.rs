@@ -4,8 +4,8 @@ use bytes::Bytes;
 use protocol::NodeId;
 
 use paxosrsm::{
-    agreement::RequestError,
     clerk::{Attempt, AttemptResult, Clerk, NextStep},
+    consensus::RequestError,
     sessions::{ClientId, Command, Response},
     state_machine::Codec,
 };

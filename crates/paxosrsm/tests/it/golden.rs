@@ -5,8 +5,8 @@ use protocol::{NodeId, Rng};
 use sim::golden::Golden;
 
 use paxosrsm::{
-    agreement::{Index, RequestError, Status},
     conformance::CommandRecorder,
+    consensus::{Index, RequestError, Status},
     message::{
         ChunkRequest, ClientReply, Digest, LogStatus, NodeStatus, ReplicaStatus, Reply, Request,
         SnapshotChunk, SnapshotReply,

@@ -10,7 +10,8 @@ use net::{
 use paxos::{Ballot, Fetch, Heartbeat, Watermark};
 use paxosrsm::{
     Config, Index, RequestError,
-    client_service::{self, RequestValidator, ServiceReply},
+    client::ServiceReply,
+    client_service::{self, RequestValidator},
     conformance::CommandRecorder,
     consensus::{MultiPaxos, NetworkConfig},
     message::{Reply, Request},

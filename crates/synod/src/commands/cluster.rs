@@ -10,7 +10,7 @@ use clap::{
     Args, Subcommand, ValueEnum,
     builder::{BoolishValueParser, FalseyValueParser},
 };
-use paxosrsm::{Codec, client_service::RetryingClient};
+use paxosrsm::{Codec, RetryingClient};
 use serde_json::json;
 use shardkv::{ConfigNum, Gid, Query, QueryResult, ShardId};
 use shardmaster::{Change, Client, Refusal};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use net::CallError;
-use paxosrsm::client_service::NodeStatus;
+use paxosrsm::message::NodeStatus;
 use protocol::{Gid, NodeId};
 use serde_json::{Value, json};
 use shardmaster::Overview;
@@ -113,7 +113,7 @@ async fn with_timeout<T>(
 
 /// Asks each replica of a group for its status.
 pub(crate) async fn replica_statuses<M>(
-    group: &paxosrsm::client_service::Connections<M>,
+    group: &paxosrsm::Connections<M>,
     time_limit: Duration,
 ) -> ReplicaStatuses {
     let mut replicas = Vec::new();

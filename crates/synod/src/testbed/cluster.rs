@@ -3,10 +3,7 @@
 use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
 use net::{Network, TcpNetwork};
-use paxosrsm::{
-    Codec,
-    client_service::{self, RetryingClient},
-};
+use paxosrsm::{Codec, RetryingClient};
 use pbservice::ServerRole;
 use protocol::NodeId;
 use shardkv::{Gid, Query, QueryResult, ShardMap};
@@ -106,7 +103,7 @@ pub async fn start(
 
 /// Waits until a replica other than `except` leads the group.
 pub async fn wait_for_leader<P>(
-    group: &client_service::Connections<P>,
+    group: &paxosrsm::Connections<P>,
     except: Option<NodeId>,
 ) -> Result<NodeId, CliError> {
     let poll = async || {
@@ -222,7 +219,7 @@ pub(super) async fn check_replicas_equal(connections: &Connections) -> Result<()
 }
 
 /// Returns whether the replicas' states are equal, or `None` while one lags or is unreachable.
-async fn has_equal_states<P>(group: &client_service::Connections<P>) -> Option<bool> {
+async fn has_equal_states<P>(group: &paxosrsm::Connections<P>) -> Option<bool> {
     let mut digests = Vec::new();
     for node in group.servers() {
         digests.push(group.digest(*node).await.ok()?);

@@ -3,7 +3,7 @@
 use paxos::{
     LocalReply, Output, Paxos, Record, Reply, Request, Slot, Value, batch, config::MAX_VALUE,
 };
-use paxosrsm::{Consensus, RequestError, agreement::Status, conformance};
+use paxosrsm::{Consensus, RequestError, conformance, consensus::Status};
 use protocol::{Core, Effects, Input, MessageMap, NodeId, Responder, Time};
 
 use crate::conformance::{members, paxos_factory};
