@@ -16,9 +16,7 @@ use sim::ScriptRunner;
 
 /// Returns whether a message is left out of the trace: heartbeats, probes and diagnostics.
 fn is_hidden(text: &str) -> bool {
-    ["Heartbeat", "HeartbeatReply", "Probe", "ProbeReply", "Role", "Ignored"]
-        .iter()
-        .any(|w| text.starts_with(w))
+    ["Heartbeat", "Probe", "RoleChanged", "Ignored"].iter().any(|prefix| text.starts_with(prefix))
 }
 
 /// Starts a node from its durable records.
@@ -33,7 +31,7 @@ fn start_node(runner: &mut ScriptRunner<Paxos>, me: NodeId, incarnation: u64) {
 fn elect(runner: &mut ScriptRunner<Paxos>, me: NodeId) {
     while runner.core(me).is_some_and(|core| core.role().ballot().is_none()) {
         runner.wake(me, Duration::from_millis(1));
-        while runner.deliver(|_, _, text| text.starts_with("Probe") || text.starts_with("Pulse")) {}
+        while runner.deliver(|_, _, text| text.starts_with("Probe")) {}
     }
     runner.deliver_all();
     println!("{}-- {me} leads --", runner.take_output());

@@ -40,6 +40,7 @@ async fn poll_until(
 pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let network: Arc<dyn Network> = Arc::new(TcpNetwork);
     let members: Vec<NodeId> = (1..=3).map(NodeId).collect();
+    // Find three free ports.
     let (mut addrs, mut listeners) = (BTreeMap::new(), Vec::new());
     for id in &members {
         let listener = network.listen(&Addr::any()).await?;

@@ -190,14 +190,14 @@ impl Paxos {
         fx.output_immediately(Output::Ignored(reason));
     }
 
-    fn on_request(&mut self, now: Time, responder: Responder, on_request: Request, fx: &mut Fx) {
+    fn on_request(&mut self, now: Time, responder: Responder, request: Request, fx: &mut Fx) {
         if responder.peer().is_some_and(|peer| self.members.position(peer).is_none()) {
             return self.ignore(Ignored::NotAMember, fx);
         }
-        if let Err(reason) = message::validate_request(responder.peer(), &on_request) {
+        if let Err(reason) = message::validate_request(responder.peer(), &request) {
             return self.ignore(reason, fx);
         }
-        match on_request {
+        match request {
             Request::Prepare(prepare) => self.on_prepare(now, responder, &prepare, fx),
             Request::Accept(accept) => self.on_accept(now, responder, accept, fx),
             Request::Heartbeat(heartbeat) => self.on_heartbeat(now, responder, &heartbeat, fx),
@@ -257,8 +257,8 @@ impl Core for Paxos {
     fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
         match input {
             Input::Request { responder, request } => self.on_request(now, responder, request, fx),
-            Input::Reply(origin) => {
-                let (origin, reply) = origin.split();
+            Input::Reply(peer_reply) => {
+                let (origin, reply) = peer_reply.split();
                 if let Err(reason) = message::validate_reply(&reply) {
                     return self.ignore(reason, fx);
                 }

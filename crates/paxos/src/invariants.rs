@@ -144,7 +144,8 @@ impl InvariantChecker {
                     self.votes.get(&(last, leader.ballot)).map_or(0, |(_, voters)| voters.len());
                 if vote_count < self.majority {
                     return Err(format!(
-                        "S10 scoped watermark: {node} claims slot {last} at {} with {vote_count} votes",
+                        "S10 scoped watermark: {node} claims slot {last} at {} with {vote_count} \
+                         votes",
                         leader.ballot
                     ));
                 }
@@ -156,9 +157,9 @@ impl InvariantChecker {
     /// Checks the records that became durable on `node` since the previous call.
     fn check_new_records(&mut self, node: NodeId, durable: &[(Lsn, Record)]) -> Result<(), String> {
         let last_checked = self.last_checked.get(&node).copied().unwrap_or_default();
-        let new =
+        let first_new =
             durable.iter().rposition(|(lsn, _)| *lsn <= last_checked).map_or(0, |index| index + 1);
-        for (lsn, record) in &durable[new..] {
+        for (lsn, record) in &durable[first_new..] {
             self.last_checked.insert(node, *lsn);
             if let Record::Accepted { ballot, slot, value, .. } = record {
                 self.check_vote(node, *slot, *ballot, value)?;
@@ -182,7 +183,8 @@ impl InvariantChecker {
             self.votes.entry((slot, ballot)).or_insert_with(|| (value.clone(), BTreeSet::new()));
         if first != value {
             return Err(format!(
-                "S3 one value per slot and ballot: slot {slot} at {ballot} has {first:?} and {value:?}"
+                "S3 one value per slot and ballot: slot {slot} at {ballot} has {first:?} and \
+                 {value:?}"
             ));
         }
         voters.insert(node);
@@ -192,7 +194,8 @@ impl InvariantChecker {
                 if chosen != value && (ballot > *chosen_ballot || has_quorum) =>
             {
                 Err(format!(
-                    "S8 higher ballots agree: slot {slot} is {chosen:?} at {chosen_ballot}, {node} voted {value:?} at {ballot}"
+                    "S8 higher ballots agree: slot {slot} is {chosen:?} at {chosen_ballot}, \
+                     {node} voted {value:?} at {ballot}"
                 ))
             }
             None if has_quorum => {

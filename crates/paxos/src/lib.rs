@@ -30,7 +30,7 @@
 //!             node.wake(now);
 //!         }
 //!         if let Some(command) = command.take_if(|_| node.core().is_leader()) {
-//!             node.request(now, u64::MAX, None, Request::Propose(command));
+//!             node.on_request(now, u64::MAX, None, Request::Propose(command));
 //!         }
 //!         node.drain_records().for_each(drop); // A real driver writes and syncs these.
 //!         node.on_durable(now, node.saved_lsn());
@@ -40,11 +40,12 @@
 //!                 Action::Send { to, call, request } => {
 //!                     let request_id = calls.len() as u64;
 //!                     calls.push((i, call));
-//!                     nodes[usize::from(to.0) - 1].request(now, request_id, Some(id), request);
+//!                     let peer = &mut nodes[usize::from(to.0) - 1];
+//!                     peer.on_request(now, request_id, Some(id), request);
 //!                 }
 //!                 Action::Reply { request_id, reply } => {
 //!                     let (caller, call) = calls[request_id as usize];
-//!                     nodes[caller].reply(now, id, call, reply);
+//!                     nodes[caller].on_reply(now, id, call, reply);
 //!                 }
 //!                 Action::Output(Output::Decided { slot, value, .. }) => {
 //!                     decided.push((slot, value));

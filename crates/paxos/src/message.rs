@@ -569,24 +569,24 @@ fn is_valid_ballot(ballot: Ballot) -> bool {
     ballot.round <= MAX_ROUND
 }
 
-fn is_valid_slot(is_valid_slot: Slot) -> bool {
-    is_valid_slot <= Slot::MAX
+fn is_valid_slot(slot: Slot) -> bool {
+    slot <= Slot::MAX
 }
 
-fn is_valid_value(is_valid_value: &Value) -> bool {
-    is_valid_value.len() as u64 <= MAX_RECORD - MAX_RECORD_OVERHEAD
+fn is_valid_value(value: &Value) -> bool {
+    value.len() as u64 <= MAX_RECORD - MAX_RECORD_OVERHEAD
 }
 
-fn is_valid_watermark(is_valid_watermark: &Watermark) -> bool {
-    let Watermark { start, end, ranges } = is_valid_watermark;
+fn is_valid_watermark(watermark: &Watermark) -> bool {
+    let Watermark { start, end, ranges } = watermark;
     is_valid_slot(*start)
         && is_valid_slot(*end)
         && ranges.len() <= MAX_RANGES
         && ranges.iter().all(|(first, end)| is_valid_slot(*first) && is_valid_slot(*end))
 }
 
-fn is_valid_done(is_valid_done: &[(NodeId, Slot)]) -> bool {
-    is_valid_done.iter().all(|(_, upto)| is_valid_slot(*upto))
+fn is_valid_done(done: &[(NodeId, Slot)]) -> bool {
+    done.iter().all(|(_, upto)| is_valid_slot(*upto))
 }
 
 /// Checks that all numbers and sizes in `request` are in range, and that its ballot belongs to
@@ -594,12 +594,9 @@ fn is_valid_done(is_valid_done: &[(NodeId, Slot)]) -> bool {
 ///
 /// Nodes are assumed not to be Byzantine, but a huge slot or round would overflow when incremented,
 /// and a node that used another node's ballot could propose a second value with it.
-pub(crate) fn validate_request(
-    sender: Option<NodeId>,
-    validate_request: &Request,
-) -> Result<(), Ignored> {
+pub(crate) fn validate_request(sender: Option<NodeId>, request: &Request) -> Result<(), Ignored> {
     let is_senders_ballot = |ballot: Ballot| sender == Some(ballot.node) && is_valid_ballot(ballot);
-    let is_valid = match validate_request {
+    let is_valid = match request {
         Request::Prepare(prepare) => {
             is_senders_ballot(prepare.ballot) && is_valid_slot(prepare.from)
         }
@@ -621,16 +618,18 @@ pub(crate) fn validate_request(
 }
 
 /// Checks that all numbers and sizes in `reply` are in range.
-pub(crate) fn validate_reply(validate_reply: &Reply) -> Result<(), Ignored> {
-    let is_valid = match validate_reply {
+pub(crate) fn validate_reply(reply: &Reply) -> Result<(), Ignored> {
+    let is_valid = match reply {
         Reply::Promise(Promise { ballot, committed, accepted, next_page }) => {
-            let is_valid_vote = |vote: (Slot, Ballot, &Value)| {
-                is_valid_slot(vote.0) && is_valid_ballot(vote.1) && is_valid_value(vote.2)
+            let is_valid_vote = |vote: &AcceptedValue| {
+                is_valid_slot(vote.slot)
+                    && is_valid_ballot(vote.ballot)
+                    && is_valid_value(&vote.value)
             };
             is_valid_ballot(*ballot)
                 && is_valid_slot(*committed)
                 && next_page.is_none_or(is_valid_slot)
-                && accepted.iter().all(|vote| is_valid_vote((vote.slot, vote.ballot, &vote.value)))
+                && accepted.iter().all(is_valid_vote)
         }
         Reply::Nack(Nack { promised, committed, chosen }) => {
             is_valid_ballot(*promised)

@@ -51,8 +51,8 @@ pub struct NodeOptions {
 /// A running standalone node. Send local requests to its `handle`.
 pub type PaxosServer = RunningNode<Inbox<Request, Reply>>;
 
-/// Recovers a node from its log and starts it. `on_output` receives its outputs in order and must not
-/// block.
+/// Recovers a node from its log and starts it. `on_output` receives its outputs in order and must
+/// not block.
 ///
 /// # Errors
 ///
@@ -72,19 +72,12 @@ pub async fn open(
     let addr = addrs.get(&me).cloned().unwrap_or_else(Addr::any);
     let listener = network.listen(&addr).await.map_err(OpenError::listen(&addr))?;
     let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
-    let mount = RpcService::from_inbox(ConnectionLimits::PEER, handle.clone()).members(members);
-    let mut node = Server::new(cluster, me).mount_classified(SERVICE, mount).start(listener);
+    let service = RpcService::from_inbox(ConnectionLimits::PEER, handle.clone()).members(members);
+    let mut node = Server::new(cluster, me).mount_classified(SERVICE, service).start(listener);
     let hello = Hello { cluster, node: Some(me), service: SERVICE.to_owned() };
     let config = PeersConfig { hello, addrs, limits: ConnectionLimits::PEER, call_timeout, seed };
     let transport = ClassifiedTransport::new(&network, config, connection_class);
-    node.tasks.spawn_fallible(Box::pin(drive(DriverConfig {
-        me,
-        core,
-        saved,
-        log,
-        transport,
-        inbox_rx,
-        on_output,
-    })));
+    let driver = DriverConfig { me, core, saved, log, transport, inbox_rx, on_output };
+    node.tasks.spawn_fallible(Box::pin(drive(driver)));
     Ok(node.with_handle(handle))
 }

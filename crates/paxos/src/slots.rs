@@ -118,16 +118,17 @@ impl<T> Slots<T> {
         if slot.0 <= self.base {
             return;
         }
-        let (first_row, new) = (self.base / ROW_LEN as u64, slot.0 / ROW_LEN as u64);
+        let (first_row, new_first_row) = (self.base / ROW_LEN as u64, slot.0 / ROW_LEN as u64);
         // Drop the rows that lie entirely below `slot`, keeping one for reuse.
-        for _ in first_row..new {
+        for _ in first_row..new_first_row {
             let Some(mut row) = self.rows.pop_front() else { break };
             if self.spare_row.is_none() {
                 row.fill_with(|| None);
                 self.spare_row = Some(row);
             }
         }
-        let first_column = if new == first_row { (self.base % ROW_LEN as u64) as usize } else { 0 };
+        let first_column =
+            if new_first_row == first_row { (self.base % ROW_LEN as u64) as usize } else { 0 };
         if let Some(row) = self.rows.front_mut() {
             row[first_column..(slot.0 % ROW_LEN as u64) as usize].fill_with(|| None);
         }

@@ -94,6 +94,15 @@ pub struct FaultPlan {
     pub fault_phase_end: Time,
 }
 
+// Bit positions in the set of enabled fault classes. Bit 7 enables pauses and slow disks.
+const LOSS: u64 = 0;
+const DUPLICATION: u64 = 1;
+const DELAY: u64 = 2;
+const SLOW_SYNC: u64 = 3;
+const CRASH: u64 = 4;
+const PARTITION: u64 = 5;
+const CUT: u64 = 6;
+
 impl FaultPlan {
     /// Returns a plan with a reliable network and no faults.
     #[must_use]
@@ -116,18 +125,18 @@ impl FaultPlan {
         };
         let is_enabled = |class: u64| classes & (1 << class) != 0;
         let profile = &mut plan.profile;
-        if is_enabled(0) {
+        if is_enabled(LOSS) {
             profile.loss = 1 << rng.below(8);
         }
-        if is_enabled(1) {
+        if is_enabled(DUPLICATION) {
             profile.duplication = 1 << rng.below(9);
         }
-        if is_enabled(2) {
+        if is_enabled(DELAY) {
             let longest = Duration::from_micros(100 << rng.below(9));
             profile.delay = (Duration::from_micros(40), longest.max(Duration::from_micros(120)));
             profile.stragglers = rng.below(50);
         }
-        if is_enabled(3) {
+        if is_enabled(SLOW_SYNC) {
             profile.sync_latency.1 = Duration::from_micros(400 << rng.below(8));
             profile.stalls = rng.below(4);
         }
@@ -201,13 +210,13 @@ impl FaultPlan {
         nodes: &[NodeId],
         classes: u64,
     ) {
-        let class = 4 + rng.below(4);
+        let class = CRASH + rng.below(4);
         if classes & (1 << class) == 0 {
             return;
         }
         let end = at.plus(rng.between(Duration::from_millis(5), mean_interval * 2));
         match class {
-            4 if rng.chance(150) => {
+            CRASH if rng.chance(150) => {
                 self.faults.push((at, Fault::CrashAll));
                 for node in nodes {
                     let restart_at =
@@ -215,15 +224,15 @@ impl FaultPlan {
                     self.faults.push((restart_at, Fault::Restart(*node)));
                 }
             }
-            4 => {
+            CRASH => {
                 self.faults.push((at, Fault::Crash(node)));
                 self.faults.push((end, Fault::Restart(node)));
             }
-            5 => {
+            PARTITION => {
                 self.faults.push((at, Fault::Partition(random_partition(rng, nodes))));
                 self.faults.push((end, Fault::Heal));
             }
-            6 => {
+            CUT => {
                 let other = nodes[rng.below(nodes.len() as u64) as usize];
                 self.faults.push((at, Fault::Cut(node, other)));
                 if rng.chance(400) {

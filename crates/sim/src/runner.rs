@@ -156,13 +156,13 @@ pub fn assert_caught(mutant: &str, test: &str) {
 /// enabled and asserts that it fails.
 #[macro_export]
 macro_rules! mutants {
-    ($($test:literal => [$($bug:ident),+ $(,)?]),+ $(,)?) => {
+    ($($test:literal => [$($mutant:ident),+ $(,)?]),+ $(,)?) => {
         #[cfg(debug_assertions)]
         mod mutants {
             $($(
                 #[test]
-                fn $bug() {
-                    $crate::runner::assert_caught(stringify!($bug), $test);
+                fn $mutant() {
+                    $crate::runner::assert_caught(stringify!($mutant), $test);
                 }
             )+)+
         }

@@ -68,6 +68,7 @@ pub struct ScriptRunner<C: Core> {
     nodes: BTreeMap<NodeId, ScriptNode<C>>,
     in_flight: Vec<Envelope<C>>,
     now: Time,
+    /// The caller, the callee, the caller's incarnation and the call id, by request id.
     peer_requests: BTreeMap<u64, (NodeId, NodeId, u64, CallId)>,
     last_request_id: u64,
     output: String,
@@ -99,8 +100,8 @@ impl<C: Core> ScriptRunner<C> {
     }
 
     /// Suppresses or resumes printing.
-    pub fn set_silent(&mut self, set_silent: bool) {
-        self.is_silent = set_silent;
+    pub fn set_silent(&mut self, is_silent: bool) {
+        self.is_silent = is_silent;
     }
 
     /// Replaces the predicate that hides messages.
@@ -150,8 +151,7 @@ impl<C: Core> ScriptRunner<C> {
         state.durable.append(&mut state.pending);
         let upto = state.saved;
         self.print_line(format!("{node} has synced up to {}", upto.0));
-        if let Some(raw_node) = self.nodes.get_mut(&node).and_then(|state| state.raw_node.as_mut())
-        {
+        if let Some(raw_node) = self.raw_node_mut(node) {
             raw_node.on_durable(now, upto);
         }
         self.process_actions(node);
@@ -162,8 +162,7 @@ impl<C: Core> ScriptRunner<C> {
         let now = self.now;
         self.last_request_id += 1;
         let request_id = self.last_request_id;
-        if let Some(raw_node) = self.nodes.get_mut(&node).and_then(|state| state.raw_node.as_mut())
-        {
+        if let Some(raw_node) = self.raw_node_mut(node) {
             raw_node.on_request(now, request_id, None, request);
         }
         self.process_actions(node);
@@ -175,8 +174,7 @@ impl<C: Core> ScriptRunner<C> {
         self.last_request_id += 1;
         let request_id = self.last_request_id;
         self.print_line(format!("{from} -> {node}  {request:?}"));
-        if let Some(raw_node) = self.nodes.get_mut(&node).and_then(|state| state.raw_node.as_mut())
-        {
+        if let Some(raw_node) = self.raw_node_mut(node) {
             raw_node.on_request(now, request_id, Some(from), request);
         }
         self.process_actions(node);
@@ -186,8 +184,7 @@ impl<C: Core> ScriptRunner<C> {
     pub fn inject_reply(&mut self, from: NodeId, node: NodeId, call: CallId, reply: C::Reply) {
         let now = self.now;
         self.print_line(format!("{from} -> {node}  {reply:?}"));
-        if let Some(raw_node) = self.nodes.get_mut(&node).and_then(|state| state.raw_node.as_mut())
-        {
+        if let Some(raw_node) = self.raw_node_mut(node) {
             raw_node.on_reply(now, from, call, reply);
         }
         self.process_actions(node);
@@ -197,7 +194,7 @@ impl<C: Core> ScriptRunner<C> {
     pub fn wake(&mut self, node: NodeId, after: Duration) {
         self.now = self.now.plus(after);
         let now = self.now;
-        if let Some(raw_node) = self.nodes.get_mut(&node).and_then(|state| state.raw_node.as_mut())
+        if let Some(raw_node) = self.raw_node_mut(node)
             && raw_node.deadline().is_some_and(|at| at <= now)
         {
             raw_node.wake(now);
@@ -322,14 +319,17 @@ impl<C: Core> ScriptRunner<C> {
         let nodes: Vec<NodeId> = self.nodes.keys().copied().collect();
         for node in nodes {
             let now = self.now;
-            while let Some(raw_node) =
-                self.nodes.get_mut(&node).and_then(|state| state.raw_node.as_mut())
+            while let Some(raw_node) = self.raw_node_mut(node)
                 && raw_node.deadline().is_some_and(|at| at <= now)
             {
                 raw_node.wake(now);
                 self.process_actions(node);
             }
         }
+    }
+
+    fn raw_node_mut(&mut self, node: NodeId) -> Option<&mut RawNode<C>> {
+        self.nodes.get_mut(&node)?.raw_node.as_mut()
     }
 
     fn deliver_one(&mut self, index: usize) {
@@ -424,9 +424,9 @@ impl<C: Core> ScriptRunner<C> {
         }
     }
 
-    fn print_line(&mut self, print_line: String) {
+    fn print_line(&mut self, line: String) {
         if !self.is_silent {
-            let _ = writeln!(self.output, "{print_line}");
+            let _ = writeln!(self.output, "{line}");
         }
     }
 }

@@ -1,4 +1,6 @@
 //! The simulator's event loop. Virtual time jumps from one scheduled event to the next.
+//!
+//! Some nodes have a *twin*: a second core that gets the same inputs, to detect nondeterminism.
 
 mod nodes;
 pub mod system;
@@ -33,11 +35,11 @@ pub struct Violation {
 enum Event<C: Core> {
     Request { from: NodeId, incarnation: u64, to: NodeId, call: CallId, request: C::Request },
     Reply { from: NodeId, to: NodeId, incarnation: u64, call: CallId, reply: C::Reply },
-    Failed { node: NodeId, incarnation: u64, to: NodeId, call: CallId },
+    CallFailed { node: NodeId, incarnation: u64, to: NodeId, call: CallId },
     Synced { node: NodeId, incarnation: u64, count: usize },
     DiskStalled { node: NodeId, incarnation: u64 },
     Wake { node: NodeId, incarnation: u64 },
-    Local { node: NodeId, request_id: u64, request: C::Request },
+    ClientRequest { node: NodeId, request_id: u64, request: C::Request },
     Timer(u64),
     Fault(Fault),
 }
@@ -247,7 +249,7 @@ impl<S: SystemUnderTest> World<S> {
 
     /// Schedules a client request to `node` at the current time.
     pub fn submit(&mut self, node: NodeId, request_id: u64, request: <S::Core as Core>::Request) {
-        self.schedule(Duration::ZERO, Event::Local { node, request_id, request });
+        self.schedule(Duration::ZERO, Event::ClientRequest { node, request_id, request });
     }
 
     /// Returns the number of durable records on `node`.
@@ -284,7 +286,7 @@ impl<S: SystemUnderTest> World<S> {
                     .is_some_and(|state| state.on_reply(now, from, call, reply));
                 is_delivered.then_some(to)
             }
-            Event::Failed { node, incarnation, to, call } => {
+            Event::CallFailed { node, incarnation, to, call } => {
                 if self.outstanding.remove(&(node, incarnation, call)).is_none() {
                     return Ok(());
                 }
@@ -296,7 +298,7 @@ impl<S: SystemUnderTest> World<S> {
             Event::Synced { node, incarnation, count } => self.on_synced(node, incarnation, count),
             Event::DiskStalled { node, incarnation } => self.on_disk_stalled(node, incarnation),
             Event::Wake { node, incarnation } => self.on_wake(node, incarnation),
-            Event::Local { node, request_id, request } => {
+            Event::ClientRequest { node, request_id, request } => {
                 let state = self.nodes.get_mut(&node);
                 state
                     .is_some_and(|state| state.on_request(now, request_id, None, request))
@@ -320,7 +322,7 @@ impl<S: SystemUnderTest> World<S> {
         callback(&mut self.system, &mut io);
         self.io_rng = io.rng;
         for (delay, node, request_id, request) in io.requests {
-            self.schedule(delay, Event::Local { node, request_id, request });
+            self.schedule(delay, Event::ClientRequest { node, request_id, request });
         }
         for (delay, token) in io.timers {
             self.schedule(delay, Event::Timer(token));
@@ -341,11 +343,11 @@ impl<S: SystemUnderTest> World<S> {
         let (kind, node) = match &entry.event {
             Event::Request { to, .. } => (1, to.0),
             Event::Reply { to, .. } => (2, to.0),
-            Event::Failed { node, .. } => (3, node.0),
+            Event::CallFailed { node, .. } => (3, node.0),
             Event::Synced { node, .. } => (4, node.0),
             Event::DiskStalled { node, .. } => (5, node.0),
             Event::Wake { node, .. } => (6, node.0),
-            Event::Local { node, .. } => (7, node.0),
+            Event::ClientRequest { node, .. } => (7, node.0),
             Event::Timer(_) => (8, 0),
             Event::Fault(_) => (9, 0),
         };
@@ -357,11 +359,13 @@ impl<S: SystemUnderTest> World<S> {
             let line = match &entry.event {
                 Event::Request { from, to, request, .. } => format!("{to} <- {from}  {request:?}"),
                 Event::Reply { from, to, reply, .. } => format!("{to} <- {from}  {reply:?}"),
-                Event::Failed { node, to, .. } => format!("{node}'s call to {to} fails"),
+                Event::CallFailed { node, to, .. } => format!("{node}'s call to {to} fails"),
                 Event::Synced { node, count, .. } => format!("{node} has synced {count} records"),
                 Event::DiskStalled { node, .. } => format!("{node}'s disk is stalled"),
                 Event::Wake { node, .. } => format!("{node} wakes"),
-                Event::Local { node, request, .. } => format!("{node} <- client  {request:?}"),
+                Event::ClientRequest { node, request, .. } => {
+                    format!("{node} <- client  {request:?}")
+                }
                 Event::Timer(token) => format!("timer {token}"),
                 Event::Fault(fault) => format!("{fault:?}"),
             };
@@ -417,7 +421,7 @@ impl<S: SystemUnderTest> World<S> {
             // The node is down, so the connection is refused after one network delay.
             let delay = self.rng.between(self.plan.profile.delay.0, self.plan.profile.delay.1);
             if !self.cuts.contains(&(to, from)) {
-                self.schedule(delay, Event::Failed { node: from, incarnation, to, call });
+                self.schedule(delay, Event::CallFailed { node: from, incarnation, to, call });
             }
             return Ok(None);
         }
@@ -582,9 +586,9 @@ fn target_node<C: Core>(event: &Event<C>) -> Option<NodeId> {
     match event {
         Event::Request { to: node, .. }
         | Event::Reply { to: node, .. }
-        | Event::Failed { node, .. }
+        | Event::CallFailed { node, .. }
         | Event::Wake { node, .. }
-        | Event::Local { node, .. } => Some(*node),
+        | Event::ClientRequest { node, .. } => Some(*node),
         Event::Synced { .. } | Event::DiskStalled { .. } | Event::Timer(_) | Event::Fault(_) => {
             None
         }

@@ -11,6 +11,9 @@ use crate::{
     Slots, Value,
 };
 
+/// The estimated bytes that each entry of a page needs in addition to its value.
+pub(super) const PAGE_ENTRY_OVERHEAD: usize = 32;
+
 /// An acceptor's state for one slot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Entry {
@@ -96,9 +99,9 @@ impl AcceptorState {
         if ballot < self.promised {
             return None;
         }
-        let new = ballot > self.promised;
+        let is_new = ballot > self.promised;
         self.promised = ballot;
-        Some(new)
+        Some(is_new)
     }
 
     /// Returns one page of the values accepted in `from` and later slots, and the start of the next
@@ -117,7 +120,7 @@ impl AcceptorState {
             if !page.is_empty() && bytes + entry.value.len() > max_page_bytes {
                 return (page, Some(slot));
             }
-            bytes += entry.value.len() + 32;
+            bytes += entry.value.len() + PAGE_ENTRY_OVERHEAD;
             let Entry { ballot, value, is_chosen } = entry.clone();
             page.push(AcceptedValue { slot, ballot, value, is_chosen });
         }

@@ -41,6 +41,7 @@ pub(super) struct Election {
     rng: Rng,
     /// The highest round seen in any message.
     pub(super) highest_round: u64,
+    /// The ballot of the last known leader, which may be this node.
     pub(super) following: Option<Ballot>,
     /// The last time the leader answered a probe and reported itself healthy.
     pub(super) last_leader_contact: Option<Time>,
@@ -56,6 +57,7 @@ pub(super) struct Election {
     pub(super) pre_vote: Option<PreVote>,
     /// Failed `Prepare` calls, to be sent again at the next tick.
     pub(super) prepares_to_retry: Vec<(NodeId, Slot)>,
+    /// Unanswered `Prepare` calls, each with its acceptor and the first slot of the requested page.
     pub(super) pending_prepares: Vec<(CallId, NodeId, Slot)>,
     pub(super) is_disk_healthy: bool,
     pub(super) campaigns: u64,
@@ -227,11 +229,10 @@ impl Paxos {
             Role::Leader(leader) => {
                 // A leader has no election deadline; this check runs with its heartbeats.
                 let is_behind = self.acceptor.committed < leader.start;
-                if self.election.last_commit_progress.0 != self.acceptor.committed || !is_behind {
+                let (last_committed, advanced_at) = self.election.last_commit_progress;
+                if last_committed != self.acceptor.committed || !is_behind {
                     self.election.last_commit_progress = (self.acceptor.committed, now);
-                } else if now.since(self.election.last_commit_progress.1)
-                    > self.config.stall_timeout
-                {
+                } else if now.since(advanced_at) > self.config.stall_timeout {
                     self.step_down(RoleChangeReason::CatchUpStalled, fx);
                     self.campaign(now, fx);
                 }

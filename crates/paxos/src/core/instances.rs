@@ -61,28 +61,26 @@ impl Paxos {
         value: Bytes,
         fx: &mut Fx,
     ) {
-        let reply = match () {
-            () if self.config.mode != Mode::Explicit => LocalReply::Error(RequestError::Malformed),
-            () if value.len() > MAX_VALUE || slot > Slot::MAX => {
-                LocalReply::Error(RequestError::TooLarge)
+        let reply = if self.config.mode != Mode::Explicit {
+            LocalReply::Error(RequestError::Malformed)
+        } else if value.len() > MAX_VALUE || slot > Slot::MAX {
+            LocalReply::Error(RequestError::TooLarge)
+        } else if slot < self.acceptor.floor
+            || self.acceptor.chosen(slot).is_some()
+            || self.instances.pending.contains_key(&slot)
+        {
+            LocalReply::Started
+        } else if self.instances.pending.len() >= self.config.max_undecided_slots {
+            LocalReply::Error(RequestError::Busy)
+        } else {
+            self.instances.observe_slot(slot);
+            let value = Value::Data(value);
+            let pending = PendingStart { value, forward_call: None, retry_at: Time::ZERO };
+            self.instances.pending.insert(slot, pending);
+            if self.election.leader().is_none() && self.role.ballot().is_none() {
+                self.election.shorten_timeout(now);
             }
-            () if slot < self.acceptor.floor || self.acceptor.chosen(slot).is_some() => {
-                LocalReply::Started
-            }
-            () if self.instances.pending.contains_key(&slot) => LocalReply::Started,
-            () if self.instances.pending.len() >= self.config.max_undecided_slots => {
-                LocalReply::Error(RequestError::Busy)
-            }
-            () => {
-                self.instances.observe_slot(slot);
-                let value = Value::Data(value);
-                let pending = PendingStart { value, forward_call: None, retry_at: Time::ZERO };
-                self.instances.pending.insert(slot, pending);
-                if self.election.leader().is_none() && self.role.ballot().is_none() {
-                    self.election.shorten_timeout(now);
-                }
-                LocalReply::Started
-            }
+            LocalReply::Started
         };
         fx.reply_immediately(responder, reply);
     }

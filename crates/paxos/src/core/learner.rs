@@ -6,7 +6,7 @@
 
 use protocol::{NodeId, PeerReply, Responder, mutants};
 
-use super::{AcceptorState, Entry, Fx, Paxos, Role};
+use super::{AcceptorState, Entry, Fx, Paxos, Role, acceptor::PAGE_ENTRY_OVERHEAD};
 use crate::{
     Ballot, Fetch, FetchReply, Ignored, LocalReply, Mode, Output, Record, Slot, Value, Watermark,
 };
@@ -168,7 +168,7 @@ impl Paxos {
             if !chosen.is_empty() && bytes + entry.value.len() > self.config.max_page_bytes {
                 break;
             }
-            bytes += entry.value.len() + 32;
+            bytes += entry.value.len() + PAGE_ENTRY_OVERHEAD;
             chosen.push((slot, entry.value.clone()));
         }
         let (committed, floor) = (self.acceptor.committed, self.acceptor.floor);
@@ -186,8 +186,9 @@ impl Paxos {
         if !self.catch_up.finish_fetch(origin.call()) {
             return self.ignore(Ignored::Unsolicited, fx);
         }
-        let new = |slot: Slot| slot >= self.acceptor.floor && self.acceptor.chosen(slot).is_none();
-        let has_new_values = reply.chosen.iter().any(|(slot, _)| new(*slot));
+        let is_new =
+            |slot: Slot| slot >= self.acceptor.floor && self.acceptor.chosen(slot).is_none();
+        let has_new_values = reply.chosen.iter().any(|(slot, _)| is_new(*slot));
         for (slot, value) in &reply.chosen {
             self.learn(*slot, value, fx);
         }

@@ -62,9 +62,9 @@ impl Votes {
     pub fn insert<R>(&mut self, members: &Members, origin: &PeerReply<R>) -> bool {
         let Some(position) = members.position(origin.from()) else { return false };
         let bit = 1 << position;
-        let new = self.0 & bit == 0;
+        let is_new = self.0 & bit == 0;
         self.0 |= bit;
-        new
+        is_new
     }
 
     /// Adds `node` without a reply. Only a mutant calls this; see `protocol::mutants`.

@@ -169,7 +169,7 @@ impl Paxos {
             bytes += command.len();
             count += 1;
         }
-        let packed = batch::pack(BatchIter { queue: queue.iter().take(count), remaining: count });
+        let packed = batch::pack(queue.iter().take(count).map(|(command, _)| command));
         self.replication.queue_bytes -= bytes;
         self.replication.last_batch_len = count;
         self.replication.batches.0 += 1;
@@ -385,29 +385,6 @@ fn reply_error(waiter: Waiter, error: RequestError, fx: &mut Fx) {
     let (Waiter::Append(responder) | Waiter::Propose(responder)) = waiter;
     fx.reply_immediately(responder, LocalReply::Error(error));
 }
-
-/// An exact-size iterator over the first commands of the queue, for [`batch::pack`].
-#[derive(Clone)]
-struct BatchIter<'a> {
-    queue: std::iter::Take<std::collections::vec_deque::Iter<'a, (Bytes, Waiter)>>,
-    remaining: usize,
-}
-
-impl<'a> Iterator for BatchIter<'a> {
-    type Item = &'a Bytes;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let (command, _) = self.queue.next()?;
-        self.remaining -= 1;
-        Some(command)
-    }
-
-    fn size_hint(&self) -> (usize, Option<usize>) {
-        (self.remaining, Some(self.remaining))
-    }
-}
-
-impl ExactSizeIterator for BatchIter<'_> {}
 
 /// The state of fetching chosen values that this node has missed, one page at a time.
 #[derive(Debug, Default)]

@@ -20,7 +20,7 @@ fn data() -> Value {
 #[test]
 fn records_match_golden_bytes() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/records.txt");
-    golden.section("a version byte, then the record; a value is nothing or a batch of commands");
+    golden.section("a version byte, then the record; a value is a no-op or a batch of commands");
     let (ballot, slot, committed) = (ballot(), Slot(70_000), Slot(5));
     let values = [
         Record::Promised { ballot },
@@ -73,9 +73,9 @@ fn peer_messages_match_golden_bytes() {
         "probe" => Request::Probe(_),
         "fetch" => Request::Fetch(_),
         "forward" => Request::Forward(_),
-        "local" => Request::Append(_) | Request::Propose(_) | Request::ReadBarrier | Request::ReadIndex(_)
-            | Request::Start(..) | Request::Fate(_) | Request::Done(_) | Request::Bounds
-            | Request::Compact(_) | Request::Install(_) | Request::Status,
+        "local" => Request::Append(_) | Request::Propose(_) | Request::ReadBarrier
+            | Request::ReadIndex(_) | Request::Start(..) | Request::Fate(_) | Request::Done(_)
+            | Request::Bounds | Request::Compact(_) | Request::Install(_) | Request::Status,
     );
     golden.add_messages(&requests, (name, &all[..requests.len()]));
     golden.section("replies");
@@ -106,12 +106,12 @@ fn peer_messages_match_golden_bytes() {
         "promise" => Reply::Promise(_),
         "nack" => Reply::Nack(_),
         "accepted" => Reply::Accepted(_),
-        "beat" => Reply::HeartbeatReply(_),
-        "pulse" => Reply::ProbeReply(_),
-        "fetched" => Reply::FetchReply(_),
+        "heartbeat reply" => Reply::HeartbeatReply(_),
+        "probe reply" => Reply::ProbeReply(_),
+        "fetch reply" => Reply::FetchReply(_),
         "chosen" => Reply::ForwardReply(ForwardReply::Chosen(..)),
         "forgotten" => Reply::ForwardReply(ForwardReply::Forgotten(_)),
-        "elsewhere" => Reply::ForwardReply(ForwardReply::NotLeader(_)),
+        "not leader" => Reply::ForwardReply(ForwardReply::NotLeader(_)),
         "local" => Reply::LocalReply(_),
     );
     golden.add_messages(&replies, (name, &all[..replies.len()]));

@@ -1,4 +1,6 @@
 //! Scripted scenarios for a group of cores, in simulated time.
+//!
+//! Min is the lowest slot that is not forgotten, and Max the highest slot seen.
 
 use std::{
     collections::BTreeSet,
@@ -58,8 +60,8 @@ impl Scenario {
         self.submit(node, Request::Start(Slot(slot), value));
     }
 
-    fn inject(&mut self, inject: &Fault) {
-        self.world.inject(inject);
+    fn inject(&mut self, fault: &Fault) {
+        self.world.inject(fault);
     }
 
     fn partition(&mut self, groups: &[&[u16]]) {
@@ -420,11 +422,9 @@ fn depose_leaders(scenario: &mut Scenario, rounds: u64) {
         if live_count < 3 || scenario.rng.chance(300) {
             let node = NodeId(1 + scenario.rng.below(5) as u16);
             scenario.inject(&Fault::Restart(node));
-            (1..=5).for_each(|node| {
-                if live_count < 3 {
-                    scenario.inject(&Fault::Restart(NodeId(node)))
-                }
-            });
+            if live_count < 3 {
+                (1..=5).for_each(|node| scenario.inject(&Fault::Restart(NodeId(node))));
+            }
         }
         if scenario.rng.chance(400) {
             scenario.inject(&Fault::Heal);

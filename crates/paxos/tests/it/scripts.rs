@@ -14,8 +14,7 @@ use sim::ScriptRunner;
 /// Returns whether a message is routine traffic, which is hidden until a script runs
 /// `show heartbeats`.
 fn is_hidden(text: &str) -> bool {
-    const PREFIXES: [&str; 7] =
-        ["Heartbeat", "Beat(", "Probe", "Pulse", "Ignored(AlreadyChosen)", "Role", "Told(Noted)"];
+    const PREFIXES: [&str; 4] = ["Heartbeat", "Probe", "Ignored(AlreadyChosen)", "RoleChanged"];
     PREFIXES.iter().any(|prefix| text.starts_with(prefix))
 }
 
@@ -29,14 +28,13 @@ fn abbreviate(text: &str) -> String {
         ("Accepted(Accepted {", "Accepted {"),
         ("Nack(Nack {", "Nack {"),
         ("Heartbeat(Heartbeat {", "Heartbeat {"),
-        ("Beat(Beat {", "Beat {"),
+        ("HeartbeatReply(HeartbeatReply {", "HeartbeatReply {"),
         ("Fetch(Fetch {", "Fetch {"),
-        ("Fetched(Fetched {", "Fetched {"),
+        ("FetchReply(FetchReply {", "FetchReply {"),
         ("Forward(Forward {", "Forward {"),
-        ("Outcome(Chosen(", "Outcome(Chosen ("),
         ("NodeId(", "(n"),
         (" })", " }"),
-        (", callers: []", ""),
+        (", responders: []", ""),
         ("[b\"", "[\""),
     ] {
         text = text.replace(long, short);
@@ -83,13 +81,9 @@ impl PaxosScript {
             self.runner.wake(node, Duration::from_millis(1));
             // Only pre-vote messages are delivered automatically.
             self.runner.drop_messages(true, |_, to, text| {
-                text.starts_with("Probe") && Some(to) == without
+                text.starts_with("Probe(") && Some(to) == without
             });
-            while self
-                .runner
-                .deliver(|_, _, text| text.starts_with("Probe") || text.starts_with("Pulse"))
-            {
-            }
+            while self.runner.deliver(|_, _, text| text.starts_with("Probe")) {}
         }
     }
 
@@ -98,7 +92,7 @@ impl PaxosScript {
             "cluster" => self.cluster(command),
             "start" | "propose" | "read" | "compact" | "done" => self.submit(command),
             "deliver" | "drop" => self.deliver_or_drop(command),
-            "say" | "reply" => self.inject(command),
+            "send" | "reply" => self.inject(command),
             _ => self.control_node(command),
         }
     }
@@ -106,7 +100,7 @@ impl PaxosScript {
     fn cluster(&mut self, command: &Command) -> Result<(), Box<dyn Error>> {
         let mut args = command.consume_args();
         self.nodes = args.take_key("nodes").map_or(Ok(3), str::parse)?;
-        if args.take_key("door") == Some("log") {
+        if args.take_key("mode") == Some("append") {
             self.mode = Mode::Append;
         }
         if let Some(trailing) = args.take_key("trailing") {
@@ -151,7 +145,7 @@ impl PaxosScript {
     fn control_node(&mut self, command: &Command) -> Result<(), Box<dyn Error>> {
         let mut args = command.consume_args();
         if command.name == "show" {
-            self.runner.set_hidden(|text| text.starts_with("Probe") || text.starts_with("Pulse"));
+            self.runner.set_hidden(|text| text.starts_with("Probe"));
             return Ok(());
         }
         let node = NodeId(next_number(&mut args)? as u16);
@@ -172,10 +166,10 @@ impl PaxosScript {
                 self.start_node(node);
                 self.runner.wake(node, Duration::ZERO);
             }
-            "slow-disk" => self.runner.set_auto_sync(node, false),
-            "quick-disk" => self.runner.set_auto_sync(node, true),
+            "manual-sync" => self.runner.set_auto_sync(node, false),
+            "auto-sync" => self.runner.set_auto_sync(node, true),
             "sync" => self.runner.sync(node),
-            "ledger" => {
+            "state" => {
                 let line = self.runner.core(node).map_or_else(
                     || format!("{node} is down"),
                     |core| {
@@ -203,14 +197,13 @@ impl PaxosScript {
     }
 
     /// Delivers or drops matching messages, as in `deliver Accept from=1 to=2`, `deliver all` or
-    /// `drop from=1`.
+    /// `drop from=1`. With `notify=no`, the caller is not told that its call failed.
     fn deliver_or_drop(&mut self, command: &Command) -> Result<(), Box<dyn Error>> {
         let mut args = command.consume_args();
         let from: Option<u16> = args.take_key("from").map(str::parse).transpose()?;
         let to: Option<u16> = args.take_key("to").map(str::parse).transpose()?;
         let slot = args.take_key("slot").map(|slot| format!("slot: {slot},"));
-        let notify_caller =
-            args.take_key("told").is_none_or(|notify_caller| notify_caller == "yes");
+        let notify_caller = args.take_key("notify").is_none_or(|value| value == "yes");
         let is_duplicated = args.take_key("copies").is_some();
         let kind = args.next_pos();
         let filter = |sender: NodeId, receiver: NodeId, text: &str| {
@@ -255,7 +248,7 @@ impl PaxosScript {
         if command.name == "reply" {
             let reply: Reply = match fields[2] {
                 "accepted" => Accepted { ballot, slot, committed: Slot(0) }.into(),
-                "fetched" => {
+                "fetch" => {
                     let (committed, floor) = (Slot(0), Slot(0));
                     let chosen = vec![(slot, value)];
                     paxos::FetchReply { chosen, committed, floor, snapshot: None }.into()

@@ -162,7 +162,7 @@ async fn check_instance_api(network: Arc<dyn Network>) {
     // Starting a decided slot does not change its value.
     cluster.start_instance(1, 7, "another").await;
     assert_eq!(cluster.wait_decided(7).await, "seven");
-    let reply = cluster.call(1, Request::Append(Bytes::from("where?"))).await;
+    let reply = cluster.call(1, Request::Append(Bytes::from("command"))).await;
     let is_rejected =
         matches!(reply, LocalReply::Error(RequestError::Malformed | RequestError::NotLeader(_)));
     assert!(is_rejected, "Append must fail in Explicit mode: {reply:?}");
@@ -178,7 +178,7 @@ async fn check_instance_api(network: Arc<dyn Network>) {
     for node in 1..=2 {
         assert_eq!(cluster.call(node, Request::Done(Slot(1))).await, LocalReply::Ack);
     }
-    assert_eq!(cluster.wait_decided(0).await, "n3 still needs slot 0", "the third still needs it");
+    assert_eq!(cluster.wait_decided(0).await, "zero", "n3 still needs slot 0");
     assert_eq!(cluster.call(3, Request::Done(Slot(2))).await, LocalReply::Ack);
     wait_until("the first two slots are forgotten", async || {
         let mut floors = Vec::new();
@@ -198,8 +198,8 @@ async fn check_instance_api(network: Arc<dyn Network>) {
     assert_eq!(cluster.wait_decided(7).await, "seven");
     assert_eq!(cluster.wait_decided(2).await, "by a majority");
     assert_eq!(cluster.fate(2, 1).await, Fate::Forgotten, "still forgotten after the restart");
-    cluster.start_instance(3, 8, "after all that").await;
-    assert_eq!(cluster.wait_decided(8).await, "after all that");
+    cluster.start_instance(3, 8, "after restart").await;
+    assert_eq!(cluster.wait_decided(8).await, "after restart");
     for node in (1..=3).map(NodeId) {
         cluster.stop(node).await;
     }

@@ -128,9 +128,9 @@ impl<C: Core> SimNode<C> {
         now: Time,
         from: NodeId,
         call: CallId,
-        on_reply: C::Reply,
+        reply: C::Reply,
     ) -> bool {
-        self.step_with_twin(now, on_reply, |raw_node, now, reply| {
+        self.step_with_twin(now, reply, |raw_node, now, reply| {
             raw_node.on_reply(now, from, call, reply)
         })
     }
@@ -143,8 +143,8 @@ impl<C: Core> SimNode<C> {
         self.step_with_twin(now, lsn, RawNode::on_durable)
     }
 
-    pub(super) fn on_disk_health(&mut self, now: Time, on_disk_health: bool) -> bool {
-        self.step_with_twin(now, on_disk_health, RawNode::on_disk_health)
+    pub(super) fn on_disk_health(&mut self, now: Time, is_healthy: bool) -> bool {
+        self.step_with_twin(now, is_healthy, RawNode::on_disk_health)
     }
 
     /// Wakes the core if its deadline has passed.
@@ -238,8 +238,8 @@ const TWIN_PER_MILLE: u64 = 40;
 
 impl<S: SystemUnderTest> World<S> {
     /// Injects `fault` at the current time.
-    pub fn inject(&mut self, inject: &Fault) {
-        match inject {
+    pub fn inject(&mut self, fault: &Fault) {
+        match fault {
             Fault::Crash(node) => self.crash(*node),
             Fault::Restart(node) => self.restart(*node),
             Fault::CrashAll => {
@@ -374,7 +374,7 @@ impl<S: SystemUnderTest> World<S> {
                 let incarnation = self.nodes.get(&node).map_or(0, |state| state.incarnation);
                 self.outstanding.insert((node, incarnation, call), (to, self.now));
                 let timeout = self.plan.profile.call_timeout;
-                self.schedule(timeout, Event::Failed { node, incarnation, to, call });
+                self.schedule(timeout, Event::CallFailed { node, incarnation, to, call });
                 for delay in self.delivery_delays(node, to) {
                     if self.deaf.contains(&to) {
                         self.stats.dropped_by_deaf_node += 1;

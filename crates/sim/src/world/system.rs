@@ -15,7 +15,7 @@ pub trait SystemUnderTest {
     fn recover(&mut self, node: NodeId, seed: u64, records: Vec<Record<Self::Core>>) -> Self::Core;
 
     /// Called for each output of `node`. Use `io` to react as the application would.
-    fn on_output(&mut self, node: NodeId, on_output: Output<Self::Core>, io: &mut Io<Self::Core>);
+    fn on_output(&mut self, node: NodeId, output: Output<Self::Core>, io: &mut Io<Self::Core>);
 
     /// Called for each reply to a client request.
     fn on_reply(&mut self, request_id: u64, reply: Reply<Self::Core>, io: &mut Io<Self::Core>);

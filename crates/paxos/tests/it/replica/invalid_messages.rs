@@ -16,53 +16,33 @@ fn extreme_watermark(number: u64) -> Watermark {
 
 /// Returns peer requests with `number` as their slots and rounds.
 fn requests(number: u64) -> Vec<Request> {
-    let (message_ballot, slot) = (ballot(number, N2), Slot(number));
+    let (ballot, slot) = (ballot(number, N2), Slot(number));
     let (watermark, done) = (extreme_watermark(number), vec![(N1, slot), (N2, slot), (N3, slot)]);
     let huge = Value::Data(Bytes::from(vec![0; 5 << 20]));
     vec![
-        Request::Prepare(Prepare { ballot: message_ballot, from: slot }),
-        Request::Prepare(Prepare { ballot: ballot(7, N1), from: slot }),
-        Request::Accept(Accept {
-            ballot: message_ballot,
-            slot,
-            value: value("x"),
-            watermark: watermark.clone(),
-        }),
-        Request::Accept(Accept {
-            ballot: message_ballot,
-            slot,
-            value: huge,
-            watermark: watermark.clone(),
-        }),
-        Request::Heartbeat(Heartbeat { ballot: message_ballot, watermark, read_seq: number, done }),
+        Request::Prepare(Prepare { ballot, from: slot }),
+        Request::Prepare(Prepare { ballot: super::ballot(7, N1), from: slot }),
+        Request::Accept(Accept { ballot, slot, value: value("x"), watermark: watermark.clone() }),
+        Request::Accept(Accept { ballot, slot, value: huge, watermark: watermark.clone() }),
+        Request::Heartbeat(Heartbeat { ballot, watermark, read_seq: number, done }),
         Request::Fetch(paxos::Fetch { from: slot }),
         Request::Forward(Forward { slot, value: value("x") }),
     ]
 }
 
 fn replies(number: u64) -> Vec<Reply> {
-    let (message_ballot, slot) = (ballot(number, N2), Slot(number));
+    let (ballot, slot) = (ballot(number, N2), Slot(number));
     let committed = slot;
     let done = vec![(N2, slot)];
-    let accepted = vec![accepted_value(number, message_ballot, "x")];
+    let accepted = vec![accepted_value(number, ballot, "x")];
     vec![
-        Promise { ballot: message_ballot, committed, accepted: accepted.clone(), next_page: None }
-            .into(),
-        Promise { ballot: message_ballot, committed: Slot(0), accepted, next_page: Some(slot) }
-            .into(),
-        paxos::Accepted { ballot: message_ballot, slot, committed }.into(),
-        HeartbeatReply {
-            ballot: message_ballot,
-            read_seq: number,
-            committed,
-            is_disk_healthy: false,
-            done,
-        }
-        .into(),
+        Promise { ballot, committed, accepted: accepted.clone(), next_page: None }.into(),
+        Promise { ballot, committed: Slot(0), accepted, next_page: Some(slot) }.into(),
+        paxos::Accepted { ballot, slot, committed }.into(),
+        HeartbeatReply { ballot, read_seq: number, committed, is_disk_healthy: false, done }.into(),
         Nack { promised: Ballot::NONE, committed, chosen: Some((slot, value("x"))) }.into(),
-        Nack { promised: message_ballot, committed, chosen: None }.into(),
-        ProbeReply { ballot: message_ballot, healthy_leader: Some(message_ballot), committed }
-            .into(),
+        Nack { promised: ballot, committed, chosen: None }.into(),
+        ProbeReply { ballot, healthy_leader: Some(ballot), committed }.into(),
         FetchReply {
             chosen: vec![(slot, value("x"))],
             committed,

@@ -11,9 +11,9 @@ fn p1a_acceptor_rejects_only_ballots_below_promise() {
     let nack = expect_nack(node.call(Some(N2), accept(ballot(5, N2), 0, "low")));
     assert_eq!(nack.promised, ballot(5, N3));
     for round in [5, 6] {
-        let message_ballot = ballot(round, N3);
-        let vote = Accepted { ballot: message_ballot, slot: Slot(round), committed: Slot(0) };
-        assert_eq!(node.call(Some(N3), accept(message_ballot, round, "v")), Some(vote.into()));
+        let ballot = ballot(round, N3);
+        let vote = Accepted { ballot, slot: Slot(round), committed: Slot(0) };
+        assert_eq!(node.call(Some(N3), accept(ballot, round, "v")), Some(vote.into()));
     }
     assert_eq!(node.core().acceptor().promised(), ballot(6, N3), "a vote implies a promise");
 }
@@ -41,12 +41,11 @@ fn promise_reports_highest_vote_per_slot() {
 /// The order in which the promises arrive must not matter.
 #[test]
 fn p2c_leader_proposes_value_of_highest_vote() {
-    for is_swapped in [false, true] {
+    let (old, new) = ((ballot(1, N2), "old"), (ballot(2, N3), "new"));
+    for ((own_ballot, own_value), (peer_ballot, peer_value)) in [(old, new), (new, old)] {
         let mut node = Harness::new(Mode::Append);
-        let own = if is_swapped { (ballot(2, N3), "new") } else { (ballot(1, N2), "old") };
-        let other = if is_swapped { (ballot(1, N2), "old") } else { (ballot(2, N3), "new") };
-        node.call(Some(own.0.node), accept(own.0, 0, own.1));
-        node.become_leader(vec![accepted_value(0, other.0, other.1)]);
+        node.call(Some(own_ballot.node), accept(own_ballot, 0, own_value));
+        node.become_leader(vec![accepted_value(0, peer_ballot, peer_value)]);
         assert_eq!(node.proposals(), [(Slot(0), value("new"))]);
     }
 }
