@@ -144,10 +144,10 @@ fn every_request_error_has_descriptive_message() {
 #[test]
 fn join_evicts_long_silent_idle_servers() {
     let mut harness = Harness::new();
-    for number in 1..=viewservice::MAX_SERVERS as u16 {
+    for number in 1..=MAX_SERVERS as u16 {
         harness.start_empty(number);
     }
-    assert_eq!(harness.try_join(100), Err(viewservice::RequestError::TooManyServers));
+    assert_eq!(harness.try_join(100), Err(RequestError::TooManyServers));
     harness.advance(20_000);
     assert!(harness.try_join(100).is_ok(), "{} should replace an evicted server", node(100));
 }

@@ -142,11 +142,18 @@ fn out_of_order_chunks_are_rejected() {
     assert_eq!((backup.core().state().len(), backup.core().state().sessions().len()), (4, 3));
 }
 
+/// Asserts that a backup at `position` rejects `bad` without effect and then accepts `good`.
+fn assert_limit(position: usize, limit: &str, good: Vec<Item>, bad: Vec<Item>) {
+    let mut backup = backup_at(position);
+    let (before, next) = (backup.core().state().clone(), position as u64 + 1);
+    assert_eq!(backup.deliver_items(next, bad), Err(ForwardError::Malformed), "{limit}");
+    assert_eq!(backup.core().state(), &before, "{limit}: nothing has changed");
+    let up_to = Position(position as u64 + good.len() as u64);
+    assert_eq!(backup.deliver_items(next, good), Ok(up_to), "{limit}");
+}
+
 #[test]
-fn forward_limits_are_exact() {
-    let pair = |key, value| (bytes_of_len(key), bytes_of_len(value));
-    let keys = |pairs| Item::Keys { pairs, up_to: None };
-    let rows = |count: u64| Item::Sessions { rows: (1..=count).map(row).collect(), up_to: None };
+fn batch_and_command_limits_are_exact() {
     let probes = |count| vec![Item::Probe; count];
     // Probes alone must reach the item limit before the byte limit.
     let full = MAX_BATCH_BYTES / Item::Probe.size();
@@ -154,8 +161,8 @@ fn forward_limits_are_exact() {
     let half = apply_item(Command::Put(b("k"), bytes_of_len(MAX_BATCH_BYTES / 2)));
     let remaining = MAX_BATCH_BYTES - half.size() - Item::Probe.size();
     let filler = |bytes: usize| apply_item(Command::Put(b("k"), bytes_of_len(bytes - 1)));
-    // The stream positions after which each kind of item is valid.
-    let (at_start, in_keys, in_sessions, after_transfer) = (0, 1, 2, 4);
+    // The stream position at which the state is complete and session 1 is open.
+    let after_transfer = 4;
     for (position, limit, good, bad) in [
         (after_transfer, "items", probes(MAX_BATCH_ITEMS), probes(MAX_BATCH_ITEMS + 1)),
         (
@@ -186,6 +193,19 @@ fn forward_limits_are_exact() {
             vec![apply_item(Command::Delete(bytes_of_len(MAX_KEY)))],
             vec![apply_item(Command::Delete(bytes_of_len(MAX_KEY + 1)))],
         ),
+    ] {
+        assert_limit(position, limit, good, bad);
+    }
+}
+
+#[test]
+fn chunk_limits_are_exact() {
+    let pair = |key, value| (bytes_of_len(key), bytes_of_len(value));
+    let keys = |pairs| Item::Keys { pairs, up_to: None };
+    let rows = |count: u64| Item::Sessions { rows: (1..=count).map(row).collect(), up_to: None };
+    // The stream positions after which each kind of chunk is valid.
+    let (at_start, in_keys, in_sessions) = (0, 1, 2);
+    for (position, limit, good, bad) in [
         (
             in_keys,
             "a pair in a chunk",
@@ -217,12 +237,7 @@ fn forward_limits_are_exact() {
             vec![Item::Begin { sessions_opened: u64::MAX, clock: 1 }],
         ),
     ] {
-        let mut backup = backup_at(position);
-        let (before, next) = (backup.core().state().clone(), position as u64 + 1);
-        assert_eq!(backup.deliver_items(next, bad), Err(ForwardError::Malformed), "{limit}");
-        assert_eq!(backup.core().state(), &before, "{limit}: nothing has changed");
-        let up_to = Position(position as u64 + good.len() as u64);
-        assert_eq!(backup.deliver_items(next, good), Ok(up_to), "{limit}");
+        assert_limit(position, limit, good, bad);
     }
 }
 

@@ -227,49 +227,8 @@ impl SimCluster {
     /// Applies `step` and records any violations.
     pub fn apply(&mut self, step: Step) {
         match step {
-            Step::Restart { node, keeps_disk } => {
-                let old = self.server_mut(node).clone();
-                let (last_write, incarnations_on_disk) = if keeps_disk {
-                    (old.last_write, old.incarnations_on_disk)
-                } else {
-                    (0, Vec::new())
-                };
-                let restart_count = old.restart_count + 1;
-                self.restarts += 1;
-                let incarnation = old.incarnation.filter(|_| self.options.reuses_incarnation);
-                let inherited = incarnations_on_disk.clone();
-                *self.server_mut(node) = SimServer {
-                    restart_count,
-                    incarnation,
-                    last_write,
-                    incarnations_on_disk,
-                    inherited,
-                    ..SimServer::default()
-                };
-            }
-            Step::Adopt { node, view } => {
-                let incarnation = self.server_mut(node).incarnation.expect("a member has joined");
-                let process = self.server_mut(node);
-                process.is_backup_synced = false;
-                process.view = view;
-                match process.role(node) {
-                    // A new backup discards its state before the transfer.
-                    Some(Role::Backup) => {
-                        (process.last_write, process.incarnations_on_disk) = (0, Vec::new())
-                    }
-                    // The first primary starts with the complete, empty state.
-                    _ if process.incarnations_on_disk.is_empty() => {
-                        process.incarnations_on_disk = vec![incarnation]
-                    }
-                    _ => {}
-                }
-                let acks_early = self.options.acks_early;
-                let process = self.server_mut(node);
-                process.is_backup_synced = acks_early
-                    || process.view.backup.is_none() && !process.incarnations_on_disk.is_empty();
-                process.is_backup_synced &= process.role(node) == Some(Role::Primary);
-                self.send_ping(node);
-            }
+            Step::Restart { node, keeps_disk } => self.restart(node, keeps_disk),
+            Step::Adopt { node, view } => self.adopt(node, view),
             Step::Transfer { primary, backup } => {
                 let last_write = self.server_mut(primary).last_write;
                 let process = self.server_mut(backup);
@@ -300,6 +259,50 @@ impl SimCluster {
                 self.violations.insert(NO_LOST_WRITES);
             }
         }
+    }
+
+    /// Replaces the process of `node`, with or without its disk.
+    fn restart(&mut self, node: u16, keeps_disk: bool) {
+        let old = self.server_mut(node).clone();
+        let (last_write, incarnations_on_disk) =
+            if keeps_disk { (old.last_write, old.incarnations_on_disk) } else { (0, Vec::new()) };
+        let restart_count = old.restart_count + 1;
+        self.restarts += 1;
+        let incarnation = old.incarnation.filter(|_| self.options.reuses_incarnation);
+        let inherited = incarnations_on_disk.clone();
+        *self.server_mut(node) = SimServer {
+            restart_count,
+            incarnation,
+            last_write,
+            incarnations_on_disk,
+            inherited,
+            ..SimServer::default()
+        };
+    }
+
+    /// Lets `node` take its role in `view` and ping.
+    fn adopt(&mut self, node: u16, view: View) {
+        let incarnation = self.server_mut(node).incarnation.expect("a member has joined");
+        let process = self.server_mut(node);
+        process.is_backup_synced = false;
+        process.view = view;
+        match process.role(node) {
+            // A new backup discards its state before the transfer.
+            Some(Role::Backup) => {
+                (process.last_write, process.incarnations_on_disk) = (0, Vec::new())
+            }
+            // The first primary starts with the complete, empty state.
+            _ if process.incarnations_on_disk.is_empty() => {
+                process.incarnations_on_disk = vec![incarnation]
+            }
+            _ => {}
+        }
+        let acks_early = self.options.acks_early;
+        let process = self.server_mut(node);
+        process.is_backup_synced =
+            acks_early || process.view.backup.is_none() && !process.incarnations_on_disk.is_empty();
+        process.is_backup_synced &= process.role(node) == Some(Role::Primary);
+        self.send_ping(node);
     }
 
     /// Applies a step of the view service.
