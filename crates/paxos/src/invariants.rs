@@ -1,6 +1,6 @@
 //! Checks of the Paxos safety invariants, for simulations that can see every node's disk.
 //!
-//! Labels such as S1 refer to the table of invariants in `docs/architecture.md`.
+//! Each error starts with the name of an invariant that `docs/testing.md` defines.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,7 +65,7 @@ impl InvariantChecker {
     ///
     /// # Errors
     ///
-    /// If the ballot belongs to another node or incarnation (S4).
+    /// If the ballot belongs to another node or incarnation.
     pub fn check_prepare(
         &mut self,
         node: NodeId,
@@ -75,7 +75,7 @@ impl InvariantChecker {
         if ballot.node != node
             || *self.campaigns.entry(ballot).or_insert(incarnation) != incarnation
         {
-            return Err(format!("S4 ballot ownership: {node} reuses ballot {ballot}"));
+            return Err(format!("ballot ownership: {node} reuses ballot {ballot}"));
         }
         Ok(())
     }
@@ -84,16 +84,16 @@ impl InvariantChecker {
     ///
     /// # Errors
     ///
-    /// If a different value is chosen (S1), or none is (S7).
+    /// If a different value is chosen, or none is.
     pub fn check_decision(&self, node: NodeId, slot: Slot, value: &Value) -> Result<(), String> {
         match self.chosen.get(&slot) {
             Some((_, chosen)) if chosen == value => Ok(()),
             Some((ballot, chosen)) => Err(format!(
-                "S1 agreement: {node} decided {value:?} in slot {slot}, but {chosen:?} was chosen \
+                "agreement: {node} decided {value:?} in slot {slot}, but {chosen:?} was chosen \
                  at {ballot}"
             )),
             None => Err(format!(
-                "S7 quorum: {node} decided {value:?} in slot {slot} without a quorum of durable \
+                "quorum: {node} decided {value:?} in slot {slot} without a quorum of durable \
                  votes"
             )),
         }
@@ -120,20 +120,18 @@ impl InvariantChecker {
         };
         let previous = self.nodes.entry(node).or_insert_with(|| current.clone());
         if current.promised < previous.promised {
-            return Err(format!("S5 monotonic promise: {node} regressed to {}", current.promised));
+            return Err(format!("monotonic promise: {node} regressed to {}", current.promised));
         }
         let has_regressed = current.committed < previous.committed
             || current.floor < previous.floor
             || current.delivered < previous.delivered;
         if has_regressed {
-            return Err(format!(
-                "S11 stability: {node} regressed from {previous:?} to {current:?}"
-            ));
+            return Err(format!("stability: {node} regressed from {previous:?} to {current:?}"));
         }
         if current.floor > current.committed
             || current.delivered > current.committed.max(current.floor)
         {
-            return Err(format!("S12 order: {node} has {current:?}"));
+            return Err(format!("order: {node} has {current:?}"));
         }
         *previous = current;
         if let Role::Leader(leader) = paxos.role() {
@@ -144,7 +142,7 @@ impl InvariantChecker {
                     self.votes.get(&(last, leader.ballot)).map_or(0, |(_, voters)| voters.len());
                 if vote_count < self.majority {
                     return Err(format!(
-                        "S10 scoped watermark: {node} claims slot {last} at {} with {vote_count} \
+                        "scoped watermark: {node} claims slot {last} at {} with {vote_count} \
                          votes",
                         leader.ballot
                     ));
@@ -183,7 +181,7 @@ impl InvariantChecker {
             self.votes.entry((slot, ballot)).or_insert_with(|| (value.clone(), BTreeSet::new()));
         if first != value {
             return Err(format!(
-                "S3 one value per slot and ballot: slot {slot} at {ballot} has {first:?} and \
+                "one value per slot and ballot: slot {slot} at {ballot} has {first:?} and \
                  {value:?}"
             ));
         }
@@ -194,7 +192,7 @@ impl InvariantChecker {
                 if chosen != value && (ballot > *chosen_ballot || has_quorum) =>
             {
                 Err(format!(
-                    "S8 higher ballots agree: slot {slot} is {chosen:?} at {chosen_ballot}, \
+                    "higher ballots agree: slot {slot} is {chosen:?} at {chosen_ballot}, \
                      {node} voted {value:?} at {ballot}"
                 ))
             }
@@ -208,7 +206,7 @@ impl InvariantChecker {
                     .find(|(_, (other, _))| other != value);
                 if let Some(((_, other_ballot), (other, _))) = conflict {
                     return Err(format!(
-                        "S8 higher ballots agree: slot {slot} chose {value:?} at {ballot} despite \
+                        "higher ballots agree: slot {slot} chose {value:?} at {ballot} despite \
                          a vote for {other:?} at {other_ballot}"
                     ));
                 }
@@ -224,7 +222,7 @@ impl InvariantChecker {
 ///
 /// # Errors
 ///
-/// If the reply was sent too early (S9).
+/// If the reply was sent too early.
 pub fn check_reply_is_durable(
     node: NodeId,
     reply: &Reply,
@@ -245,7 +243,7 @@ pub fn check_reply_is_durable(
     if is_durable {
         Ok(())
     } else {
-        Err(format!("S9 persist before send: {node} sent {reply:?} before it was durable"))
+        Err(format!("persist before send: {node} sent {reply:?} before it was durable"))
     }
 }
 
@@ -253,7 +251,7 @@ pub fn check_reply_is_durable(
 ///
 /// # Errors
 ///
-/// If the request was sent too early (S9).
+/// If the request was sent too early.
 pub fn check_request_is_durable(
     node: NodeId,
     request: &Request,
@@ -261,7 +259,7 @@ pub fn check_request_is_durable(
 ) -> Result<(), String> {
     match request {
         Request::Prepare(prepare) if durable_promise(durable) < prepare.ballot => Err(format!(
-            "S9 persist before send: {node} sent Prepare before its own promise was durable"
+            "persist before send: {node} sent Prepare before its own promise was durable"
         )),
         _ => Ok(()),
     }

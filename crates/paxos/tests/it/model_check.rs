@@ -229,13 +229,13 @@ impl World {
         for raw_node in &self.raw_nodes {
             for (slot, entry) in raw_node.core().acceptor().entries_from(Slot(0)) {
                 if entry.is_chosen && *chosen.entry(slot).or_insert(&entry.value) != &entry.value {
-                    return Err(format!("S1 agreement: two values in slot {slot}"));
+                    return Err(format!("agreement: two values in slot {slot}"));
                 }
             }
         }
         let longest = self.logs.iter().max_by_key(|log| log.len()).expect("nodes");
         if self.logs.iter().any(|log| !longest.starts_with(log)) {
-            return Err("S12 order: two logs differ".into());
+            return Err("order: two logs differ".into());
         }
         let (first, second) = (self.slot(FIRST), self.slot(SECOND));
         if second.is_some_and(|second| first.is_none_or(|first| second <= first)) {

@@ -53,7 +53,7 @@ fn run(seed: u64, mode: Mode) -> World<SimCluster> {
     world
 }
 
-/// Asserts that in `Explicit` mode each chosen value was started in its slot (S2).
+/// Asserts that in `Explicit` mode each chosen value was started in its slot.
 pub fn check_validity(world: &World<SimCluster>) {
     let cluster = &world.system;
     for (slot, value) in cluster.checker.decisions().filter(|_| cluster.mode == Mode::Explicit) {

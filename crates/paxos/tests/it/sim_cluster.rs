@@ -228,7 +228,7 @@ impl SystemUnderTest for SimCluster {
     }
 }
 
-/// Asserts that every chosen command was proposed (S2) and every acknowledged one was chosen
+/// Asserts that every chosen command was proposed and every acknowledged one was chosen
 /// exactly once.
 pub fn check_logs(world: &World<SimCluster>) {
     let cluster = &world.system;
@@ -241,7 +241,7 @@ pub fn check_logs(world: &World<SimCluster>) {
         }
     }
     for command in commands.keys() {
-        assert!(cluster.proposed.contains(command), "S2 validity: {command:?} was never proposed");
+        assert!(cluster.proposed.contains(command), "validity: {command:?} was never proposed");
     }
     for command in &cluster.acknowledged {
         assert_eq!(commands.get(command), Some(&1), "{command:?} was acknowledged");

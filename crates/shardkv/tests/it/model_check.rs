@@ -138,7 +138,7 @@ impl<'a> State<'a> {
                 })
                 .collect();
             if serving.len() > 1 {
-                return Err(format!("M1 one owner: {shard} is served by {} groups", serving.len()));
+                return Err(format!("single owner: {shard} is served by {} groups", serving.len()));
             }
             let kept = self.harness.groups.values().any(|group| {
                 group
@@ -146,7 +146,7 @@ impl<'a> State<'a> {
                     .any(|(shard_id, _, retired)| shard_id == shard && !retired.is_dropped)
             });
             if serving.is_empty() && !kept {
-                return Err(format!("M8 nothing lost: no group has a copy of {shard}"));
+                return Err(format!("no lost shards: no group has a copy of {shard}"));
             }
             let key = [b'0' + shard.0 as u8];
             let Some(served) = serving.first().and_then(|group| group.shard_for_key(&key)) else {
@@ -167,7 +167,7 @@ impl<'a> State<'a> {
                 if count > 1 || count == 0 && is_in_shard && self.acknowledged.contains(&token) {
                     let (token, value) = (char::from(token), String::from_utf8_lossy(value));
                     return Err(format!(
-                        "M7 exactly once: append {token:?} occurs {count} times in {value:?}"
+                        "exactly once: append {token:?} occurs {count} times in {value:?}"
                     ));
                 }
             }

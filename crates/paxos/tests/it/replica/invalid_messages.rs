@@ -84,7 +84,7 @@ fn extreme_numbers_cause_no_panic_or_hang() {
     }
 }
 
-/// Invariant S4: only the owner of a ballot may use it.
+/// Only the owner of a ballot may use it.
 #[test]
 fn ballot_of_another_node_is_ignored() {
     let mut node = Harness::new(Mode::Append);
