@@ -412,14 +412,14 @@ impl<C: Core> ScriptRunner<C> {
             Action::Output(output) => {
                 let description = format!("{output:?}");
                 if !(self.is_hidden)(&description) {
-                    self.print_line(format!("{node} puts out {description}"));
+                    self.print_line(format!("{node} outputs {description}"));
                 }
             }
             Action::TruncateLog(first_needed) => {
                 if let Some(state) = self.nodes.get_mut(&node) {
                     state.durable.retain(|(lsn, _)| *lsn >= first_needed);
                 }
-                self.print_line(format!("{node} forgets its records below {}", first_needed.0));
+                self.print_line(format!("{node} truncates its log below {}", first_needed.0));
             }
         }
     }
