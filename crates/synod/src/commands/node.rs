@@ -336,7 +336,10 @@ async fn report_role_changes(flags: &PbFlags, handle: ReplicaHandle) -> Infallib
             Some(_) => format!("is {:?} in {}", status.server.role, status.server.view),
             None if start.elapsed() < REGISTRATION_GRACE => continue,
             None => {
-                format!("is waiting: {}", unregistered_reason(NodeId(flags.id), &connections).await)
+                format!(
+                    "has not registered: {}",
+                    unregistered_reason(NodeId(flags.id), &connections).await
+                )
             }
         };
         if text != last_text {

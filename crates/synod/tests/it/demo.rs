@@ -103,6 +103,7 @@ fn pb_demo_passes_and_tampered_history_fails() {
     for mark in ["from the clients", "killed node 0", "is primary"] {
         assert!(history.contains(mark), "{mark} is not recorded");
     }
+    // Remove the last append from the final read of client 1, whose values start with "1.".
     let final_read = history.lines().rfind(|line| line.contains("client/001")).expect("a read");
     let mut forged: Value = serde_json::from_str(final_read).expect("an object");
     let appends = forged["result"].as_str().and_then(|value| value.rsplit_once("1."));
@@ -253,8 +254,11 @@ async fn unrecorded_write_fails_checks() {
     {
         unrecorded.put(key.into(), "other".into()).await.expect("written");
         let checks = verdict::run_checks(&recorder, &connections, 4).await;
-        let failed: Vec<_> =
-            checks.iter().filter(|check| check.2.is_err()).map(|check| check.0).collect();
+        let failed: Vec<_> = checks
+            .iter()
+            .filter(|(_, _, result)| result.is_err())
+            .map(|(name, ..)| *name)
+            .collect();
         assert_eq!(failed.join(" "), expected);
     }
 }

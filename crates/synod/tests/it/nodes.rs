@@ -159,7 +159,8 @@ fn full_disk_stops_node_without_data_loss() {
     assert_eq!(store.wait_for_exit(NODES[0]), Some(7));
     assert!(store.log(NODES[0]).contains("nothing acknowledged is lost"));
     store.kill(NODES[1]).unwrap();
-    store.start(NODES[0]).and_then(|()| store.start(NODES[2])).unwrap();
+    store.start(NODES[0]).unwrap();
+    store.start(NODES[2]).unwrap();
     for key in acknowledged {
         assert!(store.run_ok(&format!("get {key}")) == value, "{key}");
     }

@@ -32,7 +32,8 @@ const NODE_3: NodeId = NodeId(3);
 /// Starts a view service and servers 1 and 2, and waits until one is the backup of the other.
 pub(crate) fn start_pb_store(durable: bool) -> TestCluster {
     let mut store = TestCluster::unstarted(Topology::PrimaryBackup { durable }, 1);
-    store.start(SERVICE_NODE).and_then(|()| store.start(NODE_1)).unwrap();
+    store.start(SERVICE_NODE).unwrap();
+    store.start(NODE_1).unwrap();
     store.wait_for_status("node 1 is primary");
     store.start(NODE_2).unwrap();
     store.wait_for_status("healthy");
@@ -107,7 +108,8 @@ fn in_memory_data_survives_one_crash_but_not_two() {
             wait_for_view(&store, next + 1, survivor, "healthy")?;
         }
         assert_eq!(store.run_ok("get k"), "abab");
-        store.kill(NODE_1).and_then(|()| store.kill(NODE_2)).unwrap();
+        store.kill(NODE_1).unwrap();
+        store.kill(NODE_2).unwrap();
         NODES.iter().for_each(|node| store.start(*node).unwrap());
         store.wait_for_status("came back empty");
         assert_fails(&store.run("get k --timeout 1000"), 6, "not applied");
@@ -123,11 +125,13 @@ fn durable_store_survives_crash_of_all_nodes() {
     let rounds = if sim::is_soak() { 3 } else { 1 };
     for round in 0..rounds {
         store.run_ok(&format!("append k {round}"));
-        store.kill(NODE_1).and_then(|()| store.kill(NODE_2)).unwrap();
+        store.kill(NODE_1).unwrap();
+        store.kill(NODE_2).unwrap();
         store.wait_for_status("not serving: view ");
         let before = view_number(&store);
         if round == rounds / 2 {
-            store.kill(SERVICE_NODE).and_then(|()| store.start(SERVICE_NODE)).unwrap();
+            store.kill(SERVICE_NODE).unwrap();
+            store.start(SERVICE_NODE).unwrap();
         }
         // An empty server registers first and must not become primary.
         store.start(NODE_3).unwrap();
@@ -145,7 +149,8 @@ fn durable_store_survives_crash_of_all_nodes() {
         if round + 1 < rounds {
             store.kill(NODE_3).unwrap();
         }
-        store.start(NODE_1).and_then(|()| store.start(NODE_2)).unwrap();
+        store.start(NODE_1).unwrap();
+        store.start(NODE_2).unwrap();
         assert_eq!(store.run_ok("get k"), "012"[..=round]);
         store.wait_for_status("healthy");
     }
@@ -213,12 +218,16 @@ fn duplicate_server_waits_until_original_hangs() {
 /// Starts a view service that lists servers 1 to `count` and registers no other. It fails the first
 /// three requests for its status.
 async fn fake_view_service(count: usize) -> net::RunningNode {
-    let view_age = Duration::ZERO;
     let last_incarnation = Incarnation(1);
     let servers = (1..).map(NodeId).take(count).map(|node| {
         let server =
             Server { member: Member { node, incarnation: last_incarnation }, addr: "h:1".into() };
-        ServerStatus { server, since_last_ping: view_age, reported_view: None, role: Role::Idle }
+        ServerStatus {
+            server,
+            since_last_ping: Duration::ZERO,
+            reported_view: None,
+            role: Role::Idle,
+        }
     });
     let view = View::default();
     let servers = servers.collect();
@@ -227,19 +236,19 @@ async fn fake_view_service(count: usize) -> net::RunningNode {
         view,
         is_adopted: true,
         is_acknowledged: true,
-        view_age,
+        view_age: Duration::ZERO,
         last_incarnation,
         servers,
         outage: None,
     };
-    let mount = net::RpcService::from_fn(LIMITS, move |_, request: Request| {
+    let service = net::RpcService::from_fn(LIMITS, move |_, request: Request| {
         let is_ready = matches!(request, Request::Status)
             && status_requests.fetch_add(1, Ordering::Relaxed) >= 3;
         let refusal = Reply::Join(Err(RequestError::NodeIdInUse));
         std::future::ready(Ok(if is_ready { Reply::Status(status.clone()) } else { refusal }))
     });
     let listener = net::TcpNetwork.listen(&"127.0.0.1:0".into()).await.unwrap();
-    net::Server::new(1, SERVICE_NODE).mount(SERVICE, mount).start(listener)
+    net::Server::new(1, SERVICE_NODE).mount(SERVICE, service).start(listener)
 }
 
 #[tokio::test]
@@ -248,15 +257,18 @@ async fn unregistered_server_reports_reason() {
         let service = fake_view_service(count).await;
         let line = format!("pb --id {} --view {}", MAX_SERVERS + 1, service.addr);
         let mut server = BackgroundProcess::start(&mut command(&line));
-        let reasons = ["is waiting: cannot reach the view service", reason];
+        let reasons = ["has not registered: cannot reach the view service", reason];
         spawn_blocking(move || reasons.iter().for_each(|text| server.wait_for_output(text)))
             .await
             .unwrap();
     };
     tokio::join!(
-        check(MAX_SERVERS - 1, "is waiting: the view service has not replied yet"),
-        check(MAX_SERVERS, "is waiting: the limit of 64 servers is reached; stop an idle one"),
-        check(MAX_SERVERS + 1, "is waiting: another server with this id is alive at h:1"),
+        check(MAX_SERVERS - 1, "has not registered: the view service has not replied yet"),
+        check(
+            MAX_SERVERS,
+            "has not registered: the limit of 64 servers is reached; stop an idle one"
+        ),
+        check(MAX_SERVERS + 1, "has not registered: another server with this id is alive at h:1"),
     );
 }
 

@@ -60,7 +60,8 @@ fn verify_distinguishes_corruption_from_torn_tail() {
     file.write_all_at(&intact, 0).unwrap();
     file.write_all_at(b"torn", last["offset"].as_u64().unwrap()).unwrap();
     assert!(store.run_ok(&verify).contains("torn tail"));
-    store.start(NODES[0]).and_then(|()| store.start(NODES[1])).unwrap();
+    store.start(NODES[0]).unwrap();
+    store.start(NODES[1]).unwrap();
     assert_eq!(store.run_ok("get k"), "v");
 }
 
