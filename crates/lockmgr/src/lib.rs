@@ -64,7 +64,6 @@ pub mod client;
 pub mod command;
 pub mod leader;
 pub mod message;
-pub mod noun;
 pub mod policy;
 pub mod server;
 pub mod session;
@@ -73,13 +72,10 @@ pub mod table;
 
 pub use client::{Connections, Error};
 pub use command::{
-    Acquire, CancelReason, Command, Discipline, Grant, InvalidCommand, LockEvent, MAX_DURATION,
-    MAX_ENTRIES, MAX_OWNERS, MAX_REPORTED_EDGES, OwnerOptions, Refusal, Release, Reply, TableLimit,
-    WaitEdge, WaitPolicy,
-};
-pub use noun::{
-    LockSpec, MAX_LOCKS_PER_REQUEST, MAX_NAME_LEN, Mode, Name, Owner, RequestId, SeqNum,
-    StartTimestamp, Token,
+    Acquire, CancelReason, Command, Discipline, Grant, InvalidCommand, LockEvent, LockSpec,
+    MAX_DURATION, MAX_ENTRIES, MAX_LOCKS_PER_REQUEST, MAX_NAME_LEN, MAX_OWNERS, MAX_REPORTED_EDGES,
+    Mode, Name, Owner, OwnerOptions, Refusal, Release, Reply, RequestId, SeqNum, StartTimestamp,
+    TableLimit, Token, WaitEdge, WaitPolicy,
 };
 pub use policy::Policy;
 pub use session::{LockLoss, Session};

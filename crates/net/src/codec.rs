@@ -64,12 +64,12 @@ pub enum FrameError {
 
 /// A serializable value of any type.
 trait Encode: Send {
-    fn encode(&self, limit: u64, into: &mut Vec<u8>) -> Result<(), Malformed>;
+    fn encode(&self, limit: u64, dst: &mut Vec<u8>) -> Result<(), Malformed>;
 }
 
 impl<T: Serialize + Send> Encode for T {
-    fn encode(&self, limit: u64, into: &mut Vec<u8>) -> Result<(), Malformed> {
-        codec::encode_into(self, limit, into)
+    fn encode(&self, limit: u64, dst: &mut Vec<u8>) -> Result<(), Malformed> {
+        codec::encode_into(self, limit, dst)
     }
 }
 
@@ -197,16 +197,16 @@ impl Encoder<Response<Outgoing>> for ServerCodec {
     fn encode(
         &mut self,
         response: Response<Outgoing>,
-        into: &mut BytesMut,
+        dst: &mut BytesMut,
     ) -> Result<(), FrameError> {
         let header = |message| Response { request_id: response.request_id, message };
         let written = response.message.and_then(|reply| {
-            self.0.write_frame(&header(Ok(())), reply.0.body()?, into).map_err(|error| {
+            self.0.write_frame(&header(Ok(())), reply.0.body()?, dst).map_err(|error| {
                 let detail = format!("the reply does not fit a frame: {error}");
                 ServerError::new(io::ErrorKind::InvalidData, detail)
             })
         });
-        written.or_else(|error| self.0.write_frame(&header(Err(error)), &(), into))
+        written.or_else(|error| self.0.write_frame(&header(Err(error)), &(), dst))
     }
 }
 
@@ -236,17 +236,17 @@ impl Encoder<ClientMessage<Outgoing>> for ClientCodec {
     fn encode(
         &mut self,
         outgoing: ClientMessage<Outgoing>,
-        into: &mut BytesMut,
+        dst: &mut BytesMut,
     ) -> Result<(), FrameError> {
         match outgoing {
             ClientMessage::Request(Request { context, id, message }) => {
                 let header = ClientMessage::Request(Request { context, id, message: () });
-                self.0.write_frame(&header, message.0.body().map_err(io::Error::other)?, into)
+                self.0.write_frame(&header, message.0.body().map_err(io::Error::other)?, dst)
             }
             ClientMessage::Cancel { trace_context, request_id } => self.0.write_frame(
                 &ClientMessage::<()>::Cancel { trace_context, request_id },
                 &(),
-                into,
+                dst,
             ),
             _ => Err(FrameError::Io(io::ErrorKind::Unsupported.into())),
         }
@@ -270,18 +270,18 @@ impl Framer {
         &mut self,
         header: &dyn Encode,
         body: &dyn Encode,
-        into: &mut BytesMut,
+        dst: &mut BytesMut,
     ) -> Result<(), FrameError> {
         self.scratch.clear();
         header.encode(self.limit as u64, &mut self.scratch)?;
         body.encode((self.limit - self.scratch.len()) as u64, &mut self.scratch)?;
         let needed = HEADER_LEN + self.scratch.len();
-        into.reserve(needed); // May reclaim consumed space, which `capacity` then includes.
-        if into.is_empty() && into.capacity() > 4 * FLUSH_THRESHOLD.max(needed) {
-            *into = BytesMut::with_capacity(needed); // Shrink after an earlier large frame.
+        dst.reserve(needed); // May reclaim consumed space, which `capacity` then includes.
+        if dst.is_empty() && dst.capacity() > 4 * FLUSH_THRESHOLD.max(needed) {
+            *dst = BytesMut::with_capacity(needed); // Shrink after an earlier large frame.
         }
-        into.put_u32(u32::try_from(self.scratch.len()).unwrap_or(u32::MAX));
-        into.put_slice(&self.scratch);
+        dst.put_u32(u32::try_from(self.scratch.len()).unwrap_or(u32::MAX));
+        dst.put_slice(&self.scratch);
         if self.scratch.capacity() > READ_BUFFER_SIZE {
             // Otherwise every connection would retain a buffer as large as its largest frame.
             self.scratch = Vec::new();

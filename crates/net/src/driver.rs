@@ -3,6 +3,8 @@
 //! Each iteration submits new records to the log, carries out the released actions, and waits for
 //! input. All inputs that are ready are handled together, so batches grow with the load.
 
+mod pending_replies;
+
 use std::{
     io,
     ops::ControlFlow,
@@ -13,11 +15,15 @@ use std::{
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use protocol::{Action, CallId, Core, Log, Lsn, NodeId, RawNode, Time, record};
 use serde::Serialize;
-use tokio::time::{Instant, Sleep};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::{Instant, Sleep},
+};
 
+use self::pending_replies::PendingReplies;
 use crate::{
-    CallError, InboxReceiver, inbox::Envelope, limits::MAX_REQUEST_BATCH,
-    pending_replies::PendingReplies, sync_monitor::SyncMonitor,
+    CallError,
+    limits::{DISK_STALL_TIMEOUT, MAX_REQUEST_BATCH},
 };
 
 /// The record buffer is freed after use if its capacity exceeds this many bytes.
@@ -243,5 +249,101 @@ impl Clock {
         ready!(timer.as_mut().poll(cx));
         self.armed_for = Time(u64::MAX);
         Poll::Ready(())
+    }
+}
+
+/// A request with its sender and reply channel.
+struct Envelope<Q, R> {
+    peer: Option<NodeId>,
+    request: Q,
+    /// `None` if the sender does not wait for the reply.
+    reply_tx: Option<oneshot::Sender<R>>,
+}
+
+/// The driver stopped before it replied. The request may have taken effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("outcome unknown: the node has stopped")]
+pub struct InboxClosed;
+
+/// A bounded queue of requests to a core. Cheap to clone; dropping the last clone stops the driver.
+pub struct Inbox<Q, R> {
+    envelopes: mpsc::Sender<Envelope<Q, R>>,
+}
+
+/// The receiving half of an [`Inbox`], for [`drive`].
+pub struct InboxReceiver<Q, R> {
+    envelopes: mpsc::Receiver<Envelope<Q, R>>,
+}
+
+/// Creates an inbox for up to `capacity` queued requests, usually
+/// [`INBOX_CAPACITY`](crate::limits::INBOX_CAPACITY).
+#[must_use]
+pub fn inbox<Q, R>(capacity: usize) -> (Inbox<Q, R>, InboxReceiver<Q, R>) {
+    let (sender, envelopes) = mpsc::channel(capacity);
+    (Inbox { envelopes: sender }, InboxReceiver { envelopes })
+}
+
+impl<Q, R> Inbox<Q, R> {
+    /// Sends a request and waits for the reply. Dropping the future does not withdraw a queued
+    /// request.
+    ///
+    /// # Errors
+    ///
+    /// If the driver has stopped.
+    pub async fn request(&self, peer: Option<NodeId>, request: Q) -> Result<R, InboxClosed> {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        let envelope = Envelope { peer, request, reply_tx: Some(reply_tx) };
+        self.envelopes.send(envelope).await.map_err(|_| InboxClosed)?;
+        reply_rx.await.map_err(|_| InboxClosed)
+    }
+
+    /// Queues a request without waiting for the reply. Does nothing if the driver has stopped.
+    pub async fn send(&self, request: Q) {
+        let envelope = Envelope { peer: None, request, reply_tx: None };
+        let _ = self.envelopes.send(envelope).await;
+    }
+
+    /// Like [`request`](Self::request), but never returns if the core has stopped.
+    pub async fn request_or_hang(&self, peer: Option<NodeId>, request: Q) -> R {
+        match self.request(peer, request).await {
+            Ok(reply) => reply,
+            // The outcome is unknown, which the remote caller learns from its timeout.
+            Err(InboxClosed) => std::future::pending().await,
+        }
+    }
+}
+
+impl<Q, R> Clone for Inbox<Q, R> {
+    fn clone(&self) -> Self {
+        Self { envelopes: self.envelopes.clone() }
+    }
+}
+
+/// Detects a stalled disk by timing one unsynced record at a time.
+#[derive(Default)]
+struct SyncMonitor {
+    /// The record being timed, and when it is overdue.
+    timed: Option<(Lsn, Time)>,
+    is_stalled: bool,
+}
+
+impl SyncMonitor {
+    /// Returns whether the disk is healthy, if that has changed. A stalled disk is healthy again
+    /// once it has caught up or has synced a record in time.
+    fn update(&mut self, now: Time, saved: Lsn, durable: Lsn) -> Option<bool> {
+        let was_stalled = self.is_stalled;
+        match self.timed {
+            Some((lsn, due)) if durable < lsn => self.is_stalled |= due <= now,
+            synced => {
+                self.timed = (durable < saved).then(|| (saved, now.plus(DISK_STALL_TIMEOUT)));
+                self.is_stalled &= durable < saved && synced.is_some_and(|(_, due)| due <= now);
+            }
+        }
+        (self.is_stalled != was_stalled).then_some(was_stalled)
+    }
+
+    /// Returns the latest time at which to call [`update`](Self::update).
+    fn deadline(&self) -> Option<Time> {
+        self.timed.filter(|_| !self.is_stalled).map(|(_, due)| due)
     }
 }

@@ -64,68 +64,31 @@
 //! driver ─▶ Peers ─▶ Network ─▶ Server ─▶ RpcService ─▶ Inbox ─▶ driver ─▶ RawNode ─▶ Log
 //! ```
 
-pub mod network;
-
-pub mod tcp;
-
-pub mod memory;
-
-pub mod fault_injection;
-
-pub mod faulty;
-
-pub mod conformance;
-
-pub mod limits;
-
-pub mod handshake;
-
-mod client_error;
-
-mod retries;
-
 pub mod codec;
-
-pub mod rpc;
-
-pub mod mount;
-
-pub mod server;
-
+pub mod conformance;
 pub mod counters;
-
-pub mod peers;
-
-pub mod lanes;
-
-pub mod inbox;
-
-mod peer;
-
-mod pending_replies;
-
-mod sync_monitor;
-
 pub mod driver;
-
+pub mod fault_injection;
+pub mod handshake;
+pub mod limits;
+pub mod network;
+pub mod peers;
+pub mod rpc;
+pub mod server;
 pub mod shutdown;
 
-pub use client_error::ClientError;
 pub use codec::FrameError;
 pub use counters::Counters;
-pub use driver::{DriverConfig, NoPeers, PeerTransport, drive};
-pub use fault_injection::FaultInjector;
-pub use faulty::FaultyNetwork;
+pub use driver::{
+    DriverConfig, Inbox, InboxClosed, InboxReceiver, NoPeers, PeerTransport, drive, inbox,
+};
+pub use fault_injection::{FaultInjector, FaultyNetwork};
 pub use handshake::{ConnectionRefusal, Hello};
-pub use inbox::{Inbox, InboxClosed, InboxReceiver, inbox};
-pub use lanes::{ClassifiedTransport, ConnectionClass};
-pub use memory::MemoryNetwork;
-pub use mount::{ConnectionLimits, RpcService};
-pub use network::{Addr, ByteStream, Connection, Listener, Network};
-pub use peer::PeerStatus;
-pub use peers::{ConnectionPool, Peers, PeersConfig};
-pub use retries::Retries;
-pub use rpc::{CallError, context_until};
-pub use server::Server;
+pub use limits::ConnectionLimits;
+pub use network::{Addr, ByteStream, Connection, Listener, MemoryNetwork, Network, TcpNetwork};
+pub use peers::{
+    ClassifiedTransport, ConnectionClass, ConnectionPool, PeerStatus, Peers, PeersConfig,
+};
+pub use rpc::{CallError, ClientError, Retries, context_until};
+pub use server::{RpcService, Server};
 pub use shutdown::{RunningNode, Tasks};
-pub use tcp::TcpNetwork;

@@ -73,3 +73,22 @@ pub const MIN_ACCEPT_BACKOFF: Duration = Duration::from_millis(5);
 
 /// The maximum backoff of the accept loop.
 pub const MAX_ACCEPT_BACKOFF: Duration = Duration::from_secs(1);
+
+/// The limits of one connection to a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ConnectionLimits {
+    /// The maximum frame size in either direction, in bytes.
+    pub max_frame: usize,
+    /// The maximum number of concurrent requests. The server rejects further requests instead of
+    /// queueing them.
+    pub max_in_flight: usize,
+}
+
+impl ConnectionLimits {
+    /// The limits for client connections.
+    pub const CLIENT: Self =
+        Self { max_frame: MAX_CLIENT_FRAME, max_in_flight: MAX_CLIENT_IN_FLIGHT };
+
+    /// The limits for connections between nodes.
+    pub const PEER: Self = Self { max_frame: MAX_PEER_FRAME, max_in_flight: MAX_PEER_IN_FLIGHT };
+}

@@ -14,26 +14,33 @@
 use std::{
     collections::BTreeMap,
     marker::PhantomData,
-    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
 use futures_util::{TryFutureExt, future::BoxFuture};
 use protocol::{NodeId, Rng};
 use serde::{Serialize, de::DeserializeOwned};
-use tarpc::client::RpcError;
+use tarpc::client::{self, RpcError};
 use tokio::{
     sync::oneshot,
+    task::AbortHandle,
     time::{Instant, timeout, timeout_at},
 };
+use tokio_util::{codec::Framed, task::AbortOnDropHandle};
 
 use crate::{
-    Addr, CallError, ConnectionLimits, Network, PeerStatus, PeerTransport,
-    codec::{Decode, Incoming, Outgoing},
+    Addr, CallError, Connection, ConnectionLimits, Network, PeerTransport, RpcService, Server,
+    codec::{ClientCodec, Decode, Incoming, Outgoing},
     context_until,
     handshake::{self, ConnectionRefusal, HandshakeError, Hello},
-    limits::{CONNECT_TIMEOUT, MAX_CONSECUTIVE_TIMEOUTS},
-    peer::{ClientConnection, Peer, PeerState, lock},
+    limits::{
+        CONNECT_TIMEOUT, FLUSH_THRESHOLD, MAX_BACKOFF, MAX_CONSECUTIVE_TIMEOUTS, MIN_BACKOFF,
+        MIN_STABLE_UPTIME, READ_BUFFER_SIZE,
+    },
 };
 
 /// The configuration of [`Peers`].
@@ -301,5 +308,214 @@ impl Shared {
 impl Drop for ConnectionPool {
     fn drop(&mut self) {
         self.close();
+    }
+}
+
+/// The state of the connection to a peer, for diagnostics.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PeerStatus {
+    /// The peer has not been called yet, the connection was lost, or the last attempt failed.
+    Down {
+        /// The number of consecutive failed connection attempts.
+        failures: u32,
+        /// The error of the last attempt, if it failed.
+        last_error: Option<String>,
+    },
+    /// A connection attempt is in progress.
+    Connecting,
+    /// Connected.
+    Up,
+}
+
+struct Peer {
+    addr: Addr,
+    state: PeerState,
+    failures: u32,
+    last_error: Option<HandshakeError>,
+}
+
+enum PeerState {
+    Down { retry_at: Instant },
+    Connecting { task: AbortHandle, waiters: Vec<oneshot::Sender<Arc<ClientConnection>>> },
+    Up(Arc<ClientConnection>),
+}
+
+/// An established connection to a peer.
+struct ClientConnection {
+    client: client::Channel<Outgoing, Incoming>,
+    connected_at: Instant,
+    consecutive_timeouts: AtomicU32,
+    /// The task that owns the connection.
+    dispatch: AbortOnDropHandle<()>,
+}
+
+impl ClientConnection {
+    /// Starts tarpc's client on a connection whose handshake is done.
+    fn new(stream: Connection, limits: ConnectionLimits, decode: Decode) -> Self {
+        let mut config = client::Config::default();
+        config.max_in_flight_requests = limits.max_in_flight;
+        config.pending_request_buffer = limits.max_in_flight;
+        let codec = ClientCodec::new(limits.max_frame, decode);
+        let mut framed = Framed::with_capacity(stream, codec, READ_BUFFER_SIZE);
+        framed.set_backpressure_boundary(FLUSH_THRESHOLD);
+        let client::NewClient { client, dispatch } = client::new(config, framed);
+        // Each call reports the connection's error itself.
+        let dispatch = AbortOnDropHandle::new(tokio::spawn(async { drop(dispatch.await) }));
+        Self {
+            client,
+            connected_at: Instant::now(),
+            consecutive_timeouts: AtomicU32::new(0),
+            dispatch,
+        }
+    }
+
+    fn is_closed(&self) -> bool {
+        self.dispatch.is_finished()
+    }
+
+    /// Closes the connection immediately. tarpc would wait forever for a peer that has stopped
+    /// reading.
+    fn close(&self) {
+        self.dispatch.abort();
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // A panic cannot leave the state inconsistent, so poisoning is ignored.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Peer {
+    fn new(addr: Addr) -> Self {
+        let state = PeerState::Down { retry_at: Instant::now() };
+        Self { addr, state, failures: 0, last_error: None }
+    }
+
+    fn on_connected(&mut self, connection: Arc<ClientConnection>) {
+        if let PeerState::Connecting { waiters, .. } = &mut self.state {
+            for waiter in waiters.drain(..) {
+                // The waiting call may have timed out.
+                let _ = waiter.send(Arc::clone(&connection));
+            }
+        }
+        self.last_error = None;
+        self.state = PeerState::Up(connection);
+    }
+
+    /// Handles a lost connection. A short-lived one counts as a failed attempt, to avoid a busy
+    /// loop against a server that closes every connection.
+    fn on_disconnected(&mut self, connection: &ClientConnection, rng: &mut Rng) {
+        if connection.connected_at.elapsed() >= MIN_STABLE_UPTIME {
+            self.failures = 0;
+            self.state = PeerState::Down { retry_at: Instant::now() };
+        } else {
+            self.back_off(rng);
+        }
+    }
+
+    fn on_connect_failed(&mut self, error: HandshakeError, rng: &mut Rng) {
+        self.last_error = Some(error);
+        self.back_off(rng);
+    }
+
+    /// Delays the next attempt by exponential backoff with jitter.
+    fn back_off(&mut self, rng: &mut Rng) {
+        let backoff = MIN_BACKOFF.saturating_mul(1 << self.failures.min(16)).min(MAX_BACKOFF);
+        self.failures = self.failures.saturating_add(1);
+        self.state =
+            PeerState::Down { retry_at: Instant::now() + rng.between(backoff / 2, backoff) };
+    }
+
+    fn close(self) {
+        match self.state {
+            PeerState::Up(connection) => connection.close(),
+            PeerState::Connecting { task, .. } => task.abort(),
+            PeerState::Down { .. } => {}
+        }
+    }
+
+    fn refusal(&self) -> Option<ConnectionRefusal> {
+        match &self.last_error {
+            Some(HandshakeError::Refused(refusal)) => Some(refusal.clone()),
+            _ => None,
+        }
+    }
+
+    fn status(&self) -> PeerStatus {
+        match &self.state {
+            PeerState::Up(connection) if !connection.is_closed() => PeerStatus::Up,
+            PeerState::Connecting { .. } => PeerStatus::Connecting,
+            PeerState::Up(_) | PeerState::Down { .. } => {
+                let last_error = self.last_error.as_ref().map(ToString::to_string);
+                PeerStatus::Down { failures: self.failures, last_error }
+            }
+        }
+    }
+}
+
+/// A class of traffic with its own connection, so that a heartbeat never queues behind a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ConnectionClass {
+    /// Small and urgent: heartbeats, elections.
+    Control,
+    /// Calls that may wait long at the peer: forwarded client requests, snapshot chunks. They must
+    /// not fill the connection that consensus needs, nor close it by timing out.
+    Slow,
+    /// Everything else.
+    Bulk,
+}
+
+/// One connection for each [`ConnectionClass`] and peer, opened on first use.
+#[derive(Clone)]
+pub struct ClassifiedTransport<Q, R> {
+    control: Peers<Q, R>,
+    slow: Peers<Q, R>,
+    bulk: Peers<Q, R>,
+    classify: fn(&Q) -> ConnectionClass,
+}
+
+/// Returns the service name that [`ConnectionClass::Control`] connects to.
+fn control_service_name(service: &str) -> String {
+    format!("{service}-control")
+}
+
+impl<Q, R: DeserializeOwned + Send + 'static> ClassifiedTransport<Q, R> {
+    /// Creates the transport for a service that is mounted with [`Server::mount_classified`].
+    pub fn new(
+        network: &Arc<dyn Network>,
+        config: PeersConfig<Q>,
+        classify: fn(&Q) -> ConnectionClass,
+    ) -> Self {
+        let PeersConfig { hello, addrs, limits, call_timeout, seed } = config;
+        let peers = |service, seed| {
+            let (hello, addrs) = (Hello { service, ..hello.clone() }, addrs.clone());
+            let config = PeersConfig { hello, addrs, limits, call_timeout, seed };
+            Peers::new(Arc::clone(network), config)
+        };
+        let control = peers(control_service_name(&hello.service), seed);
+        let slow = peers(hello.service.clone(), seed ^ 2);
+        Self { control, slow, bulk: peers(hello.service.clone(), seed ^ 1), classify }
+    }
+}
+
+impl Server {
+    /// Serves `service` under `name` to peers that use a [`ClassifiedTransport`].
+    #[must_use]
+    pub fn mount_classified(self, name: &str, service: RpcService) -> Self {
+        self.mount(&control_service_name(name), service.clone()).mount(name, service)
+    }
+}
+
+impl<Q: Serialize + Send + 'static, R: 'static> PeerTransport<Q, R> for ClassifiedTransport<Q, R> {
+    fn call(
+        &self,
+        to: NodeId,
+        request: Q,
+    ) -> impl Future<Output = Result<R, CallError>> + Send + use<Q, R> {
+        match (self.classify)(&request) {
+            ConnectionClass::Control => self.control.call(to, request),
+            ConnectionClass::Slow => self.slow.call(to, request),
+            ConnectionClass::Bulk => self.bulk.call(to, request),
+        }
     }
 }

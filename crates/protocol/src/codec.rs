@@ -37,9 +37,9 @@ pub fn encode<T: Serialize>(value: &T, limit: u64) -> Result<Vec<u8>, Malformed>
 pub fn encode_into<T: Serialize>(
     value: &T,
     limit: u64,
-    into: &mut Vec<u8>,
+    buf: &mut Vec<u8>,
 ) -> Result<(), Malformed> {
-    options(limit).serialize_into(into, value).map_err(|e| malformed::<T>(&e))
+    options(limit).serialize_into(buf, value).map_err(|e| malformed::<T>(&e))
 }
 
 /// Returns the encoded size of `value` in bytes.

@@ -1,8 +1,8 @@
 //! The [`Core`] trait with its inputs, effects and actions.
 
-use std::fmt::Debug;
+use std::{collections::VecDeque, fmt::Debug};
 
-use crate::{CallId, Effects, NodeId, Time};
+use crate::{CallId, Lsn, NodeId, Time};
 
 /// The deterministic, I/O-free logic of one participant in a protocol.
 ///
@@ -125,4 +125,230 @@ impl<R> PeerReply<R> {
 pub trait Immediate {
     /// The reason why the message does not depend on any record that could still be lost.
     const SAFE_BECAUSE: &'static str;
+}
+
+/// The records and actions that a core's steps have produced.
+///
+/// A core can only append effects; it cannot inspect, reorder or remove them.
+pub struct Effects<C: Core> {
+    pub(crate) me: NodeId,
+    pub(crate) records: Vec<C::Record>,
+    /// Actions that wait for the log, oldest first.
+    pub(crate) held: VecDeque<HeldAction<C>>,
+    /// The number of actions that the current step added to `held`. Their barrier is set when the
+    /// step ends, because they also wait for records saved later in the same step.
+    pub(crate) held_in_step: usize,
+    /// Released actions, for the driver.
+    pub(crate) ready: VecDeque<Action<C>>,
+    /// Released messages from this node to itself.
+    pub(crate) loopback: VecDeque<Loopback<C>>,
+    pub(crate) saved: Lsn,
+    pub(crate) last_call_id: u64,
+}
+
+/// Conversions from the messages of an inner core `I` to those of the enclosing core `C`.
+pub struct MessageMap<I: Core, C: Core> {
+    /// Converts an outgoing request.
+    pub request: fn(I::Request) -> C::Request,
+    /// Converts a reply.
+    pub reply: fn(I::Reply) -> C::Reply,
+    /// Converts a log record.
+    pub record: fn(I::Record) -> C::Record,
+    /// Converts an output that waits for the log.
+    pub output: fn(I::Output) -> C::Output,
+}
+
+impl<C: Core> Effects<C> {
+    pub(crate) fn new(me: NodeId, saved: Lsn) -> Self {
+        Self {
+            me,
+            records: Vec::new(),
+            held: VecDeque::new(),
+            held_in_step: 0,
+            ready: VecDeque::new(),
+            loopback: VecDeque::new(),
+            saved,
+            last_call_id: 0,
+        }
+    }
+
+    /// Appends a record to the log and returns its LSN, for a later
+    /// [`truncate_log`](Self::truncate_log).
+    pub fn save(&mut self, record: C::Record) -> Lsn {
+        self.records.push(record);
+        self.saved.0 += 1;
+        self.saved
+    }
+
+    /// Calls `to` once every record saved in this step and in all earlier ones is durable.
+    pub fn send(&mut self, to: NodeId, request: C::Request) -> CallId {
+        let call = self.next_call_id();
+        self.hold(HeldAction::Send { to, call, request });
+        call
+    }
+
+    /// Replies once every record saved in this step and in all earlier ones is durable.
+    pub fn reply(&mut self, responder: Responder, reply: C::Reply) {
+        self.hold(HeldAction::Reply { request_id: responder, reply });
+    }
+
+    /// Emits `output` once every record saved in this step and in all earlier ones is durable.
+    pub fn output(&mut self, output: C::Output) {
+        self.hold(HeldAction::Output(output));
+    }
+
+    /// Discards the records below `first_needed` once every record saved so far is durable.
+    pub fn truncate_log(&mut self, first_needed: Lsn) {
+        self.hold(HeldAction::TruncateLog(first_needed));
+    }
+
+    /// Calls `to` without waiting for the log.
+    pub fn send_immediately<M: Immediate + Into<C::Request>>(
+        &mut self,
+        to: NodeId,
+        request: M,
+    ) -> CallId {
+        let call = self.next_call_id();
+        self.release(HeldAction::Send { to, call, request: request.into() });
+        call
+    }
+
+    /// Replies without waiting for the log.
+    pub fn reply_immediately<M: Immediate + Into<C::Reply>>(
+        &mut self,
+        responder: Responder,
+        reply: M,
+    ) {
+        self.release(HeldAction::Reply { request_id: responder, reply: reply.into() });
+    }
+
+    /// Emits `output` without waiting for the log.
+    pub fn output_immediately<M: Immediate + Into<C::Output>>(&mut self, output: M) {
+        self.release(HeldAction::Output(output.into()));
+    }
+
+    /// Runs a step of an inner core and adds its effects to these. Held actions stay held.
+    ///
+    /// Returns the inner core's immediate outputs. They depend only on durable records, so the
+    /// caller can act on them in the current step.
+    pub fn nest<I: Core>(
+        &mut self,
+        map: MessageMap<I, C>,
+        step: impl FnOnce(&mut Effects<I>),
+    ) -> Vec<I::Output> {
+        let mut inner = Effects::<I>::new(self.me, self.saved);
+        inner.last_call_id = self.last_call_id;
+        step(&mut inner);
+        self.saved = inner.saved;
+        self.last_call_id = inner.last_call_id;
+        self.records.extend(inner.records.into_iter().map(map.record));
+        self.held_in_step += inner.held_in_step;
+        self.held.extend(inner.held.into_iter().map(|action| action.map(&map)));
+        self.loopback.extend(inner.loopback.into_iter().map(|message| message.map(&map)));
+        let mut outputs = Vec::new();
+        for action in inner.ready {
+            match action {
+                Action::Output(output) => outputs.push(output),
+                action => self.ready.push_back(action.map(&map)),
+            }
+        }
+        outputs
+    }
+
+    fn hold(&mut self, action: HeldAction<C>) {
+        self.held.push_back(action);
+        self.held_in_step += 1;
+    }
+
+    /// Queues an action for the driver, or for loopback delivery if it is addressed to this node.
+    #[inline]
+    pub(crate) fn release(&mut self, action: HeldAction<C>) {
+        match action {
+            HeldAction::Send { to, call, request } if to == self.me => {
+                self.loopback.push_back(Loopback::Request { call, request });
+            }
+            HeldAction::Send { to, call, request } => {
+                self.ready.push_back(Action::Send { to, call, request });
+            }
+            HeldAction::Reply { request_id: Responder(Origin::Loopback { call, .. }), reply } => {
+                self.loopback.push_back(Loopback::Reply { call, reply });
+            }
+            HeldAction::Reply {
+                request_id: Responder(Origin::External { request_id, .. }),
+                reply,
+            } => {
+                self.ready.push_back(Action::Reply { request_id, reply });
+            }
+            HeldAction::Output(output) => self.ready.push_back(Action::Output(output)),
+            HeldAction::TruncateLog(first_needed) => {
+                self.ready.push_back(Action::TruncateLog(first_needed))
+            }
+        }
+    }
+
+    fn next_call_id(&mut self) -> CallId {
+        self.last_call_id += 1;
+        CallId(self.last_call_id)
+    }
+}
+
+/// An action that has not been released yet. A reply still carries its [`Responder`].
+pub(crate) type HeldAction<C> = Action<C, Responder>;
+
+/// Work that the driver must carry out. `T` identifies the recipient of a reply.
+#[derive(Debug)]
+pub enum Action<C: Core, T = u64> {
+    /// Call a peer, and pass the result to [`RawNode::on_reply`](crate::RawNode::on_reply)
+    /// or [`RawNode::on_call_failed`](crate::RawNode::on_call_failed).
+    Send {
+        /// The peer to call.
+        to: NodeId,
+        /// The id to pass back with the result.
+        call: CallId,
+        /// The request to send.
+        request: C::Request,
+    },
+    /// Reply to a pending request.
+    Reply {
+        /// The id that was passed to [`RawNode::on_request`](crate::RawNode::on_request).
+        request_id: T,
+        /// The reply to send.
+        reply: C::Reply,
+    },
+    /// Deliver this output to the layer above.
+    Output(C::Output),
+    /// Discard the log records below this LSN.
+    TruncateLog(Lsn),
+}
+
+impl<I: Core, T> Action<I, T> {
+    pub(crate) fn map<C: Core>(self, map: &MessageMap<I, C>) -> Action<C, T> {
+        match self {
+            Self::Send { to, call, request } => {
+                Action::Send { to, call, request: (map.request)(request) }
+            }
+            Self::Reply { request_id, reply } => {
+                Action::Reply { request_id, reply: (map.reply)(reply) }
+            }
+            Self::Output(output) => Action::Output((map.output)(output)),
+            Self::TruncateLog(first_needed) => Action::TruncateLog(first_needed),
+        }
+    }
+}
+
+/// A message from a node to itself. Bypasses the network, but waits for the log like any other.
+pub(crate) enum Loopback<C: Core> {
+    Request { call: CallId, request: C::Request },
+    Reply { call: CallId, reply: C::Reply },
+}
+
+impl<I: Core> Loopback<I> {
+    pub(crate) fn map<C: Core>(self, map: &MessageMap<I, C>) -> Loopback<C> {
+        match self {
+            Self::Request { call, request } => {
+                Loopback::Request { call, request: (map.request)(request) }
+            }
+            Self::Reply { call, reply } => Loopback::Reply { call, reply: (map.reply)(reply) },
+        }
+    }
 }

@@ -69,3 +69,27 @@ pub struct Lsn(pub u64);
 /// [`Input::CallFailed`](crate::Input::CallFailed).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId(pub u64);
+
+/// Implements `Display` for a tuple struct by formatting its first field.
+#[macro_export]
+macro_rules! display_newtype {
+    ($name:ty, $format:literal) => {
+        impl ::std::fmt::Display for $name {
+            fn fmt(&self, f: &mut ::std::fmt::Formatter<'_>) -> ::std::fmt::Result {
+                write!(f, $format, self.0)
+            }
+        }
+    };
+}
+
+/// Implements `Debug` with the output of `Display`, which keeps traces short.
+#[macro_export]
+macro_rules! debug_as_display {
+    ($name:ty) => {
+        impl ::std::fmt::Debug for $name {
+            fn fmt(&self, f: &mut ::std::fmt::Formatter<'_>) -> ::std::fmt::Result {
+                ::std::fmt::Display::fmt(self, f)
+            }
+        }
+    };
+}

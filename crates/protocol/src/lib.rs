@@ -62,27 +62,14 @@
 
 #![deny(clippy::disallowed_methods)]
 
-pub mod ids;
-
-pub mod core;
-
-pub mod effects;
-
-pub mod raw_node;
-
-pub mod log;
-
-pub mod rng;
-
 pub mod codec;
-
-pub mod record;
-
-pub mod fork;
-
+pub mod core;
+pub mod ids;
+pub mod log;
 pub mod mutants;
-
-mod formatting;
+pub mod raw_node;
+pub mod record;
+pub mod rng;
 
 #[cfg(test)]
 extern crate self as protocol;
@@ -91,10 +78,8 @@ extern crate self as protocol;
 #[path = "../tests/it/main.rs"]
 mod it;
 
-pub use core::{Core, Immediate, Input, PeerReply, Responder};
-pub use effects::{Effects, MessageMap};
-pub use fork::{Fork, ForkToken};
+pub use core::{Action, Core, Effects, Immediate, Input, MessageMap, PeerReply, Responder};
 pub use ids::{CallId, Gid, Lsn, NodeId, Time};
 pub use log::Log;
-pub use raw_node::{Action, RawNode};
+pub use raw_node::{Fork, ForkToken, RawNode};
 pub use rng::Rng;

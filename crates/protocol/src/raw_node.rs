@@ -3,69 +3,10 @@
 use std::collections::VecDeque;
 
 use crate::{
-    CallId, Core, Effects, Input, Lsn, MessageMap, NodeId, PeerReply, Responder, Time,
-    core::Origin, mutants,
+    Action, CallId, Core, Effects, Input, Lsn, NodeId, PeerReply, Responder, Time,
+    core::{Loopback, Origin},
+    mutants,
 };
-
-/// An action that has not been released yet. A reply still carries its [`Responder`].
-pub(crate) type HeldAction<C> = Action<C, Responder>;
-
-/// Work that the driver must carry out. `T` identifies the recipient of a reply.
-#[derive(Debug)]
-pub enum Action<C: Core, T = u64> {
-    /// Call a peer, and pass the result to [`RawNode::on_reply`] or [`RawNode::on_call_failed`].
-    Send {
-        /// The peer to call.
-        to: NodeId,
-        /// The id to pass back with the result.
-        call: CallId,
-        /// The request to send.
-        request: C::Request,
-    },
-    /// Reply to a pending request.
-    Reply {
-        /// The id that was passed to [`RawNode::on_request`].
-        request_id: T,
-        /// The reply to send.
-        reply: C::Reply,
-    },
-    /// Deliver this output to the layer above.
-    Output(C::Output),
-    /// Discard the log records below this LSN.
-    TruncateLog(Lsn),
-}
-
-impl<I: Core, T> Action<I, T> {
-    pub(crate) fn map<C: Core>(self, map: &MessageMap<I, C>) -> Action<C, T> {
-        match self {
-            Self::Send { to, call, request } => {
-                Action::Send { to, call, request: (map.request)(request) }
-            }
-            Self::Reply { request_id, reply } => {
-                Action::Reply { request_id, reply: (map.reply)(reply) }
-            }
-            Self::Output(output) => Action::Output((map.output)(output)),
-            Self::TruncateLog(first_needed) => Action::TruncateLog(first_needed),
-        }
-    }
-}
-
-/// A message from a node to itself. Bypasses the network, but waits for the log like any other.
-pub(crate) enum Loopback<C: Core> {
-    Request { call: CallId, request: C::Request },
-    Reply { call: CallId, reply: C::Reply },
-}
-
-impl<I: Core> Loopback<I> {
-    pub(crate) fn map<C: Core>(self, map: &MessageMap<I, C>) -> Loopback<C> {
-        match self {
-            Self::Request { call, request } => {
-                Loopback::Request { call, request: (map.request)(request) }
-            }
-            Self::Reply { call, reply } => Loopback::Reply { call, reply: (map.reply)(reply) },
-        }
-    }
-}
 
 /// A core and its pending effects, without any I/O. The counterpart of `RawNode` in etcd/raft.
 ///
@@ -75,12 +16,12 @@ impl<I: Core> Loopback<I> {
 /// 2. Append the records from [`drain_records`](Self::drain_records) to the log.
 /// 3. Carry out each [`next_action`](Self::next_action).
 pub struct RawNode<C: Core> {
-    pub(crate) me: NodeId,
-    pub(crate) core: C,
-    pub(crate) fx: Effects<C>,
-    pub(crate) durable: Lsn,
+    me: NodeId,
+    core: C,
+    fx: Effects<C>,
+    durable: Lsn,
     /// An entry `(lsn, n)` holds back the next `n` actions of `fx.held` until `lsn` is durable.
-    pub(crate) barriers: VecDeque<(Lsn, usize)>,
+    barriers: VecDeque<(Lsn, usize)>,
 }
 
 impl<C: Core> RawNode<C> {
@@ -120,7 +61,7 @@ impl<C: Core> RawNode<C> {
     }
 
     /// Returns whether the driver has taken all records and actions, and no action is held.
-    pub(crate) fn is_drained(&self) -> bool {
+    fn is_drained(&self) -> bool {
         self.held_count() == 0 && self.fx.records.is_empty() && self.fx.ready.is_empty()
     }
 
@@ -226,6 +167,47 @@ impl<C: Core> RawNode<C> {
                 let action = self.fx.held.pop_front().expect("barriers count only held actions");
                 self.fx.release(action);
             }
+        }
+    }
+}
+
+/// Permission to copy a [`Responder`]. Only [`RawNode::fork`] creates one.
+pub struct ForkToken(());
+
+/// A core that a model checker can copy in order to try several inputs on the same state.
+///
+/// A core that owns [`Responder`]s cannot be `Clone`, because it could then reply twice to one
+/// request. Forking is safe because each copy belongs to a separate execution.
+pub trait Fork: Core {
+    /// Copies the core for a separate execution.
+    fn fork(&self, token: &ForkToken) -> Self;
+}
+
+impl Responder {
+    /// Copies the responder for a separate execution.
+    pub fn fork(&self, _token: &ForkToken) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<C: Fork> RawNode<C> {
+    /// Copies the node for a separate execution.
+    ///
+    /// # Panics
+    ///
+    /// If the node still has records or actions, whether held or released.
+    #[must_use]
+    pub fn fork(&self) -> Self {
+        assert!(self.is_drained(), "cannot fork a node with pending records or actions");
+        let mut fx = Effects::new(self.me, self.fx.saved);
+        fx.last_call_id = self.fx.last_call_id;
+        let barriers = self.barriers.clone();
+        Self {
+            me: self.me,
+            core: self.core.fork(&ForkToken(())),
+            fx,
+            durable: self.durable,
+            barriers,
         }
     }
 }

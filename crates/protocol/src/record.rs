@@ -22,9 +22,9 @@ pub enum RecordError {
 /// # Panics
 ///
 /// If the record's `Serialize` implementation fails.
-pub fn encode<R: Serialize>(record: &R, into: &mut Vec<u8>) {
-    into.push(VERSION);
-    codec::encode_into(record, u64::MAX, into).expect("every record can be serialized");
+pub fn encode<R: Serialize>(record: &R, buf: &mut Vec<u8>) {
+    buf.push(VERSION);
+    codec::encode_into(record, u64::MAX, buf).expect("every record can be serialized");
 }
 
 /// Decodes one record.

@@ -183,11 +183,7 @@ async fn core_reads_durable_value_from_peer() {
     };
     let (_, received, ()) = tokio::join!(saving, relayed, sync);
     assert_eq!(received, Ok(Reply::Last(9)));
-    assert_eq!(
-        n2.running.count("only the control connection is opened"),
-        1,
-        "the bulk lane was never needed"
-    );
+    assert_eq!(n2.running.count("accepted"), 1, "only the control connection is opened");
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,7 +10,7 @@ mod golden;
 mod handshake;
 mod malformed_input;
 mod networks;
-#[path = "../../src/pending_replies.rs"]
+#[path = "../../src/driver/pending_replies.rs"]
 mod pending_replies;
 #[path = "../../examples/quickstart.rs"]
 mod quickstart;

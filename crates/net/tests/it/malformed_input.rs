@@ -55,11 +55,7 @@ impl Fixture {
 impl Drop for Fixture {
     fn drop(&mut self) {
         if !std::thread::panicking() {
-            assert_eq!(
-                self.server.count("a server task panicked"),
-                0,
-                "no bytes may make a task panic"
-            );
+            assert_eq!(self.server.count("panics"), 0, "a server task panicked");
         }
     }
 }

@@ -106,11 +106,7 @@ async fn partition_causes_timeouts_then_fast_failures_until_healed() {
         Err(CallError::NotConnected(_))
     ));
     assert!(sent_at.elapsed() <= Duration::from_millis(1), "{:?}", sent_at.elapsed());
-    assert_eq!(
-        server.count("the server has not seen the close"),
-        1,
-        "the other side has not heard of the end"
-    );
+    assert_eq!(server.count("open"), 1, "the server has not seen the close");
 
     faults.rejoin("n1");
     echo_service::echo_eventually(&peers).await;
