@@ -33,7 +33,7 @@ const LONG_POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// A longer gap between two steps means that the process was paused and may have unread renewals.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// The delay for work that belongs in the next step. A step must not leave a deadline that is due.
-const NEXT_STEP: Duration = Duration::from_micros(1);
+const NEXT_STEP_DELAY: Duration = Duration::from_micros(1);
 
 #[derive(Debug, Default)]
 enum Role {
@@ -73,7 +73,7 @@ impl LockScheduler {
     }
 
     fn start_epoch(&mut self) {
-        self.role = Role::Starting(self.now.plus(NEXT_STEP));
+        self.role = Role::Starting(self.now.plus(NEXT_STEP_DELAY));
     }
 
     fn renew(&mut self, machine: &LockStateMachine, owner: Owner) -> bool {
@@ -117,11 +117,12 @@ impl Scheduler<LockStateMachine> for LockScheduler {
         let (step, timer) = match &self.role {
             Role::Follower => (None, None),
             Role::Starting(at) => (Some(*at), None),
+            // Step regularly, so that an idle leader is not mistaken for a paused one.
             Role::Active { timers, .. } => (Some(self.now.plus(MAX_PAUSE / 4)), timers.deadline()),
         };
         let poll = self.poll_deadlines.first().map(|(at, _)| *at);
         let earliest = [step, timer, poll].into_iter().flatten().min()?;
-        Some(earliest.max(self.now.plus(NEXT_STEP)))
+        Some(earliest.max(self.now.plus(NEXT_STEP_DELAY)))
     }
 
     fn on_leader_start(&mut self, _: &LockStateMachine) {
@@ -156,6 +157,7 @@ impl Scheduler<LockStateMachine> for LockScheduler {
         response: Response,
     ) -> Option<(Responder, Response)> {
         match (&mut self.role, &response.reply) {
+            // The reply to `NewEpoch`.
             (Role::Starting(_) | Role::Active { .. }, ServiceReply::Policy(_)) => {
                 let timers = Timers::start(&machine.state, self.now);
                 self.role = Role::Active { timers, applied: machine.applied };

@@ -53,17 +53,17 @@ impl RequestValidator for LockStateMachine {
 ///
 /// If the replica cannot be recovered, or its address is not available.
 pub async fn open<E: ConsensusEngine>(
-    runtime: E,
+    engine: E,
     config: Config,
     storage: Storage,
-    peers: NetworkConfig,
+    network_config: NetworkConfig,
     policy: Policy,
 ) -> Result<ReplicaNode<E>, OpenError> {
     let log = storage.wal.clone();
-    let groups = vec![(runtime, storage, LockStateMachine::default())];
+    let groups = vec![(engine, storage, LockStateMachine::default())];
     let mount =
         |server, handles: &_| client_service::mount::<E, LockStateMachine>(server, handles, log);
-    let (node, mut replicas) = open_all(groups, config, peers, mount).await?;
+    let (node, mut replicas) = open_all(groups, config, network_config, mount).await?;
     let RunningReplica { handle, mut notifications, .. } = replicas.remove(0);
     let mut node = node.with_handle(handle.clone());
     node.tasks.spawn(async move {

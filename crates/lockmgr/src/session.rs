@@ -245,8 +245,8 @@ impl Session {
     ///
     /// # Errors
     ///
-    /// See [`Error`]. After [`Error::OutcomeUnknown`], or if the future is dropped, the session cancels the
-    /// request in the background, which also undoes a grant.
+    /// See [`Error`]. After [`Error::OutcomeUnknown`], or if the future is dropped, the session
+    /// cancels the request in the background, which also undoes a grant.
     pub async fn acquire(&self, specs: Vec<LockSpec>, wait: Duration) -> Result<Vec<Grant>, Error> {
         self.acquire_with(specs, WaitPolicy::Timeout(wait)).await
     }
@@ -279,9 +279,10 @@ impl Session {
     ///
     /// # Errors
     ///
-    /// See [`Error`]; [`Refusal::NotHeld`] if the lock was lost. After [`Error::OutcomeUnknown`], or if the
-    /// future is dropped, the session completes the release in the background. The exception is a future
-    /// that was still waiting for an earlier request: [`token`](Self::token) then still shows the lock.
+    /// See [`Error`]; [`Refusal::NotHeld`] if the lock was lost. After [`Error::OutcomeUnknown`],
+    /// or if the future is dropped, the session completes the release in the background. The
+    /// exception is a future that was still waiting for an earlier request: [`token`](Self::token)
+    /// then still shows the lock.
     pub async fn release(&self, name: Name, token: Option<Token>) -> Result<(), Error> {
         let guard = self.next_request().await?;
         self.shared.status.send_modify(|status| {

@@ -94,15 +94,13 @@ impl StateMachine for LockStateMachine {
                 if epoch == self.epoch {
                     applied.extend(commands.into_iter().map(|command| self.execute(command)));
                 }
-                let victims =
-                    applied.iter().flat_map(|effects| &effects.events).filter_map(|event| {
-                        match event {
-                            LockEvent::Refused(_, refusal @ Refusal::Deadlock(_)) => {
-                                Some((event.owner(), refusal.clone()))
-                            }
-                            _ => None,
-                        }
-                    });
+                let events = applied.iter().flat_map(|applied| &applied.events);
+                let victims = events.filter_map(|event| match event {
+                    LockEvent::Refused(_, refusal @ Refusal::Deadlock(_)) => {
+                        Some((event.owner(), refusal.clone()))
+                    }
+                    _ => None,
+                });
                 ServiceReply::Victims(victims.take(MAX_VICTIMS).collect())
             }
         };

@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// The size of the length prefix in bytes.
-const HEADER_LEN: usize = 4;
+const PREFIX_LEN: usize = 4;
 
 /// An error from reading or writing a frame. A read error closes the connection.
 #[derive(Debug, thiserror::Error)]
@@ -150,13 +150,16 @@ impl RequestName for Incoming {
 }
 
 /// The codec for one end of a connection. Use it as [`ServerCodec`] or [`ClientCodec`].
-pub struct Codec<const IS_SERVER: bool>(Framer, Decode);
+pub struct Codec<const IS_SERVER: bool> {
+    framer: Framer,
+    decode_body: Decode,
+}
 
 impl<const IS_SERVER: bool> Codec<IS_SERVER> {
     /// Creates a codec for frames of at most `limit` bytes.
     #[must_use]
     pub fn new(limit: usize, decode: Decode) -> Self {
-        Self(Framer::new(limit), decode)
+        Self { framer: Framer::new(limit), decode_body: decode }
     }
 }
 
@@ -168,11 +171,12 @@ impl Decoder for ServerCodec {
     type Error = FrameError;
 
     fn decode(&mut self, src: &mut BytesMut) -> Result<Option<Self::Item>, FrameError> {
-        self.0.read_frame(src, |mut frame| match codec::decode_prefix(&mut frame)? {
+        self.framer.read_frame(src, |mut frame| match codec::decode_prefix(&mut frame)? {
             Header::Request { time_left, trace_context, id } => {
                 let mut context = context_until(Instant::now() + time_left.min(MAX_DEADLINE));
                 context.trace_context = trace_context;
-                Ok(ClientMessage::Request(Request { context, id, message: self.1(frame)? }))
+                let message = (self.decode_body)(frame)?;
+                Ok(ClientMessage::Request(Request { context, id, message }))
             }
             Header::Cancel { trace_context, request_id } => {
                 codec::decode::<()>(frame, 0)?;
@@ -201,12 +205,12 @@ impl Encoder<Response<Outgoing>> for ServerCodec {
     ) -> Result<(), FrameError> {
         let header = |message| Response { request_id: response.request_id, message };
         let written = response.message.and_then(|reply| {
-            self.0.write_frame(&header(Ok(())), reply.0.body()?, dst).map_err(|error| {
+            self.framer.write_frame(&header(Ok(())), reply.0.body()?, dst).map_err(|error| {
                 let detail = format!("the reply does not fit a frame: {error}");
                 ServerError::new(io::ErrorKind::InvalidData, detail)
             })
         });
-        written.or_else(|error| self.0.write_frame(&header(Err(error)), &(), dst))
+        written.or_else(|error| self.framer.write_frame(&header(Err(error)), &(), dst))
     }
 }
 
@@ -218,10 +222,10 @@ impl Decoder for ClientCodec {
     type Error = FrameError;
 
     fn decode(&mut self, src: &mut BytesMut) -> Result<Option<Self::Item>, FrameError> {
-        self.0.read_frame(src, |mut frame| {
+        self.framer.read_frame(src, |mut frame| {
             let Response { request_id, message } = codec::decode_prefix(&mut frame)?;
             let message = match message {
-                Ok(()) => Ok(self.1(frame)?),
+                Ok(()) => Ok((self.decode_body)(frame)?),
                 Err(error) => Err(error),
             };
             Ok(Response { request_id, message })
@@ -241,9 +245,9 @@ impl Encoder<ClientMessage<Outgoing>> for ClientCodec {
         match outgoing {
             ClientMessage::Request(Request { context, id, message }) => {
                 let header = ClientMessage::Request(Request { context, id, message: () });
-                self.0.write_frame(&header, message.0.body().map_err(io::Error::other)?, dst)
+                self.framer.write_frame(&header, message.0.body().map_err(io::Error::other)?, dst)
             }
-            ClientMessage::Cancel { trace_context, request_id } => self.0.write_frame(
+            ClientMessage::Cancel { trace_context, request_id } => self.framer.write_frame(
                 &ClientMessage::<()>::Cancel { trace_context, request_id },
                 &(),
                 dst,
@@ -275,7 +279,7 @@ impl Framer {
         self.scratch.clear();
         header.encode(self.limit as u64, &mut self.scratch)?;
         body.encode((self.limit - self.scratch.len()) as u64, &mut self.scratch)?;
-        let needed = HEADER_LEN + self.scratch.len();
+        let needed = PREFIX_LEN + self.scratch.len();
         dst.reserve(needed); // May reclaim consumed space, which `capacity` then includes.
         if dst.is_empty() && dst.capacity() > 4 * FLUSH_THRESHOLD.max(needed) {
             *dst = BytesMut::with_capacity(needed); // Shrink after an earlier large frame.
@@ -295,13 +299,13 @@ impl Framer {
         src: &mut BytesMut,
         decode: impl FnOnce(&[u8]) -> Result<T, Malformed>,
     ) -> Result<Option<T>, FrameError> {
-        let Some(header) = src.first_chunk::<HEADER_LEN>() else { return Ok(None) };
-        let length = u32::from_be_bytes(*header) as usize;
+        let Some(prefix) = src.first_chunk::<PREFIX_LEN>() else { return Ok(None) };
+        let length = u32::from_be_bytes(*prefix) as usize;
         if length > self.limit {
             return Err(FrameError::Oversize { announced: length, limit: self.limit });
         }
-        let frame_len = HEADER_LEN + length;
-        let Some(frame) = src.get(HEADER_LEN..frame_len) else {
+        let frame_len = PREFIX_LEN + length;
+        let Some(frame) = src.get(PREFIX_LEN..frame_len) else {
             // Grow with the bytes received, because the length prefix is untrusted.
             src.reserve((frame_len - src.len()).min(src.len().max(READ_BUFFER_SIZE)));
             return Ok(None);

@@ -48,7 +48,7 @@ counters! {
     /// Refused: not a member.
     refused_member,
     /// Closed: the stream did not start with the magic bytes.
-    foreign,
+    bad_magic,
     /// Closed: the handshake was malformed or truncated.
     bad_hello,
     /// Closed: the handshake timed out.
@@ -62,7 +62,7 @@ counters! {
     /// Closed: a partly received frame timed out.
     slow_frame,
     /// Closed: an I/O error occurred.
-    broken,
+    io_errors,
     /// Closed: a decoder panicked, because of malicious input or a bug in a message type.
     decoder_panics,
     /// Closed: a handler or another part of the connection's task panicked. Always a bug.
@@ -87,10 +87,10 @@ impl Counters {
     pub(crate) fn record_handshake_error(&self, error: &HandshakeError) {
         match error {
             HandshakeError::Io(e) if e.kind() != io::ErrorKind::UnexpectedEof => {
-                Self::increment(&self.broken);
+                Self::increment(&self.io_errors);
             }
             HandshakeError::Io(_) | HandshakeError::Malformed => Self::increment(&self.bad_hello),
-            HandshakeError::UnexpectedPeer => Self::increment(&self.foreign),
+            HandshakeError::UnexpectedPeer => Self::increment(&self.bad_magic),
             HandshakeError::VersionMismatch { version } => {
                 self.record_refusal(&ConnectionRefusal::WrongVersion { expected: *version });
             }
@@ -101,7 +101,7 @@ impl Counters {
     pub(crate) fn record_close(&self, outcome: Result<&(), &FrameError>) {
         Self::increment(match outcome {
             Ok(()) => &self.closed,
-            Err(FrameError::Io(_)) => &self.broken,
+            Err(FrameError::Io(_)) => &self.io_errors,
             Err(FrameError::Oversize { .. }) => &self.oversize,
             Err(FrameError::Truncated) => &self.truncated,
             Err(FrameError::Malformed(_)) => &self.malformed,

@@ -56,7 +56,7 @@ impl<Q, R: Send> PeerTransport<Q, R> for NoPeers {
 }
 
 /// The arguments of [`drive`].
-pub struct DriverConfig<C: Core, L, W, S> {
+pub struct DriverConfig<C: Core, L, T, O> {
     /// The id of this node.
     pub me: NodeId,
     /// The core, as recovered from its records.
@@ -66,11 +66,11 @@ pub struct DriverConfig<C: Core, L, W, S> {
     /// The log for new records.
     pub log: L,
     /// The transport for calls to peers.
-    pub transport: W,
+    pub transport: T,
     /// The source of requests.
     pub inbox_rx: InboxReceiver<C::Request, C::Reply>,
     /// Called with each output, in order. Runs in the driver's task and must not block.
-    pub on_output: S,
+    pub on_output: O,
 }
 
 /// Runs a core until the last [`Inbox`] is dropped.
@@ -83,12 +83,12 @@ pub struct DriverConfig<C: Core, L, W, S> {
 /// # Errors
 ///
 /// If the log fails. The core is then ahead of the disk, and the process must exit.
-pub async fn drive<C, L, W, S>(config: DriverConfig<C, L, W, S>) -> io::Result<()>
+pub async fn drive<C, L, T, O>(config: DriverConfig<C, L, T, O>) -> io::Result<()>
 where
     C: Core<Record: Serialize>,
     L: Log,
-    W: PeerTransport<C::Request, C::Reply>,
-    S: FnMut(C::Output),
+    T: PeerTransport<C::Request, C::Reply>,
+    O: FnMut(C::Output),
 {
     let DriverConfig { me, core, saved, log, transport, inbox_rx, on_output } = config;
     let mut in_flight = FuturesUnordered::new();
@@ -126,11 +126,11 @@ where
 /// The peer, id and result of an outgoing call.
 type CompletedCall<R> = (NodeId, CallId, Result<R, CallError>);
 
-struct Driver<C: Core, L, S> {
+struct Driver<C: Core, L, O> {
     node: RawNode<C>,
     log: L,
     inbox_rx: InboxReceiver<C::Request, C::Reply>,
-    on_output: S,
+    on_output: O,
     pending: PendingReplies<C::Reply>,
     clock: Clock,
     sync_monitor: SyncMonitor,
@@ -140,7 +140,7 @@ struct Driver<C: Core, L, S> {
     record_buf: Vec<u8>,
 }
 
-impl<C: Core<Record: Serialize>, L: Log, S> Driver<C, L, S> {
+impl<C: Core<Record: Serialize>, L: Log, O> Driver<C, L, O> {
     /// Appends the core's new records to the log and submits them as one batch.
     fn submit_records(&mut self) {
         let mut has_records = false;
@@ -332,14 +332,16 @@ impl SyncMonitor {
     /// once it has caught up or has synced a record in time.
     fn update(&mut self, now: Time, saved: Lsn, durable: Lsn) -> Option<bool> {
         let was_stalled = self.is_stalled;
-        match self.timed {
-            Some((lsn, due)) if durable < lsn => self.is_stalled |= due <= now,
-            synced => {
-                self.timed = (durable < saved).then(|| (saved, now.plus(DISK_STALL_TIMEOUT)));
-                self.is_stalled &= durable < saved && synced.is_some_and(|(_, due)| due <= now);
-            }
+        let is_overdue = self.timed.is_some_and(|(_, due)| due <= now);
+        if self.timed.is_some_and(|(lsn, _)| durable < lsn) {
+            self.is_stalled = was_stalled || is_overdue;
+        } else {
+            // The timed record, if any, is durable. Time the newest one next.
+            let is_behind = durable < saved;
+            self.timed = is_behind.then(|| (saved, now.plus(DISK_STALL_TIMEOUT)));
+            self.is_stalled = was_stalled && is_behind && is_overdue;
         }
-        (self.is_stalled != was_stalled).then_some(was_stalled)
+        (self.is_stalled != was_stalled).then_some(!self.is_stalled)
     }
 
     /// Returns the latest time at which to call [`update`](Self::update).

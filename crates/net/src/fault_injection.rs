@@ -63,7 +63,7 @@ struct StreamWakers {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Held for a few instructions that do not panic; were it otherwise, the state is still whole.
+    // A panic cannot leave the state inconsistent, so poisoning is ignored.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -312,7 +312,7 @@ struct FaultyStream {
 /// Bytes in transit in one direction, with their arrival times.
 #[derive(Default)]
 struct DelayQueue {
-    queue: VecDeque<(Instant, Bytes)>,
+    chunks: VecDeque<(Instant, Bytes)>,
     queued_bytes: usize,
     is_eof: bool,
     timer: Option<Pin<Box<Sleep>>>,
@@ -321,12 +321,12 @@ struct DelayQueue {
 impl DelayQueue {
     fn push(&mut self, due: Instant, bytes: Bytes) {
         self.queued_bytes += bytes.len();
-        self.queue.push_back((due, bytes));
+        self.chunks.push_back((due, bytes));
     }
 
     /// Returns the first chunk once it is due. Registers no waker if the queue is empty.
     fn poll_arrival(&mut self, cx: &mut Context<'_>) -> Poll<&mut Bytes> {
-        let Some((due, bytes)) = self.queue.front_mut() else { return Poll::Pending };
+        let Some((due, bytes)) = self.chunks.front_mut() else { return Poll::Pending };
         if *due > Instant::now() {
             let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(*due)));
             if timer.deadline() != *due {
@@ -340,10 +340,10 @@ impl DelayQueue {
     /// Removes `count` bytes from the first chunk.
     fn consume(&mut self, count: usize) {
         self.queued_bytes -= count;
-        if let Some((_, bytes)) = self.queue.front_mut() {
+        if let Some((_, bytes)) = self.chunks.front_mut() {
             bytes.advance(count);
             if bytes.is_empty() {
-                self.queue.pop_front();
+                self.chunks.pop_front();
             }
         }
     }
@@ -360,7 +360,7 @@ impl FaultyStream {
     /// Writes the delayed bytes that are due. Becomes ready when the send queue is empty.
     fn poll_deliver(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.inner()?;
-        while !self.send_queue.queue.is_empty() {
+        while !self.send_queue.chunks.is_empty() {
             if self.outbound.is_cut() {
                 return Poll::Pending;
             }
@@ -408,14 +408,14 @@ impl AsyncRead for FaultyStream {
         if self.inbound.is_cut() {
             return Poll::Pending;
         }
-        if self.recv_queue.queue.is_empty()
+        if self.recv_queue.chunks.is_empty()
             && self.inbound.delay().is_zero()
             && !self.recv_queue.is_eof
         {
             return self.inner()?.poll_read(cx, buf);
         }
         self.fill_recv_queue(cx)?;
-        if self.recv_queue.queue.is_empty() && self.recv_queue.is_eof {
+        if self.recv_queue.chunks.is_empty() && self.recv_queue.is_eof {
             return Poll::Ready(Ok(()));
         }
         let arrived = ready!(self.recv_queue.poll_arrival(cx));
@@ -438,7 +438,7 @@ impl AsyncWrite for FaultyStream {
             return Poll::Pending;
         }
         let delay = self.outbound.delay();
-        if self.send_queue.queue.is_empty() && delay.is_zero() {
+        if self.send_queue.chunks.is_empty() && delay.is_zero() {
             return self.inner()?.poll_write(cx, bytes);
         }
         if self.send_queue.queued_bytes >= MAX_BYTES_IN_TRANSIT {

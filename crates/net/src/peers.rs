@@ -461,7 +461,7 @@ pub enum ConnectionClass {
     /// Calls that may wait long at the peer: forwarded client requests, snapshot chunks. They must
     /// not fill the connection that consensus needs, nor close it by timing out.
     Slow,
-    /// Everything else.
+    /// All other traffic, such as replication.
     Bulk,
 }
 

@@ -9,9 +9,9 @@ use tokio_util::sync::CancellationToken;
 use crate::{Addr, Counters};
 
 /// A running node. Dropping it aborts its tasks; [`shutdown`](Self::shutdown) also waits for them.
-pub struct RunningNode<D = ()> {
+pub struct RunningNode<H = ()> {
     /// Local access to the node, usually the [`Inbox`](crate::Inbox) of its core.
-    pub handle: D,
+    pub handle: H,
     /// The listening address.
     pub addr: Addr,
     /// The connection statistics.
@@ -26,7 +26,7 @@ impl RunningNode {
     }
 }
 
-impl<D> RunningNode<D> {
+impl<H> RunningNode<H> {
     /// Replaces [`handle`](Self::handle). Pass `()` to give different kinds of node the same type.
     pub fn with_handle<T>(self, handle: T) -> RunningNode<T> {
         RunningNode { handle, addr: self.addr, counters: self.counters, tasks: self.tasks }

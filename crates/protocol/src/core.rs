@@ -243,13 +243,13 @@ impl<C: Core> Effects<C> {
         self.last_call_id = inner.last_call_id;
         self.records.extend(inner.records.into_iter().map(map.record));
         self.held_in_step += inner.held_in_step;
-        self.held.extend(inner.held.into_iter().map(|action| action.map(&map)));
-        self.loopback.extend(inner.loopback.into_iter().map(|message| message.map(&map)));
+        self.held.extend(inner.held.into_iter().map(|action| action.wrap(&map)));
+        self.loopback.extend(inner.loopback.into_iter().map(|message| message.wrap(&map)));
         let mut outputs = Vec::new();
         for action in inner.ready {
             match action {
                 Action::Output(output) => outputs.push(output),
-                action => self.ready.push_back(action.map(&map)),
+                action => self.ready.push_back(action.wrap(&map)),
             }
         }
         outputs
@@ -322,7 +322,7 @@ pub enum Action<C: Core, T = u64> {
 }
 
 impl<I: Core, T> Action<I, T> {
-    pub(crate) fn map<C: Core>(self, map: &MessageMap<I, C>) -> Action<C, T> {
+    fn wrap<C: Core>(self, map: &MessageMap<I, C>) -> Action<C, T> {
         match self {
             Self::Send { to, call, request } => {
                 Action::Send { to, call, request: (map.request)(request) }
@@ -343,7 +343,7 @@ pub(crate) enum Loopback<C: Core> {
 }
 
 impl<I: Core> Loopback<I> {
-    pub(crate) fn map<C: Core>(self, map: &MessageMap<I, C>) -> Loopback<C> {
+    fn wrap<C: Core>(self, map: &MessageMap<I, C>) -> Loopback<C> {
         match self {
             Self::Request { call, request } => {
                 Loopback::Request { call, request: (map.request)(request) }

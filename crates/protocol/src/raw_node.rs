@@ -103,7 +103,7 @@ impl<C: Core> RawNode<C> {
         self.core.step(now, Input::Wake, &mut self.fx);
         let is_due = self.core.deadline().is_some_and(|at| at <= now);
         assert!(!is_due, "the core's deadline is still due after `Input::Wake`");
-        self.deliver_loopback(now);
+        self.process_effects(now);
     }
 
     /// Reports that all records up to `lsn` are durable, and releases the actions that waited for
@@ -115,7 +115,7 @@ impl<C: Core> RawNode<C> {
     pub fn on_durable(&mut self, now: Time, lsn: Lsn) {
         assert!(lsn <= self.fx.saved, "the log reports records that were never saved");
         self.durable = self.durable.max(lsn);
-        self.deliver_loopback(now);
+        self.process_effects(now);
     }
 
     /// Removes and returns the records saved since the last call, in log order.
@@ -130,11 +130,11 @@ impl<C: Core> RawNode<C> {
 
     fn step(&mut self, now: Time, input: Input<C>) {
         self.core.step(now, input, &mut self.fx);
-        self.deliver_loopback(now);
+        self.process_effects(now);
     }
 
     /// Releases actions and delivers the node's messages to itself, until no more are ready.
-    fn deliver_loopback(&mut self, now: Time) {
+    fn process_effects(&mut self, now: Time) {
         self.release_durable();
         while let Some(message) = self.fx.loopback.pop_front() {
             match message {

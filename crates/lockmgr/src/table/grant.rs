@@ -94,6 +94,7 @@ impl State {
         claims: &'a [Claim],
     ) -> impl Iterator<Item = Conflict> {
         self.contended(claims).flat_map(move |(claim, lock)| {
+            // Rank 0 skips the older requests, and leaves the holders and upgrades to check.
             let rank = if self.is_ordered_by_age(claim) { 0 } else { claim.position.rank };
             lock.blockers(QueuePosition { rank, ..claim.position }, claim.mode)
                 .filter(move |other| !self.allows_wait(owner, other.owner))
@@ -107,7 +108,9 @@ impl State {
         if self.policy == Policy::Detect {
             return overtaken;
         }
-        for (claim, lock) in self.contended(claims).filter(|(it, _)| !self.is_ordered_by_age(it)) {
+        for (claim, lock) in
+            self.contended(claims).filter(|(claim, _)| !self.is_ordered_by_age(claim))
+        {
             let behind = (Bound::Excluded(claim.position), Bound::Unbounded);
             for other in lock.conflicts(behind, claim.mode) {
                 if !self.allows_wait(other.owner, owner) {
@@ -139,6 +142,7 @@ impl State {
             }
             return Ok(());
         }
+        // Wound-wait. An older waiter wounds the owner that would overtake it.
         if let Some((name, by)) = overtaken.into_iter().next() {
             let refusal = Refusal::Wounded { name, by };
             self.abort(owner, &refusal, events);

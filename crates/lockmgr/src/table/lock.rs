@@ -10,7 +10,8 @@ use crate::{Mode, Name, Owner};
 /// A position in a queue. The smallest is served first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct QueuePosition {
-    /// False for an upgrade, which goes first: otherwise it would wait for requests that wait for it.
+    /// False for an upgrade, which goes first: otherwise it would wait for requests that wait for
+    /// it.
     pub(super) is_new: bool,
     /// The owner's age or the request's arrival, depending on the policy.
     pub(super) rank: u64,

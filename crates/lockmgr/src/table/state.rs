@@ -85,6 +85,7 @@ pub struct State {
     /// The latest fencing token, if the table issues any.
     pub(super) last_token: Option<Token>,
     last_session: u64,
+    /// The number of acquire requests so far, which orders the queues under `Policy::Detect`.
     pub(super) arrivals: u64,
     pub(super) owners: BTreeMap<Owner, Box<OwnerState>>,
     /// Derived from `owners`.
@@ -285,17 +286,16 @@ impl State {
         if request_id.seq < state.seq || state.phase == Phase::Prepared {
             return;
         }
-        match (reason, request_id.seq == state.seq, &state.reply) {
-            (CancelReason::TimedOut, true, _) => {
-                self.refuse(request_id.owner, &Refusal::TimedOut, events)
-            }
-            (CancelReason::TimedOut, false, _) => {}
-            (CancelReason::Requested, true, Reply::Granted(_)) => self.undo_grant(request_id.owner),
-            (CancelReason::Requested, true, _) => {
-                self.refuse(request_id.owner, &Refusal::Cancelled, events)
-            }
+        let owner = request_id.owner;
+        let has_arrived = request_id.seq == state.seq;
+        let is_granted = matches!(state.reply, Reply::Granted(_));
+        match reason {
+            CancelReason::TimedOut if has_arrived => self.refuse(owner, &Refusal::TimedOut, events),
+            CancelReason::TimedOut => {}
             // The cancellation overtook its request, which must not be granted when it arrives.
-            (CancelReason::Requested, false, _) => self.start_request(request_id, events),
+            CancelReason::Requested if !has_arrived => self.start_request(request_id, events),
+            CancelReason::Requested if is_granted => self.undo_grant(owner),
+            CancelReason::Requested => self.refuse(owner, &Refusal::Cancelled, events),
         }
         if mutants::is_enabled("never-wakes-after-a-cancel") {
             self.freed.clear();

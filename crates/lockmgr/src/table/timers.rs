@@ -15,7 +15,8 @@ use crate::{
 
 /// A timer fires again after this time if its command has not been applied.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// The number of timers after which [`Timers::fire`] stops, so that its commands fit into a log entry.
+/// The number of timers after which [`Timers::fire`] stops, so that its commands fit into a log
+/// entry.
 const MAX_FIRED: usize = 32_768;
 /// The maximum number of deadlock searches in one [`Timers::fire`]; the others are postponed by
 /// [`RETRY_INTERVAL`]. A search may visit every waiter, and all searches are due together after
@@ -71,7 +72,8 @@ impl Timers {
         !self.owners.get(&owner).is_some_and(|deadlines| deadlines.is_expiring)
     }
 
-    /// Starts and stops timers after `state` has applied `command`. A request renews its owner's lease.
+    /// Starts and stops timers after `state` has applied `command`. A request renews its owner's
+    /// lease.
     pub fn on_applied(
         &mut self,
         state: &State,
@@ -136,7 +138,8 @@ impl Timers {
             }
             self.set(owner, deadlines);
         }
-        // Expiries go first and together, so that no lock is granted to an owner whose lease is over.
+        // Expiries go first and together, so that no lock is granted to an owner whose lease is
+        // over.
         if !expired.is_empty() {
             commands.insert(0, Command::Expire(expired));
         }

@@ -24,7 +24,7 @@ use crate::{
 type Scanned<'a> = BTreeMap<&'a Name, QueuePosition>;
 
 impl State {
-    /// Returns the outgoing edges of the request that `request_id.owner` is currently waiting with.
+    /// Returns the outgoing edges of `request_id.owner`, if it is waiting.
     #[must_use]
     pub fn edges_of(&self, request_id: RequestId) -> Vec<WaitEdge> {
         self.unscanned_edges(request_id.owner, &mut Scanned::new())

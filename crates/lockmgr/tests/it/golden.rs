@@ -48,17 +48,30 @@ fn golden_bytes_are_unchanged() {
 
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/formats.txt");
     golden.section("Log entries");
-    let names = variants!(Entry: "client" => Entry::Client(_), "new epoch" => Entry::NewEpoch(_),
-        "timeouts" => Entry::Timeouts { .. });
+    let names = variants!(Entry:
+        "client" => Entry::Client(_),
+        "new epoch" => Entry::NewEpoch(_),
+        "timeouts" => Entry::Timeouts { .. },
+    );
     golden.add_messages(&entries, names);
     golden.section("Queries");
-    let names = variants!(Query: "renew" => Query::Renew(_), "outcome" => Query::Outcome(_),
-        "await outcome" => Query::AwaitOutcome(_), "look" => Query::Inspect(_), "view" => Query::View);
+    let names = variants!(Query:
+        "renew" => Query::Renew(_),
+        "outcome" => Query::Outcome(_),
+        "await outcome" => Query::AwaitOutcome(_),
+        "inspect" => Query::Inspect(_),
+        "view" => Query::View,
+    );
     golden.add_messages(&queries, names);
-    golden.section("The answers to both");
-    let names = variants!(ServiceReply: "reply" => ServiceReply::Outcome(_), "renewed" => ServiceReply::Renewed { .. },
-        "lock" => ServiceReply::Lock(_), "table" => ServiceReply::View(_), "policy" => ServiceReply::Policy(_),
-        "victims" => ServiceReply::Victims(_));
+    golden.section("Replies to the entries and queries");
+    let names = variants!(ServiceReply:
+        "reply" => ServiceReply::Outcome(_),
+        "renewed" => ServiceReply::Renewed { .. },
+        "lock" => ServiceReply::Lock(_),
+        "table" => ServiceReply::View(_),
+        "policy" => ServiceReply::Policy(_),
+        "victims" => ServiceReply::Victims(_),
+    );
     golden.add_messages(&replies, names);
     golden.section("The resulting state");
     golden.add("snapshot", &locks.snapshot().into_bytes());

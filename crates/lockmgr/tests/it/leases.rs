@@ -23,20 +23,22 @@ const SESSION: Owner = Owner::session(1);
 const OPEN: Entry = Entry::Client(Command::Open(OwnerOptions::session(LEASE)));
 const RENEWED: Option<ServiceReply> = Some(ServiceReply::Renewed { revoked_up_to: Token(0) });
 
-struct Harness(Driver<Replica<SingleNode, LockStateMachine>>);
+struct Harness {
+    driver: Driver<Replica<SingleNode, LockStateMachine>>,
+}
 
 impl Harness {
     /// Starts a leader, on the log of the previous one if there is one.
     fn start(previous: Option<Self>) -> Self {
         let (me, restored) = (NodeId(1), Restored::initial(LockStateMachine::default()));
-        let records = previous.map_or(Vec::new(), |node| node.0.records);
+        let records = previous.map_or(Vec::new(), |node| node.driver.records);
         let saved = Lsn(records.len() as u64);
         let consensus =
             SingleNode::recover(me, restored.applied, (1..).map(Lsn).zip(records)).expect("a log");
         let replica = Replica::new(Config::new(me), consensus, restored);
         let mut driver = Driver::new(RawNode::new(me, replica, saved));
         driver.raw_node.wake(driver.now);
-        Self(driver)
+        Self { driver }
     }
 
     fn with_session() -> Self {
@@ -58,17 +60,17 @@ impl Harness {
 
     /// Returns the holder of `k` and its token.
     fn holder(&self) -> (u64, Option<Token>) {
-        let lock = self.0.core().machine().state().inspect(&"k".into()).expect("it is held");
+        let lock = self.driver.core().machine().state().inspect(&"k".into()).expect("a held lock");
         (lock.holders[0].owner.client, lock.holders[0].token)
     }
 
     /// Advances the clock and returns the leader's proposals.
     fn advance(&mut self, time: Duration) -> Vec<Entry> {
-        self.0.run_until(self.0.now.plus(time));
+        self.driver.run_until(self.driver.now.plus(time));
         let proposal = |output| {
             if let Output::Notification(bytes) = output { Entry::decode(&bytes) } else { None }
         };
-        self.0.outputs.drain(..).filter_map(proposal).collect()
+        self.driver.outputs.drain(..).filter_map(proposal).collect()
     }
 
     fn log_proposal(&mut self) {
@@ -79,12 +81,12 @@ impl Harness {
     /// Sends an entry or a query. Returns `None` if the client must retry.
     fn call(&mut self, is_entry: bool, bytes: Bytes) -> Option<ServiceReply> {
         let request = if is_entry { Request::command(bytes) } else { Request::query(bytes) };
-        let call = self.0.submit(None, request);
-        self.0.sync();
-        self.0.run_until(self.0.now);
-        match self.0.take_reply(call).expect("a reply") {
+        let call = self.driver.submit(None, request);
+        self.driver.sync();
+        self.driver.run_until(self.driver.now);
+        match self.driver.take_reply(call).expect("a reply") {
             message::Reply::Done(done) => {
-                Some(ServiceReply::decode(&done.bytes).expect("an answer"))
+                Some(ServiceReply::decode(&done.bytes).expect("a valid reply"))
             }
             _ => None,
         }
@@ -106,12 +108,12 @@ fn expiry(epoch: u64) -> Entry {
 #[test]
 fn renewals_write_nothing_and_extend_by_full_lease() {
     let mut node = Harness::with_session();
-    let records = node.0.records.len();
+    let records = node.driver.records.len();
     for _ in 0..100 {
         assert_eq!(node.renew(), RENEWED);
         assert_eq!(node.advance(LEASE - TICK), []);
     }
-    assert_eq!(node.0.records.len(), records);
+    assert_eq!(node.driver.records.len(), records);
     assert_eq!(node.advance(TICK), [expiry(1)]);
 }
 
@@ -144,7 +146,7 @@ fn new_leader_restarts_leases_and_ignores_earlier_expiries() {
 #[test]
 fn paused_leader_expires_no_session() {
     let mut node = Harness::with_session();
-    node.0.now = node.0.now.plus(10 * LEASE);
+    node.driver.now = node.driver.now.plus(10 * LEASE);
     node.log_proposal();
     assert_eq!(node.advance(LEASE - TICK), []);
     assert_eq!(node.renew(), RENEWED);
@@ -153,12 +155,12 @@ fn paused_leader_expires_no_session() {
 #[test]
 fn slow_disk_delays_replies_but_expires_no_lease() {
     let mut node = Harness::with_session();
-    let open = node.0.submit(None, Request::command(OPEN.to_bytes()));
+    let open = node.driver.submit(None, Request::command(OPEN.to_bytes()));
     for _ in 0..30 {
-        node.0.now = node.0.now.plus(LEASE / 10);
-        node.0.submit(None, Request::query(Query::Renew(SESSION).to_bytes()));
+        node.driver.now = node.driver.now.plus(LEASE / 10);
+        node.driver.submit(None, Request::query(Query::Renew(SESSION).to_bytes()));
     }
-    assert!(node.0.take_reply(open).is_none());
+    assert!(node.driver.take_reply(open).is_none());
     assert_eq!(node.renew(), RENEWED);
 }
 
@@ -205,11 +207,13 @@ fn restart_keeps_queue_and_reuses_no_token() {
 fn long_poll_ends_on_timeout_or_next_poll() {
     let mut node = Harness::with_waiter();
     let poll = Query::AwaitOutcome(request_id(2, 1)).to_bytes();
-    let [first, second] = [(); 2].map(|()| node.0.submit(None, Request::query(poll.clone())));
+    let [first, second] = [(); 2].map(|()| node.driver.submit(None, Request::query(poll.clone())));
     node.advance(499 * TICK);
-    assert!(node.0.take_reply(first).is_some() && node.0.take_reply(second).is_none());
+    assert!(node.driver.take_reply(first).is_some() && node.driver.take_reply(second).is_none());
     node.advance(TICK);
-    let Some(message::Reply::Done(done)) = node.0.take_reply(second) else { panic!("no answer") };
+    let Some(message::Reply::Done(done)) = node.driver.take_reply(second) else {
+        panic!("no reply")
+    };
     assert_eq!(ServiceReply::decode(&done.bytes), Some(ServiceReply::Outcome(Reply::Waiting)));
 }
 
@@ -237,7 +241,7 @@ impl Core for OverlappingLeaders {
             let query = Query::Renew(SESSION);
             leader.on_query_result(locks, responder, &query.to_bytes(), locks.query(query))
         };
-        let (responder, reply) = renew(locks, responder).expect("its timers are current");
+        let (responder, reply) = renew(locks, responder).expect("the timers are current");
         locks.apply(request);
         assert!(renew(locks, responder).is_none(), "the other leader's expiries would take effect");
         fx.reply(leader.next_scheduled().expect("the caller must retry").into_responder(), reply);

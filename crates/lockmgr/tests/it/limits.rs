@@ -19,6 +19,10 @@ fn apply(table: &mut Table, command: Command) -> Reply {
     table.apply(Time::ZERO, command, &mut Vec::new())
 }
 
+fn register(owner: Owner) -> Command {
+    Command::Register { owner, start_ts: StartTimestamp(0), options: OwnerOptions::TRANSACTION }
+}
+
 fn table_with_sessions(sessions: u64) -> Table {
     table_with_policy(Policy::Detect, sessions)
 }
@@ -84,14 +88,7 @@ fn full_table_refuses_requests_until_owner_closes() {
 #[test]
 fn new_session_skips_id_in_use() {
     let (mut table, owner) = (table_with_sessions(0), Owner::session(1));
-    apply(
-        &mut table,
-        Command::Register {
-            owner,
-            start_ts: StartTimestamp(0),
-            options: OwnerOptions::TRANSACTION,
-        },
-    );
+    apply(&mut table, register(owner));
     assert_eq!(apply(&mut table, OPEN), Reply::Opened(Owner::session(2)));
 }
 
@@ -100,14 +97,7 @@ fn largest_view_fits_in_one_frame() {
     let mut table = table_with_sessions(0);
     for number in 0..140 {
         let owner = Owner::session(u64::MAX - number);
-        apply(
-            &mut table,
-            Command::Register {
-                owner,
-                start_ts: StartTimestamp(0),
-                options: OwnerOptions::TRANSACTION,
-            },
-        );
+        apply(&mut table, register(owner));
         let specs = numbered_specs(
             MAX_LOCKS_SHOWN + 1,
             MAX_NAME_LEN,
@@ -142,12 +132,14 @@ fn long_cycle_has_one_victim_and_bounded_report() {
 #[test]
 fn simultaneous_deadlocks_are_broken_over_several_steps() {
     let (mut table, mut events) = (table_with_sessions(101), Vec::new());
+    // Sessions 2n and 2n + 1 each take their own lock, then request the other one: 50 deadlocks.
     for partner in [0, 1] {
         for session in 2..=101 {
             let name = (session ^ partner).to_string();
             apply(&mut table, acquire(session, 1 + partner, exclusive(&name)));
         }
     }
+    // The first 64 searches find 32 of them. The remaining searches run 250 ms later.
     for (time, victims) in [(DEADLOCK_SEARCH_DELAY, 32), (Duration::from_millis(270), 50)] {
         table.advance(Time::ZERO.plus(time), &mut events);
         assert_eq!(events.len(), victims);

@@ -176,6 +176,8 @@ impl Run {
             modeled.requested_at.plus(DEADLOCK_SEARCH_DELAY) <= self.model.now
         });
         let mut edges: Vec<_> = searched.flat_map(|(owner, _)| self.model.edges(*owner)).collect();
+        // Repeatedly remove the edges to owners that do not wait. Edges remain only if there is a
+        // cycle.
         for _ in 0..OWNERS {
             let waiters: Vec<_> = edges.iter().map(|edge| edge.waiter.owner).collect();
             edges.retain(|edge| waiters.contains(&edge.blocker));

@@ -312,7 +312,7 @@ impl Model {
     fn grant_all(&mut self) {
         loop {
             let mut candidates = self.grant_order.iter().chain(self.owners.keys());
-            let Some(&owner) = candidates.find(|it| self.is_grantable(**it)) else { return };
+            let Some(&owner) = candidates.find(|owner| self.is_grantable(**owner)) else { return };
             let grants = self.grant(owner);
             self.events.push(LockEvent::Granted(self.owners[&owner].request_id, grants));
         }

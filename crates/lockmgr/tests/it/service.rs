@@ -46,10 +46,10 @@ impl TestCluster {
         let mut nodes = Vec::new();
         for me in NODES {
             let network = Arc::new(faults.wrap(Arc::clone(&network), &me.to_string()));
-            let (runtime, seed) = (MultiPaxos::new(me, NODES.to_vec()), me.0.into());
+            let (engine, seed) = (MultiPaxos::new(me, NODES.to_vec()), me.0.into());
             let peers = NetworkConfig { network, cluster: 1, me, addrs: addrs.clone(), seed };
             let node = lockmgr::server::open(
-                runtime,
+                engine,
                 Config::new(me),
                 Storage::in_memory(seed),
                 peers,
@@ -78,7 +78,7 @@ impl TestCluster {
 
     /// Returns the holders and waiters of a lock.
     async fn owners(&self, name: &str) -> Vec<Owner> {
-        let lock = self.connect("observer").inspect(name.into(), WAIT).await.expect("an answer");
+        let lock = self.connect("observer").inspect(name.into(), WAIT).await.expect("a reply");
         let holders = lock.iter().flat_map(|lock| &lock.holders).map(|holder| holder.owner);
         holders.chain(lock.iter().flat_map(|lock| &lock.queue).map(|waiter| waiter.owner)).collect()
     }
@@ -113,14 +113,14 @@ async fn waiting_logs_nothing_and_release_wakes_waiter() {
         let applied = cluster.leader().await.applied;
         sleep(3 * LEASE).await;
         assert_eq!(cluster.leader().await.applied, applied);
-        a.release("a".into(), Some(Token(1))).await.expect("it is held");
+        a.release("a".into(), Some(Token(1))).await.expect("the lock is held");
         Instant::now()
     });
     assert!(released.elapsed() < SECOND / 100);
     assert_eq!(granted.expect("a grant")[0].token, Some(Token(3)));
     assert_eq!((a.token(&"a".into()), b.token(&"a".into())), (None, Some(Token(3))));
     assert_eq!(a.acquire(exclusive("a"), SECOND).await, Err(Refusal::TimedOut.into()));
-    b.close().await.expect("it closes");
+    b.close().await.expect("the session closes");
     assert_eq!(cluster.owners("a").await, []);
 }
 
@@ -134,7 +134,7 @@ async fn holders_and_waiters_survive_failover() {
         sleep(2 * LEASE).await;
         assert_eq!(cluster.owners("a").await, [a.owner(), b.owner()]);
         assert_eq!(a.loss(), None);
-        a.release("a".into(), Some(Token(1))).await.expect("it is still held");
+        a.release("a".into(), Some(Token(1))).await.expect("the lock is still held");
     });
     assert_eq!(granted.expect("a grant")[0].token, Some(Token(3)));
 }
@@ -225,7 +225,7 @@ async fn dropped_and_unanswered_requests_leak_no_locks() {
     assert_eq!((cluster.owners("b").await, cluster.owners("c").await), (vec![b.owner()], vec![]));
     assert_eq!(b.release("b".into(), None).await, Err(Error::OutcomeUnknown));
     b.timeout = WAIT;
-    let grants = b.try_acquire(exclusive("b")).await.expect("it was released");
+    let grants = b.try_acquire(exclusive("b")).await.expect("the lock was released");
     assert_eq!(grants[0].token, Some(Token(4)));
     sleep(LEASE).await;
     assert_eq!(cluster.owners("b").await, [b.owner()]);
@@ -301,7 +301,7 @@ async fn waiting_session_learns_of_wound_immediately() {
     });
     assert_eq!(waited, Err(Refusal::Wounded { name: "b".into(), by: older.owner() }.into()));
     assert_eq!(younger.loss(), Some(LockLoss::Revoked("b".into())));
-    older.close().await.expect("it closes");
+    older.close().await.expect("the session closes");
     younger.try_acquire(exclusive("b")).await.expect("a free lock");
     younger.renew().await.expect("the session is still open");
     assert_eq!((younger.loss(), younger.token(&"b".into())), (None, Some(Token(4))));
@@ -393,7 +393,9 @@ async fn compete(seed: u64) -> u64 {
             let (leader, client) = (cluster.leader().await.me, clients[rng.below(3) as usize]);
             // The leader, a client, or both together lose their links to the followers.
             let minority = [leader.to_string(), client.to_owned()];
-            for node in NODES.map(|node| node.to_string()).iter().filter(|it| **it != minority[0]) {
+            for node in
+                NODES.map(|node| node.to_string()).iter().filter(|node| **node != minority[0])
+            {
                 for label in minority.iter().filter(|_| rng.chance(900)) {
                     cluster.faults.cut(label, node);
                     cluster.faults.cut(node, label);

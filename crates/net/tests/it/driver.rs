@@ -63,7 +63,7 @@ async fn past_deadline_fires_after_inbox_is_drained() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn timer_fires_once_at_most_recently_set_deadline() {
+async fn timer_fires_only_for_current_deadline() {
     let node = single_node().await;
     let start = Instant::now();
     // Move the deadline later, earlier and later again. Only the last one counts.

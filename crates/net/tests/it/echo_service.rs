@@ -63,7 +63,7 @@ pub async fn serve_with(network: &dyn Network, addr: &Addr, server: Server) -> R
 }
 
 pub async fn serve_at(network: &dyn Network, addr: &Addr) -> RunningNode {
-    let server = Server::new(CLUSTER, SERVER).mount("toy", service(ConnectionLimits::CLIENT));
+    let server = Server::new(CLUSTER, SERVER).mount("echo", service(ConnectionLimits::CLIENT));
     serve_with(network, addr, server).await
 }
 
@@ -81,7 +81,7 @@ pub async fn connected(network: impl Network) -> (FaultInjector, RunningNode, Ec
 }
 
 pub fn hello() -> Hello {
-    Hello { cluster: CLUSTER, node: Some(CLIENT), service: "toy".into() }
+    Hello { cluster: CLUSTER, node: Some(CLIENT), service: "echo".into() }
 }
 
 pub fn peers_with(network: Arc<dyn Network>, addr: &Addr, hello: Hello) -> EchoClient {

@@ -64,7 +64,7 @@ async fn handshakes_and_frames_match_golden_bytes() {
     assert!(matches!(cancel, Some(ClientMessage::Cancel { request_id: 300, .. })));
     let reply = Response { request_id: 300, message: Ok(Outgoing::new("ho")) };
     server().encode(reply, &mut bytes).unwrap();
-    golden.add("answer", &bytes);
+    golden.add("reply", &bytes);
     golden.finish();
 }
 

@@ -15,7 +15,7 @@ use crate::echo_service::{self, CLUSTER, CountersExt, Request, SERVER};
 
 async fn start_server(network: &MemoryNetwork) -> net::RunningNode {
     let server = Server::new(CLUSTER, SERVER)
-        .mount("toy", echo_service::service(ConnectionLimits::CLIENT))
+        .mount("echo", echo_service::service(ConnectionLimits::CLIENT))
         .mount(
             "members",
             echo_service::service(ConnectionLimits::PEER).members([NodeId(1), NodeId(3)]),
@@ -133,7 +133,7 @@ async fn invalid_handshake_gets_no_reply() {
     let mut received = Vec::new();
     stream.read_to_end(&mut received).await.unwrap();
     assert!(received.is_empty());
-    server.wait_for_count("foreign", 1).await;
+    server.wait_for_count("bad_magic", 1).await;
 
     for bad in [&b"SYNODnet\x00\x02\x10\x01"[..], b"SYNODnet\x00\x02\x00\x02\xff\xff"] {
         let mut stream = send_raw(&network, &server, bad).await;
@@ -192,7 +192,7 @@ async fn peer_with_wrong_node_id_is_rejected() {
         &*network,
         &Addr::any(),
         Server::new(CLUSTER, NodeId(9))
-            .mount("toy", echo_service::service(ConnectionLimits::CLIENT)),
+            .mount("echo", echo_service::service(ConnectionLimits::CLIENT)),
     )
     .await;
     let peers = echo_service::peers(network, &server.addr);

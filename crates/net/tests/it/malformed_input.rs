@@ -25,7 +25,7 @@ struct Fixture {
 impl Fixture {
     async fn new(limits: ConnectionLimits) -> Self {
         let network = Arc::new(MemoryNetwork::new());
-        let builder = Server::new(CLUSTER, SERVER).mount("toy", echo_service::service(limits));
+        let builder = Server::new(CLUSTER, SERVER).mount("echo", echo_service::service(limits));
         let server = echo_service::serve_with(&*network, &Addr::any(), builder).await;
         let healthy_client = echo_service::peers(network.clone(), &server.addr);
         echo_service::echo(&healthy_client, "before").await;
@@ -241,7 +241,10 @@ async fn requests_above_in_flight_limit_are_throttled() {
         let hanging =
             (0..calls).map(|_| echo_service::call(&fixture.healthy_client, Request::Hang));
         let results = futures_util::future::join_all(hanging).await;
-        let throttled = |result: &&Result<Reply, CallError>| matches!(result, Err(CallError::Remote(reason)) if reason.contains("throttled"));
+        let throttled = |result: &&Result<Reply, CallError>| match result {
+            Err(CallError::Remote(reason)) => reason.contains("throttled"),
+            _ => false,
+        };
         assert_eq!(results.iter().filter(throttled).count(), excess, "{results:?}");
         let timeouts =
             results.iter().filter(|result| matches!(result, Err(CallError::TimedOut))).count();

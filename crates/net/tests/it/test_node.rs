@@ -201,15 +201,8 @@ pub async fn start_pair(local: Arc<dyn Network>, remote: &dyn Network) -> (Node,
     let call_timeout = |_: &Request| Duration::from_secs(1);
     let config =
         PeersConfig { hello, addrs, limits: ConnectionLimits::PEER, call_timeout, seed: 7 };
-    (
-        Node::start(
-            &*local,
-            N1,
-            ClassifiedTransport::new(&local, config, |_| ConnectionClass::Control),
-        )
-        .await,
-        n2,
-    )
+    let transport = ClassifiedTransport::new(&local, config, |_| ConnectionClass::Control);
+    (Node::start(&*local, N1, transport).await, n2)
 }
 
 pub struct Node {
