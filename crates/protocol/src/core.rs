@@ -120,8 +120,7 @@ impl<R> PeerReply<R> {
 
 /// Marks a message that may be sent before the pending records are durable.
 ///
-/// A promise or a vote must never implement this. `cargo xtask tidy` checks all implementations
-/// against a reviewed list.
+/// A promise or a vote must never implement this.
 pub trait Immediate {
     /// The reason why the message does not depend on any record that could still be lost.
     const SAFE_BECAUSE: &'static str;
