@@ -57,7 +57,7 @@
 //!
 //! # Where to start reading
 //!
-//! [`core`](crate::core) for the trait and its effects, then [`raw_node`] for the write-ahead rule.
+//! [`core`] for the trait and its effects, then [`raw_node`] for the write-ahead rule.
 //! The production driver is `net::driver`.
 
 #![deny(clippy::disallowed_methods)]
