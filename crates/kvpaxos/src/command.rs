@@ -15,6 +15,12 @@ pub const MAX_VALUE: usize = 1 << 20;
 pub const MAX_COMMAND: usize = MAX_VALUE + (8 << 10);
 /// The maximum number of keys in one multi-key operation.
 pub const MAX_KEYS_PER_CALL: usize = 1024;
+/// The maximum total size of the values in one query result, which must fit in a client frame.
+pub const MAX_RESULT_BYTES: usize = 3 << 20;
+/// The maximum number of keys that one scan page visits, including those without the prefix.
+pub const MAX_SCAN_KEYS: usize = 2048;
+/// The total size of keys and values at which a scan page ends.
+pub const MAX_SCAN_BYTES: usize = 1 << 20;
 
 const _: () = assert!(
     MAX_COMMAND + (1 << 10) <= paxosrsm::single_node::MAX_COMMAND,
@@ -84,6 +90,7 @@ impl Command {
             }
             Self::Cas(key, _, value) => is_valid_pair(key, value),
             Self::PutMany(pairs) => {
+                // Each pair has two lengths (8 bytes), after a tag and a count (9 bytes).
                 let size: usize =
                     pairs.iter().map(|(key, value)| 8 + key.len() + value.len()).sum();
                 (1..=MAX_KEYS_PER_CALL).contains(&pairs.len())
@@ -93,123 +100,6 @@ impl Command {
         }
     }
 }
-
-const PUT: u8 = 0;
-const APPEND: u8 = 1;
-const DELETE: u8 = 2;
-const CAS: u8 = 3;
-const PUT_MANY: u8 = 4;
-
-impl Codec for Command {
-    fn encode(&self, into: &mut Vec<u8>) {
-        match self {
-            Self::Put(key, value) => put_fields(into, PUT, &[key, value]),
-            Self::Append(key, value) => put_fields(into, APPEND, &[key, value]),
-            Self::Delete(key) => put_fields(into, DELETE, &[key]),
-            Self::Cas(key, expect, value) => {
-                put_fields(into, CAS, &[key, value]);
-                match expect {
-                    Expect::Absent => into.push(0),
-                    Expect::Value(value) => put_fields(into, 1, &[value]),
-                    Expect::Version(version) => {
-                        into.push(2);
-                        into.extend_from_slice(&version.0.to_le_bytes());
-                    }
-                }
-            }
-            Self::PutMany(pairs) => {
-                into.push(PUT_MANY);
-                into.extend_from_slice(&(pairs.len() as u64).to_le_bytes());
-                for (key, value) in pairs {
-                    put_bytes(into, key);
-                    put_bytes(into, value);
-                }
-            }
-        }
-    }
-
-    fn decode(bytes: &Bytes) -> Option<Self> {
-        let mut reader = Reader::new(bytes);
-        let tag = reader.u8()?;
-        if tag == PUT_MANY {
-            let pairs = read_list(&mut reader, |reader| Some((reader.bytes()?, reader.bytes()?)))?;
-            return reader.finish(Self::PutMany(pairs));
-        }
-        let key = reader.bytes()?;
-        let command = match tag {
-            PUT => Self::Put(key, reader.bytes()?),
-            APPEND => Self::Append(key, reader.bytes()?),
-            DELETE => Self::Delete(key),
-            CAS => {
-                let value = reader.bytes()?;
-                let expect = match reader.u8()? {
-                    0 => Expect::Absent,
-                    1 => Expect::Value(reader.bytes()?),
-                    2 => Expect::Version(Version(reader.u64()?)),
-                    _ => return None,
-                };
-                Self::Cas(key, expect, value)
-            }
-            _ => return None,
-        };
-        reader.finish(command)
-    }
-}
-
-fn put_fields(into: &mut Vec<u8>, tag: u8, fields: &[&Bytes]) {
-    into.push(tag);
-    for field in fields {
-        put_bytes(into, field);
-    }
-}
-
-impl Codec for Response {
-    fn encode(&self, into: &mut Vec<u8>) {
-        let (tag, number) = match self {
-            Self::Written(version) => (0, version.0),
-            Self::Deleted(existed) => (1, u64::from(*existed)),
-            Self::CompareFailed(Some(version)) => (2, version.0),
-            Self::CompareFailed(None) => (3, 0),
-            Self::TooLarge => (4, 0),
-        };
-        into.push(tag);
-        into.extend_from_slice(&number.to_le_bytes());
-    }
-
-    fn decode(bytes: &Bytes) -> Option<Self> {
-        let mut reader = Reader::new(bytes);
-        let (tag, number) = (reader.u8()?, reader.u64()?);
-        let response = match (tag, number) {
-            (0, version) => Self::Written(Version(version)),
-            (1, 0) => Self::Deleted(false),
-            (1, 1) => Self::Deleted(true),
-            (2, version) => Self::CompareFailed(Some(Version(version))),
-            (3, 0) => Self::CompareFailed(None),
-            (4, 0) => Self::TooLarge,
-            _ => return None,
-        };
-        reader.finish(response)
-    }
-}
-
-/// Reads a count between 1 and [`MAX_KEYS_PER_CALL`], followed by that many items.
-fn read_list<T>(
-    reader: &mut Reader<'_>,
-    mut read_item: impl FnMut(&mut Reader<'_>) -> Option<T>,
-) -> Option<Vec<T>> {
-    let count = usize::try_from(reader.u64()?).ok()?;
-    if !(1..=MAX_KEYS_PER_CALL).contains(&count) {
-        return None;
-    }
-    (0..count).map(|_| read_item(reader)).collect()
-}
-
-/// The maximum total size of the values in one query result, which must fit in a client frame.
-pub const MAX_RESULT_BYTES: usize = 3 << 20;
-/// The maximum number of keys that one scan page visits, including those without the prefix.
-pub const MAX_SCAN_KEYS: usize = 2048;
-/// The total size of keys and values at which a scan page ends.
-pub const MAX_SCAN_BYTES: usize = 1 << 20;
 
 /// A value and the version of its last write.
 pub type Value = (Bytes, Version);
@@ -303,27 +193,137 @@ impl Query {
     }
 }
 
+const PUT: u8 = 0;
+const APPEND: u8 = 1;
+const DELETE: u8 = 2;
+const CAS: u8 = 3;
+const PUT_MANY: u8 = 4;
+
+impl Codec for Command {
+    fn encode(&self, buf: &mut Vec<u8>) {
+        match self {
+            Self::Put(key, value) => put_fields(buf, PUT, &[key, value]),
+            Self::Append(key, value) => put_fields(buf, APPEND, &[key, value]),
+            Self::Delete(key) => put_fields(buf, DELETE, &[key]),
+            Self::Cas(key, expect, value) => {
+                put_fields(buf, CAS, &[key, value]);
+                match expect {
+                    Expect::Absent => buf.push(0),
+                    Expect::Value(value) => put_fields(buf, 1, &[value]),
+                    Expect::Version(version) => {
+                        buf.push(2);
+                        buf.extend_from_slice(&version.0.to_le_bytes());
+                    }
+                }
+            }
+            Self::PutMany(pairs) => {
+                buf.push(PUT_MANY);
+                buf.extend_from_slice(&(pairs.len() as u64).to_le_bytes());
+                for (key, value) in pairs {
+                    put_bytes(buf, key);
+                    put_bytes(buf, value);
+                }
+            }
+        }
+    }
+
+    fn decode(bytes: &Bytes) -> Option<Self> {
+        let mut reader = Reader::new(bytes);
+        let tag = reader.u8()?;
+        if tag == PUT_MANY {
+            let pairs = read_list(&mut reader, |reader| Some((reader.bytes()?, reader.bytes()?)))?;
+            return reader.finish(Self::PutMany(pairs));
+        }
+        let key = reader.bytes()?;
+        let command = match tag {
+            PUT => Self::Put(key, reader.bytes()?),
+            APPEND => Self::Append(key, reader.bytes()?),
+            DELETE => Self::Delete(key),
+            CAS => {
+                let value = reader.bytes()?;
+                let expect = match reader.u8()? {
+                    0 => Expect::Absent,
+                    1 => Expect::Value(reader.bytes()?),
+                    2 => Expect::Version(Version(reader.u64()?)),
+                    _ => return None,
+                };
+                Self::Cas(key, expect, value)
+            }
+            _ => return None,
+        };
+        reader.finish(command)
+    }
+}
+
+fn put_fields(buf: &mut Vec<u8>, tag: u8, fields: &[&Bytes]) {
+    buf.push(tag);
+    for field in fields {
+        put_bytes(buf, field);
+    }
+}
+
+impl Codec for Response {
+    fn encode(&self, buf: &mut Vec<u8>) {
+        let (tag, number) = match self {
+            Self::Written(version) => (0, version.0),
+            Self::Deleted(existed) => (1, u64::from(*existed)),
+            Self::CompareFailed(Some(version)) => (2, version.0),
+            Self::CompareFailed(None) => (3, 0),
+            Self::TooLarge => (4, 0),
+        };
+        buf.push(tag);
+        buf.extend_from_slice(&number.to_le_bytes());
+    }
+
+    fn decode(bytes: &Bytes) -> Option<Self> {
+        let mut reader = Reader::new(bytes);
+        let (tag, number) = (reader.u8()?, reader.u64()?);
+        let response = match (tag, number) {
+            (0, version) => Self::Written(Version(version)),
+            (1, 0) => Self::Deleted(false),
+            (1, 1) => Self::Deleted(true),
+            (2, version) => Self::CompareFailed(Some(Version(version))),
+            (3, 0) => Self::CompareFailed(None),
+            (4, 0) => Self::TooLarge,
+            _ => return None,
+        };
+        reader.finish(response)
+    }
+}
+
+/// Reads a count between 1 and [`MAX_KEYS_PER_CALL`], followed by that many items.
+fn read_list<T>(
+    reader: &mut Reader<'_>,
+    mut read_item: impl FnMut(&mut Reader<'_>) -> Option<T>,
+) -> Option<Vec<T>> {
+    let count = usize::try_from(reader.u64()?).ok()?;
+    if !(1..=MAX_KEYS_PER_CALL).contains(&count) {
+        return None;
+    }
+    (0..count).map(|_| read_item(reader)).collect()
+}
+
 const GET: u8 = 0;
 const GET_MANY: u8 = 1;
 const SCAN: u8 = 2;
 
 impl Codec for Query {
-    fn encode(&self, into: &mut Vec<u8>) {
+    fn encode(&self, buf: &mut Vec<u8>) {
         match self {
             Self::Get(key) => {
-                into.push(GET);
-                put_bytes(into, key);
+                buf.push(GET);
+                put_bytes(buf, key);
             }
             Self::GetMany(keys) => {
-                into.push(GET_MANY);
-                into.extend_from_slice(&(keys.len() as u64).to_le_bytes());
-                keys.iter().for_each(|key| put_bytes(into, key));
+                buf.push(GET_MANY);
+                buf.extend_from_slice(&(keys.len() as u64).to_le_bytes());
+                keys.iter().for_each(|key| put_bytes(buf, key));
             }
             Self::Scan { prefix, cursor, projection } => {
-                into.push(SCAN);
-                put_bytes(into, prefix);
-                into.extend_from_slice(&cursor.0.to_le_bytes());
-                into.push(u8::from(*projection == Projection::Values));
+                buf.push(SCAN);
+                put_bytes(buf, prefix);
+                buf.extend_from_slice(&cursor.0.to_le_bytes());
+                buf.push(u8::from(*projection == Projection::Values));
             }
         }
     }
@@ -355,40 +355,42 @@ const PAGE: u8 = 3;
 const TOO_LARGE: u8 = 4;
 
 impl Codec for QueryResult {
-    fn encode(&self, into: &mut Vec<u8>) {
+    fn encode(&self, buf: &mut Vec<u8>) {
         match self {
-            Self::One(None) => into.push(ABSENT),
+            Self::One(None) => buf.push(ABSENT),
             Self::One(Some((value, version))) => {
-                into.push(PRESENT);
-                into.extend_from_slice(&version.0.to_le_bytes());
-                into.extend_from_slice(value);
+                buf.push(PRESENT);
+                buf.extend_from_slice(&version.0.to_le_bytes());
+                buf.extend_from_slice(value);
             }
             Self::Many(values) => {
                 let size = |entry: &Value| entry.0.len();
-                into.reserve(values.iter().map(|it| 16 + it.as_ref().map_or(0, size)).sum());
-                into.push(MANY);
-                into.extend_from_slice(&(values.len() as u64).to_le_bytes());
+                buf.reserve(values.iter().map(|entry| 16 + entry.as_ref().map_or(0, size)).sum());
+                buf.push(MANY);
+                buf.extend_from_slice(&(values.len() as u64).to_le_bytes());
                 for entry in values {
                     let value = entry.as_ref().map(|(value, version)| (*version, value));
-                    put_optional_value(into, value);
+                    put_optional_value(buf, value);
                 }
             }
             Self::Page(page) => {
-                let size = |it: &Entry| it.key.len() + it.value.as_ref().map_or(0, Bytes::len);
-                into.reserve(32 + page.entries.iter().map(|it| 24 + size(it)).sum::<usize>());
-                into.push(PAGE);
+                let size =
+                    |entry: &Entry| entry.key.len() + entry.value.as_ref().map_or(0, Bytes::len);
+                buf.reserve(32 + page.entries.iter().map(|entry| 24 + size(entry)).sum::<usize>());
+                buf.push(PAGE);
+                // 0 stands for `None`: a scan that has reached position 0 is complete.
                 let next = page.next.map_or(0, |next| next.0);
                 for number in [next, page.entries.len() as u64] {
-                    into.extend_from_slice(&number.to_le_bytes());
+                    buf.extend_from_slice(&number.to_le_bytes());
                 }
                 for Entry { key, version, value } in &page.entries {
-                    put_bytes(into, key);
-                    into.extend_from_slice(&version.0.to_le_bytes());
-                    into.push(u8::from(value.is_some()));
-                    value.iter().for_each(|value| put_bytes(into, value));
+                    put_bytes(buf, key);
+                    buf.extend_from_slice(&version.0.to_le_bytes());
+                    buf.push(u8::from(value.is_some()));
+                    value.iter().for_each(|value| put_bytes(buf, value));
                 }
             }
-            Self::TooLarge => into.push(TOO_LARGE),
+            Self::TooLarge => buf.push(TOO_LARGE),
         }
     }
 
@@ -409,11 +411,11 @@ impl Codec for QueryResult {
     }
 }
 
-fn put_optional_value(into: &mut Vec<u8>, value: Option<(Version, &Bytes)>) {
-    into.push(u8::from(value.is_some()));
+fn put_optional_value(buf: &mut Vec<u8>, value: Option<(Version, &Bytes)>) {
+    buf.push(u8::from(value.is_some()));
     if let Some((version, value)) = value {
-        into.extend_from_slice(&version.0.to_le_bytes());
-        put_bytes(into, value);
+        buf.extend_from_slice(&version.0.to_le_bytes());
+        put_bytes(buf, value);
     }
 }
 

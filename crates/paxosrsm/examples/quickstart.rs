@@ -19,7 +19,7 @@ pub(crate) fn main() {
     let mut sessions = Sessions::new(CommandRecorder::default());
     let Response::Registered(client) = sessions.apply(Command::Register) else { return };
     for _ in 0..2 {
-        let command = Bytes::from_static(b"pay the baker");
+        let command = Bytes::from_static(b"deposit 10");
         let seq = SeqNum(1);
         let response: Response<u64> = sessions.apply(Command::Execute { client, seq, command });
         println!("{client:?} sends request 1: {response:?}");

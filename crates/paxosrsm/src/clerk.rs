@@ -15,8 +15,8 @@ use crate::{
     state_machine::Codec,
 };
 
-/// The initial and the maximum backoff between attempts.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
+const MIN_BACKOFF: Duration = Duration::from_millis(5);
+const MAX_BACKOFF: Duration = Duration::from_millis(200);
 
 /// One attempt to deliver a request, for the caller of the clerk to carry out.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -148,7 +148,7 @@ impl Clerk {
             kind: RequestKind::Query,
             bytes: Bytes::new(),
             may_have_applied: false,
-            backoff: BACKOFF.0,
+            backoff: MIN_BACKOFF,
             rng,
             hints: LeaderHints::default(),
         }
@@ -200,7 +200,7 @@ impl Clerk {
     fn start(&mut self, kind: RequestKind, bytes: Bytes) -> Attempt {
         (self.kind, self.bytes) = (kind, bytes);
         self.may_have_applied = false;
-        self.backoff = BACKOFF.0;
+        self.backoff = MIN_BACKOFF;
         self.attempt(Duration::ZERO)
     }
 
@@ -237,7 +237,7 @@ impl Clerk {
                 self.hints.on_reply(self.leader_hint());
                 let leader = self.hints.filter(leader);
                 self.leader_hint =
-                    leader.and_then(|it| self.index_of(it)).unwrap_or(self.leader_hint);
+                    leader.and_then(|id| self.index_of(id)).unwrap_or(self.leader_hint);
                 self.on_done(bytes)
             }
             AttemptResult::Error(RequestError::NotLeader(leader)) => {
@@ -245,7 +245,7 @@ impl Clerk {
                 match index.filter(|index| *index != self.leader_hint) {
                     Some(index) => {
                         self.leader_hint = index;
-                        let jitter = self.rng.between(Duration::ZERO, BACKOFF.0);
+                        let jitter = self.rng.between(Duration::ZERO, MIN_BACKOFF);
                         NextStep::Retry(self.attempt(jitter))
                     }
                     None => self.try_next_server(),
@@ -277,7 +277,7 @@ impl Clerk {
     }
 
     fn index_of(&self, server: NodeId) -> Option<usize> {
-        self.servers.iter().position(|it| *it == server)
+        self.servers.iter().position(|id| *id == server)
     }
 
     fn on_done(&mut self, bytes: Bytes) -> NextStep {
@@ -322,7 +322,7 @@ impl Clerk {
 
     fn next_backoff(&mut self) -> Duration {
         let delay = self.rng.between(self.backoff / 2, self.backoff);
-        self.backoff = (self.backoff * 2).min(BACKOFF.1);
+        self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
         delay
     }
 }

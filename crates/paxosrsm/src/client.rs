@@ -35,7 +35,7 @@ pub struct RetryingClient {
 impl RetryingClient {
     /// Creates a client. `seed` should be different for each client.
     #[must_use]
-    pub fn new<P>(connections: Connections<P>, seed: u64) -> Self {
+    pub fn new<V>(connections: Connections<V>, seed: u64) -> Self {
         let connections = connections.untyped();
         Self { clerk: Clerk::new(connections.servers().to_vec(), seed), connections }
     }
@@ -111,21 +111,23 @@ fn call(
 }
 
 /// Connections to the replicas of a group. Clones share the connections.
-pub struct Connections<P> {
+///
+/// `V` is the [`RequestValidator`] that names the service.
+pub struct Connections<V> {
     peers: Peers<ServiceRequest, ServiceReply>,
     group: Gid,
     servers: Vec<NodeId>,
-    service: PhantomData<fn() -> P>,
+    service: PhantomData<fn() -> V>,
 }
 
-impl<P> Clone for Connections<P> {
+impl<V> Clone for Connections<V> {
     fn clone(&self) -> Self {
         let (peers, servers) = (self.peers.clone(), self.servers.clone());
         Self { peers, group: self.group, servers, service: PhantomData }
     }
 }
 
-impl<P: RequestValidator> Connections<P> {
+impl<V: RequestValidator> Connections<V> {
     /// Creates connections to `addrs`, each of which is established on first use.
     #[must_use]
     pub fn new(
@@ -147,9 +149,9 @@ impl<P: RequestValidator> Connections<P> {
         seed: u64,
     ) -> Self {
         let servers = addrs.keys().copied().collect();
-        let hello = Hello { cluster, node, service: P::SERVICE.to_owned() };
+        let hello = Hello { cluster, node, service: V::SERVICE.to_owned() };
         let call_timeout = |_: &ServiceRequest| ATTEMPT_TIMEOUT;
-        let config = PeersConfig { hello, addrs, limits: P::LIMITS, call_timeout, seed };
+        let config = PeersConfig { hello, addrs, limits: V::LIMITS, call_timeout, seed };
         let peers = Peers::new(network, config);
         Self { peers, group: Gid::NONE, servers, service: PhantomData }
     }
@@ -165,7 +167,7 @@ impl<P: RequestValidator> Connections<P> {
     }
 }
 
-impl<P> Connections<P> {
+impl<V> Connections<V> {
     /// Erases the type of the service.
     fn untyped(self) -> Connections<()> {
         let Self { peers, group, servers, .. } = self;
@@ -190,13 +192,13 @@ impl<P> Connections<P> {
 
     /// Returns the status of `server`.
     pub async fn status(&self, server: NodeId) -> Result<NodeStatus, CallError> {
-        let extract = |reply| if let Reply::Status(it) = reply { Some(*it) } else { None };
+        let extract = |reply| if let Reply::Status(body) = reply { Some(*body) } else { None };
         self.request(server, Request::Status, extract).await
     }
 
     /// Returns a hash of the entire state of `server`.
     pub async fn digest(&self, server: NodeId) -> Result<Digest, CallError> {
-        let extract = |reply| if let Reply::Digest(it) = reply { Some(it) } else { None };
+        let extract = |reply| if let Reply::Digest(body) = reply { Some(body) } else { None };
         self.request(server, Request::Digest, extract).await
     }
 
@@ -209,7 +211,7 @@ impl<P> Connections<P> {
         server: NodeId,
         covering: Index,
     ) -> Result<Option<Index>, CallError> {
-        let extract = |reply| if let Reply::Snapshot(it) = reply { Some(it.0) } else { None };
+        let extract = |reply| if let Reply::Snapshot(body) = reply { Some(body.0) } else { None };
         self.request(server, Request::Snapshot { covering }, extract).await
     }
 
@@ -219,7 +221,7 @@ impl<P> Connections<P> {
         server: NodeId,
         request: ChunkRequest,
     ) -> Result<SnapshotChunk, CallError> {
-        let extract = |reply| if let Reply::Chunk(it) = reply { Some(it) } else { None };
+        let extract = |reply| if let Reply::Chunk(body) = reply { Some(body) } else { None };
         self.request(server, Request::Chunk(request), extract).await
     }
 

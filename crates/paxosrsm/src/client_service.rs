@@ -36,7 +36,7 @@ pub trait RequestValidator: 'static {
 }
 
 /// Adds the client service for the replicas in `handles` to `server`. `log` is used for statistics.
-pub fn mount<E: ConsensusEngine, P: RequestValidator>(
+pub fn mount<E: ConsensusEngine, V: RequestValidator>(
     server: Server,
     handles: &ReplicaHandles<E>,
     log: Option<Arc<Wal>>,
@@ -44,11 +44,14 @@ pub fn mount<E: ConsensusEngine, P: RequestValidator>(
     let counters = server.counters();
     let service = ClientService { log, counters, invalid_requests: AtomicU64::new(0) };
     let shared = Arc::new((handles.clone(), service));
-    let mount = RpcService::from_fn(P::LIMITS, move |node, (group, request): GroupRequest<E>| {
+    let rpc = RpcService::from_fn(V::LIMITS, move |node, (group, request): GroupRequest<E>| {
         let shared = Arc::clone(&shared);
-        async move { Ok(shared.1.on_request::<E, P>(node, shared.0.get(&group), request).await) }
+        async move {
+            let (handles, service) = &*shared;
+            Ok(service.on_request::<E, V>(node, handles.get(&group), request).await)
+        }
     });
-    server.mount(P::SERVICE, mount)
+    server.mount(V::SERVICE, rpc)
 }
 
 /// The node-wide statistics that the service adds to a replica's status.
@@ -63,17 +66,16 @@ impl ClientService {
     ///
     /// The reply is never [`Reply::Consensus`], so clients can decode it without knowing the
     /// consensus protocol.
-    async fn on_request<E: ConsensusEngine, P: RequestValidator>(
+    async fn on_request<E: ConsensusEngine, V: RequestValidator>(
         &self,
         node: Option<NodeId>,
         handle: Option<&ReplicaHandle<E>>,
         request: Request<ConsensusRequest<E>>,
     ) -> Reply<ConsensusReply<E>> {
+        let is_command = matches!(&request, Request::Client(request) if request.is_command);
         let validation = match &request {
-            Request::Client(command) if command.is_command => {
-                P::validate_command(node, &command.bytes)
-            }
-            Request::Client(query) => P::validate_query(node, &query.bytes),
+            Request::Client(command) if is_command => V::validate_command(node, &command.bytes),
+            Request::Client(query) => V::validate_query(node, &query.bytes),
             Request::Consensus(_) => Err(RequestError::Malformed),
             _ => Ok(()),
         };
@@ -82,7 +84,6 @@ impl ClientService {
             return Reply::Error(error);
         }
         let Some(handle) = handle else { return Reply::Error(RequestError::NotLeader(None)) };
-        let is_command = matches!(&request, Request::Client(client) if client.is_command);
         match handle.request(None, request).await {
             Ok(Reply::Status(status)) => Reply::Status(Box::new(self.status(status.replica))),
             Ok(reply) => reply,

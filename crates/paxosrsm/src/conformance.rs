@@ -25,21 +25,21 @@ pub const MAX_TRAILING_SLOTS: u64 = 8;
 /// # Panics
 ///
 /// If the implementation violates the contract.
-pub fn consensus<A: Consensus>(
+pub fn consensus<C: Consensus>(
     members: &[NodeId],
-    recover: impl Fn(NodeId, u64, Index, Vec<(Lsn, A::Record)>) -> Result<A, String>,
+    recover: impl Fn(NodeId, u64, Index, Vec<(Lsn, C::Record)>) -> Result<C, String>,
 ) {
-    let new = || Harness::new(members, &recover);
-    consensus_checks::commands_are_applied_once_in_order(new());
-    consensus_checks::reply_waits_for_durability(new());
-    consensus_checks::query_sees_all_acknowledged_commands(new());
-    consensus_checks::restart_replays_committed_commands(new());
-    consensus_checks::snapshot_replaces_truncated_log(new());
-    consensus_checks::recovery_fails_on_gap_before_log(new());
-    consensus_checks::oversized_command_is_rejected(new());
+    let harness = || Harness::new(members, &recover);
+    consensus_checks::commands_are_applied_once_in_order(harness());
+    consensus_checks::reply_waits_for_durability(harness());
+    consensus_checks::query_sees_all_acknowledged_commands(harness());
+    consensus_checks::restart_replays_committed_commands(harness());
+    consensus_checks::snapshot_replaces_truncated_log(harness());
+    consensus_checks::recovery_fails_on_gap_before_log(harness());
+    consensus_checks::oversized_command_is_rejected(harness());
     if members.len() > 1 {
-        consensus_checks::lagging_replica_installs_snapshot(new());
-        consensus_checks::catch_up_survives_crash_before_truncation(new());
+        consensus_checks::lagging_replica_installs_snapshot(harness());
+        consensus_checks::catch_up_survives_crash_before_truncation(harness());
     }
 }
 

@@ -53,14 +53,14 @@ impl Config {
     }
 }
 
-/// An I/O-free replica of the state machine `M` over the consensus core `A`.
-pub type Replica<A, M> = ReplicaCore<A, TypedApplication<M>>;
+/// An I/O-free replica of the state machine `M` over the consensus core `C`.
+pub type Replica<C, M> = ReplicaCore<C, TypedApplication<M>>;
 
 /// The implementation of [`Replica`]. Servers use it with a trait object as `S`.
 #[derive(Debug)]
-pub struct ReplicaCore<A, S: ?Sized> {
+pub struct ReplicaCore<C, S: ?Sized> {
     config: Config,
-    consensus: A,
+    consensus: C,
     application: Box<S>,
     /// The next index to apply.
     applied: Index,
@@ -110,9 +110,9 @@ impl<M> Restored<M> {
     }
 }
 
-impl<A: Consensus, M: StateMachine> Replica<A, M> {
+impl<C: Consensus, M: StateMachine> Replica<C, M> {
     /// Creates a replica. `consensus` must have been recovered with the index `restored.applied`.
-    pub fn new(config: Config, consensus: A, restored: Restored<M>) -> Self {
+    pub fn new(config: Config, consensus: C, restored: Restored<M>) -> Self {
         Self::with_application(config, consensus, restored.map(TypedApplication::boxed))
     }
 
@@ -123,10 +123,10 @@ impl<A: Consensus, M: StateMachine> Replica<A, M> {
     }
 }
 
-impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
+impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     pub(crate) fn with_application(
         config: Config,
-        consensus: A,
+        consensus: C,
         restored: Restored<Box<S>>,
     ) -> Self {
         let Restored { machine: application, applied, applied_hash, size } = restored;
@@ -148,7 +148,7 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
 
     /// Returns the consensus core.
     #[must_use]
-    pub fn consensus(&self) -> &A {
+    pub fn consensus(&self) -> &C {
         &self.consensus
     }
 
@@ -176,10 +176,10 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
     }
 
     /// Steps the consensus core and handles its outputs.
-    fn step_consensus(&mut self, now: Time, input: Input<A>, fx: &mut Effects<Self>) {
+    fn step_consensus(&mut self, now: Time, input: Input<C>, fx: &mut Effects<Self>) {
         let map = MessageMap {
             request: Request::Consensus,
-            reply: wrap_reply::<A>,
+            reply: wrap_reply::<C>,
             record: |record| record,
             output: |_| unreachable!("a consensus core must use `output_immediately`"),
         };
@@ -205,8 +205,7 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
         request: paxos::Request,
         fx: &mut Effects<Self>,
     ) {
-        let converted = request.into();
-        self.step_consensus(now, Input::Request { responder, request: converted }, fx);
+        self.step_consensus(now, Input::Request { responder, request: request.into() }, fx);
     }
 
     /// Applies a committed batch, and replies to the clients that sent its commands to this
@@ -233,8 +232,9 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
         self.applied_commands += commands.len() as u64;
         let mut responders = responders.into_iter();
         for command in commands {
-            if let Some(outcome) = self.application.apply(responders.next().flatten(), &command) {
-                Self::send_result(outcome, fx);
+            if let Some(completion) = self.application.apply(responders.next().flatten(), &command)
+            {
+                Self::send_result(completion, fx);
             }
         }
         fx.output_immediately(Output::Applied { index, applied_hash: self.applied_hash });
@@ -265,6 +265,7 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
             Some(leader) if responder.peer().is_none() => {
                 return self.forward(leader, responder, request, fx);
             }
+            // The consensus core replies `NotLeader`.
             _ => Some((responder, request.bytes)),
         };
         if let Some((responder, bytes)) = admitted {
@@ -293,10 +294,8 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
             return fx.reply_immediately(responder, RequestError::Busy);
         }
         self.forwarded_bytes += bytes;
-        self.forwarded.insert(
-            fx.send_immediately(leader, request),
-            Forwarded { responder, is_command, bytes },
-        );
+        let call = fx.send_immediately(leader, request);
+        self.forwarded.insert(call, Forwarded { responder, is_command, bytes });
     }
 
     fn take_forwarded(&mut self, call: CallId) -> Option<Forwarded> {
@@ -309,7 +308,7 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
         &mut self,
         now: Time,
         responder: Responder,
-        request: Request<A::Request>,
+        request: Request<C::Request>,
         fx: &mut Effects<Self>,
     ) {
         match request {
@@ -337,7 +336,7 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
     fn on_reply(
         &mut self,
         now: Time,
-        peer_reply: protocol::PeerReply<Reply<A::Reply>>,
+        peer_reply: protocol::PeerReply<Reply<C::Reply>>,
         fx: &mut Effects<Self>,
     ) {
         if let Some(Forwarded { responder, .. }) = self.take_forwarded(peer_reply.call()) {
@@ -354,10 +353,10 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
             };
         }
         match peer_reply.split() {
-            (from, Reply::Consensus(reply)) => {
-                self.step_consensus(now, Input::Reply(from.map(|()| reply)), fx)
+            (sender, Reply::Consensus(reply)) => {
+                self.step_consensus(now, Input::Reply(sender.map(|()| reply)), fx)
             }
-            (from, Reply::Chunk(piece)) => self.on_chunk(from.from(), from.call(), piece, fx),
+            (sender, Reply::Chunk(chunk)) => self.on_chunk(sender.from(), sender.call(), chunk, fx),
             // A late or duplicate reply to a forwarded request that is already complete.
             _ => {}
         }
@@ -365,24 +364,25 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
 }
 
 /// Wraps a reply of the consensus core. Errors become [`Reply::Error`], which clients can decode.
-fn wrap_reply<A: Consensus>(reply: A::Reply) -> Reply<A::Reply> {
-    A::request_error(&reply).map_or(Reply::Consensus(reply), Reply::Error)
+fn wrap_reply<C: Consensus>(reply: C::Reply) -> Reply<C::Reply> {
+    C::request_error(&reply).map_or(Reply::Consensus(reply), Reply::Error)
 }
 
-impl<A: Consensus, S: Application + ?Sized> Core for ReplicaCore<A, S> {
-    type Request = Request<A::Request>;
-    type Reply = Reply<A::Reply>;
-    type Record = A::Record;
+impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
+    type Request = Request<C::Request>;
+    type Reply = Reply<C::Reply>;
+    type Record = C::Record;
     type Output = Output;
 
     fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
-        self.read_queue.begin_step();
+        self.read_queue.result_bytes = 0;
         self.application.tick(now);
         match input {
             Input::Request { responder, request } => self.on_request(now, responder, request, fx),
             Input::Reply(peer_reply) => self.on_reply(now, peer_reply, fx),
             Input::CallFailed { to, call } => {
                 if let Some(Forwarded { responder, is_command, .. }) = self.take_forwarded(call) {
+                    // The leader may have applied a command. A query is always safe to retry.
                     let error = if is_command {
                         RequestError::Unknown
                     } else {
@@ -407,9 +407,13 @@ impl<A: Consensus, S: Application + ?Sized> Core for ReplicaCore<A, S> {
     }
 
     fn deadline(&self) -> Option<Time> {
-        let deadlines = self.read_queue.due().into_iter().chain(self.application.deadline());
-        let deadlines = deadlines.chain(self.scheduled_due);
-        self.consensus.deadline().into_iter().chain(deadlines).min()
+        let deadlines = [
+            self.consensus.deadline(),
+            self.read_queue.due,
+            self.application.deadline(),
+            self.scheduled_due,
+        ];
+        deadlines.into_iter().flatten().min()
     }
 }
 
@@ -431,21 +435,11 @@ struct ReadQueue {
     waiting_bytes: usize,
     /// The size of the results produced in the current step.
     result_bytes: usize,
+    /// The time at which queued reads continue.
     due: Option<Time>,
 }
 
-impl ReadQueue {
-    fn begin_step(&mut self) {
-        self.result_bytes = 0;
-    }
-
-    /// Returns the time at which queued reads continue.
-    fn due(&self) -> Option<Time> {
-        self.due
-    }
-}
-
-impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
+impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     /// Evaluates a confirmed query, or queues it if this step has reached its byte limit.
     fn on_read_ready(
         &mut self,
@@ -485,9 +479,9 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
 
     /// Answers a query from the current state.
     fn run_query(&mut self, responder: Responder, query: &Bytes, fx: &mut Effects<Self>) {
-        if let Some(outcome) = self.application.query(responder, query) {
-            self.read_queue.result_bytes += outcome.1.as_ref().map_or(0, Bytes::len);
-            Self::send_result(outcome, fx);
+        if let Some((responder, result)) = self.application.query(responder, query) {
+            self.read_queue.result_bytes += result.as_ref().map_or(0, Bytes::len);
+            Self::send_result((responder, result), fx);
         }
     }
 }
@@ -495,7 +489,7 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
 /// The shortest delay that moves scheduled requests into a later step.
 const NEXT_STEP_DELAY: Duration = Duration::from_micros(1);
 
-impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
+impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     fn is_leader(&self) -> bool {
         self.consensus.leader() == Some(self.config.me)
     }

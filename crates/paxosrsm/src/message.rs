@@ -234,10 +234,10 @@ impl Immediate for Output {
 }
 
 macro_rules! impl_from {
-    ($($into:ident :: $variant:ident($word:ty)),* $(,)?) => {
-        $(impl<T> From<$word> for $into<T> {
-            fn from(word: $word) -> Self {
-                Self::$variant(word)
+    ($($target:ident :: $variant:ident($type:ty)),* $(,)?) => {
+        $(impl<T> From<$type> for $target<T> {
+            fn from(value: $type) -> Self {
+                Self::$variant(value)
             }
         })*
     };

@@ -132,11 +132,8 @@ pub async fn open_all<E: ConsensusEngine, M: StateMachine + Send + 'static>(
     let mut setup = NodeSetup { groups: Vec::new(), config, network_config };
     for (engine, storage, initial) in groups {
         let restored = restore(&storage.snapshots, StreamId(storage.group.0), initial)?;
-        setup.groups.push((
-            engine,
-            storage,
-            restored.map(|it| TypedApplication::boxed(it) as BoxedApplication),
-        ));
+        let restored = restored.map(|machine| TypedApplication::boxed(machine) as BoxedApplication);
+        setup.groups.push((engine, storage, restored));
     }
     E::start(setup, Box::new(mount_services)).await
 }
@@ -174,12 +171,8 @@ pub(crate) async fn start<E: ConsensusEngine>(
         ClassifiedTransport::new(&network, peers, connection_class::<E>);
 
     let (mut replicas, mut tasks) = (Vec::new(), Vec::new());
-    for (
-        engine,
-        Storage { group, log, recovered, snapshots, snapshot_executor, seed, .. },
-        restored,
-    ) in groups
-    {
+    for (engine, storage, restored) in groups {
+        let Storage { group, log, recovered, snapshots, snapshot_executor, seed, .. } = storage;
         let stream = StreamId(group.0);
         let (records, saved) = record::replay(recovered, |records| records.collect())?;
         let consensus =
@@ -195,16 +188,14 @@ pub(crate) async fn start<E: ConsensusEngine>(
             output => jobs.submit(output),
         };
         let transport = ReplicaTransport::<E> { group, connections: connections.clone() };
-        tasks.push((
-            Box::pin(drive(DriverConfig { me, core, saved, log, transport, inbox_rx, on_output })),
-            worker,
-        ));
+        let driver = drive(DriverConfig { me, core, saved, log, transport, inbox_rx, on_output });
+        tasks.push((Box::pin(driver), worker));
         replicas.push(RunningReplica { group, handle, notifications });
     }
 
     let listener = network.listen(&addr).await.map_err(OpenError::listen(&addr))?;
     let handles: ReplicaHandles<E> =
-        replicas.iter().map(|it| (it.group, it.handle.clone())).collect();
+        replicas.iter().map(|replica| (replica.group, replica.handle.clone())).collect();
     let peer_service = peer_service::<E>(handles.clone()).members(nodes);
     let server = Server::new(cluster, me).mount_classified(SERVICE, peer_service);
     let mut node = mount_services(server, &handles).start(listener);
@@ -227,8 +218,8 @@ fn restore<M: StateMachine>(
         tracing::error!(%corruption, "skipping a corrupt snapshot");
     }
     let Some((_, snapshot)) = newest.snapshot else { return Ok(Restored::initial(initial)) };
-    let reason = "the newest snapshot belongs to another version of this program or another type of state \
-         machine: run the version that wrote it";
+    let reason = "the newest snapshot belongs to another version of this program or another type \
+                  of state machine: run the version that wrote it";
     Restored::from_snapshot(&Bytes::from(snapshot))
         .ok_or_else(|| OpenError::Recovery(reason.to_owned()))
 }

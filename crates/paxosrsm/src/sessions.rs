@@ -68,18 +68,18 @@ const EXECUTE: u8 = 1;
 const IDEMPOTENT: u8 = 2;
 
 impl<C: Codec> Codec for Command<C> {
-    fn encode(&self, into: &mut Vec<u8>) {
+    fn encode(&self, buf: &mut Vec<u8>) {
         match self {
-            Self::Register => into.push(REGISTER),
+            Self::Register => buf.push(REGISTER),
             Self::Execute { client, seq, command } => {
-                into.push(EXECUTE);
-                into.extend_from_slice(&client.0.to_le_bytes());
-                into.extend_from_slice(&seq.0.to_le_bytes());
-                command.encode(into);
+                buf.push(EXECUTE);
+                buf.extend_from_slice(&client.0.to_le_bytes());
+                buf.extend_from_slice(&seq.0.to_le_bytes());
+                command.encode(buf);
             }
             Self::Idempotent(command) => {
-                into.push(IDEMPOTENT);
-                command.encode(into);
+                buf.push(IDEMPOTENT);
+                command.encode(buf);
             }
         }
     }
@@ -100,18 +100,18 @@ impl<C: Codec> Codec for Command<C> {
 }
 
 impl<R: Codec> Codec for Response<R> {
-    fn encode(&self, into: &mut Vec<u8>) {
+    fn encode(&self, buf: &mut Vec<u8>) {
         match self {
             Self::Registered(client) => {
-                into.push(0);
-                into.extend_from_slice(&client.0.to_le_bytes());
+                buf.push(0);
+                buf.extend_from_slice(&client.0.to_le_bytes());
             }
             Self::Done(response) => {
-                into.push(1);
-                response.encode(into);
+                buf.push(1);
+                response.encode(buf);
             }
-            Self::Expired => into.push(2),
-            Self::Stale => into.push(3),
+            Self::Expired => buf.push(2),
+            Self::Stale => buf.push(3),
         }
     }
 

@@ -13,7 +13,7 @@ use crate::scheduler::Scheduler;
 /// Decoding must not panic on any input. It should keep slices of the input instead of copies.
 pub trait Codec: Sized {
     /// Appends the encoding to `buf`.
-    fn encode(&self, into: &mut Vec<u8>);
+    fn encode(&self, buf: &mut Vec<u8>);
 
     /// Decodes a value. Returns `None` unless `bytes` is exactly one valid encoding.
     fn decode(bytes: &Bytes) -> Option<Self>;
@@ -29,8 +29,8 @@ pub trait Codec: Sized {
 
 /// Passes already encoded bytes through unchanged.
 impl Codec for Bytes {
-    fn encode(&self, into: &mut Vec<u8>) {
-        into.extend_from_slice(self);
+    fn encode(&self, buf: &mut Vec<u8>) {
+        buf.extend_from_slice(self);
     }
 
     fn decode(bytes: &Bytes) -> Option<Self> {
@@ -43,8 +43,8 @@ impl Codec for Bytes {
 /// # Panics
 ///
 /// If `value` contains a sequence or map of unknown length.
-pub fn encode<T: Serialize>(value: &T, into: &mut Vec<u8>) {
-    codec::encode_into(value, u64::MAX, into).expect("all sequences have a known length");
+pub fn encode<T: Serialize>(value: &T, buf: &mut Vec<u8>) {
+    codec::encode_into(value, u64::MAX, buf).expect("all sequences have a known length");
 }
 
 /// Reverses [`encode`]. Returns `None` unless `bytes` is exactly one valid encoding.
@@ -58,10 +58,10 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 /// avoid copies.
 #[macro_export]
 macro_rules! impl_codec {
-    ($($word:ty),* $(,)?) => {
-        $(impl $crate::Codec for $word {
-            fn encode(&self, into: &mut Vec<u8>) {
-                $crate::state_machine::encode(self, into);
+    ($($type:ty),* $(,)?) => {
+        $(impl $crate::Codec for $type {
+            fn encode(&self, buf: &mut Vec<u8>) {
+                $crate::state_machine::encode(self, buf);
             }
 
             fn decode(bytes: &bytes::Bytes) -> Option<Self> {
@@ -144,7 +144,7 @@ impl LazySnapshot {
 
 impl fmt::Debug for LazySnapshot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Image")
+        f.write_str("LazySnapshot")
     }
 }
 
@@ -227,8 +227,8 @@ impl<'a> Reader<'a> {
 /// # Panics
 ///
 /// If `bytes` is 4 GiB or longer, which is far above the limits of every layer.
-pub fn put_bytes(into: &mut Vec<u8>, bytes: &[u8]) {
+pub fn put_bytes(buf: &mut Vec<u8>, bytes: &[u8]) {
     let length = u32::try_from(bytes.len()).expect("a field is smaller than 4 GiB");
-    into.extend_from_slice(&length.to_le_bytes());
-    into.extend_from_slice(bytes);
+    buf.extend_from_slice(&length.to_le_bytes());
+    buf.extend_from_slice(bytes);
 }

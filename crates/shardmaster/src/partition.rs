@@ -37,10 +37,10 @@ impl Partitioner for Scheme {
 
 /// Returns the key's hash tag, or the whole key if it has none.
 fn hash_tag(key: &[u8]) -> &[u8] {
-    let inside = key.iter().position(|byte| *byte == b'{').map(|open| &key[open + 1..]);
-    let tag = inside.and_then(|rest| rest.split(|byte| *byte == b'}').next().zip(Some(rest)));
-    match tag {
-        Some((tag, rest)) if !tag.is_empty() && tag.len() < rest.len() => tag,
+    let Some(open) = key.iter().position(|byte| *byte == b'{') else { return key };
+    let after_open = &key[open + 1..];
+    match after_open.iter().position(|byte| *byte == b'}') {
+        Some(close) if close > 0 => &after_open[..close],
         _ => key,
     }
 }

@@ -65,7 +65,8 @@ fn smallest_group(counts: &BTreeMap<Gid, usize>) -> Gid {
         // Imitates the iteration order of a hash map, which differs between runs.
         static RUNS: AtomicU64 = AtomicU64::new(0);
         let fewest = counts.values().min();
-        let mut tied = counts.iter().filter(|it| Some(it.1) == fewest).map(|(gid, _)| *gid);
+        let mut tied =
+            counts.iter().filter(|(_, count)| Some(*count) == fewest).map(|(gid, _)| *gid);
         let is_reversed = RUNS.fetch_add(1, Relaxed).is_multiple_of(3);
         return if is_reversed { tied.next_back() } else { tied.next() }.unwrap_or_default();
     }
@@ -109,7 +110,8 @@ impl LoadBalancer {
     pub(crate) fn on_report(
         &mut self,
         map: &ShardMap,
-        (gid, now): (Gid, u64),
+        gid: Gid,
+        now: u64,
         load: &[(ShardId, u32)],
     ) {
         self.last_report.retain(|gid, _| map.groups.contains_key(gid));
@@ -165,8 +167,9 @@ impl LoadBalancer {
         while moves.len() < MAX_MOVES {
             let busiest = groups.iter().max_by_key(|(gid, load)| (**load, Reverse(**gid)));
             let idlest = groups.iter().min_by_key(|(gid, load)| (**load, **gid));
-            let (Some((from, max_load)), Some((to, min_load))) = (busiest, idlest) else { break };
-            let (from, max_load, to, min_load) = (*from, *max_load, *to, *min_load);
+            let (Some((&from, &max_load)), Some((&to, &min_load))) = (busiest, idlest) else {
+                break;
+            };
             // Choose the busiest shard that keeps the receiver below the sender's current load.
             let best = self
                 .load

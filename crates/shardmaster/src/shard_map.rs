@@ -219,17 +219,17 @@ impl ShardMap {
         };
         let removed = || self.removed.iter().map(|(gid, removed)| (*gid, removed));
         let mut draining: BTreeSet<Gid> = removed()
-            .filter(|(gid, it)| is_needed_directly(gid, it.left_at))
+            .filter(|(gid, group)| is_needed_directly(gid, group.left_at))
             .map(|(gid, _)| gid)
             .collect();
         // Draining groups can depend on each other, so iterate to a fixed point.
         loop {
             let count = draining.len();
-            for (removed_gid, it) in removed() {
+            for (removed_gid, group) in removed() {
                 let is_needed_by = |other: &Gid| {
                     let RemovedGroup { info, left_at } = &self.removed[other];
                     *other != removed_gid
-                        && may_need(*other, info.joined_at, it.left_at.min(*left_at))
+                        && may_need(*other, info.joined_at, group.left_at.min(*left_at))
                 };
                 if draining.iter().any(is_needed_by) {
                     draining.insert(removed_gid);

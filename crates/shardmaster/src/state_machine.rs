@@ -36,7 +36,7 @@ pub struct ShardMaster {
     /// The latest configuration that each group has reported as installed.
     installed: BTreeMap<Gid, ConfigNum>,
     clients: ClientRegistry,
-    load: LoadBalancer,
+    balancer: LoadBalancer,
     is_auto_rebalance_on: bool,
     /// The replicated clock: the number of [`Command::Tick`]s applied.
     ticks: u64,
@@ -51,7 +51,7 @@ impl ShardMaster {
             maps: VecDeque::from([first]),
             installed: BTreeMap::new(),
             clients: ClientRegistry::default(),
-            load: LoadBalancer::default(),
+            balancer: LoadBalancer::default(),
             is_auto_rebalance_on: false,
             ticks: 0,
         }
@@ -97,7 +97,7 @@ impl ShardMaster {
                     let before = latest.members(*gid).filter(|_| draining.contains(gid));
                     before.is_some_and(|before| !before.keys().eq(members.keys()))
                 };
-                if let Some((gid, _)) = joining.iter().find(|it| has_changed_members(*it)) {
+                if let Some((gid, _)) = joining.iter().find(|group| has_changed_members(*group)) {
                     return Err(Refusal::MembersChanged(*gid));
                 }
                 join(&mut groups, joining, |gid| (since(gid).unwrap_or(joined_at), joined_at))?;
@@ -136,10 +136,10 @@ impl ShardMaster {
                 return Ok(num);
             }
             Change::Rebalance => {
-                let moves = self.load.plan(latest, self.ticks).map_err(Refusal::NoRebalance)?;
+                let moves = self.balancer.plan(latest, self.ticks).map_err(Refusal::NoRebalance)?;
                 moves.iter().for_each(|(shard, to)| owners[usize::from(shard.0)] = *to);
                 let before = self.latest().clone();
-                self.load.on_moved(&before, &moves, self.ticks);
+                self.balancer.on_moved(&before, &moves, self.ticks);
             }
         }
         self.append_config(&owners, groups)
@@ -193,7 +193,7 @@ impl ShardMaster {
             return; // The group or the configuration is unknown.
         }
         let map = self.maps.back().expect("the history is never empty");
-        self.load.on_report(map, (*gid, self.ticks), load);
+        self.balancer.on_report(map, *gid, self.ticks, load);
         let recorded = self.installed.entry(*gid).or_default();
         *recorded = (*recorded).max(*installed);
     }
@@ -201,7 +201,7 @@ impl ShardMaster {
     fn tick(&mut self) {
         self.ticks += 1;
         self.clients.tick();
-        self.load.tick(self.maps.back().expect("the history is never empty"), self.ticks);
+        self.balancer.tick(self.maps.back().expect("the history is never empty"), self.ticks);
         if self.is_auto_rebalance_on {
             // A refusal only means that no shard should move now.
             let _ = self.apply_change(Change::Rebalance);
@@ -215,11 +215,8 @@ impl ShardMaster {
         let since = self.latest().since(gid)?;
         // The group is behind its own report, so it has lost state. If it started over, it would
         // serve its shards as empty.
-        if self
-            .installed
-            .get(&gid)
-            .is_some_and(|installed| *installed >= since && *installed > current)
-        {
+        let installed = self.installed.get(&gid);
+        if installed.is_some_and(|installed| *installed >= since && *installed > current) {
             return None;
         }
         self.map(current.next().max(since))
@@ -227,10 +224,10 @@ impl ShardMaster {
 
     /// Returns whether a group has installed configuration `num`, or no longer needs to.
     fn has_installed(&self, gid: Gid, num: ConfigNum) -> bool {
-        let is_installed =
-            self.installed.get(&gid).is_some_and(|is_installed| *is_installed >= num);
+        let is_installed = self.installed.get(&gid).is_some_and(|installed| *installed >= num);
         // A group is forgotten, or its id reused, only after it has finished draining.
-        is_installed || gid.is_some() && self.latest().since(gid).is_none_or(|since| since > num)
+        let is_retired = gid.is_some() && self.latest().since(gid).is_none_or(|since| since > num);
+        is_installed || is_retired
     }
 
     fn overview(&self) -> Overview {
@@ -238,8 +235,8 @@ impl ShardMaster {
         Overview {
             oldest: self.oldest(),
             installed: self.installed.clone(),
-            load: self.load.group_loads(&map),
-            rebalance_plan: self.load.plan(&map, self.ticks),
+            load: self.balancer.group_loads(&map),
+            rebalance_plan: self.balancer.plan(&map, self.ticks),
             is_auto_rebalance_on: self.is_auto_rebalance_on,
             clients: self.clients.valid_count(),
             map,
@@ -270,7 +267,7 @@ fn join(
         }
         let has_conflict = |(node, addr): &(&NodeId, &String)| {
             let has_other_addr =
-                |group: &GroupInfo| group.members.get(node).is_some_and(|it| it != *addr);
+                |group: &GroupInfo| group.members.get(node).is_some_and(|known| known != *addr);
             groups.values().any(has_other_addr)
         };
         if let Some((node, _)) = members.iter().find(has_conflict) {

@@ -6,6 +6,7 @@ mod golden;
 mod memory;
 mod multi_key;
 mod multi_key_client;
+mod scripts;
 mod shutdown;
 mod store;
 mod validation;
@@ -18,6 +19,7 @@ fn quickstart_runs() {
     quickstart::main().unwrap();
 }
 
+/// Converts a string to `Bytes`.
 fn b(text: &str) -> bytes::Bytes {
     text.to_owned().into()
 }

@@ -164,7 +164,9 @@ fn scan_returns_every_key_present_throughout() {
         let snapshot = Bytes::from(store.snapshot().into_bytes());
         let restored = Store::restore(&snapshot).expect("a valid snapshot");
         assert!(
-            expected.iter().all(|(key, value)| restored.get(key).is_some_and(|it| it.0 == *value))
+            expected
+                .iter()
+                .all(|(key, value)| restored.get(key).is_some_and(|entry| entry.0 == *value))
         );
         assert_eq!(
             restored.snapshot().into_bytes(),

@@ -155,15 +155,16 @@ fn key_and_value_limits_are_exact() {
 #[test]
 fn total_command_size_is_limited() {
     let bytes_of_len = |size: usize| Bytes::from(vec![b'x'; size]);
-    let overhead = 14 + 1; // Two tags and three lengths, plus a one-byte key.
+    let cas_overhead = 14 + 1; // Two tags and three lengths, plus a one-byte key.
+    let many_overhead = 9 + 2 * (8 + 1); // Tag and count, then two lengths and a key per pair.
     for (size, is_valid) in [(MAX_COMMAND - 1, true), (MAX_COMMAND, true), (MAX_COMMAND + 1, false)]
     {
         let old = bytes_of_len(MAX_VALUE / 2);
-        let new = bytes_of_len(size - overhead - old.len());
+        let new = bytes_of_len(size - cas_overhead - old.len());
         let cas = Command::Cas(b("k"), Expect::Value(old), new);
         assert_eq!((cas.to_bytes().len(), cas.is_within_limits()), (size, is_valid), "Cas");
         let half = bytes_of_len(MAX_VALUE / 2);
-        let rest = bytes_of_len(size - 9 - 16 - 2 - half.len());
+        let rest = bytes_of_len(size - many_overhead - half.len());
         let many = Command::PutMany(vec![(b("a"), half), (b("b"), rest)]);
         assert_eq!((many.to_bytes().len(), many.is_within_limits()), (size, is_valid), "PutMany");
     }
@@ -173,9 +174,8 @@ fn total_command_size_is_limited() {
         Command::Put(bytes_of_len(MAX_KEY), bytes_of_len(MAX_VALUE)).to_bytes().len()
             <= MAX_COMMAND
     );
-    for (count, is_valid) in [(0, false), (1, true)]
-        .into_iter()
-        .chain([(MAX_KEYS_PER_CALL, true), (MAX_KEYS_PER_CALL + 1, false)])
+    for (count, is_valid) in
+        [(0, false), (1, true), (MAX_KEYS_PER_CALL, true), (MAX_KEYS_PER_CALL + 1, false)]
     {
         let pairs = vec![(b("k"), b("v")); count];
         assert_eq!(Command::PutMany(pairs.clone()).is_within_limits(), is_valid, "{count} pairs");

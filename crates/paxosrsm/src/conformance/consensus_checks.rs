@@ -10,34 +10,34 @@ use crate::{
 };
 
 /// A size in bytes that exceeds the limit for commands.
-const TOO_LARGE: usize = 3 << 20;
+const OVERSIZED_BYTES: usize = 3 << 20;
 
 fn command(number: u64) -> Bytes {
     Bytes::from(format!("command {number}"))
 }
 
 /// Commits the numbered commands one at a time, and checks the position of each.
-fn commit_each<A: Consensus>(harness: &mut Harness<'_, A>, numbers: std::ops::Range<u64>) {
+fn commit_each<C: Consensus>(harness: &mut Harness<'_, C>, numbers: std::ops::Range<u64>) {
     let reachable: Vec<_> =
         harness.ids.iter().copied().filter(|id| Some(*id) != harness.isolated).collect();
     for number in numbers {
-        let length = harness.retry_until_done(&reachable, &Request::command(command(number)));
-        assert_eq!(length, number + 1, "command {number} was applied at the wrong position");
+        let position = harness.retry_until_done(&reachable, &Request::command(command(number)));
+        assert_eq!(position, number + 1, "command {number} was applied at the wrong position");
     }
 }
 
 /// Returns the number of applied commands that a query to this member sees.
-fn query_count<A: Consensus>(harness: &mut Harness<'_, A>, id: NodeId) -> u64 {
+fn query_count<C: Consensus>(harness: &mut Harness<'_, C>, id: NodeId) -> u64 {
     harness.retry_until_done(&[id], &Request::query(Bytes::new()))
 }
 
-fn find_leader<A: Consensus>(harness: &Harness<'_, A>) -> NodeId {
+fn find_leader<C: Consensus>(harness: &Harness<'_, C>) -> NodeId {
     let is_leader = |id: &NodeId| harness.replica(*id).consensus().leader() == Some(*id);
     harness.ids.iter().copied().find(is_leader).expect("a leader is elected")
 }
 
 /// Commits the first command to make sure of a leader, then submits the others concurrently.
-fn commit_burst<A: Consensus>(harness: &mut Harness<'_, A>, numbers: std::ops::Range<u64>) {
+fn commit_burst<C: Consensus>(harness: &mut Harness<'_, C>, numbers: std::ops::Range<u64>) {
     commit_each(harness, numbers.start..numbers.start + 1);
     let leader = find_leader(harness);
     let request_ids: Vec<u64> = (numbers.start + 1..numbers.end)
@@ -51,7 +51,7 @@ fn commit_burst<A: Consensus>(harness: &mut Harness<'_, A>, numbers: std::ops::R
 }
 
 /// Waits until all members have applied exactly the first `count` commands, in order.
-fn assert_converges<A: Consensus>(harness: &mut Harness<'_, A>, count: u64) {
+fn assert_converges<C: Consensus>(harness: &mut Harness<'_, C>, count: u64) {
     let expected: Vec<Bytes> = (0..count).map(command).collect();
     harness.run_until("all members to catch up", |harness| {
         harness.ids.iter().all(|id| harness.applied_commands(*id).len() as u64 >= count)
@@ -61,7 +61,7 @@ fn assert_converges<A: Consensus>(harness: &mut Harness<'_, A>, count: u64) {
     }
 }
 
-pub(super) fn commands_are_applied_once_in_order<A: Consensus>(mut harness: Harness<'_, A>) {
+pub(super) fn commands_are_applied_once_in_order<C: Consensus>(mut harness: Harness<'_, C>) {
     commit_each(&mut harness, 0..20);
     assert_converges(&mut harness, 20);
     // Concurrent commands may commit in any order, but in the same order on all members.
@@ -81,7 +81,7 @@ pub(super) fn commands_are_applied_once_in_order<A: Consensus>(mut harness: Harn
     }
 }
 
-pub(super) fn reply_waits_for_durability<A: Consensus>(mut harness: Harness<'_, A>) {
+pub(super) fn reply_waits_for_durability<C: Consensus>(mut harness: Harness<'_, C>) {
     commit_each(&mut harness, 0..3);
     let leader = find_leader(&harness);
     harness.is_disk_stalled = true;
@@ -92,7 +92,7 @@ pub(super) fn reply_waits_for_durability<A: Consensus>(mut harness: Harness<'_, 
     harness.wait_for_reply(request_id);
 }
 
-pub(super) fn query_sees_all_acknowledged_commands<A: Consensus>(mut harness: Harness<'_, A>) {
+pub(super) fn query_sees_all_acknowledged_commands<C: Consensus>(mut harness: Harness<'_, C>) {
     for number in 0..20 {
         commit_each(&mut harness, number..number + 1);
         // Query each member in turn: a lagging member must not answer from its local state.
@@ -102,7 +102,7 @@ pub(super) fn query_sees_all_acknowledged_commands<A: Consensus>(mut harness: Ha
     }
 }
 
-pub(super) fn restart_replays_committed_commands<A: Consensus>(mut harness: Harness<'_, A>) {
+pub(super) fn restart_replays_committed_commands<C: Consensus>(mut harness: Harness<'_, C>) {
     for incarnation in 0..4 {
         commit_each(&mut harness, incarnation * 10..(incarnation + 1) * 10);
         harness.restart_all(u64::MAX);
@@ -118,7 +118,7 @@ pub(super) fn restart_replays_committed_commands<A: Consensus>(mut harness: Harn
 }
 
 /// Across five restarts with frequent snapshots, the log stays short and no command is lost.
-pub(super) fn snapshot_replaces_truncated_log<A: Consensus>(mut harness: Harness<'_, A>) {
+pub(super) fn snapshot_replaces_truncated_log<C: Consensus>(mut harness: Harness<'_, C>) {
     for incarnation in 0..5 {
         harness.restart_all(64);
         // Bursts apply many commands between the start of a snapshot and its completion.
@@ -142,7 +142,7 @@ pub(super) fn snapshot_replaces_truncated_log<A: Consensus>(mut harness: Harness
 }
 
 /// A member that has truncated its log and lost its snapshots must not start with partial state.
-pub(super) fn recovery_fails_on_gap_before_log<A: Consensus>(mut harness: Harness<'_, A>) {
+pub(super) fn recovery_fails_on_gap_before_log<C: Consensus>(mut harness: Harness<'_, C>) {
     harness.restart_all(64);
     commit_each(&mut harness, 0..60);
     let first = harness.ids[0];
@@ -154,38 +154,36 @@ pub(super) fn recovery_fails_on_gap_before_log<A: Consensus>(mut harness: Harnes
     assert!(harness.restart(first, 64).is_err(), "recovery succeeded despite missing entries");
 }
 
-pub(super) fn oversized_command_is_rejected<A: Consensus>(mut harness: Harness<'_, A>) {
+pub(super) fn oversized_command_is_rejected<C: Consensus>(mut harness: Harness<'_, C>) {
     commit_each(&mut harness, 0..2);
     let leader = find_leader(&harness);
-    let request_id = harness.submit(leader, Bytes::from(vec![7; TOO_LARGE]));
+    let request_id = harness.submit(leader, Bytes::from(vec![7; OVERSIZED_BYTES]));
     let reply = harness.wait_for_reply(request_id);
     assert!(matches!(reply, Reply::Error(RequestError::TooLarge)), "{reply:?}");
     commit_each(&mut harness, 2..4);
 }
 
-pub(super) fn lagging_replica_installs_snapshot<A: Consensus>(mut harness: Harness<'_, A>) {
+pub(super) fn lagging_replica_installs_snapshot<C: Consensus>(mut harness: Harness<'_, C>) {
     harness.restart_all(64);
     commit_each(&mut harness, 0..5);
     assert_converges(&mut harness, 5);
     let leader = find_leader(&harness);
     let lagging = harness.ids.iter().copied().find(|id| *id != leader).expect("several members");
     harness.isolated = Some(lagging);
-    commit_each(&mut harness, 5..5 + 20 * MAX_TRAILING_SLOTS);
+    let end = 5 + 20 * MAX_TRAILING_SLOTS;
+    commit_each(&mut harness, 5..end);
     harness.isolated = None;
-    assert_converges(&mut harness, 5 + 20 * MAX_TRAILING_SLOTS);
-    commit_each(&mut harness, 5 + 20 * MAX_TRAILING_SLOTS..10 + 20 * MAX_TRAILING_SLOTS);
-    assert_converges(&mut harness, 10 + 20 * MAX_TRAILING_SLOTS);
+    assert_converges(&mut harness, end);
+    commit_each(&mut harness, end..end + 5);
+    assert_converges(&mut harness, end + 5);
 }
 
 /// After a crash between writing a snapshot and truncating the log, the log names only the older
 /// snapshot. Recovery must offer the newer one, or a lagging peer keeps requesting a snapshot that
 /// is no longer served.
-pub(super) fn catch_up_survives_crash_before_truncation<A: Consensus>(mut harness: Harness<'_, A>) {
-    let (lagging, others) = harness
-        .ids
-        .split_last()
-        .map(|(last, rest)| (*last, rest.to_vec()))
-        .expect("several members");
+pub(super) fn catch_up_survives_crash_before_truncation<C: Consensus>(mut harness: Harness<'_, C>) {
+    let mut others = harness.ids.clone();
+    let lagging = others.pop().expect("several members");
     harness.isolated = Some(lagging);
     harness.restart_all(64);
     commit_each(&mut harness, 0..20 * MAX_TRAILING_SLOTS);

@@ -14,21 +14,21 @@ use crate::{
 /// The size of a snapshot chunk, small enough that a transfer takes several.
 const CHUNK_BYTES: usize = 100;
 
-type Records<A> = Vec<(Lsn, <A as Core>::Record)>;
-type Recover<'a, A> = &'a dyn Fn(NodeId, u64, Index, Records<A>) -> Result<A, String>;
+type Records<C> = Vec<(Lsn, <C as Core>::Record)>;
+type Recover<'a, C> = &'a dyn Fn(NodeId, u64, Index, Records<C>) -> Result<C, String>;
 
-pub(super) struct Harness<'a, A: Consensus> {
-    recover: Recover<'a, A>,
+pub(super) struct Harness<'a, C: Consensus> {
+    recover: Recover<'a, C>,
     pub(super) ids: Vec<NodeId>,
-    raw_nodes: BTreeMap<NodeId, RawNode<Replica<A, CommandRecorder>>>,
+    raw_nodes: BTreeMap<NodeId, RawNode<Replica<C, CommandRecorder>>>,
     /// The durable records of each member.
-    pub(super) logs: BTreeMap<NodeId, Records<A>>,
+    pub(super) logs: BTreeMap<NodeId, Records<C>>,
     pub(super) snapshots: BTreeMap<NodeId, BTreeMap<Index, Bytes>>,
     now: Time,
     last_request_id: u64,
     /// The unanswered calls between members, by request id.
     calls: BTreeMap<u64, (NodeId, CallId)>,
-    pub(super) replies: BTreeMap<u64, Reply<A::Reply>>,
+    pub(super) replies: BTreeMap<u64, Reply<C::Reply>>,
     /// While set, no record becomes durable.
     pub(super) is_disk_stalled: bool,
     /// While set, snapshots are written but not reported as durable.
@@ -37,8 +37,8 @@ pub(super) struct Harness<'a, A: Consensus> {
     pub(super) isolated: Option<NodeId>,
 }
 
-impl<'a, A: Consensus> Harness<'a, A> {
-    pub(super) fn new(ids: &[NodeId], recover: Recover<'a, A>) -> Self {
+impl<'a, C: Consensus> Harness<'a, C> {
+    pub(super) fn new(ids: &[NodeId], recover: Recover<'a, C>) -> Self {
         let mut harness = Self {
             recover,
             ids: ids.to_vec(),
@@ -81,11 +81,11 @@ impl<'a, A: Consensus> Harness<'a, A> {
         }
     }
 
-    fn raw_node(&mut self, id: NodeId) -> &mut RawNode<Replica<A, CommandRecorder>> {
+    fn raw_node(&mut self, id: NodeId) -> &mut RawNode<Replica<C, CommandRecorder>> {
         self.raw_nodes.get_mut(&id).expect("a member")
     }
 
-    pub(super) fn replica(&self, id: NodeId) -> &Replica<A, CommandRecorder> {
+    pub(super) fn replica(&self, id: NodeId) -> &Replica<C, CommandRecorder> {
         self.raw_nodes[&id].core()
     }
 
@@ -97,7 +97,7 @@ impl<'a, A: Consensus> Harness<'a, A> {
         self.snapshots[&id].keys().next_back().copied()
     }
 
-    fn deliver(&mut self, from: Option<NodeId>, to: NodeId, request: Request<A::Request>) -> u64 {
+    fn deliver(&mut self, from: Option<NodeId>, to: NodeId, request: Request<C::Request>) -> u64 {
         self.last_request_id += 1;
         let (request_id, now) = (self.last_request_id, self.now);
         self.raw_node(to).on_request(now, request_id, from, request);
@@ -108,7 +108,7 @@ impl<'a, A: Consensus> Harness<'a, A> {
         self.deliver(None, id, Request::command(command))
     }
 
-    pub(super) fn wait_for_reply(&mut self, request_id: u64) -> Reply<A::Reply> {
+    pub(super) fn wait_for_reply(&mut self, request_id: u64) -> Reply<C::Reply> {
         self.run_until("a reply", |harness| harness.replies.contains_key(&request_id));
         self.replies[&request_id].clone()
     }
@@ -118,7 +118,7 @@ impl<'a, A: Consensus> Harness<'a, A> {
     pub(super) fn retry_until_done(
         &mut self,
         members: &[NodeId],
-        request: &Request<A::Request>,
+        request: &Request<C::Request>,
     ) -> u64 {
         for id in members.iter().cycle().take(1000) {
             let request_id = self.deliver(None, *id, request.clone());
@@ -167,7 +167,7 @@ impl<'a, A: Consensus> Harness<'a, A> {
         actions.into_iter().for_each(|(id, action)| self.perform(id, action));
     }
 
-    fn perform(&mut self, id: NodeId, action: Action<Replica<A, CommandRecorder>>) {
+    fn perform(&mut self, id: NodeId, action: Action<Replica<C, CommandRecorder>>) {
         let (now, snapshots) = (self.now, self.snapshots.entry(id).or_default());
         match action {
             Action::Send { to, call, .. } if [Some(id), Some(to)].contains(&self.isolated) => {

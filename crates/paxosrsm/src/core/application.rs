@@ -93,7 +93,8 @@ impl<M: StateMachine> Application for TypedApplication<M> {
     }
 
     fn install_snapshot(&mut self, snapshot: &Bytes, applied: Index) -> Option<Restored<()>> {
-        let restored = Restored::from_snapshot(snapshot).filter(|it| it.applied > applied)?;
+        let restored =
+            Restored::from_snapshot(snapshot).filter(|restored| restored.applied > applied)?;
         Some(restored.map(|machine| self.machine = machine))
     }
 

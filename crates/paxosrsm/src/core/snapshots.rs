@@ -116,7 +116,7 @@ impl<M: StateMachine> Restored<M> {
     }
 }
 
-impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
+impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     /// Accounts for `bytes` of applied commands, and starts a snapshot if the threshold is reached.
     pub(super) fn maybe_snapshot(&mut self, bytes: u64, fx: &mut Effects<Self>) {
         let freed = self.application.take_freed_bytes();
@@ -188,8 +188,8 @@ impl<A: Consensus, S: Application + ?Sized> ReplicaCore<A, S> {
         self.snapshots.previous = self.snapshots.durable;
         self.snapshots.durable = upto;
         let Some((_, snapshot)) = installing else {
-            let (written, freed) = (&self.snapshots.written_size, self.snapshots.freed_bytes);
-            self.snapshots.size = written.load(Relaxed).saturating_sub(freed);
+            let freed = self.snapshots.freed_bytes;
+            self.snapshots.size = self.snapshots.written_size.load(Relaxed).saturating_sub(freed);
             if freed > 0 {
                 // Check again now: a group that has dropped all its data may get no further
                 // command.

@@ -57,9 +57,9 @@ fn command_recorder_passes_state_machine_suite() {
 
 #[test]
 fn sessions_pass_state_machine_suite() {
-    let execute = |client, request, command: &'static str| Command::Execute {
+    let execute = |client, seq, command: &'static str| Command::Execute {
         client: ClientId(client),
-        seq: SeqNum(request),
+        seq: SeqNum(seq),
         command: Bytes::from_static(command.as_bytes()),
     };
     let commands = [

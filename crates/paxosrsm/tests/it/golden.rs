@@ -137,6 +137,7 @@ fn replica_messages_match_golden_bytes() {
         "digest" => Request::Digest,
         "local" => Request::SnapshotSaved { .. } | Request::ChunkLoaded { .. },
     );
+    // The last variant is local and has no encoding.
     golden.add_messages(&requests, (name, &all[..all.len() - 1]));
     golden.section("replies");
     let replies = [

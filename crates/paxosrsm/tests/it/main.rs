@@ -6,6 +6,7 @@ mod conformance;
 mod golden;
 mod read_queue;
 mod replica;
+mod scripts;
 mod server;
 mod sessions;
 mod snapshot_worker;

@@ -86,13 +86,13 @@ fn corrupted_or_truncated_snapshot_is_rejected() {
 #[test]
 fn snapshots_continue_after_failed_write() {
     let mut node = start(CommandRecorder::default(), 10);
-    submit(&mut node, "0123456789, and twice as much");
+    submit(&mut node, "well above the byte threshold");
     let (upto, _) = take_pending_snapshot(&mut node).expect("the threshold was reached");
-    submit(&mut node, "0123456789, and twice as much");
-    assert!(take_pending_snapshot(&mut node,).is_none(), "a write is in progress");
+    submit(&mut node, "well above the byte threshold");
+    assert!(take_pending_snapshot(&mut node).is_none(), "a write is in progress");
     call(&mut node, Request::SnapshotSaved { upto, is_durable: false });
     assert_eq!(node.core().consensus().status().floor, Index(0), "the log is not truncated");
-    submit(&mut node, "0123456789, and twice as much");
+    submit(&mut node, "well above the byte threshold");
     let (upto, _) = take_pending_snapshot(&mut node).expect("the next snapshot is due");
     call(&mut node, Request::SnapshotSaved { upto, is_durable: true });
     assert_eq!(node.core().consensus().status().floor, Index(3));
@@ -150,7 +150,7 @@ fn concurrent_chunk_loads_are_bounded() {
     node.outputs.clear();
     let is_unavailable = |node: &mut Node, upto| {
         let reply = call(node, Request::Chunk(ChunkRequest { upto, offset: 0 }));
-        matches!(reply, Some(Reply::Chunk(piece)) if piece.total == 0)
+        matches!(reply, Some(Reply::Chunk(chunk)) if chunk.total == 0)
     };
     assert!(is_unavailable(&mut node, Index(7)));
     assert!(node.outputs.is_empty());

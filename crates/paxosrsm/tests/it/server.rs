@@ -105,6 +105,7 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
             .await
             .expect("a reply");
     };
+    // Fill one connection with forwarded queries, then make the replica fetch a slot.
     let fetched = async {
         send_heartbeat(Index(0)).await;
         for _ in 0..ConnectionLimits::PEER.max_in_flight {

@@ -62,7 +62,7 @@ async fn snapshot_is_reported_only_when_durable() {
         }
     };
     while syncs.load(Relaxed) == 0 {
-        let command = Bytes::from_static(b"a word for the tape");
+        let command = Bytes::from_static(b"an arbitrary record");
         node.handle.request(None, Request::command(command)).await.expect("the replica is running");
     }
     assert_eq!(status().await.snapshot.0, 0, "the snapshot is not durable yet");

@@ -111,14 +111,16 @@ fn encodings_match_golden_bytes() {
         "move" => Command::Change(Change::Move(..)),
         "set sharding" => Command::Change(Change::SetSharding(..)),
         "rebalance" => Command::Change(Change::Rebalance),
-        "set auto rebalance" => Command::SetAutoRebalance(_), "report" => Command::Report(_),
+        "set auto rebalance" => Command::SetAutoRebalance(_),
+        "report" => Command::Report(_),
         "register" => Command::Register,
         "tick" => Command::Tick,
     );
     golden.add_messages(&commands(), variants);
     golden.section("responses, as cached in the session table of a snapshot");
     let variants = sim::variants!(Response:
-        "changed" => Response::Changed(_), "ok" => Response::Ok,
+        "changed" => Response::Changed(_),
+        "ok" => Response::Ok,
         "registered" => Response::Registered(_),
         "group exists" => Response::Refused(Refusal::GroupExists(_)),
         "no such group" => Response::Refused(Refusal::NoSuchGroup(_)),
@@ -129,24 +131,31 @@ fn encodings_match_golden_bytes() {
         "invalid group count" => Response::Refused(Refusal::InvalidGroupCount),
         "history full" => Response::Refused(Refusal::HistoryFull(_)),
         "balanced" => Response::Refused(Refusal::NoRebalance(NoRebalance::Balanced)),
-        "imbalance too recent" => Response::Refused(Refusal::NoRebalance(NoRebalance::ImbalanceTooRecent)),
+        "imbalance too recent" =>
+            Response::Refused(Refusal::NoRebalance(NoRebalance::ImbalanceTooRecent)),
         "cooldown" => Response::Refused(Refusal::NoRebalance(NoRebalance::Cooldown)),
         "no useful move" => Response::Refused(Refusal::NoRebalance(NoRebalance::NoUsefulMove)),
-        "no recent report" => Response::Refused(Refusal::NoRebalance(NoRebalance::NoRecentReport(_))),
+        "no recent report" =>
+            Response::Refused(Refusal::NoRebalance(NoRebalance::NoRecentReport(_))),
         "duplicate node id" => Response::Refused(Refusal::DuplicateNodeId(_)),
-        "members changed" => Response::Refused(Refusal::MembersChanged(_) | Refusal::ConfigDiscarded(_)),
+        "members changed" =>
+            Response::Refused(Refusal::MembersChanged(_) | Refusal::ConfigDiscarded(_)),
     );
     golden.add_messages(&responses(), variants);
     golden.section("queries");
     let variants = sim::variants!(Query:
-        "map" => Query::Map(_), "next config" => Query::NextConfig { .. },
-        "installed" => Query::Installed(_), "overview" => Query::Overview,
+        "map" => Query::Map(_),
+        "next config" => Query::NextConfig { .. },
+        "installed" => Query::Installed(_),
+        "overview" => Query::Overview,
     );
     golden.add_messages(&queries(), variants);
     golden.section("query results");
     let variants = sim::variants!(QueryResult:
-        "map result" => QueryResult::Map(_), "config discarded" => QueryResult::ConfigDiscarded(_),
-        "next config result" => QueryResult::NextConfig(..), "installed result" => QueryResult::Installed(_),
+        "map result" => QueryResult::Map(_),
+        "config discarded" => QueryResult::ConfigDiscarded(_),
+        "next config result" => QueryResult::NextConfig(..),
+        "installed result" => QueryResult::Installed(_),
         "overview result" => QueryResult::Overview(_),
     );
     golden.add_messages(&query_results(), variants);

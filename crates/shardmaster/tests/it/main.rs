@@ -10,6 +10,7 @@ mod partition;
 #[path = "../../examples/quickstart.rs"]
 mod quickstart;
 mod rebalance;
+mod scripts;
 
 #[test]
 fn quickstart_runs() {

@@ -91,8 +91,12 @@ fn rebalance_avoids_reverse_and_useless_moves() {
     assert!(matches!(apply(&mut master, Change::Rebalance), Response::Changed(_)));
     // Moving a single hot shard would only move the imbalance.
     let mut master = imbalanced_master();
-    let load: Vec<(u16, u32)> =
-        master.latest().shards_of(Gid(1)).zip([900, 0, 0, 0]).map(|(s, w)| (s.0, w)).collect();
+    let load: Vec<(u16, u32)> = master
+        .latest()
+        .shards_of(Gid(1))
+        .zip([900, 0, 0, 0])
+        .map(|(shard, ops)| (shard.0, ops))
+        .collect();
     report(&mut master, 1, 1, &load);
     advance(&mut master, 5);
     assert_eq!(apply(&mut master, Change::Rebalance), no_rebalance(NoRebalance::NoUsefulMove));
