@@ -5,7 +5,7 @@
 //!
 //! When the table is full, a new session evicts the least recently used one. The evicted client
 //! then receives [`Response::Expired`], so its retries are never applied. The table is part of the
-//! snapshot; without it a restored replica would apply retries again.
+//! snapshot, because all replicas must make the same decisions.
 
 use bytes::Bytes;
 use hashlink::LruCache;
