@@ -1,9 +1,9 @@
 //! Client ids and their expiry.
 //!
-//! A group remembers a client's responses until the client acknowledges them, which a crashed client
-//! never does. So every id expires a fixed time after it was issued, and a running client takes a new
-//! one after half of that time. Ids are issued in order, so one number tells which have expired. A
-//! group that has this number in its log refuses all lower ids and can forget their responses.
+//! A group caches a client's responses until the client acknowledges them, which a crashed client
+//! never does. Every id therefore expires after a fixed time, and a running client takes a new one
+//! after half of that time. Ids are issued in order, so one number tells which have expired. A
+//! group that has logged this number refuses all lower ids and drops their responses.
 //!
 //! Time is counted in ticks of the shardmaster's log: no id expires while the shardmaster is down.
 
