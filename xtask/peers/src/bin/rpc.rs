@@ -1,4 +1,4 @@
-//! Calls through `net` or through bare tarpc, with the same codec and socket options.
+//! PeerTransport through `net` or through bare tarpc, with the same codec and socket options.
 //! Request and reply have the same size.
 //!
 //! Bare tarpc runs one task for each request, as its documentation shows. Server and client are
@@ -10,14 +10,15 @@ use anyhow::Result;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use net::{
-    Addr, Bounds, Calls, Hello, Mount, Network, Peers, PeersConfig, Server, Tcp,
+    Addr, ConnectionLimits, Hello, Network, PeerTransport, Peers, PeersConfig, RpcService, Server,
+    TcpNetwork,
     codec::{ClientCodec, Incoming, Outgoing, ServerCodec},
     limits::PEER_FRAME,
 };
 use peers::{flag, seconds};
 use protocol::NodeId;
 use serde_json::Value;
-use synod::{bench::measure::measure, trial::failed};
+use synod::{bench::measure::measure, testbed::check_failed};
 use tarpc::server::{BaseChannel, Channel};
 use tokio::sync::oneshot;
 use tokio_util::codec::Framed;
@@ -36,7 +37,7 @@ fn main() -> Result<()> {
     peers::run(async |_| {
         if is_bare {
             let framed = Framed::new(
-                Tcp.connect(&addr).await?,
+                TcpNetwork.connect(&addr).await?,
                 ClientCodec::new(PEER_FRAME, Incoming::decode::<Bytes>),
             );
             let client = tarpc::client::new(tarpc::client::Config::default(), framed).spawn();
@@ -48,11 +49,11 @@ fn main() -> Result<()> {
         let config = PeersConfig {
             hello: Hello { cluster: 0, node: None, service: "echo".into() },
             addrs: [(SERVER, addr)].into(),
-            bounds: Bounds::PEER,
-            patience: |_: &Bytes| Duration::from_secs(10),
+            limits: ConnectionLimits::PEER,
+            call_timeout: |_: &Bytes| Duration::from_secs(10),
             seed: 1,
         };
-        let peers = Peers::<Bytes, Bytes>::new(Arc::new(Tcp), config);
+        let peers = Peers::<Bytes, Bytes>::new(Arc::new(TcpNetwork), config);
         load(async move |bytes| Ok(peers.call(SERVER, bytes).await?)).await
     })
 }
@@ -61,7 +62,7 @@ fn main() -> Result<()> {
 #[tokio::main(flavor = "current_thread")]
 async fn serve(is_bare: bool, listening: oneshot::Sender<Addr>) -> Result<()> {
     let reply = payload()?;
-    let mut listener = Tcp.listen(&Addr::any()).await?;
+    let mut listener = TcpNetwork.listen(&Addr::any()).await?;
     let _ = listening.send(listener.addr());
     if is_bare {
         let framed = Framed::new(
@@ -73,7 +74,8 @@ async fn serve(is_bare: bool, listening: oneshot::Sender<Addr>) -> Result<()> {
         requests.for_each(|request| async { drop(tokio::spawn(request)) }).await;
         return Ok(());
     }
-    let echo = Mount::calls(Bounds::PEER, move |_, _: Bytes| ready(Ok(reply.clone())));
+    let echo =
+        RpcService::calls(ConnectionLimits::PEER, move |_, _: Bytes| ready(Ok(reply.clone())));
     let _running = Server::new(0, SERVER).mount("echo", echo).start(listener);
     std::future::pending().await
 }
@@ -86,7 +88,7 @@ async fn load<R>(call: impl AsyncFn(Bytes) -> Result<R> + 'static) -> Result<Val
     let (call, payload) = (std::rc::Rc::new(call), payload()?);
     let clients = (0..flag::<u32>("--in-flight")?).map(|_| {
         let (call, payload) = (call.clone(), payload.clone());
-        async move || call(payload.clone()).await.map(|_| "call").map_err(failed)
+        async move || call(payload.clone()).await.map(|_| "call").map_err(check_failed)
     });
     let times = (seconds("--warmup")?, seconds("--seconds")?);
     let mut report = measure(clients.collect(), times, &[]).await?;

@@ -10,7 +10,7 @@ use anyhow::Result;
 use peers::{flag, seconds};
 use protocol::{Log, Lsn, NodeId};
 use serde_json::{Value, json};
-use synod::{bench::measure::measure, trial::failed};
+use synod::{bench::measure::measure, testbed::check_failed};
 use wal::{ClusterId, Config, StreamId, Wal};
 
 /// The size of the zeroed file. Writing wraps around in it.
@@ -34,11 +34,11 @@ async fn measure_log(dir: &Path, writers: u32, size: usize) -> Result<Value> {
         let (mut stream, record, mut last) = (log.stream(StreamId(writer)), vec![7; size], Lsn(0));
         async move || {
             stream.append(&record);
-            stream.push();
+            stream.submit();
             last.0 += 1;
-            while poll_fn(|cx| stream.poll_durable(cx)).await.map_err(failed)? < last {}
+            while poll_fn(|cx| stream.poll_durable(cx)).await.map_err(check_failed)? < last {}
             if last.0.is_multiple_of(TRUNCATE_RECORDS) {
-                stream.forget(last);
+                stream.truncate_prefix(last);
             }
             Ok("append")
         }

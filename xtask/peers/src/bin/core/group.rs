@@ -1,74 +1,78 @@
-//! What both sides have in common: the cell, the turns, the count.
+//! The interface through which the harness drives both libraries.
+
+/// The most entries that one group decides.
+const MAX_ENTRIES: usize = 200_000;
+/// The most bytes that one group decides.
+const MAX_BYTES: usize = 64 << 20;
 
 /// The parameters of a measurement.
-pub(crate) struct Cell {
+pub(crate) struct Params {
     pub(crate) replicas: usize,
-    /// Entries proposed before messages are exchanged.
+    /// The number of entries that are proposed before messages are exchanged.
     pub(crate) window: usize,
-    /// The other library's batching knob; ours batches as it always does.
+    /// The batch size of `omnipaxos`. Synod batches all queued entries.
     pub(crate) batch: usize,
-    /// Bytes of one entry.
+    /// The size of one entry, in bytes.
     pub(crate) size: usize,
-    /// Whether the other library is given bytes too where an entry would fit into a number.
-    pub(crate) bytes: bool,
-    /// Whether every replica must know a window decided before the next is proposed.
-    pub(crate) all_know: bool,
+    /// Whether `omnipaxos` gets byte strings even if an entry fits into a `u64`.
+    pub(crate) forces_bytes: bool,
+    /// Whether all replicas must learn that a window is decided before the next is proposed.
+    pub(crate) waits_for_followers: bool,
 }
 
-impl Cell {
-    /// Whether the other library's entries are numbers, its best case.
-    pub(crate) fn numbers(&self) -> bool {
-        self.size == 8 && !self.bytes
+impl Params {
+    /// Returns whether the entries of `omnipaxos` are integers, its best case.
+    pub(crate) fn uses_integers(&self) -> bool {
+        self.size == 8 && !self.forces_bytes
     }
 
-    /// Most entries of one group: logs are not trimmed, and memory is not what is measured.
-    pub(crate) fn most(&self) -> u64 {
-        const ENTRIES: usize = 200_000;
-        const BYTES: usize = 64 << 20;
-        ENTRIES.min(BYTES / self.size.max(1)).max(self.window) as u64
+    /// Returns the number of entries after which a group is replaced, since no log is truncated.
+    pub(crate) fn max_entries(&self) -> u64 {
+        MAX_ENTRIES.min(MAX_BYTES / self.size.max(1)).max(self.window) as u64
     }
 }
 
-/// Some replicas in one thread.
+/// The replicas of one group, all in one thread.
 pub(crate) trait Group {
-    /// A group that has a leader and nothing on its way.
-    fn elected(cell: &Cell) -> Self;
+    /// Creates a group with an elected leader and no message in flight.
+    fn with_leader(params: &Params) -> Self;
 
-    /// Hands so many new entries to the leader.
+    /// Proposes `entries` new entries at the leader.
     fn propose(&mut self, entries: usize);
 
-    /// Lets replicas take turns until nobody says anything more.
-    fn carry(&mut self);
+    /// Delivers messages until none is in flight.
+    fn deliver_all(&mut self);
 
-    /// Lets as much time pass as the last decision needs to be known everywhere.
-    fn settle(&mut self);
+    /// Advances time until all replicas have learned the last decision.
+    fn quiesce(&mut self);
 
-    /// Entries that every replica knows decided.
+    /// Returns the number of entries that all replicas know to be decided.
     fn decided(&self) -> u64;
 
-    /// Messages between replicas so far; what a proposer is told is none.
+    /// Returns the number of messages between replicas so far.
     fn messages(&self) -> u64;
 }
 
-/// Whose turn it is: replicas that were told something, in a circle.
+/// A round-robin queue of the replicas that have work to do.
 #[derive(Debug, Default)]
-pub(crate) struct Turns {
-    told: u32,
+pub(crate) struct RunQueue {
+    /// One bit for each replica.
+    ready: u32,
     last: u32,
 }
 
-impl Turns {
-    pub(crate) fn tell(&mut self, replica: usize) {
-        self.told |= 1 << replica;
+impl RunQueue {
+    pub(crate) fn push(&mut self, replica: usize) {
+        self.ready |= 1 << replica;
     }
 
     pub(crate) fn next(&mut self) -> Option<usize> {
-        if self.told == 0 {
+        if self.ready == 0 {
             return None;
         }
-        let behind = self.told & !((2 << self.last) - 1);
-        let next = if behind == 0 { self.told } else { behind }.trailing_zeros();
-        self.told &= !(1 << next);
+        let after_last = self.ready & !((2 << self.last) - 1);
+        let next = if after_last == 0 { self.ready } else { after_last }.trailing_zeros();
+        self.ready &= !(1 << next);
         self.last = next;
         Some(next as usize)
     }

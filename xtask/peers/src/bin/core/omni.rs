@@ -1,4 +1,4 @@
-//! The other side: `omnipaxos` over its own memory storage.
+//! A group of `omnipaxos` replicas with their in-memory storage.
 
 use omnipaxos::{
     ClusterConfig, OmniPaxos, ServerConfig,
@@ -7,73 +7,75 @@ use omnipaxos::{
 };
 use omnipaxos_storage::memory_storage::MemoryStorage;
 
-use crate::group::{Cell, Group, Turns};
+use crate::group::{Group, Params, RunQueue};
 
 /// An entry of a given size.
-pub(crate) trait Sized: Entry {
-    fn sized(size: usize) -> Self;
+pub(crate) trait SizedEntry: Entry {
+    fn with_size(size: usize) -> Self;
 }
 
-/// The library has no entries of its own.
+/// The entry type, which `omnipaxos` leaves to its user.
 #[derive(Clone, Debug)]
-pub(crate) struct Of<T>(T);
+pub(crate) struct Payload<T>(T);
 
-impl<T: Clone + std::fmt::Debug> Entry for Of<T> {
+impl<T: Clone + std::fmt::Debug> Entry for Payload<T> {
     type Snapshot = NoSnapshot;
 }
 
-impl Sized for Of<u64> {
-    fn sized(_: usize) -> Self {
+impl SizedEntry for Payload<u64> {
+    fn with_size(_: usize) -> Self {
         Self(7)
     }
 }
 
-impl Sized for Of<Vec<u8>> {
-    fn sized(size: usize) -> Self {
+impl SizedEntry for Payload<Vec<u8>> {
+    fn with_size(size: usize) -> Self {
         Self(vec![7; size])
     }
 }
 
-/// A group of them.
+/// The replicas of one group.
 pub(crate) struct Replicas<T>
 where
-    Of<T>: Sized,
+    Payload<T>: SizedEntry,
 {
-    nodes: Vec<OmniPaxos<Of<T>, MemoryStorage<Of<T>>>>,
+    nodes: Vec<OmniPaxos<Payload<T>, MemoryStorage<Payload<T>>>>,
     leader: usize,
     size: usize,
-    turns: Turns,
-    said: Vec<Message<Of<T>>>,
+    run_queue: RunQueue,
+    outbox: Vec<Message<Payload<T>>>,
     messages: u64,
 }
 
 impl<T> Group for Replicas<T>
 where
-    Of<T>: Sized,
+    Payload<T>: SizedEntry,
 {
-    fn elected(cell: &Cell) -> Self {
-        let ids: Vec<u64> = (1..=cell.replicas as u64).collect();
+    fn with_leader(params: &Params) -> Self {
+        let ids: Vec<u64> = (1..=params.replicas as u64).collect();
         let build = |pid: u64| {
             let nodes = ids.clone();
             let cluster = ClusterConfig { configuration_id: 1, nodes, flexible_quorum: None };
-            let server = ServerConfig { pid, batch_size: cell.batch, ..ServerConfig::default() };
-            cluster.build_for_server(server, MemoryStorage::default()).expect("sound knobs")
+            let server = ServerConfig { pid, batch_size: params.batch, ..ServerConfig::default() };
+            cluster
+                .build_for_server(server, MemoryStorage::default())
+                .expect("a valid configuration")
         };
         let nodes = ids.iter().copied().map(build).collect();
         let mut group = Self {
             nodes,
             leader: 0,
-            size: cell.size,
-            turns: Turns::default(),
-            said: Vec::new(),
+            size: params.size,
+            run_queue: RunQueue::default(),
+            outbox: Vec::new(),
             messages: 0,
         };
         group.leader = loop {
             for node in &mut group.nodes {
                 node.tick();
             }
-            (0..group.nodes.len()).for_each(|node| group.turns.tell(node));
-            group.carry();
+            (0..group.nodes.len()).for_each(|node| group.run_queue.push(node));
+            group.deliver_all();
             if let Some((leader, true)) = group.nodes[0].get_current_leader() {
                 break leader as usize - 1;
             }
@@ -83,25 +85,25 @@ where
 
     fn propose(&mut self, entries: usize) {
         for _ in 0..entries {
-            let entry = Of::<T>::sized(self.size);
+            let entry = Payload::<T>::with_size(self.size);
             self.nodes[self.leader].append(entry).expect("no reconfiguration is under way");
         }
-        self.turns.tell(self.leader);
+        self.run_queue.push(self.leader);
     }
 
-    fn carry(&mut self) {
-        while let Some(node) = self.turns.next() {
-            self.nodes[node].take_outgoing_messages(&mut self.said);
-            for message in self.said.drain(..) {
+    fn deliver_all(&mut self) {
+        while let Some(node) = self.run_queue.next() {
+            self.nodes[node].take_outgoing_messages(&mut self.outbox);
+            for message in self.outbox.drain(..) {
                 let to = message.get_receiver() as usize - 1;
                 self.nodes[to].handle_incoming(message);
-                self.turns.tell(to);
+                self.run_queue.push(to);
                 self.messages += 1;
             }
         }
     }
 
-    fn settle(&mut self) {}
+    fn quiesce(&mut self) {}
 
     fn decided(&self) -> u64 {
         self.nodes.iter().map(OmniPaxos::get_decided_idx).min().unwrap_or(0) as u64

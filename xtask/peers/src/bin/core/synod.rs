@@ -1,98 +1,98 @@
-//! Our side: desks over a log in memory that is durable at once.
+//! A group of `paxos` replicas with in-memory logs that are durable immediately.
 
 use bytes::Bytes;
-use paxos::{Config, Output, Paxos, Record, Reply, Request, Slot, Told, Value};
-use protocol::{CallId, Desk, Lsn, NodeId, Time, Word};
+use paxos::{Config, LocalReply, Output, Paxos, Record, Reply, Request, Slot, Value};
+use protocol::{Action, CallId, Lsn, NodeId, RawNode, Time};
 
-use crate::group::{Cell, Group, Turns};
+use crate::group::{Group, Params, RunQueue};
 
-/// The ticket of somebody who is no replica.
-const PROPOSER: u64 = u64::MAX;
-/// Bits of a ticket that say which replica calls; the others say which call of it.
-const CALLER: u32 = 4;
+/// The request id of all proposals, which come from outside the group.
+const PROPOSAL_ID: u64 = u64::MAX;
+/// The number of low bits of a request id that hold the sender. The other bits hold its call id.
+const SENDER_BITS: u32 = 4;
 
-/// A group of them.
+/// The replicas of one group.
 pub(crate) struct Replicas {
     nodes: Vec<Node>,
     leader: usize,
     size: usize,
     now: Time,
-    turns: Turns,
+    run_queue: RunQueue,
     messages: u64,
     appended: u64,
     proposed: u64,
 }
 
 struct Node {
-    desk: Desk<Paxos>,
+    raw_node: RawNode<Paxos>,
     log: Vec<Record>,
     decided: u64,
 }
 
 impl Group for Replicas {
-    fn elected(cell: &Cell) -> Self {
-        let members: Vec<NodeId> = (1..=cell.replicas as u16).map(NodeId).collect();
+    fn with_leader(params: &Params) -> Self {
+        let members: Vec<NodeId> = (1..=params.replicas as u16).map(NodeId).collect();
         let node = |me: NodeId| {
             let mut config = Config::new(me, members.clone());
-            if cell.all_know {
+            if params.waits_for_followers {
                 config.linger = std::time::Duration::ZERO;
             }
             let seed = u64::from(me.0);
-            let paxos = Paxos::recover(config, seed, Slot(0), []).expect("sound knobs");
-            Node { desk: Desk::new(me, paxos, Lsn(0)), log: Vec::new(), decided: 0 }
+            let paxos = Paxos::recover(config, seed, Slot(0), []).expect("a valid configuration");
+            Node { raw_node: RawNode::new(me, paxos, Lsn(0)), log: Vec::new(), decided: 0 }
         };
         let mut group = Self {
             nodes: members.iter().copied().map(node).collect(),
             leader: 0,
-            size: cell.size,
+            size: params.size,
             now: Time::ZERO,
-            turns: Turns::default(),
+            run_queue: RunQueue::default(),
             messages: 0,
             appended: 0,
             proposed: 0,
         };
         group.leader = loop {
-            group.pass(1);
-            if let Some(leader) = group.nodes.iter().position(|node| node.desk.core().leads()) {
+            group.advance(1);
+            if let Some(leader) = group.nodes.iter().position(|node| node.raw_node.core().leads()) {
                 break leader;
             }
         };
-        group.settle();
+        group.quiesce();
         group
     }
 
     fn propose(&mut self, entries: usize) {
-        let desk = &mut self.nodes[self.leader].desk;
+        let raw_node = &mut self.nodes[self.leader].raw_node;
         for _ in 0..entries {
             let entry = Bytes::from(vec![7; self.size]);
-            desk.request(self.now, PROPOSER, None, Request::Append(entry));
+            raw_node.request(self.now, PROPOSAL_ID, None, Request::Append(entry));
         }
         self.proposed += entries as u64;
-        self.turns.tell(self.leader);
+        self.run_queue.push(self.leader);
     }
 
-    fn carry(&mut self) {
-        while let Some(turn) = self.turns.next() {
-            let node = &mut self.nodes[turn];
-            if node.desk.deadline().is_some_and(|at| at <= self.now) {
-                node.desk.wake(self.now);
+    fn deliver_all(&mut self) {
+        while let Some(index) = self.run_queue.next() {
+            let node = &mut self.nodes[index];
+            if node.raw_node.deadline().is_some_and(|at| at <= self.now) {
+                node.raw_node.wake(self.now);
             }
-            node.log.extend(node.desk.records());
-            let saved = node.desk.saved();
-            if saved > node.desk.durable_up_to() {
-                node.desk.durable(self.now, saved);
-                // What waited for the log may be news to the node itself.
-                self.turns.tell(turn);
+            node.log.extend(node.raw_node.records());
+            let saved = node.raw_node.saved();
+            if saved > node.raw_node.durable_up_to() {
+                node.raw_node.durable(self.now, saved);
+                // A message to the node itself may have waited for the log.
+                self.run_queue.push(index);
             }
-            while let Some(word) = self.nodes[turn].desk.next_word() {
-                self.deliver(turn, word);
+            while let Some(action) = self.nodes[index].raw_node.next_word() {
+                self.deliver(index, action);
             }
         }
     }
 
-    fn settle(&mut self) {
-        // Longer than a leader waits for a next message to carry its watermark.
-        self.pass(10);
+    fn quiesce(&mut self) {
+        // Longer than the leader delays announcing a commit.
+        self.advance(10);
         assert_eq!(self.appended, self.proposed, "an entry was refused, or not answered");
     }
 
@@ -106,42 +106,43 @@ impl Group for Replicas {
 }
 
 impl Replicas {
-    /// Milliseconds go by.
-    fn pass(&mut self, milliseconds: u64) {
+    /// Advances the clock and runs all replicas.
+    fn advance(&mut self, milliseconds: u64) {
         self.now = Time(self.now.0 + milliseconds * 1_000_000);
-        (0..self.nodes.len()).for_each(|node| self.turns.tell(node));
-        self.carry();
+        (0..self.nodes.len()).for_each(|node| self.run_queue.push(node));
+        self.deliver_all();
     }
 
-    fn deliver(&mut self, from: usize, word: Word<Paxos>) {
-        match word {
-            Word::Send { to, call, request } => {
+    fn deliver(&mut self, from: usize, action: Action<Paxos>) {
+        match action {
+            Action::Send { to, call, request } => {
                 let to = usize::from(to.0) - 1;
-                let ticket = call.0 << CALLER | from as u64;
+                let request_id = call.0 << SENDER_BITS | from as u64;
                 let peer = Some(NodeId(from as u16 + 1));
-                self.nodes[to].desk.request(self.now, ticket, peer, request);
-                self.turns.tell(to);
+                self.nodes[to].raw_node.request(self.now, request_id, peer, request);
+                self.run_queue.push(to);
                 self.messages += 1;
             }
-            Word::Answer { ticket: PROPOSER, reply } => {
-                self.appended += u64::from(matches!(reply, Reply::Told(Told::Appended(_))));
+            Action::Reply { request_id: PROPOSAL_ID, reply } => {
+                self.appended +=
+                    u64::from(matches!(reply, Reply::LocalReply(LocalReply::Appended(_))));
             }
-            Word::Answer { ticket, reply } => {
-                let to = (ticket & ((1 << CALLER) - 1)) as usize;
-                let call = CallId(ticket >> CALLER);
-                self.nodes[to].desk.reply(self.now, NodeId(from as u16 + 1), call, reply);
-                self.turns.tell(to);
+            Action::Reply { request_id, reply } => {
+                let to = (request_id & ((1 << SENDER_BITS) - 1)) as usize;
+                let call = CallId(request_id >> SENDER_BITS);
+                self.nodes[to].raw_node.reply(self.now, NodeId(from as u16 + 1), call, reply);
+                self.run_queue.push(to);
                 self.messages += 1;
             }
-            Word::Output(Output::Decided { value, .. }) => {
+            Action::Output(Output::Decided { value, .. }) => {
                 self.nodes[from].decided += commands(&value);
             }
-            Word::Output(_) | Word::Forget(_) => {}
+            Action::Output(_) | Action::TruncateLog(_) => {}
         }
     }
 }
 
-/// How many commands a slot's value holds: a batch begins with their number.
+/// Returns the number of commands in a value. A batch starts with that number.
 fn commands(value: &Value) -> u64 {
     match value {
         Value::Noop => 0,

@@ -1,4 +1,4 @@
-//! The other side: three nodes with their own defaults, every write synced.
+//! Runs three etcd nodes with their default settings, which sync every write.
 
 use std::{
     net::TcpListener,
@@ -8,19 +8,19 @@ use std::{
 
 use anyhow::{Context, Result};
 use serde_json::Value;
-use synod::trial::cluster::wait;
+use synod::testbed::cluster::wait;
 
 use crate::grpc::{self, Connection};
 
 const NODES: usize = 3;
 
-/// Processes that are gone when this is.
+/// Child processes that are killed on drop.
 struct Nodes(Vec<Child>);
 
 impl Drop for Nodes {
     fn drop(&mut self) {
         for child in &mut self.0 {
-            // It may have ended already; either way it is gone afterwards.
+            // An error means that the child has already exited.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -31,11 +31,11 @@ impl Drop for Nodes {
 pub(crate) async fn measure(dir: &Path, count: u64) -> Result<Value> {
     let urls = urls()?;
     let (peer, client) = urls.split_at(NODES);
-    let nodes = started(dir, peer, client)?;
+    let nodes = start(dir, peer, client)?;
     let mut candidates = client.iter().cycle();
     let poll = async || {
         let url = candidates.next()?;
-        grpc::leads(url).await.ok()?.then_some(url)
+        grpc::is_leader(url).await.ok()?.then_some(url)
     };
     let leader = wait("a leader", poll).await?;
     let mut connections = Vec::new();
@@ -47,14 +47,14 @@ pub(crate) async fn measure(dir: &Path, count: u64) -> Result<Value> {
     crate::load(&ids, client).await
 }
 
-/// Addresses on this machine that were free a moment ago.
+/// Returns loopback URLs with ports that were just free.
 fn urls() -> Result<Vec<String>> {
-    let held: Vec<TcpListener> =
+    let listeners: Vec<TcpListener> =
         (0..2 * NODES).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
-    held.iter().map(|at| Ok(format!("http://{}", at.local_addr()?))).collect()
+    listeners.iter().map(|at| Ok(format!("http://{}", at.local_addr()?))).collect()
 }
 
-fn started(folder: &Path, peer: &[String], client: &[String]) -> Result<Nodes> {
+fn start(folder: &Path, peer: &[String], client: &[String]) -> Result<Nodes> {
     let all: Vec<String> = (0..NODES).map(|n| format!("n{n}={}", peer[n])).collect();
     let mut nodes = Nodes(Vec::new());
     for (number, (peer, client)) in peer.iter().zip(client).enumerate() {

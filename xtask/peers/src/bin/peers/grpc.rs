@@ -1,4 +1,4 @@
-//! The other store's client: three calls over HTTP/2, their messages written by hand.
+//! A minimal gRPC client for etcd: put, get and status.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use tonic_prost::ProstCodec;
 
 use crate::Client;
 
-/// After this an operation has failed.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The timeout of one request.
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct PutRequest {
@@ -39,7 +39,7 @@ struct PutResponse {
     header: Option<Header>,
 }
 
-/// Linearizable unless it says otherwise.
+/// A read, which is linearizable by default.
 #[derive(Clone, PartialEq, prost::Message)]
 struct RangeRequest {
     #[prost(bytes = "bytes", tag = "1")]
@@ -71,18 +71,18 @@ struct StatusResponse {
     leader: u64,
 }
 
-/// One connection, shared by as many clients as wanted.
+/// One connection. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Connection(Grpc<Channel>);
 
 impl Connection {
     pub(crate) async fn open(url: &str) -> Result<Self> {
         let endpoint = Endpoint::from_shared(url.to_owned())?;
-        let endpoint = endpoint.tcp_nodelay(true).connect_timeout(PATIENCE).timeout(PATIENCE);
+        let endpoint = endpoint.tcp_nodelay(true).connect_timeout(TIMEOUT).timeout(TIMEOUT);
         Ok(Self(Grpc::new(endpoint.connect().await?)))
     }
 
-    async fn call<Q, A>(&mut self, path: &'static str, question: Q) -> Result<A>
+    async fn call<Q, A>(&mut self, path: &'static str, request: Q) -> Result<A>
     where
         Q: prost::Message + Send + Sync + 'static,
         A: prost::Message + Default + Send + Sync + 'static,
@@ -90,7 +90,7 @@ impl Connection {
         self.0.ready().await?;
         let path = PathAndQuery::from_static(path);
         let codec = ProstCodec::<Q, A>::default();
-        Ok(self.0.unary(Request::new(question), path, codec).await?.into_inner())
+        Ok(self.0.unary(Request::new(request), path, codec).await?.into_inner())
     }
 }
 
@@ -109,8 +109,8 @@ impl Client for Connection {
     }
 }
 
-/// Whether the node behind this address leads.
-pub(crate) async fn leads(url: &str) -> Result<bool> {
+/// Returns whether the node at `url` is the leader.
+pub(crate) async fn is_leader(url: &str) -> Result<bool> {
     let mut connection = Connection::open(url).await?;
     let status: StatusResponse =
         connection.call("/etcdserverpb.Maintenance/Status", StatusRequest {}).await?;

@@ -19,7 +19,7 @@ use serde_json::Value;
 use synod::{
     bench::measure::measure,
     processes::Processes,
-    trial::{cluster, failed},
+    testbed::{check_failed, cluster},
 };
 use tokio::task::JoinSet;
 
@@ -62,7 +62,7 @@ async fn measure_synod(dir: &Path, count: u64) -> Result<Value> {
     let mut nodes = Processes::new(dir, 3, 1)?.program(&flag::<PathBuf>("--synod")?);
     cluster::start(&mut nodes, 1, None).await?;
     let connect =
-        |seed| kvpaxos::Connections::new(Arc::new(net::Tcp), 1, nodes.peers.0.clone(), seed);
+        |seed| kvpaxos::Connections::new(Arc::new(net::TcpNetwork), 1, nodes.peers.0.clone(), seed);
     let connections: Vec<_> = (1..=count).map(connect).collect();
     let client = |number: u64| {
         kvpaxos::Client::new(connections[(number % count) as usize].clone(), number + 1)
@@ -93,10 +93,10 @@ async fn load<C: Client>(servers: &[u32], client: impl Fn(u64) -> C) -> Result<V
         async move || {
             let key = key(rng.below(keys));
             if is_put {
-                return client.put(key, value.clone()).await.map(|()| "put").map_err(failed);
+                return client.put(key, value.clone()).await.map(|()| "put").map_err(check_failed);
             }
-            let found = client.get(key).await.map_err(failed)?;
-            if found == size { Ok("get") } else { Err(failed("a value has the wrong size")) }
+            let found = client.get(key).await.map_err(check_failed)?;
+            if found == size { Ok("get") } else { Err(check_failed("a value has the wrong size")) }
         }
     });
     Ok(measure(clients.collect(), (seconds("--warmup")?, seconds("--seconds")?), servers).await?)
