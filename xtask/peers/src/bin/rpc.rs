@@ -13,12 +13,12 @@ use net::{
     Addr, ConnectionLimits, Hello, Network, PeerTransport, Peers, PeersConfig, RpcService, Server,
     TcpNetwork,
     codec::{ClientCodec, Incoming, Outgoing, ServerCodec},
-    limits::PEER_FRAME,
+    limits::MAX_PEER_FRAME,
 };
 use peers::{flag, seconds};
 use protocol::NodeId;
 use serde_json::Value;
-use synod::{bench::measure::measure, testbed::check_failed};
+use synod::testbed::{check_failed, measure::measure};
 use tarpc::server::{BaseChannel, Channel};
 use tokio::sync::oneshot;
 use tokio_util::codec::Framed;
@@ -38,7 +38,7 @@ fn main() -> Result<()> {
         if is_bare {
             let framed = Framed::new(
                 TcpNetwork.connect(&addr).await?,
-                ClientCodec::new(PEER_FRAME, Incoming::decode::<Bytes>),
+                ClientCodec::new(MAX_PEER_FRAME, Incoming::decode::<Bytes>),
             );
             let client = tarpc::client::new(tarpc::client::Config::default(), framed).spawn();
             let call = async move |bytes| {
@@ -67,7 +67,7 @@ async fn serve(is_bare: bool, listening: oneshot::Sender<Addr>) -> Result<()> {
     if is_bare {
         let framed = Framed::new(
             listener.accept().await?,
-            ServerCodec::new(PEER_FRAME, Incoming::decode::<Bytes>),
+            ServerCodec::new(MAX_PEER_FRAME, Incoming::decode::<Bytes>),
         );
         let handler = move |_, _| ready(Ok(Outgoing::new(reply)));
         let requests = BaseChannel::with_defaults(framed).execute(tarpc::server::serve(handler));
@@ -75,7 +75,7 @@ async fn serve(is_bare: bool, listening: oneshot::Sender<Addr>) -> Result<()> {
         return Ok(());
     }
     let echo =
-        RpcService::calls(ConnectionLimits::PEER, move |_, _: Bytes| ready(Ok(reply.clone())));
+        RpcService::from_fn(ConnectionLimits::PEER, move |_, _: Bytes| ready(Ok(reply.clone())));
     let _running = Server::new(0, SERVER).mount("echo", echo).start(listener);
     std::future::pending().await
 }

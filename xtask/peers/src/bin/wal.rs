@@ -10,7 +10,7 @@ use anyhow::Result;
 use peers::{flag, seconds};
 use protocol::{Log, Lsn, NodeId};
 use serde_json::{Value, json};
-use synod::{bench::measure::measure, testbed::check_failed};
+use synod::testbed::{check_failed, measure::measure};
 use wal::{ClusterId, Config, StreamId, Wal};
 
 /// The size of the zeroed file. Writing wraps around in it.

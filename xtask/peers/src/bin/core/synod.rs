@@ -35,7 +35,7 @@ impl Group for Replicas {
         let node = |me: NodeId| {
             let mut config = Config::new(me, members.clone());
             if params.waits_for_followers {
-                config.linger = std::time::Duration::ZERO;
+                config.commit_linger = std::time::Duration::ZERO;
             }
             let seed = u64::from(me.0);
             let paxos = Paxos::recover(config, seed, Slot(0), []).expect("a valid configuration");
@@ -53,7 +53,9 @@ impl Group for Replicas {
         };
         group.leader = loop {
             group.advance(1);
-            if let Some(leader) = group.nodes.iter().position(|node| node.raw_node.core().leads()) {
+            if let Some(leader) =
+                group.nodes.iter().position(|node| node.raw_node.core().is_leader())
+            {
                 break leader;
             }
         };
@@ -65,7 +67,7 @@ impl Group for Replicas {
         let raw_node = &mut self.nodes[self.leader].raw_node;
         for _ in 0..entries {
             let entry = Bytes::from(vec![7; self.size]);
-            raw_node.request(self.now, PROPOSAL_ID, None, Request::Append(entry));
+            raw_node.on_request(self.now, PROPOSAL_ID, None, Request::Append(entry));
         }
         self.proposed += entries as u64;
         self.run_queue.push(self.leader);
@@ -77,14 +79,14 @@ impl Group for Replicas {
             if node.raw_node.deadline().is_some_and(|at| at <= self.now) {
                 node.raw_node.wake(self.now);
             }
-            node.log.extend(node.raw_node.records());
-            let saved = node.raw_node.saved();
-            if saved > node.raw_node.durable_up_to() {
-                node.raw_node.durable(self.now, saved);
+            node.log.extend(node.raw_node.drain_records());
+            let saved = node.raw_node.saved_lsn();
+            if saved > node.raw_node.durable_lsn() {
+                node.raw_node.on_durable(self.now, saved);
                 // A message to the node itself may have waited for the log.
                 self.run_queue.push(index);
             }
-            while let Some(action) = self.nodes[index].raw_node.next_word() {
+            while let Some(action) = self.nodes[index].raw_node.next_action() {
                 self.deliver(index, action);
             }
         }
@@ -119,7 +121,7 @@ impl Replicas {
                 let to = usize::from(to.0) - 1;
                 let request_id = call.0 << SENDER_BITS | from as u64;
                 let peer = Some(NodeId(from as u16 + 1));
-                self.nodes[to].raw_node.request(self.now, request_id, peer, request);
+                self.nodes[to].raw_node.on_request(self.now, request_id, peer, request);
                 self.run_queue.push(to);
                 self.messages += 1;
             }
@@ -130,7 +132,7 @@ impl Replicas {
             Action::Reply { request_id, reply } => {
                 let to = (request_id & ((1 << SENDER_BITS) - 1)) as usize;
                 let call = CallId(request_id >> SENDER_BITS);
-                self.nodes[to].raw_node.reply(self.now, NodeId(from as u16 + 1), call, reply);
+                self.nodes[to].raw_node.on_reply(self.now, NodeId(from as u16 + 1), call, reply);
                 self.run_queue.push(to);
                 self.messages += 1;
             }

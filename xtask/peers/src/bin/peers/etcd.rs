@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use serde_json::Value;
-use synod::testbed::cluster::wait;
+use synod::testbed::cluster::wait_for;
 
 use crate::grpc::{self, Connection};
 
@@ -37,7 +37,7 @@ pub(crate) async fn measure(dir: &Path, count: u64) -> Result<Value> {
         let url = candidates.next()?;
         grpc::is_leader(url).await.ok()?.then_some(url)
     };
-    let leader = wait("a leader", poll).await?;
+    let leader = wait_for("a leader", poll).await?;
     let mut connections = Vec::new();
     for _ in 0..count {
         connections.push(Connection::open(leader).await?);

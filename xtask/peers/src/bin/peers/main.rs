@@ -16,11 +16,7 @@ use bytes::Bytes;
 use peers::{flag, seconds};
 use protocol::Rng;
 use serde_json::Value;
-use synod::{
-    bench::measure::measure,
-    processes::Processes,
-    testbed::{check_failed, cluster},
-};
+use synod::testbed::{check_failed, cluster, measure::measure, processes::Processes};
 use tokio::task::JoinSet;
 
 /// The clients of both sides use the allocator of `synod`.
@@ -59,7 +55,7 @@ fn main() -> Result<()> {
 }
 
 async fn measure_synod(dir: &Path, count: u64) -> Result<Value> {
-    let mut nodes = Processes::new(dir, 3, 1)?.program(&flag::<PathBuf>("--synod")?);
+    let mut nodes = Processes::new(dir, 3, 1)?.with_program(&flag::<PathBuf>("--synod")?);
     cluster::start(&mut nodes, 1, None).await?;
     let connect =
         |seed| kvpaxos::Connections::new(Arc::new(net::TcpNetwork), 1, nodes.peers.0.clone(), seed);
@@ -67,7 +63,7 @@ async fn measure_synod(dir: &Path, count: u64) -> Result<Value> {
     let client = |number: u64| {
         kvpaxos::Client::new(connections[(number % count) as usize].clone(), number + 1)
     };
-    load(&nodes.ids(), client).await
+    load(&nodes.pids(), client).await
 }
 
 /// Fills the store and measures it. `servers` are process ids; `client` creates clients by number.
