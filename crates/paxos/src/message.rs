@@ -134,7 +134,7 @@ pub enum RequestError {
     /// Outcome unknown: the leader changed after the command was proposed, so it may still be
     /// committed.
     #[error("outcome unknown: the leader changed while the request was in progress")]
-    Unknown,
+    OutcomeUnknown,
     /// Not applied: the value or the slot number exceeds its limit.
     #[error("not applied: the value is too large")]
     TooLarge,

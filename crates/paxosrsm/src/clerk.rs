@@ -61,7 +61,7 @@ pub enum NextStep {
     Done(Bytes),
     /// Outcome unknown: an earlier attempt may have been applied, and then the session expired or a
     /// retry failed permanently.
-    Unknown,
+    OutcomeUnknown,
     /// Not applied, and a retry would fail as well.
     Error(RequestError),
 }
@@ -255,7 +255,7 @@ impl Clerk {
                 let delay = self.next_backoff();
                 NextStep::Retry(self.attempt(delay))
             }
-            AttemptResult::Error(RequestError::Unknown) | AttemptResult::NoReply => {
+            AttemptResult::Error(RequestError::OutcomeUnknown) | AttemptResult::NoReply => {
                 self.may_have_applied |= !self.is_registering() && self.kind != RequestKind::Query;
                 if mutants::is_enabled("retries-under-a-new-number")
                     && self.kind == RequestKind::Session
@@ -296,7 +296,7 @@ impl Clerk {
                 self.client = None;
                 match self.may_have_applied {
                     // An earlier attempt may have been applied before the session was evicted.
-                    true => self.finish(NextStep::Unknown),
+                    true => self.finish(NextStep::OutcomeUnknown),
                     false => NextStep::Retry(self.attempt(Duration::ZERO)),
                 }
             }
@@ -306,7 +306,11 @@ impl Clerk {
 
     /// Ends the request. An error covers one attempt only; an earlier one may have been applied.
     fn fail(&mut self, error: RequestError) -> NextStep {
-        self.finish(if self.may_have_applied { NextStep::Unknown } else { NextStep::Error(error) })
+        self.finish(if self.may_have_applied {
+            NextStep::OutcomeUnknown
+        } else {
+            NextStep::Error(error)
+        })
     }
 
     fn finish(&mut self, outcome: NextStep) -> NextStep {

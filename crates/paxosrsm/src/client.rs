@@ -84,7 +84,7 @@ impl RetryingClient {
             match self.clerk.on_result(result.unwrap_or(AttemptResult::NoReply)) {
                 NextStep::Retry(next) => attempt = next,
                 NextStep::Done(bytes) => return Ok(bytes),
-                NextStep::Unknown => return Err(ClientError::OutcomeUnknown),
+                NextStep::OutcomeUnknown => return Err(ClientError::OutcomeUnknown),
                 NextStep::Error(RequestError::TooLarge) => return Err(ClientError::TooLarge),
                 NextStep::Error(_) => return Err(ClientError::Malformed),
             }

@@ -87,7 +87,7 @@ impl ClientService {
         match handle.request(None, request).await {
             Ok(Reply::Status(status)) => Reply::Status(Box::new(self.status(status.replica))),
             Ok(reply) => reply,
-            Err(_) if is_command => Reply::Error(RequestError::Unknown),
+            Err(_) if is_command => Reply::Error(RequestError::OutcomeUnknown),
             Err(_) => Reply::Error(RequestError::NotLeader(None)),
         }
     }

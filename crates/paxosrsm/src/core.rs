@@ -349,7 +349,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                     );
                 }
                 Reply::Error(error) => fx.reply_immediately(responder, error),
-                _ => fx.reply_immediately(responder, RequestError::Unknown),
+                _ => fx.reply_immediately(responder, RequestError::OutcomeUnknown),
             };
         }
         match peer_reply.split() {
@@ -384,7 +384,7 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
                 if let Some(Forwarded { responder, is_command, .. }) = self.take_forwarded(call) {
                     // The leader may have applied a command. A query is always safe to retry.
                     let error = if is_command {
-                        RequestError::Unknown
+                        RequestError::OutcomeUnknown
                     } else {
                         RequestError::NotLeader(None)
                     };

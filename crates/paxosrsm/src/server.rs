@@ -42,7 +42,7 @@ pub fn into_result<R>(reply: Reply<R>) -> Result<ClientReply, RequestError> {
     match reply {
         Reply::Done(done) => Ok(done),
         Reply::Error(error) => Err(error),
-        _ => Err(RequestError::Unknown),
+        _ => Err(RequestError::OutcomeUnknown),
     }
 }
 

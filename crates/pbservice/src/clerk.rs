@@ -64,7 +64,7 @@ pub enum NextStep {
     Value(Option<Bytes>),
     /// The outcome is unknown: an attempt went unanswered and a retry failed permanently, typically
     /// because the session expired.
-    Unknown,
+    OutcomeUnknown,
     /// The command was not applied, and retrying will not help.
     Error(RequestError),
 }
@@ -212,14 +212,18 @@ impl Clerk {
                 if self.may_have_applied {
                     // An earlier attempt may have been applied before the session was evicted.
                     self.operation = None;
-                    return NextStep::Unknown;
+                    return NextStep::OutcomeUnknown;
                 }
                 NextStep::Retry(self.attempt(Duration::ZERO))
             }
             AttemptResult::Error(reason) => {
                 self.operation = None;
                 // The error covers only this attempt; an earlier one may have been applied.
-                if self.may_have_applied { NextStep::Unknown } else { NextStep::Error(reason) }
+                if self.may_have_applied {
+                    NextStep::OutcomeUnknown
+                } else {
+                    NextStep::Error(reason)
+                }
             }
         }
     }

@@ -248,7 +248,7 @@ impl Client {
                 NextStep::Error(RequestError::TooLarge) => return Err(Error::TooLarge),
                 // A correct server gives a clerk no other permanent error, so assume nothing about
                 // the outcome.
-                NextStep::Unknown | NextStep::Error(_) => return Err(Error::OutcomeUnknown),
+                NextStep::OutcomeUnknown | NextStep::Error(_) => return Err(Error::OutcomeUnknown),
             }
         }
         let error = retries.timed_out(self.clerk.may_have_applied());

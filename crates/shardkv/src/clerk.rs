@@ -38,7 +38,7 @@ pub enum Step {
     /// The request completed with this reply.
     Done(ShardReply),
     /// The request may have been applied, and its outcome can no longer be learned.
-    Unknown,
+    OutcomeUnknown,
     /// The request was not applied and will not be retried.
     Refused(RefusalReason),
 }
@@ -273,7 +273,7 @@ impl Clerk {
     fn refuse(&mut self, pending: &PendingRequest, reason: RefusalReason) -> Step {
         self.finish(
             pending,
-            if pending.may_have_applied { Step::Unknown } else { Step::Refused(reason) },
+            if pending.may_have_applied { Step::OutcomeUnknown } else { Step::Refused(reason) },
         )
     }
 
@@ -351,7 +351,7 @@ impl Clerk {
                 self.try_other_replica(pending, leader)
             }
             AttemptResult::Error(RequestError::Busy) => self.retry(pending),
-            AttemptResult::Error(RequestError::Unknown) | AttemptResult::NoReply => {
+            AttemptResult::Error(RequestError::OutcomeUnknown) | AttemptResult::NoReply => {
                 pending.may_have_applied |= matches!(pending.request, ShardRequest::Command(..));
                 if mutants::is_enabled("retries-elsewhere-under-a-new-number")
                     && let Some(id) = pending.assigned_id()
@@ -405,10 +405,10 @@ impl Clerk {
             }
             Some(Response::Blocked(_) | Response::SessionFull) => self.retry(pending),
             Some(Response::ClientExpired) if pending.may_have_applied => {
-                self.finish(pending, Step::Unknown)
+                self.finish(pending, Step::OutcomeUnknown)
             }
             Some(Response::Closed | Response::Undecided) if pending.can_renumber => {
-                self.finish(pending, Step::Unknown)
+                self.finish(pending, Step::OutcomeUnknown)
             }
             Some(Response::Refused) | None => self.refuse(pending, RefusalReason::Malformed),
             Some(response) => self.finish(pending, Step::Done(ShardReply::Response(response))),

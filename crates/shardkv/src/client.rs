@@ -460,7 +460,7 @@ impl Client {
         loop {
             let request = match step {
                 Step::Done(reply) => return Ok(reply),
-                Step::Unknown => return Err(Error::OutcomeUnknown),
+                Step::OutcomeUnknown => return Err(Error::OutcomeUnknown),
                 Step::Refused(RefusalReason::MultipleGroups) => {
                     return Err(Error::Refused(MultipleGroups));
                 }

@@ -34,8 +34,8 @@ const ABORT_GRACE: Duration = Duration::from_secs(1);
 pub(crate) const MIN_BACKOFF: Duration = Duration::from_millis(1);
 /// The backoff doubles up to this limit.
 const MAX_BACKOFF: Duration = Duration::from_millis(64);
-/// The number of transactions that ended with [`Error::Unknown`] whose outcomes a client keeps
-/// available for [`Client::status`].
+/// After [`Error::OutcomeUnknown`], the outcome stays available to [`Client::status`]. This is the
+/// maximum number of such outcomes per client.
 pub const MAX_UNKNOWN: usize = 64;
 /// How many times the client tries to replace its id after an unknown outcome.
 const REPLACE_ID_ATTEMPTS: u32 = 3;
@@ -48,7 +48,7 @@ pub enum Error {
     /// Outcome unknown: the transaction timed out and may still commit. Pass the handle to
     /// [`Client::status`] or [`Client::resolve`].
     #[error("outcome unknown: no reply before the timeout; query the status of transaction {0}")]
-    Unknown(TxnHandle),
+    OutcomeUnknown(TxnHandle),
     /// Outcome unknown: the client id expired, and the shards have discarded the transaction's
     /// records.
     #[error(
@@ -98,7 +98,7 @@ struct Shared {
     rng: Mutex<Rng>,
     /// The number of running coordinator tasks.
     unfinished: watch::Sender<usize>,
-    /// Finished transactions whose callers may have got [`Error::Unknown`].
+    /// Finished transactions whose callers may have got [`Error::OutcomeUnknown`].
     unknown: Mutex<BTreeSet<TxnId>>,
 }
 
@@ -229,7 +229,7 @@ impl Client {
                     self.store.replace_id(txn_id.client).await?;
                     continue;
                 }
-                _ => Err(Error::Unknown(handle)),
+                _ => Err(Error::OutcomeUnknown(handle)),
             };
         }
     }

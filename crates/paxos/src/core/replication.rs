@@ -274,7 +274,7 @@ impl Paxos {
     /// Replies to the `Append` clients of a committed slot, and returns the responders of its
     /// `Propose` clients.
     ///
-    /// All of them get `Unknown` instead unless this leader's own proposal was chosen.
+    /// All of them get `OutcomeUnknown` instead unless this leader's own proposal was chosen.
     pub(super) fn complete_waiters(&mut self, slot: Slot, fx: &mut Fx) -> Vec<Option<Responder>> {
         let Some((first, _)) = self.replication.waiters.front() else { return Vec::new() };
         if *first != slot {
@@ -295,7 +295,7 @@ impl Paxos {
                 Waiter::Append(responder) if is_own_proposal => {
                     fx.reply_immediately(responder, LocalReply::Appended(slot))
                 }
-                waiter => reply_error(waiter, RequestError::Unknown, fx),
+                waiter => reply_error(waiter, RequestError::OutcomeUnknown, fx),
             }
         }
         responders
@@ -342,12 +342,14 @@ impl Paxos {
     }
 
     /// Fails all commands when this node steps down. Proposed ones may still be chosen and get
-    /// `Unknown`; queued ones get `NotLeader`.
+    /// `OutcomeUnknown`; queued ones get `NotLeader`.
     pub(super) fn fail_proposals(&mut self, fx: &mut Fx) {
         let leader = self.election.leader();
         let replication = std::mem::take(&mut self.replication);
         for (_, waiters) in replication.waiters {
-            waiters.into_iter().for_each(|waiter| reply_error(waiter, RequestError::Unknown, fx));
+            waiters
+                .into_iter()
+                .for_each(|waiter| reply_error(waiter, RequestError::OutcomeUnknown, fx));
         }
         for (_, waiter) in replication.queue {
             reply_error(waiter, RequestError::NotLeader(leader), fx);
@@ -355,15 +357,15 @@ impl Paxos {
         self.replication.batches = replication.batches;
     }
 
-    /// Fails the proposals below `start` with `Unknown`: these slots are committed, possibly with
-    /// another leader's values.
+    /// Fails the proposals below `start` with `OutcomeUnknown`: these slots are committed, possibly
+    /// with another leader's values.
     pub(super) fn fail_proposals_below(&mut self, start: Slot, fx: &mut Fx) {
         self.replication.undecided = self.replication.undecided.split_off(&start);
         while self.replication.waiters.front().is_some_and(|(slot, _)| *slot < start) {
             if let Some((_, waiters)) = self.replication.waiters.pop_front() {
                 waiters
                     .into_iter()
-                    .for_each(|waiter| reply_error(waiter, RequestError::Unknown, fx));
+                    .for_each(|waiter| reply_error(waiter, RequestError::OutcomeUnknown, fx));
             }
         }
     }

@@ -76,7 +76,7 @@ fn unanswered_command_keeps_seq_at_next_server() {
     let mut to = attempt.to;
     for result in [
         AttemptResult::NoReply,
-        AttemptResult::Error(RequestError::Unknown),
+        AttemptResult::Error(RequestError::OutcomeUnknown),
         AttemptResult::Unreachable,
     ] {
         let next = expect_retry(clerk.on_result(result));
@@ -113,7 +113,7 @@ fn expired_session_is_replaced_if_nothing_applied() {
 fn expiry_after_unanswered_attempt_is_unknown() {
     let (mut clerk, _) = registered_clerk();
     expect_retry(clerk.on_result(AttemptResult::NoReply));
-    assert_eq!(clerk.on_result(reply(&Response::Expired)), NextStep::Unknown);
+    assert_eq!(clerk.on_result(reply(&Response::Expired)), NextStep::OutcomeUnknown);
     let next = clerk.submit(Bytes::from_static(b"b"));
     assert_eq!(client_and_seq(&next), None, "the next command opens a new session");
 }
@@ -126,7 +126,7 @@ fn error_after_unanswered_attempt_is_unknown() {
         assert_eq!(clerk.on_result(AttemptResult::Error(error)), NextStep::Error(error));
         let (mut clerk, _) = registered_clerk();
         expect_retry(clerk.on_result(AttemptResult::NoReply));
-        assert_eq!(clerk.on_result(AttemptResult::Error(error)), NextStep::Unknown);
+        assert_eq!(clerk.on_result(AttemptResult::Error(error)), NextStep::OutcomeUnknown);
     }
 }
 
@@ -167,7 +167,7 @@ fn malformed_response_is_not_returned() {
         expect_retry(clerk.on_result(AttemptResult::NoReply));
         assert_eq!(
             clerk.on_result(result()),
-            NextStep::Unknown,
+            NextStep::OutcomeUnknown,
             "the first attempt may be applied"
         );
     }

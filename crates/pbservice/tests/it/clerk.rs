@@ -123,7 +123,7 @@ fn expired_session_is_reopened_unless_outcome_unknown() {
     clerk.on_result(AttemptResult::View(view(2, 2)));
     assert_eq!(
         clerk.on_result(AttemptResult::Error(RequestError::SessionExpired)),
-        NextStep::Unknown
+        NextStep::OutcomeUnknown
     );
     // The next command opens a new session.
     let next = NextStep::Retry(clerk.submit(put()));
@@ -143,7 +143,7 @@ fn permanent_error_after_lost_reply_reports_unknown() {
         clerk.submit(put());
         clerk.on_result(AttemptResult::NoReply);
         clerk.on_result(AttemptResult::View(view(2, 2)));
-        assert_eq!(clerk.on_result(AttemptResult::Error(reason)), NextStep::Unknown);
+        assert_eq!(clerk.on_result(AttemptResult::Error(reason)), NextStep::OutcomeUnknown);
     }
 }
 

@@ -251,7 +251,10 @@ fn expired_client_retries_only_if_nothing_was_applied() {
         id_and_first_incomplete(&retry),
         id_and_first_incomplete(&expect_send(clerk.step(&mut pending)))
     );
-    assert_eq!(clerk.on_result(&mut pending, replied(&Response::ClientExpired)), Step::Unknown);
+    assert_eq!(
+        clerk.on_result(&mut pending, replied(&Response::ClientExpired)),
+        Step::OutcomeUnknown
+    );
     let (_, step) = clerk.exec(put("0a"), StartTimestamp(1));
     assert_eq!(id_and_first_incomplete(&expect_send(step)), (id(9, 3), 3));
 }
@@ -293,7 +296,11 @@ fn multi_group_request_is_refused_before_sending() {
     clerk.on_result(&mut timed_out, AttemptResult::NoReply);
     clerk.update_map(second_map());
     assert_eq!(clerk.step(&mut unsent), Step::Refused(RefusalReason::MultipleGroups));
-    assert_eq!(clerk.step(&mut timed_out), Step::Unknown, "the first attempt may have applied");
+    assert_eq!(
+        clerk.step(&mut timed_out),
+        Step::OutcomeUnknown,
+        "the first attempt may have applied"
+    );
 }
 
 /// A refusal does not rule out that an earlier attempt was applied.
@@ -310,10 +317,11 @@ fn refusal_after_timeout_means_unknown_outcome() {
     ] {
         let (mut pending, _) = clerk.exec(put("0a"), StartTimestamp(1));
         assert_eq!(clerk.on_result(&mut pending, result.clone()), Step::Refused(reason));
-        for timeout in [AttemptResult::NoReply, AttemptResult::Error(RequestError::Unknown)] {
+        for timeout in [AttemptResult::NoReply, AttemptResult::Error(RequestError::OutcomeUnknown)]
+        {
             let (mut pending, _) = clerk.exec(put("0a"), StartTimestamp(1));
             expect_send(clerk.on_result(&mut pending, timeout));
-            assert_eq!(clerk.on_result(&mut pending, result.clone()), Step::Unknown);
+            assert_eq!(clerk.on_result(&mut pending, result.clone()), Step::OutcomeUnknown);
         }
     }
 }

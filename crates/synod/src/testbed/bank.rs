@@ -293,7 +293,9 @@ impl TxnWorker {
         };
         match result {
             Ok(is_paid) => self.shared.transfers.update(|count| count + u64::from(is_paid)),
-            Err(Error::Unknown(handle)) => self.shared.in_doubt.borrow_mut().push((handle, None)),
+            Err(Error::OutcomeUnknown(handle)) => {
+                self.shared.in_doubt.borrow_mut().push((handle, None))
+            }
             // Not applied: the balance was too low, or the store was unreachable.
             Err(_) => {}
         }
@@ -334,7 +336,7 @@ impl TxnWorker {
         let operation = self.recorder.new_txn(invoked_at, steps);
         let operation = match outcome {
             Ok(_) => operation.completed(now, histcheck::OpResult::Done),
-            Err(Error::Unknown(handle)) => {
+            Err(Error::OutcomeUnknown(handle)) => {
                 let index = self.shared.history.borrow().len();
                 self.shared.in_doubt.borrow_mut().push((handle, Some(index)));
                 operation

@@ -309,7 +309,7 @@ async fn time_out_writes(
     writer.timeout = Duration::ZERO;
     let write =
         async |_| match writer.txn(MiniTransaction::single(account(0), Op::Put(b("1")))).await {
-            Err(Error::Unknown(handle)) => handle,
+            Err(Error::OutcomeUnknown(handle)) => handle,
             other => panic!("{other:?}"),
         };
     join_all((0..count).map(write)).await

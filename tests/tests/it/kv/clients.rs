@@ -45,7 +45,7 @@ impl Clerk<Node> for paxosrsm::Clerk {
         };
         match attempt_result {
             AttemptResult::Error(RequestError::Busy) => probes.hit("refused as busy"),
-            AttemptResult::Error(RequestError::Unknown) => {
+            AttemptResult::Error(RequestError::OutcomeUnknown) => {
                 probes.hit("leader deposed with commands in flight")
             }
             _ => {}
@@ -54,7 +54,7 @@ impl Clerk<Node> for paxosrsm::Clerk {
             NextStep::Retry(next) => send(next),
             NextStep::Done(bytes) => Step::End(decode(action, &bytes)),
             NextStep::Error(_) => Step::End((Outcome::Fail, None)),
-            NextStep::Unknown => {
+            NextStep::OutcomeUnknown => {
                 probes.hit("session expired, outcome unknown");
                 Step::End((Outcome::Unknown, None))
             }

@@ -55,7 +55,7 @@ impl Clerk<Node> for pbservice::Clerk {
                 Outcome::Ok(OpResult::Done)
             }
             NextStep::Value(value) => Outcome::Ok(OpResult::Value(value.map(Vec::from))),
-            NextStep::Unknown => Outcome::Unknown,
+            NextStep::OutcomeUnknown => Outcome::Unknown,
         };
         Step::End((outcome, None))
     }

@@ -88,7 +88,9 @@ impl ShardedStore {
         let client = call.client;
         match step {
             _ if self.clients[client].is_dead => {}
-            Step::Done(_) | Step::Unknown | Step::Refused(_) => (call.callback)(self, io, step),
+            Step::Done(_) | Step::OutcomeUnknown | Step::Refused(_) => {
+                (call.callback)(self, io, step)
+            }
             _ if (call.should_give_up)(self, io) => {
                 self.clients[client].clerk.abandon(&call.request);
                 (call.callback)(self, io, step);
@@ -312,7 +314,7 @@ impl ShardedStore {
                 Step::Done(reply) => decode(&action, reply),
                 Step::Refused(_) => (histcheck::Outcome::Fail, None),
                 step => {
-                    let gave_up = !matches!(step, Step::Unknown);
+                    let gave_up = !matches!(step, Step::OutcomeUnknown);
                     store.probes.hit(if gave_up { "client gave up" } else { "outcome unknown" });
                     (histcheck::Outcome::Unknown, None)
                 }

@@ -148,7 +148,7 @@ impl ShardedStore {
                     callback(store, io, (clerk, None));
                 }
                 NextStep::Done(bytes) => callback(store, io, (clerk, Some(bytes))),
-                NextStep::Unknown | NextStep::Error(_) => callback(store, io, (clerk, None)),
+                NextStep::OutcomeUnknown | NextStep::Error(_) => callback(store, io, (clerk, None)),
             });
         self.send(io, from, attempt, on_result);
     }
