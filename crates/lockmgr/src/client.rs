@@ -26,7 +26,7 @@ pub struct Connections {
 
 impl Connections {
     /// Creates connections to the replicas at `addrs`, which must not be empty. Connects on first
-    /// use.
+    /// use. `cluster` is the cluster id, and `seed` randomizes the backoff.
     #[must_use]
     pub fn new(
         network: Arc<dyn Network>,

@@ -159,7 +159,7 @@ pub const MAX_DURATION: Duration = Duration::from_secs(3_600);
 /// The maximum number of owners in a table.
 pub const MAX_OWNERS: usize = 131_072;
 
-/// The maximum number of holds and queue entries in a table, over all names and owners.
+/// The maximum number of holders and waiters in a table, summed over all locks.
 pub const MAX_ENTRIES: usize = 1 << 20;
 
 /// The maximum number of edges in the report of a deadlock.
@@ -208,7 +208,7 @@ impl OwnerOptions {
 /// The behavior of a request that cannot be granted immediately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WaitPolicy {
-    /// Fail immediately, without wounding another owner.
+    /// Fail immediately. Under wound-wait, this does not abort a younger holder.
     NoWait,
     /// Wait for at most this time.
     Timeout(Duration),
@@ -284,8 +284,8 @@ pub enum Command {
         /// The reason, which determines whether a grant is undone.
         reason: CancelReason,
     },
-    /// Marks a transaction as prepared. From then on it cannot be wounded and its lease cannot
-    /// expire.
+    /// Marks a transaction as prepared: it has voted to commit. From then on the deadlock policy
+    /// cannot abort it, and its lease cannot expire.
     Prepare(Owner),
     /// Removes an owner and releases all its locks.
     Close(Owner),
@@ -342,8 +342,8 @@ pub struct Grant {
     pub token: Option<Token>,
 }
 
-/// An edge of the waits-for graph: `waiter` requests `name`, which `blocker` holds or is queued for
-/// first.
+/// An edge of the waits-for graph: `waiter` requests `name`, and `blocker` holds that lock or is
+/// ahead in its queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WaitEdge {
     /// The waiting request.
@@ -419,7 +419,8 @@ pub enum Refusal {
     /// The owner has made a newer request. This copy of an older one is not applied.
     #[error("request {0} is outdated: its owner has made a newer one")]
     StaleRequest(RequestId),
-    /// A transaction requested a lock after it released one or was prepared.
+    /// A transaction requested a lock after a release (the shrinking phase of two-phase locking),
+    /// which aborts it, or after it was prepared, which does not.
     #[error("two-phase locking: {0} cannot acquire locks after a release or prepare")]
     Shrinking(Owner),
     /// The owner cannot be prepared while this request waits.

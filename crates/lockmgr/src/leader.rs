@@ -4,10 +4,10 @@
 //! logged. Three rules ensure that an acknowledged renewal lasts for a whole lease.
 //!
 //! 1. A renewal is a linearizable read, so a deposed leader cannot acknowledge one.
-//! 2. Once a lease's timer has fired, the leader acknowledges no renewal of it.
-//! 3. A leader acknowledges no renewal before it has logged [`Entry::NewEpoch`]. That entry
-//!    restarts every lease and invalidates the expiries of earlier leaders, which may still be
-//!    chosen later.
+//! 2. Once a lease's timer has fired, the leader no longer acknowledges renewals of that lease.
+//! 3. A leader acknowledges renewals only after it has started an *epoch* by logging
+//!    [`Entry::NewEpoch`]. That restarts every lease. Expiries that were proposed in earlier epochs
+//!    may still be chosen, but are then ignored.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -30,23 +30,27 @@ use crate::{
 /// The longest delay of a reply to [`Query::AwaitOutcome`]. Shorter than a client's attempt
 /// timeout.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_millis(500);
-/// A longer gap between two steps means that the process was paused and may have unread renewals.
+/// The longest normal gap between two ticks. After a longer one, the process must have been paused
+/// and may have unread renewals, so the leader restarts all leases.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
-/// The delay for work that belongs in the next step. A step must not leave a deadline that is due.
-const NEXT_STEP_DELAY: Duration = Duration::from_micros(1);
+/// The shortest delay before the next tick. Not zero, because a core must not leave a deadline that
+/// is already due.
+const MIN_TICK_DELAY: Duration = Duration::from_micros(1);
 
 #[derive(Debug, Default)]
 enum Role {
     #[default]
     Follower,
-    /// Leader without an epoch of its own. Proposes one at this time.
+    /// Leader that has not started its epoch yet. Proposes [`Entry::NewEpoch`] at this time.
     Starting(Time),
     /// Leader whose timers reflect the first `applied` entries.
     Active { timers: Timers, applied: u64 },
 }
 
-/// The leader's part of the lock service. Its notifications are entries that the server must
-/// submit.
+/// The leader's part of the lock service: runs the timers and holds long polls.
+///
+/// It cannot propose entries itself. It emits them as notifications, which
+/// [`server`](crate::server) submits.
 #[derive(Debug, Default)]
 pub struct LockScheduler {
     now: Time,
@@ -60,10 +64,10 @@ pub struct LockScheduler {
 }
 
 impl LockScheduler {
-    /// Returns the timers if they reflect exactly `entries` entries. Otherwise discards them and
-    /// starts a new epoch.
-    fn timers(&mut self, entries: u64) -> Option<&mut Timers> {
-        if matches!(self.role, Role::Active { applied, .. } if applied != entries) {
+    /// Returns the timers of an active leader. If they have missed one of the state machine's
+    /// `applied_entries`, discards them and starts a new epoch instead.
+    fn timers(&mut self, applied_entries: u64) -> Option<&mut Timers> {
+        if matches!(self.role, Role::Active { applied, .. } if applied != applied_entries) {
             self.start_epoch();
         }
         match &mut self.role {
@@ -73,14 +77,16 @@ impl LockScheduler {
     }
 
     fn start_epoch(&mut self) {
-        self.role = Role::Starting(self.now.plus(NEXT_STEP_DELAY));
+        self.role = Role::Starting(self.now.plus(MIN_TICK_DELAY));
     }
 
+    /// Restarts the owner's lease. Returns whether the renewal may be acknowledged.
     fn renew(&mut self, machine: &LockStateMachine, owner: Owner) -> bool {
         let now = self.now;
         self.timers(machine.applied).is_some_and(|timers| timers.renew(&machine.state, now, owner))
     }
 
+    /// Answers the owner's long poll, if it has one, with the current outcome of its request.
     fn end_poll(&mut self, owner: Owner) {
         if let Some((deadline, request_id, responder)) = self.polls.remove(&owner) {
             self.poll_deadlines.remove(&(deadline, owner));
@@ -104,25 +110,25 @@ impl Scheduler<LockStateMachine> for LockScheduler {
             }
             None => {}
         }
-        if matches!(self.role, Role::Starting(at) if at <= now) {
+        if matches!(self.role, Role::Starting(due) if due <= now) {
             self.role = Role::Starting(now.plus(RETRY_INTERVAL));
             self.proposals.push_back(Entry::NewEpoch(machine.state.policy()));
         }
-        while let Some(&(_, owner)) = self.poll_deadlines.first().filter(|(at, _)| *at <= now) {
+        while let Some(&(_, owner)) = self.poll_deadlines.first().filter(|(due, _)| *due <= now) {
             self.end_poll(owner);
         }
     }
 
     fn deadline(&self) -> Option<Time> {
-        let (step, timer) = match &self.role {
+        let (tick, timer) = match &self.role {
             Role::Follower => (None, None),
-            Role::Starting(at) => (Some(*at), None),
-            // Step regularly, so that an idle leader is not mistaken for a paused one.
+            Role::Starting(due) => (Some(*due), None),
+            // Tick regularly, so that an idle leader is not mistaken for a paused one.
             Role::Active { timers, .. } => (Some(self.now.plus(MAX_PAUSE / 4)), timers.deadline()),
         };
-        let poll = self.poll_deadlines.first().map(|(at, _)| *at);
-        let earliest = [step, timer, poll].into_iter().flatten().min()?;
-        Some(earliest.max(self.now.plus(NEXT_STEP_DELAY)))
+        let poll = self.poll_deadlines.first().map(|(due, _)| *due);
+        let earliest = [tick, timer, poll].into_iter().flatten().min()?;
+        Some(earliest.max(self.now.plus(MIN_TICK_DELAY)))
     }
 
     fn on_leader_start(&mut self, _: &LockStateMachine) {
@@ -197,7 +203,8 @@ impl Scheduler<LockStateMachine> for LockScheduler {
         reply: ServiceReply,
     ) -> Option<(Responder, ServiceReply)> {
         match (Query::decode(query), &reply) {
-            // The client retries: only the log can tell whether a proposed expiry takes effect.
+            // Rules 2 and 3: an expiry may be on its way into the log. The client retries until it
+            // is known whether the session has survived.
             (Some(Query::Renew(owner)), ServiceReply::Renewed { .. })
                 if !self.renew(machine, owner) =>
             {

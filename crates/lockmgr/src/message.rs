@@ -11,7 +11,8 @@ use crate::{
 pub enum Entry {
     /// A client's command. A repeated `Open` opens another session; all others apply at most once.
     Client(Command),
-    /// A leader restarts all timers. The first such entry sets the deadlock policy permanently.
+    /// Starts an epoch: the leader restarts all timers, and earlier timers no longer count. The
+    /// first such entry also sets the deadlock policy permanently.
     NewEpoch(Policy),
     /// Timers have fired at the leader. Ignored if a newer epoch has begun.
     Timeouts {
@@ -44,7 +45,7 @@ pub enum ServiceReply {
     Outcome(Reply),
     /// The session stays valid for at least its lease, counted from when the renewal was sent.
     Renewed {
-        /// The session's grants up to this token were revoked when it was wounded.
+        /// The session's grants up to this token were revoked under wound-wait. Zero if none were.
         revoked_up_to: Token,
     },
     /// One lock, if it is held or requested.
@@ -53,7 +54,8 @@ pub enum ServiceReply {
     View(View),
     /// A new epoch has begun, under this policy.
     Policy(Policy),
-    /// The first deadlock victims of a `Timeouts` entry.
+    /// The owners that a `Timeouts` entry refused in order to break deadlocks. Long lists are
+    /// truncated.
     Victims(Vec<(Owner, Refusal)>),
 }
 

@@ -77,6 +77,7 @@ pub async fn open<E: ConsensusEngine>(
 
 /// Submits an entry from the scheduler. Errors are ignored, because the scheduler retries.
 async fn propose<E: ConsensusEngine>(handle: &ReplicaHandle<E>, entry: Bytes, policy: Policy) {
+    // The scheduler does not know the configured policy, so it is filled in here.
     let entry = match Entry::decode(&entry) {
         Some(Entry::NewEpoch(_)) => Entry::NewEpoch(policy).to_bytes(),
         _ => entry,

@@ -275,14 +275,14 @@ impl Session {
         }
     }
 
-    /// Releases a lock. With a `token`, it does so only if the lock is held under that token.
+    /// Releases a lock. With a `token`, it does so only if the lock is held with that token.
     ///
     /// # Errors
     ///
     /// See [`Error`]; [`Refusal::NotHeld`] if the lock was lost. After [`Error::OutcomeUnknown`],
-    /// or if the future is dropped, the session completes the release in the background. The
-    /// exception is a future that was still waiting for an earlier request: [`token`](Self::token)
-    /// then still shows the lock.
+    /// or if the future is dropped, the session completes the release in the background. But if the
+    /// future is dropped while it waits for an earlier request, nothing is released, and
+    /// [`token`](Self::token) still returns the lock's token.
     pub async fn release(&self, name: Name, token: Option<Token>) -> Result<(), Error> {
         let guard = self.next_request().await?;
         self.shared.status.send_modify(|status| {
@@ -302,6 +302,8 @@ impl Session {
         Ok(RequestGuard { requests, abandoned: &self.shared.abandoned })
     }
 
+    /// Submits `command` and waits for its outcome. If that stays unknown, `cleanup` is submitted
+    /// in the background.
     async fn request(
         &self,
         mut guard: RequestGuard<'_>,
@@ -309,8 +311,8 @@ impl Session {
         cleanup: Command,
         wait: Duration,
     ) -> Result<ServiceReply, Error> {
-        let (sent_at, limit) =
-            (Instant::now(), wait.min(crate::MAX_DURATION).saturating_add(self.timeout));
+        let sent_at = Instant::now();
+        let limit = wait.min(crate::MAX_DURATION).saturating_add(self.timeout);
         let requests = &mut *guard.requests;
         requests.cleanup = Some(cleanup);
         let is_release = matches!(command, Command::Release(_));

@@ -19,7 +19,8 @@ const MAX_VICTIMS: usize = 16;
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockStateMachine {
     pub(crate) state: State,
-    /// The number of [`Entry::NewEpoch`] applied.
+    /// The current epoch: the number of times that a leader has restarted all timers with
+    /// [`Entry::NewEpoch`].
     pub(crate) epoch: u64,
     /// The number of entries applied. The leader uses it to detect that its timers missed an entry.
     pub(crate) applied: u64,
@@ -50,7 +51,7 @@ paxosrsm::impl_codec!(Response);
 
 impl Default for LockStateMachine {
     fn default() -> Self {
-        Self { state: State::new(Policy::default(), true), epoch: 0, applied: 0 }
+        Self { state: State::with_tokens(Policy::default()), epoch: 0, applied: 0 }
     }
 }
 

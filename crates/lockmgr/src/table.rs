@@ -32,13 +32,13 @@ impl Table {
     /// Creates an empty table that issues no fencing tokens.
     #[must_use]
     pub fn without_tokens(policy: Policy) -> Self {
-        Self { state: State::new(policy, false), timers: Timers::default() }
+        Self { state: State::without_tokens(policy), timers: Timers::default() }
     }
 
     /// Creates an empty table that issues fencing tokens. Each new table starts again at token 1.
     #[must_use]
     pub fn with_tokens(policy: Policy) -> Self {
-        Self { state: State::new(policy, true), timers: Timers::default() }
+        Self { state: State::with_tokens(policy), timers: Timers::default() }
     }
 
     /// Returns the holders and queues.
@@ -55,7 +55,7 @@ impl Table {
 
     /// Ends the leases, waits, lock delays and deadlocks that are due at `now`.
     pub fn advance(&mut self, now: Time, events: &mut Vec<LockEvent>) {
-        while self.deadline().is_some_and(|at| at <= now) {
+        while self.deadline().is_some_and(|due| due <= now) {
             for command in self.timers.fire(&self.state, now) {
                 self.execute(now, &command, events);
             }

@@ -10,6 +10,8 @@ use net::{
 };
 use protocol::NodeId;
 
+const CLUSTER_ID: u64 = 7;
+
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn main() -> std::io::Result<()> {
     let (faults, memory) = (FaultInjector::new(), Arc::new(MemoryNetwork::new()));
@@ -21,10 +23,10 @@ pub(crate) async fn main() -> std::io::Result<()> {
     });
     let listener = faults.wrap(memory.clone(), "n1").listen(&Addr::any()).await?;
     let addrs = BTreeMap::from([(n1, listener.addr())]);
-    let server = Server::new(7, n1).mount("greeter", service).start(listener);
+    let server = Server::new(CLUSTER_ID, n1).mount("greeter", service).start(listener);
 
     let config = PeersConfig {
-        hello: Hello { cluster: 7, node: Some(n2), service: "greeter".into() },
+        hello: Hello { cluster: CLUSTER_ID, node: Some(n2), service: "greeter".into() },
         addrs,
         limits: ConnectionLimits::PEER,
         call_timeout: |_: &String| Duration::from_millis(300),

@@ -73,7 +73,8 @@ impl<T: Serialize + Send> Encode for T {
     }
 }
 
-/// A future that keeps its result, so that a handler and its reply share one allocation.
+/// An outgoing message, or the handler that will produce it. The future stores its own result, so
+/// that a handler and its reply share one allocation.
 trait Message: Future<Output = ()> + Send {
     fn body(&self) -> Result<&dyn Encode, ServerError>;
 }
@@ -179,6 +180,7 @@ impl Decoder for ServerCodec {
                 Ok(ClientMessage::Request(Request { context, id, message }))
             }
             Header::Cancel { trace_context, request_id } => {
+                // Rejects trailing bytes.
                 codec::decode::<()>(frame, 0)?;
                 Ok(ClientMessage::Cancel { trace_context, request_id })
             }

@@ -1,7 +1,9 @@
-//! The driver: a task that owns a core and connects it to its inbox, log, peers and timer.
+//! The driver: a task that runs a [`Core`] (I/O-free protocol logic) and connects it to its inbox,
+//! log, peers and timer.
 //!
-//! Each iteration submits new records to the log, carries out the released actions, and waits for
-//! input. All inputs that are ready are handled together, so batches grow with the load.
+//! Each iteration submits new records to the log, carries out the actions that no longer wait for
+//! the log, and waits for input. All inputs that are ready are handled together, so batches grow
+//! with the load.
 
 mod pending_replies;
 
@@ -201,7 +203,7 @@ impl<C: Core<Record: Serialize>, L: Log, O> Driver<C, L, O> {
                 self.node.on_disk_health(now, is_healthy);
                 has_input = true;
             }
-            if self.node.deadline().is_some_and(|at| at <= now) {
+            if self.node.deadline().is_some_and(|due| due <= now) {
                 self.node.wake(now);
                 has_input = true;
             }
@@ -238,12 +240,12 @@ impl Clock {
     fn poll(&mut self, cx: &mut Context<'_>, deadline: Option<Time>) -> Poll<()> {
         let Some(deadline) = deadline else { return Poll::Pending };
         // A deadline that overflows `Instant` never fires.
-        let Some(at) = self.start.checked_add(deadline.since(Time::ZERO)) else {
+        let Some(instant) = self.start.checked_add(deadline.since(Time::ZERO)) else {
             return Poll::Pending;
         };
-        let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(at)));
+        let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(instant)));
         if deadline < self.armed_for {
-            timer.as_mut().reset(at);
+            timer.as_mut().reset(instant);
             self.armed_for = deadline;
         }
         ready!(timer.as_mut().poll(cx));
@@ -323,22 +325,22 @@ impl<Q, R> Clone for Inbox<Q, R> {
 #[derive(Default)]
 struct SyncMonitor {
     /// The record being timed, and when it is overdue.
-    timed: Option<(Lsn, Time)>,
+    timed_record: Option<(Lsn, Time)>,
     is_stalled: bool,
 }
 
 impl SyncMonitor {
-    /// Returns whether the disk is healthy, if that has changed. A stalled disk is healthy again
+    /// Returns `Some(is_healthy)` when the disk's health changes. A stalled disk is healthy again
     /// once it has caught up or has synced a record in time.
     fn update(&mut self, now: Time, saved: Lsn, durable: Lsn) -> Option<bool> {
         let was_stalled = self.is_stalled;
-        let is_overdue = self.timed.is_some_and(|(_, due)| due <= now);
-        if self.timed.is_some_and(|(lsn, _)| durable < lsn) {
+        let is_overdue = self.timed_record.is_some_and(|(_, due)| due <= now);
+        if self.timed_record.is_some_and(|(lsn, _)| durable < lsn) {
             self.is_stalled = was_stalled || is_overdue;
         } else {
             // The timed record, if any, is durable. Time the newest one next.
             let is_behind = durable < saved;
-            self.timed = is_behind.then(|| (saved, now.plus(DISK_STALL_TIMEOUT)));
+            self.timed_record = is_behind.then(|| (saved, now.plus(DISK_STALL_TIMEOUT)));
             self.is_stalled = was_stalled && is_behind && is_overdue;
         }
         (self.is_stalled != was_stalled).then_some(!self.is_stalled)
@@ -346,6 +348,6 @@ impl SyncMonitor {
 
     /// Returns the latest time at which to call [`update`](Self::update).
     fn deadline(&self) -> Option<Time> {
-        self.timed.filter(|_| !self.is_stalled).map(|(_, due)| due)
+        self.timed_record.filter(|_| !self.is_stalled).map(|(_, due)| due)
     }
 }

@@ -41,8 +41,8 @@ struct FaultState {
     labels: BTreeMap<Addr, String>,
     cuts: BTreeSet<(String, String)>,
     isolated: BTreeSet<String>,
-    /// Connections dropped during a partition. The other side must not see them close until it
-    /// heals.
+    /// Connections dropped during a partition. The other side must not see them close until the
+    /// partition heals.
     deferred_closes: Vec<(Arc<Link>, Connection)>,
 }
 
@@ -141,9 +141,9 @@ impl FaultInjector {
         });
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut FaultState) -> T) {
+    fn change<T>(&self, mutate: impl FnOnce(&mut FaultState) -> T) {
         let mut state = lock(&self.state);
-        change(&mut state);
+        mutate(&mut state);
         let released = state.update_links();
         drop(state);
         // Dropping a stream may take the lock again.

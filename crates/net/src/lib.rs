@@ -14,10 +14,11 @@
 //! let (network, limits) = (Arc::new(MemoryNetwork::new()), ConnectionLimits::CLIENT);
 //! let service = RpcService::from_fn(limits, |_peer, n: u32| async move { Ok(2 * n) });
 //! let listener = network.listen(&Addr::any()).await?;
-//! let server = Server::new(7, NodeId(1)).mount("double", service).start(listener);
+//! let cluster = 7;
+//! let server = Server::new(cluster, NodeId(1)).mount("double", service).start(listener);
 //!
 //! let client = Peers::<u32, u32>::new(network, PeersConfig {
-//!     hello: Hello { cluster: 7, node: None, service: "double".into() },
+//!     hello: Hello { cluster, node: None, service: "double".into() },
 //!     addrs: [(NodeId(1), server.addr.clone())].into(),
 //!     limits,
 //!     call_timeout: |_| Duration::from_secs(10),

@@ -33,8 +33,8 @@ pub const MAX_DEADLINE: Duration = Duration::from_secs(60);
 /// The default connection limit of a server.
 pub const MAX_CONNECTIONS: usize = 1024;
 
-/// The number of connections over the limit that receive a refusal. Further ones are dropped
-/// silently.
+/// The number of connections beyond the limit that a server accepts only to send them a refusal.
+/// Further ones are dropped silently.
 pub const MAX_EXCESS_CONNECTIONS: usize = 64;
 
 /// The maximum number of concurrent requests on a client connection.

@@ -7,9 +7,9 @@
 //!    └──── backoff ◀───┴─────────────────────┘
 //! ```
 //!
-//! A call to a peer that is down fails immediately, so that the core can react. It also starts a
-//! connection attempt if the backoff has elapsed. Calls wait for an attempt only if none has failed
-//! since the last stable connection, because it is then likely to succeed.
+//! A call to a peer that is down starts a connection attempt if the backoff has elapsed. Calls wait
+//! for the first attempt, which is likely to succeed. Once an attempt has failed, they fail
+//! immediately while the peer is down, so that the caller can try another node.
 
 use std::{
     collections::BTreeMap,
@@ -57,8 +57,9 @@ pub struct PeersConfig<Q> {
     pub seed: u64,
 }
 
-/// Connections to the other nodes for one service. Cheap to clone; when the last clone is dropped,
-/// every connection ends.
+/// Connections to the other nodes for one service, with request type `Q` and reply type `R`.
+///
+/// Cheap to clone. Dropping the last clone closes every connection.
 pub struct Peers<Q, R> {
     pool: Arc<ConnectionPool>,
     call_timeout: fn(&Q) -> Duration,
@@ -187,7 +188,7 @@ impl ConnectionPool {
                     Ok(Err(_)) => return Err(CallError::NotConnected(shared.refusal(to))),
                     Err(_) => return Err(CallError::NotConnected(None)),
                 },
-                Route::Down(reason) => return Err(CallError::NotConnected(reason)),
+                Route::Down(refusal) => return Err(CallError::NotConnected(refusal)),
             };
             // tarpc enforces the deadline only after it has sent the request, which never happens
             // if the peer has stopped reading.
@@ -492,6 +493,7 @@ impl<Q, R: DeserializeOwned + Send + 'static> ClassifiedTransport<Q, R> {
             let config = PeersConfig { hello, addrs, limits, call_timeout, seed };
             Peers::new(Arc::clone(network), config)
         };
+        // Each class gets its own seed, so that their backoff jitter differs.
         let control = peers(control_service_name(&hello.service), seed);
         let slow = peers(hello.service.clone(), seed ^ 2);
         Self { control, slow, bulk: peers(hello.service.clone(), seed ^ 1), classify }

@@ -61,7 +61,8 @@ pub enum ClientError<R = Infallible> {
     /// The operation may have been applied. Calling again would be a new operation.
     #[error("outcome unknown: no reply before the timeout")]
     OutcomeUnknown,
-    /// Not applied: no responsible server replied. The string is either empty or `": <cause>"`.
+    /// Not applied: no responsible server replied. The string is appended to the message, so it is
+    /// either empty or `": <cause>"`.
     #[error("not applied: no responsible server was reachable before the timeout{0}")]
     Unreachable(String),
     /// Not applied: the request, a part of it, or the resulting value exceeds a size limit.
@@ -113,8 +114,9 @@ impl Retries {
         Instant::now() < self.deadline
     }
 
-    /// Runs `call`, which yields a result and an optional cause of failure. Returns `None` if the
-    /// deadline passes first.
+    /// Runs one attempt and returns its result, or `None` if the deadline passes first.
+    ///
+    /// `call` may also yield a cause of failure, which is kept for [`ClientError::Unreachable`].
     pub fn attempt<T>(
         &mut self,
         call: impl Future<Output = (T, Option<String>)>,

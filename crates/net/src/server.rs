@@ -293,7 +293,7 @@ async fn serve_requests(
                 Poll::Ready(Some(Ok(request))) => {
                     handlers.push(request.execute(server::serve(&handler)));
                 }
-                Poll::Ready(Some(Err(error))) => return Poll::Ready(into_frame_error(error)),
+                Poll::Ready(Some(Err(error))) => return Poll::Ready(Err(into_frame_error(error))),
                 Poll::Ready(None) => return Poll::Ready(Ok(())),
                 Poll::Pending => break,
             }
@@ -314,13 +314,13 @@ fn poll_all<F: Future<Output = ()>>(handlers: &mut FuturesUnordered<F>, cx: &mut
     }
 }
 
-fn into_frame_error(error: ChannelError<FrameError>) -> Result<(), FrameError> {
+fn into_frame_error(error: ChannelError<FrameError>) -> FrameError {
     let (ChannelError::Read(error)
     | ChannelError::Ready(error)
     | ChannelError::Write(error)
     | ChannelError::Flush(error)
     | ChannelError::Close(error)) = error;
-    Err(Arc::into_inner(error).unwrap_or(FrameError::Io(io::ErrorKind::Other.into())))
+    Arc::into_inner(error).unwrap_or(FrameError::Io(io::ErrorKind::Other.into()))
 }
 
 /// A server's end of a connection, with a limit on the time a frame may take to arrive.

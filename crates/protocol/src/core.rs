@@ -1,4 +1,7 @@
 //! The [`Core`] trait with its inputs, effects and actions.
+//!
+//! A core does no I/O. It asks for [`Action`]s, which are *held* until the records saved so far are
+//! durable. They are then *released* to the *driver*, the code that does the I/O.
 
 use std::{collections::VecDeque, fmt::Debug};
 
@@ -7,7 +10,7 @@ use crate::{CallId, Lsn, NodeId, Time};
 /// The deterministic, I/O-free logic of one participant in a protocol.
 ///
 /// Recovery is not part of the trait: each core has a constructor that takes its records. The first
-/// input of every incarnation is [`Input::Wake`].
+/// input after every start or restart is [`Input::Wake`].
 pub trait Core: Sized {
     /// A request from a peer, a client, the local process or the core itself.
     type Request: Clone + Debug;
@@ -47,8 +50,8 @@ pub enum Input<C: Core> {
     },
     /// A record has waited too long for its sync (`false`), or the disk has recovered (`true`).
     DiskHealthy(bool),
-    /// The deadline has passed, or the core has just started. After this step, the deadline must
-    /// not be due.
+    /// The deadline has passed, or the core has just started. After this step, [`Core::deadline`]
+    /// must be `None` or in the future.
     Wake,
 }
 
@@ -134,8 +137,8 @@ pub struct Effects<C: Core> {
     pub(crate) records: Vec<C::Record>,
     /// Actions that wait for the log, oldest first.
     pub(crate) held: VecDeque<HeldAction<C>>,
-    /// The number of actions that the current step added to `held`. Their barrier is set when the
-    /// step ends, because they also wait for records saved later in the same step.
+    /// The number of actions that the current step added to `held`. The LSN that they wait for is
+    /// known only when the step ends, because it may still save more records.
     pub(crate) held_in_step: usize,
     /// Released actions, for the driver.
     pub(crate) ready: VecDeque<Action<C>>,
@@ -226,7 +229,8 @@ impl<C: Core> Effects<C> {
         self.release(HeldAction::Output(output.into()));
     }
 
-    /// Runs a step of an inner core and adds its effects to these. Held actions stay held.
+    /// Runs a step of a core that is embedded in this one, and adds its effects to `self`. Its held
+    /// actions still wait for the log.
     ///
     /// Returns the inner core's immediate outputs. They depend only on durable records, so the
     /// caller can act on them in the current step.
@@ -291,7 +295,7 @@ impl<C: Core> Effects<C> {
     }
 }
 
-/// An action that has not been released yet. A reply still carries its [`Responder`].
+/// An action that has not been released yet. The `request_id` of a reply is still a [`Responder`].
 pub(crate) type HeldAction<C> = Action<C, Responder>;
 
 /// Work that the driver must carry out. `T` identifies the recipient of a reply.

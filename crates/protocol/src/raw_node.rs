@@ -1,4 +1,5 @@
-//! [`RawNode`] steps a core and holds its actions until its records are durable.
+//! [`RawNode`] passes inputs to a core, and holds the core's actions back until its log records are
+//! durable.
 
 use std::collections::VecDeque;
 
@@ -101,7 +102,7 @@ impl<C: Core> RawNode<C> {
     /// If the core's deadline is still due afterwards, which would make the driver spin.
     pub fn wake(&mut self, now: Time) {
         self.core.step(now, Input::Wake, &mut self.fx);
-        let is_due = self.core.deadline().is_some_and(|at| at <= now);
+        let is_due = self.core.deadline().is_some_and(|deadline| deadline <= now);
         assert!(!is_due, "the core's deadline is still due after `Input::Wake`");
         self.process_effects(now);
     }

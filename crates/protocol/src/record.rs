@@ -40,8 +40,8 @@ pub fn decode<R: DeserializeOwned>(bytes: &[u8]) -> Result<R, RecordError> {
     }
 }
 
-/// Passes a log's records, numbered from `first`, to `recover`. Returns its result and the last
-/// record's number.
+/// Decodes `records`, which start at LSN `first`, and passes them to `recover`. Returns the result
+/// of `recover` and the last record's LSN.
 ///
 /// Records are decoded and freed one at a time, since a log may be much larger than the state.
 ///

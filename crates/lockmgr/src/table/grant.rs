@@ -1,4 +1,8 @@
-//! Decides whether a request is granted, queued or refused, and applies the prevention policies.
+//! Decides whether a request is granted, queued or refused, and applies wound-wait and wait-die.
+//!
+//! A request has one [`Claim`] for each of its locks. A claim is *uncovered* unless the owner
+//! already holds that lock in a sufficient mode. Its *blockers* are the conflicting holders and the
+//! conflicting requests ahead of it in the queue.
 
 use std::{mem, ops::Bound};
 
@@ -28,10 +32,11 @@ impl State {
             }
             return Err(Refusal::Shrinking(owner));
         }
-        let claims = self.claims(owner, &acquire.specs);
+        let claims = self.new_claims(owner, &acquire.specs);
         if self.locks.entries + uncovered(&claims).count() > MAX_ENTRIES {
             return Err(Refusal::TableFull(TableLimit::Entries));
         }
+        // An older owner or an upgrade enters a queue ahead of others, which must then wait for it.
         let overtaken = self.forbidden_waiters(owner, &claims);
         let conflict = self.blockers(&claims).next().map(|(name, by)| (name.clone(), by));
         if let Some((name, by)) = conflict.or_else(|| overtaken.first().cloned()) {
@@ -50,13 +55,13 @@ impl State {
         Ok(Reply::Granted(self.grant(owner, claims)))
     }
 
-    fn claims(&mut self, owner: Owner, specs: &[LockSpec]) -> Vec<Claim> {
+    fn new_claims(&mut self, owner: Owner, specs: &[LockSpec]) -> Vec<Claim> {
         self.arrivals = self.arrivals.saturating_add(1);
         let state = &self.owners[&owner];
         let rank = if self.policy == Policy::Detect { self.arrivals } else { state.start_ts.0 };
         let claim = |LockSpec { name, mode }: &LockSpec| {
             let prior_hold = state.held.get(name).copied();
-            let position = QueuePosition { is_new: prior_hold.is_none(), rank, owner };
+            let position = QueuePosition { is_new_holder: prior_hold.is_none(), rank, owner };
             Claim { name: name.clone(), mode: *mode, position, prior_hold }
         };
         specs.iter().map(claim).collect()
@@ -84,7 +89,7 @@ impl State {
     /// requests ahead of it are then older and all behind it younger, so the queue need not be
     /// scanned.
     fn is_ordered_by_age(&self, claim: &Claim) -> bool {
-        self.policy == Policy::WoundWait && claim.position.is_new
+        self.policy == Policy::WoundWait && claim.position.is_new_holder
     }
 
     /// Returns the blockers of these claims that the policy forbids waiting for.
@@ -97,12 +102,13 @@ impl State {
             // Rank 0 skips the older requests, and leaves the holders and upgrades to check.
             let rank = if self.is_ordered_by_age(claim) { 0 } else { claim.position.rank };
             lock.blockers(QueuePosition { rank, ..claim.position }, claim.mode)
-                .filter(move |other| !self.allows_wait(owner, other.owner))
-                .map(|other| (claim.name.clone(), other.owner))
+                .filter(move |blocker| !self.allows_wait(owner, blocker.owner))
+                .map(|blocker| (claim.name.clone(), blocker.owner))
         })
     }
 
-    /// Returns the queued requests that would wait for these claims in violation of the policy.
+    /// Returns the queued requests that these claims would overtake, and that the policy forbids to
+    /// wait for `owner`.
     fn forbidden_waiters(&self, owner: Owner, claims: &[Claim]) -> Vec<Conflict> {
         let mut overtaken = Vec::new();
         if self.policy == Policy::Detect {
@@ -112,9 +118,9 @@ impl State {
             self.contended(claims).filter(|(claim, _)| !self.is_ordered_by_age(claim))
         {
             let behind = (Bound::Excluded(claim.position), Bound::Unbounded);
-            for other in lock.conflicts(behind, claim.mode) {
-                if !self.allows_wait(other.owner, owner) {
-                    overtaken.push((claim.name.clone(), other.owner));
+            for waiter in lock.conflicts(behind, claim.mode) {
+                if !self.allows_wait(waiter.owner, owner) {
+                    overtaken.push((claim.name.clone(), waiter.owner));
                 }
             }
         }
@@ -171,7 +177,7 @@ impl State {
     fn grant(&mut self, owner: Owner, claims: Vec<Claim>) -> Vec<Grant> {
         let mut grants = Vec::with_capacity(claims.len());
         for claim in &claims {
-            let Hold { mode, token } = claim.covered_by().unwrap_or_else(|| {
+            let Hold { mode, token } = claim.covering_hold().unwrap_or_else(|| {
                 self.last_token = self.last_token.map(|latest| Token(latest.0.saturating_add(1)));
                 let hold = Hold { mode: claim.mode, token: self.last_token };
                 self.set_hold(owner, &claim.name, Some(hold));
@@ -205,6 +211,7 @@ impl State {
         }
     }
 
+    /// Returns the next request in the queue of `name` that has no blocker on any of its locks.
     fn next_unblocked(&self, name: &Name, after: Bound<QueuePosition>) -> Option<QueuePosition> {
         let lock = self.locks.by_name.get(name)?;
         if lock.holders.values().next() == Some(&Mode::X) {

@@ -10,10 +10,10 @@ use crate::{Mode, Name, Owner};
 /// A position in a queue. The smallest is served first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct QueuePosition {
-    /// False for an upgrade, which goes first: otherwise it would wait for requests that wait for
-    /// it.
-    pub(super) is_new: bool,
-    /// The owner's age or the request's arrival, depending on the policy.
+    /// False for an upgrade from `S` to `X`, which therefore sorts first. At the back of the queue,
+    /// it would deadlock with the requests that wait for its `S` lock.
+    pub(super) is_new_holder: bool,
+    /// The request's arrival number under `Policy::Detect`, otherwise the owner's start timestamp.
     pub(super) rank: u64,
     pub(super) owner: Owner,
 }
@@ -39,13 +39,15 @@ impl Lock {
         position: QueuePosition,
         mode: Mode,
     ) -> impl Iterator<Item = Blocker> {
-        let ignores_holders = !position.is_new && mutants::is_enabled("upgrade-ignores-holders");
+        let ignores_holders =
+            !position.is_new_holder && mutants::is_enabled("upgrade-ignores-holders");
         // An exclusive holder is the only holder, so a reader need not look past the first.
         let holders = self.holders.iter().take_while(move |(_, held)| mode.conflicts_with(**held));
-        let others =
+        let other_holders =
             holders.filter(move |(owner, _)| **owner != position.owner && !ignores_holders);
-        let others = others.map(|(&owner, &mode)| Blocker { owner, mode, is_holder: true });
-        others.chain(self.conflicts((Bound::Unbounded, Bound::Excluded(position)), mode))
+        let other_holders =
+            other_holders.map(|(&owner, &mode)| Blocker { owner, mode, is_holder: true });
+        other_holders.chain(self.conflicts((Bound::Unbounded, Bound::Excluded(position)), mode))
     }
 
     /// Returns the requests in a range of the queue that conflict with `mode`.
@@ -58,7 +60,7 @@ impl Lock {
             mode == Mode::S && mutants::is_enabled("reader-overtakes-queued-writer");
         self.queue
             .range(range)
-            .filter(move |(_, other)| mode.conflicts_with(**other) && !ignores_queue)
+            .filter(move |(_, queued)| mode.conflicts_with(**queued) && !ignores_queue)
             .map(|(position, &mode)| Blocker { owner: position.owner, mode, is_holder: false })
     }
 
@@ -71,7 +73,7 @@ impl Lock {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct LockIndex {
     pub(super) by_name: BTreeMap<Name, Lock>,
-    /// The number of holds and queue entries.
+    /// The number of holders and waiters, summed over all locks.
     pub(super) entries: usize,
 }
 

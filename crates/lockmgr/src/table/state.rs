@@ -1,4 +1,5 @@
-//! The replicated part of a lock table: owners with their holds and their latest request.
+//! The replicated part of a lock table: each owner (session or transaction) with its locks and its
+//! latest request.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,6 +30,7 @@ pub(super) enum Phase {
     Expired,
 }
 
+/// An owner's possession of one lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Hold {
     pub(super) mode: Mode,
@@ -47,14 +49,14 @@ pub(super) struct Claim {
 
 impl Claim {
     /// Returns the prior hold if it is at least as strong as the requested mode.
-    pub(super) fn covered_by(&self) -> Option<Hold> {
+    pub(super) fn covering_hold(&self) -> Option<Hold> {
         self.prior_hold.filter(|hold| hold.mode >= self.mode)
     }
 }
 
 /// Returns the claims that need a new or stronger hold.
 pub(super) fn uncovered(claims: &[Claim]) -> impl Iterator<Item = &Claim> {
-    claims.iter().filter(|claim| claim.covered_by().is_none())
+    claims.iter().filter(|claim| claim.covering_hold().is_none())
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,8 +99,12 @@ pub struct State {
 }
 
 impl State {
-    pub(crate) fn new(policy: Policy, has_tokens: bool) -> Self {
-        Self { policy, last_token: has_tokens.then_some(Token(0)), ..Self::default() }
+    pub(crate) fn without_tokens(policy: Policy) -> Self {
+        Self { policy, ..Self::default() }
+    }
+
+    pub(crate) fn with_tokens(policy: Policy) -> Self {
+        Self { policy, last_token: Some(Token(0)), ..Self::default() }
     }
 
     /// Changes the policy, unless the queues are already ordered by the old one.
@@ -108,7 +114,7 @@ impl State {
         }
     }
 
-    /// Returns a copy of only the serialized fields.
+    /// Returns a copy for a snapshot, without the fields that are not serialized.
     pub(crate) fn without_index(&self) -> Self {
         let (locks, freed) = Default::default();
         Self { owners: self.owners.clone(), locks, freed, ..*self }
@@ -252,7 +258,8 @@ impl State {
         Ok(reply)
     }
 
-    /// Replaces the owner's latest request by one that counts as cancelled until it is executed.
+    /// Makes `request_id` the owner's latest request, and cancels the previous one if it is
+    /// waiting. The stored reply is `Cancelled` until the caller overwrites it.
     fn start_request(&mut self, request_id: RequestId, events: &mut Vec<LockEvent>) {
         self.refuse(request_id.owner, &Refusal::Cancelled, events);
         self.grant_unblocked(events);

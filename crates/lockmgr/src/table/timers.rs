@@ -23,6 +23,13 @@ const MAX_FIRED: usize = 32_768;
 /// [`Timers::start`].
 const MAX_SEARCHES: usize = 64;
 
+/// The effect of an update on a running lease.
+#[derive(Clone, Copy, PartialEq)]
+enum Lease {
+    Keep,
+    Restart,
+}
+
 /// The deadlines of one owner.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Deadlines {
@@ -42,8 +49,8 @@ impl Deadlines {
     }
 }
 
-/// The deadlines of a [`State`]. Call [`on_applied`](Self::on_applied) for every command that it
-/// applies.
+/// The deadlines of a [`State`]. Call [`on_applied`](Self::on_applied) after every command that the
+/// state applies.
 #[derive(Debug, Default)]
 pub struct Timers {
     owners: BTreeMap<Owner, Deadlines>,
@@ -56,19 +63,19 @@ impl Timers {
     #[must_use]
     pub fn start(state: &State, now: Time) -> Self {
         let mut timers = Self::default();
-        state.owners.keys().for_each(|owner| timers.update(state, now, *owner, false));
+        state.owners.keys().for_each(|owner| timers.update(state, now, *owner, Lease::Keep));
         timers
     }
 
     /// Returns the time at which to call [`fire`](Self::fire).
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
-        self.by_deadline.first().map(|(at, _)| *at)
+        self.by_deadline.first().map(|(due, _)| *due)
     }
 
     /// Restarts the owner's lease. Returns false, and does nothing, if its timer has fired.
     pub fn renew(&mut self, state: &State, now: Time, owner: Owner) -> bool {
-        self.update(state, now, owner, true);
+        self.update(state, now, owner, Lease::Restart);
         !self.owners.get(&owner).is_some_and(|deadlines| deadlines.is_expiring)
     }
 
@@ -84,33 +91,33 @@ impl Timers {
     ) {
         match (command, reply) {
             (_, Reply::Opened(owner)) | (Command::Register { owner, .. }, _) => {
-                self.update(state, now, *owner, true);
+                self.update(state, now, *owner, Lease::Restart);
             }
             (Command::Acquire(acquire), _) => {
-                self.update(state, now, acquire.request_id.owner, true)
+                self.update(state, now, acquire.request_id.owner, Lease::Restart)
             }
             (Command::Release(release), _) => {
-                self.update(state, now, release.request_id.owner, true)
+                self.update(state, now, release.request_id.owner, Lease::Restart)
             }
             (Command::Prepare(owner) | Command::Close(owner) | Command::EndLockDelay(owner), _) => {
-                self.update(state, now, *owner, false);
+                self.update(state, now, *owner, Lease::Keep);
             }
             _ => {}
         }
-        events.iter().for_each(|event| self.update(state, now, event.owner(), false));
+        events.iter().for_each(|event| self.update(state, now, event.owner(), Lease::Keep));
     }
 
     /// Returns the commands that are due. Each is harmless if it is applied late or twice.
     pub fn fire(&mut self, state: &State, now: Time) -> Vec<Command> {
         let (mut expired, mut commands, mut searches) = (Vec::new(), Vec::new(), 0);
         let fire_if_due = |timer: &mut Option<Time>| {
-            let is_due = timer.is_some_and(|at| at <= now);
+            let is_due = timer.is_some_and(|due| due <= now);
             if is_due {
                 *timer = Some(now.plus(RETRY_INTERVAL));
             }
             is_due
         };
-        while let Some(&(_, owner)) = self.by_deadline.first().filter(|(at, _)| *at <= now)
+        while let Some(&(_, owner)) = self.by_deadline.first().filter(|(due, _)| *due <= now)
             && expired.len() + commands.len() < MAX_FIRED
         {
             let mut deadlines = self.owners[&owner];
@@ -122,7 +129,7 @@ impl Timers {
                 commands.push(Command::EndLockDelay(owner));
             }
             if fire_if_due(&mut deadlines.search) && searches < MAX_SEARCHES {
-                // The owner that closes a cycle holds a lock that an earlier request waits for.
+                // An owner can close a cycle only if some request waits for one of its locks.
                 let waiter = state.oldest_waiter_behind(owner);
                 searches += usize::from(waiter.is_some());
                 match waiter.and_then(|_| state.find_cycle(owner)) {
@@ -147,7 +154,7 @@ impl Timers {
     }
 
     /// Makes the owner's timers match its state.
-    fn update(&mut self, table: &State, now: Time, owner: Owner, is_renewal: bool) {
+    fn update(&mut self, table: &State, now: Time, owner: Owner, lease: Lease) {
         let Some(state) = table.owners.get(&owner) else {
             return self.set(owner, Deadlines::default());
         };
@@ -159,8 +166,8 @@ impl Timers {
                 new.lease = None;
                 new.lock_delay.get_or_insert(now.plus(state.options.lock_delay));
             }
-            _ if old.lease.is_none() || is_renewal && !old.is_expiring => {
-                new.lease = state.options.lease.map(|lease| now.plus(lease));
+            _ if old.lease.is_none() || (lease == Lease::Restart && !old.is_expiring) => {
+                new.lease = state.options.lease.map(|length| now.plus(length));
             }
             _ => {}
         }
@@ -182,9 +189,9 @@ impl Timers {
             Some(_) => self.owners.insert(owner, deadlines),
             None => self.owners.remove(&owner),
         };
-        if let Some(at) = old.and_then(|old| old.earliest()) {
-            self.by_deadline.remove(&(at, owner));
+        if let Some(due) = old.and_then(|old| old.earliest()) {
+            self.by_deadline.remove(&(due, owner));
         }
-        self.by_deadline.extend(earliest.map(|at| (at, owner)));
+        self.by_deadline.extend(earliest.map(|due| (due, owner)));
     }
 }

@@ -102,13 +102,13 @@ impl State {
         held.map(|(name, hold)| Grant { name: name.clone(), mode: hold.mode, token: hold.token })
     }
 
-    /// Returns the number of holds and queue entries.
+    /// Returns the number of holders and waiters, summed over all locks.
     #[must_use]
     pub fn entry_count(&self) -> usize {
         self.locks.entries
     }
 
-    /// Returns the oldest of the waiters that are first in the queues of `owner`'s locks.
+    /// Looks at the first waiter for each lock that `owner` holds, and returns the oldest of them.
     #[must_use]
     pub fn oldest_waiter_behind(&self, owner: Owner) -> Option<Priority> {
         let names = self.owners.get(&owner)?.held.keys();

@@ -66,7 +66,8 @@ impl State {
     pub(super) fn find_cycle(&self, start: Owner) -> Option<Vec<WaitEdge>> {
         let mut reached_by: BTreeMap<Owner, WaitEdge> = BTreeMap::new();
         let mut scanned = Scanned::new();
-        // The first scan skips `start` among the holders, so it must not be recorded in `scanned`.
+        // If `start` is upgrading, its own scan omits it from the holders. That scan is not
+        // recorded in `scanned`, or later scans would miss the edge back to `start`.
         let mut edges = VecDeque::from(self.unscanned_edges(start, &mut Scanned::new()));
         while let Some(edge) = edges.pop_front() {
             if edge.blocker == start {

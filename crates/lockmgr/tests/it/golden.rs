@@ -11,10 +11,10 @@ use crate::commands::{acquire, exclusive, release, request_id};
 
 #[test]
 fn golden_bytes_are_unchanged() {
-    let [one, two] = [1, 2].map(Owner::session);
+    let [older, younger] = [1, 2].map(Owner::session);
     let open = Command::Open(OwnerOptions::session(MAX_DURATION));
     let timeouts = vec![
-        Command::BreakDeadlocks(two),
+        Command::BreakDeadlocks(younger),
         Command::Cancel { request_id: request_id(2, 2), reason: CancelReason::TimedOut },
         Command::Expire(vec![Owner::session(3)]),
         Command::EndLockDelay(Owner::session(3)),
@@ -36,15 +36,15 @@ fn golden_bytes_are_unchanged() {
         Entry::Client(Command::Close(Owner::session(3))),
     ];
     let queries = [
-        Query::Renew(one),
+        Query::Renew(older),
         Query::Outcome(request_id(1, 1)),
         Query::AwaitOutcome(request_id(1, 2)),
         Query::Inspect("b".into()),
         Query::View,
     ];
-    let mut locks = LockStateMachine::default();
-    let mut replies = entries.clone().map(|entry| locks.apply(entry).reply).to_vec();
-    replies.extend(queries.clone().map(|query| locks.query(query)));
+    let mut machine = LockStateMachine::default();
+    let mut replies = entries.clone().map(|entry| machine.apply(entry).reply).to_vec();
+    replies.extend(queries.clone().map(|query| machine.query(query)));
 
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/formats.txt");
     golden.section("Log entries");
@@ -74,6 +74,6 @@ fn golden_bytes_are_unchanged() {
     );
     golden.add_messages(&replies, names);
     golden.section("The resulting state");
-    golden.add("snapshot", &locks.snapshot().into_bytes());
+    golden.add("snapshot", &machine.snapshot().into_bytes());
     golden.finish();
 }

@@ -1,4 +1,5 @@
-//! The leader's rules for leases, one step at a time. Each test decides when a proposal is logged.
+//! Tests of the lease rules in `src/leader.rs`, on a single replica. An entry that the leader
+//! proposes is logged only when the test submits it.
 
 use std::time::Duration;
 
@@ -23,8 +24,10 @@ const SESSION: Owner = Owner::session(1);
 const OPEN: Entry = Entry::Client(Command::Open(OwnerOptions::session(LEASE)));
 const RENEWED: Option<ServiceReply> = Some(ServiceReply::Renewed { revoked_up_to: Token(0) });
 
+type LockReplica = Replica<SingleNode, LockStateMachine>;
+
 struct Harness {
-    driver: Driver<Replica<SingleNode, LockStateMachine>>,
+    driver: Driver<LockReplica>,
 }
 
 impl Harness {
@@ -73,14 +76,14 @@ impl Harness {
         self.driver.outputs.drain(..).filter_map(proposal).collect()
     }
 
+    /// Logs the leader's next proposal, which is `NewEpoch` after a start or a pause.
     fn log_proposal(&mut self) {
         let entry = self.advance(TICK).remove(0);
         self.submit(&entry).expect("the entry is applied");
     }
 
     /// Sends an entry or a query. Returns `None` if the client must retry.
-    fn call(&mut self, is_entry: bool, bytes: Bytes) -> Option<ServiceReply> {
-        let request = if is_entry { Request::command(bytes) } else { Request::query(bytes) };
+    fn call(&mut self, request: <LockReplica as Core>::Request) -> Option<ServiceReply> {
         let call = self.driver.submit(None, request);
         self.driver.sync();
         self.driver.run_until(self.driver.now);
@@ -93,11 +96,11 @@ impl Harness {
     }
 
     fn submit(&mut self, entry: &Entry) -> Option<ServiceReply> {
-        self.call(true, entry.to_bytes())
+        self.call(Request::command(entry.to_bytes()))
     }
 
     fn renew(&mut self) -> Option<ServiceReply> {
-        self.call(false, Query::Renew(SESSION).to_bytes())
+        self.call(Request::query(Query::Renew(SESSION).to_bytes()))
     }
 }
 
@@ -176,8 +179,8 @@ fn first_leader_sets_policy_before_serving_clients() {
     }
 }
 
-/// The holder renews after a third of its lease, by a clock that is ten times fast, exact, or ten
-/// times slow.
+/// Session 1 renews after a third of its lease by its own clock, which is ten times too fast,
+/// exact, or ten times too slow. Only the slow clock loses the lock to session 2.
 #[test]
 fn client_with_skewed_clock_keeps_lock_or_is_fenced() {
     for (period, holder) in [(LEASE / 30, 1), (LEASE / 3, 1), (LEASE * 10 / 3, 2)] {
@@ -208,6 +211,7 @@ fn long_poll_ends_on_timeout_or_next_poll() {
     let mut node = Harness::with_waiter();
     let poll = Query::AwaitOutcome(request_id(2, 1)).to_bytes();
     let [first, second] = [(); 2].map(|()| node.driver.submit(None, Request::query(poll.clone())));
+    // The second poll replaces the first, and times out after 500 ms.
     node.advance(499 * TICK);
     assert!(node.driver.take_reply(first).is_some() && node.driver.take_reply(second).is_none());
     node.advance(TICK);
@@ -217,8 +221,8 @@ fn long_poll_ends_on_timeout_or_next_poll() {
     assert_eq!(ServiceReply::decode(&done.bytes), Some(ServiceReply::Outcome(Reply::Waiting)));
 }
 
-/// A leader that applies its own `NewEpoch` and then another leader's, which its scheduler does not
-/// see.
+/// A scripted core, because only a core can obtain a `Responder`. It applies its `NewEpoch` request
+/// twice: as this leader's entry, then as another leader's, which the scheduler does not see.
 #[derive(Default)]
 struct OverlappingLeaders(LockScheduler, LockStateMachine);
 
@@ -229,21 +233,24 @@ impl Core for OverlappingLeaders {
     type Output = ();
 
     fn step(&mut self, _: Time, input: Input<Self>, fx: &mut Effects<Self>) {
-        let (Self(leader, locks), Input::Request { responder, request }) = (self, input) else {
+        let (Self(leader, machine), Input::Request { responder, request }) = (self, input) else {
             return;
         };
-        locks.apply(OPEN);
-        leader.on_leader_start(locks);
-        let response = locks.apply(request.clone());
+        machine.apply(OPEN);
+        leader.on_leader_start(machine);
+        let response = machine.apply(request.clone());
         let (responder, _) =
-            leader.on_applied(locks, responder, &Bytes::new(), response).expect("a reply");
-        let mut renew = |locks: &LockStateMachine, responder| {
+            leader.on_applied(machine, responder, &Bytes::new(), response).expect("a reply");
+        let mut renew = |machine: &LockStateMachine, responder| {
             let query = Query::Renew(SESSION);
-            leader.on_query_result(locks, responder, &query.to_bytes(), locks.query(query))
+            leader.on_query_result(machine, responder, &query.to_bytes(), machine.query(query))
         };
-        let (responder, reply) = renew(locks, responder).expect("the timers are current");
-        locks.apply(request);
-        assert!(renew(locks, responder).is_none(), "the other leader's expiries would take effect");
+        let (responder, reply) = renew(machine, responder).expect("the timers are current");
+        machine.apply(request);
+        assert!(
+            renew(machine, responder).is_none(),
+            "the other leader's expiries would take effect"
+        );
         fx.reply(leader.next_scheduled().expect("the caller must retry").into_responder(), reply);
     }
 
@@ -257,7 +264,7 @@ fn leader_renews_nothing_in_another_leaders_epoch() {
     let mut driver = Driver::new(RawNode::new(NodeId(1), OverlappingLeaders::default(), Lsn(0)));
     assert_eq!(driver.call(None, Entry::NewEpoch(Policy::Detect)), RENEWED);
     assert!(
-        driver.core().0.deadline().is_some_and(|at| at < Time::ZERO.plus(TICK)),
+        driver.core().0.deadline().is_some_and(|due| due < Time::ZERO.plus(TICK)),
         "the leader must start a new epoch"
     );
 }

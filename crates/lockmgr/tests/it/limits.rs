@@ -35,6 +35,7 @@ fn table_with_policy(policy: Policy, sessions: u64) -> Table {
     table
 }
 
+/// Returns `count` locks whose names are numbers, padded to `width` bytes.
 fn numbered_specs(count: usize, width: usize, mode: Mode) -> Vec<LockSpec> {
     (0..count).map(|number| LockSpec::new(&*format!("{number:width$}"), mode)).collect()
 }
@@ -95,6 +96,7 @@ fn new_session_skips_id_in_use() {
 #[test]
 fn largest_view_fits_in_one_frame() {
     let mut table = table_with_sessions(0);
+    // 70 holders and 70 waiters per lock exceed what a view shows. Large ids take the most bytes.
     for number in 0..140 {
         let owner = Owner::session(u64::MAX - number);
         apply(&mut table, register(owner));
@@ -116,6 +118,7 @@ fn largest_view_fits_in_one_frame() {
 #[test]
 fn long_cycle_has_one_victim_and_bounded_report() {
     let (mut table, mut events) = (table_with_sessions(100), Vec::new());
+    // Each session takes one lock, then requests that of the next session.
     for seq in [1, 2] {
         for session in 1..=100 {
             let name = ((session + seq) % 100).to_string();
@@ -150,6 +153,7 @@ fn simultaneous_deadlocks_are_broken_over_several_steps() {
 fn mass_expiry_is_split_into_bounded_log_entries() {
     let table = table_with_sessions(40_000);
     let mut timers = Timers::start(table.state(), Time::ZERO);
+    // One call fires at most 32,768 timers.
     for count in [32_768, 7_232] {
         let commands = timers.fire(table.state(), Time::ZERO.plus(MAX_DURATION));
         assert!(matches!(&commands[..], [Command::Expire(owners)] if owners.len() == count));

@@ -19,9 +19,9 @@ const OWNERS: u64 = 7;
 
 #[test]
 fn table_matches_reference_model() {
-    let refusals = sim::seeds(60, |seed| Run::new(seed, 600).refusals);
+    let refusals = sim::seeds(60, |seed| Run::execute(seed, 600).refusals);
     let refusals: BTreeSet<_> = refusals.into_iter().flatten().collect();
-    // `Invalid` and `TableFull` are covered in `limits.rs`.
+    // The runs must reach 12 of the 14 refusals. `limits.rs` covers `Invalid` and `TableFull`.
     assert!(sim::is_replay() || refusals.len() == 12, "only these refusals occurred: {refusals:?}");
 }
 
@@ -30,7 +30,7 @@ fn state_machine_passes_conformance_suite() {
     sim::seeds(3, |seed| {
         paxosrsm::conformance::state_machine(
             LockStateMachine::default,
-            &Run::new(seed, 60).log,
+            &Run::execute(seed, 60).log,
             &[Query::View],
         );
     });
@@ -39,39 +39,41 @@ fn state_machine_passes_conformance_suite() {
 #[test]
 fn corrupt_snapshot_never_panics() {
     sim::seeds(6, |seed| {
-        let mut run = Run::new(seed, 100);
-        let snapshot = run.locks.snapshot().into_bytes();
+        let mut run = Run::execute(seed, 100);
+        let snapshot = run.machine.snapshot().into_bytes();
         let entries: Vec<_> = (0..30).map(|_| Entry::Client(run.random_command())).collect();
-        for at in 0..snapshot.len() {
+        for offset in 0..snapshot.len() {
             let mut corrupt = snapshot.clone();
-            corrupt[at] ^= run.pick(&[1, 2, 3]);
-            let Some(mut locks) = LockStateMachine::restore(&corrupt.into()) else { continue };
+            corrupt[offset] ^= run.pick(&[1, 2, 3]);
+            let Some(mut machine) = LockStateMachine::restore(&corrupt.into()) else { continue };
             for entry in &entries {
-                locks.apply(entry.clone());
+                machine.apply(entry.clone());
             }
-            locks.query(Query::View);
+            machine.query(Query::View);
         }
     });
 }
 
+/// One random run: the real state machine and timers, side by side with the model.
 struct Run {
     rng: Rng,
-    locks: LockStateMachine,
+    machine: LockStateMachine,
     timers: Timers,
     model: Model,
     log: Vec<Entry>,
     /// Commands that may arrive late or again.
     in_flight: Vec<Command>,
+    /// The source of sequence numbers and transaction numbers.
     counter: u64,
     refusals: BTreeSet<String>,
 }
 
 impl Run {
-    fn new(seed: u64, steps: usize) -> Self {
+    fn execute(seed: u64, steps: usize) -> Self {
         let policy = POLICIES[seed as usize % POLICIES.len()];
         let mut run = Self {
             rng: Rng::new(seed),
-            locks: LockStateMachine::default(),
+            machine: LockStateMachine::default(),
             timers: Timers::default(),
             model: Model::default(),
             log: vec![Entry::NewEpoch(policy)],
@@ -80,7 +82,7 @@ impl Run {
             refusals: BTreeSet::new(),
         };
         run.model.policy = policy;
-        run.locks.apply(Entry::NewEpoch(policy));
+        run.machine.apply(Entry::NewEpoch(policy));
         for _ in 0..steps {
             match run.rng.below(100) {
                 0..12 => run.advance(),
@@ -104,16 +106,16 @@ impl Run {
             self.in_flight.push(command.clone());
         }
         self.log.push(Entry::Client(command.clone()));
-        let actual = self.locks.apply(Entry::Client(command.clone())).applied.remove(0);
+        let actual = self.machine.apply(Entry::Client(command.clone())).applied.remove(0);
         let (reply, events) = self.model.apply(&actual);
         assert_eq!(actual.reply, reply, "{command:?}");
         assert_eq!(sorted(&actual.events), sorted(&events), "{command:?}");
-        self.timers.on_applied(self.locks.state(), self.model.now, &command, &reply, &events);
-        let later = events.into_iter().filter_map(|event| match event {
+        self.timers.on_applied(self.machine.state(), self.model.now, &command, &reply, &events);
+        let queued_refusals = events.into_iter().filter_map(|event| match event {
             LockEvent::Refused(_, refusal) => Some(Reply::Refused(refusal)),
             _ => None,
         });
-        for reply in later.chain([reply]) {
+        for reply in queued_refusals.chain([reply]) {
             if let Reply::Refused(refusal) = reply {
                 self.refusals.insert(crate::scripts::variant_name(&refusal));
             }
@@ -122,7 +124,7 @@ impl Run {
     }
 
     fn compare_state(&self) {
-        let (state, model) = (self.locks.state(), &self.model);
+        let (state, model) = (self.machine.state(), &self.model);
         let mut entries = 0;
         for name in NAMES.map(Name::from) {
             let (holders, queue) = (model.holders(&name), model.queue(&name));
@@ -144,7 +146,7 @@ impl Run {
                 state.held_by(owner).eq(modeled.held.values().cloned()),
                 "the locks of {owner}"
             );
-            let outcome = self.locks.query(Query::Outcome(modeled.request_id));
+            let outcome = self.machine.query(Query::Outcome(modeled.request_id));
             assert_eq!(outcome, ServiceReply::Outcome(modeled.reply.clone()));
             let edges = model.edges(owner);
             assert_eq!(state.edges_of(modeled.request_id), edges);
@@ -157,7 +159,7 @@ impl Run {
     fn advance(&mut self) {
         let elapsed = Duration::from_millis(self.pick(&[0, 1, 5, 20, 25, 60, 200]));
         self.model.now = self.model.now.plus(elapsed);
-        let fired = self.timers.fire(self.locks.state(), self.model.now);
+        let fired = self.timers.fire(self.machine.state(), self.model.now);
         let mut timeouts = fired.clone();
         timeouts.retain(|command| !matches!(command, Command::BreakDeadlocks(_)));
         if let Some(Command::Expire(owners)) = timeouts.first_mut() {
@@ -169,7 +171,7 @@ impl Run {
             "`Expire` must come first"
         );
         fired.into_iter().for_each(|command| self.apply(command));
-        assert!(self.timers.deadline().is_none_or(|at| at > self.model.now));
+        assert!(self.timers.deadline().is_none_or(|due| due > self.model.now));
 
         let owners = self.model.owners.iter();
         let searched = owners.filter(|(_, modeled)| {
@@ -211,7 +213,7 @@ impl Run {
 
     fn renew(&mut self) {
         let (owner, now) = (self.random_owner(), self.model.now);
-        let is_renewed = self.timers.renew(self.locks.state(), now, owner);
+        let is_renewed = self.timers.renew(self.machine.state(), now, owner);
         if let Ok(modeled) = self.model.live_owner(owner) {
             assert!(is_renewed);
             modeled.timer_start = now;
@@ -219,11 +221,11 @@ impl Run {
     }
 
     fn restart(&mut self) {
-        let restored = LockStateMachine::restore(&self.locks.snapshot().into_bytes().into())
+        let restored = LockStateMachine::restore(&self.machine.snapshot().into_bytes().into())
             .expect("a snapshot");
-        assert!(restored == self.locks, "the restored state differs");
-        self.locks = restored;
-        self.timers = Timers::start(self.locks.state(), self.model.now);
+        assert!(restored == self.machine, "the restored state differs");
+        self.machine = restored;
+        self.timers = Timers::start(self.machine.state(), self.model.now);
         for modeled in self.model.owners.values_mut() {
             (modeled.timer_start, modeled.requested_at) = (self.model.now, self.model.now);
         }
@@ -267,6 +269,7 @@ impl Run {
                 Command::Cancel { request_id, reason: CancelReason::Requested }
             }
             88..90 => {
+                // A cancellation that overtakes its request.
                 let overtaken = self.random_acquire(request_id);
                 self.in_flight.push(overtaken);
                 Command::Cancel { request_id, reason: CancelReason::Requested }

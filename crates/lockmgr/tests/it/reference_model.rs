@@ -25,6 +25,7 @@ pub(crate) struct ModelOwner {
     /// The start of the current lease or lock delay.
     pub(crate) timer_start: Time,
     pub(crate) held: BTreeMap<Name, Grant>,
+    /// The locks before the latest grant, which a cancellation restores.
     held_before: BTreeMap<Name, Grant>,
     pub(crate) request_id: RequestId,
     pub(crate) reply: Reply,
@@ -36,7 +37,7 @@ pub(crate) struct ModelOwner {
 
 impl ModelOwner {
     /// Returns the locks of the waiting request that are not yet held in a sufficient mode.
-    fn needs(&self) -> impl Iterator<Item = &LockSpec> {
+    fn missing_locks(&self) -> impl Iterator<Item = &LockSpec> {
         let lacks =
             |spec: &LockSpec| self.held.get(&spec.name).is_none_or(|grant| grant.mode < spec.mode);
         self.specs.iter().filter(move |spec| self.reply == Reply::Waiting && lacks(spec))
@@ -117,7 +118,7 @@ impl Model {
         Ok(Reply::Done)
     }
 
-    fn get(&mut self, owner: Owner) -> &mut ModelOwner {
+    fn owner_mut(&mut self, owner: Owner) -> &mut ModelOwner {
         self.owners.get_mut(&owner).expect("a known owner")
     }
 
@@ -159,9 +160,9 @@ impl Model {
         }
         self.cancel(request_id, &CancelReason::Requested);
         self.grant_all();
-        self.get(request_id.owner).request_id = request_id;
+        self.owner_mut(request_id.owner).request_id = request_id;
         let reply = execute(self).unwrap_or_else(Reply::Refused);
-        self.get(request_id.owner).reply = reply.clone();
+        self.owner_mut(request_id.owner).reply = reply.clone();
         // The request's own outcome is reported in its reply, not as an event.
         self.events
             .retain(|event| !matches!(event, LockEvent::Refused(id, _) if *id == request_id));
@@ -170,23 +171,23 @@ impl Model {
 
     fn acquire(&mut self, acquire: &Acquire) -> Result<Reply, Refusal> {
         let owner = acquire.request_id.owner;
-        if self.get(owner).phase == Phase::Shrinking {
+        if self.owner_mut(owner).phase == Phase::Shrinking {
             self.abort(owner, Refusal::Shrinking(owner));
         }
-        if self.get(owner).phase != Phase::Active {
+        if self.owner_mut(owner).phase != Phase::Active {
             return Err(Refusal::Shrinking(owner));
         }
         self.arrivals += 1;
         let (arrival, now) = (self.arrivals, self.now);
-        let state = self.get(owner);
+        let state = self.owner_mut(owner);
         (state.arrival, state.requested_at, state.wait_policy) =
             (arrival, now, acquire.wait_policy);
         (state.reply, state.specs) = (Reply::Waiting, acquire.specs.clone());
-        let (ahead, behind) = (self.edges(owner), self.forbidden_edges_to(owner));
+        let (outgoing, incoming) = (self.edges(owner), self.forbidden_edges_to(owner));
         if acquire.wait_policy == WaitPolicy::NoWait {
-            let others = ahead.iter().map(|edge| (edge.name.clone(), edge.blocker));
-            match others
-                .chain(behind.iter().map(|edge| (edge.name.clone(), edge.waiter.owner)))
+            let blockers = outgoing.iter().map(|edge| (edge.name.clone(), edge.blocker));
+            match blockers
+                .chain(incoming.iter().map(|edge| (edge.name.clone(), edge.waiter.owner)))
                 .next()
             {
                 Some((name, by)) if self.live_owner(by).is_err() => {
@@ -197,7 +198,11 @@ impl Model {
             }
         }
         // First handle the edges that cause the new request itself to be refused.
-        let edges = if self.policy == Policy::WaitDie { [ahead, behind] } else { [behind, ahead] };
+        let edges = if self.policy == Policy::WaitDie {
+            [outgoing, incoming]
+        } else {
+            [incoming, outgoing]
+        };
         for edge in edges.concat() {
             let (waiter, name) = (edge.waiter.owner, edge.name.clone());
             if self.is_allowed(&edge) || !self.edges(waiter).contains(&edge) {
@@ -211,11 +216,11 @@ impl Model {
         if self.is_grantable(owner) {
             self.grant(owner);
         }
-        Ok(self.get(owner).reply.clone())
+        Ok(self.owner_mut(owner).reply.clone())
     }
 
     fn release(&mut self, Release { request_id, name, token }: &Release) -> Result<Reply, Refusal> {
-        let state = self.get(request_id.owner);
+        let state = self.owner_mut(request_id.owner);
         let is_held =
             state.held.get(name).is_some_and(|grant| token.is_none() || grant.token == *token);
         if !is_held || state.phase == Phase::Prepared {
@@ -237,7 +242,7 @@ impl Model {
             && state.phase != Phase::Prepared
         {
             self.refuse(request_id.owner, Refusal::Cancelled);
-            let state = self.get(request_id.owner);
+            let state = self.owner_mut(request_id.owner);
             if request_id == state.request_id {
                 let Reply::Granted(_) = state.reply else { return };
                 state.held = state.held_before.clone();
@@ -250,9 +255,11 @@ impl Model {
         if self.live_owner(owner).is_ok() {
             self.refuse(owner, Refusal::UnknownOwner(owner));
             self.events.push(LockEvent::LocksLost(owner, Refusal::UnknownOwner(owner)));
-            self.get(owner).timer_start = self.now;
-            self.get(owner).phase = Phase::Expired;
-            if self.get(owner).held.is_empty() || self.get(owner).options.lock_delay.is_zero() {
+            self.owner_mut(owner).timer_start = self.now;
+            self.owner_mut(owner).phase = Phase::Expired;
+            if self.owner_mut(owner).held.is_empty()
+                || self.owner_mut(owner).options.lock_delay.is_zero()
+            {
                 self.owners.remove(&owner);
             }
         }
@@ -265,15 +272,15 @@ impl Model {
         }
         let (_, victim) =
             cycle.iter().map(|edge| self.priority(edge.blocker)).max().expect("an edge");
-        match self.get(victim).options.discipline {
+        match self.owner_mut(victim).options.discipline {
             Discipline::Unrestricted => self.refuse(victim, Refusal::Deadlock(cycle.to_vec())),
             Discipline::TwoPhase => self.abort(victim, Refusal::Deadlock(cycle.to_vec())),
         }
     }
 
     fn refuse(&mut self, owner: Owner, refusal: Refusal) {
-        if self.get(owner).reply == Reply::Waiting {
-            self.get(owner).reply = Reply::Refused(refusal.clone());
+        if self.owner_mut(owner).reply == Reply::Waiting {
+            self.owner_mut(owner).reply = Reply::Refused(refusal.clone());
             self.events.push(LockEvent::Refused(self.owners[&owner].request_id, refusal));
         }
     }
@@ -281,7 +288,7 @@ impl Model {
     fn abort(&mut self, owner: Owner, refusal: Refusal) {
         self.refuse(owner, refusal.clone());
         self.events.push(LockEvent::LocksLost(owner, refusal.clone()));
-        let state = self.get(owner);
+        let state = self.owner_mut(owner);
         state.held.clear();
         if matches!(state.reply, Reply::Granted(_)) {
             state.reply = Reply::Refused(refusal.clone());
@@ -298,8 +305,8 @@ impl Model {
     fn grant(&mut self, owner: Owner) -> Vec<Grant> {
         let state = self.owners.get_mut(&owner).expect("a known owner");
         state.held_before = state.held.clone();
-        let needs: Vec<_> = state.needs().cloned().collect();
-        for LockSpec { name, mode } in needs {
+        let missing_locks: Vec<_> = state.missing_locks().cloned().collect();
+        for LockSpec { name, mode } in missing_locks {
             self.tokens += 1;
             state.held.insert(name.clone(), Grant { name, mode, token: Some(Token(self.tokens)) });
         }
@@ -345,9 +352,13 @@ impl Model {
         let mut queue = Vec::new();
         for (owner, state) in &self.owners {
             queue.extend(
-                state.needs().filter(|spec| spec.name == *name).map(|spec| (*owner, spec.mode)),
+                state
+                    .missing_locks()
+                    .filter(|spec| spec.name == *name)
+                    .map(|spec| (*owner, spec.mode)),
             );
         }
+        // Upgrades go first. The rest is ordered by age or by arrival, depending on the policy.
         queue.sort_by_key(|(owner, _)| {
             let (state, by_age) = (&self.owners[owner], self.policy != Policy::Detect);
             (!state.held.contains_key(name), by_age.then(|| self.priority(*owner)), state.arrival)
@@ -358,9 +369,9 @@ impl Model {
     /// Returns the outgoing waits-for edges of `owner`.
     pub(crate) fn edges(&self, owner: Owner) -> Vec<WaitEdge> {
         let (mut edges, waiter) = (Vec::new(), self.owners[&owner].request_id);
-        for LockSpec { name, mode } in self.owners[&owner].needs() {
+        for LockSpec { name, mode } in self.owners[&owner].missing_locks() {
             let holders = self.holders(name).into_iter().map(|holder| (holder, true));
-            let ahead = self.queue(name).into_iter().take_while(|(other, _)| *other != owner);
+            let ahead = self.queue(name).into_iter().take_while(|(queued, _)| *queued != owner);
             for ((blocker, blocker_mode), is_holder) in
                 holders.chain(ahead.map(|queued| (queued, false)))
             {
@@ -382,7 +393,7 @@ impl Model {
 
     fn forbidden_edges_to(&self, owner: Owner) -> Vec<WaitEdge> {
         let mut edges = Vec::new();
-        for LockSpec { name, .. } in self.owners[&owner].needs() {
+        for LockSpec { name, .. } in self.owners[&owner].missing_locks() {
             let all = self.queue(name).into_iter().flat_map(|(waiter, _)| self.edges(waiter));
             edges.extend(all.filter(|edge| edge.name == *name && edge.blocker == owner));
         }

@@ -1,4 +1,7 @@
-//! Golden scripts of the lock table.
+//! Runs the golden scripts in `tests/scripts`: commands for a lock table with their expected
+//! output.
+//!
+//! Owner `2` is a session, `2.1` is transaction 1 of client 2, and `2#6` is request 6 of owner 2.
 
 use std::{error::Error, time::Duration};
 
@@ -11,14 +14,15 @@ use protocol::Time;
 
 #[test]
 fn golden_scripts_match() {
-    let new = || Script { table: Table::with_tokens(Policy::Detect), now: Time::ZERO, requests: 0 };
+    let new = || Script { table: Table::with_tokens(Policy::Detect), now: Time::ZERO, last_seq: 0 };
     sim::run_scripts("tests/scripts", new);
 }
 
 struct Script {
     table: Table,
     now: Time,
-    requests: u64,
+    /// The sequence number for lines without `seq=`. One counter serves all owners.
+    last_seq: u64,
 }
 
 impl Script {
@@ -32,11 +36,11 @@ impl Script {
             return Ok(Command::Open(OwnerOptions { lock_delay, ..OwnerOptions::session(lease) }));
         }
         let (seq, wait, token) = (number("seq")?, number("wait")?, number("token")?);
-        self.requests += u64::from(matches!(&*line.name, "acquire" | "release") && seq.is_none());
+        self.last_seq += u64::from(matches!(&*line.name, "acquire" | "release") && seq.is_none());
         let owner = args.next_pos().ok_or("missing owner")?;
-        let (client, attempt) = owner.split_once('.').unwrap_or((owner, "0"));
-        let owner = Owner { client: client.parse()?, number: attempt.parse()? };
-        let request_id = RequestId { owner, seq: SeqNum(seq.unwrap_or(self.requests)) };
+        let (client, transaction) = owner.split_once('.').unwrap_or((owner, "0"));
+        let owner = Owner { client: client.parse()?, number: transaction.parse()? };
+        let request_id = RequestId { owner, seq: SeqNum(seq.unwrap_or(self.last_seq)) };
         let command = match &*line.name {
             "register" => {
                 let start_ts =
@@ -83,14 +87,14 @@ impl Runner for Script {
             }
         }
         lines.extend(events.into_iter().map(|event| match event {
-            LockEvent::Granted(to, grants) => {
-                format!("to {to}: {}", describe(Reply::Granted(grants)))
+            LockEvent::Granted(recipient, grants) => {
+                format!("to {recipient}: {}", describe(Reply::Granted(grants)))
             }
-            LockEvent::Refused(to, reason) => {
-                format!("to {to}: {}", describe(Reply::Refused(reason)))
+            LockEvent::Refused(recipient, refusal) => {
+                format!("to {recipient}: {}", describe(Reply::Refused(refusal)))
             }
-            LockEvent::LocksLost(to, reason) => {
-                format!("to {to}: lost all locks: {}: {reason}", variant_name(&reason))
+            LockEvent::LocksLost(recipient, refusal) => {
+                format!("to {recipient}: lost all locks: {}: {refusal}", variant_name(&refusal))
             }
         }));
         Ok(lines.join("\n"))

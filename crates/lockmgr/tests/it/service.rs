@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::commands::{acquire, exclusive};
 
+const CLUSTER_ID: u64 = 1;
 const SECOND: Duration = Duration::from_secs(1);
 const LEASE: Duration = Duration::from_secs(9);
 const WAIT: Duration = Duration::from_secs(60);
@@ -47,12 +48,13 @@ impl TestCluster {
         for me in NODES {
             let network = Arc::new(faults.wrap(Arc::clone(&network), &me.to_string()));
             let (engine, seed) = (MultiPaxos::new(me, NODES.to_vec()), me.0.into());
-            let peers = NetworkConfig { network, cluster: 1, me, addrs: addrs.clone(), seed };
+            let network_config =
+                NetworkConfig { network, cluster: CLUSTER_ID, me, addrs: addrs.clone(), seed };
             let node = lockmgr::server::open(
                 engine,
                 Config::new(me),
                 Storage::in_memory(seed),
-                peers,
+                network_config,
                 policy,
             );
             nodes.push(node.await.expect("the replica starts"));
@@ -62,7 +64,7 @@ impl TestCluster {
 
     fn connect(&self, label: &str) -> Connections {
         let network = Arc::new(self.faults.wrap(Arc::clone(&self.network), label));
-        Connections::new(network, 1, self.addrs.clone(), 0)
+        Connections::new(network, CLUSTER_ID, self.addrs.clone(), 0)
     }
 
     async fn session(&self, label: &str, options: OwnerOptions) -> Session {
@@ -108,7 +110,7 @@ impl TestCluster {
 async fn waiting_logs_nothing_and_release_wakes_waiter() {
     let cluster = TestCluster::start(Policy::Detect).await;
     let (a, b) = (cluster.holder("a").await, cluster.holder("b").await);
-    let (granted, released) = tokio::join!(b.acquire(exclusive("a"), WAIT), async {
+    let (granted, released_at) = tokio::join!(b.acquire(exclusive("a"), WAIT), async {
         sleep(SECOND / 5).await;
         let applied = cluster.leader().await.applied;
         sleep(3 * LEASE).await;
@@ -116,7 +118,7 @@ async fn waiting_logs_nothing_and_release_wakes_waiter() {
         a.release("a".into(), Some(Token(1))).await.expect("the lock is held");
         Instant::now()
     });
-    assert!(released.elapsed() < SECOND / 100);
+    assert!(released_at.elapsed() < SECOND / 100);
     assert_eq!(granted.expect("a grant")[0].token, Some(Token(3)));
     assert_eq!((a.token(&"a".into()), b.token(&"a".into())), (None, Some(Token(3))));
     assert_eq!(a.acquire(exclusive("a"), SECOND).await, Err(Refusal::TimedOut.into()));
@@ -165,10 +167,8 @@ async fn unreachable_holder_loses_its_lock_after_lease_and_lock_delay() {
     let started = Instant::now();
     a.try_acquire(exclusive("a")).await.expect("a free lock");
     cluster.faults.isolate("a");
-    assert_eq!(
-        (a.wait_for_loss().await, started.elapsed() <= LEASE),
-        (LockLoss::Unconfirmed, true)
-    );
+    assert_eq!(a.wait_for_loss().await, LockLoss::Unconfirmed);
+    assert!(started.elapsed() <= LEASE);
     b.acquire(exclusive("a"), WAIT).await.expect("a grant");
     assert_eq!(started.elapsed().as_secs(), LEASE.as_secs() + 5);
     cluster.faults.clear();
@@ -360,25 +360,29 @@ fn mutual_exclusion_holds_under_partitions() {
     assert!(sim::is_replay() || expiries.iter().sum::<u64>() > 0, "no holder expired");
 }
 
-/// Returns how many holders lost the lock.
+/// Runs three competing clients under random partitions. Returns how many holders lost the lock.
 async fn compete(seed: u64) -> u64 {
     let (cluster, name) = (TestCluster::start(Policy::Detect).await, Name::from("k"));
     let (end, clients) = (Instant::now() + 40 * SECOND, ["a", "b", "c"]);
-    let (latest, expiries) = (Cell::new(None), Cell::new(0));
+    let (latest_token, expiries) = (Cell::new(None), Cell::new(0));
     let sessions = RefCell::new(Vec::<std::sync::Weak<Session>>::new());
     let client = async |label| {
         while Instant::now() < end {
             let session = Arc::new(cluster.session(label, OwnerOptions::session(2 * SECOND)).await);
             sessions.borrow_mut().push(Arc::downgrade(&session));
             while Instant::now() < end && session.acquire(exclusive("k"), WAIT).await.is_ok() {
+                // Hold the lock for 1.4 s. At most one session may believe that it is the holder,
+                // and tokens must never decrease.
                 for _ in 0..70 {
                     let all = sessions.take();
-                    let trusted: Vec<_> =
+                    let valid_tokens: Vec<_> =
                         all.iter().filter_map(|weak| weak.upgrade()?.token(&name)).collect();
                     sessions.replace(all);
-                    assert!(trusted.len() <= 1, "{trusted:?}");
+                    assert!(valid_tokens.len() <= 1, "{valid_tokens:?}");
                     assert!(
-                        trusted.iter().all(|token| latest.replace(Some(*token)) <= Some(*token))
+                        valid_tokens
+                            .iter()
+                            .all(|token| latest_token.replace(Some(*token)) <= Some(*token))
                     );
                     sleep(SECOND / 50).await;
                 }
@@ -407,6 +411,6 @@ async fn compete(seed: u64) -> u64 {
         }
     };
     tokio::join!(join_all(clients.map(&client)), faults);
-    assert!(latest.get() >= Some(Token(5)), "too little progress: {latest:?}");
+    assert!(latest_token.get() >= Some(Token(5)), "too little progress: {latest_token:?}");
     expiries.get()
 }

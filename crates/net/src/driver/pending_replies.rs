@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tokio::sync::oneshot;
 
-/// The minimum number of channels before closed ones are removed by a sweep.
+/// The minimum number of channels before a sweep, which removes those whose caller has given up.
 pub(crate) const MIN_SWEEP: usize = 1024;
 
 /// Reply channels by request id. Ids are never reused, so a late reply cannot reach the wrong
@@ -12,7 +12,8 @@ pub(crate) const MIN_SWEEP: usize = 1024;
 pub(crate) struct PendingReplies<R> {
     pub(crate) waiting: BTreeMap<u64, oneshot::Sender<R>>,
     last_request_id: u64,
-    /// Twice the size after the last sweep, so that sweeping takes amortized constant time.
+    /// The number of channels that triggers the next sweep. Twice the number left by the last one,
+    /// so that sweeping takes amortized constant time.
     sweep_at: usize,
 }
 
@@ -21,6 +22,7 @@ impl<R> PendingReplies<R> {
         Self { waiting: BTreeMap::new(), last_request_id: 0, sweep_at: MIN_SWEEP }
     }
 
+    /// Returns a new request id. `reply_tx` is `None` if the caller does not wait for the reply.
     pub(crate) fn insert(&mut self, reply_tx: Option<oneshot::Sender<R>>) -> u64 {
         if self.waiting.len() >= self.sweep_at {
             self.waiting.retain(|_, reply_tx| !reply_tx.is_closed());

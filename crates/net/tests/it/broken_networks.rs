@@ -171,6 +171,7 @@ impl AsyncWrite for BrokenStream {
 /// Uses a paused clock, so that the suite's timeouts take no real time.
 #[tokio::test(start_paused = true)]
 async fn conformance_suite_detects_each_defect() {
+    // Each defect, with a part of the panic message of the check that must detect it.
     let defects = [
         (Defect::BindsAddressTwice, "must be in use"),
         (Defect::ReportsPortZero, "left != right"),

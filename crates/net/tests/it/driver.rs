@@ -84,6 +84,7 @@ async fn timer_fires_only_for_current_deadline() {
 async fn disk_stall_and_recovery_are_reported() {
     let node = single_node().await;
     node.handle.send(Request::Save(1)).await;
+    // `DISK_STALL_TIMEOUT` is 500 ms.
     tokio::time::sleep(Duration::from_millis(499)).await;
     assert_eq!(node.outputs(), ["started"]);
     tokio::time::sleep(Duration::from_millis(3)).await;
@@ -116,6 +117,7 @@ fn sweep_frees_only_abandoned_reply_channels() {
     for n in 0..10 * MIN_SWEEP {
         let (reply_tx, reply) = oneshot::channel();
         request_ids.push(pending.insert(Some(reply_tx)));
+        // Only every fifth caller keeps waiting.
         waiting.extend((n % 5 == 0).then_some((n, reply)));
         assert!(pending.waiting.len() <= MIN_SWEEP.max(2 * waiting.len()), "after {n}");
     }
@@ -129,14 +131,15 @@ fn sweep_frees_only_abandoned_reply_channels() {
 #[tokio::test(start_paused = true)]
 async fn busy_disk_stays_stalled_while_syncs_are_slow() {
     let node = single_node().await;
-    for (sync_ms, outputs) in [(200, 1), (700, 2), (200, 3)] {
+    // Syncs are first faster than the 500 ms stall timeout, then slower, then faster again.
+    for (sync_ms, output_count) in [(200, 1), (700, 2), (200, 3)] {
         for _ in 0..5 {
             // The next record is always appended before the sync of the last one is reported.
             node.handle.send(Request::Save(1)).await;
             node.log.sync();
             tokio::time::sleep(Duration::from_millis(sync_ms)).await;
         }
-        assert_eq!(node.outputs(), ["started", "stalled", "healthy"][..outputs]);
+        assert_eq!(node.outputs(), ["started", "stalled", "healthy"][..output_count]);
     }
 }
 

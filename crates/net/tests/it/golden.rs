@@ -29,7 +29,7 @@ async fn handshakes_and_frames_match_golden_bytes() {
     }
     golden.section("Handshake replies: the server's node id or a refusal");
     golden.add("accepted", &accepted);
-    let (name, all) = sim::variants!(ConnectionRefusal:
+    let (name_of, all_names) = sim::variants!(ConnectionRefusal:
         "wrong cluster" => ConnectionRefusal::WrongCluster { .. },
         "wrong version" => ConnectionRefusal::WrongVersion { .. },
         "unknown service" => ConnectionRefusal::UnknownService,
@@ -43,13 +43,13 @@ async fn handshakes_and_frames_match_golden_bytes() {
         ConnectionRefusal::TooManyConnections,
         ConnectionRefusal::NotAMember,
     ];
-    assert_eq!(refusals.iter().map(name).collect::<Vec<_>>(), all);
+    assert_eq!(refusals.iter().map(name_of).collect::<Vec<_>>(), all_names);
     for refusal in refusals {
         let bytes = encode_reply(Err(refusal.clone())).await;
         let hello = Hello { cluster: 1, node: None, service: "kv".to_owned() };
         let received = client_handshake(&mut tokio::io::join(&bytes[..], Vec::new()), &hello).await;
         assert!(matches!(received, Err(HandshakeError::Refused(reason)) if reason == refusal));
-        golden.add(name(&refusal), &bytes);
+        golden.add(name_of(&refusal), &bytes);
     }
     golden.section("Frames. A request has length, variant, time left, trace, id, message");
     let mut bytes = bytes::BytesMut::new();

@@ -6,7 +6,7 @@ use net::{
     Addr, CallError, Connection, ConnectionLimits, ConnectionRefusal, Hello, MemoryNetwork,
     Network, PeerStatus, Server,
     handshake::{self, HandshakeError},
-    limits::HANDSHAKE_TIMEOUT,
+    limits::{HANDSHAKE_TIMEOUT, MAX_SERVICE_NAME},
 };
 use protocol::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -86,6 +86,7 @@ async fn refusals_carry_reason_and_are_counted() {
 async fn server_reports_its_version_on_mismatch() {
     let network = MemoryNetwork::new();
     let server = start_server(&network).await;
+    // Magic, version 9, length 3, payload.
     let mut stream = send_raw(&network, &server, b"SYNODnet\x00\x09\x00\x03abc").await;
     let mut header = [0; 12];
     stream.read_exact(&mut header).await.unwrap();
@@ -99,6 +100,7 @@ async fn client_reports_server_version_on_mismatch() {
     let mut listener = network.listen(&Addr::any()).await.unwrap();
     let mut stream = network.connect(&listener.addr()).await.unwrap();
     let mut accepted = listener.accept().await.unwrap();
+    // Magic, version 9, length 1, payload.
     accepted.write_all(b"SYNODnet\x00\x09\x00\x01?").await.unwrap();
     let refusal =
         expect_refusal(handshake::client_handshake(&mut stream, &echo_service::hello()).await);
@@ -135,15 +137,19 @@ async fn invalid_handshake_gets_no_reply() {
     assert!(received.is_empty());
     server.wait_for_count("bad_magic", 1).await;
 
+    // A length above the limit, and a payload that cannot be decoded.
     for bad in [&b"SYNODnet\x00\x02\x10\x01"[..], b"SYNODnet\x00\x02\x00\x02\xff\xff"] {
         let mut stream = send_raw(&network, &server, bad).await;
         stream.read_to_end(&mut received).await.unwrap();
         assert!(received.is_empty());
     }
     server.wait_for_count("bad_hello", 2).await;
-    let long = Hello { service: "x".repeat(65), ..echo_service::hello() };
-    assert!(matches!(try_handshake(&network, &server, &long).await, Err(HandshakeError::Io(_))));
-    let longest = Hello { service: "x".repeat(64), ..echo_service::hello() };
+    let too_long = Hello { service: "x".repeat(MAX_SERVICE_NAME + 1), ..echo_service::hello() };
+    assert!(matches!(
+        try_handshake(&network, &server, &too_long).await,
+        Err(HandshakeError::Io(_))
+    ));
+    let longest = Hello { service: "x".repeat(MAX_SERVICE_NAME), ..echo_service::hello() };
     assert_eq!(
         expect_refusal(try_handshake(&network, &server, &longest).await),
         ConnectionRefusal::UnknownService
@@ -178,11 +184,10 @@ async fn refusal_appears_in_call_error_and_peer_status() {
         refused,
         Err(CallError::NotConnected(Some(ConnectionRefusal::WrongCluster { expected: CLUSTER })))
     ));
-    let PeerStatus::Down { failures: 1, last_error: Some(reason) } = &peers.status()[&SERVER]
-    else {
+    let PeerStatus::Down { failures: 1, last_error: Some(error) } = &peers.status()[&SERVER] else {
         panic!("{:?}", peers.status());
     };
-    assert!(reason.contains("cluster 42"), "{reason}");
+    assert!(error.contains("cluster 42"), "{error}");
 }
 
 #[tokio::test]

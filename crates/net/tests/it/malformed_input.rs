@@ -38,16 +38,15 @@ impl Fixture {
         stream
     }
 
-    /// Sends `bytes` on a new connection, and asserts that the server increments the counter
-    /// `reason`.
-    async fn assert_rejected(&self, bytes: &[u8], reason: &str) {
-        let before = self.server.count(reason);
+    /// Sends `bytes` on a new connection, and asserts that the server increments `counter`.
+    async fn assert_rejected(&self, bytes: &[u8], counter: &str) {
+        let before = self.server.count(counter);
         let mut stream = self.connect().await;
         // The server may close the connection before it has read everything.
         let _ = stream.write_all(bytes).await;
         let _ = stream.shutdown().await;
         let _ = stream.read_to_end(&mut Vec::new()).await;
-        self.server.wait_for_count(reason, before + 1).await;
+        self.server.wait_for_count(counter, before + 1).await;
         echo_service::echo(&self.healthy_client, "still here").await;
     }
 }
@@ -78,21 +77,23 @@ async fn garbage_is_malformed() {
     let fixture = Fixture::new(ConnectionLimits::CLIENT).await;
     fixture.assert_rejected(&framed(b""), "malformed").await;
     fixture.assert_rejected(&framed(&[0xff; 100]), "malformed").await;
-    // A deadline whose nanoseconds overflow its seconds.
+    // A deadline whose nanoseconds overflow its seconds. The fields of a request are variant,
+    // seconds, nanoseconds, trace context, id and message.
     let overflow = (0u8, u64::MAX, u32::MAX, tarpc::trace::Context::default(), 1u64, 1u8);
     fixture
         .assert_rejected(&framed(&protocol::codec::encode(&overflow, 1024).unwrap()), "malformed")
         .await;
+    // A valid request with one extra byte, which the length prefix includes.
     let mut trailing = request(Request::WhoAmI);
     trailing[3] += 1;
     trailing.push(0);
     fixture.assert_rejected(&trailing, "malformed").await;
     // Corrupt each byte of a valid request in turn. The other client must be unaffected.
     let valid = request(Request::Echo("text".into()));
-    for at in 4..valid.len() {
+    for offset in 4..valid.len() {
         for byte in [0x00, 0x7f, 0xfb, 0xfc, 0xfd, 0xff] {
             let mut bytes = valid.clone();
-            bytes[at] = byte;
+            bytes[offset] = byte;
             let mut stream = fixture.connect().await;
             stream.write_all(&bytes).await.unwrap();
             stream.shutdown().await.unwrap();
@@ -125,9 +126,8 @@ async fn length_prefix_above_limit_is_rejected() {
 async fn forged_length_inside_message_is_rejected() {
     let fixture = Fixture::new(ConnectionLimits::CLIENT).await;
     let mut forged = request(Request::Echo("text".into()));
-    let last = forged.len();
-    // Replace the length of the byte string with the varint 2^63.
-    forged.truncate(last - 5);
+    // Replace the byte string and its one-byte length with a length of 2^63, as a varint.
+    forged.truncate(forged.len() - 1 - "text".len());
     forged.extend_from_slice(&[0xfd, 0, 0, 0, 0, 0, 0, 0, 0x80]);
     let forged = framed(&forged[4..]);
     fixture.assert_rejected(&forged, "malformed").await;
@@ -198,7 +198,8 @@ async fn idle_time_does_not_count_toward_frame_timeout() {
 async fn oversized_reply_fails_only_its_call() {
     let limits = ConnectionLimits { max_frame: 1000, ..ConnectionLimits::CLIENT };
     let fixture = Fixture::new(limits).await;
-    // Response: id, Ok, variant, length: one byte each, three for a length over 250.
+    // The reply has 6 bytes of overhead: one each for id, `Ok` and variant, and three for the
+    // length.
     for (count, fits) in [(993, true), (994, true), (995, false)] {
         let result = echo_service::call(&fixture.healthy_client, Request::Zeros(count)).await;
         match result {

@@ -41,12 +41,12 @@ async fn calls_fail_fast_while_reconnects_back_off() {
         assert!(sent_at.elapsed() <= Duration::from_millis(1), "{:?}", sent_at.elapsed());
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let PeerStatus::Down { failures, last_error: Some(reason) } = &peers.status()[&SERVER] else {
+    let PeerStatus::Down { failures, last_error: Some(error) } = &peers.status()[&SERVER] else {
         panic!("{:?}", peers.status());
     };
     // The backoff is 20, 40, ... 640 ms, then 1 s. Jitter shortens each by up to half.
     assert!((12..=30).contains(failures), "{failures}");
-    assert!(reason.contains("no listener"), "{reason}");
+    assert!(error.contains("no listener"), "{error}");
 
     let _server = echo_service::serve_at(&*network, &addr).await;
     let restarted_at = Instant::now();
@@ -78,6 +78,7 @@ async fn short_lived_connections_cause_backoff() {
         assert!(echo_service::call(&peers, Request::WhoAmI).await.is_err());
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
+    // Four backoffs, each shortened by at most half by jitter.
     assert!(start.elapsed() >= Duration::from_millis(10 + 20 + 40 + 80), "{:?}", start.elapsed());
 }
 
@@ -94,7 +95,7 @@ async fn partition_causes_timeouts_then_fast_failures_until_healed() {
         ));
     }
     assert!(matches!(peers.status()[&SERVER], PeerStatus::Down { .. }));
-    // Reconnecting fails. Calls wait for the first attempt, but not for later ones.
+    // The peer is now down, so calls fail immediately, even while a reconnect hangs.
     assert!(matches!(
         echo_service::call(&peers, Request::WhoAmI).await,
         Err(CallError::NotConnected(_))

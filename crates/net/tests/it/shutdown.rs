@@ -103,6 +103,7 @@ fn shutdown_closes_all_server_sockets() {
         let _silent = TcpNetwork.connect(&server.addr).await.unwrap();
         let mut established = TcpNetwork.connect(&server.addr).await.unwrap();
         net::handshake::client_handshake(&mut established, &echo_service::hello()).await.unwrap();
+        // The listener and both ends of two connections.
         assert_eq!(descriptors(), before + 5);
         server.shutdown().await.unwrap();
         assert_eq!(descriptors(), before + 2, "only the clients' sockets remain");

@@ -88,7 +88,7 @@ impl Core for Register {
                 if self.alarm.is_none() && self.batch.is_empty() {
                     fx.output_immediately(Label("started"));
                 }
-                if self.alarm.is_some_and(|at| at <= now) {
+                if self.alarm.is_some_and(|due| due <= now) {
                     self.alarm = None;
                     fx.output_immediately(Label("alarm"));
                 }
@@ -108,6 +108,7 @@ impl Core for Register {
     }
 }
 
+/// An output that does not wait for the log.
 pub struct Label(&'static str);
 
 impl protocol::Immediate for Label {
@@ -144,9 +145,9 @@ impl ManualLog {
         self.change(|state| state.has_failed = true);
     }
 
-    fn change(&self, change: impl FnOnce(&mut LogState)) {
+    fn change(&self, mutate: impl FnOnce(&mut LogState)) {
         let mut state = self.0.lock().unwrap();
-        change(&mut state);
+        mutate(&mut state);
         if let Some(waker) = state.waker.take() {
             waker.wake();
         }
