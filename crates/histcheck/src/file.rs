@@ -1,4 +1,5 @@
-//! The history file format: JSON Lines, with an optional header and one operation or mark per line.
+//! The history file format: JSON Lines. After an optional header, each line holds a client
+//! operation or a [`Mark`], a cluster event such as a crash.
 
 use std::io::{BufRead, Read, Write};
 

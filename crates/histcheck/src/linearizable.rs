@@ -15,8 +15,8 @@ use crate::{
     search::{Budget, SearchResult, search},
 };
 
-/// Search budget per key in the first round, so that a hard key cannot use up the time before an
-/// illegal one is tried.
+/// Search budget per key in the first of two rounds. Keys that exceed it wait for the unlimited
+/// second round, so a hard key cannot use up the time before an illegal one is tried.
 const FIRST_ROUND_CHOICES: u64 = 200_000;
 
 /// Maximum number of operations printed for a violation. The latest ones are kept.
@@ -145,7 +145,9 @@ pub fn check(history: &[Operation], timeout: Duration) -> Report {
     let verdict = match (out_of_time.len(), out_of_memory) {
         (0, 0) => Verdict::Ok,
         (0, keys) => Verdict::Unknown(LimitExceeded::Memory { keys }),
-        (keys, others) => Verdict::Unknown(LimitExceeded::Deadline { keys: keys + others }),
+        (timed_out, _) => {
+            Verdict::Unknown(LimitExceeded::Deadline { keys: timed_out + out_of_memory })
+        }
     };
     Report { verdict, counts }
 }
@@ -197,25 +199,27 @@ fn count_checked_reads(entries: &[Entry<'_>], counts: &mut Counts) {
     if !problem.ops.iter().any(|op| is_write(op.effect)) {
         return;
     }
-    // The latest return time so far with its client, and the latest among all other clients.
+    // First pass: find the operations that start before another client's earlier one has returned.
+    // `latest` is the latest return time so far, with its client. `latest_other` is the latest
+    // among all other clients.
     let mut latest: Option<(u64, u64)> = None;
     let mut latest_other = 0u64;
     let mut overlaps = vec![false; problem.ops.len()];
     for (index, op) in problem.ops.iter().enumerate() {
         let client = entries[op.entry_index].operation.client;
         let end_of_others = match latest {
-            Some((end, owner)) if owner != client => end,
+            Some((end, latest_client)) if latest_client != client => end,
             _ => latest_other,
         };
         overlaps[index] = op.call_time < end_of_others;
         match latest {
-            Some((end, owner)) if end >= op.return_time => {
-                if owner != client {
+            Some((end, latest_client)) if end >= op.return_time => {
+                if latest_client != client {
                     latest_other = latest_other.max(op.return_time);
                 }
             }
-            Some((end, owner)) => {
-                if owner != client {
+            Some((end, latest_client)) => {
+                if latest_client != client {
                     latest_other = latest_other.max(end);
                 }
                 latest = Some((op.return_time, client));
@@ -223,6 +227,7 @@ fn count_checked_reads(entries: &[Entry<'_>], counts: &mut Counts) {
             None => latest = Some((op.return_time, client)),
         }
     }
+    // Second pass: a read is also contended if another client's operation starts during it.
     for (index, op) in problem.ops.iter().enumerate() {
         let is_read = op.expected_state().is_some() || matches!(op.effect, Effect::FailedSwap(_));
         if !(op.is_required && is_read) {
@@ -250,8 +255,9 @@ const SHRINK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Shrinks the non-linearizable history of `key`, sorted by call time, to a small counterexample.
 ///
 /// Every prefix of a linearizable history is linearizable, so bisection finds the first result that
-/// makes the history illegal. Then ever smaller chunks of operations are treated as having an
-/// unknown outcome. If the history stays illegal, the chunk is left out of the counterexample.
+/// makes the history illegal. Then ever smaller chunks of operations are marked *untrusted*, which
+/// treats their outcome as unknown. If the history stays illegal, the chunk is left out of the
+/// counterexample.
 fn shrink_violation(key: &[u8], entries: &[Entry<'_>], deadline: Instant) -> Violation {
     let deadline = deadline.min(Instant::now() + SHRINK_TIMEOUT);
     let mut current = shortest_illegal_prefix(entries, deadline);
@@ -313,8 +319,8 @@ fn shortest_illegal_prefix<'a>(entries: &[Entry<'a>], deadline: Instant) -> Vec<
 }
 
 fn is_proven_illegal(entries: &[Entry<'_>], deadline: Instant, max_choices: u64) -> bool {
-    let limit = Budget { deadline, max_choices };
-    search(&Problem::new(entries), limit) == SearchResult::NotLinearizable
+    let budget = Budget { deadline, max_choices };
+    search(&Problem::new(entries), budget) == SearchResult::NotLinearizable
 }
 
 /// Returns the index of the trusted entry that returned last.

@@ -1,8 +1,9 @@
-//! A radix tree of all values observed for one key.
+//! A radix tree of one key's *observed* values: those that a get returned or a compare-and-swap
+//! expected.
 //!
-//! The search only needs to know whether the current value can still become an observed one, so it
-//! represents a value as a position in this tree. An append descends, a put restarts at the root,
-//! and a value outside the tree is unobserved. Positions are exact; no hashing is involved.
+//! The linearization search only needs to know whether the current value can still become an
+//! observed one, so it represents a value as a position in this tree. An append descends, a put
+//! restarts at the root, and a value outside the tree is unobserved.
 
 /// A prefix of an observed value: `depth` bytes long, and ending on the edge into `node`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -37,7 +37,7 @@ pub(crate) enum Effect<'a> {
     Append(&'a [u8]),
     /// Requires `expect` and replaces it with `to`.
     Swap { expect: KeyState, to: KeyState },
-    /// Requires any state other than this one.
+    /// A compare-and-swap that did not swap. Requires any state other than this one.
     FailedSwap(KeyState),
     /// A compare-and-swap of unknown outcome. Acts as `Swap` if it takes effect.
     MaybeSwap { expect: KeyState, to: KeyState },
@@ -125,9 +125,8 @@ impl<'a> Problem<'a> {
         }
         let has_appends = ops.iter().any(|op| matches!(op.effect, Effect::Append(_)));
         let has_failed_swap = ops.iter().any(|op| matches!(op.effect, Effect::FailedSwap(_)));
-        let (written, observed_values, maybe_observed) = collect_values(&ops, entries);
         let (write_order, is_contradictory) =
-            match infer_write_order(&tree, written, observed_values, maybe_observed) {
+            match infer_write_order(&tree, collect_values(&ops, entries)) {
                 Inference::WriteOrder(write_order) => (Some(write_order), false),
                 Inference::Ambiguous => (None, false),
                 Inference::Contradictory => (None, true),
@@ -160,7 +159,7 @@ impl<'a> Problem<'a> {
             Effect::Swap { expect, to } | Effect::MaybeSwap { expect, to } => {
                 (state == expect).then_some(to)?
             }
-            Effect::FailedSwap(from) => (state != from).then_some(state)?,
+            Effect::FailedSwap(expect) => (state != expect).then_some(state)?,
         })
     }
 
@@ -269,12 +268,18 @@ fn to_op<'a>(tree: &PrefixTree<'a>, entry_index: usize, entry: &Entry<'a>) -> Op
     })
 }
 
-/// Written values, values that the key certainly had, and values that it may have had.
-type Values<'a> = (Vec<WrittenValue<'a>>, Vec<&'a [u8]>, Vec<&'a [u8]>);
+/// The values that occur in one key's operations.
+#[derive(Default)]
+struct Values<'a> {
+    written: Vec<WrittenValue<'a>>,
+    /// Values that the key certainly had.
+    observed: Vec<&'a [u8]>,
+    /// Values expected by a compare-and-swap that did not swap or has an unknown outcome.
+    maybe_observed: Vec<&'a [u8]>,
+}
 
 fn collect_values<'a>(ops: &[Op<'a>], entries: &[Entry<'a>]) -> Values<'a> {
-    let (mut written, mut observed_values, mut maybe_observed) =
-        (Vec::new(), Vec::new(), Vec::new());
+    let mut values = Values::default();
     for (index, op) in (0..).zip(ops) {
         let write = match &entries[op.entry_index].operation.action {
             Action::Put { value, .. } | Action::Cas { value, .. } => Some((value, false)),
@@ -282,18 +287,17 @@ fn collect_values<'a>(ops: &[Op<'a>], entries: &[Entry<'a>]) -> Values<'a> {
             _ => None,
         };
         if let Some((bytes, is_append)) = write.filter(|_| is_write(op.effect)) {
-            written.push(WrittenValue { bytes, op: index, is_append });
+            values.written.push(WrittenValue { bytes, op: index, is_append });
         }
         if let Some(bytes) = observed_value(&entries[op.entry_index]) {
-            let target = if op.expected_state().is_some() {
-                &mut observed_values
+            if op.expected_state().is_some() {
+                values.observed.push(bytes);
             } else {
-                &mut maybe_observed
-            };
-            target.push(bytes);
+                values.maybe_observed.push(bytes);
+            }
         }
     }
-    (written, observed_values, maybe_observed)
+    values
 }
 
 /// Returns whether the effect can change the value.
@@ -351,12 +355,8 @@ enum Inference {
 }
 
 /// Splits the observed values into the writes that produced them.
-fn infer_write_order<'a>(
-    tree: &PrefixTree<'a>,
-    mut written: Vec<WrittenValue<'a>>,
-    observed: Vec<&'a [u8]>,
-    maybe_observed: Vec<&'a [u8]>,
-) -> Inference {
+fn infer_write_order<'a>(tree: &PrefixTree<'a>, values: Values<'a>) -> Inference {
+    let Values { mut written, observed, maybe_observed } = values;
     written.sort_unstable_by_key(|write| write.bytes);
     let is_ambiguous = written.windows(2).any(|pair| pair[1].bytes.starts_with(pair[0].bytes));
     if is_ambiguous || written.first().is_some_and(|write| write.bytes.is_empty()) {
@@ -372,6 +372,7 @@ fn infer_write_order<'a>(
             return Inference::Contradictory;
         }
     }
+    // An observed value cannot end in the middle of a write.
     let ends_at_boundary = |bytes| {
         bytes == b"" || tree.extend(EMPTY_PREFIX, bytes).is_some_and(|p| boundaries.contains(&p))
     };
@@ -386,8 +387,8 @@ fn infer_write_order<'a>(
 }
 
 impl WriteOrder {
-    /// Records that `writes` were consecutive. Returns `false` if this contradicts an earlier
-    /// sequence.
+    /// Records that `writes` were consecutive, and adds the value after each to `boundaries`.
+    /// Returns `false` if this contradicts an earlier sequence.
     fn record_sequence(
         &mut self,
         tree: &PrefixTree<'_>,

@@ -5,10 +5,12 @@
 //! value twice. Three optimizations keep it close to one step per operation:
 //!
 //! - An operation that is valid now and leaves the state unchanged is linearized without branching.
-//! - Unobserved writes are linearized just before the next overwrite, which hides them.
+//! - *Unobserved* writes, whose value no operation reads, are linearized just before the next
+//!   *overwrite* (a put or delete), which hides them.
 //! - A state is pruned if the next read's value cannot be reached from it.
 //!
 //! Completed operations are *required* in a linearization. Those of unknown outcome are *optional*.
+//! A *failed* compare-and-swap is one that completed without swapping.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -71,8 +73,8 @@ enum AllowedWrite {
 enum Mode {
     /// Assumes nothing, so both verdicts are reliable.
     Exact,
-    /// Linearizes unobserved writes early. A failed compare-and-swap may need such a write later,
-    /// so if there is one, only `Linearizable` is reliable.
+    /// Linearizes unobserved writes early. A failed compare-and-swap may need such a write to come
+    /// later. If the history has one, only `Linearizable` is reliable.
     Eager,
     /// Like `Eager`, and also ignores failed compare-and-swaps. Only `NotLinearizable` is reliable.
     Relaxed,
@@ -186,8 +188,8 @@ impl<'p, 'a> Search<'p, 'a> {
         }
     }
 
-    /// Returns the state after operation `index`, or `None` if it is not allowed now, or is
-    /// optional and has no visible effect.
+    /// Returns the state after operation `index`. Returns `None` if the operation is not allowed
+    /// now, or if it is optional and would have no visible effect.
     fn try_apply(&self, allowed: AllowedWrite, index: u32) -> Option<KeyState> {
         let op = &self.problem.ops[index as usize];
         let is_allowed = match allowed {
@@ -227,12 +229,9 @@ impl<'p, 'a> Search<'p, 'a> {
         let (first_choice, allowed) = (self.choices.len(), self.allowed_write());
         let ops = &self.problem.ops;
         let next_read = self.current.pending_reads.first().map(|index| &ops[index as usize]);
-        let expected = next_read.and_then(|next_read| {
-            next_read.expected_state().map(|expected| (expected, next_read.call_time))
-        });
-        let is_reachable_now = expected.is_none_or(|(expected, _)| {
-            self.problem.can_reach_by_appends(self.current.state, expected)
-        });
+        let expected = next_read.and_then(Op::expected_state);
+        let is_reachable_now = expected
+            .is_none_or(|expected| self.problem.can_reach_by_appends(self.current.state, expected));
         // Candidates as (rank, return time, index). Lower ranks are tried first.
         let mut ranked: Vec<(u8, u64, u32)> = self
             .current
@@ -241,11 +240,10 @@ impl<'p, 'a> Search<'p, 'a> {
                 let op = &ops[index as usize];
                 let next = self.try_apply(allowed, index)?;
                 let is_reachable_after = expected
-                    .is_none_or(|(expected, _)| self.problem.can_reach_by_appends(next, expected));
-                let must_precede =
-                    expected.is_some_and(|(_, call_time)| op.return_time < call_time);
+                    .is_none_or(|expected| self.problem.can_reach_by_appends(next, expected));
+                let must_precede = next_read.is_some_and(|read| op.return_time < read.call_time);
                 // If the next read needs an overwrite anyway, first try the writes that must
-                // precede it.
+                // precede the read. Then try those that keep its value reachable.
                 let rank = match (is_reachable_now, is_reachable_after, must_precede) {
                     (false, false, true) => 0,
                     (_, true, _) => 1,
@@ -398,7 +396,8 @@ struct Waiters {
     swaps: u32,
 }
 
-/// Hashes an operation's index to 128 bits, which makes collisions between sums negligible.
+/// Hashes an operation's index with SplitMix64. At 128 bits, collisions between sums are
+/// negligible.
 fn op_hash(op: u32) -> u128 {
     let mix = |mut z: u64| {
         z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);

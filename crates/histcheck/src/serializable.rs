@@ -107,8 +107,8 @@ fn try_check(history: &[Operation]) -> Result<usize, String> {
     if let Some(cycle) = find_cycle(&edges, nodes, checker.txns.len()) {
         return Err(checker.describe_cycle(&cycle));
     }
-    let ok = |operation: &&&Operation| matches!(operation.outcome, Outcome::Ok(_));
-    Ok(checker.txns.iter().filter(ok).count())
+    let is_committed = |operation: &&&Operation| matches!(operation.outcome, Outcome::Ok(_));
+    Ok(checker.txns.iter().filter(is_committed).count())
 }
 
 impl<'a> Checker<'a> {
@@ -260,17 +260,17 @@ impl<'a> Checker<'a> {
         let mut ends: Vec<_> =
             ends.filter_map(|txn| Some((self.txns[txn].return_time?, txn))).collect();
         ends.sort_unstable();
-        let first = edges.len();
+        let chain_start = edges.len();
         for (index, (_, txn)) in ends.iter().enumerate() {
-            edges[*txn].push((first + index, Dependency::RealTime));
+            edges[*txn].push((chain_start + index, Dependency::RealTime));
             let next =
-                (index + 1 < ends.len()).then_some((first + index + 1, Dependency::RealTime));
+                (index + 1 < ends.len()).then_some((chain_start + index + 1, Dependency::RealTime));
             edges.push(next.into_iter().collect());
         }
         for (txn, operation) in self.txns.iter().enumerate() {
             let returned_earlier = ends.partition_point(|(end, _)| *end < operation.call_time);
             if returned_earlier > 0 {
-                edges[first + returned_earlier - 1].push((txn, Dependency::RealTime));
+                edges[chain_start + returned_earlier - 1].push((txn, Dependency::RealTime));
             }
         }
         edges.len()

@@ -1,7 +1,8 @@
 //! Renders a history as an interactive timeline in a self-contained HTML page.
 //!
-//! Each key has one row per client, and each operation is a bar from its call to its return. Marks
-//! appear above the rows. If the history is illegal, the page opens at the counterexample.
+//! Each key has one row per client, and each operation is a bar from its call to its return.
+//! Cluster events ([`Mark`]) appear above the rows. If the history is illegal, the page opens at
+//! the *culprit*, the operation whose result first violated linearizability.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,7 +74,7 @@ fn page_data(history: &History, report: &Report) -> Value {
         Verdict::Illegal(_) => "not linearizable".to_owned(),
         Verdict::Unknown(_) => report.verdict.to_string(),
     };
-    let reason = match &report.verdict {
+    let explanation = match &report.verdict {
         Verdict::Illegal(violation) => Some(violation.to_string()),
         Verdict::Ok | Verdict::Unknown(_) => None,
     };
@@ -85,7 +86,7 @@ fn page_data(history: &History, report: &Report) -> Value {
     json!({
         "verdict": {"kind": kind, "text": verdict_text},
         "summary": summary(history, report),
-        "explanation": reason,
+        "explanation": explanation,
         "hasViolation": culprit.is_some(),
         "from": from,
         "to": to.max(from + 1),

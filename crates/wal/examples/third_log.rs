@@ -24,7 +24,7 @@ const MAGIC: [u8; 8] = *b"PLAINLOG";
 const RECORD: u8 = 0;
 const TRUNCATE: u8 = 1;
 
-/// A file of frames, each with a length, a kind, a payload and a running checksum.
+/// A file of frames: a 4-byte length, a 1-byte kind, the payload and a 4-byte running checksum.
 pub(crate) struct PlainLog {
     file: Arc<dyn DiskFile>,
     _disk: Arc<dyn Disk>, // Holds the directory lock.
@@ -152,9 +152,13 @@ impl Log for PlainLog {
 }
 
 fn main() -> io::Result<()> {
+    let is_persistent = true;
     let dir = tempfile::tempdir()?;
     let open_disk = || RealDisk::open(dir.path()).expect("lock directory");
-    conformance::check_log(|| PlainLog::open(Arc::new(open_disk())).expect("open log"), true);
+    conformance::check_log(
+        || PlainLog::open(Arc::new(open_disk())).expect("open log"),
+        is_persistent,
+    );
     println!("real disk: conformance suite passed");
     let (disk, mut crashes) = (SimDisk::new(), 0);
     let mut crash_and_reopen = || {
@@ -162,7 +166,7 @@ fn main() -> io::Result<()> {
         crashes += 1;
         PlainLog::open(Arc::new(disk.clone())).expect("open log")
     };
-    conformance::check_log(&mut crash_and_reopen, true);
+    conformance::check_log(&mut crash_and_reopen, is_persistent);
     println!("simulated disk: conformance suite passed across {crashes} crashes");
     Ok(())
 }

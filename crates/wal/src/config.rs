@@ -3,8 +3,8 @@
 use crate::OpenError;
 use crate::format::{MAX_RECORD_LEN, RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
 
-/// Idle time, in milliseconds, after which the writer appends a record that only carries the
-/// durable mark.
+/// Idle time, in milliseconds, after which the writer logs the *durable mark*, which tells recovery
+/// that the last batch was synced.
 pub const IDLE_MARK_DELAY_MS: u64 = 20;
 
 /// Batch size, in bytes, at which the writer stops draining its queue and syncs.
@@ -26,8 +26,9 @@ pub struct Config {
     /// Segment file size in bytes, including the header. A segment is extended for a larger record.
     /// Default: 32 MiB.
     pub segment_bytes: u64,
-    /// Number of segments above which the writer compacts the oldest one. The log grows further
-    /// only while at least half of its contents are live. Default: 16.
+    /// Number of segments above which the writer frees the oldest one by copying its live
+    /// (untruncated) records. The log exceeds this number only while at least half of it is live.
+    /// Default: 16.
     pub max_segments: usize,
     /// Maximum number of free segments kept for reuse. Default: 4, about as many as one snapshot
     /// frees.
@@ -69,7 +70,8 @@ impl Config {
         Ok(())
     }
 
-    /// Returns the segment size needed for a record frame of `frame_len` bytes.
+    /// Returns the segment size needed for a record of `frame_len` bytes, including header and
+    /// padding.
     pub(crate) fn segment_len_for(&self, frame_len: usize) -> u64 {
         debug_assert!(frame_len <= MAX_RECORD_LEN + RECORD_HEADER_LEN + 8);
         self.segment_bytes.max((SEGMENT_HEADER_LEN + frame_len) as u64)

@@ -15,6 +15,9 @@ use crate::disk::{read_file, write_atomically};
 /// Time limit of [`await_durable`].
 const DURABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The LSN below which [`check_log`] truncates the log.
+const TRUNCATION_POINT: Lsn = Lsn(101);
+
 /// A waker that unparks a thread and counts its wakeups.
 struct CountingWaker {
     thread: Thread,
@@ -88,6 +91,7 @@ pub fn check_log<L: Log>(mut open: impl FnMut() -> (L, Lsn, Vec<Vec<u8>>), is_pe
     let mut expected: Vec<Vec<u8>> = vec![b"one".to_vec(), Vec::new()];
     let mut previous = Lsn(2);
     for round in 0..40u64 {
+        // Sizes around the 8-byte alignment and the 512-byte sector.
         for size in [1, 7, 8, 9, 511, 512, 700] {
             let record = vec![round as u8 ^ size as u8; size];
             log.append(&record);
@@ -107,13 +111,13 @@ pub fn check_log<L: Log>(mut open: impl FnMut() -> (L, Lsn, Vec<Vec<u8>>), is_pe
         }
     }
     await_durable(&mut log, Lsn(expected.len() as u64)).expect("await_durable");
-    log.truncate_prefix(Lsn(101));
+    log.truncate_prefix(TRUNCATION_POINT);
     log.append(b"after truncation");
     expected.push(b"after truncation".to_vec());
     log.submit();
     let durable = await_durable(&mut log, Lsn(expected.len() as u64)).expect("await_durable");
     assert_eq!(durable, Lsn(expected.len() as u64), "truncation must not change LSNs");
-    log.truncate_prefix(Lsn(101));
+    log.truncate_prefix(TRUNCATION_POINT);
     log.submit();
     assert!(poll_once(&mut log).is_pending(), "truncation must report nothing");
     if is_persistent {
@@ -129,7 +133,7 @@ fn check_log_after_reopen<L: Log>(
     drop(log);
     for incarnation in 0..3u8 {
         let (mut log, first, records) = open();
-        assert!(first <= Lsn(101), "needed records must not be truncated");
+        assert!(first <= TRUNCATION_POINT, "needed records must not be truncated");
         let skipped = (first.0 - 1) as usize;
         assert_eq!(records, expected[skipped..], "retained records must be recovered unchanged");
         assert!(poll_once(&mut log).is_pending(), "recovered records must not be reported");

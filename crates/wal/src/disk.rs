@@ -107,7 +107,7 @@ pub fn write_atomically(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result
 pub struct RealDisk {
     dir: PathBuf,
     // `None` if read-only. The operating system releases the lock if the process dies.
-    _lock: Option<File>,
+    lock: Option<File>,
 }
 
 impl RealDisk {
@@ -128,7 +128,7 @@ impl RealDisk {
             .open(dir.join(LOCK_FILE))
             .map_err(OpenError::io(&location, "open the lock file"))?;
         match lock.try_lock() {
-            Ok(()) => Ok(Self { dir: dir.to_owned(), _lock: Some(lock) }),
+            Ok(()) => Ok(Self { dir: dir.to_owned(), lock: Some(lock) }),
             Err(TryLockError::WouldBlock) => {
                 Err(OpenError::Locked { dir: format!("directory {location}") })
             }
@@ -152,11 +152,11 @@ impl RealDisk {
     /// Opens `dir` without locking it. All writes fail.
     #[must_use]
     pub fn read_only(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), _lock: None }
+        Self { dir: dir.to_owned(), lock: None }
     }
 
     fn check_writable(&self) -> io::Result<()> {
-        if self._lock.is_some() {
+        if self.lock.is_some() {
             return Ok(());
         }
         Err(io::Error::new(io::ErrorKind::PermissionDenied, "the directory was opened read-only"))
@@ -193,7 +193,7 @@ impl Disk for RealDisk {
             self.check_writable()?;
             options.create_new(true);
         }
-        options.write(self._lock.is_some());
+        options.write(self.lock.is_some());
         Ok(Arc::new(options.open(self.dir.join(name))?))
     }
 

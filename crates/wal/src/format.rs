@@ -44,7 +44,7 @@ pub(crate) enum RecordKind {
     Data = 1,
     /// Truncates the stream's records below `lsn`.
     Truncate = 2,
-    /// Carries only the durable mark in its header.
+    /// Has no payload. Written only to store its header's `durable_mark`.
     Mark = 3,
 }
 
@@ -178,8 +178,10 @@ pub(crate) struct SegmentHeader {
     pub(crate) previous_segment: u64,
     /// Oldest segment that was still needed when this one was started.
     pub(crate) oldest_segment: u64,
-    /// Position of the first record. Records of older segments at or after it are superseded.
+    /// Position of the first record. If an older segment has records from this position on,
+    /// recovery ignores them.
     pub(crate) first_position: u64,
+    /// Header checksum of the record before `first_position`.
     pub(crate) prev_checksum: u32,
     pub(crate) incarnation: u64,
     /// Preallocated and synced file length in bytes, or zero if not recorded.

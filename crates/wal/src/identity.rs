@@ -44,7 +44,12 @@ impl Identity {
         format!("node {} of cluster {}", self.node, self.cluster)
     }
 
-    /// Encodes the magic bytes, version, checksum, cluster, node and incarnation, in that order.
+    /// Encodes the identity, with these byte offsets:
+    ///
+    /// ```text
+    /// 0 "SYNODIDN"    12 u32 checksum   32 u64 node
+    /// 8 u32 version   16 u128 cluster   40 u64 incarnation
+    /// ```
     fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(ENCODED_LEN);
         bytes.extend_from_slice(&MAGIC);

@@ -1,9 +1,9 @@
 //! Read-only inspection and verification of a log.
 //!
-//! No lock is taken, so a server may be writing concurrently. A scan can then see part of a batch,
-//! or miss a renamed segment. [`inspect_dir`] therefore reports a failure only when two consecutive
-//! scans agree on it. A record that was merely being written is complete by the second scan,
-//! because it was written before any durable mark that covers it.
+//! No lock is taken, so a server may be writing concurrently. A scan can then miss a renamed
+//! segment. It can also see a half-written record followed by a later batch, which looks like
+//! corruption. That record is complete by the next scan, so [`inspect_dir`] reports a failure only
+//! when two consecutive scans agree on it.
 
 use std::path::Path;
 use std::thread;

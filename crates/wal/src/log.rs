@@ -1,4 +1,5 @@
-//! The log's API: [`Wal`] opens the log, and [`FileLog`] appends to one of its streams.
+//! The log's API: [`Wal`] opens the log, and [`FileLog`] appends to one *stream*, the records of
+//! one replica.
 //!
 //! A stream buffers records and sends them to the writer thread on `submit`. After each sync, the
 //! writer publishes the stream's durable LSN and wakes its task.
@@ -134,9 +135,11 @@ impl Wal {
         self.inner.send(WriterCommand::Rotate);
     }
 
-    /// Writes the durable mark and pending truncations without waiting for [`IDLE_MARK_DELAY_MS`].
+    /// Logs pending truncations and the *durable mark*, which tells recovery that the last batch
+    /// was synced.
     ///
-    /// An inline log has no timer, so its owner must call this.
+    /// The writer thread does this after [`IDLE_MARK_DELAY_MS`]. With [`Config::inline`] there is
+    /// no timer, so the log's owner must call this.
     pub fn flush_mark(&self) {
         self.inner.send(WriterCommand::FlushMark);
     }
@@ -148,7 +151,8 @@ pub struct FileLog {
     stream: u32,
     /// Record frames not yet sent to the writer, which completes their headers.
     frames: Vec<u8>,
-    /// Length of the prefix of `frames` that was submitted while the queue was full.
+    /// Number of bytes at the start of `frames` that were submitted. They remain here while the
+    /// writer's queue is full.
     submitted_len: usize,
     /// First needed LSN of a truncation not yet sent to the writer, or zero.
     pending_truncation: u64,
@@ -452,8 +456,12 @@ fn run_writer(mut writer: Writer, queue: &Receiver<WriterCommand>) {
         let first = if writer.needs_mark() {
             match queue.recv_timeout(Duration::from_millis(IDLE_MARK_DELAY_MS)) {
                 Ok(command) => command,
-                Err(RecvTimeoutError::Timeout) if writer.flush_mark() => continue,
-                Err(RecvTimeoutError::Timeout) => return,
+                Err(RecvTimeoutError::Timeout) => {
+                    if !writer.flush_mark() {
+                        return;
+                    }
+                    continue;
+                }
                 Err(RecvTimeoutError::Disconnected) => break,
             }
         } else {

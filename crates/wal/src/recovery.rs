@@ -1,9 +1,10 @@
 //! Recovery: scans the log, then resumes writing in a new segment.
 //!
-//! Records after the last durable mark, the *tail*, may exist only in the page cache. If an earlier
+//! Each record carries a *durable mark*: the highest position that was synced when it was written.
+//! The records that no mark covers, the *tail*, may exist only in the page cache. If an earlier
 //! sync failed, syncing them again would not write them. Recovery therefore copies the tail into
-//! the new segment before returning it. The new header records where the old segment ends, so no
-//! file is truncated.
+//! the new segment before returning any records. The new header stores where the old segment ends,
+//! so no file is truncated.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;

@@ -1,9 +1,9 @@
 //! Reads a log without modifying it, and distinguishes a torn tail from corruption.
 //!
-//! Every record carries the *durable mark*: the highest position that was synced when the record
-//! was written. An invalid record that a later durable mark covers may have been acknowledged, so
-//! it is corruption. Otherwise it belongs to the last batch, which a crash interrupted, and is
-//! dropped.
+//! A record's *position* is its sequence number across all streams. Every record also carries the
+//! *durable mark*: the highest position that was synced when the record was written. An invalid
+//! record that a later durable mark covers may have been acknowledged, so it is corruption.
+//! Otherwise it is a *torn tail*, part of a last batch that a crash interrupted, and is dropped.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -223,7 +223,7 @@ impl Scan {
             let Some((header, crc)) = verify_record(&bytes[cursor.offset..], &expected) else {
                 return Ok(cursor);
             };
-            // Only the mutant in `verify_record` lets a stale record through.
+            // Always false, unless a test enables the deliberate bug in `verify_record`.
             let is_stale = header.segment != expected.segment;
             let payload = &bytes[cursor.offset + RECORD_HEADER_LEN..][..header.len as usize];
             let (id, stream) = (StreamId(header.stream), &mut self.streams[header.stream as usize]);
@@ -364,7 +364,8 @@ fn verify_record(bytes: &[u8], expected: &ExpectedRecord) -> Option<(RecordHeade
     (crc32c::crc32c(payload) == header.payload_crc).then_some((header, crc))
 }
 
-/// Returns the offset of a record at or after `from` whose durable mark covers `position`.
+/// Returns the offset of a record at or after `from` whose durable mark covers `position`. Tries
+/// every 8-byte boundary, because an invalid record's length cannot be trusted.
 fn find_durability_proof(bytes: &[u8], from: usize, segment: u64, position: u64) -> Option<usize> {
     let last = bytes.len().checked_sub(RECORD_HEADER_LEN)?;
     (from..=last).step_by(8).find(|offset| {
@@ -423,7 +424,8 @@ fn read_segment_header(
 struct SegmentChain {
     /// Segment numbers, oldest first.
     live: Vec<u64>,
-    /// Highest durable mark in a newer file without a valid header. The log must reach it.
+    /// Highest durable mark found in newer files that lack a valid header. If the live segments end
+    /// before this position, durable records were lost.
     proven_position: u64,
     /// Number of the file with that mark.
     proven_by: u64,

@@ -53,7 +53,7 @@ pub(crate) struct SegmentPool {
     /// Number of segments requested from the preallocator and not yet received.
     in_progress: usize,
     next_number: u64,
-    /// `None` for an inline log, which runs jobs synchronously.
+    /// `None` with [`Config::inline`], where jobs run synchronously.
     preallocator: Option<Preallocator>,
 }
 
@@ -226,8 +226,8 @@ fn sync_directory(disk: &dyn Disk) -> io::Result<()> {
     disk.sync_dir()
 }
 
-/// Writes zeros to `from..to`, so that later writes change no file metadata. Throttles itself only
-/// while `is_urgent` is present and false.
+/// Writes zeros to `from..to`, so that later writes change no file metadata. The background thread
+/// passes `is_urgent`, and pauses between chunks until that flag is set.
 fn fill_with_zeros(
     file: &dyn DiskFile,
     from: u64,

@@ -192,8 +192,10 @@ impl SimDisk {
     }
 }
 
-/// Returns the outcome, among `n`, in which the latest change survives intact. Only sectors have
-/// more than two outcomes, and their last two are torn writes.
+/// Returns which of a change's `n` crash outcomes keeps it intact.
+///
+/// A directory change or a file length has two outcomes: lost and kept. A sector's outcomes end
+/// with its newest version and two torn writes; see `Inode::crash_image`.
 fn newest_outcome(n: usize) -> usize {
     if n > 2 { n - 3 } else { n - 1 }
 }
@@ -371,6 +373,7 @@ enum Change {
     SyncDir,
 }
 
+/// A sector with unsynced writes.
 #[derive(Clone, Debug, Default)]
 struct PendingSector {
     versions: Vec<Vec<u8>>,
@@ -487,7 +490,7 @@ impl DiskState {
             Change::Write { inode, offset, data } => self.inode(*inode).write(*offset, data),
             Change::Sync { inode } => self.inode(*inode).sync(),
             Change::FailedSync { inode } => {
-                self.inode(*inode).pending.values_mut().for_each(|p| p.is_dirty = false);
+                self.inode(*inode).pending.values_mut().for_each(|sector| sector.is_dirty = false);
             }
             Change::Rename { from, to } => {
                 let inode = self.names.remove(from).expect("the file exists");
@@ -599,7 +602,8 @@ fn sample_images(
     rng: &mut Rng,
     visit: &mut dyn FnMut(DiskState),
 ) {
-    // The image in which everything survives involves the most choices, so it bounds the total.
+    // Build one image that loses no change, to learn the number of outcomes of each choice. Their
+    // product bounds the number of images.
     let mut choice_counts = Vec::new();
     let all_survive = state.crash_image(&mut |n| {
         choice_counts.push(n);
@@ -612,7 +616,7 @@ fn sample_images(
     }
     visit(all_survive);
     visit(state.crash_image(&mut |_| 0));
-    // Corner cases come first: a single change is lost, or a single change survives. The remaining
+    // Corner cases come first: only one change, the outlier, is lost or survives. The remaining
     // samples are random.
     let start = rng.below(choice_counts.len() as u64) as usize;
     for step in 0..max_images.saturating_sub(2) {

@@ -1,11 +1,14 @@
 //! Snapshot files. A replica stores, sends and exports a snapshot in this one format.
 //!
+//! An *image* is an encoded snapshot, with these byte offsets:
+//!
 //! ```text
 //!  0 "SYNODSNP"     12 u32 checksum of the rest   24 u64 payload length   33 u128 origin
 //!  8 u32 version    16 u64 index                  32 u8 1 if exported     49 payload
 //! ```
 //!
-//! The origin is the cluster if the snapshot was exported, and otherwise the stream.
+//! The origin is the cluster id in an exported snapshot, and otherwise the id of the replica's log
+//! stream.
 
 use std::io;
 use std::ops::Range;

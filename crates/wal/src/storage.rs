@@ -138,7 +138,7 @@ impl Storage {
         };
         let storages = groups.iter().map(storage).collect();
         match by_group.keys().next() {
-            Some(other) => Err(OpenError::UnlistedGroup(*other)),
+            Some(unlisted) => Err(OpenError::UnlistedGroup(*unlisted)),
             None => Ok(storages),
         }
     }

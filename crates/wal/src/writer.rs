@@ -4,6 +4,10 @@
 //! the streams. At most one batch is unsynced at a time. `log.rs` runs the writer on a thread, or
 //! inline for simulations.
 //!
+//! Each record gets an LSN within its stream and a *position* across all streams. It also carries
+//! the *durable mark*, the highest synced position, by which recovery tells corruption from a torn
+//! write.
+//!
 //! The oldest segment is released once all its records are truncated. If there are too many
 //! segments, *compaction* copies its live records to the end of the log, so that an idle stream
 //! cannot pin it.
@@ -27,6 +31,9 @@ use crate::{Config, DiskFile, Identity};
 
 /// Maximum capacity, in bytes, that the write buffer keeps between batches.
 const MAX_RETAINED_BUFFER: usize = 4 << 20;
+
+/// The frame of a record without a payload: only space for its header.
+const EMPTY_FRAME: [u8; RECORD_HEADER_LEN] = [0; RECORD_HEADER_LEN];
 
 /// A segment in use.
 pub(crate) struct LiveSegment {
@@ -83,7 +90,7 @@ pub(crate) struct Writer {
 
 impl Writer {
     /// Executes `batch` with one write and one sync, unless a segment fills up. On an error,
-    /// poisons the log and returns `false`.
+    /// poisons (permanently fails) the log and returns `false`.
     pub(crate) fn write_batch(&mut self, batch: &mut Vec<WriterCommand>) -> bool {
         let result = self.try_write_batch(batch);
         self.finish(result)
@@ -140,7 +147,8 @@ impl Writer {
         }
         self.flush()?;
         self.buffer_truncations()?;
-        self.buffer_record(RecordKind::Mark, 0, 0, &[0; RECORD_HEADER_LEN], 0)?;
+        // A mark belongs to no stream, so its stream id and LSN are zero.
+        self.buffer_record(RecordKind::Mark, 0, 0, &EMPTY_FRAME, 0)?;
         self.flush()?;
         self.needs_mark = false;
         self.reclaim()
@@ -150,6 +158,7 @@ impl Writer {
     fn append(&mut self, stream: u32, frames: &[u8]) -> io::Result<()> {
         let mut remaining = frames;
         while !remaining.is_empty() {
+            // `FileLog::append` has set only the header's length field.
             let len = u32::from_le_bytes(remaining[8..12].try_into().expect("four bytes"));
             let (frame, following) =
                 remaining.split_at(RECORD_HEADER_LEN + padded_len(len as usize));
@@ -233,7 +242,7 @@ impl Writer {
                     RecordKind::Truncate,
                     stream as u32,
                     first_needed,
-                    &[0; RECORD_HEADER_LEN],
+                    &EMPTY_FRAME,
                     0,
                 )?;
             }
@@ -266,7 +275,8 @@ impl Writer {
 
     fn sync(&self, file: &dyn DiskFile) -> io::Result<()> {
         match file.sync() {
-            // Retrying is unsafe: a failed sync marks the pages clean, so the retry writes nothing.
+            // A deliberate bug for tests: a failed sync marks the pages clean, so the retry writes
+            // nothing.
             Err(_) if mutants::is_enabled("retries-failed-sync") => file.sync(),
             result => result,
         }
@@ -296,6 +306,7 @@ impl Writer {
         let header = self.segment_header(number, len, self.position + 1, self.prev_checksum);
         file.write_at(0, &header.encode())?;
         self.sync(&*file)?;
+        // The synced header includes every stream's truncation.
         for state in &mut self.streams {
             state.logged_first_needed = state.first_needed;
             state.durable_first_needed = state.first_needed;
@@ -334,7 +345,10 @@ impl Writer {
             streams: self
                 .streams
                 .iter()
-                .map(|s| StreamBounds { first_needed: s.first_needed, next_lsn: s.next_lsn })
+                .map(|state| StreamBounds {
+                    first_needed: state.first_needed,
+                    next_lsn: state.next_lsn,
+                })
                 .collect(),
         }
     }
@@ -397,7 +411,7 @@ impl Writer {
         let live_bytes: u64 = self
             .streams
             .iter()
-            .map(|s| s.live_bytes + (s.lengths.len() * (RECORD_HEADER_LEN + 8)) as u64)
+            .map(|state| state.live_bytes + (state.lengths.len() * (RECORD_HEADER_LEN + 8)) as u64)
             .sum();
         let capacity: u64 =
             self.segments.iter().map(|live| live.len - SEGMENT_HEADER_LEN as u64).sum();

@@ -1,4 +1,7 @@
 //! Injects one anomaly at a time into linearizable histories, and expects the checker to find it.
+//!
+//! Each written value is unique and ends with `;`. A workload's `weights` are the frequencies of
+//! get, put, append, delete and compare-and-swap.
 
 use std::time::Duration;
 
@@ -11,6 +14,9 @@ const SEEDS: u64 = 60;
 
 /// Minimum number of histories in which the injection must succeed.
 const MIN_INJECTED: usize = 40;
+
+/// Number of operations to which a counterexample should shrink.
+const MAX_COUNTEREXAMPLE_LEN: usize = 6;
 
 /// Returns a copy of the history with an anomaly, or `None` if it has no suitable operations.
 type Injector = fn(&[Operation], &mut Rng) -> Option<Vec<Operation>>;
@@ -28,8 +34,9 @@ fn assert_detected(workload: Workload, inject: Injector) {
         let Verdict::Illegal(violation) = &report.verdict else {
             panic!("seed {seed}: anomaly not detected: {report}");
         };
-        oversized
-            .extend((violation.counterexample.len() > 6).then(|| format!("seed {seed}: {report}")));
+        if violation.counterexample.len() > MAX_COUNTEREXAMPLE_LEN {
+            oversized.push(format!("seed {seed}: {report}"));
+        }
         injected += 1;
     });
     // Shrinking is a heuristic, so 1% of the counterexamples may stay long.
@@ -177,10 +184,11 @@ fn non_monotonic_read_is_detected() {
     assert_detected(Workload::APPENDS, |ops, rng| {
         let (first, second) = *rng.pick(&ordered_pairs(ops, is_get, is_get))?;
         let observed = value_read(first)?;
-        let parts: Vec<usize> =
+        let delimiters: Vec<usize> =
             (0..observed.len()).filter(|index| observed[*index] == b';').collect();
         // The later read misses the last append that the earlier read returned.
-        let shorter = observed[..*parts.get(parts.len().checked_sub(2)?)? + 1].to_vec();
+        let second_to_last = *delimiters.iter().nth_back(1)?;
+        let shorter = observed[..=second_to_last].to_vec();
         Some(with_read_result(ops, second.id, Some(shorter)))
     });
 }

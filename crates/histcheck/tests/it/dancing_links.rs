@@ -1,4 +1,4 @@
-//! The linked list of the search.
+//! The linked list with undo that the linearization search uses for backtracking.
 
 use crate::search::DancingLinks;
 

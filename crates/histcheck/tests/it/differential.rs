@@ -46,6 +46,7 @@ fn arbitrary_history(rng: &mut Rng) -> Vec<Operation> {
 
 /// Generates a linearizable history with unique values, then randomizes up to two results.
 fn perturbed_history(rng: &mut Rng) -> Vec<Operation> {
+    // Frequencies of get, put, append, delete and compare-and-swap.
     let weights =
         [[3, 2, 2, 1, 1], [2, 1, 2, 0, 0], [3, 2, 0, 1, 2], [2, 3, 1, 1, 0]][rng.below(4)];
     let operations = 2 + rng.below(6);

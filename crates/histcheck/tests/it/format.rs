@@ -24,15 +24,15 @@ fn golden_file_round_trips_byte_for_byte() {
     assert_eq!(header.seed, Some(42));
     assert_eq!(serialize(&header, &history.operations), GOLDEN);
 
-    let key = |text: &str| text.as_bytes().to_vec();
-    let put = Action::Put { key: key("a"), value: key("x") };
+    let bytes = |text: &str| text.as_bytes().to_vec();
+    let put = Action::Put { key: bytes("a"), value: bytes("x") };
     let put = Operation::invoked(17, 3, 1_200_345, put).completed(1_310_200, OpResult::Done);
     assert_eq!(history.operations[0], put.with_version(9));
-    let bytes = Action::Append { key: key("a"), value: vec![0xFF, 0x00] };
-    assert_eq!(history.operations[1], Operation::invoked(18, 4, 1_200_400, bytes));
+    let append = Action::Append { key: bytes("a"), value: vec![0xFF, 0x00] };
+    assert_eq!(history.operations[1], Operation::invoked(18, 4, 1_200_400, append));
     let steps = vec![
-        TxnStep { kind: StepKind::Append, key: key("k1"), value: "7".into() },
-        TxnStep { kind: StepKind::Read, key: key("k2"), value: vec!["3", "5"].into() },
+        TxnStep { kind: StepKind::Append, key: bytes("k1"), value: "7".into() },
+        TxnStep { kind: StepKind::Read, key: bytes("k2"), value: vec!["3", "5"].into() },
     ];
     let txn = Operation::invoked(20, 5, 1_500_000, Action::Txn { steps });
     assert_eq!(history.operations[3], txn.completed(1_502_000, OpResult::Done));

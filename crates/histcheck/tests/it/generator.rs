@@ -36,7 +36,8 @@ pub(crate) struct Workload {
     pub(crate) operations: usize,
     pub(crate) clients: usize,
     pub(crate) keys: usize,
-    /// Chance, per 1,000 steps of a pending operation, that its client gives up.
+    /// Chance, in thousandths, that a client abandons its pending operation each time it is
+    /// scheduled.
     pub(crate) abandoned_per_mille: usize,
     /// Whether replies include versions.
     pub(crate) has_versions: bool,
@@ -107,6 +108,7 @@ pub(crate) fn generate_history(workload: Workload, seed: u64) -> Vec<Operation> 
     let mut registers: BTreeMap<usize, Register> = BTreeMap::new();
     let mut last_read: BTreeMap<usize, Option<ByteString>> = BTreeMap::new();
     let mut clients: Vec<Option<PendingOperation>> = (0..workload.clients).map(|_| None).collect();
+    // Abandoned requests that the store has not applied yet.
     let mut delayed: Vec<Action> = Vec::new();
     let mut history = Vec::new();
     let (mut invoked, mut next_client_id, mut clock) = (0usize, workload.clients as u64, 0u64);
@@ -118,6 +120,7 @@ pub(crate) fn generate_history(workload: Workload, seed: u64) -> Vec<Operation> 
             registers.entry(key_of(&action)).or_default().apply(&action);
         }
         let index = rng.below(workload.clients);
+        // Advance one client by one step: call, abandon, apply or return.
         match clients[index].take() {
             None if invoked < workload.operations => {
                 let action = random_action(&workload, &mut rng, invoked, &last_read);
@@ -155,6 +158,7 @@ pub(crate) fn generate_history(workload: Workload, seed: u64) -> Vec<Operation> 
     history
 }
 
+/// Returns the number that the action's two-byte key encodes.
 fn key_of(action: &Action) -> usize {
     let operation = Operation::invoked(0, 0, 0, action.clone());
     usize::from(operation.key().unwrap()[0]) << 8 | usize::from(operation.key().unwrap()[1])

@@ -1,4 +1,6 @@
 //! The checker reaches a verdict on large and highly concurrent histories.
+//!
+//! A workload's `weights` are the frequencies of get, put, append, delete and compare-and-swap.
 
 use std::time::Duration;
 
@@ -48,10 +50,10 @@ fn finds_one_wrong_read_among_many_clients() {
             ..Workload::ALL
         };
         let mut ops = generate_history(workload, 3);
-        let get = |op: &&mut histcheck::Operation| {
+        let has_read_value = |op: &&mut histcheck::Operation| {
             matches!(&op.outcome, Outcome::Ok(histcheck::OpResult::Value(Some(_))))
         };
-        let wrong = ops.iter_mut().filter(get).nth(100).expect("enough reads");
+        let wrong = ops.iter_mut().filter(has_read_value).nth(100).expect("enough reads");
         wrong.outcome = Outcome::Ok(histcheck::OpResult::Value(None));
         let report = check(&ops, CHECK_TIMEOUT);
         // With deletes in the workload, a missing value may be legal.

@@ -86,9 +86,11 @@ fn aborted_intermediate_and_inconsistent_reads_are_detected() {
     );
     assert_illegal(&[txn(1, (0, 9), &["r x 7"])], "never appended");
     assert_illegal(&[txn(1, (0, 9), &["a x 1", "r x"])], "its own appends");
-    let writers = [txn(1, (0, 9), &["a x 1"]), txn(2, (0, 9), &["a x 2"])];
-    let readers = [txn(3, (0, 9), &["r x 1 2"]), txn(4, (0, 9), &["r x 2"])];
-    let [a, b] = writers;
-    let [c, d] = readers;
-    assert_illegal(&[a, b, c, d], "not a prefix of");
+    let diverging_reads = [
+        txn(1, (0, 9), &["a x 1"]),
+        txn(2, (0, 9), &["a x 2"]),
+        txn(3, (0, 9), &["r x 1 2"]),
+        txn(4, (0, 9), &["r x 2"]),
+    ];
+    assert_illegal(&diverging_reads, "not a prefix of");
 }

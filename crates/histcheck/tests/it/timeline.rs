@@ -1,4 +1,4 @@
-//! The HTML timeline of a history, and the marks that it shows.
+//! The HTML timeline of a history, and the marks (cluster events) that it shows.
 
 use std::time::Duration;
 
@@ -7,6 +7,10 @@ use histcheck::{
 };
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
+
+// Indexes into the array that encodes an operation in the page.
+const RETURN_TIME: usize = 3;
+const HIGHLIGHT: usize = 7;
 
 fn put(key: &str, value: &str) -> Action {
     Action::Put { key: key.into(), value: value.into() }
@@ -48,9 +52,13 @@ fn page_is_self_contained_and_highlights_violation() {
     assert_eq!(data["marks"][0]["mark"], "killed replica 2");
     assert_eq!(data["marks"][1]["until"], 60);
     let highlights: Vec<_> =
-        data["operations"].as_array().unwrap().iter().map(|op| &op[7]).collect();
-    assert_eq!(highlights, [1, 1, 0, 2], "two puts, an unrelated put, the culprit");
-    assert!(data["operations"][2][3].is_null(), "unknown outcome has a return time");
+        data["operations"].as_array().unwrap().iter().map(|op| &op[HIGHLIGHT]).collect();
+    // 0 is unrelated, 1 is in the counterexample, and 2 is the violating read.
+    assert_eq!(highlights, [1, 1, 0, 2]);
+    assert!(
+        data["operations"][2][RETURN_TIME].is_null(),
+        "an unknown outcome must have no return time"
+    );
 
     history.operations.pop();
     let report = check(&history.operations, CHECK_TIMEOUT);

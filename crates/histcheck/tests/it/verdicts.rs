@@ -25,6 +25,7 @@ fn returned(value: &str) -> OpResult {
     OpResult::Value(Some(value.into()))
 }
 
+/// A check is vacuous if no result in the history could have revealed a violation.
 #[test]
 fn vacuous_check_does_not_pass() {
     let empty = check(&[], CHECK_TIMEOUT);

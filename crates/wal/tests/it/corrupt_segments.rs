@@ -2,11 +2,12 @@
 
 use protocol::{Log, Lsn};
 use wal::conformance::await_durable;
+use wal::format::SEGMENT_HEADER_LEN;
 use wal::{OpenError, SimDisk, StreamId, Verdict, verify};
 
 use super::{inline_config, open_sim, try_open_sim};
 
-/// Returns a log of 60 records over several segments, all covered by a durable mark.
+/// Returns a log of 60 records over several segments. A final mark record proves them all durable.
 fn log_with_several_segments() -> SimDisk {
     let disk = SimDisk::new();
     let (wal, _) = open_sim(&disk, inline_config());
@@ -20,6 +21,7 @@ fn log_with_several_segments() -> SimDisk {
     disk.synced_copy()
 }
 
+/// Returns the segment files that have a header, unlike the zero-filled preallocated ones.
 fn started_segments(disk: &SimDisk) -> Vec<String> {
     let mut names = wal::Disk::list(disk).unwrap();
     names.retain(|name| {
@@ -33,8 +35,10 @@ fn bit_flip_in_finished_segment_is_corruption() {
     let intact = log_with_several_segments();
     let names = started_segments(&intact);
     assert!(names.len() > 4);
+    let start = SEGMENT_HEADER_LEN as u64;
     for name in &names[..names.len() - 1] {
-        for offset in (8192..8192 + 700 * 8).step_by(29) {
+        // Sample the bytes of about the first eight records.
+        for offset in (start..start + 700 * 8).step_by(29) {
             let disk = intact.synced_copy();
             disk.flip_bits(name, offset, 1 << (offset % 8));
             match try_open_sim(&disk, inline_config()) {

@@ -1,12 +1,17 @@
-//! Random corruption: the log recovers everything, loses only an unproven tail, or fails to open.
+//! Random corruption: the log recovers everything, fails to open, or drops only final records that
+//! no intact header proves durable.
 
 use protocol::Rng;
+use wal::format::RECORD_HEADER_LEN;
 use wal::inspect::read_records;
 use wal::sim_disk::SECTOR_LEN;
 use wal::{Disk, Identity, Verdict, verify};
 
 use super::sample_logs::{Files, SHAPES, SampleLog};
 use super::{tiny_config, try_open_sim};
+
+/// Opening a log is slower than reading it, so only one trial in this many does both.
+const REOPEN_INTERVAL: usize = 50;
 
 #[derive(Debug, PartialEq)]
 enum Outcome {
@@ -17,11 +22,15 @@ enum Outcome {
 
 #[test]
 fn random_corruption_is_harmless_or_detected() {
-    let outcomes = sim::seeds(2 * SHAPES, |seed| {
-        let (sample, mut rng) = (SampleLog::new(seed % SHAPES, seed), Rng::new(seed));
-        let images = if sim::is_soak() { 2500 } else { 500 };
-        let trial = |n| recover(&sample, &corrupt_randomly(&sample.files, &mut rng), n % 50 == 0);
-        (0..images).map(trial).collect::<Vec<_>>()
+    let outcomes = sim::seeds(2 * SHAPES.len() as u64, |seed| {
+        let shape = SHAPES[seed as usize % SHAPES.len()];
+        let (sample, mut rng) = (SampleLog::new(shape, seed), Rng::new(seed));
+        let trials = if sim::is_soak() { 2500 } else { 500 };
+        let trial = |number| {
+            let reopen = number % REOPEN_INTERVAL == 0;
+            recover(&sample, &corrupt_randomly(&sample.files, &mut rng), reopen)
+        };
+        (0..trials).map(trial).collect::<Vec<_>>()
     });
     for expected in [Outcome::Identical, Outcome::TornTail, Outcome::Rejected] {
         let count = outcomes.iter().flatten().filter(|outcome| **outcome == expected).count();
@@ -33,12 +42,13 @@ fn random_corruption_is_harmless_or_detected() {
 #[test]
 fn bit_flip_in_any_byte_is_harmless_or_detected() {
     let stride = if sim::is_soak() { 1 } else { 101 };
-    for sample in (0..SHAPES).map(|shape| SampleLog::new(shape, 1)) {
+    for sample in SHAPES.map(|shape| SampleLog::new(shape, 1)) {
         for (name, bytes) in &sample.files {
             for offset in (0..bytes.len()).step_by(stride) {
                 let mut bytes = bytes.clone();
                 bytes[offset] ^= 1 << (offset % 8);
-                recover(&sample, &Files::from([(name.clone(), bytes)]), offset % 50 == 0);
+                let reopen = offset % REOPEN_INTERVAL == 0;
+                recover(&sample, &Files::from([(name.clone(), bytes)]), reopen);
             }
         }
     }
@@ -65,7 +75,7 @@ fn corrupt_randomly(files: &Files, rng: &mut Rng) -> Files {
         1 => bytes.truncate(offset),
         // A range of zeros or ones.
         2 | 3 => {
-            let length = [1, 8, 56, SECTOR_LEN, 2 * SECTOR_LEN, 4096][below(6)];
+            let length = [1, 8, RECORD_HEADER_LEN, SECTOR_LEN, 2 * SECTOR_LEN, 4096][below(6)];
             bytes[start..original.len().min(start + length)].fill([0, 0xFF][below(2)]);
         }
         // Two swapped sectors.

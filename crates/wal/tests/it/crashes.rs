@@ -1,4 +1,6 @@
 //! Power loss at every point of a workload, checked against a model of what must survive.
+//!
+//! A *crash image* is one state that the simulated disk can have after power loss.
 
 use std::io;
 

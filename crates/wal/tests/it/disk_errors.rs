@@ -9,6 +9,9 @@ use wal::{SimDisk, SnapshotStore, StreamId, Verdict, verify};
 
 use super::{inline_config, open_sim, snapshot_image, try_open_sim};
 
+/// Number of records per stream and incarnation.
+const ROUNDS: u64 = 14;
+
 const FAULT_TARGETS: [Option<DiskOp>; 10] = [
     None,
     Some(DiskOp::List),
@@ -34,8 +37,13 @@ struct Observed {
     has_failed: bool,
 }
 
-/// Appends, rotates, truncates and saves snapshots, over two incarnations with two streams. After
-/// one stream fails, the other must fail too.
+/// Returns a record whose length depends on its stream and whose bytes depend on its LSN.
+fn record_for(stream: usize, lsn: u64) -> Vec<u8> {
+    vec![lsn as u8; 600 + 500 * stream]
+}
+
+/// Appends, rotates, truncates and saves snapshots, over two incarnations with two streams. Stops
+/// when the log fails.
 fn run_workload(disk: &SimDisk) -> Observed {
     let mut observed = Observed::default();
     let snapshots = SnapshotStore::new(Arc::new(disk.clone()));
@@ -48,10 +56,10 @@ fn run_workload(disk: &SimDisk) -> Observed {
         // Continue after the last durable record.
         observed.submitted = observed.durable;
         let mut is_poisoned = false;
-        for round in 0..14u64 {
+        for round in 0..ROUNDS {
             for (id, log) in logs.iter_mut().enumerate() {
                 observed.submitted[id] += 1;
-                log.append(&vec![observed.submitted[id] as u8; 600 + 500 * id]);
+                log.append(&record_for(id, observed.submitted[id]));
                 log.submit();
                 match await_durable(log, Lsn(observed.submitted[id])) {
                     Ok(durable) => {
@@ -92,7 +100,7 @@ fn assert_recovers(disk: &SimDisk, observed: &Observed, case: &str) {
         assert!(durable <= last && last <= submitted, "{case}: {durable} <= {last} <= {submitted}");
         assert!(first <= durable.saturating_sub(3).max(1), "{case}: begins at {first}");
         for (lsn, record) in (first..).zip(found.iter().flat_map(|found| &found.records)) {
-            assert_eq!(*record, vec![lsn as u8; 600 + 500 * id], "{case}");
+            assert_eq!(*record, record_for(id, lsn), "{case}");
         }
     }
     let newest = SnapshotStore::new(Arc::new(disk.clone())).newest(StreamId(0)).unwrap();
@@ -114,8 +122,8 @@ fn assert_recovers(disk: &SimDisk, observed: &Observed, case: &str) {
 #[test]
 fn no_disk_error_loses_durable_data() {
     let (mut cases, mut failed) = (0u64, 0u64);
-    // `None` already fails each operation once. The other targets add permanent failures of one
-    // kind of operation.
+    // The target `None` matches every operation. Soak runs also target each kind separately, which
+    // adds cases where only that kind fails permanently.
     for op in FAULT_TARGETS.into_iter().filter(|op| op.is_none() || sim::is_soak()) {
         for kind in [FaultKind::Eio, FaultKind::Enospc, FaultKind::ShortWrite] {
             for is_permanent in [false, true] {
@@ -141,7 +149,7 @@ fn no_disk_error_loses_durable_data() {
                         "{case}: error without an injected fault"
                     );
                     if !has_fault_fired {
-                        assert_eq!(observed.durable, [28, 28], "{case}");
+                        assert_eq!(observed.durable, [2 * ROUNDS; 2], "{case}");
                         break;
                     }
                 }

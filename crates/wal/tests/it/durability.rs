@@ -53,13 +53,19 @@ fn memory_log_passes_conformance_suite() {
     check_log(|| (MemoryLog::default(), Lsn(1), Vec::new()), false);
 }
 
+/// Whether the gate is open, and a signal for changes.
+type Gate = Arc<(Mutex<bool>, Condvar)>;
+
 /// A disk whose file syncs block while the gate is closed.
 struct GatedDisk {
     disk: SimDisk,
-    gate: Arc<(Mutex<bool>, Condvar)>,
+    gate: Gate,
 }
 
-struct GatedFile(Arc<dyn DiskFile>, Arc<(Mutex<bool>, Condvar)>);
+struct GatedFile {
+    file: Arc<dyn DiskFile>,
+    gate: Gate,
+}
 
 impl Disk for GatedDisk {
     fn location(&self) -> String {
@@ -69,7 +75,7 @@ impl Disk for GatedDisk {
         self.disk.list()
     }
     fn open(&self, name: &str, create: bool) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(GatedFile(self.disk.open(name, create)?, self.gate.clone())))
+        Ok(Arc::new(GatedFile { file: self.disk.open(name, create)?, gate: self.gate.clone() }))
     }
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.disk.rename(from, to)
@@ -84,19 +90,19 @@ impl Disk for GatedDisk {
 
 impl DiskFile for GatedFile {
     fn size(&self) -> io::Result<u64> {
-        self.0.size()
+        self.file.size()
     }
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        self.0.read_at(offset, buffer)
+        self.file.read_at(offset, buffer)
     }
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.write_at(offset, data)
+        self.file.write_at(offset, data)
     }
     fn sync(&self) -> io::Result<()> {
-        let (open, changed) = &*self.1;
+        let (open, changed) = &*self.gate;
         let guard = open.lock().unwrap();
         drop(changed.wait_while(guard, |open| !*open).unwrap());
-        self.0.sync()
+        self.file.sync()
     }
 }
 
@@ -110,23 +116,24 @@ fn records_submitted_during_sync_share_next_sync() {
     let (wal, _) = Wal::open(shared, &identity, Config::small()).unwrap();
     let mut logs: Vec<FileLog> = (0..65).map(|id| wal.stream(StreamId(id))).collect();
     let before = wal.stats();
-    let set_gate = |open: bool| {
+    let set_gate_open = |open: bool| {
         *gate.0.lock().unwrap() = open;
         gate.1.notify_all();
     };
-    set_gate(false);
+    set_gate_open(false);
     for log in &mut logs {
         log.append(&[7; 256]);
         log.submit();
     }
     assert!(logs[0].poll_durable(&mut Context::from_waker(Waker::noop())).is_pending());
-    set_gate(true);
+    set_gate_open(true);
     for log in &mut logs {
         await_durable(log, Lsn(1)).unwrap();
     }
     let after = wal.stats();
     assert_eq!(after.records - before.records, 65);
-    // Expect the blocked sync, one for the remaining records, and durable marks.
+    // Expect the blocked sync, one for the remaining records, and up to two for the mark records
+    // that an idle log writes.
     assert!(after.syncs - before.syncs <= 4, "{} syncs", after.syncs - before.syncs);
 }
 

@@ -4,6 +4,7 @@ use std::io;
 
 use protocol::{Log, Lsn};
 use wal::conformance::await_durable;
+use wal::format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
 use wal::sim_disk::{DiskOp, Fault, FaultKind};
 use wal::{Disk, OpenError, SimDisk, StreamId, Verdict, verify};
 
@@ -11,7 +12,13 @@ use super::{inline_config, open_sim, try_open_sim};
 
 const STREAM: StreamId = StreamId(0);
 
-/// Returns a log with five separately synced records. No durable mark covers the last one.
+/// Returns the length of a record on disk, with its header and padding.
+fn frame_len(payload_len: u64) -> u64 {
+    RECORD_HEADER_LEN as u64 + payload_len.next_multiple_of(8)
+}
+
+/// Returns a log with five separately synced records of 30, 60, ... 150 bytes. Each proves that its
+/// predecessors were durable, but nothing proves it for the last one.
 fn log_with_five_batches() -> (SimDisk, Vec<Vec<u8>>) {
     let disk = SimDisk::new();
     let (wal, _) = open_sim(&disk, inline_config());
@@ -25,18 +32,17 @@ fn log_with_five_batches() -> (SimDisk, Vec<Vec<u8>>) {
     (disk, records)
 }
 
-/// Returns the newest segment's name, and the start and end offsets of its last record. A frame is
-/// a 56-byte header and the payload, padded to a multiple of 8.
+/// Returns the newest segment's name, and the start and end offsets of its last record.
 fn locate_last_record(disk: &SimDisk) -> (String, u64, u64) {
     let name = disk.list().unwrap().into_iter().rfind(|name| {
         let Some(number) = name.strip_prefix("wal-") else { return false };
         let bytes = wal::disk::read_file(disk, name).unwrap();
-        // The header of a free segment has a stale number, or zero.
+        // Bytes 40..48 hold the segment number, which is stale or zero in a free segment.
         bytes[40..48] == number.parse::<u64>().unwrap().to_le_bytes()
     });
-    let frames: Vec<u64> = (1..=5u64).map(|n| 56 + (30 * n).div_ceil(8) * 8).collect();
+    let frames: Vec<u64> = (1..=5u64).map(|n| frame_len(30 * n)).collect();
     // The records follow the segment header directly, since recovery had no tail to copy.
-    let start = 8192 + frames[..4].iter().sum::<u64>();
+    let start = SEGMENT_HEADER_LEN as u64 + frames[..4].iter().sum::<u64>();
     (name.unwrap(), start, start + frames[4])
 }
 
@@ -51,7 +57,8 @@ fn partial_last_write_is_torn_tail() {
         let (_, recovered) =
             try_open_sim(&disk, inline_config()).unwrap_or_else(|e| panic!("{cut}: {e}"));
         let found = &recovered[0].records;
-        // The record stays intact if the cut only affects its padding, which is zero anyway.
+        // The record stays intact if the cut only affects its two bytes of padding, which are zero
+        // anyway.
         assert!(*found == records[..4] || *found == records, "cut at {cut}");
         assert!(cut >= end - 2 || *found == records[..4], "accepted a record cut at {cut}");
     }
@@ -77,7 +84,7 @@ fn bit_flip_in_last_batch_is_torn_tail() {
 fn bit_flip_before_last_batch_is_corruption() {
     let (intact, _) = log_with_five_batches();
     let (name, last, _) = locate_last_record(&intact);
-    for offset in 8192..last {
+    for offset in SEGMENT_HEADER_LEN as u64..last {
         let disk = intact.synced_copy();
         disk.flip_bits(&name, offset, 0x20);
         assert!(matches!(verify(&disk).unwrap().verdict, Verdict::Corrupt(_)));
@@ -87,7 +94,7 @@ fn bit_flip_before_last_batch_is_corruption() {
         };
         assert_eq!(corruption.file, name);
         assert!(
-            corruption.offset <= offset && offset < corruption.offset + 56 + 120,
+            corruption.offset <= offset && offset < corruption.offset + frame_len(120),
             "{corruption}"
         );
     }
@@ -120,13 +127,13 @@ fn full_disk_fails_log_without_losing_records() {
 fn disk_error_fails_every_stream() {
     let disk = SimDisk::new();
     let (wal, _) = open_sim(&disk, inline_config());
-    let (mut one, mut other) = (wal.stream(STREAM), wal.stream(StreamId(1)));
+    let (mut first, mut second) = (wal.stream(STREAM), wal.stream(StreamId(1)));
     let (op, kind) = (Some(DiskOp::Write), FaultKind::ShortWrite);
     disk.inject_fault(Fault { op, after: 0, kind, is_permanent: false });
-    one.append(b"x");
-    one.submit();
-    assert!(await_durable(&mut one, Lsn(1)).is_err());
-    other.append(b"y");
-    other.submit();
-    assert!(await_durable(&mut other, Lsn(1)).is_err());
+    first.append(b"x");
+    first.submit();
+    assert!(await_durable(&mut first, Lsn(1)).is_err());
+    second.append(b"y");
+    second.submit();
+    assert!(await_durable(&mut second, Lsn(1)).is_err());
 }

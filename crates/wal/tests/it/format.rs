@@ -5,7 +5,8 @@ use sim::golden::Golden;
 
 use crate::disk::read_file;
 use crate::format::{
-    DecodedHeader, RecordHeader, RecordKind, SEGMENT_HEADER_LEN, SegmentHeader, StreamBounds,
+    DecodedHeader, RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN, SegmentHeader,
+    StreamBounds,
 };
 use crate::snapshots::Header;
 use crate::{ClusterId, Config, Identity, SimDisk, SnapshotStore, StreamId, init};
@@ -29,7 +30,7 @@ fn sample_record_header(kind: RecordKind, stream: u32, lsn: u64, payload: &[u8])
 fn disk_format_matches_golden_bytes() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/disk.txt");
     golden.section("the header of each kind of record");
-    let (name, all) = sim::variants!(RecordKind:
+    let (name_of, all_names) = sim::variants!(RecordKind:
         "data" => RecordKind::Data,
         "truncate" => RecordKind::Truncate,
         "mark" => RecordKind::Mark,
@@ -39,13 +40,13 @@ fn disk_format_matches_golden_bytes() {
         sample_record_header(RecordKind::Truncate, 255, 78, b""),
         sample_record_header(RecordKind::Mark, 0, 0, b""),
     ];
-    assert_eq!(headers.iter().map(|header| name(&header.kind)).collect::<Vec<_>>(), all);
+    assert_eq!(headers.iter().map(|header| name_of(&header.kind)).collect::<Vec<_>>(), all_names);
     for header in headers {
-        let mut bytes = [0xEE; 56];
+        let mut bytes = [0xEE; RECORD_HEADER_LEN];
         let crc = header.encode(&mut bytes);
         assert_eq!(RecordHeader::decode(&bytes), Some((header, crc)));
-        golden.add(name(&header.kind), &bytes);
-        for bit in 0..56 * 8 {
+        golden.add(name_of(&header.kind), &bytes);
+        for bit in 0..RECORD_HEADER_LEN * 8 {
             let mut corrupted = bytes;
             corrupted[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(RecordHeader::decode(&corrupted), None, "bit {bit} went unnoticed");
@@ -99,6 +100,7 @@ fn bit_flip_anywhere_invalidates_segment_header() {
     assert!(
         matches!(SegmentHeader::decode(&bytes), DecodedHeader::Valid(decoded) if *decoded == header)
     );
+    // Bytes 8..12 hold the version, which is tested below.
     for byte in (0..SEGMENT_HEADER_LEN).filter(|byte| !(8..12).contains(byte)) {
         let mut corrupted = bytes.clone();
         corrupted[byte] ^= 0x10;

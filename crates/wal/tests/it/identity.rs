@@ -85,6 +85,7 @@ fn segment_of_other_node_or_version_is_rejected() {
     fs::copy(foreign.path().join(segment), own.path().join(segment)).unwrap();
     assert!(matches!(open_error(own.path()), OpenError::WrongOwner { .. }));
     let mut newer = intact;
+    // The format version is at byte 8.
     newer[8] = 9;
     fs::write(own.path().join(segment), newer).unwrap();
     assert!(matches!(open_error(own.path()), OpenError::UnknownVersion { found: 9, .. }));

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use protocol::{Log, Lsn};
 use wal::conformance::await_durable;
+use wal::format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
 use wal::inspect::RecordBody;
 use wal::{Config, OpenError, SimDisk, StreamId, Verdict, inspect, inspect_dir};
 
@@ -152,12 +153,13 @@ fn inspection_visits_records_up_to_corruption() {
         .map(|entry| entry.unwrap().path())
         .filter(|path| {
             let bytes = fs::read(path).unwrap();
-            bytes.len() > 9000 && bytes[8192..9000].iter().any(|byte| *byte != 0)
+            bytes.len() > 9000 && bytes[SEGMENT_HEADER_LEN..9000].iter().any(|byte| *byte != 0)
         })
         .max()
         .expect("a segment with records");
     let mut bytes = fs::read(&newest).unwrap();
-    bytes[8192 + 4 * 120 + 70] ^= 1; // In the payload of the fifth record.
+    let fifth_record = SEGMENT_HEADER_LEN + 4 * (RECORD_HEADER_LEN + 64);
+    bytes[fifth_record + RECORD_HEADER_LEN + 14] ^= 1; // A byte of its payload.
     fs::write(&newest, bytes).unwrap();
     let mut visited = Vec::new();
     let report = inspect_dir(dir.path(), &mut |entry| {

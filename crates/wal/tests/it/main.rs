@@ -51,6 +51,7 @@ fn try_open_sim(disk: &SimDisk, config: Config) -> Result<(Wal, Vec<RecoveredStr
     Wal::open(shared, &identity, config)
 }
 
+/// Opens the log on a simulated disk, initializing it if necessary.
 fn open_sim(disk: &SimDisk, config: Config) -> (Wal, Vec<RecoveredStream>) {
     match init(disk, CLUSTER, NODE, &config) {
         Ok(_) | Err(OpenError::AlreadyInitialized { .. }) => {}
@@ -74,6 +75,7 @@ fn snapshot_image(index: u64) -> Vec<u8> {
     wal::snapshots::Header { index, exported_from: None }.encode(&[&[index as u8; 1200]])
 }
 
+// Each test must fail when the deliberate bug next to it is enabled.
 sim::mutants! {
     "it::crashes::every_small_workload_survives_every_crash" => [no_directory_sync],
     "it::crashes::failed_sync_is_never_reported_durable" => [retries_failed_sync],

@@ -23,7 +23,8 @@ fn idle_stream_does_not_pin_old_segments() {
     }
     let stats = wal.stats();
     assert!(stats.segments <= 4, "{stats:?}");
-    assert_eq!(stats.live_bytes, 17 + 500, "{stats:?}");
+    let idle_bytes = b"remember me".len() + b"and me".len();
+    assert_eq!(stats.live_bytes, idle_bytes as u64 + 500, "{stats:?}");
     drop((wal, idle, busy));
     disk.crash(9);
     let (_, recovered) = open_sim(&disk, inline_config());

@@ -1,4 +1,7 @@
 //! Sample logs for the corruption tests, with an oracle for what must be recovered.
+//!
+//! A *position* numbers the records across all streams. Each record's header has a *durable mark*,
+//! which proves that the log was synced up to that position.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,13 +20,21 @@ use super::{open_sim, tiny_config};
 /// Number of streams in a sample log.
 const STREAMS: usize = 3;
 
-/// Number of log shapes:
-///
-/// - 0: rotated early, and closed with a durable mark.
-/// - 1: long and truncated, so that segments are recycled.
-/// - 2: reopened several times.
-/// - 3: truncated, with some very large records.
-pub(super) const SHAPES: u64 = 4;
+/// The workload that produces a sample log.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Shape {
+    /// Rotated before segments are full, and closed with a durable mark.
+    Rotated,
+    /// Long and truncated, so that segments are recycled.
+    Recycled,
+    /// Reopened several times.
+    Reopened,
+    /// Truncated, with some very large records.
+    LargeRecords,
+}
+
+pub(super) const SHAPES: [Shape; 4] =
+    [Shape::Rotated, Shape::Recycled, Shape::Reopened, Shape::LargeRecords];
 
 /// The contents of a disk's files, by name.
 pub(super) type Files = BTreeMap<String, Vec<u8>>;
@@ -43,16 +54,16 @@ pub(super) struct SampleLog {
 }
 
 impl SampleLog {
-    /// Generates a log of one of the [`SHAPES`], with several segments and streams.
-    pub(super) fn new(shape: u64, seed: u64) -> Self {
-        let (disk, mut rng) = (SimDisk::new(), Rng::new(seed).fork(shape));
+    /// Generates a log with several segments and streams.
+    pub(super) fn new(shape: Shape, seed: u64) -> Self {
+        let (disk, mut rng) = (SimDisk::new(), Rng::new(seed).fork(shape as u64));
         let mut submitted = vec![Vec::new(); STREAMS];
         // Each reopen copies the tail, so some records are on disk twice.
-        let incarnations = if shape == 2 { 4 } else { 1 };
+        let incarnations = if shape == Shape::Reopened { 4 } else { 1 };
         for incarnation in 0..incarnations {
             let (wal, _) = open_sim(&disk, tiny_config());
             write_records(&wal, &mut submitted, shape, incarnation, &mut rng);
-            if shape == 0 {
+            if shape == Shape::Rotated {
                 wal.flush_mark();
             }
         }
@@ -112,12 +123,17 @@ impl SampleLog {
 fn write_records(
     wal: &Wal,
     submitted: &mut [Vec<Vec<u8>>],
-    shape: u64,
+    shape: Shape,
     incarnation: u64,
     rng: &mut Rng,
 ) {
     let mut logs: Vec<FileLog> = (0..STREAMS as u32).map(|id| wal.stream(StreamId(id))).collect();
-    let rounds = [30, 120, 16, 24][shape as usize];
+    let rounds = match shape {
+        Shape::Rotated => 30,
+        Shape::Recycled => 120,
+        Shape::Reopened => 16,
+        Shape::LargeRecords => 24,
+    };
     for round in 0..rounds {
         for (id, log) in logs.iter_mut().enumerate() {
             // Stream 2 becomes idle after its first records, so that compaction copies them.
@@ -126,7 +142,7 @@ fn write_records(
                 continue;
             }
             let size = match shape {
-                3 if rng.chance(150) => 4000 + rng.below(3000),
+                Shape::LargeRecords if rng.chance(150) => 4000 + rng.below(3000),
                 _ => 8 + rng.below(500),
             };
             let number = submitted[id].len() as u64 + 1;
@@ -137,12 +153,15 @@ fn write_records(
         }
         for (log, submitted) in logs.iter_mut().zip(submitted.iter()) {
             log.submit();
-            // Shapes 1 and 3 truncate, so that recycled segments contain stale records.
-            if shape % 2 == 1 && !submitted.is_empty() && rng.chance(400) {
+            // Truncate, so that recycled segments contain stale records.
+            if matches!(shape, Shape::Recycled | Shape::LargeRecords)
+                && !submitted.is_empty()
+                && rng.chance(400)
+            {
                 log.truncate_prefix(Lsn((submitted.len() as u64).saturating_sub(5).max(1)));
             }
         }
-        if shape == 0 && round % 9 == 8 {
+        if shape == Shape::Rotated && round % 9 == 8 {
             wal.rotate();
         }
     }

@@ -1,7 +1,7 @@
 //! Runs the golden scripts in `tests/scripts` against a log on a simulated disk.
 //!
 //! - `append PAYLOAD...` writes and syncs the records as one batch.
-//! - `flush_mark` writes the durable mark, as an idle log would.
+//! - `flush_mark` writes a record that proves all earlier ones durable, as an idle log would.
 //! - `flip_bit POSITION` corrupts the payload of a record.
 //! - `restart` simulates power loss and reopens the log.
 //! - `dump` lists the valid records.

@@ -15,6 +15,7 @@ fn synced_file(content: &[u8]) -> (SimDisk, Arc<dyn DiskFile>) {
     (disk, file)
 }
 
+/// Visits the states that `disk` could have if power failed now.
 fn for_each_crash_image(disk: &SimDisk, mut visit: impl FnMut(&SimDisk)) {
     disk.start_trace();
     let trace = disk.take_trace().unwrap();

@@ -56,7 +56,7 @@ fn crash_during_save_leaves_old_or_new_snapshot() {
     snapshots.save(STREAM, 1, snapshot_image(1)).unwrap();
     disk.start_trace();
     snapshots.save(STREAM, 2, snapshot_image(2)).unwrap();
-    let saved = disk.trace_len();
+    let save_end = disk.trace_len();
     snapshots.remove_below(STREAM, 2).unwrap();
     let trace = disk.take_trace().unwrap();
     trace.for_each_crash_image(0, 200, &mut protocol::Rng::new(2), |point, image| {
@@ -64,7 +64,7 @@ fn crash_during_save_leaves_old_or_new_snapshot() {
         let (snapshot, payload) = newest.snapshot.expect("the old or the new snapshot is intact");
         assert_eq!(payload, snapshot_image(snapshot.index));
         assert!(newest.skipped.is_empty(), "a partial file has a snapshot's name");
-        assert!(point < saved || snapshot.index == 2, "a saved snapshot was lost");
+        assert!(point < save_end || snapshot.index == 2, "a saved snapshot was lost");
     });
 }
 
@@ -92,8 +92,8 @@ fn renamed_snapshot_file_is_rejected() {
         let saved = store(&disk).save(StreamId(5), 1, snapshot_image(1)).unwrap();
         let image = store(&disk).read(&saved).expect("read under the original name");
         assert_eq!(Header::verify(&image), Header::verify(&snapshot_image(1)));
-        let other = SnapshotId { stream: StreamId(stream), index };
-        disk.rename(&saved.file_name(), &other.file_name()).unwrap();
-        assert!(store(&disk).read(&other).is_err(), "{other:?}");
+        let renamed = SnapshotId { stream: StreamId(stream), index };
+        disk.rename(&saved.file_name(), &renamed.file_name()).unwrap();
+        assert!(store(&disk).read(&renamed).is_err(), "{renamed:?}");
     }
 }
