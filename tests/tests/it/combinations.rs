@@ -30,10 +30,10 @@ use wal::{ClusterId, RealDisk, SimDisk, SnapshotStore};
 
 /// The custom log from the examples of `wal`.
 #[allow(dead_code, reason = "an example has a `main` of its own")]
-#[path = "../../../crates/wal/examples/third_log.rs"]
-mod third_log;
+#[path = "../../../crates/wal/examples/custom_log.rs"]
+mod custom_log;
 
-use third_log::PlainLog;
+use custom_log::PlainLog;
 
 use crate::{
     history::{History, OperationMix},

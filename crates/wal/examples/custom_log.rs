@@ -9,7 +9,7 @@
 //! - Recovery stops at the first invalid record. It cannot distinguish corruption from a torn tail,
 //!   so a bad disk can silently lose acknowledged records.
 //!
-//! Run with `cargo run -p wal --example third_log`.
+//! Run with `cargo run -p wal --example custom_log`.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
