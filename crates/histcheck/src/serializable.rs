@@ -297,7 +297,12 @@ impl<'a> Checker<'a> {
     }
 }
 
-/// Returns a short cycle, if one is found, as nodes with their outgoing edges.
+/// Number of extra transactions from which to search for a shorter cycle. Affects only the report,
+/// not the verdict.
+const MAX_EXTRA_STARTS: usize = 64;
+
+/// Returns a short cycle, as nodes with their outgoing edges, or `None` if the graph is acyclic.
+/// The first `txns` nodes are transactions, and the rest are return times.
 fn find_cycle(
     edges: &[Vec<(usize, Dependency)>],
     nodes: usize,
@@ -321,11 +326,34 @@ fn find_cycle(
     if remaining == 0 {
         return None;
     }
+    // Each remaining node is on a cycle or merely downstream of one.
     let is_remaining = |node: usize| in_degree[node] > 0;
-    let starts = (0..txns).filter(|txn| is_remaining(*txn)).take(64);
-    starts
+    let extra_starts = (0..txns).filter(|txn| is_remaining(*txn)).take(MAX_EXTRA_STARTS);
+    extra_starts
+        .chain([txn_on_cycle(edges, txns, is_remaining)])
         .filter_map(|start| shortest_cycle_through(edges, start, is_remaining))
         .min_by_key(Vec::len)
+}
+
+/// Returns a transaction on a cycle, in linear time, given the nodes that Kahn's algorithm left.
+fn txn_on_cycle(
+    edges: &[Vec<(usize, Dependency)>],
+    txns: usize,
+    is_remaining: impl Fn(usize) -> bool,
+) -> usize {
+    let mut remaining = (0..edges.len()).filter(|node| is_remaining(*node));
+    let mut predecessors = vec![None; edges.len()];
+    for from in remaining.clone() {
+        for (to, _) in &edges[from] {
+            predecessors[*to] = Some(from);
+        }
+    }
+    // Every remaining node has a remaining predecessor, so a backward walk is on a cycle after
+    // one step per node. That cycle has a transaction, because the return times only form a chain.
+    std::iter::successors(remaining.next(), |node| predecessors[*node])
+        .skip(edges.len())
+        .find(|node| *node < txns)
+        .expect("the remaining nodes contain a cycle")
 }
 
 /// Returns the shortest cycle through `start`, by breadth-first search.

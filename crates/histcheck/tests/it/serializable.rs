@@ -94,3 +94,13 @@ fn aborted_intermediate_and_inconsistent_reads_are_detected() {
     ];
     assert_illegal(&diverging_reads, "not a prefix of");
 }
+
+/// The readers come first in the history and depend on the cycle, but are not part of it.
+#[test]
+fn cycle_listed_after_many_dependent_transactions_is_detected() {
+    let readers: Vec<_> = (3..200).map(|id| txn(id, (10, 11), &["r x 1"])).collect();
+    let write_skew = [txn(1, (0, 9), &["r y", "a x 1"]), txn(2, (0, 9), &["r x", "a y 2"])];
+    assert_illegal(&[&readers[..], &write_skew].concat(), "did not see");
+    let stale_read = [txn(1, (0, 5), &["a x 1"]), txn(2, (6, 9), &["r x"])];
+    assert_illegal(&[&readers[..], &stale_read].concat(), "ended before");
+}
