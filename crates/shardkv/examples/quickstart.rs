@@ -18,24 +18,30 @@ use protocol::{Gid, NodeId};
 use shardkv::{Client, Connections, server::NodeOptions};
 use shardmaster::{Members, Scheme, ShardMaster};
 
+const CLUSTER_ID: u64 = 1;
+const SHARDS: u16 = 8;
+const SEED: u64 = 1;
+
 /// Runs the example.
 #[tokio::main(flavor = "current_thread")]
 pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let address = |node: u16| BTreeMap::from([(NodeId(node), Addr::from(format!("node {node}")))]);
-    let network_config = |node: u16| NetworkConfig::new(&network, 1, NodeId(node), address(node));
+    let network_config =
+        |node: u16| NetworkConfig::new(&network, CLUSTER_ID, NodeId(node), address(node));
     let single_node = |node: u16| MultiPaxos::new(NodeId(node), vec![NodeId(node)]);
+    // Node 1 runs the shardmaster, and nodes 10 and 20 run groups 1 and 2.
     let config = Config::new(NodeId(1));
-    let initial = ShardMaster::new(Scheme::HashTag, 8);
+    let initial = ShardMaster::new(Scheme::HashTag, SHARDS);
     let master = shardmaster::server::open(
         single_node(1),
         config,
-        Storage::in_memory(1),
+        Storage::in_memory(SEED),
         network_config(1),
         initial,
     )
     .await?;
-    let connections = Connections::new(Arc::clone(&network), 1, address(1), 1);
+    let connections = Connections::new(Arc::clone(&network), CLUSTER_ID, address(1), SEED);
     let mut nodes = BTreeMap::new();
     for gid in [1_u16, 2] {
         let storage = Storage { group: Gid(u32::from(gid)), ..Storage::in_memory(u64::from(gid)) };
@@ -51,23 +57,23 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
             shardkv::server::open(options, vec![(single_node(10 * gid), storage)]).await?,
         );
     }
-    let mut admin = shardmaster::Client::new(connections.master().clone(), 1);
+    let mut admin = shardmaster::Client::new(connections.master().clone(), SEED);
     let members = |gid: u16| Members::from([(NodeId(10 * gid), format!("node {}", 10 * gid))]);
     admin.join(Gid(1), members(1)).await?;
 
-    let client = Client::new(connections, 1);
+    let client = Client::new(connections, SEED);
     let key = |number: u32| Bytes::from(format!("key {number}"));
     for number in 0..20 {
         client.put(key(number), Bytes::from("first")).await?;
     }
     println!("wrote 20 keys to group 1");
     admin.join(Gid(2), members(2)).await?;
-    let num = admin.leave(Gid(1)).await?;
+    let config_num = admin.leave(Gid(1)).await?;
     for number in 0..20 {
         client.append(key(number), Bytes::from(", second")).await?;
     }
     println!("appended to 20 keys during the migration");
-    let installed = admin.wait_until_installed(num, Duration::from_secs(10)).await?;
+    let installed = admin.wait_until_installed(config_num, Duration::from_secs(10)).await?;
     println!("migration complete: {installed}; shutting down group 1");
     if let Some(node) = nodes.remove(&1) {
         node.shutdown().await?;

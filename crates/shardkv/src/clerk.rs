@@ -33,7 +33,8 @@ pub enum Step {
     Send(Attempt),
     /// Wait for the delay, fetch a map newer than this configuration, then call [`Clerk::step`].
     FetchMap(ConfigNum, Duration),
-    /// Register with the shardmaster to replace this client id, then call [`Clerk::step`].
+    /// Get a new client id from the shardmaster, then call [`Clerk::step`]. Carries the old id, if
+    /// there is one.
     Register(Option<ClientId>),
     /// The request completed with this reply.
     Done(ShardReply),
@@ -64,7 +65,8 @@ pub struct Attempt {
 /// keys, so their shard list may be empty.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ShardRequest {
-    /// A command for these shards. The clerk sets its `first_incomplete` before each attempt.
+    /// A command for these shards. Before each attempt, the clerk sets its `first_incomplete` to
+    /// the client's lowest unfinished sequence number.
     Command(Vec<ShardId>, Command),
     /// A query for these shards.
     Query(Vec<ShardId>, Query),
@@ -97,14 +99,16 @@ pub enum RefusalReason {
 pub struct PendingRequest {
     request: ShardRequest,
     /// Whether the clerk assigns this request's id, and may therefore replace it.
-    can_renumber: bool,
+    is_id_assigned_by_clerk: bool,
     may_have_applied: bool,
     backoff: Duration,
     /// Attempts that ended without a result or a usable leader hint.
     failed_attempts: usize,
     /// How many times the request was redirected to an old owner.
     redirects: u32,
+    /// The group of the last attempt.
     gid: Gid,
+    /// The replica of the last attempt.
     to: NodeId,
 }
 
@@ -112,7 +116,9 @@ impl PendingRequest {
     /// Returns the request's id if the clerk assigns it. The id is [`TxnId::NONE`] until assigned.
     fn assigned_id(&mut self) -> Option<&mut TxnId> {
         match &mut self.request {
-            ShardRequest::Command(_, Command::Exec { id, .. }) if self.can_renumber => Some(id),
+            ShardRequest::Command(_, Command::Exec { id, .. }) if self.is_id_assigned_by_clerk => {
+                Some(id)
+            }
             _ => None,
         }
     }
@@ -134,6 +140,7 @@ pub struct Clerk {
     open_txns: BTreeSet<TxnId>,
     /// The presumed leader of each group.
     leaders: Map<Gid, NodeId>,
+    /// Ignores leader hints that name a replica which was recently unreachable.
     hint_filter: LeaderHints,
     /// Overrides of the map: the old owners that still serve migrating shards.
     redirects: Map<ShardId, Gid>,
@@ -171,7 +178,7 @@ impl Clerk {
 
     /// Caches `map` if it is newer than the cached map.
     pub fn update_map(&mut self, map: ShardMap) {
-        if self.map.as_ref().is_none_or(|known| known.num < map.num) {
+        if self.map.as_ref().is_none_or(|cached| cached.num < map.num) {
             self.map = Some(map);
             self.redirects.clear();
         }
@@ -193,8 +200,8 @@ impl Clerk {
         self.begin(ShardRequest::Command(Vec::new(), exec), true)
     }
 
-    /// Starts a read of keys in one group. A multi-key read whose keys are never all unlocked ends
-    /// with [`QueryResult::Blocked`].
+    /// Starts a read of keys in one group. A multi-key read ends with [`QueryResult::Blocked`] if
+    /// the leader finds no moment at which all its keys are unlocked.
     pub fn read(&mut self, keys: Vec<Bytes>) -> (PendingRequest, Step) {
         self.submit(ShardRequest::Query(Vec::new(), Query::Read(keys)))
     }
@@ -231,14 +238,18 @@ impl Clerk {
         groups.into_values().collect()
     }
 
-    fn begin(&mut self, request: ShardRequest, can_renumber: bool) -> (PendingRequest, Step) {
+    fn begin(
+        &mut self,
+        request: ShardRequest,
+        is_id_assigned_by_clerk: bool,
+    ) -> (PendingRequest, Step) {
         let is_within_limits = match &request {
             ShardRequest::Command(_, Command::Exec { body, .. }) => body.is_within_limits(),
             _ => true,
         };
         let mut pending = PendingRequest {
             request,
-            can_renumber,
+            is_id_assigned_by_clerk,
             may_have_applied: false,
             backoff: MIN_BACKOFF,
             failed_attempts: 0,
@@ -256,7 +267,7 @@ impl Clerk {
 
     /// Stops retrying a request, and closes its id if the clerk assigned it.
     pub fn abandon(&mut self, pending: &PendingRequest) {
-        if pending.can_renumber
+        if pending.is_id_assigned_by_clerk
             && let ShardRequest::Command(_, Command::Exec { id, .. }) = &pending.request
         {
             self.open_txns.remove(id);
@@ -290,18 +301,18 @@ impl Clerk {
             _ => shards.first().map_or(Gid::NONE, |shard| self.owner(map, *shard)),
         };
         if shards.iter().skip(1).any(|shard| self.owner(map, *shard) != gid) {
-            // A redirect may be stale.
+            // The shards seem to be in different groups, but a stale redirect may be the cause.
             if self.clear_redirects(&shards) {
                 return self.attempt(pending, delay);
             }
             // A caller that assigns its own id can safely repeat the request shard by shard.
-            return if pending.can_renumber {
+            return if pending.is_id_assigned_by_clerk {
                 self.refuse(pending, RefusalReason::MultipleGroups)
             } else {
                 Step::Refused(RefusalReason::MultipleGroups)
             };
         }
-        if pending.can_renumber && shards.len() > MAX_PARTICIPANTS {
+        if pending.is_id_assigned_by_clerk && shards.len() > MAX_PARTICIPANTS {
             return self.refuse(pending, RefusalReason::TooLarge);
         }
         let members = map.members(gid).filter(|members| !members.is_empty());
@@ -309,8 +320,8 @@ impl Clerk {
             // The shard is unassigned. A later configuration may assign it.
             return Step::FetchMap(map.num, delay.max(MAX_BACKOFF));
         };
-        let known = self.leaders.get(&gid).filter(|leader| members.contains_key(leader)).copied();
-        let to = known.unwrap_or_else(|| {
+        let leader = self.leaders.get(&gid).filter(|leader| members.contains_key(leader)).copied();
+        let to = leader.unwrap_or_else(|| {
             let index = self.rng.below(members.len() as u64) as usize;
             members.keys().nth(index).copied().unwrap_or_default()
         });
@@ -396,7 +407,7 @@ impl Clerk {
             // No attempt was applied, so the request can restart under a new client id. In all
             // other cases it keeps its id, even if the client has a new one.
             Some(Response::ClientExpired | Response::SessionFull)
-                if pending.can_renumber && !pending.may_have_applied =>
+                if pending.is_id_assigned_by_clerk && !pending.may_have_applied =>
             {
                 self.abandon(pending);
                 Step::Register(
@@ -407,7 +418,7 @@ impl Clerk {
             Some(Response::ClientExpired) if pending.may_have_applied => {
                 self.finish(pending, Step::OutcomeUnknown)
             }
-            Some(Response::Closed | Response::Undecided) if pending.can_renumber => {
+            Some(Response::Closed | Response::Undecided) if pending.is_id_assigned_by_clerk => {
                 self.finish(pending, Step::OutcomeUnknown)
             }
             Some(Response::Refused) | None => self.refuse(pending, RefusalReason::Malformed),
@@ -454,7 +465,7 @@ impl Clerk {
 
     /// Reroutes a request whose shard has left the group or has not arrived yet.
     fn on_wrong_group(&mut self, pending: &mut PendingRequest, wrong_group: WrongGroup) -> Step {
-        let known = self.map.as_ref().map_or(ConfigNum(0), |map| map.num);
+        let cached_config = self.map.as_ref().map_or(ConfigNum(0), |map| map.num);
         let shards = self.shards_of(pending);
         let was_redirected =
             shards.iter().any(|shard| self.redirects.get(shard) == Some(&pending.gid));
@@ -482,17 +493,17 @@ impl Clerk {
                 .extend(shards.into_iter().map(|shard| (shard, wrong_group.previous_owner)));
             return self.attempt(pending, Duration::ZERO);
         }
-        if wrong_group.config > known
-            || (wrong_group.config == known && !wrong_group.previous_owner.is_some())
+        if wrong_group.config > cached_config
+            || (wrong_group.config == cached_config && wrong_group.previous_owner == Gid::NONE)
         {
-            return Step::FetchMap(known, self.next_backoff(pending));
+            return Step::FetchMap(cached_config, self.next_backoff(pending));
         }
         // The group is behind the cached map, or still waits for the shard.
         self.retry(pending)
     }
 
     /// Tries the hinted leader or the next replica. Refreshes the map after all replicas have
-    /// failed.
+    /// failed twice.
     fn try_other_replica(&mut self, pending: &mut PendingRequest, leader: Option<NodeId>) -> Step {
         let Some(map) = &self.map else { return self.retry(pending) };
         let Some(members) = map.members(pending.gid) else { return self.retry(pending) };
@@ -509,14 +520,14 @@ impl Clerk {
             self.leaders.insert(pending.gid, node);
         }
         pending.failed_attempts += 1;
-        let known = map.num;
+        let cached_config = map.num;
         let is_redirected = self.redirects.values().any(|gid| *gid == pending.gid);
         // Give up sooner on an old owner: it may have been shut down for good.
         let max_attempts = if is_redirected { members.len() } else { 2 * members.len() };
         let delay = self.next_backoff(pending);
         if pending.failed_attempts.is_multiple_of(max_attempts) {
             self.redirect_to_old_owners(pending);
-            return Step::FetchMap(known, delay);
+            return Step::FetchMap(cached_config, delay);
         }
         self.attempt(pending, delay)
     }

@@ -70,7 +70,7 @@ impl Connections {
         Self { groups, master }
     }
 
-    /// Wraps a node's connections, which may send requests that clients may not.
+    /// Wraps the connections of a server node, which has more permissions than a client.
     pub(crate) fn for_node(
         groups: paxosrsm::Connections<Group>,
         master: shardmaster::Connections,
@@ -121,9 +121,9 @@ struct Shared {
 #[derive(Clone, Copy)]
 enum MasterRequest {
     /// Fetch a map newer than this configuration.
-    Map(ConfigNum),
+    FetchMap(ConfigNum),
     /// Replace this client id.
-    Id(Option<ClientId>),
+    Register(Option<ClientId>),
 }
 
 /// Abandons a pending request when its future is dropped.
@@ -268,16 +268,18 @@ impl Client {
         if keys.is_empty() {
             return Ok(Vec::new());
         }
-        let (deadline, mut can_queue) = (self.deadline(), true);
+        let (deadline, mut can_try_command) = (self.deadline(), true);
         loop {
             if let Some(found) = self.read(keys.clone(), deadline).await? {
                 return Ok(found.into_iter().map(value_and_version).collect());
             }
-            // Unlike a read, a command queues for all its keys. But it has lower limits and needs a
-            // client id, so if it fails, keep reading until the deadline.
-            if std::mem::take(&mut can_queue) {
+            // The read was blocked by locks. Try once as a command, which the leader queues for all
+            // its keys. A command has lower size limits and needs a client id, so if it fails, keep
+            // reading until the deadline.
+            if std::mem::take(&mut can_try_command) {
                 let ops = keys.iter().map(|key| (key.clone(), Op::Get)).collect();
                 let command = self.exec(MiniTransaction { compares: Vec::new(), ops });
+                // The three results are those of the timeout, the request and the transaction.
                 if let Ok(Ok(Ok(results))) = timeout((deadline - Instant::now()) / 2, command).await
                 {
                     let reads = results.into_iter().filter_map(OpResult::into_read);
@@ -287,7 +289,7 @@ impl Client {
         }
     }
 
-    /// Returns `None` if there are several keys and they were never unlocked together.
+    /// Reads `keys` atomically. Returns `None` if a multi-key read stayed blocked by locks.
     async fn read(
         &self,
         keys: Vec<Bytes>,
@@ -349,11 +351,11 @@ impl Client {
             let request = {
                 let mut clerk = self.shared.clerk();
                 if clerk.map().is_none() {
-                    MasterRequest::Map(ConfigNum(0))
+                    MasterRequest::FetchMap(ConfigNum(0))
                 } else if let Some(id) = clerk.open_txn() {
                     return Ok(id);
                 } else {
-                    MasterRequest::Id(None)
+                    MasterRequest::Register(None)
                 }
             };
             let result = self.call_master(request, deadline).await;
@@ -381,7 +383,7 @@ impl Client {
     ///
     /// If the shardmaster cannot be reached in time.
     pub async fn replace_id(&self, old: ClientId) -> Result<(), Error> {
-        let result = self.call_master(MasterRequest::Id(Some(old)), self.deadline()).await;
+        let result = self.call_master(MasterRequest::Register(Some(old)), self.deadline()).await;
         result.map_err(Error::Unreachable)
     }
 
@@ -398,14 +400,16 @@ impl Client {
         self.shared.renew_at().elapsed() >= STALE_AFTER
     }
 
-    /// Renews the client id in the background; only a stale client waits for the result. While the
-    /// shardmaster is down the old id stays valid, because only the shardmaster expires ids.
+    /// Renews the client id in the background, and waits for that only if the id may have expired.
+    /// While the shardmaster is down the old id stays valid, because only the shardmaster expires
+    /// ids.
     async fn renew_id_if_due(&self) {
         let now = Instant::now();
         if now < *self.shared.renew_at() {
             return;
         }
-        let (request, client) = (MasterRequest::Id(self.shared.clerk().client_id()), self.clone());
+        let (request, client) =
+            (MasterRequest::Register(self.shared.clerk().client_id()), self.clone());
         let renewal =
             tokio::spawn(async move { client.call_master(request, now + MASTER_TIMEOUT).await });
         if self.is_stale() {
@@ -421,7 +425,8 @@ impl Client {
     ///
     /// If the shardmaster cannot be reached.
     pub async fn latest_map(&self) -> Result<ShardMap, Error> {
-        let request = MasterRequest::Map(ConfigNum(u64::MAX));
+        // No cached map is newer than this, so the shardmaster is always asked.
+        let request = MasterRequest::FetchMap(ConfigNum(u64::MAX));
         self.call_master(request, self.deadline()).await.map_err(Error::Unreachable)?;
         self.map().ok_or(Error::Malformed)
     }
@@ -456,7 +461,7 @@ impl Client {
         mut step: Step,
         deadline: Instant,
     ) -> Result<ShardReply, Error> {
-        let mut reason = String::new();
+        let mut last_error = String::new();
         loop {
             let request = match step {
                 Step::Done(reply) => return Ok(reply),
@@ -472,30 +477,31 @@ impl Client {
                     return Err(if may_have_applied {
                         Error::OutcomeUnknown
                     } else {
-                        Error::Unreachable(reason)
+                        Error::Unreachable(last_error)
                     });
                 }
                 Step::Send(attempt) => {
-                    let (result, refusal) = self.send(attempt, deadline).await;
-                    reason = refusal.unwrap_or(reason);
+                    let (result, error) = self.send(attempt, deadline).await;
+                    last_error = error.unwrap_or(last_error);
                     step = self.shared.clerk().on_result(&mut guard.pending, result);
                     continue;
                 }
                 Step::FetchMap(known, delay) => {
                     sleep(delay).await;
-                    MasterRequest::Map(known)
+                    MasterRequest::FetchMap(known)
                 }
-                Step::Register(old) => MasterRequest::Id(old),
+                Step::Register(old) => MasterRequest::Register(old),
             };
             if let Err(error) = self.call_master(request, deadline).await
                 && !error.is_empty()
             {
-                reason = error;
+                last_error = error;
             }
             step = self.shared.clerk().step(&mut guard.pending);
         }
     }
 
+    /// Sends one attempt. Returns its result and, if known, the cause of a failure.
     async fn send(
         &self,
         attempt: Attempt,
@@ -516,8 +522,8 @@ impl Client {
         result.unwrap_or((clerk::AttemptResult::NoReply, None))
     }
 
-    /// Fetches a map or client id, unless a concurrent request just did. The error text is empty
-    /// after a timeout.
+    /// Fetches a map or client id, unless a concurrent request just did. The error is the text for
+    /// [`Error::Unreachable`]: empty after a timeout, otherwise `": <cause>"`.
     #[inline(never)]
     fn call_master(
         &self,
@@ -528,12 +534,12 @@ impl Client {
         let call = async move {
             let mut master = shared.master.lock().await;
             match request {
-                MasterRequest::Map(known)
+                MasterRequest::FetchMap(known)
                     if shared.clerk().map().is_none_or(|map| map.num <= known) =>
                 {
                     master.map(None).await.map(|map| shared.clerk().update_map(map))
                 }
-                MasterRequest::Id(old) if shared.clerk().client_id() == old => {
+                MasterRequest::Register(old) if shared.clerk().client_id() == old => {
                     master.register().await.map(|id| {
                         shared.clerk().set_client_id(id);
                         *shared.renew_at() = Instant::now() + RENEW_AFTER;

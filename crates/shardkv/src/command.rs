@@ -124,7 +124,7 @@ impl Command {
     }
 
     /// Returns whether `bytes` encode an `Exec`, `Prepare`, `Decide` or `Fence`. This lets the
-    /// scheduler skip large chunks without decoding them.
+    /// scheduler pass on a large `Install` without decoding it.
     #[must_use]
     pub fn affects_locks(bytes: &Bytes) -> bool {
         bytes.first().is_some_and(|tag| *tag <= FENCE_TAG)
@@ -168,11 +168,12 @@ pub enum Response {
     Blocked(TxnId),
     /// The client id has expired. This attempt was not applied, but an earlier one may have been.
     ClientExpired,
-    /// The sequence number is below the client's `first_incomplete`. This attempt was not applied.
+    /// The client has declared the request finished: its sequence number is below
+    /// `first_incomplete`. This attempt was not applied.
     Closed,
     /// The same id was prepared for two-phase commit and is not yet decided in all its shards.
     Undecided,
-    /// Not applied: a shard holds the maximum number of records for this client.
+    /// Not applied: a shard already stores the maximum number of outcomes for this client.
     SessionFull,
     /// Each shard's vote on a `Prepare`.
     Votes(Vec<(ShardId, Vote)>),

@@ -2,7 +2,8 @@
 //!
 //! ```
 //! # async fn example(connections: shardkv::Connections) -> Result<(), shardkv::Error> {
-//! let client = shardkv::Client::new(connections, 1);
+//! let seed = 1; // Different for each client.
+//! let client = shardkv::Client::new(connections, seed);
 //! let version = client.put("color".into(), "blue".into()).await?;
 //! assert_eq!(client.get("color".into()).await?, Some(("blue".into(), version)));
 //! # Ok(())

@@ -35,8 +35,9 @@ pub const MAX_PULLS_PER_GROUP: usize = 16;
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The shortest period over which operation rates are measured.
 const MIN_RATE_WINDOW: Duration = Duration::from_secs(1);
-/// The number of change chunks after which the old owner is frozen even if the copy has not caught
-/// up. Otherwise fast writers could prolong a migration forever.
+/// After the keys, the migrator copies the changes made meanwhile. After this many chunks of
+/// changes it freezes the shard regardless, so that fast writers cannot prolong the migration
+/// forever.
 const MAX_CATCH_UP_ROUNDS: u32 = 16;
 
 /// A request that the server sends on behalf of the migrator.
@@ -93,8 +94,8 @@ struct MigrationId {
 
 /// Identifies one attempt to pull a shard.
 ///
-/// Replies to an abandoned attempt must be ignored. Keys may have changed position since, so mixing
-/// chunks of two attempts could lose a key.
+/// Replies to an abandoned attempt must be ignored. Deletions reorder the old owner's keys, so
+/// mixing chunks of two attempts could lose a key.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct PullId {
     migration: MigrationId,
@@ -123,6 +124,7 @@ enum Purpose {
     NextConfig(ExpiredClients),
     LatestConfig,
     Installed(Vec<MigrationId>),
+    /// A `Reconfigure` or `ExpireClients` command.
     Reconfigure,
     Fetch(PullId),
     /// Carries the cursor after the chunk, and whether to freeze the old owner next.
@@ -143,6 +145,7 @@ pub struct Migrator {
     pulls: Map<MigrationId, ShardPull>,
     /// Fetched when a group does not answer: its addresses may have changed.
     latest_map: ShardMap,
+    /// The configuration last reported to the shardmaster as installed.
     reported: Option<ConfigNum>,
     next_report: Time,
     /// The time of the last measurement, and each shard's operation count at that time.
@@ -250,8 +253,7 @@ impl Migrator {
                 reply,
             ) => {
                 self.pulls.swap_remove(&pull_id.migration);
-                let is_in_flight = self.is_in_flight(&Purpose::LatestConfig);
-                if reply == MigratorReply::Timeout && !is_in_flight {
+                if reply == MigratorReply::Timeout && !self.is_in_flight(&Purpose::LatestConfig) {
                     self.send(Purpose::LatestConfig, MigratorRequest::LatestConfig, &mut requests);
                 }
             }
@@ -339,7 +341,8 @@ impl Migrator {
         let is_reconfiguring =
             |purpose: &Purpose| matches!(purpose, Purpose::NextConfig(_) | Purpose::Reconfigure);
         if !self.in_flight.values().any(is_reconfiguring) {
-            // A group that cannot advance still needs the expired client ids.
+            // A group that cannot advance still needs the expired client ids from the reply. No
+            // configuration follows `u64::MAX`, so it gets only those.
             let from =
                 if migrations.can_reconfigure { migrations.config } else { ConfigNum(u64::MAX) };
             let from =

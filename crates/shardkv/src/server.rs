@@ -1,5 +1,5 @@
-//! Runs a node that hosts replicas of one or more groups, each with a migrator and an intent
-//! resolver.
+//! Runs a node that hosts replicas of one or more groups. Each replica has two background tasks: a
+//! [`Migrator`] moves shards, and an [`IntentResolver`] finishes stuck transactions.
 
 use std::{
     collections::BTreeMap,
@@ -285,8 +285,8 @@ impl<E: ConsensusEngine> MigratorTransport<E> {
         (id, result)
     }
 
-    /// Returns `false` for a configuration that lists this group id without this node. A removed
-    /// group may still be running while its id is reused on other nodes.
+    /// Returns `false` if the reply holds a configuration in which this node is not a member of its
+    /// own group. That happens if the group was removed and other nodes have joined under its id.
     fn is_for_this_replica(&self, reply: &Bytes) -> bool {
         match shardmaster::QueryResult::decode(reply) {
             Some(shardmaster::QueryResult::NextConfig(Some(map), _)) => {

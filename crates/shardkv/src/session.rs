@@ -14,7 +14,7 @@ use shardmaster::{ExpiredClients, ShardId};
 use crate::{AbortReason, OpResult, TxnId};
 
 /// The maximum number of records per client in one shard. At the limit, new requests are refused
-/// until the client closes its oldest.
+/// until the client finishes its oldest request.
 pub const MAX_RECORDS: usize = 1024;
 
 /// The final outcome of a request.

@@ -1,6 +1,7 @@
 //! The state of one shard: keys, versions, sessions, prepared transactions and their locks.
 //!
-//! All of it migrates together and is independent of the owning group.
+//! All of it migrates together and is independent of the owning group. The shard's *clock* counts
+//! its writes, and a key's version is the clock at its last write.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -111,15 +112,16 @@ impl Eq for OpCounter {}
 pub struct Shard {
     #[serde(with = "indexmap::map::serde_seq")]
     pub(crate) entries: Map<Bytes, (Bytes, Version)>,
-    /// The number of writes under all owners, which is also the latest version.
+    /// The number of writes, including those at earlier owners. It is also the latest version.
     pub(crate) clock: Version,
-    /// The version of every missing key. It lets validation notice a key that was created and
-    /// deleted between two reads.
+    /// The version of the last deletion, which every missing key reports as its own. It lets
+    /// validation notice a key that was created and deleted between two reads.
     pub(crate) last_deletion: Version,
     /// The records that deduplicate requests and store votes.
     pub sessions: Sessions,
     pub(crate) intents: BTreeMap<TxnId, Intent>,
     locks: BTreeMap<Bytes, KeyLock>,
+    /// `Some` once the shard has begun to migrate away.
     pub(crate) changes: Option<ChangeTracker>,
     #[serde(skip)]
     pub(crate) op_count: OpCounter,
@@ -263,7 +265,7 @@ impl Shard {
         Some(intent)
     }
 
-    /// Discards all prepared transactions. Used only by a mutant.
+    /// Discards all prepared transactions. Used only by a mutant (a deliberate bug for tests).
     pub(crate) fn forget_prepared(&mut self) {
         for id in std::mem::take(&mut self.intents).into_keys() {
             self.sessions.remove(id);

@@ -41,7 +41,8 @@ const MAX_RESULT_BYTES: usize = 2 << 20;
 const MAX_SCANNED_KEYS: usize = 4096;
 /// The size at which a page ends. The last entry may exceed it.
 const MAX_PAGE_BYTES: usize = 256 << 10;
-/// The maximum length of a list in a query result. Incoming shards are counted per old owner.
+/// The maximum number of entries in the lists for the migrator, recovery and operators. Incoming
+/// shards are counted per old owner.
 const MAX_LISTED: usize = 32;
 
 /// The migration phase of an owned shard.
@@ -64,7 +65,7 @@ pub enum Phase {
         config: ConfigNum,
         /// The position that the copy has reached.
         cursor: Cursor,
-        /// The shard's clock when the last installed chunk was read.
+        /// The shard's latest version at the old owner when the last installed chunk was read.
         as_of: Version,
     },
 }
@@ -86,7 +87,8 @@ pub struct OwnedShard {
     pub shard: Shard,
 }
 
-/// A frozen shard, kept until its new owner has installed it.
+/// A shard that this group no longer serves. It is *frozen* until the new owner has installed it,
+/// and then *dropped* until its memory is freed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetiredShard {
     /// The new owner, or [`Gid::NONE`] while the shard is unassigned.
@@ -375,7 +377,7 @@ impl Group {
         served.map(|(shard, owned)| (*shard, &owned.shard))
     }
 
-    /// Returns the transaction's intents in the served shards.
+    /// Returns the transaction's intents (pending writes and locks) in the served shards.
     pub fn intents(&self, id: TxnId) -> impl Iterator<Item = &Intent> {
         self.served_shards().filter_map(move |(_, shard)| shard.intents.get(&id))
     }
@@ -494,9 +496,8 @@ impl Group {
                 cursor,
             })
         });
-        let retired =
-            |dropped| self.retired.iter().filter(move |(_, retired)| retired.is_dropped == dropped);
-        let frozen = retired(false).filter(|(_, retired)| retired.to.is_some());
+        let dropped = self.retired.iter().filter(|(_, copy)| copy.is_dropped);
+        let frozen = self.retired.iter().filter(|(_, copy)| !copy.is_dropped && copy.to.is_some());
         PendingMigrations {
             config: self.map.num,
             expired: self.expired,
@@ -505,7 +506,7 @@ impl Group {
             frozen: frozen
                 .map(|((shard, config), retired)| (*shard, *config, retired.to))
                 .collect(),
-            dropped: retired(true).map(|(key, _)| *key).take(MAX_LISTED).collect(),
+            dropped: dropped.map(|(key, _)| *key).take(MAX_LISTED).collect(),
             op_counts: self
                 .served_shards()
                 .map(|(shard_id, shard)| (shard_id, shard.op_count.total()))

@@ -30,7 +30,7 @@ use crate::{
 /// Client writes to the receiving group wait for the disk behind each chunk. With 256 KiB chunks
 /// they were a third slower during a migration.
 pub const MAX_CHUNK_BYTES: usize = 64 << 10;
-/// The largest valid version. No shard is written this often.
+/// The largest valid version. It is never reached in practice, and rules out an overflow.
 const MAX_VERSION: u64 = 1 << 62;
 /// The approximate encoded size of an item in bytes, excluding its key and value.
 const ITEM_OVERHEAD: usize = 24;
@@ -47,7 +47,7 @@ pub enum Cursor {
     Changes(Version),
     /// Session records up to this client and sequence number are copied.
     Sessions(ClientId, SeqNum),
-    /// Intents up to this transaction are copied.
+    /// Prepared transactions up to this one are copied.
     Intents(Option<TxnId>),
     /// The copy is complete.
     End,
@@ -64,7 +64,7 @@ pub enum Item {
     Session(ClientId, SeqNum, Option<(SeqNum, RequestRecord)>),
     /// A prepared transaction.
     Intent(TxnId, Intent),
-    /// The shard's clock and the version of its last deletion.
+    /// The versions of the shard's last write and of its last deletion.
     Clocks(Version, Version),
 }
 
@@ -75,12 +75,13 @@ pub struct TransferChunk {
     pub items: Vec<Item>,
     /// The cursor after this chunk. [`Cursor::Start`] tells the receiver to discard its copy.
     pub next: Cursor,
-    /// The shard's clock when the chunk was read. Chunks with the same start and clock hold the
-    /// same keys.
+    /// The shard's latest version when the chunk was read. Chunks with the same start cursor and
+    /// `as_of` hold the same keys.
     pub as_of: Version,
     /// Whether nothing is left to copy until the next write or the freeze.
     pub is_caught_up: bool,
-    /// The clients that the old owner refuses, and whose responses the shard may lack.
+    /// The expired clients. The old owner has discarded their responses, so the new owner must
+    /// refuse their retries too.
     pub expired: ExpiredClients,
 }
 

@@ -16,9 +16,11 @@ pub const MAX_OPERATIONS: usize = 1024;
 pub const MAX_PARTICIPANTS: usize = 64;
 /// The maximum size of one group's part of a transaction.
 pub const MAX_BYTES_PER_GROUP: usize = MAX_COMMAND;
-/// The maximum bytes that a transaction reads in one group, counting 16 extra per key. The results
-/// are stored in the session and must fit into one `Install` command.
+/// The maximum bytes that a transaction reads in one group. The results are stored in the client's
+/// session, and must fit into one `Install` command when the shard migrates.
 const MAX_READ_BYTES: usize = MAX_VALUE + (4 << 10);
+/// The bytes counted for the encoding of each compare, operation or read result.
+const ENTRY_OVERHEAD: usize = 16;
 
 /// Identifies one attempt at a transaction, from a single put to a cross-group commit.
 ///
@@ -135,8 +137,7 @@ impl MiniTransaction {
         };
         let size: usize = self.compares.iter().map(compare_size).sum::<usize>()
             + self.ops.iter().map(|(key, op)| key.len() + op.size()).sum::<usize>()
-            // An allowance for length prefixes.
-            + 16 * count;
+            + ENTRY_OVERHEAD * count;
         (1..=MAX_OPERATIONS).contains(&count)
             && size <= MAX_BYTES_PER_GROUP
             && self.keys().all(|key| key.len() <= MAX_KEY)
@@ -310,7 +311,7 @@ impl PlanBuilder {
         Ok(match op {
             Op::Get => {
                 let value = self.value(key, stored);
-                self.bytes_read += value.as_ref().map_or(0, Bytes::len) + 16;
+                self.bytes_read += value.as_ref().map_or(0, Bytes::len) + ENTRY_OVERHEAD;
                 if self.bytes_read > MAX_READ_BYTES {
                     return Err(AbortReason::TooLarge);
                 }

@@ -53,7 +53,7 @@ use lock_queue::{lock_owner, lock_specs, merge_specs};
 /// How long a request stays queued before the client is told to retry. Shorter than the client's
 /// timeout for one attempt.
 pub const QUEUE_TIMEOUT: Duration = Duration::from_millis(500);
-/// The delay before a prepared transaction is first checked for blocking other requests.
+/// How long after a prepare the leader first checks whether the transaction blocks other requests.
 pub const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// The age at which a prepared transaction is considered abandoned. Most last a few milliseconds.
 pub const ABANDON_TIMEOUT: Duration = Duration::from_millis(300);
@@ -66,14 +66,15 @@ const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_millis(100);
 /// How often the leader looks for prepared transactions that arrived with a migrated shard.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
-/// The maximum number of queued requests, and of blocked reads, listed as waiters.
+/// The maximum number of queued requests that [`Query::PreparedTxns`] lists as waiters. The same
+/// limit applies to blocked reads.
 const MAX_LISTED_WAITERS: usize = 64;
 /// The maximum number of blocked reads.
 const MAX_READERS: usize = 16_384;
 /// The maximum total size of queued requests and blocked reads.
 const MAX_QUEUED_BYTES: usize = 32 << 20;
-/// The maximum number of decisions that a multi-key read waits for.
-const MAX_DECISIONS: u32 = 4;
+/// The maximum number of transactions whose decisions one multi-key read waits for in turn.
+const MAX_AWAITED_DECISIONS: u32 = 4;
 /// The maximum bytes of read results produced by one decision. Further reads are rescheduled.
 const MAX_REPLY_BYTES: usize = 4 << 20;
 
@@ -149,8 +150,8 @@ pub struct TxnScheduler {
     deciding: Map<TxnId, Time>,
     /// `None` unless this replica is the leader.
     next_sweep: Option<Time>,
-    /// Proposed `Exec` commands that hold the locks of an earlier read for update until they are
-    /// applied.
+    /// Proposed `Exec` commands that follow a [`Query::ReadForUpdate`]. They keep its locks until
+    /// they are applied.
     executing: BTreeSet<TxnId>,
     /// Sorted by deadline.
     readers: VecDeque<BlockedRead>,
@@ -182,23 +183,23 @@ impl Default for TxnScheduler {
 impl Scheduler<Group> for TxnScheduler {
     fn tick(&mut self, now: Time, group: &Group) {
         self.now = now;
-        if self.next_sweep.is_some_and(|at| at <= now) {
+        if self.next_sweep.is_some_and(|due| due <= now) {
             self.sweep(group);
         }
-        while let Some((at, id)) = self.checks.first().copied()
-            && at <= now
+        while let Some((due, id)) = self.checks.first().copied()
+            && due <= now
         {
             self.checks.pop_first();
-            self.check_if_stuck(group, id, at);
+            self.check_if_stuck(group, id, due);
         }
-        if self.table.deadline().is_some_and(|at| at <= now) {
+        if self.table.deadline().is_some_and(|due| due <= now) {
             self.step_table(None);
         }
         self.expire_readers();
     }
 
     fn deadline(&self) -> Option<Time> {
-        let check = self.checks.first().map(|(at, _)| *at);
+        let check = self.checks.first().map(|(due, _)| *due);
         let reader = self.readers.front().map(|reader| reader.deadline);
         let deadlines = check.into_iter().chain(reader);
         deadlines.chain(self.table.deadline()).chain(self.next_sweep).min()
@@ -277,8 +278,8 @@ impl Scheduler<Group> for TxnScheduler {
                 self.adopt_prepared(group, *blocker);
                 let is_still_blocked = self.is_still_prepared(group, *blocker);
                 return match self.on_command(group, responder, command.clone()) {
-                    // The lock table does not know the blocker, and proposing again would fail
-                    // again.
+                    // The command was not queued, because the lock table does not know the blocker.
+                    // Proposing it again would fail too, so let the client retry.
                     Some((responder, _)) if is_still_blocked => Some((responder, response)),
                     Some((responder, command)) => {
                         self.ready.push_back(Scheduled::Propose(responder, command));
@@ -422,7 +423,7 @@ impl TxnScheduler {
                 && let Some(query) = Query::decode(&reader.query)
             {
                 let decisions = reader.decisions + 1;
-                let can_wait = decisions < MAX_DECISIONS || !query.can_starve();
+                let can_wait = decisions < MAX_AWAITED_DECISIONS || !query.can_starve();
                 match group.query(query) {
                     QueryResult::Blocked(blocker) if can_wait => {
                         self.adopt_prepared(group, blocker);

@@ -10,7 +10,8 @@
 //!
 //! A transaction is committed exactly when all its shards have voted yes (Gray and Lamport,
 //! *Consensus on Transaction Commit*, 2004). A no vote is therefore recorded before it is returned.
-//! `Absent` is not a no, because the prepare may still arrive; only a fence turns it into one.
+//! `Absent` does not count as a no vote, because the prepare may still arrive. To abort, recovery
+//! must *fence* the shard: make it record a no vote.
 //!
 //! Votes are part of the [`Shard`], so a prepared transaction migrates with it and is decided at
 //! the new owner.
@@ -125,7 +126,7 @@ impl Shard {
         is_expired: bool,
     ) -> TxnStatus {
         match self.txn_status(id, is_expired) {
-            // The decision was derived from the wrong set of votes, so ignore it.
+            // The sender counted the votes of a different set of shards, so ignore its decision.
             TxnStatus::Prepared
                 if self
                     .intents

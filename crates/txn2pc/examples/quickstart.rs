@@ -18,18 +18,24 @@ use shardkv::{Connections, server::NodeOptions};
 use shardmaster::{Change, Members, Scheme, ShardMaster};
 use txn2pc::{Client, MiniTransaction, Op, Txn, TxnRecovery};
 
+const CLUSTER_ID: u64 = 1;
+const SHARDS: u16 = 8;
+const SEED: u64 = 1;
+
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let address = |node: u16| BTreeMap::from([(NodeId(node), Addr::from(format!("node {node}")))]);
-    let network_config = |node: u16| NetworkConfig::new(&network, 1, NodeId(node), address(node));
+    let network_config =
+        |node: u16| NetworkConfig::new(&network, CLUSTER_ID, NodeId(node), address(node));
     let single_node = |node: u16| MultiPaxos::new(NodeId(node), vec![NodeId(node)]);
-    let initial = ShardMaster::new(Scheme::HashTag, 8);
-    let (config, storage) = (Config::new(NodeId(1)), Storage::in_memory(1));
+    // Node 1 runs the shardmaster, and nodes 10 and 20 run groups 1 and 2.
+    let initial = ShardMaster::new(Scheme::HashTag, SHARDS);
+    let (config, storage) = (Config::new(NodeId(1)), Storage::in_memory(SEED));
     let _master =
         shardmaster::server::open(single_node(1), config, storage, network_config(1), initial)
             .await?;
-    let connections = Connections::new(Arc::clone(&network), 1, address(1), 1);
+    let connections = Connections::new(Arc::clone(&network), CLUSTER_ID, address(1), SEED);
     let (mut nodes, mut groups) = (Vec::new(), BTreeMap::new());
     for gid in [1_u16, 2] {
         let storage = Storage { group: Gid(u32::from(gid)), ..Storage::in_memory(u64::from(gid)) };
@@ -40,16 +46,16 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let members = Members::from([(NodeId(10 * gid), format!("node {}", 10 * gid))]);
         groups.insert(Gid(u32::from(gid)), members);
     }
-    let mut admin = shardmaster::Client::new(connections.master().clone(), 1);
+    let mut admin = shardmaster::Client::new(connections.master().clone(), SEED);
     admin.change(Change::Join(groups)).await?;
 
-    let bank = Client::new(connections, 1);
+    let bank = Client::new(connections, SEED);
     let accounts = ["ada", "bob", "eve", "joe"];
-    let open = |txn: Txn| async move {
+    let open_accounts = |txn: Txn| async move {
         accounts.into_iter().for_each(|account| txn.put(account, "100"));
         Ok(())
     };
-    bank.run(open).await?;
+    bank.run(open_accounts).await?;
     let started = Instant::now();
     bank.run(|txn| async move {
         txn.add("ada", -30, (0, i64::MAX));
@@ -60,10 +66,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("30 from ada to bob, committed in {:?}", started.elapsed());
     let overdraft = Op::Add { delta: -90, min: 0, max: i64::MAX };
     let result = bank.txn(MiniTransaction::single("ada".into(), overdraft)).await;
-    println!(
-        "90 more from ada: {}",
-        result.err().map_or("done".into(), |reason| reason.to_string())
-    );
+    println!("90 more from ada: {}", result.err().map_or("done".into(), |error| error.to_string()));
     for (account, read) in
         accounts.iter().zip(bank.get_many(accounts.map(Into::into).into()).await?)
     {

@@ -282,8 +282,8 @@ impl Client {
                 }
                 () = sleep_until(deadline), if !is_past_deadline => {
                     is_past_deadline = true;
-                    // While this transaction is open, shards keep all later records of its client
-                    // id. Switch to a new id before the sessions fill up.
+                    // Until this transaction finishes, the shards cannot discard any later outcome
+                    // of the same client id. Switch to a new id before they reach their limit.
                     let store = store.clone();
                     spawn(Box::pin(async move { drop(store.replace_id(id.client).await) }));
                     coordinator.on_deadline(&by_owner)
@@ -298,7 +298,8 @@ impl Client {
         self.shared.unfinished.send_modify(|unfinished| *unfinished -= 1);
     }
 
-    /// Leaves a finished transaction's id open, so that the caller can query its outcome.
+    /// Keeps the shards from discarding a finished transaction's outcome, so that the caller can
+    /// query it.
     async fn keep_outcome(self, id: TxnId) {
         {
             let mut unknown = lock(&self.shared.unknown);
@@ -309,8 +310,8 @@ impl Client {
                 self.store.close_txn(oldest);
             }
         }
-        // The `first_incomplete` of this client id is now stuck. Replacing the id at the deadline
-        // may have failed, or been skipped because the last reply was ready at the same time.
+        // The shards now keep all later outcomes of this client id too, so switch to a new one.
+        // `drive` tries that at the deadline, but may have failed or finished first.
         for _ in 0..REPLACE_ID_ATTEMPTS {
             if self.store.replace_id(id.client).await.is_ok() {
                 break;
@@ -346,7 +347,8 @@ impl Client {
             }
             let (start_ts, deadline) =
                 (self.store.start_timestamp(), Instant::now() + self.timeout);
-            let (mut backoff, mut fits) = (MIN_BACKOFF, self.fits_in_txn(keys.iter()).await?);
+            let (mut backoff, mut fits_in_txn) =
+                (MIN_BACKOFF, self.fits_in_txn(keys.iter()).await?);
             let results = loop {
                 match self.read_snapshot(SnapshotRead::new(keys.clone(), &self.map().await?)).await
                 {
@@ -357,11 +359,11 @@ impl Client {
                     SnapshotReadResult::Timeout => {
                         return Err(shardkv::Error::Unreachable(String::new()).into());
                     }
-                    SnapshotReadResult::Contended if fits => {
+                    SnapshotReadResult::Contended if fits_in_txn => {
                         let ops = keys.iter().map(|key| (key.clone(), Op::Get)).collect();
                         let body = MiniTransaction { compares: Vec::new(), ops };
                         match self.txn_started_at(start_ts, body).await {
-                            Err(Error::TooLarge) => fits = false,
+                            Err(Error::TooLarge) => fits_in_txn = false,
                             results => break results?,
                         }
                     }
@@ -423,8 +425,8 @@ impl Client {
                 Err(error) => Some(given.ok_or(error)?),
             };
             let Some(participants) = participants else { return Ok(None) };
-            let shards = self.map().await?.assignments.len();
-            if participants.iter().any(|shard| usize::from(shard.0) >= shards) {
+            let shard_count = self.map().await?.assignments.len();
+            if participants.iter().any(|shard| usize::from(shard.0) >= shard_count) {
                 return Ok(None);
             }
             let mut resolver = Resolver::new(handle.id, participants, should_fence);

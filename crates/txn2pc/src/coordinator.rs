@@ -2,7 +2,8 @@
 //! I/O.
 //!
 //! The coordinator has no log. Each vote is stored in its group's log with the list of
-//! participants, so after a crash any [`Resolver`] reaches the same decision.
+//! participants, so after a crash any [`Resolver`] reaches the same decision. To *fence* a shard is
+//! to make it log a no vote, unless it has already voted.
 //!
 //! ```text
 //!   one group:       Exec ────────────────▶ reply
@@ -32,7 +33,7 @@ use crate::{
 enum Purpose {
     Exec,
     Prepare(Vec<ShardId>),
-    /// Carries the resolver's generation and its own id for the request.
+    /// Carries the resolver's generation and the id that the resolver gave the request.
     Resolve(u32, RequestId),
 }
 
@@ -54,7 +55,7 @@ pub struct Coordinator {
     /// Distributes the decision, after determining it if a vote is missing.
     resolver: Option<Resolver>,
     outcome: Option<Outcome>,
-    /// Whether a group refused its group_shards as too large.
+    /// Whether a group refused its part of the transaction as too large.
     is_too_large: bool,
     /// Whether a shard reported that the client id has expired.
     is_client_expired: bool,
@@ -252,7 +253,9 @@ impl Coordinator {
 
     /// Determines the decision from the participants' statuses, fencing those that have not voted.
     fn resolve(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
-        self.start_resolver(Resolver::new(self.id, self.participants.clone(), true), by_owner)
+        let should_fence = true;
+        let resolver = Resolver::new(self.id, self.participants.clone(), should_fence);
+        self.start_resolver(resolver, by_owner)
     }
 
     fn start_resolver(

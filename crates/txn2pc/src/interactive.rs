@@ -119,7 +119,7 @@ impl Client {
                 Err(error @ Error::Aborted(_)) => match txn.abort_and_validate().await {
                     Ok(()) => return Err(error),
                     Err(Error::Aborted(_)) => Err(PREEMPTED),
-                    Err(unknown) => return Err(unknown),
+                    Err(store_error) => return Err(store_error),
                 },
                 Err(error) => return Err(error),
             };
@@ -324,7 +324,8 @@ impl OpenTxn {
                 self.inner.finish();
             let inner = &self.inner;
             let ops = if is_canceled { Vec::new() } else { ops };
-            // A read-only transaction that keeps failing validation queues with the writers.
+            // A read-only transaction normally only validates its reads. After repeated failures it
+            // commits like a writer, so that the leaders queue it for its keys.
             let needs_locks = inner.is_pessimistic
                 && read_set.len() > 1
                 && inner.client.fits_in_txn(read_set.keys()).await?;
@@ -385,7 +386,7 @@ impl Inner {
         )
     }
 
-    /// Releases the locks of reads for update in the background, then closes the id.
+    /// Releases the locks taken by [`Txn::get_for_update`] in the background, then closes the id.
     fn release_locks(&self, id: Option<TxnId>, locked_shards: BTreeSet<ShardId>) {
         let Some(id) = id else { return };
         let (client, start_ts) = (self.client.clone(), self.start_ts);
@@ -394,7 +395,8 @@ impl Inner {
         }
         spawn(Box::pin(async move {
             for shard in locked_shards {
-                // If this request fails, the locks expire with their lease.
+                // An empty key list releases the locks. If that fails, they expire with their
+                // lease.
                 let request = ShardRequest::Query(
                     vec![shard],
                     Query::ReadForUpdate(id, start_ts, Vec::new()),

@@ -2,7 +2,8 @@
 //!
 //! ```
 //! # async fn example(connections: txn2pc::Connections) -> Result<(), txn2pc::Error> {
-//! let client = txn2pc::Client::new(connections, 1);
+//! let seed = 1; // Different for each client.
+//! let client = txn2pc::Client::new(connections, seed);
 //! let transfer = |txn: txn2pc::Txn| async move {
 //!     txn.add("ada", -30, (0, i64::MAX)); // Aborts if the balance would fall below 0.
 //!     txn.add("bob", 30, (0, i64::MAX));

@@ -1,5 +1,5 @@
-//! Transaction outcomes, and the requests and results that the I/O-free drivers exchange with their
-//! caller.
+//! Transaction outcomes, and [`RequestDriver`]: the I/O-free interface of the coordinator, the
+//! resolver and snapshot reads.
 
 use std::{fmt, str::FromStr, time::Duration};
 

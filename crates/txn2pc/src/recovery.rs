@@ -10,7 +10,7 @@
 //! |---|---|
 //! | any `Committed` | commit |
 //! | any `Aborted` | abort |
-//! | any `Absent` | fence those shards if allowed, otherwise undecided |
+//! | any `Absent` | *fence* those shards (make them vote no) if allowed, otherwise undecided |
 //! | any reply missing | undecided |
 //! | all `Prepared` | commit |
 //! | none `Prepared` | forgotten |
@@ -42,7 +42,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The maximum number of concurrent resolvers. A transaction that is skipped is reported again
 /// later.
 pub const MAX_RESOLVERS: usize = 256;
-/// How often the leader looks for transaction records of expired clients.
+/// How often the leader looks for *orphans*: decided transactions whose records are still stored
+/// because their client has expired.
 pub const ORPHAN_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The context needed to handle the result of a resolver's request.
@@ -245,14 +246,14 @@ impl Resolver {
         by_owner: GroupByOwner<'_>,
     ) -> Vec<OutgoingRequest> {
         let (id, commit) = (self.id, self.status == Some(GlobalTxnStatus::Committed));
-        let send = |part: Vec<ShardId>| {
+        let send = |group_shards: Vec<ShardId>| {
             let decision =
                 |&shard| Decision { id, shard, commit, participants: self.participants.clone() };
-            let command = Command::Decide(part.iter().map(decision).collect());
+            let command = Command::Decide(group_shards.iter().map(decision).collect());
             self.pending.issue(
-                Purpose::Decide(part.clone()),
+                Purpose::Decide(group_shards.clone()),
                 delay,
-                ShardRequest::Command(part, command),
+                ShardRequest::Command(group_shards, command),
             )
         };
         by_owner(shards).into_iter().map(send).collect()
@@ -272,6 +273,7 @@ impl Resolver {
             RETRY_DELAY
         };
         if let RequestResult::Reply(ShardReply::Response(Response::TxnStatus(statuses))) = result {
+            // The reply has one status per shard, in order. Keep the unconfirmed shards.
             let mut statuses = statuses.into_iter();
             shards.retain(|_| {
                 !matches!(statuses.next(), Some(Committed | Aborted | ClientExpired | Closed))
@@ -288,12 +290,12 @@ impl Resolver {
             return Vec::new();
         }
         // A group that has not learned of the expiry keeps its record until a later orphan scan.
-        let forget = |part: Vec<ShardId>| {
-            let txns = part.iter().map(|shard| (self.id, *shard)).collect();
+        let forget = |group_shards: Vec<ShardId>| {
+            let txns = group_shards.iter().map(|shard| (self.id, *shard)).collect();
             self.pending.issue(
                 Purpose::Forget,
                 Duration::ZERO,
-                ShardRequest::Command(part, Command::Forget(txns)),
+                ShardRequest::Command(group_shards, Command::Forget(txns)),
             )
         };
         by_owner(&self.participants).into_iter().map(forget).collect()

@@ -7,9 +7,11 @@
 //! ```
 //!
 //! If validation succeeds, the values were all current at a point between the read and the
-//! validation. A transaction committed before that point has released its locks, or validation
-//! would have been blocked. It did not write after the read, or validation would have failed. So
-//! the read saw its writes. A transaction committed after that point wrote after the read.
+//! validation, and no transaction is seen in part:
+//!
+//! - One that committed before that point is seen completely. If a write were still pending, its
+//!   lock would have blocked validation; had it followed the read, validation would have failed.
+//! - One that committed after that point is not seen at all, because it wrote after the read.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -46,6 +48,7 @@ pub enum SnapshotReadResult {
 pub struct SnapshotRead {
     keys: Vec<Bytes>,
     key_shards: Vec<ShardId>,
+    /// The values read so far, by index in `keys`.
     values: BTreeMap<usize, ReadResult>,
     round: u32,
     /// Whether a key has changed in this round.
@@ -101,14 +104,15 @@ impl SnapshotRead {
         let mut shards = self.key_shards.clone();
         shards.sort();
         shards.dedup();
-        let parts = if self.is_per_shard {
+        let shards_by_group = if self.is_per_shard {
             shards.iter().map(|shard| vec![*shard]).collect()
         } else {
             by_owner(&shards)
         };
-        let send = |part: Vec<ShardId>| {
-            let is_in_part = |index: &usize| part.binary_search(&self.key_shards[*index]).is_ok();
-            let indexes: Vec<usize> = (0..self.keys.len()).filter(is_in_part).collect();
+        let send = |group_shards: Vec<ShardId>| {
+            let is_in_group =
+                |index: &usize| group_shards.binary_search(&self.key_shards[*index]).is_ok();
+            let indexes: Vec<usize> = (0..self.keys.len()).filter(is_in_group).collect();
             let key = |index: &usize| self.keys[*index].clone();
             let expected = |index| {
                 (key(index), self.values[index].value.is_some(), self.values[index].version)
@@ -121,10 +125,10 @@ impl SnapshotRead {
             self.pending.issue(
                 (self.round, indexes),
                 Duration::ZERO,
-                ShardRequest::Query(part, query),
+                ShardRequest::Query(group_shards, query),
             )
         };
-        parts.into_iter().map(send).collect()
+        shards_by_group.into_iter().map(send).collect()
     }
 
     fn read_again(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
@@ -151,19 +155,21 @@ impl RequestDriver for SnapshotRead {
             .take(request_id)
             .filter(|(sent_in, _)| *sent_in == self.round && !self.is_finished());
         let Some((round, indexes)) = current else { return Vec::new() };
-        let (validating, is_single_group) =
+        let (is_validating, is_single_group) =
             (self.is_validating(), indexes.len() == self.keys.len());
         match result {
-            RequestResult::Reply(ShardReply::QueryResult(QueryResult::Unchanged)) if validating => {
-            }
+            RequestResult::Reply(ShardReply::QueryResult(QueryResult::Unchanged))
+                if is_validating => {}
             RequestResult::Reply(ShardReply::QueryResult(QueryResult::Read(reads)))
                 if reads.len() == indexes.len() =>
             {
                 self.values.extend(indexes.into_iter().zip(reads));
-                self.has_changed |= validating;
+                self.has_changed |= is_validating;
             }
             // Validation failed, and the new values do not fit into the reply.
-            RequestResult::Reply(ShardReply::QueryResult(QueryResult::TooLarge)) if validating => {
+            RequestResult::Reply(ShardReply::QueryResult(QueryResult::TooLarge))
+                if is_validating =>
+            {
                 return self.read_again(by_owner);
             }
             RequestResult::Reply(ShardReply::QueryResult(QueryResult::TooLarge)) => {
@@ -182,7 +188,7 @@ impl RequestDriver for SnapshotRead {
             Vec::new()
         } else if self.has_changed {
             self.start(by_owner)
-        } else if validating
+        } else if is_validating
             || is_single_group
             || mutants::is_enabled("snapshot-read-skips-validation")
         {

@@ -17,7 +17,8 @@ use crate::{
     votes::{TxnStatus, Vote},
 };
 
-/// The maximum encoded size of one intent, which must fit into a single `Install` command.
+/// The maximum encoded size of an [`Intent`], one shard's part of a prepared transaction. It must
+/// fit into a single `Install` command when the shard migrates.
 const MAX_INTENT_BYTES: u64 = MAX_BYTES_PER_GROUP as u64 + (4 << 10);
 
 impl Group {
@@ -73,7 +74,7 @@ impl Group {
             return None;
         }
         body.accesses()
-            .find_map(|(key, writes)| self.shard_for_key(key)?.conflicting_txn(key, writes, id))
+            .find_map(|(key, is_write)| self.shard_for_key(key)?.conflicting_txn(key, is_write, id))
     }
 
     /// Returns the part of an outcome that `shard` records: the results of its own operations.
@@ -107,7 +108,7 @@ impl Group {
         shards: &[ShardId],
     ) -> Option<Response> {
         let mut results_by_shard = Map::default();
-        let mut failed = None;
+        let mut aborted = None;
         let mut is_closed = false;
         for shard in shards {
             let sessions = &self.owned[shard].shard.sessions;
@@ -119,11 +120,11 @@ impl Group {
                 }) => {
                     results_by_shard.insert(*shard, results.iter());
                 }
-                Some(RequestRecord::Finished { outcome, .. }) => failed = Some(outcome.clone()),
+                Some(RequestRecord::Finished { outcome, .. }) => aborted = Some(outcome.clone()),
                 None => is_closed |= sessions.is_closed(id),
             }
         }
-        if let Some(outcome) = failed {
+        if let Some(outcome) = aborted {
             return Some(Response::Outcome(outcome));
         }
         if results_by_shard.is_empty() {
@@ -139,6 +140,7 @@ impl Group {
         }))
     }
 
+    /// Applies the planned writes, and returns the results with the keys' new versions filled in.
     fn apply_plan(&mut self, body: &MiniTransaction, plan: Plan) -> Vec<OpResult> {
         let Plan { writes, mut results } = plan;
         for (key, write) in writes {

@@ -31,8 +31,8 @@ impl Group {
         }
         let is_next = map.num == self.map.num.next();
         let is_joining = map.since(self.gid) == Some(map.num) && self.owned.is_empty();
-        let skips = mutants::is_enabled("skips-a-configuration");
-        if !(is_next || is_joining || skips) || !self.can_reconfigure() {
+        let mutant_skips_config = mutants::is_enabled("skips-a-configuration");
+        if !(is_next || is_joining || mutant_skips_config) || !self.can_reconfigure() {
             return Response::Refused;
         }
         if !is_next {
@@ -42,7 +42,7 @@ impl Group {
         }
         self.map = map;
         for (shard, assignment) in self.map.clone().shards() {
-            if assignment.since == self.map.num || skips {
+            if assignment.since == self.map.num || mutant_skips_config {
                 self.on_reassigned(shard, assignment);
             }
         }
@@ -74,7 +74,8 @@ impl Group {
             };
             self.owned.insert(shard, owned);
         } else if previous_owner == self.gid {
-            // A previously unassigned shard is already frozen. File it under the new configuration.
+            // If the shard had no owner until now, this group holds a frozen copy. The new owner
+            // will ask for it by the new configuration number.
             if let Some(retired) = self.take_unassigned(shard) {
                 self.retired.insert((shard, config), RetiredShard { to, ..retired });
             } else if let Some(owned) = self.owned.get_mut(&shard) {
@@ -91,7 +92,7 @@ impl Group {
     /// Removes and returns the copy of `shard` that was frozen without a new owner.
     fn take_unassigned(&mut self, shard: ShardId) -> Option<RetiredShard> {
         let mut copies = self.retired.range((shard, ConfigNum(0))..=(shard, ConfigNum(u64::MAX)));
-        let key = *copies.find(|(_, retired)| !retired.to.is_some() && !retired.is_dropped)?.0;
+        let key = *copies.find(|(_, retired)| retired.to == Gid::NONE && !retired.is_dropped)?.0;
         self.retired.remove(&key)
     }
 
@@ -146,8 +147,9 @@ impl Group {
             return Response::Refused;
         }
         if cursor != from {
-            // Acknowledge only an exact duplicate. A chunk with the same end but another clock may
-            // hold different keys, and its successor would not match this copy.
+            // Acknowledge only an exact duplicate. A chunk that ends at the same cursor but was
+            // read at another version may hold different keys, so its sender must not continue from
+            // it.
             let is_duplicate = cursor == chunk.next && as_of == chunk.as_of;
             return if is_duplicate { Response::Ok } else { Response::Refused };
         }
@@ -163,12 +165,12 @@ impl Group {
         }
         owned.phase =
             Phase::Incoming { from: old_owner, config, cursor: chunk.next, as_of: chunk.as_of };
-        let serves_early = mutants::is_enabled("serves-before-last-chunk")
+        let mutant_serves_early = mutants::is_enabled("serves-before-last-chunk")
             && matches!(chunk.next, Cursor::Changes(_) | Cursor::Sessions(..));
         // The old owner has forgotten the responses to expired clients. Without refusing the same
         // clients, this group would apply a late retry a second time.
         self.expire_clients(chunk.expired);
-        if (chunk.next == Cursor::End || serves_early)
+        if (chunk.next == Cursor::End || mutant_serves_early)
             && let Some(owned) = self.owned.get_mut(&shard)
         {
             owned.phase = Phase::Serving;

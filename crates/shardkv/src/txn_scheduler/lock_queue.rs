@@ -30,7 +30,9 @@ fn lock_name(key: &Bytes) -> Name {
 
 /// Returns the locks that `body` needs.
 pub(super) fn lock_specs(body: &MiniTransaction) -> Vec<LockSpec> {
-    merge_specs(body.accesses().map(|(key, writes)| (key, if writes { Mode::X } else { Mode::S })))
+    merge_specs(
+        body.accesses().map(|(key, is_write)| (key, if is_write { Mode::X } else { Mode::S })),
+    )
 }
 
 /// Returns one lock per key, in the strongest mode requested for it.
@@ -74,7 +76,8 @@ impl TxnScheduler {
                 LockEvent::Refused(request_id, _) => {
                     if let Some(request) = self.dequeue(request_id) {
                         self.reject(request.responder);
-                        // Other transactions keep their earlier locks until their lease expires.
+                        // A `Prepare` or `ReadForUpdate` keeps its transaction's earlier locks
+                        // until their lease expires.
                         if matches!(request.kind, RequestKind::Exec) {
                             self.table.apply(
                                 self.now,
@@ -107,9 +110,10 @@ impl TxnScheduler {
         events: &mut Vec<LockEvent>,
     ) {
         match kind {
-            // Keep the locks until it is applied, so that the next read for update sees its writes.
+            // It follows a `ReadForUpdate`. Keep the locks until the command is applied, so that
+            // the next `ReadForUpdate` sees its writes.
             RequestKind::Exec if self.executing.contains(&id) => {}
-            // The next waiter is ordered after it by the log.
+            // Release the locks now: the log orders the next waiter after this command.
             RequestKind::Exec => {
                 self.table.apply(self.now, LockCommand::Close(lock_owner(id)), events);
             }
@@ -142,6 +146,7 @@ impl TxnScheduler {
         }
     }
 
+    /// Registers the transaction with the lock table and requests its locks.
     pub(super) fn acquire(
         &mut self,
         id: TxnId,
@@ -304,6 +309,7 @@ impl TxnScheduler {
             return;
         };
         let age = self.now.since(txn.since);
+        // The prepare was refused or lost, or the shard has migrated away.
         if group.intents(id).next().is_none() && age >= PROPOSAL_TIMEOUT {
             self.release(id);
             return self.wake_readers(group, id);
@@ -311,7 +317,7 @@ impl TxnScheduler {
         let waiter = self.table.state().oldest_waiter_behind(lock_owner(id));
         let blocks_read = self.readers.iter().any(|reader| reader.blocker == id);
         let should_fence =
-            age >= ABANDON_TIMEOUT || waiter.is_some_and(|next| next.start_ts < txn.start_ts);
+            age >= ABANDON_TIMEOUT || waiter.is_some_and(|waiter| waiter.start_ts < txn.start_ts);
         if should_fence || waiter.is_some() || blocks_read {
             let participants = txn.participants.clone();
             self.notifications.push_back(StuckTxn { id, participants, should_fence });

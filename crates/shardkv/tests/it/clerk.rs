@@ -1,4 +1,5 @@
-//! The clerk's handling of stale maps, migrations, leader changes and timeouts.
+//! The clerk's handling of stale maps, migrations, leader changes and timeouts. A key's first digit
+//! is its shard.
 
 use std::time::Duration;
 
@@ -62,7 +63,8 @@ fn replied(response: &Response) -> AttemptResult {
     AttemptResult::Done(response.to_bytes(), None)
 }
 
-/// Returns the `WrongGroup` reply of a group at configuration `config`.
+/// Returns the `WrongGroup` reply of a group at configuration `config`. A `previous_owner` of 0
+/// means none.
 fn wrong_group(config: u64, previous_owner: u32) -> AttemptResult {
     let details = WrongGroup { config: ConfigNum(config), previous_owner: Gid(previous_owner) };
     replied(&Response::WrongGroup(details))
@@ -180,7 +182,7 @@ fn redirect_to_removed_group_is_ignored() {
     );
 }
 
-/// A request that is refused locally gets no reply that could correct the redirect.
+/// If the clerk refused the request without sending it, no reply would ever correct the redirect.
 #[test]
 fn stale_redirect_does_not_split_multi_key_request() {
     let mut clerk = clerk(second_map());
@@ -262,23 +264,23 @@ fn expired_client_retries_only_if_nothing_was_applied() {
 #[test]
 fn first_incomplete_is_lowest_open_request() {
     let mut clerk = clerk(first_map());
-    let (mut one, _) = clerk.exec(put("0a"), StartTimestamp(1));
-    let (two, _) = clerk.exec(put("1a"), StartTimestamp(1));
-    let (mut three, step) = clerk.exec(put("2a"), StartTimestamp(1));
+    let (mut first, _) = clerk.exec(put("0a"), StartTimestamp(1));
+    let (second, _) = clerk.exec(put("1a"), StartTimestamp(1));
+    let (mut third, step) = clerk.exec(put("2a"), StartTimestamp(1));
     assert_eq!(id_and_first_incomplete(&expect_send(step)), (id(7, 3), 1));
     let mut retry = |clerk: &mut Clerk| {
         let busy = AttemptResult::Error(RequestError::Busy);
-        id_and_first_incomplete(&expect_send(clerk.on_result(&mut three, busy)))
+        id_and_first_incomplete(&expect_send(clerk.on_result(&mut third, busy)))
     };
-    clerk.on_result(&mut one, replied(&written(1)));
+    clerk.on_result(&mut first, replied(&written(1)));
     assert_eq!(retry(&mut clerk), (id(7, 3), 2));
-    clerk.abandon(&two);
+    clerk.abandon(&second);
     assert_eq!(retry(&mut clerk), (id(7, 3), 3), "request 2 was abandoned");
 }
 
 #[test]
 fn multi_group_request_is_refused_before_sending() {
-    let both = |one, other| body(&[(one, Op::Get), (other, Op::Get)]);
+    let both = |key1, key2| body(&[(key1, Op::Get), (key2, Op::Get)]);
     let mut clerk = clerk(first_map());
     assert_eq!(
         clerk.exec(both("0a", "1a"), StartTimestamp(1)).1,
@@ -286,7 +288,7 @@ fn multi_group_request_is_refused_before_sending() {
     );
     assert_eq!(clerk.read(vec![b("0a"), b("1a")]).1, Step::Refused(RefusalReason::MultipleGroups));
     // These keys are in one group when they are sent, and are then split by a migration.
-    let (mut unsent, _) = clerk.exec(both("0a", "2a"), StartTimestamp(1));
+    let (mut not_applied, _) = clerk.exec(both("0a", "2a"), StartTimestamp(1));
     let (mut timed_out, step) = clerk.exec(both("0a", "2a"), StartTimestamp(1));
     assert_eq!(
         id_and_first_incomplete(&expect_send(step)),
@@ -295,7 +297,7 @@ fn multi_group_request_is_refused_before_sending() {
     );
     clerk.on_result(&mut timed_out, AttemptResult::NoReply);
     clerk.update_map(second_map());
-    assert_eq!(clerk.step(&mut unsent), Step::Refused(RefusalReason::MultipleGroups));
+    assert_eq!(clerk.step(&mut not_applied), Step::Refused(RefusalReason::MultipleGroups));
     assert_eq!(
         clerk.step(&mut timed_out),
         Step::OutcomeUnknown,
@@ -355,10 +357,10 @@ fn open_request_keeps_id_across_client_id_renewal() {
 #[test]
 fn blocked_read_is_retried_only_if_it_has_one_key() {
     let (mut clerk, blocked) = (clerk(first_map()), QueryResult::Blocked(id(9, 9)));
-    let [one, two] = [vec![b("0a")], vec![b("0a"), b("0b")]].map(|keys| {
+    let [one_key, two_keys] = [vec![b("0a")], vec![b("0a"), b("0b")]].map(|keys| {
         let (mut pending, _) = clerk.read(keys);
         clerk.on_result(&mut pending, AttemptResult::Done(blocked.to_bytes(), None))
     });
-    expect_send(one);
-    assert_eq!(two, Step::Done(ShardReply::QueryResult(blocked)));
+    expect_send(one_key);
+    assert_eq!(two_keys, Step::Done(ShardReply::QueryResult(blocked)));
 }

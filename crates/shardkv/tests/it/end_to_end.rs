@@ -144,7 +144,8 @@ async fn scan_finds_every_key_despite_migration() {
         }
         if moves < 2 {
             let mut master = cluster.master();
-            let to = Gid(3 - master.map(None).await.expect("a map").owner(shard).0);
+            let owner = master.map(None).await.expect("a map").owner(shard);
+            let to = if owner == Gid(1) { Gid(2) } else { Gid(1) };
             let num = master.move_shard(shard, to).await.expect("move");
             assert_eq!(master.wait_until_installed(num, Duration::from_secs(20)).await, Ok(true));
         }
@@ -154,7 +155,7 @@ async fn scan_finds_every_key_despite_migration() {
 }
 
 /// Prepares an append of `x` to `a`. Returns its id and the request that commits it.
-async fn lock_a(client: &Client) -> (TxnId, ShardRequest) {
+async fn lock_key_a(client: &Client) -> (TxnId, ShardRequest) {
     let id = client.open_txn().await.expect("an id");
     let shard = client.map().expect("a map").shard_of(b"a");
     let prepare = prepare_command(id, append("a", "x"), &[shard.0]);
@@ -171,9 +172,9 @@ async fn blocked_read_falls_back_to_command_then_read() {
     client.timeout = Duration::from_secs(30);
     let large = b(&"v".repeat(MAX_VALUE / 16));
     client.put(b("b"), large.clone()).await.expect("put");
-    // Twenty copies fit into the answer to a read, but not into the response to a command.
+    // Twenty copies of `b` fit into a query result, but not into the response to a command.
     for (copies, committed) in [(1, "x"), (20, "xx")] {
-        let (id, commit) = lock_a(&client).await;
+        let (id, commit) = lock_key_a(&client).await;
         let keys = [vec![b("a")], vec![b("b"); copies]].concat();
         let (found, _) = tokio::join!(client.get_many(keys), async {
             // The fallback command shows up as a gap in the client's sequence numbers.
@@ -199,7 +200,7 @@ async fn blocked_read_succeeds_while_shardmaster_is_down() {
     let (writer, mut reader) = (cluster.client(1), cluster.client(2));
     reader.timeout = Duration::from_secs(6);
     assert_eq!(reader.get(b("a")).await, Ok(None));
-    let (_, commit) = lock_a(&writer).await;
+    let (_, commit) = lock_key_a(&writer).await;
     cluster.stop_masters().await;
     let (found, _) = tokio::join!(reader.get_many(vec![b("a"), b("b")]), async {
         tokio::time::sleep(2 * QUEUE_TIMEOUT).await;
@@ -249,7 +250,8 @@ async fn active_client_renews_id_in_background() {
     skip_minutes(16).await;
     assert_eq!(current_id().await, first);
     for tries in 0.. {
-        // Each call waits behind the renewal, which fails if the shardmaster is slow.
+        // Wait for the background renewal: calls to the shardmaster run one at a time. The renewal
+        // fails if the shardmaster is slow, hence the outer loop.
         for _ in 0..2 {
             let _ = client.latest_map().await;
         }

@@ -60,6 +60,7 @@ pub fn expired(below: u64) -> ExpiredClients {
     ExpiredClients { below: ClientId(below) }
 }
 
+/// Returns the response to a single write that produced `version`.
 pub fn written(version: u64) -> Response {
     committed(&[OpResult::Written(Version(version))])
 }

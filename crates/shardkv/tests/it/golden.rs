@@ -1,4 +1,6 @@
 //! Golden bytes of the wire, log and snapshot formats, and the state machine conformance suite.
+//!
+//! Many samples use the number 300, because its encoding takes more than one byte.
 
 use bytes::Bytes;
 use lockmgr::{StartTimestamp, Token};

@@ -45,6 +45,7 @@ fn poll(migrator: &mut Migrator, migrations: &PendingMigrations) -> Requests {
     )
 }
 
+/// Asserts that there is exactly one request, and returns it.
 fn only(mut requests: Requests) -> (RequestId, MigratorRequest) {
     assert_eq!(requests.len(), 1, "{requests:?}");
     requests.remove(0)
@@ -172,15 +173,15 @@ fn old_owner_is_frozen_once_copy_catches_up() {
 fn next_chunk_is_prefetched_during_install() {
     let mut migrator = Migrator::new(Gid(2));
     let (id, _) = only(fetches(poll(&mut migrator, &waiting_for(vec![incoming(0, 1)]))));
-    let half = Cursor::Keys(1, Version(3));
-    let first = TransferChunk { next: half, is_caught_up: false, ..caught_up_chunk() };
+    let midway = Cursor::Keys(1, Version(3));
+    let first = TransferChunk { next: midway, is_caught_up: false, ..caught_up_chunk() };
     let requests = migrator.on_reply(NOW, id, chunk_reply(first.clone()));
     let (ids, requests): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
-    assert_eq!(requests, [install(Cursor::Start, &first), fetch(half)]);
+    assert_eq!(requests, [install(Cursor::Start, &first), fetch(midway)]);
     let early = migrator.on_reply(NOW, ids[1], chunk_reply(caught_up_chunk()));
     assert!(early.is_empty(), "installs are sequential: {early:?}");
     let (last, request) = only(migrator.on_reply(NOW, ids[0], ok()));
-    assert_eq!(request, install(half, &caught_up_chunk()));
+    assert_eq!(request, install(midway, &caught_up_chunk()));
     assert_eq!(only(migrator.on_reply(NOW, last, ok())).1, freeze());
 }
 
@@ -189,8 +190,8 @@ fn chunk_of_abandoned_pull_is_ignored() {
     let mut migrator = Migrator::new(Gid(2));
     let migrations = waiting_for(vec![incoming(0, 1)]);
     let (id, _) = only(fetches(poll(&mut migrator, &migrations)));
-    let half = Cursor::Keys(1, Version(3));
-    let first = TransferChunk { next: half, is_caught_up: false, ..caught_up_chunk() };
+    let midway = Cursor::Keys(1, Version(3));
+    let first = TransferChunk { next: midway, is_caught_up: false, ..caught_up_chunk() };
     let in_flight = migrator.on_reply(NOW, id, chunk_reply(first.clone()));
     assert!(
         migrator
@@ -203,7 +204,7 @@ fn chunk_of_abandoned_pull_is_ignored() {
     // changed position in between.
     let restarted = migrator.on_reply(NOW, again, chunk_reply(first.clone()));
     let requests: Vec<_> = restarted.iter().map(|(_, request)| request.clone()).collect();
-    assert_eq!(requests, [install(Cursor::Start, &first), fetch(half)]);
+    assert_eq!(requests, [install(Cursor::Start, &first), fetch(midway)]);
     let late = TransferChunk { items: vec![Item::Deleted(b("0b"))], ..caught_up_chunk() };
     assert!(migrator.on_reply(NOW, in_flight[1].0, chunk_reply(late)).is_empty());
     assert!(
@@ -211,7 +212,7 @@ fn chunk_of_abandoned_pull_is_ignored() {
         "the late chunk is not installed"
     );
     let (_, request) = only(migrator.on_reply(NOW, restarted[1].0, chunk_reply(caught_up_chunk())));
-    assert_eq!(request, install(half, &caught_up_chunk()));
+    assert_eq!(request, install(midway, &caught_up_chunk()));
 }
 
 #[test]
@@ -228,7 +229,7 @@ fn old_owner_without_changes_is_frozen_immediately() {
 /// The pull resumes from the cursor stored in the group, whichever step failed.
 #[test]
 fn failed_pull_restarts_at_next_poll() {
-    for (steps, failure) in [
+    for (successful_steps, failure) in [
         (0, MigratorReply::QueryResult(QueryResult::ConfigNotReached)),
         (0, MigratorReply::QueryResult(QueryResult::NoSuchShard)),
         (1, MigratorReply::Response(Response::Refused)),
@@ -237,8 +238,8 @@ fn failed_pull_restarts_at_next_poll() {
         let mut migrator = Migrator::new(Gid(2));
         let migrations = waiting_for(vec![incoming(0, 1)]);
         let (mut id, _) = only(fetches(poll(&mut migrator, &migrations)));
-        for good in [chunk_reply(caught_up_chunk()), ok()].into_iter().take(steps) {
-            (id, _) = only(migrator.on_reply(NOW, id, good));
+        for reply in [chunk_reply(caught_up_chunk()), ok()].into_iter().take(successful_steps) {
+            (id, _) = only(migrator.on_reply(NOW, id, reply));
         }
         assert!(migrator.on_reply(NOW, id, failure).is_empty());
         assert_eq!(only(fetches(poll(&mut migrator, &migrations))).1, fetch(Cursor::Start));
@@ -260,11 +261,14 @@ fn timeout_refreshes_addresses_from_latest_map() {
     let map = ShardMap { groups: BTreeMap::from([(Gid(1), moved)]), ..ShardMap::default() };
     assert!(migrator.on_reply(NOW, latest, MigratorReply::LatestConfig(map)).is_empty());
     let again = fetches(poll(&mut migrator, &migrations));
-    let moved = |request: &MigratorRequest| match request {
+    let uses_new_addrs = |request: &MigratorRequest| match request {
         MigratorRequest::RemoteQuery(_, addrs, _) => *addrs == members(9),
         _ => false,
     };
-    assert!(again.len() == 2 && again.iter().all(|(_, request)| moved(request)), "{again:?}");
+    assert!(
+        again.len() == 2 && again.iter().all(|(_, request)| uses_new_addrs(request)),
+        "{again:?}"
+    );
 }
 
 #[test]
@@ -274,11 +278,11 @@ fn concurrent_pulls_are_limited_per_group() {
     let migrations = waiting_for(many.chain((20..23).map(|shard| incoming(shard, 3))).collect());
     let requests = fetches(poll(&mut migrator, &migrations));
     let count_from = |gid| {
-        let from = |request: &MigratorRequest| match request {
+        let is_from_group = |request: &MigratorRequest| match request {
             MigratorRequest::RemoteQuery(source, ..) => *source == Gid(gid),
             _ => false,
         };
-        requests.iter().filter(|(_, request)| from(request)).count()
+        requests.iter().filter(|(_, request)| is_from_group(request)).count()
     };
     assert_eq!([count_from(1), count_from(3)], [MAX_PULLS_PER_GROUP, 3], "the limit is per group");
     assert!(fetches(poll(&mut migrator, &migrations)).is_empty(), "the pulls are in flight");

@@ -28,7 +28,8 @@ use sim::{Model, explore};
 
 use crate::harness::{Harness, drive, joining};
 
-/// A state-changing request, with the group whose migrator sent it or to which a client sent it.
+/// A state-changing request and a group: the sender of a migrator's request, or the receiver of a
+/// client's.
 type Message = Rc<(Gid, MigratorRequest)>;
 
 /// The size and configuration changes of one model.
@@ -45,6 +46,18 @@ struct Scenario<'a> {
     changes: &'a [Change],
 }
 
+impl Scenario<'_> {
+    /// Returns the unique letter that a request appends.
+    fn token(&self, client: u8, seq: u8) -> u8 {
+        b'a' + client * self.requests + seq - 1
+    }
+
+    /// Returns the shard that a request writes to.
+    fn shard(&self, client: u8, seq: u8) -> u8 {
+        (client + seq) % self.shards as u8
+    }
+}
+
 #[derive(Clone)]
 struct State<'a> {
     scenario: Scenario<'a>,
@@ -53,7 +66,7 @@ struct State<'a> {
     sent: BTreeMap<u64, Message>,
     /// The messages that the migrators send in this state.
     latest: Vec<Message>,
-    /// The acknowledged appends. Each request appends a unique byte, its token.
+    /// The tokens of the acknowledged appends.
     acknowledged: BTreeSet<u8>,
     changes_applied: usize,
 }
@@ -74,8 +87,8 @@ impl<'a> State<'a> {
 
     /// Sends an append to every group, because the client's map may be arbitrarily stale.
     fn send_append(&mut self, client: u8, seq: u8) {
-        let token = b'a' + client * self.scenario.requests + seq - 1;
-        let key = Bytes::from(vec![b'0' + (client + seq) % self.scenario.shards as u8]);
+        let token = self.scenario.token(client, seq);
+        let key = Bytes::from(vec![b'0' + self.scenario.shard(client, seq)]);
         let id = TxnId { client: ClientId(u64::from(client) + 1), seq: SeqNum(u64::from(seq)) };
         let body = MiniTransaction::single(key, Op::Append(Bytes::from(vec![token])));
         for gid in self.harness.groups.keys().copied().collect::<Vec<_>>() {
@@ -117,7 +130,7 @@ impl<'a> State<'a> {
             && let MigratorRequest::LocalCommand(Command::Exec { id, .. }) = request
         {
             let (client, seq) = (id.client.0 as u8 - 1, id.seq.0 as u8);
-            let is_new = self.acknowledged.insert(b'a' + client * self.scenario.requests + seq - 1);
+            let is_new = self.acknowledged.insert(self.scenario.token(client, seq));
             if is_new && seq < self.scenario.requests {
                 self.send_append(client, seq + 1);
             }
@@ -161,10 +174,10 @@ impl<'a> State<'a> {
     fn check_exactly_once(&self, shard: ShardId, value: &[u8]) -> Result<(), String> {
         for client in 0..self.scenario.clients {
             for seq in 1..=self.scenario.requests {
-                let token = b'a' + client * self.scenario.requests + seq - 1;
+                let token = self.scenario.token(client, seq);
                 let count = value.iter().filter(|byte| **byte == token).count();
-                let is_in_shard = (client + seq) % self.scenario.shards as u8 == shard.0 as u8;
-                if count > 1 || count == 0 && is_in_shard && self.acknowledged.contains(&token) {
+                let is_in_shard = self.scenario.shard(client, seq) == shard.0 as u8;
+                if count > 1 || (count == 0 && is_in_shard && self.acknowledged.contains(&token)) {
                     let (token, value) = (char::from(token), String::from_utf8_lossy(value));
                     return Err(format!(
                         "exactly once: append {token:?} occurs {count} times in {value:?}"
@@ -251,6 +264,8 @@ fn invariants_hold_on_long_random_walks() {
     let walks = sim::seeds(2, |seed| {
         let (mut rng, mut state) = (Rng::new(seed), State::new(scenario));
         for _ in 0..1000 {
+            // Half of the steps prefer a current message, so that migrations make progress. One
+            // step in a hundred changes the configuration instead.
             let messages: Vec<_> = match rng.chance(500) && !state.latest.is_empty() {
                 true => state.latest.iter().collect(),
                 false => state.sent.values().collect(),

@@ -1,4 +1,7 @@
 //! Golden scripts: a shardmaster, groups and their migrators, one request at a time.
+//!
+//! The commands are `join GID`, `migrate GID [STEPS]`, `change-leader GID`, `get GID KEY` and
+//! `append GID CLIENT/SEQ KEY VALUE`. Parentheses around a command hide its output.
 
 use std::{collections::BTreeMap, error::Error};
 
@@ -103,8 +106,8 @@ impl Runner for ScriptRunner {
 
     fn run(&mut self, line: &Line, _: &goldenscript::Context) -> Result<String, Box<dyn Error>> {
         let mut args = line.consume_args();
-        let mut next = || args.next_pos().map(str::to_owned).ok_or("an argument is missing");
-        let gid = Gid(next()?.parse()?);
+        let mut next_arg = || args.next_pos().map(str::to_owned).ok_or("an argument is missing");
+        let gid = Gid(next_arg()?.parse()?);
         Ok(match line.name.as_str() {
             "join" => {
                 self.harness.change(joining(&[gid.0]));
@@ -114,18 +117,18 @@ impl Runner for ScriptRunner {
                 format!("shardmaster  {}: {}", map.num, owners.join(", "))
             }
             "migrate" => {
-                self.run_migrator(gid, next().map_or(Ok(usize::MAX), |steps| steps.parse())?)
+                self.run_migrator(gid, next_arg().map_or(Ok(usize::MAX), |steps| steps.parse())?)
             }
             "change-leader" => {
                 self.migrators.remove(&gid).map(|_| String::new()).ok_or("no leader")?
             }
             "get" => {
-                let value = value(self.harness.group(gid.0), &next()?).ok_or("no value")?;
+                let value = value(self.harness.group(gid.0), &next_arg()?).ok_or("no value")?;
                 format!("{gid}  replies {:?}", String::from_utf8_lossy(&value))
             }
             "append" => {
-                let (request, body) = (next()?, append(&next()?, &next()?));
-                let (client, seq) = request.split_once('/').ok_or("write CLIENT/NUMBER")?;
+                let (request, body) = (next_arg()?, append(&next_arg()?, &next_arg()?));
+                let (client, seq) = request.split_once('/').ok_or("expected CLIENT/SEQ")?;
                 match exec(self.harness.group(gid.0), id(client.parse()?, seq.parse()?), body) {
                     Response::Outcome(RequestOutcome::Committed(results)) => {
                         let [OpResult::Written(version)] = results[..] else {

@@ -1,4 +1,6 @@
 //! The state machine of a single group: deduplication, atomicity, limits and votes.
+//!
+//! A key's first digit is its shard, and `id(1, 2)` is request 2 of client 1.
 
 use bytes::Bytes;
 use kvpaxos::{MAX_KEY, MAX_VALUE};
@@ -25,7 +27,7 @@ fn group_with_all_shards(shards: u16) -> Group {
     Harness::new(shards, &[1]).groups.remove(&Gid(1)).expect("group 1")
 }
 
-/// Returns a group that serves shards 0 and 2 of four.
+/// Returns a group that serves shards 0 and 2, but not 1 and 3.
 fn group_with_even_shards() -> Group {
     Harness::new(4, &[1, 2]).groups.remove(&Gid(1)).expect("group 1")
 }
@@ -205,6 +207,7 @@ fn invalid_command_is_refused_and_changes_nothing() {
     let compares = vec![(b("1k"), Compare::Absent); MAX_OPERATIONS];
     let prepare_with = |participants: &[u16]| prepare_command(id(1, 1), get(), participants);
     let invalid = [
+        // Client id 0, sequence number 0, and `first_incomplete` above the sequence number.
         exec_command(id(0, 1), 1, get()),
         exec_command(id(1, 0), 0, get()),
         exec_command(id(1, 1), 2, get()),
@@ -212,6 +215,7 @@ fn invalid_command_is_refused_and_changes_nothing() {
         exec_command(id(1, 1), 1, MiniTransaction { compares, ..get() }),
         exec_command(id(1, 1), 1, MiniTransaction::single(long(MAX_KEY + 1), Op::Get)),
         exec_command(id(1, 1), 1, MiniTransaction::single(b("1k"), Op::Put(long(MAX_VALUE + 1)))),
+        // Participant lists that are empty, unsorted or have a duplicate.
         prepare_with(&[]),
         prepare_with(&[1, 0]),
         prepare_with(&[1, 1]),

@@ -165,6 +165,7 @@ impl TestCluster {
     }
 }
 
+/// Picks a free address for each node. All stay bound until the end, so that they differ.
 async fn addresses(
     network: &Arc<dyn Network>,
     nodes: impl IntoIterator<Item = u16>,

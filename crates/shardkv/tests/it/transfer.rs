@@ -1,4 +1,6 @@
 //! Chunked shard transfer under concurrent writes.
+//!
+//! A key's first digit is its shard, and `id(1, 2)` is request 2 of client 1.
 
 use bytes::Bytes;
 use kvpaxos::{MAX_KEY, MAX_VALUE};
@@ -88,16 +90,16 @@ fn install_random_chunk(
     fetched: &[(IncomingShard, TransferChunk)],
     rng: &mut Rng,
 ) {
-    let any = fetched.get(rng.below(fetched.len() as u64) as usize);
-    let chosen = if rng.chance(300) { any } else { fetched.last() };
+    let random = fetched.get(rng.below(fetched.len() as u64) as usize);
+    let chosen = if rng.chance(300) { random } else { fetched.last() };
     let Some((incoming, chunk)) = chosen else { return };
     let before = harness.group(2).clone();
-    let fits = pending_migrations(&before)
+    let is_at_cursor = pending_migrations(&before)
         .incoming
         .iter()
         .any(|current| current.cursor == incoming.cursor);
     let response = harness.install(Gid(2), incoming, chunk);
-    if fits {
+    if is_at_cursor {
         assert_eq!(response, Response::Ok);
     } else {
         assert!(*harness.group(2) == before, "a late chunk was installed");
@@ -257,6 +259,7 @@ fn transfer_restarts_after_too_many_deletions() {
     exec(harness.group(1), id(1, 1), body(&[("0old", Op::Put(b("v")))]));
     harness.begin_migration(0);
     harness.copy_chunk();
+    // Creates and deletes 65 batches of 1,024 keys, just over the limit of 65,536 deletions.
     for seq in 2..132 {
         let op = if seq % 2 == 0 { Op::Put(b("x")) } else { Op::Delete };
         let keys = (0..1024).map(|number| b(&format!("0{}/{number}", seq / 2)));
@@ -300,19 +303,20 @@ fn dropped_shard_is_freed_in_batches() {
     harness.finish_migrations();
     let (shard, config) = (ShardId(0), ConfigNum(2));
     let group = harness.group(1);
-    let mut keys = |command| {
+    // Returns the number of keys left in the old copy, and whether it is dropped.
+    let mut apply = |command| {
         assert_eq!(group.apply(command), Response::Ok);
         let query = Query::Chunk { shard, config, from: Cursor::Start };
         let is_dropped = group.query(query) == QueryResult::NoSuchShard;
         (group.retired().next().map(|(.., retired)| retired.shard.len()), is_dropped)
     };
     assert_eq!(
-        keys(Command::FreeDropped { shard, config }),
+        apply(Command::FreeDropped { shard, config }),
         (Some(2500), false),
         "not dropped yet"
     );
-    assert_eq!(keys(Command::Drop { shard, config }), (Some(2500), true));
-    let remaining = [(); 3].map(|()| keys(Command::FreeDropped { shard, config }).0);
+    assert_eq!(apply(Command::Drop { shard, config }), (Some(2500), true));
+    let remaining = [(); 3].map(|()| apply(Command::FreeDropped { shard, config }).0);
     assert_eq!(remaining, [Some(1500), Some(500), None]);
 }
 
@@ -362,7 +366,7 @@ fn invalid_chunk_is_refused_and_changes_nothing() {
         intent(&[0], "1b", "0c"),
         intent(&[0], "0b", "1c"),
         Item::Clocks(Version(0), Version(0)),
-        // Below the version of a key in the same piece.
+        // Below the version of a key in the same chunk.
         Item::Clocks(Version(1), Version(0)),
         Item::Clocks(Version(3), Version(4)),
         Item::Clocks(Version(u64::MAX), Version(0)),

@@ -43,6 +43,7 @@ impl Leader {
         self.send(&Command::Decide(vec![decision]));
     }
 
+    /// Starts a read and returns the id to pass to `take_result`.
     fn read(&mut self, keys: &[&str]) -> u64 {
         let read = Query::Read(keys.iter().copied().map(b).collect());
         self.0.submit(None, Request::query(read.to_bytes()))
@@ -85,6 +86,7 @@ fn read_returns_blocked_after_four_decisions_or_timeout() {
 #[test]
 fn retried_write_goes_before_younger_writes() {
     let mut leader = Leader::new();
+    // The sequence number is also the start timestamp: 2 is older than 3.
     let old = exec_command(id(3, 2), 1, append("0a", " old"));
     leader.send(&old);
     leader.0.run_until(leader.0.now.plus(2 * QUEUE_TIMEOUT));

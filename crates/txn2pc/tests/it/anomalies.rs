@@ -1,5 +1,5 @@
-//! Interleaves two interactive transactions to provoke isolation anomalies. The names follow Martin
-//! Kleppmann's *Hermitage*.
+//! Interleaves two interactive transactions to provoke isolation anomalies. Labels such as P4 and
+//! G2 are those of Martin Kleppmann's *Hermitage* test suite.
 
 use txn2pc::{AbortReason, Client, Error, MiniTransaction, Op, OpenTxn, Txn};
 

@@ -1,4 +1,5 @@
-//! A finished attempt stays finished, whichever of its requests arrives late.
+//! Coordinators against in-memory groups: late requests, reused ids and the time of acknowledgment.
+//! A key's first digit is its shard.
 
 use shardkv::{Command, clerk::ShardRequest, command::Decision};
 use txn2pc::{

@@ -20,6 +20,7 @@ use txn2pc::{
 
 use crate::test_cluster::{TestCluster, b};
 
+/// Starts groups 1 and 2 on three shared nodes. Group 3 runs on three others and has not joined.
 pub async fn start_cluster() -> TestCluster {
     let cluster = TestCluster::with_resolver(
         Arc::new(MemoryNetwork::new()),
@@ -44,21 +45,21 @@ fn transfer(from: u64, to: u64, amount: i64) -> MiniTransaction {
     }
 }
 
-fn number(value: Option<Bytes>) -> i64 {
+fn parse_number(value: Option<Bytes>) -> i64 {
     value.map_or(0, |value| String::from_utf8_lossy(&value).parse().expect("a number"))
 }
 
 async fn total(client: &Client) -> i64 {
     let read = client.get_many((0..10).map(account).collect()).await.expect("all accounts");
-    read.into_iter().map(|read| number(read.value)).sum()
+    read.into_iter().map(|read| parse_number(read.value)).sum()
 }
 
 #[tokio::test]
 async fn transfers_conserve_total_while_group_joins() {
     let cluster = start_cluster().await;
     let bank = Client::new(cluster.connections(1), 1);
-    let open = (0..10).map(|number| (account(number), Op::Put(b("100"))));
-    bank.txn(MiniTransaction { compares: Vec::new(), ops: open.collect() })
+    let deposits = (0..10).map(|number| (account(number), Op::Put(b("100"))));
+    bank.txn(MiniTransaction { compares: Vec::new(), ops: deposits.collect() })
         .await
         .expect("ten accounts");
     let mut workers = tokio::task::JoinSet::new();
@@ -96,12 +97,12 @@ async fn concurrent_increments_lose_no_update() {
         workers.spawn(async move {
             for _ in 0..10 {
                 let counted = client.run(|txn| async move {
-                    let read = number(txn.get("counter").await?);
-                    let mirror = number(txn.get("mirror").await?);
-                    assert_eq!(number(txn.get("counter").await?), read);
+                    let read = parse_number(txn.get("counter").await?);
+                    let mirror = parse_number(txn.get("mirror").await?);
+                    assert_eq!(parse_number(txn.get("counter").await?), read);
                     txn.put("counter", (read + 1).to_string());
                     txn.put("mirror", (mirror - 1).to_string());
-                    assert_eq!(number(txn.get("counter").await?), read + 1);
+                    assert_eq!(parse_number(txn.get("counter").await?), read + 1);
                     Ok(read)
                 });
                 counted.await.expect("no transaction starves");
@@ -112,7 +113,7 @@ async fn concurrent_increments_lose_no_update() {
     workers.join_all().await;
     let client = Client::new(cluster.connections(99), 99);
     let read = client.get_many(vec![b("counter"), b("mirror")]).await.expect("both");
-    let read: Vec<i64> = read.into_iter().map(|read| number(read.value)).collect();
+    let read: Vec<i64> = read.into_iter().map(|read| parse_number(read.value)).collect();
     assert_eq!(read, [60, -60]);
     cluster.shutdown().await;
 }
@@ -121,8 +122,8 @@ async fn concurrent_increments_lose_no_update() {
 async fn canceled_calls_conserve_total_and_release_session() {
     let cluster = start_cluster().await;
     let bank = Client::new(cluster.connections(1), 1);
-    let open = (0..10).map(|number| (account(number), Op::Put(b("100"))));
-    bank.txn(MiniTransaction { compares: Vec::new(), ops: open.collect() })
+    let deposits = (0..10).map(|number| (account(number), Op::Put(b("100"))));
+    bank.txn(MiniTransaction { compares: Vec::new(), ops: deposits.collect() })
         .await
         .expect("ten accounts");
     for round in 0..300_u64 {
@@ -152,9 +153,9 @@ async fn timing_crashed_client_leaves_nothing_locked() {
     let other = other.expect("not all accounts are in one group");
     let mut participants: Vec<ShardId> = vec![shard(0), shard(other)];
     participants.sort();
-    for prepared in [1, 2] {
+    for prepared_shards in [1, 2] {
         let id = store.open_txn().await.expect("an id");
-        for number in [0, other].into_iter().take(prepared) {
+        for number in [0, other].into_iter().take(prepared_shards) {
             let body = MiniTransaction::single(account(number), Op::Put(b("7")));
             let (first_incomplete, participants) = (id.seq, participants.clone());
             let prepare = Command::Prepare {
@@ -174,13 +175,16 @@ async fn timing_crashed_client_leaves_nothing_locked() {
         let started = Instant::now();
         let read = client.store().get(account(0)).await.expect("the lock is released");
         let took = started.elapsed();
-        println!("{prepared} of 2 prepared: unlocked after {took:?}");
+        println!("{prepared_shards} of 2 prepared: unlocked after {took:?}");
         assert!(took < Duration::from_secs(3), "{took:?}");
-        let expected = if prepared == 2 { "7" } else { "0" };
+        let expected = if prepared_shards == 2 { "7" } else { "0" };
         assert_eq!(read.map(|(value, _)| value), Some(b(expected)));
         let handle = TxnHandle { id, participants: Vec::new() };
-        let status =
-            if prepared == 2 { GlobalTxnStatus::Committed } else { GlobalTxnStatus::Aborted };
+        let status = if prepared_shards == 2 {
+            GlobalTxnStatus::Committed
+        } else {
+            GlobalTxnStatus::Aborted
+        };
         assert_eq!(client.status(&handle).await, Ok(Some(status)));
         assert_eq!(client.resolve(&handle).await, Ok(Some(status)));
     }
@@ -275,11 +279,11 @@ async fn transactions_that_wait_for_each_other_both_commit() {
         client.run(move |txn| {
             let first_attempt = barrier.take();
             async move {
-                txn.put(first, (number(txn.get_for_update(first).await?) + 1).to_string());
+                txn.put(first, (parse_number(txn.get_for_update(first).await?) + 1).to_string());
                 if let Some(barrier) = first_attempt {
                     barrier.wait().await;
                 }
-                txn.put(second, (number(txn.get_for_update(second).await?) + 1).to_string());
+                txn.put(second, (parse_number(txn.get_for_update(second).await?) + 1).to_string());
                 Ok(())
             }
         })
@@ -337,7 +341,7 @@ async fn only_oldest_unknown_outcome_beyond_limit_is_forgotten() {
     }
     let status = async |index: usize| {
         let (id, shard) = (handles[index].id, handles[index].participants[0]);
-        let _ = store.put(account(0), b("0")).await; // Carries `first_incomplete`.
+        let _ = store.put(account(0), b("0")).await; // Lets the shard discard closed records.
         match store.request(ShardRequest::Query(vec![shard], Query::TxnStatus(id, shard))).await {
             Ok(ShardReply::QueryResult(QueryResult::TxnStatus(status))) => Some(status),
             _ => None,
@@ -358,7 +362,8 @@ async fn unknown_outcome_can_be_queried_after_outage() {
     client.txn(transfer(0, 1, 0)).await.expect("the first transaction registers");
     let (store, handle) =
         (client.store(), time_out_writes(&mut cluster, &client, 1).await.remove(0));
-    // This call queues behind the id replacement at the deadline, so that has failed too.
+    // The client tried to replace its id at the deadline. Calls to the shardmaster run one at a
+    // time, so once this one has failed, that attempt has failed too.
     store.latest_map().await.expect_err("the shardmaster is down");
     for node in 1..=3 {
         cluster.start_master(NodeId(node)).await;

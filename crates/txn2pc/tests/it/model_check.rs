@@ -39,7 +39,7 @@ struct Limits {
     /// Resolvers that interleave with the coordinator, one at a time.
     resolvers: u8,
     /// The second group votes no until another client writes [`GUARD`].
-    refusal: bool,
+    votes_no: bool,
     /// Each group may learn that the client has expired.
     expiry: bool,
 }
@@ -102,7 +102,7 @@ impl World {
         let groups = groups.into_values().map(Rc::new).collect();
         let mut world = Self { groups, limits, ..Self::default() };
         let mut body = on_each_key(&KEYS, Op::Append(b("x")));
-        if limits.refusal {
+        if limits.votes_no {
             body.compares.push((b(GUARD), Compare::Exists));
             world.send_exec(1, id(2, 1), on_each_key(&[GUARD], Op::Put(b(""))));
         }
@@ -126,6 +126,7 @@ impl World {
         self.send(&ShardRequest::Command(vec![ShardId(shard)], exec));
     }
 
+    /// Records the driver's requests as sent. Returns `None` if the driver has finished.
     fn activate<D: RequestDriver + Debug>(
         &mut self,
         driver: D,
@@ -171,7 +172,7 @@ impl World {
         self.committed |= matches!(outcome, Some(Outcome::Committed(_)));
         self.aborted |= matches!(outcome, Some(Outcome::Aborted(_) | Outcome::ClientExpired));
         if coordinator.is_finished() {
-            // The client's next requests raise `first_incomplete`, so the shards forget this one.
+            // The client's next requests declare this one finished, so the shards forget it.
             for (shard, key) in (0..).zip(KEYS) {
                 self.send_exec(shard, id(1, 2), on_each_key(&[key], Op::Get));
             }
@@ -227,7 +228,7 @@ impl World {
         for (group, key) in self.groups.iter().zip(KEYS) {
             let times = value(group, key).map_or(0, |value| value.len());
             let expected = usize::from(self.committed);
-            if times > expected || self.finished && times < expected {
+            if times > expected || (self.finished && times < expected) {
                 return Err(format!("key {key} was written {times} times instead of {expected}"));
             }
             if self.finished && !group.prepared().is_empty() {
@@ -334,7 +335,7 @@ fn message_is_lost_or_participant_crashes_at_every_step() {
 #[test]
 fn participant_votes_no_and_client_continues() {
     let resolvers = sim::is_soak().into();
-    search(AckAt::Votes, Limits { refusal: true, resolvers, ..Limits::default() });
+    search(AckAt::Votes, Limits { votes_no: true, resolvers, ..Limits::default() });
 }
 
 #[test]

@@ -1,4 +1,8 @@
 //! Golden scripts: transactions over two groups, one message at a time.
+//!
+//! A key's first digit is its shard. `send NAME [COUNT]` delivers the next requests of a
+//! coordinator or resolver, and `run NAME` delivers all. Parentheses around a command hide its
+//! output.
 
 use std::{collections::BTreeMap, error::Error};
 
@@ -24,7 +28,7 @@ type BoxError = Box<dyn Error>;
 
 enum Actor {
     /// A coordinator, and whether its outcome has been printed.
-    Client(Box<Coordinator>, bool),
+    Coordinator(Box<Coordinator>, bool),
     Resolver(Box<Resolver>),
 }
 
@@ -89,8 +93,8 @@ impl ScriptRunner {
         let mut ops = Vec::new();
         while let Some(verb) = args.next_pos() {
             let verb = verb.to_owned();
-            let key = Bytes::from(args.next_pos().ok_or("a key")?.to_owned());
-            let mut value = || args.next_pos().map(str::to_owned).ok_or("a value");
+            let key = Bytes::from(args.next_pos().ok_or("missing key")?.to_owned());
+            let mut value = || args.next_pos().map(str::to_owned).ok_or("missing value");
             ops.push(match verb.as_str() {
                 "put" => (key, Op::Put(Bytes::from(value()?))),
                 "credit" => (key, Op::Add { delta: value()?.parse()?, min: 0, max: 1000 }),
@@ -103,11 +107,13 @@ impl ScriptRunner {
         }
         let body = MiniTransaction { compares: Vec::new(), ops };
         let map = self.harness.master.latest().clone();
-        let mut client = Coordinator::new(id, StartTimestamp(number), body, &map, AckAt::Votes);
-        let requests = client.start(&|shards| self.harness.group_by_owner(shards));
-        let (shards, first) = (client.participants().to_vec(), requests[0].request.clone());
+        let mut coordinator =
+            Coordinator::new(id, StartTimestamp(number), body, &map, AckAt::Votes);
+        let requests = coordinator.start(&|shards| self.harness.group_by_owner(shards));
+        let (shards, first) = (coordinator.participants().to_vec(), requests[0].request.clone());
         self.txns.insert(name.into(), (id, shards, first));
-        self.actors.insert(name.into(), (Actor::Client(Box::new(client), false), requests));
+        self.actors
+            .insert(name.into(), (Actor::Coordinator(Box::new(coordinator), false), requests));
         Ok(())
     }
 
@@ -125,13 +131,12 @@ impl ScriptRunner {
         let reply = describe_result(&result);
         let by_owner = |shards: &[ShardId]| self.harness.group_by_owner(shards);
         let mut acknowledgment = None;
-        let more = match actor {
-            Actor::Client(driver, is_acknowledged) => {
-                let more = driver.on_result(request_id, result, &by_owner);
-                acknowledgment = driver
-                    .outcome()
-                    .filter(|_| !std::mem::replace(is_acknowledged, driver.outcome().is_some()));
-                more
+        let next_requests = match actor {
+            Actor::Coordinator(driver, is_acknowledged) => {
+                let next_requests = driver.on_result(request_id, result, &by_owner);
+                acknowledgment =
+                    driver.outcome().filter(|_| !std::mem::replace(is_acknowledged, true));
+                next_requests
             }
             Actor::Resolver(driver) => driver.on_result(request_id, result, &by_owner),
         };
@@ -140,7 +145,7 @@ impl ScriptRunner {
             Outcome::Aborted(reason) => format!("{name} outcome: aborted, {reason}"),
             other => format!("{name} outcome: {other:?}"),
         });
-        requests.extend(more);
+        requests.extend(next_requests);
         self.print(&format!("{prefix}: {reply}"));
         acknowledgment.into_iter().for_each(|acknowledgment| self.print(&acknowledgment));
         Ok(true)
