@@ -163,6 +163,16 @@ impl RealDisk {
     }
 }
 
+impl Drop for RealDisk {
+    fn drop(&mut self) {
+        // Closing the file is not enough. A child process that another thread is starting shares
+        // the descriptor until its `exec`, and would keep the directory locked until then.
+        if let Some(lock) = &self.lock {
+            let _ = lock.unlock();
+        }
+    }
+}
+
 impl Disk for RealDisk {
     fn location(&self) -> String {
         format!("directory {}", self.dir.display())
@@ -227,5 +237,19 @@ impl DiskFile for File {
 
     fn sync(&self) -> io::Result<()> {
         self.sync_data()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::RealDisk;
+
+    #[test]
+    fn drop_unlocks_despite_inherited_descriptor() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = RealDisk::open(dir.path()).unwrap();
+        let _inherited = disk.lock.as_ref().unwrap().try_clone().unwrap();
+        drop(disk);
+        RealDisk::open(dir.path()).unwrap();
     }
 }
