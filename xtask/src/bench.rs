@@ -29,16 +29,17 @@ const PAGE: &str = "docs/performance.md";
 /// The default number of rounds, and the minimum for `--write`.
 const ROUNDS: usize = 3;
 
-/// The flags of one row, with their values.
-type Cell<'a> = Vec<(&'a str, &'a str)>;
+/// The flags and values of one benchmark case, which becomes one row of the table.
+type Case<'a> = Vec<(&'a str, &'a str)>;
 
-/// The part of a topic that the command line selects.
+/// The part of a topic (one table) that the command line selects.
 struct Plan<'a> {
     topic: &'a Topic,
+    /// The name and the arguments of each compared system.
     sides: Vec<(&'a str, &'a str)>,
-    cells: Vec<Cell<'a>>,
+    cases: Vec<Case<'a>>,
     rounds: usize,
-    is_written: bool,
+    writes_page: bool,
 }
 
 /// Measures a topic. If the first argument is not a topic, runs `synod bench`.
@@ -69,11 +70,13 @@ pub(crate) fn run(workspace: &Workspace, arguments: &[String]) -> Result<bool> {
     let section = format!("{measured} {}", report::table(&plan, &rows)?);
     println!("{section}");
     eprintln!("the report of every round: {}", file.display());
-    if plan.is_written {
+    if plan.writes_page {
         let page = workspace.root.join(PAGE);
         fs::write(&page, report::replace(&fs::read_to_string(&page)?, topic.name, &section)?)?;
+        let charts = workspace.root.join("docs/charts");
+        fs::create_dir_all(&charts)?;
         for chart in CHARTS.iter().filter(|chart| chart.topic == topic.name) {
-            fs::write(workspace.root.join("docs/charts").join(chart.file), chart.render(&rows)?)?;
+            fs::write(charts.join(chart.file), chart.render(&rows)?)?;
         }
     }
     Ok(true)
@@ -86,6 +89,7 @@ fn build(workspace: &Workspace, topic: &Topic) -> Result<()> {
         run_inherited(&mut cargo)?.then_some(()).context("the build failed")
     };
     let Workspace { root, target } = workspace;
+    // The `peers` program starts `synod` servers, so it needs both builds.
     if topic.feature.is_none() || topic.name == "peers" {
         build(root, target, &["--package", "synod", "--bin", "synod"])?;
     }
@@ -109,44 +113,51 @@ fn program(workspace: &Workspace, topic: &Topic) -> Command {
 
 impl<'a> Plan<'a> {
     fn parse(topic: &'a Topic, words: &[&'a str]) -> Result<Self> {
-        let is_written = words.contains(&"--write");
+        let writes_page = words.contains(&"--write");
         let (mut sides, mut rounds, mut overrides) = (topic.sides.to_vec(), ROUNDS, Vec::new());
         let mut words = words.iter().copied().filter(|word| *word != "--write");
         while let Some(flag) = words.next() {
-            let is_axis = topic.grids[0].split(' ').step_by(2).any(|axis| axis == flag);
+            let is_grid_flag = topic.grids[0].split(' ').step_by(2).any(|name| name == flag);
             match (flag, words.next()) {
                 ("--rounds", Some(count)) => rounds = count.parse().context("--rounds")?,
                 ("--only", Some(side)) => sides.retain(|(name, _)| *name == side),
-                (_, Some(values)) if is_axis => overrides.push((flag, values)),
+                (_, Some(values)) if is_grid_flag => overrides.push((flag, values)),
                 _ => bail!("the flags are: --write --rounds N --only SIDE {}", topic.grids[0]),
             }
-            let is_whole = rounds >= ROUNDS && matches!(flag, "--rounds" | "--seconds");
-            ensure!(is_whole || !is_written, "--write needs the whole table and {ROUNDS} rounds");
+            let keeps_whole_table = rounds >= ROUNDS && matches!(flag, "--rounds" | "--seconds");
+            ensure!(
+                keeps_whole_table || !writes_page,
+                "--write needs the whole table and {ROUNDS} rounds"
+            );
         }
         let names: Vec<_> = topic.sides.iter().map(|(name, _)| name).collect();
         ensure!(!sides.is_empty(), "--only takes one of {names:?}");
         ensure!(rounds > 0, "--rounds must be at least 1");
-        let mut cells = Vec::new();
-        for cell in topic.grids.iter().flat_map(|grid| combinations(grid, &overrides)) {
-            if !cells.contains(&cell) {
-                cells.push(cell);
+        let mut cases = Vec::new();
+        for case in topic.grids.iter().flat_map(|grid| combinations(grid, &overrides)) {
+            if !cases.contains(&case) {
+                cases.push(case);
             }
         }
-        Ok(Self { topic, sides, cells, rounds, is_written })
+        Ok(Self { topic, sides, cases, rounds, writes_page })
     }
 
     /// Returns one object for each row: its flags, and for each side the report of every round.
     fn measure(&self, run: &mut dyn FnMut(&[&str]) -> Result<Value>) -> Result<Vec<Value>> {
         let mut rows = Vec::new();
-        for cell in &self.cells {
-            let mut row: Value = cell.iter().map(|(flag, value)| (&flag[2..], *value)).collect();
+        for case in &self.cases {
+            let mut row: Value =
+                case.iter().map(|(flag, value)| (flag.trim_start_matches('-'), *value)).collect();
             for (side, _) in &self.sides {
                 row[side] = vec![Value::Null; self.rounds].into();
             }
             for round in 0..self.rounds {
-                for (side, own) in self.sides.iter().cycle().skip(round).take(self.sides.len()) {
-                    let flags = cell.iter().flat_map(|(flag, value)| [*flag, *value]);
-                    let arguments: Vec<_> = own.split(' ').chain(flags).collect();
+                // Each round starts with a different side.
+                for (side, side_arguments) in
+                    self.sides.iter().cycle().skip(round).take(self.sides.len())
+                {
+                    let flags = case.iter().flat_map(|(flag, value)| [*flag, *value]);
+                    let arguments: Vec<_> = side_arguments.split(' ').chain(flags).collect();
                     row[side][round] = run(&arguments).or_else(|error| {
                         eprintln!("{error:#}\ntrying once more");
                         run(&arguments)
@@ -160,15 +171,16 @@ impl<'a> Plan<'a> {
 }
 
 /// Expands `--a 1,2 --b 3` into `--a 1 --b 3` and `--a 2 --b 3`. An override replaces a list.
-fn combinations<'a>(grid: &'a str, overrides: &[(&'a str, &'a str)]) -> Vec<Cell<'a>> {
-    let (mut cells, mut words) = (vec![Vec::new()], grid.split(' '));
+fn combinations<'a>(grid: &'a str, overrides: &[(&'a str, &'a str)]) -> Vec<Case<'a>> {
+    let (mut cases, mut words) = (vec![Vec::new()], grid.split(' '));
     while let (Some(flag), Some(values)) = (words.next(), words.next()) {
-        let values = overrides.iter().rfind(|it| it.0 == flag).map_or(values, |it| it.1);
-        for cell in std::mem::take(&mut cells) {
-            cells.extend(values.split(',').map(|value| [&cell[..], &[(flag, value)]].concat()));
+        let values =
+            overrides.iter().rfind(|(name, _)| *name == flag).map_or(values, |(_, list)| *list);
+        for case in std::mem::take(&mut cases) {
+            cases.extend(values.split(',').map(|value| [&case[..], &[(flag, value)]].concat()));
         }
     }
-    cells
+    cases
 }
 
 #[cfg(test)]
@@ -177,13 +189,16 @@ mod tests {
 
     fn plan(line: &str) -> Result<Plan<'_>> {
         let words: Vec<_> = line.split(' ').collect();
-        Plan::parse(TOPICS.iter().find(|it| it.name == words[0]).context("a topic")?, &words[1..])
+        Plan::parse(
+            TOPICS.iter().find(|topic| topic.name == words[0]).context("a topic")?,
+            &words[1..],
+        )
     }
 
     #[test]
     fn flags_select_rows_and_only_whole_tables_are_written() -> Result<()> {
-        assert_eq!(plan("core --write --seconds 1")?.cells.len(), 33);
-        assert_eq!(plan("txn --clients 8 --cross 5")?.cells.len(), 2);
+        assert_eq!(plan("core --write --seconds 1")?.cases.len(), 33);
+        assert_eq!(plan("txn --clients 8 --cross 5")?.cases.len(), 2);
         for flags in ["--writers 3", "--size", "--only x", "--rounds 0"] {
             assert!(plan(&format!("peers {flags}")).is_err(), "{flags}");
         }

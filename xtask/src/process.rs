@@ -106,12 +106,12 @@ fn kill_group(child: &mut Child) -> Result<()> {
 
 type Reader = thread::JoinHandle<String>;
 
-fn spawn_reader(from: Option<impl Read + Send + 'static>) -> Option<Reader> {
-    let mut from = from?;
+fn spawn_reader(pipe: Option<impl Read + Send + 'static>) -> Option<Reader> {
+    let mut pipe = pipe?;
     Some(thread::spawn(move || {
         let mut bytes = Vec::new();
         // After a read error, keep the output so far.
-        let _ = from.read_to_end(&mut bytes);
+        let _ = pipe.read_to_end(&mut bytes);
         String::from_utf8_lossy(&bytes).into_owned()
     }))
 }

@@ -1,4 +1,6 @@
 //! The test programs of the workspace, and the commands that run them with other seeds or mutants.
+//!
+//! A *mutant* is a deliberate bug that a test must catch.
 
 use std::{
     fs,
@@ -71,27 +73,27 @@ pub(crate) fn soak(workspace: &Workspace, hours: u64, only: &[String]) -> Result
     let logs = workspace.target.join("soak");
     fs::create_dir_all(&logs)?;
     let (started, mut failures) = (Instant::now(), 0);
-    // The round decides the seeds, so that each soak has new ones.
+    // The round number selects the seeds. Starting at the current minute gives each soak new ones.
     for round in SystemTime::UNIX_EPOCH.elapsed()?.as_secs() / 60.. {
         for program in &programs {
-            let mut failed = String::new();
+            let mut failure_output = String::new();
             for filter in [["--skip", TIMING_PREFIX], [TIMING_PREFIX, "--test-threads=1"]] {
                 let mut command = program.command();
                 command.arg("--include-ignored").args(filter).env("SYNOD_SOAK", round.to_string());
                 let result = run_with_timeout(&mut command, TIMEOUT)?;
-                failed.extend((!result.succeeded()).then(|| result.combined()));
+                failure_output.extend((!result.succeeded()).then(|| result.combined()));
             }
-            let verdict = if failed.is_empty() { "ok    " } else { "FAILED" };
+            let verdict = if failure_output.is_empty() { "ok    " } else { "FAILED" };
             println!(
                 "{verdict} {:>6} s  round {round}  {}",
                 started.elapsed().as_secs(),
                 program.name
             );
-            if !failed.is_empty() {
+            if !failure_output.is_empty() {
                 failures += 1;
                 let log = logs.join(format!("{}-{round}.log", program.name));
-                fs::write(&log, &failed)?;
-                print_lines(&failed, "replay: ");
+                fs::write(&log, &failure_output)?;
+                print_lines(&failure_output, "replay: ");
                 println!("the output is kept in {}", log.display());
             }
         }

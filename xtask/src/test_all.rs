@@ -24,8 +24,11 @@ const TIMEOUT: Duration = Duration::from_secs(20 * 60);
 /// How many lines of a failed program's output are shown. The reason is at the end.
 const SHOWN_LINES: usize = 200;
 
-/// The program that mostly waits for processes, and how many of its tests run at once.
-const IO_BOUND_PROGRAM: (&str, &str) = ("synod", "8");
+/// The test program that mostly waits for child processes.
+const IO_BOUND_PROGRAM: &str = "synod";
+
+/// The number of its tests that run at once.
+const IO_BOUND_THREADS: &str = "8";
 
 /// The programs that take longest, which therefore start first.
 const SLOWEST_PROGRAMS: [&str; 2] = ["synod", "tests"];
@@ -61,7 +64,7 @@ pub(crate) fn run(workspace: &Workspace, fresh: bool) -> Result<bool> {
     println!("ok     {:>6.1} s  build", started.elapsed().as_secs_f64());
     programs.sort_by_key(|program| !SLOWEST_PROGRAMS.contains(&&*program.name));
 
-    // A program's stamp has the time of the last run in which all its tests passed.
+    // Each program has a stamp file, dated to the build with which all its tests last passed.
     let stamps = workspace.target.join("test-all");
     fs::create_dir_all(&stamps)?;
     let stamp = |program: &Program| stamps.join(program.path.file_name().unwrap_or_default());
@@ -73,9 +76,9 @@ pub(crate) fn run(workspace: &Workspace, fresh: bool) -> Result<bool> {
             continue;
         }
         File::create(stamp(program))?.set_modified(SystemTime::UNIX_EPOCH)?;
-        tests.push(test(program, ["--skip", TIMING_PREFIX]));
+        tests.push(test_step(program, ["--skip", TIMING_PREFIX]));
         if program.count(&[TIMING_PREFIX])? > 0 {
-            timing.push(test(program, [TIMING_PREFIX, "--test-threads=1"]));
+            timing.push(test_step(program, [TIMING_PREFIX, "--test-threads=1"]));
         }
     }
     let mut progress = run_steps(workspace, tests, timing);
@@ -95,10 +98,10 @@ pub(crate) fn run(workspace: &Workspace, fresh: bool) -> Result<bool> {
     Ok(progress.failed == 0)
 }
 
-fn test<'a>(program: &'a Program, filter: [&str; 2]) -> Step<'a> {
+fn test_step<'a>(program: &'a Program, filter: [&str; 2]) -> Step<'a> {
     let mut command = program.command();
     command.args(filter).envs(
-        (program.name == IO_BOUND_PROGRAM.0).then_some(("RUST_TEST_THREADS", IO_BOUND_PROGRAM.1)),
+        (program.name == IO_BOUND_PROGRAM).then_some(("RUST_TEST_THREADS", IO_BOUND_THREADS)),
     );
     (&program.name, command)
 }
@@ -119,7 +122,7 @@ fn run_steps<'a>(
     let run = |(name, mut command): Step<'a>| match run_with_timeout(&mut command, TIMEOUT) {
         Ok(result) => {
             show_if_failed(&result);
-            let (passed, failed) = count(&result.stdout);
+            let (passed, failed) = count_results(&result.stdout);
             // A test that exits its process with status 0 would hide all tests after it.
             let is_cut_off = result.stdout.contains("running ") && passed == 0;
             let failed = failed.max((is_cut_off || !result.succeeded()).into());
@@ -132,7 +135,8 @@ fn run_steps<'a>(
     };
     let queue = Mutex::new(tests.into_iter());
     let work = || std::iter::from_fn(|| lock(&queue).next()).for_each(run);
-    // Each program uses all cores by itself. The others fill the time in which its tests wait.
+    // One test program can use all cores, but its tests often wait. Running up to three programs at
+    // once fills that idle time.
     thread::scope(|scope| {
         scope.spawn(work);
         scope.spawn(work);
@@ -164,8 +168,8 @@ fn last_modified(path: &Path) -> Result<SystemTime> {
 
 impl<'a> Progress<'a> {
     fn record(&mut self, name: &'a str, elapsed: Duration, passed: u64, failed: u64) {
-        if let Some(at) = self.left.iter().position(|left| *left == name) {
-            self.left.remove(at);
+        if let Some(index) = self.left.iter().position(|step| *step == name) {
+            self.left.remove(index);
         }
         let verdict = if failed == 0 { "ok    " } else { "FAILED" };
         let step = if passed == 0 { name.into() } else { format!("{name}: {passed} passed") };
@@ -182,10 +186,10 @@ impl<'a> Progress<'a> {
 }
 
 /// Sums the passed and failed tests of all `test result:` lines.
-fn count(output: &str) -> (u64, u64) {
+fn count_results(output: &str) -> (u64, u64) {
     let results = output.lines().filter(|line| line.starts_with("test result: "));
-    let number = |line: &str, what: &str| {
-        let before = line.split(what).next().and_then(|before| before.split(' ').next_back());
+    let number = |line: &str, label: &str| {
+        let before = line.split(label).next().and_then(|before| before.split(' ').next_back());
         before.and_then(|number| number.parse::<u64>().ok()).unwrap_or(0)
     };
     results.fold((0, 0), |(passed, failed), line| {
@@ -211,11 +215,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
-    use super::count;
+    use super::count_results;
 
     #[test]
     fn results_are_added_up() {
         let line = "test result: FAILED. 3 passed; 2 failed; 1 ignored; 0 measured\n";
-        assert_eq!(count(&line.repeat(2)), (6, 4));
+        assert_eq!(count_results(&line.repeat(2)), (6, 4));
     }
 }

@@ -37,7 +37,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
         if path.ends_with(".rs") && text.lines().count() > MAX_LINES {
             findings.push(format!("{path}: more than {MAX_LINES} lines"));
         }
-        for machine in MACHINE_PATHS.iter().filter(|known| names_path(&text, known)) {
+        for machine in MACHINE_PATHS.iter().filter(|known| mentions_path(&text, known)) {
             findings.push(format!("{path}: {machine} is a machine-specific path"));
         }
         if path.ends_with(".md") {
@@ -60,7 +60,9 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
 /// The path and the text of each file.
 type Files = [(String, String)];
 
-/// Returns the text after each `marker` in the files whose path ends with `suffix`, each with its path.
+/// Returns the path and the following text for each `marker` in the files that end with `suffix`.
+///
+/// Skips xtask, whose own source contains the markers.
 fn text_after<'a>(files: &'a Files, suffix: &str, marker: &str) -> Vec<(&'a str, &'a str)> {
     let files =
         files.iter().filter(|(path, _)| path.ends_with(suffix) && !path.starts_with("xtask"));
@@ -69,15 +71,15 @@ fn text_after<'a>(files: &'a Files, suffix: &str, marker: &str) -> Vec<(&'a str,
         .collect()
 }
 
-/// Finds mutants that no `sim::mutants!` lists.
+/// Finds mutants (deliberate bugs) that no `sim::mutants!` lists.
 fn untested_mutants(files: &Files) -> Vec<String> {
     let lists = text_after(files, ".rs", "sim::mutants!");
     let lists = lists.iter().filter_map(|(_, rest)| rest.split(['}', ')']).next());
     let tested: Vec<&str> = lists.flat_map(|list| list.split(['[', ']', ',', ' ', '\n'])).collect();
     let untested = |(path, rest): (&str, &str)| {
-        let bug = rest.split('"').next()?;
-        (!tested.contains(&&*bug.replace('-', "_")))
-            .then(|| format!("{path}: no test catches {bug}"))
+        let mutant = rest.split('"').next()?;
+        (!tested.contains(&&*mutant.replace('-', "_")))
+            .then(|| format!("{path}: no test catches {mutant}"))
     };
     text_after(files, ".rs", "mutants::is_enabled(\"").into_iter().filter_map(untested).collect()
 }
@@ -111,9 +113,10 @@ fn unreachable_tests(files: &Files) -> Vec<String> {
 }
 
 /// Whether a text names an absolute path below `folder`. Addresses on the web do not count.
-fn names_path(text: &str, folder: &str) -> bool {
-    text.match_indices(folder)
-        .any(|(at, _)| !text[..at].ends_with(|c: char| c.is_alphanumeric() || ".-_".contains(c)))
+fn mentions_path(text: &str, folder: &str) -> bool {
+    text.match_indices(folder).any(|(start, _)| {
+        !text[..start].ends_with(|c: char| c.is_alphanumeric() || ".-_".contains(c))
+    })
 }
 
 /// Finds relative links to files that do not exist.
@@ -131,21 +134,27 @@ fn broken_links(root: &Path, page: &str, text: &str) -> Vec<String> {
 fn undeclared_dependencies(page: &str, metadata: &Value) -> Vec<String> {
     let mut findings = Vec::new();
     let packages = || metadata["packages"].as_array().into_iter().flatten();
-    let ours: Vec<&str> = packages().filter_map(|package| package["name"].as_str()).collect();
+    let workspace_crates: Vec<&str> =
+        packages().filter_map(|package| package["name"].as_str()).collect();
     for package in packages() {
         let name = package["name"].as_str().unwrap_or_default();
         let in_crates = package["manifest_path"].as_str().is_some_and(|p| p.contains("/crates/"));
-        let Some(allowed) = allowed(page, name).filter(|_| in_crates) else {
-            if in_crates {
-                findings.push(format!("{ARCHITECTURE}: no row says what {name} may depend on"));
-            }
+        if !in_crates {
+            continue;
+        }
+        let Some(allowed) = allowed(page, name) else {
+            findings.push(format!("{ARCHITECTURE}: no row says what {name} may depend on"));
             continue;
         };
         for dependency in package["dependencies"].as_array().into_iter().flatten() {
-            let on = dependency["name"].as_str().unwrap_or_default();
-            let for_tests = dependency["kind"] == "dev" && TEST_TOOLS.contains(&on);
-            if ours.contains(&on) && !for_tests && !allowed.contains(&on) && allowed != ["all"] {
-                findings.push(format!("{name} may not depend on {on}: see {ARCHITECTURE}"));
+            let used = dependency["name"].as_str().unwrap_or_default();
+            let for_tests = dependency["kind"] == "dev" && TEST_TOOLS.contains(&used);
+            if workspace_crates.contains(&used)
+                && !for_tests
+                && !allowed.contains(&used)
+                && allowed != ["all"]
+            {
+                findings.push(format!("{name} may not depend on {used}: see {ARCHITECTURE}"));
             }
         }
     }
@@ -158,8 +167,8 @@ fn allowed<'a>(page: &'a str, name: &str) -> Option<Vec<&'a str>> {
     let rows = page.lines().skip_while(|line| !line.starts_with("| crate | may")).skip(2);
     let cells = rows.take_while(|line| line.starts_with('|')).map(|row| row.split('|'));
     let mut cells = cells.filter_map(|mut row| Some((row.nth(1)?, row.next()?)));
-    let (_, on) = cells.find(|(crates, _)| quoted(crates).contains(&name))?;
-    Some(if on.trim() == "all" { vec!["all"] } else { quoted(on) })
+    let (_, cell) = cells.find(|(crates, _)| quoted(crates).contains(&name))?;
+    Some(if cell.trim() == "all" { vec!["all"] } else { quoted(cell) })
 }
 
 #[cfg(test)]
@@ -173,19 +182,19 @@ mod tests {
 
     #[test]
     fn undeclared_dependency_is_found() {
-        let package = |name: &str, on: &str, kind: Option<&str>| {
+        let package = |name: &str, dependency: &str, kind: Option<&str>| {
             json!({ "name": name, "manifest_path": format!("/x/crates/{name}/Cargo.toml"),
-                    "dependencies": [{ "name": on, "kind": kind }, { "name": "serde" }] })
+                    "dependencies": [{ "name": dependency, "kind": kind }, { "name": "serde" }] })
         };
         let found = |packages| undeclared_dependencies(TABLE, &json!({ "packages": packages }));
-        let fine = [
+        let valid = [
             package("a", "sim", Some("dev")),
             package("c", "a", None),
             package("d", "b", None),
             json!({ "name": "sim", "manifest_path": "/x/sim/Cargo.toml" }),
         ];
-        assert!(found(fine.to_vec()).is_empty());
-        assert_eq!(found([fine.to_vec(), vec![package("b", "a", None)]].concat()).len(), 1);
+        assert!(found(valid.to_vec()).is_empty());
+        assert_eq!(found([valid.to_vec(), vec![package("b", "a", None)]].concat()).len(), 1);
         assert_eq!(found(vec![package("new", "serde", None)]).len(), 1);
     }
 
@@ -210,7 +219,7 @@ mod tests {
 
     #[test]
     fn url_does_not_count_as_path() {
-        assert!(names_path("see /srv/x", "/srv/"));
-        assert!(!names_path("https://example.org/srv/x", "/srv/"));
+        assert!(mentions_path("see /srv/x", "/srv/"));
+        assert!(!mentions_path("https://example.org/srv/x", "/srv/"));
     }
 }

@@ -19,7 +19,7 @@ fn is_hidden(text: &str) -> bool {
     ["Heartbeat", "Probe", "RoleChanged", "Ignored"].iter().any(|prefix| text.starts_with(prefix))
 }
 
-/// Starts a node from its durable records.
+/// Starts a node from its durable records. `incarnation` seeds its random timeouts.
 fn start_node(runner: &mut ScriptRunner<Paxos>, me: NodeId, incarnation: u64) {
     let config = Config::new(me, (1..=3).map(NodeId).collect());
     runner.start_node(me, |records| {
@@ -54,10 +54,11 @@ pub(crate) fn main() {
 
     // n1 and n2 accept the value, but n2's reply is lost: it is chosen, and no node knows.
     propose(&mut runner, n1, "milk");
-    runner.drop_messages(false, |_, to, _| to == n3);
+    let notify_caller = false;
+    runner.drop_messages(notify_caller, |_, to, _| to == n3);
     runner.deliver(|_, to, text| to == n2 && text.starts_with("Accept"));
-    runner.drop_messages(false, |_, _, _| true);
-    runner.crash(n1, 0);
+    runner.drop_messages(notify_caller, |_, _, _| true);
+    runner.crash(n1, 0); // No unsynced record survives.
     println!("{}-- n1 has crashed --", runner.take_output());
 
     elect(&mut runner, n3);

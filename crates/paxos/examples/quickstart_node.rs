@@ -76,6 +76,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         );
         call(node, Request::Done(slot)).await?;
     }
+    // `min` is the lowest slot that is not forgotten. It advances once all nodes are done.
     let has_min_advanced =
         |reply: &LocalReply| !matches!(reply, LocalReply::Bounds { min: Slot(0), .. });
     let bounds = poll_until(&nodes[0], Request::Bounds, has_min_advanced).await?;

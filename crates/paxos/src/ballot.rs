@@ -58,7 +58,7 @@ impl fmt::Display for Ballot {
 pub enum Value {
     /// A placeholder with which a new leader fills a gap in the log.
     Noop,
-    /// Application data: a started value, or a [batch](crate::batch) of commands.
+    /// Application data: the value of a `Start` request, or a [batch](crate::batch) of commands.
     Data(Bytes),
 }
 

@@ -24,6 +24,7 @@ pub fn pack<'a>(commands: impl ExactSizeIterator<Item = &'a Bytes> + Clone) -> B
 pub fn unpack(batch: &Bytes) -> Option<Vec<Bytes>> {
     let mut offset = 0;
     let count = read_u32(batch, &mut offset)?;
+    // Each command has a 4-byte length, so the size of the batch bounds the count.
     if count > MAX_COMMANDS || count as usize > batch.len() / 4 {
         return None;
     }

@@ -28,7 +28,8 @@ pub struct Config {
     pub members: Vec<NodeId>,
     /// The way values are assigned to slots. Default: `Append`.
     pub mode: Mode,
-    /// The interval between a leader's heartbeats, and between a follower's probes. Default: 75 ms.
+    /// The interval between a leader's heartbeats, and between a follower's health checks
+    /// (*probes*) of its leader. Default: 75 ms.
     pub heartbeat_interval: Duration,
     /// The time without contact to a healthy leader after which a follower starts a pre-vote.
     ///
@@ -40,15 +41,15 @@ pub struct Config {
     /// The time a proposal may stay undecided before the leader reports itself unhealthy. Default:
     /// 1 s.
     pub stall_timeout: Duration,
-    /// The time a leader waits for an `Accept` to carry a new watermark before it sends a heartbeat
-    /// instead.
+    /// The time a leader waits to announce newly chosen slots on its next `Accept`, before it sends
+    /// a heartbeat instead.
     ///
     /// A node also waits this long for a missing value before it fetches it. Default: 5 ms.
     pub commit_linger: Duration,
     /// The maximum number of undecided batches in `Append` mode.
     ///
-    /// Default: 2. With 4, the same load produced batches half as large and, at 256 clients, took a
-    /// sixth more CPU time per command.
+    /// Default: 2. A limit of 4 halved the batch size and cost a sixth more CPU time per command at
+    /// 256 clients.
     pub max_in_flight_batches: usize,
     /// The maximum number of undecided slots in `Explicit` mode. In `Append` mode, the maximum
     /// distance between a new proposal and the oldest undecided one. Default: 1,024.

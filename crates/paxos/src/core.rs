@@ -58,10 +58,10 @@ impl Role {
 pub struct Paxos {
     config: Config,
     members: Members,
-    // Safety.
+    // State on which agreement depends.
     acceptor: AcceptorState,
     role: Role,
-    // Liveness and bookkeeping.
+    // State for liveness, reads and bookkeeping.
     election: Election,
     replication: Replication,
     reads: ReadIndex,
@@ -70,10 +70,11 @@ pub struct Paxos {
     record_index: RecordIndex,
     /// All slots below this one were delivered to the application.
     delivered: Slot,
-    /// A scratch buffer, empty between steps, that saves an allocation per watermark.
+    /// A scratch buffer that `on_watermark` reuses to save an allocation. Empty between steps.
     newly_chosen: Vec<Slot>,
     /// The end (exclusive) of the application's latest snapshot.
     snapshot: Option<Slot>,
+    /// Whether the first `Wake` has been handled.
     is_started: bool,
 }
 
@@ -186,6 +187,7 @@ impl Paxos {
         }
     }
 
+    /// Reports an ignored message to the application, for diagnostics.
     pub(crate) fn ignore(&mut self, reason: Ignored, fx: &mut Fx) {
         fx.output_immediately(Output::Ignored(reason));
     }
@@ -221,6 +223,7 @@ impl Paxos {
     }
 
     fn on_wake(&mut self, now: Time, fx: &mut Fx) {
+        // Finish the parts of recovery that need a clock or have effects.
         if !self.is_started {
             self.is_started = true;
             if self.delivered > self.acceptor.committed {

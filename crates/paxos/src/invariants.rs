@@ -12,9 +12,12 @@ use crate::{Ballot, Paxos, Record, Reply, Request, Slot, Value, core::Role};
 #[derive(Debug, Default)]
 pub struct InvariantChecker {
     majority: usize,
+    /// The last durable record checked on each node.
     last_checked: BTreeMap<NodeId, Lsn>,
+    /// The value and the voters of each proposal.
     votes: BTreeMap<(Slot, Ballot), (Value, BTreeSet<NodeId>)>,
     chosen: BTreeMap<Slot, (Ballot, Value)>,
+    /// The incarnation (one run of a node, from start to crash) that first used each ballot.
     campaigns: BTreeMap<Ballot, u64>,
     nodes: BTreeMap<NodeId, NodeState>,
     /// The number of slots chosen after a vote at a lower ballot. Tests use it to confirm that they
@@ -135,7 +138,8 @@ impl InvariantChecker {
         }
         *previous = current;
         if let Role::Leader(leader) = paxos.role() {
-            // The watermark advances slot by slot, so only its last slot is checked.
+            // The leader announces `start..chosen_end` as chosen at its own ballot. This check runs
+            // after every step, and only looks at the last slot of that range.
             if leader.chosen_end > leader.start {
                 let last = Slot(leader.chosen_end.0 - 1);
                 let vote_count =
@@ -177,11 +181,11 @@ impl InvariantChecker {
         ballot: Ballot,
         value: &Value,
     ) -> Result<(), String> {
-        let (first, voters) =
+        let (proposed, voters) =
             self.votes.entry((slot, ballot)).or_insert_with(|| (value.clone(), BTreeSet::new()));
-        if first != value {
+        if proposed != value {
             return Err(format!(
-                "one value per slot and ballot: slot {slot} at {ballot} has {first:?} and \
+                "one value per slot and ballot: slot {slot} at {ballot} has {proposed:?} and \
                  {value:?}"
             ));
         }
@@ -203,11 +207,11 @@ impl InvariantChecker {
                 let conflict = self
                     .votes
                     .range((slot, ballot)..(slot.next(), Ballot::NONE))
-                    .find(|(_, (other, _))| other != value);
-                if let Some(((_, other_ballot), (other, _))) = conflict {
+                    .find(|(_, (voted, _))| voted != value);
+                if let Some(((_, other_ballot), (voted, _))) = conflict {
                     return Err(format!(
                         "higher ballots agree: slot {slot} chose {value:?} at {ballot} despite \
-                         a vote for {other:?} at {other_ballot}"
+                         a vote for {voted:?} at {other_ballot}"
                     ));
                 }
                 self.chosen.insert(slot, (ballot, value.clone()));

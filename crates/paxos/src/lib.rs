@@ -19,7 +19,7 @@
 //!     RawNode::new(id, paxos, Lsn(0))
 //! });
 //! let mut command = Some(Bytes::from("hello"));
-//! let mut calls = Vec::new(); // Indexed by request id.
+//! let mut calls = Vec::new(); // (caller, call id), indexed by request id.
 //! let mut decided = Vec::new();
 //!
 //! for millis in 0..1000 {
@@ -30,7 +30,8 @@
 //!             node.wake(now);
 //!         }
 //!         if let Some(command) = command.take_if(|_| node.core().is_leader()) {
-//!             node.on_request(now, u64::MAX, None, Request::Propose(command));
+//!             let (request_id, peer) = (u64::MAX, None); // A local client.
+//!             node.on_request(now, request_id, peer, Request::Propose(command));
 //!         }
 //!         node.drain_records().for_each(drop); // A real driver writes and syncs these.
 //!         node.on_durable(now, node.saved_lsn());

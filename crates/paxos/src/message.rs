@@ -28,7 +28,7 @@ pub enum Request {
     Probe(Probe),
     /// A request for chosen values from a lagging peer.
     Fetch(Fetch),
-    /// A value that was started on a follower.
+    /// The value of a `Start` request, passed from a follower to the leader.
     Forward(Forward),
     /// Appends a command to the log. The reply is [`LocalReply::Appended`].
     #[serde(skip)]
@@ -55,10 +55,12 @@ pub enum Request {
     /// Declares that the application no longer needs this slot or earlier ones (`Explicit` mode).
     #[serde(skip)]
     Done(Slot),
-    /// Looks up Min and Max (`Explicit` mode). The reply is [`LocalReply::Bounds`].
+    /// Looks up the lowest retained and the highest seen slot (`Explicit` mode). The reply is
+    /// [`LocalReply::Bounds`].
     #[serde(skip)]
     Bounds,
-    /// Reports that the application has a durable snapshot of all slots below this one.
+    /// Reports that the application has a durable snapshot of all slots below this one, so the log
+    /// may be truncated.
     #[serde(skip)]
     Compact(Slot),
     /// Reports that the application has durably installed a peer's snapshot of all slots below this
@@ -191,8 +193,8 @@ pub struct Status {
 /// A notification from a node to the application.
 #[derive(Debug)]
 pub enum Output {
-    /// A value was chosen. In `Append` mode, each incarnation outputs slots once, in order and
-    /// without gaps.
+    /// A value was chosen. In `Append` mode, slots are output in order, without gaps, and once
+    /// between restarts.
     Decided {
         /// The slot.
         slot: Slot,
@@ -251,7 +253,7 @@ pub enum RoleChangeReason {
     CatchUpStalled,
 }
 
-/// The reason a message was ignored. Each variant has a golden script.
+/// The reason a message was ignored. Each variant has an example in `tests/scripts`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Ignored {
     /// The reply is for a ballot that this node no longer uses.
@@ -271,7 +273,7 @@ pub enum Ignored {
 }
 
 impl Ignored {
-    /// All variants, so that a test can check that each has a golden script.
+    /// All variants, so that a test can check that each has an example.
     pub const ALL: [Self; 7] = [
         Self::StaleBallot,
         Self::Duplicate,

@@ -14,8 +14,8 @@ use crate::{Config, Output, Paxos, Reply, Request, Slot};
 /// The service name that peers send in the handshake.
 pub const SERVICE: &str = "paxos";
 
-/// Returns the connection class for `request`. Elections and heartbeats must not queue behind large
-/// values.
+/// Selects the connection that carries `request`. Elections and heartbeats have their own, so that
+/// they do not queue behind large values.
 #[must_use]
 pub fn connection_class(request: &Request) -> ConnectionClass {
     match request {
@@ -53,6 +53,8 @@ pub type PaxosServer = RunningNode<Inbox<Request, Reply>>;
 
 /// Recovers a node from its log and starts it. `on_output` receives its outputs in order and must
 /// not block.
+///
+/// `applied` is the first slot that the application's snapshot does not cover.
 ///
 /// # Errors
 ///

@@ -19,12 +19,15 @@ const ROW_LEN: usize = 64;
 /// Consecutive slots are stored in fixed-size rows, and distant ones in a B-tree.
 #[derive(Clone, Debug)]
 pub struct Slots<T> {
+    /// The first slot that has not been truncated.
     base: u64,
     /// The end (exclusive) of the dense range.
     end: u64,
     /// The rows that cover `base..end`.
     rows: VecDeque<Box<[Option<T>]>>,
+    /// A truncated row, kept to save an allocation.
     spare_row: Option<Box<[Option<T>]>>,
+    /// The entries at or beyond `end`.
     sparse: BTreeMap<u64, T>,
 }
 
@@ -127,6 +130,7 @@ impl<T> Slots<T> {
                 self.spare_row = Some(row);
             }
         }
+        // Clear the truncated part of the new first row.
         let first_column =
             if new_first_row == first_row { (self.base % ROW_LEN as u64) as usize } else { 0 };
         if let Some(row) = self.rows.front_mut() {

@@ -12,6 +12,7 @@ use sim::{CheckResult, FaultPlan, Io, SystemUnderTest, View, World, world::Recor
 /// A core that increments its count for each request and replies with it.
 struct Counter {
     count: u64,
+    /// Enables the bug: the count is never written to disk.
     skips_save: bool,
 }
 
@@ -86,6 +87,7 @@ impl SystemUnderTest for CounterSystem {
 
 pub(crate) fn main() {
     let nodes = [1, 2, 3].map(NodeId);
+    // Seed 14 runs twice to show that a seed repeats its run exactly.
     for (seed, skips_save) in [(14, false), (14, false), (20, false), (14, true)] {
         let plan = FaultPlan::random(seed, &nodes, Duration::from_secs(1));
         let system = CounterSystem { requests: 0, replies: 0, skips_save };

@@ -2,7 +2,7 @@
 
 use protocol::{Action, CallId, Core, Lsn, NodeId, RawNode, Time};
 
-/// A core together with the records, messages and outputs it has produced.
+/// An I/O-free protocol core, with the records, messages and outputs it has produced.
 ///
 /// Pass inputs to [`raw_node`](Self::raw_node), then call [`sync`](Self::sync). Call
 /// [`collect`](Self::collect) instead to model a sync that has not finished.
@@ -44,7 +44,7 @@ impl<C: Core> Driver<C> {
         self.raw_node.core()
     }
 
-    /// Collects new records and released actions without making anything durable.
+    /// Collects new records, and the actions that do not wait for a sync. Makes nothing durable.
     pub fn collect(&mut self) {
         self.records.extend(self.raw_node.drain_records());
         while let Some(action) = self.raw_node.next_action() {

@@ -90,7 +90,7 @@ pub struct FaultPlan {
     pub profile: LinkProfile,
     /// The faults, ordered by time.
     pub faults: Vec<(Time, Fault)>,
-    /// The time at which all faults are healed. The system must then reach quiescence.
+    /// The time at which all faults are healed. The system must then finish its work.
     pub fault_phase_end: Time,
 }
 
@@ -103,11 +103,15 @@ const CRASH: u64 = 4;
 const PARTITION: u64 = 5;
 const CUT: u64 = 6;
 
+// Arbitrary numbers that derive independent random streams from one seed.
+const COMMON_FAULTS_STREAM: u64 = 0x57_0A_4D;
+const RARE_FAULT_STREAM: u64 = 0x0D_D1_7E;
+
 impl FaultPlan {
     /// Returns a plan with a reliable network and no faults.
     #[must_use]
-    pub fn fault_free(seed: u64, fault_phase_end: Duration) -> Self {
-        let fault_phase_end = Time::ZERO.plus(fault_phase_end);
+    pub fn fault_free(seed: u64, duration: Duration) -> Self {
+        let fault_phase_end = Time::ZERO.plus(duration);
         Self { seed, profile: LinkProfile::reliable(), faults: Vec::new(), fault_phase_end }
     }
 
@@ -116,7 +120,7 @@ impl FaultPlan {
     /// One seed in twenty has no faults, and one in twenty has a single class.
     #[must_use]
     pub fn random(seed: u64, nodes: &[NodeId], duration: Duration) -> Self {
-        let mut rng = Rng::new(seed).fork(0x57_0A_4D);
+        let mut rng = Rng::new(seed).fork(COMMON_FAULTS_STREAM);
         let mut plan = Self::fault_free(seed, duration);
         let classes: u64 = match rng.below(20) {
             0 => 0,
@@ -124,6 +128,7 @@ impl FaultPlan {
             _ => rng.next_u64(),
         };
         let is_enabled = |class: u64| classes & (1 << class) != 0;
+        // Severities are random powers of two, so that mild and harsh runs are equally likely.
         let profile = &mut plan.profile;
         if is_enabled(LOSS) {
             profile.loss = 1 << rng.below(8);
@@ -142,42 +147,42 @@ impl FaultPlan {
         }
         // The interval between faults, and their duration, average from 30 ms to about 1 s.
         let mean_interval = Duration::from_millis(30 << rng.below(6));
-        let mut at = Time::ZERO.plus(rng.between(Duration::from_millis(100), duration / 4));
+        let mut start = Time::ZERO.plus(rng.between(Duration::from_millis(100), duration / 4));
         let end = Time::ZERO.plus(duration);
-        while at < end {
+        while start < end {
             let node = nodes[rng.below(nodes.len() as u64) as usize];
-            plan.add_fault(&mut rng, (at, mean_interval), node, nodes, classes);
-            at = at.plus(rng.between(Duration::from_millis(5), mean_interval * 2));
+            plan.add_fault(&mut rng, (start, mean_interval), node, nodes, classes);
+            start = start.plus(rng.between(Duration::from_millis(5), mean_interval * 2));
         }
         if classes != 0 {
             plan.add_rare_fault(seed, nodes, duration);
         }
-        plan.faults.sort_by_key(|(at, _)| *at);
+        plan.faults.sort_by_key(|(time, _)| *time);
         plan
     }
 
     /// Sometimes adds one rare fault: a delayed link, a deaf or slow node, a lost disk, or
     /// staggered isolation.
     fn add_rare_fault(&mut self, seed: u64, nodes: &[NodeId], duration: Duration) {
-        let mut rng = Rng::new(seed).fork(0x0D_D1_7E);
+        let mut rng = Rng::new(seed).fork(RARE_FAULT_STREAM);
         let mut random_node = || nodes[rng.below(nodes.len() as u64) as usize];
-        let (node, other) = (random_node(), random_node());
-        let at = Time::ZERO.plus(rng.between(Duration::from_millis(50), duration / 2));
-        let end = at.plus(rng.between(Duration::from_millis(100), duration / 2));
+        let (node, peer) = (random_node(), random_node());
+        let start = Time::ZERO.plus(rng.between(Duration::from_millis(50), duration / 2));
+        let end = start.plus(rng.between(Duration::from_millis(100), duration / 2));
         let (fault, recovery) = match rng.below(16) {
-            0 => (Fault::Delay(node, other, LONG_DELAY), Fault::Heal),
+            0 => (Fault::Delay(node, peer, LONG_DELAY), Fault::Heal),
             1 => (Fault::Deaf(node), Fault::Heal),
             2 => (Fault::Slow(node, SLOWDOWN), Fault::RestoreSpeed(node)),
             3 => {
                 self.faults.push((end, Fault::RestoreDisk(node)));
                 // This restart must be refused, because the disk is still missing.
-                self.faults.push((at.plus(Duration::from_millis(50)), Fault::Restart(node)));
+                self.faults.push((start.plus(Duration::from_millis(50)), Fault::Restart(node)));
                 (Fault::LoseDisk(node), Fault::Restart(node))
             }
-            4 | 5 => return self.add_staggered_isolation(&mut rng, nodes, (at, end)),
+            4 | 5 => return self.add_staggered_isolation(&mut rng, nodes, (start, end)),
             _ => return,
         };
-        self.faults.push((at, fault));
+        self.faults.push((start, fault));
         self.faults.push((end, recovery));
     }
 
@@ -187,15 +192,15 @@ impl FaultPlan {
         &mut self,
         rng: &mut Rng,
         nodes: &[NodeId],
-        (at, end): (Time, Time),
+        (start, end): (Time, Time),
     ) {
-        let half = end.since(at) / 2;
+        let half = end.since(start) / 2;
         for node in nodes.iter().filter(|_| rng.chance(600)).collect::<Vec<_>>() {
-            let cut_at = at.plus(rng.between(Duration::ZERO, half));
-            let reconnect_at = at.plus(half + rng.between(Duration::ZERO, half));
-            for other in nodes.iter().filter(|other| *other != node) {
-                self.faults.push((cut_at, Fault::Cut(*node, *other)));
-                self.faults.push((cut_at, Fault::Cut(*other, *node)));
+            let cut_at = start.plus(rng.between(Duration::ZERO, half));
+            let reconnect_at = start.plus(half + rng.between(Duration::ZERO, half));
+            for peer in nodes.iter().filter(|peer| *peer != node) {
+                self.faults.push((cut_at, Fault::Cut(*node, *peer)));
+                self.faults.push((cut_at, Fault::Cut(*peer, *node)));
             }
             self.faults.push((reconnect_at, Fault::Reconnect(*node)));
         }
@@ -205,19 +210,20 @@ impl FaultPlan {
     fn add_fault(
         &mut self,
         rng: &mut Rng,
-        (at, mean_interval): (Time, Duration),
+        (start, mean_interval): (Time, Duration),
         node: NodeId,
         nodes: &[NodeId],
         classes: u64,
     ) {
+        // The four classes from `CRASH` on are timed faults. Chances are per mille.
         let class = CRASH + rng.below(4);
         if classes & (1 << class) == 0 {
             return;
         }
-        let end = at.plus(rng.between(Duration::from_millis(5), mean_interval * 2));
+        let end = start.plus(rng.between(Duration::from_millis(5), mean_interval * 2));
         match class {
             CRASH if rng.chance(150) => {
-                self.faults.push((at, Fault::CrashAll));
+                self.faults.push((start, Fault::CrashAll));
                 for node in nodes {
                     let restart_at =
                         end.plus(rng.between(Duration::ZERO, Duration::from_millis(300)));
@@ -225,23 +231,23 @@ impl FaultPlan {
                 }
             }
             CRASH => {
-                self.faults.push((at, Fault::Crash(node)));
+                self.faults.push((start, Fault::Crash(node)));
                 self.faults.push((end, Fault::Restart(node)));
             }
             PARTITION => {
-                self.faults.push((at, Fault::Partition(random_partition(rng, nodes))));
+                self.faults.push((start, Fault::Partition(random_partition(rng, nodes))));
                 self.faults.push((end, Fault::Heal));
             }
             CUT => {
-                let other = nodes[rng.below(nodes.len() as u64) as usize];
-                self.faults.push((at, Fault::Cut(node, other)));
+                let peer = nodes[rng.below(nodes.len() as u64) as usize];
+                self.faults.push((start, Fault::Cut(node, peer)));
                 if rng.chance(400) {
-                    self.faults.push((at, Fault::Cut(other, node)));
+                    self.faults.push((start, Fault::Cut(peer, node)));
                 }
                 self.faults.push((end, Fault::Heal));
             }
-            _ if rng.chance(500) => self.faults.push((at, Fault::Pause(node, end.since(at)))),
-            _ => self.faults.push((at, Fault::SlowDisk(node, end.since(at)))),
+            _ if rng.chance(500) => self.faults.push((start, Fault::Pause(node, end.since(start)))),
+            _ => self.faults.push((start, Fault::SlowDisk(node, end.since(start)))),
         }
     }
 }

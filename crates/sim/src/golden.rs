@@ -56,21 +56,22 @@ impl Golden {
     pub fn add_all<T: PartialEq + std::fmt::Debug>(
         &mut self,
         values: &[T],
-        (name, all): (fn(&T) -> &'static str, &[&str]),
+        (name_of, variants): (fn(&T) -> &'static str, &[&str]),
         encode: impl Fn(&T) -> Vec<u8>,
         decode: impl Fn(&[u8]) -> T,
     ) {
-        for variant in all {
-            let is_covered = values.iter().any(|value| name(value) == *variant);
+        for variant in variants {
+            let is_covered = values.iter().any(|value| name_of(value) == *variant);
             assert!(is_covered, "{variant} has no golden bytes: add a sample value");
         }
         for (index, value) in values.iter().enumerate() {
             let bytes = encode(value);
             assert_eq!(decode(&bytes), *value, "the value changed in a round trip");
-            let earlier = values[..index].iter().filter(|other| name(other) == name(value)).count();
+            let earlier =
+                values[..index].iter().filter(|other| name_of(other) == name_of(value)).count();
             match earlier {
-                0 => self.add(name(value), &bytes),
-                earlier => self.add(&format!("{} {}", name(value), earlier + 1), &bytes),
+                0 => self.add(name_of(value), &bytes),
+                earlier => self.add(&format!("{} {}", name_of(value), earlier + 1), &bytes),
             }
         }
     }

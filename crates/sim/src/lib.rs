@@ -28,9 +28,9 @@
 //! - **Checked at every step.** Invariants are checked after each event on a node, and each
 //!   outgoing message is checked against the sender's durable records.
 //! - **Checked for liveness.** After the fault phase, all faults are healed and the system must
-//!   reach quiescence.
+//!   reach *quiescence*: clients have finished and nodes agree.
 //! - **Realistic crashes.** A crash keeps the durable records and a random prefix of the others. A
-//!   reply to an earlier incarnation is never delivered to a later one.
+//!   reply to a call made before the crash is never delivered after the restart.
 //!
 //! # Assumptions
 //!

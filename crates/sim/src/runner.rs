@@ -2,6 +2,9 @@
 //!
 //! Tests are ordinary `#[test]` functions. `cargo xtask soak` and `cargo xtask replay` control them
 //! through environment variables.
+//!
+//! A *mutant* is a deliberate bug that a test must catch. A *soak round* is one pass of `cargo
+//! xtask soak` over all tests, with more and different seeds.
 
 use std::{
     env,
@@ -123,7 +126,8 @@ pub fn in_own_process(test: impl FnOnce()) {
     assert!(passed, "{printed}");
 }
 
-/// Runs a conformance `suite` on an implementation with `flaw`, and returns its panic message.
+/// Runs a `suite` that must fail, and returns its panic message. `flaw` names the bug that the
+/// suite should detect.
 ///
 /// # Panics
 ///

@@ -22,7 +22,7 @@ const MAX_LINES: usize = 120;
 /// If a script's output differs from its file, or the script is too long or does not start with a
 /// comment.
 pub fn run_scripts<R: Runner>(folder: &str, runner: impl Fn() -> R) -> String {
-    let mut all = String::new();
+    let mut scripts = String::new();
     for entry in fs::read_dir(Path::new(folder)).expect("the folder of scripts") {
         let path = entry.expect("an entry of the folder").path();
         println!("{}", path.display());
@@ -30,16 +30,17 @@ pub fn run_scripts<R: Runner>(folder: &str, runner: impl Fn() -> R) -> String {
         let text = fs::read_to_string(&path).expect("a script");
         assert!(text.starts_with("# "), "a script must start with a comment that describes it");
         assert!(text.lines().count() <= MAX_LINES, "the script is too long");
-        all += &text;
+        scripts += &text;
     }
-    assert!(!all.is_empty(), "{folder} has no scripts");
-    all
+    assert!(!scripts.is_empty(), "{folder} has no scripts");
+    scripts
 }
 
 /// A message in flight.
 struct Envelope<C: Core> {
     from: NodeId,
     to: NodeId,
+    /// The caller's crash count when it made the call. Replies from before a crash are dropped.
     incarnation: u64,
     call: CallId,
     request_id: u64,
@@ -52,9 +53,12 @@ enum Message<C: Core> {
 }
 
 struct ScriptNode<C: Core> {
+    /// `None` while the node is down.
     raw_node: Option<RawNode<C>>,
     durable: Vec<Record<C>>,
+    /// The records that are saved but not yet durable.
     pending: Vec<Record<C>>,
+    /// The LSN of the last saved record.
     saved: Lsn,
     incarnation: u64,
     /// Whether records become durable as soon as they are saved.
@@ -195,7 +199,7 @@ impl<C: Core> ScriptRunner<C> {
         self.now = self.now.plus(after);
         let now = self.now;
         if let Some(raw_node) = self.raw_node_mut(node)
-            && raw_node.deadline().is_some_and(|at| at <= now)
+            && raw_node.deadline().is_some_and(|deadline| deadline <= now)
         {
             raw_node.wake(now);
         }
@@ -233,12 +237,8 @@ impl<C: Core> ScriptRunner<C> {
             is_request && filter(envelope.from, envelope.to, &format_message(&envelope.message))
         });
         let Some(index) = found else { return false };
-        let (first, Message::Request(request)) =
-            (&self.in_flight[index], &self.in_flight[index].message)
-        else {
-            return false;
-        };
-        let (from, to, incarnation, call) = (first.from, first.to, first.incarnation, first.call);
+        let Envelope { from, to, incarnation, call, ref message, .. } = self.in_flight[index];
+        let Message::Request(request) = message else { return false };
         let message = Message::Request(request.clone());
         self.last_request_id += 1;
         let request_id = self.last_request_id;
@@ -320,7 +320,7 @@ impl<C: Core> ScriptRunner<C> {
         for node in nodes {
             let now = self.now;
             while let Some(raw_node) = self.raw_node_mut(node)
-                && raw_node.deadline().is_some_and(|at| at <= now)
+                && raw_node.deadline().is_some_and(|deadline| deadline <= now)
             {
                 raw_node.wake(now);
                 self.process_actions(node);

@@ -1,6 +1,9 @@
 //! The simulator's event loop. Virtual time jumps from one scheduled event to the next.
 //!
 //! Some nodes have a *twin*: a second core that gets the same inputs, to detect nondeterminism.
+//!
+//! An *incarnation* is one run of a node, from start to crash. Events carry its number, so that
+//! those meant for an earlier incarnation are dropped.
 
 mod nodes;
 pub mod system;
@@ -46,6 +49,7 @@ enum Event<C: Core> {
 
 struct ScheduledEvent<C: Core> {
     at: Time,
+    /// Orders events that have the same time.
     seq: u64,
     /// Whether the event has already been delayed by a slow node.
     is_slowed: bool,
@@ -81,6 +85,9 @@ const COMPARE_PER_MILLE: u64 = 10;
 const REPEAT_PER_MILLE: u64 = 4;
 /// The request id of such a duplicate. Its reply is discarded.
 const REPEATED_REQUEST_ID: u64 = u64::MAX;
+/// The parameters of the FNV hash over a run's events.
+const FNV_OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
+const FNV_PRIME: u64 = 0x0000_0100_0000_01B3;
 
 /// A simulated cluster: nodes, network, disks and a virtual clock.
 pub struct World<S: SystemUnderTest> {
@@ -92,12 +99,15 @@ pub struct World<S: SystemUnderTest> {
     queue: BinaryHeap<Reverse<ScheduledEvent<S::Core>>>,
     seq: u64,
     rng: Rng,
+    /// The workload's generator.
     io_rng: Rng,
     /// A separate generator, so that twin checks do not change the course of the run.
     twin_rng: Rng,
+    /// The links that drop all messages, as (sender, receiver).
     cuts: BTreeSet<(NodeId, NodeId)>,
     /// The number of groups in the current partition, or 0 if there is none.
     partition_count: usize,
+    /// The nodes that receive replies but no requests.
     deaf: BTreeSet<NodeId>,
     /// The message loss rate of each lossy node, per mille.
     lossy: BTreeMap<NodeId, u64>,
@@ -145,7 +155,7 @@ impl<S: SystemUnderTest> World<S> {
             last_request_id: PEER_REQUEST_BASE,
             outstanding: BTreeMap::new(),
             events_at_instant: 0,
-            hash: 0xcbf2_9ce4_8422_2325,
+            hash: FNV_OFFSET,
             events: 0,
             messages: 0,
             crashes: 0,
@@ -185,7 +195,7 @@ impl<S: SystemUnderTest> World<S> {
         self.schedule(Duration::ZERO, Event::Timer(0));
     }
 
-    /// Runs the fault phase, heals all faults, and waits up to `timeout` for quiescence.
+    /// Runs the fault phase, heals all faults, and waits up to `timeout` for the system to finish.
     ///
     /// `timeout` is capped at [`WATCHDOG_TIMEOUT`].
     ///
@@ -275,7 +285,8 @@ impl<S: SystemUnderTest> World<S> {
         self.events += 1;
         self.record_event(&entry);
         let now = self.now;
-        let touched = match entry.event {
+        // Each handler returns the node whose core received an input, if any.
+        let stepped_node = match entry.event {
             Event::Request { from, incarnation, to, call, request } => {
                 self.on_request(from, incarnation, to, call, request)?
             }
@@ -313,7 +324,7 @@ impl<S: SystemUnderTest> World<S> {
                 None
             }
         };
-        touched.map_or(Ok(()), |node| self.process_actions(node))
+        stepped_node.map_or(Ok(()), |node| self.process_actions(node))
     }
 
     fn with_io(&mut self, callback: impl FnOnce(&mut S, &mut Io<S::Core>)) {
@@ -352,7 +363,7 @@ impl<S: SystemUnderTest> World<S> {
             Event::Fault(_) => (9, 0),
         };
         for part in [entry.at.0, entry.seq, kind, u64::from(node)] {
-            self.hash = (self.hash ^ part).wrapping_mul(0x0000_0100_0000_01B3);
+            self.hash = (self.hash ^ part).wrapping_mul(FNV_PRIME);
         }
         if self.is_tracing {
             let at = self.now.to_string();
@@ -377,7 +388,9 @@ impl<S: SystemUnderTest> World<S> {
     /// second, endless chain of wake-ups.
     fn is_stale_wake(&self, event: &Event<S::Core>) -> bool {
         let Event::Wake { node, .. } = event else { return false };
-        self.nodes.get(node).is_none_or(|state| state.wake_at.is_none_or(|at| at > self.now))
+        self.nodes
+            .get(node)
+            .is_none_or(|state| state.wake_at.is_none_or(|wake_at| wake_at > self.now))
     }
 
     /// Requeues an event for a slow node behind that node's earlier work. Returns the event if it
@@ -387,9 +400,10 @@ impl<S: SystemUnderTest> World<S> {
         let Some(state) = node.and_then(|node| self.nodes.get_mut(&node)) else {
             return Some(entry);
         };
-        if state.raw_node.is_none() || state.slowdown == 1 && state.busy_until <= self.now {
+        if state.raw_node.is_none() || (state.slowdown == 1 && state.busy_until <= self.now) {
             return Some(entry);
         }
+        // Queue at most one wake-up, and none of an earlier incarnation.
         if let Event::Wake { incarnation, .. } = &entry.event
             && (*incarnation != state.incarnation
                 || std::mem::replace(&mut state.is_wake_queued, true))
@@ -539,7 +553,8 @@ impl<S: SystemUnderTest> World<S> {
             self.execute(node, action);
             self.start_sync(node)?;
         }
-        self.schedule_wake(node, false);
+        let force = false;
+        self.schedule_wake(node, force);
         self.compare_with_twin(node)?;
         let view = View { nodes: &self.nodes, now: self.now };
         self.system.check_invariants(node, &view).map_err(|message| Violation {

@@ -1,4 +1,4 @@
-//! Draws the SVG charts of `docs/performance.md` from the measurements of a topic.
+//! Draws the SVG charts of `docs/performance.md` from the measurements of a topic (one table).
 
 use std::collections::BTreeMap;
 
@@ -23,8 +23,8 @@ const DARK_MODE: &str = r##"<style>@media (prefers-color-scheme: dark) {
 /// The percentile at which latency distributions end. The tail would flatten the rest.
 const MAX_PERCENTILE: f64 = 95.0;
 
-/// A label, and the filter that selects its rows: `flag=value` pairs, separated by spaces.
-type Selection = (&'static str, &'static str);
+/// A title, and the filter that selects its rows: `flag=value` pairs, separated by spaces.
+type Panel = (&'static str, &'static str);
 type Points = Vec<(f64, f64)>;
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
@@ -35,9 +35,17 @@ pub(super) struct Chart {
     pub(super) file: &'static str,
     title: &'static str,
     kind: Kind,
-    panels: [Selection; 2],
-    /// The side of the topic and the rows that each series shows.
-    series: &'static [(&'static str, Selection)],
+    panels: [Panel; 2],
+    series: &'static [Series],
+}
+
+/// One line in each panel.
+struct Series {
+    /// The compared system, by its name in `Topic::sides`.
+    side: &'static str,
+    label: &'static str,
+    /// Selects among the panel's rows. An empty filter keeps all of them.
+    filter: &'static str,
 }
 
 enum Kind {
@@ -47,7 +55,7 @@ enum Kind {
     Latency,
 }
 
-const NETWORKS: [Selection; 2] =
+const NETWORKS: [Panel; 2] =
     [("loopback", "round-trip=0ms"), ("2 ms round trip", "round-trip=2ms")];
 
 pub(super) const CHARTS: &[Chart] = &[
@@ -61,7 +69,10 @@ pub(super) const CHARTS: &[Chart] = &[
             y_label: "thousand requests/s",
         },
         panels: [("durable puts", "op=put"), ("linearizable gets", "op=get")],
-        series: &[("synod", ("Synod", "")), ("etcd", ("etcd", ""))],
+        series: &[
+            Series { side: "synod", label: "Synod", filter: "" },
+            Series { side: "etcd", label: "etcd", filter: "" },
+        ],
     },
     Chart {
         topic: "txn",
@@ -70,10 +81,18 @@ pub(super) const CHARTS: &[Chart] = &[
         kind: Kind::Latency,
         panels: NETWORKS,
         series: &[
-            ("votes", ("two groups", "clients=1 cross=100")),
-            ("classic", ("two groups, classic 2PC", "clients=1 cross=100")),
-            ("colocated", ("two co-located groups", "clients=1 cross=100")),
-            ("votes", ("one group", "clients=1 cross=0")),
+            Series { side: "votes", label: "two groups", filter: "clients=1 cross=100" },
+            Series {
+                side: "classic",
+                label: "two groups, classic 2PC",
+                filter: "clients=1 cross=100",
+            },
+            Series {
+                side: "colocated",
+                label: "two co-located groups",
+                filter: "clients=1 cross=100",
+            },
+            Series { side: "votes", label: "one group", filter: "clients=1 cross=0" },
         ],
     },
     Chart {
@@ -87,9 +106,9 @@ pub(super) const CHARTS: &[Chart] = &[
         },
         panels: NETWORKS,
         series: &[
-            ("votes", ("one round of votes", "clients=64")),
-            ("classic", ("classic 2PC", "clients=64")),
-            ("colocated", ("votes, co-located groups", "clients=64")),
+            Series { side: "votes", label: "one round of votes", filter: "clients=64" },
+            Series { side: "classic", label: "classic 2PC", filter: "clients=64" },
+            Series { side: "colocated", label: "votes, co-located groups", filter: "clients=64" },
         ],
     },
     Chart {
@@ -99,8 +118,8 @@ pub(super) const CHARTS: &[Chart] = &[
         kind: Kind::Throughput { flag: "groups", x_label: "groups", y_label: "thousand puts/s" },
         panels: NETWORKS,
         series: &[
-            ("separate", ("three nodes per group", "")),
-            ("colocated", ("co-located groups", "")),
+            Series { side: "separate", label: "three nodes per group", filter: "" },
+            Series { side: "colocated", label: "co-located groups", filter: "" },
         ],
     },
     Chart {
@@ -113,7 +132,10 @@ pub(super) const CHARTS: &[Chart] = &[
             y_label: "thousand requests/s",
         },
         panels: NETWORKS,
-        series: &[("put", ("puts", "")), ("txn", ("transactions on two keys", ""))],
+        series: &[
+            Series { side: "put", label: "puts", filter: "" },
+            Series { side: "txn", label: "transactions on two keys", filter: "" },
+        ],
     },
 ];
 
@@ -122,6 +144,7 @@ impl Chart {
     pub(super) fn render(&self, rows: &[Value]) -> Result<String> {
         let mut svg = String::new();
         self.draw(&SVGBackend::with_string(&mut svg, SIZE).into_drawing_area(), rows)?;
+        // Insert the title and the style after the opening `<svg>` tag.
         Ok(svg.replacen('>', &format!("><title>{}</title>\n{DARK_MODE}", self.title), 1))
     }
 
@@ -133,9 +156,9 @@ impl Chart {
             self.draw_panel(area, panel, rows)?;
         }
         let legend = area.margin(SIZE.1 - LEGEND_HEIGHT, 0, 60, 0).split_evenly((1, COLORS.len()));
-        for ((area, color), (_, (label, _))) in legend.iter().zip(COLORS).zip(self.series) {
+        for ((area, color), series) in legend.iter().zip(COLORS).zip(self.series) {
             area.draw(&PathElement::new([(0, 14), (20, 14)], color.stroke_width(3)))?;
-            area.draw(&Text::new(*label, (26, 8), ("sans-serif", 16)))?;
+            area.draw(&Text::new(series.label, (26, 8), ("sans-serif", 16)))?;
         }
         Ok(area.present()?)
     }
@@ -143,12 +166,12 @@ impl Chart {
     fn draw_panel(
         &self,
         area: &Area<'_>,
-        (title, filter): Selection,
+        (title, panel_filter): Panel,
         rows: &[Value],
     ) -> Result<()> {
         let mut series = Vec::new();
-        for (side, (label, own_filter)) in self.series {
-            let rows = rows.iter().filter(|row| matches(row, filter) && matches(row, own_filter));
+        for Series { side, label, filter } in self.series {
+            let rows = rows.iter().filter(|row| matches(row, panel_filter) && matches(row, filter));
             let points = rows.map(|row| self.points(row, side)).collect::<Result<Vec<_>>>()?;
             ensure!(!points.is_empty(), "{}: no row for {title}, {label}", self.file);
             series.push(points.concat());
@@ -165,6 +188,7 @@ impl Chart {
             .x_label_area_size(42)
             .y_label_area_size(54)
             .build_cartesian_2d(0.0..max_x * 1.04, 0.0..max_y * 1.06)?;
+        // Rounding to `f32` prints 0.30000000000000004 as 0.3.
         let tick = |value: &f64| (*value as f32).to_string();
         chart
             .configure_mesh()
@@ -178,13 +202,16 @@ impl Chart {
             .y_desc(y_label)
             .draw()?;
         for (points, color) in series.iter().zip(COLORS) {
+            // The rounds of a row share their x. The line passes through their median.
             let mut line = Vec::new();
             for rounds in points.chunk_by(|a, b| a.0 == b.0) {
                 line.push((rounds[0].0, median(&Vec::from_iter(rounds.iter().map(|(_, y)| *y)))));
             }
             chart.draw_series([PathElement::new(line, color.stroke_width(2))])?;
             if matches!(self.kind, Kind::Throughput { .. }) {
-                chart.draw_series(points.iter().map(|at| Circle::new(*at, 2, color.filled())))?;
+                chart.draw_series(
+                    points.iter().map(|point| Circle::new(*point, 2, color.filled())),
+                )?;
             }
         }
         Ok(())
@@ -215,10 +242,11 @@ fn distribution(rounds: &[Value]) -> Result<Points> {
         histogram.iter().for_each(|(micros, count)| *counts.entry(*micros).or_default() += count);
     }
     let (total, mut percentile, mut points) = (counts.values().sum::<f64>(), 0.0, Vec::new());
-    // Start at the lower edge of the first bucket. Buckets have two significant digits.
+    // Start at the lower edge of the first bucket. A key is an upper edge with two significant
+    // digits, so buckets are 1 wide up to 100, 10 wide up to 1,000, and so on.
     let first = *counts.keys().next().context("the histogram is empty")?;
     let width = 10_u64.pow((first.max(11) - 1).ilog10() - 1);
-    points.push(((first - width) as f64 / 1e3, 0.0));
+    points.push((first.saturating_sub(width) as f64 / 1e3, 0.0));
     for (micros, count) in counts {
         percentile += 100.0 * count / total;
         points.push((micros as f64 / 1e3, percentile));

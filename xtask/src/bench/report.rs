@@ -34,19 +34,20 @@ pub(super) fn environment(workspace: &Workspace) -> Result<String> {
     ))
 }
 
-/// Renders the medians as Markdown. Flags that are equal in all rows go into the caption.
+/// Renders the medians of the compared systems (*sides*) as Markdown. Flags that are equal in all
+/// rows go into the caption.
 pub(super) fn table(plan: &Plan<'_>, rows: &[Value]) -> Result<String> {
-    let is_fixed = |flag: &&(&str, &str)| plan.cells.iter().all(|cell| cell.contains(flag));
+    let is_fixed = |flag: &&(&str, &str)| plan.cases.iter().all(|case| case.contains(flag));
     let sides: Vec<_> = plan.sides.iter().map(|(name, _)| *name).collect();
     let mut lines = Vec::new();
-    for (cell, row) in plan.cells.iter().zip(rows) {
+    for (case, row) in plan.cases.iter().zip(rows) {
         let rounds = |side: &str, field: &str| -> Result<Vec<f64>> {
             let values = (0..plan.rounds).map(|round| row[side][round][field].as_f64());
             values.collect::<Option<_>>().with_context(|| format!("{side} reported no {field}"))
         };
         let mut columns = Vec::new();
-        for (flag, value) in cell.iter().filter(|flag| !is_fixed(flag)) {
-            columns.push((flag[2..].to_owned(), value.to_string()));
+        for (flag, value) in case.iter().filter(|flag| !is_fixed(flag)) {
+            columns.push((flag.trim_start_matches('-').to_owned(), value.to_string()));
         }
         for field in ["per_second"].iter().chain(plan.topic.columns) {
             let medians = sides.iter().map(|side| Ok(three_digits(median(&rounds(side, field)?))));
@@ -63,23 +64,25 @@ pub(super) fn table(plan: &Plan<'_>, rows: &[Value]) -> Result<String> {
         }
         lines.push(format!("| {} |", values.join(" | ")));
     }
-    let fixed: Vec<_> = plan.cells[0].iter().filter(is_fixed).flat_map(|it| [it.0, it.1]).collect();
+    let fixed: Vec<_> =
+        plan.cases[0].iter().filter(is_fixed).flat_map(|(flag, value)| [*flag, *value]).collect();
     let (fixed, sides, lines) = (fixed.join(" "), sides.join(" / "), lines.join("\n"));
     Ok(format!("Medians of {} rounds with `{fixed}`, as {sides}.\n\n{lines}", plan.rounds))
 }
 
-/// The middle value; of an even number of values the lower one.
+/// Returns the median, or the lower of the two middle values.
 pub(super) fn median(values: &[f64]) -> f64 {
     *values.to_vec().select_nth_unstable_by((values.len() - 1) / 2, f64::total_cmp).1
 }
 
-/// The ratio of the medians, and the range of the ratios of single rounds.
-fn ratio(ours: &[f64], theirs: &[f64]) -> String {
-    let each = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs);
-    let (least, most) = (each.clone().fold(f64::INFINITY, f64::min), each.fold(0.0, f64::max));
-    format!("{:.2} ({least:.2}-{most:.2})", median(ours) / median(theirs))
+/// Formats the ratio of the medians, followed by the range of the per-round ratios.
+fn ratio(first: &[f64], second: &[f64]) -> String {
+    let ratios = first.iter().zip(second).map(|(first, second)| first / second);
+    let (min, max) = (ratios.clone().fold(f64::INFINITY, f64::min), ratios.fold(0.0, f64::max));
+    format!("{:.2} ({min:.2}-{max:.2})", median(first) / median(second))
 }
 
+/// Formats `value` with three significant digits, as in `1.23 k`.
 fn three_digits(value: f64) -> String {
     let (value, unit) = match value {
         1e6.. => (value / 1e6, " M"),

@@ -3,9 +3,11 @@
 /// One table.
 pub(super) struct Topic {
     pub(super) name: &'static str,
-    /// The feature of `xtask/peers` that builds the program of this name. `None`: `synod bench`.
+    /// The cargo feature with which `xtask/peers` builds the program `name`. If `None`, the topic
+    /// runs `synod bench` instead.
     pub(super) feature: Option<&'static str>,
-    /// The name and the arguments of each side. Ratios are the first side over the others.
+    /// The name and the arguments of each compared system. The table divides the first one's rate
+    /// by each other's.
     pub(super) sides: &'static [(&'static str, &'static str)],
     /// Flags with lists of values. Each combination within one grid is a row.
     pub(super) grids: &'static [&'static str],

@@ -1,6 +1,6 @@
 //! The rules for names and prose that a program can check. `docs/contributing.md` has all rules.
 
-/// The most words in the first sentence of a doc comment.
+/// The maximum number of words in the first sentence of a doc comment.
 const MAX_SUMMARY_WORDS: usize = 25;
 
 /// Indefinite actors and metaphors. A `*` matches any ending.
@@ -36,7 +36,10 @@ pub(super) fn check(path: &str, text: &str) -> Vec<String> {
         }
         let first = doc.summary.split([' ', ',', '.', ':']).next().unwrap_or_default();
         if doc.is_help && !HELP_VERBS.split(' ').any(|verb| verb == first) {
-            report(doc.index, format!("start the help with a verb; {} lacks \"{first}\"", file!()));
+            report(
+                doc.index,
+                format!("start the help with a verb, or add \"{first}\" to HELP_VERBS"),
+            );
         }
     }
     findings
@@ -76,8 +79,10 @@ struct DocComment {
 fn doc_comments(lines: &[&str]) -> Vec<DocComment> {
     let (mut docs, mut is_in_clap_type) = (Vec::new(), false);
     for (index, line) in lines.iter().enumerate() {
+        // A top-level type extends from its `derive` to the next unindented brace.
         if line.starts_with("#[derive(") || *line == "}" {
-            is_in_clap_type = ["Parser", "Args", "Subcommand"].iter().any(|it| line.contains(it));
+            is_in_clap_type =
+                ["Parser", "Args", "Subcommand"].iter().any(|name| line.contains(name));
         }
         if doc_text(line).is_none() || (index > 0 && doc_text(lines[index - 1]).is_some()) {
             continue;
@@ -85,10 +90,11 @@ fn doc_comments(lines: &[&str]) -> Vec<DocComment> {
         let comment: Vec<_> = lines[index..].iter().map_while(|line| doc_text(line)).collect();
         let summary = comment.split(|line| line.is_empty()).next().unwrap_or_default().join(" ");
         let next = lines.get(index + comment.len()).map_or("", |line| line.trim());
-        // clap does not print the comment of a field that only includes another type.
+        // clap does not print the comment of a field that only includes another type. `subcommand`
+        // can also mark a variant, whose comment is printed; only a field has a colon.
         let is_hidden = next == "#[command(flatten)]"
             || (next == "#[command(subcommand)]"
-                && lines[index + comment.len() + 1].contains(": "));
+                && lines.get(index + comment.len() + 1).is_some_and(|item| item.contains(": ")));
         docs.push(DocComment { index, summary, is_help: is_in_clap_type && !is_hidden });
     }
     docs

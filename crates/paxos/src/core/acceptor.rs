@@ -2,6 +2,8 @@
 //!
 //! This is the acceptor of *Paxos Made Simple*, section 2.2, with one promise that covers all
 //! slots. A *vote* is an accepted proposal.
+//!
+//! Branches behind `mutants::is_enabled` are deliberate bugs that only mutation tests turn on.
 
 use protocol::{Lsn, Responder, Time, mutants};
 
@@ -11,7 +13,7 @@ use crate::{
     Slots, Value,
 };
 
-/// The estimated bytes that each entry of a page needs in addition to its value.
+/// The estimated bytes that each slot adds to a `Promise` or `FetchReply`, besides its value.
 pub(super) const PAGE_ENTRY_OVERHEAD: usize = 32;
 
 /// An acceptor's state for one slot.
@@ -32,7 +34,8 @@ pub struct Entry {
 pub struct AcceptorState {
     /// The highest ballot promised. Lower ballots are rejected.
     pub(crate) promised: Ballot,
-    /// The first retained slot. Earlier ones are in a snapshot, or all members are done with them.
+    /// The first retained slot. Earlier ones are in a snapshot, or all members have released them
+    /// with `Done`.
     pub(crate) floor: Slot,
     /// The end of the committed prefix: all slots below it are chosen.
     pub(crate) committed: Slot,
@@ -239,7 +242,7 @@ impl Paxos {
                 }
                 self.on_higher_ballot(now, ballot, fx);
             }
-            Some(false) => {}
+            Some(false) => {} // The ballot was already promised, so there is nothing to save.
         }
         let (accepted, next_page) =
             self.acceptor.accepted_page(prepare.from, self.config.max_page_bytes);
@@ -314,12 +317,12 @@ impl RecordIndex {
         self.0.truncate_below(floor);
     }
 
-    /// Returns the first record that recovery needs, given a checkpoint at `lsn`.
-    pub(super) fn first_needed(&self, lsn: Lsn) -> Lsn {
+    /// Returns the first record that recovery needs, given the LSN of the latest checkpoint.
+    pub(super) fn first_needed(&self, checkpoint: Lsn) -> Lsn {
         self.0
             .iter_from(Slot(0))
             .map(|(_, record_lsn)| *record_lsn)
             .min()
-            .map_or(lsn, |first| first.min(lsn))
+            .map_or(checkpoint, |first| first.min(checkpoint))
     }
 }

@@ -28,8 +28,8 @@ const SHORT_TIMEOUT: (Duration, Duration) = (Duration::from_millis(20), Duration
 /// The number of pre-votes retried with the short timeout after the connection to the leader broke.
 const MAX_FAST_RETRIES: u8 = 3;
 
-/// The number of new ballots that may reset the election timeout before a leader has answered a
-/// probe.
+/// The number of times that a new ballot may restart the election timer. The count starts over when
+/// a healthy leader answers a probe.
 ///
 /// Without a limit, two nodes that can send but not receive could depose each other forever, and no
 /// other node would time out.
@@ -52,14 +52,17 @@ pub(super) struct Election {
     /// Counts down from [`MAX_FAST_RETRIES`]. The first pre-vote can fail because peers notice the
     /// leader's failure slightly later.
     fast_retries_left: u8,
+    /// The time at which a follower next probes its leader, or a candidate retries `Prepare`.
     pub(super) probe_at: Time,
+    /// The latest unanswered probe of the leader, and when it was sent.
     pending_probe: Option<(CallId, Time)>,
     pub(super) pre_vote: Option<PreVote>,
-    /// Failed `Prepare` calls, to be sent again at the next tick.
+    /// The acceptor and first slot of each failed `Prepare` call, to be sent again at `probe_at`.
     pub(super) prepares_to_retry: Vec<(NodeId, Slot)>,
     /// Unanswered `Prepare` calls, each with its acceptor and the first slot of the requested page.
     pub(super) pending_prepares: Vec<(CallId, NodeId, Slot)>,
     pub(super) is_disk_healthy: bool,
+    /// The number of campaigns since startup.
     pub(super) campaigns: u64,
     /// The end of a new leader's committed prefix, and when it last advanced. Detects a stalled
     /// catch-up.
@@ -124,7 +127,7 @@ impl Election {
     }
 
     /// Returns a random delay, which keeps nodes from acting at the same time.
-    pub(super) fn jitter(&mut self, min_millis: u64, max_millis: u64) -> Duration {
+    pub(super) fn jitter_millis(&mut self, min_millis: u64, max_millis: u64) -> Duration {
         self.rng.between(Duration::from_millis(min_millis), Duration::from_millis(max_millis))
     }
 
@@ -148,7 +151,7 @@ impl Paxos {
     pub(super) fn start_election_timer(&mut self, now: Time, fx: &mut Fx) {
         self.election.observe_ballot(self.acceptor.promised);
         if self.members.len() > 1 {
-            self.election.timeout_at = now.plus(self.election.jitter(20, 150));
+            self.election.timeout_at = now.plus(self.election.jitter_millis(20, 150));
         } else {
             self.campaign(now, fx);
         }
@@ -227,7 +230,8 @@ impl Paxos {
     pub(super) fn tick_election(&mut self, now: Time, fx: &mut Fx) {
         match &self.role {
             Role::Leader(leader) => {
-                // A leader has no election deadline; this check runs with its heartbeats.
+                // A new leader must fetch the slots below `start`, and campaigns again if that
+                // stalls. The check needs no deadline of its own: heartbeats wake the leader.
                 let is_behind = self.acceptor.committed < leader.start;
                 let (last_committed, advanced_at) = self.election.last_commit_progress;
                 if last_committed != self.acceptor.committed || !is_behind {
@@ -239,14 +243,14 @@ impl Paxos {
             }
             Role::Candidate(_) if now >= self.election.timeout_at => {
                 self.step_down(RoleChangeReason::CampaignFailed, fx);
-                self.election.timeout_at = now.plus(self.election.jitter(50, 300));
+                self.election.timeout_at = now.plus(self.election.jitter_millis(50, 300));
             }
             Role::Candidate(candidate) => {
                 if now >= self.election.probe_at {
                     let (ballot, from) = (candidate.ballot, candidate.from);
                     self.election.probe_at = now.plus(self.config.heartbeat_interval);
-                    for (to, next) in std::mem::take(&mut self.election.prepares_to_retry) {
-                        self.send_prepare(to, ballot, next.max(from), fx);
+                    for (to, page_start) in std::mem::take(&mut self.election.prepares_to_retry) {
+                        self.send_prepare(to, ballot, page_start.max(from), fx);
                     }
                 }
             }
@@ -302,7 +306,7 @@ impl Paxos {
         } else if pre_vote.replies >= self.members.majority() {
             self.campaign(now, fx);
         } else {
-            self.election.timeout_at = now.plus(self.election.jitter(50, 150));
+            self.election.timeout_at = now.plus(self.election.jitter_millis(50, 150));
         }
     }
 
@@ -389,7 +393,7 @@ impl Paxos {
         }
     }
 
-    /// Sends the watermark and the current read sequence number to every peer.
+    /// Sends every peer the range of chosen slots (the watermark) and the read sequence number.
     pub(super) fn broadcast_heartbeat(&mut self, now: Time, fx: &mut Fx) {
         let watermark =
             next_watermark(&self.role, &mut self.replication.ranges_from, self.config.mode);
@@ -471,8 +475,9 @@ impl Paxos {
             .first_key_value()
             .is_some_and(|(_, since)| now.since(*since) > self.config.stall_timeout);
         let majority = self.members.majority();
-        active_peers + 1 >= majority
-            && self.election.is_disk_healthy
-            && !(is_stalled && healthy_peers + 1 >= majority)
+        // The leader counts itself.
+        let has_quorum = active_peers + 1 >= majority;
+        let is_cause_of_stall = is_stalled && healthy_peers + 1 >= majority;
+        has_quorum && self.election.is_disk_healthy && !is_cause_of_stall
     }
 }

@@ -1,8 +1,9 @@
-//! Independent Paxos instances ([`Mode::Explicit`]): Start, Status, Done, Min and Max of the 6.824
-//! lab.
+//! Independent Paxos instances ([`Mode::Explicit`]), as in the 6.824 lab.
 //!
-//! A follower forwards a started value to the leader, which replies with the chosen value. A slot
-//! that is never started stays undecided: filling it would choose a value that no caller proposed.
+//! `Start` and `Done` keep their names; `Fate` is the lab's Status, and `Bounds` its Min and Max.
+//!
+//! A follower forwards the value of a `Start` to the leader, which replies with the chosen value.
+//! A slot that is never started stays undecided: a no-op would be a value that no caller proposed.
 
 use std::collections::BTreeMap;
 
@@ -95,7 +96,7 @@ impl Paxos {
         fx.reply_immediately(responder, LocalReply::Fate(fate));
     }
 
-    /// Replies with Min and Max.
+    /// Replies with the lowest slot that is not forgotten (Min) and the highest slot seen (Max).
     pub(super) fn on_bounds(&mut self, responder: Responder, fx: &mut Fx) {
         fx.reply_immediately(
             responder,
@@ -114,10 +115,11 @@ impl Paxos {
         }
     }
 
-    /// Merges `done` into the local vector and forgets the slots that no member needs.
+    /// Updates each member's first needed slot from `done`, and forgets the slots that no member
+    /// needs.
     ///
-    /// Heartbeats carry the whole vector because followers may never contact each other. Entries
-    /// only increase, so reordering and duplication are harmless.
+    /// Heartbeats carry the entries of all members because followers may never contact each other.
+    /// Entries only increase, so reordering and duplication are harmless.
     pub(super) fn merge_done(&mut self, done: &[(NodeId, Slot)], fx: &mut Fx) {
         if self.config.mode != Mode::Explicit {
             return;
@@ -142,7 +144,7 @@ impl Paxos {
         let slots: Vec<Slot> =
             self.instances.pending.iter().filter(|(_, p)| is_due(p)).map(|(s, _)| *s).collect();
         for slot in slots {
-            let retry_at = now.plus(self.election.jitter(20, 60));
+            let retry_at = now.plus(self.election.jitter_millis(20, 60));
             let leader = self.election.leader();
             let Some(pending) = self.instances.pending.get_mut(&slot) else { continue };
             pending.retry_at = retry_at;
@@ -157,8 +159,9 @@ impl Paxos {
                     pending.forward_call =
                         Some(fx.send_immediately(leader, Forward { slot, value }));
                 }
-                // A shorter timeout could end the campaign before the acceptors have synced.
+                // Keep the full timeout: acceptors need time to sync their promises.
                 (Role::Candidate(_), _) => {}
+                // No leader is known, so hold an election soon.
                 (Role::Follower, _) => self.election.shorten_timeout(now),
             }
         }
@@ -188,6 +191,7 @@ impl Paxos {
                 .reply_immediately(responder, ForwardReply::NotLeader(self.election.leader()));
         };
         if leader.can_propose(slot) {
+            // `ForwardReply` has no `Busy`; `NotLeader` also makes the follower retry.
             if !self.replication.has_capacity(&self.config) {
                 return fx.reply_immediately(responder, ForwardReply::NotLeader(None));
             }
@@ -208,7 +212,7 @@ impl Paxos {
         if let Some(pending) = self.instances.pending.values_mut().find(|p| p.forward_call == call)
         {
             pending.forward_call = None;
-            pending.retry_at = now.plus(self.election.jitter(20, 60));
+            pending.retry_at = now.plus(self.election.jitter_millis(20, 60));
         }
         match reply {
             ForwardReply::Chosen(slot, value) => self.learn(*slot, value, fx),
@@ -224,7 +228,7 @@ impl Paxos {
         if let Some(pending) = self.instances.pending.values_mut().find(|p| p.forward_call == call)
         {
             pending.forward_call = None;
-            pending.retry_at = now.plus(self.election.jitter(10, 40));
+            pending.retry_at = now.plus(self.election.jitter_millis(10, 40));
         }
     }
 

@@ -3,6 +3,8 @@
 //! A [`Watermark`] names chosen slots but not their values. A node's own vote holds the chosen
 //! value if it was cast at the watermark's ballot or higher. An older vote may hold a different
 //! value, so the node fetches that slot instead.
+//!
+//! Branches behind `mutants::is_enabled` are deliberate bugs that only mutation tests turn on.
 
 use protocol::{NodeId, PeerReply, Responder, mutants};
 
@@ -34,7 +36,7 @@ impl AcceptorState {
         end: Slot,
         newly_chosen: &mut Vec<Slot>,
     ) {
-        let first = newly_chosen.len();
+        let previous_len = newly_chosen.len();
         let is_covered =
             |entry: &Entry| entry.ballot >= ballot || mutants::is_enabled("unscoped-watermark");
         // Iterate over stored slots, because the range comes from a peer and may be huge.
@@ -45,7 +47,7 @@ impl AcceptorState {
                 .filter(|(_, entry)| !entry.is_chosen && is_covered(entry))
                 .map(|(slot, _)| slot),
         );
-        for slot in &newly_chosen[first..] {
+        for slot in &newly_chosen[previous_len..] {
             if let Some(entry) = self.slots.get_mut(*slot) {
                 entry.is_chosen = true;
             }
@@ -210,6 +212,7 @@ impl Paxos {
     /// Handles a peer that has already truncated the missing slots.
     fn on_peer_truncated(&mut self, from: NodeId, reply: &FetchReply, fx: &mut Fx) {
         match (self.config.mode, reply.snapshot) {
+            // All members have released these slots with `Done`, so their values are not needed.
             (Mode::Explicit, _) => self.truncate_log(reply.floor, fx),
             (Mode::Append, Some(upto)) => {
                 fx.output_immediately(Output::NeedSnapshot { from, upto })
@@ -255,8 +258,8 @@ impl Paxos {
         fx.reply_immediately(responder, LocalReply::Ack);
     }
 
-    /// Discards all slots below `floor`. Their records are deleted only after the checkpoint is
-    /// durable.
+    /// Discards all slots below `floor`. Their records are deleted only after a `Checkpoint`
+    /// record, which preserves the promise, is durable.
     pub(super) fn truncate_log(&mut self, floor: Slot, fx: &mut Fx) {
         self.acceptor.truncate_below(floor);
         self.record_index.truncate_below(floor);

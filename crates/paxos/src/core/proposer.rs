@@ -2,6 +2,10 @@
 //!
 //! A [`Candidate`] runs phase 1 and a [`Leader`] runs phase 2. See *Paxos Made Simple*: section 2.2
 //! for rule P2c, and section 3 for gaps in the log.
+//!
+//! The *watermark* is the range of slots that the leader announces as chosen, like Raft's commit
+//! index. Branches behind `mutants::is_enabled` are deliberate bugs that only mutation tests turn
+//! on.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,6 +25,9 @@ use crate::{
 /// The candidate gives up instead.
 const MAX_RECOVERY_SLOTS: u64 = 1 << 20;
 
+/// The timeout of a campaign, in probe timeouts. Unlike a probe, a promise waits for a sync.
+const CAMPAIGN_TIMEOUT_FACTOR: u32 = 4;
+
 /// The state of a node that is collecting promises.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Candidate {
@@ -29,13 +36,21 @@ pub struct Candidate {
     /// The first slot for which votes are requested. The candidate has committed all earlier ones.
     pub from: Slot,
     promises: Votes,
-    /// The end of the longest committed prefix reported so far.
+    /// The end of the longest committed prefix reported so far. Becomes [`Leader::start`].
     start: Slot,
-    /// The highest vote reported for each slot: its ballot, whether it is chosen, and its value.
-    highest_accepted: BTreeMap<Slot, (Ballot, bool, Value)>,
+    /// The highest vote reported for each slot.
+    highest_accepted: BTreeMap<Slot, ReportedVote>,
 }
 
-/// The result of handling one page of a promise.
+/// A vote that a promise reported.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct ReportedVote {
+    ballot: Ballot,
+    is_chosen: bool,
+    value: Value,
+}
+
+/// The result of handling one page of a promise. A promise with many votes takes several pages.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum PromiseResult {
     /// The page is for another ballot, or the acceptor was already counted.
@@ -78,13 +93,11 @@ impl Candidate {
             // precedence, since the highest vote of a quorum would have the same value.
             let is_higher = match self.highest_accepted.get(&slot) {
                 Some(_) if mutants::is_enabled("adopts-first-reported") => false,
-                Some((best_ballot, is_best_chosen, _)) => {
-                    (is_chosen, ballot) > (*is_best_chosen, *best_ballot)
-                }
+                Some(best) => (is_chosen, ballot) > (best.is_chosen, best.ballot),
                 None => true,
             };
             if is_higher {
-                self.highest_accepted.insert(slot, (ballot, is_chosen, value));
+                self.highest_accepted.insert(slot, ReportedVote { ballot, is_chosen, value });
             }
         }
         if let Some(next) = promise.next_page {
@@ -118,17 +131,15 @@ impl Candidate {
             Mode::Append => {
                 let mut slot = start;
                 while slot < recovery_end {
-                    let value = self
-                        .highest_accepted
-                        .remove(&slot)
-                        .map_or(Value::Noop, |(_, _, value)| value);
+                    let value =
+                        self.highest_accepted.remove(&slot).map_or(Value::Noop, |vote| vote.value);
                     recovery_proposals.push_back((slot, value));
                     slot = slot.next();
                 }
             }
             Mode::Explicit => {
                 recovery_proposals.extend(
-                    self.highest_accepted.into_iter().map(|(slot, (_, _, value))| (slot, value)),
+                    self.highest_accepted.into_iter().map(|(slot, vote)| (slot, vote.value)),
                 );
             }
         }
@@ -306,7 +317,7 @@ impl Paxos {
         self.election.pre_vote = None;
         self.election.prepares_to_retry.clear();
         self.election.pending_prepares.clear();
-        self.election.timeout_at = now.plus(self.config.probe_timeout * 4);
+        self.election.timeout_at = now.plus(self.config.probe_timeout * CAMPAIGN_TIMEOUT_FACTOR);
         self.election.probe_at = now.plus(self.config.heartbeat_interval);
         if !mutants::is_enabled("ballot-reused-after-restart") {
             self.acceptor.promise(ballot);
@@ -343,14 +354,15 @@ impl Paxos {
         let ballot = candidate.ballot;
         let position =
             self.election.pending_prepares.iter().position(|(call, _, _)| *call == origin.call());
-        let from = position.map(|index| self.election.pending_prepares.swap_remove(index).2);
-        if promise.ballot == ballot && from.is_none() {
+        let pending = position.map(|index| self.election.pending_prepares.swap_remove(index));
+        let page_start = pending.map(|(_, _, from)| from);
+        if promise.ballot == ballot && page_start.is_none() {
             // This page was already handled or has been requested again. Requesting the next page
             // for every duplicate would multiply the pages in flight.
             return self.ignore(Ignored::Duplicate, fx);
         }
-        let last_covered = promise.accepted.last().map(|accepted| accepted.slot).max(from);
-        if promise.next_page.is_some_and(|next| last_covered.is_none_or(|from| next <= from)) {
+        let last_covered = promise.accepted.last().map(|accepted| accepted.slot).max(page_start);
+        if promise.next_page.is_some_and(|next| last_covered.is_none_or(|last| next <= last)) {
             return self.ignore(Ignored::Invalid, fx); // Paging would never end.
         }
         self.catch_up.observe_committed(origin.from(), promise.committed);
@@ -358,7 +370,8 @@ impl Paxos {
             PromiseResult::Ignore(reason) => self.ignore(reason, fx),
             PromiseResult::NextPage(next) => {
                 // Extend the timeout, so that a promise with many pages can complete.
-                self.election.timeout_at = now.plus(self.config.probe_timeout * 4);
+                self.election.timeout_at =
+                    now.plus(self.config.probe_timeout * CAMPAIGN_TIMEOUT_FACTOR);
                 self.send_prepare(origin.from(), ballot, next, fx);
             }
             PromiseResult::Pending => {}

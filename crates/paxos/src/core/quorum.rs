@@ -8,7 +8,8 @@ pub struct Members(Vec<NodeId>);
 
 /// A set of voters, one bit per member.
 ///
-/// Adding a voter requires a [`PeerReply`], so a vote cannot be counted before it is durable.
+/// Adding a voter requires a [`PeerReply`], even for this node's own vote. An acceptor replies only
+/// after its sync, so a vote cannot be counted before it is durable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Votes(u16);
 
@@ -67,7 +68,7 @@ impl Votes {
         is_new
     }
 
-    /// Adds `node` without a reply. Only a mutant calls this; see `protocol::mutants`.
+    /// Adds `node` without a reply. Only a deliberate bug calls this; see `protocol::mutants`.
     pub(crate) fn insert_unchecked(&mut self, members: &Members, node: NodeId) {
         if let Some(position) = members.position(node) {
             self.0 |= 1 << position;

@@ -28,7 +28,9 @@ pub(super) struct ReadIndex {
     /// The sequence number of the latest confirmation round.
     pub(super) read_seq: u64,
     arrived: Vec<PendingRead>,
+    /// The reads of each unconfirmed round, with its `read_seq`.
     confirming: VecDeque<(u64, Vec<PendingRead>)>,
+    /// Reads that only wait until their read index is delivered to the application.
     confirmed: VecDeque<PendingRead>,
     /// The number of reads in all three queues.
     pending_count: usize,

@@ -2,8 +2,11 @@
 //! depend on it.
 //!
 //! Commands queue while the maximum number of batches is in flight, and the queue then becomes the
-//! next batch. A slow peer never delays the others: the leader skips it while its window is full,
-//! and the peer later fetches the values it missed.
+//! next batch. A slow peer never delays the others: the leader skips it while its *window* of
+//! unanswered calls is full, and the peer later fetches the values it missed.
+//!
+//! The *watermark* is the range of slots that the leader announces as chosen, like Raft's commit
+//! index.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -29,7 +32,9 @@ pub(super) enum Waiter {
 #[derive(Debug)]
 pub(super) struct Progress {
     pub(super) node: NodeId,
+    /// The peer's index in `Members`.
     position: usize,
+    /// The unanswered `Accept` calls.
     pub(super) in_flight: Vec<(CallId, Slot)>,
     /// The time of the peer's latest reply.
     pub(super) last_reply_at: Time,
@@ -46,6 +51,7 @@ pub(super) struct Progress {
 pub(super) struct Replication {
     pub(super) queue: VecDeque<(Bytes, Waiter)>,
     queue_bytes: usize,
+    /// The clients of each proposed batch, in slot order.
     waiters: VecDeque<(Slot, Vec<Waiter>)>,
     /// The time at which each undecided slot was proposed.
     pub(super) undecided: BTreeMap<Slot, Time>,
@@ -53,6 +59,7 @@ pub(super) struct Replication {
     pub(super) heartbeat_at: Time,
     /// The time to send a new watermark in a heartbeat, unless an `Accept` carries it earlier.
     pub(super) announce_at: Option<Time>,
+    /// The slot at which the ranges of the next watermark start; see [`next_watermark`].
     pub(super) ranges_from: Slot,
     /// The slot after the highest proposal.
     next_slot: Slot,
@@ -103,11 +110,11 @@ impl Replication {
         }
     }
 
-    /// Returns whether to propose the queued commands now: nothing is in flight, or they amount to
-    /// half of the previous batch.
+    /// Returns whether to propose the queued commands now: nothing is in flight, or the queue is at
+    /// least half as long as the previous batch.
     ///
-    /// Every slot costs each member a message and part of a sync, so small batches under load waste
-    /// both.
+    /// Every slot costs each member a message and a log write, so small batches are wasteful under
+    /// load.
     fn is_batch_ready(&self) -> bool {
         let queued = self.queue.len();
         queued > 0 && (self.undecided.is_empty() || queued * 2 >= self.last_batch_len)
@@ -143,7 +150,8 @@ impl Paxos {
         is_ready && self.replication.has_capacity(&self.config)
     }
 
-    /// Proposes as much as the window allows: recovery proposals first, then queued commands.
+    /// Proposes while there is capacity: first the values recovered in phase 1, then queued
+    /// commands.
     pub(super) fn tick_proposals(&mut self, now: Time, fx: &mut Fx) {
         while self.has_ready_proposal() {
             let Role::Leader(leader) = &mut self.role else { return };
@@ -172,8 +180,8 @@ impl Paxos {
         let packed = batch::pack(queue.iter().take(count).map(|(command, _)| command));
         self.replication.queue_bytes -= bytes;
         self.replication.last_batch_len = count;
-        self.replication.batches.0 += 1;
-        self.replication.batches.1 += count as u64;
+        let (batches, commands) = self.replication.batches;
+        self.replication.batches = (batches + 1, commands + count as u64);
         let waiters = queue.drain(..count).map(|(_, waiter)| waiter).collect();
         (Value::Data(packed), waiters)
     }
@@ -267,8 +275,8 @@ impl Paxos {
         if let Role::Leader(leader) = &mut self.role {
             leader.advance_watermark();
         }
-        let at = now.plus(self.config.commit_linger);
-        self.replication.announce_at = Some(self.replication.announce_at.unwrap_or(at));
+        let deadline = now.plus(self.config.commit_linger);
+        self.replication.announce_at = Some(self.replication.announce_at.unwrap_or(deadline));
     }
 
     /// Replies to the `Append` clients of a committed slot, and returns the responders of its
@@ -289,6 +297,7 @@ impl Paxos {
             match waiter {
                 Waiter::Propose(responder) if is_own_proposal => {
                     responders.reserve(count - responders.len());
+                    // Pad with `None`, so that each responder has the index of its command.
                     responders.resize_with(index, || None);
                     responders.push(Some(responder));
                 }
@@ -397,7 +406,7 @@ pub(super) struct CatchUp {
     pub(super) missing_range: Option<(Slot, Slot)>,
     in_flight: Option<CallId>,
     /// Whether a value was already missing at the previous tick.
-    is_armed: bool,
+    is_gap_noticed: bool,
     /// The earliest time for the next fetch.
     not_before: Time,
     /// The number of unsuccessful fetches. It selects the peer to try next.
@@ -424,7 +433,7 @@ impl CatchUp {
         is_pending
     }
 
-    /// Allows the next fetch as soon as the inbox is empty.
+    /// Allows the next fetch at the next tick.
     pub(super) fn skip_delay(&mut self) {
         self.not_before = Time::ZERO;
     }
@@ -451,9 +460,9 @@ impl Paxos {
         if self.catch_up.in_flight.is_some() {
             return None;
         }
-        match (self.first_missing(), self.catch_up.is_armed) {
+        match (self.first_missing(), self.catch_up.is_gap_noticed) {
             (Some(_), true) => Some(self.catch_up.not_before),
-            // `is_armed` is out of date: update it as soon as the inbox is empty.
+            // `is_gap_noticed` is out of date: tick now to update it.
             (Some(_), false) | (None, true) => Some(Time::ZERO),
             (None, false) => None,
         }
@@ -461,34 +470,35 @@ impl Paxos {
 
     /// Fetches missing values, first from the leader and then from each peer in turn.
     pub(super) fn tick_catch_up(&mut self, now: Time, fx: &mut Fx) {
-        if self.fetch_deadline().is_none_or(|at| at > now) {
+        if self.fetch_deadline().is_none_or(|deadline| deadline > now) {
             return;
         }
         let peers: Vec<_> = self.members.iter().filter(|n| *n != self.config.me).collect();
         let Some(from) = self.first_missing().filter(|_| !peers.is_empty()) else {
-            self.catch_up.is_armed = false;
+            self.catch_up.is_gap_noticed = false;
             self.catch_up.rotations = 0;
             self.catch_up.target = self.catch_up.target.min(self.acceptor.committed);
             return;
         };
-        if !self.catch_up.is_armed {
+        if !self.catch_up.is_gap_noticed {
             // Messages can be reordered, so the missing `Accept` may still arrive.
-            self.catch_up.is_armed = true;
+            self.catch_up.is_gap_noticed = true;
             self.catch_up.not_before = now.plus(self.config.commit_linger);
             if self.catch_up.not_before > now {
                 return;
             }
         }
-        let first = self
+        let preferred = self
             .election
             .leader()
             .filter(|leader| *leader != self.config.me)
             .or_else(|| self.most_advanced_peer())
-            .and_then(|node| peers.iter().position(|other| *other == node))
+            .and_then(|node| peers.iter().position(|peer| *peer == node))
             .unwrap_or(0);
-        let to = peers[(first + self.catch_up.rotations) % peers.len()];
+        let to = peers[(preferred + self.catch_up.rotations) % peers.len()];
         self.catch_up.in_flight = Some(fx.send_immediately(to, Fetch { from }));
         self.catch_up.not_before = now.plus(self.config.heartbeat_interval);
+        // Every peer was tried twice: start over with the preferred one.
         if self.catch_up.rotations > 2 * peers.len() {
             self.catch_up.rotations = 0;
         }

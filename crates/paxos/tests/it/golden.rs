@@ -66,7 +66,7 @@ fn peer_messages_match_golden_bytes() {
         Request::Fetch(Fetch { from: slot }),
         Request::Forward(Forward { slot, value: value.clone() }),
     ];
-    let (name, all) = sim::variants!(Request:
+    let (name_of, names) = sim::variants!(Request:
         "prepare" => Request::Prepare(_),
         "accept" => Request::Accept(_),
         "heartbeat" => Request::Heartbeat(_),
@@ -77,7 +77,8 @@ fn peer_messages_match_golden_bytes() {
             | Request::ReadIndex(_) | Request::Start(..) | Request::Fate(_) | Request::Done(_)
             | Request::Bounds | Request::Compact(_) | Request::Install(_) | Request::Status,
     );
-    golden.add_messages(&requests, (name, &all[..requests.len()]));
+    // The slice leaves out "local", the last name: those variants have no encoding.
+    golden.add_messages(&requests, (name_of, &names[..requests.len()]));
     golden.section("replies");
     let vote = AcceptedValue { slot, ballot, value: value.clone(), is_chosen: true };
     let replies = [
@@ -102,7 +103,7 @@ fn peer_messages_match_golden_bytes() {
         Reply::ForwardReply(ForwardReply::Forgotten(slot)),
         Reply::ForwardReply(ForwardReply::NotLeader(Some(NodeId(3)))),
     ];
-    let (name, all) = sim::variants!(Reply:
+    let (name_of, names) = sim::variants!(Reply:
         "promise" => Reply::Promise(_),
         "nack" => Reply::Nack(_),
         "accepted" => Reply::Accepted(_),
@@ -114,7 +115,7 @@ fn peer_messages_match_golden_bytes() {
         "not leader" => Reply::ForwardReply(ForwardReply::NotLeader(_)),
         "local" => Reply::LocalReply(_),
     );
-    golden.add_messages(&replies, (name, &all[..replies.len()]));
+    golden.add_messages(&replies, (name_of, &names[..replies.len()]));
     golden.finish();
     assert!(codec::encode(&Request::Bounds, 100).is_err(), "local requests must not be encodable");
 }

@@ -29,8 +29,8 @@ fn quickstart_node_runs() {
     quickstart_node::main().expect("the example succeeds");
 }
 
-// The workspace's simulations catch this crate's other mutants, but need hundreds of seeds for
-// these two.
+// Each test must fail with its mutant (a deliberate bug) enabled. The workspace's simulations catch
+// this crate's other mutants, but would need hundreds of seeds for these two.
 sim::mutants! {
     "replica::rules::p2c_leader_proposes_value_of_highest_vote" => [adopts_first_reported],
     "replica::rules::votes_at_different_ballots_do_not_add_up" => [counts_mixed_ballots],

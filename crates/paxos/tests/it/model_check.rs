@@ -40,7 +40,7 @@ enum Choice {
     AppendSecond(usize),
 }
 
-/// Three nodes and the messages in flight between them.
+/// Three nodes and the messages in flight between them. Nodes are identified by index, from 0.
 struct World {
     raw_nodes: Vec<RawNode<Paxos>>,
     now: Time,
@@ -49,10 +49,11 @@ struct World {
     pending_calls: BTreeMap<u64, (usize, CallId)>,
     last_request_id: u64,
     local_replies: BTreeMap<u64, LocalReply>,
+    /// The values that each node has delivered, as `Debug` text.
     logs: Vec<Vec<(Slot, String)>>,
-    /// The index of the node that is cut off, or `NODES` if there is none.
-    isolated: usize,
-    /// Failed calls that have not been reported to their caller yet.
+    /// The index of the node that is cut off.
+    isolated: Option<usize>,
+    /// The caller, callee and id of each failed call that has not been reported yet.
     failed_calls: Vec<(usize, NodeId, CallId)>,
     has_second_command: bool,
     /// The number of timer expirations on each node.
@@ -77,10 +78,10 @@ impl World {
             now: Time::ZERO,
             in_flight: Vec::new(),
             pending_calls: BTreeMap::new(),
-            last_request_id: 100,
+            last_request_id: 100, // Above `FIRST` and `SECOND`.
             local_replies: BTreeMap::new(),
             logs: vec![Vec::new(); NODES],
-            isolated: NODES,
+            isolated: None,
             failed_calls: Vec::new(),
             has_second_command: false,
             wake_counts: [0; NODES],
@@ -141,7 +142,7 @@ impl World {
     }
 
     fn send(&mut self, from: usize, to: usize, call: CallId, payload: Payload) {
-        if from != self.isolated && to != self.isolated {
+        if self.isolated != Some(from) && self.isolated != Some(to) {
             self.in_flight.push(Envelope { from, to, call, payload });
         } else if matches!(payload, Payload::Request(_)) {
             self.failed_calls.push((from, NodeId(to as u16 + 1), call));
@@ -177,7 +178,7 @@ impl World {
     }
 
     fn isolate(&mut self, isolated: usize) {
-        self.isolated = isolated;
+        self.isolated = Some(isolated);
         self.in_flight.retain(|message| message.from != isolated && message.to != isolated);
     }
 
@@ -193,7 +194,7 @@ impl World {
     }
 
     /// Returns the slot in which the request was acknowledged, if it was.
-    fn slot(&self, request_id: u64) -> Option<Slot> {
+    fn acked_slot(&self, request_id: u64) -> Option<Slot> {
         match self.local_replies.get(&request_id) {
             Some(LocalReply::Appended(slot)) => Some(*slot),
             _ => None,
@@ -237,7 +238,7 @@ impl World {
         if self.logs.iter().any(|log| !longest.starts_with(log)) {
             return Err("order: two logs differ".into());
         }
-        let (first, second) = (self.slot(FIRST), self.slot(SECOND));
+        let (first, second) = (self.acked_slot(FIRST), self.acked_slot(SECOND));
         if second.is_some_and(|second| first.is_none_or(|first| second <= first)) {
             return Err(format!("the second command is in {second:?}, the first in {first:?}"));
         }
@@ -297,7 +298,7 @@ fn replay(mut world: World, path: &[Choice]) -> World {
     world
 }
 
-/// Checks the states nearest to `root`. Each must satisfy `goal` or have a next step.
+/// Searches breadth-first from `root`. Each state must satisfy `goal` or have a next step.
 ///
 /// Returns a shortest path to the goal, and whether the search was exhaustive.
 fn search(
@@ -325,7 +326,7 @@ fn deliveries(world: &World) -> Vec<Choice> {
     (0..world.in_flight.len()).map(Choice::Deliver).collect()
 }
 
-/// Returns a state in which node 1 leads and has proposed the first command, and node 3 is
+/// Returns a state in which node 0 leads and has proposed the first command, and node 2 is
 /// isolated.
 fn first_command_in_flight() -> World {
     let mut world = World::new();
@@ -338,12 +339,13 @@ fn first_command_in_flight() -> World {
 fn overlapping_majorities_agree_in_every_interleaving() {
     // Without timers, the majority decides in every message order.
     let (path, is_exhaustive) =
-        search(&first_command_in_flight, deliveries, |world| world.slot(FIRST).is_some());
+        search(&first_command_in_flight, deliveries, |world| world.acked_slot(FIRST).is_some());
     assert!(is_exhaustive);
     // The same leader commits a second command while messages of the first are still in flight.
     let after_first = || replay(first_command_in_flight(), &path);
     let same_leader = || replay(after_first(), &[Choice::AppendSecond(0)]);
-    let (_, is_exhaustive) = search(&same_leader, deliveries, |world| world.slot(SECOND).is_some());
+    let (_, is_exhaustive) =
+        search(&same_leader, deliveries, |world| world.acked_slot(SECOND).is_some());
     assert!(is_exhaustive);
     // With timers and the leader isolated, the other two must elect a leader and keep the command
     // that only one of them has voted for.
@@ -352,14 +354,16 @@ fn overlapping_majorities_agree_in_every_interleaving() {
         world.isolate(0);
         world
     };
-    let one_timer = |world: &World| [deliveries(world), vec![Choice::Wake(1)]].concat();
-    let (path, _) = search(&leader_isolated, one_timer, |world| is_leader(world, 1));
-    let timers = |world: &World| {
+    let with_timer_of_node_1 = |world: &World| [deliveries(world), vec![Choice::Wake(1)]].concat();
+    let (path, _) = search(&leader_isolated, with_timer_of_node_1, |world| is_leader(world, 1));
+    let with_both_timers = |world: &World| {
         let mut choices = deliveries(world);
         choices.extend((1..NODES).map(Choice::Wake));
         let can_append = |node: &usize| !world.has_second_command && is_leader(world, *node);
         choices.extend((1..NODES).filter(can_append).map(Choice::AppendSecond));
         choices
     };
-    search(&|| replay(leader_isolated(), &path), timers, |world| world.slot(SECOND).is_some());
+    search(&|| replay(leader_isolated(), &path), with_both_timers, |world| {
+        world.acked_slot(SECOND).is_some()
+    });
 }

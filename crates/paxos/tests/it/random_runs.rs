@@ -5,11 +5,12 @@ use std::time::Duration;
 use paxos::{Mode, RoleChangeReason, Value};
 use sim::{FaultPlan, World};
 
-use crate::sim_cluster::{SimCluster, check_logs};
+use crate::sim_cluster::{SimCluster, WORKLOAD_COMMANDS, check_logs};
 
 /// The number of runs per mode.
 const SEEDS: u64 = 200;
-/// States that a soak round must reach, to show that the faults exercise recovery.
+/// States that a long run (`cargo xtask soak`) must reach, to show that the faults exercise
+/// recovery.
 const RARE_STATES: [&str; 7] = [
     "a value was chosen by a second leader",
     "a gap was filled with a no-op",
@@ -25,13 +26,13 @@ fn plan(seed: u64) -> FaultPlan {
 }
 
 fn new_cluster(seed: u64, mode: Mode) -> SimCluster {
-    let count = [1, 3, 3, 3, 5][(seed % 5) as usize];
-    let mut cluster = SimCluster::new(count, mode);
-    cluster.remaining_commands = 300;
+    let node_count = [1, 3, 3, 3, 5][(seed % 5) as usize];
+    let mut cluster = SimCluster::new(node_count, mode);
+    cluster.remaining_commands = WORKLOAD_COMMANDS;
     // Half of the runs use a short election timeout, so leaders often change during replication.
     let has_short_timeout = (seed / 5) % 2 == 1;
-    cluster.election_timeout =
-        has_short_timeout.then(|| Duration::from_millis(20 << (seed / 10 % 4)));
+    cluster.election_timeout = has_short_timeout
+        .then(|| Duration::from_millis([20, 40, 80, 160][(seed / 10 % 4) as usize]));
     if seed.is_multiple_of(3) {
         // Provoke paged promises and stalled catch-ups.
         cluster.configure = |config| {
@@ -53,7 +54,7 @@ fn run(seed: u64, mode: Mode) -> World<SimCluster> {
     world
 }
 
-/// Asserts that in `Explicit` mode each chosen value was started in its slot.
+/// Asserts that in `Explicit` mode each chosen value comes from a `Start` request for its slot.
 pub fn check_validity(world: &World<SimCluster>) {
     let cluster = &world.system;
     for (slot, value) in cluster.checker.decisions().filter(|_| cluster.mode == Mode::Explicit) {
@@ -63,8 +64,8 @@ pub fn check_validity(world: &World<SimCluster>) {
 }
 
 /// Returns whether at least half of the runs did enough work to be meaningful.
-fn are_mostly_busy(runs: &[bool]) -> bool {
-    sim::is_replay() || 2 * runs.iter().filter(|is_busy| **is_busy).count() >= runs.len()
+fn did_enough_work(runs: &[bool]) -> bool {
+    sim::is_replay() || 2 * runs.iter().filter(|did_work| **did_work).count() >= runs.len()
 }
 
 #[test]
@@ -74,6 +75,7 @@ fn log_survives_random_faults() {
         let World { system: cluster, events, .. } = run(seed, Mode::Append);
         let has_role_change =
             |reason| cluster.role_changes.iter().any(|(_, actual)| *actual == reason);
+        // In the order of `RARE_STATES`.
         let reached = [
             cluster.checker.takeovers > 0,
             cluster.checker.decisions().any(|(_, value)| *value == Value::Noop),
@@ -86,9 +88,10 @@ fn log_survives_random_faults() {
         for (state, is_reached) in missing.iter_mut().zip(reached) {
             state.take_if(|_| is_reached);
         }
+        // Whether this run did enough work.
         events >= 2000 && cluster.acknowledged.len() >= 50
     });
-    assert!(are_mostly_busy(&runs));
+    assert!(did_enough_work(&runs));
     assert!(
         !sim::is_soak() || sim::is_replay() || missing == [None; 7],
         "never reached: {missing:?}"
@@ -97,7 +100,7 @@ fn log_survives_random_faults() {
 
 #[test]
 fn instances_survive_random_faults() {
-    assert!(are_mostly_busy(&sim::seeds(SEEDS, |seed| run(seed, Mode::Explicit).events >= 2000)));
+    assert!(did_enough_work(&sim::seeds(SEEDS, |seed| run(seed, Mode::Explicit).events >= 2000)));
 }
 
 /// Fails if a core reads a clock or iterates over a hash map.

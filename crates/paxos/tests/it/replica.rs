@@ -58,7 +58,8 @@ impl Harness {
 
     fn recover(config: Config, records: Vec<Record>) -> Self {
         let saved = Lsn(records.len() as u64);
-        let core = Paxos::recover(config, 7, Slot(0), (1..).map(Lsn).zip(records));
+        let seed = 7;
+        let core = Paxos::recover(config, seed, Slot(0), (1..).map(Lsn).zip(records));
         let driver = Driver::new(RawNode::new(N1, core.expect("a valid configuration"), saved));
         let mut node = Self { driver, last_request_id: 0, auto_sync: true };
         node.wake(Duration::ZERO);
@@ -69,19 +70,22 @@ impl Harness {
         self.driver.raw_node.core()
     }
 
+    /// Collects the records and messages of the last step, and syncs if `auto_sync` is set.
     fn drain(&mut self) {
         if self.auto_sync { self.driver.sync() } else { self.driver.collect() }
     }
 
+    /// Advances the clock by `after`, and wakes the node if its deadline has passed.
     fn wake(&mut self, after: Duration) {
         self.driver.now = self.driver.now.plus(after);
-        if self.driver.raw_node.deadline().is_some_and(|at| at <= self.driver.now) {
+        if self.driver.raw_node.deadline().is_some_and(|deadline| deadline <= self.driver.now) {
             self.driver.raw_node.wake(self.driver.now);
         }
         self.drain();
     }
 
-    /// Delivers a request, and returns the reply if there already is one.
+    /// Delivers a request from a peer, or a local one if `from` is `None`. Returns the reply if
+    /// there already is one.
     fn call(&mut self, from: Option<NodeId>, request: Request) -> Option<Reply> {
         self.last_request_id = self.driver.submit(from, request);
         self.drain();
@@ -89,7 +93,7 @@ impl Harness {
     }
 
     fn reply_to(&self, request_id: u64) -> Option<Reply> {
-        self.driver.replies.iter().find(|(to, _)| *to == request_id).map(|(_, reply)| reply.clone())
+        self.driver.replies.iter().find(|(id, _)| *id == request_id).map(|(_, reply)| reply.clone())
     }
 
     fn call_local(&mut self, request: Request) -> Option<LocalReply> {
@@ -119,7 +123,7 @@ impl Harness {
 
     /// Lets the node time out and pass its pre-vote. Returns its ballot as a candidate.
     fn campaign(&mut self) -> Ballot {
-        self.wake(Duration::from_millis(800));
+        self.wake(Duration::from_millis(800)); // Longer than any election timeout.
         let reply = ProbeReply { ballot: Ballot::NONE, healthy_leader: None, committed: Slot(0) };
         let peers: BTreeSet<NodeId> = self.driver.sent.iter().map(|(to, ..)| *to).collect();
         for peer in peers {

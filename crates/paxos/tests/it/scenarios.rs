@@ -17,6 +17,9 @@ use crate::{
     sim_cluster::{SimCluster, fate},
 };
 
+/// Separates a scenario's random choices from the simulator's.
+const RNG_STREAM: u64 = 9;
+
 /// One run of a scenario.
 struct Scenario {
     world: World<SimCluster>,
@@ -34,10 +37,10 @@ impl Scenario {
         plan.profile = profile;
         let mut world = cluster.into_world(plan);
         world.start();
-        Self { world, rng: Rng::new(seed).fork(9), last_request_id: 1 }
+        Self { world, rng: Rng::new(seed).fork(RNG_STREAM), last_request_id: 1 }
     }
 
-    fn run_for(&mut self, millis: u64) {
+    fn run_millis(&mut self, millis: u64) {
         let end = self.world.now().plus(Duration::from_millis(millis));
         self.world.run_until(end).expect("every invariant holds");
     }
@@ -50,10 +53,11 @@ impl Scenario {
 
     fn call(&mut self, node: u16, request: Request) -> LocalReply {
         let request_id = self.submit(node, request);
-        self.run_for(0);
+        self.run_millis(0);
         self.world.system.replies.get(&request_id).cloned().expect("the reply is immediate")
     }
 
+    /// Asks `node` to start agreement on `text` in `slot`.
     fn start(&mut self, node: u16, slot: u64, text: &str) {
         let value = Bytes::copy_from_slice(text.as_bytes());
         self.world.system.started.insert((Slot(slot), value.clone()));
@@ -93,7 +97,7 @@ impl Scenario {
                 assert!(values.len() == 1, "two values in one slot");
                 return values.into_iter().next().unwrap_or_default().replace('"', "");
             }
-            self.run_for(10);
+            self.run_millis(10);
         }
         panic!("timed out: slot {slot} is decided only on {:?}", self.decided_nodes(slot))
     }
@@ -108,7 +112,7 @@ impl Scenario {
         check_validity(&self.world);
     }
 
-    fn floor(&self, node: u16) -> u64 {
+    fn min_slot(&self, node: u16) -> u64 {
         self.world.view().core(NodeId(node)).map_or(0, |core| core.acceptor().floor().0)
     }
 
@@ -131,6 +135,7 @@ fn run_scenario(count: u16, body: impl Fn(&mut Scenario)) {
     });
 }
 
+/// Returns a network that loses 14% of all messages.
 fn lossy() -> LinkProfile {
     LinkProfile { loss: 140, ..LinkProfile::reliable() }
 }
@@ -178,6 +183,7 @@ fn slots_are_decided_out_of_order() {
     });
 }
 
+/// A deaf node receives no requests, but still gets the replies to its own.
 #[test]
 fn deaf_peers_learn_by_their_own_proposals() {
     run_scenario(5, |scenario| {
@@ -185,15 +191,15 @@ fn deaf_peers_learn_by_their_own_proposals() {
         scenario.expect_decided(0, 5, "goodbye");
         scenario.inject(&Fault::Deaf(NodeId(1)));
         scenario.inject(&Fault::Deaf(NodeId(5)));
-        scenario.run_for(3000);
+        scenario.run_millis(3000);
         scenario.start(2, 1, "old");
         scenario.expect_decided(1, 3, "old");
-        scenario.run_for(1000);
+        scenario.run_millis(1000);
         assert!(scenario.decided_nodes(1).len() == 3, "the deaf nodes have not decided");
         for (deaf, decided_count) in [(1, 4), (5, 5)] {
             scenario.start(deaf, 1, &format!("rival {deaf}"));
             scenario.expect_decided(1, decided_count, "old");
-            scenario.run_for(1000);
+            scenario.run_millis(1000);
             assert!(
                 scenario.decided_nodes(1).len() == decided_count,
                 "only the proposer learned the value"
@@ -223,24 +229,28 @@ fn min_advances_only_when_all_nodes_are_done() {
             scenario.wait_decided(slot, 6, 10_000);
         }
         for node in 1..=6 {
-            assert!((1..=6).all(|node| scenario.floor(node) == 0), "Min is 0 until all are done");
+            assert!(
+                (1..=6).all(|node| scenario.min_slot(node) == 0),
+                "Min is 0 until all are done"
+            );
             scenario.submit(node, Request::Done(Slot(0)));
+            // Node 6 never releases slot 1.
             if node < 6 {
                 scenario.submit(node, Request::Done(Slot(1)));
             }
-            scenario.run_for(200);
+            scenario.run_millis(200);
         }
         (1..=6).for_each(|node| scenario.start(node, 7 + u64::from(node), "poke"));
         let started_at = scenario.world.now();
-        while (1..=6).any(|node| scenario.floor(node) != 1) {
+        while (1..=6).any(|node| scenario.min_slot(node) != 1) {
             assert!(
                 scenario.world.now().since(started_at) < Duration::from_secs(12),
                 "Min is 1 in 12 s",
             );
-            scenario.run_for(10);
+            scenario.run_millis(10);
         }
-        scenario.run_for(1000);
-        assert!((1..=6).all(|node| scenario.floor(node) == 1), "Min stays exactly 1");
+        scenario.run_millis(1000);
+        assert!((1..=6).all(|node| scenario.min_slot(node) == 1), "Min stays exactly 1");
     });
 }
 
@@ -256,11 +266,11 @@ fn forgetting_frees_memory() {
             scenario.submit(node, Request::Done(Slot(10)));
         });
         (0..3).for_each(|slot| scenario.start(slot as u16 + 1, 11 + slot, "tiny"));
-        scenario.run_for(3000);
-        assert!((1..=3).all(|node| scenario.floor(node) == 11), "Min is 11 everywhere in 3 s");
+        scenario.run_millis(3000);
+        assert!((1..=3).all(|node| scenario.min_slot(node) == 11), "Min is 11 everywhere in 3 s");
         assert!(scenario.retained_bytes() < 1_000_000, "less than 1 MB is kept");
         (0..3).for_each(|slot| scenario.start(2, slot, "again"));
-        scenario.run_for(1000);
+        scenario.run_millis(1000);
         for slot in 0..3 {
             let reply = scenario.call(2, Request::Fate(Slot(slot)));
             assert!(reply == LocalReply::Fate(Fate::Forgotten), "a start below Min has no effect");
@@ -277,7 +287,7 @@ fn max_is_kept_after_slots_are_forgotten() {
         (1..=3).for_each(|node| {
             scenario.submit(node, Request::Done(Slot(10)));
         });
-        scenario.run_for(1000);
+        scenario.run_millis(1000);
         for node in 1..=3 {
             let reply = scenario.call(node, Request::Bounds);
             assert!(
@@ -288,6 +298,7 @@ fn max_is_kept_after_slots_are_forgotten() {
     });
 }
 
+/// Lets all three nodes compete for each slot, with at most `window` slots undecided.
 fn decide_slots(scenario: &mut Scenario, slots: u64, window: u64) {
     for slot in 0..slots {
         if slot >= window {
@@ -314,11 +325,11 @@ fn many_concurrent_instances_are_decided() {
 #[test]
 fn minority_partitions_decide_nothing() {
     run_scenario(5, |scenario| {
-        let before = scenario.rng.below(700);
-        scenario.run_for(before);
+        let delay = scenario.rng.below(700);
+        scenario.run_millis(delay);
         scenario.partition(&[&[1, 3], &[2, 4], &[5]]);
         scenario.start(2, 1, "111");
-        scenario.run_for(3000);
+        scenario.run_millis(3000);
         assert!(scenario.world.system.checker.chosen_count() == 0, "no majority, no decision");
     });
 }
@@ -328,26 +339,26 @@ fn minority_learns_decision_after_partition_heals() {
     run_scenario(5, |scenario| {
         scenario.partition(&[&[1, 3], &[2, 4], &[5]]);
         scenario.start(2, 1, "111");
-        scenario.run_for(1000);
+        scenario.run_millis(1000);
         scenario.partition(&[&[2, 3, 4], &[1], &[5]]);
         scenario.expect_decided(1, 3, "111");
         scenario.start(1, 1, "1000");
         scenario.start(5, 1, "1004");
-        scenario.run_for(500);
+        scenario.run_millis(500);
         assert!(scenario.decided_nodes(1).len() == 3, "the isolated nodes have not decided");
         scenario.inject(&Fault::Heal);
         scenario.expect_decided(1, 5, "111");
     });
 }
 
-fn switch_partitions(scenario: &mut Scenario, rounds: u64, all_propose: bool) {
+/// In each round, nodes 1 to 3 decide a slot. Node 3 then joins nodes 4 and 5, which must learn the
+/// value.
+fn switch_partitions(scenario: &mut Scenario, rounds: u64, proposers: &[u16]) {
     for round in 0..rounds {
         scenario.partition(&[&[1, 2, 3], &[4, 5]]);
         let majority: Vec<String> = (1..=3).map(|node| format!("{round}-{node}")).collect();
-        for node in 1..=5 {
-            if all_propose || node == 1 || node == 4 {
-                scenario.start(node, round, &format!("{round}-{node}"));
-            }
+        for &node in proposers {
+            scenario.start(node, round, &format!("{round}-{node}"));
         }
         let value = scenario.wait_decided(round, 3, 20_000);
         assert!(majority.contains(&value), "the value comes from the majority partition");
@@ -361,13 +372,13 @@ fn switch_partitions(scenario: &mut Scenario, rounds: u64, all_propose: bool) {
 fn decision_spreads_when_peer_switches_partitions() {
     sim::seeds(10, |seed| {
         let mut scenario = Scenario::new(seed, 5);
-        switch_partitions(&mut scenario, 20, false);
+        switch_partitions(&mut scenario, 20, &[1, 4]);
         scenario.finish();
     });
     sim::seeds(10, |seed| {
         let mut scenario =
             Scenario::with_cluster(seed, SimCluster::new(5, Mode::Explicit), lossy());
-        switch_partitions(&mut scenario, 20, true);
+        switch_partitions(&mut scenario, 20, &[1, 2, 3, 4, 5]);
         scenario.finish();
     });
 }
@@ -396,7 +407,7 @@ fn timing_start_returns_immediately() {
 }
 
 /// In each round the leader proposes a command, then crashes or is isolated, often before it has
-/// finished replicating.
+/// finished replicating. Chances are per mille.
 fn depose_leaders(scenario: &mut Scenario, rounds: u64) {
     for round in 0..rounds {
         let leader =
@@ -407,14 +418,14 @@ fn depose_leaders(scenario: &mut Scenario, rounds: u64) {
         }
         let pause =
             if scenario.rng.chance(100) { scenario.rng.below(500) } else { scenario.rng.below(13) };
-        scenario.run_for(pause);
+        scenario.run_millis(pause);
         if let Some(node) = leader {
             if scenario.rng.chance(500) {
                 scenario.inject(&Fault::Crash(node));
             } else {
-                for other in (1..=5).map(NodeId) {
-                    scenario.inject(&Fault::Cut(node, other));
-                    scenario.inject(&Fault::Cut(other, node));
+                for peer in (1..=5).map(NodeId) {
+                    scenario.inject(&Fault::Cut(node, peer));
+                    scenario.inject(&Fault::Cut(peer, node));
                 }
             }
         }
@@ -430,10 +441,10 @@ fn depose_leaders(scenario: &mut Scenario, rounds: u64) {
             scenario.inject(&Fault::Heal);
         }
         let pause = scenario.rng.below(300);
-        scenario.run_for(pause);
+        scenario.run_millis(pause);
     }
     scenario.world.heal_all();
-    scenario.run_for(10_000);
+    scenario.run_millis(10_000);
     let committed: Vec<Slot> =
         scenario.world.view().cores().map(|(_, core)| core.acceptor().committed()).collect();
     assert!(committed.iter().all(|slot| *slot == committed[0]), "all agree after healing");
@@ -469,13 +480,13 @@ fn chosen_value_survives_leader_changes() {
 fn single_node_commits_without_messages() {
     let mut scenario =
         Scenario::with_cluster(0, SimCluster::new(1, Mode::Append), LinkProfile::reliable());
-    scenario.run_for(100);
+    scenario.run_millis(100);
     for number in 0..100 {
         let records = scenario.world.durable_count(NodeId(1));
         let command = Bytes::from(format!("c{number}"));
         scenario.world.system.proposed.insert(command.clone());
         scenario.submit(1, Request::Append(command));
-        scenario.run_for(2);
+        scenario.run_millis(2);
         assert!(scenario.world.durable_count(NodeId(1)) == records + 1, "one record per command");
         let chosen = scenario.world.system.checker.chosen_count();
         assert!(chosen == number + 1, "each command is decided in one local step");

@@ -1,6 +1,8 @@
 //! The commands of the golden scripts in `tests/scripts`.
+//!
+//! A script lists commands above each `---` and their expected output below it.
 
-use std::{collections::BTreeMap, error::Error, fmt::Write as _, time::Duration};
+use std::{error::Error, fmt::Write as _, time::Duration};
 
 use bytes::Bytes;
 use goldenscript::{Command, Context, Runner};
@@ -46,14 +48,15 @@ struct PaxosScript {
     runner: ScriptRunner<Paxos>,
     nodes: u16,
     mode: Mode,
-    options: BTreeMap<String, u64>,
+    trailing_slots: Option<u64>,
+    /// The number of node starts so far, which gives each start its own seed.
     incarnations: u64,
 }
 
 impl PaxosScript {
     fn new() -> Self {
         let runner = ScriptRunner::new(is_hidden);
-        Self { runner, nodes: 3, mode: Mode::Explicit, options: BTreeMap::new(), incarnations: 0 }
+        Self { runner, nodes: 3, mode: Mode::Explicit, trailing_slots: None, incarnations: 0 }
     }
 
     fn start_node(&mut self, node: NodeId) {
@@ -62,8 +65,8 @@ impl PaxosScript {
             Mode::Append => Config::new(node, members),
             Mode::Explicit => Config::explicit(node, members),
         };
-        if let Some(trailing) = self.options.get("trailing") {
-            config.trailing_slots = *trailing;
+        if let Some(trailing) = self.trailing_slots {
+            config.trailing_slots = trailing;
         }
         self.incarnations += 1;
         let seed = self.incarnations;
@@ -72,7 +75,8 @@ impl PaxosScript {
         });
     }
 
-    /// Advances time for `node` alone until it campaigns. Its probes to `without` fail.
+    /// Advances time for `node` alone, by up to 3 s, until it campaigns. It cannot probe the peer
+    /// `without`.
     fn campaign(&mut self, node: NodeId, without: Option<NodeId>) {
         for _ in 0..3000 {
             if self.runner.core(node).is_none_or(|core| core.role().ballot().is_some()) {
@@ -80,7 +84,8 @@ impl PaxosScript {
             }
             self.runner.wake(node, Duration::from_millis(1));
             // Only pre-vote messages are delivered automatically.
-            self.runner.drop_messages(true, |_, to, text| {
+            let notify_caller = true;
+            self.runner.drop_messages(notify_caller, |_, to, text| {
                 text.starts_with("Probe(") && Some(to) == without
             });
             while self.runner.deliver(|_, _, text| text.starts_with("Probe")) {}
@@ -97,6 +102,7 @@ impl PaxosScript {
         }
     }
 
+    /// Starts the nodes: `cluster [nodes=N] [mode=append] [trailing=SLOTS] [leader=NODE]`.
     fn cluster(&mut self, command: &Command) -> Result<(), Box<dyn Error>> {
         let mut args = command.consume_args();
         self.nodes = args.take_key("nodes").map_or(Ok(3), str::parse)?;
@@ -104,7 +110,7 @@ impl PaxosScript {
             self.mode = Mode::Append;
         }
         if let Some(trailing) = args.take_key("trailing") {
-            self.options.insert("trailing".into(), trailing.parse()?);
+            self.trailing_slots = Some(trailing.parse()?);
         }
         let leader: Option<u16> = args.take_key("leader").map(str::parse).transpose()?;
         for node in (1..=self.nodes).map(NodeId) {
@@ -293,8 +299,8 @@ fn next_number(args: &mut goldenscript::ArgumentConsumer<'_>) -> Result<u64, Box
 
 #[test]
 fn golden_scripts_match_and_cover_every_ignore_reason() {
-    let all = sim::run_scripts("tests/scripts", PaxosScript::new);
+    let scripts = sim::run_scripts("tests/scripts", PaxosScript::new);
     for reason in Ignored::ALL {
-        assert!(all.contains(&format!("Ignored({reason:?})")), "no script shows {reason:?}");
+        assert!(scripts.contains(&format!("Ignored({reason:?})")), "no script shows {reason:?}");
     }
 }

@@ -1,4 +1,6 @@
 //! The instance API on standalone servers with real connections and files.
+//!
+//! The API is that of the 6.824 Paxos lab: `Fate` is its Status, and `Bounds` its Min and Max.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +22,7 @@ use protocol::NodeId;
 use tempfile::TempDir;
 use wal::{OpenError, Storage};
 
-const CLUSTER: u64 = 3;
+const CLUSTER_ID: u64 = 3;
 /// The limit for each wait, generous enough for a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -44,10 +46,10 @@ fn config(me: NodeId) -> Config {
 /// Opens the log of a node, creating it if necessary.
 fn storage(dir: &Path, me: NodeId) -> Storage {
     if !dir.exists() {
-        Storage::init(dir, CLUSTER, me, &wal::Config::small())
+        Storage::init(dir, CLUSTER_ID, me, &wal::Config::small())
             .expect("the directory is initialized");
     }
-    Storage::open(dir, CLUSTER, me, wal::Config::small()).expect("the log opens")
+    Storage::open(dir, CLUSTER_ID, me, wal::Config::small()).expect("the log opens")
 }
 
 impl TestCluster {
@@ -61,7 +63,7 @@ impl TestCluster {
         let open = || {
             let options = NodeOptions {
                 network: Arc::clone(&self.network),
-                cluster: CLUSTER,
+                cluster: CLUSTER_ID,
                 addrs: self.addrs.clone(),
                 storage: storage(&self.dir.path().join(me.to_string()), me),
             };
@@ -181,11 +183,11 @@ async fn check_instance_api(network: Arc<dyn Network>) {
     assert_eq!(cluster.wait_decided(0).await, "zero", "n3 still needs slot 0");
     assert_eq!(cluster.call(3, Request::Done(Slot(2))).await, LocalReply::Ack);
     wait_until("the first two slots are forgotten", async || {
-        let mut floors = Vec::new();
+        let mut mins = Vec::new();
         for node in 1..=3 {
-            floors.push(cluster.bounds(node).await.0);
+            mins.push(cluster.bounds(node).await.0);
         }
-        floors == [2, 2, 2]
+        mins == [2, 2, 2]
     })
     .await;
     assert_eq!(cluster.fate(1, 1).await, Fate::Forgotten);

@@ -14,13 +14,17 @@ use paxos::{
 use protocol::{Action, Lsn, NodeId};
 use sim::{CheckResult, FaultPlan, Io, SystemUnderTest, View, World};
 
-/// The clients of a simulated group, and all that was observed during the run.
+/// The number of commands in a random run.
+pub const WORKLOAD_COMMANDS: u64 = 300;
+
+/// The clients of a simulated group, and the results and statistics of the run.
 pub struct SimCluster {
     pub nodes: Vec<NodeId>,
     pub mode: Mode,
     pub checker: InvariantChecker,
     /// The decisions that each node delivered since its last start, in order.
     pub logs: BTreeMap<NodeId, Vec<(Slot, Value)>>,
+    /// The slot and value of every `Start` request.
     pub started: BTreeSet<(Slot, Bytes)>,
     pub proposed: BTreeSet<Bytes>,
     pub acknowledged: BTreeSet<Bytes>,
@@ -30,6 +34,7 @@ pub struct SimCluster {
     pending_appends: BTreeMap<u64, Bytes>,
     /// The number of commands that the workload has yet to submit.
     pub remaining_commands: u64,
+    /// The mean time between two commands.
     pub mean_interval: Duration,
     /// This counter and the next two show that a run reached rare code paths.
     pub paged_promises: u64,
@@ -39,6 +44,7 @@ pub struct SimCluster {
     /// Decisions of the current step, checked once the checker has seen the step's durable records.
     unchecked_decisions: Vec<(NodeId, Slot, Value)>,
     incarnations: BTreeMap<NodeId, u64>,
+    /// Adjusts each node's configuration before it starts.
     pub configure: fn(&mut Config),
     /// Overrides the default election timeout. A short one causes frequent elections.
     pub election_timeout: Option<Duration>,
@@ -131,18 +137,21 @@ impl SystemUnderTest for SimCluster {
         self.remaining_commands -= 1;
         let node = self.nodes[io.rng.below(self.nodes.len() as u64) as usize];
         let number = self.remaining_commands;
+        let request_id = number + 1;
         let command = Bytes::from(format!("c{number}"));
         self.proposed.insert(command.clone());
         match self.mode {
             Mode::Append => {
-                self.pending_appends.insert(number + 1, command.clone());
-                io.request(Duration::ZERO, node, number + 1, Request::Append(command));
+                self.pending_appends.insert(request_id, command.clone());
+                io.request(Duration::ZERO, node, request_id, Request::Append(command));
             }
             Mode::Explicit => {
-                // Pick from a sliding window, so that most starts compete for an undecided slot.
-                let slot = Slot((300 - number.min(300)) / 4 + io.rng.below(8));
+                // Pick from a window of 8 slots that advances with every fourth command, so that
+                // most starts compete for an undecided slot.
+                let submitted = WORKLOAD_COMMANDS.saturating_sub(number);
+                let slot = Slot(submitted / 4 + io.rng.below(8));
                 self.started.insert((slot, command.clone()));
-                io.request(Duration::ZERO, node, number + 1, Request::Start(slot, command));
+                io.request(Duration::ZERO, node, request_id, Request::Start(slot, command));
             }
         }
         let pause = io.rng.between(Duration::ZERO, self.mean_interval * 2);

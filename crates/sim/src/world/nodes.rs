@@ -1,4 +1,6 @@
 //! Simulated nodes with their clocks, disks and links, and the faults that affect them.
+//!
+//! Some nodes have a *twin*: a second core that gets the same inputs, to detect nondeterminism.
 
 use std::time::Duration;
 
@@ -26,12 +28,12 @@ impl Clock {
         self.local_at_change.plus(now.since(self.changed_at) / self.slowdown)
     }
 
-    /// Converts the local time `at` to global time.
-    pub(crate) fn global_time(&self, at: Time) -> Time {
-        if at <= self.local_at_change {
+    /// Converts the time `local` to global time.
+    pub(crate) fn global_time(&self, local: Time) -> Time {
+        if local <= self.local_at_change {
             self.changed_at
         } else {
-            self.changed_at.plus(at.since(self.local_at_change) * self.slowdown)
+            self.changed_at.plus(local.since(self.local_at_change) * self.slowdown)
         }
     }
 
@@ -45,20 +47,22 @@ impl Clock {
 type NextAction<C> = (Option<Action<C>>, Option<<C as Core>::Output>);
 
 pub(crate) struct SimNode<C: Core> {
+    /// `None` while the node is down.
     pub(super) raw_node: Option<RawNode<C>>,
-    /// A second core with the same records and inputs. Any difference in behavior reveals
-    /// nondeterminism.
+    /// The twin, if this incarnation has one.
     pub(super) twin: Option<RawNode<C>>,
     /// The records that survive a crash.
     pub(super) durable: Vec<Record<C>>,
     /// The records that are saved but not yet durable.
     pub(super) pending: Vec<Record<C>>,
+    /// The LSN of the last saved record.
     pub(super) saved: Lsn,
     pub(super) is_syncing: bool,
     pub(super) sync_started_at: Time,
     pub(super) is_disk_stalled: bool,
     /// Whether the disk is missing, which prevents a restart.
     pub(super) is_disk_lost: bool,
+    /// The number of crashes so far, which identifies the current run of the node.
     pub(super) incarnation: u64,
     /// The global time of the scheduled wake-up.
     pub(super) wake_at: Option<Time>,
@@ -150,7 +154,7 @@ impl<C: Core> SimNode<C> {
     /// Wakes the core if its deadline has passed.
     pub(super) fn wake(&mut self, now: Time) -> bool {
         self.step_with_twin(now, (), |raw_node, now, ()| {
-            if raw_node.deadline().is_some_and(|at| at <= now) {
+            if raw_node.deadline().is_some_and(|deadline| deadline <= now) {
                 raw_node.wake(now);
             }
         })
@@ -172,7 +176,7 @@ impl<C: Core> SimNode<C> {
         Ok(records)
     }
 
-    /// Returns the next released action, or an error if the twin's differs.
+    /// Returns the next action that waits for no sync, or an error if the twin's differs.
     pub(super) fn next_action(&mut self) -> Result<NextAction<C>, String> {
         let action = self.raw_node.as_mut().and_then(RawNode::next_action);
         let Some(twin) = &mut self.twin else { return Ok((action, None)) };
@@ -280,7 +284,8 @@ impl<S: SystemUnderTest> World<S> {
                     state.slowdown = (*slowdown).max(1);
                     state.clock.set_slowdown(now, state.slowdown);
                 }
-                self.schedule_wake(*node, true);
+                let force = true;
+                self.schedule_wake(*node, force);
             }
             Fault::RestoreSpeed(node) => self.restore_speed(*node),
             Fault::LoseDisk(node) => {
@@ -329,7 +334,8 @@ impl<S: SystemUnderTest> World<S> {
         if state.slowdown > 1 {
             state.slowdown = 1;
             state.clock.set_slowdown(now, 1);
-            self.schedule_wake(node, true);
+            let force = true;
+            self.schedule_wake(node, force);
         }
     }
 
@@ -373,6 +379,7 @@ impl<S: SystemUnderTest> World<S> {
             Action::Send { to, call, request } => {
                 let incarnation = self.nodes.get(&node).map_or(0, |state| state.incarnation);
                 self.outstanding.insert((node, incarnation, call), (to, self.now));
+                // The failure is ignored if a reply arrives first.
                 let timeout = self.plan.profile.call_timeout;
                 self.schedule(timeout, Event::CallFailed { node, incarnation, to, call });
                 for delay in self.delivery_delays(node, to) {

@@ -11,7 +11,7 @@ pub trait SystemUnderTest {
     /// The core that each node runs.
     type Core: Core;
 
-    /// Builds the core of `node` from its durable `records`. `seed` differs for each incarnation.
+    /// Builds the core of `node` from its durable `records`. `seed` differs for each start.
     fn recover(&mut self, node: NodeId, seed: u64, records: Vec<Record<Self::Core>>) -> Self::Core;
 
     /// Called for each output of `node`. Use `io` to react as the application would.
@@ -36,8 +36,8 @@ pub trait SystemUnderTest {
         None
     }
 
-    /// Called for each output of a twin. Repeat only those effects of `on_output` that the core can
-    /// observe directly.
+    /// Called for each output of a twin. If `on_output` changes state that the core shares with the
+    /// application, do the same for the twin here.
     fn on_twin_output(&self, _output: Output<Self::Core>) {}
 
     /// Returns the full state of a core, for comparison with its twin.
@@ -55,12 +55,12 @@ pub trait SystemUnderTest {
         false
     }
 
-    /// Returns a one-line summary of a core for the watchdog's report.
+    /// Returns a one-line summary of a core for the report on a stuck run.
     fn describe(&self, _node: NodeId, _core: &Self::Core) -> String {
         "up".into()
     }
 
-    /// Describes the clients' unfinished operations for the watchdog's report.
+    /// Describes the clients' unfinished operations for the report on a stuck run.
     fn pending_work(&self, _now: Time) -> Vec<String> {
         Vec::new()
     }

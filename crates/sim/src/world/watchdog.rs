@@ -34,6 +34,7 @@ impl<S: SystemUnderTest> World<S> {
                 continue;
             };
             let _ = writeln!(text, "  {node}: {}", self.system.describe(*node, core));
+            // Messages and outputs that wait for a sync.
             let held = state.raw_node.as_ref().map_or(0, RawNode::held_count);
             let _ = write!(
                 text,
@@ -48,13 +49,13 @@ impl<S: SystemUnderTest> World<S> {
             self.report_faults(&mut text, *node);
             self.report_calls(&mut text, *node, state.incarnation);
         }
-        let mut cuts = self.cuts.iter().peekable();
-        if cuts.peek().is_some() {
-            let cuts: Vec<String> = cuts.map(|(from, to)| format!("{from}->{to}")).collect();
+        if !self.cuts.is_empty() {
+            let cuts: Vec<String> =
+                self.cuts.iter().map(|(from, to)| format!("{from}->{to}")).collect();
             let _ = writeln!(text, "  cut: {}", cuts.join(" "));
         }
-        for wait in self.system.pending_work(self.now) {
-            let _ = writeln!(text, "  pending: {wait}");
+        for work in self.system.pending_work(self.now) {
+            let _ = writeln!(text, "  pending: {work}");
         }
         text
     }
@@ -88,11 +89,11 @@ impl<S: SystemUnderTest> World<S> {
         }
     }
 
-    /// Advances the clock to `at`. Fails if too many events occur at one instant.
-    pub(super) fn advance_time(&mut self, at: Time) -> Result<(), Violation> {
-        if at > self.now {
+    /// Advances the clock to `time`. Fails if too many events occur at one instant.
+    pub(super) fn advance_time(&mut self, time: Time) -> Result<(), Violation> {
+        if time > self.now {
             self.events_at_instant = 0;
-            self.now = at;
+            self.now = time;
             return Ok(());
         }
         self.events_at_instant += 1;

@@ -165,9 +165,8 @@ fn reply_before_sync_is_detected() {
 #[test]
 fn failing_plan_shrinks_to_causing_fault() {
     let nodes: Vec<NodeId> = (1..=3).map(NodeId).collect();
-    let plan = (0..).map(|seed| FaultPlan::random(seed, &nodes, Duration::from_secs(9)));
-    let plan =
-        plan.into_iter().find(|plan| plan.faults.len() > 12).expect("a plan with many faults");
+    let mut plans = (0..).map(|seed| FaultPlan::random(seed, &nodes, Duration::from_secs(9)));
+    let plan = plans.find(|plan| plan.faults.len() > 12).expect("a plan with many faults");
     let culprit = plan.faults[7].clone();
     let shrunk = shrink(plan, 500, |plan| plan.faults.contains(&culprit));
     assert_eq!(shrunk.faults, [culprit]);

@@ -1,4 +1,6 @@
 //! Tests of the simulator's determinism, idempotence and liveness checks, using defective cores.
+//!
+//! The first two checks use a *twin*: a second copy of a core that gets the same inputs.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -16,7 +18,7 @@ use sim::{
 /// A source of nondeterminism: a core and its twin get different values.
 static NEXT_INSTANCE_ID: AtomicU64 = AtomicU64::new(0);
 
-/// A deliberate defect in an [`Adder`].
+/// A deliberate defect in an [`Accumulator`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Defect {
     /// The core is correct.
@@ -29,13 +31,13 @@ enum Defect {
 
 /// A core that keeps the maximum of its requests, or their sum with [`Defect::NotIdempotent`].
 #[derive(Debug)]
-struct Adder {
+struct Accumulator {
     defect: Defect,
     instance_id: u64,
-    sum: u64,
+    value: u64,
 }
 
-impl Core for Adder {
+impl Core for Accumulator {
     type Request = u64;
     type Reply = Count;
     type Record = u64;
@@ -44,14 +46,15 @@ impl Core for Adder {
     fn step(&mut self, _: Time, input: Input<Self>, fx: &mut Effects<Self>) {
         let Input::Request { responder, request } = input else { return };
         match self.defect {
-            Defect::NotIdempotent => self.sum += request,
-            Defect::Nondeterministic | Defect::None => self.sum = self.sum.max(request),
+            Defect::NotIdempotent => self.value += request,
+            Defect::Nondeterministic | Defect::None => self.value = self.value.max(request),
         }
+        // Generate traffic between nodes: only requests from peers are repeated.
         if request > 0 {
             fx.send(NodeId(1 + (request % 3) as u16), request / 2);
         }
-        let leak = if self.defect == Defect::Nondeterministic { self.instance_id } else { 0 };
-        fx.reply(responder, Count(self.sum + leak));
+        let noise = if self.defect == Defect::Nondeterministic { self.instance_id } else { 0 };
+        fx.reply(responder, Count(self.value + noise));
     }
 
     fn deadline(&self) -> Option<Time> {
@@ -59,28 +62,28 @@ impl Core for Adder {
     }
 }
 
-struct AdderSystem {
+struct AccumulatorSystem {
     defect: Defect,
     requests: u64,
     is_stuck: bool,
 }
 
-impl SystemUnderTest for AdderSystem {
-    type Core = Adder;
+impl SystemUnderTest for AccumulatorSystem {
+    type Core = Accumulator;
 
-    fn recover(&mut self, _: NodeId, _: u64, _: Vec<Record<Adder>>) -> Adder {
-        Adder {
+    fn recover(&mut self, _: NodeId, _: u64, _: Vec<Record<Accumulator>>) -> Accumulator {
+        Accumulator {
             defect: self.defect,
             instance_id: NEXT_INSTANCE_ID.fetch_add(1, Ordering::Relaxed),
-            sum: 0,
+            value: 0,
         }
     }
 
-    fn recover_twin(&self, _: NodeId, _: u64, _: Vec<Record<Adder>>) -> Option<Adder> {
-        Some(Adder {
+    fn recover_twin(&self, _: NodeId, _: u64, _: Vec<Record<Accumulator>>) -> Option<Accumulator> {
+        Some(Accumulator {
             defect: self.defect,
             instance_id: NEXT_INSTANCE_ID.fetch_add(1, Ordering::Relaxed),
-            sum: 0,
+            value: 0,
         })
     }
 
@@ -88,23 +91,23 @@ impl SystemUnderTest for AdderSystem {
         true
     }
 
-    fn idempotent_state(&self, core: &Adder) -> String {
-        core.sum.to_string()
+    fn idempotent_state(&self, core: &Accumulator) -> String {
+        core.value.to_string()
     }
 
-    fn describe(&self, _: NodeId, core: &Adder) -> String {
-        format!("an adder at {}", core.sum)
+    fn describe(&self, _: NodeId, core: &Accumulator) -> String {
+        format!("an accumulator at {}", core.value)
     }
 
     fn pending_work(&self, _: Time) -> Vec<String> {
         vec!["a waiting client".into()]
     }
 
-    fn on_output(&mut self, _: NodeId, (): (), _: &mut Io<Adder>) {}
+    fn on_output(&mut self, _: NodeId, (): (), _: &mut Io<Accumulator>) {}
 
-    fn on_reply(&mut self, _: u64, _: Count, _: &mut Io<Adder>) {}
+    fn on_reply(&mut self, _: u64, _: Count, _: &mut Io<Accumulator>) {}
 
-    fn on_timer(&mut self, _: u64, io: &mut Io<Adder>) {
+    fn on_timer(&mut self, _: u64, io: &mut Io<Accumulator>) {
         self.requests += 1;
         if self.requests < 2000 {
             io.request(Duration::ZERO, NodeId(1 + (self.requests % 3) as u16), 1, self.requests);
@@ -112,36 +115,40 @@ impl SystemUnderTest for AdderSystem {
         }
     }
 
-    fn check_action(&mut self, _: NodeId, _: &Action<Adder>, _: &[(Lsn, u64)]) -> CheckResult {
+    fn check_action(
+        &mut self,
+        _: NodeId,
+        _: &Action<Accumulator>,
+        _: &[(Lsn, u64)],
+    ) -> CheckResult {
         Ok(())
     }
 
-    fn check_invariants(&mut self, _: NodeId, _: &View<'_, Adder>) -> CheckResult {
+    fn check_invariants(&mut self, _: NodeId, _: &View<'_, Accumulator>) -> CheckResult {
         Ok(())
     }
 
-    fn check_quiescent(&self, _: &View<'_, Adder>) -> CheckResult {
+    fn check_quiescent(&self, _: &View<'_, Accumulator>) -> CheckResult {
         if self.is_stuck { Err("deliberately stuck".into()) } else { Ok(()) }
     }
 }
 
-fn world(seed: u64, defect: Defect, is_stuck: bool) -> World<AdderSystem> {
+fn world(seed: u64, defect: Defect) -> World<AccumulatorSystem> {
     let nodes: Vec<NodeId> = (1..=3).map(NodeId).collect();
     let mut plan = FaultPlan::fault_free(seed, Duration::from_secs(2));
     // Only a few incarnations get a twin, so restart often.
-    for at in (20..1900).step_by(20) {
+    for millis in (20..1900).step_by(20) {
         let (at, node) =
-            (Time::ZERO.plus(Duration::from_millis(at)), NodeId(1 + (at / 20 % 3) as u16));
+            (Time::ZERO.plus(Duration::from_millis(millis)), NodeId(1 + (millis / 20 % 3) as u16));
         plan.faults.push((at, Fault::Crash(node)));
         plan.faults.push((at, Fault::Restart(node)));
     }
-    World::new(AdderSystem { defect, requests: 0, is_stuck }, &nodes, plan)
+    World::new(AccumulatorSystem { defect, requests: 0, is_stuck: false }, &nodes, plan)
 }
 
 /// Runs twenty seeds. Returns the number of violations and the first one's message.
 fn count_violations(defect: Defect) -> (usize, String) {
-    let violations =
-        (0..20).filter_map(|seed| world(seed, defect, false).run(WATCHDOG_TIMEOUT).err());
+    let violations = (0..20).filter_map(|seed| world(seed, defect).run(WATCHDOG_TIMEOUT).err());
     let messages: Vec<String> = violations.map(|violation| violation.message).collect();
     (messages.len(), messages.first().cloned().unwrap_or_default())
 }
@@ -161,14 +168,16 @@ fn non_idempotent_request_is_detected() {
 
 #[test]
 fn watchdog_reports_node_states_without_quiescence() {
-    let mut world = world(1, Defect::None, true);
+    let mut world = world(1, Defect::None);
+    world.system.is_stuck = true;
     let violation = world.run(Duration::MAX).expect_err("the system is stuck");
     assert!(
         violation.at.since(Time::ZERO) <= WATCHDOG_TIMEOUT + Duration::from_secs(3),
         "{}",
         violation.at
     );
-    for expected in ["quiescence not reached", "an adder at", "records durable", "a waiting client"]
+    for expected in
+        ["quiescence not reached", "an accumulator at", "records durable", "a waiting client"]
     {
         assert!(
             violation.message.contains(expected),
@@ -180,28 +189,38 @@ fn watchdog_reports_node_states_without_quiescence() {
 
 #[test]
 fn watchdog_stops_loop_at_single_instant() {
-    struct Loop(AdderSystem);
+    struct Loop(AccumulatorSystem);
     impl SystemUnderTest for Loop {
-        type Core = Adder;
-        fn recover(&mut self, node: NodeId, seed: u64, records: Vec<Record<Adder>>) -> Adder {
+        type Core = Accumulator;
+        fn recover(
+            &mut self,
+            node: NodeId,
+            seed: u64,
+            records: Vec<Record<Accumulator>>,
+        ) -> Accumulator {
             self.0.recover(node, seed, records)
         }
-        fn on_output(&mut self, _: NodeId, (): (), _: &mut Io<Adder>) {}
-        fn on_reply(&mut self, _: u64, _: Count, _: &mut Io<Adder>) {}
-        fn on_timer(&mut self, _: u64, io: &mut Io<Adder>) {
+        fn on_output(&mut self, _: NodeId, (): (), _: &mut Io<Accumulator>) {}
+        fn on_reply(&mut self, _: u64, _: Count, _: &mut Io<Accumulator>) {}
+        fn on_timer(&mut self, _: u64, io: &mut Io<Accumulator>) {
             io.set_timer(Duration::ZERO, 0);
         }
-        fn check_action(&mut self, _: NodeId, _: &Action<Adder>, _: &[(Lsn, u64)]) -> CheckResult {
+        fn check_action(
+            &mut self,
+            _: NodeId,
+            _: &Action<Accumulator>,
+            _: &[(Lsn, u64)],
+        ) -> CheckResult {
             Ok(())
         }
-        fn check_invariants(&mut self, _: NodeId, _: &View<'_, Adder>) -> CheckResult {
+        fn check_invariants(&mut self, _: NodeId, _: &View<'_, Accumulator>) -> CheckResult {
             Ok(())
         }
-        fn check_quiescent(&self, _: &View<'_, Adder>) -> CheckResult {
+        fn check_quiescent(&self, _: &View<'_, Accumulator>) -> CheckResult {
             Ok(())
         }
     }
-    let system = AdderSystem { defect: Defect::None, requests: 0, is_stuck: false };
+    let system = AccumulatorSystem { defect: Defect::None, requests: 0, is_stuck: false };
     let mut world =
         World::new(Loop(system), &[NodeId(1)], FaultPlan::fault_free(1, Duration::from_secs(1)));
     let violation = world.run(WATCHDOG_TIMEOUT).expect_err("time never advances");

@@ -17,6 +17,7 @@ fn candidate_wins_with_smallest_majority() {
         let config = Config::new(N1, (1..=count).map(NodeId).collect());
         let mut node = Harness::recover(config, Vec::new());
         let ballot = node.campaign();
+        // The candidate's own promise is the first, so counting starts at 2.
         for (promises, peer) in (2..).zip((2..=count).rev()) {
             let promise =
                 Promise { ballot, committed: Slot(0), accepted: Vec::new(), next_page: None };
@@ -44,6 +45,7 @@ fn slots_behave_like_btree_map() {
         let mut rng = Rng::new(seed);
         let (mut slots, mut model, mut base) = (Slots::default(), BTreeMap::new(), 0);
         for step in 0..300 {
+            // Slots within one row, and beyond the 1,024 at which storage becomes sparse.
             let span = [8, 1500, 5000][rng.below(3) as usize];
             let index = base + rng.below(span);
             match rng.below(8) {
@@ -62,8 +64,8 @@ fn slots_behave_like_btree_map() {
                 }
                 6 => {
                     let from = base.saturating_sub(5) + rng.below(span);
-                    let all = model.range(from..).map(|(slot, value)| (Slot(*slot), value));
-                    assert!(slots.iter_from(Slot(from)).eq(all), "step {step}");
+                    let expected = model.range(from..).map(|(slot, value)| (Slot(*slot), value));
+                    assert!(slots.iter_from(Slot(from)).eq(expected), "step {step}");
                 }
                 _ => assert_eq!(slots.get(Slot(index)), model.get(&index), "step {step}"),
             }

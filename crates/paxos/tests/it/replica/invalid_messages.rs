@@ -3,6 +3,7 @@
 use super::*;
 use paxos::{FetchReply, Forward, ForwardReply, Heartbeat, HeartbeatReply, Ignored};
 
+/// Both ends of `u64`, the highest valid round (2^48) and the highest valid slot (2^62).
 const EXTREME_VALUES: [u64; 6] = [0, 1, 1 << 48, 1 << 62, u64::MAX - 1, u64::MAX];
 
 fn extreme_watermark(number: u64) -> Watermark {
@@ -95,9 +96,10 @@ fn ballot_of_another_node_is_ignored() {
     assert_eq!(node.core().acceptor().promised(), Ballot::NONE);
 }
 
-/// The candidate stops paging from the faulty peer and can still win with another one.
+/// A large promise arrives in pages, each naming the first slot of the next. If that slot does not
+/// advance, the candidate stops asking this peer and can still win with another one.
 #[test]
-fn promise_page_without_progress_is_not_followed() {
+fn candidate_stops_paging_without_progress() {
     let mut node = Harness::new(Mode::Append);
     let ballot = node.campaign();
     let sent_before = node.driver.sent.len();
@@ -116,7 +118,8 @@ fn promise_page_without_progress_is_not_followed() {
     assert!(node.core().is_leader());
 }
 
-/// Filling the gap before such a vote with no-ops would exhaust memory.
+/// A promise reports a vote in slot 2^60. Filling the gap before it with no-ops would exhaust
+/// memory.
 #[test]
 fn candidate_gives_up_on_huge_log_gap() {
     let mut node = Harness::new(Mode::Append);
@@ -127,9 +130,9 @@ fn candidate_gives_up_on_huge_log_gap() {
     assert!(!node.core().is_leader() && node.core().role().ballot().is_none());
 }
 
-/// Otherwise every duplicate would double the number of pages in flight.
+/// Requesting the next page for every duplicate would multiply the pages in flight.
 #[test]
-fn duplicate_promise_page_is_followed_once() {
+fn duplicate_promise_page_triggers_no_request() {
     let mut node = Harness::new(Mode::Explicit);
     let ballot = node.campaign();
     let call = node

@@ -1,4 +1,6 @@
 //! A new leader's recovery of values that earlier leaders proposed.
+//!
+//! By rule P2c of *Paxos Made Simple*, it must propose the value of the highest reported vote.
 
 use super::*;
 use paxos::{Accepted, Forward, ForwardReply};
@@ -32,8 +34,8 @@ fn p2c_recovered_value_wins_over_started_value() {
     assert_eq!(node.reply_to(forward_id), Some(reply.into()), "the peer learns the chosen value");
 }
 
-/// A distant vote must not be discarded: a later page may show that almost all slots before it are
-/// committed.
+/// A distant vote must not be discarded: a later page of the promise may show that almost all slots
+/// before it are committed.
 #[test]
 fn p2c_vote_far_ahead_of_candidate_is_recovered() {
     let mut node = Harness::new(Mode::Append);

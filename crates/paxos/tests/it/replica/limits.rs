@@ -24,14 +24,16 @@ fn value_above_size_limit_is_rejected() {
 fn full_command_queue_returns_busy() {
     let mut limited = config(Mode::Append);
     (limited.max_queue_commands, limited.max_queue_bytes) = (3, 10);
-    for (sizes, busy) in [(vec![1, 1, 1, 1], 1), (vec![9, 1], 0), (vec![10, 1], 1), (vec![11], 1)] {
+    for (sizes, rejections) in
+        [(vec![1, 1, 1, 1], 1), (vec![9, 1], 0), (vec![10, 1], 1), (vec![11], 1)]
+    {
         let mut node = Harness::recover(limited.clone(), Vec::new());
         node.become_leader(Vec::new());
         let rejected = sizes.iter().filter(|size| {
             let command = Bytes::from(vec![0; **size]);
             node.call_local(Request::Append(command)) == Some(LocalReply::Error(RequestError::Busy))
         });
-        assert_eq!(rejected.count(), busy, "{sizes:?}");
+        assert_eq!(rejected.count(), rejections, "{sizes:?}");
     }
 }
 
@@ -48,6 +50,7 @@ fn full_read_queue_returns_busy() {
     }
 }
 
+/// Compaction keeps some slots below the snapshot for lagging peers. `floor` is the first one kept.
 #[test]
 fn trailing_log_is_bounded_by_slots_and_bytes() {
     for (slots, bytes, floor) in [(3, 1000, 3), (100, 20, 4), (100, 19, 5), (100, 0, 6), (9, 60, 0)]
@@ -57,6 +60,7 @@ fn trailing_log_is_bounded_by_slots_and_bytes() {
         let mut node = Harness::recover(limited, Vec::new());
         let leader = ballot(1, N2);
         for slot in 0..7 {
+            // Each `Accept` announces that all earlier slots are chosen.
             let watermark = Watermark { end: Slot(slot), ..Watermark::default() };
             let value = value("ten bytes.");
             let accept = Accept { ballot: leader, slot: Slot(slot), value, watermark };
@@ -111,8 +115,12 @@ fn invalid_config_is_rejected() {
     let too_short =
         validate(|c| c.heartbeat_interval = c.election_timeout / 4 + Duration::from_nanos(1));
     assert_eq!(too_short, Err(ConfigError::ElectionTimeoutTooShort));
-    // With a zero linger, a lagging node must fetch immediately instead of staying due forever.
-    let mut config = self::config(Mode::Append);
+}
+
+/// `commit_linger` delays a fetch. If it is zero, the first wake-up must send the fetch.
+#[test]
+fn lagging_node_fetches_immediately_with_zero_linger() {
+    let mut config = config(Mode::Append);
     config.commit_linger = Duration::ZERO;
     let mut node = Harness::recover(config, Vec::new());
     let watermark = Watermark { start: Slot(0), end: Slot(1), ranges: Vec::new() };

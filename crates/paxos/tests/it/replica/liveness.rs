@@ -10,11 +10,13 @@ fn fetch_count(node: &Harness) -> usize {
 #[test]
 fn fetch_without_new_values_backs_off() {
     let mut node = Harness::new(Mode::Append);
+    // The heartbeat announces that slots 0 to 4 are chosen, so the node starts to fetch them.
     let watermark = Watermark { start: Slot(0), end: Slot(5), ranges: Vec::new() };
     let heartbeat = Heartbeat { ballot: ballot(1, N2), watermark, read_seq: 0, done: Vec::new() };
     node.call(Some(N2), Request::Heartbeat(heartbeat));
     node.wake(Duration::ZERO);
     node.wake(Duration::from_millis(10));
+    // Every reply repeats slot 3 and never contains slot 0.
     let page = FetchReply {
         chosen: vec![(Slot(3), value("later"))],
         committed: Slot(0),
@@ -32,7 +34,8 @@ fn fetch_without_new_values_backs_off() {
     assert!(fetch_count(&node) <= 3, "{} fetches without a delay", fetch_count(&node));
 }
 
-/// Acceptors with slow disks need the full timeout to make their promises durable.
+/// A `Start` request makes a follower without a leader time out sooner. A candidate must keep its
+/// full timeout, which acceptors with slow disks need to sync their promises.
 #[test]
 fn pending_start_does_not_shorten_campaign() {
     let mut node = Harness::new(Mode::Explicit);
@@ -60,6 +63,7 @@ fn forward_is_answered_when_slot_is_forgotten() {
     assert_eq!(node.core().status().undecided, 1);
     let leader_ballot = node.core().role().ballot().expect("the node is the leader");
     node.wake(Duration::from_millis(100));
+    // All members have released the slots below 9, including the forwarded one.
     let done = vec![(N1, Slot(9)), (N2, Slot(9)), (N3, Slot(9))];
     let (read_seq, committed) = (0, Slot(0));
     let reply = paxos::HeartbeatReply {

@@ -85,6 +85,7 @@ fn value_is_chosen_by_majority_of_durable_votes() {
     assert!(node.core().acceptor().chosen(Slot(0)).is_some(), "the leader's vote is durable now");
 }
 
+/// A watermark names the slots chosen at its ballot. An older vote may be for a different value.
 #[test]
 fn watermark_does_not_cover_votes_at_lower_ballots() {
     for (vote_ballot, is_chosen) in [(ballot(1, N3), false), (ballot(2, N2), true)] {
