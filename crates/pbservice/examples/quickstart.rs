@@ -44,13 +44,15 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         servers
             .insert(me, start_server(Arc::clone(&network), view_service.addr.clone(), me).await?);
     }
-    let connections = Connections::new(network, CLUSTER, view_service.addr.clone(), 1);
-    let mut client = Client::new(connections.clone(), 1);
+    let seed = 1;
+    let connections = Connections::new(network, CLUSTER, view_service.addr.clone(), seed);
+    let mut client = Client::new(connections.clone(), seed);
 
     let key = Bytes::from("greeting");
     client.put(key.clone(), Bytes::from("good")).await?;
     println!("put, in {}", client.view());
-    // Until the view is acknowledged, the primary may have the only copy.
+    // Wait until the primary reports that its backup has the full state. Before that, killing the
+    // primary could destroy the only copy.
     let view = loop {
         let status = connections.view_status().await?;
         if status.is_acknowledged && status.view.backup.is_some() {

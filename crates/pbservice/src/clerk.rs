@@ -156,7 +156,8 @@ impl Clerk {
     }
 
     fn attempt(&mut self, delay: Duration) -> Attempt {
-        (self.is_submitting, self.is_fetching_view) = (false, self.view.primary.is_none());
+        self.is_submitting = false;
+        self.is_fetching_view = self.view.primary.is_none();
         let Some(primary) = &self.view.primary else {
             return Attempt { delay, target: Target::ViewService };
         };
@@ -216,13 +217,13 @@ impl Clerk {
                 }
                 NextStep::Retry(self.attempt(Duration::ZERO))
             }
-            AttemptResult::Error(reason) => {
+            AttemptResult::Error(error) => {
                 self.operation = None;
                 // The error covers only this attempt; an earlier one may have been applied.
                 if self.may_have_applied {
                     NextStep::OutcomeUnknown
                 } else {
-                    NextStep::Error(reason)
+                    NextStep::Error(error)
                 }
             }
         }
@@ -264,7 +265,8 @@ impl Clerk {
     /// call.
     fn fetch_view(&mut self) -> NextStep {
         let delay = if self.is_fetching_view { self.next_backoff() } else { Duration::ZERO };
-        (self.is_submitting, self.is_fetching_view) = (false, true);
+        self.is_submitting = false;
+        self.is_fetching_view = true;
         NextStep::Retry(Attempt { delay, target: Target::ViewService })
     }
 

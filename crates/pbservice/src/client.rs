@@ -1,4 +1,4 @@
-//! The async client. Performs the attempts that a [`Clerk`] schedules.
+//! The async client. Makes the calls that its retry logic, the [`Clerk`], asks for.
 
 use std::{
     collections::BTreeMap,
@@ -246,8 +246,8 @@ impl Client {
                 NextStep::Applied(response) => return Ok(ClientReply::Applied(response)),
                 NextStep::Value(value) => return Ok(ClientReply::Value(value)),
                 NextStep::Error(RequestError::TooLarge) => return Err(Error::TooLarge),
-                // A correct server gives a clerk no other permanent error, so assume nothing about
-                // the outcome.
+                // No other permanent error is expected from a correct server, so report the outcome
+                // as unknown.
                 NextStep::OutcomeUnknown | NextStep::Error(_) => return Err(Error::OutcomeUnknown),
             }
         }
@@ -256,7 +256,8 @@ impl Client {
         Err(error)
     }
 
-    /// Performs one attempt. Also returns the cause of a failure, for the timeout message.
+    /// Performs one attempt. After a failure, also returns `": <cause>"`, which is appended to the
+    /// error message if the operation times out.
     async fn send(&self, target: Target) -> (AttemptResult, Option<String>) {
         match target {
             Target::ViewService => match self.connections.view().await {

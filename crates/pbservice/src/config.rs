@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use protocol::NodeId;
 
-/// The maximum number of items in a forward.
+/// The maximum number of items in a forward, a batch that the primary sends to its backup.
 pub const MAX_BATCH_ITEMS: usize = 1_024;
 /// The size at which a forward is full. Its last item may exceed the limit.
 pub const MAX_BATCH_BYTES: usize = 128 << 10;
@@ -65,7 +65,7 @@ impl Config {
         }
     }
 
-    /// Enables the log.
+    /// Makes the server log each write to disk before replying.
     #[must_use]
     pub fn durable(self) -> Self {
         Self { is_durable: true, ..self }

@@ -79,8 +79,8 @@ impl Replica {
         }
     }
 
-    /// Returns whether this server may acknowledge its view: it is an unfenced primary whose
-    /// backup, if any, has the full state.
+    /// Returns whether this server is a serving primary whose backup, if any, has the full state.
+    /// Reporting this in a ping *acknowledges* the view, which allows the backup's promotion.
     #[must_use]
     pub fn is_backup_synced(&self) -> bool {
         match &self.role {
@@ -149,11 +149,11 @@ impl Replica {
             }
             Request::Digest => fx.reply(responder, Reply::Digest(self.digest())),
             Request::OpenSession(_) | Request::Submit(_) | Request::Get(_) => {
-                let newest = self.view.number;
-                // Unless this is an active primary: the newest view number that it knows.
+                // `None` if this server is serving as primary. Otherwise, the newest view number
+                // that it knows.
                 let rejecting_view = match &self.role {
                     RoleState::Primary(primary) => primary.fenced_by(),
-                    RoleState::Idle | RoleState::Backup(_) => Some(newest),
+                    RoleState::Idle | RoleState::Backup(_) => Some(self.view.number),
                 };
                 match rejecting_view {
                     Some(known) => {
@@ -165,7 +165,7 @@ impl Replica {
                     None => self.on_client_request(now, responder, request, fx),
                 }
             }
-            // A server only sends such requests. Drop it without a reply.
+            // Servers send requests to the view service but never serve them.
             Request::View(_) => ignore(Ignored::WrongService, fx),
         }
     }
@@ -180,13 +180,13 @@ impl Replica {
                     let successor = Member { node: self.config.me, incarnation: by };
                     fx.output_immediately(Output::Superseded(successor));
                 }
-                PingerEvent::Error(reason) => {
-                    if reason == viewservice::RequestError::NeverIssued {
+                PingerEvent::Error(error) => {
+                    if error == viewservice::RequestError::NeverIssued {
                         // A different view service now runs at this address. It may appoint a
                         // primary without regard to this one.
                         self.fence(now, self.view.number, fx);
                     }
-                    fx.output_immediately(Output::Rejected(reason));
+                    fx.output_immediately(Output::Rejected(error));
                 }
             },
             Reply::Forward(result) => self.on_forward_reply(now, call, result, fx),
@@ -233,8 +233,8 @@ impl Replica {
             self.state = State::empty();
             self.persister.log_init(fx);
         }
-        // Data in the first view must come from a different view service. Other servers may have
-        // newer data, so an operator has to decide.
+        // A store is empty in view 1, so existing data was written under a different view service.
+        // Other servers may have newer data, so an operator has to decide.
         let has_foreign_state = self.view.number == FIRST_VIEW && !self.state.is_unused();
         if !self.state.is_complete() || has_foreign_state {
             step_down(old_role, fx);
@@ -272,8 +272,8 @@ impl Core for Replica {
                 self.on_reply(now, peer_reply.call(), reply, fx);
             }
             Input::CallFailed { to, call } => self.on_call_failed(now, to, call),
-            // Pings wait for the log, so a long stall leads to a view change. Until then, reject
-            // requests whose replies would only pile up.
+            // A ping is sent only after earlier records are durable, so a long stall leads to a
+            // view change. Until then, reject requests whose replies would only pile up.
             Input::DiskHealthy(is_healthy) => self.is_disk_stalled = !is_healthy,
             Input::Wake => self.on_timer(now, fx),
         }

@@ -19,7 +19,7 @@ pub const MAX_VALUE: usize = 1 << 20;
 )]
 pub struct SessionId(pub u64);
 
-/// A request's sequence number within its session. A retry keeps the number.
+/// A request's sequence number within its session, starting at 1. A retry keeps the number.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -94,10 +94,11 @@ const MAX_CLOCK: u64 = u64::MAX / 2;
 )]
 pub struct Position(pub u64);
 
-/// An element of the replication stream and of the log: an operation or a chunk of the state.
+/// An operation or a chunk of the state. The primary sends its backup a sequence of items, the
+/// *replication stream*, and a durable server logs the same items.
 ///
-/// Each chunk is read from the live state at its position. A receiver that applies the items in
-/// order therefore always matches the sender on the range that the chunks have covered.
+/// A chunk reflects all operations before it in the stream. A receiver that applies the items in
+/// order therefore matches the sender on the range that the chunks have covered so far.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Item {
     /// A no-op. Its acknowledgment proves that the backup was still in the view.
@@ -290,7 +291,7 @@ pub enum ClientReply {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
 pub enum RequestError {
     /// Not applied: the server is not the primary. Holds the newest view number that it knows.
-    #[error("this server is not the primary of view {}", .0.0)]
+    #[error("this server is not serving as primary; its newest known view is {}", .0.0)]
     NotPrimary(ViewNum),
     /// Outcome unknown: the server stopped being primary while the request was pending.
     #[error("outcome unknown: the primary stepped down; retry at the new primary")]
@@ -340,7 +341,7 @@ pub enum ServerRole {
     Alone,
     /// A primary that is sending its state to a new backup.
     Transferring,
-    /// A primary with a synced backup. Every reply waits for the backup.
+    /// A primary whose backup has the full state. Every reply waits for the backup.
     Paired,
     /// A primary that has learned that its view has ended. It rejects all client requests.
     Fenced,

@@ -171,8 +171,8 @@ fn output_handler(
             let _ = superseded.try_send(by);
         }
         Output::Rejected(reason) => {
-            // Rejections repeat with every ping, so warn only about a new reason. `NodeIdInUse` is
-            // normal just after a restart.
+            // Rejections repeat with every ping, so warn only when the reason changes.
+            // `NodeIdInUse` is normal just after a restart.
             if last_rejection.replace(reason) == Some(reason)
                 || reason == viewservice::RequestError::NodeIdInUse
             {
@@ -189,8 +189,8 @@ fn output_handler(
     }
 }
 
-/// Returns the RPC timeout for a forward. Giving up before the backup counts as lost would only
-/// resend the same bytes.
+/// Returns the RPC timeout for a call to the backup. It is at least the time after which the backup
+/// is reported lost, since an earlier retry would only resend the same bytes.
 fn call_timeout(request: &Request) -> Duration {
     let Request::Forward(forward) = request else { return forward_timeout(0) };
     forward_timeout(forward.items.iter().map(Item::size).sum())

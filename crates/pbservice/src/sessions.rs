@@ -89,8 +89,10 @@ impl Sessions {
         self.lru.first_key_value().map(|(_, session)| *session)
     }
 
-    /// Opens the next session. During a transfer it is stored only if `is_covered`; otherwise a
-    /// later chunk brings it.
+    /// Removes the session `evict`, if any, and opens the next one.
+    ///
+    /// `is_covered` tells whether the state transfer has passed a session id. If not, the new
+    /// session is not stored, because a later chunk will contain it.
     pub(crate) fn open(
         &mut self,
         evict: Option<SessionId>,

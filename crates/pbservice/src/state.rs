@@ -97,7 +97,7 @@ pub enum Outcome {
     SessionOpened(SessionId),
     /// A command was applied.
     Applied(Response),
-    /// The item was a probe, a chunk, or a command for a key that is not covered yet.
+    /// The item was a probe, a chunk, or a command for a key that the transfer has not reached.
     NoResponse,
 }
 
@@ -307,6 +307,7 @@ impl State {
         }
     }
 
+    /// Returns about `max_bytes` of pairs starting at `from`, and the next key.
     fn pairs_from(&self, from: &Bytes, max_bytes: usize) -> (Vec<(Bytes, Bytes)>, Option<Bytes>) {
         let (mut pairs, mut bytes) = (Vec::new(), 0);
         let remaining = self.values.range::<Bytes, _>((Bound::Included(from), Bound::Unbounded));

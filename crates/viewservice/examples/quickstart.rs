@@ -15,6 +15,10 @@ use viewservice::{
     ViewService,
 };
 
+/// The sender of a ping is a primary whose backup has the full state.
+const SYNCED: bool = true;
+const NOT_SYNCED: bool = false;
+
 /// Starts the service from the records on its simulated disk.
 fn start_service(runner: &mut ScriptRunner<ViewService>) {
     runner.start_node(SERVICE_NODE, |records| {
@@ -22,25 +26,24 @@ fn start_service(runner: &mut ScriptRunner<ViewService>) {
     });
 }
 
-/// Requests a new incarnation for `node`.
-fn join(runner: &mut ScriptRunner<ViewService>, node: u16) {
-    runner.inject_request(NodeId(node), SERVICE_NODE, Request::Join(Join { node: NodeId(node) }));
+/// Requests an incarnation for `node`: a number that identifies one run of the server.
+fn join(runner: &mut ScriptRunner<ViewService>, node: NodeId) {
+    runner.inject_request(node, SERVICE_NODE, Request::Join(Join { node }));
 }
 
-/// Sends a ping from a server that has adopted `view`.
+/// Sends a ping from `node`, whose newest known view is `view`.
 fn ping(
     runner: &mut ScriptRunner<ViewService>,
-    node: u16,
-    incarnation: u64,
-    view: u64,
+    node: NodeId,
+    view: ViewNum,
     is_backup_synced: bool,
 ) {
-    let member = Member { node: NodeId(node), incarnation: Incarnation(incarnation) };
-    let server = Server { member, addr: format!("host{node}:4000") };
-    let view = ViewNum(view);
+    // The servers join once and in order, so each incarnation equals the node id.
+    let member = Member { node, incarnation: Incarnation(node.0.into()) };
+    let server = Server { member, addr: format!("host{}:4000", node.0) };
     let ping =
         Ping { server, view, is_backup_synced, inherited: Vec::new(), is_backup_lost: false };
-    runner.inject_request(NodeId(node), SERVICE_NODE, Request::Ping(ping));
+    runner.inject_request(node, SERVICE_NODE, Request::Ping(ping));
 }
 
 fn print_step(runner: &mut ScriptRunner<ViewService>, title: &str) {
@@ -51,36 +54,36 @@ pub(crate) fn main() {
     let mut runner = ScriptRunner::new(|_| false);
     start_service(&mut runner);
 
-    join(&mut runner, 1);
-    ping(&mut runner, 1, 1, 0, false);
+    join(&mut runner, NodeId(1));
+    ping(&mut runner, NodeId(1), ViewNum(0), NOT_SYNCED);
     print_step(&mut runner, "the first server to ping becomes primary");
 
-    join(&mut runner, 2);
-    ping(&mut runner, 2, 2, 0, false);
+    join(&mut runner, NodeId(2));
+    ping(&mut runner, NodeId(2), ViewNum(0), NOT_SYNCED);
     print_step(&mut runner, "the second server is idle until the primary adopts view 1");
 
-    ping(&mut runner, 1, 1, 1, false);
-    ping(&mut runner, 1, 1, 2, true);
+    ping(&mut runner, NodeId(1), ViewNum(1), NOT_SYNCED);
+    ping(&mut runner, NodeId(1), ViewNum(2), SYNCED);
     print_step(&mut runner, "the primary gets a backup and reports that it is synced");
 
     runner.crash(SERVICE_NODE, 0);
     start_service(&mut runner);
-    ping(&mut runner, 2, 2, 2, false);
+    ping(&mut runner, NodeId(2), ViewNum(2), NOT_SYNCED);
     print_step(&mut runner, "the service crashed and recovered the view from its log");
 
-    join(&mut runner, 3);
+    join(&mut runner, NodeId(3));
     // Wait out the restart grace period (1 s) and the failure timeout (500 ms).
     for _ in 0..15 {
-        ping(&mut runner, 2, 2, 2, false);
+        ping(&mut runner, NodeId(2), ViewNum(2), NOT_SYNCED);
         runner.wake(SERVICE_NODE, PING_INTERVAL);
     }
-    ping(&mut runner, 3, 3, 0, false);
+    ping(&mut runner, NodeId(3), ViewNum(0), NOT_SYNCED);
     runner.wake(SERVICE_NODE, Duration::from_millis(10));
     runner.take_output();
-    ping(&mut runner, 2, 2, 2, false);
+    ping(&mut runner, NodeId(2), ViewNum(2), NOT_SYNCED);
     print_step(&mut runner, "the primary timed out, so the backup takes over");
 
-    ping(&mut runner, 1, 1, 2, true);
+    ping(&mut runner, NodeId(1), ViewNum(2), SYNCED);
     print_step(&mut runner, "the old primary returns and learns the new view");
     let view = runner.core(SERVICE_NODE).expect("the service is running").view();
     assert_eq!(view.to_string(), "view 3 {n2#2 at host2:4000, n3#3 at host3:4000}");

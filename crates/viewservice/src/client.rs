@@ -13,8 +13,8 @@ use crate::{
 
 /// Returns the RPC timeout for `request`.
 ///
-/// Pings time out quickly. Three timeouts in a row close the connection, and the server must
-/// reconnect before the service suspects it.
+/// Pings time out quickly so that a dead connection is soon replaced: three timeouts in a row close
+/// it.
 #[must_use]
 pub fn call_timeout(request: &Request) -> Duration {
     match request {

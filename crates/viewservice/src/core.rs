@@ -49,7 +49,8 @@ impl ViewService {
         for (index, (_, record)) in records.into_iter().enumerate() {
             since_checkpoint =
                 if matches!(record, Record::Checkpoint(_)) { 0 } else { since_checkpoint + 1 };
-            state.replay(record, index == 0)?;
+            let is_first = index == 0;
+            state.replay(record, is_first)?;
         }
         if mutants::is_enabled("rewinds-the-view-after-restart") {
             state = ViewState { last_incarnation: state.last_incarnation, ..ViewState::default() };
@@ -152,7 +153,8 @@ impl Core for ViewService {
     /// A new view, emitted once it is durable.
     type Output = View;
 
-    /// Every reply waits for the log, because it may depend on a record from an earlier step.
+    /// Every reply is held until all saved records are durable, because it may depend on a record
+    /// from an earlier step.
     fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
         if !self.is_started {
             self.is_started = true;

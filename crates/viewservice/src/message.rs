@@ -10,8 +10,8 @@ use crate::{
     view::{Incarnation, MAX_ADDR_LEN, MAX_INHERITED, Member, Role, Server, View, ViewNum},
 };
 
-/// A starting server's request for an incarnation. The server is not registered until its first
-/// [`Ping`].
+/// A starting server's request for an [`Incarnation`], the number that identifies this run of it.
+/// The server is not registered until its first [`Ping`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Join {
     /// The sender. Must match the connection's handshake.
@@ -33,8 +33,8 @@ pub struct Ping {
     pub server: Server,
     /// The newest view that the sender has adopted; 0 if none.
     pub view: ViewNum,
-    /// Set by a primary that has no backup, or whose backup has the full state and now gates every
-    /// reply. Acknowledges the view.
+    /// Set by a primary that has no backup, or whose backup has the full state and must confirm
+    /// every further request. This *acknowledges* the view, which allows a failover.
     pub is_backup_synced: bool,
     /// The sender's previous incarnations whose acknowledged writes are on its disk; at most
     /// [`MAX_INHERITED`].

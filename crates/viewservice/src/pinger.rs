@@ -1,6 +1,8 @@
-//! A server's side of the protocol: join once, then ping periodically.
+//! A server's side of the protocol: join once to get an [`Incarnation`] (the id of this run), then
+//! ping periodically.
 //!
-//! Only liveness depends on this module. The service tolerates lost, duplicated and late pings.
+//! Only liveness depends on this module's timing. The service tolerates lost, duplicated and late
+//! pings.
 
 use std::time::Duration;
 

@@ -44,7 +44,7 @@ pub type Service = RunningNode<Inbox<Request, Reply>>;
 ///
 /// # Errors
 ///
-/// If the log is not that of a view service, or the address is not available.
+/// Fails if the log is not that of a view service, or the address is not available.
 pub async fn open(options: NodeOptions) -> Result<Service, OpenError> {
     let NodeOptions { network, cluster, me, addr, storage: Storage { log, recovered, .. } } =
         options;
@@ -52,8 +52,8 @@ pub async fn open(options: NodeOptions) -> Result<Service, OpenError> {
     let core = core.map_err(|error| OpenError::Recovery(error.to_string()))?;
     let listener = network.listen(&addr).await.map_err(OpenError::listen(&addr))?;
     let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
-    let mount = RpcService::from_inbox(LIMITS, handle.clone());
-    let mut service = Server::new(cluster, me).mount(SERVICE, mount).start(listener);
+    let rpc_service = RpcService::from_inbox(LIMITS, handle.clone());
+    let mut service = Server::new(cluster, me).mount(SERVICE, rpc_service).start(listener);
     let on_output = |view: View| tracing::info!(%view, "view changed");
     let driver = DriverConfig { me, core, saved, log, transport: NoPeers, inbox_rx, on_output };
     service.tasks.spawn_fallible(Box::pin(drive(driver)));

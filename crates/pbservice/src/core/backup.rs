@@ -1,4 +1,7 @@
-//! The backup: applies the stream of its view's primary, in order and exactly once.
+//! The backup: applies the primary's operations and state chunks, in order and exactly once.
+//!
+//! These items form a *stream*, numbered by *position* from 1 in each view. They arrive in batches
+//! called *forwards*.
 
 use protocol::{Effects, Responder, mutants};
 use viewservice::Server;

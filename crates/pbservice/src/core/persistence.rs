@@ -1,4 +1,7 @@
 //! Logging, incremental checkpoints and recovery.
+//!
+//! The log also lists the *incarnations* (runs of this server) that wrote it. After a restart, the
+//! server reports them to the view service in order to inherit their role.
 
 use protocol::{Effects, Lsn};
 use viewservice::{Incarnation, MAX_INHERITED, Pinger, View};
@@ -46,7 +49,7 @@ impl Persister {
         }
     }
 
-    /// Logs the new incarnation. The first ping waits for this record.
+    /// Logs the new incarnation. The first ping is sent only after this record is durable.
     ///
     /// A new log is initialized with the empty state. If this server is made the first primary and
     /// crashes before learning so, its next incarnation can still take over.
@@ -128,6 +131,7 @@ impl Persister {
         self.bytes_since_chunk %= CHUNK_INTERVAL;
     }
 
+    /// Logs `items` as one record and returns their size in bytes.
     fn save(&mut self, items: Vec<Item>, fx: &mut Effects<Replica>) -> usize {
         let bytes = items.iter().map(Item::size).sum::<usize>();
         self.bytes_since_checkpoint += bytes;
@@ -139,8 +143,8 @@ impl Persister {
 
 /// Appends `incarnation`, dropping the second-oldest entry if the list is full.
 ///
-/// The oldest was a view member, and of the others the newest are the most likely to be known to
-/// the view service.
+/// The list should keep the incarnation that the current view names. That is most likely the
+/// oldest, which created or received the state, or one of the newest.
 fn push_incarnation(incarnations: &mut Vec<Incarnation>, incarnation: Incarnation) {
     if incarnations.len() >= MAX_INHERITED {
         incarnations.remove(1);

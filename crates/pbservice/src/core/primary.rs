@@ -1,4 +1,7 @@
 //! The primary: orders and applies requests, forwards them, and replies once the backup has them.
+//!
+//! A *forward* is one batch sent to the backup. Once a new backup has the full state, the primary
+//! *acknowledges the view* to the view service, which may then promote that backup.
 
 use std::collections::VecDeque;
 
@@ -126,8 +129,8 @@ impl Primary {
         matches!(self.phase, Phase::FinishingTransfer(_) | Phase::Paired)
     }
 
-    /// Returns whether a queue is full. Gets ignore the stream's limit, since they add at most a
-    /// probe.
+    /// Returns whether a queue is full. Gets ignore the stream's limit, since they add at most an
+    /// empty [`Item::Probe`].
     fn is_busy(&self, is_write: bool) -> bool {
         self.pending.len() >= MAX_PENDING_REPLIES
             || self.pending_bytes >= MAX_PENDING_BYTES
@@ -204,7 +207,8 @@ impl Replica {
         fx: &mut Effects<Self>,
     ) {
         let RoleState::Primary(primary) = &mut self.role else { return };
-        if primary.is_busy(!matches!(request, Request::Get(_))) {
+        let is_write = !matches!(request, Request::Get(_));
+        if primary.is_busy(is_write) {
             return fx.reply_immediately(responder, EarlyRejection::Busy);
         }
         let reply = match request {

@@ -21,9 +21,10 @@ pub(crate) enum AckResult {
     Invalid,
 }
 
-/// The replication stream of one view.
+/// The replication stream of one view. Its items have consecutive positions, starting at 1.
 ///
-/// At most one forward is in flight. Each starts after the last acknowledged position.
+/// Items are sent in batches called *forwards*. At most one forward is in flight, and each starts
+/// after the last acknowledged position.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Stream {
     /// The unacknowledged items.

@@ -1,4 +1,4 @@
-//! Liveness: schedules pings, forwards and their retries.
+//! Liveness: schedules pings to the view service, forwards (batches for the backup), and retries.
 
 use protocol::{CallId, Effects, NodeId, Time};
 use viewservice::ViewNum;
@@ -35,7 +35,8 @@ impl Replica {
         if let Some(request) =
             self.pinger.poll(now, adopted, self.is_backup_synced(), is_backup_lost)
         {
-            // The ping waits for the log, so a server with a stalled disk is suspected.
+            // `send` holds the ping until earlier records are durable, so the view service suspects
+            // a server with a stalled disk.
             let call = fx.send(self.config.view_service, Request::View(request));
             self.pinger.on_sent(call);
         }

@@ -1,4 +1,4 @@
-//! The clerk's handling of lost replies, errors and view changes.
+//! How the clerk, the client's retry logic, handles lost replies, errors and view changes.
 
 use std::time::Duration;
 
@@ -12,6 +12,9 @@ use crate::{
     message::{ClientReply, Command, Request, RequestError, Response, SeqNum, SessionId, Submit},
 };
 
+/// The target of an attempt that fetches the view: no server and no request.
+const VIEW_SERVICE: (Option<u16>, Option<Request>) = (None, None);
+
 fn view(number: u64, primary: u16) -> View {
     view_with_backup(number, primary, None)
 }
@@ -20,10 +23,10 @@ fn put() -> Command {
     Command::Put(b("k"), b("v"))
 }
 
-/// Returns the next attempt's server and request, or `(None, None)` for the view service.
+/// Returns the next attempt's server and request, or [`VIEW_SERVICE`].
 fn target(next: NextStep) -> (Option<u16>, Option<Request>) {
     match next {
-        NextStep::Retry(Attempt { target: Target::ViewService, .. }) => (None, None),
+        NextStep::Retry(Attempt { target: Target::ViewService, .. }) => VIEW_SERVICE,
         NextStep::Retry(Attempt { target: Target::Server(server, request), .. }) => {
             (Some(server.member.node.0), Some(request))
         }
@@ -60,12 +63,12 @@ fn retry_keeps_seq_and_next_command_increments_it() {
     let mut clerk = clerk_with_session();
     clerk.submit(put());
     assert!(!clerk.may_have_applied());
-    assert_eq!(target(clerk.on_result(AttemptResult::NoReply)), (None, None));
+    assert_eq!(target(clerk.on_result(AttemptResult::NoReply)), VIEW_SERVICE);
     assert!(clerk.may_have_applied());
     assert_eq!(seq_of(clerk.on_result(AttemptResult::View(view(2, 2)))), SeqNum(2));
     assert_eq!(
         target(clerk.on_result(AttemptResult::Error(RequestError::Interrupted))),
-        (None, None)
+        VIEW_SERVICE
     );
     assert_eq!(seq_of(clerk.on_result(AttemptResult::View(view(3, 1)))), SeqNum(2));
     let done = AttemptResult::Reply(ClientReply::Applied(Response::Written));
@@ -90,7 +93,7 @@ fn only_sent_and_unrejected_commands_may_have_applied() {
     ] {
         let mut clerk = clerk_with_session();
         clerk.submit(put());
-        assert_eq!(target(clerk.on_result(result.clone())), (None, None), "{result:?}");
+        assert_eq!(target(clerk.on_result(result.clone())), VIEW_SERVICE, "{result:?}");
         assert_eq!(clerk.may_have_applied(), may_have_applied, "{result:?}");
         // A lost reply from the view service does not affect the command's outcome.
         clerk.on_result(AttemptResult::NoReply);
@@ -132,18 +135,18 @@ fn expired_session_is_reopened_unless_outcome_unknown() {
 
 #[test]
 fn permanent_error_after_lost_reply_reports_unknown() {
-    for reason in [RequestError::TooLarge, RequestError::StaleRequest] {
+    for error in [RequestError::TooLarge, RequestError::StaleRequest] {
         let mut clerk = clerk_with_session();
         clerk.submit(put());
         assert_eq!(
-            clerk.on_result(AttemptResult::Error(reason.clone())),
-            NextStep::Error(reason.clone())
+            clerk.on_result(AttemptResult::Error(error.clone())),
+            NextStep::Error(error.clone())
         );
         let mut clerk = clerk_with_session();
         clerk.submit(put());
         clerk.on_result(AttemptResult::NoReply);
         clerk.on_result(AttemptResult::View(view(2, 2)));
-        assert_eq!(clerk.on_result(AttemptResult::Error(reason)), NextStep::OutcomeUnknown);
+        assert_eq!(clerk.on_result(AttemptResult::Error(error)), NextStep::OutcomeUnknown);
     }
 }
 
@@ -152,14 +155,14 @@ fn reply_of_wrong_type_causes_retry() {
     for wrong in [ClientReply::SessionOpened(SessionId(3)), ClientReply::Value(Some(b("v")))] {
         let mut clerk = clerk_with_session();
         clerk.submit(put());
-        assert_eq!(target(clerk.on_result(AttemptResult::Reply(wrong))), (None, None));
+        assert_eq!(target(clerk.on_result(AttemptResult::Reply(wrong))), VIEW_SERVICE);
         assert_eq!(seq_of(clerk.on_result(AttemptResult::View(view(2, 2)))), SeqNum(2));
     }
     for wrong in [ClientReply::SessionOpened(SessionId(3)), ClientReply::Applied(Response::Written)]
     {
         let mut clerk = clerk_with_session();
         clerk.get(b("k"));
-        assert_eq!(target(clerk.on_result(AttemptResult::Reply(wrong))), (None, None));
+        assert_eq!(target(clerk.on_result(AttemptResult::Reply(wrong))), VIEW_SERVICE);
         let value = clerk.on_result(AttemptResult::Reply(ClientReply::Value(Some(b("v")))));
         assert_eq!(value, NextStep::Value(Some(b("v"))));
     }
@@ -181,14 +184,14 @@ fn older_view_is_ignored() {
 fn busy_server_triggers_view_refresh() {
     let mut clerk = clerk_with_session();
     clerk.submit(put());
-    assert_eq!(target(clerk.on_result(AttemptResult::Error(RequestError::Busy))), (None, None));
+    assert_eq!(target(clerk.on_result(AttemptResult::Error(RequestError::Busy))), VIEW_SERVICE);
     let next = clerk.on_result(AttemptResult::View(view(1, 1)));
     assert!(
         matches!(&next, NextStep::Retry(attempt) if attempt.delay > Duration::ZERO),
         "with backoff"
     );
     assert_eq!(seq_of(next), SeqNum(2));
-    assert_eq!(target(clerk.on_result(AttemptResult::Error(RequestError::Busy))), (None, None));
+    assert_eq!(target(clerk.on_result(AttemptResult::Error(RequestError::Busy))), VIEW_SERVICE);
     let redirected = clerk.on_result(AttemptResult::View(view(2, 2)));
     assert!(
         matches!(&redirected, NextStep::Retry(attempt) if attempt.delay == Duration::ZERO),
@@ -202,7 +205,7 @@ fn known_primary_is_retried_without_view_service() {
     let mut clerk = clerk_with_session();
     clerk.submit(put());
     for _ in 0..3 {
-        assert_eq!(target(clerk.on_result(AttemptResult::NoReply)), (None, None));
+        assert_eq!(target(clerk.on_result(AttemptResult::NoReply)), VIEW_SERVICE);
         let next = clerk.on_result(AttemptResult::Unreachable);
         assert!(
             matches!(&next, NextStep::Retry(attempt) if attempt.delay > Duration::ZERO),
@@ -215,7 +218,7 @@ fn known_primary_is_retried_without_view_service() {
     // Without a cached view, the clerk can only retry the view service.
     let mut clerk = Clerk::new(1);
     clerk.submit(put());
-    assert_eq!(target(clerk.on_result(AttemptResult::Unreachable)), (None, None));
+    assert_eq!(target(clerk.on_result(AttemptResult::Unreachable)), VIEW_SERVICE);
 }
 
 #[test]
@@ -291,13 +294,13 @@ fn primary_change_redirects_request_in_flight() {
 fn view_without_new_primary_does_not_redirect() {
     let (mut clerk, _) = clerk_with_append_in_flight();
     // An older view, the cached view, and newer views with the same primary.
-    for other in [
+    for view in [
         view_with_backup(1, 3, None),
         view_with_backup(2, 1, Some(2)),
         view_with_backup(3, 1, Some(3)),
         view_with_backup(4, 1, None),
     ] {
-        assert!(!clerk.has_new_primary(&other), "{other}");
+        assert!(!clerk.has_new_primary(&view), "{view}");
     }
     // If such a view is reported anyway, it counts as a lost reply.
     let next = clerk.on_result(AttemptResult::PrimaryChanged(view_with_backup(2, 1, Some(2))));

@@ -72,8 +72,8 @@ impl DurablePair {
         self.cluster.running.clear();
         self.cluster.service = None;
         let network = self.cluster.network("observer");
-        let view = self.cluster.view_addr.clone();
-        wait_until("the view service has stopped", async || network.connect(&view).await.is_err())
+        let addr = self.cluster.view_addr.clone();
+        wait_until("the view service has stopped", async || network.connect(&addr).await.is_err())
             .await;
         self.cluster.start_service(view_storage(Arc::new(self.disks[0].clone()))).await;
     }
@@ -107,25 +107,26 @@ async fn run_with_power_cut(seed: u64) -> u64 {
         clients.spawn(run_workload(recorder.wrap(pair.cluster.client(client_id)), client_id, end));
     }
     if rng.chance(700) {
-        // In the other runs, the cut may interrupt the transfer.
+        // Wait for the state transfer in 70% of the runs. In the others, the cut may interrupt it.
         pair.cluster.wait_for_members(1, Some(2)).await;
     }
     tokio::time::sleep(rng.between(Duration::ZERO, Duration::from_millis(300))).await;
     let status = pair.cluster.view_status().await;
     let order = RESTART_ORDERS[seed as usize % RESTART_ORDERS.len()];
-    let before = recorder.stats().0;
+    let (before, _) = recorder.stats();
     pair.power_cut(&mut rng).await;
-    // In an unacknowledged view, only the primary is known to have all writes.
+    // Until the view is acknowledged (the backup has the full state), the backup cannot recover
+    // alone, so the primary must restart too.
     let needs_primary = order == [2] && !(status.is_acknowledged && status.view.backup.is_some());
     for id in if needs_primary { RESTART_ORDERS[1] } else { order } {
         pair.start(*id).await;
         tokio::time::sleep(rng.between(Duration::ZERO, Duration::from_millis(800))).await;
     }
     clients.join_all().await;
-    let after = recorder.stats().0;
+    let (after, _) = recorder.stats();
     assert!(after > before, "order {order:?}: no progress after the cut ({before}, then {after})");
-    let mut last = recorder.wrap(pair.cluster.client(9));
-    last.get(&b("log")).await.expect("get");
+    let mut reader = recorder.wrap(pair.cluster.client(9));
+    reader.get(&b("log")).await.expect("get");
     recorder.assert_linearizable();
     pair.cluster.shutdown().await;
     before
@@ -177,8 +178,8 @@ async fn pair_recovers_from_directories_in_either_order() {
                 client.append(b("log"), b(&value)).await.expect("append");
                 expected += &value;
             }
-            let (one, two) = (cluster.status(1).await, cluster.status(2).await);
-            assert!(one.is_complete && two.is_complete, "both are complete in {view}");
+            let (n1, n2) = (cluster.status(1).await, cluster.status(2).await);
+            assert!(n1.is_complete && n2.is_complete, "both are complete in {view}");
             cluster.kill(1);
             cluster.kill(2);
             for id in *order {
@@ -206,7 +207,7 @@ async fn backup_with_replaced_disk_receives_full_state() {
     // The new incarnation of n2 is the only candidate for backup.
     let has_rejoined = |view: &View| view.number.0 > 2 && view.member_of(NodeId(2)).is_some();
     let view = pair.cluster.wait_for_view("the new incarnation is synced", has_rejoined).await;
-    assert_eq!(view.primary.expect("primary and backup").member.node, NodeId(1));
+    assert_eq!(view.primary.expect("a primary").member.node, NodeId(1));
     pair.cluster.kill(1);
     pair.cluster.wait_for_members(2, None).await;
     assert_eq!(client.get(b("k")).await, Ok(Some(b("v"))));
@@ -221,7 +222,8 @@ fn records(disk: &SimDisk, id: u16) -> Vec<Record> {
     storage.recovered.1.iter().map(read).collect()
 }
 
-/// Both joining with a new log and becoming the first primary call for `Record::Initialized`.
+/// Joining with a new log and becoming the first primary can each write `Record::Initialized`. A
+/// server that does both writes it once.
 #[tokio::test]
 async fn first_primary_logs_initialization_once() {
     let mut pair = DurablePair::new(Arc::new(MemoryNetwork::new())).await;

@@ -141,7 +141,7 @@ fn golden_bytes_of_every_message() {
     let mut requests = vec![Request::OpenSession(OpenSession), Request::Get(Get { key: b("k") })];
     requests.extend(commands().into_iter().map(submit));
     requests.extend([Request::Status, Request::Digest, Request::Forward(forward)]);
-    let (name, all) = sim::variants!(Request:
+    let (name_of, names) = sim::variants!(Request:
         "open session" => Request::OpenSession(_),
         "submit" => Request::Submit(_),
         "get" => Request::Get(_),
@@ -150,7 +150,8 @@ fn golden_bytes_of_every_message() {
         "forward" => Request::Forward(_),
         "local" => Request::View(_),
     );
-    golden.add_messages(&requests, (name, &all[..6]));
+    // Omit the last variant, which is never serialized.
+    golden.add_messages(&requests, (name_of, &names[..6]));
     golden.section("replies");
     let digest = Digest { view: ViewNum(300), last: Position(9), is_complete: true, state: 7 };
     let stale = ForwardError::StaleView { stale: ViewNum(300), known: ViewNum(301) };
@@ -175,7 +176,7 @@ fn golden_bytes_of_every_message() {
         Reply::Forward(Err(ForwardError::NotFromPrimary)),
         Reply::Forward(Err(ForwardError::Malformed)),
     ];
-    let (name, all) = sim::variants!(Reply:
+    let (name_of, names) = sim::variants!(Reply:
         "session opened" => Reply::Client(Ok(ClientReply::SessionOpened(_))),
         "applied" => Reply::Client(Ok(ClientReply::Applied(_))),
         "value" => Reply::Client(Ok(ClientReply::Value(_))),
@@ -194,6 +195,7 @@ fn golden_bytes_of_every_message() {
         "malformed" => Reply::Forward(Err(ForwardError::Malformed)),
         "local" => Reply::View(_),
     );
-    golden.add_messages(&replies, (name, &all[..16]));
+    // Omit the last variant, which is never serialized.
+    golden.add_messages(&replies, (name_of, &names[..16]));
     golden.finish();
 }

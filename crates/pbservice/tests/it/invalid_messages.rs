@@ -42,8 +42,8 @@ impl Fixture {
     async fn assert_healthy(&mut self) {
         self.client.append(b("k"), b("x")).await.expect("append");
         self.appends += 1;
-        let all = b(&"x".repeat(self.appends));
-        assert_eq!(self.client.get(b("k")).await, Ok(Some(all)));
+        let expected = b(&"x".repeat(self.appends));
+        assert_eq!(self.client.get(b("k")).await, Ok(Some(expected)));
         for (id, role) in [(1, ServerRole::Paired), (2, ServerRole::Backup)] {
             assert_eq!(self.cluster.status(id).await.role, role);
             let counters = self.cluster.running[&id].counters.snapshot();
@@ -64,16 +64,16 @@ impl Fixture {
         stream
     }
 
-    /// Sends `bytes` to n1, which must close the connection and increment the counter `reason`.
-    async fn send_garbage(&mut self, service: &str, bytes: &[u8], reason: &'static str) {
-        let before = self.cluster.running[&1].counters.snapshot()[reason];
+    /// Sends `bytes` to n1, which must close the connection and increment `counter`.
+    async fn send_garbage(&mut self, service: &str, bytes: &[u8], counter: &'static str) {
+        let before = self.cluster.running[&1].counters.snapshot()[counter];
         let mut stream = self.handshake(1, Some(2), service).await;
         // The server may close the connection before reading everything.
         let _ = stream.write_all(bytes).await;
         let _ = stream.shutdown().await;
         let _ = stream.read_to_end(&mut Vec::new()).await;
-        wait_until(reason, async || {
-            self.cluster.running[&1].counters.snapshot()[reason] == before + 1
+        wait_until(counter, async || {
+            self.cluster.running[&1].counters.snapshot()[counter] == before + 1
         })
         .await;
         self.assert_healthy().await;
@@ -97,7 +97,7 @@ impl Fixture {
     }
 }
 
-/// Sends hand-built forwards.
+/// Sends hand-built forwards, the batches that a primary replicates to its backup.
 struct FakePrimary(Peers<Request, Reply>);
 
 impl FakePrimary {
@@ -113,8 +113,9 @@ impl FakePrimary {
     }
 }
 
+/// Prefixes `payload` with its length.
 fn framed(payload: &[u8]) -> Vec<u8> {
-    let mut frame = u32::try_from(payload.len()).expect("encode").to_be_bytes().to_vec();
+    let mut frame = u32::try_from(payload.len()).expect("fits in u32").to_be_bytes().to_vec();
     frame.extend_from_slice(payload);
     frame
 }
@@ -197,7 +198,7 @@ async fn oversized_request_is_rejected_without_effect() {
 async fn forged_forward_is_rejected() {
     let mut fixture = Fixture::new().await;
     let view = fixture.cluster.view_status().await.view;
-    let primary = view.primary.as_ref().expect("primary and backup").member;
+    let primary = view.primary.as_ref().expect("a primary").member;
     let position = fixture.cluster.status(2).await.last;
     let put = Item::Apply {
         session: SessionId(1),
@@ -221,12 +222,12 @@ async fn forged_forward_is_rejected() {
         matches!(anonymous, Err(CallError::NotConnected(Some(ConnectionRefusal::NotAMember)))),
         "{anonymous:?}"
     );
-    let other = fixture.connect_as_peer(Some(3));
-    let result = other.call(n2, forged.clone()).await.expect("call");
+    let as_n3 = fixture.connect_as_peer(Some(3));
+    let result = as_n3.call(n2, forged.clone()).await.expect("call");
     assert_eq!(result, Err(ForwardError::NotFromPrimary));
     let other_member = Member { node: NodeId(3), incarnation: Incarnation(9) };
     let forward = Forward { from: other_member, ..forged.clone() };
-    assert_eq!(other.call(n2, forward).await.expect("call"), Err(ForwardError::NotFromPrimary));
+    assert_eq!(as_n3.call(n2, forward).await.expect("call"), Err(ForwardError::NotFromPrimary));
     // The primary's node id with the wrong incarnation or view.
     let as_primary = fixture.connect_as_peer(Some(1));
     let other_incarnation = Member { incarnation: Incarnation(99), ..primary };
@@ -242,7 +243,7 @@ async fn forged_forward_is_rejected() {
     let forward = Forward { view: known.next(), ..forged.clone() };
     assert_eq!(as_primary.call(n2, forward).await.expect("call"), Err(ForwardError::NotBackup));
     // From the backup to the primary.
-    let backup = view.backup.as_ref().expect("primary and backup").member;
+    let backup = view.backup.as_ref().expect("a backup").member;
     let forward = Forward { from: backup, ..forged.clone() };
     let result = fixture.connect_as_peer(Some(2)).call(NodeId(1), forward).await;
     assert_eq!(result.expect("call"), Err(ForwardError::NotBackup));

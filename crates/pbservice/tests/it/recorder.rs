@@ -64,7 +64,8 @@ impl Recorder {
         (latencies.clone().count() as u64, Duration::from_nanos(latencies.max().unwrap_or(0)))
     }
 
-    /// Asserts that the history is linearizable, and not vacuously so.
+    /// Asserts that the history is linearizable and has results that could have revealed a
+    /// violation.
     pub fn assert_linearizable(&self) {
         let history = self.0.history.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let report = check(&history, CHECK_TIMEOUT);

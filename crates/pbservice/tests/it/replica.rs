@@ -1,5 +1,8 @@
 //! A harness for one replica core. The tests play the clients, the view service and the other
 //! server.
+//!
+//! A *forward* is a batch of items that the primary sends to its backup. Items are numbered by
+//! *position*, from 1 in each view.
 
 use std::time::Duration;
 
@@ -24,7 +27,7 @@ mod primary;
 mod requests;
 mod stream;
 
-/// Returns the default incarnation of `node`.
+/// Returns the member `node`, with an incarnation number equal to its node id.
 fn member(node: u16) -> Member {
     Member { node: NodeId(node), incarnation: Incarnation(node.into()) }
 }
@@ -45,8 +48,8 @@ fn append(key: &str, value: &str) -> Command {
 }
 
 /// Builds a request in session 1.
-fn submit(number: u64, command: Command) -> Request {
-    let (session, seq) = (SessionId(1), SeqNum(number));
+fn submit(seq: u64, command: Command) -> Request {
+    let (session, seq) = (SessionId(1), SeqNum(seq));
     Request::Submit(Submit { session, seq, command })
 }
 
@@ -168,7 +171,7 @@ impl Harness {
         }
     }
 
-    /// Delivers a forward from n1, the primary of view 2.
+    /// Delivers `items`, starting at position `first`, from n1 as the primary of view 2.
     fn deliver_items(&mut self, first: u64, items: Vec<Item>) -> Result<Position, ForwardError> {
         let forward = Forward { view: ViewNum(2), from: member(1), first: Position(first), items };
         self.deliver_forward(Some(NodeId(1)), forward)
@@ -198,12 +201,13 @@ impl Harness {
 
     /// Drains the outputs and returns the reasons for ignored messages.
     fn take_ignored(&mut self) -> Vec<Ignored> {
-        let all = std::mem::take(&mut self.driver.outputs).into_iter();
-        all.filter_map(|output| match output {
-            Output::Ignored(reason) => Some(reason),
-            _ => None,
-        })
-        .collect()
+        let outputs = std::mem::take(&mut self.driver.outputs).into_iter();
+        outputs
+            .filter_map(|output| match output {
+                Output::Ignored(reason) => Some(reason),
+                _ => None,
+            })
+            .collect()
     }
 
     /// Fires all due timers and collects the resulting records and messages.
@@ -223,7 +227,7 @@ impl Harness {
                     other => panic!("a server does not send {other:?}"),
                 }
             }
-            if self.driver.raw_node.deadline().is_none_or(|at| at > self.driver.now) {
+            if self.driver.raw_node.deadline().is_none_or(|deadline| deadline > self.driver.now) {
                 return;
             }
             self.driver.raw_node.wake(self.driver.now);

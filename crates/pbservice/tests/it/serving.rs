@@ -162,8 +162,8 @@ async fn partitioned_pair_keeps_serving_and_resyncs() {
     }
     // A backup that has acknowledged nothing does not delay clients.
     assert!(longest < Duration::from_millis(100), "maximum latency: {longest:?}");
-    let views = cluster.view_status().await.view.number.0 - first;
-    assert!(views < 20, "{views} views in twenty seconds");
+    let view_changes = cluster.view_status().await.view.number.0 - first;
+    assert!(view_changes < 20, "{view_changes} view changes in twenty seconds");
     cluster.faults.clear();
     cluster.wait_for_members(1, Some(2)).await;
     cluster.kill(1);
@@ -187,7 +187,7 @@ async fn interrupted_transfer_completes_later() {
         cluster.faults.delay(from, to, Duration::from_millis(5));
     }
     cluster.start(2).await;
-    for outage in [200, 5_000] {
+    for outage_ms in [200, 5_000] {
         wait_until("the transfer has begun", async || {
             let status = cluster.status(2).await;
             assert!(!status.is_complete, "the transfer finished too early");
@@ -197,7 +197,7 @@ async fn interrupted_transfer_completes_later() {
         for toggle_link in [FaultInjector::cut, FaultInjector::heal] {
             toggle_link(&cluster.faults, "n1", "n2");
             client.append(b("log"), b("x")).await.expect("the primary may serve alone");
-            tokio::time::sleep(Duration::from_millis(outage)).await;
+            tokio::time::sleep(Duration::from_millis(outage_ms)).await;
         }
     }
     cluster.wait_for_members(1, Some(2)).await;
@@ -227,8 +227,8 @@ async fn history_is_linearizable_across_repeated_crashes() {
         .collect();
     let mut rng = Rng::new(11);
     while Instant::now() < deadline {
-        let all: Vec<u16> = cluster.running.keys().copied().collect();
-        let victim = all[rng.below(all.len() as u64) as usize];
+        let ids: Vec<u16> = cluster.running.keys().copied().collect();
+        let victim = ids[rng.below(ids.len() as u64) as usize];
         cluster.kill(victim);
         tokio::time::sleep(Duration::from_secs(1)).await;
         cluster.start(victim).await;
@@ -243,7 +243,7 @@ async fn history_is_linearizable_across_repeated_crashes() {
     assert!(completed > 1_000, "only {completed} operations");
     assert!(longest < Duration::from_secs(5), "maximum latency: {longest:?}");
     recorder.assert_linearizable();
-    assert!(cluster.view_status().await.view.number.0 > 8, "views changed");
+    assert!(cluster.view_status().await.view.number.0 > 8, "too few view changes");
     cluster.shutdown().await;
 }
 

@@ -63,23 +63,23 @@ async fn newer_incarnation_supersedes_silent_older_one() {
     let mut client = cluster.client(1);
     client.put(b("k"), b("v")).await.expect("put");
     let before = cluster.view_status().await.view;
-    let twin = cluster.open(2, "twin", Storage::in_memory(9)).await;
+    let second = cluster.open(2, "second", Storage::in_memory(9)).await;
     for _ in 0..20 {
         tokio::time::sleep(Duration::from_millis(100)).await;
         client.append(b("k"), b("+")).await.expect("append");
     }
     assert_eq!(cluster.view_status().await.view, before, "the node id is in use");
-    let Ok(pbservice::Reply::Status(status)) = twin.handle.request(None, Request::Status).await
+    let Ok(pbservice::Reply::Status(status)) = second.handle.request(None, Request::Status).await
     else {
-        panic!("the twin should be waiting to join")
+        panic!("the second process should be waiting to join")
     };
     assert_eq!(status.server.member, None);
 
-    // Isolate the first process until the twin has taken over its id.
+    // Isolate the first process until the second process has taken over its id.
     cluster.faults.isolate(&label(2));
-    wait_until("the twin has joined", async || {
+    wait_until("the second process has joined", async || {
         let view_status = cluster.view_status().await;
-        view_status.servers.iter().any(|entry| entry.server.addr == twin.addr.as_str())
+        view_status.servers.iter().any(|entry| entry.server.addr == second.addr.as_str())
     })
     .await;
     cluster.faults.rejoin(&label(2));
@@ -106,7 +106,7 @@ async fn newer_incarnation_supersedes_silent_older_one() {
     let view = cluster.wait_for_view("there is a backup", |view| view.backup.is_some()).await;
     assert_eq!(view.role(view.member_of(NodeId(1)).expect("n1")), Role::Primary);
     assert_eq!(client.get(b("k")).await, Ok(Some(b(&format!("v{}", "+".repeat(20))))));
-    twin.shutdown().await.expect("shutdown");
+    second.shutdown().await.expect("shutdown");
     cluster.shutdown().await;
 }
 

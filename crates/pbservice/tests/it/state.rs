@@ -43,7 +43,7 @@ fn run_transfer(seed: u64) -> usize {
     }
     // The remains of an earlier transfer must not affect the result.
     let mut target = if rng.chance(500) { State::missing() } else { partial_state(&mut rng) };
-    let (bytes, rows) = (1 + rng.below(40) as usize, 1 + rng.below(3) as usize);
+    let (max_bytes, max_rows) = (1 + rng.below(40) as usize, 1 + rng.below(3) as usize);
     target.apply(&source.begin_transfer());
     let (mut progress, mut chunks) = (TransferProgress::start(), 0);
     while progress != TransferProgress::Complete {
@@ -54,7 +54,7 @@ fn run_transfer(seed: u64) -> usize {
             let is_consistent = at_target == at_source || at_target == Outcome::NoResponse;
             assert!(is_consistent, "{item:?} gave {at_source:?} and {at_target:?}");
         }
-        let (chunk, next) = source.next_chunk_with_limits(&progress, bytes, rows);
+        let (chunk, next) = source.next_chunk_with_limits(&progress, max_bytes, max_rows);
         assert!(chunk.is_within_limits());
         target.apply(&chunk);
         (progress, chunks) = (next, chunks + 1);
@@ -72,13 +72,13 @@ fn run_transfer(seed: u64) -> usize {
 
 /// Returns the state left by an interrupted transfer.
 fn partial_state(rng: &mut Rng) -> State {
-    let (mut other, mut partial) = (State::empty(), State::missing());
+    let (mut source, mut partial) = (State::empty(), State::missing());
     for _ in 0..30 {
-        let item = random_item(rng, &other);
-        other.apply(&item);
+        let item = random_item(rng, &source);
+        source.apply(&item);
     }
-    partial.apply(&other.begin_transfer());
-    let (chunk, _) = other.next_chunk_with_limits(&TransferProgress::start(), 20, 1);
+    partial.apply(&source.begin_transfer());
+    let (chunk, _) = source.next_chunk_with_limits(&TransferProgress::start(), 20, 1);
     partial.apply(&chunk);
     partial
 }
@@ -158,8 +158,8 @@ fn byte_count_matches_contents() {
 fn append_beyond_value_limit_has_no_effect() {
     let mut state = State::empty();
     state.apply(&Item::OpenSession { evict: None });
-    let almost = Bytes::from(vec![b'v'; MAX_VALUE - 1]);
-    state.apply(&apply_item(1, 1, Command::Put(b("k"), almost)));
+    let almost_full = Bytes::from(vec![b'v'; MAX_VALUE - 1]);
+    state.apply(&apply_item(1, 1, Command::Put(b("k"), almost_full)));
     for (seq, suffix, expected, length) in [
         (2, "vv", Response::TooLarge, MAX_VALUE - 1),
         (3, "v", Response::Written, MAX_VALUE),

@@ -62,10 +62,10 @@ async fn timing_backup_takes_over_within_one_second() {
 async fn delayed_get_to_old_primary_is_not_stale() {
     let mut cluster = TestCluster::pair(Arc::new(TcpNetwork)).await;
     let recorder = Recorder::new();
-    let mut one = recorder.wrap(cluster.client(1));
-    let mut two = recorder.wrap(cluster.client(2));
+    let mut client1 = recorder.wrap(cluster.client(1));
+    let mut client2 = recorder.wrap(cluster.client(2));
     let key = b("k");
-    one.put(&key, &b("1")).await.expect("put");
+    client1.put(&key, &b("1")).await.expect("put");
     let direct = connect_to_n1(cluster.network("direct"), &cluster.running[&1].addr);
     let get = |key| Request::Get(Get { key });
     // Connect before the link becomes slow.
@@ -81,14 +81,14 @@ async fn delayed_get_to_old_primary_is_not_stale() {
     let direct_get = tokio::spawn(direct.call(NodeId(1), get(key.clone())));
     let delayed = {
         let key = key.clone();
-        tokio::spawn(async move { (one.get(&key).await, one) })
+        tokio::spawn(async move { (client1.get(&key).await, client1) })
     };
     cluster.wait_for_members(2, None).await;
-    two.put(&key, &b("111")).await.expect("the new primary serves");
+    client2.put(&key, &b("111")).await.expect("the new primary serves");
     // The regular client retries at the new primary, before or after the second put.
-    let (seen, mut one) = delayed.await.expect("no panic");
+    let (seen, mut client1) = delayed.await.expect("no panic");
     assert!(matches!(&seen, Ok(Some(value)) if value == "1" || value == "111"), "{seen:?}");
-    assert_eq!(one.get(&key).await, Ok(Some(b("111"))));
+    assert_eq!(client1.get(&key).await, Ok(Some(b("111"))));
     // The direct get reaches the old primary, which must reject it.
     let result = direct_get.await.expect("no panic");
     let elapsed = start.elapsed();

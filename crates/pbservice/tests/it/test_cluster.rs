@@ -119,14 +119,15 @@ impl TestCluster {
 
     /// Returns the view service's status.
     pub async fn view_status(&self) -> viewservice::Status {
-        let service = self.service.as_ref().expect("the node is running");
+        let service = self.service.as_ref().expect("the view service is running");
         match service.handle.request(None, viewservice::Request::Status).await {
             Ok(viewservice::Reply::Status(status)) => status,
             other => panic!("{other:?}"),
         }
     }
 
-    /// Waits for an acknowledged view with these members.
+    /// Waits until the view has these members and is acknowledged: its backup, if any, has the full
+    /// state.
     pub async fn wait_for_members(&self, primary: u16, backup: Option<u16>) -> View {
         self.wait_for_view(&format!("n{primary} with {backup:?}"), |view| {
             node_id(view.primary.as_ref()) == Some(primary)

@@ -20,8 +20,8 @@ pub const DEAD_PINGS: u32 = 5;
 /// [`DEAD_PINGS`] as a duration.
 const FAILURE_TIMEOUT: Duration = PING_INTERVAL.saturating_mul(DEAD_PINGS);
 
-/// The maximum age of an idle server's last ping for it to be appointed backup. Kept short to avoid
-/// appointing a server that has just crashed.
+/// An idle server (neither primary nor backup) is appointed backup only if it pinged within this
+/// time. Kept short to avoid appointing a server that has just crashed.
 const CANDIDATE_TIMEOUT: Duration = PING_INTERVAL.saturating_mul(2);
 
 /// The time after a server's last ping during which a join with its node id is rejected.
@@ -50,7 +50,7 @@ const EVICTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Tracks the last ping of the view's members and of all idle servers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct FailureDetector {
-    /// The newest known incarnation of each node.
+    /// The newest known incarnation (run of the server process) of each node.
     servers: BTreeMap<NodeId, ServerEntry>,
     /// The time of the last ping from any server.
     last_ping: Time,
@@ -153,7 +153,7 @@ impl FailureDetector {
         }
     }
 
-    /// Returns the suspicions with which a ping from `sender` is handled.
+    /// Returns which members of `view` seem dead, and a backup candidate other than `sender`.
     pub(super) fn suspicions(&self, now: Time, view: &View, sender: NodeId) -> Suspicions {
         let is_dead = |server: &Option<Server>| {
             server.as_ref().is_some_and(|server| self.is_dead(now, server.member))

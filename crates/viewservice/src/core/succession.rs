@@ -17,14 +17,14 @@ use crate::{
 /// It contains no time or randomness, so a model check can enumerate it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ViewState {
-    /// The highest incarnation issued.
+    /// The highest incarnation issued. An incarnation identifies one run of a server process.
     pub last_incarnation: Incarnation,
     /// The current view.
     pub view: View,
     /// Whether the primary has pinged with this view's number.
     pub is_adopted: bool,
-    /// Whether the primary has adopted the view and its backup, if any, is synced. Only then may
-    /// another server become primary.
+    /// Whether the primary has adopted the view and its backup, if any, is *synced*: it has the
+    /// full state. Only then may another server become primary.
     pub is_acknowledged: bool,
 }
 
@@ -37,8 +37,8 @@ pub struct Suspicions {
     pub is_primary_dead: bool,
     /// Whether there is a backup that has timed out or restarted.
     pub is_backup_dead: bool,
-    /// The idle server to appoint if a backup is needed. Never on the sender's node or that of a
-    /// live backup.
+    /// The idle server to appoint if a backup is needed. Its node id differs from those of the
+    /// ping's sender and of a live backup.
     pub candidate: Option<Server>,
 }
 

@@ -9,12 +9,15 @@ use viewservice::{
     RequestError, SERVICE_NODE, Server, Status, View, ViewNum, ViewService,
 };
 
+/// The time after its last ping at which a node id may join again.
+const REJOIN_DELAY: Duration = Duration::from_millis(150);
+
 /// A view service whose records are durable immediately. The test plays the servers.
 pub struct Harness {
     driver: Driver<ViewService>,
     disk: Vec<(Lsn, Record)>,
     pub now: Time,
-    /// The current incarnation of each server.
+    /// The current incarnation (run number) of each server.
     incarnations: BTreeMap<u16, Incarnation>,
 }
 
@@ -93,7 +96,7 @@ impl Harness {
     pub fn start_empty(&mut self, id: u16) -> View {
         let incarnation = match self.try_join(id) {
             Err(RequestError::NodeIdInUse) => {
-                self.now = self.now.plus(Duration::from_millis(150));
+                self.now = self.now.plus(REJOIN_DELAY);
                 self.try_join(id)
             }
             result => result,
@@ -106,14 +109,15 @@ impl Harness {
     /// Starts a new incarnation of server `id` that inherits from the previous one.
     pub fn restart_with_disk(&mut self, id: u16) -> View {
         let previous = *self.incarnations.get(&id).expect("the server has joined");
-        self.now = self.now.plus(Duration::from_millis(150));
+        self.now = self.now.plus(REJOIN_DELAY);
         let incarnation = self.try_join(id).expect("join");
         self.incarnations.insert(id, incarnation);
         let ping = Ping { inherited: vec![previous], ..self.make_ping(id, 0) };
         self.try_ping(ping).expect("ping")
     }
 
-    /// Pings with `view` and reports the backup as synced. `Ping(view)` in the 6.824 lab.
+    /// Pings with `view` and reports the backup as synced. From the primary, this acknowledges the
+    /// view, like `Ping(view)` in the 6.824 lab.
     pub fn ping(&mut self, id: u16, view: u64) -> View {
         let ping = Ping { is_backup_synced: true, ..self.make_ping(id, view) };
         self.try_ping(ping).expect("ping")
@@ -135,7 +139,7 @@ impl Harness {
         }
     }
 
-    pub fn advance(&mut self, millis: u64) {
+    pub fn advance_ms(&mut self, millis: u64) {
         self.now = self.now.plus(Duration::from_millis(millis));
     }
 

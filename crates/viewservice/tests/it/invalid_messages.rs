@@ -1,4 +1,7 @@
 //! Invalid requests are rejected without changing the state.
+//!
+//! `Harness::pair()` starts in view 2 with primary n1 and backup n2, whose incarnations (run
+//! numbers) are 1 and 2. Pings are written `(server, view)`.
 
 use protocol::NodeId;
 use viewservice::{
@@ -64,10 +67,11 @@ fn join_is_rejected_while_node_id_in_use() {
     let mut harness = Harness::pair();
     harness.ping(2, 2);
     let before = observable_state(&mut harness);
-    harness.advance(149);
+    // A node id is in use for 150 ms after its last ping.
+    harness.advance_ms(149);
     assert_eq!(harness.try_join(2), Err(RequestError::NodeIdInUse));
     assert_eq!(observable_state(&mut harness), before, "no incarnation was issued");
-    harness.advance(1);
+    harness.advance_ms(1);
     assert_eq!(harness.try_join(2), Ok(Incarnation(3)));
     assert_eq!(harness.try_join(2), Ok(Incarnation(4)), "a repeated join issues another");
     assert_eq!(harness.adopt(2, 2).number, ViewNum(2), "a join alone supersedes no member");
@@ -88,14 +92,14 @@ fn superseded_incarnation_is_rejected() {
 
 #[test]
 fn oversized_address_is_rejected() {
-    for (length, expected) in [(255, true), (256, true), (257, false), (100_000, false)] {
+    for (length, is_accepted) in [(255, true), (256, true), (257, false), (100_000, false)] {
         let mut harness = Harness::pair();
         let mut ping = harness.make_ping(2, 2);
         ping.server.addr = "a".repeat(length);
         let before = observable_state(&mut harness);
         let result = harness.try_ping(ping);
-        assert_eq!(result.is_ok(), expected, "{length} of {MAX_ADDR_LEN}");
-        if !expected {
+        assert_eq!(result.is_ok(), is_accepted, "{length} of {MAX_ADDR_LEN}");
+        if !is_accepted {
             assert_eq!(result, Err(RequestError::TooLarge));
             assert_eq!(observable_state(&mut harness), before);
         }
@@ -116,7 +120,7 @@ fn excess_server_is_rejected_until_eviction() {
     excess.server.member.node = NodeId(last + 1);
     assert_eq!(harness.try_ping(excess), Err(RequestError::TooManyServers));
     assert_eq!(observable_state(&mut harness), before);
-    // Silent idle servers are evicted; view members never are.
+    // Idle servers are evicted after 100 silent intervals; view members never are.
     harness.run_intervals(101, &[(1, 2), (2, 2)]);
     assert_eq!(harness.status().servers.len(), 2);
     harness.start_empty(last + 1);
@@ -137,6 +141,7 @@ fn every_request_error_has_descriptive_message() {
         let message = error.to_string();
         assert!(message.contains(' ') && message.len() > 20, "{error:?}: {message}");
     }
+    // `Superseded` names the newer incarnation.
     assert!(REQUEST_ERRORS[1].to_string().contains("300"));
 }
 
@@ -148,6 +153,6 @@ fn join_evicts_long_silent_idle_servers() {
         harness.start_empty(number);
     }
     assert_eq!(harness.try_join(100), Err(RequestError::TooManyServers));
-    harness.advance(20_000);
+    harness.advance_ms(20_000);
     assert!(harness.try_join(100).is_ok(), "{} should replace an evicted server", node(100));
 }

@@ -20,6 +20,7 @@ impl sim::Model for SimCluster {
     fn actions(&self) -> Vec<Step> {
         let mut steps = Vec::new();
         self.steps(&mut steps);
+        // Skip pings that would change nothing.
         steps.retain(|step| match step {
             Step::DeliverPing { ping, suspicions } => {
                 !self.memory.clone().on_ping(ping, suspicions).is_empty()
@@ -83,7 +84,8 @@ fn pair(options: Options) -> SimCluster {
 /// Checks that all invariants hold, and that every primary/backup combination is reached.
 fn check(start: SimCluster) {
     let mut pairs = BTreeSet::new();
-    let explored = sim::explore(start, if sim::is_soak() { 12 } else { 10 }, |cluster| {
+    let depth = if sim::is_soak() { 12 } else { 10 };
+    let explored = sim::explore(start, depth, |cluster| {
         if let (Some(primary), Some(backup)) =
             (&cluster.disk.view.primary, &cluster.disk.view.backup)
         {

@@ -16,6 +16,7 @@ fn join_reply(incarnation: u64) -> Reply {
     Reply::Join(Ok(JoinReply { incarnation: Incarnation(incarnation) }))
 }
 
+/// Polls as the primary of view 3, whose backup is synced and not lost.
 fn poll(pinger: &mut Pinger, now: Time) -> Option<Request> {
     pinger.poll(now, ViewNum(3), true, false)
 }
@@ -38,7 +39,7 @@ fn joins_then_pings_every_interval() {
     let mut pinger = joined_pinger(vec![Incarnation(4)]);
     for tick in 0..5 {
         let now = at(100 * tick);
-        assert_eq!(pinger.deadline().max(now), now, "a ping is due");
+        assert!(pinger.deadline() <= now, "a ping is due");
         let member = Member { node: NodeId(2), incarnation: Incarnation(7) };
         let server = Server { member, addr: "host2".to_owned() };
         let (inherited, view) = (vec![Incarnation(4)], ViewNum(3));
@@ -108,19 +109,19 @@ fn only_first_join_reply_sets_incarnation() {
     assert_eq!(
         pinger.on_reply(at(102), CallId(2), join_reply(6)),
         PingerEvent::Ignored,
-        "6 stays unused"
+        "incarnation 6 stays unused"
     );
     assert_eq!(pinger.member().map(|member| member.incarnation), Some(Incarnation(5)));
     let in_use = Reply::Join(Err(RequestError::NodeIdInUse));
     assert_eq!(pinger.on_reply(at(103), CallId(9), in_use.clone()), PingerEvent::Ignored);
-    let mut other = Pinger::new(NodeId(2), "host2".to_owned(), Vec::new());
-    assert!(poll(&mut other, at(0)).is_some());
-    other.on_sent(CallId(1));
+    let mut rejected = Pinger::new(NodeId(2), "host2".to_owned(), Vec::new());
+    assert!(poll(&mut rejected, at(0)).is_some());
+    rejected.on_sent(CallId(1));
     assert_eq!(
-        other.on_reply(at(1), CallId(1), in_use),
+        rejected.on_reply(at(1), CallId(1), in_use),
         PingerEvent::Error(RequestError::NodeIdInUse)
     );
-    assert!(matches!(poll(&mut other, at(100)), Some(Request::Join(_))), "the join is retried");
+    assert!(matches!(poll(&mut rejected, at(100)), Some(Request::Join(_))), "the join is retried");
 }
 
 #[test]

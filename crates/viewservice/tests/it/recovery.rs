@@ -1,4 +1,9 @@
 //! Checkpoints, and restarts of the service and of servers with disks.
+//!
+//! `ping(server, view)` reports the backup as synced, so the primary's ping *acknowledges* the view
+//! and allows a failover; `adopt(server, view)` pings without that. `run_intervals(n, pings)`
+//! repeats `(server, view)` pings for `n` intervals. `summary()` is `(view, primary, backup)`, with
+//! 0 for none. `Harness::pair()` starts at `(2, 1, 2)`, acknowledged.
 
 use protocol::Time;
 use viewservice::{Incarnation, Ping, Record, RequestError, Role, ViewNum, ViewService, ViewState};
@@ -10,6 +15,7 @@ use crate::harness::Harness;
 #[test]
 fn checkpoint_never_splits_records_of_one_ping() {
     let mut checkpoints = 0;
+    // Each join saves one record, and a checkpoint follows every 1,000 records.
     for joins in 990..=1_005 {
         let mut harness = Harness::new();
         harness.start_empty(1);
@@ -27,7 +33,7 @@ fn checkpoint_never_splits_records_of_one_ping() {
         for end in 1..=disk.len() {
             let recovered = ViewService::recover(disk[..end].to_vec());
             let recovered =
-                recovered.unwrap_or_else(|reason| panic!("{joins} joins, {end}: {reason}"));
+                recovered.unwrap_or_else(|error| panic!("{joins} joins, {end}: {error}"));
             assert!(recovered.state().last_incarnation.0 > 0);
         }
         let state = harness.core().state().clone();
@@ -52,14 +58,15 @@ fn primary_restarted_with_disk_stays_primary() {
     assert_eq!(harness.restart_with_disk(1).role(harness.member(2)), Role::Primary);
 }
 
-/// A ping lost between two restarts must not make the data unusable.
+/// Each run of a server is an *incarnation*. One that crashes before its first ping must not keep
+/// the next from inheriting the role.
 #[test]
 fn server_inherits_from_every_listed_incarnation() {
     let mut harness = Harness::new();
     harness.start_empty(1);
     harness.ping(1, 1);
     let first = harness.member(1).incarnation;
-    harness.advance(1000);
+    harness.advance_ms(1000);
     let second = harness.try_join(1).expect("join");
     // The second incarnation never pings.
     let third = harness.try_join(1).expect("join");
@@ -76,25 +83,25 @@ fn server_inherits_from_every_listed_incarnation() {
 fn server_does_not_inherit_from_unlisted_incarnation() {
     let mut harness = Harness::pair();
     let first = harness.member(2).incarnation;
-    harness.advance(300);
+    harness.advance_ms(300);
     harness.start_empty(2);
     let diskless = harness.member(2).incarnation;
     // The diskless incarnation is synced and then promoted.
     harness.ping(1, 2);
     harness.ping(1, 3);
     for _ in 0..7 {
-        harness.advance(100);
+        harness.advance_ms(100);
         harness.ping(2, 3);
     }
     assert_eq!(harness.core().view().role(harness.member(2)), Role::Primary);
     harness.ping(2, 4);
-    harness.advance(1000);
+    harness.advance_ms(1000);
     let before = harness.core().view().clone();
     let third = harness.try_join(2).expect("join");
     let mut ping = harness.make_ping(2, 0);
     ping.server.member.incarnation = third;
     let old_disk = Ping { inherited: vec![first], ..ping.clone() };
-    assert_eq!(harness.try_ping(old_disk), Ok(before.clone()), "its data is older than the view");
+    assert_eq!(harness.try_ping(old_disk), Ok(before.clone()), "the disk is stale");
     let both = Ping { inherited: vec![first, diskless], ..ping };
     assert_eq!(harness.try_ping(both).map(|view| view.number), Ok(before.number.next()));
 }
@@ -103,7 +110,7 @@ fn server_does_not_inherit_from_unlisted_incarnation() {
 fn backup_restarted_with_disk_takes_over() {
     let keep_pinging = |harness: &mut Harness, inherited| {
         for _ in 0..6 {
-            harness.advance(100);
+            harness.advance_ms(100);
             let ping = Ping { inherited: vec![inherited], ..harness.make_ping(2, 0) };
             harness.try_ping(ping).expect("ping");
         }
@@ -131,9 +138,9 @@ fn service_restart_preserves_view_state() {
         harness.restart_service();
         assert_eq!(harness.core().state(), &before);
         // The members reconnect at different times.
-        harness.advance(300);
+        harness.advance_ms(300);
         harness.ping(1, 2);
-        harness.advance(400);
+        harness.advance_ms(400);
         harness.run_intervals(6, &[(1, 2)]);
         harness.ping(2, 2);
         harness.run_intervals(1, &[(1, 2), (2, 2)]);
@@ -155,9 +162,9 @@ fn paused_service_suspects_no_server() {
     let mut harness = Harness::pair();
     // The first ping after the pause must not make the other server look dead.
     for pause in [301, 700, 60_000] {
-        harness.advance(pause);
+        harness.advance_ms(pause);
         harness.ping(1, 2);
-        harness.advance(50);
+        harness.advance_ms(50);
         harness.ping(2, 2);
         assert_eq!(harness.summary(), (2, 1, 2), "{pause} ms");
     }

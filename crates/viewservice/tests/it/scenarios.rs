@@ -1,4 +1,10 @@
-//! View changes in virtual time. The ping interval is 100 ms, and a server is suspected after five.
+//! View changes in virtual time. Servers ping every 100 ms and are suspected after five missed
+//! pings.
+//!
+//! `ping(server, view)` reports the backup as synced, so the primary's ping *acknowledges* the view
+//! and allows a failover; `adopt(server, view)` pings without that. `run_intervals(n, pings)`
+//! repeats `(server, view)` pings for `n` intervals. `summary()` is `(view, primary, backup)`, with
+//! 0 for none. `Harness::pair()` starts at `(2, 1, 2)`, acknowledged.
 
 use protocol::Time;
 use viewservice::{Outage, Ping, Role, ViewNum, core::BACKUP_COOLDOWN};
@@ -9,7 +15,7 @@ use crate::harness::Harness;
 fn no_primary_before_first_ping() {
     let mut harness = Harness::new();
     assert_eq!(harness.summary(), (0, 0, 0));
-    harness.advance(10_000);
+    harness.advance_ms(10_000);
     assert_eq!(harness.summary(), (0, 0, 0), "a get registers no server");
     assert_eq!(harness.status().outage, Some(Outage::NoServers));
     harness.try_join(1).expect("join");
@@ -39,7 +45,7 @@ fn backup_is_appointed_once_primary_adopts_view() {
     harness.start_empty(1);
     harness.start_empty(2);
     for _ in 0..20 {
-        harness.advance(100);
+        harness.advance_ms(100);
         harness.adopt(1, 0);
         harness.adopt(2, 0);
         assert_eq!(harness.summary(), (1, 1, 0), "the primary does not know view 1 yet");
@@ -48,13 +54,13 @@ fn backup_is_appointed_once_primary_adopts_view() {
     assert_eq!((view.number.0, view.role(harness.member(2))), (2, Role::Backup));
 }
 
-/// Returns the time from the primary's last ping to the failover. The backup first pings `phase` ms
-/// after it.
-fn failover_millis(phase: u64) -> u64 {
+/// Returns the time from the primary's last ping to the failover. The backup's pings lag the
+/// primary's by `offset_ms`.
+fn failover_millis(offset_ms: u64) -> u64 {
     let mut harness = Harness::pair();
     harness.ping(1, 2);
     let last_ping = harness.now;
-    harness.advance(phase);
+    harness.advance_ms(offset_ms);
     loop {
         harness.ping(2, 2);
         let elapsed = harness.now.since(last_ping).as_millis() as u64;
@@ -63,16 +69,16 @@ fn failover_millis(phase: u64) -> u64 {
             (3, 2, 0) => return elapsed,
             other => panic!("{other:?}"),
         }
-        harness.advance(100);
+        harness.advance_ms(100);
     }
 }
 
 #[test]
 fn failover_takes_five_to_six_ping_intervals() {
-    let all: Vec<u64> = (0..100).map(failover_millis).collect();
-    let (first, last) = (all.iter().min().copied(), all.iter().max().copied());
-    assert!(first > Some(500), "failover too early: {first:?}");
-    assert!(last <= Some(600), "failover too late: {last:?}");
+    let times: Vec<u64> = (0..100).map(failover_millis).collect();
+    let (fastest, slowest) = (times.iter().min().copied(), times.iter().max().copied());
+    assert!(fastest > Some(500), "failover too early: {fastest:?}");
+    assert!(slowest <= Some(600), "failover too late: {slowest:?}");
 }
 
 #[test]
@@ -89,7 +95,7 @@ fn old_primary_rejoins_as_backup() {
             harness.start_empty(1);
         }
         harness.run_intervals(1, &[(2, 3)]);
-        assert_eq!(harness.summary(), (4, 2, 1), "stale: {keeps_incarnation}");
+        assert_eq!(harness.summary(), (4, 2, 1), "keeps incarnation: {keeps_incarnation}");
     }
 }
 
@@ -166,7 +172,7 @@ fn idle_server_never_becomes_primary() {
         };
         assert_eq!(harness.summary(), before);
         for interval in 0..20 {
-            harness.advance(100);
+            harness.advance_ms(100);
             // n3 restarts repeatedly and never has any data.
             if interval % 5 == 0 {
                 harness.start_empty(3);
@@ -204,7 +210,7 @@ fn redundant_pings_cause_no_view_change() {
         assert_eq!(harness.summary(), (2, 1, 2));
     }
     // No server pings for ten seconds, then all resume.
-    harness.advance(10_000);
+    harness.advance_ms(10_000);
     harness.run_intervals(5, &[(1, 2), (2, 2), (3, 0)]);
     assert_eq!(harness.summary(), (2, 1, 2));
     // A primary without a backup reports its backup lost.

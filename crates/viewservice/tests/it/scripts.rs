@@ -75,6 +75,7 @@ impl Script {
                 self.runner.submit(SERVICE_NODE, Request::Status);
                 let text = self.runner.take_output();
                 let state = self.core()?.state().clone();
+                // Extract the name of the `Outage` variant from the printed reply.
                 let outage = text.split_once("outage: Some(").map_or("no outage", |(_, rest)| {
                     rest.split(['(', ' ', ')', '{']).next().unwrap_or("outage")
                 });
@@ -133,7 +134,7 @@ impl Script {
                 other => return Err(format!("unknown flag {other}").into()),
             }
         }
-        self.send_ping(sender.map_or(server, |other| other as u16), ping);
+        self.send_ping(sender.map_or(server, |node| node as u16), ping);
         args.reject_next()
     }
 }
@@ -159,8 +160,8 @@ impl Runner for Script {
 
 #[test]
 fn golden_scripts_pass_and_cover_every_error() {
-    let all = sim::run_scripts("tests/scripts", Script::new);
-    for reason in [
+    let output = sim::run_scripts("tests/scripts", Script::new);
+    for error in [
         "NodeMismatch",
         "Superseded { by: 3 }",
         "NeverIssued",
@@ -168,9 +169,9 @@ fn golden_scripts_pass_and_cover_every_error() {
         "TooManyServers",
         "TooLarge",
     ] {
-        assert!(all.contains(&format!("Err({reason})")), "no script shows {reason}");
+        assert!(output.contains(&format!("Err({error})")), "no script shows {error}");
     }
-    for reason in ["NoServers", "Unacknowledged", "NoLiveBackup"] {
-        assert!(all.contains(&format!(", {reason}\n")), "no script shows {reason}");
+    for outage in ["NoServers", "Unacknowledged", "NoLiveBackup"] {
+        assert!(output.contains(&format!(", {outage}\n")), "no script shows {outage}");
     }
 }

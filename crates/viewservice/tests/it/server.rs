@@ -45,7 +45,7 @@ struct TestServer {
     peers: Peers<Request, Reply>,
     pinger: Pinger,
     view: View,
-    call: u64,
+    last_call: u64,
     start: Instant,
     errors: Vec<String>,
 }
@@ -56,7 +56,7 @@ impl TestServer {
         let peers = connect(network, CLUSTER, Some(NodeId(node)), service.clone(), node.into());
         let pinger = Pinger::new(NodeId(node), format!("host{node}"), Vec::new());
         let (view, start) = (View::default(), Instant::now());
-        Self { peers, pinger, view, call: 0, start, errors: Vec::new() }
+        Self { peers, pinger, view, last_call: 0, start, errors: Vec::new() }
     }
 
     fn now(&self) -> Time {
@@ -68,8 +68,8 @@ impl TestServer {
         let Some(request) = self.pinger.poll(self.now(), self.view.number, true, false) else {
             return;
         };
-        self.call += 1;
-        let call = CallId(self.call);
+        self.last_call += 1;
+        let call = CallId(self.last_call);
         self.pinger.on_sent(call);
         let reply = self.peers.call(SERVICE_NODE, request);
         match timeout(viewservice::PING_INTERVAL, reply).await {
@@ -81,9 +81,7 @@ impl TestServer {
             _ => self.pinger.on_failed(self.now(), call),
         }
     }
-}
 
-impl TestServer {
     /// Lets both servers ping for `duration`.
     async fn ping_both_for(&mut self, other: &mut Self, duration: Duration) {
         let start = Instant::now();
@@ -268,6 +266,7 @@ async fn request_must_match_node_of_handshake() {
         };
         let reply = call(Request::Ping(ping)).await.expect("call");
         assert_eq!(matches!(reply, Reply::Ping(Ok(_))), is_match, "{node:?}: {reply:?}");
+        // Only an accepted ping creates view 1.
         let number = u64::from(is_match);
         let Reply::View(view) = call(Request::Get).await.expect("call") else {
             panic!("no view");

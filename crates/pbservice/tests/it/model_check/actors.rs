@@ -71,7 +71,7 @@ impl Process {
         }
     }
 
-    /// Returns whether a forward is in flight.
+    /// Returns whether a forward (a batch for the backup) is in flight.
     pub(crate) fn is_forwarding(&self) -> bool {
         self.is_up && self.canonical().forward.is_some()
     }
@@ -84,7 +84,7 @@ impl Process {
     }
 }
 
-/// The meaning of a call id to its caller.
+/// The pending call that a call id identifies; `Abandoned` if the caller no longer waits for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum CallKind {
     Ping,

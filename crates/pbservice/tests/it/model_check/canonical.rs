@@ -1,7 +1,8 @@
 //! Canonical hashing of a core's state.
 //!
 //! Timestamps and call ids only grow, so no state would ever repeat. This module hashes a core's
-//! `Debug` output with timestamps made relative and call ids left out.
+//! `Debug` output with timestamps made relative and call ids left out. It therefore depends on the
+//! names of private fields in `Replica` and `ViewService`.
 
 use std::{
     fmt::{Debug, Write as _},
@@ -40,8 +41,9 @@ impl CanonicalState {
         write!(text, "{core:?}").expect("write to a string");
         let mut hasher = DefaultHasher::new();
         let (mut ping, mut forward) = (None, None);
-        // The length of the view service's log does not affect the protocol.
+        // Cut off the view service's last fields, which do not affect the protocol.
         let mut remaining = text.split(", records_since_checkpoint: ").next().unwrap_or_default();
+        // Find each `Time(n)` and `CallId(n)`, and hash the text between them as it is.
         while let Some(index) = remaining.find(['T', 'C']) {
             let (before, candidate) = remaining.split_at(index);
             let token = ["Time(", "CallId("].into_iter().find(|token| candidate.starts_with(token));
@@ -55,11 +57,13 @@ impl CanonicalState {
             let number: u64 = number.parse().expect("a number");
             before.hash(&mut hasher);
             if token == "Time(" {
-                let tokens = before.trim_end_matches(": ").rsplit([' ', ':']);
-                let field = tokens.into_iter().find(|token| TIME_FIELDS.contains(token));
+                // The timestamp belongs to the nearest preceding field name.
+                let mut words = before.trim_end_matches(": ").rsplit([' ', ':']);
+                let field = words.find(|word| TIME_FIELDS.contains(word));
                 let field = field.unwrap_or_else(|| panic!("unknown time field in `{before}`"));
                 normalize_time(field, Time(number), now).hash(&mut hasher);
             } else {
+                // A server has two call ids: its pinger's and its replication stream's.
                 let is_ping = before.ends_with("InFlight { call: Some(");
                 let call = if is_ping { &mut ping } else { &mut forward };
                 *call = Some(CallId(number));
@@ -88,9 +92,11 @@ fn normalize_time(field: &str, time: Time, now: Time) -> u64 {
     match field {
         // For a deadline, only whether it has passed.
         "next_due" | "expires_at" | "retry_at" => u64::from(time > now),
-        // Whether the backup has timed out. The view's age is only reported in the status.
+        // For `last_progress`, only whether the backup has timed out. `view_started_at` affects
+        // only status reports, so any bounded value will do.
         "last_progress" | "view_started_at" => u64::from(now.since(time) > BACKUP_TIMEOUT),
         "last_ping" | "timeouts_start" if time <= now => millis(now.since(time)),
+        // In the future: count down from the maximum, so that it differs from any past time.
         "timeouts_start" => u64::MAX - millis(time.since(now)),
         "cooldown" => millis(time.since(now)),
         other => unreachable!("`{other}` is in TIME_FIELDS but not handled"),

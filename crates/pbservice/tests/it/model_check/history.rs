@@ -51,13 +51,15 @@ impl History {
         if matches!(observed, OpResult::Opened(_)) {
             return;
         }
+        // Extend each linearization by pending operations until it includes this client's.
+        // Keep it if it then gives the observed result.
         let mut frontier = std::mem::take(&mut self.possible);
         while let Some((value, mut results)) = frontier.pop_first() {
             if let Some(result) = results.remove(&client) {
                 self.possible.extend((result == observed).then_some((value, results)));
                 continue;
             }
-            for (next, op) in self.pending.iter().filter(|(other, _)| !results.contains_key(other))
+            for (next_client, op) in self.pending.iter().filter(|(id, _)| !results.contains_key(id))
             {
                 let (value, result) = match op {
                     Op::Append(suffix) => (format!("{value}{suffix}"), OpResult::Done),
@@ -65,7 +67,7 @@ impl History {
                 };
                 frontier.insert((
                     value,
-                    results.clone().into_iter().chain([(*next, result)]).collect(),
+                    results.clone().into_iter().chain([(*next_client, result)]).collect(),
                 ));
             }
         }

@@ -24,20 +24,21 @@ pub(crate) struct Budget {
     pub(crate) max_suspected: u8,
     /// A message is duplicated.
     pub(crate) duplicates: u8,
-    /// A forward fails at the caller.
+    /// The primary's call to its backup (a *forward*) fails, though it may still arrive.
     pub(crate) failed_forwards: u8,
     /// A primary times out waiting for its backup.
     pub(crate) backup_timeouts: u8,
     /// A server restarts without state.
     pub(crate) restarts: u8,
     /// A second process starts with the node id of a running one.
-    pub(crate) twins: u8,
+    pub(crate) node_id_clashes: u8,
     /// The view service restarts.
     pub(crate) service_restarts: u8,
     /// The primary is permanently isolated.
     pub(crate) isolations: u8,
 }
 
+/// Takes one event from `budget`. Returns false if none is left.
 fn spend(budget: &mut u8) -> bool {
     match *budget {
         0 => return false,
@@ -65,7 +66,7 @@ pub(crate) enum Action {
     /// Only the processes in this bit set ping, until the others time out.
     SuspectAllExcept(u8),
     Restart(usize),
-    StartTwin(usize),
+    StartWithSameNodeId(usize),
     RestartService,
     IsolatePrimary,
 }
@@ -90,7 +91,7 @@ pub(crate) const NO_FAULTS: Budget = Budget {
     failed_forwards: 0,
     backup_timeouts: 0,
     restarts: 0,
-    twins: 0,
+    node_id_clashes: 0,
     service_restarts: 0,
     isolations: 0,
 };
@@ -113,6 +114,7 @@ impl Model for ModelCheck {
                 Endpoint::Server(to) => {
                     running.iter().copied().filter(|index| node(*index) == to).collect()
                 }
+                // The process index is unused for other recipients.
                 _ => vec![0],
             };
             for target in targets {
@@ -124,12 +126,12 @@ impl Model for ModelCheck {
         }
         for (index, client) in cluster.clients.iter().enumerate() {
             // Other servers reject the request without any effect.
-            let is_primary = |index: &usize| {
+            let can_serve = |index: &usize| {
                 let is_primary =
                     !matches!(cluster.processes[*index].core().role(), Idle | Backup | Fenced);
                 is_primary && cluster.isolated != Some(node(*index))
             };
-            for process in running.iter().copied().filter(is_primary) {
+            for process in running.iter().copied().filter(can_serve) {
                 if !client.is_done() && client.attempts < budget.attempts {
                     actions.push(Action::SendRequest(index, process));
                 }
@@ -139,11 +141,12 @@ impl Model for ModelCheck {
             }
         }
         if budget.suspicions > 0 {
-            let joined = |index: &&usize| {
-                let joined = cluster.processes[**index].core().member().is_some();
-                joined && cluster.isolated != Some(node(**index))
+            let can_ping = |index: &&usize| {
+                let has_joined = cluster.processes[**index].core().member().is_some();
+                has_joined && cluster.isolated != Some(node(**index))
             };
-            let joined = running.iter().filter(joined).fold(0u8, |bits, index| bits | 1 << index);
+            // Try each subset of the joined processes, as a bit set, that keeps pinging.
+            let joined = running.iter().filter(can_ping).fold(0u8, |bits, index| bits | 1 << index);
             let subsets =
                 (1..=joined).filter(|pinging| pinging & joined == *pinging).filter(|pinging| {
                     let suspected = running.len() - pinging.count_ones() as usize;
@@ -165,7 +168,7 @@ impl Model for ModelCheck {
                 Action::BackupTimeout(index),
             );
             push_if(budget.restarts > 0, Action::Restart(index));
-            push_if(budget.twins > 0, Action::StartTwin(index));
+            push_if(budget.node_id_clashes > 0, Action::StartWithSameNodeId(index));
         }
         let mut push_if = |allowed: bool, action| allowed.then(|| actions.push(action));
         push_if(budget.service_restarts > 0, Action::RestartService);
@@ -183,7 +186,7 @@ impl Model for ModelCheck {
             Action::BackupTimeout(_) => spend(&mut budget.backup_timeouts),
             Action::SuspectAllExcept(_) => spend(&mut budget.suspicions),
             Action::Restart(_) => spend(&mut budget.restarts),
-            Action::StartTwin(_) => spend(&mut budget.twins),
+            Action::StartWithSameNodeId(_) => spend(&mut budget.node_id_clashes),
             Action::RestartService => spend(&mut budget.service_restarts),
             Action::IsolatePrimary => spend(&mut budget.isolations),
             Action::SendRequest(..) | Action::Deliver(..) | Action::EndBackoff(_) => true,
@@ -219,7 +222,7 @@ impl Model for ModelCheck {
                 cluster.kill(process);
                 cluster.start_new_incarnation(cluster.processes[process].node);
             }
-            Action::StartTwin(process) => {
+            Action::StartWithSameNodeId(process) => {
                 cluster.start_new_incarnation(cluster.processes[process].node)
             }
             Action::RestartService => cluster.restart_service(),
@@ -282,7 +285,7 @@ pub(crate) struct ActionPicker {
     weights: [u64; ACTION_KINDS],
 }
 
-/// The number of action classes with their own weight.
+/// The number of action kinds with their own weight.
 const ACTION_KINDS: usize = 8;
 /// One in this many messages is slow.
 const SLOW_ONE_IN: u64 = 4;
@@ -309,7 +312,8 @@ impl ActionPicker {
             .count()
     }
 
-    /// Returns the relative probability of `action`.
+    /// Returns the relative probability of `action`: a fixed base weight times this walk's weight
+    /// for the action's kind.
     fn weight(&self, cluster: &SimCluster, action: &Action) -> u64 {
         let (base_weight, kind) = match action {
             Action::Deliver(message, _) => {
@@ -324,7 +328,7 @@ impl ActionPicker {
             Action::FailForward(_) => (6, 5),
             Action::BackupTimeout(_) => (6, 6),
             Action::Restart(_)
-            | Action::StartTwin(_)
+            | Action::StartWithSameNodeId(_)
             | Action::RestartService
             | Action::IsolatePrimary => (1, 7),
         };

@@ -111,8 +111,8 @@ impl SimCluster {
                 let process = &self.processes[to];
                 let is_awaited =
                     process.is_up && process.call_kind(message.call) != CallKind::Abandoned;
-                let stale = !is_awaited && !self.has_new_information(to, reply);
-                process.is_up && !(stale && self.reductions.drop_stale_replies)
+                let is_stale = !is_awaited && !self.has_new_information(to, reply);
+                process.is_up && !(is_stale && self.reductions.drop_stale_replies)
             }
             _ => true,
         }
@@ -122,11 +122,12 @@ impl SimCluster {
     fn has_new_items(&self, forward: &Forward, to: NodeId) -> bool {
         self.processes.iter().filter(|process| process.is_up && process.node == to).any(|process| {
             let core = process.core();
+            let (received, _) = core.positions();
             let up_to = forward.first.0 + forward.items.len() as u64 - 1;
             forward.view > core.view().number
                 || forward.view == core.view().number
                     && core.role() == ServerRole::Backup
-                    && up_to > core.positions().0.0
+                    && up_to > received.0
         })
     }
 

@@ -1,4 +1,7 @@
 //! The model checks: initial states, fault budgets and states that must be reachable.
+//!
+//! `ModelCheck::new(cluster, n)` explores up to `n` view changes. A *forward* is a batch of
+//! operations that the primary sends to its backup.
 
 use pbservice::Request;
 use protocol::NodeId;
@@ -15,6 +18,14 @@ const ALL_REDUCTIONS: Reductions =
     Reductions { instant_pings: true, drop_stale_replies: true, drop_stale_forwards: true };
 const KEEP_STALE_FORWARDS: Reductions = Reductions { drop_stale_forwards: false, ..ALL_REDUCTIONS };
 
+/// The process index of the initial primary.
+const PRIMARY: usize = 0;
+/// The process index of the initial backup.
+const BACKUP: usize = 1;
+/// The index of the first operation in a client's program.
+const FIRST_OP: usize = 0;
+
+const ANY_DEPTH: usize = usize::MAX;
 const MAX_WALK_STEPS: usize = 1_000;
 /// The depth of the exhaustive search with unlimited view changes.
 const MAX_DEPTH: usize = 7;
@@ -51,11 +62,11 @@ fn is_first_forward_in_flight(cluster: &SimCluster) -> bool {
 /// with both clients' appends.
 fn two_forwards() -> SimCluster {
     let mut cluster = SimCluster::new(2, &[&[Append('a'), Get], &[Append('b')]]).paired();
-    cluster.send_request(0, 0, 0);
+    cluster.send_request(0, FIRST_OP, PRIMARY);
     cluster.canonicalize();
-    cluster.send_request(1, 0, 0);
+    cluster.send_request(1, FIRST_OP, PRIMARY);
     cluster.canonicalize();
-    cluster.fail_forward(0);
+    cluster.fail_forward(PRIMARY);
     cluster
 }
 
@@ -66,7 +77,7 @@ fn reordered_forwards_stay_linearizable() {
     let budget = Budget { attempts: 2, ticks: 1, suspicions: 1, ..NO_FAULTS };
     let goals: &[Goal] = &[("all clients finish", SimCluster::is_done)];
     ModelCheck::new(configure(two_forwards(), KEEP_STALE_FORWARDS, budget.clone()), 1)
-        .explore(usize::MAX, goals);
+        .explore(ANY_DEPTH, goals);
 
     let mut cluster = two_forwards();
     let is_second = |payload: &Payload| match payload {
@@ -79,7 +90,7 @@ fn reordered_forwards_stay_linearizable() {
         .position(|message| is_second(&message.payload))
         .expect("the retry was sent");
     let second = cluster.messages.remove(second);
-    cluster.deliver(&second, 1);
+    cluster.deliver(&second, BACKUP);
     let goals: &[Goal] = &[
         ("all clients finish, and the first forward arrived after the second", |cluster| {
             cluster.is_done() && !is_first_forward_in_flight(cluster)
@@ -88,7 +99,7 @@ fn reordered_forwards_stay_linearizable() {
             cluster.is_done() && is_first_forward_in_flight(cluster)
         }),
     ];
-    ModelCheck::new(configure(cluster, KEEP_STALE_FORWARDS, budget), 1).explore(usize::MAX, goals);
+    ModelCheck::new(configure(cluster, KEEP_STALE_FORWARDS, budget), 1).explore(ANY_DEPTH, goals);
 }
 
 /// A write acknowledged without a backup is never lost, however early the primary is isolated.
@@ -96,7 +107,7 @@ fn reordered_forwards_stay_linearizable() {
 #[ignore = "runs in soak"]
 fn promoted_backup_has_writes_from_before_transfer() {
     let mut cluster = SimCluster::new(1, &[&[Append('a')], &[Append('b'), Get]]).alone();
-    cluster.send_request(0, 0, 0);
+    cluster.send_request(0, FIRST_OP, PRIMARY);
     let mut cluster = cluster.run_until(|cluster| cluster.clients[0].is_done());
     cluster.start(NodeId(2));
     let budget = Budget {
@@ -117,7 +128,7 @@ fn promoted_backup_has_writes_from_before_transfer() {
             stuck && cluster.view().backup.is_some() && cluster.clients[1].completed == 0
         }),
     ];
-    ModelCheck::new(configure(cluster, ALL_REDUCTIONS, budget), 2).explore(usize::MAX, goals);
+    ModelCheck::new(configure(cluster, ALL_REDUCTIONS, budget), 2).explore(ANY_DEPTH, goals);
 }
 
 #[test]
@@ -128,7 +139,7 @@ fn one_client_with_one_server_is_linearizable() {
     let budget = Budget { attempts: 3, ticks: UNLIMITED, duplicates: 2, ..NO_FAULTS };
     let cluster = configure(cluster, Reductions::default(), budget);
     let goals: &[Goal] = &[("the client reads both appends", has_read_ab)];
-    ModelCheck::new(cluster, u64::MAX).explore(usize::MAX, goals);
+    ModelCheck::new(cluster, u64::MAX).explore(ANY_DEPTH, goals);
 }
 
 fn has_read_ab(cluster: &SimCluster) -> bool {
@@ -152,7 +163,7 @@ fn one_client_with_three_servers_is_linearizable() {
     let budget =
         Budget { attempts: 2, ticks: UNLIMITED, failed_forwards: 2, duplicates: 1, ..NO_FAULTS };
     let goals: &[Goal] = &[done];
-    ModelCheck::new(start(long, budget), 0).explore(usize::MAX, goals);
+    ModelCheck::new(start(long, budget), 0).explore(ANY_DEPTH, goals);
 
     let budget = Budget {
         attempts: 2,
@@ -163,19 +174,19 @@ fn one_client_with_three_servers_is_linearizable() {
         ..NO_FAULTS
     };
     let goals: &[Goal] = &[done, failed_over];
-    ModelCheck::new(start(long, budget), 1).explore(usize::MAX, goals);
+    ModelCheck::new(start(long, budget), 1).explore(ANY_DEPTH, goals);
 
     let budget =
         Budget { attempts: 2, ticks: UNLIMITED, suspicions: 1, backup_timeouts: 1, ..NO_FAULTS };
     let goals: &[Goal] = &[
         done,
         failed_over,
-        ("with another backup", |cluster| {
+        ("the client finishes with n3 as backup", |cluster| {
             let backup = cluster.view().backup.as_ref();
             cluster.is_done() && backup.is_some_and(|server| server.member.node == NodeId(3))
         }),
     ];
-    ModelCheck::new(start(short, budget), 1).explore(usize::MAX, goals);
+    ModelCheck::new(start(short, budget), 1).explore(ANY_DEPTH, goals);
 
     let budget = Budget {
         attempts: 2,
@@ -199,7 +210,8 @@ fn two_clients(budget: Budget) -> ModelCheck {
 #[test]
 #[ignore = "runs in soak"]
 fn random_walks_with_two_clients_are_linearizable() {
-    for budget in [UNLIMITED_FAULTS, Budget { restarts: 2, twins: 1, ..UNLIMITED_FAULTS }] {
+    for budget in [UNLIMITED_FAULTS, Budget { restarts: 2, node_id_clashes: 1, ..UNLIMITED_FAULTS }]
+    {
         let done_after_many_views = sim::seeds(50, |seed| {
             let cluster = two_clients(budget.clone()).random_walk(seed, MAX_WALK_STEPS).cluster;
             cluster.is_done() && cluster.view().number.0 > 10

@@ -60,7 +60,7 @@ pub(crate) struct SimCluster {
 }
 
 impl SimCluster {
-    /// Creates a cluster of starting servers, with one client for each program.
+    /// Starts `servers` servers, and one client for each program (a list of operations).
     pub(crate) fn new(servers: u16, programs: &[&[Op]]) -> Self {
         let client = |(index, program): (usize, &&[Op])| Client {
             program: Arc::from(*program),
@@ -190,6 +190,7 @@ impl SimCluster {
                 self.history.on_invoke(client, op);
             }
             let attempts = &mut self.clients[client].attempts;
+            // Do not count unlimited attempts, or no state would ever repeat.
             *attempts = if self.budget.attempts == UNLIMITED { 1 } else { *attempts + 1 };
         }
         let key = Bytes::from_static(KEY);
@@ -230,7 +231,7 @@ impl SimCluster {
         self.advance(process, PING_INTERVAL);
     }
 
-    /// Advances a primary until it retries its forward.
+    /// Advances a primary until it retries its forward (its call to the backup).
     pub(crate) fn end_backoff(&mut self, process: usize) {
         self.advance(process, FORWARD_BACKOFF);
     }
@@ -254,7 +255,7 @@ impl SimCluster {
         self.processes[process].is_up = false;
     }
 
-    /// Delivers `message`. For a forward, `process` selects the recipient.
+    /// Delivers `message`. For a forward, `process` selects the recipient; otherwise it is unused.
     pub(crate) fn deliver(&mut self, message: &Message, process: usize) {
         let Message { from, call, payload, .. } = message;
         let (from, call) = (*from, *call);
@@ -293,7 +294,8 @@ impl SimCluster {
         }
     }
 
-    /// Applies `input` to the node of `process` and dispatches the resulting actions.
+    /// Applies `input` to the node of `process` and dispatches the resulting actions. For a peer's
+    /// request, `caller` is the process and call to reply to.
     fn step(
         &mut self,
         process: usize,
@@ -447,14 +449,16 @@ impl SimCluster {
         let mut cluster =
             self.run_until(|state| state.view().backup.is_some() && state.is_acknowledged());
         cluster.open_sessions(0);
-        cluster.run_until(|_| true)
+        cluster.deliver_all();
+        cluster
     }
 
     /// Runs until the only server is primary, then opens the clients' sessions.
     pub(crate) fn alone(self) -> Self {
         let mut cluster = self.run_until(Self::is_acknowledged);
         cluster.open_sessions(0);
-        cluster.run_until(|_| true)
+        cluster.deliver_all();
+        cluster
     }
 
     /// Returns the view service's current view.

@@ -1,4 +1,6 @@
-//! The backup: sender checks, ordering and duplicate forwards.
+//! The backup: sender checks, ordering and duplicates of forwards (the primary's batches).
+//!
+//! `synced_backup()` is n2 in view 2 and has the items at positions 1 to 4, so the next is 5.
 
 use protocol::NodeId;
 use viewservice::{Incarnation, Member, ViewNum};

@@ -1,4 +1,7 @@
-//! Malformed forwards that carry the primary's identity. Each is rejected as a whole.
+//! Malformed forwards (batches for the backup) that carry the primary's identity. Each is rejected
+//! as a whole.
+//!
+//! `synced_backup()` has the items at positions 1 to 4, so the next is 5.
 
 use protocol::Rng;
 
@@ -6,7 +9,7 @@ use super::*;
 use crate::{
     MAX_KEY, MAX_VALUE,
     config::{MAX_BATCH_BYTES, MAX_BATCH_ITEMS},
-    message::{MAX_CHUNK_BYTES, MAX_CHUNK_ROWS, Response, SessionRow},
+    message::{MAX_CHUNK_BYTES, MAX_CHUNK_ROWS, PAIR_OVERHEAD, Response, SessionRow},
     state::TransferProgress,
 };
 
@@ -30,8 +33,8 @@ fn backup_at(count: usize) -> Harness {
     let begin = Item::Begin { sessions_opened: 0, clock: 0 };
     let keys = Item::Keys { pairs: Vec::new(), up_to: None };
     let sessions = Item::Sessions { rows: Vec::new(), up_to: None };
-    let all = [begin, keys, sessions, Item::OpenSession { evict: None }];
-    for (position, item) in (1..).zip(all).take(count) {
+    let items = [begin, keys, sessions, Item::OpenSession { evict: None }];
+    for (position, item) in (1..).zip(items).take(count) {
         assert_eq!(harness.deliver_items(position, vec![item]), Ok(Position(position)));
     }
     harness
@@ -41,8 +44,8 @@ fn backup_at(count: usize) -> Harness {
 fn out_of_range_positions_are_rejected() {
     let mut backup = synced_backup();
     for first in [0, u64::MAX, u64::MAX - 1] {
-        let two = vec![Item::Probe, Item::Probe];
-        assert_eq!(backup.deliver_items(first, two), Err(ForwardError::Malformed), "{first}");
+        let probes = vec![Item::Probe, Item::Probe];
+        assert_eq!(backup.deliver_items(first, probes), Err(ForwardError::Malformed), "{first}");
     }
     assert_eq!(backup.deliver_items(u64::MAX, vec![]), Err(ForwardError::Malformed));
     assert_eq!(
@@ -156,10 +159,11 @@ fn assert_limit(position: usize, limit: &str, good: Vec<Item>, bad: Vec<Item>) {
 fn batch_and_command_limits_are_exact() {
     let probes = |count| vec![Item::Probe; count];
     // Probes alone must reach the item limit before the byte limit.
-    let full = MAX_BATCH_BYTES / Item::Probe.size();
-    assert!(full > MAX_BATCH_ITEMS, "the byte limit would be reached first");
+    let probes_per_batch = MAX_BATCH_BYTES / Item::Probe.size();
+    assert!(probes_per_batch > MAX_BATCH_ITEMS, "the byte limit would be reached first");
     let half = apply_item(Command::Put(b("k"), bytes_of_len(MAX_BATCH_BYTES / 2)));
     let remaining = MAX_BATCH_BYTES - half.size() - Item::Probe.size();
+    // A put whose key and value have `bytes` bytes together.
     let filler = |bytes: usize| apply_item(Command::Put(b("k"), bytes_of_len(bytes - 1)));
     // The stream position at which the state is complete and session 1 is open.
     let after_transfer = 4;
@@ -215,8 +219,8 @@ fn chunk_limits_are_exact() {
         (
             in_keys,
             "chunk bytes before the last pair",
-            vec![keys(vec![pair(1, MAX_CHUNK_BYTES - 18), pair(2, MAX_VALUE)])],
-            vec![keys(vec![pair(1, MAX_CHUNK_BYTES - 17), pair(2, 1)])],
+            vec![keys(vec![pair(1, MAX_CHUNK_BYTES - PAIR_OVERHEAD - 2), pair(2, MAX_VALUE)])],
+            vec![keys(vec![pair(1, MAX_CHUNK_BYTES - PAIR_OVERHEAD - 1), pair(2, 1)])],
         ),
         (
             in_sessions,
@@ -258,7 +262,9 @@ fn random_forwards_never_crash_backup() {
         let mut backup = Harness::new(member(2));
         backup.deliver_view(view(2, &[member(1), member(2)]));
         for _ in 0..40 {
-            let (next, before) = (backup.core().positions().0.0 + 1, backup.core().state().clone());
+            let (received, _) = backup.core().positions();
+            let next = received.0 + 1;
+            let before = backup.core().state().clone();
             let near = next.saturating_sub(2) + rng.below(5);
             let first = [near, next, 1, rng.next_u64()][rng.below(4) as usize];
             let items = (0..rng.below(5)).map(|_| random_item(&mut rng)).collect();

@@ -38,11 +38,13 @@ fn retained(harness: &Harness, up_to: Lsn) -> Vec<(Lsn, Record)> {
     let durable = |(durable_at, _): &&(Lsn, Lsn)| *durable_at <= up_to;
     let first_needed =
         harness.truncations.iter().filter(durable).map(|(_, first_needed)| *first_needed).max();
-    let all = harness.disk.iter().filter(|(lsn, _)| Some(*lsn) >= first_needed && *lsn <= up_to);
-    all.cloned().collect()
+    let records =
+        harness.disk.iter().filter(|(lsn, _)| Some(*lsn) >= first_needed && *lsn <= up_to);
+    records.cloned().collect()
 }
 
-/// Asserts that every log prefix recovers the state of its time, with and without truncation.
+/// Asserts that every log prefix recovers the state that the replica had when it wrote that prefix,
+/// with and without truncation.
 fn assert_every_prefix_recovers(harness: &Harness, history: &StateHistory) {
     for (index, (up_to, _)) in harness.disk.iter().enumerate() {
         let truncated = retained(harness, *up_to);
@@ -72,8 +74,8 @@ fn random_command(rng: &mut Rng) -> Command {
     }
 }
 
-/// Runs random commands on a lone primary. The returned map holds each command's sequence number by
-/// its last LSN.
+/// Runs random commands on a primary without a backup. The returned map leads from each command's
+/// last LSN to its sequence number.
 fn run_workload(seed: u64, operations: u64) -> (Harness, StateHistory, BTreeMap<Lsn, u64>) {
     let mut rng = Rng::new(seed);
     let mut harness = Harness::durable(member(1), CHECKPOINT_BYTES, Vec::new());
@@ -107,11 +109,13 @@ fn every_primary_log_prefix_recovers_matching_state() {
             let status = restarted.core().state().classify(SessionId(1), SeqNum(seq));
             assert!(matches!(status, crate::sessions::RequestStatus::Duplicate(_)));
         }
-        (checkpoints, records) =
-            (checkpoints + harness.truncations.len(), records + records_in_checkpoints(&harness));
+        checkpoints += harness.truncations.len();
+        records += records_in_checkpoints(&harness);
         let chunks = harness.disk.iter().filter(|(_, record)| is_chunk(record)).count();
+        // The smallest checkpoint has three chunks: `Begin`, keys and sessions.
         chunks > 3 * harness.truncations.len()
     });
+    // The workload must split the keys over several chunks for more than 5 in 6 seeds.
     let small = is_split.iter().filter(|is_split| !**is_split).count();
     assert!(6 * small < is_split.len() || sim::is_replay(), "{small} states fit in one chunk");
     assert!(
@@ -123,12 +127,12 @@ fn every_primary_log_prefix_recovers_matching_state() {
 #[test]
 fn checkpoints_bound_log_size() {
     let (harness, ..) = run_workload(1, 1_500);
-    let all = retained(&harness, harness.disk.last().expect("records").0);
+    let records = retained(&harness, harness.disk.last().expect("records").0);
     let bytes = |record: &Record| match record {
         Record::Items(items) => items.iter().map(Item::size).sum(),
         _ => 0,
     };
-    let retained: usize = all.iter().map(|(_, record)| bytes(record)).sum();
+    let retained: usize = records.iter().map(|(_, record)| bytes(record)).sum();
     let written: usize = harness.disk.iter().map(|(_, record)| bytes(record)).sum();
     let state = harness.core().state().transfer_bytes();
     // The retained log is bounded by the checkpoint threshold plus one checkpoint, and is a small
@@ -164,6 +168,8 @@ fn every_backup_log_prefix_recovers_matching_state() {
     });
 }
 
+/// A restarted server *inherits* by listing in its pings the earlier incarnations (runs) whose
+/// state it recovered.
 #[test]
 fn only_complete_state_is_inherited() {
     let (harness, ..) = run_workload(1, 30);

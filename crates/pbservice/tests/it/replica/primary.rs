@@ -1,4 +1,7 @@
 //! The primary: state transfer, fencing and backup failures.
+//!
+//! A *forward* is a batch sent to the backup. A primary is *fenced*, and stops serving, when the
+//! backup reports a newer view.
 
 use super::*;
 use crate::{
@@ -126,9 +129,10 @@ fn non_fencing_error_is_retried_after_backoff() {
 
 #[test]
 fn out_of_range_ack_is_ignored() {
+    // Only positions 3 (already acknowledged) and 4 (the put) would be valid.
     for up_to in [6, 99, u64::MAX, 0, 2] {
         let mut primary = paired_primary();
-        let positions = primary.core().positions();
+        let (_, acked) = primary.core().positions();
         let write = primary.send(submit(1, put("k", "v")));
         let (call, forward) = primary.take_forward();
         assert_eq!(forward.first, Position(4), "the transfer took three positions");
@@ -139,7 +143,7 @@ fn out_of_range_ack_is_ignored() {
         );
         assert_eq!(primary.take_ignored(), [Ignored::InvalidAck], "{up_to}");
         assert_eq!(primary.reply_to(write), None);
-        assert_eq!(primary.core().positions().1, positions.1);
+        assert_eq!(primary.core().positions().1, acked);
         // The forward is retried, and a valid acknowledgment completes the write.
         primary.advance(FORWARD_BACKOFF);
         primary.ack_all_forwards();
@@ -166,7 +170,7 @@ fn reply_of_wrong_view_or_type_is_ignored() {
         assert_eq!(primary.take_ignored(), [Ignored::StaleReply]);
     }
     assert_eq!(primary.reply_to(write), None);
-    // Such replies are no progress, so the backup times out.
+    // Such replies do not count as progress, so the backup times out.
     primary.advance(BACKUP_TIMEOUT + Duration::from_millis(200));
     assert!(primary.last_ping().is_backup_lost);
 }
@@ -224,9 +228,9 @@ fn view_service_errors_become_outputs() {
     idle.deliver_view_reply(call, viewservice::Reply::Ping(Err(error)));
     let successor = Member { incarnation: Incarnation(9), ..member(3) };
     assert!(idle.driver.outputs.contains(&Output::Superseded(successor)));
-    let other = viewservice::RequestError::TooManyServers;
-    idle.deliver_view_reply(call, viewservice::Reply::Ping(Err(other)));
-    assert!(idle.driver.outputs.contains(&Output::Rejected(other)));
+    let error = viewservice::RequestError::TooManyServers;
+    idle.deliver_view_reply(call, viewservice::Reply::Ping(Err(error)));
+    assert!(idle.driver.outputs.contains(&Output::Rejected(error)));
 }
 
 #[test]

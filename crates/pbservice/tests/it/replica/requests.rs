@@ -1,4 +1,7 @@
 //! Client requests: limits, duplicates, waiting for the backup, and backpressure.
+//!
+//! A *forward* is a batch sent to the backup. A *probe* is an empty item in a forward, which checks
+//! that the backup is still in the view.
 
 use super::*;
 use crate::{
@@ -49,9 +52,10 @@ fn key_and_value_limits_are_exact() {
     // A rejected request does not consume its sequence number.
     assert_eq!(primary.call(submit(6, put("k", "v"))), Ok(ClientReply::Applied(Response::Written)));
     // An append whose result is too large is applied, but leaves the value unchanged.
-    assert_eq!(primary.call(submit(7, Command::Append(b("k"), bytes_of_len(MAX_VALUE)))), {
+    assert_eq!(
+        primary.call(submit(7, Command::Append(b("k"), bytes_of_len(MAX_VALUE)))),
         Ok(ClientReply::Applied(Response::TooLarge))
-    });
+    );
     assert_eq!(primary.call(get("k")), Ok(ClientReply::Value(Some(b("v")))));
 }
 
@@ -108,8 +112,6 @@ fn get_waits_for_forward_sent_after_it() {
     assert_eq!(primary.reply_to(read), None);
     let (_, probe) = primary.take_forward();
     assert_eq!(probe.items, [Item::Probe]);
-    primary.forwards.push((NodeId(2), call, probe));
-    let (_, probe) = primary.take_forward();
     // A second reply to the old call does not acknowledge the probe.
     primary.take_ignored();
     primary.deliver_forward_reply(call, Ok(ForwardReply { view: probe.view, up_to: probe.first }));
@@ -146,29 +148,31 @@ fn pending_reply_count_is_bounded() {
     let write = primary.send(submit(1, put("k", "v")));
     primary.ack_all_forwards();
     assert_eq!(primary.reply_to(write), Some(Ok(ClientReply::Applied(Response::Written))));
+    // Only the key "k" and the value "v" remain.
     assert_eq!(primary.core().memory_bytes(), 2);
 }
 
 /// The last accepted reply may exceed the limit.
 #[test]
 fn pending_reply_bytes_are_bounded() {
-    for missing in [0, 1] {
-        let value = bytes_of_len(MAX_VALUE - missing);
+    // With values one byte short of the maximum, one more reply is accepted.
+    for short_by in [0, 1] {
+        let value = bytes_of_len(MAX_VALUE - short_by);
         let mut primary = lone_primary();
         primary.call(submit(1, Command::Put(b("k"), value.clone()))).expect("put");
         let mut primary = add_backup(primary);
-        let max = MAX_PENDING_BYTES / MAX_VALUE + missing;
+        let max = MAX_PENDING_BYTES / MAX_VALUE + short_by;
         let reads: Vec<u64> = (0..max).map(|_| primary.send(get("k"))).collect();
         assert!(
             reads.iter().all(|id| primary.reply_to(*id).is_none()),
-            "{missing}: all are pending"
+            "{short_by}: all are pending"
         );
-        assert_eq!(primary.call(get("k")), Err(RequestError::Busy), "{missing}");
-        assert_eq!(primary.call(submit(2, put("k", "v"))), Err(RequestError::Busy), "{missing}");
+        assert_eq!(primary.call(get("k")), Err(RequestError::Busy), "{short_by}");
+        assert_eq!(primary.call(submit(2, put("k", "v"))), Err(RequestError::Busy), "{short_by}");
         primary.ack_all_forwards();
         let value = Some(Ok(ClientReply::Value(Some(value))));
         assert!(reads.iter().all(|id| primary.reply_to(*id) == value));
-        assert_eq!(primary.core().memory_bytes(), 1 + MAX_VALUE - missing);
+        assert_eq!(primary.core().memory_bytes(), 1 + MAX_VALUE - short_by);
     }
 }
 

@@ -1,4 +1,5 @@
-//! The replication stream: batching, acknowledgments and timeouts.
+//! The replication stream, the primary's queue for its backup: batching, acknowledgments and
+//! timeouts.
 
 use super::*;
 use crate::config::{
@@ -23,11 +24,11 @@ fn queue(items: impl IntoIterator<Item = Item>) -> Stream {
 /// At `MIN_BANDWIDTH` or faster, the backup is never reported lost, whatever the value size.
 #[test]
 fn transfer_completes_over_slow_link() {
-    let max = 1 << 20;
+    let max_size = 1 << 20;
     for rate in [MIN_BANDWIDTH, 4 * MIN_BANDWIDTH, 1 << 30] {
-        for size in [100, 30_000, 300_000, max] {
+        for size in [100, 30_000, 300_000, max_size] {
             let mut harness = lone_primary();
-            for seq in 1..=(2 * max / size).min(5_000) as u64 {
+            for seq in 1..=(2 * max_size / size).min(5_000) as u64 {
                 let put = Command::Put(b(&format!("{seq:06}")), Bytes::from(vec![0; size]));
                 assert!(harness.call(submit(seq, put)).is_ok());
             }
@@ -118,8 +119,8 @@ fn finish_call_matches_only_call_in_flight() {
     stream.next_batch();
     stream.on_sent(CallId(7));
     stream.push(Time::ZERO, Item::Probe);
-    for other in [0, 6, 8] {
-        assert!(!stream.finish_call(CallId(other)) && stream.has_call_in_flight());
+    for wrong_id in [0, 6, 8] {
+        assert!(!stream.finish_call(CallId(wrong_id)) && stream.has_call_in_flight());
     }
     assert!(stream.finish_call(CallId(7)) && !stream.has_call_in_flight());
     assert!(!stream.finish_call(CallId(7)), "the call has already finished");
@@ -145,19 +146,23 @@ fn queue_bounds_items_and_chunks() {
 fn stream_times_out_without_progress() {
     let at = |millis: u64| Time::ZERO.plus(Duration::from_millis(millis));
     let timeout = u64::try_from(BACKUP_TIMEOUT.as_millis()).expect("fits in u64");
+    let is_transferring = false;
     let mut stream = queue([]);
-    assert!(!stream.has_timed_out(at(10 * timeout), false), "an empty queue never times out");
+    assert!(
+        !stream.has_timed_out(at(10 * timeout), is_transferring),
+        "an empty queue never times out"
+    );
     stream.push(at(5_000), Item::Probe);
     stream.push(at(5_500), Item::Probe);
-    assert!(!stream.has_timed_out(at(5_000 + timeout), false));
-    assert!(stream.has_timed_out(at(5_001 + timeout), false));
+    assert!(!stream.has_timed_out(at(5_000 + timeout), is_transferring));
+    assert!(stream.has_timed_out(at(5_001 + timeout), is_transferring));
     // Progress restarts the timeout.
     stream.on_ack(at(5_900), Position(1));
-    assert!(!stream.has_timed_out(at(5_900 + timeout), false));
-    assert!(stream.has_timed_out(at(5_901 + timeout), false));
+    assert!(!stream.has_timed_out(at(5_900 + timeout), is_transferring));
+    assert!(stream.has_timed_out(at(5_901 + timeout), is_transferring));
     // A duplicate acknowledgment does not.
     stream.on_ack(at(6_500), Position(1));
-    assert!(stream.has_timed_out(at(5_901 + timeout), false));
+    assert!(stream.has_timed_out(at(5_901 + timeout), is_transferring));
     stream.on_ack(at(7_000), Position(2));
-    assert!(!stream.has_timed_out(at(100_000), false));
+    assert!(!stream.has_timed_out(at(100_000), is_transferring));
 }

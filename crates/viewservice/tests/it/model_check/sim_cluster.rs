@@ -1,4 +1,7 @@
 //! The model: a view service, three servers, and a minimal store.
+//!
+//! An *incarnation* is one run of a server. A primary *adopts* a view by pinging with its number,
+//! and *acknowledges* it by reporting that the backup has the full state.
 
 use std::{collections::BTreeSet, hash::Hash};
 
@@ -42,6 +45,7 @@ impl SimServer {
 /// A reply that waits for its records to be durable.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum HeldReply {
+    /// The recipient's node id and restart count, and its new incarnation.
     Join(u16, u8, Incarnation),
     View(View),
 }
@@ -60,7 +64,9 @@ pub struct Options {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SimCluster {
+    /// The view service's current state.
     pub memory: ViewState,
+    /// The view service's durable state.
     pub disk: ViewState,
     /// The records of at most one request that are not yet durable. Handling the next request
     /// before the sync is equivalent to handling it afterward, since no reply has been sent.
@@ -128,12 +134,12 @@ impl SimCluster {
     /// Returns whether `process` could reply to a client now. A synced backup must still be in the
     /// same view.
     fn can_serve(&self, node: u16, process: &SimServer) -> bool {
-        let alone = process.view.backup.is_none() || !process.is_backup_synced;
+        let replies_alone = process.view.backup.is_none() || !process.is_backup_synced;
         let is_backup_in_view = || {
             let backup = self.find_running(process.view.backup.as_ref());
             backup.is_some_and(|(_, backup)| backup.view.number == process.view.number)
         };
-        process.role(node) == Some(Role::Primary) && (alone || is_backup_in_view())
+        process.role(node) == Some(Role::Primary) && (replies_alone || is_backup_in_view())
     }
 
     /// Adds the current ping of `node` to the deliverable pings.
@@ -248,7 +254,7 @@ impl SimCluster {
                     self.server_mut(backup).last_write = last_acked_write;
                 }
             }
-            service => self.apply_at_service(service),
+            step => self.apply_at_service(step),
         }
         if !self.options.has_slow_disk && !self.pending.is_empty() {
             self.apply(Step::Sync);
@@ -339,7 +345,7 @@ impl SimCluster {
                 self.memory = self.disk.clone();
                 self.publish(self.memory.view.clone());
             }
-            server => panic!("{server:?} is not a step of the service"),
+            step => panic!("{step:?} is not a step of the service"),
         }
     }
 
@@ -349,13 +355,15 @@ impl SimCluster {
         let view = &self.memory.view;
         let backup =
             view.backup.as_ref().filter(|_| !is_backup_dead).map(|server| server.member.node);
-        let idle = |server: &&Server| {
+        let is_idle = |server: &&Server| {
             let node = server.member.node;
             view.role(server.member) == Role::Idle && node != sender && Some(node) != backup
         };
-        let all: BTreeSet<&Server> =
-            self.sent_pings.iter().map(|ping| &ping.server).filter(idle).collect();
-        std::iter::once(None).chain(all.into_iter().map(|server| Some(server.clone()))).collect()
+        let servers: BTreeSet<&Server> =
+            self.sent_pings.iter().map(|ping| &ping.server).filter(is_idle).collect();
+        std::iter::once(None)
+            .chain(servers.into_iter().map(|server| Some(server.clone())))
+            .collect()
     }
 
     /// Appends all enabled steps to `steps`.
