@@ -1,4 +1,6 @@
-//! Simulated clients of an unsharded store: real clerks on links that lose and delay messages.
+//! Simulated clients of an unsharded store, on links that lose and delay messages.
+//!
+//! Each client runs the store's real clerk: the I/O-free logic that picks a server and retries.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -52,9 +54,13 @@ pub enum RpcResult<C: Core> {
 type AttemptId = (usize, u64);
 
 enum Event<C: Core> {
+    /// Scripted clients begin the operations that were submitted to them.
     Poll,
+    /// This client begins its next operation.
     Begin(usize),
+    /// A request arrives at a node.
     Deliver(AttemptId, NodeId, C::Request),
+    /// The result of an attempt reaches its client.
     Result(AttemptId, RpcResult<C>),
 }
 
@@ -69,6 +75,7 @@ pub struct PendingRequest<C: Core> {
 
 pub struct Client<C: Core> {
     clerk: Box<dyn Clerk<C>>,
+    /// The number of the latest attempt. Results of earlier attempts are ignored.
     attempt: u64,
     /// During the fault phase, the client abandons an operation that takes longer than this.
     abandon_after: Duration,
@@ -107,6 +114,7 @@ impl<C: Core> Clients<C> {
         }
     }
 
+    /// Adds a client and returns its index.
     pub fn add(&mut self, clerk: Box<dyn Clerk<C>>) -> usize {
         let WorkloadParams { abandon_rate, timeout, .. } = self.workload.params;
         let abandon_after = Duration::from_millis(200 << self.rng.below(4));

@@ -132,6 +132,7 @@ struct TestCluster<E: ConsensusEngine> {
     network: Arc<dyn Network>,
     addrs: BTreeMap<NodeId, Addr>,
     running: BTreeMap<NodeId, ReplicaNode<E>>,
+    /// The number of server starts so far. It gives each start its own seed.
     starts: u64,
     power_cuts: u64,
 }
@@ -153,12 +154,12 @@ fn multi_paxos(me: NodeId, members: &[NodeId]) -> MultiPaxos {
 
 impl<E: ConsensusEngine> TestCluster<E> {
     async fn new(
-        count: u16,
+        replicas: u16,
         new_engine: fn(NodeId, &[NodeId]) -> E,
         new_backend: fn(&[NodeId]) -> StorageBackend,
         network: Arc<dyn Network>,
     ) -> Self {
-        let members: Vec<NodeId> = (1..=count).map(NodeId).collect();
+        let members: Vec<NodeId> = (1..=replicas).map(NodeId).collect();
         let addrs = free_addrs(&*network, &members).await;
         let backend = new_backend(&members);
         let mut cluster = Self {
@@ -205,14 +206,14 @@ impl<E: ConsensusEngine> TestCluster<E> {
 
     /// Stops a server. On a simulated disk, cuts the power first.
     async fn stop(&mut self, id: NodeId) {
-        let Some(group) = self.running.remove(&id) else { return };
+        let Some(server) = self.running.remove(&id) else { return };
         if let StorageBackend::SimDisks(disks) = &self.backend {
             self.power_cuts += 1;
             disks[&id].crash(self.power_cuts);
             // The server reports an error only if it used the disk after the power cut.
-            let _ = group.shutdown().await;
+            let _ = server.shutdown().await;
         } else {
-            group.shutdown().await.expect("a clean shutdown");
+            server.shutdown().await.expect("a clean shutdown");
         }
     }
 
@@ -255,7 +256,8 @@ struct Recorder {
 }
 
 impl Recorder {
-    /// Runs a new client, which performs `count` actions.
+    /// Runs a new client, which performs `count` actions. `action` receives the client's index and
+    /// the number of actions so far.
     async fn run_client(
         &self,
         connections: Connections,
@@ -278,12 +280,12 @@ impl Recorder {
 }
 
 async fn test_combination<E: ConsensusEngine>(
-    count: u16,
+    replicas: u16,
     new_engine: fn(NodeId, &[NodeId]) -> E,
     new_backend: fn(&[NodeId]) -> StorageBackend,
     network: Arc<dyn Network>,
 ) {
-    let mut cluster = TestCluster::new(count, new_engine, new_backend, network).await;
+    let mut cluster = TestCluster::new(replicas, new_engine, new_backend, network).await;
     let recorder = Recorder { history: RefCell::default(), start: Instant::now() };
     let completed = || recorder.history.borrow().completed.len();
     let random = |id, _, rng: &mut Rng| recorder.history.borrow().random_action(id, &MIX, rng);
@@ -293,7 +295,7 @@ async fn test_combination<E: ConsensusEngine>(
                 recorder.run_client(cluster.connections(), OPERATIONS_PER_ROUND, &random)
             }));
         let restart_threshold = completed() + (CLIENTS * OPERATIONS_PER_ROUND / 3) as usize;
-        let victim = NodeId(1 + round as u16 % count);
+        let victim = NodeId(1 + round as u16 % replicas);
         let restart = async {
             if cluster.backend.is_persistent() {
                 wait_until("a third of the operations", async || completed() >= restart_threshold)

@@ -23,7 +23,8 @@ use crate::{
 use invariants::ReplicaChecker;
 use snapshots::{DiskCompletion, SimSnapshots};
 
-/// The request id of `Request::SnapshotSaved` is this base plus the snapshot's index.
+/// The request id of `Request::SnapshotSaved` is this base plus the snapshot's index, so that
+/// `check_action` can recognize the reply. The ids of client requests stay below it.
 const SAVED_REQUEST_ID_BASE: u64 = 1 << 40;
 
 type Node<M> = Replica<Paxos, M>;
@@ -241,6 +242,7 @@ impl ReplicaGroup {
             Action::Reply { request_id, reply }
                 if (SAVED_REQUEST_ID_BASE..2 * SAVED_REQUEST_ID_BASE).contains(request_id) =>
             {
+                // A replica that uses the snapshot passes it on to Paxos, which then replies.
                 self.checker.on_saved(
                     node,
                     matches!(reply, Reply::Consensus(_))
@@ -270,7 +272,7 @@ impl ReplicaGroup {
         self.paxos_checker.check_node(node, core.consensus(), view.durable(node))?;
         let deposed =
             self.checker.check(node, core, &self.snapshots, &self.paxos_checker, probes)?;
-        self.checker.assert_short_log(node, &self.params, &self.snapshots);
+        self.checker.assert_bounded_log(node, &self.params, &self.snapshots);
         Ok(deposed)
     }
 

@@ -38,7 +38,8 @@ impl OperationMix {
 /// The recorded state of a client, which has at most one pending operation.
 #[derive(Debug, Default)]
 pub struct ClientHistory {
-    /// The client's id in the history. It changes after each unknown outcome.
+    /// The client's id in the history. It changes after each unknown outcome, because that
+    /// operation stays pending forever and an id may have only one.
     id: u64,
     pub pending: Option<Operation>,
     pub last_outcome: Option<Outcome>,
@@ -64,8 +65,9 @@ impl History {
         self.clients.len() - 1
     }
 
-    /// Draws the next operation of `client`. Values are unique. Keys with even numbers are only
-    /// appended to, so that each append can be found at the end.
+    /// Draws the next operation of `client`. Each value is a unique token, such as `[7]`.
+    ///
+    /// Keys with even numbers are never overwritten, so their final values contain every append.
     pub fn random_action(&self, client: usize, mix: &OperationMix, rng: &mut Rng) -> Action {
         let key_number = rng.below(mix.keys);
         let (key, mut value) =
@@ -77,7 +79,7 @@ impl History {
             return Action::Append { key, value };
         }
         if rng.chance(mix.padding.0) {
-            // An appended value must end with its bracket.
+            // Pad in front, because the checker splits values after each `]`.
             value = [vec![b'x'; rng.below(mix.padding.1) as usize], value].concat();
         }
         match rng.below(8) {
@@ -156,6 +158,7 @@ pub fn assert_linearizable(operations: &[Operation]) {
         panic!("linearizability: these operations have no valid order:\n{}", lines.join("\n"));
     }
     assert!(report.verdict == Verdict::Ok, "the checker gave up: {report}");
-    // A short history may consist of writes only.
+    // A vacuous history has no result that could reveal a violation. Tolerate that only in a short
+    // one, which may consist of writes only.
     assert!(!report.is_vacuous() || report.counts.ok <= 50, "nothing was checked: {report}");
 }

@@ -18,9 +18,9 @@ pub struct Timers<E> {
 }
 
 impl<E> Timers<E> {
-    /// Creates timers whose tokens differ from those of any other `owner`.
-    pub fn new(owner: u32) -> Self {
-        Self { last_token: u64::from(owner) << 40, pending: BTreeMap::new() }
+    /// Creates an empty set of timers. Sets with different `namespace`s never share a token.
+    pub fn new(namespace: u32) -> Self {
+        Self { last_token: u64::from(namespace) << 40, pending: BTreeMap::new() }
     }
 
     pub fn schedule<C: Core>(&mut self, io: &mut Io<C>, delay: Duration, event: E) {

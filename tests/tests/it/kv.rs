@@ -171,8 +171,8 @@ impl SystemUnderTest for KvStore {
         Some(self.group.recover(node, seed, records, self.params.new_machine()))
     }
 
-    /// A replica learns the size of a snapshot when it is serialized, so the twin's is serialized
-    /// too.
+    /// Serializes the snapshots of a twin, the second copy of a replica that detects
+    /// nondeterminism. Serializing tells a replica the snapshot's size, so both copies must do it.
     fn on_twin_output(&self, output: Output) {
         if let Output::SaveSnapshot { snapshot, .. } = output {
             drop(snapshot.into_bytes());

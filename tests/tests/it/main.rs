@@ -1,7 +1,9 @@
 //! Deterministic simulations of the replicated store (`kv`), the primary/backup store (`pb`) and
 //! the sharded store (`shard`).
 //!
-//! The simulations run the production cores and clerks and check invariants after every event.
+//! The simulations run the production logic of servers (cores) and clients (clerks) without I/O,
+//! and check invariants after every event.
+//!
 //! After the fault phase, the store must reach quiescence and its clients' history must be
 //! linearizable. A failing seed prints the command that replays it.
 //!
@@ -27,6 +29,7 @@ mod workload;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+// Each test must fail when one of the deliberate bugs listed for it is enabled.
 sim::mutants! {
     "random_runs::kv_survives_faults" => [
         promise_not_saved,

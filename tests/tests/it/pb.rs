@@ -1,4 +1,6 @@
 //! The simulated primary/backup store: a view service, servers, their disks and clients.
+//!
+//! The type `View` here is the simulator's read access to all nodes, not a `viewservice::View`.
 
 mod clients;
 mod disks;
@@ -142,6 +144,7 @@ impl SystemUnderTest for PbStore {
         self.hosts.on_start(node, &mut self.probes);
         let is_restart = self.hosts.incarnations[&node] > 1;
         self.disks.apply_durable(node, &records);
+        // A finished checkpoint truncates the log, and so becomes its first record.
         let was_checkpointing = records
             .iter()
             .skip(1)

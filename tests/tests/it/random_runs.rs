@@ -20,7 +20,7 @@ use crate::{
 /// How many runs may be spent on shrinking a failed plan.
 const MAX_SHRINK_RUNS: usize = 300;
 
-// The code probes that a soak round must hit.
+// The rare states that `cargo xtask soak` must reach, as labels of code probes (see `CodeProbes`).
 const COMMON_PROBES: &[&str] = &[
     "log truncated",
     "restart after all nodes were down",
@@ -116,6 +116,7 @@ fn run<S: SimStore>(params: &S::Params, plan: FaultPlan) -> RunSummary {
             println!("{params:?}");
             shrink(plan, &|plan| {
                 let message = attempt(plan).err()?.downcast::<String>().unwrap_or_default();
+                // A failure message starts with the name of the violated invariant.
                 message.split([':', '\n']).next().map(str::to_owned)
             });
         }
@@ -142,7 +143,8 @@ fn run_seeds(count: u64, run: fn(u64) -> RunSummary, required_probes: &[&str]) -
     if sim::is_replay() {
         return runs;
     }
-    let runs_reaching = |label, min| runs.iter().filter(|run| run.0.count(label) >= min).count();
+    let runs_reaching =
+        |label, min| runs.iter().filter(|(probes, _)| probes.count(label) >= min).count();
     assert!(2 * runs_reaching("event", 2000) >= runs.len(), "too few events");
     assert!(2 * runs_reaching("acknowledged", 50) >= runs.len(), "too few acknowledged operations");
     for label in COMMON_PROBES.iter().chain(required_probes) {
@@ -180,7 +182,8 @@ fn kv_survives_faults() {
 #[test]
 fn pb_survives_faults() {
     let runs = run_seeds(200, run_pb, PB_PROBES);
-    let lost = runs.iter().filter(|run| run.0.count("last copy of the data lost") > 0).count();
+    let lost =
+        runs.iter().filter(|(probes, _)| probes.count("last copy of the data lost") > 0).count();
     assert!(sim::is_replay() || lost * 5 < runs.len(), "{lost} runs ended without data");
 }
 
@@ -199,20 +202,21 @@ fn power_cut_plan(seed: u64, nodes: &[NodeId]) -> FaultPlan {
     let mut rng = Rng::new(seed).fork(0x8909);
     let mut plan = FaultPlan::fault_free(seed, Duration::from_secs(3));
     plan.profile.sync_latency.1 = Duration::from_millis(1 << rng.below(6));
-    let mut at = Time::ZERO.plus(Duration::from_millis(50));
-    while at < plan.fault_phase_end {
-        let up = at.plus(rng.between(Duration::from_millis(1), Duration::from_millis(60)));
+    let mut crash_at = Time::ZERO.plus(Duration::from_millis(50));
+    while crash_at < plan.fault_phase_end {
+        let restart_at =
+            crash_at.plus(rng.between(Duration::from_millis(1), Duration::from_millis(60)));
         if rng.chance(200) {
-            plan.faults.push((at, Fault::CrashAll));
-            plan.faults.extend(nodes.iter().map(|node| (up, Fault::Restart(*node))));
+            plan.faults.push((crash_at, Fault::CrashAll));
+            plan.faults.extend(nodes.iter().map(|node| (restart_at, Fault::Restart(*node))));
         } else {
             let node = nodes[rng.below(nodes.len() as u64) as usize];
-            plan.faults.push((at, Fault::Crash(node)));
-            plan.faults.push((up, Fault::Restart(node)));
+            plan.faults.push((crash_at, Fault::Crash(node)));
+            plan.faults.push((restart_at, Fault::Restart(node)));
         }
-        at = at.plus(rng.between(Duration::from_millis(5), Duration::from_millis(120)));
+        crash_at = crash_at.plus(rng.between(Duration::from_millis(5), Duration::from_millis(120)));
     }
-    plan.faults.sort_by_key(|(at, _)| *at);
+    plan.faults.sort_by_key(|(time, _)| *time);
     plan
 }
 

@@ -1,7 +1,5 @@
-//! Scripted scenarios. The invariants are checked after every event, the history at the end.
-//!
 //! The first argument of `scenario` and `scenario_on` is the number of seeds. Loss rates are per
-//! mille.
+//! mille. The argument of `Rng::fork` is an arbitrary label for an independent random sequence.
 
 mod kv;
 mod kv_compaction;
@@ -23,6 +21,9 @@ use crate::{
     sim_cluster::{SimCluster, SimStore, reliable_plan},
 };
 
+/// The loss rate of reliable links.
+const NO_LOSS: u64 = 0;
+
 /// Builds a store from a seed.
 type Setup<S> = Box<dyn Fn(u64) -> S>;
 
@@ -39,7 +40,7 @@ fn scenario_on<S: SimStore>(
     });
 }
 
-fn kv_store(replicas: u16) -> Setup<KvCluster> {
+fn kv_replicas(replicas: u16) -> Setup<KvCluster> {
     Box::new(move |seed| KvCluster::reliable(replicas, seed))
 }
 
@@ -54,17 +55,17 @@ fn pb_pair(servers: u16) -> Setup<PbCluster> {
 }
 
 /// Sets up groups that have not joined yet. `loss` is the message loss rate, per mille.
-fn shard_store(groups: u32, loss: u64) -> Setup<SimCluster<ShardedStore>> {
+fn unjoined_groups(groups: u32, loss: u64) -> Setup<SimCluster<ShardedStore>> {
     Box::new(move |seed| SimCluster::with_groups(groups, 3, seed, loss))
 }
 
 /// Sets up groups that have all joined and installed their shards.
-fn txn_store(groups: u32, loss: u64) -> Setup<SimCluster<ShardedStore>> {
+fn serving_groups(groups: u32, loss: u64) -> Setup<SimCluster<ShardedStore>> {
     Box::new(move |seed| SimCluster::with_joined_groups(groups, seed, loss))
 }
 
 /// Sets up groups that have not joined yet, with reliable links and custom log compaction.
-fn compacting_store(
+fn compacting_groups(
     groups: u32,
     snapshot_bytes: u64,
     trailing_slots: u64,

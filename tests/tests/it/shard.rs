@@ -63,7 +63,7 @@ pub struct ShardedStore {
     clients: Vec<clients::Client>,
     /// The clients that register a new id before the old one expires.
     renewing_clients: Vec<usize>,
-    /// The client that runs each stream of sequential operations.
+    /// The client of each stream. A stream runs one operation at a time; a client may have several.
     stream_clients: Vec<usize>,
     workload: Workload,
     txn_workload: txn_workload::TxnWorkload,
@@ -79,7 +79,9 @@ pub struct ShardedStore {
     link_profile: LinkProfile,
     fault_phase_end: Time,
     hosts: Hosts,
+    /// When the shardmaster's clock ticks next.
     next_tick: Time,
+    /// When the next random configuration change is due.
     next_change: Time,
 }
 
@@ -156,7 +158,7 @@ impl ShardedStore {
     /// Rebuilds a node from its snapshot and durable records.
     fn recover_node(&self, node: NodeId, seed: u64, records: Vec<Record<Node>>) -> Node {
         let gid = gid_of(node);
-        let empty = if gid.is_some() {
+        let empty = if gid != Gid::NONE {
             Machine::Group(Box::new(ObservedGroup::new(Group::new(gid))))
         } else {
             let master = ShardMaster::new(self.params.scheme, self.params.shards);
@@ -199,7 +201,7 @@ impl SystemUnderTest for ShardedStore {
             self.probes.hit("snapshot restored with a partially received shard");
         }
         self.groups.get_mut(&gid_of(node)).expect("a known group").on_start(node, &core);
-        if gid.is_some() {
+        if gid != Gid::NONE {
             let client = self.add_client(Some(node));
             let (migrator, recovery_manager) = (Migrator::new(gid), RecoveryManager::new(gid));
             self.tasks.insert(node, BackgroundTasks { migrator, recovery_manager, client });
@@ -216,7 +218,9 @@ impl SystemUnderTest for ShardedStore {
                 .collect();
             let retired: Vec<String> = group
                 .retired()
-                .map(|(shard, at, retired)| format!("{} at {} to {:?}", shard.0, at.0, retired.to))
+                .map(|(shard, config, retired)| {
+                    format!("{} at {} to {:?}", shard.0, config.0, retired.to)
+                })
                 .collect();
             format!("; {}: {owned:?}, retired {retired:?}", group.map().num)
         });

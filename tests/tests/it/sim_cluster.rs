@@ -160,7 +160,7 @@ impl<S: SimStore> SimCluster<S> {
         Duration::from_nanos(latencies.max().unwrap_or_default())
     }
 
-    /// Sends a request without a clerk, and waits for the reply.
+    /// Sends a request directly to `node`, without a client's retry logic, and waits for the reply.
     pub fn call_raw(
         &mut self,
         node: u16,
@@ -209,7 +209,9 @@ impl<S: SimStore> SimCluster<S> {
     }
 }
 
-/// Runs a script with `count` seeds. Unlike `sim::seeds` it is compiled once for all scripts.
+/// Runs `script` once for each of `count` seeds.
+///
+/// This wrapper is not generic, so `sim::seeds` is compiled only once for all scripts.
 pub fn scenario(count: u64, script: fn(u64)) {
     sim::seeds(count, script);
 }
@@ -243,7 +245,7 @@ pub fn count_tokens(value: Option<&Vec<u8>>) -> usize {
     value.map_or(0, |value| value.iter().filter(|byte| **byte == b']').count())
 }
 
-/// Draws a get, append or put on one of `keys` shared keys.
+/// Draws a get, append or put on one of `keys` shared keys. `number` makes the value unique.
 pub fn random_action(rng: &mut Rng, keys: u64, number: u64) -> Action {
     let key = format!("k{}", rng.below(keys));
     match rng.below(3) {

@@ -98,9 +98,9 @@ impl Clients {
     async fn read_all_keys(&self, connections: &Connections, mut rng: Rng) {
         let (id, mut client) = self.add_client(connections, &mut rng);
         for key in 0..MIX.keys {
-            while !self.execute(id, &mut client, Action::Get { key: OperationMix::key(key) }).await
-            {
-            }
+            let get = Action::Get { key: OperationMix::key(key) };
+            // Retry until the get is acknowledged.
+            while !self.execute(id, &mut client, get.clone()).await {}
         }
         let history = self.history.borrow();
         let values = &history.clients[id].last_values;

@@ -1,4 +1,4 @@
-//! The hash of all events of this process's run, by which two runs are compared.
+//! A running hash of all events. Two runs of the same seed must produce the same hash.
 //!
 //! Each line of a trace ends with the hash so far, so `diff` finds where two runs diverge.
 

@@ -82,8 +82,8 @@ fn add_link_and_disk_faults(rng: &mut Rng, faults: &mut Vec<(Duration, Fault)>) 
 
 /// Adds power cuts of one, two or all nodes. Some nodes crash again during recovery.
 fn add_power_cuts(rng: &mut Rng, faults: &mut Vec<(Duration, Fault)>) {
-    let mut at = FAULTS_START + random_millis(rng, 0, 3000);
-    while at < FAULTS_END {
+    let mut crash_at = FAULTS_START + random_millis(rng, 0, 3000);
+    while crash_at < FAULTS_END {
         let victims: Vec<NodeId> = match rng.below(10) {
             0..3 => server::nodes().collect(),
             3..5 => {
@@ -92,17 +92,17 @@ fn add_power_cuts(rng: &mut Rng, faults: &mut Vec<(Duration, Fault)>) {
             }
             _ => vec![random_node(rng)],
         };
-        faults.push((at, Fault::Crash(victims.clone())));
-        let mut up = (at + random_millis(rng, 10, 2500)).min(FAULTS_END);
-        faults.push((up, Fault::Restart(victims.clone())));
+        faults.push((crash_at, Fault::Crash(victims.clone())));
+        let mut restart_at = (crash_at + random_millis(rng, 10, 2500)).min(FAULTS_END);
+        faults.push((restart_at, Fault::Restart(victims.clone())));
         if rng.chance(300) {
-            let second_crash = up + random_millis(rng, 1, 30);
+            let second_crash = restart_at + random_millis(rng, 1, 30);
             if second_crash < FAULTS_END {
                 faults.push((second_crash, Fault::Crash(victims.clone())));
-                up = (second_crash + random_millis(rng, 10, 500)).min(FAULTS_END);
-                faults.push((up, Fault::Restart(victims)));
+                restart_at = (second_crash + random_millis(rng, 10, 500)).min(FAULTS_END);
+                faults.push((restart_at, Fault::Restart(victims)));
             }
         }
-        at = up + random_millis(rng, 200, 3000);
+        crash_at = restart_at + random_millis(rng, 200, 3000);
     }
 }

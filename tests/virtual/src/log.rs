@@ -1,8 +1,8 @@
 //! The real write-ahead log, with its writer thread emulated in virtual time.
 //!
 //! The writer runs inline in `submit`. This wrapper restores the thread's timing: it batches
-//! records while the disk is busy, reports a batch once the disk has completed it, and flushes the
-//! durability mark when idle.
+//! records while the disk is busy, and reports a batch once the disk has completed it. When idle,
+//! it writes the durable mark, which tells recovery how far the log was synced.
 
 use std::{
     io,
@@ -27,7 +27,7 @@ pub(crate) struct VirtualLog {
     has_submitted: bool,
     /// The completion time of the current batch, and a timer for it.
     in_flight: Option<(Duration, Pin<Box<Sleep>>)>,
-    /// Fires when the durability mark is due.
+    /// Fires when the durable mark is due.
     idle_timer: Option<Pin<Box<Sleep>>>,
 }
 

@@ -86,6 +86,7 @@ impl World {
             .epoch(UNIX_EPOCH)
             .rng_seed(seed)
             .tick_duration(TICK)
+            // Longer than the limit in `run_to_completion`, which has the clearer error.
             .simulation_duration(FAULTS_END + RECOVERY_TIMEOUT + RECOVERY_TIMEOUT)
             .min_message_latency(LATENCY.0)
             .max_message_latency(LATENCY.1)

@@ -62,7 +62,8 @@ impl ServerHost {
         let cluster = ClusterId(u128::from(self.cluster));
         let identity = Identity::open(&*disk, cluster, self.me)?;
         let (wal, recovered) = Wal::open(Arc::clone(&disk), &identity, log_config())?;
-        // The new incarnation must be durable before the node sends anything.
+        // Opening has incremented the node's incarnation, which must be durable before the node
+        // sends anything.
         self.disk.wait_until_idle().await;
         let recovered = recovered
             .into_iter()

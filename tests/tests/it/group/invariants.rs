@@ -24,6 +24,7 @@ struct ObservedReplica {
     applied: Index,
     /// The applied index according to the replica's outputs.
     reported: Index,
+    /// The first slot that has not been truncated.
     floor: Slot,
     /// Snapshot writes that the replica has started and not yet acknowledged.
     pending_writes: u32,
@@ -83,7 +84,7 @@ impl ReplicaChecker {
     }
 
     /// Asserts that snapshots are taken in time and truncate the log.
-    pub(crate) fn assert_short_log(
+    pub(crate) fn assert_bounded_log(
         &self,
         node: NodeId,
         params: &GroupParams,

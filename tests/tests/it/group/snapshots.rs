@@ -15,11 +15,13 @@ use crate::{code_probes::CodeProbes, group::GroupParams};
 /// A node retains its newest snapshot and the previous one, which a peer may still be downloading.
 const RETAINED_SNAPSHOTS: usize = 2;
 
-/// A finished disk operation. The data is `None` if the operation failed.
+/// A finished disk operation. `snapshot` or `chunk` is `None` if the operation failed.
+///
+/// A chunk comes with the total size of its snapshot.
 #[derive(Debug)]
 pub(crate) enum DiskCompletion {
     Written { issuer: (NodeId, u64), upto: Index, snapshot: Option<Bytes> },
-    Read { issuer: (NodeId, u64), request_id: u64, data: Option<(u64, Bytes)> },
+    Read { issuer: (NodeId, u64), load_id: u64, chunk: Option<(u64, Bytes)> },
 }
 
 impl DiskCompletion {
@@ -53,6 +55,7 @@ impl SimSnapshots {
         self.all_snapshots.iter().map(|(upto, snapshot)| (*upto, snapshot))
     }
 
+    /// Starts writing a snapshot. Returns how long that takes, and the result.
     pub(crate) fn save<C: Core>(
         &self,
         issuer: (NodeId, u64),
@@ -66,23 +69,24 @@ impl SimSnapshots {
         (delay, DiskCompletion::Written { issuer, upto, snapshot })
     }
 
+    /// Starts reading a chunk. Returns how long that takes, and the result.
     pub(crate) fn load<C: Core>(
         &self,
         issuer: (NodeId, u64),
-        request_id: u64,
+        load_id: u64,
         request: ChunkRequest,
         params: &GroupParams,
         io: &mut Io<C>,
     ) -> (Duration, DiskCompletion) {
         let delay = io.rng.between(Duration::from_micros(50), Duration::from_micros(500));
         let snapshot = self.durable.get(&issuer.0).and_then(|retained| retained.get(&request.upto));
-        let data = snapshot.and_then(|snapshot| {
+        let chunk = snapshot.and_then(|snapshot| {
             let from =
                 usize::try_from(request.offset).ok().filter(|from| *from < snapshot.len())?;
             let end = snapshot.len().min(from + params.chunk_bytes.min(MAX_CHUNK_BYTES));
             Some((snapshot.len() as u64, snapshot.slice(from..end)))
         });
-        (delay, DiskCompletion::Read { issuer, request_id, data })
+        (delay, DiskCompletion::Read { issuer, load_id, chunk })
     }
 
     /// Applies a finished operation and returns the request that reports it to the replica.
@@ -92,9 +96,7 @@ impl SimSnapshots {
         probes: &mut CodeProbes,
     ) -> Request<paxos::Request> {
         match completion {
-            DiskCompletion::Read { request_id, data, .. } => {
-                Request::ChunkLoaded { load_id: request_id, chunk: data }
-            }
+            DiskCompletion::Read { load_id, chunk, .. } => Request::ChunkLoaded { load_id, chunk },
             DiskCompletion::Written { upto, snapshot: None, .. } => {
                 probes.hit("snapshot write failed");
                 Request::SnapshotSaved { upto, is_durable: false }

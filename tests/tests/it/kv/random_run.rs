@@ -16,8 +16,9 @@ pub fn setup(seed: u64) -> (Params, FaultPlan) {
     let params = random_params(&mut rng, has_churn);
     let mut plan = FaultPlan::random(seed, &params.nodes(), FAULT_PHASE);
     if params.max_sessions < 1000 {
-        // If its first attempt finds the session expired, a clerk concludes that nothing was
-        // applied. That assumes that a call is delivered at most once, as it is over a socket.
+        // Sessions will be evicted. If a client's first attempt finds its session evicted, the
+        // client concludes that nothing was applied. That holds only if each attempt is delivered
+        // at most once, as it is over a socket.
         plan.profile.duplication = 0;
     }
     if has_churn {
@@ -43,6 +44,7 @@ fn random_params(rng: &mut Rng, has_churn: bool) -> Params {
     }
     if rng.chance(850) {
         params.group.snapshot_bytes = 200 << rng.below(9);
+        // Zero in half of the runs.
         params.group.trailing_slots = rng.below(51) * rng.below(2);
     }
     if rng.chance(150) {
@@ -76,32 +78,33 @@ fn add_leader_churn(seed: u64, params: &Params, plan: &mut FaultPlan) {
     plan.faults.clear();
     let nodes = params.nodes();
     let interval = Duration::from_millis(20 << rng.below(2));
-    let kinds = [1, 3, 4][rng.below(3) as usize];
-    let mut at = Time::ZERO.plus(Duration::from_millis(100));
-    while at < plan.fault_phase_end {
+    // Use pauses only, pauses and link faults, or crashes as well.
+    let kind_count = [1, 3, 4][rng.below(3) as usize];
+    let mut start = Time::ZERO.plus(Duration::from_millis(100));
+    while start < plan.fault_phase_end {
         let mut random_node = || nodes[rng.below(nodes.len() as u64) as usize];
-        let (node, other) = (random_node(), random_node());
+        let (node, peer) = (random_node(), random_node());
         let duration = rng.between(Duration::from_millis(5), interval);
-        let repair = match rng.below(kinds) {
+        let repair = match rng.below(kind_count) {
             0 => {
-                plan.faults.push((at, Fault::Pause(node, duration)));
+                plan.faults.push((start, Fault::Pause(node, duration)));
                 None
             }
             1 => {
-                plan.faults.push((at, Fault::Cut(node, other)));
+                plan.faults.push((start, Fault::Cut(node, peer)));
                 Some(Fault::Heal)
             }
             2 => {
-                plan.faults.push((at, Fault::Partition(random_partition(&mut rng, &nodes))));
+                plan.faults.push((start, Fault::Partition(random_partition(&mut rng, &nodes))));
                 Some(Fault::Heal)
             }
             _ => {
-                plan.faults.push((at, Fault::Crash(node)));
+                plan.faults.push((start, Fault::Crash(node)));
                 Some(Fault::Restart(node))
             }
         };
-        plan.faults.extend(repair.map(|repair| (at.plus(duration), repair)));
-        at = at.plus(rng.between(Duration::from_millis(5), 2 * interval));
+        plan.faults.extend(repair.map(|repair| (start.plus(duration), repair)));
+        start = start.plus(rng.between(Duration::from_millis(5), 2 * interval));
     }
-    plan.faults.sort_by_key(|(at, _)| *at);
+    plan.faults.sort_by_key(|(start, _)| *start);
 }

@@ -34,6 +34,7 @@ struct ObservedServer {
     member: Option<Member>,
     view: ViewNum,
     role: ServerRole,
+    /// The last position of the server's stream, and the last one that its backup acknowledged.
     positions: (Position, Position),
     /// The latest view in which the server was the backup, and so received a state transfer.
     last_backup_view: ViewNum,
@@ -90,7 +91,7 @@ impl PbChecker {
         }
     }
 
-    /// Checks the single primary and durability invariants for a reply to a client.
+    /// Checks the invariants "single primary" and "durability" for a reply to a client.
     pub(super) fn check_client_reply(
         &mut self,
         node: NodeId,
@@ -307,14 +308,14 @@ impl PbChecker {
             if let Some(Node::Server(server)) = nodes.core(member.node)
                 && server.member() == Some(member)
             {
-                self.check_has_acknowledged(server.state()).map_err(|reason| {
+                self.check_has_acknowledged_writes(server.state()).map_err(|reason| {
                     format!("no lost writes: {member}, of {}, {reason}", view_state.view)
                 })?;
             }
             if self.is_durable
                 && let Some(state) = disks.state(member.node)
             {
-                self.check_has_acknowledged(state).map_err(|reason| {
+                self.check_has_acknowledged_writes(state).map_err(|reason| {
                     format!(
                         "no lost writes: the disk of {member}, of {}, {reason}",
                         view_state.view
@@ -325,7 +326,7 @@ impl PbChecker {
         Ok(())
     }
 
-    fn check_has_acknowledged(&self, state: &State) -> CheckResult {
+    fn check_has_acknowledged_writes(&self, state: &State) -> CheckResult {
         let missing =
             self.acknowledged.iter().find(|(session, seq)| lacks_request(state, **session, **seq));
         match missing {

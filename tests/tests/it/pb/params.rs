@@ -102,41 +102,42 @@ pub fn random_plan(seed: u64, params: &Params) -> FaultPlan {
 fn add_view_change_faults(seed: u64, params: &Params, plan: &mut FaultPlan) {
     let mut rng = Rng::new(seed).fork(0x0017_7165);
     let (servers, nodes) = (params.servers(), params.nodes());
+    // A random bit set of fault kinds, with at least one bit set.
     let enabled_kinds = rng.next_u64() | 1 << rng.below(FAULT_KINDS);
     let duration_range = (Duration::from_millis(20 << rng.below(5)), Duration::from_millis(1200));
     let pause = Duration::from_millis(50 << rng.below(5));
     plan.profile.call_timeout = Duration::from_millis([300, 300, 500, 1000][rng.below(4) as usize]);
-    let mut at = Time::ZERO.plus(Duration::from_millis(100 + rng.below(700)));
-    while at < plan.fault_phase_end {
+    let mut start = Time::ZERO.plus(Duration::from_millis(100 + rng.below(700)));
+    while start < plan.fault_phase_end {
         let mut random_server = || servers[rng.below(servers.len() as u64) as usize];
-        let (server, other) = (random_server(), random_server());
+        let (server, peer) = (random_server(), random_server());
         let kind = rng.below(FAULT_KINDS);
         let duration = rng.between(duration_range.0, duration_range.1);
-        let end = at.plus(duration);
+        let end = start.plus(duration);
         if enabled_kinds & 1 << kind != 0 {
             let is_bidirectional = !rng.chance(300);
-            add_fault(&mut rng, kind, (at, end), (server, other), is_bidirectional, &nodes, plan);
+            add_fault(&mut rng, kind, (start, end), (server, peer), is_bidirectional, &nodes, plan);
             // Sometimes the next fault overlaps this one.
-            at = if rng.chance(300) { at } else { end };
+            start = if rng.chance(300) { start } else { end };
         }
-        at = at.plus(rng.between(Duration::from_millis(10), pause * 2));
+        start = start.plus(rng.between(Duration::from_millis(10), pause * 2));
     }
-    plan.faults.sort_by_key(|(at, _)| *at);
+    plan.faults.sort_by_key(|(start, _)| *start);
 }
 
 /// Adds one fault and its repair.
 fn add_fault(
     rng: &mut Rng,
     kind: u64,
-    (at, end): (Time, Time),
-    (server, other): (NodeId, NodeId),
+    (start, end): (Time, Time),
+    (server, peer): (NodeId, NodeId),
     is_bidirectional: bool,
     nodes: &[NodeId],
     plan: &mut FaultPlan,
 ) {
     let cut = |from, to| {
-        let reverse = is_bidirectional.then_some((at, Fault::Cut(to, from)));
-        [(at, Fault::Cut(from, to)), (end, Fault::Heal)].into_iter().chain(reverse)
+        let reverse = is_bidirectional.then_some((start, Fault::Cut(to, from)));
+        [(start, Fault::Cut(from, to)), (end, Fault::Heal)].into_iter().chain(reverse)
     };
     match kind {
         0 => {
@@ -147,47 +148,49 @@ fn add_fault(
             if rng.chance(500) {
                 // Also delay forwards and their replies, so that they may span a view change.
                 let max_delay = Duration::from_millis(20 << rng.below(5));
-                let slow = |from, to| (at, Fault::Delay(from, to, (max_delay / 4, max_delay)));
-                plan.faults.extend([slow(server, other), slow(other, server)]);
+                let slow = |from, to| (start, Fault::Delay(from, to, (max_delay / 4, max_delay)));
+                plan.faults.extend([slow(server, peer), slow(peer, server)]);
             }
         }
-        1 => plan.faults.extend(cut(server, other)),
-        2 => plan.faults.extend([(at, Fault::Crash(server)), (end, Fault::Restart(server))]),
+        1 => plan.faults.extend(cut(server, peer)),
+        2 => plan.faults.extend([(start, Fault::Crash(server)), (end, Fault::Restart(server))]),
         3 => {
-            plan.faults.push((at, Fault::Crash(SERVICE_NODE)));
+            plan.faults.push((start, Fault::Crash(SERVICE_NODE)));
             plan.faults.push((end, Fault::Restart(SERVICE_NODE)));
         }
-        4 => plan.faults.push((at, Fault::Pause(server, end.since(at)))),
+        4 => plan.faults.push((start, Fault::Pause(server, end.since(start)))),
         5 => {
-            plan.faults.push((at, Fault::Slow(server, SLOWDOWN)));
+            plan.faults.push((start, Fault::Slow(server, SLOWDOWN)));
             plan.faults.push((end, Fault::RestoreSpeed(server)));
         }
-        6 => plan.faults.push((at, Fault::SlowDisk(server, end.since(at)))),
+        6 => plan.faults.push((start, Fault::SlowDisk(server, end.since(start)))),
         7 => {
-            plan.faults.push((at, Fault::Partition(random_partition(rng, nodes))));
+            plan.faults.push((start, Fault::Partition(random_partition(rng, nodes))));
             plan.faults.push((end, Fault::Heal));
         }
         8 => {
-            plan.faults.push((at, Fault::CrashAll));
+            plan.faults.push((start, Fault::CrashAll));
             for node in nodes {
-                let up = at.plus(rng.between(Duration::ZERO, end.since(at)));
-                plan.faults.push((up, Fault::Restart(*node)));
+                let restart_at = start.plus(rng.between(Duration::ZERO, end.since(start)));
+                plan.faults.push((restart_at, Fault::Restart(*node)));
             }
         }
         9 => {
-            // Long enough for `other` to be dropped from the view. The delayed messages may arrive
+            // Long enough for `peer` to be dropped from the view. The delayed messages may arrive
             // after it has become the backup again.
             let end =
-                at.plus(rng.between(Duration::from_millis(1100), Duration::from_millis(2200)));
-            plan.faults.push((at, Fault::Delay(server, other, LONG_DELAY)));
+                start.plus(rng.between(Duration::from_millis(1100), Duration::from_millis(2200)));
+            plan.faults.push((start, Fault::Delay(server, peer, LONG_DELAY)));
             plan.faults.push((end, Fault::Heal));
         }
         _ => {
-            // While `server` is being declared dead, `other` crashes and restarts quickly.
+            // While `server` is being declared dead, `peer` crashes and restarts quickly.
             plan.faults.extend(cut(server, SERVICE_NODE));
-            let down = at.plus(rng.between(Duration::ZERO, Duration::from_millis(400)));
-            let up = down.plus(rng.between(Duration::from_millis(20), Duration::from_millis(300)));
-            plan.faults.extend([(down, Fault::Crash(other)), (up, Fault::Restart(other))]);
+            let crash_at = start.plus(rng.between(Duration::ZERO, Duration::from_millis(400)));
+            let restart_at =
+                crash_at.plus(rng.between(Duration::from_millis(20), Duration::from_millis(300)));
+            plan.faults
+                .extend([(crash_at, Fault::Crash(peer)), (restart_at, Fault::Restart(peer))]);
         }
     }
 }

@@ -10,7 +10,7 @@ use paxosrsm::{
     sessions,
 };
 
-use super::{kv_store, scenario_on};
+use super::{kv_replicas, scenario_on};
 use crate::{
     kv::{replay, script::KvCluster},
     sim_cluster::{append, count_tokens, get, put, scenario},
@@ -18,7 +18,7 @@ use crate::{
 
 #[test]
 fn write_is_visible_through_every_replica() {
-    scenario_on(10, kv_store(3), |cluster, _| {
+    scenario_on(10, kv_replicas(3), |cluster, _| {
         let clients =
             [cluster.add_client(&[1]), cluster.add_client(&[2]), cluster.add_client(&[3])];
         for round in 0..10 {
@@ -121,7 +121,7 @@ fn concurrent_appends_to_one_key_all_apply() {
 #[test]
 fn append_logs_only_its_argument() {
     // One seed only, because each append processes a 1 MiB value.
-    scenario_on(1, kv_store(3), |cluster, _| {
+    scenario_on(1, kv_replicas(3), |cluster, _| {
         let client = cluster.add_client(&[1, 2, 3]);
         cluster.execute(client, put("a", vec![b'x'; (1 << 20) - 2000]));
         let bytes = |cluster: &KvCluster| replay(&cluster.world.system).0.count("command byte");
@@ -138,7 +138,7 @@ fn append_logs_only_its_argument() {
 
 #[test]
 fn acknowledged_write_is_committed_and_applied() {
-    scenario_on(10, kv_store(3), |cluster, _| {
+    scenario_on(10, kv_replicas(3), |cluster, _| {
         let clients =
             [cluster.add_client(&[1]), cluster.add_client(&[2]), cluster.add_client(&[3])];
         for n in 1..=10 {
@@ -160,7 +160,7 @@ fn acknowledged_write_is_committed_and_applied() {
 
 #[test]
 fn concurrent_appends_apply_once_on_every_replica() {
-    scenario_on(10, kv_store(3), |cluster, _| {
+    scenario_on(10, kv_replicas(3), |cluster, _| {
         cluster.wait_for_leader(&[1, 2, 3]);
         let clients: Vec<usize> = (0..50).map(|n| cluster.add_client(&[1 + n % 3])).collect();
         for client in &clients {
@@ -175,6 +175,7 @@ fn concurrent_appends_apply_once_on_every_replica() {
     });
 }
 
+/// Encodes an append to `counter` with a given session id and sequence number.
 fn raw_append(client: u64, seq: u64, token: &str) -> Bytes {
     let command =
         Command::Append(Bytes::from_static(b"counter"), Bytes::copy_from_slice(token.as_bytes()));
@@ -191,8 +192,8 @@ fn duplicates_are_detected_by_sequence_number() {
         cluster.call_raw(leader, Request::command(register));
         // Two requests with equal contents both apply. Retries of the second do not, at any
         // replica.
-        let other = 1 + leader % 3;
-        for (node, seq) in [(leader, 1), (other, 2), (other, 2), (leader, 2)] {
+        let follower = 1 + leader % 3;
+        for (node, seq) in [(leader, 1), (follower, 2), (follower, 2), (leader, 2)] {
             let reply = cluster.call_raw(node, Request::command(raw_append(1, seq, "[x]")));
             assert!(matches!(reply, Reply::Done(_)), "{reply:?}");
         }

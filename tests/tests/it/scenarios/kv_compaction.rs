@@ -6,6 +6,7 @@ use histcheck::Action;
 use protocol::{NodeId, Rng, codec};
 use sim::Fault;
 
+use super::NO_LOSS;
 use crate::{
     kv::{Params, script::KvCluster},
     sim_cluster::{append, count_tokens, lossy_plan, put, scenario},
@@ -13,7 +14,8 @@ use crate::{
 
 const NODES: [u16; 3] = [1, 2, 3];
 
-/// Starts three replicas that take a snapshot every `snapshot_bytes` and keep no trailing slots.
+/// Starts three replicas that take a snapshot every `snapshot_bytes` and truncate all that it
+/// covers. `loss` is the message loss rate, per mille.
 fn compacting_cluster(snapshot_bytes: u64, loss: u64, seed: u64) -> KvCluster {
     let mut params = Params::new(3);
     params.group.snapshot_bytes = snapshot_bytes;
@@ -48,7 +50,7 @@ fn restart_all(cluster: &mut KvCluster, client: usize) {
 #[test]
 fn overwrites_keep_log_size_bounded() {
     scenario(4, |seed| {
-        let mut cluster = compacting_cluster(2000, 0, seed);
+        let mut cluster = compacting_cluster(2000, NO_LOSS, seed);
         let client = cluster.add_client(&NODES);
         let rounds = 100 + seed % 20;
         // This put exempts the key from the exactly-once check, which needs unique tokens.
@@ -75,7 +77,7 @@ fn overwrites_keep_log_size_bounded() {
 #[test]
 fn log_grows_linearly_with_appended_bytes() {
     scenario(4, |seed| {
-        let mut cluster = compacting_cluster(2000, 0, seed);
+        let mut cluster = compacting_cluster(2000, NO_LOSS, seed);
         let client = cluster.add_client(&NODES);
         let rounds = 100 + seed % 20;
         let max_bytes = 3 * rounds * 1000 + 20_000;
@@ -166,7 +168,7 @@ fn assert_snapshots_bound_log(loss: u64) {
 
 #[test]
 fn frequent_snapshots_keep_log_short() {
-    assert_snapshots_bound_log(0);
+    assert_snapshots_bound_log(NO_LOSS);
 }
 
 #[test]
@@ -203,7 +205,7 @@ fn peak_log_bytes_during(
 #[test]
 fn replicas_restart_from_snapshot_with_bounded_log() {
     scenario(10, |seed| {
-        let mut cluster = compacting_cluster(1000, 0, seed);
+        let mut cluster = compacting_cluster(1000, NO_LOSS, seed);
         let client = cluster.add_client(&[1, 2, 3]);
         let mut peak = 0;
         for n in 1..=100 {
@@ -235,7 +237,7 @@ fn large_failing_cas() -> Action {
 fn large_commands_are_truncated_from_log() {
     // Few seeds, because each writes 40 MB to three logs.
     scenario(2, |seed| {
-        let mut cluster = compacting_cluster(500_000, 0, seed);
+        let mut cluster = compacting_cluster(500_000, NO_LOSS, seed);
         let client = cluster.add_client(&[1, 2, 3]);
         cluster.execute(client, put("k", "small"));
         // The log may hold two commands: one being accepted, and one awaiting its snapshot.
@@ -274,7 +276,7 @@ fn large_commands_are_truncated_from_log() {
 fn lagging_replica_catches_up_from_snapshot() {
     const SNAPSHOT_BYTES: u64 = 1000;
     scenario(10, |seed| {
-        let mut cluster = compacting_cluster(SNAPSHOT_BYTES, 0, seed);
+        let mut cluster = compacting_cluster(SNAPSHOT_BYTES, NO_LOSS, seed);
         let first_client = cluster.add_client(&[1, 2, 3]);
         cluster.execute(first_client, put("k", "first"));
         cluster.wait_until_caught_up(Duration::from_secs(1));
@@ -313,7 +315,7 @@ fn lagging_replica_catches_up_from_snapshot() {
 fn sequential_puts_have_bounded_latency() {
     scenario(4, |seed| {
         let bytes = if seed % 2 == 0 { 64 << 20 } else { 2000 };
-        let mut cluster = compacting_cluster(bytes, 0, seed);
+        let mut cluster = compacting_cluster(bytes, NO_LOSS, seed);
         let client = cluster.add_client(&[1, 2, 3]);
         cluster.execute(client, put("k", "first"));
         let start = cluster.world.now();

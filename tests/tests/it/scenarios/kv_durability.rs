@@ -6,7 +6,7 @@ use paxos::{Config, Paxos, Slot};
 use protocol::{Lsn, NodeId, RawNode, Rng, Time};
 use sim::Fault;
 
-use super::{kv_store, scenario_on};
+use super::{kv_replicas, scenario_on};
 use crate::{
     kv::{Params, script::KvCluster},
     sim_cluster::{append, count_tokens, get, put, reliable_plan, scenario},
@@ -14,7 +14,7 @@ use crate::{
 
 #[test]
 fn data_survives_power_loss_of_all_replicas() {
-    scenario_on(10, kv_store(3), |cluster, _| {
+    scenario_on(10, kv_replicas(3), |cluster, _| {
         let client = cluster.add_client(&[1, 2, 3]);
         cluster.execute(client, append("a", "[1]"));
         cluster.execute(client, append("a", "[2]"));
@@ -79,11 +79,11 @@ fn writes_survive_leader_and_follower_restarts() {
             let leader = cluster.wait_for_leader(&[1, 2, 3, 4, 5]);
             cluster.crash(leader);
             cluster.execute(client, append("a", format!("[{round}.3]")));
-            let others = [1 + leader % 5, 1 + (leader + 1) % 5];
-            cluster.crash(others[0]);
+            let follower = 1 + leader % 5;
+            cluster.crash(follower);
             cluster.restart(leader);
             cluster.execute(client, append("a", format!("[{round}.4]")));
-            cluster.restart(others[0]);
+            cluster.restart(follower);
         }
         // As in figure 8 of the Raft paper: each leader crashes soon after proposing, and replicas
         // restart only when a majority is down.
@@ -109,7 +109,7 @@ fn writes_survive_leader_and_follower_restarts() {
 
 #[test]
 fn node_with_lost_disk_refuses_to_start() {
-    scenario_on(10, kv_store(3), |cluster, seed| {
+    scenario_on(10, kv_replicas(3), |cluster, seed| {
         let client = cluster.add_client(&[1, 2, 3]);
         cluster.execute(client, append("work", "[1]"));
         let leader = cluster.wait_for_leader(&[1, 2, 3]);
@@ -120,8 +120,8 @@ fn node_with_lost_disk_refuses_to_start() {
         let is_up = cluster.world.view().core(NodeId(diskless)).is_some();
         assert!(!is_up, "the node started without its disk");
         // A node that has lost its votes must not count toward a majority.
-        let other = 1 + diskless % 3;
-        cluster.crash(other);
+        let peer = 1 + diskless % 3;
+        cluster.crash(peer);
         cluster.submit(client, append("work", "[3]"));
         for _ in 0..5 {
             cluster.restart(diskless);
@@ -129,7 +129,7 @@ fn node_with_lost_disk_refuses_to_start() {
         }
         let is_busy = cluster.is_busy(client);
         assert!(is_busy, "the node voted without its disk");
-        cluster.restart(other);
+        cluster.restart(peer);
         cluster.wait_until_idle(&[client], Duration::from_secs(10));
         assert_eq!(count_tokens(cluster.get(client, "work").as_ref()), 3);
         assert!(cluster.world.stats.refused_starts > 0);
@@ -161,15 +161,16 @@ fn append_racing_with_crash_is_applied_once() {
     });
 }
 
-/// A node may crash after its snapshot is durable but before the checkpoint that records it. The
-/// covered slots must still count as committed. Otherwise the node fetches truncated slots, is
-/// referred to a snapshot that it already has, and never catches up.
+/// A node may crash after its snapshot is durable but before Paxos has logged a checkpoint record
+/// for it. The covered slots must still count as committed. Otherwise the node fetches truncated
+/// slots, is referred to a snapshot that it already has, and never catches up.
 #[test]
 fn slots_covered_by_local_snapshot_are_committed() {
     let config = Config::new(NodeId(1), vec![NodeId(1), NodeId(2), NodeId(3)]);
-    let paxos = Paxos::recover(config, 1, Slot(9), []).expect("a valid configuration");
+    let (seed, snapshot_end) = (1, Slot(9));
+    let paxos = Paxos::recover(config, seed, snapshot_end, []).expect("a valid configuration");
     let mut raw_node = RawNode::new(NodeId(1), paxos, Lsn(0));
     raw_node.wake(Time(1));
-    assert_eq!(raw_node.core().acceptor().committed(), Slot(9));
+    assert_eq!(raw_node.core().acceptor().committed(), snapshot_end);
     assert_eq!(raw_node.drain_records().count(), 1, "the checkpoint");
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use protocol::{NodeId, Rng};
 use sim::{Fault, fault_plan::random_partition};
 
-use super::{kv_store, scenario_on};
+use super::{kv_replicas, scenario_on};
 use crate::{
     kv::{Params, script::KvCluster},
     sim_cluster::{
@@ -15,7 +15,7 @@ use crate::{
 
 #[test]
 fn minority_blocks_until_partition_heals() {
-    scenario_on(10, kv_store(5), |cluster, _| {
+    scenario_on(10, kv_replicas(5), |cluster, _| {
         let client = cluster.add_client(&[1, 2, 3, 4, 5]);
         cluster.execute(client, put("1", "13"));
         cluster.partition(&[&[1, 2], &[3, 4, 5]]);
@@ -44,7 +44,7 @@ fn minority_blocks_until_partition_heals() {
 
 #[test]
 fn majority_progresses_after_busy_replicas_are_partitioned() {
-    scenario_on(10, kv_store(5), |cluster, _| {
+    scenario_on(10, kv_replicas(5), |cluster, _| {
         let (minority_clients, majority_client) =
             (cluster.add_clients(10, &[1, 2]), cluster.add_client(&[3, 4, 5]));
         for round in 0..5 {
@@ -93,7 +93,7 @@ fn history_is_linearizable_under_changing_partitions() {
 
 #[test]
 fn overlapping_majorities_see_latest_write() {
-    scenario_on(10, kv_store(5), |cluster, _| {
+    scenario_on(10, kv_replicas(5), |cluster, _| {
         cluster.partition(&[&[1, 2, 3], &[4, 5]]);
         let writer = cluster.add_client(&[1, 2]);
         cluster.execute(writer, put("a", "one"));
@@ -108,7 +108,7 @@ fn overlapping_majorities_see_latest_write() {
 
 #[test]
 fn minority_never_serves_reads() {
-    scenario_on(10, kv_store(5), |cluster, _| {
+    scenario_on(10, kv_replicas(5), |cluster, _| {
         let client = cluster.add_client(&[1, 2, 3, 4, 5]);
         cluster.execute(client, put("a", "old"));
         let leader = cluster.wait_for_leader(&[1, 2, 3, 4, 5]);
@@ -143,7 +143,7 @@ fn peers_of(node: u16) -> [u16; 2] {
 
 #[test]
 fn isolated_leader_catches_up_after_healing() {
-    scenario_on(10, kv_store(3), |cluster, _| {
+    scenario_on(10, kv_replicas(3), |cluster, _| {
         let old_leader = cluster.wait_for_leader(&[1, 2, 3]);
         let others = peers_of(old_leader);
         let (isolated_client, majority_client) =
@@ -209,6 +209,7 @@ fn new_leader_fills_log_gaps() {
             for client in &clients {
                 cluster.submit(*client, append("log", format!("[{round}.{client}]")));
             }
+            // The seed selects the point of the burst at which the leader crashes.
             cluster.run_for(Duration::from_micros(1500 + 700 * (seed % 7)));
             cluster.crash(leader);
             let others = peers_of(leader);
@@ -224,7 +225,7 @@ fn new_leader_fills_log_gaps() {
 
 #[test]
 fn full_restarts_neither_lose_nor_duplicate_appends() {
-    scenario_on(10, kv_store(3), |cluster, seed| {
+    scenario_on(10, kv_replicas(3), |cluster, seed| {
         let client = cluster.add_client(&[1, 2, 3]);
         for n in 1..=100 {
             cluster.execute(client, append("counter", format!("[{n}]")));
@@ -235,8 +236,8 @@ fn full_restarts_neither_lose_nor_duplicate_appends() {
         assert!(count_tokens(read.as_ref()) == 101, "{read:?}");
         // Cut the power again while 100 appends are in flight.
         let clients = cluster.add_clients(100, &[1, 2, 3]);
-        for other in &clients {
-            cluster.submit(*other, append("pending", format!("[p{other}]")));
+        for writer in &clients {
+            cluster.submit(*writer, append("pending", format!("[p{writer}]")));
         }
         cluster.run_for(Duration::from_micros(1200 + 100 * (seed % 20)));
         cluster.restart_all();
@@ -250,18 +251,19 @@ fn full_restarts_neither_lose_nor_duplicate_appends() {
 /// Partitions two of five replicas for one second. Clients that know all servers fail over quickly.
 #[test]
 fn short_partition_keeps_latency_bounded() {
-    scenario_on(10, kv_store(5), |cluster, seed| {
+    scenario_on(10, kv_replicas(5), |cluster, seed| {
         let mut rng = Rng::new(seed).fork(0x8510);
         let clients = cluster.add_clients(5, &[1, 2, 3, 4, 5]);
         let leader = cluster.wait_for_leader(&[1, 2, 3, 4, 5]);
-        let mut others: Vec<u16> = (1..=5).filter(|node| *node != leader).collect();
-        let mut minority = vec![others.remove(rng.below(4) as usize)];
+        let mut followers: Vec<u16> = (1..=5).filter(|node| *node != leader).collect();
+        let mut minority = vec![followers.remove(rng.below(4) as usize)];
         // With every third seed the leader stays in the majority.
-        let other = if seed % 3 == 0 { others.remove(rng.below(3) as usize) } else { leader };
-        minority.push(other);
+        let second_node =
+            if seed % 3 == 0 { followers.remove(rng.below(3) as usize) } else { leader };
+        minority.push(second_node);
         let majority: Vec<u16> = (1..=5).filter(|node| !minority.contains(node)).collect();
-        for (partition, seconds) in [(false, 5), (true, 1), (false, 5)] {
-            match partition {
+        for (is_partitioned, seconds) in [(false, 5), (true, 1), (false, 5)] {
+            match is_partitioned {
                 true => cluster.partition(&[&minority, &majority]),
                 false => cluster.heal(),
             }

@@ -94,6 +94,7 @@ fn view_service_load_is_independent_of_request_count() {
         let intervals =
             cluster.world.now().since(start).as_secs_f64() / PING_INTERVAL.as_secs_f64();
         let total = (calls(&cluster) - before) as f64;
+        // Allow one ping per server and interval, and a few lookups by the client.
         assert!(total <= 2.0 * intervals + 20.0, "{total} in {intervals}");
         assert_eq!(cluster.get(client, "a"), Some("99".into()));
         cluster.quiesce_and_verify();
@@ -298,7 +299,7 @@ fn command_request(session: u64, seq: u64, command: Command) -> Request {
     Request::Submit(Submit { session, seq, command })
 }
 
-/// Sends a command to `node` without a clerk and returns its response.
+/// Sends a command directly to `node`, without retries, and returns its response.
 fn submit_raw(cluster: &mut PbCluster, node: u16, request: Request) -> Response {
     match cluster.call_raw(node, request) {
         Reply::Client(Ok(ClientReply::Applied(response))) => response,
@@ -330,7 +331,7 @@ fn fail_over(cluster: &mut PbCluster, seed: u64) -> u16 {
 #[test]
 fn sessions_survive_failover_and_state_transfer() {
     scenario_on(10, pb_pair(3), |cluster, seed| {
-        let other = cluster.add_client();
+        let reader = cluster.add_client();
         let session = open_session(cluster);
         let (key, value) = (Bytes::from("raw"), Bytes::from("old"));
         submit_raw(cluster, 1, command_request(session, 1, Command::Put(key.clone(), value)));
@@ -349,7 +350,7 @@ fn sessions_survive_failover_and_state_transfer() {
         cluster.world.system.clients.all[retrying].is_dropping_replies = false;
         cluster.wait_until_idle(&[retrying], Duration::from_secs(5));
         assert!(cluster.primary_and_backup().0 == successor, "{:?}", cluster.primary_and_backup());
-        assert_eq!(cluster.get(other, "log"), Some(b"[one][two]".to_vec()));
+        assert_eq!(cluster.get(reader, "log"), Some(b"[one][two]".to_vec()));
         // Applying the stale delete again would remove the newer value.
         submit_raw(
             cluster,

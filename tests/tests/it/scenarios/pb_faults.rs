@@ -9,7 +9,7 @@ use protocol::{NodeId, Rng, Time};
 use sim::{Fault, fault_plan::SLOWDOWN};
 use viewservice::PING_INTERVAL;
 
-use super::{pb_pair, scenario_on};
+use super::{NO_LOSS, pb_pair, scenario_on};
 use crate::{
     pb::{Params, script::PbCluster},
     sim_cluster::{append, count_tokens, get, put, random_action, reliable_plan, scenario},
@@ -63,7 +63,7 @@ fn put_during_failover_completes_and_persists() {
     });
 }
 
-/// Delays a get by `delay_secs`, while the primary is cut off from the view service and its
+/// Delays a get by `delay_secs`. Meanwhile the primary is cut off from the view service, and its
 /// successor overwrites the value. Returns the reader, the writer, and when the get began.
 fn replace_primary_during_get(
     cluster: &mut PbCluster,
@@ -74,6 +74,7 @@ fn replace_primary_during_get(
     let (reader, writer) = (cluster.add_client(), cluster.add_client());
     cluster.execute(reader, put("a", "1"));
     cluster.execute(reader, get("a"));
+    // Even seeds cut the link in both directions. Odd seeds drop only the pings.
     match seed % 2 {
         0 => cluster.cut_link(1, 0),
         _ => cluster.inject(Fault::Cut(NodeId(1), NodeId(0))),
@@ -93,7 +94,9 @@ fn replace_primary_during_get(
 #[test]
 fn deposed_primary_serves_no_stale_read() {
     scenario_on(10, pb_pair(2), |cluster, seed| {
-        let (reader, _, start) = replace_primary_during_get(cluster, seed, 4, 10);
+        let (delay_secs, timeout_secs) = (4, 10);
+        let (reader, _, start) =
+            replace_primary_during_get(cluster, seed, delay_secs, timeout_secs);
         // Without replies from the view service, the old primary keeps its view.
         let role = cluster.inspect_server(1, |server| server.role());
         if seed.is_multiple_of(2) {
@@ -120,7 +123,9 @@ fn deposed_primary_with_crashed_backup_serves_nothing() {
         });
         cluster.restart(2);
         cluster.wait_until_paired(Duration::from_secs(2));
-        let (reader, writer, start) = replace_primary_during_get(&mut cluster, seed, 5, 6);
+        let (delay_secs, timeout_secs) = (5, 6);
+        let (reader, writer, start) =
+            replace_primary_during_get(&mut cluster, seed, delay_secs, timeout_secs);
         cluster.restart(3);
         cluster.wait_until(Duration::from_secs(2), "another backup", |cluster| {
             cluster.is_paired() && cluster.primary_and_backup() == (2, 3)
@@ -354,8 +359,8 @@ const MAX_LATENCY: Duration = Duration::from_secs(5);
 /// Replaces one of three servers with a new one every second, for 30 seconds.
 fn run_replacements(seed: u64, loss: u64) {
     let mut plan = reliable_plan(seed);
-    // A round trip takes about 0.25 ms, so short timeouts suffice.
     plan.profile.loss = loss;
+    // A round trip takes about 0.25 ms, so short timeouts suffice.
     plan.profile.call_timeout = Duration::from_millis(10);
     let mut params = Params::new(TOTAL_SERVERS);
     params.workload.loss = loss;
@@ -388,7 +393,7 @@ fn run_replacements(seed: u64, loss: u64) {
 
 #[test]
 fn store_survives_continuous_server_replacement() {
-    scenario(10, |seed| run_replacements(seed, 0));
+    scenario(10, |seed| run_replacements(seed, NO_LOSS));
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! Runs the golden scripts in `tests/scripts` on a view service (node 0) and primary/backup
-//! servers.
+//! servers. A forward is a batch of the replication stream from the primary to its backup.
 //!
 //! | command | effect |
 //! |---|---|
@@ -27,6 +27,9 @@ use viewservice::{
 };
 
 use crate::pb::Node;
+
+/// The caller of a dropped message learns at once that its call failed.
+const NOTIFY_CALLER: bool = true;
 
 type ScriptError = Box<dyn Error>;
 
@@ -77,7 +80,7 @@ impl PbRunner {
         loop {
             self.runner.wake_due();
             let cut_links = &self.cut_links;
-            self.runner.drop_messages(true, |from, to, _| cut_links.contains(&(from, to)));
+            self.runner.drop_messages(NOTIFY_CALLER, |from, to, _| cut_links.contains(&(from, to)));
             let is_holding_forwards = self.is_holding_forwards;
             if !self
                 .runner
@@ -137,7 +140,7 @@ impl PbRunner {
             return Err("no forward is in flight".into());
         }
         if command.name == "deliver-drop-reply" {
-            self.runner.drop_messages(true, is_forward_reply);
+            self.runner.drop_messages(NOTIFY_CALLER, is_forward_reply);
         }
         self.run_until_idle();
         command.consume_args().reject_next()
@@ -170,6 +173,7 @@ impl PbRunner {
                     self.run_until_idle();
                 }
             }
+            // All unsynced records survive.
             "crash" => self.runner.crash(NodeId(next_number()?), usize::MAX),
             "cut" | "heal" => {
                 let (a, b) = (NodeId(next_number()?), NodeId(next_number()?));

@@ -1,6 +1,7 @@
 //! The replicated shardmaster under concurrent requests, partitions and crashes.
 //!
-//! Group 0 is the shardmaster. Replica `r` of group `g` is node `10 * g + r`.
+//! Group 0 is the shardmaster. Replica `r` of group `g` is node `10 * g + r`. The first argument of
+//! a scenario is its number of seeds. Loss rates are per mille.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -9,7 +10,7 @@ use protocol::{Gid, NodeId};
 use shardmaster::{Change, Command, ConfigNum, Query, QueryResult};
 use sim::Fault;
 
-use super::{compacting_store, scenario_on, shard_store};
+use super::{NO_LOSS, compacting_groups, scenario_on, unjoined_groups};
 use crate::{
     shard::{
         Params,
@@ -34,7 +35,7 @@ fn query_config(cluster: &mut ShardedCluster, num: u64) -> QueryResult {
 
 #[test]
 fn past_configurations_are_stable_with_any_replica_down() {
-    scenario_on(10, shard_store(0, 0), |cluster, _| {
+    scenario_on(10, unjoined_groups(0, NO_LOSS), |cluster, _| {
         for gid in 1..=5 {
             cluster.join(&[gid]);
         }
@@ -59,7 +60,7 @@ fn past_configurations_are_stable_with_any_replica_down() {
 
 #[test]
 fn deposed_leader_serves_no_stale_configuration() {
-    scenario_on(10, shard_store(0, 0), |cluster, _| {
+    scenario_on(10, unjoined_groups(0, NO_LOSS), |cluster, _| {
         cluster.join(&[1]);
         let admins: Vec<usize> = (0..3).map(|_| cluster.world.system.add_admin()).collect();
         for gid in 2..=6 {
@@ -157,7 +158,7 @@ fn each_change_creates_exactly_one_configuration() {
 
 #[test]
 fn log_stays_short_after_many_commands() {
-    scenario_on(1, compacting_store(0, 4000, 50), |cluster, _| {
+    scenario_on(1, compacting_groups(0, 4000, 50), |cluster, _| {
         let admins: Vec<usize> = (0..20).map(|_| cluster.world.system.add_admin()).collect();
         let mut peak = 0;
         for round in 0..500 {
@@ -198,7 +199,7 @@ fn drained_group_can_be_stopped_immediately() {
 
 #[test]
 fn migration_survives_shardmaster_replica_crash() {
-    scenario_on(10, shard_store(2, 0), |cluster, seed| {
+    scenario_on(10, unjoined_groups(2, NO_LOSS), |cluster, seed| {
         cluster.join(&[1]);
         cluster.wait_until_installed();
         let clients = cluster.populate(5);
@@ -215,7 +216,7 @@ fn migration_survives_shardmaster_replica_crash() {
 #[test]
 fn migration_resumes_when_stopped_group_restarts() {
     scenario(10, |seed| {
-        let mut cluster = ShardedCluster::with_groups(2, 3, seed, 0);
+        let mut cluster = ShardedCluster::with_groups(2, 3, seed, NO_LOSS);
         cluster.join(&[1]);
         cluster.wait_until_installed();
         let clients = cluster.populate(5);

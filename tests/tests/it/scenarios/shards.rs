@@ -1,6 +1,7 @@
 //! The sharded store serves clients while groups join and leave and shards migrate.
 //!
-//! Group 0 is the shardmaster. Replica `r` of group `g` is node `10 * g + r`.
+//! Group 0 is the shardmaster. Replica `r` of group `g` is node `10 * g + r`. The first argument of
+//! a scenario is its number of seeds. Loss rates are per mille.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -9,7 +10,7 @@ use protocol::{Gid, NodeId, Rng, Time};
 use shardmaster::{Change, Command, Report, ShardId, ShardMap};
 use sim::{Fault, FaultPlan};
 
-use super::{scenario_on, shard_store, txn_store};
+use super::{NO_LOSS, scenario_on, serving_groups, unjoined_groups};
 use crate::{
     shard::{
         Params,
@@ -36,12 +37,12 @@ fn assert_served_only_by(cluster: &mut ShardedCluster, clients: &[usize], alive:
 
 #[test]
 fn stopped_group_blocks_only_its_own_keys() {
-    scenario_on(10, shard_store(2, 0), |cluster, seed| {
+    scenario_on(10, unjoined_groups(2, NO_LOSS), |cluster, seed| {
         cluster.join(&[1, 2]);
         let clients = cluster.populate(10);
-        let stopped = 1 + (seed % 2) as u32;
+        let (stopped, running) = if seed % 2 == 0 { (1, 2) } else { (2, 1) };
         cluster.stop_group(stopped);
-        assert_served_only_by(cluster, &clients, &[3 - stopped]);
+        assert_served_only_by(cluster, &clients, &[running]);
         cluster.start_group(stopped);
         cluster.wait_until_idle(&clients, Duration::from_secs(10));
     });
@@ -49,7 +50,7 @@ fn stopped_group_blocks_only_its_own_keys() {
 
 #[test]
 fn migrated_shard_is_served_without_previous_owner() {
-    scenario_on(10, shard_store(2, 0), |cluster, seed| {
+    scenario_on(10, unjoined_groups(2, NO_LOSS), |cluster, seed| {
         cluster.join(&[1]);
         let clients = cluster.populate(10);
         cluster.join(&[2]);
@@ -70,7 +71,7 @@ fn migrated_shard_is_served_without_previous_owner() {
 
 #[test]
 fn migration_succeeds_with_one_replica_down_per_group() {
-    scenario_on(10, shard_store(3, 0), |cluster, seed| {
+    scenario_on(10, unjoined_groups(3, NO_LOSS), |cluster, seed| {
         for gid in 0..=3 {
             cluster.crash(10 * gid + 1 + (seed % 3) as u16);
         }
@@ -89,8 +90,10 @@ fn migration_succeeds_with_one_replica_down_per_group() {
 
 /// Runs rounds of appends and gets, and calls `reconfigure` while the appends are in flight.
 fn run_rounds(
-    (seed, loss): (u64, u64),
-    (clients, rounds): (usize, usize),
+    seed: u64,
+    loss: u64,
+    clients: usize,
+    rounds: usize,
     mut reconfigure: impl FnMut(&mut ShardedCluster, &mut Rng),
 ) {
     let mut cluster = ShardedCluster::with_groups(3, 3, seed, loss);
@@ -120,14 +123,18 @@ fn random_move(cluster: &mut ShardedCluster, rng: &mut Rng) {
 
 #[test]
 fn concurrent_appends_survive_random_moves() {
-    scenario(10, |seed| run_rounds((seed, 100 * (seed % 2)), (11, 3), random_move));
+    scenario(10, |seed| {
+        let (loss, clients, rounds) = (100 * (seed % 2), 11, 3);
+        run_rounds(seed, loss, clients, rounds, random_move);
+    });
 }
 
 #[test]
 fn many_clients_survive_leaves_and_joins() {
     scenario(10, |seed| {
         let mut round = 0;
-        run_rounds((seed, 0), (100, 5), |cluster, _| {
+        let (clients, rounds) = (100, 5);
+        run_rounds(seed, NO_LOSS, clients, rounds, |cluster, _| {
             round += 1;
             let leaving = 1 + round % 3;
             cluster.leave(&[leaving]);
@@ -138,9 +145,10 @@ fn many_clients_survive_leaves_and_joins() {
 
 #[test]
 fn hot_key_survives_hundreds_of_migrations() {
-    scenario_on(1, txn_store(3, 150), |cluster, _| {
+    scenario_on(1, serving_groups(3, 150), |cluster, _| {
         let clients = cluster.add_clients(5);
-        for number in 0..if sim::is_soak() { 1000_u32 } else { 250 } {
+        let moves: u32 = if sim::is_soak() { 1000 } else { 250 };
+        for number in 0..moves {
             for client in &clients {
                 if !cluster.is_busy(*client) {
                     let token = format!("[{number}.{client}]");
@@ -152,6 +160,7 @@ fn hot_key_survives_hundreds_of_migrations() {
                     cluster.submit(*client, action);
                 }
             }
+            // Key "7" is in shard 5.
             cluster.move_shard(5, 1 + number % 3);
             if number % 10 == 9 {
                 cluster.wait_until_installed();
@@ -200,7 +209,7 @@ fn latency_is_bounded_under_constant_migration() {
 #[test]
 fn latency_is_bounded_under_rolling_crashes() {
     scenario(2, |seed| {
-        let mut params = five_client_params(0);
+        let mut params = five_client_params(NO_LOSS);
         params.change_interval = Some(Duration::from_secs(4));
         let (mut plan, mut rng) =
             (FaultPlan::fault_free(seed, Duration::from_secs(50)), Rng::new(seed));
@@ -272,7 +281,7 @@ fn force_cyclic_rebalance(cluster: &mut ShardedCluster) {
 /// group waited for its incoming shard before releasing the outgoing one.
 #[test]
 fn cyclic_migration_does_not_deadlock() {
-    scenario_on(10, txn_store(3, 200), |cluster, _| {
+    scenario_on(10, serving_groups(3, 200), |cluster, _| {
         let clients = cluster.populate(10);
         for _ in 0..4 {
             force_cyclic_rebalance(cluster);
@@ -285,20 +294,23 @@ fn cyclic_migration_does_not_deadlock() {
 /// Submits three moves without waiting for the migrations in between.
 #[test]
 fn queued_moves_reach_their_target_groups() {
-    scenario_on(10, shard_store(3, 200), |cluster, _| {
+    scenario_on(10, unjoined_groups(3, 200), |cluster, _| {
         cluster.join(&[1, 2, 3]);
         let clients = cluster.populate(10);
         for round in 0..6_u32 {
-            let to = |gid: u32| 1 + (gid + round) % 3;
-            for gid in 0..3_u32 {
-                cluster.submit_change(Change::Move(ShardId(gid as u16), Gid(to(gid))));
+            let target_gid = |shard: u32| 1 + (shard + round) % 3;
+            for shard in 0..3_u32 {
+                cluster.submit_change(Change::Move(ShardId(shard as u16), Gid(target_gid(shard))));
             }
             cluster.wait_for_admins();
             cluster.wait_until_installed();
             let map = cluster.map();
-            for gid in 0..3_u32 {
-                let owner = map.owner(ShardId(gid as u16)).0;
-                assert!(owner == to(gid), "round {round}: shard {gid} belongs to {owner}");
+            for shard in 0..3_u32 {
+                let owner = map.owner(ShardId(shard as u16)).0;
+                assert!(
+                    owner == target_gid(shard),
+                    "round {round}: shard {shard} belongs to {owner}"
+                );
             }
         }
         cluster.assert_values(&clients, &keys(10), str::to_owned);

@@ -1,13 +1,14 @@
 //! The sharded store with stopped groups and replicas, its disk usage and its throughput.
 //!
-//! Group 0 is the shardmaster. Replica `r` of group `g` is node `10 * g + r`.
+//! Group 0 is the shardmaster. Replica `r` of group `g` is node `10 * g + r`. The first argument of
+//! a scenario is its number of seeds. Loss rates are per mille.
 
 use std::time::Duration;
 
 use histcheck::{Action, Operation, Outcome};
 use protocol::{NodeId, Rng, codec};
 
-use super::{compacting_store, scenario_on, shard_store};
+use super::{NO_LOSS, compacting_groups, scenario_on, unjoined_groups};
 use crate::{
     shard::script::{KEYS, ShardedCluster, keys},
     sim_cluster::{append, get, put, scenario},
@@ -15,7 +16,7 @@ use crate::{
 
 #[test]
 fn replicas_that_missed_configurations_catch_up() {
-    scenario_on(10, shard_store(3, 0), |cluster, _| {
+    scenario_on(10, unjoined_groups(3, NO_LOSS), |cluster, _| {
         cluster.join(&[1]);
         let (clients, keys) = (cluster.add_clients(10), keys(20));
         cluster.execute_per_key(&clients, &keys, |key| put(key, key));
@@ -45,7 +46,7 @@ fn replicas_that_missed_configurations_catch_up() {
 
 #[test]
 fn migration_survives_restart_of_all_groups() {
-    scenario_on(10, compacting_store(3, 3000, 0), |cluster, _| {
+    scenario_on(10, compacting_groups(3, 3000, 0), |cluster, _| {
         cluster.join(&[1]);
         let (clients, keys) = (cluster.add_clients(10), keys(20));
         cluster.execute_per_key(&clients, &keys, |key| put(key, key));
@@ -81,6 +82,7 @@ fn disk_usage(cluster: &ShardedCluster) -> Vec<(NodeId, u64, u64)> {
     let view = cluster.world.view();
     let nodes = (1..=3).flat_map(|gid| (1..=3).map(move |node| NodeId(10 * gid + node)));
     let bytes = |record: &paxos::Record| {
+        // Each record is stored with a version byte.
         1 + codec::encode(record, paxos::message::MAX_RECORD).expect("within its limit").len()
     };
     let of_node = |node: NodeId| {
@@ -96,7 +98,7 @@ fn total_bytes(usage: &[(NodeId, u64, u64)]) -> u64 {
 
 #[test]
 fn migrated_shards_are_deleted_from_disk() {
-    scenario_on(10, compacting_store(3, 500, 0), |cluster, _| {
+    scenario_on(10, compacting_groups(3, 500, 0), |cluster, _| {
         cluster.join(&[1]);
         let (clients, keys) = (cluster.add_clients(1), keys(30));
         let value = |key: &str| format!("{key:x<1000}");
@@ -128,6 +130,7 @@ fn migrated_shards_are_deleted_from_disk() {
         cluster.run_for(Duration::from_secs(5));
         let usage = disk_usage(cluster);
         let bytes = total_bytes(&usage);
+        // Allow 30% more than three replicas of 30 values of 1000 bytes.
         assert!(bytes <= 117_000, "{bytes} bytes are kept: {usage:?}");
     });
 }
@@ -135,7 +138,7 @@ fn migrated_shards_are_deleted_from_disk() {
 /// Stops one of three groups, then adds two more. All shards that the stopped group did not own
 /// must be served, whether they move or not.
 fn reconfigure_with_stopped_group(seed: u64) {
-    let mut cluster = ShardedCluster::with_groups(5, 3, seed, 0);
+    let mut cluster = ShardedCluster::with_groups(5, 3, seed, NO_LOSS);
     cluster.join(&[1, 2, 3]);
     cluster.wait_until_installed();
     let clients = cluster.populate(10);
@@ -165,7 +168,7 @@ fn shards_independent_of_stopped_group_are_served() {
 
 #[test]
 fn unmoved_shards_are_served_during_migration() {
-    scenario_on(2, shard_store(3, 0), |cluster, _| {
+    scenario_on(2, unjoined_groups(3, NO_LOSS), |cluster, _| {
         cluster.join(&[1, 2]);
         cluster.wait_until_installed();
         let clients = cluster.populate(10);
@@ -215,7 +218,7 @@ fn unmoved_shards_are_served_during_migration() {
 
 #[test]
 fn running_groups_serve_while_others_are_stopped() {
-    scenario_on(10, shard_store(5, 0), |cluster, seed| {
+    scenario_on(10, unjoined_groups(5, NO_LOSS), |cluster, seed| {
         cluster.join(&[1, 2, 3, 4, 5]);
         cluster.wait_until_installed();
         let clients = cluster.populate(10);
@@ -242,7 +245,7 @@ fn running_groups_serve_while_others_are_stopped() {
 
 /// Returns the number of operations completed in two seconds, with four clients per group.
 fn throughput(seed: u64, groups: u32) -> u64 {
-    let mut cluster = ShardedCluster::with_groups(groups, 3, seed, 0);
+    let mut cluster = ShardedCluster::with_groups(groups, 3, seed, NO_LOSS);
     cluster.join(&(1..=groups).collect::<Vec<_>>());
     cluster.wait_until_installed();
     let before = cluster.map();
@@ -283,16 +286,16 @@ fn throughput(seed: u64, groups: u32) -> u64 {
 #[test]
 fn throughput_scales_with_group_count() {
     scenario(4, |seed| {
-        let one = throughput(seed, 1);
-        let three = throughput(seed, 3);
-        let ratio = 100 * three / one.max(1);
-        assert!(ratio >= 220, "one group did {one}, three did {three}");
+        let one_group = throughput(seed, 1);
+        let three_groups = throughput(seed, 3);
+        let percent = 100 * three_groups / one_group.max(1);
+        assert!(percent >= 220, "one group did {one_group}, three did {three_groups}");
     });
 }
 
 #[test]
 fn disk_usage_is_bounded_under_constant_migration() {
-    scenario_on(1, compacting_store(3, 20_000, 0), |cluster, seed| {
+    scenario_on(1, compacting_groups(3, 20_000, 0), |cluster, seed| {
         cluster.join(&[1, 2, 3]);
         let (clients, keys, mut rng) = (cluster.add_clients(10), keys(30), Rng::new(seed));
         let mut early_peak = 0;

@@ -1,6 +1,7 @@
 //! Cross-group transactions: atomicity, isolation, fairness and cost.
 //!
-//! Group 0 is the shardmaster. Replica `r` of group `g` is node `10 * g + r`.
+//! Group 0 is the shardmaster. Replica `r` of group `g` is node `10 * g + r`. The first argument of
+//! a scenario is its number of seeds. Loss rates are per mille.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use shardkv::{MiniTransaction, Op};
 use sim::Fault;
 use txn2pc::Outcome;
 
-use super::{scenario_on, txn_store, txns_faults::poll_until};
+use super::{NO_LOSS, scenario_on, serving_groups, txns_faults::poll_until};
 use crate::{
     shard::{
         script::{KEYS, ShardedCluster, keys},
@@ -26,7 +27,7 @@ pub(crate) fn expected_values(texts: &[&str]) -> Vec<Value> {
 #[test]
 fn all_operations_work_within_and_across_groups() {
     scenario(4, |seed| {
-        let mut cluster = ShardedCluster::with_joined_groups(1 + (seed % 2) as u32, seed, 0);
+        let mut cluster = ShardedCluster::with_joined_groups(1 + (seed % 2) as u32, seed, NO_LOSS);
         let client = cluster.add_txn_clients(1)[0];
         cluster
             .commit(client, &txn_of(&[("0", put_op("a")), ("1", put_op("b")), ("2", put_op("c"))]));
@@ -55,7 +56,7 @@ fn all_operations_work_within_and_across_groups() {
 #[test]
 fn transaction_across_partition_blocks_until_healing() {
     // An external client would reach both groups, so run the coordinators on replica nodes.
-    scenario_on(4, txn_store(2, 0), |cluster, _| {
+    scenario_on(4, serving_groups(2, NO_LOSS), |cluster, _| {
         let [client1, client2] =
             [11, 21].map(|node| cluster.world.system.add_client(Some(NodeId(node))));
         cluster.commit(client1, &txn_of(&[("0", put_op("a")), ("1", put_op("a"))]));
@@ -86,7 +87,7 @@ fn transaction_across_partition_blocks_until_healing() {
 
 #[test]
 fn snapshot_reads_never_see_partial_transactions() {
-    scenario_on(4, txn_store(3, 0), |cluster, _| {
+    scenario_on(4, serving_groups(3, NO_LOSS), |cluster, _| {
         let clients = cluster.add_txn_clients(8);
         let mut reads = 0;
         cluster.commit(clients[0], &txn_of(&KEYS.map(|key| (key, put_op("start")))));
@@ -117,7 +118,7 @@ fn snapshot_reads_never_see_partial_transactions() {
 /// groups in parallel, so the order in which keys are locked varies.
 #[test]
 fn contending_clients_all_commit_eventually() {
-    scenario_on(4, txn_store(3, 0), |cluster, _| {
+    scenario_on(4, serving_groups(3, NO_LOSS), |cluster, _| {
         let clients = cluster.add_txn_clients(10);
         let start = cluster.world.now();
         let mut pending: Vec<(usize, u64)> = Vec::new();
@@ -144,7 +145,7 @@ fn contending_clients_all_commit_eventually() {
 
 #[test]
 fn retried_transaction_is_applied_once() {
-    scenario_on(10, txn_store(2, 200), |cluster, _| {
+    scenario_on(10, serving_groups(2, 200), |cluster, _| {
         let client = cluster.add_txn_clients(1)[0];
         let mut expected = [String::new(), String::new()];
         for round in 0..12 {
@@ -188,10 +189,10 @@ fn applied(cluster: &ShardedCluster) -> Vec<u64> {
 }
 
 /// A single-group transaction takes one log entry, and a cross-group transaction two per group. A
-/// snapshot read takes none, although each leader confirms its leadership twice.
+/// snapshot read (a read-only transaction without locks) takes none.
 #[test]
 fn transactions_use_minimal_log_entries() {
-    scenario_on(2, txn_store(2, 0), |cluster, _| {
+    scenario_on(2, serving_groups(2, NO_LOSS), |cluster, _| {
         let client = cluster.add_txn_clients(1)[0];
         let group1_keys: Vec<&str> =
             KEYS.into_iter().filter(|key| cluster.owner(key) == 1).take(2).collect();
@@ -241,47 +242,53 @@ fn transactions_use_minimal_log_entries() {
     });
 }
 
+/// A transaction or snapshot read that has no outcome yet.
+struct PendingTxn<'a> {
+    client: usize,
+    id: u64,
+    started_at: Time,
+    /// The keys of a snapshot read; empty for a write.
+    read_keys: Vec<&'a str>,
+}
+
 /// Runs five clients on random keys for 50 seconds, and checks atomicity and latency.
 fn run_random_transactions(seed: u64, loss: u64, has_moves: bool) {
     let mut cluster = ShardedCluster::with_joined_groups(3, seed, loss);
     let (clients, mut rng, all_keys) = (cluster.add_txn_clients(5), Rng::new(seed), keys(100));
-    // Each pending entry holds the client, the id, the start time, and the keys of a snapshot read.
-    let (mut pending, mut max_latency) =
-        (Vec::<(usize, u64, Time, Vec<&str>)>::new(), Duration::ZERO);
+    let mut pending: Vec<PendingTxn<'_>> = Vec::new();
+    let mut max_latency = Duration::ZERO;
     let (start, mut txns) = (cluster.world.now(), Vec::new());
     let mut last_move = start;
     while cluster.world.now().since(start) < Duration::from_secs(50) {
         for client in &clients {
-            if pending.iter().any(|(owner, ..)| owner == client) {
+            if pending.iter().any(|txn| txn.client == *client) {
                 continue;
             }
             let keys = [0; 3].map(|_| all_keys[rng.below(100) as usize].as_str());
-            let now = cluster.world.now();
-            if rng.chance(333) {
-                pending.push((
-                    *client,
-                    cluster.submit_snapshot_read(*client, &keys),
-                    now,
-                    keys.to_vec(),
-                ));
+            let started_at = cluster.world.now();
+            let (id, read_keys) = if rng.chance(333) {
+                (cluster.submit_snapshot_read(*client, &keys), keys.to_vec())
             } else {
                 txns.push(cluster.submit_tagged(*client, &keys));
-                pending.push((*client, txns.last().map_or(0, |txn| txn.id), now, Vec::new()));
-            }
+                (txns.last().map_or(0, |txn| txn.id), Vec::new())
+            };
+            pending.push(PendingTxn { client: *client, id, started_at, read_keys });
         }
         cluster.run_for(Duration::from_millis(20));
         let now = cluster.world.now();
-        for (_, id, since, _) in &pending {
-            if now.since(*since) > Duration::from_secs(4) {
+        for PendingTxn { id, started_at, .. } in &pending {
+            if now.since(*started_at) > Duration::from_secs(4) {
                 panic!("transaction {id} timed out\n{}", cluster.world.report());
             }
         }
-        for (_, id, since, keys) in pending.extract_if(.., |(_, id, ..)| cluster.has_outcome(*id)) {
-            max_latency = max_latency.max(now.since(since));
+        for txn in pending.extract_if(.., |txn| cluster.has_outcome(txn.id)) {
+            max_latency = max_latency.max(now.since(txn.started_at));
             // Each check covers thousands of transactions, so check only a sample of the reads.
-            let values = cluster.values_read(id).filter(|_| !keys.is_empty() && rng.chance(100));
+            let values = cluster
+                .values_read(txn.id)
+                .filter(|_| !txn.read_keys.is_empty() && rng.chance(100));
             if let Some(values) = values {
-                cluster.assert_atomic(&keys, &values, &txns);
+                cluster.assert_atomic(&txn.read_keys, &values, &txns);
             }
         }
         if has_moves && now.since(last_move) >= Duration::from_secs(4) {
@@ -290,7 +297,7 @@ fn run_random_transactions(seed: u64, loss: u64, has_moves: bool) {
             cluster.move_shard(rng.below(10) as u16, to);
         }
     }
-    let pending: Vec<u64> = pending.into_iter().map(|(_, id, ..)| id).collect();
+    let pending: Vec<u64> = pending.into_iter().map(|txn| txn.id).collect();
     max_latency = max_latency.max(cluster.wait_for_outcomes(&pending, Duration::from_secs(4)));
     assert!(max_latency < Duration::from_secs(4), "a client waited {max_latency:?}");
     let committed = cluster.verify_tagged(clients[0], &txns);
@@ -312,20 +319,22 @@ fn random_transactions_have_bounded_latency_during_migration() {
 #[test]
 fn prepared_transaction_migrates_with_its_shard() {
     let moved = sim::seeds(10, |seed| {
-        let mut cluster = ShardedCluster::with_joined_groups(3, seed, 0);
+        let mut cluster = ShardedCluster::with_joined_groups(3, seed, NO_LOSS);
         let clients = cluster.add_txn_clients(12);
         let (mut max_latency, mut txns) = (Duration::ZERO, Vec::new());
         for round in 0..4 {
             let mut txn_ids = Vec::new();
             for (index, client) in clients.iter().enumerate().skip(round) {
+                // The client that will crash gets keys of its own.
                 let suffix = if index == round { " alone" } else { "" };
                 let [first, second] =
                     [index, index + 1].map(|index| format!("{}{suffix}", KEYS[index % 10]));
                 txns.push(cluster.submit_tagged(*client, &[&first, &second]));
                 txn_ids.extend(txns.last().map(|txn| txn.id));
             }
-            // A client crashes after its prepares, just before the shards move. No other
-            // transaction needs its keys, so they stay locked until the recovery manager's timeout.
+            // The client crashes after sending its prepares, just before the shards move. No other
+            // transaction needs its keys, so they stay locked until recovery resolves it after a
+            // timeout.
             poll_until(&mut cluster, |cluster| cluster.has_begun(txn_ids[0]));
             cluster.run_for(Duration::from_micros(300 + 50 * (seed * 7 % 20)));
             cluster.world.system.kill_client(clients[round], |_| true);
@@ -349,7 +358,7 @@ fn prepared_transaction_migrates_with_its_shard() {
 /// commit at the first attempt.
 #[test]
 fn conflicting_prepare_waits_instead_of_aborting() {
-    scenario_on(10, txn_store(2, 0), |cluster, seed| {
+    scenario_on(10, serving_groups(2, NO_LOSS), |cluster, seed| {
         let clients = cluster.add_txn_clients(8);
         let key_in =
             |cluster: &ShardedCluster, gid| KEYS.into_iter().find(|key| cluster.owner(key) == gid);

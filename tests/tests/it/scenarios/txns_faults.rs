@@ -1,6 +1,7 @@
 //! Transactions that are interrupted by the crash of their coordinator or of a participant.
 //!
-//! Group 0 is the shardmaster. Replica `r` of group `g` is node `10 * g + r`.
+//! Group 0 is the shardmaster. Replica `r` of group `g` is node `10 * g + r`. The first argument of
+//! a scenario is its number of seeds. Loss rates are per mille.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use shardkv::Op;
 use sim::Fault;
 use txn2pc::{AbortReason, Outcome};
 
-use super::{scenario_on, txn_store, txns::expected_values};
+use super::{NO_LOSS, scenario_on, serving_groups, txns::expected_values};
 use crate::{
     shard::{
         script::ShardedCluster,
@@ -19,14 +20,21 @@ use crate::{
     sim_cluster::{get, put, scenario},
 };
 
+/// Spreads the seeds over the first 2.4 ms of a transaction.
+fn fault_delay(seed: u64) -> Duration {
+    Duration::from_micros(20 * (seed * 37 % 120))
+}
+
 /// Injects a fault `delay` after a transaction begins. Asserts that both groups and the client
 /// agree on the outcome.
+///
+/// `inject_fault` receives the client, which is also the transaction's coordinator.
 fn assert_atomic_after_fault(
     seed: u64,
     delay: Duration,
     inject_fault: impl FnOnce(&mut ShardedCluster, usize),
 ) {
-    let mut cluster = ShardedCluster::with_joined_groups(2, seed, 0);
+    let mut cluster = ShardedCluster::with_joined_groups(2, seed, NO_LOSS);
     let (client, reader) = (cluster.add_txn_clients(1)[0], cluster.add_txn_clients(1)[0]);
     cluster.commit(client, &txn_of(&[("0", put_op("a")), ("1", put_op("a"))]));
     cluster.commit(reader, &txn_of(&[("2", put_op("a"))]));
@@ -54,37 +62,29 @@ fn assert_atomic_after_fault(
 #[test]
 fn commit_is_atomic_when_coordinator_crashes() {
     scenario(24, |seed| {
-        assert_atomic_after_fault(
-            seed,
-            Duration::from_micros(20 * (seed * 37 % 120)),
-            |cluster, client| {
-                // The seed selects which in-flight requests are lost: none, some or all.
-                cluster.world.system.kill_client(client, |index| (seed >> (index % 2)) & 1 == 1);
-                if seed % 3 == 0 {
-                    // All nodes lose power too, and must recover their votes from disk.
-                    cluster.inject(Fault::CrashAll);
-                    cluster.run_for(Duration::from_millis(1));
-                    (0..=2).for_each(|gid| cluster.start_group(gid));
-                }
-            },
-        )
+        assert_atomic_after_fault(seed, fault_delay(seed), |cluster, client| {
+            // The seed selects which in-flight requests are lost: none, some or all.
+            cluster.world.system.kill_client(client, |index| (seed >> (index % 2)) & 1 == 1);
+            if seed % 3 == 0 {
+                // All nodes lose power too, and must recover their votes from disk.
+                cluster.inject(Fault::CrashAll);
+                cluster.run_for(Duration::from_millis(1));
+                (0..=2).for_each(|gid| cluster.start_group(gid));
+            }
+        })
     });
 }
 
 #[test]
 fn commit_is_atomic_when_participant_leader_crashes() {
     scenario(24, |seed| {
-        assert_atomic_after_fault(
-            seed,
-            Duration::from_micros(20 * (seed * 37 % 120)),
-            |cluster, _| {
-                let gid = 1 + (seed % 2) as u32;
-                let leader = cluster.leader(gid).unwrap_or(NodeId(11)).0;
-                cluster.crash(leader);
-                cluster.run_for(Duration::from_millis(1 + seed % 5));
-                cluster.restart(leader);
-            },
-        )
+        assert_atomic_after_fault(seed, fault_delay(seed), |cluster, _| {
+            let gid = 1 + (seed % 2) as u32;
+            let leader = cluster.leader(gid).unwrap_or(NodeId(11)).0;
+            cluster.crash(leader);
+            cluster.run_for(Duration::from_millis(1 + seed % 5));
+            cluster.restart(leader);
+        })
     });
 }
 
@@ -102,7 +102,7 @@ pub fn poll_until(cluster: &mut ShardedCluster, condition: impl Fn(&ShardedClust
 #[test]
 fn reads_resolve_transaction_of_crashed_coordinator() {
     let aborted = sim::seeds(10, |seed| {
-        let mut cluster = ShardedCluster::with_joined_groups(2, seed, 0);
+        let mut cluster = ShardedCluster::with_joined_groups(2, seed, NO_LOSS);
         let (client, readers) = (cluster.add_txn_clients(1)[0], cluster.add_clients(2));
         cluster.commit(client, &txn_of(&[("0", put_op("a")), ("1", put_op("a"))]));
         let txn = cluster.submit_txn(client, txn_of(&[("0", put_op("b")), ("1", put_op("b"))]));
@@ -142,7 +142,7 @@ fn reads_resolve_transaction_of_crashed_coordinator() {
 /// A restarted group restores the locks of prepared transactions before it admits new requests.
 #[test]
 fn prepared_transaction_keeps_locks_across_restart() {
-    scenario_on(10, txn_store(2, 0), |cluster, _| {
+    scenario_on(10, serving_groups(2, NO_LOSS), |cluster, _| {
         let (client, writer) = (cluster.add_txn_clients(1)[0], cluster.add_clients(1)[0]);
         cluster.commit(client, &txn_of(&[("0", put_op("a")), ("1", put_op("a"))]));
         let txn = cluster.submit_txn(client, txn_of(&[("0", put_op("b")), ("1", put_op("b"))]));
@@ -169,7 +169,7 @@ fn prepared_transaction_keeps_locks_across_restart() {
 
 #[test]
 fn failed_condition_aborts_all_participants() {
-    scenario_on(2, txn_store(2, 0), |cluster, _| {
+    scenario_on(2, serving_groups(2, NO_LOSS), |cluster, _| {
         let client = cluster.add_txn_clients(1)[0];
         cluster.commit(client, &txn_of(&[("0", put_op("a")), ("1", put_op("7"))]));
         let add = Op::Add { delta: 1, min: 0, max: 7 };

@@ -38,6 +38,7 @@ impl ShardedStore {
         self.admins.len() - 1
     }
 
+    /// Sends the next queued request of each administrator that has none in flight.
     pub fn run_admins(&mut self, io: &mut Io) {
         if self.admins[0].is_idle()
             && let Some(change) = self.random_change(io.now)
@@ -73,8 +74,9 @@ impl ShardedStore {
 
     /// Draws the next change, if one is due. After the fault phase, all groups join.
     fn random_change(&mut self, now: Time) -> Option<Change> {
-        let (interval, absent, params) =
-            (self.params.change_interval?, self.absent_groups(), &self.params);
+        let params = &self.params;
+        let interval = params.change_interval?;
+        let absent = self.absent_groups();
         if now >= self.fault_phase_end || params.has_fixed_groups && !absent.is_empty() {
             return (!absent.is_empty()).then(|| join_change(params, &absent));
         }
@@ -83,17 +85,14 @@ impl ShardedStore {
         }
         self.next_change = now.plus(self.rng.between(Duration::ZERO, interval * 2));
         let gid = Gid(1 + self.rng.below(params.groups.into()) as u32);
-        Some(
-            if absent.len() < params.groups as usize
-                && (params.has_fixed_groups || self.rng.chance(500))
-            {
-                Change::Move(ShardId(self.rng.below(params.shards.into()) as u16), gid)
-            } else if absent.contains(&gid) {
-                join_change(params, &[gid])
-            } else {
-                Change::Leave([gid].into())
-            },
-        )
+        let has_joined_group = absent.len() < params.groups as usize;
+        Some(if has_joined_group && (params.has_fixed_groups || self.rng.chance(500)) {
+            Change::Move(ShardId(self.rng.below(params.shards.into()) as u16), gid)
+        } else if absent.contains(&gid) {
+            join_change(params, &[gid])
+        } else {
+            Change::Leave([gid].into())
+        })
     }
 }
 

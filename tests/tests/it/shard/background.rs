@@ -1,4 +1,7 @@
 //! Background work: each replica's migrator and recovery manager, and the shardmaster's clock.
+//!
+//! The migrator applies configurations and pulls shards. The recovery manager resolves stuck
+//! transactions. Both act only while their replica leads.
 
 use std::{rc::Rc, time::Duration};
 
@@ -29,6 +32,7 @@ pub struct BackgroundTasks {
 }
 
 impl ShardedStore {
+    /// Starts all background and scripted work that is due, and schedules the next poll.
     pub fn poll(&mut self, io: &mut Io) {
         while let Some(&stream) = self.workload.scripted.keys().next() {
             self.begin_operation(io, stream);
@@ -72,6 +76,7 @@ impl ShardedStore {
         self.schedule(io, POLL_INTERVAL, Self::poll);
     }
 
+    /// Calls `step` on the recovery manager of `node`, and sends the requests that result.
     pub fn run_recovery_manager(
         &mut self,
         io: &mut Io,
@@ -98,6 +103,7 @@ impl ShardedStore {
         self.send_all(io, client, requests, &handler);
     }
 
+    /// Sends the requests of the migrator of `node`, and feeds the replies back to it.
     fn run_migrator(&mut self, io: &mut Io, node: NodeId, requests: Requests) {
         // A restart replaces the client, so its index identifies the incarnation.
         let incarnation = self.tasks[&node].client;

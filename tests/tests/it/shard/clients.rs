@@ -110,6 +110,7 @@ impl ShardedStore {
                 self.clients[client].parked.push(call);
                 self.fetch_map(io, client, pause);
             }
+            // Another call has obtained a new id in the meantime.
             Step::Register(old) if self.clients[client].clerk.client_id() != old => {
                 self.resume(io, vec![call])
             }
@@ -200,6 +201,7 @@ impl ShardedStore {
         requests: Vec<OutgoingRequest>,
         handler: &Handler,
     ) {
+        // Recovery managers run on nodes, and give up sooner than external clients.
         let timeout = Duration::from_secs(if self.clients[client].node.is_some() { 2 } else { 5 });
         for OutgoingRequest { request_id, delay, request } in requests {
             let (deadline, handler) = (io.now.plus(delay + timeout), Rc::clone(handler));
@@ -219,8 +221,8 @@ impl ShardedStore {
         }
     }
 
-    /// Runs `driver` to completion. Calls `poll` after each step and passes its first result to
-    /// `callback`.
+    /// Runs `driver` to completion. `poll` is called after each step, and `callback` receives the
+    /// first value that it returns.
     pub fn drive<D: RequestDriver + 'static, T: 'static>(
         &mut self,
         io: &mut Io,
@@ -251,8 +253,9 @@ impl ShardedStore {
 
     /// Begins a transaction. `prepare_client` must have returned true for `client`.
     ///
-    /// Without `ack_at`, performs a snapshot read of the keys of `txn` and returns no handle. A
-    /// failed snapshot read counts as aborted.
+    /// `ack_at` is the point at which the coordinator reports a commit. With `None`, this performs
+    /// a snapshot read of the keys of `txn` instead, and returns no handle. A failed snapshot read
+    /// counts as aborted.
     pub fn begin_txn(
         &mut self,
         io: &mut Io,

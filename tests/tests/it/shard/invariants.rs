@@ -10,13 +10,14 @@
 //! - **Monotonic versions:** a shard's version clock never decreases.
 //! - **Continuous service:** a group keeps serving the shards that do not move.
 //!
-//! Replicas may lag, so a group's state is that after the longest log prefix applied by any
-//! replica.
+//! Replicas may lag, so the checks use the most advanced replica of each group.
 //!
-//! Three more properties are covered indirectly. Only log entries start or stop service, or else
-//! replicas would diverge. Reads check ownership, or else clients with stale maps would violate
-//! linearizability. Migration requests are idempotent: the network duplicates them, and so does the
-//! model check in `shardkv`.
+//! Three more properties are covered indirectly:
+//!
+//! - Only log entries start or stop the service of a shard. Otherwise replicas would diverge.
+//! - Reads check ownership. Otherwise clients with stale maps would violate linearizability.
+//! - Migration requests are idempotent. The simulated network duplicates them, and so does the
+//!   model check in `shardkv`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,8 +56,6 @@ pub(crate) struct MigrationChecker {
     ever_served: BTreeSet<ShardId>,
     /// The successive owners of each shard.
     owners: BTreeMap<ShardId, Vec<Gid>>,
-    /// How often a group has started serving a shard.
-    pub(crate) handovers: u64,
 }
 
 impl MigrationChecker {
@@ -101,7 +100,7 @@ impl MigrationChecker {
         for (.., retired) in group.retired() {
             if retired.is_dropped {
                 probes.hit("migrated shard dropped");
-            } else if !retired.to.is_some() {
+            } else if retired.to == Gid::NONE {
                 probes.hit("frozen shard had no new owner");
             }
         }
@@ -140,7 +139,6 @@ impl MigrationChecker {
         map: Option<&ShardMap>,
         probes: &mut CodeProbes,
     ) -> CheckResult {
-        self.handovers += 1;
         let assignment = group.map().assignment(shard).unwrap_or_default();
         if assignment.gid != gid {
             return Err(format!(
@@ -154,7 +152,7 @@ impl MigrationChecker {
                 "assigned owner: {gid} follows a map that the shardmaster never made"
             ));
         }
-        if self.ever_served.contains(&shard) && !assignment.previous_owner.is_some() {
+        if self.ever_served.contains(&shard) && assignment.previous_owner == Gid::NONE {
             return Err(format!(
                 "assigned owner: {gid} created {shard} empty, although it was served before"
             ));
@@ -236,8 +234,8 @@ fn check_migrations_done(group: &Group, newest: &ShardMap) -> CheckResult {
     if let Some((shard, owned)) = group.owned().find(|(_, owned)| owned.phase != Phase::Serving) {
         return Err(format!("{gid} has {shard} {:?}", owned.phase));
     }
-    if let Some((shard, at, _)) = group.retired().next() {
-        return Err(format!("{gid} has not dropped {shard}, which it lost in {at}"));
+    if let Some((shard, config, _)) = group.retired().next() {
+        return Err(format!("{gid} has not dropped {shard}, which it lost in {config}"));
     }
     let (serving, assigned) = (group.owned().count(), map.shards_of(gid).count());
     if serving != assigned {

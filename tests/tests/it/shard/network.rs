@@ -22,7 +22,8 @@ use super::{Callback, Io, ShardedStore};
 /// How long a client tries to reach the shardmaster.
 pub const SHARDMASTER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A straggler's latency is `MIN_STRAGGLER_LATENCY * 2^n` for a random `n` below this: up to 2.5 s.
+/// A straggler, a badly delayed request, takes `MIN_STRAGGLER_LATENCY * 2^n` for a random `n` below
+/// this bound. That is up to 2.5 s.
 const STRAGGLER_EXPONENTS: u64 = 14;
 const MIN_STRAGGLER_LATENCY: Duration = Duration::from_micros(300);
 
@@ -153,7 +154,10 @@ impl ShardedStore {
         self.send(io, from, attempt, on_result);
     }
 
-    /// Sends an idempotent request to a group or the shardmaster, and retries until `timeout`.
+    /// Sends an idempotent request to the group `to`, and retries until `timeout`.
+    ///
+    /// `Gid::NONE` is the shardmaster. `from` is the sending node, or `None` for an external
+    /// client.
     pub fn call(
         &mut self,
         io: &mut Io,

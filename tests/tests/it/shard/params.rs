@@ -24,7 +24,7 @@ pub struct Params {
     pub change_interval: Option<Duration>,
     /// Whether all groups join at the start and stay, so that only single shards move.
     pub has_fixed_groups: bool,
-    /// The interval of the shardmaster's clock.
+    /// The interval of the shardmaster's clock, whose ticks make client ids expire.
     pub tick_interval: Duration,
     /// The share of clients that use their id until it expires, per mille.
     pub expiring_client_rate: u64,
@@ -77,6 +77,7 @@ impl Params {
         }
         if rng.chance(600) {
             params.group.snapshot_bytes = 400 << rng.below(9);
+            // Zero in half of these runs.
             params.group.trailing_slots = rng.below(51) * rng.below(2);
         }
         params.group.max_write_time = Duration::from_millis(1 << rng.below(6));

@@ -1,4 +1,6 @@
 //! Helpers for scripted scenarios with transactions.
+//!
+//! A snapshot read is a read-only transaction without locks or votes, so it has no `AckAt`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -171,7 +173,7 @@ impl SimCluster<ShardedStore> {
         self.world.system.scripted_txns.outcomes.get(&id).cloned()
     }
 
-    /// Executes a transaction, and retries it after a conflict or preemption.
+    /// Executes a transaction. Retries it if a conflict or transaction recovery aborted it.
     pub fn execute_txn(&mut self, client: usize, txn: &MiniTransaction) -> Outcome {
         loop {
             let id = self.submit_txn(client, txn.clone());

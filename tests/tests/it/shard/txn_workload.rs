@@ -62,7 +62,9 @@ impl TxnWorkload {
     pub(crate) fn check_counter(&self, value: &[u8]) -> CheckResult {
         let number: u64 = String::from_utf8_lossy(value).parse().unwrap_or_default();
         let (committed, unknown) = (self.committed_increments, self.unknown_increments);
-        if (number + COUNTER_MODULUS - committed % COUNTER_MODULUS) % COUNTER_MODULUS <= unknown {
+        // The counter may exceed the committed increments by at most the unknown ones.
+        let excess = (number + COUNTER_MODULUS - committed % COUNTER_MODULUS) % COUNTER_MODULUS;
+        if excess <= unknown {
             return Ok(());
         }
         Err(format!(
@@ -73,8 +75,8 @@ impl TxnWorkload {
 }
 
 impl ShardedStore {
-    /// Draws a transaction, and whether it needs votes or is a snapshot read. A client's last
-    /// transaction reads all lists.
+    /// Draws a transaction. The flag is true for two-phase commit, and false for a snapshot read,
+    /// which takes no locks. A client's last transaction reads all lists.
     fn random_txn(&mut self, io: &mut Io, is_last: bool) -> (TxnKind, MiniTransaction, bool) {
         let (rng, lists) = (&mut io.rng, self.params.workload.mix.keys.clamp(2, 8));
         let index = self.txn_workload.history.len();
@@ -192,7 +194,9 @@ impl ShardedStore {
             store.record_outcome(io.now.0, kind, outcome);
             store.schedule_txn(io, client, None);
         });
-        let resolver = Resolver::new(handle.id, handle.participants, true);
+        // Fencing makes each participant that has not voted yet vote no.
+        let should_fence = true;
+        let resolver = Resolver::new(handle.id, handle.participants, should_fence);
         self.drive(io, client, resolver, callback, |resolver, _| {
             resolver.status().filter(|_| resolver.is_finished())
         });
@@ -225,6 +229,7 @@ impl ShardedStore {
                     .for_each(|(step, read)| step.value = parse_list(read.value.as_ref()));
             }
             (TxnKind::Transfer | TxnKind::Audit, TxnOutcome::Committed(results)) => {
+                // A transfer has no gets, so its sum is trivially zero.
                 let sum: i64 = reads_of(results).map(|read| parse_number(&read)).sum();
                 assert!(sum == 0, "constant total: an audit found {sum} at {now} ns");
                 workload.committed += 1;

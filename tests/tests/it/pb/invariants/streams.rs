@@ -1,4 +1,7 @@
 //! Checks the replication stream from primary to backup: stream agreement and bounded queues.
+//!
+//! Each view has its own stream of items: client operations and chunks of a state transfer. The
+//! primary sends them in batches, called forwards.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -105,19 +108,19 @@ pub(super) fn check_pair_agrees(
     nodes: &View<'_, Node>,
 ) -> CheckResult {
     let Some(member) = server.member() else { return Ok(()) };
-    let current = server.view();
-    let other = match current.role(member) {
-        Role::Primary => &current.backup,
-        Role::Backup => &current.primary,
+    let view = server.view();
+    let partner = match view.role(member) {
+        Role::Primary => &view.backup,
+        Role::Backup => &view.primary,
         Role::Idle => return Ok(()),
     };
-    let Some(other) = other.as_ref().map(|server| server.member) else { return Ok(()) };
-    let Some(Node::Server(peer)) = nodes.core(other.node) else { return Ok(()) };
-    if peer.member() != Some(other) || peer.view().number != current.number {
+    let Some(partner) = partner.as_ref().map(|server| server.member) else { return Ok(()) };
+    let Some(Node::Server(peer)) = nodes.core(partner.node) else { return Ok(()) };
+    if peer.member() != Some(partner) || peer.view().number != view.number {
         return Ok(());
     }
     let (primary, backup) =
-        if current.role(member) == Role::Primary { (server, &**peer) } else { (&**peer, server) };
+        if view.role(member) == Role::Primary { (server, &**peer) } else { (&**peer, server) };
     if matches!(primary.role(), ServerRole::Fenced) {
         return Ok(());
     }
@@ -125,7 +128,7 @@ pub(super) fn check_pair_agrees(
     if at_backup > at_primary {
         return Err(format!(
             "stream agreement: in view {} the backup has {at_backup:?}, the primary {at_primary:?}",
-            current.number
+            view.number
         ));
     }
     if at_backup < at_primary || at_backup == Position(0) {
@@ -134,7 +137,7 @@ pub(super) fn check_pair_agrees(
     check_states_match(primary.state(), backup.state()).map_err(|reason| {
         format!(
             "stream agreement: at {at_primary:?} of view {}, seen at {node}, {reason}",
-            current.number
+            view.number
         )
     })
 }

@@ -1,4 +1,6 @@
 //! Checks the view service: unique views and incarnations, durability and view succession.
+//!
+//! An incarnation numbers one run of a server process. It supersedes the node's earlier runs.
 
 use protocol::Lsn;
 use sim::{CheckResult, View};
@@ -98,19 +100,22 @@ impl PbChecker {
         let members = |view: &viewservice::View| {
             (view.primary.as_ref().map(member), view.backup.as_ref().map(member))
         };
-        let ((old, old_backup), (new, new_backup)) = (members(&before.view), members(&after.view));
+        let ((old_primary, old_backup), (new_primary, new_backup)) =
+            (members(&before.view), members(&after.view));
         if after.view.number != before.view.number.next() {
             return violation("a view number was skipped");
         }
-        if (old, old_backup) == (new, new_backup) {
+        if (old_primary, old_backup) == (new_primary, new_backup) {
             return violation("the members are unchanged");
         }
-        let (Some(new), Some(old)) = (new, old) else {
-            return if new.is_none() { violation("there is no primary") } else { Ok(()) };
+        let (Some(new_primary), Some(old_primary)) = (new_primary, old_primary) else {
+            return if new_primary.is_none() { violation("there is no primary") } else { Ok(()) };
         };
-        if new == old {
-            let primary =
-                self.servers.get(&old.node).filter(|observed| observed.member == Some(old));
+        if new_primary == old_primary {
+            let primary = self
+                .servers
+                .get(&old_primary.node)
+                .filter(|observed| observed.member == Some(old_primary));
             return match primary {
                 Some(observed) if observed.view < before.view.number => {
                     violation("the primary had not adopted the old view")
@@ -118,7 +123,7 @@ impl PbChecker {
                 _ => Ok(()),
             };
         }
-        if new.supersedes(old) {
+        if new_primary.supersedes(old_primary) {
             probes.hit("primary recovered from disk");
             return if self.is_durable { Ok(()) } else { violation("the primary restarted empty") };
         }
@@ -126,10 +131,10 @@ impl PbChecker {
             return violation("the old view was not acknowledged");
         }
         match old_backup {
-            Some(backup) if new == backup => {
-                let has_restarted = match nodes.core(old.node) {
+            Some(backup) if new_primary == backup => {
+                let has_restarted = match nodes.core(old_primary.node) {
                     Some(Node::Server(server)) => {
-                        server.member().is_some_and(|member| member.supersedes(old))
+                        server.member().is_some_and(|member| member.supersedes(old_primary))
                     }
                     _ => false,
                 };
@@ -138,7 +143,7 @@ impl PbChecker {
                 }
                 Ok(())
             }
-            Some(backup) if new.supersedes(backup) && self.is_durable => {
+            Some(backup) if new_primary.supersedes(backup) && self.is_durable => {
                 probes.hit("backup recovered from disk and took over");
                 Ok(())
             }
