@@ -173,7 +173,7 @@ impl SimCluster<ShardedStore> {
         self.world.system.scripted_txns.outcomes.get(&id).cloned()
     }
 
-    /// Executes a transaction. Retries it if a conflict or transaction recovery aborted it.
+    /// Executes a transaction. Retries it if a conflict or a timeout aborted it.
     pub fn execute_txn(&mut self, client: usize, txn: &MiniTransaction) -> Outcome {
         loop {
             let id = self.submit_txn(client, txn.clone());
