@@ -25,24 +25,26 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn quickstart(synod: &Path) -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
-    let mut nodes = Processes::new(dir.path(), 3, 1)?.with_program(synod);
-    println!("{}", cluster::start(&mut nodes, 1, None).await?);
-    let connections = cluster::connect(&nodes, 1);
+    let groups = 1;
+    let replicas = 3;
+    let cluster_id = 1;
+    let seed = 1;
+    let mut nodes = Processes::new(dir.path(), replicas, cluster_id)?.with_program(synod);
+    println!("{}", cluster::start(&mut nodes, groups, None).await?);
+    let connections = cluster::connect(&nodes, seed);
     let recorder = Recorder::new();
     let [mut first, mut second] =
         [1, 2].map(|seed| RecordingClient::new(&recorder, &connections, seed));
 
     // Two concurrent appends: either may come first.
     let append = |suffix: &str| Action::Append { key: b"list".to_vec(), value: suffix.into() };
-    let (a, b) = tokio::join!(first.execute(append("a")), second.execute(append("b")));
-    println!("both clients append: {:?}, {:?}", a.0, b.0);
+    let ((a, _), (b, _)) = tokio::join!(first.execute(append("a")), second.execute(append("b")));
+    println!("both clients append: {a:?}, {b:?}");
 
     let Connections::Kv(group) = &connections else { return Err("expected one group".into()) };
     nodes.kill(cluster::wait_for_leader(group, None).await?)?;
-    println!(
-        "killed the leader; the first client appends: {:?}",
-        first.execute(append("c")).await.0
-    );
+    let (outcome, _) = first.execute(append("c")).await;
+    println!("killed the leader; the first client appends: {outcome:?}");
     let list =
         second.get_with_retries(b"list", cluster::TIMEOUT).await.flatten().unwrap_or_default();
     println!("the second client reads: {}", list.escape_ascii());

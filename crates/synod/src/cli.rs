@@ -80,7 +80,7 @@ pub(crate) enum CliCommand {
     /// Run a replica of a sharded store's shardmaster.
     #[command(after_help = node::MASTER_HELP)]
     Master(ReplicaFlags),
-    /// Run a replica of one group of a sharded store, or of several.
+    /// Run a node of a sharded store, with a replica of one or more groups.
     #[command(after_help = node::SHARD_HELP)]
     Shard(ShardFlags),
     /// Show or change the groups and the shard assignment of a sharded store.

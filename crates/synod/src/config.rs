@@ -71,10 +71,11 @@ impl std::fmt::Display for Addresses {
 /// the command has that flag and neither the flag nor its variable is set. So clap checks all
 /// three sources alike, and one file can serve a node and its clients.
 pub(crate) fn parse(mut root: Command, mut args: Vec<OsString>) -> Result<ArgMatches, CliError> {
+    // A first pass finds `--config`. It ignores errors, because the file may supply required flags.
     let mut lenient = root.clone().ignore_errors(true);
-    let mut preview =
+    let mut parse_leniently =
         |args: &[OsString]| lenient.try_get_matches_from_mut(args).unwrap_or_default();
-    let matches = preview(&args);
+    let matches = parse_leniently(&args);
     if let Ok(Some(path)) = matches.try_get_one::<PathBuf>("config") {
         let name = path.display();
         let text = std::fs::read_to_string(path).context(format!("cannot read {name}"))?;
@@ -83,22 +84,25 @@ pub(crate) fn parse(mut root: Command, mut args: Vec<OsString>) -> Result<ArgMat
         root.build();
         let (command, matches) = leaf_subcommand(&root, &matches);
         // Insert settings right after the command name, where they cannot become another flag's
-        // value.
-        let end = (1..args.len())
-            .find(|end| std::ptr::eq(leaf_subcommand(&root, &preview(&args[..*end])).0, command))
+        // value. The name ends the shortest prefix of `args` that selects the command.
+        let insert_at = (1..args.len())
+            .find(|end| {
+                std::ptr::eq(leaf_subcommand(&root, &parse_leniently(&args[..*end])).0, command)
+            })
             .unwrap_or(args.len());
         for (key, value) in &file {
             let Some(value) = flag_value(value).filter(|_| is_setting(&root, key)) else {
                 return Err(CliError::usage(format!("{name}: `{key}` is not a valid setting")));
             };
             let Some(flag) = find_setting(command, key) else { continue };
+            // Skip a flag that the command line or the environment has set.
             if matches.value_source(flag.get_id().as_str()) > Some(ValueSource::DefaultValue) {
                 continue;
             }
             match (flag.get_action().takes_values(), &value[..]) {
                 (false, "false") => {}
-                (false, "true") => args.insert(end, format!("--{key}").into()),
-                _ => args.insert(end, format!("--{key}={value}").into()),
+                (false, "true") => args.insert(insert_at, format!("--{key}").into()),
+                _ => args.insert(insert_at, format!("--{key}={value}").into()),
             }
         }
     }
@@ -120,6 +124,7 @@ fn find_setting<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
     command.get_arguments().find(|flag| flag.get_long() == Some(key) && flag.get_env().is_some())
 }
 
+/// Returns whether `command` or any of its subcommands accepts this config key.
 fn is_setting(command: &Command, key: &str) -> bool {
     find_setting(command, key).is_some()
         || command.get_subcommands().any(|subcommand| is_setting(subcommand, key))

@@ -62,7 +62,7 @@ fn run() -> Result<(), CliError> {
 }
 
 fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
-    // One future for each command compiles faster than one that contains them all.
+    // Each command gets its own future: an async `dispatch` would be slower to compile.
     let block_on = |command: Pin<&mut dyn Future<Output = _>>| runtime.block_on(command);
     let cli = Cli::from_arg_matches(matches).map_err(CliError::usage)?;
     let format = output::resolve_format(cli.output);

@@ -14,7 +14,7 @@
 //! - **Strict verdicts.** `demo` and `chaos` pass only if the history is linearizable, every
 //!   acknowledged write was applied exactly once, and all replicas hold the same state. A check
 //!   that times out or has nothing to check fails.
-//! - **No orphans.** A node never outlives the command that started it, even after SIGKILL.
+//! - **No orphans.** The nodes of a local test cluster exit with their parent, even after SIGKILL.
 //!
 //! # Assumptions
 //!

@@ -110,12 +110,15 @@ impl Completer for ShellHelper {
         cx: &Context<'_>,
     ) -> Result<(usize, Vec<String>)> {
         let line = text[..cursor].rsplit('\n').next().unwrap_or_default().trim_start();
-        let key = |index| {
+        // The second word of a history entry, which is a key in most commands.
+        let key_in_entry = |index| {
             let found = cx.history().get(index, SearchDirection::Forward).ok()??;
             Some(shlex::try_quote(shlex::split(&found.entry)?.get(1)?).ok()?.into_owned())
         };
         let (prefix, words): (_, BTreeSet<_>) = match line.rsplit_once(' ') {
-            Some((_, prefix)) => (prefix, (0..cx.history().len()).filter_map(key).collect()),
+            Some((_, prefix)) => {
+                (prefix, (0..cx.history().len()).filter_map(key_in_entry).collect())
+            }
             None => (line, self.0.iter().map(|name| format!("{name} ")).collect()),
         };
         Ok((

@@ -33,11 +33,11 @@ pub(crate) fn comma_separated(items: impl Iterator<Item = impl ToString>) -> Str
 /// Formats ascending numbers as in `0-2,5`.
 pub fn format_ranges(numbers: impl IntoIterator<Item = u16>) -> String {
     let numbers = Vec::from_iter(numbers);
-    let format_ranges = numbers.chunk_by(|a, b| a + 1 == *b).map(|run| match run {
+    let ranges = numbers.chunk_by(|a, b| a + 1 == *b).map(|run| match run {
         [first, .., last] => format!("{first}-{last}"),
         _ => run[0].to_string(),
     });
-    Vec::from_iter(format_ranges).join(",")
+    Vec::from_iter(ranges).join(",")
 }
 
 /// Prints `object`, `plain` or `table`, depending on `format`. An empty string prints no line.
@@ -53,6 +53,11 @@ pub(crate) fn print_result(
         Format::Table if !table.is_empty() => print_line(table),
         _ => Ok(()),
     }
+}
+
+/// Prints `object` if the format is JSON, and nothing otherwise.
+pub(crate) fn print_if_json(format: Format, object: &Value) -> Result<(), CliError> {
+    if format == Format::Json { print_json(object) } else { Ok(()) }
 }
 
 fn stdout_error(error: io::Error) -> CliError {

@@ -230,7 +230,8 @@ impl Client {
             Some(map) => map,
             None => client.store().latest_map().await?,
         };
-        // A transaction within one group needs no two-phase commit. A stale map only costs time.
+        // Split the pairs by group, then by shard: a transaction within one group needs no
+        // two-phase commit. With a stale map the writes are slower but still correct.
         let mut groups: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
         for pair in pairs {
             let shard = map.shard_of(&pair.0);

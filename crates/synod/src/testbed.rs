@@ -98,12 +98,12 @@ pub struct Testbed {
 }
 
 impl Testbed {
-    /// Configures a cluster in `dir` without starting it. Partitions require `has_proxy`.
+    /// Configures a cluster in `dir` without starting it. `can_partition` adds a network proxy.
     pub(crate) fn new(
         store: StoreKind,
         flags: &TestbedFlags,
         dir: &Path,
-        has_proxy: bool,
+        can_partition: bool,
     ) -> Result<Self, CliError> {
         let (topology, roles) = match store {
             StoreKind::Kv => (Topology::Kv, "3 replicas"),
@@ -111,21 +111,22 @@ impl Testbed {
                 (Topology::PrimaryBackup { durable: true }, "a view service and 3 servers")
             }
             StoreKind::Shard => {
-                let sets = vec![vec![1, 2], vec![3], vec![GROUPS]];
-                (Topology::Sharded(sets), "3 shardmaster nodes and 9 shard nodes")
+                // Groups 1 and 2 share three nodes. The other two groups have three nodes each.
+                let replica_sets = vec![vec![1, 2], vec![3], vec![GROUPS]];
+                (Topology::Sharded(replica_sets), "3 shardmaster nodes and 9 shard nodes")
             }
         };
         let clock = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let seed = flags.seed.unwrap_or(clock.subsec_micros().into());
         let recorder = Recorder::new();
         recorder.log(&format!("seed {seed}, {roles}, each a process, data in {}", dir.display()));
-        let mut nodes = Processes::with_topology(topology, dir, REPLICAS, 1)?;
-        if has_proxy {
+        let cluster_id = 1;
+        let mut nodes = Processes::with_topology(topology, dir, REPLICAS, cluster_id)?;
+        if can_partition {
             nodes.use_proxy(Duration::ZERO)?;
         }
         let connections = cluster::connect(&nodes, seed);
         let flags = flags.clone();
-        let failovers = Vec::new();
         Ok(Self {
             nodes,
             connections,
@@ -135,11 +136,12 @@ impl Testbed {
             moves: 0,
             flags,
             kills: 0,
-            failovers,
+            failovers: Vec::new(),
         })
     }
 
-    /// Starts nodes and clients. A sharded store gets `groups` groups and a bank with `accounts`.
+    /// Starts the nodes and clients. Only a sharded store uses `groups`, the number of groups that
+    /// join, and `accounts`, the size of the bank workload.
     pub(crate) async fn start(&mut self, groups: u32, accounts: u64) -> Result<Workload, CliError> {
         let recorder = &self.recorder;
         let clients = u64::from(self.flags.clients);
@@ -178,7 +180,8 @@ impl Testbed {
         }
     }
 
-    /// Kills nodes with SIGKILL. Fails if one has exited by itself before.
+    /// Kills nodes with SIGKILL; `role` describes them in the progress line. Fails if one has
+    /// already exited on its own.
     pub(crate) fn kill(&mut self, nodes: &[NodeId], role: &str) -> Result<(), CliError> {
         self.recorder.mark(MarkKind::Kill, format!("killed {}, {role}", node_names(nodes)));
         for node in nodes {

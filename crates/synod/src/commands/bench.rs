@@ -26,8 +26,8 @@ use crate::{
     },
 };
 
-/// The default number of clients per connection: a server's limit on requests in flight per
-/// connection.
+/// The default number of clients that share a connection. A server allows this many requests in
+/// flight on one connection.
 const CLIENTS_PER_CONNECTION: u16 = 64;
 /// The time limit for a request, including retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,6 +37,8 @@ const DEFAULT_GROUPS: u32 = 3;
 const ZIPF_EXPONENT: f64 = 0.99;
 /// The longest warm-up or measurement, in seconds.
 const MAX_SECONDS: f64 = 86_400.0;
+/// The share of gets in the workload `mixed`.
+const MIXED_GETS_PER_MILLE: u64 = 500;
 
 fn parse_seconds(text: &str) -> Result<Duration, String> {
     let seconds = text.parse().ok().filter(|seconds| (0.0..=MAX_SECONDS).contains(seconds));
@@ -111,7 +113,7 @@ pub(crate) struct BenchFlags {
     /// Use this commit protocol [default: votes].
     #[arg(long, env = "SYNOD_COMMIT")]
     commit: Option<CommitProtocol>,
-    /// Add this round-trip time to every connection, those of clients included: 2ms.
+    /// Add this round-trip time, such as 2ms, to all peer and client connections.
     #[arg(long, env = "SYNOD_ROUND_TRIP", default_value = "0ms")]
     #[arg(value_parser = humantime::parse_duration)]
     round_trip: Duration,
@@ -153,7 +155,9 @@ pub(crate) async fn run(
     supervise(None, async |dir| {
         let is_sharded = matches!(topology, Topology::Sharded(_));
         let mut report = run_workload(flags, topology, dir).await?;
-        let settings = json!({
+        // The first five keys are shared with the reports of `demo`, `chaos` and `check`; the rest
+        // repeat the flags.
+        let fields = json!({
             "verdict": verdict::pass_or_fail(report["errors"] == 0),
             "seed": flags.seed,
             "checks": {},
@@ -170,7 +174,7 @@ pub(crate) async fn run(
             "commit": value_name(&flags.commit.unwrap_or(CommitProtocol::Votes)),
             "round_trip_ms": flags.round_trip.as_secs_f64() * 1e3,
         });
-        for (name, value) in settings.as_object().into_iter().flatten() {
+        for (name, value) in fields.as_object().into_iter().flatten() {
             report[name] = value.clone();
         }
         output::print_line(if format == Format::Json {
@@ -216,6 +220,7 @@ fn topology(flags: &BenchFlags, store: StoreKind) -> Result<Topology, CliError> 
     })
 }
 
+/// Starts a cluster unless `--peers` is set, runs the clients, and returns their measurements.
 async fn run_workload(
     flags: &BenchFlags,
     topology: Topology,
@@ -287,13 +292,13 @@ struct Workload {
     flags: BenchFlags,
     value: Bytes,
     map: Option<ShardMap>,
-    /// With `--cross`: the numbers of each group's keys.
+    /// With `--cross`: for each group, the indexes of the keys that it owns.
     keys_by_group: Vec<Vec<u64>>,
     /// For `contended`: the cumulative weight of each key.
-    weights: Vec<f64>,
+    cumulative_weights: Vec<f64>,
 }
 
-/// Returns a key. Each workload has its own prefix, because `bank` needs numeric values.
+/// Returns key `number`. Each workload has its own prefix, because `bank` needs numeric values.
 fn key(kind: WorkloadKind, number: u64) -> Bytes {
     Bytes::from(format!("synod-bench/{}/{number}", kind as u8))
 }
@@ -310,25 +315,27 @@ impl Workload {
                 return Err(CliError::new(Exit::Usage, "--cross needs keys in two groups or more"));
             }
         }
-        let mut weights = Vec::new();
+        let mut cumulative_weights = Vec::new();
         if flags.workload == WorkloadKind::Contended {
             for rank in 1..=flags.keys {
-                weights.push(weights.last().unwrap_or(&0.0) + (rank as f64).powf(-ZIPF_EXPONENT));
+                cumulative_weights.push(
+                    cumulative_weights.last().unwrap_or(&0.0) + (rank as f64).powf(-ZIPF_EXPONENT),
+                );
             }
         }
         let value = vec![b'v'; flags.size].into();
         let keys_by_group = by_group.into_values().collect();
-        Ok(Self { flags: flags.clone(), value, map, keys_by_group, weights })
+        Ok(Self { flags: flags.clone(), value, map, keys_by_group, cumulative_weights })
     }
 
     /// Configures and connects a client. Writes its share of the keys if the workload reads them.
-    async fn prepare(&self, client: &mut Client, number: u64) -> Result<(), CliError> {
+    async fn prepare(&self, client: &mut Client, client_number: u64) -> Result<(), CliError> {
         let BenchFlags { workload, keys, clients, commit, .. } = self.flags;
         if let (Client::Shard(client), Some(CommitProtocol::Classic)) = (&mut *client, commit) {
             client.ack_at = AckAt::DecisionLogged;
         }
         if matches!(workload, WorkloadKind::Get | WorkloadKind::Mixed) {
-            for number in (number..keys).step_by(clients.into()) {
+            for number in (client_number..keys).step_by(clients.into()) {
                 client.put(key(workload, number), self.value.clone()).await?;
             }
         }
@@ -348,7 +355,9 @@ impl Workload {
         if kind == WorkloadKind::Append {
             client.append(key, value).await?;
             Ok("append")
-        } else if kind == WorkloadKind::Get || (kind == WorkloadKind::Mixed && rng.chance(500)) {
+        } else if kind == WorkloadKind::Get
+            || (kind == WorkloadKind::Mixed && rng.chance(MIXED_GETS_PER_MILLE))
+        {
             client.get(key).await?.ok_or_else(|| check_failed("a key is missing"))?;
             Ok("get")
         } else {
@@ -357,6 +366,7 @@ impl Workload {
         }
     }
 
+    /// Runs a transaction on two keys and returns its kind: `one_group` or `cross_group`.
     async fn transaction(
         &self,
         client: &txn2pc::Client,
@@ -384,11 +394,13 @@ impl Workload {
         Ok(if owner(&keys[0]) == owner(&keys[1]) { "one_group" } else { "cross_group" })
     }
 
-    /// Picks the numbers of a transaction's two keys.
+    /// Picks the indexes of a transaction's two keys.
     fn pick_two_keys(&self, rng: &mut Rng) -> [u64; 2] {
-        if let Some(total) = self.weights.last() {
+        // Only `contended` has weights: sample its Zipf distribution.
+        if let Some(total) = self.cumulative_weights.last() {
             let points = [(); 2].map(|()| rng.next_u64() as f64 / u64::MAX as f64 * total);
-            return points.map(|point| self.weights.partition_point(|sum| *sum < point) as u64);
+            return points
+                .map(|point| self.cumulative_weights.partition_point(|sum| *sum < point) as u64);
         }
         let Some(cross) = self.flags.cross else {
             return [(); 2].map(|()| rng.below(self.flags.keys));

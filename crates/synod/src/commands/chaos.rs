@@ -26,6 +26,9 @@ const MOVE_INTERVAL: Duration = Duration::from_secs(2);
 const ACCOUNTS: u64 = 10;
 /// The share of kills that are aimed at a leader.
 const LEADER_KILLS_PER_MILLE: u64 = 500;
+// Arbitrary values that give kills and moves independent random sequences.
+const KILL_SALT: u64 = 0xC4A05;
+const MOVE_SALT: u64 = 0x407E;
 
 /// The flags of `synod chaos`.
 #[derive(Args, Clone, Debug)]
@@ -47,7 +50,8 @@ pub(crate) async fn run(
         return Err(store::unsupported_by_pb("chaos"));
     }
     supervise(flags.testbed.dir.as_deref(), async |dir| {
-        let mut testbed = Testbed::new(store, &flags.testbed, dir, false)?;
+        let can_partition = false;
+        let mut testbed = Testbed::new(store, &flags.testbed, dir, can_partition)?;
         let workload = testbed.start(GROUPS, ACCOUNTS).await?;
         let connections = testbed.connections.clone();
         let recorder = testbed.recorder.clone();
@@ -63,7 +67,7 @@ pub(crate) async fn run(
 /// Kills and restarts nodes until `end`, at least once. Only one node is down at a time, so every
 /// group keeps its majority.
 async fn kill_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliError> {
-    let mut rng = Rng::new(testbed.seed).fork(0xC4A05);
+    let mut rng = Rng::new(testbed.seed).fork(KILL_SALT);
     let random_duration = |rng: &mut Rng, (low, high)| Duration::from_millis(rng.range(low, high));
     let nodes = testbed.nodes.running();
     sleep_until(end.min(Instant::now() + random_duration(&mut rng, KILL_INTERVAL_MS))).await;
@@ -94,12 +98,13 @@ async fn move_shards(
     end: Instant,
 ) -> Result<usize, CliError> {
     let Connections::Shard(store) = connections else { return Ok(0) };
-    let mut rng = Rng::new(seed).fork(0x407E);
+    let mut rng = Rng::new(seed).fork(MOVE_SALT);
     let mut moves = 0;
     let mut map = cluster::shard_map(store).await?;
     while Instant::now() < end {
         let shard = ShardId(rng.below(map.assignments.len() as u64) as u16);
         let started = Instant::now();
+        // The next group, wrapping around. Group ids start at 1.
         let to = Gid(map.owner(shard).0 % GROUPS + 1);
         map = cluster::reconfigure(store, Change::Move(shard, to)).await?;
         let elapsed_ms = started.elapsed().as_millis();

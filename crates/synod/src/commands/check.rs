@@ -76,6 +76,7 @@ pub(crate) fn check_history(
     if let Verdict::Illegal(violation) = &report.verdict {
         eprintln!("{violation}");
     }
+    // `TxnVerdict::Ok` holds the number of transactions that were checked.
     if report.is_vacuous() && txn_verdict == TxnVerdict::Ok(0) {
         eprintln!("the check is vacuous: the history has no result to check");
     }

@@ -1,4 +1,7 @@
 //! `synod cluster`: shows and changes the configuration of a sharded store.
+//!
+//! A configuration is a numbered assignment of shards to groups. A group has *installed* it once it
+//! has received all its shards. A group that has left is *draining* while others need its data.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,7 +55,7 @@ pub(crate) enum ClusterCommand {
         /// Add the group with this id. Repeat --group and --peers to add several groups at once.
         #[arg(long, env = "SYNOD_GROUP", required = true)]
         group: Vec<u32>,
-        /// List the group's replicas: 11=127.0.0.1:7011,12=...
+        /// Set the group's replicas: 11=127.0.0.1:7011,12=...
         #[arg(long, env = "SYNOD_PEERS", required = true)]
         peers: Vec<Addresses>,
         /// Wait until the group has installed all its shards.
@@ -68,8 +71,8 @@ pub(crate) enum ClusterCommand {
         /// Allow removing the last group. No key is served until another group joins.
         #[arg(long, env = "SYNOD_ALLOW_EMPTY", value_parser = FalseyValueParser::new())]
         allow_empty: bool,
-        /// Wait until the group's shards have migrated. Its nodes can then be shut down, and must
-        /// be before their ids are reused.
+        /// Wait until the group's shards have migrated, so that its nodes can be shut down. Do not
+        /// reuse their ids while they are running.
         #[arg(long, env = "SYNOD_DRAIN", value_parser = FalseyValueParser::new())]
         drain: bool,
     },
@@ -187,9 +190,9 @@ pub(crate) async fn run(flags: ClusterFlags, format: Format) -> Result<(), CliEr
         }
         ClusterCommand::Rebalance { dry_run, .. } => {
             let plan = admin.master.overview().await?.rebalance_plan;
-            for (shard, to) in
-                plan.map_err(|reason| shardmaster::Error::from(Refusal::NoRebalance(reason)))?
-            {
+            let moves =
+                plan.map_err(|reason| shardmaster::Error::from(Refusal::NoRebalance(reason)))?;
+            for (shard, to) in moves {
                 let text = format!("{shard} to {to}");
                 output::print_result(format, &json!({"shard": shard.0, "to": to.0}), &text, &text)?;
             }
@@ -244,8 +247,9 @@ impl Admin {
         output::print_result(self.format, &object, &num.0.to_string(), &text)
     }
 
-    /// Returns the configuration in which the last of these groups left, so that a repeated
-    /// `leave --drain` can wait for it.
+    /// Returns the configuration in which the last of `gids` left, so that a repeated `leave
+    /// --drain` can wait for it. Unless all have left, fails with an error about `absent`, the
+    /// group that the shardmaster did not find.
     async fn find_leave_config(
         &mut self,
         gids: &BTreeSet<Gid>,
@@ -330,7 +334,7 @@ impl Admin {
                 "ops_per_second": ops_per_second,
                 "nodes": nodes,
             });
-            output::print_result(self.format, &object, "", "")?;
+            output::print_if_json(self.format, &object)?;
             rows.push(row![gid.0, shards, has_left, installed, ops_per_second, nodes]);
         }
         if self.format != Format::Json {
@@ -375,8 +379,8 @@ Examples:
   synod cluster members --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
   SYNOD_MASTER=1=127.0.0.1:7001 synod cluster members -o json
 
-INSTALLED is the latest configuration whose shards the group has all received. A group that has
-left is listed until its shards have migrated.";
+INSTALLED is the latest configuration for which the group has received all its shards. A group
+that has left is listed until its shards have migrated.";
 
 const JOIN_HELP: &str = "\
 Example:

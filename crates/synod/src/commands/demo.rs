@@ -48,7 +48,8 @@ pub(crate) struct DemoFlags {
 /// Runs the demo. Fails if it is interrupted or a check fails.
 pub(crate) async fn run(flags: &DemoFlags, format: Format) -> Result<(), CliError> {
     supervise(flags.testbed.dir.as_deref(), async |dir| {
-        let mut testbed = Testbed::new(flags.layer, &flags.testbed, dir, true)?;
+        let can_partition = true;
+        let mut testbed = Testbed::new(flags.layer, &flags.testbed, dir, can_partition)?;
         // The last group joins during the demo.
         let workload = testbed.start(GROUPS - 1, ACCOUNTS).await?;
         let connections = testbed.connections.clone();
@@ -89,7 +90,8 @@ async fn open_shell(nodes: &Processes, layer: StoreKind, format: Format) -> Resu
     shell::run(&flags, layer, format).await
 }
 
-/// The fault sequences, one for each kind of store.
+/// The fault sequences, one for each kind of store. Unsharded stores use `Gid::NONE` as their group
+/// id.
 struct Demo<'a> {
     testbed: &'a mut Testbed,
     pause: Duration,
@@ -113,6 +115,7 @@ impl Demo<'_> {
         let HealthyView { primary, backup, .. } =
             cluster::wait_for_healthy_view(store, None).await?;
         self.partition(Partition::Between(primary, backup), "the primary from its backup");
+        // Wait for a view in which a spare has replaced one of the two.
         let is_replaced = |new: &HealthyView| {
             ![primary, backup].iter().all(|old| [new.primary, new.backup].contains(old))
         };
@@ -144,6 +147,7 @@ impl Demo<'_> {
 
     async fn run_shard_faults(&mut self, store: &shardkv::Connections) -> Result<(), CliError> {
         let map = cluster::shard_map(store).await?;
+        // One of the keys that all clients of the workload share.
         let shard = map.shard_of(b"shared/00");
         let to = if map.owner(shard) == Gid(1) { Gid(2) } else { Gid(1) };
         let moved = format!("{shard}, which all clients use, moved to {to}");

@@ -110,27 +110,27 @@ pub(crate) async fn run(
     format: Format,
 ) -> Result<(), CliError> {
     let mut client = StoreAddr::from_flags(store, store_flags)?.client(store_flags.timeout());
-    let mut input = None;
+    let mut stdin_value = None;
     if let KvCommand::Put(pair) | KvCommand::Append(pair) | KvCommand::Cas { pair, .. } = &command
         && pair.value == "-"
     {
         // One byte above the limit is enough for the value to be refused.
         let limit = kvpaxos::MAX_VALUE as u64 + 1;
-        std::io::stdin().take(limit).read_to_end(input.insert(Vec::new()))?;
+        std::io::stdin().take(limit).read_to_end(stdin_value.insert(Vec::new()))?;
     }
-    let result = execute(command, input, &mut client, format).await;
+    let result = execute(command, stdin_value, &mut client, format).await;
     client.drain().await;
     result
 }
 
-/// Executes a command and prints its result. `input` replaces the command's value.
+/// Executes a command and prints its result. `stdin_value`, if set, replaces the command's value.
 pub(crate) async fn execute(
     command: KvCommand,
-    input: Option<Vec<u8>>,
+    stdin_value: Option<Vec<u8>>,
     client: &mut Client,
     format: Format,
 ) -> Result<(), CliError> {
-    let value_bytes = |value: String| Bytes::from(input.unwrap_or(value.into_bytes()));
+    let value_bytes = |value: String| Bytes::from(stdin_value.unwrap_or(value.into_bytes()));
     match command {
         KvCommand::Put(KeyValue { key, value }) => {
             print_written(&key, client.put(key.clone().into(), value_bytes(value)).await?, format)
@@ -204,7 +204,7 @@ async fn mget(client: &mut Client, keys: Vec<String>, format: Format) -> Result<
                 format,
             ))?;
         } else {
-            output::print_result(format, &json!({"key": key, "value": null}), "", "")?;
+            output::print_if_json(format, &json!({"key": key, "value": null}))?;
             missing.push(key);
         }
     }
@@ -255,6 +255,7 @@ fn entry_to_json(key: &[u8], value: Option<&Bytes>, version: Option<Version>) ->
         object["value"] = histcheck::bytes_to_json(value);
     }
     if let Some(version) = version {
+        // A string, because many JSON parsers round 64-bit integers.
         object["version"] = version.0.to_string().into();
     }
     object

@@ -29,7 +29,7 @@ const MAX_BATCH_LINES: usize = 256;
 const MAX_BATCH_BYTES: usize = 256 << 10;
 /// The capacity of each client's queue.
 const MAX_QUEUED_BATCHES: usize = 2;
-/// Enough for the largest key and value as JSON, with every byte escaped.
+/// Enough for the largest key and value as JSON, with every byte escaped as `\u00XX`.
 const MAX_LINE_BYTES: usize = 6 * (MAX_KEY + MAX_VALUE) + 1024;
 
 /// The input format of `synod load`.
@@ -68,6 +68,7 @@ pub(crate) async fn run(
         return Err(store::unsupported_by_pb("load"));
     }
     let start = Instant::now();
+    // The low bits are left free for each client's number.
     let seed = u64::from(std::process::id()) << 16;
     let connections = StoreAddr::from_flags(kind, &flags.store_flags)?.connect(seed);
     let mut writers = JoinSet::new();
@@ -130,6 +131,7 @@ fn read_batches(
         false => Box::new(File::open(file)?),
     };
     let mut input = BufReader::with_capacity(MAX_BATCH_BYTES, input);
+    // For each client: its unsent batch and the batch's size in bytes.
     let mut pending = vec![(Batch::new(), 0); queues.len()];
     let send = |client: usize, batch: Batch| match batch.is_empty() {
         true => Ok(()),

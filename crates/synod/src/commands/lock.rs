@@ -119,7 +119,7 @@ fn connect(endpoints: &LockEndpoints) -> Connections {
 }
 
 fn print_locks(
-    View { policy, locks, names, waiting }: &View,
+    View { policy, locks, names: lock_count, waiting }: &View,
     format: Format,
 ) -> Result<(), CliError> {
     let rows: Vec<_> = locks.iter().flat_map(lock_rows).collect();
@@ -127,13 +127,13 @@ fn print_locks(
         Format::Json => {
             locks.iter().try_for_each(|lock| output::print_json(&lock_to_json(lock)))?;
             output::print_json(
-                &json!({"names": names, "waiting": waiting, "policy": policy.to_string()}),
+                &json!({"names": lock_count, "waiting": waiting, "policy": policy.to_string()}),
             )
         }
         Format::Plain => rows.iter().try_for_each(|row| output::print_line(row.join(" "))),
         Format::Table => {
             output::print_line(format!(
-                "locks: {names}, waiting requests: {waiting}, policy: {policy}"
+                "locks: {lock_count}, waiting requests: {waiting}, policy: {policy}"
             ))?;
             let heading = ["NAME", "SESSION", "STATE", "MODE", "TOKEN", "BLOCKED-BY"];
             if rows.is_empty() { Ok(()) } else { output::print_table(&heading, &rows) }
@@ -255,7 +255,7 @@ async fn run_locked(
         wait => signals.interruptible(session.acquire(locks, wait)).await?,
     };
     let token = grants.first().and_then(|grant| grant.token).unwrap_or(Token(0));
-    // From here on, SIGHUP must not stop the renewals either.
+    // Ignore SIGHUP, so that the lease is renewed for as long as the command runs.
     let _hangup = signal(SignalKind::hangup())?;
     let mut child = Command::new(program)
         .args(&flags.command[1..])
@@ -265,12 +265,13 @@ async fn run_locked(
         .spawn()
         .with_context(|| format!("cannot run {program:?}"))?;
     let mut exited = tokio::task::spawn_blocking(move || child.wait());
-    let mut reported = None;
+    let mut reported_loss = None;
+    // Warn when the lock may be lost, and again when the service confirms the loss.
     let status = loop {
-        let is_unconfirmed = reported == Some(LockLoss::Unconfirmed);
+        let is_unconfirmed = reported_loss == Some(LockLoss::Unconfirmed);
         let loss = tokio::select! {
             status = &mut exited => break status.map_err(std::io::Error::from)??,
-            loss = session.wait_for_loss(), if reported.is_none() => loss,
+            loss = session.wait_for_loss(), if reported_loss.is_none() => loss,
             loss = session.wait_for_confirmed_loss(), if is_unconfirmed => loss,
             _ = signals.next() => {
                 eprintln!("synod: `{name}` stays locked until the command ends");
@@ -279,7 +280,7 @@ async fn run_locked(
         };
         let state = if loss == LockLoss::Unconfirmed { "may be lost" } else { "is LOST" };
         eprintln!("synod: the lock on `{name}` {state}, and the command keeps running: {loss}");
-        reported = Some(loss);
+        reported_loss = Some(loss);
     };
     // A successful release by token proves that the lock was held throughout.
     let suspected_loss = session.loss().map(|loss| loss.to_string());
@@ -288,9 +289,10 @@ async fn run_locked(
         Err(Error::Refused(refusal)) => Some(refusal.to_string()),
         Err(_) => suspected_loss,
     };
-    if reported.is_some() && loss.is_none() {
+    if reported_loss.is_some() && loss.is_none() {
         eprintln!("synod: the lock on `{name}` was held throughout after all");
     }
+    // As in a shell, death by a signal becomes 128 plus the signal number.
     Ok((status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default()), loss))
 }
 

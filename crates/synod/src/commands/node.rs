@@ -1,4 +1,6 @@
 //! The commands that create and run a node: `init`, `kv`, `master`, `shard`, `view` and `pb`.
+//!
+//! `view` runs the view service of a primary/backup store, and `pb` one of its servers.
 
 use std::{
     convert::Infallible,
@@ -33,8 +35,8 @@ use crate::{
 const SHARD_SNAPSHOT_BYTES: u64 = 64 << 20;
 /// The interval at which a primary/backup server's role is polled for changes.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
-/// The delay before a pending registration is reported. After a crash, the previous incarnation
-/// briefly keeps the id.
+/// The delay before warning that a server has not registered with the view service. After a crash,
+/// its id is briefly still held by the dead process.
 const REGISTRATION_GRACE: Duration = Duration::from_secs(1);
 
 /// The flags of `synod init`.
@@ -71,7 +73,7 @@ pub(crate) struct ReplicaFlags {
     /// Set the node id, which must be unique in the cluster.
     #[arg(long, env = "SYNOD_ID")]
     pub(crate) id: u16,
-    /// List all replicas of the group, including this one: 1=127.0.0.1:7001,2=...
+    /// Set the replicas of the group, including this one: 1=127.0.0.1:7001,2=...
     #[arg(long, env = "SYNOD_PEERS")]
     pub(crate) peers: Addresses,
     #[command(flatten)]
@@ -161,7 +163,8 @@ impl NodeFlags {
         mut server: RunningNode,
         format: Format,
     ) -> Result<(), CliError> {
-        // With a handler, a write beyond the file size limit fails like one to a full disk.
+        // Ignore SIGXFSZ, so that a write beyond the file size limit returns an error instead of
+        // killing the process.
         let _handler = signal(SignalKind::from_raw(Signal::XFSZ.as_raw()))?;
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
@@ -174,7 +177,7 @@ impl NodeFlags {
         eprintln!("node {id} is listening on {}", server.addr);
         let serving = json!({"event": "serving", "node": id, "addr": server.addr.as_str()});
         // A closed standard output does not stop a node.
-        let _ = output::print_result(format, &serving, "", "");
+        let _ = output::print_if_json(format, &serving);
         let result = tokio::select! {
             result = server.wait() => result,
             _ = next_signal() => {
@@ -306,7 +309,8 @@ pub(crate) async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliErr
         return Err(CliError::usage("--data and --bootstrap need --durable"));
     } else {
         eprintln!("server {} keeps its data in memory only", id.0);
-        Storage::in_memory(u64::from(std::process::id()) << 16 | u64::from(id.0))
+        let seed = u64::from(std::process::id()) << 16 | u64::from(id.0);
+        Storage::in_memory(seed)
     };
     let advertise = flags.advertise.as_ref().map_or(String::new(), |addr| addr.0.to_string());
     let addr = flags.listen.0.clone();
@@ -323,8 +327,9 @@ pub(crate) async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliErr
 
 /// Prints a line whenever a primary/backup server changes its role or view.
 async fn report_role_changes(flags: &PbFlags, handle: ReplicaHandle) -> Infallible {
+    let seed = 1;
     let connections =
-        Connections::new(Arc::new(TcpNetwork), flags.node.cluster, flags.view.0.clone(), 1);
+        Connections::new(Arc::new(TcpNetwork), flags.node.cluster, flags.view.0.clone(), seed);
     let start = Instant::now();
     let mut last_text = String::new();
     loop {

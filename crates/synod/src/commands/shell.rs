@@ -103,7 +103,8 @@ fn read_command() -> Result<String, CliError> {
     let mut pending = String::new();
     loop {
         let line_start = text.len();
-        // Report a usage error: exit code 6 means "not applied", but earlier commands have run.
+        // An I/O error would exit with 6 (not applied), although earlier commands were applied.
+        // Report a usage error instead.
         let length = input.read_line(&mut text).map_err(CliError::usage)?;
         if length == 0 || add_line(&mut pending, &text[line_start..]).is_some() {
             break;
@@ -168,7 +169,9 @@ impl Shell {
             let text = blocking(read_command).await?;
             match self.execute_all(&text).await {
                 Ok(Continue(())) if !text.is_empty() => {}
+                // `quit`, or the end of the input.
                 Ok(_) => break,
+                // A silent error, such as a closed output pipe, ends even a --keep-going script.
                 Err(error) if error.message.is_empty() => return Err(error),
                 Err(CliError { exit, message }) => {
                     CliError::new(exit, format!("line {line}: {message}")).report();

@@ -152,7 +152,8 @@ fn parent_dir(path: &Path) -> &Path {
 const NOT_A_KV_STORE: &str = "it does not hold the state of a key/value store";
 
 impl SnapshotExport {
-    /// Verifies `image`. Without `cluster`, its header must name the cluster.
+    /// Verifies `image`, the contents of a snapshot file. If `cluster` is `None`, the cluster id
+    /// must be in its header.
     fn new(image: &Bytes, cluster: Option<ClusterId>) -> Result<Self, &'static str> {
         let (header, payload) = Header::verify(image)?;
         let cluster = cluster.or(header.exported_from).ok_or("`snapshot save` did not write it")?;
@@ -188,8 +189,9 @@ impl SnapshotExport {
         let cluster = self.cluster.0.to_string();
         let slot = self.state.applied.0;
         let checksum = format!("{:016x}", self.checksum());
-        let keys = self.state.machine.machine().len();
-        let sessions = self.state.machine.len();
+        let session_layer = &self.state.machine;
+        let keys = session_layer.machine().len();
+        let sessions = session_layer.len();
         if format == Format::Json {
             return output::print_json(&json!({"path": path, "cluster": cluster, "slot": slot,
                 "keys": keys, "sessions": sessions, "checksum": checksum}));
@@ -243,12 +245,11 @@ fn read_directory(dir: &Path) -> Result<(ClusterId, Vec<u8>), CliError> {
             .ok_or_else(|| corruption_error(dir.display(), NOT_A_KV_STORE))?,
         None => State::initial(Sessions::new(Store::default())),
     };
-    if let Some(log) = log
-        .unwrap_or_default()
-        .pop()
-        .filter(|_| membership::read_service(dir) == membership::KV_SERVICE)
+    // The log of a `synod kv` node has a single stream.
+    if let Some(stream) = log.unwrap_or_default().pop()
+        && membership::read_service(dir) == membership::KV_SERVICE
     {
-        apply_chosen(&mut state, log, identity.node)?;
+        apply_chosen(&mut state, stream, identity.node)?;
     }
     if state.applied.0 == 0 {
         let message = format!("{} holds no data of `synod kv`: nothing was saved", dir.display());
@@ -259,8 +260,10 @@ fn read_directory(dir: &Path) -> Result<(ClusterId, Vec<u8>), CliError> {
 
 /// Applies the slots that `log` marks as chosen. A value that was only accepted may not be chosen.
 fn apply_chosen(state: &mut State, log: wal::RecoveredStream, id: NodeId) -> Result<(), OpenError> {
+    // This replica only decodes the log and never runs, so its voters and seed do not matter.
+    let seed = 0;
     let (paxos, _) = record::replay((log.first_lsn, log.records), |records| {
-        Paxos::recover(paxos::Config::new(id, vec![id]), 0, state.applied, records)
+        Paxos::recover(paxos::Config::new(id, vec![id]), seed, state.applied, records)
     })?;
     let paxos = paxos.expect("the default configuration is valid");
     while let Some(value) = paxos.acceptor().chosen(state.applied) {
@@ -353,7 +356,8 @@ async fn choose_source(
     Ok((requested.or(node).ok_or_else(unreachable)?, min_index))
 }
 
-/// Downloads a snapshot chunk by chunk. Returns `None` if the node no longer has it.
+/// Downloads the snapshot of all slots below `upto` in chunks. Returns `None` if the node no longer
+/// has it.
 async fn download_chunks(
     connections: &Connections,
     node: NodeId,
@@ -388,11 +392,12 @@ fn restore(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
     let export = SnapshotExport::load(&flags.file)?;
     let dir = &flags.data;
     let id = flags.id;
-    let is_old = |cluster: u64| ClusterId(cluster.into()) == export.cluster;
-    // The id must fit into a TOML integer, which is signed.
+    let is_old_cluster = |cluster: u64| ClusterId(cluster.into()) == export.cluster;
+    // The new cluster id must fit into a TOML integer, which is signed.
     let derived = export.checksum() >> 1;
-    let cluster = flags.cluster.unwrap_or(if is_old(derived) { derived ^ 1 } else { derived });
-    if is_old(cluster) {
+    let cluster =
+        flags.cluster.unwrap_or(if is_old_cluster(derived) { derived ^ 1 } else { derived });
+    if is_old_cluster(cluster) {
         let reason =
             "a restored node has lost its Paxos promises and must not rejoin its old cluster";
         return Err(CliError::new(Exit::Refused, format!("{reason}: choose another --cluster")));
@@ -419,8 +424,8 @@ fn restore(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Writes the snapshot, and a checkpoint that marks the snapshot's slots as committed and holds no
-/// promise.
+/// Writes the snapshot of all slots below `floor`, and a log checkpoint that marks them as
+/// committed and holds no promise.
 fn write_initial_state(mut storage: Storage, floor: Slot, image: Vec<u8>) -> io::Result<()> {
     storage.snapshots.save(StreamId(0), floor.0, image)?;
     let checkpoint = Record::Checkpoint {

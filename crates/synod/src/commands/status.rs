@@ -55,16 +55,19 @@ pub(crate) async fn print_status(
     };
     let mut summary = json!({});
     let mut columns = REPLICA_COLUMNS;
-    let (health, reports) = match store_addr.connect(1) {
+    let seed = 1;
+    let (health, reports) = match store_addr.connect(seed) {
         Connections::Kv(group) => {
             let nodes = replica_statuses(&group, time_limit).await;
-            if let (0, Some((_, Err(reason)))) = (count_up(&nodes), nodes.first()) {
+            if count_up(&nodes) == 0
+                && let Some((_, Err(reason))) = nodes.first()
+            {
                 return Err(unreachable(reason));
             }
             (group_health(&nodes), replica_reports(&[(Gid::NONE, nodes)], "-"))
         }
         Connections::Shard(store) => {
-            let mut master = shardmaster::Client::new(store.master().clone(), 1);
+            let mut master = shardmaster::Client::new(store.master().clone(), seed);
             master.timeout = time_limit;
             let overview = master.overview().await?;
             let mut groups = vec![(Gid::NONE, replica_statuses(store.master(), time_limit).await)];
@@ -86,14 +89,16 @@ pub(crate) async fn print_status(
                     view_status => break view_status.map_err(|reason| unreachable(&reason))?,
                 }
             };
-            (summary, columns) = (json!(view_status), PB_COLUMNS);
+            summary = json!(view_status);
+            columns = PB_COLUMNS;
             (pb_health(&view_status), pb_reports(&store, &view_status).await)
         }
     };
     let (Ok(sentence) | Err(sentence)) = &health;
     let (objects, rows): (Vec<_>, Vec<_>) = reports.into_iter().unzip();
     if format == Format::Json {
-        (summary["healthy"], summary["summary"]) = (json!(health.is_ok()), json!(sentence));
+        summary["healthy"] = json!(health.is_ok());
+        summary["summary"] = json!(sentence);
         return objects.iter().chain([&summary]).try_for_each(output::print_json);
     }
     let color = if health.is_ok() { Color::Green } else { Color::Red };
@@ -124,6 +129,7 @@ pub(crate) async fn replica_statuses<M>(
 }
 
 pub(crate) fn is_leader(status: &NodeStatus) -> bool {
+    // "alone" is the role that the single-node consensus engine reports.
     matches!(&status.replica.consensus.role[..], "leader" | "alone")
 }
 
@@ -150,6 +156,7 @@ fn sharded_health(
     Overview { map, installed, .. }: &Overview,
     groups: &[(Gid, ReplicaStatuses)],
 ) -> Health {
+    // A shard is moving until its new owner has installed the configuration that assigned it.
     let moved = map.assignments.iter().filter(|assignment| assignment.previous_owner.is_some());
     let moving =
         moved.filter(|assignment| installed.get(&assignment.gid) < Some(&assignment.since)).count();
@@ -158,7 +165,8 @@ fn sharded_health(
     for (gid, nodes) in groups {
         let name = if gid.is_some() { &gid.to_string() } else { "the shardmaster" };
         let unhealthy = |reason| format!("degraded: {name} has {reason}; {moving}");
-        tolerated = tolerated.min(check_quorum(nodes).map_err(unhealthy)?.1);
+        let (_, group_tolerates) = check_quorum(nodes).map_err(unhealthy)?;
+        tolerated = tolerated.min(group_tolerates);
     }
     match map.shards_of(Gid::NONE).count() {
         0 => Ok(format!("healthy: in each group {tolerated} more can fail; {moving}")),
@@ -184,11 +192,12 @@ fn pb_health(status: &viewservice::Status) -> Health {
     }
 }
 
-/// Returns a report for each replica. `unnumbered` is the table label for `Gid::NONE`.
-fn replica_reports(groups: &[(Gid, ReplicaStatuses)], unnumbered: &str) -> Vec<NodeReport> {
+/// Returns a report for each replica. `default_label` is shown for a group without an id: the
+/// shardmaster, or an unsharded store.
+fn replica_reports(groups: &[(Gid, ReplicaStatuses)], default_label: &str) -> Vec<NodeReport> {
     let mut reports = Vec::new();
     for (gid, nodes) in groups {
-        let group = if gid.is_some() { &gid.0.to_string() } else { unnumbered };
+        let group = if gid.is_some() { &gid.0.to_string() } else { default_label };
         for (node, status) in nodes {
             let details = status.as_ref().map(|status| (json!(status), replica_row(status)));
             let (mut object, row) = node_report(*node, row![group, node.0], details);
@@ -250,7 +259,8 @@ fn node_report(
     let (mut object, row) = details.unwrap_or_else(|reason| {
         (json!({"error": reason}), row![format!("unreachable: {reason}")])
     });
-    (object["node"], object["up"]) = (json!(node.0), json!(is_up));
+    object["node"] = json!(node.0);
+    object["up"] = json!(is_up);
     (object, [first_cells, row].concat())
 }
 
@@ -262,5 +272,6 @@ Examples:
   synod --store shard status --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
 
 COMMITTED, APPLIED and TRUNCATED are slots of the node's log, and LAG is COMMITTED minus
-APPLIED. HASH covers all applied commands. docs/operations.md explains the columns of a
-primary/backup store.";
+APPLIED. BATCH is the mean number of commands per proposal, SYNC-US the duration of the last
+sync in microseconds, and HASH a hash of all applied commands. docs/operations.md explains the
+columns of a primary/backup store.";

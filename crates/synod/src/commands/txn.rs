@@ -47,13 +47,15 @@ pub(crate) enum TxnCommand {
     /// Show whether a transaction committed.
     #[command(after_help = STATUS_HELP)]
     Status {
-        /// Select the transaction, as printed with an unknown outcome: 17.4@3,77, or just 17.4.
+        /// Select the transaction by the handle that an "outcome unknown" error printed:
+        /// CLIENT.SEQ@SHARD,SHARD or just CLIENT.SEQ.
         handle: txn2pc::TxnHandle,
     },
     /// Resolve a pending transaction: commit it if every participant voted yes, otherwise abort it.
     #[command(after_help = RESOLVE_HELP)]
     Resolve {
-        /// Select the transaction, as printed with an unknown outcome: 17.4@3,77, or just 17.4.
+        /// Select the transaction by the handle that an "outcome unknown" error printed:
+        /// CLIENT.SEQ@SHARD,SHARD or just CLIENT.SEQ.
         handle: txn2pc::TxnHandle,
     },
     /// List prepared transactions with their locked keys and the requests that they block.
@@ -88,6 +90,7 @@ pub(crate) async fn run(flags: &TxnFlags, format: Format) -> Result<(), CliError
 /// Runs the transaction that `text` describes, one step per line, and prints its results.
 pub(crate) async fn execute(client: &Client, text: &str, format: Format) -> Result<(), CliError> {
     let script = &Script::parse(text)?;
+    // A minitransaction aborts if a condition fails, so `else` needs an interactive transaction.
     let outcome = match &script.else_ops {
         None => {
             let body =
@@ -124,6 +127,7 @@ async fn run_if_else(
     let steps = if conditions_held { &script.then_ops[..] } else { else_ops };
     let mut results = Vec::with_capacity(steps.len());
     for (key, op) in steps {
+        // Versions are not printed, so 0 serves as a placeholder.
         let mut result = OpResult::Written(kvpaxos::Version(0));
         match op {
             Op::Put(value) => txn.put(key.clone(), value.clone()),
@@ -243,7 +247,7 @@ async fn print_pending(client: &Client, format: Format) -> Result<(), CliError> 
                 "reads": reads,
                 "blocks": blocked,
             });
-            output::print_result(format, &object, "", "")?;
+            output::print_if_json(format, &object)?;
             rows.push(row![handle, gid.0, writes.join(" "), reads.join(" "), blocked.join(" ")]);
         }
     }
@@ -355,8 +359,8 @@ Examples:
     get greeting
   END
 
-Steps: get KEY, put KEY VALUE, append KEY VALUE, delete KEY, add KEY NUMBER [MIN [MAX]], token
-KEY TOKEN.
+Steps: get KEY, put KEY VALUE, append KEY VALUE, delete KEY, add KEY NUMBER [MIN [MAX]],
+token KEY TOKEN (store a fencing token; abort if the key holds a larger one).
 Conditions: if KEY is VALUE, if KEY version NUMBER, if KEY exists, if KEY absent.
 
 The keys may be in different shards. If a condition fails and there is no else branch, the

@@ -1,4 +1,6 @@
 //! `synod wal`: inspects a node's log. It only reads and takes no lock, so the node may be running.
+//!
+//! A *stream* holds one replica's records, and *positions* number the records of all streams.
 
 use std::{
     fmt::Debug,
@@ -22,7 +24,7 @@ use crate::{
     membership, output,
 };
 
-/// The length at which `dump` truncates a record, except in JSON output.
+/// The length at which `dump` cuts off a printed record, except in JSON output.
 const MAX_RECORD_CHARS: usize = 400;
 
 /// The arguments of `synod wal`.

@@ -2,6 +2,8 @@
 //!
 //! Workers transfer money between accounts while an auditor checks the total. They also run
 //! transactions on append-only lists, whose history is checked for strict serializability.
+//!
+//! The constants mixed into the seed are arbitrary. They give each client its own random sequence.
 
 use std::{
     cell::{Cell, RefCell},
@@ -28,13 +30,17 @@ use super::{
 use crate::error::CliError;
 
 const INITIAL_BALANCE: i64 = 100;
-/// The number of hash tags, and so the maximum number of shards, that the accounts use. An audit
-/// reads all accounts, and a transaction can span at most 64 shards.
+const MAX_TRANSFER_AMOUNT: u64 = 20;
+const ACCOUNTS_PER_SETUP_TXN: usize = 200;
+/// The number of hash tags that the accounts use. A tag, the `{...}` in a key, selects its shard.
+/// An audit reads all accounts in one transaction, which can span at most 64 shards.
 const HASH_TAGS: u64 = 30;
 /// The share of transfers that are interactive transactions.
 const INTERACTIVE_PER_MILLE: u64 = 250;
 /// The number of append-only lists.
 const LISTS: u64 = 8;
+const MAX_LIST_TXN_STEPS: u64 = 4;
+const LIST_READS_PER_MILLE: u64 = 500;
 /// The maximum delay between two transactions of a worker.
 const MAX_THINK_TIME: Duration = Duration::from_millis(6);
 const AUDIT_INTERVAL: Duration = Duration::from_millis(100);
@@ -50,7 +56,7 @@ struct SharedState {
     /// The first incorrect total that an audit found.
     wrong_sum: Cell<Option<i64>>,
     history: RefCell<Vec<Operation>>,
-    /// Transactions with an unknown outcome; those on lists have an index into `history`.
+    /// Transactions with an unknown outcome; a list transaction has its index in `history`.
     in_doubt: RefCell<Vec<(TxnHandle, Option<usize>)>>,
 }
 
@@ -134,7 +140,7 @@ impl Bank {
     ) -> Result<Self, CliError> {
         let client = long_timeout_client(connections, seed ^ 0xBA4C);
         let numbers: Vec<u64> = (0..accounts).collect();
-        for chunk in numbers.chunks(200) {
+        for chunk in numbers.chunks(ACCOUNTS_PER_SETUP_TXN) {
             let create = |number: &u64| {
                 (account_key(*number), Op::Put(Bytes::from(INITIAL_BALANCE.to_string())))
             };
@@ -181,6 +187,7 @@ impl Bank {
             let shard = map.shard_of(&key);
             let body =
                 MiniTransaction::single(key, Op::Add { delta, min: i64::MIN, max: i64::MAX });
+            // This client has no older unfinished transaction.
             let first_incomplete = id.seq;
             let start_ts = client.store().start_timestamp();
             let participants = participants.clone();
@@ -264,6 +271,7 @@ struct TxnWorker {
 impl TxnWorker {
     async fn run(mut self) {
         while !self.shared.is_stopped.get() {
+            // A quarter of the transactions use the lists.
             match self.rng.below(8) {
                 0 | 1 => self.run_list_txn().await,
                 _ => self.transfer().await,
@@ -276,7 +284,7 @@ impl TxnWorker {
     async fn transfer(&mut self) {
         let from = self.rng.below(self.accounts);
         let to = self.rng.below(self.accounts);
-        let amount = 1 + self.rng.below(20) as i64;
+        let amount = 1 + self.rng.below(MAX_TRANSFER_AMOUNT) as i64;
         let changes = [(account_key(from), -amount), (account_key(to), amount)];
         let result = if self.rng.chance(INTERACTIVE_PER_MILLE) {
             let result = self.client.run(|txn| interactive_transfer(txn, &changes)).await;
@@ -304,9 +312,9 @@ impl TxnWorker {
     /// Reads and appends to random lists in one transaction, and records the result.
     async fn run_list_txn(&mut self) {
         self.list_txns += 1;
-        let steps = (0..1 + self.rng.below(4)).map(|index| {
+        let steps = (0..1 + self.rng.below(MAX_LIST_TXN_STEPS)).map(|index| {
             let key = format!("ledger/{}", self.rng.below(LISTS)).into_bytes();
-            match self.rng.chance(500) {
+            match self.rng.chance(LIST_READS_PER_MILLE) {
                 true => TxnStep { kind: StepKind::Read, key, value: json!([]) },
                 false => {
                     let item = format!("{}.{}.{index}", self.number, self.list_txns);

@@ -26,6 +26,8 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// The time limit for a status request to a node that may be unreachable.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// An arbitrary seed for the client that reconfigures the store.
+const MASTER_CLIENT_SEED: u64 = 0x5A4D;
 
 /// Calls `poll` until it returns `Some`. Fails after [`TIMEOUT`].
 pub async fn wait_for<T>(
@@ -88,7 +90,8 @@ pub async fn start(
     if nodes.topology == Topology::Locks {
         return Ok("a lock service".to_owned());
     }
-    Ok(match &connect(nodes, 0) {
+    let seed = 0;
+    Ok(match &connect(nodes, seed) {
         Connections::Kv(group) => format!("node {} leads", wait_for_leader(group, None).await?.0),
         Connections::Pb(store) => wait_for_healthy_view(store, None).await?.to_string(),
         Connections::Shard(store) => {
@@ -119,7 +122,7 @@ pub async fn wait_for_leader<P>(
     wait_for("a leader", poll).await
 }
 
-/// A view whose backup has the complete state.
+/// A primary/backup view whose backup has the complete state.
 pub(crate) struct HealthyView {
     view: ViewNum,
     pub(crate) primary: NodeId,
@@ -154,7 +157,7 @@ pub(crate) async fn wait_for_healthy_view(
 }
 
 fn master_client(store: &shardkv::Connections) -> shardmaster::Client {
-    let mut client = shardmaster::Client::new(store.master().clone(), 0x5A4D);
+    let mut client = shardmaster::Client::new(store.master().clone(), MASTER_CLIENT_SEED);
     client.timeout = TIMEOUT;
     client
 }
@@ -197,13 +200,13 @@ pub(super) async fn check_replicas_equal(connections: &Connections) -> Result<()
         Connections::Pb(store) => {
             let HealthyView { view, primary, backup } =
                 wait_for_healthy_view(store, None).await.ok()?;
-            let of_primary = store.digest(primary).await.ok()?;
-            let of_backup = store.digest(backup).await.ok()?;
-            let is_current = [&of_primary, &of_backup]
+            let primary_digest = store.digest(primary).await.ok()?;
+            let backup_digest = store.digest(backup).await.ok()?;
+            let is_current = [&primary_digest, &backup_digest]
                 .iter()
                 .all(|digest| digest.view == view && digest.is_complete);
-            (is_current && of_primary.last == of_backup.last)
-                .then_some(of_primary.state == of_backup.state)
+            (is_current && primary_digest.last == backup_digest.last)
+                .then_some(primary_digest.state == backup_digest.state)
         }
         Connections::Shard(store) => {
             let map = shard_map(store).await.ok()?;
@@ -233,7 +236,8 @@ pub(super) async fn check_one_owner(store: &shardkv::Connections) -> Result<(), 
     let map = shard_map(store).await?;
     let mut owners = BTreeMap::new();
     for gid in map.groups.keys() {
-        let mut client = RetryingClient::new(store.group(*gid, &map), 1);
+        let seed = 1;
+        let mut client = RetryingClient::new(store.group(*gid, &map), seed);
         let reply = client.query(Query::Overview.to_bytes(), TIMEOUT).await;
         let Some(QueryResult::Overview(overview)) =
             reply.ok().and_then(|bytes| QueryResult::decode(&bytes))

@@ -99,11 +99,11 @@ pub async fn measure(
     }
     let cpu = || [servers, &[std::process::id()]].map(cpu_micros);
     let started = Instant::now();
-    let cpu_before = cpu();
+    let [server_before, client_before] = cpu();
     tokio::time::sleep(duration).await;
     let by_kind = std::mem::take(&mut samples.borrow_mut().by_kind);
     let seconds = started.elapsed().as_secs_f64();
-    let cpu_after = cpu();
+    let [server_after, client_after] = cpu();
     tasks.join_all().await;
 
     let Samples { errors, first_error, .. } = samples.take();
@@ -113,7 +113,8 @@ pub async fn measure(
         return Err(check_failed(format!("no request succeeded: {reason}")));
     }
     let ops = all_samples.len() as f64;
-    let [server_us, client_us] = [0, 1].map(|side| (cpu_after[side] - cpu_before[side]) / ops);
+    let server_us = (server_after - server_before) / ops;
+    let client_us = (client_after - client_before) / ops;
     let mut report = Latencies::new(all_samples).to_json();
     for (kind, samples) in by_kind {
         report["by_kind"][kind] = Latencies::new(samples).to_json();
@@ -132,7 +133,8 @@ fn cpu_micros(pids: &[u32]) -> f64 {
     const TICK_MICROS: f64 = 10_000.0;
     let ticks = |pid: &u32| -> Option<f64> {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // User and system time. The name in parentheses before them may contain anything.
+        // Fields 14 and 15 are user and system time. Count from the end of field 2, the process
+        // name in parentheses, because it may contain spaces.
         let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
         times.map(|ticks| ticks.parse::<f64>().ok()).sum()
     };

@@ -20,7 +20,8 @@ use crate::{config::Addresses, error::Exit};
 
 /// The number of replicas in a group, and of servers in a primary/backup store.
 pub const REPLICAS: u16 = 3;
-/// The offset between the node ids of consecutive replica sets.
+/// The offset between the node ids of consecutive replica sets. A replica set is the nodes that
+/// host the same groups.
 const NODE_ID_STRIDE: u16 = 10;
 /// The environment variable that makes a child exit when its standard input, a pipe from the
 /// parent, closes.
@@ -57,25 +58,25 @@ pub struct Processes {
 }
 
 impl Processes {
-    /// Configures a key/value store with `count` replicas. Starts no node.
-    pub fn new(dir: &Path, count: u16, cluster: u64) -> io::Result<Self> {
-        Self::with_topology(Topology::Kv, dir, count, cluster)
+    /// Configures a key/value store with the cluster id `cluster`. Starts no node.
+    pub fn new(dir: &Path, replicas: u16, cluster: u64) -> io::Result<Self> {
+        Self::with_topology(Topology::Kv, dir, replicas, cluster)
     }
 
-    /// Configures a cluster with `count` nodes in each replica set and its data in `dir`. Starts no
-    /// node.
+    /// Configures a cluster with `replicas` nodes in each replica set and its data in `dir`. Starts
+    /// no node.
     pub fn with_topology(
         topology: Topology,
         dir: &Path,
-        count: u16,
+        replicas: u16,
         cluster: u64,
     ) -> io::Result<Self> {
-        let (first, last_set) = match &topology {
+        let (first_id, last_set) = match &topology {
             Topology::Kv | Topology::Locks => (1, 0),
             Topology::PrimaryBackup { .. } => (SERVICE_NODE.0, 0),
             Topology::Sharded(sets) => (1, sets.len() as u16),
         };
-        let nodes_of = |set| set * NODE_ID_STRIDE + first..=set * NODE_ID_STRIDE + count;
+        let nodes_of = |set| set * NODE_ID_STRIDE + first_id..=set * NODE_ID_STRIDE + replicas;
         let peers = free_addresses((0..=last_set).flat_map(nodes_of))?;
         let program = std::env::current_exe()?;
         let dir = dir.to_owned();
@@ -261,7 +262,9 @@ pub(crate) fn exit_with_parent() {
 pub fn free_addresses(nodes: impl IntoIterator<Item = u16>) -> io::Result<Addresses> {
     static CALLS: AtomicU8 = AtomicU8::new(0);
     let [.., high, low] = std::process::id().to_be_bytes();
+    // The last byte avoids .0, .1 and .255.
     let host = Ipv4Addr::new(127, high, low, 2 + CALLS.fetch_add(1, Ordering::Relaxed) % 250);
+    // Keep all listeners open until the end, so that no port is returned twice.
     let mut listeners = Vec::new();
     let mut addresses = BTreeMap::new();
     for node in nodes {

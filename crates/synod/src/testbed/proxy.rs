@@ -62,6 +62,7 @@ impl Proxy {
             for task in tasks {
                 runtime.spawn(task);
             }
+            // Runs until the `Proxy`, which owns the sender, is dropped.
             runtime.block_on(async { while changes.changed().await.is_ok() {} });
         });
         Ok(Self { addresses, partition })
@@ -91,7 +92,7 @@ impl Link {
         caller.set_nodelay(true)?;
         let handshake = handshake::read_hello(&mut caller).await?;
         self.caller = handshake.node;
-        self.wait_until_connected().await;
+        self.wait_while_partitioned().await;
         let mut node = TcpNetwork.connect(&self.target).await?;
         let id = handshake::client_handshake(&mut node, &handshake).await?;
         handshake::write_reply(&mut caller, Ok(id)).await?;
@@ -103,6 +104,8 @@ impl Link {
         }
     }
 
+    /// Forwards one direction of a connection, delaying each chunk and holding it during a
+    /// partition.
     async fn copy(
         &self,
         from: &mut (dyn AsyncRead + Send + Unpin),
@@ -124,17 +127,17 @@ impl Link {
                     let sleep = move || std::thread::sleep(due.duration_since(Instant::now()));
                     tokio::task::spawn_blocking(sleep).await?;
                 }
-                self.wait_until_connected().await;
+                self.wait_while_partitioned().await;
                 to.write_all(&bytes).await?;
             }
             // A partition also delays the close of the connection.
-            self.wait_until_connected().await;
+            self.wait_while_partitioned().await;
             Ok(())
         };
         tokio::try_join!(read, write).map(drop)
     }
 
-    async fn wait_until_connected(&self) {
+    async fn wait_while_partitioned(&self) {
         let involves = |node| self.node == node || self.caller == Some(node);
         let is_cut = |partition| match partition {
             Partition::None => false,

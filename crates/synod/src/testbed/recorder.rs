@@ -31,8 +31,8 @@ pub struct Recorder {
     ack_times: RefCell<Vec<u64>>,
     /// The events for the timeline, such as kills and partitions.
     marks: RefCell<Vec<Mark>>,
-    next_id: Cell<u64>,
-    next_client: Cell<u64>,
+    next_operation_id: Cell<u64>,
+    next_client_id: Cell<u64>,
 }
 
 impl Recorder {
@@ -44,8 +44,8 @@ impl Recorder {
             operations: RefCell::default(),
             ack_times: RefCell::default(),
             marks: RefCell::default(),
-            next_id: Cell::new(1),
-            next_client: Cell::new(1),
+            next_operation_id: Cell::new(1),
+            next_client_id: Cell::new(1),
         })
     }
 
@@ -71,9 +71,9 @@ impl Recorder {
     }
 
     /// Prints an event and records it for the timeline.
-    pub(crate) fn mark(&self, kind: MarkKind, mark: String) {
-        self.log(&mark);
-        self.marks.borrow_mut().push(Mark { mark, at: self.now(), until: None, kind });
+    pub(crate) fn mark(&self, kind: MarkKind, text: String) {
+        self.log(&text);
+        self.marks.borrow_mut().push(Mark { mark: text, at: self.now(), until: None, kind });
     }
 
     /// Records the end of the latest event whose text starts with `prefix`.
@@ -92,8 +92,8 @@ impl Recorder {
     /// overlap.
     #[must_use]
     pub fn new_txn(&self, invoked_at: u64, steps: Vec<TxnStep>) -> Operation {
-        let id = Self::allocate_id(&self.next_id);
-        let client = Self::allocate_id(&self.next_client);
+        let id = Self::allocate_id(&self.next_operation_id);
+        let client = Self::allocate_id(&self.next_client_id);
         Operation::invoked(id, client, invoked_at, Action::Txn { steps })
     }
 
@@ -138,25 +138,25 @@ impl RecordingClient {
     #[must_use]
     pub fn new(recorder: &Rc<Recorder>, connections: &Connections, seed: u64) -> Self {
         let client = Client::new(connections, seed, OPERATION_TIMEOUT);
-        let client_id = Recorder::allocate_id(&recorder.next_client);
+        let client_id = Recorder::allocate_id(&recorder.next_client_id);
         Self { client, recorder: Rc::clone(recorder), client_id }
     }
 
     /// Executes and records an operation. Returns its outcome, and the error if there was one.
     pub async fn execute(&mut self, action: Action) -> (Outcome, Option<CliError>) {
-        let id = Recorder::allocate_id(&self.recorder.next_id);
+        let id = Recorder::allocate_id(&self.recorder.next_operation_id);
         let pending = Operation::invoked(id, self.client_id, self.recorder.now(), action);
         let result = self.send(&pending.action).await;
         let now = self.recorder.now();
         let (operation, error) = match result {
-            Ok((answer, version)) => {
+            Ok((result, version)) => {
                 let version = version.map(|version| version.0);
-                (Operation { version, ..pending.completed(now, answer) }, None)
+                (Operation { version, ..pending.completed(now, result) }, None)
             }
             Err(error) if error.exit == Exit::Unknown => {
                 // The operation may still take effect. Continue under a new client id, because a
                 // client in a history has at most one operation in flight.
-                self.client_id = Recorder::allocate_id(&self.recorder.next_client);
+                self.client_id = Recorder::allocate_id(&self.recorder.next_client_id);
                 (pending, Some(error))
             }
             Err(error) => (pending.failed(now), Some(error)),
@@ -166,7 +166,8 @@ impl RecordingClient {
         (outcome, error)
     }
 
-    /// Reads a key, retrying after errors. Returns `None` if no read succeeds within `timeout`.
+    /// Reads a key, retrying after errors. Returns `None` if no read succeeds within `timeout`, and
+    /// `Some(None)` if the key does not exist.
     pub async fn get_with_retries(
         &mut self,
         key: &[u8],

@@ -45,20 +45,22 @@ pub async fn run_checks(
     checks
 }
 
-/// Checks that each acknowledged append to a private key appears exactly once. The linearizability
-/// check covers their order.
+/// Checks that each acknowledged append to a client's private key appears exactly once. The
+/// linearizability check covers their order.
 async fn check_durable(
     recorder: &Rc<Recorder>,
     connections: &Connections,
     clients: u64,
 ) -> Result<(), CliError> {
-    let mut reader = RecordingClient::new(recorder, connections, 0xFEED);
+    let seed = 0xFEED;
+    let mut reader = RecordingClient::new(recorder, connections, seed);
     let mut read = async |key: &[u8]| {
         reader
             .get_with_retries(key, TIMEOUT)
             .await
             .ok_or_else(|| check_failed("the final reads timed out"))
     };
+    // These reads enter the history, so the linearizability check also sees the final values.
     for key in (0..SHARED_KEYS).map(shared_key) {
         read(&key).await?;
     }

@@ -39,10 +39,12 @@ impl Workload {
         let rng = Rng::new(seed);
         let mut tasks = JoinSet::new();
         for index in 0..clients {
+            // The factor is an arbitrary prime: the seeds only have to differ.
+            let client_seed = seed ^ (index * 7919 + 1);
             let worker = Worker {
                 index,
                 rng: rng.fork(index + 1),
-                client: RecordingClient::new(recorder, connections, seed ^ (index * 7919 + 1)),
+                client: RecordingClient::new(recorder, connections, client_seed),
                 values_generated: 0,
                 last_seen: vec![None; SHARED_KEYS as usize],
                 has_cas: !matches!(connections, Connections::Pb(_)),

@@ -10,12 +10,12 @@ use synod::testbed::{
 
 use crate::{
     demo::{assert_cleaned_up, assert_passed, run},
-    harness::{TestCluster, assert_fails, stderr, tempdir},
+    harness::{EXIT_USAGE, TestCluster, assert_fails, stderr, tempdir},
 };
 
 /// Returns the report of a short run. On a busy machine, retries with longer runs until one
-/// completes `ops` operations.
-fn bench(arguments: &str, ops: u64) -> Value {
+/// completes `min_ops` operations.
+fn bench(arguments: &str, min_ops: u64) -> Value {
     for seconds in [0.4, 2.0, 10.0] {
         let dir = tempdir();
         let flags = format!("--seconds {seconds} --warmup 0 --clients 4 --seed 1 -o json");
@@ -25,11 +25,11 @@ fn bench(arguments: &str, ops: u64) -> Value {
         }
         let report = assert_passed(&output);
         assert_cleaned_up(dir.path());
-        if report["ops"].as_u64() >= Some(ops) {
+        if report["ops"].as_u64() >= Some(min_ops) {
             return report;
         }
     }
-    panic!("bench {arguments} did fewer than {ops} operations");
+    panic!("bench {arguments} did fewer than {min_ops} operations");
 }
 
 fn kinds(report: &Value) -> Vec<&String> {
@@ -82,7 +82,8 @@ fn commit_takes_two_round_trips_or_four_if_classic() {
         let flags = "--groups 2 --colocated --cross 100 --round-trip 20ms";
         let report = bench(&format!("txn {flags} --commit {commit}"), 8);
         assert_eq!(kinds(&report), ["cross_group"]);
-        assert!(report["histogram_us"][0][0].as_u64() >= Some(min_micros), "{report}");
+        let fastest_micros = report["histogram_us"][0][0].as_u64();
+        assert!(fastest_micros >= Some(min_micros), "{report}");
     }
 }
 
@@ -98,7 +99,7 @@ fn flags_without_effect_are_refused() {
         ("put --peers 1=host:1 --round-trip 2ms", "cannot be used with"),
         ("put --seconds NaN", "expected 0 to"),
     ] {
-        assert_fails(&run(Path::new("/"), &format!("bench {arguments}")), 2, message);
+        assert_fails(&run(Path::new("/"), &format!("bench {arguments}")), EXIT_USAGE, message);
     }
 }
 

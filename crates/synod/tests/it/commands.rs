@@ -5,8 +5,8 @@ use std::process::Stdio;
 use serde_json::json;
 
 use crate::harness::{
-    BackgroundProcess, NODES, TestCluster, assert_fails, assert_ok, exit_code, json_lines, program,
-    run, stderr, stdout,
+    BackgroundProcess, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_USAGE, NODES,
+    TestCluster, assert_fails, assert_ok, exit_code, json_lines, program, run, stderr, stdout,
 };
 
 #[test]
@@ -17,8 +17,8 @@ fn commands_print_plain_text_and_json() {
     assert_eq!(store.run_json("append a 2")["version"], version(1));
     assert_eq!(store.run_ok("get a"), "-12");
     assert_eq!(store.run_json("get a"), json!({"key": "a", "value": "-12", "version": version(1)}));
-    assert_fails(&store.run("cas a 4 --if-value x"), 4, "the comparison failed");
-    assert_fails(&store.run("cas a 4 --if-absent"), 4, "the comparison failed");
+    assert_fails(&store.run("cas a 4 --if-value x"), EXIT_REFUSED, "the comparison failed");
+    assert_fails(&store.run("cas a 4 --if-absent"), EXIT_REFUSED, "the comparison failed");
     assert_eq!(store.run_ok("cas a 4 --if-value -12"), version(2));
     assert_eq!(store.run_ok(&format!("cas a 5 --if-version {}", version(2))), version(3));
     assert_eq!(store.run_json("cas b 6 --if-absent")["version"], version(4));
@@ -27,12 +27,12 @@ fn commands_print_plain_text_and_json() {
         store.run_json("mset c 'ö\n\x1b[2J' d 9"),
         json!({"key": "d", "version": version(8)})
     );
-    assert_fails(&store.run("mset a 1 b"), 2, "has no value");
+    assert_fails(&store.run("mset a 1 b"), EXIT_USAGE, "has no value");
     assert_eq!(store.run_ok("mget d a"), "d\t9\na\t5");
     assert_eq!(store.run_json("mget d a")["value"], "5");
     assert!(store.run_ok("mget c -o table").starts_with(r"c = ö\n\u{1b}[2J "));
     let missing = store.run("mget x a y -o json");
-    assert_fails(&missing, 3, r#"key not found: "x", "y""#);
+    assert_fails(&missing, EXIT_NOT_FOUND, r#"key not found: "x", "y""#);
     assert_eq!(json_lines(&stdout(&missing))[0], json!({"key": "x", "value": null}));
     assert_eq!(store.run_ok("scan --prefix b"), "b\t6");
     assert_eq!(store.run_ok("scan --limit 2 --keys-only").len(), "a\nb".len());
@@ -51,8 +51,8 @@ fn commands_print_plain_text_and_json() {
 /// Checks the errors that all stores share: missing keys, size limits and a wrong cluster id. The
 /// key `a` must not exist.
 pub(crate) fn check_limits(store: &TestCluster, max_value: usize) {
-    assert_fails(&store.run("get a"), 3, "key not found");
-    assert_fails(&store.run("delete a"), 3, "key not found");
+    assert_fails(&store.run("get a"), EXIT_NOT_FOUND, "key not found");
+    assert_fails(&store.run("delete a"), EXIT_NOT_FOUND, "key not found");
     for (excess, exit) in [(0, 0), (1, 4)] {
         assert_eq!(exit_code(&store.run(&format!("put {} v", "k".repeat(1024 + excess)))), exit);
         assert_eq!(
@@ -60,8 +60,12 @@ pub(crate) fn check_limits(store: &TestCluster, max_value: usize) {
             exit
         );
     }
-    assert_fails(&store.run("append long v"), 4, "not applied");
-    assert_fails(&store.run("put long v --cluster 9 --timeout 300"), 6, "not applied");
+    assert_fails(&store.run("append long v"), EXIT_REFUSED, "not applied");
+    assert_fails(
+        &store.run("put long v --cluster 9 --timeout 300"),
+        EXIT_ENVIRONMENT,
+        "not applied",
+    );
     assert_eq!(store.run_ok("get long").len(), max_value);
 }
 
@@ -73,6 +77,7 @@ fn status_is_colored_only_if_terminal_allows() {
     let json = json_lines(&store.run_ok("status -o json"));
     assert!(text.starts_with("healthy: node ") && text.lines().count() == 5, "{text}");
     assert!(json[2]["replica"]["me"] == 3 && json[3]["healthy"] == true, "{json:?}");
+    // An empty NO_COLOR counts as unset, so only the first case is colored.
     for variable in [("NO_COLOR", ""), ("NO_COLOR", "1"), ("TERM", "dumb")] {
         let line = format!("status --peers {}", store.peers);
         let Some(terminal) = BackgroundProcess::start_on_terminal(&line, &[variable]) else {
@@ -131,13 +136,13 @@ fn invalid_command_lines_are_usage_errors() {
         ("pb --view h:1 --id 1 --listen 0.0.0.0:0", "set --advertise"),
         ("pb --view h:1 --id 1 --advertise [::]:7101", "set --advertise"),
     ] {
-        assert_fails(&run(line), 2, message);
+        assert_fails(&run(line), EXIT_USAGE, message);
     }
 }
 
 #[test]
 fn check_renders_history_and_faults_as_html() {
-    let host = TestCluster::unstarted(synod::testbed::processes::Topology::Kv, 1);
+    let host = TestCluster::unstarted(synod::testbed::processes::Topology::Kv);
     let history = r#"{"mark":"killed replica 2","at":2,"until":9,"kind":"kill"}
 {"id":1,"client":1,"call":1,"return":2,"op":"put","key":"a","value":"x","outcome":"ok"}
 {"id":2,"client":1,"call":3,"return":4,"op":"get","key":"a","outcome":"ok","result":null}"#;
@@ -146,7 +151,7 @@ fn check_renders_history_and_faults_as_html() {
     assert!(page.contains("killed replica 2") && page.contains("not linearizable"));
     assert_fails(
         &host.run_with_stdin("check history /dev/stdin --html absent/page", history),
-        6,
+        EXIT_ENVIRONMENT,
         "absent/page",
     );
 }

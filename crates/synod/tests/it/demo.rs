@@ -12,19 +12,26 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use synod::{
     store::Client,
-    testbed::{Recorder, Workload, cluster, processes::Processes, proxy::Partition, verdict},
+    testbed::{
+        Recorder, Workload, cluster,
+        processes::{Processes, REPLICAS},
+        proxy::Partition,
+        verdict,
+    },
 };
 
 use crate::harness::{
-    BackgroundProcess, SYNOD, assert_fails, assert_ok, exit_code, stderr, stdout, tempdir,
-    wait_until,
+    BackgroundProcess, EXIT_ENVIRONMENT, SYNOD, assert_fails, assert_ok, exit_code, stderr, stdout,
+    tempdir, wait_until,
 };
 
 #[path = "../../examples/quickstart.rs"]
 mod quickstart;
 
-/// The minimum for a short run. With the default of 16 clients, this is just over 1,000 operations.
+/// The fewest operations that a short run must complete per client: about 1,000 for 16 clients.
 const MIN_OPS_PER_CLIENT: u64 = 63;
+const CLUSTER_ID: u64 = 1;
+const SEED: u64 = 1;
 
 /// Builds a `synod` command with `dir` as its working and temporary directory.
 fn command(dir: &Path, arguments: &str) -> Command {
@@ -73,6 +80,7 @@ fn assert_demo_matches_docs(dir: &Path, flags: &str, page: &str, session: &str) 
     let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(page));
     let text = text.expect("the page exists");
     let (_, rest) = text.split_once(&format!("<!-- session: {session} -->")).expect("a session");
+    // Take the code block without its language tag and its command line.
     let documented = rest.split("```").nth(1).and_then(|block| block.splitn(3, '\n').nth(2));
     let stable_words = |text: &str| -> Vec<String> {
         let is_stable = |word: &&str| !word.contains(|c: char| c == '/' || c.is_ascii_digit());
@@ -114,7 +122,7 @@ fn pb_demo_passes_and_tampered_history_fails() {
     assert_eq!(exit_code(&output), 1);
     assert!(stdout(&output).contains(r#""linearizable":"fail""#), "{}", stdout(&output));
     assert!(stderr(&output).contains("client/001"), "{}", stderr(&output));
-    assert_fails(&run(dir, "check history missing.jsonl"), 6, "missing.jsonl");
+    assert_fails(&run(dir, "check history missing.jsonl"), EXIT_ENVIRONMENT, "missing.jsonl");
 }
 
 #[test]
@@ -172,7 +180,7 @@ fn chaos_keeps_data_and_history_on_request() {
         assert_passed(&run(dir.path(), "check history history -o json"))["ops"],
         report["ops"]
     );
-    assert_fails(&run(dir.path(), chaos), 6, "is not empty");
+    assert_fails(&run(dir.path(), chaos), EXIT_ENVIRONMENT, "is not empty");
 }
 
 #[test]
@@ -227,8 +235,10 @@ fn unexpected_node_exit_fails_run_and_keeps_logs() {
 
 #[tokio::test(start_paused = true)]
 async fn waiting_for_dead_cluster_times_out() {
-    let nodes = Processes::new(Path::new("unused"), 3, 1).expect("ports");
-    let synod::store::Connections::Kv(group) = cluster::connect(&nodes, 1) else { unreachable!() };
+    let nodes = Processes::new(Path::new("unused"), REPLICAS, CLUSTER_ID).expect("ports");
+    let synod::store::Connections::Kv(group) = cluster::connect(&nodes, SEED) else {
+        unreachable!()
+    };
     let error = cluster::wait_for_leader(&group, None).await.expect_err("no node runs");
     assert!(error.message.contains("waiting for a leader"), "{error}");
 }
@@ -236,30 +246,33 @@ async fn waiting_for_dead_cluster_times_out() {
 #[tokio::test]
 async fn unrecorded_write_fails_checks() {
     let dir = tempdir();
-    let mut nodes = Processes::new(dir.path(), 3, 1).expect("ports").with_program(Path::new(SYNOD));
+    let mut nodes = Processes::new(dir.path(), REPLICAS, CLUSTER_ID)
+        .expect("ports")
+        .with_program(Path::new(SYNOD));
     cluster::start(&mut nodes, 1, None).await.expect("a store");
-    let connections = cluster::connect(&nodes, 1);
+    let connections = cluster::connect(&nodes, SEED);
     let recorder = Recorder::new();
+    let clients = 4;
     let load = async {
-        let workload = Workload::start(&recorder, &connections, 1, 4);
+        let workload = Workload::start(&recorder, &connections, SEED, clients);
         while recorder.operations().len() < 100 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         workload.stop().await
     };
     tokio::task::LocalSet::new().run_until(load).await;
-    let mut unrecorded = Client::new(&connections, 2, cluster::TIMEOUT);
-    for (key, expected) in
+    let mut unrecorded = Client::new(&connections, SEED + 1, cluster::TIMEOUT);
+    for (key, expected_failures) in
         [("unused", ""), ("shared/07", "linearizable"), ("client/002", "linearizable durable")]
     {
         unrecorded.put(key.into(), "other".into()).await.expect("written");
-        let checks = verdict::run_checks(&recorder, &connections, 4).await;
+        let checks = verdict::run_checks(&recorder, &connections, clients).await;
         let failed: Vec<_> = checks
             .iter()
             .filter(|(_, _, result)| result.is_err())
             .map(|(name, ..)| *name)
             .collect();
-        assert_eq!(failed.join(" "), expected);
+        assert_eq!(failed.join(" "), expected_failures);
     }
 }
 
@@ -268,10 +281,10 @@ async fn unrecorded_write_fails_checks() {
 async fn partition_stalls_clients_until_it_heals() {
     let dir = tempdir();
     let mut nodes =
-        Processes::new(dir.path(), 1, 1).expect("a port").with_program(Path::new(SYNOD));
+        Processes::new(dir.path(), 1, CLUSTER_ID).expect("a port").with_program(Path::new(SYNOD));
     nodes.use_proxy(Duration::ZERO).expect("a proxy");
     cluster::start(&mut nodes, 1, None).await.expect("a store");
-    let mut client = Client::new(&cluster::connect(&nodes, 1), 1, cluster::TIMEOUT);
+    let mut client = Client::new(&cluster::connect(&nodes, SEED), SEED, cluster::TIMEOUT);
     client.get("key".into()).await.expect("connected");
     nodes.partition(Partition::FromClients(NodeId(1)));
     let mut get = std::pin::pin!(client.get("key".into()));

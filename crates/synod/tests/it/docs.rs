@@ -1,4 +1,6 @@
 //! Runs the shell sessions in `README.md` and `docs/operations.md`.
+//!
+//! A session is the code block after a `<!-- session: NAME -->` comment.
 
 use std::{collections::BTreeSet, path::Path};
 

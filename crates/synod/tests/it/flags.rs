@@ -40,9 +40,9 @@ fn every_flag_has_matching_environment_variable() {
             // `bench` writes keys, so it must not pick up a real store from `SYNOD_PEERS`.
             // `SYNOD_GROUPS` lists group ids, while `bench --groups` is a count.
             // `bench --shards` requires `--groups`, so it has no variable either.
-            let is_bench_target =
+            let is_bench_exception =
                 path.ends_with("bench") && ["peers", "groups", "shards"].contains(&long);
-            if ["help", "version"].contains(&long) || is_restore_cluster || is_bench_target {
+            if ["help", "version"].contains(&long) || is_restore_cluster || is_bench_exception {
                 assert_eq!(flag.get_env(), None, "{path} --{long}");
                 continue;
             }

@@ -12,23 +12,34 @@ use std::{
 use protocol::NodeId;
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 use serde_json::Value;
-use synod::testbed::processes::{Processes, Topology};
+use synod::testbed::processes::{Processes, REPLICAS, Topology};
 use tempfile::{NamedTempFile, TempDir};
 
 /// The binary under test.
 pub(crate) const SYNOD: &str = env!("CARGO_BIN_EXE_synod");
 /// The time limit for any expected event.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+/// The default of `--cluster`.
+pub(crate) const CLUSTER_ID: u64 = 1;
 /// The nodes of a store with one group.
 pub(crate) const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 /// The free space that `/dev/shm` must have for the tests to use it.
 const MIN_TMPFS_BYTES: u64 = 8 << 30;
 
+// The documented exit codes. They repeat `synod::error::Exit`, so that a change there fails a test.
+pub(crate) const EXIT_CHECK_FAILED: i32 = 1;
+pub(crate) const EXIT_USAGE: i32 = 2;
+pub(crate) const EXIT_NOT_FOUND: i32 = 3;
+pub(crate) const EXIT_REFUSED: i32 = 4;
+pub(crate) const EXIT_UNKNOWN: i32 = 5;
+pub(crate) const EXIT_ENVIRONMENT: i32 = 6;
+pub(crate) const EXIT_STORAGE: i32 = 7;
+
 /// Returns the directory for test data: `/dev/shm` if it has enough space, but a real disk in a
 /// soak run.
 ///
-/// Each new node syncs 64 MiB of zeros, which on a disk stalls the nodes of all other tests. The
-/// same data survives SIGKILL in both places.
+/// Each new node preallocates and syncs 64 MiB, which on a disk stalls the nodes of all other
+/// tests. Data in `/dev/shm` survives SIGKILL just as it does on a disk.
 fn scratch_dir() -> PathBuf {
     let free = rustix::fs::statvfs("/dev/shm").map_or(0, |fs| fs.f_bavail * fs.f_frsize);
     if free < MIN_TMPFS_BYTES || sim::is_soak() { std::env::temp_dir() } else { "/dev/shm".into() }
@@ -129,15 +140,20 @@ pub(crate) struct TestCluster {
 
 impl TestCluster {
     /// Configures a cluster with three nodes in each replica set, without starting it.
-    pub(crate) fn unstarted(topology: Topology, cluster: u64) -> Self {
+    pub(crate) fn unstarted(topology: Topology) -> Self {
+        Self::with_cluster_id(topology, CLUSTER_ID)
+    }
+
+    /// Configures an unstarted cluster with this id.
+    pub(crate) fn with_cluster_id(topology: Topology, cluster_id: u64) -> Self {
         let dir = tempdir();
-        let nodes = Processes::with_topology(topology, dir.path(), 3, cluster).unwrap();
+        let nodes = Processes::with_topology(topology, dir.path(), REPLICAS, cluster_id).unwrap();
         Self { nodes: nodes.with_program(Path::new(SYNOD)), dir }
     }
 
     /// Starts a cluster and waits until all its nodes listen.
     pub(crate) fn launch(topology: Topology) -> Self {
-        let mut cluster = Self::unstarted(topology, 1);
+        let mut cluster = Self::unstarted(topology);
         cluster.start_all().unwrap();
         for node in cluster.running() {
             wait_until("the node listens", || cluster.log(node).contains("is listening on"));
@@ -149,6 +165,7 @@ impl TestCluster {
         Self::launch(Topology::Kv)
     }
 
+    /// Builds a `synod` command that connects to this cluster and runs in its directory.
     pub(crate) fn command(&self, line: &str) -> Command {
         let endpoints = self.endpoints().to_string();
         let (store, variable, address) = match self.topology {
@@ -156,7 +173,7 @@ impl TestCluster {
             Topology::Locks => ("kv", "SYNOD_LOCKS", endpoints),
             Topology::Sharded(_) => ("shard", "SYNOD_MASTER", endpoints),
             Topology::PrimaryBackup { .. } => {
-                ("pb", "SYNOD_VIEW", self.addr(NodeId(0)).to_string())
+                ("pb", "SYNOD_VIEW", self.addr(viewservice::SERVICE_NODE).to_string())
             }
         };
         let mut command = command(line);

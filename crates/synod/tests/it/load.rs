@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::harness::{NODES, TestCluster, assert_fails, assert_ok, json_lines, stderr};
+use crate::harness::{
+    EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_UNKNOWN, EXIT_USAGE, NODES, TestCluster, assert_fails,
+    assert_ok, json_lines, stderr,
+};
 
 /// Generates lines in which some keys occur many times.
 pub(crate) fn tsv_lines(count: u32) -> String {
@@ -22,9 +25,13 @@ pub(crate) fn assert_store_matches(store: &TestCluster, text: &str) {
 fn failed_load_reports_cause_and_can_be_repeated() {
     let mut store = TestCluster::kv();
     for (bad, exit, message) in [
-        ("no tab".to_owned(), 2, "line 101: there is no tab"),
-        ("k".repeat(1025) + "\tv", 4, "line 101: the key exceeds 1024 bytes; 100 lines are loaded"),
-        (format!("k\t{}", "v".repeat((1 << 20) + 1)), 4, "line 101: the value exceeds"),
+        ("no tab".to_owned(), EXIT_USAGE, "line 101: there is no tab"),
+        (
+            "k".repeat(1025) + "\tv",
+            EXIT_REFUSED,
+            "line 101: the key exceeds 1024 bytes; 100 lines are loaded",
+        ),
+        (format!("k\t{}", "v".repeat((1 << 20) + 1)), EXIT_REFUSED, "line 101: the value exceeds"),
     ] {
         assert_fails(
             &store.run_with_stdin("load -", format!("{}{bad}\nlast\tz\n", tsv_lines(100))),
@@ -33,13 +40,21 @@ fn failed_load_reports_cause_and_can_be_repeated() {
         );
         assert_store_matches(&store, &tsv_lines(100));
     }
-    assert_fails(&store.run("load /dev/zero"), 4, "line 1: the line exceeds");
-    assert_fails(&store.run("load absent.tsv"), 6, "absent.tsv");
-    assert_fails(&store.run_with_stdin("load - --format json", "a\tb"), 2, "expected an object");
+    assert_fails(&store.run("load /dev/zero"), EXIT_REFUSED, "line 1: the line exceeds");
+    assert_fails(&store.run("load absent.tsv"), EXIT_ENVIRONMENT, "absent.tsv");
+    assert_fails(
+        &store.run_with_stdin("load - --format json", "a\tb"),
+        EXIT_USAGE,
+        "expected an object",
+    );
 
     let text = format!("{}\nlarge\t{}\n\tno key\na\tb\tc", tsv_lines(8000), "v".repeat(1 << 20));
     NODES.iter().for_each(|node| store.kill(*node).unwrap());
-    assert_fails(&store.run_with_stdin("load - --timeout 300", &text), 5, "repeat the load");
+    assert_fails(
+        &store.run_with_stdin("load - --timeout 300", &text),
+        EXIT_UNKNOWN,
+        "repeat the load",
+    );
     store.start_all().unwrap();
     assert_eq!(
         json_lines(&assert_ok(&store.run_with_stdin("load - -o json", &text)))[0]["loaded"],

@@ -16,8 +16,8 @@ use synod::testbed::processes::Topology;
 use tokio::time::sleep;
 
 use crate::harness::{
-    BackgroundProcess, TIMEOUT, TestCluster, assert_fails, exit_code, json_lines, signal,
-    wait_until,
+    BackgroundProcess, CLUSTER_ID, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_USAGE, TIMEOUT,
+    TestCluster, assert_fails, exit_code, json_lines, signal, wait_until,
 };
 
 /// Starts `synod lock with` and waits until it holds the lock. Its command exits with the code that
@@ -52,13 +52,17 @@ fn lock_with_forwards_token_and_exit_code_and_releases() {
         exit_code(&service.run("lock with k --lock-delay 1h -- sh -c 'kill -9 $$'")),
         128 + 9
     );
-    assert_fails(&service.run("lock with k -- /no/such/program"), 6, "cannot run");
-    assert_fails(&service.run("lock with '' -- true"), 4, "1 to 1024 bytes");
-    assert_fails(&service.run("lock with k --lease 2h -- true"), 4, "up to one hour");
-    assert_fails(&service.run("lock with k --lease 30 -- true"), 2, "--lease");
-    assert_fails(&service.run("lock with k --mode U -- true"), 2, "use S or X");
-    assert_fails(&service.run("lock serve --policy fair"), 2, "is not a policy");
-    assert_fails(&service.run("lock list --locks 1=127.0.0.1:1 --timeout 100"), 6, "was reachable");
+    assert_fails(&service.run("lock with k -- /no/such/program"), EXIT_ENVIRONMENT, "cannot run");
+    assert_fails(&service.run("lock with '' -- true"), EXIT_REFUSED, "1 to 1024 bytes");
+    assert_fails(&service.run("lock with k --lease 2h -- true"), EXIT_REFUSED, "up to one hour");
+    assert_fails(&service.run("lock with k --lease 30 -- true"), EXIT_USAGE, "--lease");
+    assert_fails(&service.run("lock with k --mode U -- true"), EXIT_USAGE, "use S or X");
+    assert_fails(&service.run("lock serve --policy fair"), EXIT_USAGE, "is not a policy");
+    assert_fails(
+        &service.run("lock list --locks 1=127.0.0.1:1 --timeout 100"),
+        EXIT_ENVIRONMENT,
+        "was reachable",
+    );
     assert_eq!(
         service.run_ok("lock list -o table"),
         "locks: 0, waiting requests: 0, policy: detect"
@@ -69,12 +73,17 @@ fn lock_with_forwards_token_and_exit_code_and_releases() {
 fn waiter_is_listed_until_timeout_or_signal() {
     let service = TestCluster::launch(Topology::Locks);
     let holder = start_holder(&service, "k");
+    // Signals must not release the lock while the command runs.
     signal(holder.child.id(), Signal::TERM);
     signal(holder.child.id(), Signal::HUP);
-    assert_fails(&service.run("lock with k --wait 0s -- true"), 4, "`k` is held or requested by");
+    assert_fails(
+        &service.run("lock with k --wait 0s -- true"),
+        EXIT_REFUSED,
+        "`k` is held or requested by",
+    );
     assert_fails(
         &service.run("lock with k --wait 50ms -- true"),
-        4,
+        EXIT_REFUSED,
         "timed out waiting for the lock",
     );
     for (stop, exit) in [(Signal::TERM, 143), (Signal::INT, 130)] {
@@ -92,6 +101,7 @@ fn waiter_is_listed_until_timeout_or_signal() {
 #[test]
 fn paused_holder_loses_lock_and_lock_delay_applies() {
     let service = TestCluster::launch(Topology::Locks);
+    // After a lost lock, exit code 0 becomes 5 (outcome unknown); other codes are passed on.
     let holders = [(0, 5), (3, 3)].map(|(exit, expected)| {
         let holder = start_holder(&service, &format!("k{exit} --lease 2s --lock-delay 1h"));
         signal(holder.child.id(), Signal::STOP);
@@ -109,7 +119,7 @@ fn paused_holder_loses_lock_and_lock_delay_applies() {
             "{code}: {output}"
         );
     }
-    assert_fails(&service.run("lock with k0 --wait 0s -- true"), 4, "lock-delay period");
+    assert_fails(&service.run("lock with k0 --wait 0s -- true"), EXIT_REFUSED, "lock-delay period");
 }
 
 /// Each replica is killed in turn, then all at once, while 64 clients compete for eight locks.
@@ -117,31 +127,32 @@ fn paused_holder_loses_lock_and_lock_delay_applies() {
 async fn locks_stay_exclusive_and_tokens_grow_under_sigkill() {
     let mut service = TestCluster::launch(Topology::Locks);
     let holder = start_holder(&service, "kept");
-    let connections = Connections::new(Arc::new(TcpNetwork), 1, service.peers.0.clone(), 0);
+    let seed = 0;
+    let connections =
+        Connections::new(Arc::new(TcpNetwork), CLUSTER_ID, service.peers.0.clone(), seed);
     let tokens = &RefCell::new(BTreeSet::new());
     let is_done = &Cell::new(false);
-    let latest = &[const { Cell::new(None) }; 8];
+    let latest_tokens = &[const { Cell::new(None) }; 8];
     let connections = &connections;
     let client = |seed: u64| async move {
         let session =
             Session::open(connections.clone(), OwnerOptions::session(TIMEOUT), TIMEOUT, seed);
         let session = session.await.expect("a session");
         let name = format!("k{}", seed % 8);
-        let latest = &latest[seed as usize % 8];
+        let latest_token = &latest_tokens[seed as usize % 8];
         while !is_done.get() {
             let grants = session.acquire(vec![LockSpec::new(&*name, Mode::X)], TIMEOUT).await;
             let token = grants.expect("a grant")[0].token;
-            assert!(
-                latest.replace(token) < token && tokens.borrow_mut().insert(token),
-                "{token:?}"
-            );
+            assert!(latest_token.replace(token) < token, "{token:?} did not increase");
+            assert!(tokens.borrow_mut().insert(token), "{token:?} was granted twice");
             sleep(Duration::from_millis(seed % 3)).await;
-            assert_eq!(latest.get(), token, "{name} has a second holder");
+            assert_eq!(latest_token.get(), token, "{name} has a second holder");
             session.release(name[..].into(), token).await.expect("the lock was held throughout");
         }
     };
     let faults = async {
         let all = service.running();
+        // The last round kills no node: it only checks that locks are granted again.
         for victims in all.chunks(1).chain([&all[..], &[]]) {
             let target = tokens.borrow().len() + 100;
             while tokens.borrow().len() < target {

@@ -15,15 +15,15 @@ use synod::{commands::node::NodeFlags, flags::Format, testbed::processes::Topolo
 use tokio::sync::oneshot;
 
 use crate::harness::{
-    BackgroundProcess, NODES, TestCluster, assert_fails, assert_ok, command, exit_code, program,
-    run, signal,
+    BackgroundProcess, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_STORAGE, EXIT_USAGE, NODES,
+    TestCluster, assert_fails, assert_ok, command, exit_code, program, run, signal,
 };
 
 #[test]
 fn every_role_rejects_wrong_directory_and_busy_port() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = taken.local_addr().unwrap().to_string();
-    let host = TestCluster::unstarted(Topology::Kv, 1);
+    let host = TestCluster::unstarted(Topology::Kv);
     let unrelated_file = host.dir.path().join("foreign/notes");
     fs::create_dir(unrelated_file.parent().unwrap())
         .and_then(|()| fs::write(&unrelated_file, "text"))
@@ -39,30 +39,42 @@ fn every_role_rejects_wrong_directory_and_busy_port() {
         ("pb", "--id 1 --view 127.0.0.1:1 --durable --listen "),
     ] {
         let start = |data: &str| host.run(&format!("{role} {flags}{addr} --data {data}"));
-        assert_fails(&start("absent"), 6, "synod init");
-        assert_fails(&start("foreign"), 6, "foreign");
-        assert_fails(&start("other"), 6, "belongs");
-        assert_fails(&start(&format!("{role} --bootstrap")), 6, &addr);
-        assert_fails(&start(&format!("{role} --bootstrap")), 6, "already holds a node");
-        assert_fails(&start(&format!("{role} --cluster 9")), 6, "belongs");
+        assert_fails(&start("absent"), EXIT_ENVIRONMENT, "synod init");
+        assert_fails(&start("foreign"), EXIT_ENVIRONMENT, "foreign");
+        assert_fails(&start("other"), EXIT_ENVIRONMENT, "belongs");
+        assert_fails(&start(&format!("{role} --bootstrap")), EXIT_ENVIRONMENT, &addr);
+        assert_fails(
+            &start(&format!("{role} --bootstrap")),
+            EXIT_ENVIRONMENT,
+            "already holds a node",
+        );
+        assert_fails(&start(&format!("{role} --cluster 9")), EXIT_ENVIRONMENT, "belongs");
     }
     assert_eq!(fs::read(unrelated_file).unwrap(), b"text");
-    assert_fails(&host.run("kv --id 1 --data kv"), 6, "cannot change its service or its voters");
+    assert_fails(
+        &host.run("kv --id 1 --data kv"),
+        EXIT_ENVIRONMENT,
+        "cannot change its service or its voters",
+    );
     for data in ["master", "lock", "pb"] {
-        assert_fails(&host.run(&format!("kv --id 1 --peers 1={addr} --data {data}")), 6, "belongs");
+        assert_fails(
+            &host.run(&format!("kv --id 1 --peers 1={addr} --data {data}")),
+            EXIT_ENVIRONMENT,
+            "belongs",
+        );
     }
-    // The small files of a new node hold its identity.
+    // Corrupt the identity: overwrite every file except the large log segments.
     for file in fs::read_dir(host.dir.path().join("other")).unwrap().flatten() {
         if let length @ ..100_000 = file.metadata().unwrap().len() {
             fs::write(file.path(), vec![0x55; length as usize]).unwrap();
         }
     }
-    assert_fails(&host.run("kv --id 2 --data other"), 7, "other");
+    assert_fails(&host.run("kv --id 2 --data other"), EXIT_STORAGE, "other");
 }
 
 #[test]
 fn flags_override_environment_which_overrides_config_file() {
-    let host = TestCluster::unstarted(Topology::Kv, 1);
+    let host = TestCluster::unstarted(Topology::Kv);
     let file = host.dir.path().join("node.toml");
     let data = host.data_dir(NODES[0]);
     let with_file = |line: &str| command(&format!("{line} --config {file:?}"));
@@ -78,40 +90,48 @@ fn flags_override_environment_which_overrides_config_file() {
         assert_eq!(get("-o plain get k"), if bootstrap { "v" } else { "vv" });
         assert_ok(&command("get -- k").env("SYNOD_CONFIG", &file).output().unwrap());
         let cas = |line| command(line).env("SYNOD_CONFIG", &file).output().unwrap();
-        assert_fails(&cas("cas k w --if-value"), 2, "a value is required");
-        assert_fails(&cas("cas k w --if-value --"), 4, "the comparison failed");
+        assert_fails(&cas("cas k w --if-value"), EXIT_USAGE, "a value is required");
+        assert_fails(&cas("cas k w --if-value --"), EXIT_REFUSED, "the comparison failed");
         signal(node.child.id(), if bootstrap { Signal::TERM } else { Signal::INT });
         assert_eq!(node.wait_for_exit().0, 0);
     }
     fs::write(&file, "master = '1=127.0.0.1:1'").unwrap();
     for line in ["cluster --timeout 50 members", "txn run 'get k' --timeout 50"] {
-        assert_fails(&with_file(line).output().unwrap(), 6, "not applied");
+        assert_fails(&with_file(line).output().unwrap(), EXIT_ENVIRONMENT, "not applied");
     }
     for (text, message) in [("idd = 1", "`idd`"), ("id =", "line 1"), ("groups = [1, 0]", "'0'")] {
         fs::write(&file, text).unwrap();
-        assert_fails(&with_file("shard").output().unwrap(), 2, message);
+        assert_fails(&with_file("shard").output().unwrap(), EXIT_USAGE, message);
     }
-    assert_fails(&run("kv --config absent.toml"), 6, "absent.toml");
+    assert_fails(&run("kv --config absent.toml"), EXIT_ENVIRONMENT, "absent.toml");
 }
 
 #[test]
 fn writes_survive_full_crash_and_wiped_node_cannot_vote() {
     let mut store = TestCluster::kv();
     store.run_ok("append k a");
-    assert_fails(&store.run("kv --id 1 --data node-1"), 6, "in use by another process");
-    assert_fails(&store.run("init --id 1 --data node-1"), 6, "in use by another process");
+    assert_fails(
+        &store.run("kv --id 1 --data node-1"),
+        EXIT_ENVIRONMENT,
+        "in use by another process",
+    );
+    assert_fails(
+        &store.run("init --id 1 --data node-1"),
+        EXIT_ENVIRONMENT,
+        "in use by another process",
+    );
     store.run_ok("append k b");
     NODES.iter().for_each(|node| store.kill(*node).unwrap());
     let start = Instant::now();
-    assert_fails(&store.run("append k never --timeout 500"), 6, "not applied");
+    assert_fails(&store.run("append k never --timeout 500"), EXIT_ENVIRONMENT, "not applied");
     assert!(start.elapsed() >= Duration::from_millis(500), "the client gave up early");
-    assert_fails(&store.run("status"), 6, "cannot reach");
+    assert_fails(&store.run("status"), EXIT_ENVIRONMENT, "cannot reach");
 
     let wiped = store.data_dir(NODES[1]);
     fs::remove_dir_all(&wiped).and_then(|()| fs::create_dir(&wiped)).unwrap();
     store.start_all().unwrap();
-    assert_eq!(store.wait_for_exit(NODES[1]), Some(6));
-    assert_fails(&store.run("kv --id 2 --data node-2"), 6, "holds no node");
+    assert_eq!(store.wait_for_exit(NODES[1]), Some(EXIT_ENVIRONMENT));
+    assert_fails(&store.run("kv --id 2 --data node-2"), EXIT_ENVIRONMENT, "holds no node");
     assert!(fs::read_dir(wiped).unwrap().flatten().all(|file| file.metadata().unwrap().len() == 0));
     assert_eq!(store.run_ok("get k"), "ab");
     store.kill(NODES[2]).unwrap();
@@ -145,7 +165,8 @@ fn full_disk_stops_node_without_data_loss() {
     let mut store = TestCluster::kv();
     let value = "v".repeat(100_000);
     store.run_ok(&format!("put 0 {value}"));
-    // Every later write needs node 1, and node 1 alone has it at the end.
+    // With node 3 down, every write needs node 1. Node 2 is killed before the final reads, so they
+    // see only what node 1 has stored.
     store.kill(NODES[2]).unwrap();
     store.limit_file_size(NODES[0], 600_000);
     let mut acknowledged = vec![0];
@@ -156,7 +177,7 @@ fn full_disk_stops_node_without_data_loss() {
             _ => {}
         }
     }
-    assert_eq!(store.wait_for_exit(NODES[0]), Some(7));
+    assert_eq!(store.wait_for_exit(NODES[0]), Some(EXIT_STORAGE));
     assert!(store.log(NODES[0]).contains("nothing acknowledged is lost"));
     store.kill(NODES[1]).unwrap();
     store.start(NODES[0]).unwrap();
@@ -172,6 +193,7 @@ fn directory_pins_service_and_voters_but_not_addresses() {
     let claim = |service, peers: &str| {
         synod::membership::claim_replica(dir.path(), service, &peers.parse().unwrap())
     };
+    // "map" is the name of the key/value service in the membership file.
     let all = "1=h:1,2=h:2,3=h:3";
     claim("map", all).and_then(|()| claim("map", "3=x:1,2=h:2,1=h:9")).unwrap();
     for (service, peers) in [("map", "1=h:1"), ("map", "1=h:1,2=h:2,4=h:3"), ("shardmaster", all)] {
@@ -187,6 +209,7 @@ fn directory_pins_service_and_voters_but_not_addresses() {
 /// Runs a node in this process whose shutdown hangs or fails.
 async fn run_node_with_faulty_shutdown(hangs: bool) {
     let mut tasks = net::Tasks::default();
+    // Shutdown cancels the first task. That drops `alive`, which wakes the second task.
     let (alive, stopped) = oneshot::channel::<()>();
     tasks.spawn(async move {
         let _alive = alive;
@@ -212,6 +235,7 @@ async fn run_node_with_faulty_shutdown(hangs: bool) {
 
 #[tokio::test]
 async fn shutdown_reports_log_failure_and_second_signal_forces_exit() {
+    // The test runs itself as a child process, which plays the node.
     if let Ok(hangs) = std::env::var("SYNOD_STOP_HANGS") {
         return run_node_with_faulty_shutdown(hangs == "true").await;
     }

@@ -20,18 +20,21 @@ use viewservice::{
 use crate::{
     commands::check_limits,
     harness::{
-        BackgroundProcess, NODES, TestCluster, assert_fails, assert_ok, command, json_lines, run,
-        signal, wait_until,
+        BackgroundProcess, EXIT_ENVIRONMENT, EXIT_USAGE, NODES, TestCluster, assert_fails,
+        assert_ok, command, json_lines, run, signal, wait_until,
     },
 };
 
 const NODE_1: NodeId = NodeId(1);
 const NODE_2: NodeId = NodeId(2);
 const NODE_3: NodeId = NodeId(3);
+// The arguments of `start_pb_store`.
+pub(crate) const DURABLE: bool = true;
+const IN_MEMORY: bool = false;
 
 /// Starts a view service and servers 1 and 2, and waits until one is the backup of the other.
 pub(crate) fn start_pb_store(durable: bool) -> TestCluster {
-    let mut store = TestCluster::unstarted(Topology::PrimaryBackup { durable }, 1);
+    let mut store = TestCluster::unstarted(Topology::PrimaryBackup { durable });
     store.start(SERVICE_NODE).unwrap();
     store.start(NODE_1).unwrap();
     store.wait_for_status("node 1 is primary");
@@ -52,7 +55,7 @@ fn retry_on_spurious_view_change(attempts: u32, scenario: fn(TestCluster) -> Opt
     let attempt =
         |store| wait_for_view(&store, 2, NODE_1, "healthy").and_then(|()| scenario(store));
     assert!(
-        (0..attempts).any(|_| attempt(start_pb_store(false)).is_some()),
+        (0..attempts).any(|_| attempt(start_pb_store(IN_MEMORY)).is_some()),
         "every attempt had a spurious view change"
     );
 }
@@ -77,7 +80,7 @@ fn wait_for_view(store: &TestCluster, number: u64, primary: NodeId, message: &st
 
 #[test]
 fn pb_store_supports_only_basic_commands() {
-    let store = start_pb_store(false);
+    let store = start_pb_store(IN_MEMORY);
     assert_eq!(store.run_ok("put a 1"), "");
     assert_eq!(store.run_ok("append a 2 -o table"), "ok");
     assert_eq!(store.run_json("get a"), json!({"key": "a", "value": "12"}));
@@ -91,28 +94,28 @@ fn pb_store_supports_only_basic_commands() {
     });
     check_limits(&store, pbservice::MAX_VALUE);
     for line in ["cas k v --if-absent", "mget k", "mset k v", "scan", "load f", "snapshot save f"] {
-        assert_fails(&store.run(line), 2, "a primary/backup store does not support");
+        assert_fails(&store.run(line), EXIT_USAGE, "a primary/backup store does not support");
     }
 }
 
 #[test]
 fn in_memory_data_survives_one_crash_but_not_two() {
     retry_on_spurious_view_change(5, |mut store| {
-        for (killed, survivor, next) in [(NODE_1, NODE_2, 3), (NODE_2, NODE_1, 5)] {
+        for (killed, survivor, next_view) in [(NODE_1, NODE_2, 3), (NODE_2, NODE_1, 5)] {
             store.run_ok("append k a");
             store.kill(killed).unwrap();
             let client = BackgroundProcess::start(&mut store.command("append k b"));
-            wait_for_view(&store, next, survivor, "must not fail: it has no backup")?;
+            wait_for_view(&store, next_view, survivor, "must not fail: it has no backup")?;
             assert_eq!(client.wait_for_exit(), (0, String::new()));
             store.start(killed).unwrap();
-            wait_for_view(&store, next + 1, survivor, "healthy")?;
+            wait_for_view(&store, next_view + 1, survivor, "healthy")?;
         }
         assert_eq!(store.run_ok("get k"), "abab");
         store.kill(NODE_1).unwrap();
         store.kill(NODE_2).unwrap();
         NODES.iter().for_each(|node| store.start(*node).unwrap());
         store.wait_for_status("came back empty");
-        assert_fails(&store.run("get k --timeout 1000"), 6, "not applied");
+        assert_fails(&store.run("get k --timeout 1000"), EXIT_ENVIRONMENT, "not applied");
         store.wait_for_status("not serving: view ");
         assert_eq!(store.run_json("status")["healthy"], false);
         Some(())
@@ -121,7 +124,7 @@ fn in_memory_data_survives_one_crash_but_not_two() {
 
 #[test]
 fn durable_store_survives_crash_of_all_nodes() {
-    let mut store = start_pb_store(true);
+    let mut store = start_pb_store(DURABLE);
     let rounds = if sim::is_soak() { 3 } else { 1 };
     for round in 0..rounds {
         store.run_ok(&format!("append k {round}"));
@@ -135,6 +138,7 @@ fn durable_store_survives_crash_of_all_nodes() {
         }
         // An empty server registers first and must not become primary.
         store.start(NODE_3).unwrap();
+        // The log spans all rounds, so look only at the output since the latest start.
         wait_until("server 3 has registered", || {
             store
                 .log(NODE_3)
@@ -143,7 +147,7 @@ fn durable_store_survives_crash_of_all_nodes() {
                 .is_some_and(|log| log.contains("Idle"))
         });
         store.wait_for_status("not serving: view ");
-        assert_fails(&store.run("get k --timeout 1000"), 6, "not applied");
+        assert_fails(&store.run("get k --timeout 1000"), EXIT_ENVIRONMENT, "not applied");
         assert_eq!(view_number(&store), before);
         // Server 3 must still be empty in the next round.
         if round + 1 < rounds {
@@ -174,7 +178,7 @@ fn view_survives_view_service_restart() {
             store.kill(SERVICE_NODE).unwrap();
             assert_fails(
                 &store.run(&format!("status --timeout {downtime}")),
-                6,
+                EXIT_ENVIRONMENT,
                 "cannot reach the view",
             );
             write(downtime)?;
@@ -193,24 +197,26 @@ fn view_survives_view_service_restart() {
 fn duplicate_server_waits_until_original_hangs() {
     // More attempts than usual: a ping that is only 50 ms late frees the id.
     retry_on_spurious_view_change(20, |mut store| {
-        let first = store.pid(NODE_2).unwrap();
-        let second = BackgroundProcess::start(&mut store.command("pb --id 2"));
-        let has_printed = |message| second.output().contains(message);
+        let original = store.pid(NODE_2).unwrap();
+        let duplicate = BackgroundProcess::start(&mut store.command("pb --id 2"));
+        let has_printed = |message| duplicate.output().contains(message);
         wait_until("the duplicate has tried to register", || {
             has_printed("this id is alive") || has_printed("server 2 is")
         });
-        (!has_printed("server 2 is") && view_number(&store) == 2).then_some(())?;
-        signal(first, Signal::STOP);
+        if has_printed("server 2 is") || view_number(&store) != 2 {
+            return None;
+        }
+        signal(original, Signal::STOP);
         wait_for_view(&store, 3, NODE_1, "healthy")?;
         wait_until("the duplicate has replaced the original", || {
             has_printed("is Backup") || has_printed("is Paired")
         });
-        signal(first, Signal::CONT);
-        assert_eq!(store.wait_for_exit(NODE_2), Some(6));
+        signal(original, Signal::CONT);
+        assert_eq!(store.wait_for_exit(NODE_2), Some(EXIT_ENVIRONMENT));
         assert!(store.log(NODE_2).contains("a newer server with --id 2"));
         store.run_ok("put k v");
-        signal(second.child.id(), Signal::TERM);
-        assert_eq!(second.wait_for_exit().0, 0);
+        signal(duplicate.child.id(), Signal::TERM);
+        assert_eq!(duplicate.wait_for_exit().0, 0);
         Some(())
     });
 }
@@ -253,6 +259,7 @@ async fn fake_view_service(count: usize) -> net::RunningNode {
 
 #[tokio::test]
 async fn unregistered_server_reports_reason() {
+    // The new server has the id `MAX_SERVERS + 1`, which is taken only in the last case.
     let check = async |count, reason: &'static str| {
         let service = fake_view_service(count).await;
         let line = format!("pb --id {} --view {}", MAX_SERVERS + 1, service.addr);
@@ -277,7 +284,11 @@ async fn status_retries_view_service_until_timeout() {
     let service = fake_view_service(0).await;
     let line = format!("status --store pb --view {}", service.addr);
     // While this thread is blocked, the service hangs.
-    assert_fails(&run(&format!("{line} --timeout 100")), 6, "cannot reach the view service");
+    assert_fails(
+        &run(&format!("{line} --timeout 100")),
+        EXIT_ENVIRONMENT,
+        "cannot reach the view service",
+    );
     let output = spawn_blocking(move || run(&line)).await.unwrap();
     assert!(assert_ok(&output).starts_with("not serving: no server has registered yet"));
 }

@@ -4,7 +4,10 @@ use protocol::{Gid, NodeId};
 use synod::testbed::processes::Topology;
 
 use crate::{
-    harness::{TestCluster, assert_fails, assert_ok, exit_code, stderr, wait_until},
+    harness::{
+        EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_STORAGE, EXIT_USAGE, TestCluster,
+        assert_fails, assert_ok, exit_code, stderr, wait_until,
+    },
     load::{assert_store_matches, tsv_lines},
 };
 
@@ -27,33 +30,41 @@ pub(crate) fn start_two_groups() -> TestCluster {
 fn groups_join_exchange_shards_and_leave() {
     let store = TestCluster::launch(Topology::Sharded(vec![vec![1, 2]]));
     let cluster = |line: &str| store.run_json(&format!("cluster {line}"));
-    let one = join_flags(&store, 1);
-    let two = join_flags(&store, 2);
+    let group_1 = join_flags(&store, 1);
+    let group_2 = join_flags(&store, 2);
     assert_eq!(cluster("init --shards 8")["config"], 1);
     store.wait_for_status("8 shards have no group");
-    assert_eq!(cluster(&format!("join --wait {one} {two}"))["config"], 2);
+    assert_eq!(cluster(&format!("join --wait {group_1} {group_2}"))["config"], 2);
     store.run_ok("put k v");
-    let mut foreign = TestCluster::unstarted(Topology::Kv, 8);
+    let mut foreign = TestCluster::with_cluster_id(Topology::Kv, 8);
     foreign.start_all().unwrap();
     for (line, exit, message) in [
-        (&format!("join {one} --group 2")[..], 2, "each --group needs its own --peers"),
-        (&format!("join {one},14=127.0.0.1:1"), 6, "must list nodes 11, 12, 13"),
-        (&format!("join --group 4 --timeout 300 --peers {}", foreign.peers), 6, "4 cannot join"),
-        ("move --shard 0 --group 9", 3, "no group 9"),
-        ("move --shard 9999 --group 1", 3, "no shard 9999"),
-        ("leave --group 1 --group 7", 3, "no group 7"),
-        ("leave --group 1 --group 2", 4, "no group would be left"),
-        ("init --shards 8", 4, "before the first group joins"),
-        ("config --number 9", 3, "is the latest"),
-        ("rebalance --dry-run", 4, ""),
+        (
+            &format!("join {group_1} --group 2")[..],
+            EXIT_USAGE,
+            "each --group needs its own --peers",
+        ),
+        (&format!("join {group_1},14=127.0.0.1:1"), EXIT_ENVIRONMENT, "must list nodes 11, 12, 13"),
+        (
+            &format!("join --group 4 --timeout 300 --peers {}", foreign.peers),
+            EXIT_ENVIRONMENT,
+            "4 cannot join",
+        ),
+        ("move --shard 0 --group 9", EXIT_NOT_FOUND, "no group 9"),
+        ("move --shard 9999 --group 1", EXIT_NOT_FOUND, "no shard 9999"),
+        ("leave --group 1 --group 7", EXIT_NOT_FOUND, "no group 7"),
+        ("leave --group 1 --group 2", EXIT_REFUSED, "no group would be left"),
+        ("init --shards 8", EXIT_REFUSED, "before the first group joins"),
+        ("config --number 9", EXIT_NOT_FOUND, "is the latest"),
+        ("rebalance --dry-run", EXIT_REFUSED, ""),
     ] {
         assert_fails(&store.run(&format!("cluster {line}")), exit, message);
     }
-    assert_fails(&store.run("put k w --cluster 77 --timeout 300"), 6, "not applied");
+    assert_fails(&store.run("put k w --cluster 77 --timeout 300"), EXIT_ENVIRONMENT, "not applied");
     let members = cluster("members");
     assert!(members["groups"] == 2 && members["shards"] == 8 && members["installed"] == true);
     let owners = cluster("config")["shards"].clone();
-    let to = 3 - owners[3].as_u64().unwrap();
+    let to = if owners[3].as_u64().unwrap() == 1 { 2 } else { 1 };
     assert_eq!(cluster(&format!("move --shard 3 --group {to} --wait"))["config"], 3);
     assert_eq!(cluster("config")["shards"][3], to);
     assert_eq!(cluster("config --number 2")["shards"], owners);
@@ -71,14 +82,14 @@ fn groups_join_exchange_shards_and_leave() {
 #[test]
 fn foreign_or_leaderless_group_cannot_join() {
     let mut store = start_two_groups();
-    let other = TestCluster::launch(Topology::Sharded(Vec::new()));
+    let other_master = TestCluster::launch(Topology::Sharded(Vec::new()));
     let join = format!("cluster join {}", join_flags(&store, 1));
-    assert_fails(&other.run(&join), 4, "it belongs to another shardmaster");
+    assert_fails(&other_master.run(&join), EXIT_REFUSED, "it belongs to another shardmaster");
     let _nodes = store.isolate("shard --groups 1,2", [11, 12, 13].map(NodeId));
     store.wait_for_status("degraded: group 1 has no leader");
-    let join = || stderr(&other.run(&format!("{join} --timeout 0")));
+    let join = || stderr(&other_master.run(&format!("{join} --timeout 0")));
     wait_until("a majority replies in time", || join().contains("cannot join: it has no leader"));
-    assert_eq!(other.run_json("cluster members")["groups"], 0);
+    assert_eq!(other_master.run_json("cluster members")["groups"], 0);
 }
 
 #[test]
@@ -89,27 +100,31 @@ fn transaction_applies_all_steps_or_none() {
     assert_eq!(moved, "ada\t70\nbob\t130\nada\t70");
     store.run_ok("txn run 'if ada is 70' 'if c absent' then 'token fence 7'");
     for (script, exit, message) in [
-        ("add ada -90 0\nadd bob 90", 4, "would leave its bounds"),
-        ("if ada is 100\nput bob 0", 4, "a condition on `ada` does not hold"),
-        ("token fence 6\nput bob 0", 4, "fence"),
-        ("", 2, "needs a step"),
-        ("put a", 2, "not a step"),
-        ("if a", 2, "not a condition"),
-        ("get a\nif b exists", 2, "conditions must come before"),
-        ("else\nget a", 2, "out of order"),
-        ("add a many", 2, "not an integer"),
-        ("put a 'x", 2, "a quote is not closed"),
+        ("add ada -90 0\nadd bob 90", EXIT_REFUSED, "would leave its bounds"),
+        ("if ada is 100\nput bob 0", EXIT_REFUSED, "a condition on `ada` does not hold"),
+        ("token fence 6\nput bob 0", EXIT_REFUSED, "fence"),
+        ("", EXIT_USAGE, "needs a step"),
+        ("put a", EXIT_USAGE, "not a step"),
+        ("if a", EXIT_USAGE, "not a condition"),
+        ("get a\nif b exists", EXIT_USAGE, "conditions must come before"),
+        ("else\nget a", EXIT_USAGE, "out of order"),
+        ("add a many", EXIT_USAGE, "not an integer"),
+        ("put a 'x", EXIT_USAGE, "a quote is not closed"),
     ] {
         assert_fails(&store.run_with_stdin("txn run", script), exit, message);
     }
-    let other = store.run_json("txn run 'if ada is 100' 'put bob 0' else 'get bob'");
-    assert!(other["conditions_held"] == false && other["results"][0]["value"] == "130", "{other}");
+    let report = store.run_json("txn run 'if ada is 100' 'put bob 0' else 'get bob'");
+    assert!(
+        report["conditions_held"] == false && report["results"][0]["value"] == "130",
+        "{report}"
+    );
     assert_eq!(
         assert_ok(&store.run_with_stdin("shell", "txn 'if ada is 70' 'add bob -1'")),
         "bob\t129"
     );
     store.run_ok("txn run 'if ada exists'");
     store.run_ok("txn pending");
+    // An unknown transaction is not found. Resolving it on shards 0 and 1 aborts it.
     assert_eq!(exit_code(&store.run("txn status 99.1")), 3);
     assert_eq!(exit_code(&store.run("txn resolve 99.1@0,1")), 4);
 }
@@ -121,8 +136,9 @@ fn multi_key_commands_span_groups() {
     assert_ok(&store.run_with_stdin("load - --clients 2", &text));
     assert_store_matches(&store, &text);
     assert_eq!(store.run_ok("scan --limit 50").lines().count(), 50);
+    // Builds the arguments `k10 VALUE k20 VALUE ...`. All these keys were loaded above.
     let keys = |count, value| (1..=count).map(|n| format!(" k{n}0 {value}")).collect::<String>();
-    assert_fails(&store.run(&format!("mset {}", keys(200, "x"))), 4, "64 shards");
+    assert_fails(&store.run(&format!("mset {}", keys(200, "x"))), EXIT_REFUSED, "64 shards");
     store.run_ok(&format!("mset {}", keys(20, "x")));
     let found = store.run_ok(&format!("mget {}", keys(200, "")));
     assert_eq!((found.lines().count(), found.matches("\tx").count()), (200, 20));
@@ -133,6 +149,7 @@ fn full_disk_during_migration_loses_no_data() {
     let mut store = TestCluster::launch(Topology::Sharded(vec![vec![1], vec![2]]));
     store.run_ok("cluster init --shards 8");
     store.run_ok(&format!("cluster join --wait {}", join_flags(&store, 1)));
+    // 40 values of 20,000 bytes each.
     let text: String = (0..40).map(|key| format!("{key}\t{key:020000}\n")).collect();
     assert_ok(&store.run_with_stdin("load -", &text));
     // Both remaining replicas are needed for a majority, and one of them runs out of space.
@@ -141,7 +158,7 @@ fn full_disk_during_migration_loses_no_data() {
     store.kill(down).unwrap();
     store.limit_file_size(full, 200_000);
     store.run_ok(&format!("cluster join {}", join_flags(&store, 2)));
-    assert_eq!(store.wait_for_exit(full), Some(7));
+    assert_eq!(store.wait_for_exit(full), Some(EXIT_STORAGE));
     store.wait_for_status("group 2 has no majority");
     let mut gets = (0..40).cycle().map(|key| store.run(&format!("get {key} --timeout 500")));
     wait_until("group 1 serves a shard that it keeps", || exit_code(&gets.next().unwrap()) == 0);

@@ -3,7 +3,8 @@
 use std::{fs, os::unix::fs::PermissionsExt};
 
 use crate::harness::{
-    BackgroundProcess, TestCluster, assert_fails, assert_ok, json_lines, stderr, wait_until,
+    BackgroundProcess, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_USAGE, TestCluster, assert_fails,
+    assert_ok, json_lines, stderr, wait_until,
 };
 
 #[test]
@@ -17,21 +18,21 @@ fn script_stops_at_first_failure() {
     for (line, value) in [("shell", "2"), ("shell --keep-going", "3")] {
         assert_fails(
             &store.run_with_stdin(line, "put k 2\n\nget x\nput k 3\n"),
-            3,
+            EXIT_NOT_FOUND,
             "line 3: key not found",
         );
         assert_eq!(store.run_ok("get k"), value);
     }
     for (text, exit, message) in [
-        ("put k\n", 2, "line 1: the following required arguments"),
-        ("fly\n", 2, "line 1: unrecognized subcommand 'fly'"),
-        ("get k\nput k \"open", 2, "line 2: a quote is not closed"),
-        ("txn 'get k'", 2, "only a sharded store"),
-        ("cas k x --if-value y\n", 4, "line 1: not applied"),
+        ("put k\n", EXIT_USAGE, "line 1: the following required arguments"),
+        ("fly\n", EXIT_USAGE, "line 1: unrecognized subcommand 'fly'"),
+        ("get k\nput k \"open", EXIT_USAGE, "line 2: a quote is not closed"),
+        ("txn 'get k'", EXIT_USAGE, "only a sharded store"),
+        ("cas k x --if-value y\n", EXIT_REFUSED, "line 1: not applied"),
     ] {
         assert_fails(&script(text), exit, message);
     }
-    assert_fails(&store.run_with_stdin("shell", b"put l 1\nget \xFF\n"), 2, "UTF-8");
+    assert_fails(&store.run_with_stdin("shell", b"put l 1\nget \xFF\n"), EXIT_USAGE, "UTF-8");
     let json = json_lines(&assert_ok(&script("output json\nget k\n\\status\n")));
     assert!(json[0]["value"] == "3" && json[4]["healthy"] == true, "{json:?}");
     let help = stderr(&script("help\nhelp put\n"));
@@ -63,7 +64,8 @@ fn quoted_values_arrive_unchanged() {
 fn prompt_completes_saves_history_and_survives_errors() {
     let store = TestCluster::kv();
     let history = store.dir.path().join("state/history");
-    let first = [
+    // Keystrokes and the output they must produce. \x03 is Ctrl-C, and \x04 is Ctrl-D.
+    let first_session = [
         ("put user/1 ada\r", "ok, version "),
         ("ge\tus\t\r", "\r\nada\r\n"),
         ("get x\r", "key not found"),
@@ -77,7 +79,7 @@ fn prompt_completes_saves_history_and_survives_errors() {
         ("\x04", ""),
     ];
     // Arrow up recalls the last saved command of the first session.
-    for session in [&first[..], &[("\x1b[A\r", "\r\n1\r\n"), ("quit\r", "")]] {
+    for session in [&first_session[..], &[("\x1b[A\r", "\r\n1\r\n"), ("quit\r", "")]] {
         let line = format!("shell --peers {} --history-file {history:?}", store.peers);
         let Some(mut terminal) = BackgroundProcess::start_on_terminal(&line, &[]) else { return };
         for (input, output) in session {
@@ -89,6 +91,7 @@ fn prompt_completes_saves_history_and_survives_errors() {
         let saved = fs::read_to_string(&history).unwrap();
         let (header, entries) = saved.split_once('\n').unwrap();
         assert!(entries.lines().count() <= 1000);
+        // Overfill the history, which the next session must trim to its limit of 1,000 entries.
         let older: String = (0..1000).map(|key| format!("get {key}\n")).collect();
         fs::write(&history, format!("{header}\n{older}{entries}")).unwrap();
     }

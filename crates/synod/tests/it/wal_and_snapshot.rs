@@ -5,7 +5,10 @@ use std::{fs, os::unix::fs::FileExt};
 use protocol::NodeId;
 use synod::testbed::processes::Topology;
 
-use crate::harness::{NODES, TestCluster, assert_fails, json_lines, stdout, wait_until};
+use crate::harness::{
+    EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_STORAGE, EXIT_USAGE,
+    NODES, TestCluster, assert_fails, json_lines, stdout, wait_until,
+};
 
 #[test]
 fn dump_decodes_log_of_every_service() {
@@ -16,22 +19,25 @@ fn dump_decodes_log_of_every_service() {
         assert!(dumps.matches("colour").count() >= 2 && !dumps.contains("undecodable"), "{dumps}");
     };
     check(TestCluster::kv(), "put colour green");
-    check(crate::primary_backup::start_pb_store(true), "put colour green");
+    check(
+        crate::primary_backup::start_pb_store(crate::primary_backup::DURABLE),
+        "put colour green",
+    );
     check(TestCluster::launch(Topology::Locks), "lock with colour -- true");
     check(crate::sharded::start_two_groups(), "put colour green");
 }
 
 #[test]
 fn tools_reject_missing_or_unrelated_files() {
-    let host = TestCluster::unstarted(Topology::Kv, 1);
+    let host = TestCluster::unstarted(Topology::Kv);
     fs::write(host.dir.path().join("notes"), "text").unwrap();
     for command in ["wal dump", "wal verify", "snapshot save s --from"] {
-        assert_fails(&host.run(&format!("{command} .")), 6, "holds no node");
-        assert_fails(&host.run(&format!("{command} absent")), 6, "holds no node");
+        assert_fails(&host.run(&format!("{command} .")), EXIT_ENVIRONMENT, "holds no node");
+        assert_fails(&host.run(&format!("{command} absent")), EXIT_ENVIRONMENT, "holds no node");
     }
-    assert_fails(&host.run("snapshot info notes"), 6, "is not a snapshot file");
-    assert_fails(&host.run("snapshot info absent"), 6, "No such file");
-    assert_fails(&crate::harness::run("snapshot save s"), 2, "--peers");
+    assert_fails(&host.run("snapshot info notes"), EXIT_ENVIRONMENT, "is not a snapshot file");
+    assert_fails(&host.run("snapshot info absent"), EXIT_ENVIRONMENT, "No such file");
+    assert_fails(&crate::harness::run("snapshot save s"), EXIT_USAGE, "--peers");
 }
 
 #[test]
@@ -50,13 +56,15 @@ fn verify_distinguishes_corruption_from_torn_tail() {
     let last = records.last().unwrap();
     let intact = fs::read(data.join(name)).unwrap();
     let file = fs::File::options().write(true).open(data.join(name)).unwrap();
+    // Damage to an early record is corruption, because later records prove that it was durable.
     file.write_all_at(b"damage", records[1]["offset"].as_u64().unwrap()).unwrap();
-    assert_fails(&store.run(&verify), 1, "is corrupt");
-    assert_fails(&store.run(&dump), 1, name);
+    assert_fails(&store.run(&verify), EXIT_CHECK_FAILED, "is corrupt");
+    assert_fails(&store.run(&dump), EXIT_CHECK_FAILED, name);
     let output = store.run(&format!("{verify} -o json"));
-    assert_fails(&output, 1, "is corrupt");
+    assert_fails(&output, EXIT_CHECK_FAILED, "is corrupt");
     assert_eq!(json_lines(&stdout(&output))[0]["verdict"], "corrupt");
 
+    // Damage to the last record is only a torn tail.
     file.write_all_at(&intact, 0).unwrap();
     file.write_all_at(b"torn", last["offset"].as_u64().unwrap()).unwrap();
     assert!(store.run_ok(&verify).contains("torn tail"));
@@ -73,7 +81,7 @@ fn saved_store_is_restored_as_new_cluster() {
     (0..7).for_each(|_| drop(old.run_ok(&format!("append large {part}"))));
     old.run_ok("put k v");
     assert_eq!(old.run_json("snapshot save saved")["keys"], 2);
-    assert_fails(&old.run("snapshot save saved"), 4, "--force");
+    assert_fails(&old.run("snapshot save saved"), EXIT_REFUSED, "--force");
     old.run_ok("put later 1");
     old.run_ok("snapshot save other --node 2");
     assert!(old.run_ok("snapshot info other").contains("3 keys"));
@@ -92,30 +100,35 @@ fn saved_store_is_restored_as_new_cluster() {
     flipped[500_000] ^= 4;
     for (bytes, message) in [(&intact[..1000], "its end is missing"), (&flipped, "do not match")] {
         fs::write(old.dir.path().join("damaged"), bytes).unwrap();
-        assert_fails(&old.run("snapshot restore damaged --id 1 --data never"), 7, message);
+        assert_fails(
+            &old.run("snapshot restore damaged --id 1 --data never"),
+            EXIT_STORAGE,
+            message,
+        );
         assert!(!old.dir.path().join("never").exists());
     }
 
-    let derive = |file: &str, id: u16| -> i64 {
+    // Without --cluster, the new cluster id depends only on the file.
+    let derive_cluster_id = |file: &str, id: u16| -> i64 {
         let restored =
             old.run_json(&format!("snapshot restore {file} --id {id} --data derived/{id}"));
         restored["cluster"].as_str().unwrap().parse().expect("the id fits into a TOML integer")
     };
-    let derived = derive("saved", 1);
-    assert!(derived == derive("saved", 2) && derived != derive("other", 3));
+    let derived = derive_cluster_id("saved", 1);
+    assert!(derived == derive_cluster_id("saved", 2) && derived != derive_cluster_id("other", 3));
 
-    let mut new = TestCluster::unstarted(Topology::Kv, 77);
+    let mut new = TestCluster::with_cluster_id(Topology::Kv, 77);
     for node in NODES {
         let flags = format!("--id {} --data {:?}", node.0, new.data_dir(node));
         let restore = |cluster| format!("snapshot restore saved {flags} --cluster {cluster}");
-        assert_fails(&old.run(&restore(1)), 4, "must not rejoin");
+        assert_fails(&old.run(&restore(1)), EXIT_REFUSED, "must not rejoin");
         old.run_ok(&restore(77));
-        assert_fails(&old.run(&restore(77)), 4, "is not empty");
-        assert_fails(&old.run(&format!("kv {flags}")), 6, "belongs");
+        assert_fails(&old.run(&restore(77)), EXIT_REFUSED, "is not empty");
+        assert_fails(&old.run(&format!("kv {flags}")), EXIT_ENVIRONMENT, "belongs");
     }
     new.start_all().unwrap();
     assert_eq!(new.run_ok("get large --cluster 77"), part.repeat(7));
-    assert_fails(&new.run("get later --cluster 77"), 3, "key not found");
+    assert_fails(&new.run("get later --cluster 77"), EXIT_NOT_FOUND, "key not found");
     new.run_ok("append k w --cluster 77");
     assert_eq!([old.run_ok("get k"), new.run_ok("get k --cluster 77")], ["v", "vw"]);
     wait_until("a client of the old cluster is refused", || {
