@@ -16,6 +16,9 @@ use paxosrsm::{
 };
 use protocol::NodeId;
 
+const CLUSTER: u64 = 1;
+const CLIENT_SEED: u64 = 1;
+
 #[tokio::main(flavor = "current_thread", start_paused = true)]
 pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
@@ -25,12 +28,12 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut servers = BTreeMap::new();
     for me in ids.clone() {
         let engine = MultiPaxos::new(me, ids.clone().collect());
-        let network_config = NetworkConfig::new(&network, 1, me, addrs.clone());
-        let storage = Storage::in_memory(u64::from(me.0));
+        let network_config = NetworkConfig::new(&network, CLUSTER, me, addrs.clone());
+        let storage = Storage::in_memory(network_config.seed);
         servers.insert(me, server::open(engine, Config::new(me), storage, network_config).await?);
     }
-    let connections = Connections::new(network, 1, addrs, 1);
-    let mut client = Client::new(connections.clone(), 1);
+    let connections = Connections::new(network, CLUSTER, addrs, CLIENT_SEED);
+    let mut client = Client::new(connections.clone(), CLIENT_SEED);
 
     let key = Bytes::from("greeting");
     let version = client.put(key.clone(), Bytes::from("good")).await?;

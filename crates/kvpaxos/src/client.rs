@@ -27,7 +27,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates a client. `seed` should be different for each client.
+    /// Creates a client. `seed` randomizes its retries, and should differ between clients.
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
         Self { inner: RetryingClient::new(connections, seed), timeout: Duration::from_secs(5) }

@@ -193,6 +193,7 @@ impl Query {
     }
 }
 
+// The tags of an encoded `Command`.
 const PUT: u8 = 0;
 const APPEND: u8 = 1;
 const DELETE: u8 = 2;
@@ -303,6 +304,7 @@ fn read_list<T>(
     (0..count).map(|_| read_item(reader)).collect()
 }
 
+// The tags of an encoded `Query`.
 const GET: u8 = 0;
 const GET_MANY: u8 = 1;
 const SCAN: u8 = 2;
@@ -348,6 +350,7 @@ impl Codec for Query {
     }
 }
 
+// The tags of an encoded `QueryResult`.
 const ABSENT: u8 = 0;
 const PRESENT: u8 = 1;
 const MANY: u8 = 2;
@@ -364,6 +367,7 @@ impl Codec for QueryResult {
                 buf.extend_from_slice(value);
             }
             Self::Many(values) => {
+                // 16 bytes per value are enough for its flag, version and length.
                 let size = |entry: &Value| entry.0.len();
                 buf.reserve(values.iter().map(|entry| 16 + entry.as_ref().map_or(0, size)).sum());
                 buf.push(MANY);
@@ -374,6 +378,7 @@ impl Codec for QueryResult {
                 }
             }
             Self::Page(page) => {
+                // 32 and 24 are upper bounds for the fixed fields of the page and of an entry.
                 let size =
                     |entry: &Entry| entry.key.len() + entry.value.as_ref().map_or(0, Bytes::len);
                 buf.reserve(32 + page.entries.iter().map(|entry| 24 + size(entry)).sum::<usize>());
@@ -419,6 +424,8 @@ fn put_optional_value(buf: &mut Vec<u8>, value: Option<(Version, &Bytes)>) {
     }
 }
 
+/// Reverses [`put_optional_value`]. Returns `Some(None)` for an absent key, and `None` for invalid
+/// input.
 fn read_optional_value(reader: &mut Reader<'_>) -> Option<Option<Value>> {
     match reader.u8()? {
         0 => Some(None),

@@ -7,7 +7,8 @@
 //! use kvpaxos::{Client, Connections, Error};
 //!
 //! async fn greet(connections: Connections) -> Result<(), Error> {
-//!     let mut client = Client::new(connections, 1);
+//!     let seed = 1;
+//!     let mut client = Client::new(connections, seed);
 //!     let version = client.put("greeting".into(), "hello".into()).await?;
 //!     assert_eq!(client.get("greeting".into()).await?, Some(("hello".into(), version)));
 //!     Ok(())

@@ -13,18 +13,21 @@ use crate::command::{
     Page, Projection, Query, QueryResult, Response, Version,
 };
 
+/// The keys with their values and versions.
+///
 /// The order of an `IndexMap` depends only on insertions and deletions, so it is the same on all
 /// replicas. With a sorted map, key comparisons took half of a replica's CPU time.
 type Entries = IndexMap<Bytes, (Bytes, Version), BuildHasherDefault<DefaultHasher>>;
 
-/// The size from which a value shares the buffer of its log batch instead of being copied. Batches
-/// are limited to about 1 MiB, so such a value makes up most of its batch.
+/// Values of at least this size share the buffer of their log batch instead of being copied.
+/// Batches are limited to about 1 MiB, so such a value makes up most of its batch.
 const MIN_SHARED_VALUE_BYTES: usize = 512 << 10;
 
 /// A map from keys to values, each with the version of its last write.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Store {
     entries: Entries,
+    /// The number of writes and deletions so far, which is the source of versions.
     writes: u64,
 }
 

@@ -41,6 +41,7 @@ pub(crate) fn main() {
         raw_node.on_request(Time::ZERO, request_id, None, Request::command(Bytes::from(item)));
         println!("{item}: logged as {:?}", raw_node.drain_records().collect::<Vec<_>>());
         assert!(raw_node.next_action().is_none(), "no reply before the record is durable");
+        // Each request logs one record, so the record's LSN equals the request id.
         raw_node.on_durable(Time::ZERO, Lsn(request_id));
         while let Some(action) = raw_node.next_action() {
             match action {

@@ -75,7 +75,7 @@ enum RequestKind {
     Query,
 }
 
-/// The number of leader hints to ignore after a call to that leader has failed.
+/// The number of hints to a node that a client ignores after it failed to reach that node.
 const HINTS_TO_IGNORE: u32 = 256;
 
 /// A filter that drops leader hints to nodes that this client recently failed to reach.
@@ -83,25 +83,28 @@ const HINTS_TO_IGNORE: u32 = 256;
 /// In a partial partition a follower can still forward to a leader that the client cannot reach.
 /// Following each hint would then cost one timeout per request.
 #[derive(Clone, Debug, Default)]
-pub struct LeaderHints(BTreeMap<NodeId, u32>);
+pub struct LeaderHints {
+    /// The number of hints to each node that are still to be ignored.
+    to_ignore: BTreeMap<NodeId, u32>,
+}
 
 impl LeaderHints {
     /// Records that `node` was unreachable or did not reply.
     pub fn on_unreachable(&mut self, node: NodeId) {
-        self.0.insert(node, HINTS_TO_IGNORE);
+        self.to_ignore.insert(node, HINTS_TO_IGNORE);
     }
 
     /// Records a reply from `node`, so that hints to it are followed again.
     pub fn on_reply(&mut self, node: NodeId) {
-        if !self.0.is_empty() {
-            self.0.remove(&node);
+        if !self.to_ignore.is_empty() {
+            self.to_ignore.remove(&node);
         }
     }
 
     /// Returns the hint if the client should follow it, and otherwise counts it as ignored.
     pub fn filter(&mut self, leader: Option<NodeId>) -> Option<NodeId> {
         let leader = leader?;
-        match self.0.get_mut(&leader) {
+        match self.to_ignore.get_mut(&leader) {
             Some(remaining @ 1..) => {
                 *remaining -= 1;
                 None
@@ -116,7 +119,8 @@ impl LeaderHints {
 pub struct Clerk {
     servers: Vec<NodeId>,
     /// The index in `servers` of the server to try next.
-    leader_hint: usize,
+    server_index: usize,
+    /// The id of the session, or `None` until one is registered.
     client: Option<ClientId>,
     seq: SeqNum,
     kind: RequestKind,
@@ -139,10 +143,10 @@ impl Clerk {
     pub fn new(servers: Vec<NodeId>, seed: u64) -> Self {
         assert!(!servers.is_empty(), "a clerk needs at least one server");
         let mut rng = Rng::new(seed);
-        let leader_hint = rng.below(servers.len() as u64) as usize;
+        let server_index = rng.below(servers.len() as u64) as usize;
         Self {
             servers,
-            leader_hint,
+            server_index,
             client: None,
             seq: SeqNum(0),
             kind: RequestKind::Query,
@@ -157,7 +161,7 @@ impl Clerk {
     /// Returns the server that the next attempt goes to.
     #[must_use]
     pub fn leader_hint(&self) -> NodeId {
-        self.servers[self.leader_hint]
+        self.servers[self.server_index]
     }
 
     /// Returns whether the current command may already have been applied.
@@ -169,6 +173,7 @@ impl Clerk {
     /// Starts a command that is applied at most once, registering a session first if necessary.
     pub fn submit(&mut self, command: impl Codec) -> Attempt {
         self.seq.0 += 1;
+        // Without a session the id is a placeholder, which `rewrite_header` replaces.
         let (client, seq) = (self.client.unwrap_or_default(), self.seq);
         self.start(RequestKind::Session, Command::Execute { client, seq, command }.to_bytes())
     }
@@ -236,15 +241,15 @@ impl Clerk {
             AttemptResult::Done(bytes, leader) => {
                 self.hints.on_reply(self.leader_hint());
                 let leader = self.hints.filter(leader);
-                self.leader_hint =
-                    leader.and_then(|id| self.index_of(id)).unwrap_or(self.leader_hint);
+                self.server_index =
+                    leader.and_then(|id| self.index_of(id)).unwrap_or(self.server_index);
                 self.on_done(bytes)
             }
             AttemptResult::Error(RequestError::NotLeader(leader)) => {
                 let index = leader.and_then(|leader| self.index_of(leader));
-                match index.filter(|index| *index != self.leader_hint) {
+                match index.filter(|index| *index != self.server_index) {
                     Some(index) => {
-                        self.leader_hint = index;
+                        self.server_index = index;
                         let jitter = self.rng.between(Duration::ZERO, MIN_BACKOFF);
                         NextStep::Retry(self.attempt(jitter))
                     }
@@ -319,7 +324,7 @@ impl Clerk {
     }
 
     fn try_next_server(&mut self) -> NextStep {
-        self.leader_hint = (self.leader_hint + 1) % self.servers.len();
+        self.server_index = (self.server_index + 1) % self.servers.len();
         let delay = self.next_backoff();
         NextStep::Retry(self.attempt(delay))
     }

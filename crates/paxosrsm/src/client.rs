@@ -33,7 +33,7 @@ pub struct RetryingClient {
 }
 
 impl RetryingClient {
-    /// Creates a client. `seed` should be different for each client.
+    /// Creates a client. `seed` randomizes its retries, and should differ between clients.
     #[must_use]
     pub fn new<V>(connections: Connections<V>, seed: u64) -> Self {
         let connections = connections.untyped();
@@ -100,14 +100,14 @@ pub type ServiceRequest = (Gid, Request<Never>);
 /// A reply of the client service.
 pub type ServiceReply = Reply<Never>;
 
-/// Makes one call. The future is boxed so that the RPC client is compiled here and nowhere else.
+/// Makes one call. Boxing the future keeps dependent crates from compiling the RPC client again.
 #[inline(never)]
 fn call(
     peers: &Peers<ServiceRequest, ServiceReply>,
     to: NodeId,
-    call: ServiceRequest,
+    request: ServiceRequest,
 ) -> BoxFuture<'static, Result<ServiceReply, CallError>> {
-    Box::pin(peers.call(to, call))
+    Box::pin(peers.call(to, request))
 }
 
 /// Connections to the replicas of a group. Clones share the connections.
@@ -136,7 +136,7 @@ impl<V: RequestValidator> Connections<V> {
         addrs: BTreeMap<NodeId, Addr>,
         seed: u64,
     ) -> Self {
-        Self::for_node(network, (cluster, None), addrs, seed)
+        Self::for_node(network, cluster, None, addrs, seed)
     }
 
     /// Like [`new`](Self::new), but sends a node id in the handshake. Some services accept certain
@@ -144,7 +144,8 @@ impl<V: RequestValidator> Connections<V> {
     #[must_use]
     pub fn for_node(
         network: Arc<dyn Network>,
-        (cluster, node): (u64, Option<NodeId>),
+        cluster: u64,
+        node: Option<NodeId>,
         addrs: BTreeMap<NodeId, Addr>,
         seed: u64,
     ) -> Self {
@@ -225,8 +226,8 @@ impl<V> Connections<V> {
         self.request(server, Request::Chunk(request), extract).await
     }
 
-    /// Carries out one attempt of a clerk. Also returns the reason if the server refused the
-    /// handshake.
+    /// Carries out one attempt of a clerk. If the server refused the handshake, also returns the
+    /// reason, formatted as the suffix of an error message.
     pub async fn attempt(
         &self,
         to: NodeId,

@@ -83,10 +83,12 @@ impl ClientService {
             self.invalid_requests.fetch_add(1, Relaxed);
             return Reply::Error(error);
         }
+        // `NotLeader(None)` makes the client try another server.
         let Some(handle) = handle else { return Reply::Error(RequestError::NotLeader(None)) };
         match handle.request(None, request).await {
             Ok(Reply::Status(status)) => Reply::Status(Box::new(self.status(status.replica))),
             Ok(reply) => reply,
+            // The replica has stopped, possibly after proposing the command.
             Err(_) if is_command => Reply::Error(RequestError::OutcomeUnknown),
             Err(_) => Reply::Error(RequestError::NotLeader(None)),
         }

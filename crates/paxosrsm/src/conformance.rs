@@ -12,8 +12,8 @@ use crate::{
 };
 use harness::Harness;
 
-/// The maximum number of slots that the implementation under test may keep behind a snapshot. The
-/// suite relies on it to force snapshot transfers.
+/// The maximum number of slots that the implementation under test may keep after a snapshot covers
+/// them. The suite relies on this limit to force snapshot transfers.
 pub const MAX_TRAILING_SLOTS: u64 = 8;
 
 /// Tests a [`Consensus`] implementation in a deterministic simulation of the group `members`.

@@ -167,7 +167,8 @@ impl ConsensusEngine for paxos::Config {
         paxos::server::call_timeout(request)
     }
 
-    /// Repeats the default, so that the server is compiled here and not in each dependent crate.
+    /// Has the same body as the default. The override saves build time: the server is compiled
+    /// here, and not again in each dependent crate.
     #[inline(never)]
     fn start(
         setup: NodeSetup<Self>,

@@ -1,7 +1,8 @@
 //! The replica: proposes commands, applies the committed ones, and replies to clients.
 //!
-//! A request enters at `on_client_request`. The consensus core then outputs a command to `apply`,
-//! and a query to `on_read_ready`.
+//! A request enters at `on_client_request`, which passes it to the consensus core. A command
+//! continues in `apply` once it is committed, and a query in `on_read_ready` once leadership is
+//! confirmed. At the leader, a [`Scheduler`](crate::Scheduler) may queue a request first.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -56,7 +57,8 @@ impl Config {
 /// An I/O-free replica of the state machine `M` over the consensus core `C`.
 pub type Replica<C, M> = ReplicaCore<C, TypedApplication<M>>;
 
-/// The implementation of [`Replica`]. Servers use it with a trait object as `S`.
+/// The implementation of [`Replica`]. `S` is the state machine with its scheduler, which servers
+/// pass as a trait object.
 #[derive(Debug)]
 pub struct ReplicaCore<C, S: ?Sized> {
     config: Config,
@@ -73,7 +75,7 @@ pub struct ReplicaCore<C, S: ?Sized> {
     read_queue: ReadQueue,
     /// Whether this replica was the leader at the end of the last step.
     was_leader: bool,
-    /// The time at which deferred scheduled requests run.
+    /// The time at which to run the requests that `defer_scheduled` has postponed.
     scheduled_due: Option<Time>,
 }
 
@@ -340,12 +342,12 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         fx: &mut Effects<Self>,
     ) {
         if let Some(Forwarded { responder, .. }) = self.take_forwarded(peer_reply.call()) {
-            let (leader, reply) = peer_reply.split();
+            let (sender, reply) = peer_reply.split();
             return match reply {
                 Reply::Done(ClientReply { bytes, .. }) => {
                     fx.reply_immediately(
                         responder,
-                        ClientReply { bytes, leader_hint: Some(leader.from()) },
+                        ClientReply { bytes, leader_hint: Some(sender.from()) },
                     );
                 }
                 Reply::Error(error) => fx.reply_immediately(responder, error),
@@ -397,6 +399,7 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
                 self.step_consensus(now, Input::DiskHealthy(healthy), fx)
             }
             Input::Wake => {
+                // Release requests first, so that they join the batch that this wake-up proposes.
                 self.run_scheduled(now, fx);
                 self.step_consensus(now, Input::Wake, fx);
                 self.run_queued_reads(now, fx);
@@ -533,10 +536,10 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         }
     }
 
-    /// Defers requests that were released during a wake-up to the next step.
+    /// Postpones requests that the scheduler released during a wake-up to the next step.
     ///
-    /// The consensus core has just proposed its batch. A further proposal would leave its deadline
-    /// due immediately after the wake-up.
+    /// A wake-up must leave the deadline in the future. Proposing these requests now would start a
+    /// new batch, which is due immediately.
     fn defer_scheduled(&mut self, now: Time, fx: &mut Effects<Self>) {
         self.check_leadership(fx);
         if self.scheduled_due.is_none() && self.application.has_scheduled() {

@@ -1,4 +1,6 @@
 //! The requests, replies and outputs of a replica.
+//!
+//! A message that implements [`Immediate`] may be sent before pending log records are durable.
 
 use bytes::Bytes;
 use protocol::{Immediate, NodeId};

@@ -17,7 +17,7 @@ use crate::{
     consensus::{ConsensusEngine, NetworkConfig, RequestError},
     core::{Application, Config, ReplicaCore, Restored, TypedApplication},
     message::{ClientReply, Output, Reply, Request},
-    snapshot_worker::SnapshotWorker,
+    snapshot_worker::SnapshotQueue,
     state_machine::StateMachine,
 };
 
@@ -180,7 +180,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
         let core = ReplicaCore::with_application(config.clone(), consensus, restored);
         let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
         let (jobs, worker) =
-            SnapshotWorker::new(stream, snapshots, snapshot_executor, handle.clone());
+            SnapshotQueue::new(stream, snapshots, snapshot_executor, handle.clone());
         let (notification_tx, notifications) = mpsc::channel(MAX_PENDING_NOTIFICATIONS);
         let on_output = move |output: Output| match output {
             // Dropping is safe: the scheduler repeats its notifications.
@@ -207,7 +207,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
     Ok((node, replicas))
 }
 
-/// Restores the state machine from the newest intact snapshot, or returns `initial` without one.
+/// Restores the state machine from the newest intact snapshot. Returns `initial` if there is none.
 fn restore<M: StateMachine>(
     snapshots: &SnapshotStore,
     stream: StreamId,

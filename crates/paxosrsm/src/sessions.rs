@@ -17,7 +17,7 @@ use crate::state_machine::{Codec, LazySnapshot, Reader, StateMachine, put_bytes}
 /// The default capacity of the session table.
 pub const MAX_SESSIONS: usize = 131_072;
 
-/// A bound that counting never reaches. A snapshot with a higher id is invalid.
+/// The highest id that a valid snapshot can contain. It keeps the id counter from overflowing.
 const MAX_CLIENT_ID: u64 = 1 << 62;
 
 /// A client's id, which is assigned through the log and never reused.
@@ -244,6 +244,8 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         self.machine.take_freed_bytes()
     }
 
+    /// Writes the next client id, the table's capacity, the number of sessions, each session in
+    /// eviction order, and finally the wrapped state machine.
     fn snapshot(&self) -> LazySnapshot {
         let mut table = Vec::new();
         for number in [self.next_client_id, self.sessions.capacity() as u64] {

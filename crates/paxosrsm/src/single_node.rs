@@ -21,12 +21,15 @@ pub struct SingleNode {
     me: NodeId,
     /// Commands that are logged but not yet output. The first has the index `committed`.
     pending: VecDeque<(Bytes, Option<Responder>)>,
+    /// The first index that is not yet committed.
     committed: Index,
+    /// The index that the next proposal receives.
     next: Index,
     /// The first index that has not been truncated.
     floor: Index,
     /// The LSN of each command from `floor` on.
     records: VecDeque<(Index, Lsn)>,
+    /// Whether the first wake-up has output the commands recovered from the log.
     has_started: bool,
 }
 

@@ -13,14 +13,15 @@ use crate::{
     message::{MAX_CHUNK_BYTES, Output, Request},
 };
 
-/// The queue does not fill up: a replica has at most two writes and sixteen chunk reads
-/// outstanding.
+/// The capacity of the job queue. It is never reached: a replica has at most two writes and sixteen
+/// chunk reads outstanding.
 const QUEUE_CAPACITY: usize = 64;
 
-/// The job queue of the snapshot worker. Once it is dropped, the worker finishes its jobs and ends.
-pub(crate) struct SnapshotWorker(mpsc::Sender<Output>);
+/// The sending end of the worker's job queue. Once it is dropped, the worker finishes its jobs and
+/// ends.
+pub(crate) struct SnapshotQueue(mpsc::Sender<Output>);
 
-impl SnapshotWorker {
+impl SnapshotQueue {
     /// Returns the queue and the worker, which reports each finished job to `inbox`.
     pub(crate) fn new<Q: Send + 'static, R: Send + 'static>(
         stream: StreamId,
@@ -82,8 +83,8 @@ fn save(stream: StreamId, snapshots: &SnapshotStore, upto: Index, snapshot: Vec<
         tracing::error!(%error, upto = upto.0, "failed to write a snapshot; log not truncated");
         return false;
     }
-    let stored = snapshots.list(stream).unwrap_or_default();
-    if let Some(previous) = stored.get(1) {
+    let newest_first = snapshots.list(stream).unwrap_or_default();
+    if let Some(previous) = newest_first.get(1) {
         let removed = snapshots.remove_below(stream, previous.index);
         if let Err(error) = removed {
             tracing::warn!(%error, "failed to remove an old snapshot");

@@ -70,7 +70,8 @@ pub async fn open<E: ConsensusEngine>(
     let groups = groups.into_iter().map(with_state).collect();
     let other_groups = paxosrsm::Connections::<Group>::for_node(
         Arc::clone(&network_config.network),
-        (network_config.cluster, Some(me)),
+        network_config.cluster,
+        Some(me),
         BTreeMap::new(),
         seed,
     );

@@ -17,6 +17,10 @@ use shardmaster::{
     Client, Connections, Members, Scheme, ShardId, ShardMaster, state_machine::shards_by_group,
 };
 
+const CLUSTER: u64 = 1;
+const SHARDS: u16 = 12;
+const CLIENT_SEED: u64 = 1;
+
 /// Runs the example.
 #[tokio::main(flavor = "current_thread")]
 pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -32,24 +36,25 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
             probe_timeout: Duration::from_millis(30),
             ..MultiPaxos::new(me, ids.clone().collect())
         };
-        let network_config = NetworkConfig::new(&network, 1, me, addrs.clone());
-        let (storage, initial) =
-            (Storage::in_memory(network_config.seed), ShardMaster::new(Scheme::HashTag, 12));
+        let network_config = NetworkConfig::new(&network, CLUSTER, me, addrs.clone());
+        let storage = Storage::in_memory(network_config.seed);
+        let initial = ShardMaster::new(Scheme::HashTag, SHARDS);
         let server =
             shardmaster::server::open(engine, Config::new(me), storage, network_config, initial)
                 .await?;
         servers.insert(me, server);
     }
-    let mut master = Client::new(Connections::new(network, 1, addrs, 1), 1);
+    let connections = Connections::new(network, CLUSTER, addrs, CLIENT_SEED);
+    let mut client = Client::new(connections, CLIENT_SEED);
 
     for gid in 1..=3 {
         let members = Members::from([(NodeId(gid * 10), format!("127.0.0.1:70{gid}0"))]);
-        let num = master.join(Gid(u32::from(gid)), members).await?;
-        println!("{num}: {:?}", shards_by_group(&master.map(None).await?));
+        let num = client.join(Gid(u32::from(gid)), members).await?;
+        println!("{num}: {:?}", shards_by_group(&client.map(None).await?));
     }
-    let num = master.move_shard(ShardId(0), Gid(3)).await?;
-    println!("{num}: shard 0 now belongs to {}", master.map(None).await?.owner(ShardId(0)));
-    match master.leave(Gid(9)).await {
+    let num = client.move_shard(ShardId(0), Gid(3)).await?;
+    println!("{num}: shard 0 now belongs to {}", client.map(None).await?.owner(ShardId(0)));
+    match client.leave(Gid(9)).await {
         Err(error) => println!("removing group 9: {error}"),
         Ok(num) => println!("unexpected: group 9 left in {num}"),
     }
@@ -57,7 +62,7 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
         server.shutdown().await?;
         println!("one replica is stopped; configuration 2 is unchanged:");
     }
-    println!("  {:?}", shards_by_group(&master.map(Some(shardmaster::ConfigNum(2))).await?));
+    println!("  {:?}", shards_by_group(&client.map(Some(shardmaster::ConfigNum(2))).await?));
     for (_, server) in servers {
         server.shutdown().await?;
     }

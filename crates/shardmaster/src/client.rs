@@ -27,7 +27,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates a client. `seed` should be different for each client.
+    /// Creates a client. `seed` randomizes its retries, and should differ between clients.
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
         Self { inner: RetryingClient::new(connections, seed), timeout: Duration::from_secs(5) }
@@ -61,7 +61,8 @@ impl Client {
         self.change(Change::Move(shard, to)).await
     }
 
-    /// Waits until all groups have installed configuration `num`. Returns false on timeout.
+    /// Waits until all groups have *installed* configuration `num`, that is, received the shards
+    /// that it assigns to them. Returns false on timeout.
     ///
     /// After it returns true, groups that left in or before `num` can be shut down permanently.
     ///

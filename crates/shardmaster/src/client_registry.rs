@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 /// The maximum number of ids that remain valid after a tick. Beyond it, the oldest expire early.
 pub const MAX_CLIENTS: u64 = 131_072;
-/// The lifetime of an id in whole ticks: 30 minutes.
+/// The lifetime of an id: 30 minutes, in ticks of 10 seconds.
 pub const LIFETIME_TICKS: u32 = 180;
 
 /// The set of expired client ids, represented by its upper bound.
@@ -35,6 +35,7 @@ impl ExpiredClients {
 /// Issues and expires client ids.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClientRegistry {
+    /// The number of issued ids, which is also the highest id.
     issued: u64,
     /// The value of `issued` at each of the last [`LIFETIME_TICKS`] ticks.
     history: VecDeque<u64>,
@@ -44,7 +45,8 @@ pub(crate) struct ClientRegistry {
 
 impl ClientRegistry {
     pub(crate) fn expired(&self) -> ExpiredClients {
-        // Zero until the first id expires, so that a new group has nothing to log.
+        // Ids start at 1, so the bounds 0 and 1 both mean that none has expired. Use 0, which a new
+        // group starts with, so that the group need not log an update.
         ExpiredClients { below: ClientId(if self.expired == 0 { 0 } else { self.expired + 1 }) }
     }
 

@@ -1,4 +1,7 @@
 //! The shardmaster's commands and queries, with their results.
+//!
+//! A group has *installed* a configuration once it has received all shards assigned to it. A group
+//! that has left is *draining* while other groups may still need its data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -87,7 +90,7 @@ pub enum Refusal {
     #[error("a change must name 1 to 64 groups, and a cluster can have at most 1024")]
     InvalidGroupCount,
     /// The configuration history is full, and this group still needs its oldest entry.
-    #[error("{0} is too many configurations behind: check that group is running")]
+    #[error("{0} is too many configurations behind: check that it is running")]
     HistoryFull(Gid),
     /// [`Change::Rebalance`] moved no shard.
     #[error("no shards moved: {0}")]
@@ -99,7 +102,7 @@ pub enum Refusal {
     )]
     DuplicateNodeId(NodeId),
     /// A group that is still draining tried to rejoin with different nodes.
-    #[error("{0} is still draining: rejoin with the same nodes, or wait until group has finished")]
+    #[error("{0} is still draining: rejoin with the same nodes, or wait until it has finished")]
     MembersChanged(Gid),
     /// The requested configuration was discarded. Contains the oldest retained one.
     #[error("the requested configuration was discarded: the oldest available is {0}")]
@@ -122,7 +125,7 @@ pub enum NoRebalance {
     #[error("no move would lower the load of the busiest group")]
     NoUsefulMove,
     /// This group has not reported recently and may be down.
-    #[error("{0} has not reported its load recently: check that group is running")]
+    #[error("{0} has not reported its load recently: check that it is running")]
     NoRecentReport(Gid),
 }
 
@@ -192,7 +195,8 @@ impl Overview {
         };
         let has_left =
             |gid: &Gid| self.map.removed.get(gid).is_some_and(|group| group.left_at <= num);
-        // A group that joined later may still have to fetch shards from a draining group.
+        // A draining group blocks completion if it left by `num`, because its data is still needed,
+        // or if it left later and has not installed `num` itself.
         let is_blocking = |gid: &Gid| has_left(gid) || !has_installed(gid);
         self.map.groups.iter().all(|(gid, group)| group.joined_at > num || has_installed(gid))
             && !self.map.assignments.iter().any(is_orphaned)

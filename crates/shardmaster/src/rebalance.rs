@@ -81,7 +81,7 @@ fn largest_group(counts: &BTreeMap<Gid, usize>) -> Gid {
 
 /// The maximum number of shards that one rebalance moves.
 pub const MAX_MOVES: usize = 4;
-/// The time for which an imbalance must last before shards move.
+/// The time for which an imbalance must last before shards move. A tick is 10 seconds.
 const MIN_IMBALANCE_TICKS: u64 = 3;
 /// The time without a report after which a group may be down. Groups report twice per tick.
 const REPORT_TIMEOUT_TICKS: u64 = 2;

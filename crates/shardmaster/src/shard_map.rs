@@ -1,4 +1,7 @@
 //! One configuration, a [`ShardMap`], with its ids and limits.
+//!
+//! A group *adopts* configurations one by one, and has *installed* one once it has received all
+//! shards assigned to it. A group that has left is *draining* while others may still need its data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -196,15 +199,18 @@ impl ShardMap {
 
     /// Returns the groups that have left but may still have to hand over shards.
     ///
-    /// A removed group is draining if a shard that it owned last is not yet installed elsewhere. It
-    /// is also draining if a current or draining group has not installed the configuration in which
-    /// it left, because that group may still fetch from it.
+    /// A removed group G is draining in two cases:
+    ///
+    /// - G is the previous owner of a shard that the new owner has not yet received.
+    /// - Another current or draining group has not installed the configuration in which G left, and
+    ///   so may still fetch from G.
     #[must_use]
     pub(crate) fn draining_groups(&self, installed: &BTreeMap<Gid, ConfigNum>) -> BTreeSet<Gid> {
         let has_installed = |gid: Gid, num: ConfigNum| {
             installed.get(&gid).is_some_and(|installed| *installed >= num)
         };
-        // A group that joined an empty cluster inherits the shards of groups that left before.
+        // Whether `gid` may still fetch from a group that left at `left_at`. Joining later does not
+        // rule this out: a group that joins an empty cluster inherits the shards.
         let may_need = |gid: Gid, joined_at: ConfigNum, left_at: ConfigNum| {
             !has_installed(gid, left_at.max(joined_at))
         };

@@ -1,4 +1,7 @@
 //! The shardmaster's state machine, which creates, retains and discards configurations.
+//!
+//! A group has *installed* a configuration once it has received all shards assigned to it. A group
+//! that has left is *draining* while other groups may still need its data.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -90,6 +93,7 @@ impl ShardMaster {
         let mut groups = latest.groups.clone();
         match change {
             Change::Join(joining) => {
+                // A group that rejoins while draining keeps its nodes and its first configuration.
                 let draining = latest.draining_groups(&self.installed);
                 let since = |gid| latest.since(gid).filter(|_| draining.contains(&gid));
                 let joined_at = latest.num.next();
@@ -213,8 +217,8 @@ impl ShardMaster {
     /// A new group starts with the configuration in which it joined. An unknown group gets none.
     fn next_config(&self, gid: Gid, current: ConfigNum) -> Option<&ShardMap> {
         let since = self.latest().since(gid)?;
-        // The group is behind its own report, so it has lost state. If it started over, it would
-        // serve its shards as empty.
+        // A group that is behind its own report has lost state. If it started over, it would serve
+        // its shards as empty.
         let installed = self.installed.get(&gid);
         if installed.is_some_and(|installed| *installed >= since && *installed > current) {
             return None;
@@ -289,17 +293,24 @@ impl StateMachine for ShardMaster {
     type Scheduler = ();
 
     fn apply(&mut self, command: Command) -> Response {
-        let mut response = Response::Ok;
-        match command {
+        let response = match command {
             Command::Change(change) => {
-                response =
-                    self.apply_change(change).map_or_else(Response::Refused, Response::Changed);
+                self.apply_change(change).map_or_else(Response::Refused, Response::Changed)
             }
-            Command::Register => response = Response::Registered(self.clients.register()),
-            Command::SetAutoRebalance(is_enabled) => self.is_auto_rebalance_on = is_enabled,
-            Command::Report(report) => self.on_report(&report),
-            Command::Tick => self.tick(),
-        }
+            Command::Register => Response::Registered(self.clients.register()),
+            Command::SetAutoRebalance(is_enabled) => {
+                self.is_auto_rebalance_on = is_enabled;
+                Response::Ok
+            }
+            Command::Report(report) => {
+                self.on_report(&report);
+                Response::Ok
+            }
+            Command::Tick => {
+                self.tick();
+                Response::Ok
+            }
+        };
         self.discard_old_configs();
         response
     }
@@ -332,9 +343,8 @@ impl StateMachine for ShardMaster {
     fn restore(snapshot: &Bytes) -> Option<Self> {
         let (version, payload) = snapshot.split_first()?;
         let master: Self = decode(payload).filter(|_| *version == FORMAT_VERSION)?;
-        let pairs = master.maps.iter().zip(master.maps.iter().skip(1));
-        let is_contiguous =
-            pairs.into_iter().all(|(previous, next)| previous.num.next() == next.num);
+        let mut pairs = master.maps.iter().zip(master.maps.iter().skip(1));
+        let is_contiguous = pairs.all(|(previous, next)| previous.num.next() == next.num);
         let has_shards = master.maps.front().is_some_and(|map| !map.assignments.is_empty());
         (has_shards && is_contiguous).then_some(master)
     }

@@ -29,10 +29,12 @@ pub(crate) struct TestCluster {
     pub(crate) running: BTreeMap<NodeId, ReplicaNode<MultiPaxos>>,
 }
 
+/// Starts a cluster that keeps its logs in memory and takes no snapshots.
 pub(crate) async fn in_memory() -> TestCluster {
     TestCluster::launch(None, u64::MAX).await
 }
 
+/// Starts a cluster on disk that takes a snapshot after at least `snapshot_bytes` of commands.
 pub(crate) async fn on_disk(snapshot_bytes: u64) -> TestCluster {
     TestCluster::launch(Some(TempDir::new().expect("a directory")), snapshot_bytes).await
 }
@@ -135,10 +137,13 @@ async fn check_basic_operations(client: &mut Client) {
     let second = client.append(b("k"), b("b")).await.expect("append");
     assert!(second > first);
     assert_eq!(client.get(b("k")).await, Ok(Some((b("ab"), second))));
-    let swapped = client.cas(b("k"), Expect::Version(first), b("x")).await;
-    assert_eq!(swapped, Ok(Err(Some(second))));
+    let stale_cas = client.cas(b("k"), Expect::Version(first), b("x")).await;
+    assert_eq!(stale_cas, Ok(Err(Some(second))));
     let third = client.cas(b("k"), Expect::Value(b("ab")), b("c")).await.expect("cas");
-    assert_eq!(client.get(b("k")).await.expect("get"), Some((b("c"), third.expect("equal"))));
+    assert_eq!(
+        client.get(b("k")).await.expect("get"),
+        Some((b("c"), third.expect("the value matches")))
+    );
     assert_eq!(client.delete(b("k")).await, Ok(true));
     assert_eq!(client.delete(b("k")).await, Ok(false));
     assert_eq!(client.get(b("k")).await, Ok(None));
@@ -216,6 +221,7 @@ async fn lagging_replica_installs_snapshot_over_network() {
     };
     wait_for_catch_up(&cluster).await;
     let status = cluster.status(lagging).await.replica;
+    // The replica applied fewer than the 60 commands itself; the rest came with the snapshot.
     assert!(status.snapshot.0 > 0 && status.commands < 60, "{status:?}");
     let digest = cluster.connections().digest(lagging).await.expect("digest");
     assert_eq!(digest, cluster.connections().digest(cluster.leader().await).await.expect("digest"));

@@ -31,13 +31,15 @@ fn idle_session_costs_little_memory() {
         let in_memory = resident_bytes().saturating_sub(before) / CLIENTS;
         let in_snapshot = sessions.snapshot().into_bytes().len() as u64 / CLIENTS;
         assert_eq!((sessions.len() as u64, sessions.machine().len()), (CLIENTS, 1));
+        // A snapshot has 29 bytes per session: id (8), seq (8), length (4) and response (9).
         assert!(in_memory <= 200 && in_snapshot <= 29, "{in_memory} and {in_snapshot} bytes");
     });
 }
 
 #[tokio::test]
 async fn replicas_need_at_most_twice_their_data() {
-    // With this setting the allocator returns large blocks at once, so resident means in use.
+    // Rerun this test in a child process whose allocator returns large blocks to the system at
+    // once, so that resident memory measures the memory in use.
     let (variable, setting) =
         ("GLIBC_TUNABLES", "glibc.malloc.mmap_threshold=131072:glibc.malloc.arena_max=1");
     if std::env::var_os(variable).is_none() {
@@ -48,7 +50,7 @@ async fn replicas_need_at_most_twice_their_data() {
     let cluster = on_disk(1 << 20).await;
     let mut client = cluster.client(1);
     client.put(b("k0"), b("small")).await.expect("put");
-    // Three replicas with ten values of a megabyte each.
+    // Twice the data of three replicas, each with ten values of one megabyte.
     let bound = resident_bytes() + 2 * 3 * 10 * 1_000_000;
     for number in 0..20 {
         let (key, value) = (b(&format!("k{}", number % 10)), Bytes::from(vec![number; 1_000_000]));

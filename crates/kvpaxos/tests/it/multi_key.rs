@@ -51,9 +51,9 @@ fn invalid_put_many_writes_nothing() {
 #[test]
 fn get_many_result_size_is_limited() {
     let mut store = Store::default();
-    let third = Bytes::from(vec![7; MAX_RESULT_BYTES / 3]);
+    let third_of_limit = Bytes::from(vec![7; MAX_RESULT_BYTES / 3]);
     for key in ["a", "b", "c"] {
-        store.apply(Command::Put(b(key), third.clone()));
+        store.apply(Command::Put(b(key), third_of_limit.clone()));
     }
     store.apply(Command::Put(b("d"), b("")));
     assert!(
@@ -66,10 +66,10 @@ fn get_many_result_size_is_limited() {
 #[test]
 fn scan_page_is_bounded_in_keys_and_bytes() {
     let mut store = Store::default();
-    let count = 3 * MAX_SCAN_KEYS / MAX_KEYS_PER_CALL;
-    for batch in 0..count {
-        let key = |n: usize| (b(&format!("{}{batch}.{n}", ["x", "y"][n % 2])), b("v"));
-        store.apply(Command::PutMany((0..MAX_KEYS_PER_CALL).map(key).collect()));
+    let batches = 3 * MAX_SCAN_KEYS / MAX_KEYS_PER_CALL;
+    for batch in 0..batches {
+        let pair = |n: usize| (b(&format!("{}{batch}.{n}", ["x", "y"][n % 2])), b("v"));
+        store.apply(Command::PutMany((0..MAX_KEYS_PER_CALL).map(pair).collect()));
     }
     let page = scan(&store, "", Cursor::START, Projection::Keys);
     assert_eq!(page.entries.len(), MAX_SCAN_KEYS);
@@ -95,9 +95,9 @@ fn apply_random_command(
     store: &mut Store,
     model: &mut BTreeMap<Bytes, Bytes>,
     rng: &mut Rng,
-    keys: u64,
+    key_count: u64,
 ) {
-    let key = |rng: &mut Rng| b(&format!("k{}", rng.below(keys)));
+    let key = |rng: &mut Rng| b(&format!("k{}", rng.below(key_count)));
     let mut value = rng.next_u64().to_string().into_bytes();
     value.resize(4000, b'.'); // A few hundred of these values fill a page.
     let value = Bytes::from(value);
@@ -133,14 +133,14 @@ fn scan_returns_every_key_present_throughout() {
     let runs = sim::seeds(10, |seed| {
         let mut rng = Rng::new(seed);
         let (mut store, mut model) = (Store::default(), BTreeMap::new());
-        let keys = 1 + rng.below(2_000);
-        for _ in 0..keys {
-            apply_random_command(&mut store, &mut model, &mut rng, keys);
+        let key_count = 1 + rng.below(2_000);
+        for _ in 0..key_count {
+            apply_random_command(&mut store, &mut model, &mut rng, key_count);
         }
         let mut always_present: BTreeSet<Bytes> = model.keys().cloned().collect();
         let mut found = BTreeSet::new();
-        let mut from = Some(Cursor::START);
-        while let Some(cursor) = from {
+        let mut next = Some(Cursor::START);
+        while let Some(cursor) = next {
             let page = scan(&store, "k", cursor, Projection::Values);
             for entry in page.entries {
                 assert_eq!(model.get(&entry.key), entry.value.as_ref(), "wrong value");
@@ -148,9 +148,9 @@ fn scan_returns_every_key_present_throughout() {
             }
             pages += 1;
             assert!(page.next < Some(cursor), "the cursor must advance");
-            from = page.next;
+            next = page.next;
             for _ in 0..rng.below(300) {
-                apply_random_command(&mut store, &mut model, &mut rng, keys);
+                apply_random_command(&mut store, &mut model, &mut rng, key_count);
                 always_present.retain(|key| model.contains_key(key));
             }
             if rng.chance(300) {

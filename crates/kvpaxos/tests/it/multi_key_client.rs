@@ -18,11 +18,11 @@ async fn get_many_returns_values_of_put_many() {
     let versions = client.put_many(pairs).await.expect("put");
     assert_eq!(versions.len(), 3);
     assert!(first < versions[0] && versions.windows(2).all(|pair| pair[0] < pair[1]));
-    let mut other = cluster.client(2);
-    let actual = other.get_many(vec![b("c"), b("missing"), b("a")]).await.expect("get");
+    let mut reader = cluster.client(2);
+    let actual = reader.get_many(vec![b("c"), b("missing"), b("a")]).await.expect("get");
     let expected = [Some((b("3"), versions[2])), None, Some((b("1"), versions[0]))];
     assert_eq!(actual, expected);
-    assert_eq!(other.get(b("b")).await, Ok(Some((b("2"), versions[1]))));
+    assert_eq!(reader.get(b("b")).await, Ok(Some((b("2"), versions[1]))));
 }
 
 /// The largest valid calls must fit the frames between client, follower and leader.
@@ -30,28 +30,28 @@ async fn get_many_returns_values_of_put_many() {
 async fn calls_succeed_at_size_limit_and_fail_above() {
     let cluster = in_memory().await;
     let mut clients: Vec<Client> = (1..=3).map(|seed| cluster.client(seed)).collect();
-    let third = Bytes::from(vec![7; MAX_RESULT_BYTES / 3]);
+    let third_of_limit = Bytes::from(vec![7; MAX_RESULT_BYTES / 3]);
     let keys: Vec<Bytes> = (0..4).map(|n| b(&format!("large{n}"))).collect();
     for key in &keys {
-        clients[0].put(key.clone(), third.clone()).await.expect("put");
+        clients[0].put(key.clone(), third_of_limit.clone()).await.expect("put");
     }
     // The clients start at different servers, so the result must also fit when forwarded.
     for client in &mut clients {
         let actual = client.get_many(keys[..3].to_vec()).await.expect("three values fit");
-        assert!(actual.iter().flatten().all(|(value, _)| *value == third), "three values");
+        assert!(actual.iter().flatten().all(|(value, _)| *value == third_of_limit), "three values");
         assert_eq!(client.get_many(keys.clone()).await, Err(Error::ReplyTooLarge));
     }
     let client = &mut clients[0];
-    let many = |count: usize| (0..count).map(|n| b(&format!("m{n}"))).collect::<Vec<_>>();
-    let pairs = |count: usize| many(count).into_iter().map(|key| (key, b("v"))).collect();
+    let small_keys = |count: usize| (0..count).map(|n| b(&format!("m{n}"))).collect::<Vec<_>>();
+    let pairs = |count: usize| small_keys(count).into_iter().map(|key| (key, b("v"))).collect();
     client.put_many(pairs(MAX_KEYS_PER_CALL)).await.expect("at the limit");
-    let actual = client.get_many(many(MAX_KEYS_PER_CALL)).await.expect("at the limit");
+    let actual = client.get_many(small_keys(MAX_KEYS_PER_CALL)).await.expect("at the limit");
     assert_eq!(actual.iter().flatten().count(), MAX_KEYS_PER_CALL);
     assert_eq!(client.put_many(pairs(MAX_KEYS_PER_CALL + 1)).await, Err(Error::TooLarge));
-    assert_eq!(client.get_many(many(MAX_KEYS_PER_CALL + 1)).await, Err(Error::TooLarge));
-    let halves = |size: usize| vec![(b("x"), Bytes::from(vec![1; size])); 2];
-    client.put_many(halves(MAX_VALUE / 2)).await.expect("two half-size values fit");
-    assert_eq!(client.put_many(halves(MAX_VALUE)).await, Err(Error::TooLarge));
+    assert_eq!(client.get_many(small_keys(MAX_KEYS_PER_CALL + 1)).await, Err(Error::TooLarge));
+    let two_pairs = |size: usize| vec![(b("x"), Bytes::from(vec![1; size])); 2];
+    client.put_many(two_pairs(MAX_VALUE / 2)).await.expect("two half-size values fit");
+    assert_eq!(client.put_many(two_pairs(MAX_VALUE)).await, Err(Error::TooLarge));
 }
 
 #[tokio::test(start_paused = true)]
@@ -65,11 +65,11 @@ async fn scan_continues_after_leader_change() {
         client.put(key.clone(), Bytes::from(vec![0; 300_000])).await.expect("put");
         expected.insert(key);
     }
-    let (mut found, mut from, mut pages) = (BTreeSet::new(), Some(Cursor::START), 0);
-    while let Some(cursor) = from {
+    let (mut found, mut next, mut pages) = (BTreeSet::new(), Some(Cursor::START), 0);
+    while let Some(cursor) = next {
         let page = client.scan(b("k"), cursor, Projection::Values).await.expect("a page");
         found.extend(page.entries.into_iter().map(|entry| entry.key));
-        from = page.next;
+        next = page.next;
         pages += 1;
         if pages == 3 {
             let leader = cluster.leader().await;

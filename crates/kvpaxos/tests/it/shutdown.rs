@@ -94,13 +94,14 @@ async fn shutdown_releases_resources_and_keeps_data() {
 async fn request_retried_after_restart_is_applied_once() {
     let mut cluster = on_disk(u64::MAX).await;
     cluster.client(1).put(b("k"), b("a")).await.expect("put");
-    // The first client of a new group has id 1.
+    // Build the next request of that client by hand: the first client of a group has id 1.
     let (client, seq) = (ClientId(1), SeqNum(2));
     let append =
         sessions::Command::Execute { client, seq, command: Command::Append(b("k"), b("b")) };
     for _ in 0..2 {
         cluster.stop_all().await;
         cluster.start_all().await;
+        // The request already has its session header, so the client must not add one.
         let mut client = RetryingClient::new(cluster.connections(), 1);
         client
             .submit_without_session(append.to_bytes(), Duration::from_secs(20))

@@ -168,8 +168,8 @@ fn total_command_size_is_limited() {
         let many = Command::PutMany(vec![(b("a"), half), (b("b"), rest)]);
         assert_eq!((many.to_bytes().len(), many.is_within_limits()), (size, is_valid), "PutMany");
     }
-    let both = Expect::Value(bytes_of_len(MAX_VALUE));
-    assert!(!Command::Cas(b("k"), both, bytes_of_len(MAX_VALUE)).is_within_limits());
+    let expect_largest = Expect::Value(bytes_of_len(MAX_VALUE));
+    assert!(!Command::Cas(b("k"), expect_largest, bytes_of_len(MAX_VALUE)).is_within_limits());
     assert!(
         Command::Put(bytes_of_len(MAX_KEY), bytes_of_len(MAX_VALUE)).to_bytes().len()
             <= MAX_COMMAND

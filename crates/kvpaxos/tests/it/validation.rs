@@ -10,14 +10,22 @@ use protocol::NodeId;
 use crate::{b, cluster::in_memory};
 
 /// Sends a request without client-side validation, and returns the server's error.
-async fn expect_error(connections: &Connections, is_command: bool, bytes: Bytes) -> RequestError {
-    match connections.attempt(NodeId(1), ClientRequest { is_command, bytes }).await {
+async fn expect_error(connections: &Connections, request: ClientRequest) -> RequestError {
+    match connections.attempt(NodeId(1), request).await {
         (AttemptResult::Error(error), _) => error,
         other => panic!("{other:?}"),
     }
 }
 
-fn request(command: Command) -> Bytes {
+fn command_request(bytes: Bytes) -> ClientRequest {
+    ClientRequest { is_command: true, bytes }
+}
+
+fn query_request(bytes: Bytes) -> ClientRequest {
+    ClientRequest { is_command: false, bytes }
+}
+
+fn in_session(command: Command) -> Bytes {
     let (client, seq) = (ClientId(1), SeqNum(1));
     sessions::Command::Execute { client, seq, command }.to_bytes()
 }
@@ -41,20 +49,26 @@ async fn invalid_requests_are_rejected_before_logging() {
         Command::Delete(bytes_of_len(5 << 20)),
     ] {
         assert_eq!(
-            expect_error(&connections, true, request(command)).await,
+            expect_error(&connections, command_request(in_session(command))).await,
             RequestError::TooLarge
         );
     }
     let get = Query::Get(bytes_of_len(MAX_KEY + 1)).to_bytes();
-    assert_eq!(expect_error(&connections, false, get).await, RequestError::TooLarge);
-    let valid = request(Command::Put(b("k"), b("v")));
+    assert_eq!(expect_error(&connections, query_request(get)).await, RequestError::TooLarge);
+    let valid = in_session(Command::Put(b("k"), b("v")));
     let longer = [&valid[..], b"x"].concat().into();
     let without_session = sessions::Command::Idempotent(Command::Append(b("k"), b("x"))).to_bytes();
     for bytes in (0..valid.len()).map(|cut| valid.slice(..cut)).chain([longer, without_session]) {
-        assert_eq!(expect_error(&connections, true, bytes).await, RequestError::Malformed);
+        assert_eq!(
+            expect_error(&connections, command_request(bytes)).await,
+            RequestError::Malformed
+        );
     }
     for bytes in [&b""[..], b"\xFF", b"\x05\0\0\0abc"] {
-        assert_eq!(expect_error(&connections, false, bytes.into()).await, RequestError::Malformed);
+        assert_eq!(
+            expect_error(&connections, query_request(bytes.into())).await,
+            RequestError::Malformed
+        );
     }
     // Nothing was proposed, so nothing was logged anywhere.
     assert_eq!(cluster.status(leader).await.replica.consensus.batches, batches);

@@ -3,7 +3,10 @@
 use bytes::Bytes;
 use protocol::NodeId;
 
-use super::{MAX_TRAILING_SLOTS, harness::Harness};
+use super::{
+    MAX_TRAILING_SLOTS,
+    harness::{FREQUENT_SNAPSHOTS, Harness, NO_SNAPSHOTS},
+};
 use crate::{
     consensus::{Consensus, RequestError},
     message::{Reply, Request},
@@ -70,13 +73,13 @@ pub(super) fn commands_are_applied_once_in_order<C: Consensus>(mut harness: Harn
         harness.ids.iter().all(|id| harness.applied_commands(*id).len() == 60)
     });
     let leader = find_leader(&harness);
-    let first = harness.applied_commands(leader).to_vec();
+    let leader_commands = harness.applied_commands(leader).to_vec();
     for id in harness.ids.clone() {
-        assert_eq!(harness.applied_commands(id), first, "two members disagree");
+        assert_eq!(harness.applied_commands(id), leader_commands, "two members disagree");
         assert_eq!(harness.replica(id).applied_hash(), harness.replica(leader).applied_hash());
     }
     for number in 0..60 {
-        let count = first.iter().filter(|applied| **applied == command(number)).count();
+        let count = leader_commands.iter().filter(|applied| **applied == command(number)).count();
         assert_eq!(count, 1, "command {number} was committed {count} times");
     }
 }
@@ -105,7 +108,7 @@ pub(super) fn query_sees_all_acknowledged_commands<C: Consensus>(mut harness: Ha
 pub(super) fn restart_replays_committed_commands<C: Consensus>(mut harness: Harness<'_, C>) {
     for incarnation in 0..4 {
         commit_each(&mut harness, incarnation * 10..(incarnation + 1) * 10);
-        harness.restart_all(u64::MAX);
+        harness.restart_all(NO_SNAPSHOTS);
         for id in harness.ids.clone() {
             assert_eq!(
                 query_count(&mut harness, id),
@@ -120,7 +123,7 @@ pub(super) fn restart_replays_committed_commands<C: Consensus>(mut harness: Harn
 /// Across five restarts with frequent snapshots, the log stays short and no command is lost.
 pub(super) fn snapshot_replaces_truncated_log<C: Consensus>(mut harness: Harness<'_, C>) {
     for incarnation in 0..5 {
-        harness.restart_all(64);
+        harness.restart_all(FREQUENT_SNAPSHOTS);
         // Bursts apply many commands between the start of a snapshot and its completion.
         for burst in 0..4 {
             let from = incarnation * 60 + burst * 15;
@@ -137,13 +140,13 @@ pub(super) fn snapshot_replaces_truncated_log<C: Consensus>(mut harness: Harness
     for id in harness.ids.clone() {
         assert!(harness.newest_snapshot(id).is_some(), "{id} never took a snapshot");
     }
-    harness.restart_all(64);
+    harness.restart_all(FREQUENT_SNAPSHOTS);
     assert_converges(&mut harness, 300);
 }
 
 /// A member that has truncated its log and lost its snapshots must not start with partial state.
 pub(super) fn recovery_fails_on_gap_before_log<C: Consensus>(mut harness: Harness<'_, C>) {
-    harness.restart_all(64);
+    harness.restart_all(FREQUENT_SNAPSHOTS);
     commit_each(&mut harness, 0..60);
     let first = harness.ids[0];
     harness.run_until("log truncation", |harness| {
@@ -151,7 +154,10 @@ pub(super) fn recovery_fails_on_gap_before_log<C: Consensus>(mut harness: Harnes
     });
     harness.run_steps(10);
     harness.snapshots.remove(&first);
-    assert!(harness.restart(first, 64).is_err(), "recovery succeeded despite missing entries");
+    assert!(
+        harness.restart(first, FREQUENT_SNAPSHOTS).is_err(),
+        "recovery succeeded despite missing entries"
+    );
 }
 
 pub(super) fn oversized_command_is_rejected<C: Consensus>(mut harness: Harness<'_, C>) {
@@ -164,7 +170,7 @@ pub(super) fn oversized_command_is_rejected<C: Consensus>(mut harness: Harness<'
 }
 
 pub(super) fn lagging_replica_installs_snapshot<C: Consensus>(mut harness: Harness<'_, C>) {
-    harness.restart_all(64);
+    harness.restart_all(FREQUENT_SNAPSHOTS);
     commit_each(&mut harness, 0..5);
     assert_converges(&mut harness, 5);
     let leader = find_leader(&harness);
@@ -178,14 +184,14 @@ pub(super) fn lagging_replica_installs_snapshot<C: Consensus>(mut harness: Harne
     assert_converges(&mut harness, end + 5);
 }
 
-/// After a crash between writing a snapshot and truncating the log, the log names only the older
-/// snapshot. Recovery must offer the newer one, or a lagging peer keeps requesting a snapshot that
-/// is no longer served.
+/// A crash between writing a snapshot and truncating the log leaves a log that refers to the older
+/// snapshot. The recovered core must announce the newer one, or a lagging peer keeps requesting a
+/// snapshot that is no longer served.
 pub(super) fn catch_up_survives_crash_before_truncation<C: Consensus>(mut harness: Harness<'_, C>) {
     let mut others = harness.ids.clone();
     let lagging = others.pop().expect("several members");
     harness.isolated = Some(lagging);
-    harness.restart_all(64);
+    harness.restart_all(FREQUENT_SNAPSHOTS);
     commit_each(&mut harness, 0..20 * MAX_TRAILING_SLOTS);
     harness.is_snapshot_ack_lost = true;
     let before: Vec<_> = others.iter().map(|id| (*id, harness.newest_snapshot(*id))).collect();
@@ -197,7 +203,7 @@ pub(super) fn catch_up_survives_crash_before_truncation<C: Consensus>(mut harnes
     harness.run_steps(100);
     // Disable further snapshots, which would hide the bug.
     harness.is_snapshot_ack_lost = false;
-    harness.restart_all(u64::MAX);
+    harness.restart_all(NO_SNAPSHOTS);
     harness.isolated = None;
     assert_converges(&mut harness, count);
 }

@@ -14,6 +14,11 @@ use crate::{
 /// The size of a snapshot chunk, small enough that a transfer takes several.
 const CHUNK_BYTES: usize = 100;
 
+/// A snapshot threshold, in bytes, that a few commands reach.
+pub(super) const FREQUENT_SNAPSHOTS: u64 = 64;
+/// A snapshot threshold that is never reached.
+pub(super) const NO_SNAPSHOTS: u64 = u64::MAX;
+
 type Records<C> = Vec<(Lsn, <C as Core>::Record)>;
 type Recover<'a, C> = &'a dyn Fn(NodeId, u64, Index, Records<C>) -> Result<C, String>;
 
@@ -53,11 +58,11 @@ impl<'a, C: Consensus> Harness<'a, C> {
             is_snapshot_ack_lost: false,
             isolated: None,
         };
-        harness.restart_all(u64::MAX);
+        harness.restart_all(NO_SNAPSHOTS);
         harness
     }
 
-    /// Crashes a member and recovers it from its durable state.
+    /// Crashes a member and recovers it from its durable state, with a new snapshot threshold.
     pub(super) fn restart(&mut self, me: NodeId, snapshot_bytes: u64) -> Result<(), String> {
         let restored = match self.snapshots.entry(me).or_default().last_key_value() {
             Some((_, snapshot)) => Restored::from_snapshot(snapshot).expect("a durable snapshot"),
@@ -150,7 +155,7 @@ impl<'a, C: Consensus> Harness<'a, C> {
         self.now = self.now.plus(Duration::from_micros(50));
         let mut actions = Vec::new();
         for (id, raw_node) in &mut self.raw_nodes {
-            if raw_node.deadline().is_some_and(|at| at <= self.now) {
+            if raw_node.deadline().is_some_and(|deadline| deadline <= self.now) {
                 raw_node.wake(self.now);
             }
             while !self.is_disk_stalled && raw_node.durable_lsn() < raw_node.saved_lsn() {

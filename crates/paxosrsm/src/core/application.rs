@@ -12,19 +12,23 @@ use crate::{ClientRequest, Codec, Index, LazySnapshot, Scheduled, Scheduler, Sta
 /// A responder and its encoded result, which is `None` if the request could not be decoded.
 pub(super) type Completion = (Responder, Option<Bytes>);
 
-/// The type-erased methods of a [`StateMachine`] and its [`Scheduler`], which document them.
+/// A type-erased [`StateMachine`] and its [`Scheduler`]. See those traits for the methods that are
+/// not documented here.
 pub trait Application {
     fn cached_response(&self, command: &Bytes) -> Option<Bytes>;
     /// Returns the request if it can enter consensus now, or `None` if the scheduler queued it.
     fn admit(&mut self, responder: Responder, request: ClientRequest)
     -> Option<(Responder, Bytes)>;
+    /// Applies a command. Returns `None` if no client waits at this replica, or if the scheduler
+    /// queued the request again.
     fn apply(&mut self, responder: Option<Responder>, command: &Bytes) -> Option<Completion>;
     fn query(&mut self, responder: Responder, query: &Bytes) -> Option<Completion>;
     fn snapshot(&self) -> LazySnapshot;
     fn take_freed_bytes(&mut self) -> u64;
     /// Returns the snapshot's index if it is intact and belongs to this type of state machine.
     fn verify_snapshot(&self, snapshot: &Bytes) -> Option<Index>;
-    /// Replaces the state with `snapshot` if it is valid and ahead of `applied`.
+    /// Replaces the state with `snapshot` if it is valid and ahead of `applied`, and returns the
+    /// new log position.
     fn install_snapshot(&mut self, snapshot: &Bytes, applied: Index) -> Option<Restored<()>>;
     fn tick(&mut self, now: Time);
     fn deadline(&self) -> Option<Time>;
@@ -95,7 +99,9 @@ impl<M: StateMachine> Application for TypedApplication<M> {
     fn install_snapshot(&mut self, snapshot: &Bytes, applied: Index) -> Option<Restored<()>> {
         let restored =
             Restored::from_snapshot(snapshot).filter(|restored| restored.applied > applied)?;
-        Some(restored.map(|machine| self.machine = machine))
+        let Restored { machine, applied, applied_hash, size } = restored;
+        self.machine = machine;
+        Some(Restored { machine: (), applied, applied_hash, size })
     }
 
     fn tick(&mut self, now: Time) {

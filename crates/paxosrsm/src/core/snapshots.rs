@@ -33,7 +33,8 @@ pub(super) struct SnapshotState {
     durable: Index,
     /// The index of the snapshot before it, which peers may still be downloading.
     previous: Index,
-    /// The size of the latest durable snapshot, minus the bytes freed since.
+    /// The size of the latest durable snapshot, minus the bytes that commands have freed since; see
+    /// [`StateMachine::take_freed_bytes`].
     size: u64,
     /// The size of the snapshot being written. Set by the snapshot worker, read once it is durable.
     written_size: Arc<AtomicU64>,
@@ -43,6 +44,7 @@ pub(super) struct SnapshotState {
     applied_bytes: u64,
     /// Bytes freed since the latest snapshot started, which that snapshot may still contain.
     freed_bytes: u64,
+    /// The chunk requests that wait for a disk read, by load id.
     loads: BTreeMap<u64, (Responder, ChunkRequest)>,
     last_load_id: u64,
     download: Option<Download>,
@@ -53,8 +55,10 @@ pub(super) struct SnapshotState {
 /// A snapshot download in progress.
 #[derive(Debug)]
 struct Download {
+    /// The index of the snapshot, which includes all lower entries.
     upto: Index,
     bytes: Vec<u8>,
+    /// The chunk request in flight, if any.
     call: Option<CallId>,
 }
 
@@ -124,8 +128,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.snapshots.freed_bytes += freed;
         self.snapshots.applied_bytes += bytes + freed;
         let threshold = self.config.snapshot_bytes.max(self.snapshots.size);
-        // All replicas apply the same bytes. Staggering the threshold by node id keeps them from
-        // writing their snapshots at the same time.
+        // All replicas apply the same bytes. Adding 0 to 3 eighths to the threshold, by node id,
+        // keeps them from writing their snapshots at the same time.
         let stagger = u64::from(self.config.me.0.wrapping_sub(1) % 4);
         let threshold = threshold.saturating_add(threshold / 8 * stagger);
         if self.snapshots.applied_bytes < threshold || self.snapshots.writing.is_some() {
@@ -134,8 +138,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.start_snapshot(fx);
     }
 
-    /// Replies with the latest durable snapshot if it reaches `covering`, or else tries to start
-    /// one.
+    /// Replies with the index of the latest durable snapshot if it includes all entries below
+    /// `covering`. Otherwise tries to start such a snapshot.
     pub(super) fn on_snapshot_request(
         &mut self,
         responder: Responder,
@@ -170,6 +174,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     }
 
     /// Handles the end of a snapshot write: truncates the log, or installs a downloaded snapshot.
+    ///
+    /// A failed or outdated write is answered with `Busy`; the snapshot worker ignores the reply.
     pub(super) fn on_snapshot_saved(
         &mut self,
         now: Time,
@@ -188,6 +194,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.snapshots.previous = self.snapshots.durable;
         self.snapshots.durable = upto;
         let Some((_, snapshot)) = installing else {
+            // This replica took the snapshot itself.
             let freed = self.snapshots.freed_bytes;
             self.snapshots.size = self.snapshots.written_size.load(Relaxed).saturating_sub(freed);
             if freed > 0 {
@@ -264,8 +271,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         }
     }
 
-    /// Returns whether the failed call belongs to the download, which the next `NeedSnapshot`
-    /// resumes.
+    /// Returns whether the failed call was a chunk request. If so, the download pauses until the
+    /// next `NeedSnapshot`.
     pub(super) fn on_chunk_call_failed(&mut self, call: CallId) -> bool {
         match &mut self.snapshots.download {
             Some(download) if download.call == Some(call) => {

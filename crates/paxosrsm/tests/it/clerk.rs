@@ -168,7 +168,7 @@ fn malformed_response_is_not_returned() {
         assert_eq!(
             clerk.on_result(result()),
             NextStep::OutcomeUnknown,
-            "the first attempt may be applied"
+            "the first attempt may have been applied"
         );
     }
     // An unsolicited `Registered` is malformed as well.

@@ -10,6 +10,8 @@ use paxosrsm::{
 };
 use protocol::{Lsn, NodeId};
 
+const MAX_BATCH_COMMANDS: usize = 1024;
+
 pub(crate) fn members(count: u16) -> Vec<NodeId> {
     (1..=count).map(NodeId).collect()
 }
@@ -40,12 +42,12 @@ fn single_node_passes_consensus_suite() {
 
 #[test]
 fn one_paxos_replica_passes_consensus_suite() {
-    conformance::consensus(&members(1), paxos_factory(&members(1), 1024));
+    conformance::consensus(&members(1), paxos_factory(&members(1), MAX_BATCH_COMMANDS));
 }
 
 #[test]
 fn three_paxos_replicas_pass_consensus_suite() {
-    conformance::consensus(&members(3), paxos_factory(&members(3), 1024));
+    conformance::consensus(&members(3), paxos_factory(&members(3), MAX_BATCH_COMMANDS));
 }
 
 #[test]

@@ -128,7 +128,7 @@ fn replica_messages_match_golden_bytes() {
         Request::Status,
         Request::Digest,
     ];
-    let (name, all) = sim::variants!(Request<u8>:
+    let (name_of, names) = sim::variants!(Request<u8>:
         "consensus" => Request::Consensus(_),
         "client" => Request::Client(_),
         "chunk" => Request::Chunk(_),
@@ -138,7 +138,7 @@ fn replica_messages_match_golden_bytes() {
         "local" => Request::SnapshotSaved { .. } | Request::ChunkLoaded { .. },
     );
     // The last variant is local and has no encoding.
-    golden.add_messages(&requests, (name, &all[..all.len() - 1]));
+    golden.add_messages(&requests, (name_of, &names[..names.len() - 1]));
     golden.section("replies");
     let replies = [
         Reply::Consensus(7),
@@ -174,9 +174,9 @@ fn replica_messages_match_golden_bytes() {
 #[test]
 fn fingerprints_match_golden_values() {
     let hash = |bytes: &[u8]| fingerprint(7, bytes);
-    let all =
+    let hashes =
         [hash(b""), hash(b"a"), hash(b"12345678"), hash(b"0123456789abcdef0123456789abcdef!")];
-    assert_eq!(all.map(|each| format!("{each:016x}")), GOLDEN_FINGERPRINTS);
+    assert_eq!(hashes.map(|hash| format!("{hash:016x}")), GOLDEN_FINGERPRINTS);
 }
 
 const GOLDEN_FINGERPRINTS: [&str; 4] =
@@ -207,11 +207,16 @@ fn decoding_random_bytes_never_panics() {
 /// A forged count must not cause a large allocation.
 #[test]
 fn count_beyond_end_of_input_is_rejected() {
-    let mut snapshot = Vec::new();
-    for number in [1, 1, 1, u64::MAX] {
-        snapshot.extend_from_slice(&u64::to_le_bytes(number));
-    }
-    assert!(Sessions::<CommandRecorder>::restore(&Bytes::from(snapshot)).is_none());
+    let restore = |session_count: u64| {
+        // The capacity admits any count, so only the end of the input can reject it.
+        let (next_client_id, capacity) = (1, usize::MAX as u64);
+        let mut snapshot = [next_client_id, capacity, session_count].map(u64::to_le_bytes).concat();
+        snapshot.extend(CommandRecorder::default().snapshot().into_bytes());
+        Sessions::<CommandRecorder>::restore(&Bytes::from(snapshot))
+    };
+    assert!(restore(0).is_some(), "the snapshot is valid apart from its count");
+    assert!(restore(usize::MAX as u64).is_none());
+    // A byte string whose length prefix exceeds the input is rejected too.
     let mut bytes = Vec::new();
     put_bytes(&mut bytes, b"abc");
     bytes[0] = 4;

@@ -19,8 +19,8 @@ const MIB: usize = 1 << 20;
 #[test]
 fn large_query_results_are_spread_over_steps() {
     const QUERIES: u64 = 16;
-    let paxos = paxos::Config::new(ME, vec![ME]);
-    let paxos = Paxos::recover(paxos, 1, Slot(0), []).expect("valid options");
+    let (config, seed) = (paxos::Config::new(ME, vec![ME]), 1);
+    let paxos = Paxos::recover(config, seed, Slot(0), []).expect("valid options");
     // Every query returns the last word.
     let mut words = WordList::<NO_FLAW>::default();
     words.apply(Bytes::from(vec![b'.'; MIB]));

@@ -14,6 +14,10 @@ use sim::Driver;
 
 const ME: NodeId = NodeId(1);
 
+// Snapshot thresholds, in bytes.
+const NO_SNAPSHOTS: u64 = u64::MAX;
+const SNAPSHOT_AT_ONCE: u64 = 1;
+
 type Node<M = CommandRecorder> = Driver<Replica<SingleNode, M>>;
 
 fn start<M: StateMachine>(machine: M, snapshot_bytes: u64) -> Node<M> {
@@ -25,6 +29,7 @@ fn start<M: StateMachine>(machine: M, snapshot_bytes: u64) -> Node<M> {
     node
 }
 
+/// Sends a request, syncs the log, and returns the reply. Discards `Applied` outputs.
 fn call(node: &mut Node, request: Request<SingleNodeRequest>) -> Option<Reply<paxos::Reply>> {
     let reply = node.call(None, request);
     node.outputs.retain(|output| !matches!(output, Output::Applied { .. }));
@@ -43,7 +48,7 @@ fn take_pending_snapshot(node: &mut Node) -> Option<(Index, Bytes)> {
 
 #[test]
 fn duplicate_request_is_answered_without_log_record() {
-    let mut node = start(Sessions::new(CommandRecorder::default()), u64::MAX);
+    let mut node = start(Sessions::new(CommandRecorder::default()), NO_SNAPSHOTS);
     node.call(None, Request::command(Command::<u64>::Register.to_bytes()));
     let command =
         Command::Execute { client: ClientId(1), seq: SeqNum(1), command: 7u64 }.to_bytes();
@@ -56,7 +61,7 @@ fn duplicate_request_is_answered_without_log_record() {
 }
 
 pub(super) fn sample_snapshot() -> Bytes {
-    let mut node = start(CommandRecorder::default(), 1);
+    let mut node = start(CommandRecorder::default(), SNAPSHOT_AT_ONCE);
     submit(&mut node, "a");
     take_pending_snapshot(&mut node).expect("the threshold is one byte").1
 }
@@ -100,7 +105,7 @@ fn snapshots_continue_after_failed_write() {
 
 #[test]
 fn stale_snapshot_ack_is_ignored() {
-    let mut node = start(CommandRecorder::default(), 1);
+    let mut node = start(CommandRecorder::default(), SNAPSHOT_AT_ONCE);
     submit(&mut node, "a");
     submit(&mut node, "b");
     call(&mut node, Request::SnapshotSaved { upto: Index(1), is_durable: true });
@@ -112,7 +117,7 @@ fn stale_snapshot_ack_is_ignored() {
 /// The snapshot covers the requested index, and a repeated request does not start a second one.
 #[test]
 fn snapshot_is_taken_on_request() {
-    let mut node = start(CommandRecorder::default(), u64::MAX);
+    let mut node = start(CommandRecorder::default(), NO_SNAPSHOTS);
     let request_snapshot = |node: &mut Node, covering| {
         let reply = call(node, Request::Snapshot { covering: Index(covering) });
         match reply {
@@ -144,7 +149,7 @@ fn snapshot_is_taken_on_request() {
 /// Requests for an unknown snapshot, or beyond the limit, cause no disk read.
 #[test]
 fn concurrent_chunk_loads_are_bounded() {
-    let mut node = start(CommandRecorder::default(), 1);
+    let mut node = start(CommandRecorder::default(), SNAPSHOT_AT_ONCE);
     submit(&mut node, "a");
     call(&mut node, Request::SnapshotSaved { upto: Index(1), is_durable: true });
     node.outputs.clear();
@@ -169,7 +174,7 @@ fn concurrent_chunk_loads_are_bounded() {
 
 #[test]
 fn replica_keeps_serving_after_oversized_command() {
-    let mut node = start(CommandRecorder::default(), u64::MAX);
+    let mut node = start(CommandRecorder::default(), NO_SNAPSHOTS);
     let huge = Bytes::from(vec![0; paxosrsm::single_node::MAX_COMMAND + 1]);
     let reply = call(&mut node, Request::command(huge.clone()));
     assert_eq!(reply, Some(Reply::Error(RequestError::TooLarge)));

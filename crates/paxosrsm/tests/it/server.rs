@@ -72,11 +72,14 @@ async fn client_service_refuses_consensus_requests() {
     assert_eq!(reply, Reply::Error(RequestError::Malformed));
 }
 
-/// A forged `Durable` would acknowledge commands that are not on disk.
+/// A peer that could forge `SingleNodeRequest::Durable` would commit commands that are not on disk.
 #[test]
 fn single_node_requests_cannot_be_decoded() {
     for variant in 0..2 {
-        assert!(codec::decode::<single_node::SingleNodeRequest>(&[variant, 9], 100).is_err());
+        let (index, size_limit) = (9, 100);
+        let decoded =
+            codec::decode::<single_node::SingleNodeRequest>(&[variant, index], size_limit);
+        assert!(decoded.is_err());
     }
 }
 

@@ -87,7 +87,7 @@ fn full_table_evicts_least_recently_used_session() {
     assert!(matches!(execute(&mut sessions, clients[2], 1, "d"), Response::Done(_)));
 }
 
-/// Otherwise a retry of the evicted client could run in another client's session.
+/// If an id were reissued, a retry of the evicted client could run in another client's session.
 #[test]
 fn evicted_client_id_is_never_reissued() {
     let mut sessions = Sessions::with_limit(CommandRecorder::default(), 2);
@@ -111,6 +111,8 @@ fn eviction_is_identical_on_all_replicas() {
                 registered += 1;
                 Command::Register
             } else {
+                // Pick among more recent ids than the table holds, so that some are evicted. Slowly
+                // rising sequence numbers give a mix of new, duplicate and stale commands.
                 let client = ClientId(rng.range(registered - registered.min(7), registered + 1));
                 Command::Execute {
                     client,

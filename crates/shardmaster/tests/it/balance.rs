@@ -67,6 +67,7 @@ fn balancing_is_deterministic_even_and_minimal() {
                     assert_eq!(after, before);
                 }
                 _ => {
+                    // An accepted join adds all of `gids`, and an accepted leave removes them all.
                     groups = &groups ^ &gids.into_iter().map(Gid).collect();
                     assert_balanced(&before, &after, &groups);
                 }

@@ -6,6 +6,7 @@ use shardmaster::{
     client_registry::{LIFETIME_TICKS, MAX_CLIENTS},
 };
 
+/// Advances the clock by `ticks`, and returns the ids that have expired by then.
 fn expired_after(master: &mut ShardMaster, ticks: u32) -> ExpiredClients {
     for _ in 0..ticks {
         master.apply(Command::Tick);

@@ -1,4 +1,7 @@
 //! Joins, leaves and moves, the draining of groups, and the retention of configurations.
+//!
+//! `report(master, gid, num, load)` says that group `gid` has *installed* configuration `num`: it
+//! has received its shards. A group that has left is *draining* while others may need its data.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +23,8 @@ fn invalid_change_creates_no_configuration() {
     assert_refused(&mut master, join(&[3, 2]), Refusal::GroupExists(Gid(2)));
     assert_refused(&mut master, join(&[0]), Refusal::InvalidGroup(Gid(0)));
     assert_refused(&mut master, join(&[]), Refusal::InvalidGroupCount);
-    assert_refused(&mut master, join(&(3..68).collect::<Vec<_>>()), Refusal::InvalidGroupCount);
+    let too_many: Vec<u32> = (3..).take(shardmaster::MAX_GROUPS_PER_CHANGE + 1).collect();
+    assert_refused(&mut master, join(&too_many), Refusal::InvalidGroupCount);
     assert_refused(&mut master, leave(&[3]), Refusal::NoSuchGroup(Gid(3)));
     assert_refused(&mut master, leave(&[1, 3]), Refusal::NoSuchGroup(Gid(3)));
     assert_refused(&mut master, leave(&[]), Refusal::InvalidGroupCount);
@@ -68,14 +72,14 @@ fn configuration_records_previous_owners() {
             && no_groups.assignments.iter().all(|assignment| !assignment.gid.is_some())
     );
     assert_eq!(no_groups.removed.keys().collect::<Vec<_>>(), [&Gid(1), &Gid(2)]);
-    let third = assert_applied(&mut master, join(&[3]));
+    let with_group_3 = assert_applied(&mut master, join(&[3]));
     assert!(
-        third
+        with_group_3
             .assignments
             .iter()
             .all(|assignment| assignment.gid == Gid(3) && assignment.previous_owner.is_some())
     );
-    assert_eq!(third.members(Gid(1)), Some(&members(1)));
+    assert_eq!(with_group_3.members(Gid(1)), Some(&members(1)));
     // Once the current groups have installed their shards, the next change drops groups 1 and 2.
     assert_eq!(assert_applied(&mut master, join(&[4])).removed.len(), 2);
     report(&mut master, 3, 5, &[]);
@@ -83,6 +87,7 @@ fn configuration_records_previous_owners() {
     assert!(assert_applied(&mut master, join(&[5])).removed.is_empty());
 }
 
+/// Returns the number of the configuration that group `gid` must adopt after `current`.
 fn next_config(master: &ShardMaster, gid: u32, current: u64) -> Option<u64> {
     let query = Query::NextConfig { gid: Gid(gid), current: ConfigNum(current) };
     let QueryResult::NextConfig(map, _) = master.query(query) else {
@@ -159,7 +164,7 @@ fn conflicting_node_or_group_identity_is_refused() {
     let mut master = ShardMaster::new(Scheme::HashTag, 10);
     assert_applied(&mut master, join(&[1, 2]));
     (1..=2).for_each(|gid| report(&mut master, gid, 1, &[]));
-    let (node, _) = members(1).pop_first().expect("three");
+    let (node, _) = members(1).pop_first().expect("the group has members");
     let join_with =
         |gid: u32, members: Members| Change::Join(BTreeMap::from([(Gid(gid), members)]));
     let duplicate = Members::from([(node, "another:1".to_owned())]);
@@ -201,7 +206,7 @@ fn rejoining_does_not_complete_pending_migration() {
 /// Moves shard 0 between the groups 1 and 2 until configuration `num` exists.
 fn move_until(master: &mut ShardMaster, num: usize) {
     while master.latest().num.0 < num as u64 {
-        let to = Gid(3 - master.latest().owner(ShardId(0)).0);
+        let to = if master.latest().owner(ShardId(0)) == Gid(1) { Gid(2) } else { Gid(1) };
         assert_applied(master, Change::Move(ShardId(0), to));
     }
 }

@@ -6,6 +6,7 @@ use shardmaster::{
     Change, Command, ConfigNum, Members, Refusal, Report, Response, ShardId, ShardMap, ShardMaster,
 };
 
+/// Returns three replicas whose ids and addresses are unique to group `gid`.
 pub fn members(gid: u32) -> Members {
     let member =
         |node: u32| (NodeId((gid * 3 + node) as u16), format!("127.0.0.1:{}", gid * 10 + node));
@@ -24,6 +25,7 @@ pub fn apply(master: &mut ShardMaster, change: Change) -> Response {
     master.apply(Command::Change(change))
 }
 
+/// Applies a change that must succeed, and returns the new configuration.
 pub fn assert_applied(master: &mut ShardMaster, change: Change) -> ShardMap {
     let before = master.latest().num;
     assert_eq!(apply(master, change), Response::Changed(before.next()));
@@ -36,6 +38,8 @@ pub fn assert_refused(master: &mut ShardMaster, change: Change, reason: Refusal)
     assert_eq!(*master, before, "a refused change must not modify the state");
 }
 
+/// Reports that group `gid` has all its shards of configuration `installed`. `load` has pairs of
+/// shard id and operations per second.
 pub fn report(master: &mut ShardMaster, gid: u32, installed: u64, load: &[(u16, u32)]) {
     let load = load.iter().map(|(shard, load)| (ShardId(*shard), *load)).collect();
     let report = Report { gid: Gid(gid), installed: ConfigNum(installed), load };

@@ -138,6 +138,7 @@ fn encodings_match_golden_bytes() {
         "no recent report" =>
             Response::Refused(Refusal::NoRebalance(NoRebalance::NoRecentReport(_))),
         "duplicate node id" => Response::Refused(Refusal::DuplicateNodeId(_)),
+        // `ConfigDiscarded` is created by the client and never encoded, so it has no sample.
         "members changed" =>
             Response::Refused(Refusal::MembersChanged(_) | Refusal::ConfigDiscarded(_)),
     );

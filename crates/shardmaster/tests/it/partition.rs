@@ -59,9 +59,9 @@ fn only_first_closed_nonempty_tag_is_hashed() {
 #[test]
 fn key_to_shard_mapping_is_stable() {
     let shard = |scheme: Scheme, key: &str, shards| scheme.shard(key.as_bytes(), shards).0;
-    let tagged = |key| shard(Scheme::HashTag, key, 256);
-    assert_eq!([tagged("greeting"), tagged("user/1"), tagged("")], [232, 66, 0]);
-    assert_eq!(tagged("user/{ada}/name"), tagged("{ada}"));
+    let hashed_shard = |key| shard(Scheme::HashTag, key, 256);
+    assert_eq!([hashed_shard("greeting"), hashed_shard("user/1"), hashed_shard("")], [232, 66, 0]);
+    assert_eq!(hashed_shard("user/{ada}/name"), hashed_shard("{ada}"));
     assert_eq!(shard(Scheme::FirstByte, "a", 10), 7);
     assert_eq!(shard(Scheme::FirstByte, "", 10), 0);
 }

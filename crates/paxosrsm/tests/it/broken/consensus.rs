@@ -24,6 +24,7 @@ enum Flaw {
 struct FlawedPaxos {
     paxos: Paxos,
     flaw: Flaw,
+    /// The slot of the next output, which some flaws shift away from the slot that Paxos chose.
     next: Slot,
 }
 
@@ -118,6 +119,7 @@ fn run_suite(flaw: Flaw) {
 
 #[test]
 fn suite_detects_each_consensus_flaw() {
+    // Each flaw, and a part of the message with which the suite must fail.
     let flaws = [
         (Flaw::CommitsTwice, "at the wrong position"),
         (Flaw::LeavesGap, "consensus left a gap"),
