@@ -54,8 +54,8 @@ pub enum ServiceReply {
     View(View),
     /// A new epoch has begun, under this policy.
     Policy(Policy),
-    /// The owners that a `Timeouts` entry refused in order to break deadlocks. Long lists are
-    /// truncated.
+    /// The reply to `Timeouts`: the owners whose requests were refused to break deadlocks. Long
+    /// lists are truncated.
     Victims(Vec<(Owner, Refusal)>),
 }
 

@@ -67,7 +67,7 @@ pub struct Peers<Q, R> {
 }
 
 /// The part of [`Peers`] that does not depend on the message types. Dropping it closes every
-/// connection, also those with calls in flight.
+/// connection, including those with calls in flight.
 pub struct ConnectionPool {
     shared: Arc<Shared>,
 }

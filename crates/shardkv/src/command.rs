@@ -22,15 +22,15 @@ const READ_FOR_UPDATE_TAG: u8 = 6;
 
 /// A change to a group's state.
 ///
-/// `Exec` is a client request, `Prepare` to `Forget` implement two-phase commit, and the rest come
-/// from [migrators](crate::migrator).
+/// `Exec` is a client request. `Prepare`, `Decide`, `Fence` and `Forget` implement two-phase
+/// commit. The rest come from [migrators](crate::migrator).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// Executes a transaction whose keys are all in this group.
     Exec {
         /// The request id, the same in every retry.
         id: TxnId,
-        /// The client's lowest unfinished sequence number. Records below it can be discarded.
+        /// The client's lowest unfinished sequence number. Earlier requests can be forgotten.
         first_incomplete: SeqNum,
         /// The compares and operations.
         body: MiniTransaction,
@@ -41,7 +41,7 @@ pub enum Command {
     Prepare {
         /// The transaction.
         id: TxnId,
-        /// The client's lowest unfinished sequence number. Records below it can be discarded.
+        /// The client's lowest unfinished sequence number. Earlier requests can be forgotten.
         first_incomplete: SeqNum,
         /// This group's part of the transaction.
         body: MiniTransaction,

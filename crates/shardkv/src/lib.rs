@@ -67,6 +67,6 @@ pub use txn::{
     Op, OpResult, ReadResult, TxnId,
 };
 
-/// A hash map whose order depends only on its insertions and removals. It compiles to a fraction of
-/// the code of a `BTreeMap`.
+/// A hash map whose order depends only on its insertions and removals. It generates much less
+/// machine code than a `BTreeMap`.
 type Map<K, V> = indexmap::IndexMap<K, V, std::hash::BuildHasherDefault<std::hash::DefaultHasher>>;

@@ -79,9 +79,9 @@ const PEER_REQUEST_BASE: u64 = 1 << 63;
 const DISK_STALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The processing time of one event before the slowdown factor. Only slow nodes are charged for it.
 const EVENT_COST: Duration = Duration::from_micros(100);
-/// The rate of events after which a node's full state is compared with its twin's.
+/// The chance, after each event, that a node's full state is compared with its twin's.
 const COMPARE_PER_MILLE: u64 = 10;
-/// The rate of idempotent requests that are delivered twice to a twin.
+/// The chance that an idempotent request is delivered twice to a twin.
 const REPEAT_PER_MILLE: u64 = 4;
 /// The request id of such a duplicate. Its reply is discarded.
 const REPEATED_REQUEST_ID: u64 = u64::MAX;
@@ -99,13 +99,13 @@ pub struct World<S: SystemUnderTest> {
     queue: BinaryHeap<Reverse<ScheduledEvent<S::Core>>>,
     seq: u64,
     rng: Rng,
-    /// The workload's generator.
+    /// The random number generator of the workload.
     io_rng: Rng,
     /// A separate generator, so that twin checks do not change the course of the run.
     twin_rng: Rng,
     /// The links that drop all messages, as (sender, receiver).
     cuts: BTreeSet<(NodeId, NodeId)>,
-    /// The number of groups in the current partition, or 0 if there is none.
+    /// The number of sides of the current network partition, or 0 if there is none.
     partition_count: usize,
     /// The nodes that receive replies but no requests.
     deaf: BTreeSet<NodeId>,
@@ -565,7 +565,7 @@ impl<S: SystemUnderTest> World<S> {
     }
 
     /// Schedules a wake-up at the deadline of `node`. Keeps an earlier wake-up unless `force` is
-    /// set, which a change of clock speed requires.
+    /// set. Set it when the node's clock speed has changed.
     fn schedule_wake(&mut self, node: NodeId, force: bool) {
         let Some(state) = self.nodes.get_mut(&node) else { return };
         let Some(at) = state.deadline() else { return };

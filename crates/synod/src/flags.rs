@@ -31,13 +31,13 @@ pub enum StoreKind {
 /// The flags for connecting to a store.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct StoreFlags {
-    /// Connect to these replicas, with --store kv: 1=127.0.0.1:7001,2=...
+    /// Connect to these replicas (for --store kv): 1=127.0.0.1:7001,2=...
     #[arg(long, global = true, env = "SYNOD_PEERS")]
     pub(crate) peers: Option<Addresses>,
-    /// Connect to this view service, with --store pb: HOST:PORT.
+    /// Connect to this view service (for --store pb): HOST:PORT.
     #[arg(long, global = true, env = "SYNOD_VIEW", value_name = "ADDR")]
     pub(crate) view: Option<HostPort>,
-    /// Connect to these shardmaster replicas, with --store shard: 1=127.0.0.1:7001,2=...
+    /// Connect to these shardmaster replicas (for --store shard): 1=127.0.0.1:7001,2=...
     #[arg(long, global = true, env = "SYNOD_MASTER")]
     pub(crate) master: Option<Addresses>,
     #[command(flatten)]

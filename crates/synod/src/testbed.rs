@@ -140,8 +140,8 @@ impl Testbed {
         })
     }
 
-    /// Starts the nodes and clients. Only a sharded store uses `groups`, the number of groups that
-    /// join, and `accounts`, the size of the bank workload.
+    /// Starts the nodes and clients. For a sharded store, `groups` is the number of groups that
+    /// join and `accounts` is the number of bank accounts. Other stores ignore both.
     pub(crate) async fn start(&mut self, groups: u32, accounts: u64) -> Result<Workload, CliError> {
         let recorder = &self.recorder;
         let clients = u64::from(self.flags.clients);

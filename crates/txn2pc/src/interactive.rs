@@ -115,7 +115,7 @@ impl Client {
                     txn.abort();
                     Err(PREEMPTED)
                 }
-                // The abort may result from inconsistent reads, so report it only if they validate.
+                // `body` may have failed because its reads were inconsistent. If they were, retry.
                 Err(error @ Error::Aborted(_)) => match txn.abort_and_validate().await {
                     Ok(()) => return Err(error),
                     Err(Error::Aborted(_)) => Err(PREEMPTED),
@@ -325,7 +325,7 @@ impl OpenTxn {
             let inner = &self.inner;
             let ops = if is_canceled { Vec::new() } else { ops };
             // A read-only transaction normally only validates its reads. After repeated failures it
-            // commits like a writer, so that the leaders queue it for its keys.
+            // commits like a writer, so that it waits for its keys in the leaders' queues.
             let needs_locks = inner.is_pessimistic
                 && read_set.len() > 1
                 && inner.client.fits_in_txn(read_set.keys()).await?;
@@ -386,7 +386,8 @@ impl Inner {
         )
     }
 
-    /// Releases the locks taken by [`Txn::get_for_update`] in the background, then closes the id.
+    /// Spawns a task that releases the locks taken by [`Txn::get_for_update`] and then lets the
+    /// shards forget the transaction.
     fn release_locks(&self, id: Option<TxnId>, locked_shards: BTreeSet<ShardId>) {
         let Some(id) = id else { return };
         let (client, start_ts) = (self.client.clone(), self.start_ts);

@@ -162,7 +162,8 @@ fn main() -> io::Result<()> {
     println!("real disk: conformance suite passed");
     let (disk, mut crashes) = (SimDisk::new(), 0);
     let mut crash_and_reopen = || {
-        disk.crash(crashes);
+        let seed = crashes;
+        disk.crash(seed);
         crashes += 1;
         PlainLog::open(Arc::new(disk.clone())).expect("open log")
     };

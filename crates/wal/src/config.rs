@@ -70,7 +70,7 @@ impl Config {
         Ok(())
     }
 
-    /// Returns the segment size needed for a record of `frame_len` bytes, including header and
+    /// Returns the segment size needed for a record. `frame_len` includes the record's header and
     /// padding.
     pub(crate) fn segment_len_for(&self, frame_len: usize) -> u64 {
         debug_assert!(frame_len <= MAX_RECORD_LEN + RECORD_HEADER_LEN + 8);

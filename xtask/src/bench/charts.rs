@@ -1,4 +1,4 @@
-//! Draws the SVG charts of `docs/performance.md` from the measurements of a topic (one table).
+//! Draws the SVG charts of `docs/performance.md`. Each plots one *topic*: a table of results.
 
 use std::collections::BTreeMap;
 
@@ -49,7 +49,7 @@ struct Series {
 }
 
 enum Kind {
-    /// The median rate over the values of `flag`, with a dot for each round.
+    /// The rate plotted against `flag`: a dot for each round, and a line through the medians.
     Throughput { flag: &'static str, x_label: &'static str, y_label: &'static str },
     /// The cumulative latency distribution of all rounds.
     Latency,

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use tokio::sync::oneshot;
 
-/// The minimum number of channels before a sweep, which removes those whose caller has given up.
+/// The fewest channels that can trigger a sweep. A sweep removes the channels of callers that have
+/// given up.
 pub(crate) const MIN_SWEEP: usize = 1024;
 
 /// Reply channels by request id. Ids are never reused, so a late reply cannot reach the wrong

@@ -79,14 +79,14 @@ async fn delayed_get_to_old_primary_is_not_stale() {
     cluster.faults.cut(VIEW_LABEL, "n1");
     let start = Instant::now();
     let direct_get = tokio::spawn(direct.call(NodeId(1), get(key.clone())));
-    let delayed = {
+    let client1_get = {
         let key = key.clone();
         tokio::spawn(async move { (client1.get(&key).await, client1) })
     };
     cluster.wait_for_members(2, None).await;
     client2.put(&key, &b("111")).await.expect("the new primary serves");
     // The regular client retries at the new primary, before or after the second put.
-    let (seen, mut client1) = delayed.await.expect("no panic");
+    let (seen, mut client1) = client1_get.await.expect("no panic");
     assert!(matches!(&seen, Ok(Some(value)) if value == "1" || value == "111"), "{seen:?}");
     assert_eq!(client1.get(&key).await, Ok(Some(b("111"))));
     // The direct get reaches the old primary, which must reject it.

@@ -65,7 +65,7 @@ fn configuration_records_previous_owners() {
             .all(|assignment| assignment.previous_owner == Gid(1)
                 && assignment.since == ConfigNum(2))
     );
-    // Without groups, each shard records its last owner, which keeps draining.
+    // When all groups leave, they keep draining, and each shard remembers its last owner.
     let no_groups = assert_applied(&mut master, leave(&[1, 2]));
     assert!(
         no_groups.groups.is_empty()
@@ -158,7 +158,7 @@ fn group_with_only_copy_keeps_draining() {
     assert!(is_installed(&master, 3) && is_installed(&master, 6));
 }
 
-/// A node id is bound to one address, and the id of a draining group to its nodes.
+/// A node id cannot have two addresses, and a draining group cannot rejoin with different nodes.
 #[test]
 fn conflicting_node_or_group_identity_is_refused() {
     let mut master = ShardMaster::new(Scheme::HashTag, 10);

@@ -72,7 +72,7 @@ impl<S: SystemUnderTest> World<S> {
             let _ = writeln!(text, "      syncing since {}", state.sync_started_at);
         }
         if self.deaf.contains(&node) {
-            let _ = writeln!(text, "      deaf");
+            let _ = writeln!(text, "      deaf: receives replies but no requests");
         }
     }
 

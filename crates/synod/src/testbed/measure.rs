@@ -60,10 +60,10 @@ struct Samples {
     first_error: Option<String>,
 }
 
-/// Calls each client in a loop and reports on the requests that complete within `duration` after
-/// `warmup`.
+/// Runs the clients for `warmup`, then measures their throughput and latency for `duration`.
 ///
-/// A client returns the kind of its request. `servers` lists the process ids whose CPU time is
+/// Each client is a closure that performs one request and returns a label, such as `"get"`, by
+/// which latencies are grouped. `servers` lists the ids of the processes whose CPU time is
 /// measured. Requests still in flight at the end count only if they fail. Must run in a `LocalSet`.
 pub async fn measure(
     clients: Vec<impl AsyncFnMut() -> Result<&'static str, CliError> + 'static>,

@@ -90,11 +90,11 @@ impl Link {
     /// Relays one connection until either side closes it.
     async fn relay(mut self, mut caller: TcpStream) -> Result<(), handshake::HandshakeError> {
         caller.set_nodelay(true)?;
-        let handshake = handshake::read_hello(&mut caller).await?;
-        self.caller = handshake.node;
+        let hello = handshake::read_hello(&mut caller).await?;
+        self.caller = hello.node;
         self.wait_while_partitioned().await;
         let mut node = TcpNetwork.connect(&self.target).await?;
-        let id = handshake::client_handshake(&mut node, &handshake).await?;
+        let id = handshake::client_handshake(&mut node, &hello).await?;
         handshake::write_reply(&mut caller, Ok(id)).await?;
         let (mut from_caller, mut to_caller) = caller.split();
         let (mut from_node, mut to_node) = tokio::io::split(node);

@@ -132,8 +132,8 @@ fn records_submitted_during_sync_share_next_sync() {
     }
     let after = wal.stats();
     assert_eq!(after.records - before.records, 65);
-    // Expect the blocked sync, one for the remaining records, and up to two for the mark records
-    // that an idle log writes.
+    // Expect the blocked sync, one for the remaining records, and up to two more, because the log
+    // writes its durable mark when it becomes idle.
     assert!(after.syncs - before.syncs <= 4, "{} syncs", after.syncs - before.syncs);
 }
 
@@ -210,7 +210,7 @@ fn full_queue_loses_no_records_or_wakeups() {
     let mut logs: Vec<FileLog> = (0..4).map(|id| wal.stream(StreamId(id))).collect();
     std::thread::scope(|scope| {
         for log in &mut logs {
-            // Submit more often than the queue can hold, without waiting in between.
+            // Submit more records than the queue can hold, without waiting in between.
             scope.spawn(move || {
                 for number in 1..=5000u64 {
                     log.append(&number.to_le_bytes());

@@ -50,7 +50,7 @@ impl Params {
         }
         params.workload.timeout = Duration::from_millis(100 << rng.below(6));
         if rng.chance(150) {
-            // A few such values make a state transfer take many chunks.
+            // Pad some values by up to 200 kB, so that a state transfer takes many chunks.
             params.workload.mix.padding = (50 + rng.below(300), 200_000);
         }
         params

@@ -129,8 +129,8 @@ fn replicas_compute_identical_configurations() {
     });
 }
 
-/// Lets one group join and leave 100 times, with leader crashes. Each call must create one
-/// configuration.
+/// Lets one group join and leave 100 times, with leader crashes. Each join or leave must create
+/// one configuration.
 fn join_and_leave_repeatedly(seed: u64, loss: u64) {
     let mut cluster = ShardedCluster::with_groups(0, 3, seed, loss);
     cluster.join(&[1]);
@@ -147,7 +147,7 @@ fn join_and_leave_repeatedly(seed: u64, loss: u64) {
         cluster.leave(&[2]);
     }
     let num = cluster.map().num;
-    assert!(num == ConfigNum(201), "201 calls made {num}");
+    assert!(num == ConfigNum(201), "201 changes led to {num}");
     cluster.quiesce_and_verify();
 }
 

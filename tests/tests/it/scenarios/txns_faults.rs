@@ -20,7 +20,7 @@ use crate::{
     sim_cluster::{get, put, scenario},
 };
 
-/// Spreads the seeds over the first 2.4 ms of a transaction.
+/// Returns the time from the start of a transaction to the fault: 0 to 2.4 ms, depending on `seed`.
 fn fault_delay(seed: u64) -> Duration {
     Duration::from_micros(20 * (seed * 37 % 120))
 }

@@ -119,8 +119,8 @@ impl SimCluster {
         self.store_service(&raw_node);
     }
 
-    /// Lets only the `pinging` processes ping until all others time out. Only the last round's
-    /// replies stay in flight.
+    /// Runs ping rounds until the view service suspects every process that is not in `pinging`.
+    /// Only the last round's replies stay in flight.
     pub(crate) fn suspect_all_except(&mut self, pinging: &[usize]) {
         let mut pings = Vec::new();
         for process in pinging {
