@@ -84,7 +84,8 @@ pub enum MarkKind {
     /// A server stopped.
     Kill,
     /// A server restarted.
-    Back,
+    #[serde(rename = "back")]
+    Restart,
     /// A network partition started or healed.
     Cut,
     /// The leader changed.

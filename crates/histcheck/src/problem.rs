@@ -181,7 +181,7 @@ impl<'a> Problem<'a> {
     }
 
     /// Returns whether a pending overwrite called no later than `latest`, followed by appends,
-    /// might produce `expected`.
+    /// might produce `expected`. Here, *pending* means not yet linearized.
     pub(crate) fn can_reach_by_overwrite(
         &self,
         expected: KeyState,
@@ -272,10 +272,10 @@ fn to_op<'a>(tree: &PrefixTree<'a>, entry_index: usize, entry: &Entry<'a>) -> Op
 #[derive(Default)]
 struct Values<'a> {
     written: Vec<WrittenValue<'a>>,
-    /// Values that the key certainly had.
-    observed: Vec<&'a [u8]>,
+    /// Observed values that the key certainly had.
+    certain: Vec<&'a [u8]>,
     /// Values expected by a compare-and-swap that did not swap or has an unknown outcome.
-    maybe_observed: Vec<&'a [u8]>,
+    uncertain: Vec<&'a [u8]>,
 }
 
 fn collect_values<'a>(ops: &[Op<'a>], entries: &[Entry<'a>]) -> Values<'a> {
@@ -291,9 +291,9 @@ fn collect_values<'a>(ops: &[Op<'a>], entries: &[Entry<'a>]) -> Values<'a> {
         }
         if let Some(bytes) = observed_value(&entries[op.entry_index]) {
             if op.expected_state().is_some() {
-                values.observed.push(bytes);
+                values.certain.push(bytes);
             } else {
-                values.maybe_observed.push(bytes);
+                values.uncertain.push(bytes);
             }
         }
     }
@@ -356,7 +356,7 @@ enum Inference {
 
 /// Splits the observed values into the writes that produced them.
 fn infer_write_order<'a>(tree: &PrefixTree<'a>, values: Values<'a>) -> Inference {
-    let Values { mut written, observed, maybe_observed } = values;
+    let Values { mut written, certain, uncertain } = values;
     written.sort_unstable_by_key(|write| write.bytes);
     let is_ambiguous = written.windows(2).any(|pair| pair[1].bytes.starts_with(pair[0].bytes));
     if is_ambiguous || written.first().is_some_and(|write| write.bytes.is_empty()) {
@@ -364,7 +364,7 @@ fn infer_write_order<'a>(tree: &PrefixTree<'a>, values: Values<'a>) -> Inference
     }
     let mut order = WriteOrder::default();
     let mut boundaries = BTreeSet::new();
-    for bytes in maximal_values(observed.clone()) {
+    for bytes in maximal_values(certain.clone()) {
         let Some(writes) = split_into_writes(bytes, &written) else {
             return Inference::Contradictory;
         };
@@ -376,10 +376,10 @@ fn infer_write_order<'a>(tree: &PrefixTree<'a>, values: Values<'a>) -> Inference
     let ends_at_boundary = |bytes| {
         bytes == b"" || tree.extend(EMPTY_PREFIX, bytes).is_some_and(|p| boundaries.contains(&p))
     };
-    if !observed.into_iter().all(ends_at_boundary) {
+    if !certain.into_iter().all(ends_at_boundary) {
         return Inference::Contradictory;
     }
-    for bytes in maximal_values(maybe_observed) {
+    for bytes in maximal_values(uncertain) {
         let writes = split_into_writes(bytes, &written).unwrap_or_default();
         order.maybe_observed.extend(writes.iter().map(|write| write.op));
     }

@@ -53,7 +53,7 @@ impl Table {
         self.timers.deadline()
     }
 
-    /// Ends the leases, waits, lock delays and deadlocks that are due at `now`.
+    /// Fires the timers due at `now`: lease expiries, timeouts, lock delays and deadlock searches.
     pub fn advance(&mut self, now: Time, events: &mut Vec<LockEvent>) {
         while self.deadline().is_some_and(|due| due <= now) {
             for command in self.timers.fire(&self.state, now) {

@@ -88,7 +88,7 @@ pub use handshake::{ConnectionRefusal, Hello};
 pub use limits::ConnectionLimits;
 pub use network::{Addr, ByteStream, Connection, Listener, MemoryNetwork, Network, TcpNetwork};
 pub use peers::{
-    ClassifiedTransport, ConnectionClass, ConnectionPool, PeerStatus, Peers, PeersConfig,
+    ConnectionClass, ConnectionPool, PeerStatus, Peers, PeersConfig, PerClassTransport,
 };
 pub use rpc::{CallError, ClientError, Retries, context_until};
 pub use server::{RpcService, Server};

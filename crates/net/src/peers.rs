@@ -468,7 +468,7 @@ pub enum ConnectionClass {
 
 /// One connection for each [`ConnectionClass`] and peer, opened on first use.
 #[derive(Clone)]
-pub struct ClassifiedTransport<Q, R> {
+pub struct PerClassTransport<Q, R> {
     control: Peers<Q, R>,
     slow: Peers<Q, R>,
     bulk: Peers<Q, R>,
@@ -480,8 +480,8 @@ fn control_service_name(service: &str) -> String {
     format!("{service}-control")
 }
 
-impl<Q, R: DeserializeOwned + Send + 'static> ClassifiedTransport<Q, R> {
-    /// Creates the transport for a service that is mounted with [`Server::mount_classified`].
+impl<Q, R: DeserializeOwned + Send + 'static> PerClassTransport<Q, R> {
+    /// Creates the transport for a service that is mounted with [`Server::mount_per_class`].
     pub fn new(
         network: &Arc<dyn Network>,
         config: PeersConfig<Q>,
@@ -501,14 +501,14 @@ impl<Q, R: DeserializeOwned + Send + 'static> ClassifiedTransport<Q, R> {
 }
 
 impl Server {
-    /// Serves `service` under `name` to peers that use a [`ClassifiedTransport`].
+    /// Serves `service` under `name` to peers that use a [`PerClassTransport`].
     #[must_use]
-    pub fn mount_classified(self, name: &str, service: RpcService) -> Self {
+    pub fn mount_per_class(self, name: &str, service: RpcService) -> Self {
         self.mount(&control_service_name(name), service.clone()).mount(name, service)
     }
 }
 
-impl<Q: Serialize + Send + 'static, R: 'static> PeerTransport<Q, R> for ClassifiedTransport<Q, R> {
+impl<Q: Serialize + Send + 'static, R: 'static> PeerTransport<Q, R> for PerClassTransport<Q, R> {
     fn call(
         &self,
         to: NodeId,

@@ -14,8 +14,8 @@ use paxos::{Config, Paxos, Request, Slot};
 use protocol::NodeId;
 use sim::ScriptRunner;
 
-/// Returns whether a message is left out of the trace: heartbeats, health checks and pre-votes
-/// (both sent as `Probe`), and diagnostics.
+/// Returns whether a message is left out of the trace: heartbeats, probes and diagnostics. A
+/// `Probe` is a health check or a pre-vote.
 fn is_hidden(text: &str) -> bool {
     ["Heartbeat", "Probe", "RoleChanged", "Ignored"].iter().any(|prefix| text.starts_with(prefix))
 }

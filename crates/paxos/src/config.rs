@@ -36,13 +36,14 @@ pub struct Config {
     /// Each timeout is randomized to between 1 and 1.5 times this value. Default: 500 ms, because a
     /// sync can take 230 ms on some disks.
     pub election_timeout: Duration,
-    /// The time a pre-vote waits for replies. A campaign waits four times as long. Default: 150 ms.
+    /// The time a pre-vote, which probes all peers, waits for replies. A campaign waits four times
+    /// as long. Default: 150 ms.
     pub probe_timeout: Duration,
     /// The time a proposal may stay undecided before the leader reports itself unhealthy. Default:
     /// 1 s.
     pub stall_timeout: Duration,
-    /// The time a leader waits to announce newly chosen slots on its next `Accept`, before it sends
-    /// a heartbeat instead.
+    /// The time a leader waits to piggyback newly chosen slots on an `Accept`. If it sends none in
+    /// that time, it announces them in a heartbeat.
     ///
     /// A node also waits this long for a missing value before it fetches it. Default: 5 ms.
     pub commit_linger: Duration,
@@ -69,8 +70,8 @@ pub struct Config {
     /// The maximum total size of the values in a `Promise` or `FetchReply`, unless its only value
     /// is larger. Default: 1 MiB.
     pub max_page_bytes: usize,
-    /// The number of slots kept after compaction, so that a slightly lagging peer needs no
-    /// snapshot. Default: 1,024.
+    /// The number of extra slots kept when the log is truncated, so that a slightly lagging peer
+    /// needs no snapshot. Default: 1,024.
     pub trailing_slots: u64,
     /// The maximum total size of the values in those slots. Default: 16 MiB.
     pub trailing_bytes: usize,

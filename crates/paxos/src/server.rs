@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use net::{
-    Addr, ClassifiedTransport, ConnectionClass, ConnectionLimits, DriverConfig, Inbox, Network,
-    PeersConfig, RpcService, RunningNode, Server, drive, handshake::Hello, inbox, limits,
+    Addr, ConnectionClass, ConnectionLimits, DriverConfig, Inbox, Network, PeersConfig,
+    PerClassTransport, RpcService, RunningNode, Server, drive, handshake::Hello, inbox, limits,
 };
 use protocol::{NodeId, record};
 use wal::{OpenError, Storage};
@@ -75,10 +75,10 @@ pub async fn open(
     let listener = network.listen(&addr).await.map_err(OpenError::listen(&addr))?;
     let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
     let service = RpcService::from_inbox(ConnectionLimits::PEER, handle.clone()).members(members);
-    let mut node = Server::new(cluster, me).mount_classified(SERVICE, service).start(listener);
+    let mut node = Server::new(cluster, me).mount_per_class(SERVICE, service).start(listener);
     let hello = Hello { cluster, node: Some(me), service: SERVICE.to_owned() };
     let config = PeersConfig { hello, addrs, limits: ConnectionLimits::PEER, call_timeout, seed };
-    let transport = ClassifiedTransport::new(&network, config, connection_class);
+    let transport = PerClassTransport::new(&network, config, connection_class);
     let driver = DriverConfig { me, core, saved, log, transport, inbox_rx, on_output };
     node.tasks.spawn_fallible(Box::pin(drive(driver)));
     Ok(node.with_handle(handle))

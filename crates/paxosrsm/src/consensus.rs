@@ -90,7 +90,7 @@ pub trait ConsensusEngine: Sized + Send + 'static {
         records: RecoveredRecords<Self>,
     ) -> Result<Self::Consensus, String>;
 
-    /// Returns the connection that carries `request` to a peer.
+    /// Returns the class of the connection that carries `request` to a peer.
     fn connection_class(_request: &<Self::Consensus as Core>::Request) -> ConnectionClass {
         ConnectionClass::Bulk
     }

@@ -420,7 +420,7 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
     }
 }
 
-/// The number of query result bytes after which a step evaluates no further query.
+/// A step stops evaluating queries once their results total this many bytes.
 const MAX_RESULT_BYTES_PER_STEP: usize = 4 << 20;
 /// The delay before queued reads continue, which lets other inputs run.
 const READ_INTERVAL: Duration = Duration::from_millis(1);
@@ -536,7 +536,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         }
     }
 
-    /// Postpones requests that the scheduler released during a wake-up to the next step.
+    /// Leaves for the next step any requests that the scheduler released during this wake-up.
     ///
     /// A wake-up must leave the deadline in the future. Proposing these requests now would start a
     /// new batch, which is due immediately.

@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use net::{
-    Addr, CallError, ClassifiedTransport, ConnectionClass, ConnectionLimits, DriverConfig, Hello,
-    Inbox, PeerTransport, PeersConfig, RpcService, RunningNode, Server, drive, inbox, limits,
+    Addr, CallError, ConnectionClass, ConnectionLimits, DriverConfig, Hello, Inbox, PeerTransport,
+    PeersConfig, PerClassTransport, RpcService, RunningNode, Server, drive, inbox, limits,
 };
 use protocol::{Core, Gid, NodeId, record};
 use tokio::sync::mpsc;
@@ -49,7 +49,7 @@ pub fn into_result<R>(reply: Reply<R>) -> Result<ClientReply, RequestError> {
 /// A request between nodes, and the group that it addresses.
 pub type GroupRequest<E> = (Gid, Request<ConsensusRequest<E>>);
 /// Connections to the peers, shared by all groups on this node.
-type PeerConnections<E> = ClassifiedTransport<GroupRequest<E>, Reply<ConsensusReply<E>>>;
+type PeerConnections<E> = PerClassTransport<GroupRequest<E>, Reply<ConsensusReply<E>>>;
 
 /// One group's transport, which adds the group id to each request.
 struct ReplicaTransport<E: ConsensusEngine> {
@@ -168,7 +168,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
         seed,
     };
     let connections: PeerConnections<E> =
-        ClassifiedTransport::new(&network, peers, connection_class::<E>);
+        PerClassTransport::new(&network, peers, connection_class::<E>);
 
     let (mut replicas, mut tasks) = (Vec::new(), Vec::new());
     for (engine, storage, restored) in groups {
@@ -197,7 +197,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
     let handles: ReplicaHandles<E> =
         replicas.iter().map(|replica| (replica.group, replica.handle.clone())).collect();
     let peer_service = peer_service::<E>(handles.clone()).members(nodes);
-    let server = Server::new(cluster, me).mount_classified(SERVICE, peer_service);
+    let server = Server::new(cluster, me).mount_per_class(SERVICE, peer_service);
     let mut node = mount_services(server, &handles).start(listener);
     for (driver, worker) in tasks {
         node.tasks.spawn_fallible(driver);

@@ -48,8 +48,8 @@ pub enum AttemptResult {
     Unreachable,
     /// The request was sent but not answered. It may have been applied.
     NoReply,
-    /// The attempt was abandoned because this view [has a new primary](Clerk::has_new_primary). It
-    /// may have been applied.
+    /// The attempt was abandoned because this view [has a new primary](Clerk::has_new_primary). The
+    /// request may have been applied.
     PrimaryChanged(View),
 }
 

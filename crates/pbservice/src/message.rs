@@ -342,7 +342,7 @@ pub enum ServerRole {
     /// A primary that is sending its state to a new backup.
     Transferring,
     /// A primary whose backup has the full state. Every reply waits for the backup.
-    Paired,
+    PairedPrimary,
     /// A primary that has learned that its view has ended. It rejects all client requests.
     Fenced,
     /// A backup, synced or still receiving the state.

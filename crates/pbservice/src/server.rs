@@ -189,8 +189,8 @@ fn output_handler(
     }
 }
 
-/// Returns the RPC timeout for a call to the backup. It is at least the time after which the backup
-/// is reported lost, since an earlier retry would only resend the same bytes.
+/// Returns the RPC timeout for a call to the backup. The call waits at least until the primary
+/// gives up on the backup. Timing out sooner would only make it resend the same bytes.
 fn call_timeout(request: &Request) -> Duration {
     let Request::Forward(forward) = request else { return forward_timeout(0) };
     forward_timeout(forward.items.iter().map(Item::size).sum())

@@ -91,7 +91,7 @@ impl Sessions {
 
     /// Removes the session `evict`, if any, and opens the next one.
     ///
-    /// `is_covered` tells whether the state transfer has passed a session id. If not, the new
+    /// `is_covered` tells whether the chunks received so far cover a session id. If not, the new
     /// session is not stored, because a later chunk will contain it.
     pub(crate) fn open(
         &mut self,

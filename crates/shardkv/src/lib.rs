@@ -17,7 +17,8 @@
 //! - **Linearizable**, including while a key's shard migrates.
 //! - **At most once.** A retry takes effect once, even if it reaches a different group.
 //! - **One owner.** At most one group serves a shard. The old owner keeps its copy until the new
-//!   owner has durably installed it, and can then be shut down.
+//!   owner has durably installed it. A group that has left can be shut down once the new owners
+//!   have installed all its shards.
 //! - **Complete migration.** Sessions, locks and prepared transactions move with their shard. Other
 //!   shards stay available meanwhile.
 //!

@@ -186,7 +186,7 @@ impl ResolverContext {
         }
     }
 
-    /// Returns whether the replica was the leader at the last poll.
+    /// Returns whether the replica was the leader when its migrator last checked.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.is_leader.load(Relaxed)
@@ -201,7 +201,7 @@ struct MigratorTransport<E: ConsensusEngine> {
     other_groups: paxosrsm::Connections<Group>,
     master: shardmaster::Connections,
     seed: u64,
-    /// Updated at each poll, and shared with the [`ResolverContext`].
+    /// Updated at each tick of the migrator, and shared with the [`ResolverContext`].
     is_leader: Arc<AtomicBool>,
 }
 
@@ -286,8 +286,8 @@ impl<E: ConsensusEngine> MigratorTransport<E> {
         (id, result)
     }
 
-    /// Returns `false` if the reply holds a configuration in which this node is not a member of its
-    /// own group. That happens if the group was removed and other nodes have joined under its id.
+    /// Returns `false` if the reply holds a configuration that lists this group without this node.
+    /// That happens if the group was removed and other nodes have joined under its id.
     fn is_for_this_replica(&self, reply: &Bytes) -> bool {
         match shardmaster::QueryResult::decode(reply) {
             Some(shardmaster::QueryResult::NextConfig(Some(map), _)) => {

@@ -87,8 +87,8 @@ impl Sessions {
             })
     }
 
-    /// Returns whether even an abort cannot be recorded. Aborts have a higher limit, so that a full
-    /// session does not block the resolution of a transaction.
+    /// Returns whether the session is too full to record an abort. Aborts have a higher limit, so
+    /// that a full session does not block the resolution of a transaction.
     #[must_use]
     pub fn is_full_for_aborts(&self, client: ClientId) -> bool {
         self.0.get(&client).is_some_and(|session| session.records.len() >= 2 * MAX_RECORDS)

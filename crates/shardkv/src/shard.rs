@@ -273,7 +273,7 @@ impl Shard {
         self.locks.clear();
     }
 
-    /// Frees up to `max_keys` keys and returns the bytes freed.
+    /// Removes at most `max_keys` keys from a dropped shard and returns the number of bytes freed.
     pub(crate) fn free(&mut self, max_keys: usize) -> u64 {
         self.changes = None;
         let remaining = self.entries.len().saturating_sub(max_keys);

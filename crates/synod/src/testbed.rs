@@ -228,7 +228,7 @@ impl Testbed {
         nodes.iter().try_for_each(|node| self.nodes.start(*node))?;
         cluster::wait_until_up(&mut self.nodes).await?;
         self.recorder.end_mark(&format!("killed {},", node_names(nodes)));
-        self.recorder.mark(MarkKind::Back, format!("restarted {}", node_names(nodes)));
+        self.recorder.mark(MarkKind::Restart, format!("restarted {}", node_names(nodes)));
         Ok(())
     }
 }

@@ -16,7 +16,7 @@ use paxosrsm::{
 use protocol::{Gid, NodeId};
 use shardkv::{Connections, server::NodeOptions};
 use shardmaster::{Change, Members, Scheme, ShardMaster};
-use txn2pc::{Client, MiniTransaction, Op, Txn, TxnRecovery};
+use txn2pc::{Client, MiniTransaction, Op, RecoveryRunner, Txn};
 
 const CLUSTER_ID: u64 = 1;
 const SHARDS: u16 = 8;
@@ -40,7 +40,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     for gid in [1_u16, 2] {
         let storage = Storage { group: Gid(u32::from(gid)), ..Storage::in_memory(u64::from(gid)) };
         let (network_config, master) = (network_config(10 * gid), connections.master().clone());
-        let resolver = Arc::new(TxnRecovery);
+        let resolver = Arc::new(RecoveryRunner);
         let options = NodeOptions { network_config, master, snapshot_bytes: 1 << 20, resolver };
         nodes.push(shardkv::server::open(options, vec![(single_node(10 * gid), storage)]).await?);
         let members = Members::from([(NodeId(10 * gid), format!("node {}", 10 * gid))]);

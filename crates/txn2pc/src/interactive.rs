@@ -65,7 +65,7 @@ struct TxnState {
     /// Whether an earlier read is known to be outdated.
     is_stale: bool,
     /// Whether the buffered writes are discarded at commit.
-    is_canceled: bool,
+    is_discarding_writes: bool,
     /// Whether the transaction has been committed or aborted.
     is_finished: bool,
 }
@@ -95,7 +95,7 @@ impl Client {
     /// Runs `body` in a transaction and commits it, running it again after a conflict.
     ///
     /// To prevent starvation, retries keep the original start timestamp, and later attempts lock
-    /// the keys that they read. Call [`Txn::cancel`] to finish without writing.
+    /// the keys that they read. Call [`Txn::discard_writes`] to finish without writing.
     ///
     /// # Errors
     ///
@@ -288,14 +288,14 @@ impl Txn {
 
     /// Stores a fencing token at `key` at commit. The transaction aborts if the key holds a larger
     /// one.
-    pub fn token(&self, key: impl Into<Bytes>, token: Token) {
+    pub fn put_fencing_token(&self, key: impl Into<Bytes>, token: Token) {
         self.buffer(key, Op::Token(token));
     }
 
     /// Discards all writes. The reads are still validated, so the result of [`Client::run`]
     /// reflects a consistent state.
-    pub fn cancel(&self) {
-        self.state().is_canceled = true;
+    pub fn discard_writes(&self) {
+        self.state().is_discarding_writes = true;
     }
 
     /// Deletes `key` at commit.
@@ -320,10 +320,17 @@ impl OpenTxn {
     /// [`Error::Aborted`] if a read is outdated. See also [`Error`].
     pub fn commit(self) -> BoxFuture<'static, Result<Vec<OpResult>, Error>> {
         Box::pin(async move {
-            let TxnState { id, locked_shards, read_set, version_checked, ops, is_canceled, .. } =
-                self.inner.finish();
+            let TxnState {
+                id,
+                locked_shards,
+                read_set,
+                version_checked,
+                ops,
+                is_discarding_writes,
+                ..
+            } = self.inner.finish();
             let inner = &self.inner;
-            let ops = if is_canceled { Vec::new() } else { ops };
+            let ops = if is_discarding_writes { Vec::new() } else { ops };
             // A read-only transaction normally only validates its reads. After repeated failures it
             // commits like a writer, so that it waits for its keys in the leaders' queues.
             let needs_locks = inner.is_pessimistic

@@ -31,7 +31,7 @@
 //! # Assumptions
 //!
 //! - A shard votes once, and its votes migrate with it ([`shardkv::votes`]).
-//! - Every node runs [`TxnRecovery`].
+//! - Every node is started with [`RecoveryRunner`], which runs a [`RecoveryManager`] for each replica.
 //! - Clocks only set priorities in conflicts. A wrong clock affects waiting times, not safety.
 //!
 //! # Limits
@@ -62,7 +62,7 @@ pub use message::{
     RequestResult, TxnHandle,
 };
 pub use recovery::{RecoveryManager, Resolver};
-pub use server::TxnRecovery;
+pub use server::RecoveryRunner;
 pub use shardkv::{
     AbortReason, Compare, Connections, MiniTransaction, Op, OpResult, ReadResult, ShardId,
     StartTimestamp, TxnId, Version,

@@ -15,9 +15,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The [`IntentResolver`] that resolves stuck transactions. Set it in the options of every node
 /// that hosts groups.
 #[derive(Clone, Copy, Debug)]
-pub struct TxnRecovery;
+pub struct RecoveryRunner;
 
-impl IntentResolver for TxnRecovery {
+impl IntentResolver for RecoveryRunner {
     fn run(&self, context: ResolverContext) -> BoxFuture<'static, ()> {
         Box::pin(run_recovery(context))
     }

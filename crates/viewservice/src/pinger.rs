@@ -122,8 +122,8 @@ impl Pinger {
                 PingerEvent::Joined(joined.incarnation)
             }
             Reply::Ping(Ok(reply)) => {
-                // Once in the view, this incarnation must stop claiming older state: as a backup it
-                // is about to discard that state.
+                // Once this server has a role, stop reporting the state of earlier incarnations.
+                // If the role is backup, the server is about to discard that state.
                 if self.member().is_some_and(|member| reply.view.role(member) != Role::Idle) {
                     self.inherited.clear();
                 }

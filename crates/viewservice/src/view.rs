@@ -14,7 +14,7 @@ pub const MAX_ADDR_LEN: usize = 256;
 /// The maximum number of inherited incarnations in a ping.
 pub const MAX_INHERITED: usize = 64;
 
-/// A view number. View 0 has no primary, and each view change adds one.
+/// A view number, incremented by each view change. View 0 has no primary.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ViewNum(pub u64);
 
@@ -109,7 +109,7 @@ impl fmt::Display for Role {
 /// Displayed as `view 3 {n1#1 at a, n2#7 at b}`, with `-` for a vacant role.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct View {
-    /// The view number, never reused for other members.
+    /// The view number. Views with the same number have the same members.
     pub number: ViewNum,
     /// The primary; `None` only in view 0.
     pub primary: Option<Server>,

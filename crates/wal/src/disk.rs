@@ -24,7 +24,7 @@ pub trait Disk: Send + Sync {
     ///
     /// # Errors
     ///
-    /// `NotFound` if the file is missing, or with `create`, `AlreadyExists` if it exists.
+    /// Without `create`, `NotFound` if the file is missing. With it, `AlreadyExists` if it exists.
     fn open(&self, name: &str, create: bool) -> io::Result<Arc<dyn DiskFile>>;
 
     /// Atomically renames `from` to `to`, replacing any existing file.

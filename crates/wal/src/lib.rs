@@ -53,7 +53,8 @@
 //! `scan.rs` and `recovery.rs` for restarts. `docs/wal.md` explains the design.
 //!
 //! Servers receive their log through [`Storage`]. To replace the log, implement [`protocol::Log`],
-//! test it with [`conformance::check_log`], and put it in [`Storage::log`].
+//! test it with [`conformance::check_log`], and put it in [`Storage::log`], with the records that
+//! it recovered in [`Storage::recovered`]. `docs/swap.md` has an example.
 
 pub mod config;
 pub mod conformance;

@@ -194,8 +194,8 @@ impl SimDisk {
 
 /// Returns which of a change's `n` crash outcomes keeps it intact.
 ///
-/// A directory change or a file length has two outcomes: lost and kept. A sector's outcomes end
-/// with its newest version and two torn writes; see `Inode::crash_image`.
+/// A directory change or a file length has two outcomes: lost and kept. A sector has more: the last
+/// two are torn writes, and the one before them is the newest version. See `Inode::crash_image`.
 fn newest_outcome(n: usize) -> usize {
     if n > 2 { n - 3 } else { n - 1 }
 }
@@ -572,8 +572,8 @@ impl Trace {
         self.changes.len()
     }
 
-    /// Calls `visit(n, image)` for up to `max_images` crash images after the first `n` changes, for
-    /// each `n >= from`.
+    /// For each `n >= from`, simulates a crash after the first `n` changes. Calls `visit(n, image)`
+    /// for up to `max_images` images of each crash.
     pub fn for_each_crash_image(
         &self,
         from: usize,

@@ -342,7 +342,8 @@ fn quiescent_primary<'a>(nodes: &'a View<'_, Node>) -> Result<&'a Replica, Strin
     if servers.iter().any(|server| server.view() != &state.view) {
         return Err(format!("a server has not adopted {}", state.view));
     }
-    let role = if state.view.backup.is_some() { ServerRole::Paired } else { ServerRole::Alone };
+    let role =
+        if state.view.backup.is_some() { ServerRole::PairedPrimary } else { ServerRole::Alone };
     if primary.role() != role {
         return Err(format!("the primary is {:?}", primary.role()));
     }

@@ -62,11 +62,10 @@ struct World {
     plan: std::vec::IntoIter<(Duration, Fault)>,
 }
 
-/// Checks that the simulation controls the C library's clock, and adds a sample of its randomness
-/// to the run's hash.
+/// Checks that the simulation overrides the C library's clock. Also adds a random number to the
+/// run's hash, which then varies unless the library's randomness is overridden too.
 ///
-/// If a dependency update breaks these overrides, this reveals why runs are no longer
-/// deterministic.
+/// A dependency update could break either override and make runs nondeterministic.
 async fn check_overrides() -> Result<(), Box<dyn Error>> {
     let start = (Instant::now(), tokio::time::Instant::now().into_std());
     tokio::time::sleep(Duration::from_millis(7)).await;

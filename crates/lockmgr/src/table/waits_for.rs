@@ -19,8 +19,8 @@ use crate::{
     Discipline, LockEvent, MAX_REPORTED_EDGES, Mode, Name, Owner, Refusal, RequestId, WaitEdge,
 };
 
-/// For each name, the last exclusive request that a search has visited. That request waits for all
-/// holders and all requests before it, so the search need not scan those again.
+/// For each name, the highest queue position at which a search has visited an exclusive request.
+/// That request waits for all holders and all requests before it, so those need no second scan.
 type Scanned<'a> = BTreeMap<&'a Name, QueuePosition>;
 
 impl State {
@@ -66,8 +66,8 @@ impl State {
     pub(super) fn find_cycle(&self, start: Owner) -> Option<Vec<WaitEdge>> {
         let mut reached_by: BTreeMap<Owner, WaitEdge> = BTreeMap::new();
         let mut scanned = Scanned::new();
-        // If `start` is upgrading, its own scan omits it from the holders. That scan is not
-        // recorded in `scanned`, or later scans would miss the edge back to `start`.
+        // Keep this first scan out of `scanned`. If `start` is upgrading a lock, it is also a
+        // holder: this scan skips that holder, and later scans must still find it.
         let mut edges = VecDeque::from(self.unscanned_edges(start, &mut Scanned::new()));
         while let Some(edge) = edges.pop_front() {
             if edge.blocker == start {

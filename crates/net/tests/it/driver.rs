@@ -24,7 +24,7 @@ async fn reply_waits_until_record_is_durable() {
     assert!((&mut saving).now_or_never().is_none());
     wait_until("the record is submitted", || node.log.submits() == [1]).await;
     // A read saves no record, but must still wait for the earlier write.
-    let mut reading = Box::pin(node.handle.request(None, Request::Last));
+    let mut reading = Box::pin(node.handle.request(None, Request::Read));
     for _ in 0..10 {
         tokio::task::yield_now().await;
         assert!((&mut saving).now_or_never().is_none() && (&mut reading).now_or_never().is_none());
@@ -171,7 +171,7 @@ async fn shutdown_fails_pending_requests() {
     let (reply, stopped) = tokio::join!(unanswered, node.running.shutdown());
     stopped.unwrap();
     assert_eq!(reply, Err(InboxClosed));
-    assert_eq!(sender.request(None, Request::Last).await, Err(InboxClosed));
+    assert_eq!(sender.request(None, Request::Read).await, Err(InboxClosed));
 }
 
 #[tokio::test]
@@ -179,7 +179,7 @@ async fn core_reads_durable_value_from_peer() {
     let memory = Arc::new(MemoryNetwork::new());
     let (n1, n2) = start_pair(memory.clone(), &*memory).await;
     let saving = n2.handle.request(None, Request::Save(9));
-    let relayed = n1.handle.request(None, Request::LastOf(N2));
+    let relayed = n1.handle.request(None, Request::ReadFrom(N2));
     let sync = async {
         wait_until("the record is submitted", || !n2.log.submits().is_empty()).await;
         n2.log.sync();
@@ -195,10 +195,10 @@ async fn call_to_stopped_or_partitioned_peer_fails() {
     let networks = [faults.wrap(memory.clone(), "n1"), faults.wrap(memory, "n2")].map(Arc::new);
     let [local, remote] = networks;
     let (n1, n2) = start_pair(local, &*remote).await;
-    let call_n2 = || n1.handle.request(None, Request::LastOf(N2));
+    let call_n2 = || n1.handle.request(None, Request::ReadFrom(N2));
     assert_eq!(call_n2().await, Ok(Reply::Last(0)));
     assert_eq!(
-        n1.handle.request(None, Request::LastOf(NodeId(77))).await,
+        n1.handle.request(None, Request::ReadFrom(NodeId(77))).await,
         Ok(Reply::Unreachable),
         "n77 has no address"
     );

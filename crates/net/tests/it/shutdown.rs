@@ -76,7 +76,7 @@ async fn stopped_node_leaks_no_tasks() {
     let before = alive_tasks();
     let (local, remote) = test_node::start_pair(Arc::new(TcpNetwork), &TcpNetwork).await;
     // Make the local node call the remote one, so that a connection is open at shutdown.
-    let reply = local.handle.request(None, test_node::Request::LastOf(N2)).await;
+    let reply = local.handle.request(None, test_node::Request::ReadFrom(N2)).await;
     assert_eq!(reply, Ok(test_node::Reply::Last(0)));
     local.running.shutdown().await.unwrap();
     remote.running.shutdown().await.unwrap();

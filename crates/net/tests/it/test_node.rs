@@ -9,8 +9,8 @@ use std::{
 };
 
 use net::{
-    Addr, ClassifiedTransport, ConnectionClass, ConnectionLimits, DriverConfig, Hello, Inbox,
-    Network, NoPeers, PeerTransport, PeersConfig, RpcService, RunningNode, Server, drive, inbox,
+    Addr, ConnectionClass, ConnectionLimits, DriverConfig, Hello, Inbox, Network, NoPeers,
+    PeerTransport, PeersConfig, PerClassTransport, RpcService, RunningNode, Server, drive, inbox,
     limits::INBOX_CAPACITY,
 };
 use protocol::{CallId, Core, Effects, Input, Log, Lsn, NodeId, Responder, Time};
@@ -25,9 +25,9 @@ pub enum Request {
     /// Stores a number, with one record for all requests of a batch.
     Batch(u32),
     /// Reads the last stored number.
-    Last,
+    Read,
     /// Reads the last stored number of another node.
-    LastOf(NodeId),
+    ReadFrom(NodeId),
     /// Emits the output `alarm` after this time.
     Alarm(Duration),
     NoReply,
@@ -36,7 +36,7 @@ pub enum Request {
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
 pub enum Reply {
     Saved(u32),
-    Last(u32),
+    Read(u32),
     Unreachable,
 }
 
@@ -63,9 +63,9 @@ impl Core for Register {
                     fx.reply(responder, Reply::Saved(n));
                 }
                 Request::Batch(n) => self.batch.push((responder, n)),
-                Request::Last => fx.reply(responder, Reply::Last(self.last)),
-                Request::LastOf(node) => {
-                    let call = fx.send(node, Request::Last);
+                Request::Read => fx.reply(responder, Reply::Last(self.last)),
+                Request::ReadFrom(node) => {
+                    let call = fx.send(node, Request::Read);
                     self.relayed.insert(call, responder);
                 }
                 Request::Alarm(after) => self.alarm = Some(now.plus(after)),
@@ -202,7 +202,7 @@ pub async fn start_pair(local: Arc<dyn Network>, remote: &dyn Network) -> (Node,
     let call_timeout = |_: &Request| Duration::from_secs(1);
     let config =
         PeersConfig { hello, addrs, limits: ConnectionLimits::PEER, call_timeout, seed: 7 };
-    let transport = ClassifiedTransport::new(&local, config, |_| ConnectionClass::Control);
+    let transport = PerClassTransport::new(&local, config, |_| ConnectionClass::Control);
     (Node::start(&*local, N1, transport).await, n2)
 }
 
@@ -223,7 +223,7 @@ impl Node {
         let service = RpcService::from_inbox(ConnectionLimits::PEER, handle.clone());
         let listener = network.listen(&Addr::any()).await.unwrap();
         let mut running =
-            Server::new(CLUSTER, me).mount_classified("register", service).start(listener);
+            Server::new(CLUSTER, me).mount_per_class("register", service).start(listener);
         let (core, log) = (Register::default(), ManualLog::default());
         let outputs = Arc::new(Mutex::new(Vec::new()));
         let sink = Arc::clone(&outputs);

@@ -210,7 +210,7 @@ impl PaxosScript {
         let to: Option<u16> = args.take_key("to").map(str::parse).transpose()?;
         let slot = args.take_key("slot").map(|slot| format!("slot: {slot},"));
         let notify_caller = args.take_key("notify").is_none_or(|value| value == "yes");
-        let is_duplicated = args.take_key("copies").is_some();
+        let is_duplicated = args.take_key("keep-copy").is_some();
         let kind = args.next_pos();
         let filter = |sender: NodeId, receiver: NodeId, text: &str| {
             from.is_none_or(|from| NodeId(from) == sender)

@@ -253,7 +253,7 @@ pub fn check_logs(world: &World<SimCluster>) {
         assert!(cluster.proposed.contains(command), "validity: {command:?} was never proposed");
     }
     for command in &cluster.acknowledged {
-        assert_eq!(commands.get(command), Some(&1), "{command:?} was acknowledged");
+        assert_eq!(commands.get(command), Some(&1), "{command:?} was not chosen exactly once");
     }
 }
 

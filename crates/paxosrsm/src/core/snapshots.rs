@@ -41,7 +41,7 @@ pub(super) struct SnapshotState {
     /// The index of the snapshot being written.
     writing: Option<Index>,
     /// Bytes applied or freed since the latest snapshot started.
-    applied_bytes: u64,
+    changed_bytes: u64,
     /// Bytes freed since the latest snapshot started, which that snapshot may still contain.
     freed_bytes: u64,
     /// The chunk requests that wait for a disk read, by load id.
@@ -70,7 +70,7 @@ impl SnapshotState {
             size,
             written_size: Arc::default(),
             writing: None,
-            applied_bytes: 0,
+            changed_bytes: 0,
             freed_bytes: 0,
             loads: BTreeMap::new(),
             last_load_id: 0,
@@ -126,13 +126,13 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         let freed = self.application.take_freed_bytes();
         self.snapshots.size = self.snapshots.size.saturating_sub(freed);
         self.snapshots.freed_bytes += freed;
-        self.snapshots.applied_bytes += bytes + freed;
+        self.snapshots.changed_bytes += bytes + freed;
         let threshold = self.config.snapshot_bytes.max(self.snapshots.size);
-        // All replicas apply the same bytes. Adding 0 to 3 eighths to the threshold, by node id,
-        // keeps them from writing their snapshots at the same time.
+        // All replicas apply the same bytes. Each raises its threshold by up to 3/8, depending on
+        // its node id, so that they do not write their snapshots at the same time.
         let stagger = u64::from(self.config.me.0.wrapping_sub(1) % 4);
         let threshold = threshold.saturating_add(threshold / 8 * stagger);
-        if self.snapshots.applied_bytes < threshold || self.snapshots.writing.is_some() {
+        if self.snapshots.changed_bytes < threshold || self.snapshots.writing.is_some() {
             return;
         }
         self.start_snapshot(fx);
@@ -158,7 +158,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     fn start_snapshot(&mut self, fx: &mut Effects<Self>) {
         let (upto, applied_hash, machine) =
             (self.applied, self.applied_hash, self.application.snapshot());
-        self.snapshots.applied_bytes = 0;
+        self.snapshots.changed_bytes = 0;
         self.snapshots.freed_bytes = 0;
         self.snapshots.writing = Some(upto);
         let written_size = Arc::clone(&self.snapshots.written_size);
@@ -175,7 +175,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
 
     /// Handles the end of a snapshot write: truncates the log, or installs a downloaded snapshot.
     ///
-    /// A failed or outdated write is answered with `Busy`; the snapshot worker ignores the reply.
+    /// Does neither if the write failed or the snapshot is no newer than the latest durable one.
+    /// The reply is then `Busy`, which the snapshot worker ignores.
     pub(super) fn on_snapshot_saved(
         &mut self,
         now: Time,

@@ -1,4 +1,4 @@
-//! The requests that a node accepts from the network, and the separation of its traffic classes.
+//! The requests that a node accepts from the network, and the separation of its connection classes.
 
 use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
 
@@ -96,7 +96,7 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
         },
     );
     let leader = Server::new(CLUSTER, LEADER)
-        .mount_classified(server::SERVICE, never_replies)
+        .mount_per_class(server::SERVICE, never_replies)
         .start(listener);
     let node = open(network, leader.addr.clone()).await;
     let send_heartbeat = async |end| {

@@ -88,7 +88,7 @@ impl Primary {
         match self.phase {
             Phase::Alone => ServerRole::Alone,
             Phase::Transferring(_) | Phase::FinishingTransfer(_) => ServerRole::Transferring,
-            Phase::Paired => ServerRole::Paired,
+            Phase::Paired => ServerRole::PairedPrimary,
             Phase::Fenced(_) => ServerRole::Fenced,
         }
     }

@@ -89,7 +89,7 @@ impl Stream {
         self.chunks < MAX_QUEUE_CHUNKS
     }
 
-    /// Returns whether the newest item will go out in a future forward.
+    /// Returns whether any queued item is waiting to be sent or resent.
     pub(crate) fn has_unsent(&self) -> bool {
         self.queue.len() > self.sent
     }

@@ -1,4 +1,5 @@
-//! Liveness: schedules pings to the view service, forwards (batches for the backup), and retries.
+//! Liveness: decides when to ping the view service, and when to send or resend a *forward* (a
+//! batch for the backup).
 
 use protocol::{CallId, Effects, NodeId, Time};
 use viewservice::ViewNum;

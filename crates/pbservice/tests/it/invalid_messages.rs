@@ -44,7 +44,7 @@ impl Fixture {
         self.appends += 1;
         let expected = b(&"x".repeat(self.appends));
         assert_eq!(self.client.get(b("k")).await, Ok(Some(expected)));
-        for (id, role) in [(1, ServerRole::Paired), (2, ServerRole::Backup)] {
+        for (id, role) in [(1, ServerRole::PairedPrimary), (2, ServerRole::Backup)] {
             assert_eq!(self.cluster.status(id).await.role, role);
             let counters = self.cluster.running[&id].counters.snapshot();
             assert_eq!((counters["panics"], counters["decoder_panics"]), (0, 0));

@@ -71,7 +71,7 @@ async fn serve_through_view_changes(network: Arc<dyn Network>) {
     assert_eq!(client.delete(b("new")).await, Ok(true));
     exercise_client(&mut client).await;
     let (primary, backup) = (cluster.status(2).await, cluster.status(3).await);
-    assert_eq!((primary.role, backup.role), (ServerRole::Paired, ServerRole::Backup));
+    assert_eq!((primary.role, backup.role), (ServerRole::PairedPrimary, ServerRole::Backup));
     assert_eq!((primary.keys, primary.bytes), (backup.keys, backup.bytes));
     assert_eq!(primary.sessions, backup.sessions);
     cluster.shutdown().await;
@@ -93,7 +93,8 @@ async fn status_reports_role_and_contents() {
     cluster.client(1).put(b("key"), b("value")).await.expect("put");
     let connections = cluster.connections("operator");
     let view = connections.view_status().await.expect("the node is running").view;
-    for (server, role) in [(&view.primary, ServerRole::Paired), (&view.backup, ServerRole::Backup)]
+    for (server, role) in
+        [(&view.primary, ServerRole::PairedPrimary), (&view.backup, ServerRole::Backup)]
     {
         let member = server.as_ref().expect("primary and backup").member;
         let status = connections.status(member.node).await.expect("the node is running");

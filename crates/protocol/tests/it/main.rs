@@ -231,8 +231,8 @@ fn replay_assigns_lsns_and_rejects_undecodable_records() {
     };
     assert_eq!(replay(vec![]).unwrap(), (vec![], Lsn(4)));
     assert_eq!(replay(vec![vec![1, 7]]).unwrap(), (vec![(Lsn(5), 7)], Lsn(5)));
-    // A record is version byte 1 and a `u8`. These are empty, truncated, of version 2, and too
-    // long.
+    // A valid record is `[1, value]`, where 1 is the format version. The cases below are an empty
+    // record, a missing value, an unknown version and a trailing byte.
     for unreadable in [vec![], vec![1], vec![2, 7], vec![1, 7, 7]] {
         assert!(replay(vec![vec![1, 7], unreadable, vec![1, 8]]).is_err());
     }

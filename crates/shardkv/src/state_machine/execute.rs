@@ -99,8 +99,8 @@ impl Group {
         self.shard_for_key(key).map_or((None, Version(0)), |shard| shard.get(key))
     }
 
-    /// Returns the response to a duplicate request, even if a previous owner of the shards executed
-    /// it.
+    /// Returns the recorded response if the request is a duplicate. Records migrate with their
+    /// shards, so this also finds requests that a previous owner executed.
     fn recorded_response(
         &self,
         id: TxnId,

@@ -138,7 +138,8 @@ fn migrator_polls_group_then_requests_next_configuration() {
         assert!(migrator.on_reply(NOW, id, ok()).is_empty());
     }
     assert_eq!(migrator.deadline(), NOW, "the next poll is due at once");
-    // A group with an unfinished migration asks only for the expired clients.
+    // During a migration the group needs only the expired client ids from the reply, so it asks for
+    // a configuration that cannot exist.
     let migrations = PendingMigrations { can_reconfigure: false, ..migrations };
     let (id, request) = only(poll(&mut migrator, &migrations));
     assert_eq!(request, MigratorRequest::NextConfig(Gid(2), ConfigNum(u64::MAX)));
@@ -200,8 +201,8 @@ fn chunk_of_abandoned_pull_is_ignored() {
     );
     let (again, request) = only(fetches(poll(&mut migrator, &migrations)));
     assert_eq!(request, fetch(Cursor::Start));
-    // The new pull's second chunk starts at the same cursor as the late chunk, but keys may have
-    // changed position in between.
+    // Both pulls fetch a chunk from `midway`. The old pull's chunk must not be used: a cursor is an
+    // index into the keys, which may have been reordered since.
     let restarted = migrator.on_reply(NOW, again, chunk_reply(first.clone()));
     let requests: Vec<_> = restarted.iter().map(|(_, request)| request.clone()).collect();
     assert_eq!(requests, [install(Cursor::Start, &first), fetch(midway)]);

@@ -28,8 +28,8 @@ use sim::{Model, explore};
 
 use crate::harness::{Harness, drive, joining};
 
-/// A state-changing request and a group: the sender of a migrator's request, or the receiver of a
-/// client's.
+/// A state-changing request, with the group whose migrator sent it. A client's request is modeled
+/// as a `LocalCommand` of the group that receives it.
 type Message = Rc<(Gid, MigratorRequest)>;
 
 /// The size and configuration changes of one model.
@@ -264,8 +264,8 @@ fn invariants_hold_on_long_random_walks() {
     let walks = sim::seeds(2, |seed| {
         let (mut rng, mut state) = (Rng::new(seed), State::new(scenario));
         for _ in 0..1000 {
-            // Half of the steps prefer a current message, so that migrations make progress. One
-            // step in a hundred changes the configuration instead.
+            // Half of the steps pick a message that a migrator has just sent, so that migrations
+            // make progress. One step in a hundred changes the configuration instead.
             let messages: Vec<_> = match rng.chance(500) && !state.latest.is_empty() {
                 true => state.latest.iter().collect(),
                 false => state.sent.values().collect(),

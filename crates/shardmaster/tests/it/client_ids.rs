@@ -7,7 +7,7 @@ use shardmaster::{
 };
 
 /// Advances the clock by `ticks`, and returns the ids that have expired by then.
-fn expired_after(master: &mut ShardMaster, ticks: u32) -> ExpiredClients {
+fn advance_clock(master: &mut ShardMaster, ticks: u32) -> ExpiredClients {
     for _ in 0..ticks {
         master.apply(Command::Tick);
     }
@@ -22,19 +22,19 @@ fn id_expires_after_lifetime_and_is_not_reissued() {
     let mut master = ShardMaster::new(Scheme::HashTag, 1);
     for id in (1..=3).map(ClientId) {
         assert_eq!(master.apply(Command::Register), Response::Registered(id));
-        assert!(!expired_after(&mut master, LIFETIME_TICKS).contains(id));
-        assert_eq!(expired_after(&mut master, 1).below, ClientId(id.0 + 1));
+        assert!(!advance_clock(&mut master, LIFETIME_TICKS).contains(id));
+        assert_eq!(advance_clock(&mut master, 1).below, ClientId(id.0 + 1));
     }
 }
 
 #[test]
 fn oldest_ids_expire_early_when_too_many_are_valid() {
     let mut master = ShardMaster::new(Scheme::HashTag, 1);
-    expired_after(&mut master, LIFETIME_TICKS);
+    advance_clock(&mut master, LIFETIME_TICKS);
     for _ in 0..MAX_CLIENTS + 2 {
         master.apply(Command::Register);
     }
     for _ in 0..LIFETIME_TICKS {
-        assert_eq!(expired_after(&mut master, 1).below, ClientId(3));
+        assert_eq!(advance_clock(&mut master, 1).below, ClientId(3));
     }
 }

@@ -1,7 +1,7 @@
 //! Load-based rebalancing and its rules against oscillation.
 //!
 //! An imbalance must last 3 ticks before shards move, and a shard may move back after 30 ticks.
-//! `report` takes a group id, the group's configuration, and pairs of shard id and load.
+//! `report` takes a group id, its installed configuration number, and pairs of shard id and load.
 
 use paxosrsm::StateMachine;
 use protocol::Gid;

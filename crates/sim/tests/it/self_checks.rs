@@ -49,7 +49,7 @@ impl Core for Accumulator {
             Defect::NotIdempotent => self.value += request,
             Defect::Nondeterministic | Defect::None => self.value = self.value.max(request),
         }
-        // Generate traffic between nodes: only requests from peers are repeated.
+        // Send to a peer, because the idempotence check duplicates only requests between nodes.
         if request > 0 {
             fx.send(NodeId(1 + (request % 3) as u16), request / 2);
         }

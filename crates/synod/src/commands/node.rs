@@ -273,7 +273,7 @@ pub(crate) async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), 
             seed,
         ),
         snapshot_bytes: replica.snapshot_bytes.unwrap_or(SHARD_SNAPSHOT_BYTES),
-        resolver: Arc::new(txn2pc::TxnRecovery),
+        resolver: Arc::new(txn2pc::RecoveryRunner),
     };
     let groups = storages.into_iter().map(|storage| (paxos_config.clone(), storage)).collect();
     replica.node.run_until_signal(id.0, shardkv::server::open(options, groups).await?, format).await

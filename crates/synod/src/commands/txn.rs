@@ -132,7 +132,7 @@ async fn run_if_else(
         match op {
             Op::Put(value) => txn.put(key.clone(), value.clone()),
             Op::Append(suffix) => txn.append(key.clone(), suffix.clone()),
-            Op::Token(token) => txn.token(key.clone(), *token),
+            Op::Token(token) => txn.put_fencing_token(key.clone(), *token),
             Op::Get => {
                 let value = txn.get(key.clone()).await?;
                 result = OpResult::Read(ReadResult { value, version: kvpaxos::Version(0) });

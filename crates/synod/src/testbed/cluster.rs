@@ -79,7 +79,7 @@ pub(crate) fn store_addr(nodes: &Processes, peers: Addresses) -> StoreAddr {
 }
 
 /// Starts all nodes, waits until the store is available, and returns a summary. In a sharded store,
-/// groups 1 to `groups` join, and `shards` overrides the default shard count.
+/// `groups` is the number of groups that join, and `shards` overrides the default shard count.
 pub async fn start(
     nodes: &mut Processes,
     groups: u32,
@@ -150,7 +150,8 @@ pub(crate) async fn wait_for_healthy_view(
         }
         // Both may have died without the view service knowing yet.
         let status = timeout(STATUS_TIMEOUT, store.status(primary)).await.ok()?.ok()?.server;
-        let is_current = status.view.number == view.number && status.role == ServerRole::Paired;
+        let is_current =
+            status.view.number == view.number && status.role == ServerRole::PairedPrimary;
         is_current.then_some(HealthyView { view: view.number, primary, backup })
     };
     wait_for("a primary with a backup", poll).await

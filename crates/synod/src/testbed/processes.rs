@@ -96,7 +96,7 @@ impl Processes {
         Ok(())
     }
 
-    /// Replaces the current partition.
+    /// Cuts the network links that `partition` names, and restores all others.
     ///
     /// # Panics
     ///

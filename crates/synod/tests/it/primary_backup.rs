@@ -88,7 +88,7 @@ fn pb_store_supports_only_basic_commands() {
     assert_eq!(store.run_ok("status").lines().count(), 4);
     wait_until("the servers report their roles", || {
         let status = json_lines(&store.run_ok("status -o json"));
-        ["Paired", "Backup"]
+        ["PairedPrimary", "Backup"]
             .iter()
             .all(|role| status.iter().any(|node| node["server"]["role"] == *role))
     });
@@ -209,7 +209,7 @@ fn duplicate_server_waits_until_original_hangs() {
         signal(original, Signal::STOP);
         wait_for_view(&store, 3, NODE_1, "healthy")?;
         wait_until("the duplicate has replaced the original", || {
-            has_printed("is Backup") || has_printed("is Paired")
+            has_printed("is Backup") || has_printed("is PairedPrimary")
         });
         signal(original, Signal::CONT);
         assert_eq!(store.wait_for_exit(NODE_2), Some(EXIT_ENVIRONMENT));

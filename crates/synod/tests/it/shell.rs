@@ -61,7 +61,7 @@ fn quoted_values_arrive_unchanged() {
 }
 
 #[test]
-fn prompt_completes_saves_history_and_survives_errors() {
+fn prompt_has_completion_and_history_and_survives_errors() {
     let store = TestCluster::kv();
     let history = store.dir.path().join("state/history");
     // Keystrokes and the output they must produce. \x03 is Ctrl-C, and \x04 is Ctrl-D.

@@ -15,7 +15,7 @@ use shardkv::{
 use tokio::{sync::Barrier, time::Instant};
 use txn2pc::{
     AbortReason, AckAt, Client, Compare, Error, GlobalTxnStatus, MiniTransaction, Op, OpResult,
-    TxnHandle, TxnRecovery,
+    RecoveryRunner, TxnHandle,
 };
 
 use crate::test_cluster::{TestCluster, b};
@@ -25,7 +25,7 @@ pub async fn start_cluster() -> TestCluster {
     let cluster = TestCluster::with_resolver(
         Arc::new(MemoryNetwork::new()),
         &[&[1, 2], &[3]],
-        Arc::new(TxnRecovery),
+        Arc::new(RecoveryRunner),
     )
     .await;
     cluster.join(1).await;
@@ -257,7 +257,7 @@ async fn timing_oversized_or_canceled_transaction_releases_locks() {
     let canceled = client1.run(|txn| async move {
         let read = txn.get_for_update("first").await?;
         txn.put("first", "changed");
-        txn.cancel();
+        txn.discard_writes();
         Ok(read)
     });
     assert_eq!(canceled.await, Ok(Some(b("free"))));

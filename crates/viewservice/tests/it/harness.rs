@@ -124,7 +124,7 @@ impl Harness {
     }
 
     /// Pings with `view` without reporting the backup as synced.
-    pub fn adopt(&mut self, id: u16, view: u64) -> View {
+    pub fn ping_unsynced(&mut self, id: u16, view: u64) -> View {
         let ping = self.make_ping(id, view);
         self.try_ping(ping).expect("ping")
     }

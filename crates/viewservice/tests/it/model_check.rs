@@ -1,4 +1,4 @@
-//! A bounded model check of the production succession rules.
+//! A bounded model check of the view service's real code for choosing the next view.
 //!
 //! The model has three servers and a service that may crash at any step. Any ping that was sent may
 //! be delivered later any number of times. Every failure detector output is tried for every ping.

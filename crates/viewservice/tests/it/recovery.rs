@@ -1,7 +1,7 @@
 //! Checkpoints, and restarts of the service and of servers with disks.
 //!
 //! `ping(server, view)` reports the backup as synced, so the primary's ping *acknowledges* the view
-//! and allows a failover; `adopt(server, view)` pings without that. `run_intervals(n, pings)`
+//! and allows a failover; `ping_unsynced(server, view)` pings without that. `run_intervals(n, pings)`
 //! repeats `(server, view)` pings for `n` intervals. `summary()` is `(view, primary, backup)`, with
 //! 0 for none. `Harness::pair()` starts at `(2, 1, 2)`, acknowledged.
 
@@ -27,7 +27,7 @@ fn checkpoint_never_splits_records_of_one_ping() {
         harness.start_empty(2);
         let view = harness.ping(1, 1);
         assert_eq!(view.number.0, 2, "the idle server is appointed at once");
-        harness.adopt(1, 2);
+        harness.ping_unsynced(1, 2);
         let disk = harness.disk().to_vec();
         checkpoints += usize::from(matches!(disk[0].1, Record::Checkpoint(_)));
         for end in 1..=disk.len() {
@@ -122,7 +122,7 @@ fn backup_restarted_with_disk_takes_over() {
     assert_eq!(harness.summary(), (3, 2, 0));
     // No takeover from an unacknowledged view.
     let mut harness = Harness::unacknowledged_pair();
-    harness.adopt(1, 2);
+    harness.ping_unsynced(1, 2);
     let inherited = harness.member(2).incarnation;
     harness.restart_with_disk(2);
     keep_pinging(&mut harness, inherited);

@@ -2,7 +2,7 @@
 //! pings.
 //!
 //! `ping(server, view)` reports the backup as synced, so the primary's ping *acknowledges* the view
-//! and allows a failover; `adopt(server, view)` pings without that. `run_intervals(n, pings)`
+//! and allows a failover; `ping_unsynced(server, view)` pings without that. `run_intervals(n, pings)`
 //! repeats `(server, view)` pings for `n` intervals. `summary()` is `(view, primary, backup)`, with
 //! 0 for none. `Harness::pair()` starts at `(2, 1, 2)`, acknowledged.
 
@@ -16,7 +16,7 @@ fn no_primary_before_first_ping() {
     let mut harness = Harness::new();
     assert_eq!(harness.summary(), (0, 0, 0));
     harness.advance_ms(10_000);
-    assert_eq!(harness.summary(), (0, 0, 0), "a get registers no server");
+    assert_eq!(harness.summary(), (0, 0, 0), "reading the view registers no server");
     assert_eq!(harness.status().outage, Some(Outage::NoServers));
     harness.try_join(1).expect("join");
     assert_eq!(harness.summary(), (0, 0, 0), "a join registers no server");
@@ -46,8 +46,8 @@ fn backup_is_appointed_once_primary_adopts_view() {
     harness.start_empty(2);
     for _ in 0..20 {
         harness.advance_ms(100);
-        harness.adopt(1, 0);
-        harness.adopt(2, 0);
+        harness.ping_unsynced(1, 0);
+        harness.ping_unsynced(2, 0);
         assert_eq!(harness.summary(), (1, 1, 0), "the primary does not know view 1 yet");
     }
     let view = harness.ping(1, 1);
@@ -144,7 +144,7 @@ fn silent_backup_is_dropped_or_replaced() {
 fn backup_of_unacknowledged_view_is_not_promoted() {
     // The primary adopts view 2 and goes silent before its backup is synced.
     let mut harness = Harness::unacknowledged_pair();
-    harness.adopt(1, 2);
+    harness.ping_unsynced(1, 2);
     for _ in 0..15 {
         harness.run_intervals(1, &[(2, 2)]);
         assert_eq!(harness.summary(), (2, 1, 2));
@@ -177,7 +177,7 @@ fn idle_server_never_becomes_primary() {
             if interval % 5 == 0 {
                 harness.start_empty(3);
             } else {
-                harness.adopt(3, 0);
+                harness.ping_unsynced(3, 0);
             }
             assert_eq!(harness.summary(), before);
         }
@@ -205,7 +205,7 @@ fn redundant_pings_cause_no_view_change() {
     // All servers ping for ten seconds, some with stale view numbers.
     for round in 0_u64..100 {
         harness.run_intervals(1, &[(1, 2), (2, 2), (3, 0)]);
-        harness.adopt(2, round % 3);
+        harness.ping_unsynced(2, round % 3);
         harness.ping(3, round % 3);
         assert_eq!(harness.summary(), (2, 1, 2));
     }

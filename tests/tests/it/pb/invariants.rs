@@ -291,8 +291,8 @@ impl PbChecker {
         }
     }
 
-    /// Checks that the current primary has every acknowledged write, in memory and on disk. So must
-    /// the backup, once the view is acknowledged.
+    /// Checks that the current primary has every acknowledged write, in memory and on disk. Once
+    /// the view is acknowledged, checks the backup too.
     fn check_no_lost_writes(
         &self,
         node: NodeId,
@@ -309,7 +309,7 @@ impl PbChecker {
                 && server.member() == Some(member)
             {
                 self.check_has_acknowledged_writes(server.state()).map_err(|reason| {
-                    format!("no lost writes: {member}, of {}, {reason}", view_state.view)
+                    format!("no lost writes: {member} {reason} (in {})", view_state.view)
                 })?;
             }
             if self.is_durable
@@ -317,7 +317,7 @@ impl PbChecker {
             {
                 self.check_has_acknowledged_writes(state).map_err(|reason| {
                     format!(
-                        "no lost writes: the disk of {member}, of {}, {reason}",
+                        "no lost writes: the disk of {member} {reason} (in {})",
                         view_state.view
                     )
                 })?;

@@ -81,7 +81,11 @@ impl PbCluster {
             })
         };
         state.is_acknowledged
-            && state.view.primary.as_ref().and_then(|server| has_role(server, ServerRole::Paired))
+            && state
+                .view
+                .primary
+                .as_ref()
+                .and_then(|server| has_role(server, ServerRole::PairedPrimary))
                 == Some(true)
             && state.view.backup.as_ref().and_then(|server| has_role(server, ServerRole::Backup))
                 == Some(true)

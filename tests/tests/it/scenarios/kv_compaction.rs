@@ -14,8 +14,8 @@ use crate::{
 
 const NODES: [u16; 3] = [1, 2, 3];
 
-/// Starts three replicas that take a snapshot every `snapshot_bytes` and truncate all that it
-/// covers. `loss` is the message loss rate, per mille.
+/// Starts three replicas that take a snapshot after every `snapshot_bytes` of log and truncate the
+/// log up to the snapshot. `loss` is the message loss rate, per mille.
 fn compacting_cluster(snapshot_bytes: u64, loss: u64, seed: u64) -> KvCluster {
     let mut params = Params::new(3);
     params.group.snapshot_bytes = snapshot_bytes;
@@ -40,7 +40,7 @@ fn assert_total_log_bytes(cluster: &KvCluster, max_bytes: u64, when: &str) {
 }
 
 /// Cuts the power of all replicas, restarts them and waits until a put succeeds.
-fn restart_all(cluster: &mut KvCluster, client: usize) {
+fn restart_all_and_put(cluster: &mut KvCluster, client: usize) {
     cluster.inject(Fault::CrashAll);
     cluster.run_for(Duration::from_millis(50));
     NODES.iter().for_each(|node| cluster.restart(*node));
@@ -55,21 +55,21 @@ fn overwrites_keep_log_size_bounded() {
         let rounds = 100 + seed % 20;
         // This put exempts the key from the exactly-once check, which needs unique tokens.
         cluster.execute(client, put("small", ""));
-        let mut tail = String::new();
+        let mut appended = String::new();
         for round in 0..rounds {
             cluster.execute(client, put("large", vec![round as u8; 1000]));
             cluster.execute(client, append("small", "x"));
-            tail.push('x');
+            appended.push('x');
             assert_total_log_bytes(&cluster, 20_000, "before the crash");
         }
         cluster.inject(Fault::CrashAll);
         cluster.run_for(Duration::from_millis(50));
         assert_total_log_bytes(&cluster, 20_000, "after the crash");
-        restart_all(&mut cluster, client);
+        restart_all_and_put(&mut cluster, client);
         assert_total_log_bytes(&cluster, 20_000, "after the restart");
         let (large, small) = (cluster.get(client, "large"), cluster.get(client, "small"));
         let expected = Some(vec![rounds as u8 - 1; 1000]);
-        assert!(large == expected && small == Some(tail.into_bytes()), "a write was lost");
+        assert!(large == expected && small == Some(appended.into_bytes()), "a write was lost");
         cluster.quiesce_and_verify();
     });
 }
@@ -86,7 +86,7 @@ fn log_grows_linearly_with_appended_bytes() {
             cluster.execute(client, append("a", vec![round as u8; 1000]));
         }
         assert_total_log_bytes(&cluster, max_bytes, "before the crash");
-        restart_all(&mut cluster, client);
+        restart_all_and_put(&mut cluster, client);
         assert_total_log_bytes(&cluster, max_bytes, "after the restart");
         let value = cluster.get(client, "a").unwrap_or_default();
         let is_intact = (0..rounds).all(|round| {
@@ -138,13 +138,13 @@ fn assert_snapshots_bound_log(loss: u64) {
         let mut rng = Rng::new(seed).fork(0x8911);
         let client = cluster.add_client(&NODES);
         write_with_one_replica_missing(&mut cluster, client, &mut rng);
-        let mut index = 0;
+        let mut previous = 0;
         for restart in 0..5 {
-            restart_all(&mut cluster, client);
+            restart_all_and_put(&mut cluster, client);
             cluster.wait_until_caught_up(Duration::from_secs(10));
             let applied = NODES.iter().filter_map(|node| cluster.applied(*node)).min().unwrap_or(0);
-            assert!(applied > index, "restart {restart}: {applied} after {index}");
-            index = applied;
+            assert!(applied > previous, "restart {restart}: applied {applied}, was {previous}");
+            previous = applied;
         }
         // Crash twice right after a snapshot has become durable.
         let newest = |cluster: &KvCluster| {
@@ -159,8 +159,8 @@ fn assert_snapshots_bound_log(loss: u64) {
             assert!(last < 100, "no snapshot was taken");
             cluster.execute(client, put("last", format!("{last}")));
         }
-        restart_all(&mut cluster, client);
-        restart_all(&mut cluster, client);
+        restart_all_and_put(&mut cluster, client);
+        restart_all_and_put(&mut cluster, client);
         assert_eq!(cluster.get(client, "last"), Some(format!("{last}").into_bytes()));
         cluster.quiesce_and_verify();
     });
@@ -253,7 +253,7 @@ fn large_commands_are_truncated_from_log() {
             retained = retained.max(max_log_bytes(&cluster, &[1, 2, 3]));
         }
         let is_bounded = peak < 3_000_000 && retained < 2_000_000;
-        assert!(is_bounded, "a log of {peak} bytes, then of {retained}");
+        assert!(is_bounded, "the log held {peak} bytes at its peak, {retained} between commands");
         // An isolated replica must not keep the others from truncating.
         let isolated = 1 + (seed % 3) as u16;
         let majority = [1 + isolated % 3, 1 + (isolated + 1) % 3];

@@ -74,7 +74,7 @@ fn primary_serves_during_state_transfer() {
         cluster.wait_until_idle(&clients, Duration::from_secs(1));
         cluster.execute(clients[0], put("after", "1"));
         let value = cluster.get(clients[0], "log");
-        assert!(value.is_some(), "the log is empty");
+        assert!(value.is_some(), "the key `log` is missing");
         let local = cluster.local_value(2, "after");
         assert!(local == Some(b"1".to_vec()), "the backup has {local:?}");
         cluster.quiesce_and_verify();
@@ -258,7 +258,7 @@ fn fault_free_run_has_no_stalls_or_view_changes() {
 }
 
 #[test]
-fn backup_idle_server_and_stale_primary_refuse_requests() {
+fn only_current_primary_serves_requests() {
     scenario_on(10, pb_pair(3), |cluster, _| {
         let client = cluster.add_client();
         cluster.execute(client, put("a", "1"));

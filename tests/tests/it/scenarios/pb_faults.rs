@@ -100,7 +100,7 @@ fn deposed_primary_serves_no_stale_read() {
         // Without replies from the view service, the old primary keeps its view.
         let role = cluster.inspect_server(1, |server| server.role());
         if seed.is_multiple_of(2) {
-            assert!(role == Some(ServerRole::Paired), "the old primary is {role:?}");
+            assert!(role == Some(ServerRole::PairedPrimary), "the old primary is {role:?}");
         }
         cluster.wait_until_idle(&[reader], Duration::from_secs(10));
         let elapsed = cluster.world.now().since(start);

@@ -397,7 +397,7 @@ fn abbreviate(text: &str) -> String {
         ("outputs Server(", "outputs "),
         ("saves Server(", "saves "),
         ("answers Client(Ok(", "answers "),
-        ("answers Client(Err(", "refuses: "),
+        ("answers Client(Err(", "returns error: "),
         ("SessionId(", "("),
         ("SeqNum(", "("),
         ("Position(", "("),

@@ -83,7 +83,7 @@ impl ShardedStore {
             .count()
     }
 
-    /// Continues `call` with `step`. An attempt is delayed by `pause`.
+    /// Continues `call` with `step`. If the step sends a request, `pause` is added to its delay.
     pub fn advance_call(&mut self, io: &mut Io, mut call: Call, step: Step, pause: Duration) {
         let client = call.client;
         match step {
@@ -221,8 +221,8 @@ impl ShardedStore {
         }
     }
 
-    /// Runs `driver` to completion. `poll` is called after each step, and `callback` receives the
-    /// first value that it returns.
+    /// Runs `driver` to completion. Calls `poll` after each step, and passes its first `Some` value
+    /// to `callback`.
     pub fn drive<D: RequestDriver + 'static, T: 'static>(
         &mut self,
         io: &mut Io,

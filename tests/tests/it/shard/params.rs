@@ -26,9 +26,9 @@ pub struct Params {
     pub has_fixed_groups: bool,
     /// The interval of the shardmaster's clock, whose ticks make client ids expire.
     pub tick_interval: Duration,
-    /// The share of clients that use their id until it expires, per mille.
+    /// The share of clients that let their id expire instead of renewing it, per mille.
     pub expiring_client_rate: u64,
-    /// The number of clients that run random transactions, each one at a time.
+    /// The number of clients that run random transactions. A client runs one transaction at a time.
     pub txn_clients: usize,
     /// The share of transactions during which the client crashes, per mille.
     pub txn_crash_rate: u64,
@@ -109,8 +109,8 @@ impl Params {
 
 pub const FAULT_PHASE: Duration = Duration::from_millis(2000);
 
-/// Draws the fault plan for `seed`. The fault rate does not grow with the number of nodes, so most
-/// plans concentrate their faults on one group.
+/// Draws the fault plan for `seed`. Most plans target one group, because the same number of faults
+/// spread over all nodes would rarely overlap within a group.
 pub fn random_plan(seed: u64, params: &Params) -> FaultPlan {
     let mut rng = Rng::new(seed).fork(0x91_A6);
     let nodes = params.nodes();

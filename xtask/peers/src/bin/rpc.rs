@@ -1,4 +1,4 @@
-//! PeerTransport through `net` or through bare tarpc, with the same codec and socket options.
+//! Benchmarks RPCs through `net` or through bare tarpc, with the same codec and socket options.
 //! Request and reply have the same size.
 //!
 //! Bare tarpc runs one task for each request, as its documentation shows. Server and client are
@@ -44,7 +44,7 @@ fn main() -> Result<()> {
             let call = async move |bytes| {
                 Ok(client.call(tarpc::context::current(), Outgoing::new(bytes)).await?)
             };
-            return load(call).await;
+            return run_clients(call).await;
         }
         let config = PeersConfig {
             hello: Hello { cluster: 0, node: None, service: "echo".into() },
@@ -54,7 +54,7 @@ fn main() -> Result<()> {
             seed: 1,
         };
         let peers = Peers::<Bytes, Bytes>::new(Arc::new(TcpNetwork), config);
-        load(async move |bytes| Ok(peers.call(SERVER, bytes).await?)).await
+        run_clients(async move |bytes| Ok(peers.call(SERVER, bytes).await?)).await
     })
 }
 
@@ -84,7 +84,7 @@ fn payload() -> Result<Bytes> {
     Ok(vec![7; flag("--size")?].into())
 }
 
-async fn load<R>(call: impl AsyncFn(Bytes) -> Result<R> + 'static) -> Result<Value> {
+async fn run_clients<R>(call: impl AsyncFn(Bytes) -> Result<R> + 'static) -> Result<Value> {
     let (call, payload) = (std::rc::Rc::new(call), payload()?);
     let clients = (0..flag::<u32>("--in-flight")?).map(|_| {
         let (call, payload) = (call.clone(), payload.clone());

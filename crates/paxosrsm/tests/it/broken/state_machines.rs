@@ -101,7 +101,7 @@ fn run_suite<const FLAW: u8>() {
 
 #[test]
 fn suite_detects_each_state_machine_flaw() {
-    // Each flaw's name, its run of the suite, and a part of the message with which that must fail.
+    // (flaw, function that runs the suite, text expected in the panic message)
     let flaws: [(&str, fn(), &str); 7] = [
         ("omits count", run_suite::<SNAPSHOT_OMITS_COUNT>, "restored after"),
         ("omits last word", run_suite::<SNAPSHOT_OMITS_LAST_WORD>, "query results differ"),

@@ -11,7 +11,8 @@ use super::{actors::Endpoint, sim_cluster::SimCluster};
 /// A budget value that is never used up.
 pub(crate) const UNLIMITED: u8 = u8::MAX;
 
-/// The remaining number of each kind of optional event.
+/// How many more times each fault or timer event may occur. `attempts` and `max_suspected` are
+/// fixed limits instead.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Budget {
     /// The maximum number of attempts per operation.
@@ -48,7 +49,7 @@ fn spend(budget: &mut u8) -> bool {
     true
 }
 
-/// One step of the model. A single `usize` is a process index.
+/// One step of the model. Where a variant has one `usize` field, it is a process index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     /// `(client, process)`: the client's current request arrives.
@@ -125,7 +126,7 @@ impl Model for ModelCheck {
             }
         }
         for (index, client) in cluster.clients.iter().enumerate() {
-            // Other servers reject the request without any effect.
+            // Send only to reachable primaries: a request to any other server has no effect.
             let can_serve = |index: &usize| {
                 let is_primary =
                     !matches!(cluster.processes[*index].core().role(), Idle | Backup | Fenced);
@@ -145,7 +146,7 @@ impl Model for ModelCheck {
                 let has_joined = cluster.processes[**index].core().member().is_some();
                 has_joined && cluster.isolated != Some(node(**index))
             };
-            // Try each subset of the joined processes, as a bit set, that keeps pinging.
+            // Try each choice of which joined processes keep pinging. Bit `i` is process `i`.
             let joined = running.iter().filter(can_ping).fold(0u8, |bits, index| bits | 1 << index);
             let subsets =
                 (1..=joined).filter(|pinging| pinging & joined == *pinging).filter(|pinging| {

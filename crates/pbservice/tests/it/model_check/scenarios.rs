@@ -146,7 +146,7 @@ fn has_read_ab(cluster: &SimCluster) -> bool {
     cluster.clients[0].last_read.as_deref() == Some("ab")
 }
 
-/// With no view change, with one, and with any number.
+/// Explores runs with no view change, with at most one, and with any number.
 #[test]
 #[ignore = "runs in soak"]
 fn one_client_with_three_servers_is_linearizable() {

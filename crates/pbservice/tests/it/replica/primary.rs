@@ -53,7 +53,7 @@ fn last_chunk_gates_replies_and_view_acknowledgment() {
     let pings = primary.pings.len();
     primary.deliver_view(view(2, &[member(1), member(2)]));
     primary.deliver_forward_reply(call, Ok(ForwardReply { view: ViewNum(2), up_to: Position(4) }));
-    assert_eq!(primary.core().role(), ServerRole::Paired);
+    assert_eq!(primary.core().role(), ServerRole::PairedPrimary);
     assert!(
         primary.pings.len() > pings && primary.last_ping().is_backup_synced,
         "pings immediately"
@@ -119,7 +119,10 @@ fn non_fencing_error_is_retried_after_backoff() {
         let write = primary.send(submit(1, put("k", "v")));
         let (call, first) = primary.take_forward();
         primary.deliver_forward_reply(call, Err(error));
-        assert_eq!((primary.core().role(), primary.reply_to(write)), (ServerRole::Paired, None));
+        assert_eq!(
+            (primary.core().role(), primary.reply_to(write)),
+            (ServerRole::PairedPrimary, None)
+        );
         assert!(primary.forwards.is_empty(), "{error:?}: retried without backoff");
         primary.advance(FORWARD_BACKOFF);
         let (_, retry) = primary.take_forward();
@@ -215,8 +218,8 @@ fn older_view_is_ignored() {
     primary.deliver_view(view(1, &[member(2)]));
     assert_eq!(primary.take_ignored(), [Ignored::OldView]);
     primary.deliver_view(view(2, &[member(2)]));
-    assert_eq!(primary.take_ignored(), [], "the current view number is not reported as old");
-    assert_eq!(primary.core().role(), ServerRole::Paired);
+    assert_eq!(primary.take_ignored(), [], "the current view number must not be reported as old");
+    assert_eq!(primary.core().role(), ServerRole::PairedPrimary);
 }
 
 #[test]

@@ -201,7 +201,7 @@ fn stalled_transfer_bounds_queued_items() {
         "gets are still served"
     );
     primary.ack_all_forwards();
-    assert_eq!(primary.core().role(), ServerRole::Paired);
+    assert_eq!(primary.core().role(), ServerRole::PairedPrimary);
 }
 
 #[test]
