@@ -17,7 +17,7 @@ use crate::{
     process::{cargo, isolated, run_inherited, run_with_timeout, stdout},
 };
 
-/// Tests whose names contain this measure real time. They run alone, after all others.
+/// Marks the names of tests that measure real time. They run alone, after all others.
 pub(crate) const TIMING_PREFIX: &str = "timing_";
 
 /// The module of the tests that catch mutants; see `sim::mutants`.
@@ -111,7 +111,7 @@ pub(crate) fn replay(workspace: &Workspace, test: &str, seed: u64, trace: bool) 
     for program in build(workspace)? {
         if program.count(&filter)? > 0 {
             let mut command = program.command();
-            // A failure may need the sizes of a soak round or a mutant.
+            // Pass these on: a failure may reproduce only in soak mode or with a mutant enabled.
             for name in ["SYNOD_SOAK", "SYNOD_MUTANT"] {
                 command.envs(std::env::var_os(name).map(|value| (name, value)));
             }

@@ -25,8 +25,8 @@ use tokio::{
 
 use crate::{Addr, Connection, Listener, Network};
 
-/// The maximum number of dropped connections kept open during a partition. Further ones close
-/// immediately.
+/// The maximum number of connections that wait for a partition to heal before they close. Further
+/// ones close immediately.
 const MAX_DEFERRED_CLOSES: usize = 1024;
 
 /// Controls the faults between nodes, which are identified by labels. Clones share their state.

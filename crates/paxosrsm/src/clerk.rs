@@ -75,7 +75,7 @@ enum RequestKind {
     Query,
 }
 
-/// The number of hints to a node that a client ignores after it failed to reach that node.
+/// After failing to reach a node, a client ignores this many hints that name it as the leader.
 const HINTS_TO_IGNORE: u32 = 256;
 
 /// A filter that drops leader hints to nodes that this client recently failed to reach.

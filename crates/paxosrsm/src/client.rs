@@ -23,7 +23,7 @@ use crate::{
 /// The timeout of one attempt, after which the client tries another server.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// A client that retries one request at a time until it succeeds or times out.
+/// A client that sends one request at a time, and retries it until it succeeds or times out.
 ///
 /// Results are in the state machine's encoding. A [`ClientError`] tells whether the request may
 /// have been applied.

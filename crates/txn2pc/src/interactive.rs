@@ -60,7 +60,7 @@ struct TxnState {
     locked_keys: BTreeSet<Bytes>,
     read_set: BTreeMap<Bytes, ReadResult>,
     /// Keys whose version the caller has seen. They are validated by version even if missing.
-    version_checked: BTreeSet<Bytes>,
+    version_seen_keys: BTreeSet<Bytes>,
     ops: Vec<(Bytes, Op)>,
     /// Whether an earlier read is known to be outdated.
     is_stale: bool,
@@ -166,7 +166,7 @@ impl Txn {
     /// If the key's group does not answer in time.
     pub async fn get_stored(&self, key: impl Into<Bytes>) -> Result<ReadResult, Error> {
         let key = key.into();
-        self.state().version_checked.insert(key.clone());
+        self.state().version_seen_keys.insert(key.clone());
         self.read_cached(&key, self.inner.is_pessimistic).await
     }
 
@@ -324,7 +324,7 @@ impl OpenTxn {
                 id,
                 locked_shards,
                 read_set,
-                version_checked,
+                version_seen_keys,
                 ops,
                 is_discarding_writes,
                 ..
@@ -332,7 +332,7 @@ impl OpenTxn {
             let inner = &self.inner;
             let ops = if is_discarding_writes { Vec::new() } else { ops };
             // A read-only transaction normally only validates its reads. After repeated failures it
-            // commits like a writer, so that it waits for its keys in the leaders' queues.
+            // commits like a writer, so that it waits for locks on its keys and does not starve.
             let needs_locks = inner.is_pessimistic
                 && read_set.len() > 1
                 && inner.client.fits_in_txn(read_set.keys()).await?;
@@ -342,7 +342,7 @@ impl OpenTxn {
             }
             // A missing key's version changes with any deletion in its shard, so prefer `Absent`.
             let to_compare = |(key, read): (Bytes, ReadResult)| match read.value {
-                None if !version_checked.contains(&key) => (key, Compare::Absent),
+                None if !version_seen_keys.contains(&key) => (key, Compare::Absent),
                 _ => (key, Compare::Version(read.version)),
             };
             let body =
@@ -350,7 +350,8 @@ impl OpenTxn {
             let deadline = inner.deadline.unwrap_or_else(|| Instant::now() + inner.client.timeout);
             let result = inner.client.attempt(body, inner.start_ts, deadline, id).await;
             if result == Err(Error::TooLarge) {
-                inner.release_locks(id, locked_shards); // No decision was sent.
+                // The decision normally releases the locks, but it may not have been sent.
+                inner.release_locks(id, locked_shards);
             }
             result
         })

@@ -44,7 +44,8 @@
 //! encryption. Two kinds of loss go undetected:
 //!
 //! - Corruption of the last batch looks like a torn tail if the node crashed before writing
-//!   anything else. An idle log closes this window after [`IDLE_MARK_DELAY_MS`].
+//!   anything else. To limit this risk, a log that is idle for [`IDLE_MARK_DELAY_MS`] records that
+//!   its last batch was synced.
 //! - Deleting the newest segment file leaves a shorter log that appears intact.
 //!
 //! # Where to start reading

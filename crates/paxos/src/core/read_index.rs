@@ -45,7 +45,7 @@ impl ReadIndex {
 }
 
 impl Paxos {
-    /// Queues a `ReadIndex` or `ReadBarrier` request.
+    /// Queues a `Request::ReadIndex` or `Request::ReadBarrier`.
     pub(super) fn on_read(&mut self, responder: Responder, query: Option<Bytes>, fx: &mut Fx) {
         let bytes = query.as_ref().map_or(0, Bytes::len);
         let is_full = self.reads.pending_count >= self.config.max_queue_commands

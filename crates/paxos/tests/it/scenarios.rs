@@ -202,7 +202,7 @@ fn deaf_peers_learn_by_their_own_proposals() {
             scenario.run_millis(1000);
             assert!(
                 scenario.decided_nodes(1).len() == decided_count,
-                "only the proposer learned the value"
+                "a deaf node learns only by proposing"
             );
         }
     });
@@ -356,12 +356,12 @@ fn minority_learns_decision_after_partition_heals() {
 fn switch_partitions(scenario: &mut Scenario, rounds: u64, proposers: &[u16]) {
     for round in 0..rounds {
         scenario.partition(&[&[1, 2, 3], &[4, 5]]);
-        let majority: Vec<String> = (1..=3).map(|node| format!("{round}-{node}")).collect();
+        let majority_values: Vec<String> = (1..=3).map(|node| format!("{round}-{node}")).collect();
         for &node in proposers {
             scenario.start(node, round, &format!("{round}-{node}"));
         }
         let value = scenario.wait_decided(round, 3, 20_000);
-        assert!(majority.contains(&value), "the value comes from the majority partition");
+        assert!(majority_values.contains(&value), "the value comes from the majority partition");
         assert!(scenario.decided_nodes(round).len() <= 3, "the minority has not decided yet");
         scenario.partition(&[&[1, 2], &[3, 4, 5]]);
         scenario.wait_decided(round, 5, 20_000);
@@ -407,7 +407,7 @@ fn timing_start_returns_immediately() {
 }
 
 /// In each round the leader proposes a command, then crashes or is isolated, often before it has
-/// finished replicating. Chances are per mille.
+/// finished replicating. `chance(n)` is true `n` times in 1000.
 fn depose_leaders(scenario: &mut Scenario, rounds: u64) {
     for round in 0..rounds {
         let leader =
@@ -459,7 +459,7 @@ fn cluster_with_short_timeout() -> SimCluster {
 /// Figure 8 of the Raft paper.
 #[test]
 fn chosen_value_survives_leader_changes() {
-    let mut takeovers = 0;
+    let mut recovered = 0;
     let delay = (Duration::from_micros(40), Duration::from_millis(30));
     let reordering =
         LinkProfile { delay, stragglers: 60, duplication: 50, ..LinkProfile::reliable() };
@@ -469,11 +469,11 @@ fn chosen_value_survives_leader_changes() {
             let mut scenario =
                 Scenario::with_cluster(seed, cluster_with_short_timeout(), profile.clone());
             depose_leaders(&mut scenario, rounds);
-            takeovers += scenario.world.system.checker.takeovers;
+            recovered += scenario.world.system.checker.takeovers;
             scenario.finish();
         });
     }
-    assert!(takeovers > 0 || sim::is_replay(), "no leader recovered an earlier leader's value");
+    assert!(recovered > 0 || sim::is_replay(), "no leader recovered an earlier leader's value");
 }
 
 #[test]

@@ -75,8 +75,8 @@ impl PaxosScript {
         });
     }
 
-    /// Advances time for `node` alone, by up to 3 s, until it campaigns. It cannot probe the peer
-    /// `without`.
+    /// Advances time for `node` alone, by up to 3 s, until it campaigns. If `without` names a
+    /// peer, the pre-vote requests (`Probe`) to that peer are dropped.
     fn campaign(&mut self, node: NodeId, without: Option<NodeId>) {
         for _ in 0..3000 {
             if self.runner.core(node).is_none_or(|core| core.role().ballot().is_some()) {

@@ -88,7 +88,7 @@ pub(crate) async fn run(
     while let Some(written) = writers.join_next().await {
         lines += written.expect("a writer does not panic").map_err(|error| {
             let message =
-                format!("a batch failed ({error}); others may be applied: repeat the load");
+                format!("a batch failed ({error}); others may have been applied: repeat the load");
             CliError::new(Exit::Unknown, message)
         })?;
     }

@@ -59,8 +59,8 @@ fn restarted_replica_catches_up_on_missed_writes() {
     });
 }
 
-/// Crashes all five replicas, the leader and a follower in turn. Then crashes leaders while their
-/// proposals are in flight.
+/// Each round crashes all five replicas at once, then the leader, then a follower. A second phase
+/// crashes leaders while their proposals are in flight.
 #[test]
 fn writes_survive_leader_and_follower_restarts() {
     scenario(10, |seed| {

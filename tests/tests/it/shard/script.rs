@@ -153,7 +153,7 @@ impl ShardedCluster {
         match self.execute_admin(Command::Change(change)) {
             Response::Changed(num) => num,
             Response::Refused(shardmaster::Refusal::AlreadyOwned(..)) => self.map().num,
-            other => panic!("a change is answered with {other:?}"),
+            other => panic!("unexpected response to a change: {other:?}"),
         }
     }
 
