@@ -76,7 +76,8 @@ fn connection_class<E: ConsensusEngine>((_, request): &GroupRequest<E>) -> Conne
     }
 }
 
-fn call_timeout<E: ConsensusEngine>((_, request): &GroupRequest<E>) -> Duration {
+/// Returns the timeout of a call to a peer.
+pub fn call_timeout<E: ConsensusEngine>(request: &Request<ConsensusRequest<E>>) -> Duration {
     match request {
         Request::Consensus(request) => E::call_timeout(request),
         Request::Chunk(_) => Duration::from_secs(5),
@@ -164,7 +165,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
         hello,
         addrs,
         limits: ConnectionLimits::PEER,
-        call_timeout: call_timeout::<E>,
+        call_timeout: |(_, request): &GroupRequest<E>| call_timeout::<E>(request),
         seed,
     };
     let connections: PeerConnections<E> =

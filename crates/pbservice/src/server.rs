@@ -189,9 +189,9 @@ fn output_handler(
     }
 }
 
-/// Returns the RPC timeout for a call to the backup. The call waits at least until the primary
-/// gives up on the backup. Timing out sooner would only make it resend the same bytes.
-fn call_timeout(request: &Request) -> Duration {
+/// Returns the timeout of a call to the backup.
+#[must_use]
+pub fn call_timeout(request: &Request) -> Duration {
     let Request::Forward(forward) = request else { return forward_timeout(0) };
     forward_timeout(forward.items.iter().map(Item::size).sum())
 }

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use protocol::{NodeId, Rng, Time};
 
+use crate::Hardware;
+
 /// The baseline behavior of the network and the disks during a run.
 #[derive(Clone, Debug)]
 pub struct LinkProfile {
@@ -88,6 +90,8 @@ pub struct FaultPlan {
     pub seed: u64,
     /// The baseline behavior of the network and the disks.
     pub profile: LinkProfile,
+    /// Slow links and disks. With `None`, the size of a message or record does not affect its delay.
+    pub hardware: Option<Hardware>,
     /// The faults, ordered by time.
     pub faults: Vec<(Time, Fault)>,
     /// The time at which all faults are healed. The system must then finish its work.
@@ -112,7 +116,13 @@ impl FaultPlan {
     #[must_use]
     pub fn fault_free(seed: u64, duration: Duration) -> Self {
         let fault_phase_end = Time::ZERO.plus(duration);
-        Self { seed, profile: LinkProfile::reliable(), faults: Vec::new(), fault_phase_end }
+        Self {
+            seed,
+            profile: LinkProfile::reliable(),
+            hardware: None,
+            faults: Vec::new(),
+            fault_phase_end,
+        }
     }
 
     /// Returns a plan whose fault classes, frequency and severity are derived from `seed`.
@@ -159,6 +169,17 @@ impl FaultPlan {
         }
         plan.faults.sort_by_key(|(time, _)| *time);
         plan
+    }
+
+    /// Moves the plan to random [`Hardware`], and stretches its schedule by `factor`.
+    #[must_use]
+    pub fn on_slow_hardware(mut self, nodes: &[NodeId], factor: u64) -> Self {
+        self.hardware = Some(Hardware::random(self.seed, nodes));
+        self.fault_phase_end.0 *= factor;
+        for (time, _) in &mut self.faults {
+            time.0 *= factor;
+        }
+        self
     }
 
     /// Sometimes adds one rare fault: a delayed link, a deaf or slow node, a lost disk, or

@@ -52,6 +52,7 @@ mod driver;
 mod explore;
 pub mod fault_plan;
 pub mod golden;
+mod hardware;
 pub mod runner;
 pub mod script_runner;
 pub mod world;
@@ -59,8 +60,9 @@ pub mod world;
 pub use driver::Driver;
 pub use explore::{Model, explore};
 pub use fault_plan::{Fault, FaultPlan, LinkProfile, shrink};
+pub use hardware::Hardware;
 pub use runner::{in_own_process, is_replay, is_soak, is_tracing, seeds};
 pub use script_runner::{ScriptRunner, run_scripts};
 pub use world::{
-    CheckResult, FaultStats, Io, SystemUnderTest, View, Violation, WATCHDOG_TIMEOUT, World,
+    CheckResult, FaultStats, Io, Payload, SystemUnderTest, View, Violation, WATCHDOG_TIMEOUT, World,
 };

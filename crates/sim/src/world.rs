@@ -15,13 +15,13 @@ use std::{
     time::Duration,
 };
 
-use protocol::{Action, CallId, Core, Lsn, NodeId, Rng, Time};
+use protocol::{Action, CallId, Core, Lsn, NodeId, RawNode, Rng, Time};
 
 use crate::{Fault, FaultPlan};
 
 pub use nodes::FaultStats;
 pub(crate) use nodes::SimNode;
-pub use system::{CheckResult, Io, Output, Record, Reply, SystemUnderTest, View};
+pub use system::{CheckResult, Io, Output, Payload, Record, Reply, SystemUnderTest, View};
 pub use watchdog::WATCHDOG_TIMEOUT;
 
 /// A violated invariant, or a run that stopped making progress.
@@ -77,6 +77,10 @@ impl<C: Core> Ord for ScheduledEvent<C> {
 const PEER_REQUEST_BASE: u64 = 1 << 63;
 /// The duration of a sync after which the node is told that its disk has stalled.
 const DISK_STALL_TIMEOUT: Duration = Duration::from_millis(500);
+/// The maximum size of a node's records that are saved but not durable.
+const MAX_UNSYNCED_BYTES: u64 = 48 << 20;
+/// The maximum number of a node's messages and outputs that wait for a sync.
+const MAX_HELD_ACTIONS: usize = 32_768;
 /// The processing time of one event before the slowdown factor. Only slow nodes are charged for it.
 const EVENT_COST: Duration = Duration::from_micros(100);
 /// The chance, after each event, that a node's full state is compared with its twin's.
@@ -113,6 +117,8 @@ pub struct World<S: SystemUnderTest> {
     lossy: BTreeMap<NodeId, u64>,
     /// The delay range of each delayed link.
     delayed: BTreeMap<(NodeId, NodeId), (Duration, Duration)>,
+    /// The time at which each link of slow hardware has sent its queued messages.
+    link_busy_until: BTreeMap<(NodeId, NodeId), Time>,
     /// The caller, its incarnation and the call id of each delivered peer request, by request id.
     peer_requests: BTreeMap<u64, (NodeId, u64, CallId)>,
     last_request_id: u64,
@@ -151,6 +157,7 @@ impl<S: SystemUnderTest> World<S> {
             deaf: BTreeSet::new(),
             lossy: BTreeMap::new(),
             delayed: BTreeMap::new(),
+            link_busy_until: BTreeMap::new(),
             peer_requests: BTreeMap::new(),
             last_request_id: PEER_REQUEST_BASE,
             outstanding: BTreeMap::new(),
@@ -291,7 +298,12 @@ impl<S: SystemUnderTest> World<S> {
                 self.on_request(from, incarnation, to, call, request)?
             }
             Event::Reply { from, to, incarnation, call, reply } => {
-                self.outstanding.remove(&(to, incarnation, call));
+                let is_late = self.outstanding.remove(&(to, incarnation, call)).is_none();
+                // Late replies test safety. But the real transport drops them, so progress on slow
+                // hardware must not depend on them.
+                if is_late && self.plan.hardware.is_some() {
+                    return Ok(());
+                }
                 let is_delivered = self
                     .live_node(to, incarnation)
                     .is_some_and(|state| state.on_reply(now, from, call, reply));
@@ -434,7 +446,9 @@ impl<S: SystemUnderTest> World<S> {
         if self.nodes.get(&to).is_none_or(|state| state.raw_node.is_none()) {
             // The node is down, so the connection is refused after one network delay.
             let delay = self.rng.between(self.plan.profile.delay.0, self.plan.profile.delay.1);
-            if !self.cuts.contains(&(to, from)) {
+            let is_silent =
+                self.plan.hardware.as_ref().is_some_and(|hardware| hardware.has_silent_crashes);
+            if !is_silent && !self.cuts.contains(&(to, from)) {
                 self.schedule(delay, Event::CallFailed { node: from, incarnation, to, call });
             }
             return Ok(None);
@@ -514,6 +528,7 @@ impl<S: SystemUnderTest> World<S> {
             return None;
         }
         state.is_syncing = false;
+        state.syncing_bytes = 0;
         state.durable.extend(state.pending.drain(..count));
         let durable = state.durable.last().map_or(Lsn(0), |(lsn, _)| *lsn);
         if state.on_durable(now, durable) && state.is_disk_stalled {
@@ -556,12 +571,26 @@ impl<S: SystemUnderTest> World<S> {
         let force = false;
         self.schedule_wake(node, force);
         self.compare_with_twin(node)?;
+        self.check_memory(node)?;
         let view = View { nodes: &self.nodes, now: self.now };
         self.system.check_invariants(node, &view).map_err(|message| Violation {
             at: self.now,
             node,
             message,
         })
+    }
+
+    /// Checks that the records and actions that wait for the disk of `node` are bounded.
+    fn check_memory(&self, node: NodeId) -> Result<(), Violation> {
+        let state = &self.nodes[&node];
+        let bytes = state.syncing_bytes + state.queued_bytes;
+        let actions = state.raw_node.as_ref().map_or(0, RawNode::held_count);
+        if bytes <= MAX_UNSYNCED_BYTES && actions <= MAX_HELD_ACTIONS {
+            return Ok(());
+        }
+        let message =
+            format!("bounded memory: {bytes} bytes and {actions} actions wait for the disk");
+        Err(Violation { at: self.now, node, message })
     }
 
     /// Schedules a wake-up at the deadline of `node`. Keeps an earlier wake-up unless `force` is

@@ -23,12 +23,15 @@ pub struct OperationMix {
     pub read_rate: u64,
     /// The share of values that are padded, per mille, and the maximum padding in bytes.
     pub padding: (u64, u64),
+    /// The share of writes that put a value of 1 MiB, per mille.
+    pub large_rate: u64,
     /// Whether the store has compare-and-swap.
     pub has_cas: bool,
 }
 
 impl OperationMix {
-    pub const DEFAULT: Self = Self { keys: 8, read_rate: 300, padding: (0, 0), has_cas: true };
+    pub const DEFAULT: Self =
+        Self { keys: 8, read_rate: 300, padding: (0, 0), large_rate: 0, has_cas: true };
 
     pub fn key(number: u64) -> Vec<u8> {
         format!("k{number}").into_bytes()
@@ -39,7 +42,7 @@ impl OperationMix {
 #[derive(Debug, Default)]
 pub struct ClientHistory {
     /// The client's id in the history. It changes after each unknown outcome, because that
-    /// operation stays pending forever and an id may have only one.
+    /// operation stays pending forever, and the checker allows only one pending operation per id.
     id: u64,
     pub pending: Option<Operation>,
     pub last_outcome: Option<Outcome>,
@@ -74,6 +77,11 @@ impl History {
             (OperationMix::key(key_number), format!("[{}]", self.started + 1).into_bytes());
         if rng.chance(mix.read_rate) {
             return Action::Get { key };
+        }
+        if mix.large_rate > 0 && rng.chance(mix.large_rate) {
+            // Large values have keys of their own, because nothing could be appended to them.
+            let value = [vec![b'x'; (1 << 20) - value.len()], value].concat();
+            return Action::Put { key: [&key[..], b"-large"].concat(), value };
         }
         if key_number.is_multiple_of(2) {
             return Action::Append { key, value };

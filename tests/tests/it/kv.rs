@@ -4,7 +4,7 @@ mod clients;
 pub mod random_run;
 pub mod script;
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use kvpaxos::{Command, Store};
 use paxos::{Paxos, Slot, Value, batch};
@@ -198,6 +198,14 @@ impl SystemUnderTest for KvStore {
                     | paxos::Request::Fetch(_)
             )
         )
+    }
+
+    fn size(&self, payload: sim::Payload<'_, Node>) -> u64 {
+        payload.encoded_size()
+    }
+
+    fn call_timeout(&self, request: &Request<paxos::Request>) -> Option<Duration> {
+        Some(paxosrsm::server::call_timeout::<paxosrsm::consensus::MultiPaxos>(request))
     }
 
     fn describe(&self, _: NodeId, core: &Node) -> String {

@@ -24,6 +24,7 @@ mod random_runs;
 mod scenarios;
 mod shard;
 mod sim_cluster;
+mod slow_hardware;
 mod workload;
 
 #[global_allocator]

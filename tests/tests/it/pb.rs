@@ -187,6 +187,14 @@ impl SystemUnderTest for PbStore {
         )
     }
 
+    fn size(&self, payload: sim::Payload<'_, Node>) -> u64 {
+        payload.encoded_size()
+    }
+
+    fn call_timeout(&self, request: &Request) -> Option<Duration> {
+        Some(pbservice::server::call_timeout(request))
+    }
+
     fn describe(&self, _: NodeId, core: &Node) -> String {
         match core {
             Node::Service(service) => format!("{:?}", service.state()),

@@ -103,7 +103,7 @@ const TXN_PROBES: &[&str] = &[
 type RunSummary = (CodeProbes, u64);
 
 /// Runs a fault plan. When replaying a failure, also prints a minimal plan that reproduces it.
-fn run<S: SimStore>(params: &S::Params, plan: FaultPlan) -> RunSummary {
+pub fn run<S: SimStore>(params: &S::Params, plan: FaultPlan) -> RunSummary {
     let attempt = |plan: &FaultPlan| {
         panic::catch_unwind(AssertUnwindSafe(|| {
             let mut cluster = SimCluster::<S>::new(params.clone(), plan.clone());

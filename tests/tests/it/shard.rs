@@ -23,7 +23,7 @@ use std::{
 use paxos::Paxos;
 use paxosrsm::{
     Codec, Consensus, Replica, Sessions,
-    message::{Output, Reply},
+    message::{Output, Reply, Request},
 };
 use protocol::{Action, Gid, NodeId, Rng, Time};
 use shardkv::{Group, migrator::Migrator, txn_scheduler::StuckTxn};
@@ -207,6 +207,14 @@ impl SystemUnderTest for ShardedStore {
             self.tasks.insert(node, BackgroundTasks { migrator, recovery_manager, client });
         }
         core
+    }
+
+    fn size(&self, payload: sim::Payload<'_, Node>) -> u64 {
+        payload.encoded_size()
+    }
+
+    fn call_timeout(&self, request: &Request<paxos::Request>) -> Option<Duration> {
+        Some(paxosrsm::server::call_timeout::<paxosrsm::consensus::MultiPaxos>(request))
     }
 
     fn describe(&self, _: NodeId, core: &Node) -> String {

@@ -12,6 +12,8 @@ use crate::{
 
 /// How long a store may take to become idle after the faults have ended.
 const QUIESCENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same limit on slow hardware, where one large value occupies a link for a second.
+const SLOW_QUIESCENCE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a script waits for a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -34,14 +36,17 @@ pub struct SimCluster<S: SimStore> {
     pub world: World<S>,
     /// The number of operations that the script has submitted.
     submitted: u64,
+    quiescence_timeout: Duration,
 }
 
 impl<S: SimStore> SimCluster<S> {
     /// Starts all nodes.
     pub fn new(params: S::Params, plan: FaultPlan) -> Self {
+        let quiescence_timeout =
+            if plan.hardware.is_some() { SLOW_QUIESCENCE_TIMEOUT } else { QUIESCENCE_TIMEOUT };
         let mut world = S::new_world(params, plan);
         world.start();
-        Self { world, submitted: 0 }
+        Self { world, submitted: 0, quiescence_timeout }
     }
 
     pub fn run_for(&mut self, duration: Duration) {
@@ -187,7 +192,7 @@ impl<S: SimStore> SimCluster<S> {
         self.world.heal_all();
         while let Err(reason) = self.world.system.check_quiescent(&self.world.view()) {
             assert!(
-                self.world.now().since(now) < QUIESCENCE_TIMEOUT,
+                self.world.now().since(now) < self.quiescence_timeout,
                 "no quiescence: {reason}\n{}",
                 self.world.report()
             );

@@ -7,7 +7,8 @@ use std::time::Duration;
 use protocol::{Action, CallId, Core, Lsn, NodeId, RawNode, Time};
 
 use super::{
-    DISK_STALL_TIMEOUT, Event, PEER_REQUEST_BASE, Record, SystemUnderTest, Violation, World,
+    DISK_STALL_TIMEOUT, Event, PEER_REQUEST_BASE, Payload, Record, SystemUnderTest, Violation,
+    World,
 };
 use crate::Fault;
 
@@ -55,6 +56,10 @@ pub(crate) struct SimNode<C: Core> {
     pub(super) durable: Vec<Record<C>>,
     /// The records that are saved but not yet durable.
     pub(super) pending: Vec<Record<C>>,
+    /// The size of the pending records that the running sync covers.
+    pub(super) syncing_bytes: u64,
+    /// The size of the pending records that wait for the next sync.
+    pub(super) queued_bytes: u64,
     /// The LSN of the last saved record.
     pub(super) saved: Lsn,
     pub(super) is_syncing: bool,
@@ -84,6 +89,8 @@ impl<C: Core> SimNode<C> {
             twin: None,
             durable: Vec::new(),
             pending: Vec::new(),
+            syncing_bytes: 0,
+            queued_bytes: 0,
             saved: Lsn(0),
             is_syncing: false,
             sync_started_at: Time::ZERO,
@@ -237,6 +244,10 @@ pub struct FaultStats {
     pub repeated_requests: u64,
 }
 
+/// A message of at most this size skips its link's queue, as if it had a connection of its own.
+const PACKET_BYTES: u64 = 1500;
+/// The longest time that a reply waits in its link's queue.
+const MAX_REPLY_WAIT: Duration = Duration::from_secs(10);
 /// The rate of incarnations that get a twin, if the system under test provides twins.
 const TWIN_PER_MILLE: u64 = 40;
 
@@ -350,6 +361,7 @@ impl<S: SystemUnderTest> World<S> {
             if self.is_tracing {
                 println!("{:>12}  {node} saves {record:?}", self.now.to_string());
             }
+            state.queued_bytes += self.system.size(Payload::Record(&record));
             state.pending.push((state.saved, record));
         }
         if state.raw_node.is_none() || state.is_syncing || state.pending.is_empty() {
@@ -366,6 +378,10 @@ impl<S: SystemUnderTest> World<S> {
         if state.slow_disk_until > self.now {
             latency += self.rng.between(Duration::ZERO, Duration::from_millis(1500));
         }
+        state.syncing_bytes = std::mem::take(&mut state.queued_bytes);
+        if let Some(hardware) = &self.plan.hardware {
+            latency += hardware.write_time(node, state.syncing_bytes);
+        }
         latency *= state.slowdown;
         self.schedule(latency, Event::Synced { node, incarnation, count });
         if latency > DISK_STALL_TIMEOUT {
@@ -380,8 +396,14 @@ impl<S: SystemUnderTest> World<S> {
                 let incarnation = self.nodes.get(&node).map_or(0, |state| state.incarnation);
                 self.outstanding.insert((node, incarnation, call), (to, self.now));
                 // The failure is ignored if a reply arrives first.
-                let timeout = self.plan.profile.call_timeout;
+                let real_timeout =
+                    self.plan.hardware.as_ref().and(self.system.call_timeout(&request));
+                let timeout = real_timeout.unwrap_or(self.plan.profile.call_timeout);
                 self.schedule(timeout, Event::CallFailed { node, incarnation, to, call });
+                let Some(link_delay) = self.transmit(node, to, Payload::Request(&request), timeout)
+                else {
+                    return;
+                };
                 for delay in self.delivery_delays(node, to) {
                     if self.deaf.contains(&to) {
                         self.stats.dropped_by_deaf_node += 1;
@@ -389,7 +411,7 @@ impl<S: SystemUnderTest> World<S> {
                     }
                     let request = request.clone();
                     self.schedule(
-                        delay,
+                        link_delay + delay,
                         Event::Request { from: node, incarnation, to, call, request },
                     );
                 }
@@ -398,9 +420,17 @@ impl<S: SystemUnderTest> World<S> {
                 let Some((to, incarnation, call)) = self.peer_requests.remove(&request_id) else {
                     return;
                 };
+                let Some(link_delay) =
+                    self.transmit(node, to, Payload::Reply(&reply), MAX_REPLY_WAIT)
+                else {
+                    return;
+                };
                 for delay in self.delivery_delays(node, to) {
                     let reply = reply.clone();
-                    self.schedule(delay, Event::Reply { from: node, to, incarnation, call, reply });
+                    self.schedule(
+                        link_delay + delay,
+                        Event::Reply { from: node, to, incarnation, call, reply },
+                    );
                 }
             }
             Action::Reply { request_id, reply } => {
@@ -419,6 +449,29 @@ impl<S: SystemUnderTest> World<S> {
                 }
             }
         }
+    }
+
+    /// Queues a message on its link, and returns the delay that slow hardware adds. Returns `None`
+    /// if the message would wait longer than `max_wait`: the sender then drops it unsent.
+    fn transmit(
+        &mut self,
+        from: NodeId,
+        to: NodeId,
+        message: Payload<'_, S::Core>,
+        max_wait: Duration,
+    ) -> Option<Duration> {
+        let Some(hardware) = &self.plan.hardware else { return Some(Duration::ZERO) };
+        let bytes = self.system.size(message);
+        if bytes <= PACKET_BYTES {
+            return Some(hardware.round_trip / 2);
+        }
+        let busy_until = self.link_busy_until.entry((from, to)).or_insert(self.now);
+        let start = self.now.max(*busy_until);
+        if start.since(self.now) > max_wait {
+            return None;
+        }
+        *busy_until = start.plus(hardware.transmission_time(bytes));
+        Some(busy_until.since(self.now) + hardware.round_trip / 2)
     }
 
     /// Returns the delay of each copy of a message: no copies if it is lost, two if it is
@@ -462,6 +515,8 @@ impl<S: SystemUnderTest> World<S> {
         self.stats.lost_writes += u64::from(kept == 0 && !state.pending.is_empty());
         state.durable.extend(state.pending.drain(..kept));
         state.pending.clear();
+        (state.syncing_bytes, state.queued_bytes) = (0, 0);
+        self.link_busy_until.retain(|(from, to), _| ![*from, *to].contains(&node));
         state.incarnation += 1;
         state.is_syncing = false;
         state.is_disk_stalled = false;
@@ -487,7 +542,8 @@ impl<S: SystemUnderTest> World<S> {
         let core = self.system.recover(node, seed, state.durable.clone());
         state.saved = state.durable.last().map_or(Lsn(0), |(lsn, _)| *lsn);
         state.raw_node = Some(RawNode::new(node, core, state.saved));
-        if self.twin_rng.chance(TWIN_PER_MILLE) {
+        // Runs on slow hardware have large values, which take too long to compare with a twin's.
+        if self.plan.hardware.is_none() && self.twin_rng.chance(TWIN_PER_MILLE) {
             let twin = self.system.recover_twin(node, seed, state.durable.clone());
             state.twin = twin.map(|core| RawNode::new(node, core, state.saved));
         }

@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use protocol::{Action, Core, Lsn, NodeId, RawNode, Rng, Time};
+use protocol::{Action, Core, Lsn, NodeId, RawNode, Rng, Time, codec};
+use serde::Serialize;
 
 use super::SimNode;
 
@@ -55,6 +56,17 @@ pub trait SystemUnderTest {
         false
     }
 
+    /// Returns the encoded size of a message or record in bytes.
+    fn size(&self, _payload: Payload<'_, Self::Core>) -> u64 {
+        0
+    }
+
+    /// Returns the timeout that the real server gives `request`. On slow
+    /// [`Hardware`](crate::Hardware), it replaces the fault plan's.
+    fn call_timeout(&self, _request: &<Self::Core as Core>::Request) -> Option<Duration> {
+        None
+    }
+
     /// Returns a one-line summary of a core for the report on a stuck run.
     fn describe(&self, _node: NodeId, _core: &Self::Core) -> String {
         "up".into()
@@ -94,6 +106,28 @@ pub trait SystemUnderTest {
     ///
     /// Describes the unfinished work.
     fn check_quiescent(&self, view: &View<'_, Self::Core>) -> CheckResult;
+}
+
+/// Data that occupies a link or a disk.
+pub enum Payload<'a, C: Core> {
+    /// A request to a peer.
+    Request(&'a C::Request),
+    /// A reply to a peer.
+    Reply(&'a C::Reply),
+    /// A log record.
+    Record(&'a C::Record),
+}
+
+impl<C: Core<Request: Serialize, Reply: Serialize, Record: Serialize>> Payload<'_, C> {
+    /// Returns the size in bytes with the encoding of [`protocol::codec`].
+    #[must_use]
+    pub fn encoded_size(&self) -> u64 {
+        match self {
+            Self::Request(request) => codec::size(request),
+            Self::Reply(reply) => codec::size(reply),
+            Self::Record(record) => codec::size(record),
+        }
+    }
 }
 
 /// The result of a check. The error describes what does not hold.

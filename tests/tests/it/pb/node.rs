@@ -10,7 +10,7 @@ pub enum Node {
     Server(Box<Replica>),
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, serde::Serialize)]
 pub enum Record {
     Service(viewservice::Record),
     Server(pbservice::Record),
